@@ -1,5 +1,6 @@
 //! `hearth up --only dns`, and `hearth config` on that running node.
 
+mod dns_addresses;
 mod dns_import;
 mod dns_proxy;
 

@@ -26,6 +26,17 @@ pub enum Visibility {
     Shared,
 }
 
+/// Which zones a catalog zone (RFC 9432) lists. Private zones and other catalogs are never listed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "snake_case")]
+#[non_exhaustive]
+pub enum CatalogScope {
+    /// All primary zones of its project, except those whose `member_of` names another catalog.
+    Project,
+    /// The zones of its project whose `member_of` names it.
+    Assigned,
+}
+
 /// A DNS zone.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[schema(as = Zone)]
@@ -55,6 +66,13 @@ pub struct ZoneDetails {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(nullable = false)]
     pub primary: Option<PrimaryDetails>,
+    /// Further options of a secondary zone.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(nullable = false)]
+    pub secondary: Option<SecondaryDetails>,
+    /// Records and catalog members that are not served, with the reason. Lists of zones leave them out.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub warnings: Vec<String>,
 }
 
 impl ZoneDetails {
@@ -70,6 +88,8 @@ impl ZoneDetails {
             signed: false,
             copy: None,
             primary: None,
+            secondary: None,
+            warnings: Vec::new(),
         }
     }
 }
@@ -93,6 +113,41 @@ pub struct PrimaryDetails {
     /// The TSIG key that signs NOTIFY messages.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub notify_key: Option<String>,
+    /// Whether the servers in the zone's NS records get a NOTIFY too.
+    #[serde(default)]
+    pub notify_nameservers: bool,
+    /// For a catalog zone: which zones it lists.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(nullable = false)]
+    pub producer: Option<CatalogScope>,
+    /// The catalog zone that this zone is assigned to.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub member_of: Option<String>,
+    /// The project's catalog zones that list this zone. Their transfer and NOTIFY options apply to it as well.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub catalogs: Vec<String>,
+}
+
+/// The options for passing a secondary zone on. A catalog's member has those of its catalog.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
+pub struct SecondaryDetails {
+    /// Whether it is a catalog zone whose members are transferred too.
+    pub catalog: bool,
+    /// The catalog zone that lists it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub member_of: Option<String>,
+    /// Networks that may transfer the zone without a key.
+    pub allow_transfer: Vec<String>,
+    /// TSIG keys that may transfer the zone.
+    pub transfer_keys: Vec<String>,
+    /// Secondaries that get a NOTIFY after each change.
+    pub notify: Vec<String>,
+    /// The TSIG key that signs NOTIFY messages.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub notify_key: Option<String>,
+    /// Whether the servers in the zone's NS records get a NOTIFY too.
+    pub notify_nameservers: bool,
 }
 
 /// Changes to a zone's options. Absent fields stay as they are, and a list replaces the previous one.
@@ -122,6 +177,16 @@ pub struct ZoneUpdate {
     /// Name of the TSIG key that signs NOTIFY messages. An empty string removes it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub notify_key: Option<String>,
+    /// Also send NOTIFY to the servers in the zone's NS records, except the SOA's primary.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub notify_nameservers: Option<bool>,
+    /// Make a new primary zone a catalog zone, or change which zones a catalog lists.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(nullable = false)]
+    pub producer: Option<CatalogScope>,
+    /// Assign a primary zone to a catalog zone of its project. An empty string removes the assignment.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub member_of: Option<String>,
     /// Raise the serial to this value.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(format = Int64, maximum = 4294967295_u32)]
@@ -159,7 +224,7 @@ pub struct CreateZone {
     /// Host names for the NS records of a primary zone. Default: the cluster's name server.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub nameservers: Vec<String>,
-    /// Options of a primary zone.
+    /// Options of the zone. A secondary zone takes those for transfers and NOTIFY.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(nullable = false)]
     pub options: Option<ZoneUpdate>,

@@ -14,9 +14,8 @@ use std::{
 };
 
 use crate::{
-    copy::{CopyRows, NameRows},
-    dnssec::{self, presigned::Chain},
-    incoming::ZoneCopy,
+    copy::NameRows,
+    dnssec,
     journal::Step,
     name::{DnsName, parent},
     node::{self, Node},
@@ -195,16 +194,6 @@ impl Catalog {
         }
     }
 
-    /// Indexes the NSEC or NSEC3 records of a copy that is signed.
-    fn index_copy(&mut self, apex: &DnsName) {
-        let chain = Chain::of(&self.tree, apex.wire());
-        let presigned = Arc::make_mut(&mut self.tree.presigned);
-        match chain {
-            Some(chain) => presigned.insert(apex.wire().into(), Arc::new(chain)),
-            None => presigned.remove(apex.wire()),
-        };
-    }
-
     /// Adds a zone whose SOA is given as a record set, with other records at its apex.
     ///
     /// # Errors
@@ -223,128 +212,6 @@ impl Catalog {
             owner.fixed = fixed;
         });
         Ok(())
-    }
-
-    /// Puts the copy of a zone that is kept elsewhere in place, or the changes to one that is. Its serial is its own, and
-    /// nothing of it is noted for the journal.
-    ///
-    /// # Errors
-    /// [`RrSetError::Data`] when its SOA is none.
-    pub fn set_copy(&mut self, apex: &DnsName, copy: ZoneCopy) -> Result<(), RrSetError> {
-        let serial = serial::of_soa(&copy.soa).ok_or(RrSetError::Data)?;
-        let noted = self.before.take();
-        let is_new = Arc::make_mut(&mut self.tree.copies)
-            .insert(apex.wire().into(), serial)
-            .is_none();
-        if is_new {
-            self.take_pointers(apex);
-        }
-        let done = self.add_zone_records(apex, &copy.soa, Vec::new());
-        for (name, sets) in copy.names.iter() {
-            self.set_records(&name, sets);
-        }
-        self.before = noted;
-        self.index_copy(apex);
-        done
-    }
-
-    /// Takes a copy away.
-    pub fn remove_copy(&mut self, apex: &DnsName) {
-        if Arc::make_mut(&mut self.tree.copies).remove(apex.wire()).is_none() {
-            return;
-        }
-        let noted = self.before.take();
-        for name in self.tree.names_within(apex) {
-            self.set_records(&name, Vec::new());
-        }
-        self.edit(apex, |owner| owner.soa = None);
-        self.before = noted;
-        self.index_copy(apex);
-    }
-
-    /// The zones that are copies.
-    #[must_use]
-    pub fn copies(&self) -> Vec<DnsName> {
-        let apexes = self.tree.copies.keys();
-        apexes.filter_map(|wire| DnsName::from_wire(wire).ok()).collect()
-    }
-
-    /// Puts a copy in place that was kept.
-    ///
-    /// # Errors
-    /// [`RrSetError::Data`] when its SOA is none.
-    pub fn put_copy(&mut self, apex: &DnsName, copy: &CopyRows) -> Result<(), RrSetError> {
-        self.remove_copy(apex);
-        let mut rows = copy.rows();
-        let mut top = rows.next().map(Node::to_sets).unwrap_or_default();
-        top.retain(|set| set.rtype() != Rtype::SOA);
-        let top = ZoneCopy {
-            soa: copy.soa().clone(),
-            names: NameRows::from_iter([(apex.clone(), top)]),
-            is_whole: true,
-        };
-        self.set_copy(apex, top)?;
-        let noted = self.before.take();
-        // Something else may stand at names of the zone, for guests of some network. That is rare, and the long way.
-        let is_alone = !self
-            .owners
-            .keys()
-            .any(|name| name != apex && name.is_within(apex));
-        for row in rows {
-            if is_alone {
-                self.tree.put_row(row);
-            } else if let Ok(name) = DnsName::from_wire(row.name()) {
-                self.set_records(&name, row.to_sets());
-            }
-        }
-        self.before = noted;
-        self.index_copy(apex);
-        Ok(())
-    }
-
-    /// A copy as a whole; `None`: there is none of that name.
-    #[must_use]
-    pub fn copy(&self, apex: &DnsName) -> Option<ZoneCopy> {
-        self.tree.copies.get(apex.wire())?;
-        let soa = self.owners.get(apex)?.soa.clone()?;
-        let names = self.tree.names_within(apex).into_iter();
-        Some(ZoneCopy {
-            soa,
-            names: names
-                .map(|name| {
-                    let sets = self.stored(&name);
-                    (name, sets)
-                })
-                .collect(),
-            is_whole: true,
-        })
-    }
-
-    /// Whether a name lies in a copy: all that stands there comes from the zone's primary.
-    fn is_copied(&self, name: &[u8]) -> bool {
-        let copies = &self.tree.copies;
-        let mut rest = Some(name).filter(|_| !copies.is_empty());
-        while let Some(wire) = rest {
-            if copies.contains_key(wire) {
-                return true;
-            }
-            rest = parent(wire);
-        }
-        false
-    }
-
-    /// Takes the reverse names of hosts away that lie in a zone.
-    fn take_pointers(&mut self, apex: &DnsName) {
-        let within = self
-            .owners
-            .iter()
-            .filter(|(name, owner)| !owner.pointers.is_empty() && name.is_within(apex));
-        let within: Vec<DnsName> = within.map(|(name, _)| name.clone()).collect();
-        for name in within {
-            self.edit(&name, |owner| {
-                owner.pointers.retain(|(network, _), _| *network > 0)
-            });
-        }
     }
 
     /// Signs a zone, or no longer. Its keys' records stand at its top.
@@ -420,14 +287,14 @@ impl Catalog {
         }
         for host in &old {
             for address in &host.addresses {
-                self.edit_pointer(host.network, *address, |pointers| {
+                self.edit_pointer(*address, |pointers| {
                     pointers.remove(&(host.network, name.clone()));
                 });
             }
         }
         for host in &hosts {
             for address in &host.addresses {
-                self.edit_pointer(host.network, *address, |pointers| {
+                self.edit_pointer(*address, |pointers| {
                     pointers.insert((host.network, name.clone()), host.ttl_s);
                 });
             }
@@ -435,10 +302,8 @@ impl Catalog {
         self.edit(name, |owner| owner.hosts = hosts);
     }
 
-    fn edit_pointer(&mut self, network: u16, address: IpAddr, change: impl FnOnce(&mut Pointers)) {
-        if let Ok(name) = reverse::pointer_name(address)
-            && (network > 0 || !self.is_copied(name.wire()))
-        {
+    fn edit_pointer(&mut self, address: IpAddr, change: impl FnOnce(&mut Pointers)) {
+        if let Ok(name) = reverse::pointer_name(address) {
             self.edit(&name, |owner| change(&mut owner.pointers));
         }
     }
@@ -482,19 +347,15 @@ impl Catalog {
         }
     }
 
-    /// All that [`Catalog::set_records`] has stored outside of copies, in no order, in pieces of which none is empty.
+    /// All that [`Catalog::set_records`] has stored, in no order, in pieces of which none is empty.
     pub fn all_stored(&self) -> impl Iterator<Item = NameRows> {
         const PIECE_NAMES: usize = 4096;
-        let shared = self
-            .owners
-            .iter()
-            .filter(|(name, owner)| !owner.stored.is_empty() && !self.is_copied(name.wire()));
+        let shared = self.owners.iter().filter(|(_, owner)| !owner.stored.is_empty());
         let shared = shared.map(|(name, owner)| NameRows::from_iter([(name.clone(), owner.stored.clone())]));
-        let mut plain = self.tree.nodes().filter(|node| {
-            node.sets().next().is_some()
-                && !self.is_copied(node.name())
-                && !self.owners.contains_key(node.name())
-        });
+        let mut plain = self
+            .tree
+            .nodes()
+            .filter(|node| node.sets().next().is_some() && !self.owners.contains_key(node.name()));
         shared.chain(std::iter::from_fn(move || {
             let rows: Vec<&[u8]> = plain.by_ref().take(PIECE_NAMES).map(Node::row).collect();
             (!rows.is_empty()).then(|| NameRows::read(rows.concat()))

@@ -74,7 +74,6 @@ impl CopyRows {
     /// Those of a copy in a snapshot; `None`: there is no such copy.
     #[must_use]
     pub fn of(snapshot: &Snapshot, apex: &DnsName) -> Option<Self> {
-        snapshot.copy_serial(apex)?;
         let top = snapshot.node(apex.wire())?;
         let is_below = |node: &Node<'_>| {
             let name = node.name();

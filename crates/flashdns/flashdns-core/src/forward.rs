@@ -247,6 +247,15 @@ impl Answer {
         Addresses::known(RrSet::new(rtype, ttl_s.saturating_sub(age_s), found).ok())
     }
 
+    /// The addresses in the answer section.
+    pub fn ip_addresses(&self) -> impl Iterator<Item = std::net::IpAddr> {
+        let answers = self
+            .records
+            .iter()
+            .filter(|(section, _)| *section == Section::Answer);
+        answers.filter_map(|(_, rr)| crate::rr::ip_address(rr.rtype, &rr.rdata))
+    }
+
     /// The name at the end of an alias that says nothing about it; `None`: the answer is whole.
     #[must_use]
     pub fn leads_to(&self, asked: &Asked) -> Option<DnsName> {

@@ -1,7 +1,7 @@
 //! Zones on their way in: what another server sends, read into what changes in the copy here (RFC 5936, RFC 1995).
 //!
 //! ```text
-//!   query ──> primary ── messages ── take, take, ... ── changes(snapshot) ──> ZoneCopy ──> Catalog::set_copy
+//!   query ──> primary ── messages ── take, take, ... ── changes(snapshot) ──> ZoneCopy ──> SecondaryTree::apply
 //! ```
 //! Signatures are checked before ([`crate::tsig::Replies`]). Nothing here decides when to ask.
 
@@ -466,7 +466,7 @@ pub enum CatalogError {
 ///
 /// # Errors
 /// [`CatalogError`]: the whole catalog is of no use.
-pub fn members(apex: &DnsName, catalog: &ZoneCopy) -> Result<BTreeMap<DnsName, DnsName>, CatalogError> {
+pub fn members(apex: &DnsName, catalog: &Snapshot) -> Result<BTreeMap<DnsName, DnsName>, CatalogError> {
     const VERSION: &[u8] = b"\x012";
     let below = |label| apex.child(label).map_err(|_| CatalogError::Version);
     let (version, zones) = (below("version")?, below("zones")?);
@@ -474,13 +474,13 @@ pub fn members(apex: &DnsName, catalog: &ZoneCopy) -> Result<BTreeMap<DnsName, D
         let set = sets.iter().find(|set| set.rtype() == rtype);
         set.map(|set| set.rdatas().to_vec())
     };
-    let mut versions = catalog.names.iter().filter(|(name, _)| *name == version);
     let is_two = |texts: Vec<Box<[u8]>>| matches!(texts.as_slice(), [only] if **only == *VERSION);
-    if !versions.any(|(_, sets)| data(&sets, Rtype::TXT).is_some_and(is_two)) {
+    if !data(&catalog.sets(&version), Rtype::TXT).is_some_and(is_two) {
         return Err(CatalogError::Version);
     }
     let mut members = BTreeMap::new();
-    for (node, sets) in catalog.names.iter() {
+    for node in catalog.names_within(&zones) {
+        let sets = catalog.sets(&node);
         let Some(named) = data(&sets, Rtype::PTR).filter(|_| node.parent().as_ref() == Some(&zones)) else {
             continue;
         };

@@ -16,7 +16,7 @@
 //! - A snapshot never changes; cloning one is cheap and an edit copies a small part of the tree.
 //! - Every ancestor of a stored name is in the tree (RFC 4592's empty non-terminals), so one walk from the
 //!   root finds zone, zone cut and closest encloser, and stops at the first missing label.
-//! - A tenant's [`primary`] zone has a tree of its own, chosen by the query name and the client.
+//! - Each [`primary`] and [`secondary`] zone has a tree of its own, chosen by the query name and the client.
 //! - Names in the tree are lower case; the names of a reply keep the case of the question.
 
 pub mod alias;
@@ -36,11 +36,14 @@ mod loc;
 mod message;
 pub mod name;
 mod node;
+mod prefetch;
 pub mod primary;
 mod proof;
 pub mod reverse;
+mod rotation;
 pub mod rr;
 pub mod rrl;
+pub mod secondary;
 pub mod serial;
 mod shard;
 mod svcb;
@@ -58,6 +61,7 @@ pub use catalog::{Catalog, Host, ZoneSettings};
 pub use copy::{CopyRows, NameRows};
 pub use guest::Guest;
 pub use name::DnsName;
+pub use rotation::rotate_addresses;
 pub use rr::{RrSet, Rtype};
 pub use tree::Snapshot;
 pub use wire::freshness;

@@ -48,3 +48,5 @@ pub const MAX_KEPT_S: u32 = 86_400;
 pub const MAX_KEPT_NEGATIVE_S: u32 = 3_600;
 /// Records of one section of an update: about as many as fit in a message.
 pub const MAX_UPDATE_RECORDS: usize = 4096;
+/// Queries whose names are fetched into the processor's cache together.
+pub const PREFETCH: usize = 32;

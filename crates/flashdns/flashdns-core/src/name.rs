@@ -119,6 +119,12 @@ impl DnsName {
     pub fn is_wildcard(&self) -> bool {
         self.0.starts_with(b"\x01*")
     }
+
+    /// Bytes that sort in canonical order, and with which the keys of all names below this one begin.
+    #[must_use]
+    pub fn sort_key(&self) -> Vec<u8> {
+        crate::dnssec::canonical::sort_key(self.wire())
+    }
 }
 
 /// Length of the uncompressed name at the start of `wire`, or `None` when there is no whole valid one.

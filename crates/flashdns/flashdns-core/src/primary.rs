@@ -1,15 +1,15 @@
-//! Tenants' primary zones, and which tree answers a query.
+//! The zones with a tree of their own, and which tree answers a query.
 //!
-//! Each primary zone has a tree of its own, so its records can never mix with those of another zone, and zones of the same
-//! name can exist for different tenants. The cluster's zones and the secondary zones share the main tree.
+//! Each primary and secondary zone has its own tree, so zones nest without mixing their records, and zones of the same name can
+//! exist for different tenants. The cluster's built-in zones share the main tree.
 
-use std::{collections::HashMap, sync::Arc};
+use std::sync::Arc;
 
 use crate::{
     guest::Guest,
     limits::MAX_NAME,
     name::{DnsName, parent},
-    tree::Snapshot,
+    tree::{Lengths, Snapshot, keyed_hasher},
 };
 
 /// Who gets answers from a zone besides its owner's guests. Each level includes those before it.
@@ -25,7 +25,7 @@ pub enum Audience {
     Everyone,
 }
 
-/// A primary zone.
+/// A zone as queries find it. Secondary zones are served in the same way, with the root as their owner.
 #[derive(Debug)]
 pub struct Primary {
     /// Name of the zone.
@@ -38,27 +38,26 @@ pub struct Primary {
     pub tree: Snapshot,
 }
 
-/// Primary zones by name.
-#[derive(Debug, Default)]
+type ByApex = imbl::GenericHashMap<
+    Arc<[u8]>,
+    Arc<[Arc<Primary>]>,
+    ahash::RandomState,
+    imbl::shared_ptr::DefaultSharedPtr,
+>;
+
+/// Zones by name. Clones share what has not changed.
+#[derive(Clone, Debug)]
 pub struct Primaries {
-    by_apex: HashMap<Box<[u8]>, Vec<Arc<Primary>>>,
-    /// One bit for each length that an apex has. Most suffixes of a query name are ruled out without hashing them.
-    lengths: [u64; 4],
+    by_apex: ByApex,
+    lengths: Lengths,
 }
 
-impl FromIterator<Arc<Primary>> for Primaries {
-    fn from_iter<I: IntoIterator<Item = Arc<Primary>>>(zones: I) -> Self {
-        let mut all = Self::default();
-        for zone in zones {
-            let apex = zone.apex.wire();
-            all.lengths[apex.len() / 64] |= 1 << (apex.len() % 64);
-            all.by_apex.entry(apex.into()).or_default().push(zone);
+impl Default for Primaries {
+    fn default() -> Self {
+        Self {
+            by_apex: ByApex::with_hasher(keyed_hasher()),
+            lengths: Lengths::default(),
         }
-        // Of a tenant's two zones with one name, its guests see the private one.
-        for same_name in all.by_apex.values_mut() {
-            same_name.sort_by_key(|zone| zone.audience);
-        }
-        all
     }
 }
 
@@ -85,12 +84,25 @@ impl<'a> Viewer<'a> {
     }
 }
 
+fn suffixes(name: &[u8]) -> impl Iterator<Item = &[u8]> {
+    std::iter::successors(Some(name), |name| parent(name))
+}
+
 impl Primaries {
+    /// Replaces the zones of a name. A client gets the first one that it may see.
+    pub fn set(&mut self, apex: &DnsName, zones: Vec<Arc<Primary>>) {
+        if zones.is_empty() {
+            self.by_apex.remove(apex.wire());
+        } else {
+            self.lengths.insert(apex.wire());
+            self.by_apex.insert(apex.wire().into(), zones.into());
+        }
+    }
+
     /// The closest visible zone at or above a lower-case name.
-    fn closest(&self, name: &[u8], viewer: Viewer<'_>) -> Option<&Primary> {
-        let has_length = |apex: &&[u8]| self.lengths[apex.len() / 64] & (1 << (apex.len() % 64)) != 0;
-        std::iter::successors(Some(name), |name| parent(name))
-            .filter(has_length)
+    pub(crate) fn closest(&self, name: &[u8], viewer: Viewer<'_>) -> Option<&Primary> {
+        suffixes(name)
+            .filter(|apex| self.lengths.may_contain(apex))
             .find_map(|apex| self.by_apex.get(apex)?.iter().find(|zone| viewer.sees(zone)))
             .map(Arc::as_ref)
     }
@@ -126,17 +138,19 @@ impl Snapshot {
         lower.copy_from_slice(name);
         lower.make_ascii_lowercase();
         let lower = &*lower;
-        let main_apex = |name: &[u8]| self.walk(name).zone.map(|(zone, _)| zone.name().len());
-        let above = parent(lower).filter(|above| {
-            is_ds && (primaries.closest(above, viewer).is_some() || main_apex(above).is_some())
-        });
+        let has_main_apex = |name: &[u8], least: usize| {
+            suffixes(name)
+                .take_while(|apex| apex.len() >= least)
+                .any(|apex| self.has_apex(apex))
+        };
+        let above = parent(lower)
+            .filter(|above| is_ds && (primaries.closest(above, viewer).is_some() || has_main_apex(above, 0)));
         let name = above.unwrap_or(lower);
         let primary = primaries.closest(name, viewer)?;
         let is_in_own_network = |guest: &Guest| self.inside(guest.network, lower).is_some();
         // Of two zones with one name, a private zone comes first and a public one last.
         let least = primary.apex.wire().len() + usize::from(primary.audience == Audience::Owner);
-        let is_main_closer =
-            main_apex(name).is_some_and(|apex| apex >= least) || viewer.guest.is_some_and(is_in_own_network);
+        let is_main_closer = has_main_apex(name, least) || viewer.guest.is_some_and(is_in_own_network);
         (!is_main_closer).then_some(primary)
     }
 }

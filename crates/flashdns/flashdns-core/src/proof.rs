@@ -151,8 +151,8 @@ impl<'a> Responder<'_, 'a> {
         };
         // The serial rises with what others do, which is no guest's business.
         let serial = match self.guest {
-            Some(_) if !self.snapshot.copies.contains_key(step.zone.name()) => 1,
-            _ => self.snapshot.serial_at(step.zone.name()),
+            Some(_) => 1,
+            None => self.snapshot.serial_at(step.zone.name()),
         };
         let owner = step.tail(step.apex);
         self.writer.put(section, owner, Rtype::SOA, ttl_s, rdata)?;

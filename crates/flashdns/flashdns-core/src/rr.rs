@@ -243,6 +243,16 @@ fn strings_fill(mut rdata: &[u8]) -> bool {
     true
 }
 
+/// The address in an A or AAAA record.
+#[must_use]
+pub fn ip_address(rtype: Rtype, rdata: &[u8]) -> Option<std::net::IpAddr> {
+    match rtype {
+        Rtype::A => <[u8; 4]>::try_from(rdata).ok().map(Into::into),
+        Rtype::AAAA => <[u8; 16]>::try_from(rdata).ok().map(Into::into),
+        _ => None,
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -8,7 +8,7 @@
 
 use std::net::IpAddr;
 
-/// Places in the table of one thread.
+/// Places in one table.
 const PLACES: usize = 1 << 16;
 /// Bursts: this many seconds' worth may come at once.
 const BURST_S: u32 = 2;
@@ -54,7 +54,7 @@ struct Place {
     over: u32,
 }
 
-/// The counts of one thread.
+/// The counts of some client networks.
 pub struct Limiter {
     limits: Limits,
     places: Vec<Place>,

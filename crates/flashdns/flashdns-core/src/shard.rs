@@ -52,6 +52,30 @@ impl Shard {
         self.node(*self.slots.get(self.position(tag, name)?)?)
     }
 
+    /// The slots from a tag's first choice on.
+    fn slots_from(&self, tag: u32) -> &[Slot] {
+        &self.slots[index(tag) & self.slots.len().saturating_sub(1)..]
+    }
+
+    /// Loads a tag's slot into the cache.
+    pub(crate) fn touch_slot(&self, tag: u32) -> u32 {
+        self.slots_from(tag).first().map_or(0, |slot| slot.place)
+    }
+
+    /// Loads the first two cache lines of a tag's row.
+    pub(crate) fn touch_row(&self, tag: u32) -> u8 {
+        let mut taken = self.slots_from(tag).iter().take_while(|slot| slot.place != 0);
+        taken.find(|slot| slot.tag == tag).map_or(0, |slot| {
+            let byte = |offset| {
+                self.arena
+                    .get(index(slot.place - 1) + offset)
+                    .copied()
+                    .unwrap_or(0)
+            };
+            byte(0_usize) ^ byte(63)
+        })
+    }
+
     fn node(&self, slot: Slot) -> Option<Node<'_>> {
         let place = index(slot.place.checked_sub(1)?);
         self.arena.get(place..).map(Node::at)

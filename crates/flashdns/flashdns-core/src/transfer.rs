@@ -4,7 +4,7 @@
 //!   query ── asked ──> Asked ── Transfer::start(snapshot, journal's steps) ── next, next, ... ──> messages
 //! ```
 //! Nothing here decides who may have a zone. A signed zone goes whole and signed (`dnssec::whole`), always: the
-//! signatures of what did not change are other ones each day. So does a copy of another server's: no journal has its steps.
+//! signatures of what did not change are other ones each day.
 
 use std::{cmp::Ordering, sync::Arc};
 
@@ -165,7 +165,6 @@ impl Transfer {
         query: &[u8],
     ) -> Option<(Self, Option<Changes>)> {
         let serial = snapshot.serial_at(asked.zone.wire());
-        let steps = steps.filter(|_| snapshot.copy_serial(&asked.zone).is_none());
         let node = snapshot.node(asked.zone.wire()).filter(|node| node.is_apex())?;
         let set = node.set(Rtype::SOA)?.to_owned()?;
         let soa = soa_with(&asked.zone, &set, serial)?;

@@ -17,7 +17,7 @@ use crate::{
     name::{DnsName, parent},
     node::{self, Node},
     primary::Primaries,
-    rr::RrSet,
+    rr::{RrSet, Rtype},
     shard::Shard,
 };
 
@@ -33,26 +33,44 @@ type Inside = HashMap<Box<[u8]>, Arc<[u8]>>;
 #[derive(Clone)]
 pub struct Snapshot {
     shards: Arc<[Arc<Shard>]>,
-    /// Keys are random per process (SipHash), so nobody outside can choose names that collide.
-    hasher: RandomState,
+    hasher: ahash::RandomState,
     pub(crate) serial: u32,
     /// Zones that are signed.
     pub(crate) signing: Arc<dnssec::Zones>,
-    /// Serials of the zones that are copies, by name.
-    pub(crate) copies: Arc<HashMap<Box<[u8]>, u32>>,
     /// What is added to the serial for a zone whose owner has raised it, by name.
     pub(crate) offsets: Arc<HashMap<Box<[u8]>, u32>>,
     /// Copies that their primary has signed, by name.
     pub(crate) presigned: Arc<HashMap<Box<[u8]>, Arc<Chain>>>,
     /// Names that all guests see although they look like a tenant's, and their ancestors: how many such names each leads to.
     pub(crate) common: Arc<HashMap<Box<[u8]>, u32>>,
-    /// Tenants' primary zones, if there are any.
+    /// The zones with trees of their own, if there are any.
     pub(crate) primaries: Option<Arc<Primaries>>,
     /// What stands in networks of their own, by the network's number.
     networks: Arc<HashMap<u16, Arc<Inside>>>,
     names: usize,
-    /// Whether records were ever stored at the root. Otherwise walks skip it, which saves every query a lookup.
-    has_root: bool,
+    /// Of every apex that was ever stored. A walk starts at the first suffix that could be one.
+    apex_lengths: Lengths,
+}
+
+/// A hash with a random key, so that nobody can choose names that collide.
+pub(crate) fn keyed_hasher() -> ahash::RandomState {
+    let random = RandomState::new();
+    let [a, b, c, d] = [0_u8, 1, 2, 3].map(|index| random.hash_one(index));
+    ahash::RandomState::with_seeds(a, b, c, d)
+}
+
+/// The lengths of some names. It rules most other names out without hashing them.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Lengths([u64; 4]);
+
+impl Lengths {
+    pub(crate) fn insert(&mut self, name: &[u8]) {
+        self.0[name.len() / 64 % 4] |= 1 << (name.len() % 64);
+    }
+
+    pub(crate) fn may_contain(&self, name: &[u8]) -> bool {
+        self.0[name.len() / 64 % 4] & (1 << (name.len() % 64)) != 0
+    }
 }
 
 impl fmt::Debug for Snapshot {
@@ -81,17 +99,16 @@ impl Snapshot {
         let empty = Arc::new(Shard::default());
         Self {
             shards: vec![empty; count].into(),
-            hasher: RandomState::new(),
+            hasher: keyed_hasher(),
             serial: 0,
             signing: Arc::default(),
-            copies: Arc::default(),
             offsets: Arc::default(),
             presigned: Arc::default(),
             common: Arc::default(),
             primaries: None,
             networks: Arc::default(),
             names: 0,
-            has_root: false,
+            apex_lengths: Lengths::default(),
         }
     }
 
@@ -107,28 +124,28 @@ impl Snapshot {
         }
     }
 
-    /// The serial number of every zone in it that is not a copy.
+    /// The serial number of every zone in it.
     #[must_use]
     pub fn serial(&self) -> u32 {
         self.serial
     }
 
-    /// The serial number of a copy (see [`crate::Catalog::set_copy`]); `None`: there is no such copy.
-    #[must_use]
-    pub fn copy_serial(&self, apex: &DnsName) -> Option<u32> {
-        self.copies.get(apex.wire()).copied()
-    }
-
     /// The serial number of a zone.
     pub(crate) fn serial_at(&self, apex: &[u8]) -> u32 {
-        if self.copies.is_empty() && self.offsets.is_empty() {
-            return self.serial;
-        }
-        let shared = || {
-            self.serial
-                .wrapping_add(self.offsets.get(apex).copied().unwrap_or(0))
-        };
-        self.copies.get(apex).copied().unwrap_or_else(shared)
+        self.serial
+            .wrapping_add(self.offsets.get(apex).copied().unwrap_or(0))
+    }
+
+    /// Whether a zone starts at a lower-case name.
+    pub(crate) fn has_apex(&self, name: &[u8]) -> bool {
+        self.apex_lengths.may_contain(name) && self.node(name).is_some_and(Node::is_apex)
+    }
+
+    /// Whether there are records at or below a name that is not delegated.
+    #[must_use]
+    pub fn has_undelegated(&self, name: &DnsName) -> bool {
+        let walk = self.walk(name.wire());
+        walk.exact.is_some() && walk.cut.is_none()
     }
 
     /// The serial number that a zone is served with.
@@ -187,6 +204,11 @@ impl Snapshot {
         )
     }
 
+    pub(crate) fn shard_of(&self, wire: &[u8]) -> (&Shard, u32) {
+        let (shard, tag) = self.place(wire);
+        (&self.shards[shard], tag)
+    }
+
     pub(crate) fn node(&self, wire: &[u8]) -> Option<Node<'_>> {
         let (shard, tag) = self.place(wire);
         self.shards.get(shard)?.find(tag, wire)
@@ -228,6 +250,9 @@ impl Snapshot {
     /// existed for it.
     pub(crate) fn put(&mut self, name: &DnsName, sets: &[RrSet]) {
         let wire = name.wire();
+        if sets.iter().any(|set| set.rtype() == Rtype::SOA) {
+            self.apex_lengths.insert(wire);
+        }
         if sets.is_empty() {
             match self.node(wire).map(Node::children) {
                 None => return,
@@ -259,7 +284,6 @@ impl Snapshot {
 
     /// Writes the row of a name, which keeps its children.
     fn store(&mut self, wire: &[u8], write: impl FnOnce(&mut Shard, u32, u32) -> Option<bool>) {
-        self.has_root |= wire == [0];
         let is_new = self.edit(wire, |shard, tag| {
             let children = shard.find(tag, wire).map_or(0, Node::children);
             write(shard, tag, children)
@@ -272,6 +296,9 @@ impl Snapshot {
 
     /// Puts a name of another tree in place as it is; it has records.
     pub(crate) fn put_row(&mut self, row: Node<'_>) {
+        if row.is_apex() {
+            self.apex_lengths.insert(row.name());
+        }
         self.store(row.name(), |shard, tag, children| {
             shard.store_row(tag, row, children)
         });
@@ -327,7 +354,7 @@ impl Snapshot {
         }
     }
 
-    /// Walks from the root towards `wire`, a lower-case wire name.
+    /// Walks from the topmost apex towards `wire`, a lower-case wire name.
     pub(crate) fn walk<'a>(&'a self, wire: &[u8]) -> Walk<'a> {
         self.walk_as(None, wire)
     }
@@ -336,12 +363,12 @@ impl Snapshot {
     pub(crate) fn walk_as<'a>(&'a self, guest: Option<&Guest>, wire: &[u8]) -> Walk<'a> {
         let (starts, labels) = label_starts(wire);
         let mut walk = Walk::default();
-        for &start in starts[..labels.saturating_sub(usize::from(!self.has_root))]
-            .iter()
-            .rev()
-        {
+        for &start in starts[..labels].iter().rev() {
             let start = usize::from(start);
             let suffix = wire.get(start..).unwrap_or(&[0]);
+            if walk.zone.is_none() && !self.apex_lengths.may_contain(suffix) {
+                continue;
+            }
             let Some(node) = self.node(suffix) else {
                 break;
             };
@@ -423,7 +450,6 @@ pub(crate) struct Walk<'a> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::rr::Rtype;
 
     fn name(text: &str) -> DnsName {
         text.parse().unwrap()

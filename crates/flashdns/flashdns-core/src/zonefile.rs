@@ -162,6 +162,8 @@ fn write_set(text: &mut String, name: &DnsName, set: &RrSet) {
 pub enum Admission {
     /// Read them.
     Keep,
+    /// Read them, with this warning in a [`Note`].
+    Warn(&'static str),
     /// Leave them out, with this reason in a [`Note`].
     Skip(&'static str),
     /// Refuse the file with this reason.

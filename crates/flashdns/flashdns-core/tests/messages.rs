@@ -9,6 +9,8 @@ use flashdns_core::{
     forward::{Answer, Asked as Forwarded, Cache, NoAnswer},
     incoming::{self, Incoming, IncomingError, Query, ZoneCopy},
     journal::{Journal, Step},
+    primary::Primaries,
+    secondary::SecondaryTree,
     transfer::{self, Asked, Kind, Transfer},
     tsig::{self, Algorithm, Key, Refusal, Replies, ReplyError, Signer},
     update::{Update, is_update, rcode},
@@ -684,7 +686,7 @@ proptest! {
         catalog.note_changes(true);
         let (mut journal, mut serial) = (Journal::default(), 100);
         journal.restart(Some(100));
-        let mut copy = Catalog::new();
+        let mut copy = SecondaryTree::empty(&name(ZONE));
         let mut have = 0;
         let from = from % edits.len();
         for (at, (who, what)) in edits.into_iter().enumerate() {
@@ -693,33 +695,38 @@ proptest! {
             journal.push(catalog.take_changes(serial.into()));
             if at == from {
                 let whole = read_back(&catalog.snapshot(serial), Query::Whole, None, limit).unwrap();
-                copy.set_copy(&name(ZONE), whole.changes(&copy.snapshot(0)).unwrap().unwrap()).unwrap();
+                copy = copy.apply(&whole.changes(copy.tree()).unwrap().unwrap());
                 have = serial;
             }
         }
         let now = catalog.snapshot(serial);
         let steps = journal.between(have, serial);
         let changes = read_back(&now, Query::Changes(have), steps.clone(), limit).unwrap();
-        let changes = changes.changes(&copy.snapshot(0)).unwrap();
+        let changes = changes.changes(copy.tree()).unwrap();
         prop_assert_eq!(changes.is_none(), have == serial);
         if let Some(changes) = changes {
             prop_assert!(!changes.is_whole);
-            copy.set_copy(&name(ZONE), changes).unwrap();
+            let downstream = copy.clone();
+            copy = copy.apply(&changes);
+            // The changes go onward, but only from a serial that the copy has had.
+            prop_assert!(copy.steps_since(have + 1).is_none());
+            let onward = read_back(copy.tree(), Query::Changes(have), copy.steps_since(have), limit).unwrap();
+            let onward = onward.changes(downstream.tree()).unwrap().unwrap();
+            prop_assert!(!onward.is_whole);
+            prop_assert_eq!(whole_zone(downstream.apply(&onward).tree()), whole_zone(&now));
             // The same changes again do not fit, unless they are to nothing but the serial.
             let again = read_back(&now, Query::Changes(have), steps, limit).unwrap();
-            let again = again.changes(&copy.snapshot(0));
+            let again = again.changes(copy.tree());
             prop_assert!(matches!(again, Err(IncomingError::Diverged) | Ok(Some(_))));
         }
-        let snapshot = copy.snapshot(0);
+        let snapshot = copy.tree().clone();
         prop_assert_eq!(whole_zone(&snapshot), whole_zone(&now));
-        prop_assert_eq!(snapshot.copy_serial(&name(ZONE)), Some(serial));
+        prop_assert_eq!(copy.serial(), Some(serial));
         let kept = CopyRows::of(&snapshot, &name(ZONE)).unwrap().bytes().to_vec();
-        copy.remove_copy(&name(ZONE));
-        prop_assert_eq!(copy.snapshot(0).names(), 0);
-        copy.put_copy(&name(ZONE), &CopyRows::read(kept).unwrap()).unwrap();
-        prop_assert_eq!(copy.snapshot(0).names(), snapshot.names());
-        prop_assert_eq!(copy.snapshot(0).copy_serial(&name(ZONE)), Some(serial));
-        prop_assert_eq!(whole_zone(&copy.snapshot(0)), whole_zone(&now));
+        copy = SecondaryTree::load(&name(ZONE), &CopyRows::read(kept).unwrap());
+        prop_assert_eq!(copy.tree().names(), snapshot.names());
+        prop_assert_eq!(copy.serial(), Some(serial));
+        prop_assert_eq!(whole_zone(copy.tree()), whole_zone(&now));
     }
 
     #[test]
@@ -767,29 +774,31 @@ fn a_copy_is_answered_from_with_its_own_serial_and_without_vms() {
         names: names.into_iter().collect(),
         is_whole: true,
     };
-    catalog.set_copy(&name(zone), copy).unwrap();
+    let empty = SecondaryTree::empty(&name(zone));
+    let copy = empty.apply(&copy);
     catalog.set_host(&name("db.d"), host("10.0.0.8"));
-    let ask = |catalog: &Catalog, text: &str, rtype| {
+    let ask = |copy: &SecondaryTree, text: &str, rtype| {
+        let mut zones = Primaries::default();
+        zones.set(&name(zone), vec![copy.served().clone()]);
         let mut reply = Vec::new();
         answer(
-            &catalog.snapshot(77),
+            &catalog.snapshot(77).with_primaries(zones.into()),
             &query(text, rtype, None),
             Transport::Udp,
             &mut reply,
         );
         show(&reply)
     };
-    assert!(ask(&catalog, zone, 6).contains(" 5 1 2 3 4"));
-    assert!(ask(&catalog, "5.10.in-addr.arpa", 12).contains("five"));
+    assert!(ask(&copy, zone, 6).contains(" 5 1 2 3 4"));
+    assert!(ask(&copy, "5.10.in-addr.arpa", 12).contains("five"));
     for vm in ["9.0.0.10.in-addr.arpa", "8.0.0.10.in-addr.arpa"] {
-        let told = ask(&catalog, vm, 12);
+        let told = ask(&copy, vm, 12);
         assert!(
             told.starts_with("NXDOMAIN") && told.contains(" 5 1 2 3 4"),
             "{told}"
         );
     }
-    catalog.remove_copy(&name(zone));
-    assert!(ask(&catalog, zone, 6).starts_with("REFUSED"));
+    assert!(ask(&empty, zone, 6).starts_with("REFUSED"));
 }
 
 /// What an authoritative server says to a question that is passed on to it.

@@ -23,7 +23,12 @@ impl Clock {
     /// Seconds since 1970.
     #[must_use]
     pub fn now_s(&self) -> u64 {
-        now_s().saturating_add_signed(self.0.0.load(Relaxed))
+        self.at(now_s())
+    }
+
+    /// What it shows at a time of the system's clock.
+    pub(crate) fn at(&self, system_s: u64) -> u64 {
+        system_s.saturating_add_signed(self.0.0.load(Relaxed))
     }
 
     /// Changes whenever the clock is set.

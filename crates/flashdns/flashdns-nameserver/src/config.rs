@@ -13,7 +13,7 @@ use flashdns_core::{
 use hearth_service::config::{ServiceConfig, TlsConfig};
 use serde::{Deserialize, Serialize};
 
-use crate::network::{Network, NetworkTextError};
+use crate::network::{Network, NetworkTextError, covers};
 
 /// The configuration file of a FlashDNS process.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -33,8 +33,7 @@ pub struct Config {
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct FlashDnsConfig {
-    /// Addresses that serve DNS over UDP and TCP. On a wildcard address the kernel picks the source address of responses, so list
-    /// the addresses that clients use.
+    /// Addresses that serve DNS over UDP and TCP. For all of the host's, list `0.0.0.0:53` and `[::]:53`.
     pub listen_dns: Vec<SocketAddr>,
     /// Addresses that serve DNS over TLS (RFC 7858, usually port 853).
     #[serde(default)]
@@ -65,9 +64,13 @@ pub struct FlashDnsConfig {
     /// `listen_dns`, without loopback addresses if there are others.
     #[serde(default)]
     pub nameserver_addresses: Vec<IpAddr>,
-    /// UDP threads per address. Default (0): one per core, at most two.
+    /// UDP threads per address. Default (0): one per core; at most two on a server that forwards queries and has no
+    /// `public_addresses`.
     #[serde(default)]
     pub udp_threads: usize,
+    /// Whether responses vary the order of a name's A and AAAA records.
+    #[serde(default = "enabled")]
+    pub rotate_addresses: bool,
     /// File with 32 random bytes that encrypts TSIG and DNSSEC secrets, the same on every server. Without it no keys can be
     /// created.
     #[serde(default)]
@@ -169,7 +172,7 @@ impl DnssecConfig {
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct ResponseRateConfig {
-    /// Responses per second to clients without a cookie, per UDP thread, /24 (IPv6: /56) and kind (answers, NXDOMAIN, errors). 0:
+    /// Responses per second to clients without a cookie, per /24 (IPv6: /56) and kind (answers, NXDOMAIN, errors). 0:
     /// no limit.
     #[serde(default)]
     pub per_second: u32,
@@ -215,6 +218,17 @@ pub struct TransfersConfig {
     /// Default: none.
     #[serde(default)]
     pub catalog_zone: Option<String>,
+    /// Whether the servers in a zone's NS records receive a NOTIFY too.
+    #[serde(default)]
+    pub notify_nameservers: bool,
+    /// Whether `catalog_zone`, `notify` and `notify_nameservers` cover the approved and shared primary zones of all projects,
+    /// beside the built-in zones. The same on every server.
+    #[serde(default)]
+    pub include_primary_zones: bool,
+    /// Source addresses of NOTIFY messages and of queries to primaries. Default: `public_addresses` or those of `listen_dns`,
+    /// and then the host's own if the other server does not accept them.
+    #[serde(default)]
+    pub source_addresses: Vec<IpAddr>,
 }
 
 /// A value of the `[flashdns]` table that cannot be used.
@@ -262,6 +276,8 @@ pub struct Zones {
     pub servers: Vec<IpAddr>,
     /// The zone that lists the others.
     pub catalog: Option<DnsName>,
+    /// It lists approved primary zones too.
+    pub includes_primaries: bool,
 }
 
 impl TransfersConfig {
@@ -294,6 +310,22 @@ impl FlashDnsConfig {
             encrypted(&self.listen_dot, 853),
             encrypted(&self.listen_doh, 443),
         ]
+        .map(|all| {
+            let is_covered = |address: &SocketAddr| all.iter().any(|wildcard| covers(*wildcard, *address));
+            all.iter()
+                .copied()
+                .filter(|address| !is_covered(address))
+                .collect()
+        })
+    }
+
+    /// UDP threads per address. A server that only resolves for its node's guests leaves the cores to them.
+    pub fn udp_threads_on(&self, cores: usize) -> usize {
+        match self.udp_threads {
+            0 if self.public_addresses.is_empty() && !self.forward.networks.is_empty() => cores.min(2),
+            0 => cores,
+            given => given,
+        }
     }
 
     /// The zones this configuration asks for.
@@ -345,6 +377,7 @@ impl FlashDnsConfig {
             reverse: reverse.into_iter().collect(),
             servers,
             catalog: None,
+            includes_primaries: self.transfers.include_primary_zones,
         };
         if let Some(text) = &self.transfers.catalog_zone {
             let name: Option<DnsName> = text.parse().ok();
@@ -399,6 +432,21 @@ mod tests {
         assert!(
             encrypted.ends_with("[192.0.2.1:853], [192.0.2.1:443]]"),
             "{encrypted}"
+        );
+    }
+
+    #[test]
+    fn an_authoritative_server_uses_all_cores() {
+        let threads =
+            |more: &str| table(&format!("listen_dns = []\ndomain = 'a'\n{more}")).udp_threads_on(16);
+        let forward = "forward.networks = ['127.0.0.0/8']";
+        assert_eq!(
+            [threads(""), threads(forward), threads("udp_threads = 3")],
+            [16, 2, 3]
+        );
+        assert_eq!(
+            threads(&format!("{forward}\npublic_addresses = ['192.0.2.1']")),
+            16
         );
     }
 

@@ -1,12 +1,12 @@
 //! The state shared by all listeners, transfers and dynamic updates.
 
 use std::{
-    net::{IpAddr, SocketAddr, UdpSocket},
+    net::{IpAddr, SocketAddr},
     sync::{Arc, Mutex, OnceLock},
 };
 
 use arc_swap::ArcSwap;
-use flashdns_core::{Snapshot, journal::Journal, rrl::Limits, tsig::Signer};
+use flashdns_core::{Snapshot, journal::Journal, tsig::Signer};
 use iam_client::Authorizer;
 use tokio::sync::{Semaphore, mpsc, oneshot};
 
@@ -16,6 +16,7 @@ use crate::{
     config::Zones,
     dnstap::Tap,
     forward::Forwarder,
+    listener::{datagram::ReplySocket, rate_limit::RateLimiter},
     metrics::Metrics,
     network::Network,
     store::{
@@ -24,6 +25,7 @@ use crate::{
         primary::PrimaryZones,
         secondary::SecondaryZones,
     },
+    transfer::{local_address::LocalAddresses, notify_queue::NotifyQueues, remotes::Remotes},
 };
 
 /// Everything needed to answer a DNS message.
@@ -31,9 +33,12 @@ use crate::{
 pub struct ServerContext {
     pub published: Arc<ArcSwap<Snapshot>>,
     pub metrics: Metrics,
-    /// The cluster is a restore drill, so its zones' secondaries are the original's and get no NOTIFY.
-    pub is_drill: bool,
-    pub rejected_notifies: crate::transfer::rejections::Rejections,
+    pub notifies: NotifyQueues,
+    /// The primaries of secondary zones.
+    pub remotes: Remotes,
+    pub local_addresses: LocalAddresses,
+    /// Whether responses vary the order of address records.
+    pub rotates_addresses: bool,
     /// TSIG keys.
     pub keys: Arc<ArcSwap<Keyring>>,
     /// Decides what they grant. Set once the API runs.
@@ -41,9 +46,7 @@ pub struct ServerContext {
     /// DNS cookie secrets.
     pub cookies: SharedSecrets,
     /// Response rate limits for UDP.
-    pub response_rate: Option<Limits>,
-    /// Networks exempt from rate limiting.
-    pub exempt_networks: Vec<Network>,
+    pub response_rate: Option<RateLimiter>,
     /// Proxies that may name their clients.
     pub proxy_networks: Vec<Network>,
     /// Recent changes, for IXFR.
@@ -92,5 +95,5 @@ pub struct UpdateJob {
 #[derive(Debug)]
 pub enum ReplyTo {
     Stream(oneshot::Sender<Vec<u8>>),
-    Datagram(Arc<UdpSocket>, SocketAddr),
+    Datagram(ReplySocket, SocketAddr),
 }

@@ -12,7 +12,7 @@ use std::{
     cell::OnceCell,
     collections::HashMap,
     fs, io,
-    net::{Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket},
+    net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr},
     sync::{
         Arc, Mutex, MutexGuard, PoisonError,
         atomic::{AtomicUsize, Ordering::Relaxed},
@@ -36,9 +36,10 @@ use tokio::{
 
 use crate::{
     client::{Client, Place, Places},
-    config::{ForwardConfig, SettingsError},
+    config::{FlashDnsConfig, SettingsError},
+    listener::{datagram::ReplySocket, queries::rotate},
     metrics::{ForwardLabels, Metrics},
-    network::{Network, parse_address},
+    network::{Network, covers, parse_address},
     store::{
         cookies::{self, Secrets},
         secondary::SecondaryZones,
@@ -116,7 +117,7 @@ pub enum What {
 pub struct Job {
     pub what: What,
     pub query: Vec<u8>,
-    pub socket: Arc<UdpSocket>,
+    pub socket: ReplySocket,
     pub client: Client,
     pub(crate) place: Place,
 }
@@ -134,6 +135,7 @@ pub struct Forwarder {
     published: Arc<ArcSwap<Snapshot>>,
     /// Addresses that are served here: asking them would be asking ourselves.
     own: Vec<SocketAddr>,
+    rotates_addresses: bool,
     cache: Mutex<Cache>,
     /// What is being asked, and who else waits for it.
     running: Mutex<HashMap<Asked, broadcast::Sender<Arc<Answer>>>>,
@@ -159,12 +161,13 @@ fn addresses(texts: &[String]) -> Result<Vec<SocketAddr>, SettingsError> {
 impl Forwarder {
     /// Without networks nobody's questions are passed on; where an ALIAS leads is asked all the same.
     pub fn new(
-        config: &ForwardConfig,
+        config: &FlashDnsConfig,
         own: &[SocketAddr],
         (kept, copies, published): (Vec<DnsName>, Arc<ArcSwap<SecondaryZones>>, Arc<ArcSwap<Snapshot>>),
         cookies: Arc<ArcSwap<Secrets>>,
         metrics: Metrics,
     ) -> Result<Made, SettingsError> {
+        let (rotates_addresses, config) = (config.rotate_addresses, &config.forward);
         let networks = config.networks.iter().map(|text| text.parse());
         let networks = networks.collect::<Result<Vec<Network>, _>>()?;
         let mut routes = Vec::with_capacity(config.zones.len() + 1);
@@ -188,6 +191,7 @@ impl Forwarder {
             copies,
             published,
             own: own.to_vec(),
+            rotates_addresses,
             cache: Mutex::new(Cache::new(CACHE)),
             running: Mutex::default(),
             jobs,
@@ -244,9 +248,20 @@ impl Forwarder {
     }
 
     fn is_kept(&self, name: &DnsName) -> bool {
-        let copies = self.copies.load();
-        let mut all = self.kept.iter().chain(copies.keys());
-        all.any(|zone| name.is_within(zone))
+        self.kept.iter().any(|zone| name.is_within(zone)) || self.copies.load().enclosing(name).is_some()
+    }
+
+    /// The addresses of a host, as the cluster's nodes would resolve it.
+    pub(crate) async fn resolve_host(&self, host: &DnsName) -> Vec<IpAddr> {
+        let mut addresses = Vec::new();
+        for rtype in [Rtype::A, Rtype::AAAA] {
+            let question = Question {
+                asked: Asked::new(host.clone(), rtype),
+                known: Answer::default(),
+            };
+            addresses.extend(self.answer(question, None).await.ip_addresses());
+        }
+        addresses
     }
 
     /// Whether a name is resolved here for a client, and not upstream.
@@ -259,7 +274,7 @@ impl Forwarder {
         &self,
         question: Question,
         query: &[u8],
-        socket: &Arc<UdpSocket>,
+        socket: &ReplySocket,
         client: Client,
         out: &mut Vec<u8>,
     ) -> bool {
@@ -276,7 +291,7 @@ impl Forwarder {
     }
 
     /// Leaves a datagram to [`crate::listener::deferred`], or drops it when there is no place for it.
-    pub(crate) fn queue(&self, what: What, query: &[u8], socket: &Arc<UdpSocket>, client: Client) {
+    pub(crate) fn queue(&self, what: What, query: &[u8], socket: &ReplySocket, client: Client) {
         let job = self.clients.take(client.address).map(|place| Job {
             what,
             query: query.to_vec(),
@@ -371,6 +386,9 @@ impl Forwarder {
         let cookies = cookies::for_client(&secrets, client.address);
         let transport = client.protocol.transport();
         let outcome = answer.write(query, age_s, transport, cookies, out);
+        if self.rotates_addresses {
+            rotate(out);
+        }
         self.metrics.queries.count(transport, outcome);
     }
 
@@ -461,7 +479,12 @@ impl Forwarder {
                 read.1.clone()
             }
         };
-        let others = all.into_iter().filter(|address| !self.own.contains(address));
+        let is_own = |address: &SocketAddr| {
+            self.own
+                .iter()
+                .any(|own| own == address || (covers(*own, *address) && address.ip().is_loopback()))
+        };
+        let others = all.into_iter().filter(|address| !is_own(address));
         others.collect()
     }
 }

@@ -23,6 +23,7 @@
     reason = "public only for flashdns-server"
 )]
 
+pub mod catalog_zone;
 mod client;
 pub mod clock;
 pub mod config;

@@ -2,7 +2,7 @@
 
 use std::sync::{
     Arc,
-    atomic::{AtomicI64, AtomicU64, Ordering::Relaxed},
+    atomic::{AtomicI64, AtomicU64, AtomicUsize, Ordering::Relaxed},
 };
 
 use flashdns_core::{Outcome, Rtype, Transport};
@@ -43,11 +43,41 @@ const CODES: usize = RCODES.len() + 1;
 
 type Cells = [[[AtomicU64; CLASSES]; CODES]; TRANSPORTS.len()];
 
+/// Copies of the counters. Threads take them in turn, so that cores do not contend for a cache line.
+const STRIPES: usize = 64;
+
 /// Queries by transport, response code and type. Plain atomics: it is in the path of every packet.
-#[derive(Debug, Default)]
-pub(crate) struct Queries(Cells);
+#[derive(Debug)]
+pub(crate) struct Queries(Box<[Cells]>);
+
+impl Default for Queries {
+    fn default() -> Self {
+        Self((0..STRIPES).map(|_| Cells::default()).collect())
+    }
+}
 
 impl Queries {
+    fn stripe(&self) -> &Cells {
+        static NEXT: AtomicUsize = AtomicUsize::new(0);
+        thread_local!(static STRIPE: usize = NEXT.fetch_add(1, Relaxed) % STRIPES);
+        &self.0[STRIPE.with(|stripe| *stripe)]
+    }
+
+    fn totals(&self) -> Cells {
+        let totals = Cells::default();
+        for stripe in &self.0 {
+            for (total, cell) in totals
+                .iter()
+                .flatten()
+                .flatten()
+                .zip(stripe.iter().flatten().flatten())
+            {
+                total.fetch_add(cell.load(Relaxed), Relaxed);
+            }
+        }
+        totals
+    }
+
     pub(crate) fn count(&self, transport: Transport, outcome: Outcome) {
         let (code, rtype) = match outcome {
             Outcome::Silence => (u16::MAX, None),
@@ -66,7 +96,7 @@ impl Queries {
         };
         let transport = usize::from(transport == Transport::Tcp);
         let cell = self
-            .0
+            .stripe()
             .get(transport)
             .and_then(|codes| codes.get(code)?.get(class));
         if let Some(cell) = cell {
@@ -82,7 +112,7 @@ impl Collector for QueriesCollector {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> Result<(), std::fmt::Error> {
         let help = "Packets received, by transport, response code and query type";
         let mut family = encoder.encode_descriptor("flashdns_queries", help, None, MetricType::Counter)?;
-        for (transport, codes) in TRANSPORTS.iter().zip(&self.0.0) {
+        for (transport, codes) in TRANSPORTS.iter().zip(&self.0.totals()) {
             for (code, classes) in codes.iter().enumerate() {
                 let rcode = RCODES.get(code).map_or("other", |(_, name)| name);
                 for (class, cell) in classes

@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, net::SocketAddr};
 
-use flashdns_client::zones::Visibility;
+use flashdns_client::zones::{CatalogScope, Visibility};
 use flashdns_core::{DnsName, RrSet, Rtype};
 use hearth_types::Name;
 use serde::{Deserialize, Serialize};
@@ -164,6 +164,60 @@ pub struct ZoneOptions {
     /// The TSIG key that signs NOTIFY messages.
     #[serde(with = "crate::store::serde_names::optional")]
     pub notify_key: Option<DnsName>,
-    /// Values that API clients store with the zone. They do not affect answers.
+    /// Values that API clients store with the zone, and newer options, which older releases preserve here.
     pub metadata: BTreeMap<String, Vec<String>>,
+}
+
+/// Keys in [`ZoneOptions::metadata`]. No API client can write a kind in lower case.
+const PRODUCER: &str = "producer";
+const MEMBER_OF: &str = "member-of";
+const NOTIFY_NAMESERVERS: &str = "notify-nameservers";
+
+impl ZoneOptions {
+    fn setting(&self, key: &str) -> Option<&str> {
+        self.metadata.get(key)?.first().map(String::as_str)
+    }
+
+    fn set_setting(&mut self, key: &str, value: Option<String>) {
+        match value {
+            Some(value) => self.metadata.insert(key.to_owned(), vec![value]),
+            None => self.metadata.remove(key),
+        };
+    }
+
+    /// For a catalog zone: which zones it lists.
+    pub fn producer(&self) -> Option<CatalogScope> {
+        match self.setting(PRODUCER)? {
+            "project" => Some(CatalogScope::Project),
+            "assigned" => Some(CatalogScope::Assigned),
+            _ => None,
+        }
+    }
+
+    pub fn set_producer(&mut self, scope: CatalogScope) {
+        let text = if scope == CatalogScope::Project {
+            "project"
+        } else {
+            "assigned"
+        };
+        self.set_setting(PRODUCER, Some(text.to_owned()));
+    }
+
+    /// The catalog zone that the zone is assigned to.
+    pub fn member_of(&self) -> Option<DnsName> {
+        self.setting(MEMBER_OF)?.parse().ok()
+    }
+
+    pub fn set_member_of(&mut self, catalog: Option<&DnsName>) {
+        self.set_setting(MEMBER_OF, catalog.map(ToString::to_string));
+    }
+
+    /// Whether the servers in the NS records get a NOTIFY.
+    pub fn notifies_nameservers(&self) -> bool {
+        self.setting(NOTIFY_NAMESERVERS).is_some()
+    }
+
+    pub fn set_notify_nameservers(&mut self, on: bool) {
+        self.set_setting(NOTIFY_NAMESERVERS, on.then(|| "true".to_owned()));
+    }
 }

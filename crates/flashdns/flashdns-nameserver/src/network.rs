@@ -9,7 +9,7 @@ use std::{
 use ipnet::IpNet;
 
 /// Default port of a name server.
-const DNS_PORT: u16 = 53;
+pub(crate) const DNS_PORT: u16 = 53;
 
 /// A network in CIDR notation (`192.0.2.0/24`, `2001:db8::/32`), or a single address. IPv4-mapped IPv6 addresses count as IPv4.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
@@ -77,6 +77,14 @@ impl Network {
 pub fn parse_address(text: &str) -> Option<SocketAddr> {
     let bare = text.parse::<IpAddr>().map(|address| (address, DNS_PORT).into());
     bare.or_else(|_| text.parse()).ok()
+}
+
+/// Whether a listener on `wildcard` also receives what is sent to `specific`.
+pub(crate) fn covers(wildcard: SocketAddr, specific: SocketAddr) -> bool {
+    wildcard.ip().is_unspecified()
+        && !specific.ip().is_unspecified()
+        && wildcard.port() != 0
+        && (wildcard.is_ipv4(), wildcard.port()) == (specific.is_ipv4(), specific.port())
 }
 
 #[cfg(test)]

@@ -1,9 +1,6 @@
 //! Dynamic updates (RFC 2136) at a listener: checks the signature, and queues them to be applied.
 
-use std::{
-    net::{IpAddr, UdpSocket},
-    sync::Arc,
-};
+use std::net::IpAddr;
 
 use flashdns_core::{transfer, tsig::Signer, update::rcode};
 use tokio::sync::oneshot;
@@ -11,6 +8,7 @@ use tokio::sync::oneshot;
 use crate::{
     client::Client,
     context::{ReplyTo, ServerContext, UpdateJob},
+    listener::datagram::ReplySocket,
     metrics::UpdateLabels,
     store::keys::KnownKey,
     tsig::{self, TsigCheck},
@@ -33,7 +31,7 @@ pub(crate) enum UpdateOutcome {
 pub(crate) fn datagram(
     shared: &ServerContext,
     message: &[u8],
-    socket: &Arc<UdpSocket>,
+    socket: &ReplySocket,
     client: &Client,
     out: &mut Vec<u8>,
 ) -> UpdateOutcome {

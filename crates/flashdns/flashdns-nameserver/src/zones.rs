@@ -3,11 +3,10 @@
 //! The domain is one zone on the wire. Names at or below `PROJECT.DOMAIN` may belong to that project; all others belong to the
 //! root of the hierarchy (see `api::builtin`). Projects' primary zones are in `store::primary`.
 
-use aws_lc_rs::digest::{SHA256, digest};
 use flashdns_core::{Catalog, DnsName, RrSet, Rtype, ZoneSettings, name::NameError, rr::RrSetError};
 use hearth_types::Name;
 
-use crate::config::Zones;
+use crate::{catalog_zone, config::Zones};
 
 /// The name server's label below the domain.
 const SERVER: &str = "ns";
@@ -71,6 +70,11 @@ impl Zones {
         ours.find(|zone| zone.is_within(other) || other.is_within(zone))
     }
 
+    /// Whether no secondary zone can have this name. The root would end all forwarding.
+    pub fn is_reserved(&self, name: &DnsName) -> bool {
+        self.has_apex(name) || self.catalog.as_ref() == Some(name) || *name == DnsName::root()
+    }
+
     /// The default SOA, with serial 0, and NS of a zone.
     pub fn apex_records(&self, apex: &DnsName) -> Result<Vec<RrSet>, ZoneError> {
         let settings = self.settings(apex)?;
@@ -97,8 +101,7 @@ impl Zones {
 
     /// Adds the zone that lists the others (RFC 9432, 4). Its names are for servers, not for questions.
     fn add_list(&self, apex: &DnsName, catalog: &mut Catalog) -> Result<(), ZoneError> {
-        const VERSION: &[u8] = b"\x012";
-        let nobody = DnsName::root().child("invalid")?;
+        let nobody = DnsName::root().child(catalog_zone::NAMESERVER)?;
         catalog.add_zone(&ZoneSettings {
             apex: apex.clone(),
             primary: nobody.clone(),
@@ -106,15 +109,13 @@ impl Zones {
             servers: vec![nobody],
             ..self.settings(apex)?
         })?;
-        let version = RrSet::new(Rtype::TXT, 0, vec![VERSION.into()])?;
-        catalog.set_records(&apex.child("version")?, vec![version]);
-        let members = apex.child("zones")?;
-        for zone in std::iter::once(&self.domain).chain(&self.reverse) {
-            // The same zone has the same label on every server, and after every restart.
-            let hash = digest(&SHA256, zone.wire());
-            let label = hex::encode(hash.as_ref().get(..16).unwrap_or(&[]));
-            let member = RrSet::new(Rtype::PTR, 0, vec![zone.wire().into()])?;
-            catalog.set_records(&members.child(&label)?, vec![member]);
+        let members = std::iter::once(&self.domain).chain(&self.reverse);
+        for record in members
+            .map(|zone| catalog_zone::member(apex, zone))
+            .chain([catalog_zone::version(apex)])
+        {
+            let (name, set) = record?;
+            catalog.set_records(&name, vec![set]);
         }
         Ok(())
     }
@@ -192,6 +193,7 @@ mod tests {
             reverse: vec![name("10.in-addr.arpa"), name("77.10.in-addr.arpa")],
             servers: vec![],
             catalog: None,
+            includes_primaries: false,
         };
         for (text, zone) in [
             ("h.i", Some("h.i.")),

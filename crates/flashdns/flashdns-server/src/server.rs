@@ -4,16 +4,19 @@ use std::{io, net::SocketAddr, sync::Arc};
 
 use arc_swap::ArcSwap;
 use chainfire_client::Client;
-use flashdns_core::{Snapshot, dnssec::roll::Timing, rrl::Limits};
+use flashdns_core::{Snapshot, dnssec::roll::Timing};
 use flashdns_nameserver::{
     clock::Clock,
-    config::{Config, SettingsError, Zones},
+    config::{Config, SettingsError, TransfersConfig, Zones},
     context::{ServerContext, UpdateJob},
     dnstap::{self, Tap, Told},
     forward::{self, Forwarder},
     listener::{
+        bind,
         certificate::{CertificateError, ServerTls},
-        deferred, doh, tcp, udp,
+        deferred, doh,
+        rate_limit::RateLimiter,
+        tcp, udp,
     },
     metrics::Metrics,
     store::{
@@ -25,7 +28,12 @@ use flashdns_nameserver::{
         state::State,
         state_task::{Event, QUEUE, StateTask},
     },
-    transfer::{notify, outbound::MAX_TRANSFERS, secondary, zone_notify},
+    transfer::{
+        local_address::LocalAddresses,
+        notify::{self, ZoneId},
+        outbound::MAX_TRANSFERS,
+        secondary,
+    },
     update_queue,
     zones::ZoneError,
 };
@@ -48,8 +56,6 @@ use crate::{
     updates,
 };
 
-/// UDP threads per address when the configuration leaves it to us.
-const MAX_DEFAULT_THREADS: usize = 2;
 /// Attempts to find a port that is free over TCP and UDP, when port 0 was asked for.
 const PORT_ATTEMPTS: usize = 16;
 
@@ -74,8 +80,8 @@ pub enum StartError {
     /// A Chainfire endpoint is not an address.
     #[error("invalid Chainfire endpoints")]
     Chainfire(#[source] chainfire_client::Error),
-    /// A DNS port is taken.
-    #[error("cannot listen for DNS on {address}; `hearth doctor` shows which process holds the port")]
+    /// A DNS port cannot be bound.
+    #[error("cannot listen for DNS on {address}; {}", bind_hint(.source))]
     Dns {
         /// The address asked for.
         address: SocketAddr,
@@ -93,6 +99,14 @@ pub enum StartError {
     Folder(#[source] io::Error),
 }
 
+fn bind_hint(error: &io::Error) -> &'static str {
+    match error.kind() {
+        io::ErrorKind::AddrInUse => "`hearth doctor` shows which process holds the port",
+        io::ErrorKind::PermissionDenied => "a port below 1024 needs CAP_NET_BIND_SERVICE",
+        _ => "check the listeners and `public_addresses` in `[flashdns]`",
+    }
+}
+
 /// A server whose ports are bound.
 #[derive(Debug)]
 pub struct Server {
@@ -102,7 +116,7 @@ pub struct Server {
     udp: Vec<std::net::UdpSocket>,
     tcp: Vec<TcpListener>,
     dot: Vec<TcpListener>,
-    doh: Vec<Listener>,
+    doh: Vec<doh::Port>,
     dns_tls: ServerTls,
     addresses: Vec<SocketAddr>,
     state: State,
@@ -115,7 +129,7 @@ pub struct Server {
     jobs: mpsc::Receiver<UpdateJob>,
     questions: mpsc::Receiver<forward::Job>,
     told: Option<Told>,
-    notify: Vec<SocketAddr>,
+    transfers: TransfersConfig,
     timing: Timing,
     keys_need_credentials_token: bool,
 }
@@ -157,16 +171,12 @@ impl Server {
             }
         }
         let (mut udp, mut tcp, mut addresses) = (Vec::new(), Vec::new(), Vec::new());
-        let threads = match config.flashdns.udp_threads {
-            0 => std::thread::available_parallelism()
-                .map_or(1, usize::from)
-                .min(MAX_DEFAULT_THREADS),
-            given => given,
-        };
+        let threads = config
+            .flashdns
+            .udp_threads_on(std::thread::available_parallelism().map_or(1, usize::from));
         let [listen_dns, listen_dot, listen_doh] = config.flashdns.listeners();
-        for address in listen_dns {
-            let (listener, sockets) = bind_both(address, threads)
-                .await
+        for &address in &listen_dns {
+            let (listener, sockets) = bind_both(address, &listen_dns, threads)
                 .map_err(|source| StartError::Dns { address, source })?;
             addresses.push(
                 listener
@@ -176,31 +186,30 @@ impl Server {
             tcp.push(listener);
             udp.extend(sockets);
         }
-        let (mut dot, mut doh) = (Vec::new(), Vec::new());
+        let mut dot = Vec::new();
         let dns_tls = match &config.flashdns.tls_certificate {
             Some(certificate) => ServerTls::load(certificate, config.flashdns.tls_key.as_deref())?,
             None => ServerTls::Cluster(identity.clone()),
         };
-        for address in listen_dot {
-            let bound = tcp::bind(address).await;
+        for &address in &listen_dot {
+            let bound = bind::tcp(address, &listen_dot);
             dot.push(bound.map_err(|source| StartError::Dns { address, source })?);
         }
-        for address in listen_doh {
-            let listener = Listener::bind(address).await?;
-            doh.push(match &dns_tls {
-                ServerTls::Own(config) => listener.with_tls_config(config.clone()),
-                ServerTls::Cluster(_) => listener,
-            });
-        }
+        let doh = doh::Port::bind_all(listen_doh).await?;
         let api = Listener::bind_with(config.flashdns.listen_api, config.service.address).await?;
         let published = Arc::new(ArcSwap::from_pointee(Snapshot::default()));
         let (updates, jobs) = mpsc::channel(update_queue::QUEUE);
         let own = Secrets::own().map_err(StartError::Randomness)?;
         let cookies = Arc::new(ArcSwap::from_pointee(own));
-        let forward = &config.flashdns.forward;
         let copies: Arc<ArcSwap<SecondaryZones>> = Arc::default();
         let kept = (zones.all(), copies.clone(), published.clone());
-        let made = Forwarder::new(forward, &addresses, kept, cookies.clone(), metrics.clone())?;
+        let made = Forwarder::new(
+            &config.flashdns,
+            &addresses,
+            kept,
+            cookies.clone(),
+            metrics.clone(),
+        )?;
         let (forwarder, questions) = made;
         let tap = config.flashdns.dnstap_socket.clone().map(|socket| {
             let identity = config.service.name.clone();
@@ -208,8 +217,10 @@ impl Server {
         });
         let (tap, told) = tap.unzip();
         let shared = SyncArc::new(ServerContext {
-            rejected_notifies: Default::default(),
-            is_drill: identity.is_drill(),
+            notifies: Default::default(),
+            remotes: Default::default(),
+            local_addresses: LocalAddresses::new(&config.flashdns),
+            rotates_addresses: config.flashdns.rotate_addresses,
             tap,
             forwarder,
             zones: zones.clone(),
@@ -221,12 +232,8 @@ impl Server {
             keys: Arc::default(),
             authorizer: std::sync::OnceLock::new(),
             cookies,
-            response_rate: (rate.per_second > 0).then_some(Limits {
-                per_second: rate.per_second,
-                slip: rate.slip,
-            }),
+            response_rate: RateLimiter::new(rate).map_err(SettingsError::from)?,
             proxy_networks: config.flashdns.proxy_networks.clone(),
-            exempt_networks: rate.exempt().map_err(SettingsError::from)?,
             journal: state.journal(),
             transfer_networks,
             transfers: Semaphore::new(MAX_TRANSFERS),
@@ -253,7 +260,7 @@ impl Server {
             jobs,
             questions,
             told,
-            notify: config.flashdns.transfers.notify.clone(),
+            transfers: config.flashdns.transfers.clone(),
             timing: config.flashdns.dnssec.timing(),
             keys_need_credentials_token: config.flashdns.keys_need_credentials_token,
         })
@@ -275,7 +282,7 @@ impl Server {
     /// Addresses that answer DNS over HTTPS, as bound.
     #[must_use]
     pub fn doh_addresses(&self) -> Vec<SocketAddr> {
-        self.doh.iter().map(Listener::local_addr).collect()
+        self.doh.iter().map(|port| port.address).collect()
     }
 
     /// Address of the API.
@@ -297,10 +304,14 @@ impl Server {
         let (mark, due) = watch::channel(0);
         let (settle, unsettled) = watch::channel(0);
         let (serial, told) = watch::channel(0);
-        let (secondaries, wanted) = watch::channel(None);
+        let (snapshots, new_snapshots) = watch::channel(());
         let context =
             secondary::RefreshContext::new(self.shared.clone(), events.clone(), &self.folder, tasks.clone());
-        tasks.spawn("secondaries", Kind::Critical, secondary::run(context, wanted));
+        tasks.spawn(
+            "secondaries",
+            Kind::Critical,
+            secondary::run(context, new_snapshots.clone()),
+        );
         let state_task = StateTask {
             state: self.state,
             next: None,
@@ -314,7 +325,8 @@ impl Server {
             keys: self.shared.keys.clone(),
             primaries: self.shared.primaries.clone(),
             cookies: self.shared.cookies.clone(),
-            secondaries,
+            secondaries: self.shared.copies.clone(),
+            snapshots,
             live: [false; 2],
             waiters: Vec::new(),
         };
@@ -347,24 +359,20 @@ impl Server {
             let keep = dnssec::rollover::run(self.client.clone(), sealer, clock, timing, tasks.clone());
             tasks.spawn("dnssec", Kind::Critical, keep);
         }
-        let zones = self.zones.all();
-        let note = feed::note_zones(self.client.clone(), zones.clone(), tasks.clone());
+        let note = feed::note_zones(self.client.clone(), Zones::clone(&self.zones), tasks.clone());
         tasks.spawn("zones", Kind::Background, note);
-        let (renotify, again) = watch::channel(0);
-        for target in self.notify {
+        let (notify_requests, requests) = mpsc::channel(notify::QUEUE);
+        // The secondaries of a restore drill's zones are the original's.
+        if !self.identity.is_drill() {
             let run = notify::run(
-                target,
-                zones.clone(),
-                told.clone(),
-                again.clone(),
                 self.shared.clone(),
+                self.transfers,
+                new_snapshots,
+                requests,
                 tasks.clone(),
             );
             tasks.spawn("notify", Kind::Critical, run);
         }
-        let (notify_requests, requests) = mpsc::channel(zone_notify::QUEUE);
-        let run = zone_notify::run(self.shared.clone(), told.clone(), requests, tasks.clone());
-        tasks.spawn("zone-notify", Kind::Critical, run);
         for socket in self.udp {
             tasks.spawn(
                 "dns-udp",
@@ -391,6 +399,7 @@ impl Server {
         for listener in self.doh {
             let run = doh::run(
                 listener,
+                self.dns_tls.clone(),
                 self.identity.clone(),
                 self.shared.clone(),
                 tasks.clone(),
@@ -412,7 +421,6 @@ impl Server {
             identity: self.identity,
             health: self.health,
             timing: self.timing,
-            renotify,
             notify_requests,
             changes: told,
             keys_need_credentials_token: self.keys_need_credentials_token,
@@ -438,8 +446,7 @@ struct Api {
     health: Health,
     timing: Timing,
     keys_need_credentials_token: bool,
-    renotify: watch::Sender<u64>,
-    notify_requests: mpsc::Sender<String>,
+    notify_requests: mpsc::Sender<ZoneId>,
     changes: watch::Receiver<u32>,
 }
 
@@ -463,7 +470,6 @@ impl Api {
             sealer: self.sealer,
             clock: self.shared.clock.clone(),
             timing: self.timing,
-            renotify: self.renotify,
             notify_requests: self.notify_requests,
             primaries: self.shared.primaries.clone(),
             zone_locks: Arc::default(),
@@ -487,15 +493,16 @@ impl Api {
 }
 
 /// Binds one address over TCP, and over UDP with as many sockets as threads. With port 0 both get the same.
-async fn bind_both(
+fn bind_both(
     address: SocketAddr,
+    others: &[SocketAddr],
     threads: usize,
 ) -> io::Result<(TcpListener, Vec<std::net::UdpSocket>)> {
     let mut attempt = 0;
     loop {
-        let listener = tcp::bind(address).await?;
+        let listener = bind::tcp(address, others)?;
         let bound = listener.local_addr()?;
-        let sockets: io::Result<Vec<_>> = (0..threads).map(|_| udp::bind(bound)).collect();
+        let sockets: io::Result<Vec<_>> = (0..threads).map(|_| bind::udp(bound)).collect();
         match sockets {
             Ok(sockets) => return Ok((listener, sockets)),
             Err(_) if address.port() == 0 && attempt < PORT_ATTEMPTS => attempt += 1,

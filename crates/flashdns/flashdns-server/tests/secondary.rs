@@ -1,8 +1,10 @@
 //! FlashDNS as a secondary of NSD, Knot and BIND: their zones, their changes, their end.
 
 use std::{
+    collections::HashMap,
     io::{Read, Write},
     net::{SocketAddr, TcpListener, TcpStream},
+    sync::Arc,
     time::{Duration, Instant},
 };
 
@@ -12,7 +14,7 @@ use crate::primaries::{KNOT_CATALOG, Primary, zones};
 use crate::secondaries;
 use crate::secondaries::{Kind, records};
 use flashdns_core::{
-    Catalog, Snapshot, Transport, answer,
+    Catalog, DnsName, Snapshot, Transport, answer,
     transfer::{self, Transfer},
     zonefile::ZoneFile,
 };
@@ -201,17 +203,18 @@ async fn what_cannot_be_copied_is_said() {
     let Some(world) = World::new().await else {
         return;
     };
+    world.world.project("p").unwrap();
     for (zone, why) in [
         (
             json!({"name": "a..b", "primaries": ["192.0.2.1"]}),
             "invalid zone name",
         ),
         (
-            json!({"name": "x.hearth.internal", "primaries": ["192.0.2.1"]}),
+            json!({"name": "x.p.hearth.internal", "primaries": ["127.0.0.1:1"]}),
             "overlaps",
         ),
         (
-            json!({"name": "10.in-addr.arpa", "primaries": ["192.0.2.1"]}),
+            json!({"name": "77.10.in-addr.arpa", "primaries": ["127.0.0.1:1"]}),
             "overlaps",
         ),
         (json!({"name": "a.example", "primaries": []}), "1 to 8"),
@@ -260,33 +263,38 @@ async fn what_cannot_be_copied_is_said() {
 
 /// A primary that has one zone, of which copies are looked after every two seconds.
 fn small(zone: &str, serial: u32, address: &str) -> SocketAddr {
-    serve_zones(serial, &[(zone, &format!("www A {address}"))])
+    serve_zones(serial, 1, &[(zone, &format!("www A {address}"))])
 }
 
 /// The same with several zones, each with its further records.
-fn serve_zones(serial: u32, zones: &[(&str, &str)]) -> SocketAddr {
-    let mut catalog = Catalog::new();
-    for (zone, records) in zones {
-        let text = format!("$TTL 60\n@ SOA ns h {serial} 1 1 600 5\n@ NS ns.invalid.\n{records}\n");
-        let file = ZoneFile::read(&text, &zone.parse().unwrap()).unwrap();
-        file.add_to(&mut catalog).unwrap();
-    }
-    let snapshot = catalog.snapshot(serial);
+pub(crate) fn serve_zones(serial: u32, refresh_s: u32, zones: &[(&str, &str)]) -> SocketAddr {
+    let tree = |(zone, records): &(&str, &str)| {
+        let text = format!("$TTL 60\n@ SOA ns h {serial} {refresh_s} 1 600 5\n@ NS ns.invalid.\n{records}\n");
+        let (apex, mut catalog) = (zone.parse().unwrap(), Catalog::small());
+        ZoneFile::read(&text, &apex)
+            .unwrap()
+            .add_to(&mut catalog)
+            .unwrap();
+        (apex, catalog.snapshot(serial))
+    };
+    let trees: Arc<HashMap<DnsName, Snapshot>> = Arc::new(zones.iter().map(tree).collect());
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap();
     std::thread::spawn(move || {
         for mut stream in listener.incoming().flatten() {
-            while converse(&mut stream, &snapshot).is_ok() {}
+            let trees = trees.clone();
+            std::thread::spawn(move || while converse(&mut stream, &trees).is_ok() {});
         }
     });
     address
 }
 
-fn converse(stream: &mut TcpStream, snapshot: &Snapshot) -> std::io::Result<()> {
+fn converse(stream: &mut TcpStream, trees: &HashMap<DnsName, Snapshot>) -> std::io::Result<()> {
     let mut length = [0; 2];
     stream.read_exact(&mut length)?;
     let mut query = vec![0; u16::from_be_bytes(length).into()];
     stream.read_exact(&mut query)?;
+    let snapshot = &trees[&query[12..][..flashdns_core::name::wire_len(&query[12..]).unwrap()]];
     let mut reply = Vec::new();
     let mut send = |reply: &[u8]| {
         stream.write_all(&u16::try_from(reply.len()).unwrap().to_be_bytes())?;
@@ -393,7 +401,7 @@ async fn copies_outlast_changed_settings_and_restarts_and_are_promoted() {
     let catalog = "version TXT \"2\"\na.zones PTR a.example.\nb.zones PTR b.example.\nc.zones PTR c.example.";
     let mut served = zones.map(|zone| (zone, "www A 192.0.2.1")).to_vec();
     served.push(("catalog.test", catalog));
-    let (primary, gone) = (serve_zones(7, &served), secondaries::address());
+    let (primary, gone) = (serve_zones(7, 1, &served), secondaries::address());
     let dns = world.server.dns;
     let all_are_served = async || {
         for zone in zones {
@@ -457,4 +465,73 @@ async fn copies_outlast_changed_settings_and_restarts_and_are_promoted() {
     call(&world, "DELETE", "/catalog.test", None).await;
     all_are_served().await;
     world.server.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_large_catalog_loads_beside_a_silent_primary_and_reports_what_it_leaves_out() {
+    let Some(mut world) = World::new().await else {
+        return;
+    };
+    let mut members: Vec<String> = (0..test_env::size(1200, 10_000))
+        .map(|n| format!("z{n}.corp.test"))
+        .collect();
+    members.extend(["corp.test", "10.in-addr.arpa"].map(str::to_owned));
+    let listed = members
+        .iter()
+        .map(String::as_str)
+        .chain(["web.hearth.internal"])
+        .enumerate();
+    let catalog: String = listed
+        .map(|(n, zone)| format!("m{n}.zones PTR {zone}.\n"))
+        .chain(["version TXT 2".to_owned()])
+        .collect();
+    let zones = members
+        .iter()
+        .map(|zone| (zone.as_str(), "5.0.77 PTR host"))
+        .chain([("catalog.test", catalog.as_str())]);
+    let primary = serve_zones(7, 3600, &Vec::from_iter(zones));
+    let silent = TcpListener::bind("127.0.0.1:0").unwrap();
+    let zone = json!({"name": "catalog.test", "primaries": [silent.local_addr().unwrap(), primary], "catalog": true});
+    assert_eq!(world.call("POST", "/v1/zones", Some(zone)).await.0, 201);
+    common::wait_for_zones("by transfer", world.server.dns, &members);
+
+    for (zone, warning) in [
+        ("catalog.test", "the member `web.hearth.internal.` is left out"),
+        ("10.in-addr.arpa", "the zone `77.10.in-addr.arpa.` hides"),
+    ] {
+        let (_, text) = world.call("GET", &format!("/v1/zones/{zone}"), None).await;
+        assert!(text.contains(warning), "{text}");
+    }
+    assert_eq!(
+        records(world.server.dns, "corp.test", &[]).len(),
+        3,
+        "the zones below are not part of it"
+    );
+
+    let only_silent = json!({"primaries": [silent.local_addr().unwrap()]});
+    assert_eq!(
+        world
+            .call("PATCH", "/v1/zones/catalog.test", Some(only_silent))
+            .await
+            .0,
+        200
+    );
+    world.server.stop().await;
+    world.server = world
+        .bed
+        .serve_config(&world.config, Some(world.world.authorizer()))
+        .await;
+    common::wait_for_zones("from disk", world.server.dns, &members);
+    assert_eq!(world.call("DELETE", "/v1/zones/catalog.test", None).await.0, 204);
+    dig_until(world.server.dns, &["corp.test", "SOA"], |answer| {
+        answer.status == "REFUSED"
+    })
+    .await;
+    world.server.stop().await;
+    assert_eq!(
+        std::fs::read_dir(world.bed.data.path().join("copies"))
+            .unwrap()
+            .count(),
+        0
+    );
 }

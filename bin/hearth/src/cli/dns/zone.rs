@@ -100,6 +100,17 @@ pub(crate) struct ZoneOptions {
     /// TSIG key that signs NOTIFY messages
     #[arg(long, value_name = "NAME")]
     pub(crate) notify_key: Option<String>,
+    /// Also notify the servers in the zone's NS records
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    pub(crate) notify_nameservers: Option<bool>,
+    /// Produce a catalog zone (RFC 9432) of the project's zones, or only of those assigned with --member-of
+    ///
+    /// Its transfer and NOTIFY options also apply to its members.
+    #[arg(long, value_name = "SCOPE", value_parser = ["project", "assigned"], num_args = 0..=1, require_equals = true, default_missing_value = "project")]
+    pub(crate) producer: Option<String>,
+    /// Assign the zone to a catalog zone of its project
+    #[arg(long, value_name = "CATALOG")]
+    pub(crate) member_of: Option<String>,
     /// Raise the serial to this value
     #[arg(long)]
     pub(crate) serial: Option<u32>,

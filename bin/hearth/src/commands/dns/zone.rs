@@ -3,7 +3,7 @@
 use anyhow::Result;
 use flashdns_client::DnsClient;
 use flashdns_client::types::ZoneKind;
-use flashdns_client::zones::{CreateZone, PromoteZone, Visibility, ZoneDetails, ZoneUpdate};
+use flashdns_client::zones::{CatalogScope, CreateZone, PromoteZone, Visibility, ZoneDetails, ZoneUpdate};
 use hearth_types::ErrorKind;
 
 use super::key_files;
@@ -59,6 +59,7 @@ impl Row for ZoneDetails {
 }
 
 fn show(env: &Env, zone: &ZoneDetails) -> Result<()> {
+    let flag = |is_set: bool| if is_set { "yes" } else { "" }.to_owned();
     let mut fields: Vec<(&str, String)> = ZoneDetails::HEADER.iter().copied().zip(zone.cells()).collect();
     fields.push(("signed", if zone.signed { "yes" } else { "no" }.to_owned()));
     fields.extend(
@@ -73,8 +74,37 @@ fn show(env: &Env, zone: &ZoneDetails) -> Result<()> {
             ("transfer keys", primary.transfer_keys.join(", ")),
             ("notify", primary.notify.join(", ")),
             ("notify key", primary.notify_key.clone().unwrap_or_default()),
+            ("notify name servers", flag(primary.notify_nameservers)),
+            (
+                "catalog of",
+                match primary.producer {
+                    None => "",
+                    Some(CatalogScope::Project) => "the project's zones",
+                    Some(_) => "assigned zones",
+                }
+                .to_owned(),
+            ),
+            (
+                "member of",
+                primary
+                    .member_of
+                    .clone()
+                    .unwrap_or_else(|| primary.catalogs.join(", ")),
+            ),
         ]);
     }
+    if let Some(secondary) = &zone.secondary {
+        fields.extend([
+            ("catalog", flag(secondary.catalog)),
+            ("member of", secondary.member_of.clone().unwrap_or_default()),
+            ("allow transfer", secondary.allow_transfer.join(", ")),
+            ("transfer keys", secondary.transfer_keys.join(", ")),
+            ("notify", secondary.notify.join(", ")),
+            ("notify key", secondary.notify_key.clone().unwrap_or_default()),
+            ("notify name servers", flag(secondary.notify_nameservers)),
+        ]);
+    }
+    fields.extend(zone.warnings.iter().map(|warning| ("warning", warning.clone())));
     fields.retain(|(_, value)| !value.is_empty());
     env.out.one(zone, &fields)
 }
@@ -102,6 +132,15 @@ fn update(options: ZoneOptions) -> ZoneUpdate {
     update.transfer_keys = list(options.transfer_keys);
     update.notify = list(options.notify);
     update.notify_key = options.notify_key;
+    update.notify_nameservers = options.notify_nameservers;
+    update.producer = options.producer.map(|scope| {
+        if scope == "project" {
+            CatalogScope::Project
+        } else {
+            CatalogScope::Assigned
+        }
+    });
+    update.member_of = options.member_of;
     update.serial = options.serial;
     update
 }
@@ -117,6 +156,9 @@ async fn create(env: &Env, client: &DnsClient, mut zone: CreateZone) -> Result<(
             "created the secondary zone `{}`; `hearth dns zones` shows its transfer status",
             made.name
         ),
+        Some(primary) if primary.producer.is_some() => {
+            format!("created the catalog zone `{id}`; `hearth dns record list {id}` shows its members")
+        }
         Some(primary) if primary.visibility == Visibility::Public && !primary.approved => format!(
             "created the zone `{id}`; on a cluster node, query it with `dig +norecurse` until an administrator runs `hearth dns zone update {id} --approved`"
         ),

@@ -401,6 +401,9 @@ impl<'t> Reader<'t, '_> {
         if let Admission::Skip(reason) = admission {
             return self.skip(reason);
         }
+        if let Admission::Warn(reason) = admission {
+            self.warn(reason);
+        }
         self.keep(owner, rtype, ttl_s, rdata, first.at);
         Ok(())
     }

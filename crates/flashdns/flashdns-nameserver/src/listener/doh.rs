@@ -2,7 +2,7 @@
 //!
 //! A response is cacheable for the TTL of its records (RFC 8484, 5.1). Zone transfers and updates are not accepted here.
 
-use std::net::SocketAddr;
+use std::{io, net::SocketAddr, time::Duration};
 
 use axum::{
     Router,
@@ -17,10 +17,9 @@ use axum::{
 };
 use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
 use flashdns_core::{Outcome, Transport, transfer, update::is_update};
-use hearth_service::clock::now_s;
 use hearth_service::{
     SyncArc,
-    server::{Listener, ServeOptions, serve},
+    server::{BindError, Listener, ServeOptions, serve},
     tasks::{TaskError, Tasks},
     tls::{ClientAuth, Identity},
 };
@@ -29,8 +28,7 @@ use serde::Deserialize;
 use crate::{
     client::{Client, Protocol},
     context::ServerContext,
-    listener::queries,
-    store::cookies,
+    listener::{certificate::ServerTls, queries},
 };
 
 /// Media type of DNS messages.
@@ -38,15 +36,76 @@ const MESSAGE: &str = "application/dns-message";
 /// Longest query; none that may come here is longer.
 const MAX_QUERY: usize = 4096;
 const REFUSED: u16 = 5;
+/// How often an address that the host does not have is tried again.
+const BIND_RETRY: Duration = Duration::from_secs(1);
+
+/// A configured address.
+#[derive(Debug)]
+pub struct Port {
+    pub address: SocketAddr,
+    /// `None` while the host does not have the address.
+    listener: Option<Listener>,
+}
+
+impl Port {
+    async fn bind(address: SocketAddr) -> Result<Self, BindError> {
+        match Listener::bind(address).await {
+            Ok(listener) => Ok(Self {
+                address: listener.local_addr(),
+                listener: Some(listener),
+            }),
+            Err(error) if error.source.kind() == io::ErrorKind::AddrNotAvailable => Ok(Self {
+                address,
+                listener: None,
+            }),
+            Err(error) => Err(error),
+        }
+    }
+
+    pub async fn bind_all(mut addresses: Vec<SocketAddr>) -> Result<Vec<Self>, BindError> {
+        addresses.sort_by_key(SocketAddr::is_ipv4);
+        let mut ports: Vec<Self> = Vec::new();
+        for address in addresses {
+            let dual_stack = SocketAddr::from((std::net::Ipv6Addr::UNSPECIFIED, address.port()));
+            match Self::bind(address).await {
+                // That listener takes the IPv4 connections too.
+                Err(error)
+                    if error.source.kind() == io::ErrorKind::AddrInUse
+                        && ports.iter().any(|port| port.address == dual_stack) => {}
+                bound => ports.push(bound?),
+            }
+        }
+        Ok(ports)
+    }
+}
 
 /// Answers until the stop.
 #[hearth_service::boxed]
 pub async fn run(
-    listener: Listener,
+    port: Port,
+    tls: ServerTls,
     identity: Identity,
     shared: SyncArc<ServerContext>,
     tasks: Tasks,
 ) -> Result<(), TaskError> {
+    let Port {
+        address,
+        mut listener,
+    } = port;
+    let listener = loop {
+        match (listener, &tls) {
+            (Some(listener), ServerTls::Own(config)) => break listener.with_tls_config(config.clone()),
+            (Some(listener), ServerTls::Cluster(_)) => break listener,
+            (None, _) => {}
+        }
+        if tokio::time::timeout(BIND_RETRY, tasks.stopping()).await.is_ok() {
+            return Ok(());
+        }
+        listener = Port::bind(address).await.map_or_else(|error| {
+tracing::warn!(%address, error = %error.source, "cannot listen for DNS over HTTPS; will retry");
+None
+}, |port| port.listener);
+    };
     let router = Router::new()
         .route("/dns-query", get(by_get).post(by_post))
         .layer(DefaultBodyLimit::max(MAX_QUERY))
@@ -104,9 +163,7 @@ async fn answer(shared: &ServerContext, query: &[u8], remote: SocketAddr) -> Res
             rtype: None,
         }
     } else {
-        let secrets = shared.cookies.load().at(now_s());
-        let cookies = cookies::for_client(&secrets, client.address);
-        let answered = queries::answer(shared, query, &client, cookies, &mut reply);
+        let answered = queries::Answerer::new(shared).answer(query, &client, &mut reply);
         match answered.wanted {
             None => answered.outcome,
             Some((name, rtype)) => {

@@ -1,14 +1,22 @@
 //! Answers ordinary queries for all listeners, and signs the response if the query has a TSIG signature.
 
-use std::cell::OnceCell;
+use std::{
+    cell::{Cell, OnceCell},
+    hash::{BuildHasher, RandomState},
+    sync::Arc,
+};
 
-use flashdns_core::{Addresses, Ask, DnsName, Elsewhere, Outcome, Rtype, answer_to, cookie::Cookies, tsig};
+use arc_swap::Guard;
+use flashdns_core::{
+    Addresses, Ask, DnsName, Elsewhere, Outcome, Rtype, Snapshot, answer_to,
+    cookie::{Cookies, Secret},
+    rotate_addresses, serial, tsig,
+};
 use hearth_service::clock::now_s;
 
 use crate::{
     client::Client,
     context::ServerContext,
-    store::cookies,
     transfer::outbound,
     tsig::{TsigCheck, check},
 };
@@ -38,19 +46,6 @@ pub(crate) struct QueryResult {
     pub(crate) wanted: Option<(DnsName, Rtype)>,
 }
 
-/// Answers an ordinary question that may be signed; the reply then is too.
-pub(crate) fn answer(
-    shared: &ServerContext,
-    query: &[u8],
-    client: &Client,
-    cookies: Option<Cookies<'_>>,
-    out: &mut Vec<u8>,
-) -> QueryResult {
-    let place = OnceCell::new();
-    let (outcome, is_proven) = answer_with(shared, query, client, cookies, Elsewhere::Wanted(&place), out);
-    QueryResult::new(outcome, is_proven, place)
-}
-
 impl QueryResult {
     pub(crate) fn new(outcome: Outcome, is_proven: bool, place: OnceCell<DnsName>) -> Self {
         let rtype = match outcome {
@@ -73,77 +68,145 @@ pub(crate) fn complete(
     addresses: &Addresses,
     out: &mut Vec<u8>,
 ) -> Outcome {
-    let secrets = shared.cookies.load().at(now_s());
-    let cookies = cookies::for_client(&secrets, client.address);
-    answer_with(shared, query, client, cookies, Elsewhere::Known(addresses), out).0
+    Answerer::new(shared)
+        .verified(query, client, Elsewhere::Known(addresses), out)
+        .0
 }
 
-fn answer_with(
-    shared: &ServerContext,
-    query: &[u8],
-    client: &Client,
-    cookies: Option<Cookies<'_>>,
-    elsewhere: Elsewhere<'_>,
-    out: &mut Vec<u8>,
-) -> (Outcome, bool) {
-    let checked = if tsig::may_be_signed(query) && !is_response(query) {
-        check(shared, query, out)
-    } else {
-        TsigCheck::Unsigned
-    };
-    let snapshot = shared.published.load();
-    let ask = |room| Ask {
-        transport: client.protocol.transport(),
-        room,
-        cookies,
-        now_s: shared.clock.now_s(),
-        guest: client.guest.as_ref(),
-        may_recurse: snapshot.has_primaries() && shared.forwarder.serves(client),
-        elsewhere,
-    };
-    match checked {
-        TsigCheck::Unsigned => answer_to(&snapshot, query, &ask(0), out),
-        TsigCheck::Refused => (outcome(out, None), false),
-        TsigCheck::Good(known, mut signer) => {
-            let (outcome, _) = answer_to(&snapshot, query, &ask(known.key.room()), out);
-            if outcome != Outcome::Silence {
-                signer.sign(out, now_s());
-            }
-            // Nobody else has the key.
-            (outcome, true)
+/// Starts a response's address records at a random one. A counter would fall in step with clients that alternate between names.
+pub(crate) fn rotate(response: &mut [u8]) {
+    thread_local!(static STATE: Cell<u64> = Cell::new(RandomState::new().hash_one(0)));
+    rotate_addresses(response, || {
+        // Knuth's linear congruential generator, whose high bits are the good ones.
+        STATE.set(
+            STATE
+                .get()
+                .wrapping_mul(6_364_136_223_846_793_005)
+                .wrapping_add(1),
+        );
+        usize::try_from(STATE.get() >> 33).unwrap_or(0)
+    });
+}
+
+/// The snapshot, secrets and time for the queries of one system call.
+pub(crate) struct Answerer<'a> {
+    shared: &'a ServerContext,
+    snapshot: Guard<Arc<Snapshot>>,
+    secrets: (Secret, Vec<Secret>),
+    now_s: u64,
+    signing_time_s: u64,
+}
+
+impl<'a> Answerer<'a> {
+    pub(crate) fn new(shared: &'a ServerContext) -> Self {
+        let now_s = now_s();
+        Self {
+            shared,
+            snapshot: shared.published.load(),
+            secrets: shared.cookies.load().at(now_s),
+            now_s,
+            signing_time_s: shared.clock.at(now_s),
         }
+    }
+
+    /// See [`Snapshot::prefetch`].
+    pub(crate) fn prefetch<'q>(&self, queries: impl Iterator<Item = &'q [u8]>) {
+        self.snapshot.prefetch(queries);
+    }
+
+    /// Answers an ordinary query that may be signed; the response then is too.
+    pub(crate) fn answer(&self, query: &[u8], client: &Client, out: &mut Vec<u8>) -> QueryResult {
+        let place = OnceCell::new();
+        let (outcome, is_proven) = self.verified(query, client, Elsewhere::Wanted(&place), out);
+        QueryResult::new(outcome, is_proven, place)
+    }
+
+    /// Answers a query that is known to be unsigned.
+    pub(crate) fn plain(&self, query: &[u8], client: &Client, out: &mut Vec<u8>) -> QueryResult {
+        let place = OnceCell::new();
+        let (outcome, is_proven) = self.respond(query, client, Elsewhere::Wanted(&place), 0, out);
+        QueryResult::new(outcome, is_proven, place)
+    }
+
+    fn verified(
+        &self,
+        query: &[u8],
+        client: &Client,
+        elsewhere: Elsewhere<'_>,
+        out: &mut Vec<u8>,
+    ) -> (Outcome, bool) {
+        let checked = if tsig::may_be_signed(query) && !is_response(query) {
+            check(self.shared, query, out)
+        } else {
+            TsigCheck::Unsigned
+        };
+        match checked {
+            TsigCheck::Unsigned => self.respond(query, client, elsewhere, 0, out),
+            TsigCheck::Refused => (outcome(out, None), false),
+            TsigCheck::Good(known, mut signer) => {
+                let (outcome, _) = self.respond(query, client, elsewhere, known.key.room(), out);
+                if outcome != Outcome::Silence {
+                    signer.sign(out, self.now_s);
+                }
+                // Nobody else has the key.
+                (outcome, true)
+            }
+        }
+    }
+
+    fn respond(
+        &self,
+        query: &[u8],
+        client: &Client,
+        elsewhere: Elsewhere<'_>,
+        room: usize,
+        out: &mut Vec<u8>,
+    ) -> (Outcome, bool) {
+        let ask = Ask {
+            transport: client.protocol.transport(),
+            room,
+            cookies: Some(Cookies {
+                current: &self.secrets.0,
+                others: &self.secrets.1,
+                now_s: serial::from_revision(self.now_s),
+                client: client.address,
+            }),
+            now_s: self.signing_time_s,
+            guest: client.guest.as_ref(),
+            may_recurse: self.snapshot.has_primaries() && self.shared.forwarder.serves(client),
+            elsewhere,
+        };
+        let result = answer_to(&self.snapshot, query, &ask, out);
+        if self.shared.rotates_addresses {
+            rotate(out);
+        }
+        result
+    }
+
+    /// Answers a datagram that [`is_special`].
+    pub(crate) fn special(&self, query: &[u8], client: &Client, out: &mut Vec<u8>) -> QueryResult {
+        if !outbound::is_wanted(query) {
+            return self.answer(query, client, out);
+        }
+        let transfer = |out: &[u8], is_proven| QueryResult {
+            outcome: outcome(out, Some(Rtype::IXFR)),
+            is_proven,
+            wanted: None,
+        };
+        let (known, signer) = match check(self.shared, query, out) {
+            TsigCheck::Unsigned => (None, None),
+            TsigCheck::Good(known, signer) => (Some(known), Some(signer)),
+            TsigCheck::Refused => return transfer(out, false),
+        };
+        outbound::over_udp(self.shared, query, known.as_ref(), client.address, out);
+        let is_proven = signer.is_some();
+        if let Some(mut signer) = signer {
+            signer.sign(out, now_s());
+        }
+        transfer(out, is_proven)
     }
 }
 
 fn is_response(query: &[u8]) -> bool {
     query.get(2).is_none_or(|flags| flags & 0x80 != 0)
-}
-
-/// Answers a datagram that [`is_special`].
-pub(crate) fn special(
-    shared: &ServerContext,
-    query: &[u8],
-    client: &Client,
-    cookies: Option<Cookies<'_>>,
-    out: &mut Vec<u8>,
-) -> QueryResult {
-    if !outbound::is_wanted(query) {
-        return answer(shared, query, client, cookies, out);
-    }
-    let transfer = |out: &[u8], is_proven| QueryResult {
-        outcome: outcome(out, Some(Rtype::IXFR)),
-        is_proven,
-        wanted: None,
-    };
-    let (known, signer) = match check(shared, query, out) {
-        TsigCheck::Unsigned => (None, None),
-        TsigCheck::Good(known, signer) => (Some(known), Some(signer)),
-        TsigCheck::Refused => return transfer(out, false),
-    };
-    outbound::over_udp(shared, query, known.as_ref(), client.address, out);
-    let is_proven = signer.is_some();
-    if let Some(mut signer) = signer {
-        signer.sign(out, now_s());
-    }
-    transfer(out, is_proven)
 }

@@ -3,9 +3,8 @@
 
 use std::{io, net::SocketAddr, sync::Arc, time::Duration};
 
-use flashdns_core::{Outcome, Transport, tsig::may_be_signed, update::is_update};
+use flashdns_core::{Outcome, Transport, limits::PREFETCH, tsig::may_be_signed, update::is_update};
 use hearth_service::SyncArc;
-use hearth_service::clock::now_s;
 use hearth_service::tasks::{Kind, TaskError, Tasks};
 use plasmavmc_dns::relay::HeaderError;
 use tokio::{
@@ -19,8 +18,10 @@ use tokio_rustls::TlsAcceptor;
 use crate::{
     client::{Client, Place, Places, Protocol},
     context::ServerContext,
-    listener::{certificate::ServerTls, queries},
-    store::cookies,
+    listener::{
+        certificate::ServerTls,
+        queries::{self, Answerer},
+    },
     transfer::{
         outbound,
         secondary::{self, is_notify},
@@ -91,12 +92,6 @@ pub async fn run(
     }
 }
 
-/// Where a listener is bound.
-#[hearth_service::boxed]
-pub async fn bind(address: SocketAddr) -> io::Result<TcpListener> {
-    TcpListener::bind(address).await
-}
-
 async fn begin(
     stream: TcpStream,
     tls: Option<&ServerTls>,
@@ -152,7 +147,7 @@ async fn converse<S>(mut stream: S, shared: &ServerContext, client: Client, plac
 where
     S: AsyncRead + AsyncWrite + Unpin + Send,
 {
-    let mut input: Vec<u8> = Vec::with_capacity(512);
+    let mut input: Vec<u8> = Vec::with_capacity(MAX_QUERY);
     let (mut output, mut reply) = (Vec::new(), Vec::new());
     let mut deadline = Instant::now() + IDLE;
     let (client, _place) = match origin(&mut stream, &mut input, deadline, shared, &client).await? {
@@ -166,11 +161,14 @@ where
         None => (client, place),
     };
     loop {
-        let mut used = 0;
+        let (mut used, mut answered_count) = (0, 0_usize);
         let mut is_over = false;
+        // Dropped before anything that waits, so that the next query sees the current zones.
+        let mut answerer = None;
         while let Some(frame) = frame(input.get(used..).unwrap_or(&[]))? {
             used += 2 + frame.len();
             if outbound::is_wanted(frame) {
+                answerer = None;
                 flush(&mut stream, &mut output).await?;
                 let outcome = outbound::serve(&mut stream, shared, frame, client.address).await?;
                 shared.metrics.queries.count(Transport::Tcp, outcome);
@@ -178,6 +176,7 @@ where
             }
             shared.note(&client, frame);
             if is_update(frame) || is_notify(frame) {
+                answerer = None;
                 flush(&mut stream, &mut output).await?;
                 if is_notify(frame) {
                     secondary::notified(shared, frame, client.address, &mut reply);
@@ -189,17 +188,25 @@ where
                 output.extend_from_slice(&reply);
                 continue;
             }
-            let secrets = shared.cookies.load().at(now_s());
-            let cookies = cookies::for_client(&secrets, client.address);
-            let answered = queries::answer(shared, frame, &client, cookies, &mut reply);
+            let current = answerer.get_or_insert_with(|| Answerer::new(shared));
+            if answered_count.is_multiple_of(PREFETCH) {
+                current.prefetch(frames(&input[used - 2 - frame.len()..]));
+            }
+            answered_count += 1;
+            let is_signed = may_be_signed(frame);
+            let answered = if is_signed {
+                current.answer(frame, &client, &mut reply)
+            } else {
+                current.plain(frame, &client, &mut reply)
+            };
             let mut outcome = answered.outcome;
-            if !may_be_signed(frame)
-                && let Some(question) = shared.forwarder.admits(outcome, frame, &reply, &client)
-            {
+            if !is_signed && let Some(question) = shared.forwarder.admits(outcome, frame, &reply, &client) {
+                answerer = None;
                 flush(&mut stream, &mut output).await?;
                 shared.forwarder.reply(question, frame, &client, &mut reply).await;
             } else {
                 if let Some((name, rtype)) = answered.wanted {
+                    answerer = None;
                     flush(&mut stream, &mut output).await?;
                     let addresses = shared.forwarder.addresses(name, rtype, &client).await;
                     outcome = queries::complete(shared, frame, &client, &addresses, &mut reply);
@@ -219,9 +226,11 @@ where
                 }
             }
             if output.len() >= FLUSH_AT {
+                answerer = None;
                 flush(&mut stream, &mut output).await?;
             }
         }
+        drop(answerer);
         if used > 0 {
             deadline = Instant::now() + IDLE;
             input.drain(..used);
@@ -248,6 +257,14 @@ fn frame(input: &[u8]) -> io::Result<Option<&[u8]>> {
         return Err(io::Error::other("a query is longer than allowed"));
     }
     Ok(rest.get(..length))
+}
+
+fn frames(mut input: &[u8]) -> impl Iterator<Item = &[u8]> {
+    std::iter::from_fn(move || {
+        let next = frame(input).ok()??;
+        input = &input[2 + next.len()..];
+        Some(next)
+    })
 }
 
 async fn flush(stream: &mut (impl AsyncWrite + Unpin), output: &mut Vec<u8>) -> io::Result<()> {

@@ -15,13 +15,13 @@ use chainfire_client::{
     Client, Compare, Error, Op, Txn, WatchEvent, WatchOptions, WatchUpdate, Watcher,
     wire::etcdserverpb::RangeRequest,
 };
-use flashdns_core::DnsName;
 use hearth_service::tasks::{TaskError, Tasks, chain};
 use tokio::{
     sync::{mpsc, watch},
     time::{sleep_until, timeout},
 };
 
+use crate::config::Zones;
 use crate::store::{
     entries::{Entries, Entry},
     record::{SERIAL_KEY, SERVED_KEY, SETTLE_KEY},
@@ -353,8 +353,9 @@ pub async fn settle(client: Client, mut asked: watch::Receiver<u64>, tasks: Task
 
 /// Notes which zones the configuration has. When others were noted the serial rises by that, so that secondaries look.
 #[hearth_service::boxed]
-pub async fn note_zones(client: Client, zones: Vec<DnsName>, tasks: Tasks) -> Result<(), TaskError> {
-    let names: Vec<String> = zones.iter().map(ToString::to_string).collect();
+pub async fn note_zones(client: Client, zones: Zones, tasks: Tasks) -> Result<(), TaskError> {
+    let mut names: Vec<String> = zones.all().iter().map(ToString::to_string).collect();
+    names.extend(zones.includes_primaries.then(|| "primary zones".to_owned()));
     let value = serde_json::to_vec(&names)?;
     let mut pause = FIRST_PAUSE;
     let noted = async {

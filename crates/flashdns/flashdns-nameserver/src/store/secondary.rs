@@ -2,27 +2,33 @@
 //!
 //! ```text
 //! /flashdns/v1/secondary/ZONE   JSON: the primaries, and the TSIG key to query them with (StoredSecondary)
+//! /flashdns/v1/onward/ZONE      JSON (Onward). Separate, so that a change causes no transfer, and older releases serve the zone
 //! ```
 
 use std::{
-    collections::BTreeMap,
     net::SocketAddr,
-    sync::{Arc, Mutex, OnceLock, PoisonError},
+    sync::{Arc, Mutex, PoisonError},
 };
 
 use aws_lc_rs::digest::{SHA256, digest};
-use flashdns_core::DnsName;
+use flashdns_core::{DnsName, secondary::SecondaryTree};
 use hearth_service::format::{Format, VersionError};
+use iam_client::Subject;
+use imbl::OrdMap;
 use serde::{Deserialize, Serialize};
 use tokio::sync::{Notify, watch};
 
+use super::{maps, policy::Policy};
+use crate::model::ZoneOptions;
+
+pub(crate) const ONWARD_PREFIX: &str = "/flashdns/v1/onward/";
 /// Definitions begin with this.
 pub(crate) const PREFIX: &str = "/flashdns/v1/secondary/";
 /// Version of [`StoredSecondary`] that is written. A reader refuses a newer one.
 const VERSION: u32 = 1;
 const FORMAT: Format = Format::new("the secondary zone", VERSION);
 /// Zones that are copied.
-pub const MAX_ZONES: usize = 1000;
+pub const MAX_ZONES: usize = 100_000;
 
 /// Where a zone is kept.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -40,14 +46,39 @@ pub struct SecondaryConfig {
     pub catalog: Option<DnsName>,
 }
 
-pub type SecondaryConfigs = BTreeMap<DnsName, SecondaryConfig>;
+/// Who may transfer a secondary zone from this server, and who gets a NOTIFY.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Onward {
+    pub options: ZoneOptions,
+    /// Owners of the keys that `options` names.
+    pub key_owners: Vec<Subject>,
+}
 
-/// The zones to be copied.
+/// What Chainfire holds about secondary zones.
 #[derive(Clone, Debug, Default)]
-pub struct DesiredZones {
-    pub zones: SecondaryConfigs,
-    /// Every catalog has said which others there are.
-    pub(crate) is_whole: bool,
+pub(crate) struct Settings {
+    pub(crate) zones: OrdMap<DnsName, SecondaryConfig>,
+    pub(crate) onward: OrdMap<DnsName, Arc<Onward>>,
+}
+
+impl Settings {
+    /// Takes an entry, or (`None`) its deletion. One that cannot be read counts as absent.
+    pub(crate) fn set(&mut self, key: &[u8], entry: Option<(&[u8], i64)>) -> Result<(), SecondaryError> {
+        if let Some(zone) = zone_after(ONWARD_PREFIX, key) {
+            self.onward.remove(&zone);
+            if let Some((value, _)) = entry {
+                self.onward.insert(zone, Arc::new(serde_json::from_slice(value)?));
+            }
+            return Ok(());
+        }
+        let zone = zone_after(PREFIX, key).ok_or(SecondaryError::Name)?;
+        self.zones.remove(&zone);
+        if let Some((value, revision)) = entry {
+            self.zones.insert(zone, SecondaryConfig::parse(value, revision)?);
+        }
+        Ok(())
+    }
 }
 
 #[derive(Serialize, Deserialize)]
@@ -71,19 +102,26 @@ pub enum SecondaryError {
     Version(#[from] VersionError),
     #[error("invalid key name")]
     Key(#[from] flashdns_core::name::NameError),
-    #[error("the zone overlaps a primary zone")]
-    Overlap,
 }
 
 pub fn key(zone: &DnsName) -> String {
     format!("{PREFIX}{zone}")
 }
 
-/// The zone of a definition's key.
-pub(crate) fn parse_key(key: &[u8]) -> Option<DnsName> {
-    let text = std::str::from_utf8(key).ok()?;
-    let zone: DnsName = text.strip_prefix(PREFIX)?.parse().ok()?;
-    (self::key(&zone) == text).then_some(zone)
+pub fn onward_key(zone: &DnsName) -> String {
+    format!("{ONWARD_PREFIX}{zone}")
+}
+
+/// Whether a key is one of the [`Settings`].
+pub(crate) fn is_key(key: &[u8]) -> bool {
+    key.starts_with(PREFIX.as_bytes()) || key.starts_with(ONWARD_PREFIX.as_bytes())
+}
+
+fn zone_after(prefix: &str, key: &[u8]) -> Option<DnsName> {
+    let text = std::str::from_utf8(key).ok()?.strip_prefix(prefix)?;
+    text.parse()
+        .ok()
+        .filter(|zone: &DnsName| zone.to_string() == text)
 }
 
 impl SecondaryConfig {
@@ -130,29 +168,26 @@ pub struct Status {
     pub refreshed_s: Option<u64>,
     /// Why none does now.
     pub problem: Option<String>,
+    /// Why a catalog's list of members cannot be used.
+    pub catalog_problem: Option<String>,
 }
 
-/// A zone that is looked after.
+/// The link to the task that refreshes a zone. It lasts from the zone's creation to its deletion.
 #[derive(Debug)]
-pub struct SecondaryZone {
-    pub definition: SecondaryConfig,
+pub struct Refresh {
     status: Mutex<Status>,
-    /// There may be something new.
+    /// Makes the task check the primaries.
     pub wake: Notify,
-    /// Nobody wants it any more, or it is kept elsewhere now.
-    pub(crate) over: watch::Sender<bool>,
-    /// The same zone with changed settings. Set before `over`.
-    pub(crate) successor: OnceLock<Arc<SecondaryZone>>,
+    /// The current settings; `None`: the zone is deleted.
+    pub(crate) config: watch::Sender<Option<SecondaryConfig>>,
 }
 
-impl SecondaryZone {
-    pub fn new(definition: SecondaryConfig) -> Self {
+impl Refresh {
+    pub(crate) fn new() -> Self {
         Self {
-            definition,
             status: Mutex::default(),
             wake: Notify::new(),
-            over: watch::Sender::new(false),
-            successor: OnceLock::new(),
+            config: watch::Sender::new(None),
         }
     }
 
@@ -165,8 +200,107 @@ impl SecondaryZone {
     }
 }
 
-/// All zones that are looked after.
-pub type SecondaryZones = BTreeMap<DnsName, Arc<SecondaryZone>>;
+/// The node of each zone in a catalog.
+pub(crate) type Members = OrdMap<DnsName, DnsName>;
+
+/// New records of a zone, for the state task.
+#[derive(Debug)]
+pub struct Refreshed {
+    pub(crate) refresh: Arc<Refresh>,
+    pub(crate) records: Arc<SecondaryTree>,
+    /// What a catalog lists; `None`: the same as before.
+    pub(crate) members: Option<Members>,
+}
+
+/// One version of a secondary zone.
+#[derive(Debug)]
+pub struct SecondaryZone {
+    pub name: DnsName,
+    pub definition: SecondaryConfig,
+    pub onward: Arc<Onward>,
+    pub records: Arc<SecondaryTree>,
+    pub refresh: Arc<Refresh>,
+    pub(super) sorted: std::sync::OnceLock<Vec<Box<str>>>,
+}
+
+/// A version never changes, so it equals only itself.
+impl PartialEq for SecondaryZone {
+    fn eq(&self, other: &Self) -> bool {
+        std::ptr::eq(self, other)
+    }
+}
+
+impl SecondaryZone {
+    pub(crate) fn policy(&self) -> Policy<'_> {
+        Policy {
+            options: &self.onward.options,
+            key_owners: &self.onward.key_owners,
+        }
+    }
+
+    /// All names in the order of their text.
+    pub fn sorted_names(&self) -> &[Box<str>] {
+        self.sorted.get_or_init(|| {
+            let names = self.records.tree().names_within(&self.name);
+            let mut names: Vec<Box<str>> = names.iter().map(|name| name.to_string().into()).collect();
+            names.sort_unstable();
+            names
+        })
+    }
+}
+
+/// Why a zone is not transferred although it is configured, or listed in a catalog.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum Exclusion {
+    #[error("it is the root, or has the name of a built-in zone")]
+    Reserved,
+    #[error("it lies in the built-in zone `{0}`; create it as a secondary zone of its own to allow that")]
+    InsideBuiltIn(DnsName),
+    #[error("the limit of secondary zones is reached")]
+    Limit,
+    #[error("a primary zone has its name")]
+    Primary,
+    #[error("it is transferred as a member of `{0}`")]
+    OtherCatalog(DnsName),
+}
+
+/// All secondary zones. Clones share what has not changed.
+#[derive(Clone, Debug, Default)]
+pub struct SecondaryZones {
+    /// By [`DnsName::sort_key`].
+    pub(crate) by_name: OrdMap<Vec<u8>, Arc<SecondaryZone>>,
+    /// The zones that are left out, each with the catalog that lists it, or else with its own name.
+    pub excluded: OrdMap<DnsName, Vec<(DnsName, Exclusion)>>,
+    /// The state is loaded, and the members of every catalog are known.
+    pub(crate) is_complete: bool,
+    /// Names in all zones.
+    pub(crate) names: usize,
+}
+
+impl SecondaryZones {
+    pub fn get(&self, name: &DnsName) -> Option<&Arc<SecondaryZone>> {
+        self.by_name.get(&name.sort_key())
+    }
+
+    pub fn count(&self) -> usize {
+        self.by_name.len()
+    }
+
+    pub fn iter(&self) -> impl Iterator<Item = &Arc<SecondaryZone>> {
+        self.by_name.values()
+    }
+
+    /// The zones at or below a name.
+    pub fn within(&self, name: &DnsName) -> impl Iterator<Item = &Arc<SecondaryZone>> {
+        maps::with_prefix(&self.by_name, name.sort_key())
+    }
+
+    /// The closest zone at or above a name.
+    pub fn enclosing(&self, name: &DnsName) -> Option<&Arc<SecondaryZone>> {
+        let first = (self.count() > 0).then(|| name.clone());
+        std::iter::successors(first, DnsName::parent).find_map(|apex| self.get(&apex))
+    }
+}
 
 #[cfg(test)]
 mod tests {
@@ -202,8 +336,8 @@ mod tests {
             definition
         );
         let zone: DnsName = "a\\/b.example".parse().unwrap();
-        assert_eq!(parse_key(key(&zone).as_bytes()), Some(zone));
-        assert_eq!(parse_key(b"/flashdns/v1/secondary/A.example."), None);
+        assert_eq!(zone_after(PREFIX, key(&zone).as_bytes()), Some(zone));
+        assert_eq!(zone_after(PREFIX, b"/flashdns/v1/secondary/A.example."), None);
     }
 
     #[test]

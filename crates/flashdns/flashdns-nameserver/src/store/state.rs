@@ -20,10 +20,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use flashdns_core::{
-    Catalog, CopyRows, DnsName, Host, RrSet, Rtype, Snapshot, incoming, journal::Journal, primary::Primaries,
-    serial,
-};
+use flashdns_core::{Catalog, DnsName, Host, RrSet, Rtype, Snapshot, journal::Journal, serial};
 use hearth_seal::Sealer;
 use hearth_service::tasks::chain;
 use plasmavmc_dns::{
@@ -45,7 +42,8 @@ use crate::{
         persist::Saved,
         primary::{self, PrimaryZones},
         record::{self, RecordError},
-        secondary::{self, DesiredZones, MAX_ZONES, SecondaryConfig, SecondaryConfigs, SecondaryError},
+        secondary::{self, Refreshed, SecondaryError, SecondaryZones},
+        zone_table::ZoneTable,
     },
     zones::ZoneError,
 };
@@ -92,15 +90,6 @@ impl Change {
     }
 }
 
-/// A copy of a zone that is kept elsewhere.
-#[derive(Debug)]
-pub enum SecondaryData {
-    /// What a primary sent: the zone, or what changed in it.
-    Transferred(incoming::ZoneCopy),
-    /// What this server had before it was started.
-    Loaded(CopyRows),
-}
-
 #[derive(Debug)]
 pub struct State {
     zones: Arc<Zones>,
@@ -109,12 +98,9 @@ pub struct State {
     catalog: Catalog,
     primaries: PrimaryZones,
     primaries_changed: bool,
-    /// The primary zones as queries find them.
-    served_primaries: Arc<Primaries>,
+    table: ZoneTable,
     /// Names below a label that could be a project's, which the domain holds.
     common: BTreeSet<DnsName>,
-    /// Rises whenever a copy of a zone comes, changes or goes.
-    copies_version: u64,
     entries: Entries,
     cluster: u64,
     /// The serial as a revision: never falls while the cluster stays the same.
@@ -129,13 +115,7 @@ pub struct State {
     keys: Keyring,
     keys_changed: bool,
     secrets: Option<Secrets>,
-    /// Zones that are kept elsewhere, as somebody asked for them.
-    secondaries: SecondaryConfigs,
-    /// Zones that catalogs among these list, by catalog.
-    members: BTreeMap<DnsName, SecondaryConfigs>,
-    /// Of both, those that are copied.
-    wanted: SecondaryConfigs,
-    secondaries_changed: bool,
+    secondaries: secondary::Settings,
     journal: Arc<Mutex<Journal>>,
     /// The serial moved without a change that was seen.
     jumped: bool,
@@ -217,13 +197,12 @@ impl State {
             unsignable: BTreeSet::new(),
             unread: None,
             domain_prefix: record::zone_prefix(&zones.domain),
+            table: ZoneTable::new(zones.clone()),
             zones,
             catalog,
             primaries: PrimaryZones::default(),
             primaries_changed: true,
-            served_primaries: Arc::default(),
             common: BTreeSet::new(),
-            copies_version: 0,
             entries: Entries::default(),
             cluster: 0,
             serial_revision: 0,
@@ -235,10 +214,7 @@ impl State {
             keys: Keyring::new(),
             keys_changed: false,
             secrets: None,
-            secondaries: SecondaryConfigs::new(),
-            members: BTreeMap::new(),
-            wanted: SecondaryConfigs::new(),
-            secondaries_changed: true,
+            secondaries: secondary::Settings::default(),
             journal: Arc::default(),
             jumped: false,
             unsettled: false,
@@ -261,127 +237,14 @@ impl State {
         self.secrets.take()
     }
 
-    /// The zones to be copied, when they changed since the last look. Copies that nobody wants any more go.
-    pub(crate) fn take_secondaries(&mut self) -> Option<DesiredZones> {
-        let is_member_promoted =
-            self.primaries_changed && !self.members.is_empty() && self.find_wanted() != self.wanted;
-        if !std::mem::take(&mut self.secondaries_changed) && !is_member_promoted {
-            return None;
-        }
-        self.wanted = self.find_wanted();
-        for copy in self.catalog.copies() {
-            if !self.wanted.contains_key(&copy) {
-                self.remove_copy(&copy);
-            }
-        }
-        let mut catalogs = self.secondaries.iter().filter(|(_, asked)| asked.is_catalog);
-        Some(DesiredZones {
-            is_whole: catalogs.all(|(zone, _)| self.members.contains_key(zone)),
-            zones: self.wanted.clone(),
-        })
+    /// Makes the next snapshot serve the current primary and secondary zones. Returns the latter.
+    pub(crate) fn resolve_zones(&mut self) -> &SecondaryZones {
+        self.table.update(&self.primaries, &self.secondaries);
+        &self.table.secondaries
     }
 
-    fn find_wanted(&self) -> SecondaryConfigs {
-        let mut all = self.secondaries.clone();
-        // A promoted member stays a primary zone although its catalog still lists it.
-        let approved = self
-            .primaries
-            .iter()
-            .filter(|zone| !zone.is_private() && zone.options().approved);
-        let promoted: BTreeSet<&DnsName> = approved.map(|zone| &zone.head.name).collect();
-        for (zone, definition) in self
-            .members
-            .values()
-            .flatten()
-            .filter(|(zone, _)| !promoted.contains(zone))
-        {
-            // Who asked for a zone by its name said where it is: a catalog brings neither that one nor one around it.
-            let is_asked = || self.secondaries.keys().any(|asked| asked.is_within(zone));
-            if all.len() < MAX_ZONES && !all.contains_key(zone) && !is_asked() {
-                let mut member = definition.clone();
-                if let Some(catalog) = definition
-                    .catalog
-                    .as_ref()
-                    .and_then(|name| self.secondaries.get(name))
-                {
-                    (member.primaries, member.key) = (catalog.primaries.clone(), catalog.key.clone());
-                }
-                all.insert(zone.clone(), member);
-            }
-        }
-        // Of zones within one another the topmost is copied, whichever came first: so all servers do the same.
-        let is_top = |zone: &DnsName| {
-            let mut above = std::iter::successors(zone.parent(), DnsName::parent);
-            !above.any(|above| all.contains_key(&above))
-        };
-        let top = all.iter().filter(|(zone, _)| is_top(zone));
-        top.map(|(zone, definition)| (zone.clone(), definition.clone()))
-            .collect()
-    }
-
-    /// Puts a zone's copy in place, or the changes to it, or (`None`) takes it away. `false`: nobody wants it; `since` tells which
-    /// settings it was transferred with.
-    pub(crate) fn set_copy(&mut self, zone: &DnsName, since: i64, copy: Option<SecondaryData>) -> bool {
-        let wanted = self.wanted.get(zone).filter(|wanted| wanted.since == since);
-        let Some(wanted) = wanted.cloned() else {
-            return false;
-        };
-        let Some(copy) = copy else {
-            self.remove_copy(zone);
-            return true;
-        };
-        self.copies_version += 1;
-        let done = match copy {
-            SecondaryData::Transferred(copy) => self.catalog.set_copy(zone, copy),
-            SecondaryData::Loaded(copy) => self.catalog.put_copy(zone, &copy),
-        };
-        if let Err(error) = &done {
-            tracing::error!(%zone, %error, "the secondary zone's data is unusable");
-        }
-        if wanted.is_catalog {
-            self.follow_catalog(zone, &wanted);
-        }
-        done.is_ok()
-    }
-
-    /// Takes over which zones a catalog lists.
-    fn follow_catalog(&mut self, catalog: &DnsName, definition: &SecondaryConfig) {
-        let Some(copy) = self.catalog.copy(catalog) else {
-            return;
-        };
-        let listed = match incoming::members(catalog, &copy) {
-            Ok(listed) => listed,
-            Err(error) => {
-                tracing::error!(%catalog, %error, "cannot process the catalog zone; keeping its previous members");
-                return;
-            }
-        };
-        let is_elsewhere = |zone: &DnsName| {
-            self.zones.overlap(zone).is_none() && !zone.is_within(catalog) && !catalog.is_within(zone)
-        };
-        let members = listed.into_iter().filter(|(zone, _)| is_elsewhere(zone));
-        let members: SecondaryConfigs = members
-            .map(|(zone, node)| (zone, definition.member(catalog, &node)))
-            .collect();
-        self.secondaries_changed |= self.members.get(catalog) != Some(&members);
-        self.members.insert(catalog.clone(), members);
-    }
-
-    /// Takes a copy away. Reverse names of VMs that it hid come back.
-    fn remove_copy(&mut self, zone: &DnsName) {
-        self.copies_version += 1;
-        self.catalog.remove_copy(zone);
-        if !zone.is_reverse() {
-            return;
-        }
-        let vms: Vec<Entry> = self.entries.within(names::PREFIX.as_bytes()).collect();
-        self.catalog.note_changes(false);
-        for Entry { key, value, .. } in vms {
-            self.withdraw(&key);
-            // What cannot be read was reported when it came.
-            let _ = self.take(&key, &value);
-        }
-        self.catalog.note_changes(true);
+    pub(crate) fn install(&mut self, refreshed: Refreshed) {
+        self.table.install(refreshed);
     }
 
     /// Whether the serial was told without a change that it should have had.
@@ -441,7 +304,7 @@ impl State {
     pub(crate) fn snapshot(&self) -> Snapshot {
         let revision = u64::try_from(self.serial_revision).unwrap_or(0);
         let snapshot = self.catalog.snapshot(serial::from_revision(revision));
-        snapshot.with_primaries(self.served_primaries.clone())
+        snapshot.with_primaries(Arc::new(self.table.served.clone()))
     }
 
     /// The mark that has to be written for other servers to come to our serial.
@@ -511,7 +374,7 @@ impl State {
     }
 
     /// What the store held at a revision, as a state of its own. The changes since then are for it; then it
-    /// [replaces](Self::replace) this one. Both share the names that they have in common, and the copies of zones.
+    /// [replaces](Self::replace) this one. Both share the names that they have in common.
     pub(crate) fn anew(&self, cluster: u64, revision: i64, entries: Entries) -> Self {
         let is_same_cluster = self.cluster == cluster;
         if self.cluster != 0 && !is_same_cluster {
@@ -522,7 +385,6 @@ impl State {
             revision,
             keys_changed: true,
             unread: Some(BTreeMap::new()),
-            copies_version: self.copies_version,
             primaries: self.primaries.clone(),
             common: self.common.clone(),
             ..Self::around(
@@ -536,6 +398,7 @@ impl State {
         next.catalog.note_changes(false);
         let is_same = next.turn(&self.entries, &entries);
         next.entries = entries;
+        next.primaries.hosts_revision = revision;
         next.load_primaries();
         // What was told here before that revision, and is now known from here only.
         let told = self.serial_revision;
@@ -584,41 +447,12 @@ impl State {
             }
         }
         next.count_unsignable();
-        let catalogs = self.members.iter();
-        let same = catalogs.filter(|(zone, _)| {
-            next.secondaries
-                .get(*zone)
-                .is_some_and(|config| config.is_catalog)
-        });
-        next.members = same
-            .map(|(zone, members)| (zone.clone(), members.clone()))
-            .collect();
-        next.wanted = next.find_wanted();
-        next.take_copies(self);
+        std::mem::swap(&mut next.table, &mut self.table);
         // Others hold this journal.
         let journal = std::mem::take(&mut *lock(&next.journal));
         *lock(&self.journal) = journal;
         next.journal = self.journal.clone();
         *self = next;
-    }
-
-    /// Sees to it that it has those copies of the state before that are still wanted, and no others.
-    fn take_copies(&mut self, before: &Self) {
-        let is_current = self.copies_version == before.copies_version;
-        for zone in self.catalog.copies() {
-            if !is_current || !self.wanted.contains_key(&zone) {
-                self.remove_copy(&zone);
-            }
-        }
-        if is_current {
-            return;
-        }
-        let snapshot = before.catalog.snapshot(0);
-        for (zone, definition) in &self.wanted.clone() {
-            if let Some(copy) = CopyRows::of(&snapshot, zone) {
-                self.set_copy(zone, definition.since, Some(SecondaryData::Loaded(copy)));
-            }
-        }
     }
 
     /// Notes what changed at one revision, for incremental transfers.
@@ -648,6 +482,10 @@ impl State {
                 before = self.serial_revision;
             }
             step = Some(at);
+            let (Change::Put(Entry { key, .. }) | Change::Delete { key, .. }) = &change;
+            if Source::of(key) == Some(Source::Names) {
+                (self.primaries.hosts_revision, self.primaries_changed) = (at, true);
+            }
             match change {
                 Change::Put(entry) => {
                     self.put(&entry);
@@ -697,8 +535,8 @@ impl State {
             (Ok(()), mod_revision)
         } else if key.starts_with(dnssec::PREFIX.as_bytes()) {
             (self.take_signing(key, value), mod_revision)
-        } else if key.starts_with(secondary::PREFIX.as_bytes()) {
-            let taken = self.take_secondary(key, value, mod_revision);
+        } else if secondary::is_key(key) {
+            let taken = self.secondaries.set(key, Some((value, mod_revision)));
             (taken.map_err(EntryError::from), mod_revision)
         } else if primary::is_key(key) {
             // A head is loaded once its runs are among the entries.
@@ -805,37 +643,8 @@ impl State {
         error.map_or(Ok(()), |error| Err(error.into()))
     }
 
-    fn take_secondary(&mut self, key: &[u8], value: &[u8], revision: i64) -> Result<(), SecondaryError> {
-        let zone = secondary::parse_key(key).ok_or(SecondaryError::Name)?;
-        self.secondaries_changed = true;
-        // One that cannot be read is one that is not there.
-        let members = self.members.remove(&zone);
-        self.drop_secondary(&zone);
-        let definition = SecondaryConfig::parse(value, revision)?;
-        if self.zones.overlap(&zone).is_some() {
-            return Err(SecondaryError::Overlap);
-        }
-        if let Some(members) = members.filter(|_| definition.is_catalog) {
-            self.members.insert(zone.clone(), members);
-        }
-        self.secondaries.insert(zone, definition);
-        Ok(())
-    }
-
-    /// Forgets a zone that is kept elsewhere, and those that it lists.
-    fn drop_secondary(&mut self, zone: &DnsName) {
-        if self.secondaries.remove(zone).is_some() {
-            self.secondaries_changed = true;
-            self.members.remove(zone);
-        }
-    }
-
     fn count_unsignable(&self) {
-        let count = self
-            .primaries
-            .iter()
-            .filter(|zone| zone.unsignable.is_some())
-            .count();
+        let count = self.primaries.total.unsignable;
         let count = i64::try_from(count + self.unsignable.len()).unwrap_or(i64::MAX);
         self.metrics.unsignable.set(count);
     }
@@ -900,11 +709,12 @@ impl State {
             return;
         }
         if let Some(id) = primary::parse_head_key(key) {
-            self.primaries_changed |= self.primaries.by_id.remove(id).is_some();
+            self.remove_primary(id);
             return;
         }
-        if let Some(zone) = secondary::parse_key(key) {
-            self.drop_secondary(&zone);
+        if secondary::is_key(key) {
+            // An invalid key was reported when it came.
+            let _ = self.secondaries.set(key, None);
             return;
         }
         if let Some(zone) = dnssec::parse_key(key) {
@@ -989,6 +799,7 @@ mod tests {
             reverse: vec!["77.10.in-addr.arpa".parse().unwrap()],
             servers: vec!["127.0.0.1".parse().unwrap()],
             catalog: None,
+            includes_primaries: false,
         };
         State::new(Arc::new(zones), Metrics::default(), None).unwrap()
     }
@@ -1047,30 +858,6 @@ mod tests {
     }
 
     #[test]
-    fn a_catalog_takes_the_place_of_no_zone_that_was_asked_for() {
-        let mut state = state();
-        let name = |text: &str| -> DnsName { text.parse().unwrap() };
-        let definition = |since| SecondaryConfig {
-            since,
-            primaries: Vec::new(),
-            key: None,
-            is_catalog: false,
-            catalog: None,
-        };
-        state.secondaries.insert(name("office.example"), definition(1));
-        let listed = ["example", "office.example", "shop.test", "a.shop.test"];
-        let listed = listed.map(|zone| (name(zone), definition(2)));
-        state
-            .members
-            .insert(name("catalog.test"), SecondaryConfigs::from(listed));
-        let expected = [
-            (name("office.example"), definition(1)),
-            (name("shop.test"), definition(2)),
-        ];
-        assert_eq!(state.find_wanted(), SecondaryConfigs::from(expected));
-    }
-
-    #[test]
     fn a_new_list_keeps_the_copies_that_are_still_wanted_as_they_are_last() {
         let zone: DnsName = "office.example".parse().unwrap();
         let asked = |mod_revision| Entry {
@@ -1079,12 +866,17 @@ mod tests {
             mod_revision,
         };
         let send = |state: &mut State, serial| {
-            let copy = incoming::ZoneCopy {
+            let copy = flashdns_core::incoming::ZoneCopy {
                 soa: state.zones.settings(&zone).unwrap().soa(serial).unwrap(),
                 names: flashdns_core::NameRows::default(),
                 is_whole: true,
             };
-            assert!(state.set_copy(&zone, 5, Some(SecondaryData::Transferred(copy))));
+            let known = state.resolve_zones().get(&zone).unwrap().clone();
+            state.install(Refreshed {
+                refresh: known.refresh.clone(),
+                records: Arc::new(known.records.apply(&copy)),
+                members: None,
+            });
         };
         // When the listed zone was last changed, what is sent while the list catches up, and what is served then.
         for (made, meanwhile, served) in [
@@ -1101,7 +893,10 @@ mod tests {
             meanwhile.into_iter().for_each(|serial| send(&mut state, serial));
             state.replace(next);
             assert_eq!(
-                state.snapshot().copy_serial(&zone),
+                state
+                    .resolve_zones()
+                    .get(&zone)
+                    .and_then(|zone| zone.records.serial()),
                 served,
                 "{made:?} {meanwhile:?}"
             );

@@ -22,8 +22,8 @@ use crate::{
         keys::Keyring,
         parse_cache, persist,
         primary::PrimaryZones,
-        secondary::DesiredZones,
-        state::{Change, NamePage, SecondaryData, Source, State},
+        secondary::{Refreshed, SecondaryZones},
+        state::{Change, NamePage, Source, State},
     },
 };
 
@@ -69,13 +69,10 @@ pub enum Event {
         keys: Vec<String>,
         reply: oneshot::Sender<Vec<Option<bytes::Bytes>>>,
     },
-    /// A zone that is kept elsewhere was copied: its records, or those that changed; none: the copy is too old. The reply
-    /// comes when it is answered from; `false`: nobody wants the zone.
-    Copied {
-        zone: DnsName,
-        since: i64,
-        copy: Option<SecondaryData>,
-        reply: oneshot::Sender<bool>,
+    /// A secondary zone has new records, or has expired. The reply comes when that is served.
+    Refreshed {
+        zone: Refreshed,
+        reply: oneshot::Sender<()>,
     },
     /// The API wants to know when a revision of our own records is served here.
     Served {
@@ -98,7 +95,9 @@ pub struct StateTask {
     pub keys: Arc<ArcSwap<Keyring>>,
     pub primaries: Arc<ArcSwap<PrimaryZones>>,
     pub cookies: cookies::SharedSecrets,
-    pub secondaries: watch::Sender<Option<DesiredZones>>,
+    pub secondaries: Arc<ArcSwap<SecondaryZones>>,
+    /// Moves with every snapshot.
+    pub snapshots: watch::Sender<()>,
     pub live: [bool; 2],
     pub waiters: Vec<(i64, oneshot::Sender<()>)>,
 }
@@ -189,15 +188,10 @@ impl StateTask {
                 let _ = reply.send(self.state.values(&keys));
                 return false;
             }
-            Event::Copied {
-                zone,
-                since,
-                copy,
-                reply,
-            } => {
-                let is_wanted = self.state.set_copy(&zone, since, copy);
+            Event::Refreshed { zone, reply } => {
+                self.state.install(zone);
                 self.publish();
-                let _ = reply.send(is_wanted);
+                let _ = reply.send(());
                 return false;
             }
             Event::Served { revision, reply } => {
@@ -225,25 +219,19 @@ impl StateTask {
         if let Some(secrets) = self.state.take_secrets() {
             self.cookies.store(Arc::new(secrets));
         }
-        if let Some(secondaries) = self.state.take_secondaries() {
-            self.secondaries.send_replace(Some(secondaries));
-        }
         if let Some(primaries) = self.state.take_primaries() {
             self.primaries.store(Arc::new(primaries));
         }
+        self.secondaries
+            .store(Arc::new(self.state.resolve_zones().clone()));
         let snapshot = self.state.snapshot();
         let serial = snapshot.serial();
         self.metrics.serial.set(snapshot.serial().into());
-        let names = snapshot.names()
-            + self
-                .primaries
-                .load()
-                .iter()
-                .map(|zone| zone.name_count())
-                .sum::<usize>();
+        let names = snapshot.names() + self.primaries.load().total.names + self.secondaries.load().names;
         self.metrics.names.set(i64::try_from(names).unwrap_or(i64::MAX));
         self.metrics.batches.inc();
         self.published.store(Arc::new(snapshot));
+        self.snapshots.send_replace(());
         self.health.ready();
         self.serial
             .send_if_modified(|told| std::mem::replace(told, serial) != serial);

@@ -1,27 +1,30 @@
 //! Inbound zone transfers: queries a zone's primaries over TCP for the SOA, then for the changes.
 
-use std::{cmp::Ordering, io, net::SocketAddr, sync::Arc, time::Duration};
+use std::{io, net::SocketAddr, sync::Arc, time::Duration};
 
 use flashdns_core::{
-    DnsName, Snapshot,
-    incoming::{self, Incoming, IncomingError, Query, ZoneCopy},
+    DnsName,
+    incoming::{self, Incoming, IncomingError, Query},
+    secondary::SecondaryTree,
     serial,
     tsig::{self, Replies, ReplyError, Signer},
 };
-use hearth_service::tasks::chain;
+use futures::{StreamExt, stream::FuturesUnordered};
+use hearth_service::{clock::now_s, tasks::chain};
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
-    net::TcpStream,
-    time::timeout,
+    net::{TcpSocket, TcpStream},
+    sync::{Notify, OwnedSemaphorePermit, SemaphorePermit},
+    time::{Instant, sleep, timeout, timeout_at},
 };
 
-use crate::store::secondary::SecondaryConfig;
-use hearth_service::clock::now_s;
+use super::remotes::{Remote, Route};
+use crate::{context::ServerContext, store::secondary::SecondaryConfig};
 
-use crate::context::ServerContext;
-
-/// Longest that the making of a connection may take.
-const CONNECT: Duration = Duration::from_secs(5);
+/// Longest wait for a connection and the SOA.
+const PROBE: Duration = Duration::from_secs(10);
+/// How long a primary has before the next one is asked as well.
+const HEAD_START: Duration = Duration::from_millis(250);
 /// Longest wait for one message.
 const REPLY: Duration = Duration::from_secs(30);
 /// Longest that all of it may take at one primary. Who sends a little now and then would else never end: the copy would
@@ -47,8 +50,6 @@ pub(super) enum TransferError {
     Key(DnsName),
     #[error("cannot read the transferred zone")]
     Read(#[source] tokio::task::JoinError),
-    #[error("the zone was deleted, or its SOA is invalid")]
-    Unwanted,
     #[error(
         "{0} has the serial {1}, which is older than the copy's {2}; raise it, or delete the zone and create it again"
     )]
@@ -57,76 +58,224 @@ pub(super) enum TransferError {
     Nobody,
 }
 
-/// What is new at a primary; `None`: nothing is, at any. One that is behind must not hide what another has. The error is the last
-/// primary's, when none is of use. `in_full`: the zone is transferred even at the same serial.
-pub(super) async fn any(
-    shared: &ServerContext,
-    zone: &DnsName,
-    definition: &SecondaryConfig,
-    in_full: bool,
-) -> Result<Option<ZoneCopy>, TransferError> {
-    let key = match &definition.key {
-        Some(name) => {
-            let known = shared.keys.load().get(name).map(|known| known.key.clone());
-            Some(known.ok_or_else(|| TransferError::Key(name.clone()))?)
-        }
-        None => None,
-    };
-    let (mut last, mut is_current) = (TransferError::Nobody, false);
-    for &primary in &definition.primaries {
-        let asked = Asked {
-            primary,
-            zone,
-            key: key.as_ref(),
-            snapshot: Snapshot::clone(&shared.published.load()),
-        };
-        let news = timeout(LOOK, asked.news(in_full)).await;
-        match news.unwrap_or(Err(TransferError::Slow(primary))) {
-            Ok(Some(news)) => return Ok(Some(news)),
-            Ok(None) => is_current = true,
-            Err(error) => last = error,
-        }
-    }
-    if is_current { Ok(None) } else { Err(last) }
+/// Which serial of a primary is worth a transfer.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Accept {
+    Newer,
+    /// The settings have changed, so the primaries may have other records under the same serial.
+    SameOrNewer,
+    /// A catalog lists the zone under a new label, which makes it another zone (RFC 9432, 5.4).
+    Any,
 }
 
-/// A primary, and what is here already.
+/// A zone after a transfer.
+pub(super) struct Transferred {
+    pub(super) records: SecondaryTree,
+    pub(super) is_whole: bool,
+}
+
+/// One check of a zone's primaries.
+pub(super) struct Check<'a> {
+    pub(super) shared: &'a ServerContext,
+    pub(super) config: &'a SecondaryConfig,
+    pub(super) records: &'a Arc<SecondaryTree>,
+    pub(super) accept: Accept,
+    pub(super) wake: &'a Notify,
+    /// From then on, one primary's confirmation is enough.
+    pub(super) deadline: Instant,
+}
+
+impl Check<'_> {
+    /// Transfers the zone from the first primary that has something new. `None`: at least one has confirmed the copy, and none has
+    /// a newer one.
+    #[hearth_service::boxed]
+    pub(super) async fn run(&self) -> Result<Option<Transferred>, TransferError> {
+        let key = self.config.key.as_ref().map(|name| {
+            let known = self.shared.keys.load().get(name).map(|known| known.key.clone());
+            known.ok_or_else(|| TransferError::Key(name.clone()))
+        });
+        let key = key.transpose()?;
+        let mut candidates = Vec::new();
+        for &primary in &self.config.primaries {
+            let mut sources = self.shared.local_addresses.sources_for(primary).into_iter();
+            let mut route = || sources.next().map(|source| Route { primary, source });
+            candidates.extend(route().map(|first| (first, route())));
+        }
+        let mut round = Round {
+            candidates,
+            error: None,
+            is_confirmed: false,
+        };
+        while !round.candidates.is_empty() {
+            let Some((asked, session)) = self.find_newer(&mut round, key.as_ref()).await else {
+                continue;
+            };
+            let _slot = self.shared.remotes.transfers.acquire().await;
+            let fetched = timeout(LOOK, asked.fetch(session)).await;
+            match fetched.unwrap_or(Err(TransferError::Slow(asked.primary))) {
+                Ok(Some(new)) => return Ok(Some(new)),
+                other => round.finish(asked.route, other.map(drop)),
+            }
+        }
+        if round.is_confirmed {
+            Ok(None)
+        } else {
+            Err(round.error.unwrap_or(TransferError::Nobody))
+        }
+    }
+
+    /// Asks the remaining primaries for their serials, side by side.
+    async fn find_newer<'a>(
+        &'a self,
+        round: &mut Round,
+        key: Option<&'a Arc<tsig::Key>>,
+    ) -> Option<(Asked<'a>, Session)> {
+        let mut waiting = round.candidates.clone().into_iter();
+        let mut probes = FuturesUnordered::new();
+        loop {
+            if let Some((route, _)) = waiting.next() {
+                probes.push(async move { (route, self.probe(route, key).await) });
+            }
+            tokio::select! {
+                next = probes.next() => match next? {
+                    (_, Ok(Some(found))) => return Some(found),
+                    (route, other) => round.finish(route, other.map(drop)),
+                },
+                () = sleep(HEAD_START), if waiting.len() > 0 => {}
+                () = self.impatience(), if round.is_confirmed && waiting.len() == 0 => {
+                    round.candidates.clear();
+                    return None;
+                }
+            }
+        }
+    }
+
+    /// Ends when a silent primary's timeout would delay a NOTIFY, or let the zone expire.
+    async fn impatience(&self) {
+        sleep(HEAD_START).await;
+        if timeout_at(self.deadline, self.wake.notified()).await.is_ok() {
+            self.wake.notify_one();
+        }
+    }
+
+    /// `None`: the primary has nothing new.
+    async fn probe<'a>(
+        &'a self,
+        route: Route,
+        key: Option<&'a Arc<tsig::Key>>,
+    ) -> Result<Option<(Asked<'a>, Session)>, TransferError> {
+        let (remotes, primary) = (&self.shared.remotes, route.primary);
+        let remote = remotes.get(route);
+        let slot = remote.slots.clone().acquire_owned().await.ok();
+        if remotes.is_held_down(route) {
+            return Err(TransferError::Silent(primary));
+        }
+        let zone = &self.records.served().apex;
+        let asked = Asked {
+            check: self,
+            zone,
+            route,
+            primary,
+            key,
+            remote,
+            _slots: (slot, remotes.connections.acquire().await.ok()),
+        };
+        let started = Instant::now();
+        let Ok(found) = timeout(PROBE, Box::pin(asked.serial())).await else {
+            remotes.note_silence(route, &asked.remote, started);
+            return Err(TransferError::Silent(primary));
+        };
+        let (serial, session) = found?;
+        match (self.accept, self.records.serial()) {
+            (Accept::SameOrNewer, Some(have)) if serial::is_newer(have, serial) => {
+                Err(TransferError::Older(primary, serial, have))
+            }
+            (Accept::Newer, Some(have)) if !serial::is_newer(serial, have) => {
+                if serial != have {
+                    tracing::warn!(%zone, %primary, have, serial, "the primary's serial is older than ours; keeping the current data");
+                }
+                asked.remote.put_idle(session.stream);
+                Ok(None)
+            }
+            _ => Ok(Some((asked, session))),
+        }
+    }
+}
+
+/// The progress of a [`Check`].
+struct Round {
+    /// The route to each primary that is left, and the one to try if that fails.
+    candidates: Vec<(Route, Option<Route>)>,
+    error: Option<TransferError>,
+    is_confirmed: bool,
+}
+
+impl Round {
+    fn finish(&mut self, route: Route, result: Result<(), TransferError>) {
+        let position = self.candidates.iter().position(|(first, _)| *first == route);
+        let fallback = position.and_then(|at| self.candidates.remove(at).1);
+        match result {
+            Ok(()) => self.is_confirmed = true,
+            Err(error) => {
+                self.candidates.extend(fallback.map(|route| (route, None)));
+                self.error = Some(error);
+            }
+        }
+    }
+}
+
+/// A zone's turn at a primary.
 struct Asked<'a> {
-    primary: SocketAddr,
+    check: &'a Check<'a>,
     zone: &'a DnsName,
+    route: Route,
+    primary: SocketAddr,
     key: Option<&'a Arc<tsig::Key>>,
-    snapshot: Snapshot,
+    remote: Arc<Remote>,
+    _slots: (Option<OwnedSemaphorePermit>, Option<SemaphorePermit<'a>>),
 }
 
 impl Asked<'_> {
-    async fn news(&self, in_full: bool) -> Result<Option<ZoneCopy>, TransferError> {
-        let mut session = self.open().await?;
+    async fn serial(&self) -> Result<(u32, Session), TransferError> {
+        if let Some(stream) = self.remote.take_idle() {
+            match self.serial_on(Session::new(stream)).await {
+                // The primary has closed the connection meanwhile.
+                Err(TransferError::Broken(..)) => {}
+                other => return other,
+            }
+        }
+        self.serial_on(self.open().await?).await
+    }
+
+    async fn serial_on(&self, mut session: Session) -> Result<(u32, Session), TransferError> {
         session.send(self, Query::Soa).await?;
         let message = session.receive(self).await?;
         let serial = incoming::serial_of(self.zone, session.id, &message).map_err(|why| self.wrong(why))?;
-        let have = self.snapshot.copy_serial(self.zone);
-        if in_full && let Some(have) = have.filter(|have| serial::is_newer(*have, serial)) {
-            return Err(TransferError::Older(self.primary, serial, have));
-        }
-        if let Some(have) = have.filter(|_| !in_full) {
-            match serial::compare(have, serial) {
-                Some(Ordering::Less) => {}
-                Some(Ordering::Equal) => return Ok(None),
-                _ => {
-                    tracing::warn!(zone = %self.zone, primary = %self.primary, have, serial, "the primary's serial is older than ours; keeping the current data");
-                    return Ok(None);
-                }
-            }
-            match self.transfer(session, Query::Changes(have)).await {
-                // Also what was signed, or large, only for a while.
-                Err(error @ (TransferError::Reply(..) | TransferError::Broken(..))) => {
-                    tracing::debug!(zone = %self.zone, error = %chain(&error), "changes cannot be had: the whole zone is asked for");
-                }
-                other => return other,
-            }
-            session = self.open().await?;
-        }
-        self.transfer(session, Query::Whole).await
+        Ok((serial, session))
+    }
+
+    #[hearth_service::boxed]
+    async fn fetch(&self, session: Session) -> Result<Option<Transferred>, TransferError> {
+        let have = self
+            .check
+            .records
+            .serial()
+            .filter(|_| self.check.accept == Accept::Newer);
+        let error = match self
+            .transfer(session, have.map_or(Query::Whole, Query::Changes))
+            .await
+        {
+            Err(error @ TransferError::Broken(..)) => error,
+            Err(error @ TransferError::Reply(..)) if have.is_some() => error,
+            other => return other,
+        };
+        tracing::debug!(zone = %self.zone, error = %chain(&error), "requesting the whole zone on a new connection");
+        let opened = timeout(PROBE, self.open()).await;
+        self.transfer(
+            opened.map_err(|_| TransferError::Silent(self.primary))??,
+            Query::Whole,
+        )
+        .await
     }
 
     fn wrong(&self, why: IncomingError) -> TransferError {
@@ -134,18 +283,28 @@ impl Asked<'_> {
     }
 
     async fn open(&self) -> Result<Session, TransferError> {
-        let connected = timeout(CONNECT, TcpStream::connect(self.primary)).await;
-        let stream = connected
-            .map_err(|_| TransferError::Silent(self.primary))?
-            .map_err(|error| TransferError::Connect(self.primary, error))?;
-        Ok(Session {
-            stream,
-            id: [0; 2],
-            replies: None,
-        })
+        let connect = async {
+            let socket = if self.primary.is_ipv4() {
+                TcpSocket::new_v4()
+            } else {
+                TcpSocket::new_v6()
+            }?;
+            if let Some(source) = self.route.source {
+                socket.bind((source, 0).into())?;
+            }
+            socket.connect(self.primary).await
+        };
+        connect
+            .await
+            .map(Session::new)
+            .map_err(|error| TransferError::Connect(self.primary, error))
     }
 
-    async fn transfer(&self, mut session: Session, asked: Query) -> Result<Option<ZoneCopy>, TransferError> {
+    async fn transfer(
+        &self,
+        mut session: Session,
+        asked: Query,
+    ) -> Result<Option<Transferred>, TransferError> {
         session.send(self, asked).await?;
         let mut incoming = Incoming::new(self.zone.clone(), session.id, asked);
         loop {
@@ -161,9 +320,20 @@ impl Asked<'_> {
         {
             return Err(TransferError::Signature(self.primary, ReplyError::Unsigned));
         }
-        let snapshot = self.snapshot.clone();
-        let read = tokio::task::spawn_blocking(move || incoming.changes(&snapshot)).await;
-        read.map_err(TransferError::Read)?.map_err(|why| self.wrong(why))
+        let old = self.check.records.clone();
+        let apply = move || {
+            let changes = incoming.changes(old.tree())?;
+            Ok(changes.map(|changes| Transferred {
+                records: old.apply(&changes),
+                is_whole: changes.is_whole,
+            }))
+        };
+        let applied = tokio::task::spawn_blocking(apply)
+            .await
+            .map_err(TransferError::Read)?;
+        let new = applied.map_err(|why| self.wrong(why))?;
+        self.remote.put_idle(session.stream);
+        Ok(new)
     }
 }
 
@@ -176,6 +346,14 @@ struct Session {
 }
 
 impl Session {
+    fn new(stream: TcpStream) -> Self {
+        Self {
+            stream,
+            id: [0; 2],
+            replies: None,
+        }
+    }
+
     async fn send(&mut self, to: &Asked<'_>, asked: Query) -> Result<(), TransferError> {
         let broken = |error| TransferError::Broken(to.primary, error);
         aws_lc_rs::rand::fill(&mut self.id).map_err(|_| broken(io::Error::other("no randomness")))?;
@@ -194,6 +372,8 @@ impl Session {
 
     async fn receive(&mut self, from: &Asked<'_>) -> Result<Vec<u8>, TransferError> {
         let stream = &mut self.stream;
+        // A primary with Nagle's algorithm would wait 40 ms per zone for our delayed ACK.
+        let _ = socket2::SockRef::from(&*stream).set_tcp_quickack(true);
         let read = timeout(REPLY, async {
             let length = stream.read_u16().await?;
             let mut message = vec![0; length.into()];
@@ -204,6 +384,7 @@ impl Session {
             .await
             .map_err(|_| TransferError::Silent(from.primary))?
             .map_err(|error| TransferError::Broken(from.primary, error))?;
+        from.remote.note_response();
         let checked = self
             .replies
             .as_mut()

@@ -1,9 +1,11 @@
 //! Zone transfers (AXFR, IXFR) and NOTIFY, as a primary and as a secondary.
 
+mod files;
 pub(crate) mod inbound;
+pub mod local_address;
 pub mod notify;
+pub mod notify_queue;
 pub mod outbound;
-pub mod rejections;
+pub mod remotes;
 pub mod secondary;
 mod source;
-pub mod zone_notify;

@@ -1,166 +1,343 @@
-//! Sends NOTIFY (RFC 1996) to secondaries after a change, with one task per secondary.
+//! Decides who gets a NOTIFY (RFC 1996), for built-in, primary and secondary zones alike. `notify_queue` delivers it.
 //!
-//! An unanswered message is retried. Secondaries also poll at the SOA's refresh interval, so a lost NOTIFY only delays them.
+//! A secondary is notified when a zone's serial moves, and when it is added to the zone's targets.
 
 use std::{
-    collections::BTreeSet,
-    net::{Ipv4Addr, Ipv6Addr, SocketAddr},
+    collections::{BTreeMap, BTreeSet, HashMap, HashSet, VecDeque},
+    net::{IpAddr, SocketAddr},
     sync::Arc,
     time::Duration,
 };
 
-use flashdns_core::{DnsName, Snapshot, transfer, tsig};
-use hearth_service::SyncArc;
-use hearth_service::tasks::{TaskError, Tasks};
-use tokio::{
-    net::UdpSocket,
-    sync::watch,
-    time::{Instant, timeout_at},
+use flashdns_core::{DnsName, Rtype, Snapshot, name::wire_len, rr::ip_address, transfer, tsig};
+use futures::{StreamExt, stream::FuturesUnordered};
+use hearth_service::{
+    SyncArc,
+    tasks::{TaskError, Tasks},
+};
+use tokio::sync::{mpsc, watch};
+
+use super::notify_queue::{self, Notice};
+use crate::{
+    config::TransfersConfig,
+    context::ServerContext,
+    network::DNS_PORT,
+    store::{maps, policy::Policy, primary::PrimaryZones, secondary::SecondaryZones},
 };
 
-use crate::context::ServerContext;
+/// Requests to notify again that wait for their turn.
+pub const QUEUE: usize = 64;
+/// Changes within this time share one NOTIFY.
+const GATHER: Duration = Duration::from_millis(50);
+/// Zones whose name servers are resolved at once.
+const MAX_LOOKUPS: usize = 32;
+/// Name servers of one zone that are notified, and addresses of each.
+const MAX_NAMESERVERS: usize = 16;
+const MAX_ADDRESSES: usize = 4;
 
-/// Changes that come together are told together.
-pub(super) const GATHER: Duration = Duration::from_millis(50);
-/// Wait for answers to the first attempt; doubled for each further one.
-pub(super) const FIRST_WAIT: Duration = Duration::from_secs(1);
-pub(super) const ATTEMPTS: u32 = 5;
-/// Longest answer that is read.
-const MAX_ANSWER: usize = 512;
+/// A zone of any kind.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub enum ZoneId {
+    BuiltIn(DnsName),
+    Primary(String),
+    Secondary(DnsName),
+}
 
-/// Keeps one secondary told of all zones until the stop.
+type Key = Option<Arc<tsig::Key>>;
+
+/// Who is to be notified of a zone as it is now.
+struct Plan {
+    name: DnsName,
+    tree: Snapshot,
+    targets: BTreeMap<SocketAddr, Key>,
+    /// Set if the servers in the NS records are targets too.
+    nameservers: Option<Key>,
+    is_member: bool,
+}
+
+/// What a zone's targets were last sent.
+#[derive(Default)]
+struct Sent {
+    /// The serial, and the name of the key.
+    targets: BTreeMap<SocketAddr, (u32, Option<DnsName>)>,
+    /// The result of the last lookup.
+    nameservers: Vec<SocketAddr>,
+}
+
+struct Notifier {
+    shared: SyncArc<ServerContext>,
+    config: TransfersConfig,
+    tasks: Tasks,
+    primaries: Arc<PrimaryZones>,
+    secondaries: Arc<SecondaryZones>,
+    sent: HashMap<ZoneId, Sent>,
+}
+
+/// Runs until the stop. `requests` has zones to announce again.
 #[hearth_service::boxed]
 pub async fn run(
-    target: SocketAddr,
-    zones: Vec<DnsName>,
-    mut serial: watch::Receiver<u32>,
-    mut again: watch::Receiver<u64>,
     shared: SyncArc<ServerContext>,
+    config: TransfersConfig,
+    mut snapshots: watch::Receiver<()>,
+    mut requests: mpsc::Receiver<ZoneId>,
     tasks: Tasks,
 ) -> Result<(), TaskError> {
-    let mut told = None;
+    let mut notifier = Notifier {
+        shared: shared.clone(),
+        config,
+        tasks: tasks.clone(),
+        primaries: Arc::default(),
+        secondaries: Arc::default(),
+        sent: HashMap::new(),
+    };
+    let (mut unresolved, mut queued, mut lookups) =
+        (VecDeque::new(), HashSet::new(), FuturesUnordered::new());
     loop {
-        tokio::select! {
+        let changed = tokio::select! {
             () = tasks.stopping() => return Ok(()),
-            changed = serial.changed() => if changed.is_err() { return Ok(()) },
-            asked = again.changed() => {
-                if asked.is_err() { return Ok(()) }
-                told = None;
+            Ok(()) = snapshots.changed() => {
+                tokio::time::sleep(GATHER).await;
+                notifier.take_changes()
+            }
+            Some(id) = requests.recv() => {
+                notifier.forget(&id);
+                BTreeSet::from([id])
+            }
+            Some((id, addresses)) = lookups.next() => {
+                notifier.announce(&id, Some(addresses));
+                BTreeSet::new()
+            }
+        };
+        for id in changed {
+            if notifier.announce(&id, None) && queued.insert(id.clone()) {
+                unresolved.push_back(id);
             }
         }
-        tokio::time::sleep(GATHER).await;
-        let now = *serial.borrow_and_update();
-        if told == Some(now) {
-            continue;
-        }
-        told = Some(now);
-        let mut left: BTreeSet<usize> = (0..zones.len()).collect();
-        for attempt in 0..ATTEMPTS {
-            let wait = FIRST_WAIT * 2_u32.pow(attempt);
-            let snapshot = shared.published.load_full();
-            let attempt = Attempt {
-                target,
-                snapshot: &snapshot,
-                zones: &zones,
-                key: None,
-            };
-            tokio::select! {
-                () = tasks.stopping() => return Ok(()),
-                // Something newer is told instead.
-                changed = serial.changed() => {
-                    if changed.is_err() { return Ok(()) }
-                    serial.mark_changed();
-                    break;
-                }
-                sent = attempt.send(&mut left, wait, &shared) => {
-                    if let Err(error) = sent {
-                        tracing::debug!(%target, %error, "a secondary cannot be told");
-                    }
-                }
+        while lookups.len() < MAX_LOOKUPS
+            && let Some(id) = unresolved.pop_front()
+        {
+            queued.remove(&id);
+            if let Some(plan) = notifier.plan(&id) {
+                lookups.push(resolve_nameservers(&shared, id, plan));
             }
-            if left.is_empty() {
-                break;
-            }
-        }
-        if !left.is_empty() {
-            shared.metrics.notify_unanswered.inc();
-            tracing::debug!(%target, zones = left.len(), "a secondary does not answer");
         }
     }
 }
 
-/// One attempt to notify a secondary.
-pub(super) struct Attempt<'a> {
-    pub(super) target: SocketAddr,
-    pub(super) snapshot: &'a Snapshot,
-    pub(super) zones: &'a [DnsName],
-    pub(super) key: Option<&'a Arc<tsig::Key>>,
+impl Notifier {
+    /// The zones whose serial or targets may have changed since the last call.
+    fn take_changes(&mut self) -> BTreeSet<ZoneId> {
+        let (primaries, secondaries) = (self.shared.primaries.load_full(), self.shared.copies.load_full());
+        let mut changed: BTreeSet<ZoneId> =
+            self.shared.zones.all().into_iter().map(ZoneId::BuiltIn).collect();
+        for (old, new) in primaries.changes_since(&self.primaries) {
+            let Some(zone) = new.or(old) else { continue };
+            changed.insert(ZoneId::Primary(zone.id.clone()));
+            if zone.is_catalog() && old.map(|zone| zone.policy()) != new.map(|zone| zone.policy()) {
+                changed.extend(
+                    primaries
+                        .of_project(zone.head.project)
+                        .map(|zone| ZoneId::Primary(zone.id.clone())),
+                );
+            }
+        }
+        for (_, old, new) in maps::changes(&self.secondaries.by_name, &secondaries.by_name) {
+            changed.extend(new.or(old).map(|zone| ZoneId::Secondary(zone.name.clone())));
+        }
+        (self.primaries, self.secondaries) = (primaries, secondaries);
+        changed
+    }
+
+    /// `None`: the zone is gone, or has no records.
+    fn plan(&self, id: &ZoneId) -> Option<Plan> {
+        let new = |name: &DnsName, tree: &Snapshot, is_member| Plan {
+            name: name.clone(),
+            tree: tree.clone(),
+            targets: BTreeMap::new(),
+            nameservers: None,
+            is_member,
+        };
+        let has_catalog = self.shared.zones.catalog.is_some();
+        let (mut plan, uses_config) = match id {
+            ZoneId::BuiltIn(name) => (
+                new(
+                    name,
+                    &self.shared.published.load(),
+                    has_catalog && self.shared.zones.has_apex(name),
+                ),
+                true,
+            ),
+            ZoneId::Primary(id) => {
+                let zone = self.primaries.by_id.get(id)?;
+                let uses_config = self.config.include_primary_zones && zone.is_for_cluster_secondaries();
+                let is_member =
+                    (uses_config && has_catalog) || self.primaries.catalogs_of(zone).next().is_some();
+                let mut plan = new(&zone.head.name, zone.tree(), is_member);
+                self.primaries
+                    .policies(zone)
+                    .for_each(|policy| self.add_targets(&mut plan, policy));
+                (plan, uses_config)
+            }
+            ZoneId::Secondary(name) => {
+                let zone = self
+                    .secondaries
+                    .get(name)
+                    .filter(|zone| zone.records.soa().is_some())?;
+                let mut plan = new(name, zone.records.tree(), zone.definition.catalog.is_some());
+                self.add_targets(&mut plan, zone.policy());
+                (plan, false)
+            }
+        };
+        if uses_config {
+            for target in &self.config.notify {
+                plan.targets.entry(*target).or_default();
+            }
+            if self.config.notify_nameservers {
+                plan.nameservers.get_or_insert_default();
+            }
+        }
+        Some(plan)
+    }
+
+    fn add_targets(&self, plan: &mut Plan, policy: Policy<'_>) {
+        let ring = self.shared.keys.load();
+        let known = policy.options.notify_key.as_ref().and_then(|name| ring.get(name));
+        let key = || {
+            known
+                .filter(|known| policy.trusts(known))
+                .map(|known| known.key.clone())
+        };
+        for target in &policy.options.notify {
+            plan.targets.entry(*target).or_insert_with(key);
+        }
+        if policy.options.notifies_nameservers() {
+            plan.nameservers.get_or_insert_with(key);
+        }
+    }
+
+    fn forget(&mut self, id: &ZoneId) {
+        for target in self.sent.remove(id).unwrap_or_default().targets.keys() {
+            self.shared.notifies.cancel(*target, id);
+        }
+    }
+
+    /// Queues what a zone's targets have not been sent yet. Returns whether its name servers are among them.
+    fn announce(&mut self, id: &ZoneId, resolved: Option<Vec<SocketAddr>>) -> bool {
+        let mut message = Vec::new();
+        let plan = self
+            .plan(id)
+            .filter(|plan| !plan.targets.is_empty() || plan.nameservers.is_some());
+        let Some(mut plan) =
+            plan.filter(|plan| transfer::notify(&plan.tree, &plan.name, [0; 2], &mut message))
+        else {
+            self.forget(id);
+            return false;
+        };
+        let sent = self.sent.entry(id.clone()).or_default();
+        if let Some(resolved) = resolved {
+            sent.nameservers = resolved;
+        }
+        if let Some(key) = &plan.nameservers {
+            for target in &sent.nameservers {
+                plan.targets.entry(*target).or_insert_with(|| key.clone());
+            }
+        }
+        let mut before = std::mem::take(&mut sent.targets);
+        for (target, key) in plan.targets {
+            let version = (
+                plan.tree.zone_serial(&plan.name),
+                key.as_ref().map(|key| key.name().clone()),
+            );
+            if before.remove(&target).as_ref() != Some(&version) {
+                let notice = Notice {
+                    id: id.clone(),
+                    zone: plan.name.clone(),
+                    message: message.clone(),
+                    key,
+                    is_member: plan.is_member,
+                };
+                notify_queue::push(&self.shared, &self.tasks, target, notice);
+            }
+            sent.targets.insert(target, version);
+        }
+        before
+            .keys()
+            .for_each(|target| self.shared.notifies.cancel(*target, id));
+        plan.nameservers.is_some()
+    }
 }
 
-impl Attempt<'_> {
-    /// Notifies of the zones that are left, and takes away those that are answered within `wait`.
-    pub(super) async fn send(
-        &self,
-        left: &mut BTreeSet<usize>,
-        wait: Duration,
-        shared: &ServerContext,
-    ) -> std::io::Result<()> {
-        if shared.is_drill {
-            left.clear();
-            return Ok(());
+/// The addresses of a zone's name servers, except those of its primary (RFC 1996, 2.1) and of this cluster.
+async fn resolve_nameservers(shared: &ServerContext, id: ZoneId, plan: Plan) -> (ZoneId, Vec<SocketAddr>) {
+    let mut targets = Vec::new();
+    for host in secondary_hosts(&plan) {
+        let mut addresses = Vec::new();
+        for set in plan.tree.sets(&host) {
+            addresses.extend(
+                set.rdatas()
+                    .iter()
+                    .filter_map(|rdata| ip_address(set.rtype(), rdata)),
+            );
         }
-        let Self {
-            target,
-            snapshot,
-            zones,
-            key,
-        } = *self;
-        let local: SocketAddr = match target {
-            SocketAddr::V4(_) => (Ipv4Addr::UNSPECIFIED, 0).into(),
-            SocketAddr::V6(_) => (Ipv6Addr::UNSPECIFIED, 0).into(),
-        };
-        let deadline = Instant::now() + wait;
-        // A port of its own for each attempt, and random ids: hard to answer for somebody else.
-        let socket = UdpSocket::bind(local).await?;
-        socket.connect(target).await?;
-        let mut seed = [0; 2];
-        aws_lc_rs::rand::fill(&mut seed).map_err(|_| std::io::Error::other("no randomness"))?;
-        let base = u16::from_be_bytes(seed);
-        let id = |zone: usize| base.wrapping_add(u16::try_from(zone).unwrap_or(0)).to_be_bytes();
-        let mut message = Vec::new();
-        for &zone in left.iter() {
-            let Some(name) = zones.get(zone) else { continue };
-            if transfer::notify(snapshot, name, id(zone), &mut message) {
-                if let Some(key) = key {
-                    tsig::Signer::request(key.clone()).sign(&mut message, hearth_service::clock::now_s());
-                }
-                socket.send(&message).await?;
-                shared.metrics.notify_sent.inc();
-            }
+        if addresses.is_empty() {
+            addresses = shared.forwarder.resolve_host(&host).await;
         }
-        let mut answer = [0; MAX_ANSWER];
-        while !left.is_empty() {
-            let Ok(received) = timeout_at(deadline, socket.recv(&mut answer)).await else {
-                return Ok(());
-            };
-            let length = match received {
-                Ok(length) => length,
-                Err(error) => {
-                    // Nobody listens there now: not at once again.
-                    tokio::time::sleep_until(deadline).await;
-                    return Err(error);
-                }
-            };
-            let is_answer = length >= 12 && answer[2] & 0xf8 == 0xa0;
-            let answered = left
-                .iter()
-                .copied()
-                .find(|zone| is_answer && answer[..2] == id(*zone));
-            // A rejection ends the retries too (RFC 1996, 3.6).
-            if let Some(name) = answered.and_then(|zone| zones.get(left.take(&zone)?)) {
-                shared.rejected_notifies.record(name, target, answer[3] & 0x0f);
-            }
+        addresses.retain(|address| is_remote(*address) && !shared.local_addresses.is_own(*address));
+        targets.extend(
+            addresses
+                .into_iter()
+                .take(MAX_ADDRESSES)
+                .map(|address| SocketAddr::new(address, DNS_PORT)),
+        );
+    }
+    targets.retain(|target| !shared.zones.servers.contains(&target.ip()));
+    (id, targets)
+}
+
+fn secondary_hosts(plan: &Plan) -> Vec<DnsName> {
+    let apex = plan.tree.sets(&plan.name);
+    let names = |rtype| {
+        let rdatas = apex
+            .iter()
+            .filter(move |set| set.rtype() == rtype)
+            .flat_map(|set| set.rdatas());
+        rdatas.filter_map(|rdata| DnsName::from_wire(rdata.get(..wire_len(rdata)?)?).ok())
+    };
+    let primary = names(Rtype::SOA).next();
+    names(Rtype::NS)
+        .filter(|host| Some(host) != primary.as_ref())
+        .take(MAX_NAMESERVERS)
+        .collect()
+}
+
+/// Whoever edits a zone chooses these addresses, and must not reach what is local to the node.
+fn is_remote(address: IpAddr) -> bool {
+    let is_special = match address {
+        IpAddr::V4(v4) => v4.is_link_local() || v4.is_broadcast(),
+        IpAddr::V6(v6) => v6.is_unicast_link_local() || v6.to_ipv4_mapped().is_some(),
+    };
+    !(is_special || address.is_loopback() || address.is_unspecified() || address.is_multicast())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn name_servers_at_local_addresses_are_not_notified() {
+        for text in [
+            "127.0.0.9",
+            "::1",
+            "::ffff:127.0.0.1",
+            "0.0.0.0",
+            "169.254.1.1",
+            "fe80::1",
+            "224.0.0.1",
+        ] {
+            assert!(!is_remote(text.parse().unwrap()), "{text}");
         }
-        Ok(())
+        for text in ["192.0.2.1", "2001:db8::1"] {
+            assert!(is_remote(text.parse().unwrap()), "{text}");
+        }
     }
 }

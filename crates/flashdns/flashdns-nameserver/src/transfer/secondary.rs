@@ -1,11 +1,6 @@
 //! Refreshes secondary zones from their primaries (RFC 1034, 4.3.5; RFC 1996).
 //!
 //! ```text
-//! DATA/copies/HASH   the zone data (flashdns_core::CopyRows); the file's mtime is the last refresh.
-//!                    HASH covers the zone's name and the revision of the settings that it was transferred with
-//! DATA/copies/HASH.latest   a link to the zone's newest file, which is served until a transfer with changed settings
-//!                    succeeds. HASH covers the name alone
-//!
 //!   NOTIFY or refresh timer ── SOA ──> not newer: wait
 //!                                └──> newer: IXFR, else AXFR ──> state task ──> disk
 //!   no primary responds: retry after the SOA's retry; after its expire queries are refused
@@ -14,48 +9,40 @@
 //!
 //! Every server transfers and stores the data itself. It is not in Chainfire and does not affect the shared serial.
 
-use std::{
-    collections::BTreeSet,
-    fs::{self, File},
-    io,
-    net::IpAddr,
-    path::{Path, PathBuf},
-    sync::Arc,
-    time::{Duration, SystemTime, UNIX_EPOCH},
-};
+use std::{collections::HashMap, io, net::IpAddr, path::Path, sync::Arc, time::Duration};
 
-use aws_lc_rs::digest::{SHA256, digest};
 use flashdns_core::{
-    CopyRows, DnsName, Snapshot,
+    DnsName,
     incoming::{self, Timers},
+    secondary::SecondaryTree,
     transfer,
 };
 use hearth_service::SyncArc;
 use hearth_service::clock::now_s;
 use hearth_service::tasks::{Kind, TaskError, Tasks, chain};
 use tokio::{
-    sync::{Semaphore, mpsc, oneshot, watch},
-    time::{Instant, sleep_until},
+    sync::{Mutex, OwnedSemaphorePermit, Semaphore, mpsc, oneshot, watch},
+    time::{Instant, sleep, sleep_until},
 };
 
+use super::{
+    files::Files,
+    inbound::{Accept, Check, TransferError, Transferred},
+    remotes::HOLD_DOWN,
+};
 use crate::{
     context::ServerContext,
     metrics::RefreshLabels,
     store::{
-        persist, record,
-        secondary::{DesiredZones, SecondaryConfig, SecondaryZone, SecondaryZones, Status},
-        state::SecondaryData,
+        maps,
+        secondary::{Members, Refresh, Refreshed, SecondaryConfig, SecondaryZone, SecondaryZones},
         state_task::Event,
     },
-    transfer::inbound,
     tsig::{self, TsigCheck},
 };
 
-const FOLDER: &str = "copies";
-const LINK: &str = "latest";
-const MAGIC: &str = "flashdns-copy 2";
-/// Zones that are looked after at once.
-const MAX_REFRESHES: usize = 8;
+/// Files that are read at once, and files that are written at once.
+const MAX_FILE_JOBS: usize = 4;
 /// Wait after the first failure when there is no copy yet; doubled for each further one.
 const FIRST_RETRY: Duration = Duration::from_secs(5);
 const MAX_DOUBLINGS: u32 = 7;
@@ -64,13 +51,14 @@ const LEAST_PAUSE: Duration = Duration::from_secs(1);
 /// At most one save of a copy in this time: a save writes all of it.
 const SAVE_INTERVAL: Duration = Duration::from_secs(30);
 
-/// What looking after copies takes.
+/// What the refresh tasks share.
 #[derive(Clone)]
 pub struct RefreshContext {
     shared: SyncArc<ServerContext>,
     state_task: mpsc::Sender<Event>,
-    folder: PathBuf,
-    places: Arc<Semaphore>,
+    files: Files,
+    readers: Arc<Semaphore>,
+    writers: Arc<Semaphore>,
     tasks: Tasks,
 }
 
@@ -81,392 +69,373 @@ impl RefreshContext {
         data: &Path,
         tasks: Tasks,
     ) -> Self {
+        let [readers, writers] = [(); 2].map(|()| Arc::new(Semaphore::new(MAX_FILE_JOBS)));
         Self {
             shared,
             state_task,
-            folder: data.join(FOLDER),
-            places: Arc::new(Semaphore::new(MAX_REFRESHES)),
+            files: Files::new(data),
+            readers,
+            writers,
             tasks,
         }
     }
 
-    fn file(&self, zone: &DnsName, definition: &SecondaryConfig) -> PathBuf {
-        // A name as text may be longer than a file's name.
-        let hash = digest(&SHA256, &[zone.wire(), &definition.since.to_be_bytes()].concat());
-        self.folder.join(record::hex(hash.as_ref()))
+    async fn on_disk<T: Send + 'static>(
+        &self,
+        job: impl FnOnce(Files) -> io::Result<T> + Send + 'static,
+    ) -> io::Result<T> {
+        let files = self.files.clone();
+        tokio::task::spawn_blocking(move || job(files)).await?
     }
 
-    fn link(&self, zone: &DnsName) -> PathBuf {
-        self.folder
-            .join(record::hex(digest(&SHA256, zone.wire()).as_ref()))
-            .with_extension(LINK)
-    }
-
-    /// The zone's newest file, which may be from earlier settings.
-    fn latest_file(&self, zone: &DnsName, definition: &SecondaryConfig) -> PathBuf {
-        let own = self.file(zone, definition);
-        let linked = fs::read_link(self.link(zone)).ok().filter(|_| !own.exists());
-        linked.map_or(own, |name| self.folder.join(name))
-    }
-
-    /// Begins with the zones that are new, and ends with those that are no more.
-    fn arrange(&self, wanted: DesiredZones) {
-        if let Err(error) = fs::create_dir_all(&self.folder) {
-            tracing::error!(%error, "cannot create the directory of secondary zones");
-        }
-        let before = self.shared.copies.load_full();
-        let mut copies = SecondaryZones::new();
-        for (zone, definition) in wanted.zones {
-            let known = before.get(&zone).filter(|known| known.definition == definition);
-            let copied = known.cloned().unwrap_or_else(|| {
-                let copied = Arc::new(SecondaryZone::new(definition));
-                if let Some(old) = before.get(&zone) {
-                    copied.set_status(|status| status.refreshed_s = old.status().refreshed_s);
-                    old.successor.get_or_init(|| copied.clone());
-                } else {
-                    let refresher = ZoneRefresher::new(self.clone(), zone.clone(), copied.clone());
-                    self.tasks.spawn("secondary", Kind::Background, refresher.run());
-                }
-                copied
-            });
-            copies.insert(zone, copied);
-        }
-        for (zone, old) in before.iter() {
-            if copies.get(zone).is_none_or(|new| !Arc::ptr_eq(new, old)) {
-                old.over.send_replace(true);
-            }
-            if !copies.contains_key(zone) {
-                // A zone that is created again starts without data.
-                let _ = fs::remove_file(self.link(zone));
-            }
-        }
-        if wanted.is_whole
-            && let Err(error) = self.sweep(&copies)
-        {
-            tracing::debug!(folder = %self.folder.display(), %error, "copies of zones cannot be looked through");
-        }
-        self.shared.copies.store(Arc::new(copies));
-    }
-
-    /// Deletes the files of zones that are no more.
-    fn sweep(&self, copies: &SecondaryZones) -> io::Result<()> {
-        let files = copies.iter().flat_map(|(zone, copied)| {
-            [
-                self.file(zone, &copied.definition),
-                self.latest_file(zone, &copied.definition),
-                self.link(zone),
-            ]
-        });
-        let kept: BTreeSet<PathBuf> = files.collect();
-        for entry in fs::read_dir(&self.folder)? {
-            let path = entry?.path();
-            // One with another extension is being written.
-            if path.extension().is_none_or(|extension| extension == LINK) && !kept.contains(&path) {
-                fs::remove_file(path)?;
-            }
-        }
-        Ok(())
+    async fn writer(&self) -> Option<OwnedSemaphorePermit> {
+        self.writers.clone().acquire_owned().await.ok()
     }
 }
 
-/// Looks after the zones that are wanted until the stop.
+/// Starts a task for every new secondary zone, until the stop.
 #[hearth_service::boxed]
-pub async fn run(
-    context: RefreshContext,
-    mut wanted: watch::Receiver<Option<DesiredZones>>,
-) -> Result<(), TaskError> {
+pub async fn run(context: RefreshContext, mut snapshots: watch::Receiver<()>) -> Result<(), TaskError> {
+    let report =
+        |error: &io::Error| tracing::error!(%error, "cannot clean up the directory of secondary zones");
+    let mut unswept = context
+        .on_disk(|files| files.prepare())
+        .await
+        .inspect_err(report)
+        .ok();
+    // A zone that is created again starts once its predecessor has deleted its files.
+    let mut turns: HashMap<DnsName, Arc<Mutex<()>>> = HashMap::new();
+    let mut known = Arc::new(SecondaryZones::default());
     loop {
-        let now = wanted.borrow_and_update().clone();
-        if let Some(now) = now {
-            context.arrange(now);
+        let zones = context.shared.copies.load_full();
+        for (_, old, new) in maps::changes(&known.by_name, &zones.by_name) {
+            if let Some(zone) =
+                new.filter(|new| old.is_none_or(|old| !Arc::ptr_eq(&old.refresh, &new.refresh)))
+            {
+                let turn = turns.entry(zone.name.clone()).or_default().clone();
+                context.tasks.spawn(
+                    "secondary",
+                    Kind::Background,
+                    Refresher::new(context.clone(), zone).run(turn),
+                );
+            }
+        }
+        if turns.len() > 2 * zones.count() {
+            turns.retain(|_, turn| Arc::strong_count(turn) > 1);
+        }
+        known = zones.clone();
+        if let Some(found) = unswept.take_if(|_| zones.is_complete) {
+            let _ = context
+                .on_disk(move |files| files.sweep(found, &zones))
+                .await
+                .inspect_err(report);
         }
         tokio::select! {
             () = context.tasks.stopping() => return Ok(()),
-            changed = wanted.changed() => if changed.is_err() { return Ok(()) },
+            changed = snapshots.changed() => if changed.is_err() { return Ok(()) },
         }
     }
 }
 
-/// What a copy's SOA demands, and when it was last good.
-#[derive(Clone, Copy, Debug)]
-struct Validity {
-    timers: Timers,
-    refreshed_s: u64,
+/// What the file lacks.
+#[derive(Clone, Copy)]
+enum Unsaved {
+    /// The time of the last refresh.
+    Time,
+    /// The records, which were transferred with the settings of this revision.
+    Records(i64),
 }
 
-impl Validity {
-    fn expires_s(self) -> u64 {
-        self.refreshed_s + u64::from(self.timers.expire_s)
-    }
+/// What a refresher does next.
+enum Action {
+    Apply(Result<Option<Transferred>, TransferError>),
+    Save(Option<OwnedSemaphorePermit>),
+    Check,
+    Expire,
+    Reconfigure,
+    Stop,
 }
 
-/// One zone's copy on this server.
-struct ZoneRefresher {
+/// The task that owns one zone's records on this server.
+struct Refresher {
     context: RefreshContext,
     zone: DnsName,
-    copied: Arc<SecondaryZone>,
-    path: PathBuf,
-    held: Option<Validity>,
-    /// The copy is from earlier settings, so the primaries may have other records under its serial.
-    is_inherited: bool,
-    /// When what is only in memory is written.
-    unsaved: Option<Instant>,
+    link: Arc<Refresh>,
+    config: SecondaryConfig,
+    records: Arc<SecondaryTree>,
+    accept: Accept,
+    refreshed_s: u64,
+    failures: u32,
+    /// When a NOTIFY may start the next check, and when it starts without one. `None`: now.
+    next_check: Option<(Instant, Instant)>,
+    unsaved: Option<Unsaved>,
+    next_save: Instant,
 }
 
-impl ZoneRefresher {
-    fn new(context: RefreshContext, zone: DnsName, copied: Arc<SecondaryZone>) -> Self {
-        let path = context.latest_file(&zone, &copied.definition);
-        // Earlier releases wrote no link.
-        if path.exists()
-            && let Err(error) = point_to(&context.link(&zone), &path)
-        {
-            tracing::warn!(%zone, %error, "cannot link the saved secondary zone");
-        }
+impl Refresher {
+    fn new(context: RefreshContext, zone: &SecondaryZone) -> Self {
         Self {
-            is_inherited: path != context.file(&zone, &copied.definition),
-            path,
             context,
-            zone,
-            copied,
-            held: None,
+            zone: zone.name.clone(),
+            link: zone.refresh.clone(),
+            config: zone.definition.clone(),
+            records: zone.records.clone(),
+            accept: Accept::Newer,
+            refreshed_s: 0,
+            failures: 0,
+            next_check: None,
             unsaved: None,
+            next_save: Instant::now(),
         }
     }
 
-    /// Refreshes the zone through all changes of its settings, until it is deleted or the server stops.
-    async fn run(mut self) -> Result<(), TaskError> {
-        let tasks = self.context.tasks.clone();
+    /// Runs until the zone is deleted or the server stops. Only waits and checks are ever cancelled.
+    async fn run(mut self, turn: Arc<Mutex<()>>) -> Result<(), TaskError> {
+        let _turn = turn.lock().await;
+        let mut configs = self.link.config.subscribe();
+        configs.mark_changed();
+        self.load().await;
         loop {
-            let mut over = self.copied.over.subscribe();
-            tokio::select! {
-                _ = over.wait_for(|over| *over) => {}
-                () = tasks.stopping() => break,
-                () = self.follow() => {}
-            }
-            let Some(successor) = self.copied.successor.get().cloned() else {
-                return Ok(());
+            let action = tokio::select! {
+                biased;
+                _ = configs.changed() => Action::Reconfigure,
+                () = self.context.tasks.stopping() => Action::Stop,
+                () = sleep(self.time_left()), if self.records.soa().is_some() => Action::Expire,
+                action = self.check_or_wait() => action,
             };
-            (self.copied, self.is_inherited) = (successor, true);
-        }
-        if self.unsaved.is_some() {
-            self.save().await;
-        }
-        Ok(())
-    }
-
-    /// Refreshes the zone with its current settings; never ends.
-    async fn follow(&mut self) {
-        if self.held.is_none() {
-            self.load().await;
-        }
-        let mut failures = 0;
-        loop {
-            let pause = match self.refresh().await {
-                Ok(()) => {
-                    failures = 0;
-                    self.held
-                        .map_or(FIRST_RETRY, |held| seconds(held.timers.refresh_s))
+            match action {
+                Action::Apply(result) => self.apply(result).await,
+                Action::Save(_slot) => self.save().await,
+                Action::Check => self.next_check = None,
+                Action::Expire => self.expire().await,
+                Action::Reconfigure => {
+                    let Some(config) = configs.borrow_and_update().clone() else {
+                        break;
+                    };
+                    self.reconfigure(config);
                 }
-                Err(error) => {
-                    if failures == 0 {
-                        tracing::warn!(zone = %self.zone, error = %chain(&error), "cannot refresh the secondary zone from any primary");
-                    }
-                    self.count("failed");
-                    self.copied
-                        .set_status(|status| status.problem = Some(chain(&error).to_string()));
-                    let doubled = FIRST_RETRY * 2_u32.pow(failures.min(MAX_DOUBLINGS));
-                    failures += 1;
-                    self.expire().await.unwrap_or(doubled)
-                }
-            };
-            self.wait(Instant::now() + pause).await;
-        }
-    }
-
-    fn count(&self, outcome: &'static str) {
-        let labels = RefreshLabels { outcome };
-        self.context.shared.metrics.refreshes.get_or_create(&labels).inc();
-    }
-
-    /// Waits for a time, or for a primary to say that there is something new; saves meanwhile.
-    async fn wait(&mut self, until: Instant) {
-        let least = Instant::now() + LEAST_PAUSE;
-        loop {
-            let save = self.unsaved.unwrap_or(until);
-            let wake = &self.copied.wake;
-            let told = async {
-                sleep_until(least).await;
-                wake.notified().await;
-            };
-            tokio::select! {
-                () = told => return,
-                () = sleep_until(until) => return,
-                () = sleep_until(save), if self.unsaved.is_some() => {}
-            }
-            self.save().await;
-        }
-    }
-
-    /// Takes the copy away when it is too old. When to try again; `None`: there is no copy.
-    async fn expire(&mut self) -> Option<Duration> {
-        let held = self.held?;
-        let left_s = held.expires_s().saturating_sub(now_s());
-        if left_s > 0 {
-            // Not later than it ends.
-            return Some(seconds(held.timers.retry_s).min(Duration::from_secs(left_s)));
-        }
-        tracing::error!(zone = %self.zone, "the secondary zone expired; its queries are refused");
-        (self.held, self.unsaved) = (None, None);
-        self.publish(None).await;
-        None
-    }
-
-    /// Hands a copy, or that there is none, to the state task; whether it is answered from then.
-    async fn publish(&self, copy: Option<SecondaryData>) -> bool {
-        let (reply, done) = oneshot::channel();
-        let event = Event::Copied {
-            zone: self.zone.clone(),
-            since: self.copied.definition.since,
-            copy,
-            reply,
-        };
-        self.context.state_task.send(event).await.is_ok() && done.await.unwrap_or(false)
-    }
-
-    /// Asks the primaries whether there is something new, and takes it.
-    async fn refresh(&mut self) -> Result<(), inbound::TransferError> {
-        let place = self.context.places.clone().acquire_owned().await;
-        let definition = &self.copied.definition;
-        let asked = inbound::any(&self.context.shared, &self.zone, definition, self.is_inherited).await?;
-        drop(place);
-        let refreshed_s = now_s();
-        let outcome = match asked {
-            None => "current",
-            Some(copy) => {
-                let timers = Timers::of(&copy.soa);
-                let outcome = if copy.is_whole { "whole" } else { "changes" };
-                if !self.publish(Some(SecondaryData::Transferred(copy))).await {
-                    return Err(inbound::TransferError::Unwanted);
-                }
-                self.held = Some(Validity { timers, refreshed_s });
-                self.unsaved = self.unsaved.or_else(|| Some(Instant::now() + SAVE_INTERVAL));
-                self.path = self.context.file(&self.zone, &self.copied.definition);
-                if std::mem::take(&mut self.is_inherited) || !self.path.exists() {
+                Action::Stop => {
+                    let _slot = self.context.writer().await;
                     self.save().await;
+                    return Ok(());
                 }
-                outcome
             }
-        };
-        if let Some(held) = &mut self.held {
-            held.refreshed_s = refreshed_s;
         }
-        if self.unsaved.is_none()
-            && let Err(error) = touch(&self.path)
-        {
-            tracing::debug!(zone = %self.zone, %error, "the age of a copy cannot be noted");
+        let (_slot, zone) = (self.context.writer().await, self.zone.clone());
+        if let Err(error) = self.context.on_disk(move |files| files.remove(&zone)).await {
+            tracing::warn!(zone = %self.zone, %error, "cannot delete the saved secondary zone");
         }
-        self.count(outcome);
-        tracing::debug!(zone = %self.zone, outcome, "refreshed");
-        self.copied.set_status(|status| {
-            *status = Status {
-                refreshed_s: Some(refreshed_s),
-                problem: None,
-            };
-        });
         Ok(())
     }
 
-    /// Answers from the copy on disk, unless it is too old.
-    async fn load(&mut self) {
-        let path = self.path.clone();
-        let read = tokio::task::spawn_blocking(move || read(&path)).await;
-        let (copy, refreshed_s) = match read {
-            Ok(Ok(Some(read))) => read,
-            Ok(Ok(None)) => return,
-            Ok(Err(error)) => {
-                tracing::warn!(zone = %self.zone, error = %chain(&error), "the saved secondary zone is unusable");
-                return;
-            }
-            Err(error) => {
-                tracing::error!(zone = %self.zone, %error, "cannot read the saved secondary zone");
-                return;
-            }
+    async fn check_or_wait(&self) -> Action {
+        let Some((earliest, due)) = self.next_check else {
+            let check = Check {
+                shared: &self.context.shared,
+                config: &self.config,
+                records: &self.records,
+                accept: self.accept,
+                wake: &self.link.wake,
+                deadline: Instant::now() + self.time_left() / 2,
+            };
+            return Action::Apply(check.run().await);
         };
-        let held = Validity {
-            timers: Timers::of(copy.soa()),
-            refreshed_s,
+        let notified = async {
+            sleep_until(earliest).await;
+            self.link.wake.notified().await;
         };
-        if held.expires_s() <= now_s() {
-            // An expired catalog still names its members, which expire by their own timers (RFC 9432, 5.1).
-            if self.copied.definition.is_catalog {
-                self.publish(Some(SecondaryData::Loaded(copy))).await;
-                self.publish(None).await;
-            }
-        } else if self.publish(Some(SecondaryData::Loaded(copy))).await {
-            self.held = Some(held);
-            self.copied
-                .set_status(|status| status.refreshed_s = Some(refreshed_s));
+        let writer = async {
+            sleep_until(self.next_save).await;
+            self.context.writer().await
+        };
+        tokio::select! {
+            () = notified => Action::Check,
+            () = sleep_until(due) => Action::Check,
+            slot = writer, if self.unsaved.is_some() => Action::Save(slot),
         }
+    }
+
+    fn reconfigure(&mut self, config: SecondaryConfig) {
+        let old = std::mem::replace(&mut self.config, config);
+        if old != self.config {
+            let is_relabeled =
+                old.catalog.is_some() && old.catalog == self.config.catalog && old.since != self.config.since;
+            self.accept = self.accept.max(if is_relabeled {
+                Accept::Any
+            } else {
+                Accept::SameOrNewer
+            });
+            (self.failures, self.next_check, self.next_save) = (0, None, Instant::now());
+        }
+    }
+
+    fn timer(&self, field: fn(Timers) -> u32) -> Option<Duration> {
+        self.records
+            .soa()
+            .map(|soa| Duration::from_secs(field(Timers::of(soa)).into()))
+    }
+
+    fn time_left(&self) -> Duration {
+        let age = Duration::from_secs(now_s().saturating_sub(self.refreshed_s));
+        self.timer(|timers| timers.expire_s)
+            .unwrap_or_default()
+            .saturating_sub(age)
+    }
+
+    #[hearth_service::boxed]
+    async fn apply(&mut self, result: Result<Option<Transferred>, TransferError>) {
+        let (outcome, pause) = match result {
+            Ok(None) => {
+                self.unsaved.get_or_insert(Unsaved::Time);
+                ("current", self.succeeded())
+            }
+            Ok(Some(new)) => {
+                (self.records, self.accept) = (Arc::new(new.records), Accept::Newer);
+                self.unsaved = Some(Unsaved::Records(self.config.since));
+                self.publish(self.members().await).await;
+                if self.config.primaries.len() > 1 {
+                    // The first to respond may not have had the newest serial.
+                    self.link.wake.notify_one();
+                }
+                (if new.is_whole { "whole" } else { "changes" }, self.succeeded())
+            }
+            Err(error) => ("failed", self.failed(&error)),
+        };
+        tracing::debug!(zone = %self.zone, outcome, "checked the primaries");
+        self.context
+            .shared
+            .metrics
+            .refreshes
+            .get_or_create(&RefreshLabels { outcome })
+            .inc();
+        let now = Instant::now();
+        self.next_check = Some((now + LEAST_PAUSE, now + pause));
+    }
+
+    /// Returns the time until the next check.
+    fn succeeded(&mut self) -> Duration {
+        (self.failures, self.refreshed_s) = (0, now_s());
+        self.link
+            .set_status(|status| (status.refreshed_s, status.problem) = (Some(self.refreshed_s), None));
+        self.timer(|timers| timers.refresh_s).unwrap_or(FIRST_RETRY)
+    }
+
+    /// Returns the time until the next check.
+    fn failed(&mut self, error: &TransferError) -> Duration {
+        if self.failures == 0 {
+            tracing::warn!(zone = %self.zone, error = %chain(error), "cannot refresh the secondary zone from any primary");
+        }
+        self.link
+            .set_status(|status| status.problem = Some(chain(error).to_string()));
+        let doublings = 2_u32.pow(self.failures.min(MAX_DOUBLINGS));
+        self.failures = self.failures.saturating_add(1);
+        let pause = self
+            .timer(|timers| timers.retry_s)
+            .unwrap_or(FIRST_RETRY * doublings);
+        // The timeout may have been another zone's.
+        if matches!(error, TransferError::Silent(_)) {
+            pause.min(HOLD_DOWN * doublings)
+        } else {
+            pause
+        }
+    }
+
+    async fn expire(&mut self) {
+        tracing::error!(zone = %self.zone, "the secondary zone expired; its queries are refused");
+        self.link.set_status(|status| {
+            status
+                .problem
+                .get_or_insert_with(|| "the zone has expired".to_owned());
+        });
+        self.records = Arc::new(SecondaryTree::empty(&self.zone));
+        (self.unsaved, self.next_check) = (None, None);
+        self.publish(None).await;
+    }
+
+    /// The zones that a catalog lists. `None`: it is no catalog, or a broken one, which keeps its members (RFC 9432, 5.1).
+    async fn members(&self) -> Option<Members> {
+        let records = self.config.is_catalog.then(|| self.records.clone())?;
+        let read = move || incoming::members(&records.served().apex, records.tree()).map(Members::from_iter);
+        let members = tokio::task::spawn_blocking(read).await.ok()?;
+        let problem = members
+            .as_ref()
+            .err()
+            .map(|error| format!("the catalog's list of members is ignored: {error}"));
+        if let Some(problem) = &problem {
+            tracing::error!(zone = %self.zone, problem, "cannot process the catalog zone");
+        }
+        self.link.set_status(|status| status.catalog_problem = problem);
+        members.ok()
+    }
+
+    /// Returns when the records are served, or the server stops.
+    async fn publish(&self, members: Option<Members>) {
+        let (reply, served) = oneshot::channel();
+        let zone = Refreshed {
+            refresh: self.link.clone(),
+            records: self.records.clone(),
+            members,
+        };
+        if self
+            .context
+            .state_task
+            .send(Event::Refreshed { zone, reply })
+            .await
+            .is_ok()
+        {
+            let _ = served.await;
+        }
+    }
+
+    /// Serves the copy on disk, unless it has expired.
+    #[hearth_service::boxed]
+    async fn load(&mut self) {
+        let (zone, since) = (self.zone.clone(), self.config.since);
+        let slot = self.context.readers.acquire().await;
+        let read = self.context.on_disk(move |files| files.read(&zone, since)).await;
+        drop(slot);
+        let read = read.inspect_err(|error| {
+            tracing::warn!(zone = %self.zone, error = %chain(error), "the saved secondary zone is unusable");
+        });
+        let Ok(Some(saved)) = read else { return };
+        (self.records, self.refreshed_s) = (Arc::new(saved.records), saved.refreshed_s);
+        if saved.is_inherited {
+            self.accept = Accept::SameOrNewer;
+        }
+        // An expired catalog still names its members, which expire by their own timers (RFC 9432, 5.1).
+        let members = self.members().await;
+        if self.time_left().is_zero() {
+            self.records = Arc::new(SecondaryTree::empty(&self.zone));
+        }
+        self.link
+            .set_status(|status| status.refreshed_s = Some(self.refreshed_s));
+        self.publish(members).await;
     }
 
     async fn save(&mut self) {
-        self.unsaved = None;
-        let snapshot = Snapshot::clone(&self.context.shared.published.load());
-        let (path, zone) = (self.path.clone(), self.zone.clone());
-        let link = self.context.link(&zone);
-        let saved = tokio::task::spawn_blocking(move || write(&path, &link, &zone, &snapshot)).await;
-        if let Err(error) = saved.map_err(io::Error::other).flatten() {
-            tracing::error!(zone = %self.zone, %error, "cannot save the secondary zone");
+        let Some(unsaved) = self.unsaved.take() else {
+            return;
+        };
+        // The last usable list of members must be there after a restart.
+        if self.link.status().catalog_problem.is_some() {
+            return;
         }
+        let (records, refreshed_s) = (self.records.clone(), self.refreshed_s);
+        let saved = self.context.on_disk(move |files| match unsaved {
+            Unsaved::Time => files.touch(&records.served().apex, refreshed_s),
+            Unsaved::Records(since) => files.write(&records, since, refreshed_s),
+        });
+        if let Err(error) = saved.await {
+            tracing::error!(zone = %self.zone, %error, "cannot save the secondary zone; will retry");
+            self.unsaved = Some(match unsaved {
+                Unsaved::Time => Unsaved::Records(self.config.since),
+                records @ Unsaved::Records(_) => records,
+            });
+        } else if matches!(unsaved, Unsaved::Time) {
+            return;
+        }
+        self.next_save = Instant::now() + SAVE_INTERVAL;
     }
-}
-
-fn seconds(count: u32) -> Duration {
-    Duration::from_secs(count.into())
-}
-
-fn touch(path: &Path) -> io::Result<()> {
-    File::open(path)?.set_modified(SystemTime::now())
-}
-
-/// Why a copy on disk cannot be used.
-#[derive(Debug, thiserror::Error)]
-enum ReadError {
-    #[error(transparent)]
-    File(#[from] persist::LoadError),
-    #[error("the file holds no zone")]
-    Foreign,
-}
-
-/// The copy on disk, and when it was last good.
-fn read(path: &Path) -> Result<Option<(CopyRows, u64)>, ReadError> {
-    let Some(body) = persist::read(path, MAGIC)? else {
-        return Ok(None);
-    };
-    let age = fs::metadata(path).and_then(|data| data.modified());
-    let since = age.ok().and_then(|at| at.duration_since(UNIX_EPOCH).ok());
-    let copy = CopyRows::read(body).ok_or(ReadError::Foreign)?;
-    Ok(Some((copy, since.map_or(0, |since| since.as_secs()))))
-}
-
-/// Writes the copy that a snapshot holds.
-fn write(path: &Path, link: &Path, zone: &DnsName, snapshot: &Snapshot) -> io::Result<()> {
-    match CopyRows::of(snapshot, zone) {
-        Some(copy) => persist::write(path, MAGIC, copy.bytes()).and_then(|()| point_to(link, path)),
-        None => Ok(()),
-    }
-}
-
-/// Points a zone's link to `file`. The next sweep deletes the file that it named before.
-fn point_to(link: &Path, file: &Path) -> io::Result<()> {
-    let name = Path::new(file.file_name().unwrap_or_default());
-    if fs::read_link(link).is_ok_and(|target| target == name) {
-        return Ok(());
-    }
-    let staged = link.with_added_extension("new");
-    let _ = fs::remove_file(&staged);
-    std::os::unix::fs::symlink(name, &staged)?;
-    fs::rename(staged, link)
 }
 
 /// Whether a message is a NOTIFY: a cheap look.
@@ -500,7 +469,8 @@ pub(crate) fn notified(shared: &ServerContext, message: &[u8], client: IpAddr, o
                 .any(|primary| primary.ip() == client.to_canonical());
             let is_signed = known.is_some_and(|known| key.as_ref() == Some(known.key.name()));
             if is_primary || is_signed {
-                copied.wake.notify_one();
+                shared.remotes.note_notify(client.to_canonical());
+                copied.refresh.wake.notify_one();
                 NOERROR
             } else {
                 REFUSED

@@ -34,7 +34,11 @@ fn owner_may_read(shared: &ServerContext, key: &KnownKey, project: Option<Projec
 }
 
 fn key_opens(shared: &ServerContext, key: &KnownKey, zone: &PrimaryZone) -> bool {
-    let is_listed = zone.options().transfer_keys.contains(key.key.name()) && zone.trusts(key);
+    let is_listed = shared
+        .primaries
+        .load()
+        .policies(zone)
+        .any(|policy| policy.lists_key(key));
     // A key for all zones would not say which of several private zones is meant.
     let is_specific = !zone.is_private() || !key.scope.is_unlimited();
     let project = Some(zone.head.project);
@@ -57,32 +61,38 @@ pub(super) fn find(
     let opens = |zone: &PrimaryZone| {
         let by_address = || {
             is_trusted
-                || zone
-                    .options()
-                    .allow_transfer
-                    .iter()
-                    .any(|network| network.contains(client))
+                || primaries
+                    .policies(zone)
+                    .any(|policy| policy.lists_address(client))
         };
         key.is_some_and(|key| key_opens(shared, key, zone)) || (!zone.is_private() && by_address())
     };
     let main = Snapshot::clone(&shared.published.load());
     let is_in_main = main.sets(&asked.zone).iter().any(|set| set.rtype() == Rtype::SOA);
+    let secondary = shared.copies.load().get(&asked.zone).cloned();
     // Only the key can mean a private zone. If it also opens the public one, the zone that lists it wins.
-    let lists_key =
-        |zone: &PrimaryZone| key.is_some_and(|key| zone.options().transfer_keys.contains(key.key.name()));
+    let lists_key = |zone: &PrimaryZone| key.is_some_and(|key| zone.policy().lists_key(key));
     let zones = primaries
         .named(&asked.zone)
-        .filter(|zone| opens(zone) && (zone.is_private() || !is_in_main));
-    if let Some(zone) = zones.max_by_key(|zone| {
-        (
-            lists_key(zone) && key.is_some_and(|key| zone.trusts(key)),
-            !zone.is_private(),
-        )
-    }) {
+        .filter(|zone| opens(zone) && (zone.is_private() || (!is_in_main && secondary.is_none())));
+    if let Some(zone) = zones.max_by_key(|zone| (lists_key(zone), !zone.is_private())) {
         let steps = asked
             .from
             .and_then(|from| zone.journal.between(from, zone.serial()));
         return Ok((zone.tree().clone(), steps));
+    }
+    if let Some(zone) = secondary {
+        let opens = |key| {
+            (zone.policy().lists_key(key) || key_covers(key, None, &zone.name.to_string()))
+                && owner_may_read(shared, key, None)
+        };
+        if !is_trusted && !zone.policy().lists_address(client) && !key.is_some_and(opens) {
+            return Err(rcode::REFUSED);
+        }
+        return Ok((
+            zone.records.tree().clone(),
+            asked.from.and_then(|from| zone.records.steps_since(from)),
+        ));
     }
     let project = shared.zones.project_of_zone(&asked.zone).filter(|_| !is_in_main);
     let owner = project

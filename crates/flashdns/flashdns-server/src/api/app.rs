@@ -13,11 +13,12 @@ use flashdns_nameserver::{
     store::{
         keys::Keyring, primary::PrimaryZones, secondary::SecondaryZones, state::NamePage, state_task::Event,
     },
+    transfer::notify::ZoneId,
 };
 use hearth_seal::Sealer;
 use hearth_service::error::{ApiError, ErrorKind};
 use iam_client::Authorizer;
-use tokio::sync::{Semaphore, mpsc, oneshot, watch};
+use tokio::sync::{Semaphore, mpsc, oneshot};
 
 use super::{primary::ZoneLocks, quota::Ledger};
 
@@ -48,15 +49,13 @@ pub(crate) struct App {
     pub(crate) primaries: Arc<ArcSwap<PrimaryZones>>,
     pub(crate) zone_locks: Arc<ZoneLocks>,
     pub(crate) ledger: Arc<Ledger>,
-    /// IDs of primary zones whose secondaries are to be notified again.
-    pub(crate) notify_requests: mpsc::Sender<String>,
+    /// Zones whose secondaries are to be notified again.
+    pub(crate) notify_requests: mpsc::Sender<ZoneId>,
     /// Zones that are kept elsewhere.
     pub(crate) copies: Arc<ArcSwap<SecondaryZones>>,
     /// Seals secrets; none: there are no keys.
     pub(crate) sealer: Option<Arc<Sealer>>,
     pub(crate) clock: Clock,
-    /// Raised when secondaries are to be told again.
-    pub(crate) renotify: watch::Sender<u64>,
     /// How long the lives of zones' keys take.
     pub(crate) timing: Timing,
 }

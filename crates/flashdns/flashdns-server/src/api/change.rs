@@ -270,6 +270,9 @@ impl<'a> Gate<'a> {
     ) -> Result<(), ApiError> {
         let Edit { name, before, after } = edit;
         self.within_scope(zones, name, owner)?;
+        if !self.editor.is_system() {
+            super::catalogs::refuse_generated(zone, name)?;
+        }
         for rtype in before.differing_types(after) {
             if !self.editor.scope.allows_type(rtype) {
                 return Err(outside_scope(format!("{} records", text::show_type(rtype))));

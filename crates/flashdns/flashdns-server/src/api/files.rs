@@ -9,11 +9,12 @@ use iam_client::OpContext;
 
 use super::{
     app::{App, invalid},
-    change::{LIST, Read},
+    change::Read,
+    secondary::Readable,
 };
 
 /// The served records of a zone; `None` if it has no SOA.
-pub(super) fn zone_file(apex: DnsName, mut names: Names) -> Option<ZoneFile> {
+fn zone_file(apex: DnsName, mut names: Names) -> Option<ZoneFile> {
     let data = names.get_mut(&apex)?;
     let soa = data.set(Rtype::SOA)?.clone();
     data.remove(Rtype::SOA);
@@ -29,10 +30,12 @@ impl App {
         zone: &str,
         read: Read,
     ) -> Result<(String, HeaderValue), ApiError> {
-        let zone = self.open_zone(ctx, LIST, zone)?;
-        let names = self.read_zone(&zone, read).await?;
+        let (apex, names) = match self.open_records(ctx, zone)? {
+            Readable::Own(zone) => (zone.name().clone(), self.read_zone(&zone, read).await?),
+            Readable::Secondary(zone) => (zone.name.clone(), self.secondary_names(zone, None).await?),
+        };
         let write = move || {
-            let file = zone_file(zone.name().clone(), names).ok_or_else(|| invalid("the zone has no SOA"))?;
+            let file = zone_file(apex, names).ok_or_else(|| invalid("the zone has no SOA"))?;
             let sets = file.names().iter().flat_map(|(name, sets)| {
                 sets.iter()
                     .map(move |set| (name.wire(), set.rtype().0, set.ttl_s(), set.rdatas()))

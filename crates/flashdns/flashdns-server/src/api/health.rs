@@ -1,12 +1,16 @@
 //! What the server reports to the monitor. The field names are read by monitors of other releases.
 
-use std::collections::BTreeMap;
+use std::collections::HashMap;
 
 use axum::{Extension, Json, Router, extract::State, routing::get};
-use flashdns_core::{DnsName, dnssec::roll::Phase};
+use flashdns_core::dnssec::roll::Phase;
 use flashdns_nameserver::{
     context::ServerContext,
-    store::dnssec::{self, StoredZone},
+    store::{
+        dnssec::{self, StoredZone},
+        secondary::Exclusion,
+    },
+    transfer::notify::ZoneId,
 };
 use hearth_service::{
     SyncArc,
@@ -16,6 +20,9 @@ use iam_client::OpContext;
 use serde_json::{Value, json};
 
 use super::app::App;
+
+/// Problems of one kind and owner in a report. A dead primary may have thousands of zones.
+const MAX_PROBLEMS: usize = 100;
 
 pub(crate) fn router(app: App, shared: SyncArc<ServerContext>) -> Router {
     Router::new()
@@ -44,46 +51,64 @@ async fn report(
         .iter()
         .filter_map(|zone| Some(problem(&zone.name, "", &ready_ksk(&zone.value)?)))
         .collect();
-    let (primaries, mut owners) = (app.primaries.load(), BTreeMap::<(&DnsName, _), String>::new());
-    for zone in primaries.iter() {
+    let primaries = app.primaries.load();
+    for zone in primaries.iter().filter(|zone| zone.head.dnssec.is_some()) {
         let Some(project) = app.authorizer.project_by_id(zone.head.project) else {
             continue;
         };
         let tag = zone.head.dnssec.as_ref().and_then(ready_ksk);
         awaiting_ds.extend(tag.map(|tag| problem(&zone.head.name.to_string(), project.name.as_str(), &tag)));
-        owners.extend(
-            zone.options()
-                .notify
-                .iter()
-                .map(|target| ((&zone.head.name, *target), project.name.to_string())),
+    }
+    let mut rejected = Vec::new();
+    let mut counts = HashMap::<_, usize>::new();
+    for rejection in shared.notifies.rejections() {
+        let owner = match &rejection.id {
+            ZoneId::Primary(id) => primaries.by_id.get(id).map(|zone| zone.head.project),
+            ZoneId::BuiltIn(_) | ZoneId::Secondary(_) => None,
+        };
+        let count = counts.entry(owner).or_default();
+        *count += 1;
+        if *count <= MAX_PROBLEMS {
+            let project = owner.and_then(|id| app.authorizer.project_by_id(id));
+            let detail = format!("{} responds with {}", rejection.secondary, rejection.rcode);
+            rejected.push(problem(
+                &rejection.zone.to_string(),
+                project.as_ref().map_or("", |project| project.name.as_str()),
+                &detail,
+            ));
+        }
+    }
+    let (copies, mut unserved, mut stale) = (app.copies.load(), Vec::new(), Vec::new());
+    for (zone, reasons) in &copies.excluded {
+        // For the other reasons, the zone is served from another source.
+        let reason = reasons
+            .iter()
+            .find(|(_, reason)| !matches!(reason, Exclusion::Primary | Exclusion::OtherCatalog(_)));
+        unserved.extend(
+            reason
+                .filter(|_| unserved.len() < MAX_PROBLEMS)
+                .map(|(_, reason)| problem(&zone.to_string(), "", &reason.to_string())),
         );
     }
-    let rejected = shared.rejected_notifies.list();
-    let rejected = rejected.iter().map(|(zone, secondary, rcode)| {
-        let project = owners.get(&(zone, *secondary)).map_or("", String::as_str);
-        problem(
-            &zone.to_string(),
-            project,
-            &format!("{secondary} responds with {rcode}"),
-        )
-    });
-    let (snapshot, mut unserved, mut stale) = (app.published.load(), Vec::new(), Vec::new());
-    for (zone, copy) in app.copies.load().iter() {
-        let list = if snapshot.copy_serial(zone).is_some() {
+    for zone in copies.iter() {
+        let status = zone.refresh.status();
+        let list = if zone.records.soa().is_some() && status.catalog_problem.is_none() {
             &mut stale
         } else {
             &mut unserved
         };
-        list.extend(
-            copy.status()
-                .problem
-                .map(|why| problem(&zone.to_string(), "", &why)),
-        );
+        if let Some(why) = status
+            .catalog_problem
+            .or(status.problem)
+            .filter(|_| list.len() < MAX_PROBLEMS)
+        {
+            list.push(problem(&zone.name.to_string(), "", &why));
+        }
     }
     Ok(Json(json!({
         "unserved": unserved,
         "stale": stale,
-        "rejected_notifies": Vec::from_iter(rejected),
+        "rejected_notifies": rejected,
         "awaiting_ds": awaiting_ds,
     })))
 }

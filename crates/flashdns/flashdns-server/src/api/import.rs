@@ -33,6 +33,8 @@ pub(super) const MAX_REQUEST_BYTES: usize = MAX_IMPORT_BYTES + MAX_IMPORT_BYTES 
 const MAX_DIFF_BYTES: usize = 4 << 20;
 const GENERATED: &str =
     "FlashDNS generates DNSSEC records itself; if the parent zone has a DS, import the private keys too";
+const HIDDEN: &str =
+    "stored but not served, because a closer zone answers for these names; `hearth dns zone show` names it";
 const MANAGED: &str = "the server manages the SOA and NS of a project's built-in zone";
 
 /// What a zone file says.
@@ -149,6 +151,7 @@ impl App {
         let read = move || {
             let (mut has_soa, mut has_ns) = (false, false);
             let is_project = zone.as_ref().is_some_and(ZoneRef::is_project);
+            let mut closer = app.zones_below(&apex, zone.as_ref().and_then(ZoneRef::primary));
             let mut rule = |name: &DnsName, rtype| {
                 has_soa |= rtype == Rtype::SOA;
                 has_ns |= rtype == Rtype::NS && *name == apex;
@@ -162,7 +165,20 @@ impl App {
                     Some(zone) => app.refuse_record(zone, name, rtype),
                     None => record_rule(&apex, true, name, rtype),
                 };
-                checked.map_or_else(Admission::Refuse, |()| Admission::Keep)
+                if matches!(rtype, Rtype::NS | Rtype::DS) {
+                    // What follows a delegation is glue.
+                    closer.remove(name);
+                }
+                let is_hidden = !closer.is_empty()
+                    && std::iter::successors(Some(name.clone()), DnsName::parent)
+                        .any(|above| closer.contains(&above));
+                checked.map_or_else(Admission::Refuse, |()| {
+                    if is_hidden {
+                        Admission::Warn(HIDDEN)
+                    } else {
+                        Admission::Keep
+                    }
+                })
             };
             let contents =
                 ZoneContents::read(&file, &apex, &includes, &mut rule).map_err(|error| file_error(&error))?;

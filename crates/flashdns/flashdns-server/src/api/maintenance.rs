@@ -1,14 +1,18 @@
-//! Keeps primary zones current: names that follow a VM, DNSSEC key rollovers, fresh signatures for secondaries, and the serial
+//! Keeps primary zones current: catalogs' members, names that follow a VM, DNSSEC key rollovers, fresh signatures for secondaries, and the serial
 //! after a restore. Every server does this; each step is a guarded write that only one of them makes.
 
-use std::{collections::BTreeSet, sync::Arc, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::Duration,
+};
 
 use flashdns_core::{DnsName, Host, Rtype, dnssec::PERIOD_S};
 use flashdns_nameserver::{
     model::{Follow, NameData, Names},
     store::{
         dnssec::rollover::{self, Change},
-        primary::{Head, PrimaryZone, write},
+        primary::{Head, PrimaryZone, PrimaryZones, write},
     },
 };
 use hearth_service::{
@@ -24,30 +28,95 @@ use tokio::{sync::watch, time::Instant};
 
 use super::{
     app::{App, store_error},
+    catalogs,
     change::Editor,
     zone_ref::ZoneRef,
 };
 
 /// Changes that come together are looked at together.
 const GATHER: Duration = Duration::from_millis(50);
-/// The longest time between two passes.
+/// The time between two passes over all zones. A change causes a pass over the zones that it affects.
 const PERIOD: Duration = Duration::from_secs(60);
 const ORPHAN_PERIOD: Duration = Duration::from_secs(3600);
+/// How soon a zone is looked at again after a failure.
+const RETRY: Duration = Duration::from_secs(2);
+
+/// What the passes have seen.
+#[derive(Default)]
+struct Progress {
+    zones: Arc<PrimaryZones>,
+    /// IDs of the zones with names that follow a VM.
+    following: BTreeSet<String>,
+    failed: BTreeSet<String>,
+}
+
+impl Progress {
+    /// The IDs of the zones to look at. A catalog comes with the zones that may have to enter or leave it.
+    fn advance(&mut self, zones: Arc<PrimaryZones>, is_full: bool) -> BTreeMap<String, Vec<DnsName>> {
+        let before = std::mem::replace(&mut self.zones, zones.clone());
+        let (mut due, mut whole) = (
+            BTreeMap::<String, Vec<DnsName>>::new(),
+            std::mem::take(&mut self.failed),
+        );
+        for (old, new) in zones.changes_since(&before) {
+            let Some(zone) = new.or(old) else { continue };
+            due.entry(zone.id.clone()).or_default();
+            if new.is_some_and(|zone| zone.followers().next().is_some()) {
+                self.following.insert(zone.id.clone());
+            } else {
+                self.following.remove(&zone.id);
+            }
+            if old.map(|zone| zone.options()) != new.map(|zone| zone.options()) {
+                whole.insert(zone.id.clone());
+                for catalog in zones.catalogs(zone.head.project) {
+                    due.entry(catalog.id.clone())
+                        .or_default()
+                        .push(zone.head.name.clone());
+                }
+            }
+        }
+        if is_full || before.cluster != zones.cluster {
+            whole.extend(zones.by_id.keys().cloned());
+        } else if before.hosts_revision != zones.hosts_revision {
+            whole.extend(self.following.iter().cloned());
+        }
+        for zone in whole.iter().filter_map(|id| zones.by_id.get(id)) {
+            let candidates = due.entry(zone.id.clone()).or_default();
+            if zone.is_catalog() {
+                *candidates = catalogs::listed(zone);
+                candidates.extend(
+                    zones
+                        .of_project(zone.head.project)
+                        .map(|member| member.head.name.clone()),
+                );
+                candidates.sort_unstable();
+                candidates.dedup();
+            }
+        }
+        due
+    }
+}
 
 /// Runs until the stop. `changes` moves whenever anything in Chainfire changes that FlashDNS watches.
 pub(crate) async fn run(app: App, mut changes: watch::Receiver<u32>, tasks: Tasks) -> Result<(), TaskError> {
     let mut clock = app.clock.moves();
     let mut next_sweep = Instant::now() + ORPHAN_PERIOD;
+    let (mut progress, mut next_full) = (Progress::default(), Instant::now());
     loop {
+        let is_full = Instant::now() >= next_full;
+        if is_full {
+            next_full = Instant::now() + PERIOD;
+        }
         tokio::select! {
             () = tasks.stopping() => return Ok(()),
-            () = app.maintain(&mut next_sweep) => {}
+            () = app.maintain(&mut progress, is_full, &mut next_sweep) => {}
         }
         tokio::select! {
             () = tasks.stopping() => return Ok(()),
             changed = changes.changed() => if changed.is_err() { return Ok(()) },
-            _ = clock.changed() => {}
-            () = tokio::time::sleep(PERIOD) => {}
+            _ = clock.changed() => next_full = Instant::now(),
+            () = tokio::time::sleep_until(next_full) => {}
+            () = tokio::time::sleep(RETRY), if !progress.failed.is_empty() => {}
         }
         tokio::time::sleep(GATHER).await;
     }
@@ -88,7 +157,7 @@ pub(super) fn set_addresses(data: &mut NameData, zone: &PrimaryZone, follow: &Fo
 }
 
 impl App {
-    async fn maintain(&self, next_sweep: &mut Instant) {
+    async fn maintain(&self, progress: &mut Progress, is_full: bool, next_sweep: &mut Instant) {
         if let Err(error) = self.record_missing_key_sources().await {
             tracing::warn!(
                 error = error.message,
@@ -96,12 +165,18 @@ impl App {
             );
         }
         let primaries = self.primaries.load_full();
-        for zone in primaries.iter() {
+        for (id, candidates) in progress.advance(primaries.clone(), is_full) {
+            let Some(zone) = primaries.by_id.get(&id) else {
+                continue;
+            };
+            tokio::task::consume_budget().await;
             let done = [
+                self.sync_catalog(zone, &candidates).await,
                 self.follow_vms(zone).await,
                 self.renew(zone, primaries.cluster).await,
             ];
             for error in done.into_iter().filter_map(Result::err) {
+                progress.failed.insert(id.clone());
                 tracing::warn!(
                     zone = zone.reference(),
                     error = error.message,

@@ -2,6 +2,7 @@
 
 mod app;
 mod builtin;
+mod catalogs;
 mod change;
 mod dnssec;
 mod files;
@@ -19,6 +20,7 @@ mod promote;
 pub(crate) mod quota;
 mod records;
 mod secondary;
+mod warnings;
 mod wire;
 mod zone_ref;
 mod zone_routes;
@@ -164,6 +166,7 @@ async fn get_zone(
     let etag = etag_of(&(
         &zone.name,
         zone.copy.as_ref().map(|copy| (&copy.primaries, &copy.key)),
+        &zone.secondary,
         zone.primary.clone().map(|mut primary| {
             primary.names = 0;
             primary

@@ -8,12 +8,12 @@ use flashdns_nameserver::{
     store::primary::{Head, PrimaryZone, REGISTRY, write::Commit},
 };
 use hearth_service::error::{ApiError, ErrorKind};
-use iam_client::{OpContext, ResourceRef};
+use iam_client::{OpContext, ResourceRef, Subject};
 
 use super::app::{App, invalid, store_error};
 
 pub(super) const APPROVE: &str = "dns.zone.approve";
-const MAX_ZONES: usize = 10_000;
+const MAX_ZONES: usize = 100_000;
 /// Entries of each list in a zone's options.
 const MAX_LIST: usize = 64;
 const MAX_METADATA_BYTES: usize = 32 << 10;
@@ -83,21 +83,22 @@ impl App {
             return Err(taken(name));
         }
         let primaries = self.primaries.load();
-        let others = || primaries.iter().filter(|zone| zone.id != id);
-        let own = || others().filter(|zone| zone.head.project == head.project);
-        if others().count() >= MAX_ZONES {
+        if primaries.by_id.len() >= MAX_ZONES && !primaries.by_id.contains_key(id) {
             return Err(ApiError::new(
                 ErrorKind::ResourceExhausted,
                 format!("the limit of {MAX_ZONES} zones per cluster is reached"),
             ));
         }
         if head.options.visibility == Visibility::Private {
-            let exists = own().any(|zone| zone.is_private() && zone.head.name == *name);
+            let exists = primaries
+                .named(name)
+                .any(|zone| zone.id != id && zone.is_private() && zone.head.project == head.project);
             return if exists { Err(taken(name)) } else { Ok(()) };
         }
-        let public = || others().filter(|zone| !zone.is_private());
         let copies = self.copies.load();
-        if public().any(|zone| zone.head.name == *name) || (!promotes && copies.contains_key(name)) {
+        if primaries.public(name).is_some_and(|zone| zone.id != id)
+            || (!promotes && copies.get(name).is_some())
+        {
             return Err(taken(name)
                 .hint("public zone names are unique in the cluster; a private zone can have any name"));
         }
@@ -105,10 +106,9 @@ impl App {
         if name.labels().count() == 1 {
             require_approval(ctx, || format!("`{name}` is a top-level domain"))?;
         }
-        let closest_above = public()
-            .filter(|zone| name.is_within(&zone.head.name))
-            .max_by_key(|zone| zone.head.name.wire().len());
-        let below = public().filter(|zone| zone.head.name.is_within(name));
+        let closest_above =
+            std::iter::successors(name.parent(), DnsName::parent).find_map(|above| primaries.public(&above));
+        let below = primaries.within(name).filter(|zone| !zone.is_private());
         for other in closest_above
             .into_iter()
             .chain(below)
@@ -135,8 +135,9 @@ impl App {
             _ => {}
         }
         let copies = self.copies.load();
-        let is_nested = |other: &&DnsName| *other != name && (other.is_within(name) || name.is_within(other));
-        match self.zones.overlap(name).or_else(|| copies.keys().find(is_nested)) {
+        let above = name.parent().and_then(|parent| copies.enclosing(&parent));
+        let nested = above.or_else(|| copies.within(name).find(|other| other.name != *name));
+        match self.zones.overlap(name).or_else(|| Some(&nested?.name)) {
             Some(other) => {
                 require_approval(ctx, || format!("`{name}` overlaps the cluster's zone `{other}`"))
             }
@@ -173,9 +174,9 @@ impl App {
         &self,
         ctx: &OpContext,
         old: &ZoneOptions,
-        head: &mut Head,
+        new: &ZoneOptions,
+        key_owners: &mut Vec<Subject>,
     ) -> Result<(), ApiError> {
-        let new = &head.options;
         if new
             .allow_transfer
             .len()
@@ -193,6 +194,10 @@ impl App {
         if new.visibility == Visibility::Private && !new.allow_transfer.is_empty() {
             return Err(invalid("a private zone can be transferred only with a key")
                 .hint("zones of several projects can have its name, and the key tells them apart"));
+        }
+        if new.visibility == Visibility::Private && new.notifies_nameservers() {
+            return Err(invalid("a private zone cannot notify its name servers")
+                .hint("list its secondaries in `notify`"));
         }
         if new.visibility == Visibility::Shared && old.visibility != Visibility::Shared {
             require_approval(ctx, || {
@@ -220,7 +225,7 @@ impl App {
         for name in keys(new) {
             let kept = ring
                 .get(&name)
-                .filter(|key| old_keys.contains(&name) && head.key_owners.contains(&key.owner));
+                .filter(|key| old_keys.contains(&name) && key_owners.contains(&key.owner));
             match kept.cloned().map_or_else(|| self.own_key(ctx, &name), Ok) {
                 Ok(key) => owners.push(key.owner),
                 // A key that was deleted must not block other changes.
@@ -231,7 +236,7 @@ impl App {
             }
         }
         owners.dedup();
-        head.key_owners = owners;
+        *key_owners = owners;
         Ok(())
     }
 }

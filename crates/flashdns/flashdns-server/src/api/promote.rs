@@ -15,7 +15,7 @@ use flashdns_nameserver::{
     model::{NameData, Names, ZoneOptions},
     store::{
         dnssec::{StoredZone, import::ForeignKey},
-        secondary::{SecondaryConfig, SecondaryZone},
+        secondary::SecondaryZone,
     },
 };
 use hearth_service::error::{ApiError, ErrorKind};
@@ -25,6 +25,7 @@ use super::{
     app::{App, invalid},
     dnssec::{check_denial, import_error, read_key},
     placement::APPROVE,
+    secondary::{not_transferred, secondary_details},
     zone_ref::parse_zone,
     zones::{NewPrimary, Promotion, apply_update},
 };
@@ -70,19 +71,17 @@ fn not_found(name: &DnsName) -> ApiError {
         .hint("list zones with `hearth dns zones`")
 }
 
-fn not_transferred(name: &DnsName) -> ApiError {
-    refused(format!("`{name}` has not been transferred yet")).hint("`hearth dns zone show` says why")
-}
-
 /// Refreshes secondary zones once more, unless their primaries are gone. A signing primary raises its serial by itself,
 /// and other secondaries that have a newer serial would not follow the promoted zone.
 async fn catch_up(copies: &[&Arc<SecondaryZone>]) {
     let (started_s, mut pending) = (Some(hearth_service::clock::now_s()), copies.to_vec());
     let refreshed = async {
         while !pending.is_empty() {
-            pending.iter().for_each(|copy| copy.wake.notify_one());
+            pending.iter().for_each(|copy| copy.refresh.wake.notify_one());
             tokio::time::sleep(POLL).await;
-            pending.retain(|copy| copy.status().problem.is_none() && copy.status().refreshed_s <= started_s);
+            pending.retain(|copy| {
+                copy.refresh.status().problem.is_none() && copy.refresh.status().refreshed_s <= started_s
+            });
         }
     };
     let _ = tokio::time::timeout(CATCH_UP, refreshed).await;
@@ -103,7 +102,7 @@ impl App {
         if copy.definition.is_catalog {
             return self.promote_members(ctx, &name, &promote).await;
         }
-        self.promote_copy(ctx, name, &copy.definition, promote).await
+        self.promote_copy(ctx, name, promote).await
     }
 
     /// Promotes every member of a catalog that can be promoted, and returns the catalog, which stays a secondary zone.
@@ -118,23 +117,26 @@ impl App {
         let members = Vec::from_iter(
             copies
                 .iter()
-                .filter(|(_, member)| member.definition.catalog.as_ref() == Some(catalog)),
+                .filter(|member| member.definition.catalog.as_ref() == Some(catalog)),
         );
-        if members.is_empty() && self.published.load().copy_serial(catalog).is_none() {
+        if members.is_empty() && copy.records.soa().is_none() {
             return Err(not_transferred(catalog));
         }
-        catch_up(&Vec::from_iter(members.iter().map(|(_, member)| *member))).await;
+        catch_up(&members).await;
         let mut failures = Vec::new();
-        for &(name, member) in &members {
+        for name in members.iter().map(|member| &member.name) {
             // The keys are those of all signed members together.
-            let (mut own, is_signed) = (promote.clone(), self.published.load().is_signed(name));
+            let (mut own, is_signed) = (
+                promote.clone(),
+                self.copies
+                    .load()
+                    .get(name)
+                    .is_some_and(|member| member.records.tree().is_signed(name)),
+            );
             own.keys.retain(|key| {
                 is_signed && (key.dnskey.is_none() || read_key(name, key, self.clock.now_s()).is_ok())
             });
-            if let Err(error) = self
-                .promote_copy(ctx, name.clone(), &member.definition, own)
-                .await
-            {
+            if let Err(error) = self.promote_copy(ctx, name.clone(), own).await {
                 failures.push(format!("`{name}`: {}", error.message));
             }
         }
@@ -145,23 +147,30 @@ impl App {
             ))
             .hint("they are still secondary zones; promote them one by one"));
         }
-        Ok(self.shown_copy(catalog, &copy.definition, Some(copy)))
+        Ok(secondary_details(copy))
     }
 
     async fn promote_copy(
         &self,
         ctx: &OpContext,
         name: DnsName,
-        config: &SecondaryConfig,
         promote: PromoteZone,
     ) -> Result<ZoneDetails, ApiError> {
+        let copy = self
+            .copies
+            .load()
+            .get(&name)
+            .cloned()
+            .ok_or_else(|| not_found(&name))?;
+        let (config, onward) = (&copy.definition, copy.onward.clone());
         // A catalog's member has no stored configuration.
         let since = if config.catalog.is_some() { 0 } else { config.since };
-        let snapshot = self.published.load_full();
-        let current = snapshot
-            .copy_serial(&name)
-            .ok_or_else(|| not_transferred(&name))?;
+        let snapshot = copy.records.tree().clone();
+        let current = copy.records.serial().ok_or_else(|| not_transferred(&name))?;
         let update = promote.options.unwrap_or_default();
+        if update.producer.is_some() {
+            return Err(invalid("a promoted zone cannot become a catalog zone"));
+        }
         let wanted = update.serial.unwrap_or(current.wrapping_add(1));
         if !serial::is_newer(wanted, current) {
             return Err(invalid(format!(
@@ -170,7 +179,7 @@ impl App {
         }
         let mut options = ZoneOptions {
             visibility: Visibility::Shared,
-            ..ZoneOptions::default()
+            ..onward.options.clone()
         };
         apply_update(&update, &mut options)?;
         let dnssec = match (
@@ -203,7 +212,19 @@ impl App {
             name,
             options,
         };
-        Ok(self.details(&self.create(ctx, new, Some(Promotion { since, dnssec })).await?))
+        Ok(self.details(
+            &self
+                .create(
+                    ctx,
+                    new,
+                    Some(Promotion {
+                        since,
+                        onward,
+                        dnssec,
+                    }),
+                )
+                .await?,
+        ))
     }
 
     /// A key set that publishes the same DNSKEY records as the old primary, and proves nonexistence in the same way.

@@ -4,7 +4,7 @@
 //! change that adds nothing is always admitted.
 
 use std::{
-    collections::HashMap,
+    collections::{HashMap, HashSet},
     sync::{
         Arc, Mutex, MutexGuard, PoisonError,
         atomic::{AtomicU64, Ordering},
@@ -42,6 +42,8 @@ const ENTRY_BYTES: u64 = 512;
 const STORE_SHARE: u64 = 16;
 /// How often that quota is read, and how soon after a failure.
 const STORE_QUOTA_PERIODS: (Duration, Duration) = (Duration::from_secs(600), Duration::from_secs(5));
+/// With more zones, one pass over all history is faster than a request for each.
+const MAX_HISTORY_RANGES: usize = 200;
 const DELETES_PER_TXN: usize = 100;
 
 /// An amount of DNS data.
@@ -193,12 +195,7 @@ impl App {
     }
 
     pub(super) fn zones_of(&self, project: ProjectId) -> Vec<Arc<PrimaryZone>> {
-        self.primaries
-            .load()
-            .iter()
-            .filter(|zone| zone.head.project == project)
-            .cloned()
-            .collect()
+        self.primaries.load().of_project(project).cloned().collect()
     }
 
     pub(super) fn builtin_zone_of(&self, project: ProjectId) -> Option<DnsName> {
@@ -209,10 +206,10 @@ impl App {
 
     /// What a project has in its primary zones.
     pub(super) fn primary_usage(&self, project: ProjectId) -> Amount {
-        let zones = self.zones_of(project);
+        let usage = self.primaries.load().usage(project);
         Amount {
-            names: zones.iter().map(|zone| zone.name_count() as u64).sum(),
-            bytes: zones.iter().map(|zone| zone.head.stored_bytes() as u64).sum(),
+            names: usage.names as u64,
+            bytes: usage.stored_bytes as u64,
         }
     }
 
@@ -227,7 +224,7 @@ impl App {
         let project = commit.head.project;
         let limits = self.limits(project).await?;
         if commit.base == 0 {
-            limits.admit_one(ResourceKind::DnsZones, self.zones_of(project).len())?;
+            limits.admit_one(ResourceKind::DnsZones, self.primaries.load().usage(project).zones)?;
         }
         let mut growth = Growth::of(edits.iter(), run::size(&commit.rows));
         if editor.is_system() {
@@ -298,7 +295,7 @@ impl App {
 
     /// Deletes the oldest history entries, and serials of deleted zones, that exceed the budget.
     async fn trim_history(&self, project: ProjectId, budget_bytes: u64) -> Result<(), ApiError> {
-        let mut prefixes: Vec<_> = self
+        let mut prefixes: HashSet<_> = self
             .zones_of(project)
             .iter()
             .map(|zone| history::prefix(&zone.id))
@@ -307,16 +304,20 @@ impl App {
             self.builtin_zone_of(project)
                 .map(|zone| history::prefix(&zone.to_string())),
         );
-        for prefixes in [prefixes, vec![primary::serials_prefix(project)]] {
+        for prefixes in [prefixes, HashSet::from([primary::serials_prefix(project)])] {
+            let is_own = |key: &str| key.rfind('/').is_some_and(|end| prefixes.contains(&key[..=end]));
+            let ranges = if prefixes.len() > MAX_HISTORY_RANGES {
+                vec![history::PREFIX]
+            } else {
+                prefixes.iter().map(String::as_str).collect()
+            };
             let mut entries = Vec::new();
-            for prefix in prefixes {
-                let listing = self.store.list(prefix).await.map_err(store_error)?;
-                entries.extend(
-                    listing
-                        .kvs
-                        .iter()
-                        .map(|kv| (kv.mod_revision, kv.key.to_vec(), kv.value.len())),
-                );
+            for range in ranges {
+                let listed = self.store.list_pages(range, |page| {
+                    let own = page.iter().filter(|kv| is_own(&kv.key_text()));
+                    entries.extend(own.map(|kv| (kv.mod_revision, kv.key.to_vec(), kv.value.len())));
+                });
+                listed.await.map_err(store_error)?;
             }
             entries.sort_unstable();
             let (mut kept_bytes, mut excess) = (0, Vec::new());

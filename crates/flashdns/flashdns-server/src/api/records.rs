@@ -16,8 +16,9 @@ use iam_client::OpContext;
 
 use super::{
     app::{App, invalid},
-    change::{CREATE, DELETE, Editor, LIST},
+    change::{CREATE, DELETE, Editor},
     maintenance::set_addresses,
+    secondary::Readable,
     wire::{NewRecord, Record, RecordFilter, RecordList, RecordSet, Source},
     zone_ref::ZoneRef,
 };
@@ -97,6 +98,28 @@ fn records(listed: &Listed, only: Option<Rtype>) -> Vec<Record> {
         }
     }
     records
+}
+
+/// One name of a zone with its own tree, or the names behind `after`; and whether more follow.
+fn page_of<'a>(
+    sorted: impl FnOnce() -> &'a [Box<str>],
+    get: impl Fn(&DnsName) -> NameData,
+    only: Option<DnsName>,
+    after: Option<&str>,
+    limit: usize,
+) -> (Vec<Listed>, bool) {
+    let listed = |name: DnsName| Listed {
+        data: get(&name),
+        name,
+        is_vm: false,
+    };
+    if let Some(name) = only {
+        return (vec![listed(name)], false);
+    }
+    let all = sorted();
+    let rest = &all[all.partition_point(|name| after.is_some_and(|after| **name <= *after))..];
+    let names = rest.iter().take(limit).filter_map(|name| name.parse().ok());
+    (names.map(listed).collect(), rest.len() > limit)
 }
 
 impl SetChange {
@@ -183,13 +206,29 @@ impl App {
         page: Pagination,
         filter: RecordFilter,
     ) -> Result<RecordList, ApiError> {
-        let zone = self.open_zone(ctx, LIST, zone)?;
+        let zone = self.open_records(ctx, zone)?;
         let rtype = filter.rtype.as_deref().map(parse_type).transpose()?;
-        let name = filter.name.map(|name| self.name_in(&zone, &name)).transpose()?;
+        let name = filter
+            .name
+            .map(|name| self.name_to_read(&zone, &name))
+            .transpose()?;
         let limit = usize::try_from(page.limit.unwrap_or(DEFAULT_PAGE)).unwrap_or(usize::MAX);
-        let (names, more) = self
-            .page_of_names(&zone, name, page.after().map(str::to_owned), limit)
-            .await?;
+        let after = page.after().map(str::to_owned);
+        let (names, more) = match zone {
+            Readable::Own(zone) => self.page_of_names(&zone, name, after, limit).await?,
+            Readable::Secondary(zone) => {
+                self.off_thread(move || {
+                    page_of(
+                        || zone.sorted_names(),
+                        |name| zone.records.tree().sets(name).into(),
+                        name,
+                        after.as_deref(),
+                        limit,
+                    )
+                })
+                .await?
+            }
+        };
         let last = names.last().filter(|_| more);
         let next_page = last
             .map(|last| PageToken::after(&last.name.to_string()))
@@ -219,21 +258,27 @@ impl App {
             return Ok((page.names, page.more));
         };
         self.off_thread(move || {
-            let listed = |name: DnsName| Listed {
-                data: primary.get(&name),
-                name,
-                is_vm: false,
-            };
-            if let Some(name) = only {
-                return (vec![listed(name)], false);
-            }
-            let all = primary.sorted_names();
-            let rest =
-                &all[all.partition_point(|name| after.as_deref().is_some_and(|after| **name <= *after))..];
-            let names = rest.iter().take(limit).filter_map(|name| name.parse().ok());
-            (names.map(listed).collect(), rest.len() > limit)
+            page_of(
+                || primary.sorted_names(),
+                |name| primary.get(name),
+                only,
+                after.as_deref(),
+                limit,
+            )
         })
         .await
+    }
+
+    fn name_to_read(&self, zone: &Readable, text: &str) -> Result<DnsName, ApiError> {
+        match zone {
+            Readable::Own(zone) => self.name_in(zone, text),
+            Readable::Secondary(zone) => {
+                let name = text
+                    .parse()
+                    .map_err(|error| invalid(format!("`{text}`: {error}")))?;
+                super::zone_ref::within(&zone.name, &name).map(|()| name)
+            }
+        }
     }
 
     /// Reads from Chainfire, because the result is the basis of `If-Match`.
@@ -244,9 +289,12 @@ impl App {
         name: &str,
         rtype: &str,
     ) -> Result<RecordSet, ApiError> {
-        let zone = self.open_zone(ctx, LIST, zone)?;
-        let (name, rtype) = (self.name_in(&zone, name)?, parse_type(rtype)?);
-        let mut names = self.read_names(&zone, &BTreeSet::from([name.clone()])).await?;
+        let zone = self.open_records(ctx, zone)?;
+        let (name, rtype) = (self.name_to_read(&zone, name)?, parse_type(rtype)?);
+        let mut names = match zone {
+            Readable::Own(zone) => self.read_names(&zone, &BTreeSet::from([name.clone()])).await?,
+            Readable::Secondary(zone) => self.secondary_names(zone, Some(name.clone())).await?,
+        };
         let listed = Listed {
             data: names.remove(&name).unwrap_or_default(),
             name,

@@ -1,56 +1,150 @@
-//! Zones that are kept elsewhere: made and deleted here, looked after by `flashdns_nameserver::transfer::secondary`.
+//! Creates, shows, changes and deletes secondary zones. `flashdns_nameserver::transfer::secondary` refreshes them.
 
-use std::collections::BTreeSet;
+use std::{collections::BTreeSet, sync::Arc};
 
 use chainfire_client::{Compare, Op, Txn};
 use flashdns_client::{
     types::{NewZone, ZoneCopy, ZoneKind},
-    zones::{ZoneDetails, ZoneUpdate},
+    zones::{SecondaryDetails, ZoneDetails, ZoneUpdate},
 };
 use flashdns_core::DnsName;
-use flashdns_nameserver::store::secondary::{self, MAX_ZONES, SecondaryConfig, SecondaryZone};
+use flashdns_nameserver::{
+    model::{Names, ZoneOptions},
+    store::secondary::{self, MAX_ZONES, Onward, SecondaryConfig, SecondaryZone},
+};
 use hearth_service::error::{ApiError, ErrorKind};
 use iam_client::{OpContext, ResourceRef};
 
 use super::{
     app::{App, contended, invalid, store_error},
-    zones::address,
+    change::LIST,
+    zone_ref::{ZoneRef, parse_zone},
+    zones::{address, apply_update, texts},
 };
 
 /// Servers to ask for one zone.
 const MAX_PRIMARIES: usize = 8;
 
+/// A zone of any kind, opened for reading.
+pub(super) enum Readable {
+    Own(ZoneRef),
+    Secondary(Arc<SecondaryZone>),
+}
+
+fn describe(zone: &DnsName, definition: &SecondaryConfig, options: &ZoneOptions) -> ZoneDetails {
+    let mut details = ZoneDetails::new(zone.to_string(), ZoneKind::Secondary, 0);
+    details.copy = Some(ZoneCopy {
+        primaries: texts(&definition.primaries),
+        key: definition.key.as_ref().map(ToString::to_string),
+        refreshed_s: None,
+        problem: None,
+    });
+    let shown: &mut SecondaryDetails = details.secondary.get_or_insert_default();
+    shown.catalog = definition.is_catalog;
+    shown.member_of = definition.catalog.as_ref().map(ToString::to_string);
+    shown.allow_transfer = texts(&options.allow_transfer);
+    shown.transfer_keys = texts(&options.transfer_keys);
+    shown.notify = texts(&options.notify);
+    shown.notify_key = options.notify_key.as_ref().map(ToString::to_string);
+    shown.notify_nameservers = options.notifies_nameservers();
+    details
+}
+
+fn with_status(mut details: ZoneDetails, zone: &SecondaryZone) -> ZoneDetails {
+    details.serial = zone.records.serial().unwrap_or(0);
+    details.signed = zone.records.tree().is_signed(&zone.name);
+    if let Some(copy) = &mut details.copy {
+        let status = zone.refresh.status();
+        (copy.refreshed_s, copy.problem) = (status.refreshed_s, status.problem.or(status.catalog_problem));
+    }
+    details
+}
+
+pub(super) fn secondary_details(zone: &SecondaryZone) -> ZoneDetails {
+    with_status(describe(&zone.name, &zone.definition, &zone.onward.options), zone)
+}
+
+pub(super) fn not_transferred(name: &DnsName) -> ApiError {
+    ApiError::new(
+        ErrorKind::FailedPrecondition,
+        format!("`{name}` has not been transferred yet, or has expired"),
+    )
+    .hint("`hearth dns zone show` says why")
+}
+
+/// Default options are not stored, so that older releases see no key that they do not know.
+fn put_onward(zone: &DnsName, onward: &Onward) -> Result<Op, ApiError> {
+    let key = secondary::onward_key(zone);
+    if *onward == Onward::default() {
+        return Ok(Op::delete(key));
+    }
+    Ok(Op::put(
+        key,
+        serde_json::to_vec(onward).map_err(|error| ApiError::internal("storing the zone", error))?,
+    ))
+}
+
 impl App {
-    pub(super) fn shown_copy(
+    /// As [`Self::open_zone`], which refuses a secondary zone once the permission check has passed.
+    pub(super) fn open_readable(
         &self,
-        zone: &DnsName,
-        definition: &SecondaryConfig,
-        copied: Option<&SecondaryZone>,
-    ) -> ZoneDetails {
-        let status = copied.map(SecondaryZone::status).unwrap_or_default();
-        let snapshot = self.published.load();
-        let mut details = ZoneDetails::new(
-            zone.to_string(),
-            ZoneKind::Secondary,
-            snapshot.copy_serial(zone).unwrap_or(0),
-        );
-        details.signed = snapshot.is_signed(zone);
-        details.copy = Some(ZoneCopy {
-            primaries: definition.primaries.iter().map(ToString::to_string).collect(),
-            key: definition.key.as_ref().map(ToString::to_string),
-            refreshed_s: status.refreshed_s,
-            problem: status.problem,
-        });
-        details
+        ctx: &OpContext,
+        action: &'static str,
+        text: &str,
+    ) -> Result<Readable, ApiError> {
+        match self.open_zone(ctx, action, text) {
+            Err(error) if error.kind == ErrorKind::FailedPrecondition => {
+                let zone = self.copies.load().get(&parse_zone(text)?).cloned().ok_or(error)?;
+                ctx.check(action, &ResourceRef::Root)?;
+                Ok(Readable::Secondary(zone))
+            }
+            opened => opened.map(Readable::Own),
+        }
     }
 
-    /// The zones that are copied, for those who may see the cluster's own.
-    pub(super) fn secondary_zones(&self) -> Vec<ZoneDetails> {
-        let copies = self.copies.load();
-        let zones = copies.iter();
-        zones
-            .map(|(zone, copied)| self.shown_copy(zone, &copied.definition, Some(copied)))
-            .collect()
+    /// Opens a zone for reading its records.
+    pub(super) fn open_records(&self, ctx: &OpContext, text: &str) -> Result<Readable, ApiError> {
+        match self.open_readable(ctx, LIST, text)? {
+            Readable::Secondary(zone) if zone.records.soa().is_none() => Err(not_transferred(&zone.name)),
+            zone => Ok(zone),
+        }
+    }
+
+    /// All names of a secondary zone, or one.
+    pub(super) async fn secondary_names(
+        &self,
+        zone: Arc<SecondaryZone>,
+        only: Option<DnsName>,
+    ) -> Result<Names, ApiError> {
+        self.off_thread(move || {
+            let tree = zone.records.tree();
+            let names = only.map_or_else(|| tree.names_within(&zone.name), |name| vec![name]);
+            names
+                .into_iter()
+                .map(|name| (name.clone(), tree.sets(&name).into()))
+                .collect()
+        })
+        .await
+    }
+
+    fn updated_onward(&self, ctx: &OpContext, old: &Onward, update: &ZoneUpdate) -> Result<Onward, ApiError> {
+        if update.visibility.is_some()
+            || update.approved.is_some()
+            || update.serial.is_some()
+            || update.producer.is_some()
+            || update.member_of.is_some()
+        {
+            return Err(invalid(
+                "`visibility`, `approved`, `serial`, `producer` and `member_of` apply only to primary zones",
+            ));
+        }
+        let mut new = old.clone();
+        apply_update(update, &mut new.options)?;
+        if new != *old {
+            ctx.check("dns.zone.update", &ResourceRef::Root)?;
+        }
+        self.check_options(ctx, &old.options, &new.options, &mut new.key_owners)?;
+        Ok(new)
     }
 
     /// Why the records of a zone cannot be dealt with: it is kept elsewhere.
@@ -68,16 +162,19 @@ impl App {
         &self,
         ctx: &OpContext,
         new: NewZone,
+        options: &ZoneUpdate,
     ) -> Result<ZoneDetails, ApiError> {
         ctx.check("dns.record.create", &ResourceRef::Root)?;
         let (zone, definition) = self.read_secondary(&new)?;
+        self.check_secondary_name(ctx, &zone)?;
+        let onward = self.updated_onward(ctx, &Onward::default(), options)?;
         let key = secondary::key(&zone);
         let value = definition
             .value()
             .map_err(|error| ApiError::internal("storing the zone", error))?;
         let txn = Txn::new()
             .when([Compare::absent(&key)])
-            .then([Op::put(&key, value)]);
+            .then([Op::put(&key, value), put_onward(&zone, &onward)?]);
         let done = self.store.txn(txn).await.map_err(store_error)?;
         if !done.succeeded {
             return Err(ApiError::new(
@@ -87,43 +184,45 @@ impl App {
             .hint("change its primaries with `hearth dns zone update`"));
         }
         tracing::info!(actor = ctx.actor().name(), request = ctx.request_id(), %zone, "secondary zone created");
-        self.served(done.revision).await;
-        Ok(self.shown_copy(&zone, &definition, None))
+        self.served_zone(done.revision).await;
+        Ok(describe(&zone, &definition, &onward.options))
     }
 
-    /// Checks what is asked for.
-    fn read_secondary(&self, new: &NewZone) -> Result<(DnsName, SecondaryConfig), ApiError> {
-        let zone: DnsName = new
-            .name
-            .parse()
-            .map_err(|error| invalid(format!("invalid zone name `{}`: {error}", new.name)))?;
-        if let Some(ours) = self.zones.overlap(&zone) {
-            return Err(invalid(format!("`{zone}` overlaps the primary zone `{ours}`"))
-                .hint("a secondary zone must not contain, or be inside, another zone"));
+    fn check_secondary_name(&self, ctx: &OpContext, zone: &DnsName) -> Result<(), ApiError> {
+        if self.zones.is_reserved(zone) {
+            return Err(invalid(format!("`{zone}` overlaps a built-in zone"))
+                .hint("a secondary zone cannot be the root, or have the name of a built-in zone"));
         }
-        if self
-            .primaries
-            .load()
-            .named(&zone)
-            .any(|primary| !primary.is_private())
+        if let Some(project) = self
+            .zones
+            .project_zone_of(zone)
+            .filter(|project| self.project_at(project).is_some())
         {
+            return Err(invalid(format!(
+                "`{zone}` overlaps the project's zone `{project}`"
+            )));
+        }
+        if self.zones.zone_of(zone).is_some() {
+            ctx.check(super::placement::APPROVE, &ResourceRef::Root)?;
+        }
+        if self.primaries.load().public(zone).is_some() {
             return Err(ApiError::new(
                 ErrorKind::AlreadyExists,
                 format!("the zone `{zone}` already exists"),
             ));
         }
         let copies = self.copies.load();
-        let is_around =
-            |other: &&DnsName| **other != zone && (other.is_within(&zone) || zone.is_within(other));
-        if let Some(other) = copies.keys().find(is_around) {
-            return Err(invalid(format!("`{zone}` overlaps the secondary zone `{other}`")));
-        }
-        if copies.len() >= MAX_ZONES && !copies.contains_key(&zone) {
+        if copies.count() >= MAX_ZONES && copies.get(zone).is_none() {
             return Err(ApiError::new(
                 ErrorKind::ResourceExhausted,
                 format!("the limit of {MAX_ZONES} secondary zones is reached"),
             ));
         }
+        Ok(())
+    }
+
+    fn read_secondary(&self, new: &NewZone) -> Result<(DnsName, SecondaryConfig), ApiError> {
+        let zone = parse_zone(&new.name)?;
         let addresses = new.primaries.iter().map(|text| address(text));
         let mut primaries = addresses.collect::<Result<Vec<_>, _>>()?;
         let mut seen = BTreeSet::new();
@@ -151,7 +250,7 @@ impl App {
         Ok((zone, definition))
     }
 
-    /// Changes the primaries or the key. Servers keep serving their copy until they have transferred the zone again.
+    /// After a change of the primaries or the key, servers keep serving their copy until they have transferred the zone again.
     pub(crate) async fn update_secondary(
         &self,
         ctx: &OpContext,
@@ -160,18 +259,13 @@ impl App {
     ) -> Result<ZoneDetails, ApiError> {
         ctx.check("dns.record.create", &ResourceRef::Root)?;
         let (primaries, key_name) = (update.primaries.take(), update.key.take());
-        if update != ZoneUpdate::default() {
-            return Err(invalid(format!(
-                "`{zone}` is a secondary zone; only its primaries and its key can be changed"
-            )));
-        }
         let key = secondary::key(zone);
         let stored = self.store.get(&key).await.map_err(store_error)?.ok_or_else(|| {
             ApiError::new(
                 ErrorKind::FailedPrecondition,
                 format!("`{zone}` is a member of a catalog zone"),
             )
-            .hint("change the catalog zone instead")
+            .hint("change the catalog zone instead, or create the member as a secondary zone of its own")
         })?;
         let old = SecondaryConfig::parse(&stored.value, 0)
             .map_err(|error| ApiError::internal("reading the zone", error))?;
@@ -183,45 +277,68 @@ impl App {
                 .filter(|name| !name.is_empty()),
             catalog: old.is_catalog,
         })?;
+        let onward_key = secondary::onward_key(zone);
+        let found = self.store.get(&onward_key).await.map_err(store_error)?;
+        let old_onward = found
+            .as_ref()
+            .map(|kv| serde_json::from_slice::<Onward>(&kv.value))
+            .transpose();
+        let old_onward = old_onward
+            .map_err(|error| ApiError::internal("reading the zone", error))?
+            .unwrap_or_default();
+        let onward = self.updated_onward(ctx, &old_onward, &update)?;
+        let mut writes = Vec::new();
         if new != old {
-            let value = new
-                .value()
-                .map_err(|error| ApiError::internal("storing the zone", error))?;
-            let unchanged = Compare::mod_revision(&key).equal(stored.mod_revision);
+            writes.push(Op::put(
+                &key,
+                new.value()
+                    .map_err(|error| ApiError::internal("storing the zone", error))?,
+            ));
+        }
+        if onward != old_onward {
+            writes.push(put_onward(zone, &onward)?);
+        }
+        if !writes.is_empty() {
+            let unchanged = [
+                Compare::mod_revision(&key).equal(stored.mod_revision),
+                Compare::mod_revision(&onward_key).equal(found.map_or(0, |kv| kv.mod_revision)),
+            ];
             let done = self
                 .store
-                .txn(Txn::new().when([unchanged]).then([Op::put(&key, value)]))
+                .txn(Txn::new().when(unchanged).then(writes))
                 .await
                 .map_err(store_error)?;
             if !done.succeeded {
                 return Err(contended(zone));
             }
             tracing::info!(actor = ctx.actor().name(), request = ctx.request_id(), %zone, "secondary zone changed");
-            self.served(done.revision).await;
+            self.served_zone(done.revision).await;
         }
-        Ok(self.shown_copy(zone, &new, None))
+        let details = describe(zone, &new, &onward.options);
+        Ok(match self.copies.load().get(zone) {
+            Some(served) => with_status(details, served),
+            None => details,
+        })
     }
 
     pub(super) async fn delete_secondary(&self, ctx: &OpContext, zone: &str) -> Result<(), ApiError> {
         ctx.check("dns.record.delete", &ResourceRef::Root)?;
-        let zone: DnsName = zone
-            .parse()
-            .map_err(|error| invalid(format!("invalid zone name `{zone}`: {error}")))?;
-        if self.zones.zone_of(&zone).is_some() {
+        let zone = parse_zone(zone)?;
+        let keys = [secondary::key(&zone), secondary::onward_key(&zone)];
+        let txn = Txn::new()
+            .when([Compare::exists(&keys[0])])
+            .then(keys.iter().map(Op::delete));
+        let done = self.store.txn(txn).await.map_err(store_error)?;
+        if !done.succeeded && self.zones.zone_of(&zone).is_some() {
             return Err(invalid(format!("`{zone}` is not a secondary zone"))
                 .hint("built-in zones are defined by projects and by the server's configuration"));
         }
-        let done = self
-            .store
-            .delete(secondary::key(&zone))
-            .await
-            .map_err(store_error)?;
-        if done.deleted == 0 && self.copies.load().contains_key(&zone) {
+        if !done.succeeded && self.copies.load().get(&zone).is_some() {
             let refused = format!("`{zone}` is a member of a catalog zone");
             return Err(ApiError::new(ErrorKind::FailedPrecondition, refused)
                 .hint("remove it from the catalog on the primary, or delete the catalog zone"));
         }
-        if done.deleted == 0 {
+        if !done.succeeded {
             return Err(
                 ApiError::new(ErrorKind::NotFound, format!("secondary zone `{zone}` not found"))
                     .hint("list zones with `hearth dns zones`"),

@@ -25,7 +25,7 @@ pub(super) fn routes() -> OpenApiRouter<App> {
 
 /// Update zone
 ///
-/// Changes the options of a primary zone or the primaries of a secondary zone, or raises a zone's serial.
+/// Changes the options of a primary or secondary zone, or raises a zone's serial.
 #[utoipa::path(
     patch, path = "/v1/zones/{zone}", operation_id = "update_zone", tag = "zones",
     params(ZonePath), request_body = ZoneUpdate,

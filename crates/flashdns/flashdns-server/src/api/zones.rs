@@ -9,14 +9,16 @@ use flashdns_client::{
 };
 use flashdns_core::{DnsName, RrSet, Rtype, ZoneSettings, serial};
 use flashdns_nameserver::{
+    catalog_zone,
     model::{Edit, NameData, Names, ZoneOptions},
     network::parse_address,
     store::{
         dnssec::StoredZone,
         history,
         primary::{self, Head, PrimaryZone},
-        secondary,
+        secondary::{self, Onward},
     },
+    transfer::notify::ZoneId,
 };
 use hearth_service::error::{ApiError, ErrorKind};
 use hearth_types::Name;
@@ -28,6 +30,7 @@ use super::{
     placement::APPROVE,
     primary::{add_edits, commit_on, primary_error},
     quota::Reservation,
+    secondary::{Readable, secondary_details},
     zone_ref::{ZoneRef, parse_zone},
 };
 
@@ -52,6 +55,7 @@ pub(crate) struct NewPrimary {
 pub(super) struct Promotion {
     /// The revision of the secondary zone's configuration.
     pub(super) since: i64,
+    pub(super) onward: Arc<Onward>,
     pub(super) dnssec: Option<StoredZone>,
 }
 
@@ -84,6 +88,21 @@ pub(super) fn apply_update(update: &ZoneUpdate, options: &mut ZoneOptions) -> Re
     if let Some(name) = &update.notify_key {
         options.notify_key = Some(name).filter(|name| !name.is_empty()).map(key).transpose()?;
     }
+    if let Some(on) = update.notify_nameservers {
+        options.set_notify_nameservers(on);
+    }
+    if let Some(scope) = update.producer {
+        options.set_producer(scope);
+    }
+    if let Some(name) = update.member_of.as_deref() {
+        options.set_member_of(
+            Some(name)
+                .filter(|name| !name.is_empty())
+                .map(parse_zone)
+                .transpose()?
+                .as_ref(),
+        );
+    }
     Ok(())
 }
 
@@ -95,7 +114,7 @@ pub(super) fn address(text: &str) -> Result<std::net::SocketAddr, ApiError> {
     })
 }
 
-fn texts<T: ToString>(items: &[T]) -> Vec<String> {
+pub(super) fn texts<T: ToString>(items: &[T]) -> Vec<String> {
     items.iter().map(ToString::to_string).collect()
 }
 
@@ -122,6 +141,15 @@ impl App {
         shown.transfer_keys = texts(&options.transfer_keys);
         shown.notify = texts(&options.notify);
         shown.notify_key = options.notify_key.as_ref().map(ToString::to_string);
+        shown.notify_nameservers = options.notifies_nameservers();
+        shown.producer = options.producer();
+        shown.member_of = options.member_of().map(|catalog| catalog.to_string());
+        shown.catalogs = self
+            .primaries
+            .load()
+            .catalogs_of(primary)
+            .map(|catalog| catalog.reference())
+            .collect();
         details.id = zone.id();
         details.project = Some(primary.head.project_name.clone());
         details.serial = primary.serial();
@@ -142,7 +170,12 @@ impl App {
         if may(&ResourceRef::Root)? {
             let cluster = std::iter::once(&self.zones.domain).chain(&self.zones.reverse);
             zones.extend(cluster.cloned().map(ZoneRef::Cluster));
-            listed = self.secondary_zones();
+            listed = self
+                .copies
+                .load()
+                .iter()
+                .map(|zone| secondary_details(zone))
+                .collect();
             owners.insert(ResourceRef::Root);
         }
         for project in ctx.authorizer().projects_visible_to(ctx.actor()) {
@@ -163,14 +196,19 @@ impl App {
     }
 
     pub(crate) fn get_zone(&self, ctx: &OpContext, text: &str) -> Result<ZoneDetails, ApiError> {
-        match self.open_zone(ctx, "dns.zone.list", text) {
-            Ok(zone) => Ok(self.details(&zone)),
-            Err(error) if error.kind == ErrorKind::FailedPrecondition => {
-                let name = parse_zone(text)?.to_string();
-                self.secondary_zones()
-                    .into_iter()
-                    .find(|zone| zone.name == name)
-                    .ok_or(error)
+        match self.open_readable(ctx, "dns.zone.list", text) {
+            Ok(Readable::Own(zone)) => {
+                let mut details = self.details(&zone);
+                details.warnings = zone
+                    .primary()
+                    .map(|zone| self.primary_warnings(zone))
+                    .unwrap_or_default();
+                Ok(details)
+            }
+            Ok(Readable::Secondary(zone)) => {
+                let mut details = secondary_details(&zone);
+                details.warnings = self.secondary_warnings(&zone);
+                Ok(details)
             }
             Err(error) if error.kind == ErrorKind::PermissionDenied => Err(Denied::Invisible.into()),
             Err(error) => Err(error),
@@ -183,10 +221,8 @@ impl App {
         new: CreateZone,
     ) -> Result<ZoneDetails, ApiError> {
         if let Some(primaries) = new.primaries {
-            if new.project.is_some() || new.options.is_some() || !new.nameservers.is_empty() {
-                return Err(invalid(
-                    "`project`, `nameservers` and `options` apply only to primary zones",
-                ));
+            if new.project.is_some() || !new.nameservers.is_empty() {
+                return Err(invalid("`project` and `nameservers` apply only to primary zones"));
             }
             let (name, key, catalog) = (new.name, new.key, new.catalog);
             return self
@@ -198,6 +234,7 @@ impl App {
                         key,
                         catalog,
                     },
+                    &new.options.unwrap_or_default(),
                 )
                 .await;
         }
@@ -213,7 +250,10 @@ impl App {
             text.parse()
                 .map_err(|error| invalid(format!("invalid name server `{text}`: {error}")))
         };
-        let servers = new.nameservers.iter().map(host).collect::<Result<_, _>>()?;
+        let mut servers: Vec<DnsName> = new.nameservers.iter().map(host).collect::<Result<_, _>>()?;
+        if servers.is_empty() && options.producer().is_some() {
+            servers.push(parse_zone(catalog_zone::NAMESERVER)?);
+        }
         let apex = self.default_apex(&name, servers, update.serial.unwrap_or(1))?;
         let new = NewPrimary {
             names: Names::from([(name.clone(), apex.into())]),
@@ -328,7 +368,16 @@ impl App {
         head.options = options;
         head.options.approved |= ctx.check(APPROVE, &ResourceRef::Root).is_ok();
         head.dnssec = promotion.as_ref().and_then(|promotion| promotion.dnssec.clone());
-        self.check_options(ctx, &ZoneOptions::default(), &mut head)?;
+        let inherited = promotion
+            .as_ref()
+            .map(|promotion| promotion.onward.clone())
+            .unwrap_or_default();
+        head.key_owners.clone_from(&inherited.key_owners);
+        self.check_options(ctx, &inherited.options, &head.options, &mut head.key_owners)?;
+        if head.options.producer().is_some() {
+            self.load_registry().await?;
+            self.fill_catalog(&head, &mut names)?;
+        }
         let editor = Editor::new(ctx, "zone created");
         let mut plan = Plan::default();
         for (name, data) in names {
@@ -345,13 +394,16 @@ impl App {
             let mut commit = commit_on(&id, 0, head.clone());
             self.guard_names(&mut commit).await?;
             self.check_placement(ctx, &id, &head, promotion.is_some())?;
+            self.check_catalog_options(None, &head)?;
             commit.head.cluster = self.primaries.load().cluster;
             self.continue_serial(&mut commit.head).await?;
             if let Some(promotion) = &promotion {
                 commit
                     .when
                     .push(Compare::mod_revision(secondary::key(&name)).equal(promotion.since));
-                commit.then.push(Op::delete(secondary::key(&name)));
+                commit
+                    .then
+                    .extend([secondary::key(&name), secondary::onward_key(&name)].map(Op::delete));
             }
             add_edits(&mut commit, &editor, &plan, 0)?;
             commit.when.push(iam_client::projects::is_open(head.project));
@@ -392,7 +444,8 @@ impl App {
         let change = |head: &mut Head| {
             let old = head.options.clone();
             edit(&mut head.options)?;
-            self.check_options(ctx, &old, head)?;
+            self.check_options(ctx, &old, &head.options, &mut head.key_owners)?;
+            self.check_catalog_options(Some(&old), head)?;
             if (old.visibility == Visibility::Private) != (head.options.visibility == Visibility::Private) {
                 self.check_placement(ctx, &primary.id, head, false)?;
             }
@@ -486,12 +539,18 @@ impl App {
     }
 
     /// Sends NOTIFY to the zone's secondaries again.
-    pub(crate) fn notify_zone(&self, zone: &ZoneRef) {
-        match zone.primary() {
-            // A full queue has enough such requests.
-            Some(primary) => drop(self.notify_requests.try_send(primary.id.clone())),
-            None => self.renotify.send_modify(|asked| *asked += 1),
-        }
+    pub(crate) async fn notify_zone(&self, zone: &ZoneRef) {
+        let id = match zone {
+            ZoneRef::Primary(primary) => ZoneId::Primary(primary.id.clone()),
+            ZoneRef::Cluster(name) => ZoneId::BuiltIn(name.clone()),
+            ZoneRef::Project(_) => ZoneId::BuiltIn(self.zones.domain.clone()),
+        };
+        self.notify_again(id).await;
+    }
+
+    pub(crate) async fn notify_again(&self, zone: ZoneId) {
+        // Nobody receives it in a restore drill.
+        let _ = self.notify_requests.send(zone).await;
     }
 }
 

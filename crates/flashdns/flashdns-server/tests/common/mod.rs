@@ -513,3 +513,35 @@ pub fn nsupdate(server: SocketAddr, key: Option<&str>, over_tcp: bool, lines: &s
     let said = [output.stdout, output.stderr].concat();
     String::from_utf8(said).unwrap().trim().to_owned()
 }
+
+/// Sends one datagram, and returns the response.
+pub fn exchange(server: SocketAddr, message: &[u8]) -> Vec<u8> {
+    let (socket, mut response) = (std::net::UdpSocket::bind("127.0.0.1:0").unwrap(), [0; 2048]);
+    socket.set_read_timeout(Some(PATIENCE)).unwrap();
+    socket.send_to(message, server).unwrap();
+    let length = socket.recv(&mut response).unwrap();
+    response[..length].to_vec()
+}
+
+/// Waits until a server has each zone's SOA, and prints how long that took.
+pub fn wait_for_zones(how: &str, server: SocketAddr, zones: &[String]) {
+    use flashdns_core::incoming::{Query, query, serial_of};
+    let started = Instant::now();
+    for zone in zones {
+        let name = zone.parse().unwrap();
+        while serial_of(
+            &name,
+            [1, 1],
+            &exchange(server, &query(&name, [1, 1], Query::Soa)),
+        )
+        .is_err()
+        {
+            assert!(
+                started.elapsed() < PATIENCE * test_env::size(2, 10),
+                "{zone} is not served {how}"
+            );
+            std::thread::sleep(Duration::from_millis(20));
+        }
+    }
+    println!("{} zones {how}: {:?}", zones.len(), started.elapsed());
+}

@@ -1,11 +1,13 @@
 //! Projects' primary zones: their life cycle, tenants' isolation, keys, transfers, and moving a signed zone in.
 
 mod builtin;
+mod catalogs;
 mod hosting;
 mod key_sources;
 mod keys;
 mod migration;
 mod quota;
+mod serving;
 mod tenants;
 mod unbound;
 

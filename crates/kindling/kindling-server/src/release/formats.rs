@@ -323,6 +323,28 @@ pub(super) static FORMATS: &[Format] = &[
         fix: "run `hearth project undelete`",
     },
     Format {
+        id: "dns-onward-transfers",
+        blocks: false,
+        since: Later,
+        prefixes: &["/flashdns/v1/onward/"],
+        uses: Uses::Always,
+        what: "transfer and NOTIFY options of secondary DNS zones, which an older build ignores",
+        fix: "list their secondaries in `flashdns.transfers.allow_networks`",
+    },
+    Format {
+        id: "dns-catalogs",
+        blocks: false,
+        since: Later,
+        prefixes: &["/flashdns/v1/primaries/"],
+        uses: Uses::When(|head| {
+            ["producer", "notify-nameservers"]
+                .iter()
+                .any(|key| head["options"]["metadata"].get(key).is_some())
+        }),
+        what: "catalog zones, whose members an older build neither updates nor transfers, and NOTIFY to name servers",
+        fix: "set `--allow-transfer` and `--notify` on each zone",
+    },
+    Format {
         id: "rotated-keys",
         blocks: true,
         since: Later,

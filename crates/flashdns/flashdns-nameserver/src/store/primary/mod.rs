@@ -10,6 +10,7 @@
 //! size is atomic within Chainfire's limits, and the serial is the same on every server. A new run absorbs the runs before it
 //! that are not much larger, which keeps their number logarithmic (see `write`).
 
+mod index;
 pub mod run;
 pub mod write;
 pub(crate) mod zone;
@@ -32,7 +33,8 @@ use crate::{
     },
 };
 
-pub use zone::{PrimaryZone, PrimaryZones};
+pub use index::{PrimaryZones, Usage};
+pub use zone::PrimaryZone;
 
 pub(crate) const HEADS: &str = "/flashdns/v1/primaries/";
 pub(crate) const RUNS: &str = "/flashdns/v1/runs/";

@@ -1,7 +1,7 @@
 //! Primary zones in memory, built from Chainfire's entries. No I/O.
 
 use std::{
-    collections::{BTreeMap, HashSet},
+    collections::HashSet,
     sync::{Arc, OnceLock},
 };
 
@@ -21,28 +21,8 @@ use crate::{
     store::{
         dnssec::{Cache, DnssecError},
         entries::Entries,
-        keys::KnownKey,
     },
 };
-
-/// All primary zones that this server serves.
-#[derive(Clone, Debug, Default)]
-pub struct PrimaryZones {
-    /// Chainfire's cluster ID.
-    pub cluster: u64,
-    pub by_id: BTreeMap<String, Arc<PrimaryZone>>,
-}
-
-impl PrimaryZones {
-    pub fn iter(&self) -> impl Iterator<Item = &Arc<PrimaryZone>> {
-        self.by_id.values()
-    }
-
-    /// The zones of a name: at most one that is public, and one private zone for each project.
-    pub fn named<'a>(&'a self, name: &'a DnsName) -> impl Iterator<Item = &'a Arc<PrimaryZone>> {
-        self.iter().filter(move |zone| zone.head.name == *name)
-    }
-}
 
 /// A zone's records.
 #[derive(Clone, Debug)]
@@ -275,11 +255,6 @@ impl PrimaryZone {
         } else {
             self.head.name.to_string()
         }
-    }
-
-    /// Whether a key is the one that the zone's options meant by its name.
-    pub(crate) fn trusts(&self, key: &KnownKey) -> bool {
-        self.head.key_owners.contains(&key.owner)
     }
 
     pub fn name_count(&self) -> usize {

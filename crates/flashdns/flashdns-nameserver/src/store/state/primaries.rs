@@ -2,24 +2,53 @@
 
 use std::sync::Arc;
 
+use flashdns_core::DnsName;
 use hearth_service::tasks::chain;
 
 use super::State;
+use crate::catalog_zone;
 use crate::store::{
     entries::Entry,
     primary::{self, Head, PrimaryZones, zone::Builder},
 };
 
 impl State {
-    /// The primary zones, when they changed since the last look. The next snapshot serves them.
+    /// The primary zones, when they changed since the last look.
     pub(crate) fn take_primaries(&mut self) -> Option<PrimaryZones> {
         if !std::mem::take(&mut self.primaries_changed) {
             return None;
         }
         self.primaries.cluster = self.cluster;
-        self.served_primaries = Arc::new(self.primaries.iter().map(|zone| zone.served.clone()).collect());
         self.count_unsignable();
         Some(self.primaries.clone())
+    }
+
+    pub(super) fn remove_primary(&mut self, id: &str) {
+        self.primaries_changed = true;
+        if let Some(zone) = self.primaries.remove(id) {
+            self.update_cluster_catalog(&zone.head.name);
+        }
+    }
+
+    /// Adds a zone to the catalog of the configuration, or removes it.
+    fn update_cluster_catalog(&mut self, name: &DnsName) {
+        let catalog = self
+            .zones
+            .catalog
+            .as_ref()
+            .filter(|_| self.zones.includes_primaries);
+        let Some(Ok((node, member))) = catalog.map(|apex| catalog_zone::member(apex, name)) else {
+            return;
+        };
+        let is_listed = self.zones.has_apex(name)
+            || self
+                .primaries
+                .public(name)
+                .is_some_and(|zone| zone.is_for_cluster_secondaries());
+        let sets = Vec::from_iter(is_listed.then_some(member));
+        if self.catalog.stored(&node) != sets {
+            self.catalog.set_records(&node, sets);
+        }
     }
 
     /// Loads every zone among the entries, on top of whatever version the state has of it.
@@ -42,7 +71,7 @@ impl State {
             signatures: &self.signatures,
             is_in_order,
         };
-        let old = self.primaries.by_id.remove(id);
+        let old = self.primaries.by_id.get(id).cloned();
         let built = Head::parse(&entry.value)
             .and_then(|head| builder.build(id, head, entry.mod_revision, old.as_deref()));
         self.primaries_changed = true;
@@ -50,8 +79,14 @@ impl State {
             if let Some(error) = &zone.unsignable {
                 tracing::error!(zone = zone.reference(), error = %chain(error), "cannot sign the zone; queries with DO set get SERVFAIL");
             }
-            self.primaries.by_id.insert(id.to_owned(), Arc::new(zone));
+            let name = zone.head.name.clone();
+            self.primaries.insert(Arc::new(zone));
+            self.update_cluster_catalog(&name);
         });
+        if outcome.is_err() {
+            self.primaries.remove(id);
+            self.primaries.unreadable.insert(id.to_owned());
+        }
         self.note_outcome(&entry.key, outcome.map_err(Into::into));
     }
 }

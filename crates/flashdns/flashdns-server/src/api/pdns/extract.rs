@@ -220,7 +220,7 @@ impl Call {
     pub(super) fn targets(&self, action: &'static str) -> Result<Vec<Target>, ApiError> {
         let zones = self.app.list_zones(&self.ctx)?.into_iter();
         let target = |details: ZoneDetails| match details.copy {
-            // Opening each secondary zone would list all of them again.
+            // Opening each secondary zone would compute its warnings.
             Some(_) => {
                 let is_allowed =
                     self.key.scope.is_unlimited() && self.ctx.check(action, &self.app.resource(None)).is_ok();

@@ -96,6 +96,27 @@ fn values_in(options: &ZoneOptions, kind: &str) -> Vec<String> {
     }
 }
 
+fn secondary_values(call: &Call, target: &Target, kind: &str) -> Result<Vec<String>, ApiError> {
+    let name = super::names::parse(&target.details.name)?;
+    Ok(call
+        .app
+        .copies
+        .load()
+        .get(&name)
+        .map(|zone| values_in(&zone.onward.options, kind))
+        .unwrap_or_default())
+}
+
+fn merged(present: Vec<String>, values: &[String], keep: bool) -> Vec<String> {
+    let mut all = if keep { present } else { Vec::new() };
+    for value in values {
+        if !all.contains(value) {
+            all.push(value.clone());
+        }
+    }
+    all
+}
+
 fn entry(kind: &str, metadata: Vec<String>) -> PowerDnsMetadata {
     PowerDnsMetadata {
         object: "Metadata",
@@ -113,6 +134,7 @@ async fn read(call: &Call, target: &Target, kind: &str) -> Result<PowerDnsMetada
             .iter()
             .filter_map(|copy| copy.key.clone())
             .collect(),
+        _ if target.zone.is_none() => secondary_values(call, target, kind)?,
         _ => options(target)
             .map(|options| values_in(options, kind))
             .unwrap_or_default(),
@@ -144,21 +166,27 @@ async fn write(
     {
         return Err(invalid(error.to_string()));
     }
-    let zone = target
-        .zone
-        .as_ref()
-        .ok_or_else(|| invalid("a secondary zone has no metadata to change"))?;
-    let edit = |options: &mut ZoneOptions| {
-        let mut all = if keep {
-            values_in(options, kind)
-        } else {
-            Vec::new()
-        };
-        for value in values {
-            if !all.contains(value) {
-                all.push(value.clone());
+    let Some(zone) = &target.zone else {
+        let (all, mut update) = (
+            merged(secondary_values(call, target, kind)?, values, keep),
+            ZoneUpdate::default(),
+        );
+        match kind {
+            ALLOW_AXFR_FROM => update.allow_transfer = Some(all),
+            ALSO_NOTIFY => update.notify = Some(all),
+            _ => {
+                return Err(invalid(
+                    "a secondary zone takes only ALLOW-AXFR-FROM and ALSO-NOTIFY",
+                ));
             }
         }
+        call.app
+            .update_zone(&call.ctx, &target.details.id, update)
+            .await?;
+        return read(call, target, kind).await;
+    };
+    let edit = |options: &mut ZoneOptions| {
+        let all = merged(values_in(options, kind), values, keep);
         let mut update = ZoneUpdate::default();
         match kind {
             ALLOW_AXFR_FROM => update.allow_transfer = Some(all),

@@ -1,7 +1,7 @@
 //! The settings in a zone object: its kind, primaries, keys and DNSSEC.
 
 use axum::{body::Body, http::StatusCode};
-use flashdns_client::zones::{PromoteZone, ZoneUpdate};
+use flashdns_client::zones::{CatalogScope, PromoteZone, ZoneUpdate};
 use flashdns_nameserver::model::ZoneOptions;
 use hearth_service::error::ApiError;
 
@@ -18,20 +18,12 @@ use crate::api::app::invalid;
 pub(super) enum Kind {
     Native,
     Master,
+    Producer,
     Secondary { catalog: bool },
 }
 
 /// Refuses the settings that FlashDNS does not have; returns the kind.
 pub(super) fn check(request: &PowerDnsZoneRequest) -> Result<Option<Kind>, ApiError> {
-    if request
-        .catalog
-        .as_ref()
-        .is_some_and(|catalog| !catalog.is_empty())
-    {
-        return Err(
-            invalid("`catalog` is not supported").hint("set `catalog_zone` in `[flashdns.transfers]`")
-        );
-    }
     if request.nsec3narrow == Some(true) {
         return Err(invalid("`nsec3narrow` is not supported"));
     }
@@ -39,9 +31,10 @@ pub(super) fn check(request: &PowerDnsZoneRequest) -> Result<Option<Kind>, ApiEr
         "native" => Ok(Kind::Native),
         "master" | "primary" => Ok(Kind::Master),
         "slave" | "secondary" => Ok(Kind::Secondary { catalog: false }),
+        "producer" => Ok(Kind::Producer),
         "consumer" => Ok(Kind::Secondary { catalog: true }),
         _ => Err(invalid(format!(
-            "unsupported kind `{kind:.40}`; use Native, Master, Slave or Consumer"
+            "unsupported kind `{kind:.40}`; use Native, Master, Slave, Producer or Consumer"
         ))),
     };
     request.kind.as_ref().map(parse).transpose()
@@ -51,14 +44,22 @@ fn is_set<T: Default + PartialEq>(value: Option<&T>) -> bool {
     value.is_some_and(|value| *value != T::default())
 }
 
-/// Refuses what a secondary zone could not store.
-pub(super) fn check_secondary(request: &PowerDnsZoneRequest) -> Result<(), ApiError> {
-    if is_set(request.account.as_ref()) || is_set(request.master_tsig_key_ids.as_ref()) {
+/// The options of a secondary zone.
+pub(super) fn secondary_options(request: &PowerDnsZoneRequest) -> Result<ZoneUpdate, ApiError> {
+    if is_set(request.account.as_ref())
+        || is_set(request.catalog.as_ref())
+        || check(request)? == Some(Kind::Producer)
+    {
         return Err(invalid(
-            "`account` and `master_tsig_key_ids` apply only to primary zones",
+            "`account`, `catalog` and the kind Producer apply only to primary zones",
         ));
     }
-    Ok(())
+    let mut update = ZoneUpdate::default();
+    update.transfer_keys = request
+        .master_tsig_key_ids
+        .as_ref()
+        .map(|ids| ids.iter().map(|id| names::from_id(id)).collect());
+    Ok(update)
 }
 
 /// The key for a secondary zone's transfers; empty for none.
@@ -73,7 +74,24 @@ pub(super) fn secondary_key(request: &PowerDnsZoneRequest) -> Result<Option<Stri
 
 /// Applies the settings of a primary zone.
 pub(super) fn apply(request: &PowerDnsZoneRequest, options: &mut ZoneOptions) -> Result<(), ApiError> {
-    let kind = check(request)?.map(|kind| if kind == Kind::Master { "Master" } else { "Native" });
+    let kind = check(request)?;
+    match (kind, options.producer()) {
+        (Some(Kind::Producer), None) => options.set_producer(CatalogScope::Assigned),
+        (Some(Kind::Native | Kind::Master), Some(_)) => {
+            return Err(invalid("a Producer zone cannot change its kind"));
+        }
+        _ => {}
+    }
+    if let Some(catalog) = request.catalog.as_deref() {
+        options.set_member_of(
+            Some(catalog)
+                .filter(|name| !name.is_empty())
+                .map(names::parse)
+                .transpose()?
+                .as_ref(),
+        );
+    }
+    let kind = kind.map(|kind| if kind == Kind::Master { "Master" } else { "Native" });
     for (key, value) in [
         (metadata::KIND, kind),
         (metadata::ACCOUNT, request.account.as_deref()),
@@ -115,14 +133,13 @@ pub(super) async fn update(call: Call, body: Body) -> PdnsResult<StatusCode> {
         target = call.target("dns.zone.update")?;
     }
     let Some(zone) = &target.zone else {
-        check_secondary(&request)?;
         if request
             .dnssec
             .is_some_and(|dnssec| dnssec != target.details.signed)
         {
             return unprocessable("a secondary zone is signed by its primary");
         }
-        let mut update = ZoneUpdate::default();
+        let mut update = secondary_options(&request)?;
         update.key = secondary_key(&request)?;
         update.primaries = request.masters;
         app.update_zone(ctx, &id, update).await?;
@@ -133,7 +150,8 @@ pub(super) async fn update(call: Call, body: Body) -> PdnsResult<StatusCode> {
     }
     cryptokeys::check(&request, target.details.signed)?;
     // A built-in zone has no options, but tools send the ones that they were shown.
-    let has_options = kind == Some(Kind::Master)
+    let has_options = matches!(kind, Some(Kind::Master | Kind::Producer))
+        || is_set(request.catalog.as_ref())
         || is_set(request.account.as_ref())
         || is_set(request.master_tsig_key_ids.as_ref());
     if zone.primary().is_some() || has_options {

@@ -121,7 +121,7 @@ pub(super) struct PowerDnsZone {
     pub(super) dnssec: bool,
     pub(super) masters: Vec<String>,
     pub(super) account: String,
-    pub(super) catalog: &'static str,
+    pub(super) catalog: String,
     pub(super) last_check: u64,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) rrsets: Option<Vec<PowerDnsRrSet>>,
@@ -161,7 +161,7 @@ pub(super) struct PowerDnsZoneRequest {
     /// The primary servers of a secondary zone.
     pub(super) masters: Option<Vec<String>>,
     pub(super) account: Option<String>,
-    /// Must be empty.
+    /// The Producer zone that lists this zone; empty for none.
     pub(super) catalog: Option<String>,
     pub(super) soa_edit_api: Option<String>,
     pub(super) soa_edit: Option<String>,

@@ -1,7 +1,5 @@
 //! Listing, reading, creating and deleting zones, and the actions on a zone.
 
-use std::time::{Duration, Instant};
-
 use axum::{
     Json,
     body::Body,
@@ -9,8 +7,11 @@ use axum::{
     response::{IntoResponse, Response},
 };
 use flashdns_client::types::NewZone;
-use flashdns_core::{DnsName, RrSet, Rtype, text, zonefile::ZoneFile};
-use flashdns_nameserver::model::{Names, ZoneOptions};
+use flashdns_core::{DnsName, RrSet, Rtype, text};
+use flashdns_nameserver::{
+    model::{Names, ZoneOptions},
+    transfer::notify::ZoneId,
+};
 use hearth_service::error::{ApiError, ErrorKind};
 use serde::Deserialize;
 use serde_json::json;
@@ -27,16 +28,12 @@ use super::{
 use crate::api::{
     app::invalid,
     change::{CREATE, LIST, Read},
-    files::zone_file,
     zone_ref::ZoneRef,
     zones::NewPrimary,
 };
 
 /// The TTL of the NS records that `nameservers` makes, as in PowerDNS.
 const DEFAULT_TTL_S: u32 = 3600;
-/// How long, and how often, to check that this server lists a new secondary zone.
-const LISTING_DEADLINE: Duration = Duration::from_secs(5);
-const LISTING_POLL: Duration = Duration::from_millis(10);
 
 /// The fields that lists have.
 fn summary(target: &Target) -> PowerDnsZone {
@@ -48,10 +45,17 @@ fn summary(target: &Target) -> PowerDnsZone {
         id,
         name: names::unescape_slashes(&details.name),
         object: "Zone",
-        kind: match target.zone {
-            Some(_) => stored(metadata::KIND).unwrap_or_else(|| "Native".to_owned()),
-            None => "Slave".to_owned(),
+        kind: match (&details.primary, &details.secondary) {
+            (Some(primary), _) if primary.producer.is_some() => "Producer".to_owned(),
+            (_, Some(secondary)) if secondary.catalog => "Consumer".to_owned(),
+            (_, Some(_)) => "Slave".to_owned(),
+            _ => stored(metadata::KIND).unwrap_or_else(|| "Native".to_owned()),
         },
+        catalog: details
+            .primary
+            .as_ref()
+            .and_then(|primary| primary.member_of.clone())
+            .unwrap_or_default(),
         serial: details.serial,
         edited_serial: details.serial,
         notified_serial: details.serial,
@@ -81,15 +85,13 @@ pub(super) async fn read(call: &Call, target: &Target, only: Option<DnsName>) ->
             all
         }
         (None, only) => {
-            let snapshot = app.published.load_full();
-            let read = move || {
-                let owners = only.map_or_else(|| snapshot.names_within(&apex), |name| vec![name]);
-                owners
-                    .into_iter()
-                    .map(|name| (name.clone(), snapshot.sets(&name).into()))
-                    .collect()
-            };
-            app.off_thread(read).await?
+            let zone = app
+                .copies
+                .load()
+                .get(&apex)
+                .cloned()
+                .ok_or(iam_client::Denied::Invisible)?;
+            app.secondary_names(zone, only).await?
         }
     };
     // The name server's default addresses cannot be deleted, so a tool that saw them would try again in every run.
@@ -118,6 +120,12 @@ struct ZoneQuery {
 async fn describe(call: &Call, target: &Target, query: ZoneQuery) -> Result<PowerDnsZone, ApiError> {
     let (details, stored) = (&target.details, |key| metadata::stored(target, key));
     let transfer_keys = details.primary.iter().flat_map(|primary| &primary.transfer_keys);
+    let transfer_keys = transfer_keys.chain(
+        details
+            .secondary
+            .iter()
+            .flat_map(|secondary| &secondary.transfer_keys),
+    );
     let secondary_key = details.copy.iter().flat_map(|copy| &copy.key);
     let mut zone = PowerDnsZone {
         soa_edit_api: stored(metadata::SOA_EDIT_API).or_else(|| Some("DEFAULT".to_owned())),
@@ -221,7 +229,7 @@ pub(super) async fn create(call: Call, body: Body) -> PdnsResult<(StatusCode, Js
         settings::check(&request)?.ok_or_else(|| invalid("a zone needs a `kind`, such as `Native`"))?;
     let target = if let Kind::Secondary { catalog } = kind {
         call.require_unlimited_key()?;
-        settings::check_secondary(&request)?;
+        let options = settings::secondary_options(&request)?;
         let key = settings::secondary_key(&request)?.filter(|key| !key.is_empty());
         if request.rrsets.iter().flatten().next().is_some()
             || request.zone.is_some_and(|text| !text.is_empty())
@@ -235,12 +243,7 @@ pub(super) async fn create(call: Call, body: Body) -> PdnsResult<(StatusCode, Js
             primaries: request.masters.unwrap_or_default(),
             catalog,
         };
-        let details = app.create_secondary(&call.ctx, new).await?;
-        // Tools read the zone next, and the transfer task lists it a moment after it is stored.
-        let deadline = Instant::now() + LISTING_DEADLINE;
-        while !app.copies.load().contains_key(&name) && Instant::now() < deadline {
-            tokio::time::sleep(LISTING_POLL).await;
-        }
+        let details = app.create_secondary(&call.ctx, new, &options).await?;
         Target { details, zone: None }
     } else {
         let mut options = ZoneOptions::default();
@@ -364,25 +367,10 @@ pub(super) async fn delete(call: Call) -> PdnsResult<StatusCode> {
 )]
 pub(super) async fn export(call: Call, headers: HeaderMap) -> PdnsResult<Response> {
     let target = call.managed_target(LIST)?;
-    let text = if target.zone.is_some() {
-        call.app
-            .export_zone(&call.ctx, &target.details.id, Read::Local)
-            .await?
-            .0
-    } else {
-        let (apex, all) = (
-            names::parse(&target.details.name)?,
-            read(&call, &target, None).await?,
-        );
-        call.app
-            .off_thread(move || {
-                zone_file(apex, all)
-                    .as_ref()
-                    .map(ZoneFile::write)
-                    .unwrap_or_default()
-            })
-            .await?
-    };
+    let (text, _) = call
+        .app
+        .export_zone(&call.ctx, &target.details.id, Read::Local)
+        .await?;
     let accept = headers.get(ACCEPT).and_then(|value| value.to_str().ok());
     Ok(
         if accept.is_some_and(|accept| accept.contains("application/json")) {
@@ -400,10 +388,15 @@ pub(super) async fn export(call: Call, headers: HeaderMap) -> PdnsResult<Respons
     responses((status = 200, description = "Success", body = PowerDnsResult))
 )]
 pub(super) async fn notify(call: Call) -> PdnsResult<Json<PowerDnsResult>> {
-    let Some(zone) = call.target(CREATE)?.zone else {
-        return unprocessable("NOTIFY is not sent for secondary zones");
-    };
-    call.app.notify_zone(&zone);
+    let target = call.target(CREATE)?;
+    match &target.zone {
+        Some(zone) => call.app.notify_zone(zone).await,
+        None => {
+            call.app
+                .notify_again(ZoneId::Secondary(names::parse(&target.details.name)?))
+                .await
+        }
+    }
     Ok(Json(PowerDnsResult {
         result: "Notification queued",
     }))
@@ -436,7 +429,7 @@ pub(super) async fn retrieve(call: Call) -> PdnsResult<Json<PowerDnsResult>> {
         return unprocessable(format!("`{}` is not a secondary zone", target.details.name));
     }
     if let Some(secondary) = call.app.copies.load().get(&names::parse(&target.details.name)?) {
-        secondary.wake.notify_one();
+        secondary.refresh.wake.notify_one();
     }
     Ok(Json(PowerDnsResult {
         result: "Added retrieval request",

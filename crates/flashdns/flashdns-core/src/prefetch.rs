@@ -1,0 +1,44 @@
+//! Overlaps the cache misses of a batch of queries. In a large zone, each lookup waits for memory twice: for its slot, and for its
+//! row. Loads that do not depend on each other wait together.
+
+use std::hint::black_box;
+
+use crate::{
+    limits::{MAX_NAME, PREFETCH},
+    message,
+    primary::Viewer,
+    tree::Snapshot,
+};
+
+/// A tree with fewer names stays in the cache.
+const MIN_NAMES: usize = 4096;
+
+impl Snapshot {
+    /// Touches the memory that the first [`PREFETCH`] queries will need. It changes no answer.
+    pub fn prefetch<'q>(&self, queries: impl Iterator<Item = &'q [u8]>) {
+        let mut queries = queries.peekable();
+        let Some(first) = queries.next().filter(|_| queries.peek().is_some()) else {
+            return;
+        };
+        let (mut places, mut buffer) = ([None; PREFETCH], [0; MAX_NAME]);
+        for (place, query) in places.iter_mut().zip(std::iter::once(first).chain(queries)) {
+            let Some((question, _)) = message::question(query) else {
+                continue;
+            };
+            let Some(name) = buffer.get_mut(..question.name.len()) else {
+                continue;
+            };
+            name.copy_from_slice(question.name);
+            name.make_ascii_lowercase();
+            let zone = self
+                .primaries
+                .as_ref()
+                .and_then(|zones| zones.closest(name, Viewer::new(None, false)));
+            let tree = zone.map_or(self, |zone| &zone.tree);
+            *place = (tree.names() >= MIN_NAMES).then(|| tree.shard_of(name));
+        }
+        let places = || places.iter().flatten();
+        black_box(places().fold(0, |sum, (shard, tag)| sum ^ shard.touch_slot(*tag)));
+        black_box(places().fold(0, |sum, (shard, tag)| sum ^ shard.touch_row(*tag)));
+    }
+}

@@ -1,0 +1,170 @@
+//! The records of a secondary zone: its tree, and its last changes for onward IXFR.
+
+use std::{collections::VecDeque, sync::Arc};
+
+use crate::{
+    catalog::combined,
+    copy::CopyRows,
+    dnssec::presigned::Chain,
+    incoming::ZoneCopy,
+    journal::Step,
+    limits::MAX_IXFR_RECORDS,
+    name::DnsName,
+    primary::{Audience, Primary},
+    rr::{RrSet, Rtype},
+    serial,
+    tree::Snapshot,
+    wire::u32_at,
+};
+
+/// Transfers whose changes are kept.
+const MAX_DELTAS: usize = 256;
+/// They may take this much more memory than the zone itself.
+const DELTA_BYTES: usize = 16 << 10;
+
+/// What one transfer changed. The primary's serials in between were never seen, so an IXFR can start only at `from`.
+#[derive(Clone, Debug)]
+struct Delta {
+    from: u32,
+    bytes: usize,
+    step: Arc<Step>,
+}
+
+/// One version of a secondary zone. Versions share what has not changed.
+#[derive(Clone, Debug)]
+pub struct SecondaryTree {
+    served: Arc<Primary>,
+    soa: Option<RrSet>,
+    deltas: VecDeque<Delta>,
+}
+
+impl SecondaryTree {
+    /// A zone that has not been transferred, or has expired. Its queries are refused, not answered from a zone above it.
+    #[must_use]
+    pub fn empty(apex: &DnsName) -> Self {
+        Self::new(apex, Snapshot::small(), None, VecDeque::new())
+    }
+
+    /// A zone as it was saved.
+    #[must_use]
+    pub fn load(apex: &DnsName, saved: &CopyRows) -> Self {
+        let mut tree = Snapshot::small();
+        saved.rows().for_each(|row| tree.put_row(row));
+        Self::new(apex, tree, Some(saved.soa().clone()), VecDeque::new())
+    }
+
+    fn new(apex: &DnsName, mut tree: Snapshot, soa: Option<RrSet>, deltas: VecDeque<Delta>) -> Self {
+        tree.serial = soa.as_ref().and_then(serial::of_soa).unwrap_or(0);
+        let chain = Chain::of(&tree, apex.wire()).map(|chain| (apex.wire().into(), Arc::new(chain)));
+        tree.presigned = Arc::new(chain.into_iter().collect());
+        let served = Primary {
+            apex: apex.clone(),
+            owner: DnsName::root(),
+            audience: Audience::Everyone,
+            tree,
+        };
+        Self {
+            served: Arc::new(served),
+            soa,
+            deltas,
+        }
+    }
+
+    /// The zone after a transfer that was compared with this version.
+    #[must_use]
+    pub fn apply(&self, transfer: &ZoneCopy) -> Self {
+        let (apex, mut tree) = (&self.served.apex, self.tree().clone());
+        for (name, sets) in transfer.names.iter() {
+            tree.put(&name, &combined(Vec::new(), &sets));
+        }
+        tree.put(apex, &combined(vec![transfer.soa.clone()], &tree.sets(apex)));
+        let mut deltas = VecDeque::new();
+        if let Some(delta) = self.delta(transfer, &tree) {
+            let mut room = tree.bytes() + DELTA_BYTES;
+            for delta in self.deltas.iter().chain([&delta]).rev().take(MAX_DELTAS) {
+                let Some(rest) = room.checked_sub(delta.bytes) else {
+                    break;
+                };
+                room = rest;
+                deltas.push_front(delta.clone());
+            }
+        }
+        Self::new(apex, tree, Some(transfer.soa.clone()), deltas)
+    }
+
+    /// `None`: the change is too large, the serial has not risen, or more of the SOA has changed, which a step cannot express.
+    fn delta(&self, transfer: &ZoneCopy, after: &Snapshot) -> Option<Delta> {
+        let (from, to) = (self.serial()?, serial::of_soa(&transfer.soa)?);
+        if !serial::is_newer(to, from) || serial::with_serial(self.soa()?, to) != transfer.soa {
+            return None;
+        }
+        let mut step = Step {
+            revision: to.into(),
+            ..Step::default()
+        };
+        for (name, _) in transfer.names.iter() {
+            step.change(&name, &comparable(self.tree(), &name), &comparable(after, &name));
+            if step.removed.len() + step.added.len() > MAX_IXFR_RECORDS {
+                return None;
+            }
+        }
+        let mut bytes = size_of::<Step>();
+        for rr in step.removed.iter_mut().chain(&mut step.added) {
+            if rr.rtype == Rtype::RRSIG {
+                rr.ttl_s = u32_at(&rr.rdata, 4)?;
+            }
+            bytes += size_of_val(rr) + rr.owner.wire().len() + rr.rdata.len();
+        }
+        Some(Delta {
+            from,
+            bytes,
+            step: Arc::new(step),
+        })
+    }
+
+    /// The zone as queries find it.
+    #[must_use]
+    pub fn served(&self) -> &Arc<Primary> {
+        &self.served
+    }
+
+    /// Its records.
+    #[must_use]
+    pub fn tree(&self) -> &Snapshot {
+        &self.served.tree
+    }
+
+    /// `None`: the zone is [empty](Self::empty).
+    #[must_use]
+    pub fn soa(&self) -> Option<&RrSet> {
+        self.soa.as_ref()
+    }
+
+    /// `None`: the zone is [empty](Self::empty).
+    #[must_use]
+    pub fn serial(&self) -> Option<u32> {
+        self.soa().map(|_| self.tree().serial())
+    }
+
+    /// The changes since a serial, if they are known.
+    #[must_use]
+    pub fn steps_since(&self, serial: u32) -> Option<Vec<Arc<Step>>> {
+        let first = self.deltas.iter().rposition(|delta| delta.from == serial)?;
+        Some(
+            self.deltas
+                .range(first..)
+                .map(|delta| delta.step.clone())
+                .collect(),
+        )
+    }
+}
+
+/// A name's sets without the SOA. All its signatures are one set, whose TTL means nothing: each has its own in its data.
+fn comparable(tree: &Snapshot, name: &DnsName) -> Vec<RrSet> {
+    let normalize = |set: RrSet| match set.rtype() {
+        Rtype::SOA => None,
+        Rtype::RRSIG => RrSet::new(Rtype::RRSIG, 0, set.rdatas().to_vec()).ok(),
+        _ => Some(set),
+    };
+    tree.sets(name).into_iter().filter_map(normalize).collect()
+}

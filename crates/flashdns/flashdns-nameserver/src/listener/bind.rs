@@ -1,0 +1,61 @@
+//! Binds the listeners' sockets, also to an address that the host does not have yet, such as a standby's virtual address.
+
+use std::{
+    io,
+    net::{SocketAddr, UdpSocket},
+};
+
+use nix::sys::socket::{setsockopt, sockopt};
+use socket2::{Domain, Socket, Type};
+use tokio::net::TcpListener;
+
+/// Room for a burst of some thousand queries.
+const RECEIVE_BUFFER: usize = 1 << 20;
+const BACKLOG: i32 = 1024;
+
+/// Binds one socket of a shared port.
+pub fn udp(address: SocketAddr) -> io::Result<UdpSocket> {
+    let socket = Socket::new(Domain::for_address(address), Type::DGRAM, None)?;
+    socket.set_reuse_port(true)?;
+    socket.set_recv_buffer_size(RECEIVE_BUFFER)?;
+    let is_wildcard = address.ip().is_unspecified();
+    if address.is_ipv6() {
+        socket.set_only_v6(true)?;
+        setsockopt(&socket, sockopt::Ipv6RecvPacketInfo, &is_wildcard)?;
+    } else {
+        setsockopt(&socket, sockopt::Ipv4PacketInfo, &is_wildcard)?;
+    }
+    bind(&socket, address)?;
+    Ok(socket.into())
+}
+
+/// `[::]` also takes IPv4 connections, unless one of the `others` is there for them.
+pub fn tcp(address: SocketAddr, others: &[SocketAddr]) -> io::Result<TcpListener> {
+    let socket = Socket::new(Domain::for_address(address), Type::STREAM, None)?;
+    socket.set_reuse_address(true)?;
+    socket.set_nonblocking(true)?;
+    if address.is_ipv6()
+        && others
+            .iter()
+            .any(|other| other.is_ipv4() && other.port() == address.port())
+    {
+        socket.set_only_v6(true)?;
+    }
+    if !bind(&socket, address)? {
+        tracing::warn!(%address, "this host does not have the address; it will be served once it appears");
+    }
+    socket.listen(BACKLOG)?;
+    TcpListener::from_std(socket.into())
+}
+
+/// Returns whether the host has the address.
+fn bind(socket: &Socket, address: SocketAddr) -> io::Result<bool> {
+    match socket.bind(&address.into()) {
+        Err(error) if error.kind() == io::ErrorKind::AddrNotAvailable => {
+            // Linux applies it to IPv6 sockets too.
+            setsockopt(socket, sockopt::IpFreebind, &true)?;
+            socket.bind(&address.into()).map(|()| false)
+        }
+        bound => bound.map(|()| true),
+    }
+}

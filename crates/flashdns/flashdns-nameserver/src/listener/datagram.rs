@@ -1,0 +1,211 @@
+//! Batched UDP I/O. On a wildcard socket, each response leaves from the address that its query came to.
+
+use std::{
+    io::{self, IoSlice, IoSliceMut},
+    net::{SocketAddr, UdpSocket},
+    os::fd::AsRawFd,
+    sync::Arc,
+};
+
+use flashdns_core::limits::MAX_UDP_REPLY;
+use nix::{
+    errno::Errno,
+    libc::{in_pktinfo, in6_pktinfo},
+    sys::socket::{
+        ControlMessage, ControlMessageOwned, MsgFlags, MultiHeaders, SockaddrStorage, recvmmsg, sendmmsg,
+        sendmsg, sendto,
+    },
+};
+
+/// Datagrams per system call.
+pub(super) const BATCH: usize = 32;
+/// Room for any datagram; only the pages that are written take memory. The surplus keeps the buffers in different cache sets.
+const BUFFER: usize = (64 << 10) + 128;
+
+/// The local address of a datagram on a wildcard socket.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Local {
+    V4(in_pktinfo),
+    V6(in6_pktinfo),
+}
+
+impl Local {
+    /// The interface is left to the routing table, since routes may be asymmetric. A link-local address needs its own.
+    fn read(message: &ControlMessageOwned) -> Option<Self> {
+        match *message {
+            ControlMessageOwned::Ipv4PacketInfo(info) => Some(Self::V4(in_pktinfo {
+                ipi_ifindex: 0,
+                ..info
+            })),
+            ControlMessageOwned::Ipv6PacketInfo(mut info) => {
+                if !std::net::Ipv6Addr::from(info.ipi6_addr.s6_addr).is_unicast_link_local() {
+                    info.ipi6_ifindex = 0;
+                }
+                Some(Self::V6(info))
+            }
+            _ => None,
+        }
+    }
+
+    fn control(&self) -> ControlMessage<'_> {
+        match self {
+            Self::V4(info) => ControlMessage::Ipv4PacketInfo(info),
+            Self::V6(info) => ControlMessage::Ipv6PacketInfo(info),
+        }
+    }
+}
+
+/// Sends a response that was not ready within its batch.
+#[derive(Clone, Debug)]
+pub struct ReplySocket {
+    pub(super) socket: Arc<UdpSocket>,
+    pub(super) local: Option<Local>,
+}
+
+impl ReplySocket {
+    pub fn send_to(&self, message: &[u8], peer: SocketAddr) -> io::Result<usize> {
+        let (control, peer) = (
+            self.local.as_ref().map(Local::control),
+            SockaddrStorage::from(peer),
+        );
+        let fd = self.socket.as_raw_fd();
+        Ok(sendmsg(
+            fd,
+            &[IoSlice::new(message)],
+            control.as_slice(),
+            MsgFlags::empty(),
+            Some(&peer),
+        )?)
+    }
+}
+
+/// They stay valid from call to call: all datagrams of one socket have addresses and control data of one length.
+fn headers(address: SocketAddr) -> MultiHeaders<SockaddrStorage> {
+    let control = address.ip().is_unspecified().then(|| match address {
+        SocketAddr::V4(_) => nix::cmsg_space!(in_pktinfo),
+        SocketAddr::V6(_) => nix::cmsg_space!(in6_pktinfo),
+    });
+    MultiHeaders::preallocate(BATCH, control)
+}
+
+fn socket_address(peer: &SockaddrStorage) -> Option<SocketAddr> {
+    let v4 = peer.as_sockaddr_in().map(|v4| SocketAddr::V4((*v4).into()));
+    v4.or_else(|| peer.as_sockaddr_in6().map(|v6| SocketAddr::V6((*v6).into())))
+}
+
+/// The datagrams of one system call.
+pub(super) struct Inbox {
+    buffers: Vec<u8>,
+    received: Vec<(usize, Option<SocketAddr>, Option<Local>)>,
+    headers: MultiHeaders<SockaddrStorage>,
+}
+
+impl Inbox {
+    pub(super) fn new(address: SocketAddr) -> Self {
+        Self {
+            buffers: vec![0; BATCH * BUFFER],
+            received: Vec::with_capacity(BATCH),
+            headers: headers(address),
+        }
+    }
+
+    /// Waits for at least one datagram and takes those that are there.
+    pub(super) fn receive(&mut self, fd: i32) -> Result<(), Errno> {
+        self.received.clear();
+        let mut buffers = self.buffers.chunks_exact_mut(BUFFER);
+        let mut slices: [_; BATCH] =
+            std::array::from_fn(|_| [IoSliceMut::new(buffers.next().unwrap_or_default())]);
+        for message in recvmmsg(
+            fd,
+            &mut self.headers,
+            slices.iter_mut(),
+            MsgFlags::MSG_WAITFORONE,
+            None,
+        )? {
+            let local = message.cmsgs().ok().and_then(|mut all| Local::read(&all.next()?));
+            self.received.push((
+                message.bytes,
+                message.address.as_ref().and_then(socket_address),
+                local,
+            ));
+        }
+        Ok(())
+    }
+
+    pub(super) fn iter(&self) -> impl Iterator<Item = (&[u8], SocketAddr, Option<Local>)> {
+        let all = self.received.iter().zip(self.buffers.chunks_exact(BUFFER));
+        all.filter_map(|(&(length, peer, local), buffer)| Some((buffer.get(..length)?, peer?, local)))
+    }
+}
+
+/// The responses to one [`Inbox`].
+pub(super) struct Outbox {
+    messages: [Vec<u8>; BATCH],
+    peers: Vec<Option<SockaddrStorage>>,
+    locals: Vec<Option<Local>>,
+    headers: MultiHeaders<SockaddrStorage>,
+}
+
+impl Outbox {
+    pub(super) fn new(address: SocketAddr) -> Self {
+        Self {
+            messages: std::array::from_fn(|_| Vec::with_capacity(MAX_UDP_REPLY)),
+            peers: Vec::with_capacity(BATCH),
+            locals: Vec::with_capacity(BATCH),
+            headers: headers(address),
+        }
+    }
+
+    /// Adds the response that `write` makes, if it returns true.
+    pub(super) fn add(
+        &mut self,
+        peer: SocketAddr,
+        local: Option<Local>,
+        write: impl FnOnce(&mut Vec<u8>) -> bool,
+    ) {
+        if self.messages.get_mut(self.peers.len()).is_some_and(write) {
+            self.peers.push(Some(peer.into()));
+            self.locals.push(local);
+        }
+    }
+
+    /// Sends everything; returns the number of failures. A response that cannot be sent does not hold back the others.
+    pub(super) fn flush(&mut self, fd: i32) -> u64 {
+        let (mut done, mut failures) = (0, 0);
+        while done < self.peers.len() {
+            match self.send_from(fd, done) {
+                Ok(sent) if sent > 0 => done += sent,
+                Err(Errno::EINTR) => {}
+                _ => (done, failures) = (done + 1, failures + 1),
+            }
+        }
+        self.peers.clear();
+        self.locals.clear();
+        failures
+    }
+
+    /// Sends the responses from `first` on, as far as they have the same source.
+    fn send_from(&mut self, fd: i32, first: usize) -> Result<usize, Errno> {
+        let local = self.locals[first];
+        let count = self.locals[first..]
+            .iter()
+            .take_while(|other| **other == local)
+            .count();
+        let (messages, peers) = (&self.messages[first..], &self.peers[first..][..count]);
+        if let ([Some(peer)], None) = (peers, local) {
+            return sendto(fd, &messages[0], peer, MsgFlags::empty()).map(|_| 1);
+        }
+        let slices: [_; BATCH] =
+            std::array::from_fn(|at| [IoSlice::new(messages.get(at).map_or(&[], Vec::as_slice))]);
+        let control = local.as_ref().map(Local::control);
+        sendmmsg(
+            fd,
+            &mut self.headers,
+            slices.iter(),
+            peers,
+            control.as_slice(),
+            MsgFlags::empty(),
+        )
+        .map(Iterator::count)
+    }
+}

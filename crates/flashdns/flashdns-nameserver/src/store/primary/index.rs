@@ -1,0 +1,217 @@
+//! All primary zones, by ID, name and project. Clones share what has not changed, so the cost of publishing a change does not
+//! depend on the number of zones.
+
+use std::sync::Arc;
+
+use flashdns_client::zones::CatalogScope;
+use flashdns_core::{DnsName, primary::Audience};
+use hearth_types::ProjectId;
+use imbl::{OrdMap, OrdSet};
+
+use super::{Head, PrimaryZone};
+use crate::store::{maps, policy::Policy};
+
+/// Totals over some zones.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Usage {
+    pub zones: usize,
+    pub names: usize,
+    pub stored_bytes: usize,
+    pub(crate) unsignable: usize,
+}
+
+impl Usage {
+    fn replace(&mut self, old: Option<&PrimaryZone>, new: Option<&PrimaryZone>) {
+        let adjust = |total: &mut usize, of: fn(&PrimaryZone) -> usize| {
+            *total = *total + new.map_or(0, of) - old.map_or(0, of);
+        };
+        adjust(&mut self.zones, |_| 1);
+        adjust(&mut self.names, PrimaryZone::name_count);
+        adjust(&mut self.stored_bytes, |zone| zone.head.stored_bytes());
+        adjust(&mut self.unsignable, |zone| zone.unsignable.is_some().into());
+    }
+}
+
+#[derive(Clone, Debug, Default)]
+struct Project {
+    usage: Usage,
+    zones: OrdSet<String>,
+    catalogs: OrdSet<String>,
+}
+
+/// A zone before and after a change; `None` where it does not exist.
+pub(crate) type Versions<'a> = (Option<&'a Arc<PrimaryZone>>, Option<&'a Arc<PrimaryZone>>);
+
+/// All primary zones that this server serves.
+#[derive(Clone, Debug, Default)]
+pub struct PrimaryZones {
+    /// Chainfire's cluster ID.
+    pub cluster: u64,
+    /// Moves when a VM or floating IP changes, which names may follow.
+    pub hosts_revision: i64,
+    pub by_id: OrdMap<String, Arc<PrimaryZone>>,
+    /// IDs of the zones that exist but cannot be loaded.
+    pub unreadable: OrdSet<String>,
+    /// IDs by [`DnsName::sort_key`].
+    by_name: OrdMap<Vec<u8>, Vec<String>>,
+    by_project: OrdMap<ProjectId, Project>,
+    pub(crate) total: Usage,
+}
+
+impl PrimaryZones {
+    /// Adds a zone, or replaces its previous version.
+    pub(crate) fn insert(&mut self, zone: Arc<PrimaryZone>) {
+        let (id, head) = (&zone.id, &zone.head);
+        let is_indexed = self.by_id.get(id).is_some_and(|old| {
+            (&old.head.name, old.head.project, old.is_catalog())
+                == (&head.name, head.project, zone.is_catalog())
+        });
+        if !is_indexed {
+            self.remove(id);
+            self.by_name
+                .entry(head.name.sort_key())
+                .or_default()
+                .push(id.clone());
+            let project = self.by_project.entry(head.project).or_default();
+            project.zones.insert(id.clone());
+            project.catalogs.extend(zone.is_catalog().then(|| id.clone()));
+        }
+        let old = self.by_id.insert(id.clone(), zone.clone());
+        self.total.replace(old.as_deref(), Some(&zone));
+        self.by_project
+            .entry(head.project)
+            .or_default()
+            .usage
+            .replace(old.as_deref(), Some(&zone));
+    }
+
+    pub(crate) fn remove(&mut self, id: &str) -> Option<Arc<PrimaryZone>> {
+        self.unreadable.remove(id);
+        let zone = self.by_id.remove(id)?;
+        let key = zone.head.name.sort_key();
+        let mut ids = self.by_name.remove(&key).unwrap_or_default();
+        ids.retain(|other| other != id);
+        if !ids.is_empty() {
+            self.by_name.insert(key, ids);
+        }
+        self.total.replace(Some(&zone), None);
+        let project = self.by_project.entry(zone.head.project).or_default();
+        project.usage.replace(Some(&zone), None);
+        project.catalogs.remove(id);
+        project.zones.remove(id);
+        if project.zones.is_empty() {
+            self.by_project.remove(&zone.head.project);
+        }
+        Some(zone)
+    }
+
+    pub fn iter(&self) -> impl Iterator<Item = &Arc<PrimaryZone>> {
+        self.by_id.values()
+    }
+
+    /// The zones of a name: at most one that is public, and one private zone for each project.
+    pub fn named<'a>(&'a self, name: &DnsName) -> impl Iterator<Item = &'a Arc<PrimaryZone>> + use<'a> {
+        self.by_name
+            .get(&name.sort_key())
+            .into_iter()
+            .flatten()
+            .filter_map(|id| self.by_id.get(id))
+    }
+
+    /// The zone of a name that is not private.
+    pub fn public(&self, name: &DnsName) -> Option<&Arc<PrimaryZone>> {
+        self.named(name).find(|zone| !zone.is_private())
+    }
+
+    /// The zones at or below a name.
+    pub fn within(&self, name: &DnsName) -> impl Iterator<Item = &Arc<PrimaryZone>> {
+        maps::with_prefix(&self.by_name, name.sort_key())
+            .flatten()
+            .filter_map(|id| self.by_id.get(id))
+    }
+
+    pub fn of_project(&self, project: ProjectId) -> impl Iterator<Item = &Arc<PrimaryZone>> {
+        let ids = self
+            .by_project
+            .get(&project)
+            .into_iter()
+            .flat_map(|project| &project.zones);
+        ids.filter_map(|id| self.by_id.get(id))
+    }
+
+    pub fn usage(&self, project: ProjectId) -> Usage {
+        self.by_project
+            .get(&project)
+            .map(|project| project.usage)
+            .unwrap_or_default()
+    }
+
+    /// A project's catalog zones.
+    pub fn catalogs(&self, project: ProjectId) -> impl Iterator<Item = &Arc<PrimaryZone>> {
+        let ids = self
+            .by_project
+            .get(&project)
+            .into_iter()
+            .flat_map(|project| &project.catalogs);
+        ids.filter_map(|id| self.by_id.get(id))
+    }
+
+    /// The catalog zones that list a zone.
+    pub fn catalogs_of<'a>(&'a self, zone: &'a PrimaryZone) -> impl Iterator<Item = &'a Arc<PrimaryZone>> {
+        self.catalogs(zone.head.project)
+            .filter(|catalog| catalog.head.lists(zone))
+    }
+
+    /// A zone's own policy, then those of its catalogs.
+    pub(crate) fn policies<'a>(&'a self, zone: &'a PrimaryZone) -> impl Iterator<Item = Policy<'a>> {
+        std::iter::once(zone.policy()).chain(self.catalogs_of(zone).map(|catalog| catalog.policy()))
+    }
+
+    /// The zones that differ from an earlier clone.
+    pub fn changes_since<'a>(&'a self, old: &'a Self) -> Vec<Versions<'a>> {
+        maps::changes(&old.by_id, &self.by_id)
+            .into_iter()
+            .map(|(_, old, new)| (old, new))
+            .collect()
+    }
+}
+
+/// A version never changes, so it equals only itself.
+impl PartialEq for PrimaryZone {
+    fn eq(&self, other: &Self) -> bool {
+        std::ptr::eq(self, other)
+    }
+}
+
+impl PrimaryZone {
+    pub fn is_catalog(&self) -> bool {
+        self.options().producer().is_some()
+    }
+
+    /// Whether the cluster's secondaries may have it. They may be resolvers too, so an administrator must have approved it.
+    pub(crate) fn is_for_cluster_secondaries(&self) -> bool {
+        self.served.audience >= Audience::Recursive && !self.is_catalog()
+    }
+
+    pub(crate) fn policy(&self) -> Policy<'_> {
+        Policy {
+            options: self.options(),
+            key_owners: &self.head.key_owners,
+        }
+    }
+}
+
+impl Head {
+    /// Whether this is a catalog zone that should list `member`.
+    pub fn lists(&self, member: &PrimaryZone) -> bool {
+        let is_eligible = member.head.project == self.project && !member.is_private() && !member.is_catalog();
+        is_eligible
+            && self
+                .options
+                .producer()
+                .is_some_and(|scope| match member.options().member_of() {
+                    Some(catalog) => catalog == self.name,
+                    None => scope == CatalogScope::Project,
+                })
+    }
+}

@@ -1,0 +1,304 @@
+//! Decides which secondary zones exist, and which zones are served under each name. No I/O.
+//!
+//! ```text
+//!   primary zones, settings of secondary zones, catalogs' members ── the names that changed ──> resolve ──> index for queries
+//! ```
+//! Transferred records are not in Chainfire, so the table outlives a new listing of it.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::{Arc, OnceLock},
+};
+
+use flashdns_core::{DnsName, primary::Primaries, secondary::SecondaryTree};
+
+use super::{
+    maps,
+    primary::PrimaryZones,
+    secondary::{
+        Exclusion, MAX_ZONES, Members, Refresh, Refreshed, SecondaryConfig, SecondaryZone, SecondaryZones,
+        Settings,
+    },
+};
+use crate::config::Zones;
+
+#[derive(Debug)]
+pub(crate) struct ZoneTable {
+    built_in: Arc<Zones>,
+    limit: usize,
+    primaries: PrimaryZones,
+    settings: Settings,
+    /// The members of each catalog; `None` until it is loaded.
+    catalogs: BTreeMap<DnsName, Option<Members>>,
+    pub(crate) secondaries: SecondaryZones,
+    pub(crate) served: Primaries,
+}
+
+impl ZoneTable {
+    pub(crate) fn new(built_in: Arc<Zones>) -> Self {
+        Self {
+            built_in,
+            limit: MAX_ZONES,
+            primaries: PrimaryZones::default(),
+            settings: Settings::default(),
+            catalogs: BTreeMap::new(),
+            secondaries: SecondaryZones::default(),
+            served: Primaries::default(),
+        }
+    }
+
+    /// Follows what has changed in Chainfire since the last call.
+    pub(crate) fn update(&mut self, primaries: &PrimaryZones, settings: &Settings) {
+        let mut names = BTreeSet::new();
+        for (old, new) in primaries.changes_since(&self.primaries) {
+            names.extend(old.into_iter().chain(new).map(|zone| zone.head.name.clone()));
+        }
+        let old = std::mem::replace(&mut self.settings, settings.clone());
+        let configured = maps::changes(&old.zones, &settings.zones)
+            .into_iter()
+            .map(|(name, ..)| name);
+        let onward = maps::changes(&old.onward, &settings.onward)
+            .into_iter()
+            .map(|(name, ..)| name);
+        for name in configured.chain(onward) {
+            let members = self.catalogs.remove(name).flatten();
+            names.extend(members.iter().flat_map(Members::keys).chain([name]).cloned());
+            if settings.zones.get(name).is_some_and(|config| config.is_catalog) {
+                self.catalogs.insert(name.clone(), members);
+            }
+        }
+        self.primaries = primaries.clone();
+        self.resolve_all(&names);
+    }
+
+    /// Serves a zone's new records, unless it has been deleted meanwhile.
+    pub(crate) fn install(&mut self, new: Refreshed) {
+        let name = new.records.served().apex.clone();
+        if !self
+            .secondaries
+            .get(&name)
+            .is_some_and(|zone| Arc::ptr_eq(&zone.refresh, &new.refresh))
+        {
+            return;
+        }
+        self.resolve(&name, Some(new.records));
+        if let (Some(members), Some(known)) = (new.members, self.catalogs.get_mut(&name)) {
+            let old = known.replace(members.clone()).unwrap_or_default();
+            self.resolve_all(
+                &maps::changes(&old, &members)
+                    .into_iter()
+                    .map(|(name, ..)| name.clone())
+                    .collect(),
+            );
+        }
+    }
+
+    fn resolve_all(&mut self, names: &BTreeSet<DnsName>) {
+        let mut was_full = false;
+        for name in names {
+            was_full |= self.secondaries.count() >= self.limit;
+            self.resolve(name, None);
+        }
+        if was_full && self.secondaries.count() < self.limit {
+            for name in self.secondaries.excluded.clone().keys() {
+                self.resolve(name, None);
+            }
+        }
+        self.secondaries.is_complete = self.catalogs.values().all(Option::is_some);
+    }
+
+    /// Brings everything about one name up to date.
+    fn resolve(&mut self, name: &DnsName, records: Option<Arc<SecondaryTree>>) {
+        let (definition, excluded) = self.choose(name);
+        if excluded.is_empty() {
+            self.secondaries.excluded.remove(name);
+        } else if self.secondaries.excluded.get(name) != Some(&excluded) {
+            for (source, reason) in &excluded {
+                tracing::warn!(zone = %name, %source, %reason, "a secondary zone is left out");
+            }
+            self.secondaries.excluded.insert(name.clone(), excluded);
+        }
+        self.set_secondary(name, definition, records);
+        // A project's guests see its private zone first. No tenant's public zone displaces a secondary zone.
+        let private = self
+            .primaries
+            .named(name)
+            .filter(|zone| zone.is_private())
+            .map(|zone| &zone.served);
+        let secondary = self.secondaries.get(name).map(|zone| zone.records.served());
+        let public = self.primaries.public(name).map(|zone| &zone.served);
+        self.served
+            .set(name, private.chain(secondary).chain(public).cloned().collect());
+    }
+
+    /// Where a zone is transferred from, and the sources that are ignored. Its own settings come before any catalog's.
+    fn choose(&self, name: &DnsName) -> (Option<SecondaryConfig>, Vec<(DnsName, Exclusion)>) {
+        match self.settings.zones.get(name) {
+            Some(_) if self.built_in.is_reserved(name) => {
+                return (None, vec![(name.clone(), Exclusion::Reserved)]);
+            }
+            Some(config) => return (Some(config.clone()), Vec::new()),
+            None => {}
+        }
+        let (mut chosen, mut excluded) = (None::<SecondaryConfig>, Vec::new());
+        for (catalog, members) in &self.catalogs {
+            let Some(node) = members.as_ref().and_then(|members| members.get(name)) else {
+                continue;
+            };
+            let earlier = chosen.as_ref().and_then(|config| config.catalog.clone());
+            match earlier
+                .map(Exclusion::OtherCatalog)
+                .or_else(|| self.exclusion(name))
+            {
+                Some(reason) => excluded.push((catalog.clone(), reason)),
+                None => {
+                    chosen = self
+                        .settings
+                        .zones
+                        .get(catalog)
+                        .map(|config| config.member(catalog, node))
+                }
+            }
+        }
+        (chosen, excluded)
+    }
+
+    fn exclusion(&self, member: &DnsName) -> Option<Exclusion> {
+        if self.built_in.is_reserved(member) {
+            return Some(Exclusion::Reserved);
+        }
+        // A promoted member stays a primary zone although its catalog still lists it.
+        if self
+            .primaries
+            .public(member)
+            .is_some_and(|zone| zone.options().approved)
+        {
+            return Some(Exclusion::Primary);
+        }
+        // Another server's operator must not be able to take over the names of VMs.
+        if let Some(zone) = self
+            .built_in
+            .all()
+            .into_iter()
+            .find(|zone| member.is_within(zone))
+        {
+            return Some(Exclusion::InsideBuiltIn(zone));
+        }
+        (self.secondaries.count() >= self.limit && self.secondaries.get(member).is_none())
+            .then_some(Exclusion::Limit)
+    }
+
+    fn set_secondary(
+        &mut self,
+        name: &DnsName,
+        definition: Option<SecondaryConfig>,
+        records: Option<Arc<SecondaryTree>>,
+    ) {
+        let old = self.secondaries.get(name).cloned();
+        self.secondaries.names -= old.as_ref().map_or(0, |old| old.records.tree().names());
+        let Some(definition) = definition else {
+            if let Some(old) = old {
+                self.secondaries.by_name.remove(&name.sort_key());
+                old.refresh.config.send_replace(None);
+            }
+            return;
+        };
+        let refresh = old
+            .as_ref()
+            .map_or_else(|| Arc::new(Refresh::new()), |old| old.refresh.clone());
+        if old.as_ref().is_none_or(|old| old.definition != definition) {
+            refresh.set_status(|status| status.problem = None);
+            refresh.config.send_replace(Some(definition.clone()));
+        }
+        let records = records.or_else(|| Some(old?.records.clone()));
+        let zone = SecondaryZone {
+            name: name.clone(),
+            onward: self
+                .settings
+                .onward
+                .get(definition.catalog.as_ref().unwrap_or(name))
+                .cloned()
+                .unwrap_or_default(),
+            definition,
+            records: records.unwrap_or_else(|| Arc::new(SecondaryTree::empty(name))),
+            refresh,
+            sorted: OnceLock::new(),
+        };
+        self.secondaries.names += zone.records.tree().names();
+        self.secondaries.by_name.insert(name.sort_key(), Arc::new(zone));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::store::secondary;
+
+    fn name(text: &str) -> DnsName {
+        text.parse().unwrap()
+    }
+
+    fn list(table: &mut ZoneTable, catalog: &str, members: &[&str]) -> Vec<String> {
+        let zone = table.secondaries.get(&name(catalog)).unwrap().clone();
+        table.install(Refreshed {
+            refresh: zone.refresh.clone(),
+            records: zone.records.clone(),
+            members: Some(
+                members
+                    .iter()
+                    .map(|member| (name(member), name(member)))
+                    .collect(),
+            ),
+        });
+        let excluded = table.secondaries.excluded.iter();
+        excluded
+            .map(|(zone, reasons)| format!("{zone} {}", reasons[0].1))
+            .collect()
+    }
+
+    #[test]
+    fn every_member_is_served_or_has_a_reason() {
+        let mut table = ZoneTable::new(Arc::new(Zones {
+            domain: name("h.i"),
+            reverse: Vec::new(),
+            servers: Vec::new(),
+            catalog: None,
+            includes_primaries: false,
+        }));
+        table.limit = 6;
+        let mut settings = Settings::default();
+        for (zone, is_catalog) in [("one", true), ("two", true), ("own.a", false)] {
+            let value = format!(r#"{{"version":1,"primaries":[],"key":null,"catalog":{is_catalog}}}"#);
+            settings
+                .set(
+                    secondary::key(&name(zone)).as_bytes(),
+                    Some((value.as_bytes(), 1)),
+                )
+                .unwrap();
+        }
+        table.update(&PrimaryZones::default(), &settings);
+        assert_eq!(
+            list(&mut table, "one", &["a", "b.a", "i", "own.a", "h.i", "z"]),
+            [
+                "h.i. it is the root, or has the name of a built-in zone",
+                "z. the limit of secondary zones is reached"
+            ]
+        );
+        assert_eq!(
+            table.secondaries.get(&name("own.a")).unwrap().definition.catalog,
+            None
+        );
+        assert!(list(&mut table, "one", &["a", "b.a", "z"]).is_empty());
+        assert!(table.secondaries.get(&name("z")).is_some() && !table.secondaries.is_complete);
+        assert_eq!(
+            list(&mut table, "two", &["a"]),
+            ["a. it is transferred as a member of `one.`"]
+        );
+
+        let before = table.secondaries.get(&name("a")).unwrap().clone();
+        assert!(list(&mut table, "one", &[]).is_empty());
+        let moved = table.secondaries.get(&name("a")).unwrap();
+        assert_eq!(moved.definition.catalog, Some(name("two")));
+        assert!(Arc::ptr_eq(&moved.records, &before.records));
+    }
+}

@@ -1,0 +1,70 @@
+//! The source address of NOTIFY messages and transfer requests. Other servers know this one by its service address, which need
+//! not be the one that the routing table picks.
+
+use std::{
+    io,
+    net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket},
+};
+
+use crate::config::FlashDnsConfig;
+
+#[derive(Debug)]
+pub struct LocalAddresses {
+    configured: Vec<IpAddr>,
+    /// The public addresses, then those of the other listeners.
+    service: [Vec<IpAddr>; 2],
+}
+
+/// A socket for one peer. Without `source`, the routing table picks it.
+pub(super) fn connect_udp(source: Option<IpAddr>, peer: SocketAddr) -> io::Result<UdpSocket> {
+    let any: IpAddr = if peer.is_ipv4() {
+        Ipv4Addr::UNSPECIFIED.into()
+    } else {
+        Ipv6Addr::UNSPECIFIED.into()
+    };
+    let socket = UdpSocket::bind((source.unwrap_or(any), 0))?;
+    socket.connect(peer)?;
+    Ok(socket)
+}
+
+impl LocalAddresses {
+    pub fn new(config: &FlashDnsConfig) -> Self {
+        let listening = config
+            .listen_dns
+            .iter()
+            .map(SocketAddr::ip)
+            .filter(|address| !address.is_unspecified());
+        Self {
+            configured: config.transfers.source_addresses.clone(),
+            service: [config.public_addresses.clone(), listening.collect()],
+        }
+    }
+
+    pub(super) fn is_own(&self, address: IpAddr) -> bool {
+        self.service.iter().any(|list| list.contains(&address))
+    }
+
+    /// The one or two sources to try for a peer, in order; `None` is the routing table's choice. That comes second unless a source
+    /// is configured, since the peer may allow only the host's address. It sends nothing, and notices when a virtual address moves.
+    pub(super) fn sources_for(&self, peer: SocketAddr) -> Vec<Option<IpAddr>> {
+        let local = |source| Some(connect_udp(source, peer).ok()?.local_addr().ok()?.ip());
+        let routed = local(None);
+        let choose = |list: &[IpAddr]| {
+            let is_usable = |address: &IpAddr| {
+                address.is_ipv4() == peer.is_ipv4()
+                    && address.is_loopback() == peer.ip().is_loopback()
+                    && local(Some(*address)).is_some()
+            };
+            routed
+                .filter(|routed| list.contains(routed))
+                .or_else(|| list.iter().copied().find(is_usable))
+        };
+        if let Some(configured) = choose(&self.configured) {
+            return vec![Some(configured)];
+        }
+        match self.service.iter().find_map(|list| choose(list)) {
+            Some(service) if Some(service) != routed => vec![Some(service), None],
+            _ => vec![None],
+        }
+    }
+}

@@ -1,0 +1,164 @@
+//! Projects' catalog zones (RFC 9432). A catalog is a primary zone whose member records the server keeps, so it has serials, IXFR
+//! and a history like any other.
+
+use std::{collections::BTreeMap, sync::Arc};
+
+use flashdns_client::zones::Visibility;
+use flashdns_core::{DnsName, Rtype};
+use flashdns_nameserver::{
+    catalog_zone,
+    model::{Names, ZoneOptions},
+    store::primary::{Head, PrimaryZone, PrimaryZones},
+    zones::ZoneError,
+};
+use hearth_service::error::{ApiError, ErrorKind};
+
+use super::{
+    app::{App, invalid},
+    change::Editor,
+    zone_ref::ZoneRef,
+};
+
+/// Catalogs of one project. Every change of a zone looks at each.
+const MAX_CATALOGS: usize = 16;
+
+fn too_long(_: ZoneError) -> ApiError {
+    invalid("the catalog's name is too long for the names of its members")
+}
+
+/// Refuses a user's change of a name that the server keeps. Secondaries would delete the zones that it removes.
+pub(super) fn refuse_generated(zone: &ZoneRef, name: &DnsName) -> Result<(), ApiError> {
+    if zone.primary().is_some_and(PrimaryZone::is_catalog) && catalog_zone::is_generated(zone.name(), name) {
+        return Err(invalid(format!(
+            "`{name}` is generated for the catalog zone `{}`",
+            zone.name()
+        ))
+        .hint("choose a zone's catalog with `hearth dns zone update ZONE --member-of CATALOG`"));
+    }
+    Ok(())
+}
+
+/// Whether a catalog should list a zone. One that this server cannot read must not be removed from the secondaries.
+fn should_list(zones: &PrimaryZones, catalog: &PrimaryZone, member: &DnsName, is_listed: bool) -> bool {
+    match zones.public(member) {
+        Some(zone) => zones
+            .by_id
+            .get(&catalog.id)
+            .map_or(is_listed, |catalog| catalog.head.lists(zone)),
+        None => is_listed && !zones.unreadable.is_empty(),
+    }
+}
+
+/// The zones that a catalog lists now.
+pub(super) fn listed(catalog: &PrimaryZone) -> Vec<DnsName> {
+    let member =
+        |node: &DnsName| DnsName::from_wire(catalog.get(node).set(Rtype::PTR)?.rdatas().first()?).ok();
+    catalog
+        .names()
+        .iter()
+        .filter(|node| catalog_zone::is_generated(&catalog.head.name, node))
+        .filter_map(member)
+        .collect()
+}
+
+impl App {
+    /// Gives a new catalog its records. It has its members from the start: an empty one would make the secondaries of an
+    /// earlier catalog of this name delete their zones.
+    pub(super) fn fill_catalog(&self, head: &Head, names: &mut Names) -> Result<(), ApiError> {
+        let apex = &head.name;
+        catalog_zone::member(apex, apex).map_err(too_long)?;
+        names.retain(|name, _| !catalog_zone::is_generated(apex, name));
+        let zones = self.primaries.load();
+        let members = zones.of_project(head.project).filter(|zone| head.lists(zone));
+        for record in members
+            .map(|zone| catalog_zone::member(apex, &zone.head.name))
+            .chain([catalog_zone::version(apex)])
+        {
+            let (name, set) = record.map_err(too_long)?;
+            names.entry(name).or_default().put(set);
+        }
+        let data = names.entry(apex.clone()).or_default();
+        if data.set(Rtype::NS).is_none() {
+            let servers = Vec::from_iter(catalog_zone::NAMESERVER.parse().ok());
+            data.sets.extend(
+                self.default_apex(apex, servers, 1)?
+                    .into_iter()
+                    .filter(|set| set.rtype() == Rtype::NS),
+            );
+        }
+        Ok(())
+    }
+
+    /// Checks a zone's role in catalogs. `old` is `None` for a new zone.
+    pub(super) fn check_catalog_options(
+        &self,
+        old: Option<&ZoneOptions>,
+        head: &Head,
+    ) -> Result<(), ApiError> {
+        let (new, zones) = (&head.options, self.primaries.load());
+        let (is_catalog, member_of) = (new.producer().is_some(), new.member_of());
+        if is_catalog && old.is_some_and(|old| old.producer().is_none()) {
+            return Err(invalid(format!("`{}` cannot become a catalog zone", head.name))
+                .hint("create one with `hearth dns zone create NAME --producer`"));
+        }
+        if is_catalog && old.is_none() && zones.catalogs(head.project).count() >= MAX_CATALOGS {
+            return Err(ApiError::new(
+                ErrorKind::ResourceExhausted,
+                format!("a project has at most {MAX_CATALOGS} catalog zones"),
+            ));
+        }
+        if new.visibility == Visibility::Private && (is_catalog || member_of.is_some()) {
+            return Err(invalid(
+                "a private zone cannot be a catalog zone or a member of one",
+            ));
+        }
+        match member_of.filter(|catalog| old.and_then(ZoneOptions::member_of).as_ref() != Some(catalog)) {
+            Some(_) if is_catalog => Err(invalid("a catalog zone cannot be a member of another one")),
+            Some(catalog) if zones.catalogs(head.project).all(|zone| zone.head.name != catalog) => Err(
+                invalid(format!("the project has no catalog zone `{catalog}`")).hint(format!(
+                    "create it with `hearth dns zone create {catalog} --producer=assigned`"
+                )),
+            ),
+            _ => Ok(()),
+        }
+    }
+
+    /// Makes a catalog list those of the `candidates` that belong in it, and not the others.
+    pub(super) async fn sync_catalog(
+        &self,
+        catalog: &Arc<PrimaryZone>,
+        candidates: &[DnsName],
+    ) -> Result<(), ApiError> {
+        let (zones, mut wrong) = (self.primaries.load_full(), BTreeMap::new());
+        for member in candidates {
+            let (node, record) = catalog_zone::member(&catalog.head.name, member).map_err(too_long)?;
+            let is_listed = catalog.get(&node).set(Rtype::PTR).is_some();
+            if should_list(&zones, catalog, member, is_listed) != is_listed {
+                wrong.insert(node, (member, record));
+            }
+        }
+        if wrong.is_empty() {
+            return Ok(());
+        }
+        let edit = |names: &mut Names| {
+            // This server has the catalog's last change by now, and so all that its writer knew: a lagging one undoes nothing.
+            let zones = self.primaries.load();
+            for (node, (member, record)) in &wrong {
+                let data = names.entry(node.clone()).or_default();
+                if should_list(&zones, catalog, member, data.set(Rtype::PTR).is_some()) {
+                    data.put(record.clone());
+                } else {
+                    data.remove(Rtype::PTR);
+                }
+            }
+            Ok(())
+        };
+        let (editor, nodes) = (
+            Editor::system("catalog members changed"),
+            wrong.keys().cloned().collect(),
+        );
+        self.change_names(&editor, &ZoneRef::Primary(catalog.clone()), &nodes, &edit)
+            .await
+            .map(drop)
+    }
+}

@@ -1,0 +1,78 @@
+//! What a zone holds but does not serve: records that a closer zone hides, and catalog members that are left out.
+
+use std::collections::BTreeSet;
+
+use flashdns_core::{DnsName, Snapshot, primary::Audience};
+use flashdns_nameserver::store::{primary::PrimaryZone, secondary::SecondaryZone};
+
+use super::app::App;
+
+const MAX_WARNINGS: usize = 100;
+
+fn limited(mut all: impl Iterator<Item = String>) -> Vec<String> {
+    let mut shown: Vec<String> = all.by_ref().take(MAX_WARNINGS).collect();
+    let rest = all.count();
+    shown.extend((rest > 0).then(|| format!("and {rest} more")));
+    shown
+}
+
+impl App {
+    /// The zones below `apex` that its clients see.
+    pub(super) fn zones_below(&self, apex: &DnsName, zone: Option<&PrimaryZone>) -> BTreeSet<DnsName> {
+        let is_seen = |other: &PrimaryZone| match zone.filter(|zone| zone.is_private()) {
+            Some(zone) => {
+                other.head.project == zone.head.project || other.served.audience == Audience::Everyone
+            }
+            None => !other.is_private(),
+        };
+        let mut below: BTreeSet<DnsName> = self
+            .zones
+            .all()
+            .into_iter()
+            .filter(|other| other.is_within(apex))
+            .collect();
+        below.extend(self.copies.load().within(apex).map(|other| other.name.clone()));
+        below.extend(
+            self.primaries
+                .load()
+                .within(apex)
+                .filter(|other| is_seen(other))
+                .map(|other| other.head.name.clone()),
+        );
+        below.remove(apex);
+        below
+    }
+
+    fn hidden_records(&self, below: BTreeSet<DnsName>, tree: &Snapshot) -> impl Iterator<Item = String> {
+        below
+            .into_iter()
+            .filter(|other| tree.has_undelegated(other))
+            .map(|other| {
+                let alternative = if self.zones.reverse.contains(&other) {
+                    ", or remove its network from `flashdns.reverse_networks`"
+                } else {
+                    ""
+                };
+                format!(
+                    "the zone `{other}` hides the records at and below its name; move them there{alternative}"
+                )
+            })
+    }
+
+    pub(super) fn primary_warnings(&self, zone: &PrimaryZone) -> Vec<String> {
+        let name = &zone.head.name;
+        if !zone.is_private() && self.copies.load().get(name).is_some() {
+            return vec!["a secondary zone of the same name is served instead".to_owned()];
+        }
+        limited(self.hidden_records(self.zones_below(name, Some(zone)), zone.tree()))
+    }
+
+    pub(super) fn secondary_warnings(&self, zone: &SecondaryZone) -> Vec<String> {
+        let copies = self.copies.load();
+        let excluded = copies.excluded.iter().filter_map(|(member, reasons)| {
+            let (_, reason) = reasons.iter().find(|(catalog, _)| *catalog == zone.name)?;
+            Some(format!("the member `{member}` is left out: {reason}"))
+        });
+        limited(excluded.chain(self.hidden_records(self.zones_below(&zone.name, None), zone.records.tree())))
+    }
+}

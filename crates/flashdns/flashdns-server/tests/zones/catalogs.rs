@@ -1,0 +1,238 @@
+//! The catalog zones that FlashDNS produces.
+
+use std::time::{Duration, Instant};
+
+use serde_json::{Value, json};
+
+use super::World;
+use crate::{
+    common::{PATIENCE, dig_until, wait_for_zones},
+    secondaries::{self, Kind, Secondary, records},
+};
+
+/// Waits less than the period of the full pass, so it is the change that must update the catalog.
+fn lists(world: &World, catalog: &str, expected: &[&str]) {
+    let started = Instant::now();
+    loop {
+        let all = records(world.server.dns, catalog, &[]);
+        let mut members: Vec<&str> = all
+            .iter()
+            .filter_map(|line| line.split_once(" ptr ")?.1.strip_suffix(".test."))
+            .collect();
+        members.sort_unstable();
+        if members == expected && !all.is_empty() {
+            return;
+        }
+        assert!(started.elapsed() < PATIENCE / 2, "{catalog}: {all:#?}");
+        std::thread::sleep(Duration::from_millis(20));
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_catalog_lists_and_opens_only_its_own_members() {
+    let Some(world) = World::new().await else { return };
+    let second = world.second_server().await;
+    let patch = async |user, zone: &str, body, status| {
+        world
+            .call(user, &format!("PATCH /v1/zones/{zone}"), body, status)
+            .await
+    };
+    let is_open = |zone| !records(world.server.dns, zone, &[]).is_empty();
+    world.create("p-admin", json!({"name": "a.test"})).await;
+    for (name, scope) in [("all.invalid", "project"), ("some.invalid", "assigned")] {
+        world
+            .create(
+                "p-admin",
+                json!({"name": name, "options": {"producer": scope, "allow_transfer": ["127.0.0.1"]}}),
+            )
+            .await;
+    }
+    world.create("q-admin", json!({"name": "q.test"})).await;
+    world
+        .create(
+            "p-admin",
+            json!({"name": "private.test", "options": {"visibility": "private"}}),
+        )
+        .await;
+    world.create("p-admin", json!({"name": "b.test"})).await;
+    lists(&world, "all.invalid", &["a", "b"]);
+    lists(&world, "some.invalid", &[]);
+    assert_eq!(
+        ["a.test", "q.test", "private.test"].map(is_open),
+        [true, false, false]
+    );
+
+    let assign = || json!({"member_of": "some.invalid"});
+    patch("q-admin", "q.test", assign(), 400).await;
+    patch("p-admin", "private.test", assign(), 400).await;
+    patch("p-admin", "a.test", json!({"producer": "project"}), 400).await;
+    world
+        .set(
+            "p-admin",
+            "all.invalid",
+            &["x.zones.all.invalid PTR q.test."],
+            400,
+        )
+        .await;
+    patch("p-admin", "b.test", assign(), 200).await;
+    lists(&world, "all.invalid", &["a"]);
+    lists(&world, "some.invalid", &["b"]);
+    patch("p-admin", "some.invalid", json!({"producer": "project"}), 200).await;
+    lists(&world, "some.invalid", &["a", "b"]);
+    world
+        .call("p-admin", "DELETE /v1/zones/some.invalid", Value::Null, 204)
+        .await;
+    patch("p-admin", "a.test", json!({"visibility": "private"}), 200).await;
+    lists(&world, "all.invalid", &[]);
+    assert_eq!(["a.test", "b.test"].map(is_open), [false, false]);
+
+    // The same through the PowerDNS API.
+    let key = world.key("p-admin", json!({"name": "k"})).await;
+    for zone in [
+        json!({"name": "pdns.invalid.", "kind": "Producer", "catalog": ""}),
+        json!({"name": "c.test.", "kind": "Master", "catalog": "pdns.invalid."}),
+    ] {
+        let request = world.bed.pki.browser().post(format!(
+            "https://{}/api/v1/servers/localhost/zones",
+            world.server.api
+        ));
+        let response = request
+            .header("x-api-key", key.split_once(':').unwrap().1)
+            .json(&zone)
+            .send()
+            .await
+            .unwrap();
+        let made: Value = response.json().await.unwrap();
+        assert!(
+            made["kind"] == zone["kind"] && made["catalog"] == zone["catalog"],
+            "{made}"
+        );
+    }
+    patch(
+        "p-admin",
+        "pdns.invalid",
+        json!({"allow_transfer": ["127.0.0.1"]}),
+        200,
+    )
+    .await;
+    lists(&world, "pdns.invalid", &["c"]);
+    second.stop().await;
+    world.server.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_cluster_catalog_includes_approved_zones() {
+    let Some(mut world) = World::new().await else {
+        return;
+    };
+    world
+        .create("root", json!({"name": "a.test", "project": "p"}))
+        .await;
+    world.create("q-admin", json!({"name": "q.test"})).await;
+    world.server.stop().await;
+    let secondary = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
+    secondary.set_read_timeout(Some(PATIENCE)).unwrap();
+    let transfers = &mut world.config.flashdns.transfers;
+    (transfers.catalog_zone, transfers.include_primary_zones) = (Some("catalog.invalid".to_owned()), true);
+    transfers.allow_networks = vec!["127.0.0.1".to_owned()];
+    transfers.notify = vec![secondary.local_addr().unwrap()];
+    transfers.source_addresses = vec![[127, 0, 0, 7].into()];
+    world.server = world
+        .bed
+        .serve_config(&world.config, Some(world.iam.authorizer()))
+        .await;
+    lists(&world, "catalog.invalid", &["a"]);
+    let mut message = [0; 512];
+    while !message[12..].starts_with(b"\x01a\x04test\0") {
+        assert_eq!(
+            secondary.recv_from(&mut message).unwrap().1.ip().to_string(),
+            "127.0.0.7"
+        );
+    }
+    world
+        .call("root", "PATCH /v1/zones/q.test", json!({"approved": true}), 200)
+        .await;
+    world
+        .call("root", "DELETE /v1/zones/a.test", Value::Null, 204)
+        .await;
+    lists(&world, "catalog.invalid", &["q"]);
+    world.server.stop().await;
+}
+
+/// Of this process, which holds the server and its client.
+fn cpu_time() -> Duration {
+    let stat = std::fs::read_to_string("/proc/self/stat").unwrap();
+    let fields = stat.rsplit(") ").next().unwrap().split(' ');
+    Duration::from_millis(
+        10 * fields
+            .skip(11)
+            .take(2)
+            .map(|ticks| ticks.parse::<u64>().unwrap())
+            .sum::<u64>(),
+    )
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn knot_follows_a_project_with_many_zones() {
+    if !Kind::Knot.is_installed() {
+        return;
+    }
+    let Some(world) = World::new().await else { return };
+    let (client, address) = (world.bed.pki.browser(), secondaries::address());
+    let post = async |path: &str, body: Value| {
+        let request = client.post(format!("https://{}/v1/zones{path}", world.server.api));
+        let response = request
+            .bearer_auth(world.token("root").unwrap())
+            .json(&body)
+            .send()
+            .await
+            .unwrap();
+        assert_eq!(response.status().as_u16(), 201, "{:?}", response.text().await);
+    };
+    let key = world.key("root", json!({"name": "knot"})).await;
+    post("", json!({"name": "catalog.invalid", "project": "p", "options": {"producer": "project", "transfer_keys": ["knot"]}})).await;
+    let (count, changes) = test_env::size((100, 5), (10_000, 500_u32));
+    let mut zones = Vec::new();
+    for size in [count / 10, count] {
+        for n in zones.len()..size {
+            zones.push(format!("z{n}.test"));
+            post("", json!({"name": zones[n], "project": "p"})).await;
+        }
+        let (before, zone) = (cpu_time(), &zones[size - 1]);
+        for n in 0..changes {
+            post(
+                &format!("/{zone}/records"),
+                json!({"name": format!("h{n}.{zone}"), "type": "A", "data": "192.0.2.1"}),
+            )
+            .await;
+        }
+        println!(
+            "CPU time of a change beside {size} zones: {:?}",
+            (cpu_time() - before) / changes
+        );
+    }
+    let primary = secondaries::Primary {
+        address: world.server.dns,
+        key: "knot",
+        secret: key.rsplit(':').next().unwrap(),
+        zones: &[],
+        catalog: Some("catalog.invalid."),
+    };
+    let folder = tempfile::tempdir().unwrap();
+    let knot = Secondary::start(Kind::Knot, address, folder.path(), &primary);
+    knot.wait_for("z0.test", "1");
+    world
+        .call(
+            "root",
+            "PATCH /v1/zones/catalog.invalid",
+            json!({"notify": [address]}),
+            200,
+        )
+        .await;
+    wait_for_zones("on Knot", address, &zones);
+    world
+        .set("root", "z0.test", &["new.z0.test A 192.0.2.2"], 200)
+        .await;
+    dig_until(address, &["new.z0.test"], |answer| answer.answer.len() == 1).await;
+    world.server.stop().await;
+}

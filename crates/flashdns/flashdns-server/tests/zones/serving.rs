@@ -1,0 +1,165 @@
+//! The order of address records, large datagrams, hidden records, and access to secondary zones.
+
+use std::{collections::BTreeSet, sync::Arc};
+
+use flashdns_core::tsig;
+use serde_json::{Value, json};
+
+use super::World;
+use crate::{
+    common::{exchange, wait_for_zones},
+    secondaries::records,
+    secondary::serve_zones,
+};
+
+#[tokio::test(flavor = "multi_thread")]
+async fn addresses_rotate_and_a_large_update_fits_a_datagram() {
+    let Some(world) = World::new().await else { return };
+    world.create("p-admin", json!({"name": "z.test"})).await;
+    let key = world
+        .key("p-admin", json!({"name": "k", "secret": "A".repeat(32)}))
+        .await;
+    let adds: String = (1..=3)
+        .map(|n| format!("add w.z.test 60 A 192.0.2.{n}\n"))
+        .collect();
+    assert_eq!(
+        world.update(
+            &key,
+            &format!("zone z.test\n{adds}add c.z.test 60 CNAME w.z.test")
+        ),
+        ""
+    );
+    for label in *b"wc" {
+        let query = [
+            b"\0\0\0\0\0\x01\0\0\0\0\0\0\x01",
+            &[label][..],
+            b"\x01z\x04test\0\0\x01\0\x01",
+        ]
+        .concat();
+        let order = |_| {
+            let response = exchange(world.server.dns, &query);
+            [33, 17, 1].map(|back| response[response.len() - back])
+        };
+        assert_eq!(
+            (0..200).map(order).collect::<BTreeSet<_>>(),
+            BTreeSet::from([[1, 2, 3], [2, 3, 1], [3, 1, 2]])
+        );
+    }
+
+    // One TXT record of 100 strings.
+    let mut update =
+        b"\0\x01\x28\0\0\x01\0\0\0\x01\0\0\x01z\x04test\0\0\x06\0\x01\xc0\x0c\0\x10\0\x01\0\0\0\x3c".to_vec();
+    update.extend(12_100_u16.to_be_bytes());
+    update.extend([b'x'; 12_100]);
+    let key = Arc::new(tsig::Key::new(
+        "k".parse().unwrap(),
+        tsig::Algorithm::Sha256,
+        &[0; 24],
+    ));
+    tsig::Signer::request(key).sign(&mut update, hearth_service::clock::now_s());
+    assert_eq!(exchange(world.server.dns, &update)[3] & 0xf, 0);
+    assert_eq!(world.ask("z.test TXT +tcp").matches('x').count(), 12_000);
+    world.server.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn records_that_a_closer_zone_hides_are_reported() {
+    let Some(world) = World::new().await else { return };
+    world
+        .create("root", json!({"name": "10.in-addr.arpa", "project": "p"}))
+        .await;
+    for (record, lines) in [
+        ("5.0.77 PTR b.test.", json!([4])),
+        ("77 NS ns.test.", Value::Null),
+    ] {
+        let file = format!("$TTL 60\n@ SOA ns h 1 9 9 99 9\n5.0.76 PTR a.test.\n{record}\n");
+        let (status, text) = world
+            .server
+            .import(&world.bed.pki, "10.in-addr.arpa", world.token("root"), file)
+            .await;
+        assert_eq!(status, 200, "{text}");
+        assert_eq!(
+            serde_json::from_str::<Value>(&text).unwrap()["warnings"][0]["lines"],
+            lines,
+            "{text}"
+        );
+        let zone = world
+            .call("root", "GET /v1/zones/10.in-addr.arpa", Value::Null, 200)
+            .await;
+        assert_eq!(
+            zone["warnings"].to_string().contains("reverse_networks"),
+            !lines.is_null(),
+            "{zone}"
+        );
+    }
+    world.server.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_secondary_zone_is_read_and_transferred_only_as_allowed() {
+    let Some(world) = World::new().await else { return };
+    let zones = ["s.test", "lab.s.test"];
+    let primary = serve_zones(7, 3600, &zones.map(|zone| (zone, "www A 192.0.2.1")));
+    for name in zones {
+        world
+            .create("root", json!({"name": name, "primaries": [primary]}))
+            .await;
+    }
+    wait_for_zones("by transfer", world.server.dns, &zones.map(str::to_owned));
+    for path in ["records", "records/www.s.test/A", "file"] {
+        let path = format!("/v1/zones/s.test/{path}");
+        let get = |user| {
+            world
+                .server
+                .call(&world.bed.pki, "GET", &path, world.token(user), None)
+        };
+        assert!(get("root").await.1.contains("192.0.2.1"), "{path}");
+        assert!(matches!(get("p-admin").await.0, 403 | 404), "{path}");
+    }
+
+    let key = world.key("root", json!({"name": "k"})).await;
+    let access = |zone| {
+        [["-b", "127.0.0.1"], ["-b", "127.0.0.2"], ["-y", &key]]
+            .map(|words| records(world.server.dns, zone, &words).len() >= 3)
+    };
+    assert_eq!(access("s.test"), [false; 3]);
+    let options = json!({"allow_transfer": ["127.0.0.2"], "transfer_keys": ["k"]});
+    world
+        .call(
+            "root",
+            "PATCH /v1/zones/s.test",
+            json!({"visibility": "private"}),
+            400,
+        )
+        .await;
+    world
+        .call("root", "PATCH /v1/zones/s.test", options.clone(), 200)
+        .await;
+    assert_eq!(zones.map(access), [[false, true, true], [false; 3]]);
+    world
+        .call(
+            "root",
+            "POST /v1/zones/s.test/promote",
+            json!({"project": "p"}),
+            200,
+        )
+        .await;
+    assert_eq!(
+        access("s.test"),
+        [false, true, true],
+        "a promoted zone keeps its secondaries"
+    );
+
+    world
+        .call("root", "PATCH /v1/zones/lab.s.test", options, 200)
+        .await;
+    world
+        .call("root", "DELETE /v1/zones/lab.s.test", Value::Null, 204)
+        .await;
+    world
+        .create("root", json!({"name": "lab.s.test", "primaries": [primary]}))
+        .await;
+    wait_for_zones("again", world.server.dns, &zones.map(str::to_owned));
+    assert_eq!(access("lab.s.test"), [false; 3]);
+    world.server.stop().await;
+}

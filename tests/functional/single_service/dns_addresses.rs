@@ -1,0 +1,337 @@
+//! FlashDNS on a host with several addresses, among Knot and BIND. All addresses exist only in the test's network namespace.
+
+use std::collections::BTreeSet;
+use std::fs;
+use std::net::UdpSocket;
+use std::process::Child;
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use hearth_tests::{Cmd, Need, Platform, wait};
+
+const NEEDS: &[Need] = &[
+    Need::Program("dig", "bind9-dnsutils"),
+    Need::Program("named", "bind9"),
+    Need::Program("knotd", "knot"),
+];
+const HOST: &str = "192.0.2.10";
+const SERVICE: &str = "192.0.2.53";
+const KNOT: &str = "192.0.2.1";
+const BIND: &str = "192.0.2.2";
+
+/// A secondary of FlashDNS's catalog, and the primary of another one. Only `legacy.test` is open to the host's first address.
+const KNOT_CONF: &str = "
+server:
+  listen: 192.0.2.1@53
+  rundir: DIR
+  udp-workers: 1
+  tcp-workers: 1
+log:
+  - target: stderr
+    any: info
+database:
+  storage: DIR
+remote:
+  - id: flash
+    address: 192.0.2.53
+    via: 192.0.2.1
+acl:
+  - id: service
+    address: 192.0.2.53
+    action: [notify, transfer]
+  - id: host
+    address: 192.0.2.10
+    action: transfer
+  - id: update
+    address: 192.0.2.0/24
+    action: update
+template:
+  - id: copy
+    storage: DIR
+    master: flash
+    acl: service
+  - id: own
+    file: DIR/plain.zone
+    zonefile-sync: -1
+    acl: [service, update]
+    notify: flash
+    dnssec-signing: on
+    catalog-role: member
+    catalog-zone: knot.invalid
+zone:
+  - domain: catalog.invalid
+    template: copy
+    catalog-role: interpret
+    catalog-template: copy
+  - domain: knot.invalid
+    storage: DIR
+    catalog-role: generate
+    acl: service
+  - domain: corp.test
+    template: own
+  - domain: lab.corp.test
+    template: own
+  - domain: legacy.test
+    file: DIR/plain.zone
+    acl: host
+";
+
+/// A secondary of FlashDNS's catalog, and of a zone that FlashDNS has from Knot.
+const BIND_CONF: &str = r#"
+options {
+  directory "DIR"; listen-on { 192.0.2.2; }; listen-on-v6 { none; }; pid-file none; session-keyfile none;
+  recursion no; notify no; dnssec-validation no; transfer-source 192.0.2.2; allow-transfer { any; };
+  catalog-zones { zone "catalog.invalid" default-primaries { 192.0.2.53; } in-memory yes min-update-interval 1; };
+};
+controls { };
+zone "catalog.invalid" { type secondary; primaries { 192.0.2.53; }; };
+zone "corp.test" { type secondary; file "corp"; primaries { 192.0.2.53; }; };
+"#;
+
+/// A name server that logs to the test's output.
+struct Peer(Child);
+
+impl Peer {
+    fn start(platform: &Platform, program: &str, words: &str, config: &str) -> Result<Self> {
+        let dir = platform.sandbox().path().join(program);
+        fs::create_dir(&dir)?;
+        fs::write(
+            dir.join("plain.zone"),
+            "$TTL 300\n@ SOA ns h 1 3600 3600 86400 60\n@ NS ns.invalid.\nwww 30 A 192.0.2.80\n",
+        )?;
+        fs::write(dir.join("conf"), config.replace("DIR", &dir.to_string_lossy()))?;
+        Ok(Self(
+            Cmd::new(program)
+                .words(words)
+                .arg(dir.join("conf"))
+                .into_command()
+                .spawn()?,
+        ))
+    }
+}
+
+impl Drop for Peer {
+    fn drop(&mut self) {
+        let _ = self.0.kill();
+        let _ = self.0.wait();
+    }
+}
+
+/// Adds an address that the routing table reaches from [`HOST`], as it would another machine.
+fn add_address(address: &str) -> Result<()> {
+    Cmd::new("ip")
+        .words(&format!("address add {address}/32 dev lo"))
+        .ok()?;
+    Cmd::new("ip")
+        .words(&format!(
+            "route replace local {address} dev lo src {HOST} table local"
+        ))
+        .ok()
+        .map(drop)
+}
+
+fn start(platform: &Platform, settings: &[&str]) -> Result<()> {
+    [HOST, SERVICE, KNOT, BIND]
+        .into_iter()
+        .try_for_each(add_address)?;
+    platform.up_command("--only dns").ok()?;
+    for setting in settings {
+        platform.hearth(&format!("config set flashdns.{setting}")).ok()?;
+    }
+    platform.hearth("config apply").ok()?;
+    wait::until_ok("the API responds", 60, || {
+        platform.hearth("dns zones").ok().map(drop)
+    })
+}
+
+fn dig(server: &str, words: &str) -> Result<String> {
+    Ok(Cmd::new("dig").words(&format!("@{server} {words}")).ok()?.stdout)
+}
+
+fn answers(server: &str, query: &str, wanted: &str) -> Result<()> {
+    wait::until_ok(&format!("{server} answers {query} with {wanted}"), 60, || {
+        let text = dig(server, &format!("+time=1 +tries=1 {query}"))?;
+        ensure!(text.contains(wanted), "{text}");
+        Ok(())
+    })
+}
+
+#[test]
+fn knot_and_bind_follow_a_catalog_from_the_service_address() -> Result<()> {
+    Platform::scenario(NEEDS, |platform| {
+        start(
+            platform,
+            &["public_addresses 192.0.2.53", "forward.upstreams 127.0.0.1:1"],
+        )?;
+        let run = |words: &str| platform.hearth(&format!("dns {words}")).ok();
+        let _knot = Peer::start(platform, "knotd", "-c", KNOT_CONF)?;
+        answers(KNOT, "knot.invalid SOA +tcp -b 192.0.2.53", "NOERROR")?;
+        run("zone create knot.invalid --primaries 192.0.2.1 --catalog")?;
+        run("zone create legacy.test --primaries 192.0.2.1")?;
+        for zone in ["corp.test", "lab.corp.test", "legacy.test"] {
+            answers(SERVICE, &format!("www.{zone}"), "192.0.2.80")?;
+        }
+        run("zone update knot.invalid --allow-transfer 192.0.2.2 --notify 192.0.2.2")?;
+        run("zone create early.test")?;
+        run(
+            "zone create catalog.invalid --producer --allow-transfer 192.0.2.0/30 --notify 192.0.2.1,192.0.2.2",
+        )?;
+        let _bind = Peer::start(platform, "named", "-g -4 -n 1 -c", BIND_CONF)?;
+
+        // The refresh interval is an hour, so each step needs a NOTIFY.
+        let both = |query: &str, wanted: &str| {
+            [KNOT, BIND]
+                .iter()
+                .try_for_each(|peer| answers(peer, query, wanted))
+        };
+        both("early.test SOA", "hostmaster.early.test")?;
+        run("zone create shop.test")?;
+        both("shop.test SOA", "hostmaster.shop.test")?;
+        run("record add shop.test www A 198.51.100.1")?;
+        both("www.shop.test", "198.51.100.1")?;
+        run("zone show shop.test")?.says(&["member of", "catalog.invalid."])?;
+        run("zone delete early.test")?;
+        both("early.test SOA", "REFUSED")?;
+
+        signed_changes_pass_through().context("from Knot through FlashDNS to BIND")?;
+        run("record list corp.test --type A")?.says(&["new.corp.test.", "198.51.100.2"])?;
+        run("export lab.corp.test")?.says(&["SOA", "192.0.2.80"])?;
+        name_servers_are_notified(platform).context("NOTIFY to the NS set")
+    })
+}
+
+fn signed_changes_pass_through() -> Result<()> {
+    answers(BIND, "www.corp.test", "192.0.2.80")?;
+    let soa = dig(BIND, "corp.test SOA +short")?;
+    let serial = soa.split(' ').nth(2).context("no serial")?;
+    Cmd::new("nsupdate")
+        .stdin(format!(
+            "server {KNOT}\nzone corp.test\nadd new.corp.test 77 A 198.51.100.2\nsend\n"
+        ))
+        .ok()?;
+    answers(BIND, "new.corp.test", "198.51.100.2")?;
+    let transfer = |server: &str, client: &str, kind: &str| -> Result<BTreeSet<String>> {
+        Ok(
+            dig(server, &format!("-b {client} corp.test {kind} +noall +answer"))?
+                .lines()
+                .map(str::to_owned)
+                .collect(),
+        )
+    };
+    let ixfr = format!("IXFR={serial}");
+    let (original, onward) = (transfer(KNOT, SERVICE, &ixfr)?, transfer(SERVICE, BIND, &ixfr)?);
+    ensure!(
+        original.len() > 4 && onward == original,
+        "{onward:#?} {original:#?}"
+    );
+    ensure!(transfer(BIND, HOST, "AXFR")? == transfer(KNOT, SERVICE, "AXFR")?);
+    Ok(())
+}
+
+fn name_servers_are_notified(platform: &Platform) -> Result<()> {
+    let listen = |address: &str| -> Result<UdpSocket> {
+        add_address(address)?;
+        let socket = UdpSocket::bind((address, 53))?;
+        socket.set_read_timeout(Some(Duration::from_secs(60)))?;
+        Ok(socket)
+    };
+    let (primary, secondaries) = (
+        listen("192.0.2.20")?,
+        [listen("192.0.2.21")?, listen("192.0.2.22")?],
+    );
+    for words in [
+        "zone create ns.test --nameservers a.ns.test,b.ns.test,c.shop.test",
+        "record add ns.test a A 192.0.2.20",
+        "record add ns.test b A 192.0.2.21",
+        "record add shop.test c A 192.0.2.22",
+        "zone update ns.test --notify-nameservers",
+    ] {
+        platform.hearth(&format!("dns {words}")).ok()?;
+    }
+    let mut message = [0; 512];
+    for socket in secondaries {
+        let (_, source) = socket.recv_from(&mut message)?;
+        ensure!(source.ip().to_string() == SERVICE && message[12..].starts_with(b"\x02ns\x04test\0"));
+    }
+    primary.set_nonblocking(true)?;
+    ensure!(
+        primary.recv(&mut message).is_err(),
+        "the SOA's primary was notified"
+    );
+    Ok(())
+}
+
+#[test]
+fn wildcard_and_absent_addresses_are_served() -> Result<()> {
+    Platform::scenario(NEEDS, |platform| {
+        for address in ["2001:db8::10", "2001:db8::53"] {
+            Cmd::new("ip")
+                .words(&format!("address add {address}/128 dev lo nodad"))
+                .ok()?;
+        }
+        start(
+            platform,
+            &[
+                r#"listen_dns ["127.0.0.1:5300","0.0.0.0:5300","[::]:5300"]"#,
+                "public_addresses 192.0.2.99,2001:db8::99",
+                r#"listen_dot ["192.0.2.99:853"]"#,
+                r#"listen_doh ["192.0.2.99:443","0.0.0.0:444","[::]:444"]"#,
+                "forward.networks 192.0.2.0/24",
+                "forward.upstreams 127.0.0.1:1",
+            ],
+        )?;
+        platform.hearth("dns zone create shop.test").ok()?;
+        platform
+            .hearth("dns record add shop.test www A 198.51.100.1")
+            .ok()?;
+        // dig ignores a response from another address.
+        for (server, client) in [(SERVICE, HOST), (HOST, SERVICE), ("2001:db8::53", "2001:db8::10")] {
+            for transport in ["+notcp", "+tcp"] {
+                answers(
+                    server,
+                    &format!("-p 5300 -b {client} {transport} www.shop.test"),
+                    "198.51.100.1",
+                )?;
+            }
+        }
+        answers(SERVICE, "-p 444 +https www.shop.test", "198.51.100.1")?;
+        // A forwarded query is answered outside its batch.
+        ensure!(dig(SERVICE, "-p 5300 +time=30 +tries=1 foreign.test")?.contains("SERVFAIL"));
+        batches_keep_their_sources()?;
+
+        add_address("192.0.2.99")?;
+        Cmd::new("ip")
+            .words("address add 2001:db8::99/128 dev lo nodad")
+            .ok()?;
+        for transport in ["+notcp", "+tcp", "+tls", "+https"] {
+            answers(
+                "192.0.2.99",
+                &format!("{transport} www.shop.test"),
+                "198.51.100.1",
+            )?;
+        }
+        answers("2001:db8::99", "www.shop.test", "198.51.100.1")
+    })
+}
+
+fn batches_keep_their_sources() -> Result<()> {
+    let (socket, servers) = (UdpSocket::bind((KNOT, 0))?, [HOST, HOST, SERVICE, SERVICE, BIND]);
+    socket.set_read_timeout(Some(Duration::from_secs(60)))?;
+    let server = |id: u8| servers[usize::from(id) % servers.len()];
+    for id in 0..50 {
+        socket.send_to(
+            &[
+                &[0, id][..],
+                b"\0\0\0\x01\0\0\0\0\0\0\x04shop\x04test\0\0\x06\0\x01",
+            ]
+            .concat(),
+            (server(id), 5300),
+        )?;
+    }
+    for _ in 0..50 {
+        let mut response = [0; 512];
+        let (_, source) = socket.recv_from(&mut response)?;
+        ensure!(source.ip().to_string() == server(response[1]), "{source}");
+    }
+    Ok(())
+}
