@@ -3,7 +3,7 @@
 //!
 //! Names that are served here are followed here. Others are told to the caller, who asks again with their addresses.
 
-use std::cell::OnceCell;
+use std::{cell::OnceCell, net::IpAddr};
 
 use crate::{
     answer::{Failed, Found, Responder, Step},
@@ -38,6 +38,17 @@ pub struct Addresses {
 }
 
 impl Addresses {
+    /// The addresses in order; `None`: the lookup failed.
+    #[must_use]
+    pub fn to_vec(&self) -> Option<Vec<IpAddr>> {
+        let address = |data: &[u8]| {
+            let v4 = <[u8; 4]>::try_from(data).map(IpAddr::from);
+            v4.or_else(|_| <[u8; 16]>::try_from(data).map(IpAddr::from)).ok()
+        };
+        let rdatas = Node::at(&self.row).sets().flat_map(Set::rdatas);
+        self.is_known.then(|| rdatas.filter_map(address).collect())
+    }
+
     pub(crate) fn unknown() -> Self {
         Self {
             row: Vec::new(),
@@ -53,16 +64,10 @@ impl Addresses {
     }
 }
 
-/// The ALIAS of a name, which counts where the name has no address itself.
-fn alias(node: Node<'_>) -> Option<Set<'_>> {
-    let has_address = node.set(Rtype::A).is_some() || node.set(Rtype::AAAA).is_some();
-    node.set(Rtype::ALIAS).filter(|_| !has_address)
-}
-
 /// Types that a name with an ALIAS may have beside those that stand there.
 pub(crate) fn types(node: Node<'_>, denied: Rtype) -> impl Iterator<Item = u16> {
     let all = [Rtype::A, Rtype::AAAA];
-    let is_there = alias(node).is_some();
+    let is_there = node.set(Rtype::ALIAS).is_some();
     all.into_iter()
         .filter(move |rtype| is_there && *rtype != denied)
         .map(|rtype| rtype.0)
@@ -74,7 +79,10 @@ impl<'a> Responder<'_, 'a> {
         if !matches!(self.question.rtype, Rtype::A | Rtype::AAAA) {
             return None;
         }
-        let alias = alias(node)?;
+        // The name's own records of a type come first.
+        let alias = node
+            .set(Rtype::ALIAS)
+            .filter(|_| node.set(self.question.rtype).is_none())?;
         let (zone, guest, snapshot) = (self.signs(step), self.guest, self.snapshot);
         // What a common name leads to was chosen by who keeps the common names, and is for all.
         let is_common =
@@ -122,7 +130,7 @@ impl<'a> Responder<'_, 'a> {
                 set.ttl_s = set.ttl_s.min(ttl_s);
                 return Ok(Some(set));
             }
-            let Some(next) = node.set(Rtype::CNAME).or_else(|| self::alias(node)) else {
+            let Some(next) = node.set(Rtype::CNAME).or_else(|| node.set(Rtype::ALIAS)) else {
                 break;
             };
             (at, ttl_s) = (next, ttl_s.min(next.ttl_s));

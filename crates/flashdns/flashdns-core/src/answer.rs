@@ -6,7 +6,7 @@ use std::cell::OnceCell;
 use crate::{
     alias::Elsewhere,
     cookie::Cookies,
-    dnssec::{Denial, denial, presigned, whole::negative_ttl},
+    dnssec::{Denial, denial, denial::negative_ttl, presigned},
     guest::Guest,
     limits::{
         MAX_ADDITIONAL_LOOKUPS, MAX_CNAME_CHAIN, MAX_NAME, MAX_SIGNED_ADDITIONAL, MAX_TCP_REPLY,
@@ -15,6 +15,7 @@ use crate::{
     message::{self, Edns, Flags, Question, Section, Writer, rcode},
     node::{Node, Set},
     primary::Viewer,
+    render::Rendered,
     reverse,
     rr::{Rtype, target},
     tree::{Snapshot, Walk},
@@ -109,16 +110,24 @@ pub fn answer_to(snapshot: &Snapshot, query: &[u8], ask: &Ask<'_>, out: &mut Vec
     let made = Made::default();
     let viewer = Viewer::new(ask.guest, ask.may_recurse && flags.has(Flags::RD));
     let primary = snapshot.primary_for(question.name, question.rtype == Rtype::DS, viewer);
+    let tree = primary.map_or(snapshot, |zone| &zone.tree);
+    let dnssec_ok = edns.is_some_and(|edns| edns.dnssec_ok);
+    let rendered = tree
+        .rendered
+        .as_ref()
+        .filter(|_| dnssec_ok)
+        .map(|slot| slot.load());
     let mut responder = Responder {
         main: snapshot,
         viewer,
-        snapshot: primary.map_or(snapshot, |zone| &zone.tree),
+        snapshot: tree,
+        rendered: rendered.as_ref().map_or(&[], |zones| zones),
         expanded: Vec::new(),
         proved: Vec::new(),
         question,
         writer,
         made: &made,
-        dnssec_ok: edns.is_some_and(|edns| edns.dnssec_ok),
+        dnssec_ok,
         now_s: ask.now_s,
         // A primary zone is visible whole or not at all.
         guest: ask.guest.filter(|_| primary.is_none()),
@@ -164,7 +173,9 @@ pub(crate) struct Responder<'o, 'a> {
     pub(crate) viewer: Viewer<'a>,
     /// The tree that answers: the main one, or a primary zone's.
     pub(crate) snapshot: &'a Snapshot,
-    /// Names of a signed copy that were answered from a wildcard, and still need their proof.
+    /// The signatures of that tree's zones.
+    pub(crate) rendered: &'a [Rendered],
+    /// Names that were answered from a wildcard, and still need their proof.
     pub(crate) expanded: Vec<&'a [u8]>,
     /// Owners of the stored NSEC and NSEC3 records in the response.
     pub(crate) proved: Vec<Node<'a>>,

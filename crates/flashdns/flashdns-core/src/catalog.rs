@@ -20,6 +20,7 @@ use crate::{
     journal::Step,
     name::{DnsName, parent},
     node::{self, Node},
+    render::Inputs,
     reverse,
     rr::{RrSet, RrSetError, Rtype},
     serial,
@@ -135,6 +136,8 @@ pub struct Catalog {
     tree: Snapshot,
     /// What names that changed answered with before; `None`: that is not noted.
     before: Option<BTreeMap<DnsName, Vec<RrSet>>>,
+    /// The inputs before the noted changes, if those replaced them.
+    inputs_before: Option<Arc<Inputs>>,
 }
 
 impl std::fmt::Debug for Catalog {
@@ -159,6 +162,7 @@ impl Catalog {
             owners: HashMap::new(),
             tree: Snapshot::small(),
             before: None,
+            inputs_before: None,
         }
     }
 
@@ -357,7 +361,17 @@ impl Catalog {
             Some(zone) => signing.insert(apex.wire().into(), zone),
             None => signing.remove(apex.wire()),
         };
+        let slot = self.tree.rendered.take().unwrap_or_default();
+        self.tree.rendered = (!signing.is_empty()).then_some(slot);
         self.edit(apex, |owner| owner.keys = records);
+    }
+
+    /// Sets what transfers depend on besides the records.
+    pub fn set_inputs(&mut self, inputs: Inputs) {
+        if self.tree.inputs.as_deref() != Some(&inputs) {
+            let old = self.tree.inputs.replace(Arc::new(inputs));
+            self.inputs_before = self.inputs_before.take().or(old);
+        }
     }
 
     /// Replaces the stored records of a name; none removes them.
@@ -388,12 +402,14 @@ impl Catalog {
     /// Notes from now on what names answered with before they changed, or no longer.
     pub fn note_changes(&mut self, on: bool) {
         self.before = on.then(BTreeMap::new);
+        self.inputs_before = None;
     }
 
     /// The changes noted since the last look, as a step of a journal.
     pub fn take_changes(&mut self, revision: i64) -> Step {
         let mut step = Step {
             revision,
+            inputs: self.inputs_before.take(),
             ..Step::default()
         };
         let noted = self.before.as_mut().map(std::mem::take).unwrap_or_default();

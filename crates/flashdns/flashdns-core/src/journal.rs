@@ -8,12 +8,13 @@ use std::{collections::VecDeque, sync::Arc};
 use crate::{
     limits::{MAX_JOURNAL_BYTES, MAX_JOURNAL_RECORDS, MAX_JOURNAL_STEPS},
     name::DnsName,
+    render::Inputs,
     rr::{RrSet, Rtype},
     serial,
 };
 
 /// One record with its owner.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Rr {
     /// Whose it is.
     pub owner: DnsName,
@@ -34,6 +35,8 @@ pub struct Step {
     pub removed: Vec<Rr>,
     /// Records that are new.
     pub added: Vec<Rr>,
+    /// The inputs that it replaced, if it changed them.
+    pub inputs: Option<Arc<Inputs>>,
 }
 
 impl Step {
@@ -46,7 +49,7 @@ impl Step {
     /// Whether nothing changed.
     #[must_use]
     pub fn is_empty(&self) -> bool {
-        self.removed.is_empty() && self.added.is_empty()
+        self.removed.is_empty() && self.added.is_empty() && self.inputs.is_none()
     }
 
     fn weight(&self) -> usize {
@@ -57,7 +60,11 @@ impl Step {
     fn bytes(&self) -> usize {
         let records = self.removed.iter().chain(&self.added);
         let bytes = records.map(|rr| size_of::<Rr>() + rr.owner.wire().len() + rr.rdata.len());
-        bytes.sum()
+        bytes.sum::<usize>()
+            + self
+                .inputs
+                .as_ref()
+                .map_or(0, |inputs| 512 * inputs.targets.len())
     }
 }
 

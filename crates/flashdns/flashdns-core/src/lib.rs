@@ -13,7 +13,8 @@
 //! Invariants:
 //! - No input makes [`answer()`] panic, and the work one packet can cause is bounded by the constants in
 //!   [`limits`], never by the size of a zone.
-//! - A snapshot never changes; cloning one is cheap and an edit copies a small part of the tree.
+//! - A snapshot's records never change; cloning one is cheap and an edit copies a small part of the tree. Its signatures are
+//!   filled in later ([`render`]).
 //! - Every ancestor of a stored name is in the tree (RFC 4592's empty non-terminals), so one walk from the
 //!   root finds zone, zone cut and closest encloser, and stops at the first missing label.
 //! - A tenant's [`primary`] zone has a tree of its own, chosen by the query name and the client.
@@ -38,6 +39,7 @@ pub mod name;
 mod node;
 pub mod primary;
 mod proof;
+pub mod render;
 pub mod reverse;
 pub mod rr;
 pub mod rrl;

@@ -19,7 +19,7 @@ const HAS_DNAME: u8 = 4;
 pub(crate) struct Node<'a>(&'a [u8]);
 
 /// A stored record set.
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Set<'a> {
     pub(crate) rtype: Rtype,
     pub(crate) ttl_s: u32,

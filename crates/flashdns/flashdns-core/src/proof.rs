@@ -3,7 +3,7 @@
 use super::answer::{Failed, Responder, Step};
 use crate::{
     alias,
-    dnssec::{Denial, Unsignable, Zone, denial, presigned::Chain, whole::negative_ttl},
+    dnssec::{Denial, Unsignable, Zone, denial, denial::negative_ttl, presigned::Chain},
     message::{Full, Section},
     node::{Node, Set},
     rr::Rtype,
@@ -24,7 +24,7 @@ impl From<Full> for Failed {
 /// Where a zone's signatures come from.
 #[derive(Clone, Copy)]
 pub(crate) enum Signing<'a> {
-    /// They are made for each response.
+    /// They are made here: ahead of the query, or else for it.
     Online(&'a Zone),
     /// They came with a transfer.
     Stored(&'a Chain),
@@ -68,8 +68,12 @@ pub(crate) fn types_at(node: Node<'_>, side: Side, denied: Rtype) -> Vec<u16> {
 impl<'a> Responder<'_, 'a> {
     /// How the zone is signed, if it is.
     pub(crate) fn signing(&self, step: &Step<'a>) -> Option<&'a Zone> {
-        if self.snapshot.signing.is_empty() {
-            return None;
+        if self.snapshot.signing.len() <= 1 {
+            return self
+                .snapshot
+                .signing
+                .values()
+                .find(|zone| zone.apex().wire() == step.zone.name());
         }
         self.snapshot.signing.get(step.zone.name())
     }
@@ -113,10 +117,14 @@ impl<'a> Responder<'_, 'a> {
         let done = match zone {
             None => return Ok(()),
             Some(Signing::Stored(_)) => self.put_stored_signatures(section, owner, set.rtype, set.ttl_s),
-            Some(Signing::Online(zone)) => {
-                let signatures = zone.signatures(owner, set.rtype, set.ttl_s, set.rdatas(), self.now_s)?;
-                self.put_signatures(section, owner, set.ttl_s, &signatures)
-            }
+            Some(Signing::Online(zone)) => match self.kept_set(zone, section, owner, set) {
+                Some(node) => self.put_signatures_of(section, owner, node, set.rtype, set.ttl_s),
+                None => {
+                    let signatures =
+                        zone.signatures(owner, set.rtype, set.ttl_s, set.rdatas(), self.now_s)?;
+                    self.put_signatures(section, owner, set.ttl_s, &signatures)
+                }
+            },
         };
         if done.is_err() {
             self.writer.back(mark);
@@ -167,6 +175,9 @@ impl<'a> Responder<'_, 'a> {
         if let Some(field) = data.get_mut(at..at + 4) {
             field.copy_from_slice(&serial.to_be_bytes());
         }
+        if let Some(node) = self.kept_soa(zone, set.ttl_s, &data) {
+            return self.put_signatures_of(section, owner, node, Rtype::SOA, ttl_s);
+        }
         let data = std::iter::once(&data[..]);
         let signatures = zone.signatures(owner, Rtype::SOA, set.ttl_s, data, self.now_s)?;
         self.put_signatures(section, owner, ttl_s, &signatures)
@@ -203,10 +214,15 @@ impl<'a> Responder<'_, 'a> {
 
     /// Proves that the name has no such type, or (`None`) that there is no such name.
     pub(crate) fn deny(&mut self, step: &Step<'a>, node: Option<Node<'a>>) -> Result<(), Failed> {
-        let zone = match self.signs(step) {
-            None => return Ok(()),
-            Some(Signing::Stored(chain)) => return self.deny_stored(chain, step),
-            Some(Signing::Online(zone)) => zone,
+        let Some(signing) = self.signs(step) else {
+            return Ok(());
+        };
+        // The chain has the types that an ALIAS's target had when it was last resolved.
+        let has_alias = node.is_some_and(|node| node.set(Rtype::ALIAS).is_some());
+        let zone = match (signing, self.links(signing).filter(|_| !has_alias)) {
+            (Signing::Stored(chain), _) => return self.deny_stored((chain, self.snapshot), step),
+            (Signing::Online(_), Some(links)) => return self.deny_stored(links, step),
+            (Signing::Online(zone), None) => zone,
         };
         let types = match node {
             Some(node) => types(step, node, self.question.rtype),
@@ -221,10 +237,11 @@ impl<'a> Responder<'_, 'a> {
         let Some(zone) = self.signs(step) else {
             return Ok(());
         };
-        match (cut.set(Rtype::DS), zone) {
-            (Some(set), _) => self.put_set(Section::Authority, step.tail(start), set, Some(zone)),
-            (None, Signing::Stored(chain)) => self.prove_name(chain, step, cut.name()).map(|_| ()),
-            (None, Signing::Online(zone)) => {
+        match (cut.set(Rtype::DS), self.links(zone), zone) {
+            (Some(set), ..) => self.put_set(Section::Authority, step.tail(start), set, Some(zone)),
+            (None, Some(links), _) => self.prove_name(links, step, cut.name()).map(|_| ()),
+            (None, None, Signing::Stored(_)) => Ok(()),
+            (None, None, Signing::Online(zone)) => {
                 let types = vec![Rtype::NS.0, Rtype::RRSIG.0, Rtype::NSEC.0];
                 self.put_nsec(Section::Authority, step, start, types, zone)
             }

@@ -3,18 +3,21 @@
 //! ```text
 //!   query ── asked ──> Asked ── Transfer::start(snapshot, journal's steps) ── next, next, ... ──> messages
 //! ```
-//! Nothing here decides who may have a zone. A signed zone goes whole and signed (`dnssec::whole`), always: the
-//! signatures of what did not change are other ones each day. So does a copy of another server's: no journal has its steps.
+//! Nothing here decides who may have a zone. One that is signed here, or has an ALIAS, is sent as `render` makes it.
 
 use std::{cmp::Ordering, sync::Arc};
 
 use crate::{
-    dnssec::whole::Whole,
+    dnssec::Unsignable,
     journal::{Rr, Step},
     limits::MAX_IXFR_RECORDS,
     message::{self, Flags, HEADER, Section, Writer, rcode},
     name::DnsName,
     node::Node,
+    render::{
+        Rendered,
+        stream::{self, Stream},
+    },
     rr::{RrSet, Rtype},
     serial,
     tree::{Row, Snapshot},
@@ -108,16 +111,15 @@ pub struct Transfer {
     soa: Rr,
     place: Place,
     is_first: bool,
-    /// The zone is signed: its names in order.
-    signed: Option<Whole>,
-    /// Signed records for the next message.
+    /// Where the records of a rendered zone come from.
+    stream: Option<Stream>,
+    /// Its records for the next message.
     waiting: Vec<Rr>,
-    now_s: u64,
 }
 
 /// A signed zone cannot be signed now: there is nothing to send.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("the zone is signed, but its keys are unusable")]
+#[error("the zone is signed, but its keys are unusable or its signing time is far from this server's clock")]
 pub struct CannotSign;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -146,16 +148,36 @@ impl Transfer {
         if signing.is_some_and(|zone| !zone.is_able(now_s)) {
             return Err(CannotSign);
         }
-        let (is_signed, steps) = (signing.is_some(), steps.filter(|_| signing.is_none()));
-        Ok(
-            Self::begin(snapshot, asked, steps, query).map(|(mut transfer, changes)| {
-                transfer.now_s = now_s;
-                if is_signed && transfer.kind == Kind::Whole {
-                    transfer.signed = Some(Whole::new(&transfer.snapshot, &transfer.zone));
-                }
-                (transfer, changes)
-            }),
-        )
+        if !stream::is_needed(&snapshot, &asked.zone, steps.as_deref().unwrap_or(&[])) {
+            return Ok(Self::begin(snapshot, asked, steps, query));
+        }
+        let Some((mut transfer, _)) = Self::begin(snapshot, asked, None, query) else {
+            return Ok(None);
+        };
+        if transfer.kind == Kind::Whole {
+            let zone = Rendered::of(&transfer.snapshot, &transfer.zone);
+            if !zone.is_valid(now_s) {
+                return Err(CannotSign);
+            }
+            let changes = asked
+                .from
+                .zip(steps)
+                .and_then(|(from, steps)| transfer.begin_changes(&zone, from, &steps));
+            transfer.stream = Some(changes.unwrap_or_else(|| Stream::whole(zone)));
+        }
+        Ok(Some((transfer, None)))
+    }
+
+    fn begin_changes(&mut self, zone: &Rendered, from: u32, steps: &[Arc<Step>]) -> Option<Stream> {
+        let stream = Stream::changes(zone, &self.soa, from, steps)?;
+        let soa = self
+            .snapshot
+            .node(self.zone.wire())?
+            .set(Rtype::SOA)?
+            .to_owned()?;
+        self.waiting.push(soa_with(&self.zone, &soa, from)?);
+        self.kind = Kind::Changes;
+        Some(stream)
     }
 
     fn begin(
@@ -189,9 +211,8 @@ impl Transfer {
             soa,
             place: Place::Open,
             is_first: true,
-            signed: None,
+            stream: None,
             waiting: Vec::new(),
-            now_s: 0,
         };
         Some((transfer, changes))
     }
@@ -214,30 +235,22 @@ impl Transfer {
         let question = message::question(&self.query).map(|(question, _)| question);
         let question = question.filter(|_| self.is_first);
         self.is_first = false;
-        let mut rest = None;
-        if let Some(signed) = &mut self.signed {
-            let zone = self.snapshot.signing.get(self.zone.wire());
-            if !fill(
-                &mut self.waiting,
-                signed,
-                zone,
-                &self.snapshot,
-                &self.soa,
-                (limit, self.now_s),
-            ) {
-                self.place = Place::Done;
-                Writer::new(out, limit, id, flags, question, None).finish(rcode::SERVFAIL);
-                return true;
-            }
-            rest = Some(signed.is_done());
-        }
+        let filled = self
+            .stream
+            .as_mut()
+            .map(|stream| fill(&mut self.waiting, stream, limit));
+        let Ok(rest) = filled.transpose() else {
+            self.place = Place::Done;
+            Writer::new(out, limit, id, flags, question, None).finish(rcode::SERVFAIL);
+            return true;
+        };
         let mut writer = Writer::new(out, limit, id, flags, question, None);
         writer.set(Flags::AA);
         let (mut place, mut written) = (self.place, 0);
         let end = match changes {
             Some(changes) => changes.write(&mut writer, &self.soa, &mut place),
             None => match rest {
-                Some(is_last) => self.write_signed(&mut writer, &mut place, is_last, &mut written),
+                Some(is_last) => self.write_rendered(&mut writer, &mut place, is_last, &mut written),
                 None => self.write(&mut writer, &mut place),
             },
         };
@@ -252,8 +265,8 @@ impl Transfer {
         true
     }
 
-    /// Writes what waits of a signed zone. `is_last`: nothing follows what waits.
-    fn write_signed<'a>(
+    /// Writes what waits of a rendered zone. `is_last`: nothing follows what waits.
+    fn write_rendered<'a>(
         &'a self,
         writer: &mut Writer<'_, 'a>,
         place: &mut Place,
@@ -367,29 +380,19 @@ enum Part {
     Cut,
 }
 
-/// Makes records of a signed zone until there are enough for a message of `limit` bytes. `false`: they cannot be signed.
-fn fill(
-    waiting: &mut Vec<Rr>,
-    names: &mut Whole,
-    zone: Option<&crate::dnssec::Zone>,
-    snapshot: &Snapshot,
-    soa: &Rr,
-    (limit, now_s): (usize, u64),
-) -> bool {
+/// Takes records until there are enough for a message of `limit` bytes. Returns whether they were the last.
+fn fill(waiting: &mut Vec<Rr>, stream: &mut Stream, limit: usize) -> Result<bool, Unsignable> {
     // What a record takes at least: a pointer, type, class, time to live, length.
     let weight = |records: &[Rr]| records.iter().map(|rr| rr.rdata.len() + 12).sum::<usize>();
     let mut have = weight(waiting);
     while have <= limit {
-        match zone.map(|zone| names.next(snapshot, zone, soa, now_s)) {
-            Some(Some(Ok(records))) => {
-                have += weight(&records);
-                waiting.extend(records);
-            }
-            Some(None) => return true,
-            Some(Some(Err(_))) | None => return false,
-        }
+        let Some(records) = stream.next().transpose()? else {
+            return Ok(true);
+        };
+        have += weight(&records);
+        waiting.extend(records);
     }
-    true
+    Ok(false)
 }
 
 fn put<'a>(writer: &mut Writer<'_, 'a>, rr: &'a Rr) -> Result<(), message::Full> {

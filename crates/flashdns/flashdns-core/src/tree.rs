@@ -17,6 +17,7 @@ use crate::{
     name::{DnsName, parent},
     node::{self, Node},
     primary::Primaries,
+    render::{Inputs, Slot},
     rr::RrSet,
     shard::Shard,
 };
@@ -36,6 +37,12 @@ pub struct Snapshot {
     /// Keys are random per process (SipHash), so nobody outside can choose names that collide.
     hasher: RandomState,
     pub(crate) serial: u32,
+    /// What transfers depend on besides the records. `None`: ALIAS records are not expanded.
+    pub(crate) inputs: Option<Arc<Inputs>>,
+    /// The names that have an ALIAS.
+    pub(crate) aliases: imbl::OrdSet<DnsName>,
+    /// The kept signatures, if a zone is signed. All versions of the tree share them.
+    pub(crate) rendered: Option<Slot>,
     /// Zones that are signed.
     pub(crate) signing: Arc<dnssec::Zones>,
     /// Serials of the zones that are copies, by name.
@@ -83,6 +90,9 @@ impl Snapshot {
             shards: vec![empty; count].into(),
             hasher: RandomState::new(),
             serial: 0,
+            inputs: None,
+            aliases: imbl::OrdSet::new(),
+            rendered: None,
             signing: Arc::default(),
             copies: Arc::default(),
             offsets: Arc::default(),
@@ -227,6 +237,7 @@ impl Snapshot {
     /// Replaces what is stored at a name; nothing at all removes the name and the ancestors that only
     /// existed for it.
     pub(crate) fn put(&mut self, name: &DnsName, sets: &[RrSet]) {
+        self.index_alias(name.wire(), sets.iter().any(|set| set.rtype() == Rtype::ALIAS));
         let wire = name.wire();
         if sets.is_empty() {
             match self.node(wire).map(Node::children) {
@@ -275,6 +286,40 @@ impl Snapshot {
         self.store(row.name(), |shard, tag, children| {
             shard.store_row(tag, row, children)
         });
+        self.index_alias(row.name(), row.set(Rtype::ALIAS).is_some());
+    }
+
+    fn index_alias(&mut self, name: &[u8], has_alias: bool) {
+        if has_alias {
+            self.aliases.extend(DnsName::from_wire(name).ok());
+        } else if self.aliases.contains(name) {
+            self.aliases.remove(name);
+        }
+    }
+
+    /// Whether neither tree has been edited since one was cloned from the other.
+    pub(crate) fn has_rows_of(&self, other: &Self) -> bool {
+        Arc::ptr_eq(&self.shards, &other.shards)
+    }
+
+    /// The names that `other` lacks, or has with other records. Shards that both trees share are skipped.
+    pub(crate) fn differing_from<'a>(&'a self, other: &'a Self) -> impl Iterator<Item = Node<'a>> {
+        let is_shared = |at: usize, shard| {
+            other
+                .shards
+                .get(at)
+                .is_some_and(|theirs| Arc::ptr_eq(shard, theirs))
+        };
+        let own = self
+            .shards
+            .iter()
+            .enumerate()
+            .filter(move |(at, shard)| !is_shared(*at, shard));
+        own.flat_map(|(_, shard)| shard.nodes()).filter(|node| {
+            other
+                .node(node.name())
+                .is_none_or(|theirs| !node.sets().eq(theirs.sets()))
+        })
     }
 
     /// Counts a name that was stored, if it is new; whether it is.

@@ -70,6 +70,10 @@ impl dnssec::Signer for Sum {
             .fold(7_u8, |sum, byte| sum.wrapping_mul(31).wrapping_add(*byte));
         Some(vec![sum; dnssec::SIGNATURE])
     }
+
+    fn sign_deterministically(&self, data: &[u8]) -> Option<Vec<u8>> {
+        self.sign(data)
+    }
 }
 
 fn sign(catalog: &mut Catalog, zone: &str) {

@@ -14,7 +14,7 @@ const TICK_S: u64 = 3600;
 struct Sight {
     keys: BTreeSet<u16>,
     key_signers: BTreeSet<u16>,
-    data_signer: u16,
+    data_signers: BTreeSet<u16>,
     ds: BTreeSet<u16>,
     signed: bool,
 }
@@ -27,6 +27,8 @@ struct World {
     signed: bool,
     timing: Timing,
     seen: Vec<Sight>,
+    /// Keys from this tag on have another algorithm.
+    first_new_tag: u16,
 }
 
 impl World {
@@ -39,6 +41,7 @@ impl World {
             signed: true,
             timing,
             seen: Vec::new(),
+            first_new_tag: u16::MAX,
         }
     }
 
@@ -66,9 +69,9 @@ impl World {
                 .collect()
         };
         self.seen.push(Sight {
-            keys: tags(&|_| true),
-            key_signers: tags(&|key| key.role == Role::Ksk),
-            data_signer: *tags(&Keys::signs_data).first().unwrap(),
+            keys: tags(&|key| self.keys.is_published(key)),
+            key_signers: tags(&|key| key.role == Role::Ksk && self.keys.is_published(key)),
+            data_signers: tags(&|key| self.keys.is_data_signer(key)),
             ds: self.ds.clone(),
             signed: self.signed,
         });
@@ -124,7 +127,16 @@ impl World {
                     if keys.key_signers.is_disjoint(&parent.ds) {
                         return bogus("no key of the DS");
                     }
-                    if held(at, VALIDITY_S + lag_s).any(|data| !keys.keys.contains(&data.data_signer)) {
+                    // RFC 4035, 2.2: each algorithm of the DNSKEY set signs everything.
+                    let algorithms = |tags: &BTreeSet<u16>| {
+                        BTreeSet::from_iter(tags.iter().map(|tag| *tag >= self.first_new_tag))
+                    };
+                    let is_short = |signers: &BTreeSet<u16>| {
+                        algorithms(&(signers & &keys.keys)) != algorithms(&keys.keys)
+                    };
+                    if is_short(&keys.key_signers)
+                        || held(at, VALIDITY_S + lag_s).any(|data| is_short(&data.data_signers))
+                    {
                         return bogus("a signature by a key that is not there");
                     }
                 }
@@ -212,4 +224,50 @@ fn what_cannot_be_done_is_an_error() {
     assert!(!twice.is_sound());
     twice.keys.clear();
     assert!(!twice.is_sound());
+}
+
+fn algorithm_rollover(timing: Timing, is_combined_key: bool) -> World {
+    let mut world = World::new(timing);
+    assert_eq!(world.keys.roll_algorithm(3, 4, 0), Err(RollError::Unsettled));
+    world.run(2 * 86_400);
+    world.follow();
+    if is_combined_key {
+        world.keys.keys.retain(|key| key.role == Role::Ksk);
+        world.seen.clear();
+    }
+    world.run(86_400);
+    (world.first_new_tag, world.next_tag) = (3, 5);
+    world.keys.roll_algorithm(3, 4, world.now_s).unwrap();
+    assert_eq!(world.keys.may_roll(Role::Zsk), Err(RollError::Algorithm));
+    let Err(RollError::Early { ready_s, .. }) = world.keys.ds_seen(3, world.now_s, &timing) else {
+        panic!("the DS was accepted early")
+    };
+    world.run(ready_s - world.now_s - TICK_S);
+    assert_eq!(world.keys.wanted(), Some(vec![1]));
+    world.tick();
+    world.follow();
+    world.run(20 * 86_400);
+    let left = Vec::from_iter(world.keys.keys.iter().map(|key| (key.tag, key.phase)));
+    assert_eq!(
+        (left, world.keys.algorithm),
+        (vec![(3, Phase::Active), (4, Phase::Active)], None)
+    );
+    world
+}
+
+#[test]
+fn an_algorithm_rollover_is_never_bogus() {
+    let good = Timing::default();
+    for is_combined_key in [false, true] {
+        let judge = |timing| algorithm_rollover(timing, is_combined_key).judge(good.ds_ttl_s, good.spread_s);
+        assert_eq!(judge(good), Ok(()));
+        assert!(judge(Timing { spread_s: 0, ..good }).is_err());
+        assert!(
+            judge(Timing {
+                ds_ttl_s: 3600,
+                ..good
+            })
+            .is_err()
+        );
+    }
 }

@@ -98,6 +98,11 @@ pub(crate) fn hashed_types(types: &mut Vec<u16>) {
     }
 }
 
+/// How long a denial may be cached: the SOA's TTL or its last field (RFC 2308, 5; RFC 9077).
+pub(crate) fn negative_ttl(ttl_s: u32, soa: &[u8]) -> u32 {
+    ttl_s.min(soa.last_chunk().map_or(0, |bytes| u32::from_be_bytes(*bytes)))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -4,21 +4,28 @@
 //!   Snapshot ── zones ──> Zone (keys; or broken: nothing is signed, and so nothing is answered)
 //!   record set ── canonical form ── data ── Signer::sign ──> RRSIG
 //! ```
-//! Signatures are made when they are asked for. Each is good for a window that is a function of the time, its owner
-//! and its type, so that all servers make the same window and no two sets of a zone expire together.
+//! A zone's signatures are made ahead and kept (`crate::render`, `kept`). What depends on the query, such as a compact denial,
+//! and what has just changed is signed online.
 //!
 //! It does not know private keys ([`Signer`] has them), the clock, or how long keys live ([`roll`] does).
 
+pub mod algorithm;
 pub(crate) mod canonical;
+pub(crate) mod chain;
 mod covering;
 pub(crate) mod denial;
+mod kept;
 pub mod keys;
 pub mod nsec3;
 pub(crate) mod presigned;
 pub mod roll;
-pub(crate) mod whole;
 
-use std::{collections::HashMap, fmt, sync::Arc};
+use std::{
+    collections::HashMap,
+    fmt,
+    hash::{DefaultHasher, Hash, Hasher},
+    sync::Arc,
+};
 
 use crate::{
     name::DnsName,
@@ -29,13 +36,13 @@ use crate::{
 pub const ALGORITHM: u8 = 13;
 /// Bytes of its signatures.
 pub const SIGNATURE: usize = 64;
-/// A set's signature is replaced this often, in seconds.
+/// An online signature, and a share of the kept ones, is replaced this often, in seconds.
 pub const PERIOD_S: u64 = 86_400;
-/// Signatures are good this long at least, in seconds: as long as secondaries go on without their primary.
+/// Signatures are good this long at least, in seconds.
 pub const LEFT_S: u64 = 7 * 86_400;
 /// Signatures are good from this long ago at least, for validators whose clock is behind, in seconds.
 pub const BEHIND_S: u64 = 3600;
-/// Longest that a validator may hold a signature, in seconds: it ends with the signature (RFC 4035, 5.3.3).
+/// Longest that a validator may hold a signature, in seconds: resolvers cap TTLs at seven days (RFC 8767, 4).
 pub const VALIDITY_S: u64 = LEFT_S + PERIOD_S;
 /// Time to live of DNSKEY, CDS and CDNSKEY, in seconds.
 pub const KEY_TTL_S: u32 = 3600;
@@ -44,6 +51,17 @@ pub const KEY_TTL_S: u32 = 3600;
 pub trait Signer: fmt::Debug + Send + Sync {
     /// The signature of some data, as in an RRSIG. `None`: it cannot be made; nothing is answered then.
     fn sign(&self, data: &[u8]) -> Option<Vec<u8>>;
+
+    /// As [`Self::sign`], but the same bytes on every server and at every call. It may be slower.
+    fn sign_deterministically(&self, data: &[u8]) -> Option<Vec<u8>>;
+}
+
+/// The times of a signature, in seconds since 1970, and how it is made.
+#[derive(Clone, Copy)]
+pub(crate) struct Terms {
+    pub(crate) inception: u32,
+    pub(crate) expiration: u32,
+    pub(crate) is_deterministic: bool,
 }
 
 /// A key of a zone that signs.
@@ -78,7 +96,11 @@ pub struct Zone {
     /// With the tag of each. None: the zone cannot be signed.
     keys: Vec<(u16, ZoneKey)>,
     /// Before this moment no clock can be right.
-    made_s: u64,
+    pub(crate) made_s: u64,
+    /// Identifies the zone's name and the keys that sign.
+    pub(crate) fingerprint: u64,
+    /// Queries get the records of the NSEC or NSEC3 chain.
+    serves_chain: bool,
     /// DNSKEY, CDS, CDNSKEY and NSEC3PARAM.
     records: Vec<RrSet>,
     denial: Denial,
@@ -102,23 +124,30 @@ impl Zone {
         let dnskeys = keys.iter().map(|key| key.dnskey.clone()).collect();
         let mut records = vec![RrSet::new(Rtype::DNSKEY, KEY_TTL_S, dnskeys)?];
         records.extend(cds.records(&apex)?);
+        let mut hasher = DefaultHasher::new();
+        for key in keys.iter().filter(|key| key.signs_keys || key.signs_data) {
+            (&apex, &key.dnskey, key.signs_keys, key.signs_data).hash(&mut hasher);
+        }
         let tagged = keys.into_iter().map(|key| (keys::tag(&key.dnskey), key));
         Ok(Self {
             apex,
             keys: tagged.collect(),
             made_s,
+            fingerprint: hasher.finish(),
+            serves_chain: false,
             records,
             denial: Denial::Compact,
         })
     }
 
-    /// The same zone with more DNSKEY records, of keys that do not sign here.
+    /// The same zone with exactly these DNSKEY records. Not every published key signs here, and during an algorithm rollover
+    /// not every key that signs is published.
     ///
     /// # Errors
     /// [`RrSetError`] when they are too many.
-    pub fn with_public_keys(mut self, dnskeys: &[Box<[u8]>]) -> Result<Self, RrSetError> {
+    pub fn with_dnskeys(mut self, dnskeys: &[Box<[u8]>]) -> Result<Self, RrSetError> {
         for set in self.records.iter_mut().filter(|set| set.rtype() == Rtype::DNSKEY) {
-            *set = RrSet::new(Rtype::DNSKEY, KEY_TTL_S, [set.rdatas(), dnskeys].concat())?;
+            *set = RrSet::new(Rtype::DNSKEY, KEY_TTL_S, dnskeys.to_vec())?;
         }
         Ok(self)
     }
@@ -137,6 +166,14 @@ impl Zone {
         Ok(self)
     }
 
+    /// The same zone, answering with its NSEC or NSEC3 chain or not. The chain needs no online signatures, but it lets anyone
+    /// list the zone's names or their hashes.
+    #[must_use]
+    pub fn with_chain(mut self, is_served: bool) -> Self {
+        self.serves_chain = is_served && self.denial != Denial::Compact;
+        self
+    }
+
     pub(crate) fn denial(&self) -> &Denial {
         &self.denial
     }
@@ -148,6 +185,8 @@ impl Zone {
             apex,
             keys: Vec::new(),
             made_s: u64::MAX,
+            fingerprint: 0,
+            serves_chain: false,
             records: Vec::new(),
             denial: Denial::Compact,
         }
@@ -182,8 +221,25 @@ impl Zone {
             return Err(Unsignable);
         }
         let owner = owner.to_ascii_lowercase();
-        let set = canonical::set(&owner, rtype, ttl_s, rdatas);
         let (inception, expiration) = window(&owner, rtype, now_s);
+        let terms = Terms {
+            inception,
+            expiration,
+            is_deterministic: false,
+        };
+        self.sign(&owner, rtype, ttl_s, rdatas, terms)
+    }
+
+    /// As [`Self::signatures`], for a lower-case `owner`.
+    pub(crate) fn sign<'d>(
+        &self,
+        owner: &[u8],
+        rtype: Rtype,
+        ttl_s: u32,
+        rdatas: impl Iterator<Item = &'d [u8]>,
+        terms: Terms,
+    ) -> Result<Vec<Vec<u8>>, Unsignable> {
+        let set = canonical::set(owner, rtype, ttl_s, rdatas);
         let is_for_keys = matches!(rtype, Rtype::DNSKEY | Rtype::CDS | Rtype::CDNSKEY);
         let mut signatures = Vec::with_capacity(1);
         for (tag, key) in &self.keys {
@@ -196,14 +252,19 @@ impl Zone {
             }
             let mut rrsig = Vec::with_capacity(18 + self.apex.wire().len() + SIGNATURE);
             rrsig.extend(rtype.0.to_be_bytes());
-            rrsig.extend([keys::algorithm(&key.dnskey), canonical::labels(&owner)]);
+            rrsig.extend([keys::algorithm(&key.dnskey), canonical::labels(owner)]);
             rrsig.extend(ttl_s.to_be_bytes());
-            rrsig.extend(expiration.to_be_bytes());
-            rrsig.extend(inception.to_be_bytes());
+            rrsig.extend(terms.expiration.to_be_bytes());
+            rrsig.extend(terms.inception.to_be_bytes());
             rrsig.extend(tag.to_be_bytes());
             rrsig.extend_from_slice(self.apex.wire());
-            let signature = key.signer.sign(&[&rrsig[..], &set].concat()).ok_or(Unsignable)?;
-            rrsig.extend(signature);
+            let data = [&rrsig[..], &set].concat();
+            let signature = if terms.is_deterministic {
+                key.signer.sign_deterministically(&data)
+            } else {
+                key.signer.sign(&data)
+            };
+            rrsig.extend(signature.ok_or(Unsignable)?);
             signatures.push(rrsig);
         }
         if signatures.is_empty() {
@@ -213,18 +274,20 @@ impl Zone {
     }
 }
 
+/// FNV-1a: the same on every server, and in every version.
+pub(crate) fn stable_hash<'b>(bytes: impl Iterator<Item = &'b u8>) -> u64 {
+    bytes.fold(0xcbf2_9ce4_8422_2325, |hash, byte| {
+        (hash ^ u64::from(*byte)).wrapping_mul(0x100_0000_01b3)
+    })
+}
+
 /// Inception and expiration of a set's signatures that are made now (RFC 4034, 3.1.5: 32 bits that wrap).
 fn window(owner: &[u8], rtype: Rtype, now_s: u64) -> (u32, u32) {
     let low = |time_s: u64| {
         let [.., a, b, c, d] = time_s.to_be_bytes();
         u32::from_be_bytes([a, b, c, d])
     };
-    // FNV-1a: the same on every server, and in every version.
-    let fold = |hash: u64, byte: &u8| (hash ^ u64::from(*byte)).wrapping_mul(0x100_0000_01b3);
-    let hash = owner
-        .iter()
-        .chain(&rtype.0.to_be_bytes())
-        .fold(0xcbf2_9ce4_8422_2325, fold);
+    let hash = stable_hash(owner.iter().chain(&rtype.0.to_be_bytes()));
     let start_s = now_s.saturating_sub((now_s.wrapping_add(hash % PERIOD_S)) % PERIOD_S);
     (
         low(start_s.saturating_sub(BEHIND_S)),

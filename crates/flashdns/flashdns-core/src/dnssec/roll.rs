@@ -11,7 +11,7 @@
 //! [`Keys::next`] says what is due; whoever stores the keys carries it out and asks again. Nothing happens by itself
 //! that the parent has to know of: a new KSK waits in `Ready` until somebody says that its DS is there, however long.
 
-use super::{KEY_TTL_S, VALIDITY_S};
+use super::{KEY_TTL_S, VALIDITY_S, algorithm::Rollover};
 
 /// What a key is for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -95,6 +95,8 @@ pub enum Step {
     Ready(u16),
     /// This key goes.
     Remove(u16),
+    /// The algorithm rollover enters its next stage, or ends.
+    NextStage,
     /// The zone is signed no longer.
     Unsign,
 }
@@ -105,6 +107,14 @@ pub enum RollError {
     /// A key of this role is already on its way.
     #[error("a rollover of this key type is already in progress; wait until the new key is active")]
     Running,
+    /// The algorithm cannot change yet.
+    #[error(
+        "an algorithm rollover starts only when all keys are active; confirm the DS, or wait until the current rollover ends"
+    )]
+    Unsettled,
+    /// The algorithm is changing.
+    #[error("an algorithm rollover is in progress; wait until it ends")]
+    Algorithm,
     /// Resolvers may not know the key yet.
     #[error("the key {tag} is not ready: resolvers may not have it until {ready_s} (Unix time)")]
     Early {
@@ -131,6 +141,8 @@ pub struct Keys {
     pub keys: Vec<Key>,
     /// The zone is to be unsigned.
     pub leaving: Option<Leaving>,
+    /// The algorithm is changing. No other rollover runs meanwhile.
+    pub algorithm: Option<Rollover>,
 }
 
 impl Keys {
@@ -149,6 +161,7 @@ impl Keys {
                 key(zsk, Role::Zsk, Phase::Active),
             ],
             leaving: None,
+            algorithm: None,
         }
     }
 
@@ -164,7 +177,12 @@ impl Keys {
         let signing = |key: &&Key| key.role == Role::Zsk && key.phase == Phase::Active;
         let is_single = |key: &Key| self.keys.iter().filter(|other| other.tag == key.tag).count() == 1;
         let is_possible = |key: &Key| key.role == Role::Ksk || key.phase != Phase::Ready;
+        let mut rolling = self
+            .algorithm
+            .iter()
+            .flat_map(|rollover| [rollover.ksk, rollover.zsk, rollover.old_signer]);
         self.keys.iter().filter(signing).count() <= 1
+            && rolling.all(|tag| self.keys.iter().any(|key| key.tag == tag))
             && self.data_signer().is_some()
             && self.keys.iter().any(|key| key.role == Role::Ksk)
             && self.keys.iter().all(|key| is_single(key) && is_possible(key))
@@ -207,7 +225,9 @@ impl Keys {
             .iter()
             .any(|other| other.role == Role::Ksk && other.tag != key.tag);
         let held_s = if is_first { timing.first_s } else { 0 };
-        key.since_s
+        let published = self.next_stage(timing).filter(|_| !self.is_published(key));
+        published
+            .map_or(key.since_s, |(_, due_s)| due_s)
             .saturating_add(held_s.max(u64::from(KEY_TTL_S)))
             .saturating_add(timing.spread_s)
     }
@@ -224,6 +244,12 @@ impl Keys {
                 return is_past(since_s, timing.ds_ttl_s).then_some(Step::Unsign);
             }
             None => {}
+        }
+        if self.algorithm.is_some() {
+            return self
+                .next_stage(timing)
+                .filter(|(_, due_s)| *due_s <= now_s)
+                .map(|(step, _)| step);
         }
         // Validators may hold a combined signing key's signatures of data, too.
         let ksk_held_s = match self.with(Role::Zsk, Phase::Active) {
@@ -272,6 +298,7 @@ impl Keys {
             }
             Step::Ready(tag) => enter(Role::Ksk, Phase::Published, Phase::Ready, Some(tag)),
             Step::Remove(tag) => self.keys.retain(|key| key.tag != tag),
+            Step::NextStage => self.enter_next_stage(now_s),
             Step::Unsign => {}
         }
     }
@@ -283,6 +310,9 @@ impl Keys {
     pub fn may_roll(&self, role: Role) -> Result<(), RollError> {
         if self.leaving.is_some() {
             return Err(RollError::Leaving);
+        }
+        if self.algorithm.is_some() {
+            return Err(RollError::Algorithm);
         }
         let is_on_its_way = |key: &Key| {
             key.role == role && matches!(key.phase, Phase::Published | Phase::Ready | Phase::Retired)

@@ -1,0 +1,135 @@
+//! The change of a zone's algorithm, in the conservative order of RFC 6781, 4.1.4: every algorithm in a DNSKEY set that a
+//! resolver may hold signs all data that it may hold.
+//!
+//! ```text
+//!  NewSignatures ── cached data has both ──> NewKeys ── the new DS is confirmed, ──> OldSignatures ── cached DNSKEY ──> done
+//!                                                       and the old one has expired                   sets have expired
+//! ```
+//! Within `NewKeys` the KSKs go through the phases of an ordinary KSK rollover.
+
+use super::{
+    KEY_TTL_S, VALIDITY_S,
+    roll::{Key, Keys, Phase, Role, RollError, Step, Timing},
+};
+
+/// How far an algorithm rollover is.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Stage {
+    /// Both algorithms sign the data; only the old keys are published.
+    NewSignatures,
+    /// Both are published.
+    NewKeys,
+    /// Both sign the data; only the new keys are published.
+    OldSignatures,
+}
+
+/// An algorithm rollover in progress.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Rollover {
+    /// Tag of the new KSK.
+    pub ksk: u16,
+    /// Tag of the new ZSK.
+    pub zsk: u16,
+    /// Tag of the old key that signs the data.
+    pub old_signer: u16,
+    /// How far it is.
+    pub stage: Stage,
+    /// Since when, in seconds since 1970.
+    pub since_s: u64,
+}
+
+impl Rollover {
+    fn is_new(&self, key: &Key) -> bool {
+        key.tag == self.ksk || key.tag == self.zsk
+    }
+}
+
+impl Keys {
+    /// Starts an algorithm rollover with two keys that were made for it.
+    ///
+    /// # Errors
+    /// [`RollError`] when another rollover has not ended.
+    pub fn roll_algorithm(&mut self, ksk: u16, zsk: u16, now_s: u64) -> Result<(), RollError> {
+        let is_idle = self.may_roll(Role::Ksk).and_then(|()| self.may_roll(Role::Zsk));
+        is_idle.map_err(|error| {
+            if error == RollError::Running {
+                RollError::Unsettled
+            } else {
+                error
+            }
+        })?;
+        let old_signer = self.data_signer().ok_or(RollError::Unsettled)?;
+        self.apply(Step::Make(Role::Ksk), Some(ksk), now_s);
+        self.apply(Step::Make(Role::Zsk), Some(zsk), now_s);
+        self.algorithm = Some(Rollover {
+            ksk,
+            zsk,
+            old_signer,
+            stage: Stage::NewSignatures,
+            since_s: now_s,
+        });
+        Ok(())
+    }
+
+    /// Whether a key is in the DNSKEY set. Each KSK that is signs that set.
+    #[must_use]
+    pub fn is_published(&self, key: &Key) -> bool {
+        self.algorithm.is_none_or(|rollover| match rollover.stage {
+            Stage::NewSignatures => !rollover.is_new(key),
+            Stage::NewKeys => true,
+            Stage::OldSignatures => rollover.is_new(key),
+        })
+    }
+
+    /// Whether a key signs the zone's data.
+    #[must_use]
+    pub fn is_data_signer(&self, key: &Key) -> bool {
+        match self.algorithm {
+            Some(rollover) => key.tag == rollover.zsk || key.tag == rollover.old_signer,
+            None => self.data_signer() == Some(key.tag),
+        }
+    }
+
+    /// The next step of the algorithm rollover, and when it is due. `None`: there is none, or it waits for the DS.
+    #[must_use]
+    pub fn next_stage(&self, timing: &Timing) -> Option<(Step, u64)> {
+        let rollover = self.algorithm?;
+        let ksk = self.keys.iter().find(|key| key.tag == rollover.ksk)?;
+        let (step, since_s, wait_s) = match (rollover.stage, ksk.phase) {
+            (Stage::NewSignatures, _) => (Step::NextStage, rollover.since_s, VALIDITY_S),
+            (Stage::NewKeys, Phase::Published) => (Step::Ready(ksk.tag), rollover.since_s, KEY_TTL_S.into()),
+            (Stage::NewKeys, Phase::Active) => (Step::NextStage, ksk.since_s, timing.ds_ttl_s),
+            (Stage::NewKeys, Phase::Ready | Phase::Retired) => return None,
+            (Stage::OldSignatures, _) => (Step::NextStage, rollover.since_s, KEY_TTL_S.into()),
+        };
+        Some((
+            step,
+            since_s.saturating_add(wait_s).saturating_add(timing.spread_s),
+        ))
+    }
+
+    pub(super) fn enter_next_stage(&mut self, now_s: u64) {
+        let Some(rollover) = self.algorithm.take() else {
+            return;
+        };
+        let stage = match rollover.stage {
+            Stage::NewSignatures => {
+                self.keys
+                    .iter_mut()
+                    .filter(|key| rollover.is_new(key))
+                    .for_each(|key| key.since_s = now_s);
+                Stage::NewKeys
+            }
+            Stage::NewKeys => Stage::OldSignatures,
+            Stage::OldSignatures => {
+                self.keys.retain(|key| rollover.is_new(key));
+                return self.apply(Step::Switch(rollover.zsk), None, now_s);
+            }
+        };
+        self.algorithm = Some(Rollover {
+            stage,
+            since_s: now_s,
+            ..rollover
+        });
+    }
+}

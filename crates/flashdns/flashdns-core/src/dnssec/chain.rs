@@ -1,0 +1,153 @@
+//! The order of a zone's NSEC or NSEC3 records. Clones share what has not changed.
+
+use std::sync::Arc;
+
+use imbl::OrdMap;
+
+use super::{canonical, nsec3};
+use crate::{name::parent, node::Node, rr::Rtype, tree::Snapshot};
+
+/// A position in a chain: the sort key of an owner name without its zone. Most comparisons end within `head`.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Position {
+    /// The first 16 bytes, padded with zeros. No label's key starts with a zero.
+    head: (u64, u64),
+    rest: Box<[u8]>,
+}
+
+impl Position {
+    fn new(key: &[u8]) -> Self {
+        let (first, rest) = key.split_at(key.len().min(16));
+        let mut head = [[0; 8]; 2];
+        head.as_flattened_mut()[..first.len()].copy_from_slice(first);
+        Self {
+            head: head.map(u64::from_be_bytes).into(),
+            rest: rest.into(),
+        }
+    }
+
+    /// In an NSEC3 chain: the first label of the owner name, with its length.
+    pub(crate) fn label(&self) -> Vec<u8> {
+        [
+            &[32][..],
+            &self.head.0.to_be_bytes(),
+            &self.head.1.to_be_bytes(),
+            &self.rest,
+        ]
+        .concat()
+    }
+}
+
+/// For each position, the name whose row in the tree has the record.
+#[derive(Clone, Debug)]
+pub(crate) struct Chain {
+    /// `None`: the zone uses NSEC.
+    pub(crate) nsec3: Option<nsec3::Params>,
+    apex_key_length: usize,
+    links: OrdMap<Position, Arc<[u8]>>,
+}
+
+impl Chain {
+    pub(crate) fn new(apex: &[u8], nsec3: Option<nsec3::Params>) -> Self {
+        Self {
+            nsec3,
+            apex_key_length: canonical::sort_key(apex).len(),
+            links: OrdMap::new(),
+        }
+    }
+
+    /// The empty chain of a zone that its primary has signed; `None`: it is not signed.
+    fn empty_for(tree: &Snapshot, apex: &[u8]) -> Option<Self> {
+        let top = tree.node(apex)?;
+        top.set(Rtype::RRSIG)?;
+        let params = top.set(Rtype::NSEC3PARAM);
+        Some(Self::new(
+            apex,
+            params.and_then(|set| set.rdatas().find_map(nsec3::Params::read)),
+        ))
+    }
+
+    /// Indexes the tree of a secondary zone; `None`: it is not signed.
+    pub(crate) fn of(tree: &Snapshot, apex: &[u8]) -> Option<Self> {
+        Some(Self::empty_for(tree, apex)?.index(tree, apex, tree.nodes().map(Node::name)))
+    }
+
+    /// As [`Self::of`], for a tree that differs from this chain's only at the names `changed`.
+    pub(crate) fn follow<'n>(
+        &self,
+        tree: &Snapshot,
+        apex: &[u8],
+        changed: impl IntoIterator<Item = &'n [u8]>,
+    ) -> Option<Self> {
+        if Self::empty_for(tree, apex)?.nsec3 != self.nsec3 {
+            return Self::of(tree, apex);
+        }
+        Some(self.clone().index(tree, apex, changed.into_iter()))
+    }
+
+    fn index<'n>(mut self, tree: &Snapshot, apex: &[u8], names: impl Iterator<Item = &'n [u8]>) -> Self {
+        for name in names.filter(|name| name.ends_with(apex)) {
+            let set = tree.node(name).and_then(|node| node.set(self.rtype()));
+            if self.nsec3.is_none() {
+                self.set(self.position(name), set.map(|_| name));
+            } else if name.first() == Some(&32) && parent(name) == Some(apex) {
+                // While a primary changes its parameters, the zone has two chains.
+                let set =
+                    set.filter(|set| set.rdatas().any(|rdata| nsec3::Params::read(rdata) == self.nsec3));
+                self.set(Position::new(&name[1..33]), set.map(|_| name));
+            }
+        }
+        self
+    }
+
+    pub(crate) fn rtype(&self) -> Rtype {
+        self.nsec3.as_ref().map_or(Rtype::NSEC, |_| Rtype::NSEC3)
+    }
+
+    /// The position of a lower-case name of the zone.
+    pub(crate) fn position(&self, name: &[u8]) -> Position {
+        match &self.nsec3 {
+            None => Position::new(
+                canonical::sort_key(name)
+                    .get(self.apex_key_length..)
+                    .unwrap_or(&[]),
+            ),
+            Some(params) => Position::new(&nsec3::label(&params.hash(name))[1..]),
+        }
+    }
+
+    /// Adds a link or (`None`) removes it. Returns whether the order changed.
+    pub(crate) fn set(&mut self, position: Position, name: Option<&[u8]>) -> bool {
+        match name {
+            Some(name) => self.links.insert(position, name.into()).is_none(),
+            None => self.links.remove(&position).is_some(),
+        }
+    }
+
+    /// The link that matches a name (`true`) or covers it (`false`). The last one covers what sorts before the first.
+    pub(crate) fn find(&self, name: &[u8]) -> Option<(&Position, &[u8], bool)> {
+        let position = self.position(name);
+        let (found, name) = self
+            .links
+            .get_prev(&position)
+            .or_else(|| self.links.iter().next_back())?;
+        Some((found, name, *found == position))
+    }
+
+    pub(crate) fn before(&self, position: &Position) -> Option<&[u8]> {
+        let found = self.links.range(..position.clone()).next_back();
+        Some(found.or_else(|| self.links.iter().next_back())?.1)
+    }
+
+    pub(crate) fn after(&self, position: &Position) -> Option<&[u8]> {
+        let found = self
+            .links
+            .range(position.clone()..)
+            .find(|(other, _)| *other != position);
+        Some(found.or_else(|| self.links.iter().next())?.1)
+    }
+
+    pub(crate) fn names(&self) -> impl Iterator<Item = &[u8]> {
+        self.links.values().map(|name| &**name)
+    }
+}

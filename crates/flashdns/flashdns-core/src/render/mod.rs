@@ -1,0 +1,210 @@
+//! A zone as its secondaries get it: with the addresses of its ALIAS records, an NSEC or NSEC3 chain, and signatures.
+//!
+//! ```text
+//!   records, keys, Inputs ── Rendered::follow ──> chain, pending names ── Snapshot::sign_ahead ──> kept rows ──> queries
+//!                                                          └────────────── stream ────────────────────┴──> AXFR, IXFR
+//! ```
+//! The rendered zone is a pure function of one version of the zone, down to the bytes of its signatures. So nothing of it is
+//! stored: any server can render the version that a secondary got from another one, and send the difference. The kept rows
+//! only save the work of signing again.
+
+mod inputs;
+mod policy;
+mod rows;
+pub(crate) mod stream;
+#[cfg(test)]
+mod tests;
+
+use std::{collections::BTreeSet, sync::Arc};
+
+use arc_swap::ArcSwap;
+use imbl::OrdSet;
+pub use inputs::{Inputs, MAX_ADDRESSES, MAX_TARGETS, period_start_s};
+use policy::Policy;
+
+use crate::{
+    dnssec::{Zone, chain::Chain, presigned::Links},
+    name::{DnsName, parent},
+    node::Node,
+    tree::Snapshot,
+};
+
+/// The signed zones of a tree, as far as they are rendered.
+pub(crate) type Slot = Arc<ArcSwap<Vec<Rendered>>>;
+
+/// One version of a zone. Clones share everything.
+#[derive(Clone, Debug)]
+pub(crate) struct Rendered {
+    apex: DnsName,
+    source: Snapshot,
+    /// `None`: the zone is not signed.
+    policy: Option<Policy>,
+    chain: Chain,
+    /// Each name's records with their signatures. Its NSEC3 record is in its own row, not at its hash.
+    pub(crate) kept: Snapshot,
+    /// The names whose kept rows are of another version.
+    pending: OrdSet<DnsName>,
+    /// A name could not be signed.
+    has_gaps: bool,
+    /// Every external ALIAS target has addresses. Otherwise the chain would deny those that a query may get.
+    is_resolved: bool,
+}
+
+fn owned<'n>(names: impl Iterator<Item = &'n [u8]>) -> impl Iterator<Item = DnsName> {
+    names.filter_map(|name| DnsName::from_wire(name).ok())
+}
+
+impl Rendered {
+    /// A zone of `tree`, with the kept rows of whichever version was rendered last.
+    pub(crate) fn of(tree: &Snapshot, apex: &DnsName) -> Self {
+        let policy = Policy::of(tree, apex.wire());
+        let last = tree
+            .rendered
+            .as_ref()
+            .map(|slot| slot.load_full())
+            .unwrap_or_default();
+        let last = last
+            .iter()
+            .find(|zone| zone.apex == *apex && zone.policy == policy);
+        let mut zone = last.cloned().unwrap_or_else(|| Self {
+            apex: apex.clone(),
+            // An unsigned zone has no chain to build.
+            source: if policy.is_some() {
+                Snapshot::small()
+            } else {
+                tree.clone()
+            },
+            chain: Chain::new(
+                apex.wire(),
+                policy.as_ref().and_then(|policy| policy.nsec3.clone()),
+            ),
+            policy,
+            kept: Snapshot::small(),
+            pending: OrdSet::new(),
+            has_gaps: false,
+            is_resolved: false,
+        });
+        if !zone.is_version(tree) {
+            zone.follow(tree);
+        }
+        zone
+    }
+
+    fn is_version(&self, tree: &Snapshot) -> bool {
+        self.source.has_rows_of(tree)
+            && self.source.serial == tree.serial
+            && self.source.inputs == tree.inputs
+    }
+
+    /// Moves to a newer or older version with the same policy. Returns the names that may be rendered differently.
+    fn follow(&mut self, tree: &Snapshot) -> BTreeSet<DnsName> {
+        let old = std::mem::replace(&mut self.source, tree.clone());
+        // The slot must not hold itself, nor other zones.
+        (self.source.rendered, self.source.primaries) = (None, None);
+        let mut names = changed_names(&old, tree);
+        names.retain(|name| name.is_within(&self.apex));
+        names.insert(self.apex.clone());
+        let Some(policy) = self.policy.clone() else {
+            return names;
+        };
+        if policy.period_s(&old) != policy.period_s(tree) {
+            let is_renewed =
+                |name: &&[u8]| policy.terms(&old, name).expiration != policy.terms(tree, name).expiration;
+            names.extend(owned(self.chain.names().filter(is_renewed)));
+        }
+        let mut moved = Vec::new();
+        for name in &names {
+            let (position, is_link) = (self.chain.position(name.wire()), self.is_link(name));
+            if self.chain.set(position.clone(), is_link.then(|| name.wire())) && old.names() > 0 {
+                moved.push(position);
+            }
+        }
+        names.extend(owned(
+            moved.iter().filter_map(|position| self.chain.before(position)),
+        ));
+        self.pending.extend(names.iter().cloned());
+        let addresses = |name| tree.inputs()?.targets.get(&name)?.first();
+        self.is_resolved = tree
+            .external_targets()
+            .into_iter()
+            .all(|name| addresses(name).is_some());
+        names
+    }
+
+    pub(crate) fn has_keys_of(&self, zone: &Zone) -> bool {
+        self.policy
+            .as_ref()
+            .is_some_and(|policy| policy.fingerprint == zone.fingerprint)
+    }
+
+    /// Whether its signatures, if any, are valid now.
+    pub(crate) fn is_valid(&self, now_s: u64) -> bool {
+        self.policy
+            .as_ref()
+            .is_none_or(|policy| policy.is_valid(&self.source, now_s))
+    }
+
+    /// The chain, if it is complete for this version of the zone.
+    pub(crate) fn links(&self, tree: &Snapshot, now_s: u64) -> Option<Links<'_>> {
+        let is_complete = self.pending.is_empty() && self.is_resolved && !self.has_gaps;
+        (is_complete && self.is_version(tree) && self.is_valid(now_s)).then_some((&self.chain, &self.kept))
+    }
+}
+
+/// The names whose records or ALIAS addresses differ, and those below a delegation or DNAME that came or went.
+fn changed_names(old: &Snapshot, new: &Snapshot) -> BTreeSet<DnsName> {
+    let differing = old.differing_from(new).chain(new.differing_from(old));
+    let mut names: BTreeSet<DnsName> = owned(differing.map(Node::name)).collect();
+    let hides = |node: Node<'_>| (node.has_servers(), node.redirects(), node.is_apex());
+    let cuts: BTreeSet<&[u8]> = names
+        .iter()
+        .filter_map(|name| old.node(name.wire()).zip(new.node(name.wire())))
+        .filter(|(old, new)| new.children() > 0 && hides(*old) != hides(*new))
+        .map(|(_, new)| new.name())
+        .collect();
+    if !cuts.is_empty() {
+        let is_below = |name: &&[u8]| {
+            std::iter::successors(parent(name), |name| parent(name)).any(|above| cuts.contains(above))
+        };
+        names.extend(owned(new.nodes().map(Node::name).filter(is_below)));
+    }
+    let expansion = |tree: &Snapshot, name: &DnsName| tree.node(name.wire()).map(|node| tree.expansion(node));
+    names.extend(
+        new.aliases
+            .iter()
+            .filter(|name| expansion(old, name) != expansion(new, name))
+            .cloned(),
+    );
+    names
+}
+
+impl Snapshot {
+    /// Whether any of the tree's zones is signed here.
+    #[must_use]
+    pub fn has_signing_keys(&self) -> bool {
+        self.rendered.is_some()
+    }
+
+    /// Signs the names that have changed, until `should_pause`, and keeps the signatures for queries and transfers of all
+    /// versions of this tree. Returns the number of names that are left.
+    pub fn sign_ahead(&self, should_pause: &dyn Fn() -> bool) -> usize {
+        let Some(slot) = &self.rendered else { return 0 };
+        let usable = self.signing.values().filter(|zone| zone.is_able(zone.made_s));
+        let mut zones: Vec<Rendered> = usable.map(|zone| Rendered::of(self, zone.apex())).collect();
+        for zone in &mut zones {
+            // Every denial needs the SOA's signature.
+            let mut apex = zone.pending.remove(&zone.apex);
+            while let Some(name) = apex.take().or_else(|| zone.pending.remove_min()) {
+                let row = zone.row(&name);
+                zone.has_gaps |= row.is_err();
+                zone.kept.put(&name, &row.unwrap_or_default());
+                if name != zone.apex && should_pause() {
+                    break;
+                }
+            }
+        }
+        let left = zones.iter().map(|zone| zone.pending.len()).sum();
+        slot.store(Arc::new(zones));
+        left
+    }
+}

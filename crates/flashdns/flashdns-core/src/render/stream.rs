@@ -1,0 +1,142 @@
+//! The records of a rendered zone's transfer, a name at a time, so that the first message waits for few signatures.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
+
+use super::Rendered;
+use crate::{
+    dnssec::Unsignable,
+    journal::{Rr, Step},
+    limits::MAX_IXFR_RECORDS,
+    name::DnsName,
+    rr::{RrSet, Rtype},
+    tree::{Row, Snapshot},
+};
+
+/// What follows the first SOA of an AXFR, or the old SOA of an IXFR, up to the last SOA.
+#[derive(Debug)]
+pub(crate) struct Stream {
+    zone: Rendered,
+    /// For an AXFR: the next shard and slot of the tree.
+    cursor: (usize, usize),
+    difference: Option<Difference>,
+}
+
+/// One condensed difference (RFC 1995, 6).
+#[derive(Debug)]
+struct Difference {
+    old: Rendered,
+    names: BTreeSet<DnsName>,
+    /// The new SOA and the added records. They follow all removed ones.
+    added: Option<Vec<Rr>>,
+}
+
+/// Whether a zone differs from its rendering, now or before `steps`.
+pub(crate) fn is_needed(tree: &Snapshot, apex: &DnsName, steps: &[Arc<Step>]) -> bool {
+    let removed = steps.iter().flat_map(|step| &step.removed);
+    let mut aliases = tree
+        .aliases
+        .iter()
+        .chain(removed.filter(|rr| rr.rtype == Rtype::ALIAS).map(|rr| &rr.owner));
+    tree.signing.contains_key(apex.wire())
+        || (tree.inputs.is_some() && aliases.any(|name| name.is_within(apex)))
+}
+
+/// The tree as it was before `steps`.
+fn undo(tree: &Snapshot, steps: &[Arc<Step>]) -> Snapshot {
+    type Sets = BTreeMap<(Rtype, u32), BTreeSet<Box<[u8]>>>;
+    let load = |name: &DnsName| -> Sets {
+        let sets = tree.sets(name).into_iter();
+        sets.map(|set| ((set.rtype(), set.ttl_s()), set.rdatas().iter().cloned().collect()))
+            .collect()
+    };
+    let (mut old, mut names) = (tree.clone(), BTreeMap::new());
+    for step in steps.iter().rev() {
+        for (records, was_there) in [(&step.added, false), (&step.removed, true)] {
+            for rr in records {
+                let sets = names.entry(&rr.owner).or_insert_with(|| load(&rr.owner));
+                let set = sets.entry((rr.rtype, rr.ttl_s)).or_default();
+                if was_there {
+                    set.insert(rr.rdata.clone());
+                } else {
+                    set.remove(&rr.rdata);
+                }
+            }
+        }
+        old.inputs = step.inputs.clone().or(old.inputs.take());
+    }
+    for (name, sets) in names {
+        let sets = sets
+            .into_iter()
+            .filter_map(|((rtype, ttl_s), rdatas)| RrSet::new(rtype, ttl_s, Vec::from_iter(rdatas)).ok());
+        old.put(name, &Vec::from_iter(sets));
+    }
+    old
+}
+
+impl Stream {
+    pub(crate) fn whole(zone: Rendered) -> Self {
+        Self {
+            zone,
+            cursor: (0, 0),
+            difference: None,
+        }
+    }
+
+    /// The changes since the serial `from`. `steps` lead from there to this version, and change neither the keys nor the SOA.
+    /// `None`: too many names differ.
+    pub(crate) fn changes(zone: &Rendered, soa: &Rr, from: u32, steps: &[Arc<Step>]) -> Option<Self> {
+        let mut before = undo(&zone.source, steps);
+        before.serial = before
+            .serial
+            .wrapping_sub(before.zone_serial(&zone.apex).wrapping_sub(from));
+        let mut old = zone.clone();
+        let names = old.follow(&before);
+        (names.len() <= MAX_IXFR_RECORDS).then(|| Self {
+            difference: Some(Difference {
+                old,
+                names,
+                added: Some(vec![soa.clone()]),
+            }),
+            ..Self::whole(zone.clone())
+        })
+    }
+}
+
+impl Difference {
+    /// Returns the removed records of a name, and notes the added ones.
+    fn compare(&mut self, new: &Rendered, name: &DnsName) -> Result<Vec<Rr>, Unsignable> {
+        let mut removed = BTreeSet::from_iter(self.old.records(name)?);
+        let added = new.records(name)?.into_iter().filter(|rr| !removed.remove(rr));
+        self.added.get_or_insert_default().extend(added);
+        Ok(Vec::from_iter(removed))
+    }
+}
+
+impl Iterator for Stream {
+    type Item = Result<Vec<Rr>, Unsignable>;
+
+    fn next(&mut self) -> Option<Self::Item> {
+        if let Some(difference) = &mut self.difference {
+            return match difference.names.pop_first() {
+                Some(name) => Some(difference.compare(&self.zone, &name)),
+                None => difference.added.take().map(Ok),
+            };
+        }
+        loop {
+            let (shard, slot) = self.cursor;
+            self.cursor.1 += 1;
+            match self.zone.source.row(shard, slot) {
+                Row::End => return None,
+                Row::NextShard => self.cursor = (shard + 1, 0),
+                Row::Free => {}
+                Row::Node(node) => {
+                    let name = DnsName::from_wire(node.name()).map_err(|_| Unsignable);
+                    return Some(name.and_then(|name| self.zone.records(&name)));
+                }
+            }
+        }
+    }
+}

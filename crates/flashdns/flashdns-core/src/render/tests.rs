@@ -1,0 +1,238 @@
+use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
+
+use proptest::prelude::*;
+
+use super::{stream::Stream, *};
+use crate::{
+    Ask, Catalog, Elsewhere, RrSet, Rtype, Transport, answer_to,
+    dnssec::{Denial, PERIOD_S, Signer, ZoneKey, keys, nsec3, stable_hash},
+    journal::Rr,
+    text,
+    wire::u32_at,
+};
+
+const MADE_S: u64 = 1_800_000_000;
+const EXPIRE_S: u64 = 28 * 86_400;
+
+/// Signs with a hash, and counts online and deterministic signatures.
+#[derive(Debug, Default)]
+struct Counting([AtomicUsize; 2]);
+
+impl Counting {
+    fn count(&self, kind: usize, data: &[u8]) -> Option<Vec<u8>> {
+        self.0[kind].fetch_add(1, Relaxed);
+        Some(stable_hash(data.iter()).to_be_bytes().into())
+    }
+
+    fn take(&self) -> [usize; 2] {
+        self.0.each_ref().map(|count| count.swap(0, Relaxed))
+    }
+}
+
+impl Signer for Counting {
+    fn sign(&self, data: &[u8]) -> Option<Vec<u8>> {
+        self.count(0, data)
+    }
+
+    fn sign_deterministically(&self, data: &[u8]) -> Option<Vec<u8>> {
+        self.count(1, data)
+    }
+}
+
+fn name(text: &str) -> DnsName {
+    text.parse().unwrap()
+}
+
+/// Sets given as `TTL TYPE DATA`, separated by commas.
+fn sets(text: &str) -> Vec<RrSet> {
+    let set = |text: &str| {
+        let words = Vec::from_iter(text.splitn(3, ' '));
+        let rtype = text::parse_type(words[1]).unwrap();
+        RrSet::new(
+            rtype,
+            words[0].parse().unwrap(),
+            vec![text::parse_rdata(rtype, words[2]).unwrap()],
+        )
+        .unwrap()
+    };
+    text.split_terminator(',').map(set).collect()
+}
+
+fn zone(denial: Option<Denial>, signer: Arc<Counting>) -> Catalog {
+    let mut catalog = Catalog::small();
+    let soa = sets(&format!("60 SOA ns. h. 0 1 1 {EXPIRE_S} 30"));
+    catalog
+        .add_zone_records(&name("z"), &soa[0], sets("60 NS ns."))
+        .unwrap();
+    let key = ZoneKey {
+        dnskey: keys::dnskey(true, &[7; keys::PUBLIC]),
+        signs_keys: true,
+        signs_data: true,
+        signer,
+    };
+    let zone = Zone::new(name("z"), vec![key], MADE_S, &keys::Wanted::Silence).unwrap();
+    catalog.set_signing(
+        &name("z"),
+        denial.map(|denial| zone.with_denial(denial).unwrap().with_chain(true)),
+    );
+    catalog.set_inputs(Inputs::default());
+    catalog.note_changes(true);
+    catalog
+}
+
+fn whole(tree: &Snapshot) -> BTreeSet<Rr> {
+    Stream::whole(Rendered::of(tree, &name("z")))
+        .flat_map(Result::unwrap)
+        .collect()
+}
+
+/// As a server renders it that has just started.
+fn from_scratch(tree: &Snapshot) -> BTreeSet<Rr> {
+    let mut tree = tree.clone();
+    tree.rendered = None;
+    whole(&tree)
+}
+
+fn chains() -> [Option<Denial>; 2] {
+    [Some(Denial::Nsec), Some(Denial::Nsec3(nsec3::Params::default()))]
+}
+
+const NAMES: &[&str] = &[
+    "a.z",
+    "b.z",
+    "*.z",
+    "a.a.z",
+    "b.a.z",
+    "a.a.a.z",
+    "*.b.z",
+    "\\000.z",
+    "a-rather-long-label-1.z",
+    "a-rather-long-label-2.z",
+];
+const DATA: &[&str] = &[
+    "",
+    "",
+    "60 A 192.0.2.1",
+    "30 A 192.0.2.1",
+    "60 TXT x,60 AAAA ::1",
+    "60 NS a.a.z.,60 A 192.0.2.2",
+    "60 DNAME b.z.",
+    "60 CNAME a.z.",
+    "60 ALIAS b.z.",
+    "60 ALIAS x.b.z.,60 A 192.0.2.3",
+    "60 ALIAS cdn.example.",
+];
+
+proptest! {
+    #[test]
+    fn an_ixfr_from_any_version_gives_what_any_server_renders(
+        denial in prop::sample::select([&chains()[..], &[None]].concat()),
+        edits in prop::collection::vec((prop::sample::select(NAMES), prop::sample::select(DATA), 0..8_u8), 1..16),
+    ) {
+        let mut catalog = zone(denial, Arc::default());
+        let (mut versions, mut steps) = (vec![from_scratch(&catalog.snapshot(0))], Vec::new());
+        let soa = Rr { owner: name("z"), rtype: Rtype::SOA, ttl_s: 0, rdata: [].into() };
+        for (serial, (owner, data, event)) in (1_u32..).zip(edits) {
+            catalog.set_records(&name(owner), sets(data));
+            if event < 2 {
+                let targets = [(name("cdn.example"), vec![[192, 0, 2, event].into()])].into();
+                catalog.set_inputs(Inputs { time_s: MADE_S + u64::from(serial) * PERIOD_S, targets });
+            }
+            steps.push(Arc::new(catalog.take_changes(serial.into())));
+            let tree = catalog.snapshot(serial);
+            // The signer may be current, part of the way, or versions behind.
+            if event % 2 == 0 {
+                tree.sign_ahead(&|| event == 2);
+            }
+            let wanted = from_scratch(&tree);
+            prop_assert_eq!(&whole(&tree), &wanted);
+            let rendered = Rendered::of(&tree, &name("z"));
+            for (from, mut held) in (0_u32..).zip(versions.clone()) {
+                let mut records = Stream::changes(&rendered, &soa, from, &steps[from as usize..]).unwrap().flat_map(Result::unwrap);
+                prop_assert!(records.by_ref().take_while(|rr| *rr != soa).all(|rr| held.remove(&rr)));
+                prop_assert!(records.all(|rr| held.insert(rr)));
+                prop_assert_eq!(&held, &wanted);
+            }
+            versions.push(wanted);
+        }
+    }
+}
+
+fn query(tree: &Snapshot, owner: &str, now_s: u64) {
+    let dnssec_ok = [0, 0, 41, 16, 0, 0, 0, 0x80, 0, 0, 0];
+    let query = [
+        &[0, 0, 0, 0, 0, 1, 0, 0, 0, 0, 0, 1],
+        name(owner).wire(),
+        &[0, 1, 0, 1],
+        &dnssec_ok,
+    ]
+    .concat();
+    let ask = Ask {
+        transport: Transport::Tcp,
+        room: 0,
+        cookies: None,
+        now_s,
+        guest: None,
+        may_recurse: false,
+        elsewhere: Elsewhere::Unknown,
+    };
+    let mut reply = Vec::new();
+    answer_to(tree, &query, &ask, &mut reply);
+    assert!(reply[7] + reply[9] >= 2, "{owner}: {reply:?}");
+}
+
+#[test]
+fn queries_sign_only_what_the_signer_has_not_reached() {
+    for denial in chains() {
+        let signer = Arc::new(Counting::default());
+        let mut catalog = zone(denial, signer.clone());
+        for owner in (0..3000).map(|n| format!("h{n}.z")).chain(["*.w.z".to_owned()]) {
+            catalog.set_records(&name(&owner), sets("60 A 192.0.2.1"));
+        }
+        catalog.set_records(&name("cut.z"), sets("60 NS ns."));
+        assert_eq!(catalog.snapshot(1).sign_ahead(&|| false), 0);
+        signer.take();
+        for owner in ["h7.z", "z", "missing.z", "a.w.z", "w.z", "a.cut.z"] {
+            query(&catalog.snapshot(1), owner, MADE_S);
+        }
+        whole(&catalog.snapshot(1));
+        assert_eq!(signer.take(), [0, 0]);
+
+        catalog.set_records(&name("h7.z"), sets("60 A 192.0.2.2"));
+        let expired_s = MADE_S + 2 * EXPIRE_S;
+        for (owner, now_s, is_online) in [
+            ("h8.z", MADE_S, false),
+            ("h7.z", MADE_S, true),
+            ("missing.z", MADE_S, true),
+            ("h8.z", expired_s, true),
+        ] {
+            query(&catalog.snapshot(2), owner, now_s);
+            assert_eq!(signer.take()[0] > 0, is_online, "{owner}");
+        }
+        catalog.snapshot(2).sign_ahead(&|| false);
+        assert!(signer.take()[1] < 10);
+    }
+}
+
+#[test]
+fn signatures_outlast_the_expire_time_and_are_renewed_in_shares() {
+    let mut catalog = zone(Some(Denial::Nsec), Arc::default());
+    (0..300).for_each(|n| catalog.set_records(&name(&format!("h{n}.z")), sets("60 A 192.0.2.1")));
+    let mut before = whole(&catalog.snapshot(1));
+    for time_s in (1..30).map(|day| MADE_S + day * PERIOD_S) {
+        assert!(
+            catalog.snapshot(1).is_resigning_due(time_s) && !catalog.snapshot(1).is_resigning_due(time_s - 1)
+        );
+        catalog.set_inputs(Inputs {
+            time_s,
+            ..Inputs::default()
+        });
+        let now = whole(&catalog.snapshot(1));
+        for rr in now.iter().filter(|rr| rr.rtype == Rtype::RRSIG) {
+            let [expiration, inception] = [8, 12].map(|at| u64::from(u32_at(&rr.rdata, at).unwrap()));
+            assert!(inception < time_s && expiration > time_s + PERIOD_S + EXPIRE_S);
+        }
+        assert!((1..100).contains(&now.difference(&before).count()));
+        before = now;
+    }
+}
