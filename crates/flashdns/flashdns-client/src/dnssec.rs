@@ -1,4 +1,4 @@
-//! Importing DNSSEC keys and choosing the proof of nonexistence: wire types and calls.
+//! Importing and exporting DNSSEC keys, and choosing their algorithm and the proof of nonexistence: wire types and calls.
 
 use hearth_service::rest::RestError;
 use reqwest::Method;
@@ -40,6 +40,10 @@ pub struct Denial {
     #[serde(default)]
     #[schema(max_length = 510)]
     pub salt: String,
+    /// Answer with the zone's NSEC or NSEC3 chain instead of records that are signed for each query. That is several times as
+    /// fast, but lets anyone list the zone's names, or with NSEC3 their hashes. Only for primary zones.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub chain: bool,
 }
 
 impl Denial {
@@ -69,6 +73,130 @@ pub struct DnssecStatus {
     /// How the zone proves that a name does not exist.
     #[serde(default)]
     pub denial: Denial,
+    /// The algorithm rollover, while one is in progress.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(nullable = false)]
+    pub algorithm_rollover: Option<AlgorithmRollover>,
+}
+
+/// A signature algorithm. New RSA keys have 2048 bits.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "lowercase")]
+#[schema(as = DnssecAlgorithm)]
+#[non_exhaustive]
+pub enum Algorithm {
+    /// Algorithm 8.
+    RsaSha256 = 8,
+    /// Algorithm 10.
+    RsaSha512 = 10,
+    /// Algorithm 13.
+    #[default]
+    EcdsaP256Sha256 = 13,
+    /// Algorithm 14.
+    EcdsaP384Sha384 = 14,
+    /// Algorithm 15.
+    Ed25519 = 15,
+}
+
+impl Algorithm {
+    /// All that FlashDNS signs with.
+    pub const ALL: &[Self] = &[
+        Self::RsaSha256,
+        Self::RsaSha512,
+        Self::EcdsaP256Sha256,
+        Self::EcdsaP384Sha384,
+        Self::Ed25519,
+    ];
+
+    /// Its number in DNSKEY and DS records.
+    #[must_use]
+    pub fn number(self) -> u8 {
+        self as u8
+    }
+
+    /// The algorithm with a number.
+    #[must_use]
+    pub fn from_number(number: u8) -> Option<Self> {
+        Self::ALL
+            .iter()
+            .copied()
+            .find(|algorithm| algorithm.number() == number)
+    }
+
+    /// Its mnemonic in lower case.
+    #[must_use]
+    pub fn name(self) -> String {
+        format!("{self:?}").to_ascii_lowercase()
+    }
+}
+
+/// Parameters for changing a zone's algorithm.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+#[non_exhaustive]
+pub struct SetAlgorithm {
+    /// The new algorithm.
+    pub algorithm: Algorithm,
+}
+
+/// How far an algorithm rollover is (RFC 6781, 4.1.4).
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "snake_case")]
+#[non_exhaustive]
+pub enum RolloverStage {
+    /// Both algorithms sign; the new keys are not in the DNSKEY set yet.
+    #[default]
+    NewSignatures,
+    /// All keys are in the DNSKEY set. The DS in the parent zone is replaced in this stage.
+    NewKeys,
+    /// Both algorithms sign; the old keys have left the DNSKEY set.
+    OldSignatures,
+}
+
+/// An algorithm rollover in progress.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
+pub struct AlgorithmRollover {
+    /// The new algorithm.
+    pub algorithm: Algorithm,
+    /// How far it is.
+    pub stage: RolloverStage,
+    /// When the next step is due, in Unix seconds. Absent while the new DS awaits its confirmation.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub ready_s: Option<u64>,
+}
+
+/// A DNSSEC key in BIND's file formats.
+#[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
+pub struct ExportedKey {
+    /// The key tag.
+    pub tag: u16,
+    /// The algorithm's number.
+    pub algorithm: u8,
+    /// The `.key` file: the DNSKEY record.
+    pub dnskey: String,
+    /// The `.private` file. Absent for a key that was imported without it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub private_key: Option<String>,
+}
+
+impl std::fmt::Debug for ExportedKey {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("ExportedKey")
+            .field("dnskey", &self.dnskey)
+            .finish_non_exhaustive()
+    }
+}
+
+/// All keys of a signed zone.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
+pub struct ExportedKeys {
+    /// Name of the zone, with the trailing dot.
+    pub zone: String,
+    /// Its keys, oldest first.
+    pub keys: Vec<ExportedKey>,
 }
 
 /// A DNSSEC key from another server.
@@ -129,6 +257,28 @@ impl ImportKeys {
 }
 
 impl DnsClient {
+    /// Starts an algorithm rollover, unless the zone has this algorithm or is changing to it.
+    ///
+    /// # Errors
+    /// [`RestError`].
+    pub async fn set_algorithm(&self, zone: &str, algorithm: Algorithm) -> Result<DnssecStatus, RestError> {
+        let request = self
+            .rest
+            .request(Method::PUT, &format!("{}/dnssec/algorithm", path(zone)));
+        self.rest.json(request.json(&SetAlgorithm { algorithm })).await
+    }
+
+    /// A zone's keys with their private parts.
+    ///
+    /// # Errors
+    /// [`RestError`].
+    pub async fn export_keys(&self, zone: &str) -> Result<ExportedKeys, RestError> {
+        let request = self
+            .rest
+            .request(Method::POST, &format!("{}/dnssec/export", path(zone)));
+        self.rest.json(request).await
+    }
+
     /// Adds keys to a zone, and starts signing it if it is not signed.
     ///
     /// # Errors

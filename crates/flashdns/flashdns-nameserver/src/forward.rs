@@ -320,6 +320,21 @@ impl Forwarder {
         answer.addresses(rtype, 0)
     }
 
+    /// The addresses of an ALIAS target for a zone's secondaries; `None`: the lookup failed.
+    #[hearth_service::boxed]
+    pub async fn target_addresses(
+        &self,
+        name: DnsName,
+        rtype: Rtype,
+        guest: Option<&Guest>,
+    ) -> Option<Vec<std::net::IpAddr>> {
+        let question = Question {
+            asked: Asked::new(name, rtype).by(guest.map(|guest| &guest.zone)),
+            known: Answer::default(),
+        };
+        self.answer(question, guest).await.addresses(rtype, 0).to_vec()
+    }
+
     /// The whole answer to a question.
     async fn answer(&self, question: Question, guest: Option<&Guest>) -> Answer {
         let Question { mut asked, mut known } = question;

@@ -149,6 +149,8 @@ pub struct Metrics {
     pub(crate) signatures_made: Counter,
     /// Signatures of zones that had been made before.
     pub(crate) signatures_found: Counter,
+    /// Names whose signatures are not made yet.
+    pub(crate) signing_backlog: Gauge<i64, AtomicI64>,
     /// Zones that ought to be signed and cannot be: 0 when all is well.
     pub(crate) unsignable: Gauge<i64, AtomicI64>,
 }
@@ -284,6 +286,11 @@ impl Metrics {
             "flashdns_signatures_found",
             "DNSSEC signatures served from the cache",
             self.signatures_found.clone(),
+        );
+        registry.register(
+            "flashdns_signing_backlog",
+            "Names whose signatures are not made yet",
+            self.signing_backlog.clone(),
         );
         registry.register(
             "flashdns_unsignable_zones",

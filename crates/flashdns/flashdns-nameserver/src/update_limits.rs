@@ -8,12 +8,12 @@ use std::{
 use flashdns_core::DnsName;
 use tokio::sync::Semaphore;
 
-/// Updates of one key that are worked on at once.
+/// Updates of one key that are worked on at once in built-in zones, where each is a transaction of its own.
 const MAX_RUNNING: usize = 8;
 /// Updates of one key that are worked on or wait for that.
 const MAX_PENDING: usize = 128;
-/// Signatures that are remembered for one key: over 400 updates a second.
-const MAX_SEEN: usize = 1 << 18;
+/// Signatures that are remembered for one key: over 1700 updates a second.
+const MAX_SEEN: usize = 1 << 20;
 /// How long they are remembered: as long as the clocks of both sides may differ, twice.
 const SEEN_S: u64 = 600;
 

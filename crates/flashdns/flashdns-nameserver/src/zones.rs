@@ -82,6 +82,7 @@ impl Zones {
         for apex in std::iter::once(&self.domain).chain(&self.reverse) {
             catalog.add_zone(&self.settings(apex)?)?;
         }
+        catalog.set_inputs(Default::default());
         catalog.set_defaults(&self.server()?, self.server_addresses()?);
         match &self.catalog {
             Some(apex) => self.add_list(apex, catalog),

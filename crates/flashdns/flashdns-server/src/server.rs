@@ -346,6 +346,8 @@ impl Server {
             let (clock, timing) = (self.shared.clock.clone(), self.timing);
             let keep = dnssec::rollover::run(self.client.clone(), sealer, clock, timing, tasks.clone());
             tasks.spawn("dnssec", Kind::Critical, keep);
+            let run = dnssec::ahead::run(self.shared.clone(), told.clone(), tasks.clone());
+            tasks.spawn("signer", Kind::Critical, run);
         }
         let zones = self.zones.all();
         let note = feed::note_zones(self.client.clone(), zones.clone(), tasks.clone());
@@ -453,6 +455,7 @@ impl Api {
         let app = App {
             zones: self.zones,
             store: self.client,
+            tasks: tasks.clone(),
             state_task: self.state_task,
             published: self.published,
             authorizer,
@@ -469,6 +472,13 @@ impl Api {
             zone_locks: Arc::default(),
             ledger: Arc::default(),
         };
+        let run = api::transfer_inputs::run(
+            app.clone(),
+            self.shared.clone(),
+            self.changes.clone(),
+            tasks.clone(),
+        );
+        tasks.spawn("transfer-inputs", Kind::Critical, run);
         let run = api::maintenance::run(app.clone(), self.changes, tasks.clone());
         tasks.spawn("maintenance", Kind::Critical, run);
         tasks.spawn(

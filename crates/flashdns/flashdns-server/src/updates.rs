@@ -54,7 +54,7 @@ pub(crate) async fn run(
     mut jobs: mpsc::Receiver<UpdateJob>,
     tasks: Tasks,
 ) -> Result<(), TaskError> {
-    let mut shares = KeyShares::default();
+    let (app, mut shares) = (Arc::new(app), KeyShares::default());
     let outbox = Outbox::new(&app.store, REQUESTS, &tasks);
     loop {
         let job = tokio::select! {
@@ -69,7 +69,6 @@ pub(crate) async fn run(
         };
         let (app, shared, outbox) = (app.clone(), shared.clone(), outbox.clone());
         tasks.spawn("dns-update", Kind::Background, async move {
-            let _turn = share.running.acquire().await?;
             finish(&app, &outbox, &shared, &share, job).await;
             drop(place);
             Ok(())
@@ -78,7 +77,7 @@ pub(crate) async fn run(
 }
 
 /// Does an update, records it in the audit log, and returns its response code.
-async fn audited_update(app: &App, outbox: &Outbox, job: &UpdateJob) -> u16 {
+async fn audited_update(app: &App, outbox: &Outbox, share: &KeyShare, job: &UpdateJob) -> u16 {
     let origin = Origin {
         operation: "dynamic_update".to_owned(),
         address: Some(job.client),
@@ -86,7 +85,7 @@ async fn audited_update(app: &App, outbox: &Outbox, job: &UpdateJob) -> u16 {
     };
     let call = AuditedCall::new(outbox, RequestAccess::default(), origin);
     let code = call
-        .observe(app.update(job))
+        .observe(app.update(share, job))
         .await
         .err()
         .unwrap_or(rcode::NOERROR);
@@ -122,7 +121,7 @@ async fn finish(app: &App, outbox: &Outbox, shared: &ServerContext, share: &KeyS
         Memory::Answered(code) => code,
         Memory::Full => rcode::SERVFAIL,
         Memory::New => {
-            let code = audited_update(app, outbox, &job).await;
+            let code = audited_update(app, outbox, share, &job).await;
             if code != rcode::SERVFAIL {
                 share.remember(job.signer.last_mac(), started_s, code);
             }
@@ -217,7 +216,7 @@ fn key_in(zone: &ZoneRef, key: &KnownKey) -> KnownKey {
 
 impl App {
     /// Does an update; the error is the response code.
-    async fn update(&self, job: &UpdateJob) -> Result<(), u16> {
+    async fn update(&self, share: &KeyShare, job: &UpdateJob) -> Result<(), u16> {
         debug_assert!(is_update(&job.message));
         let update = Update::read(&job.message)?;
         let refused = |why: String| failure(job, &ApiError::new(ErrorKind::PermissionDenied, why));
@@ -250,17 +249,21 @@ impl App {
         }
         let mut editor = Editor::new(&ctx, "updated by message").with_key(&key_in(&zone, &job.known));
         editor.required = required_permissions(&update);
+        editor.audit = audit::current();
         let names = update.names().into_iter();
         // The name server's addresses are defaults, which the edit sees like stored records.
-        let of_vms = names
-            .clone()
-            .filter(|name| zone.primary().is_none() && !self.zones.is_server(name));
-        let generated = self
-            .generated(of_vms.cloned().collect())
-            .await
-            .map_err(|error| failure(job, &error))?;
+        let of_vms = names.clone().filter(|name| !self.zones.is_server(name));
+        let (_turn, generated) = match zone.primary() {
+            Some(_) => (None, Ok(BTreeMap::new())),
+            None => (
+                Some(share.running.acquire().await),
+                self.generated(of_vms.cloned().collect()).await,
+            ),
+        };
+        let generated = generated.map_err(|error| failure(job, &error))?;
         let code = AtomicU16::new(rcode::NOERROR);
         let edit = |names: &mut Names| {
+            code.store(rcode::NOERROR, Relaxed);
             apply(&update, &generated, names).map_err(|failed| {
                 code.store(failed, Relaxed);
                 ApiError::new(ErrorKind::FailedPrecondition, "the update does not apply")
@@ -275,8 +278,10 @@ impl App {
                 .await;
         match (done, code.load(Relaxed)) {
             (Ok(_), _) => Ok(()),
-            (Err(error), rcode::NOERROR) => Err(failure(job, &error)),
-            (Err(_), code) => Err(code),
+            (Err(error), code) if code != rcode::NOERROR && error.kind == ErrorKind::FailedPrecondition => {
+                Err(code)
+            }
+            (Err(error), _) => Err(failure(job, &error)),
         }
     }
 

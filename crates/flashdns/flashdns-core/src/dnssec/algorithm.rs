@@ -45,19 +45,23 @@ impl Rollover {
 }
 
 impl Keys {
+    /// Whether an algorithm rollover may start.
+    ///
+    /// # Errors
+    /// [`RollError`] when another rollover has not ended.
+    pub fn may_roll_algorithm(&self) -> Result<(), RollError> {
+        match self.may_roll(Role::Ksk).and_then(|()| self.may_roll(Role::Zsk)) {
+            Err(RollError::Running) => Err(RollError::Unsettled),
+            other => other,
+        }
+    }
+
     /// Starts an algorithm rollover with two keys that were made for it.
     ///
     /// # Errors
     /// [`RollError`] when another rollover has not ended.
     pub fn roll_algorithm(&mut self, ksk: u16, zsk: u16, now_s: u64) -> Result<(), RollError> {
-        let is_idle = self.may_roll(Role::Ksk).and_then(|()| self.may_roll(Role::Zsk));
-        is_idle.map_err(|error| {
-            if error == RollError::Running {
-                RollError::Unsettled
-            } else {
-                error
-            }
-        })?;
+        self.may_roll_algorithm()?;
         let old_signer = self.data_signer().ok_or(RollError::Unsettled)?;
         self.apply(Step::Make(Role::Ksk), Some(ksk), now_s);
         self.apply(Step::Make(Role::Zsk), Some(zsk), now_s);

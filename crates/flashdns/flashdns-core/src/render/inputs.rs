@@ -7,7 +7,7 @@ use std::{
 
 use crate::{
     catalog::Host,
-    dnssec::PERIOD_S,
+    dnssec::{BEHIND_S, PERIOD_S},
     limits::MAX_CNAME_CHAIN,
     name::DnsName,
     node::Node,
@@ -103,6 +103,23 @@ impl Snapshot {
             _ => None,
         };
         targets.filter_map(external).collect()
+    }
+
+    /// Whether the inputs matter, or have addresses left over.
+    #[must_use]
+    pub fn uses_inputs(&self) -> bool {
+        self.has_signing_keys()
+            || !self.aliases.is_empty()
+            || self.inputs().is_some_and(|inputs| !inputs.targets.is_empty())
+    }
+
+    /// Whether the signing time is in the future: it was set by a wrong clock.
+    #[must_use]
+    pub fn is_signed_early(&self, now_s: u64) -> bool {
+        let mut usable = self.signing.values().filter(|zone| zone.is_able(now_s));
+        self.inputs().is_some_and(|inputs| {
+            usable.any(|zone| period_start_s(zone.made_s, inputs.time_s) > now_s + BEHIND_S)
+        })
     }
 
     /// Whether a signing period has begun that the inputs do not have yet.

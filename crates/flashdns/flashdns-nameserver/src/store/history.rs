@@ -6,7 +6,11 @@
 //! ```
 //! ZONE is the zone's name, or a primary zone's ID. The history is outside the watched prefix. The last `KEPT` changes of each zone are retained.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{
+    collections::BTreeMap,
+    sync::atomic::{AtomicU64, Ordering::Relaxed},
+    time::Duration,
+};
 
 use aws_lc_rs::rand;
 use chainfire_client::{
@@ -139,6 +143,13 @@ fn unpack(value: Option<&serde_json::Value>) -> Result<NameData, HistoryError> {
     }
 }
 
+/// Counts this server's entries within a millisecond, so that the changes of one transaction sort in their order.
+fn position_in(when_ms: u64) -> u8 {
+    static NEXT: AtomicU64 = AtomicU64::new(0);
+    NEXT.fetch_max(when_ms << 8, Relaxed);
+    NEXT.fetch_add(1, Relaxed).to_le_bytes()[0]
+}
+
 /// The operations that note a change, one for each zone that it touches, for the change's own transaction; and its ID.
 pub fn note<'a>(
     zones: impl IntoIterator<Item = (&'a str, &'a [Edit])>,
@@ -147,6 +158,7 @@ pub fn note<'a>(
     let when_ms = now_ms();
     let mut chance = [0; 4];
     rand::fill(&mut chance).map_err(|_| HistoryError::Randomness)?;
+    chance[0] = position_in(when_ms);
     let id = format!("{when_ms:012x}{}", record::hex(&chance));
     let mut ops = Vec::new();
     for (zone, edits) in zones {

@@ -10,6 +10,7 @@ pub mod dnssec;
 pub(crate) mod entries;
 pub mod feed;
 pub mod history;
+pub mod inputs;
 pub mod key_scope;
 pub mod key_source;
 pub mod keys;

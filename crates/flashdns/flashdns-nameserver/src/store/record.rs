@@ -5,6 +5,7 @@
 //! /flashdns/v1/serial                  decimal: revision that the serial has reached (see `state`)
 //! /flashdns/v1/settle                  empty: its revision ends a moment in which servers may differ (see `state`)
 //! /flashdns/v1/served                  JSON: names of the zones of the configuration; its revision is when they changed
+//! /flashdns/v1/transfer-inputs         signing time and ALIAS addresses of the built-in zones (see `inputs`)
 //! /flashdns/v1/cookies                 secrets of DNS cookies (see `cookies`)
 //! /flashdns/v1/keys/NAME               a TSIG key (see `keys`)
 //! /flashdns/v1/dnssec/ZONE             keys of a signed zone (see `dnssec`)
@@ -208,7 +209,7 @@ pub fn value(data: &NameData) -> Result<Vec<u8>, serde_json::Error> {
 }
 
 pub fn hex(bytes: &[u8]) -> String {
-    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
+    hex::encode(bytes)
 }
 
 pub fn unhex(text: &str) -> Option<Box<[u8]>> {

@@ -39,7 +39,7 @@ use crate::{
         cookies::{self, Secrets, SecretsError},
         dnssec::{self, DnssecError, StoredZone},
         entries::{Entries, Entry},
-        key_source,
+        inputs, key_source,
         keys::{self, KeyError, Keyring},
         parse_cache::{self, Parsed},
         persist::Saved,
@@ -686,6 +686,9 @@ impl State {
         } else if *key == *record::SETTLE_KEY.as_bytes() || *key == *record::SERVED_KEY.as_bytes() {
             self.jumped = true;
             (Ok(()), mod_revision)
+        } else if *key == *inputs::KEY.as_bytes() {
+            self.catalog.set_inputs(inputs::parse(value));
+            (Ok(()), mod_revision)
         } else if *key == *cookies::KEY.as_bytes() {
             let read = Secrets::parse(self.sealer.as_deref(), value);
             let read = read.map(|secrets| self.secrets = Some(secrets));
@@ -891,6 +894,9 @@ impl State {
 
     /// Takes away what a key stood for.
     fn withdraw(&mut self, key: &[u8]) {
+        if key == inputs::KEY.as_bytes() {
+            return self.catalog.set_inputs(Default::default());
+        }
         if let Ok(name) = keys::parse_key(key) {
             self.keys_changed |= self.keys.remove(&name).is_some();
             return;

@@ -11,7 +11,8 @@ use flashdns_core::{
 use hearth_service::clock::now_s;
 use tokio::{
     io::{AsyncWrite, AsyncWriteExt},
-    time::timeout,
+    task::spawn_blocking,
+    time::{Instant, timeout},
 };
 
 use super::source;
@@ -26,6 +27,8 @@ use crate::{
 pub const MAX_TRANSFERS: usize = 8;
 /// A client that does not take a message for this long is dropped.
 const WRITE_DEADLINE: Duration = Duration::from_secs(30);
+/// Less than the five seconds that Knot waits for a message.
+const INPUTS_DEADLINE: Duration = Duration::from_secs(3);
 const NOTAUTH: u16 = 9;
 const SERVFAIL: u16 = 2;
 const REFUSED: u16 = 5;
@@ -42,8 +45,28 @@ pub(crate) fn is_wanted(query: &[u8]) -> bool {
     transfer::may_ask(query)
 }
 
+/// Finds the zone. A version that lacks a new ALIAS's addresses, or today's signatures, is about to be replaced, so the transfer
+/// waits a moment for the next one.
+async fn find_current(
+    shared: &ServerContext,
+    asked: &Asked,
+    key: Option<&KnownKey>,
+    client: IpAddr,
+) -> Result<source::Source, u16> {
+    let deadline = Instant::now() + INPUTS_DEADLINE;
+    loop {
+        let (tree, steps) = source::find(shared, asked, key, client)?;
+        if Instant::now() >= deadline
+            || !(tree.has_new_targets() || tree.is_resigning_due(shared.clock.now_s()))
+        {
+            return Ok((tree, steps));
+        }
+        tokio::time::sleep(INPUTS_DEADLINE / 30).await;
+    }
+}
+
 /// Starts what a query asks for, or writes the refusal into `out`.
-fn begin(
+async fn begin(
     shared: &ServerContext,
     query: &[u8],
     asked: Result<Asked, u16>,
@@ -59,7 +82,7 @@ fn begin(
             return None;
         }
     };
-    let (snapshot, steps) = match source::find(shared, &asked, key, client) {
+    let (snapshot, steps) = match find_current(shared, &asked, key, client).await {
         Ok(source) => source,
         Err(rcode) => {
             count(shared, key, "refused");
@@ -68,7 +91,9 @@ fn begin(
             return None;
         }
     };
-    let begun = match Transfer::start(snapshot, &asked, steps, query, shared.clock.now_s()) {
+    let (wanted, request, now_s) = (asked.clone(), query.to_vec(), shared.clock.now_s());
+    let started = spawn_blocking(move || Transfer::start(snapshot, &wanted, steps, &request, now_s)).await;
+    let begun = match started.unwrap_or(Err(transfer::CannotSign)) {
         Ok(begun) => begun,
         Err(error) => {
             count(shared, key, "refused");
@@ -121,7 +146,8 @@ pub(crate) async fn serve(
     };
     let slot = slots.acquire().await;
     let _slot = slot.map_err(io::Error::other)?;
-    let Some((mut transfer, mut changes)) = begin(shared, query, asked, key.as_ref(), client, &mut message)
+    let Some((mut transfer, mut changes)) =
+        begin(shared, query, asked, key.as_ref(), client, &mut message).await
     else {
         let refused = outcome(&message);
         sign(&mut message, signer.as_mut());
@@ -129,11 +155,21 @@ pub(crate) async fn serve(
         return Ok(refused);
     };
     let room = key.as_ref().map_or(0, |key| key.key.room());
-    while transfer.next(&mut changes, MAX_TCP_REPLY - room, &mut message) {
+    loop {
+        // A message may take hundreds of signatures, and the async workers answer TCP queries.
+        let next = spawn_blocking(move || {
+            let is_written = transfer.next(&mut changes, MAX_TCP_REPLY - room, &mut message);
+            (is_written.then_some((transfer, changes)), message)
+        });
+        let rest;
+        (rest, message) = next.await?;
+        let Some(rest) = rest else {
+            return Ok(outcome(&message));
+        };
+        (transfer, changes) = rest;
         sign(&mut message, signer.as_mut());
         write(stream, &message).await?;
     }
-    Ok(outcome(&message))
 }
 
 /// What is counted for a reply.

@@ -120,3 +120,19 @@ fn project_zone(shared: &ServerContext, main: &Snapshot, apex: &DnsName) -> Opti
     }
     Some(catalog.snapshot(main.zone_serial(&shared.zones.domain)))
 }
+
+impl ServerContext {
+    /// Whether some client may be allowed to transfer a primary zone, or (`None`) a built-in one.
+    pub fn may_be_transferred(&self, zone: Option<&PrimaryZone>) -> bool {
+        let has_list = |zone: &PrimaryZone| {
+            !zone.options().allow_transfer.is_empty() || !zone.options().transfer_keys.is_empty()
+        };
+        let covers = |key: &KnownKey| match zone {
+            Some(zone) => key_covers(key, Some(zone.head.project), &zone.reference()),
+            None => key.may_transfer && key.scope.allows_owner(None),
+        };
+        !self.transfer_networks.is_empty()
+            || zone.is_some_and(has_list)
+            || self.keys.load().values().any(covers)
+    }
+}

@@ -38,6 +38,7 @@ const MAX_READERS: usize = 2;
 pub(crate) struct App {
     pub(crate) zones: Arc<Zones>,
     pub(crate) store: Client,
+    pub(crate) tasks: hearth_service::tasks::Tasks,
     pub(crate) state_task: mpsc::Sender<Event>,
     pub(crate) published: Arc<ArcSwap<Snapshot>>,
     pub(crate) authorizer: Authorizer,

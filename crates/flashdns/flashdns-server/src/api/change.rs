@@ -55,6 +55,8 @@ pub(crate) struct Editor {
     pub(crate) required: BTreeMap<DnsName, BTreeSet<&'static str>>,
     /// The edit decides whether names follow a VM. Otherwise a name stops following when its addresses are edited.
     pub(crate) manages_follows: bool,
+    /// A request that consists of this change alone. Its audit record may be committed with the change.
+    pub(crate) audit: Option<hearth_api::audit::AuditedCall>,
 }
 
 /// A change that was made.
@@ -105,6 +107,7 @@ impl Editor {
             },
             required: BTreeMap::new(),
             manages_follows: false,
+            audit: None,
         }
     }
 
@@ -435,8 +438,9 @@ impl App {
             revision,
             "records changed"
         );
-        if zone.primary().is_some() {
-            self.served_zone(revision).await;
+        if let Some(zone) = zone.primary() {
+            // Late or not, the change stands.
+            let _ = self.at_revision(&zone.id, revision).await;
         } else {
             self.served(revision).await;
         }

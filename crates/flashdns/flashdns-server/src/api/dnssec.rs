@@ -5,13 +5,18 @@
 
 use chainfire_client::Update;
 use flashdns_client::{
-    dnssec::{Denial, DenialMode, DnssecStatus, ImportKeys, ImportedKey},
+    dnssec::{
+        Algorithm, AlgorithmRollover, Denial, DenialMode, DnssecStatus, ExportedKeys, ImportKeys,
+        ImportedKey, RolloverStage,
+    },
     types::{KeyPhase, KeyRole, SigningKey},
 };
 use flashdns_core::{
     DnsName, Rtype,
     dnssec::{
-        self as signing, keys, nsec3,
+        self as signing,
+        algorithm::Stage,
+        keys, nsec3,
         roll::{Key, Phase, Role, RollError, Step},
     },
     limits::MAX_NAME,
@@ -28,10 +33,10 @@ use flashdns_nameserver::store::{
 };
 use hearth_seal::Sealer;
 use hearth_service::error::{ApiError, ErrorKind};
-use iam_client::OpContext;
+use iam_client::{DNS_KEYS_AUDIENCE, OpContext};
 
 use super::{
-    app::{App, invalid, store_error},
+    app::{App, contended, invalid, store_error},
     zone_ref::ZoneRef,
 };
 
@@ -195,7 +200,12 @@ impl App {
         self.sealer.as_deref().ok_or_else(no_seal_key)
     }
 
-    fn shown(&self, zone: &DnsName, stored: &StoredZone) -> Result<DnssecStatus, ApiError> {
+    fn shown(&self, zone: &ZoneRef, stored: &StoredZone) -> Result<DnssecStatus, ApiError> {
+        let primaries = self.primaries.load();
+        let (current, zone) = (
+            zone.primary().and_then(|zone| primaries.by_id.get(&zone.id)),
+            zone.name(),
+        );
         let state = stored.keys();
         let wanted = state.wanted().unwrap_or_default();
         let mut keys = Vec::with_capacity(state.keys.len());
@@ -221,11 +231,53 @@ impl App {
         (status.zone, status.keys, status.ds) = (zone.to_string(), keys, records);
         status.leaving = state.leaving.is_some();
         status.denial = shown_denial(&stored.denial().map_err(broken)?);
+        status.denial.chain =
+            status.denial.mode != DenialMode::Compact && current.is_some_and(|zone| zone.head.serves_chain());
+        status.algorithm_rollover = state
+            .algorithm
+            .zip(Algorithm::from_number(stored.algorithm()))
+            .map(|(rollover, algorithm)| {
+                let mut shown = AlgorithmRollover::default();
+                shown.algorithm = algorithm;
+                shown.ready_s = state.next_stage(&self.timing).map(|(_, due_s)| due_s);
+                shown.stage = match rollover.stage {
+                    Stage::NewSignatures => RolloverStage::NewSignatures,
+                    Stage::NewKeys => RolloverStage::NewKeys,
+                    Stage::OldSignatures => RolloverStage::OldSignatures,
+                };
+                shown
+            });
         Ok(status)
     }
 
     pub(super) async fn signed_zone(&self, ctx: &OpContext, zone: &str) -> Result<DnssecStatus, ApiError> {
         let zone = self.signable(ctx, "dns.zone.get", zone)?;
+        self.shown(&zone, &self.read_keys(&zone).await?)
+    }
+
+    pub(super) async fn export_keys(&self, ctx: &OpContext, zone: &str) -> Result<ExportedKeys, ApiError> {
+        let zone = self.signable(ctx, SIGN, zone)?;
+        // A private key outlives the token, like a credential.
+        if !ctx.actor().can_make_credentials() {
+            return Err(ApiError::new(
+                ErrorKind::Unauthenticated,
+                "an ordinary access token cannot export private keys",
+            )
+            .hint(format!(
+                "use `hearth dns export-keys`, an API key, or a token for the audience `{DNS_KEYS_AUDIENCE}`"
+            )));
+        }
+        let mut exported = ExportedKeys::default();
+        exported.zone = zone.name().to_string();
+        exported.keys = self
+            .read_keys(&zone)
+            .await?
+            .export(zone.name(), self.sealer()?)
+            .map_err(broken)?;
+        Ok(exported)
+    }
+
+    async fn read_keys(&self, zone: &ZoneRef) -> Result<StoredZone, ApiError> {
         let found = match zone.primary() {
             Some(primary) => self.latest(primary).await?.head.dnssec.clone(),
             None => {
@@ -237,7 +289,7 @@ impl App {
                 found.map(|found| found.value)
             }
         };
-        self.shown(zone.name(), &existing(zone.name(), found)?)
+        existing(zone.name(), found)
     }
 
     pub(super) async fn sign_zone(&self, ctx: &OpContext, zone: &str) -> Result<DnssecStatus, ApiError> {
@@ -251,7 +303,7 @@ impl App {
             )),
         };
         self.store_keys(ctx, &zone, "zone signed", &create).await?;
-        self.shown(zone.name(), &stored)
+        self.shown(&zone, &stored)
     }
 
     pub(crate) async fn import_keys(
@@ -278,7 +330,7 @@ impl App {
             Ok(Some(stored))
         };
         let stored = self.store_keys(ctx, &zone, "keys imported", &add).await?;
-        self.shown(name, &existing(name, stored)?)
+        self.shown(&zone, &existing(name, stored)?)
     }
 
     pub(crate) async fn set_denial(
@@ -288,11 +340,57 @@ impl App {
         denial: Denial,
     ) -> Result<DnssecStatus, ApiError> {
         let zone = self.signable(ctx, SIGN, zone)?;
-        let denial = read_denial(&denial)?;
+        if denial.chain && denial.mode == DenialMode::Compact {
+            return Err(invalid("`chain` applies only to NSEC and NSEC3"));
+        }
+        if denial.chain && zone.primary().is_none() {
+            return Err(invalid(
+                "`chain` applies only to primary zones: that of a built-in zone would list every project's names",
+            ));
+        }
+        let (chain, denial) = (denial.chain, read_denial(&denial)?);
         check_denial(zone.name(), &denial)?;
-        self.change_keys(ctx, &zone, "denial changed", &|stored| {
+        let change = |found| {
+            let mut stored = existing(zone.name(), found)?;
             stored.set_denial(&denial);
-            Ok(())
+            Ok(Some(stored))
+        };
+        let stored = self
+            .store_keys_and_chain(ctx, &zone, "denial changed", &change, Some(chain))
+            .await?;
+        self.shown(&zone, &existing(zone.name(), stored)?)
+    }
+
+    pub(super) async fn set_algorithm(
+        &self,
+        ctx: &OpContext,
+        zone: &str,
+        algorithm: Algorithm,
+    ) -> Result<DnssecStatus, ApiError> {
+        let zone = self.signable(ctx, SIGN, zone)?;
+        let (before, number, now_s) = (
+            self.read_keys(&zone).await?,
+            algorithm.number(),
+            self.clock.now_s(),
+        );
+        if before.algorithm() == number {
+            return self.shown(&zone, &before);
+        }
+        before.keys().may_roll_algorithm().map_err(refused)?;
+        let (app, name, mut after) = (self.clone(), zone.name().clone(), before.clone());
+        // An RSA key takes up to a second to generate.
+        let start = move || {
+            let mut keys = after.keys();
+            let mut add = |role| after.add_with(&name, role, number, app.sealer()?).map_err(broken);
+            keys.roll_algorithm(add(Role::Ksk)?, add(Role::Zsk)?, now_s)
+                .map_err(refused)?;
+            after.set(&keys);
+            Ok::<_, ApiError>(after)
+        };
+        let after = self.off_thread(start).await??;
+        self.change_keys(ctx, &zone, "algorithm rollover started", &|stored| {
+            let is_unchanged = std::mem::replace(stored, after.clone()) == before;
+            is_unchanged.then_some(()).ok_or_else(|| contended(zone.name()))
         })
         .await
     }
@@ -384,7 +482,7 @@ impl App {
             Ok(Some(stored))
         };
         let stored = self.store_keys(ctx, zone, what, &change).await?;
-        self.shown(zone.name(), &existing(zone.name(), stored)?)
+        self.shown(zone, &existing(zone.name(), stored)?)
     }
 
     /// Replaces a zone's keys by compare-and-swap, and returns the new ones.
@@ -395,8 +493,21 @@ impl App {
         what: &'static str,
         edit: KeysFn<'_>,
     ) -> Result<Option<StoredZone>, ApiError> {
+        self.store_keys_and_chain(ctx, zone, what, edit, None).await
+    }
+
+    /// Also sets whether a primary zone answers with its chain. A newly signed zone does not.
+    async fn store_keys_and_chain(
+        &self,
+        ctx: &OpContext,
+        zone: &ZoneRef,
+        what: &'static str,
+        edit: KeysFn<'_>,
+        chain: Option<bool>,
+    ) -> Result<Option<StoredZone>, ApiError> {
         let stored = if let Some(primary) = zone.primary() {
             let change = |head: &mut Head| {
+                head.set_chain(chain.unwrap_or(head.serves_chain() && head.dnssec.is_some()));
                 head.dnssec = edit(head.dnssec.take())?;
                 Ok(true)
             };

@@ -1,9 +1,9 @@
-//! Keeps primary zones current: names that follow a VM, DNSSEC key rollovers, fresh signatures for secondaries, and the serial
+//! Keeps primary zones current: names that follow a VM, DNSSEC key rollovers, and the serial
 //! after a restore. Every server does this; each step is a guarded write that only one of them makes.
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
-use flashdns_core::{DnsName, Host, Rtype, dnssec::PERIOD_S};
+use flashdns_core::{DnsName, Host, Rtype};
 use flashdns_nameserver::{
     model::{Follow, NameData, Names},
     store::{
@@ -168,10 +168,7 @@ impl App {
 
     async fn renew(&self, zone: &PrimaryZone, cluster: u64) -> Result<(), ApiError> {
         let now_s = self.clock.now_s();
-        // Secondaries get new signatures only with a new serial.
-        let needs_serial = |head: &Head| {
-            head.cluster != cluster || (head.dnssec.is_some() && head.changed_s + PERIOD_S <= now_s)
-        };
+        let needs_serial = |head: &Head| head.cluster != cluster;
         let is_rolling = zone
             .head
             .dnssec

@@ -1,6 +1,7 @@
 //! The REST API: its routes and their OpenAPI descriptions.
 
 mod app;
+mod batch;
 mod builtin;
 mod change;
 mod dnssec;
@@ -19,6 +20,7 @@ mod promote;
 pub(crate) mod quota;
 mod records;
 mod secondary;
+pub(crate) mod transfer_inputs;
 mod wire;
 mod zone_ref;
 mod zone_routes;

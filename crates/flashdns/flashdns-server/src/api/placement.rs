@@ -187,7 +187,9 @@ impl App {
                 "a list in a zone's options has at most {MAX_LIST} entries"
             )));
         }
-        if serde_json::to_vec(&new.metadata).is_ok_and(|json| json.len() > MAX_METADATA_BYTES) {
+        let mut metadata = new.metadata.clone();
+        metadata.remove(flashdns_nameserver::store::inputs::ALIAS_TARGETS);
+        if serde_json::to_vec(&metadata).is_ok_and(|json| json.len() > MAX_METADATA_BYTES) {
             return Err(invalid("the metadata of a zone must not exceed 32 KiB"));
         }
         if new.visibility == Visibility::Private && !new.allow_transfer.is_empty() {

@@ -20,6 +20,7 @@ use iam_client::Denied;
 
 use super::{
     app::{App, contended, store_error},
+    batch::{Change, ZoneWriter},
     change::{Done, EditFn, Editor, Gate, Plan, Replaced},
     quota::Reservation,
     zone_ref::ZoneRef,
@@ -34,10 +35,16 @@ const IMPORT_ATTEMPTS: u32 = 8;
 
 /// One lock per zone that is being changed. Changes on this server queue instead of failing each other's commits.
 #[derive(Debug, Default)]
-pub(crate) struct ZoneLocks(Mutex<HashMap<String, Weak<tokio::sync::Mutex<()>>>>);
+pub(crate) struct ZoneLocks(Mutex<HashMap<String, Weak<ZoneWriter>>>);
 
 impl ZoneLocks {
-    fn get(&self, id: &str) -> Arc<tokio::sync::Mutex<()>> {
+    /// Waits until no other change of the zone is in progress on this server.
+    async fn turn(&self, id: &str) -> (tokio::sync::OwnedMutexGuard<()>, Arc<ZoneWriter>) {
+        let writer = self.get(id);
+        (writer.turn.clone().lock_owned().await, writer)
+    }
+
+    pub(super) fn get(&self, id: &str) -> Arc<ZoneWriter> {
         let mut locks = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         locks.retain(|_, lock| lock.strong_count() > 0);
         let lock = locks.get(id).and_then(Weak::upgrade).unwrap_or_default();
@@ -63,23 +70,25 @@ pub(super) fn commit_on(id: &str, base: i64, head: Head) -> Commit {
         base,
         head,
         rows: run::Rows::new(),
+        known_runs: Vec::new(),
         compact: false,
         when: Vec::new(),
         then: Vec::new(),
     }
 }
 
-/// Adds edits and their history entry to a commit; returns the entry's ID. `names` is the zone's size before.
+/// Adds edits and their history entry to a commit; returns the entry's ID and the stored size of the edits. `names`
+/// is the zone's size before.
 pub(super) fn add_edits(
     commit: &mut Commit,
     editor: &Editor,
     plan: &Plan,
     names: usize,
-) -> Result<String, ApiError> {
+) -> Result<(String, usize), ApiError> {
     let added = plan.edits.iter().filter(|edit| edit.before.is_empty()).count();
     let removed = plan.edits.iter().filter(|edit| edit.after.is_empty()).count();
     let after = plan.edits.iter().map(|edit| (&edit.name, &edit.after));
-    commit.rows = run::encode(&commit.head.name, after).map_err(primary_error)?;
+    let rows = run::encode(&commit.head.name, after).map_err(primary_error)?;
     let (before, after) = plan.edits.iter().fold((0, 0), |(before, after), edit| {
         (before + edit.before.size(), after + edit.after.size())
     });
@@ -99,7 +108,13 @@ pub(super) fn add_edits(
     let noted = history::note([(commit.id.as_str(), plan.edits.as_slice())], &editor.author);
     let (notes, id) = noted.map_err(|error| ApiError::internal("recording the change", error))?;
     commit.then.extend(notes);
-    Ok(id)
+    let bytes = run::size(&rows);
+    if commit.rows.is_empty() {
+        commit.rows = rows;
+    } else {
+        commit.rows.extend(rows);
+    }
+    Ok((id, bytes))
 }
 
 impl App {
@@ -136,6 +151,20 @@ impl App {
         head.advance(serial, self.primaries.load().cluster, self.clock.now_s());
     }
 
+    pub(super) fn check_plan(
+        &self,
+        editor: &Editor,
+        zone: &Arc<PrimaryZone>,
+        plan: &Plan,
+    ) -> Result<(), ApiError> {
+        let (mut gate, reference) = (Gate::new(self, editor), [zone.reference()]);
+        let opened = ZoneRef::Primary(zone.clone());
+        for edit in &plan.edits {
+            gate.check(&opened, &reference, edit, Some(zone.head.project))?;
+        }
+        Ok(())
+    }
+
     /// Checks a plan and prepares its commit.
     fn prepare(
         &self,
@@ -143,14 +172,10 @@ impl App {
         zone: &Arc<PrimaryZone>,
         plan: &Plan,
     ) -> Result<(Commit, String), ApiError> {
-        let (mut gate, reference) = (Gate::new(self, editor), [zone.reference()]);
-        let opened = ZoneRef::Primary(zone.clone());
-        for edit in &plan.edits {
-            gate.check(&opened, &reference, edit, Some(zone.head.project))?;
-        }
+        self.check_plan(editor, zone, plan)?;
         let mut commit = commit_on(&zone.id, zone.revision, zone.head.clone());
         self.advance(&mut commit.head, plan.serial);
-        let id = add_edits(&mut commit, editor, plan, zone.name_count())?;
+        let (id, _) = add_edits(&mut commit, editor, plan, zone.name_count())?;
         Ok((commit, id))
     }
 
@@ -166,7 +191,14 @@ impl App {
         for name in names {
             gate.open(&reference, name, Some(zone.head.project))?;
         }
-        let _turn = self.zone_locks.get(&zone.id).lock_owned().await;
+        // An edit of the apex may test or set the serial, and FlashDNS's own edits are exempt from the quota.
+        if !names.contains(&zone.head.name)
+            && !editor.is_system()
+            && let Some(done) = self.change_in_batch(zone, Change { editor, names, edit }).await
+        {
+            return done;
+        }
+        let _turn = self.zone_locks.turn(&zone.id).await;
         let mut retry = Retry::new();
         loop {
             retry.attempt().await.map_err(|_| contended(&zone.head.name))?;
@@ -193,7 +225,7 @@ impl App {
         dry_run: bool,
         reserved: &mut Reservation,
     ) -> Result<(Replaced, Option<i64>), ApiError> {
-        let _turn = self.zone_locks.get(&zone.id).lock_owned().await;
+        let _turn = self.zone_locks.turn(&zone.id).await;
         let mut retry = Retry::with_limit(IMPORT_ATTEMPTS);
         loop {
             retry.attempt().await.map_err(|_| contended(&zone.head.name))?;
@@ -235,7 +267,7 @@ impl App {
         guards_names: bool,
         edit: HeadFn<'_>,
     ) -> Result<Arc<PrimaryZone>, ApiError> {
-        let _turn = self.zone_locks.get(&zone.id).lock_owned().await;
+        let _turn = self.zone_locks.turn(&zone.id).await;
         let mut retry = Retry::new();
         loop {
             retry.attempt().await.map_err(|_| contended(&zone.head.name))?;

@@ -52,13 +52,23 @@ pub(super) struct Amount {
 }
 
 /// What a change adds.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Growth {
     records: Amount,
     history_bytes: u64,
 }
 
 impl Growth {
+    pub(super) fn add(&mut self, other: Self) {
+        self.records.names += other.records.names;
+        self.records.bytes += other.records.bytes;
+        self.history_bytes += other.history_bytes;
+    }
+
+    pub(super) fn history_bytes(self) -> u64 {
+        self.history_bytes
+    }
+
     /// Of edits whose new data takes `written_bytes` in Chainfire.
     pub(super) fn of<'a>(edits: impl Iterator<Item = &'a Edit>, written_bytes: usize) -> Self {
         let (mut before, mut after) = (Amount::default(), Amount::default());

@@ -1,8 +1,8 @@
-//! Routes that change a zone's options, promote it, change many records, and import its DNSSEC keys.
+//! Routes that change a zone's options, promote it, change many records, and manage its DNSSEC keys.
 
 use axum::extract::State;
 use flashdns_client::{
-    dnssec::{Denial, DnssecStatus, ImportKeys},
+    dnssec::{Denial, DnssecStatus, ExportedKeys, ImportKeys, SetAlgorithm},
     records::{ChangeResult, RecordAction, RecordChanges},
     zones::{PromoteZone, ZoneDetails, ZoneUpdate},
 };
@@ -19,7 +19,9 @@ pub(super) fn routes() -> OpenApiRouter<App> {
         .routes(routes!(update_zone))
         .routes(routes!(promote_zone))
         .routes(routes!(import_keys))
+        .routes(routes!(export_keys))
         .routes(routes!(set_denial))
+        .routes(routes!(set_algorithm))
         .routes(routes!(change_records))
 }
 
@@ -116,4 +118,39 @@ async fn set_denial(
     Json(denial): Json<Denial>,
 ) -> Result<Json<DnssecStatus>, ApiError> {
     app.set_denial(&ctx, &zone, denial).await.map(Json)
+}
+
+/// Export DNSSEC keys
+///
+/// Returns the zone's keys with their private parts, as BIND's key files. It needs an API key, or a token for the audience
+/// `hearth-dns-keys`, and is recorded in the audit log.
+#[utoipa::path(
+    post, path = "/v1/zones/{zone}/dnssec/export", operation_id = "export_keys", tag = "dnssec",
+    params(ZonePath),
+    responses((status = 200, body = ExportedKeys))
+)]
+async fn export_keys(
+    ctx: OpContext,
+    State(app): State<App>,
+    PathParams(zone): PathParams<String>,
+) -> Result<Json<ExportedKeys>, ApiError> {
+    app.export_keys(&ctx, &zone).await.map(Json)
+}
+
+/// Change DNSSEC algorithm
+///
+/// Starts an algorithm rollover with a new KSK and ZSK, unless the zone has this algorithm or is changing to it. The rollover
+/// waits for the new DS to be confirmed.
+#[utoipa::path(
+    put, path = "/v1/zones/{zone}/dnssec/algorithm", operation_id = "set_algorithm", tag = "dnssec",
+    params(ZonePath), request_body = SetAlgorithm,
+    responses((status = 200, body = DnssecStatus))
+)]
+async fn set_algorithm(
+    ctx: OpContext,
+    State(app): State<App>,
+    PathParams(zone): PathParams<String>,
+    Json(wanted): Json<SetAlgorithm>,
+) -> Result<Json<DnssecStatus>, ApiError> {
+    app.set_algorithm(&ctx, &zone, wanted.algorithm).await.map(Json)
 }

@@ -40,6 +40,8 @@ pub enum ImportError {
     NoKsk,
     #[error("a zone can have at most {MAX_KEYS} keys")]
     TooMany,
+    #[error("an algorithm rollover is in progress; wait until it ends")]
+    Rolling,
     #[error(transparent)]
     Dnssec(#[from] DnssecError),
 }
@@ -53,6 +55,7 @@ impl StoredZone {
             keys: Vec::new(),
             leaving: None,
             denial: None,
+            algorithm_rollover: None,
         }
     }
 
@@ -64,6 +67,9 @@ impl StoredZone {
         sealer: &Sealer,
         now_s: u64,
     ) -> Result<(), ImportError> {
+        if self.algorithm_rollover.is_some() {
+            return Err(ImportError::Rolling);
+        }
         for key in foreign {
             let (tag, algorithm) = (keys::tag(&key.dnskey), keys::algorithm(&key.dnskey));
             let (is_ksk, public) = (keys::is_entry(&key.dnskey), key.dnskey.get(4..).unwrap_or(&[]));

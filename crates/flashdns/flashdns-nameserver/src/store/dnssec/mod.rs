@@ -6,6 +6,9 @@
 //! A primary zone has the same record in its head. A zone with such an entry is signed. If the entry is unusable (another seal key, a newer version, corruption), queries with
 //! the DO bit get SERVFAIL, never an unsigned answer.
 
+pub mod ahead;
+mod algorithm;
+mod export;
 pub mod import;
 pub mod pair;
 pub mod rollover;
@@ -29,6 +32,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::store::record;
 
+use algorithm::StoredRollover;
 use pair::Pair;
 pub(crate) use signer::Cache;
 
@@ -81,7 +85,7 @@ enum StoredPhase {
     Retired,
 }
 
-#[derive(Clone, Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct StoredKey {
     tag: u16,
@@ -97,7 +101,7 @@ struct StoredKey {
     algorithm: Option<u8>,
 }
 
-#[derive(Clone, Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case", deny_unknown_fields)]
 enum StoredDenial {
     Nsec,
@@ -108,7 +112,7 @@ enum StoredDenial {
     },
 }
 
-#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct StoredLeaving {
     #[serde(default)]
@@ -119,7 +123,7 @@ struct StoredLeaving {
 type Shown = (Box<[u8]>, Box<[u8]>);
 
 /// A signed zone as it is stored.
-#[derive(Clone, Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct StoredZone {
     version: u32,
@@ -130,6 +134,9 @@ pub struct StoredZone {
     /// Absent: compact denial.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     denial: Option<StoredDenial>,
+    /// Earlier releases cannot read the key set while this is present, so they never take its steps in the wrong order.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    algorithm_rollover: Option<StoredRollover>,
 }
 
 /// The signed zones by name. Records must be [validated](StoredZone::validated).
@@ -259,12 +266,17 @@ impl StoredZone {
         Ok(stored)
     }
 
-    /// The algorithm of all its keys.
-    fn algorithm(&self) -> u8 {
+    /// The algorithm of its keys; during an algorithm rollover, the new one.
+    pub fn algorithm(&self) -> u8 {
         self.keys
-            .iter()
-            .find_map(|key| key.algorithm)
+            .last()
+            .and_then(|key| key.algorithm)
             .unwrap_or(ALGORITHM)
+    }
+
+    /// Since when the zone is signed.
+    pub fn made_s(&self) -> u64 {
+        self.made_s
     }
 
     /// Sets the lowest version that can hold it.
@@ -300,8 +312,19 @@ impl StoredZone {
 
     /// Makes a key with a tag of its own; returns that.
     pub fn add(&mut self, zone: &DnsName, role: Role, sealer: &Sealer) -> Result<u16, DnssecError> {
+        self.add_with(zone, role, self.algorithm(), sealer)
+    }
+
+    /// As [`Self::add`], with another algorithm.
+    pub fn add_with(
+        &mut self,
+        zone: &DnsName,
+        role: Role,
+        algorithm: u8,
+        sealer: &Sealer,
+    ) -> Result<u16, DnssecError> {
         for _ in 0..ATTEMPTS {
-            let made = StoredKey::make(zone, role, self.algorithm(), sealer)?;
+            let made = StoredKey::make(zone, role, algorithm, sealer)?;
             if self.keys.iter().all(|key| key.tag != made.tag) {
                 let tag = made.tag;
                 self.keys.push(made);
@@ -339,6 +362,7 @@ impl StoredZone {
         };
         Keys {
             keys: self.keys.iter().map(key).collect(),
+            algorithm: self.algorithm_rollover.map(|stored| stored.0),
             leaving: self.leaving.map(|leaving| match leaving.ds_gone_s {
                 None => Leaving::Asked,
                 Some(since_s) => Leaving::DsGone { since_s },
@@ -361,6 +385,7 @@ impl StoredZone {
                 };
             }
         }
+        self.algorithm_rollover = keys.algorithm.map(StoredRollover);
         self.leaving = keys.leaving.map(|leaving| StoredLeaving {
             ds_gone_s: match leaving {
                 Leaving::Asked => None,
@@ -389,14 +414,16 @@ impl StoredZone {
         let state = self.keys();
         let (mut keys, mut public) = (Vec::with_capacity(self.keys.len()), Vec::new());
         for (stored, key) in self.keys.iter().zip(&state.keys) {
-            if stored.private.is_empty() {
+            if state.is_published(key) {
                 public.push(stored.dnskey()?);
+            }
+            if stored.private.is_empty() {
                 continue;
             }
             keys.push(dnssec::ZoneKey {
                 dnskey: stored.dnskey()?,
-                signs_keys: key.role == Role::Ksk,
-                signs_data: state.data_signer() == Some(key.tag),
+                signs_keys: key.role == Role::Ksk && state.is_published(key),
+                signs_data: state.is_data_signer(key),
                 signer: cache.signer(stored.pair(zone, sealer)?),
             });
         }
@@ -409,7 +436,7 @@ impl StoredZone {
             }
         };
         let zone = dnssec::Zone::new(zone.clone(), keys, self.made_s, &wanted)?;
-        Ok(zone.with_public_keys(&public)?.with_denial(self.denial()?)?)
+        Ok(zone.with_dnskeys(&public)?.with_denial(self.denial()?)?)
     }
 }
 

@@ -12,6 +12,7 @@ use aws_lc_rs::{
     },
 };
 use base64::{Engine as _, engine::general_purpose::STANDARD};
+use flashdns_client::dnssec::Algorithm;
 
 const RSASHA256: u8 = 8;
 const RSASHA512: u8 = 10;
@@ -107,6 +108,33 @@ impl Pair {
         Some(scalar.as_ref().to_vec())
     }
 
+    pub(crate) fn is_ecdsa(&self) -> bool {
+        matches!(self.inner, Inner::Ecdsa(_))
+    }
+
+    /// The key as the start of a `.private` file of BIND.
+    pub(super) fn to_key_file(&self) -> Option<String> {
+        let values = match &self.inner {
+            Inner::Rsa(_) => rsa_numbers(&self.to_pkcs8()?)?,
+            Inner::Ecdsa(_) => vec![("PrivateKey", self.scalar()?)],
+            // The seed ends the first version of PKCS #8 (RFC 8410, 7).
+            Inner::Ed25519(_) => vec![("PrivateKey", self.to_pkcs8()?.last_chunk::<32>()?.to_vec())],
+        };
+        let name = Algorithm::from_number(self.algorithm)?
+            .name()
+            .to_ascii_uppercase();
+        let mut text = format!(
+            "Private-key-format: v1.3\nAlgorithm: {} ({name})\n",
+            self.algorithm
+        );
+        text.extend(
+            values
+                .iter()
+                .map(|(field, value)| format!("{field}: {}\n", STANDARD.encode(value))),
+        );
+        Some(text)
+    }
+
     pub fn algorithm(&self) -> u8 {
         self.algorithm
     }
@@ -142,6 +170,33 @@ impl Pair {
             Inner::Ed25519(pair) => Some(pair.try_sign(data).ok()?.as_ref().to_vec()),
         }
     }
+}
+
+/// The contents of consecutive DER values.
+fn der_values(mut der: &[u8]) -> impl Iterator<Item = &[u8]> {
+    std::iter::from_fn(move || {
+        let (length, rest) = match der {
+            [_, length @ ..0x80, rest @ ..] | [_, 0x81, length, rest @ ..] => (u16::from(*length), rest),
+            [_, 0x82, high, low, rest @ ..] => (u16::from_be_bytes([*high, *low]), rest),
+            _ => return None,
+        };
+        let value;
+        (value, der) = rest.split_at_checked(length.into())?;
+        Some(value)
+    })
+}
+
+/// The numbers of an RSA key that the library has encoded (RFC 5208, 5; RFC 8017, A.1.2), with BIND's names for them.
+fn rsa_numbers(pkcs8: &[u8]) -> Option<Vec<(&'static str, Vec<u8>)>> {
+    let key = der_values(der_values(pkcs8).next()?).nth(2)?;
+    let mut numbers = der_values(der_values(key).next()?)
+        .skip(1)
+        .map(|number| number.strip_prefix(&[0]).unwrap_or(number));
+    let fields = "Modulus PublicExponent PrivateExponent Prime1 Prime2 Exponent1 Exponent2 Coefficient";
+    fields
+        .split(' ')
+        .map(|field| Some((field, numbers.next()?.to_vec())))
+        .collect()
 }
 
 /// A private key file.
@@ -184,7 +239,8 @@ impl KeyFile {
                 inner: from_fields(algorithm, &fields)?,
             },
             is_inactive: time("inactive").is_some_and(|at_s| at_s <= now_s)
-                || time("activate").is_some_and(|at_s| at_s > now_s),
+                || time("activate").is_some_and(|at_s| at_s > now_s)
+                || (time("publish").is_some() && time("activate").is_none()),
         })
     }
 }
@@ -268,6 +324,18 @@ mod tests {
         ] {
             let file = KeyFile::read(&text, None, 0).unwrap();
             assert_eq!(STANDARD.encode(file.pair.public()), PUBLIC);
+        }
+    }
+
+    #[test]
+    fn exported_keys_read_back() {
+        for algorithm in Algorithm::ALL {
+            let pair = Pair::generate(algorithm.number()).unwrap();
+            let read = KeyFile::read(&pair.to_key_file().unwrap(), None, 0).unwrap().pair;
+            assert_eq!(
+                (read.algorithm(), read.to_pkcs8()),
+                (pair.algorithm(), pair.to_pkcs8())
+            );
         }
     }
 

@@ -7,11 +7,12 @@
 use std::{
     collections::HashMap,
     fmt,
-    sync::{Arc, Mutex, PoisonError},
+    sync::{Arc, Mutex, OnceLock, PoisonError},
 };
 
 use aws_lc_rs::digest::{Context, SHA256};
 use flashdns_core::dnssec::Signer;
+use flashdns_ecdsa::SigningKey;
 
 use super::pair::Pair;
 use crate::metrics::Metrics;
@@ -51,6 +52,7 @@ impl Cache {
         Arc::new(Online {
             identity: [vec![pair.algorithm()], pair.public()].concat(),
             pair,
+            deterministic: OnceLock::new(),
             cache: self.clone(),
         })
     }
@@ -87,6 +89,8 @@ fn keep(newer: &mut Generation, older: &mut Generation, name: Name, signature: V
 
 struct Online {
     pair: Pair,
+    /// The same ECDSA key, for RFC 6979.
+    deterministic: OnceLock<Option<SigningKey>>,
     /// Algorithm and public key.
     identity: Vec<u8>,
     cache: Cache,
@@ -100,7 +104,25 @@ impl fmt::Debug for Online {
 
 impl Signer for Online {
     fn sign(&self, data: &[u8]) -> Option<Vec<u8>> {
+        self.cached(data, None)
+    }
+
+    fn sign_deterministically(&self, data: &[u8]) -> Option<Vec<u8>> {
+        // RSA and Ed25519 signatures are deterministic anyway.
+        if !self.pair.is_ecdsa() {
+            return self.cached(data, None);
+        }
+        let key = self
+            .deterministic
+            .get_or_init(|| SigningKey::from_scalar(&self.pair.scalar()?));
+        self.cached(data, Some(key.as_ref()?))
+    }
+}
+
+impl Online {
+    fn cached(&self, data: &[u8], deterministic: Option<&SigningKey>) -> Option<Vec<u8>> {
         let mut context = Context::new(&SHA256);
+        context.update(&[deterministic.is_some().into()]);
         context.update(&self.identity);
         context.update(data);
         let name: Name = *context.finish().as_ref().first_chunk()?;
@@ -108,7 +130,7 @@ impl Signer for Online {
             self.cache.metrics.signatures_found.inc();
             return Some(found);
         }
-        let signature = self.pair.sign(data)?;
+        let signature = deterministic.map_or_else(|| self.pair.sign(data), |key| key.sign(data))?;
         self.cache.metrics.signatures_made.inc();
         self.cache.keep(name, signature.clone());
         Some(signature)
@@ -119,6 +141,32 @@ impl Signer for Online {
 mod tests {
     use super::*;
     use aws_lc_rs::signature::{ECDSA_P256_SHA256_FIXED, UnparsedPublicKey};
+
+    #[test]
+    fn two_servers_make_the_same_signatures_with_every_algorithm() {
+        for algorithm in [8, 10, 13, 14, 15] {
+            let der = Pair::generate(algorithm).unwrap().to_pkcs8().unwrap();
+            let [one, other] = [(); 2].map(|()| {
+                let signer =
+                    Cache::new(Metrics::default()).signer(Pair::from_pkcs8(algorithm, &der).unwrap());
+                // An online signature of the same data must not be taken for it.
+                signer.sign(b"data").unwrap();
+                signer.sign_deterministically(b"data").unwrap()
+            });
+            assert_eq!(one, other, "{algorithm}");
+        }
+    }
+
+    /// Appendix A.2.5.
+    #[test]
+    fn signatures_are_those_of_rfc_6979() {
+        let scalar = hex::decode("c9afa9d845ba75166b5c215767b1d6934e50c3db36e89b127b8a622b120f6721").unwrap();
+        assert_eq!(
+            hex::encode(SigningKey::from_scalar(&scalar).unwrap().sign(b"sample").unwrap()),
+            "efd48b2aacb6a8fd1140dd9cd45e81d69d2c877b56aaf991c34d0ea84eaf3716\
+             f7cb1c942d657c41d436c7a1b6e29f65f3e900dbb9aff4064dc4ab2f843acda8"
+        );
+    }
 
     #[test]
     fn what_is_asked_for_stays_and_the_rest_is_bounded() {

@@ -24,6 +24,8 @@ pub struct Commit {
     pub head: Head,
     /// The names that change.
     pub rows: Rows,
+    /// Runs that need not be read from Chainfire, by ID.
+    pub known_runs: Vec<(String, bytes::Bytes)>,
     /// Merge all runs, which frees the space of deleted records.
     pub compact: bool,
     /// More conditions and operations of the same transaction.
@@ -74,12 +76,21 @@ impl Commit {
         };
         for old in take_absorbed(&mut self.head.runs, weight) {
             let prefix = run_prefix(&self.id, &old.id);
-            let parts = client.list(&prefix).await?.kvs;
+            let parts = match self.known_runs.iter().find(|(id, _)| *id == old.id) {
+                Some((_, part)) => vec![part.clone()],
+                None => client
+                    .list(&prefix)
+                    .await?
+                    .kvs
+                    .into_iter()
+                    .map(|kv| kv.value)
+                    .collect(),
+            };
             if parts.len() != old.parts {
                 return Ok(false);
             }
             for part in parts {
-                for (name, data) in run::read_part(part.value)? {
+                for (name, data) in run::read_part(part)? {
                     self.rows.entry(name).or_insert(data);
                 }
             }

@@ -17,7 +17,7 @@ use hearth_seal::Sealer;
 
 use super::{Head, PrimaryError, run, run_prefix};
 use crate::{
-    model::{Follow, NameData, Names, ZoneOptions},
+    model::{Follow, NameData, ZoneOptions},
     store::{
         dnssec::{Cache, DnssecError},
         entries::Entries,
@@ -44,12 +44,15 @@ impl PrimaryZones {
     }
 }
 
+const MAX_SMALL_RUN_BYTES: usize = 16 << 10;
+
 /// A zone's records.
 #[derive(Clone, Debug)]
 struct Contents {
     catalog: Catalog,
     /// Annotations and followed VMs, for the names that have any.
-    extras: Arc<Names>,
+    extras: imbl::OrdMap<DnsName, Arc<NameData>>,
+    followers: imbl::OrdMap<DnsName, Follow>,
     names: usize,
 }
 
@@ -65,6 +68,8 @@ pub struct PrimaryZone {
     pub journal: Journal,
     /// Why the zone cannot be signed although it should be.
     pub(crate) unsignable: Option<DnssecError>,
+    /// The contents of the runs that the next changes will absorb, by ID.
+    pub small_runs: Vec<(String, bytes::Bytes)>,
     contents: Contents,
     /// The names as text, in order. Built when someone lists them.
     sorted: OnceLock<Vec<Box<str>>>,
@@ -85,7 +90,11 @@ impl Contents {
     fn get(&self, name: &DnsName) -> NameData {
         NameData {
             sets: self.catalog.stored(name),
-            ..self.extras.get(name).cloned().unwrap_or_default()
+            ..self
+                .extras
+                .get(name)
+                .map(|data| NameData::clone(data))
+                .unwrap_or_default()
         }
     }
 
@@ -100,10 +109,15 @@ impl Contents {
             self.catalog.add_zone_records(name, soa, Vec::new())?;
         }
         self.catalog.set_records(name, std::mem::take(&mut data.sets));
+        if let Some(follow) = &data.follows {
+            self.followers.insert(name.clone(), follow.clone());
+        } else if old.follows.is_some() {
+            self.followers.remove(name);
+        }
         if !data.is_plain() {
-            Arc::make_mut(&mut self.extras).insert(name.clone(), data);
+            self.extras.insert(name.clone(), Arc::new(data));
         } else if !old.is_plain() {
-            Arc::make_mut(&mut self.extras).remove(name);
+            self.extras.remove(name);
         }
         Ok(true)
     }
@@ -132,7 +146,8 @@ impl Builder<'_> {
         let mut contents = old.map_or_else(
             || Contents {
                 catalog: Catalog::small(),
-                extras: Arc::default(),
+                extras: imbl::OrdMap::new(),
+                followers: imbl::OrdMap::new(),
                 names: 0,
             },
             |old| old.contents.clone(),
@@ -140,15 +155,15 @@ impl Builder<'_> {
         let apex = &head.name;
         let soa = |contents: &Contents| contents.get(apex).set(Rtype::SOA).cloned();
         // After a jump, a secondary may hold a serial in the gap from another primary; it must get the whole zone. So must
-        // all when the SOA or the signatures change, because steps hold neither.
+        // all when the SOA or the keys change, because steps hold neither.
         let previous = old.filter(|old| {
             self.is_in_order
                 && matches!(head.serial.checked_sub(old.head.serial), Some(0 | 1))
-                && old.head.dnssec.is_none()
-                && head.dnssec.is_none()
+                && old.head.dnssec == head.dnssec
         });
         contents.catalog.note_changes(previous.is_some());
         let changed = self.apply(id, &head, old, &mut contents)?;
+        contents.catalog.set_inputs(head.inputs());
         let new_soa = soa(&contents).ok_or(PrimaryError::NoSoa)?;
         let position = i64::try_from(head.serial).unwrap_or(i64::MAX);
         let mut journal = Journal::default();
@@ -160,16 +175,16 @@ impl Builder<'_> {
             None => journal.restart(Some(position)),
         }
         contents.catalog.note_changes(false);
-        let (signing, unsignable) = match head
-            .dnssec
-            .as_ref()
-            .map(|keys| keys.zone(apex, self.sealer, self.signatures))
-        {
-            None => (None, None),
-            Some(Ok(signing)) => (Some(signing), None),
-            Some(Err(error)) => (Some(dnssec::Zone::broken(apex.clone())), Some(error)),
+        let has_same_keys = old.is_some_and(|old| {
+            old.unsignable.is_none()
+                && old.head.dnssec == head.dnssec
+                && old.head.serves_chain() == head.serves_chain()
+        });
+        let unsignable = if has_same_keys {
+            None
+        } else {
+            self.set_keys(&head, &mut contents.catalog).err()
         };
-        contents.catalog.set_signing(apex, signing);
         let served = Primary {
             apex: apex.clone(),
             owner: self.domain.child(head.project_name.as_str())?,
@@ -178,6 +193,7 @@ impl Builder<'_> {
         };
         Ok(PrimaryZone {
             id: id.to_owned(),
+            small_runs: self.small_runs(id, &head),
             head,
             revision,
             served: Arc::new(served),
@@ -186,6 +202,32 @@ impl Builder<'_> {
             contents,
             sorted: OnceLock::new(),
         })
+    }
+
+    fn set_keys(self, head: &Head, catalog: &mut Catalog) -> Result<(), DnssecError> {
+        let apex = &head.name;
+        let zone = head
+            .dnssec
+            .as_ref()
+            .map(|keys| keys.zone(apex, self.sealer, self.signatures))
+            .transpose();
+        let zone =
+            zone.inspect_err(|_| catalog.set_signing(apex, Some(dnssec::Zone::broken(apex.clone()))))?;
+        catalog.set_signing(apex, zone.map(|zone| zone.with_chain(head.serves_chain())));
+        Ok(())
+    }
+
+    fn small_runs(self, id: &str, head: &Head) -> Vec<(String, bytes::Bytes)> {
+        let runs = head
+            .runs
+            .iter()
+            .filter(|run| run.parts == 1 && run.bytes <= MAX_SMALL_RUN_BYTES);
+        runs.filter_map(|run| {
+            let part = self.entries.within(run_prefix(id, &run.id).as_bytes()).next()?;
+            // A slice would keep its whole block of entries alive.
+            Some((run.id.clone(), bytes::Bytes::copy_from_slice(&part.value)))
+        })
+        .collect()
     }
 
     /// Applies the runs that `old` does not have. Returns the number of names that changed.
@@ -311,7 +353,6 @@ impl PrimaryZone {
 
     /// The names that follow a VM.
     pub fn followers(&self) -> impl Iterator<Item = (&DnsName, &Follow)> {
-        let extras = self.contents.extras.iter();
-        extras.filter_map(|(name, data)| Some((name, data.follows.as_ref()?)))
+        self.contents.followers.iter()
     }
 }

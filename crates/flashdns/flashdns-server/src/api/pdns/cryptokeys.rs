@@ -80,7 +80,10 @@ pub(super) async fn apply(call: &Call, id: &str, request: &PowerDnsZoneRequest) 
         (None, _) => return Ok(()),
     };
     let ends_nsec3 = request.nsec3param.is_some() && current.mode == DenialMode::Nsec3;
-    let wanted = nsec3.or_else(|| ends_nsec3.then(|| Denial::new(DenialMode::Nsec)));
+    let mut wanted = nsec3.or_else(|| ends_nsec3.then(|| Denial::new(DenialMode::Nsec)));
+    if let Some(wanted) = &mut wanted {
+        wanted.chain = current.chain && wanted.mode == current.mode;
+    }
     if let Some(wanted) = wanted.filter(|wanted| *wanted != current) {
         call.app.set_denial(&call.ctx, id, wanted).await?;
     }

@@ -1,0 +1,57 @@
+//! A zone's keys as BIND's key files, which Knot and PowerDNS import too.
+
+use flashdns_client::dnssec::ExportedKey;
+use flashdns_core::{
+    DnsName, Rtype,
+    dnssec::{
+        keys,
+        roll::{Key, Keys, Phase, Role},
+    },
+    text,
+};
+use hearth_seal::Sealer;
+use time::{OffsetDateTime, macros::format_description};
+
+use super::{DnssecError, StoredZone};
+
+/// The timing metadata that makes another signer use a key as it is used here.
+fn timing(state: &Keys, key: &Key) -> Option<String> {
+    let since = OffsetDateTime::from_unix_timestamp(key.since_s.try_into().ok()?).ok()?;
+    let since = since
+        .format(format_description!("[year][month][day][hour][minute][second]"))
+        .ok()?;
+    let is_published = state.is_published(key);
+    let signs = state.is_data_signer(key) || (is_published && key.role == Role::Ksk);
+    let is_retired = !signs && key.phase == Phase::Retired;
+    let events = [
+        ("Created", true),
+        ("Publish", is_published),
+        ("Activate", signs || is_retired),
+        ("Inactive", is_retired),
+    ];
+    Some(
+        events
+            .iter()
+            .filter(|(_, is_past)| *is_past)
+            .map(|(event, _)| format!("{event}: {since}\n"))
+            .collect(),
+    )
+}
+
+impl StoredZone {
+    pub fn export(&self, zone: &DnsName, sealer: &Sealer) -> Result<Vec<ExportedKey>, DnssecError> {
+        let (state, mut all) = (self.keys(), Vec::new());
+        for (stored, key) in self.keys.iter().zip(&state.keys) {
+            let (dnskey, mut exported) = (stored.dnskey()?, ExportedKey::default());
+            (exported.tag, exported.algorithm) = (key.tag, keys::algorithm(&dnskey));
+            exported.dnskey = format!("{zone} IN DNSKEY {}\n", text::show_rdata(Rtype::DNSKEY, &dnskey));
+            if !stored.private.is_empty() {
+                let parts = stored.pair(zone, sealer)?.to_key_file().zip(timing(&state, key));
+                let (secret, timing) = parts.ok_or(DnssecError::Key(key.tag))?;
+                exported.private_key = Some(secret + &timing);
+            }
+            all.push(exported);
+        }
+        Ok(all)
+    }
+}

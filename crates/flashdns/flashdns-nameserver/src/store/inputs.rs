@@ -1,0 +1,135 @@
+//! The stored [`Inputs`] of transfers: the time that signatures are made for, and the addresses of external ALIAS targets.
+//!
+//! A primary zone has them in its head, where earlier releases keep and ignore them. The built-in zones share [`KEY`].
+
+use std::{collections::BTreeMap, net::IpAddr, sync::Arc};
+
+use flashdns_core::{
+    DnsName, Snapshot,
+    render::{Inputs, period_start_s},
+};
+use serde::{Deserialize, Serialize};
+
+use super::primary::{Head, PrimaryZones};
+use crate::context::ServerContext;
+
+pub const KEY: &str = "/flashdns/v1/transfer-inputs";
+/// The kind of zone metadata that has a line `NAME ADDRESS...` for each target. The API neither shows nor takes it.
+pub const ALIAS_TARGETS: &str = "alias-targets";
+/// The kind of zone metadata that makes queries get the NSEC or NSEC3 chain.
+const CHAIN: &str = "nsec-chain";
+
+pub type Targets = BTreeMap<DnsName, Vec<IpAddr>>;
+
+/// A tree that has inputs.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub enum TreeId {
+    BuiltIn,
+    Primary(String),
+}
+
+impl TreeId {
+    pub fn load(&self, shared: &ServerContext) -> Option<Snapshot> {
+        Some(match self {
+            Self::BuiltIn => Snapshot::clone(&shared.published.load()),
+            Self::Primary(id) => shared.primaries.load().by_id.get(id)?.tree().clone(),
+        })
+    }
+
+    /// The wanted trees that may have changed since `seen`, which becomes current.
+    pub fn changed(
+        shared: &ServerContext,
+        seen: &mut Arc<PrimaryZones>,
+        is_wanted: fn(&Snapshot) -> bool,
+    ) -> Vec<Self> {
+        let old = std::mem::replace(seen, shared.primaries.load_full());
+        let zones = seen
+            .changes_since(&old)
+            .filter_map(|(_, new)| new)
+            .filter(|zone| is_wanted(zone.tree()));
+        let built_in = is_wanted(&shared.published.load()).then_some(Self::BuiltIn);
+        zones
+            .map(|zone| Self::Primary(zone.id.clone()))
+            .chain(built_in)
+            .collect()
+    }
+}
+
+#[derive(Serialize, Deserialize)]
+struct Stored {
+    time_s: u64,
+    targets: Vec<String>,
+}
+
+/// A line that cannot be read is left out, and so resolved again.
+fn read_targets(lines: &[String]) -> Targets {
+    let read = |line: &String| {
+        let mut words = line.split(' ');
+        Some((
+            words.next()?.parse().ok()?,
+            words.map(|word| word.parse().ok()).collect::<Option<_>>()?,
+        ))
+    };
+    lines.iter().filter_map(read).collect()
+}
+
+fn lines(targets: &Targets) -> Vec<String> {
+    let line = |(name, addresses): (&DnsName, &Vec<IpAddr>)| {
+        addresses
+            .iter()
+            .fold(name.to_string(), |line, address| format!("{line} {address}"))
+    };
+    targets.iter().map(line).collect()
+}
+
+/// A value that cannot be read counts as absent, and so is written again.
+pub fn parse(value: &[u8]) -> Inputs {
+    let inputs = |stored: Stored| Inputs {
+        time_s: stored.time_s,
+        targets: read_targets(&stored.targets),
+    };
+    serde_json::from_slice(value).map(inputs).unwrap_or_default()
+}
+
+pub fn value(inputs: &Inputs) -> Result<Vec<u8>, serde_json::Error> {
+    serde_json::to_vec(&Stored {
+        time_s: inputs.time_s,
+        targets: lines(&inputs.targets),
+    })
+}
+
+impl Head {
+    pub fn inputs(&self) -> Inputs {
+        Inputs {
+            time_s: self
+                .dnssec
+                .as_ref()
+                .map_or(0, |keys| period_start_s(keys.made_s(), self.changed_s)),
+            targets: self
+                .options
+                .metadata
+                .get(ALIAS_TARGETS)
+                .map(|lines| read_targets(lines))
+                .unwrap_or_default(),
+        }
+    }
+
+    pub fn set_targets(&mut self, targets: &Targets) {
+        self.set_metadata(ALIAS_TARGETS, lines(targets));
+    }
+
+    pub fn serves_chain(&self) -> bool {
+        self.options.metadata.contains_key(CHAIN)
+    }
+
+    pub fn set_chain(&mut self, is_served: bool) {
+        self.set_metadata(CHAIN, Vec::from_iter(is_served.then(|| "1".to_owned())));
+    }
+
+    fn set_metadata(&mut self, kind: &str, values: Vec<String>) {
+        self.options.metadata.remove(kind);
+        self.options
+            .metadata
+            .extend((!values.is_empty()).then(|| (kind.to_owned(), values)));
+    }
+}

@@ -1,0 +1,258 @@
+//! Keeps the inputs of transfers current: the signing time once a day, and the addresses of external ALIAS targets once a minute.
+//! Every server does this. A change is a guarded write that raises the serial, so that secondaries follow.
+
+use std::{collections::HashSet, net::IpAddr, sync::Arc, time::Duration};
+
+use chainfire_client::{Compare, Op, Txn};
+use flashdns_core::{
+    DnsName, Guest, Rtype, Snapshot,
+    render::{Inputs, MAX_ADDRESSES, MAX_TARGETS},
+};
+use flashdns_nameserver::{
+    context::ServerContext,
+    store::{
+        inputs::{self, Targets, TreeId},
+        primary::{Head, PrimaryZone},
+    },
+};
+use hearth_service::{
+    SyncArc,
+    error::ApiError,
+    tasks::{Kind, TaskError, Tasks},
+};
+use tokio::{
+    sync::{Semaphore, mpsc, watch},
+    time::Instant,
+};
+
+use super::app::{App, store_error};
+
+const PERIOD: Duration = Duration::from_secs(60);
+const GATHER: Duration = Duration::from_millis(20);
+const RETRY: Duration = Duration::from_secs(5);
+/// Targets that are looked up at once, for each [`Scope`].
+const MAX_LOOKUPS: usize = 32;
+
+/// Which targets of a tree a job resolves. New ones do not wait for the periodic lookups.
+#[derive(Clone, Copy, PartialEq, Eq, Hash)]
+enum Scope {
+    New,
+    All,
+}
+
+/// A target with its IPv4 and IPv6 addresses; `None`: that lookup failed.
+type Lookup = (DnsName, [Option<Vec<IpAddr>>; 2]);
+
+struct Updater {
+    app: App,
+    shared: SyncArc<ServerContext>,
+    lookups: [Semaphore; 2],
+}
+
+/// Runs until the stop. `changes` moves with every new snapshot.
+pub(crate) async fn run(
+    app: App,
+    shared: SyncArc<ServerContext>,
+    changes: watch::Receiver<u32>,
+    tasks: Tasks,
+) -> Result<(), TaskError> {
+    let lookups = [MAX_LOOKUPS; 2].map(Semaphore::new);
+    tokio::select! {
+        () = tasks.stopping() => {}
+        () = Arc::new(Updater { app, shared, lookups }).watch(changes) => {}
+    }
+    Ok(())
+}
+
+/// The wanted targets with their new addresses. After a failed lookup, a target keeps those that it had.
+fn merge(tree: &Snapshot, mut targets: Targets, found: &[Lookup]) -> Targets {
+    for (name, families) in found {
+        let addresses = targets.entry(name.clone()).or_default();
+        for (is_ipv4, new) in [true, false].into_iter().zip(families) {
+            if let Some(new) = new {
+                addresses.retain(|address| address.is_ipv4() != is_ipv4);
+                addresses.extend(new.iter().take(MAX_ADDRESSES));
+            }
+        }
+        addresses.sort_unstable();
+    }
+    tree.external_targets()
+        .iter()
+        .filter_map(|name| targets.remove_entry(name))
+        .take(MAX_TARGETS)
+        .collect()
+}
+
+impl Updater {
+    async fn watch(self: Arc<Self>, mut changes: watch::Receiver<u32>) {
+        let (mut clock, mut next_pass) = (self.app.clock.moves(), Instant::now() + PERIOD);
+        let (mut seen, mut keys) = (Arc::default(), self.app.keys.load_full());
+        let (mut running, (done, mut ended)) = (HashSet::new(), mpsc::channel(MAX_LOOKUPS));
+        changes.mark_changed();
+        loop {
+            let (mut scope, mut finished) = (Scope::New, Vec::new());
+            tokio::select! {
+                changed = changes.changed() => if changed.is_err() { return },
+                _ = ended.recv_many(&mut finished, MAX_LOOKUPS) => {}
+                _ = clock.changed() => scope = Scope::All,
+                () = tokio::time::sleep_until(next_pass) => (scope, next_pass) = (Scope::All, Instant::now() + PERIOD),
+            }
+            // A new key may make any zone transferable.
+            let old_keys = std::mem::replace(&mut keys, self.app.keys.load_full());
+            if scope == Scope::All || !Arc::ptr_eq(&old_keys, &keys) {
+                seen = Arc::default();
+            }
+            let mut trees = TreeId::changed(&self.shared, &mut seen, Snapshot::uses_inputs);
+            trees.extend(
+                finished
+                    .into_iter()
+                    .filter_map(|job: (TreeId, Scope)| running.take(&job))
+                    .map(|(id, _)| id),
+            );
+            for id in trees {
+                if let Err(error) = self.renew_signatures(&id, scope).await {
+                    tracing::warn!(
+                        ?id,
+                        error = error.message,
+                        "cannot renew the signatures for secondaries; will retry"
+                    );
+                }
+                if self.needs_lookups(&id, scope) && running.insert((id.clone(), scope)) {
+                    self.app.tasks.spawn(
+                        "alias-targets",
+                        Kind::Background,
+                        self.clone().job(id, scope, done.clone()),
+                    );
+                }
+            }
+            tokio::time::sleep(GATHER).await;
+        }
+    }
+
+    fn zone(&self, id: &TreeId) -> Option<Arc<PrimaryZone>> {
+        let TreeId::Primary(id) = id else { return None };
+        self.app.primaries.load().by_id.get(id).cloned()
+    }
+
+    async fn renew_signatures(&self, id: &TreeId, scope: Scope) -> Result<(), ApiError> {
+        let now_s = self.app.clock.now_s();
+        // The time goes back only in the periodic pass, or servers whose clocks differ would take turns without a pause.
+        let is_due = |tree: &Snapshot| {
+            tree.is_resigning_due(now_s) || (scope == Scope::All && tree.is_signed_early(now_s))
+        };
+        if !id.load(&self.shared).is_some_and(|tree| is_due(&tree)) {
+            return Ok(());
+        }
+        self.store(id, &|tree, inputs| {
+            if is_due(tree) {
+                inputs.time_s = now_s
+            }
+        })
+        .await
+    }
+
+    fn needs_lookups(&self, id: &TreeId, scope: Scope) -> bool {
+        let has_targets = |tree: Snapshot| {
+            tree.has_new_targets()
+                || (scope == Scope::All && tree.inputs().is_some_and(|inputs| !inputs.targets.is_empty()))
+        };
+        let zone = self.zone(id);
+        id.load(&self.shared).is_some_and(has_targets)
+            && (zone.as_ref().is_some_and(|zone| zone.head.serves_chain())
+                || self.shared.may_be_transferred(zone.as_deref()))
+    }
+
+    async fn job(
+        self: Arc<Self>,
+        id: TreeId,
+        scope: Scope,
+        done: mpsc::Sender<(TreeId, Scope)>,
+    ) -> Result<(), TaskError> {
+        let work = async {
+            let found = self.look_up(&id, scope).await.unwrap_or_default();
+            let edit = |tree: &Snapshot, inputs: &mut Inputs| {
+                inputs.targets = merge(tree, std::mem::take(&mut inputs.targets), &found)
+            };
+            if let Err(error) = self.store(&id, &edit).await {
+                tracing::warn!(
+                    ?id,
+                    error = error.message,
+                    "cannot store the addresses of ALIAS targets; will retry"
+                );
+                tokio::time::sleep(RETRY).await;
+            }
+            done.send((id.clone(), scope)).await
+        };
+        tokio::select! {
+            () = self.app.tasks.stopping() => Ok(()),
+            _ = work => Ok(()),
+        }
+    }
+
+    async fn look_up(&self, id: &TreeId, scope: Scope) -> Option<Vec<Lookup>> {
+        let tree = id.load(&self.shared)?;
+        // A private zone's secondaries get what its owner's guests would.
+        let guest = self.zone(id).filter(|zone| zone.is_private()).map(|zone| Guest {
+            zone: zone.served.owner.clone(),
+            network: 0,
+        });
+        let (known, mut names, mut found) = (&tree.inputs()?.targets, tree.external_targets(), Vec::new());
+        if let Some(first) = names.iter().nth(MAX_TARGETS) {
+            tracing::warn!(?id, %first, "more than {MAX_TARGETS} external ALIAS targets; secondaries get no addresses for the rest");
+        }
+        names.retain(|name| scope == Scope::All || !known.contains_key(name));
+        for name in names.into_iter().take(MAX_TARGETS) {
+            let _turn = self.lookups[scope as usize].acquire().await;
+            let resolve = |rtype| {
+                self.shared
+                    .forwarder
+                    .target_addresses(name.clone(), rtype, guest.as_ref())
+            };
+            let (v4, v6) = tokio::join!(resolve(Rtype::A), resolve(Rtype::AAAA));
+            if v4.is_none() || v6.is_none() {
+                tracing::warn!(target_name = %name, "cannot resolve an ALIAS target; secondaries keep its last addresses");
+            }
+            found.push((name, [v4, v6]));
+        }
+        Some(found)
+    }
+
+    /// Edits the latest inputs of a tree, and stores them if they change.
+    async fn store(
+        &self,
+        id: &TreeId,
+        edit: &(dyn Fn(&Snapshot, &mut Inputs) + Sync),
+    ) -> Result<(), ApiError> {
+        let edited = |old: Inputs| {
+            let mut new = old.clone();
+            edit(&id.load(&self.shared)?, &mut new);
+            (new != old).then_some(new)
+        };
+        if let Some(zone) = self.zone(id) {
+            // The new serial brings the new time with it.
+            let change = |head: &mut Head| {
+                Ok(edited(head.inputs())
+                    .map(|new| head.set_targets(&new.targets))
+                    .is_some())
+            };
+            self.app.change_head(&zone, false, &change).await?;
+        } else if *id == TreeId::BuiltIn {
+            let found = self.app.store.get(inputs::KEY).await.map_err(store_error)?;
+            let (revision, old) = found
+                .map(|kv| (kv.mod_revision, inputs::parse(&kv.value)))
+                .unwrap_or_default();
+            self.app.served(revision).await;
+            let Some(new) = edited(old) else { return Ok(()) };
+            let value =
+                inputs::value(&new).map_err(|error| ApiError::internal("encoding the inputs", error))?;
+            // If another server is first, its change starts the next pass.
+            let txn = Txn::new()
+                .when([Compare::mod_revision(inputs::KEY).equal(revision)])
+                .then([Op::put(inputs::KEY, value)]);
+            self.app
+                .served(self.app.store.txn(txn).await.map_err(store_error)?.revision)
+                .await;
+        }
+        Ok(())
+    }
+}
