@@ -10,6 +10,7 @@ use crate::{
     journal::Step,
     limits::MAX_IXFR_RECORDS,
     name::DnsName,
+    node::{self, Node},
     primary::{Audience, Primary},
     rr::{RrSet, Rtype},
     serial,
@@ -42,7 +43,7 @@ impl SecondaryTree {
     /// A zone that has not been transferred, or has expired. Its queries are refused, not answered from a zone above it.
     #[must_use]
     pub fn empty(apex: &DnsName) -> Self {
-        Self::new(apex, Snapshot::small(), None, VecDeque::new())
+        Self::new(apex, Snapshot::small(), None, None, VecDeque::new())
     }
 
     /// A zone as it was saved.
@@ -50,12 +51,19 @@ impl SecondaryTree {
     pub fn load(apex: &DnsName, saved: &CopyRows) -> Self {
         let mut tree = Snapshot::small();
         saved.rows().for_each(|row| tree.put_row(row));
-        Self::new(apex, tree, Some(saved.soa().clone()), VecDeque::new())
+        let chain = Chain::of(&tree, apex.wire());
+        Self::new(apex, tree, chain, Some(saved.soa().clone()), VecDeque::new())
     }
 
-    fn new(apex: &DnsName, mut tree: Snapshot, soa: Option<RrSet>, deltas: VecDeque<Delta>) -> Self {
+    fn new(
+        apex: &DnsName,
+        mut tree: Snapshot,
+        chain: Option<Chain>,
+        soa: Option<RrSet>,
+        deltas: VecDeque<Delta>,
+    ) -> Self {
         tree.serial = soa.as_ref().and_then(serial::of_soa).unwrap_or(0);
-        let chain = Chain::of(&tree, apex.wire()).map(|chain| (apex.wire().into(), Arc::new(chain)));
+        let chain = chain.map(|chain| (apex.wire().into(), Arc::new(chain)));
         tree.presigned = Arc::new(chain.into_iter().collect());
         let served = Primary {
             apex: apex.clone(),
@@ -89,7 +97,15 @@ impl SecondaryTree {
                 deltas.push_front(delta.clone());
             }
         }
-        Self::new(apex, tree, Some(transfer.soa.clone()), deltas)
+        let chain = match tree.presigned.get(apex.wire()) {
+            Some(chain) => chain.follow(
+                &tree,
+                apex.wire(),
+                node::rows(transfer.names.bytes()).map(Node::name),
+            ),
+            None => Chain::of(&tree, apex.wire()),
+        };
+        Self::new(apex, tree, chain, Some(transfer.soa.clone()), deltas)
     }
 
     /// `None`: the change is too large, the serial has not risen, or more of the SOA has changed, which a step cannot express.

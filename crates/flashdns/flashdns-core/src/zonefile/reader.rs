@@ -402,7 +402,7 @@ impl<'t> Reader<'t, '_> {
             return self.skip(reason);
         }
         if let Admission::Warn(reason) = admission {
-            self.warn(reason);
+            self.note(NoteKind::Warning, reason);
         }
         self.keep(owner, rtype, ttl_s, rdata, first.at);
         Ok(())

@@ -1,6 +1,7 @@
 //! The REST API: its routes and their OpenAPI descriptions.
 
 mod app;
+mod batch;
 mod builtin;
 mod catalogs;
 mod change;
@@ -20,6 +21,7 @@ mod promote;
 pub(crate) mod quota;
 mod records;
 mod secondary;
+pub(crate) mod transfer_inputs;
 mod warnings;
 mod wire;
 mod zone_ref;
