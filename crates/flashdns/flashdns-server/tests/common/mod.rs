@@ -454,6 +454,13 @@ pub fn dig(server: SocketAddr, words: &[&str]) -> Answer {
         .output()
         .unwrap();
     let text = String::from_utf8(output.stdout).unwrap();
+    // Addresses rotate, so those of `+short` are sorted too.
+    let address = |line: &&str| line.trim().parse::<IpAddr>().ok();
+    let mut lines: Vec<&str> = text.split_inclusive('\n').collect();
+    for run in lines.chunk_by_mut(|a, b| address(a).is_some() && address(b).is_some()) {
+        run.sort_by_key(address);
+    }
+    let text = lines.concat();
     let after = |mark: &str, end: char| {
         let rest = text.split_once(mark).map_or("", |(_, rest)| rest);
         rest.split(end).next().unwrap_or("").trim().to_owned()
