@@ -79,7 +79,7 @@ fn own_zone(platform: &Platform) -> Result<()> {
         "dns zone update example.com --allow-transfer 127.0.0.1 --serial 2026122501",
         "dns key create acme --project-only --names _acme-challenge.*.example.com --types TXT",
         "dns sign example.com",
-        "dns denial example.com nsec3",
+        "dns denial example.com nsec3 --chain",
     ] {
         platform.hearth(command).ok()?;
     }
@@ -95,6 +95,7 @@ fn own_zone(platform: &Platform) -> Result<()> {
         .hearth("iam audit --action dns.key.create")
         .ok()?
         .says(&["admin", "tsig-key/acme"])?;
+    export_keys(platform)?;
     platform.hearth("dns key show acme").ok()?.says(&["types TXT"])?;
     platform
         .hearth("dns zone show example.com")
@@ -117,6 +118,34 @@ fn own_zone(platform: &Platform) -> Result<()> {
             .ok()
             .map(drop)
     })
+}
+
+fn export_keys(platform: &Platform) -> Result<()> {
+    use std::os::unix::fs::PermissionsExt as _;
+
+    platform
+        .hearth("dns algorithm example.com")
+        .ok()?
+        .says(&["ecdsap256sha256"])?;
+    platform
+        .hearth("dns algorithm example.com ED25519")
+        .refused()?
+        .says(&["confirm the DS"])?;
+    let directory = platform.sandbox().path().join("keys");
+    platform
+        .hearth("dns export-keys example.com")
+        .arg(&directory)
+        .ok()?
+        .says(&["Kexample.com.+013+"])?;
+    let mut modes = Vec::new();
+    for file in fs::read_dir(directory)? {
+        let file = file?;
+        if file.path().extension().is_some_and(|ending| ending == "private") {
+            modes.push(file.metadata()?.permissions().mode() & 0o777);
+        }
+    }
+    ensure!(modes == [0o600; 2], "{modes:?}");
+    Ok(())
 }
 
 fn refused_changes(platform: &Platform) -> Result<()> {

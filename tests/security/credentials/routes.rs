@@ -34,6 +34,8 @@ const EXEMPT: &[&str] = &[
     "aegis post /v1/clients/{client}/secrets",
     "aegis post /v1/projects/{project}/service-accounts/{account}/secrets",
     "aegis post /v1/vm-tokens",
+    // A zone's keys, which end with their rollover. The export needs a token that can create credentials.
+    "flashdns post /v1/zones/{zone}/dnssec/export",
     // The caller is anonymous, or the operator.
     "aegis post /oauth2/device_authorization",
     "aegis post /v1/users/{user}/recover",

@@ -150,7 +150,7 @@ const EXEMPT: &[&str] = &[
     "powerdns_flush_cache powerdns_update_zone powerdns_retrieve_zone powerdns_notify_zone powerdns_rectify_zone",
     // They add a part that is limited by its resource and deleted with it.
     "set_replication change_security_rules insert_cdrom add_nic set_account_keys create_secret put_key",
-    "sign_zone import_keys roll_key powerdns_create_cryptokey powerdns_add_metadata powerdns_replace_metadata",
+    "sign_zone import_keys export_keys roll_key set_algorithm powerdns_create_cryptokey powerdns_add_metadata powerdns_replace_metadata",
     // They are limited per user or service account.
     "create_key powerdns_create_tsigkey create_api_key add_own_ssh_key",
     // They need a role above the project.

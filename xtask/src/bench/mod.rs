@@ -62,6 +62,9 @@ pub(crate) struct BenchArgs {
     /// Only zones of these numbers of records.
     #[arg(long)]
     records: Vec<usize>,
+    /// For `dns`: only the table of primary zones beside Knot, with DNSSEC and updates.
+    #[arg(long)]
+    primary_only: bool,
     /// The hearthd to measure; `HEARTH_PROFILE=dist ./hearth build` builds the default.
     #[arg(long, default_value = "target/dist/hearthd")]
     hearthd: PathBuf,
@@ -105,7 +108,7 @@ enum What {
     Aegis,
     /// Chainfire beside etcd.
     Chainfire,
-    /// FlashDNS beside NSD and Knot; --rounds, --seconds and --records count.
+    /// FlashDNS beside NSD and Knot. Needs root; --rounds, --seconds, --records and --primary-only count.
     Dns,
     /// One changed security group rule on a node with 1000 ports. Needs root; no option counts.
     Firewall,

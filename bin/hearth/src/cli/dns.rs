@@ -7,6 +7,7 @@ mod zone;
 use std::path::PathBuf;
 
 use clap::Subcommand;
+use flashdns_client::dnssec::Algorithm;
 
 pub(crate) use self::{import::*, record::*, zone::*};
 
@@ -75,6 +76,27 @@ pub(crate) enum Dns {
         /// NSEC3 salt in hexadecimal; RFC 9276 recommends none
         #[arg(long, requires = "mode")]
         salt: Option<String>,
+        /// Answer with the zone's NSEC or NSEC3 chain: much faster, but anyone can list its names or their hashes
+        #[arg(long, requires = "mode")]
+        chain: bool,
+    },
+    /// Show a signed zone's algorithm, or start an algorithm rollover
+    ///
+    /// The rollover takes about eleven days, and waits for `hearth dns ds --seen` after the eighth. Upgrade all nodes first:
+    /// earlier releases cannot serve the zone meanwhile.
+    Algorithm {
+        /// Such as example.com
+        zone: String,
+        /// rsasha256, rsasha512, ecdsap256sha256, ecdsap384sha384, ed25519, or its number
+        #[arg(value_parser = algorithm)]
+        algorithm: Option<Algorithm>,
+    },
+    /// Write a signed zone's public and private keys as BIND key files
+    ExportKeys {
+        /// Such as example.com
+        zone: String,
+        /// Where to write them; it is created if necessary
+        directory: PathBuf,
     },
     /// Show the keys of a signed zone
     Keys { zone: String },
@@ -106,6 +128,18 @@ pub(crate) enum Dns {
     },
 }
 
+fn algorithm(text: &str) -> Result<Algorithm, String> {
+    let all = || Algorithm::ALL.iter().copied();
+    all()
+        .find(|known| text.eq_ignore_ascii_case(&known.name()) || text.parse() == Ok(known.number()))
+        .ok_or_else(|| {
+            format!(
+                "use one of {}",
+                Vec::from_iter(all().map(Algorithm::name)).join(", ")
+            )
+        })
+}
+
 #[derive(Clone, Copy, clap::ValueEnum)]
 pub(crate) enum RollRole {
     /// The key-signing key, which the parent zone's DS refers to
@@ -116,7 +150,7 @@ pub(crate) enum RollRole {
 
 #[derive(Clone, Copy, clap::ValueEnum)]
 pub(crate) enum DenialChoice {
-    /// One NSEC record and NOERROR (RFC 9824); the cheapest
+    /// One NSEC record and NOERROR (RFC 9824)
     Compact,
     /// NSEC records and NXDOMAIN
     Nsec,

@@ -4,6 +4,7 @@ mod import;
 mod key;
 mod key_files;
 mod record;
+mod signing;
 mod zone;
 
 use anyhow::Result;
@@ -39,6 +40,7 @@ pub(crate) async fn run(env: &Env, command: Command) -> Result<()> {
             mode,
             iterations,
             salt,
+            chain,
         } => {
             let status = match mode {
                 None => client.dnssec_status(&zone).await?,
@@ -49,6 +51,7 @@ pub(crate) async fn run(env: &Env, command: Command) -> Result<()> {
                         DenialChoice::Nsec3 => DenialMode::Nsec3,
                     });
                     (denial.iterations, denial.salt) = (iterations.unwrap_or(0), salt.unwrap_or_default());
+                    denial.chain = chain;
                     client.set_denial(&zone, &denial).await?
                 }
             };
@@ -75,6 +78,10 @@ pub(crate) async fn run(env: &Env, command: Command) -> Result<()> {
                 "signed `{zone}`; once its KSK is ready, `hearth dns ds {zone}` prints the DS record for the parent zone"
             ));
             env.out.list(&signed.keys)
+        }
+        Command::Algorithm { zone, algorithm } => signing::algorithm(env, &client, &zone, algorithm).await,
+        Command::ExportKeys { zone, directory } => {
+            signing::export_keys(env, &client, &zone, &directory).await
         }
         Command::Keys { zone } => env.out.list(&client.signed_zone(&zone).await?.keys),
         Command::Ds { zone, seen, gone } => {
@@ -114,6 +121,7 @@ fn show_denial(env: &Env, denial: &Denial) -> Result<()> {
             ("salt", denial.salt.clone()),
         ]);
     }
+    fields.extend(denial.chain.then(|| ("chain", "yes".to_owned())));
     env.out.one(denial, &fields)
 }
 

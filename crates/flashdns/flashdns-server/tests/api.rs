@@ -65,6 +65,8 @@ const PROMOTE: &str = "POST /v1/zones/{zone}/promote";
 const CHANGES: &str = "POST /v1/zones/{zone}/changes";
 const IMPORT_KEYS: &str = "POST /v1/zones/{zone}/dnssec/keys";
 const DENIAL: &str = "PUT /v1/zones/{zone}/dnssec/denial";
+const ALGORITHM: &str = "PUT /v1/zones/{zone}/dnssec/algorithm";
+const EXPORT_KEYS: &str = "POST /v1/zones/{zone}/dnssec/export";
 const DELETE: &str = "DELETE /v1/zones/{zone}/records/{name}/{type}";
 
 /// Endpoint, zone, expected status for each caller. `p` is the project that viewer, operator and admin are
@@ -129,6 +131,8 @@ const TABLE: &[(&str, &str, [u16; 9])] = &[
     (SIGN,    "own.example.",              [401, 401, 404, 403, 403, 412, 404, 403, 412]),
     (IMPORT_KEYS, "own.example.",          [401, 401, 404, 403, 403, 412, 404, 403, 412]),
     (DENIAL,  "own.example.",              [401, 401, 404, 403, 403, 404, 404, 403, 404]),
+    (ALGORITHM, "own.example.",            [401, 401, 404, 403, 403, 404, 404, 403, 404]),
+    (EXPORT_KEYS, "own.example.",          [401, 401, 404, 403, 403, 401, 404, 403, 401]),
     (NO_ZONE, "own.example.",              [401, 401, 404, 403, 403, 204, 404, 404, 404]),
     (LIST,   "example.",                   [401, 401, 404, 404, 404, 404, 404, 404, 404]),
 ];
@@ -258,6 +262,7 @@ async fn every_caller_gets_what_the_table_says() {
                         json!({"changes": [{"action": "set", "name": name, "type": "A", "data": ["192.0.2.1"]}]}),
                     ),
                     IMPORT_KEYS => Some(json!({"keys": [{}]})),
+                    ALGORITHM => Some(json!({"algorithm": "ed25519"})),
                     DENIAL => Some(json!({"mode": "nsec"})),
                     _ => None,
                 };

@@ -119,27 +119,32 @@ pub(super) fn flood(server: &Server, questions: &Path, load: Load, length: Durat
     // Without a rate dnsperf 2.10 waits between questions over TCP.
     let said = dnsperf(server, questions, load, length, &["-Q", "10000000"])?;
     let used = server.cpu()? - before;
-    let line = |mark: &str| {
-        said.lines()
-            .find_map(|line| line.trim().strip_prefix(mark))
-            .map(str::trim)
-    };
-    let completed = line("Queries completed:").and_then(|rest| rest.split(' ').next());
-    let completed = completed.context("dnsperf says nothing of its queries")?;
     let code = if load == Load::Missing {
         "NXDOMAIN"
     } else {
         "NOERROR"
     };
+    Ok(Rate {
+        per_cpu_second: completed(&said, code)? / used.as_secs_f64(),
+        edits_per_second: 0.0,
+    })
+}
+
+/// The number of responses in dnsperf's report. All must have the response code `code`.
+pub(super) fn completed(report: &str, code: &str) -> Result<f64> {
+    let line = |mark: &str| {
+        report
+            .lines()
+            .find_map(|line| Some(line.split_once(mark)?.1.trim()))
+    };
+    let completed = line(" completed:").and_then(|rest| rest.split(' ').next());
+    let completed = completed.context("dnsperf says nothing of its queries")?;
     let codes = line("Response codes:").unwrap_or_default();
     ensure!(
         codes.starts_with(&format!("{code} {completed} (")),
         "{completed} answers, and not all are {code}: {codes}"
     );
-    Ok(Rate {
-        per_cpu_second: completed.parse::<f64>()? / used.as_secs_f64(),
-        edits_per_second: 0.0,
-    })
+    Ok(completed.parse()?)
 }
 
 fn pace(server: &Server, questions: &Path, load: Load, length: Duration) -> Result<Latency> {

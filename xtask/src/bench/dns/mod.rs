@@ -8,6 +8,7 @@
 //! zone that is asked at Knot, running VMs that move at FlashDNS, and none at NSD, which takes none.
 
 mod load;
+mod primary;
 mod servers;
 mod stored;
 
@@ -65,14 +66,19 @@ struct Figures {
     load_averages: Vec<f64>,
 }
 
-/// Checks that the programs are installed, and leaves the first core to the servers.
-fn prepare() -> Result<()> {
+fn check_programs() -> Result<()> {
     for (program, package) in PROGRAMS {
         ensure!(
             Path::new(program).is_file(),
             "{program} is missing (apt install {package})"
         );
     }
+    Ok(())
+}
+
+/// Checks that the programs are installed, and leaves the first core to the servers.
+fn prepare() -> Result<()> {
+    check_programs()?;
     let mut own = CpuSet::new();
     own.set(OTHER_CORE)?;
     sched_setaffinity(Pid::from_raw(0), &own).context("two cores are needed")?;
@@ -113,8 +119,15 @@ pub(super) fn summarize(
 }
 
 pub(super) fn run(args: &BenchArgs) -> Result<()> {
-    prepare()?;
+    check_programs()?;
     let programs = super::programs(args)?;
+    // The thread takes its namespaces with it.
+    let ended = std::thread::scope(|scope| scope.spawn(|| primary::run(args, &programs)).join());
+    ended.map_err(|_| anyhow::anyhow!("the benchmark of primary zones panicked"))??;
+    if args.primary_only {
+        return Ok(());
+    }
+    prepare()?;
     let sizes = if args.records.is_empty() {
         SIZES.to_vec()
     } else {

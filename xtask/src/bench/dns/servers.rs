@@ -69,7 +69,7 @@ pub(super) fn zone(records: usize) -> String {
 }
 
 /// Not random, and without an order that a cache would like.
-fn scattered(n: usize, among: usize) -> usize {
+pub(super) fn scattered(n: usize, among: usize) -> usize {
     n.wrapping_mul(7_919_317) % among
 }
 

@@ -205,6 +205,7 @@ pub struct Bed {
 pub struct Running {
     pub dns: SocketAddr,
     pub api: SocketAddr,
+    pub clock: flashdns_server::Clock,
     tasks: Tasks,
 }
 
@@ -363,8 +364,14 @@ impl Bed {
     pub fn start(&self, server: Server, authorizer: Option<Authorizer>) -> Running {
         let (dns, api) = (server.dns_addresses()[0], server.api_address());
         let tasks = Tasks::new();
+        let clock = server.clock();
         server.start(&tasks, authorizer);
-        Running { dns, api, tasks }
+        Running {
+            dns,
+            api,
+            clock,
+            tasks,
+        }
     }
 
     /// Publishes a running VM as PlasmaVMC does.

@@ -1,11 +1,14 @@
 //! Projects' primary zones: their life cycle, tenants' isolation, keys, transfers, and moving a signed zone in.
 
+mod batches;
 mod builtin;
 mod hosting;
 mod key_sources;
 mod keys;
 mod migration;
 mod quota;
+mod rollover;
+mod signing;
 mod tenants;
 mod unbound;
 

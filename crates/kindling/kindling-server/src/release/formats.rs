@@ -323,6 +323,17 @@ pub(super) static FORMATS: &[Format] = &[
         fix: "run `hearth project undelete`",
     },
     Format {
+        id: "dnssec-algorithm-rollover",
+        blocks: true,
+        since: Later,
+        prefixes: &["/flashdns/v1/primaries/", "/flashdns/v1/dnssec/"],
+        uses: Uses::When(|record| {
+            record["algorithm_rollover"].is_object() || record["dnssec"]["algorithm_rollover"].is_object()
+        }),
+        what: "DNS zones in an algorithm rollover",
+        fix: "finish the rollover; `hearth dns algorithm ZONE` shows its next step",
+    },
+    Format {
         id: "rotated-keys",
         blocks: true,
         since: Later,

@@ -1,0 +1,124 @@
+//! `hearth dns algorithm` and `hearth dns export-keys`.
+
+use std::path::Path;
+
+use anyhow::{Context as _, Result};
+use flashdns_client::DnsClient;
+use flashdns_client::dnssec::{Algorithm, RolloverStage};
+use hearth_service::fs::write_atomic;
+use hearth_types::ErrorKind;
+use serde::Serialize;
+
+use crate::commands::Env;
+use crate::commands::session::credentials_token;
+use crate::output::{Row, note};
+
+pub(super) async fn algorithm(
+    env: &Env,
+    client: &DnsClient,
+    zone: &str,
+    wanted: Option<Algorithm>,
+) -> Result<()> {
+    let status = match wanted {
+        Some(wanted) => client.set_algorithm(zone, wanted).await?,
+        None => client.dnssec_status(zone).await?,
+    };
+    let number = status
+        .keys
+        .first()
+        .and_then(|key| key.dnskey.split(' ').nth(2))
+        .unwrap_or_default();
+    let known = number.parse().ok().and_then(Algorithm::from_number);
+    let mut fields = vec![(
+        "algorithm",
+        known.map_or_else(|| number.to_owned(), Algorithm::name),
+    )];
+    if let Some(rollover) = &status.algorithm_rollover {
+        let stage = match rollover.stage {
+            RolloverStage::NewSignatures => "both algorithms sign; only the old keys are published",
+            RolloverStage::NewKeys => "old and new keys are published",
+            RolloverStage::OldSignatures => "both algorithms sign; only the new keys are published",
+            _ => "unknown",
+        };
+        let confirm = || format!("replace the DS in the parent zone; see `hearth dns ds {zone}`");
+        fields.extend([
+            ("changing to", rollover.algorithm.name()),
+            ("stage", stage.to_owned()),
+            (
+                "next step",
+                rollover.ready_s.map_or_else(confirm, super::timestamp),
+            ),
+        ]);
+    }
+    env.out.one(&status, &fields)
+}
+
+#[derive(Serialize)]
+struct KeyFile {
+    tag: u16,
+    file: String,
+}
+
+impl Row for KeyFile {
+    const HEADER: &'static [&'static str] = &["tag", "file"];
+
+    fn cells(&self) -> Vec<String> {
+        vec![self.tag.to_string(), self.file.clone()]
+    }
+}
+
+/// A zone's name as BIND has it in file names: an escape such as `\047` becomes `%2F`, and no path separator remains.
+fn file_stem(zone: &str) -> String {
+    let (mut stem, mut rest) = (String::new(), zone.as_bytes());
+    while let [first, tail @ ..] = rest {
+        let digits = tail.get(..3).filter(|_| *first == b'\\');
+        let escaped = digits.and_then(|digits| std::str::from_utf8(digits).ok()?.parse::<u8>().ok());
+        if first.is_ascii_alphanumeric() || b".-_".contains(first) {
+            stem.push(char::from(*first));
+        } else {
+            stem += &format!("%{:02X}", escaped.unwrap_or(*first));
+        }
+        rest = &tail[escaped.map_or(0, |_| 3)..];
+    }
+    stem
+}
+
+pub(super) async fn export_keys(env: &Env, client: &DnsClient, zone: &str, directory: &Path) -> Result<()> {
+    let exported = match client.export_keys(zone).await {
+        Err(error) if error.kind() == Some(ErrorKind::Unauthenticated) => {
+            let token = credentials_token(env, iam_client::DNS_KEYS_AUDIENCE).await?;
+            env.context
+                .flashdns_with_token(&token)
+                .await?
+                .export_keys(zone)
+                .await?
+        }
+        exported => exported?,
+    };
+    std::fs::create_dir_all(directory).with_context(|| format!("cannot create `{}`", directory.display()))?;
+    let (stem, mut written) = (file_stem(&exported.zone), Vec::new());
+    for key in &exported.keys {
+        for (ending, text, mode) in [
+            ("key", Some(&key.dnskey), 0o644),
+            ("private", key.private_key.as_ref(), 0o600),
+        ] {
+            let Some(text) = text else { continue };
+            let path = directory.join(format!("K{stem}+{:03}+{:05}.{ending}", key.algorithm, key.tag));
+            let file = path.display().to_string();
+            write_atomic(&path, text.as_bytes(), mode).with_context(|| format!("cannot write `{file}`"))?;
+            written.push(KeyFile { tag: key.tag, file });
+        }
+    }
+    note("the `.private` files are not encrypted; anyone who has them can sign for the zone");
+    env.out.list(&written)
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn a_zone_name_never_becomes_a_path() {
+        for zone in ["0/26.example.", "0\\04726.example."] {
+            assert_eq!(super::file_stem(zone), "0%2F26.example.");
+        }
+    }
+}

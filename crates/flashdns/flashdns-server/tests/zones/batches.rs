@@ -1,0 +1,133 @@
+//! Concurrent updates of one zone share transactions, and still behave as if they ran one after the other.
+
+use std::{
+    net::{SocketAddr, UdpSocket},
+    sync::Arc,
+};
+
+use base64::{Engine as _, engine::general_purpose::STANDARD};
+use flashdns_core::{DnsName, tsig};
+use hearth_service::clock::now_s;
+use serde_json::{Value, json};
+
+use super::World;
+use crate::common::{PATIENCE, dig_until};
+
+const YXDOMAIN: u8 = 6;
+
+/// Sends dynamic updates without waiting for their responses.
+pub(super) struct Updater {
+    socket: UdpSocket,
+    key: Arc<tsig::Key>,
+    zone: DnsName,
+}
+
+impl Updater {
+    pub(super) async fn new(world: &World, zone: &str) -> Self {
+        let made = world.key("p-admin", json!({"name": "updater"})).await;
+        let secret = STANDARD.decode(made.rsplit(':').next().unwrap()).unwrap();
+        let key = tsig::Key::new(
+            "updater".parse().unwrap(),
+            tsig::Algorithm::named("hmac-sha256").unwrap(),
+            &secret,
+        );
+        let socket = UdpSocket::bind("127.0.0.1:0").unwrap();
+        socket.set_read_timeout(Some(PATIENCE)).unwrap();
+        Self {
+            socket,
+            key: key.into(),
+            zone: zone.parse().unwrap(),
+        }
+    }
+
+    /// Adds an address made of `id` to a name; with `if_unused`, only if that does not exist.
+    pub(super) fn send(&self, server: SocketAddr, id: u16, label: &str, if_unused: bool) {
+        let ([high, low], name) = (id.to_be_bytes(), self.zone.child(label).unwrap());
+        let mut message = [
+            &[high, low, 5 << 3, 0, 0, 1, 0, if_unused.into(), 0, 1, 0, 0],
+            self.zone.wire(),
+            &[0, 6, 0, 1],
+        ]
+        .concat();
+        if if_unused {
+            message.extend([name.wire(), &[0, 255, 0, 254, 0, 0, 0, 0, 0, 0]].concat());
+        }
+        message.extend([name.wire(), &[0, 1, 0, 1, 0, 0, 0, 60, 0, 4, 10, 0, high, low]].concat());
+        tsig::Signer::request(self.key.clone()).sign(&mut message, now_s());
+        self.socket.send_to(&message, server).unwrap();
+    }
+
+    /// The code of the next response.
+    pub(super) fn receive(&self) -> u8 {
+        let mut reply = [0; 512];
+        self.socket.recv(&mut reply).unwrap();
+        reply[3] & 0xf
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn concurrent_updates_share_serials_and_lose_nothing() {
+    let Some(world) = World::new().await else { return };
+    let updater = Updater::new(&world, "busy.example").await;
+    world
+        .create("p-admin", json!({"name": "busy.example", "project": "p"}))
+        .await;
+    let second = world.second_server().await;
+    dig_until(second.dns, &["busy.example", "SOA", "+norecurse"], |answer| {
+        answer.answer.len() == 1
+    })
+    .await;
+    let before = world.serial("busy.example");
+    for id in 0..100 {
+        let (server, is_claim) = (
+            if id % 3 == 0 { second.dns } else { world.server.dns },
+            id % 5 == 0,
+        );
+        updater.send(server, id, if is_claim { "lock" } else { "pool" }, is_claim);
+    }
+    let mut codes = Vec::from_iter((0..100).map(|_| updater.receive()));
+    codes.sort_unstable();
+    assert_eq!(codes, [&[0; 81][..], &[YXDOMAIN; 19]].concat());
+    for (name, count) in [("pool.busy.example", 80), ("lock.busy.example", 1)] {
+        dig_until(world.server.dns, &[name, "+norecurse", "+tcp"], |answer| {
+            answer.answer.len() == count
+        })
+        .await;
+    }
+    let transactions = world.serial("busy.example") - before;
+    println!("81 changes in {transactions} transactions");
+    assert!(transactions < 81);
+
+    let history = world
+        .call(
+            "p-admin",
+            "GET /v1/zones/busy.example/history?limit=100",
+            Value::Null,
+            200,
+        )
+        .await;
+    assert_eq!(history.to_string().matches("updated by message").count(), 81);
+    let outbox = world
+        .bed
+        .store
+        .list("/flashdns/requests/v1/audit/")
+        .await
+        .unwrap();
+    let entries = Vec::from_iter(
+        outbox
+            .kvs
+            .iter()
+            .map(|kv| serde_json::from_slice::<Value>(&kv.value).unwrap()),
+    );
+    let events = entries
+        .iter()
+        .flat_map(|entry| entry["events"].as_array().unwrap());
+    assert_eq!(
+        events
+            .filter(|event| event["operation"] == "dynamic_update" && event["status"] == 200)
+            .count(),
+        81
+    );
+    second.stop().await;
+    world.server.stop().await;
+}

@@ -1,0 +1,415 @@
+//! What secondaries get of signed zones and ALIAS records, the served chain, and exported keys.
+
+use std::{
+    collections::BTreeSet,
+    net::SocketAddr,
+    process::Command,
+    time::{Duration, Instant},
+};
+
+use flashdns_core::Rtype;
+use hearth_service::clock::now_s;
+use serde_json::{Value, json};
+
+use super::{World, unbound::Unbound};
+use crate::{
+    common::{PATIENCE, dig, dig_until, installed, skip},
+    secondaries::records,
+    signed,
+};
+
+pub(super) const DAY: i64 = 86_400;
+pub(super) const ZONE: &str = "signed.example.";
+
+impl World {
+    /// Imports and signs [`ZONE`] with so many hosts, as of `ahead_s` from now, and confirms its DS. Returns that record.
+    pub(super) async fn signed_zone(&self, hosts: usize, ahead_s: i64) -> String {
+        self.server.clock.set_ahead(ahead_s - 2 * DAY);
+        self.create("p-admin", json!({"name": ZONE, "project": "p"}))
+            .await;
+        self.call(
+            "p-admin",
+            &format!("PATCH /v1/zones/{ZONE}"),
+            json!({"allow_transfer": ["127.0.0.1"]}),
+            200,
+        )
+        .await;
+        let file = format!(
+            "$TTL 300\n@ SOA ns1 admin 100 7200 900 2419200 300\n@ NS ns1\nns1 A 127.0.0.1\nwww A 192.0.2.80\n@ ALIAS www\n\
+             *.wild A 192.0.2.81\ncut NS ns1\n$GENERATE 1-{hosts} h$ A 10.0.0.1\n"
+        );
+        let (status, text) = self
+            .server
+            .import(&self.bed.pki, ZONE, self.token("p-admin"), file)
+            .await;
+        assert_eq!(status, 200, "{text}");
+        self.dnssec("POST", "", Value::Null, 201).await;
+        self.server.clock.set_ahead(ahead_s);
+        self.confirm_ds().await
+    }
+
+    pub(super) async fn dnssec(&self, method: &str, path: &str, body: Value, status: u16) -> Value {
+        self.call(
+            "p-admin",
+            &format!("{method} /v1/zones/{ZONE}/dnssec{path}"),
+            body,
+            status,
+        )
+        .await
+    }
+
+    /// Waits until `found` finds something in the zone's DNSSEC state.
+    pub(super) async fn wait_for_keys<T>(&self, found: impl Fn(&Value) -> Option<T>) -> T {
+        let deadline = Instant::now() + PATIENCE;
+        loop {
+            let status = self.dnssec("GET", "", Value::Null, 200).await;
+            if let Some(found) = found(&status) {
+                return found;
+            }
+            assert!(Instant::now() < deadline, "{status}");
+            tokio::time::sleep(Duration::from_millis(50)).await;
+        }
+    }
+
+    pub(super) async fn confirm_ds(&self) -> String {
+        let ready = |status: &Value| {
+            Some(
+                status["keys"]
+                    .as_array()?
+                    .iter()
+                    .find(|key| key["phase"] == "ready")?["tag"]
+                    .clone(),
+            )
+        };
+        let tag = self.wait_for_keys(ready).await;
+        self.dnssec("PUT", "/ds", json!({"tag": tag}), 200).await["ds"][0]
+            .as_str()
+            .unwrap()
+            .to_owned()
+    }
+}
+
+/// A secondary that, like Knot and BIND, accepts only an IXFR that fits its records exactly.
+struct StrictSecondary {
+    zone: &'static str,
+    key: String,
+    records: BTreeSet<String>,
+}
+
+impl StrictSecondary {
+    async fn new(world: &World, zone: &'static str) -> Self {
+        let key = world
+            .key("root", json!({"name": format!("xfr.{zone}"), "transfer": true}))
+            .await;
+        let records = records(world.server.dns, zone, &["-y", &key, "+time=60"])
+            .into_iter()
+            .collect();
+        Self { zone, key, records }
+    }
+
+    fn serial(&self) -> String {
+        let soa = self
+            .records
+            .iter()
+            .find(|line| line.contains(" in soa "))
+            .unwrap();
+        soa.split(' ').nth(6).unwrap().to_owned()
+    }
+
+    /// Applies an IXFR. Returns its size in bytes.
+    fn follow(&mut self, server: SocketAddr) -> usize {
+        let text = dig(
+            server,
+            &[
+                self.zone,
+                &format!("IXFR={}", self.serial()),
+                "-y",
+                &self.key,
+                "+time=60",
+            ],
+        )
+        .text;
+        let lines = text
+            .lines()
+            .filter(|line| !line.is_empty() && !line.starts_with(';') && !line.contains("TSIG"));
+        let lines = Vec::from_iter(
+            lines.map(|line| Vec::from_iter(line.split_whitespace()).join(" ").to_lowercase()),
+        );
+        assert!(
+            lines.len() == 1 || lines[1].contains(" in soa "),
+            "not incremental: {text:.2000}"
+        );
+        let mut is_adding = true;
+        for line in lines.iter().take(lines.len() - 1).skip(1) {
+            is_adding ^= line.contains(" in soa ");
+            let fits = if is_adding {
+                self.records.insert(line.clone())
+            } else {
+                self.records.remove(line)
+            };
+            assert!(fits, "{line}");
+        }
+        text.rsplit("bytes ")
+            .next()
+            .unwrap()
+            .trim_end_matches([')', '\n'])
+            .parse()
+            .unwrap()
+    }
+
+    /// Follows a server until it has a record, and all that the server's AXFR has.
+    fn follow_until(&mut self, server: SocketAddr, record: &str) {
+        let deadline = Instant::now() + PATIENCE;
+        loop {
+            self.follow(server);
+            let whole = records(server, self.zone, &["-y", &self.key, "+time=60"]);
+            if self.records.iter().any(|line| line.starts_with(record)) && self.records.iter().eq(&whole) {
+                return;
+            }
+            assert!(Instant::now() < deadline, "{record}: {:.4000}", whole.join("\n"));
+            std::thread::sleep(Duration::from_millis(50));
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn any_server_sends_a_small_ixfr_of_a_signed_zone() {
+    let Some(world) = World::new().await else { return };
+    let ds = world.signed_zone(test_env::size(500, 100_000), 0).await;
+    let mut secondary = StrictSecondary::new(&world, ZONE).await;
+    assert!(secondary.records.contains("signed.example. 300 in a 192.0.2.80"));
+    world
+        .set("p-admin", ZONE, &["new.signed.example A 192.0.2.1"], 200)
+        .await;
+    // It has never had the version that the secondary got.
+    let second = world.second_server().await;
+    dig_until(second.dns, &["new.signed.example", "+norecurse"], |answer| {
+        answer.answer.len() == 1
+    })
+    .await;
+    let bytes = secondary.follow(second.dns);
+    println!(
+        "one change among {} records: {bytes} bytes",
+        secondary.records.len()
+    );
+    assert!(bytes < 2000);
+    second.stop().await;
+
+    world
+        .set("p-admin", ZONE, &["www.signed.example A 192.0.2.2"], 200)
+        .await;
+    secondary.follow_until(world.server.dns, "signed.example. 300 in a 192.0.2.2");
+    let (yesterday, serial) = (secondary.records.clone(), format!(" {} ", secondary.serial()));
+    world.server.clock.set_ahead(DAY);
+    dig_until(world.server.dns, &[ZONE, "SOA", "+norecurse"], |answer| {
+        answer.answer.iter().any(|soa| !soa.contains(&serial))
+    })
+    .await;
+    secondary.follow_until(world.server.dns, ZONE);
+    assert!((10..yesterday.len() / 10).contains(&secondary.records.difference(&yesterday).count()));
+
+    // A secondary that is cut off at the end of this day serves the zone for 28 more.
+    let file = world
+        .server
+        .dig(&[ZONE, "AXFR", "+onesoa", "+noall", "+answer", "+time=60"])
+        .text;
+    assert_eq!(
+        signed::verify_zone(&file, world.bed.data.path(), &[ds], now_s() + 30 * 86_400),
+        Ok(())
+    );
+    world.server.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn secondaries_get_the_addresses_of_an_alias_into_another_zone() {
+    let Some(world) = World::new().await else { return };
+    world
+        .create("root", json!({"name": "shop.example", "project": "p"}))
+        .await;
+    world
+        .call(
+            "root",
+            "PATCH /v1/zones/shop.example",
+            json!({"approved": true}),
+            200,
+        )
+        .await;
+    world
+        .call("root", "POST /v1/zones/hearth.internal/dnssec", Value::Null, 201)
+        .await;
+    for (zone, other) in [
+        ("shop.example.", "hearth.internal."),
+        ("hearth.internal.", "shop.example."),
+    ] {
+        let mut secondary = StrictSecondary::new(&world, zone).await;
+        world
+            .set(
+                "root",
+                other,
+                &[
+                    &format!("lb.{other} A 192.0.2.1"),
+                    &format!("lb.{other} AAAA 2001:db8::1"),
+                ],
+                200,
+            )
+            .await;
+        world
+            .set(
+                "root",
+                zone,
+                &[
+                    &format!("{zone} ALIAS lb.{other}"),
+                    &format!("{zone} A 192.0.2.9"),
+                ],
+                200,
+            )
+            .await;
+        assert_eq!(
+            [
+                world.ask(&format!("{zone} A")),
+                world.ask(&format!("{zone} AAAA"))
+            ],
+            ["192.0.2.9", "2001:db8::1"]
+        );
+        secondary.follow_until(world.server.dns, &format!("{zone} 300 in aaaa 2001:db8::1"));
+        assert!(!secondary.records.contains(&format!("{zone} 300 in a 192.0.2.1")));
+        world
+            .set("root", other, &[&format!("lb.{other} AAAA 2001:db8::2")], 200)
+            .await;
+        // Setting the clock starts the periodic pass.
+        world
+            .server
+            .clock
+            .set_ahead(if zone == "shop.example." { DAY } else { 2 * DAY });
+        secondary.follow_until(world.server.dns, &format!("{zone} 300 in aaaa 2001:db8::2"));
+    }
+    world.server.stop().await;
+}
+
+pub(super) fn has_tools() -> bool {
+    let has = ["unbound", "dnssec-signzone"].into_iter().all(installed);
+    if !has {
+        skip("unbound or dnssec-signzone is not installed (apt install unbound bind9-utils)");
+    }
+    has
+}
+
+/// Checks one answer of each kind.
+pub(super) fn validate(unbound: &Unbound) {
+    for (label, rtype, rcode, answers) in [
+        ("", Rtype::A, 0, 1),
+        ("", Rtype::AAAA, 0, 0),
+        ("h7.", Rtype::A, 0, 1),
+        ("h7.", Rtype::MX, 0, 0),
+        ("h7x.", Rtype::A, 3, 0),
+        ("a.b.zzz.", Rtype::A, 3, 0),
+        ("x.wild.", Rtype::A, 0, 1),
+        ("y.wild.", Rtype::MX, 0, 0),
+        ("wild.", Rtype::A, 0, 0),
+        ("cut.", Rtype::DS, 0, 0),
+    ] {
+        assert_eq!(
+            unbound.ask(&format!("{label}{ZONE}"), rtype),
+            (rcode, answers, true),
+            "{label} {rtype:?}: {}",
+            unbound.log()
+        );
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_chain_is_served_only_on_request_and_validates() {
+    let Some(world) = World::new().await.filter(|_| has_tools()) else {
+        return;
+    };
+    let ds = world.signed_zone(20, 0).await;
+    let wildcard = ["x.wild.signed.example", "+norecurse", "+dnssec"];
+    for mode in ["nsec3", "nsec"] {
+        let status = world
+            .dnssec("PUT", "/denial", json!({"mode": mode, "chain": true}), 200)
+            .await;
+        assert_eq!(status["denial"]["chain"], true);
+        // Only an answer from the chain proves the expansion.
+        dig_until(world.server.dns, &wildcard, |answer| !answer.authority.is_empty()).await;
+        validate(&Unbound::start(world.bed.data.path(), ZONE, &ds, &[world.server.dns], 1).await);
+    }
+    let reveals_names = || {
+        world
+            .server
+            .dig(&["h7x.signed.example", "+norecurse", "+dnssec"])
+            .text
+            .contains("h8.signed")
+    };
+    assert!(reveals_names());
+    world.dnssec("PUT", "/denial", json!({"mode": "nsec"}), 200).await;
+    assert!(!reveals_names());
+    world
+        .call(
+            "root",
+            "PUT /v1/zones/hearth.internal/dnssec/denial",
+            json!({"mode": "nsec", "chain": true}),
+            400,
+        )
+        .await;
+    world.server.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn bind_signs_with_exported_keys() {
+    let Some(world) = World::new().await.filter(|_| has_tools()) else {
+        return;
+    };
+    for algorithm in ["rsasha256", "ecdsap384sha384", "ed25519"] {
+        let folder = tempfile::tempdir().unwrap();
+        world.signed_zone(1, -10 * DAY).await;
+        world
+            .dnssec("PUT", "/algorithm", json!({"algorithm": algorithm}), 200)
+            .await;
+        world.server.clock.set_ahead(-DAY);
+        world
+            .wait_for_keys(|status| (status["algorithm_rollover"]["stage"] == "new_keys").then_some(()))
+            .await;
+        for key in world.dnssec("POST", "/export", Value::Null, 200).await["keys"]
+            .as_array()
+            .unwrap()
+        {
+            let [algorithm, tag] = ["algorithm", "tag"].map(|field| key[field].as_u64().unwrap());
+            for (ending, field) in [("key", "dnskey"), ("private", "private_key")] {
+                let file = folder
+                    .path()
+                    .join(format!("K{ZONE}+{algorithm:03}+{tag:05}.{ending}"));
+                std::fs::write(file, key[field].as_str().unwrap()).unwrap();
+            }
+        }
+        let ours = world
+            .server
+            .dig(&[ZONE, "AXFR", "+onesoa", "+noall", "+answer", "+time=60"])
+            .text;
+        std::fs::write(folder.path().join("ours"), ours).unwrap();
+        std::fs::write(
+            folder.path().join("plain"),
+            "$TTL 60\n@ SOA ns. h. 1 1 1 1 1\n@ NS ns.\n",
+        )
+        .unwrap();
+        for (program, arguments) in [
+            ("dnssec-signzone", ["-S", "plain"]),
+            ("dnssec-verify", ["-x", "ours"]),
+        ] {
+            let output = Command::new(program)
+                .args(["-o", ZONE])
+                .args(arguments)
+                .current_dir(&folder)
+                .output()
+                .unwrap();
+            let text = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
+            assert!(
+                output.status.success() && text.matches("KSKs: 1 active").count() == 2,
+                "{algorithm}: {text}"
+            );
+        }
+        world
+            .call("p-admin", &format!("DELETE /v1/zones/{ZONE}"), Value::Null, 204)
+            .await;
+    }
+    world.server.stop().await;
+}
