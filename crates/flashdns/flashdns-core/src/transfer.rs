@@ -187,7 +187,6 @@ impl Transfer {
         query: &[u8],
     ) -> Option<(Self, Option<Changes>)> {
         let serial = snapshot.serial_at(asked.zone.wire());
-        let steps = steps.filter(|_| snapshot.copy_serial(&asked.zone).is_none());
         let node = snapshot.node(asked.zone.wire()).filter(|node| node.is_apex())?;
         let set = node.set(Rtype::SOA)?.to_owned()?;
         let soa = soa_with(&asked.zone, &set, serial)?;

@@ -3,6 +3,7 @@
 mod app;
 mod batch;
 mod builtin;
+mod catalogs;
 mod change;
 mod dnssec;
 mod files;
@@ -21,6 +22,7 @@ pub(crate) mod quota;
 mod records;
 mod secondary;
 pub(crate) mod transfer_inputs;
+mod warnings;
 mod wire;
 mod zone_ref;
 mod zone_routes;
@@ -166,6 +168,7 @@ async fn get_zone(
     let etag = etag_of(&(
         &zone.name,
         zone.copy.as_ref().map(|copy| (&copy.primaries, &copy.key)),
+        &zone.secondary,
         zone.primary.clone().map(|mut primary| {
             primary.names = 0;
             primary

@@ -2,12 +2,14 @@
 
 mod batches;
 mod builtin;
+mod catalogs;
 mod hosting;
 mod key_sources;
 mod keys;
 mod migration;
 mod quota;
 mod rollover;
+mod serving;
 mod signing;
 mod tenants;
 mod unbound;
