@@ -12,7 +12,7 @@ use crate::{
     alias::Addresses,
     answer::{Outcome, Transport, limit},
     cookie::Cookies,
-    dnssec::whole::negative_ttl,
+    dnssec::denial::negative_ttl,
     journal::Rr,
     limits::{MAX_KEPT_NEGATIVE_S, MAX_KEPT_S, MAX_UDP_REPLY},
     message::{self, Flags, Section, Writer, rcode},
