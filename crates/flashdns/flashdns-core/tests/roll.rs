@@ -237,7 +237,8 @@ fn algorithm_rollover(timing: Timing, is_combined_key: bool) -> World {
     }
     world.run(86_400);
     (world.first_new_tag, world.next_tag) = (3, 5);
-    world.keys.roll_algorithm(3, 4, world.now_s).unwrap();
+    // The look at this moment is over; the next one is the first to see it.
+    world.keys.roll_algorithm(3, 4, world.now_s + TICK_S).unwrap();
     assert_eq!(world.keys.may_roll(Role::Zsk), Err(RollError::Algorithm));
     let Err(RollError::Early { ready_s, .. }) = world.keys.ds_seen(3, world.now_s, &timing) else {
         panic!("the DS was accepted early")
