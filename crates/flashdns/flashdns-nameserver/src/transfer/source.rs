@@ -135,7 +135,9 @@ impl ServerContext {
     /// Whether some client may be allowed to transfer a primary zone, or (`None`) a built-in one.
     pub fn may_be_transferred(&self, zone: Option<&PrimaryZone>) -> bool {
         let has_list = |zone: &PrimaryZone| {
-            !zone.options().allow_transfer.is_empty() || !zone.options().transfer_keys.is_empty()
+            !zone.options().allow_transfer.is_empty()
+                || !zone.options().transfer_keys.is_empty()
+                || self.primaries.load().catalogs_of(zone).next().is_some()
         };
         let covers = |key: &KnownKey| match zone {
             Some(zone) => key_covers(key, Some(zone.head.project), &zone.reference()),

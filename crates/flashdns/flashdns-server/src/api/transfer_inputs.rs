@@ -12,7 +12,7 @@ use flashdns_nameserver::{
     context::ServerContext,
     store::{
         inputs::{self, Targets, TreeId},
-        primary::{Head, PrimaryZone},
+        primary::{Head, PrimaryZone, PrimaryZones},
     },
 };
 use hearth_service::{
@@ -86,7 +86,7 @@ fn merge(tree: &Snapshot, mut targets: Targets, found: &[Lookup]) -> Targets {
 impl Updater {
     async fn watch(self: Arc<Self>, mut changes: watch::Receiver<u32>) {
         let (mut clock, mut next_pass) = (self.app.clock.moves(), Instant::now() + PERIOD);
-        let (mut seen, mut keys) = (Arc::default(), self.app.keys.load_full());
+        let (mut seen, mut keys) = (Arc::<PrimaryZones>::default(), self.app.keys.load_full());
         let (mut running, (done, mut ended)) = (HashSet::new(), mpsc::channel(MAX_LOOKUPS));
         changes.mark_changed();
         loop {
@@ -97,9 +97,9 @@ impl Updater {
                 _ = clock.changed() => scope = Scope::All,
                 () = tokio::time::sleep_until(next_pass) => (scope, next_pass) = (Scope::All, Instant::now() + PERIOD),
             }
-            // A new key may make any zone transferable.
+            // A new key or catalog may make any zone transferable.
             let old_keys = std::mem::replace(&mut keys, self.app.keys.load_full());
-            if scope == Scope::All || !Arc::ptr_eq(&old_keys, &keys) {
+            if scope == Scope::All || !Arc::ptr_eq(&old_keys, &keys) || self.has_new_catalog(&seen) {
                 seen = Arc::default();
             }
             let mut trees = TreeId::changed(&self.shared, &mut seen, Snapshot::uses_inputs);
@@ -127,6 +127,16 @@ impl Updater {
             }
             tokio::time::sleep(GATHER).await;
         }
+    }
+
+    fn has_new_catalog(&self, seen: &PrimaryZones) -> bool {
+        let is_catalog = |zone: Option<&Arc<PrimaryZone>>| zone.is_some_and(|zone| zone.is_catalog());
+        self.app
+            .primaries
+            .load()
+            .changes_since(seen)
+            .into_iter()
+            .any(|(old, new)| is_catalog(new) && !is_catalog(old))
     }
 
     fn zone(&self, id: &TreeId) -> Option<Arc<PrimaryZone>> {

@@ -1,5 +1,6 @@
 //! Projects' primary zones: their life cycle, tenants' isolation, keys, transfers, and moving a signed zone in.
 
+mod batches;
 mod builtin;
 mod catalogs;
 mod hosting;
@@ -7,7 +8,9 @@ mod key_sources;
 mod keys;
 mod migration;
 mod quota;
+mod rollover;
 mod serving;
+mod signing;
 mod tenants;
 mod unbound;
 
