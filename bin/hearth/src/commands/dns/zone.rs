@@ -48,7 +48,7 @@ impl Row for ZoneDetails {
             }
         });
         vec![
-            self.name.clone(),
+            flashdns_core::typed::readable(&self.name),
             kind(self).to_owned(),
             self.project.as_ref().map(ToString::to_string).unwrap_or_default(),
             self.serial.to_string(),
@@ -70,6 +70,8 @@ fn show(env: &Env, zone: &ZoneDetails) -> Result<()> {
     if let Some(primary) = &zone.primary {
         fields.extend([
             ("names", primary.names.to_string()),
+            ("update keys", primary.update_keys.join(", ")),
+            ("allow update", primary.allow_update.join(", ")),
             ("allow transfer", primary.allow_transfer.join(", ")),
             ("transfer keys", primary.transfer_keys.join(", ")),
             ("notify", primary.notify.join(", ")),
@@ -141,6 +143,7 @@ fn update(options: ZoneOptions) -> ZoneUpdate {
         }
     });
     update.member_of = options.member_of;
+    (update.update_keys, update.allow_update) = (list(options.update_keys), list(options.allow_update));
     update.serial = options.serial;
     update
 }

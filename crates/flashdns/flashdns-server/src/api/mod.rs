@@ -22,6 +22,7 @@ pub(crate) mod quota;
 mod records;
 mod secondary;
 pub(crate) mod transfer_inputs;
+mod update_access;
 mod warnings;
 mod wire;
 mod zone_ref;

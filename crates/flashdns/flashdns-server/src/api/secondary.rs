@@ -133,9 +133,11 @@ impl App {
             || update.serial.is_some()
             || update.producer.is_some()
             || update.member_of.is_some()
+            || update.update_keys.is_some()
+            || update.allow_update.is_some()
         {
             return Err(invalid(
-                "`visibility`, `approved`, `serial`, `producer` and `member_of` apply only to primary zones",
+                "`visibility`, `approved`, `serial`, `producer`, `member_of` and the options for updates apply only to primary zones",
             ));
         }
         let mut new = old.clone();
