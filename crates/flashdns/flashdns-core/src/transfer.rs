@@ -216,6 +216,12 @@ impl Transfer {
         Some((transfer, changes))
     }
 
+    /// Whether its messages may need new signatures.
+    #[must_use]
+    pub fn signs(&self) -> bool {
+        self.stream.is_some() && self.snapshot.has_signing_keys()
+    }
+
     /// How it goes.
     #[must_use]
     pub fn kind(&self) -> Kind {

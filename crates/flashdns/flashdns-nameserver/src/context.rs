@@ -66,6 +66,8 @@ pub struct ServerContext {
     pub transfers: Semaphore,
     /// The same for primary zones, whose owners choose the clients. Slow ones must not hold up the cluster's zones.
     pub primary_transfers: Semaphore,
+    /// Limits the transfers that sign at once.
+    pub signing_transfers: Semaphore,
     /// The clock for DNSSEC signatures.
     pub clock: Clock,
     /// The dnstap sink, if configured.

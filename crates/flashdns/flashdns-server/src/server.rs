@@ -31,7 +31,7 @@ use flashdns_nameserver::{
     transfer::{
         local_address::LocalAddresses,
         notify::{self, ZoneId},
-        outbound::MAX_TRANSFERS,
+        outbound::{MAX_SIGNING, MAX_TRANSFERS},
         secondary,
     },
     update_queue,
@@ -237,6 +237,7 @@ impl Server {
             journal: state.journal(),
             transfer_networks,
             transfers: Semaphore::new(MAX_TRANSFERS),
+            signing_transfers: Semaphore::new(MAX_SIGNING),
             primary_transfers: Semaphore::new(MAX_TRANSFERS),
             clock: Clock::default(),
         });

@@ -75,6 +75,19 @@ impl Keys {
         Ok(())
     }
 
+    /// Ends an algorithm rollover whose new keys were never published, and removes them.
+    ///
+    /// # Errors
+    /// [`RollError::Algorithm`] when it is further on.
+    pub fn cancel_algorithm(&mut self) -> Result<(), RollError> {
+        let rollover = self
+            .algorithm
+            .take_if(|rollover| rollover.stage == Stage::NewSignatures)
+            .ok_or(RollError::Algorithm)?;
+        self.keys.retain(|key| !rollover.is_new(key));
+        Ok(())
+    }
+
     /// Whether a key is in the DNSKEY set. Each KSK that is signs that set.
     #[must_use]
     pub fn is_published(&self, key: &Key) -> bool {

@@ -7,7 +7,7 @@ use std::{
 
 use crate::{
     catalog::Host,
-    dnssec::{BEHIND_S, PERIOD_S},
+    dnssec::{BEHIND_S, PERIOD_S, presigned::next_closer},
     limits::MAX_CNAME_CHAIN,
     name::DnsName,
     node::Node,
@@ -93,16 +93,41 @@ impl Snapshot {
         [Rtype::A, Rtype::AAAA].into_iter().filter_map(expand).collect()
     }
 
-    /// The names outside the tree that its ALIAS records lead to.
+    /// The names outside the tree that its ALIAS records lead to. The subtrees below an apex, which may be different tenants',
+    /// take turns, so that none can push the others beyond [`MAX_TARGETS`].
     #[must_use]
-    pub fn external_targets(&self) -> BTreeSet<DnsName> {
-        let nodes = self.aliases.iter().filter_map(|name| self.node(name.wire()));
-        let targets = nodes.flat_map(|node| [Rtype::A, Rtype::AAAA].map(|rtype| self.target(node, rtype)));
-        let external = |target| match target {
-            Some((Target::External(name), _)) => Some(name),
-            _ => None,
-        };
-        targets.filter_map(external).collect()
+    pub fn external_targets(&self) -> Vec<DnsName> {
+        let mut by_subtree: BTreeMap<&[u8], BTreeSet<DnsName>> = BTreeMap::new();
+        for node in self.aliases.iter().filter_map(|name| self.node(name.wire())) {
+            for rtype in [Rtype::A, Rtype::AAAA] {
+                if let Some((Target::External(target), _)) = self.target(node, rtype) {
+                    let apex = self.walk(node.name()).zone.map_or(0, |(_, start)| start);
+                    let subtree = if apex == 0 {
+                        &[]
+                    } else {
+                        next_closer(node.name(), apex)
+                    };
+                    by_subtree.entry(subtree).or_default().insert(target);
+                }
+            }
+        }
+        let mut ranked = Vec::from_iter(
+            by_subtree
+                .into_values()
+                .flat_map(|targets| targets.into_iter().enumerate()),
+        );
+        ranked.sort_by_key(|(rank, _)| *rank);
+        let mut seen = BTreeSet::new();
+        ranked
+            .into_iter()
+            .map(|(_, target)| target)
+            .filter(|target| seen.insert(target.clone()))
+            .collect()
+    }
+
+    /// The names that have an ALIAS.
+    pub fn aliases(&self) -> impl Iterator<Item = &DnsName> {
+        self.aliases.iter()
     }
 
     /// Whether the inputs matter, or have addresses left over.
@@ -135,11 +160,10 @@ impl Snapshot {
     #[must_use]
     pub fn has_new_targets(&self) -> bool {
         self.inputs().is_some_and(|inputs| {
-            inputs.targets.len() < MAX_TARGETS
-                && self
-                    .external_targets()
-                    .iter()
-                    .any(|name| !inputs.targets.contains_key(name))
+            self.external_targets()
+                .iter()
+                .take(MAX_TARGETS)
+                .any(|name| !inputs.targets.contains_key(name))
         })
     }
 }

@@ -29,6 +29,20 @@ use crate::{
     tree::Snapshot,
 };
 
+/// What a name takes in the chain and among the pending names, beside the copies of the name itself.
+const INDEX_BYTES_PER_NAME: usize = 128;
+
+/// How far [`Snapshot::sign_ahead`] has come.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Progress {
+    /// Names that are not signed yet.
+    pub left: usize,
+    /// The memory that is held, roughly.
+    pub bytes: usize,
+    /// It has stopped for lack of memory.
+    pub is_full: bool,
+}
+
 /// The signed zones of a tree, as far as they are rendered.
 pub(crate) type Slot = Arc<ArcSwap<Vec<Rendered>>>;
 
@@ -131,6 +145,19 @@ impl Rendered {
         names
     }
 
+    fn sign_pending(&mut self, should_pause: &dyn Fn() -> bool) {
+        // Every denial needs the SOA's signature.
+        let mut apex = self.pending.remove(&self.apex);
+        while let Some(name) = apex.take().or_else(|| self.pending.remove_min()) {
+            let row = self.row(&name);
+            self.has_gaps |= row.is_err();
+            self.kept.put(&name, &row.unwrap_or_default());
+            if name != self.apex && should_pause() {
+                break;
+            }
+        }
+    }
+
     pub(crate) fn has_keys_of(&self, zone: &Zone) -> bool {
         self.policy
             .as_ref()
@@ -185,26 +212,36 @@ impl Snapshot {
         self.rendered.is_some()
     }
 
-    /// Signs the names that have changed, until `should_pause`, and keeps the signatures for queries and transfers of all
-    /// versions of this tree. Returns the number of names that are left.
-    pub fn sign_ahead(&self, should_pause: &dyn Fn() -> bool) -> usize {
-        let Some(slot) = &self.rendered else { return 0 };
+    /// Signs the names that have changed, until `should_pause` or until that takes about `max_bytes` of memory. The signatures are
+    /// kept for queries and transfers of all versions of this tree.
+    pub fn sign_ahead(&self, max_bytes: usize, should_pause: &dyn Fn() -> bool) -> Progress {
+        let Some(slot) = &self.rendered else {
+            return Progress::default();
+        };
+        let pending: usize = slot.load().iter().map(|zone| zone.pending.len()).sum();
+        let index_bytes = 3 * self.bytes() + INDEX_BYTES_PER_NAME * self.names().max(pending);
+        if index_bytes > max_bytes {
+            slot.store(Arc::default());
+            return Progress {
+                left: self.names(),
+                bytes: 0,
+                is_full: true,
+            };
+        }
         let usable = self.signing.values().filter(|zone| zone.is_able(zone.made_s));
         let mut zones: Vec<Rendered> = usable.map(|zone| Rendered::of(self, zone.apex())).collect();
-        for zone in &mut zones {
-            // Every denial needs the SOA's signature.
-            let mut apex = zone.pending.remove(&zone.apex);
-            while let Some(name) = apex.take().or_else(|| zone.pending.remove_min()) {
-                let row = zone.row(&name);
-                zone.has_gaps |= row.is_err();
-                zone.kept.put(&name, &row.unwrap_or_default());
-                if name != zone.apex && should_pause() {
-                    break;
-                }
-            }
+        let size =
+            |zones: &[Rendered]| index_bytes + zones.iter().map(|zone| zone.kept.bytes()).sum::<usize>();
+        let is_full = size(&zones) > max_bytes;
+        if !is_full {
+            zones.iter_mut().for_each(|zone| zone.sign_pending(should_pause));
         }
-        let left = zones.iter().map(|zone| zone.pending.len()).sum();
+        let progress = Progress {
+            left: zones.iter().map(|zone| zone.pending.len()).sum(),
+            bytes: size(&zones),
+            is_full,
+        };
         slot.store(Arc::new(zones));
-        left
+        progress
     }
 }

@@ -29,8 +29,10 @@ pub(crate) struct Stream {
 struct Difference {
     old: Rendered,
     names: BTreeSet<DnsName>,
-    /// The new SOA and the added records. They follow all removed ones.
+    /// The new SOA and the records added at old names. They follow all removed ones.
     added: Option<Vec<Rr>>,
+    /// The names that the old version lacks. They are signed last, while messages go out.
+    new_names: Vec<DnsName>,
 }
 
 /// Whether a zone differs from its rendering, now or before `steps`.
@@ -99,6 +101,7 @@ impl Stream {
                 old,
                 names,
                 added: Some(vec![soa.clone()]),
+                new_names: Vec::new(),
             }),
             ..Self::whole(zone.clone())
         })
@@ -109,6 +112,10 @@ impl Difference {
     /// Returns the removed records of a name, and notes the added ones.
     fn compare(&mut self, new: &Rendered, name: &DnsName) -> Result<Vec<Rr>, Unsignable> {
         let mut removed = BTreeSet::from_iter(self.old.records(name)?);
+        if removed.is_empty() {
+            self.new_names.push(name.clone());
+            return Ok(Vec::new());
+        }
         let added = new.records(name)?.into_iter().filter(|rr| !removed.remove(rr));
         self.added.get_or_insert_default().extend(added);
         Ok(Vec::from_iter(removed))
@@ -122,7 +129,11 @@ impl Iterator for Stream {
         if let Some(difference) = &mut self.difference {
             return match difference.names.pop_first() {
                 Some(name) => Some(difference.compare(&self.zone, &name)),
-                None => difference.added.take().map(Ok),
+                None => difference
+                    .added
+                    .take()
+                    .map(Ok)
+                    .or_else(|| Some(self.zone.records(&difference.new_names.pop()?))),
             };
         }
         loop {

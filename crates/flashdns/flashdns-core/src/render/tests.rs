@@ -142,7 +142,7 @@ proptest! {
             let tree = catalog.snapshot(serial);
             // The signer may be current, part of the way, or versions behind.
             if event % 2 == 0 {
-                tree.sign_ahead(&|| event == 2);
+                tree.sign_ahead(usize::MAX, &|| event == 2);
             }
             let wanted = from_scratch(&tree);
             prop_assert_eq!(&whole(&tree), &wanted);
@@ -190,7 +190,7 @@ fn queries_sign_only_what_the_signer_has_not_reached() {
             catalog.set_records(&name(&owner), sets("60 A 192.0.2.1"));
         }
         catalog.set_records(&name("cut.z"), sets("60 NS ns."));
-        assert_eq!(catalog.snapshot(1).sign_ahead(&|| false), 0);
+        assert_eq!(catalog.snapshot(1).sign_ahead(usize::MAX, &|| false).left, 0);
         signer.take();
         for owner in ["h7.z", "z", "missing.z", "a.w.z", "w.z", "a.cut.z"] {
             query(&catalog.snapshot(1), owner, MADE_S);
@@ -209,7 +209,7 @@ fn queries_sign_only_what_the_signer_has_not_reached() {
             query(&catalog.snapshot(2), owner, now_s);
             assert_eq!(signer.take()[0] > 0, is_online, "{owner}");
         }
-        catalog.snapshot(2).sign_ahead(&|| false);
+        catalog.snapshot(2).sign_ahead(usize::MAX, &|| false);
         assert!(signer.take()[1] < 10);
     }
 }
@@ -235,4 +235,29 @@ fn signatures_outlast_the_expire_time_and_are_renewed_in_shares() {
         assert!((1..100).contains(&now.difference(&before).count()));
         before = now;
     }
+}
+
+#[test]
+fn a_zone_beyond_its_memory_is_signed_on_demand() {
+    let mut catalog = zone(Some(Denial::Nsec), Arc::default());
+    (0..300).for_each(|n| catalog.set_records(&name(&format!("h{n}.z")), sets("60 A 192.0.2.1")));
+    let tree = catalog.snapshot(1);
+    let max_bytes = tree.sign_ahead(usize::MAX, &|| true).bytes + 5000;
+    let full = (0..300)
+        .map(|_| tree.sign_ahead(max_bytes, &|| true))
+        .find(|progress| progress.is_full)
+        .unwrap();
+    assert!(full.left > 200 && full.bytes < max_bytes + 5000, "{full:?}");
+    assert_eq!(whole(&tree), from_scratch(&tree));
+    assert_eq!(tree.sign_ahead(1000, &|| true).bytes, 0);
+    query(&tree, "missing.z", MADE_S);
+}
+
+#[test]
+fn one_tenants_alias_targets_do_not_displace_anothers() {
+    let mut catalog = zone(None, Arc::default());
+    (0..300)
+        .for_each(|n| catalog.set_records(&name(&format!("h{n}.a.z")), sets(&format!("60 ALIAS a.n{n}."))));
+    catalog.set_records(&name("www.b.z"), sets("60 ALIAS sorts-last."));
+    assert!(catalog.snapshot(1).external_targets()[..MAX_TARGETS].contains(&name("sorts-last")));
 }

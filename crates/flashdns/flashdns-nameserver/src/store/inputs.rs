@@ -10,7 +10,7 @@ use flashdns_core::{
 };
 use serde::{Deserialize, Serialize};
 
-use super::primary::{Head, PrimaryZones};
+use super::primary::{Head, PrimaryZone, PrimaryZones};
 use crate::context::ServerContext;
 
 pub const KEY: &str = "/flashdns/v1/transfer-inputs";
@@ -18,6 +18,9 @@ pub const KEY: &str = "/flashdns/v1/transfer-inputs";
 pub const ALIAS_TARGETS: &str = "alias-targets";
 /// The kind of zone metadata that makes queries get the NSEC or NSEC3 chain.
 const CHAIN: &str = "nsec-chain";
+
+/// The kind of zone metadata that has the last serial which a release with deterministic signatures has set.
+const RENDERED_SERIAL: &str = "rendered-serial";
 
 pub type Targets = BTreeMap<DnsName, Vec<IpAddr>>;
 
@@ -29,6 +32,11 @@ pub enum TreeId {
 }
 
 impl TreeId {
+    pub fn zone(&self, shared: &ServerContext) -> Option<Arc<PrimaryZone>> {
+        let Self::Primary(id) = self else { return None };
+        shared.primaries.load().by_id.get(id).cloned()
+    }
+
     pub fn load(&self, shared: &ServerContext) -> Option<Snapshot> {
         Some(match self {
             Self::BuiltIn => Snapshot::clone(&shared.published.load()),
@@ -36,23 +44,32 @@ impl TreeId {
         })
     }
 
-    /// The wanted trees that may have changed since `seen`, which becomes current.
+    /// The trees that are or were wanted, and may have changed since `seen`, which becomes current.
     pub fn changed(
         shared: &ServerContext,
         seen: &mut Arc<PrimaryZones>,
         is_wanted: fn(&Snapshot) -> bool,
     ) -> Vec<Self> {
         let old = std::mem::replace(seen, shared.primaries.load_full());
-        let zones = seen
-            .changes_since(&old)
-            .filter_map(|(_, new)| new)
-            .filter(|zone| is_wanted(zone.tree()));
+        let changes = seen.changes_since(&old).into_iter();
+        let zones =
+            changes.filter_map(|(old, new)| old.into_iter().chain(new).find(|zone| is_wanted(zone.tree())));
         let built_in = is_wanted(&shared.published.load()).then_some(Self::BuiltIn);
         zones
             .map(|zone| Self::Primary(zone.id.clone()))
             .chain(built_in)
             .collect()
     }
+}
+
+/// [`Snapshot::has_new_targets`], which follows every ALIAS, off the async workers.
+#[hearth_service::boxed]
+pub async fn has_new_targets(tree: Snapshot) -> bool {
+    let has_aliases = tree.aliases().next().is_some();
+    has_aliases
+        && tokio::task::spawn_blocking(move || tree.has_new_targets())
+            .await
+            .unwrap_or(false)
 }
 
 #[derive(Serialize, Deserialize)]
@@ -116,6 +133,18 @@ impl Head {
 
     pub fn set_targets(&mut self, targets: &Targets) {
         self.set_metadata(ALIAS_TARGETS, lines(targets));
+    }
+
+    /// False if an earlier release made this version. Its secondaries have other signatures, and no ALIAS addresses.
+    pub(crate) fn is_rendered(&self) -> bool {
+        self.options
+            .metadata
+            .get(RENDERED_SERIAL)
+            .is_some_and(|values| *values == [self.serial.to_string()])
+    }
+
+    pub(crate) fn mark_rendered(&mut self) {
+        self.set_metadata(RENDERED_SERIAL, vec![self.serial.to_string()]);
     }
 
     pub fn serves_chain(&self) -> bool {

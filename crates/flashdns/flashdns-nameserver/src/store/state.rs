@@ -525,6 +525,8 @@ impl State {
             self.jumped = true;
             (Ok(()), mod_revision)
         } else if *key == *inputs::KEY.as_bytes() {
+            // Until now, secondaries may have got their signatures from an earlier release.
+            self.jumped |= self.entries.get(key).is_none();
             self.catalog.set_inputs(inputs::parse(value));
             (Ok(()), mod_revision)
         } else if *key == *cookies::KEY.as_bytes() {

@@ -19,12 +19,14 @@ use super::source;
 use crate::{
     context::ServerContext,
     metrics::TransferLabels,
-    store::keys::KnownKey,
+    store::{inputs, keys::KnownKey},
     tsig::{self, TsigCheck},
 };
 
 /// Transfers that run at once; further ones wait for a place as long as their connection lives.
 pub const MAX_TRANSFERS: usize = 8;
+/// Cores that transfers sign on. They take turns message by message.
+pub const MAX_SIGNING: usize = 2;
 /// A client that does not take a message for this long is dropped.
 const WRITE_DEADLINE: Duration = Duration::from_secs(30);
 /// Less than the five seconds that Knot waits for a message.
@@ -56,9 +58,15 @@ async fn find_current(
     let deadline = Instant::now() + INPUTS_DEADLINE;
     loop {
         let (tree, steps) = source::find(shared, asked, key, client)?;
-        if Instant::now() >= deadline
-            || !(tree.has_new_targets() || tree.is_resigning_due(shared.clock.now_s()))
-        {
+        let (is_late, is_unresolved) = (
+            Instant::now() >= deadline,
+            inputs::has_new_targets(tree.clone()).await,
+        );
+        // The secondary keeps its addresses until the lookup ends. In a built-in zone, one tenant would hold up all.
+        if is_late && is_unresolved && asked.from.is_some() && !shared.zones.has_apex(&asked.zone) {
+            return Err(SERVFAIL);
+        }
+        if is_late || !(is_unresolved || tree.is_resigning_due(shared.clock.now_s())) {
             return Ok((tree, steps));
         }
         tokio::time::sleep(INPUTS_DEADLINE / 30).await;
@@ -157,12 +165,18 @@ pub(crate) async fn serve(
     let room = key.as_ref().map_or(0, |key| key.key.room());
     loop {
         // A message may take hundreds of signatures, and the async workers answer TCP queries.
+        let turn = if transfer.signs() {
+            Some(shared.signing_transfers.acquire().await)
+        } else {
+            None
+        };
         let next = spawn_blocking(move || {
             let is_written = transfer.next(&mut changes, MAX_TCP_REPLY - room, &mut message);
             (is_written.then_some((transfer, changes)), message)
         });
         let rest;
         (rest, message) = next.await?;
+        drop(turn);
         let Some(rest) = rest else {
             return Ok(outcome(&message));
         };

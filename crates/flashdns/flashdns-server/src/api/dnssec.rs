@@ -376,6 +376,17 @@ impl App {
         if before.algorithm() == number {
             return self.shown(&zone, &before);
         }
+        if before.has_algorithm(number) {
+            let cancel = |stored: &mut StoredZone| {
+                let mut keys = stored.keys();
+                keys.cancel_algorithm().map_err(refused)?;
+                stored.set(&keys);
+                Ok(())
+            };
+            return self
+                .change_keys(ctx, &zone, "algorithm rollover cancelled", &cancel)
+                .await;
+        }
         before.keys().may_roll_algorithm().map_err(refused)?;
         let (app, name, mut after) = (self.clone(), zone.name().clone(), before.clone());
         // An RSA key takes up to a second to generate.

@@ -1,7 +1,12 @@
 //! Keeps the inputs of transfers current: the signing time once a day, and the addresses of external ALIAS targets once a minute.
 //! Every server does this. A change is a guarded write that raises the serial, so that secondaries follow.
 
-use std::{collections::HashSet, net::IpAddr, sync::Arc, time::Duration};
+use std::{
+    collections::{HashMap, HashSet},
+    net::IpAddr,
+    sync::Arc,
+    time::Duration,
+};
 
 use chainfire_client::{Compare, Op, Txn};
 use flashdns_core::{
@@ -15,6 +20,7 @@ use flashdns_nameserver::{
         primary::{Head, PrimaryZone, PrimaryZones},
     },
 };
+use futures::StreamExt as _;
 use hearth_service::{
     SyncArc,
     error::ApiError,
@@ -32,6 +38,9 @@ const GATHER: Duration = Duration::from_millis(20);
 const RETRY: Duration = Duration::from_secs(5);
 /// Targets that are looked up at once, for each [`Scope`].
 const MAX_LOOKUPS: usize = 32;
+const MAX_LOOKUPS_PER_TREE: usize = 4;
+/// Addresses of all targets of a tree. They take about as much as a zone's other metadata may.
+const MAX_STORED_ADDRESSES: usize = 1024;
 
 /// Which targets of a tree a job resolves. New ones do not wait for the periodic lookups.
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
@@ -40,8 +49,8 @@ enum Scope {
     All,
 }
 
-/// A target with its IPv4 and IPv6 addresses; `None`: that lookup failed.
-type Lookup = (DnsName, [Option<Vec<IpAddr>>; 2]);
+/// Targets with their IPv4 and IPv6 addresses; `None`: that lookup failed.
+type Lookups = HashMap<DnsName, [Option<Vec<IpAddr>>; 2]>;
 
 struct Updater {
     app: App,
@@ -65,22 +74,23 @@ pub(crate) async fn run(
 }
 
 /// The wanted targets with their new addresses. After a failed lookup, a target keeps those that it had.
-fn merge(tree: &Snapshot, mut targets: Targets, found: &[Lookup]) -> Targets {
-    for (name, families) in found {
-        let addresses = targets.entry(name.clone()).or_default();
-        for (is_ipv4, new) in [true, false].into_iter().zip(families) {
-            if let Some(new) = new {
-                addresses.retain(|address| address.is_ipv4() != is_ipv4);
-                addresses.extend(new.iter().take(MAX_ADDRESSES));
-            }
-        }
-        addresses.sort_unstable();
-    }
-    tree.external_targets()
-        .iter()
-        .filter_map(|name| targets.remove_entry(name))
-        .take(MAX_TARGETS)
-        .collect()
+fn merge(tree: &Snapshot, mut targets: Targets, found: &Lookups) -> Targets {
+    let mut wanted = tree.external_targets();
+    wanted.truncate(MAX_TARGETS);
+    let per_family = MAX_ADDRESSES.min(MAX_STORED_ADDRESSES / 2 / wanted.len().max(1));
+    let entry = |name: DnsName| {
+        let (old, new) = (targets.remove(&name), found.get(&name));
+        let family = |at: usize| {
+            let addresses = new.and_then(|families| families[at].as_ref()).or(old.as_ref());
+            addresses
+                .into_iter()
+                .flatten()
+                .filter(move |address| usize::from(address.is_ipv6()) == at)
+                .take(per_family)
+        };
+        (old.is_some() || new.is_some()).then(|| (name, family(0).chain(family(1)).copied().collect()))
+    };
+    wanted.into_iter().filter_map(entry).collect()
 }
 
 impl Updater {
@@ -117,7 +127,7 @@ impl Updater {
                         "cannot renew the signatures for secondaries; will retry"
                     );
                 }
-                if self.needs_lookups(&id, scope) && running.insert((id.clone(), scope)) {
+                if self.needs_lookups(&id, scope).await && running.insert((id.clone(), scope)) {
                     self.app.tasks.spawn(
                         "alias-targets",
                         Kind::Background,
@@ -139,11 +149,6 @@ impl Updater {
             .any(|(old, new)| is_catalog(new) && !is_catalog(old))
     }
 
-    fn zone(&self, id: &TreeId) -> Option<Arc<PrimaryZone>> {
-        let TreeId::Primary(id) = id else { return None };
-        self.app.primaries.load().by_id.get(id).cloned()
-    }
-
     async fn renew_signatures(&self, id: &TreeId, scope: Scope) -> Result<(), ApiError> {
         let now_s = self.app.clock.now_s();
         // The time goes back only in the periodic pass, or servers whose clocks differ would take turns without a pause.
@@ -161,15 +166,17 @@ impl Updater {
         .await
     }
 
-    fn needs_lookups(&self, id: &TreeId, scope: Scope) -> bool {
-        let has_targets = |tree: Snapshot| {
-            tree.has_new_targets()
-                || (scope == Scope::All && tree.inputs().is_some_and(|inputs| !inputs.targets.is_empty()))
+    async fn needs_lookups(&self, id: &TreeId, scope: Scope) -> bool {
+        let Some(tree) = id.load(&self.shared) else {
+            return false;
         };
-        let zone = self.zone(id);
-        id.load(&self.shared).is_some_and(has_targets)
+        let is_refresh =
+            scope == Scope::All && tree.inputs().is_some_and(|inputs| !inputs.targets.is_empty());
+        let zone = id.zone(&self.shared);
+        let is_used = (is_refresh || tree.aliases().next().is_some())
             && (zone.as_ref().is_some_and(|zone| zone.head.serves_chain())
-                || self.shared.may_be_transferred(zone.as_deref()))
+                || self.shared.may_be_transferred(zone.as_deref()));
+        is_used && (is_refresh || inputs::has_new_targets(tree).await)
     }
 
     async fn job(
@@ -199,19 +206,24 @@ impl Updater {
         }
     }
 
-    async fn look_up(&self, id: &TreeId, scope: Scope) -> Option<Vec<Lookup>> {
+    async fn look_up(&self, id: &TreeId, scope: Scope) -> Option<Lookups> {
         let tree = id.load(&self.shared)?;
         // A private zone's secondaries get what its owner's guests would.
-        let guest = self.zone(id).filter(|zone| zone.is_private()).map(|zone| Guest {
-            zone: zone.served.owner.clone(),
-            network: 0,
-        });
-        let (known, mut names, mut found) = (&tree.inputs()?.targets, tree.external_targets(), Vec::new());
-        if let Some(first) = names.iter().nth(MAX_TARGETS) {
+        let guest = id
+            .zone(&self.shared)
+            .filter(|zone| zone.is_private())
+            .map(|zone| Guest {
+                zone: zone.served.owner.clone(),
+                network: 0,
+            });
+        let (known, mut names) = (&tree.inputs()?.targets, tree.external_targets());
+        if let Some(first) = names.get(MAX_TARGETS) {
             tracing::warn!(?id, %first, "more than {MAX_TARGETS} external ALIAS targets; secondaries get no addresses for the rest");
         }
+        names.truncate(MAX_TARGETS);
         names.retain(|name| scope == Scope::All || !known.contains_key(name));
-        for name in names.into_iter().take(MAX_TARGETS) {
+        let guest = &guest;
+        let look_up = move |name: DnsName| async move {
             let _turn = self.lookups[scope as usize].acquire().await;
             let resolve = |rtype| {
                 self.shared
@@ -222,9 +234,15 @@ impl Updater {
             if v4.is_none() || v6.is_none() {
                 tracing::warn!(target_name = %name, "cannot resolve an ALIAS target; secondaries keep its last addresses");
             }
-            found.push((name, [v4, v6]));
-        }
-        Some(found)
+            (name, [v4, v6])
+        };
+        Some(
+            futures::stream::iter(names)
+                .map(look_up)
+                .buffer_unordered(MAX_LOOKUPS_PER_TREE)
+                .collect()
+                .await,
+        )
     }
 
     /// Edits the latest inputs of a tree, and stores them if they change.
@@ -238,7 +256,7 @@ impl Updater {
             edit(&id.load(&self.shared)?, &mut new);
             (new != old).then_some(new)
         };
-        if let Some(zone) = self.zone(id) {
+        if let Some(zone) = id.zone(&self.shared) {
             // The new serial brings the new time with it.
             let change = |head: &mut Head| {
                 Ok(edited(head.inputs())

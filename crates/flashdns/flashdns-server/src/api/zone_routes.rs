@@ -140,7 +140,7 @@ async fn export_keys(
 /// Change DNSSEC algorithm
 ///
 /// Starts an algorithm rollover with a new KSK and ZSK, unless the zone has this algorithm or is changing to it. The rollover
-/// waits for the new DS to be confirmed.
+/// waits for the new DS to be confirmed. Until the new keys are published, the old algorithm cancels it.
 #[utoipa::path(
     put, path = "/v1/zones/{zone}/dnssec/algorithm", operation_id = "set_algorithm", tag = "dnssec",
     params(ZonePath), request_body = SetAlgorithm,

@@ -241,6 +241,21 @@ async fn secondaries_get_the_addresses_of_an_alias_into_another_zone() {
         ("shop.example.", "hearth.internal."),
         ("hearth.internal.", "shop.example."),
     ] {
+        // The first inputs of the built-in zones end their journal.
+        while zone == "hearth.internal."
+            && world
+                .bed
+                .store
+                .get("/flashdns/v1/transfer-inputs")
+                .await
+                .unwrap()
+                .is_none()
+        {
+            tokio::time::sleep(Duration::from_millis(20)).await;
+        }
+        world
+            .set("root", zone, &[&format!("first.{zone} A 192.0.2.1")], 200)
+            .await;
         let mut secondary = StrictSecondary::new(&world, zone).await;
         world
             .set(
@@ -283,6 +298,58 @@ async fn secondaries_get_the_addresses_of_an_alias_into_another_zone() {
             .set_ahead(if zone == "shop.example." { DAY } else { 2 * DAY });
         secondary.follow_until(world.server.dns, &format!("{zone} 300 in aaaa 2001:db8::2"));
     }
+    world.server.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn no_ixfr_starts_at_a_version_of_an_earlier_release() {
+    let Some(world) = World::new().await else { return };
+    world.signed_zone(1, 0).await;
+    // It raises the serial, and keeps the metadata.
+    let stored = world
+        .bed
+        .store
+        .list("/flashdns/v1/primaries/")
+        .await
+        .unwrap()
+        .kvs
+        .remove(0);
+    let mut head: Value = serde_json::from_slice(&stored.value).unwrap();
+    let serial = head["serial"].as_u64().unwrap() + 1;
+    head["serial"] = serial.into();
+    world.bed.store.put(stored.key, head.to_string()).await.unwrap();
+    for (from, soas) in [(serial, 2), (serial + 1, 4)] {
+        world
+            .set("p-admin", ZONE, &[&format!("n{from}.{ZONE} A 192.0.2.1")], 200)
+            .await;
+        let text = world
+            .server
+            .dig(&[ZONE, &format!("IXFR={from}"), "+time=60"])
+            .text;
+        assert_eq!(text.matches("\tSOA\t").count(), soas, "{text}");
+    }
+    world.server.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_algorithm_rollover_can_be_cancelled_until_its_keys_are_published() {
+    let Some(world) = World::new().await else { return };
+    world.signed_zone(1, 0).await;
+    let set = async |algorithm: &str, status| {
+        world
+            .dnssec("PUT", "/algorithm", json!({"algorithm": algorithm}), status)
+            .await
+    };
+    let before = set("ecdsap256sha256", 200).await;
+    assert_eq!(set("ed25519", 200).await, set("ed25519", 200).await);
+    set("rsasha256", 412).await;
+    assert_eq!(set("ecdsap256sha256", 200).await, before);
+    set("ed25519", 200).await;
+    world.server.clock.set_ahead(9 * DAY);
+    world
+        .wait_for_keys(|status| (status["algorithm_rollover"]["stage"] == "new_keys").then_some(()))
+        .await;
+    set("ecdsap256sha256", 412).await;
     world.server.stop().await;
 }
 

@@ -331,7 +331,7 @@ pub(super) static FORMATS: &[Format] = &[
             record["algorithm_rollover"].is_object() || record["dnssec"]["algorithm_rollover"].is_object()
         }),
         what: "DNS zones in an algorithm rollover",
-        fix: "finish the rollover; `hearth dns algorithm ZONE` shows its next step",
+        fix: "finish it, or within eight days cancel it with `hearth dns algorithm ZONE OLD-ALGORITHM`",
     },
     Format {
         id: "dns-onward-transfers",

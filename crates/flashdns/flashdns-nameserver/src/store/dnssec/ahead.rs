@@ -6,11 +6,12 @@ use std::{
     time::{Duration, Instant},
 };
 
-use flashdns_core::Snapshot;
+use flashdns_core::{Snapshot, render::Progress};
 use hearth_service::{
     SyncArc,
     tasks::{TaskError, Tasks},
 };
+use hearth_types::ProjectId;
 use tokio::sync::watch;
 
 use crate::{
@@ -22,6 +23,58 @@ use crate::{
 const TURN: Duration = Duration::from_millis(50);
 /// Changes within this time are signed together.
 const GATHER: Duration = Duration::from_millis(20);
+
+/// Memory for the signatures of one project's zones, or the built-in ones: about 1.5 million names with P-256.
+const MAX_PROJECT_BYTES: usize = 1 << 30;
+const MAX_SERVER_BYTES: usize = 4 << 30;
+
+/// The memory that kept signatures take.
+#[derive(Default)]
+struct Memory {
+    trees: HashMap<TreeId, (Option<ProjectId>, Progress)>,
+    projects: HashMap<Option<ProjectId>, usize>,
+    total: usize,
+}
+
+impl Memory {
+    fn release(&mut self, id: &TreeId) -> Option<Progress> {
+        let (project, progress) = self.trees.remove(id)?;
+        self.total -= progress.bytes;
+        let left = self.projects.remove(&project).unwrap_or(0) - progress.bytes;
+        self.projects.extend((left > 0).then_some((project, left)));
+        Some(progress)
+    }
+
+    /// Gives a tree its turn. Returns the number of names that are left for the next.
+    async fn sign(&mut self, shared: &ServerContext, id: &TreeId) -> Result<usize, TaskError> {
+        let before = self.release(id).unwrap_or_default();
+        let Some(tree) = id.load(shared).filter(Snapshot::has_signing_keys) else {
+            return Ok(0);
+        };
+        let zone = id.zone(shared);
+        let project = zone.as_ref().map(|zone| zone.head.project);
+        let used = self.projects.entry(project).or_default();
+        let room = MAX_PROJECT_BYTES
+            .saturating_sub(*used)
+            .min(MAX_SERVER_BYTES.saturating_sub(self.total));
+        let progress = tokio::task::spawn_blocking(move || {
+            // Finding the changed names does not count, or a large zone might never get to sign.
+            let begun = std::cell::OnceCell::new();
+            tree.sign_ahead(room, &|| begun.get_or_init(Instant::now).elapsed() > TURN)
+        })
+        .await?;
+        if progress.is_full && !before.is_full {
+            tracing::warn!(
+                zone = zone.map(|zone| zone.reference()),
+                "the memory for kept signatures is used up; the zone is signed on demand"
+            );
+        }
+        *used += progress.bytes;
+        self.total += progress.bytes;
+        self.trees.insert(id.clone(), (project, progress));
+        Ok(if progress.is_full { 0 } else { progress.left })
+    }
+}
 
 /// The trees that wait for their turn.
 #[derive(Default)]
@@ -63,6 +116,7 @@ pub async fn run(
 
 async fn sign(shared: &ServerContext, mut changes: watch::Receiver<u32>) -> Result<(), TaskError> {
     let (mut queue, mut seen) = (Queue::default(), Arc::new(PrimaryZones::default()));
+    let mut memory = Memory::default();
     changes.mark_changed();
     loop {
         let was_idle = queue.order.is_empty();
@@ -83,13 +137,9 @@ async fn sign(shared: &ServerContext, mut changes: watch::Receiver<u32>) -> Resu
         if was_idle {
             tokio::time::sleep(GATHER).await;
         }
-        if let Some((tree, id)) = queue.pop().and_then(|id| Some((id.load(shared)?, id))) {
-            let left = tokio::task::spawn_blocking(move || {
-                // Finding the changed names does not count, or a large zone might never get to sign.
-                let begun = std::cell::OnceCell::new();
-                tree.sign_ahead(&|| begun.get_or_init(Instant::now).elapsed() > TURN)
-            });
-            queue.push(id, left.await?);
+        if let Some(id) = queue.pop() {
+            let left = memory.sign(shared, &id).await?;
+            queue.push(id, left);
         }
         report(&queue);
     }

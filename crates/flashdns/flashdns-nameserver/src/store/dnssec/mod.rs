@@ -274,6 +274,12 @@ impl StoredZone {
             .unwrap_or(ALGORITHM)
     }
 
+    pub fn has_algorithm(&self, algorithm: u8) -> bool {
+        self.keys
+            .iter()
+            .any(|key| key.algorithm.unwrap_or(ALGORITHM) == algorithm)
+    }
+
     /// Since when the zone is signed.
     pub fn made_s(&self) -> u64 {
         self.made_s

@@ -136,6 +136,7 @@ impl Head {
         let least = if cluster == self.cluster { 1 } else { RESTORE_JUMP };
         self.serial += least.max(step.into());
         (self.cluster, self.changed_s) = (cluster, now_s);
+        self.mark_rendered();
     }
 
     /// Where the serial is remembered when the zone is deleted.

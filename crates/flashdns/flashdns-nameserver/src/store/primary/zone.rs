@@ -139,6 +139,7 @@ impl Builder<'_> {
         let previous = old.filter(|old| {
             self.is_in_order
                 && matches!(head.serial.checked_sub(old.head.serial), Some(0 | 1))
+                && (old.head.is_rendered() || !old.tree().uses_inputs())
                 && old.head.dnssec == head.dnssec
         });
         contents.catalog.note_changes(previous.is_some());
