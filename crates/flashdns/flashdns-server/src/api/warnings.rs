@@ -2,12 +2,13 @@
 
 use std::collections::BTreeSet;
 
-use flashdns_core::{DnsName, Snapshot, primary::Audience};
+use flashdns_core::{DnsName, Rtype, Snapshot, primary::Audience};
 use flashdns_nameserver::store::{primary::PrimaryZone, secondary::SecondaryZone};
 
 use super::app::App;
 
 const MAX_WARNINGS: usize = 100;
+const MAX_CHECKED_ALIASES: usize = 10_000;
 
 fn limited(mut all: impl Iterator<Item = String>) -> Vec<String> {
     let mut shown: Vec<String> = all.by_ref().take(MAX_WARNINGS).collect();
@@ -64,7 +65,27 @@ impl App {
         if !zone.is_private() && self.copies.load().get(name).is_some() {
             return vec!["a secondary zone of the same name is served instead".to_owned()];
         }
-        limited(self.hidden_records(self.zones_below(name, Some(zone)), zone.tree()))
+        // A promoted or transferred zone has the addresses that its primary expanded.
+        let has_addresses = |name: &&DnsName| {
+            zone.tree()
+                .sets(name)
+                .iter()
+                .any(|set| matches!(set.rtype(), Rtype::A | Rtype::AAAA))
+        };
+        let aliases = zone
+            .tree()
+            .aliases()
+            .take(MAX_CHECKED_ALIASES)
+            .filter(has_addresses);
+        let aliases = aliases.map(|name| {
+            format!(
+                "the address records at `{name}` hide those of its ALIAS; delete them to follow the target"
+            )
+        });
+        limited(
+            self.hidden_records(self.zones_below(name, Some(zone)), zone.tree())
+                .chain(aliases),
+        )
     }
 
     pub(super) fn secondary_warnings(&self, zone: &SecondaryZone) -> Vec<String> {
