@@ -27,7 +27,9 @@ export function ZonePage() {
     >
       {(zone) => (
         <>
-          <Warnings items={[zone.copy?.problem && `the last transfer failed: ${zone.copy.problem}`]} />
+          <Warnings
+            items={[zone.copy?.problem && `the last transfer failed: ${zone.copy.problem}`, ...(zone.warnings ?? [])]}
+          />
           <Tabs
             tabs={[
               { id: 'records', label: 'Records', content: <Records zone={zone} /> },

@@ -44,6 +44,7 @@ use crate::{
         cookies::{self, Secrets},
         secondary::SecondaryZones,
     },
+    transfer::local_address::is_local,
 };
 
 /// Questions that wait for their turn.
@@ -342,7 +343,7 @@ impl Forwarder {
         name: DnsName,
         rtype: Rtype,
         guest: Option<&Guest>,
-    ) -> Option<Vec<std::net::IpAddr>> {
+    ) -> Option<Vec<IpAddr>> {
         let question = Question {
             asked: Asked::new(name, rtype).by(guest.map(|guest| &guest.zone)),
             known: Answer::default(),
@@ -497,7 +498,7 @@ impl Forwarder {
         let is_own = |address: &SocketAddr| {
             self.own
                 .iter()
-                .any(|own| own == address || (covers(*own, *address) && address.ip().is_loopback()))
+                .any(|own| own == address || (covers(*own, *address) && is_local(address.ip())))
         };
         let others = all.into_iter().filter(|address| !is_own(address));
         others.collect()

@@ -26,6 +26,8 @@ use crate::config::Zones;
 pub(crate) struct ZoneTable {
     built_in: Arc<Zones>,
     limit: usize,
+    /// All catalogs have been loaded once.
+    has_started: bool,
     primaries: PrimaryZones,
     settings: Settings,
     /// The members of each catalog; `None` until it is loaded.
@@ -39,6 +41,7 @@ impl ZoneTable {
         Self {
             built_in,
             limit: MAX_ZONES,
+            has_started: false,
             primaries: PrimaryZones::default(),
             settings: Settings::default(),
             catalogs: BTreeMap::new(),
@@ -105,6 +108,7 @@ impl ZoneTable {
             }
         }
         self.secondaries.is_complete = self.catalogs.values().all(Option::is_some);
+        self.has_started |= self.secondaries.is_complete;
     }
 
     /// Brings everything about one name up to date.
@@ -141,7 +145,20 @@ impl ZoneTable {
             None => {}
         }
         let (mut chosen, mut excluded) = (None::<SecondaryConfig>, Vec::new());
-        for (catalog, members) in &self.catalogs {
+        // A newcomer is ignored (RFC 9432, 5.2). While catalogs load in any order, that is the one with the newer settings.
+        let current = self
+            .secondaries
+            .get(name)
+            .filter(|_| self.has_started)
+            .and_then(|zone| zone.definition.catalog.as_ref());
+        let mut catalogs = Vec::from_iter(&self.catalogs);
+        catalogs.sort_by_key(|(catalog, _)| {
+            (
+                Some(*catalog) != current,
+                self.settings.zones.get(*catalog).map(|config| config.since),
+            )
+        });
+        for (catalog, members) in catalogs {
             let Some(node) = members.as_ref().and_then(|members| members.get(name)) else {
                 continue;
             };
@@ -300,5 +317,9 @@ mod tests {
         let moved = table.secondaries.get(&name("a")).unwrap();
         assert_eq!(moved.definition.catalog, Some(name("two")));
         assert!(Arc::ptr_eq(&moved.records, &before.records));
+        assert_eq!(
+            list(&mut table, "one", &["a"]),
+            ["a. it is transferred as a member of `two.`"]
+        );
     }
 }

@@ -15,7 +15,7 @@ use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
     net::{TcpSocket, TcpStream},
     sync::{Notify, OwnedSemaphorePermit, SemaphorePermit},
-    time::{Instant, sleep, timeout, timeout_at},
+    time::{Instant, sleep, sleep_until, timeout},
 };
 
 use super::remotes::{Remote, Route};
@@ -97,14 +97,16 @@ impl Check<'_> {
         let key = key.transpose()?;
         let mut candidates = Vec::new();
         for &primary in &self.config.primaries {
-            let mut sources = self.shared.local_addresses.sources_for(primary).into_iter();
-            let mut route = || sources.next().map(|source| Route { primary, source });
-            candidates.extend(route().map(|first| (first, route())));
+            let sources = self.shared.local_addresses.sources_for(primary);
+            let mut routes = Vec::from_iter(sources.into_iter().map(|source| Route { primary, source }));
+            routes.sort_by_key(|route| !self.shared.remotes.has_worked(*route));
+            candidates.extend(routes.first().map(|first| (*first, routes.get(1).copied())));
         }
         let mut round = Round {
             candidates,
             error: None,
-            is_confirmed: false,
+            confirmed: Vec::new(),
+            woken: None,
         };
         while !round.candidates.is_empty() {
             let Some((asked, session)) = self.find_newer(&mut round, key.as_ref()).await else {
@@ -113,49 +115,62 @@ impl Check<'_> {
             let _slot = self.shared.remotes.transfers.acquire().await;
             let fetched = timeout(LOOK, asked.fetch(session)).await;
             match fetched.unwrap_or(Err(TransferError::Slow(asked.primary))) {
-                Ok(Some(new)) => return Ok(Some(new)),
+                Ok(Some(new)) => {
+                    self.shared.remotes.note_success(asked.route);
+                    return Ok(Some(new));
+                }
                 other => round.finish(asked.route, other.map(drop)),
             }
         }
-        if round.is_confirmed {
-            Ok(None)
+        round
+            .confirmed
+            .iter()
+            .for_each(|route| self.shared.remotes.note_success(*route));
+        if round.confirmed.is_empty() {
+            Err(round.error.take().unwrap_or(TransferError::Nobody))
         } else {
-            Err(round.error.unwrap_or(TransferError::Nobody))
+            Ok(None)
         }
     }
 
     /// Asks the remaining primaries for their serials, side by side.
     async fn find_newer<'a>(
         &'a self,
-        round: &mut Round,
+        round: &mut Round<'a>,
         key: Option<&'a Arc<tsig::Key>>,
     ) -> Option<(Asked<'a>, Session)> {
         let mut waiting = round.candidates.clone().into_iter();
         let mut probes = FuturesUnordered::new();
-        loop {
-            if let Some((route, _)) = waiting.next() {
-                probes.push(async move { (route, self.probe(route, key).await) });
-            }
+        let probe = |route| async move { (route, self.probe(route, key).await) };
+        let (mut outstanding, mut repeatable) = (waiting.len(), round.confirmed.clone());
+        while outstanding > 0 {
+            probes.extend(waiting.next().map(|(route, _)| probe(route)));
+            let notified = async {
+                sleep(HEAD_START).await;
+                self.wake.notified().await;
+            };
             tokio::select! {
                 next = probes.next() => match next? {
                     (_, Ok(Some(found))) => return Some(found),
-                    (route, other) => round.finish(route, other.map(drop)),
+                    (route, other) => {
+                        outstanding -= usize::from(!round.confirmed.contains(&route));
+                        repeatable.extend(other.is_ok().then_some(route));
+                        round.finish(route, other.map(drop));
+                    }
                 },
                 () = sleep(HEAD_START), if waiting.len() > 0 => {}
-                () = self.impatience(), if round.is_confirmed && waiting.len() == 0 => {
+                // A silent primary's timeout must neither delay a NOTIFY nor let the zone expire.
+                () = notified, if !repeatable.is_empty() => {
+                    round.woken = Some(self.wake);
+                    probes.extend(repeatable.drain(..).map(probe));
+                }
+                () = sleep_until(self.deadline), if !round.confirmed.is_empty() && waiting.len() == 0 => {
                     round.candidates.clear();
-                    return None;
+                    break;
                 }
             }
         }
-    }
-
-    /// Ends when a silent primary's timeout would delay a NOTIFY, or let the zone expire.
-    async fn impatience(&self) {
-        sleep(HEAD_START).await;
-        if timeout_at(self.deadline, self.wake.notified()).await.is_ok() {
-            self.wake.notify_one();
-        }
+        None
     }
 
     /// `None`: the primary has nothing new.
@@ -203,19 +218,36 @@ impl Check<'_> {
 }
 
 /// The progress of a [`Check`].
-struct Round {
+struct Round<'a> {
     /// The route to each primary that is left, and the one to try if that fails.
     candidates: Vec<(Route, Option<Route>)>,
     error: Option<TransferError>,
-    is_confirmed: bool,
+    confirmed: Vec<Route>,
+    /// Set when a NOTIFY came meanwhile. Not every primary was asked after it, so another check follows.
+    woken: Option<&'a Notify>,
 }
 
-impl Round {
+impl Drop for Round<'_> {
+    fn drop(&mut self) {
+        if let Some(wake) = self.woken {
+            wake.notify_one();
+        }
+    }
+}
+
+impl Round<'_> {
     fn finish(&mut self, route: Route, result: Result<(), TransferError>) {
         let position = self.candidates.iter().position(|(first, _)| *first == route);
         let fallback = position.and_then(|at| self.candidates.remove(at).1);
         match result {
-            Ok(()) => self.is_confirmed = true,
+            Ok(()) => self.confirmed.extend(position.map(|_| route)),
+            // The primary has accepted the source; the fallback's refusal would hide the cause.
+            Err(error @ (TransferError::Older(..) | TransferError::Slow(_))) => self.error = Some(error),
+            Err(TransferError::Reply(primary, why))
+                if !matches!(why, IncomingError::Refused(_) | IncomingError::NoZone) =>
+            {
+                self.error = Some(TransferError::Reply(primary, why))
+            }
             Err(error) => {
                 self.candidates.extend(fallback.map(|route| (route, None)));
                 self.error = Some(error);

@@ -6,11 +6,15 @@ use std::{
     net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket},
 };
 
-use crate::config::FlashDnsConfig;
+use crate::{
+    config::FlashDnsConfig,
+    network::{DNS_PORT, covers},
+};
 
 #[derive(Debug)]
 pub struct LocalAddresses {
     configured: Vec<IpAddr>,
+    listeners: Vec<SocketAddr>,
     /// The public addresses, then those of the other listeners.
     service: [Vec<IpAddr>; 2],
 }
@@ -27,6 +31,11 @@ pub(super) fn connect_udp(source: Option<IpAddr>, peer: SocketAddr) -> io::Resul
     Ok(socket)
 }
 
+/// Whether the host has an address. It sends nothing.
+pub(crate) fn is_local(address: IpAddr) -> bool {
+    connect_udp(Some(address), (address, DNS_PORT).into()).is_ok()
+}
+
 impl LocalAddresses {
     pub fn new(config: &FlashDnsConfig) -> Self {
         let listening = config
@@ -35,6 +44,7 @@ impl LocalAddresses {
             .map(SocketAddr::ip)
             .filter(|address| !address.is_unspecified());
         Self {
+            listeners: config.listen_dns.clone(),
             configured: config.transfers.source_addresses.clone(),
             service: [config.public_addresses.clone(), listening.collect()],
         }
@@ -42,6 +52,11 @@ impl LocalAddresses {
 
     pub(super) fn is_own(&self, address: IpAddr) -> bool {
         self.service.iter().any(|list| list.contains(&address))
+            || (self
+                .listeners
+                .iter()
+                .any(|listener| covers(*listener, (address, DNS_PORT).into()))
+                && is_local(address))
     }
 
     /// The one or two sources to try for a peer, in order; `None` is the routing table's choice. That comes second unless a source

@@ -109,6 +109,7 @@ pub async fn run(
             }
         };
         for id in changed {
+            tokio::task::consume_budget().await;
             if notifier.announce(&id, None) && queued.insert(id.clone()) {
                 unresolved.push_back(id);
             }
@@ -233,6 +234,11 @@ impl Notifier {
             self.forget(id);
             return false;
         };
+        let project = match id {
+            ZoneId::Primary(id) => self.primaries.by_id.get(id).map(|zone| zone.head.project),
+            _ => None,
+        };
+        let mut notices = HashMap::new();
         let sent = self.sent.entry(id.clone()).or_default();
         if let Some(resolved) = resolved {
             sent.nameservers = resolved;
@@ -249,14 +255,17 @@ impl Notifier {
                 key.as_ref().map(|key| key.name().clone()),
             );
             if before.remove(&target).as_ref() != Some(&version) {
-                let notice = Notice {
-                    id: id.clone(),
-                    zone: plan.name.clone(),
-                    message: message.clone(),
-                    key,
-                    is_member: plan.is_member,
-                };
-                notify_queue::push(&self.shared, &self.tasks, target, notice);
+                let notice = notices.entry(version.1.clone()).or_insert_with(|| {
+                    Arc::new(Notice {
+                        project,
+                        id: id.clone(),
+                        zone: plan.name.clone(),
+                        message: message.clone(),
+                        key,
+                        is_member: plan.is_member,
+                    })
+                });
+                notify_queue::push(&self.shared, &self.tasks, target, notice.clone());
             }
             sent.targets.insert(target, version);
         }

@@ -17,6 +17,7 @@ use hearth_service::{
     clock::now_s,
     tasks::{Kind, Tasks},
 };
+use hearth_types::ProjectId;
 use tokio::{
     net::UdpSocket,
     sync::{Notify, Semaphore},
@@ -29,6 +30,8 @@ use crate::context::ServerContext;
 const BATCH: usize = 64;
 /// Batches in progress at once. Each holds a socket.
 const MAX_SOCKETS: usize = 256;
+/// The same for one project, or for the cluster's zones, so that their silent secondaries delay nobody else's.
+const MAX_SOCKETS_PER_OWNER: usize = 32;
 /// The wait for responses, and the time between the first two attempts. The latter doubles.
 const WAIT: Duration = Duration::from_secs(1);
 const ATTEMPTS: u32 = 5;
@@ -40,6 +43,8 @@ const MEMBER_ATTEMPTS: u32 = 12;
 #[derive(Debug)]
 pub(super) struct Notice {
     pub(super) id: ZoneId,
+    /// `None` for a zone of the cluster.
+    pub(super) project: Option<ProjectId>,
     pub(super) zone: DnsName,
     pub(super) message: Vec<u8>,
     pub(super) key: Option<Arc<tsig::Key>>,
@@ -95,6 +100,7 @@ impl Queue {
 #[derive(Debug, Default)]
 struct State {
     queues: HashMap<SocketAddr, Queue>,
+    shares: HashMap<Option<ProjectId>, Arc<Semaphore>>,
     rejections: BTreeMap<(ZoneId, SocketAddr), Rejection>,
 }
 
@@ -119,6 +125,15 @@ type Batch = Vec<(Arc<Notice>, Option<u8>)>;
 impl NotifyQueues {
     fn lock(&self) -> MutexGuard<'_, State> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn share_of(&self, owner: Option<ProjectId>) -> Arc<Semaphore> {
+        let shares = &mut self.lock().shares;
+        shares.retain(|_, share| Arc::strong_count(share) > 1);
+        shares
+            .entry(owner)
+            .or_insert_with(|| Arc::new(Semaphore::new(MAX_SOCKETS_PER_OWNER)))
+            .clone()
     }
 
     pub fn rejections(&self) -> Vec<Rejection> {
@@ -154,10 +169,20 @@ impl NotifyQueues {
         Some((batch, first))
     }
 
-    /// Records the result of an attempt. Returns whether the message is given up without a response.
-    fn finish(&self, target: SocketAddr, notice: &Arc<Notice>, rcode: Option<u8>, sent: Instant) -> bool {
+    /// Records the result of an attempt. Returns whether the message is given up without a response. With `has_lost`, a
+    /// rejection is not final: the message from the source that the secondary allows may be the one that was lost.
+    fn finish(
+        &self,
+        target: SocketAddr,
+        notice: &Arc<Notice>,
+        rcode: Option<u8>,
+        sent: Instant,
+        has_lost: bool,
+    ) -> bool {
         let mut state = self.lock();
-        let State { queues, rejections } = &mut *state;
+        let State {
+            queues, rejections, ..
+        } = &mut *state;
         let Some(queue) = queues.get_mut(&target) else {
             return false;
         };
@@ -181,13 +206,13 @@ impl NotifyQueues {
                     secondary: target,
                     rcode,
                 };
-                if (!notice.is_member || pending.rejections > ATTEMPTS)
-                    && rejections.insert(key, rejection).is_none()
+                let is_final = !notice.is_member && !has_lost;
+                if (is_final || pending.rejections > ATTEMPTS) && rejections.insert(key, rejection).is_none()
                 {
                     tracing::warn!(%zone, secondary = %target, rcode, "a secondary rejected NOTIFY");
                 }
                 // Otherwise a rejection ends the retries (RFC 1996, 3.6).
-                if notice.is_member { MEMBER_ATTEMPTS } else { 0 }
+                if is_final { 0 } else { MEMBER_ATTEMPTS }
             }
         };
         // A newer serial may have been queued meanwhile.
@@ -204,7 +229,7 @@ impl NotifyQueues {
 }
 
 /// Queues a NOTIFY in place of any earlier one for the same zone.
-pub(super) fn push(shared: &SyncArc<ServerContext>, tasks: &Tasks, target: SocketAddr, notice: Notice) {
+pub(super) fn push(shared: &SyncArc<ServerContext>, tasks: &Tasks, target: SocketAddr, notice: Arc<Notice>) {
     let mut state = shared.notifies.lock();
     let queue = state.queues.entry(target).or_insert_with(|| {
         let queue = Queue::default();
@@ -224,7 +249,7 @@ pub(super) fn push(shared: &SyncArc<ServerContext>, tasks: &Tasks, target: Socke
         .remove(&notice.id)
         .map_or((0, now), |old| (old.rejections, old.due.min(now)));
     queue.insert(Pending {
-        notice: Arc::new(notice),
+        notice,
         attempts: 0,
         rejections,
         due,
@@ -238,15 +263,18 @@ async fn deliver(shared: &ServerContext, target: SocketAddr, wake: &Notify) {
             let _ = timeout_at(due, wake.notified()).await;
             continue;
         }
-        let _socket = shared.notifies.sockets.acquire().await;
-        let sent = Instant::now();
+        let share = shared.notifies.share_of(batch[0].0.project);
+        let _socket = (share.acquire().await, shared.notifies.sockets.acquire().await);
+        let (sent, mut has_lost) = (Instant::now(), false);
         for source in shared.local_addresses.sources_for(target) {
-            if let Ok(Err(error)) = timeout(WAIT, exchange(shared, source, target, &mut batch)).await {
+            let result = timeout(WAIT, exchange(shared, source, target, &mut batch)).await;
+            has_lost |= !matches!(result, Ok(Ok(())));
+            if let Ok(Err(error)) = result {
                 tracing::debug!(%target, ?source, %error, "cannot notify a secondary");
             }
         }
         for (notice, rcode) in batch {
-            if shared.notifies.finish(target, &notice, rcode, sent) {
+            if shared.notifies.finish(target, &notice, rcode, sent, has_lost) {
                 shared.metrics.notify_unanswered.inc();
             }
         }

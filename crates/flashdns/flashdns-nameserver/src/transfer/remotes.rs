@@ -30,6 +30,8 @@ pub(super) struct Route {
 pub struct Remotes {
     active: Mutex<HashMap<Route, Weak<Remote>>>,
     held_down: Mutex<HashMap<Route, Instant>>,
+    /// The source that last worked for each primary.
+    sources: Mutex<HashMap<SocketAddr, Option<IpAddr>>>,
     pub(super) connections: Semaphore,
     pub(super) transfers: Semaphore,
 }
@@ -51,6 +53,7 @@ impl Default for Remotes {
         Self {
             active: Mutex::default(),
             held_down: Mutex::default(),
+            sources: Mutex::default(),
             connections: Semaphore::new(MAX_CONNECTIONS),
             transfers: Semaphore::new(MAX_TRANSFERS),
         }
@@ -70,6 +73,14 @@ impl Remotes {
             active.insert(route, Arc::downgrade(&remote));
             remote
         })
+    }
+
+    pub(super) fn note_success(&self, route: Route) {
+        lock(&self.sources).insert(route.primary, route.source);
+    }
+
+    pub(super) fn has_worked(&self, route: Route) -> bool {
+        lock(&self.sources).get(&route.primary) == Some(&route.source)
     }
 
     pub(super) fn is_held_down(&self, route: Route) -> bool {

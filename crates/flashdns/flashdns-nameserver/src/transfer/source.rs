@@ -103,6 +103,13 @@ pub(super) fn find(
     if !is_trusted && !key.is_some_and(is_allowed) {
         return Err(rcode::REFUSED);
     }
+    // Secondaries would delete the zones that the catalog lacks.
+    if shared.zones.includes_primaries
+        && shared.zones.catalog.as_ref() == Some(&asked.zone)
+        && !primaries.unreadable.is_empty()
+    {
+        return Err(rcode::SERVFAIL);
+    }
     if project.is_some() {
         return Ok((
             project_zone(shared, &main, &asked.zone).ok_or(rcode::NOTAUTH)?,

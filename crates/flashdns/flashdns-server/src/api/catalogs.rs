@@ -1,7 +1,10 @@
 //! Projects' catalog zones (RFC 9432). A catalog is a primary zone whose member records the server keeps, so it has serials, IXFR
 //! and a history like any other.
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
 
 use flashdns_client::zones::Visibility;
 use flashdns_core::{DnsName, Rtype};
@@ -12,15 +15,19 @@ use flashdns_nameserver::{
     zones::ZoneError,
 };
 use hearth_service::error::{ApiError, ErrorKind};
+use iam_client::OpContext;
 
 use super::{
     app::{App, invalid},
     change::Editor,
+    placement::require_approval,
     zone_ref::ZoneRef,
 };
 
 /// Catalogs of one project. Every change of a zone looks at each.
 const MAX_CATALOGS: usize = 16;
+/// Their NOTIFY targets together. Each takes memory for every member.
+const MAX_TARGETS: usize = 16;
 
 fn too_long(_: ZoneError) -> ApiError {
     invalid("the catalog's name is too long for the names of its members")
@@ -92,6 +99,7 @@ impl App {
     /// Checks a zone's role in catalogs. `old` is `None` for a new zone.
     pub(super) fn check_catalog_options(
         &self,
+        ctx: &OpContext,
         old: Option<&ZoneOptions>,
         head: &Head,
     ) -> Result<(), ApiError> {
@@ -106,6 +114,24 @@ impl App {
                 ErrorKind::ResourceExhausted,
                 format!("a project has at most {MAX_CATALOGS} catalog zones"),
             ));
+        }
+        let others = zones
+            .catalogs(head.project)
+            .filter(|other| other.head.name != head.name);
+        let targets: BTreeSet<_> = others
+            .flat_map(|other| &other.options().notify)
+            .chain(&new.notify)
+            .collect();
+        if is_catalog
+            && targets.len() > MAX_TARGETS
+            && new
+                .notify
+                .iter()
+                .any(|target| old.is_none_or(|old| !old.notify.contains(target)))
+        {
+            require_approval(ctx, || {
+                format!("the project's catalogs would notify more than {MAX_TARGETS} addresses")
+            })?;
         }
         if new.visibility == Visibility::Private && (is_catalog || member_of.is_some()) {
             return Err(invalid(

@@ -26,7 +26,7 @@ fn taken(name: &DnsName) -> ApiError {
 }
 
 /// Checks for a cluster administrator; `why` says what needs one.
-fn require_approval(ctx: &OpContext, why: impl FnOnce() -> String) -> Result<(), ApiError> {
+pub(super) fn require_approval(ctx: &OpContext, why: impl FnOnce() -> String) -> Result<(), ApiError> {
     match ctx.check(APPROVE, &ResourceRef::Root) {
         Ok(_) => Ok(()),
         Err(denied @ iam_client::Denied::Stale) => Err(denied.into()),

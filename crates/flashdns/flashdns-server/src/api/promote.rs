@@ -26,7 +26,7 @@ use super::{
     dnssec::{check_denial, import_error, read_key},
     placement::APPROVE,
     secondary::{not_transferred, secondary_details},
-    zone_ref::parse_zone,
+    zone_ref::parse_existing,
     zones::{NewPrimary, Promotion, apply_update},
 };
 
@@ -95,7 +95,7 @@ impl App {
         promote: PromoteZone,
     ) -> Result<ZoneDetails, ApiError> {
         ctx.check(APPROVE, &ResourceRef::Root)?;
-        let name = parse_zone(text)?;
+        let name = parse_existing(text)?;
         let copies = self.copies.load_full();
         let copy = copies.get(&name).ok_or_else(|| not_found(&name))?;
         catch_up(&[copy]).await;

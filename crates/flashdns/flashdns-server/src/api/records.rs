@@ -282,8 +282,8 @@ impl App {
         match zone {
             Readable::Own(zone) => self.name_in(zone, text),
             Readable::Secondary(zone) => {
-                let name = text
-                    .parse()
+                let name = typed::owner(text, &zone.name)
+                    .or_else(|_| text.parse())
                     .map_err(|error| invalid(format!("`{text}`: {error}")))?;
                 super::zone_ref::within(&zone.name, &name).map(|()| name)
             }

@@ -18,7 +18,7 @@ use iam_client::{OpContext, ResourceRef};
 use super::{
     app::{App, contended, invalid, store_error},
     change::LIST,
-    zone_ref::{ZoneRef, parse_zone},
+    zone_ref::{ZoneRef, parse_existing, parse_zone},
     zones::{address, apply_update, texts},
 };
 
@@ -94,9 +94,24 @@ impl App {
     ) -> Result<Readable, ApiError> {
         match self.open_zone(ctx, action, text) {
             Err(error) if error.kind == ErrorKind::FailedPrecondition => {
-                let zone = self.copies.load().get(&parse_zone(text)?).cloned().ok_or(error)?;
+                let zone = self
+                    .copies
+                    .load()
+                    .get(&parse_existing(text)?)
+                    .cloned()
+                    .ok_or(error)?;
                 ctx.check(action, &ResourceRef::Root)?;
                 Ok(Readable::Secondary(zone))
+            }
+            // A catalog's member is served instead of an unapproved zone, which `NAME@PROJECT` still selects.
+            Ok(zone) if action == LIST && !text.contains('@') => {
+                let served = self
+                    .copies
+                    .load()
+                    .get(zone.name())
+                    .cloned()
+                    .filter(|_| ctx.check(action, &ResourceRef::Root).is_ok());
+                Ok(served.map_or(Readable::Own(zone), Readable::Secondary))
             }
             opened => opened.map(Readable::Own),
         }
@@ -167,9 +182,17 @@ impl App {
         options: &ZoneUpdate,
     ) -> Result<ZoneDetails, ApiError> {
         ctx.check("dns.record.create", &ResourceRef::Root)?;
+        parse_zone(&new.name)?;
         let (zone, definition) = self.read_secondary(&new)?;
         self.check_secondary_name(ctx, &zone)?;
-        let onward = self.updated_onward(ctx, &Onward::default(), options)?;
+        // A catalog's member keeps its secondaries.
+        let member = self
+            .copies
+            .load()
+            .get(&zone)
+            .filter(|zone| zone.definition.catalog.is_some())
+            .map(|zone| zone.onward.clone());
+        let onward = self.updated_onward(ctx, &member.unwrap_or_default(), options)?;
         let key = secondary::key(&zone);
         let value = definition
             .value()
@@ -224,7 +247,7 @@ impl App {
     }
 
     fn read_secondary(&self, new: &NewZone) -> Result<(DnsName, SecondaryConfig), ApiError> {
-        let zone = parse_zone(&new.name)?;
+        let zone = parse_existing(&new.name)?;
         let addresses = new.primaries.iter().map(|text| address(text));
         let mut primaries = addresses.collect::<Result<Vec<_>, _>>()?;
         let mut seen = BTreeSet::new();
@@ -325,7 +348,7 @@ impl App {
 
     pub(super) async fn delete_secondary(&self, ctx: &OpContext, zone: &str) -> Result<(), ApiError> {
         ctx.check("dns.record.delete", &ResourceRef::Root)?;
-        let zone = parse_zone(zone)?;
+        let zone = parse_existing(zone)?;
         let keys = [secondary::key(&zone), secondary::onward_key(&zone)];
         let txn = Txn::new()
             .when([Compare::exists(&keys[0])])

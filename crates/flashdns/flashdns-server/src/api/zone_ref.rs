@@ -58,7 +58,7 @@ pub(super) fn parse_zone(name: &str) -> Result<DnsName, ApiError> {
 }
 
 /// Also reads a name that only older releases gave to a zone.
-fn parse_existing(name: &str) -> Result<DnsName, ApiError> {
+pub(super) fn parse_existing(name: &str) -> Result<DnsName, ApiError> {
     parse_zone(name).or_else(|error| name.parse().map_err(|_| error))
 }
 

@@ -31,7 +31,7 @@ use super::{
     primary::{add_edits, commit_on, primary_error},
     quota::Reservation,
     secondary::{Readable, secondary_details},
-    zone_ref::{ZoneRef, parse_zone},
+    zone_ref::{ZoneRef, parse_existing, parse_zone},
 };
 
 const CREATE: &str = "dns.zone.create";
@@ -396,7 +396,7 @@ impl App {
             let mut commit = commit_on(&id, 0, head.clone());
             self.guard_names(&mut commit).await?;
             self.check_placement(ctx, &id, &head, promotion.is_some())?;
-            self.check_catalog_options(None, &head)?;
+            self.check_catalog_options(ctx, None, &head)?;
             commit.head.cluster = self.primaries.load().cluster;
             self.continue_serial(&mut commit.head).await?;
             if let Some(promotion) = &promotion {
@@ -447,7 +447,7 @@ impl App {
             let old = head.options.clone();
             edit(&mut head.options)?;
             self.check_options(ctx, &old, &head.options, &mut head.key_owners)?;
-            self.check_catalog_options(Some(&old), head)?;
+            self.check_catalog_options(ctx, Some(&old), head)?;
             if (old.visibility == Visibility::Private) != (head.options.visibility == Visibility::Private) {
                 self.check_placement(ctx, &primary.id, head, false)?;
             }
@@ -471,7 +471,7 @@ impl App {
     ) -> Result<ZoneDetails, ApiError> {
         let mut zone = match self.open_zone(ctx, UPDATE, text) {
             Err(error) if error.kind == ErrorKind::FailedPrecondition => {
-                return self.update_secondary(ctx, &parse_zone(text)?, update).await;
+                return self.update_secondary(ctx, &parse_existing(text)?, update).await;
             }
             opened => opened?,
         };

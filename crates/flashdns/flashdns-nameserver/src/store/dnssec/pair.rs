@@ -176,7 +176,7 @@ impl Pair {
 fn der_values(mut der: &[u8]) -> impl Iterator<Item = &[u8]> {
     std::iter::from_fn(move || {
         let (length, rest) = match der {
-            [_, length @ ..0x80, rest @ ..] | [_, 0x81, length, rest @ ..] => (u16::from(*length), rest),
+            [_, length @ ..=0x7f, rest @ ..] | [_, 0x81, length, rest @ ..] => (u16::from(*length), rest),
             [_, 0x82, high, low, rest @ ..] => (u16::from_be_bytes([*high, *low]), rest),
             _ => return None,
         };

@@ -50,8 +50,8 @@ pub struct PrimaryZones {
     /// Moves when a VM or floating IP changes, which names may follow.
     pub hosts_revision: i64,
     pub by_id: OrdMap<String, Arc<PrimaryZone>>,
-    /// IDs of the zones that exist but cannot be loaded.
-    pub unreadable: OrdSet<String>,
+    /// IDs of the zones that exist but cannot be loaded, with their names if they ever were.
+    pub unreadable: OrdMap<String, Option<DnsName>>,
     /// IDs by [`DnsName::sort_key`].
     by_name: OrdMap<Vec<u8>, Vec<String>>,
     by_project: OrdMap<ProjectId, Project>,

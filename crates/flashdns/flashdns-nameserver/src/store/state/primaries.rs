@@ -25,9 +25,17 @@ impl State {
 
     pub(super) fn remove_primary(&mut self, id: &str) {
         self.primaries_changed = true;
-        if let Some(zone) = self.primaries.remove(id) {
-            self.update_cluster_catalog(&zone.head.name);
+        if let Some(name) = self.unload_primary(id) {
+            self.update_cluster_catalog(&name);
         }
+    }
+
+    fn unload_primary(&mut self, id: &str) -> Option<DnsName> {
+        let unreadable = self.primaries.unreadable.remove(id).flatten();
+        self.primaries
+            .remove(id)
+            .map(|zone| zone.head.name.clone())
+            .or(unreadable)
     }
 
     /// Adds a zone to the catalog of the configuration, or removes it.
@@ -84,8 +92,8 @@ impl State {
             self.update_cluster_catalog(&name);
         });
         if outcome.is_err() {
-            self.primaries.remove(id);
-            self.primaries.unreadable.insert(id.to_owned());
+            let name = self.unload_primary(id);
+            self.primaries.unreadable.insert(id.to_owned(), name);
         }
         self.note_outcome(&entry.key, outcome.map_err(Into::into));
     }
