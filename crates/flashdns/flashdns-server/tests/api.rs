@@ -520,7 +520,8 @@ async fn impossible_requests_say_why() {
         (p, txt("p.hearth.internal"), 201, ""),
         (p, txt("a..p.hearth.internal"), 400, "empty label"),
         (p, txt("www"), 400, "is not in the zone"),
-        (p, txt("\u{0}.p.hearth.internal"), 201, ""),
+        (p, txt("\u{0}.p.hearth.internal"), 400, "invalid record name"),
+        (p, txt("\\000.p.hearth.internal"), 201, ""),
         ("hearth.internal", txt("a.p.hearth.internal"), 409, "already has"),
         ("hearth.internal", txt("ns.hearth.internal"), 201, ""),
         (

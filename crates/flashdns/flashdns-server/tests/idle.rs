@@ -1,6 +1,8 @@
 //! What a server costs that nobody asks: memory, and how often it wakes.
 
 use std::{
+    collections::BTreeMap,
+    ffi::OsString,
     fs,
     io::{BufRead, BufReader},
     process::{Child, Command, Stdio},
@@ -45,8 +47,8 @@ impl Idle {
         line.split_whitespace().nth(1).unwrap().parse().unwrap()
     }
 
-    /// Times each thread has gone to sleep so far.
-    fn sleeps(&self) -> Vec<(String, u64)> {
+    /// Times each thread has gone to sleep so far, by its ID: threads of the blocking pool come and go.
+    fn sleeps(&self) -> BTreeMap<OsString, (String, u64)> {
         let tasks = fs::read_dir(format!("/proc/{}/task", self.0.id())).unwrap();
         let read = |task: fs::DirEntry| {
             let name = fs::read_to_string(task.path().join("comm"))
@@ -58,7 +60,10 @@ impl Idle {
                 .lines()
                 .find(|line| line.starts_with("voluntary_ctxt_switches"))
                 .unwrap();
-            (name, line.split_whitespace().nth(1).unwrap().parse().unwrap())
+            (
+                task.file_name(),
+                (name, line.split_whitespace().nth(1).unwrap().parse().unwrap()),
+            )
         };
         tasks.map(|task| read(task.unwrap())).collect()
     }
@@ -104,8 +109,12 @@ async fn an_idle_server_is_small_and_sleeps() {
     let memory = idle.memory_kib();
     let woken: Vec<(String, u64)> = after
         .iter()
-        .zip(&before)
-        .map(|((name, after), (_, before))| (name.clone(), after - before))
+        .map(|(id, (name, after))| {
+            (
+                name.clone(),
+                after - before.get(id).map_or(0, |(_, times)| *times),
+            )
+        })
         .collect();
     println!("idle: {memory} KiB private; wake-ups in {WINDOW:?}: {woken:?}");
     assert!(memory < MAX_MEMORY_KIB, "{memory} KiB");
