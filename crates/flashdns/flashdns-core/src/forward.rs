@@ -12,7 +12,7 @@ use crate::{
     alias::Addresses,
     answer::{Outcome, Transport, limit},
     cookie::Cookies,
-    dnssec::whole::negative_ttl,
+    dnssec::denial::negative_ttl,
     journal::Rr,
     limits::{MAX_KEPT_NEGATIVE_S, MAX_KEPT_S, MAX_UDP_REPLY},
     message::{self, Flags, Section, Writer, rcode},
@@ -245,6 +245,15 @@ impl Answer {
             return Addresses::unknown();
         }
         Addresses::known(RrSet::new(rtype, ttl_s.saturating_sub(age_s), found).ok())
+    }
+
+    /// The addresses in the answer section.
+    pub fn ip_addresses(&self) -> impl Iterator<Item = std::net::IpAddr> {
+        let answers = self
+            .records
+            .iter()
+            .filter(|(section, _)| *section == Section::Answer);
+        answers.filter_map(|(_, rr)| crate::rr::ip_address(rr.rtype, &rr.rdata))
     }
 
     /// The name at the end of an alias that says nothing about it; `None`: the answer is whole.

@@ -13,10 +13,11 @@
 //! Invariants:
 //! - No input makes [`answer()`] panic, and the work one packet can cause is bounded by the constants in
 //!   [`limits`], never by the size of a zone.
-//! - A snapshot never changes; cloning one is cheap and an edit copies a small part of the tree.
+//! - A snapshot's records never change; cloning one is cheap and an edit copies a small part of the tree. Its signatures are
+//!   filled in later ([`render`]).
 //! - Every ancestor of a stored name is in the tree (RFC 4592's empty non-terminals), so one walk from the
 //!   root finds zone, zone cut and closest encloser, and stops at the first missing label.
-//! - A tenant's [`primary`] zone has a tree of its own, chosen by the query name and the client.
+//! - Each [`primary`] and [`secondary`] zone has a tree of its own, chosen by the query name and the client.
 //! - Names in the tree are lower case; the names of a reply keep the case of the question.
 
 pub mod alias;
@@ -36,11 +37,15 @@ mod loc;
 mod message;
 pub mod name;
 mod node;
+mod prefetch;
 pub mod primary;
 mod proof;
+pub mod render;
 pub mod reverse;
+mod rotation;
 pub mod rr;
 pub mod rrl;
+pub mod secondary;
 pub mod serial;
 mod shard;
 mod svcb;
@@ -59,6 +64,7 @@ pub use catalog::{Catalog, Host, ZoneSettings};
 pub use copy::{CopyRows, NameRows};
 pub use guest::Guest;
 pub use name::DnsName;
+pub use rotation::rotate_addresses;
 pub use rr::{RrSet, Rtype};
 pub use tree::Snapshot;
 pub use wire::freshness;

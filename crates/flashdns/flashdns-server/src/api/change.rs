@@ -55,6 +55,8 @@ pub(crate) struct Editor {
     pub(crate) required: BTreeMap<DnsName, BTreeSet<&'static str>>,
     /// The edit decides whether names follow a VM. Otherwise a name stops following when its addresses are edited.
     pub(crate) manages_follows: bool,
+    /// A request that consists of this change alone. Its audit record may be committed with the change.
+    pub(crate) audit: Option<hearth_api::audit::AuditedCall>,
 }
 
 /// A change that was made.
@@ -105,6 +107,7 @@ impl Editor {
             },
             required: BTreeMap::new(),
             manages_follows: false,
+            audit: None,
         }
     }
 
@@ -270,6 +273,9 @@ impl<'a> Gate<'a> {
     ) -> Result<(), ApiError> {
         let Edit { name, before, after } = edit;
         self.within_scope(zones, name, owner)?;
+        if !self.editor.is_system() {
+            super::catalogs::refuse_generated(zone, name)?;
+        }
         for rtype in before.differing_types(after) {
             if !self.editor.scope.allows_type(rtype) {
                 return Err(outside_scope(format!("{} records", text::show_type(rtype))));
@@ -435,8 +441,9 @@ impl App {
             revision,
             "records changed"
         );
-        if zone.primary().is_some() {
-            self.served_zone(revision).await;
+        if let Some(zone) = zone.primary() {
+            // Late or not, the change stands.
+            let _ = self.at_revision(&zone.id, revision).await;
         } else {
             self.served(revision).await;
         }

@@ -1,7 +1,9 @@
 //! The REST API: its routes and their OpenAPI descriptions.
 
 mod app;
+mod batch;
 mod builtin;
+mod catalogs;
 mod change;
 mod dnssec;
 mod files;
@@ -19,7 +21,9 @@ mod promote;
 pub(crate) mod quota;
 mod records;
 mod secondary;
+pub(crate) mod transfer_inputs;
 mod update_access;
+mod warnings;
 mod wire;
 mod zone_ref;
 mod zone_routes;
@@ -165,6 +169,7 @@ async fn get_zone(
     let etag = etag_of(&(
         &zone.name,
         zone.copy.as_ref().map(|copy| (&copy.primaries, &copy.key)),
+        &zone.secondary,
         zone.primary.clone().map(|mut primary| {
             primary.names = 0;
             primary

@@ -205,6 +205,7 @@ pub struct Bed {
 pub struct Running {
     pub dns: SocketAddr,
     pub api: SocketAddr,
+    pub clock: flashdns_server::Clock,
     tasks: Tasks,
 }
 
@@ -363,8 +364,14 @@ impl Bed {
     pub fn start(&self, server: Server, authorizer: Option<Authorizer>) -> Running {
         let (dns, api) = (server.dns_addresses()[0], server.api_address());
         let tasks = Tasks::new();
+        let clock = server.clock();
         server.start(&tasks, authorizer);
-        Running { dns, api, tasks }
+        Running {
+            dns,
+            api,
+            clock,
+            tasks,
+        }
     }
 
     /// Publishes a running VM as PlasmaVMC does.
@@ -454,6 +461,13 @@ pub fn dig(server: SocketAddr, words: &[&str]) -> Answer {
         .output()
         .unwrap();
     let text = String::from_utf8(output.stdout).unwrap();
+    // Addresses rotate, so those of `+short` are sorted too.
+    let address = |line: &&str| line.trim().parse::<IpAddr>().ok();
+    let mut lines: Vec<&str> = text.split_inclusive('\n').collect();
+    for run in lines.chunk_by_mut(|a, b| address(a).is_some() && address(b).is_some()) {
+        run.sort_by_key(address);
+    }
+    let text = lines.concat();
     let after = |mark: &str, end: char| {
         let rest = text.split_once(mark).map_or("", |(_, rest)| rest);
         rest.split(end).next().unwrap_or("").trim().to_owned()
@@ -512,4 +526,36 @@ pub fn nsupdate(server: SocketAddr, key: Option<&str>, over_tcp: bool, lines: &s
     let output = child.wait_with_output().unwrap();
     let said = [output.stdout, output.stderr].concat();
     String::from_utf8(said).unwrap().trim().to_owned()
+}
+
+/// Sends one datagram, and returns the response.
+pub fn exchange(server: SocketAddr, message: &[u8]) -> Vec<u8> {
+    let (socket, mut response) = (std::net::UdpSocket::bind("127.0.0.1:0").unwrap(), [0; 2048]);
+    socket.set_read_timeout(Some(PATIENCE)).unwrap();
+    socket.send_to(message, server).unwrap();
+    let length = socket.recv(&mut response).unwrap();
+    response[..length].to_vec()
+}
+
+/// Waits until a server has each zone's SOA, and prints how long that took.
+pub fn wait_for_zones(how: &str, server: SocketAddr, zones: &[String]) {
+    use flashdns_core::incoming::{Query, query, serial_of};
+    let started = Instant::now();
+    for zone in zones {
+        let name = zone.parse().unwrap();
+        while serial_of(
+            &name,
+            [1, 1],
+            &exchange(server, &query(&name, [1, 1], Query::Soa)),
+        )
+        .is_err()
+        {
+            assert!(
+                started.elapsed() < PATIENCE * test_env::size(2, 10),
+                "{zone} is not served {how}"
+            );
+            std::thread::sleep(Duration::from_millis(20));
+        }
+    }
+    println!("{} zones {how}: {:?}", zones.len(), started.elapsed());
 }

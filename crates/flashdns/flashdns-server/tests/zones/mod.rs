@@ -1,11 +1,16 @@
 //! Projects' primary zones: their life cycle, tenants' isolation, keys, transfers, and moving a signed zone in.
 
+mod batches;
 mod builtin;
+mod catalogs;
 mod hosting;
 mod key_sources;
 mod keys;
 mod migration;
 mod quota;
+mod rollover;
+mod serving;
+mod signing;
 mod tenants;
 mod unbound;
 

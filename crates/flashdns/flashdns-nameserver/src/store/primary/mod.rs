@@ -10,6 +10,7 @@
 //! size is atomic within Chainfire's limits, and the serial is the same on every server. A new run absorbs the runs before it
 //! that are not much larger, which keeps their number logarithmic (see `write`).
 
+mod index;
 pub mod run;
 pub mod write;
 pub(crate) mod zone;
@@ -32,7 +33,8 @@ use crate::{
     },
 };
 
-pub use zone::{PrimaryZone, PrimaryZones};
+pub use index::{PrimaryZones, Usage};
+pub use zone::PrimaryZone;
 
 pub(crate) const HEADS: &str = "/flashdns/v1/primaries/";
 pub(crate) const RUNS: &str = "/flashdns/v1/runs/";
@@ -134,6 +136,7 @@ impl Head {
         let least = if cluster == self.cluster { 1 } else { RESTORE_JUMP };
         self.serial += least.max(step.into());
         (self.cluster, self.changed_s) = (cluster, now_s);
+        self.mark_rendered();
     }
 
     /// Where the serial is remembered when the zone is deleted.

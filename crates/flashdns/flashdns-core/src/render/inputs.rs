@@ -1,0 +1,169 @@
+//! What a rendered zone depends on besides its records and keys, and the addresses of its ALIAS records.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::IpAddr,
+};
+
+use crate::{
+    catalog::Host,
+    dnssec::{BEHIND_S, PERIOD_S, presigned::next_closer},
+    limits::MAX_CNAME_CHAIN,
+    name::DnsName,
+    node::Node,
+    rr::{RrSet, Rtype},
+    tree::Snapshot,
+};
+
+/// External ALIAS targets of one tree that are resolved.
+pub const MAX_TARGETS: usize = 256;
+/// Addresses of one family that an ALIAS gets in a transfer.
+pub const MAX_ADDRESSES: usize = 16;
+
+/// Stored with the zone, so that a change raises the serial and every server renders the same.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Inputs {
+    /// The time that signatures are made for, in seconds since 1970.
+    pub time_s: u64,
+    /// The addresses of ALIAS targets outside the tree.
+    pub targets: BTreeMap<DnsName, Vec<IpAddr>>,
+}
+
+/// The start of the signing period that contains `time_s`, for a zone that is signed since `made_s`.
+#[must_use]
+pub fn period_start_s(made_s: u64, time_s: u64) -> u64 {
+    made_s + time_s.saturating_sub(made_s) / PERIOD_S * PERIOD_S
+}
+
+enum Target<'a> {
+    Local(Node<'a>),
+    External(DnsName),
+}
+
+impl Snapshot {
+    /// The inputs that the tree's zones are rendered with.
+    #[must_use]
+    pub fn inputs(&self) -> Option<&Inputs> {
+        self.inputs.as_deref()
+    }
+
+    /// Follows the ALIAS of a name without addresses of a type. Also returns the least TTL on the way.
+    fn target<'a>(&'a self, node: Node<'a>, rtype: Rtype) -> Option<(Target<'a>, u32)> {
+        let mut link = node
+            .set(Rtype::ALIAS)
+            .filter(|_| node.set(rtype).is_none() && self.inputs.is_some())?;
+        let mut ttl_s = link.ttl_s;
+        for _ in 0..MAX_CNAME_CHAIN {
+            let name = link.rdatas().next()?.to_ascii_lowercase();
+            let walk = self.walk(&name);
+            if walk.zone.is_none() || walk.cut.is_some() {
+                return Some((Target::External(DnsName::from_wire(&name).ok()?), ttl_s));
+            }
+            let wildcard = || self.node(&[b"\x01*", name.get(walk.encloser..)?].concat());
+            let node = walk.exact.or_else(wildcard).filter(|_| walk.redirect.is_none())?;
+            if node.set(rtype).is_some() {
+                return Some((Target::Local(node), ttl_s));
+            }
+            link = node.set(Rtype::CNAME).or_else(|| node.set(Rtype::ALIAS))?;
+            ttl_s = ttl_s.min(link.ttl_s);
+        }
+        None
+    }
+
+    /// The A and AAAA records that a name gets from its ALIAS.
+    pub(super) fn expansion(&self, node: Node<'_>) -> Vec<RrSet> {
+        let expand = |rtype| match self.target(node, rtype)? {
+            (Target::Local(node), ttl_s) => {
+                let set = node.set(rtype)?;
+                let rdatas = set.rdatas().take(MAX_ADDRESSES).map(Into::into);
+                RrSet::new(rtype, ttl_s.min(set.ttl_s), rdatas.collect()).ok()
+            }
+            (Target::External(name), ttl_s) => {
+                let addresses = self.inputs()?.targets.get(&name)?.clone();
+                Host {
+                    addresses,
+                    ttl_s,
+                    network: 0,
+                }
+                .records()
+                .into_iter()
+                .find(|set| set.rtype() == rtype)
+            }
+        };
+        [Rtype::A, Rtype::AAAA].into_iter().filter_map(expand).collect()
+    }
+
+    /// The names outside the tree that its ALIAS records lead to. The subtrees below an apex, which may be different tenants',
+    /// take turns, so that none can push the others beyond [`MAX_TARGETS`].
+    #[must_use]
+    pub fn external_targets(&self) -> Vec<DnsName> {
+        let mut by_subtree: BTreeMap<&[u8], BTreeSet<DnsName>> = BTreeMap::new();
+        for node in self.aliases.iter().filter_map(|name| self.node(name.wire())) {
+            for rtype in [Rtype::A, Rtype::AAAA] {
+                if let Some((Target::External(target), _)) = self.target(node, rtype) {
+                    let apex = self.walk(node.name()).zone.map_or(0, |(_, start)| start);
+                    let subtree = if apex == 0 {
+                        &[]
+                    } else {
+                        next_closer(node.name(), apex)
+                    };
+                    by_subtree.entry(subtree).or_default().insert(target);
+                }
+            }
+        }
+        let mut ranked = Vec::from_iter(
+            by_subtree
+                .into_values()
+                .flat_map(|targets| targets.into_iter().enumerate()),
+        );
+        ranked.sort_by_key(|(rank, _)| *rank);
+        let mut seen = BTreeSet::new();
+        ranked
+            .into_iter()
+            .map(|(_, target)| target)
+            .filter(|target| seen.insert(target.clone()))
+            .collect()
+    }
+
+    /// The names that have an ALIAS.
+    pub fn aliases(&self) -> impl Iterator<Item = &DnsName> {
+        self.aliases.iter()
+    }
+
+    /// Whether the inputs matter, or have addresses left over.
+    #[must_use]
+    pub fn uses_inputs(&self) -> bool {
+        self.has_signing_keys()
+            || !self.aliases.is_empty()
+            || self.inputs().is_some_and(|inputs| !inputs.targets.is_empty())
+    }
+
+    /// Whether the signing time is in the future: it was set by a wrong clock.
+    #[must_use]
+    pub fn is_signed_early(&self, now_s: u64) -> bool {
+        let mut usable = self.signing.values().filter(|zone| zone.is_able(now_s));
+        self.inputs().is_some_and(|inputs| {
+            usable.any(|zone| period_start_s(zone.made_s, inputs.time_s) > now_s + BEHIND_S)
+        })
+    }
+
+    /// Whether a signing period has begun that the inputs do not have yet.
+    #[must_use]
+    pub fn is_resigning_due(&self, now_s: u64) -> bool {
+        let mut zones = self.signing.values();
+        self.inputs().is_some_and(|inputs| {
+            zones.any(|zone| period_start_s(zone.made_s, inputs.time_s) < period_start_s(zone.made_s, now_s))
+        })
+    }
+
+    /// Whether an ALIAS has a target that nobody has tried to resolve yet.
+    #[must_use]
+    pub fn has_new_targets(&self) -> bool {
+        self.inputs().is_some_and(|inputs| {
+            self.external_targets()
+                .iter()
+                .take(MAX_TARGETS)
+                .any(|name| !inputs.targets.contains_key(name))
+        })
+    }
+}
