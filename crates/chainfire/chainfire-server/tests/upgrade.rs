@@ -208,7 +208,7 @@ async fn members_are_updated_one_by_one_without_a_lost_write() {
         return test_env::skip(format_args!("{BASELINE} is not set; ./test --full sets it"));
     };
     let dir = tempfile::tempdir().unwrap();
-    let mut cluster = Cluster::start_release(dir, 3, "", None, Some(old)).await;
+    let mut cluster = Cluster::start_release(dir, 3, "", None, Some(old.clone())).await;
     let root = cluster.client("operator/root");
     let kept = root.lease_grant(600).await.unwrap();
     root.put_with_lease("kept", "x", kept.id()).await.unwrap();
@@ -285,4 +285,17 @@ async fn members_are_updated_one_by_one_without_a_lost_write() {
     }
     assert!(hashes.windows(2).all(|pair| pair[0] == pair[1]), "{hashes:?}");
     println!("{count} writes, none lost, {unknown} repeated");
+
+    // And back, after a rewrite of the tables and a kill.
+    for n in 0..3 {
+        let member = cluster.client_of(n, "operator/root").with_deadline(PATIENCE);
+        member.defragment().await.unwrap();
+        member.put(format!("back/{n}"), "x").await.unwrap();
+        cluster.members[n].kill();
+        cluster.members[n].release = Some(old.clone());
+        cluster.members[n].start();
+        cluster.ready().await;
+        assert_eq!(member.list("w/").await.unwrap().kvs.len() as u64, count);
+        assert_eq!(member.list("back/").await.unwrap().kvs.len(), n + 1);
+    }
 }

@@ -23,5 +23,6 @@ mod repair;
 mod restore;
 mod tikv_client;
 mod transactions;
+mod upgrade;
 mod version1;
 mod versions;

@@ -1,7 +1,7 @@
 //! etcd's Watch service.
 //!
 //! ```text
-//!   apply ──> ring ──> Hub: whom does a change concern? ──marks──> Session (one task for each stream)
+//!   apply ──> ring ──> Hub: whom does a change concern? ──marks──> Session (one for each stream)
 //!                │                                                   │ chainfire_core::watch::Stream
 //!                └──────────── Reader: ring, else storage <──────────┤
 //!                                                                    └── bounded queue ──> client
@@ -9,18 +9,20 @@
 //! What a stream says is decided in the pure core; here it is fed, paged and sent. A session whose watchers no change
 //! concerns is not woken. What one stream may hold in memory is bounded: see [`session`].
 
+mod groups;
 mod hub;
 mod reader;
 mod session;
 
-use std::pin::Pin;
+use std::{net::SocketAddr, pin::Pin};
 
+use axum::extract::ConnectInfo;
 use chainfire_client::wire::etcdserverpb::{self as pb, WatchResponse, watch_server::Watch};
 use chainfire_core::OpError;
-use hearth_service::tasks::Kind;
 use tokio_stream::Stream;
 use tonic::{Request, Response, Status, Streaming};
 
+use groups::Groups;
 pub(crate) use hub::{Hub, HubLimits};
 use session::Session;
 
@@ -34,11 +36,16 @@ use crate::{
 pub(crate) struct WatchService {
     node: Node,
     hub: Hub,
+    groups: Groups,
 }
 
 impl WatchService {
     pub(crate) fn new(node: Node, hub: Hub) -> WatchService {
-        WatchService { node, hub }
+        WatchService {
+            node,
+            hub,
+            groups: Groups::default(),
+        }
     }
 }
 
@@ -61,17 +68,19 @@ impl Watch for WatchService {
         credential.rights().known().map_err(status)?;
         let (session, responses) = Session::new(self.node.clone(), &self.hub, credential);
         let stop = self.node.tasks.clone();
+        let remote = request
+            .extensions()
+            .get::<ConnectInfo<SocketAddr>>()
+            .map(|info| info.0);
         let requests = request.into_inner();
-        self.node
-            .tasks
-            .spawn("watch stream", Kind::Background, async move {
-                let last_word = session.last_word();
-                tokio::select! {
-                    () = stop.stopping() => last_word.say(status(OpError::Stopped)),
-                    _ = session.run(requests, needs_leader) => {}
-                }
-                Ok(())
-            });
+        let running = async move {
+            let last_word = session.last_word();
+            tokio::select! {
+                () = stop.stopping() => last_word.say(status(OpError::Stopped)),
+                _ = session.run(requests, needs_leader) => {}
+            }
+        };
+        self.groups.add(&self.node.tasks, remote, Box::pin(running));
         Ok(Response::new(Box::pin(responses)))
     }
 }

@@ -16,11 +16,15 @@ use chainfire_core::{
     auth::Auth,
     watch::{Create, Interest, Limits, Pull, Response, Say, Stream as Core},
 };
+use futures::{
+    FutureExt, Stream, StreamExt,
+    stream::{self, BoxStream, SelectAll},
+};
 use tokio::{
     sync::{OwnedSemaphorePermit, Semaphore, mpsc, watch},
     time::{Instant, interval_at, sleep},
 };
-use tokio_stream::{Stream, StreamExt, wrappers::ReceiverStream};
+use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Status, Streaming};
 
 use super::{
@@ -56,6 +60,14 @@ type Turn = Pin<Box<dyn Future<Output = Option<OwnedSemaphorePermit>> + Send>>;
 
 /// The stream ends: the client is gone, or was told why.
 pub(super) struct Gone;
+
+/// What happens rarely, compared with events.
+enum Signal {
+    ProgressDue,
+    AuthChanged,
+    LeaderLost,
+    Closed,
+}
 
 pub(super) struct Session {
     node: Node,
@@ -114,16 +126,44 @@ impl Session {
         (session, heard)
     }
 
+    fn signals(&self, needs_leader: bool) -> SelectAll<BoxStream<'static, Signal>> {
+        let period = progress_period(self.progress_ms);
+        let mut timer = interval_at(Instant::now() + period, period);
+        let progress =
+            stream::poll_fn(move |context| timer.poll_tick(context).map(|_| Some(Signal::ProgressDue)));
+        let auth = stream::unfold(self.auth.clone(), |mut auth| async move {
+            let signal = auth
+                .changed()
+                .await
+                .map_or(Signal::Closed, |()| Signal::AuthChanged);
+            Some((signal, auth))
+        });
+        let leader_lost = self
+            .node
+            .clone()
+            .leader_lost(needs_leader)
+            .map(|()| Signal::LeaderLost);
+        let responses = self.responses.clone();
+        let closed = async move {
+            responses.closed().await;
+            Signal::Closed
+        };
+        stream::select_all([
+            progress.boxed(),
+            auth.boxed(),
+            stream::once(leader_lost).boxed(),
+            stream::once(closed).boxed(),
+        ])
+    }
+
     pub(super) async fn run(
         mut self,
-        mut requests: Streaming<WatchRequest>,
+        requests: Streaming<WatchRequest>,
         needs_leader: bool,
     ) -> Result<(), Gone> {
-        let period = progress_period(self.progress_ms);
-        let mut progress = interval_at(Instant::now() + period, period);
-        let leader_lost = self.node.clone().leader_lost(needs_leader);
-        tokio::pin!(leader_lost);
-        let closed = self.responses.clone();
+        // `SelectAll` polls only what has woken it. Polling these at every event takes locks that many streams share.
+        let mut signals = self.signals(needs_leader);
+        let mut requests = stream::select_all([Box::new(requests)]);
         let mut requests_open = true;
         let mut turn: Option<Turn> = None;
         loop {
@@ -141,7 +181,7 @@ impl Session {
             }
             let listening = requests_open && self.core.announcements() < MAX_ANNOUNCEMENTS;
             tokio::select! {
-                request = requests.message(), if listening => match request {
+                request = requests.next(), if listening => match request.transpose() {
                     Ok(Some(request)) => self.take(request).await,
                     // The client has said all it wants to say, and goes on listening.
                     Ok(None) => requests_open = false,
@@ -149,28 +189,24 @@ impl Session {
                 },
                 share = share(&self.queue, self.hand.as_ref()) => self.send(share)?,
                 () = self.seat.marked() => self.busy = true,
-                changed = self.auth.changed() => {
-                    if changed.is_err() {
-                        return Err(Gone);
-                    }
-                    self.auth.mark_changed();
-                    self.judge();
-                }
                 () = self.seat.reached(self.core.awaits()) => self.busy = true,
                 held = async { turn.as_mut()?.await }, if turn.is_some() && self.hand.is_none() => {
                     turn = None;
                     let Some(held) = held else { return Err(Gone) };
                     self.catch_up(held).await?;
                 }
-                _ = progress.tick() => {
-                    self.core.notify_progress();
-                    self.busy = true;
-                }
-                () = &mut leader_lost => {
-                    self.fail(status(OpError::NoLeader));
-                    return Err(Gone);
-                }
-                () = closed.closed() => return Err(Gone),
+                signal = signals.next() => match signal {
+                    Some(Signal::ProgressDue) => {
+                        self.core.notify_progress();
+                        self.busy = true;
+                    }
+                    Some(Signal::AuthChanged) => self.judge(),
+                    Some(Signal::LeaderLost) => {
+                        self.fail(status(OpError::NoLeader));
+                        return Err(Gone);
+                    }
+                    Some(Signal::Closed) | None => return Err(Gone),
+                },
             }
         }
     }

@@ -24,6 +24,8 @@ use crate::offline::{Export, Maker, Picture, WriteEnd, take_picture};
 pub(crate) const MAX_STREAMS: usize = 4;
 /// Size of a piece, bytes (etcd's).
 const PIECE_BYTES: usize = 32 << 10;
+/// The SHA-256 that ends a snapshot in etcd's format.
+const CHECKSUM_BYTES: u64 = 32;
 /// Pieces that wait for the client.
 const QUEUE: usize = 8;
 
@@ -74,11 +76,13 @@ fn send(node: &Node, picture: &Picture, sender: &mpsc::Sender<Piece>) -> Result<
         header: node.header_at(picture.header.revision),
         ready: Vec::with_capacity(PIECE_BYTES),
         remaining: 0,
+        trailer: 0,
     };
     if node.config.is_standalone() {
         let records = |each: &mut dyn FnMut(Exported) -> Result<(), String>| picture.records(each);
         let export = Export::plan(&records, picture.header.compacted).map_err(Status::data_loss)?;
         pieces.remaining = export.length();
+        pieces.trailer = CHECKSUM_BYTES;
         return export
             .write(&mut |bytes| pieces.push(bytes))
             .map_err(Status::data_loss);
@@ -97,18 +101,24 @@ struct Pieces<'a> {
     ready: Vec<u8>,
     /// Bytes that have not been pushed yet.
     remaining: u64,
+    /// The last bytes, which etcd sends in a response of their own, without a header.
+    trailer: u64,
 }
 
 impl Pieces<'_> {
     fn push(&mut self, mut bytes: &[u8]) -> Result<(), String> {
         while !bytes.is_empty() {
-            let (now, later) = bytes.split_at((PIECE_BYTES - self.ready.len()).min(bytes.len()));
+            let before_trailer = usize::try_from(self.remaining.saturating_sub(self.trailer))
+                .ok()
+                .filter(|bytes| *bytes > 0);
+            let room = (PIECE_BYTES - self.ready.len()).min(before_trailer.unwrap_or(usize::MAX));
+            let (now, later) = bytes.split_at(room.min(bytes.len()));
             self.ready.extend_from_slice(now);
             self.remaining = self.remaining.saturating_sub(now.len() as u64);
             bytes = later;
-            if self.ready.len() == PIECE_BYTES || self.remaining == 0 {
+            if self.ready.len() == PIECE_BYTES || self.remaining == self.trailer || self.remaining == 0 {
                 let piece = pb::SnapshotResponse {
-                    header: self.header,
+                    header: self.header.filter(|_| self.remaining >= self.trailer),
                     remaining_bytes: self.remaining,
                     blob: std::mem::replace(&mut self.ready, Vec::with_capacity(PIECE_BYTES)).into(),
                     version: ETCD_VERSION.to_owned(),

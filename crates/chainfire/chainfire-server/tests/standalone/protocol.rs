@@ -150,3 +150,19 @@ async fn one_connection_carries_more_than_4096_streams_and_10000_watchers() {
         .unwrap()
         .unwrap();
 }
+
+#[test]
+fn a_snapshot_ends_with_its_checksum_in_a_response_of_its_own() {
+    let Some(site) = Site::new() else { return };
+    let member = Member::new("one", "http");
+    let _server = site.start(&format!("{OURS} {}", member.flags()));
+    site.run(&format!(
+        "curl -sSf -d '{{}}' -o responses {}/v3/maintenance/snapshot",
+        member.client
+    ));
+    assert_eq!(
+        site.run("jq -sr '.[:-1][].result.blob' responses | base64 -d | sha256sum | cut -c-64"),
+        site.run(r"jq -sr '.[-1].result.blob' responses | base64 -d | od -An -v -tx1 | tr -d ' \n'")
+    );
+    site.run(r#"grep -q '"result":{"blob":' responses && jq -se '.[0].result.header.revision' responses"#);
+}

@@ -83,6 +83,8 @@ pub struct Server {
     pub environment: Vec<(&'static str, String)>,
     /// The Unix group that it runs in, from its next start on.
     pub group: u32,
+    /// The `hearthd` of an earlier release that runs it, from its next start on.
+    pub release: Option<PathBuf>,
     child: Option<Child>,
 }
 
@@ -94,7 +96,11 @@ impl Server {
             .append(true)
             .open(&self.log)
             .unwrap();
-        let hearthd = std::env::var_os(HEARTHD);
+        let hearthd = self
+            .release
+            .clone()
+            .map(PathBuf::into_os_string)
+            .or_else(|| std::env::var_os(HEARTHD));
         let arguments = match hearthd {
             Some(_) => vec![self.role, "--config", self.config.to_str().unwrap()],
             None => vec![
@@ -450,6 +456,7 @@ fn server(folder: &Path, name: &str, role: &'static str, text: &str) -> Server {
         log: folder.join(format!("{name}.log")),
         environment: Vec::new(),
         group: nix::unistd::getegid().as_raw(),
+        release: None,
         child: None,
     }
 }

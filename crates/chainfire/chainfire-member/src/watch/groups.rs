@@ -1,0 +1,89 @@
+//! Runs the sessions of one connection in one task.
+//!
+//! With a task for each session, the connection runs right after each of them, and writes every event to its socket alone. The
+//! connection's own task will not do: it stops polling a stream whose client does not read.
+
+use std::{
+    collections::HashMap,
+    net::SocketAddr,
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
+};
+
+use futures::{StreamExt, future::BoxFuture, stream::FuturesUnordered};
+use hearth_service::tasks::{Kind, Tasks};
+use tokio::sync::Notify;
+
+/// A client's address. Connections without one of their own share a task.
+type Remote = Option<SocketAddr>;
+
+#[derive(Default)]
+struct Group {
+    /// Sessions that the task has not taken yet. The connection limits its streams.
+    added: Vec<BoxFuture<'static, ()>>,
+    wake: Arc<Notify>,
+}
+
+/// A group is listed exactly while its task runs.
+#[derive(Clone, Default)]
+pub(super) struct Groups(Arc<Mutex<HashMap<Remote, Group>>>);
+
+impl Groups {
+    fn lock(&self) -> MutexGuard<'_, HashMap<Remote, Group>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(super) fn add(&self, tasks: &Tasks, remote: Remote, session: BoxFuture<'static, ()>) {
+        let mut groups = self.lock();
+        let group = groups.entry(remote).or_insert_with(|| {
+            let groups = self.clone();
+            tasks.spawn("watch streams", Kind::Background, async move {
+                groups.run(remote).await;
+                Ok(())
+            });
+            Group::default()
+        });
+        group.added.push(session);
+        group.wake.notify_one();
+    }
+
+    async fn run(&self, remote: Remote) {
+        let mut running = FuturesUnordered::new();
+        loop {
+            let wake = {
+                let mut groups = self.lock();
+                let group = groups.entry(remote).or_default();
+                running.extend(group.added.drain(..));
+                if running.is_empty() {
+                    groups.remove(&remote);
+                    return;
+                }
+                group.wake.clone()
+            };
+            tokio::select! {
+                () = wake.notified() => {}
+                _ = running.next() => {}
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures::FutureExt;
+    use tokio::sync::oneshot;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_waiting_session_holds_up_no_other_and_the_last_ends_its_group() {
+        let (groups, tasks) = (Groups::default(), Tasks::new());
+        for _ in 0..2 {
+            let ((release, released), (finish, finished)) = (oneshot::channel::<()>(), oneshot::channel());
+            groups.add(&tasks, None, released.map(|_| finish.send(()).unwrap()).boxed());
+            tokio::task::yield_now().await;
+            groups.add(&tasks, None, async { drop(release) }.boxed());
+            finished.await.unwrap();
+            assert!(groups.lock().is_empty());
+        }
+    }
+}

@@ -1,0 +1,63 @@
+//! Stores of this build and of the release in `HEARTH_BASELINE_PROGRAMS` serve the same regions.
+
+use std::path::PathBuf;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+
+use flaredb_client::wire::kvrpcpb as kv;
+use futures::future::join_all;
+
+use crate::common::txn::{Txn, put};
+use crate::common::writers::{check_writers, write_until};
+use crate::common::{Cluster, Options, until};
+
+const BASELINE: &str = "HEARTH_BASELINE_PROGRAMS";
+const KEPT_ENTRIES: usize = 50;
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn stores_are_upgraded_and_rolled_back_one_by_one_without_a_lost_write() {
+    if test_env::requires_full("the upgrade from the baseline release") {
+        return;
+    }
+    let Some(old) = std::env::var_os(BASELINE).map(|dir| PathBuf::from(dir).join("hearthd")) else {
+        return test_env::skip(format_args!("{BASELINE} is not set; ./test --full sets it"));
+    };
+    let mut cluster = Cluster::prepare(&Options {
+        keep_log_entries: KEPT_ENTRIES as u64,
+        sweep_ms: 1_000,
+        ..Options::default()
+    });
+    for store in &mut cluster.stores {
+        store.release = Some(old.clone());
+        store.start();
+    }
+    let (raw, txn) = (cluster.raw("tenant/a", "DEFAULT").await, Txn::new(&cluster));
+    let (stop, done) = (AtomicBool::new(false), AtomicUsize::new(0));
+    let writers = join_all((0..4).map(|writer| write_until(&raw, &stop, &done, writer, 50)));
+    let steps = async {
+        let mut versions = Vec::new();
+        // The last round makes the stores that were rolled back last a part of the quorum.
+        for step in 0..7 {
+            let store = &mut cluster.stores[step % 3];
+            store.kill();
+            let enough = done.load(Ordering::Relaxed) + 4 * KEPT_ENTRIES;
+            until("the other two take writes", async || {
+                done.load(Ordering::Relaxed) > enough
+            })
+            .await;
+            let value = step.to_string();
+            txn.write(put("row", &value)).await;
+            let mut lock = put("row", "");
+            lock.set_op(kv::Op::Lock);
+            versions.push((txn.write(lock).await, value));
+            for (ts, value) in &versions {
+                assert_eq!(txn.get("row", *ts).await, Ok(Some(value.clone().into())));
+            }
+            store.release = (step >= 3).then(|| old.clone());
+            store.start();
+        }
+        stop.store(true, Ordering::Relaxed);
+    };
+    let (written, ()) = tokio::join!(writers, steps);
+    assert_eq!(check_writers(&raw, written).await, 200);
+    cluster.assert_alive();
+}
