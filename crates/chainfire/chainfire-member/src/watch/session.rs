@@ -189,7 +189,8 @@ impl Session {
                 },
                 share = share(&self.queue, self.hand.as_ref()) => self.send(share)?,
                 () = self.seat.marked() => self.busy = true,
-                () = self.seat.reached(self.core.awaits()) => self.busy = true,
+                // With a response in hand the core is not fed, so this would be ready again at once.
+                () = self.seat.reached(self.core.awaits()), if self.hand.is_none() => self.busy = true,
                 held = async { turn.as_mut()?.await }, if turn.is_some() && self.hand.is_none() => {
                     turn = None;
                     let Some(held) = held else { return Err(Gone) };
