@@ -26,10 +26,12 @@ enum Layer {
 /// A new crate is entered here, which makes its place a decision. A role that only `hearthd` links needs no row.
 const TABLE: &[(&str, Layer, &str)] = &[
     ("hearth-types", Layer::Types, ""),
+    ("hearth-text", Layer::Types, ""),
     ("chainfire-core", Layer::Core, "chainfire"),
     ("iam-authn", Layer::Core, "aegis"),
     ("iam-authz", Layer::Core, "aegis"),
     ("flashdns-core", Layer::Core, "flashdns"),
+    ("flashdns-ecdsa", Layer::Core, "flashdns"),
     ("flaredb-core", Layer::Core, "flaredb"),
     ("monitor-core", Layer::Core, "monitor"),
     ("plasmavmc-core", Layer::Core, "plasmavmc"),

@@ -11,7 +11,7 @@ pub(super) mod users;
 
 use std::path::PathBuf;
 
-use anyhow::{Context as _, Result};
+use anyhow::Result;
 use hearth_service::clock::now_ms;
 use iam_client::AegisClient;
 use iam_client::wire::{
@@ -199,9 +199,7 @@ async fn project(env: &Env, command: Project) -> Result<()> {
 }
 
 fn public_keys(files: &[PathBuf]) -> Result<PublicKeys> {
-    let read = |path: &PathBuf| {
-        std::fs::read_to_string(path).with_context(|| format!("cannot read `{}`", path.display()))
-    };
+    let read = |path: &PathBuf| crate::commands::text_file::read("public key file", path);
     let keys = files.iter().map(read).collect::<Result<_>>()?;
     Ok(PublicKeys { keys })
 }

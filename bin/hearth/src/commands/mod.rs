@@ -47,6 +47,7 @@ mod rights;
 mod rotate_keys;
 mod security;
 mod session;
+mod text_file;
 mod trash;
 mod trust;
 mod tunnels;
@@ -62,7 +63,6 @@ mod volume;
 mod volume_contents;
 
 use std::ffi::OsString;
-use std::io::Read;
 #[cfg(target_os = "linux")]
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
@@ -288,10 +288,6 @@ fn data_dir(global: &Global) -> PathBuf {
 
 /// A secret from standard input, without its line end.
 pub(crate) fn secret_from_stdin() -> Result<String> {
-    let mut text = String::new();
-    std::io::stdin()
-        .take(4096)
-        .read_to_string(&mut text)
-        .context("cannot read the password from standard input")?;
+    let text = text_file::read_up_to("secret on standard input", "-".as_ref(), 8 << 10)?;
     Ok(text.trim_end_matches(['\r', '\n']).to_owned())
 }
