@@ -49,11 +49,21 @@ fn files_come_back_from_ext4_xfs_on_lvm_and_ntfs() -> Result<()> {
         .context("no modules")??;
     let version = modules.file_name().to_string_lossy().into_owned();
     Platform::light_scenario(&[Need::Program("guestfish", "guestfish")], |platform| {
+        // supermin needs kmod's index, and the modules in /lib. The mount is private to the sandbox.
+        Cmd::new("/sbin/depmod")
+            .arg("-b")
+            .arg(&kernel)
+            .arg(&version)
+            .ok()?;
+        Cmd::new("mount")
+            .words("-t overlay modules /usr/lib -o")
+            .arg(format!("lowerdir={}/lib:/usr/lib", kernel.display()))
+            .ok()?;
         let here = platform.sandbox().path();
         let libguestfs = |command: Cmd| {
             command
                 .env("SUPERMIN_KERNEL", kernel.join(format!("boot/vmlinuz-{version}")))
-                .env("SUPERMIN_MODULES", modules.path())
+                .env("SUPERMIN_MODULES", format!("/lib/modules/{version}"))
                 .env("LIBGUESTFS_CACHEDIR", here)
                 .env("LIBGUESTFS_BACKEND_SETTINGS", "force_tcg")
                 .dir(here)
