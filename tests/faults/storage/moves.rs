@@ -33,8 +33,47 @@ fn a_node_drains_while_its_guest_writes_to_local_volumes() -> Result<()> {
         nodes.run(&["vm snapshot rollback vm first --wait"])?;
         writer.expected = snapshot;
         writer.check()?;
-        nodes.has_disks(&ON_NODE01)
+        nodes.has_disks(&ON_NODE01)?;
+        a_restore_keeps_pools(&nodes)
     })
+}
+
+fn a_restore_keeps_pools(nodes: &Nodes<'_>) -> Result<()> {
+    hearth_tests::backup_target::directory(nodes.0, "nas")?;
+    for words in ["vm export vm", "vm import vm.ova --name pooled --pool fast"] {
+        nodes.0.hearth(words).dir(nodes.0.sandbox().path()).ok()?;
+    }
+    let backup = nodes.0.json("backup create pooled --wait")?;
+    let restore = format!("vm restore {} --wait", backup["id"].as_str().context("no id")?);
+    let volumes = || -> Result<Vec<String>> {
+        let volumes = nodes.0.json("volume list")?;
+        let names = volumes
+            .as_array()
+            .into_iter()
+            .flatten()
+            .filter_map(|volume| volume["name"].as_str());
+        Ok(names
+            .filter(|name| name.starts_with("pooled"))
+            .map(str::to_owned)
+            .collect())
+    };
+    // In the default pool, the root disk is no volume.
+    for (option, pool, count) in [("", "fast", 3), ("--pool default", "default", 2)] {
+        nodes.run(&["vm delete pooled --purge --wait"])?;
+        hearth_tests::wait::until("its disks go with the VM", 60, || {
+            Ok(volumes()?.is_empty().then_some(()))
+        })?;
+        nodes.run(&[&format!("{restore} {option}")])?;
+        ensure!(volumes()?.len() == count);
+        for name in volumes()? {
+            let volume = nodes.0.json(&format!("volume show {name}"))?;
+            ensure!(volume["pool"] == pool, "{volume}");
+        }
+    }
+    nodes.refuses(
+        &format!("{restore} --name other --pool slow"),
+        "storage pool `slow`",
+    )
 }
 
 #[test]

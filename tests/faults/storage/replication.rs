@@ -105,7 +105,18 @@ fn after_a_power_cut_a_vm_has_lost_only_what_followed_its_last_replica() -> Resu
         })?;
         nodes.run(&["trash restore vm --overwrite", "vm start vm --wait-for running"])?;
         writer.expected = latest;
-        writer.check()
+        writer.check()?;
+
+        // The replica's disks, which are in the trash now, never had the snapshot.
+        wait::until("the snapshot is back, and the swap is reported", 60, || {
+            let is_back = platform.json("vm snapshot list vm")?[0]["state"] == "ready";
+            Ok(
+                (is_back && platform.json("trash list")?[0]["used_bytes"].as_u64() > Some(8 * MIB))
+                    .then_some(()),
+            )
+        })?;
+        nodes.run(&["vm stop vm --force --wait"])?;
+        nodes.refuses("trash restore vm --overwrite", "would lose its snapshot `first`")
     })
 }
 

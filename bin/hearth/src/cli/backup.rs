@@ -188,6 +188,9 @@ pub(crate) struct Restore {
     /// Storage class of the restored volumes (default: as in the backup)
     #[arg(long)]
     pub(crate) volume_class: Option<String>,
+    /// Storage pool of new local disks (default: as in the backup)
+    #[arg(long)]
+    pub(crate) pool: Option<String>,
     /// Make the guest a new machine even if the original is gone; cloud-init runs its user data again
     #[arg(long)]
     pub(crate) new_identity: bool,

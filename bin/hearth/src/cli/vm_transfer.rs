@@ -33,6 +33,9 @@ pub(crate) struct VmImport {
     /// Storage class of all disks: local (default), shared or rbd
     #[arg(long)]
     pub(crate) volume_class: Option<String>,
+    /// Storage pool of local disks
+    #[arg(long)]
+    pub(crate) pool: Option<String>,
     /// Virtual CPUs (default: those of the source)
     #[arg(long)]
     pub(crate) cpus: Option<u32>,

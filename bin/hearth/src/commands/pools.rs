@@ -6,12 +6,13 @@ use plasmavmc_client::PlasmaClient;
 use plasmavmc_client::storage::StoragePool;
 
 use super::Env;
-use crate::output::{Row, bytes};
+use crate::output::Row;
 
 impl Row for StoragePool {
     const HEADER: &'static [&'static str] = &["node", "name", "size", "allocated", "used", "path", "error"];
 
     fn cells(&self) -> Vec<String> {
+        let bytes = |bytes: u64| super::usage::size(bytes as f64);
         vec![
             self.node.clone(),
             self.name.clone(),

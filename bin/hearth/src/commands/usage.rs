@@ -41,7 +41,7 @@ fn throughput(bytes_per_s: f64) -> String {
     size(bytes_per_s) + "/s"
 }
 
-fn size(bytes: f64) -> String {
+pub(super) fn size(bytes: f64) -> String {
     let units = [("TiB", 40), ("GiB", 30), ("MiB", 20), ("KiB", 10)];
     let mut scaled = units
         .into_iter()

@@ -63,6 +63,7 @@ pub(super) async fn run(env: &Env, project: &Name, args: vm_transfer::VmImport) 
 
 fn query(args: &vm_transfer::VmImport, dry_run: bool) -> VmImportQuery {
     let mut query = VmImportQuery::default();
+    query.pool.clone_from(&args.pool);
     (query.name, query.volume_class) = (args.name.clone(), args.volume_class.clone());
     query.networks = (!args.network.is_empty()).then(|| args.network.join(","));
     (query.vcpus, query.memory_bytes) = (args.cpus, args.memory);

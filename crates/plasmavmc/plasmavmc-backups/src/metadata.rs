@@ -70,6 +70,12 @@ pub(super) struct SavedVolume {
     pub(super) class: String,
     /// The VM booted from it; its data is in [`ROOT_FILE`].
     pub(super) boot: bool,
+    /// The named storage pool of a local volume.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) pool: Option<String>,
+    /// It is deleted with its VM.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(super) own: bool,
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -117,6 +123,8 @@ impl Metadata {
             name: volume.name.clone(),
             class: volume.class.as_str().to_owned(),
             boot: volume.boot,
+            pool: volume.pool.clone(),
+            own: volume.own,
         });
         let (volumes, excluded): (Vec<_>, Vec<_>) =
             volumes.partition(|volume| volume.boot || !task.excluded_volumes.contains(&volume.name));

@@ -32,6 +32,9 @@ pub struct VmImportQuery {
     #[serde(skip_serializing_if = "Option::is_none")]
     #[param(nullable = false)]
     pub volume_class: Option<String>,
+    /// Storage pool of local disks.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub pool: Option<String>,
     /// Replaces the number of vCPUs.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[param(nullable = false)]

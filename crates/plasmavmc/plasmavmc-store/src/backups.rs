@@ -219,6 +219,12 @@ pub struct RestoredVolume {
     pub size_bytes: u64,
     /// The job creates it, and deletes it again if the restore fails.
     pub new: bool,
+    /// The named storage pool of a local volume.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub pool: Option<String>,
+    /// It is deleted with its VM.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub own: bool,
 }
 
 impl Record for TargetRecord {

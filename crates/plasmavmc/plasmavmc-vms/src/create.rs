@@ -78,8 +78,8 @@ pub type Complete<'a> = &'a (dyn Fn(&mut VmRecord) -> Result<WriteSet, ApiError>
 pub struct Extension<'a> {
     /// Node features that only this placement needs.
     pub features: BTreeSet<String>,
-    /// Disk space that the node must have free beyond the VM's own.
-    pub spare_disk_bytes: u64,
+    /// Disk space that the node must have free beyond the VM's own, by pool.
+    pub spare_disks: Vec<(Option<&'a str>, u64)>,
     /// The identity of the VM that this one replaces. No other VM may have it.
     pub identity: Option<&'a Identity>,
     pub complete: Option<Complete<'a>>,
@@ -87,7 +87,7 @@ pub struct Extension<'a> {
 
 impl Extension<'_> {
     fn is_empty(&self) -> bool {
-        self.features.is_empty() && self.spare_disk_bytes == 0 && self.complete.is_none()
+        self.features.is_empty() && self.spare_disks.is_empty() && self.complete.is_none()
     }
 }
 
@@ -236,7 +236,9 @@ impl Placing<'_> {
             let mut wanted = media.placement(wanted);
             wanted.features.extend(nics.features());
             wanted.features.extend(self.extension.features.iter().cloned());
-            wanted.resources.disk_bytes += self.extension.spare_disk_bytes;
+            for &(pool, bytes) in &self.extension.spare_disks {
+                crate::pools::require(&mut wanted, pool, bytes);
+            }
             let inventory = devices::admit(scope, &[], &self.request.settings.devices).await?;
             wanted.excluded = inventory.excluded(&self.request.settings.devices);
             // Who has lost a race does not run for the same node again.

@@ -18,7 +18,7 @@ use crate::{App, node};
 const USAGE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The pool of a request; `None` for the default one.
-pub(crate) fn parse(pool: Option<&str>, class: StorageClass) -> Result<Option<String>, ApiError> {
+pub fn parse(pool: Option<&str>, class: StorageClass) -> Result<Option<String>, ApiError> {
     let Some(pool) = pool else { return Ok(None) };
     if class.is_shared() {
         return Err(
@@ -33,7 +33,7 @@ pub(crate) fn parse(pool: Option<&str>, class: StorageClass) -> Result<Option<St
 }
 
 /// Refuses pools, moves and replication during a rolling upgrade: an older server would drop them from the records.
-pub(crate) fn check_upgraded(nodes: &[NodeSnapshot]) -> Result<(), ApiError> {
+pub fn check_upgraded(nodes: &[NodeSnapshot]) -> Result<(), ApiError> {
     let old = nodes
         .iter()
         .find(|node| !node.info.value.features.contains(FEATURE));

@@ -274,8 +274,13 @@ async fn fail_over(cx: &Context<'_>, before: &VmView) -> Result<Planned, ApiErro
             .is_some_and(|guard| guard.lease)
     {
         return Err(precondition(format!(
-            "node {} is up, and has newer data than the replica",
-            vm.placed.node
+            "node {} is up{}, and has newer data than the replica",
+            vm.placed.node,
+            if before.node_alive {
+                ""
+            } else {
+                " although its agent is not"
+            }
         ))
         .hint("use `hearth vm migrate`; if its storage is lost, switch the node off first"));
     }

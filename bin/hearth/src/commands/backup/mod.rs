@@ -172,6 +172,7 @@ pub(super) async fn restore(env: &Env, client: &PlasmaClient, project: &Name, ar
     options.start = (args.start || args.no_start).then_some(args.start);
     (options.network, options.shared_network) = (args.network, args.shared_network);
     options.security_groups = Some(args.security_group).filter(|groups| !groups.is_empty());
+    options.pool = args.pool;
     (options.volume_class, options.any_node) = (args.volume_class, args.any_node);
     let job = client
         .restore_backup(project, &args.backup.id, &locate(&args.backup), &options)

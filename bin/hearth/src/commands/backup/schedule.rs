@@ -101,7 +101,7 @@ pub(super) async fn run(env: &Env, client: &PlasmaClient, project: &Name, comman
         Command::Delete { name } => {
             client.delete_backup_schedule(project, &name).await?;
             note(format!(
-                "deleted the backup schedule `{name}`; its backups were kept"
+                "deleted the backup schedule `{name}`; its backups and snapshots were kept"
             ));
             return Ok(());
         }
@@ -177,7 +177,7 @@ fn result(run: &BackupScheduleRun) -> String {
         pending,
         ..
     } = run;
-    format!("{state} ({succeeded} backed up, {failed} failed, {pending} pending)")
+    format!("{state} ({succeeded} succeeded, {failed} failed, {pending} pending)")
 }
 
 fn show(env: &Env, schedule: &BackupSchedule) -> Result<()> {

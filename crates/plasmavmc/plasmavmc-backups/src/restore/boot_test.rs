@@ -53,7 +53,9 @@ impl Request<'_> {
         (config.groups, config.security_groups) = (Vec::new(), Vec::new());
         config.nics.clear();
         (config.ha, config.restart) = (false, Some(RestartPolicy::Never));
-        let volumes = self.plan_volumes(&name, &[], local, &mut Vec::new()).await?;
+        let mut volumes = self.plan_volumes(&name, &[], local, &mut Vec::new()).await?;
+        self.choose_pools(None, (None, Some(&mut config)), &mut volumes, &mut Vec::new())
+            .await?;
         // The guest needs its disk serials to boot. It has another MAC address, for which cloud-init needs a new instance id.
         let mut identity = self.saved_identity(&volumes);
         (identity.uuid, identity.nics) = (VmId::from_uuid(Uuid::now_v7()), Vec::new());

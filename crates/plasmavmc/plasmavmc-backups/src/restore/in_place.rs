@@ -62,7 +62,7 @@ impl Request<'_> {
             }
         }
         let mut warnings = self.differences(vm);
-        let volumes = self
+        let mut volumes = self
             .plan_volumes(
                 &vm.name,
                 &vm.volumes,
@@ -70,6 +70,13 @@ impl Request<'_> {
                 &mut warnings,
             )
             .await?;
+        self.choose_pools(
+            options.pool.as_deref(),
+            (Some(&vm.placed.node), None),
+            &mut volumes,
+            &mut warnings,
+        )
+        .await?;
         plasmavmc_vms::nic::draft::check_devices(vm, volumes.iter().filter(|volume| volume.new).count())?;
         if vm.ha
             && vm.disks.replication.is_none()

@@ -51,7 +51,14 @@ impl Request<'_> {
         plasmavmc_vms::nic::copy::fit_restored(self.app, self.scope, &mut config, &mut warnings).await?;
         self.keep_existing_placement_groups(&mut config, &mut warnings)
             .await?;
-        let volumes = self.plan_volumes(name, &[], class, &mut warnings).await?;
+        let mut volumes = self.plan_volumes(name, &[], class, &mut warnings).await?;
+        self.choose_pools(
+            options.pool.as_deref(),
+            (None, Some(&mut config)),
+            &mut volumes,
+            &mut warnings,
+        )
+        .await?;
         let has_local_disk =
             config.volume_class.is_none() || volumes.iter().any(|volume| volume.class == StorageClass::Local);
         if config.ha && has_local_disk {
@@ -87,6 +94,9 @@ impl Request<'_> {
         config.volume_class = root_class
             .filter(|class| *class != StorageClass::Local)
             .map(|class| class.as_str().to_owned());
+        config.pool = boot_volume
+            .and_then(|volume| volume.pool.clone())
+            .filter(|_| config.volume_class.is_none());
         config.disk_bytes = self.root_bytes.next_multiple_of(1 << 20);
         (config.name, config.image, config.boot_volume, config.start) =
             (name.to_string(), String::new(), None, false);
@@ -217,7 +227,9 @@ impl Request<'_> {
         };
         let extension = Extension {
             features,
-            spare_disk_bytes: local.map(|volume| volume.size_bytes).sum(),
+            spare_disks: local
+                .map(|volume| (volume.pool.as_deref(), volume.size_bytes))
+                .collect(),
             identity: plan.identity.as_ref(),
             complete: Some(&complete),
         };

@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use hearth_service::error::ApiError;
 use hearth_types::Name;
 use plasmavmc_client::backups::BackupRestore;
+use plasmavmc_client::settings::VmConfig;
 use plasmavmc_core::{Desired, MAX_VOLUMES_OF_VM, StorageClass, Volume, VolumeRefused};
 use plasmavmc_store::backups::RestoredVolume;
 use plasmavmc_store::records::{VERSION, VmRecord, VmVolume, VolumeRecord};
@@ -99,6 +100,8 @@ impl Request<'_> {
                     class,
                     size_bytes,
                     new: false,
+                    pool: None,
+                    own: false,
                 }
             } else {
                 let name = self.free_volume_name(vm, &saved.name, &planned).await?;
@@ -116,6 +119,8 @@ impl Request<'_> {
                     class,
                     size_bytes,
                     new: true,
+                    pool: saved.pool.clone().filter(|_| class == StorageClass::Local),
+                    own: saved.own,
                 }
             };
             planned.push(volume);
@@ -130,6 +135,55 @@ impl Request<'_> {
             )
         }));
         Ok(planned)
+    }
+
+    /// Puts the new local disks into the `requested` pool, or leaves them in their former pools if one node has all of those.
+    /// An existing VM has a `node`, and a new one a `config`.
+    pub(super) async fn choose_pools(
+        &self,
+        requested: Option<&str>,
+        (node, config): (Option<&Name>, Option<&mut VmConfig>),
+        volumes: &mut [RestoredVolume],
+        warnings: &mut Vec<String>,
+    ) -> Result<(), ApiError> {
+        let root = config
+            .filter(|config| config.volume_class.is_none())
+            .map(|config| &mut config.pool);
+        let local = volumes
+            .iter_mut()
+            .filter(|volume| volume.new && volume.class == StorageClass::Local);
+        let mut pools = Vec::from_iter(local.map(|volume| &mut volume.pool).chain(root));
+        if requested.is_some() {
+            let requested = plasmavmc_vms::pools::parse(requested, StorageClass::Local)?;
+            pools.iter_mut().for_each(|pool| pool.clone_from(&requested));
+        }
+        let names = BTreeSet::from_iter(pools.iter().filter_map(|pool| (**pool).clone()));
+        if names.is_empty() {
+            return Ok(());
+        }
+        let nodes = self.scope.store.nodes().await?;
+        let mut usable = nodes.iter().filter(|found| {
+            node.map_or(found.alive && found.info.value.schedulable, |node| {
+                found.name == *node
+            })
+        });
+        if plasmavmc_vms::pools::check_upgraded(&nodes).is_ok()
+            && usable.any(|node| names.iter().all(|name| node.info.value.pools.contains_key(name)))
+        {
+            return Ok(());
+        }
+        let missing = format!(
+            "no usable node has the storage pool `{}`",
+            Vec::from_iter(names).join("` and `")
+        );
+        if requested.is_some() {
+            return Err(precondition(missing).hint("`hearth node pools` lists the pools"));
+        }
+        warnings.push(format!(
+            "{missing}, so the disks are restored to the default pool"
+        ));
+        pools.into_iter().for_each(|pool| *pool = None);
+        Ok(())
     }
 
     async fn free_volume_name(
@@ -208,6 +262,7 @@ pub(super) async fn create(
     let node = vm.placed.node.as_str();
     let volume = Volume {
         serial,
+        pool: planned.pool.clone(),
         ..Volume::new(planned.class, node, planned.size_bytes)
     }
     .attach(vm.id, node);
@@ -235,7 +290,12 @@ pub(super) async fn create(
     } else {
         None
     };
-    let with = vm_with(vm, |vm| vm.volumes.push(record.of_vm(vm.generation, false)));
+    let with = vm_with(vm, |vm| {
+        vm.volumes.push(VmVolume {
+            own: planned.own,
+            ..record.of_vm(vm.generation, false)
+        })
+    });
     let change = VolumeChange {
         before: None,
         after: Some(&record),

@@ -72,6 +72,9 @@ pub struct BackupRestore {
     /// Storage class of all restored volumes. Default: their classes in the backup.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub volume_class: Option<String>,
+    /// Storage pool of all new local disks. Default: their pools in the backup.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub pool: Option<String>,
     /// Give the guest a new instance id and SMBIOS UUID, and a new VM also new addresses and disk serials, even if the
     /// original no longer exists. cloud-init then runs the user data again.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]

@@ -9,6 +9,7 @@ use chainfire_client::Op;
 use hearth_service::error::{ApiError, ErrorKind};
 use hearth_types::{Name, VmId, VolumeId};
 use plasmavmc_client::snapshots::VmSnapshotState;
+use plasmavmc_client::trash::TrashReason;
 use plasmavmc_core::nic::MacAddress;
 use plasmavmc_core::{
     Desired, GroupRule, Holder, NetworkMode, Resources, StorageClass, Subnet6, TrashSource,
@@ -18,7 +19,7 @@ use plasmavmc_store::disks::rewriting;
 use plasmavmc_store::migration::regrouped;
 use plasmavmc_store::power::DesiredState;
 use plasmavmc_store::records::{ImageUse, VmRecord, VmVolume, VolumeRecord};
-use plasmavmc_store::recovery::spec::default_name;
+use plasmavmc_store::recovery::spec::{created_at_ms, default_name};
 use plasmavmc_store::snapshot::Snapshots;
 use plasmavmc_store::time::now_ms;
 use plasmavmc_store::trash::TrashRecord;
@@ -45,7 +46,7 @@ fn empty_item() -> ApiError {
 }
 
 /// Snapshots leave with the disks that are swapped out. An item's files have those that are older than it; its RBD images may
-/// have none.
+/// have none. After a failover, only the superseded disks have the earlier snapshots, and they lack the later ones.
 fn check_snapshots_survive(item: &TrashRecord, vm: &VmRecord) -> Result<(), ApiError> {
     let boot = vm.boot_volume().map(|volume| volume.id);
     let lost = vm.snapshots.entries.iter().find(|snapshot| {
@@ -53,7 +54,14 @@ fn check_snapshots_survive(item: &TrashRecord, vm: &VmRecord) -> Result<(), ApiE
             .volumes
             .iter()
             .filter(|record| Some(record.id) == boot || snapshot.volumes.contains(&record.id));
-        let is_newer = snapshot.id > item.id;
+        let failover = vm.disks.promoted.as_ref().filter(|failover| {
+            failover.at_ms <= created_at_ms(&item.id) || item.reason == TrashReason::Superseded
+        });
+        let is_elsewhere = snapshot.state == plasmavmc_client::snapshots::VmSnapshotState::Ready
+            && failover.is_some_and(|failover| {
+                (created_at_ms(&snapshot.id) < failover.at_ms) != (item.reason == TrashReason::Superseded)
+            });
+        let is_newer = snapshot.id > item.id || is_elsewhere;
         (is_newer && item.vm.as_ref().is_some_and(|old| old.id == vm.id))
             || swapped.any(|record| is_newer || record.volume.class == StorageClass::Rbd)
     });

@@ -104,6 +104,7 @@ impl Plan {
             invalid("the source does not say how much memory the VM has").hint("give --memory")
         })?;
         config.vcpus = query.vcpus.or(source.vcpus).unwrap_or(1);
+        config.pool.clone_from(&query.pool);
         config.volume_class = query.volume_class.clone().filter(|class| class != "local");
         config.start = false;
         let settings = &mut config.settings;
