@@ -52,6 +52,8 @@ struct Inner {
 #[derive(Default)]
 struct Writer {
     written_bytes: u64,
+    /// By keyspace, since the engine was opened.
+    deletions: BTreeMap<Arc<str>, u64>,
     /// `written_bytes` at the last sync.
     synced_bytes: Option<u64>,
 }
@@ -195,6 +197,8 @@ impl Disk {
         let mut batch = self.inner.db.batch();
         for (keyspace, keys) in resolved {
             let handle = find(&handles, &keyspace)?;
+            *writer.deletions.entry(keyspace.name).or_default() +=
+                keys.values().filter(|value| value.is_none()).count() as u64;
             for (key, value) in keys {
                 writer.written_bytes += (key.len() + value.as_ref().map_or(0, Bytes::len)) as u64;
                 match value {

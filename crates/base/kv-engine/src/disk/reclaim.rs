@@ -30,6 +30,10 @@ const MERGED_TABLES: usize = 4;
 const MERGE_BYTES: u64 = 384 << 20;
 /// The pause after a scan, in multiples of its duration.
 const SCAN_PAUSE_FACTOR: u32 = 100;
+/// The same if the next scan is likely to lead to a compaction.
+const SHORT_PAUSE_FACTOR: u32 = 5;
+/// That is likely after one deletion for this many stored entries.
+const ENTRIES_PER_DELETION: u64 = 8;
 /// A compaction takes about this many times as long as a scan.
 const COMPACTION_FACTOR: f64 = 4.0;
 /// Flushed memtables pile up during a full compaction, and fjall slows writes down at 20.
@@ -48,6 +52,8 @@ pub(super) struct History {
 
 struct Scan {
     newest_write: Option<SeqNo>,
+    /// The keyspace's deletions until it started.
+    deletions: u64,
     started: Instant,
     took: Duration,
     /// The live bytes, if they are few enough for a compaction.
@@ -56,8 +62,13 @@ struct Scan {
 
 impl Scan {
     /// A sparse keyspace is scanned again, since its compaction may have been put off.
-    fn is_outdated(&self, keyspace: &fjall::Keyspace) -> bool {
-        (self.sparse.is_some() || self.newest_write != keyspace.tree.get_highest_seqno())
+    fn is_outdated(&self, keyspace: &fjall::Keyspace, deletions: u64) -> bool {
+        let has_shrunk =
+            (deletions - self.deletions) * ENTRIES_PER_DELETION > keyspace.approximate_len() as u64;
+        if self.sparse.is_some() || has_shrunk {
+            return self.started.elapsed() >= self.took * SHORT_PAUSE_FACTOR;
+        }
+        self.newest_write != keyspace.tree.get_highest_seqno()
             && self.started.elapsed() >= self.took * SCAN_PAUSE_FACTOR
     }
 }
@@ -88,14 +99,15 @@ impl Disk {
         let evicted = self.evict_journals();
         let (handles, mut outcome) = (self.handles(), Ok(()));
         for (name, (_, keyspace)) in handles.iter() {
+            let deletions = self.writer().deletions.get(name).copied().unwrap_or(0);
             if mode == Reclaim::Now
                 || history
                     .scans
                     .get(name)
-                    .is_none_or(|scan| scan.is_outdated(keyspace))
+                    .is_none_or(|scan| scan.is_outdated(keyspace, deletions))
             {
                 let before = self.writer().written_bytes;
-                let scan = self.scan(keyspace, mode)?;
+                let scan = self.scan(keyspace, mode, deletions)?;
                 let during_scan = (self.writer().written_bytes - before) as f64;
                 let piled = during_scan.max(write_rate * scan.took.as_secs_f64()) * COMPACTION_FACTOR;
                 let is_busy = piled > (MAX_PILED_MEMTABLES * self.inner.memtable_bytes) as f64;
@@ -154,7 +166,7 @@ impl Disk {
             .try_for_each(|keyspace| self.flush(keyspace, MERGE_BYTES))
     }
 
-    fn scan(&self, keyspace: &fjall::Keyspace, mode: Reclaim) -> Result<Scan, EngineError> {
+    fn scan(&self, keyspace: &fjall::Keyspace, mode: Reclaim, deletions: u64) -> Result<Scan, EngineError> {
         let (started, newest_write) = (Instant::now(), keyspace.tree.get_highest_seqno());
         let stored = stored_bytes(keyspace);
         let sparse = match mode {
@@ -166,6 +178,7 @@ impl Disk {
         };
         Ok(Scan {
             newest_write,
+            deletions,
             started,
             took: started.elapsed(),
             sparse,
