@@ -50,6 +50,25 @@ pub fn reason(reason: &str, compact_revision: i64) -> &str {
     if compact_revision == 0 { reason } else { "" }
 }
 
+/// The request whose answer by etcd is the right one. With a sort target and no order, etcd's `RangeStream` continues after the
+/// last key of a sorted chunk, so it miscounts, and skips or repeats keys. Chainfire's must equal etcd's `Range`.
+pub fn for_etcd(step: &Step) -> Step {
+    let Step::Stream(range) = step else {
+        return step.clone();
+    };
+    let filters = [
+        range.min_mod_revision,
+        range.max_mod_revision,
+        range.min_create_revision,
+        range.max_create_revision,
+    ];
+    if range.sort_order == 0 && range.sort_target() != SortTarget::Key && filters == [0; 4] {
+        Step::Range(range.clone())
+    } else {
+        step.clone()
+    }
+}
+
 /// Why the answers may differ, when they may.
 pub fn explained(version: Version, step: &Step, ours: &Answer, theirs: &Answer) -> Option<&'static str> {
     let equal_without_leases = || {

@@ -161,7 +161,7 @@ impl Pair {
             }
             let both = async {
                 tokio::join!(
-                    step.clone().run(&mut self.theirs),
+                    known::for_etcd(&step).run(&mut self.theirs),
                     step.clone().run(&mut self.ours)
                 )
             };
