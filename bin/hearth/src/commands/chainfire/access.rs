@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::time::Duration;
 
-use anyhow::{Context, Result};
+use anyhow::Result;
 use chainfire_client::{Client, ClientConfig};
 use hearth_service::external_tls::{ExternalTls, KeyPairFiles, TlsSettings};
 use hearth_service::tls::Identity;

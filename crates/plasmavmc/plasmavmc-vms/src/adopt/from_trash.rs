@@ -57,7 +57,7 @@ fn check_snapshots_survive(item: &TrashRecord, vm: &VmRecord) -> Result<(), ApiE
         let failover = vm.disks.promoted.as_ref().filter(|failover| {
             failover.at_ms <= created_at_ms(&item.id) || item.reason == TrashReason::Superseded
         });
-        let is_elsewhere = snapshot.state == plasmavmc_client::snapshots::VmSnapshotState::Ready
+        let is_elsewhere = snapshot.state == VmSnapshotState::Ready
             && failover.is_some_and(|failover| {
                 (created_at_ms(&snapshot.id) < failover.at_ms) != (item.reason == TrashReason::Superseded)
             });
