@@ -193,14 +193,14 @@ async fn tcp_queries_are_answered_while_transfers_sign() {
     world
         .dnssec("PUT", "/algorithm", json!({"algorithm": "rsasha256"}), 200)
         .await;
-    let [client, transfers @ ..] = [(); 3].map(|()| TcpStream::connect(world.server.dns).unwrap());
+    let transfers = [(); 2].map(|()| TcpStream::connect(world.server.dns).unwrap());
+    transfers.iter().for_each(|stream| send(stream, Rtype::AXFR));
     let readers = transfers.each_ref().map(|stream| {
         let stream = stream.try_clone().unwrap();
-        send(&stream, Rtype::AXFR);
         assert!(receive(&stream).unwrap() > 1);
         std::thread::spawn(move || std::iter::from_fn(|| receive(&stream)).sum::<usize>())
     });
-    let begun = Instant::now();
+    let (client, begun) = (TcpStream::connect(world.server.dns).unwrap(), Instant::now());
     for _ in 0..50 {
         send(&client, Rtype::SOA);
         assert_eq!(receive(&client), Some(1));

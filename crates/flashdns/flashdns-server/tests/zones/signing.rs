@@ -292,10 +292,7 @@ async fn secondaries_get_the_addresses_of_an_alias_into_another_zone() {
             .set("root", other, &[&format!("lb.{other} AAAA 2001:db8::2")], 200)
             .await;
         // Setting the clock starts the periodic pass.
-        world
-            .server
-            .clock
-            .set_ahead(if zone == "shop.example." { DAY } else { 2 * DAY });
+        world.server.clock.set_ahead(DAY);
         secondary.follow_until(world.server.dns, &format!("{zone} 300 in aaaa 2001:db8::2"));
     }
     world.server.stop().await;
