@@ -333,8 +333,8 @@ mod tests {
             let pair = Pair::generate(algorithm.number()).unwrap();
             let read = KeyFile::read(&pair.to_key_file().unwrap(), None, 0).unwrap().pair;
             assert_eq!(
-                (read.algorithm(), read.to_pkcs8()),
-                (pair.algorithm(), pair.to_pkcs8())
+                (read.public(), read.to_key_file()),
+                (pair.public(), pair.to_key_file())
             );
         }
     }
