@@ -71,11 +71,12 @@ pub fn for_etcd(step: &Step) -> Step {
 
 /// Why the answers may differ, when they may.
 pub fn explained(version: Version, step: &Step, ours: &Answer, theirs: &Answer) -> Option<&'static str> {
+    let step = &for_etcd(step);
     let equal_without_leases = || {
         let (mut ours, mut theirs) = (ours.clone(), theirs.clone());
         without_leases(&mut ours);
         without_leases(&mut theirs);
-        ours == theirs
+        ours == theirs || equal_but_for_ties(step, &ours, &theirs)
     };
     if version >= Version(3, 7) && equal_without_leases() {
         return Some("etcd 3.7 answers keys_only from its index, which does not know the keys' leases");
@@ -101,7 +102,29 @@ pub fn explained(version: Version, step: &Step, ours: &Answer, theirs: &Answer) 
             "a transaction wrong in two ways: etcd 3.6 looks at its ranges first, 3.4 and Chainfire at its puts",
         );
     }
+    let says =
+        |answer: &Answer, error: OpError| matches!(answer, Answer::Refused(_, text) if text == error.text());
+    if version >= Version(3, 7)
+        && says(ours, OpError::KeyNotFound)
+        && says(theirs, OpError::LeaseNotFound)
+        && matches!(step, Step::Txn(txn) if needs_key_and_lease(txn))
+    {
+        return Some(
+            "a transaction's put lacks its key and its lease: etcd 3.7 names the lease, 3.4 and Chainfire the key",
+        );
+    }
     None
+}
+
+fn needs_key_and_lease(txn: &pb::TxnRequest) -> bool {
+    txn.success
+        .iter()
+        .chain(&txn.failure)
+        .any(|op| match &op.request {
+            Some(Request::RequestPut(put)) => put.ignore_value && put.lease != 0,
+            Some(Request::RequestTxn(txn)) => needs_key_and_lease(txn),
+            _ => false,
+        })
 }
 
 /// The same for two refusals of a request about users.
