@@ -117,7 +117,7 @@ fn change(hearth: Hearth<'_>, mib: u32) -> Result<()> {
 /// The peak memory of PlasmaVMC and of the largest agent since the last call, in MiB.
 fn peak_memory(hearth: Hearth<'_>) -> Result<[f64; 2]> {
     let (status, [mut server, mut agent]) = (hearth.command("-o json status").run()?.json()?, [0.0_f64; 2]);
-    for service in status["services"].as_array().context("no services")? {
+    for service in status.as_array().context("no services")? {
         let peak = match service["name"].as_str() {
             Some("plasmavmc") => &mut server,
             Some(name) if name.starts_with("agent") => &mut agent,
