@@ -185,6 +185,16 @@ impl ZoneOptions {
         };
     }
 
+    /// All that decides which catalogs list the zone and who is notified. Other metadata changes with every serial.
+    pub fn distribution(&self) -> impl PartialEq {
+        (
+            self.visibility,
+            &self.notify,
+            &self.notify_key,
+            [PRODUCER, MEMBER_OF, NOTIFY_NAMESERVERS].map(|key| self.setting(key)),
+        )
+    }
+
     /// For a catalog zone: which zones it lists.
     pub fn producer(&self) -> Option<CatalogScope> {
         match self.setting(PRODUCER)? {

@@ -7,7 +7,7 @@ use iam_client::Subject;
 use crate::{model::ZoneOptions, store::keys::KnownKey};
 
 /// The transfer and NOTIFY options of a primary or secondary zone.
-#[derive(Clone, Copy, PartialEq)]
+#[derive(Clone, Copy)]
 pub(crate) struct Policy<'a> {
     pub(crate) options: &'a ZoneOptions,
     pub(crate) key_owners: &'a [Subject],

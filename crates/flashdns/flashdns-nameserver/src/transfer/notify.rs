@@ -134,7 +134,9 @@ impl Notifier {
         for (old, new) in primaries.changes_since(&self.primaries) {
             let Some(zone) = new.or(old) else { continue };
             changed.insert(ZoneId::Primary(zone.id.clone()));
-            if zone.is_catalog() && old.map(|zone| zone.policy()) != new.map(|zone| zone.policy()) {
+            let [before, after] = [old, new]
+                .map(|zone| zone.map(|zone| (zone.options().distribution(), &zone.head.key_owners)));
+            if zone.is_catalog() && before != after {
                 changed.extend(
                     primaries
                         .of_project(zone.head.project)

@@ -250,7 +250,7 @@ impl App {
         {
             let is_same = known.owner == *subject
                 && *known.scope == scope
-                && known.key.algorithm() == algorithm
+                && known.algorithm == algorithm
                 && known.is_secret(secret);
             if !is_same || known.actor(&self.authorizer).is_err() {
                 let message =

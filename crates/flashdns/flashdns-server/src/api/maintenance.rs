@@ -66,7 +66,8 @@ impl Progress {
             } else {
                 self.following.remove(&zone.id);
             }
-            if old.map(|zone| zone.options()) != new.map(|zone| zone.options()) {
+            if old.map(|zone| zone.options().distribution()) != new.map(|zone| zone.options().distribution())
+            {
                 whole.insert(zone.id.clone());
                 for catalog in zones.catalogs(zone.head.project) {
                     due.entry(catalog.id.clone())

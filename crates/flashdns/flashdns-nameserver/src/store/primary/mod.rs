@@ -211,6 +211,16 @@ mod tests {
         assert_eq!(head.soa_serial(), 2_027_122_502);
     }
 
+    /// Otherwise each new member would cause a pass over all others.
+    #[test]
+    fn a_new_serial_does_not_change_a_catalogs_distribution() {
+        let (old, mut new) = (head(1), head(1));
+        new.advance(None, 7, 1);
+        assert!(old.options.distribution() == new.options.distribution());
+        new.options.set_notify_nameservers(true);
+        assert!(old.options.distribution() != new.options.distribution());
+    }
+
     #[test]
     fn a_newer_format_is_refused() {
         let error = Head::parse(br#"{"version":3}"#).unwrap_err();
