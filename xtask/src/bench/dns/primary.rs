@@ -128,7 +128,7 @@ fn input(zone: &str, load: Load, round: usize) -> String {
         let host = scattered(n, NAMES);
         match load {
             Load::Udp | Load::Tcp => format!("h{host}.{zone} A\n"),
-            Load::Denials | Load::CompactDenials => format!("h{host}x.{zone} A\n"),
+            Load::Denials | Load::CompactDenials => format!("h{host}x{round}.{zone} A\n"),
             Load::Updates => format!(
                 "{zone}\ndelete h{host} A\nadd h{host} 300 A 10.1.{round}.{}\nsend\n",
                 n / NAMES
