@@ -80,7 +80,7 @@ pub(crate) enum Dns {
         /// NSEC3 salt in hexadecimal; RFC 9276 recommends none
         #[arg(long, requires = "mode")]
         salt: Option<String>,
-        /// Answer with the zone's NSEC or NSEC3 chain: much faster, but anyone can list its names or their hashes
+        /// Answer with the zone's NSEC or NSEC3 chain: faster, but anyone can list its names or their hashes
         #[arg(long, requires = "mode")]
         chain: bool,
     },

@@ -40,8 +40,8 @@ pub struct Denial {
     #[serde(default)]
     #[schema(max_length = 510)]
     pub salt: String,
-    /// Answer with the zone's NSEC or NSEC3 chain instead of records that are signed for each query. That is several times as
-    /// fast, but lets anyone list the zone's names, or with NSEC3 their hashes. Only for primary zones.
+    /// Answer with the zone's NSEC or NSEC3 chain instead of records that are signed for each query. That is
+    /// faster, but lets anyone list the zone's names, or with NSEC3 their hashes. Only for primary zones.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub chain: bool,
 }
