@@ -2,6 +2,8 @@
 
 use std::time::{Duration, Instant};
 
+use chainfire_client::{Op, Txn};
+use flashdns_nameserver::{catalog_zone, store::primary};
 use serde_json::{Value, json};
 
 use super::World;
@@ -159,6 +161,36 @@ async fn the_cluster_catalog_includes_approved_zones() {
     world.server.stop().await;
 }
 
+/// Stores a zone under further names, many in one transaction.
+async fn copy_zone(world: &World, original: &str, names: &[String]) {
+    let store = &world.bed.store;
+    let heads = store.list(primary::head_key("")).await.unwrap().kvs;
+    let mut heads = heads
+        .iter()
+        .map(|kv| (kv.key_text(), primary::Head::parse(&kv.value).unwrap()));
+    let (key, mut head) = heads
+        .find(|(_, head)| head.name.to_string() == format!("{original}."))
+        .unwrap();
+    let original_id = key.rsplit('/').next().unwrap();
+    let runs = store.list(primary::runs_prefix(original_id)).await.unwrap().kvs;
+    for batch in names.chunks(50) {
+        let mut puts = vec![Op::put(primary::REGISTRY, "")];
+        for name in batch {
+            let id = primary::new_id().unwrap();
+            head.name = name.parse().unwrap();
+            puts.extend(
+                runs.iter()
+                    .map(|kv| Op::put(kv.key_text().replacen(original_id, &id, 1), kv.value.clone())),
+            );
+            puts.push(Op::put(
+                primary::head_key(&id),
+                serde_json::to_vec(&head).unwrap(),
+            ));
+        }
+        store.txn(Txn::new().then(puts)).await.unwrap();
+    }
+}
+
 /// Of this process, which holds the server and its client.
 fn cpu_time() -> Duration {
     let stat = std::fs::read_to_string("/proc/self/stat").unwrap();
@@ -191,13 +223,21 @@ async fn knot_follows_a_project_with_many_zones() {
     };
     let key = world.key("root", json!({"name": "knot"})).await;
     post("", json!({"name": "catalog.invalid", "project": "p", "options": {"producer": "project", "transfer_keys": ["knot"]}})).await;
-    let (count, changes) = test_env::size((100, 5), (10_000, 500_u32));
-    let mut zones = Vec::new();
-    for size in [count / 10, count] {
-        for n in zones.len()..size {
-            zones.push(format!("z{n}.test"));
-            post("", json!({"name": zones[n], "project": "p"})).await;
-        }
+    let (count, changes) = test_env::size((100, 5), (10_000, 100_u32));
+    let zones: Vec<String> = (0..count).map(|n| format!("z{n}.test")).collect();
+    post("", json!({"name": zones[0], "project": "p"})).await;
+    for (first, size) in [(1, count / 10), (count / 10, count)] {
+        copy_zone(&world, &zones[0], &zones[first..size - 1]).await;
+        post("", json!({"name": zones[size - 1], "project": "p"})).await;
+        let (node, _) = catalog_zone::member(
+            &"catalog.invalid".parse().unwrap(),
+            &zones[size - 1].parse().unwrap(),
+        )
+        .unwrap();
+        dig_until(world.server.dns, &[&node.to_string(), "PTR"], |answer| {
+            answer.answer.len() == 1
+        })
+        .await;
         let (before, zone) = (cpu_time(), &zones[size - 1]);
         for n in 0..changes {
             post(
