@@ -13,7 +13,7 @@ const NAMED_CONF: &str = r#"include "keys";
 acl peers { key xfr; 192.0.2/24; };
 options {
     listen-on port 5454 { 127.0.0.1; }; listen-on-v6 { none; }; recursion no; notify no; dnssec-validation no;
-    pid-file none; session-keyfile none; allow-transfer { peers; };
+    pid-file none; session-keyfile none; flush-zones-on-shutdown yes; allow-transfer { peers; };
 };
 controls { };
 zone "localhost" { type master; file "zone"; };
