@@ -47,15 +47,21 @@ fn a_node_falls_back_from_a_power_cut_and_a_broken_image_and_keeps_its_vm() -> R
             ssh.command("cat /proc/mounts")
                 .ok()?
                 .says(&["/dev/vda3 /usr ext4 ro", "/dev/vda2 / "])?;
+        } else {
+            first
+                .hearth("cluster upgrade")
+                .arg(hearth_tests::program("hearthd")?)
+                .limit_s(900)
+                .ok()?;
         }
         reached("installed");
-        let [good, broken] = next_images(&files, machines.path())?;
+        let [good, later, broken] = next_images(&files, machines.path())?;
         let os = |words: &str| first.hearth("metal os").words(words).limit_s(2400);
         let update = |image: &Path| os("update --restart-vms").arg(image);
         let running = || anyhow::Ok(os("show node07 -o json").ok()?.json()?["running"].clone());
         let before = running()?;
         update(&good).refused()?.says(&["not a signed"])?;
-        for image in [&good, &broken] {
+        for image in [&good, &later, &broken] {
             os("sign --key")
                 .arg(first.data().join("pki/metal.key"))
                 .arg(image)
@@ -99,6 +105,14 @@ fn a_node_falls_back_from_a_power_cut_and_a_broken_image_and_keeps_its_vm() -> R
             Ok(first.done("-o json vm show web")?.json()?["state"] == "running")
         })?;
         let kept = format!("qemu-io -r -U -c 'read -P 7 64k 64k' {ROOT_DISK} && cat /etc/own /own");
+        ssh.command(&kept).ok()?;
+        reached("kept its VM");
+
+        update(&later).ok()?;
+        ensure!(running()? != after);
+        os("rollback --restart-vms").ok()?;
+        ensure!(running()? == after);
+        reached("rolled back");
         ssh.command(&kept).ok().map(drop)
     })
 }
@@ -138,9 +152,9 @@ fn install(ssh: &Ssh<'_>, metal: &mut Metal, guest: &Path) -> Result<()> {
     first.done("vm start web --wait").map(drop)
 }
 
-/// The same system under another name, and one without an init.
-fn next_images(files: &Path, directory: &Path) -> Result<[PathBuf; 2]> {
-    let script = r#"cp -r "$0" good; mkdir broken; cp good/kernel good/initrd broken
+/// The same system under two other names, and one without an init.
+fn next_images(files: &Path, directory: &Path) -> Result<[PathBuf; 3]> {
+    let script = r#"cp -r "$0" good; cp -r good later; mkdir broken; cp good/kernel good/initrd broken
         mkdir empty; cd empty; mkdir -p bin etc lib lib64 sbin usr/bin; touch sbin/hearth-os usr/bin/qemu-system-x86_64
         tar -czf ../broken/system.tar.gz ."#;
     Cmd::new("sh")
@@ -150,9 +164,11 @@ fn next_images(files: &Path, directory: &Path) -> Result<[PathBuf; 2]> {
         .dir(directory)
         .ok()?;
     // The time stamp in gzip's header.
-    fs::File::options()
-        .write(true)
-        .open(directory.join("good/system.tar.gz"))?
-        .write_all_at(&[1], 4)?;
-    Ok(["good", "broken"].map(|name| directory.join(name)))
+    for (name, time) in [("good", 1), ("later", 2)] {
+        fs::File::options()
+            .write(true)
+            .open(directory.join(name).join("system.tar.gz"))?
+            .write_all_at(&[time], 4)?;
+    }
+    Ok(["good", "later", "broken"].map(|name| directory.join(name)))
 }
