@@ -175,16 +175,16 @@ impl Engine {
         }
     }
 
-    /// Whether the disk has room for maintenance, which writes before it frees.
+    /// Whether the disk has room to trim a Raft log, which copies its live entries before it frees the rest.
     pub fn has_headroom(&self) -> bool {
         match &self.kind {
-            Kind::Disk(disk) => disk.require_space(0).is_ok(),
+            Kind::Disk(disk) => disk.require_space(64 << 20).is_ok(),
             Kind::Memory(_) => true,
         }
     }
 
     /// Returns the disk space of deleted and overwritten data. It may take minutes; reads and writes continue meanwhile.
-    /// It gives up rather than stall writers or fill the disk.
+    /// It gives up rather than stall writers or fill the disk, but cannot while it reads a range of only deleted keys.
     pub fn reclaim(&self, mode: Reclaim) -> Result<(), EngineError> {
         match &self.kind {
             Kind::Disk(disk) => disk.reclaim(mode),

@@ -489,7 +489,7 @@ fn a_nearly_full_disk_gets_its_space_back() {
     )
     .unwrap();
 
-    assert!(engine.has_headroom());
+    assert!(!engine.has_headroom(), "trimming a Raft log could fill this disk");
     engine.reclaim(Reclaim::Now).unwrap();
     assert_eq!(
         all(&engine.snapshot().unwrap(), &a),

@@ -20,13 +20,11 @@ pub(crate) async fn run(node: &Node) {
         // Replicas delete at the same moment, but should not all compact at once.
         sleep(PERIOD.mul_f64(rand::random_range(0.75..1.25))).await;
         let engine = node.shared.tables.engine.clone();
-        if !engine.has_headroom() {
-            tracing::warn!(
-                "the disk is too full to reclaim the space of deleted data; delete other files, or enlarge it"
-            );
-            continue;
+        if engine.has_headroom() {
+            node.raft.trim_log().await;
+        } else {
+            tracing::warn!("the disk is too full to trim the Raft log; delete other files, or enlarge it");
         }
-        node.raft.trim_log().await;
         if let Ok(Err(error)) = tokio::task::spawn_blocking(move || engine.reclaim(Reclaim::Background)).await
         {
             tracing::warn!(%error, "cannot reclaim disk space");

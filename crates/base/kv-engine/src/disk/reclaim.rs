@@ -204,7 +204,9 @@ impl Disk {
         live_bytes: u64,
         scanned: Option<SeqNo>,
     ) -> Result<(), EngineError> {
-        self.flush(keyspace, live_bytes.min(MERGE_BYTES))?;
+        // A merge above the last level keeps the tombstones of the flushed tables.
+        let flushed_bytes = MERGED_TABLES as u64 * self.inner.memtable_bytes;
+        self.flush(keyspace, (live_bytes + flushed_bytes).min(MERGE_BYTES))?;
         // An older snapshot would keep the dead values, and the replaced tables beside the new ones.
         if Some(self.inner.db.supervisor.snapshot_tracker.get_seqno_safe_to_gc()) < scanned {
             return Ok(());

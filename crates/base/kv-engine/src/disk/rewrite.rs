@@ -46,7 +46,10 @@ impl Guard {
             .collect();
         (self.first_table..tree.next_table_id())
             .filter(|id| !used.contains(id))
-            .try_for_each(|id| fs::remove_file(self.keyspace.path().join(format!("tables/{id}"))))
+            .map(|id| self.keyspace.path().join(format!("tables/{id}")))
+            // An empty table has no file.
+            .filter(|path| path.exists())
+            .try_for_each(fs::remove_file)
     }
 }
 

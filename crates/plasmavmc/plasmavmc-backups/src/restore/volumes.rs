@@ -137,7 +137,7 @@ impl Request<'_> {
         Ok(planned)
     }
 
-    /// Puts the new local disks into the `requested` pool, or leaves them in their former pools if one node has all of those.
+    /// Puts the new local disks into the `requested` pool, or leaves them in their former pools if one node has room in those.
     /// An existing VM has a `node`, and a new one a `config`.
     pub(super) async fn choose_pools(
         &self,
@@ -146,34 +146,52 @@ impl Request<'_> {
         volumes: &mut [RestoredVolume],
         warnings: &mut Vec<String>,
     ) -> Result<(), ApiError> {
-        let root = config
-            .filter(|config| config.volume_class.is_none())
-            .map(|config| &mut config.pool);
+        let mut root = config.filter(|config| config.volume_class.is_none());
+        if let Some(config) = root
+            .as_mut()
+            .filter(|config| requested.is_none() && config.pool.is_some())
+            && self
+                .scope
+                .store
+                .volume_by_name(self.scope.project.id, &parse_name(&config.name)?)
+                .await?
+                .is_some()
+        {
+            // In a pool, it would be a volume with the VM's name.
+            config.pool = None;
+            warnings.push(format!(
+                "the root disk is restored to the default pool, because the volume `{}` exists",
+                config.name
+            ));
+        }
         let local = volumes
             .iter_mut()
             .filter(|volume| volume.new && volume.class == StorageClass::Local);
-        let mut pools = Vec::from_iter(local.map(|volume| &mut volume.pool).chain(root));
+        let mut disks = Vec::from_iter(local.map(|volume| (volume.size_bytes, &mut volume.pool)));
+        disks.extend(root.map(|config| (config.disk_bytes, &mut config.pool)));
         if requested.is_some() {
             let requested = plasmavmc_vms::pools::parse(requested, StorageClass::Local)?;
-            pools.iter_mut().for_each(|pool| pool.clone_from(&requested));
+            disks.iter_mut().for_each(|(_, pool)| pool.clone_from(&requested));
         }
-        let names = BTreeSet::from_iter(pools.iter().filter_map(|pool| (**pool).clone()));
-        if names.is_empty() {
+        disks.retain(|(_, pool)| pool.is_some());
+        if disks.is_empty() {
             return Ok(());
         }
-        let nodes = self.scope.store.nodes().await?;
-        let mut usable = nodes.iter().filter(|found| {
+        let (nodes, policy) = (self.scope.store.nodes().await?, self.app.config().policy());
+        let has_room = nodes.iter().any(|found| {
+            let mut alloc = found.alloc.value.alloc.clone();
             node.map_or(found.alive && found.info.value.schedulable, |node| {
                 found.name == *node
+            }) && disks.iter().all(|(bytes, pool)| {
+                found.claim_disk(&policy, &mut alloc, (pool.as_deref(), new_id(), *bytes))
             })
         });
-        if plasmavmc_vms::pools::check_upgraded(&nodes).is_ok()
-            && usable.any(|node| names.iter().all(|name| node.info.value.pools.contains_key(name)))
-        {
+        if has_room && plasmavmc_vms::pools::check_upgraded(&nodes).is_ok() {
             return Ok(());
         }
+        let names = BTreeSet::from_iter(disks.iter().filter_map(|(_, pool)| pool.as_deref()));
         let missing = format!(
-            "no usable node has the storage pool `{}`",
+            "no usable node has room in a storage pool `{}`",
             Vec::from_iter(names).join("` and `")
         );
         if requested.is_some() {
@@ -182,7 +200,7 @@ impl Request<'_> {
         warnings.push(format!(
             "{missing}, so the disks are restored to the default pool"
         ));
-        pools.into_iter().for_each(|pool| *pool = None);
+        disks.into_iter().for_each(|(_, pool)| *pool = None);
         Ok(())
     }
 
