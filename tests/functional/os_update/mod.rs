@@ -137,6 +137,10 @@ fn install(ssh: &Ssh<'_>, metal: &mut Metal, guest: &Path) -> Result<()> {
     );
     metal.switch_on(&["DISK"])?;
     metal.until_says("hearth: node07 runs")?;
+    // 2da93797 says so before its agent has registered.
+    metal.until("the node is ready", || {
+        Ok(first.done("-o json node list")?.json()?[1]["state"] == "ready")
+    })?;
     first.hearth("image import --name idle").arg(guest).ok()?;
     for words in [
         "node cordon node01",

@@ -205,6 +205,31 @@ async fn a_restart_without_the_store_answers_from_the_last_state() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn after_a_crash_the_saved_state_is_only_the_fallback() {
+    let Some(mut bed) = Bed::new() else { return };
+    bed.ready().await;
+    bed.publish("web", &["10.77.0.5"]).await;
+    let (words, file) = (
+        ["web.default.hearth.internal", "A"],
+        bed.data.path().join("state"),
+    );
+    // A save that fails is repeated without a further change.
+    std::fs::create_dir(&file).unwrap();
+    let server = bed.serve().await;
+    dig_until(server.dns, &words, |answer| answer.answer.len() == 1).await;
+    std::fs::remove_dir(&file).unwrap();
+    server.stop().await;
+
+    std::fs::remove_file(bed.data.path().join("stopped")).unwrap();
+    bed.etcd.kill();
+    let started = Instant::now();
+    let server = bed.serve().await;
+    dig_until(server.dns, &words, |answer| answer.answer.len() == 1).await;
+    assert!(started.elapsed().as_secs() >= 3, "it did not wait for Chainfire");
+    server.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn all_servers_come_to_the_same_serial() {
     let Some(bed) = Bed::new() else { return };
     bed.ready().await;

@@ -31,9 +31,15 @@ use crate::{
 pub const QUEUE: usize = 256;
 /// At most one save in this time.
 const SAVE_INTERVAL: Duration = Duration::from_secs(1);
+/// The pause after a save that failed.
+const SAVE_RETRY: Duration = Duration::from_secs(10);
 /// A save writes everything. So that a large state is not written all the time, this many times as long as one took passes
 /// before the next.
 const SAVE_PAUSE: u32 = 50;
+/// Exists while the server is stopped, if it saved everything before.
+const STOPPED_FILE: &str = "stopped";
+/// After a crash the saved state lacks the last changes, so it is served only if Chainfire takes longer than this.
+const CATCH_UP_GRACE: Duration = Duration::from_secs(3);
 /// Callers that may wait for a revision at once; further ones do not wait.
 const MAX_WAITERS: usize = 1024;
 
@@ -106,9 +112,14 @@ impl StateTask {
     /// Runs until the stop; the last state is saved then.
     #[hearth_service::boxed]
     pub async fn run(mut self, mut events: mpsc::Receiver<Event>, tasks: Tasks) -> Result<(), TaskError> {
-        self.publish();
+        let stopped = self.folder.join(STOPPED_FILE);
+        let mut is_held = std::fs::remove_file(&stopped).is_err();
+        if !is_held {
+            self.publish();
+        }
+        let grace_ends = Instant::now() + CATCH_UP_GRACE;
         let mut dirty = false;
-        let mut saving: Option<JoinHandle<()>> = None;
+        let mut saving: Option<JoinHandle<bool>> = None;
         let (mut begun, mut next_save) = (Instant::now(), Instant::now());
         loop {
             if dirty && saving.is_none() && next_save <= Instant::now() {
@@ -120,19 +131,31 @@ impl StateTask {
             tokio::select! {
                 () = tasks.stopping() => break,
                 event = events.recv() => match event {
-                    Some(event) => dirty |= self.handle(event),
+                    Some(event) => {
+                        dirty |= self.handle(event);
+                        is_held &= !dirty;
+                    }
                     None => break,
                 },
-                () = finished(&mut saving) => {
+                () = tokio::time::sleep_until(grace_ends), if is_held => {
+                    is_held = false;
+                    self.publish();
+                }
+                is_saved = finished(&mut saving) => {
+                    dirty |= !is_saved;
                     saving = None;
+                    if !is_saved {
+                        next_save = Instant::now() + SAVE_RETRY;
+                    }
                     next_save = next_save.max(Instant::now() + begun.elapsed() * SAVE_PAUSE);
                 }
                 () = tokio::time::sleep_until(next_save), if dirty && saving.is_none() => {}
             }
         }
-        finished_now(saving).await;
-        if dirty {
-            finished_now(Some(self.save())).await;
+        dirty |= saving.is_some() && !finished(&mut saving).await;
+        if !is_held && (!dirty || finished(&mut Some(self.save())).await) {
+            // Without it, the next start only waits for Chainfire.
+            let _ = std::fs::write(stopped, "");
         }
         Ok(())
     }
@@ -272,29 +295,24 @@ impl StateTask {
         }
     }
 
-    fn save(&self) -> JoinHandle<()> {
+    fn save(&self) -> JoinHandle<bool> {
         let (folder, saved, parsed) = (self.folder.clone(), self.state.saved(), self.state.parsed());
         tokio::task::spawn_blocking(move || {
             let stored = persist::store(&folder, &saved)
                 .and_then(|()| parse_cache::store(&folder, &saved.entries, parsed));
-            if let Err(error) = stored {
-                tracing::error!(folder = %folder.display(), error = %chain(&error), "cannot save the state to disk");
+            if let Err(error) = &stored {
+                tracing::error!(folder = %folder.display(), error = %chain(error), "cannot save the state to disk");
             }
+            stored.is_ok()
         })
     }
 }
 
-/// Ends with the save that runs; never when there is none.
-async fn finished(saving: &mut Option<JoinHandle<()>>) {
+/// Whether the running save succeeds. Never ends when there is none.
+async fn finished(saving: &mut Option<JoinHandle<bool>>) -> bool {
     match saving {
         // A save that panicked has said so; the next one follows.
-        Some(handle) => drop(handle.await),
+        Some(handle) => handle.await.unwrap_or(false),
         None => std::future::pending().await,
-    }
-}
-
-async fn finished_now(saving: Option<JoinHandle<()>>) {
-    if let Some(handle) = saving {
-        drop(handle.await);
     }
 }
