@@ -332,7 +332,14 @@ fn is_being_written(file: &File) -> bool {
 
 /// The size of the disk, and its extents if all are flat. Lines are `ACCESS SECTORS TYPE "FILE" OFFSET` ("Virtual Disk Format 5.0").
 fn vmdk_extents(descriptor: &Path, roots: Roots<'_>) -> Result<(u64, Option<Vec<Extent>>), ImportError> {
-    let text = text::read(descriptor)?.unwrap_or_default();
+    let mut text = text::read(descriptor)?.unwrap_or_default();
+    // QEMU rewrites the text in place. If its random CID gets shorter, a few old bytes remain after the terminating NUL.
+    if let Some(end) = text
+        .find('\0')
+        .filter(|end| text[*end..].trim_end_matches('\0').len() <= 16)
+    {
+        text.truncate(end);
+    }
     let (mut size, mut flat, mut is_flat) = (0_u64, Vec::new(), true);
     for (number, line) in text::lines(&text) {
         let invalid = || ImportError::damaged("vmdk", format!("line {number} is not a valid extent"));

@@ -128,7 +128,9 @@ fn a_vmware_vm_is_read_through_its_snapshots_and_extents() {
         for half in 0 1; do dd if=../disk.raw of=half bs=2M count=1 skip=$half; qemu-img convert -f raw -O vmdk -o subformat=twoGbMaxExtentSparse half $half.vmdk; done
         sed '/^RW/{p;s/0-s/1-s/}' 0.vmdk > base.vmdk
         qemu-img create -f vmdk -F vmdk -b base.vmdk top.vmdk; qemu-io -c 'write -P 7 1M 512' top.vmdk
-        qemu-img convert -O vmdk -o subformat=monolithicFlat ../disk.raw esx.vmdk"#);
+        qemu-img convert -O vmdk -o subformat=monolithicFlat ../disk.raw esx.vmdk
+        # QEMU's next CID is shorter than this one.
+        sed -i 's/^CID=/CID=000/' esx.vmdk; qemu-img convert -n -f raw ../disk.raw -O vmdk esx.vmdk"#);
     fs::write(fixture.path("vm/dc.vmx"), VMX).unwrap();
     let (vm, parts) = fixture.vm("vm/dc.vmx");
     assert_eq!(
