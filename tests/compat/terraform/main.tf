@@ -170,14 +170,6 @@ resource "hearth_dns_zone" "shop" {
   dnssec      = var.changed
 }
 
-# A destroy deletes it before the zone.
-resource "hearth_dns_record" "servers" {
-  zone   = hearth_dns_zone.shop.id
-  name   = "@"
-  type   = "NS"
-  values = var.changed ? ["ns1.example.net.", "ns2.example.net."] : ["ns1.example.net."]
-}
-
 resource "hearth_dns_record" "mail" {
   zone   = hearth_dns_zone.shop.id
   name   = "@"

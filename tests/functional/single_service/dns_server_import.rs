@@ -76,10 +76,15 @@ impl Test<'_> {
 }
 
 fn dig(port: u16, query: &str) -> Result<String> {
-    Ok(Cmd::new("dig")
+    let output = Cmd::new("dig")
         .words(&format!("@127.0.0.1 -p {port} +short +norecurse {query}"))
-        .ok()?
-        .stdout)
+        .ok()?;
+    // dig prints its own retries as comments.
+    Ok(output
+        .stdout
+        .split_inclusive('\n')
+        .filter(|line| !line.starts_with(';'))
+        .collect())
 }
 
 fn wait_for(port: u16, query: &str) -> Result<String> {

@@ -25,7 +25,6 @@ const RESOURCES: &[(&str, &str)] = &[
     ("hearth_database.orders", "orders"),
     ("hearth_device_mapping.gpu", "gpu"),
     ("hearth_dns_record.mail", "shop.example/@/MX"),
-    ("hearth_dns_record.servers", "shop.example/@/NS"),
     ("hearth_dns_record.text", "shop.example/note.shop.example/TXT"),
     ("hearth_dns_record.www", "shop.example/www/A"),
     ("hearth_dns_zone.shop", "shop.example"),
@@ -336,6 +335,18 @@ fn destroy(platform: &Platform, tofu: &Tofu<'_>) -> Result<()> {
         Ok(keys)
     };
     ensure!(keys_of_project()?.len() > 10, "the project's keys are not found");
+    // The zone's last NS records are destroyed before the zone.
+    tofu.write(
+        "servers.tf",
+        r#"resource "hearth_dns_record" "servers" {
+          zone   = hearth_dns_zone.shop.id
+          name   = "@"
+          type   = "NS"
+          values = ["ns1.example.net.", "ns2.example.net."]
+        }"#,
+    )?;
+    tofu.command("import hearth_dns_record.servers shop.example/@/NS")
+        .ok()?;
     tofu.command("destroy -auto-approve").ok()?;
     for listing in [
         "project list",
