@@ -34,6 +34,9 @@ pub struct AegisConfig {
     /// published an issuer: that is, if it was upgraded and renamed in one restart.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub previous_public_url: Option<String>,
+    /// The origin of the web console, to which invitations and the account page lead.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub console_url: Option<String>,
     /// The cluster's domain: the trust domain of certificates.
     pub domain: String,
     /// The cluster CA's private key, imported at the first start. If the file exists, Aegis keeps it and `root.crt` next to it up to date.

@@ -119,6 +119,11 @@ fn settings(config: &Config, identity: &Identity) -> Result<Settings, RunError> 
         incarnation: identity.incarnation(),
         audit_database,
         public_url: public_url.to_owned(),
+        console_url: config
+            .aegis
+            .console_url
+            .as_ref()
+            .map(|url| url.trim_end_matches('/').to_owned()),
         domain: config.aegis.domain.clone(),
         access_token_lifetime_s: lifetime,
         audit_keep_days: config.aegis.audit_keep_days,

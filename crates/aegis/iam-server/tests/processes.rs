@@ -147,6 +147,7 @@ impl Cluster {
                 listen,
                 public_url: public_url.to_owned(),
                 previous_public_url: None,
+                console_url: None,
                 domain: DOMAIN.to_owned(),
                 ca_key: path("ca.key"),
                 bootstrap_token_file: path("bootstrap.token"),

@@ -219,6 +219,14 @@ impl Layout {
         })
     }
 
+    /// The origin at which browsers reach this node's web console.
+    pub(crate) fn console_url(&self) -> String {
+        self.public_url().unwrap_or_else(|| {
+            let host = self.spec.address.unwrap_or(Ipv4Addr::LOCALHOST.into());
+            format!("https://{}", SocketAddr::new(host, self.port(roles::API)))
+        })
+    }
+
     /// The issuer of user tokens.
     #[must_use]
     pub fn issuer(&self) -> String {

@@ -250,7 +250,7 @@ pub static ROLES: &[Role] = &[
             read: &[],
         },
         settings: aegis,
-        newer_keys: &["previous_public_url", "project_services"],
+        newer_keys: &["previous_public_url", "project_services", "console_url"],
         ..SERVICE
     },
     Role {
@@ -420,6 +420,7 @@ pub static ROLES: &[Role] = &[
             read: &[],
         },
         settings: api,
+        newer_keys: &["downloads_dir"],
         ..SERVICE
     },
     Role {
@@ -528,6 +529,7 @@ fn aegis(layout: &Layout, process: &Process) -> Value {
         "previous_public_url": layout.public_url().map(|_| layout.internal_issuer()),
         "domain": layout.spec.domain,
         "project_services": project_services,
+        "console_url": layout.spec.roles.contains(&RoleSet::ControlPlane).then(|| layout.console_url()),
         "ca_key": layout.pki("ca.key"),
         "bootstrap_token_file": layout.pki("bootstrap.token"),
         "seal_key_file": layout.pki("seal.key"),
@@ -683,6 +685,7 @@ fn api(layout: &Layout, process: &Process) -> Value {
         "certificate": public.certificate,
         "key": public.key,
         "trusted_proxies": public.trusted_proxies,
+        "downloads_dir": layout.data.join("downloads"),
         "backends": backends.collect::<Vec<_>>(),
     })
 }

@@ -44,6 +44,9 @@ pub struct Api {
     /// Reverse proxies whose `X-Forwarded-For` header is trusted.
     #[serde(default)]
     pub trusted_proxies: Vec<TrustedProxy>,
+    /// A directory with a release's CLI archives and Terraform providers, which the web console offers to anyone.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub downloads_dir: Option<PathBuf>,
     /// The services. The first one gets the paths that several or none of them document.
     pub backends: Vec<BackendConfig>,
 }

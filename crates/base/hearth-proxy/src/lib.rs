@@ -20,6 +20,7 @@ mod client_address;
 mod cluster;
 mod config;
 mod console;
+mod downloads;
 mod forward;
 mod merge;
 mod routes;

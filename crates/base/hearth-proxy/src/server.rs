@@ -117,6 +117,7 @@ pub fn run_with_console(config: Config, tasks: Tasks, console: &'static [Asset])
             .route("/readyz", get(readyz))
             .route("/metrics", get(metrics))
             .route("/version", get(version))
+            .merge(crate::downloads::router(proxy.api.downloads_dir.clone()))
             .fallback(dispatch)
             .with_state(proxy.clone());
         let (options, stop) = (ServeOptions::tls(identity, ClientAuth::Optional), tasks.clone());

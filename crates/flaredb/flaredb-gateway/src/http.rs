@@ -2,6 +2,7 @@
 
 use axum::Router;
 use axum::extract::State;
+use axum::http::{HeaderName, HeaderValue, header};
 use chainfire_client::Client;
 use flaredb_client::gateway::{DatabaseDescription, DatabaseView};
 use hearth_api::routes;
@@ -90,8 +91,19 @@ async fn get_database(
     ctx: OpContext,
     State(app): State<App>,
     Path(name): Path<String>,
-) -> Result<Json<DatabaseDescription>, ApiError> {
-    app.catalog.describe(&ctx, &name, &app.public_pd).await.map(Json)
+) -> Result<([(HeaderName, HeaderValue); 1], Json<DatabaseDescription>), ApiError> {
+    let found = app.catalog.describe(&ctx, &name, &app.public_pd).await?;
+    let view = &found.database;
+    // Its size is left out, so that a write fails no `If-Match`.
+    let etag = hearth_api::etag_of(&(
+        view.keyspace,
+        &view.project,
+        view.quota_bytes,
+        view.quota_rps,
+        view.generation,
+        found.gc_life_time_s,
+    ));
+    Ok(([(header::ETAG, etag)], Json(found)))
 }
 
 #[cfg(test)]

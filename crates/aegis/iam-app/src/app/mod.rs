@@ -98,6 +98,8 @@ use crate::trail::{Audited, Trail};
 pub struct Settings {
     /// The issuer, without a slash at the end.
     pub public_url: String,
+    /// The origin of the web console, if the cluster has one.
+    pub console_url: Option<String>,
     /// The trust domain.
     pub domain: String,
     /// Seconds that an access token lives.

@@ -186,6 +186,12 @@ fn verified_email(snapshot: &Snapshot, user: PrincipalId) -> Option<&str> {
 }
 
 impl Aegis {
+    /// Where links lead. An issuer without a DNS name is Aegis's own port, which a firewall or tunnel may not pass.
+    fn link_origin<'a>(&'a self, issuer: &'a str) -> &'a str {
+        let console = self.settings().console_url.as_deref();
+        console.filter(|_| self.public_name().is_none()).unwrap_or(issuer)
+    }
+
     pub(super) async fn has_password(&self, user: PrincipalId) -> Result<bool, ApiError> {
         Ok(self.store().get(&password_key(user)).await?.is_some())
     }
@@ -248,7 +254,7 @@ impl Aegis {
             (subject, reason),
         )
         .await?;
-        Ok(link.view(self.issuer()))
+        Ok(link.view(self.link_origin(self.issuer())))
     }
 
     /// Stores a link, and sends it if it has an address.
@@ -283,7 +289,7 @@ impl Aegis {
             _ => format!("{} days", hours / 24),
         };
         // The configured URL: the request's Host header must not choose where the token goes.
-        let url = link.url(&self.settings().public_url);
+        let url = link.url(self.link_origin(&self.settings().public_url));
         let body = format!(
             "{reason}\n\nUsername: {name}\n\nOpen this link to continue:\n\n{url}\n\n\
              It works once and expires within {lifetime}. If you did not expect this message, ignore it.\n"

@@ -192,7 +192,7 @@ async fn perform(
                 new_password: given.new_password.clone(),
             };
             aegis.change_browser_password(browser, &change, caller).await?;
-            return Ok(Outcome::Page(set_cookie(password_was_set(), "")));
+            return Ok(Outcome::Page(set_cookie(password_was_set(aegis), "")));
         }
         "add-ssh-key" => (
             aegis

@@ -298,8 +298,13 @@ impl AccountPage<'_> {
             .iter()
             .map(|(id, title, html)| format!("<section id=\"{id}\">\n<h2>{title}</h2>\n{html}</section>\n"))
             .collect();
+        let console = if self.aegis.settings().console_url.is_some() {
+            " <a href=\"/console/\">Open the console</a>"
+        } else {
+            ""
+        };
         format!(
-            "<div class=\"signed-in\"><p>You are signed in as <strong>{}</strong>.</p>\n\
+            "<div class=\"signed-in\"><p>You are signed in as <strong>{}</strong>.{console}</p>\n\
              <button class=\"other\" form=\"sign-out\">Sign out</button></div>\n\
              {message}<div class=\"account\">\n<nav aria-label=\"Sections\">\n{links}</nav>\n<div>\n{sections}</div>\n</div>\n{}",
             escape(&self.account.user.username),

@@ -2,7 +2,7 @@
 
 use axum::Router;
 use axum::http::{HeaderMap, StatusCode};
-use axum::response::{IntoResponse as _, Response};
+use axum::response::{IntoResponse as _, Redirect, Response};
 use axum::routing::{get, post};
 use hearth_api::Query;
 use hearth_service::error::{ApiError, ErrorKind};
@@ -23,9 +23,18 @@ const SESSION_HEADER: &str = "hearth-session";
 
 pub(super) fn router() -> Router<Aegis> {
     Router::new()
+        .route(CONSOLE, get(to_console))
         .route("/session/sign-in", get(sign_in_page))
         .route("/session/sign-out", post(sign_out))
         .route("/session/token", post(token))
+}
+
+/// Reached only on Aegis's own port: at the cluster's address, the API proxy serves the console itself.
+async fn to_console(aegis: Aegis) -> Response {
+    match &aegis.settings().console_url {
+        Some(origin) => Redirect::to(&format!("{origin}{CONSOLE}")).into_response(),
+        None => ApiError::new(ErrorKind::NotFound, "this cluster has no web console").into_response(),
+    }
 }
 
 #[derive(Deserialize)]

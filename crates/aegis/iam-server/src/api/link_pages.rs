@@ -17,6 +17,8 @@ pub(super) const NEW_PASSWORD: &str = "<label>New password\n<input name=\"new_pa
     autocomplete=\"new-password\" required>\n<small>At least 10 characters. A few unrelated words work well.</small></label>\n\
     <label>Repeat the new password\n<input name=\"repeated\" type=\"password\" autocomplete=\"new-password\" required></label>\n";
 const TO_ACCOUNT: &str = "<p class=\"buttons\"><a class=\"button\" href=\"/account\">Continue</a></p>\n";
+const TO_CONSOLE: &str = "<p class=\"buttons\"><a class=\"button other\" href=\"/account\">Your account</a>\n\
+    <a class=\"button\" href=\"/console/\">Continue</a></p>\n";
 
 pub(super) fn endpoints() -> OpenApiRouter<Aegis> {
     OpenApiRouter::new()
@@ -35,9 +37,13 @@ pub(super) fn check_repeated(password: &str, repeated: &str) -> Result<(), ApiEr
     ))
 }
 
-pub(super) fn password_was_set() -> Response {
-    let body =
-        format!("<p>All of your sessions have ended. Sign in with your new password.</p>\n{TO_ACCOUNT}");
+pub(super) fn password_was_set(aegis: &Aegis) -> Response {
+    let next = if aegis.settings().console_url.is_some() {
+        TO_CONSOLE
+    } else {
+        TO_ACCOUNT
+    };
+    let body = format!("<p>All of your sessions have ended. Sign in with your new password.</p>\n{next}");
     page(StatusCode::OK, "Your password is set", &body)
 }
 
@@ -151,7 +157,7 @@ async fn submit_set_password(
             .await
     };
     match set.await {
-        Ok(()) => password_was_set(),
+        Ok(()) => password_was_set(&aegis),
         Err(error) if error.kind == ErrorKind::InvalidArgument => {
             password_form(&aegis, StatusCode::BAD_REQUEST, &given.token, &error.to_string()).await
         }

@@ -1,5 +1,6 @@
 //! Deleting and restoring projects, and their quotas.
 
+use axum::http::{HeaderName, HeaderValue, header};
 use hearth_api::{Json, ListQuery, PageAlias, Pagination, Path, Query, routes};
 use hearth_service::error::ApiError;
 use iam_app::app::{Aegis, Revised};
@@ -104,8 +105,14 @@ async fn get_project_quotas(
     aegis: Aegis,
     context: OpContext,
     Path(project): Path<String>,
-) -> Result<Json<ResourceQuotas>, ApiError> {
-    aegis.quotas(&context, Some(&project)).await.map(Json)
+) -> Result<([(HeaderName, HeaderValue); 1], Json<ResourceQuotas>), ApiError> {
+    let found = aegis.quotas(&context, Some(&project)).await?;
+    let limits: Vec<_> = found
+        .resources
+        .iter()
+        .map(|one| (&one.kind, one.limit, one.is_default))
+        .collect();
+    Ok(([(header::ETAG, hearth_api::etag_of(&limits))], Json(found)))
 }
 
 /// Update project quotas

@@ -1,7 +1,7 @@
 //! The sign-in settings, the SMTP server and LDAP directories.
 
 use axum::body::Body;
-use axum::http::StatusCode;
+use axum::http::{HeaderName, HeaderValue, StatusCode, header};
 use hearth_api::routes;
 use hearth_api::{Json, ListQuery, PageAlias, Pagination, Path};
 use hearth_service::error::ApiError;
@@ -155,8 +155,12 @@ async fn get_directory(
     aegis: Aegis,
     context: OpContext,
     Path(directory): Path<String>,
-) -> Result<Json<Directory>, ApiError> {
-    aegis.directory(&context, &directory).await.map(Json)
+) -> Result<([(HeaderName, HeaderValue); 1], Json<Directory>), ApiError> {
+    let found = aegis.directory(&context, &directory).await?;
+    Ok((
+        [(header::ETAG, hearth_api::etag_of(&found.settings))],
+        Json(found),
+    ))
 }
 
 /// Create or update LDAP directory

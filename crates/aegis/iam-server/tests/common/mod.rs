@@ -34,6 +34,7 @@ pub(crate) fn settings() -> Settings {
     Settings {
         incarnation: None,
         public_url: URL.to_owned(),
+        console_url: None,
         domain: DOMAIN.to_owned(),
         access_token_lifetime_s: 600,
         audit_keep_days: 400,

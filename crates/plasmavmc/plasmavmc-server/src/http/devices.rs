@@ -12,7 +12,7 @@ use plasmavmc_vms::{App, device_mappings};
 use utoipa_axum::router::OpenApiRouter;
 
 use super::idempotency::KeyHeader;
-use super::response::{Page, page_of};
+use super::response::{Page, Tagged, etag, page_of};
 
 pub(super) fn routes() -> OpenApiRouter<Backups> {
     OpenApiRouter::new()
@@ -89,8 +89,9 @@ async fn get(
     ctx: OpContext,
     State(app): State<App>,
     Path(name): Path<String>,
-) -> Result<Json<DeviceMapping>, ApiError> {
-    device_mappings::get(&app, &ctx, &name).await.map(Json)
+) -> Result<Tagged<DeviceMapping>, ApiError> {
+    let found = device_mappings::get(&app, &ctx, &name).await?;
+    Ok((etag(&(&found.description, &found.config)), Json(found)))
 }
 
 /// Replaces the settings of a device mapping.

@@ -16,7 +16,7 @@ use plasmavmc_vms::idempotency::IdempotencyKey;
 use utoipa_axum::router::OpenApiRouter;
 
 use super::idempotency::KeyHeader;
-use super::response::{Page, page_of};
+use super::response::{Page, Tagged, etag, page_of};
 
 pub(super) fn routes() -> OpenApiRouter<Backups> {
     OpenApiRouter::new()
@@ -90,8 +90,12 @@ async fn get(
     ctx: OpContext,
     State(app): State<App>,
     Path(network): Path<String>,
-) -> Result<Json<BridgedNetwork>, ApiError> {
-    bridge::get(&app, &ctx, &network).await.map(Json)
+) -> Result<Tagged<BridgedNetwork>, ApiError> {
+    let found = bridge::get(&app, &ctx, &network).await?;
+    Ok((
+        etag(&(&found.created_at, &found.config, &found.grants)),
+        Json(found),
+    ))
 }
 
 /// Update bridged network
@@ -142,8 +146,9 @@ async fn delete(
     get, path = "/v1/overlay", operation_id = "get_overlay", tag = "networks",
     responses((status = 200, body = Overlay))
 )]
-async fn get_overlay(ctx: OpContext, State(app): State<App>) -> Result<Json<Overlay>, ApiError> {
-    overlay::get(&app, &ctx).await.map(Json)
+async fn get_overlay(ctx: OpContext, State(app): State<App>) -> Result<Tagged<Overlay>, ApiError> {
+    let found = overlay::get(&app, &ctx).await?;
+    Ok((etag(&(&found.encrypted, &found.always_tunnel)), Json(found)))
 }
 
 /// Update overlay

@@ -12,7 +12,7 @@ use plasmavmc_vms::App;
 use plasmavmc_vms::idempotency::IdempotencyKey;
 
 use super::idempotency::KeyHeader;
-use super::response::{Page, page_of};
+use super::response::{Page, Tagged, etag, page_of};
 
 /// Create private network
 ///
@@ -65,8 +65,12 @@ pub(super) async fn get(
     ctx: OpContext,
     State(app): State<App>,
     Path((project, network)): Path<(String, String)>,
-) -> Result<Json<NetworkDetails>, ApiError> {
-    network::get(&app, &ctx, &project, &network).await.map(Json)
+) -> Result<Tagged<NetworkDetails>, ApiError> {
+    let found = network::get(&app, &ctx, &project, &network).await?;
+    Ok((
+        etag(&(&found.network.created_at, &found.mtu, &found.secondary_ranges)),
+        Json(found),
+    ))
 }
 
 /// Update private network
