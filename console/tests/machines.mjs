@@ -4,7 +4,7 @@ import { execFile } from 'node:child_process';
 import { mkdtemp, writeFile } from 'node:fs/promises';
 import { dirname, join } from 'node:path';
 import { promisify } from 'node:util';
-import { fileOf, forms } from './forms.mjs';
+import { compareAll } from './equivalence/compare.mjs'; import { fileOf, forms } from './forms.mjs';
 import { MARKUP } from './harness.mjs';
 import * as commands from './pages/commands.mjs';
 
@@ -14,7 +14,7 @@ export async function machines(t) {
   await commands.setup(t);
   await t.page.goto('/console/');
   await t.signIn(t.admin);
-  for (const flows of [tokens, joining, bareMetal, upgrades, removal]) await flows(t, forms(t));
+  await compareAll(t, 'metal'); await t.page.goto('/console/'); for (const flows of [tokens, joining, bareMetal, upgrades, removal]) await flows(t, forms(t));
   await commands.checkCli(t);
 }
 
@@ -103,7 +103,7 @@ async function bareMetal(t, ui) {
       assert.equal(await call('reports', { claim, step, outcome, log }), '');
     }
     await ui.shows('3 of 8 steps');
-    await ui.look('/metal', `/metal/${MAC}`);
+    await ui.look('/metal?tab=bmcs', '/nodes/worker?tab=host', '/metal', `/metal/${MAC}`);
   });
 
   await t.step('withdraw the approval and forget the machine', async () => {

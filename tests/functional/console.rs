@@ -38,6 +38,15 @@ fn run(node: Cmd, scratch: &Path, scenario: &str, limit_s: u64) -> Result<()> {
     Ok(())
 }
 
+/// A bridge in the test's namespace, on which the test itself is another host.
+fn add_lan() -> Result<()> {
+    Cmd::new("ip").words("link add lan0 up type bridge").ok()?;
+    Cmd::new("ip")
+        .words("address add 198.18.0.1/24 dev lan0")
+        .ok()
+        .map(drop)
+}
+
 fn browse(platform: &Platform, scenario: &str, limit_s: u64, mirror: Option<&Path>) -> Result<()> {
     let scratch = platform.sandbox().path();
     let node = Cmd::new("node")
@@ -60,6 +69,7 @@ fn the_console_works_in_a_browser() -> Result<()> {
     }
     let mirror = super::terraform::tofu::install("console")?;
     Platform::scenario(NEEDS, |platform| {
+        add_lan()?;
         platform.up("--nodes 2 --no-first-vm")?;
         browse(
             platform,
@@ -67,6 +77,31 @@ fn the_console_works_in_a_browser() -> Result<()> {
             test_env::size(1100, 3600),
             mirror.as_deref(),
         )
+    })
+}
+
+#[test]
+fn each_form_does_what_its_command_and_its_terraform_block_do() -> Result<()> {
+    if test_env::requires_full("comparing all of the console's forms") || !has_playwright() {
+        return Ok(());
+    }
+    let mirror = super::terraform::tofu::install("console-forms")?;
+    let servers = [
+        Need::Program("named", "bind9"),
+        Need::Program("slapd", "slapd"),
+        Need::Program("openssl", "openssl"),
+    ];
+    Platform::scenario(&[NEEDS, &servers].concat(), |platform| {
+        add_lan()?;
+        platform.up("--nodes 2 --no-first-vm")?;
+        let pool = platform.sandbox().path().join("fast");
+        std::fs::create_dir(&pool)?;
+        std::fs::write(pool.join(".hearth-pool"), "")?;
+        platform
+            .hearth("config set --restart agent.pools.fast")
+            .arg(&pool)
+            .ok()?;
+        browse(platform, "equivalence", 3600, mirror.as_deref())
     })
 }
 

@@ -66,6 +66,9 @@ export async function listAll<T>(
   return items;
 }
 
+/** The options of a client call whose body is a small file. */
+export const fileBody = (file?: Blob) => ({ headers: { 'Content-Type': 'application/octet-stream' }, body: '' as never, bodySerializer: () => file });
+
 interface UploadOptions {
   method?: 'PUT' | 'POST';
   headers?: Record<string, string>;

@@ -24,13 +24,16 @@ export class ApiError extends Error {
 export function parseError(status: number, body: string): ApiError {
   try {
     const { error } = JSON.parse(body) as { error: Record<string, string | undefined> };
-    if (error.kind && error.message)
+    if (error.message?.startsWith('`If-Match` failed')) return changedMeanwhile();
+if (error.kind && error.message)
       return new ApiError(status, error.kind, error.message, error.hint, error.request_id);
   } catch {
     // A reverse proxy's error page is not JSON.
   }
   return new ApiError(status, status >= 500 ? 'unavailable' : 'unknown', `the server responded with status ${status}`);
 }
+
+export const changedMeanwhile = () => new ApiError(412, 'failed_precondition', 'this has changed since you opened the form, so nothing was saved', 'open the form again to see the current values');
 
 export const unreachable = () =>
   new ApiError(
@@ -41,3 +44,5 @@ export const unreachable = () =>
   );
 
 export const isKind = (error: unknown, kind: string) => error instanceof ApiError && error.kind === kind;
+
+export const isDenied = (error: unknown) => isKind(error, 'permission_denied') || isKind(error, 'not_found');

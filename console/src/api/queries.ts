@@ -34,3 +34,31 @@ export const vmsQuery = (project: string) =>
     queryKey: ['vms', project],
     queryFn: () => listAll((query) => vmc.GET('/v1/projects/{project}/vms', { params: { path: { project }, query } })),
   });
+
+const PROJECTS_AT_ONCE = 4;
+
+/** Joins the lists of several projects. Those that the user may not read, or that were just deleted, are left out. */
+export async function acrossProjects<T>(projects: string[], list: (project: string) => Promise<T[]>): Promise<T[]> {
+  const queue = projects.entries();
+  const lists: T[][] = [];
+  async function work() {
+    for (const [index, project] of queue) {
+      lists[index] = await list(project).catch((error: unknown) => (isDenied(error) ? [] : Promise.reject(error)));
+    }
+  }
+  await Promise.all(Array.from({ length: PROJECTS_AT_ONCE }, work));
+  return lists.flat();
+}
+
+export const allVmsQuery = (projects: string[]) => queryOptions({
+  queryKey: ['all-vms', projects],
+  queryFn: () => acrossProjects(projects, (project) => queryClient.fetchQuery(vmsQuery(project))),
+  // A larger cluster is polled less often.
+  refetchInterval: ({ state }) => 4000 + 500 * projects.length + 10 * (state.data?.length ?? 0),
+});
+
+export const profileQuery = queryOptions({
+  queryKey: ['profile'],
+  queryFn: () => unwrap(aegis.GET('/v1/whoami/profile')),
+  refetchInterval: false,
+});

@@ -12,6 +12,7 @@ import { Sidebar } from './Sidebar';
 import { UserMenu } from './UserMenu';
 
 const Palette = lazy(() => import('./Palette'));
+const TaskPanel = lazy(() => import('../pages/tasks/TaskPanel'));
 
 export function Layout() {
   const whoami = useQuery(whoamiQuery);
@@ -19,7 +20,8 @@ export function Layout() {
   // The phone's menu closes when the page changes.
   const [menuPath, setMenuPath] = useState<string>();
   const [paletteOpen, setPaletteOpen] = useState(false);
-  const menuOpen = menuPath === path;
+  const [tasksOpen, setTasksOpen] = useState(false);
+const menuOpen = menuPath === path;
 
   useEffect(() => {
     const onKey = (event: KeyboardEvent) => {
@@ -63,14 +65,14 @@ export function Layout() {
           <span>Search</span>
           <kbd aria-hidden data-keys={navigator.userAgent.includes('Mac') ? '⌘ K' : 'Ctrl K'} />
         </button>
-        <UserMenu subject={whoami.data.subject} />
+        <TaskToggle isOpen={tasksOpen} onClick={() => setTasksOpen(!tasksOpen)} /><UserMenu subject={whoami.data.subject} />
       </header>
       <Sidebar onNavigate={() => setMenuPath(undefined)} />
       <main id="main" tabIndex={-1}>
         <Outlet />
       </main>
       <Suspense>{paletteOpen && <Palette onClose={() => setPaletteOpen(false)} />}</Suspense>
-      <DialogHost key={path} />
+      <Suspense>{tasksOpen && <TaskPanel onClose={() => setTasksOpen(false)} />}</Suspense><DialogHost key={path} />
       <Toasts />
     </div>
   );

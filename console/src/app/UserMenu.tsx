@@ -9,12 +9,13 @@ async function signOut() {
 }
 
 export function UserMenu({ subject }: { subject: string }) {
-  const name = subject.replace(/^user\//, '');
+  const go = useGo();
+const name = useQuery(profileQuery).data?.username ?? subject.replace(/^user\//, '');
   return (
     <Menu
       actions={[
         { label: 'Account and security', icon: UserCog, run: () => location.assign('/account') },
-        { label: 'Light theme', icon: Sun, separated: true, run: () => applyTheme('light') },
+        { label: 'CLI and Terraform', icon: Download, run: () => go('/tools') }, { label: 'Light theme', icon: Sun, separated: true, run: () => applyTheme('light') },
         { label: 'Dark theme', icon: Moon, run: () => applyTheme('dark') },
         { label: 'System theme', icon: Monitor, run: () => applyTheme('system') },
         {

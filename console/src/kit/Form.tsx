@@ -18,27 +18,38 @@ export function useForm<T extends object>(initial: T | (() => T)) {
 
 export type FormState<T extends object> = ReturnType<typeof useForm<T>>;
 
-/** Runs `action` once per submission, keeps its error, and refetches the page's data. */
+const DISCARD = 'Discard what you have entered?';
+
+/**
+ * Runs `action` once per submission, keeps its error, and refetches the page's data.
+ * A form whose `onChange` is `markEdited` asks before its entries are discarded.
+ */
 export function useSubmit(action: () => unknown, onSuccess?: () => void) {
   const [busy, setBusy] = useState(false);
   const [error, setError] = useState<unknown>();
-  async function submit(event: FormEvent) {
+  const isEdited = useRef(false);
+useLeaveGuard(isEdited, DISCARD);
+async function submit(event: FormEvent) {
     event.preventDefault();
     event.stopPropagation();
     if (busy) return;
     setBusy(true);
     setError(undefined);
+// The action itself may open another page.
+const wasEdited = isEdited.current;
+isEdited.current = false;
     try {
       await action();
       onSuccess?.();
     } catch (failure) {
-      setError(failure);
+      isEdited.current = wasEdited;
+setError(failure);
     } finally {
       setBusy(false);
       void refresh();
     }
   }
-  return { busy, error, submit: (event: FormEvent) => void submit(event) };
+  return { busy, error, submit: (event: FormEvent) => void submit(event), markEdited: () => { isEdited.current = true; }, mayDiscard: () => !isEdited.current || confirm(DISCARD) };
 }
 
 export interface FormDialogProps extends DialogProps, EquivalentProps {
@@ -62,10 +73,9 @@ export function FormDialog({
   children,
   ...dialog
 }: FormDialogProps) {
-  const { busy, error, submit } = useSubmit(onSubmit, dialog.onClose);
+  const { busy, error, submit, markEdited, mayDiscard } = useSubmit(onSubmit, dialog.onClose);
   return (
-    <Dialog {...dialog}>
-      <form onSubmit={submit}>
+    <Dialog {...dialog} onClose={() => mayDiscard() && dialog.onClose()}><form onSubmit={submit} onChange={markEdited}>
         <div className="dialog-body">
           {children}
           <Equivalent cli={cli} terraform={terraform} />

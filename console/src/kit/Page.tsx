@@ -44,7 +44,9 @@ export function Page({ title, description, breadcrumbs, badge, actions, children
 }
 
 /** Sections of a page. The current one is the query parameter `tab`, and only it is rendered. */
-export function Tabs({ tabs }: { tabs: ({ id: string; label: string; content: ReactNode } | false)[] }) {
+export function Tabs({ tabs, keep }: { tabs: ({ id: string; label: string; content: ReactNode } | false)[];
+/** Query parameters that apply to all tabs. */
+keep?: Record<string, string> }) {
   const [id] = useSearchParam('tab');
   const all = tabs.filter((tab) => !!tab);
   const current = all.find((tab) => tab.id === id) ?? all[0];
@@ -55,7 +57,7 @@ export function Tabs({ tabs }: { tabs: ({ id: string; label: string; content: Re
           <Link
             key={tab.id}
             to="."
-            search={{ tab: tab.id }}
+            search={{ ...keep, tab: tab.id }}
             resetScroll={false}
             aria-current={tab === current ? 'page' : undefined}
           >

@@ -77,13 +77,12 @@ interface MeterProps {
   text?: string;
   /** Progress does not turn red when it is nearly full. */
   progress?: boolean;
-  /** Neither does a resource that may be allocated beyond `max`. */
-  overcommit?: boolean;
+  
 }
 
-export function Meter({ label, value, max, text, progress, overcommit }: MeterProps) {
+export function Meter({ label, value, max, text, progress }: MeterProps) {
   const percent = Math.round(100 * Math.min(max > 0 ? value / max : Number(value > 0), 1));
-  const tone = progress || overcommit || percent < 80 ? '' : percent < 95 ? 'warning' : 'danger';
+  const tone = progress  || percent < 80 ? '' : percent < 95 ? 'warning' : 'danger';
   return (
     <div className="meter">
       <span>{label}</span>

@@ -14,3 +14,4 @@ export { useGo, useParam, useProject, useSearchParam } from './routing';
 export * from './states';
 export * from './Table';
 export { toast } from './toast';
+export * from './useLeaveGuard';

@@ -1,6 +1,6 @@
 // Builds the CLI command and the Terraform block that are equivalent to a form.
 
-type Word = string | number | false | null | undefined | readonly Word[];
+export type Word = string | number | false | null | undefined | readonly Word[];
 
 /** Quotes one word for a POSIX shell. */
 export const shellQuote = (word: string) =>
@@ -20,7 +20,17 @@ export function flag(name: string, value: Word | true): string[] {
   return flatten(value).flatMap((text) => (text.startsWith('-') ? [`--${name}=${text}`] : [`--${name}`, text]));
 }
 
-export type HclValue = string | number | boolean | null | undefined | HclValue[] | { [key: string]: HclValue };
+/** An attribute of another block, which makes Terraform create that one first. */
+export class Reference {
+  readonly text: string;
+  constructor(type: string, name: string, attribute = 'name') {
+    this.text = `${type}.${labelOf(name)}.${attribute}`;
+  }
+}
+
+const labelOf = (name: string) => name.replace(/[^\w-]/g, '_').replace(/^(?=[\d-])/, '_') || 'this';
+
+export type HclValue = Reference | string | number | boolean | null | undefined | HclValue[] | { [key: string]: HclValue };
 
 const ESCAPES: Record<string, string> = { '\n': '\\n', '\r': '\\r', '\t': '\\t', '"': '\\"', '\\': '\\\\' };
 
@@ -42,7 +52,7 @@ function hclBody(entries: [string, HclValue][], indent: string): string {
 }
 
 function hclValue(value: HclValue, indent: string): string {
-  if (typeof value === 'string') return hclQuote(value);
+  if (typeof value === 'string') return hclQuote(value); if (value instanceof Reference) return value.text;
   if (Array.isArray(value)) return `[${value.map((item) => hclValue(item, indent)).join(', ')}]`;
   if (value == null || typeof value !== 'object') return String(value ?? null);
   return hclBody(
@@ -53,8 +63,8 @@ function hclValue(value: HclValue, indent: string): string {
 
 /** A resource block. Empty and missing attributes are left out. */
 export function terraform(type: string, name: string, attributes: Record<string, HclValue>): string {
-  const label = name.replace(/[^\w-]/g, '_').replace(/^(?=[\d-])/, '_') || 'this';
-  return `resource "${type}" "${label}" ${hclBody(
+  
+  return `resource "${type}" "${labelOf(name)}" ${hclBody(
     Object.entries(attributes).filter(([, value]) => !isEmpty(value)),
     '',
   )}`;

@@ -1,8 +1,8 @@
 // The command and the Terraform block of every form that the test submits must be real.
 import assert from 'node:assert/strict';
 import { spawnSync } from 'node:child_process';
-import { mkdtemp, readFile, symlink, writeFile } from 'node:fs/promises';
-import { join } from 'node:path';
+import { mkdtemp, symlink, writeFile } from 'node:fs/promises';
+import { join } from 'node:path'; import { hasTerraform, workspace } from '../terraform.mjs';
 
 const shown = { cli: new Set(), terraform: new Set() };
 
@@ -20,7 +20,7 @@ export async function setup({ page }) {
 
 export async function finish(t) {
   await checkCli(t);
-  await checkTerraform(t);
+  if (hasTerraform) await checkTerraform(t);
 }
 
 export async function checkCli(t) {
@@ -46,14 +46,13 @@ async function checkTerraform(t) {
   await t.step(`the provider has the attributes of the ${shown.terraform.size} Terraform blocks`, async () => {
     assert(shown.terraform.size > 0);
     const unknown = [];
-    for (const block of shown.terraform) {
+    const tofu = await workspace(await mkdtemp(join(t.scratch, 'tofu-')), '');
+const [{ resource_schemas }] = Object.values(JSON.parse(await tofu('providers', 'schema', '-json')).provider_schemas);
+for (const block of [...shown.terraform].flatMap((text) => text.split(/^(?=resource )/m))) {
       const [, type] = /^resource "hearth_(\w+)"/.exec(block);
-      const source = await readFile(
-        new URL(`../../../terraform/internal/provider/${type}.go`, import.meta.url),
-        'utf8',
-      );
+      const { attributes } = resource_schemas[`hearth_${type}`].block;
       for (const [, attribute] of block.matchAll(/^ {2}(\w+) += /gm)) {
-        if (!source.includes(`\t"${attribute}":`)) unknown.push(`hearth_${type}.${attribute}`);
+        if (!attributes[attribute]) unknown.push(`hearth_${type}.${attribute}`);
       }
     }
     assert.deepEqual(unknown, []);

@@ -58,7 +58,7 @@ function Records({ project }: { project?: string }) {
     }
   });
   return (
-    <Page title={project ? 'Activity' : 'Audit log'} description="Who changed or accessed what, newest first.">
+    <Page title={project ? 'Activity' : 'Audit log'} description="Who changed or accessed what, newest first." actions={!project && <ActionButton action={{ label: 'Signed checkpoint', run: showCheckpoint }} />}>
       <FilterBar key={JSON.stringify(filters)} filters={filters} inProject={!!project} />
       <Table
         label="audit records"
@@ -82,6 +82,11 @@ function Records({ project }: { project?: string }) {
       {more}
     </Page>
   );
+}
+
+async function showCheckpoint() {
+const { checkpoint, key } = await unwrap(aegis.GET('/v1/audit/checkpoint'));
+openDetails('Signed checkpoint', <><p>Keep both outside the cluster. With them, <code>hearth audit verify</code> detects a rewritten log.</p><Properties items={[['Checkpoint', <CodeBlock text={checkpoint} />], ['Public key', <CodeBlock text={key} />]]} /></>);
 }
 
 function FilterBar({ filters, inProject }: { filters: Filters; inProject: boolean }) {

@@ -6,7 +6,7 @@ export default {
     {
       path: '/audit',
       load: async () => (await import('./AuditLog')).AuditLog,
-      nav: { section: 'Identity', label: 'Audit log', icon: ScrollText, order: 80, permission: 'iam.audit.read' },
+      nav: { section: 'Access', label: 'Audit log', icon: ScrollText, order: 80, permission: 'iam.audit.read' },
     },
     {
       path: '/projects/$project/audit',

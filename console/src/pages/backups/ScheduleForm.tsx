@@ -84,7 +84,7 @@ export function ScheduleForm({
     if (existing)
       return vmc.PATCH('/v1/projects/{project}/backup-schedules/{schedule}', {
         params: { path: { project, schedule: name } },
-        body,
+        headers: ifMatch(existing), body,
       });
     await vmc.POST('/v1/projects/{project}/backup-schedules', {
       params: inPath(project),
@@ -98,7 +98,7 @@ export function ScheduleForm({
       submitLabel={existing ? 'Save' : 'Create schedule'}
       onClose={onClose}
       cli={cli('backup', 'schedule', existing ? 'update' : 'create', name, options, flag('project', project))}
-      onSubmit={save}
+      terraform={terraform('hearth_backup_schedule', name, { project, name, schedule, target, snapshot: snapshot || undefined, enabled: existing?.enabled === false ? false : undefined, all_vms: by === 'all' || undefined, vms, labels: body.selection.labels, databases, exclude_volumes: excluded, verify: verify || undefined, ...Object.fromEntries(Object.entries(retention).filter(([, count]) => count)) })} onSubmit={save}
     >
       {!existing && <NameField {...bind('name')} />}
       {!existing && <RadioGroup label="Takes" options={KINDS} {...bind('kind')} />}

@@ -80,7 +80,7 @@ function scheduleActions(project: string, schedule: Schedule): Actions {
   const params = { path: { project, schedule: name } };
   const permission = 'vmc.backupschedule.set';
   return [
-    { label: 'Edit', permission, run: () => openForm(ScheduleForm, { project, existing: schedule }) },
+    { label: 'Edit', permission, run: () => editCurrent(vmc.GET('/v1/projects/{project}/backup-schedules/{schedule}', { params }), (current) => openForm(ScheduleForm, { project, existing: current })) },
     {
       label: 'Run now',
       permission,

@@ -93,7 +93,7 @@ function targetActions(target: Vmc['BackupTarget']): Actions {
       onSubmit: () => vmc.DELETE('/v1/backup-targets/{target}', { params }),
     });
   return [
-    { label: 'Edit', permission, run: () => openForm(EditTarget, { target }) },
+    { label: 'Edit', permission, run: () => editCurrent(vmc.GET('/v1/backup-targets/{target}', { params }), (current) => openForm(EditTarget, { target: current })) },
     { label: 'Check', permission, run: check },
     {
       label: 'Collect garbage',

@@ -180,7 +180,12 @@ export function RestoreBackup({ project, backup, onClose }: Props) {
   const { start, network, storage, anyNode } = values;
   const overwrite = values.mode === 'overwrite';
   const name = overwrite ? backup.vm : values.name;
-  const networks = useQuery(networksQuery(project));
+  const more = useSettings<Vmc['BackupRestore']>({
+pool: { label: 'Storage pool', narrow: true, placeholder: 'As in the backup' },
+security_groups: { label: 'Security groups', kind: 'list', narrow: true, placeholder: 'As in the backup', flag: 'security-group' },
+shared_network: !network && { label: 'Use the shared network', kind: 'checkbox' },
+new_identity: { label: 'New identity', kind: 'checkbox', hint: 'A new instance ID and UUID, so that cloud-init runs again.' },
+});
   const taken = new Date(backup.created_at).toLocaleString();
   async function restore() {
     const body = {
@@ -189,7 +194,7 @@ export function RestoreBackup({ project, backup, onClose }: Props) {
       start,
       network: network || undefined,
       volume_class: storage || undefined,
-      any_node: anyNode,
+      any_node: anyNode, ...more.values,
     };
     const job = await unwrap(
       vmc.POST('/v1/projects/{project}/backups/{backup}/restore', { params: backupParams(project, backup), body }),
@@ -202,7 +207,7 @@ export function RestoreBackup({ project, backup, onClose }: Props) {
     start ? '--start' : '--no-start',
     flag('network', network),
     flag('volume-class', storage),
-    flag('any-node', anyNode),
+    flag('any-node', anyNode), more.flags,
   ];
   return (
     <ConfirmDialog
@@ -210,7 +215,7 @@ export function RestoreBackup({ project, backup, onClose }: Props) {
       description={`From the backup of ${taken}.`}
       submitLabel="Restore"
       onClose={onClose}
-      danger={overwrite}
+      danger={overwrite} toTrash
       loses={overwrite ? [`All changes to the disks and settings of ${name} since ${taken}`] : []}
       typeToConfirm={overwrite ? name : undefined}
       cli={cli(
@@ -236,14 +241,14 @@ export function RestoreBackup({ project, backup, onClose }: Props) {
       {!overwrite && <NameField {...bind('name')} />}
       <Checkbox label="Start the VM afterwards" {...bind('start')} />
       <Advanced>
-        <NameSelect label="Network" optional="As in the backup" query={networks} {...bind('network')} />
+        <NetworkField project={project} placeholder="As in the backup" {...bind('network')} />
         <SelectField
           label="Storage class of volumes"
           placeholder="As in the backup"
           options={CLASSES}
           {...bind('storage')}
         />
-        <Checkbox
+        {more.fields}<Checkbox
           label="Restore on any node"
           hint="Ignore the node labels, features, CPU model and machine type that the VM required."
           {...bind('anyNode')}

@@ -111,7 +111,7 @@ export function BridgeForm({ existing, onClose }: { existing?: Vmc['BridgedNetwo
         existing
           ? vmc.PUT('/v1/bridged-networks/{network}', {
               params: { path: { network: name } },
-              body: { ...config, grants },
+              headers: ifMatch(existing), body: { ...config, grants },
             })
           : vmc.POST('/v1/bridged-networks', { body: { name, config: { ...config, grants } } })
       }

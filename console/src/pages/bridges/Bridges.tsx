@@ -86,7 +86,7 @@ function bridgeActions(bridge: Bridge, onDeleted?: () => void): Actions {
         vmc.DELETE('/v1/bridged-networks/{network}', { params: { path: { network: name } } }).then(onDeleted),
     });
   return [
-    { label: 'Edit', permission: 'vmc.bridge.set', run: () => openForm(BridgeForm, { existing: bridge }) },
+    { label: 'Edit', permission: 'vmc.bridge.set', run: () => editCurrent(vmc.GET('/v1/bridged-networks/{network}', { params: { path: { network: name } } }), (current) => openForm(BridgeForm, { existing: current })) },
     {
       label: 'Delete',
       permission: 'vmc.bridge.delete',

@@ -27,7 +27,7 @@ function Overlay() {
           <Card
             title="Tunnels between nodes"
             actions={
-              <Button permission="vmc.overlay.set" onClick={() => openForm(EditOverlay, { overlay })}>
+              <Button permission="vmc.overlay.set" onClick={() => editCurrent(vmc.GET('/v1/overlay'), (current) => openForm(EditOverlay, { overlay: current }))}>
                 Edit
               </Button>
             }
@@ -62,8 +62,8 @@ function Overlay() {
   );
 }
 
-function EditOverlay({ overlay: { encrypted, always_tunnel }, onClose }: { overlay: Vmc['Overlay'] } & Closable) {
-  const { values, bind } = useForm({ encrypted, always_tunnel });
+function EditOverlay({ overlay, onClose }: { overlay: Vmc['Overlay'] } & Closable) {
+  const { values, bind } = useForm({ encrypted: overlay.encrypted, always_tunnel: overlay.always_tunnel });
   return (
     <FormDialog
       title="Edit overlay"
@@ -75,7 +75,7 @@ function EditOverlay({ overlay: { encrypted, always_tunnel }, onClose }: { overl
         boolFlag('encrypted', values.encrypted),
         boolFlag('always-tunnel', values.always_tunnel),
       )}
-      onSubmit={() => vmc.PATCH('/v1/overlay', { body: values })}
+      onSubmit={() => vmc.PATCH('/v1/overlay', { headers: ifMatch(overlay), body: values })}
     >
       <Checkbox
         label="Encrypt with WireGuard"

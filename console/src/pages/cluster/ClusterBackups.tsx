@@ -80,7 +80,7 @@ export function ClusterBackups() {
         </Button>
       }
     >
-      {hasNoTarget && <NoTarget />}
+      {hasNoTarget && <NoTarget />}<RestoreStatus />
       <Loaded query={status}>{(loaded) => <Summary status={loaded} />}</Loaded>
       <Section title="Backups">
         <Warnings items={data?.warnings} />
@@ -120,6 +120,13 @@ export function ClusterBackups() {
       </Section>
     </Page>
   );
+}
+
+/** What is missing on a cluster that was restored from a backup. */
+function RestoreStatus() {
+const { data } = useQuery({ queryKey: ['cluster-restore'], queryFn: async () => (await unlessMissing(unwrap(vmc.GET('/v1/cluster/restore')))) ?? null });
+const open = [...(data?.pending ?? []).map(({ name, error }) => `${name}: ${error ?? 'still being restored'}`), ...(data?.not_restored ?? [])];
+return open.length > 0 && <Notice tone="warning" title="Not everything has been restored"><ul>{open.map((text) => <li key={text}><Message text={text} /></li>)}</ul></Notice>;
 }
 
 function Summary({ status: { runs, schedule, overdue, last_success_at, next_run_at } }: { status: Status }) {
@@ -302,7 +309,11 @@ function SetSchedule({ existing, onClose }: { existing?: Vmc['ClusterBackupSched
         flag('disks', disks),
         retentionFlags(retention),
       )}
-      onSubmit={() => vmc.PUT('/v1/cluster/backup-schedule', { body: { ...values, target: target || undefined } })}
+      onSubmit={async () => {
+// The schedule has no ETag of its own.
+const now = (await unwrap(vmc.GET('/v1/cluster/backup-status'))).schedule ?? undefined;
+if (JSON.stringify(now) !== JSON.stringify(existing)) throw changedMeanwhile();
+await vmc.PUT('/v1/cluster/backup-schedule', { body: { ...values, target: target || undefined } }); }}
     >
       <FieldRow>
         <WhenField {...bind('schedule')} />

@@ -2,12 +2,14 @@ import { CircleArrowUp, DatabaseBackup } from 'lucide-react';
 import type { Area } from '../../app/area';
 
 export default {
-  pages: [
+  pages: [ {
+path: '/logs', load: async () => (await import('./Logs')).Logs, nav: { section: 'Operations', label: 'Logs', icon: FileText, order: 45, permission: 'cluster.log.read' } }, {
+path: '/keys', load: async () => (await import('./ClusterKeys')).ClusterKeys, nav: { section: 'Operations', label: 'Keys and issuers', icon: ShieldCheck, order: 80, permission: 'iam.authority.get' } },
     {
       path: '/cluster-backups',
       load: async () => (await import('./ClusterBackups')).ClusterBackups,
       nav: {
-        section: 'System',
+        section: 'Operations',
         label: 'Cluster backups',
         icon: DatabaseBackup,
         order: 60,
@@ -17,7 +19,7 @@ export default {
     {
       path: '/upgrades',
       load: async () => (await import('./Upgrades')).Upgrades,
-      nav: { section: 'System', label: 'Upgrades', icon: CircleArrowUp, order: 70, permission: 'vmc.node.list' },
+      nav: { section: 'Operations', label: 'Upgrades', icon: CircleArrowUp, order: 70, permission: 'vmc.node.list' },
     },
   ],
 } satisfies Area;

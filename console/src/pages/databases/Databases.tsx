@@ -117,7 +117,7 @@ function databaseActions(project: string, database: View, onDeleted?: () => void
       label: 'Edit quotas',
       permission: 'db.database.update',
       scope: 'root',
-      run: () => openForm(DatabaseForm, { project, existing: database }),
+      run: () => editCurrent(db.GET('/v1/databases/{name}', { params: { path: { name } } }), (detail) => openForm(DatabaseForm, { project, detail })),
     },
     { label: 'Delete', permission: 'db.database.delete', scope: 'root', danger: true, run: remove },
   ];
@@ -178,7 +178,7 @@ function Details({ detail: { database, pd, gc_life_time_s } }: { detail: Db['Dat
   );
 }
 
-function DatabaseForm({ project, existing, onClose }: { project: string; existing?: View } & Closable) {
+function DatabaseForm({ project, detail, onClose }: { project: string; detail?: Db['DatabaseDetail'] } & Closable) { const existing = detail?.database;
   const { values, bind } = useForm({
     name: existing?.name ?? '',
     bytes: existing?.quota_bytes ?? undefined,
@@ -200,14 +200,14 @@ function DatabaseForm({ project, existing, onClose }: { project: string; existin
       terraform={terraform('hearth_database', name, {
         name,
         project: existing ? existing.project : project,
-        quota_size: size,
+        gc_life_time_s: detail?.gc_life_time_s, quota_size: size,
         quota_rps: rps,
       })}
       onSubmit={() =>
         existing
           ? db.PATCH('/v1/databases/{name}', {
               params: { path: { name } },
-              body: { quota_bytes: bytes ?? 0, quota_rps: rps ?? 0 },
+              headers: ifMatch(detail), body: { quota_bytes: bytes ?? 0, quota_rps: rps ?? 0 },
             })
           : db.POST('/v1/databases', { body: { name, project, quota_bytes: bytes, quota_rps: rps } })
       }

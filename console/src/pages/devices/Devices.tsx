@@ -20,7 +20,7 @@ function actions(existing: Vmc['DeviceMapping']): Actions {
       onSubmit: () => vmc.DELETE('/v1/device-mappings/{mapping}', { params: { path: { mapping: name } } }),
     });
   return [
-    { label: 'Edit', permission, run: () => openForm(MappingForm, { existing }) },
+    { label: 'Edit', permission, run: () => editCurrent(vmc.GET('/v1/device-mappings/{mapping}', { params: { path: { mapping: existing.name } } }), (current) => openForm(MappingForm, { existing: current })) },
     { label: 'Delete', permission, danger: true, run: remove },
   ];
 }

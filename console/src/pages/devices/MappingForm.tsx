@@ -54,7 +54,7 @@ export function MappingForm({ existing, onClose }: { existing?: Vmc['DeviceMappi
       terraform={terraform('hearth_device_mapping', name, { name, devices, projects, all_projects: all || undefined })}
       onSubmit={() =>
         existing
-          ? vmc.PUT('/v1/device-mappings/{mapping}', { params: { path: { mapping: name } }, body: config })
+          ? vmc.PUT('/v1/device-mappings/{mapping}', { params: { path: { mapping: name } }, headers: ifMatch(existing), body: config })
           : vmc.POST('/v1/device-mappings', { body: { name, config } })
       }
     >

@@ -6,7 +6,7 @@ export default {
     {
       path: '/devices',
       load: async () => (await import('./Devices')).Devices,
-      nav: { section: 'System', label: 'Passthrough', icon: Cpu, order: 32, permission: 'vmc.node.list' },
+      nav: { section: 'Infrastructure', label: 'Passthrough', icon: Cpu, order: 32, permission: 'vmc.node.list' },
     },
   ],
 } satisfies Area;

@@ -44,9 +44,9 @@ export function Dnssec({ zone }: { zone: Zone }) {
         title="This zone is not signed"
         description="DNSSEC lets resolvers verify that its answers are authentic."
         action={
-          <Button variant="primary" {...guard(zone)} onClick={sign}>
+          <div className="row"><Button {...guard(zone)} onClick={() => openForm(ImportKeys, { zone })}>Import keys</Button><Button variant="primary" {...guard(zone)} onClick={sign}>
             Sign zone
-          </Button>
+          </Button></div>
         }
       />
     </Card>
@@ -115,7 +115,7 @@ function Keys({ zone, signed }: { zone: Zone; signed: Dns['SignedZone'] }) {
           )}
         </Card>
       )}
-      <Section
+      {!signed.leaving && <Signing zone={zone} signed={signed} />}<Section
         title="Keys"
         actions={
           !signed.leaving && (
@@ -132,7 +132,7 @@ function Keys({ zone, signed }: { zone: Zone; signed: Dns['SignedZone'] }) {
           columns={[
             { header: 'Role', value: (key) => key.role.toUpperCase() },
             { header: 'Key tag', value: (key) => key.tag },
-            { header: 'Phase', cell: (key) => <StateBadge state={key.phase} /> },
+            { header: 'Algorithm', secondary: true, value: algorithmOf }, { header: 'Phase', cell: (key) => <StateBadge state={key.phase} /> },
             { header: 'Since', secondary: true, cell: (key) => <Time value={key.since_s * 1000} /> },
             { header: 'DS can be added', secondary: true, cell: (key) => <Time value={key.ready_at} /> },
           ]}

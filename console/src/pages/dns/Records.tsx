@@ -33,7 +33,7 @@ export function Records({ zone }: { zone: Zone }) {
             icon={Plus}
             permission="dns.record.create"
             scope={scopeOf(zone)}
-            onClick={() => openForm(RecordForm, { zone })}
+            onClick={() => openForm(RecordForm, { zone, all: query.data })}
           >
             Add record
           </Button>

@@ -44,7 +44,7 @@ export function ZonePage() {
   );
 }
 
-function Settings({ zone: { project, serial, primary, copy } }: { zone: Zone }) {
+function Settings({ zone: { project, serial, primary, copy, secondary } }: { zone: Zone }) { const shared = primary ?? secondary;
   return (
     <Card>
       <Properties
@@ -52,9 +52,12 @@ function Settings({ zone: { project, serial, primary, copy } }: { zone: Zone }) 
           ['Owner', project ? `Project ${project}` : 'The cluster'],
           ['Serial', serial],
           primary && ['Visibility', primary.visibility + (primary.approved ? ', approved' : '')],
-          primary && ['Allow transfers from', <Chips items={primary.allow_transfer} />],
-          primary && ['Transfer keys', <Chips items={primary.transfer_keys} />],
-          primary && ['Notify', <Chips items={primary.notify} />],
+          shared && ['Allow transfers from', <Chips items={shared.allow_transfer} />], shared && ['Transfer keys', <Chips items={shared.transfer_keys} />],
+shared && ['Notify', <Chips items={[...shared.notify, ...(shared.notify_nameservers ? ['its name servers'] : [])]} />],
+primary && ['Update keys', <Chips items={primary.update_keys} />],
+!!primary?.producer && ['Catalog of', primary.producer === 'project' ? 'All zones of the project' : 'The zones assigned to it'],
+!!secondary?.catalog && ['Catalog of', 'Its primaries’ zones'],
+shared && ['In catalogs', primary ? <Chips items={primary.catalogs} /> : shared.member_of],
           copy && ['Primary servers', <Chips items={copy.primaries} />],
           copy && ['TSIG key', copy.key],
           copy && ['Last transfer', <Time value={copy.refreshed_at} />],

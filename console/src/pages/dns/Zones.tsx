@@ -27,7 +27,7 @@ export function Zones() {
         </Button>
       }
     >
-      <Table
+      <Tabs tabs={[{ id: 'zones', label: 'Zones', content: <Table
         label="zones"
         query={query}
         rowKey={idOf}
@@ -49,7 +49,7 @@ export function Zones() {
           { header: 'Serial', secondary: true, align: 'right', value: (zone) => zone.serial },
         ]}
         rowActions={(zone) => zoneActions(zone)}
-      />
+      /> }, { id: 'keys', label: 'TSIG keys', content: <TsigKeys project={project} /> }]} />
     </Page>
   );
 }

@@ -44,8 +44,8 @@ export function zoneActions(zone: Zone, onDeleted?: () => void): Actions {
       label: 'Edit settings',
       permission: 'dns.zone.update',
       scope,
-      run: () => openForm(zone.primary ? EditPrimary : EditSecondary, { zone }),
-    },
+      run: () => editCurrent(dns.GET('/v1/zones/{zone}', { params }), editZone) },
+type === 'secondary' && { label: 'Promote to primary', permission: 'dns.zone.create', scope, run: () => openForm(PromoteZone, { zone }) },
     type !== 'built-in' && {
       label: 'Delete',
       permission: 'dns.zone.delete',

@@ -104,7 +104,7 @@ function ipActions(project: string, ip: FloatingIp, onDeleted?: () => void): Act
   const { name, address, vm } = ip;
   const [params, permission] = [ipParams(project, name), 'vmc.floatingip.update'];
   const hasForwards = !!ip.forwards?.length && 'It has port forwards';
-  const detach = () =>
+  const edit = (Form: typeof Attach) => () => editCurrent(vmc.GET('/v1/projects/{project}/floating-ips/{floating_ip}', { params }), (current) => openForm(Form, { project, ip: current })); const detach = () =>
     openPrompt({
       title: `Detach ${name}`,
       description: `${vm} will no longer be reachable at ${address}. The project keeps the address.`,
@@ -121,9 +121,9 @@ function ipActions(project: string, ip: FloatingIp, onDeleted?: () => void): Act
       onSubmit: () => vmc.DELETE('/v1/projects/{project}/floating-ips/{floating_ip}', { params }).then(onDeleted),
     });
   return [
-    { label: vm ? 'Move' : 'Attach', permission, disabled: hasForwards, run: () => openForm(Attach, { project, ip }) },
+    { label: vm ? 'Move' : 'Attach', permission, disabled: hasForwards, run: edit(Attach) },
     !!vm && { label: 'Detach', permission, run: detach },
-    { label: 'Edit description', permission, run: () => openForm(EditDescription, { project, ip }) },
+    { label: 'Edit description', permission, run: edit(EditDescription) },
     {
       label: 'Release',
       permission: 'vmc.floatingip.delete',

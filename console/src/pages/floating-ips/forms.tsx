@@ -115,7 +115,7 @@ export function Attach({ project, ip, onClose }: Props) {
       onSubmit={() =>
         vmc.POST('/v1/projects/{project}/floating-ips/{floating_ip}/attach', {
           params: ipParams(project, name),
-          body: target,
+          headers: ifMatch(ip), body: target,
         })
       }
     >
@@ -135,7 +135,7 @@ export function EditDescription({ project, ip, onClose }: Props) {
       onSubmit={() =>
         vmc.PATCH('/v1/projects/{project}/floating-ips/{floating_ip}', {
           params: ipParams(project, ip.name),
-          body: { description },
+          headers: ifMatch(ip), body: { description },
         })
       }
     >

@@ -5,6 +5,11 @@ import { Bindings } from './Bindings';
 import { foldersQuery, organisationsQuery } from './queries';
 import { ServiceAccounts } from './ServiceAccounts';
 
+const policyTabs = (scope: string) => [
+{ id: 'bindings', label: 'Role bindings', content: <Bindings scope={scope} /> },
+{ id: 'denies', label: 'Deny policies', content: <Denies scope={scope} /> },
+{ id: 'check', label: 'Check access', content: <CheckAccess scope={scope} /> }];
+
 export function ProjectAccess() {
   const project = useProject();
   return (
@@ -14,7 +19,7 @@ export function ProjectAccess() {
     >
       <Tabs
         tabs={[
-          { id: 'bindings', label: 'Role bindings', content: <Bindings scope={`project/${project}`} /> },
+          ...policyTabs(`project/${project}`),
           { id: 'service-accounts', label: 'Service accounts', content: <ServiceAccounts project={project} /> },
         ]}
       />
@@ -39,8 +44,7 @@ export function ClusterAccess() {
   ];
   return (
     <Page
-      title="Role bindings"
-      description="A role on a scope applies to everything below it."
+      title="Policies" description="A role or deny policy on a scope applies to everything below it."
       actions={
         <SelectField
           label="Scope"
@@ -50,7 +54,7 @@ export function ClusterAccess() {
         />
       }
     >
-      <Bindings key={scope} scope={scope} />
+      <Tabs key={scope} tabs={policyTabs(scope)} keep={{ on: chosen }} />
     </Page>
   );
 }

@@ -7,27 +7,9 @@ import { openForm, openPrompt, pairs, words, type Closable } from '../shared';
 import { rolesQuery, useRoleNames } from './queries';
 import { NO_SUBJECT, SubjectField, kindOf, nameOf } from './SubjectField';
 
-const scopeName = (scope: string) => (scope === 'root' ? 'the whole cluster' : scope.replace('/', ' '));
+export const scopeName = (scope: string) => (scope === 'root' ? 'the whole cluster' : scope.replace('/', ' '));
 
-function describeCondition(condition: Aegis['BindingView']['condition']): string {
-  const { not_before_s, not_after_s, hours, networks, mfa_within_s, name_prefix, tags, not_tags } = condition ?? {};
-  const date = (seconds: number) => new Date(seconds * 1000).toLocaleString();
-  const clock = (minutes: number) => new Date(minutes * 60_000).toISOString().slice(11, 16);
-  return [
-    not_before_s && `from ${date(not_before_s)}`,
-    not_after_s && `until ${date(not_after_s)}`,
-    hours && `${clock(hours.from)}–${clock(hours.until)} UTC`,
-    networks?.length && `from ${networks.join(' or ')}`,
-    mfa_within_s != null && `second factor within ${mfa_within_s} s`,
-    name_prefix && `names starting with ${name_prefix}`,
-    ...pairs(Object.entries(tags ?? {})).map((tag) => `with ${tag}`),
-    ...pairs(Object.entries(not_tags ?? {})).map((tag) => `without ${tag}`),
-  ]
-    .filter(Boolean)
-    .join(', ');
-}
-
-export function Bindings({ scope }: { scope: string }) {
+export function Bindings({ scope }: { scope: string }) { const subjectName = useSubjectName();
   const query = useQuery({
     queryKey: ['bindings', scope],
     queryFn: () => listAll((query) => aegis.GET('/v1/bindings', { params: { query: { ...query, on: scope } } })),
@@ -35,8 +17,8 @@ export function Bindings({ scope }: { scope: string }) {
   const revoke = ({ id, subject, role }: Aegis['BindingView']) =>
     openPrompt({
       title: 'Revoke role',
-      description: `The ${kindOf(subject)} ${nameOf(subject)} will lose the role ${role} on ${scopeName(scope)} at once.`,
-      submitLabel: 'Revoke role',
+      description: `The ${kindOf(subject)} ${subjectName(subject)} will lose the role ${role} on ${scopeName(scope)} at once.`,
+      children: <Simulation change={{ change: 'delete_binding', id }} />, submitLabel: 'Revoke role',
       danger: true,
       cli: cli('iam', 'binding', 'delete', id),
       onSubmit: () => aegis.DELETE('/v1/bindings/{binding}', { params: { path: { binding: id } } }),
@@ -63,7 +45,7 @@ export function Bindings({ scope }: { scope: string }) {
         </Button>
       }
       columns={[
-        { header: 'Subject', value: (binding) => nameOf(binding.subject) },
+        { header: 'Subject', value: (binding) => subjectName(binding.subject) },
         { header: 'Kind', secondary: true, value: (binding) => kindOf(binding.subject) },
         {
           header: 'Role',
@@ -81,11 +63,9 @@ export function Bindings({ scope }: { scope: string }) {
 }
 
 function GrantRole({ scope, onClose }: { scope: string } & Closable) {
-  const { values, bind } = useForm({ subject: NO_SUBJECT, role: 'viewer', until: '', networks: '' });
+  const { values, bind } = useForm({ subject: NO_SUBJECT, role: 'viewer' });
   const { subject, role } = values;
-  const not_after_s = values.until ? new Date(values.until).getTime() / 1000 : undefined;
-  const networks = words(values.networks);
-  const condition = not_after_s || networks.length > 0 ? { not_after_s, networks } : undefined;
+  const conditions = useSettings(CONDITIONS); const condition = orUnconditional(conditions.values);
   return (
     <FormDialog
       title="Grant role"
@@ -99,11 +79,10 @@ function GrantRole({ scope, onClose }: { scope: string } & Closable) {
         subject,
         role,
         flag('on', scope),
-        flag('not-after', not_after_s),
-        flag('network', networks),
+        conditions.flags,
       )}
       terraform={
-        condition ? undefined : terraform('hearth_role_binding', `${nameOf(subject)}_${role}`, { subject, role, scope })
+        terraform('hearth_role_binding', `${nameOf(subject)}_${role}`, { subject, role, scope, condition })
       }
       onSubmit={() => aegis.POST('/v1/bindings', { body: { subject, role, on: scope, condition } })}
     >
@@ -114,10 +93,7 @@ function GrantRole({ scope, onClose }: { scope: string } & Closable) {
         hint={useQuery(rolesQuery).data?.find(({ name }) => name === role)?.description}
         {...bind('role')}
       />
-      <Advanced title="Conditions">
-        <TextField label="Expires" type="datetime-local" hint="In your time zone." {...bind('until')} />
-        <TextField label="Only from these networks" placeholder="10.0.0.0/8, 192.0.2.0/24" {...bind('networks')} />
-      </Advanced>
+      <Advanced title="Conditions">{conditions.fields}</Advanced><Simulation change={{ change: 'create_binding', subject, role, on: scope, condition }} />
     </FormDialog>
   );
 }

@@ -39,8 +39,15 @@ const SWITCHES = [
   ['require_mfa', 'Require a second factor'],
   ['require_pkce', 'Require PKCE'],
   ['first_party', 'Skip the consent page'],
-  ['allow_http', 'Allow plain HTTP URIs outside private networks'],
+  ['device_flow', 'Allow the device flow'], ['allow_http', 'Allow plain HTTP URIs outside private networks'],
 ] as const;
+
+const PROTOCOL: Settings<Aegis['ClientSettings']> = {
+default_scopes: { label: 'Default scopes', kind: 'list', narrow: true, placeholder: 'profile, email, groups', flag: 'default-scope', clear: flag('clear', 'default-scopes') },
+id_token_algorithm: { label: 'ID token algorithm', options: ['RS256', 'ES256'], required: 'once-set' },
+allowed_origins: { label: 'Further CORS origins', kind: 'list', flag: 'allowed-origin', clear: flag('clear', 'allowed-origins') },
+backchannel_logout_uri: { label: 'Back-channel logout URI', clear: flag('clear', 'backchannel-logout-uri') },
+};
 
 const typeOf = (client: Client) => (client.public ? 'public' : 'confidential');
 const paramsOf = (client: string) => ({ path: { client } });
@@ -125,7 +132,8 @@ function showSecret({ client, client_secret, issuer }: Aegis['NewClientSecret'])
 function clientActions(client: Client): Actions {
   const { name } = client;
   const [params, permission] = [paramsOf(name), 'iam.client.update'];
-  const revokeOld = () =>
+  const editKeys = () => editCurrent(aegis.GET('/v1/clients/{client}/public-keys', { params }), (keys) => editPublicKeys(keys, ['iam', 'client', 'keys', name], (body) => aegis.PUT('/v1/clients/{client}/public-keys', { params, headers: ifMatch(keys), body })));
+const revokeOld = () =>
     openConfirm({
       title: `Revoke the previous secret of ${name}`,
       submitLabel: 'Revoke secret',
@@ -143,7 +151,8 @@ function clientActions(client: Client): Actions {
       onSubmit: () => aegis.DELETE('/v1/clients/{client}', { params }),
     });
   return [
-    { label: 'Edit', permission, run: () => openForm(ClientForm, { existing: client }) },
+    { label: 'Edit', permission, run: () => editCurrent(aegis.GET('/v1/clients/{client}', { params }), (existing) => openForm(ClientForm, { existing })) },
+!client.public && { label: 'Public keys', permission, run: editKeys },
     !client.public && { label: 'Rotate secret', permission, run: () => openForm(RotateSecret, { name }) },
     client.has_old_secret && { label: 'Revoke previous secret', permission, run: revokeOld },
     { label: 'Delete', permission: 'iam.client.delete', danger: true, separated: true, run: remove },
@@ -186,12 +195,12 @@ function ClientForm({ existing, onClose }: { existing?: Client } & Closable) {
     switches: {} as Pick<Aegis['ClientSettings'], (typeof SWITCHES)[number][0]>,
   });
   const { name, groups, switches } = values;
-  const isPublic = values.type === 'public';
+  const protocol = useSettings(PROTOCOL, old); const isPublic = values.type === 'public';
   const known = useQuery(groupsQuery).data?.map((group) => group.display_name ?? group.name) ?? [];
   const body = {
     redirect_uris: lines(values.redirects),
     logout_uris: lines(values.logouts),
-    settings: { ...switches, allowed_groups: groups },
+    settings: { ...switches, ...protocol.changes, allowed_groups: groups },
   };
   const list = (option: string, items: string[]) =>
     existing && items.length === 0 ? flag('clear', `${option}s`) : flag(option, items);
@@ -199,7 +208,7 @@ function ClientForm({ existing, onClose }: { existing?: Client } & Closable) {
     flag('public', isPublic && !existing),
     list('redirect-uri', body.redirect_uris),
     list('logout-uri', body.logout_uris),
-    list('allowed-group', groups),
+    list('allowed-group', groups), protocol.changeFlags,
     Object.entries(switches).map(([key, on]) => boolFlag(key.replace('_', '-'), !!on)),
   ];
   return (
@@ -210,7 +219,7 @@ function ClientForm({ existing, onClose }: { existing?: Client } & Closable) {
       cli={cli('iam', 'client', existing ? 'update' : 'create', name, options)}
       onSubmit={async () =>
         existing
-          ? aegis.PATCH('/v1/clients/{client}', { params: paramsOf(name), body })
+          ? aegis.PATCH('/v1/clients/{client}', { params: paramsOf(name), headers: ifMatch(existing), body })
           : showSecret(await unwrap(aegis.POST('/v1/clients', { body: { name, public: isPublic, ...body } })))
       }
     >
@@ -252,12 +261,12 @@ function ClientForm({ existing, onClose }: { existing?: Client } & Closable) {
           rows={2}
           hint="Where users may be sent after they sign out."
           {...bind('logouts')}
-        />
+        />{protocol.fields}
         {SWITCHES.map(([key, label]) => (
           <Checkbox
             key={key}
             label={label}
-            value={switches[key] ?? old[key] ?? false}
+            value={switches[key] ?? old[key] ?? key === 'device_flow'}
             onChange={(on) => set({ switches: { ...switches, [key]: on } })}
           />
         ))}

@@ -27,7 +27,7 @@ type Group = Aegis['GroupView'];
 
 const titleOf = (group: Group) => group.display_name ?? group.name;
 const paramsOf = (group: string) => ({ path: { group } });
-const update = ({ name }: Group, body: Aegis['GroupUpdate']) =>
+const changeMembers = ({ name }: Group, body: Pick<Aegis['GroupUpdate'], 'add' | 'remove'>) =>
   unwrap(aegis.PATCH('/v1/groups/{group}', { params: paramsOf(name), body }));
 
 export function Groups() {
@@ -87,13 +87,13 @@ function groupActions(group: Group, go?: (to: string) => void): Actions {
       disabled: !!group.directory && `Managed by ${group.directory}`,
       run: () => openForm(AddMember, { group }),
     },
-    { label: 'Edit', permission, run: () => openForm(EditGroup, { group, go }) },
+    { label: 'Edit', permission, run: () => editCurrent(aegis.GET('/v1/groups/{group}', { params: paramsOf(group.name) }), (current) => openForm(EditGroup, { group: current, go })) },
     { label: 'Delete', permission: 'iam.group.delete', danger: true, run: remove },
   ];
 }
 
 export function GroupPage() {
-  const name = useParam('group');
+  const name = useParam('group'); const subjectName = useSubjectName();
   const go = useGo();
   const query = useQuery({
     queryKey: ['groups', name],
@@ -102,11 +102,11 @@ export function GroupPage() {
   const remove = (group: Group, member: string) =>
     openPrompt({
       title: 'Remove member',
-      description: `The ${kindOf(member)} ${nameOf(member)} will lose the roles of ${titleOf(group)}.`,
+      description: `The ${kindOf(member)} ${subjectName(member)} will lose the roles of ${titleOf(group)}.`,
       submitLabel: 'Remove member',
       danger: true,
       cli: cli('iam', 'group', 'remove', group.name, member),
-      onSubmit: () => update(group, { remove: [member] }),
+      onSubmit: () => changeMembers(group, { remove: [member] }),
     });
   return (
     <DetailPage
@@ -123,7 +123,7 @@ export function GroupPage() {
           rowKey={(member) => member}
           empty={{ icon: Users, title: 'No members' }}
           columns={[
-            { header: 'Member', value: nameOf },
+            { header: 'Member', value: subjectName },
             { header: 'Kind', filter: true, value: kindOf },
           ]}
           rowActions={(member) => [
@@ -139,12 +139,7 @@ function CreateGroup({ onClose }: Closable) {
   const go = useGo();
   const [name, setName] = useState('');
   async function create() {
-    // The API creates and replaces with one call, which would empty a group of this name.
-    const exists = await aegis.GET('/v1/groups/{group}', { params: paramsOf(name) }).then(
-      () => true,
-      (error: unknown) => (isKind(error, 'not_found') ? false : Promise.reject(error)),
-    );
-    if (exists) throw new Error('a group of this name already exists');
+    await requireNew('a group', aegis.GET('/v1/groups/{group}', { params: paramsOf(name) }));
     const group = await unwrap(aegis.PUT('/v1/groups/{group}', { params: paramsOf(name), body: { members: [] } }));
     go(pagePath('groups', group.name));
   }
@@ -154,7 +149,7 @@ function CreateGroup({ onClose }: Closable) {
       submitLabel="Create group"
       onClose={onClose}
       cli={cli('iam', 'group', 'set', operands(name))}
-      onSubmit={create}
+      terraform={terraform('hearth_group', name, { name })} onSubmit={create}
     >
       <TextField
         label="Name"
@@ -186,7 +181,7 @@ function EditGroup({ group, go, onClose }: { group: Group; go?: (to: string) => 
         flag('rename', body.display_name),
         boolFlag('require-mfa', body.require_mfa),
       )}
-      onSubmit={() => update(group, body).then(({ name }) => go?.(pagePath('groups', name)))}
+      onSubmit={() => unwrap(aegis.PATCH('/v1/groups/{group}', { params: paramsOf(group.name), headers: ifMatch(group), body })).then(({ name }) => go?.(pagePath('groups', name)))}
     >
       <TextField label="Name" required {...bind('name')} />
       <Checkbox label="Require a second factor of its members" {...bind('require_mfa')} />
@@ -202,7 +197,7 @@ function AddMember({ group, onClose }: { group: Group } & Closable) {
       submitLabel="Add member"
       onClose={onClose}
       cli={cli('iam', 'group', 'add', group.name, subject)}
-      onSubmit={() => update(group, { add: [subject] })}
+      onSubmit={() => changeMembers(group, { add: [subject] })}
     >
       <SubjectField value={subject} onChange={setSubject} />
     </FormDialog>

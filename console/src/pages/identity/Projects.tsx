@@ -9,22 +9,27 @@ import { DeleteProject } from './DeleteProject';
 import { foldersQuery, organisationsQuery } from './queries';
 
 export function Projects() {
-  const go = useGo();
+   const can = useCan('root');
+// Projects are created in an organisation or folder, so a role there is enough.
+const scopes = useQuery({ queryKey: ['may-create-projects'], queryFn: () => unwrap(aegis.POST('/v1/search/where', { body: { action: 'iam.project.create' } })), refetchInterval: false });
+const permission = scopes.data?.items.every((scope) => scope.startsWith('project/')) ? 'iam.project.create' : undefined;
   return (
     <Page
       title="Projects"
       description="Each project has its own resources, quota and members."
       actions={
         <>
-          <Button onClick={() => openForm(RestoreProject, {})}>Restore deleted</Button>
-          {/* Projects can be created in any organisation or folder, so only the server knows who may. */}
-          <Button variant="primary" icon={Plus} onClick={() => openForm(ProjectForm, {})}>
+          <Button permission={permission} onClick={() => openForm(RestoreProject, {})}>Restore deleted</Button>
+          <Button variant="primary" icon={Plus} permission={permission} onClick={() => openForm(ProjectForm, {})}>
             Create project
           </Button>
         </>
       }
     >
-      <Table
+      <Tabs tabs={[{ id: 'projects', label: 'Projects', content: <ProjectTable /> }, { id: 'hierarchy', label: 'Organisations and folders', content: <Hierarchy /> },
+can('iam.project.list') && { id: 'deleted', label: 'Deleted', content: <DeletedProjects /> }, can('vmc.quota.get') && { id: 'quota', label: 'Default quota', content: <DefaultQuota /> }]} /></Page>); }
+
+function ProjectTable() { const go = useGo(); return (<Table
         label="projects"
         query={useQuery(projectsQuery)}
         rowKey={(project) => project.name}
@@ -51,7 +56,7 @@ export function Projects() {
               label: 'Move',
               permission: 'iam.project.update',
               scope,
-              run: () => openForm(ProjectForm, { existing: project }),
+              run: () => editCurrent(aegis.GET('/v1/projects/{project}', { params: inPath(project.name) }), (existing) => openForm(ProjectForm, { existing })),
             },
             {
               label: 'Delete',
@@ -64,7 +69,6 @@ export function Projects() {
           ];
         }}
       />
-    </Page>
   );
 }
 
@@ -93,7 +97,7 @@ function ProjectForm({ existing, onClose }: { existing?: Aegis['ProjectView'] } 
       terraform={terraform('hearth_project', name, { name, ...body })}
       onSubmit={() =>
         existing
-          ? aegis.PATCH('/v1/projects/{project}', { params: inPath(name), body })
+          ? aegis.PATCH('/v1/projects/{project}', { params: inPath(name), headers: ifMatch(existing), body })
           : aegis.POST('/v1/projects', { body: { name, ...body } })
       }
     >

@@ -51,7 +51,7 @@ export function Roles() {
         </Button>
       }
     >
-      <Table
+      <Tabs tabs={[{ id: 'roles', label: 'Roles', content: <Table
         label="roles"
         query={useQuery(rolesQuery)}
         rowKey={(role) => role.name}
@@ -71,7 +71,7 @@ export function Roles() {
           { header: 'Permissions', align: 'right', value: (role) => role.actions.length },
         ]}
         rowActions={roleActions}
-      />
+      /> }, { id: 'applications', label: 'Application permissions', content: <Applications /> }]} />
     </Page>
   );
 }
@@ -92,15 +92,15 @@ function roleActions(role: Role): Actions {
       label: 'Edit',
       permission: 'iam.role.update',
       ...custom,
-      run: () => openForm(RoleForm, { existing: name, initial: role.actions }),
+      run: () => editCurrent(aegis.GET('/v1/roles/{role}', { params: { path: { role: name } } }), (existing) => openForm(RoleForm, { existing, initial: existing.actions })),
     },
     { label: 'Duplicate', permission: 'iam.role.create', run: () => openForm(RoleForm, { initial: role.actions }) },
     { label: 'Delete', permission: 'iam.role.delete', ...custom, danger: true, separated: true, run: remove },
   ];
 }
 
-function RoleForm({ existing, initial = [], onClose }: { existing?: string; initial?: string[] } & Closable) {
-  const { values, bind } = useForm({ name: existing ?? '', actions: initial, search: '' });
+function RoleForm({ existing, initial = [], onClose }: { existing?: Role; initial?: string[] } & Closable) {
+  const { values, bind } = useForm({ name: existing?.name ?? '', actions: initial, search: '' });
   const { name, search } = values;
   const actions = values.actions.toSorted();
   // The built-in role `admin` has every permission.
@@ -116,7 +116,7 @@ function RoleForm({ existing, initial = [], onClose }: { existing?: string; init
       cli={cli('iam', 'role', existing ? 'set' : 'create', name, actions)}
       onSubmit={() =>
         existing
-          ? aegis.PUT('/v1/roles/{role}', { params: { path: { role: name } }, body: { actions } })
+          ? aegis.PUT('/v1/roles/{role}', { params: { path: { role: name } }, headers: ifMatch(existing), body: { actions } })
           : aegis.POST('/v1/roles', { body: { name, actions } })
       }
     >

@@ -44,7 +44,9 @@ export function ServiceAccounts({ project }: { project: string }) {
 
 function accountActions({ project, name }: Aegis['ServiceAccountView']): Actions {
   const params = { path: { project, account: name } };
-  const createSecret = () =>
+  const [subject, permission] = [`service-account/${project}/${name}`, 'iam.serviceaccount.update'];
+const editKeys = () => editCurrent(aegis.GET('/v1/projects/{project}/service-accounts/{account}/public-keys', { params }), (keys) => editPublicKeys(keys, ['iam', 'serviceaccount', 'keys', flag('project', project), name], (body) => aegis.PUT('/v1/projects/{project}/service-accounts/{account}/public-keys', { params, headers: ifMatch(keys), body })));
+const createSecret = () =>
     openPrompt({
       title: `New client secret for ${name}`,
       description: 'For the OAuth client-credentials grant.',
@@ -70,7 +72,9 @@ function accountActions({ project, name }: Aegis['ServiceAccountView']): Actions
       onSubmit: () => aegis.DELETE('/v1/projects/{project}/service-accounts/{account}', { params }),
     });
   return [
-    { label: 'Create client secret', permission: 'iam.serviceaccount.update', run: createSecret },
+    { label: 'Create client secret', permission, run: createSecret }, { label: 'Public keys', permission, run: editKeys },
+{ label: 'Federated identities', permission, run: () => openDetails(name, <FederatedIdentities subject={subject} permission={permission} />) },
+{ label: 'Permission boundary', permission: 'iam.boundary.set', run: () => editBoundary(subject) },
     { label: 'Delete', permission: 'iam.serviceaccount.delete', danger: true, separated: true, run: remove },
   ];
 }
@@ -84,7 +88,7 @@ function CreateAccount({ project, onClose }: { project: string } & Closable) {
       submitLabel="Create service account"
       onClose={onClose}
       cli={cli('iam', 'serviceaccount', 'create', name, flag('project', project))}
-      onSubmit={() =>
+      terraform={terraform('hearth_service_account', name, { project, name })} onSubmit={() =>
         aegis.POST('/v1/projects/{project}/service-accounts', { params: inPath(project), body: { name } })
       }
     >

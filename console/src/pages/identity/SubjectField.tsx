@@ -15,8 +15,8 @@ export const NO_SUBJECT = 'user/';
 export function SubjectField({ value, onChange }: { value: string; onChange: (subject: string) => void }) {
   const project = useProject();
   const [kind = 'user', ...rest] = value.split('/');
-  const users = useQuery({ ...usersQuery, enabled: kind === 'user' }).data?.map(({ name }) => name);
-  const groups = useQuery({ ...groupsQuery, enabled: kind === 'group' }).data?.map(({ name }) => name);
+  const users = useQuery({ ...usersQuery, enabled: kind === 'user' }).data?.map(usernameOf);
+  const groups = useQuery({ ...groupsQuery, enabled: kind === 'group' }).data?.map(({ name, display_name }) => display_name ?? name);
   const accounts = useQuery({ ...serviceAccountsQuery(project), enabled: kind === 'service-account' }).data?.map(
     ({ name }) => `${project}/${name}`,
   );
@@ -38,3 +38,16 @@ export function SubjectField({ value, onChange }: { value: string; onChange: (su
 export const kindOf = (subject: string) => subject.split('/')[0]?.replace('-', ' ');
 
 export const nameOf = (subject: string) => subject.slice(subject.indexOf('/') + 1);
+
+/** Returns a function that gives the name by which people know a subject. Its path has a derived one, or an ID. */
+export function useSubjectName(): (subject: string) => string {
+const can = useCan('root');
+const once = { refetchInterval: false, retryOnMount: false } as const;
+const own = useQuery(profileQuery).data;
+const users = useQuery({ ...usersQuery, ...once, enabled: can('iam.user.list') }).data ?? (own ? [own] : []);
+const groups = useQuery({ ...groupsQuery, ...once, enabled: can('iam.group.list') }).data ?? [];
+const known = new Map<string, string>([
+...users.flatMap((user) => [user.name, `user/${user.name}`, `user/${user.id}`].map((key) => [key, usernameOf(user)] as const)),
+...groups.map(({ name, display_name }) => [`group/${name}`, display_name ?? name] as const)]);
+return (subject) => known.get(subject) ?? nameOf(subject);
+}

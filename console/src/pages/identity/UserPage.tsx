@@ -39,7 +39,7 @@ export function UserPage() {
             />
           </Card>
           <Sessions user={name} />
-          <SshKeys user={name} />
+          <SshKeys user={name} /><FederatedIdentities subject={`user/${user.name}`} permission="iam.user.update" />
         </>
       )}
     </DetailPage>

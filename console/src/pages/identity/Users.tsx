@@ -14,9 +14,9 @@ export function Users() {
       title="Users"
       description="People who can sign in to the cluster and its applications."
       actions={
-        <Button variant="primary" icon={Plus} permission="iam.user.create" onClick={() => openForm(CreateUser, {})}>
+        <><Button icon={Upload} permission="iam.user.create" onClick={() => openForm(ImportUsers, {})}>Import CSV</Button><Button variant="primary" icon={Plus} permission="iam.user.create" onClick={() => openForm(CreateUser, {})}>
           Create user
-        </Button>
+        </Button></>
       }
     >
       <Table

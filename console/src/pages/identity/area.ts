@@ -1,7 +1,6 @@
 import { AppWindow, FolderKanban, KeyRound, Link2, ShieldUser, User, UserCog, Users } from 'lucide-react';
 import type { Area } from '../../app/area';
 
-const section = 'Identity';
 
 export default {
   pages: [
@@ -13,39 +12,39 @@ export default {
     {
       path: '/projects',
       load: async () => (await import('./Projects')).Projects,
-      nav: { section, label: 'Projects', icon: FolderKanban, order: 10 },
+      nav: { section: 'Directory', label: 'Projects', icon: FolderKanban, order: 10 },
     },
     {
       path: '/users',
       load: async () => (await import('./Users')).Users,
-      nav: { section, label: 'Users', icon: User, order: 20, permission: 'iam.user.list' },
+      nav: { section: 'Directory', label: 'Users', icon: User, order: 20, permission: 'iam.user.list' },
     },
     { path: '/users/$user', load: async () => (await import('./UserPage')).UserPage },
     {
       path: '/groups',
       load: async () => (await import('./Groups')).Groups,
-      nav: { section, label: 'Groups', icon: Users, order: 30, permission: 'iam.group.list' },
+      nav: { section: 'Directory', label: 'Groups', icon: Users, order: 30, permission: 'iam.group.list' },
     },
     { path: '/groups/$group', load: async () => (await import('./Groups')).GroupPage },
     {
       path: '/roles',
       load: async () => (await import('./Roles')).Roles,
-      nav: { section, label: 'Roles', icon: UserCog, order: 40, permission: 'iam.role.list' },
+      nav: { section: 'Access', label: 'Roles', icon: UserCog, order: 40, permission: 'iam.role.list' },
     },
     {
       path: '/bindings',
       load: async () => (await import('./Access')).ClusterAccess,
-      nav: { section, label: 'Role bindings', icon: Link2, order: 50, permission: 'iam.binding.list' },
+      nav: { section: 'Access', label: 'Policies', icon: Link2, order: 50, permission: 'iam.binding.list' },
     },
     {
       path: '/clients',
       load: async () => (await import('./Clients')).Clients,
-      nav: { section, label: 'OAuth clients', icon: AppWindow, order: 60, permission: 'iam.client.list' },
+      nav: { section: 'Access', label: 'OAuth clients', icon: AppWindow, order: 60, permission: 'iam.client.list' },
     },
     {
       path: '/api-keys',
       load: async () => (await import('./ApiKeys')).ApiKeys,
-      nav: { section, label: 'API keys', icon: KeyRound, order: 70 },
+      nav: { section: 'Access', label: 'API keys', icon: KeyRound, order: 70 },
     },
   ],
   commands: [{ label: 'Service accounts', to: '/projects/$project/access?tab=service-accounts' }],

@@ -39,14 +39,14 @@ export function userActions(user: User, onDeleted?: () => void): Actions {
       onSubmit: () => aegis.DELETE('/v1/users/{user}', { params }).then(onDeleted),
     });
   return [
-    { label: 'Edit', permission, run: () => openForm(EditUser, { user }) },
+    { label: 'Edit', permission, run: () => editCurrent(aegis.GET('/v1/users/{user}', { params }), (current) => openForm(EditUser, { user: current })) },
     {
       label: 'Reset password',
       permission,
       disabled: !!user.directory && `Managed by ${user.directory}`,
       run: () => openForm(ResetPassword, { user }),
     },
-    { label: 'Reset second factor', permission, danger: true, run: resetFactor },
+    { label: 'Permission boundary', permission: 'iam.boundary.set', run: () => editBoundary(`user/${user.name}`) }, { label: 'Reset second factor', permission, danger: true, run: resetFactor },
     { label: verb, permission, danger: !user.disabled, run: toggle },
     { label: 'Delete', permission: 'iam.user.delete', danger: true, separated: true, run: remove },
   ];

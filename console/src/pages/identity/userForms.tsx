@@ -60,7 +60,7 @@ export function CreateUser({ onClose }: Closable) {
       submitLabel="Create user"
       onClose={onClose}
       cli={cli('iam', 'user', 'create', options, operands(name))}
-      onSubmit={create}
+      terraform={method === 'link' ? terraform('hearth_user', name, { name, display_name: fullName, email, require_mfa: require_mfa || undefined }) : undefined} onSubmit={create}
     >
       <TextField label="Username" required hint="Such as ada or ada@example.com." {...bind('name')} />
       <TextField label="Full name" {...bind('fullName')} />
@@ -111,7 +111,7 @@ export function EditUser({ user, onClose }: { user: User } & Closable) {
       disabled={!options.some(Boolean)}
       cli={cli('iam', 'user', 'update', user.name, options)}
       onSubmit={() =>
-        aegis.PATCH('/v1/users/{user}', { params: userParams(user), body: { display_name, email, require_mfa } })
+        aegis.PATCH('/v1/users/{user}', { params: userParams(user), headers: ifMatch(user), body: { display_name, email, require_mfa } })
       }
     >
       <TextField label="Full name" {...bind('display_name')} />

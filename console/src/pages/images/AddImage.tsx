@@ -49,11 +49,7 @@ export function AddImage({ project, onClose }: { project: string } & Closable) {
   const { source, file, catalog, mirror, url, vm } = values;
   const transfer = useTransfer();
   const mayChooseUrl = useCan('root')('vmc.image.import');
-  const images = useQuery({
-    queryKey: ['image-catalog'],
-    queryFn: () => listAll((query) => vmc.GET('/v1/image-catalog', { params: { query } })),
-    refetchInterval: false,
-  });
+  const images = useQuery(catalogQuery);
   const known = images.data?.find((image) => image.name === catalog);
   const origin = { upload: file?.name ?? '', catalog, url, vm }[source];
   const name = values.name ?? nameOf(origin);
@@ -94,13 +90,13 @@ export function AddImage({ project, onClose }: { project: string } & Closable) {
           operands(origin),
         );
   // The provider verifies only a SHA-256.
-  const hasBlock = (source === 'upload' || source === 'url') && /^([0-9a-f]{64})?$/i.test(checksum);
+  const hasBlock = source !== 'vm' && /^([0-9a-f]{64})?$/i.test(checksum);
   const block = terraform('hearth_image', name, {
     project,
     name,
     source_file: source === 'upload' ? origin : undefined,
     source_url: source === 'url' ? url : undefined,
-    sha256: checksum,
+    ...(source === 'catalog' && { catalog, mirror }), sha256: checksum,
   });
   return (
     <FormDialog

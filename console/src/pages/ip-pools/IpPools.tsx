@@ -150,7 +150,7 @@ function poolActions(pool: Pool): Actions {
       onSubmit: () => vmc.DELETE('/v1/ip-pools/{pool}', { params: paramsOf(pool.name) }),
     });
   return [
-    { label: 'Edit', permission: 'vmc.ippool.set', run: () => openForm(PoolForm, { existing: pool }) },
+    { label: 'Edit', permission: 'vmc.ippool.set', run: () => editCurrent(vmc.GET('/v1/ip-pools/{pool}', { params: paramsOf(pool.name) }), (current) => openForm(PoolForm, { existing: current })) },
     {
       label: 'Delete',
       permission: 'vmc.ippool.delete',
@@ -200,7 +200,7 @@ function PoolForm({ existing, onClose }: { existing?: Pool } & Closable) {
       terraform={terraform('hearth_ip_pool', name, { name, ...body, interface: device })}
       onSubmit={() =>
         existing
-          ? vmc.PATCH('/v1/ip-pools/{pool}', { params: paramsOf(name), body: { ...body, interface: device } })
+          ? vmc.PATCH('/v1/ip-pools/{pool}', { params: paramsOf(name), headers: ifMatch(existing), body: { ...body, interface: device } })
           : vmc.POST('/v1/ip-pools', { body: { name, ...body, interface: device || undefined } })
       }
     >

@@ -6,7 +6,7 @@ export default {
     {
       path: '/ip-pools',
       load: async () => (await import('./IpPools')).IpPools,
-      nav: { section: 'System', label: 'IP pools', icon: Layers, order: 40, permission: 'vmc.ippool.list' },
+      nav: { section: 'Infrastructure', label: 'IP pools', icon: Layers, order: 40, permission: 'vmc.ippool.list' },
     },
   ],
 } satisfies Area;

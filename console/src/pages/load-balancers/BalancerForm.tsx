@@ -76,7 +76,7 @@ export function BalancerForm({ project, existing, onClose }: { project: string; 
         existing
           ? vmc.PATCH('/v1/projects/{project}/load-balancers/{load_balancer}', {
               params: balancerParams(project, name),
-              body,
+              headers: ifMatch(existing), body,
             })
           : vmc.POST('/v1/projects/{project}/load-balancers', {
               params: inPath(project),

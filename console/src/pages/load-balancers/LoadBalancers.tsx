@@ -116,7 +116,7 @@ function balancerActions(project: string, balancer: Balancer, onDeleted?: () => 
     {
       label: 'Edit',
       permission: 'vmc.loadbalancer.update',
-      run: () => openForm(BalancerForm, { project, existing: balancer }),
+      run: () => editCurrent(vmc.GET('/v1/projects/{project}/load-balancers/{load_balancer}', { params: balancerParams(project, name) }), (current) => openForm(BalancerForm, { project, existing: current })),
     },
     { label: 'Delete', permission: 'vmc.loadbalancer.delete', danger: true, run: remove },
   ];

@@ -46,7 +46,7 @@ export function Metal() {
       title="Bare metal"
       description="Machines that booted from the network. An approved one installs itself and joins the cluster."
     >
-      {useIsStandalone() ? <Standalone consequence="Network boot" /> : <Machines />}
+      {useIsStandalone() ? <Standalone consequence="Network boot" /> : <Tabs tabs={[{ id: 'machines', label: 'Machines', content: <Machines /> }, { id: 'bmcs', label: 'Power control', content: <Bmcs /> }]} />}
     </Page>
   );
 }

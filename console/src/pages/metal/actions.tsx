@@ -54,8 +54,10 @@ function Approve({ machine, onClose }: { machine: Machine } & Closable) {
     disk: machine.disk ?? (disks.length === 1 ? (disks[0]?.serial ?? '') : ''),
   });
   const { node, roles, disk } = values;
-  const chosen = disks.find(({ serial }) => serial === disk);
-  const wipe = chosen?.in_use ?? false;
+  
+  const layout = useLayout(machine); const named = [disk, layout.values.mirror, ...(layout.values.data_disks ?? [])];
+const erased = disks.filter(({ serial, in_use }) => in_use && named.includes(serial));
+const wipe = erased.length > 0;
   return (
     <ConfirmDialog
       title={`Approve ${mac}`}
@@ -70,9 +72,8 @@ function Approve({ machine, onClose }: { machine: Machine } & Closable) {
       }
       submitLabel="Approve and install"
       onClose={onClose}
-      danger={wipe}
-      loses={wipe ? [`All data on the disk ${chosen?.name} (serial number ${disk})`] : []}
-      typeToConfirm={wipe ? chosen?.name : undefined}
+      danger={wipe} disabled={layout.isLoading}
+      loses={[...erased.map(({ name, serial }) => `All data on the disk ${name} (serial number ${serial})`), ...named.filter((id) => wipe && id && disks.every(({ serial }) => serial !== id)).map((id) => `All data on the disk ${id}`)]} typeToConfirm={erased[0]?.name}
       cli={cli(
         'metal',
         'approve',
@@ -81,12 +82,12 @@ function Approve({ machine, onClose }: { machine: Machine } & Closable) {
         flag('roles', roles),
         flag('disk', disk),
         flag('fingerprint', fingerprint),
-        flag('wipe', wipe),
+        flag('wipe', wipe), layout.flags,
       )}
       onSubmit={() =>
         kindling.PUT('/v1/metal/{machine}/approval', {
           params: { path: { machine: mac } },
-          body: { node, roles: words(roles), disk, fingerprint, wipe },
+          body: { node, roles: words(roles), disk, fingerprint, wipe, layout: Object.keys(layout.values).length > 0 ? layout.values : undefined },
         })
       }
     >
@@ -102,6 +103,6 @@ function Approve({ machine, onClose }: { machine: Machine } & Closable) {
         }))}
         {...bind('disk')}
       />
-    </ConfirmDialog>
+    {layout.isSupported && <Advanced title="Disk and network layout">{layout.fields}</Advanced>}</ConfirmDialog>
   );
 }

@@ -6,7 +6,7 @@ export default {
     {
       path: '/metal',
       load: async () => (await import('./Metal')).Metal,
-      nav: { section: 'System', label: 'Bare metal', icon: Cpu, order: 20, permission: 'vmc.node.list' },
+      nav: { section: 'Infrastructure', label: 'Bare metal', icon: Cpu, order: 20, permission: 'vmc.node.list' },
     },
     { path: '/metal/$machine', load: async () => (await import('./Metal')).MetalPage },
   ],

@@ -51,7 +51,7 @@ export function NetworkForm({ project, existing, onClose }: { project: string; e
         existing
           ? vmc.PATCH('/v1/projects/{project}/networks/{network}', {
               params: { path: { project, network: name } },
-              body: { mtu: mtu ?? 0, secondary_ranges },
+              headers: ifMatch(existing), body: { mtu: mtu ?? 0, secondary_ranges },
             })
           : vmc.POST('/v1/projects/{project}/networks', { params: inPath(project), body })
       }

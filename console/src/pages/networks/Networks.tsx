@@ -77,11 +77,7 @@ export function Networks() {
 }
 
 function OfferedBridges({ project }: { project: string }) {
-  const query = useQuery({
-    queryKey: ['offered-bridges', project],
-    queryFn: () =>
-      listAll((query) => vmc.GET('/v1/projects/{project}/bridged-networks', { params: { ...inPath(project), query } })),
-  });
+  const query = useQuery(offeredBridgesQuery(project));
   if (!query.data?.length) return null;
   return (
     <Section title="Bridged networks" description="LANs of the hosts that an administrator offers to this project.">
@@ -121,7 +117,7 @@ function networkActions(project: string, network: Network, onDeleted?: () => voi
     {
       label: 'Edit',
       permission: 'vmc.network.update',
-      run: () => openForm(NetworkForm, { project, existing: network }),
+      run: () => editCurrent(vmc.GET('/v1/projects/{project}/networks/{network}', { params: { path: { project, network: name } } }), (existing) => openForm(NetworkForm, { project, existing })),
     },
     {
       label: 'Delete',

@@ -57,7 +57,7 @@ export function NodePage() {
                 label: 'Metrics',
                 content: <Metrics queryKey={['node-metrics', name]} load={history} />,
               },
-              { id: 'storage', label: 'Storage', content: <Pools node={name} /> },
+              { id: 'storage', label: 'Storage', content: <PoolTable node={name} /> },
               { id: 'host', label: 'Host', content: <Host node={node} /> },
             ]}
           />
@@ -95,7 +95,7 @@ function Overview({ node }: { node: Vmc['Node'] }) {
       <div className="grid">
         <Card title="Allocated">
           <CpuMeter node={node} />
-          <BytesMeter label="Memory" used={node.memory_bytes_claimed} total={node.memory_bytes} />
+          <BytesMeter label="Memory" used={node.memory_bytes_claimed} total={memoryCapacity(node)} />
           <BytesMeter label="Disk" used={node.disk_bytes_claimed} total={node.disk_bytes} />
         </Card>
         <Card title="Details">
@@ -132,30 +132,8 @@ function Overview({ node }: { node: Vmc['Node'] }) {
   );
 }
 
-function Pools({ node }: { node: string }) {
-  return (
-    <Table
-      label="storage pools"
-      query={useQuery({ ...poolsQuery(node), refetchInterval: LIVE_MS })}
-      searchable={false}
-      rowKey={(pool) => pool.name}
-      empty={{ title: 'No storage pools' }}
-      columns={[
-        { header: 'Pool', value: (pool) => pool.name },
-        { header: 'Size', cell: (pool) => formatBytes(pool.total_bytes) },
-        { header: 'Allocated', cell: (pool) => formatBytes(pool.allocated_bytes) },
-        {
-          header: 'Used',
-          cell: (pool) => (pool.error ? <Message text={pool.error} /> : formatBytes(pool.used_bytes ?? 0)),
-        },
-        { header: 'Directory', secondary: true, value: (pool) => pool.path },
-      ]}
-    />
-  );
-}
-
 function Host({ node }: { node: Vmc['Node'] }) {
-  const query = useQuery({
+  const isStandalone = useIsStandalone(); const query = useQuery({
     queryKey: ['node-host', node.name],
     queryFn: () => unwrap(vmc.GET('/v1/nodes/{node}/host', { params: nodeParams(node.name) })),
   });
@@ -176,7 +154,7 @@ function Host({ node }: { node: Vmc['Node'] }) {
               ]}
             />
           </Card>
-          <Section title="Optional features">
+          {!isStandalone && <OperatingSystem node={node.name} />}<Section title="Optional features">
             <Table
               label="optional features"
               rows={host.features}
@@ -198,4 +176,11 @@ function Host({ node }: { node: Vmc['Node'] }) {
       )}
     </Loaded>
   );
+}
+
+function OperatingSystem({ node }: { node: string }) {
+const query = useQuery({ queryKey: ['node-os', node], queryFn: () => unwrap(kindling.GET('/v1/machines/{node}/os', { params: nodeParams(node) })) });
+// Further agents on one machine are not machines of their own.
+if (isKind(query.error, 'not_found')) return null;
+return <Card title="Operating system"><Loaded query={query}>{(os) => <Properties items={[['Kernel', os.kernel], ['Image', os.running ?? 'Not installed by Hearth'], !!os.running && ['Spare slot', os.spare], !!os.running && ['Update', os.failure ?? os.activity]]} />}</Loaded></Card>;
 }

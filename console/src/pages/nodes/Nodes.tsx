@@ -24,11 +24,7 @@ export const statusOf = (node: Node) =>
 export const CpuMeter = ({ node }: { node: Node }) => (
   <Meter
     label="vCPUs"
-    overcommit
-    value={node.vcpus_claimed}
-    max={node.vcpus}
-    text={`${node.vcpus_claimed} of ${node.vcpus}`}
-  />
+    value={node.vcpus_claimed} max={vcpuCapacity(node)} text={`${node.vcpus_claimed} of ${vcpuCapacity(node)}`} />
 );
 
 export function BytesMeter({ label, used, total }: { label: string; used: number; total: number }) {
@@ -69,7 +65,7 @@ export function Nodes() {
           {
             header: 'Memory',
             secondary: true,
-            cell: (node) => <BytesMeter label="Memory" used={node.memory_bytes_claimed} total={node.memory_bytes} />,
+            cell: (node) => <BytesMeter label="Memory" used={node.memory_bytes_claimed} total={memoryCapacity(node)} />,
           },
           {
             header: 'Disk',

@@ -51,7 +51,7 @@ export function nodeActions(node: Vmc['Node'], isStandalone: boolean, onRemoved?
       action('Drain', 'Cordons the node and migrates its VMs away for good.', ['drain'], () =>
         updateNode(name, { draining: true }),
       ),
-    { label: 'Edit labels', permission, run: () => openForm(EditLabels, { node }) },
+    { label: 'Edit labels', permission, run: () => editCurrent(vmc.GET('/v1/nodes/{node}', { params: nodeParams(name) }), (current) => openForm(EditLabels, { node: current })) },
     !isStandalone && {
       ...removeAction(name, { runsVms: true, onRemoved }),
       separated: true,

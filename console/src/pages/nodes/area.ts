@@ -6,7 +6,7 @@ export default {
     {
       path: '/nodes',
       load: async () => (await import('./Nodes')).Nodes,
-      nav: { section: 'System', label: 'Nodes', icon: Server, order: 10, permission: 'vmc.node.list' },
+      nav: { section: 'Infrastructure', label: 'Nodes', icon: Server, order: 10, permission: 'vmc.node.list' },
     },
     { path: '/nodes/$node', load: async () => (await import('./NodePage')).NodePage },
   ],

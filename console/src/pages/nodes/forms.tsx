@@ -75,7 +75,7 @@ export function EditLabels({ node, onClose }: { node: Vmc['Node'] } & Closable) 
       disabled={changed.length + removed.length === 0}
       cli={cli('node', 'label', operands(node.name, ...pairs(changed), ...removed.map((key) => `${key}-`)))}
       onSubmit={() =>
-        updateNode(node.name, { labels: Object.fromEntries([...changed, ...removed.map((key) => [key, null])]) })
+        vmc.PATCH('/v1/nodes/{node}', { params: nodeParams(node.name), headers: ifMatch(node), body: { labels: Object.fromEntries([...changed, ...removed.map((key) => [key, null])]) } })
       }
     >
       <LabelsField

@@ -80,7 +80,7 @@ function targetActions(target: Monitor['NotificationTarget']): Actions {
     });
   return [
     { label: 'Send test', permission, run: test },
-    { label: 'Edit', permission, run: () => openForm(TargetForm, { target }) },
+    { label: 'Edit', permission, run: () => editCurrent(monitor.GET('/v1/notification-targets/{target}', { params }), (current) => openForm(TargetForm, { target: current })) },
     { label: 'Delete', permission, danger: true, separated: true, run: remove },
   ];
 }
@@ -126,7 +126,7 @@ function Silences() {
           { header: 'Comment', secondary: true, value: (silence) => silence.comment },
         ]}
         rowActions={(silence) => [
-          { label: 'Edit', permission, run: () => openForm(SilenceForm, { silence }) },
+          { label: 'Edit', permission, run: () => editCurrent(monitor.GET('/v1/silences/{silence}', { params: { path: { silence: silence.id } } }), (current) => openForm(SilenceForm, { silence: current })) },
           { label: 'End', permission, run: () => end(silence.id) },
         ]}
       />

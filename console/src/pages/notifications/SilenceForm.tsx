@@ -17,7 +17,7 @@ export function SilenceForm({ silence, onClose }: { silence?: Monitor['Silence']
     silence
       ? monitor.PATCH('/v1/silences/{silence}', {
           params: { path: { silence: silence.id } },
-          body: { duration_s: duration_s || undefined, comment },
+          headers: ifMatch(silence), body: { duration_s: duration_s || undefined, comment },
         })
       : monitor.POST('/v1/silences', {
           body: {

@@ -7,7 +7,7 @@ export default {
       path: '/notifications',
       load: async () => (await import('./Notifications')).Notifications,
       nav: {
-        section: 'System',
+        section: 'Operations',
         label: 'Notifications',
         icon: Bell,
         order: 65,

@@ -5,7 +5,7 @@ import { Badge, ErrorNotice, Link, Message, Notice } from '../../kit';
 import { plural, sentence } from '../../lib/format';
 import { vmPage, type Vm } from '../vms/vm';
 import { stateName, stateTone } from '../vms/VmState';
-import { isDenied, pollUnlessDenied } from './polling';
+import { pollUnlessDenied } from './polling';
 
 /** A liveness check takes less, so a late one is itself a sign of trouble, such as an election in Chainfire. */
 const LATE_MS = 3000;

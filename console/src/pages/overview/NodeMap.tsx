@@ -101,16 +101,12 @@ function NodeCard({
       </div>
       <Meter
         label="vCPUs"
-        overcommit
-        value={node.vcpus_claimed}
-        max={node.vcpus}
-        text={`${node.vcpus_claimed} of ${node.vcpus}`}
-      />
+        value={node.vcpus_claimed} max={vcpuCapacity(node)} text={`${node.vcpus_claimed} of ${vcpuCapacity(node)}, on ${plural(node.vcpus, 'CPU')}`} />
       <Meter
         label="Memory"
         value={node.memory_bytes_claimed}
-        max={node.memory_bytes}
-        text={`${formatBytes(node.memory_bytes_claimed)} of ${formatBytes(node.memory_bytes)}`}
+        max={memoryCapacity(node)}
+        text={`${formatBytes(node.memory_bytes_claimed)} of ${formatBytes(memoryCapacity(node))}`}
       />
       {error ? <ErrorText error={error} /> : data && <Tiles vms={data.map((vm) => live.get(vm.id) ?? vm)} />}
     </div>

@@ -6,12 +6,12 @@ import { formatBytes, plural } from '../../lib/format';
 import { useLiveVms } from '../vms/useLiveVms';
 import type { Vm } from '../vms/vm';
 import { Alerts, HealthBadge, useHealth } from './Health';
-import { isDenied, pollUnlessDenied } from './polling';
+import { pollUnlessDenied } from './polling';
 import { isUp, NodeMap, ProjectMap } from './NodeMap';
 import { Stat, Usage } from './Stat';
 import './overview.css';
 
-const sum = <T,>(items: T[], value: (item: T) => number) => items.reduce((total, item) => total + value(item), 0);
+
 
 export function Overview() {
   const project = useProject();
@@ -53,23 +53,16 @@ export function Overview() {
                     {ready.length} of {plural(all.length, 'node')} ready
                   </Stat>
                   <Usage
-                    label="vCPUs"
-                    overcommit
+                    label="vCPUs allocated"
                     used={sum(ready, (node) => node.vcpus_claimed)}
-                    limit={sum(ready, (node) => node.vcpus)}
+                    limit={sum(ready, vcpuCapacity)}
                   />
                   <Usage
-                    label="Memory"
-                    used={sum(ready, (node) => node.memory_bytes_claimed)}
-                    limit={sum(ready, (node) => node.memory_bytes)}
+                    label="Memory allocated" used={sum(ready, (node) => node.memory_bytes_claimed)}
+                    limit={sum(ready, memoryCapacity)}
                     format={formatBytes}
                   />
-                  <Usage
-                    label="Disk"
-                    used={sum(ready, (node) => node.disk_bytes_claimed)}
-                    limit={sum(ready, (node) => node.disk_bytes)}
-                    format={formatBytes}
-                  />
+                  <StorageUse />
                 </div>
                 <NodeMap nodes={all} health={health} liveVms={vms.data ?? []} />
               </>
@@ -89,6 +82,13 @@ export function Overview() {
       )}
     </Page>
   );
+}
+
+function StorageUse() {
+const { used, total, allocated } = storageTotals(usePools().data ?? []);
+return <Stat label="Local storage used" value={total ? formatBytes(used) : <None />}>
+{total > 0 && <><Meter label={`of ${formatBytes(total)}`} value={used} max={total} /><Link to="/storage">{formatBytes(allocated)} allocated</Link></>}
+</Stat>;
 }
 
 /** For users who may not see the cluster's nodes. */

@@ -15,13 +15,12 @@ export function Usage({
   label,
   used,
   limit,
-  overcommit,
   format = (count) => count.toLocaleString('en'),
 }: {
   label: string;
   used: number;
   limit?: number | null;
-  overcommit?: boolean;
+  
   format?: (value: number) => string;
 }) {
   return (
@@ -29,7 +28,7 @@ export function Usage({
       {limit == null ? (
         'No limit'
       ) : (
-        <Meter label={`of ${format(limit)}`} value={used} max={limit} overcommit={overcommit} />
+        <Meter label={`of ${format(limit)}`} value={used} max={limit}  />
       )}
     </Stat>
   );

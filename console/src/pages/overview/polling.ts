@@ -3,7 +3,7 @@ import { isKind } from '../../api/errors';
 /** Short enough for a failure to show within 5 seconds. */
 export const POLL_MS = 1500;
 
-export const isDenied = (error: unknown) => isKind(error, 'permission_denied') || isKind(error, 'not_found');
+
 
 /** Query options that poll quickly, but do not repeat a request that was denied. */
 export const pollUnlessDenied = {

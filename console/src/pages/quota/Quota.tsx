@@ -25,31 +25,17 @@ const isSize = (key: string) => key.endsWith('_bytes');
 export function Quota() {
   const project = useProject();
   const params = inPath(project);
-  const query = useQuery({
+  const read = () => aegis.GET('/v1/projects/{project}/quotas', { params }); const query = useQuery({
     queryKey: ['quota', project],
-    async queryFn() {
-      const [{ resources }, compute, network] = await Promise.all([
-        unwrap(aegis.GET('/v1/projects/{project}/quotas', { params })),
-        unwrap(vmc.GET('/v1/projects/{project}/quota', { params })),
-        unwrap(vmc.GET('/v1/projects/{project}/network-quota', { params })),
-      ]);
-      return { resources, limits: { ...compute.limits, ...network.limits } };
-    },
-  });
-  const limits = query.data?.limits;
+    queryFn: () => unwrap(read()) });
+const edit = () => editCurrent(vmc.GET('/v1/projects/{project}/quota', { params }), (vmQuota) => editCurrent(vmc.GET('/v1/projects/{project}/network-quota', { params }), (networkQuota) => openForm(EditQuota, { project, vmQuota, networkQuota })));
+const editOthers = () => editCurrent(read(), (current) => editLimits(current, project, LIMITS.map(([kind]) => kind)));
   return (
     <Page
       title="Quota and usage"
       description="What the project may allocate, and what it has used."
       actions={
-        <Button
-          permission="vmc.quota.set"
-          scope="root"
-          disabled={!limits}
-          onClick={() => limits && openForm(EditQuota, { project, limits })}
-        >
-          Edit quota
-        </Button>
+        <><Button permission="vmc.quota.set" scope="root" onClick={editOthers}>Edit other limits</Button><Button permission="vmc.quota.set" scope="root" onClick={edit}>Edit quota</Button></>
       }
     >
       <Loaded query={query}>
@@ -80,7 +66,8 @@ export function Quota() {
   );
 }
 
-function EditQuota({ project, limits, onClose }: { project: string; limits: Limits } & Closable) {
+function EditQuota({ project, vmQuota, networkQuota, onClose }: { project: string; vmQuota: { limits: Limits }; networkQuota: { limits: Limits } } & Closable) {
+const limits = { ...vmQuota.limits, ...networkQuota.limits };
   const { values, set } = useForm(limits);
   const { floating_ips, load_balancers, ...compute } = values;
   const text = (key: keyof Limits) => {
@@ -88,10 +75,10 @@ function EditQuota({ project, limits, onClose }: { project: string; limits: Limi
     return limit == null ? undefined : isSize(key) ? sizeArgument(limit) : String(limit);
   };
   async function save() {
-    await vmc.PUT('/v1/projects/{project}/quota', { params: inPath(project), body: compute });
+    await vmc.PUT('/v1/projects/{project}/quota', { params: inPath(project), headers: ifMatch(vmQuota), body: compute });
     await vmc.PUT('/v1/projects/{project}/network-quota', {
       params: inPath(project),
-      body: { floating_ips, load_balancers },
+      headers: ifMatch(networkQuota), body: { floating_ips, load_balancers },
     });
   }
   const { vms, vcpus, volumes } = values;

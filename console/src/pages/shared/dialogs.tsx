@@ -20,6 +20,15 @@ export function openForm<P extends Closable>(Form: ComponentType<P>, props: NoIn
   openDialog((onClose) => <Form {...({ ...props, onClose } as P)} />);
 }
 
+/** Reads a resource anew, because a table's row may be old and has no ETag, and then opens its form. */
+export function editCurrent<T extends object>(read: Promise<{ data?: T; response: Response }>, open: (current: T) => void): void {
+  const page = location.pathname;
+  versioned(read).then(
+    (current) => location.pathname === page && open(current),
+    (error: unknown) => toast.error('Cannot open the form', error),
+  );
+}
+
 /** Asks before an action that destroys something. */
 export const openConfirm = (props: Omit<ComponentProps<typeof ConfirmDialog>, 'onClose'>) =>
   openForm(ConfirmDialog, props);

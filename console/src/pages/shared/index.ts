@@ -7,6 +7,7 @@ export * from './Diff';
 export * from './download';
 export * from './fields';
 export * from './queries';
+export * from './settings';
 export * from './text';
 export * from './usePaged';
 export * from './useTransfer';

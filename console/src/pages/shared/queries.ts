@@ -73,6 +73,11 @@ export const networksQuery = (project: string) =>
       listAll((query) => vmc.GET('/v1/projects/{project}/networks', { params: { ...inPath(project), query } })),
   });
 
+export const offeredBridgesQuery = (project: string) => queryOptions({
+queryKey: ['offered-bridges', project],
+queryFn: () => listAll((query) => vmc.GET('/v1/projects/{project}/bridged-networks', { params: { ...inPath(project), query } })),
+});
+
 export const securityGroupsQuery = (project: string) =>
   queryOptions({
     queryKey: ['security-groups', project],
@@ -124,3 +129,6 @@ export const poolsQuery = (project?: string) =>
           : vmc.GET('/v1/ip-pools', { params: { query } }),
       ),
   });
+
+export const catalogQuery = queryOptions({
+queryKey: ['image-catalog'], queryFn: () => listAll((query) => vmc.GET('/v1/image-catalog', { params: { query } })), refetchInterval: false });

@@ -24,3 +24,11 @@ export const pairs = (entries: [string, string][]) => entries.map(([key, value])
 
 /** `--name=a,b`. An empty list clears the setting. */
 export const listFlag = (name: string, items: string[]) => `--${name}=${items.join()}`;
+
+/** `KEY=VALUE`, whose value may contain `=`. */
+export function splitPair(text: string): [string, string] {
+  const [key = '', ...rest] = text.split('=');
+  return [key, rest.join('=')];
+}
+
+export const yesNo = (value?: boolean | null) => (value ? 'Yes' : 'No');

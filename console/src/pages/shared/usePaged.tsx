@@ -5,15 +5,14 @@ import { Button } from '../../kit';
 /** A list that may be too long to load whole. Pass `query` to a table, and render `more` below it. */
 export function usePaged<T>(
   queryKey: QueryKey,
-  page: (token?: string) => Promise<{ items: T[]; next_page_token?: string | null }>,
-) {
+  page: (token?: string) => Promise<{ items: T[]; next_page_token?: string | null }>, intervalMs = 10_000) {
   const { data, error, refetch, hasNextPage, fetchNextPage, isFetchingNextPage } = useInfiniteQuery({
     queryKey,
     queryFn: ({ pageParam }) => page(pageParam),
     initialPageParam: undefined as string | undefined,
     getNextPageParam: (last) => last.next_page_token,
     // A refetch reads every loaded page again.
-    refetchInterval: ({ state }) => ((state.data?.pages.length ?? 0) > 1 ? false : 10_000),
+    refetchInterval: ({ state }) => ((state.data?.pages.length ?? 0) > 1 ? false : intervalMs),
   });
   const rows = useMemo(() => data?.pages.flatMap(({ items }) => items), [data]);
   const more = hasNextPage && (

@@ -11,12 +11,8 @@ export function useTransfer() {
   const isRunning = state !== undefined;
   useIgnoreEscape(isRunning);
   useEffect(() => () => controller.current?.abort(), []);
-  useEffect(() => {
-    if (!isRunning) return;
-    const warn = (event: Event) => event.preventDefault();
-    addEventListener('beforeunload', warn);
-    return () => removeEventListener('beforeunload', warn);
-  }, [isRunning]);
+  const wouldCancel = useRef(false);
+useLeaveGuard(wouldCancel, 'Leaving this page cancels the transfer. Leave anyway?');
 
   /** Shows `message` while the request runs, until it reports another. */
   async function run<T>(
@@ -24,11 +20,11 @@ export function useTransfer() {
     request: (signal: AbortSignal, report: (message: string) => void) => Promise<T>,
   ): Promise<T> {
     controller.current = new AbortController();
-    setState(message);
+    setState(message); wouldCancel.current = true;
     try {
       return await request(controller.current.signal, setState);
     } finally {
-      setState(undefined);
+      setState(undefined); wouldCancel.current = false;
     }
   }
 

@@ -46,8 +46,7 @@ import {
 import { track, vmPage } from './vm';
 import {
   createRequest,
-  equivalents,
-  GROUP_REQUIRED,
+  
   HA_HINT,
   RESTART_POLICIES,
   suggestedSize,
@@ -123,12 +122,12 @@ function CreateForm({
       network: '',
       securityGroups: ['default'],
       placementGroups: [],
-      devices: [],
+      secondIso: '', dataDisks: [], address: '', mac: '', ipPool: '', password: '', description: '', start: true,
       sshKeys: profileKeys,
       userData: '',
       labels: [],
       os: '',
-      firmware: '',
+      
       restart: 'on-failure',
       ha: false,
       protect: false,
@@ -136,14 +135,28 @@ function CreateForm({
   });
   const { values, bind, set } = form;
   const image = named(values.image);
-  const body = createRequest(values, image);
-  const { busy, error, submit } = useSubmit(async () => {
+  const hardware = useSettings<Vmc['VmSettings']>({ ...useHardware(project), os: false });
+const startup = useSettings(STARTUP);
+const node = useSettings(NODE_REQUIREMENTS);
+const body = { ...createRequest(values, image, { ...hardware.values, ...startup.values }), ...node.values };
+const ip = values.ipPool ? { name: body.name, pool: values.ipPool, vm: body.name } : undefined;
+const commands = [createCommand(project, body, profileKeys, [hardware.flags, startup.flags, node.flags])];
+const blocks = [vmBlock(project, body)];
+if (ip) {
+commands.push(command({ project }, 'floating-ip', 'create', ip.name, flag('pool', ip.pool), flag('vm', ip.vm)));
+blocks.push(terraform('hearth_floating_ip', ip.name, { project, ...ip, vm: new Reference('hearth_vm', ip.vm, 'id') }));
+}
+// Nothing is shown that would make another VM than the button does.
+const hasCommand = values.securityGroups.length > 0 && !body.network_mode;
+const hasBlock = hasCommand && !body.architecture && !body.features && !body.one_numa_cell;
+const { busy, error, submit, markEdited } = useSubmit(async () => {
     await track(
       { project },
       `Create ${body.name}`,
       vmc.POST('/v1/projects/{project}/vms', { params: { path: { project } }, body }),
     );
-    go(vmPage({ project, name: body.name }));
+    if (ip) await vmc.POST('/v1/projects/{project}/floating-ips', { params: inPath(project), body: ip }).catch((failure: unknown) => toast.error(`Created ${body.name}, but not its floating IP`, failure));
+go(vmPage({ project, name: body.name }));
   });
   /** Changes the image or OS. A size that the user has not changed follows the new suggestion. */
   function choose(changes: Partial<VmForm>) {
@@ -152,30 +165,24 @@ function CreateForm({
     const untouched = (['vcpus', 'memory', 'disk'] as const).filter((key) => values[key] === old[key]);
     set({ ...changes, ...Object.fromEntries(untouched.map((key) => [key, suggested[key]])) });
   }
-  const networks = useQuery(networksQuery(project)).data;
+  const volumes = useQuery(volumesQuery(project)).data?.filter(({ state, snapshot }) => state === 'available' && !snapshot);
+const groups = names(useQuery(placementGroupsQuery(project)).data);
   return (
-    <form className="create-vm" onSubmit={submit}>
+    <form className="create-vm" onSubmit={submit} onChange={markEdited}>
       <div className="stack">
         <Card>
           <NameField autoFocus {...bind('name')} />
           <FieldRow>
             <SelectField
               label="Image"
-              options={names(images).map((name) => ({
-                value: name,
-                label: isIso(named(name)) ? `${name} (installer ISO)` : name,
-              }))}
+              options={[...names(images).map((name) => ({ value: name, label: isIso(named(name)) ? `${name} (installer ISO)` : name })), ...names(volumes).map((name) => ({ value: VOLUME_PREFIX + name, label: `${name} (existing volume)` }))]}
               value={values.image}
               onChange={(name) => choose({ image: name })}
             />
             <SelectField
               label="Operating system"
               placeholder="Default"
-              options={[
-                { value: 'linux', label: 'Linux' },
-                { value: 'windows', label: 'Windows' },
-                { value: 'other', label: 'Other' },
-              ]}
+              options={SYSTEMS}
               value={values.os}
               onChange={(os) => choose({ os })}
             />
@@ -193,40 +200,31 @@ function CreateForm({
           <FieldRow>
             <NumberField label="vCPUs" required min={1} max={64} {...bind('vcpus')} />
             <NumberField label="Memory" unit="MiB" required min={64} {...bind('memory')} />
-            <NumberField
-              label="Root disk"
-              unit="GiB"
-              step="any"
-              required={isIso(image)}
-              placeholder="Image size"
-              {...bind('disk')}
-            />
-          </FieldRow>
-        </Card>
-        <Card title="Network and access">
-          <SelectField label="Network" placeholder="Shared network" options={names(networks)} {...bind('network')} />
-          <CheckboxGroup
-            label="Security groups"
-            required={GROUP_REQUIRED}
-            options={useSecurityGroups(project)}
-            {...bind('securityGroups')}
-          />
-          <TextArea
-            label="SSH public keys"
-            rows={2}
-            placeholder="ssh-ed25519 AAAA…"
-            hint="One per line. The keys of your profile are filled in."
-            {...bind('sshKeys')}
-          />
-        </Card>
-        <Card>
-          <LabelsField label="Labels" {...bind('labels')} />
-          <AdvancedFields project={project} form={form} />
+            </FieldRow></Card>
+<DisksCard form={form} image={image} images={images} />
+<NetworkCard project={project} form={form} />
+<Card>
+<LabelsField label="Labels" {...bind('labels')} />
+<TextArea label="Notes" rows={2} {...bind('description')} />
+<Advanced title="Hardware">{hardware.fields}</Advanced>
+<Advanced title="Availability">
+<SelectField label="Restart policy" options={RESTART_POLICIES} {...bind('restart')} />
+{startup.fields}
+<Checkbox label="High availability" hint={HA_HINT} {...bind('ha')} />
+<Checkbox label="Deletion protection" {...bind('protect')} />
+</Advanced>
+<Advanced title="Node requirements">
+{groups.length > 0 && <CheckboxGroup label="Placement groups" options={groups} {...bind('placementGroups')} />}
+{node.fields}
+</Advanced>
+<Advanced title="First boot"><TextArea label="User data" placeholder="#cloud-config" hint="For cloud-init, Ignition or Talos." {...bind('userData')} /></Advanced>
         </Card>
       </div>
       <div className="stack create-vm-summary">
         <PlacementPreview project={project} request={body} />
-        <Equivalent {...(values.securityGroups.length > 0 && equivalents(project, body, profileKeys))} />
+        <Equivalent cli={hasCommand ? commands.join('\n') : undefined} terraform={hasBlock ? blocks.join('\n') : undefined} />
+{values.password && !values.userData && <div className="field"><small>user-data.yaml</small><CodeBlock text={body.user_data ?? ''} /></div>}
+<Checkbox label="Start the VM" {...bind('start')} />
         <ErrorNotice error={error} reveal />
         <Button type="submit" variant="primary" busy={busy} permission="vmc.vm.create">
           Create VM
@@ -236,50 +234,9 @@ function CreateForm({
   );
 }
 
-function AdvancedFields({ project, form: { bind } }: { project: string; form: FormState<VmForm> }) {
-  const devices = names(useQuery(deviceMappingsQuery(project)).data);
-  const groups = names(useQuery(placementGroupsQuery(project)).data);
-  return (
-    <Advanced>
-      <TextArea
-        label="User data"
-        placeholder="#cloud-config"
-        hint="Read by cloud-init at the first boot."
-        {...bind('userData')}
-      />
-      <FieldRow>
-        <SelectField
-          label="Root disk storage"
-          placeholder="Local"
-          options={[
-            { value: 'shared', label: 'Shared' },
-            { value: 'rbd', label: 'Ceph RBD' },
-          ]}
-          {...bind('volumeClass')}
-        />
-        {!bind('volumeClass').value && <TextField label="Storage pool" placeholder="Default" {...bind('pool')} />}
-        <SelectField
-          label="Firmware"
-          placeholder="As the image needs"
-          options={[
-            { value: 'bios', label: 'BIOS' },
-            { value: 'uefi', label: 'UEFI' },
-          ]}
-          {...bind('firmware')}
-        />
-        <SelectField label="Restart policy" options={RESTART_POLICIES} {...bind('restart')} />
-      </FieldRow>
-      {devices.length > 0 && <CheckboxGroup label="Passthrough devices" options={devices} {...bind('devices')} />}
-      {groups.length > 0 && <CheckboxGroup label="Placement groups" options={groups} {...bind('placementGroups')} />}
-      <Checkbox label="High availability" hint={HA_HINT} {...bind('ha')} />
-      <Checkbox label="Deletion protection" {...bind('protect')} />
-    </Advanced>
-  );
-}
-
 /** Asks the scheduler while the user types. */
 function PlacementPreview({ project, request }: { project: string; request: Vmc['VmCreate'] }) {
-  const typed = JSON.stringify({ ...request, name: 'new-vm', labels: {}, ssh_keys: [], user_data: undefined });
+  const typed = JSON.stringify({ ...request, name: 'new-vm', labels: {}, ssh_keys: [], user_data: undefined, description: undefined });
   const [settled, setSettled] = useState(typed);
   useEffect(() => {
     const timer = setTimeout(() => setSettled(typed), EXPLAIN_DELAY_MS);

@@ -80,8 +80,7 @@ export function Disks({ vm }: { vm: Vm }) {
             {
               header: 'Storage',
               secondary: true,
-              cell: ({ volume }) =>
-                volume?.pool && volume.pool !== 'default' ? `local (${volume.pool})` : (volume?.class ?? 'local'),
+              cell: ({ volume }) => { const { pool } = volume ?? vm; return pool && pool !== 'default' ? `local (${pool})` : (volume?.class ?? 'local'); },
             },
             {
               header: 'Serial',
@@ -98,12 +97,12 @@ export function Disks({ vm }: { vm: Vm }) {
               run: () =>
                 openDialog((close) => <MoveDisk project={vm.project} vm={vm} volume={volume} onClose={close} />),
             },
-            isRoot
+            volume && !isRoot && { label: 'Resize', icon: Maximize2, permission: 'vmc.volume.resize', run: () => openForm(ResizeVolume, { volume }) }, isRoot
               ? {
                   label: 'Resize',
                   icon: Maximize2,
                   permission: 'vmc.vm.update',
-                  run: () => openDialog((close) => <EditDialog vm={vm} onClose={close} />),
+                  run: () => editVm(vm, EditDialog),
                 }
               : {
                   label: 'Detach',

@@ -21,8 +21,7 @@ import type { VmDialogProps } from './dialogs';
 import { about, command, track, vmPage } from './vm';
 
 const ifChanged = <T,>(next: T, old: T) => (next === old ? undefined : next);
-const orDefault = (value?: number | null) => (value === null ? 'default' : value?.toString());
-const size = (bytes?: number | null) => (bytes ? sizeArgument(bytes) : undefined);
+
 
 export function EditDialog({ vm, onClose }: VmDialogProps) {
   const go = useGo();
@@ -36,32 +35,23 @@ export function EditDialog({ vm, onClose }: VmDialogProps) {
     restart: vm.restart ?? 'on-failure',
     ha: !!vm.ha,
     protect: !!vm.settings?.deletion_protection,
-    cpuModel: vm.settings?.cpu_model ?? '',
-    startOrder: vm.settings?.start_order ?? undefined,
-    startDelay: vm.settings?.start_delay_s ?? undefined,
-    shutdownTimeout: vm.settings?.shutdown_timeout_s ?? undefined,
-    sshKeys: '',
+    description: vm.description ?? '', sshKeys: '',
     userData: '',
   };
   const { values, bind } = useForm(initial);
+const startup = useSettings(STARTUP, vm.settings ?? {});
 
-  // Only what changed is sent, so that concurrent changes to other fields are kept.
   const labels = Object.fromEntries(values.labels.map(([key, value]) => [key.toLowerCase(), value]));
   const setLabels = Object.entries(labels).filter(([key, value]) => vm.labels?.[key] !== value);
   const removedLabels = initial.labels.map(([key]) => key).filter((key) => !Object.hasOwn(labels, key));
   const protect = ifChanged(values.protect, initial.protect);
-  const cpuModel = ifChanged(values.cpuModel, initial.cpuModel);
+  
   const memory = ifChanged(values.memory, initial.memory);
   const disk = ifChanged(values.disk, initial.disk);
   const keys = sshKeyLines(values.sshKeys);
-  const settings = {
-    deletion_protection: protect,
-    cpu_model: cpuModel,
-    start_order: ifChanged(values.startOrder ?? null, initial.startOrder ?? null),
-    start_delay_s: ifChanged(values.startDelay ?? null, initial.startDelay ?? null),
-    shutdown_timeout_s: ifChanged(values.shutdownTimeout ?? null, initial.shutdownTimeout ?? null),
-  };
-  const body = {
+  const settings = { deletion_protection: protect, ...startup.changes };
+const body = {
+description: ifChanged(values.description, initial.description),
     name: ifChanged(values.name, vm.name),
     vcpus: ifChanged(values.vcpus, vm.vcpus),
     memory_bytes: memory && memory * MIB,
@@ -81,7 +71,7 @@ export function EditDialog({ vm, onClose }: VmDialogProps) {
     await track(
       vm,
       `Update ${vm.name}`,
-      vmc.PATCH('/v1/projects/{project}/vms/{vm}', { ...about(vm), body: body as Vmc['VmUpdate'] }),
+      vmc.PATCH('/v1/projects/{project}/vms/{vm}', { ...about(vm), headers: ifMatch(vm), body: body as Vmc['VmUpdate'] }),
     );
     if (body.name && isOnItsPage) go(vmPage({ ...vm, name: body.name }));
   }
@@ -96,8 +86,8 @@ export function EditDialog({ vm, onClose }: VmDialogProps) {
         ['vm', 'update', vm.name],
         flag('name', body.name),
         flag('cpus', body.vcpus),
-        flag('memory', size(body.memory_bytes)),
-        flag('disk', size(body.disk_bytes)),
+        flag('memory', optionalSize(body.memory_bytes)),
+        flag('disk', optionalSize(body.disk_bytes)),
         flag(
           'label',
           setLabels.map((pair) => pair.join('=')),
@@ -106,37 +96,11 @@ export function EditDialog({ vm, onClose }: VmDialogProps) {
         flag('restart', body.restart),
         body.ha !== undefined && `--ha=${body.ha}`,
         protect !== undefined && `--deletion-protection=${protect}`,
-        flag('cpu-model', cpuModel),
-        flag('start-order', orDefault(settings.start_order)),
-        flag('start-delay', orDefault(settings.start_delay_s)),
-        flag('shutdown-timeout', orDefault(settings.shutdown_timeout_s)),
+        body.description !== undefined && `--description=${body.description}`, startup.changeFlags,
         flag('ssh-key', body.ssh_keys && 'ssh-keys.pub'),
         flag('user-data', body.user_data && 'user-data.yaml'),
       )}
-      terraform={terraform('hearth_vm', values.name, {
-        project: vm.project,
-        name: values.name,
-        image: vm.image,
-        boot_volume: vm.image ? undefined : vm.boot_volume,
-        vcpus: values.vcpus,
-        memory: size(body.memory_bytes ?? vm.memory_bytes),
-        disk_size: size(body.disk_bytes ?? vm.disk_bytes),
-        network: vm.network,
-        security_groups: vm.security_groups,
-        placement_groups: vm.groups,
-        devices: vm.settings?.devices,
-        labels,
-        ha: values.ha || undefined,
-        restart_policy: values.restart,
-        cpu_model: values.cpuModel,
-        deletion_protection: values.protect || undefined,
-        start_order: values.startOrder,
-        start_delay: values.startDelay,
-        shutdown_timeout: values.shutdownTimeout,
-        ssh_keys: keys,
-        user_data: values.userData,
-      })}
-      onSubmit={submit}
+      terraform={changedVmBlock(vm, { ...body, labels })} onSubmit={submit}
       onClose={onClose}
     >
       <NameField {...bind('name')} hint="The DNS record and the host name follow it." />
@@ -146,40 +110,9 @@ export function EditDialog({ vm, onClose }: VmDialogProps) {
         <NumberField label="Root disk" unit="GiB" required min={initial.disk} step="any" {...bind('disk')} />
       </FieldRow>
       <LabelsField label="Labels" {...bind('labels')} />
-      <Checkbox label="High availability" hint={HA_HINT} {...bind('ha')} />
+      <TextArea label="Notes" rows={2} {...bind('description')} /><Checkbox label="High availability" hint={HA_HINT} {...bind('ha')} />
       <Checkbox label="Deletion protection" {...bind('protect')} />
-      <Advanced>
-        <FieldRow>
-          <SelectField label="Restart policy" options={RESTART_POLICIES} {...bind('restart')} />
-          <TextField label="CPU model" placeholder="Default" required={!!initial.cpuModel} {...bind('cpuModel')} />
-        </FieldRow>
-        <FieldRow>
-          <NumberField
-            label="Start order"
-            hint="At a node's boot, lowest first."
-            min={0}
-            max={9999}
-            {...bind('startOrder')}
-          />
-          <NumberField
-            label="Start delay"
-            hint="Before the next VM starts."
-            unit="s"
-            min={0}
-            max={3600}
-            {...bind('startDelay')}
-          />
-          <NumberField
-            label="Shutdown timeout"
-            hint="Default: 60."
-            unit="s"
-            min={1}
-            max={3600}
-            {...bind('shutdownTimeout')}
-          />
-        </FieldRow>
-        <TextArea
-          label="New SSH keys"
+      <Advanced><SelectField label="Restart policy" options={RESTART_POLICIES} {...bind('restart')} />{startup.fields}<TextArea label="New SSH keys"
           hint="One per line. They replace the VM's keys; leave it empty to keep them."
           {...bind('sshKeys')}
         />

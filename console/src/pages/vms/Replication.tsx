@@ -8,7 +8,7 @@ import { NameSelect, Warnings, nodesQuery, openConfirm, openForm } from '../shar
 import type { VmDialogProps } from './dialogs';
 import { about, command, track, type Vm } from './vm';
 
-const PATH = '/v1/projects/{project}/vms/{vm}/replication';
+
 const permission = 'vmc.vm.update';
 
 export function Replication({ vm }: { vm: Vm }) {
@@ -21,9 +21,10 @@ export function Replication({ vm }: { vm: Vm }) {
       loses: [`What was written after the last run, which stays only on ${vm.node}. Switch that node off first`],
       typeToConfirm: name,
       cli: command(vm, 'vm', 'replication', 'failover', name),
-      onSubmit: () => track(vm, `Fail ${name} over`, vmc.POST(`${PATH}/failover`, about(vm))),
+      onSubmit: () => track(vm, `Fail ${name} over`, vmc.POST('/v1/projects/{project}/vms/{vm}/replication/failover', about(vm))),
     });
-  const remove = () =>
+  const edit = () => replication ? editCurrent(vmc.GET('/v1/projects/{project}/vms/{vm}/replication', about(vm)), (current) => openForm(ReplicationDialog, { vm: { ...vm, replication: current } })) : openForm(ReplicationDialog, { vm });
+const remove = () =>
     openConfirm({
       title: `Stop replicating ${name}`,
       submitLabel: 'Delete replica',
@@ -32,13 +33,13 @@ export function Replication({ vm }: { vm: Vm }) {
         ...(vm.ha ? ['High availability, if the VM has local disks'] : []),
       ],
       cli: command(vm, 'vm', 'replication', 'delete', name),
-      onSubmit: () => track(vm, `Stop replicating ${name}`, vmc.DELETE(PATH, about(vm))),
+      onSubmit: () => track(vm, `Stop replicating ${name}`, vmc.DELETE('/v1/projects/{project}/vms/{vm}/replication', about(vm))),
     });
   return (
     <Section
       title="Replication"
       actions={
-        <Button icon={Copy} permission={permission} onClick={() => openForm(ReplicationDialog, { vm })}>
+        <Button icon={Copy} permission={permission} onClick={edit}>
           {replication ? 'Change replication' : 'Set up replication'}
         </Button>
       }
@@ -83,7 +84,7 @@ export function Replication({ vm }: { vm: Vm }) {
           {
             label: 'Run now',
             permission,
-            run: () => track(vm, `Request a replication of ${name}`, vmc.POST(`${PATH}/run`, about(vm))),
+            run: () => track(vm, `Request a replication of ${name}`, vmc.POST('/v1/projects/{project}/vms/{vm}/replication/run', about(vm))),
           },
           {
             label: 'Fail over',
@@ -115,7 +116,7 @@ function ReplicationDialog({ vm, onClose }: VmDialogProps) {
       onClose={onClose}
       cli={command(vm, 'vm', 'replication', 'set', vm.name, flag('to', body.node), flag('every', `${minutes}m`))}
       terraform={terraform('hearth_vm_replication', vm.name, { project: vm.project, vm: vm.name, ...body })}
-      onSubmit={() => track(vm, `Replicate ${vm.name}`, vmc.PUT(PATH, { ...about(vm), body }))}
+      onSubmit={() => track(vm, `Replicate ${vm.name}`, vmc.PUT('/v1/projects/{project}/vms/{vm}/replication', { ...about(vm), headers: ifMatch(vm.replication ?? undefined), body }))}
     >
       <NameSelect
         label="Target node"

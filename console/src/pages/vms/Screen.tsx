@@ -32,9 +32,9 @@ export default function Screen({ vm }: { vm: Vm }) {
       connect={connect}
       hint="Ctrl+] releases the keyboard."
       actions={
-        <Button small icon={Keyboard} onClick={() => connection.current?.sendCtrlAltDel()}>
+        <><Button small icon={ClipboardPaste} onClick={() => connection.current && openForm(PasteDialog, { screen: connection.current })}>Paste text</Button><Button small icon={Keyboard} onClick={() => connection.current?.sendCtrlAltDel()}>
           Ctrl+Alt+Del
-        </Button>
+        </Button></>
       }
     />
   );

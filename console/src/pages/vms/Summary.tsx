@@ -2,6 +2,7 @@ import { useQuery } from '@tanstack/react-query';
 import { unwrap, vmc } from '../../api/client';
 import { Card, Copyable, Labels, Link, Loaded, Message, Properties, Time, useCan } from '../../kit';
 import { formatBytes, sentence } from '../../lib/format';
+import { Connect } from './Connect';
 import { Placement, useExplanation } from './Placement';
 import { about, type Vm } from './vm';
 
@@ -18,12 +19,8 @@ export function Summary({ vm }: { vm: Vm }) {
   ];
   return (
     <div className="vm-summary">
-      <Card title="Details">
-        <Properties
-          items={[
-            ['Address', vm.address && <Copyable text={vm.address} />],
-            ['DNS name', <Copyable text={vm.dns_name} />],
-            ['Image', vm.image],
+      <Connect vm={vm} />
+<Card title="Details"><Properties items={[!!vm.description && ['Notes', <span className="prose">{vm.description}</span>], ['Image', vm.image],
             ['Node', vm.node && seesNodes ? <Link to={`/nodes/${vm.node}`}>{vm.node}</Link> : vm.node],
             !!vm.moving_to && ['Migrating to', vm.moving_to],
             ['Labels', <Labels labels={vm.labels} />],
@@ -33,7 +30,7 @@ export function Summary({ vm }: { vm: Vm }) {
           ]}
         />
       </Card>
-      <Card title="Configuration">
+      <Card title="Configuration" actions={<Button small permission="vmc.vm.update" onClick={() => editVm(vm, HardwareDialog)}>Edit hardware</Button>}>
         <Properties
           items={[
             ['vCPUs', [vm.vcpus, platform?.cpu_model].filter(Boolean).join(' × ')],
@@ -47,7 +44,7 @@ export function Summary({ vm }: { vm: Vm }) {
                 .join(', '),
             ],
             !!settings?.devices?.length && ['Passthrough devices', settings.devices.join(', ')],
-            ['Restart policy', vm.restart ?? 'on-failure'],
+            ['Disk bus and NIC', `${settings?.disk_bus ?? 'virtio'}, ${settings?.nic_model ?? 'virtio'}`], ['Boot order', (settings?.boot_order ?? ['disk', 'cdrom']).join(', ')], ['Restart policy', vm.restart ?? 'on-failure'],
             ['High availability', onOff(vm.ha)],
             ['Deletion protection', onOff(settings?.deletion_protection)],
             !!vm.groups?.length && ['Placement groups', vm.groups.join(', ')],
@@ -61,12 +58,9 @@ export function Summary({ vm }: { vm: Vm }) {
 }
 
 function Guest({ vm }: { vm: Vm }) {
-  const query = useQuery({
-    queryKey: ['vm', vm.id, 'guest'],
-    queryFn: () => unwrap(vmc.GET('/v1/projects/{project}/vms/{vm}/guest', about(vm))),
-  });
+  const query = useGuest(vm);
   return (
-    <Card title="Guest">
+    <Card title="Guest" actions={<Menu actions={guestActions(vm)}><Button small icon={ChevronDown}>Guest actions</Button></Menu>}>
       <Loaded query={query}>
         {(guest) => (
           <Properties

@@ -79,10 +79,10 @@ function Sections({ vm }: { vm: Vm }) {
           <Message text={sentence(vm.state_reason)} />
         </Notice>
       )}
-      {vm.rescue_image && <Notice tone="warning">In rescue mode: it boots the image {vm.rescue_image}.</Notice>}
+      <Warnings items={vm.warnings} />{vm.rescue_image && <Notice tone="warning">In rescue mode: it boots the image {vm.rescue_image}.</Notice>}
       {!!vm.pending?.length && (
         <Notice title="Some changes take effect at the next reboot">
-          <Message text={vm.pending.map(({ field }) => `\`${field}\``).join(', ')} />
+          <ul>{vm.pending.map((change) => <li key={change.field}>{describePending(change)}</li>)}</ul>
         </Notice>
       )}
       <Tabs
@@ -119,7 +119,7 @@ function Sections({ vm }: { vm: Vm }) {
           { id: 'nics', label: 'Network', content: <Nics vm={vm} /> },
           { id: 'snapshots', label: 'Snapshots', content: <Snapshots vm={vm} /> },
           { id: 'backups', label: 'Backups', content: <Backups vm={vm} /> },
-          { id: 'operations', label: 'Operations', content: <Operations vm={vm} /> },
+          { id: 'operations', label: 'Tasks', content: <Operations vm={vm} /> },
         ]}
       />
     </>

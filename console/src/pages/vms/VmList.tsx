@@ -9,14 +9,20 @@ import { useVmActions } from './useVmActions';
 import { vmPage, type Vm } from './vm';
 import { stateName, VmState } from './VmState';
 
+/** One line, as the rows of a long table must be. */
+function Addresses({ vm }: { vm: Vm }) {
+const [first, ...others] = addressesOf(vm);
+if (!first) return <None />;
+return <span className="mono" title={others.join(', ')}>{first}{others.length > 0 && <span className="muted">&nbsp;+{others.length}</span>}</span>;
+}
+
 const COLUMNS: Column<Vm>[] = [
   { header: 'Name', width: '15%', value: (vm) => vm.name, cell: (vm) => <Link to={vmPage(vm)}>{vm.name}</Link> },
   { header: 'State', filter: true, value: stateName, cell: (vm) => <VmState vm={vm} /> },
   {
     header: 'Address',
     secondary: true,
-    value: (vm) => vm.address,
-    cell: (vm) => vm.address && <span className="mono">{vm.address}</span>,
+    value: (vm) => addressesOf(vm).join(' '), cell: (vm) => <Addresses vm={vm} />,
   },
   { header: 'vCPUs', secondary: true, align: 'right', value: (vm) => vm.vcpus },
   {
@@ -70,6 +76,20 @@ export function VmList() {
           description: 'Create one from an image. It gets an address and a DNS name.',
         }}
       />
+    </Page>
+  );
+}
+
+const WITH_PROJECT = COLUMNS.toSpliced(1, 0, { header: 'Project', filter: true, value: (vm) => vm.project }).slice(0, -1);
+
+export function AllVms() {
+  const actionsOf = useVmActions();
+  const query = useQuery(allVmsQuery(useQuery(whoamiQuery).data?.projects ?? []));
+  return (
+    <Page title="All VMs" description="The VMs of every project that you can see.">
+      <Table label="VMs" query={query} columns={WITH_PROJECT} rowKey={(vm) => `${vm.project}/${vm.name}`}
+        rowActions={(vm) => Object.values(actionsOf(vm)).flat().map((action) => action && { ...action, scope: `project/${vm.project}` })}
+        empty={{ icon: Server, title: 'No VMs yet' }} />
     </Page>
   );
 }

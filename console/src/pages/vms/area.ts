@@ -2,7 +2,8 @@ import { Server } from 'lucide-react';
 import type { Area } from '../../app/area';
 
 export default {
-  pages: [
+  pages: [ {
+path: '/vms', load: async () => (await import('./VmList')).AllVms, nav: { section: 'Home', label: 'All VMs', icon: Boxes, order: 10 } },
     {
       path: '/projects/$project/vms',
       load: async () => (await import('./VmList')).VmList,

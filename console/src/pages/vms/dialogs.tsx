@@ -12,6 +12,8 @@ export interface VmDialogProps {
   onClose: () => void;
 }
 
+export const editVm = (vm: Vm, Form: ComponentType<VmDialogProps>) => editCurrent(vmc.GET('/v1/projects/{project}/vms/{vm}', about(vm)), (current) => openForm(Form, { vm: current }));
+
 export function useSnapshots(vm: Vm) {
   return useQuery({
     queryKey: ['vm', vm.id, 'snapshots'],
@@ -24,10 +26,10 @@ export function useSnapshots(vm: Vm) {
 
 export function DeleteDialog({ vm, onClose }: VmDialogProps) {
   const go = useGo();
-  const snapshots = useSnapshots(vm).data;
+  const snapshots = useSnapshots(vm).data; const isOnItsPage = !!useParam('vm');
   async function submit() {
     await track(vm, `Delete ${vm.name}`, vmc.DELETE('/v1/projects/{project}/vms/{vm}', about(vm)));
-    go(`/projects/${vm.project}/vms`);
+    if (isOnItsPage) go(`/projects/${vm.project}/vms`);
   }
   return (
     <ConfirmDialog
@@ -37,12 +39,12 @@ export function DeleteDialog({ vm, onClose }: VmDialogProps) {
         vm.boot_volume
           ? `Its boot volume ${vm.boot_volume}, if that was created with the VM`
           : `Its root disk (${formatBytes(vm.disk_bytes)}) and all data on it`,
-        snapshots
+        !!vm.volumes?.length && 'The data disks that were created with it', snapshots
           ? snapshots.length > 0 && `${plural(snapshots.length, 'snapshot')}: ${names(snapshots).join(', ')}`
           : 'Its snapshots',
         `The DNS name ${vm.dns_name}${vm.address ? ` and the address ${vm.address}` : ''}`,
       ]}
-      typeToConfirm={vm.name}
+      toTrash typeToConfirm={vm.name}
       submitLabel="Delete VM"
       cli={command(vm, 'vm', 'delete', vm.name)}
       onSubmit={submit}

@@ -37,8 +37,9 @@ export function useVmActions() {
       permission: 'vmc.vm.stop',
       run: () => openDialog((close) => <PowerDialog vm={vm} change={change} onClose={close} />),
     });
-    const post = (title: string, verb: 'start' | 'pause' | 'resume') => () =>
-      track(vm, `${title} ${vm.name}`, vmc.POST(`/v1/projects/{project}/vms/{vm}/${verb}`, about(vm)));
+    const start = () => track(vm, `Start ${vm.name}`, vmc.POST('/v1/projects/{project}/vms/{vm}/start', about(vm)));
+const pause = () => track(vm, `Pause ${vm.name}`, vmc.POST('/v1/projects/{project}/vms/{vm}/pause', about(vm)));
+const resume = () => track(vm, `Resume ${vm.name}`, vmc.POST('/v1/projects/{project}/vms/{vm}/resume', about(vm)));
     const main: (Action | false)[] = [
       isRunning && {
         label: 'Open console',
@@ -50,21 +51,21 @@ export function useVmActions() {
         label: 'Start',
         icon: Play,
         permission: 'vmc.vm.start',
-        run: post('Start', 'start'),
+        run: start,
       },
-      !!vm.desired_paused && { label: 'Resume', icon: Play, permission: 'vmc.vm.start', run: post('Resume', 'resume') },
+      !!vm.desired_paused && { label: 'Resume', icon: Play, permission: 'vmc.vm.start', run: resume },
       isOn && { label: 'Stop', icon: Square, ...power('stop') },
-      { label: 'Edit', icon: Pencil, permission: 'vmc.vm.update', run: open(EditDialog) },
+      { label: 'Edit', icon: Pencil, permission: 'vmc.vm.update', run: () => editVm(vm, EditDialog) },
     ];
     const more: (Action | false)[] = [
       isRunning && { label: 'Reboot', icon: RotateCw, ...power('reboot') },
       isRunning &&
-        !vm.desired_paused && { label: 'Pause', icon: Pause, permission: 'vmc.vm.stop', run: post('Pause', 'pause') },
+        !vm.desired_paused && { label: 'Pause', icon: Pause, permission: 'vmc.vm.stop', run: pause },
       isRunning && { label: 'Reset', icon: Zap, ...power('reset') },
       vm.state !== 'stopped' && { label: 'Power off', icon: Power, ...power('powerOff') },
       { label: 'Migrate', icon: ArrowRightLeft, permission: 'vmc.vm.start', run: open(MigrateDialog) },
       { label: 'Clone', icon: Copy, permission: 'vmc.vm.create', run: open(CloneDialog) },
-      { label: 'Hardware', icon: Cpu, permission: 'vmc.vm.update', run: open(HardwareDialog) },
+      { label: 'Hardware', icon: Cpu, permission: 'vmc.vm.update', run: () => editVm(vm, HardwareDialog) },
       {
         label: 'Export as OVA',
         icon: Download,

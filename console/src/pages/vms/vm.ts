@@ -27,3 +27,6 @@ export async function track(
 
 /** A guest that shut itself down or crashed is off although its desired power is still on. */
 export const isOff = (vm: Vm) => vm.desired_power === 'off' || vm.state === 'stopped';
+
+/** Floating IPs first, because they are reachable from the most places. */
+export const addressesOf = (vm: Vm) => [...new Set([...(vm.floating_ips ?? []).map(({ address }) => address), vm.address, ...(vm.nics ?? []).flatMap((nic) => [nic.address, nic.ipv6_address])])].filter((address): address is string => !!address);

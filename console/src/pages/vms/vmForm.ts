@@ -17,9 +17,19 @@ export const sshKeyLines = (text: string) =>
     .map((line) => line.trim())
     .filter(Boolean);
 
+export const VOLUME_PREFIX = 'volume:';
+
 export interface VmForm {
   name: string;
-  image: string;
+  /** An image, or `VOLUME_PREFIX` and a volume. */
+image: string;
+secondIso: string;
+/** Sizes in GiB. */
+dataDisks: (number | undefined)[];
+address: string; mac: string;
+/** The pool to allocate a floating IP from, if any. */
+ipPool: string;
+password: string; description: string; start: boolean;
   vcpus?: number;
   /** In MiB. */
   memory?: number;
@@ -30,12 +40,12 @@ export interface VmForm {
   network: string;
   securityGroups: string[];
   placementGroups: string[];
-  devices: string[];
+  
   sshKeys: string;
   userData: string;
   labels: [string, string][];
   os: Vmc['GuestOs'] | '';
-  firmware: Vmc['Firmware'] | '';
+  
   restart: Vmc['RestartPolicy'];
   ha: boolean;
   protect: boolean;
@@ -54,87 +64,80 @@ export function suggestedSize(image: Vmc['ProjectImage'] | undefined, os: VmForm
   };
 }
 
-export function createRequest(form: VmForm, image: Vmc['ProjectImage'] | undefined): Vmc['VmCreate'] {
+/** A JSON string is also a YAML string. */
+const passwordConfig = (password: string) => `#cloud-config\npassword: ${JSON.stringify(password)}\nchpasswd: { expire: false }\n`;
+
+export function createRequest(form: VmForm, image: Vmc['ProjectImage'] | undefined, settings: Vmc['VmSettings']): Vmc['VmCreate'] {
+  const boot_volume = form.image.startsWith(VOLUME_PREFIX) ? form.image.slice(VOLUME_PREFIX.length) : undefined;
+  const nic = { index: 0, address: form.address.trim() || undefined, mac: form.mac.trim() || undefined };
+  // Disks in the request would replace those of an appliance.
+  const addsDisks = form.dataDisks.length > 0 && !image?.defaults?.data_disks?.length;
   return {
     name: form.name,
-    ...(isIso(image) ? { cdroms: [form.image] } : { image: form.image }),
+    description: form.description || undefined,
+    ...(boot_volume ? { boot_volume } : {
+      image: isIso(image) ? undefined : form.image,
+      disk_bytes: form.disk && wholeMib(form.disk * GIB),
+      volume_class: form.volumeClass || undefined,
+      pool: (!form.volumeClass && form.pool) || undefined,
+    }),
+    cdroms: [isIso(image) ? form.image : '', form.secondIso].filter(Boolean),
+    data_disks: addsDisks ? form.dataDisks.map((size = 0) => ({ size_bytes: wholeMib(size * GIB) })) : undefined,
     vcpus: form.vcpus,
     memory_bytes: form.memory && form.memory * MIB,
-    disk_bytes: form.disk && wholeMib(form.disk * GIB),
-    volume_class: form.volumeClass || undefined,
-    pool: (!form.volumeClass && form.pool) || undefined,
     network: form.network || undefined,
+    nics: nic.address || nic.mac ? [nic] : undefined,
     security_groups: form.securityGroups.join() === 'default' ? [] : form.securityGroups,
     groups: form.placementGroups,
     ssh_keys: sshKeyLines(form.sshKeys),
-    user_data: form.userData || undefined,
+    user_data: form.userData || (form.password ? passwordConfig(form.password) : undefined),
     labels: Object.fromEntries(form.labels),
     restart: form.restart === 'on-failure' ? undefined : form.restart,
     ha: form.ha || undefined,
-    start: true,
-    settings: {
-      devices: form.devices.length > 0 ? form.devices : undefined,
-      os: form.os || undefined,
-      firmware: form.firmware || undefined,
-      deletion_protection: form.protect || undefined,
-    },
+    start: form.start,
+    settings: { ...settings, os: form.os || undefined, deletion_protection: form.protect || undefined },
   };
 }
 
-/** `profileKeys` are the keys that the CLI installs by default. */
-export function equivalents(project: string, vm: Vmc['VmCreate'], profileKeys: string) {
-  const [memory, disk] = [vm.memory_bytes, vm.disk_bytes].map((bytes) => (bytes ? sizeArgument(bytes) : undefined));
+export const optionalSize = (bytes?: number | null) => (bytes ? sizeArgument(bytes) : undefined);
+
+/** `profileKeys` are the keys that the CLI installs by default; `flags` are those of the tables in settings.ts. */
+export function createCommand(project: string, vm: Vmc['VmCreate'], profileKeys: string, flags: Word) {
   const keys = vm.ssh_keys?.join('\n');
-  const { os, firmware, devices, deletion_protection } = vm.settings ?? {};
-  return {
-    cli: command(
-      { project },
-      ['vm', 'create', vm.name || 'NAME'],
-      flag('image', vm.image),
-      flag('cdrom', vm.cdroms),
-      flag('cpus', vm.vcpus),
-      flag('memory', memory),
-      flag('disk', disk),
-      flag('volume-class', vm.volume_class),
-      flag('pool', vm.pool),
-      flag('network', vm.network),
-      flag('security-group', vm.security_groups),
-      flag('group', vm.groups),
-      keys !== profileKeys && (keys ? flag('ssh-key', 'ssh-keys.pub') : '--no-ssh-keys'),
-      flag('user-data', vm.user_data && 'user-data.yaml'),
-      flag(
-        'label',
-        Object.entries(vm.labels ?? {}).map((pair) => pair.join('=')),
-      ),
-      flag('os', os),
-      flag('device', devices),
-      flag('firmware', firmware),
-      flag('restart', vm.restart),
-      flag('ha', vm.ha),
-      flag('deletion-protection', deletion_protection),
-    ),
-    terraform: terraform('hearth_vm', vm.name, {
-      project,
-      name: vm.name,
-      image: vm.image,
-      cdroms: vm.cdroms,
-      vcpus: vm.vcpus,
-      memory,
-      disk_size: disk,
-      volume_class: vm.volume_class,
-      pool: vm.pool,
-      network: vm.network,
-      security_groups: vm.security_groups,
-      placement_groups: vm.groups,
-      ssh_keys: vm.ssh_keys,
-      user_data: vm.user_data,
-      labels: vm.labels,
-      os,
-      firmware,
-      devices,
-      restart_policy: vm.restart,
-      ha: vm.ha,
-      deletion_protection,
-    }),
-  };
+  return command({ project }, ['vm', 'create', vm.name || 'NAME'],
+    flag('image', vm.image), flag('boot-volume', vm.boot_volume), flag('cdrom', vm.cdroms), flag('cpus', vm.vcpus),
+    flag('memory', optionalSize(vm.memory_bytes)), flag('disk', optionalSize(vm.disk_bytes)),
+    flag('data-disk', vm.data_disks?.map((disk) => optionalSize(disk.size_bytes))),
+    flag('volume-class', vm.volume_class), flag('pool', vm.pool), flag('network', vm.network),
+    flag('address', vm.nics?.[0]?.address), flag('mac', vm.nics?.[0]?.mac),
+    flag('security-group', vm.security_groups), flag('group', vm.groups),
+    keys !== profileKeys && (keys ? flag('ssh-key', 'ssh-keys.pub') : '--no-ssh-keys'),
+    flag('user-data', vm.user_data && 'user-data.yaml'), flag('label', pairs(Object.entries(vm.labels ?? {}))),
+    flag('description', vm.description), flag('os', vm.settings?.os), flags, flag('restart', vm.restart), flag('ha', vm.ha),
+    flag('deletion-protection', vm.settings?.deletion_protection), flag('no-start', !vm.start));
+}
+
+export function vmBlock(project: string, vm: Vmc['VmCreate']) {
+  const { max_memory_bytes, no_cloud_init, start_delay_s, shutdown_timeout_s, ...sameNames } = vm.settings ?? {};
+  return terraform('hearth_vm', vm.name, {
+    project, name: vm.name, description: vm.description, image: vm.image, boot_volume: vm.boot_volume, cdroms: vm.cdroms, vcpus: vm.vcpus,
+    memory: optionalSize(vm.memory_bytes), disk_size: optionalSize(vm.disk_bytes), data_disks: vm.data_disks?.map((disk) => optionalSize(disk.size_bytes)),
+    volume_class: vm.volume_class, pool: vm.pool, network: vm.network, address: vm.nics?.[0]?.address, mac: vm.nics?.[0]?.mac,
+    security_groups: vm.security_groups, placement_groups: vm.groups, node_selector: vm.node_selector, hypervisor: vm.hypervisor,
+    ssh_keys: vm.ssh_keys, user_data: vm.user_data, labels: vm.labels, restart_policy: vm.restart, ha: vm.ha || undefined,
+    running: vm.start ? undefined : false, ...sameNames, max_memory: optionalSize(max_memory_bytes),
+    cloud_init: no_cloud_init == null ? undefined : !no_cloud_init, start_delay: start_delay_s, shutdown_timeout: shutdown_timeout_s,
+  });
+}
+
+/** The block of an existing VM after `changes`, in which undefined fields stay as they are. */
+export function changedVmBlock(vm: Vm, changes: Partial<Vmc['VmCreate']>) {
+  const defined = (fields?: object | null) => Object.fromEntries(Object.entries(fields ?? {}).filter(([, value]) => value !== undefined));
+  const isBorrowed = !!vm.boot_volume && !vm.owns_boot_volume;
+  return vmBlock(vm.project, {
+    ...vm,
+    ...(isBorrowed ? { image: undefined, disk_bytes: undefined, volume_class: undefined, pool: undefined } : { boot_volume: undefined }),
+    cdroms: vm.cdroms?.map(({ image }) => image), nics: undefined, start: vm.desired_power === 'on',
+    ...defined(changes), settings: { ...vm.settings, ...defined(changes.settings) },
+  });
 }

@@ -41,21 +41,10 @@ export const CLASSES = [
   { value: 'rbd', label: 'Ceph RBD' },
 ];
 
-/** Offers the pools of a node, if that is known and the user may list them. */
-export function PoolField({
-  node,
-  ...field
-}: {
-  node?: string | null;
-  value: string;
-  onChange: (value: string) => void;
-}) {
-  const pools = useQuery({ ...poolsQuery(node ?? ''), enabled: !!node });
-  return node ? (
-    <NameSelect label="Storage pool" optional="Default" query={pools} {...field} />
-  ) : (
-    <TextField label="Storage pool" placeholder="Default" {...field} />
-  );
+/** Suggests the pools of a node, or else of all nodes, if the user may list them. */
+export function PoolField({ node, ...field }: { node?: string | null; value: string; onChange: (value: string) => void }) {
+const pools = usePools(node);
+return <SuggestField label="Storage pool" placeholder="Default" suggestions={[...new Set(pools.data?.map(({ name }) => name))]} {...field} />;
 }
 
 async function create(project: string, body: Vmc['VolumeCreate']) {
@@ -85,7 +74,7 @@ export function CreateVolume({
     copySize: undefined as number | undefined,
     storage: '',
     node: '',
-    pool: '',
+    pool: '', protect: false,
   });
   const { name, from } = values;
   const [images, volumes, nodes] = [
@@ -101,7 +90,7 @@ export function CreateVolume({
     node: (isLocal && values.node) || undefined,
     pool: (isLocal && values.pool) || undefined,
     image: from === 'image' ? values.image : undefined,
-    source: from === 'volume' ? values.source : undefined,
+    source: from === 'volume' ? values.source : undefined, deletion_protection: values.protect || undefined,
   };
   return (
     <FormDialog
@@ -118,13 +107,13 @@ export function CreateVolume({
           flag('node', options.node),
           flag('pool', options.pool),
           flag('image', options.image),
-          flag('from', options.source),
+          flag('from', options.source), flag('deletion-protection', values.protect),
           flag('project', project),
         ) + (vm ? `\n${cli('volume', 'attach', name, vm.name, flag('project', project))}` : '')
       }
       terraform={
         terraform('hearth_volume', name, { project, name, size, ...options }) +
-        (vm ? `\n${terraform('hearth_volume_attachment', name, { project, volume: name, vm: vm.name })}` : '')
+        (vm ? `\n${terraform('hearth_volume_attachment', name, { project, volume: new Reference('hearth_volume', name), vm: vm.name })}` : '')
       }
       onSubmit={async () => {
         await create(project, { name, size_bytes: bytes, ...options });
@@ -158,7 +147,7 @@ export function CreateVolume({
         />
         {isLocal && <PoolField node={values.node || vm?.node} {...bind('pool')} />}
         {isLocal && !vm && <NameSelect label="Node" optional="Automatic" query={nodes} {...bind('node')} />}
-      </Advanced>
+      <Checkbox label="Deletion protection" {...bind('protect')} /></Advanced>
     </FormDialog>
   );
 }
@@ -245,7 +234,7 @@ export function UploadVolume({ volume: { project, name }, onClose }: Props) {
       submitLabel="Replace contents"
       onClose={onClose}
       loses={[`All data that is now on ${name}`]}
-      typeToConfirm={name}
+      toTrash typeToConfirm={name}
       cli={cli('volume', 'upload', flag('raw', raw), flag('project', project), operands(name, file?.name ?? ''))}
       onSubmit={async () => {
         if (!file) return;

@@ -1,0 +1,5 @@
+export default {
+  pages: [{
+path: '/authentication', load: async () => (await import('./Authentication')).Authentication, nav: { section: 'Access', label: 'Authentication', icon: LogIn, order: 55, permission: 'iam.provider.list' } }],
+  commands: [{ label: 'Identity providers', to: '/authentication?tab=providers' }, { label: 'LDAP directories', to: '/authentication?tab=ldap' }],
+} satisfies Area;

@@ -1,0 +1,25 @@
+const POLL_MS = 2000;
+
+/** The newest page of the cluster's tasks and of each project's. */
+async function everywhere(projects: string[], withCluster: boolean) {
+  const items = await acrossProjects<Task>(withCluster ? ['', ...projects] : projects, async (project) => (await operationsPage(project)).items.map((task) => ({ ...task, ofCluster: !project })));
+  return { items: items.sort((a, b) => b.id.localeCompare(a.id)) };
+}
+
+/** Stays open below the page while the user works. */
+export default function TaskPanel({ onClose }: Closable) {
+  const project = useProject();
+  const projects = useQuery(whoamiQuery).data?.projects ?? [];
+  const withCluster = useCan('root')('vmc.node.list');
+  const [all, setAll] = useState(!useParam('project'));
+  const { query, more } = usePaged<Task>(['tasks', all ? projects : project], (token) => (all ? everywhere(projects, withCluster) : operationsPage(project, token)), POLL_MS + (all ? 500 * projects.length : 0));
+  return (
+    <section className="task-panel stack" aria-label="Tasks">
+      <TaskTable query={query} withProject={all} toolbar={<>
+        <Checkbox label={withCluster ? 'Whole cluster' : 'All projects'} value={all} onChange={setAll} />
+        <Button variant="ghost" icon={X} aria-label="Close tasks" onClick={onClose} />
+      </>} />
+      {more}
+    </section>
+  );
+}

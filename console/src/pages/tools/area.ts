@@ -1,0 +1,4 @@
+export default {
+  pages: [{ path: '/tools', load: async () => (await import('./Tools')).Tools }],
+  commands: [{ label: 'Download the CLI, the Terraform provider or the CA certificate', to: '/tools' }],
+} satisfies Area;
