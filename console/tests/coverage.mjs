@@ -7,10 +7,20 @@ import { BY_URL, EXEMPT, INSTEAD, UNCONDITIONAL } from './exemptions.mjs';
 import { calls, formIds, keysIn, urls } from './source.mjs';
 
 const directory = new URL('../../openapi/', import.meta.url);
-const documents = Object.fromEntries(readdirSync(directory).map((file) => [file.replace('.json', ''), JSON.parse(readFileSync(new URL(file, directory), 'utf8'))]));
-const operations = Object.entries(documents).flatMap(([service, { paths }]) => Object.entries(paths).flatMap(([path, methods]) => Object.keys(methods).map((method) => `${service} ${method.toUpperCase()} ${path}`)));
+const documents = Object.fromEntries(
+  readdirSync(directory).map((file) => [
+    file.replace('.json', ''),
+    JSON.parse(readFileSync(new URL(file, directory), 'utf8')),
+  ]),
+);
+const operations = Object.entries(documents).flatMap(([service, { paths }]) =>
+  Object.entries(paths).flatMap(([path, methods]) =>
+    Object.keys(methods).map((method) => `${service} ${method.toUpperCase()} ${path}`),
+  ),
+);
 const reached = new Set([...calls.map(({ operation }) => operation), ...Object.keys(BY_URL)]);
-const matches = (pattern, text) => new RegExp(`^${pattern.replace(/[.{}]/g, '\\$&').replaceAll('*', '.*')}$`).test(text);
+const matches = (pattern, text) =>
+  new RegExp(`^${pattern.replace(/[.{}]/g, '\\$&').replaceAll('*', '.*')}$`).test(text);
 
 /** Asserts that `missing` and the patterns that excuse it correspond exactly. */
 function assertExcused(missing, patterns) {
@@ -22,13 +32,24 @@ function assertExcused(missing, patterns) {
 test('each operation is reachable, or exempt with a reason', (t) => {
   const missing = operations.filter((operation) => !reached.has(operation));
   assertExcused(missing, [...Object.keys(INSTEAD), ...Object.values(EXEMPT).flat()]);
-  assert.deepEqual([...reached].filter((operation) => !operations.includes(operation)), []);
-  assert.deepEqual(Object.values(INSTEAD).filter((other) => !reached.has(other)), []);
+  assert.deepEqual(
+    [...reached].filter((operation) => !operations.includes(operation)),
+    [],
+  );
+  assert.deepEqual(
+    Object.values(INSTEAD).filter((other) => !reached.has(other)),
+    [],
+  );
   for (const [operation, id] of Object.entries(BY_URL)) {
-    assert(urls.some((url) => url.id === id && matches(url.path, operation.split(' ')[2])), `${id} does not use ${operation}`);
+    assert(
+      urls.some((url) => url.id === id && matches(url.path, operation.split(' ')[2])),
+      `${id} does not use ${operation}`,
+    );
   }
   const replaced = Object.keys(INSTEAD).length;
-  t.diagnostic(`${operations.length} operations: ${reached.size} called, ${replaced} through another, ${missing.length - replaced} exempt`);
+  t.diagnostic(
+    `${operations.length} operations: ${reached.size} called, ${replaced} through another, ${missing.length - replaced} exempt`,
+  );
 });
 
 const BINARY = { user_data_base64: 'another encoding of `user_data`' };
@@ -46,18 +67,36 @@ test('each setting of a VM is in its forms', () => {
   for (const [schema, declarations, exempt = {}] of VM_REQUESTS) {
     const { properties, allOf = [{ properties }] } = documents.plasmavmc.components.schemas[schema];
     const offered = keysIn(declarations.map((name) => `vms/${name}`));
-    assertExcused(allOf.flatMap((part) => Object.keys(part.properties)).filter((field) => !offered.includes(field)), Object.keys(exempt));
+    assertExcused(
+      allOf.flatMap((part) => Object.keys(part.properties)).filter((field) => !offered.includes(field)),
+      Object.keys(exempt),
+    );
   }
 });
 
 test('each edit sends its precondition', () => {
-  const blind = calls.filter(({ method, options }) => ['PUT', 'PATCH'].includes(method) && !/headers: ifMatch\(|'If-Match'/.test(options));
-  assertExcused(blind.map(({ id }) => id), Object.values(UNCONDITIONAL).flat());
+  const blind = calls.filter(
+    ({ method, options }) => ['PUT', 'PATCH'].includes(method) && !/headers: ifMatch\(|'If-Match'/.test(options),
+  );
+  assertExcused(
+    blind.map(({ id }) => id),
+    Object.values(UNCONDITIONAL).flat(),
+  );
 });
 
 test('each form is compared with its command and its Terraform block', (t) => {
-  const compared = new Set(Object.values(CASES).flat().map(({ form }) => form));
-  assert.deepEqual([...compared].filter((id) => !formIds.has(id)), []);
-  assertExcused([...formIds].filter((id) => !compared.has(id)), Object.values(NOT_COMPARED).flat());
+  const compared = new Set(
+    Object.values(CASES)
+      .flat()
+      .map(({ form }) => form),
+  );
+  assert.deepEqual(
+    [...compared].filter((id) => !formIds.has(id)),
+    [],
+  );
+  assertExcused(
+    [...formIds].filter((id) => !compared.has(id)),
+    Object.values(NOT_COMPARED).flat(),
+  );
   t.diagnostic(`${formIds.size} forms: ${compared.size} compared`);
 });

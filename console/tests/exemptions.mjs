@@ -21,8 +21,15 @@ export const BY_URL = {
 
 /** Reads of what the response of the parent path already contains. */
 const IN_PARENT = [
-  'flashdns GET /v1/keys/{name}', 'kindling GET /v1/machines/{node}', 'plasmavmc GET /v1/cluster/backups/{backup}', 'plasmavmc GET /v1/operations/{operation}',
-  `plasmavmc GET ${PROJECT}/floating-ips/{floating_ip}/forwards`, `plasmavmc GET ${PROJECT}/images/{name}`, `plasmavmc GET ${PROJECT}/trash/{item}`, `plasmavmc GET ${VM}/nics`, `plasmavmc GET ${VM}/snapshots/{snapshot}`,
+  'flashdns GET /v1/keys/{name}',
+  'kindling GET /v1/machines/{node}',
+  'plasmavmc GET /v1/cluster/backups/{backup}',
+  'plasmavmc GET /v1/operations/{operation}',
+  `plasmavmc GET ${PROJECT}/floating-ips/{floating_ip}/forwards`,
+  `plasmavmc GET ${PROJECT}/images/{name}`,
+  `plasmavmc GET ${PROJECT}/trash/{item}`,
+  `plasmavmc GET ${VM}/nics`,
+  `plasmavmc GET ${VM}/snapshots/{snapshot}`,
 ];
 
 /** Operations whose result the console gets with another one, which it must call. */
@@ -47,23 +54,75 @@ export const INSTEAD = {
 
 /** Patterns of operations, by reason. */
 export const EXEMPT = {
-  'Aegis’s own pages, which the browser uses directly': ['/account*', '/consent', '/device', '/federation/*', '/passkey', '/second-factor*', '/sign-in', '/sign-out'].map((path) => `aegis * ${path}`),
-  'on the account page, which the user menu opens': ['aegis POST /v1/whoami/password', 'aegis PATCH /v1/whoami/profile', 'aegis * /v1/whoami/sessions*', 'aegis * /v1/whoami/ssh-keys*'],
-  'protocols for other programs: OAuth, AuthZEN and the PowerDNS API': ['aegis GET /.well-known/*', 'aegis GET /jwks.json', 'aegis * /oauth2/*', 'aegis POST /access/v1/*', 'flashdns * /api*'],
-  'for Prometheus': ['monitor GET /v1/monitoring/*metrics', 'monitor GET /v1/monitoring/targets', 'plasmavmc GET /v1/metrics', `plasmavmc GET ${PROJECT}/metrics`],
+  'Aegis’s own pages, which the browser uses directly': [
+    '/account*',
+    '/consent',
+    '/device',
+    '/federation/*',
+    '/passkey',
+    '/second-factor*',
+    '/sign-in',
+    '/sign-out',
+  ].map((path) => `aegis * ${path}`),
+  'on the account page, which the user menu opens': [
+    'aegis POST /v1/whoami/password',
+    'aegis PATCH /v1/whoami/profile',
+    'aegis * /v1/whoami/sessions*',
+    'aegis * /v1/whoami/ssh-keys*',
+  ],
+  'protocols for other programs: OAuth, AuthZEN and the PowerDNS API': [
+    'aegis GET /.well-known/*',
+    'aegis GET /jwks.json',
+    'aegis * /oauth2/*',
+    'aegis POST /access/v1/*',
+    'flashdns * /api*',
+  ],
+  'for Prometheus': [
+    'monitor GET /v1/monitoring/*metrics',
+    'monitor GET /v1/monitoring/targets',
+    'plasmavmc GET /v1/metrics',
+    `plasmavmc GET ${PROJECT}/metrics`,
+  ],
   'for Terraform’s plan; a form shows the real request’s error': ['* POST /v1/dry-run/*'],
-  'called by nodes and installers, not by users': ['aegis POST /v1/authorities/holders', 'aegis POST /v1/certificates', 'aegis POST /v1/certificates/renew', 'aegis GET /v1/key-rotation/keyring', 'aegis POST /v1/vm-tokens', 'kindling POST /v1/installer/*', 'kindling POST /v1/join*', 'kindling GET /v1/membership', 'kindling GET /v1/seal-key'],
+  'called by nodes and installers, not by users': [
+    'aegis POST /v1/authorities/holders',
+    'aegis POST /v1/certificates',
+    'aegis POST /v1/certificates/renew',
+    'aegis GET /v1/key-rotation/keyring',
+    'aegis POST /v1/vm-tokens',
+    'kindling POST /v1/installer/*',
+    'kindling POST /v1/join*',
+    'kindling GET /v1/membership',
+    'kindling GET /v1/seal-key',
+  ],
   'for when nobody can sign in': ['aegis POST /v1/bootstrap', 'aegis POST /v1/users/{user}/recover'],
-  'returns an access token, which scripts of the page must not get': ['aegis POST /v1/sessions', 'aegis POST /v1/whoami/tokens'],
+  'returns an access token, which scripts of the page must not get': [
+    'aegis POST /v1/sessions',
+    'aegis POST /v1/whoami/tokens',
+  ],
   'needs a token audience that a browser session never has': ['flashdns POST /v1/zones/{zone}/dnssec/export'],
-  'signs a key that is made on the client’s machine; the database’s page shows the command': ['aegis POST /v1/certificates/database'],
+  'signs a key that is made on the client’s machine; the database’s page shows the command': [
+    'aegis POST /v1/certificates/database',
+  ],
   'input for verification, which a page from the audited cluster cannot vouch for': ['aegis GET /v1/audit/records'],
-  'single steps of `hearth metal os update`, which would reboot a node without draining it; the console has no such rollout': ['kindling POST /v1/os', 'kindling POST /v1/machines/{node}/os'],
+  'single steps of `hearth metal os update`, which would reboot a node without draining it; the console has no such rollout':
+    ['kindling POST /v1/os', 'kindling POST /v1/machines/{node}/os'],
 };
 
 /** Declarations with a PUT or PATCH that has no `If-Match`, by reason. */
 export const UNCONDITIONAL = {
-  'sets one thing that the button names, and sends back nothing that it has read': ['backups/scheduleActions', 'dns/confirmDs', 'identity/changeMembers', 'identity/clientActions', 'identity/userActions', 'nodes/nodeActions', 'nodes/updateNode', 'sign-in/UploadLogo', 'vms/InsertDialog', 'volumes/volumeActions'],
+  'sets one thing that the button names, and sends back nothing that it has read': [
+    'backups/scheduleActions',
+    'dns/confirmDs',
+    'identity/changeMembers',
+    'identity/clientActions',
+    'identity/userActions',
+    'nodes/nodeActions',
+    'nodes/updateNode',
+    'sign-in/UploadLogo',
+    'vms/InsertDialog',
+    'volumes/volumeActions',
+  ],
   'creates the resource': ['identity/CreateGroup'],
   'the fingerprint in the request is its precondition': ['metal/Approve'],
   'the API has no ETag for it, so the form reads it again and compares': ['cluster/SetSchedule'],

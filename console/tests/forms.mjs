@@ -1,6 +1,7 @@
 // Using the console's menus and dialogs by their labels, as a person does.
 import assert from 'node:assert/strict';
-import { readFile } from 'node:fs/promises'; import { differences } from './terraform.mjs';
+import { readFile } from 'node:fs/promises';
+import { differences } from './terraform.mjs';
 
 const exact = true;
 
@@ -59,7 +60,8 @@ export function forms(t, page = t.page) {
     },
 
     async submit(label, fields) {
-      await dialog.waitFor(); await ui.fill(fields ?? {});
+      await dialog.waitFor();
+      await ui.fill(fields ?? {});
       const [block] = await dialog.locator('[data-equivalent=terraform]').allTextContents();
       assert.equal(await ui.attempt(label), undefined);
       if (block) t.findings.push(...(await differences(t, block)));
@@ -85,9 +87,12 @@ export function forms(t, page = t.page) {
     },
 
     /** The contents of the file that `start` makes the browser save. */
-async download(start) { const [file] = await Promise.all([page.waitForEvent('download'), start()]); return readFile(await file.path()); },
+    async download(start) {
+      const [file] = await Promise.all([page.waitForEvent('download'), start()]);
+      return readFile(await file.path());
+    },
 
-/** Waits for the toast of an operation, and fails if the operation did. */
+    /** Waits for the toast of an operation, and fails if the operation did. */
     async finished(title) {
       const toast = page.locator('.toast.success, .toast.error').filter({ hasText: title }).last();
       assert.match(await toast.getAttribute('class'), /success/, title);

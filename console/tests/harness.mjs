@@ -71,8 +71,8 @@ export async function start() {
       await context.addInitScript(recordToasts);
       const page = await context.newPage();
       // A test may leave a form at any time, unless it listens for the question itself.
-page.on('dialog', (dialog) => page.listenerCount('dialog') === 1 && dialog.accept());
-page.on('pageerror', (error) => t.problems.push(`${page.url()}: ${error.stack}`));
+      page.on('dialog', (dialog) => page.listenerCount('dialog') === 1 && dialog.accept());
+      page.on('pageerror', (error) => t.problems.push(`${page.url()}: ${error.stack}`));
       page.on(
         'console',
         (message) =>
@@ -105,9 +105,12 @@ page.on('pageerror', (error) => t.problems.push(`${page.url()}: ${error.stack}`)
     },
 
     /** Creating credentials and changing sign-in settings need a recent sign-in. */
-async signInAgain() { await t.page.goto('/session/sign-in'); await t.signIn(t.admin); },
+    async signInAgain() {
+      await t.page.goto('/session/sign-in');
+      await t.signIn(t.admin);
+    },
 
-async signIn({ username, password }, page = t.page) {
+    async signIn({ username, password }, page = t.page) {
       await page.getByLabel('Username').fill(username);
       await page.getByLabel('Password').fill(password);
       await page.getByRole('button', { name: 'Sign in', exact: true }).click();

@@ -4,7 +4,8 @@ import { execFile } from 'node:child_process';
 import { mkdtemp, writeFile } from 'node:fs/promises';
 import { dirname, join } from 'node:path';
 import { promisify } from 'node:util';
-import { compareAll } from './equivalence/compare.mjs'; import { fileOf, forms } from './forms.mjs';
+import { compareAll } from './equivalence/compare.mjs';
+import { fileOf, forms } from './forms.mjs';
 import { MARKUP } from './harness.mjs';
 import * as commands from './pages/commands.mjs';
 
@@ -14,7 +15,9 @@ export async function machines(t) {
   await commands.setup(t);
   await t.page.goto('/console/');
   await t.signIn(t.admin);
-  await compareAll(t, 'metal'); await t.page.goto('/console/'); for (const flows of [tokens, joining, bareMetal, upgrades, removal]) await flows(t, forms(t));
+  await compareAll(t, 'metal');
+  await t.page.goto('/console/');
+  for (const flows of [tokens, joining, bareMetal, upgrades, removal]) await flows(t, forms(t));
   await commands.checkCli(t);
 }
 

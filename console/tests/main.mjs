@@ -1,7 +1,8 @@
 // Runs the scenario that the argument names.
 import assert from 'node:assert/strict';
 import { acceptance } from './acceptance.mjs';
-import { equivalence } from './equivalence/compare.mjs'; import { start } from './harness.mjs';
+import { equivalence } from './equivalence/compare.mjs';
+import { start } from './harness.mjs';
 import { machines } from './machines.mjs';
 import { scale } from './scale.mjs';
 

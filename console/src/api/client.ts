@@ -67,7 +67,11 @@ export async function listAll<T>(
 }
 
 /** The options of a client call whose body is a small file. */
-export const fileBody = (file?: Blob) => ({ headers: { 'Content-Type': 'application/octet-stream' }, body: '' as never, bodySerializer: () => file });
+export const fileBody = (file?: Blob) => ({
+  headers: { 'Content-Type': 'application/octet-stream' },
+  body: '' as never,
+  bodySerializer: () => file,
+});
 
 interface UploadOptions {
   method?: 'PUT' | 'POST';

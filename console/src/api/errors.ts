@@ -25,7 +25,7 @@ export function parseError(status: number, body: string): ApiError {
   try {
     const { error } = JSON.parse(body) as { error: Record<string, string | undefined> };
     if (error.message?.startsWith('`If-Match` failed')) return changedMeanwhile();
-if (error.kind && error.message)
+    if (error.kind && error.message)
       return new ApiError(status, error.kind, error.message, error.hint, error.request_id);
   } catch {
     // A reverse proxy's error page is not JSON.
@@ -33,7 +33,13 @@ if (error.kind && error.message)
   return new ApiError(status, status >= 500 ? 'unavailable' : 'unknown', `the server responded with status ${status}`);
 }
 
-export const changedMeanwhile = () => new ApiError(412, 'failed_precondition', 'this has changed since you opened the form, so nothing was saved', 'open the form again to see the current values');
+export const changedMeanwhile = () =>
+  new ApiError(
+    412,
+    'failed_precondition',
+    'this has changed since you opened the form, so nothing was saved',
+    'open the form again to see the current values',
+  );
 
 export const unreachable = () =>
   new ApiError(

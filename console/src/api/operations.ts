@@ -40,5 +40,9 @@ export const isActive = ({ state }: Vmc['Operation']) => state === 'pending' || 
 /** A page of the operations of a project, or without one of the cluster, newest first. */
 export function operationsPage(project: string | undefined, page_token?: string) {
   const query = { limit: 50, newest_first: true, page_token };
-  return unwrap(project ? vmc.GET('/v1/projects/{project}/operations', { params: { path: { project }, query } }) : vmc.GET('/v1/operations', { params: { query } }));
+  return unwrap(
+    project
+      ? vmc.GET('/v1/projects/{project}/operations', { params: { path: { project }, query } })
+      : vmc.GET('/v1/operations', { params: { query } }),
+  );
 }

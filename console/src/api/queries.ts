@@ -1,6 +1,6 @@
 import { QueryCache, QueryClient, queryOptions } from '@tanstack/react-query';
 import { aegis, listAll, signInUrl, unwrap, vmc } from './client';
-import { isKind } from './errors';
+import { isDenied, isKind } from './errors';
 
 export const queryClient = new QueryClient({
   queryCache: new QueryCache({
@@ -50,12 +50,13 @@ export async function acrossProjects<T>(projects: string[], list: (project: stri
   return lists.flat();
 }
 
-export const allVmsQuery = (projects: string[]) => queryOptions({
-  queryKey: ['all-vms', projects],
-  queryFn: () => acrossProjects(projects, (project) => queryClient.fetchQuery(vmsQuery(project))),
-  // A larger cluster is polled less often.
-  refetchInterval: ({ state }) => 4000 + 500 * projects.length + 10 * (state.data?.length ?? 0),
-});
+export const allVmsQuery = (projects: string[]) =>
+  queryOptions({
+    queryKey: ['all-vms', projects],
+    queryFn: () => acrossProjects(projects, (project) => queryClient.fetchQuery(vmsQuery(project))),
+    // A larger cluster is polled less often.
+    refetchInterval: ({ state }) => 4000 + 500 * projects.length + 10 * (state.data?.length ?? 0),
+  });
 
 export const profileQuery = queryOptions({
   queryKey: ['profile'],

@@ -1,4 +1,5 @@
 // Optimistic concurrency: a form edits the version of a resource that it has read, and no other.
+import { isKind } from './errors';
 
 const etags = new WeakMap<object, string>();
 

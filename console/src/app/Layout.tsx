@@ -9,6 +9,7 @@ import { DialogHost } from '../kit/Dialog';
 import { Toasts } from '../kit/Toasts';
 import { ProjectSwitcher } from './ProjectSwitcher';
 import { Sidebar } from './Sidebar';
+import { TaskToggle } from './TaskToggle';
 import { UserMenu } from './UserMenu';
 
 const Palette = lazy(() => import('./Palette'));
@@ -21,7 +22,7 @@ export function Layout() {
   const [menuPath, setMenuPath] = useState<string>();
   const [paletteOpen, setPaletteOpen] = useState(false);
   const [tasksOpen, setTasksOpen] = useState(false);
-const menuOpen = menuPath === path;
+  const menuOpen = menuPath === path;
 
   useEffect(() => {
     const onKey = (event: KeyboardEvent) => {
@@ -65,14 +66,16 @@ const menuOpen = menuPath === path;
           <span>Search</span>
           <kbd aria-hidden data-keys={navigator.userAgent.includes('Mac') ? '⌘ K' : 'Ctrl K'} />
         </button>
-        <TaskToggle isOpen={tasksOpen} onClick={() => setTasksOpen(!tasksOpen)} /><UserMenu subject={whoami.data.subject} />
+        <TaskToggle isOpen={tasksOpen} onClick={() => setTasksOpen(!tasksOpen)} />
+        <UserMenu subject={whoami.data.subject} />
       </header>
       <Sidebar onNavigate={() => setMenuPath(undefined)} />
       <main id="main" tabIndex={-1}>
         <Outlet />
       </main>
       <Suspense>{paletteOpen && <Palette onClose={() => setPaletteOpen(false)} />}</Suspense>
-      <Suspense>{tasksOpen && <TaskPanel onClose={() => setTasksOpen(false)} />}</Suspense><DialogHost key={path} />
+      <Suspense>{tasksOpen && <TaskPanel onClose={() => setTasksOpen(false)} />}</Suspense>
+      <DialogHost key={path} />
       <Toasts />
     </div>
   );

@@ -1,4 +1,8 @@
-import { Link } from '@tanstack/react-router';
+import { Link, useLocation } from '@tanstack/react-router';
+import { useState } from 'react';
+import { useParam } from '../kit';
+import { VIEWS, type NavSection, type View } from './area';
+import { useNavigation } from './useNavigation';
 
 const ALL_VIEWS = Object.keys(VIEWS) as View[];
 const viewOf = (section?: NavSection) => ALL_VIEWS.find((view) => VIEWS[view].some((one) => one === section));
@@ -16,23 +20,34 @@ export function Sidebar({ onNavigate }: { onNavigate: () => void }) {
   const current = views.find((view) => view === wanted) ?? views[0];
   const group = (section: NavSection) => {
     const links = entries.filter((entry) => entry.section === section);
-    return links.length > 0 && (
-      <div key={section} role="group" aria-label={section}>
-        {section !== 'Home' && <p aria-hidden>{section}</p>}
-        {links.map(({ to, label, icon: Icon }) => (
-          <Link key={to} to={to} activeOptions={{ exact: to === '/' || to === '/projects', includeSearch: false }} onClick={onNavigate}>
-            <Icon size={16} aria-hidden />
-            {label}
-          </Link>
-        ))}
-      </div>
+    return (
+      links.length > 0 && (
+        <div key={section} role="group" aria-label={section}>
+          {section !== 'Home' && <p aria-hidden>{section}</p>}
+          {links.map(({ to, label, icon: Icon }) => (
+            <Link
+              key={to}
+              to={to}
+              activeOptions={{ exact: to === '/' || to === '/projects', includeSearch: false }}
+              onClick={onNavigate}
+            >
+              <Icon size={16} aria-hidden />
+              {label}
+            </Link>
+          ))}
+        </div>
+      )
     );
   };
   return (
     <nav className="sidebar" aria-label="Main">
       {group('Home')}
       <div className="views" role="group" aria-label="Views">
-        {views.map((view) => <button key={view} type="button" aria-pressed={view === current} onClick={() => choose({ path, view })}>{view}</button>)}
+        {views.map((view) => (
+          <button key={view} type="button" aria-pressed={view === current} onClick={() => choose({ path, view })}>
+            {view}
+          </button>
+        ))}
       </div>
       {current && VIEWS[current].map(group)}
     </nav>

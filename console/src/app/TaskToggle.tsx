@@ -1,3 +1,9 @@
+import { useQuery } from '@tanstack/react-query';
+import { ListChecks } from 'lucide-react';
+import { isDenied } from '../api/errors';
+import { isActive, operationsPage } from '../api/operations';
+import { Badge, Button, useProject } from '../kit';
+
 /** Opens the task panel, and counts the project's tasks in progress. */
 export function TaskToggle({ isOpen, onClick }: { isOpen: boolean; onClick: () => void }) {
   const project = useProject();
@@ -8,9 +14,20 @@ export function TaskToggle({ isOpen, onClick }: { isOpen: boolean; onClick: () =
     refetchInterval: ({ state }) => !isDenied(state.error) && (state.data ? 3000 : 15_000),
   });
   return (
-    <Button className="task-toggle" variant="ghost" icon={ListChecks} aria-label="Tasks" aria-expanded={isOpen} onClick={onClick}>
+    <Button
+      className="task-toggle"
+      variant="ghost"
+      icon={ListChecks}
+      aria-label="Tasks"
+      aria-expanded={isOpen}
+      onClick={onClick}
+    >
       <span>Tasks</span>
-      {!!data && <Badge tone="info" busy>{data}</Badge>}
+      {!!data && (
+        <Badge tone="info" busy>
+          {data}
+        </Badge>
+      )}
     </Button>
   );
 }

@@ -1,6 +1,8 @@
-import { LogOut, Monitor, Moon, Scale, Sun, UserCog } from 'lucide-react';
+import { useQuery } from '@tanstack/react-query';
+import { Download, LogOut, Monitor, Moon, Scale, Sun, UserCog } from 'lucide-react';
 import { request } from '../api/client';
-import { Menu } from '../kit';
+import { profileQuery } from '../api/queries';
+import { Menu, useGo } from '../kit';
 import { applyTheme } from './theme';
 
 async function signOut() {
@@ -10,12 +12,13 @@ async function signOut() {
 
 export function UserMenu({ subject }: { subject: string }) {
   const go = useGo();
-const name = useQuery(profileQuery).data?.username ?? subject.replace(/^user\//, '');
+  const name = useQuery(profileQuery).data?.username ?? subject.replace(/^user\//, '');
   return (
     <Menu
       actions={[
         { label: 'Account and security', icon: UserCog, run: () => location.assign('/account') },
-        { label: 'CLI and Terraform', icon: Download, run: () => go('/tools') }, { label: 'Light theme', icon: Sun, separated: true, run: () => applyTheme('light') },
+        { label: 'CLI and Terraform', icon: Download, run: () => go('/tools') },
+        { label: 'Light theme', icon: Sun, separated: true, run: () => applyTheme('light') },
         { label: 'Dark theme', icon: Moon, run: () => applyTheme('dark') },
         { label: 'System theme', icon: Monitor, run: () => applyTheme('system') },
         {

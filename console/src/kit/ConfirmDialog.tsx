@@ -8,8 +8,8 @@ interface ConfirmDialogProps extends FormDialogProps {
   loses: ReactNode[];
   /** Text that the user must type, usually the resource's name. */
   typeToConfirm?: string;
-/** The data goes to the project's trash first. */
-toTrash?: boolean;
+  /** The data goes to the project's trash first. */
+  toTrash?: boolean;
 }
 
 /** Asks before a destructive action. */
@@ -19,7 +19,14 @@ export function ConfirmDialog({ loses, typeToConfirm, toTrash, disabled, childre
   return (
     <FormDialog danger {...form} disabled={disabled || (!!typeToConfirm && typed.trim() !== typeToConfirm)}>
       {items.length > 0 && (
-        <Notice tone="danger" title={toTrash ? 'Unless you restore it from the trash in time, you will lose:' : 'This cannot be undone. You will lose:'}>
+        <Notice
+          tone="danger"
+          title={
+            toTrash
+              ? 'Unless you restore it from the trash in time, you will lose:'
+              : 'This cannot be undone. You will lose:'
+          }
+        >
           <ul>
             {items.map((item, index) => (
               <li key={index}>{item}</li>

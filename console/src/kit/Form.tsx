@@ -1,9 +1,10 @@
-import { useState, type FormEvent, type ReactNode } from 'react';
+import { useRef, useState, type FormEvent, type ReactNode } from 'react';
 import { refresh } from '../api/queries';
 import { Button } from './Button';
 import { Dialog, type DialogProps } from './Dialog';
 import { Equivalent, type EquivalentProps } from './Equivalent';
 import { ErrorNotice } from './states';
+import { useLeaveGuard } from './useLeaveGuard';
 
 /** A form's values. `<TextField label="Name" {...form.bind('name')} />` connects a field. */
 export function useForm<T extends object>(initial: T | (() => T)) {
@@ -28,28 +29,36 @@ export function useSubmit(action: () => unknown, onSuccess?: () => void) {
   const [busy, setBusy] = useState(false);
   const [error, setError] = useState<unknown>();
   const isEdited = useRef(false);
-useLeaveGuard(isEdited, DISCARD);
-async function submit(event: FormEvent) {
+  useLeaveGuard(isEdited, DISCARD);
+  async function submit(event: FormEvent) {
     event.preventDefault();
     event.stopPropagation();
     if (busy) return;
     setBusy(true);
     setError(undefined);
-// The action itself may open another page.
-const wasEdited = isEdited.current;
-isEdited.current = false;
+    // The action itself may open another page.
+    const wasEdited = isEdited.current;
+    isEdited.current = false;
     try {
       await action();
       onSuccess?.();
     } catch (failure) {
       isEdited.current = wasEdited;
-setError(failure);
+      setError(failure);
     } finally {
       setBusy(false);
       void refresh();
     }
   }
-  return { busy, error, submit: (event: FormEvent) => void submit(event), markEdited: () => { isEdited.current = true; }, mayDiscard: () => !isEdited.current || confirm(DISCARD) };
+  return {
+    busy,
+    error,
+    submit: (event: FormEvent) => void submit(event),
+    markEdited: () => {
+      isEdited.current = true;
+    },
+    mayDiscard: () => !isEdited.current || confirm(DISCARD),
+  };
 }
 
 export interface FormDialogProps extends DialogProps, EquivalentProps {
@@ -75,7 +84,8 @@ export function FormDialog({
 }: FormDialogProps) {
   const { busy, error, submit, markEdited, mayDiscard } = useSubmit(onSubmit, dialog.onClose);
   return (
-    <Dialog {...dialog} onClose={() => mayDiscard() && dialog.onClose()}><form onSubmit={submit} onChange={markEdited}>
+    <Dialog {...dialog} onClose={() => mayDiscard() && dialog.onClose()}>
+      <form onSubmit={submit} onChange={markEdited}>
         <div className="dialog-body">
           {children}
           <Equivalent cli={cli} terraform={terraform} />

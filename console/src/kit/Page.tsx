@@ -44,9 +44,14 @@ export function Page({ title, description, breadcrumbs, badge, actions, children
 }
 
 /** Sections of a page. The current one is the query parameter `tab`, and only it is rendered. */
-export function Tabs({ tabs, keep }: { tabs: ({ id: string; label: string; content: ReactNode } | false)[];
-/** Query parameters that apply to all tabs. */
-keep?: Record<string, string> }) {
+export function Tabs({
+  tabs,
+  keep,
+}: {
+  tabs: ({ id: string; label: string; content: ReactNode } | false)[];
+  /** Query parameters that apply to all tabs. */
+  keep?: Record<string, string>;
+}) {
   const [id] = useSearchParam('tab');
   const all = tabs.filter((tab) => !!tab);
   const current = all.find((tab) => tab.id === id) ?? all[0];

@@ -77,12 +77,11 @@ interface MeterProps {
   text?: string;
   /** Progress does not turn red when it is nearly full. */
   progress?: boolean;
-  
 }
 
 export function Meter({ label, value, max, text, progress }: MeterProps) {
   const percent = Math.round(100 * Math.min(max > 0 ? value / max : Number(value > 0), 1));
-  const tone = progress  || percent < 80 ? '' : percent < 95 ? 'warning' : 'danger';
+  const tone = progress || percent < 80 ? '' : percent < 95 ? 'warning' : 'danger';
   return (
     <div className="meter">
       <span>{label}</span>

@@ -30,7 +30,8 @@ export class Reference {
 
 const labelOf = (name: string) => name.replace(/[^\w-]/g, '_').replace(/^(?=[\d-])/, '_') || 'this';
 
-export type HclValue = Reference | string | number | boolean | null | undefined | HclValue[] | { [key: string]: HclValue };
+export type HclValue =
+  Reference | string | number | boolean | null | undefined | HclValue[] | { [key: string]: HclValue };
 
 const ESCAPES: Record<string, string> = { '\n': '\\n', '\r': '\\r', '\t': '\\t', '"': '\\"', '\\': '\\\\' };
 
@@ -52,7 +53,8 @@ function hclBody(entries: [string, HclValue][], indent: string): string {
 }
 
 function hclValue(value: HclValue, indent: string): string {
-  if (typeof value === 'string') return hclQuote(value); if (value instanceof Reference) return value.text;
+  if (typeof value === 'string') return hclQuote(value);
+  if (value instanceof Reference) return value.text;
   if (Array.isArray(value)) return `[${value.map((item) => hclValue(item, indent)).join(', ')}]`;
   if (value == null || typeof value !== 'object') return String(value ?? null);
   return hclBody(
@@ -63,7 +65,6 @@ function hclValue(value: HclValue, indent: string): string {
 
 /** A resource block. Empty and missing attributes are left out. */
 export function terraform(type: string, name: string, attributes: Record<string, HclValue>): string {
-  
   return `resource "${type}" "${labelOf(name)}" ${hclBody(
     Object.entries(attributes).filter(([, value]) => !isEmpty(value)),
     '',

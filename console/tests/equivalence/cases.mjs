@@ -8,15 +8,32 @@ import * as system from './system.mjs';
 
 const GROUPS = Object.entries({ compute, dns, identity, metal, network, system });
 
-export const CASES = { ...Object.fromEntries(GROUPS.map(([name, { cases }]) => [name, cases])), essential: [...compute.essential, ...network.essential] };
+export const CASES = {
+  ...Object.fromEntries(GROUPS.map(([name, { cases }]) => [name, cases])),
+  essential: [...compute.essential, ...network.essential],
+};
 /** Each makes what a group's cases need, and may return a function that stops its servers. */
 export const FIXTURES = Object.fromEntries(GROUPS.map(([name, { prepare }]) => [name, prepare]));
 
 /** Forms without a case, by reason. pages/commands.mjs has the CLI parse the command of each form that any test submits. */
 export const NOT_COMPARED = {
-  'it makes no resource': ['backups/DownloadBackup', 'cluster/ChooseVm', 'identity/CheckAccess', 'identity/exportUsers', 'networks/Trace', 'sign-in/sendTestEmail', 'vms/DownloadFile', 'vms/RunCommand', 'vms/UploadFile'],
+  'it makes no resource': [
+    'backups/DownloadBackup',
+    'cluster/ChooseVm',
+    'identity/CheckAccess',
+    'identity/exportUsers',
+    'networks/Trace',
+    'sign-in/sendTestEmail',
+    'vms/DownloadFile',
+    'vms/RunCommand',
+    'vms/UploadFile',
+  ],
   'it shows no command': ['vms/PasteDialog', 'vms/SetPassword'],
   'its only result is a random secret': ['cluster/rotateSigningKey', 'identity/ResetPassword'],
-  'it restarts or installs machines; machines.mjs checks the button’s result': ['cluster/RollBack', 'cluster/Upgrade', 'metal/Approve'],
+  'it restarts or installs machines; machines.mjs checks the button’s result': [
+    'cluster/RollBack',
+    'cluster/Upgrade',
+    'metal/Approve',
+  ],
   'it needs a cluster that was restored from a backup': ['storage/adoptOrphan'],
 };

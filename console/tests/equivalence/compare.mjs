@@ -23,8 +23,9 @@ export async function shell(t, script, { cwd = t.scratch, input = '' } = {}) {
 /** Waits until all operations have ended. */
 async function settle(t) {
   for (let polls = 0; ; polls++) {
-    const newest = async (scope) => (await (await t.page.request.get(`${scope}/operations?newest_first=true&limit=20`)).json()).items;
-const items = [...(await newest('/v1/projects/default')), ...(await newest('/v1'))];
+    const newest = async (scope) =>
+      (await (await t.page.request.get(`${scope}/operations?newest_first=true&limit=20`)).json()).items;
+    const items = [...(await newest('/v1/projects/default')), ...(await newest('/v1'))];
     const active = items.filter(({ state }) => state === 'pending' || state === 'running');
     if (active.length === 0) return;
     assert(polls < SETTLE_POLLS, JSON.stringify(active));
@@ -35,13 +36,15 @@ const items = [...(await newest('/v1/projects/default')), ...(await newest('/v1'
 async function readState(t, { read, varies = [] }) {
   await settle(t);
   const keep = (key, value) => (VARYING.test(key) || varies.includes(key) ? undefined : value);
-  return Promise.all([read].flat().map(async (path) => {
-    const response = await t.page.request.get(path);
-    if (response.status() === 404) return null;
-    assert(response.ok(), `${path}: ${await response.text()}`);
-    if (!response.headers()['content-type'].includes('json')) return (await response.body()).toString('base64');
-    return JSON.parse((await response.text()).replace(UUID, 'ID'), keep);
-  }));
+  return Promise.all(
+    [read].flat().map(async (path) => {
+      const response = await t.page.request.get(path);
+      if (response.status() === 404) return null;
+      assert(response.ok(), `${path}: ${await response.text()}`);
+      if (!response.headers()['content-type'].includes('json')) return (await response.body()).toString('base64');
+      return JSON.parse((await response.text()).replace(UUID, 'ID'), keep);
+    }),
+  );
 }
 
 /** Opens and fills in the form, and returns what it shows. */
@@ -66,7 +69,11 @@ async function pressButton(t, { isPage }) {
 
 async function apply(cwd, block, { imports }) {
   const tofu = await workspace(cwd, `${block}\n${imports ? importOf(block) : ''}`);
-  assert.match(await tofu('apply', '-auto-approve', '-no-color'), imports ? / 0 added, \d+ changed, 0 destroyed/ : / 0 destroyed/, block);
+  assert.match(
+    await tofu('apply', '-auto-approve', '-no-color'),
+    imports ? / 0 added, \d+ changed, 0 destroyed/ : / 0 destroyed/,
+    block,
+  );
 }
 
 /**
@@ -77,7 +84,10 @@ async function apply(cwd, block, { imports }) {
 export async function compare(t, example) {
   const { before = '', after = '', files = {}, fields = {}, input, hasId } = example;
   const cwd = await mkdtemp(join(t.scratch, 'form-'));
-  const uploads = Object.values(fields).flat().filter((value) => value.buffer).map(({ name, buffer }) => [name, buffer]);
+  const uploads = Object.values(fields)
+    .flat()
+    .filter((value) => value.buffer)
+    .map(({ name, buffer }) => [name, buffer]);
   for (const [name, contents] of [...Object.entries(files), ...uploads]) await writeFile(join(cwd, name), contents);
   async function outcome(act) {
     await shell(t, before, { cwd });
@@ -90,7 +100,10 @@ export async function compare(t, example) {
     return end;
   }
   let shown;
-  const expected = await outcome(async () => { shown = await fillIn(t, example); await pressButton(t, example); });
+  const expected = await outcome(async () => {
+    shown = await fillIn(t, example);
+    await pressButton(t, example);
+  });
   const ofCommand = await outcome(async () => shell(t, (hasId ? await fillIn(t, example) : shown).cli, { cwd, input }));
   assert.deepEqual({ [shown.cli]: ofCommand }, { [shown.cli]: expected });
   if (!shown.terraform || !hasTerraform) return;

@@ -14,7 +14,10 @@ export async function serve(t, port, program, ...args) {
   const child = spawn(program, args, { cwd: t.scratch, stdio: 'ignore' });
   for (;;) {
     const socket = connect(port, '127.0.0.1');
-    const listens = await once(socket, 'connect').then(() => true, () => false);
+    const listens = await once(socket, 'connect').then(
+      () => true,
+      () => false,
+    );
     socket.destroy();
     if (listens) return () => child.kill();
     assert.equal(child.exitCode, null, `${program} has exited`);

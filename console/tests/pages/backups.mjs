@@ -37,8 +37,8 @@ export async function run(t) {
     await ui.row(MARKUP).getByText('intact').waitFor();
     await ui.look();
     const disk = await ui.download(() => ui.act('Download', 'web', 'Download'));
-assert.deepEqual([disk.length, disk.readUInt16BE(510)], [(await t.json('vm', 'show', 'web')).disk_bytes, 0x55aa]);
-await ui.act('Restore', 'web', 'Restore');
+    assert.deepEqual([disk.length, disk.readUInt16BE(510)], [(await t.json('vm', 'show', 'web')).disk_bytes, 0x55aa]);
+    await ui.act('Restore', 'web', 'Restore');
     await ui.finished('Restore web-restored');
     await t.hearth('vm', 'delete', 'web-restored', '--wait');
     await ui.act('Delete', 'web', 'Delete backup');

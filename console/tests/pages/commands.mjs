@@ -2,7 +2,8 @@
 import assert from 'node:assert/strict';
 import { spawnSync } from 'node:child_process';
 import { mkdtemp, symlink, writeFile } from 'node:fs/promises';
-import { join } from 'node:path'; import { hasTerraform, workspace } from '../terraform.mjs';
+import { join } from 'node:path';
+import { hasTerraform, workspace } from '../terraform.mjs';
 
 const shown = { cli: new Set(), terraform: new Set() };
 
@@ -47,8 +48,10 @@ async function checkTerraform(t) {
     assert(shown.terraform.size > 0);
     const unknown = [];
     const tofu = await workspace(await mkdtemp(join(t.scratch, 'tofu-')), '');
-const [{ resource_schemas }] = Object.values(JSON.parse(await tofu('providers', 'schema', '-json')).provider_schemas);
-for (const block of [...shown.terraform].flatMap((text) => text.split(/^(?=resource )/m))) {
+    const [{ resource_schemas }] = Object.values(
+      JSON.parse(await tofu('providers', 'schema', '-json')).provider_schemas,
+    );
+    for (const block of [...shown.terraform].flatMap((text) => text.split(/^(?=resource )/m))) {
       const [, type] = /^resource "hearth_(\w+)"/.exec(block);
       const { attributes } = resource_schemas[`hearth_${type}`].block;
       for (const [, attribute] of block.matchAll(/^ {2}(\w+) += /gm)) {

@@ -28,24 +28,45 @@ export async function run(t) {
   });
 
   await t.step('copy a file to a guest and back, and set its password', async () => {
-async function inGuest(name, label, fields) { await ui.press('Guest actions'); await t.page.getByRole('menuitem', { name }).click(); await ui.submit(label, fields); }
-await t.open('/projects/default/vms/web');
-await inGuest('Upload a file', 'Upload', { File: fileOf('a&b.txt', 'grüße'), 'Path in the guest': '/tmp/' });
-assert.equal(String(await ui.download(() => inGuest('Download a file', 'Download', { 'Path in the guest': '/tmp/a&b.txt' }))), 'grüße');
-const accounts = () => t.hearth('vm', 'exec', 'web', '--', 'sh', '-c', 'grep -h ^root: /etc/passwd /etc/shadow; true');
-assert.doesNotMatch(await accounts(), /^root:[^:]{13}/m);
-await inGuest('Set a password', 'Set password', { Password: 'it’s new', 'Repeat password': 'it’s new' });
-assert.match(await accounts(), /^root:[^:]{13}/m);
-});
-await t.step('paste text on the screen', async () => {
-const text = 'Pa$$ "w_0rd" <~|?>; [a-z]\\';
-await t.hearth('vm', 'exec', 'web', '--', 'sh', '-c', 'exec 3</dev/tty1; setsid head -n 1 <&3 >/tmp/typed 2>&1 &');
-await t.open('/projects/default/vms/web?tab=screen');
-await t.page.getByRole('status').getByText('connected', { exact: true }).waitFor();
-await ui.create('Paste text', { Text: `${text}\n` }, 'Type it');
-assert.equal(await t.hearth('vm', 'exec', 'web', '--timeout', '90', '--', 'sh', '-c', 'until grep . /tmp/typed; do sleep 1; done'), `${text}\n`);
-});
-await t.step('create, edit and delete a device mapping', async () => {
+    async function inGuest(name, label, fields) {
+      await ui.press('Guest actions');
+      await t.page.getByRole('menuitem', { name }).click();
+      await ui.submit(label, fields);
+    }
+    await t.open('/projects/default/vms/web');
+    await inGuest('Upload a file', 'Upload', { File: fileOf('a&b.txt', 'grüße'), 'Path in the guest': '/tmp/' });
+    assert.equal(
+      String(await ui.download(() => inGuest('Download a file', 'Download', { 'Path in the guest': '/tmp/a&b.txt' }))),
+      'grüße',
+    );
+    const accounts = () =>
+      t.hearth('vm', 'exec', 'web', '--', 'sh', '-c', 'grep -h ^root: /etc/passwd /etc/shadow; true');
+    assert.doesNotMatch(await accounts(), /^root:[^:]{13}/m);
+    await inGuest('Set a password', 'Set password', { Password: 'it’s new', 'Repeat password': 'it’s new' });
+    assert.match(await accounts(), /^root:[^:]{13}/m);
+  });
+  await t.step('paste text on the screen', async () => {
+    const text = 'Pa$$ "w_0rd" <~|?>; [a-z]\\';
+    await t.hearth('vm', 'exec', 'web', '--', 'sh', '-c', 'exec 3</dev/tty1; setsid head -n 1 <&3 >/tmp/typed 2>&1 &');
+    await t.open('/projects/default/vms/web?tab=screen');
+    await t.page.getByRole('status').getByText('connected', { exact: true }).waitFor();
+    await ui.create('Paste text', { Text: `${text}\n` }, 'Type it');
+    assert.equal(
+      await t.hearth(
+        'vm',
+        'exec',
+        'web',
+        '--timeout',
+        '90',
+        '--',
+        'sh',
+        '-c',
+        'until grep . /tmp/typed; do sleep 1; done',
+      ),
+      `${text}\n`,
+    );
+  });
+  await t.step('create, edit and delete a device mapping', async () => {
     await t.open('/devices');
     await ui.create('Create device mapping', { Name: 'gpu', default: true }, 'Create mapping');
     await ui.act('Edit', 'gpu', 'Save', { 'Available to all projects': true });

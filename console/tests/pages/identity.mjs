@@ -26,6 +26,9 @@ async function people(t, ui) {
     await ui.row('disabled').waitFor();
     await ui.look();
     await ui.act('Enable', 'Ada.L@example.test', 'Enable user');
+    const realm = JSON.parse(await ui.download(() => ui.create('Export')));
+    assert(realm.users.some(({ username, credentials }) => username === 'bob' && !credentials?.length));
+    await t.page.keyboard.press('Escape');
     await ui.follow('bob');
     await ui.create('Edit', { 'Full name': 'Bob', Email: 'bob@example.test' }, 'Save');
     await ui.create('Add SSH key', { 'Public key': `${SSH_KEY} ${MARKUP}` }, 'Add key');

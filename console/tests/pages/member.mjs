@@ -25,7 +25,11 @@ async function invite(t, ui) {
   let link;
   await t.step('invite a member', async () => {
     await t.hearth('project', 'create', 'team');
-    await t.hearth(...'bridge create site --bridge lan0 --allow-project team --subnet 198.18.0.0/24 --range 198.18.0.10-198.18.0.20'.split(' '));
+    await t.hearth(
+      ...'bridge create site --bridge lan0 --allow-project team --subnet 198.18.0.0/24 --range 198.18.0.10-198.18.0.20'.split(
+        ' ',
+      ),
+    );
     await t.signInAgain();
     await t.open('/users');
     await ui.press('Create user');
@@ -64,7 +68,17 @@ async function useVm(t, ui) {
   await t.step('the member creates a VM on the LAN with a data disk', async () => {
     await ui.follow('Create VM');
     await ui.press('Add data disk');
-    await ui.fill({ Name: 'files', Image: 'tiny', Network: 'site', 'IPv4 address': ADDRESS, 'Data disk 1 (GiB)': '0.25', Notes: 'The team’s share' }, page.getByRole('main'));
+    await ui.fill(
+      {
+        Name: 'files',
+        Image: 'tiny',
+        Network: 'site',
+        'IPv4 address': ADDRESS,
+        'Data disk 1 (GiB)': '0.25',
+        Notes: 'The team’s share',
+      },
+      page.getByRole('main'),
+    );
     await ui.shows('Fits');
     await ui.press('Create VM');
     await ui.shows(`ssh root@${ADDRESS}`);
@@ -101,7 +115,10 @@ async function useTrash(t, ui) {
     await ui.act('Delete', undefined, 'Delete VM', { confirm: 'files' });
     await succeeded(page, 'Delete files');
     await ui.press('Tasks');
-    await ui.row(/^Delete\s*files\s*done/).getByText(MEMBER.username).waitFor();
+    await ui
+      .row(/^Delete\s*files\s*done/)
+      .getByText(MEMBER.username)
+      .waitFor();
     await page.getByRole('link', { name: 'Trash' }).click();
     await ui.look();
     await ui.press('Close tasks');

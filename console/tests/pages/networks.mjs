@@ -82,9 +82,16 @@ async function edge(t, ui) {
     assert.equal((await ip()).vm, 'web');
     await ui.look();
     const { address } = await ip();
-for (const [path, text] of [['', address], ['/web', `ssh root@${address}`], ['/web?tab=nics', `${address} (floating)`]]) { await t.open(`${PROJECT}/vms${path}`); await ui.shows(text); }
-await t.open(`${PROJECT}/floating-ips`);
-await ui.act('Detach', 'door', 'Detach');
+    for (const [path, text] of [
+      ['', address],
+      ['/web', `ssh root@${address}`],
+      ['/web?tab=nics', `${address} (floating)`],
+    ]) {
+      await t.open(`${PROJECT}/vms${path}`);
+      await ui.shows(text);
+    }
+    await t.open(`${PROJECT}/floating-ips`);
+    await ui.act('Detach', 'door', 'Detach');
     await ui.follow('door');
     await ui.create('Add port forward', { Port: '2222', VM: 'web', 'VM port': '22' }, 'Add forward');
     assert.equal((await ip()).forwards[0].target_port, 22);

@@ -2,7 +2,20 @@ import { useQuery } from '@tanstack/react-query';
 import { useNavigate, useSearch } from '@tanstack/react-router';
 import { ScrollText } from 'lucide-react';
 import { aegis, unwrap, type Aegis } from '../../api/client';
-import { Button, Page, Properties, Section, SelectField, Table, TextField, Time, useForm, useProject } from '../../kit';
+import {
+  ActionButton,
+  Button,
+  CodeBlock,
+  Page,
+  Properties,
+  Section,
+  SelectField,
+  Table,
+  TextField,
+  Time,
+  useForm,
+  useProject,
+} from '../../kit';
 import { groupsQuery, usersQuery } from '../identity/queries';
 import { Chips, Diff, Mono, TextButton, openDetails, projectsQuery, usePaged } from '../shared';
 
@@ -58,7 +71,11 @@ function Records({ project }: { project?: string }) {
     }
   });
   return (
-    <Page title={project ? 'Activity' : 'Audit log'} description="Who changed or accessed what, newest first." actions={!project && <ActionButton action={{ label: 'Signed checkpoint', run: showCheckpoint }} />}>
+    <Page
+      title={project ? 'Activity' : 'Audit log'}
+      description="Who changed or accessed what, newest first."
+      actions={!project && <ActionButton action={{ label: 'Signed checkpoint', run: showCheckpoint }} />}
+    >
       <FilterBar key={JSON.stringify(filters)} filters={filters} inProject={!!project} />
       <Table
         label="audit records"
@@ -85,8 +102,21 @@ function Records({ project }: { project?: string }) {
 }
 
 async function showCheckpoint() {
-const { checkpoint, key } = await unwrap(aegis.GET('/v1/audit/checkpoint'));
-openDetails('Signed checkpoint', <><p>Keep both outside the cluster. With them, <code>hearth audit verify</code> detects a rewritten log.</p><Properties items={[['Checkpoint', <CodeBlock text={checkpoint} />], ['Public key', <CodeBlock text={key} />]]} /></>);
+  const { checkpoint, key } = await unwrap(aegis.GET('/v1/audit/checkpoint'));
+  openDetails(
+    'Signed checkpoint',
+    <>
+      <p>
+        Keep both outside the cluster. With them, <code>hearth audit verify</code> detects a rewritten log.
+      </p>
+      <Properties
+        items={[
+          ['Checkpoint', <CodeBlock text={checkpoint} />],
+          ['Public key', <CodeBlock text={key} />],
+        ]}
+      />
+    </>,
+  );
 }
 
 function FilterBar({ filters, inProject }: { filters: Filters; inProject: boolean }) {

@@ -1,6 +1,7 @@
 import { useQuery } from '@tanstack/react-query';
 import { vmc, type Vmc } from '../../api/client';
 import { vmsQuery } from '../../api/queries';
+import { ifMatch } from '../../api/versions';
 import {
   Checkbox,
   CheckboxGroup,
@@ -12,7 +13,7 @@ import {
   useForm,
   useGo,
 } from '../../kit';
-import { cli, flag } from '../../lib/command';
+import { cli, flag, terraform } from '../../lib/command';
 import { boolFlag, inPath, pairs, projectPath, type Closable } from '../shared';
 import { ExcludedVolumes, TargetSelect, useDatabases } from './forms';
 import { DEFAULT_RETENTION, RetentionField, WhenField, retentionFlags, withZeros } from './retention';
@@ -84,7 +85,8 @@ export function ScheduleForm({
     if (existing)
       return vmc.PATCH('/v1/projects/{project}/backup-schedules/{schedule}', {
         params: { path: { project, schedule: name } },
-        headers: ifMatch(existing), body,
+        headers: ifMatch(existing),
+        body,
       });
     await vmc.POST('/v1/projects/{project}/backup-schedules', {
       params: inPath(project),
@@ -98,7 +100,22 @@ export function ScheduleForm({
       submitLabel={existing ? 'Save' : 'Create schedule'}
       onClose={onClose}
       cli={cli('backup', 'schedule', existing ? 'update' : 'create', name, options, flag('project', project))}
-      terraform={terraform('hearth_backup_schedule', name, { project, name, schedule, target, snapshot: snapshot || undefined, enabled: existing?.enabled === false ? false : undefined, all_vms: by === 'all' || undefined, vms, labels: body.selection.labels, databases, exclude_volumes: excluded, verify: verify || undefined, ...Object.fromEntries(Object.entries(retention).filter(([, count]) => count)) })} onSubmit={save}
+      terraform={terraform('hearth_backup_schedule', name, {
+        project,
+        name,
+        schedule,
+        target,
+        snapshot: snapshot || undefined,
+        enabled: existing?.enabled === false ? false : undefined,
+        all_vms: by === 'all' || undefined,
+        vms,
+        labels: body.selection.labels,
+        databases,
+        exclude_volumes: excluded,
+        verify: verify || undefined,
+        ...Object.fromEntries(Object.entries(retention).filter(([, count]) => count)),
+      })}
+      onSubmit={save}
     >
       {!existing && <NameField {...bind('name')} />}
       {!existing && <RadioGroup label="Takes" options={KINDS} {...bind('kind')} />}

@@ -3,7 +3,7 @@ import { CalendarClock } from 'lucide-react';
 import { vmc, type Vmc } from '../../api/client';
 import { Badge, Labels, Table, Time, toast, type Actions } from '../../kit';
 import { cli, flag } from '../../lib/command';
-import { Chips, Mono, StateBadge, Warnings, openForm, openPrompt, schedulesQuery } from '../shared';
+import { Chips, editCurrent, Mono, openForm, openPrompt, schedulesQuery, StateBadge, Warnings } from '../shared';
 import { describeRetention } from './retention';
 import { ScheduleForm } from './ScheduleForm';
 
@@ -80,7 +80,14 @@ function scheduleActions(project: string, schedule: Schedule): Actions {
   const params = { path: { project, schedule: name } };
   const permission = 'vmc.backupschedule.set';
   return [
-    { label: 'Edit', permission, run: () => editCurrent(vmc.GET('/v1/projects/{project}/backup-schedules/{schedule}', { params }), (current) => openForm(ScheduleForm, { project, existing: current })) },
+    {
+      label: 'Edit',
+      permission,
+      run: () =>
+        editCurrent(vmc.GET('/v1/projects/{project}/backup-schedules/{schedule}', { params }), (current) =>
+          openForm(ScheduleForm, { project, existing: current }),
+        ),
+    },
     {
       label: 'Run now',
       permission,

@@ -4,7 +4,7 @@ import { unwrap, vmc, type Vmc } from '../../api/client';
 import { Button, Page, Table, Time, toast, type Actions } from '../../kit';
 import { cli } from '../../lib/command';
 import { formatBytes, plural } from '../../lib/format';
-import { Chips, Mono, StateBadge, Warnings, openConfirm, openForm, targetsQuery } from '../shared';
+import { Chips, editCurrent, Mono, openConfirm, openForm, StateBadge, targetsQuery, Warnings } from '../shared';
 import { CreateTarget, EditTarget } from './targetForms';
 
 export function Targets() {
@@ -93,7 +93,14 @@ function targetActions(target: Vmc['BackupTarget']): Actions {
       onSubmit: () => vmc.DELETE('/v1/backup-targets/{target}', { params }),
     });
   return [
-    { label: 'Edit', permission, run: () => editCurrent(vmc.GET('/v1/backup-targets/{target}', { params }), (current) => openForm(EditTarget, { target: current })) },
+    {
+      label: 'Edit',
+      permission,
+      run: () =>
+        editCurrent(vmc.GET('/v1/backup-targets/{target}', { params }), (current) =>
+          openForm(EditTarget, { target: current }),
+        ),
+    },
     { label: 'Check', permission, run: check },
     {
       label: 'Collect garbage',

@@ -11,7 +11,13 @@ export default {
     {
       path: '/backup-targets',
       load: async () => (await import('./Targets')).Targets,
-      nav: { section: 'Operations', label: 'Backup targets', icon: Vault, order: 50, permission: 'vmc.backuptarget.list' },
+      nav: {
+        section: 'Operations',
+        label: 'Backup targets',
+        icon: Vault,
+        order: 50,
+        permission: 'vmc.backuptarget.list',
+      },
     },
   ],
   commands: [{ label: 'Backup schedules', to: '/projects/$project/backups?tab=schedules' }],

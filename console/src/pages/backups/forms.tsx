@@ -17,15 +17,16 @@ import {
 } from '../../kit';
 import { cli, flag } from '../../lib/command';
 import {
-  NameSelect,
-  VmSelect,
   databasesQuery,
   inPath,
-  networksQuery,
+  NameSelect,
   targetsQuery,
+  useSettings,
+  VmSelect,
   volumesQuery,
   type Closable,
 } from '../shared';
+import { NetworkField } from '../vms/NetworkField';
 import { CLASSES } from '../volumes/forms';
 
 /** With `from_vm`, it is one VM of a cluster backup. */
@@ -181,11 +182,21 @@ export function RestoreBackup({ project, backup, onClose }: Props) {
   const overwrite = values.mode === 'overwrite';
   const name = overwrite ? backup.vm : values.name;
   const more = useSettings<Vmc['BackupRestore']>({
-pool: { label: 'Storage pool', narrow: true, placeholder: 'As in the backup' },
-security_groups: { label: 'Security groups', kind: 'list', narrow: true, placeholder: 'As in the backup', flag: 'security-group' },
-shared_network: !network && { label: 'Use the shared network', kind: 'checkbox' },
-new_identity: { label: 'New identity', kind: 'checkbox', hint: 'A new instance ID and UUID, so that cloud-init runs again.' },
-});
+    pool: { label: 'Storage pool', narrow: true, placeholder: 'As in the backup' },
+    security_groups: {
+      label: 'Security groups',
+      kind: 'list',
+      narrow: true,
+      placeholder: 'As in the backup',
+      flag: 'security-group',
+    },
+    shared_network: !network && { label: 'Use the shared network', kind: 'checkbox' },
+    new_identity: {
+      label: 'New identity',
+      kind: 'checkbox',
+      hint: 'A new instance ID and UUID, so that cloud-init runs again.',
+    },
+  });
   const taken = new Date(backup.created_at).toLocaleString();
   async function restore() {
     const body = {
@@ -194,7 +205,8 @@ new_identity: { label: 'New identity', kind: 'checkbox', hint: 'A new instance I
       start,
       network: network || undefined,
       volume_class: storage || undefined,
-      any_node: anyNode, ...more.values,
+      any_node: anyNode,
+      ...more.values,
     };
     const job = await unwrap(
       vmc.POST('/v1/projects/{project}/backups/{backup}/restore', { params: backupParams(project, backup), body }),
@@ -207,7 +219,8 @@ new_identity: { label: 'New identity', kind: 'checkbox', hint: 'A new instance I
     start ? '--start' : '--no-start',
     flag('network', network),
     flag('volume-class', storage),
-    flag('any-node', anyNode), more.flags,
+    flag('any-node', anyNode),
+    more.flags,
   ];
   return (
     <ConfirmDialog
@@ -215,7 +228,8 @@ new_identity: { label: 'New identity', kind: 'checkbox', hint: 'A new instance I
       description={`From the backup of ${taken}.`}
       submitLabel="Restore"
       onClose={onClose}
-      danger={overwrite} toTrash
+      danger={overwrite}
+      toTrash
       loses={overwrite ? [`All changes to the disks and settings of ${name} since ${taken}`] : []}
       typeToConfirm={overwrite ? name : undefined}
       cli={cli(
@@ -248,7 +262,8 @@ new_identity: { label: 'New identity', kind: 'checkbox', hint: 'A new instance I
           options={CLASSES}
           {...bind('storage')}
         />
-        {more.fields}<Checkbox
+        {more.fields}
+        <Checkbox
           label="Restore on any node"
           hint="Ignore the node labels, features, CPU model and machine type that the VM required."
           {...bind('anyNode')}

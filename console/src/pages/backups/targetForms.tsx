@@ -1,4 +1,5 @@
 import { vmc, type Vmc } from '../../api/client';
+import { ifMatch } from '../../api/versions';
 import {
   Advanced,
   FieldRow,
@@ -167,7 +168,13 @@ export function EditTarget({ target, onClose }: { target: Vmc['BackupTarget'] } 
         passphrase && PASSPHRASE_FILE,
         access_key && credentialFlags(access_key),
       )}
-      onSubmit={() => vmc.PATCH('/v1/backup-targets/{target}', { params: { path: { target: target.name } }, headers: ifMatch(target), body })}
+      onSubmit={() =>
+        vmc.PATCH('/v1/backup-targets/{target}', {
+          params: { path: { target: target.name } },
+          headers: ifMatch(target),
+          body,
+        })
+      }
     >
       <ProjectsField all={bind('all')} projects={bind('projects')} />
       <FieldRow>

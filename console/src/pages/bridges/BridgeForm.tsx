@@ -1,4 +1,5 @@
 import { vmc, type Vmc } from '../../api/client';
+import { ifMatch } from '../../api/versions';
 import {
   Advanced,
   Checkbox,
@@ -111,7 +112,8 @@ export function BridgeForm({ existing, onClose }: { existing?: Vmc['BridgedNetwo
         existing
           ? vmc.PUT('/v1/bridged-networks/{network}', {
               params: { path: { network: name } },
-              headers: ifMatch(existing), body: { ...config, grants },
+              headers: ifMatch(existing),
+              body: { ...config, grants },
             })
           : vmc.POST('/v1/bridged-networks', { body: { name, config: { ...config, grants } } })
       }

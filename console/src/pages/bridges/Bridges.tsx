@@ -16,7 +16,7 @@ import {
   type Actions,
 } from '../../kit';
 import { cli } from '../../lib/command';
-import { Chips, DetailPage, Mono, StateBadge, openConfirm, openForm, pagePath } from '../shared';
+import { Chips, DetailPage, editCurrent, Mono, openConfirm, openForm, pagePath, StateBadge } from '../shared';
 import { BridgeForm } from './BridgeForm';
 
 type Bridge = Vmc['BridgedNetwork'];
@@ -86,7 +86,14 @@ function bridgeActions(bridge: Bridge, onDeleted?: () => void): Actions {
         vmc.DELETE('/v1/bridged-networks/{network}', { params: { path: { network: name } } }).then(onDeleted),
     });
   return [
-    { label: 'Edit', permission: 'vmc.bridge.set', run: () => editCurrent(vmc.GET('/v1/bridged-networks/{network}', { params: { path: { network: name } } }), (current) => openForm(BridgeForm, { existing: current })) },
+    {
+      label: 'Edit',
+      permission: 'vmc.bridge.set',
+      run: () =>
+        editCurrent(vmc.GET('/v1/bridged-networks/{network}', { params: { path: { network: name } } }), (current) =>
+          openForm(BridgeForm, { existing: current }),
+        ),
+    },
     {
       label: 'Delete',
       permission: 'vmc.bridge.delete',

@@ -1,8 +1,9 @@
 import { useQuery } from '@tanstack/react-query';
 import { unwrap, vmc, type Vmc } from '../../api/client';
+import { ifMatch } from '../../api/versions';
 import { Button, Card, Checkbox, FormDialog, Loaded, Message, Page, Properties, Table, Tabs, useForm } from '../../kit';
 import { cli } from '../../lib/command';
-import { Mono, StateBadge, boolFlag, openForm, type Closable } from '../shared';
+import { boolFlag, editCurrent, Mono, openForm, StateBadge, type Closable } from '../shared';
 import { Bridges } from './Bridges';
 
 export function HostNetworking() {
@@ -27,7 +28,12 @@ function Overlay() {
           <Card
             title="Tunnels between nodes"
             actions={
-              <Button permission="vmc.overlay.set" onClick={() => editCurrent(vmc.GET('/v1/overlay'), (current) => openForm(EditOverlay, { overlay: current }))}>
+              <Button
+                permission="vmc.overlay.set"
+                onClick={() =>
+                  editCurrent(vmc.GET('/v1/overlay'), (current) => openForm(EditOverlay, { overlay: current }))
+                }
+              >
                 Edit
               </Button>
             }

@@ -6,7 +6,13 @@ export default {
     {
       path: '/host-networking',
       load: async () => (await import('./HostNetworking')).HostNetworking,
-      nav: { section: 'Infrastructure', label: 'Host networking', icon: Cable, order: 30, permission: 'vmc.bridge.list' },
+      nav: {
+        section: 'Infrastructure',
+        label: 'Host networking',
+        icon: Cable,
+        order: 30,
+        permission: 'vmc.bridge.list',
+      },
     },
     { path: '/bridged-networks/$network', load: async () => (await import('./Bridges')).BridgePage },
   ],

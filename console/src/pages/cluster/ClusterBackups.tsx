@@ -1,6 +1,8 @@
 import { useQuery } from '@tanstack/react-query';
 import { DatabaseBackup, Plus } from 'lucide-react';
 import { unwrap, vmc, type Vmc } from '../../api/client';
+import { changedMeanwhile } from '../../api/errors';
+import { unlessMissing } from '../../api/versions';
 import {
   ActionButton,
   Badge,
@@ -80,7 +82,8 @@ export function ClusterBackups() {
         </Button>
       }
     >
-      {hasNoTarget && <NoTarget />}<RestoreStatus />
+      {hasNoTarget && <NoTarget />}
+      <RestoreStatus />
       <Loaded query={status}>{(loaded) => <Summary status={loaded} />}</Loaded>
       <Section title="Backups">
         <Warnings items={data?.warnings} />
@@ -124,9 +127,27 @@ export function ClusterBackups() {
 
 /** What is missing on a cluster that was restored from a backup. */
 function RestoreStatus() {
-const { data } = useQuery({ queryKey: ['cluster-restore'], queryFn: async () => (await unlessMissing(unwrap(vmc.GET('/v1/cluster/restore')))) ?? null });
-const open = [...(data?.pending ?? []).map(({ name, error }) => `${name}: ${error ?? 'still being restored'}`), ...(data?.not_restored ?? [])];
-return open.length > 0 && <Notice tone="warning" title="Not everything has been restored"><ul>{open.map((text) => <li key={text}><Message text={text} /></li>)}</ul></Notice>;
+  const { data } = useQuery({
+    queryKey: ['cluster-restore'],
+    queryFn: async () => (await unlessMissing(unwrap(vmc.GET('/v1/cluster/restore')))) ?? null,
+  });
+  const open = [
+    ...(data?.pending ?? []).map(({ name, error }) => `${name}: ${error ?? 'still being restored'}`),
+    ...(data?.not_restored ?? []),
+  ];
+  return (
+    open.length > 0 && (
+      <Notice tone="warning" title="Not everything has been restored">
+        <ul>
+          {open.map((text) => (
+            <li key={text}>
+              <Message text={text} />
+            </li>
+          ))}
+        </ul>
+      </Notice>
+    )
+  );
 }
 
 function Summary({ status: { runs, schedule, overdue, last_success_at, next_run_at } }: { status: Status }) {
@@ -310,10 +331,11 @@ function SetSchedule({ existing, onClose }: { existing?: Vmc['ClusterBackupSched
         retentionFlags(retention),
       )}
       onSubmit={async () => {
-// The schedule has no ETag of its own.
-const now = (await unwrap(vmc.GET('/v1/cluster/backup-status'))).schedule ?? undefined;
-if (JSON.stringify(now) !== JSON.stringify(existing)) throw changedMeanwhile();
-await vmc.PUT('/v1/cluster/backup-schedule', { body: { ...values, target: target || undefined } }); }}
+        // The schedule has no ETag of its own.
+        const now = (await unwrap(vmc.GET('/v1/cluster/backup-status'))).schedule ?? undefined;
+        if (JSON.stringify(now) !== JSON.stringify(existing)) throw changedMeanwhile();
+        await vmc.PUT('/v1/cluster/backup-schedule', { body: { ...values, target: target || undefined } });
+      }}
     >
       <FieldRow>
         <WhenField {...bind('schedule')} />

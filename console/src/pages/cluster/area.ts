@@ -1,10 +1,24 @@
-import { CircleArrowUp, DatabaseBackup } from 'lucide-react';
+import { CircleArrowUp, DatabaseBackup, FileText, ShieldCheck } from 'lucide-react';
 import type { Area } from '../../app/area';
 
 export default {
-  pages: [ {
-path: '/logs', load: async () => (await import('./Logs')).Logs, nav: { section: 'Operations', label: 'Logs', icon: FileText, order: 45, permission: 'cluster.log.read' } }, {
-path: '/keys', load: async () => (await import('./ClusterKeys')).ClusterKeys, nav: { section: 'Operations', label: 'Keys and issuers', icon: ShieldCheck, order: 80, permission: 'iam.authority.get' } },
+  pages: [
+    {
+      path: '/logs',
+      load: async () => (await import('./Logs')).Logs,
+      nav: { section: 'Operations', label: 'Logs', icon: FileText, order: 45, permission: 'cluster.log.read' },
+    },
+    {
+      path: '/keys',
+      load: async () => (await import('./ClusterKeys')).ClusterKeys,
+      nav: {
+        section: 'Operations',
+        label: 'Keys and issuers',
+        icon: ShieldCheck,
+        order: 80,
+        permission: 'iam.authority.get',
+      },
+    },
     {
       path: '/cluster-backups',
       load: async () => (await import('./ClusterBackups')).ClusterBackups,

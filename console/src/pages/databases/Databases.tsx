@@ -1,6 +1,7 @@
 import { useQuery } from '@tanstack/react-query';
 import { Database, Plus } from 'lucide-react';
 import { db, unwrap, type Db } from '../../api/client';
+import { ifMatch } from '../../api/versions';
 import {
   Button,
   Card,
@@ -24,13 +25,14 @@ import { cli, flag, terraform } from '../../lib/command';
 import { formatBytes, sizeArgument } from '../../lib/format';
 import {
   Chips,
-  DetailPage,
-  SizeField,
-  StateBadge,
   databasesQuery,
+  DetailPage,
+  editCurrent,
   openConfirm,
   openForm,
   projectPath,
+  SizeField,
+  StateBadge,
   type Closable,
 } from '../shared';
 import { KeyBrowser } from './KeyBrowser';
@@ -117,7 +119,10 @@ function databaseActions(project: string, database: View, onDeleted?: () => void
       label: 'Edit quotas',
       permission: 'db.database.update',
       scope: 'root',
-      run: () => editCurrent(db.GET('/v1/databases/{name}', { params: { path: { name } } }), (detail) => openForm(DatabaseForm, { project, detail })),
+      run: () =>
+        editCurrent(db.GET('/v1/databases/{name}', { params: { path: { name } } }), (detail) =>
+          openForm(DatabaseForm, { project, detail }),
+        ),
     },
     { label: 'Delete', permission: 'db.database.delete', scope: 'root', danger: true, run: remove },
   ];
@@ -178,7 +183,8 @@ function Details({ detail: { database, pd, gc_life_time_s } }: { detail: Db['Dat
   );
 }
 
-function DatabaseForm({ project, detail, onClose }: { project: string; detail?: Db['DatabaseDetail'] } & Closable) { const existing = detail?.database;
+function DatabaseForm({ project, detail, onClose }: { project: string; detail?: Db['DatabaseDetail'] } & Closable) {
+  const existing = detail?.database;
   const { values, bind } = useForm({
     name: existing?.name ?? '',
     bytes: existing?.quota_bytes ?? undefined,
@@ -200,14 +206,16 @@ function DatabaseForm({ project, detail, onClose }: { project: string; detail?: 
       terraform={terraform('hearth_database', name, {
         name,
         project: existing ? existing.project : project,
-        gc_life_time_s: detail?.gc_life_time_s, quota_size: size,
+        gc_life_time_s: detail?.gc_life_time_s,
+        quota_size: size,
         quota_rps: rps,
       })}
       onSubmit={() =>
         existing
           ? db.PATCH('/v1/databases/{name}', {
               params: { path: { name } },
-              headers: ifMatch(detail), body: { quota_bytes: bytes ?? 0, quota_rps: rps ?? 0 },
+              headers: ifMatch(detail),
+              body: { quota_bytes: bytes ?? 0, quota_rps: rps ?? 0 },
             })
           : db.POST('/v1/databases', { body: { name, project, quota_bytes: bytes, quota_rps: rps } })
       }

@@ -3,7 +3,7 @@ import { Cpu, Plus } from 'lucide-react';
 import { listAll, vmc, type Vmc } from '../../api/client';
 import { Button, Page, Section, Table, type Actions } from '../../kit';
 import { cli } from '../../lib/command';
-import { Chips, openConfirm, openForm } from '../shared';
+import { Chips, editCurrent, openConfirm, openForm } from '../shared';
 import { MappingForm } from './MappingForm';
 import { deviceText, hostDevicesQuery } from './queries';
 
@@ -20,7 +20,15 @@ function actions(existing: Vmc['DeviceMapping']): Actions {
       onSubmit: () => vmc.DELETE('/v1/device-mappings/{mapping}', { params: { path: { mapping: name } } }),
     });
   return [
-    { label: 'Edit', permission, run: () => editCurrent(vmc.GET('/v1/device-mappings/{mapping}', { params: { path: { mapping: existing.name } } }), (current) => openForm(MappingForm, { existing: current })) },
+    {
+      label: 'Edit',
+      permission,
+      run: () =>
+        editCurrent(
+          vmc.GET('/v1/device-mappings/{mapping}', { params: { path: { mapping: existing.name } } }),
+          (current) => openForm(MappingForm, { existing: current }),
+        ),
+    },
     { label: 'Delete', permission, danger: true, run: remove },
   ];
 }

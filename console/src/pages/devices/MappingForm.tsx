@@ -1,5 +1,6 @@
 import { useQuery } from '@tanstack/react-query';
 import { vmc, type Vmc } from '../../api/client';
+import { ifMatch } from '../../api/versions';
 import { CheckboxGroup, FormDialog, NameField, Notice, useForm } from '../../kit';
 import { cli, flag, terraform } from '../../lib/command';
 import { ProjectsField, type Closable } from '../shared';
@@ -54,7 +55,11 @@ export function MappingForm({ existing, onClose }: { existing?: Vmc['DeviceMappi
       terraform={terraform('hearth_device_mapping', name, { name, devices, projects, all_projects: all || undefined })}
       onSubmit={() =>
         existing
-          ? vmc.PUT('/v1/device-mappings/{mapping}', { params: { path: { mapping: name } }, headers: ifMatch(existing), body: config })
+          ? vmc.PUT('/v1/device-mappings/{mapping}', {
+              params: { path: { mapping: name } },
+              headers: ifMatch(existing),
+              body: config,
+            })
           : vmc.POST('/v1/device-mappings', { body: { name, config } })
       }
     >

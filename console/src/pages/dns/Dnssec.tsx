@@ -16,7 +16,9 @@ import {
   type Actions,
 } from '../../kit';
 import { cli, flag } from '../../lib/command';
-import { StateBadge, openPrompt } from '../shared';
+import { openForm, openPrompt, StateBadge } from '../shared';
+import { ImportKeys } from './keyImport';
+import { algorithmOf, Signing } from './Signing';
 import { apexOf, idOf, scopeOf, zoneParams, type Zone } from './zone';
 
 const guard = (zone: Zone) => ({ permission: 'dns.zone.sign', scope: scopeOf(zone) });
@@ -44,9 +46,14 @@ export function Dnssec({ zone }: { zone: Zone }) {
         title="This zone is not signed"
         description="DNSSEC lets resolvers verify that its answers are authentic."
         action={
-          <div className="row"><Button {...guard(zone)} onClick={() => openForm(ImportKeys, { zone })}>Import keys</Button><Button variant="primary" {...guard(zone)} onClick={sign}>
-            Sign zone
-          </Button></div>
+          <div className="row">
+            <Button {...guard(zone)} onClick={() => openForm(ImportKeys, { zone })}>
+              Import keys
+            </Button>
+            <Button variant="primary" {...guard(zone)} onClick={sign}>
+              Sign zone
+            </Button>
+          </div>
         }
       />
     </Card>
@@ -115,7 +122,8 @@ function Keys({ zone, signed }: { zone: Zone; signed: Dns['SignedZone'] }) {
           )}
         </Card>
       )}
-      {!signed.leaving && <Signing zone={zone} signed={signed} />}<Section
+      {!signed.leaving && <Signing zone={zone} signed={signed} />}
+      <Section
         title="Keys"
         actions={
           !signed.leaving && (
@@ -132,7 +140,8 @@ function Keys({ zone, signed }: { zone: Zone; signed: Dns['SignedZone'] }) {
           columns={[
             { header: 'Role', value: (key) => key.role.toUpperCase() },
             { header: 'Key tag', value: (key) => key.tag },
-            { header: 'Algorithm', secondary: true, value: algorithmOf }, { header: 'Phase', cell: (key) => <StateBadge state={key.phase} /> },
+            { header: 'Algorithm', secondary: true, value: algorithmOf },
+            { header: 'Phase', cell: (key) => <StateBadge state={key.phase} /> },
             { header: 'Since', secondary: true, cell: (key) => <Time value={key.since_s * 1000} /> },
             { header: 'DS can be added', secondary: true, cell: (key) => <Time value={key.ready_at} /> },
           ]}

@@ -32,7 +32,12 @@ export const changeRecords = (zone: Zone, change: Dns['RecordChange']) =>
   dns.POST('/v1/zones/{zone}/changes', { params: zoneParams(zone), body: { changes: [change] } });
 
 /** Adds records, or replaces `existing`, which are all records of one name and type. */
-export function RecordForm({ zone, existing = [], all = [], onClose }: { zone: Zone; existing?: Dns['Record'][]; all?: Dns['Record'][] } & Closable) {
+export function RecordForm({
+  zone,
+  existing = [],
+  all = [],
+  onClose,
+}: { zone: Zone; existing?: Dns['Record'][]; all?: Dns['Record'][] } & Closable) {
   const [first] = existing;
   const { values, bind } = useForm({
     name: first ? relative(first.name, zone) : '',
@@ -56,10 +61,13 @@ export function RecordForm({ zone, existing = [], all = [], onClose }: { zone: Z
   const data = entered.map((line) => presentation(type, line, zone));
   const action = first || source !== 'values' ? 'set' : 'add';
   // A block describes the whole set, of which `add` keeps the present records.
-const kept = action === 'add' ? all.filter((record) => record.name === name.toLowerCase() && record.type === type) : existing;
-// The addresses of a VM or floating IP change by themselves, so they are no precondition.
-const precondition = action === 'set' && !first?.vm && !first?.floating_ip && { expected: existing.map((record) => record.data), expected_ttl_s: first?.ttl_s };
-return (
+  const kept =
+    action === 'add' ? all.filter((record) => record.name === name.toLowerCase() && record.type === type) : existing;
+  // The addresses of a VM or floating IP change by themselves, so they are no precondition.
+  const precondition = action === 'set' &&
+    !first?.vm &&
+    !first?.floating_ip && { expected: existing.map((record) => record.data), expected_ttl_s: first?.ttl_s };
+  return (
     <FormDialog
       title={first ? `Edit ${type} records of ${typed}` : 'Add record'}
       submitLabel={first ? 'Save' : 'Add record'}
@@ -74,20 +82,22 @@ return (
         flag('floating-ip', floating_ip),
         operands(idOf(zone), typed, type, ...entered),
       )}
-      terraform={
-        terraform('hearth_dns_record', `${typed === '@' ? 'apex' : typed}_${type.toLowerCase()}`, {
-              zone: idOf(zone),
-              name: name.slice(0, -1),
-              type,
-              ttl: ttl ?? kept[0]?.ttl_s, values: [...new Set([...(action === 'add' ? kept.map((record) => record.data) : []), ...data])], vm, floating_ip,
-            })
-      }
+      terraform={terraform('hearth_dns_record', `${typed === '@' ? 'apex' : typed}_${type.toLowerCase()}`, {
+        zone: idOf(zone),
+        name: name.slice(0, -1),
+        type,
+        ttl: ttl ?? kept[0]?.ttl_s,
+        values: [...new Set([...(action === 'add' ? kept.map((record) => record.data) : []), ...data])],
+        vm,
+        floating_ip,
+      })}
       onSubmit={() =>
         changeRecords(zone, {
           action,
           name,
           type,
-          ttl_s: ttl, ...precondition,
+          ttl_s: ttl,
+          ...precondition,
           data: source === 'values' ? data : undefined,
           vm,
           floating_ip,

@@ -44,7 +44,8 @@ export function ZonePage() {
   );
 }
 
-function Settings({ zone: { project, serial, primary, copy, secondary } }: { zone: Zone }) { const shared = primary ?? secondary;
+function Settings({ zone: { project, serial, primary, copy, secondary } }: { zone: Zone }) {
+  const shared = primary ?? secondary;
   return (
     <Card>
       <Properties
@@ -52,12 +53,19 @@ function Settings({ zone: { project, serial, primary, copy, secondary } }: { zon
           ['Owner', project ? `Project ${project}` : 'The cluster'],
           ['Serial', serial],
           primary && ['Visibility', primary.visibility + (primary.approved ? ', approved' : '')],
-          shared && ['Allow transfers from', <Chips items={shared.allow_transfer} />], shared && ['Transfer keys', <Chips items={shared.transfer_keys} />],
-shared && ['Notify', <Chips items={[...shared.notify, ...(shared.notify_nameservers ? ['its name servers'] : [])]} />],
-primary && ['Update keys', <Chips items={primary.update_keys} />],
-!!primary?.producer && ['Catalog of', primary.producer === 'project' ? 'All zones of the project' : 'The zones assigned to it'],
-!!secondary?.catalog && ['Catalog of', 'Its primaries’ zones'],
-shared && ['In catalogs', primary ? <Chips items={primary.catalogs} /> : shared.member_of],
+          shared && ['Allow transfers from', <Chips items={shared.allow_transfer} />],
+          shared && ['Transfer keys', <Chips items={shared.transfer_keys} />],
+          shared && [
+            'Notify',
+            <Chips items={[...shared.notify, ...(shared.notify_nameservers ? ['its name servers'] : [])]} />,
+          ],
+          primary && ['Update keys', <Chips items={primary.update_keys} />],
+          !!primary?.producer && [
+            'Catalog of',
+            primary.producer === 'project' ? 'All zones of the project' : 'The zones assigned to it',
+          ],
+          !!secondary?.catalog && ['Catalog of', 'Its primaries’ zones'],
+          shared && ['In catalogs', primary ? <Chips items={primary.catalogs} /> : shared.member_of],
           copy && ['Primary servers', <Chips items={copy.primaries} />],
           copy && ['TSIG key', copy.key],
           copy && ['Last transfer', <Time value={copy.refreshed_at} />],

@@ -1,8 +1,9 @@
 import { useQuery } from '@tanstack/react-query';
 import { Globe, Plus } from 'lucide-react';
-import { Badge, Button, Link, Page, Table, useProject } from '../../kit';
+import { Badge, Button, Link, Page, Table, Tabs, useProject } from '../../kit';
 import { openForm, projectPath, zonesQuery } from '../shared';
 import { zoneActions } from './actions';
+import { TsigKeys } from './TsigKeys';
 import { apexOf, idOf, typeOf } from './zone';
 import { CreateZone } from './zoneForms';
 
@@ -27,29 +28,44 @@ export function Zones() {
         </Button>
       }
     >
-      <Tabs tabs={[{ id: 'zones', label: 'Zones', content: <Table
-        label="zones"
-        query={query}
-        rowKey={idOf}
-        empty={{
-          icon: Globe,
-          title: 'No zones',
-          description: 'Create a zone, then add records or import its zone file.',
-        }}
-        columns={[
+      <Tabs
+        tabs={[
           {
-            header: 'Zone',
-            value: apexOf,
-            cell: (zone) => <Link to={projectPath(project, 'dns', idOf(zone))}>{apexOf(zone)}</Link>,
+            id: 'zones',
+            label: 'Zones',
+            content: (
+              <Table
+                label="zones"
+                query={query}
+                rowKey={idOf}
+                empty={{
+                  icon: Globe,
+                  title: 'No zones',
+                  description: 'Create a zone, then add records or import its zone file.',
+                }}
+                columns={[
+                  {
+                    header: 'Zone',
+                    value: apexOf,
+                    cell: (zone) => <Link to={projectPath(project, 'dns', idOf(zone))}>{apexOf(zone)}</Link>,
+                  },
+                  { header: 'Type', filter: true, value: typeOf },
+                  { header: 'Owner', secondary: true, value: (zone) => (zone.project ? 'project' : 'cluster') },
+                  { header: 'Visibility', secondary: true, value: (zone) => zone.primary?.visibility },
+                  {
+                    header: 'DNSSEC',
+                    secondary: true,
+                    cell: (zone) => zone.signed && <Badge tone="success">signed</Badge>,
+                  },
+                  { header: 'Serial', secondary: true, align: 'right', value: (zone) => zone.serial },
+                ]}
+                rowActions={(zone) => zoneActions(zone)}
+              />
+            ),
           },
-          { header: 'Type', filter: true, value: typeOf },
-          { header: 'Owner', secondary: true, value: (zone) => (zone.project ? 'project' : 'cluster') },
-          { header: 'Visibility', secondary: true, value: (zone) => zone.primary?.visibility },
-          { header: 'DNSSEC', secondary: true, cell: (zone) => zone.signed && <Badge tone="success">signed</Badge> },
-          { header: 'Serial', secondary: true, align: 'right', value: (zone) => zone.serial },
+          { id: 'keys', label: 'TSIG keys', content: <TsigKeys project={project} /> },
         ]}
-        rowActions={(zone) => zoneActions(zone)}
-      /> }, { id: 'keys', label: 'TSIG keys', content: <TsigKeys project={project} /> }]} />
+      />
     </Page>
   );
 }

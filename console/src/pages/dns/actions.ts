@@ -2,10 +2,11 @@ import { dns, unwrap } from '../../api/client';
 import { toast, type Actions } from '../../kit';
 import { cli } from '../../lib/command';
 import { plural } from '../../lib/format';
-import { downloadFile, openConfirm, openForm } from '../shared';
+import { downloadFile, editCurrent, openConfirm, openForm } from '../shared';
 import { ImportZone } from './ImportZone';
+import { PromoteZone } from './keyImport';
 import { apexOf, idOf, scopeOf, typeOf, zoneParams, type Zone } from './zone';
-import { EditPrimary, EditSecondary } from './zoneForms';
+import { editZone } from './zoneForms';
 
 export function zoneActions(zone: Zone, onDeleted?: () => void): Actions {
   const [name, type, scope, params] = [apexOf(zone), typeOf(zone), scopeOf(zone), zoneParams(zone)];
@@ -44,8 +45,14 @@ export function zoneActions(zone: Zone, onDeleted?: () => void): Actions {
       label: 'Edit settings',
       permission: 'dns.zone.update',
       scope,
-      run: () => editCurrent(dns.GET('/v1/zones/{zone}', { params }), editZone) },
-type === 'secondary' && { label: 'Promote to primary', permission: 'dns.zone.create', scope, run: () => openForm(PromoteZone, { zone }) },
+      run: () => editCurrent(dns.GET('/v1/zones/{zone}', { params }), editZone),
+    },
+    type === 'secondary' && {
+      label: 'Promote to primary',
+      permission: 'dns.zone.create',
+      scope,
+      run: () => openForm(PromoteZone, { zone }),
+    },
     type !== 'built-in' && {
       label: 'Delete',
       permission: 'dns.zone.delete',

@@ -23,14 +23,15 @@ import { plural } from '../../lib/format';
 import { NoPool } from '../ip-pools/choice';
 import {
   DetailPage,
-  StateBadge,
-  VmLink,
-  Warnings,
+  editCurrent,
   floatingIpsQuery,
   openConfirm,
   openForm,
   openPrompt,
   projectPath,
+  StateBadge,
+  VmLink,
+  Warnings,
 } from '../shared';
 import { AddForward, Allocate, Attach, EditDescription, ipParams, type FloatingIp } from './forms';
 
@@ -104,7 +105,11 @@ function ipActions(project: string, ip: FloatingIp, onDeleted?: () => void): Act
   const { name, address, vm } = ip;
   const [params, permission] = [ipParams(project, name), 'vmc.floatingip.update'];
   const hasForwards = !!ip.forwards?.length && 'It has port forwards';
-  const edit = (Form: typeof Attach) => () => editCurrent(vmc.GET('/v1/projects/{project}/floating-ips/{floating_ip}', { params }), (current) => openForm(Form, { project, ip: current })); const detach = () =>
+  const edit = (Form: typeof Attach) => () =>
+    editCurrent(vmc.GET('/v1/projects/{project}/floating-ips/{floating_ip}', { params }), (current) =>
+      openForm(Form, { project, ip: current }),
+    );
+  const detach = () =>
     openPrompt({
       title: `Detach ${name}`,
       description: `${vm} will no longer be reachable at ${address}. The project keeps the address.`,

@@ -2,6 +2,7 @@ import { useQuery } from '@tanstack/react-query';
 import { useState } from 'react';
 import { vmc, type Vmc } from '../../api/client';
 import { vmsQuery } from '../../api/queries';
+import { ifMatch } from '../../api/versions';
 import { FieldRow, FormDialog, NameField, NumberField, SelectField, TextField, useForm } from '../../kit';
 import { cli, flag, terraform } from '../../lib/command';
 import { AddressFields } from '../ip-pools/choice';
@@ -115,7 +116,8 @@ export function Attach({ project, ip, onClose }: Props) {
       onSubmit={() =>
         vmc.POST('/v1/projects/{project}/floating-ips/{floating_ip}/attach', {
           params: ipParams(project, name),
-          headers: ifMatch(ip), body: target,
+          headers: ifMatch(ip),
+          body: target,
         })
       }
     >
@@ -135,7 +137,8 @@ export function EditDescription({ project, ip, onClose }: Props) {
       onSubmit={() =>
         vmc.PATCH('/v1/projects/{project}/floating-ips/{floating_ip}', {
           params: ipParams(project, ip.name),
-          headers: ifMatch(ip), body: { description },
+          headers: ifMatch(ip),
+          body: { description },
         })
       }
     >

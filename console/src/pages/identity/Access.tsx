@@ -2,13 +2,16 @@ import { useQueries, useQuery } from '@tanstack/react-query';
 import { Page, SelectField, Tabs, useProject, useSearchParam } from '../../kit';
 import { projectsQuery } from '../shared';
 import { Bindings } from './Bindings';
+import { CheckAccess } from './CheckAccess';
+import { Denies } from './Denies';
 import { foldersQuery, organisationsQuery } from './queries';
 import { ServiceAccounts } from './ServiceAccounts';
 
 const policyTabs = (scope: string) => [
-{ id: 'bindings', label: 'Role bindings', content: <Bindings scope={scope} /> },
-{ id: 'denies', label: 'Deny policies', content: <Denies scope={scope} /> },
-{ id: 'check', label: 'Check access', content: <CheckAccess scope={scope} /> }];
+  { id: 'bindings', label: 'Role bindings', content: <Bindings scope={scope} /> },
+  { id: 'denies', label: 'Deny policies', content: <Denies scope={scope} /> },
+  { id: 'check', label: 'Check access', content: <CheckAccess scope={scope} /> },
+];
 
 export function ProjectAccess() {
   const project = useProject();
@@ -44,7 +47,8 @@ export function ClusterAccess() {
   ];
   return (
     <Page
-      title="Policies" description="A role or deny policy on a scope applies to everything below it."
+      title="Policies"
+      description="A role or deny policy on a scope applies to everything below it."
       actions={
         <SelectField
           label="Scope"

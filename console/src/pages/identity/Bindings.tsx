@@ -1,15 +1,18 @@
 import { useQuery } from '@tanstack/react-query';
 import { Link2, Plus } from 'lucide-react';
 import { aegis, listAll, type Aegis } from '../../api/client';
-import { Advanced, Badge, Button, FormDialog, SelectField, Table, TextField, useForm } from '../../kit';
+import { Advanced, Badge, Button, FormDialog, SelectField, Table, useForm } from '../../kit';
 import { cli, flag, terraform } from '../../lib/command';
-import { openForm, openPrompt, pairs, words, type Closable } from '../shared';
+import { openForm, openPrompt, useSettings, type Closable } from '../shared';
+import { CONDITIONS, describeCondition, orUnconditional } from './conditions';
 import { rolesQuery, useRoleNames } from './queries';
-import { NO_SUBJECT, SubjectField, kindOf, nameOf } from './SubjectField';
+import { Simulation } from './Simulation';
+import { kindOf, nameOf, NO_SUBJECT, SubjectField, useSubjectName } from './SubjectField';
 
 export const scopeName = (scope: string) => (scope === 'root' ? 'the whole cluster' : scope.replace('/', ' '));
 
-export function Bindings({ scope }: { scope: string }) { const subjectName = useSubjectName();
+export function Bindings({ scope }: { scope: string }) {
+  const subjectName = useSubjectName();
   const query = useQuery({
     queryKey: ['bindings', scope],
     queryFn: () => listAll((query) => aegis.GET('/v1/bindings', { params: { query: { ...query, on: scope } } })),
@@ -18,7 +21,8 @@ export function Bindings({ scope }: { scope: string }) { const subjectName = use
     openPrompt({
       title: 'Revoke role',
       description: `The ${kindOf(subject)} ${subjectName(subject)} will lose the role ${role} on ${scopeName(scope)} at once.`,
-      children: <Simulation change={{ change: 'delete_binding', id }} />, submitLabel: 'Revoke role',
+      children: <Simulation change={{ change: 'delete_binding', id }} />,
+      submitLabel: 'Revoke role',
       danger: true,
       cli: cli('iam', 'binding', 'delete', id),
       onSubmit: () => aegis.DELETE('/v1/bindings/{binding}', { params: { path: { binding: id } } }),
@@ -65,25 +69,16 @@ export function Bindings({ scope }: { scope: string }) { const subjectName = use
 function GrantRole({ scope, onClose }: { scope: string } & Closable) {
   const { values, bind } = useForm({ subject: NO_SUBJECT, role: 'viewer' });
   const { subject, role } = values;
-  const conditions = useSettings(CONDITIONS); const condition = orUnconditional(conditions.values);
+  const conditions = useSettings(CONDITIONS);
+  const condition = orUnconditional(conditions.values);
   return (
     <FormDialog
       title="Grant role"
       description={`On ${scopeName(scope)}.`}
       submitLabel="Grant role"
       onClose={onClose}
-      cli={cli(
-        'iam',
-        'binding',
-        'create',
-        subject,
-        role,
-        flag('on', scope),
-        conditions.flags,
-      )}
-      terraform={
-        terraform('hearth_role_binding', `${nameOf(subject)}_${role}`, { subject, role, scope, condition })
-      }
+      cli={cli('iam', 'binding', 'create', subject, role, flag('on', scope), conditions.flags)}
+      terraform={terraform('hearth_role_binding', `${nameOf(subject)}_${role}`, { subject, role, scope, condition })}
       onSubmit={() => aegis.POST('/v1/bindings', { body: { subject, role, on: scope, condition } })}
     >
       <SubjectField {...bind('subject')} />
@@ -93,7 +88,8 @@ function GrantRole({ scope, onClose }: { scope: string } & Closable) {
         hint={useQuery(rolesQuery).data?.find(({ name }) => name === role)?.description}
         {...bind('role')}
       />
-      <Advanced title="Conditions">{conditions.fields}</Advanced><Simulation change={{ change: 'create_binding', subject, role, on: scope, condition }} />
+      <Advanced title="Conditions">{conditions.fields}</Advanced>
+      <Simulation change={{ change: 'create_binding', subject, role, on: scope, condition }} />
     </FormDialog>
   );
 }

@@ -1,6 +1,7 @@
 import { useQuery } from '@tanstack/react-query';
 import { AppWindow, Plus } from 'lucide-react';
 import { aegis, listAll, unwrap, type Aegis } from '../../api/client';
+import { ifMatch } from '../../api/versions';
 import {
   Advanced,
   Button,
@@ -9,28 +10,33 @@ import {
   ConfirmDialog,
   Copyable,
   FormDialog,
-  NameField,
   Page,
   Properties,
   RadioGroup,
   Table,
   TextArea,
+  TextField,
   Time,
   useForm,
   type Actions,
 } from '../../kit';
 import { cli, flag } from '../../lib/command';
 import {
-  Chips,
-  TextButton,
   boolFlag,
+  Chips,
+  editCurrent,
   lines,
   openConfirm,
   openDetails,
   openForm,
   openSecret,
+  splitPair,
+  TextButton,
+  useSettings,
   type Closable,
+  type Settings,
 } from '../shared';
+import { editPublicKeys } from './principals';
 import { groupsQuery } from './queries';
 
 type Client = Aegis['ClientView'];
@@ -39,16 +45,85 @@ const SWITCHES = [
   ['require_mfa', 'Require a second factor'],
   ['require_pkce', 'Require PKCE'],
   ['first_party', 'Skip the consent page'],
-  ['device_flow', 'Allow the device flow'], ['allow_http', 'Allow plain HTTP URIs outside private networks'],
+  ['device_flow', 'Allow the device flow'],
+  ['allow_http', 'Allow plain HTTP URIs outside private networks'],
 ] as const;
 
 const PROTOCOL: Settings<Aegis['ClientSettings']> = {
-default_scopes: { label: 'Default scopes', kind: 'list', narrow: true, placeholder: 'profile, email, groups', flag: 'default-scope', clear: flag('clear', 'default-scopes') },
-id_token_algorithm: { label: 'ID token algorithm', options: ['RS256', 'ES256'], required: 'once-set' },
-allowed_origins: { label: 'Further CORS origins', kind: 'list', flag: 'allowed-origin', clear: flag('clear', 'allowed-origins') },
-backchannel_logout_uri: { label: 'Back-channel logout URI', clear: flag('clear', 'backchannel-logout-uri') },
+  forward_auth_url: {
+    label: 'Forward authentication for',
+    placeholder: 'https://app.example.com',
+    hint: 'An application that nginx, Traefik or Caddy protects.',
+    flag: 'forward-auth',
+    clear: flag('clear', 'forward-auth'),
+  },
+  default_scopes: {
+    label: 'Default scopes',
+    kind: 'list',
+    narrow: true,
+    placeholder: 'profile, email, groups',
+    flag: 'default-scope',
+    clear: flag('clear', 'default-scopes'),
+  },
+  id_token_algorithm: { label: 'ID token algorithm', options: ['RS256', 'ES256'], required: 'once-set' },
+  allowed_origins: {
+    label: 'Further CORS origins',
+    kind: 'list',
+    flag: 'allowed-origin',
+    clear: flag('clear', 'allowed-origins'),
+  },
+  backchannel_logout_uri: { label: 'Back-channel logout URI', clear: flag('clear', 'backchannel-logout-uri') },
 };
 
+const roleLines = (all: Aegis['ClientSettings']['roles']) => all?.map(({ role, group }) => `${role}=${group}`);
+const claimLines = (all: Aegis['ClientSettings']['claims']) => all?.map(({ name, source }) => `${name}=${source}`);
+
+const TOKENS: Settings<Aegis['ClientSettings']> = {
+  audiences: {
+    label: 'Audiences',
+    kind: 'list',
+    hint: 'The APIs that its access tokens are for.',
+    flag: 'audience',
+    clear: flag('clear', 'audiences'),
+  },
+  roles: {
+    label: 'Roles',
+    kind: 'lines',
+    narrow: true,
+    hint: 'One ROLE=GROUP per line.',
+    show: (all) => roleLines(all)?.join('\n') ?? '',
+    parse: (text) =>
+      lines(text)
+        .map(splitPair)
+        .map(([role, group]) => ({ role, group })),
+    flag: (all) => flag('role', roleLines(all)),
+    clear: flag('clear', 'roles'),
+  },
+  claims: {
+    label: 'Claims',
+    kind: 'lines',
+    narrow: true,
+    placeholder: 'dept=attribute:department',
+    hint: 'One NAME=SOURCE per line.',
+    show: (all) => claimLines(all)?.join('\n') ?? '',
+    parse: (text) =>
+      lines(text)
+        .map(splitPair)
+        .map(([name, source]) => ({ name, source })),
+    flag: (all) => flag('claim', claimLines(all)),
+    clear: flag('clear', 'claims'),
+  },
+  client_credentials: { label: 'Let the client get tokens for itself', kind: 'checkbox' },
+  service_groups: {
+    label: 'Groups of those tokens',
+    kind: 'lines',
+    hint: 'One per line.',
+    flag: 'service-group',
+    clear: flag('clear', 'service-groups'),
+  },
+};
+
+const clientIdOf = (client: Client) => client.client_id || client.name;
 const typeOf = (client: Client) => (client.public ? 'public' : 'confidential');
 const paramsOf = (client: string) => ({ path: { client } });
 
@@ -79,8 +154,8 @@ export function Clients() {
         columns={[
           {
             header: 'Client ID',
-            value: (client) => client.name,
-            cell: (client) => <TextButton onClick={() => showClient(client)}>{client.name}</TextButton>,
+            value: clientIdOf,
+            cell: (client) => <TextButton onClick={() => showClient(client)}>{clientIdOf(client)}</TextButton>,
           },
           { header: 'Type', value: typeOf },
           {
@@ -108,12 +183,16 @@ function showClient(client: Client) {
     client.name,
     <Properties
       items={[
-        ['Client ID', <Copyable text={client.name} />],
+        ['Client ID', <Copyable text={clientIdOf(client)} />],
         ['Type', typeOf(client)],
         ['Redirect URIs', <Chips items={client.redirect_uris} />],
         ['Sign-out URIs', <Chips items={client.logout_uris} />],
         ['Allowed groups', settings.allowed_groups?.length ? <Chips items={settings.allowed_groups} /> : 'All users'],
         ...SWITCHES.map(([key, label]): [string, string] => [label, settings[key] ? 'Yes' : 'No']),
+        ['Audiences', <Chips items={settings.audiences} />],
+        ['Roles', <Chips items={roleLines(settings.roles)} />],
+        ['Claims', <Chips items={claimLines(settings.claims)} />],
+        ['Forward authentication', settings.forward_auth_url],
         ['ID token algorithm', settings.id_token_algorithm],
       ]}
     />,
@@ -124,7 +203,7 @@ function showSecret({ client, client_secret, issuer }: Aegis['NewClientSecret'])
   if (!client_secret) return;
   openSecret(`Credentials of ${client.name}`, [
     ['Issuer', issuer],
-    ['Client ID', client.name],
+    ['Client ID', clientIdOf(client)],
     ['Client secret', client_secret],
   ]);
 }
@@ -132,8 +211,13 @@ function showSecret({ client, client_secret, issuer }: Aegis['NewClientSecret'])
 function clientActions(client: Client): Actions {
   const { name } = client;
   const [params, permission] = [paramsOf(name), 'iam.client.update'];
-  const editKeys = () => editCurrent(aegis.GET('/v1/clients/{client}/public-keys', { params }), (keys) => editPublicKeys(keys, ['iam', 'client', 'keys', name], (body) => aegis.PUT('/v1/clients/{client}/public-keys', { params, headers: ifMatch(keys), body })));
-const revokeOld = () =>
+  const editKeys = () =>
+    editCurrent(aegis.GET('/v1/clients/{client}/public-keys', { params }), (keys) =>
+      editPublicKeys(keys, ['iam', 'client', 'keys', name], (body) =>
+        aegis.PUT('/v1/clients/{client}/public-keys', { params, headers: ifMatch(keys), body }),
+      ),
+    );
+  const revokeOld = () =>
     openConfirm({
       title: `Revoke the previous secret of ${name}`,
       submitLabel: 'Revoke secret',
@@ -151,8 +235,13 @@ const revokeOld = () =>
       onSubmit: () => aegis.DELETE('/v1/clients/{client}', { params }),
     });
   return [
-    { label: 'Edit', permission, run: () => editCurrent(aegis.GET('/v1/clients/{client}', { params }), (existing) => openForm(ClientForm, { existing })) },
-!client.public && { label: 'Public keys', permission, run: editKeys },
+    {
+      label: 'Edit',
+      permission,
+      run: () =>
+        editCurrent(aegis.GET('/v1/clients/{client}', { params }), (existing) => openForm(ClientForm, { existing })),
+    },
+    !client.public && { label: 'Public keys', permission, run: editKeys },
     !client.public && { label: 'Rotate secret', permission, run: () => openForm(RotateSecret, { name }) },
     client.has_old_secret && { label: 'Revoke previous secret', permission, run: revokeOld },
     { label: 'Delete', permission: 'iam.client.delete', danger: true, separated: true, run: remove },
@@ -195,12 +284,14 @@ function ClientForm({ existing, onClose }: { existing?: Client } & Closable) {
     switches: {} as Pick<Aegis['ClientSettings'], (typeof SWITCHES)[number][0]>,
   });
   const { name, groups, switches } = values;
-  const protocol = useSettings(PROTOCOL, old); const isPublic = values.type === 'public';
+  const protocol = useSettings(PROTOCOL, old);
+  const tokens = useSettings(TOKENS, old);
+  const isPublic = values.type === 'public';
   const known = useQuery(groupsQuery).data?.map((group) => group.display_name ?? group.name) ?? [];
   const body = {
     redirect_uris: lines(values.redirects),
     logout_uris: lines(values.logouts),
-    settings: { ...switches, ...protocol.changes, allowed_groups: groups },
+    settings: { ...switches, ...protocol.changes, ...tokens.changes, allowed_groups: groups },
   };
   const list = (option: string, items: string[]) =>
     existing && items.length === 0 ? flag('clear', `${option}s`) : flag(option, items);
@@ -208,7 +299,9 @@ function ClientForm({ existing, onClose }: { existing?: Client } & Closable) {
     flag('public', isPublic && !existing),
     list('redirect-uri', body.redirect_uris),
     list('logout-uri', body.logout_uris),
-    list('allowed-group', groups), protocol.changeFlags,
+    list('allowed-group', groups),
+    protocol.changeFlags,
+    tokens.changeFlags,
     Object.entries(switches).map(([key, on]) => boolFlag(key.replace('_', '-'), !!on)),
   ];
   return (
@@ -223,7 +316,7 @@ function ClientForm({ existing, onClose }: { existing?: Client } & Closable) {
           : showSecret(await unwrap(aegis.POST('/v1/clients', { body: { name, public: isPublic, ...body } })))
       }
     >
-      {!existing && <NameField label="Client ID" {...bind('name')} />}
+      {!existing && <TextField label="Client ID" required maxLength={255} {...bind('name')} />}
       {!existing && (
         <RadioGroup
           label="Type"
@@ -242,7 +335,7 @@ function ClientForm({ existing, onClose }: { existing?: Client } & Closable) {
       <TextArea
         label="Redirect URIs"
         rows={2}
-        required={!existing}
+        required={!existing && !tokens.values.client_credentials && !protocol.values.forward_auth_url}
         placeholder="https://app.example.com/oauth/callback"
         hint="One per line."
         {...bind('redirects')}
@@ -255,13 +348,15 @@ function ClientForm({ existing, onClose }: { existing?: Client } & Closable) {
           {...bind('groups')}
         />
       )}
+      <Advanced title="Tokens and claims">{tokens.fields}</Advanced>
       <Advanced>
         <TextArea
           label="Sign-out URIs"
           rows={2}
           hint="Where users may be sent after they sign out."
           {...bind('logouts')}
-        />{protocol.fields}
+        />
+        {protocol.fields}
         {SWITCHES.map(([key, label]) => (
           <Checkbox
             key={key}

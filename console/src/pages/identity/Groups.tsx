@@ -2,7 +2,7 @@ import { useQuery } from '@tanstack/react-query';
 import { Plus, Users } from 'lucide-react';
 import { useState } from 'react';
 import { aegis, unwrap, type Aegis } from '../../api/client';
-import { isKind } from '../../api/errors';
+import { ifMatch, requireNew } from '../../api/versions';
 import {
   Badge,
   Button,
@@ -17,11 +17,21 @@ import {
   useParam,
   type Actions,
 } from '../../kit';
-import { cli, flag } from '../../lib/command';
+import { cli, flag, terraform } from '../../lib/command';
 import { plural } from '../../lib/format';
-import { DetailPage, boolFlag, openConfirm, openForm, openPrompt, operands, pagePath, type Closable } from '../shared';
+import {
+  boolFlag,
+  DetailPage,
+  editCurrent,
+  openConfirm,
+  openForm,
+  openPrompt,
+  operands,
+  pagePath,
+  type Closable,
+} from '../shared';
 import { groupsQuery } from './queries';
-import { NO_SUBJECT, SubjectField, kindOf, nameOf } from './SubjectField';
+import { kindOf, NO_SUBJECT, SubjectField, useSubjectName } from './SubjectField';
 
 type Group = Aegis['GroupView'];
 
@@ -87,13 +97,21 @@ function groupActions(group: Group, go?: (to: string) => void): Actions {
       disabled: !!group.directory && `Managed by ${group.directory}`,
       run: () => openForm(AddMember, { group }),
     },
-    { label: 'Edit', permission, run: () => editCurrent(aegis.GET('/v1/groups/{group}', { params: paramsOf(group.name) }), (current) => openForm(EditGroup, { group: current, go })) },
+    {
+      label: 'Edit',
+      permission,
+      run: () =>
+        editCurrent(aegis.GET('/v1/groups/{group}', { params: paramsOf(group.name) }), (current) =>
+          openForm(EditGroup, { group: current, go }),
+        ),
+    },
     { label: 'Delete', permission: 'iam.group.delete', danger: true, run: remove },
   ];
 }
 
 export function GroupPage() {
-  const name = useParam('group'); const subjectName = useSubjectName();
+  const name = useParam('group');
+  const subjectName = useSubjectName();
   const go = useGo();
   const query = useQuery({
     queryKey: ['groups', name],
@@ -149,7 +167,8 @@ function CreateGroup({ onClose }: Closable) {
       submitLabel="Create group"
       onClose={onClose}
       cli={cli('iam', 'group', 'set', operands(name))}
-      terraform={terraform('hearth_group', name, { name })} onSubmit={create}
+      terraform={terraform('hearth_group', name, { name })}
+      onSubmit={create}
     >
       <TextField
         label="Name"
@@ -181,7 +200,11 @@ function EditGroup({ group, go, onClose }: { group: Group; go?: (to: string) => 
         flag('rename', body.display_name),
         boolFlag('require-mfa', body.require_mfa),
       )}
-      onSubmit={() => unwrap(aegis.PATCH('/v1/groups/{group}', { params: paramsOf(group.name), headers: ifMatch(group), body })).then(({ name }) => go?.(pagePath('groups', name)))}
+      onSubmit={() =>
+        unwrap(aegis.PATCH('/v1/groups/{group}', { params: paramsOf(group.name), headers: ifMatch(group), body })).then(
+          ({ name }) => go?.(pagePath('groups', name)),
+        )
+      }
     >
       <TextField label="Name" required {...bind('name')} />
       <Checkbox label="Require a second factor of its members" {...bind('require_mfa')} />

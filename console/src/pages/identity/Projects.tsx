@@ -1,74 +1,114 @@
 import { useQuery } from '@tanstack/react-query';
 import { FolderKanban, Plus } from 'lucide-react';
 import { useState } from 'react';
-import { aegis, type Aegis } from '../../api/client';
-import { Button, FieldRow, FormDialog, Link, NameField, Page, Table, toast, useForm, useGo } from '../../kit';
+import { aegis, unwrap, type Aegis } from '../../api/client';
+import { ifMatch } from '../../api/versions';
+import {
+  Button,
+  FieldRow,
+  FormDialog,
+  Link,
+  NameField,
+  Page,
+  Table,
+  Tabs,
+  toast,
+  useCan,
+  useForm,
+  useGo,
+} from '../../kit';
 import { cli, flag, terraform } from '../../lib/command';
-import { NameSelect, inPath, openForm, projectPath, projectsQuery, type Closable } from '../shared';
+import { DefaultQuota } from '../quota/limits';
+import { editCurrent, inPath, NameSelect, openForm, projectPath, projectsQuery, type Closable } from '../shared';
+import { DeletedProjects } from './DeletedProjects';
 import { DeleteProject } from './DeleteProject';
+import { Hierarchy } from './Hierarchy';
 import { foldersQuery, organisationsQuery } from './queries';
 
 export function Projects() {
-   const can = useCan('root');
-// Projects are created in an organisation or folder, so a role there is enough.
-const scopes = useQuery({ queryKey: ['may-create-projects'], queryFn: () => unwrap(aegis.POST('/v1/search/where', { body: { action: 'iam.project.create' } })), refetchInterval: false });
-const permission = scopes.data?.items.every((scope) => scope.startsWith('project/')) ? 'iam.project.create' : undefined;
+  const can = useCan('root');
+  // Projects are created in an organisation or folder, so a role there is enough.
+  const scopes = useQuery({
+    queryKey: ['may-create-projects'],
+    queryFn: () => unwrap(aegis.POST('/v1/search/where', { body: { action: 'iam.project.create' } })),
+    refetchInterval: false,
+  });
+  const permission = scopes.data?.items.every((scope) => scope.startsWith('project/'))
+    ? 'iam.project.create'
+    : undefined;
   return (
     <Page
       title="Projects"
       description="Each project has its own resources, quota and members."
       actions={
         <>
-          <Button permission={permission} onClick={() => openForm(RestoreProject, {})}>Restore deleted</Button>
+          <Button permission={permission} onClick={() => openForm(RestoreProject, {})}>
+            Restore deleted
+          </Button>
           <Button variant="primary" icon={Plus} permission={permission} onClick={() => openForm(ProjectForm, {})}>
             Create project
           </Button>
         </>
       }
     >
-      <Tabs tabs={[{ id: 'projects', label: 'Projects', content: <ProjectTable /> }, { id: 'hierarchy', label: 'Organisations and folders', content: <Hierarchy /> },
-can('iam.project.list') && { id: 'deleted', label: 'Deleted', content: <DeletedProjects /> }, can('vmc.quota.get') && { id: 'quota', label: 'Default quota', content: <DefaultQuota /> }]} /></Page>); }
-
-function ProjectTable() { const go = useGo(); return (<Table
-        label="projects"
-        query={useQuery(projectsQuery)}
-        rowKey={(project) => project.name}
-        empty={{
-          icon: FolderKanban,
-          title: 'No projects',
-          description: 'Create one, or ask an administrator for a role in one.',
-        }}
-        columns={[
-          {
-            header: 'Name',
-            value: (project) => project.name,
-            cell: ({ name }) => <Link to={projectPath(name, 'vms')}>{name}</Link>,
-          },
-          { header: 'Organisation', filter: true, value: (project) => project.organisation },
-          { header: 'Folder', secondary: true, value: (project) => project.folder },
+      <Tabs
+        tabs={[
+          { id: 'projects', label: 'Projects', content: <ProjectTable /> },
+          { id: 'hierarchy', label: 'Organisations and folders', content: <Hierarchy /> },
+          can('iam.project.list') && { id: 'deleted', label: 'Deleted', content: <DeletedProjects /> },
+          can('vmc.quota.get') && { id: 'quota', label: 'Default quota', content: <DefaultQuota /> },
         ]}
-        rowActions={(project) => {
-          const scope = `project/${project.name}`;
-          return [
-            { label: 'Access', run: () => go(projectPath(project.name, 'access')) },
-            { label: 'Quota and usage', run: () => go(projectPath(project.name, 'quota')) },
-            {
-              label: 'Move',
-              permission: 'iam.project.update',
-              scope,
-              run: () => editCurrent(aegis.GET('/v1/projects/{project}', { params: inPath(project.name) }), (existing) => openForm(ProjectForm, { existing })),
-            },
-            {
-              label: 'Delete',
-              permission: 'iam.project.delete',
-              scope,
-              danger: true,
-              separated: true,
-              run: () => openForm(DeleteProject, { project: project.name }),
-            },
-          ];
-        }}
       />
+    </Page>
+  );
+}
+
+function ProjectTable() {
+  const go = useGo();
+  return (
+    <Table
+      label="projects"
+      query={useQuery(projectsQuery)}
+      rowKey={(project) => project.name}
+      empty={{
+        icon: FolderKanban,
+        title: 'No projects',
+        description: 'Create one, or ask an administrator for a role in one.',
+      }}
+      columns={[
+        {
+          header: 'Name',
+          value: (project) => project.name,
+          cell: ({ name }) => <Link to={projectPath(name, 'vms')}>{name}</Link>,
+        },
+        { header: 'Organisation', filter: true, value: (project) => project.organisation },
+        { header: 'Folder', secondary: true, value: (project) => project.folder },
+      ]}
+      rowActions={(project) => {
+        const scope = `project/${project.name}`;
+        return [
+          { label: 'Access', run: () => go(projectPath(project.name, 'access')) },
+          { label: 'Quota and usage', run: () => go(projectPath(project.name, 'quota')) },
+          {
+            label: 'Move',
+            permission: 'iam.project.update',
+            scope,
+            run: () =>
+              editCurrent(aegis.GET('/v1/projects/{project}', { params: inPath(project.name) }), (existing) =>
+                openForm(ProjectForm, { existing }),
+              ),
+          },
+          {
+            label: 'Delete',
+            permission: 'iam.project.delete',
+            scope,
+            danger: true,
+            separated: true,
+            run: () => openForm(DeleteProject, { project: project.name }),
+          },
+        ];
+      }}
+    />
   );
 }
 

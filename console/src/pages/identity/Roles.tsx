@@ -1,6 +1,7 @@
 import { useQuery } from '@tanstack/react-query';
 import { Plus, UserCog } from 'lucide-react';
 import { aegis, type Aegis } from '../../api/client';
+import { ifMatch } from '../../api/versions';
 import {
   Button,
   CheckboxGroup,
@@ -9,13 +10,15 @@ import {
   Page,
   Properties,
   Table,
+  Tabs,
   TextField,
   useForm,
   type Actions,
 } from '../../kit';
 import { cli } from '../../lib/command';
 import { plural } from '../../lib/format';
-import { Chips, TextButton, openConfirm, openDetails, openForm, type Closable } from '../shared';
+import { Chips, editCurrent, openConfirm, openDetails, openForm, TextButton, type Closable } from '../shared';
+import { Applications } from './Applications';
 import { rolesQuery } from './queries';
 
 type Role = Aegis['RoleView'];
@@ -51,27 +54,38 @@ export function Roles() {
         </Button>
       }
     >
-      <Tabs tabs={[{ id: 'roles', label: 'Roles', content: <Table
-        label="roles"
-        query={useQuery(rolesQuery)}
-        rowKey={(role) => role.name}
-        empty={{ icon: UserCog, title: 'No roles' }}
-        columns={[
+      <Tabs
+        tabs={[
           {
-            header: 'Name',
-            value: (role) => role.name,
-            cell: (role) => <TextButton onClick={() => showRole(role)}>{role.name}</TextButton>,
+            id: 'roles',
+            label: 'Roles',
+            content: (
+              <Table
+                label="roles"
+                query={useQuery(rolesQuery)}
+                rowKey={(role) => role.name}
+                empty={{ icon: UserCog, title: 'No roles' }}
+                columns={[
+                  {
+                    header: 'Name',
+                    value: (role) => role.name,
+                    cell: (role) => <TextButton onClick={() => showRole(role)}>{role.name}</TextButton>,
+                  },
+                  {
+                    header: 'Owner',
+                    filter: true,
+                    value: (role) => (role.owner === 'root' ? 'cluster' : (role.owner ?? 'built-in')),
+                  },
+                  { header: 'Description', secondary: true, value: (role) => role.description },
+                  { header: 'Permissions', align: 'right', value: (role) => role.actions.length },
+                ]}
+                rowActions={roleActions}
+              />
+            ),
           },
-          {
-            header: 'Owner',
-            filter: true,
-            value: (role) => (role.owner === 'root' ? 'cluster' : (role.owner ?? 'built-in')),
-          },
-          { header: 'Description', secondary: true, value: (role) => role.description },
-          { header: 'Permissions', align: 'right', value: (role) => role.actions.length },
+          { id: 'applications', label: 'Application permissions', content: <Applications /> },
         ]}
-        rowActions={roleActions}
-      /> }, { id: 'applications', label: 'Application permissions', content: <Applications /> }]} />
+      />
     </Page>
   );
 }
@@ -92,7 +106,10 @@ function roleActions(role: Role): Actions {
       label: 'Edit',
       permission: 'iam.role.update',
       ...custom,
-      run: () => editCurrent(aegis.GET('/v1/roles/{role}', { params: { path: { role: name } } }), (existing) => openForm(RoleForm, { existing, initial: existing.actions })),
+      run: () =>
+        editCurrent(aegis.GET('/v1/roles/{role}', { params: { path: { role: name } } }), (existing) =>
+          openForm(RoleForm, { existing, initial: existing.actions }),
+        ),
     },
     { label: 'Duplicate', permission: 'iam.role.create', run: () => openForm(RoleForm, { initial: role.actions }) },
     { label: 'Delete', permission: 'iam.role.delete', ...custom, danger: true, separated: true, run: remove },
@@ -116,7 +133,11 @@ function RoleForm({ existing, initial = [], onClose }: { existing?: Role; initia
       cli={cli('iam', 'role', existing ? 'set' : 'create', name, actions)}
       onSubmit={() =>
         existing
-          ? aegis.PUT('/v1/roles/{role}', { params: { path: { role: name } }, headers: ifMatch(existing), body: { actions } })
+          ? aegis.PUT('/v1/roles/{role}', {
+              params: { path: { role: name } },
+              headers: ifMatch(existing),
+              body: { actions },
+            })
           : aegis.POST('/v1/roles', { body: { name, actions } })
       }
     >

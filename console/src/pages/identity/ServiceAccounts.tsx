@@ -2,9 +2,21 @@ import { useQuery } from '@tanstack/react-query';
 import { Bot, Plus } from 'lucide-react';
 import { useState } from 'react';
 import { aegis, unwrap, type Aegis } from '../../api/client';
+import { ifMatch } from '../../api/versions';
 import { Button, Copyable, FormDialog, NameField, Table, useGo, type Actions } from '../../kit';
-import { cli, flag } from '../../lib/command';
-import { StateBadge, inPath, openConfirm, openForm, openPrompt, openSecret, type Closable } from '../shared';
+import { cli, flag, terraform } from '../../lib/command';
+import {
+  editCurrent,
+  inPath,
+  openConfirm,
+  openDetails,
+  openForm,
+  openPrompt,
+  openSecret,
+  StateBadge,
+  type Closable,
+} from '../shared';
+import { editBoundary, editPublicKeys, FederatedIdentities } from './principals';
 import { serviceAccountsQuery } from './queries';
 
 export function ServiceAccounts({ project }: { project: string }) {
@@ -45,8 +57,17 @@ export function ServiceAccounts({ project }: { project: string }) {
 function accountActions({ project, name }: Aegis['ServiceAccountView']): Actions {
   const params = { path: { project, account: name } };
   const [subject, permission] = [`service-account/${project}/${name}`, 'iam.serviceaccount.update'];
-const editKeys = () => editCurrent(aegis.GET('/v1/projects/{project}/service-accounts/{account}/public-keys', { params }), (keys) => editPublicKeys(keys, ['iam', 'serviceaccount', 'keys', flag('project', project), name], (body) => aegis.PUT('/v1/projects/{project}/service-accounts/{account}/public-keys', { params, headers: ifMatch(keys), body })));
-const createSecret = () =>
+  const editKeys = () =>
+    editCurrent(aegis.GET('/v1/projects/{project}/service-accounts/{account}/public-keys', { params }), (keys) =>
+      editPublicKeys(keys, ['iam', 'serviceaccount', 'keys', flag('project', project), name], (body) =>
+        aegis.PUT('/v1/projects/{project}/service-accounts/{account}/public-keys', {
+          params,
+          headers: ifMatch(keys),
+          body,
+        }),
+      ),
+    );
+  const createSecret = () =>
     openPrompt({
       title: `New client secret for ${name}`,
       description: 'For the OAuth client-credentials grant.',
@@ -72,9 +93,14 @@ const createSecret = () =>
       onSubmit: () => aegis.DELETE('/v1/projects/{project}/service-accounts/{account}', { params }),
     });
   return [
-    { label: 'Create client secret', permission, run: createSecret }, { label: 'Public keys', permission, run: editKeys },
-{ label: 'Federated identities', permission, run: () => openDetails(name, <FederatedIdentities subject={subject} permission={permission} />) },
-{ label: 'Permission boundary', permission: 'iam.boundary.set', run: () => editBoundary(subject) },
+    { label: 'Create client secret', permission, run: createSecret },
+    { label: 'Public keys', permission, run: editKeys },
+    {
+      label: 'Federated identities',
+      permission,
+      run: () => openDetails(name, <FederatedIdentities subject={subject} permission={permission} />),
+    },
+    { label: 'Permission boundary', permission: 'iam.boundary.set', run: () => editBoundary(subject) },
     { label: 'Delete', permission: 'iam.serviceaccount.delete', danger: true, separated: true, run: remove },
   ];
 }
@@ -88,7 +114,8 @@ function CreateAccount({ project, onClose }: { project: string } & Closable) {
       submitLabel="Create service account"
       onClose={onClose}
       cli={cli('iam', 'serviceaccount', 'create', name, flag('project', project))}
-      terraform={terraform('hearth_service_account', name, { project, name })} onSubmit={() =>
+      terraform={terraform('hearth_service_account', name, { project, name })}
+      onSubmit={() =>
         aegis.POST('/v1/projects/{project}/service-accounts', { params: inPath(project), body: { name } })
       }
     >

@@ -1,13 +1,20 @@
 import { useQuery } from '@tanstack/react-query';
-import { FieldRow, SelectField, useProject } from '../../kit';
+import { aegis, unwrap } from '../../api/client';
+import { profileQuery } from '../../api/queries';
+import { FieldRow, SelectField, useCan, useProject } from '../../kit';
 import { SuggestField } from '../shared';
 import { groupsQuery, serviceAccountsQuery, usersQuery } from './queries';
+import { usernameOf } from './userForms';
 
 const KINDS = [
   { value: 'user', label: 'User' },
   { value: 'group', label: 'Group' },
   { value: 'service-account', label: 'Service account' },
 ];
+
+/** Of a larger directory, further users are shown by their derived names. */
+const MAX_NAMED_USERS = 1000;
+const MAX_SUGGESTIONS = 100;
 
 export const NO_SUBJECT = 'user/';
 
@@ -16,7 +23,9 @@ export function SubjectField({ value, onChange }: { value: string; onChange: (su
   const project = useProject();
   const [kind = 'user', ...rest] = value.split('/');
   const users = useQuery({ ...usersQuery, enabled: kind === 'user' }).data?.map(usernameOf);
-  const groups = useQuery({ ...groupsQuery, enabled: kind === 'group' }).data?.map(({ name, display_name }) => display_name ?? name);
+  const groups = useQuery({ ...groupsQuery, enabled: kind === 'group' }).data?.map(
+    ({ name, display_name }) => display_name ?? name,
+  );
   const accounts = useQuery({ ...serviceAccountsQuery(project), enabled: kind === 'service-account' }).data?.map(
     ({ name }) => `${project}/${name}`,
   );
@@ -27,7 +36,11 @@ export function SubjectField({ value, onChange }: { value: string; onChange: (su
         label="Name"
         required
         placeholder={kind === 'service-account' ? 'PROJECT/NAME' : undefined}
-        suggestions={{ user: users, group: groups, 'service-account': accounts }[kind] ?? []}
+        suggestions={
+          { user: users, group: groups, 'service-account': accounts }[kind]
+            ?.filter((name) => name.toLowerCase().includes(rest.join('/').toLowerCase()))
+            .slice(0, MAX_SUGGESTIONS) ?? []
+        }
         value={rest.join('/')}
         onChange={(name) => onChange(`${kind}/${name}`)}
       />
@@ -41,13 +54,23 @@ export const nameOf = (subject: string) => subject.slice(subject.indexOf('/') + 
 
 /** Returns a function that gives the name by which people know a subject. Its path has a derived one, or an ID. */
 export function useSubjectName(): (subject: string) => string {
-const can = useCan('root');
-const once = { refetchInterval: false, retryOnMount: false } as const;
-const own = useQuery(profileQuery).data;
-const users = useQuery({ ...usersQuery, ...once, enabled: can('iam.user.list') }).data ?? (own ? [own] : []);
-const groups = useQuery({ ...groupsQuery, ...once, enabled: can('iam.group.list') }).data ?? [];
-const known = new Map<string, string>([
-...users.flatMap((user) => [user.name, `user/${user.name}`, `user/${user.id}`].map((key) => [key, usernameOf(user)] as const)),
-...groups.map(({ name, display_name }) => [`group/${name}`, display_name ?? name] as const)]);
-return (subject) => known.get(subject) ?? nameOf(subject);
+  const can = useCan('root');
+  const once = { refetchInterval: false, retryOnMount: false } as const;
+  const own = useQuery(profileQuery).data;
+  const users =
+    useQuery({
+      queryKey: ['user-names'],
+      queryFn: async () =>
+        (await unwrap(aegis.GET('/v1/users', { params: { query: { limit: MAX_NAMED_USERS } } }))).items,
+      ...once,
+      enabled: can('iam.user.list'),
+    }).data ?? (own ? [own] : []);
+  const groups = useQuery({ ...groupsQuery, ...once, enabled: can('iam.group.list') }).data ?? [];
+  const known = new Map<string, string>([
+    ...users.flatMap((user) =>
+      [user.name, `user/${user.name}`, `user/${user.id}`].map((key) => [key, usernameOf(user)] as const),
+    ),
+    ...groups.map(({ name, display_name }) => [`group/${name}`, display_name ?? name] as const),
+  ]);
+  return (subject) => known.get(subject) ?? nameOf(subject);
 }

@@ -5,6 +5,7 @@ import { aegis, listAll, unwrap, type Aegis } from '../../api/client';
 import { Button, Card, FormDialog, Properties, Section, Table, TextArea, Time, useGo, useParam } from '../../kit';
 import { cli, flag } from '../../lib/command';
 import { Chips, DetailPage, Mono, StateBadge, openForm, openPrompt, operands, type Closable } from '../shared';
+import { FederatedIdentities } from './principals';
 import { userActions } from './userActions';
 import { usernameOf } from './userForms';
 import { statusOf } from './Users';
@@ -39,7 +40,8 @@ export function UserPage() {
             />
           </Card>
           <Sessions user={name} />
-          <SshKeys user={name} /><FederatedIdentities subject={`user/${user.name}`} permission="iam.user.update" />
+          <SshKeys user={name} />
+          <FederatedIdentities subject={`user/${user.name}`} permission="iam.user.update" />
         </>
       )}
     </DetailPage>

@@ -1,10 +1,11 @@
 import { useQuery } from '@tanstack/react-query';
-import { Plus, User as UserIcon } from 'lucide-react';
+import { Download, Plus, Upload, User as UserIcon } from 'lucide-react';
 import { Button, Link, Page, Table } from '../../kit';
 import { Chips, StateBadge, openForm, pagePath } from '../shared';
+import { ImportUsers } from './ImportUsers';
 import { usersQuery } from './queries';
 import { userActions } from './userActions';
-import { CreateUser, usernameOf, type User } from './userForms';
+import { CreateUser, exportUsers, usernameOf, type User } from './userForms';
 
 export const statusOf = (user: User) => (user.disabled ? 'disabled' : 'active');
 
@@ -14,9 +15,17 @@ export function Users() {
       title="Users"
       description="People who can sign in to the cluster and its applications."
       actions={
-        <><Button icon={Upload} permission="iam.user.create" onClick={() => openForm(ImportUsers, {})}>Import CSV</Button><Button variant="primary" icon={Plus} permission="iam.user.create" onClick={() => openForm(CreateUser, {})}>
-          Create user
-        </Button></>
+        <>
+          <Button icon={Download} onClick={exportUsers}>
+            Export
+          </Button>
+          <Button icon={Upload} permission="iam.user.create" onClick={() => openForm(ImportUsers, {})}>
+            Import
+          </Button>
+          <Button variant="primary" icon={Plus} permission="iam.user.create" onClick={() => openForm(CreateUser, {})}>
+            Create user
+          </Button>
+        </>
       }
     >
       <Table

@@ -1,7 +1,6 @@
 import { AppWindow, FolderKanban, KeyRound, Link2, ShieldUser, User, UserCog, Users } from 'lucide-react';
 import type { Area } from '../../app/area';
 
-
 export default {
   pages: [
     {

@@ -1,8 +1,9 @@
 import { aegis } from '../../api/client';
 import type { Actions } from '../../kit';
 import { cli } from '../../lib/command';
-import { openConfirm, openForm, openPrompt } from '../shared';
-import { EditUser, ResetPassword, userParams, usernameOf, type User } from './userForms';
+import { editCurrent, openConfirm, openForm, openPrompt } from '../shared';
+import { editBoundary } from './principals';
+import { editAttributes, EditUser, ResetPassword, usernameOf, userParams, type User } from './userForms';
 
 export function userActions(user: User, onDeleted?: () => void): Actions {
   const [name, params, permission] = [usernameOf(user), userParams(user), 'iam.user.update'];
@@ -39,14 +40,26 @@ export function userActions(user: User, onDeleted?: () => void): Actions {
       onSubmit: () => aegis.DELETE('/v1/users/{user}', { params }).then(onDeleted),
     });
   return [
-    { label: 'Edit', permission, run: () => editCurrent(aegis.GET('/v1/users/{user}', { params }), (current) => openForm(EditUser, { user: current })) },
+    {
+      label: 'Edit',
+      permission,
+      run: () =>
+        editCurrent(aegis.GET('/v1/users/{user}', { params }), (current) => openForm(EditUser, { user: current })),
+    },
     {
       label: 'Reset password',
       permission,
       disabled: !!user.directory && `Managed by ${user.directory}`,
       run: () => openForm(ResetPassword, { user }),
     },
-    { label: 'Permission boundary', permission: 'iam.boundary.set', run: () => editBoundary(`user/${user.name}`) }, { label: 'Reset second factor', permission, danger: true, run: resetFactor },
+    {
+      label: 'Attributes',
+      permission,
+      run: () =>
+        editCurrent(aegis.GET('/v1/users/{user}/attributes', { params }), (current) => editAttributes(user, current)),
+    },
+    { label: 'Permission boundary', permission: 'iam.boundary.set', run: () => editBoundary(`user/${user.name}`) },
+    { label: 'Reset second factor', permission, danger: true, run: resetFactor },
     { label: verb, permission, danger: !user.disabled, run: toggle },
     { label: 'Delete', permission: 'iam.user.delete', danger: true, separated: true, run: remove },
   ];

@@ -1,7 +1,19 @@
 import { aegis, unwrap, type Aegis } from '../../api/client';
-import { Checkbox, FormDialog, RadioGroup, TextField, toast, useForm } from '../../kit';
-import { cli, flag } from '../../lib/command';
-import { NewPasswordFields, boolFlag, openForm, openSecret, operands, type Closable } from '../shared';
+import { ifMatch } from '../../api/versions';
+import { Checkbox, CodeBlock, FormDialog, RadioGroup, TextField, toast, useForm } from '../../kit';
+import { cli, flag, terraform } from '../../lib/command';
+import {
+  boolFlag,
+  downloadFile,
+  NewPasswordFields,
+  openDetails,
+  openForm,
+  openSecret,
+  openSettings,
+  operands,
+  splitPair,
+  type Closable,
+} from '../shared';
 
 export type User = Aegis['UserView'];
 
@@ -60,7 +72,17 @@ export function CreateUser({ onClose }: Closable) {
       submitLabel="Create user"
       onClose={onClose}
       cli={cli('iam', 'user', 'create', options, operands(name))}
-      terraform={method === 'link' ? terraform('hearth_user', name, { name, display_name: fullName, email, require_mfa: require_mfa || undefined }) : undefined} onSubmit={create}
+      terraform={
+        method === 'link'
+          ? terraform('hearth_user', name, {
+              name,
+              display_name: fullName,
+              email,
+              require_mfa: require_mfa || undefined,
+            })
+          : undefined
+      }
+      onSubmit={create}
     >
       <TextField label="Username" required hint="Such as ada or ada@example.com." {...bind('name')} />
       <TextField label="Full name" {...bind('fullName')} />
@@ -111,7 +133,11 @@ export function EditUser({ user, onClose }: { user: User } & Closable) {
       disabled={!options.some(Boolean)}
       cli={cli('iam', 'user', 'update', user.name, options)}
       onSubmit={() =>
-        aegis.PATCH('/v1/users/{user}', { params: userParams(user), headers: ifMatch(user), body: { display_name, email, require_mfa } })
+        aegis.PATCH('/v1/users/{user}', {
+          params: userParams(user),
+          headers: ifMatch(user),
+          body: { display_name, email, require_mfa },
+        })
       }
     >
       <TextField label="Full name" {...bind('display_name')} />
@@ -135,4 +161,73 @@ export function ResetPassword({ user, onClose }: { user: User } & Closable) {
       {user.email && <Checkbox label={`Send it to ${user.email}`} {...bind('send')} />}
     </FormDialog>
   );
+}
+
+export const exportUsers = () =>
+  openSettings<{ credentials?: boolean }>({
+    title: 'Export users',
+    description: 'Users, groups and OAuth clients, as a Keycloak realm file.',
+    submitLabel: 'Export',
+    settings: {
+      credentials: {
+        label: 'Include password hashes and TOTP secrets',
+        kind: 'checkbox',
+        hint: 'Keep such a file as safe as the passwords themselves.',
+      },
+    },
+    cli: ({ flags }) => cli('iam', 'user', 'export', 'realm.json', flags),
+    async onSubmit({ values }) {
+      const { document, warnings } = await unwrap(
+        aegis.POST('/v1/user-exports', { body: { credentials: !!values.credentials } }),
+      );
+      downloadFile(new Blob([document]), 'realm.json');
+      if (warnings?.length) openDetails('What the export lacks', <CodeBlock text={warnings.join('\n')} />);
+    },
+  });
+
+export function editAttributes(user: User, current: { attributes: Record<string, string[]> }) {
+  // What a line cannot represent is not shown, and stays as it is.
+  const fitsLines = ([key, all]: [string, string[]]) =>
+    !key.includes('=') && all.every((value) => !/[\r\n]|\s$/.test(value));
+  const entries = Object.entries(current.attributes);
+  const shown = entries.filter(fitsLines);
+  const keyOf = (line: string) => splitPair(line)[0];
+  openSettings<{ set?: string[] }>({
+    title: `Attributes of ${usernameOf(user)}`,
+    description: 'The claims of OAuth clients pass them to applications.',
+    submitLabel: 'Save',
+    isEdit: true,
+    settings: {
+      set: {
+        label: 'Attributes',
+        kind: 'lines',
+        hint: 'One KEY=VALUE per line. Repeat a key to give it several values.',
+      },
+    },
+    initial: { set: shown.flatMap(([key, all]) => all.map((value) => `${key}=${value}`)) },
+    cli: ({ values: { set = [] } }) =>
+      cli(
+        'iam',
+        'user',
+        'attributes',
+        flag(
+          'unset',
+          shown.map(([key]) => key).filter((key) => !set.map(keyOf).includes(key)),
+        ),
+        operands(user.name, ...set),
+      ),
+    onSubmit({ values: { set = [] } }) {
+      const wrong = set.find((line) => !line.includes('='));
+      if (wrong) throw new Error(`\`${wrong}\` is not KEY=VALUE`);
+      const edited = set
+        .map(keyOf)
+        .map((key) => [key, set.filter((line) => keyOf(line) === key).map((line) => splitPair(line)[1])]);
+      const attributes = Object.fromEntries([...entries.filter((entry) => !fitsLines(entry)), ...edited]);
+      return aegis.PUT('/v1/users/{user}/attributes', {
+        params: userParams(user),
+        headers: ifMatch(current),
+        body: { attributes },
+      });
+    },
+  });
 }

@@ -1,5 +1,5 @@
 import { useQuery } from '@tanstack/react-query';
-import { listAll, serviceUrl, unwrap, vmc, type Vmc } from '../../api/client';
+import { serviceUrl, unwrap, vmc, type Vmc } from '../../api/client';
 import {
   Advanced,
   FileField,
@@ -13,7 +13,7 @@ import {
   useForm,
 } from '../../kit';
 import { cli, flag, terraform } from '../../lib/command';
-import { NameSelect, VmSelect, inPath, operands, useTransfer, type Closable } from '../shared';
+import { catalogQuery, inPath, NameSelect, operands, useTransfer, VmSelect, type Closable } from '../shared';
 
 const SOURCES = [
   { value: 'upload', label: 'Upload' },
@@ -96,7 +96,8 @@ export function AddImage({ project, onClose }: { project: string } & Closable) {
     name,
     source_file: source === 'upload' ? origin : undefined,
     source_url: source === 'url' ? url : undefined,
-    ...(source === 'catalog' && { catalog, mirror }), sha256: checksum,
+    ...(source === 'catalog' && { catalog, mirror }),
+    sha256: checksum,
   });
   return (
     <FormDialog

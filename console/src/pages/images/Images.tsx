@@ -139,7 +139,10 @@ function imageActions(project: string, { name, public: isPublic, size_bytes }: I
             : 'Every project will be able to create VMs from it and read all that it contains.',
           submitLabel: label,
           cli: cli('image', verb, name, flag('project', project)),
-          onSubmit: () => isPublic ? vmc.POST('/v1/projects/{project}/images/{name}/unpublish', { params }) : vmc.POST('/v1/projects/{project}/images/{name}/publish', { params }),
+          onSubmit: () =>
+            isPublic
+              ? vmc.POST('/v1/projects/{project}/images/{name}/unpublish', { params })
+              : vmc.POST('/v1/projects/{project}/images/{name}/publish', { params }),
         }),
     },
     {

@@ -1,6 +1,7 @@
 import { useQuery } from '@tanstack/react-query';
 import { Layers, Plus } from 'lucide-react';
 import { unwrap, vmc, type Vmc } from '../../api/client';
+import { ifMatch } from '../../api/versions';
 import {
   Advanced,
   Badge,
@@ -19,16 +20,17 @@ import {
 } from '../../kit';
 import { cli, flag, terraform } from '../../lib/command';
 import {
-  Chips,
-  Mono,
-  ProjectsField,
-  TextButton,
   boolFlag,
+  Chips,
+  editCurrent,
+  Mono,
   openConfirm,
   openDetails,
   openForm,
   poolsQuery,
   projectPath,
+  ProjectsField,
+  TextButton,
   words,
   type Closable,
 } from '../shared';
@@ -150,7 +152,14 @@ function poolActions(pool: Pool): Actions {
       onSubmit: () => vmc.DELETE('/v1/ip-pools/{pool}', { params: paramsOf(pool.name) }),
     });
   return [
-    { label: 'Edit', permission: 'vmc.ippool.set', run: () => editCurrent(vmc.GET('/v1/ip-pools/{pool}', { params: paramsOf(pool.name) }), (current) => openForm(PoolForm, { existing: current })) },
+    {
+      label: 'Edit',
+      permission: 'vmc.ippool.set',
+      run: () =>
+        editCurrent(vmc.GET('/v1/ip-pools/{pool}', { params: paramsOf(pool.name) }), (current) =>
+          openForm(PoolForm, { existing: current }),
+        ),
+    },
     {
       label: 'Delete',
       permission: 'vmc.ippool.delete',
@@ -200,7 +209,11 @@ function PoolForm({ existing, onClose }: { existing?: Pool } & Closable) {
       terraform={terraform('hearth_ip_pool', name, { name, ...body, interface: device })}
       onSubmit={() =>
         existing
-          ? vmc.PATCH('/v1/ip-pools/{pool}', { params: paramsOf(name), headers: ifMatch(existing), body: { ...body, interface: device } })
+          ? vmc.PATCH('/v1/ip-pools/{pool}', {
+              params: paramsOf(name),
+              headers: ifMatch(existing),
+              body: { ...body, interface: device },
+            })
           : vmc.POST('/v1/ip-pools', { body: { name, ...body, interface: device || undefined } })
       }
     >

@@ -1,5 +1,6 @@
 import { Plus, X } from 'lucide-react';
 import { vmc, type Vmc } from '../../api/client';
+import { ifMatch } from '../../api/versions';
 import {
   Advanced,
   Button,
@@ -76,7 +77,8 @@ export function BalancerForm({ project, existing, onClose }: { project: string; 
         existing
           ? vmc.PATCH('/v1/projects/{project}/load-balancers/{load_balancer}', {
               params: balancerParams(project, name),
-              headers: ifMatch(existing), body,
+              headers: ifMatch(existing),
+              body,
             })
           : vmc.POST('/v1/projects/{project}/load-balancers', {
               params: inPath(project),

@@ -23,13 +23,14 @@ import { NoPool } from '../ip-pools/choice';
 import {
   Chips,
   DetailPage,
-  StateBadge,
-  VmLink,
-  Warnings,
+  editCurrent,
   loadBalancersQuery,
   openConfirm,
   openForm,
   projectPath,
+  StateBadge,
+  VmLink,
+  Warnings,
 } from '../shared';
 import { BalancerForm, balancerParams, type Balancer } from './BalancerForm';
 
@@ -116,7 +117,11 @@ function balancerActions(project: string, balancer: Balancer, onDeleted?: () => 
     {
       label: 'Edit',
       permission: 'vmc.loadbalancer.update',
-      run: () => editCurrent(vmc.GET('/v1/projects/{project}/load-balancers/{load_balancer}', { params: balancerParams(project, name) }), (current) => openForm(BalancerForm, { project, existing: current })),
+      run: () =>
+        editCurrent(
+          vmc.GET('/v1/projects/{project}/load-balancers/{load_balancer}', { params: balancerParams(project, name) }),
+          (current) => openForm(BalancerForm, { project, existing: current }),
+        ),
     },
     { label: 'Delete', permission: 'vmc.loadbalancer.delete', danger: true, run: remove },
   ];

@@ -12,6 +12,7 @@ import {
   Properties,
   Section,
   Table,
+  Tabs,
   Time,
   useGo,
   useParam,
@@ -20,6 +21,7 @@ import { formatBytes } from '../../lib/format';
 import { Standalone, useIsStandalone } from '../nodes/Standalone';
 import { DetailPage, Mono, StateBadge, listAllOf, pagePath } from '../shared';
 import { machineActions, type Machine } from './actions';
+import { Bmcs } from './Bmcs';
 
 const LIVE_MS = 3000;
 const STEPS = ['verify', 'disk', 'partition', 'format', 'copy', 'configure', 'boot', 'finish'];
@@ -46,7 +48,16 @@ export function Metal() {
       title="Bare metal"
       description="Machines that booted from the network. An approved one installs itself and joins the cluster."
     >
-      {useIsStandalone() ? <Standalone consequence="Network boot" /> : <Tabs tabs={[{ id: 'machines', label: 'Machines', content: <Machines /> }, { id: 'bmcs', label: 'Power control', content: <Bmcs /> }]} />}
+      {useIsStandalone() ? (
+        <Standalone consequence="Network boot" />
+      ) : (
+        <Tabs
+          tabs={[
+            { id: 'machines', label: 'Machines', content: <Machines /> },
+            { id: 'bmcs', label: 'Power control', content: <Bmcs /> },
+          ]}
+        />
+      )}
     </Page>
   );
 }

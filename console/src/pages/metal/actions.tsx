@@ -1,9 +1,10 @@
 import { kindling, type Kindling } from '../../api/client';
-import { ConfirmDialog, NameField, SelectField, useForm, type Actions } from '../../kit';
+import { Advanced, ConfirmDialog, NameField, SelectField, useForm, type Actions } from '../../kit';
 import { cli, flag } from '../../lib/command';
 import { formatBytes } from '../../lib/format';
 import { RolesField } from '../nodes/forms';
 import { openConfirm, openForm, words, type Closable } from '../shared';
+import { useLayout } from './useLayout';
 
 export type Machine = Kindling['MetalMachine'];
 
@@ -54,10 +55,11 @@ function Approve({ machine, onClose }: { machine: Machine } & Closable) {
     disk: machine.disk ?? (disks.length === 1 ? (disks[0]?.serial ?? '') : ''),
   });
   const { node, roles, disk } = values;
-  
-  const layout = useLayout(machine); const named = [disk, layout.values.mirror, ...(layout.values.data_disks ?? [])];
-const erased = disks.filter(({ serial, in_use }) => in_use && named.includes(serial));
-const wipe = erased.length > 0;
+
+  const layout = useLayout(machine);
+  const named = [disk, layout.values.mirror, ...(layout.values.data_disks ?? [])];
+  const erased = disks.filter(({ serial, in_use }) => in_use && named.includes(serial));
+  const wipe = erased.length > 0;
   return (
     <ConfirmDialog
       title={`Approve ${mac}`}
@@ -72,8 +74,15 @@ const wipe = erased.length > 0;
       }
       submitLabel="Approve and install"
       onClose={onClose}
-      danger={wipe} disabled={layout.isLoading}
-      loses={[...erased.map(({ name, serial }) => `All data on the disk ${name} (serial number ${serial})`), ...named.filter((id) => wipe && id && disks.every(({ serial }) => serial !== id)).map((id) => `All data on the disk ${id}`)]} typeToConfirm={erased[0]?.name}
+      danger={wipe}
+      disabled={layout.isLoading}
+      loses={[
+        ...erased.map(({ name, serial }) => `All data on the disk ${name} (serial number ${serial})`),
+        ...named
+          .filter((id) => wipe && id && disks.every(({ serial }) => serial !== id))
+          .map((id) => `All data on the disk ${id}`),
+      ]}
+      typeToConfirm={erased[0]?.name}
       cli={cli(
         'metal',
         'approve',
@@ -82,12 +91,20 @@ const wipe = erased.length > 0;
         flag('roles', roles),
         flag('disk', disk),
         flag('fingerprint', fingerprint),
-        flag('wipe', wipe), layout.flags,
+        flag('wipe', wipe),
+        layout.flags,
       )}
       onSubmit={() =>
         kindling.PUT('/v1/metal/{machine}/approval', {
           params: { path: { machine: mac } },
-          body: { node, roles: words(roles), disk, fingerprint, wipe, layout: Object.keys(layout.values).length > 0 ? layout.values : undefined },
+          body: {
+            node,
+            roles: words(roles),
+            disk,
+            fingerprint,
+            wipe,
+            layout: Object.keys(layout.values).length > 0 ? layout.values : undefined,
+          },
         })
       }
     >
@@ -103,6 +120,7 @@ const wipe = erased.length > 0;
         }))}
         {...bind('disk')}
       />
-    {layout.isSupported && <Advanced title="Disk and network layout">{layout.fields}</Advanced>}</ConfirmDialog>
+      {layout.isSupported && <Advanced title="Disk and network layout">{layout.fields}</Advanced>}
+    </ConfirmDialog>
   );
 }

@@ -1,4 +1,5 @@
 import { vmc, type Vmc } from '../../api/client';
+import { ifMatch } from '../../api/versions';
 import { Advanced, Checkbox, FormDialog, NameField, NumberField, TextField, useForm } from '../../kit';
 import { cli, flag, terraform } from '../../lib/command';
 import { inPath, words, type Closable } from '../shared';
@@ -51,7 +52,8 @@ export function NetworkForm({ project, existing, onClose }: { project: string; e
         existing
           ? vmc.PATCH('/v1/projects/{project}/networks/{network}', {
               params: { path: { project, network: name } },
-              headers: ifMatch(existing), body: { mtu: mtu ?? 0, secondary_ranges },
+              headers: ifMatch(existing),
+              body: { mtu: mtu ?? 0, secondary_ranges },
             })
           : vmc.POST('/v1/projects/{project}/networks', { params: inPath(project), body })
       }

@@ -1,6 +1,6 @@
 import { useQuery } from '@tanstack/react-query';
 import { Network as NetworkIcon, Plus } from 'lucide-react';
-import { listAll, unwrap, vmc } from '../../api/client';
+import { unwrap, vmc } from '../../api/client';
 import {
   Button,
   Card,
@@ -16,7 +16,18 @@ import {
   type Actions,
 } from '../../kit';
 import { cli, flag } from '../../lib/command';
-import { Chips, DetailPage, Mono, VmLinks, inPath, networksQuery, openConfirm, openForm, projectPath } from '../shared';
+import {
+  Chips,
+  DetailPage,
+  editCurrent,
+  Mono,
+  networksQuery,
+  offeredBridgesQuery,
+  openConfirm,
+  openForm,
+  projectPath,
+  VmLinks,
+} from '../shared';
 import { NetworkForm, type Network } from './NetworkForm';
 
 export function Networks() {
@@ -117,7 +128,11 @@ function networkActions(project: string, network: Network, onDeleted?: () => voi
     {
       label: 'Edit',
       permission: 'vmc.network.update',
-      run: () => editCurrent(vmc.GET('/v1/projects/{project}/networks/{network}', { params: { path: { project, network: name } } }), (existing) => openForm(NetworkForm, { project, existing })),
+      run: () =>
+        editCurrent(
+          vmc.GET('/v1/projects/{project}/networks/{network}', { params: { path: { project, network: name } } }),
+          (existing) => openForm(NetworkForm, { project, existing }),
+        ),
     },
     {
       label: 'Delete',

@@ -1,6 +1,7 @@
 import { useQuery } from '@tanstack/react-query';
 import { Box } from 'lucide-react';
-import { listAll, unwrap, vmc, type Vmc } from '../../api/client';
+import { kindling, listAll, unwrap, vmc, type Vmc } from '../../api/client';
+import { isKind } from '../../api/errors';
 import {
   Badge,
   Card,
@@ -15,13 +16,14 @@ import {
   useGo,
   useParam,
 } from '../../kit';
-import { formatBytes, plural } from '../../lib/format';
+import { plural } from '../../lib/format';
 import { Metrics } from '../metrics/Metrics';
 import { Chips, DetailPage, StateBadge, VmLink, machinesQuery } from '../shared';
+import { PoolTable } from '../storage/PoolTable';
 import { nodeActions } from './actions';
 import { nodeParams } from './forms';
 import { BytesMeter, CpuMeter, statusOf } from './Nodes';
-import { poolsQuery } from './queries';
+import { memoryCapacity } from './queries';
 import { useIsStandalone } from './Standalone';
 
 const LIVE_MS = 3000;
@@ -133,7 +135,8 @@ function Overview({ node }: { node: Vmc['Node'] }) {
 }
 
 function Host({ node }: { node: Vmc['Node'] }) {
-  const isStandalone = useIsStandalone(); const query = useQuery({
+  const isStandalone = useIsStandalone();
+  const query = useQuery({
     queryKey: ['node-host', node.name],
     queryFn: () => unwrap(vmc.GET('/v1/nodes/{node}/host', { params: nodeParams(node.name) })),
   });
@@ -154,7 +157,8 @@ function Host({ node }: { node: Vmc['Node'] }) {
               ]}
             />
           </Card>
-          {!isStandalone && <OperatingSystem node={node.name} />}<Section title="Optional features">
+          {!isStandalone && <OperatingSystem node={node.name} />}
+          <Section title="Optional features">
             <Table
               label="optional features"
               rows={host.features}
@@ -179,8 +183,26 @@ function Host({ node }: { node: Vmc['Node'] }) {
 }
 
 function OperatingSystem({ node }: { node: string }) {
-const query = useQuery({ queryKey: ['node-os', node], queryFn: () => unwrap(kindling.GET('/v1/machines/{node}/os', { params: nodeParams(node) })) });
-// Further agents on one machine are not machines of their own.
-if (isKind(query.error, 'not_found')) return null;
-return <Card title="Operating system"><Loaded query={query}>{(os) => <Properties items={[['Kernel', os.kernel], ['Image', os.running ?? 'Not installed by Hearth'], !!os.running && ['Spare slot', os.spare], !!os.running && ['Update', os.failure ?? os.activity]]} />}</Loaded></Card>;
+  const query = useQuery({
+    queryKey: ['node-os', node],
+    queryFn: () => unwrap(kindling.GET('/v1/machines/{node}/os', { params: nodeParams(node) })),
+  });
+  // Further agents on one machine are not machines of their own.
+  if (isKind(query.error, 'not_found')) return null;
+  return (
+    <Card title="Operating system">
+      <Loaded query={query}>
+        {(os) => (
+          <Properties
+            items={[
+              ['Kernel', os.kernel],
+              ['Image', os.running ?? 'Not installed by Hearth'],
+              !!os.running && ['Spare slot', os.spare],
+              !!os.running && ['Update', os.failure ?? os.activity],
+            ]}
+          />
+        )}
+      </Loaded>
+    </Card>
+  );
 }

@@ -6,6 +6,7 @@ import { formatBytes } from '../../lib/format';
 import { Chips, Mono, StateBadge, machinesQuery, nodesQuery, openDetails, openForm, pagePath } from '../shared';
 import { nodeActions, removeAction } from './actions';
 import { AddNode } from './forms';
+import { memoryCapacity, vcpuCapacity } from './queries';
 import { Standalone, useIsStandalone } from './Standalone';
 
 type Node = Vmc['Node'];
@@ -24,7 +25,10 @@ export const statusOf = (node: Node) =>
 export const CpuMeter = ({ node }: { node: Node }) => (
   <Meter
     label="vCPUs"
-    value={node.vcpus_claimed} max={vcpuCapacity(node)} text={`${node.vcpus_claimed} of ${vcpuCapacity(node)}`} />
+    value={node.vcpus_claimed}
+    max={vcpuCapacity(node)}
+    text={`${node.vcpus_claimed} of ${vcpuCapacity(node)}`}
+  />
 );
 
 export function BytesMeter({ label, used, total }: { label: string; used: number; total: number }) {

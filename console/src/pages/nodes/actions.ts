@@ -3,7 +3,7 @@ import { isKind } from '../../api/errors';
 import { toast, type Action, type Actions } from '../../kit';
 import { cli } from '../../lib/command';
 import { plural } from '../../lib/format';
-import { openConfirm, openForm, openPrompt } from '../shared';
+import { editCurrent, openConfirm, openForm, openPrompt } from '../shared';
 import { EditLabels, nodeParams, updateNode } from './forms';
 
 const permission = 'vmc.node.update';
@@ -51,7 +51,14 @@ export function nodeActions(node: Vmc['Node'], isStandalone: boolean, onRemoved?
       action('Drain', 'Cordons the node and migrates its VMs away for good.', ['drain'], () =>
         updateNode(name, { draining: true }),
       ),
-    { label: 'Edit labels', permission, run: () => editCurrent(vmc.GET('/v1/nodes/{node}', { params: nodeParams(name) }), (current) => openForm(EditLabels, { node: current })) },
+    {
+      label: 'Edit labels',
+      permission,
+      run: () =>
+        editCurrent(vmc.GET('/v1/nodes/{node}', { params: nodeParams(name) }), (current) =>
+          openForm(EditLabels, { node: current }),
+        ),
+    },
     !isStandalone && {
       ...removeAction(name, { runsVms: true, onRemoved }),
       separated: true,

@@ -1,6 +1,7 @@
 import { useQuery } from '@tanstack/react-query';
 import { useState } from 'react';
 import { kindling, unwrap, vmc, type Vmc } from '../../api/client';
+import { ifMatch } from '../../api/versions';
 import { FormDialog, LabelsField, NameField, NumberField, RadioGroup, useForm } from '../../kit';
 import { cli, flag } from '../../lib/command';
 import { machinesQuery, openSecret, operands, pairs, words, type Closable } from '../shared';
@@ -75,7 +76,11 @@ export function EditLabels({ node, onClose }: { node: Vmc['Node'] } & Closable) 
       disabled={changed.length + removed.length === 0}
       cli={cli('node', 'label', operands(node.name, ...pairs(changed), ...removed.map((key) => `${key}-`)))}
       onSubmit={() =>
-        vmc.PATCH('/v1/nodes/{node}', { params: nodeParams(node.name), headers: ifMatch(node), body: { labels: Object.fromEntries([...changed, ...removed.map((key) => [key, null])]) } })
+        vmc.PATCH('/v1/nodes/{node}', {
+          params: nodeParams(node.name),
+          headers: ifMatch(node),
+          body: { labels: Object.fromEntries([...changed, ...removed.map((key) => [key, null])]) },
+        })
       }
     >
       <LabelsField

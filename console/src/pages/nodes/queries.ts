@@ -1,3 +1,9 @@
+import { useQueries, useQuery } from '@tanstack/react-query';
+import { listAll, vmc, type Vmc } from '../../api/client';
+import { useCan, type QueryState } from '../../kit';
+import { sum } from '../../lib/format';
+import { nodesQuery } from '../shared';
+
 type Pool = Vmc['StoragePool'];
 
 /** The storage pools of one node or of all that are up; none for a user who may not list nodes. */
@@ -13,14 +19,23 @@ export function usePools(only?: string | null): QueryState<Pool[]> {
     })),
   });
   const isLoaded = chosen && results.every(({ isPending }) => !isPending);
-  return { data: isLoaded ? results.flatMap(({ data }) => data ?? []) : undefined, error: nodes.error ?? results.find(({ error }) => error)?.error ?? null };
+  return {
+    data: isLoaded ? results.flatMap(({ data }) => data ?? []) : undefined,
+    error: nodes.error ?? results.find(({ error }) => error)?.error ?? null,
+  };
 }
 
 /** Pools and nodes can share a file system, which counts once. */
 export function storageTotals(pools: Pool[]) {
   const measured = pools.filter((pool) => pool.used_bytes != null);
-  const distinct = [...new Map(measured.map((pool) => [pool.file_system ?? `${pool.node}/${pool.name}`, pool])).values()];
-  return { used: sum(distinct, (pool) => pool.used_bytes ?? 0), total: sum(distinct, (pool) => pool.total_bytes), allocated: sum(pools, (pool) => pool.allocated_bytes) };
+  const distinct = [
+    ...new Map(measured.map((pool) => [pool.file_system ?? `${pool.node}/${pool.name}`, pool])).values(),
+  ];
+  return {
+    used: sum(distinct, (pool) => pool.used_bytes ?? 0),
+    total: sum(distinct, (pool) => pool.total_bytes),
+    allocated: sum(pools, (pool) => pool.allocated_bytes),
+  };
 }
 
 /** What the scheduler may allocate, including overcommit. */

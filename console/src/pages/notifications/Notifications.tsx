@@ -3,7 +3,7 @@ import { Bell, BellOff, Plus } from 'lucide-react';
 import { monitor, unwrap, type Monitor } from '../../api/client';
 import { Badge, Button, Page, Section, Table, Time, toast, type Actions } from '../../kit';
 import { cli } from '../../lib/command';
-import { Mono, Warnings, openConfirm, openForm } from '../shared';
+import { editCurrent, Mono, openConfirm, openForm, Warnings } from '../shared';
 import { SilenceForm } from './SilenceForm';
 import { TargetForm } from './TargetForm';
 
@@ -80,7 +80,14 @@ function targetActions(target: Monitor['NotificationTarget']): Actions {
     });
   return [
     { label: 'Send test', permission, run: test },
-    { label: 'Edit', permission, run: () => editCurrent(monitor.GET('/v1/notification-targets/{target}', { params }), (current) => openForm(TargetForm, { target: current })) },
+    {
+      label: 'Edit',
+      permission,
+      run: () =>
+        editCurrent(monitor.GET('/v1/notification-targets/{target}', { params }), (current) =>
+          openForm(TargetForm, { target: current }),
+        ),
+    },
     { label: 'Delete', permission, danger: true, separated: true, run: remove },
   ];
 }
@@ -126,7 +133,15 @@ function Silences() {
           { header: 'Comment', secondary: true, value: (silence) => silence.comment },
         ]}
         rowActions={(silence) => [
-          { label: 'Edit', permission, run: () => editCurrent(monitor.GET('/v1/silences/{silence}', { params: { path: { silence: silence.id } } }), (current) => openForm(SilenceForm, { silence: current })) },
+          {
+            label: 'Edit',
+            permission,
+            run: () =>
+              editCurrent(
+                monitor.GET('/v1/silences/{silence}', { params: { path: { silence: silence.id } } }),
+                (current) => openForm(SilenceForm, { silence: current }),
+              ),
+          },
           { label: 'End', permission, run: () => end(silence.id) },
         ]}
       />

@@ -1,4 +1,5 @@
 import { monitor, type Monitor } from '../../api/client';
+import { ifMatch } from '../../api/versions';
 import { FieldRow, FormDialog, TextField, useForm } from '../../kit';
 import { cli, flag } from '../../lib/command';
 import type { Closable } from '../shared';
@@ -17,7 +18,8 @@ export function SilenceForm({ silence, onClose }: { silence?: Monitor['Silence']
     silence
       ? monitor.PATCH('/v1/silences/{silence}', {
           params: { path: { silence: silence.id } },
-          headers: ifMatch(silence), body: { duration_s: duration_s || undefined, comment },
+          headers: ifMatch(silence),
+          body: { duration_s: duration_s || undefined, comment },
         })
       : monitor.POST('/v1/silences', {
           body: {

@@ -1,4 +1,5 @@
 import { monitor, type Monitor } from '../../api/client';
+import { ifMatch } from '../../api/versions';
 import {
   Advanced,
   Checkbox,
@@ -88,7 +89,11 @@ export function TargetForm({ target, onClose }: { target?: Target } & Closable) 
     : ['create', name, flag('kind', kind)];
   const submit = () =>
     target
-      ? monitor.PATCH('/v1/notification-targets/{target}', { params: { path: { target: name } }, headers: ifMatch(target), body: settings })
+      ? monitor.PATCH('/v1/notification-targets/{target}', {
+          params: { path: { target: name } },
+          headers: ifMatch(target),
+          body: settings,
+        })
       : monitor.POST('/v1/notification-targets', { body: { name, kind, settings } });
   return (
     <FormDialog

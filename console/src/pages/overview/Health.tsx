@@ -1,6 +1,7 @@
 import { useQuery } from '@tanstack/react-query';
 import { useEffect, useState } from 'react';
 import { monitor, unwrap } from '../../api/client';
+import { isDenied } from '../../api/errors';
 import { Badge, ErrorNotice, Link, Message, Notice } from '../../kit';
 import { plural, sentence } from '../../lib/format';
 import { vmPage, type Vm } from '../vms/vm';

@@ -3,6 +3,7 @@ import { Server } from 'lucide-react';
 import { listAll, vmc, type Vmc } from '../../api/client';
 import { Badge, Card, EmptyState, ErrorText, Link, Meter, Section, type Tone } from '../../kit';
 import { formatBytes, plural } from '../../lib/format';
+import { memoryCapacity, vcpuCapacity } from '../nodes/queries';
 import { vmPage, type Vm } from '../vms/vm';
 import { stateName, stateTone } from '../vms/VmState';
 import type { Health } from './Health';
@@ -101,7 +102,10 @@ function NodeCard({
       </div>
       <Meter
         label="vCPUs"
-        value={node.vcpus_claimed} max={vcpuCapacity(node)} text={`${node.vcpus_claimed} of ${vcpuCapacity(node)}, on ${plural(node.vcpus, 'CPU')}`} />
+        value={node.vcpus_claimed}
+        max={vcpuCapacity(node)}
+        text={`${node.vcpus_claimed} of ${vcpuCapacity(node)}, on ${plural(node.vcpus, 'CPU')}`}
+      />
       <Meter
         label="Memory"
         value={node.memory_bytes_claimed}

@@ -1,17 +1,17 @@
 import { useQuery } from '@tanstack/react-query';
 import { Folder, Plus } from 'lucide-react';
 import { listAll, unwrap, vmc } from '../../api/client';
-import { Card, EmptyState, LinkButton, Loaded, Page, Section, useProject } from '../../kit';
-import { formatBytes, plural } from '../../lib/format';
+import { isDenied } from '../../api/errors';
+import { Card, EmptyState, Link, LinkButton, Loaded, Meter, None, Page, Section, useProject } from '../../kit';
+import { formatBytes, plural, sum } from '../../lib/format';
+import { memoryCapacity, storageTotals, usePools, vcpuCapacity } from '../nodes/queries';
 import { useLiveVms } from '../vms/useLiveVms';
 import type { Vm } from '../vms/vm';
 import { Alerts, HealthBadge, useHealth } from './Health';
-import { pollUnlessDenied } from './polling';
 import { isUp, NodeMap, ProjectMap } from './NodeMap';
+import { pollUnlessDenied } from './polling';
 import { Stat, Usage } from './Stat';
 import './overview.css';
-
-
 
 export function Overview() {
   const project = useProject();
@@ -58,7 +58,8 @@ export function Overview() {
                     limit={sum(ready, vcpuCapacity)}
                   />
                   <Usage
-                    label="Memory allocated" used={sum(ready, (node) => node.memory_bytes_claimed)}
+                    label="Memory allocated"
+                    used={sum(ready, (node) => node.memory_bytes_claimed)}
                     limit={sum(ready, memoryCapacity)}
                     format={formatBytes}
                   />
@@ -85,10 +86,17 @@ export function Overview() {
 }
 
 function StorageUse() {
-const { used, total, allocated } = storageTotals(usePools().data ?? []);
-return <Stat label="Local storage used" value={total ? formatBytes(used) : <None />}>
-{total > 0 && <><Meter label={`of ${formatBytes(total)}`} value={used} max={total} /><Link to="/storage">{formatBytes(allocated)} allocated</Link></>}
-</Stat>;
+  const { used, total, allocated } = storageTotals(usePools().data ?? []);
+  return (
+    <Stat label="Local storage used" value={total ? formatBytes(used) : <None />}>
+      {total > 0 && (
+        <>
+          <Meter label={`of ${formatBytes(total)}`} value={used} max={total} />
+          <Link to="/storage">{formatBytes(allocated)} allocated</Link>
+        </>
+      )}
+    </Stat>
+  );
 }
 
 /** For users who may not see the cluster's nodes. */

@@ -20,16 +20,12 @@ export function Usage({
   label: string;
   used: number;
   limit?: number | null;
-  
+
   format?: (value: number) => string;
 }) {
   return (
     <Stat label={label} value={format(used)}>
-      {limit == null ? (
-        'No limit'
-      ) : (
-        <Meter label={`of ${format(limit)}`} value={used} max={limit}  />
-      )}
+      {limit == null ? 'No limit' : <Meter label={`of ${format(limit)}`} value={used} max={limit} />}
     </Stat>
   );
 }

@@ -1,9 +1,7 @@
-import { isKind } from '../../api/errors';
+import { isDenied } from '../../api/errors';
 
 /** Short enough for a failure to show within 5 seconds. */
 export const POLL_MS = 1500;
-
-
 
 /** Query options that poll quickly, but do not repeat a request that was denied. */
 export const pollUnlessDenied = {

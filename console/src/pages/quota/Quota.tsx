@@ -1,9 +1,11 @@
 import { useQuery } from '@tanstack/react-query';
 import { aegis, unwrap, vmc, type Vmc } from '../../api/client';
+import { ifMatch } from '../../api/versions';
 import { Button, Card, FormDialog, Loaded, Meter, NumberField, Page, useForm, useProject } from '../../kit';
 import { cli, flag, terraform } from '../../lib/command';
 import { formatBytes, sizeArgument } from '../../lib/format';
-import { SizeField, inPath, openForm, type Closable } from '../shared';
+import { editCurrent, inPath, openForm, SizeField, type Closable } from '../shared';
+import { editLimits } from './limits';
 import { Usage } from './Usage';
 
 type Limits = Vmc['QuotaLimits'] & Vmc['NetworkQuotaLimits'];
@@ -25,17 +27,38 @@ const isSize = (key: string) => key.endsWith('_bytes');
 export function Quota() {
   const project = useProject();
   const params = inPath(project);
-  const read = () => aegis.GET('/v1/projects/{project}/quotas', { params }); const query = useQuery({
+  const read = () => aegis.GET('/v1/projects/{project}/quotas', { params });
+  const query = useQuery({
     queryKey: ['quota', project],
-    queryFn: () => unwrap(read()) });
-const edit = () => editCurrent(vmc.GET('/v1/projects/{project}/quota', { params }), (vmQuota) => editCurrent(vmc.GET('/v1/projects/{project}/network-quota', { params }), (networkQuota) => openForm(EditQuota, { project, vmQuota, networkQuota })));
-const editOthers = () => editCurrent(read(), (current) => editLimits(current, project, LIMITS.map(([kind]) => kind)));
+    queryFn: () => unwrap(read()),
+  });
+  const edit = () =>
+    editCurrent(vmc.GET('/v1/projects/{project}/quota', { params }), (vmQuota) =>
+      editCurrent(vmc.GET('/v1/projects/{project}/network-quota', { params }), (networkQuota) =>
+        openForm(EditQuota, { project, vmQuota, networkQuota }),
+      ),
+    );
+  const editOthers = () =>
+    editCurrent(read(), (current) =>
+      editLimits(
+        current,
+        project,
+        LIMITS.map(([kind]) => kind),
+      ),
+    );
   return (
     <Page
       title="Quota and usage"
       description="What the project may allocate, and what it has used."
       actions={
-        <><Button permission="vmc.quota.set" scope="root" onClick={editOthers}>Edit other limits</Button><Button permission="vmc.quota.set" scope="root" onClick={edit}>Edit quota</Button></>
+        <>
+          <Button permission="vmc.quota.set" scope="root" onClick={editOthers}>
+            Edit other limits
+          </Button>
+          <Button permission="vmc.quota.set" scope="root" onClick={edit}>
+            Edit quota
+          </Button>
+        </>
       }
     >
       <Loaded query={query}>
@@ -66,8 +89,13 @@ const editOthers = () => editCurrent(read(), (current) => editLimits(current, pr
   );
 }
 
-function EditQuota({ project, vmQuota, networkQuota, onClose }: { project: string; vmQuota: { limits: Limits }; networkQuota: { limits: Limits } } & Closable) {
-const limits = { ...vmQuota.limits, ...networkQuota.limits };
+function EditQuota({
+  project,
+  vmQuota,
+  networkQuota,
+  onClose,
+}: { project: string; vmQuota: { limits: Limits }; networkQuota: { limits: Limits } } & Closable) {
+  const limits = { ...vmQuota.limits, ...networkQuota.limits };
   const { values, set } = useForm(limits);
   const { floating_ips, load_balancers, ...compute } = values;
   const text = (key: keyof Limits) => {
@@ -75,10 +103,15 @@ const limits = { ...vmQuota.limits, ...networkQuota.limits };
     return limit == null ? undefined : isSize(key) ? sizeArgument(limit) : String(limit);
   };
   async function save() {
-    await vmc.PUT('/v1/projects/{project}/quota', { params: inPath(project), headers: ifMatch(vmQuota), body: compute });
+    await vmc.PUT('/v1/projects/{project}/quota', {
+      params: inPath(project),
+      headers: ifMatch(vmQuota),
+      body: compute,
+    });
     await vmc.PUT('/v1/projects/{project}/network-quota', {
       params: inPath(project),
-      headers: ifMatch(networkQuota), body: { floating_ips, load_balancers },
+      headers: ifMatch(networkQuota),
+      body: { floating_ips, load_balancers },
     });
   }
   const { vms, vcpus, volumes } = values;

@@ -1,5 +1,6 @@
 // Shorthands for opening dialogs from actions.
 import type { ComponentProps, ComponentType, ReactNode } from 'react';
+import { versioned } from '../../api/versions';
 import {
   Button,
   CodeBlock,
@@ -8,6 +9,7 @@ import {
   FormDialog,
   Notice,
   openDialog,
+  toast,
   type FormDialogProps,
 } from '../../kit';
 import { useIgnoreEscape } from './useIgnoreEscape';
@@ -21,7 +23,10 @@ export function openForm<P extends Closable>(Form: ComponentType<P>, props: NoIn
 }
 
 /** Reads a resource anew, because a table's row may be old and has no ETag, and then opens its form. */
-export function editCurrent<T extends object>(read: Promise<{ data?: T; response: Response }>, open: (current: T) => void): void {
+export function editCurrent<T extends object>(
+  read: Promise<{ data?: T; response: Response }>,
+  open: (current: T) => void,
+): void {
   const page = location.pathname;
   versioned(read).then(
     (current) => location.pathname === page && open(current),
@@ -47,7 +52,7 @@ export function openDetails(title: string, content: ReactNode): void {
   ));
 }
 
-function ShownOnce({ note }: { note?: ReactNode }) {
+export function ShownOnce({ note }: { note?: ReactNode }) {
   useIgnoreEscape();
   return (
     <Notice tone="warning" title="Copy this now. It will not be shown again.">

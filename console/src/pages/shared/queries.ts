@@ -73,10 +73,12 @@ export const networksQuery = (project: string) =>
       listAll((query) => vmc.GET('/v1/projects/{project}/networks', { params: { ...inPath(project), query } })),
   });
 
-export const offeredBridgesQuery = (project: string) => queryOptions({
-queryKey: ['offered-bridges', project],
-queryFn: () => listAll((query) => vmc.GET('/v1/projects/{project}/bridged-networks', { params: { ...inPath(project), query } })),
-});
+export const offeredBridgesQuery = (project: string) =>
+  queryOptions({
+    queryKey: ['offered-bridges', project],
+    queryFn: () =>
+      listAll((query) => vmc.GET('/v1/projects/{project}/bridged-networks', { params: { ...inPath(project), query } })),
+  });
 
 export const securityGroupsQuery = (project: string) =>
   queryOptions({
@@ -131,4 +133,7 @@ export const poolsQuery = (project?: string) =>
   });
 
 export const catalogQuery = queryOptions({
-queryKey: ['image-catalog'], queryFn: () => listAll((query) => vmc.GET('/v1/image-catalog', { params: { query } })), refetchInterval: false });
+  queryKey: ['image-catalog'],
+  queryFn: () => listAll((query) => vmc.GET('/v1/image-catalog', { params: { query } })),
+  refetchInterval: false,
+});

@@ -1,4 +1,22 @@
 // Forms whose fields are those of a request. One table gives the controls, the request and the CLI's options.
+import { useState } from 'react';
+import {
+  Advanced,
+  Checkbox,
+  FormDialog,
+  NameField,
+  NumberField,
+  openDialog,
+  SelectField,
+  TextArea,
+  TextField,
+  type FormDialogProps,
+  type Option,
+} from '../../kit';
+import { flag, type Word } from '../../lib/command';
+import { sizeArgument } from '../../lib/format';
+import { SizeField } from './fields';
+import { boolFlag, lines, pairs, splitPair, words } from './text';
 
 /** What a control holds. */
 type Entry = string | number | boolean | undefined;
@@ -6,7 +24,8 @@ type Entry = string | number | boolean | undefined;
 export interface Setting<V> {
   label: string;
   /** Default: one line of text. A `toggle` is on, off or left to the server. */
-  kind?: 'name' | 'secret' | 'multiline' | 'number' | 'size' | 'time' | 'list' | 'lines' | 'pairs' | 'checkbox' | 'toggle';
+  kind?:
+    'name' | 'secret' | 'multiline' | 'number' | 'size' | 'time' | 'list' | 'lines' | 'pairs' | 'checkbox' | 'toggle';
   options?: readonly Option[];
   hint?: string;
   placeholder?: string;
@@ -28,7 +47,10 @@ export interface Setting<V> {
 export type Settings<T> = { [K in keyof T]?: Setting<NonNullable<T[K]>> | false };
 type Untyped = Setting<unknown>;
 
-const TOGGLE = [{ value: 'true', label: 'On' }, { value: 'false', label: 'Off' }];
+const TOGGLE = [
+  { value: 'true', label: 'On' },
+  { value: 'false', label: 'Off' },
+];
 const PAIRS = String.raw`[\s,]*([^=\s,]+=[^\s,]*([\s,]+|$))*`;
 
 function toEntry({ kind, show }: Untyped, value: unknown): Entry {
@@ -43,13 +65,15 @@ function toValue({ kind, parse }: Untyped, entry: Entry): unknown {
   if (parse) return parse(String(entry ?? ''));
   if (typeof entry !== 'string') return entry ?? null;
   if (kind === 'toggle') return entry ? entry === 'true' : null;
-  if (kind === 'time') return entry && new Date(entry).getTime() / 1000; if (kind === 'list') return words(entry);
+  if (kind === 'time') return entry && new Date(entry).getTime() / 1000;
+  if (kind === 'list') return words(entry);
   if (kind === 'lines') return lines(entry);
   if (kind === 'pairs') return Object.fromEntries(words(entry).map(splitPair));
   return kind === 'secret' || kind === 'multiline' ? entry : entry.trim();
 }
 
-const isBlank = (value: unknown) => value == null || value === '' || (typeof value === 'object' && Object.keys(value).length === 0);
+const isBlank = (value: unknown) =>
+  value == null || value === '' || (typeof value === 'object' && Object.keys(value).length === 0);
 
 function toWords(key: string, { kind, flag: option, clear }: Untyped, value: unknown): Word {
   if (option === false) return [];
@@ -61,7 +85,17 @@ function toWords(key: string, { kind, flag: option, clear }: Untyped, value: unk
   return flag(name, kind === 'size' ? sizeArgument(value as number) : (value as Word | true));
 }
 
-function Control({ setting, wasSet, value, onChange }: { setting: Untyped; wasSet: boolean; value: Entry; onChange: (entry: Entry) => void }) {
+function Control({
+  setting,
+  wasSet,
+  value,
+  onChange,
+}: {
+  setting: Untyped;
+  wasSet: boolean;
+  value: Entry;
+  onChange: (entry: Entry) => void;
+}) {
   const { kind, label, hint, placeholder, pattern } = setting;
   const required = setting.required === 'once-set' ? wasSet : setting.required;
   const field = { label, placeholder, required, onChange, ...(hint && { hint }) };
@@ -70,8 +104,16 @@ function Control({ setting, wasSet, value, onChange }: { setting: Untyped; wasSe
   if (kind === 'number') return <NumberField {...field} value={value as number | undefined} />;
   if (kind === 'size') return <SizeField {...field} value={value as number | undefined} />;
   const text = { ...field, value: String(value) };
-  if (options) return <SelectField {...text} options={options} placeholder={wasSet && required ? undefined : placeholder ?? (required ? 'Select…' : 'Default')} />;
-  if (kind === 'time') return <TextField {...text} type="datetime-local" hint="In your time zone." />; if (kind === 'name') return <NameField {...text} required={required ?? true} />;
+  if (options)
+    return (
+      <SelectField
+        {...text}
+        options={options}
+        placeholder={wasSet && required ? undefined : (placeholder ?? (required ? 'Select…' : 'Default'))}
+      />
+    );
+  if (kind === 'time') return <TextField {...text} type="datetime-local" hint="In your time zone." />;
+  if (kind === 'name') return <NameField {...text} required={required ?? true} />;
   if (kind === 'secret') return <TextField {...text} type="password" autoComplete="new-password" />;
   if (kind === 'multiline' || kind === 'lines') return <TextArea {...text} rows={3} />;
   return <TextField {...text} pattern={kind === 'pairs' ? PAIRS : pattern} />;
@@ -89,15 +131,26 @@ export function useSettings<T extends object>(settings: Settings<T>, initial: Pa
   const changed = all.filter(({ entry, old }) => entry !== old);
   const request = (some: typeof all) => Object.fromEntries(some.map(({ key, value }) => [key, value]));
   const options = (some: typeof all): Word => some.map(({ key, setting, value }) => toWords(key, setting, value));
-  const controls = (some: typeof all) => some.length > 0 && (
-    <div className="settings">
-      {some.map(({ key, setting, old, entry }) => (
-        <div key={key} data-narrow={setting.narrow ?? (!!setting.options || ['number', 'size', 'time', 'toggle'].includes(setting.kind ?? ''))}>
-          <Control setting={setting} wasSet={!isBlank(old)} value={entry} onChange={(next) => setEdits((others) => ({ ...others, [key]: next }))} />
-        </div>
-      ))}
-    </div>
-  );
+  const controls = (some: typeof all) =>
+    some.length > 0 && (
+      <div className="settings">
+        {some.map(({ key, setting, old, entry }) => (
+          <div
+            key={key}
+            data-narrow={
+              setting.narrow ?? (!!setting.options || ['number', 'size', 'time', 'toggle'].includes(setting.kind ?? ''))
+            }
+          >
+            <Control
+              setting={setting}
+              wasSet={!isBlank(old)}
+              value={entry}
+              onChange={(next) => setEdits((others) => ({ ...others, [key]: next }))}
+            />
+          </div>
+        ))}
+      </div>
+    );
   const advanced = controls(all.filter(({ setting }) => setting.advanced));
   return {
     /** The fields that are not empty, to create or replace a resource. Required ones are missing until they are filled in. */
@@ -107,7 +160,12 @@ export function useSettings<T extends object>(settings: Settings<T>, initial: Pa
     changes: request(changed) as Partial<T>,
     changeFlags: options(changed),
     isChanged: changed.length > 0,
-    fields: <>{controls(all.filter(({ setting }) => !setting.advanced))}{advanced && <Advanced>{advanced}</Advanced>}</>,
+    fields: (
+      <>
+        {controls(all.filter(({ setting }) => !setting.advanced))}
+        {advanced && <Advanced>{advanced}</Advanced>}
+      </>
+    ),
   };
 }
 
@@ -123,19 +181,41 @@ interface SettingsDialogProps<T extends object> extends Omit<FormDialogProps, 'c
   onSubmit: (form: SettingsState<T>) => unknown;
 }
 
-export function SettingsDialog<T extends object>({ settings, initial, isEdit, cli, terraform, onSubmit, children, ...dialog }: SettingsDialogProps<T>) {
+export function SettingsDialog<T extends object>({
+  settings,
+  initial,
+  isEdit,
+  cli,
+  terraform,
+  onSubmit,
+  children,
+  ...dialog
+}: SettingsDialogProps<T>) {
   const form = useSettings(settings, initial);
   return (
-    <FormDialog {...dialog} disabled={isEdit && !form.isChanged} cli={cli(form)} terraform={terraform?.(form)} onSubmit={() => onSubmit(form)}>
+    <FormDialog
+      {...dialog}
+      disabled={isEdit && !form.isChanged}
+      cli={cli(form)}
+      terraform={terraform?.(form)}
+      onSubmit={() => onSubmit(form)}
+    >
       {children}
       {form.fields}
     </FormDialog>
   );
 }
 
-export const openSettings = <T extends object>(props: Omit<SettingsDialogProps<T>, 'onClose'>) => openDialog((close) => <SettingsDialog<T> {...props} onClose={close} />);
+export const openSettings = <T extends object>(props: Omit<SettingsDialogProps<T>, 'onClose'>) =>
+  openDialog((close) => <SettingsDialog<T> {...props} onClose={close} />);
 
 /** The name of a new resource, which its command takes as an operand. */
 export const NAME_SETTING = { label: 'Name', kind: 'name', flag: false } as const;
 
-export const caSetting = (option: string): Setting<string> => ({ label: 'CA certificate', kind: 'multiline', hint: 'In PEM format, if the system does not trust the server.', advanced: true, flag: () => flag(option, 'ca.crt') });
+export const caSetting = (option: string): Setting<string> => ({
+  label: 'CA certificate',
+  kind: 'multiline',
+  hint: 'In PEM format, if the system does not trust the server.',
+  advanced: true,
+  flag: () => flag(option, 'ca.crt'),
+});

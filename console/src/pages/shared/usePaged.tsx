@@ -5,7 +5,9 @@ import { Button } from '../../kit';
 /** A list that may be too long to load whole. Pass `query` to a table, and render `more` below it. */
 export function usePaged<T>(
   queryKey: QueryKey,
-  page: (token?: string) => Promise<{ items: T[]; next_page_token?: string | null }>, intervalMs = 10_000) {
+  page: (token?: string) => Promise<{ items: T[]; next_page_token?: string | null }>,
+  intervalMs = 10_000,
+) {
   const { data, error, refetch, hasNextPage, fetchNextPage, isFetchingNextPage } = useInfiniteQuery({
     queryKey,
     queryFn: ({ pageParam }) => page(pageParam),

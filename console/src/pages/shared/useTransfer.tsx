@@ -1,6 +1,6 @@
 import { useEffect, useRef, useState } from 'react';
 import { upload } from '../../api/client';
-import { Meter, Notice } from '../../kit';
+import { Meter, Notice, useLeaveGuard } from '../../kit';
 import { formatBytes } from '../../lib/format';
 import { useIgnoreEscape } from './useIgnoreEscape';
 
@@ -12,7 +12,7 @@ export function useTransfer() {
   useIgnoreEscape(isRunning);
   useEffect(() => () => controller.current?.abort(), []);
   const wouldCancel = useRef(false);
-useLeaveGuard(wouldCancel, 'Leaving this page cancels the transfer. Leave anyway?');
+  useLeaveGuard(wouldCancel, 'Leaving this page cancels the transfer. Leave anyway?');
 
   /** Shows `message` while the request runs, until it reports another. */
   async function run<T>(
@@ -20,11 +20,13 @@ useLeaveGuard(wouldCancel, 'Leaving this page cancels the transfer. Leave anyway
     request: (signal: AbortSignal, report: (message: string) => void) => Promise<T>,
   ): Promise<T> {
     controller.current = new AbortController();
-    setState(message); wouldCancel.current = true;
+    setState(message);
+    wouldCancel.current = true;
     try {
       return await request(controller.current.signal, setState);
     } finally {
-      setState(undefined); wouldCancel.current = false;
+      setState(undefined);
+      wouldCancel.current = false;
     }
   }
 

@@ -1,5 +1,16 @@
+import { LogIn } from 'lucide-react';
+import type { Area } from '../../app/area';
+
 export default {
-  pages: [{
-path: '/authentication', load: async () => (await import('./Authentication')).Authentication, nav: { section: 'Access', label: 'Authentication', icon: LogIn, order: 55, permission: 'iam.provider.list' } }],
-  commands: [{ label: 'Identity providers', to: '/authentication?tab=providers' }, { label: 'LDAP directories', to: '/authentication?tab=ldap' }],
+  pages: [
+    {
+      path: '/authentication',
+      load: async () => (await import('./Authentication')).Authentication,
+      nav: { section: 'Access', label: 'Authentication', icon: LogIn, order: 55, permission: 'iam.provider.list' },
+    },
+  ],
+  commands: [
+    { label: 'Identity providers', to: '/authentication?tab=providers' },
+    { label: 'LDAP directories', to: '/authentication?tab=ldap' },
+  ],
 } satisfies Area;

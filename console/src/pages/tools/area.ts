@@ -1,3 +1,5 @@
+import type { Area } from '../../app/area';
+
 export default {
   pages: [{ path: '/tools', load: async () => (await import('./Tools')).Tools }],
   commands: [{ label: 'Download the CLI, the Terraform provider or the CA certificate', to: '/tools' }],

@@ -9,6 +9,7 @@ import {
   Card,
   Checkbox,
   CheckboxGroup,
+  CodeBlock,
   EmptyState,
   Equivalent,
   ErrorNotice,
@@ -24,32 +25,29 @@ import {
   RadioGroup,
   SelectField,
   TextArea,
-  TextField,
+  toast,
   useForm,
   useGo,
   useProject,
   useSearchParam,
   useSubmit,
-  type FormState,
 } from '../../kit';
+import { flag, Reference, terraform } from '../../lib/command';
 import { formatBytes, MIB } from '../../lib/format';
+import { inPath, useSettings } from '../shared';
+import { DisksCard, NetworkCard } from './createFields';
 import { Placement } from './Placement';
+import { imagesQuery, isIso, names, placementGroupsQuery, volumesQuery } from './queries';
+import { NODE_REQUIREMENTS, STARTUP, SYSTEMS, useHardware } from './settings';
+import { command, track, vmPage } from './vm';
 import {
-  deviceMappingsQuery,
-  imagesQuery,
-  isIso,
-  names,
-  networksQuery,
-  placementGroupsQuery,
-  useSecurityGroups,
-} from './queries';
-import { track, vmPage } from './vm';
-import {
+  createCommand,
   createRequest,
-  
   HA_HINT,
   RESTART_POLICIES,
   suggestedSize,
+  vmBlock,
+  VOLUME_PREFIX,
   type VmForm,
 } from './vmForm';
 
@@ -122,12 +120,19 @@ function CreateForm({
       network: '',
       securityGroups: ['default'],
       placementGroups: [],
-      secondIso: '', dataDisks: [], address: '', mac: '', ipPool: '', password: '', description: '', start: true,
+      secondIso: '',
+      dataDisks: [],
+      address: '',
+      mac: '',
+      ipPool: '',
+      password: '',
+      description: '',
+      start: true,
       sshKeys: profileKeys,
       userData: '',
       labels: [],
       os: '',
-      
+
       restart: 'on-failure',
       ha: false,
       protect: false,
@@ -136,27 +141,32 @@ function CreateForm({
   const { values, bind, set } = form;
   const image = named(values.image);
   const hardware = useSettings<Vmc['VmSettings']>({ ...useHardware(project), os: false });
-const startup = useSettings(STARTUP);
-const node = useSettings(NODE_REQUIREMENTS);
-const body = { ...createRequest(values, image, { ...hardware.values, ...startup.values }), ...node.values };
-const ip = values.ipPool ? { name: body.name, pool: values.ipPool, vm: body.name } : undefined;
-const commands = [createCommand(project, body, profileKeys, [hardware.flags, startup.flags, node.flags])];
-const blocks = [vmBlock(project, body)];
-if (ip) {
-commands.push(command({ project }, 'floating-ip', 'create', ip.name, flag('pool', ip.pool), flag('vm', ip.vm)));
-blocks.push(terraform('hearth_floating_ip', ip.name, { project, ...ip, vm: new Reference('hearth_vm', ip.vm, 'id') }));
-}
-// Nothing is shown that would make another VM than the button does.
-const hasCommand = values.securityGroups.length > 0 && !body.network_mode;
-const hasBlock = hasCommand && !body.architecture && !body.features && !body.one_numa_cell;
-const { busy, error, submit, markEdited } = useSubmit(async () => {
+  const startup = useSettings(STARTUP);
+  const node = useSettings(NODE_REQUIREMENTS);
+  const body = { ...createRequest(values, image, { ...hardware.values, ...startup.values }), ...node.values };
+  const ip = values.ipPool ? { name: body.name, pool: values.ipPool, vm: body.name } : undefined;
+  const commands = [createCommand(project, body, profileKeys, [hardware.flags, startup.flags, node.flags])];
+  const blocks = [vmBlock(project, body)];
+  if (ip) {
+    commands.push(command({ project }, 'floating-ip', 'create', ip.name, flag('pool', ip.pool), flag('vm', ip.vm)));
+    blocks.push(
+      terraform('hearth_floating_ip', ip.name, { project, ...ip, vm: new Reference('hearth_vm', ip.vm, 'id') }),
+    );
+  }
+  // Nothing is shown that would make another VM than the button does.
+  const hasCommand = values.securityGroups.length > 0 && !body.network_mode;
+  const hasBlock = hasCommand && !body.architecture && !body.features && !body.one_numa_cell;
+  const { busy, error, submit, markEdited } = useSubmit(async () => {
     await track(
       { project },
       `Create ${body.name}`,
       vmc.POST('/v1/projects/{project}/vms', { params: { path: { project } }, body }),
     );
-    if (ip) await vmc.POST('/v1/projects/{project}/floating-ips', { params: inPath(project), body: ip }).catch((failure: unknown) => toast.error(`Created ${body.name}, but not its floating IP`, failure));
-go(vmPage({ project, name: body.name }));
+    if (ip)
+      await vmc
+        .POST('/v1/projects/{project}/floating-ips', { params: inPath(project), body: ip })
+        .catch((failure: unknown) => toast.error(`Created ${body.name}, but not its floating IP`, failure));
+    go(vmPage({ project, name: body.name }));
   });
   /** Changes the image or OS. A size that the user has not changed follows the new suggestion. */
   function choose(changes: Partial<VmForm>) {
@@ -165,8 +175,10 @@ go(vmPage({ project, name: body.name }));
     const untouched = (['vcpus', 'memory', 'disk'] as const).filter((key) => values[key] === old[key]);
     set({ ...changes, ...Object.fromEntries(untouched.map((key) => [key, suggested[key]])) });
   }
-  const volumes = useQuery(volumesQuery(project)).data?.filter(({ state, snapshot }) => state === 'available' && !snapshot);
-const groups = names(useQuery(placementGroupsQuery(project)).data);
+  const volumes = useQuery(volumesQuery(project)).data?.filter(
+    ({ state, snapshot }) => state === 'available' && !snapshot,
+  );
+  const groups = names(useQuery(placementGroupsQuery(project)).data);
   return (
     <form className="create-vm" onSubmit={submit} onChange={markEdited}>
       <div className="stack">
@@ -175,7 +187,13 @@ const groups = names(useQuery(placementGroupsQuery(project)).data);
           <FieldRow>
             <SelectField
               label="Image"
-              options={[...names(images).map((name) => ({ value: name, label: isIso(named(name)) ? `${name} (installer ISO)` : name })), ...names(volumes).map((name) => ({ value: VOLUME_PREFIX + name, label: `${name} (existing volume)` }))]}
+              options={[
+                ...names(images).map((name) => ({
+                  value: name,
+                  label: isIso(named(name)) ? `${name} (installer ISO)` : name,
+                })),
+                ...names(volumes).map((name) => ({ value: VOLUME_PREFIX + name, label: `${name} (existing volume)` })),
+              ]}
               value={values.image}
               onChange={(name) => choose({ image: name })}
             />
@@ -200,31 +218,49 @@ const groups = names(useQuery(placementGroupsQuery(project)).data);
           <FieldRow>
             <NumberField label="vCPUs" required min={1} max={64} {...bind('vcpus')} />
             <NumberField label="Memory" unit="MiB" required min={64} {...bind('memory')} />
-            </FieldRow></Card>
-<DisksCard form={form} image={image} images={images} />
-<NetworkCard project={project} form={form} />
-<Card>
-<LabelsField label="Labels" {...bind('labels')} />
-<TextArea label="Notes" rows={2} {...bind('description')} />
-<Advanced title="Hardware">{hardware.fields}</Advanced>
-<Advanced title="Availability">
-<SelectField label="Restart policy" options={RESTART_POLICIES} {...bind('restart')} />
-{startup.fields}
-<Checkbox label="High availability" hint={HA_HINT} {...bind('ha')} />
-<Checkbox label="Deletion protection" {...bind('protect')} />
-</Advanced>
-<Advanced title="Node requirements">
-{groups.length > 0 && <CheckboxGroup label="Placement groups" options={groups} {...bind('placementGroups')} />}
-{node.fields}
-</Advanced>
-<Advanced title="First boot"><TextArea label="User data" placeholder="#cloud-config" hint="For cloud-init, Ignition or Talos." {...bind('userData')} /></Advanced>
+          </FieldRow>
+        </Card>
+        <DisksCard form={form} image={image} images={images} />
+        <NetworkCard project={project} form={form} />
+        <Card>
+          <LabelsField label="Labels" {...bind('labels')} />
+          <TextArea label="Notes" rows={2} {...bind('description')} />
+          <Advanced title="Hardware">{hardware.fields}</Advanced>
+          <Advanced title="Availability">
+            <SelectField label="Restart policy" options={RESTART_POLICIES} {...bind('restart')} />
+            {startup.fields}
+            <Checkbox label="High availability" hint={HA_HINT} {...bind('ha')} />
+            <Checkbox label="Deletion protection" {...bind('protect')} />
+          </Advanced>
+          <Advanced title="Node requirements">
+            {groups.length > 0 && (
+              <CheckboxGroup label="Placement groups" options={groups} {...bind('placementGroups')} />
+            )}
+            {node.fields}
+          </Advanced>
+          <Advanced title="First boot">
+            <TextArea
+              label="User data"
+              placeholder="#cloud-config"
+              hint="For cloud-init, Ignition or Talos."
+              {...bind('userData')}
+            />
+          </Advanced>
         </Card>
       </div>
       <div className="stack create-vm-summary">
         <PlacementPreview project={project} request={body} />
-        <Equivalent cli={hasCommand ? commands.join('\n') : undefined} terraform={hasBlock ? blocks.join('\n') : undefined} />
-{values.password && !values.userData && <div className="field"><small>user-data.yaml</small><CodeBlock text={body.user_data ?? ''} /></div>}
-<Checkbox label="Start the VM" {...bind('start')} />
+        <Equivalent
+          cli={hasCommand ? commands.join('\n') : undefined}
+          terraform={hasBlock ? blocks.join('\n') : undefined}
+        />
+        {values.password && !values.userData && (
+          <div className="field">
+            <small>user-data.yaml</small>
+            <CodeBlock text={body.user_data ?? ''} />
+          </div>
+        )}
+        <Checkbox label="Start the VM" {...bind('start')} />
         <ErrorNotice error={error} reveal />
         <Button type="submit" variant="primary" busy={busy} permission="vmc.vm.create">
           Create VM
@@ -236,7 +272,14 @@ const groups = names(useQuery(placementGroupsQuery(project)).data);
 
 /** Asks the scheduler while the user types. */
 function PlacementPreview({ project, request }: { project: string; request: Vmc['VmCreate'] }) {
-  const typed = JSON.stringify({ ...request, name: 'new-vm', labels: {}, ssh_keys: [], user_data: undefined, description: undefined });
+  const typed = JSON.stringify({
+    ...request,
+    name: 'new-vm',
+    labels: {},
+    ssh_keys: [],
+    user_data: undefined,
+    description: undefined,
+  });
   const [settled, setSettled] = useState(typed);
   useEffect(() => {
     const timer = setTimeout(() => setSettled(typed), EXPLAIN_DELAY_MS);

@@ -16,9 +16,10 @@ import {
 } from '../../kit';
 import { flag, terraform } from '../../lib/command';
 import { formatBytes } from '../../lib/format';
-import { CreateVolume } from '../volumes/forms';
+import { openForm } from '../shared';
+import { CreateVolume, ResizeVolume } from '../volumes/forms';
 import { MoveDisk } from '../volumes/MoveDisk';
-import type { VmDialogProps } from './dialogs';
+import { editVm, type VmDialogProps } from './dialogs';
 import { EditDialog } from './EditDialog';
 import { imagesQuery, isIso, names, volumesQuery } from './queries';
 import { Replication } from './Replication';
@@ -80,7 +81,10 @@ export function Disks({ vm }: { vm: Vm }) {
             {
               header: 'Storage',
               secondary: true,
-              cell: ({ volume }) => { const { pool } = volume ?? vm; return pool && pool !== 'default' ? `local (${pool})` : (volume?.class ?? 'local'); },
+              cell: ({ volume }) => {
+                const { pool } = volume ?? vm;
+                return pool && pool !== 'default' ? `local (${pool})` : (volume?.class ?? 'local');
+              },
             },
             {
               header: 'Serial',
@@ -97,7 +101,14 @@ export function Disks({ vm }: { vm: Vm }) {
               run: () =>
                 openDialog((close) => <MoveDisk project={vm.project} vm={vm} volume={volume} onClose={close} />),
             },
-            volume && !isRoot && { label: 'Resize', icon: Maximize2, permission: 'vmc.volume.resize', run: () => openForm(ResizeVolume, { volume }) }, isRoot
+            volume &&
+              !isRoot && {
+                label: 'Resize',
+                icon: Maximize2,
+                permission: 'vmc.volume.resize',
+                run: () => openForm(ResizeVolume, { volume }),
+              },
+            isRoot
               ? {
                   label: 'Resize',
                   icon: Maximize2,

@@ -1,4 +1,5 @@
 import { vmc, type Vmc } from '../../api/client';
+import { ifMatch } from '../../api/versions';
 import {
   Advanced,
   Checkbox,
@@ -9,19 +10,19 @@ import {
   NumberField,
   SelectField,
   TextArea,
-  TextField,
   useForm,
   useGo,
   useParam,
 } from '../../kit';
-import { flag, terraform } from '../../lib/command';
-import { GIB, MIB, sizeArgument } from '../../lib/format';
-import { HA_HINT, RESTART_POLICIES, sshKeyLines, wholeMib } from './vmForm';
+import { flag } from '../../lib/command';
+import { GIB, MIB } from '../../lib/format';
+import { useSettings } from '../shared';
 import type { VmDialogProps } from './dialogs';
+import { STARTUP } from './settings';
 import { about, command, track, vmPage } from './vm';
+import { changedVmBlock, HA_HINT, optionalSize, RESTART_POLICIES, sshKeyLines, wholeMib } from './vmForm';
 
 const ifChanged = <T,>(next: T, old: T) => (next === old ? undefined : next);
-
 
 export function EditDialog({ vm, onClose }: VmDialogProps) {
   const go = useGo();
@@ -35,23 +36,24 @@ export function EditDialog({ vm, onClose }: VmDialogProps) {
     restart: vm.restart ?? 'on-failure',
     ha: !!vm.ha,
     protect: !!vm.settings?.deletion_protection,
-    description: vm.description ?? '', sshKeys: '',
+    description: vm.description ?? '',
+    sshKeys: '',
     userData: '',
   };
   const { values, bind } = useForm(initial);
-const startup = useSettings(STARTUP, vm.settings ?? {});
+  const startup = useSettings(STARTUP, vm.settings ?? {});
 
   const labels = Object.fromEntries(values.labels.map(([key, value]) => [key.toLowerCase(), value]));
   const setLabels = Object.entries(labels).filter(([key, value]) => vm.labels?.[key] !== value);
   const removedLabels = initial.labels.map(([key]) => key).filter((key) => !Object.hasOwn(labels, key));
   const protect = ifChanged(values.protect, initial.protect);
-  
+
   const memory = ifChanged(values.memory, initial.memory);
   const disk = ifChanged(values.disk, initial.disk);
   const keys = sshKeyLines(values.sshKeys);
   const settings = { deletion_protection: protect, ...startup.changes };
-const body = {
-description: ifChanged(values.description, initial.description),
+  const body = {
+    description: ifChanged(values.description, initial.description),
     name: ifChanged(values.name, vm.name),
     vcpus: ifChanged(values.vcpus, vm.vcpus),
     memory_bytes: memory && memory * MIB,
@@ -71,7 +73,11 @@ description: ifChanged(values.description, initial.description),
     await track(
       vm,
       `Update ${vm.name}`,
-      vmc.PATCH('/v1/projects/{project}/vms/{vm}', { ...about(vm), headers: ifMatch(vm), body: body as Vmc['VmUpdate'] }),
+      vmc.PATCH('/v1/projects/{project}/vms/{vm}', {
+        ...about(vm),
+        headers: ifMatch(vm),
+        body: body as Vmc['VmUpdate'],
+      }),
     );
     if (body.name && isOnItsPage) go(vmPage({ ...vm, name: body.name }));
   }
@@ -96,11 +102,13 @@ description: ifChanged(values.description, initial.description),
         flag('restart', body.restart),
         body.ha !== undefined && `--ha=${body.ha}`,
         protect !== undefined && `--deletion-protection=${protect}`,
-        body.description !== undefined && `--description=${body.description}`, startup.changeFlags,
+        body.description !== undefined && `--description=${body.description}`,
+        startup.changeFlags,
         flag('ssh-key', body.ssh_keys && 'ssh-keys.pub'),
         flag('user-data', body.user_data && 'user-data.yaml'),
       )}
-      terraform={changedVmBlock(vm, { ...body, labels })} onSubmit={submit}
+      terraform={changedVmBlock(vm, { ...body, labels })}
+      onSubmit={submit}
       onClose={onClose}
     >
       <NameField {...bind('name')} hint="The DNS record and the host name follow it." />
@@ -110,9 +118,14 @@ description: ifChanged(values.description, initial.description),
         <NumberField label="Root disk" unit="GiB" required min={initial.disk} step="any" {...bind('disk')} />
       </FieldRow>
       <LabelsField label="Labels" {...bind('labels')} />
-      <TextArea label="Notes" rows={2} {...bind('description')} /><Checkbox label="High availability" hint={HA_HINT} {...bind('ha')} />
+      <TextArea label="Notes" rows={2} {...bind('description')} />
+      <Checkbox label="High availability" hint={HA_HINT} {...bind('ha')} />
       <Checkbox label="Deletion protection" {...bind('protect')} />
-      <Advanced><SelectField label="Restart policy" options={RESTART_POLICIES} {...bind('restart')} />{startup.fields}<TextArea label="New SSH keys"
+      <Advanced>
+        <SelectField label="Restart policy" options={RESTART_POLICIES} {...bind('restart')} />
+        {startup.fields}
+        <TextArea
+          label="New SSH keys"
           hint="One per line. They replace the VM's keys; leave it empty to keep them."
           {...bind('sshKeys')}
         />

@@ -1,27 +1,30 @@
 import { serviceUrl, type Vmc } from '../../api/client';
 import { Checkbox, Dialog, FileField, FormDialog, Message, NameField, openDialog, TextField, useForm } from '../../kit';
 import { cli, flag } from '../../lib/command';
-import { operands, useTransfer, type Closable } from '../shared';
+import { operands, useSettings, useTransfer, type Closable, type Settings } from '../shared';
+import { CLASSES } from '../volumes/forms';
+import { BUSES, NIC_MODELS } from './settings';
 
 const advanced = true;
 const OVERRIDES: Settings<Record<string, string | number>> = {
-volume_class: { label: 'Storage class', options: CLASSES.slice(1), placeholder: 'Local' },
-pool: { label: 'Storage pool', narrow: true, placeholder: 'Default' },
-vcpus: { label: 'vCPUs', kind: 'number', placeholder: 'As in the file', flag: 'cpus', advanced },
-memory_bytes: { label: 'Memory', kind: 'size', placeholder: 'As in the file', flag: 'memory', advanced },
-disk_bus: { label: 'Disk bus', options: BUSES, placeholder: 'As in the file', advanced },
-nic_model: { label: 'NIC model', options: NIC_MODELS, placeholder: 'As in the file', advanced },
+  volume_class: { label: 'Storage class', options: CLASSES.slice(1), placeholder: 'Local' },
+  pool: { label: 'Storage pool', narrow: true, placeholder: 'Default' },
+  vcpus: { label: 'vCPUs', kind: 'number', placeholder: 'As in the file', flag: 'cpus', advanced },
+  memory_bytes: { label: 'Memory', kind: 'size', placeholder: 'As in the file', flag: 'memory', advanced },
+  disk_bus: { label: 'Disk bus', options: BUSES, placeholder: 'As in the file', advanced },
+  nic_model: { label: 'NIC model', options: NIC_MODELS, placeholder: 'As in the file', advanced },
 };
 
 export function ImportDialog({ project, onClose }: { project: string } & Closable) {
   const { values, bind } = useForm({ file: undefined as File | undefined, name: '', networks: '', newIdentity: false });
   const { file, name, networks, newIdentity } = values;
-  const transfer = useTransfer(); const overrides = useSettings(OVERRIDES);
+  const transfer = useTransfer();
+  const overrides = useSettings(OVERRIDES);
   async function submit() {
     if (!file) return;
     const query = new URLSearchParams({ name, networks, new_identity: String(newIdentity) });
     for (const [key, value] of Object.entries(overrides.values)) query.set(key, String(value));
-const url = serviceUrl('plasmavmc', `/v1/projects/${project}/vm-imports?${query}`);
+    const url = serviceUrl('plasmavmc', `/v1/projects/${project}/vm-imports?${query}`);
     const { warnings } = JSON.parse(await transfer.send(url, file, 'Writing the disks…', 'POST')) as Vmc['VmImport'];
     openDialog((close) => (
       <Dialog title={`Imported ${name}`} description="Shut its original down before you start it." onClose={close}>
@@ -48,7 +51,8 @@ const url = serviceUrl('plasmavmc', `/v1/projects/${project}/vm-imports?${query}
         flag('name', name),
         flag('network', networks),
         flag('new-identity', newIdentity),
-        overrides.flags, flag('project', project),
+        overrides.flags,
+        flag('project', project),
         operands(file?.name ?? ''),
       )}
     >
@@ -65,7 +69,8 @@ const url = serviceUrl('plasmavmc', `/v1/projects/${project}/vm-imports?${query}
         hint="For a copy that runs beside its original."
         {...bind('newIdentity')}
       />
-      {overrides.fields}{transfer.progress}
+      {overrides.fields}
+      {transfer.progress}
     </FormDialog>
   );
 }

@@ -1,3 +1,8 @@
+import { useQuery } from '@tanstack/react-query';
+import { SelectField } from '../../kit';
+import { offeredBridgesQuery } from '../shared';
+import { networksQuery } from './queries';
+
 interface NetworkFieldProps {
   project: string;
   /** The label of the empty choice. */
@@ -14,7 +19,10 @@ export function NetworkField({ project, exclude = [], ...field }: NetworkFieldPr
   const bridged = useQuery(offeredBridgesQuery(project)).data ?? [];
   const options = [
     ...own.map(({ name, subnet }) => ({ value: name, label: `${name} (private, ${subnet})` })),
-    ...bridged.map(({ name, config }) => ({ value: name, label: `${name} (LAN, ${config.addresses?.subnet ?? 'DHCP'})` })),
+    ...bridged.map(({ name, config }) => ({
+      value: name,
+      label: `${name} (LAN, ${config.addresses?.subnet ?? 'DHCP'})`,
+    })),
   ];
   return <SelectField label="Network" options={options.filter(({ value }) => !exclude.includes(value))} {...field} />;
 }

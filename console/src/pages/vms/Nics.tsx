@@ -1,8 +1,9 @@
-import { useQuery } from '@tanstack/react-query';
 import { Network, Pencil, Plus, Trash2 } from 'lucide-react';
+import { useState } from 'react';
 import { vmc, type Vmc } from '../../api/client';
+import { ifMatch } from '../../api/versions';
 import {
-  Advanced,
+  Badge,
   Button,
   CheckboxGroup,
   ConfirmDialog,
@@ -12,15 +13,15 @@ import {
   NumberField,
   openDialog,
   Section,
-  SelectField,
   Table,
-  TextField,
   useForm,
   type FormState,
 } from '../../kit';
-import { flag } from '../../lib/command';
+import { flag, terraform } from '../../lib/command';
+import { editCurrent, openForm, useSettings, words, type Settings } from '../shared';
 import type { VmDialogProps } from './dialogs';
-import { names, networksQuery, useSecurityGroups } from './queries';
+import { NetworkField } from './NetworkField';
+import { useSecurityGroups } from './queries';
 import { about, command, track, type Vm } from './vm';
 import { GROUP_REQUIRED } from './vmForm';
 
@@ -31,7 +32,12 @@ const MBIT = 1_000_000;
 const aboutNic = (vm: Vm, { index }: Nic) => ({ params: { path: { ...about(vm).params.path, index } } });
 
 function limits({ ingress_bits_per_second: ingress, egress_bits_per_second: egress, mtu, trunk_vlans }: Nic) {
-  return [ingress && `${ingress / MBIT} Mbit/s in`, egress && `${egress / MBIT} Mbit/s out`, mtu && `MTU ${mtu}`, trunk_vlans?.length && `VLANs ${trunk_vlans.join(' ')}`]
+  return [
+    ingress && `${ingress / MBIT} Mbit/s in`,
+    egress && `${egress / MBIT} Mbit/s out`,
+    mtu && `MTU ${mtu}`,
+    trunk_vlans?.length && `VLANs ${trunk_vlans.join(' ')}`,
+  ]
     .filter(Boolean)
     .join(', ');
 }
@@ -67,7 +73,14 @@ export function Nics({ vm }: { vm: Vm }) {
           {
             header: 'Addresses',
             cell: (nic) =>
-              [nic.address ?? (nic.index === 0 ? vm.address : null), nic.ipv6_address, ...(vm.floating_ips ?? []).filter((ip) => (ip.nic ?? 0) === nic.index).map((ip) => `${ip.address} (floating)`), ...(nic.allowed_addresses ?? []).map(({ address }) => `${address} (allowed)`)].map(
+              [
+                nic.address ?? (nic.index === 0 ? vm.address : null),
+                nic.ipv6_address,
+                ...(vm.floating_ips ?? [])
+                  .filter((ip) => (ip.nic ?? 0) === nic.index)
+                  .map((ip) => `${ip.address} (floating)`),
+                ...(nic.allowed_addresses ?? []).map(({ address }) => `${address} (allowed)`),
+              ].map(
                 (address) =>
                   address && (
                     <div key={address} className="mono">
@@ -80,7 +93,12 @@ export function Nics({ vm }: { vm: Vm }) {
           {
             header: 'Security groups',
             secondary: true,
-            cell: (nic) => nic.unfiltered ? <Badge tone="warning">unfiltered</Badge> : <span className="row">{groupsOf(nic).map(groupLink)}</span>,
+            cell: (nic) =>
+              nic.unfiltered ? (
+                <Badge tone="warning">unfiltered</Badge>
+              ) : (
+                <span className="row">{groupsOf(nic).map(groupLink)}</span>
+              ),
           },
           { header: 'Options', secondary: true, cell: limits },
         ]}
@@ -89,7 +107,10 @@ export function Nics({ vm }: { vm: Vm }) {
             label: 'Edit',
             icon: Pencil,
             permission: 'vmc.vm.update',
-            run: () => editCurrent(vmc.GET('/v1/projects/{project}/vms/{vm}/nics/{index}', aboutNic(vm, nic)), (current) => openForm(EditNic, { vm, nic: current })),
+            run: () =>
+              editCurrent(vmc.GET('/v1/projects/{project}/vms/{vm}/nics/{index}', aboutNic(vm, nic)), (current) =>
+                openForm(EditNic, { vm, nic: current }),
+              ),
           },
           {
             label: 'Remove',
@@ -156,56 +177,129 @@ function OptionFields({ project, form: { bind } }: { project: string; form: Form
   );
 }
 
-const allowedText = (all: Vmc['AllowedAddress'][] = []) => all.map(({ address, mac }) => (mac ? `${address}@${mac}` : address));
+const allowedText = (all: Vmc['AllowedAddress'][] = []) =>
+  all.map(({ address, mac }) => (mac ? `${address}@${mac}` : address));
 const TRUSTED = 'Only on a bridged network that trusts this project.';
 
 const FILTERING: Settings<Pick<Nic, 'allowed_addresses' | 'trunk_vlans' | 'unfiltered'>> = {
-allowed_addresses: { label: 'Allowed addresses', advanced: true, hint: 'Virtual IPs and routed ranges that it may also use, each with an optional @MAC.',
- show: (all) => allowedText(all).join(', '), parse: (text) => words(text).map((word) => word.split('@')).map(([address = '', mac]) => ({ address, mac })),
- flag: (all) => flag('allow-address', allowedText(all)), clear: '--clear-allowed-addresses' },
-trunk_vlans: { label: 'Trunk VLANs', advanced: true, pattern: '[0-9, ]*', hint: `Their tagged frames pass unfiltered. ${TRUSTED}`, parse: (text) => words(text).map(Number), flag: 'trunk-vlan', clear: '--clear-trunk-vlans' },
-unfiltered: { label: 'Unfiltered', kind: 'checkbox', advanced: true, hint: `No anti-spoofing and no security groups. ${TRUSTED}` },
+  allowed_addresses: {
+    label: 'Allowed addresses',
+    advanced: true,
+    hint: 'Virtual IPs and routed ranges that it may also use, each with an optional @MAC.',
+    show: (all) => allowedText(all).join(', '),
+    parse: (text) =>
+      words(text)
+        .map((word) => word.split('@'))
+        .map(([address = '', mac]) => ({ address, mac })),
+    flag: (all) => flag('allow-address', allowedText(all)),
+    clear: '--clear-allowed-addresses',
+  },
+  trunk_vlans: {
+    label: 'Trunk VLANs',
+    advanced: true,
+    pattern: '[0-9, ]*',
+    hint: `Their tagged frames pass unfiltered. ${TRUSTED}`,
+    parse: (text) => words(text).map(Number),
+    flag: 'trunk-vlan',
+    clear: '--clear-trunk-vlans',
+  },
+  unfiltered: {
+    label: 'Unfiltered',
+    kind: 'checkbox',
+    advanced: true,
+    hint: `No anti-spoofing and no security groups. ${TRUSTED}`,
+  },
 };
 
 /** The provider has a resource only for secondary NICs. */
 function nicBlock({ project, name }: Vm, nic: Vmc['NicCreate']) {
-if (!nic.index) return undefined;
-const set = Object.entries(nic).filter(([, value]) => value);
-return terraform('hearth_vm_nic', `${name}_${nic.index}`, { project, vm: name, ...Object.fromEntries(set) });
+  if (!nic.index) return undefined;
+  const set = Object.entries(nic).filter(([, value]) => value);
+  return terraform('hearth_vm_nic', `${name}_${nic.index}`, { project, vm: name, ...Object.fromEntries(set) });
 }
 
 function AddNic({ vm, onClose }: VmDialogProps) {
-const used = vm.nics?.map((nic) => nic.network ?? '') ?? [];
-const [network, setNetwork] = useState('');
-const options = useForm(optionsOf);
-const { body, flags } = changes(options.values, optionsOf());
-const automatic = { placeholder: 'Automatic', narrow: true, advanced: true };
-const more = useSettings<Vmc['NicCreate']>({
-address: { label: 'IPv4 address', ...automatic }, ipv6_address: { label: 'IPv6 address', ...automatic }, mac: { label: 'MAC address', ...automatic }, ...FILTERING });
-const index = [1, 2, 3, 4, 5, 6, 7].find((free) => !vm.nics?.some((nic) => nic.index === free));
-const nic = { network: network || undefined, ...body, ...more.values };
-return (
-<FormDialog title={`Add a NIC to ${vm.name}`} description="A running guest gets it at once. A VM can have one NIC in each network." submitLabel="Add NIC"
- {...(options.values.groups.length > 0 && { cli: command(vm, 'vm', 'nic', 'add', vm.name, flag('network', network), flags, more.flags), terraform: nicBlock(vm, { index, ...nic }) })}
- onSubmit={() => track(vm, `Add a NIC to ${vm.name}`, vmc.POST('/v1/projects/{project}/vms/{vm}/nics', { ...about(vm), body: nic }))} onClose={onClose}>
-<NetworkField project={vm.project} exclude={used} required={used.includes('')} placeholder={used.includes('') ? 'Choose a network' : 'Shared network'} value={network} onChange={setNetwork} />
-<OptionFields project={vm.project} form={options} />
-{more.fields}
-</FormDialog>);
+  const used = vm.nics?.map((nic) => nic.network ?? '') ?? [];
+  const [network, setNetwork] = useState('');
+  const options = useForm(optionsOf);
+  const { body, flags } = changes(options.values, optionsOf());
+  const automatic = { placeholder: 'Automatic', narrow: true, advanced: true };
+  const more = useSettings<Vmc['NicCreate']>({
+    address: { label: 'IPv4 address', ...automatic },
+    ipv6_address: { label: 'IPv6 address', ...automatic },
+    mac: { label: 'MAC address', ...automatic },
+    ...FILTERING,
+  });
+  const index = [1, 2, 3, 4, 5, 6, 7].find((free) => !vm.nics?.some((nic) => nic.index === free));
+  const nic = { network: network || undefined, ...body, ...more.values };
+  return (
+    <FormDialog
+      title={`Add a NIC to ${vm.name}`}
+      description="A running guest gets it at once. A VM can have one NIC in each network."
+      submitLabel="Add NIC"
+      {...(options.values.groups.length > 0 && {
+        cli: command(vm, 'vm', 'nic', 'add', vm.name, flag('network', network), flags, more.flags),
+        terraform: nicBlock(vm, { index, ...nic }),
+      })}
+      onSubmit={() =>
+        track(
+          vm,
+          `Add a NIC to ${vm.name}`,
+          vmc.POST('/v1/projects/{project}/vms/{vm}/nics', { ...about(vm), body: nic }),
+        )
+      }
+      onClose={onClose}
+    >
+      <NetworkField
+        project={vm.project}
+        exclude={used}
+        required={used.includes('')}
+        placeholder={used.includes('') ? 'Choose a network' : 'Shared network'}
+        value={network}
+        onChange={setNetwork}
+      />
+      <OptionFields project={vm.project} form={options} />
+      {more.fields}
+    </FormDialog>
+  );
 }
 
 function EditNic({ vm, nic, onClose }: VmDialogProps & { nic: Nic }) {
-const options = useForm(optionsOf(nic));
-const { body, flags } = changes(options.values, optionsOf(nic));
-const more = useSettings(FILTERING, nic);
-const after = { index: nic.index, network: nic.network, ...changes(options.values, optionsOf()).body, ...more.values };
-return (
-<FormDialog title={`Edit NIC ${nic.index} of ${vm.name}`} submitLabel="Save" disabled={!more.isChanged && Object.values(body).every((value) => value === undefined)}
- {...(options.values.groups.length > 0 && { cli: command(vm, 'vm', 'nic', 'update', vm.name, nic.index, flags, more.changeFlags), terraform: nicBlock(vm, after) })}
- onSubmit={() => track(vm, `Update NIC ${nic.index}`, vmc.PATCH('/v1/projects/{project}/vms/{vm}/nics/{index}', { ...aboutNic(vm, nic), headers: ifMatch(nic), body: { ...body, ...more.changes } }))} onClose={onClose}>
-<OptionFields project={vm.project} form={options} />
-{more.fields}
-</FormDialog>);
+  const options = useForm(optionsOf(nic));
+  const { body, flags } = changes(options.values, optionsOf(nic));
+  const more = useSettings(FILTERING, nic);
+  const after = {
+    index: nic.index,
+    network: nic.network,
+    ...changes(options.values, optionsOf()).body,
+    ...more.values,
+  };
+  return (
+    <FormDialog
+      title={`Edit NIC ${nic.index} of ${vm.name}`}
+      submitLabel="Save"
+      disabled={!more.isChanged && Object.values(body).every((value) => value === undefined)}
+      {...(options.values.groups.length > 0 && {
+        cli: command(vm, 'vm', 'nic', 'update', vm.name, nic.index, flags, more.changeFlags),
+        terraform: nicBlock(vm, after),
+      })}
+      onSubmit={() =>
+        track(
+          vm,
+          `Update NIC ${nic.index}`,
+          vmc.PATCH('/v1/projects/{project}/vms/{vm}/nics/{index}', {
+            ...aboutNic(vm, nic),
+            headers: ifMatch(nic),
+            body: { ...body, ...more.changes },
+          }),
+        )
+      }
+      onClose={onClose}
+    >
+      <OptionFields project={vm.project} form={options} />
+      {more.fields}
+    </FormDialog>
+  );
 }
 
 function confirmRemoval(vm: Vm, nic: Nic) {

@@ -1,7 +1,6 @@
 import { useQuery } from '@tanstack/react-query';
-import { ListChecks } from 'lucide-react';
-import { listAll, vmc, type Vmc } from '../../api/client';
-import { Badge, Message, Table, Time } from '../../kit';
+import { listAll, vmc } from '../../api/client';
+import { TaskTable } from '../tasks/TaskTable';
 import type { Vm } from './vm';
 
 export function Operations({ vm: { project, id } }: { vm: Vm }) {

@@ -1,4 +1,7 @@
 import type RFB from '@novnc/novnc';
+import { useState } from 'react';
+import { FormDialog, TextArea } from '../../kit';
+import { useTransfer, type Closable } from '../shared';
 
 const SHIFT = 0xffe1;
 const KEYSYMS: Record<string, number> = { '\n': 0xff0d, '\t': 0xff09 };
@@ -22,8 +25,19 @@ export function PasteDialog({ screen, onClose }: { screen: RFB } & Closable) {
     }
   }
   return (
-    <FormDialog title="Paste text" submitLabel="Type it" onClose={onClose} onSubmit={() => transfer.run('Typing…', type)}>
-      <TextArea label="Text" required hint="It is typed key by key. The guest must use the US keyboard layout." value={text} onChange={setText} />
+    <FormDialog
+      title="Paste text"
+      submitLabel="Type it"
+      onClose={onClose}
+      onSubmit={() => transfer.run('Typing…', type)}
+    >
+      <TextArea
+        label="Text"
+        required
+        hint="It is typed key by key. The guest must use the US keyboard layout."
+        value={text}
+        onChange={setText}
+      />
       {transfer.progress}
     </FormDialog>
   );

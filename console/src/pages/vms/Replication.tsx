@@ -1,13 +1,13 @@
 import { useQuery } from '@tanstack/react-query';
 import { Copy } from 'lucide-react';
 import { vmc } from '../../api/client';
+import { ifMatch } from '../../api/versions';
 import { Badge, Button, FormDialog, Notice, NumberField, Section, Table, Time, useForm } from '../../kit';
 import { flag, terraform } from '../../lib/command';
 import { formatBytes, plural } from '../../lib/format';
-import { NameSelect, Warnings, nodesQuery, openConfirm, openForm } from '../shared';
+import { editCurrent, NameSelect, nodesQuery, openConfirm, openForm, Warnings } from '../shared';
 import type { VmDialogProps } from './dialogs';
 import { about, command, track, type Vm } from './vm';
-
 
 const permission = 'vmc.vm.update';
 
@@ -21,10 +21,16 @@ export function Replication({ vm }: { vm: Vm }) {
       loses: [`What was written after the last run, which stays only on ${vm.node}. Switch that node off first`],
       typeToConfirm: name,
       cli: command(vm, 'vm', 'replication', 'failover', name),
-      onSubmit: () => track(vm, `Fail ${name} over`, vmc.POST('/v1/projects/{project}/vms/{vm}/replication/failover', about(vm))),
+      onSubmit: () =>
+        track(vm, `Fail ${name} over`, vmc.POST('/v1/projects/{project}/vms/{vm}/replication/failover', about(vm))),
     });
-  const edit = () => replication ? editCurrent(vmc.GET('/v1/projects/{project}/vms/{vm}/replication', about(vm)), (current) => openForm(ReplicationDialog, { vm: { ...vm, replication: current } })) : openForm(ReplicationDialog, { vm });
-const remove = () =>
+  const edit = () =>
+    replication
+      ? editCurrent(vmc.GET('/v1/projects/{project}/vms/{vm}/replication', about(vm)), (current) =>
+          openForm(ReplicationDialog, { vm: { ...vm, replication: current } }),
+        )
+      : openForm(ReplicationDialog, { vm });
+  const remove = () =>
     openConfirm({
       title: `Stop replicating ${name}`,
       submitLabel: 'Delete replica',
@@ -33,7 +39,8 @@ const remove = () =>
         ...(vm.ha ? ['High availability, if the VM has local disks'] : []),
       ],
       cli: command(vm, 'vm', 'replication', 'delete', name),
-      onSubmit: () => track(vm, `Stop replicating ${name}`, vmc.DELETE('/v1/projects/{project}/vms/{vm}/replication', about(vm))),
+      onSubmit: () =>
+        track(vm, `Stop replicating ${name}`, vmc.DELETE('/v1/projects/{project}/vms/{vm}/replication', about(vm))),
     });
   return (
     <Section
@@ -84,7 +91,12 @@ const remove = () =>
           {
             label: 'Run now',
             permission,
-            run: () => track(vm, `Request a replication of ${name}`, vmc.POST('/v1/projects/{project}/vms/{vm}/replication/run', about(vm))),
+            run: () =>
+              track(
+                vm,
+                `Request a replication of ${name}`,
+                vmc.POST('/v1/projects/{project}/vms/{vm}/replication/run', about(vm)),
+              ),
           },
           {
             label: 'Fail over',
@@ -116,7 +128,17 @@ function ReplicationDialog({ vm, onClose }: VmDialogProps) {
       onClose={onClose}
       cli={command(vm, 'vm', 'replication', 'set', vm.name, flag('to', body.node), flag('every', `${minutes}m`))}
       terraform={terraform('hearth_vm_replication', vm.name, { project: vm.project, vm: vm.name, ...body })}
-      onSubmit={() => track(vm, `Replicate ${vm.name}`, vmc.PUT('/v1/projects/{project}/vms/{vm}/replication', { ...about(vm), headers: ifMatch(vm.replication ?? undefined), body }))}
+      onSubmit={() =>
+        track(
+          vm,
+          `Replicate ${vm.name}`,
+          vmc.PUT('/v1/projects/{project}/vms/{vm}/replication', {
+            ...about(vm),
+            headers: ifMatch(vm.replication ?? undefined),
+            body,
+          }),
+        )
+      }
     >
       <NameSelect
         label="Target node"

@@ -1,7 +1,9 @@
 import RFB from '@novnc/novnc';
-import { Keyboard } from 'lucide-react';
+import { ClipboardPaste, Keyboard } from 'lucide-react';
 import { useCallback, useRef } from 'react';
 import { Button, Notice } from '../../kit';
+import { openForm } from '../shared';
+import { PasteDialog } from './PasteDialog';
 import { Viewer, type Connect } from './Viewer';
 import type { Vm } from './vm';
 
@@ -32,9 +34,18 @@ export default function Screen({ vm }: { vm: Vm }) {
       connect={connect}
       hint="Ctrl+] releases the keyboard."
       actions={
-        <><Button small icon={ClipboardPaste} onClick={() => connection.current && openForm(PasteDialog, { screen: connection.current })}>Paste text</Button><Button small icon={Keyboard} onClick={() => connection.current?.sendCtrlAltDel()}>
-          Ctrl+Alt+Del
-        </Button></>
+        <>
+          <Button
+            small
+            icon={ClipboardPaste}
+            onClick={() => connection.current && openForm(PasteDialog, { screen: connection.current })}
+          >
+            Paste text
+          </Button>
+          <Button small icon={Keyboard} onClick={() => connection.current?.sendCtrlAltDel()}>
+            Ctrl+Alt+Del
+          </Button>
+        </>
       }
     />
   );

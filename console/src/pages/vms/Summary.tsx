@@ -1,10 +1,12 @@
-import { useQuery } from '@tanstack/react-query';
-import { unwrap, vmc } from '../../api/client';
-import { Card, Copyable, Labels, Link, Loaded, Message, Properties, Time, useCan } from '../../kit';
+import { ChevronDown } from 'lucide-react';
+import { Button, Card, Copyable, Labels, Link, Loaded, Menu, Message, Properties, Time, useCan } from '../../kit';
 import { formatBytes, sentence } from '../../lib/format';
 import { Connect } from './Connect';
+import { editVm } from './dialogs';
+import { guestActions, useGuest } from './guest';
+import { HardwareDialog } from './HardwareDialog';
 import { Placement, useExplanation } from './Placement';
-import { about, type Vm } from './vm';
+import type { Vm } from './vm';
 
 const onOff = (value?: boolean | null) => (value ? 'On' : 'Off');
 
@@ -20,7 +22,11 @@ export function Summary({ vm }: { vm: Vm }) {
   return (
     <div className="vm-summary">
       <Connect vm={vm} />
-<Card title="Details"><Properties items={[!!vm.description && ['Notes', <span className="prose">{vm.description}</span>], ['Image', vm.image],
+      <Card title="Details">
+        <Properties
+          items={[
+            !!vm.description && ['Notes', <span className="prose">{vm.description}</span>],
+            ['Image', vm.image],
             ['Node', vm.node && seesNodes ? <Link to={`/nodes/${vm.node}`}>{vm.node}</Link> : vm.node],
             !!vm.moving_to && ['Migrating to', vm.moving_to],
             ['Labels', <Labels labels={vm.labels} />],
@@ -30,7 +36,14 @@ export function Summary({ vm }: { vm: Vm }) {
           ]}
         />
       </Card>
-      <Card title="Configuration" actions={<Button small permission="vmc.vm.update" onClick={() => editVm(vm, HardwareDialog)}>Edit hardware</Button>}>
+      <Card
+        title="Configuration"
+        actions={
+          <Button small permission="vmc.vm.update" onClick={() => editVm(vm, HardwareDialog)}>
+            Edit hardware
+          </Button>
+        }
+      >
         <Properties
           items={[
             ['vCPUs', [vm.vcpus, platform?.cpu_model].filter(Boolean).join(' × ')],
@@ -44,7 +57,9 @@ export function Summary({ vm }: { vm: Vm }) {
                 .join(', '),
             ],
             !!settings?.devices?.length && ['Passthrough devices', settings.devices.join(', ')],
-            ['Disk bus and NIC', `${settings?.disk_bus ?? 'virtio'}, ${settings?.nic_model ?? 'virtio'}`], ['Boot order', (settings?.boot_order ?? ['disk', 'cdrom']).join(', ')], ['Restart policy', vm.restart ?? 'on-failure'],
+            ['Disk bus and NIC', `${settings?.disk_bus ?? 'virtio'}, ${settings?.nic_model ?? 'virtio'}`],
+            ['Boot order', (settings?.boot_order ?? ['disk', 'cdrom']).join(', ')],
+            ['Restart policy', vm.restart ?? 'on-failure'],
             ['High availability', onOff(vm.ha)],
             ['Deletion protection', onOff(settings?.deletion_protection)],
             !!vm.groups?.length && ['Placement groups', vm.groups.join(', ')],
@@ -60,7 +75,16 @@ export function Summary({ vm }: { vm: Vm }) {
 function Guest({ vm }: { vm: Vm }) {
   const query = useGuest(vm);
   return (
-    <Card title="Guest" actions={<Menu actions={guestActions(vm)}><Button small icon={ChevronDown}>Guest actions</Button></Menu>}>
+    <Card
+      title="Guest"
+      actions={
+        <Menu actions={guestActions(vm)}>
+          <Button small icon={ChevronDown}>
+            Guest actions
+          </Button>
+        </Menu>
+      }
+    >
       <Loaded query={query}>
         {(guest) => (
           <Properties

@@ -20,10 +20,12 @@ import {
   useProject,
 } from '../../kit';
 import { sentence } from '../../lib/format';
+import { Warnings } from '../shared';
 import { Backups } from './Backups';
 import { Disks } from './Disks';
 import { Nics } from './Nics';
 import { Operations } from './Operations';
+import { describePending } from './settings';
 import { Snapshots } from './Snapshots';
 import { Summary } from './Summary';
 import { useVmActions } from './useVmActions';
@@ -79,10 +81,15 @@ function Sections({ vm }: { vm: Vm }) {
           <Message text={sentence(vm.state_reason)} />
         </Notice>
       )}
-      <Warnings items={vm.warnings} />{vm.rescue_image && <Notice tone="warning">In rescue mode: it boots the image {vm.rescue_image}.</Notice>}
+      <Warnings items={vm.warnings} />
+      {vm.rescue_image && <Notice tone="warning">In rescue mode: it boots the image {vm.rescue_image}.</Notice>}
       {!!vm.pending?.length && (
         <Notice title="Some changes take effect at the next reboot">
-          <ul>{vm.pending.map((change) => <li key={change.field}>{describePending(change)}</li>)}</ul>
+          <ul>
+            {vm.pending.map((change) => (
+              <li key={change.field}>{describePending(change)}</li>
+            ))}
+          </ul>
         </Notice>
       )}
       <Tabs

@@ -1,19 +1,26 @@
+import { useQuery } from '@tanstack/react-query';
 import { Plus, Server, Upload } from 'lucide-react';
-import { Button, Labels, Link, LinkButton, Page, Table, Time, useProject, type Column } from '../../kit';
+import { allVmsQuery, whoamiQuery } from '../../api/queries';
+import { Button, Labels, Link, LinkButton, None, Page, Table, Time, useProject, type Column } from '../../kit';
 import { formatBytes } from '../../lib/format';
 import { openForm } from '../shared';
 import { bulkActions } from './bulkActions';
 import { ImportDialog } from './ImportDialog';
 import { useLiveVms } from './useLiveVms';
 import { useVmActions } from './useVmActions';
-import { vmPage, type Vm } from './vm';
+import { addressesOf, vmPage, type Vm } from './vm';
 import { stateName, VmState } from './VmState';
 
 /** One line, as the rows of a long table must be. */
 function Addresses({ vm }: { vm: Vm }) {
-const [first, ...others] = addressesOf(vm);
-if (!first) return <None />;
-return <span className="mono" title={others.join(', ')}>{first}{others.length > 0 && <span className="muted">&nbsp;+{others.length}</span>}</span>;
+  const [first, ...others] = addressesOf(vm);
+  if (!first) return <None />;
+  return (
+    <span className="mono" title={others.join(', ')}>
+      {first}
+      {others.length > 0 && <span className="muted">&nbsp;+{others.length}</span>}
+    </span>
+  );
 }
 
 const COLUMNS: Column<Vm>[] = [
@@ -22,7 +29,8 @@ const COLUMNS: Column<Vm>[] = [
   {
     header: 'Address',
     secondary: true,
-    value: (vm) => addressesOf(vm).join(' '), cell: (vm) => <Addresses vm={vm} />,
+    value: (vm) => addressesOf(vm).join(' '),
+    cell: (vm) => <Addresses vm={vm} />,
   },
   { header: 'vCPUs', secondary: true, align: 'right', value: (vm) => vm.vcpus },
   {
@@ -80,16 +88,28 @@ export function VmList() {
   );
 }
 
-const WITH_PROJECT = COLUMNS.toSpliced(1, 0, { header: 'Project', filter: true, value: (vm) => vm.project }).slice(0, -1);
+const WITH_PROJECT = COLUMNS.toSpliced(1, 0, { header: 'Project', filter: true, value: (vm) => vm.project }).slice(
+  0,
+  -1,
+);
 
 export function AllVms() {
   const actionsOf = useVmActions();
   const query = useQuery(allVmsQuery(useQuery(whoamiQuery).data?.projects ?? []));
   return (
     <Page title="All VMs" description="The VMs of every project that you can see.">
-      <Table label="VMs" query={query} columns={WITH_PROJECT} rowKey={(vm) => `${vm.project}/${vm.name}`}
-        rowActions={(vm) => Object.values(actionsOf(vm)).flat().map((action) => action && { ...action, scope: `project/${vm.project}` })}
-        empty={{ icon: Server, title: 'No VMs yet' }} />
+      <Table
+        label="VMs"
+        query={query}
+        columns={WITH_PROJECT}
+        rowKey={(vm) => `${vm.project}/${vm.name}`}
+        rowActions={(vm) =>
+          Object.values(actionsOf(vm))
+            .flat()
+            .map((action) => action && { ...action, scope: `project/${vm.project}` })
+        }
+        empty={{ icon: Server, title: 'No VMs yet' }}
+      />
     </Page>
   );
 }

@@ -1,9 +1,13 @@
-import { Server } from 'lucide-react';
+import { Boxes, Server } from 'lucide-react';
 import type { Area } from '../../app/area';
 
 export default {
-  pages: [ {
-path: '/vms', load: async () => (await import('./VmList')).AllVms, nav: { section: 'Home', label: 'All VMs', icon: Boxes, order: 10 } },
+  pages: [
+    {
+      path: '/vms',
+      load: async () => (await import('./VmList')).AllVms,
+      nav: { section: 'Home', label: 'All VMs', icon: Boxes, order: 10 },
+    },
     {
       path: '/projects/$project/vms',
       load: async () => (await import('./VmList')).VmList,

@@ -88,7 +88,8 @@ export function bulkActions(selected: Vm[], clear: () => void): Actions {
           <ConfirmDialog
             {...dialog('Delete', selected, (vm) => vmc.DELETE('/v1/projects/{project}/vms/{vm}', about(vm)))}
             loses={[`Their root disks (${formatBytes(diskBytes)}) and snapshots`, 'Their addresses and DNS names']}
-            toTrash typeToConfirm={`delete ${selected.length}`}
+            toTrash
+            typeToConfirm={`delete ${selected.length}`}
             onClose={close}
           />
         )),

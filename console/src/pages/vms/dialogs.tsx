@@ -1,9 +1,10 @@
 import { useQuery } from '@tanstack/react-query';
-import { useState } from 'react';
+import { useState, type ComponentType } from 'react';
 import { listAll, vmc } from '../../api/client';
-import { Checkbox, ConfirmDialog, FormDialog, NameField, SelectField, useForm, useGo } from '../../kit';
-import { flag } from '../../lib/command';
+import { Checkbox, ConfirmDialog, FormDialog, NameField, SelectField, useForm, useGo, useParam } from '../../kit';
+import { flag, terraform } from '../../lib/command';
 import { formatBytes, plural } from '../../lib/format';
+import { editCurrent, openForm } from '../shared';
 import { imagesQuery, isIso, names } from './queries';
 import { about, command, track, vmPage, type Vm } from './vm';
 
@@ -12,7 +13,8 @@ export interface VmDialogProps {
   onClose: () => void;
 }
 
-export const editVm = (vm: Vm, Form: ComponentType<VmDialogProps>) => editCurrent(vmc.GET('/v1/projects/{project}/vms/{vm}', about(vm)), (current) => openForm(Form, { vm: current }));
+export const editVm = (vm: Vm, Form: ComponentType<VmDialogProps>) =>
+  editCurrent(vmc.GET('/v1/projects/{project}/vms/{vm}', about(vm)), (current) => openForm(Form, { vm: current }));
 
 export function useSnapshots(vm: Vm) {
   return useQuery({
@@ -26,7 +28,8 @@ export function useSnapshots(vm: Vm) {
 
 export function DeleteDialog({ vm, onClose }: VmDialogProps) {
   const go = useGo();
-  const snapshots = useSnapshots(vm).data; const isOnItsPage = !!useParam('vm');
+  const snapshots = useSnapshots(vm).data;
+  const isOnItsPage = !!useParam('vm');
   async function submit() {
     await track(vm, `Delete ${vm.name}`, vmc.DELETE('/v1/projects/{project}/vms/{vm}', about(vm)));
     if (isOnItsPage) go(`/projects/${vm.project}/vms`);
@@ -39,12 +42,14 @@ export function DeleteDialog({ vm, onClose }: VmDialogProps) {
         vm.boot_volume
           ? `Its boot volume ${vm.boot_volume}, if that was created with the VM`
           : `Its root disk (${formatBytes(vm.disk_bytes)}) and all data on it`,
-        !!vm.volumes?.length && 'The data disks that were created with it', snapshots
+        !!vm.volumes?.length && 'The data disks that were created with it',
+        snapshots
           ? snapshots.length > 0 && `${plural(snapshots.length, 'snapshot')}: ${names(snapshots).join(', ')}`
           : 'Its snapshots',
         `The DNS name ${vm.dns_name}${vm.address ? ` and the address ${vm.address}` : ''}`,
       ]}
-      toTrash typeToConfirm={vm.name}
+      toTrash
+      typeToConfirm={vm.name}
       submitLabel="Delete VM"
       cli={command(vm, 'vm', 'delete', vm.name)}
       onSubmit={submit}
@@ -70,6 +75,21 @@ export function CloneDialog({ vm, snapshot, onClose }: VmDialogProps & { snapsho
       description="The clone gets its own disks and address, and does not depend on its source."
       submitLabel="Clone"
       cli={command(vm, 'vm', 'clone', vm.name, values.name, flag('snapshot', snapshot), !values.start && '--no-start')}
+      terraform={
+        snapshot
+          ? undefined
+          : terraform('hearth_vm', values.name, {
+              project: vm.project,
+              name: values.name,
+              clone: vm.name,
+              labels: vm.labels,
+              ha: vm.ha || undefined,
+              start_order: vm.settings?.start_order,
+              start_delay: vm.settings?.start_delay_s,
+              shutdown_timeout: vm.settings?.shutdown_timeout_s,
+              running: values.start ? undefined : false,
+            })
+      }
       onSubmit={submit}
       onClose={onClose}
     >

@@ -6,6 +6,7 @@ declare module '@novnc/novnc' {
     background: string;
     focus(): void;
     disconnect(): void;
-    sendCtrlAltDel(): void; sendKey(keysym: number, code: string | null, down?: boolean): void;
+    sendCtrlAltDel(): void;
+    sendKey(keysym: number, code: string | null, down?: boolean): void;
   }
 }

@@ -1,27 +1,80 @@
 // A VM's settings, for the forms that create and change it.
+import { useQuery } from '@tanstack/react-query';
+import type { Vmc } from '../../api/client';
+import { flag } from '../../lib/command';
+import { capitalize, formatBytes } from '../../lib/format';
+import { boolFlag, listFlag, type Settings } from '../shared';
+import { deviceMappingsQuery } from './queries';
 
 const required = 'once-set';
 export const BUSES = ['virtio', 'scsi', 'sata', 'pvscsi'];
 export const NIC_MODELS = ['virtio', 'e1000', 'e1000e', 'vmxnet3'];
-export const SYSTEMS = [{ value: 'linux', label: 'Linux' }, { value: 'windows', label: 'Windows' }, { value: 'other', label: 'Other' }] as const;
+export const SYSTEMS = [
+  { value: 'linux', label: 'Linux' },
+  { value: 'windows', label: 'Windows' },
+  { value: 'other', label: 'Other' },
+] as const;
 
 export const HARDWARE: Settings<Vmc['VmSettings']> = {
   os: { label: 'Operating system', options: SYSTEMS, required },
-  firmware: { label: 'Firmware', options: [{ value: 'bios', label: 'BIOS' }, { value: 'uefi', label: 'UEFI' }], required },
+  firmware: {
+    label: 'Firmware',
+    options: [
+      { value: 'bios', label: 'BIOS' },
+      { value: 'uefi', label: 'UEFI' },
+    ],
+    required,
+  },
   secure_boot: { label: 'Secure Boot', kind: 'toggle', required },
   tpm: { label: 'TPM 2.0', kind: 'toggle', required },
-  boot_order: { label: 'Boot order', kind: 'list', required, flag: (order) => listFlag('boot-order', order),
-    options: [{ value: 'disk, cdrom', label: 'Disk, then CD-ROM' }, { value: 'cdrom, disk', label: 'CD-ROM, then disk' }, { value: 'disk', label: 'Disk only' }, { value: 'cdrom', label: 'CD-ROM only' }] },
+  boot_order: {
+    label: 'Boot order',
+    kind: 'list',
+    required,
+    flag: (order) => listFlag('boot-order', order),
+    options: [
+      { value: 'disk, cdrom', label: 'Disk, then CD-ROM' },
+      { value: 'cdrom, disk', label: 'CD-ROM, then disk' },
+      { value: 'disk', label: 'Disk only' },
+      { value: 'cdrom', label: 'CD-ROM only' },
+    ],
+  },
   cdrom_drives: { label: 'CD-ROM drives', kind: 'number', placeholder: 'Default', required },
   disk_bus: { label: 'Root disk bus', options: BUSES, required },
   nic_model: { label: 'NIC model', options: NIC_MODELS, required },
-  volume_buses: { label: 'Volume buses', kind: 'list', narrow: true, placeholder: 'virtio', hint: 'In order; the last applies to the rest.', required, flag: (buses) => listFlag('volume-bus', buses) },
+  volume_buses: {
+    label: 'Volume buses',
+    kind: 'list',
+    narrow: true,
+    placeholder: 'virtio',
+    hint: 'In order; the last applies to the rest.',
+    required,
+    flag: (buses) => listFlag('volume-bus', buses),
+  },
   cpu_model: { label: 'CPU model', narrow: true, placeholder: 'Default', hint: 'Such as host or baseline.', required },
   max_vcpus: { label: 'vCPU hot-plug limit', kind: 'number', placeholder: 'Default', required, flag: 'max-cpus' },
-  max_memory_bytes: { label: 'Memory hot-plug limit', kind: 'size', placeholder: 'Default', required, flag: 'max-memory' },
-  machine_type: { label: 'Machine type', narrow: true, placeholder: 'Pinned at the first start', hint: 'Such as pc-q35-7.2 or latest.', required },
+  max_memory_bytes: {
+    label: 'Memory hot-plug limit',
+    kind: 'size',
+    placeholder: 'Default',
+    required,
+    flag: 'max-memory',
+  },
+  machine_type: {
+    label: 'Machine type',
+    narrow: true,
+    placeholder: 'Pinned at the first start',
+    hint: 'Such as pc-q35-7.2 or latest.',
+    required,
+  },
   devices: { label: 'Passthrough devices', kind: 'list', narrow: true, flag: 'device', clear: '--no-devices' },
-  no_cloud_init: { label: 'cloud-init drive', kind: 'checkbox', show: (without) => !without, parse: (entry) => entry === 'false', flag: (without) => boolFlag('cloud-init', !without) },
+  no_cloud_init: {
+    label: 'cloud-init drive',
+    kind: 'checkbox',
+    show: (without) => !without,
+    parse: (entry) => entry === 'false',
+    flag: (without) => boolFlag('cloud-init', !without),
+  },
 };
 
 /** `HARDWARE` with the devices that the project is offered. */
@@ -48,7 +101,14 @@ export const NODE_REQUIREMENTS: Settings<Partial<Vmc['VmCreate']>> = {
   one_numa_cell: { label: 'CPUs and memory from one NUMA node', kind: 'checkbox' },
 };
 
-const FIELDS: Record<string, string> = { vcpus: 'vCPUs', memory_bytes: 'Memory', disk_bytes: 'Root disk', ssh_keys: 'SSH keys', nics: 'NICs', cdroms: 'CD-ROM drives' };
+const FIELDS: Record<string, string> = {
+  vcpus: 'vCPUs',
+  memory_bytes: 'Memory',
+  disk_bytes: 'Root disk',
+  ssh_keys: 'SSH keys',
+  nics: 'NICs',
+  cdroms: 'CD-ROM drives',
+};
 
 /** Such as "Memory: 1 GiB → 512 MiB". */
 export function describePending({ field, current, desired }: Vmc['PendingChange']): string {

@@ -18,7 +18,7 @@ import type { ComponentType } from 'react';
 import { serviceUrl, vmc } from '../../api/client';
 import { openDialog, useGo, type Action } from '../../kit';
 import { downloadFile } from '../shared';
-import { CloneDialog, DeleteDialog, RescueDialog, type VmDialogProps } from './dialogs';
+import { CloneDialog, DeleteDialog, editVm, RescueDialog, type VmDialogProps } from './dialogs';
 import { EditDialog } from './EditDialog';
 import { HardwareDialog } from './HardwareDialog';
 import { MigrateDialog } from './MigrateDialog';
@@ -38,8 +38,8 @@ export function useVmActions() {
       run: () => openDialog((close) => <PowerDialog vm={vm} change={change} onClose={close} />),
     });
     const start = () => track(vm, `Start ${vm.name}`, vmc.POST('/v1/projects/{project}/vms/{vm}/start', about(vm)));
-const pause = () => track(vm, `Pause ${vm.name}`, vmc.POST('/v1/projects/{project}/vms/{vm}/pause', about(vm)));
-const resume = () => track(vm, `Resume ${vm.name}`, vmc.POST('/v1/projects/{project}/vms/{vm}/resume', about(vm)));
+    const pause = () => track(vm, `Pause ${vm.name}`, vmc.POST('/v1/projects/{project}/vms/{vm}/pause', about(vm)));
+    const resume = () => track(vm, `Resume ${vm.name}`, vmc.POST('/v1/projects/{project}/vms/{vm}/resume', about(vm)));
     const main: (Action | false)[] = [
       isRunning && {
         label: 'Open console',
@@ -59,8 +59,7 @@ const resume = () => track(vm, `Resume ${vm.name}`, vmc.POST('/v1/projects/{proj
     ];
     const more: (Action | false)[] = [
       isRunning && { label: 'Reboot', icon: RotateCw, ...power('reboot') },
-      isRunning &&
-        !vm.desired_paused && { label: 'Pause', icon: Pause, permission: 'vmc.vm.stop', run: pause },
+      isRunning && !vm.desired_paused && { label: 'Pause', icon: Pause, permission: 'vmc.vm.stop', run: pause },
       isRunning && { label: 'Reset', icon: Zap, ...power('reset') },
       vm.state !== 'stopped' && { label: 'Power off', icon: Power, ...power('powerOff') },
       { label: 'Migrate', icon: ArrowRightLeft, permission: 'vmc.vm.start', run: open(MigrateDialog) },

@@ -1,5 +1,5 @@
-import { trackOperation } from '../../api/operations';
 import { unwrap, type Vmc } from '../../api/client';
+import { trackOperation } from '../../api/operations';
 import { cli, flag } from '../../lib/command';
 
 export type Vm = Vmc['Vm'];
@@ -29,4 +29,11 @@ export async function track(
 export const isOff = (vm: Vm) => vm.desired_power === 'off' || vm.state === 'stopped';
 
 /** Floating IPs first, because they are reachable from the most places. */
-export const addressesOf = (vm: Vm) => [...new Set([...(vm.floating_ips ?? []).map(({ address }) => address), vm.address, ...(vm.nics ?? []).flatMap((nic) => [nic.address, nic.ipv6_address])])].filter((address): address is string => !!address);
+export const addressesOf = (vm: Vm) =>
+  [
+    ...new Set([
+      ...(vm.floating_ips ?? []).map(({ address }) => address),
+      vm.address,
+      ...(vm.nics ?? []).flatMap((nic) => [nic.address, nic.ipv6_address]),
+    ]),
+  ].filter((address): address is string => !!address);

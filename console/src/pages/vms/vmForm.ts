@@ -1,9 +1,10 @@
 // The values of the form that creates a VM, and the request, command and Terraform block that they stand for.
 import type { Vmc } from '../../api/client';
-import { flag, terraform } from '../../lib/command';
+import { flag, terraform, type Word } from '../../lib/command';
 import { GIB, MIB, sizeArgument } from '../../lib/format';
+import { pairs } from '../shared';
 import { isIso } from './queries';
-import { command } from './vm';
+import { command, type Vm } from './vm';
 
 export const RESTART_POLICIES = ['on-failure', 'always', 'never'] as const;
 export const HA_HINT = 'Restart on another node if its node fails. A local root disk is then recreated from the image.';
@@ -22,14 +23,17 @@ export const VOLUME_PREFIX = 'volume:';
 export interface VmForm {
   name: string;
   /** An image, or `VOLUME_PREFIX` and a volume. */
-image: string;
-secondIso: string;
-/** Sizes in GiB. */
-dataDisks: (number | undefined)[];
-address: string; mac: string;
-/** The pool to allocate a floating IP from, if any. */
-ipPool: string;
-password: string; description: string; start: boolean;
+  image: string;
+  secondIso: string;
+  /** Sizes in GiB. */
+  dataDisks: (number | undefined)[];
+  address: string;
+  mac: string;
+  /** The pool to allocate a floating IP from, if any. */
+  ipPool: string;
+  password: string;
+  description: string;
+  start: boolean;
   vcpus?: number;
   /** In MiB. */
   memory?: number;
@@ -40,12 +44,12 @@ password: string; description: string; start: boolean;
   network: string;
   securityGroups: string[];
   placementGroups: string[];
-  
+
   sshKeys: string;
   userData: string;
   labels: [string, string][];
   os: Vmc['GuestOs'] | '';
-  
+
   restart: Vmc['RestartPolicy'];
   ha: boolean;
   protect: boolean;
@@ -65,9 +69,14 @@ export function suggestedSize(image: Vmc['ProjectImage'] | undefined, os: VmForm
 }
 
 /** A JSON string is also a YAML string. */
-const passwordConfig = (password: string) => `#cloud-config\npassword: ${JSON.stringify(password)}\nchpasswd: { expire: false }\n`;
+const passwordConfig = (password: string) =>
+  `#cloud-config\npassword: ${JSON.stringify(password)}\nchpasswd: { expire: false }\n`;
 
-export function createRequest(form: VmForm, image: Vmc['ProjectImage'] | undefined, settings: Vmc['VmSettings']): Vmc['VmCreate'] {
+export function createRequest(
+  form: VmForm,
+  image: Vmc['ProjectImage'] | undefined,
+  settings: Vmc['VmSettings'],
+): Vmc['VmCreate'] {
   const boot_volume = form.image.startsWith(VOLUME_PREFIX) ? form.image.slice(VOLUME_PREFIX.length) : undefined;
   const nic = { index: 0, address: form.address.trim() || undefined, mac: form.mac.trim() || undefined };
   // Disks in the request would replace those of an appliance.
@@ -75,12 +84,14 @@ export function createRequest(form: VmForm, image: Vmc['ProjectImage'] | undefin
   return {
     name: form.name,
     description: form.description || undefined,
-    ...(boot_volume ? { boot_volume } : {
-      image: isIso(image) ? undefined : form.image,
-      disk_bytes: form.disk && wholeMib(form.disk * GIB),
-      volume_class: form.volumeClass || undefined,
-      pool: (!form.volumeClass && form.pool) || undefined,
-    }),
+    ...(boot_volume
+      ? { boot_volume }
+      : {
+          image: isIso(image) ? undefined : form.image,
+          disk_bytes: form.disk && wholeMib(form.disk * GIB),
+          volume_class: form.volumeClass || undefined,
+          pool: (!form.volumeClass && form.pool) || undefined,
+        }),
     cdroms: [isIso(image) ? form.image : '', form.secondIso].filter(Boolean),
     data_disks: addsDisks ? form.dataDisks.map((size = 0) => ({ size_bytes: wholeMib(size * GIB) })) : undefined,
     vcpus: form.vcpus,
@@ -104,40 +115,89 @@ export const optionalSize = (bytes?: number | null) => (bytes ? sizeArgument(byt
 /** `profileKeys` are the keys that the CLI installs by default; `flags` are those of the tables in settings.ts. */
 export function createCommand(project: string, vm: Vmc['VmCreate'], profileKeys: string, flags: Word) {
   const keys = vm.ssh_keys?.join('\n');
-  return command({ project }, ['vm', 'create', vm.name || 'NAME'],
-    flag('image', vm.image), flag('boot-volume', vm.boot_volume), flag('cdrom', vm.cdroms), flag('cpus', vm.vcpus),
-    flag('memory', optionalSize(vm.memory_bytes)), flag('disk', optionalSize(vm.disk_bytes)),
-    flag('data-disk', vm.data_disks?.map((disk) => optionalSize(disk.size_bytes))),
-    flag('volume-class', vm.volume_class), flag('pool', vm.pool), flag('network', vm.network),
-    flag('address', vm.nics?.[0]?.address), flag('mac', vm.nics?.[0]?.mac),
-    flag('security-group', vm.security_groups), flag('group', vm.groups),
+  return command(
+    { project },
+    ['vm', 'create', vm.name || 'NAME'],
+    flag('image', vm.image),
+    flag('boot-volume', vm.boot_volume),
+    flag('cdrom', vm.cdroms),
+    flag('cpus', vm.vcpus),
+    flag('memory', optionalSize(vm.memory_bytes)),
+    flag('disk', optionalSize(vm.disk_bytes)),
+    flag(
+      'data-disk',
+      vm.data_disks?.map((disk) => optionalSize(disk.size_bytes)),
+    ),
+    flag('volume-class', vm.volume_class),
+    flag('pool', vm.pool),
+    flag('network', vm.network),
+    flag('address', vm.nics?.[0]?.address),
+    flag('mac', vm.nics?.[0]?.mac),
+    flag('security-group', vm.security_groups),
+    flag('group', vm.groups),
     keys !== profileKeys && (keys ? flag('ssh-key', 'ssh-keys.pub') : '--no-ssh-keys'),
-    flag('user-data', vm.user_data && 'user-data.yaml'), flag('label', pairs(Object.entries(vm.labels ?? {}))),
-    flag('description', vm.description), flag('os', vm.settings?.os), flags, flag('restart', vm.restart), flag('ha', vm.ha),
-    flag('deletion-protection', vm.settings?.deletion_protection), flag('no-start', !vm.start));
+    flag('user-data', vm.user_data && 'user-data.yaml'),
+    flag('label', pairs(Object.entries(vm.labels ?? {}))),
+    flag('description', vm.description),
+    flag('os', vm.settings?.os),
+    flags,
+    flag('restart', vm.restart),
+    flag('ha', vm.ha),
+    flag('deletion-protection', vm.settings?.deletion_protection),
+    flag('no-start', !vm.start),
+  );
 }
 
 export function vmBlock(project: string, vm: Vmc['VmCreate']) {
   const { max_memory_bytes, no_cloud_init, start_delay_s, shutdown_timeout_s, ...sameNames } = vm.settings ?? {};
   return terraform('hearth_vm', vm.name, {
-    project, name: vm.name, description: vm.description, image: vm.image, boot_volume: vm.boot_volume, cdroms: vm.cdroms, vcpus: vm.vcpus,
-    memory: optionalSize(vm.memory_bytes), disk_size: optionalSize(vm.disk_bytes), data_disks: vm.data_disks?.map((disk) => optionalSize(disk.size_bytes)),
-    volume_class: vm.volume_class, pool: vm.pool, network: vm.network, address: vm.nics?.[0]?.address, mac: vm.nics?.[0]?.mac,
-    security_groups: vm.security_groups, placement_groups: vm.groups, node_selector: vm.node_selector, hypervisor: vm.hypervisor,
-    ssh_keys: vm.ssh_keys, user_data: vm.user_data, labels: vm.labels, restart_policy: vm.restart, ha: vm.ha || undefined,
-    running: vm.start ? undefined : false, ...sameNames, max_memory: optionalSize(max_memory_bytes),
-    cloud_init: no_cloud_init == null ? undefined : !no_cloud_init, start_delay: start_delay_s, shutdown_timeout: shutdown_timeout_s,
+    project,
+    name: vm.name,
+    description: vm.description,
+    image: vm.image,
+    boot_volume: vm.boot_volume,
+    cdroms: vm.cdroms,
+    vcpus: vm.vcpus,
+    memory: optionalSize(vm.memory_bytes),
+    disk_size: optionalSize(vm.disk_bytes),
+    data_disks: vm.data_disks?.map((disk) => optionalSize(disk.size_bytes)),
+    volume_class: vm.volume_class,
+    pool: vm.pool,
+    network: vm.network,
+    address: vm.nics?.[0]?.address,
+    mac: vm.nics?.[0]?.mac,
+    security_groups: vm.security_groups,
+    placement_groups: vm.groups,
+    node_selector: vm.node_selector,
+    hypervisor: vm.hypervisor,
+    ssh_keys: vm.ssh_keys,
+    user_data: vm.user_data,
+    labels: vm.labels,
+    restart_policy: vm.restart,
+    ha: vm.ha || undefined,
+    running: vm.start ? undefined : false,
+    ...sameNames,
+    max_memory: optionalSize(max_memory_bytes),
+    cloud_init: no_cloud_init == null ? undefined : !no_cloud_init,
+    start_delay: start_delay_s,
+    shutdown_timeout: shutdown_timeout_s,
   });
 }
 
 /** The block of an existing VM after `changes`, in which undefined fields stay as they are. */
 export function changedVmBlock(vm: Vm, changes: Partial<Vmc['VmCreate']>) {
-  const defined = (fields?: object | null) => Object.fromEntries(Object.entries(fields ?? {}).filter(([, value]) => value !== undefined));
+  const defined = (fields?: object | null) =>
+    Object.fromEntries(Object.entries(fields ?? {}).filter(([, value]) => value !== undefined));
   const isBorrowed = !!vm.boot_volume && !vm.owns_boot_volume;
   return vmBlock(vm.project, {
     ...vm,
-    ...(isBorrowed ? { image: undefined, disk_bytes: undefined, volume_class: undefined, pool: undefined } : { boot_volume: undefined }),
-    cdroms: vm.cdroms?.map(({ image }) => image), nics: undefined, start: vm.desired_power === 'on',
-    ...defined(changes), settings: { ...vm.settings, ...defined(changes.settings) },
+    ...(isBorrowed
+      ? { image: undefined, disk_bytes: undefined, volume_class: undefined, pool: undefined }
+      : { boot_volume: undefined }),
+    cdroms: vm.cdroms?.map(({ image }) => image),
+    nics: undefined,
+    start: vm.desired_power === 'on',
+    ...defined(changes),
+    settings: { ...vm.settings, ...defined(changes.settings) },
   });
 }

@@ -108,7 +108,8 @@ export function VolumePage() {
                 ['Storage pool', volume.pool],
                 ['Attached to', <VmLink project={project} vm={volume.vm} />],
                 ['Serial number in the guest', <Copyable text={volume.serial} />],
-                ['Deletion protection', volume.deletion_protection ? 'On' : 'Off'], ['Created from', volume.image ? `image ${volume.image}` : volume.source],
+                ['Deletion protection', volume.deletion_protection ? 'On' : 'Off'],
+                ['Created from', volume.image ? `image ${volume.image}` : volume.source],
                 ['Created', <Time value={volume.created_at} />],
                 ['ID', <Mono>{volume.id}</Mono>],
               ]}

@@ -3,7 +3,7 @@ import { trackOperation } from '../../api/operations';
 import type { Actions } from '../../kit';
 import { cli, flag } from '../../lib/command';
 import { formatBytes } from '../../lib/format';
-import { downloadFile, openConfirm, openForm, openPrompt } from '../shared';
+import { boolFlag, downloadFile, openConfirm, openForm, openPrompt } from '../shared';
 import { AttachVolume, CreateVolume, ResizeVolume, SnapshotVolume, UploadVolume } from './forms';
 import { MoveDisk } from './MoveDisk';
 
@@ -28,7 +28,8 @@ export function volumeActions(volume: Vmc['Volume'], onDeleted?: () => void): Ac
       title: `Delete ${noun} ${name}`,
       submitLabel: `Delete ${noun}`,
       loses: [`All data on ${name} (${formatBytes(volume.size_bytes)})`],
-      toTrash: !snapshot, typeToConfirm: name,
+      toTrash: !snapshot,
+      typeToConfirm: name,
       cli: cli('volume', 'delete', name, flag('project', project)),
       async onSubmit() {
         const { operation } = await unwrap(vmc.DELETE('/v1/projects/{project}/volumes/{volume}', { params }));
@@ -37,12 +38,16 @@ export function volumeActions(volume: Vmc['Volume'], onDeleted?: () => void): Ac
       },
     });
   const isProtected = !!volume.deletion_protection;
-const protection = isProtected ? 'Allow deletion' : 'Protect from deletion';
-const protect = () => openPrompt({
-title: `${protection}: ${name}`, submitLabel: protection,
-cli: cli('volume', 'update', name, boolFlag('deletion-protection', !isProtected), flag('project', project)),
-onSubmit: () => vmc.PATCH('/v1/projects/{project}/volumes/{volume}', { params, body: { deletion_protection: !isProtected } }) });
-return [
+  const protection = isProtected ? 'Allow deletion' : 'Protect from deletion';
+  const protect = () =>
+    openPrompt({
+      title: `${protection}: ${name}`,
+      submitLabel: protection,
+      cli: cli('volume', 'update', name, boolFlag('deletion-protection', !isProtected), flag('project', project)),
+      onSubmit: () =>
+        vmc.PATCH('/v1/projects/{project}/volumes/{volume}', { params, body: { deletion_protection: !isProtected } }),
+    });
+  return [
     !snapshot &&
       !vm && { label: 'Attach', permission: 'vmc.volume.attach', run: () => openForm(AttachVolume, { volume }) },
     !!vm && { label: 'Detach', permission: 'vmc.volume.detach', run: detach },
@@ -53,7 +58,8 @@ return [
       run: () => openForm(SnapshotVolume, { volume }),
     },
     { label: 'Move', permission: 'vmc.volume.resize', run: () => openForm(MoveDisk, { project, volume }) },
-    { label: protection, permission: 'vmc.volume.delete', run: protect }, { label: 'Clone', permission: 'vmc.volume.create', run: () => openForm(CreateVolume, { project, source: name }) },
+    { label: protection, permission: 'vmc.volume.delete', run: protect },
+    { label: 'Clone', permission: 'vmc.volume.create', run: () => openForm(CreateVolume, { project, source: name }) },
     {
       label: 'Download',
       permission: 'vmc.volume.download',
@@ -68,6 +74,12 @@ return [
       separated: true,
       run: () => openForm(UploadVolume, { volume }),
     },
-    { label: 'Delete', permission: 'vmc.volume.delete', disabled: attached || (isProtected && 'Deletion protection is on'), danger: true, run: remove },
+    {
+      label: 'Delete',
+      permission: 'vmc.volume.delete',
+      disabled: attached || (isProtected && 'Deletion protection is on'),
+      danger: true,
+      run: remove,
+    },
   ];
 }

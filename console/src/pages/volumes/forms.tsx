@@ -11,22 +11,22 @@ import {
   NameField,
   RadioGroup,
   SelectField,
-  TextField,
   toast,
   useForm,
 } from '../../kit';
-import { cli, flag, terraform } from '../../lib/command';
-import { poolsQuery } from '../nodes/queries';
+import { cli, flag, Reference, terraform } from '../../lib/command';
 import { GIB, formatBytes, sizeArgument } from '../../lib/format';
+import { usePools } from '../nodes/queries';
 import {
-  NameSelect,
-  SizeField,
-  VmSelect,
   imagesQuery,
   inPath,
+  NameSelect,
   nodesQuery,
   operands,
+  SizeField,
+  SuggestField,
   useTransfer,
+  VmSelect,
   volumesQuery,
   type Closable,
 } from '../shared';
@@ -42,9 +42,23 @@ export const CLASSES = [
 ];
 
 /** Suggests the pools of a node, or else of all nodes, if the user may list them. */
-export function PoolField({ node, ...field }: { node?: string | null; value: string; onChange: (value: string) => void }) {
-const pools = usePools(node);
-return <SuggestField label="Storage pool" placeholder="Default" suggestions={[...new Set(pools.data?.map(({ name }) => name))]} {...field} />;
+export function PoolField({
+  node,
+  ...field
+}: {
+  node?: string | null;
+  value: string;
+  onChange: (value: string) => void;
+}) {
+  const pools = usePools(node);
+  return (
+    <SuggestField
+      label="Storage pool"
+      placeholder="Default"
+      suggestions={[...new Set(pools.data?.map(({ name }) => name))]}
+      {...field}
+    />
+  );
 }
 
 async function create(project: string, body: Vmc['VolumeCreate']) {
@@ -74,7 +88,8 @@ export function CreateVolume({
     copySize: undefined as number | undefined,
     storage: '',
     node: '',
-    pool: '', protect: false,
+    pool: '',
+    protect: false,
   });
   const { name, from } = values;
   const [images, volumes, nodes] = [
@@ -90,7 +105,8 @@ export function CreateVolume({
     node: (isLocal && values.node) || undefined,
     pool: (isLocal && values.pool) || undefined,
     image: from === 'image' ? values.image : undefined,
-    source: from === 'volume' ? values.source : undefined, deletion_protection: values.protect || undefined,
+    source: from === 'volume' ? values.source : undefined,
+    deletion_protection: values.protect || undefined,
   };
   return (
     <FormDialog
@@ -107,13 +123,16 @@ export function CreateVolume({
           flag('node', options.node),
           flag('pool', options.pool),
           flag('image', options.image),
-          flag('from', options.source), flag('deletion-protection', values.protect),
+          flag('from', options.source),
+          flag('deletion-protection', values.protect),
           flag('project', project),
         ) + (vm ? `\n${cli('volume', 'attach', name, vm.name, flag('project', project))}` : '')
       }
       terraform={
         terraform('hearth_volume', name, { project, name, size, ...options }) +
-        (vm ? `\n${terraform('hearth_volume_attachment', name, { project, volume: new Reference('hearth_volume', name), vm: vm.name })}` : '')
+        (vm
+          ? `\n${terraform('hearth_volume_attachment', name, { project, volume: new Reference('hearth_volume', name), vm: vm.name })}`
+          : '')
       }
       onSubmit={async () => {
         await create(project, { name, size_bytes: bytes, ...options });
@@ -147,7 +166,8 @@ export function CreateVolume({
         />
         {isLocal && <PoolField node={values.node || vm?.node} {...bind('pool')} />}
         {isLocal && !vm && <NameSelect label="Node" optional="Automatic" query={nodes} {...bind('node')} />}
-      <Checkbox label="Deletion protection" {...bind('protect')} /></Advanced>
+        <Checkbox label="Deletion protection" {...bind('protect')} />
+      </Advanced>
     </FormDialog>
   );
 }
@@ -234,7 +254,8 @@ export function UploadVolume({ volume: { project, name }, onClose }: Props) {
       submitLabel="Replace contents"
       onClose={onClose}
       loses={[`All data that is now on ${name}`]}
-      toTrash typeToConfirm={name}
+      toTrash
+      typeToConfirm={name}
       cli={cli('volume', 'upload', flag('raw', raw), flag('project', project), operands(name, file?.name ?? ''))}
       onSubmit={async () => {
         if (!file) return;
