@@ -1,7 +1,7 @@
 import * as Radix from '@radix-ui/react-dialog';
 import { useQuery } from '@tanstack/react-query';
 import { Command } from 'cmdk';
-import { ArrowRight, Folder, HardDrive, LucideIcon, Network, Server, Shield, SunMoon } from 'lucide-react';
+import { ArrowRight, Folder, HardDrive, Network, Server, Shield, SunMoon, type LucideIcon } from 'lucide-react';
 import { useState } from 'react';
 import { allVmsQuery, whoamiQuery } from '../api/queries';
 import { useGo, useProject } from '../kit';

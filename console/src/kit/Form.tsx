@@ -57,7 +57,7 @@ export function useSubmit(action: () => unknown, onSuccess?: () => void) {
     markEdited: () => {
       isEdited.current = true;
     },
-    mayDiscard: () => !isEdited.current || confirm(DISCARD),
+    mayDiscard: () => busy ? confirm('This has not finished yet. Close it anyway?') : !isEdited.current || confirm(DISCARD),
   };
 }
 

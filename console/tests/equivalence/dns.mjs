@@ -76,7 +76,7 @@ export const cases = [
   {
     ...zone,
     form: 'dns/PromoteZone',
-    open: ['Promote to primary'],
+    open: [['Promote to primary']],
     before: `${CREATE} --primaries 127.0.0.1:${PRIMARY_PORT}\ntimeout 90 sh -c 'until hearth -o json dns zone show one.test | grep -q refreshed_s; do sleep 0.2; done'`,
   },
   { ...record, fields: { Name: 'www', Type: 'CNAME', Values: 'shop' } },
@@ -89,7 +89,7 @@ export const cases = [
     open: ['Import zone file'],
     fields: { 'Zone file': fileOf('one.zone', ZONE_FILE) },
   },
-  { ...signed, form: 'dns/changeAlgorithm', open: ['Change algorithm'], fields: { Algorithm: 'ed25519' } },
+  { ...signed, form: 'dns/changeAlgorithm', open: ['Change algorithm'], before: `${CREATE}; hearth dns sign one.test --key-file Kone.private`, files: Object.fromEntries(keyFiles().map(({ name, buffer }) => [name, buffer])), fields: { Algorithm: 'ecdsap256sha256' } },
   {
     ...signed,
     form: 'dns/changeDenial',
@@ -109,7 +109,7 @@ export const cases = [
     form: 'dns/createTsigKey',
     page: `${LIST}?tab=keys`,
     open: ['Create TSIG key'],
-    fields: { Name: 'acme', 'Record types': 'TXT, A', 'Allow zone transfers': true, Algorithm: 'hmac-sha512' },
+    fields: { Name: 'acme', 'Record types': 'TXT, A',  Algorithm: 'hmac-sha512' },
     read: '/services/flashdns/v1/keys/acme',
     after: 'hearth dns key delete acme',
   },

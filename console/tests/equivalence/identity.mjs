@@ -23,6 +23,7 @@ export async function prepare(t, shell) {
   await shell(`${MAKE_CERTIFICATE}
     mkdir -p ldap
     printf 'dn: o=test\\nobjectClass: organization\\no: test\\n' | slapadd -f slapd.conf
+    printf 'dn: uid=lee,o=test\\nobjectClass: inetOrgPerson\\nuid: lee\\ncn: lee\\nsn: lee\\n' | slapadd -f slapd.conf
     hearth iam group set staff
     hearth iam folder create teams`);
   const document = {
@@ -405,7 +406,7 @@ export const cases = [
     ...directory,
     before: `hearth iam directory set corp ${LDAP} --allow-plaintext`,
     open: [['Edit', 'corp']],
-    fields: { 'Synchronize every (s)': '600', 'Username attribute': 'mail' },
+    fields: { 'Synchronize every (s)': '600', 'Username attribute': 'cn' },
   },
   {
     form: 'cluster/addIssuer',

@@ -63,7 +63,12 @@ export function RecordForm({
   // A block describes the whole set, of which `add` keeps the present records.
   const kept =
     action === 'add' ? all.filter((record) => record.name === name.toLowerCase() && record.type === type) : existing;
-  // The addresses of a VM or floating IP change by themselves, so they are no precondition.
+  // The addresses of a VM or floating IP change by themselves, so what they follow is compared instead.
+async function checkFollowed() {
+if (!first?.vm && !first?.floating_ip) return;
+const { records } = await unwrap(dns.GET('/v1/zones/{zone}/records', { params: { ...zoneParams(zone), query: { name, type } } }));
+if ((['vm', 'floating_ip', 'ttl_s'] as const).some((key) => records[0]?.[key] !== first[key])) throw changedMeanwhile();
+}
   const precondition = action === 'set' &&
     !first?.vm &&
     !first?.floating_ip && { expected: existing.map((record) => record.data), expected_ttl_s: first?.ttl_s };
@@ -91,7 +96,7 @@ export function RecordForm({
         vm,
         floating_ip,
       })}
-      onSubmit={() =>
+      onSubmit={async () => { await checkFollowed(); await 
         changeRecords(zone, {
           action,
           name,
@@ -101,7 +106,7 @@ export function RecordForm({
           data: source === 'values' ? data : undefined,
           vm,
           floating_ip,
-        })
+        }); }
       }
     >
       {!first && (

@@ -102,19 +102,15 @@ function EditQuota({
     const limit = values[key];
     return limit == null ? undefined : isSize(key) ? sizeArgument(limit) : String(limit);
   };
-  async function save() {
-    await vmc.PUT('/v1/projects/{project}/quota', {
-      params: inPath(project),
-      headers: ifMatch(vmQuota),
-      body: compute,
-    });
-    await vmc.PUT('/v1/projects/{project}/network-quota', {
-      params: inPath(project),
-      headers: ifMatch(networkQuota),
-      body: { floating_ips, load_balancers },
-    });
-  }
-  const { vms, vcpus, volumes } = values;
+  // Two requests. If the second fails, the first must not be repeated with its old ETag.
+const saved = useRef(JSON.stringify(compute));
+async function save() {
+if (saved.current !== JSON.stringify(compute)) await vmc.PUT('/v1/projects/{project}/quota', { params: inPath(project), headers: ifMatch(vmQuota), body: compute });
+saved.current = JSON.stringify(compute);
+if (floating_ips === limits.floating_ips && load_balancers === limits.load_balancers) return;
+await vmc.PUT('/v1/projects/{project}/network-quota', { params: inPath(project), headers: ifMatch(networkQuota), body: { floating_ips, load_balancers } }).catch((error: Error) => { throw new Error(`only the limits of VMs and volumes are saved. Floating IPs and load balancers: ${error.message}`, { cause: error }); });
+}
+const { vms, vcpus, volumes } = values;
   return (
     <FormDialog
       title={`Quota of ${project}`}

@@ -28,7 +28,7 @@ const editSmtp = (existing?: Aegis['SmtpSettings']) =>
       ca: caSetting('ca'),
     },
     cli: ({ values, flags }) => cli('iam', 'smtp', 'set', values.host, flags),
-    onSubmit({ values }) {
+    async onSubmit({ values }) { if (!existing && (await unlessMissing(aegis.GET('/v1/smtp')))) throw changedMeanwhile();
       if (values.username && !values.password) throw new Error('enter the password of that username');
       return aegis.PUT('/v1/smtp', { headers: ifMatch(existing), body: values });
     },

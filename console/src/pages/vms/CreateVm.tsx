@@ -68,7 +68,7 @@ const EXPLAIN_DELAY_MS = 400;
 export function CreateVm() {
   const project = useProject();
   const images = useQuery(imagesQuery(project));
-  const keys = useQuery({
+  const volumes = useQuery(volumesQuery(project)); const keys = useQuery({
     queryKey: ['vm-choices', 'ssh-keys'],
     queryFn: () => listAll((query) => aegis.GET('/v1/whoami/ssh-keys', { params: { query } })),
   });
@@ -77,7 +77,7 @@ export function CreateVm() {
     <Page title="Create VM" breadcrumbs={[{ label: 'Virtual machines', to: `/projects/${project}/vms` }]}>
       <Loaded query={images}>
         {(all) =>
-          all.length === 0 ? (
+          all.length === 0 && !volumes.data?.length ? (
             <Card>
               <EmptyState
                 icon={Disc3}
@@ -186,7 +186,7 @@ function CreateForm({
           <NameField autoFocus {...bind('name')} />
           <FieldRow>
             <SelectField
-              label="Image"
+              label="Image" required placeholder={values.image ? undefined : 'Select…'}
               options={[
                 ...names(images).map((name) => ({
                   value: name,

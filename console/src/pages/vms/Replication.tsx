@@ -116,29 +116,21 @@ function ReplicationDialog({ vm, onClose }: VmDialogProps) {
   const nodes = useQuery(nodesQuery);
   const { values, bind } = useForm({
     node: vm.replication?.node ?? '',
-    minutes: Math.round((vm.replication?.interval_s ?? 900) / 60) as number | undefined,
+    minutes: ((vm.replication?.interval_s ?? 900) / 60) as number | undefined,
   });
   const { minutes = 15 } = values;
-  const body = { node: values.node || undefined, interval_s: minutes * 60 };
+  const body = { node: values.node || undefined, interval_s: Math.round(minutes * 60) };
   return (
     <FormDialog
       title={`Replicate ${vm.name}`}
       description="With high availability, the VM restarts from its replica when its node fails."
       submitLabel="Save"
       onClose={onClose}
-      cli={command(vm, 'vm', 'replication', 'set', vm.name, flag('to', body.node), flag('every', `${minutes}m`))}
+      cli={command(vm, 'vm', 'replication', 'set', vm.name, flag('to', body.node), flag('every', Number.isInteger(minutes) ? `${minutes}m` : `${body.interval_s}s`))}
       terraform={terraform('hearth_vm_replication', vm.name, { project: vm.project, vm: vm.name, ...body })}
-      onSubmit={() =>
-        track(
-          vm,
-          `Replicate ${vm.name}`,
-          vmc.PUT('/v1/projects/{project}/vms/{vm}/replication', {
-            ...about(vm),
-            headers: ifMatch(vm.replication ?? undefined),
-            body,
-          }),
-        )
-      }
+      onSubmit={async () => {
+if (!vm.replication && (await unwrap(vmc.GET('/v1/projects/{project}/vms/{vm}', about(vm)))).replication) throw changedMeanwhile();
+await track(vm, `Replicate ${vm.name}`, vmc.PUT('/v1/projects/{project}/vms/{vm}/replication', { ...about(vm), headers: ifMatch(vm.replication ?? undefined), body })); }}
     >
       <NameSelect
         label="Target node"
@@ -146,7 +138,7 @@ function ReplicationDialog({ vm, onClose }: VmDialogProps) {
         query={{ ...nodes, data: nodes.data?.filter(({ name }) => name !== vm.node) }}
         {...bind('node')}
       />
-      <NumberField label="Interval in minutes" required min={1} max={10080} {...bind('minutes')} />
+      <NumberField label="Interval in minutes" required min={1} max={10080} step="any" {...bind('minutes')} />
     </FormDialog>
   );
 }

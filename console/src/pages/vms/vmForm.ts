@@ -189,7 +189,7 @@ export function changedVmBlock(vm: Vm, changes: Partial<Vmc['VmCreate']>) {
   const defined = (fields?: object | null) =>
     Object.fromEntries(Object.entries(fields ?? {}).filter(([, value]) => value !== undefined));
   const isBorrowed = !!vm.boot_volume && !vm.owns_boot_volume;
-  return vmBlock(vm.project, {
+  const block = vmBlock(vm.project, {
     ...vm,
     ...(isBorrowed
       ? { image: undefined, disk_bytes: undefined, volume_class: undefined, pool: undefined }
@@ -200,4 +200,7 @@ export function changedVmBlock(vm: Vm, changes: Partial<Vmc['VmCreate']>) {
     ...defined(changes),
     settings: { ...vm.settings, ...defined(changes.settings) },
   });
+// The API does not tell how a managed VM's block has set these. A difference would clear them, or replace the VM.
+const unknown = ['image', 'data_disks', 'clone', 'clone_snapshot', ...(changes.ssh_keys ? [] : ['ssh_keys']), ...(changes.user_data ? [] : ['user_data', 'user_data_base64'])];
+return block.replace(/}$/, `\n  lifecycle {\n    ignore_changes = [${unknown.join(', ')}]\n  }\n}`);
 }

@@ -2,11 +2,13 @@
 
 use std::collections::BTreeMap;
 use std::env::consts::{ARCH, OS};
+use std::hash::{BuildHasher as _, RandomState};
+use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
 
 use axum::body::Body;
-use axum::extract::{Path, State};
+use axum::extract::{ConnectInfo, Path, State};
 use axum::response::{IntoResponse as _, Response};
 use axum::routing::get;
 use axum::{Json, Router};
@@ -23,21 +25,30 @@ const PUBLIC_PREFIXES: [&str; 3] = ["hearth-cli-", "terraform-provider-hearth_",
 /// Where the package has the CLI. After a rolling upgrade there is none beside `hearthd`.
 const PACKAGED_CLI: &str = "/usr/bin/hearth";
 const MAX_FILES: usize = 200;
-const MAX_TRANSFERS: usize = 32;
+/// Each client address hashes to one of these groups, so a client with stalled downloads blocks few others.
+const CLIENT_GROUPS: usize = 64;
+const MAX_TRANSFERS_PER_GROUP: usize = 4;
 const CHUNK_BYTES: usize = 64 << 10;
 
 #[derive(Clone)]
 struct Downloads {
     directory: Option<PathBuf>,
-    transfers: Arc<Semaphore>,
+    transfers: Arc<[Arc<Semaphore>]>,
+    hasher: RandomState,
 }
 
 pub(crate) fn router<S: Clone + Send + Sync + 'static>(directory: Option<PathBuf>) -> Router<S> {
-    let transfers = Arc::new(Semaphore::new(MAX_TRANSFERS));
+    let transfers = (0..CLIENT_GROUPS)
+        .map(|_| Arc::new(Semaphore::new(MAX_TRANSFERS_PER_GROUP)))
+        .collect();
     Router::new()
         .route("/console/downloads", get(list))
         .route("/console/downloads/{name}", get(download))
-        .with_state(Downloads { directory, transfers })
+        .with_state(Downloads {
+            directory,
+            transfers,
+            hasher: RandomState::new(),
+        })
 }
 
 impl Downloads {
@@ -83,15 +94,24 @@ async fn list(State(downloads): State<Downloads>) -> Json<Value> {
 
 async fn download(
     State(downloads): State<Downloads>,
+    ConnectInfo(peer): ConnectInfo<SocketAddr>,
     Path(name): Path<String>,
 ) -> Result<Response, ApiError> {
     let (path, size) = downloads.files().await.remove(&name).ok_or_else(|| {
         ApiError::new(ErrorKind::NotFound, format!("there is no download `{name:.100}`"))
             .hint("`/console/downloads` lists them")
     })?;
-    let permit = downloads.transfers.try_acquire_owned().map_err(|_| {
-        ApiError::new(ErrorKind::ResourceExhausted, "too many downloads are in progress").hint("retry later")
-    })?;
+    let [hash, ..] = downloads.hasher.hash_one(peer.ip()).to_le_bytes();
+    let group = downloads
+        .transfers
+        .get(usize::from(hash) % CLIENT_GROUPS)
+        .cloned();
+    let permit = group
+        .and_then(|group| group.try_acquire_owned().ok())
+        .ok_or_else(|| {
+            ApiError::new(ErrorKind::ResourceExhausted, "too many downloads are in progress")
+                .hint("retry later")
+        })?;
     let file = fs::File::open(path)
         .await
         .map_err(|error| ApiError::internal("opening a download", error))?;
