@@ -23,7 +23,8 @@ from client import (
 # The documents give the reasons. Pages and OAuth's endpoints, which are not below /v1/, are left out here.
 EXEMPT = {
     "check", "simulate", "who_can", "what_can", "on_which", "narrow", "create_vm_token", "note_standing", "get_key",
-    "put_key", "delete_key", "get_join_plan", "hello", "register_installer", "report",
+    "put_key", "delete_key", "get_join_plan", "hello", "register_installer", "report", "dry_run_plasmavmc",
+    "dry_run_flashdns",
 }  # fmt: skip
 # They take no token, so only their success is recorded.
 PUBLIC = {"bootstrap", "sign_in", "join", "reissue_certificate", "claim_token"}

@@ -10,6 +10,7 @@ use utoipa_axum::router::OpenApiRouter;
 
 use crate::derived::{Conversion, DerivedField, TimeUnit};
 use crate::document::{self, Conventions};
+use crate::dry_run::{self, DryRunState, DryRunner};
 use crate::extract::DOCUMENT_HINT;
 use crate::frame::Frame;
 use crate::request_store::RequestStore;
@@ -77,6 +78,21 @@ impl<S: Clone + Send + Sync + 'static> Api<S> {
     pub fn data_plane(mut self, operations: &'static [&'static str]) -> Self {
         self.conventions.exceptions.streams.push((operations, false));
         self.unaudited(operations, "data plane")
+    }
+
+    /// Lets `route` try these operations. Their handlers must have no effect but through the [`DryRunState`].
+    pub fn dry_runs(mut self, route: &'static [&'static str], operations: &'static [&'static str]) -> Self {
+        self.conventions.exceptions.dry_runs = operations;
+        self.unaudited(route, dry_run::AUDIT_EXEMPTION).body_limit_of(route, dry_run::MAX_BODY_BYTES)
+    }
+
+    /// What the handler of that route calls.
+    pub fn into_dry_runner(mut self) -> DryRunner<S>
+    where
+        S: DryRunState,
+    {
+        let routes = document::finish(&mut self.document, &self.conventions);
+        DryRunner::new(self.router.layer(DefaultBodyLimit::disable()), routes)
     }
 
     /// Marks the paths with this prefix as needing no bearer token. Without a caller they take no idempotency key.

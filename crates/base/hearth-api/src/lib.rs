@@ -31,6 +31,7 @@ mod api;
 pub mod audit;
 mod derived;
 mod document;
+pub mod dry_run;
 mod etag;
 mod extract;
 mod frame;

@@ -18,6 +18,7 @@ pub(crate) struct Exceptions {
     pub(crate) unaudited: Vec<(Selection, &'static str)>,
     pub(crate) streams: Vec<(Selection, bool)>,
     pub(crate) essential: Vec<(Selection, bool)>,
+    pub(crate) dry_runs: Selection,
 }
 
 #[derive(Debug)]
@@ -26,6 +27,7 @@ pub(crate) struct Rules {
     pub(crate) body_limit: u64,
     pub(crate) audited: bool,
     pub(crate) stream: bool,
+    pub(crate) dry_run: bool,
     /// It may write to Chainfire's reserve.
     pub(crate) essential: bool,
     /// The stream also counts towards its project's limit.
@@ -57,7 +59,7 @@ impl Exceptions {
             .fold(self.default_limit(), u64::max)
     }
 
-    /// A selector of essential operations that matches none in `document`. Unlike the other rules, a misspelt one would not show there.
+    /// A selector of essential operations or dry runs that matches none in `document`.
     pub(crate) fn unused_selector(&self, document: &Value) -> Option<&'static str> {
         let is_used = |selector: &str| {
             document["paths"]
@@ -78,7 +80,7 @@ impl Exceptions {
         let mut selectors = self
             .essential
             .iter()
-            .flat_map(|(selection, _)| selection.iter().copied());
+            .flat_map(|(selection, _)| selection.iter().copied()).chain(self.dry_runs.iter().copied());
         selectors.find(|selector| !is_used(selector))
     }
 
@@ -103,7 +105,12 @@ impl Exceptions {
         if operation.get("requestBody").is_some() {
             operation["x-max-body-bytes"] = body_limit.into();
         }
+        let dry_run = self.dry_runs.contains(&id.as_str());
+        if dry_run {
+            operation["x-dry-run"] = true.into();
+        }
         Rules {
+            dry_run,
             essential: method.is_safe()
                 || method == Method::DELETE
                 || select(&self.essential, &id, path) == Some(true),

@@ -22,6 +22,7 @@ use crate::{
     ClientConfig, Error, Result,
     error::{Attempt, judge},
     login::{self, Link, Login},
+    overlay::{self, Overlay},
     wire::etcdserverpb::{
         cluster_client::ClusterClient, kv_client::KvClient, lease_client::LeaseClient,
         maintenance_client::MaintenanceClient, watch_client::WatchClient,
@@ -51,6 +52,7 @@ pub struct Client {
     shared: SyncArc<Shared>,
     deadline: Duration,
     attempt_timeout: Duration,
+    pub(crate) overlay: Option<SyncArc<Overlay>>,
 }
 
 #[derive(Debug)]
@@ -142,6 +144,7 @@ impl Client {
             shared: SyncArc::new(shared),
             deadline: DEFAULT_DEADLINE,
             attempt_timeout: READ_ATTEMPT,
+            overlay: None,
         })
     }
 
@@ -160,6 +163,26 @@ impl Client {
         Client {
             attempt_timeout,
             ..self.clone()
+        }
+    }
+
+    /// A client that never changes the store. It reads the revision of its first read, with its own puts and transactions
+    /// applied in memory. Its other calls fail, and its watches see the real store. Its clones share the view.
+    #[must_use]
+    pub fn for_dry_run(&self) -> Client {
+        Client { overlay: Some(SyncArc::new(Overlay::new(self.clone()))), ..self.clone() }
+    }
+
+    /// Whether it comes from [`Self::for_dry_run`].
+    pub fn is_dry_run(&self) -> bool {
+        self.overlay.is_some()
+    }
+
+    /// The keys that a dry run has written or deleted since the last call.
+    pub async fn take_changed_keys(&self) -> std::collections::BTreeSet<bytes::Bytes> {
+        match &self.overlay {
+            Some(overlay) => overlay.take_changed().await,
+            None => Default::default(),
         }
     }
 
@@ -199,6 +222,9 @@ impl Client {
         F: Fn(Link) -> Fut,
         Fut: Future<Output = std::result::Result<T, Status>>,
     {
+        if self.is_dry_run() {
+            return Err(overlay::unsupported());
+        }
         let end = Instant::now() + self.deadline;
         let mut pause = FIRST_PAUSE;
         let mut failures = 0;

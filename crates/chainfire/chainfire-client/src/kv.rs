@@ -6,7 +6,7 @@ use bytes::Bytes;
 use tokio::time::timeout;
 
 use crate::{
-    Client, Error, Result,
+    Client, Error, Op, Result, Txn,
     conn::{CallKind, kv_stub, request},
     wire::{
         etcdserverpb::{
@@ -145,6 +145,9 @@ impl Client {
     /// Any range request, as etcd defines it.
     #[hearth_service::boxed]
     pub async fn range(&self, range: RangeRequest) -> Result<RangeResponse> {
+        if let Some(overlay) = &self.overlay {
+            return overlay.range(range).await;
+        }
         self.call(CallKind::Idempotent, |channel| {
             let message = request(range.clone());
             async move { Ok(kv_stub(channel).range(message).await?.into_inner()) }
@@ -250,6 +253,10 @@ impl Client {
 
     #[hearth_service::boxed]
     async fn send_put(&self, put: PutRequest) -> Result<PutOutcome> {
+        if self.is_dry_run() {
+            let done = self.txn(Txn::new().then([Op::put_with_lease(put.key, put.value, put.lease)])).await?;
+            return Ok(PutOutcome { revision: done.revision });
+        }
         let reply = self
             .call(CallKind::Write, |channel| {
                 let message = request(put.clone());

@@ -24,6 +24,7 @@ mod lease;
 mod list_watch;
 mod login;
 mod maintenance;
+mod overlay;
 mod reserve;
 mod retry;
 mod table;

@@ -344,6 +344,9 @@ impl Client {
             CallKind::Write
         };
         let txn = TxnRequest::from(txn);
+        if let Some(overlay) = &self.overlay {
+            return overlay.txn(txn).await;
+        }
         let reply = self
             .call(kind, |channel| {
                 let message = request(txn.clone());

@@ -90,6 +90,12 @@ pub struct RecordChange {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<String>)]
     pub floating_ip: Option<Name>,
+    /// The data that the set must have now, in any order; empty if it must not exist. Otherwise the request fails with 412.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub expected: Option<Vec<String>>,
+    /// The TTL that the set must have now.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub expected_ttl_s: Option<u32>,
 }
 
 impl RecordChange {
@@ -104,6 +110,8 @@ impl RecordChange {
             data: None,
             vm: None,
             floating_ip: None,
+expected: None,
+expected_ttl_s: None,
         }
     }
 }

@@ -37,6 +37,7 @@ const FEATURES: &[&str] = &[
     plasmavmc_client::guest::FEATURE,
     plasmavmc_client::trash::FEATURE,
     plasmavmc_client::storage::FEATURE,
+    plasmavmc_client::storage::PROTECTION_FEATURE,
     plasmavmc_client::startup::FEATURE,
     "pause",
     "resets",

@@ -44,6 +44,8 @@ use std::ops::Deref;
 use std::sync::Arc;
 
 use axum::extract::FromRef;
+use futures::future::BoxFuture;
+use hearth_api::dry_run::DryRunState;
 use hearth_service::error::ApiError;
 use hearth_types::Name;
 use iam_client::Authorizer;
@@ -67,6 +69,20 @@ impl Backups {
             app,
             repositories: Arc::new(repositories),
         }
+    }
+}
+
+impl DryRunState for Backups {
+    fn for_dry_run(&self) -> BoxFuture<'_, Result<Self, ApiError>> {
+        Box::pin(async { Ok(Self { app: self.app.for_dry_run().await?, ..self.clone() }) })
+    }
+
+    fn settle(&self) -> BoxFuture<'_, Result<(), ApiError>> {
+        Box::pin(async {
+            self.store().simulate_nodes().await?;
+            self.nodes().refresh(self.store()).await?;
+            Ok(())
+        })
     }
 }
 

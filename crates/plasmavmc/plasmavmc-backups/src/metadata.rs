@@ -46,6 +46,8 @@ pub(super) struct Metadata {
     pub(super) read_bytes: u64,
     /// A [`VmConfig`]. It is parsed only for a restore, so that a build can list backups whose settings it does not know.
     pub(super) config: Value,
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub(super) vm_description: String,
     /// Absent in the backups of older builds.
     pub(super) identity: Option<Identity>,
     /// The machine type that the VM was pinned to.
@@ -102,6 +104,7 @@ impl Metadata {
             incremental: false,
             read_bytes: 0,
             config: Value::Null,
+vm_description: String::new(),
             identity: None,
             machine_type: None,
             volumes: Vec::new(),
@@ -135,6 +138,7 @@ impl Metadata {
         Ok(Self {
             vm_id: vm.id,
             config: serde_json::json!(vm.config()),
+vm_description: vm.description.clone(),
             identity: Some(vm.identity()),
             machine_type: vm
                 .pinned_machine_type

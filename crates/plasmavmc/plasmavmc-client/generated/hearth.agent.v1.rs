@@ -289,6 +289,8 @@ pub struct PoolUsage {
     pub free_bytes: u64,
     #[prost(string, tag = "5")]
     pub error: ::prost::alloc::string::String,
+    #[prost(uint64, tag = "6")]
+    pub device: u64,
 }
 /// The control plane's knowledge of a VM's directory.
 #[derive(Clone, PartialEq, ::prost::Message)]

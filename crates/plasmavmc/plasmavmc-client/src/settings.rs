@@ -179,6 +179,9 @@ pub struct VmConfig {
     /// Further NICs. An entry with index 0 configures the primary NIC.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub nics: Vec<NicCreate>,
+    /// Notes on it.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub description: String,
     /// The request omits `vcpus`, so that the image or the operating system decides.
     #[serde(skip)]
     pub default_vcpus: bool,
@@ -196,7 +199,8 @@ impl From<VmCreate> for VmConfig {
             pool: None,
             data_disks: None,
             nics: Vec::new(),
-            default_vcpus: false,
+description: String::new(),
+default_vcpus: false,
             default_memory: false,
         }
     }
@@ -232,6 +236,7 @@ impl TryFrom<Map<String, Value>> for VmConfig {
             settings: settings.transpose()?.unwrap_or_default(),
             cdroms: cdroms.transpose()?.unwrap_or_default(),
             data_disks: data_disks.transpose()?,
+description: fields.remove("description").map(serde_json::from_value).transpose()?.unwrap_or_default(),
             pool: serde_json::from_value(fields.remove("pool").unwrap_or_default())?,
             ..serde_json::from_value::<VmCreate>(Value::Object(fields))?.into()
         })
@@ -283,6 +288,42 @@ pub struct VmDetails {
     /// Ways in which its configuration can lose data.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub warnings: Vec<String>,
+    /// Notes on it: at most 8 KiB of text.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub description: String,
+    /// The floating IPs that are attached to it. Only reads and lists report them.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub floating_ips: Vec<VmFloatingIp>,
+    /// With `boot_volume`: whether that is the VM's own root disk, which is deleted with it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub owns_boot_volume: Option<bool>,
+    /// The storage class of its root disk, unless that is local.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub volume_class: Option<String>,
+    /// Labels that its node must have.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub node_selector: std::collections::BTreeMap<String, String>,
+}
+
+/// A floating IP that is attached to a VM.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
+pub struct VmFloatingIp {
+    /// Its name.
+    pub name: String,
+    /// The external address.
+    #[schema(value_type = String)]
+    pub address: std::net::IpAddr,
+    /// Index of the NIC that it leads to.
+    pub nic: u8,
+}
+
+impl VmFloatingIp {
+    /// The floating IP `name` on a NIC.
+    #[must_use]
+    pub const fn new(name: String, address: std::net::IpAddr, nic: u8) -> Self {
+        Self { name, address, nic }
+    }
 }
 
 impl From<Vm> for VmDetails {
@@ -293,7 +334,8 @@ impl From<Vm> for VmDetails {
             pending: Vec::new(),
             pool: None,
             replication: None,
-            warnings: Vec::new(),
+warnings: Vec::new(),
+description: String::new(),floating_ips: Vec::new(),owns_boot_volume: None,volume_class: None,node_selector: Default::default(),
             nics: Vec::new(),
             platform: crate::host::VmPlatform::default(),
             cdroms: Vec::new(),

@@ -14,6 +14,8 @@ use crate::{ClientError, PlasmaClient};
 
 /// The agent has storage pools, moves disks and replicates them.
 pub const FEATURE: &str = "disk_moves";
+/// The node runs a release whose servers keep the deletion protection of volumes and the descriptions of VMs.
+pub const PROTECTION_FEATURE: &str = "volume_protection";
 /// The pool in a node's data directory.
 pub const DEFAULT_POOL: &str = "default";
 
@@ -28,11 +30,14 @@ pub struct VolumeConfig {
     /// The storage pool of a local volume.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub pool: Option<String>,
+    /// Refuse to delete or overwrite it.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub deletion_protection: bool,
 }
 
 impl From<VolumeCreate> for VolumeConfig {
     fn from(volume: VolumeCreate) -> Self {
-        Self { volume, pool: None }
+        Self { volume, pool: None, deletion_protection: false }
     }
 }
 
@@ -43,6 +48,7 @@ impl TryFrom<Map<String, Value>> for VolumeConfig {
     fn try_from(mut fields: Map<String, Value>) -> Result<Self, serde_json::Error> {
         Ok(Self {
             pool: serde_json::from_value(fields.remove("pool").unwrap_or_default())?,
+            deletion_protection: fields.remove("deletion_protection").map_or(Ok(false), serde_json::from_value)?,
             volume: serde_json::from_value(Value::Object(fields))?,
         })
     }
@@ -66,11 +72,14 @@ pub struct VolumeDetails {
     /// The storage pool of a local volume.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub pool: Option<String>,
+    /// Refuse to delete or overwrite it.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub deletion_protection: bool,
 }
 
 impl From<Volume> for VolumeDetails {
     fn from(volume: Volume) -> Self {
-        Self { volume, pool: None }
+        Self { volume, pool: None, deletion_protection: false }
     }
 }
 
@@ -80,6 +89,16 @@ impl Deref for VolumeDetails {
     fn deref(&self) -> &Volume {
         &self.volume
     }
+}
+
+/// Changes to a volume. What is omitted stays as it is.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
+#[serde(deny_unknown_fields)]
+pub struct VolumeUpdate {
+    /// Refuse to delete or overwrite it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub deletion_protection: Option<bool>,
 }
 
 /// A page of volumes, in order of creation.
@@ -123,6 +142,9 @@ pub struct StoragePool {
     /// What is really used of its file system. Absent with `error`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub used_bytes: Option<u64>,
+    /// The same for pools that share one file system of one host.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub file_system: Option<String>,
     /// Its directory, if the node has responded.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub path: Option<String>,
@@ -169,6 +191,15 @@ impl PlasmaClient {
         let path = format!("/v1/projects/{project}/volumes/{volume}");
         self.call("reading a volume", self.rest.request(Method::GET, &path))
             .await
+    }
+
+    /// Changes a volume's settings.
+    ///
+    /// # Errors
+    /// [`ClientError`].
+    pub async fn update_volume(&self, project: &Name, volume: &Name, update: &VolumeUpdate) -> Result<VolumeDetails, ClientError> {
+        let path = format!("/v1/projects/{project}/volumes/{volume}");
+        self.change("changing a volume", self.rest.request(Method::PATCH, &path).json(update)).await
     }
 
     /// Moves a volume to another pool, class or node.

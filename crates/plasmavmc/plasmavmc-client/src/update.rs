@@ -21,6 +21,9 @@ pub struct VmUpdate {
     /// New name. The DNS record and the host name follow it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub name: Option<String>,
+    /// Notes on it: at most 8 KiB of text. Empty removes them.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub description: Option<String>,
     /// Virtual CPUs.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub vcpus: Option<u32>,

@@ -130,6 +130,9 @@ pub struct Volume {
     /// It is a snapshot: nobody writes to it any more.
     #[serde(default)]
     pub frozen: bool,
+    /// It may be neither deleted nor overwritten.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub protected: bool,
     /// The serial number that it has inherited from the volume that it was restored from.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub serial: Option<String>,
@@ -299,6 +302,7 @@ impl Volume {
             seen_bytes: 0,
             trouble: None,
             frozen: false,
+protected: false,
             serial: None,
             trash_item: None,
             restore: None,

@@ -20,4 +20,5 @@ pub mod network_ipv6;
 pub mod network_update;
 pub mod overlay;
 pub mod security;
+pub mod security_deferred;
 pub mod trace;

@@ -15,15 +15,38 @@ use plasmavmc_core::{
     DEFAULT_GROUP, Desired, Direction, InvalidRule, MAX_RULES, NetworkMode, Peer, SecurityRule, Traffic,
     free_egress, is_reserved,
 };
-use plasmavmc_store::Stored;
+use plasmavmc_store::{Stored, deferred};
 use plasmavmc_store::power::DesiredState;
 use plasmavmc_store::records::{SecurityGroupRecord, VERSION, VmRecord};
 use plasmavmc_store::security::SECURITY_GROUPS;
 use plasmavmc_store::time::now_ms;
 use plasmavmc_vms::idempotency::IdempotencyKey;
+use plasmavmc_vms::jobs::precondition;
 use plasmavmc_vms::nic::lookup::{check_groups, group_names, no_group};
 use plasmavmc_vms::vm::{find as find_vm, invalid};
 use plasmavmc_vms::{App, Scope, wire};
+
+use crate::security_deferred::{delete_unused, marker};
+
+/// A group, and whether its deletion has been deferred.
+#[derive(serde::Serialize)]
+pub struct SecurityGroupDetails {
+    #[serde(flatten)]
+    pub group: SecurityGroup,
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    delete_when_unused: bool,
+}
+
+async fn is_deferred(scope: &Scope<'_>, group: &SecurityGroupRecord) -> Result<bool, ApiError> {
+    Ok(scope.store.is_deferred(deferred::SECURITY_GROUPS, &marker(scope.project.id, group)).await?)
+}
+
+/// Completes the deferred deletions that waited for a change. The background task repeats a failure.
+async fn after_change(scope: &Scope<'_>) {
+    if let Err(error) = delete_unused(scope.store, Some(scope.project.id)).await {
+        tracing::warn!(%error, "cannot complete the deferred deletion of a security group");
+    }
+}
 
 async fn find(scope: &Scope<'_>, group: &str) -> Result<Stored<SecurityGroupRecord>, ApiError> {
     let missing = || no_group(group, &scope.project.name);
@@ -123,14 +146,20 @@ pub async fn create(
             .await?
             .admit_one(ResourceKind::SecurityGroups, groups.len().saturating_sub(1))?;
     }
+    let (mut revision, mut created_at_ms) = (0, now_ms());
+    if let Some(old) = scope.store.security_group(scope.project.id, &name).await? && is_deferred(&scope, &old.value).await? {
+        // It takes the old group's place and VMs. Another creation time voids the marker.
+        app.in_project(ctx, "vmc.securitygroup.update", project)?;
+        (revision, created_at_ms) = (old.revision, created_at_ms.max(old.value.created_at_ms + 1));
+    }
     let group = Stored {
         value: SecurityGroupRecord {
             version: VERSION,
             name: name.clone(),
             rules,
-            created_at_ms: now_ms(),
+            created_at_ms,
         },
-        revision: 0,
+        revision,
     };
     let answer = wire::security_group(&group.value, Vec::new());
     let write_set = once.write_set(&answer)?;
@@ -144,6 +173,9 @@ pub async fn create(
     }
     if let Some(earlier) = once.earlier().await? {
         return Ok(earlier);
+    }
+    if revision != 0 {
+        return Err(ApiError::new(ErrorKind::Unavailable, format!("security group `{name}` has just changed")).hint("try again"));
     }
     // One that is there already as it is asked for is as good as a new one.
     let existing = find(&scope, name.as_str()).await?;
@@ -176,7 +208,7 @@ pub async fn list(app: &App, ctx: &OpContext, project: &str) -> Result<SecurityG
 }
 
 /// Whether a VM is in a group.
-fn is_in(vm: &VmRecord, group: &Name) -> bool {
+pub(crate) fn is_in(vm: &VmRecord, group: &Name) -> bool {
     vm.ports().iter().any(|port| {
         let default = port.security_groups.is_empty() && group.as_str() == DEFAULT_GROUP;
         default || port.security_groups.contains(group)
@@ -192,11 +224,11 @@ fn members(vms: &[VmRecord], group: &Name) -> Vec<String> {
 }
 
 #[hearth_service::boxed]
-pub async fn get(app: &App, ctx: &OpContext, project: &str, group: &str) -> Result<SecurityGroup, ApiError> {
+pub async fn get(app: &App, ctx: &OpContext, project: &str, group: &str) -> Result<SecurityGroupDetails, ApiError> {
     let scope = app.in_project(ctx, "vmc.securitygroup.list", project)?;
     let group = find(&scope, group).await?.value;
     let (_, vms) = scope.store.vms_of(scope.project.id).await?;
-    Ok(wire::security_group(&group, members(&vms, &group.name)))
+    Ok(SecurityGroupDetails { delete_when_unused: is_deferred(&scope, &group).await?, group: wire::security_group(&group, members(&vms, &group.name)) })
 }
 
 /// Adds rules and takes others away. Nodes follow at once: conversations that are not allowed any more end, others go on.
@@ -212,7 +244,7 @@ pub async fn change_rules(
     let scope = app.in_project(ctx, "vmc.securitygroup.update", project)?;
     let once = scope.once(key, "change_security_rules", &(group, change))?;
     let (add, remove) = (read(&change.add)?, read(&change.remove)?);
-    once.run(|| async {
+    let response = once.run(|| async {
         let mut found = find(&scope, group).await?;
         peers_present(&scope, &found.value.name, &add).await?;
         found.value.rules.retain(|rule| !remove.contains(rule));
@@ -229,60 +261,60 @@ pub async fn change_rules(
             .await?
             .then_some(answer))
     })
-    .await
+    .await?;
+    after_change(&scope).await;
+    Ok(response)
 }
 
-/// Deletes a group that no VM is in and no other group's rule names.
+/// Deletes a group that no VM is in and no other group's rule names, or with `when_unused` as soon as that is so.
 #[hearth_service::boxed]
 pub async fn delete(
     app: &App,
     ctx: &OpContext,
     project: &str,
     group: &str,
+    when_unused: bool,
     key: &IdempotencyKey,
 ) -> Result<(), ApiError> {
     let scope = app.in_project(ctx, "vmc.securitygroup.delete", project)?;
+    let (store, project) = (scope.store, scope.project.id);
     let once = scope.once(key, "delete_security_group", &group)?;
-    let precondition =
-        |message: String, hint: String| Err(ApiError::new(ErrorKind::FailedPrecondition, message).hint(hint));
     once.run(|| async {
         let found = find(&scope, group).await?;
         if group == DEFAULT_GROUP {
-            return precondition(
-                "the default security group cannot be deleted".to_owned(),
-                "remove its rules with `hearth security-group revoke default`".to_owned(),
-            );
+            return Err(precondition("the default security group cannot be deleted")
+                .hint("remove its rules with `hearth security-group revoke default`"));
         }
-        let (quota_revision, vms) = scope.store.vms_of(scope.project.id).await?;
-        let inside = vms.iter().filter(|vm| is_in(vm, &found.value.name)).count();
-        if inside > 0 {
-            return precondition(
-                format!("security group `{group}` still has {inside} VMs"),
-                format!(
-                    "list them with `hearth security-group show {group}` and move them to other groups with `hearth vm secure`"
-                ),
-            );
-        }
-        let peer = Peer::Group(found.value.name.clone());
-        let others = scope.store.security_groups(scope.project.id).await?;
-        let naming = others
-            .iter()
-            .find(|other| other.name != found.value.name && other.rules.iter().any(|rule| rule.peer == peer));
-        if let Some(naming) = naming {
-            return precondition(
-                format!("a rule of security group `{}` refers to `{group}`", naming.name),
-                format!(
-                    "remove that rule first with `hearth security-group revoke {}`",
-                    naming.name
-                ),
-            );
-        }
-        let write_set = once.write_set(&())?;
-Ok(scope
-            .store
-            .delete_security_group(scope.project.id, &found, quota_revision, write_set)
-            .await?.then_some(()))
-}).await
+        let (quota_revision, vms) = store.vms_of(project).await?;
+        let mut change = once.write_set(&())?;
+        let done = match in_use(&found.value.name, &vms, &store.security_groups(project).await?) {
+            None => store.delete_security_group(project, &found, quota_revision, change).await?,
+            Some(_) if when_unused => {
+                change.writes.push(marker(project, &found.value).write(deferred::SECURITY_GROUPS)?);
+                store.write_security_group(project, &found, change).await?
+            }
+            Some(error) => return Err(error),
+        };
+        Ok(done.then_some(()))
+    })
+    .await?;
+    after_change(&scope).await;
+    Ok(())
+}
+
+/// The error that keeps a group from being deleted.
+fn in_use(group: &Name, vms: &[VmRecord], groups: &[SecurityGroupRecord]) -> Option<ApiError> {
+    let inside = vms.iter().filter(|vm| is_in(vm, group)).count();
+    if inside > 0 {
+        let hint = format!(
+            "list them with `hearth security-group show {group}` and move them to other groups with `hearth vm secure`"
+        );
+        return Some(precondition(format!("security group `{group}` still has {inside} VMs")).hint(hint));
+    }
+    let peer = Peer::Group(group.clone());
+    let other = &groups.iter().find(|other| other.name != *group && other.rules.iter().any(|rule| rule.peer == peer))?.name;
+    Some(precondition(format!("a rule of security group `{other}` refers to `{group}`"))
+        .hint(format!("remove that rule first with `hearth security-group revoke {other}`")))
 }
 
 /// Puts a VM into other groups, while it runs.
@@ -298,7 +330,7 @@ pub async fn set_groups(
     let scope = app.in_project(ctx, "vmc.vm.update", project)?;
     let once = scope.once(key, "set_vm_security_groups", &(vm, request))?;
     let groups = group_names(&request.groups)?;
-    once.run(|| async {
+    let response = once.run(|| async {
         let before = find_vm(&scope, vm).await?;
         let record = &before.record.value;
         if record.desired == Desired::Deleted {
@@ -313,8 +345,9 @@ pub async fn set_groups(
                 "node {} of VM `{vm}` does not support security groups",
                 record.placed.node
             );
-            return Err(ApiError::new(ErrorKind::FailedPrecondition, message).hint(
-                "they need a routed network and an agent at least as new as this server; `hearth node list` shows both",
+            return Err(precondition(message).hint(
+                "they need a routed network and an agent at least as new as this server; \
+                 `hearth node list` shows both",
             ));
         }
         let mut after = before.clone();
@@ -326,5 +359,7 @@ Ok(scope
             .store
             .regroup_vm(&before.record, &after.record.value, write_set)
             .await?.then_some(answer))
-}).await
+}).await?;
+after_change(&scope).await;
+Ok(response)
 }

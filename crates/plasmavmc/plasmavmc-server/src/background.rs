@@ -6,7 +6,7 @@ use plasmavmc_backups::jobs::attempt::Job as BackupJob;
 use plasmavmc_backups::{Backups, cluster};
 use plasmavmc_hub::edge::placement;
 use plasmavmc_hub::image_replication::ImageReplicator;
-use plasmavmc_store::background::{BackgroundTask, Term};
+use plasmavmc_store::background::{BackgroundTask, Next, Term};
 use plasmavmc_store::jobs::{Outcome, Task};
 use plasmavmc_store::requests::WriteSet;
 use plasmavmc_vms::jobs::runner::{self, Executor};
@@ -41,10 +41,24 @@ fn leader_tasks(app: &Backups, term: &Term) -> Vec<BackgroundTask> {
         reconcile::task(app, term),
         failover::task(app.store(), app.nodes(), term),
         drain::task(app, term),
+        deferred_deletions(app),
         placement::task(app.store(), app.hub().edge(), app.nodes(), term),
     ];
     all.extend(plasmavmc_backups::leader_tasks(app, term));
     all
+}
+
+fn deferred_deletions(app: &Backups) -> BackgroundTask {
+    let period = std::time::Duration::from_secs(app.config().sweep_s.max(1));
+    BackgroundTask::new("deferred deletions", app.clone(), |app| {
+        Box::pin(async {
+            plasmavmc_networks::security_deferred::delete_unused(app.store(), None).await?;
+            plasmavmc_vms::image::delete_retired(app, plasmavmc_store::deferred::IMAGES).await?;
+            Ok(Next::Idle)
+        })
+    })
+    .every(period)
+    .max_backoff(period)
 }
 
 struct Dispatch(Backups);

@@ -27,7 +27,7 @@ pub const POOLS: &str = "/plasmavmc/v1/edge/pools";
 pub const PROJECTS: &str = "/plasmavmc/v1/edge/projects/";
 pub const STATUSES: &str = "/plasmavmc/v1/edge/nodes/";
 
-pub(crate) fn project_key(project: ProjectId) -> String {
+pub fn project_key(project: ProjectId) -> String {
     format!("{PROJECTS}{project}")
 }
 

@@ -108,6 +108,14 @@ impl Store {
         Ok(self.txn("changing an image's visibility", txn).await?.succeeded)
     }
 
+    /// Gives an image another name. False when it has changed meanwhile or the name is taken.
+    pub async fn rename_image(&self, image: &Stored<ImageRecord>, renamed: &ImageRecord, mut change: WriteSet) -> Result<bool, StoreError> {
+        change.guards.extend([unchanged(&image.value.key(), image.revision), Compare::absent(renamed.name_key())]);
+        change.writes.push(Op::delete(image.value.name_key()));
+        change.writes.extend(renamed.writes()?);
+        self.commit("renaming an image", change).await
+    }
+
     /// Marks an image as being deleted, or takes the mark away. From the mark on no VM can be made from it, because
     /// every creation compares the image's revision. `None` when it has changed meanwhile.
     pub async fn mark_image(

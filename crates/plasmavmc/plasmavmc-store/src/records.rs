@@ -97,6 +97,8 @@ pub struct VmRecord {
     pub image: Option<ImageUse>,
     pub resources: Resources,
     pub labels: Labels,
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub description: String,
     pub ssh_keys: Vec<String>,
     pub user_data: String,
     pub hypervisor: Hypervisor,

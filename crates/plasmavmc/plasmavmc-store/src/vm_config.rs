@@ -65,7 +65,8 @@ impl VmRecord {
     }
 
     /// The request that creates a VM like this one. A root volume of its own becomes a new one; other volumes are not part
-    /// of it, except that `boot_volume` names a volume that it boots from and does not own.
+    /// of it, except that `boot_volume` names a volume that it boots from and does not own. It has no description, because
+    /// snapshots and backups store it and older builds refuse that field.
     pub fn config(&self) -> VmConfig {
         let names = |names: &BTreeSet<hearth_types::Name>| names.iter().map(ToString::to_string).collect();
         let mut vm = VmCreate {

@@ -103,6 +103,7 @@ pub async fn place(
     let request = &crate::platform::resolved(app, scope.store, request).await?;
     let root = Root::find(scope, request).await?;
     let valid = validated(app, request, &root)?;
+    settings::check_description(scope.store, &request.description).await?;
     scope.store.check_all_reported().await?;
     crate::hardware::check_upgraded(scope.store, &request.settings, &valid.user_data).await?;
     let placing = async {
@@ -348,6 +349,9 @@ impl Placing<'_> {
 }
 
 pub(crate) fn note_created(app: &App, vm: &VmRecord) {
+    if app.store().is_dry_run() {
+return;
+}
     app.metrics().vms_created.inc();
     tracing::info!(vm = %vm.id, name = %vm.name, node = %vm.placed.node, address = %vm.placed.address, "VM placed");
 }
@@ -509,6 +513,7 @@ pub(crate) fn new_record(
         image: image.cloned(),
         resources: valid.resources,
         labels: request.labels.clone(),
+description: request.description.clone(),
         ssh_keys: valid.ssh_keys.clone(),
         user_data: valid.user_data.clone(),
         hypervisor: valid.hypervisor.clone(),

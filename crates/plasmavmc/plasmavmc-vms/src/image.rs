@@ -8,6 +8,7 @@ use iam_client::OpContext;
 use plasmavmc_client::images::{ImageName, ImageSource, ProjectImage, ProjectImageList};
 use plasmavmc_client::types::{Image, ImageList};
 use plasmavmc_hub::image_replication::drop_bytes;
+use plasmavmc_store::deferred::{self, Deferred};
 use plasmavmc_store::records::ImageRecord;
 use plasmavmc_store::{Store, Stored, unchanged};
 
@@ -189,9 +190,10 @@ pub async fn set_public(
     .await
 }
 
-pub async fn delete(app: &App, ctx: &OpContext, name: &str, key: &IdempotencyKey) -> Result<(), ApiError> {
+pub async fn delete(app: &App, ctx: &OpContext, name: &str, when_unused: bool, key: &IdempotencyKey) -> Result<(), ApiError> {
     let store = app.in_cluster(ctx, "vmc.image.delete")?;
-    delete_from(app, store, None, name, key).await
+    delete_from(app, store, None, name, when_unused, key).await?;
+    delete_retired(app, &deferred::prefix(deferred::IMAGES, None)).await
 }
 
 pub async fn delete_in_project(
@@ -199,10 +201,13 @@ pub async fn delete_in_project(
     ctx: &OpContext,
     project: &str,
     name: &str,
+    when_unused: bool,
     key: &IdempotencyKey,
 ) -> Result<(), ApiError> {
     let scope = project_scope(app, ctx, project, "vmc.projectimage.delete", "vmc.image.delete")?;
-    delete_from(app, scope.store, Some(scope.project.id), name, key).await
+    let project = Some(scope.project.id);
+delete_from(app, scope.store, project, name, when_unused, key).await?;
+    delete_retired(app, &deferred::prefix(deferred::IMAGES, project)).await
 }
 
 /// Deletes an image that no VM was made from. It is marked first, so that no VM can be made from it during the search
@@ -212,6 +217,7 @@ async fn delete_from(
     store: &Store,
     project: Option<ProjectId>,
     name: &str,
+    when_unused: bool,
     key: &IdempotencyKey,
 ) -> Result<(), ApiError> {
     let once = Once::new(store, project, key, "delete_image", &name)?;
@@ -221,6 +227,10 @@ async fn delete_from(
             return Ok(None);
         };
         if let Some(in_use) = in_use(store, &marked.value, name).await? {
+            // An appliance finds its data disks by their names.
+            if when_unused && crate::image_contents::part_of_appliance(store, &marked.value).await?.is_none() {
+                return Ok(retire(store, &marked, &once).await?.then_some(()));
+            }
             store.mark_image(&marked, false).await?;
             return Err(in_use);
         }
@@ -233,6 +243,41 @@ async fn delete_from(
         Ok(None)
     })
     .await
+}
+
+/// Frees the name of an image that is in use, and leaves the image to [`delete_retired`].
+async fn retire(store: &Store, image: &Stored<ImageRecord>, once: &Once<'_>) -> Result<bool, ApiError> {
+    let name = format!("{:.46}-retired-{:08x}", image.value.name.as_str(), rand::random::<u32>());
+    let retired = ImageRecord {
+        name: name.parse().map_err(|error| ApiError::internal("naming an image", error))?,
+        dotted_name: None,
+        deleting: false,
+        ..image.value.clone()
+    };
+    let mut change = once.write_set(&())?;
+    change.writes.push(Deferred::new(retired.project, &retired.name, retired.created_at_ms).write(deferred::IMAGES)?);
+    Ok(store.rename_image(image, &retired, change).await?)
+}
+
+/// Deletes the retired images that nothing uses any more, among the markers below `prefix`.
+#[hearth_service::boxed]
+pub async fn delete_retired(app: &App, prefix: &str) -> Result<(), ApiError> {
+    let store = app.store();
+    for marker in store.list_all::<Deferred>(prefix).await? {
+        let (project, name) = (marker.value.project, marker.value.name.as_str());
+        let found = find(store, project, name).await?;
+        if let Some(image) = found.filter(|image| image.value.created_at_ms == marker.value.created_at_ms) {
+            if in_use(store, &image.value, name).await?.is_some() {
+                continue;
+            }
+            match delete_from(app, store, project, name, false, &IdempotencyKey(None)).await {
+                Err(error) if matches!(error.kind, ErrorKind::FailedPrecondition | ErrorKind::NotFound) => continue,
+                deleted => deleted?,
+            }
+        }
+        store.remove_deferred(deferred::IMAGES, &marker).await?;
+    }
+    Ok(())
 }
 
 /// The error that keeps an image from being deleted, if something uses it.

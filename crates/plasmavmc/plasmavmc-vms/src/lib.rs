@@ -50,6 +50,7 @@ pub mod pending;
 pub mod platform;
 pub mod pools;
 pub mod power_actions;
+pub mod protection;
 pub mod quota;
 pub mod reconcile;
 pub mod replication;
@@ -82,7 +83,8 @@ use plasmavmc_hub::config::PlasmaConfig;
 use plasmavmc_hub::images::ImageFiles;
 use plasmavmc_hub::metrics::Metrics;
 use plasmavmc_hub::node_cache::NodeCache;
-use plasmavmc_store::Store;
+use plasmavmc_store::background::Cache;
+use plasmavmc_store::{Store, while_doing};
 use plasmavmc_store::project_locks::ProjectLocks;
 use tokio::sync::Semaphore;
 
@@ -140,6 +142,29 @@ impl App {
             creations: create_batch::Queues::default(),
             followers: Arc::new(Semaphore::new(event::MAX_FOLLOWERS)),
         }))
+    }
+
+    /// A copy whose writes stay in memory. It shares the hub and the image files, so no request that uses those has a dry run.
+    pub async fn for_dry_run(&self) -> Result<Self, ApiError> {
+        let store = self.store().for_dry_run(self.tasks().clone());
+        let (mut nodes, mut listings) = (NodeCache::new(self.config().policy()), Vec::new());
+        for prefix in nodes.prefixes() {
+            listings.push(store.client().list(prefix).await.map_err(while_doing("listing nodes"))?);
+        }
+        nodes.load(&listings)?;
+        Ok(Self(SyncArc::new(Inner {
+            store,
+            nodes,
+            authorizer: self.authorizer().clone(),
+            images: self.images().clone(),
+            hub: self.hub().clone(),
+            config: self.config().clone(),
+            metrics: Metrics::default(),
+            tasks: self.tasks().clone(),
+            project_locks: ProjectLocks::default(),
+            creations: create_batch::Queues::default(),
+            followers: self.followers().clone(),
+        })))
     }
 
     /// The store, for something in a project. A project that is not there and one that the caller may not see give

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use hearth_service::error::{ApiError, ErrorKind};
 use hearth_types::{Labels, Name};
 use iam_client::OpContext;
-use plasmavmc_client::types::{Node, NodeList, NodeUpdate, NodeVm, NodeVmList};
+use plasmavmc_client::types::{Node, NodeUpdate, NodeVm, NodeVmList};
 use plasmavmc_store::node::NodeSnapshot;
 use plasmavmc_store::{Store, keys, unchanged};
 
@@ -14,16 +14,28 @@ use crate::migrate::Migrator;
 use crate::vm::invalid;
 use crate::{App, wire};
 
-pub async fn list(app: &App, ctx: &OpContext) -> Result<NodeList, ApiError> {
-    let store = app.in_cluster(ctx, "vmc.node.list")?;
-    Ok(NodeList {
-        items: store.nodes().await?.iter().map(wire::node).collect(),
-    })
+/// A node with what the scheduler may allocate of it.
+#[derive(serde::Serialize)]
+pub struct NodeDetails {
+    #[serde(flatten)]
+    pub node: Node,
+    vcpus_allocatable: u32,
+    memory_bytes_allocatable: u64,
 }
 
-pub async fn get(app: &App, ctx: &OpContext, node: &str) -> Result<Node, ApiError> {
+fn details(app: &App, node: &NodeSnapshot) -> NodeDetails {
+    let room = app.config().policy().room(node.info.value.capacity);
+    NodeDetails { node: wire::node(node), vcpus_allocatable: room.vcpus, memory_bytes_allocatable: room.memory_bytes }
+}
+
+pub async fn list(app: &App, ctx: &OpContext) -> Result<Vec<NodeDetails>, ApiError> {
     let store = app.in_cluster(ctx, "vmc.node.list")?;
-    Ok(wire::node(&find(store, node).await?))
+    Ok(store.nodes().await?.iter().map(|node| details(app, node)).collect())
+}
+
+pub async fn get(app: &App, ctx: &OpContext, node: &str) -> Result<NodeDetails, ApiError> {
+    let store = app.in_cluster(ctx, "vmc.node.list")?;
+    Ok(details(app, &find(store, node).await?))
 }
 
 /// Cordons a node or lifts that, and sets labels over those that its agent says.

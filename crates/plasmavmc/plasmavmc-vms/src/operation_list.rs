@@ -4,10 +4,11 @@ use hearth_api::Pagination;
 use hearth_service::error::{ApiError, ErrorKind};
 use hearth_types::PageToken;
 use iam_client::OpContext;
-use plasmavmc_client::types::{Operation, OperationList};
+use plasmavmc_client::types::Operation;
 use plasmavmc_store::keys;
 use plasmavmc_store::operation::OperationRecord;
 
+use crate::jobs::cancel::Cancellation;
 use crate::vm::DEFAULT_PAGE;
 use crate::{App, Scope, jobs, wire};
 
@@ -61,21 +62,36 @@ pub async fn get(app: &App, ctx: &OpContext, project: Option<&str>, id: &str) ->
     Ok(wire::operation(&operation, &scope.project.name))
 }
 
+/// An operation in a list.
+#[derive(serde::Serialize)]
+pub struct ListedOperation {
+    #[serde(flatten)]
+    operation: Operation,
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    cancellable: bool,
+}
+
 pub async fn list(
     app: &App,
     ctx: &OpContext,
     project: Option<&str>,
     page: &Pagination,
-) -> Result<OperationList, ApiError> {
+    newest_first: bool,
+) -> Result<(Vec<ListedOperation>, Option<PageToken>), ApiError> {
     let scope = scope(app, ctx, "vmc.vm.list", project)?;
     let (after, size) = (page.after(), page.limit.unwrap_or(DEFAULT_PAGE));
     let prefix = keys::operations_of(scope.project.id);
-    let (found, next) = scope.store.operations_page(&prefix, after, size).await?;
-    let visible = found.iter().filter(|one| is_visible(app, ctx, &one.value));
-    Ok(OperationList {
-        items: visible
-            .map(|one| wire::operation(&one.value, &scope.project.name))
-            .collect(),
-        next_page_token: next.and_then(|last| PageToken::after(&last.to_string()).ok()),
-    })
+    let (found, next) = if newest_first {
+        scope.store.newest_operations(&prefix, after, size).await?
+    } else {
+        scope.store.operations_page(&prefix, after, size).await?
+    };
+    let mut items = Vec::new();
+    for one in found.iter().map(|one| &one.value).filter(|one| is_visible(app, ctx, one)) {
+        items.push(ListedOperation {
+            cancellable: one.is_open() && Cancellation::plan(scope.store, ctx, one).await.is_ok(),
+            operation: wire::operation(one, &scope.project.name),
+        });
+    }
+    Ok((items, next.and_then(|last| PageToken::after(&last.to_string()).ok())))
 }

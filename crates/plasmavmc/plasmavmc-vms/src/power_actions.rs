@@ -204,6 +204,7 @@ async fn desired_state<'i>(
         }
         PowerAction::Delete { purge } => {
             settings::check_unprotected(record)?;
+            crate::protection::check_volumes_of(cx.scope.store, record, |volume| volume.own).await?;
             if *purge && record.disks.trash_item.is_some() {
                 return Err(crate::trash::already_deleting(&record.name));
             }

@@ -9,6 +9,7 @@ use plasmavmc_store::records::VmRecord;
 
 use crate::vm::{DEFAULT_STOP_TIMEOUT_S, MAX_STOP_TIMEOUT_S, invalid};
 
+const MAX_DESCRIPTION_BYTES: usize = 8 << 10;
 const MAX_START_ORDER: u32 = 9999;
 const MAX_START_DELAY_S: u32 = 3600;
 
@@ -53,6 +54,17 @@ pub(crate) async fn check_upgraded(store: &Store, settings: &VmSettings) -> Resu
         old.name
     );
     Err(ApiError::new(ErrorKind::FailedPrecondition, message).hint("upgrade all nodes first"))
+}
+
+pub(crate) async fn check_description(store: &Store, text: &str) -> Result<(), ApiError> {
+    if text.len() > MAX_DESCRIPTION_BYTES || text.contains(|c: char| c.is_control() && !"\t\r\n".contains(c)) {
+        return Err(invalid("invalid description")
+            .hint("use at most 8 KiB of text, without control characters other than tabs and line breaks"));
+    }
+    if text.is_empty() {
+        return Ok(());
+    }
+    crate::protection::check_upgraded(store, "the description of a VM").await
 }
 
 /// The seconds that a guest gets to shut down, unless the request has its own.

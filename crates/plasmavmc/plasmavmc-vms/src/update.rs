@@ -39,6 +39,10 @@ pub async fn plan(cx: &Context<'_>, before: &VmView, request: &VmUpdate) -> Resu
     })?;
     crate::platform::resolve(scope.store, &mut after.settings).await?;
     let valid = validated(app, &after, request)?;
+    if let Some(description) = &request.description {
+        settings::check_description(scope.store, description).await?;
+        after.description.clone_from(description);
+    }
     after.name = valid.name;
     after.resources.vcpus = valid.resources.vcpus;
     after.resources.memory_bytes = valid.resources.memory_bytes;

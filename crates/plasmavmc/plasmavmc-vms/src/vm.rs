@@ -4,7 +4,9 @@ use hearth_api::Pagination;
 use hearth_service::error::{ApiError, ErrorKind};
 use hearth_types::{Name, PageToken};
 use iam_client::OpContext;
-use plasmavmc_client::settings::VmDetails;
+use plasmavmc_client::settings::{VmDetails, VmFloatingIp};
+use plasmavmc_hub::edge::VmSummary;
+use plasmavmc_store::edge::{self, EdgeRecord};
 use plasmavmc_core::Phase;
 use plasmavmc_store::vm::VmView;
 
@@ -39,7 +41,24 @@ pub async fn find(scope: &Scope<'_>, vm: &str) -> Result<VmView, ApiError> {
 
 pub async fn get(app: &App, ctx: &OpContext, project: &str, vm: &str) -> Result<VmDetails, ApiError> {
     let scope = app.in_project(ctx, "vmc.vm.get", project)?;
-    Ok(wire::vm(&find(&scope, vm).await?, &app.config().domain))
+    let (view, edge) = tokio::try_join!(find(&scope, vm), external_addresses(&scope))?;
+    Ok(with_floating_ips(app, &view, edge.as_ref()))
+}
+
+async fn external_addresses(scope: &Scope<'_>) -> Result<Option<EdgeRecord>, ApiError> {
+    Ok(scope.store.get(&edge::project_key(scope.project.id)).await?.map(|stored| stored.value))
+}
+
+fn with_floating_ips(app: &App, view: &VmView, edge: Option<&EdgeRecord>) -> VmDetails {
+    let (vm, mut details) = (&view.record.value, wire::vm(view, &app.config().domain));
+    for (name, ip) in edge.into_iter().flat_map(|edge| &edge.floating_ips) {
+        if let Some(target) = ip.attached.filter(|target| target.vm == vm.id)
+            && VmSummary::of(vm).is_some_and(|summary| summary.has(target))
+        {
+            details.floating_ips.push(VmFloatingIp::new(name.to_string(), ip.allocation.address, target.nic));
+        }
+    }
+    details
 }
 
 pub async fn list(
@@ -52,9 +71,10 @@ pub async fn list(
     let (after, size) = (page.after(), page.limit.unwrap_or(DEFAULT_PAGE));
     let (views, next) = scope.store.vms_page(scope.project.id, after, size).await?;
     let next_page_token = next.and_then(|last| PageToken::after(&last.to_string()).ok());
+    let edge = external_addresses(&scope).await?;
     let items = views
         .iter()
-        .map(|view| wire::vm(view, &app.config().domain))
+        .map(|view| with_floating_ips(app, view, edge.as_ref()))
         .collect();
     Ok((items, next_page_token))
 }

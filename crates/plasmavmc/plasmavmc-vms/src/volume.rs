@@ -157,6 +157,7 @@ pub async fn plan(cx: &Context<'_>, subject: &Subject, action: &VolumeAction) ->
             )
         }
         VolumeAction::Delete { purge } => {
+            crate::protection::check_volume(&after)?;
             if *purge && after.volume.trash_item.is_some() {
                 return Err(crate::trash::already_deleting(&after.name));
             }

@@ -41,6 +41,12 @@ pub fn vm(view: &VmView, domain: &str) -> VmDetails {
     details.nics = record.ports().iter().map(|port| nic(record, port)).collect();
     details.platform = crate::platform::of_vm(view);
     details.pool = record.boot_volume().and_then(|volume| volume.pool.clone());
+    details.description.clone_from(&record.description);
+    details.node_selector = record.wishes.node_selector.clone().into();
+    if let Some(root) = record.boot_volume() {
+        details.owns_boot_volume = Some(root.own);
+        details.volume_class = root.class.is_shared().then(|| root.class.as_str().to_owned());
+    }
     details.replication = crate::replication::shown(record);
     details.pending = crate::pending::changes(view);
     details.warnings.extend(record.ha_warning());
@@ -246,6 +252,7 @@ pub fn usage(record: &UsageRecord, now_ms: i64) -> Vec<VmUsage> {
 
 pub fn volume(record: &VolumeRecord, vms: &BTreeMap<VmId, Name>) -> VolumeDetails {
     let (volume, mut details) = (&record.volume, VolumeDetails::from(basic_volume(record, vms)));
+    details.deletion_protection = volume.protected;
     details.pool =
         (!volume.class.is_shared()).then(|| volume.pool.as_deref().unwrap_or(DEFAULT_POOL).to_owned());
     details

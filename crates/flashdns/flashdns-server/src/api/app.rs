@@ -15,6 +15,7 @@ use flashdns_nameserver::{
     },
     transfer::notify::ZoneId,
 };
+use hearth_api::dry_run::DryRunState;
 use hearth_seal::Sealer;
 use hearth_service::error::{ApiError, ErrorKind};
 use iam_client::Authorizer;
@@ -172,6 +173,9 @@ impl App {
     }
 
     async fn wait_for(&self, revision: i64, deadline: Duration) -> bool {
+        if self.store.is_dry_run() {
+            return self.settle().await.is_ok();
+        }
         let served = self.ask(|reply| Event::Served { revision, reply });
         matches!(tokio::time::timeout(deadline, served).await, Ok(Ok(())))
     }

@@ -432,15 +432,9 @@ impl App {
         let Author {
             actor, request, what, ..
         } = &editor.author;
-        tracing::info!(
-            actor,
-            request,
-            zone = zone.id(),
-            what,
-            names,
-            revision,
-            "records changed"
-        );
+        if !self.store.is_dry_run() {
+            tracing::info!(actor, request, zone = zone.id(), what, names, revision, "records changed");
+        }
         if let Some(zone) = zone.primary() {
             // Late or not, the change stands.
             let _ = self.at_revision(&zone.id, revision).await;

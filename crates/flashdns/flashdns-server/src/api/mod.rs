@@ -6,6 +6,7 @@ mod builtin;
 mod catalogs;
 mod change;
 mod dnssec;
+mod dry_run;
 mod files;
 pub(crate) mod health;
 mod history;
@@ -82,12 +83,14 @@ fn api() -> Api<App> {
         .routes(routes!(roll_key))
         .routes(routes!(note_ds))
         .merge(zone_routes::routes())
+        .routes(routes!(dry_run::run))
         .routes(routes!(export_zone, import::import_zone))
         .routes(routes!(import::import_zone_files));
     let description = "DNS zones, records, TSIG keys and DNSSEC. The paths under `/api` implement the \
         PowerDNS API, with its authentication and its error format.";
     Api::new("FlashDNS", description, routes)
         .essential(&["update_zone"])
+        .dry_runs(&["dry_run_flashdns"], dry_run::OPERATIONS)
         .body_limit_of(
             &["update_zone", "promote_zone", "import_keys", "set_denial"],
             MAX_KEYS_BYTES,

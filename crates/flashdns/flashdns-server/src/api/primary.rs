@@ -138,6 +138,9 @@ impl App {
         if local().is_none() {
             self.served_zone(revision).await;
         }
+        if self.store.is_dry_run() && local().is_none() {
+            self.reload_zone(primary::head_key(id).as_bytes(), false).await?;
+        }
         local().ok_or_else(|| {
             ApiError::new(
                 ErrorKind::Unavailable,

@@ -113,6 +113,10 @@ pub(crate) struct Ledger {
 }
 
 impl Ledger {
+    pub(super) fn without_accounts(&self) -> Self {
+        Self { store_bytes: self.store_bytes.load(Ordering::Relaxed).into(), ..Self::default() }
+    }
+
     fn lock(&self) -> MutexGuard<'_, HashMap<ProjectId, Account>> {
         self.accounts.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -282,7 +286,7 @@ impl App {
             .get(ResourceKind::DnsBytes)
             .unwrap_or(u64::MAX)
             .clamp(HISTORY_BYTES.0, HISTORY_BYTES.1);
-        if self.ledger.add_history(project, growth.history_bytes, budget / 2) {
+        if !self.store.is_dry_run() && self.ledger.add_history(project, growth.history_bytes, budget / 2) {
             self.trim_history(project, budget).await?;
         }
         Ok(())

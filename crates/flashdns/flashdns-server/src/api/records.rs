@@ -25,9 +25,47 @@ use super::{
 
 /// Names on a page of records.
 const DEFAULT_PAGE: u32 = 500;
-pub(super) const LAST_NS: &str = "cannot delete the last NS record";
 /// Changes in one request.
 const MAX_CHANGES: usize = 100_000;
+
+/// A change would leave a primary zone without name servers.
+#[derive(Debug, thiserror::Error)]
+#[error("cannot delete the last NS record of `{0}`: secondaries would reject the zone")]
+pub(super) struct LastNsError(DnsName);
+
+impl LastNsError {
+    pub(super) fn caused(error: &ApiError) -> bool {
+        error.source.as_deref().is_some_and(|source| source.is::<Self>())
+    }
+}
+
+impl From<LastNsError> for ApiError {
+    fn from(error: LastNsError) -> Self {
+        Self::new(ErrorKind::FailedPrecondition, error.to_string()).hint("add the new name servers first").source(error)
+    }
+}
+
+/// What a record set must be before a change.
+#[derive(Default)]
+struct Expected {
+    rdatas: Option<Vec<Box<[u8]>>>,
+    ttl_s: Option<u32>,
+}
+
+impl Expected {
+    fn holds(&self, rtype: Rtype, data: &NameData) -> bool {
+        let set = data.set(rtype);
+        let present = set.map_or(&[][..], RrSet::rdatas);
+        let covers = |all: &[Box<[u8]>], some: &[Box<[u8]>]| {
+            some.iter().all(|one| all.iter().any(|other| same_record(rtype, one, other)))
+        };
+        let is_same = |expected: &Vec<_>| {
+            let follows = is_address(rtype) && data.follows.is_some();
+            !follows && expected.len() == present.len() && covers(expected, present)
+        };
+        self.rdatas.as_ref().is_none_or(is_same) && self.ttl_s.is_none_or(|ttl_s| set.map(RrSet::ttl_s) == Some(ttl_s))
+    }
+}
 
 /// A [`RecordChange`] that was checked.
 struct SetChange {
@@ -35,6 +73,7 @@ struct SetChange {
     rtype: Rtype,
     ttl_s: Option<u32>,
     action: Action,
+    expected: Expected,
 }
 
 enum Action {
@@ -136,6 +175,10 @@ impl SetChange {
     fn apply(&self, zone: &ZoneRef, data: &mut NameData) -> Result<(), ApiError> {
         let Self { name, rtype, .. } = self;
         let (rtype, shown) = (*rtype, text::show_type(*rtype));
+        if !self.expected.holds(rtype, data) {
+            let message = format!("the {shown} records of `{name}` have changed since they were read");
+            return Err(ApiError::new(ErrorKind::FailedPrecondition, message).hint("read them again, then repeat the change"));
+        }
         let old = data.set(rtype).cloned();
         let ttl_s = self
             .ttl_s
@@ -339,6 +382,7 @@ impl App {
             rtype,
             ttl_s: Some(new.ttl_s),
             action: Action::Create(rdata),
+expected: Expected::default(),
         };
         self.apply_changes(Editor::new(ctx, "record added"), &zone, &[change])
             .await?;
@@ -361,6 +405,7 @@ impl App {
             rtype,
             ttl_s: None,
             action: Action::Delete(rdata.into_iter().collect()),
+expected: Expected::default(),
         };
         self.apply_changes(Editor::new(ctx, "record deleted"), &zone, &[change])
             .await?;
@@ -432,7 +477,9 @@ impl App {
                 ));
             }
         };
+        let parse_all = |all: &Vec<String>| all.iter().map(|data| parse_stored_rdata(rtype, data)).collect();
         Ok(SetChange {
+            expected: Expected { rdatas: change.expected.as_ref().map(parse_all).transpose()?, ttl_s: change.expected_ttl_s },
             name,
             rtype,
             ttl_s: change.ttl_s,
@@ -462,11 +509,7 @@ impl App {
                     .flatten()
                     .try_for_each(|change| change.apply(zone, data))?;
                 if needs_ns && data.set(Rtype::NS).is_none() {
-                    return Err(ApiError::new(
-                        ErrorKind::FailedPrecondition,
-                        format!("{LAST_NS} of `{name}`: secondaries would reject the zone"),
-                    )
-                    .hint("add the new name servers first"));
+return Err(LastNsError(name.clone()).into());
                 }
             }
             Ok(())

@@ -88,7 +88,7 @@ async fn change_records(
             .is_some_and(|agent| agent == "terraform-provider-hearth");
     match chainfire_client::with_reserve(only_deletes, app.change_records(&ctx, &zone, changes.changes)).await
     {
-        Err(error) if is_destroy && error.message.starts_with(super::records::LAST_NS) => {
+        Err(error) if is_destroy && super::records::LastNsError::caused(&error) => {
             Ok(Json(ChangeResult::default()))
         }
         result => result.map(Json),

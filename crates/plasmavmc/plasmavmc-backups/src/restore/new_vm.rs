@@ -107,6 +107,7 @@ impl Request<'_> {
                 .machine_type
                 .clone_from(&self.metadata.machine_type);
         }
+        config.description.clone_from(&self.metadata.vm_description);
         // The original may still have them.
         config.settings.devices.clear();
         // The job sets it at the end, so that the VM of a failed restore can be deleted.

@@ -56,24 +56,30 @@ pub enum WhyNot {
     #[error("the VMs of affinity group {0} are on another node")]
     Together(String),
     /// Too few CPUs left.
-    #[error("{free} of {room} virtual CPUs are free")]
+    #[error("the VM needs {need}, and {free} of {room} virtual CPUs are free")]
     Vcpus {
+/// What the VM needs.
+need: u32,
         /// What is left.
         free: u32,
         /// What may be claimed in all.
         room: u32,
     },
     /// Too little memory left.
-    #[error("{} of {} memory is free", size_text(*.free), size_text(*.room))]
+    #[error("the VM needs {}, and {} of {} memory is free", size_text(*.need), size_text(*.free), size_text(*.room))]
     Memory {
+/// What the VM needs, in bytes.
+need: u64,
         /// What is left, in bytes.
         free: u64,
         /// What may be claimed in all, in bytes.
         room: u64,
     },
     /// Too little disk left.
-    #[error("{} of {} disk space is free", size_text(*.free), size_text(*.room))]
+    #[error("the VM needs {}, and {} of {} disk space is free", size_text(*.need), size_text(*.free), size_text(*.room))]
     Disk {
+/// What the VM needs, in bytes.
+need: u64,
         /// What is left, in bytes.
         free: u64,
         /// What may be claimed in all, in bytes.
@@ -154,19 +160,22 @@ fn has_room(slot: &Slot, wanted: &Placement, listener: &mut impl Listener) -> Co
     let (free, room, need) = (slot.free, slot.room, wanted.resources);
     if need.vcpus > free.vcpus {
         listener.against(|| WhyNot::Vcpus {
-            free: free.vcpus,
+            need: need.vcpus,
+free: free.vcpus,
             room: room.vcpus,
         })?;
     }
     if need.memory_bytes > free.memory_bytes {
         listener.against(|| WhyNot::Memory {
-            free: free.memory_bytes,
+            need: need.memory_bytes,
+free: free.memory_bytes,
             room: room.memory_bytes,
         })?;
     }
     if need.disk_bytes > free.disk_bytes {
         listener.against(|| WhyNot::Disk {
-            free: free.disk_bytes,
+            need: need.disk_bytes,
+free: free.disk_bytes,
             room: room.disk_bytes,
         })?;
     }

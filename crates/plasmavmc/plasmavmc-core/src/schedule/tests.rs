@@ -161,7 +161,7 @@ fn every_node_says_every_reason_why_not() {
         .decide(&request, Pick::Near, 0)
         .unwrap_err();
     expect_test::expect![
-        "no node can take the VM: dead: its agent is unreachable, it is cordoned, 1 GiB of 8 GiB memory is free, it lacks the label rack=a, it lacks the feature kvm, the VMs of affinity group g are on another node; other: its network mode is user, it does not have the hypervisor kvm, its architecture is aarch64, it lacks the feature kvm, the VMs of affinity group g are on another node; split: no single NUMA cell has enough free CPUs and memory, it already runs a VM of anti-affinity group g"
+        "no node can take the VM: dead: its agent is unreachable, it is cordoned, the VM needs 2 GiB, and 1 GiB of 8 GiB memory is free, it lacks the label rack=a, it lacks the feature kvm, the VMs of affinity group g are on another node; other: its network mode is user, it does not have the hypervisor kvm, its architecture is aarch64, it lacks the feature kvm, the VMs of affinity group g are on another node; split: no single NUMA cell has enough free CPUs and memory, it already runs a VM of anti-affinity group g"
     ]
     .assert_eq(&none.to_string());
     let empty = Cluster::default().decide(&wanted(1), Pick::Near, 0).unwrap_err();
@@ -169,7 +169,7 @@ fn every_node_says_every_reason_why_not() {
     let many = cluster((0..20).map(|n| node(&format!("n{n:02}"), 8)), Policy::default());
     let text = many.decide(&wanted(1), Pick::Near, 0).unwrap_err().to_string();
     assert!(
-        text.ends_with("n07: 0 bytes of 8 GiB memory is free; and 12 more nodes"),
+        text.ends_with("n07: the VM needs 1 GiB, and 0 bytes of 8 GiB memory is free; and 12 more nodes"),
         "{text}"
     );
 }
@@ -675,9 +675,9 @@ fn every_planted_mistake_is_found() {
         WhyNot::Pool(text(), free),
         WhyNot::Apart(text()),
         WhyNot::Together(text()),
-        WhyNot::Vcpus { free: 0, room: 0 },
-        WhyNot::Memory { free, room },
-        WhyNot::Disk { free, room },
+        WhyNot::Vcpus { need: 0, free: 0, room: 0 },
+        WhyNot::Memory { need: 0, free, room },
+        WhyNot::Disk { need: 0, free, room },
         WhyNot::Cell,
     ];
     // A reserve that is not kept, cells counted twice, and reasons that are kept back.

@@ -16,10 +16,23 @@ use super::vm_create::USER_DATA_BASE64;
 const IMAGE_NAME_PATTERN: &str = "^[a-z]([a-z0-9.-]{0,61}[a-z0-9])?$";
 const MIB: u64 = 1 << 20;
 
+/// Each with its schema, type and description.
+const ADDED_FIELDS: [(&str, &str, &str, &str); 6] = [
+    ("Volume", "deletion_protection", "boolean", "It can be neither deleted nor overwritten."),
+    ("VolumeCreate", "deletion_protection", "boolean", "Refuse to delete or overwrite it."),
+    ("Node", "vcpus_allocatable", "integer", "The vCPUs that VMs may claim in all, with overcommit."),
+    ("Node", "memory_bytes_allocatable", "integer", "The memory that VMs may claim in all, without the host's reserve."),
+    ("Operation", "cancellable", "boolean", "The caller can cancel it now. Only lists report this."),
+    ("SecurityGroup", "delete_when_unused", "boolean", "It is deleted once nothing uses it. Lists do not report this."),
+];
+
 pub(super) fn complete(document: &mut Value) {
     let schemas = &mut document["components"]["schemas"];
     add_vm_details(schemas);
     add_network_details(schemas);
+    for (schema, field, kind, description) in ADDED_FIELDS {
+        schemas[schema]["properties"][field] = json!({"type": kind, "description": description});
+    }
     for (schema, field, keywords) in constraints() {
         merge(&mut schemas[schema]["properties"][field], keywords);
     }
@@ -52,6 +65,7 @@ fn add_vm_details(schemas: &mut Value) {
     }
     let own = json!(VmDetails::schema())["allOf"][1]["properties"].take();
     schemas["VmCreate"]["properties"]["settings"] = own["settings"].clone();
+    schemas["VmCreate"]["properties"]["description"] = own["description"].clone();
     merge(&mut schemas["Vm"]["properties"], own);
 }
 

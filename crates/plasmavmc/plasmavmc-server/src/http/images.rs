@@ -16,6 +16,14 @@ use plasmavmc_vms::{App, image, image_download};
 use super::idempotency::KeyHeader;
 use super::response::{Page, page_of};
 
+#[derive(serde::Deserialize, utoipa::IntoParams)]
+#[into_params(parameter_in = Query)]
+pub(super) struct ImageDeletion {
+    /// If it is in use, rename it to `NAME-retired-XXXXXXXX` and delete it after its last VM.
+    #[serde(default)]
+    when_unused: bool,
+}
+
 /// List public images
 ///
 /// Ordered by name.
@@ -77,16 +85,17 @@ pub(super) async fn import(
 /// Fails while a VM that was created from it exists.
 #[utoipa::path(
     delete, path = "/v1/images/{name}", operation_id = "delete_image", tag = "images",
-    params(("name" = String, Path, description = "Name of the image"), KeyHeader),
+    params(("name" = String, Path, description = "Name of the image"), ImageDeletion, KeyHeader),
     responses((status = 204, description = "Deleted"))
 )]
 pub(super) async fn delete(
     ctx: OpContext,
     State(app): State<App>,
     Path(name): Path<String>,
+    Query(query): Query<ImageDeletion>,
     key: IdempotencyKey,
 ) -> Result<StatusCode, ApiError> {
-    image::delete(&app, &ctx, &name, &key)
+    image::delete(&app, &ctx, &name, query.when_unused, &key)
         .await
         .map(|()| StatusCode::NO_CONTENT)
 }
@@ -194,16 +203,17 @@ pub(super) async fn download(
 /// Deletes one of the project's own images. Fails while a VM that was created from it exists.
 #[utoipa::path(
     delete, path = "/v1/projects/{project}/images/{name}", operation_id = "delete_project_image", tag = "images",
-    params(("project" = String, Path, description = "Name of the project"), ("name" = String, Path, description = "Name of the image"), KeyHeader),
+    params(("project" = String, Path, description = "Name of the project"), ("name" = String, Path, description = "Name of the image"), ImageDeletion, KeyHeader),
     responses((status = 204, description = "Deleted"))
 )]
 pub(super) async fn delete_in_project(
     ctx: OpContext,
     State(app): State<App>,
     Path((project, name)): Path<(String, String)>,
+    Query(query): Query<ImageDeletion>,
     key: IdempotencyKey,
 ) -> Result<StatusCode, ApiError> {
-    image::delete_in_project(&app, &ctx, &project, &name, &key)
+    image::delete_in_project(&app, &ctx, &project, &name, query.when_unused, &key)
         .await
         .map(|()| StatusCode::NO_CONTENT)
 }

@@ -9,6 +9,7 @@ mod console;
 mod contents;
 mod devices;
 mod document;
+mod dry_run;
 mod edge;
 mod events;
 mod guest;
@@ -113,7 +114,7 @@ fn routes() -> OpenApiRouter<Backups> {
         .routes(routes!(orphans::adopt))
         .routes(routes!(orphans::delete))
         .routes(routes!(volumes::create, volumes::list))
-        .routes(routes!(volumes::get, volumes::delete))
+        .routes(routes!(volumes::get, volumes::update, volumes::delete))
         .routes(routes!(volumes::attach))
         .routes(routes!(volumes::detach))
         .routes(routes!(volumes::resize))
@@ -132,6 +133,7 @@ fn routes() -> OpenApiRouter<Backups> {
         .routes(routes!(security::set_groups))
         .routes(routes!(projects::explain_creation))
         .routes(routes!(projects::explain_vm))
+        .routes(routes!(dry_run::run))
         .merge(trash::routes())
         .merge(devices::routes())
         .merge(vm_transfer::routes())
@@ -164,6 +166,7 @@ const ESSENTIAL: &[&str] = &[
     "restore_trash_item",
     "cancel_operation",
     "cancel_backup_job",
+    "update_volume",
     "detach_volume",
     "detach_floating_ip",
     "unpublish_image",
@@ -177,6 +180,8 @@ fn api() -> Api<Backups> {
         .essential(&["/"])
         .inessential(&["/v1/projects/"])
         .essential(ESSENTIAL)
+        .dry_runs(&["dry_run_plasmavmc"], dry_run::OPERATIONS)
+        .inessential(&["dry_run_plasmavmc"])
         .body_limit(MAX_JSON_BYTES)
         .body_limit_of(IMAGE_UPLOADS, plasmavmc_hub::config::default_max_image_bytes())
         .body_limit_of(&["upload_volume", "write_guest_file"], MAX_UPLOAD_BYTES)

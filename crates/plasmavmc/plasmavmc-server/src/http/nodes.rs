@@ -26,9 +26,9 @@ pub(super) async fn list(
     ctx: OpContext,
     State(app): State<App>,
     ListQuery { page, .. }: ListQuery,
-) -> Result<Json<Page<Node>>, ApiError> {
+) -> Result<Json<Page<node::NodeDetails>>, ApiError> {
     let all = node::list(&app, &ctx).await?;
-    Ok(page_of(&page, all.items, |node| node.name.clone()))
+    Ok(page_of(&page, all, |details| details.node.name.clone()))
 }
 
 /// Get node
@@ -43,9 +43,10 @@ pub(super) async fn get(
     ctx: OpContext,
     State(app): State<App>,
     Path(node): Path<String>,
-) -> Result<Tagged<Node>, ApiError> {
-    let node = node::get(&app, &ctx, &node).await?;
-    Ok((etag(&(node.schedulable, node.draining, &node.labels)), Json(node)))
+) -> Result<Tagged<node::NodeDetails>, ApiError> {
+    let details = node::get(&app, &ctx, &node).await?;
+let node = &details.node;
+    Ok((etag(&(node.schedulable, node.draining, &node.labels)), Json(details)))
 }
 
 /// Get node host features

@@ -8,23 +8,32 @@ use iam_client::OpContext;
 use plasmavmc_client::types::{Operation, OperationList};
 use plasmavmc_vms::{App, jobs, operation_list};
 
+use super::response::Page;
+
+#[derive(serde::Deserialize, utoipa::IntoParams)]
+#[into_params(parameter_in = Query)]
+pub(super) struct Order {
+    /// Reverse the order.
+    #[serde(default)]
+    newest_first: bool,
+}
+
 /// List operations
 ///
 /// Recent operations on the project's VMs, volumes and images, oldest first.
 #[utoipa::path(
     get, path = "/v1/projects/{project}/operations", operation_id = "list_operations", tag = "operations",
-    params(("project" = String, Path, description = "Name of the project"), Pagination, PageSizeAlias),
+    params(("project" = String, Path, description = "Name of the project"), Pagination, PageSizeAlias, Order),
     responses((status = 200, body = OperationList))
 )]
 pub(super) async fn list(
     ctx: OpContext,
     State(app): State<App>,
     Path(project): Path<String>,
-    ListQuery { page, .. }: ListQuery,
-) -> Result<Json<OperationList>, ApiError> {
-    operation_list::list(&app, &ctx, Some(&project), &page)
-        .await
-        .map(Json)
+    ListQuery { page, filter }: ListQuery<Order>,
+) -> Result<Json<Page<operation_list::ListedOperation>>, ApiError> {
+    let (items, next_page_token) = operation_list::list(&app, &ctx, Some(&project), &page, filter.newest_first).await?;
+Ok(Json(Page { items, next_page_token }))
 }
 
 /// Get operation
@@ -68,15 +77,16 @@ pub(super) async fn cancel(
 /// Recent drains, uploads of public images, and cluster backups and restores, oldest first.
 #[utoipa::path(
     get, path = "/v1/operations", operation_id = "list_cluster_operations", tag = "operations",
-    params(Pagination),
+    params(Pagination, Order),
     responses((status = 200, body = OperationList))
 )]
 pub(super) async fn list_of_cluster(
     ctx: OpContext,
     State(app): State<App>,
-    ListQuery { page, .. }: ListQuery,
-) -> Result<Json<OperationList>, ApiError> {
-    operation_list::list(&app, &ctx, None, &page).await.map(Json)
+    ListQuery { page, filter }: ListQuery<Order>,
+) -> Result<Json<Page<operation_list::ListedOperation>>, ApiError> {
+    let (items, next_page_token) = operation_list::list(&app, &ctx, None, &page, filter.newest_first).await?;
+Ok(Json(Page { items, next_page_token }))
 }
 
 /// Get cluster operation

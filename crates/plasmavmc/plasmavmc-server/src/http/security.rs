@@ -2,7 +2,7 @@
 
 use axum::extract::State;
 use axum::http::StatusCode;
-use hearth_api::{Json, ListQuery, Pagination, Path};
+use hearth_api::{Json, ListQuery, Pagination, Path, Query};
 use hearth_service::error::ApiError;
 use iam_client::OpContext;
 use plasmavmc_client::settings::VmDetails;
@@ -67,9 +67,18 @@ pub(super) async fn get(
     ctx: OpContext,
     State(app): State<App>,
     Path((project, group)): Path<(String, String)>,
-) -> Result<Tagged<SecurityGroup>, ApiError> {
-    let group = security::get(&app, &ctx, &project, &group).await?;
-    Ok((etag(&(&group.created_at, &group.rules)), Json(group)))
+) -> Result<Tagged<security::SecurityGroupDetails>, ApiError> {
+    let details = security::get(&app, &ctx, &project, &group).await?;
+let group = &details.group;
+    Ok((etag(&(&group.created_at, &group.rules)), Json(details)))
+}
+
+#[derive(serde::Deserialize, utoipa::IntoParams)]
+#[into_params(parameter_in = Query)]
+pub(super) struct GroupDeletion {
+    /// If it is in use, keep it in effect and delete it once it is not. A new group of its name takes over its VMs.
+    #[serde(default)]
+    when_unused: bool,
 }
 
 /// Delete security group
@@ -77,16 +86,17 @@ pub(super) async fn get(
 /// No VM and no rule may use it.
 #[utoipa::path(
     delete, path = "/v1/projects/{project}/security-groups/{group}", operation_id = "delete_security_group", tag = "security groups",
-    params(("project" = String, Path, description = "Name of the project"), ("group" = String, Path, description = "Name of the security group"), KeyHeader),
+    params(("project" = String, Path, description = "Name of the project"), ("group" = String, Path, description = "Name of the security group"), GroupDeletion, KeyHeader),
     responses((status = 204, description = "Deleted"))
 )]
 pub(super) async fn delete(
     ctx: OpContext,
     State(app): State<App>,
     Path((project, group)): Path<(String, String)>,
+    Query(query): Query<GroupDeletion>,
     key: IdempotencyKey,
 ) -> Result<StatusCode, ApiError> {
-    security::delete(&app, &ctx, &project, &group, &key)
+    security::delete(&app, &ctx, &project, &group, query.when_unused, &key)
         .await
         .map(|()| StatusCode::NO_CONTENT)
 }

@@ -37,7 +37,7 @@ pub(super) async fn update(
         let also_plain = request.user_data.is_some();
         request.user_data = Some(decode_user_data(&app, Some(&encoded), also_plain)?);
     }
-    let is_small = request.user_data.is_none() && request.ssh_keys.is_none();
+    let is_small = request.user_data.is_none() && request.ssh_keys.is_none() && request.description.is_none();
     let change = Change::Update(Box::new(request));
     let vm = chainfire_client::with_reserve(
         is_small,

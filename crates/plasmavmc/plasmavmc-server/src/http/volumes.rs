@@ -5,7 +5,7 @@ use axum::http::StatusCode;
 use hearth_api::{Json, ListQuery, PageSizeAlias, Pagination, Path, Query};
 use hearth_service::error::ApiError;
 use iam_client::OpContext;
-use plasmavmc_client::storage::{VolumeConfig, VolumeDetails, VolumePage};
+use plasmavmc_client::storage::{VolumeConfig, VolumeDetails, VolumePage, VolumeUpdate};
 use plasmavmc_client::trash::DeleteQuery;
 use plasmavmc_client::types::{Volume, VolumeAttach, VolumeCreate, VolumeList, VolumeResize};
 use plasmavmc_vms::App;
@@ -35,8 +35,10 @@ pub(super) async fn create(
     Json(mut fields): Json<Map<String, Value>>,
 ) -> Result<(StatusCode, Json<VolumeDetails>), ApiError> {
     let pool = parse("`pool`", &fields.remove("pool").unwrap_or_default())?;
+    let protected: Option<bool> = parse("`deletion_protection`", &fields.remove("deletion_protection").unwrap_or_default())?;
     let mut request = VolumeConfig::from(parse::<VolumeCreate>("request body", &Value::Object(fields))?);
     request.pool = pool;
+request.deletion_protection = protected.unwrap_or(false);
     let change = Change::CreateVolume(request.clone());
     let volume = change::request(&app, &ctx, (&project, &request.name), change, &key).await?;
     Ok((StatusCode::ACCEPTED, Json(volume)))
@@ -73,7 +75,26 @@ pub(super) async fn get(
     Path((project, volume)): Path<(String, String)>,
 ) -> Result<Tagged<VolumeDetails>, ApiError> {
     let volume = volume::get(&app, &ctx, &project, &volume).await?;
-    Ok((etag(&(volume.id, volume.size_bytes, &volume.vm)), Json(volume)))
+    Ok((etag(&(volume.id, volume.size_bytes, &volume.vm, volume.deletion_protection)), Json(volume)))
+}
+
+/// Update volume
+///
+/// Turns deletion protection on or off. Requires the permission to delete the volume.
+#[utoipa::path(
+    patch, path = "/v1/projects/{project}/volumes/{volume}", operation_id = "update_volume", tag = "volumes",
+    params(("project" = String, Path, description = "Name of the project"), ("volume" = String, Path, description = "Name of the volume"), KeyHeader),
+    request_body = VolumeUpdate,
+    responses((status = 200, body = Volume))
+)]
+pub(super) async fn update(
+    ctx: OpContext,
+    State(app): State<App>,
+    Path((project, volume)): Path<(String, String)>,
+    key: IdempotencyKey,
+    Json(request): Json<VolumeUpdate>,
+) -> Result<Json<VolumeDetails>, ApiError> {
+    plasmavmc_vms::protection::update(&app, &ctx, (&project, &volume), &request, &key).await.map(Json)
 }
 
 /// Delete volume

@@ -515,6 +515,7 @@ impl Plan<'_> {
                     "restore without `--overwrite`",
                 )
             })?;
+            crate::protection::check_volume(&before.value)?;
             let mut record = before.value.clone();
             if record.volume.location() != old.volume.location() {
                 return Err(refused(

@@ -82,7 +82,9 @@ async fn submit(
         let mut admission = Admission::decide(store, &present, &earlier, planned.activity).await?;
         admission.wait_for_move(&present);
         admission.check(Verdict::Refuse, ErrorKind::FailedPrecondition)?;
-        let (mut write_set, is_queued) = match admission.first(Verdict::Queue) {
+        // No job runs in a dry run, so its request takes its turn at once.
+        let obstacle = admission.first(Verdict::Queue).filter(|_| !store.is_dry_run());
+        let (mut write_set, is_queued) = match obstacle {
             Some(obstacle) => (
                 queue::enqueue(&cx, change, (ids, subject), &earlier, &mut planned, obstacle).await?,
                 true,

@@ -111,7 +111,7 @@ impl Planned {
         let committed = store
             .commit_between(self.fail_points, "changing a VM or volume", write_set)
             .await?;
-        if let Some(operation) = operation.filter(|_| committed) {
+        if let Some(operation) = operation.filter(|_| committed && !store.is_dry_run()) {
             tracing::info!(operation = %operation.id, kind = operation.kind_name(), name = %operation.vm_name, by = operation.who, "operation started");
         }
         Ok(committed)

@@ -3,10 +3,11 @@
 use hearth_service::error::{ApiError, ErrorKind};
 use iam_client::{OpContext, ResourceRef, Role};
 use plasmavmc_client::types::Operation;
-use plasmavmc_store::jobs::{CLUSTER, Task, stopping};
+use plasmavmc_store::jobs::{CLUSTER, JobRecord, Task, stopping};
 use plasmavmc_store::operation::OperationRecord;
 use plasmavmc_store::time::now_ms;
-use plasmavmc_store::{Store, retry};
+use plasmavmc_store::records::{VmRecord, VolumeRecord};
+use plasmavmc_store::{Store, Stored, retry};
 
 use super::precondition;
 use crate::{App, drain, operation_list, wire};
@@ -20,7 +21,7 @@ pub async fn cancel(
 ) -> Result<Operation, ApiError> {
     retry("cancelling an operation", || async {
         let (scope, operation) = operation_list::find(app, ctx, project, id).await?;
-        if try_cancel(scope.store, ctx, &operation).await? {
+        if Cancellation::plan(scope.store, ctx, &operation).await?.commit(scope.store, ctx).await? {
             return Ok(Some(wire::operation(&operation, &scope.project.name)));
         }
         Ok(None)
@@ -38,14 +39,22 @@ pub async fn cancel_job(app: &App, ctx: &OpContext, project: &str, id: &str) -> 
     cancel(app, ctx, Some(project), id).await
 }
 
-async fn try_cancel(store: &Store, ctx: &OpContext, operation: &OperationRecord) -> Result<bool, ApiError> {
+/// The work that a cancellation stops.
+pub(crate) enum Cancellation {
+    Job(Box<Stored<JobRecord>>),
+    Move(Box<Stored<VolumeRecord>>),
+    Migration(Box<Stored<VmRecord>>),
+}
+
+impl Cancellation {
+/// Fails unless the caller can cancel the operation now.
+pub(crate) async fn plan(store: &Store, ctx: &OpContext, operation: &OperationRecord) -> Result<Self, ApiError> {
     let (id, project) = (operation.id, operation.project_id);
     let resource = if project == CLUSTER {
         ResourceRef::Root
     } else {
         ResourceRef::Project(project)
     };
-    let reason = format!("cancelled by {}", ctx.actor().name());
     if let Some(job) = store.job_of(operation).await? {
         let permission = job.value.kind_and_permission().1;
         let action = Role::Admin.actions().find(|action| action.name == permission);
@@ -57,11 +66,7 @@ async fn try_cancel(store: &Store, ctx: &OpContext, operation: &OperationRecord)
         if let Some((why, hint)) = job.value.uncancellable() {
             return Err(precondition(why).hint(hint));
         }
-        let mut change = stopping(&job, Err(reason))?;
-        if let (Task::Drain { node }, None) = (&job.value.task, &job.value.outcome) {
-            change = change.and(drain::stop(store, node).await?);
-        }
-        return Ok(store.commit("cancelling a job", change).await?);
+return Ok(Self::Job(Box::new(job)));
     }
     if !operation.is_open() {
         return Err(precondition(format!("operation {id} has already ended"))
@@ -77,7 +82,7 @@ async fn try_cancel(store: &Store, ctx: &OpContext, operation: &OperationRecord)
             .is_some_and(|moving| moving.id == id.to_string())
     {
         ctx.check("vmc.volume.resize", &resource)?;
-        return Ok(store.abort_move(&volume, &reason).await?);
+        return Ok(Self::Move(Box::new(volume)));
     }
     let vm = store.vm(project, operation.vm).await?.map(|view| view.record);
     let Some(vm) = vm.filter(|vm| {
@@ -99,6 +104,24 @@ async fn try_cancel(store: &Store, ctx: &OpContext, operation: &OperationRecord)
     } else {
         ctx.check("vmc.vm.start", &resource)?;
     }
-    let reason = format!("{reason}; the VM stays on node {}", vm.value.placed.node);
-    Ok(store.give_up_migration(&vm, &reason, None, now_ms()).await?)
+Ok(Self::Migration(Box::new(vm)))
+}
+
+async fn commit(self, store: &Store, ctx: &OpContext) -> Result<bool, ApiError> {
+    let reason = format!("cancelled by {}", ctx.actor().name());
+    Ok(match self {
+        Self::Job(job) => {
+            let mut change = stopping(&job, Err(reason))?;
+            if let (Task::Drain { node }, None) = (&job.value.task, &job.value.outcome) {
+                change = change.and(drain::stop(store, node).await?);
+            }
+            store.commit("cancelling a job", change).await?
+        }
+        Self::Move(volume) => store.abort_move(&volume, &reason).await?,
+        Self::Migration(vm) => {
+            let reason = format!("{reason}; the VM stays on node {}", vm.value.placed.node);
+            store.give_up_migration(&vm, &reason, None, now_ms()).await?
+        }
+    })
+}
 }

@@ -60,6 +60,7 @@ pub async fn upload(
     if volume.volume.frozen {
         return Err(refused(&VolumeRefused::Frozen));
     }
+    crate::protection::check_volume(&volume)?;
     // Checked again later, but a long upload should not be in vain.
     if let Some(vm) = volume.volume.vm()
         && let Some(vm) = scope.store.vm(scope.project.id, vm).await?

@@ -11,6 +11,7 @@
 //! that are not much larger, which keeps their number logarithmic (see `write`).
 
 mod index;
+mod reload;
 pub mod run;
 pub mod write;
 pub(crate) mod zone;

@@ -1,0 +1,167 @@
+//! Dry runs: a sequence of requests goes through a service's real handlers, on a state whose writes stay in memory.
+//!
+//! A dry run has a route of its own and is not an option of each request, which an older server could ignore.
+
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use axum::Router;
+use axum::body::Body;
+use axum::extract::{ConnectInfo, Request};
+use axum::http::request::Parts;
+use axum::http::{HeaderValue, header};
+use axum::response::{IntoResponse, Response};
+use futures::future::BoxFuture;
+use hearth_service::error::{ApiError, ErrorKind};
+use hearth_service::server::RequestId;
+use hearth_service::tls::PeerIdentity;
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+use tokio::sync::Semaphore;
+use tower::ServiceExt;
+use tracing::Instrument;
+use utoipa::ToSchema;
+
+use crate::extract::invalid;
+use crate::guard::oversized;
+use crate::routes::Routes;
+
+/// The largest body of a dry run.
+pub(crate) const MAX_BODY_BYTES: u64 = 8 << 20;
+/// Why a dry run has no audit record.
+pub(crate) const AUDIT_EXEMPTION: &str = "a dry run changes nothing";
+const MAX_REQUESTS: usize = 256;
+const MAX_RESPONSE_BYTES: usize = 16 << 20;
+/// Dry runs of one process at a time. Others wait.
+const MAX_CONCURRENT: usize = 4;
+const TIMEOUT: Duration = Duration::from_secs(25);
+
+/// Requests to try in order. Each sees the effects of those before it, as if their operations had ended.
+#[derive(Debug, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct DryRun {
+    /// The requests.
+    #[schema(min_items = 1, max_items = 256)]
+    requests: Vec<DryRunRequest>,
+}
+
+/// A request to this service.
+#[derive(Debug, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+struct DryRunRequest {
+    /// The HTTP method, such as `POST`.
+    method: String,
+    /// The path and query, beginning with `/v1/`.
+    path: String,
+    /// The JSON body.
+    #[schema(value_type = Option<Object>)]
+    body: Option<Value>,
+}
+
+/// What the requests would return now. IDs, nodes and addresses that the server chooses differ in a real request.
+#[derive(Debug, Serialize, ToSchema)]
+pub struct DryRunResult {
+    /// One for each request. A refused request does not stop the later ones.
+    responses: Vec<DryRunResponse>,
+}
+
+/// The response to one request.
+#[derive(Debug, Serialize, ToSchema)]
+struct DryRunResponse {
+    /// The HTTP status; 501 if the operation has no dry run.
+    status: u16,
+    /// The JSON body.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<Object>)]
+    body: Option<Value>,
+}
+
+/// A service's state that has a copy for dry runs.
+pub trait DryRunState: Clone + Send + Sync + 'static {
+    /// The state on [`chainfire_client::Client::for_dry_run`], with its own copy of each cache that handlers write to.
+    fn for_dry_run(&self) -> BoxFuture<'_, Result<Self, ApiError>>;
+
+    /// Does in that copy what nodes and background tasks would do after a request.
+    fn settle(&self) -> BoxFuture<'_, Result<(), ApiError>>;
+}
+
+/// Runs the dry runs of a service; see [`crate::Api::into_dry_runner`].
+#[derive(Debug)]
+pub struct DryRunner<S> {
+    handlers: Router<S>,
+    routes: Routes,
+    slots: Semaphore,
+}
+
+impl<S: DryRunState> DryRunner<S> {
+    pub(crate) fn new(handlers: Router<S>, routes: Routes) -> Self {
+        Self { handlers, routes, slots: Semaphore::new(MAX_CONCURRENT) }
+    }
+
+    /// Tries the requests with the credentials of `caller`.
+    ///
+    /// # Errors
+    /// The dry run is malformed or exceeds a limit.
+    pub async fn run(&self, state: &S, caller: &Parts, run: DryRun) -> Result<DryRunResult, ApiError> {
+        if !(1..=MAX_REQUESTS).contains(&run.requests.len()) {
+            return Err(invalid("dry run", &format!("it must have 1 to {MAX_REQUESTS} requests")));
+        }
+        let exceeded = |kind, what: &str| ApiError::new(kind, format!("the dry run {what}")).hint("send fewer requests");
+        let work = async {
+            let _slot = self.slots.acquire().await;
+            let state = state.for_dry_run().await?;
+            let handlers = self.handlers.clone().with_state(state.clone());
+            let (mut responses, mut room) = (Vec::new(), MAX_RESPONSE_BYTES);
+            for request in run.requests {
+                state.settle().await?;
+                let (head, body) = call(&handlers, &self.routes, request.into_http(caller)?).await.into_parts();
+                let body = axum::body::to_bytes(body, room).await;
+                let body = body.map_err(|_| exceeded(ErrorKind::ResourceExhausted, "has too large responses"))?;
+                room -= body.len();
+                responses.push(DryRunResponse { status: head.status.as_u16(), body: serde_json::from_slice(&body).ok() });
+            }
+            Ok(DryRunResult { responses })
+        };
+        let result = tokio::time::timeout(TIMEOUT, work.instrument(tracing::info_span!("dry_run"))).await;
+        result.map_err(|_| exceeded(ErrorKind::DeadlineExceeded, "timed out"))?
+    }
+}
+
+async fn call(handlers: &Router, routes: &Routes, request: Request<String>) -> Response {
+    let (method, path) = (request.method(), request.uri().path());
+    let Some(route) = routes.find(method, path).filter(|route| route.rules.dry_run) else {
+        return ApiError::new(ErrorKind::Unimplemented, format!("`{:.20} {path:.200}` has no dry run", method.as_str()))
+            .hint("`GET /openapi.json` marks the operations that have one with `x-dry-run`")
+            .into_response();
+    };
+    if request.body().len() as u64 > route.rules.body_limit {
+        return oversized(route);
+    }
+    let Ok(response) = handlers.clone().oneshot(request.map(Body::from)).await;
+    response
+}
+
+impl DryRunRequest {
+    fn into_http(self, caller: &Parts) -> Result<Request<String>, ApiError> {
+        fn copy<T: Clone + Send + Sync + 'static>(from: &Parts, to: &mut Request<String>) {
+            if let Some(value) = from.extensions.get::<T>() {
+                to.extensions_mut().insert(value.clone());
+            }
+        }
+        if !self.path.starts_with('/') {
+            return Err(invalid("dry run", "each path must begin with `/`"));
+        }
+        let body = self.body.map(|body| body.to_string()).unwrap_or_default();
+        let request = Request::builder().method(self.method.as_str()).uri(self.path).body(body);
+        let mut request = request.map_err(|error| invalid("dry run", &error.to_string()))?;
+        let headers = request.headers_mut();
+        headers.insert(header::CONTENT_TYPE, HeaderValue::from_static("application/json"));
+        for name in [header::AUTHORIZATION, header::USER_AGENT] {
+            headers.extend(caller.headers.get(&name).map(|value| (name, value.clone())));
+        }
+        copy::<ConnectInfo<SocketAddr>>(caller, &mut request);
+        copy::<PeerIdentity>(caller, &mut request);
+        copy::<RequestId>(caller, &mut request);
+        Ok(request)
+    }
+}

@@ -1,0 +1,263 @@
+//! A copy-on-write view of the store, for dry runs: reads see one revision and the view's own writes, which stay in memory.
+
+use std::cmp::Ordering;
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+
+use bytes::Bytes;
+use prost::Message;
+use tokio::sync::Mutex;
+use tonic::Code;
+
+use crate::conn::{CallKind, kv_stub, request};
+use crate::wire::etcdserverpb::compare::{CompareResult, TargetUnion};
+use crate::wire::etcdserverpb::request_op::Request;
+use crate::wire::etcdserverpb::{
+    Compare, DeleteRangeRequest, PutRequest, RangeRequest, RangeResponse, ResponseHeader, TxnRequest,
+};
+use crate::wire::mvccpb::KeyValue;
+use crate::{Client, Error, OpOutcome, Result, TxnOutcome};
+
+/// What one view may read and write in all.
+const MAX_BYTES: usize = 64 << 20;
+
+#[derive(Debug)]
+pub(crate) struct Overlay(Mutex<View>);
+
+#[derive(Debug)]
+struct View {
+    store: Client,
+    /// The header of the first read, whose revision all others use.
+    base: Option<ResponseHeader>,
+    /// The number of transactions that have written.
+    commits: i64,
+    /// By encoded request.
+    reads: HashMap<Vec<u8>, RangeResponse>,
+    /// `None` hides a key of the store.
+    writes: BTreeMap<Bytes, Option<KeyValue>>,
+    changed: BTreeSet<Bytes>,
+    bytes: usize,
+}
+
+/// The operations that a transaction's comparisons have selected.
+struct Branch {
+    succeeded: bool,
+    steps: Vec<Step>,
+}
+
+enum Step {
+    Get(RangeRequest),
+    Put(PutRequest),
+    Delete(DeleteRangeRequest),
+    Txn(Branch),
+}
+
+pub(crate) fn unsupported() -> Error {
+    Error::Etcd {
+        code: Code::Unimplemented,
+        message: "a dry run cannot make this call to Chainfire".to_owned(),
+    }
+}
+
+impl Overlay {
+    pub(crate) fn new(store: Client) -> Self {
+        Self(Mutex::new(View {
+            store,
+            base: None,
+            commits: 0,
+            reads: HashMap::new(),
+            writes: BTreeMap::new(),
+            changed: BTreeSet::new(),
+            bytes: 0,
+        }))
+    }
+
+    #[hearth_service::boxed]
+    pub(crate) async fn range(&self, range: RangeRequest) -> Result<RangeResponse> {
+        self.0.lock().await.range(range).await
+    }
+
+    #[hearth_service::boxed]
+    pub(crate) async fn txn(&self, txn: TxnRequest) -> Result<TxnOutcome> {
+        let mut view = self.0.lock().await;
+        let (branch, commit) = (view.choose_branch(txn).await?, view.commits + 1);
+        view.apply(branch, commit).await
+    }
+
+    pub(crate) async fn take_changed(&self) -> BTreeSet<Bytes> {
+        std::mem::take(&mut self.0.lock().await.changed)
+    }
+}
+
+fn contains(range: &RangeRequest, key: &Bytes) -> bool {
+    match &range.range_end[..] {
+        b"" => *key == range.key,
+        b"\0" => *key >= range.key,
+        _ => *key >= range.key && *key < range.range_end,
+    }
+}
+
+impl View {
+    fn revision(&self) -> i64 {
+        self.base.map_or(0, |header| header.revision) + self.commits
+    }
+
+    fn charge(&mut self, bytes: usize) -> Result<()> {
+        self.bytes += bytes;
+        if self.bytes > MAX_BYTES {
+            return Err(Error::Unavailable {
+                detail: format!("a dry run may read and write at most {} MiB", MAX_BYTES >> 20),
+            });
+        }
+        Ok(())
+    }
+
+    async fn read_store(&mut self, mut range: RangeRequest) -> Result<RangeResponse> {
+        range.revision = 0;
+        let id = range.encode_to_vec();
+        if let Some(known) = self.reads.get(&id) {
+            return Ok(known.clone());
+        }
+        range.revision = self.base.map_or(0, |header| header.revision);
+        let read = self.store.call(CallKind::Idempotent, |channel| {
+            let message = request(range.clone());
+            async move { Ok(kv_stub(channel).range(message).await?.into_inner()) }
+        });
+        let response = read.await?;
+        self.charge(id.len() + response.encoded_len())?;
+        self.base = self.base.or(response.header);
+        self.reads.insert(id, response.clone());
+        Ok(response)
+    }
+
+    /// The view has no history, so the request's revision is ignored.
+    async fn range(&mut self, range: RangeRequest) -> Result<RangeResponse> {
+        let written: Vec<_> = (self.writes.range(range.key.clone()..))
+            .take_while(|(key, _)| contains(&range, key))
+            .map(|(key, kv)| (key.clone(), kv.clone()))
+            .collect();
+        let mut response = if written.is_empty() {
+            self.read_store(range).await?
+        } else {
+            self.merge(range, written).await?
+        };
+        response.header = self.base.map(|base| ResponseHeader { revision: self.revision(), ..base });
+        Ok(response)
+    }
+
+    async fn merge(&mut self, range: RangeRequest, written: Vec<(Bytes, Option<KeyValue>)>) -> Result<RangeResponse> {
+        let filters = [range.min_mod_revision, range.max_mod_revision, range.min_create_revision, range.max_create_revision];
+        if (range.sort_order, range.sort_target, filters) != (0, 0, [0; 4]) {
+            return Err(unsupported());
+        }
+        let whole = RangeRequest {
+            limit: 0,
+            count_only: false,
+            keys_only: range.keys_only || range.count_only,
+            ..range.clone()
+        };
+        let stored = self.read_store(whole).await?.kvs.into_iter();
+        let mut all: BTreeMap<_, _> = stored.map(|kv| (kv.key.clone(), Some(kv))).collect();
+        all.extend(written);
+        let mut kvs: Vec<KeyValue> = all.into_values().flatten().collect();
+        let count = i64::try_from(kvs.len()).unwrap_or(i64::MAX);
+        let more = !range.count_only && (1..count).contains(&range.limit);
+        if range.count_only {
+            kvs.clear();
+        } else if more {
+            kvs.truncate(usize::try_from(range.limit).unwrap_or(usize::MAX));
+        }
+        if range.keys_only {
+            kvs.iter_mut().for_each(|kv| kv.value.clear());
+        }
+        Ok(RangeResponse { header: None, kvs, more, count })
+    }
+
+    async fn pairs(&mut self, key: Bytes, range_end: Bytes, needs_values: bool) -> Result<Vec<KeyValue>> {
+        // A single key has usually been read with its value already.
+        let keys_only = !(needs_values || range_end.is_empty());
+        Ok(self.range(RangeRequest { key, range_end, keys_only, ..RangeRequest::default() }).await?.kvs)
+    }
+
+    /// As in the store, nested comparisons too are evaluated before the first write.
+    async fn choose_branch(&mut self, txn: TxnRequest) -> Result<Branch> {
+        let (mut succeeded, mut steps) = (true, Vec::new());
+        for compare in &txn.compare {
+            succeeded = succeeded && self.holds(compare).await?;
+        }
+        for op in if succeeded { txn.success } else { txn.failure } {
+            steps.push(match op.request.ok_or_else(unsupported)? {
+                Request::RequestRange(range) => Step::Get(range),
+                Request::RequestPut(put) => Step::Put(put),
+                Request::RequestDeleteRange(delete) => Step::Delete(delete),
+                Request::RequestTxn(nested) => Step::Txn(Box::pin(self.choose_branch(nested)).await?),
+            });
+        }
+        Ok(Branch { succeeded, steps })
+    }
+
+    async fn apply(&mut self, branch: Branch, commit: i64) -> Result<TxnOutcome> {
+        let mut responses = Vec::new();
+        for step in branch.steps {
+            responses.push(match step {
+                Step::Get(range) => OpOutcome::Get { kvs: self.range(range).await?.kvs.into_iter().map(Into::into).collect() },
+                Step::Put(put) => self.put(put, commit).await?,
+                Step::Delete(delete) => self.delete(delete, commit).await?,
+                Step::Txn(nested) => OpOutcome::Txn(Box::pin(self.apply(nested, commit)).await?),
+            });
+        }
+        Ok(TxnOutcome { succeeded: branch.succeeded, revision: self.revision(), responses })
+    }
+
+    async fn holds(&mut self, compare: &Compare) -> Result<bool> {
+        let target = compare.target_union.as_ref().ok_or_else(unsupported)?;
+        let is_of_value = matches!(target, TargetUnion::Value(_));
+        let found = self.pairs(compare.key.clone(), compare.range_end.clone(), is_of_value).await?;
+        let holds = |kv: &KeyValue| {
+            let order = match target {
+                TargetUnion::Version(version) => kv.version.cmp(version),
+                TargetUnion::CreateRevision(revision) => kv.create_revision.cmp(revision),
+                TargetUnion::ModRevision(revision) => kv.mod_revision.cmp(revision),
+                TargetUnion::Value(value) => kv.value.cmp(value),
+                TargetUnion::Lease(lease) => kv.lease.cmp(lease),
+            };
+            match compare.result() {
+                CompareResult::Equal => order == Ordering::Equal,
+                CompareResult::NotEqual => order != Ordering::Equal,
+                CompareResult::Greater => order == Ordering::Greater,
+                CompareResult::Less => order == Ordering::Less,
+            }
+        };
+        if found.is_empty() {
+            return Ok(!is_of_value && holds(&KeyValue::default()));
+        }
+        Ok(found.iter().all(holds))
+    }
+
+    async fn put(&mut self, put: PutRequest, commit: i64) -> Result<OpOutcome> {
+        let old = self.pairs(put.key.clone(), Bytes::new(), false).await?.pop();
+        self.charge(put.encoded_len())?;
+        self.commits = commit;
+        let revision = self.revision();
+        let kv = KeyValue {
+            key: put.key.clone(),
+            value: put.value,
+            create_revision: old.as_ref().map_or(revision, |old| old.create_revision),
+            mod_revision: revision,
+            version: old.map_or(1, |old| old.version + 1),
+            lease: put.lease,
+        };
+        self.changed.insert(put.key.clone());
+        self.writes.insert(put.key, Some(kv));
+        Ok(OpOutcome::Put)
+    }
+
+    async fn delete(&mut self, delete: DeleteRangeRequest, commit: i64) -> Result<OpOutcome> {
+        let mut deleted = 0;
+        for kv in self.pairs(delete.key, delete.range_end, false).await? {
+            (self.commits, deleted) = (commit, deleted + 1);
+            self.changed.insert(kv.key.clone());
+            self.writes.insert(kv.key, None);
+        }
+        Ok(OpOutcome::Delete { deleted })
+    }
+}

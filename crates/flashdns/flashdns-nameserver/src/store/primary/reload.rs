@@ -1,0 +1,46 @@
+//! Brings a dry run's own copy of the zones up to date, as the watch does for the served one.
+
+use std::sync::Arc;
+
+use chainfire_client::Client;
+use flashdns_core::DnsName;
+use hearth_seal::Sealer;
+
+use super::{Head, PrimaryError, PrimaryZones, parse_head_key, run_prefix, zone::Builder};
+use crate::store::{
+    dnssec::Cache,
+    entries::{Entries, Entry},
+};
+
+impl PrimaryZones {
+    /// Reads the zone again if `key` is its head. `is_in_order`: that head follows the one that was loaded before.
+    #[hearth_service::boxed]
+    pub async fn reload(
+        &mut self,
+        client: &Client,
+        key: &[u8],
+        is_in_order: bool,
+        domain: &DnsName,
+        sealer: Option<&Sealer>,
+    ) -> Result<(), PrimaryError> {
+        let Some(id) = parse_head_key(key) else {
+            return Ok(());
+        };
+        let Some(stored) = client.get(key).await? else {
+            self.remove(id);
+            return Ok(());
+        };
+        let (head, old) = (Head::parse(&stored.value)?, self.by_id.get(id).cloned());
+        let mut entries = Entries::default();
+        for run in &head.runs {
+            if !(is_in_order && old.as_ref().is_some_and(|old| old.head.runs.contains(run))) {
+                for part in client.list(run_prefix(id, &run.id)).await?.kvs {
+                    entries.insert(Entry::from(part));
+                }
+            }
+        }
+        let builder = Builder { entries: &entries, domain, sealer, signatures: &Cache::new(Default::default()), is_in_order };
+        self.insert(Arc::new(builder.build(id, head, stored.mod_revision, old.as_deref())?));
+        Ok(())
+    }
+}

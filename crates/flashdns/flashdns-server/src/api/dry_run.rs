@@ -1,0 +1,79 @@
+//! Dry runs of changes to zones and records.
+
+use std::sync::{Arc, LazyLock};
+
+use arc_swap::ArcSwap;
+use axum::{extract::State, http::request::Parts};
+use flashdns_nameserver::store::primary::PrimaryZones;
+use futures::future::BoxFuture;
+use hearth_api::{
+    Json,
+    dry_run::{DryRun, DryRunResult, DryRunState, DryRunner},
+};
+use hearth_service::error::ApiError;
+use iam_client::OpContext;
+
+use super::{app::App, primary::primary_error};
+
+pub(super) const OPERATIONS: &[&str] = &[
+    "create_zone", "get_zone", "update_zone", "delete_zone", "change_records", "create_record", "get_record_set", "delete_record",
+];
+
+/// Try DNS requests
+///
+/// Runs requests with the caller's permissions and all their checks, and changes nothing. Operations that can be tried are
+/// marked with `x-dry-run`.
+#[utoipa::path(
+    post, path = "/v1/dry-run/flashdns", operation_id = "dry_run_flashdns", tag = "zones",
+    request_body = DryRun,
+    responses((status = 200, body = DryRunResult))
+)]
+pub(super) async fn run(
+    _: OpContext,
+    State(app): State<App>,
+    caller: Parts,
+    Json(run): Json<DryRun>,
+) -> Result<Json<DryRunResult>, ApiError> {
+    static RUNNER: LazyLock<DryRunner<App>> = LazyLock::new(|| super::api().into_dry_runner());
+    RUNNER.run(&app, &caller, run).await.map(Json)
+}
+
+impl DryRunState for App {
+    fn for_dry_run(&self) -> BoxFuture<'_, Result<Self, ApiError>> {
+        Box::pin(async {
+            self.load_registry().await?;
+            Ok(Self {
+                // Taken before the store's first read, so no zone is newer than its head there.
+                primaries: Arc::new(ArcSwap::new(self.primaries.load_full())),
+                store: self.store.for_dry_run(),
+                zone_locks: Arc::default(),
+                ledger: Arc::new(self.ledger.without_accounts()),
+                notify_requests: tokio::sync::mpsc::channel(1).0,
+                ..self.clone()
+            })
+        })
+    }
+
+    fn settle(&self) -> BoxFuture<'_, Result<(), ApiError>> {
+        Box::pin(async {
+            for key in self.store.take_changed_keys().await {
+                self.reload_zone(&key, true).await?;
+            }
+            Ok(())
+        })
+    }
+}
+
+impl App {
+    /// Loads a head of a dry run, which no watch reports.
+    pub(super) async fn reload_zone(&self, key: &[u8], is_in_order: bool) -> Result<(), ApiError> {
+        assert!(self.store.is_dry_run(), "only the state task publishes zones");
+        let mut zones = PrimaryZones::clone(&self.primaries.load());
+        zones
+            .reload(&self.store, key, is_in_order, &self.zones.domain, self.sealer.as_deref())
+            .await
+            .map_err(primary_error)?;
+        self.primaries.store(Arc::new(zones));
+        Ok(())
+    }
+}

@@ -1,0 +1,69 @@
+//! Deletion protection of volumes.
+
+use hearth_service::error::ApiError;
+use iam_client::OpContext;
+use plasmavmc_client::storage::{PROTECTION_FEATURE, VolumeDetails, VolumeUpdate};
+use plasmavmc_core::VolumeRefused;
+use plasmavmc_store::Store;
+use plasmavmc_store::records::{VmRecord, VmVolume, VolumeRecord};
+use plasmavmc_store::volume::Born;
+
+use crate::idempotency::IdempotencyKey;
+use crate::jobs::precondition;
+use crate::{App, volume};
+
+/// It does not queue like other changes, so that it also stops a deletion that is still waiting.
+pub async fn update(
+    app: &App,
+    ctx: &OpContext,
+    (project, name): (&str, &str),
+    request: &VolumeUpdate,
+    key: &IdempotencyKey,
+) -> Result<VolumeDetails, ApiError> {
+    let scope = app.in_project(ctx, "vmc.volume.delete", project)?;
+    let once = scope.once(key, "update_volume", &(name, request))?;
+    once.run(|| async {
+        let before = volume::find(&scope, name).await?;
+        let mut after = before.value.clone();
+        if after.volume.deleting {
+            return Err(volume::refused(&VolumeRefused::Deleting));
+        }
+        after.volume.protected = request.deletion_protection.unwrap_or(after.volume.protected);
+        if after.volume.protected {
+            check_upgraded(scope.store, "the deletion protection of volumes").await?;
+        }
+        let response = volume::shown(&scope, &after).await?;
+        let change = Born { before: Some(&before), after: &after }.write_set()?.and(once.write_set(&response)?);
+        Ok(scope.store.commit("changing a volume", change).await?.then_some(response))
+    })
+    .await
+}
+
+/// Refuses `what` during a rolling upgrade: an older server would drop it from the record.
+pub(crate) async fn check_upgraded(store: &Store, what: &str) -> Result<(), ApiError> {
+    let nodes = store.nodes().await?;
+    match nodes.iter().find(|node| !node.info.value.features.contains(PROTECTION_FEATURE)) {
+        Some(old) => Err(precondition(format!("node {} is too old for {what}", old.name)).hint("upgrade all nodes first")),
+        None => Ok(()),
+    }
+}
+
+/// Refuses to delete or overwrite a protected volume.
+pub fn check_volume(record: &VolumeRecord) -> Result<(), ApiError> {
+    if !record.volume.protected {
+        return Ok(());
+    }
+    let name = &record.name;
+    Err(precondition(format!("volume `{name}` has deletion protection"))
+        .hint(format!("turn it off with `hearth volume update {name} --deletion-protection false`")))
+}
+
+/// [`check_volume`] for some volumes of a VM.
+pub async fn check_volumes_of(store: &Store, vm: &VmRecord, is_affected: impl Fn(&VmVolume) -> bool) -> Result<(), ApiError> {
+    for stored in store.volumes_of_vm(vm).await? {
+        if vm.volumes.iter().any(|held| held.id == stored.value.id && is_affected(held)) {
+            check_volume(&stored.value)?;
+        }
+    }
+    Ok(())
+}
