@@ -8,7 +8,10 @@ require (
 	github.com/hashicorp/terraform-plugin-framework v1.17.0
 	github.com/hashicorp/terraform-plugin-framework-validators v0.19.0
 	github.com/hashicorp/terraform-plugin-go v0.29.0
+	hearth.internal/sdk v0.0.0
 )
+
+replace hearth.internal/sdk => ../sdk/go
 
 require (
 	github.com/fatih/color v1.15.0 // indirect

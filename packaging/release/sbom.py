@@ -39,7 +39,7 @@ def main(version, go_modules, debian_packages):
         "components": [
             *components("cargo", r"^(\S+) v([^\s|]+)(?: \(proc-macro\))?\|(.*)\|", crates),
             *components("npm", r"^## (\S+) - (\S+)(?: \((.*)\))?$", bundled),
-            *components("golang", r"^\tdep\t(\S+)\t(\S+)", Path(go_modules).read_text()),
+            *components("golang", r"^\tdep\t(?!hearth\.)(\S+)\t(\S+)", Path(go_modules).read_text()),
             *components("deb/debian", r"^(\S+) (\S+)$", Path(debian_packages).read_text()),
         ],
     }

@@ -15,13 +15,14 @@ import (
 	"net/url"
 	"os"
 	"path/filepath"
+"regexp"
 	"strings"
 	"time"
 
 	"github.com/BurntSushi/toml"
 	"github.com/gofrs/flock"
 
-	"hearth/terraform/internal/api"
+	"hearth.internal/sdk/api"
 )
 
 const (
@@ -78,6 +79,13 @@ func Load(path, name string) (*Context, error) {
 		return nil, fmt.Errorf("there is no context %q in %s; sign in with `hearth login`, or set `url` and `api_key`", name, path)
 	}
 	found.path, found.name = path, name
+// The CLI's own copy of the CA, after its directory has been moved.
+if _, err := os.Stat(found.CA); found.CA != "" && err != nil {
+beside := filepath.Join(filepath.Dir(path), "ca-"+regexp.MustCompile(`[^\pL\pN]`).ReplaceAllString(name, "-"))
+if _, err := os.Stat(beside); err == nil {
+found.CA = beside
+}
+}
 	return found, nil
 }
 
@@ -99,6 +107,15 @@ func (c *Context) Token(ctx context.Context, client *http.Client) (string, error
 	if now, err := c.reload(); err == nil && now.isFresh() {
 		return now.AccessToken, nil
 	}
+return c.renew(ctx, client, "")
+}
+
+// CredentialsToken returns a token that can create users, and that only Aegis accepts. It needs a recent sign-in.
+func (c *Context) CredentialsToken(ctx context.Context, client *http.Client) (string, error) {
+return c.renew(ctx, client, "hearth-credentials")
+}
+
+func (c *Context) renew(ctx context.Context, client *http.Client, audience string) (string, error) {
 	lock := flock.New(c.path + ".lock")
 	if _, err := lock.TryLockContext(ctx, lockPoll); err != nil {
 		return "", fmt.Errorf("cannot lock %s: %w", lock.Path(), err)
@@ -108,18 +125,24 @@ func (c *Context) Token(ctx context.Context, client *http.Client) (string, error
 	if err != nil {
 		return "", err
 	}
-	if !now.isFresh() {
-		// An interrupt must not lose the new refresh token.
-		ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), refreshTimeout)
-		defer cancel()
-		if now, err = c.refresh(ctx, client, now); err != nil {
-			return "", err
-		}
-		if err := c.store(now); err != nil {
-			return "", fmt.Errorf("cannot store the refreshed session in %s: %w", c.path, err)
-		}
-	}
-	return now.AccessToken, nil
+if now.isFresh() && (audience == "" || now.RefreshToken == "") {
+return now.AccessToken, nil
+}
+// An interrupt must not lose the new refresh token.
+ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), refreshTimeout)
+defer cancel()
+renewed, err := c.refresh(ctx, client, now, audience)
+if err != nil {
+return "", err
+}
+token := renewed.AccessToken
+if audience != "" {
+renewed.AccessToken, renewed.ExpiresAt = now.AccessToken, now.ExpiresAt
+}
+if err := c.store(renewed); err != nil {
+return "", fmt.Errorf("cannot store the refreshed session in %s: %w", c.path, err)
+}
+return token, nil
 }
 
 func (c *Context) reload() (*session, error) {
@@ -136,9 +159,9 @@ func (c *Context) reload() (*session, error) {
 var errNoSession = errors.New("has no valid session; sign in with `hearth login`")
 
 // refresh retries at once: if the response was lost, Aegis accepts the old token for only five more minutes.
-func (c *Context) refresh(ctx context.Context, client *http.Client, old *session) (*session, error) {
+func (c *Context) refresh(ctx context.Context, client *http.Client, old *session, audience string) (*session, error) {
 	for attempt := 1; ; attempt++ {
-		renewed, err := c.refreshOnce(ctx, client, old)
+		renewed, err := c.refreshOnce(ctx, client, old, audience)
 		if err == nil || errors.Is(err, errNoSession) || attempt == 3 {
 			return renewed, err
 		}
@@ -150,12 +173,16 @@ func (c *Context) refresh(ctx context.Context, client *http.Client, old *session
 	}
 }
 
-func (c *Context) refreshOnce(ctx context.Context, client *http.Client, old *session) (*session, error) {
+func (c *Context) refreshOnce(ctx context.Context, client *http.Client, old *session, audience string) (*session, error) {
 	ended := fmt.Errorf("the context %q %w", c.name, errNoSession)
 	if old == nil || old.RefreshToken == "" {
 		return nil, ended
 	}
 	form := url.Values{"grant_type": {"refresh_token"}, "client_id": {"hearth-cli"}, "refresh_token": {old.RefreshToken}}
+if audience != "" {
+form.Set("audience", audience)
+ended = fmt.Errorf("this needs a sign-in within the last 15 minutes, or an API key: %w", ended)
+}
 	request, err := http.NewRequestWithContext(ctx, http.MethodPost, c.Aegis+"/oauth2/token", strings.NewReader(form.Encode()))
 	if err != nil {
 		return nil, err

@@ -16,7 +16,7 @@ func TestRefreshIsRepeatedAfterALostResponse(t *testing.T) {
 		_, _ = w.Write([]byte(`{"access_token": "a", "refresh_token": "next"}`))
 	}))
 	defer server.Close()
-	renewed, err := (&Context{Aegis: server.URL}).refresh(t.Context(), server.Client(), &session{RefreshToken: "old"})
+	renewed, err := (&Context{Aegis: server.URL}).refresh(t.Context(), server.Client(), &session{RefreshToken: "old"}, "")
 	if err != nil || renewed.RefreshToken != "next" {
 		t.Fatalf("got %v, %v", renewed, err)
 	}

@@ -1,6 +1,8 @@
 package provider
 
 import (
+"regexp"
+
 	"github.com/hashicorp/terraform-plugin-framework-validators/listvalidator"
 	"github.com/hashicorp/terraform-plugin-framework-validators/mapvalidator"
 	"github.com/hashicorp/terraform-plugin-framework-validators/setvalidator"
@@ -62,9 +64,25 @@ func oneOf(attribute schema.StringAttribute, values ...string) schema.StringAttr
 	return checked(attribute, stringvalidator.OneOf(values...))
 }
 
-// conflicting makes an attribute exclude another one.
-func conflicting(attribute schema.StringAttribute, other string) schema.StringAttribute {
-	return checked(attribute, stringvalidator.ConflictsWith(path.MatchRoot(other)))
+// conflicting makes an attribute exclude others.
+func conflicting(attribute schema.StringAttribute, others ...string) schema.StringAttribute {
+return checked(attribute, stringvalidator.ConflictsWith(convert(others, path.MatchRoot)...))
+}
+
+func requiring(attribute schema.StringAttribute, other string) schema.StringAttribute {
+return checked(attribute, stringvalidator.AlsoRequires(path.MatchRoot(other)))
+}
+
+// label is the name of a resource that has no dry run, so that a mistake does not show only after the old one is deleted.
+func label(description string) schema.StringAttribute {
+return checked(text(required, description, replaces), stringvalidator.RegexMatches(regexp.MustCompile(`^[a-z]([a-z0-9-]{0,61}[a-z0-9])?$`),
+"must be at most 63 lowercase letters, digits and inner hyphens, and start with a letter"))
+}
+
+func sizeList(description string, modifiers ...modifier) schema.ListAttribute {
+attribute := textList(optional, description, modifiers...)
+attribute.Validators = append(attribute.Validators, listvalidator.ValueStringsAre(parses(size.Parse)))
+return attribute
 }
 
 func byteSize(p presence, description string) schema.StringAttribute {

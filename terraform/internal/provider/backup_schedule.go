@@ -4,7 +4,7 @@ import (
 	"context"
 	"strings"
 
-	"hearth/terraform/internal/api"
+	"hearth.internal/sdk/api"
 )
 
 var backupSchedules = &kind[backupSchedule, *backupSchedule]{
@@ -32,7 +32,7 @@ var backupSchedules = &kind[backupSchedule, *backupSchedule]{
 }
 
 type backupSchedule struct {
-	inProject
+	namedInProject
 	Schedule       string            `tfsdk:"schedule"`
 	Target         *string           `tfsdk:"target"`
 	Snapshot       bool              `tfsdk:"snapshot"`

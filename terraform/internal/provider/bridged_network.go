@@ -11,7 +11,7 @@ import (
 	"github.com/hashicorp/terraform-plugin-framework/path"
 	"github.com/hashicorp/terraform-plugin-framework/resource/schema"
 
-	"hearth/terraform/internal/api"
+	"hearth.internal/sdk/api"
 )
 
 // How long the nodes may take to set up a bridged network.
@@ -103,8 +103,11 @@ func (b *bridgedNetwork) create(ctx context.Context, s *session) error {
 
 // awaitNodes waits for the nodes to set the network up, because VMs are placed only where it is ready.
 func (b *bridgedNetwork) awaitNodes(ctx context.Context, s *session) error {
+if s.IsDryRun() {
+return api.ErrNoDryRun
+}
 	deadline := time.Now().Add(bridgeSetup)
-	return poll(ctx, func() (string, error) {
+	return s.Poll(ctx, func() (string, error) {
 		found, err := s.GetBridgedNetwork(ctx, b.Name)
 		if err != nil {
 			return "", err

@@ -65,10 +65,10 @@ func (d *lookup[M, P]) Read(ctx context.Context, request datasource.ReadRequest,
 	for _, name := range d.lookup {
 		arguments[name] = config[name]
 	}
-	model := d.decode(ctx, tftypes.NewValue(empty.Type(), arguments), diagnostics)
+	model := d.load(ctx, d.cluster.session(diagnostics), tftypes.NewValue(empty.Type(), arguments), forLookups)
 	ctx, cancel := context.WithTimeout(ctx, model.base().Timeouts.of("read"))
 	defer cancel()
-	if diagnostics.HasError() || d.failed(ctx, "read", model.read(ctx, &session{d.cluster, diagnostics}), diagnostics) {
+	if diagnostics.HasError() || d.failed(ctx, "read", model.read(ctx, d.cluster.session(diagnostics)), diagnostics) {
 		return
 	}
 	reported := fields(d.encode(ctx, model, diagnostics))

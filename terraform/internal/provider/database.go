@@ -4,13 +4,13 @@ import (
 	"context"
 	"fmt"
 
-	"hearth/terraform/internal/api"
+	"hearth.internal/sdk/api"
 )
 
 var databases = &kind[database, *database]{
 	name: "database", description: "A FlareDB database.", lookup: []string{"name"},
 	attributes: attributes{
-		"name":           text(required, "Name, unique in the cluster.", replaces),
+		"name":           label("Name, unique in the cluster."),
 		"project":        text(chosen, "The project whose roles control access. Default: the provider's."),
 		"quota_size":     byteSize(optional, "Size quota."),
 		"quota_rps":      number(optional, "Quota in requests per second."),
@@ -43,7 +43,7 @@ func (d *database) create(ctx context.Context, s *session) error {
 		return err
 	}
 	d.ID = ptr(fmt.Sprint(created.Database.Keyspace))
-	return poll(ctx, func() (string, error) {
+	return s.Poll(ctx, func() (string, error) {
 		found, err := s.GetDatabase(ctx, d.Name)
 		if err == nil && found.Database.State == "making" {
 			return "the database is not ready; `hearth db status` shows the stores", nil

@@ -5,7 +5,7 @@ import (
 	"slices"
 	"strings"
 
-	"hearth/terraform/internal/api"
+	"hearth.internal/sdk/api"
 )
 
 var deviceMappings = &kind[deviceMapping, *deviceMapping]{

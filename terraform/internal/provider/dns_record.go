@@ -12,7 +12,7 @@ import (
 	"github.com/hashicorp/terraform-plugin-framework/path"
 	"github.com/hashicorp/terraform-plugin-framework/resource/schema"
 
-	"hearth/terraform/internal/api"
+	"hearth.internal/sdk/api"
 )
 
 var dnsRecords = &kind[dnsRecord, *dnsRecord]{
@@ -23,8 +23,10 @@ var dnsRecords = &kind[dnsRecord, *dnsRecord]{
 		"type":   text(required, "Type, such as `A` or `TXT`.", equivalent(strings.ToUpper), replaces),
 		"ttl":    number(chosen, "Time to live in seconds. Default: 300."),
 		"values": valuesAttribute(),
-		"vm": checked(text(optional, "Name of a VM whose addresses the A and AAAA records follow."),
-			stringvalidator.ExactlyOneOf(path.MatchRoot("values"))),
+		"vm": checked(text(optional, "Name or ID of a VM whose addresses the A and AAAA records follow."),
+			stringvalidator.ExactlyOneOf(path.MatchRoot("values"), path.MatchRoot("floating_ip"))),
+"floating_ip": text(optional, "Name or ID of a floating IP whose address the record follows."),
+"project": computed("The zone's project.", stable),
 		"fqdn": computed("The fully qualified name, without a trailing dot.", stable),
 	},
 }
@@ -48,6 +50,9 @@ type dnsRecord struct {
 	Values []string `tfsdk:"values"`
 	VM     *string  `tfsdk:"vm"`
 	FQDN   *string  `tfsdk:"fqdn"`
+
+FloatingIP *string `tfsdk:"floating_ip"`
+Project *string `tfsdk:"project"`
 }
 
 // qualify follows the CLI: a name is relative unless it ends with a dot or with the zone's name.
@@ -61,6 +66,20 @@ func qualify(name, zoneID string) string {
 		return plain
 	}
 	return plain + "." + zone
+}
+
+// qualifyTarget follows the CLI too: a target without any dot is in the zone.
+func qualifyTarget(recordType, data, zoneID string) string {
+words := strings.Fields(data)
+hasTarget := slices.Contains([]string{"CNAME", "DNAME", "ALIAS", "NS", "PTR", "MX", "SRV"}, strings.ToUpper(recordType))
+if !hasTarget || len(words) == 0 || words[0] == `\#` {
+return data
+}
+if target := &words[len(words)-1]; !strings.Contains(*target, ".") && strings.Trim(*target, "0123456789") != "" {
+*target = qualify(*target, zoneID) + "."
+return strings.Join(words, " ")
+}
+return data
 }
 
 // quoteText turns a text into TXT data: strings of at most 255 bytes.
@@ -104,11 +123,20 @@ func (r *dnsRecord) locate(id string) error {
 }
 
 func (r *dnsRecord) change(ctx context.Context, s *session, change api.RecordChange) error {
-	if _, err := s.exactZone(ctx, r.Zone); err != nil {
-		return err
-	}
+zone, err := s.exactZone(ctx, r.Zone)
+if err != nil {
+return err
+}
+// The project of a new record is only known here.
+for kind, followed := range map[string]*string{"vm": change.VM, "floating_ip": change.FloatingIP} {
+if followed != nil && zone.Project != nil {
+if *followed, err = s.nameOf(ctx, kind, *zone.Project, *followed); err != nil {
+return err
+}
+}
+}
 	change.Name, change.Type = qualify(r.Name, r.Zone)+".", strings.ToUpper(r.Type)
-	_, err := s.ChangeRecords(ctx, r.Zone, api.RecordChanges{Changes: []api.RecordChange{change}})
+	_, err = s.ChangeRecords(ctx, r.Zone, api.RecordChanges{Changes: []api.RecordChange{change}})
 	return err
 }
 
@@ -118,11 +146,11 @@ func (r *dnsRecord) identify() {
 }
 
 func (r *dnsRecord) create(ctx context.Context, s *session) error {
-	data := r.Values
+	data := convert(r.Values, func(data string) string { return qualifyTarget(r.Type, data, r.Zone) })
 	if strings.EqualFold(r.Type, "TXT") {
 		data = convert(data, quoteText)
 	}
-	err := r.change(ctx, s, api.RecordChange{Action: "set", TTLS: r.TTL, Data: data, VM: r.VM})
+	err := r.change(ctx, s, api.RecordChange{Action: "set", TTLS: r.TTL, Data: data, VM: r.VM, FloatingIP: r.FloatingIP})
 	if err == nil {
 		r.identify()
 	}
@@ -130,17 +158,18 @@ func (r *dnsRecord) create(ctx context.Context, s *session) error {
 }
 
 func (r *dnsRecord) read(ctx context.Context, s *session) error {
-	if _, err := s.exactZone(ctx, r.Zone); err != nil {
-		return err
-	}
+zone, err := s.exactZone(ctx, r.Zone)
+if err != nil {
+return err
+}
 	found, err := s.GetRecordSet(ctx, r.Zone, qualify(r.Name, r.Zone)+".", strings.ToUpper(r.Type))
 	if err != nil {
-		return err
-	}
-	r.identify()
-	r.Values = nil
+return withinVisibleParent(err)
+}
+r.identify()
+r.Project, r.Values = zone.Project, nil
 	for _, record := range found.Records {
-		if r.TTL, r.VM = &record.TTLS, record.VM; r.VM == nil {
+		if r.TTL, r.VM, r.FloatingIP = &record.TTLS, record.VM, record.FloatingIP; r.VM == nil && r.FloatingIP == nil {
 			r.Values = append(r.Values, record.Data)
 		}
 	}
@@ -157,4 +186,12 @@ func (r *dnsRecord) update(ctx context.Context, s *session, _ *dnsRecord) error 
 
 func (r *dnsRecord) delete(ctx context.Context, s *session) error {
 	return r.change(ctx, s, api.RecordChange{Action: "delete"})
+}
+
+func (r *dnsRecord) substitute(attribute string) bool {
+example, exists := map[string]string{"A": "192.0.2.1", "AAAA": "2001:db8::1", "CNAME": "example.com.", "TXT": "text"}[strings.ToUpper(r.Type)]
+if exists && attribute != "ttl" {
+r.Values, r.VM, r.FloatingIP = []string{example}, nil, nil
+}
+return exists || attribute == "ttl"
 }

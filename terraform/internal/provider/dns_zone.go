@@ -3,6 +3,8 @@ package provider
 import (
 	"cmp"
 	"context"
+"maps"
+"slices"
 	"fmt"
 	"net/netip"
 	"strings"
@@ -11,12 +13,13 @@ import (
 	"github.com/hashicorp/terraform-plugin-framework-validators/setvalidator"
 	"github.com/hashicorp/terraform-plugin-framework/resource/schema"
 	"github.com/hashicorp/terraform-plugin-framework/resource/schema/stringdefault"
+"github.com/hashicorp/terraform-plugin-framework/types"
 
-	"hearth/terraform/internal/api"
+	"hearth.internal/sdk/api"
 )
 
 var dnsZones = &kind[dnsZone, *dnsZone]{
-	name: "dns_zone", description: "A primary DNS zone.", lookup: []string{"project", "name"},
+	name: "dns_zone", description: "A primary DNS zone.", lookup: []string{"project", "name"}, writeOnly: []string{"dnssec_algorithm"},
 	attributes: attributes{
 		"id":             computed("What selects the zone: its name, or `NAME@PROJECT` for a private zone.", stableUnlessPrivacyChanges),
 		"project":        projectAttribute,
@@ -28,8 +31,24 @@ var dnsZones = &kind[dnsZone, *dnsZone]{
 		"notify":         textSet(optional, "Secondaries that get a NOTIFY after each change."),
 		"notify_key":     text(optional, "The TSIG key that signs NOTIFY messages."),
 		"dnssec":         flag(false, "Sign the zone."),
-		"ds_records":     textList(readOnly, "Data of the DS records for the parent zone.", stableUnless("dnssec")),
+		"ds_records":     textList(readOnly, "Data of the DS records for the parent zone.", stableUnless("dnssec"), followsAlgorithm),
+
+"dnssec_algorithm": oneOf(text(optional, "With `dnssec`, the algorithm to roll over to."), slices.Sorted(maps.Values(dnssecAlgorithms))...),
+"notify_nameservers": boolean(chosen, "Also send NOTIFY to the servers in its NS records."),
+"update_keys": textSet(chosen, "The `listed_only` TSIG keys that may update the zone."),
+"allow_update": textSet(chosen, "Networks that dynamic updates must come from. Empty allows any."),
+"producer": oneOf(text(chosen, "Make a new zone a catalog of these zones."), "project", "assigned"),
+"member_of": text(chosen, "The catalog zone that it is assigned to. Empty removes the assignment.", equivalent(plainDomain)),
 	},
+}
+
+// By their number in a DNSKEY record.
+var dnssecAlgorithms = map[string]string{"8": "rsasha256", "10": "rsasha512", "13": "ecdsap256sha256", "14": "ecdsap384sha384", "15": "ed25519"}
+
+func followsAlgorithm(c *change) {
+if !c.plan["dnssec_algorithm"].Equal(c.state["dnssec_algorithm"]) {
+c.new = types.ListUnknown(types.StringType)
+}
 }
 
 func visibilityAttribute() schema.Attribute {
@@ -60,6 +79,13 @@ type dnsZone struct {
 	NotifyKey     *string  `tfsdk:"notify_key"`
 	DNSSEC        bool     `tfsdk:"dnssec"`
 	DSRecords     []string `tfsdk:"ds_records"`
+
+Algorithm *string `tfsdk:"dnssec_algorithm"`
+NotifyNameservers *bool `tfsdk:"notify_nameservers"`
+UpdateKeys []string `tfsdk:"update_keys"`
+AllowUpdate []string `tfsdk:"allow_update"`
+Producer *string `tfsdk:"producer"`
+MemberOf *string `tfsdk:"member_of"`
 }
 
 // plainDomain is a domain name or a zone's ID in lower case, without the name's trailing dot.
@@ -83,10 +109,20 @@ func (z *dnsZone) locate(id string) error {
 	return nil
 }
 
-func (z *dnsZone) options() api.ZoneUpdate {
+func (z *dnsZone) predictID(s *session) string {
+if z.Visibility == "private" {
+return plainDomain(z.Name) + "@" + s.project(&z.Project)
+}
+return plainDomain(z.Name)
+}
+
+func (z *dnsZone) options(old *dnsZone) api.ZoneUpdate {
 	return api.ZoneUpdate{
 		AllowTransfer: orEmpty(z.AllowTransfer), TransferKeys: orEmpty(z.TransferKeys), Notify: orEmpty(z.Notify),
-		NotifyKey: ptr(value(z.NotifyKey)),
+		NotifyKey: ptr(value(z.NotifyKey)), Visibility: changed(&z.Visibility, &old.Visibility),
+UpdateKeys: changedList(z.UpdateKeys, old.UpdateKeys), AllowUpdate: changedList(z.AllowUpdate, old.AllowUpdate),
+Producer: changed(z.Producer, old.Producer), MemberOf: changedFromZero(z.MemberOf, old.MemberOf),
+NotifyNameservers: changedFromZero(z.NotifyNameservers, old.NotifyNameservers),
 	}
 }
 
@@ -95,8 +131,7 @@ func (z *dnsZone) create(ctx context.Context, s *session) error {
 	if _, err := netip.ParsePrefix(z.Name); err == nil || utf8.RuneCountInString(z.Name) != len(z.Name) {
 		return fmt.Errorf("write %q as DNS spells it, such as 2.0.192.in-addr.arpa or xn--bcher-kva.example", z.Name)
 	}
-	options := z.options()
-	options.Visibility = &z.Visibility
+	options := z.options(&dnsZone{})
 	created, err := s.CreateZone(ctx, api.NewZone{
 		Name: z.Name, Project: ptr(s.project(&z.Project)), Nameservers: z.Nameservers, Options: &options,
 	})
@@ -104,10 +139,7 @@ func (z *dnsZone) create(ctx context.Context, s *session) error {
 		return err
 	}
 	z.ID = ptr(zoneID(created))
-	if z.DNSSEC {
-		_, err = s.SignZone(ctx, *z.ID)
-	}
-	return err
+return z.sign(ctx, s, &dnsZone{})
 }
 
 func (z *dnsZone) find(ctx context.Context, s *session) (*api.Zone, error) {
@@ -141,6 +173,8 @@ func (z *dnsZone) read(ctx context.Context, s *session) error {
 	z.ID, z.Name, z.Project, z.Visibility = &id, plainDomain(found.Name), found.Project, primary.Visibility
 	z.AllowTransfer, z.TransferKeys = nonEmpty(primary.AllowTransfer), nonEmpty(primary.TransferKeys)
 	z.Notify, z.NotifyKey = nonEmpty(primary.Notify), primary.NotifyKey
+z.UpdateKeys, z.AllowUpdate, z.NotifyNameservers = orEmpty(primary.UpdateKeys), orEmpty(primary.AllowUpdate), ptr(value(primary.NotifyNameservers))
+z.Producer, z.MemberOf = primary.Producer, ptr(plainDomain(value(primary.MemberOf)))
 	servers, err := s.GetRecordSet(ctx, id, found.Name, "NS")
 	if err != nil && !api.IsNotFound(err) {
 		return err
@@ -156,6 +190,9 @@ func (z *dnsZone) read(ctx context.Context, s *session) error {
 	}
 	z.DNSSEC = !signing.Leaving
 	for _, key := range signing.Keys {
+if words := strings.Fields(key.Dnskey); z.Algorithm != nil && len(words) > 2 {
+z.Algorithm = ptr(cmp.Or(value(signing.AlgorithmRollover).Algorithm, dnssecAlgorithms[words[2]]))
+}
 		if key.DS != nil && z.DNSSEC {
 			z.DSRecords = append(z.DSRecords, *key.DS)
 		}
@@ -164,10 +201,9 @@ func (z *dnsZone) read(ctx context.Context, s *session) error {
 }
 
 func (z *dnsZone) update(ctx context.Context, s *session, old *dnsZone) error {
-	options := z.options()
-	options.Visibility = changed(&z.Visibility, &old.Visibility)
+	options := z.options(old)
 	z.ID = old.ID
-	if differs(options, old.options()) {
+	if differs(options, old.options(old)) {
 		updated, err := s.UpdateZone(ctx, *z.ID, options)
 		if err != nil {
 			return err
@@ -181,16 +217,26 @@ func (z *dnsZone) update(ctx context.Context, s *session, old *dnsZone) error {
 			return err
 		}
 	}
-	if z.DNSSEC && !old.DNSSEC {
-		_, err := s.SignZone(ctx, *z.ID)
-		return err
-	}
+return z.sign(ctx, s, old)
+}
+
+func (z *dnsZone) sign(ctx context.Context, s *session, old *dnsZone) (err error) {
+// Signing has no dry run, and no effect on those of records.
+if s.IsDryRun() {
+return nil
+}
+if z.DNSSEC && !old.DNSSEC {
+_, err = s.SignZone(ctx, *z.ID)
+}
+if err == nil && z.DNSSEC && z.Algorithm != nil {
+_, err = s.SetAlgorithm(ctx, *z.ID, api.SetAlgorithm{Algorithm: *z.Algorithm})
+}
 	if old.DNSSEC && !z.DNSSEC {
 		s.diagnostics.AddWarning("Zone "+z.Name+" stays signed for now",
 			"It is unsigned after the DS records have been removed from the parent zone and that has been confirmed. See docs/guides/dns.md.")
 		return s.UnsignZone(ctx, *z.ID)
 	}
-	return nil
+	return err
 }
 
 func (z *dnsZone) delete(ctx context.Context, s *session) error { return s.DeleteZone(ctx, *z.ID) }

@@ -4,7 +4,7 @@ import (
 	"context"
 	"net/netip"
 
-	"hearth/terraform/internal/api"
+	"hearth.internal/sdk/api"
 )
 
 var floatingIPs = &kind[floatingIP, *floatingIP]{
@@ -35,7 +35,7 @@ func plainAddress(text string) string {
 }
 
 type floatingIP struct {
-	inProject
+	namedInProject
 	Pool        *string `tfsdk:"pool"`
 	Address     *string `tfsdk:"address"`
 	Description *string `tfsdk:"description"`
@@ -90,7 +90,8 @@ func (f *floatingIP) update(ctx context.Context, s *session, old *floatingIP) er
 			return err
 		}
 	}
-	if !differs(f.VM, old.VM) && !differs(f.NIC, old.NIC) {
+_, isVmNew := s.plan.created.Load(keyOf("vm", *f.Project, value(f.VM)))
+	if !differs(f.VM, old.VM) && !differs(f.NIC, old.NIC) && !isVmNew {
 		return nil
 	}
 	if f.VM == nil {
@@ -111,4 +112,11 @@ func (f *floatingIP) delete(ctx context.Context, s *session) error {
 		}
 	}
 	return s.DeleteFloatingIP(ctx, *f.Project, f.Name)
+}
+
+func (f *floatingIP) substitute(attribute string) bool {
+if attribute == "vm" {
+f.VM, f.NIC = nil, nil
+}
+return attribute == "vm" || attribute == "description"
 }

@@ -3,29 +3,26 @@ package provider
 import (
 	"cmp"
 	"context"
-	"crypto/sha256"
-	"encoding/hex"
 	"errors"
 	"fmt"
-	"io"
-	"net/http"
-	"os"
 	"regexp"
 	"strings"
 
 	"github.com/hashicorp/terraform-plugin-framework-validators/stringvalidator"
 
-	"hearth/terraform/internal/api"
+	"hearth.internal/sdk/api"
 )
 
 var images = &kind[image, *image]{
 	name: "image", description: "A disk image or an ISO.",
-	lookup: []string{"project", "name"}, writeOnly: []string{"source_file", "source_url"},
+	lookup: []string{"project", "name"}, writeOnly: []string{"source_file", "source_url", "catalog", "mirror"},
 	attributes: attributes{
 		"project":     projectAttribute,
 		"name":        text(required, "Name, unique in the project.", equivalent(imageLabel), replaces),
 		"source_file": conflicting(text(optional, "A local file to upload.", replacesUnlessSameContent), "source_url"),
 		"source_url":  text(optional, "A URL to download and then upload. An `http://` URL needs `sha256`.", replacesUnlessSameContent),
+"catalog": conflicting(text(optional, "An image of the catalog, which the server downloads.", replacesUnlessSameContent), "source_file", "source_url"),
+"mirror": requiring(text(optional, "Replaces the scheme and host of that image's publisher."), "catalog"),
 		"sha256": checked(text(chosen, "SHA-256 of the source. It is verified if given.", equivalent(strings.ToLower), replaces),
 			stringvalidator.RegexMatches(regexp.MustCompile(`^[[:xdigit:]]{64}$`), "must be 64 hexadecimal digits")),
 		"public":    flag(false, "Let every project use it."),
@@ -39,6 +36,8 @@ type image struct {
 	inProject
 	SourceFile *string `tfsdk:"source_file"`
 	SourceURL  *string `tfsdk:"source_url"`
+Catalog *string `tfsdk:"catalog"`
+Mirror *string `tfsdk:"mirror"`
 	SHA256     *string `tfsdk:"sha256"`
 	Public     bool    `tfsdk:"public"`
 	Format     *string `tfsdk:"format"`
@@ -86,83 +85,18 @@ func (s *session) imageName(ctx context.Context, project string, reference *stri
 }
 
 func (i *image) create(ctx context.Context, s *session) error {
-	file, err := i.open(ctx)
-	if err != nil {
-		return err
-	}
-	defer file.Close()
-	hash := sha256.New()
-	length, err := io.Copy(hash, file)
-	if err != nil {
-		return err
-	}
-	sum := hex.EncodeToString(hash.Sum(nil))
-	if i.SHA256 != nil && !strings.EqualFold(*i.SHA256, sum) {
-		return fmt.Errorf("the source has the SHA-256 %s, not %s; nothing was uploaded", sum, *i.SHA256)
-	}
-	created, err := s.ImportProjectImage(ctx, s.project(&i.Project), i.Name, sum, &api.Upload{Content: file, Size: length})
-	if err != nil {
-		return err
-	}
-	i.ID = &created.ID
-	for _, warning := range created.Warnings {
-		s.diagnostics.AddWarning("Image "+i.Name, warning)
-	}
-	return i.update(ctx, s, &image{})
+if s.IsDryRun() {
+return cmp.Or(i.checkSource(ctx, s), api.ErrNoDryRun)
 }
-
-func (i *image) open(ctx context.Context) (*os.File, error) {
-	switch {
-	case i.SourceFile != nil:
-		return os.Open(*i.SourceFile)
-	case i.SourceURL != nil:
-		return download(ctx, *i.SourceURL, i.SHA256 != nil)
-	}
-	return nil, errors.New("set `source_file` or `source_url`")
+created, err := i.importSource(ctx, s)
+if err != nil {
+return err
 }
-
-// download returns a temporary file that has no name. Without a checksum, every hop must be HTTPS.
-func download(ctx context.Context, address string, hasChecksum bool) (*os.File, error) {
-	const maxRedirects = 10
-	check := func(request *http.Request, before []*http.Request) error {
-		if request.URL.Scheme != "https" && !hasChecksum {
-			return fmt.Errorf("%s is not HTTPS; set `sha256`", request.URL.Redacted())
-		}
-		if len(before) > maxRedirects {
-			return errors.New("too many redirects")
-		}
-		return nil
-	}
-	request, err := http.NewRequestWithContext(ctx, http.MethodGet, address, nil)
-	if err == nil {
-		err = check(request, nil)
-	}
-	if err != nil {
-		return nil, err
-	}
-	// The checksum is that of the file as it is served.
-	request.Header.Set("Accept-Encoding", "identity")
-	response, err := (&http.Client{CheckRedirect: check}).Do(request)
-	if err != nil {
-		return nil, err
-	}
-	defer response.Body.Close()
-	if response.StatusCode != http.StatusOK {
-		return nil, fmt.Errorf("%s returned %s", request.URL.Redacted(), response.Status)
-	}
-	file, err := os.CreateTemp("", "hearth-image-")
-	if err != nil {
-		return nil, err
-	}
-	// Unnamed, it vanishes however the provider ends.
-	_ = os.Remove(file.Name())
-	if _, err = io.Copy(file, response.Body); err == nil {
-		_, err = file.Seek(0, io.SeekStart)
-	}
-	if err != nil {
-		return nil, errors.Join(fmt.Errorf("cannot download %s: %w", request.URL.Redacted(), err), file.Close())
-	}
-	return file, nil
+i.ID = &created.ID
+for _, warning := range created.Warnings {
+s.diagnostics.AddWarning("Image "+i.Name, warning)
+}
+return i.update(ctx, s, &image{})
 }
 
 func (i *image) read(ctx context.Context, s *session) error {
@@ -170,7 +104,7 @@ func (i *image) read(ctx context.Context, s *session) error {
 	if err != nil {
 		return err
 	}
-	if isNew := i.ID == nil && (i.SourceFile != nil || i.SourceURL != nil); isNew && found.Public && !i.Public {
+	if isNew := i.ID == nil && (i.SourceFile != nil || i.SourceURL != nil || i.Catalog != nil); isNew && found.Public && !i.Public {
 		// A project may have an image of its own with the name of a public one.
 		return api.NotFound("the project %q has no image %q of its own", *i.Project, i.Name)
 	}
@@ -192,8 +126,10 @@ func (i *image) update(ctx context.Context, s *session, old *image) (err error) 
 }
 
 func (i *image) delete(ctx context.Context, s *session) error {
-	if i.Public {
-		return s.DeleteImage(ctx, imageLabel(i.Name))
-	}
-	return s.DeleteProjectImage(ctx, *i.Project, i.Name)
+return s.deleteWhenUnused("Image "+i.Name, "It has been renamed, and is deleted with the last disk that needs it.", func(query ...api.Param) error {
+if i.Public {
+return s.DeleteImage(ctx, imageLabel(i.Name), query...)
+}
+	return s.DeleteProjectImage(ctx, *i.Project, i.Name, query...)
+})
 }

@@ -3,7 +3,7 @@ package provider
 import (
 	"context"
 
-	"hearth/terraform/internal/api"
+	"hearth.internal/sdk/api"
 )
 
 var ipPools = &kind[ipPool, *ipPool]{

@@ -7,7 +7,7 @@ import (
 
 	"github.com/hashicorp/terraform-plugin-framework/resource/schema"
 
-	"hearth/terraform/internal/api"
+	"hearth.internal/sdk/api"
 )
 
 var loadBalancers = &kind[loadBalancer, *loadBalancer]{
@@ -40,7 +40,7 @@ var loadBalancers = &kind[loadBalancer, *loadBalancer]{
 }
 
 type loadBalancer struct {
-	inProject
+	namedInProject
 	Pool           *string           `tfsdk:"pool"`
 	Address        *string           `tfsdk:"address"`
 	Selector       map[string]string `tfsdk:"selector"`

@@ -4,6 +4,7 @@ import (
 	"context"
 
 	"github.com/hashicorp/terraform-plugin-framework/attr"
+"github.com/hashicorp/terraform-plugin-framework/path"
 	"github.com/hashicorp/terraform-plugin-framework/resource/schema/planmodifier"
 	"github.com/hashicorp/terraform-plugin-framework/schema/validator"
 	"github.com/hashicorp/terraform-plugin-framework/tfsdk"
@@ -50,10 +51,19 @@ func replacesUnlessImported(c *change) {
 	}
 }
 
+// replacesUnlessOriginIsLost is for what a disk was copied from. A restore loses that, and an import need not repeat it.
+func replacesUnlessOriginIsLost(c *change) {
+if !c.imported || !(c.old.IsNull() || c.new.IsNull()) {
+replaces(c)
+}
+}
+
 func isEmpty(v attr.Value) bool {
 	switch collection := v.(type) {
 	case types.Set:
 		return !v.IsUnknown() && len(collection.Elements()) == 0
+case types.List:
+return !v.IsUnknown() && len(collection.Elements()) == 0
 	case types.Map:
 		return !v.IsUnknown() && len(collection.Elements()) == 0
 	}
@@ -91,15 +101,18 @@ func textIn(object map[string]tftypes.Value, name string) (text string) {
 }
 
 func modify[V attr.Value](
-	ctx context.Context, m modifier, state tfsdk.State, plan tfsdk.Plan, config tfsdk.Config, private privateState,
+	ctx context.Context, m modifier, at path.Path, state tfsdk.State, plan tfsdk.Plan, config tfsdk.Config, private privateState,
 	old, planned, configured V,
 ) (V, bool) {
 	if state.Raw.IsNull() || plan.Raw.IsNull() {
 		return planned, false
 	}
-	imported, _ := private.GetKey(ctx, importedKey)
-	c := change{old, planned, configured, fields(state.Raw), fields(plan.Raw), fields(config.Raw), len(imported) > 0, false}
-	m(&c)
+	c := change{old, planned, configured, fields(state.Raw), fields(plan.Raw), fields(config.Raw), isImported(ctx, private), false}
+m(&c)
+if c.replace {
+// The framework does not tell ModifyPlan.
+setPrivate(ctx, private, replacedByKey, append(takePrivate[[]string](ctx, private, replacedByKey), at.String()))
+}
 	return c.new.(V), c.replace
 }
 
@@ -107,31 +120,31 @@ func (modifier) Description(context.Context) string         { return "" }
 func (modifier) MarkdownDescription(context.Context) string { return "" }
 
 func (m modifier) PlanModifyString(ctx context.Context, q planmodifier.StringRequest, r *planmodifier.StringResponse) {
-	r.PlanValue, r.RequiresReplace = modify(ctx, m, q.State, q.Plan, q.Config, q.Private, q.StateValue, q.PlanValue, q.ConfigValue)
+	r.PlanValue, r.RequiresReplace = modify(ctx, m, q.Path, q.State, q.Plan, q.Config, r.Private, q.StateValue, q.PlanValue, q.ConfigValue)
 }
 
 func (m modifier) PlanModifyInt64(ctx context.Context, q planmodifier.Int64Request, r *planmodifier.Int64Response) {
-	r.PlanValue, r.RequiresReplace = modify(ctx, m, q.State, q.Plan, q.Config, q.Private, q.StateValue, q.PlanValue, q.ConfigValue)
+	r.PlanValue, r.RequiresReplace = modify(ctx, m, q.Path, q.State, q.Plan, q.Config, r.Private, q.StateValue, q.PlanValue, q.ConfigValue)
 }
 
 func (m modifier) PlanModifyBool(ctx context.Context, q planmodifier.BoolRequest, r *planmodifier.BoolResponse) {
-	r.PlanValue, r.RequiresReplace = modify(ctx, m, q.State, q.Plan, q.Config, q.Private, q.StateValue, q.PlanValue, q.ConfigValue)
+	r.PlanValue, r.RequiresReplace = modify(ctx, m, q.Path, q.State, q.Plan, q.Config, r.Private, q.StateValue, q.PlanValue, q.ConfigValue)
 }
 
 func (m modifier) PlanModifyList(ctx context.Context, q planmodifier.ListRequest, r *planmodifier.ListResponse) {
-	r.PlanValue, r.RequiresReplace = modify(ctx, m, q.State, q.Plan, q.Config, q.Private, q.StateValue, q.PlanValue, q.ConfigValue)
+	r.PlanValue, r.RequiresReplace = modify(ctx, m, q.Path, q.State, q.Plan, q.Config, r.Private, q.StateValue, q.PlanValue, q.ConfigValue)
 }
 
 func (m modifier) PlanModifySet(ctx context.Context, q planmodifier.SetRequest, r *planmodifier.SetResponse) {
-	r.PlanValue, r.RequiresReplace = modify(ctx, m, q.State, q.Plan, q.Config, q.Private, q.StateValue, q.PlanValue, q.ConfigValue)
+	r.PlanValue, r.RequiresReplace = modify(ctx, m, q.Path, q.State, q.Plan, q.Config, r.Private, q.StateValue, q.PlanValue, q.ConfigValue)
 }
 
 func (m modifier) PlanModifyMap(ctx context.Context, q planmodifier.MapRequest, r *planmodifier.MapResponse) {
-	r.PlanValue, r.RequiresReplace = modify(ctx, m, q.State, q.Plan, q.Config, q.Private, q.StateValue, q.PlanValue, q.ConfigValue)
+	r.PlanValue, r.RequiresReplace = modify(ctx, m, q.Path, q.State, q.Plan, q.Config, r.Private, q.StateValue, q.PlanValue, q.ConfigValue)
 }
 
 func (m modifier) PlanModifyObject(ctx context.Context, q planmodifier.ObjectRequest, r *planmodifier.ObjectResponse) {
-	r.PlanValue, r.RequiresReplace = modify(ctx, m, q.State, q.Plan, q.Config, q.Private, q.StateValue, q.PlanValue, q.ConfigValue)
+	r.PlanValue, r.RequiresReplace = modify(ctx, m, q.Path, q.State, q.Plan, q.Config, r.Private, q.StateValue, q.PlanValue, q.ConfigValue)
 }
 
 // parser validates a string by parsing it.

@@ -2,8 +2,9 @@ package provider
 
 import (
 	"context"
+"fmt"
 
-	"hearth/terraform/internal/api"
+	"hearth.internal/sdk/api"
 )
 
 var networks = &kind[network, *network]{
@@ -30,7 +31,7 @@ func autoMatchesAny(c *change) {
 }
 
 type network struct {
-	inProject
+	namedInProject
 	Subnet          string   `tfsdk:"subnet"`
 	IPv6Subnet      *string  `tfsdk:"ipv6_subnet"`
 	MTU             *int64   `tfsdk:"mtu"`
@@ -67,4 +68,19 @@ func (n *network) update(ctx context.Context, s *session, _ *network) error {
 
 func (n *network) delete(ctx context.Context, s *session) error {
 	return s.DeleteNetwork(ctx, *n.Project, n.Name)
+}
+
+func (n *network) release(ctx context.Context, s *session) error {
+return s.eachVm(ctx, *n.Project, func(vm *api.Vm) (err error) {
+if value(vm.Network) == n.Name {
+_, err = s.DeleteVM(ctx, *n.Project, vm.Name)
+return err
+}
+for _, nic := range vm.Nics {
+if err == nil && value(nic.Network) == n.Name {
+_, err = s.RemoveNIC(ctx, *n.Project, vm.Name, fmt.Sprint(nic.Index))
+}
+}
+return err
+})
 }

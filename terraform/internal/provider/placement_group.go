@@ -2,8 +2,9 @@ package provider
 
 import (
 	"context"
+"slices"
 
-	"hearth/terraform/internal/api"
+	"hearth.internal/sdk/api"
 )
 
 var placementGroups = &kind[placementGroup, *placementGroup]{
@@ -17,14 +18,14 @@ var placementGroups = &kind[placementGroup, *placementGroup]{
 }
 
 type placementGroup struct {
-	inProject
+	namedInProject
 	Policy string `tfsdk:"policy"`
 	Strict bool   `tfsdk:"strict"`
 }
 
 func (g *placementGroup) create(ctx context.Context, s *session) error {
 	rule := map[string]string{"anti-affinity": "apart", "affinity": "together"}[g.Policy]
-	_, err := s.CreateGroup(ctx, s.project(&g.Project), api.GroupCreate{Name: g.Name, Rule: rule, Strict: &g.Strict})
+	_, err := s.CreatePlacementGroup(ctx, s.project(&g.Project), api.GroupCreate{Name: g.Name, Rule: rule, Strict: &g.Strict})
 	if err == nil {
 		g.found()
 	}
@@ -32,7 +33,7 @@ func (g *placementGroup) create(ctx context.Context, s *session) error {
 }
 
 func (g *placementGroup) read(ctx context.Context, s *session) error {
-	found, err := s.GetGroup(ctx, s.project(&g.Project), g.Name)
+	found, err := s.GetPlacementGroup(ctx, s.project(&g.Project), g.Name)
 	if err == nil {
 		g.found()
 		g.Policy, g.Strict = map[string]string{"apart": "anti-affinity", "together": "affinity"}[found.Rule], found.Strict
@@ -44,5 +45,14 @@ func (g *placementGroup) read(ctx context.Context, s *session) error {
 func (*placementGroup) update(context.Context, *session, *placementGroup) error { return nil }
 
 func (g *placementGroup) delete(ctx context.Context, s *session) error {
-	return s.DeleteGroup(ctx, *g.Project, g.Name)
+	return s.DeletePlacementGroup(ctx, *g.Project, g.Name)
+}
+
+func (g *placementGroup) release(ctx context.Context, s *session) error {
+return s.eachVm(ctx, *g.Project, func(vm *api.Vm) (err error) {
+if slices.Contains(vm.Groups, g.Name) {
+_, err = s.DeleteVM(ctx, *g.Project, vm.Name)
+}
+return err
+})
 }

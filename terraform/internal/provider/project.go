@@ -3,16 +3,15 @@ package provider
 import (
 	"context"
 	"fmt"
-	"strconv"
 	"time"
 
-	"hearth/terraform/internal/api"
+	"hearth.internal/sdk/api"
 )
 
 var projects = &kind[project, *project]{
 	name: "project", description: "A project.", lookup: []string{"name"}, writeOnly: []string{"skip_empty_check"},
 	attributes: attributes{
-		"name":             text(required, "Name, unique in the cluster.", replaces),
+		"name":             label("Name, unique in the cluster."),
 		"organisation":     text(chosen, "The organisation that owns it. Default: `default`."),
 		"folder":           text(optional, "The parent folder in that organisation."),
 		"skip_empty_check": boolean(optional, "Delete the project even if it has resources. They keep running, and are inaccessible until the project is restored."),
@@ -72,5 +71,5 @@ func (p *project) delete(ctx context.Context, s *session) error {
 			return err
 		}
 	}
-	return s.DeleteProject(ctx, p.Name, strconv.FormatBool(value(p.SkipEmptyCheck)))
+	return s.DeleteProject(ctx, p.Name, api.WithForce(value(p.SkipEmptyCheck)))
 }

@@ -6,23 +6,18 @@ package provider
 import (
 	"cmp"
 	"context"
-	"crypto/tls"
-	"crypto/x509"
 	"errors"
 	"fmt"
-	"net/http"
-	"net/url"
 	"os"
+"slices"
 	"strings"
-	"sync/atomic"
-	"time"
 
 	"github.com/hashicorp/terraform-plugin-framework/datasource"
 	"github.com/hashicorp/terraform-plugin-framework/provider"
 	"github.com/hashicorp/terraform-plugin-framework/provider/schema"
 	"github.com/hashicorp/terraform-plugin-framework/resource"
 
-	"hearth/terraform/internal/api"
+	"hearth.internal/sdk/api"
 	"hearth/terraform/internal/clicontext"
 )
 
@@ -38,14 +33,7 @@ type settings struct {
 	CACertificate *string `tfsdk:"ca_certificate"`
 	Context       *string `tfsdk:"context"`
 	Project       *string `tfsdk:"project"`
-}
-
-// A cluster is what the resources of one provider block share.
-type cluster struct {
-	*api.Client
-	defaultProject string
-	// When this provider last created a project. The other services learn of it a moment after Aegis.
-	projectCreated atomic.Pointer[time.Time]
+PlanChecks *string `tfsdk:"plan_checks"`
 }
 
 func (hearth) Metadata(_ context.Context, _ provider.MetadataRequest, response *provider.MetadataResponse) {
@@ -63,6 +51,7 @@ func (hearth) Schema(_ context.Context, _ provider.SchemaRequest, response *prov
 		"ca_certificate": setting("The CAs to trust, in PEM."),
 		"context":        setting("The CLI context to use. Default: HEARTH_CONTEXT, else the current one."),
 		"project":        setting("The project of resources that name none. Default: HEARTH_PROJECT, else the context's."),
+"plan_checks": setting("What a plan does about a change that would be refused: `error`, `warn` or `off`. Default: HEARTH_PLAN_CHECKS, else `error`."),
 	}}
 }
 
@@ -100,56 +89,58 @@ func connect(given settings) (*cluster, error) {
 		// A missing secret must not turn into the CLI's session, which may have more permissions.
 		return nil, errors.New("`api_key` or HEARTH_API_KEY is empty; set it to a key, or unset it to use the CLI's session")
 	}
-	caFile := cmp.Or(value(given.CAFile), os.Getenv("HEARTH_CA_FILE"))
-	project := cmp.Or(value(given.Project), os.Getenv("HEARTH_PROJECT"))
-	client := &api.Client{URLs: api.URLsAt(address), Token: func(context.Context) (string, error) { return key, nil }}
-	if address == "" {
-		saved, err := clicontext.Load(clicontext.DefaultPath(), cmp.Or(value(given.Context), os.Getenv("HEARTH_CONTEXT")))
-		if err != nil {
-			return nil, err
-		}
-		client.URLs, caFile, project = saved.URLs(), cmp.Or(caFile, saved.CA), cmp.Or(project, saved.Project)
-		if key == "" {
-			client.Token = func(ctx context.Context) (string, error) { return saved.Token(ctx, client.HTTP) }
-		}
-	} else if parsed, err := url.Parse(address); err != nil || parsed.Scheme != "https" || parsed.Host == "" {
-		return nil, fmt.Errorf("%q is not an HTTPS URL such as https://cloud.example.com:8440", address)
-	} else if key == "" {
-		// The CLI's session is never sent to an address that is not its own.
-		return nil, errors.New("`url` needs `api_key` or HEARTH_API_KEY; create a key with `hearth iam key create`")
-	}
-	var err error
-	client.HTTP, err = httpClient(caFile, value(given.CACertificate))
-	return &cluster{Client: client, defaultProject: cmp.Or(project, "default")}, err
+config := api.Config{
+URL: address, APIKey: key, CAFile: cmp.Or(value(given.CAFile), os.Getenv("HEARTH_CA_FILE")), CACertificate: value(given.CACertificate),
+}
+c := &cluster{
+defaultProject: cmp.Or(value(given.Project), os.Getenv("HEARTH_PROJECT")),
+planChecks: cmp.Or(value(given.PlanChecks), os.Getenv("HEARTH_PLAN_CHECKS"), "error"),
+}
+var err error
+switch {
+case !slices.Contains([]string{"error", "warn", "off"}, c.planChecks):
+err = fmt.Errorf("`plan_checks` or HEARTH_PLAN_CHECKS is %q; expected `error`, `warn` or `off`", c.planChecks)
+case address == "":
+err = c.useContext(cmp.Or(value(given.Context), os.Getenv("HEARTH_CONTEXT")), config)
+case key == "":
+// The CLI's session is never sent to an address that is not its own.
+err = errors.New("`url` needs `api_key` or HEARTH_API_KEY; create a key with `hearth iam key create`")
+default:
+c.client, err = api.New(config)
+}
+if err != nil {
+return nil, err
+}
+// FlashDNS lets this user agent delete a zone's last NS records.
+c.client.UserAgent, c.defaultProject = "terraform-provider-hearth", cmp.Or(c.defaultProject, "default")
+return c, nil
 }
 
-// httpClient trusts the given CAs, or without any those of the system.
-func httpClient(caFile, certificates string) (*http.Client, error) {
-	transport := http.DefaultTransport.(*http.Transport).Clone()
-	if certificates != "" || caFile != "" {
-		pem, source := []byte(certificates), "`ca_certificate`"
-		if certificates == "" {
-			var err error
-			if pem, err = os.ReadFile(caFile); err != nil {
-				return nil, fmt.Errorf("cannot read the CA file: %w", err)
-			}
-			source = caFile
-		}
-		transport.TLSClientConfig = &tls.Config{RootCAs: x509.NewCertPool()}
-		if !transport.TLSClientConfig.RootCAs.AppendCertsFromPEM(pem) {
-			return nil, fmt.Errorf("%s has no PEM certificate; use pki/ca.crt of a node's data directory", source)
-		}
-	}
-	noRedirects := func(*http.Request, []*http.Request) error { return http.ErrUseLastResponse }
-	return &http.Client{Transport: transport, CheckRedirect: noRedirects}, nil
+// useContext completes the settings from a context of the CLI.
+func (c *cluster) useContext(name string, config api.Config) error {
+saved, err := clicontext.Load(clicontext.DefaultPath(), name)
+if err != nil {
+return err
+}
+transport, err := api.NewHTTPClient(cmp.Or(config.CAFile, saved.CA), config.CACertificate)
+if err != nil {
+return err
+}
+c.defaultProject = cmp.Or(c.defaultProject, saved.Project)
+c.client = &api.Client{HTTP: transport, URLs: saved.URLs(), Token: func(context.Context) (string, error) { return config.APIKey, nil }}
+if config.APIKey == "" {
+c.client.Token = func(ctx context.Context) (string, error) { return saved.Token(ctx, transport) }
+c.credentialsToken = func(ctx context.Context) (string, error) { return saved.CredentialsToken(ctx, transport) }
+}
+return nil
 }
 
 func (hearth) Resources(context.Context) []func() resource.Resource {
 	return []func() resource.Resource{
-		projects.resource, roleBindings.resource, quotas.resource,
+		projects.resource, roleBindings.resource, quotas.resource, users.resource, groups.resource, serviceAccounts.resource,
 		images.resource, vms.resource, placementGroups.resource, backupSchedules.resource, volumes.resource, volumeAttachments.resource,
 		vmReplications.resource,
-		networks.resource, bridgedNetworks.resource, deviceMappings.resource, vmNics.resource, securityGroups.resource,
+		networks.resource, bridgedNetworks.resource, deviceMappings.resource, vmNics.resource, securityGroups.resource, securityGroupRules.resource,
 		ipPools.resource, floatingIPs.resource, portForwards.resource, loadBalancers.resource,
 		dnsZones.resource, dnsRecords.resource, databases.resource,
 	}

@@ -2,6 +2,7 @@ package provider
 
 import (
 	"context"
+"cmp"
 	"errors"
 	"fmt"
 	"maps"
@@ -14,11 +15,13 @@ import (
 	"github.com/hashicorp/terraform-plugin-framework/tfsdk"
 	"github.com/hashicorp/terraform-plugin-go/tftypes"
 
-	"hearth/terraform/internal/api"
+	"hearth.internal/sdk/api"
 )
 
 // How long after a project's creation a service may not know it yet.
 const projectPropagation = 10 * time.Second
+
+var errExists = errors.New("it already exists; import it, or choose another name")
 
 // An object is the model M of a resource. Attributes that are null or unknown are nil in it.
 type object[M any] interface {
@@ -62,22 +65,13 @@ func (p *inProject) locate(id string) error {
 	return nil
 }
 
-// found sets the ID of a resource that the API identifies by name alone.
-func (p *inProject) found() { p.ID = ptr(*p.Project + "/" + p.Name) }
+// namedInProject is for a resource that the API identifies by name alone.
+type namedInProject struct{ inProject }
 
-// A session is one call of Terraform to a resource.
-type session struct {
-	*cluster
-	diagnostics *diag.Diagnostics
-}
+func (n *namedInProject) predictID(s *session) string { return s.project(&n.Project) + "/" + n.Name }
 
-// project returns an object's project, which it sets to the default if there is none.
-func (s *session) project(field **string) string {
-	if *field == nil {
-		*field = ptr(s.defaultProject)
-	}
-	return **field
-}
+// found sets the ID.
+func (n *namedInProject) found() { n.ID = ptr(*n.Project + "/" + n.Name) }
 
 // A kind is a type of resource.
 type kind[M any, P object[M]] struct {
@@ -104,6 +98,17 @@ func (k *kind[M, P]) decode(ctx context.Context, raw tftypes.Value, diagnostics 
 	model := new(M)
 	diagnostics.Append(tfsdk.State{Schema: k.schema(), Raw: unknownAsNull(raw)}.Get(ctx, model)...)
 	return model
+}
+
+// load is decode with names in place of IDs.
+func (k *kind[M, P]) load(ctx context.Context, s *session, raw tftypes.Value, which func(string, reference) bool) P {
+ctx, cancel := context.WithTimeout(ctx, defaultTimeouts["read"])
+defer cancel()
+return k.decode(ctx, s.resolve(ctx, k.name, raw, which), s.diagnostics)
+}
+
+func (k *kind[M, P]) projectOf(ctx context.Context, s *session, model P) string {
+return textIn(fields(k.encode(ctx, model, s.diagnostics)), "project")
 }
 
 func (k *kind[M, P]) encode(ctx context.Context, model P, diagnostics *diag.Diagnostics) tftypes.Value {
@@ -142,23 +147,15 @@ func (r *managed[M, P]) Configure(_ context.Context, request resource.ConfigureR
 	r.cluster, _ = request.ProviderData.(*cluster)
 }
 
-// ModifyPlan drops an update in which only computed attributes would change: the configuration was merely respelled.
-func (r *managed[M, P]) ModifyPlan(_ context.Context, request resource.ModifyPlanRequest, response *resource.ModifyPlanResponse) {
-	if request.State.Raw.IsNull() || request.Plan.Raw.IsNull() {
-		return
-	}
-	config, state := fields(request.Config.Raw), fields(request.State.Raw)
-	for name, planned := range fields(request.Plan.Raw) {
-		if !planned.Equal(state[name]) && (planned.IsKnown() || !config[name].IsNull()) {
-			return
-		}
-	}
-	response.Plan.Raw = request.State.Raw
+// applying starts a call that changes the cluster.
+func (r *managed[M, P]) applying(diagnostics *diag.Diagnostics) *session {
+r.cluster.plan.isApplying.Store(true)
+return r.cluster.session(diagnostics)
 }
 
 func (r *managed[M, P]) Create(ctx context.Context, request resource.CreateRequest, response *resource.CreateResponse) {
-	diagnostics := &response.Diagnostics
-	model, s := r.decode(ctx, request.Plan.Raw, diagnostics), &session{r.cluster, diagnostics}
+diagnostics, s := &response.Diagnostics, r.applying(&response.Diagnostics)
+model := r.load(ctx, s, withText(request.Plan.Raw, "id", nil), forChanges)
 	if diagnostics.HasError() {
 		return
 	}
@@ -174,50 +171,69 @@ func (r *managed[M, P]) Create(ctx context.Context, request resource.CreateReque
 	r.failed(ctx, "create", err, diagnostics)
 }
 
+// existing returns the resource that has the name of a new one, if there is any.
+func (r *managed[M, P]) existing(ctx context.Context, s *session, model P) (P, error) {
+if r.preexists != nil && r.preexists(model) {
+return nil, nil
+}
+found := P(ptr(*model))
+err := found.read(ctx, s)
+if api.IsNotFound(err) {
+return nil, nil
+}
+return found, err
+}
+
 func (r *managed[M, P]) create(ctx context.Context, s *session, model P) error {
-	// Several API calls succeed if an identical resource exists. Terraform would then destroy what it did not create.
-	if r.preexists == nil || !r.preexists(model) {
-		existing := *model
-		if err := P(&existing).read(ctx, s); err == nil {
-			return errors.New("it already exists; import it, or choose another name")
-		} else if !api.IsNotFound(err) {
-			return err
-		}
-	}
+// Several API calls succeed if an identical resource exists. Terraform would then destroy what it did not create.
+if found, err := r.existing(ctx, s, model); found != nil {
+return cmp.Or(err, errExists)
+}
 	for {
 		err := model.create(ctx, s)
 		created := s.projectCreated.Load()
 		if !api.IsNotFound(err) || model.base().ID != nil || created == nil || time.Since(*created) > projectPropagation {
 			return err
 		}
-		time.Sleep(pollInterval)
+		time.Sleep(projectPropagation / 50)
 	}
 }
 
 func (r *managed[M, P]) Read(ctx context.Context, request resource.ReadRequest, response *resource.ReadResponse) {
-	diagnostics := &response.Diagnostics
-	model := r.decode(ctx, request.State.Raw, diagnostics)
+diagnostics, s := &response.Diagnostics, r.cluster.session(&response.Diagnostics)
+model := r.load(ctx, s, request.State.Raw, forLookups)
 	if diagnostics.HasError() {
 		return
 	}
 	ctx, cancel := context.WithTimeout(ctx, model.base().Timeouts.of("read"))
 	defer cancel()
-	if err := model.read(ctx, &session{r.cluster, diagnostics}); api.IsNotFound(err) {
-		response.State.RemoveResource(ctx)
-	} else if !r.failed(ctx, "read", err, diagnostics) {
-		response.State.Raw = r.refreshed(ctx, request.State.Raw, model, response.Private, diagnostics)
-	}
+switch exists, err := r.refresh(ctx, s, model); {
+case r.failed(ctx, "read", err, diagnostics):
+case exists:
+s.plan.refreshed.Store(keyOf(r.name, "", *model.base().ID), true)
+response.State.Raw = r.refreshed(ctx, request.State.Raw, model, response.Private, diagnostics)
+default:
+response.State.RemoveResource(ctx)
+}
+}
+
+func (r *managed[M, P]) refresh(ctx context.Context, s *session, model P) (exists bool, err error) {
+if err = model.read(ctx, s); api.IsNotFound(err) {
+return false, s.confirmGone(ctx, r.projectOf(ctx, s, model), err)
+}
+return err == nil, err
 }
 
 func (r *managed[M, P]) Update(ctx context.Context, request resource.UpdateRequest, response *resource.UpdateResponse) {
-	diagnostics := &response.Diagnostics
-	model, old := r.decode(ctx, request.Plan.Raw, diagnostics), r.decode(ctx, request.State.Raw, diagnostics)
+diagnostics, s := &response.Diagnostics, r.applying(&response.Diagnostics)
+model, old := r.load(ctx, s, request.Plan.Raw, forChanges), r.load(ctx, s, request.State.Raw, forChanges)
+diagnostics.Append(response.Private.SetKey(ctx, intentKey, nil)...)
 	if diagnostics.HasError() {
 		return
 	}
 	ctx, cancel := context.WithTimeout(ctx, model.base().Timeouts.of("update"))
 	defer cancel()
-	s := &session{r.cluster, diagnostics}
+s.adopts = isImported(ctx, response.Private)
 	err := model.update(ctx, s, old)
 	if err == nil {
 		err = model.read(ctx, s)
@@ -225,25 +241,32 @@ func (r *managed[M, P]) Update(ctx context.Context, request resource.UpdateReque
 	if !r.failed(ctx, "update", err, diagnostics) {
 		response.State.Raw = r.applied(ctx, request.Config.Raw, request.Plan.Raw, model, response.Private, diagnostics)
 		diagnostics.Append(response.Private.SetKey(ctx, importedKey, nil)...)
-	}
+} else if id := model.base().ID; id != nil {
+// A step before the failure may have changed it.
+response.State.Raw = withText(request.State.Raw, "id", *id)
+}
 }
 
 func (r *managed[M, P]) Delete(ctx context.Context, request resource.DeleteRequest, response *resource.DeleteResponse) {
-	diagnostics := &response.Diagnostics
-	model, s := r.decode(ctx, request.State.Raw, diagnostics), &session{r.cluster, diagnostics}
+diagnostics, s := &response.Diagnostics, r.applying(&response.Diagnostics)
+model := r.load(ctx, s, request.State.Raw, forLookups)
 	if diagnostics.HasError() {
 		return
 	}
 	ctx, cancel := context.WithTimeout(ctx, model.base().Timeouts.of("delete"))
 	defer cancel()
-	// The API deletes by name, and since the plan the name may have passed to another resource.
-	err := model.read(ctx, s)
-	if err == nil {
-		err = model.delete(ctx, s)
-	}
-	if !api.IsNotFound(err) {
-		r.failed(ctx, "delete", err, diagnostics)
-	}
+r.failed(ctx, "delete", r.delete(ctx, s, model), diagnostics)
+}
+
+func (r *managed[M, P]) delete(ctx context.Context, s *session, model P) error {
+// The API deletes by name, and since the plan the name may have passed to another resource.
+exists, err := r.refresh(ctx, s, model)
+if exists {
+if err = model.delete(ctx, s); api.IsNotFound(err) {
+return nil
+}
+}
+return err
 }
 
 func (r *managed[M, P]) ImportState(ctx context.Context, request resource.ImportStateRequest, response *resource.ImportStateResponse) {
@@ -254,7 +277,7 @@ func (r *managed[M, P]) ImportState(ctx context.Context, request resource.Import
 	if err != nil {
 		err = fmt.Errorf("invalid ID %q: %w", request.ID, err)
 	} else {
-		err = model.read(ctx, &session{r.cluster, diagnostics})
+		err = model.read(ctx, r.cluster.session(diagnostics))
 	}
 	if !r.failed(ctx, "import", err, diagnostics) {
 		response.State.Raw = r.encode(ctx, model, diagnostics)

@@ -8,7 +8,7 @@ import (
 	"github.com/hashicorp/terraform-plugin-framework/resource/schema"
 	"github.com/hashicorp/terraform-plugin-framework/resource/schema/planmodifier"
 
-	"hearth/terraform/internal/api"
+	"hearth.internal/sdk/api"
 )
 
 var roleBindings = &kind[roleBinding, *roleBinding]{
@@ -99,7 +99,7 @@ func (b *roleBinding) read(ctx context.Context, s *session) error {
 		}
 		return nil
 	}
-	return api.NotFound("%s has no role binding %s", b.Scope, value(b.ID))
+	return withinVisibleParent(api.NotFound("%s has no role binding %s", b.Scope, value(b.ID)))
 }
 
 // Only `timeouts` changes in place.

@@ -5,8 +5,9 @@ import (
 	"slices"
 
 	"github.com/hashicorp/terraform-plugin-framework/resource/schema"
+"github.com/hashicorp/terraform-plugin-go/tftypes"
 
-	"hearth/terraform/internal/api"
+	"hearth.internal/sdk/api"
 )
 
 const defaultSecurityGroup = "default"
@@ -26,6 +27,7 @@ var securityGroups = &kind[securityGroup, *securityGroup]{
 		"project":       projectAttribute,
 		"name":          nameAttribute,
 		"closed_egress": flag(false, "Deny all egress if there is no egress rule. Otherwise such a group allows all egress."),
+"exclusive_rules": boolean(optional, "Remove every rule that is not in `rules`. Default: true."),
 		"rules": schema.SetNestedAttribute{Optional: true, Description: "Allow rules.", NestedObject: schema.NestedAttributeObject{
 			Attributes: attributes{
 				"direction": oneOf(text(required, "`ingress` or `egress`."), "ingress", "egress"),
@@ -37,9 +39,17 @@ var securityGroups = &kind[securityGroup, *securityGroup]{
 }
 
 type securityGroup struct {
-	inProject
+	namedInProject
 	ClosedEgress bool   `tfsdk:"closed_egress"`
 	Rules        []rule `tfsdk:"rules"`
+ExclusiveRules *bool `tfsdk:"exclusive_rules"`
+}
+
+func (g *securityGroup) isExclusive() bool { return g.ExclusiveRules == nil || *g.ExclusiveRules }
+
+func hasExclusiveRules(group tftypes.Value) bool {
+exclusive := fields(group)["exclusive_rules"]
+return exclusive.IsNull() || isTrue(exclusive)
 }
 
 type rule struct {
@@ -65,7 +75,7 @@ func (g *securityGroup) effective() []api.SecurityRule {
 func (g *securityGroup) create(ctx context.Context, s *session) (err error) {
 	project := s.project(&g.Project)
 	if g.Name == defaultSecurityGroup {
-		err = g.update(ctx, s, nil)
+		err = g.update(ctx, s, &securityGroup{})
 	} else {
 		_, err = s.CreateSecurityGroup(ctx, project, api.SecurityGroupCreate{Name: g.Name, Rules: g.effective(), ClosedEgress: ptr(true)})
 	}
@@ -80,7 +90,13 @@ func (g *securityGroup) read(ctx context.Context, s *session) error {
 	if err != nil {
 		return err
 	}
+if value(found.DeleteWhenUnused) {
+return api.NotFound("the security group %q is being deleted", g.Name)
+}
 	g.found()
+if !g.isExclusive() {
+return nil
+}
 	rules := convert(found.Rules, func(r api.SecurityRule) rule { return rule(r) })
 	others := slices.DeleteFunc(slices.Clone(rules), func(r rule) bool { return r == freeEgress })
 	if !slices.ContainsFunc(others, isEgress) {
@@ -91,13 +107,24 @@ func (g *securityGroup) read(ctx context.Context, s *session) error {
 	return nil
 }
 
-// update replaces all rules in one atomic request, in which removals come first.
-func (g *securityGroup) update(ctx context.Context, s *session, _ *securityGroup) error {
-	current, err := s.GetSecurityGroup(ctx, *g.Project, g.Name)
-	if err == nil {
-		_, err = s.ChangeSecurityRules(ctx, *g.Project, g.Name, api.SecurityRulesChange{Remove: current.Rules, Add: g.effective()})
-	}
-	return err
+// update replaces its rules in one atomic request, in which removals come first.
+func (g *securityGroup) update(ctx context.Context, s *session, old *securityGroup) error {
+s.rules.Lock()
+defer s.rules.Unlock()
+if s.adopts {
+// An import also reads the rules of others.
+old = &securityGroup{}
+}
+change := api.SecurityRulesChange{Remove: old.effective(), Add: g.effective()}
+if g.isExclusive() {
+current, err := s.GetSecurityGroup(ctx, *g.Project, g.Name)
+if err != nil {
+return err
+}
+change.Remove = current.Rules
+}
+_, err := s.ChangeSecurityRules(ctx, *g.Project, g.Name, change)
+return err
 }
 
 func (g *securityGroup) delete(ctx context.Context, s *session) error {
@@ -105,5 +132,8 @@ func (g *securityGroup) delete(ctx context.Context, s *session) error {
 		s.diagnostics.AddWarning("The default security group cannot be deleted", "It keeps its rules and is no longer managed.")
 		return nil
 	}
-	return s.DeleteSecurityGroup(ctx, *g.Project, g.Name)
+const consequence = "It stays in effect until no VM is in it and no rule names it, and is deleted then."
+return s.deleteWhenUnused("Security group "+g.Name, consequence, func(query ...api.Param) error {
+return s.DeleteSecurityGroup(ctx, *g.Project, g.Name, query...)
+})
 }

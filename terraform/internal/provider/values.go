@@ -3,6 +3,7 @@ package provider
 import (
 	"reflect"
 	"regexp"
+"slices"
 
 	"hearth/terraform/internal/size"
 )
@@ -70,3 +71,22 @@ func convert[From, To any](list []From, one func(From) To) (converted []To) {
 }
 
 var isID = regexp.MustCompile(`^[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}$`).MatchString
+
+// first returns nil if no item matches.
+func first[T any](list []T, matches func(T) bool) *T {
+if at := slices.IndexFunc(list, matches); at >= 0 {
+return &list[at]
+}
+return nil
+}
+
+// changedFromZero is `changed` for a field that older servers refuse: an absent old value counts as the zero value.
+func changedFromZero[T any](planned, old *T) *T { return changed(planned, ptr(value(old))) }
+
+// changedList is the same for a list.
+func changedList(planned, old []string) []string {
+if slices.Equal(planned, old) {
+return nil
+}
+return planned
+}

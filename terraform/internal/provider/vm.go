@@ -3,23 +3,31 @@ package provider
 import (
 	"cmp"
 	"context"
+"strings"
 	"slices"
 
 	"github.com/hashicorp/terraform-plugin-framework-validators/stringvalidator"
 	"github.com/hashicorp/terraform-plugin-framework/path"
 	"github.com/hashicorp/terraform-plugin-framework/resource/schema"
 
-	"hearth/terraform/internal/api"
+	"hearth.internal/sdk/api"
 )
 
 var vms = &kind[vm, *vm]{
 	name: "vm", description: "A virtual machine.", lookup: []string{"project", "name"},
-	writeOnly: []string{"ssh_keys", "user_data", "user_data_base64", "volume_class", "node_selector", "reboot_after_update"},
+	writeOnly: []string{"ssh_keys", "user_data", "user_data_base64", "reboot_after_update", "wait_for", "clone", "clone_snapshot", "data_disks"},
 	attributes: attributes{
 		"project":          projectAttribute,
 		"name":             text(required, "Name, unique in the project."),
-		"image":            conflicting(text(optional, "Name or ID of the image.", equivalent(imageLabel), orID("image_id"), replaces), "boot_volume"),
-		"boot_volume":      text(optional, "Name of a volume to boot from instead. It outlives the VM.", replaces),
+		"image":            conflicting(text(optional, "Name or ID of the image.", equivalent(imageLabel), orID("image_id"), replacesUnlessOriginIsLost), "boot_volume"),
+		"boot_volume":      text(optional, "Name or ID of a volume to boot from instead. It outlives the VM.", replacesUnlessOriginIsLost),
+"clone": cloneAttribute,
+"clone_snapshot": requiring(text(optional, "The snapshot to clone. Default: the present state.", replacesUnlessImported), "clone"),
+"data_disks": sizeList("Sizes of volumes that are created with it.", replacesUnlessImported),
+"description": text(chosen, "Notes."),
+"wait_for": oneOf(text(optional, "What an apply that starts it waits for. Default: its address."), "running", "boot", "guest"),
+"mac": text(chosen, "MAC address of its primary NIC. Default: a generated one.", equivalent(strings.ToLower), replaces),
+"cdrom_drives": number(chosen, "Number of CD-ROM drives."),
 		"vcpus":            number(chosen, "Virtual CPUs."),
 		"memory":           byteSize(chosen, "Memory."),
 		"disk_size":        byteSize(chosen, "Size of the root disk, which can only grow. Default: the image's."),
@@ -59,7 +67,7 @@ var vms = &kind[vm, *vm]{
 		"start_delay":         number(optional, "Seconds between its start and that of the next VM in the start order."),
 		"shutdown_timeout":    number(optional, "Seconds that the guest gets to shut down. Default: 60."),
 		"image_id":            computed("ID of the image that it was created from.", stable),
-		"address":             text(chosen, "IPv4 address of its primary NIC. Default: a free one.", replaces),
+		"address":             text(chosen, "IPv4 address of its primary NIC. Default: a free one.", replaces, leasedAtStart),
 		"ipv6_address":        computed("IPv6 address of that NIC, in a dual-stack network.", stable),
 		"dns_name":            computed("DNS name, which resolves while it runs.", stableUnless("name")),
 		"node":                computed("The node that it is placed on."),
@@ -79,6 +87,12 @@ type vm struct {
 	hardware
 	Image             *string           `tfsdk:"image"`
 	BootVolume        *string           `tfsdk:"boot_volume"`
+Clone *string `tfsdk:"clone"`
+CloneSnapshot *string `tfsdk:"clone_snapshot"`
+DataDisks []string `tfsdk:"data_disks"`
+Description *string `tfsdk:"description"`
+WaitFor *string `tfsdk:"wait_for"`
+MAC *string `tfsdk:"mac"`
 	Vcpus             *int64            `tfsdk:"vcpus"`
 	Memory            *string           `tfsdk:"memory"`
 	DiskSize          *string           `tfsdk:"disk_size"`
@@ -120,6 +134,7 @@ type hardware struct {
 	CloudInit          *bool    `tfsdk:"cloud_init"`
 	Devices            []string `tfsdk:"devices"`
 	BootOrder          []string `tfsdk:"boot_order"`
+CdromDrives *int64 `tfsdk:"cdrom_drives"`
 	CPUModel           *string  `tfsdk:"cpu_model"`
 	MachineType        *string  `tfsdk:"machine_type"`
 	MaxVcpus           *int64   `tfsdk:"max_vcpus"`
@@ -134,7 +149,7 @@ func (h *hardware) settings() *api.VmSettings {
 		VolumeBuses: h.VolumeBuses, Devices: nonEmpty(h.Devices), NoCloudInit: nonZero(h.CloudInit != nil && !*h.CloudInit),
 		DeletionProtection: &h.DeletionProtection, Firmware: h.Firmware, SecureBoot: h.SecureBoot, TPM: h.TPM, OS: h.OS,
 		DiskBus: h.DiskBus, NICModel: h.NICModel, BootOrder: h.BootOrder, CPUModel: h.CPUModel, MachineType: h.MachineType,
-		MaxVcpus: h.MaxVcpus, MaxMemoryBytes: toBytes(h.MaxMemory),
+		MaxVcpus: h.MaxVcpus, MaxMemoryBytes: toBytes(h.MaxMemory), CdromDrives: h.CdromDrives,
 		StartOrder: h.StartOrder, StartDelayS: h.StartDelay, ShutdownTimeoutS: h.ShutdownTimeout,
 	}
 }
@@ -144,7 +159,7 @@ func hardwareOf(s api.VmSettings) hardware {
 		VolumeBuses: s.VolumeBuses, Devices: s.Devices, CloudInit: ptr(!value(s.NoCloudInit)),
 		DeletionProtection: value(s.DeletionProtection), Firmware: s.Firmware, SecureBoot: s.SecureBoot, TPM: s.TPM, OS: s.OS,
 		DiskBus: s.DiskBus, NICModel: s.NICModel, BootOrder: s.BootOrder, CPUModel: s.CPUModel, MachineType: s.MachineType,
-		MaxVcpus: s.MaxVcpus, MaxMemory: fromBytes(s.MaxMemoryBytes),
+		MaxVcpus: s.MaxVcpus, MaxMemory: fromBytes(s.MaxMemoryBytes), CdromDrives: s.CdromDrives,
 		StartOrder: s.StartOrder, StartDelay: s.StartDelayS, ShutdownTimeout: s.ShutdownTimeoutS,
 	}
 }
@@ -175,43 +190,17 @@ func (s *session) referencedVm(ctx context.Context, project, reference string) (
 	return s.GetVM(ctx, project, reference)
 }
 
-func (v *vm) create(ctx context.Context, s *session) error {
-	project := s.project(&v.Project)
-	image, err := s.imageName(ctx, project, v.Image)
-	if err != nil {
-		return err
-	}
-	var nics []api.NicCreate
-	if v.Address != nil {
-		nics = []api.NicCreate{{Index: ptr[int64](0), Address: v.Address}}
-	}
-	created, err := s.CreateVM(ctx, project, api.VmCreate{
-		Name: v.Name, Image: image, BootVolume: v.BootVolume, VolumeClass: v.VolumeClass, Pool: v.Pool, Cdroms: v.Cdroms,
-		Vcpus: v.Vcpus, MemoryBytes: toBytes(v.Memory), DiskBytes: toBytes(v.DiskSize), Settings: v.settings(),
-		Network: v.Network, SecurityGroups: v.SecurityGroups, Groups: v.PlacementGroups, NodeSelector: v.NodeSelector,
-		Labels: v.Labels, SSHKeys: v.SSHKeys, UserData: v.UserData, UserDataBase64: v.UserDataBase64,
-		Hypervisor: v.Hypervisor, HA: &v.HA, Restart: v.RestartPolicy, Start: &v.Running, Nics: nics,
-	})
-	if err != nil {
-		return err
-	}
-	v.ID = &created.ID
-	return s.await(ctx, project, created.Operation)
-}
-
 func (v *vm) read(ctx context.Context, s *session) error {
 	found, err := s.findVm(ctx, s.project(&v.Project), v.Name, value(v.ID))
 	if err != nil {
 		return err
 	}
-	v.ID, v.Name, v.hardware = &found.ID, found.Name, hardwareOf(value(found.Settings))
-	// The API also reports a root disk with a `volume_class` as a boot volume. At an import only its name tells them apart.
-	hasOwnRoot := found.BootVolume == nil ||
-		(v.BootVolume == nil && (v.Image != nil || v.VolumeClass != nil || v.Pool != nil || v.DiskSize != nil || *found.BootVolume == found.Name))
-	v.Image, v.ImageID, v.BootVolume = nil, &found.ImageID, found.BootVolume
-	if hasOwnRoot {
-		v.Image, v.BootVolume = nonZero(found.Image), nil
-	}
+v.readRootDisk(found)
+if v.ID == nil {
+v.NodeSelector = found.NodeSelector
+}
+v.ID, v.Name, v.hardware = &found.ID, found.Name, hardwareOf(value(found.Settings))
+v.Description, v.MAC = ptr(value(found.Description)), nonZero(value(nicOf(found, 0)).MAC)
 	v.Vcpus, v.Memory, v.DiskSize = &found.Vcpus, fromBytes(&found.MemoryBytes), fromBytes(&found.DiskBytes)
 	v.Network, v.SecurityGroups, v.PlacementGroups = found.Network, withoutDefault(found.SecurityGroups), nonEmpty(found.Groups)
 	v.Hypervisor, v.HA, v.RestartPolicy = found.Hypervisor, value(found.HA), ptr(cmp.Or(value(found.Restart), "on-failure"))
@@ -228,10 +217,27 @@ func (v *vm) read(ctx context.Context, s *session) error {
 		}
 		v.Cdroms = append(v.Cdroms, cdrom.Image)
 	}
-	v.Running = found.DesiredPower == "on" && found.State != "stopped"
+	v.Running = isRunning(found)
 	v.Address, v.DNSName, v.Node, v.State = found.Address, &found.DNSName, found.Node, &found.State
 	v.IPv6Address, v.PendingChanges = value(nicOf(found, 0)).Ipv6Address, orEmpty(pendingFields(found))
 	return nil
+}
+
+func (v *vm) readRootDisk(found *api.Vm) {
+v.ImageID = &found.ImageID
+// The API also reports a root disk with a `volume_class` as a boot volume. With an older server, only its name tells them apart.
+isOwn := *cmp.Or(found.OwnsBootVolume, ptr(value(found.BootVolume) == found.Name))
+// The state has the last word, because a difference would replace the VM.
+if found.BootVolume != nil && (v.BootVolume != nil || (v.ID == nil && !isOwn)) {
+v.Image, v.BootVolume = nil, found.BootVolume
+return
+}
+// A VM that was restored from a backup has no image.
+v.Image = cmp.Or(nonZero(found.Image), v.Image)
+isReported := found.BootVolume == nil || found.OwnsBootVolume != nil
+if isReported && (v.ID == nil || v.VolumeClass != nil) {
+v.VolumeClass = found.VolumeClass
+}
 }
 
 func pendingFields(vm *api.Vm) []string {
@@ -242,7 +248,7 @@ func (v *vm) delete(ctx context.Context, s *session) error {
 	if _, err := s.DeleteVM(ctx, *v.Project, v.Name); err != nil {
 		return err
 	}
-	return awaitGone(ctx, func() (string, error) {
+	return s.awaitGone(ctx, func() (string, error) {
 		err := v.read(ctx, s)
 		return value(v.State), err
 	})

@@ -8,6 +8,8 @@ import (
 	"github.com/hashicorp/terraform-plugin-framework/datasource"
 	"github.com/hashicorp/terraform-plugin-framework/datasource/schema"
 	"github.com/hashicorp/terraform-plugin-framework/types"
+
+"hearth.internal/sdk/api"
 )
 
 // vmList is the data source hearth_vms.
@@ -55,8 +57,12 @@ func (d *vmList) Read(ctx context.Context, request datasource.ReadRequest, respo
 	}
 	ctx, cancel := context.WithTimeout(ctx, defaultTimeouts["read"])
 	defer cancel()
-	s := &session{d.cluster, &response.Diagnostics}
-	all, err := s.AllVms(ctx, s.project(&model.Project))
+	s := d.cluster.session(&response.Diagnostics)
+var all []api.Vm
+project, err := s.nameOf(ctx, "project", "", s.project(&model.Project))
+if err == nil {
+all, err = s.AllVms(ctx, project)
+}
 	if err != nil {
 		response.Diagnostics.AddError("Cannot read hearth_vms", err.Error())
 		return

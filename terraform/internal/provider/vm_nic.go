@@ -11,7 +11,7 @@ import (
 	"github.com/hashicorp/terraform-plugin-framework-validators/int64validator"
 	"github.com/hashicorp/terraform-plugin-framework/resource/schema"
 
-	"hearth/terraform/internal/api"
+	"hearth.internal/sdk/api"
 )
 
 var vmNics = &kind[vmNic, *vmNic]{
@@ -100,7 +100,7 @@ func (n *vmNic) change(ctx context.Context, s *session, request func(vm string) 
 		return err
 	}
 	n.ID, n.VMID = ptr(fmt.Sprint(vm.ID, "/", n.Index)), &vm.ID
-	return s.await(ctx, *n.Project, vm.Operation)
+	return s.Wait(ctx, *n.Project, vm.Operation)
 }
 
 func (n *vmNic) allowed() []api.AllowedAddress {

@@ -3,7 +3,7 @@ package provider
 import (
 	"context"
 
-	"hearth/terraform/internal/api"
+	"hearth.internal/sdk/api"
 )
 
 var vmReplications = &kind[vmReplication, *vmReplication]{
@@ -72,7 +72,7 @@ func (r *vmReplication) update(ctx context.Context, s *session, old *vmReplicati
 		return err
 	}
 	r.ID = &vm.ID
-	return s.await(ctx, *r.Project, vm.Operation)
+	return s.Wait(ctx, *r.Project, vm.Operation)
 }
 
 func (r *vmReplication) delete(ctx context.Context, s *session) error {
@@ -83,5 +83,5 @@ func (r *vmReplication) delete(ctx context.Context, s *session) error {
 	if err != nil {
 		return err
 	}
-	return s.await(ctx, *r.Project, vm.Operation)
+	return s.Wait(ctx, *r.Project, vm.Operation)
 }

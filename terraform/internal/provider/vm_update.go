@@ -8,18 +8,22 @@ import (
 	"maps"
 	"strings"
 
-	"hearth/terraform/internal/api"
+	"hearth.internal/sdk/api"
 )
 
 // update stops the VM first and starts it last, so that it boots with all changes.
 func (v *vm) update(ctx context.Context, s *session, old *vm) error {
 	project := *v.Project
-	now, err := s.findVm(ctx, project, old.Name, *old.ID)
+if s.adopts && v.VolumeClass == nil && v.Pool == nil {
+// The root disk stays where it is.
+old.VolumeClass = nil
+}
+	now, err := s.findVm(ctx, project, old.Name, value(old.ID))
 	// step makes a change and waits for it, unless an earlier one has failed.
 	step := func(isNeeded bool, change func() (*api.Vm, error)) {
 		if isNeeded && err == nil {
 			if now, err = change(); err == nil {
-				err = s.await(ctx, project, now.Operation)
+				err = s.Wait(ctx, project, now.Operation)
 			}
 		}
 	}
@@ -51,6 +55,9 @@ func (v *vm) update(ctx context.Context, s *session, old *vm) error {
 		})
 	}
 	step(v.Running && !old.Running, func() (*api.Vm, error) { return s.StartVM(ctx, project, now.Name) })
+if err == nil && !old.Running {
+err = v.awaitGuest(ctx, s)
+}
 	if err == nil {
 		now, err = s.GetVM(ctx, project, now.Name)
 	}
@@ -64,7 +71,10 @@ func (v *vm) update(ctx context.Context, s *session, old *vm) error {
 		return nil
 	}
 	step(v.Running, func() (*api.Vm, error) { return s.RebootVM(ctx, project, now.Name, api.VmReboot{}) })
-	return err
+if err != nil {
+return err
+}
+return v.awaitGuest(ctx, s)
 }
 
 func itemAt(list []string, index int) string {
@@ -79,7 +89,7 @@ func (v *vm) patch(old *vm) api.VmUpdate {
 	patch := api.VmUpdate{
 		Name: changed(&v.Name, &old.Name), HA: changed(&v.HA, &old.HA), Restart: changed(v.RestartPolicy, old.RestartPolicy),
 		Vcpus: changed(v.Vcpus, old.Vcpus), MemoryBytes: toBytes(changed(v.Memory, old.Memory)),
-		DiskBytes: toBytes(changed(v.DiskSize, old.DiskSize)),
+		DiskBytes: toBytes(changed(v.DiskSize, old.DiskSize)), Description: changedFromZero(v.Description, old.Description),
 	}
 	if differs(v.SSHKeys, old.SSHKeys) {
 		patch.SSHKeys = orEmpty(v.SSHKeys)

@@ -2,11 +2,12 @@ package provider
 
 import (
 	"context"
+"cmp"
 	"slices"
 
 	"github.com/hashicorp/terraform-plugin-framework/types"
 
-	"hearth/terraform/internal/api"
+	"hearth.internal/sdk/api"
 )
 
 var volumes = &kind[volume, *volume]{
@@ -18,10 +19,12 @@ var volumes = &kind[volume, *volume]{
 		"class":    oneOf(text(chosen, "Storage class. A change moves the data. Default: `local`."), "local", "shared", "rbd"),
 		"node":     text(chosen, "Node on which a local volume is created. Default: the one with the most free space.", onlyAtCreation, followsClass),
 		"pool":     text(chosen, "Storage pool of a local volume. A change moves the data. Default: `default`.", followsClass),
-		"image":    conflicting(text(chosen, "Name of an image to copy.", equivalent(imageLabel), replaces), "source"),
-		"source":   text(chosen, "Name of a volume or snapshot to copy.", replaces),
+		"image":    conflicting(text(chosen, "Name or ID of an image to copy.", equivalent(imageLabel), replacesUnlessOriginIsLost), "source"),
+		"source":   text(chosen, "Name or ID of a volume or snapshot to copy.", replacesUnlessOriginIsLost),
 		"snapshot": flag(false, "Make it a read-only snapshot of `source`.", replaces),
 		"serial":   computed("A guest finds the disk at `/dev/disk/by-id/virtio-SERIAL`.", stable),
+
+"deletion_protection": boolean(chosen, "Refuse to delete or overwrite it."),
 	},
 }
 
@@ -49,6 +52,8 @@ type volume struct {
 	Source   *string `tfsdk:"source"`
 	Snapshot bool    `tfsdk:"snapshot"`
 	Serial   *string `tfsdk:"serial"`
+
+DeletionProtection *bool `tfsdk:"deletion_protection"`
 }
 
 // referencedVolume accepts a name or an ID.
@@ -69,13 +74,13 @@ func (s *session) referencedVolume(ctx context.Context, project, reference strin
 func (v *volume) create(ctx context.Context, s *session) error {
 	created, err := s.CreateVolume(ctx, s.project(&v.Project), api.VolumeCreate{
 		Name: v.Name, SizeBytes: toBytes(v.Size), Class: v.Class, Node: v.Node, Image: v.Image, Source: v.Source, Snapshot: &v.Snapshot,
-		Pool: v.Pool,
+		Pool: v.Pool, DeletionProtection: changedFromZero(v.DeletionProtection, nil),
 	})
 	if err != nil {
 		return err
 	}
 	v.ID = &created.ID
-	return s.await(ctx, *v.Project, created.Operation)
+	return s.Wait(ctx, *v.Project, created.Operation)
 }
 
 func (v *volume) read(ctx context.Context, s *session) error {
@@ -87,16 +92,21 @@ func (v *volume) read(ctx context.Context, s *session) error {
 		return api.NotFound("the volume %q has been deleted and created again", v.Name)
 	}
 	v.ID, v.Size, v.Class, v.Node = &found.ID, fromBytes(&found.SizeBytes), &found.Class, found.Node
-	v.Image, v.Source, v.Snapshot, v.Serial = found.Image, found.Source, value(found.Snapshot), &found.Serial
-	v.Pool = found.Pool
+v.Image, v.Source = cmp.Or(found.Image, v.Image), cmp.Or(found.Source, v.Source)
+v.Snapshot, v.Serial, v.Pool, v.DeletionProtection = value(found.Snapshot), &found.Serial, found.Pool, ptr(value(found.DeletionProtection))
 	return nil
 }
 
 func (v *volume) update(ctx context.Context, s *session, old *volume) error {
+if protection := changedFromZero(v.DeletionProtection, old.DeletionProtection); protection != nil {
+if _, err := s.UpdateVolume(ctx, *v.Project, v.Name, api.VolumeUpdate{DeletionProtection: protection}); err != nil {
+return err
+}
+}
 	if changed(v.Class, old.Class) != nil || changed(v.Pool, old.Pool) != nil {
 		moved, err := s.MoveVolume(ctx, *v.Project, v.Name, api.DiskMove{Class: v.Class, Pool: v.Pool})
 		if err == nil {
-			err = s.await(ctx, *v.Project, moved.Operation)
+			err = s.Wait(ctx, *v.Project, moved.Operation)
 		}
 		if err != nil {
 			return err
@@ -109,14 +119,14 @@ func (v *volume) update(ctx context.Context, s *session, old *volume) error {
 	if err != nil {
 		return err
 	}
-	return poll(ctx, func() (string, error) {
+	return s.Poll(ctx, func() (string, error) {
 		// If its stopped VM has never created the volume, or has an older agent, the operation stays pending until the VM starts.
 		if now, err := s.GetVolume(ctx, *v.Project, v.Name); err == nil && now.VM != nil {
 			if vm, err := s.GetVM(ctx, *v.Project, *now.VM); err == nil && vm.State == "stopped" {
 				return "", nil
 			}
 		}
-		return s.progress(ctx, *v.Project, resized.Operation)
+		return s.Progress(ctx, *v.Project, resized.Operation)
 	})
 }
 
@@ -124,5 +134,18 @@ func (v *volume) delete(ctx context.Context, s *session) error {
 	if _, err := s.DeleteVolume(ctx, *v.Project, v.Name); err != nil {
 		return err
 	}
-	return awaitGone(ctx, func() (string, error) { return "deleting", v.read(ctx, s) })
+	return s.awaitGone(ctx, func() (string, error) { return "deleting", v.read(ctx, s) })
+}
+
+func (*volume) substitute(attribute string) bool { return attribute == "node" }
+
+func (v *volume) release(ctx context.Context, s *session) error {
+return s.eachVm(ctx, *v.Project, func(vm *api.Vm) (err error) {
+if value(vm.BootVolume) == v.Name {
+_, err = s.DeleteVM(ctx, *v.Project, vm.Name)
+} else if slices.Contains(vm.Volumes, v.Name) {
+_, err = s.DetachVolume(ctx, *v.Project, v.Name)
+}
+return err
+})
 }

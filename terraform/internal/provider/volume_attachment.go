@@ -2,8 +2,9 @@ package provider
 
 import (
 	"context"
+"fmt"
 
-	"hearth/terraform/internal/api"
+	"hearth.internal/sdk/api"
 )
 
 var volumeAttachments = &kind[volumeAttachment, *volumeAttachment]{
@@ -13,6 +14,8 @@ var volumeAttachments = &kind[volumeAttachment, *volumeAttachment]{
 		"volume":  text(required, "Name or ID of the volume.", orID("id"), replaces),
 		"vm":      text(required, "Name or ID of the VM.", orID("vm_id"), replaces),
 		"vm_id":   computed("ID of the VM.", stable),
+
+"stop_before_detach": boolean(optional, "Shut the VM down for the detach, and start it again afterwards."),
 	},
 }
 
@@ -23,6 +26,8 @@ type volumeAttachment struct {
 	Volume  string  `tfsdk:"volume"`
 	VM      string  `tfsdk:"vm"`
 	VMID    *string `tfsdk:"vm_id"`
+
+StopBeforeDetach *bool `tfsdk:"stop_before_detach"`
 }
 
 func (a *volumeAttachment) locate(id string) error {
@@ -46,7 +51,7 @@ func (a *volumeAttachment) create(ctx context.Context, s *session) error {
 		return err
 	}
 	a.ID = &volume.ID
-	return s.await(ctx, project, volume.Operation)
+	return s.Wait(ctx, project, volume.Operation)
 }
 
 func (a *volumeAttachment) read(ctx context.Context, s *session) error {
@@ -73,16 +78,28 @@ func (a *volumeAttachment) read(ctx context.Context, s *session) error {
 	return nil
 }
 
-// Only `timeouts` changes in place.
+// What changes in place is only in the state.
 func (*volumeAttachment) update(context.Context, *session, *volumeAttachment) error { return nil }
 
 func (a *volumeAttachment) delete(ctx context.Context, s *session) error {
-	volume, err := s.referencedVolume(ctx, *a.Project, a.Volume)
-	if err == nil {
-		volume, err = s.DetachVolume(ctx, *a.Project, volume.Name)
-	}
-	if err != nil {
-		return err
-	}
-	return s.await(ctx, *a.Project, volume.Operation)
+detach := func() error {
+volume, err := s.referencedVolume(ctx, *a.Project, a.Volume)
+if err == nil {
+volume, err = s.DetachVolume(ctx, *a.Project, volume.Name)
+}
+if err != nil {
+return err
+}
+return s.Wait(ctx, *a.Project, volume.Operation)
+}
+vm, err := s.referencedVm(ctx, *a.Project, a.VM)
+switch {
+case err != nil:
+return err
+case value(a.StopBeforeDetach):
+return s.whileStopped(ctx, *a.Project, vm.Name, detach)
+case s.IsDryRun() && value(vm.Paused):
+return doubt{fmt.Errorf("the VM %q is paused and cannot release the disk; resume it, or first apply `stop_before_detach`", vm.Name)}
+}
+return detach()
 }

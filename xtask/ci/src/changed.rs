@@ -82,7 +82,7 @@ impl Selection {
                 self.steps.insert("console");
                 self.add_scenarios("functional::console");
             }
-            ["terraform", ..] => self.add_scenarios("functional::terraform"),
+            ["terraform" | "sdk", ..] => self.add_scenarios("functional::terraform"),
             ["docs", ..] | [_] if file.ends_with(".md") => {
                 self.tests.insert("package(monitor-core)".to_owned());
                 self.add_scenarios(DOCUMENTED);

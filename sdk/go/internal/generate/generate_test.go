@@ -17,7 +17,7 @@ func TestClientMatchesTheDocuments(t *testing.T) {
 		t.Fatal(err)
 	}
 	if committed, _ := os.ReadFile(clientFile); !bytes.Equal(code, committed) {
-		t.Fatal("the client is out of date; run `go generate ./...` in terraform/")
+		t.Fatal("the client is out of date; run `go generate ./...` in sdk/go/")
 	}
 }
 

@@ -3,16 +3,18 @@
 // It fails when the documents lack one of them, or when a request has a required field that is not used.
 package main
 
+//go:generate go run .
+
 import (
 	"log"
 	"os"
 )
 
-// Relative to this directory and to that of the client.
+// Relative to this directory.
 const (
-	selectionFile = "../api/used.txt"
-	clientFile    = "../api/generated.go"
-	documents     = "../../../openapi"
+	selectionFile = "../../api/used.txt"
+	clientFile    = "../../api/generated.go"
+	documents     = "../../../../openapi"
 )
 
 func main() {

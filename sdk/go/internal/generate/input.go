@@ -1,6 +1,7 @@
 package main
 
 import (
+"cmp"
 	"encoding/json"
 	"fmt"
 	"strings"
@@ -14,9 +15,15 @@ type document struct {
 
 type operation struct {
 	OperationID string
-	Parameters  []struct{ Name, In string }
+	DryRun bool `json:"x-dry-run"`
+	Parameters  []parameter
 	RequestBody *body
 	Responses   map[string]body
+}
+
+type parameter struct {
+Name, In string
+Schema *schema
 }
 
 type body struct {
@@ -53,7 +60,7 @@ type section struct {
 }
 
 type usedOperation struct {
-	id    string
+	id, name string
 	query []string
 }
 
@@ -75,7 +82,8 @@ func parseSelection(text string) ([]*section, error) {
 		if name, isSchema := strings.CutSuffix(words[0], ":"); isSchema {
 			current.fields[name] = words[1:]
 		} else {
-			current.operations = append(current.operations, usedOperation{words[0], words[1:]})
+id, name, _ := strings.Cut(words[0], "=")
+current.operations = append(current.operations, usedOperation{id, cmp.Or(name, id), words[1:]})
 		}
 	}
 	return sections, nil

@@ -28,7 +28,7 @@ func TestARetryRepeatsTheKeyAndTheBody(t *testing.T) {
 		fmt.Fprint(w, "{}")
 	})
 	for range 2 {
-		if _, err := client.ImportProjectImage(t.Context(), "p", "i", "", &Upload{strings.NewReader("disk"), 4}); err != nil {
+		if _, err := client.ImportProjectImage(t.Context(), "p", "i", &Upload{strings.NewReader("disk"), 4}); err != nil {
 			t.Fatal(err)
 		}
 	}
@@ -57,4 +57,22 @@ func TestListsFollowTheirPagesAndNamesStayOneSegment(t *testing.T) {
 	if vms, err := client.AllVms(t.Context(), "a/b"); len(vms) != 3 {
 		t.Fatal(vms, err)
 	}
+}
+
+func TestAnInterruptFinishesTheChangeThatWasSentAndStartsNoOther(t *testing.T) {
+ctx, interrupt := context.WithCancel(t.Context())
+defer interrupt()
+requests := 0
+client := serve(t, func(w http.ResponseWriter, _ *http.Request) {
+requests++
+interrupt()
+// More than the sockets buffer, so that the client reads it after the interrupt.
+fmt.Fprint(w, strings.Repeat(" ", 16<<20), `{"id": "new"}`)
+})
+if vm, err := client.CreateVM(ctx, "p", VmCreate{}); err != nil || vm.ID != "new" {
+t.Fatal(vm, err)
+}
+if _, err := client.CreateVM(ctx, "p", VmCreate{}); err == nil || requests != 1 {
+t.Fatal(requests, err)
+}
 }

@@ -24,6 +24,8 @@ type generator struct {
 	*section
 	source  document
 	structs map[string]string
+// The constructors of query parameters, which all documents share.
+params map[string]string
 	errors  []error
 }
 
@@ -32,9 +34,9 @@ func generate(selection string, documents fs.FS) ([]byte, error) {
 	if err != nil {
 		return nil, err
 	}
-	code := header
+	code, params := header, map[string]string{}
 	for _, used := range sections {
-		g := generator{section: used, structs: map[string]string{}}
+		g := generator{section: used, structs: map[string]string{}, params: params}
 		data, err := fs.ReadFile(documents, used.document+".json")
 		if err == nil {
 			err = json.Unmarshal(data, &g.source)
@@ -55,6 +57,9 @@ func generate(selection string, documents fs.FS) ([]byte, error) {
 			return nil, errors.Join(g.errors...)
 		}
 	}
+for _, name := range slices.Sorted(maps.Keys(params)) {
+code += params[name]
+}
 	return format.Source([]byte(code))
 }
 
@@ -67,16 +72,16 @@ func (g *generator) operation(used usedOperation) string {
 	for route, methods := range g.source.Paths {
 		for method, found := range methods {
 			if found.OperationID == used.id {
-				return g.method(strings.ToUpper(method), route, found, used.query)
+				return g.method(strings.ToUpper(method), route, found, used)
 			}
 		}
 	}
 	return g.fail("there is no operation `%s`", used.id)
 }
 
-func (g *generator) method(method, route string, op operation, query []string) string {
+func (g *generator) method(method, route string, op operation, used usedOperation) string {
 	parameters := []string{"ctx context.Context"}
-	var segments, pairs []string
+	var segments []string
 	for segment := range strings.SplitSeq(route[1:], "/") {
 		if name, isParameter := strings.CutPrefix(segment, "{"); isParameter {
 			name = variable(strings.TrimSuffix(name, "}"))
@@ -86,15 +91,9 @@ func (g *generator) method(method, route string, op operation, query []string) s
 		}
 	}
 	request := fmt.Sprintf("service: %q, method: %q, path: []string{%s}", g.document, method, strings.Join(segments, ", "))
-	for _, name := range query {
-		if !slices.Contains(op.Parameters, struct{ Name, In string }{name, "query"}) {
-			g.fail("`%s` has no query parameter `%s`", op.OperationID, name)
-		}
-		parameters, pairs = append(parameters, variable(name)+" string"), append(pairs, fmt.Sprintf("%q: %s", name, variable(name)))
-	}
-	if pairs != nil {
-		request += ", query: map[string]string{" + strings.Join(pairs, ", ") + "}"
-	}
+if op.DryRun {
+request += ", hasDryRun: true"
+}
 	if op.RequestBody != nil {
 		if content, isJSON := op.RequestBody.Content["application/json"]; isJSON {
 			goType, _ := g.goType(content.Schema, "", true)
@@ -103,8 +102,12 @@ func (g *generator) method(method, route string, op operation, query []string) s
 			parameters, request = append(parameters, "upload *Upload"), request+", upload: upload"
 		}
 	}
-	name := exported(op.OperationID)
-	signature := fmt.Sprintf("\n// %s calls %s %s.\nfunc (c *Client) %[1]s(%[4]s)", name, method, route, strings.Join(parameters, ", "))
+name, comment := exported(used.name), fmt.Sprintf("calls %s %s.", method, route)
+if len(used.query) > 0 {
+parameters, request = append(parameters, "query ...Param"), request+", query: query"
+comment += " It takes " + strings.Join(g.query(op, used.query), " and ") + "."
+}
+signature := fmt.Sprintf("\n// %s %s\nfunc (c *Client) %[1]s(%[3]s)", name, comment, strings.Join(parameters, ", "))
 	for _, status := range slices.Sorted(maps.Keys(op.Responses)) {
 		if content, isJSON := op.Responses[status].Content["application/json"]; isJSON && status[0] == '2' {
 			result, _ := g.goType(content.Schema, "", false)
@@ -112,6 +115,22 @@ func (g *generator) method(method, route string, op operation, query []string) s
 		}
 	}
 	return fmt.Sprintf("%s error {\nreturn c.do(ctx, request{%s}, nil)\n}\n", signature, request)
+}
+
+// query returns links to the constructors of an operation's query parameters.
+func (g *generator) query(op operation, names []string) (links []string) {
+for _, name := range names {
+at := slices.IndexFunc(op.Parameters, func(p parameter) bool { return p.Name == name && p.In == "query" })
+if at < 0 {
+g.fail("`%s` has no query parameter `%s`", op.OperationID, name)
+continue
+}
+constructor := "With" + exported(name)
+goType, _ := g.goType(op.Parameters[at].Schema, name, true)
+g.params[name] = fmt.Sprintf("\n// %s sets the query parameter %s.\nfunc %[1]s(value %[3]s) Param { return Param{%[2]q, value} }\n", constructor, name, goType)
+links = append(links, "["+constructor+"]")
+}
+return links
 }
 
 // goType returns the type of a schema, and whether it may be null. An inline object gets the given name.
@@ -183,7 +202,7 @@ func (g *generator) object(s *schema, name string, inRequest bool) string {
 	return exported(name)
 }
 
-var initialisms = strings.Fields("cpu dns ds gc ha id ip mac mfa mtu nic os pd rps sha256 ssh tpm ttl vm")
+var initialisms = strings.Fields("cpu dns ds gc ha id ip mac mfa mtu nic os pd rps sha256 ssh tpm ttl url vm")
 
 func exported(name string) (goName string) {
 	for word := range strings.SplitSeq(name, "_") {

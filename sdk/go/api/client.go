@@ -1,10 +1,11 @@
-// Package api is a client of Hearth's REST API. Its operations and types are generated; this file sends the requests.
+// Package api is the Go client of Hearth's REST API. See docs/guides/go-sdk.md.
+//
+// Its operations and types are generated from the OpenAPI documents, which describe each field.
 package api
-
-//go:generate go run ../generate
 
 import (
 	"bytes"
+"cmp"
 	"context"
 	"crypto/rand"
 	"crypto/tls"
@@ -22,6 +23,8 @@ const (
 	// With the delays doubling, a request is retried for about half a minute.
 	maxAttempts      = 8
 	maxResponseBytes = 64 << 20
+// How long the response to a change is still awaited after its context has ended.
+gracePeriod = 30 * time.Second
 )
 
 var firstRetryDelay = 250 * time.Millisecond
@@ -33,6 +36,10 @@ type Client struct {
 	URLs map[string]string
 	// Token returns an API key, or an access token that is still valid.
 	Token func(context.Context) (string, error)
+// UserAgent names the program. Default: hearth-go.
+UserAgent string
+
+dryRun *journal
 }
 
 // URLsAt returns the services' base URLs at a cluster's API address.
@@ -47,44 +54,28 @@ type Upload struct {
 	Size    int64
 }
 
-// An Error is a refusal by a server.
-type Error struct {
-	Status    int
-	Kind      string
-	Message   string
-	Hint      string
-	RequestID string `json:"request_id"`
-}
+// Ptr returns a pointer to a value, for optional fields.
+func Ptr[T any](v T) *T { return &v }
 
-func (e *Error) Error() string {
-	text := e.Message
-	if e.Hint != "" {
-		text += "\n\nHint: " + e.Hint
-	}
-	if e.RequestID != "" {
-		text += "\nRequest ID: " + e.RequestID
-	}
-	return text
-}
-
-// NotFound returns an error for which IsNotFound is true.
-func NotFound(format string, arguments ...any) error {
-	return &Error{Kind: "not_found", Message: fmt.Sprintf(format, arguments...)}
-}
-
-// IsNotFound tells whether Hearth said that a resource does not exist. A reverse proxy's 404 does not count.
-func IsNotFound(err error) bool {
-	var refusal *Error
-	return errors.As(err, &refusal) && refusal.Kind == "not_found"
+// A Param is a query parameter. One with an empty value is left out.
+type Param struct {
+Name string
+Value any
 }
 
 type request struct {
 	service, method string
 	path            []string
-	// Empty values are left out.
-	query  map[string]string
-	body   any
-	upload *Upload
+query []Param
+body any
+upload *Upload
+hasDryRun bool
+}
+
+// Do calls an operation that has no method. The path is given in segments, such as {"v1", "nodes"}. The body and the result
+// are JSON, and either may be nil.
+func (c *Client) Do(ctx context.Context, service, method string, path []string, body, result any, query ...Param) error {
+return c.do(ctx, request{service: service, method: method, path: path, query: query, body: body, hasDryRun: true}, result)
 }
 
 func call[T any](ctx context.Context, c *Client, r request) (*T, error) {
@@ -95,8 +86,23 @@ func call[T any](ctx context.Context, c *Client, r request) (*T, error) {
 	return result, nil
 }
 
-// do retries while the cluster is unavailable. All attempts carry one idempotency key, so a change is made once.
 func (c *Client) do(ctx context.Context, r request, result any) error {
+if c.IsDryRun() {
+return c.try(ctx, r, result)
+}
+return c.retry(ctx, r, result)
+}
+
+// retry repeats a request while the cluster is unavailable. All attempts carry one idempotency key, so a change is made once.
+func (c *Client) retry(ctx context.Context, r request, result any) error {
+sending := ctx
+if c.isChange(r) && r.upload == nil && ctx.Err() == nil {
+// The server completes a change whether or not the caller waits, and only the response says what it has created.
+var cancel context.CancelFunc
+sending, cancel = context.WithCancel(context.WithoutCancel(ctx))
+defer cancel()
+defer context.AfterFunc(ctx, func() { time.AfterFunc(gracePeriod, cancel) })()
+}
 	key, delay := rand.Text(), firstRetryDelay
 	var previous error
 	for attempt := 1; ; attempt++ {
@@ -104,14 +110,13 @@ func (c *Client) do(ctx context.Context, r request, result any) error {
 		if err != nil {
 			return err
 		}
-		err = c.send(prepared, result)
-		var refusal *Error
-		if previous != nil && errors.As(err, &refusal) && refusal.Kind == "conflict" {
+		err = c.send(prepared.WithContext(sending), result)
+if previous != nil && Kind(err) == "conflict" {
 			// Some services do not repeat a request that has failed, and say only that.
 			return fmt.Errorf("%w\n\nThe previous attempt: %v", err, previous)
 		}
 		previous = err
-		if err == nil || attempt == maxAttempts || !isTransient(err) {
+		if err == nil || attempt == maxAttempts || !IsTransient(err) {
 			return err
 		}
 		select {
@@ -123,7 +128,10 @@ func (c *Client) do(ctx context.Context, r request, result any) error {
 	}
 }
 
-func isTransient(err error) bool {
+func (c *Client) isChange(r request) bool { return r.method != http.MethodGet && !c.IsDryRun() }
+
+// IsTransient tells whether the cluster was unreachable or unavailable.
+func IsTransient(err error) bool {
 	var refusal *Error
 	if errors.As(err, &refusal) {
 		return refusal.Status >= http.StatusBadGateway && refusal.Status <= http.StatusGatewayTimeout
@@ -133,27 +141,39 @@ func isTransient(err error) bool {
 	return errors.As(err, &transport) && !errors.As(err, &certificate)
 }
 
+// target returns the path and query.
+func (r request) target() (target string, err error) {
+for _, segment := range r.path {
+// These would select another route.
+if segment == "" || segment == "." || segment == ".." {
+return "", fmt.Errorf("%q is not a valid name", segment)
+}
+target += "/" + url.PathEscape(segment)
+}
+query := url.Values{}
+for _, param := range r.query {
+if value := fmt.Sprint(param.Value); value != "" {
+query.Add(param.Name, value)
+}
+}
+return strings.TrimSuffix(target+"?"+query.Encode(), "?"), nil
+}
+
 func (c *Client) prepare(ctx context.Context, r request, key string) (*http.Request, error) {
-	address := c.URLs[r.service]
-	for _, segment := range r.path {
-		// These would select another route.
-		if segment == "" || segment == "." || segment == ".." {
-			return nil, fmt.Errorf("%q is not a valid name", segment)
-		}
-		address += "/" + url.PathEscape(segment)
-	}
-	query := url.Values{}
-	for name, value := range r.query {
-		if value != "" {
-			query.Set(name, value)
-		}
-	}
+base, exists := c.URLs[r.service]
+if !exists {
+return nil, fmt.Errorf("the client has no URL for the service %q", r.service)
+}
+target, err := r.target()
+if err != nil {
+return nil, err
+}
 	token, err := c.Token(ctx)
 	if err != nil {
 		return nil, err
 	}
-	header := http.Header{"Authorization": {"Bearer " + token}, "User-Agent": {"terraform-provider-hearth"}}
-	if r.method != http.MethodGet {
+	header := http.Header{"Authorization": {"Bearer " + token}, "User-Agent": {cmp.Or(c.UserAgent, "hearth-go")}}
+	if c.isChange(r) {
 		header.Set("Idempotency-Key", key)
 	}
 	var body io.Reader
@@ -168,11 +188,11 @@ func (c *Client) prepare(ctx context.Context, r request, key string) (*http.Requ
 		body = bytes.NewReader(encoded)
 		header.Set("Content-Type", "application/json")
 	}
-	prepared, err := http.NewRequestWithContext(ctx, r.method, address, body)
+	prepared, err := http.NewRequestWithContext(ctx, r.method, base+target, body)
 	if err != nil {
 		return nil, err
 	}
-	prepared.URL.RawQuery, prepared.Header = query.Encode(), header
+	prepared.Header = header
 	if r.upload != nil {
 		prepared.ContentLength = r.upload.Size
 	}
@@ -189,22 +209,26 @@ func (c *Client) send(prepared *http.Request, result any) error {
 	if err != nil {
 		return &url.Error{Op: prepared.Method, URL: prepared.URL.String(), Err: err}
 	}
-	if response.StatusCode >= http.StatusMultipleChoices {
+return decode(prepared.Method+" "+prepared.URL.String(), response.StatusCode, data, result)
+}
+
+func decode(request string, status int, data []byte, result any) error {
+	if status >= http.StatusMultipleChoices {
 		var body struct{ Error *Error }
 		if json.Unmarshal(data, &body) != nil || body.Error == nil {
 			body.Error = &Error{
-				Message: fmt.Sprintf("%s %s returned %s", prepared.Method, prepared.URL, response.Status),
+				Message: fmt.Sprintf("%s returned %d %s", request, status, http.StatusText(status)),
 				Hint:    "check that this is the cluster's API address, usually on port 8440",
 			}
 		}
-		body.Error.Status = response.StatusCode
+		body.Error.Status = status
 		return body.Error
 	}
 	if result == nil {
 		return nil
 	}
 	if err := json.Unmarshal(data, result); err != nil {
-		return fmt.Errorf("unexpected response to %s %s: %w", prepared.Method, prepared.URL, err)
+		return fmt.Errorf("unexpected response to %s: %w", request, err)
 	}
 	return nil
 }

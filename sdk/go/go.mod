@@ -1,0 +1,3 @@
+module hearth.internal/sdk
+
+go 1.25.0
