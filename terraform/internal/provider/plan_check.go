@@ -91,7 +91,7 @@ err = r.tryCreate(ctx, &trial, i, model)
 switch {
 case err == nil && isFaithful:
 i.steps, i.isExact = trial.Steps(), len(unknown) == 0
-case api.IsTransient(err) && !isOutage(err):
+case (api.IsTransient(err) && !isOutage(err)) || api.Kind(err) == "internal":
 return doubt{err}
 case !isFaithful && api.Kind(err) != "" && !api.IsNotFound(err):
 return nil

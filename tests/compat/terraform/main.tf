@@ -27,6 +27,23 @@ resource "hearth_role_binding" "ada" {
   condition = { networks = ["127.0.0.0/8"] }
 }
 
+resource "hearth_user" "grace" {
+  name     = "Grace@example.com"
+  email    = var.changed ? "hopper@example.com" : "grace@example.com"
+  disabled = var.changed
+}
+
+resource "hearth_service_account" "deploy" {
+  project = hearth_project.shop.id
+  name    = "deploy"
+}
+
+resource "hearth_group" "staff" {
+  name        = "Staff"
+  members     = [var.changed ? hearth_service_account.deploy.id : hearth_user.grace.id]
+  require_mfa = var.changed
+}
+
 resource "hearth_quota" "shop" {
   project      = local.project
   vms          = var.changed ? 5 : 4
@@ -63,6 +80,21 @@ resource "hearth_security_group" "web" {
     { direction = "ingress", traffic = var.changed ? "80,443/tcp" : "TCP:80", peer = "anyone" },
     { direction = "ingress", traffic = "tcp:22", peer = "192.0.2.7" },
   ]
+}
+
+resource "hearth_security_group" "db" {
+  project         = local.project
+  name            = "db"
+  exclusive_rules = false
+  rules           = [{ direction = "ingress", traffic = var.changed ? "tcp:2222" : "tcp:22", peer = "outside" }]
+}
+
+resource "hearth_security_group_rule" "sql" {
+  project        = local.project
+  security_group = hearth_security_group.db.id
+  direction      = "ingress"
+  traffic        = "tcp:5432"
+  peer           = hearth_security_group.web.id
 }
 
 resource "hearth_backup_schedule" "snapshots" {
@@ -102,6 +134,8 @@ resource "hearth_vm" "spare" {
   disk_size       = var.changed ? "1GiB" : null
   network         = hearth_network.backend.name
   address         = "10.0.0.9"
+  mac             = "02:00:00:AA:00:02"
+  description     = var.changed ? "Takes over" : null
   security_groups = var.changed ? [hearth_security_group.web.name] : null
   restart_policy  = var.changed ? "always" : null
   max_vcpus       = var.changed ? 4 : null
@@ -168,6 +202,23 @@ resource "hearth_dns_zone" "shop" {
   nameservers = var.changed ? ["ns1.example.net", "ns2.example.net"] : ["ns1.example.net."]
   notify      = var.changed ? ["192.0.2.53"] : []
   dnssec      = var.changed
+
+  dnssec_algorithm = var.changed ? "ed25519" : null
+  member_of        = hearth_dns_zone.catalog.id
+  allow_update     = var.changed ? ["192.0.2.0/24"] : []
+}
+
+resource "hearth_dns_zone" "catalog" {
+  project  = local.project
+  name     = "catalog.example"
+  producer = "assigned"
+}
+
+resource "hearth_dns_record" "front" {
+  zone        = hearth_dns_zone.shop.id
+  name        = "front"
+  type        = "A"
+  floating_ip = hearth_floating_ip.web.id
 }
 
 resource "hearth_dns_record" "mail" {

@@ -1,8 +1,13 @@
 //! The Terraform provider with OpenTofu, and the inventory with Ansible, against a cluster.
 
 mod ansible;
+mod edits;
+mod guests;
 mod lan;
+mod random;
 mod refusals;
+mod safety;
+mod saved_state;
 mod storage;
 pub(super) mod tofu;
 
@@ -24,11 +29,14 @@ const RESOURCES: &[(&str, &str)] = &[
     ("hearth_backup_schedule.snapshots", "shop/snapshots"),
     ("hearth_database.orders", "orders"),
     ("hearth_device_mapping.gpu", "gpu"),
+    ("hearth_dns_record.front", "shop.example/front/A"),
     ("hearth_dns_record.mail", "shop.example/@/MX"),
     ("hearth_dns_record.text", "shop.example/note.shop.example/TXT"),
     ("hearth_dns_record.www", "shop.example/www/A"),
+    ("hearth_dns_zone.catalog", "catalog.example"),
     ("hearth_dns_zone.shop", "shop.example"),
     ("hearth_floating_ip.web", "shop/web"),
+    ("hearth_group.staff", "Staff"),
     ("hearth_image.blank", "shop/blank"),
     ("hearth_image.os", "shop/os-1.0"),
     ("hearth_ip_pool.public", "public"),
@@ -38,7 +46,11 @@ const RESOURCES: &[(&str, &str)] = &[
     ("hearth_project.shop", "shop"),
     ("hearth_quota.shop", "shop"),
     ("hearth_role_binding.ada", "project/shop/BINDING"),
+    ("hearth_security_group.db", "shop/db"),
     ("hearth_security_group.web", "shop/web"),
+    ("hearth_security_group_rule.sql", "shop/db/ingress/tcp:5432/web"),
+    ("hearth_service_account.deploy", "shop/deploy"),
+    ("hearth_user.grace", "Grace@example.com"),
     ("hearth_vm.spare", "shop/standby"),
     ("hearth_vm.web", "shop/web"),
     ("hearth_vm_nic.shared", "shop/standby/1"),
@@ -53,8 +65,9 @@ const HISTORY: [&str; 5] = ["/changes/", "/operations/", "/requests/", "/serials
 #[test]
 fn the_providers_unit_tests_pass() -> Result<()> {
     if tofu::has_go() {
-        tofu::go("test -buildvcs=false -vet=off -count=1 ./internal/api ./internal/clicontext ./internal/generate ./internal/size")
-            .ok()?;
+for packages in ["../sdk/go ./...", ". ./internal/clicontext ./internal/size"] {
+tofu::go(&format!("test -C {packages} -buildvcs=false -vet=off -count=1")).ok()?;
+}
     }
     Ok(())
 }
@@ -217,7 +230,7 @@ fn change(platform: &Platform, tofu: &Tofu<'_>) -> Result<()> {
     tofu.write("changed.auto.tfvars", "changed = true")?;
     let updated = "database.orders dns_record.mail dns_record.text dns_zone.shop image.blank quota.shop \
         security_group.web vm.spare vm.web volume.data floating_ip.web ip_pool.public load_balancer.web network.backend \
-        vm_nic.shared device_mapping.gpu";
+        vm_nic.shared device_mapping.gpu user.grace group.staff security_group.db";
     expect(&tofu.converge()?, &[("update", updated)])?;
     is_changed(platform)
 }
@@ -259,6 +272,14 @@ fn is_changed(platform: &Platform) -> Result<()> {
             ("network show backend", "/mtu", json!(1400)),
             ("vm show standby", "/nics/1/mtu", json!(1300)),
             ("db show orders", "/quota_rps", json!(500)),
+("vm show standby", "/description", json!("Takes over")),
+("vm show standby", "/nics/0/mac", json!("02:00:00:aa:00:02")),
+("vm show standby", "/floating_ips/0/name", json!("web")),
+("security-group show db", "/rules/1/peer", json!("web")),
+("iam user show grace@example.com", "/disabled", json!(true)),
+("iam group show staff", "/members", json!(["service-account/shop/deploy"])),
+("dns zone show shop.example", "/primary/member_of", json!("catalog.example.")),
+("dns zone show shop.example", "/primary/allow_update", json!(["192.0.2.0/24"])),
         ],
     )
 }
@@ -320,7 +341,7 @@ fn import(platform: &Platform, tofu: &Tofu<'_>) -> Result<()> {
     actions.retain(|_, action| action != "import");
     // These have attributes that the API does not report, or that it spells differently.
     let updated = "image.blank image.os vm.web security_group.web dns_record.mail dns_zone.shop \
-        ip_pool.public load_balancer.web";
+        ip_pool.public load_balancer.web security_group.db";
     expect(&actions, &[("update", updated)])?;
     is_changed(platform)
 }

@@ -5,7 +5,7 @@ use std::path::Path;
 use anyhow::{Context, Result, ensure};
 use hearth_tests::Platform;
 
-use super::tofu::Tofu;
+use super::tofu::{Tofu, refusal};
 
 pub(super) fn are_clear(platform: &Platform, mirror: &Path) -> Result<()> {
     let key = platform.json("iam key create terraform --role operator --on project/shop")?;
@@ -21,9 +21,8 @@ pub(super) fn are_clear(platform: &Platform, mirror: &Path) -> Result<()> {
     apply().refused()?.says(&["`url` needs `api_key`"])?;
     apply().env("HEARTH_API_KEY", "").refused()?.says(&["is empty"])?;
     the_cli_reads_the_same_variables(platform, secret)?;
-    let mut output = apply().env("HEARTH_API_KEY", secret).refused()?;
-    // OpenTofu wraps the lines of a diagnostic.
-    output.stderr = output.stderr.split_whitespace().collect::<Vec<_>>().join(" ");
+    refusal(apply().env("HEARTH_API_KEY", secret))?.says(&["spread would fail", "it already exists"])?;
+    let output = refusal(apply().env("HEARTH_API_KEY", secret).env("HEARTH_PLAN_CHECKS", "warn"))?;
     output.says(&[
         "it already exists; import it",
         "nothing was uploaded",

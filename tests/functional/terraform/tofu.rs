@@ -5,7 +5,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, ensure};
-use hearth_tests::{Cmd, Platform, root};
+use hearth_tests::{Cmd, Output, Platform, root};
 use serde_json::Value;
 
 /// Builds the provider into a mirror for one test. This needs the machine's network, so it comes before the sandbox.
@@ -38,6 +38,13 @@ pub(super) fn has_go() -> bool {
         ));
     }
     listed.is_ok()
+}
+
+/// The output of a command that must fail, without the line breaks that OpenTofu puts into a diagnostic.
+pub(super) fn refusal(command: Cmd) -> Result<Output> {
+    let mut output = command.refused()?;
+    output.stderr = output.stderr.split_whitespace().collect::<Vec<_>>().join(" ");
+    Ok(output)
 }
 
 pub(super) struct Tofu<'a> {
@@ -95,6 +102,7 @@ impl<'a> Tofu<'a> {
             !shown.stdout.contains("a secret"),
             "the plan shows user data: {shown}"
         );
+        ensure!(!shown.stdout.contains("The plan is not checked"), "{shown}");
         let mut actions = BTreeMap::new();
         for resource in self.json("show -json plan")?["resource_changes"]
             .as_array()

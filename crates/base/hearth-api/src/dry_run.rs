@@ -2,7 +2,9 @@
 //!
 //! A dry run has a route of its own and is not an option of each request, which an older server could ignore.
 
+use std::collections::HashMap;
 use std::net::SocketAddr;
+use std::sync::Arc;
 use std::time::Duration;
 
 use axum::Router;
@@ -17,7 +19,8 @@ use hearth_service::server::RequestId;
 use hearth_service::tls::PeerIdentity;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
-use tokio::sync::Semaphore;
+use tokio::sync::{Mutex, Semaphore};
+use iam_client::OpContext;
 use tower::ServiceExt;
 use tracing::Instrument;
 use utoipa::ToSchema;
@@ -34,6 +37,8 @@ const MAX_REQUESTS: usize = 256;
 const MAX_RESPONSE_BYTES: usize = 16 << 20;
 /// Dry runs of one process at a time. Others wait.
 const MAX_CONCURRENT: usize = 4;
+/// Of these dry runs of one caller, one runs at a time.
+const MAX_PER_CALLER: usize = 8;
 const TIMEOUT: Duration = Duration::from_secs(25);
 
 /// Requests to try in order. Each sees the effects of those before it, as if their operations had ended.
@@ -91,38 +96,55 @@ pub struct DryRunner<S> {
     handlers: Router<S>,
     routes: Routes,
     slots: Semaphore,
+    turns: Mutex<HashMap<String, Arc<Mutex<()>>>>,
 }
 
 impl<S: DryRunState> DryRunner<S> {
     pub(crate) fn new(handlers: Router<S>, routes: Routes) -> Self {
-        Self { handlers, routes, slots: Semaphore::new(MAX_CONCURRENT) }
+        Self { handlers, routes, slots: Semaphore::new(MAX_CONCURRENT), turns: Mutex::default() }
+    }
+
+    async fn turn_of(&self, ctx: &OpContext) -> Result<Arc<Mutex<()>>, ApiError> {
+        let mut turns = self.turns.lock().await;
+        turns.retain(|_, turn| Arc::strong_count(turn) > 1);
+        let turn = turns.entry(format!("{:?}", ctx.actor().subject())).or_default();
+        if Arc::strong_count(turn) > MAX_PER_CALLER {
+            let message = format!("you already have {MAX_PER_CALLER} dry runs in progress");
+            return Err(ApiError::new(ErrorKind::Unavailable, message).hint("try again when one has ended"));
+        }
+        Ok(Arc::clone(turn))
     }
 
     /// Tries the requests with the credentials of `caller`.
     ///
     /// # Errors
     /// The dry run is malformed or exceeds a limit.
-    pub async fn run(&self, state: &S, caller: &Parts, run: DryRun) -> Result<DryRunResult, ApiError> {
+    pub async fn run(&self, state: &S, ctx: &OpContext, caller: &Parts, run: DryRun) -> Result<DryRunResult, ApiError> {
         if !(1..=MAX_REQUESTS).contains(&run.requests.len()) {
             return Err(invalid("dry run", &format!("it must have 1 to {MAX_REQUESTS} requests")));
         }
-        let exceeded = |kind, what: &str| ApiError::new(kind, format!("the dry run {what}")).hint("send fewer requests");
+        let exceeded = |kind, what: &str| ApiError::new(kind, format!("the dry run {what}")).hint("try again, or send fewer requests");
         let work = async {
+            let _turn = self.turn_of(ctx).await?.lock_owned().await;
             let _slot = self.slots.acquire().await;
             let state = state.for_dry_run().await?;
             let handlers = self.handlers.clone().with_state(state.clone());
             let (mut responses, mut room) = (Vec::new(), MAX_RESPONSE_BYTES);
+            let mut has_changed = false;
             for request in run.requests {
-                state.settle().await?;
+ if has_changed { state.settle().await?; }
+let is_read = request.method == "GET";
                 let (head, body) = call(&handlers, &self.routes, request.into_http(caller)?).await.into_parts();
                 let body = axum::body::to_bytes(body, room).await;
                 let body = body.map_err(|_| exceeded(ErrorKind::ResourceExhausted, "has too large responses"))?;
                 room -= body.len();
+has_changed = !is_read && head.status.is_success();
                 responses.push(DryRunResponse { status: head.status.as_u16(), body: serde_json::from_slice(&body).ok() });
             }
             Ok(DryRunResult { responses })
         };
-        let result = tokio::time::timeout(TIMEOUT, work.instrument(tracing::info_span!("dry_run"))).await;
+        // The span marks what handlers log, at every level.
+        let result = tokio::time::timeout(TIMEOUT, work.instrument(tracing::error_span!("dry_run"))).await;
         result.map_err(|_| exceeded(ErrorKind::DeadlineExceeded, "timed out"))?
     }
 }

@@ -34,6 +34,8 @@ struct View {
     reads: HashMap<Vec<u8>, RangeResponse>,
     /// `None` hides a key of the store.
     writes: BTreeMap<Bytes, Option<KeyValue>>,
+    /// The written keys that the store does not have.
+    created: BTreeSet<Bytes>,
     changed: BTreeSet<Bytes>,
     bytes: usize,
 }
@@ -66,7 +68,8 @@ impl Overlay {
             commits: 0,
             reads: HashMap::new(),
             writes: BTreeMap::new(),
-            changed: BTreeSet::new(),
+created: BTreeSet::new(),
+changed: BTreeSet::new(),
             bytes: 0,
         }))
     }
@@ -104,8 +107,9 @@ impl View {
     fn charge(&mut self, bytes: usize) -> Result<()> {
         self.bytes += bytes;
         if self.bytes > MAX_BYTES {
-            return Err(Error::Unavailable {
-                detail: format!("a dry run may read and write at most {} MiB", MAX_BYTES >> 20),
+            return Err(Error::Etcd {
+code: Code::ResourceExhausted,
+message: format!("a dry run may read and write at most {} MiB", MAX_BYTES >> 20),
             });
         }
         Ok(())
@@ -149,17 +153,16 @@ impl View {
         if (range.sort_order, range.sort_target, filters) != (0, 0, [0; 4]) {
             return Err(unsupported());
         }
-        let whole = RangeRequest {
-            limit: 0,
-            count_only: false,
-            keys_only: range.keys_only || range.count_only,
-            ..range.clone()
-        };
-        let stored = self.read_store(whole).await?.kvs.into_iter();
-        let mut all: BTreeMap<_, _> = stored.map(|kv| (kv.key.clone(), Some(kv))).collect();
+        let (mut wider, mut added) = (range.clone(), 0);
+        for (key, kv) in &written {
+            added += i64::from(kv.is_some()) - i64::from(!self.created.contains(key));
+            wider.limit += i64::from(range.limit > 0 && kv.is_none());
+        }
+        let stored = self.read_store(wider).await?;
+        let count = stored.count + added;
+        let mut all: BTreeMap<_, _> = stored.kvs.into_iter().map(|kv| (kv.key.clone(), Some(kv))).collect();
         all.extend(written);
         let mut kvs: Vec<KeyValue> = all.into_values().flatten().collect();
-        let count = i64::try_from(kvs.len()).unwrap_or(i64::MAX);
         let more = !range.count_only && (1..count).contains(&range.limit);
         if range.count_only {
             kvs.clear();
@@ -236,6 +239,9 @@ impl View {
     async fn put(&mut self, put: PutRequest, commit: i64) -> Result<OpOutcome> {
         let old = self.pairs(put.key.clone(), Bytes::new(), false).await?.pop();
         self.charge(put.encoded_len())?;
+        if old.is_none() && !self.writes.contains_key(&put.key) {
+self.created.insert(put.key.clone());
+}
         self.commits = commit;
         let revision = self.revision();
         let kv = KeyValue {

@@ -247,3 +247,34 @@ async fn a_dead_endpoint_is_passed_over_and_all_dead_is_unavailable() {
         Err(Error::Unavailable { .. } | Error::Timeout)
     ));
 }
+
+#[tokio::test]
+async fn a_dry_run_sees_what_etcd_would_and_writes_nothing() {
+    let Some((_etcd, client)) = start() else { return };
+    ready(&client).await;
+    // More than a page.
+    for batch in 0..11 {
+        let puts = (0..100).map(|key| Op::put(format!("/k/{batch:02}/{key:02}"), "old"));
+        client.txn(Txn::new().then(puts)).await.unwrap();
+    }
+    let run = async |client: &Client| {
+        let nested = Txn::new().when([Compare::absent("/k/new")]).then([Op::put("/k/nested", "1")]);
+        let mut seen = Vec::new();
+        for txn in [
+            Txn::new().then([Op::put("/k/new", "1"), Op::txn(nested), Op::delete_prefix("/k/01/")]),
+            Txn::new().when([Compare::exists("/k/01/00")]).otherwise([Op::put("/k/01/00", "back"), Op::delete("/k/new")]),
+            Txn::new().when([Compare::value("/k/05/00").equal("old")]).then([Op::put("/k/05/00", "2"), Op::get("/k/05/00")]),
+            Txn::new().when([Compare::mod_revision("/k/05/").of_prefix().less(13)]).then([Op::delete_prefix("/k/")]),
+        ] {
+            let outcome = client.txn(txn).await.unwrap();
+            seen.push((outcome.succeeded, outcome.revision, outcome.get(1).cloned(), client.list("/k/").await.unwrap().kvs));
+        }
+        seen
+    };
+    let before = client.list("/k/").await.unwrap().kvs;
+    let trial = client.for_dry_run();
+    let tried = run(&trial).await;
+    assert!(trial.compact(5).await.is_err());
+    assert!(client.list("/k/").await.unwrap().kvs == before);
+    assert!(tried == run(&client).await);
+}

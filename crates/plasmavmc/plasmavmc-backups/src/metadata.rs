@@ -78,6 +78,8 @@ pub(super) struct SavedVolume {
     /// It is deleted with its VM.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(super) own: bool,
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(super) protected: bool,
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -122,7 +124,9 @@ vm_description: String::new(),
             vm.security_groups.contains(&group.name)
                 || (vm.security_groups.is_empty() && group.name.as_str() == DEFAULT_GROUP)
         });
+        let records = store.volumes_of_vm(vm).await?;
         let volumes = vm.volumes.iter().map(|volume| SavedVolume {
+protected: records.iter().any(|stored| stored.value.id == volume.id && stored.value.volume.protected),
             name: volume.name.clone(),
             class: volume.class.as_str().to_owned(),
             boot: volume.boot,

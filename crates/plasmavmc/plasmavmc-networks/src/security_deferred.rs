@@ -2,13 +2,14 @@
 
 use std::collections::BTreeMap;
 
+use chainfire_client::Op;
 use hearth_service::error::ApiError;
 use hearth_types::ProjectId;
 use plasmavmc_core::Peer;
 use plasmavmc_store::deferred::{self, Deferred, SECURITY_GROUPS};
 use plasmavmc_store::records::SecurityGroupRecord;
 use plasmavmc_store::requests::WriteSet;
-use plasmavmc_store::{Store, Stored};
+use plasmavmc_store::{Store, Stored, keys, unchanged};
 
 use crate::security::is_in;
 
@@ -21,12 +22,13 @@ pub(crate) fn marker(project: ProjectId, group: &SecurityGroupRecord) -> Deferre
 pub async fn delete_unused(store: &Store, project: Option<ProjectId>) -> Result<(), ApiError> {
     let prefix = project.map_or_else(|| SECURITY_GROUPS.to_owned(), |_| deferred::prefix(SECURITY_GROUPS, project));
     let markers = store.list_all::<Deferred>(&prefix).await?;
+    let mut outcome = Ok(());
     for markers in markers.chunk_by(|a, b| a.value.project == b.value.project) {
         if let Some(project) = markers.first().and_then(|marker| marker.value.project) {
-            delete_in(store, project, markers).await?;
-        }
-    }
-    Ok(())
+outcome = outcome.and(delete_in(store, project, markers).await);
+}
+}
+outcome
 }
 
 async fn delete_in(store: &Store, project: ProjectId, markers: &[Stored<Deferred>]) -> Result<(), ApiError> {
@@ -50,8 +52,16 @@ async fn delete_in(store: &Store, project: ProjectId, markers: &[Stored<Deferred
             }
         }
     }
-    for (marker, group) in unused.into_values() {
-        if store.delete_security_group(project, &group, quota_revision, WriteSet::default()).await? {
+    // One transaction, so that no rule is left that names a deleted group.
+    let mut change = WriteSet::default();
+    for (_, group) in unused.values() {
+        let key = keys::security_group(project, &group.value.name);
+        change.guards.push(unchanged(&key, group.revision));
+        change.writes.push(Op::delete(key));
+    }
+    change.guards.push(unchanged(&keys::quota(project), quota_revision));
+    if !unused.is_empty() && store.commit("deleting security groups", change).await? {
+        for (marker, _) in unused.into_values() {
             store.remove_deferred(SECURITY_GROUPS, marker).await?;
         }
     }

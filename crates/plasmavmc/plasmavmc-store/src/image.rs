@@ -40,6 +40,13 @@ impl ImageRecord {
     }
 }
 
+impl VmRecord {
+    /// The images that it needs.
+    pub fn image_ids(&self) -> impl Iterator<Item = ImageId> {
+        self.image.iter().chain(&self.rescue).chain(self.cdroms.values()).map(|image| image.id)
+    }
+}
+
 impl Store {
     /// All images, public or not, by name; private ones before a public one of the same name.
     pub async fn images(&self) -> Result<Vec<Stored<ImageRecord>>, StoreError> {
@@ -162,13 +169,7 @@ impl Store {
             .map_err(while_doing("listing VMs"))?;
         for kv in &listing.kvs {
             let vm: Stored<VmRecord> = decode(kv)?;
-            let mut used = vm
-                .value
-                .image
-                .iter()
-                .chain(&vm.value.rescue)
-                .chain(vm.value.cdroms.values());
-            if used.any(|used| used.id == image) {
+            if vm.value.image_ids().any(|used| used == image) {
                 return Ok(Some(vm.value));
             }
         }

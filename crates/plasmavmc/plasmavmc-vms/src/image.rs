@@ -9,8 +9,8 @@ use plasmavmc_client::images::{ImageName, ImageSource, ProjectImage, ProjectImag
 use plasmavmc_client::types::{Image, ImageList};
 use plasmavmc_hub::image_replication::drop_bytes;
 use plasmavmc_store::deferred::{self, Deferred};
-use plasmavmc_store::records::ImageRecord;
-use plasmavmc_store::{Store, Stored, unchanged};
+use plasmavmc_store::records::{ImageRecord, VmRecord};
+use plasmavmc_store::{Store, Stored, keys, unchanged};
 
 use crate::idempotency::{IdempotencyKey, Once};
 use crate::{App, Scope, wire};
@@ -193,7 +193,8 @@ pub async fn set_public(
 pub async fn delete(app: &App, ctx: &OpContext, name: &str, when_unused: bool, key: &IdempotencyKey) -> Result<(), ApiError> {
     let store = app.in_cluster(ctx, "vmc.image.delete")?;
     delete_from(app, store, None, name, when_unused, key).await?;
-    delete_retired(app, &deferred::prefix(deferred::IMAGES, None)).await
+    after_deletion(app, None).await;
+Ok(())
 }
 
 pub async fn delete_in_project(
@@ -207,7 +208,8 @@ pub async fn delete_in_project(
     let scope = project_scope(app, ctx, project, "vmc.projectimage.delete", "vmc.image.delete")?;
     let project = Some(scope.project.id);
 delete_from(app, scope.store, project, name, when_unused, key).await?;
-    delete_retired(app, &deferred::prefix(deferred::IMAGES, project)).await
+    after_deletion(app, project).await;
+Ok(())
 }
 
 /// Deletes an image that no VM was made from. It is marked first, so that no VM can be made from it during the search
@@ -259,15 +261,27 @@ async fn retire(store: &Store, image: &Stored<ImageRecord>, once: &Once<'_>) -> 
     Ok(store.rename_image(image, &retired, change).await?)
 }
 
+async fn after_deletion(app: &App, project: Option<ProjectId>) {
+    if let Err(error) = delete_retired(app, &deferred::prefix(deferred::IMAGES, project)).await {
+        tracing::warn!(%error, "cannot delete retired images");
+    }
+}
+
 /// Deletes the retired images that nothing uses any more, among the markers below `prefix`.
 #[hearth_service::boxed]
 pub async fn delete_retired(app: &App, prefix: &str) -> Result<(), ApiError> {
     let store = app.store();
-    for marker in store.list_all::<Deferred>(prefix).await? {
+    let markers = store.list_all::<Deferred>(prefix).await?;
+    if markers.is_empty() {
+        return Ok(());
+    }
+    let vms = store.list_all::<VmRecord>(keys::VMS).await?;
+    let used: std::collections::BTreeSet<_> = vms.iter().flat_map(|vm| vm.value.image_ids()).collect();
+    for marker in markers {
         let (project, name) = (marker.value.project, marker.value.name.as_str());
         let found = find(store, project, name).await?;
         if let Some(image) = found.filter(|image| image.value.created_at_ms == marker.value.created_at_ms) {
-            if in_use(store, &image.value, name).await?.is_some() {
+            if used.contains(&image.value.id) {
                 continue;
             }
             match delete_from(app, store, project, name, false, &IdempotencyKey(None)).await {

@@ -4,7 +4,8 @@ use hearth_service::error::ApiError;
 use iam_client::OpContext;
 use plasmavmc_client::storage::{PROTECTION_FEATURE, VolumeDetails, VolumeUpdate};
 use plasmavmc_core::VolumeRefused;
-use plasmavmc_store::Store;
+use plasmavmc_store::requests::WriteSet;
+use plasmavmc_store::{Store, keys, unchanged};
 use plasmavmc_store::records::{VmRecord, VmVolume, VolumeRecord};
 use plasmavmc_store::volume::Born;
 
@@ -58,12 +59,27 @@ pub fn check_volume(record: &VolumeRecord) -> Result<(), ApiError> {
         .hint(format!("turn it off with `hearth volume update {name} --deletion-protection false`")))
 }
 
-/// [`check_volume`] for some volumes of a VM.
-pub async fn check_volumes_of(store: &Store, vm: &VmRecord, is_affected: impl Fn(&VmVolume) -> bool) -> Result<(), ApiError> {
+/// [`check_volume`] for some volumes of a VM. The guards hold while those stay as they are.
+pub async fn check_volumes_of(store: &Store, vm: &VmRecord, is_affected: impl Fn(&VmVolume) -> bool) -> Result<WriteSet, ApiError> {
+    let mut checked = WriteSet::default();
     for stored in store.volumes_of_vm(vm).await? {
         if vm.volumes.iter().any(|held| held.id == stored.value.id && is_affected(held)) {
             check_volume(&stored.value)?;
+            checked.guards.push(unchanged(&keys::volume(vm.project_id, stored.value.id), stored.revision));
         }
     }
-    Ok(())
+    Ok(checked)
+}
+
+/// Protects some volumes of a VM.
+pub async fn protect_volumes_of(store: &Store, vm: &VmRecord, is_affected: impl Fn(&VmVolume) -> bool) -> Result<WriteSet, ApiError> {
+    let mut change = WriteSet::default();
+    for before in store.volumes_of_vm(vm).await? {
+        if vm.volumes.iter().any(|held| held.id == before.value.id && is_affected(held)) {
+            let mut after = before.value.clone();
+            after.volume.protected = true;
+            change = change.and(Born { before: Some(&before), after: &after }.write_set()?);
+        }
+    }
+    Ok(change)
 }

@@ -45,7 +45,9 @@ pub async fn set(
         let answer = shown(&project.name, &wanted.value);
         let write_set = once.write_set(&answer)?;
         if store.write_quota(project.id, &wanted, write_set).await? {
-            tracing::info!(project = %project.name, ?limits, "quota set");
+            if !store.is_dry_run() {
+tracing::info!(project = %project.name, ?limits, "quota set");
+}
             return Ok(Some(answer));
         }
         Ok(None)

@@ -288,8 +288,10 @@ pub(crate) async fn plan_rollback(
 ) -> Result<Planned, ApiError> {
     let (app, scope) = (cx.app, cx.scope);
     let old = &before.record.value;
-    let snapshot = ready(old, name)?.id;
+    let entry = ready(old, name)?;
+    let snapshot = entry.id;
     check_capable(scope, before).await?;
+    let unprotected = crate::protection::check_volumes_of(scope.store, old, |held| held.boot || entry.volumes.contains(&held.id)).await?;
     let (mut config, saved) = scope
         .store
         .snapshot(old, snapshot)
@@ -310,5 +312,5 @@ pub(crate) async fn plan_rollback(
         operation: begun.id,
         snapshot,
     });
-    cx.rewrite(Activity::Rollback, begun, before, vm, write_set)
+    cx.rewrite(Activity::Rollback, begun, before, vm, write_set.and(unprotected))
 }

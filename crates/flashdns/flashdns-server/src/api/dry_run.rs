@@ -29,13 +29,13 @@ pub(super) const OPERATIONS: &[&str] = &[
     responses((status = 200, body = DryRunResult))
 )]
 pub(super) async fn run(
-    _: OpContext,
+    ctx: OpContext,
     State(app): State<App>,
     caller: Parts,
     Json(run): Json<DryRun>,
 ) -> Result<Json<DryRunResult>, ApiError> {
     static RUNNER: LazyLock<DryRunner<App>> = LazyLock::new(|| super::api().into_dry_runner());
-    RUNNER.run(&app, &caller, run).await.map(Json)
+    RUNNER.run(&app, &ctx, &caller, run).await.map(Json)
 }
 
 impl DryRunState for App {

@@ -208,7 +208,9 @@ impl App {
             )
             .hint("change its primaries with `hearth dns zone update`"));
         }
-        tracing::info!(actor = ctx.actor().name(), request = ctx.request_id(), %zone, "secondary zone created");
+        if !self.store.is_dry_run() {
+tracing::info!(actor = ctx.actor().name(), request = ctx.request_id(), %zone, "secondary zone created");
+}
         self.served_zone(done.revision).await;
         Ok(describe(&zone, &definition, &onward.options))
     }
@@ -336,7 +338,9 @@ impl App {
             if !done.succeeded {
                 return Err(contended(zone));
             }
-            tracing::info!(actor = ctx.actor().name(), request = ctx.request_id(), %zone, "secondary zone changed");
+            if !self.store.is_dry_run() {
+tracing::info!(actor = ctx.actor().name(), request = ctx.request_id(), %zone, "secondary zone changed");
+}
             self.served_zone(done.revision).await;
         }
         let details = describe(zone, &new, &onward.options);
@@ -369,7 +373,9 @@ impl App {
                     .hint("list zones with `hearth dns zones`"),
             );
         }
-        tracing::info!(actor = ctx.actor().name(), request = ctx.request_id(), %zone, "secondary zone deleted");
+        if !self.store.is_dry_run() {
+tracing::info!(actor = ctx.actor().name(), request = ctx.request_id(), %zone, "secondary zone deleted");
+}
         self.served(done.revision).await;
         Ok(())
     }

@@ -417,7 +417,9 @@ impl App {
                 None => {}
             }
         };
-        tracing::info!(actor = ctx.actor().name(), request = ctx.request_id(), zone = %name, id, "primary zone created");
+        if !self.store.is_dry_run() {
+tracing::info!(actor = ctx.actor().name(), request = ctx.request_id(), zone = %name, id, "primary zone created");
+}
         Ok(ZoneRef::Primary(self.at_revision(&id, revision).await?))
     }
 
@@ -454,12 +456,14 @@ impl App {
             Ok(false)
         };
         let changed = self.change_head(primary, true, &change).await?;
-        tracing::info!(
+        if !self.store.is_dry_run() {
+tracing::info!(
             actor = ctx.actor().name(),
             request = ctx.request_id(),
             zone = zone.id(),
             "zone options changed"
         );
+}
         Ok(ZoneRef::Primary(changed))
     }
 
@@ -530,12 +534,14 @@ impl App {
                 break done.revision;
             }
         };
-        tracing::info!(
+        if !self.store.is_dry_run() {
+tracing::info!(
             actor = ctx.actor().name(),
             request = ctx.request_id(),
             zone = zone.reference(),
             "primary zone deleted"
         );
+}
         self.served_zone(revision).await;
         Ok(())
     }

@@ -3,6 +3,7 @@
 mod batches;
 mod builtin;
 mod catalogs;
+mod dry_run;
 mod hosting;
 mod key_sources;
 mod keys;

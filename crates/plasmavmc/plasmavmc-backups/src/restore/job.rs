@@ -16,7 +16,7 @@ use plasmavmc_store::records::VmRecord;
 use plasmavmc_store::requests::WriteSet;
 use plasmavmc_store::time::now_ms;
 use plasmavmc_store::vm::VmView;
-use plasmavmc_vms::identity;
+use plasmavmc_vms::{identity, protection};
 use plasmavmc_vms::jobs::Success;
 use plasmavmc_vms::operation::begin;
 use plasmavmc_vms::power_actions::claim_for_start;
@@ -25,7 +25,7 @@ use plasmavmc_vms::update::reconfigure;
 use super::{boot_test, in_place, volumes};
 use crate::jobs::attempt::Job;
 use crate::jobs::verify;
-use crate::metadata::{Metadata, ROOT_FILE, STATE_PREFIX};
+use crate::metadata::{Metadata, ROOT_FILE, STATE_PREFIX, VOLUME_PREFIX};
 use crate::repositories::api_error;
 use crate::{precondition, size_text};
 
@@ -58,6 +58,7 @@ pub async fn run(job: &Job, task: &RestoreTask) -> Result<Success, ApiError> {
         ));
     }
     let view = job.vm().await?;
+    restore_protection(job, task, &view.record.value, &backup).await?;
     let no_room = if task.start {
         claim_room(job, task, &view, &backup).await?
     } else {
@@ -79,6 +80,18 @@ pub async fn run(job: &Job, task: &RestoreTask) -> Result<Success, ApiError> {
         backup.id, vm.name
     );
     Ok((result, change.and(rewriting(&view.record, &vm)?)))
+}
+
+/// Protects the restored volumes that were protected. Their serial numbers are written in a later transaction.
+#[hearth_service::boxed]
+async fn restore_protection(job: &Job, task: &RestoreTask, vm: &VmRecord, backup: &Manifest) -> Result<(), ApiError> {
+    for saved in Metadata::of(backup)?.volumes.iter().filter(|saved| saved.protected) {
+        let file = format!("{VOLUME_PREFIX}{}", saved.name);
+        let id = task.volumes.iter().find(|restored| restored.file == file).map(|restored| restored.id);
+        let change = protection::protect_volumes_of(job.store(), vm, |held| (saved.boot && held.boot) || Some(held.id) == id).await?;
+        job.update(change, &|_, _| {}).await?;
+    }
+    Ok(())
 }
 
 /// Takes back the vCPUs and memory of a VM that has released them, or says why its node has no room. This is a transaction of
@@ -210,6 +223,7 @@ async fn import(
     }
     // The last moment at which a refusal of the settings leaves the VM untouched.
     restored_record(job, task, &job.vm().await?, backup).await?;
+    protection::check_volumes_of(job.store(), &vm, |held| held.boot || task.volumes.iter().any(|restored| restored.id == held.id)).await?;
     job.store().fail_points().reach("restore.copied").await;
     set_stage(job, Stage::Committing).await?;
     import.commit().await?;

@@ -360,6 +360,7 @@ pub(super) async fn remove(job: &Job, planned: &RestoredVolume) -> Result<bool, 
             });
             vm = Some((view.record, with));
         }
+        None if after.volume.protected => return Ok(true),
         None if after.volume.deleting => return Ok(false),
         None => {
             let keeper = keeper(&scope, &after).await?;

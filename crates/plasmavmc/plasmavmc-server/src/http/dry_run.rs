@@ -23,11 +23,11 @@ pub(super) const OPERATIONS: &[&str] = &["create_vm", "get_vm", "list_vms", "upd
     responses((status = 200, body = DryRunResult))
 )]
 pub(super) async fn run(
-    _: OpContext,
+    ctx: OpContext,
     State(app): State<Backups>,
     caller: Parts,
     Json(run): Json<DryRun>,
 ) -> Result<Json<DryRunResult>, ApiError> {
     static RUNNER: LazyLock<DryRunner<Backups>> = LazyLock::new(|| super::api().into_dry_runner());
-    RUNNER.run(&app, &caller, run).await.map(Json)
+    RUNNER.run(&app, &ctx, &caller, run).await.map(Json)
 }

@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 use crate::agent::{SMALL, SimAgent};
 use crate::harness::{Cluster, name, until};
 
-fn http(cluster: &Cluster) -> reqwest::Client {
+pub(crate) fn http(cluster: &Cluster) -> reqwest::Client {
     let tls = tls_from_ca(cluster.ca_pem().as_bytes()).unwrap();
     let builder = reqwest::Client::builder().tls_backend_preconfigured(rustls::ClientConfig::clone(&tls));
     builder.no_proxy().build().unwrap()

@@ -92,7 +92,10 @@ async fn submit(
             None => (admission.cancelling(&jobs, operation)?, false),
         };
         if !is_queued && future.is_some() {
-            planned = change.plan(&cx, &present).await?;
+            planned = match change.plan(&cx, &present).await {
+                Err(_) if store.is_dry_run() => return Err(ApiError::new(ErrorKind::Unimplemented, "a request that depends on queued ones has no dry run")),
+                planned => planned?,
+            };
         }
         write_set.guards.extend(jobs.guards.iter().cloned());
         let (write_set, response) = (

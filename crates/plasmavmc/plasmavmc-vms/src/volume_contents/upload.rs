@@ -125,6 +125,7 @@ impl Upload<'_> {
         {
             return Err(self.changed());
         }
+        crate::protection::check_volume(&now)?;
         self.job.begin_commit().await?;
         import.commit().await?;
         Ok(now)

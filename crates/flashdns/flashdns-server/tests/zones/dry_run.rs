@@ -1,0 +1,46 @@
+//! Dry runs, and changes that expect a record set's present data.
+
+use serde_json::{Value, json};
+
+use super::World;
+
+fn change(rtype: &str, data: &str, expected: Option<&[&str]>) -> Value {
+    json!({"changes": [{"action": "set", "name": "www.p.example", "type": rtype, "data": [data], "expected": expected}]})
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_dry_run_has_the_outcomes_of_the_real_requests_and_no_effect() {
+    let Some(world) = World::new().await else { return };
+    let (zone, changes) = (json!({"name": "p.example", "project": "p"}), "POST /v1/zones/p.example/changes");
+    let steps = [
+        ("POST /v1/zones", zone.clone(), 201),
+        (changes, change("A", "192.0.2.1", Some(&[])), 200),
+        (changes, change("A", "192.0.2.2", Some(&[])), 412),
+        (changes, change("A", "192.0.2.2", Some(&["192.0.2.9"])), 412),
+        (changes, change("A", "192.0.2.2", Some(&["192.0.2.1"])), 200),
+        (changes, change("A", "192.0.2", None), 400),
+        (changes, change("CNAME", "example.net.", None), 409),
+        ("DELETE /v1/zones/p.example", Value::Null, 204),
+        ("GET /v1/zones/p.example", Value::Null, 404),
+        ("POST /v1/zones", zone, 201),
+        (changes, change("CNAME", "example.net.", None), 200),
+    ];
+    let try_all = async |user: &str, steps: &[(&str, Value, u16)]| {
+        let requests = steps.iter().map(|(request, body, _)| {
+            let (method, path) = request.split_once(' ').unwrap();
+            json!({"method": method, "path": path, "body": body})
+        });
+        let run = json!({"requests": requests.collect::<Vec<_>>()});
+        let result = world.call(user, "POST /v1/dry-run/flashdns", run, 200).await;
+        for (index, step) in steps.iter().enumerate() {
+            assert_eq!(result["responses"][index]["status"], step.2, "{step:?}: {result}");
+        }
+    };
+    // Each step is tried on top of tried ones, and on top of real ones.
+    for (index, (request, body, status)) in steps.iter().enumerate() {
+        try_all("p-admin", &steps[index..]).await;
+        world.call("p-admin", request, body.clone(), *status).await;
+    }
+    try_all("q-admin", &[("DELETE /v1/zones/p.example", Value::Null, 404)]).await;
+    try_all("root", &[("POST /v1/zones/p.example/dnssec", Value::Null, 501)]).await;
+}

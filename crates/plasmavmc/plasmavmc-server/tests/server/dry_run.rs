@@ -1,0 +1,56 @@
+//! A dry run has the outcomes of the real requests, and no effect.
+
+use iam_client::{Node, Role};
+use serde_json::{Value, json};
+
+use crate::rest::{Rest, parse};
+
+const STEPS: &str = r#"201 POST networks {"name": "back", "subnet": "10.60.0.0/24"}
+    400 POST networks {"name": "tiny", "subnet": "10.61.0.0/31"}
+    201 POST security-groups {"name": "web"}
+    404 POST vms {"name": "a", "image": "tinyy"}
+    202 POST vms {"name": "a", "image": "tiny", "network": "back", "security_groups": ["web"], "memory_bytes": 3221225472}
+    429 POST vms {"name": "b", "image": "tiny", "memory_bytes": 3221225472}
+    409 DELETE networks/back
+    202 POST volumes {"name": "data", "size_bytes": 16777216}
+    202 POST volumes/data/attach {"vm": "a"}
+    409 DELETE volumes/data
+    202 POST volumes/data/detach
+    202 DELETE volumes/data
+    202 POST volumes {"name": "data", "size_bytes": 1048576}
+    202 POST vms/a/stop {}
+    202 POST vms/a/start
+    202 DELETE vms/a
+    204 DELETE networks/back
+    202 POST vms {"name": "a", "image": "tiny", "memory_bytes": 3221225472}
+    200 PUT quota {"vms": 1}
+    429 POST vms {"name": "b", "image": "tiny"}"#;
+
+async fn try_all(rest: &Rest, lines: &[&str]) -> Value {
+    let (expected, requests): (Vec<_>, Vec<_>) = lines.iter().map(|line| parse(line)).unzip();
+    let result = rest.run(&format!("200 POST /v1/dry-run/plasmavmc {}", json!({"requests": requests}))).await;
+    let statuses: Vec<_> = result["responses"].as_array().unwrap().iter().map(|one| one["status"].clone()).collect();
+    assert_eq!(statuses, expected, "from {}: {result}", lines[0]);
+    result["responses"][0]["body"].clone()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn each_step_has_its_real_outcome_after_tried_and_after_real_ones() {
+    let (mut rest, steps) = (Rest::start().await, STEPS.lines().collect::<Vec<_>>());
+    let before = rest.cluster.keys_of_vms().await;
+    try_all(&rest, &steps).await;
+    assert_eq!(rest.cluster.keys_of_vms().await, before);
+    assert_eq!(rest.run("200 GET operations").await["items"], json!([]));
+    for (index, step) in steps.iter().enumerate() {
+        let tried = try_all(&rest, &steps[index..]).await;
+        assert_eq!(tried["error"]["message"], rest.run(step).await["error"]["message"]);
+    }
+    try_all(&rest, &["501 DELETE /v1/images/tiny", "501 POST /v1/dry-run/plasmavmc {}", "501 GET nothing"]).await;
+    rest.run(r#"400 POST /v1/dry-run/plasmavmc {"requests": []}"#).await;
+
+    rest.token = rest.cluster.user("viewer", Role::Viewer, Node::Root);
+    try_all(&rest, &["403 DELETE vms/a", "200 GET vms/a"]).await;
+    let other = rest.cluster.world.project("other").unwrap();
+    rest.token = rest.cluster.user("stranger", Role::Admin, Node::Project(other));
+    try_all(&rest, &["404 DELETE vms/a", "404 GET vms/a"]).await;
+}

@@ -1,0 +1,64 @@
+//! What keeps a resource from being deleted: its protection, or its users.
+
+use serde_json::json;
+
+use crate::agent::{SMALL, SimAgent};
+use crate::harness::until;
+use crate::rest::Rest;
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_protected_volume_is_neither_deleted_nor_overwritten() {
+    let rest = Rest::start().await;
+    rest.run(
+        r#"202 POST volumes {"name": "data", "size_bytes": 1048576, "deletion_protection": true}
+        202 POST vms {"name": "db", "image": "tiny", "volume_class": "shared"}
+        202 POST vms/db/snapshots {"name": "before"}
+        200 PATCH volumes/db {"deletion_protection": true}"#,
+    ).await;
+    let requests = ["POST vms/db/snapshots/before/rollback", "DELETE volumes/data?purge=true", "DELETE vms/db"];
+    for request in requests {
+        let refusal = rest.run(&format!("409 {request}")).await.to_string();
+        assert!(refusal.contains("has deletion protection"), "{refusal}");
+    }
+    // An older server would drop the flag.
+    let _older = SimAgent::start(&rest.cluster, "node02", vec![rest.server.endpoint()], SMALL).await;
+    rest.run(
+        r#"200 PATCH volumes/db {"deletion_protection": false}
+        200 PATCH volumes/data {"deletion_protection": false}
+        409 PATCH volumes/data {"deletion_protection": true}"#,
+    ).await;
+    for request in requests {
+        rest.run(&format!("202 {request}")).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_deferred_deletion_waits_for_the_last_user() {
+    let rest = Rest::start().await;
+    let vm = rest.run(
+        r#"201 POST security-groups {"name": "peer"}
+        201 POST security-groups {"name": "web", "rules": [{"direction": "ingress", "traffic": "any", "peer": "peer"}]}
+        201 POST security-groups {"name": "kept"}
+        202 POST vms {"name": "a", "image": "tiny", "security_groups": ["web", "kept"], "description": "Notes"}
+        409 DELETE security-groups/web
+        204 DELETE security-groups/web?when_unused=true
+        204 DELETE security-groups/peer?when_unused=true
+        204 DELETE security-groups/kept?when_unused=true
+        201 POST security-groups {"name": "kept"}
+        200 GET security-groups/peer
+        409 DELETE /v1/images/tiny
+        204 DELETE /v1/images/tiny?when_unused=true
+        404 POST vms {"name": "b", "image": "tiny"}
+        200 GET vms/a"#,
+    ).await;
+    assert_eq!((&vm["security_groups"], &vm["description"]), (&json!(["kept", "web"]), &json!("Notes")));
+    assert_eq!(rest.run("200 GET /v1/images").await["items"][0]["id"], vm["image_id"]);
+    let deleted = rest.run("202 DELETE vms/a?purge=true").await;
+    assert_eq!(rest.run("200 GET operations?newest_first=true&limit=1").await["items"][0]["id"], deleted["operation"]);
+    until("the deletions are complete", async || {
+        let markers = rest.cluster.store.list("/plasmavmc/v1/deferred/").await.unwrap();
+        markers.kvs.is_empty().then_some(())
+    }).await;
+    rest.run("404 GET security-groups/web\n404 GET security-groups/peer\n200 GET security-groups/kept").await;
+    assert_eq!(rest.run("200 GET /v1/images").await["items"], json!([]));
+}

@@ -1,0 +1,70 @@
+//! A cluster of one node that is driven by requests in text: `STATUS METHOD PATH [JSON]`, with a path below the project.
+
+use iam_client::{Node, Role};
+use serde_json::{Value, json};
+
+use crate::agent::{SMALL, SimAgent, Size};
+use crate::harness::{Cluster, Server, until};
+
+pub(crate) struct Rest {
+    _node: SimAgent,
+    pub(crate) server: Server,
+    pub(crate) cluster: Cluster,
+    pub(crate) token: String,
+    http: reqwest::Client,
+    url: String,
+}
+
+/// The expected status, and the request as a dry run takes it.
+pub(crate) fn parse(line: &str) -> (u16, Value) {
+    let words: Vec<_> = line.trim().splitn(4, ' ').collect();
+    let prefix = if words[2].starts_with('/') { "" } else { "/v1/projects/default/" };
+    let body = words.get(3).map(|body| serde_json::from_str::<Value>(body).unwrap());
+    (words[0].parse().unwrap(), json!({"method": words[1], "path": format!("{prefix}{}", words[2]), "body": body}))
+}
+
+impl Rest {
+    pub(crate) async fn start() -> Self {
+        let cluster = Cluster::start().await;
+        let (server, client, _) = cluster.ready().await;
+        let features = &[
+            "volumes", "boot_volumes", "security_groups", "networks", "vm_update", "snapshots",
+            plasmavmc_client::nics::FEATURE, plasmavmc_client::storage::PROTECTION_FEATURE,
+        ];
+        Self {
+            _node: SimAgent::start(&cluster, "node01", vec![server.endpoint()], Size { features, ..SMALL }).await,
+            token: cluster.user("rita", Role::Admin, Node::Root),
+            http: crate::conventions::http(&cluster),
+            url: client.base_url().to_string(),
+            server,
+            cluster,
+        }
+    }
+
+    /// The body, as an error if the status is another.
+    pub(crate) async fn send(&self, line: &str) -> Result<Value, Value> {
+        let (status, request) = parse(line);
+        let url = format!("{}{}", self.url, request["path"].as_str().unwrap());
+        let mut builder = self.http.request(request["method"].as_str().unwrap().parse().unwrap(), url);
+        if !request["body"].is_null() {
+            builder = builder.json(&request["body"]);
+        }
+        let response = builder.bearer_auth(&self.token).send().await.unwrap();
+        let found = response.status().as_u16();
+        let body = response.json().await.unwrap_or_default();
+        if found == status { Ok(body) } else { Err(json!([found, body])) }
+    }
+
+    /// Sends each line and waits for its operation. Returns the last body.
+    pub(crate) async fn run(&self, lines: &str) -> Value {
+        let mut body = Value::Null;
+        for line in lines.lines() {
+            body = self.send(line).await.expect(line);
+            if let Some(id) = body["operation"].as_str() {
+                let operation = format!("200 GET operations/{id}");
+                until(line, async || self.send(&operation).await.ok().filter(|found| found["state"] == "done")).await;
+            }
+        }
+        body
+    }
+}

@@ -1,0 +1,190 @@
+//! A configuration in Terraform's JSON syntax, and the random edits that a user might make to it.
+
+use std::collections::BTreeMap;
+
+use rand::seq::IteratorRandom;
+use rand::{RngExt, SeedableRng};
+use rand_chacha::ChaCha8Rng;
+use serde_json::{Value, json};
+
+/// By address, without `hearth_`.
+pub(super) type Resources = BTreeMap<String, Value>;
+
+pub(super) struct Editor {
+    pub(super) resources: Resources,
+    pub(super) rng: ChaCha8Rng,
+    /// Rises with each use, for new names and larger sizes.
+    counter: u32,
+}
+
+pub(super) type Edit = (&'static str, fn(&mut Editor));
+
+/// The plan must accept these.
+pub(super) const VALID: &[Edit] = &[
+    ("add a VM", Editor::add_vm),
+    ("add a volume", Editor::add_volume),
+    ("add a record", Editor::add_record),
+    ("attach a volume elsewhere", Editor::attach),
+    ("swap a VM for a new one", |e| { e.remove("vm"); e.add_vm(); }),
+    ("swap a volume for a new one", |e| { e.remove("volume"); e.add_volume(); }),
+    ("swap a network for a new one", |e| { e.remove("network"); e.add_network(); }),
+    ("swap a group for a new one", |e| { e.remove("security_group"); e.add_group(); }),
+    ("swap a record for a new one", |e| { e.remove("dns_record"); e.add_record(); }),
+    ("detach a volume", |e| e.remove("volume_attachment")),
+    ("rename a VM", |e| e.set("vm", "name", "vm#")),
+    ("rename a network", |e| e.set("network", "name", "net#")),
+    ("rename a group", |e| e.set("security_group", "name", "group#")),
+    ("rename a record", |e| e.set("dns_record", "name", "record#")),
+    ("grow a root disk", |e| e.set("vm", "disk_size", "#0MiB")),
+    ("grow a volume", |e| e.set("volume", "size", "#MiB")),
+    ("share a volume", |e| e.set("volume", "class", "shared")),
+    ("change a subnet", |e| e.set("network", "subnet", "10.60.#.0/24")),
+    ("change a TTL", |e| e.set("dns_record", "ttl", "#")),
+    ("change the rules", |e| e.any("security_group")["rules"] = e.rules("tcp:#")),
+    ("change a VM's groups", |e| e.any("vm")["security_groups"] = json!([e.reference("security_group")])),
+    ("move a VM to a network", |e| e.any("vm")["network"] = e.reference("network").into()),
+    ("pin a VM to a node", |e| e.any("vm")["node_selector"] = json!({"rack": e.rng.random_range(1..=3)})),
+    ("swap names and IDs", Editor::respell),
+];
+
+/// The cluster would refuse these, some only after a deletion.
+pub(super) const INVALID: &[Edit] = &[
+    ("mistype an image", |e| e.set("vm", "image", "tinyy")),
+    ("mistype a network", |e| e.set("vm", "network", "nowhere")),
+    ("mistype a group", |e| e.any("vm")["security_groups"] = json!(["nobody"])),
+    ("pin a VM to no node", |e| e.any("vm")["node_selector"] = json!({"rack": "9"})),
+    ("take a foreign address", |e| e.set("vm", "address", "192.0.2.1")),
+    ("shrink a root disk", |e| e.set("vm", "disk_size", "1MiB")),
+    ("shrink a volume", |e| e.set("volume", "size", "1MiB")),
+    ("give a volume a bad name", |e| e.set("volume", "name", "My data")),
+    ("copy a missing volume", |e| e.set("volume", "source", "nothing")),
+    ("make a subnet too small", |e| e.set("network", "subnet", "10.60.#.0/31")),
+    ("mistype a port", |e| e.any("security_group")["rules"] = e.rules("tcp:70000")),
+    ("give a record the wrong type", |e| e.set("dns_record", "type", "MX")),
+    ("use a VM's name twice", |e| { let copy = e.any("vm").clone(); e.resources.insert("vm.copy".into(), copy); }),
+];
+
+impl Editor {
+    pub(super) fn new(seed: u64) -> Self {
+        let resources = [("dns_zone.shop".to_owned(), json!({"name": "shop.example"}))].into();
+        let mut editor = Self { resources, rng: ChaCha8Rng::seed_from_u64(seed), counter: 4 };
+        for _ in 0..2 {
+            for add in [Self::add_network, Self::add_group, Self::add_vm, Self::add_volume, Self::add_record] {
+                add(&mut editor);
+            }
+        }
+        editor
+    }
+
+    pub(super) fn configuration(&self) -> String {
+        let mut all = json!({"terraform": {"required_providers": {"hearth": {"source": "hearth.internal/hearth/hearth"}}}});
+        for (address, resource) in &self.resources {
+            let (kind, label) = address.split_once('.').unwrap_or_default();
+            all["resource"][format!("hearth_{kind}")][label] = resource.clone();
+        }
+        all.to_string()
+    }
+
+    /// Replaces `#` by a new number.
+    fn numbered(&mut self, text: &str) -> String {
+        self.counter += 1;
+        text.replace('#', &self.counter.to_string())
+    }
+
+    fn address(&mut self, kind: &str) -> String {
+        let all = self.resources.keys().filter(|address| address.split('.').next() == Some(kind));
+        all.choose(&mut self.rng).cloned().unwrap_or_else(|| format!("{kind}.none"))
+    }
+
+    fn any(&mut self, kind: &str) -> &mut Value {
+        let address = self.address(kind);
+        self.resources.entry(address).or_default()
+    }
+
+    fn set(&mut self, kind: &str, attribute: &str, text: &str) {
+        self.any(kind)[attribute] = self.numbered(text).into();
+    }
+
+    fn reference_to(&mut self, address: &str) -> String {
+        format!("${{hearth_{address}.{}}}", if self.rng.random() { "id" } else { "name" })
+    }
+
+    fn reference(&mut self, kind: &str) -> String {
+        let address = self.address(kind);
+        self.reference_to(&address)
+    }
+
+    fn rules(&mut self, traffic: &str) -> Value {
+        json!([{"direction": "ingress", "traffic": self.numbered(traffic), "peer": "outside"}])
+    }
+
+    fn add(&mut self, kind: &str, mut resource: Value) {
+        let name = self.numbered("n#");
+        resource["name"] = name.as_str().into();
+        self.resources.insert(format!("{kind}.{name}"), resource);
+    }
+
+    fn add_network(&mut self) {
+        let subnet = self.numbered("10.60.#.0/24");
+        self.add("network", json!({"subnet": subnet}));
+    }
+
+    fn add_group(&mut self) {
+        let rules = self.rules("#/udp");
+        self.add("security_group", json!({"rules": rules}));
+    }
+
+    /// At the full level, one guest runs.
+    fn add_vm(&mut self) {
+        let running = test_env::size(false, true) && !self.resources.values().any(|other| other["running"] == true);
+        let vm = json!({
+            "image": "tiny", "memory": "128MiB", "disk_size": "128MiB", "running": running, "wait_for": "guest",
+            "network": self.reference("network"), "security_groups": [self.reference("security_group")],
+        });
+        self.add("vm", vm);
+    }
+
+    fn add_volume(&mut self) {
+        self.add("volume", json!({"size": "4MiB"}));
+    }
+
+    fn add_record(&mut self) {
+        let mut record = json!({"zone": "${hearth_dns_zone.shop.id}", "type": "A"});
+        match self.rng.random_range(0..3) {
+            0 => record["vm"] = self.reference("vm").into(),
+            1 => record["values"] = json!([format!("${{hearth_{}.address}}", self.address("vm"))]),
+            _ => record["values"] = json!(["192.0.2.1"]),
+        }
+        self.add("dns_record", record);
+    }
+
+    fn attach(&mut self) {
+        let volume = self.address("volume");
+        self.attach_volume(&volume);
+    }
+
+    pub(super) fn attach_volume(&mut self, volume: &str) {
+        let attachment = json!({"volume": self.reference_to(volume), "vm": self.reference("vm")});
+        self.resources.insert(volume.replace('.', "_attachment."), attachment);
+    }
+
+    /// Removes a resource and the references to it.
+    fn remove(&mut self, kind: &str) {
+        let removed = self.address(kind);
+        let refers = |value: &Value| value.to_string().contains(&format!("hearth_{removed}."));
+        self.resources.retain(|address, resource| *address != removed && !(address.contains("attachment") && refers(resource)));
+        for resource in self.resources.values_mut().filter_map(Value::as_object_mut) {
+            resource.retain(|_, value| !refers(value));
+            if resource.contains_key("zone") && !resource.contains_key("vm") {
+                resource.entry("values").or_insert(json!(["192.0.2.1"]));
+            }
+        }
+    }
+
+    fn respell(&mut self) {
+        for resource in self.resources.values_mut() {
+            let swapped = resource.to_string().replace(".id}", ".#}").replace(".name}", ".id}").replace(".#}", ".name}");
+            *resource = serde_json::from_str(&swapped).unwrap_or_default();
+        }
+    }
+}

@@ -1,0 +1,82 @@
+//! What needs a running guest: waiting for it and its lease, clones of a catalog image, and a shutdown before a detach.
+
+use std::fs;
+use std::path::Path;
+use std::process::{Child, Stdio};
+
+use anyhow::Result;
+use hearth_tests::{Cmd, Need, Platform, wait};
+use serde_json::json;
+
+use super::tofu::{self, Tofu};
+use super::{configuration, expect, shows_in};
+
+struct Server(Child);
+
+impl Drop for Server {
+    fn drop(&mut self) {
+        let _ = self.0.kill();
+        let _ = self.0.wait();
+    }
+}
+
+/// A DHCP server on the LAN, and a mirror that has `tiny` under Ubuntu's name.
+fn serve(platform: &Platform) -> Result<[Server; 2]> {
+    const FILE: &str = "ubuntu-24.04-server-cloudimg-amd64.img";
+    let start = |command: Cmd| command.into_command().stdin(Stdio::null()).spawn().map(Server);
+    let root = platform.sandbox().path().join("mirror");
+    let release = root.join("releases/noble/release");
+    fs::create_dir_all(&release)?;
+    fs::copy(platform.image(), release.join(FILE))?;
+    fs::write(release.join("SHA256SUMS"), Cmd::new("sha256sum").arg(FILE).dir(&release).ok()?.stdout)?;
+    let mirror = start(Cmd::new("busybox").words("httpd -f -p 127.0.0.1:8000 -h").arg(root))?;
+    wait::until("the mirror listens", 30, || Ok(std::net::TcpStream::connect("127.0.0.1:8000").ok()))?;
+    for words in [
+        "link add lan0 up type bridge",
+        "link add router type veth peer name uplink",
+        "link set uplink master lan0 up",
+        "link set router up",
+        "address add 198.51.100.1/24 dev router",
+    ] {
+        Cmd::new("ip").words(words).ok()?;
+    }
+    let dhcp = Cmd::new("dnsmasq")
+        .words("--no-daemon --conf-file=/dev/null --port=0 --interface=router --bind-interfaces --no-ping")
+        .words("--leasefile-ro --dhcp-range=198.51.100.50,198.51.100.50,1h");
+    Ok([mirror, start(dhcp)?])
+}
+
+#[test]
+fn opentofu_waits_for_guests_and_shuts_them_down() -> Result<()> {
+    if test_env::requires_full("running guests with OpenTofu") {
+        return Ok(());
+    }
+    if !Path::new("/proc/sys/net/bridge").exists() {
+        test_env::unsupported("bridged networks need the kernel module br_netfilter");
+        return Ok(());
+    }
+    let Some(mirror) = tofu::install("guests")? else { return Ok(()) };
+    let needs = [Need::Program("busybox", "busybox-static"), Need::Program("dnsmasq", "dnsmasq-base")];
+    Platform::scenario(&needs, |platform| {
+        platform.up("--nodes 1 --no-first-vm")?;
+        let _servers = serve(platform)?;
+        let tofu = Tofu::init(platform, &mirror, "guests", &[("main.tf", &configuration("guests/main.tf")?)])?;
+        tofu.converge()?;
+        let checks = [
+            ("dns record list office.example printer", "/0/data", json!("198.51.100.50")),
+            ("vm show printer", "/volumes", json!(["printer-disk2"])),
+            ("vm show db", "/memory_bytes", json!(192 << 20)),
+        ];
+        shows_in(platform, "default", &checks)?;
+        platform.hearth("vm exec db -- true").ok()?;
+
+        let attachments = "volume_attachment.data[0] volume_attachment.data[1]";
+        tofu.command("taint hearth_vm.db").ok()?;
+        expect(&tofu.converge()?, &[("replace", "vm.db"), ("replace", attachments), ("update", "floating_ip.db")])?;
+        // A paused guest cannot release a disk.
+        platform.hearth("vm pause db --wait").ok()?;
+        tofu.write("terraform.tfvars", "attached = 0")?;
+        expect(&tofu.converge()?, &[("delete", attachments)])?;
+        tofu.command("destroy -auto-approve").ok().map(drop)
+    })
+}
