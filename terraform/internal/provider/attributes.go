@@ -152,3 +152,9 @@ var (
 	projectAttribute = text(chosen, "The project. Default: the provider's.", replaces)
 	nameAttribute    = text(required, "Name, unique in the project.", replaces)
 )
+
+func hasDefault(attribute schema.Attribute) bool {
+boolean, _ := attribute.(schema.BoolAttribute)
+text, _ := attribute.(schema.StringAttribute)
+return boolean.Default != nil || text.Default != nil
+}

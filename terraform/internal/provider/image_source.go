@@ -15,15 +15,11 @@ import (
 "hearth.internal/sdk/api"
 )
 
-// checkSource finds the mistakes that need no transfer.
+// checkSource reads the source of a replacement, whose apply first destroys the old image's VMs. That of a new image may not
+// exist before the apply.
 func (i *image) checkSource(ctx context.Context, s *session) error {
-if i.SourceFile != nil {
-_, err := os.Stat(*i.SourceFile)
-if err != nil && !s.isReplacement {
-// The apply may write the file.
-return doubt{err}
-}
-return err
+if i.Catalog == nil && s.isReplacement && (i.SourceFile != nil || i.SourceURL != nil) {
+return i.probe(ctx)
 }
 if i.Catalog == nil {
 return nil
@@ -34,6 +30,37 @@ if err == nil && !slices.Contains(convert(names, imageLabel), imageLabel(*i.Cata
 return fmt.Errorf("the catalog has no image %q; it has %s", *i.Catalog, strings.Join(names, ", "))
 }
 return err
+}
+
+// probe verifies a file, and only starts a download.
+func (i *image) probe(ctx context.Context) error {
+if i.SourceURL != nil {
+body, err := fetch(ctx, *i.SourceURL, i.SHA256 != nil)
+if err != nil {
+// Not wrapped: it is not the cluster that is unreachable.
+return fmt.Errorf("cannot download the source: %v", err)
+}
+return body.Close()
+}
+file, err := os.Open(*i.SourceFile)
+if err != nil {
+return err
+}
+defer file.Close()
+if i.SHA256 != nil {
+_, _, err = i.verify(file)
+}
+return err
+}
+
+func (i *image) verify(file io.Reader) (sum string, length int64, err error) {
+hash := sha256.New()
+length, err = io.Copy(hash, file)
+sum = hex.EncodeToString(hash.Sum(nil))
+if err == nil && i.SHA256 != nil && !strings.EqualFold(*i.SHA256, sum) {
+err = fmt.Errorf("the source has the SHA-256 %s, not %s; nothing was uploaded", sum, *i.SHA256)
+}
+return sum, length, err
 }
 
 func (i *image) importSource(ctx context.Context, s *session) (_ *api.ProjectImage, err error) {
@@ -52,20 +79,15 @@ if err != nil {
 return nil, err
 }
 defer file.Close()
-hash := sha256.New()
-length, err := io.Copy(hash, file)
+sum, length, err := i.verify(file)
 if err != nil {
 return nil, err
-}
-sum := hex.EncodeToString(hash.Sum(nil))
-if i.SHA256 != nil && !strings.EqualFold(*i.SHA256, sum) {
-return nil, fmt.Errorf("the source has the SHA-256 %s, not %s; nothing was uploaded", sum, *i.SHA256)
 }
 return s.ImportProjectImage(ctx, *i.Project, i.Name, &api.Upload{Content: file, Size: length}, api.WithSHA256(sum))
 }
 
-// download returns a temporary file that has no name. Without a checksum, every hop must be HTTPS.
-func download(ctx context.Context, address string, hasChecksum bool) (*os.File, error) {
+// fetch requires HTTPS for every hop unless there is a checksum.
+func fetch(ctx context.Context, address string, hasChecksum bool) (io.ReadCloser, error) {
 	const maxRedirects = 10
 	check := func(request *http.Request, before []*http.Request) error {
 		if request.URL.Scheme != "https" && !hasChecksum {
@@ -89,21 +111,30 @@ func download(ctx context.Context, address string, hasChecksum bool) (*os.File, 
 	if err != nil {
 		return nil, err
 	}
-	defer response.Body.Close()
-	if response.StatusCode != http.StatusOK {
-		return nil, fmt.Errorf("%s returned %s", request.URL.Redacted(), response.Status)
-	}
+if response.StatusCode != http.StatusOK {
+return nil, errors.Join(fmt.Errorf("%s returned %s", request.URL.Redacted(), response.Status), response.Body.Close())
+}
+return response.Body, nil
+}
+
+// download returns a temporary file that has no name.
+func download(ctx context.Context, address string, hasChecksum bool) (*os.File, error) {
+body, err := fetch(ctx, address, hasChecksum)
+if err != nil {
+return nil, err
+}
+defer body.Close()
 	file, err := os.CreateTemp("", "hearth-image-")
 	if err != nil {
 		return nil, err
 	}
 	// Unnamed, it vanishes however the provider ends.
 	_ = os.Remove(file.Name())
-	if _, err = io.Copy(file, response.Body); err == nil {
+	if _, err = io.Copy(file, body); err == nil {
 		_, err = file.Seek(0, io.SeekStart)
 	}
 	if err != nil {
-		return nil, errors.Join(fmt.Errorf("cannot download %s: %w", request.URL.Redacted(), err), file.Close())
+		return nil, errors.Join(fmt.Errorf("cannot download the source: %w", err), file.Close())
 	}
 	return file, nil
 }

@@ -73,7 +73,7 @@ func (n *network) delete(ctx context.Context, s *session) error {
 func (n *network) release(ctx context.Context, s *session) error {
 return s.eachVm(ctx, *n.Project, func(vm *api.Vm) (err error) {
 if value(vm.Network) == n.Name {
-_, err = s.DeleteVM(ctx, *n.Project, vm.Name)
+err = s.releaseVm(ctx, *n.Project, vm.Name)
 return err
 }
 for _, nic := range vm.Nics {

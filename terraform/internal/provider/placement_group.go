@@ -51,7 +51,7 @@ func (g *placementGroup) delete(ctx context.Context, s *session) error {
 func (g *placementGroup) release(ctx context.Context, s *session) error {
 return s.eachVm(ctx, *g.Project, func(vm *api.Vm) (err error) {
 if slices.Contains(vm.Groups, g.Name) {
-_, err = s.DeleteVM(ctx, *g.Project, vm.Name)
+err = s.releaseVm(ctx, *g.Project, vm.Name)
 }
 return err
 })

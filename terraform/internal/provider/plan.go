@@ -86,6 +86,7 @@ steps []api.Step
 needs []*intent
 // The steps are exactly what the apply will send.
 isExact bool
+metOutage bool
 }
 
 func (i *intent) destroys() bool {
@@ -144,6 +145,17 @@ unknown = append(unknown, u.attribute)
 return unknown
 }
 
+// mayLackChange tells whether a change that could not be tried may be what an intent needs, though it does not name it.
+func (p *plan) mayLackChange(i *intent) bool {
+kinds := map[string][]string{
+"floating_ip": {"vm_nic", "ip_pool", "quota"}, "load_balancer": {"ip_pool", "quota"}, "port_forward": {"vm_nic"},
+"volume_attachment": {"vm_replication"}, "vm": {"quota"}, "volume": {"quota"},
+}[i.kind]
+return slices.ContainsFunc(p.intents, func(other *intent) bool {
+return slices.Contains(kinds, other.kind) && other.action != keeping && other.action != deleting && !other.isExact
+})
+}
+
 // stepsBefore returns the requests that precede an intent's own in its dry run.
 func (p *plan) stepsBefore(i *intent) (steps []api.Step) {
 included, unrelated := map[*intent]bool{}, 0
@@ -189,14 +201,23 @@ for _, u := range i.after.uses {
 if u.attribute == "security_group" && u.names(other.after.keys) && hasExclusiveRules(other.after.raw) {
 return fmt.Errorf("%s would remove the rule of a hearth_security_group_rule; set its `exclusive_rules` to false", other)
 }
+if u.attribute == "security_group" && i.action != keeping && u.names(other.after.keys) && isIneffective(i.after.raw, other.after.raw) {
+return doubt{fmt.Errorf("%s allows all egress despite this rule; set its `closed_egress`", other)}
+}
 if !other.destroys() || other.seemsTainted || !u.names(other.before.keys) {
 continue
 }
 isNew := i.action == replacing || !slices.Contains(i.before.uses, u)
 isReplaced := u.names(other.after.keys)
 if (u.bond == dependent && !isNew) || (isNew && !isReplaced) {
-return fmt.Errorf("%s is destroyed, but the `%s` of %s still names it; remove that reference, or use the resource's `id`", other, u.attribute, i)
+return fmt.Errorf("%s is destroyed, but the `%s` of %s still names it; remove the reference, or refer to the `id` to replace both", other, u.attribute, i)
 }
 }
 return nil
+}
+
+func (p *plan) renames(kind, id string) bool {
+return slices.ContainsFunc(p.intents, func(i *intent) bool {
+return i.kind == kind && i.action == updating && i.id() == id && !slices.Equal(i.before.keys, i.after.keys)
+})
 }

@@ -8,6 +8,7 @@ import (
 "errors"
 "fmt"
 "slices"
+"strings"
 
 "github.com/hashicorp/terraform-plugin-framework/diag"
 "github.com/hashicorp/terraform-plugin-go/tftypes"
@@ -30,8 +31,26 @@ release(context.Context, *session) error
 // A doubt is a reason why the apply may fail. A plan only warns about it.
 type doubt struct{ error }
 
-const checkHint = "\n\nNothing has been changed. If the apply makes this possible in a way that the provider cannot see, such as by " +
-"deleting another resource or with -replace, apply in two steps or set HEARTH_PLAN_CHECKS=warn."
+const checkHint = "\n\nNothing has been changed. The check does not know of `destroy`, `-replace`, `replace_triggered_by`, or what the " +
+"deletion of other resources frees. If one of them resolves this, set HEARTH_PLAN_CHECKS=warn."
+
+// warnOfReplacement checks a replacement from its first half, with the plan that the second half will have.
+func (r *managed[M, P]) warnOfReplacement(ctx context.Context, s *session, i intent, config tftypes.Value) {
+if s.plan.isApplying.Load() {
+return
+}
+fresh := fields(config)
+for name, attribute := range r.attributes {
+if hasDefault(attribute) {
+fresh[name] = fields(i.after.raw)[name]
+}
+}
+quiet := s.cluster.session(new(diag.Diagnostics))
+i.action, i.after = replacing, r.version(ctx, quiet, tftypes.NewValue(config.Type(), fresh), config)
+r.check(ctx, quiet, &i, config)
+s.diagnostics.Append(quiet.diagnostics.Warnings()...)
+s.plan.isUnchecked = s.plan.isUnchecked || i.metOutage
+}
 
 func (r *managed[M, P]) check(ctx context.Context, s *session, i *intent, config tftypes.Value) {
 p := &s.cluster.plan
@@ -40,7 +59,9 @@ if s.planChecks != "off" {
 if i.action != keeping && !p.isUnchecked {
 err = r.try(ctx, s, i, config)
 }
-err = cmp.Or(p.conflict(i), err)
+if conflict := p.conflict(i); conflict != nil && (err == nil || !errors.As(conflict, new(doubt))) {
+err = conflict
+}
 }
 switch {
 case p.isApplying.Load():
@@ -49,10 +70,9 @@ s.diagnostics.AddError(fmt.Sprintf("%s has deletion protection", i),
 "The plan would destroy it. To allow that, first apply `deletion_protection = false` alone, or turn it off with the CLI.")
 case err == nil || errors.Is(err, api.ErrNoDryRun):
 case isOutage(err):
-p.isUnchecked = true
+i.metOutage = true
 s.diagnostics.AddWarning("The plan is not checked", "The cluster is unavailable, or too old for dry runs.\n\n"+err.Error())
-// A plan may be made with fewer permissions than its apply.
-case s.planChecks == "warn" || api.Kind(err) == "permission_denied" || errors.As(err, new(doubt)):
+case s.planChecks == "warn" || errors.As(err, new(doubt)):
 s.diagnostics.AddWarning(fmt.Sprintf("The change of %s may fail", i), err.Error())
 default:
 s.diagnostics.AddError(fmt.Sprintf("The change of %s would fail", i), err.Error()+checkHint)
@@ -70,8 +90,8 @@ unknown := s.plan.link(i)
 trial := *s
 trial.Client, trial.diagnostics = s.DryRun(s.plan.stepsBefore(i)...), new(diag.Diagnostics)
 if i.action == deleting {
-// Its steps are not kept: nothing makes the apply delete it before the other changes.
-return r.tryDelete(ctx, &trial, i)
+// Its steps are not kept, because deletions are planned in any order.
+return weigh(r.tryDelete(ctx, &trial, i), &trial)
 }
 for name, configured := range fields(config) {
 if !configured.IsFullyKnown() && !fields(i.after.raw)[name].IsFullyKnown() {
@@ -88,18 +108,35 @@ err = model.update(ctx, &trial, r.load(ctx, &trial, i.before.raw, forChanges))
 } else {
 err = r.tryCreate(ctx, &trial, i, model)
 }
+if err == nil && len(trial.releasedVms) > 0 {
+s.diagnostics.AddWarning(fmt.Sprintf("%s has VMs", i), "It can only be replaced after these are deleted: "+strings.Join(trial.releasedVms, ", ")+
+". If this plan does not destroy all of them, the apply fails after it has destroyed the others.")
+}
 switch {
 case err == nil && isFaithful:
 i.steps, i.isExact = trial.Steps(), len(unknown) == 0
-case (api.IsTransient(err) && !isOutage(err)) || api.Kind(err) == "internal":
-return doubt{err}
 case !isFaithful && api.Kind(err) != "" && !api.IsNotFound(err):
 return nil
+case api.Kind(err) != "" && i.action != replacing && s.plan.mayLackChange(i):
+return doubt{err}
+case api.Kind(err) == "failed_precondition" && i.action == updating && isTrue(fields(i.after.raw)["ha"]) && !isTrue(fields(i.before.raw)["ha"]):
+// The apply may detach its local volumes first.
+return doubt{err}
 case api.IsNotFound(err) && i.action == creating && r.attributes["project"] != nil:
 // Another provider block may create the project.
 if _, missing := s.GetProject(ctx, cmp.Or(r.projectOf(ctx, s, model), s.defaultProject)); api.IsNotFound(missing) {
 return doubt{err}
 }
+}
+return weigh(err, &trial)
+}
+
+// weigh turns the refusals that say little about the apply into doubts.
+func weigh(err error, trial *session) error {
+// A plan may be made with read-only credentials.
+isReadOnly := api.Kind(err) == "permission_denied" && len(trial.Steps()) == 0
+if isReadOnly || slices.Contains([]string{"unavailable", "deadline_exceeded", "internal"}, api.Kind(err)) {
+return doubt{err}
 }
 return err
 }
@@ -112,6 +149,8 @@ if i.action == updating && references[r.name][name].bond != dependent {
 all[name] = fields(i.before.raw)[name]
 } else if name == "project" || r.schema().Attributes[name].IsRequired() {
 return nil, false
+} else if name == "image" && i.action == replacing {
+all[name] = tftypes.NewValue(tftypes.String, s.formerImage(ctx, fields(i.before.raw)))
 } else {
 all[name] = tftypes.NewValue(all[name].Type(), nil)
 }
@@ -125,6 +164,12 @@ for _, name := range unknown {
 isFaithful = canSubstitute && partial.substitute(name) && isFaithful
 }
 return model, isFaithful
+}
+
+// formerImage stands in for an image that does not exist yet.
+func (s *session) formerImage(ctx context.Context, state map[string]tftypes.Value) *string {
+found, _ := s.findImage(ctx, textIn(state, "project"), cmp.Or(textIn(state, "image_id"), textIn(state, "image")))
+return nonZero(value(found).Name)
 }
 
 func (r *managed[M, P]) tryDelete(ctx context.Context, s *session, i *intent) error {
@@ -149,7 +194,7 @@ existing, err := r.existing(ctx, live, model)
 if err != nil {
 return err
 }
-if i.action == creating && existing != nil && s.plan.isInState(r.name, *existing.base().ID) {
+if i.action == creating && existing != nil && s.plan.isInState(r.name, *existing.base().ID) && !s.plan.renames(r.name, *existing.base().ID) {
 raw := r.encode(ctx, existing, s.diagnostics)
 i.action, i.seemsTainted, i.before = replacing, true, r.version(ctx, live, raw, raw)
 }
@@ -178,5 +223,11 @@ all, err := s.AllVms(ctx, project)
 for index := 0; err == nil && index < len(all); index++ {
 err = visit(&all[index])
 }
+return err
+}
+
+func (s *session) releaseVm(ctx context.Context, project, name string) error {
+s.releasedVms = append(s.releasedVms, name)
+_, err := s.DeleteVM(ctx, project, name)
 return err
 }

@@ -39,7 +39,8 @@ i.token = rand.Text()
 setPrivate(ctx, response.Private, intentKey, i.token)
 isChanged := func(name string) bool { return !fields(*planned)[name].Equal(fields(state)[name]) }
 if slices.ContainsFunc(replacedBy, isChanged) || p.followReplacements(i, response) {
-// Terraform calls again, without the state.
+// Terraform calls again without the state, and then shows only errors.
+r.warnOfReplacement(ctx, s, *i, config)
 i.after = version{}
 p.intents = append(p.intents, i)
 return
@@ -57,6 +58,8 @@ if id := r.predictedID(ctx, s, i.after.raw, config); id != "" && !p.isInState(r.
 }
 if !p.isApplying.Load() && !s.diagnostics.HasError() {
 r.check(ctx, s, i, config)
+// Not before the warning has been shown.
+p.isUnchecked = p.isUnchecked || (i.metOutage && firstHalf == nil)
 p.intents = append(p.intents, i)
 }
 }
@@ -98,12 +101,10 @@ _, wasCreated := p.created.Load(keyOf(u.kind, u.project, u.text))
 if u.bond == reattached && (other != nil || wasCreated) {
 response.Plan.Raw = withText(response.Plan.Raw, "vm_id", tftypes.UnknownValue)
 }
-if u.bond == dependent && other != nil && !p.isApplying.Load() {
+// A VM has data, so only the configuration may ask for that.
+if u.bond == dependent && i.kind != "vm" && other != nil && !p.isApplying.Load() {
 response.Plan.Raw = withText(response.Plan.Raw, "id", tftypes.UnknownValue)
 response.RequiresReplace.Append(path.Root("id"))
-if i.kind == "vm" {
-response.Diagnostics.AddWarning(fmt.Sprintf("%s is replaced", i), fmt.Sprintf("It cannot outlive %s, which is replaced.", other))
-}
 return true
 }
 }

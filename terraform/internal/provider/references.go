@@ -25,7 +25,7 @@ type bond int
 const (
 // It stays as it is.
 loose bond = iota
-// It cannot outlive the other, and is replaced too.
+// It cannot outlive the other.
 dependent
 // It stays, and its `vm_id` changes.
 reattached

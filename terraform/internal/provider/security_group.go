@@ -47,6 +47,14 @@ ExclusiveRules *bool `tfsdk:"exclusive_rules"`
 
 func (g *securityGroup) isExclusive() bool { return g.ExclusiveRules == nil || *g.ExclusiveRules }
 
+// isIneffective tells whether a single rule is for egress, which its group leaves free.
+func isIneffective(rule, group tftypes.Value) bool {
+isForEgress := func(rule tftypes.Value) bool { return textIn(fields(rule), "direction") == "egress" }
+var inline []tftypes.Value
+isKnown := fields(group)["rules"].As(&inline) == nil
+return isKnown && isForEgress(rule) && !isTrue(fields(group)["closed_egress"]) && !slices.ContainsFunc(inline, isForEgress)
+}
+
 func hasExclusiveRules(group tftypes.Value) bool {
 exclusive := fields(group)["exclusive_rules"]
 return exclusive.IsNull() || isTrue(exclusive)

@@ -59,6 +59,11 @@ added := slices.DeleteFunc(after.Rules, func(each api.SecurityRule) bool { retur
 if len(added) == 0 {
 return errExists
 }
+if len(added) <= strings.Count(r.Traffic, ",") {
+// Destroying it would close the ports of another rule.
+_, err = s.ChangeSecurityRules(ctx, *r.Project, r.Group, api.SecurityRulesChange{Remove: added})
+return errors.Join(errors.New("the group already has a rule for some of these ports; list only the others"), err)
+}
 r.found(convert(added, ruleText))
 return nil
 }

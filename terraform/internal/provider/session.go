@@ -36,6 +36,8 @@ diagnostics *diag.Diagnostics
 adopts bool
 // A creation that is being planned follows a deletion.
 isReplacement bool
+// The VMs that the dry run of that deletion had to delete first.
+releasedVms []string
 }
 
 func (c *cluster) session(diagnostics *diag.Diagnostics) *session {

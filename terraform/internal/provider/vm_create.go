@@ -80,8 +80,11 @@ return v.update(ctx, s, copied)
 func (v *vm) substitute(attribute string) bool {
 switch attribute {
 case "image", "boot_volume", "clone":
+if v.ID != nil || v.Image != nil {
+return true
+}
 v.DiskSize = cmp.Or(v.DiskSize, ptr("1GiB"))
-return v.ID != nil
+return false
 case "network":
 v.Address, v.MAC = nil, nil
 return true

@@ -137,12 +137,14 @@ func (v *volume) delete(ctx context.Context, s *session) error {
 	return s.awaitGone(ctx, func() (string, error) { return "deleting", v.read(ctx, s) })
 }
 
-func (*volume) substitute(attribute string) bool { return attribute == "node" }
+func (v *volume) substitute(attribute string) bool {
+return attribute == "node" || (attribute == "image" && v.Image != nil)
+}
 
 func (v *volume) release(ctx context.Context, s *session) error {
 return s.eachVm(ctx, *v.Project, func(vm *api.Vm) (err error) {
 if value(vm.BootVolume) == v.Name {
-_, err = s.DeleteVM(ctx, *v.Project, vm.Name)
+err = s.releaseVm(ctx, *v.Project, vm.Name)
 } else if slices.Contains(vm.Volumes, v.Name) {
 _, err = s.DetachVolume(ctx, *v.Project, v.Name)
 }

@@ -38,7 +38,7 @@ pub(super) const VALID: &[Edit] = &[
     ("grow a root disk", |e| e.set("vm", "disk_size", "#0MiB")),
     ("grow a volume", |e| e.set("volume", "size", "#MiB")),
     ("share a volume", |e| e.set("volume", "class", "shared")),
-    ("change a subnet", |e| e.set("network", "subnet", "10.60.#.0/24")),
+    ("change a subnet", |e| e.change_subnet("id")),
     ("change a TTL", |e| e.set("dns_record", "ttl", "#")),
     ("change the rules", |e| e.any("security_group")["rules"] = e.rules("tcp:#")),
     ("change a VM's groups", |e| e.any("vm")["security_groups"] = json!([e.reference("security_group")])),
@@ -59,6 +59,7 @@ pub(super) const INVALID: &[Edit] = &[
     ("give a volume a bad name", |e| e.set("volume", "name", "My data")),
     ("copy a missing volume", |e| e.set("volume", "source", "nothing")),
     ("make a subnet too small", |e| e.set("network", "subnet", "10.60.#.0/31")),
+    ("change the subnet of a VM that would stay", |e| e.change_subnet("name")),
     ("mistype a port", |e| e.any("security_group")["rules"] = e.rules("tcp:70000")),
     ("give a record the wrong type", |e| e.set("dns_record", "type", "MX")),
     ("use a VM's name twice", |e| { let copy = e.any("vm").clone(); e.resources.insert("vm.copy".into(), copy); }),
@@ -178,6 +179,19 @@ impl Editor {
             if resource.contains_key("zone") && !resource.contains_key("vm") {
                 resource.entry("values").or_insert(json!(["192.0.2.1"]));
             }
+        }
+    }
+
+    /// Its VMs refer to the network by this attribute.
+    fn change_subnet(&mut self, attribute: &str) {
+        let used = self.resources.values().filter_map(|vm| vm["network"].as_str()?.strip_prefix("${hearth_")?.rsplit_once('.'));
+        let Some(network) = used.choose(&mut self.rng).map(|(address, _)| address.to_owned()) else {
+            return self.set("network", "subnet", if attribute == "id" { "10.60.#.0/24" } else { "none" });
+        };
+        self.resources.entry(network.clone()).or_default()["subnet"] = self.numbered("10.60.#.0/24").into();
+        let prefix = format!("${{hearth_{network}.");
+        for vm in self.resources.values_mut().filter(|vm| vm["network"].as_str().is_some_and(|text| text.starts_with(&prefix))) {
+            vm["network"] = format!("{prefix}{attribute}}}").into();
         }
     }
 

@@ -19,7 +19,7 @@ fn random_edits_fail_in_the_plan_or_converge() -> Result<()> {
         for node in 1..=3 {
             platform.hearth(&format!("node label node0{node} rack={node}")).ok()?;
         }
-        let editor = Editor::new(test_env::seed());
+        let editor = Editor::new(test_env::seed(1));
         let tofu = Tofu::init(platform, &mirror, "random", &[("main.tf.json", &editor.configuration())])?;
         let mut run = Run { platform, tofu, editor, contents: BTreeMap::new() };
         run.apply()?;

@@ -54,11 +54,14 @@ fn mistakes_change_nothing(tofu: &Tofu<'_>) -> Result<()> {
         ("-var image=tinyy", "hearth_vm shop would fail"),
         ("-var disk=1GiB", "hearth_vm shop would fail"),
         ("-var subnet=10.60.0.0/31", "hearth_network back would fail"),
+        ("-var build=1 -var image=golden -var disk=60TiB", "hearth_vm shop would fail"),
         ("-var build=3", "hearth_image golden would fail"),
         ("-replace=hearth_volume.data", "hearth_volume data has deletion protection"),
     ] {
         refusal(tofu.command("apply -auto-approve").words(words))?.says(&[reason])?;
     }
+    let warned = tofu.command("plan -var image=tinyy").env("HEARTH_PLAN_CHECKS", "warn");
+    warned.ok()?.says(&["hearth_vm shop may fail"])?;
     Ok(())
 }
 

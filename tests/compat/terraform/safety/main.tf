@@ -27,7 +27,7 @@ resource "hearth_network" "back" {
 
 resource "hearth_vm" "shop" {
   name                = "shop"
-  image               = var.image
+  image               = var.image == "golden" ? hearth_image.golden.id : var.image
   running             = false
   disk_size           = var.disk
   network             = hearth_network.back[var.reference]
