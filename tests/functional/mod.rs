@@ -10,6 +10,7 @@ mod bmc;
 pub(crate) mod ceph;
 pub(crate) mod chainfire;
 pub(crate) mod cloud_image;
+mod command_line;
 mod console;
 pub(crate) mod disasters;
 mod etcd_suites;

@@ -7,11 +7,12 @@ mod discovery;
 mod endpoints;
 mod environment;
 mod refresh;
+mod saved;
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::path::PathBuf;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::SystemTime;
 
 use anyhow::{Context as _, Result};
@@ -31,14 +32,11 @@ use serde::{Deserialize, Serialize};
 
 pub(crate) use self::discovery::{Discovery, discover, system_trust_store};
 use self::endpoints::Endpoints;
-pub(crate) use self::endpoints::Service;
+pub(crate) use self::endpoints::{Service, read_ca};
 use self::environment::Environment;
 use crate::failure::fail;
 
 const FORMAT: Format = Format::new("the context file", 1);
-
-/// The kinds of files that a context keeps next to the context file.
-const SIBLINGS: [&str; 2] = ["audit", "nodes"];
 
 /// The whole file.
 #[derive(Default, Serialize, Deserialize)]
@@ -78,6 +76,8 @@ pub(crate) struct Settings {
 pub(crate) struct Context {
     path: PathBuf,
     name: Option<String>,
+    /// Fixed at the first use, so that `hearth context use` does not redirect a command that is running.
+    selected: Arc<Mutex<Option<String>>>,
     environment: Environment,
     idempotency_key: Option<String>,
     turn: Arc<tokio::sync::Mutex<()>>,
@@ -89,6 +89,7 @@ impl Context {
     pub(crate) fn new(name: Option<String>) -> Context {
         Context {
             path: config_path(),
+            selected: Arc::new(Mutex::new(name.clone())),
             name,
             environment: Environment::default(),
             idempotency_key: None,
@@ -184,10 +185,14 @@ impl Context {
     }
 
     fn chosen(&self, file: &Contexts) -> String {
-        self.name
+        let mut selected = self.selected.lock().unwrap_or_else(PoisonError::into_inner);
+        selected
+            .get_or_insert_with(|| {
+                file.current
+                    .clone()
+                    .unwrap_or_else(|| saved::FIRST_NAME.to_owned())
+            })
             .clone()
-            .or_else(|| file.current.clone())
-            .unwrap_or_else(|| "local".to_owned())
     }
 
     pub(crate) fn settings(&self) -> Result<Settings> {
@@ -197,16 +202,25 @@ impl Context {
     fn saved(&self) -> Result<Settings> {
         let file = self.read()?;
         let name = self.chosen(&file);
-        file.contexts.get(&name).cloned().ok_or_else(|| {
+        let mut settings = file.contexts.get(&name).cloned().ok_or_else(|| {
             fail(
                 ErrorKind::Unauthenticated,
                 format!("there is no context `{name}` in `{}`", self.path.display()),
-                "start a cluster with `hearth up`, or sign in to one with `hearth login --url https://HOST:8440`",
+                if file.contexts.is_empty() {
+                    "start a cluster with `hearth up`, or sign in to one with `hearth login --url https://HOST:8440`"
+                } else {
+                    "select one of `hearth context list` with `hearth context use NAME`, or create one with `hearth login --url URL`"
+                },
             )
-        })
+        })?;
+        let copy = self.file_of(&name, "ca");
+        if !settings.ca.exists() && copy.exists() {
+            settings.ca = copy;
+        }
+        Ok(settings)
     }
 
-    /// Stores the context and makes it the current one when there is none.
+    /// Stores a change of the selected context.
     pub(crate) fn save(&self, settings: &Settings) -> Result<()> {
         let _lock = self.lock()?;
         self.store(settings)
@@ -233,35 +247,12 @@ impl Context {
         let mut file = self.read()?;
         let name = self.chosen(&file);
         let mut settings = settings.clone();
-        if let Some(saved) = file
-            .contexts
-            .get(&name)
-            .filter(|_| self.environment.ca_file.is_some())
-        {
+        // Neither HEARTH_CA_FILE nor the fallback copy replaces the context's CA file.
+        if let Some(saved) = file.contexts.get(&name) {
             settings.ca.clone_from(&saved.ca);
         }
-        file.contexts.insert(name.clone(), settings);
-        file.current.get_or_insert(name);
+        file.contexts.insert(name, settings);
         self.write(&file)
-    }
-
-    /// Deletes the contexts that trust this CA file, and the context file if no other is left.
-    pub(crate) fn remove_with_ca(&self, ca: &std::path::Path) -> Result<()> {
-        let _lock = self.lock()?;
-        let mut file = self.read()?;
-        for (name, _) in file.contexts.extract_if(.., |_, settings| settings.ca == ca) {
-            let context = Self::new(Some(name));
-            for kind in SIBLINGS {
-                let _ = fs::remove_file(context.sibling_file(kind)?);
-            }
-        }
-        file.current = file.current.filter(|name| file.contexts.contains_key(name));
-        self.write(&file)?;
-        if file.contexts.is_empty() {
-            fs::remove_file(&self.path)?;
-            fs::remove_file(self.path.with_added_extension("lock"))?;
-        }
-        Ok(())
     }
 
     fn write(&self, file: &Contexts) -> Result<()> {
@@ -426,9 +417,7 @@ impl Context {
             Some(url) => url.clone(),
             None => self.chosen(&self.read()?),
         };
-        let plain = |c: char| if c.is_alphanumeric() { c } else { '-' };
-        let name: String = name.chars().map(plain).collect();
-        Ok(self.path.with_file_name(format!("{kind}-{name}")))
+        Ok(self.file_of(&name, kind))
     }
 
     /// The project named, or the context's.

@@ -3,10 +3,12 @@
 use std::fmt;
 use std::process::ExitCode;
 
+use hearth_service::error::ErrorDetail;
 use hearth_service::rest::RestError;
 use hearth_types::ErrorKind;
+use serde_json::json;
 
-use crate::output::{escape, escape_lines};
+use crate::output::{Format, escape, escape_lines};
 
 /// A failure that the program itself found, with what to do about it.
 #[derive(Debug)]
@@ -126,43 +128,94 @@ fn details(error: &anyhow::Error) -> (Option<String>, Option<String>) {
     (None, None)
 }
 
-/// Prints the failure to standard error and gives its exit code.
-pub(crate) fn report(error: &anyhow::Error) -> ExitCode {
+/// Prints the failure and returns its exit code.
+pub(crate) fn report(error: &anyhow::Error, format: Format) -> ExitCode {
     if let Some(ExitStatus(status)) = error.downcast_ref() {
         return ExitCode::from(*status);
     }
-    if error.downcast_ref::<Interrupted>().is_some() {
-        to_stderr!("\n{error}\n");
+    if error.is::<Interrupted>() {
+        if format == Format::Json {
+            to_stderr!(
+                "{}\n",
+                json!({"error": {"kind": "interrupted", "message": error.to_string()}})
+            );
+        } else {
+            to_stderr!("\n{error}\n");
+        }
         return ExitCode::from(130);
     }
-    let (hint, request_id) = details(error);
+    print(error, format);
+    ExitCode::from(kind(error).map_or(1, exit_code))
+}
+
+/// Prints help, the version or an error in the command line, and returns the exit code.
+pub(crate) fn report_usage(error: &clap::Error) -> ExitCode {
+    // The parser stops at the error, which may come before the option.
+    let words = Vec::from_iter(std::env::args_os().take_while(|word| word != "--"));
+    let wants_json = words
+        .windows(2)
+        .any(|pair| pair == ["-o", "json"] || pair == ["--output", "json"])
+        || words.iter().any(|word| {
+            ["-ojson", "-o=json", "--output=json"]
+                .iter()
+                .any(|form| word == form)
+        });
+    if !wants_json || !error.use_stderr() {
+        error.exit();
+    }
+    let text = error.to_string();
+    let (message, hint) = text.split_once("\n\n").unwrap_or((&text, ""));
+    print(
+        &fail(
+            ErrorKind::InvalidArgument,
+            message.trim_start_matches("error: "),
+            hint.trim(),
+        ),
+        Format::Json,
+    );
+    ExitCode::from(2)
+}
+
+/// Prints the failure to standard error; as JSON, on one line and in the shape of the API's errors.
+pub(crate) fn print(error: &anyhow::Error, format: Format) {
+    let (message, kind, (hint, request_id)) = (format!("{error:#}"), kind(error), details(error));
+    let hint = hint.as_deref().or_else(|| default_hint(kind, &message));
+    if format == Format::Json {
+        let kind = kind.unwrap_or(ErrorKind::Internal);
+        let error = ErrorDetail {
+            kind,
+            message,
+            hint: hint.map(str::to_owned),
+            request_id,
+        };
+        return to_stderr!("{}\n", json!({ "error": error }));
+    }
     // A server's message is one line. A local one may have several, such as an excerpt of a configuration file.
     let escaped = if request_id.is_some() {
         escape
     } else {
         escape_lines
     };
-    to_stderr!("error: {}\n", escaped(&format!("{error:#}")));
-    let kind = kind(error);
-    match (hint, kind) {
-        (Some(hint), _) => to_stderr!("hint: {}\n", escaped(&hint)),
-        (None, Some(ErrorKind::Unauthenticated)) => to_stderr!("hint: sign in with `hearth login`\n"),
-        (None, _) if format!("{error:#}").contains("UnknownIssuer") => {
-            to_stderr!(
-                "hint: give the cluster's CA certificate with `hearth login --url URL --ca FILE` or HEARTH_CA_FILE\n"
-            );
-        }
-        (None, Some(ErrorKind::Unavailable)) => {
-            to_stderr!(
-                "hint: on a cluster node, `hearth status` shows the services and `hearth up` starts the stopped ones\n"
-            );
-        }
-        _ => {}
+    to_stderr!("error: {}\n", escaped(&message));
+    if let Some(hint) = hint {
+        to_stderr!("hint: {}\n", escaped(hint));
     }
     if let Some(id) = request_id {
         to_stderr!("request id: {}\n", escape(&id));
     }
-    ExitCode::from(kind.map_or(1, exit_code))
+}
+
+fn default_hint(kind: Option<ErrorKind>, message: &str) -> Option<&'static str> {
+    Some(match kind {
+        Some(ErrorKind::Unauthenticated) => "sign in with `hearth login`",
+        _ if message.contains("UnknownIssuer") => {
+            "give the cluster's CA certificate with `hearth login --url URL --ca FILE` or HEARTH_CA_FILE"
+        }
+        Some(ErrorKind::Unavailable) => {
+            "on a cluster node, `hearth status` shows the services and `hearth up` starts the stopped ones"
+        }
+        _ => return None,
+    })
 }
 
 #[cfg(not(target_os = "linux"))]

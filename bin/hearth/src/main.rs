@@ -36,7 +36,17 @@ mod vm_wait;
 
 fn main() -> ExitCode {
     hearth_service::set_version(env!("HEARTH_VERSION"));
-    let cli = cli::Cli::from_arg_matches(&cli::command().get_matches()).unwrap_or_else(|error| error.exit());
+    let parsed = cli::command().try_get_matches();
+    let (cli, table) = match parsed.and_then(|matches| {
+        Ok((
+            cli::Cli::from_arg_matches(&matches)?,
+            cli::listing::table_options(&matches),
+        ))
+    }) {
+        Ok(parsed) => parsed,
+        Err(error) => return failure::report_usage(&error),
+    };
+    let format = cli.global.output;
     let runtime = match tokio::runtime::Builder::new_current_thread().enable_all().build() {
         Ok(runtime) => runtime,
         Err(error) => {
@@ -45,8 +55,9 @@ fn main() -> ExitCode {
         }
     };
     let outcome = runtime.block_on(async {
+        let out = output::Output::new(format, table)?;
         tokio::select! {
-            outcome = commands::run(cli) => outcome,
+            outcome = commands::run(cli, out) => outcome,
             _ = tokio::signal::ctrl_c() => Err(failure::interrupted()),
         }
     });
@@ -54,7 +65,7 @@ fn main() -> ExitCode {
     runtime.shutdown_background();
     match outcome {
         Ok(()) => ExitCode::SUCCESS,
-        Err(error) => failure::report(&error),
+        Err(error) => failure::report(&error, format),
     }
 }
 

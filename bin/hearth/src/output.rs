@@ -2,13 +2,19 @@
 //!
 //! Text for people passes through [`escape`], because much of it was written by other users. JSON and YAML stay exact.
 
+mod columns;
+
 use std::io::{IsTerminal, Write};
 use std::time::Duration;
 
 use anyhow::{Context, Result};
 use clap::ValueEnum;
+use hearth_types::{ErrorKind, Name};
 use indicatif::{ProgressBar, ProgressStyle};
 use serde::Serialize;
+
+pub(crate) use self::columns::TableOptions;
+use crate::failure::fail;
 
 /// How data is printed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
@@ -25,6 +31,7 @@ pub(crate) enum Format {
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Output {
     pub(crate) format: Format,
+    pub(crate) table: TableOptions,
 }
 
 /// One row for people; the value itself is what programs get.
@@ -34,12 +41,46 @@ pub(crate) trait Row {
 }
 
 impl Output {
+    pub(crate) fn new(format: Format, table: TableOptions) -> Result<Self> {
+        if format != Format::Table && !table.columns.is_empty() {
+            return Err(fail(
+                ErrorKind::InvalidArgument,
+                "--columns applies only to tables",
+                "leave out --columns or --output",
+            ));
+        }
+        Ok(Self { format, table })
+    }
+
     /// A listing.
     pub(crate) fn list<T: Serialize + Row>(self, items: &[T]) -> Result<()> {
-        match self.format {
-            Format::Table => print(&table(T::HEADER, items.iter().map(Row::cells))),
-            _ => self.value(items),
+        if self.format != Format::Table {
+            return self.value(items);
         }
+        // Through the serializer of `value`: another one would be compiled for every listed type.
+        let values = if self.table.columns.is_empty() {
+            Vec::new()
+        } else {
+            serde_json::from_str(&serde_json::to_string_pretty(items)?)?
+        };
+        self.table
+            .print(T::HEADER, items.iter().map(Row::cells).collect(), &values)
+    }
+
+    /// A listing across projects. Each item gets a column and a field `project`.
+    pub(crate) fn list_with_projects<T: Serialize + Row>(self, items: &[(Name, T)]) -> Result<()> {
+        let (mut rows, mut values) = (Vec::new(), Vec::new());
+        for (project, item) in items {
+            let mut value = serde_json::to_value(item)?;
+            value["project"] = project.as_str().into();
+            values.push(value);
+            rows.push([vec![project.to_string()], item.cells()].concat());
+        }
+        if self.format != Format::Table {
+            return self.value(&values);
+        }
+        self.table
+            .print(&[&["project"], T::HEADER].concat(), rows, &values)
     }
 
     /// One thing: for people, names and values below one another.

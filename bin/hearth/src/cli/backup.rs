@@ -68,8 +68,8 @@ pub(crate) enum Backup {
         /// Boot it in a temporary VM without network access, and fail unless the guest comes up
         #[arg(long)]
         boot: bool,
-        /// Seconds to wait for the guest (default: 300)
-        #[arg(long, requires = "boot", value_name = "SECONDS")]
+        /// Time to wait for the guest (default: 300s)
+        #[arg(long, requires = "boot", value_name = "DURATION", value_parser = super::values::duration::<u32>)]
         boot_timeout: Option<u32>,
         /// Return at once instead of waiting for the result
         #[arg(long)]
@@ -77,8 +77,8 @@ pub(crate) enum Backup {
         /// Wait for the result (the default)
         #[arg(long, conflicts_with = "no_wait")]
         wait: bool,
-        /// Timeout in seconds
-        #[arg(long, default_value_t = 86_400)]
+        /// Timeout, in seconds or such as 5m
+        #[arg(long, default_value_t = 86_400, value_name = "DURATION", value_parser = super::values::duration::<u64>)]
         timeout: u64,
     },
     /// Cancel a backup, verification or restore that has not finished
@@ -308,7 +308,7 @@ pub(crate) enum Schedule {
         options: ScheduleOptions,
     },
     /// List the project's schedules, with their last results and next runs
-    List,
+    List(super::listing::Projects),
     /// Show a schedule
     Show { name: Name },
     /// Change a schedule; 0 removes a --keep option

@@ -92,11 +92,11 @@ pub(crate) struct Up {
 
 #[derive(Args)]
 pub(crate) struct Down {
-    /// Seconds to wait for a guest before it is powered off, unless its VM has a shutdown timeout
-    #[arg(long, default_value_t = 30, value_parser = clap::value_parser!(u64).range(1..=3600))]
+    /// Time to wait for a guest before it is powered off, unless its VM has a shutdown timeout
+    #[arg(long, default_value_t = 30, value_name = "DURATION", value_parser = super::values::duration_in::<u64>(1..=3600))]
     pub(crate) guest_timeout: u64,
-    /// Seconds to wait for all guests together (default: 1200, or --guest-timeout if that is longer)
-    #[arg(long, env = "HEARTH_SHUTDOWN_TIMEOUT", value_name = "SECONDS", value_parser = clap::value_parser!(u64).range(1..=86_400))]
+    /// Time to wait for all guests together (default: 1200s, or --guest-timeout if that is longer)
+    #[arg(long, env = "HEARTH_SHUTDOWN_TIMEOUT", value_name = "DURATION", value_parser = super::values::duration_in::<u64>(1..=86_400))]
     pub(crate) timeout: Option<u64>,
     /// The machine is about to power off: give the other nodes time to begin their own shutdown
     #[arg(long)]

@@ -22,8 +22,8 @@ pub(crate) enum Db {
     LeaveAlone {
         /// The region's number
         region: u64,
-        /// Duration in seconds; 0 resumes scheduling
-        #[arg(long, value_name = "SECONDS", default_value_t = 600)]
+        /// Duration; 0 resumes scheduling
+        #[arg(long, default_value_t = 600, value_name = "DURATION", value_parser = super::values::duration::<u32>)]
         seconds: u32,
     },
     /// Give up lost stores, so that the regions without a quorum serve again

@@ -97,7 +97,7 @@ pub(crate) struct AddressSource {
 #[derive(Subcommand)]
 pub(crate) enum FloatingIp {
     /// List the project's floating IPs
-    List,
+    List(super::listing::Projects),
     /// Show a floating IP and its port forwards
     Show { name: Name },
     /// Allocate a floating IP
@@ -170,7 +170,7 @@ pub(crate) enum PortForward {
 #[derive(Subcommand)]
 pub(crate) enum LoadBalancer {
     /// List the project's load balancers
-    List,
+    List(super::listing::Projects),
     /// Show a load balancer and the health of its backends
     Show { name: Name },
     /// Create a TCP and UDP load balancer over the VMs with a label
@@ -203,11 +203,11 @@ pub(crate) struct BalancerSettings {
     /// The health check: tcp, tcp:PORT, http, http:PORT/PATH or none (default: tcp, on the first TCP listener's backend port)
     #[arg(long, value_parser = check)]
     pub(crate) check: Option<LoadBalancerHealthCheck>,
-    /// Seconds between checks (default: 1)
-    #[arg(long, value_name = "SECONDS")]
+    /// Time between checks (default: 1s)
+    #[arg(long, value_name = "DURATION", value_parser = super::values::duration::<u32>)]
     pub(crate) check_interval: Option<u32>,
-    /// Seconds until a check fails (default: 1)
-    #[arg(long, value_name = "SECONDS")]
+    /// Time until a check fails (default: 1s)
+    #[arg(long, value_name = "DURATION", value_parser = super::values::duration::<u32>)]
     pub(crate) check_timeout: Option<u32>,
     /// Consecutive successes that make a backend healthy again (default: 2)
     #[arg(long, value_name = "COUNT")]

@@ -34,8 +34,8 @@ pub(crate) enum VmGuest {
 #[derive(Args)]
 pub(crate) struct VmExec {
     pub(crate) name: Name,
-    /// Kill the command after this many seconds
-    #[arg(long, default_value_t = 300)]
+    /// Kill the command after this time
+    #[arg(long, default_value_t = 300, value_name = "DURATION", value_parser = super::values::duration::<u32>)]
     pub(crate) timeout: u32,
     /// Pass standard input to the command, up to 512 KiB
     #[arg(long, short = 'i')]

@@ -9,7 +9,7 @@ use super::Cli;
 /// The headings of `hearth help`, each with its commands.
 pub(super) const GROUPS: &[(&str, &[&str])] = &[
     ("This machine", &["up", "join", "down", "reset", "config"]),
-    ("Session", &["login", "logout", "whoami"]),
+    ("Session", &["login", "logout", "whoami", "context"]),
     (
         "Compute",
         &[
@@ -61,7 +61,7 @@ const ALIASES: [(&str, &str); 2] = [("list", "ls"), ("delete", "rm")];
 
 /// The command tree as users see it.
 pub(crate) fn command() -> Command {
-    let command = with_aliases(Cli::command());
+    let command = with_aliases(super::listing::with_table_options(Cli::command()));
     let mut template = String::from("{about-with-newline}\n{usage-heading} {usage}\n");
     let header = command.get_styles().get_header();
     for (heading, names) in GROUPS {

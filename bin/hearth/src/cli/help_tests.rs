@@ -133,7 +133,9 @@ fn describe(command: &Command, path: &str, page: &mut String) {
     }
     let shown = |arg: &&clap::Arg| {
         let is_inherited = arg.get_help_heading() == Some(super::GLOBAL) && path != "hearth";
-        !arg.is_hide_set() && !is_inherited && arg.get_id() != "help"
+        let is_shared =
+            arg.get_help_heading() == Some(super::listing::TABLE_OPTIONS) && path != "hearth vm list";
+        !arg.is_hide_set() && !is_inherited && !is_shared && arg.get_id() != "help"
     };
     for (row, arg) in command.get_arguments().filter(shown).enumerate() {
         if row == 0 {

@@ -282,8 +282,8 @@ pub(crate) struct Given {
     /// Assume this source address
     #[arg(long)]
     pub(crate) source: Option<std::net::IpAddr>,
-    /// Assume a second factor was used this many seconds ago
-    #[arg(long)]
+    /// Assume a second factor was used this long ago
+    #[arg(long, value_name = "DURATION", value_parser = super::values::duration::<u64>)]
     pub(crate) mfa_age: Option<u64>,
     /// The time in seconds since 1970
     #[arg(long)]

@@ -10,7 +10,6 @@ pub(crate) struct Inventory {
     /// Print the variables of one host
     #[arg(long, value_name = "HOST")]
     pub(crate) host: Option<String>,
-    /// Include the VMs of every project that you may list
-    #[arg(short = 'A', long)]
-    pub(crate) all_projects: bool,
+    #[command(flatten)]
+    pub(crate) projects: super::listing::Projects,
 }

@@ -51,7 +51,7 @@ pub(crate) struct Rollout {
     /// Restart VMs that cannot migrate with their node, instead of stopping the update
     #[arg(long)]
     pub(crate) restart_vms: bool,
-    /// Seconds after its boot within which a node must be healthy
-    #[arg(long, value_name = "SECONDS", default_value_t = 600, value_parser = clap::value_parser!(u32).range(60..=7200))]
+    /// Time after its boot within which a node must be healthy
+    #[arg(long, default_value_t = 600, value_name = "DURATION", value_parser = super::values::duration_in::<u32>(60..=7200))]
     pub(crate) health_timeout: u32,
 }

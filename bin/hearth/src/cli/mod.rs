@@ -7,6 +7,7 @@ pub(crate) mod chainfire;
 pub(crate) mod cluster;
 pub(crate) mod cluster_backup;
 pub(crate) mod config;
+pub(crate) mod context;
 pub(crate) mod db;
 pub(crate) mod device;
 pub(crate) mod dns;
@@ -18,6 +19,7 @@ mod help_tests;
 pub(crate) mod iam;
 pub(crate) mod image;
 pub(crate) mod inventory;
+pub(crate) mod listing;
 pub(crate) mod metal;
 mod metal_layout;
 pub(crate) mod metal_os;
@@ -28,6 +30,7 @@ pub(crate) mod node;
 pub(crate) mod notification;
 pub(crate) mod orphan;
 pub(crate) mod quota;
+pub(crate) mod selector;
 pub(crate) mod storage;
 pub(crate) mod trash;
 pub(crate) mod values;
@@ -146,6 +149,9 @@ pub(crate) enum Command {
     Logout,
     /// Show the current user and their roles
     Whoami,
+    /// Manage contexts: the clusters that you are signed in to
+    #[command(subcommand)]
+    Context(context::Context),
     /// Manage disk images
     #[command(subcommand)]
     Image(Image),

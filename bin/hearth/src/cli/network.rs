@@ -6,7 +6,7 @@ use hearth_types::Name;
 #[derive(Subcommand)]
 pub(crate) enum Network {
     /// List the project's networks
-    List,
+    List(super::listing::Projects),
     /// Show a network and its VMs
     Show { name: Name },
     /// Create a private network, for `hearth vm create --network NAME`
@@ -57,7 +57,7 @@ pub(crate) enum Network {
 #[derive(Subcommand)]
 pub(crate) enum SecurityGroup {
     /// List the project's security groups and their rules
-    List,
+    List(super::listing::Projects),
     /// Show a security group, its rules and its VMs
     Show { name: Name },
     /// Create a security group, for `hearth vm create --security-group NAME` and `hearth vm secure`

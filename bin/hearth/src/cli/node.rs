@@ -9,7 +9,7 @@ use super::values::{label_change, seconds};
 #[derive(Subcommand)]
 pub(crate) enum Node {
     /// List the nodes
-    List,
+    List(super::selector::Selector),
     /// Show a node
     Show { name: Name },
     /// Show a node's CPU, memory, disk and network usage
@@ -96,7 +96,7 @@ pub(crate) struct JoinRoles {
 #[derive(Subcommand)]
 pub(crate) enum Group {
     /// List the project's placement groups
-    List,
+    List(super::listing::Projects),
     /// Show a placement group and where its VMs run
     Show { name: Name },
     /// Create a placement group, for `hearth vm create --group NAME`

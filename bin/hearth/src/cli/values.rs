@@ -1,5 +1,7 @@
 //! Parsers of argument values: sizes, durations, labels.
 
+use std::ops::RangeInclusive;
+
 use hearth_service::clock;
 use plasmavmc_client::types::RestartPolicy;
 use time::OffsetDateTime;
@@ -41,6 +43,23 @@ pub(crate) fn seconds(text: &str) -> Result<u64, String> {
     match duration.map_err(|error| format!("{error}; {hint}"))? {
         duration if duration.subsec_nanos() == 0 => Ok(duration.as_secs()),
         _ => Err(format!("fractions of a second are not supported; {hint}")),
+    }
+}
+
+/// As [`seconds`], for options where a bare number means seconds.
+pub(crate) fn duration<T: TryFrom<u64>>(text: &str) -> Result<T, String> {
+    duration_in(0..=u64::MAX)(text)
+}
+
+pub(crate) fn duration_in<T: TryFrom<u64>>(
+    range: RangeInclusive<u64>,
+) -> impl Fn(&str) -> Result<T, String> + Clone {
+    move |text| {
+        let seconds = text.parse().or_else(|_| seconds(text))?;
+        if !range.contains(&seconds) {
+            return Err(format!("use {} to {} seconds", range.start(), range.end()));
+        }
+        T::try_from(seconds).map_err(|_| "the duration is too long".to_owned())
     }
 }
 
@@ -143,6 +162,8 @@ mod tests {
             (Ok(90), Ok(3600), Ok(172_800))
         );
         assert_eq!((seconds("1h30m"), seconds("1w")), (Ok(5400), Ok(604_800)));
+        assert_eq!((duration("300"), duration("5m")), (Ok(300_u32), Ok(300_u64)));
+        assert!(duration::<u32>("200years").is_err() && duration_in::<u32>(1..=3600)("2h").is_err());
         for bad in ["", "h", "1", "1x", "-1h", "1é", "30M", "500ms"] {
             assert!(seconds(bad).is_err(), "{bad}");
         }

@@ -6,6 +6,7 @@ use clap::{Args, Subcommand};
 use hearth_types::Name;
 use plasmavmc_client::types::RestartPolicy;
 
+use super::selector::Selector;
 use super::values::{pair, restart_policy, size};
 use super::vm_settings::SettingsArgs;
 use super::vm_update::VmUpdateArgs;
@@ -19,7 +20,12 @@ pub(crate) enum Vm {
     /// Write a running or stopped VM with its volumes to an OVA file
     Export(super::vm_transfer::VmExport),
     /// List the project's VMs
-    List,
+    List {
+        #[command(flatten)]
+        selector: Selector,
+        #[command(flatten)]
+        projects: super::listing::Projects,
+    },
     /// Show a VM
     Show { name: String },
     /// Change a VM. What a running guest cannot take at once is pending until its next reboot
@@ -32,7 +38,8 @@ pub(crate) enum Vm {
     },
     /// Start a VM
     Start {
-        name: String,
+        #[command(flatten)]
+        vms: Vms,
         #[command(flatten)]
         wait: Wait,
         #[command(flatten)]
@@ -40,12 +47,13 @@ pub(crate) enum Vm {
     },
     /// Shut down a VM
     Stop {
-        name: String,
+        #[command(flatten)]
+        vms: Vms,
         /// Power off without asking the guest
         #[arg(long)]
         force: bool,
-        /// Seconds to wait for the guest before powering off, 1 to 3600 (default: the VM's shutdown timeout)
-        #[arg(long)]
+        /// Time to wait for the guest before powering off, 1s to 1h (default: the VM's shutdown timeout)
+        #[arg(long, value_name = "DURATION", value_parser = super::values::duration::<u32>)]
         grace: Option<u32>,
         #[command(flatten)]
         wait: Wait,
@@ -53,22 +61,25 @@ pub(crate) enum Vm {
     /// Shut down a VM and start it again, with its pending changes
     #[command(visible_alias = "restart")]
     Reboot {
-        name: String,
-        /// Seconds to wait for the guest before powering off, 1 to 3600 (default: the VM's shutdown timeout)
-        #[arg(long)]
+        #[command(flatten)]
+        vms: Vms,
+        /// Time to wait for the guest before powering off, 1s to 1h (default: the VM's shutdown timeout)
+        #[arg(long, value_name = "DURATION", value_parser = super::values::duration::<u32>)]
         grace: Option<u32>,
         #[command(flatten)]
         wait: Wait,
     },
     /// Hard-reset a VM
     Reset {
-        name: String,
+        #[command(flatten)]
+        vms: Vms,
         #[command(flatten)]
         wait: Wait,
     },
     /// Move a VM to another node, live if it is running. Its local disks and snapshots are copied
     Migrate {
-        name: String,
+        #[command(flatten)]
+        vms: Vms,
         /// Target node (default: chosen by the scheduler)
         #[arg(long)]
         to: Option<String>,
@@ -88,13 +99,15 @@ pub(crate) enum Vm {
     Replication(super::storage::Replication),
     /// Pause a VM
     Pause {
-        name: String,
+        #[command(flatten)]
+        vms: Vms,
         #[command(flatten)]
         wait: Wait,
     },
     /// Resume a paused VM
     Resume {
-        name: String,
+        #[command(flatten)]
+        vms: Vms,
         #[command(flatten)]
         wait: Wait,
     },
@@ -120,7 +133,8 @@ pub(crate) enum Vm {
     },
     /// Delete a VM; it stays in the trash with its root disk, by default for a day
     Delete {
-        name: String,
+        #[command(flatten)]
+        vms: Vms,
         /// Destroy the data at once instead of moving it to the trash
         #[arg(long)]
         purge: bool,
@@ -190,10 +204,23 @@ pub(crate) enum Op {
     /// Wait for an operation to finish
     Wait {
         id: String,
-        /// Timeout in seconds
-        #[arg(long, default_value_t = 300)]
+        /// Timeout, in seconds or such as 5m
+        #[arg(long, default_value_t = 300, value_name = "DURATION", value_parser = super::values::duration::<u64>)]
         timeout: u64,
     },
+}
+
+#[derive(Args)]
+pub(crate) struct Vms {
+    /// One or more VMs
+    #[arg(
+        value_name = "NAME",
+        required_unless_present = "selector",
+        conflicts_with = "selector"
+    )]
+    pub(crate) names: Vec<String>,
+    #[command(flatten)]
+    pub(crate) selector: Selector,
 }
 
 #[derive(Args)]
@@ -201,8 +228,8 @@ pub(crate) struct Wait {
     /// Wait for the operation to finish
     #[arg(long)]
     pub(crate) wait: bool,
-    /// Timeout in seconds
-    #[arg(long, default_value_t = 300)]
+    /// Timeout, in seconds or such as 5m
+    #[arg(long, default_value_t = 300, value_name = "DURATION", value_parser = super::values::duration::<u64>)]
     pub(crate) timeout: u64,
 }
 
@@ -233,13 +260,19 @@ pub(crate) struct VmCreate {
     /// Root disk size (default: the image's size)
     #[arg(long, value_parser = size)]
     pub(crate) disk: Option<u64>,
+    /// Add an empty data disk of this size, which is deleted with the VM (repeatable; default: those of the image)
+    #[arg(long, value_name = "SIZE", value_parser = size)]
+    pub(crate) data_disk: Vec<u64>,
+    /// Leave the VM stopped
+    #[arg(long, conflicts_with = "wait_for")]
+    pub(crate) no_start: bool,
     /// File with public SSH keys, in authorized_keys or RFC 4716 format (repeatable; default: the keys of `hearth iam ssh-key list`)
     #[arg(long)]
     pub(crate) ssh_key: Vec<PathBuf>,
     /// Do not install the SSH keys of your profile
     #[arg(long, conflicts_with = "ssh_key")]
     pub(crate) no_ssh_keys: bool,
-    /// File with user data for cloud-init, Ignition or Talos, plain or compressed with gzip
+    /// File with user data for cloud-init, Ignition or Talos, plain or compressed with gzip; - is standard input
     #[arg(long)]
     pub(crate) user_data: Option<PathBuf>,
     /// Label (repeatable)

@@ -24,11 +24,11 @@ pub(crate) struct SettingsArgs {
     /// Position among the project's VMs when their node boots, 0 to 9999; they shut down in reverse (default: last)
     #[arg(long, value_name = "N|default")]
     start_order: Option<OrDefault>,
-    /// Time between this VM's start and that of the next in the start order, up to 3600; no effect without --start-order
-    #[arg(long, value_name = "SECONDS|default")]
+    /// Time between this VM's start and that of the next in the start order, up to 1h; no effect without --start-order
+    #[arg(long, value_name = "DURATION|default", value_parser = duration_or_default)]
     start_delay: Option<OrDefault>,
-    /// Time that the guest gets to shut down before it is powered off, 1 to 3600 (default: 60)
-    #[arg(long, value_name = "SECONDS|default")]
+    /// Time that the guest gets to shut down before it is powered off, 1s to 1h (default: 1m)
+    #[arg(long, value_name = "DURATION|default", value_parser = duration_or_default)]
     shutdown_timeout: Option<OrDefault>,
     #[command(flatten)]
     hardware: super::vm_hardware::HardwareArgs,
@@ -45,6 +45,13 @@ impl std::str::FromStr for OrDefault {
         let number = (text != "default").then(|| text.parse()).transpose();
         number.map(Self).map_err(|_| "use a whole number, or `default`")
     }
+}
+
+fn duration_or_default(text: &str) -> Result<OrDefault, String> {
+    (text != "default")
+        .then(|| super::values::duration(text))
+        .transpose()
+        .map(OrDefault)
 }
 
 impl SettingsArgs {

@@ -10,7 +10,7 @@ use super::values::size;
 #[derive(Subcommand)]
 pub(crate) enum Volume {
     /// List the project's volumes
-    List,
+    List(super::listing::Projects),
     /// Show a volume
     Show { name: String },
     /// Create a volume: empty, or from an image, a volume or a snapshot

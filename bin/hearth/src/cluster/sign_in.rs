@@ -46,7 +46,7 @@ pub(crate) async fn run(layout: &Layout, context: &Context) -> Result<bool> {
         );
         return Ok(false);
     };
-    context.save(&settings(layout, Some(session)))?;
+    context.save_cluster(&settings(layout, Some(session)))?;
     project(context).await?;
     wait_until_known(layout, context).await?;
     Ok(true)

@@ -1,6 +1,5 @@
 //! BMCs, and power and boot control through them.
 
-use std::io::Read;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
@@ -129,11 +128,7 @@ fn read_password(from_stdin: bool) -> Result<Password> {
 }
 
 fn read_ca(path: &Path) -> Result<String> {
-    let mut bytes = vec![];
-    std::fs::File::open(path)
-        .and_then(|file| file.take(MAX_CA_FILE_BYTES).read_to_end(&mut bytes))
-        .with_context(|| format!("cannot read `{}`", path.display()))?;
-    Ok(String::from_utf8_lossy(&bytes).into_owned())
+    super::text_file::read_lossy("CA file", path, MAX_CA_FILE_BYTES)
 }
 
 async fn set_power(env: &Env, args: &PowerArgs, action: MachinePowerAction) -> Result<()> {

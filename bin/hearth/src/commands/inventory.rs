@@ -10,10 +10,15 @@ use serde_json::{Map, Value, json};
 use super::Env;
 use crate::cli::inventory::Inventory;
 use crate::failure::fail;
-use crate::output::{Format, Output, note};
+use crate::output::{Format, Output};
 
 pub(super) async fn run(env: &Env, args: Inventory) -> Result<()> {
-    let mut vms = vms(env, args.all_projects).await?;
+    let client = env.plasmavmc().await?;
+    let listed = super::listing::collect(env, args.projects, async |project| {
+        client.all_vms(project, usize::MAX).await
+    })
+    .await?;
+    let mut vms = Vec::from_iter(listed.into_iter().map(|(_, vm)| vm));
     vms.retain(|vm| vm.state != VmState::Deleting);
     let document = match args.host.filter(|_| !args.list) {
         None => inventory(&vms),
@@ -32,30 +37,7 @@ pub(super) async fn run(env: &Env, args: Inventory) -> Result<()> {
         Format::Table => Format::Json,
         chosen => chosen,
     };
-    Output { format }.one(&document, &[])
-}
-
-async fn vms(env: &Env, all_projects: bool) -> Result<Vec<Vm>> {
-    let client = env.plasmavmc().await?;
-    if !all_projects {
-        let project = env.context.project(env.global.project.as_ref())?;
-        return Ok(client.all_vms(&project, usize::MAX).await?);
-    }
-    let mut all = Vec::new();
-    for project in env.context.aegis().await?.projects().await? {
-        match client.all_vms(&project.name, usize::MAX).await {
-            Err(error)
-                if matches!(
-                    error.kind(),
-                    Some(ErrorKind::PermissionDenied | ErrorKind::NotFound)
-                ) =>
-            {
-                note(format!("skipping project `{}`: {error}", project.name));
-            }
-            listed => all.extend(listed?),
-        }
-    }
-    Ok(all)
+    Output { format, ..env.out }.one(&document, &[])
 }
 
 fn inventory(vms: &[Vm]) -> Value {

@@ -11,6 +11,7 @@ mod chainfire;
 #[cfg(target_os = "linux")]
 mod cluster_restore;
 mod console;
+mod context;
 mod databases;
 mod db;
 #[cfg(target_os = "linux")]
@@ -26,6 +27,7 @@ mod guest_data;
 mod iam;
 mod image;
 mod inventory;
+mod listing;
 mod local_disk;
 mod logs;
 mod maintenance;
@@ -55,6 +57,7 @@ mod upgrade;
 mod usage;
 pub(crate) mod vm;
 mod vm_backup;
+mod vm_batch;
 mod vm_export;
 mod vm_import;
 mod vm_snapshot;
@@ -93,7 +96,7 @@ impl Env {
     }
 }
 
-pub(crate) async fn run(cli: Cli) -> Result<()> {
+pub(crate) async fn run(cli: Cli, out: Output) -> Result<()> {
     // These commands make many unrelated changes, and are safe to repeat without a key.
     let is_setup = matches!(cli.command, Command::Up(_) | Command::Join(_));
     let idempotency_key = cli.global.idempotency_key.clone().filter(|_| !is_setup);
@@ -103,6 +106,7 @@ pub(crate) async fn run(cli: Cli) -> Result<()> {
             cli.command,
             Command::Login(_)
                 | Command::Logout
+                | Command::Context(_)
                 | Command::Reset { .. }
                 | Command::Cluster(Cluster::Restore(_))
         );
@@ -110,9 +114,7 @@ pub(crate) async fn run(cli: Cli) -> Result<()> {
         note("this command uses the saved context; the others use HEARTH_API_KEY while it is set");
     }
     let env = Env {
-        out: Output {
-            format: cli.global.output,
-        },
+        out,
         context: if edits_context {
             context
         } else {
@@ -180,7 +182,8 @@ pub(crate) async fn run(cli: Cli) -> Result<()> {
             upgrade::rollback(&env, to, dry_run, force).await
         }
         Command::Login(login) => session::login(&env, login).await,
-        Command::Logout => session::logout(&env).await,
+        Command::Logout => session::logout(&env.context).await,
+        Command::Context(command) => context::run(&env, command).await,
         Command::Whoami => session::whoami(&env).await,
         Command::Image(command) => image::run(&env, command).await,
         Command::Vm(command) => vm::run(&env, command).await,
@@ -214,13 +217,10 @@ pub(crate) async fn run(cli: Cli) -> Result<()> {
         Command::Audit(command) => audit::run(&env, command).await,
         Command::Man { directory } => man::write(&directory),
         Command::Completion { shell } => {
-            clap_complete::generate(
-                shell,
-                &mut crate::cli::command(),
-                "hearth",
-                &mut std::io::stdout(),
-            );
-            Ok(())
+            // The generator panics on a write error.
+            let mut script = Vec::new();
+            clap_complete::generate(shell, &mut crate::cli::command(), "hearth", &mut script);
+            crate::output::print(String::from_utf8_lossy(&script).trim_end())
         }
     }
 }

@@ -20,7 +20,12 @@ pub(crate) async fn run(env: &Env, command: Command) -> Result<()> {
     let client = env.plasmavmc().await?;
     let project = env.context.project(env.global.project.as_ref())?;
     match command {
-        Command::List => env.out.list(&client.list_networks(&project).await?.items),
+        Command::List(projects) => {
+            crate::commands::listing::print(env, projects, async |project| {
+                Ok(client.list_networks(project).await?.items)
+            })
+            .await
+        }
         Command::Show { name } => show(env, &client.get_network_details(&project, &name).await?),
         Command::Create {
             name,

@@ -273,11 +273,12 @@ pub(crate) async fn run(env: &Env, command: Command) -> Result<()> {
             .out
             .list(&env.context.kindling().await?.machine_details().await?),
         Command::Remove { name, force } => remove(env, &client, &name, force).await,
-        Command::List => {
+        Command::List(selector) => {
             let (nodes, machines) = tokio::join!(client.list_nodes(), machines_if_available(env));
             let nodes = nodes?
                 .items
                 .into_iter()
+                .filter(|node| selector.matches(&node.labels))
                 .map(|node| NodeWithRoles::new(node, &machines));
             env.out.list(&nodes.collect::<Vec<_>>())
         }

@@ -56,7 +56,12 @@ pub(crate) async fn run(env: &Env, command: Command) -> Result<()> {
     let project = env.context.project(env.global.project.as_ref())?;
     let change = |add, remove| SecurityRulesChange { add, remove };
     match command {
-        Command::List => env.out.list(&client.list_security_groups(&project).await?.items),
+        Command::List(projects) => {
+            crate::commands::listing::print(env, projects, async |project| {
+                Ok(client.list_security_groups(project).await?.items)
+            })
+            .await
+        }
         Command::Show { name } => show(env, &client.get_security_group(&project, &name).await?),
         Command::Create {
             name,

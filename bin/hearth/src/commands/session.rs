@@ -10,7 +10,9 @@ use iam_client::{AegisClient, DeviceWait, Session};
 
 use super::{Env, secret_from_stdin};
 use crate::cli::Login;
-use crate::context::{Discovery, Service, Settings, base_url, discover, system_trust_store};
+use crate::context::{
+    Context, Discovery, Service, Settings, base_url, discover, read_ca, system_trust_store,
+};
 use crate::failure::fail;
 use crate::output::note;
 
@@ -28,11 +30,18 @@ pub(crate) async fn login(env: &Env, login: Login) -> Result<()> {
         None => env.context.anonymous(&settings).await?,
     };
     let save = |settings: &Settings| {
-        env.context.save(settings)?;
-        match &login.url {
-            Some(_) => env.context.save_discovery(settings, discovery.as_ref()),
-            None => Ok(()),
+        if login.url.is_some() {
+            let ca = login.ca.as_deref().map(read_ca).transpose()?;
+            env.context.save_cluster(settings)?;
+            env.context.save_discovery(settings, discovery.as_ref())?;
+            ca.map_or(Ok(()), |pem| env.context.save_ca_copy(&pem))?;
+        } else {
+            env.context.save(settings)?;
         }
+        env.global
+            .project
+            .as_ref()
+            .map_or(Ok(()), |project| env.context.set_project(project))
     };
     if login.api_key_stdin {
         let key = secret_from_stdin()?;
@@ -40,7 +49,7 @@ pub(crate) async fn login(env: &Env, login: Login) -> Result<()> {
         settings.session = Some(Session::of_api_key(key));
         save(&settings)?;
         note(format!("acting as {}", who.subject));
-        return Ok(());
+        return suggest_project(env, &who);
     }
     let tokens = match &login.username {
         Some(username) => {
@@ -59,6 +68,16 @@ pub(crate) async fn login(env: &Env, login: Login) -> Result<()> {
     save(&settings)?;
     let who = env.context.aegis().await?.whoami().await?;
     note(format!("signed in as {}", who.subject));
+    suggest_project(env, &who)
+}
+
+fn suggest_project(env: &Env, who: &WhoAmI) -> Result<()> {
+    let project = env.context.settings()?.project;
+    if let Some(other) = who.projects.first().filter(|_| !who.projects.contains(&project)) {
+        note(format!(
+            "you have no role in the project `{project}`; select one with `hearth context set-project {other}`"
+        ));
+    }
     Ok(())
 }
 
@@ -151,16 +170,16 @@ async fn device(aegis: &AegisClient, max_age: Option<u64>) -> Result<TokenRespon
     Err(iam_client::ClientError::DeviceExpired.into())
 }
 
-pub(crate) async fn logout(env: &Env) -> Result<()> {
-    let mut settings = env.context.settings()?;
+pub(crate) async fn logout(context: &Context) -> Result<()> {
+    let mut settings = context.settings()?;
     let Some(session) = settings.session.take() else {
         note("you are not signed in");
         return Ok(());
     };
     // Forgotten here first: a server that cannot be reached does not keep the user signed in.
-    env.context.save(&settings)?;
+    context.save(&settings)?;
     if let Some(token) = &session.refresh_token {
-        env.context
+        context
             .anonymous(&settings)
             .await?
             .revoke(token)

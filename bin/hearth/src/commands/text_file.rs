@@ -3,6 +3,7 @@
 use std::fs::File;
 use std::io::Read;
 use std::path::Path;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use anyhow::{Context as _, Result};
 
@@ -16,6 +17,14 @@ pub(crate) fn bytes(what: &str, file: &Path, max_bytes: u64) -> Result<Vec<u8>> 
     let mut bytes = Vec::new();
     let mut read = |source: &mut dyn Read| source.take(max_bytes + 1).read_to_end(&mut bytes);
     let length = if file == Path::new("-") {
+        static IS_READ: AtomicBool = AtomicBool::new(false);
+        if IS_READ.swap(true, Ordering::Relaxed) {
+            return Err(refused(
+                what,
+                file,
+                "another option has read standard input; give a file for one of them",
+            ));
+        }
         read(&mut std::io::stdin())
     } else {
         File::open(file).and_then(|mut opened| read(&mut opened))

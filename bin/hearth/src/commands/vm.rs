@@ -7,12 +7,14 @@ use anyhow::Result;
 use hearth_types::{ErrorKind, Labels, Name};
 use plasmavmc_client::PlasmaClient;
 use plasmavmc_client::guest::GuestInfo;
+use plasmavmc_client::hardware::DataDisk;
 use plasmavmc_client::settings::{VmConfig, VmDetails};
 use plasmavmc_client::types::{
     Explanation, NodeExplanation, Vm, VmCreate, VmMigrate, VmRescue, VmSecurityGroups, VmStop, VmUsage,
 };
 use plasmavmc_client::update::VmReboot;
 
+use super::vm_batch::{self, Action};
 use super::{Env, console, guest_data, op, tunnels, vm_backup};
 use crate::cli::{BootWait, Vm as Command, VmCreate as CreateArgs, Wait, WaitFor, vm_settings};
 use crate::failure::fail;
@@ -63,6 +65,7 @@ fn state(vm: &Vm) -> String {
 pub(crate) async fn run(env: &Env, command: Command) -> Result<()> {
     let client = env.plasmavmc().await?;
     let project = env.context.project(env.global.project.as_ref())?;
+    let batch = |vms, action, wait| vm_batch::run(env, &client, &project, vms, action, wait);
     match command {
         Command::Create(args) => create(env, &client, &project, *args).await,
         Command::Import(args) => {
@@ -71,53 +74,35 @@ pub(crate) async fn run(env: &Env, command: Command) -> Result<()> {
         Command::Export(args) => {
             super::local_disk::until_terminated(super::vm_export::run(env, &client, &project, args)).await
         }
-        Command::List => env.out.list(&client.all_vm_details(&project, LIST_LIMIT).await?),
+        Command::List { selector, projects } => {
+            super::listing::print(env, projects, async |project| {
+                let mut vms = client.all_vm_details(project, LIST_LIMIT).await?;
+                vms.retain(|vm| selector.matches(&vm.labels));
+                Ok(vms)
+            })
+            .await
+        }
         Command::Show { name } => {
             let vm = client.get_vm_details(&project, &existing(&name)?).await?;
             show_with_guest(env, &vm, super::guest::info(&client, &vm).await)
         }
         Command::Guest(command) => super::guest::run(env, &client, &project, command).await,
         Command::Usage { month } => usage(env, client.vm_usage(&project).await?, month.as_deref()),
-        Command::Start { name, wait, boot } => {
-            let name = existing(&name)?;
-            let vm = client.start_vm(&project, &name).await?;
-            boot_and_show(env, &client, vm.into(), &wait, &boot).await
-        }
+        Command::Start { vms, wait, boot } => batch(vms, Action::Start(boot), wait).await,
         Command::Stop {
-            name,
+            vms,
             force,
-            grace,
+            grace: timeout_s,
             wait,
-        } => {
-            let name = existing(&name)?;
-            let vm = client
-                .stop_vm(
-                    &project,
-                    &name,
-                    &VmStop {
-                        force,
-                        timeout_s: grace,
-                    },
-                )
-                .await?;
-            settle(env, &client, vm, &wait).await
-        }
+        } => batch(vms, Action::Stop(VmStop { force, timeout_s }), wait).await,
         Command::Update(args) => super::vm_update::run(env, &client, &project, *args).await,
-        Command::Reboot { name, grace, wait } => {
+        Command::Reboot { vms, grace, wait } => {
             let mut how = VmReboot::default();
             how.timeout_s = grace;
-            let vm = client.reboot_vm(&project, &existing(&name)?, &how).await?;
-            settle(env, &client, vm, &wait).await
+            batch(vms, Action::Reboot(how), wait).await
         }
-        Command::Reset { name, wait } => {
-            let vm = client.reset_vm(&project, &existing(&name)?).await?;
-            settle(env, &client, vm, &wait).await
-        }
-        Command::Migrate { name, to, wait } => {
-            let how = VmMigrate { to };
-            let vm = client.migrate_vm(&project, &existing(&name)?, &how).await?;
-            settle(env, &client, vm, &wait).await
-        }
+        Command::Reset { vms, wait } => batch(vms, Action::Reset, wait).await,
+        Command::Migrate { vms, to, wait } => batch(vms, Action::Migrate(VmMigrate { to }), wait).await,
         Command::MoveDisk { name, to, wait } => {
             settle(
                 env,
@@ -130,14 +115,8 @@ pub(crate) async fn run(env: &Env, command: Command) -> Result<()> {
             .await
         }
         Command::Replication(command) => super::replication::run(env, &client, &project, command).await,
-        Command::Pause { name, wait } => {
-            let vm = client.pause_vm(&project, &existing(&name)?).await?;
-            settle(env, &client, vm, &wait).await
-        }
-        Command::Resume { name, wait } => {
-            let vm = client.resume_vm(&project, &existing(&name)?).await?;
-            settle(env, &client, vm, &wait).await
-        }
+        Command::Pause { vms, wait } => batch(vms, Action::Pause, wait).await,
+        Command::Resume { vms, wait } => batch(vms, Action::Resume, wait).await,
         Command::Snapshot(command) => super::vm_snapshot::run(env, &client, &project, command).await,
         Command::Clone(args) => super::vm_snapshot::clone(env, &client, &project, args).await,
         Command::Rescue { name, image, wait } => {
@@ -150,9 +129,7 @@ pub(crate) async fn run(env: &Env, command: Command) -> Result<()> {
             let vm = client.unrescue_vm(&project, &existing(&name)?).await?;
             settle(env, &client, vm, &wait).await
         }
-        Command::Delete { name, purge, wait } => {
-            delete(&client, &project, &existing(&name)?, purge, &wait).await
-        }
+        Command::Delete { vms, purge, wait } => batch(vms, Action::Delete { purge }, wait).await,
         Command::Nic(command) => super::nic::run(env, &client, &project, command).await,
         Command::Cdrom(command) => super::cdrom::run(env, &client, &project, command).await,
         Command::Vnc { name, port } => tunnels::vnc(&client, &project, &existing(&name)?, port).await,
@@ -273,6 +250,13 @@ async fn create(env: &Env, client: &PlasmaClient, project: &Name, args: CreateAr
     request.vcpus = args.cpus.unwrap_or(request.vcpus);
     request.memory_bytes = args.memory.unwrap_or(request.memory_bytes);
     request.disk_bytes = args.disk.unwrap_or(0);
+    for size_bytes in args.data_disk {
+        request
+            .data_disks
+            .get_or_insert_default()
+            .push(DataDisk::new(None, size_bytes));
+    }
+    request.start = !args.no_start;
     request.ssh_keys = guest_data::ssh_keys(&args.ssh_key)?;
     if args.ssh_key.is_empty() && !args.no_ssh_keys {
         request.ssh_keys = super::iam::users::profile_ssh_keys(env).await;
@@ -297,6 +281,9 @@ async fn create(env: &Env, client: &PlasmaClient, project: &Name, args: CreateAr
     }
     let vm = client.create_vm_from(project, &request).await?;
     super::vm_update::warn(&vm);
+    if args.no_start {
+        return settle(env, client, vm, &args.wait).await;
+    }
     boot_and_show(env, client, vm, &args.wait, &args.boot).await
 }
 
@@ -372,20 +359,14 @@ pub(super) async fn settle(
 }
 
 /// As [`settle`] for a VM that is starting, which may also be waited for until it has booted.
-async fn boot_and_show(
+pub(super) async fn boot_and_show(
     env: &Env,
     client: &PlasmaClient,
     vm: VmDetails,
     wait: &Wait,
     boot: &BootWait,
 ) -> Result<()> {
-    if !wait.wait && boot.wait_for.is_none() {
-        return show(env, &vm);
-    }
-    let begin = Instant::now();
-    let vm = wait_for_operation(client, vm, wait).await?;
-    let left = Duration::from_secs(wait.timeout).saturating_sub(begin.elapsed());
-    super::guest::boot::wait(client, (&vm.project, &vm.name), boot.wait_for, left).await?;
+    let vm = wait_for_boot(client, vm, wait, boot).await?;
     let guest = match boot.wait_for {
         Some(WaitFor::Guest) => super::guest::info(client, &vm).await,
         _ => None,
@@ -393,7 +374,27 @@ async fn boot_and_show(
     show_with_guest(env, &vm, guest)
 }
 
-async fn wait_for_operation(client: &PlasmaClient, vm: VmDetails, wait: &Wait) -> Result<VmDetails> {
+pub(super) async fn wait_for_boot(
+    client: &PlasmaClient,
+    vm: VmDetails,
+    wait: &Wait,
+    boot: &BootWait,
+) -> Result<VmDetails> {
+    if !wait.wait && boot.wait_for.is_none() {
+        return Ok(vm);
+    }
+    let begin = Instant::now();
+    let vm = wait_for_operation(client, vm, wait).await?;
+    let left = Duration::from_secs(wait.timeout).saturating_sub(begin.elapsed());
+    super::guest::boot::wait(client, (&vm.project, &vm.name), boot.wait_for, left).await?;
+    Ok(vm)
+}
+
+pub(super) async fn wait_for_operation(
+    client: &PlasmaClient,
+    vm: VmDetails,
+    wait: &Wait,
+) -> Result<VmDetails> {
     let mut progress = Progress::new();
     let limit = Duration::from_secs(wait.timeout);
     let vm = match &vm.operation {
@@ -412,12 +413,8 @@ async fn wait_for_operation(client: &PlasmaClient, vm: VmDetails, wait: &Wait) -
     Ok(vm)
 }
 
-async fn delete(client: &PlasmaClient, project: &Name, name: &Name, purge: bool, wait: &Wait) -> Result<()> {
-    let vm = if purge {
-        client.purge_vm(project, name).await?
-    } else {
-        client.delete_vm(project, name).await?
-    };
+pub(super) async fn wait_for_deletion(client: &PlasmaClient, vm: &VmDetails, wait: &Wait) -> Result<()> {
+    let (project, name) = (&vm.project, &vm.name);
     if !wait.wait {
         note(format!("deleting the VM `{name}`"));
         if let Some(id) = &vm.operation

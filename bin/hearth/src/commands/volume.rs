@@ -45,9 +45,12 @@ pub(crate) async fn run(env: &Env, command: Command) -> Result<()> {
     let client = env.plasmavmc().await?;
     let project = env.context.project(env.global.project.as_ref())?;
     match command {
-        Command::List => env
-            .out
-            .list(&client.all_volume_details(&project, LIST_LIMIT).await?),
+        Command::List(projects) => {
+            super::listing::print(env, projects, async |project| {
+                client.all_volume_details(project, LIST_LIMIT).await
+            })
+            .await
+        }
         Command::Show { name } => show(
             env,
             &client.get_volume_details(&project, &existing(&name)?).await?,

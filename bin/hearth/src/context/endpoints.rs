@@ -56,7 +56,7 @@ impl Service {
     }
 }
 
-fn host(url: &str) -> Option<String> {
+pub(super) fn host(url: &str) -> Option<String> {
     Some(Url::parse(url).ok()?.host_str()?.to_owned())
 }
 
@@ -157,7 +157,7 @@ impl KnownNodes {
     }
 }
 
-pub(super) fn read_ca(path: &Path) -> Result<String> {
+pub(crate) fn read_ca(path: &Path) -> Result<String> {
     let bytes = fs::read(path)
         .with_context(|| format!("cannot read the CA file `{}`; sign in again", path.display()))?;
     Ok(String::from_utf8_lossy(&bytes).into_owned())

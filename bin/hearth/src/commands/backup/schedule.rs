@@ -81,7 +81,12 @@ pub(super) async fn run(env: &Env, client: &PlasmaClient, project: &Name, comman
             request.verify = options.verify.unwrap_or(false);
             client.create_backup_schedule(project, &request).await?
         }
-        Command::List => return env.out.list(&client.list_backup_schedules(project).await?.items),
+        Command::List(projects) => {
+            return crate::commands::listing::print(env, projects, async |project| {
+                Ok(client.list_backup_schedules(project).await?.items)
+            })
+            .await;
+        }
         Command::Show { name } => client.get_backup_schedule(project, &name).await?,
         Command::Update {
             name,

@@ -1,14 +1,14 @@
 //! Reads a zone file and the files that it includes. The server never opens a path.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::io::Read;
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context as _, Result};
+use anyhow::Result;
 use flashdns_client::import::MAX_IMPORT_BYTES;
 use flashdns_core::zonefile::{decode, included_files};
 
 use super::invalid;
+use crate::commands::text_file;
 use crate::output::note;
 
 /// The main file's text, and that of each included file by the name that `$INCLUDE` gives it.
@@ -80,17 +80,7 @@ pub(super) fn read_below(
 }
 
 fn read_text(path: &Path, budget: &mut usize) -> Result<String> {
-    let what = || format!("cannot read `{}`", path.display());
-    let source: Box<dyn Read> = if path == Path::new("-") {
-        Box::new(std::io::stdin())
-    } else {
-        Box::new(std::fs::File::open(path).with_context(what)?)
-    };
-    let mut bytes = Vec::new();
-    source
-        .take(*budget as u64 + 1)
-        .read_to_end(&mut bytes)
-        .with_context(what)?;
+    let bytes = text_file::bytes("zone file", path, MAX_IMPORT_BYTES as u64)?;
     *budget = budget.checked_sub(bytes.len()).ok_or_else(|| {
         let message = format!(
             "`{}` takes the import over {} MiB",

@@ -1,9 +1,8 @@
 //! TSIG key files, as `dig -k` and `kdig -k` read them.
 
-use std::io::Read;
 use std::path::Path;
 
-use anyhow::{Context as _, Result};
+use anyhow::Result;
 use base64::{Engine, engine::general_purpose::STANDARD};
 use flashdns_core::{
     tsig::{Algorithm, Key},
@@ -13,10 +12,7 @@ use flashdns_core::{
 const MAX_BYTES: u64 = 64 << 10;
 
 pub(super) fn read(path: &Path) -> Result<Key> {
-    let mut bytes = Vec::new();
-    std::fs::File::open(path)
-        .and_then(|file| file.take(MAX_BYTES).read_to_end(&mut bytes))
-        .with_context(|| format!("cannot read `{}`", path.display()))?;
+    let bytes = crate::commands::text_file::bytes("key file", path, MAX_BYTES)?;
     // The error must not quote the file, which holds a secret.
     decode(&bytes).ok().and_then(|text| parse(&text)).ok_or_else(|| {
         super::invalid(

@@ -1,0 +1,42 @@
+//! The options that `list` commands share.
+
+use clap::{Arg, ArgAction, ArgMatches, Args, Command};
+
+use crate::output::TableOptions;
+
+pub(super) const TABLE_OPTIONS: &str = "Table options";
+
+#[derive(Args, Clone, Copy)]
+pub(crate) struct Projects {
+    /// List across all projects that you may read
+    #[arg(short = 'A', long)]
+    pub(crate) all_projects: bool,
+}
+
+/// Adds `--columns` and `--no-header` to every `list` command.
+pub(super) fn with_table_options(command: Command) -> Command {
+    if command.get_name() != "list" {
+        return command.mut_subcommands(with_table_options);
+    }
+    let option = |name: &'static str| Arg::new(name).long(name).help_heading(TABLE_OPTIONS);
+    command.args([
+        option("columns")
+            .short('c')
+            .value_name("NAMES")
+            .value_delimiter(',')
+            .action(ArgAction::Append)
+            .help("Columns to print, by heading or JSON field, such as name,id,labels.env (in every `list` command)"),
+        option("no-header").alias("no-headers").action(ArgAction::SetTrue).help("Omit the headings (in every `list` command)"),
+    ])
+}
+
+pub(crate) fn table_options(matches: &ArgMatches) -> TableOptions {
+    match matches.subcommand() {
+        Some(("list", list)) => TableOptions {
+            columns: Vec::from_iter(list.get_many::<String>("columns").into_iter().flatten().cloned()).leak(),
+            no_header: list.get_flag("no-header"),
+        },
+        Some((_, below)) => table_options(below),
+        None => TableOptions::default(),
+    }
+}

@@ -1,0 +1,103 @@
+//! Label selectors, in the equality syntax of Kubernetes.
+
+use std::collections::BTreeMap;
+use std::str::FromStr;
+
+use clap::Args;
+use hearth_types::Labels;
+
+#[derive(Args)]
+pub(crate) struct Selector {
+    /// Select by label: KEY=VALUE, KEY!=VALUE, KEY or !KEY; several, separated by commas, must all match
+    #[arg(short = 'l', long, visible_alias = "label", value_delimiter = ',')]
+    selector: Vec<Requirement>,
+}
+
+impl Selector {
+    pub(crate) fn matches(&self, labels: &Labels) -> bool {
+        self.selector.iter().all(|Requirement { key, value, negated }| {
+            labels
+                .get(key)
+                .is_some_and(|found| value.as_ref().is_none_or(|value| value == found))
+                != *negated
+        })
+    }
+}
+
+#[derive(Clone)]
+struct Requirement {
+    key: String,
+    /// `None`: any value.
+    value: Option<String>,
+    negated: bool,
+}
+
+impl FromStr for Requirement {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        let text = text.trim();
+        let (key, negated_key, value) = match text.split_once('=') {
+            Some((key, value)) => (
+                key,
+                key.strip_suffix('!'),
+                Some(value.strip_prefix('=').unwrap_or(value).trim()),
+            ),
+            None => (text, text.strip_prefix('!'), None),
+        };
+        // `env!=$UNSET` would select nearly everything.
+        if negated_key.is_some() && value == Some("") {
+            return Err("`!=` needs a value".to_owned());
+        }
+        let (key, value) = (
+            negated_key.unwrap_or(key).trim().to_ascii_lowercase(),
+            value.map(str::to_owned),
+        );
+        Labels::try_from(BTreeMap::from([(key.clone(), value.clone().unwrap_or_default())]))
+            .map_err(|error| error.to_string())?;
+        Ok(Self {
+            key,
+            value,
+            negated: negated_key.is_some(),
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn requirements_match_as_in_kubernetes() {
+        let labels = Labels::try_from(BTreeMap::from([("env".to_owned(), "Prod".to_owned())])).unwrap();
+        let matches = |text: &str| {
+            text.parse()
+                .map(|one| Selector { selector: vec![one] }.matches(&labels))
+        };
+        for text in [
+            "env",
+            "Env=Prod",
+            "env==Prod",
+            " env = Prod",
+            "env!=dev",
+            "tier!=db",
+            "!tier",
+        ] {
+            assert_eq!(matches(text), Ok(true), "{text}");
+        }
+        for text in ["tier", "env=prod", "env=", "env != Prod", "!env"] {
+            assert_eq!(matches(text), Ok(false), "{text}");
+        }
+        for text in [
+            "",
+            "!",
+            "=Prod",
+            "env!=",
+            "!env=Prod",
+            "env in (Prod)",
+            "env:Prod",
+        ] {
+            assert!(matches(text).is_err(), "{text}");
+        }
+    }
+}

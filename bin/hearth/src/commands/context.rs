@@ -1,0 +1,100 @@
+//! `hearth context`.
+
+use std::path::PathBuf;
+
+use anyhow::Result;
+use serde::Serialize;
+
+use super::{Env, session};
+use crate::cli::context::Context as Command;
+use crate::context::{Context, Settings};
+use crate::output::{Row, note};
+
+/// A context without its secrets.
+#[derive(Serialize)]
+struct Summary {
+    name: String,
+    current: bool,
+    url: String,
+    project: String,
+    credential: Option<&'static str>,
+    ca_file: PathBuf,
+}
+
+impl Row for Summary {
+    const HEADER: &'static [&'static str] = &["name", "current", "url", "project", "credential"];
+
+    fn cells(&self) -> Vec<String> {
+        let current = if self.current { "yes" } else { "no" };
+        [
+            &self.name,
+            current,
+            &self.url,
+            &self.project,
+            self.credential.unwrap_or("-"),
+        ]
+        .map(str::to_owned)
+        .into()
+    }
+}
+
+pub(super) async fn run(env: &Env, command: Command) -> Result<()> {
+    let selected = env.context.selected_name()?;
+    let summary = |(name, settings): (String, Settings)| Summary {
+        current: name == selected,
+        name,
+        url: settings.aegis,
+        project: settings.project,
+        credential: settings.session.map(|session| {
+            if session.refresh_token.is_some() {
+                "session"
+            } else {
+                "api_key"
+            }
+        }),
+        ca_file: settings.ca,
+    };
+    match command {
+        Command::List => env
+            .out
+            .list(&Vec::from_iter(env.context.list()?.into_iter().map(summary)))?,
+        Command::Show { name } => {
+            let name = name.unwrap_or_else(|| selected.clone());
+            let shown = summary((name.clone(), env.context.get(&name)?));
+            let mut fields = Vec::from_iter(Summary::HEADER.iter().copied().zip(shown.cells()));
+            fields.push(("ca file", shown.ca_file.display().to_string()));
+            env.out.one(&shown, &fields)?;
+        }
+        Command::Use { name } => {
+            env.context.select(&name)?;
+            note(format!("switched to the context `{name}`"));
+            warn_if_overridden("HEARTH_CONTEXT", &name);
+        }
+        Command::SetProject { name } => {
+            env.context.set_project(&name)?;
+            note(format!("the context `{selected}` now uses the project `{name}`"));
+            warn_if_overridden("HEARTH_PROJECT", name.as_str());
+        }
+        Command::Rename { name, new_name } => {
+            env.context.rename(&name, &new_name)?;
+            note(format!("renamed the context `{name}` to `{new_name}`"));
+        }
+        Command::Delete { name } => {
+            // Its cluster may no longer exist.
+            if env.context.get(&name)?.session.is_some()
+                && let Err(error) = session::logout(&Context::new(Some(name.clone()))).await
+            {
+                note(format!("warning: {error:#}"));
+            }
+            env.context.delete(&name)?;
+            note(format!("deleted the context `{name}`"));
+        }
+    }
+    Ok(())
+}
+
+fn warn_if_overridden(variable: &str, saved: &str) {
+    if std::env::var_os(variable).is_some_and(|value| value != saved) {
+        note(format!("warning: {variable} overrides this while it is set"));
+    }
+}

@@ -1,0 +1,60 @@
+//! Lists a kind of resource in one project, or in all.
+
+use anyhow::Result;
+use hearth_types::{ErrorKind, Name};
+use plasmavmc_client::ClientError;
+use serde::Serialize;
+
+use super::Env;
+use crate::cli::listing::Projects;
+use crate::output::{Row, note};
+
+/// Each item with its project.
+pub(super) async fn collect<T>(
+    env: &Env,
+    projects: Projects,
+    list: impl AsyncFn(&Name) -> Result<Vec<T>, ClientError>,
+) -> Result<Vec<(Name, T)>> {
+    let names = if projects.all_projects {
+        Vec::from_iter(
+            env.context
+                .aegis()
+                .await?
+                .projects()
+                .await?
+                .into_iter()
+                .map(|project| project.name),
+        )
+    } else {
+        vec![env.context.project(env.global.project.as_ref())?]
+    };
+    let mut all = Vec::new();
+    for project in names {
+        match list(&project).await {
+            Err(error)
+                if projects.all_projects
+                    && matches!(
+                        error.kind(),
+                        Some(ErrorKind::PermissionDenied | ErrorKind::NotFound)
+                    ) =>
+            {
+                note(format!("skipping project `{project}`: {error}"));
+            }
+            listed => all.extend(listed?.into_iter().map(|item| (project.clone(), item))),
+        }
+    }
+    Ok(all)
+}
+
+pub(super) async fn print<T: Serialize + Row>(
+    env: &Env,
+    projects: Projects,
+    list: impl AsyncFn(&Name) -> Result<Vec<T>, ClientError>,
+) -> Result<()> {
+    let all = collect(env, projects, list).await?;
+    if projects.all_projects {
+        return env.out.list_with_projects(&all);
+    }
+    env.out
+        .list(&Vec::from_iter(all.into_iter().map(|(_, item)| item)))
+}

@@ -1,0 +1,138 @@
+//! Commands that take several VMs: power, migration and deletion.
+
+use std::collections::BTreeSet;
+use std::time::Instant;
+
+use anyhow::Result;
+use hearth_types::{ErrorKind, Name};
+use plasmavmc_client::PlasmaClient;
+use plasmavmc_client::settings::VmDetails;
+use plasmavmc_client::types::{VmMigrate, VmStop};
+use plasmavmc_client::update::VmReboot;
+use sha2::{Digest, Sha256};
+
+use super::{Env, vm};
+use crate::cli::{BootWait, Vms, Wait};
+use crate::failure::{self, fail};
+use crate::output::note;
+
+pub(super) enum Action {
+    Start(BootWait),
+    Stop(VmStop),
+    Reboot(VmReboot),
+    Reset,
+    Migrate(VmMigrate),
+    Pause,
+    Resume,
+    Delete { purge: bool },
+}
+
+impl Action {
+    async fn request(&self, client: &PlasmaClient, project: &Name, name: &Name) -> Result<VmDetails> {
+        Ok(match self {
+            Self::Start(_) => client.start_vm(project, name).await?.into(),
+            Self::Stop(how) => client.stop_vm(project, name, how).await?.into(),
+            Self::Reboot(how) => client.reboot_vm(project, name, how).await?,
+            Self::Reset => client.reset_vm(project, name).await?.into(),
+            Self::Migrate(how) => client.migrate_vm(project, name, how).await?.into(),
+            Self::Pause => client.pause_vm(project, name).await?.into(),
+            Self::Resume => client.resume_vm(project, name).await?.into(),
+            Self::Delete { purge: true } => client.purge_vm(project, name).await?.into(),
+            Self::Delete { purge: false } => client.delete_vm(project, name).await?.into(),
+        })
+    }
+
+    /// Waits if asked to, and returns what to show.
+    async fn finish(&self, client: &PlasmaClient, vm: VmDetails, wait: &Wait) -> Result<Option<VmDetails>> {
+        match self {
+            Self::Delete { .. } => vm::wait_for_deletion(client, &vm, wait).await.map(|()| None),
+            Self::Start(boot) => vm::wait_for_boot(client, vm, wait, boot).await.map(Some),
+            _ if wait.wait => vm::wait_for_operation(client, vm, wait).await.map(Some),
+            _ => Ok(Some(vm)),
+        }
+    }
+}
+
+/// Sends every request before it waits for any. A failure does not stop the other VMs.
+pub(super) async fn run(
+    env: &Env,
+    client: &PlasmaClient,
+    project: &Name,
+    vms: Vms,
+    action: Action,
+    wait: Wait,
+) -> Result<()> {
+    if let [name] = &vms.names[..] {
+        let vm = action.request(client, project, &vm::existing(name)?).await?;
+        return match &action {
+            Action::Start(boot) => vm::boot_and_show(env, client, vm, &wait, boot).await,
+            _ => action
+                .finish(client, vm, &wait)
+                .await?
+                .map_or(Ok(()), |vm| vm::show(env, &vm)),
+        };
+    }
+    let names = select(client, project, &vms).await?;
+    let (mut requested, mut done, mut failed, mut kind) = (Vec::new(), Vec::new(), Vec::new(), None);
+    let mut report = |name: &Name, error: anyhow::Error| {
+        kind = kind.or(failure::kind(&error));
+        failed.push(name.to_string());
+        failure::print(&error.context(name.clone()), env.out.format);
+    };
+    for name in &names {
+        // A key stands for one request.
+        let client = match &env.global.idempotency_key {
+            Some(key) => client.with_idempotency_key(&hex::encode(Sha256::digest(format!("{key}/{name}")))),
+            None => client.clone(),
+        };
+        match action.request(&client, project, name).await {
+            Ok(vm) => requested.push((name, vm)),
+            Err(error) => report(name, error),
+        }
+    }
+    let begin = Instant::now();
+    for (name, vm) in requested {
+        // After the timeout, a VM that has finished still counts as done.
+        let timeout = wait.timeout.saturating_sub(begin.elapsed().as_secs()).max(1);
+        match action.finish(client, vm, &Wait { timeout, ..wait }).await {
+            Ok(vm) => done.extend(vm),
+            Err(error) => report(name, error),
+        }
+    }
+    if !matches!(action, Action::Delete { .. }) {
+        env.out.list(&done)?;
+    }
+    if failed.is_empty() {
+        return Ok(());
+    }
+    let message = format!(
+        "{} of {} VMs failed: {}",
+        failed.len(),
+        names.len(),
+        failed.join(", ")
+    );
+    Err(fail(
+        kind.unwrap_or(ErrorKind::Internal),
+        message,
+        "repeat the command for those",
+    ))
+}
+
+/// The named VMs in their order, each once, or those that the selector matches.
+async fn select(client: &PlasmaClient, project: &Name, vms: &Vms) -> Result<Vec<Name>> {
+    if !vms.names.is_empty() {
+        let mut seen = BTreeSet::new();
+        return vms
+            .names
+            .iter()
+            .filter(|name| seen.insert(*name))
+            .map(|name| vm::existing(name))
+            .collect();
+    }
+    let mut all = client.all_vms(project, usize::MAX).await?;
+    all.retain(|vm| vms.selector.matches(&vm.labels));
+    if all.is_empty() {
+        note(format!("no VM of the project `{project}` matches the selector"));
+    }
+    Ok(all.into_iter().map(|vm| vm.name).collect())
+}

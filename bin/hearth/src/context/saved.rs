@@ -1,0 +1,259 @@
+//! Creates, lists, selects, renames and deletes the contexts of the context file.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::sync::PoisonError;
+
+use anyhow::{Context as _, Result};
+use hearth_service::pki::write_private;
+use hearth_types::{ErrorKind, Name};
+
+use super::{Context, Contexts, Settings, endpoints};
+use crate::failure::fail;
+use crate::output::note;
+
+pub(super) const FIRST_NAME: &str = "local";
+const MAX_NAME_BYTES: usize = 128;
+
+impl Contexts {
+    fn existing(&mut self, name: &str) -> Result<&mut Settings> {
+        self.contexts.get_mut(name).ok_or_else(|| {
+            fail(
+                ErrorKind::NotFound,
+                format!("there is no context `{name}`"),
+                "`hearth context list` shows the names",
+            )
+        })
+    }
+
+    /// The context whose files one of this name would share.
+    fn conflict(&self, name: &str) -> Option<&String> {
+        self.contexts
+            .keys()
+            .find(|other| file_stem(other).eq_ignore_ascii_case(&file_stem(name)))
+    }
+
+    /// The context of the cluster at `url`, preferably the `selected` one, or a free name for it.
+    fn name_for(&self, url: &str, selected: &str) -> String {
+        let matching = self.contexts.iter().filter(|(_, settings)| settings.aegis == url);
+        if let Some((name, _)) = matching.min_by_key(|(name, _)| *name != selected) {
+            return name.clone();
+        }
+        if self.contexts.is_empty() {
+            return FIRST_NAME.to_owned();
+        }
+        let host = endpoints::host(url)
+            .filter(|host| host != "127.0.0.1")
+            .unwrap_or_else(|| FIRST_NAME.to_owned());
+        let (mut name, mut number) = (host.clone(), 1);
+        while self.conflict(&name).is_some() {
+            number += 1;
+            name = format!("{host}-{number}");
+        }
+        name
+    }
+}
+
+fn file_stem(name: &str) -> String {
+    name.replace(|c: char| !c.is_alphanumeric(), "-")
+}
+
+impl Context {
+    pub(super) fn file_of(&self, name: &str, kind: &str) -> PathBuf {
+        self.path.with_file_name(format!("{kind}-{}", file_stem(name)))
+    }
+
+    /// The files that a context may have next to the context file.
+    fn files_of(&self, name: &str) -> [PathBuf; 4] {
+        let [audit, ca, nodes] = ["audit", "ca", "nodes"].map(|kind| self.file_of(name, kind));
+        [audit, ca, nodes.with_added_extension("pem"), nodes]
+    }
+
+    fn remove_files_of(&self, name: &str) {
+        for path in self.files_of(name) {
+            let _ = fs::remove_file(path);
+        }
+    }
+
+    fn edit(&self, change: impl FnOnce(&mut Contexts) -> Result<()>) -> Result<()> {
+        let _lock = self.lock()?;
+        let mut file = self.read()?;
+        change(&mut file)?;
+        self.write(&file)
+    }
+
+    /// The name of the selected context, which need not exist.
+    pub(crate) fn selected_name(&self) -> Result<String> {
+        Ok(self.chosen(&self.read()?))
+    }
+
+    pub(crate) fn list(&self) -> Result<Vec<(String, Settings)>> {
+        Ok(self.read()?.contexts.into_iter().collect())
+    }
+
+    pub(crate) fn get(&self, name: &str) -> Result<Settings> {
+        self.read()?.existing(name).cloned()
+    }
+
+    /// Stores a sign-in to a cluster. Unless the user named a context, that cluster's context becomes the current one, and
+    /// no other cluster's is replaced.
+    pub(crate) fn save_cluster(&self, settings: &Settings) -> Result<()> {
+        self.edit(|file| {
+            let previous = self.chosen(file);
+            let name = self
+                .name
+                .clone()
+                .unwrap_or_else(|| file.name_for(&settings.aegis, &previous));
+            if name != previous {
+                note(format!("switched from the context `{previous}` to `{name}`"));
+            }
+            let mut settings = settings.clone();
+            if let Some(saved) = file
+                .contexts
+                .get(&name)
+                .filter(|saved| saved.aegis == settings.aegis)
+            {
+                settings.project.clone_from(&saved.project);
+            }
+            file.contexts.insert(name.clone(), settings);
+            if self.name.is_none()
+                || file
+                    .current
+                    .as_ref()
+                    .is_none_or(|current| !file.contexts.contains_key(current))
+            {
+                file.current = Some(name.clone());
+            }
+            let _ = fs::remove_file(self.file_of(&name, "ca"));
+            *self.selected.lock().unwrap_or_else(PoisonError::into_inner) = Some(name);
+            Ok(())
+        })
+    }
+
+    /// Keeps the context usable when its CA file is deleted. Until then the file counts, since a rotation updates it.
+    pub(crate) fn save_ca_copy(&self, pem: &str) -> Result<()> {
+        Ok(write_private(&self.sibling_file("ca")?, pem.as_bytes())?)
+    }
+
+    pub(crate) fn select(&self, name: &str) -> Result<()> {
+        self.edit(|file| {
+            file.existing(name)?;
+            file.current = Some(name.to_owned());
+            Ok(())
+        })
+    }
+
+    pub(crate) fn set_project(&self, project: &Name) -> Result<()> {
+        self.edit(|file| {
+            file.existing(&self.chosen(file))?.project = project.to_string();
+            Ok(())
+        })
+    }
+
+    pub(crate) fn rename(&self, old: &str, new: &str) -> Result<()> {
+        if new.is_empty()
+            || new.len() > MAX_NAME_BYTES
+            || new.contains(|c: char| c.is_whitespace() || c.is_control())
+        {
+            let hint = format!("use 1 to {MAX_NAME_BYTES} characters without spaces");
+            return Err(fail(
+                ErrorKind::InvalidArgument,
+                format!("`{new}` is not a valid context name"),
+                hint,
+            ));
+        }
+        self.edit(|file| {
+            let settings = file.existing(old)?.clone();
+            if let Some(other) = file.conflict(new) {
+                return Err(fail(
+                    ErrorKind::AlreadyExists,
+                    format!("the context `{other}` exists"),
+                    "choose another name",
+                ));
+            }
+            self.remove_files_of(new);
+            for (from, to) in self
+                .files_of(old)
+                .iter()
+                .zip(self.files_of(new))
+                .filter(|(from, _)| from.exists())
+            {
+                fs::copy(from, to).with_context(|| format!("cannot copy `{}`", from.display()))?;
+            }
+            file.contexts.remove(old);
+            file.contexts.insert(new.to_owned(), settings);
+            if file.current.as_deref() == Some(old) {
+                file.current = Some(new.to_owned());
+            }
+            Ok(())
+        })?;
+        self.remove_files_of(old);
+        Ok(())
+    }
+
+    /// `current` may go on naming it: without that key, commands would silently use the context `local`.
+    pub(crate) fn delete(&self, name: &str) -> Result<()> {
+        self.edit(|file| {
+            file.existing(name)?;
+            file.contexts.remove(name);
+            Ok(())
+        })?;
+        self.remove_files_of(name);
+        Ok(())
+    }
+
+    /// Deletes the contexts that trust this CA file, and the context file if no other is left.
+    pub(crate) fn remove_with_ca(&self, ca: &Path) -> Result<()> {
+        let _lock = self.lock()?;
+        let mut file = self.read()?;
+        for (name, _) in file.contexts.extract_if(.., |_, settings| settings.ca == ca) {
+            self.remove_files_of(&name);
+        }
+        self.write(&file)?;
+        if file.contexts.is_empty() {
+            fs::remove_file(&self.path)?;
+            fs::remove_file(self.path.with_added_extension("lock"))?;
+        }
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn cluster(url: &str) -> Settings {
+        toml::from_str(&format!(
+            "aegis = '{url}'\nplasmavmc = '{url}'\nca = 'ca.crt'\nproject = 'default'"
+        ))
+        .unwrap()
+    }
+
+    #[test]
+    fn a_command_never_changes_its_cluster_unasked() {
+        let directory = tempfile::tempdir().unwrap();
+        let command = || Context {
+            path: directory.path().join("config.toml"),
+            ..Context::new(None)
+        };
+        for url in [
+            "https://a",
+            "https://b.example",
+            "https://b-example",
+            "https://b.example",
+        ] {
+            command().save_cluster(&cluster(url)).unwrap();
+            assert_eq!(command().settings().unwrap().aegis, url);
+        }
+        let names = Vec::from_iter(command().list().unwrap().into_iter().map(|(name, _)| name));
+        assert_eq!(names, ["b-example-2", "b.example", "local"]);
+
+        let running = command();
+        running.settings().unwrap();
+        command().select("b-example-2").unwrap();
+        assert_eq!(running.settings().unwrap().aegis, "https://b.example");
+
+        command().delete("b-example-2").unwrap();
+        assert!(command().settings().is_err());
+    }
+}
