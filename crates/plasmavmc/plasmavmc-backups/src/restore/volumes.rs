@@ -17,7 +17,7 @@ use plasmavmc_vms::volume::{admitted, claimed, keeper, new_id, refused, takes_vo
 use super::Request;
 use crate::jobs::attempt::Job;
 use crate::metadata::{SavedVolume, VOLUME_PREFIX};
-use crate::{contended, parse_name, precondition};
+use crate::{parse_name, precondition};
 
 /// Names that are tried for a volume whose own is taken.
 const MAX_NAME_ATTEMPTS: u32 = 100;
@@ -262,6 +262,18 @@ pub(super) async fn create(
     planned: &RestoredVolume,
     serial: Option<String>,
 ) -> Result<(), ApiError> {
+    // The node's reports change the same records, and must not use up the job's attempts.
+    plasmavmc_store::retry("creating a restored volume", || {
+        try_create(job, planned, serial.clone())
+    })
+    .await
+}
+
+async fn try_create(
+    job: &Job,
+    planned: &RestoredVolume,
+    serial: Option<String>,
+) -> Result<Option<()>, ApiError> {
     let (scope, view) = (job.scope(), job.vm().await?);
     let (vm, name) = (&view.record.value, &planned.name);
     if vm
@@ -269,7 +281,7 @@ pub(super) async fn create(
         .iter()
         .any(|volume| volume.id == planned.id && !volume.leaving)
     {
-        return Ok(());
+        return Ok(Some(()));
     }
     if !planned.new || scope.store.volume_by_name(vm.project_id, name).await?.is_some() {
         return Err(precondition(format!(
@@ -327,12 +339,7 @@ pub(super) async fn create(
             writes: Vec::new(),
         },
     };
-    scope
-        .store
-        .change_volume(change)
-        .await?
-        .then_some(())
-        .ok_or_else(contended)
+    Ok(scope.store.change_volume(change).await?.then_some(()))
 }
 
 /// Takes the next step towards deleting a volume that the job created. Returns whether it is gone.
