@@ -120,7 +120,7 @@ fn lists(platform: &Platform) -> Result<()> {
     has_rows(platform.hearth_as("ada", "vm list -A -c project,name"), "team c")?;
     platform
         .hearth("vm list -c nmae")
-        .refused()?
+        .ok()?
         .says(&["nmae", "dns_name"])
         .map(drop)
 }

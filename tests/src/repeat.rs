@@ -25,7 +25,10 @@ pub fn repeat(command: impl Fn() -> Cmd, done: impl Fn(&Output) -> bool) -> Resu
         }
         let code = output.code.context("ended by a signal")?;
         ensure!(
-            NOT_NOW.contains(&code) && output.stderr.contains("error: "),
+            NOT_NOW.contains(&code)
+                && ["error: ", r#"{"error":"#]
+                    .iter()
+                    .any(|form| output.stderr.contains(form)),
             "not a clear `not now`: {output}"
         );
         last = Some(output);

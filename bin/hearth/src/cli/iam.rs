@@ -305,8 +305,8 @@ pub(crate) struct When {
     /// From this network: 10.0.0.0/8 (repeatable)
     #[arg(long)]
     pub(crate) network: Vec<String>,
-    /// With a second factor shown at most this many seconds ago
-    #[arg(long)]
+    /// With a second factor shown at most this long ago
+    #[arg(long, value_name = "DURATION", value_parser = super::values::duration::<u64>)]
     pub(crate) mfa_within: Option<u64>,
     /// For resources whose name has this prefix
     #[arg(long)]

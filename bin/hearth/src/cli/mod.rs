@@ -99,6 +99,14 @@ pub(crate) struct Global {
     pub(crate) data_dir: Option<PathBuf>,
 }
 
+impl Global {
+    /// `--project`, but not HEARTH_PROJECT.
+    pub(crate) fn project_flag(&self) -> Option<&Name> {
+        let has_flag = std::env::args_os().any(|word| word.as_encoded_bytes().starts_with(b"--project"));
+        self.project.as_ref().filter(|_| has_flag)
+    }
+}
+
 #[derive(Subcommand)]
 pub(crate) enum Command {
     /// Start the cluster on this machine, creating it if needed

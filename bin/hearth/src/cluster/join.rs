@@ -86,7 +86,7 @@ fn known(data: &Path, token: &Token) -> Result<Layout> {
 
 /// Starts a machine that has its certificates. `hearth up` does the same.
 pub(crate) async fn start(layout: &Layout, image: Option<&Path>, context: &Context) -> Result<()> {
-    if context.settings().is_err() {
+    if context.settings().is_err() && (context.is_named() || !context.has_ca(&layout.pki("ca.crt"))) {
         context.save_cluster(&super::sign_in::settings(layout, None))?;
     }
     if layout.spec.runs("agent") {

@@ -118,8 +118,7 @@ pub(crate) async fn list(env: &Env, list: AuditList) -> Result<()> {
     filter.result = serde_json::from_value(list.result.into())?;
     filter.limit = Some(u32::try_from(list.limit).unwrap_or(u32::MAX).clamp(1, 1000));
     // HEARTH_PROJECT must not silently hide records.
-    let has_flag = std::env::args_os().any(|word| word.as_encoded_bytes().starts_with(b"--project"));
-    let named = env.global.project.as_ref().filter(|_| has_flag);
+    let named = env.global.project_flag();
     filter.project = list
         .project_id
         .map(|id| id.to_string())

@@ -39,8 +39,7 @@ pub(crate) async fn login(env: &Env, login: Login) -> Result<()> {
             env.context.save(settings)?;
         }
         env.global
-            .project
-            .as_ref()
+            .project_flag()
             .map_or(Ok(()), |project| env.context.set_project(project))
     };
     if login.api_key_stdin {

@@ -114,7 +114,7 @@ pub(super) async fn run(
     Err(fail(
         kind.unwrap_or(ErrorKind::Internal),
         message,
-        "repeat the command for those",
+        "see the errors above; `hearth op list` shows what is still running",
     ))
 }
 

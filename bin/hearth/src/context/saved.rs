@@ -35,9 +35,13 @@ impl Contexts {
 
     /// The context of the cluster at `url`, preferably the `selected` one, or a free name for it.
     fn name_for(&self, url: &str, selected: &str) -> String {
-        let matching = self.contexts.iter().filter(|(_, settings)| settings.aegis == url);
-        if let Some((name, _)) = matching.min_by_key(|(name, _)| *name != selected) {
-            return name.clone();
+        let matching = Vec::from_iter(self.contexts.iter().filter(|(_, settings)| settings.aegis == url));
+        // Several are for different users.
+        if let Some((name, _)) = matching
+            .iter()
+            .find(|(name, _)| *name == selected || matching.len() == 1)
+        {
+            return (*name).clone();
         }
         if self.contexts.is_empty() {
             return FIRST_NAME.to_owned();
@@ -69,7 +73,11 @@ impl Context {
         [audit, ca, nodes.with_added_extension("pem"), nodes]
     }
 
-    fn remove_files_of(&self, name: &str) {
+    /// Keeps those that one of the `remaining` contexts shares, as `lab.a` does with `lab-a`.
+    fn remove_files_of(&self, name: &str, remaining: &Contexts) {
+        if remaining.conflict(name).is_some() {
+            return;
+        }
         for path in self.files_of(name) {
             let _ = fs::remove_file(path);
         }
@@ -111,7 +119,7 @@ impl Context {
             if let Some(saved) = file
                 .contexts
                 .get(&name)
-                .filter(|saved| saved.aegis == settings.aegis)
+                .filter(|saved| saved.aegis == settings.aegis && saved.ca == settings.ca)
             {
                 settings.project.clone_from(&saved.project);
             }
@@ -164,6 +172,7 @@ impl Context {
         }
         self.edit(|file| {
             let settings = file.existing(old)?.clone();
+            file.contexts.remove(old);
             if let Some(other) = file.conflict(new) {
                 return Err(fail(
                     ErrorKind::AlreadyExists,
@@ -171,23 +180,23 @@ impl Context {
                     "choose another name",
                 ));
             }
-            self.remove_files_of(new);
-            for (from, to) in self
-                .files_of(old)
-                .iter()
-                .zip(self.files_of(new))
-                .filter(|(from, _)| from.exists())
-            {
-                fs::copy(from, to).with_context(|| format!("cannot copy `{}`", from.display()))?;
+            for (from, to) in self.files_of(old).iter().zip(self.files_of(new)) {
+                if from.exists() {
+                    write_private(
+                        &to,
+                        &fs::read(from).with_context(|| format!("cannot read `{}`", from.display()))?,
+                    )?;
+                } else {
+                    let _ = fs::remove_file(to);
+                }
             }
-            file.contexts.remove(old);
             file.contexts.insert(new.to_owned(), settings);
             if file.current.as_deref() == Some(old) {
                 file.current = Some(new.to_owned());
             }
             Ok(())
         })?;
-        self.remove_files_of(old);
+        self.remove_files_of(old, &self.read()?);
         Ok(())
     }
 
@@ -198,7 +207,7 @@ impl Context {
             file.contexts.remove(name);
             Ok(())
         })?;
-        self.remove_files_of(name);
+        self.remove_files_of(name, &self.read()?);
         Ok(())
     }
 
@@ -206,8 +215,8 @@ impl Context {
     pub(crate) fn remove_with_ca(&self, ca: &Path) -> Result<()> {
         let _lock = self.lock()?;
         let mut file = self.read()?;
-        for (name, _) in file.contexts.extract_if(.., |_, settings| settings.ca == ca) {
-            self.remove_files_of(&name);
+        for (name, _) in Vec::from_iter(file.contexts.extract_if(.., |_, settings| settings.ca == ca)) {
+            self.remove_files_of(&name, &file);
         }
         self.write(&file)?;
         if file.contexts.is_empty() {

@@ -3,10 +3,7 @@
 use std::collections::BTreeSet;
 
 use anyhow::Result;
-use hearth_types::ErrorKind;
 use serde_json::Value;
-
-use crate::failure::fail;
 
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct TableOptions {
@@ -23,7 +20,7 @@ impl TableOptions {
         } else {
             let mut chosen = vec![Vec::new(); rows.len()];
             for name in self.columns {
-                for (row, cell) in chosen.iter_mut().zip(column(name, header, &rows, values)?) {
+                for (row, cell) in chosen.iter_mut().zip(column(name, header, &rows, values)) {
                     row.push(if cell.is_empty() { "-".to_owned() } else { cell });
                 }
             }
@@ -41,17 +38,17 @@ impl TableOptions {
     }
 }
 
-fn column(name: &str, header: &[&str], rows: &[Vec<String>], values: &[Value]) -> Result<Vec<String>> {
+fn column(name: &str, header: &[&str], rows: &[Vec<String>], values: &[Value]) -> Vec<String> {
     let spelled = |name: &str| name.replace([' ', '-'], "_");
     let name = name.trim().to_lowercase();
     if let Some(index) = header
         .iter()
         .position(|heading| spelled(heading).eq_ignore_ascii_case(&spelled(&name)))
     {
-        return Ok(rows
+        return rows
             .iter()
             .map(|row| row.get(index).cloned().unwrap_or_default())
-            .collect());
+            .collect();
     }
     // A label's key may contain dots, and no item need have it.
     let label = name.strip_prefix("labels.");
@@ -66,17 +63,16 @@ fn column(name: &str, header: &[&str], rows: &[Vec<String>], values: &[Value]) -
             .filter_map(Value::as_object)
             .flat_map(|object| object.keys().cloned());
         let known: BTreeSet<String> = header.iter().copied().map(spelled).chain(fields).collect();
-        let hint = format!("choose from {}", Vec::from_iter(known).join(", "));
-        return Err(fail(
-            ErrorKind::InvalidArgument,
-            format!("no listed item has a column `{name}`"),
-            hint,
+        // Not an error: JSON omits empty fields, and a script must not fail because of the data.
+        super::note(format!(
+            "warning: no listed item has `{name}`; the columns are {}",
+            Vec::from_iter(known).join(", ")
         ));
     }
-    Ok(found
+    found
         .into_iter()
         .map(|value| value.map(cell).unwrap_or_default())
-        .collect())
+        .collect()
 }
 
 fn cell(value: &Value) -> String {
