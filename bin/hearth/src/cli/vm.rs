@@ -275,6 +275,9 @@ pub(crate) struct VmCreate {
     /// File with user data for cloud-init, Ignition or Talos, plain or compressed with gzip; - is standard input
     #[arg(long)]
     pub(crate) user_data: Option<PathBuf>,
+    /// Notes about the VM
+    #[arg(long)]
+    pub(crate) description: Option<String>,
     /// Label (repeatable)
     #[arg(long, value_name = "KEY=VALUE", value_parser = pair)]
     pub(crate) label: Vec<(String, String)>,

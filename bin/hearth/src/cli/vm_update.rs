@@ -16,6 +16,9 @@ pub(crate) struct VmUpdateArgs {
     /// New name; the DNS record and the host name follow it
     #[arg(long, value_name = "NEW")]
     pub(crate) name: Option<String>,
+    /// Notes about the VM; an empty text removes them
+    #[arg(long)]
+    pub(crate) description: Option<String>,
     /// Virtual CPUs
     #[arg(long)]
     pub(crate) cpus: Option<u32>,

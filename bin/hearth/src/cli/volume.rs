@@ -15,6 +15,13 @@ pub(crate) enum Volume {
     Show { name: String },
     /// Create a volume: empty, or from an image, a volume or a snapshot
     Create(VolumeCreate),
+    /// Change a volume's settings
+    Update {
+        name: String,
+        /// Refuse to delete or overwrite the volume until this is turned off
+        #[arg(long, value_name = "BOOL", required = true, num_args = 0..=1, default_missing_value = "true")]
+        deletion_protection: Option<bool>,
+    },
     /// Snapshot a volume, attached or not
     Snapshot {
         name: String,
@@ -94,6 +101,9 @@ pub(crate) struct VolumeCreate {
     /// Storage pool of a local volume (default: that of --from, or the node's data directory)
     #[arg(long)]
     pub(crate) pool: Option<String>,
+    /// Refuse to delete or overwrite the volume until this is turned off
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, default_missing_value = "true")]
+    pub(crate) deletion_protection: Option<bool>,
     /// Image to copy
     #[arg(long)]
     pub(crate) image: Option<String>,

@@ -4,7 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::Result;
 use hearth_types::ErrorKind;
-use plasmavmc_client::types::{Vm, VmState};
+use plasmavmc_client::settings::VmDetails;
+use plasmavmc_client::types::VmState;
 use serde_json::{Map, Value, json};
 
 use super::Env;
@@ -15,7 +16,7 @@ use crate::output::{Format, Output};
 pub(super) async fn run(env: &Env, args: Inventory) -> Result<()> {
     let client = env.plasmavmc().await?;
     let listed = super::listing::collect(env, args.projects, async |project| {
-        client.all_vms(project, usize::MAX).await
+        client.all_vm_details(project, usize::MAX).await
     })
     .await?;
     let mut vms = Vec::from_iter(listed.into_iter().map(|(_, vm)| vm));
@@ -40,7 +41,7 @@ pub(super) async fn run(env: &Env, args: Inventory) -> Result<()> {
     Output { format, ..env.out }.one(&document, &[])
 }
 
-fn inventory(vms: &[Vm]) -> Value {
+fn inventory(vms: &[VmDetails]) -> Value {
     let mut members: BTreeMap<String, BTreeSet<&str>> = BTreeMap::new();
     let mut variables = Map::new();
     for vm in vms {
@@ -58,7 +59,7 @@ fn inventory(vms: &[Vm]) -> Value {
     document.into()
 }
 
-fn groups(vm: &Vm) -> Vec<String> {
+fn groups(vm: &VmDetails) -> Vec<String> {
     let mut groups = vec![
         "hearth".to_owned(),
         format!("project_{}", vm.project),
@@ -74,11 +75,11 @@ fn groups(vm: &Vm) -> Vec<String> {
     groups.iter().map(identifier).collect()
 }
 
-const fn state(vm: &Vm) -> &'static str {
+fn state(vm: &VmDetails) -> &'static str {
     if vm.paused { "paused" } else { vm.state.as_str() }
 }
 
-fn host_variables(vm: &Vm) -> Value {
+fn host_variables(vm: &VmDetails) -> Value {
     // Ansible's JSON decoder gives keys such as `__ansible_vault` a meaning of their own.
     let labels = vm.labels.iter().filter(|(key, _)| !key.starts_with("__ansible"));
     let labels: Map<_, _> = labels
@@ -96,6 +97,7 @@ fn host_variables(vm: &Vm) -> Value {
         "hearth_node": vm.node,
         "hearth_image": vm.image,
         "hearth_network": vm.network,
+        "hearth_floating_ips": super::vm::floating_ips(vm),
         "hearth_vcpus": vm.vcpus,
         "hearth_memory_bytes": vm.memory_bytes,
         "hearth_labels": labels,
@@ -118,12 +120,13 @@ fn literal(text: &str) -> Value {
 mod tests {
     use super::*;
 
-    fn vm(name: &str, project: &str, labels: &Value) -> Vm {
+    fn vm(name: &str, project: &str, labels: &Value) -> VmDetails {
         let id = "01900000-0000-7000-8000-000000000001";
         serde_json::from_value(json!({
             "id": id, "name": name, "project": project, "project_id": id, "image": "tiny", "image_id": id,
             "vcpus": 1, "memory_bytes": 1, "disk_bytes": 1, "desired_power": "on", "state": "running",
             "dns_name": format!("{name}.{project}.test"), "address": "10.77.0.2", "labels": labels,
+            "floating_ips": [{"name": "www", "address": "192.0.2.7", "nic": 0}],
             "epoch": 1, "generation": 1, "observed_generation": 1, "created_at": "2030-01-01T00:00:00Z",
         }))
         .unwrap()
@@ -140,6 +143,10 @@ mod tests {
         assert_eq!(listed["label_app_io_role"]["hosts"], json!([blog, shop]));
         assert_eq!(listed["label_app_io_role_front_end"]["hosts"], json!([shop]));
         assert_eq!(listed["_meta"]["hostvars"][blog]["ansible_host"], "10.77.0.2");
+        assert_eq!(
+            listed["_meta"]["hostvars"][blog]["hearth_floating_ips"],
+            json!(["192.0.2.7"])
+        );
         assert_eq!(inventory(&[]), json!({"_meta": {"hostvars": {}}}));
     }
 

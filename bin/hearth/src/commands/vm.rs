@@ -44,11 +44,27 @@ impl Row for Vm {
 }
 
 impl Row for VmDetails {
-    const HEADER: &'static [&'static str] = Vm::HEADER;
+    const HEADER: &'static [&'static str] = &[
+        "name",
+        "state",
+        "address",
+        "node",
+        "cpus",
+        "memory",
+        "image",
+        "dns",
+        "floating ip",
+    ];
 
     fn cells(&self) -> Vec<String> {
-        self.vm.cells()
+        let mut cells = self.vm.cells();
+        cells.push(floating_ips(self).join(","));
+        cells
     }
+}
+
+pub(super) fn floating_ips(vm: &VmDetails) -> Vec<String> {
+    vm.floating_ips.iter().map(|ip| ip.address.to_string()).collect()
 }
 
 /// A guest that stands still runs, but not for people.
@@ -256,6 +272,7 @@ async fn create(env: &Env, client: &PlasmaClient, project: &Name, args: CreateAr
             .get_or_insert_default()
             .push(DataDisk::new(None, size_bytes));
     }
+    request.description = args.description.unwrap_or_default();
     request.start = !args.no_start;
     request.ssh_keys = guest_data::ssh_keys(&args.ssh_key)?;
     if args.ssh_key.is_empty() && !args.no_ssh_keys {
@@ -474,9 +491,11 @@ fn show_with_guest(env: &Env, vm: &VmDetails, guest: Option<GuestInfo>) -> Resul
         ("name", vm.name.to_string()),
         ("id", vm.id.to_string()),
         ("project", vm.project.to_string()),
+        ("description", vm.description.clone()),
         ("state", state(vm)),
         ("reason", vm.state_reason.clone().unwrap_or_default()),
         ("address", vm.address.map(|a| a.to_string()).unwrap_or_default()),
+        ("floating ips", floating_ips(vm).join(", ")),
         ("dns name", vm.dns_name.clone()),
         ("node", vm.node.clone().unwrap_or_default()),
         ("migrating to", vm.moving_to.clone().unwrap_or_default()),

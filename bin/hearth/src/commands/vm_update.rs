@@ -17,6 +17,7 @@ pub(super) async fn run(env: &Env, client: &PlasmaClient, project: &Name, args: 
     let name = existing(&args.vm)?;
     let mut update = VmUpdate::default();
     update.name = args.name;
+    update.description = args.description;
     update.vcpus = args.cpus;
     update.memory_bytes = args.memory;
     update.disk_bytes = args.disk;

@@ -56,6 +56,17 @@ pub(crate) async fn run(env: &Env, command: Command) -> Result<()> {
             &client.get_volume_details(&project, &existing(&name)?).await?,
         ),
         Command::Create(args) => create(env, &client, &project, args).await,
+        Command::Update {
+            name,
+            deletion_protection,
+        } => {
+            let mut update = plasmavmc_client::storage::VolumeUpdate::default();
+            update.deletion_protection = deletion_protection;
+            show(
+                env,
+                &client.update_volume(&project, &existing(&name)?, &update).await?,
+            )
+        }
         Command::Snapshot { name, snapshot, wait } => {
             let request = Request {
                 name: snapshot,
@@ -128,6 +139,7 @@ async fn create(env: &Env, client: &PlasmaClient, project: &Name, args: VolumeCr
     };
     let mut request = VolumeConfig::from(request);
     request.pool = args.pool;
+    request.deletion_protection = args.deletion_protection == Some(true);
     let volume = client.create_volume_from(project, &request).await?;
     settle(env, client, volume, &args.wait).await
 }
@@ -184,6 +196,10 @@ fn show(env: &Env, volume: &VolumeDetails) -> Result<()> {
         ("vm", volume.vm.clone().unwrap_or_default()),
         ("source", volume.source.clone().unwrap_or_default()),
         ("image", volume.image.clone().unwrap_or_default()),
+        (
+            "deletion protection",
+            if volume.deletion_protection { "on" } else { "" }.to_owned(),
+        ),
         ("guest serial", volume.serial.clone()),
         ("created", volume.created_at.clone()),
     ];
