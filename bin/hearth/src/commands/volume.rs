@@ -45,14 +45,28 @@ pub(crate) async fn run(env: &Env, command: Command) -> Result<()> {
     let client = env.plasmavmc().await?;
     let project = env.context.project(env.global.project.as_ref())?;
     match command {
-        Command::List => env
-            .out
-            .list(&client.all_volume_details(&project, LIST_LIMIT).await?),
+        Command::List(projects) => {
+            super::listing::print(env, projects, async |project| {
+                client.all_volume_details(project, LIST_LIMIT).await
+            })
+            .await
+        }
         Command::Show { name } => show(
             env,
             &client.get_volume_details(&project, &existing(&name)?).await?,
         ),
         Command::Create(args) => create(env, &client, &project, args).await,
+        Command::Update {
+            name,
+            deletion_protection,
+        } => {
+            let mut update = plasmavmc_client::storage::VolumeUpdate::default();
+            update.deletion_protection = deletion_protection;
+            show(
+                env,
+                &client.update_volume(&project, &existing(&name)?, &update).await?,
+            )
+        }
         Command::Snapshot { name, snapshot, wait } => {
             let request = Request {
                 name: snapshot,
@@ -125,6 +139,7 @@ async fn create(env: &Env, client: &PlasmaClient, project: &Name, args: VolumeCr
     };
     let mut request = VolumeConfig::from(request);
     request.pool = args.pool;
+    request.deletion_protection = args.deletion_protection == Some(true);
     let volume = client.create_volume_from(project, &request).await?;
     settle(env, client, volume, &args.wait).await
 }
@@ -181,6 +196,10 @@ fn show(env: &Env, volume: &VolumeDetails) -> Result<()> {
         ("vm", volume.vm.clone().unwrap_or_default()),
         ("source", volume.source.clone().unwrap_or_default()),
         ("image", volume.image.clone().unwrap_or_default()),
+        (
+            "deletion protection",
+            if volume.deletion_protection { "on" } else { "" }.to_owned(),
+        ),
         ("guest serial", volume.serial.clone()),
         ("created", volume.created_at.clone()),
     ];
