@@ -25,11 +25,26 @@ pub(super) const VALID: &[Edit] = &[
     ("add a volume", Editor::add_volume),
     ("add a record", Editor::add_record),
     ("attach a volume elsewhere", Editor::attach),
-    ("swap a VM for a new one", |e| { e.remove("vm"); e.add_vm(); }),
-    ("swap a volume for a new one", |e| { e.remove("volume"); e.add_volume(); }),
-    ("swap a network for a new one", |e| { e.remove("network"); e.add_network(); }),
-    ("swap a group for a new one", |e| { e.remove("security_group"); e.add_group(); }),
-    ("swap a record for a new one", |e| { e.remove("dns_record"); e.add_record(); }),
+    ("swap a VM for a new one", |e| {
+        e.remove("vm");
+        e.add_vm();
+    }),
+    ("swap a volume for a new one", |e| {
+        e.remove("volume");
+        e.add_volume();
+    }),
+    ("swap a network for a new one", |e| {
+        e.remove("network");
+        e.add_network();
+    }),
+    ("swap a group for a new one", |e| {
+        e.remove("security_group");
+        e.add_group();
+    }),
+    ("swap a record for a new one", |e| {
+        e.remove("dns_record");
+        e.add_record();
+    }),
     ("detach a volume", |e| e.remove("volume_attachment")),
     ("rename a VM", |e| e.set("vm", "name", "vm#")),
     ("rename a network", |e| e.set("network", "name", "net#")),
@@ -40,10 +55,18 @@ pub(super) const VALID: &[Edit] = &[
     ("share a volume", |e| e.set("volume", "class", "shared")),
     ("change a subnet", |e| e.change_subnet("id")),
     ("change a TTL", |e| e.set("dns_record", "ttl", "#")),
-    ("change the rules", |e| e.any("security_group")["rules"] = e.rules("tcp:#")),
-    ("change a VM's groups", |e| e.any("vm")["security_groups"] = json!([e.reference("security_group")])),
-    ("move a VM to a network", |e| e.any("vm")["network"] = e.reference("network").into()),
-    ("pin a VM to a node", |e| e.any("vm")["node_selector"] = json!({"rack": e.rng.random_range(1..=3)})),
+    ("change the rules", |e| {
+        e.any("security_group")["rules"] = e.rules("tcp:#")
+    }),
+    ("change a VM's groups", |e| {
+        e.any("vm")["security_groups"] = json!([e.reference("security_group")])
+    }),
+    ("move a VM to a network", |e| {
+        e.any("vm")["network"] = e.reference("network").into()
+    }),
+    ("pin a VM to a node", |e| {
+        e.any("vm")["node_selector"] = json!({"rack": e.rng.random_range(1..=3)})
+    }),
     ("swap names and IDs", Editor::respell),
 ];
 
@@ -51,26 +74,51 @@ pub(super) const VALID: &[Edit] = &[
 pub(super) const INVALID: &[Edit] = &[
     ("mistype an image", |e| e.set("vm", "image", "tinyy")),
     ("mistype a network", |e| e.set("vm", "network", "nowhere")),
-    ("mistype a group", |e| e.any("vm")["security_groups"] = json!(["nobody"])),
-    ("pin a VM to no node", |e| e.any("vm")["node_selector"] = json!({"rack": "9"})),
+    ("mistype a group", |e| {
+        e.any("vm")["security_groups"] = json!(["nobody"])
+    }),
+    ("pin a VM to no node", |e| {
+        e.any("vm")["node_selector"] = json!({"rack": "9"})
+    }),
     ("take a foreign address", |e| e.set("vm", "address", "192.0.2.1")),
     ("shrink a root disk", |e| e.set("vm", "disk_size", "1MiB")),
     ("shrink a volume", |e| e.set("volume", "size", "1MiB")),
     ("give a volume a bad name", |e| e.set("volume", "name", "My data")),
     ("copy a missing volume", |e| e.set("volume", "source", "nothing")),
-    ("make a subnet too small", |e| e.set("network", "subnet", "10.60.#.0/31")),
-    ("change the subnet of a VM that would stay", |e| e.change_subnet("name")),
-    ("mistype a port", |e| e.any("security_group")["rules"] = e.rules("tcp:70000")),
-    ("give a record the wrong type", |e| e.set("dns_record", "type", "MX")),
-    ("use a VM's name twice", |e| { let copy = e.any("vm").clone(); e.resources.insert("vm.copy".into(), copy); }),
+    ("make a subnet too small", |e| {
+        e.set("network", "subnet", "10.60.#.0/31")
+    }),
+    ("change the subnet of a VM that would stay", |e| {
+        e.change_subnet("name")
+    }),
+    ("mistype a port", |e| {
+        e.any("security_group")["rules"] = e.rules("tcp:70000")
+    }),
+    ("give a record the wrong type", |e| {
+        e.set("dns_record", "type", "MX")
+    }),
+    ("use a VM's name twice", |e| {
+        let copy = e.any("vm").clone();
+        e.resources.insert("vm.copy".into(), copy);
+    }),
 ];
 
 impl Editor {
     pub(super) fn new(seed: u64) -> Self {
         let resources = [("dns_zone.shop".to_owned(), json!({"name": "shop.example"}))].into();
-        let mut editor = Self { resources, rng: ChaCha8Rng::seed_from_u64(seed), counter: 4 };
+        let mut editor = Self {
+            resources,
+            rng: ChaCha8Rng::seed_from_u64(seed),
+            counter: 4,
+        };
         for _ in 0..2 {
-            for add in [Self::add_network, Self::add_group, Self::add_vm, Self::add_volume, Self::add_record] {
+            for add in [
+                Self::add_network,
+                Self::add_group,
+                Self::add_vm,
+                Self::add_volume,
+                Self::add_record,
+            ] {
                 add(&mut editor);
             }
         }
@@ -93,8 +141,13 @@ impl Editor {
     }
 
     fn address(&mut self, kind: &str) -> String {
-        let all = self.resources.keys().filter(|address| address.split('.').next() == Some(kind));
-        all.choose(&mut self.rng).cloned().unwrap_or_else(|| format!("{kind}.none"))
+        let all = self
+            .resources
+            .keys()
+            .filter(|address| address.split('.').next() == Some(kind));
+        all.choose(&mut self.rng)
+            .cloned()
+            .unwrap_or_else(|| format!("{kind}.none"))
     }
 
     fn any(&mut self, kind: &str) -> &mut Value {
@@ -107,7 +160,10 @@ impl Editor {
     }
 
     fn reference_to(&mut self, address: &str) -> String {
-        format!("${{hearth_{address}.{}}}", if self.rng.random() { "id" } else { "name" })
+        format!(
+            "${{hearth_{address}.{}}}",
+            if self.rng.random() { "id" } else { "name" }
+        )
     }
 
     fn reference(&mut self, kind: &str) -> String {
@@ -137,7 +193,8 @@ impl Editor {
 
     /// At the full level, one guest runs.
     fn add_vm(&mut self) {
-        let running = test_env::size(false, true) && !self.resources.values().any(|other| other["running"] == true);
+        let running =
+            test_env::size(false, true) && !self.resources.values().any(|other| other["running"] == true);
         let vm = json!({
             "image": "tiny", "memory": "128MiB", "disk_size": "128MiB", "running": running, "wait_for": "guest",
             "network": self.reference("network"), "security_groups": [self.reference("security_group")],
@@ -166,14 +223,17 @@ impl Editor {
 
     pub(super) fn attach_volume(&mut self, volume: &str) {
         let attachment = json!({"volume": self.reference_to(volume), "vm": self.reference("vm")});
-        self.resources.insert(volume.replace('.', "_attachment."), attachment);
+        self.resources
+            .insert(volume.replace('.', "_attachment."), attachment);
     }
 
     /// Removes a resource and the references to it.
     fn remove(&mut self, kind: &str) {
         let removed = self.address(kind);
         let refers = |value: &Value| value.to_string().contains(&format!("hearth_{removed}."));
-        self.resources.retain(|address, resource| *address != removed && !(address.contains("attachment") && refers(resource)));
+        self.resources.retain(|address, resource| {
+            *address != removed && !(address.contains("attachment") && refers(resource))
+        });
         for resource in self.resources.values_mut().filter_map(Value::as_object_mut) {
             resource.retain(|_, value| !refers(value));
             if resource.contains_key("zone") && !resource.contains_key("vm") {
@@ -184,20 +244,37 @@ impl Editor {
 
     /// Its VMs refer to the network by this attribute.
     fn change_subnet(&mut self, attribute: &str) {
-        let used = self.resources.values().filter_map(|vm| vm["network"].as_str()?.strip_prefix("${hearth_")?.rsplit_once('.'));
+        let used = self.resources.values().filter_map(|vm| {
+            vm["network"]
+                .as_str()?
+                .strip_prefix("${hearth_")?
+                .rsplit_once('.')
+        });
         let Some(network) = used.choose(&mut self.rng).map(|(address, _)| address.to_owned()) else {
-            return self.set("network", "subnet", if attribute == "id" { "10.60.#.0/24" } else { "none" });
+            return self.set(
+                "network",
+                "subnet",
+                if attribute == "id" { "10.60.#.0/24" } else { "none" },
+            );
         };
         self.resources.entry(network.clone()).or_default()["subnet"] = self.numbered("10.60.#.0/24").into();
         let prefix = format!("${{hearth_{network}.");
-        for vm in self.resources.values_mut().filter(|vm| vm["network"].as_str().is_some_and(|text| text.starts_with(&prefix))) {
+        for vm in self.resources.values_mut().filter(|vm| {
+            vm["network"]
+                .as_str()
+                .is_some_and(|text| text.starts_with(&prefix))
+        }) {
             vm["network"] = format!("{prefix}{attribute}}}").into();
         }
     }
 
     fn respell(&mut self) {
         for resource in self.resources.values_mut() {
-            let swapped = resource.to_string().replace(".id}", ".#}").replace(".name}", ".id}").replace(".#}", ".name}");
+            let swapped = resource
+                .to_string()
+                .replace(".id}", ".#}")
+                .replace(".name}", ".id}")
+                .replace(".#}", ".name}");
             *resource = serde_json::from_str(&swapped).unwrap_or_default();
         }
     }

@@ -28,9 +28,18 @@ fn serve(platform: &Platform) -> Result<[Server; 2]> {
     let release = root.join("releases/noble/release");
     fs::create_dir_all(&release)?;
     fs::copy(platform.image(), release.join(FILE))?;
-    fs::write(release.join("SHA256SUMS"), Cmd::new("sha256sum").arg(FILE).dir(&release).ok()?.stdout)?;
-    let mirror = start(Cmd::new("busybox").words("httpd -f -p 127.0.0.1:8000 -h").arg(root))?;
-    wait::until("the mirror listens", 30, || Ok(std::net::TcpStream::connect("127.0.0.1:8000").ok()))?;
+    fs::write(
+        release.join("SHA256SUMS"),
+        Cmd::new("sha256sum").arg(FILE).dir(&release).ok()?.stdout,
+    )?;
+    let mirror = start(
+        Cmd::new("busybox")
+            .words("httpd -f -p 127.0.0.1:8000 -h")
+            .arg(root),
+    )?;
+    wait::until("the mirror listens", 30, || {
+        Ok(std::net::TcpStream::connect("127.0.0.1:8000").ok())
+    })?;
     for words in [
         "link add lan0 up type bridge",
         "link add router type veth peer name uplink",
@@ -55,15 +64,29 @@ fn opentofu_waits_for_guests_and_shuts_them_down() -> Result<()> {
         test_env::unsupported("bridged networks need the kernel module br_netfilter");
         return Ok(());
     }
-    let Some(mirror) = tofu::install("guests")? else { return Ok(()) };
-    let needs = [Need::Program("busybox", "busybox-static"), Need::Program("dnsmasq", "dnsmasq-base")];
+    let Some(mirror) = tofu::install("guests")? else {
+        return Ok(());
+    };
+    let needs = [
+        Need::Program("busybox", "busybox-static"),
+        Need::Program("dnsmasq", "dnsmasq-base"),
+    ];
     Platform::scenario(&needs, |platform| {
         platform.up("--nodes 1 --no-first-vm")?;
         let _servers = serve(platform)?;
-        let tofu = Tofu::init(platform, &mirror, "guests", &[("main.tf", &configuration("guests/main.tf")?)])?;
+        let tofu = Tofu::init(
+            platform,
+            &mirror,
+            "guests",
+            &[("main.tf", &configuration("guests/main.tf")?)],
+        )?;
         tofu.converge()?;
         let checks = [
-            ("dns record list office.example printer", "/0/data", json!("198.51.100.50")),
+            (
+                "dns record list office.example printer",
+                "/0/data",
+                json!("198.51.100.50"),
+            ),
             ("vm show printer", "/volumes", json!(["printer-disk2"])),
             ("vm show db", "/memory_bytes", json!(192 << 20)),
         ];
@@ -72,7 +95,14 @@ fn opentofu_waits_for_guests_and_shuts_them_down() -> Result<()> {
 
         let attachments = "volume_attachment.data[0] volume_attachment.data[1]";
         tofu.command("taint hearth_vm.db").ok()?;
-        expect(&tofu.converge()?, &[("replace", "vm.db"), ("replace", attachments), ("update", "floating_ip.db")])?;
+        expect(
+            &tofu.converge()?,
+            &[
+                ("replace", "vm.db"),
+                ("replace", attachments),
+                ("update", "floating_ip.db"),
+            ],
+        )?;
         // A paused guest cannot release a disk.
         platform.hearth("vm pause db --wait").ok()?;
         tofu.write("terraform.tfvars", "attached = 0")?;

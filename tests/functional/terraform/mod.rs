@@ -65,9 +65,9 @@ const HISTORY: [&str; 5] = ["/changes/", "/operations/", "/requests/", "/serials
 #[test]
 fn the_providers_unit_tests_pass() -> Result<()> {
     if tofu::has_go() {
-for packages in ["../sdk/go ./...", ". ./internal/clicontext ./internal/size"] {
-tofu::go(&format!("test -C {packages} -buildvcs=false -vet=off -count=1")).ok()?;
-}
+        for packages in ["../sdk/go ./...", ". ./internal/clicontext ./internal/size"] {
+            tofu::go(&format!("test -C {packages} -buildvcs=false -vet=off -count=1")).ok()?;
+        }
     }
     Ok(())
 }
@@ -272,14 +272,26 @@ fn is_changed(platform: &Platform) -> Result<()> {
             ("network show backend", "/mtu", json!(1400)),
             ("vm show standby", "/nics/1/mtu", json!(1300)),
             ("db show orders", "/quota_rps", json!(500)),
-("vm show standby", "/description", json!("Takes over")),
-("vm show standby", "/nics/0/mac", json!("02:00:00:aa:00:02")),
-("vm show standby", "/floating_ips/0/name", json!("web")),
-("security-group show db", "/rules/1/peer", json!("web")),
-("iam user show grace@example.com", "/disabled", json!(true)),
-("iam group show staff", "/members", json!(["service-account/shop/deploy"])),
-("dns zone show shop.example", "/primary/member_of", json!("catalog.example.")),
-("dns zone show shop.example", "/primary/allow_update", json!(["192.0.2.0/24"])),
+            ("vm show standby", "/description", json!("Takes over")),
+            ("vm show standby", "/nics/0/mac", json!("02:00:00:aa:00:02")),
+            ("vm show standby", "/floating_ips/0/name", json!("web")),
+            ("security-group show db", "/rules/1/peer", json!("web")),
+            ("iam user show grace@example.com", "/disabled", json!(true)),
+            (
+                "iam group show staff",
+                "/members",
+                json!(["service-account/shop/deploy"]),
+            ),
+            (
+                "dns zone show shop.example",
+                "/primary/member_of",
+                json!("catalog.example."),
+            ),
+            (
+                "dns zone show shop.example",
+                "/primary/allow_update",
+                json!(["192.0.2.0/24"]),
+            ),
         ],
     )
 }

@@ -13,21 +13,40 @@ use super::tofu::{self, Tofu, refusal};
 
 #[test]
 fn random_edits_fail_in_the_plan_or_converge() -> Result<()> {
-    let Some(mirror) = tofu::install("random")? else { return Ok(()) };
+    let Some(mirror) = tofu::install("random")? else {
+        return Ok(());
+    };
     Platform::light_scenario(&[], |platform| {
         platform.up("--nodes 3 --no-first-vm")?;
         for node in 1..=3 {
-            platform.hearth(&format!("node label node0{node} rack={node}")).ok()?;
+            platform
+                .hearth(&format!("node label node0{node} rack={node}"))
+                .ok()?;
         }
         let editor = Editor::new(test_env::seed(1));
-        let tofu = Tofu::init(platform, &mirror, "random", &[("main.tf.json", &editor.configuration())])?;
-        let mut run = Run { platform, tofu, editor, contents: BTreeMap::new() };
+        let tofu = Tofu::init(
+            platform,
+            &mirror,
+            "random",
+            &[("main.tf.json", &editor.configuration())],
+        )?;
+        let mut run = Run {
+            platform,
+            tofu,
+            editor,
+            contents: BTreeMap::new(),
+        };
         run.apply()?;
         // Every edit comes once before any comes again.
         let mut deck = Vec::new();
         for number in 1..=test_env::size(6, 50) {
             if deck.is_empty() {
-                deck.extend(VALID.iter().map(|edit| (edit, true)).chain(INVALID.iter().map(|edit| (edit, false))));
+                deck.extend(
+                    VALID
+                        .iter()
+                        .map(|edit| (edit, true))
+                        .chain(INVALID.iter().map(|edit| (edit, false))),
+                );
                 deck.shuffle(&mut run.editor.rng);
             }
             let ((name, edit), is_valid) = deck.pop().context("no edits")?;
@@ -38,14 +57,23 @@ fn random_edits_fail_in_the_plan_or_converge() -> Result<()> {
             outcome.with_context(|| format!("{name}: {}", run.editor.configuration()))?;
             if !is_valid {
                 run.editor.resources = before;
-                run.save()?.command("plan -detailed-exitcode").ok().context("a plan has changed the cluster")?;
+                run.save()?
+                    .command("plan -detailed-exitcode")
+                    .ok()
+                    .context("a plan has changed the cluster")?;
             }
             run.volumes_are_intact().context(*name)?;
         }
         run.tofu.command("destroy -auto-approve").ok()?;
         for listing in ["vm list", "volume list", "network list", "security-group list"] {
             let left = platform.json(listing)?;
-            ensure!(left.as_array().context("no list")?.iter().all(|one| one["name"] == "default"), "{left}");
+            ensure!(
+                left.as_array()
+                    .context("no list")?
+                    .iter()
+                    .all(|one| one["name"] == "default"),
+                "{left}"
+            );
         }
         Ok(())
     })
@@ -66,11 +94,18 @@ impl Run<'_> {
     }
 
     fn volumes(&self) -> Vec<String> {
-        self.editor.resources.keys().filter_map(|address| address.strip_prefix("volume.")).map(str::to_owned).collect()
+        self.editor
+            .resources
+            .keys()
+            .filter_map(|address| address.strip_prefix("volume."))
+            .map(str::to_owned)
+            .collect()
     }
 
     fn is_refused(&self) -> Result<()> {
-        refusal(self.save()?.command("plan"))?.says(&["would fail"]).map(drop)
+        refusal(self.save()?.command("plan"))?
+            .says(&["would fail"])
+            .map(drop)
     }
 
     /// A new volume is then filled and attached.
@@ -93,8 +128,15 @@ impl Run<'_> {
     fn volumes_are_intact(&self) -> Result<()> {
         let file = self.tofu.directory.join("download.raw");
         for name in self.volumes() {
-            self.platform.hearth("volume download").arg(&name).arg(&file).ok()?;
-            ensure!(fs::read(&file)?.starts_with(&self.contents[&name]), "volume {name} has lost its data");
+            self.platform
+                .hearth("volume download")
+                .arg(&name)
+                .arg(&file)
+                .ok()?;
+            ensure!(
+                fs::read(&file)?.starts_with(&self.contents[&name]),
+                "volume {name} has lost its data"
+            );
             fs::remove_file(&file)?;
         }
         Ok(())

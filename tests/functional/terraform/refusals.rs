@@ -22,7 +22,11 @@ pub(super) fn are_clear(platform: &Platform, mirror: &Path) -> Result<()> {
     apply().env("HEARTH_API_KEY", "").refused()?.says(&["is empty"])?;
     the_cli_reads_the_same_variables(platform, secret)?;
     refusal(apply().env("HEARTH_API_KEY", secret))?.says(&["spread would fail", "it already exists"])?;
-    let output = refusal(apply().env("HEARTH_API_KEY", secret).env("HEARTH_PLAN_CHECKS", "warn"))?;
+    let output = refusal(
+        apply()
+            .env("HEARTH_API_KEY", secret)
+            .env("HEARTH_PLAN_CHECKS", "warn"),
+    )?;
     output.says(&[
         "it already exists; import it",
         "nothing was uploaded",

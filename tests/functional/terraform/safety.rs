@@ -11,27 +11,54 @@ use super::{configuration, expect, import_blocks, shows_in};
 
 #[test]
 fn no_mistake_loses_data_or_state() -> Result<()> {
-    let Some(mirror) = tofu::install("safety")? else { return Ok(()) };
+    let Some(mirror) = tofu::install("safety")? else {
+        return Ok(());
+    };
     let example = mirror.with_file_name("sdk-example");
-    tofu::go("build -C ../sdk/go -buildvcs=false -o").arg(&example).arg("./examples/vm").ok()?;
+    tofu::go("build -C ../sdk/go -buildvcs=false -o")
+        .arg(&example)
+        .arg("./examples/vm")
+        .ok()?;
     Platform::light_scenario(&[], |platform| {
         platform.up("--nodes 1 --no-first-vm")?;
-        let tofu = Tofu::init(platform, &mirror, "safety", &[("main.tf", &configuration("safety/main.tf")?)])?;
+        let tofu = Tofu::init(
+            platform,
+            &mirror,
+            "safety",
+            &[("main.tf", &configuration("safety/main.tf")?)],
+        )?;
         for image in ["1.qcow2 8M", "2.qcow2 9M"] {
-            Cmd::new("qemu-img").words("create -f qcow2").words(image).dir(&tofu.directory).ok()?;
+            Cmd::new("qemu-img")
+                .words("create -f qcow2")
+                .words(image)
+                .dir(&tofu.directory)
+                .ok()?;
         }
         tofu.converge()?;
-        shows_in(platform, "default", &[("dns record list shop.example www", "/0/data", json!("shop.shop.example."))])?;
+        shows_in(
+            platform,
+            "default",
+            &[(
+                "dns record list shop.example www",
+                "/0/data",
+                json!("shop.shop.example."),
+            )],
+        )?;
         refusal(tofu.command("destroy -auto-approve"))?.says(&["hearth_vm shop has deletion protection"])?;
         references_converge(platform, &tofu).context("references")?;
         mistakes_change_nothing(&tofu).context("mistakes")?;
         platform.hearth("project create other").ok()?;
         let key = platform.json("iam key create other --role admin --on project/other")?;
         let key = key["secret"].as_str().context("no secret")?;
-        for command in ["apply -auto-approve", "destroy -auto-approve -refresh=false -target=hearth_dns_record.www"] {
+        for command in [
+            "apply -auto-approve",
+            "destroy -auto-approve -refresh=false -target=hearth_dns_record.www",
+        ] {
             refusal(tofu.command(command).env("HEARTH_API_KEY", key))?.says(&["so it stays in the state"])?;
         }
-        tofu.command("plan -detailed-exitcode").ok().context("the cluster or the state has changed")?;
+        tofu.command("plan -detailed-exitcode")
+            .ok()
+            .context("the cluster or the state has changed")?;
         imports_replace_nothing(platform, &tofu).context("imports")?;
         the_sdks_example_works(platform, &example, key).context("the SDK")
     })
@@ -40,13 +67,20 @@ fn no_mistake_loses_data_or_state() -> Result<()> {
 fn references_converge(platform: &Platform, tofu: &Tofu<'_>) -> Result<()> {
     let variables = json!({"protect": "volume", "reference": "id", "groups": "web", "build": "2"});
     tofu.write("terraform.tfvars.json", &variables.to_string())?;
-    let actions = [("update", "vm.shop volume.data"), ("delete", r#"security_group.all["debug"]"#), ("replace", "image.golden")];
+    let actions = [
+        ("update", "vm.shop volume.data"),
+        ("delete", r#"security_group.all["debug"]"#),
+        ("replace", "image.golden"),
+    ];
     expect(&tofu.converge()?, &actions)?;
     platform.hearth("security-group show debug").refused()?;
     platform.hearth("vm start pet --wait").ok()?;
     platform.hearth("vm stop pet --force --wait").ok()?;
     tofu.command("taint hearth_vm.shop").ok()?;
-    expect(&tofu.converge()?, &[("replace", "vm.shop volume_attachment.data")])
+    expect(
+        &tofu.converge()?,
+        &[("replace", "vm.shop volume_attachment.data")],
+    )
 }
 
 fn mistakes_change_nothing(tofu: &Tofu<'_>) -> Result<()> {
@@ -54,13 +88,21 @@ fn mistakes_change_nothing(tofu: &Tofu<'_>) -> Result<()> {
         ("-var image=tinyy", "hearth_vm shop would fail"),
         ("-var disk=1GiB", "hearth_vm shop would fail"),
         ("-var subnet=10.60.0.0/31", "hearth_network back would fail"),
-        ("-var build=1 -var image=golden -var disk=60TiB", "hearth_vm shop would fail"),
+        (
+            "-var build=1 -var image=golden -var disk=60TiB",
+            "hearth_vm shop would fail",
+        ),
         ("-var build=3", "hearth_image golden would fail"),
-        ("-replace=hearth_volume.data", "hearth_volume data has deletion protection"),
+        (
+            "-replace=hearth_volume.data",
+            "hearth_volume data has deletion protection",
+        ),
     ] {
         refusal(tofu.command("apply -auto-approve").words(words))?.says(&[reason])?;
     }
-    let warned = tofu.command("plan -var image=tinyy").env("HEARTH_PLAN_CHECKS", "warn");
+    let warned = tofu
+        .command("plan -var image=tinyy")
+        .env("HEARTH_PLAN_CHECKS", "warn");
     warned.ok()?.says(&["hearth_vm shop may fail"])?;
     Ok(())
 }
@@ -69,7 +111,9 @@ fn imports_replace_nothing(platform: &Platform, tofu: &Tofu<'_>) -> Result<()> {
     tofu.write("passphrase", "correct horse battery staple")?;
     let repository = platform.sandbox().path().join("backups");
     std::fs::create_dir(&repository)?;
-    let target = platform.hearth("backup target create nas --passphrase-file").arg(tofu.directory.join("passphrase"));
+    let target = platform
+        .hearth("backup target create nas --passphrase-file")
+        .arg(tofu.directory.join("passphrase"));
     target.arg("--directory").arg(repository).ok()?;
     for command in [
         "vm create old --image golden --volume-class shared --wait",
@@ -80,29 +124,49 @@ fn imports_replace_nothing(platform: &Platform, tofu: &Tofu<'_>) -> Result<()> {
         platform.hearth(command).ok()?;
     }
     let backups = platform.json("backup list")?;
-    platform.hearth("vm restore --name restored --wait").arg(backups[0]["id"].as_str().context("no backup")?).ok()?;
+    platform
+        .hearth("vm restore --name restored --wait")
+        .arg(backups[0]["id"].as_str().context("no backup")?)
+        .ok()?;
     let volume = platform.vm("restored")?["volumes"][0].take();
     let volume = volume.as_str().context("no volume")?;
     platform.hearth("volume detach --wait").arg(volume).ok()?;
-    platform.hearth("volume delete").arg(volume).refused()?.says(&["has deletion protection"])?;
+    platform
+        .hearth("volume delete")
+        .arg(volume)
+        .refused()?
+        .says(&["has deletion protection"])?;
 
     let vms = json!({"resource": {"hearth_vm": {
         "renamed": {"name": "renamed", "image": "golden", "running": false, "volume_class": "shared"},
         "restored": {"name": "restored", "image": "tiny", "running": false, "network": "back"},
     }}});
     tofu.write("imported.tf.json", &vms.to_string())?;
-    tofu.write("imports.tf", &import_blocks(&[("hearth_vm.renamed", "renamed"), ("hearth_vm.restored", "restored")])?)?;
-    expect(&tofu.converge()?, &[("import", "vm.renamed"), ("update", "vm.restored")])
+    tofu.write(
+        "imports.tf",
+        &import_blocks(&[
+            ("hearth_vm.renamed", "renamed"),
+            ("hearth_vm.restored", "restored"),
+        ])?,
+    )?;
+    expect(
+        &tofu.converge()?,
+        &[("import", "vm.renamed"), ("update", "vm.restored")],
+    )
 }
 
 fn the_sdks_example_works(platform: &Platform, example: &Path, key: &str) -> Result<()> {
     let run = |words| {
-        Cmd::new(example).words("-project other").words(words)
+        Cmd::new(example)
+            .words("-project other")
+            .words(words)
             .env("HEARTH_URL", "https://127.0.0.1:8440")
             .env("HEARTH_API_KEY", key)
             .env("HEARTH_CA_FILE", platform.data().join("pki/ca.crt"))
     };
-    run("-image tinyy").refused()?.says(&["nothing was created", "tinyy"])?;
+    run("-image tinyy")
+        .refused()?
+        .says(&["nothing was created", "tinyy"])?;
     ensure!(platform.json("volume list --project other")? == json!([]));
     run("").ok()?.says(&["example running [example-data]"]).map(drop)
 }

@@ -15,27 +15,46 @@ fn the_state_of_a_released_provider_keeps_working() -> Result<()> {
     if test_env::requires_full("the state of a released Terraform provider") {
         return Ok(());
     }
-    let Some(mirror) = tofu::install("saved-state")? else { return Ok(()) };
+    let Some(mirror) = tofu::install("saved-state")? else {
+        return Ok(());
+    };
     let sources = Path::new(env!("CARGO_TARGET_TMPDIR")).join("released-provider");
     fs::create_dir_all(&sources)?;
-    let archive = Cmd::new("git").dir(&root()).words("archive -o").arg(sources.join("all.tar"));
-    if archive.arg(RELEASE).words("terraform bin/VERSION tests/compat/terraform").ok().is_err() {
+    let archive = Cmd::new("git")
+        .dir(&root())
+        .words("archive -o")
+        .arg(sources.join("all.tar"));
+    if archive
+        .arg(RELEASE)
+        .words("terraform bin/VERSION tests/compat/terraform")
+        .ok()
+        .is_err()
+    {
         test_env::unsupported("the released Terraform provider is built from the Git history");
         return Ok(());
     }
     Cmd::new("tar").words("xf all.tar").dir(&sources).ok()?;
     let released = sources.join("mirror");
-    Cmd::new(sources.join("terraform/install.sh")).arg(&released).limit_s(1100).ok()?;
+    Cmd::new(sources.join("terraform/install.sh"))
+        .arg(&released)
+        .limit_s(1100)
+        .ok()?;
     Platform::light_scenario(&[], |platform| {
         platform.up("--nodes 1 --no-first-vm")?;
         platform.hearth("iam user create ada --no-password").ok()?;
         let main = fs::read_to_string(sources.join("tests/compat/terraform/main.tf"))?;
-        let files = [("main.tf", main.as_str()), ("images.auto.tfvars.json", &super::variables(platform)?)];
+        let files = [
+            ("main.tf", main.as_str()),
+            ("images.auto.tfvars.json", &super::variables(platform)?),
+        ];
         let old = Tofu::init(platform, &released, "old", &files)?;
         old.converge()?;
         let new = Tofu::init(platform, &mirror, "new", &files)?;
         let hand_over = |from: &Tofu<'_>, to: &Tofu<'_>| {
-            fs::copy(from.directory.join("terraform.tfstate"), to.directory.join("terraform.tfstate"))?;
+            fs::copy(
+                from.directory.join("terraform.tfstate"),
+                to.directory.join("terraform.tfstate"),
+            )?;
             to.command("plan -detailed-exitcode").ok()
         };
         hand_over(&old, &new)?;

@@ -83,7 +83,8 @@ impl<S: Clone + Send + Sync + 'static> Api<S> {
     /// Lets `route` try these operations. Their handlers must have no effect but through the [`DryRunState`].
     pub fn dry_runs(mut self, route: &'static [&'static str], operations: &'static [&'static str]) -> Self {
         self.conventions.exceptions.dry_runs = operations;
-        self.unaudited(route, dry_run::AUDIT_EXEMPTION).body_limit_of(route, dry_run::MAX_BODY_BYTES)
+        self.unaudited(route, dry_run::AUDIT_EXEMPTION)
+            .body_limit_of(route, dry_run::MAX_BODY_BYTES)
     }
 
     /// What the handler of that route calls.

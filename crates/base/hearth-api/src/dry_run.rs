@@ -17,10 +17,10 @@ use futures::future::BoxFuture;
 use hearth_service::error::{ApiError, ErrorKind};
 use hearth_service::server::RequestId;
 use hearth_service::tls::PeerIdentity;
+use iam_client::OpContext;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use tokio::sync::{Mutex, Semaphore};
-use iam_client::OpContext;
 use tower::ServiceExt;
 use tracing::Instrument;
 use utoipa::ToSchema;
@@ -101,7 +101,12 @@ pub struct DryRunner<S> {
 
 impl<S: DryRunState> DryRunner<S> {
     pub(crate) fn new(handlers: Router<S>, routes: Routes) -> Self {
-        Self { handlers, routes, slots: Semaphore::new(MAX_CONCURRENT), turns: Mutex::default() }
+        Self {
+            handlers,
+            routes,
+            slots: Semaphore::new(MAX_CONCURRENT),
+            turns: Mutex::default(),
+        }
     }
 
     async fn turn_of(&self, ctx: &OpContext) -> Result<Arc<Mutex<()>>, ApiError> {
@@ -119,11 +124,22 @@ impl<S: DryRunState> DryRunner<S> {
     ///
     /// # Errors
     /// The dry run is malformed or exceeds a limit.
-    pub async fn run(&self, state: &S, ctx: &OpContext, caller: &Parts, run: DryRun) -> Result<DryRunResult, ApiError> {
+    pub async fn run(
+        &self,
+        state: &S,
+        ctx: &OpContext,
+        caller: &Parts,
+        run: DryRun,
+    ) -> Result<DryRunResult, ApiError> {
         if !(1..=MAX_REQUESTS).contains(&run.requests.len()) {
-            return Err(invalid("dry run", &format!("it must have 1 to {MAX_REQUESTS} requests")));
+            return Err(invalid(
+                "dry run",
+                &format!("it must have 1 to {MAX_REQUESTS} requests"),
+            ));
         }
-        let exceeded = |kind, what: &str| ApiError::new(kind, format!("the dry run {what}")).hint("try again, or send fewer requests");
+        let exceeded = |kind, what: &str| {
+            ApiError::new(kind, format!("the dry run {what}")).hint("try again, or send fewer requests")
+        };
         let work = async {
             let _turn = self.turn_of(ctx).await?.lock_owned().await;
             let _slot = self.slots.acquire().await;
@@ -132,14 +148,22 @@ impl<S: DryRunState> DryRunner<S> {
             let (mut responses, mut room) = (Vec::new(), MAX_RESPONSE_BYTES);
             let mut has_changed = false;
             for request in run.requests {
- if has_changed { state.settle().await?; }
-let is_read = request.method == "GET";
-                let (head, body) = call(&handlers, &self.routes, request.into_http(caller)?).await.into_parts();
+                if has_changed {
+                    state.settle().await?;
+                }
+                let is_read = request.method == "GET";
+                let (head, body) = call(&handlers, &self.routes, request.into_http(caller)?)
+                    .await
+                    .into_parts();
                 let body = axum::body::to_bytes(body, room).await;
-                let body = body.map_err(|_| exceeded(ErrorKind::ResourceExhausted, "has too large responses"))?;
+                let body =
+                    body.map_err(|_| exceeded(ErrorKind::ResourceExhausted, "has too large responses"))?;
                 room -= body.len();
-has_changed = !is_read && head.status.is_success();
-                responses.push(DryRunResponse { status: head.status.as_u16(), body: serde_json::from_slice(&body).ok() });
+                has_changed = !is_read && head.status.is_success();
+                responses.push(DryRunResponse {
+                    status: head.status.as_u16(),
+                    body: serde_json::from_slice(&body).ok(),
+                });
             }
             Ok(DryRunResult { responses })
         };
@@ -152,9 +176,12 @@ has_changed = !is_read && head.status.is_success();
 async fn call(handlers: &Router, routes: &Routes, request: Request<String>) -> Response {
     let (method, path) = (request.method(), request.uri().path());
     let Some(route) = routes.find(method, path).filter(|route| route.rules.dry_run) else {
-        return ApiError::new(ErrorKind::Unimplemented, format!("`{:.20} {path:.200}` has no dry run", method.as_str()))
-            .hint("`GET /openapi.json` marks the operations that have one with `x-dry-run`")
-            .into_response();
+        return ApiError::new(
+            ErrorKind::Unimplemented,
+            format!("`{:.20} {path:.200}` has no dry run", method.as_str()),
+        )
+        .hint("`GET /openapi.json` marks the operations that have one with `x-dry-run`")
+        .into_response();
     };
     if request.body().len() as u64 > route.rules.body_limit {
         return oversized(route);
@@ -174,7 +201,10 @@ impl DryRunRequest {
             return Err(invalid("dry run", "each path must begin with `/`"));
         }
         let body = self.body.map(|body| body.to_string()).unwrap_or_default();
-        let request = Request::builder().method(self.method.as_str()).uri(self.path).body(body);
+        let request = Request::builder()
+            .method(self.method.as_str())
+            .uri(self.path)
+            .body(body);
         let mut request = request.map_err(|error| invalid("dry run", &error.to_string()))?;
         let headers = request.headers_mut();
         headers.insert(header::CONTENT_TYPE, HeaderValue::from_static("application/json"));

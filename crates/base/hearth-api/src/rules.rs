@@ -80,7 +80,8 @@ impl Exceptions {
         let mut selectors = self
             .essential
             .iter()
-            .flat_map(|(selection, _)| selection.iter().copied()).chain(self.dry_runs.iter().copied());
+            .flat_map(|(selection, _)| selection.iter().copied())
+            .chain(self.dry_runs.iter().copied());
         selectors.find(|selector| !is_used(selector))
     }
 

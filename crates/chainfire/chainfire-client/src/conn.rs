@@ -170,7 +170,10 @@ impl Client {
     /// applied in memory. Its other calls fail, and its watches see the real store. Its clones share the view.
     #[must_use]
     pub fn for_dry_run(&self) -> Client {
-        Client { overlay: Some(SyncArc::new(Overlay::new(self.clone()))), ..self.clone() }
+        Client {
+            overlay: Some(SyncArc::new(Overlay::new(self.clone()))),
+            ..self.clone()
+        }
     }
 
     /// Whether it comes from [`Self::for_dry_run`].

@@ -254,8 +254,12 @@ impl Client {
     #[hearth_service::boxed]
     async fn send_put(&self, put: PutRequest) -> Result<PutOutcome> {
         if self.is_dry_run() {
-            let done = self.txn(Txn::new().then([Op::put_with_lease(put.key, put.value, put.lease)])).await?;
-            return Ok(PutOutcome { revision: done.revision });
+            let done = self
+                .txn(Txn::new().then([Op::put_with_lease(put.key, put.value, put.lease)]))
+                .await?;
+            return Ok(PutOutcome {
+                revision: done.revision,
+            });
         }
         let reply = self
             .call(CallKind::Write, |channel| {

@@ -68,8 +68,8 @@ impl Overlay {
             commits: 0,
             reads: HashMap::new(),
             writes: BTreeMap::new(),
-created: BTreeSet::new(),
-changed: BTreeSet::new(),
+            created: BTreeSet::new(),
+            changed: BTreeSet::new(),
             bytes: 0,
         }))
     }
@@ -108,8 +108,8 @@ impl View {
         self.bytes += bytes;
         if self.bytes > MAX_BYTES {
             return Err(Error::Etcd {
-code: Code::ResourceExhausted,
-message: format!("a dry run may read and write at most {} MiB", MAX_BYTES >> 20),
+                code: Code::ResourceExhausted,
+                message: format!("a dry run may read and write at most {} MiB", MAX_BYTES >> 20),
             });
         }
         Ok(())
@@ -144,12 +144,24 @@ message: format!("a dry run may read and write at most {} MiB", MAX_BYTES >> 20)
         } else {
             self.merge(range, written).await?
         };
-        response.header = self.base.map(|base| ResponseHeader { revision: self.revision(), ..base });
+        response.header = self.base.map(|base| ResponseHeader {
+            revision: self.revision(),
+            ..base
+        });
         Ok(response)
     }
 
-    async fn merge(&mut self, range: RangeRequest, written: Vec<(Bytes, Option<KeyValue>)>) -> Result<RangeResponse> {
-        let filters = [range.min_mod_revision, range.max_mod_revision, range.min_create_revision, range.max_create_revision];
+    async fn merge(
+        &mut self,
+        range: RangeRequest,
+        written: Vec<(Bytes, Option<KeyValue>)>,
+    ) -> Result<RangeResponse> {
+        let filters = [
+            range.min_mod_revision,
+            range.max_mod_revision,
+            range.min_create_revision,
+            range.max_create_revision,
+        ];
         if (range.sort_order, range.sort_target, filters) != (0, 0, [0; 4]) {
             return Err(unsupported());
         }
@@ -160,7 +172,11 @@ message: format!("a dry run may read and write at most {} MiB", MAX_BYTES >> 20)
         }
         let stored = self.read_store(wider).await?;
         let count = stored.count + added;
-        let mut all: BTreeMap<_, _> = stored.kvs.into_iter().map(|kv| (kv.key.clone(), Some(kv))).collect();
+        let mut all: BTreeMap<_, _> = stored
+            .kvs
+            .into_iter()
+            .map(|kv| (kv.key.clone(), Some(kv)))
+            .collect();
         all.extend(written);
         let mut kvs: Vec<KeyValue> = all.into_values().flatten().collect();
         let more = !range.count_only && (1..count).contains(&range.limit);
@@ -172,13 +188,26 @@ message: format!("a dry run may read and write at most {} MiB", MAX_BYTES >> 20)
         if range.keys_only {
             kvs.iter_mut().for_each(|kv| kv.value.clear());
         }
-        Ok(RangeResponse { header: None, kvs, more, count })
+        Ok(RangeResponse {
+            header: None,
+            kvs,
+            more,
+            count,
+        })
     }
 
     async fn pairs(&mut self, key: Bytes, range_end: Bytes, needs_values: bool) -> Result<Vec<KeyValue>> {
         // A single key has usually been read with its value already.
         let keys_only = !(needs_values || range_end.is_empty());
-        Ok(self.range(RangeRequest { key, range_end, keys_only, ..RangeRequest::default() }).await?.kvs)
+        Ok(self
+            .range(RangeRequest {
+                key,
+                range_end,
+                keys_only,
+                ..RangeRequest::default()
+            })
+            .await?
+            .kvs)
     }
 
     /// As in the store, nested comparisons too are evaluated before the first write.
@@ -202,19 +231,27 @@ message: format!("a dry run may read and write at most {} MiB", MAX_BYTES >> 20)
         let mut responses = Vec::new();
         for step in branch.steps {
             responses.push(match step {
-                Step::Get(range) => OpOutcome::Get { kvs: self.range(range).await?.kvs.into_iter().map(Into::into).collect() },
+                Step::Get(range) => OpOutcome::Get {
+                    kvs: self.range(range).await?.kvs.into_iter().map(Into::into).collect(),
+                },
                 Step::Put(put) => self.put(put, commit).await?,
                 Step::Delete(delete) => self.delete(delete, commit).await?,
                 Step::Txn(nested) => OpOutcome::Txn(Box::pin(self.apply(nested, commit)).await?),
             });
         }
-        Ok(TxnOutcome { succeeded: branch.succeeded, revision: self.revision(), responses })
+        Ok(TxnOutcome {
+            succeeded: branch.succeeded,
+            revision: self.revision(),
+            responses,
+        })
     }
 
     async fn holds(&mut self, compare: &Compare) -> Result<bool> {
         let target = compare.target_union.as_ref().ok_or_else(unsupported)?;
         let is_of_value = matches!(target, TargetUnion::Value(_));
-        let found = self.pairs(compare.key.clone(), compare.range_end.clone(), is_of_value).await?;
+        let found = self
+            .pairs(compare.key.clone(), compare.range_end.clone(), is_of_value)
+            .await?;
         let holds = |kv: &KeyValue| {
             let order = match target {
                 TargetUnion::Version(version) => kv.version.cmp(version),
@@ -240,8 +277,8 @@ message: format!("a dry run may read and write at most {} MiB", MAX_BYTES >> 20)
         let old = self.pairs(put.key.clone(), Bytes::new(), false).await?.pop();
         self.charge(put.encoded_len())?;
         if old.is_none() && !self.writes.contains_key(&put.key) {
-self.created.insert(put.key.clone());
-}
+            self.created.insert(put.key.clone());
+        }
         self.commits = commit;
         let revision = self.revision();
         let kv = KeyValue {

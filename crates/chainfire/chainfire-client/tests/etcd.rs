@@ -258,16 +258,33 @@ async fn a_dry_run_sees_what_etcd_would_and_writes_nothing() {
         client.txn(Txn::new().then(puts)).await.unwrap();
     }
     let run = async |client: &Client| {
-        let nested = Txn::new().when([Compare::absent("/k/new")]).then([Op::put("/k/nested", "1")]);
+        let nested = Txn::new()
+            .when([Compare::absent("/k/new")])
+            .then([Op::put("/k/nested", "1")]);
         let mut seen = Vec::new();
         for txn in [
-            Txn::new().then([Op::put("/k/new", "1"), Op::txn(nested), Op::delete_prefix("/k/01/")]),
-            Txn::new().when([Compare::exists("/k/01/00")]).otherwise([Op::put("/k/01/00", "back"), Op::delete("/k/new")]),
-            Txn::new().when([Compare::value("/k/05/00").equal("old")]).then([Op::put("/k/05/00", "2"), Op::get("/k/05/00")]),
-            Txn::new().when([Compare::mod_revision("/k/05/").of_prefix().less(13)]).then([Op::delete_prefix("/k/")]),
+            Txn::new().then([
+                Op::put("/k/new", "1"),
+                Op::txn(nested),
+                Op::delete_prefix("/k/01/"),
+            ]),
+            Txn::new()
+                .when([Compare::exists("/k/01/00")])
+                .otherwise([Op::put("/k/01/00", "back"), Op::delete("/k/new")]),
+            Txn::new()
+                .when([Compare::value("/k/05/00").equal("old")])
+                .then([Op::put("/k/05/00", "2"), Op::get("/k/05/00")]),
+            Txn::new()
+                .when([Compare::mod_revision("/k/05/").of_prefix().less(13)])
+                .then([Op::delete_prefix("/k/")]),
         ] {
             let outcome = client.txn(txn).await.unwrap();
-            seen.push((outcome.succeeded, outcome.revision, outcome.get(1).cloned(), client.list("/k/").await.unwrap().kvs));
+            seen.push((
+                outcome.succeeded,
+                outcome.revision,
+                outcome.get(1).cloned(),
+                client.list("/k/").await.unwrap().kvs,
+            ));
         }
         seen
     };

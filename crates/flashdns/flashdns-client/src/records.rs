@@ -110,8 +110,8 @@ impl RecordChange {
             data: None,
             vm: None,
             floating_ip: None,
-expected: None,
-expected_ttl_s: None,
+            expected: None,
+            expected_ttl_s: None,
         }
     }
 }

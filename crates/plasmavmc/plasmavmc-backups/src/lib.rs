@@ -74,7 +74,12 @@ impl Backups {
 
 impl DryRunState for Backups {
     fn for_dry_run(&self) -> BoxFuture<'_, Result<Self, ApiError>> {
-        Box::pin(async { Ok(Self { app: self.app.for_dry_run().await?, ..self.clone() }) })
+        Box::pin(async {
+            Ok(Self {
+                app: self.app.for_dry_run().await?,
+                ..self.clone()
+            })
+        })
     }
 
     fn settle(&self) -> BoxFuture<'_, Result<(), ApiError>> {

@@ -106,7 +106,7 @@ impl Metadata {
             incremental: false,
             read_bytes: 0,
             config: Value::Null,
-vm_description: String::new(),
+            vm_description: String::new(),
             identity: None,
             machine_type: None,
             volumes: Vec::new(),
@@ -126,7 +126,9 @@ vm_description: String::new(),
         });
         let records = store.volumes_of_vm(vm).await?;
         let volumes = vm.volumes.iter().map(|volume| SavedVolume {
-protected: records.iter().any(|stored| stored.value.id == volume.id && stored.value.volume.protected),
+            protected: records
+                .iter()
+                .any(|stored| stored.value.id == volume.id && stored.value.volume.protected),
             name: volume.name.clone(),
             class: volume.class.as_str().to_owned(),
             boot: volume.boot,
@@ -142,7 +144,7 @@ protected: records.iter().any(|stored| stored.value.id == volume.id && stored.va
         Ok(Self {
             vm_id: vm.id,
             config: serde_json::json!(vm.config()),
-vm_description: vm.description.clone(),
+            vm_description: vm.description.clone(),
             identity: Some(vm.identity()),
             machine_type: vm
                 .pinned_machine_type

@@ -199,8 +199,8 @@ impl From<VmCreate> for VmConfig {
             pool: None,
             data_disks: None,
             nics: Vec::new(),
-description: String::new(),
-default_vcpus: false,
+            description: String::new(),
+            default_vcpus: false,
             default_memory: false,
         }
     }
@@ -236,7 +236,11 @@ impl TryFrom<Map<String, Value>> for VmConfig {
             settings: settings.transpose()?.unwrap_or_default(),
             cdroms: cdroms.transpose()?.unwrap_or_default(),
             data_disks: data_disks.transpose()?,
-description: fields.remove("description").map(serde_json::from_value).transpose()?.unwrap_or_default(),
+            description: fields
+                .remove("description")
+                .map(serde_json::from_value)
+                .transpose()?
+                .unwrap_or_default(),
             pool: serde_json::from_value(fields.remove("pool").unwrap_or_default())?,
             ..serde_json::from_value::<VmCreate>(Value::Object(fields))?.into()
         })
@@ -334,8 +338,12 @@ impl From<Vm> for VmDetails {
             pending: Vec::new(),
             pool: None,
             replication: None,
-warnings: Vec::new(),
-description: String::new(),floating_ips: Vec::new(),owns_boot_volume: None,volume_class: None,node_selector: Default::default(),
+            warnings: Vec::new(),
+            description: String::new(),
+            floating_ips: Vec::new(),
+            owns_boot_volume: None,
+            volume_class: None,
+            node_selector: Default::default(),
             nics: Vec::new(),
             platform: crate::host::VmPlatform::default(),
             cdroms: Vec::new(),

@@ -37,7 +37,11 @@ pub struct VolumeConfig {
 
 impl From<VolumeCreate> for VolumeConfig {
     fn from(volume: VolumeCreate) -> Self {
-        Self { volume, pool: None, deletion_protection: false }
+        Self {
+            volume,
+            pool: None,
+            deletion_protection: false,
+        }
     }
 }
 
@@ -48,7 +52,9 @@ impl TryFrom<Map<String, Value>> for VolumeConfig {
     fn try_from(mut fields: Map<String, Value>) -> Result<Self, serde_json::Error> {
         Ok(Self {
             pool: serde_json::from_value(fields.remove("pool").unwrap_or_default())?,
-            deletion_protection: fields.remove("deletion_protection").map_or(Ok(false), serde_json::from_value)?,
+            deletion_protection: fields
+                .remove("deletion_protection")
+                .map_or(Ok(false), serde_json::from_value)?,
             volume: serde_json::from_value(Value::Object(fields))?,
         })
     }
@@ -79,7 +85,11 @@ pub struct VolumeDetails {
 
 impl From<Volume> for VolumeDetails {
     fn from(volume: Volume) -> Self {
-        Self { volume, pool: None, deletion_protection: false }
+        Self {
+            volume,
+            pool: None,
+            deletion_protection: false,
+        }
     }
 }
 
@@ -197,9 +207,18 @@ impl PlasmaClient {
     ///
     /// # Errors
     /// [`ClientError`].
-    pub async fn update_volume(&self, project: &Name, volume: &Name, update: &VolumeUpdate) -> Result<VolumeDetails, ClientError> {
+    pub async fn update_volume(
+        &self,
+        project: &Name,
+        volume: &Name,
+        update: &VolumeUpdate,
+    ) -> Result<VolumeDetails, ClientError> {
         let path = format!("/v1/projects/{project}/volumes/{volume}");
-        self.change("changing a volume", self.rest.request(Method::PATCH, &path).json(update)).await
+        self.change(
+            "changing a volume",
+            self.rest.request(Method::PATCH, &path).json(update),
+        )
+        .await
     }
 
     /// Moves a volume to another pool, class or node.

@@ -302,7 +302,7 @@ impl Volume {
             seen_bytes: 0,
             trouble: None,
             frozen: false,
-protected: false,
+            protected: false,
             serial: None,
             trash_item: None,
             restore: None,

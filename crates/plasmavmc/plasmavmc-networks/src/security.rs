@@ -15,11 +15,11 @@ use plasmavmc_core::{
     DEFAULT_GROUP, Desired, Direction, InvalidRule, MAX_RULES, NetworkMode, Peer, SecurityRule, Traffic,
     free_egress, is_reserved,
 };
-use plasmavmc_store::{Stored, deferred};
 use plasmavmc_store::power::DesiredState;
 use plasmavmc_store::records::{SecurityGroupRecord, VERSION, VmRecord};
 use plasmavmc_store::security::SECURITY_GROUPS;
 use plasmavmc_store::time::now_ms;
+use plasmavmc_store::{Stored, deferred};
 use plasmavmc_vms::idempotency::IdempotencyKey;
 use plasmavmc_vms::jobs::precondition;
 use plasmavmc_vms::nic::lookup::{check_groups, group_names, no_group};
@@ -38,7 +38,10 @@ pub struct SecurityGroupDetails {
 }
 
 async fn is_deferred(scope: &Scope<'_>, group: &SecurityGroupRecord) -> Result<bool, ApiError> {
-    Ok(scope.store.is_deferred(deferred::SECURITY_GROUPS, &marker(scope.project.id, group)).await?)
+    Ok(scope
+        .store
+        .is_deferred(deferred::SECURITY_GROUPS, &marker(scope.project.id, group))
+        .await?)
 }
 
 /// Completes the deferred deletions that waited for a change. The background task repeats a failure.
@@ -147,7 +150,9 @@ pub async fn create(
             .admit_one(ResourceKind::SecurityGroups, groups.len().saturating_sub(1))?;
     }
     let (mut revision, mut created_at_ms) = (0, now_ms());
-    if let Some(old) = scope.store.security_group(scope.project.id, &name).await? && is_deferred(&scope, &old.value).await? {
+    if let Some(old) = scope.store.security_group(scope.project.id, &name).await?
+        && is_deferred(&scope, &old.value).await?
+    {
         // It takes the old group's place and VMs. Another creation time voids the marker.
         app.in_project(ctx, "vmc.securitygroup.update", project)?;
         (revision, created_at_ms) = (old.revision, created_at_ms.max(old.value.created_at_ms + 1));
@@ -175,7 +180,11 @@ pub async fn create(
         return Ok(earlier);
     }
     if revision != 0 {
-        return Err(ApiError::new(ErrorKind::Unavailable, format!("security group `{name}` has just changed")).hint("try again"));
+        return Err(ApiError::new(
+            ErrorKind::Unavailable,
+            format!("security group `{name}` has just changed"),
+        )
+        .hint("try again"));
     }
     // One that is there already as it is asked for is as good as a new one.
     let existing = find(&scope, name.as_str()).await?;
@@ -224,11 +233,19 @@ fn members(vms: &[VmRecord], group: &Name) -> Vec<String> {
 }
 
 #[hearth_service::boxed]
-pub async fn get(app: &App, ctx: &OpContext, project: &str, group: &str) -> Result<SecurityGroupDetails, ApiError> {
+pub async fn get(
+    app: &App,
+    ctx: &OpContext,
+    project: &str,
+    group: &str,
+) -> Result<SecurityGroupDetails, ApiError> {
     let scope = app.in_project(ctx, "vmc.securitygroup.list", project)?;
     let group = find(&scope, group).await?.value;
     let (_, vms) = scope.store.vms_of(scope.project.id).await?;
-    Ok(SecurityGroupDetails { delete_when_unused: is_deferred(&scope, &group).await?, group: wire::security_group(&group, members(&vms, &group.name)) })
+    Ok(SecurityGroupDetails {
+        delete_when_unused: is_deferred(&scope, &group).await?,
+        group: wire::security_group(&group, members(&vms, &group.name)),
+    })
 }
 
 /// Adds rules and takes others away. Nodes follow at once: conversations that are not allowed any more end, others go on.
@@ -244,24 +261,25 @@ pub async fn change_rules(
     let scope = app.in_project(ctx, "vmc.securitygroup.update", project)?;
     let once = scope.once(key, "change_security_rules", &(group, change))?;
     let (add, remove) = (read(&change.add)?, read(&change.remove)?);
-    let response = once.run(|| async {
-        let mut found = find(&scope, group).await?;
-        peers_present(&scope, &found.value.name, &add).await?;
-        found.value.rules.retain(|rule| !remove.contains(rule));
-        found.value.rules.extend(add.iter().cloned());
-        not_too_many(&found.value.rules)?;
-        if found.value.created_at_ms == 0 {
-            found.value.created_at_ms = now_ms();
-        }
-        let answer = wire::security_group(&found.value, Vec::new());
-        let write_set = once.write_set(&answer)?;
-        Ok(scope
-            .store
-            .write_security_group(scope.project.id, &found, write_set)
-            .await?
-            .then_some(answer))
-    })
-    .await?;
+    let response = once
+        .run(|| async {
+            let mut found = find(&scope, group).await?;
+            peers_present(&scope, &found.value.name, &add).await?;
+            found.value.rules.retain(|rule| !remove.contains(rule));
+            found.value.rules.extend(add.iter().cloned());
+            not_too_many(&found.value.rules)?;
+            if found.value.created_at_ms == 0 {
+                found.value.created_at_ms = now_ms();
+            }
+            let answer = wire::security_group(&found.value, Vec::new());
+            let write_set = once.write_set(&answer)?;
+            Ok(scope
+                .store
+                .write_security_group(scope.project.id, &found, write_set)
+                .await?
+                .then_some(answer))
+        })
+        .await?;
     after_change(&scope).await;
     Ok(response)
 }
@@ -288,9 +306,15 @@ pub async fn delete(
         let (quota_revision, vms) = store.vms_of(project).await?;
         let mut change = once.write_set(&())?;
         let done = match in_use(&found.value.name, &vms, &store.security_groups(project).await?) {
-            None => store.delete_security_group(project, &found, quota_revision, change).await?,
+            None => {
+                store
+                    .delete_security_group(project, &found, quota_revision, change)
+                    .await?
+            }
             Some(_) if when_unused => {
-                change.writes.push(marker(project, &found.value).write(deferred::SECURITY_GROUPS)?);
+                change
+                    .writes
+                    .push(marker(project, &found.value).write(deferred::SECURITY_GROUPS)?);
                 store.write_security_group(project, &found, change).await?
             }
             Some(error) => return Err(error),
@@ -312,9 +336,15 @@ fn in_use(group: &Name, vms: &[VmRecord], groups: &[SecurityGroupRecord]) -> Opt
         return Some(precondition(format!("security group `{group}` still has {inside} VMs")).hint(hint));
     }
     let peer = Peer::Group(group.clone());
-    let other = &groups.iter().find(|other| other.name != *group && other.rules.iter().any(|rule| rule.peer == peer))?.name;
-    Some(precondition(format!("a rule of security group `{other}` refers to `{group}`"))
-        .hint(format!("remove that rule first with `hearth security-group revoke {other}`")))
+    let other = &groups
+        .iter()
+        .find(|other| other.name != *group && other.rules.iter().any(|rule| rule.peer == peer))?
+        .name;
+    Some(
+        precondition(format!("a rule of security group `{other}` refers to `{group}`")).hint(format!(
+            "remove that rule first with `hearth security-group revoke {other}`"
+        )),
+    )
 }
 
 /// Puts a VM into other groups, while it runs.
@@ -330,36 +360,39 @@ pub async fn set_groups(
     let scope = app.in_project(ctx, "vmc.vm.update", project)?;
     let once = scope.once(key, "set_vm_security_groups", &(vm, request))?;
     let groups = group_names(&request.groups)?;
-    let response = once.run(|| async {
-        let before = find_vm(&scope, vm).await?;
-        let record = &before.record.value;
-        if record.desired == Desired::Deleted {
-            let message = format!("VM `{vm}` is being deleted");
-            return Err(ApiError::new(ErrorKind::FailedPrecondition, message));
-        }
-        check_groups(&scope, &groups).await?;
-        let node = scope.store.node(&record.placed.node).await?;
-        let keeps = node.is_some_and(|node| node.info.value.features.contains(SECURITY_GROUPS));
-        if !groups.is_empty() && !keeps {
-            let message = format!(
-                "node {} of VM `{vm}` does not support security groups",
-                record.placed.node
-            );
-            return Err(precondition(message).hint(
-                "they need a routed network and an agent at least as new as this server; \
+    let response = once
+        .run(|| async {
+            let before = find_vm(&scope, vm).await?;
+            let record = &before.record.value;
+            if record.desired == Desired::Deleted {
+                let message = format!("VM `{vm}` is being deleted");
+                return Err(ApiError::new(ErrorKind::FailedPrecondition, message));
+            }
+            check_groups(&scope, &groups).await?;
+            let node = scope.store.node(&record.placed.node).await?;
+            let keeps = node.is_some_and(|node| node.info.value.features.contains(SECURITY_GROUPS));
+            if !groups.is_empty() && !keeps {
+                let message = format!(
+                    "node {} of VM `{vm}` does not support security groups",
+                    record.placed.node
+                );
+                return Err(precondition(message).hint(
+                    "they need a routed network and an agent at least as new as this server; \
                  `hearth node list` shows both",
-            ));
-        }
-        let mut after = before.clone();
-        after.record.value = DesiredState::now(record).of(record);
-        after.record.value.security_groups.clone_from(&groups);
-        let answer = wire::vm(&after, &app.config().domain);
-        let write_set = once.write_set(&answer)?;
-Ok(scope
-            .store
-            .regroup_vm(&before.record, &after.record.value, write_set)
-            .await?.then_some(answer))
-}).await?;
-after_change(&scope).await;
-Ok(response)
+                ));
+            }
+            let mut after = before.clone();
+            after.record.value = DesiredState::now(record).of(record);
+            after.record.value.security_groups.clone_from(&groups);
+            let answer = wire::vm(&after, &app.config().domain);
+            let write_set = once.write_set(&answer)?;
+            Ok(scope
+                .store
+                .regroup_vm(&before.record, &after.record.value, write_set)
+                .await?
+                .then_some(answer))
+        })
+        .await?;
+    after_change(&scope).await;
+    Ok(response)
 }

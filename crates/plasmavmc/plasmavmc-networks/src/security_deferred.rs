@@ -20,15 +20,18 @@ pub(crate) fn marker(project: ProjectId, group: &SecurityGroupRecord) -> Deferre
 /// Deletes the marked groups that nothing uses any more, in one project or in all.
 #[hearth_service::boxed]
 pub async fn delete_unused(store: &Store, project: Option<ProjectId>) -> Result<(), ApiError> {
-    let prefix = project.map_or_else(|| SECURITY_GROUPS.to_owned(), |_| deferred::prefix(SECURITY_GROUPS, project));
+    let prefix = project.map_or_else(
+        || SECURITY_GROUPS.to_owned(),
+        |_| deferred::prefix(SECURITY_GROUPS, project),
+    );
     let markers = store.list_all::<Deferred>(&prefix).await?;
     let mut outcome = Ok(());
     for markers in markers.chunk_by(|a, b| a.value.project == b.value.project) {
         if let Some(project) = markers.first().and_then(|marker| marker.value.project) {
-outcome = outcome.and(delete_in(store, project, markers).await);
-}
-}
-outcome
+            outcome = outcome.and(delete_in(store, project, markers).await);
+        }
+    }
+    outcome
 }
 
 async fn delete_in(store: &Store, project: ProjectId, markers: &[Stored<Deferred>]) -> Result<(), ApiError> {
@@ -36,7 +39,11 @@ async fn delete_in(store: &Store, project: ProjectId, markers: &[Stored<Deferred
     let mut unused = BTreeMap::new();
     for stored in markers {
         let name = &stored.value.name;
-        match store.security_group(project, name).await?.filter(|group| marker(project, &group.value) == stored.value) {
+        match store
+            .security_group(project, name)
+            .await?
+            .filter(|group| marker(project, &group.value) == stored.value)
+        {
             None => store.remove_deferred(SECURITY_GROUPS, stored).await?,
             Some(_) if vms.iter().any(|vm| is_in(vm, name)) => {}
             Some(group) => drop(unused.insert(name, (stored, group))),
@@ -59,7 +66,9 @@ async fn delete_in(store: &Store, project: ProjectId, markers: &[Stored<Deferred
         change.guards.push(unchanged(&key, group.revision));
         change.writes.push(Op::delete(key));
     }
-    change.guards.push(unchanged(&keys::quota(project), quota_revision));
+    change
+        .guards
+        .push(unchanged(&keys::quota(project), quota_revision));
     if !unused.is_empty() && store.commit("deleting security groups", change).await? {
         for (marker, _) in unused.into_values() {
             store.remove_deferred(SECURITY_GROUPS, marker).await?;

@@ -52,8 +52,10 @@ fn deferred_deletions(app: &Backups) -> BackgroundTask {
     let period = std::time::Duration::from_secs(app.config().sweep_s.max(1));
     BackgroundTask::new("deferred deletions", app.clone(), |app| {
         Box::pin(async {
-let groups = plasmavmc_networks::security_deferred::delete_unused(app.store(), None).await;
-            plasmavmc_vms::image::delete_retired(app, plasmavmc_store::deferred::IMAGES).await.and(groups)?;
+            let groups = plasmavmc_networks::security_deferred::delete_unused(app.store(), None).await;
+            plasmavmc_vms::image::delete_retired(app, plasmavmc_store::deferred::IMAGES)
+                .await
+                .and(groups)?;
             Ok(Next::Idle)
         })
     })

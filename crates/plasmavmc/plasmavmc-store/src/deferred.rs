@@ -36,7 +36,12 @@ pub fn prefix(kind: &str, project: Option<ProjectId>) -> String {
 
 impl Deferred {
     pub fn new(project: Option<ProjectId>, name: &Name, created_at_ms: i64) -> Self {
-        Self { version: VERSION, project, name: name.clone(), created_at_ms }
+        Self {
+            version: VERSION,
+            project,
+            name: name.clone(),
+            created_at_ms,
+        }
     }
 
     fn key(&self, kind: &str) -> String {
@@ -50,13 +55,21 @@ impl Deferred {
 
 impl Store {
     pub async fn is_deferred(&self, kind: &str, marker: &Deferred) -> Result<bool, StoreError> {
-        Ok(self.get::<Deferred>(&marker.key(kind)).await?.is_some_and(|found| found.value == *marker))
+        Ok(self
+            .get::<Deferred>(&marker.key(kind))
+            .await?
+            .is_some_and(|found| found.value == *marker))
     }
 
     /// Removes a marker whose resource is gone.
     pub async fn remove_deferred(&self, kind: &str, marker: &Stored<Deferred>) -> Result<(), StoreError> {
         let key = marker.value.key(kind);
-        let change = WriteSet { guards: vec![unchanged(&key, marker.revision)], writes: vec![Op::delete(key)] };
-        self.commit("completing a deferred deletion", change).await.map(drop)
+        let change = WriteSet {
+            guards: vec![unchanged(&key, marker.revision)],
+            writes: vec![Op::delete(key)],
+        };
+        self.commit("completing a deferred deletion", change)
+            .await
+            .map(drop)
     }
 }

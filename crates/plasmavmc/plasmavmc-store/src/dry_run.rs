@@ -17,7 +17,8 @@ const MAX_ROUNDS: usize = 8;
 impl Store {
     #[must_use]
     pub fn for_dry_run(&self, tasks: Tasks) -> Self {
-        Self::new(self.client.for_dry_run(), FailPoints::none(), tasks).releasing_stopped_vms(self.release_stopped_vms)
+        Self::new(self.client.for_dry_run(), FailPoints::none(), tasks)
+            .releasing_stopped_vms(self.release_stopped_vms)
     }
 
     pub fn is_dry_run(&self) -> bool {
@@ -30,9 +31,13 @@ impl Store {
         for _ in 0..MAX_ROUNDS {
             for key in self.client.take_changed_keys().await {
                 let key = String::from_utf8_lossy(&key);
-                if key.starts_with(keys::VMS) && let Some(vm) = self.get::<VmRecord>(&key).await? {
+                if key.starts_with(keys::VMS)
+                    && let Some(vm) = self.get::<VmRecord>(&key).await?
+                {
                     self.simulate_vm(&vm.value).await?;
-                } else if key.starts_with(keys::VOLUMES) && let Some(volume) = self.get(&key).await? {
+                } else if key.starts_with(keys::VOLUMES)
+                    && let Some(volume) = self.get(&key).await?
+                {
                     self.simulate_volume(&volume).await?;
                 }
             }
@@ -43,10 +48,18 @@ impl Store {
     async fn simulate_vm(&self, vm: &VmRecord) -> Result<(), StoreError> {
         let node = &vm.placed.node;
         if vm.snapshots.clone_source.is_some() {
-            let report = SnapshotReport { cloned: true, ..SnapshotReport::default() };
-            return self.snapshots_heard(node, (vm.id, vm.placed.epoch), &report, now_ms()).await;
+            let report = SnapshotReport {
+                cloned: true,
+                ..SnapshotReport::default()
+            };
+            return self
+                .snapshots_heard(node, (vm.id, vm.placed.epoch), &report, now_ms())
+                .await;
         }
-        let last = self.get::<ObservedRecord>(&keys::observed(vm.id)).await?.map(|last| last.value);
+        let last = self
+            .get::<ObservedRecord>(&keys::observed(vm.id))
+            .await?
+            .map(|last| last.value);
         let phase = match vm.desired {
             Desired::Running => Phase::Running,
             Desired::Stopped => Phase::Stopped,
@@ -81,9 +94,21 @@ impl Store {
             platform: None,
         };
         let attached = vm.volumes.iter().filter(|volume| !volume.leaving).map(|volume| {
-            (volume.id, Listed { epoch: volume.epoch, plugged: true, kept: false, size_bytes: volume.size_bytes, trouble: None })
+            (
+                volume.id,
+                Listed {
+                    epoch: volume.epoch,
+                    plugged: true,
+                    kept: false,
+                    size_bytes: volume.size_bytes,
+                    trouble: None,
+                },
+            )
         });
-        let volumes = VolumesSeen { known: true, listed: attached.collect() };
+        let volumes = VolumesSeen {
+            known: true,
+            listed: attached.collect(),
+        };
         self.observe(node, vm.id, &seen, &volumes).await.map(drop)
     }
 
@@ -95,9 +120,14 @@ impl Store {
             let report = KeeperReport {
                 epoch: volume.epoch,
                 generation: volume.generation,
-                outcome: if volume.deleting { KeeperOutcome::Gone } else { KeeperOutcome::Ready(volume.size_bytes) },
+                outcome: if volume.deleting {
+                    KeeperOutcome::Gone
+                } else {
+                    KeeperOutcome::Ready(volume.size_bytes)
+                },
             };
-            self.volume_worked(&node, stored.value.id, &report, now_ms()).await?;
+            self.volume_worked(&node, stored.value.id, &report, now_ms())
+                .await?;
         }
         Ok(())
     }

@@ -43,7 +43,11 @@ impl ImageRecord {
 impl VmRecord {
     /// The images that it needs.
     pub fn image_ids(&self) -> impl Iterator<Item = ImageId> {
-        self.image.iter().chain(&self.rescue).chain(self.cdroms.values()).map(|image| image.id)
+        self.image
+            .iter()
+            .chain(&self.rescue)
+            .chain(self.cdroms.values())
+            .map(|image| image.id)
     }
 }
 
@@ -116,8 +120,16 @@ impl Store {
     }
 
     /// Gives an image another name. False when it has changed meanwhile or the name is taken.
-    pub async fn rename_image(&self, image: &Stored<ImageRecord>, renamed: &ImageRecord, mut change: WriteSet) -> Result<bool, StoreError> {
-        change.guards.extend([unchanged(&image.value.key(), image.revision), Compare::absent(renamed.name_key())]);
+    pub async fn rename_image(
+        &self,
+        image: &Stored<ImageRecord>,
+        renamed: &ImageRecord,
+        mut change: WriteSet,
+    ) -> Result<bool, StoreError> {
+        change.guards.extend([
+            unchanged(&image.value.key(), image.revision),
+            Compare::absent(renamed.name_key()),
+        ]);
         change.writes.push(Op::delete(image.value.name_key()));
         change.writes.extend(renamed.writes()?);
         self.commit("renaming an image", change).await

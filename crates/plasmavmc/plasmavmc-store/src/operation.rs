@@ -293,13 +293,23 @@ impl Store {
         use chainfire_client::wire::etcdserverpb::{RangeRequest, range_request::SortOrder};
         let range = RangeRequest {
             key: prefix.to_owned().into(),
-            range_end: before.map_or_else(|| chainfire_client::prefix_end(prefix.as_bytes()), |id| format!("{prefix}{id}").into()),
+            range_end: before.map_or_else(
+                || chainfire_client::prefix_end(prefix.as_bytes()),
+                |id| format!("{prefix}{id}").into(),
+            ),
             limit: limit.into(),
             sort_order: SortOrder::Descend.into(),
             ..RangeRequest::default()
         };
-        let page = self.client().range(range).await.map_err(crate::while_doing("listing operations"))?;
-        let records = page.kvs.into_iter().map(|kv| crate::decode::<OperationRecord>(&kv.into()));
+        let page = self
+            .client()
+            .range(range)
+            .await
+            .map_err(crate::while_doing("listing operations"))?;
+        let records = page
+            .kvs
+            .into_iter()
+            .map(|kv| crate::decode::<OperationRecord>(&kv.into()));
         let records = records.collect::<Result<Vec<_>, _>>()?;
         let next = records.last().filter(|_| page.more).map(|last| last.value.id);
         Ok((records, next))

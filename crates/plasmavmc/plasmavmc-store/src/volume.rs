@@ -320,7 +320,10 @@ impl Store {
             if stored.value.volume.vm() == Some(vm.id) {
                 let mut volume = stored.value.volume.freed();
                 let own = vm.volumes.iter().any(|own| own.id == stored.value.id && own.own);
-                if own && !volume.protected && let Ok(dying) = volume.delete() {
+                if own
+                    && !volume.protected
+                    && let Ok(dying) = volume.delete()
+                {
                     // Its node has just said that it is there: it removes the file, too.
                     volume = dying.keep(vm.placed.node.as_str());
                     volume.trash_item = vm.disks.trash_item.map(|item| item.to_string());

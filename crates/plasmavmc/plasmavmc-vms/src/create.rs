@@ -350,8 +350,8 @@ impl Placing<'_> {
 
 pub(crate) fn note_created(app: &App, vm: &VmRecord) {
     if app.store().is_dry_run() {
-return;
-}
+        return;
+    }
     app.metrics().vms_created.inc();
     tracing::info!(vm = %vm.id, name = %vm.name, node = %vm.placed.node, address = %vm.placed.address, "VM placed");
 }
@@ -513,7 +513,7 @@ pub(crate) fn new_record(
         image: image.cloned(),
         resources: valid.resources,
         labels: request.labels.clone(),
-description: request.description.clone(),
+        description: request.description.clone(),
         ssh_keys: valid.ssh_keys.clone(),
         user_data: valid.user_data.clone(),
         hypervisor: valid.hypervisor.clone(),

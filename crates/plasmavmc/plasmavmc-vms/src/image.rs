@@ -190,11 +190,17 @@ pub async fn set_public(
     .await
 }
 
-pub async fn delete(app: &App, ctx: &OpContext, name: &str, when_unused: bool, key: &IdempotencyKey) -> Result<(), ApiError> {
+pub async fn delete(
+    app: &App,
+    ctx: &OpContext,
+    name: &str,
+    when_unused: bool,
+    key: &IdempotencyKey,
+) -> Result<(), ApiError> {
     let store = app.in_cluster(ctx, "vmc.image.delete")?;
     delete_from(app, store, None, name, when_unused, key).await?;
     after_deletion(app, None).await;
-Ok(())
+    Ok(())
 }
 
 pub async fn delete_in_project(
@@ -207,9 +213,9 @@ pub async fn delete_in_project(
 ) -> Result<(), ApiError> {
     let scope = project_scope(app, ctx, project, "vmc.projectimage.delete", "vmc.image.delete")?;
     let project = Some(scope.project.id);
-delete_from(app, scope.store, project, name, when_unused, key).await?;
+    delete_from(app, scope.store, project, name, when_unused, key).await?;
     after_deletion(app, project).await;
-Ok(())
+    Ok(())
 }
 
 /// Deletes an image that no VM was made from. It is marked first, so that no VM can be made from it during the search
@@ -230,7 +236,11 @@ async fn delete_from(
         };
         if let Some(in_use) = in_use(store, &marked.value, name).await? {
             // An appliance finds its data disks by their names.
-            if when_unused && crate::image_contents::part_of_appliance(store, &marked.value).await?.is_none() {
+            if when_unused
+                && crate::image_contents::part_of_appliance(store, &marked.value)
+                    .await?
+                    .is_none()
+            {
                 return Ok(retire(store, &marked, &once).await?.then_some(()));
             }
             store.mark_image(&marked, false).await?;
@@ -249,15 +259,23 @@ async fn delete_from(
 
 /// Frees the name of an image that is in use, and leaves the image to [`delete_retired`].
 async fn retire(store: &Store, image: &Stored<ImageRecord>, once: &Once<'_>) -> Result<bool, ApiError> {
-    let name = format!("{:.46}-retired-{:08x}", image.value.name.as_str(), rand::random::<u32>());
+    let name = format!(
+        "{:.46}-retired-{:08x}",
+        image.value.name.as_str(),
+        rand::random::<u32>()
+    );
     let retired = ImageRecord {
-        name: name.parse().map_err(|error| ApiError::internal("naming an image", error))?,
+        name: name
+            .parse()
+            .map_err(|error| ApiError::internal("naming an image", error))?,
         dotted_name: None,
         deleting: false,
         ..image.value.clone()
     };
     let mut change = once.write_set(&())?;
-    change.writes.push(Deferred::new(retired.project, &retired.name, retired.created_at_ms).write(deferred::IMAGES)?);
+    change
+        .writes
+        .push(Deferred::new(retired.project, &retired.name, retired.created_at_ms).write(deferred::IMAGES)?);
     Ok(store.rename_image(image, &retired, change).await?)
 }
 
@@ -285,7 +303,9 @@ pub async fn delete_retired(app: &App, prefix: &str) -> Result<(), ApiError> {
                 continue;
             }
             match delete_from(app, store, project, name, false, &IdempotencyKey(None)).await {
-                Err(error) if matches!(error.kind, ErrorKind::FailedPrecondition | ErrorKind::NotFound) => continue,
+                Err(error) if matches!(error.kind, ErrorKind::FailedPrecondition | ErrorKind::NotFound) => {
+                    continue;
+                }
                 deleted => deleted?,
             }
         }

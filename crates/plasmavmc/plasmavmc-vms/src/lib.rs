@@ -84,8 +84,8 @@ use plasmavmc_hub::images::ImageFiles;
 use plasmavmc_hub::metrics::Metrics;
 use plasmavmc_hub::node_cache::NodeCache;
 use plasmavmc_store::background::Cache;
-use plasmavmc_store::{Store, while_doing};
 use plasmavmc_store::project_locks::ProjectLocks;
+use plasmavmc_store::{Store, while_doing};
 use tokio::sync::Semaphore;
 
 /// The server's parts. Clones share them.
@@ -149,7 +149,13 @@ impl App {
         let store = self.store().for_dry_run(self.tasks().clone());
         let (mut nodes, mut listings) = (NodeCache::new(self.config().policy()), Vec::new());
         for prefix in nodes.prefixes() {
-            listings.push(store.client().list(prefix).await.map_err(while_doing("listing nodes"))?);
+            listings.push(
+                store
+                    .client()
+                    .list(prefix)
+                    .await
+                    .map_err(while_doing("listing nodes"))?,
+            );
         }
         nodes.load(&listings)?;
         Ok(Self(SyncArc::new(Inner {

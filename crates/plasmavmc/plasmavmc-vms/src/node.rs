@@ -25,12 +25,21 @@ pub struct NodeDetails {
 
 fn details(app: &App, node: &NodeSnapshot) -> NodeDetails {
     let room = app.config().policy().room(node.info.value.capacity);
-    NodeDetails { node: wire::node(node), vcpus_allocatable: room.vcpus, memory_bytes_allocatable: room.memory_bytes }
+    NodeDetails {
+        node: wire::node(node),
+        vcpus_allocatable: room.vcpus,
+        memory_bytes_allocatable: room.memory_bytes,
+    }
 }
 
 pub async fn list(app: &App, ctx: &OpContext) -> Result<Vec<NodeDetails>, ApiError> {
     let store = app.in_cluster(ctx, "vmc.node.list")?;
-    Ok(store.nodes().await?.iter().map(|node| details(app, node)).collect())
+    Ok(store
+        .nodes()
+        .await?
+        .iter()
+        .map(|node| details(app, node))
+        .collect())
 }
 
 pub async fn get(app: &App, ctx: &OpContext, node: &str) -> Result<NodeDetails, ApiError> {

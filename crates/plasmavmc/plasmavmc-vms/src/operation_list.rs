@@ -87,11 +87,18 @@ pub async fn list(
         scope.store.operations_page(&prefix, after, size).await?
     };
     let mut items = Vec::new();
-    for one in found.iter().map(|one| &one.value).filter(|one| is_visible(app, ctx, one)) {
+    for one in found
+        .iter()
+        .map(|one| &one.value)
+        .filter(|one| is_visible(app, ctx, one))
+    {
         items.push(ListedOperation {
             cancellable: one.is_open() && Cancellation::plan(scope.store, ctx, one).await.is_ok(),
             operation: wire::operation(one, &scope.project.name),
         });
     }
-    Ok((items, next.and_then(|last| PageToken::after(&last.to_string()).ok())))
+    Ok((
+        items,
+        next.and_then(|last| PageToken::after(&last.to_string()).ok()),
+    ))
 }

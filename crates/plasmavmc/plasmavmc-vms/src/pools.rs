@@ -115,7 +115,9 @@ pub async fn list(app: &App, ctx: &OpContext, name: &str) -> Result<StoragePoolL
         pool.used_bytes = found
             .filter(|_| pool.error.is_none())
             .map(|found| total_bytes.saturating_sub(found.free_bytes));
-        pool.file_system = found.filter(|found| found.device != 0).map(|found| format!("{}:{}", info.boot_id, found.device));
+        pool.file_system = found
+            .filter(|found| found.device != 0)
+            .map(|found| format!("{}:{}", info.boot_id, found.device));
         list.items.push(pool);
     }
     Ok(list)

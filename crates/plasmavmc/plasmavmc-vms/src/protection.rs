@@ -4,10 +4,10 @@ use hearth_service::error::ApiError;
 use iam_client::OpContext;
 use plasmavmc_client::storage::{PROTECTION_FEATURE, VolumeDetails, VolumeUpdate};
 use plasmavmc_core::VolumeRefused;
-use plasmavmc_store::requests::WriteSet;
-use plasmavmc_store::{Store, keys, unchanged};
 use plasmavmc_store::records::{VmRecord, VmVolume, VolumeRecord};
+use plasmavmc_store::requests::WriteSet;
 use plasmavmc_store::volume::Born;
+use plasmavmc_store::{Store, keys, unchanged};
 
 use crate::idempotency::IdempotencyKey;
 use crate::jobs::precondition;
@@ -34,8 +34,17 @@ pub async fn update(
             check_upgraded(scope.store, "the deletion protection of volumes").await?;
         }
         let response = volume::shown(&scope, &after).await?;
-        let change = Born { before: Some(&before), after: &after }.write_set()?.and(once.write_set(&response)?);
-        Ok(scope.store.commit("changing a volume", change).await?.then_some(response))
+        let change = Born {
+            before: Some(&before),
+            after: &after,
+        }
+        .write_set()?
+        .and(once.write_set(&response)?);
+        Ok(scope
+            .store
+            .commit("changing a volume", change)
+            .await?
+            .then_some(response))
     })
     .await
 }
@@ -43,8 +52,14 @@ pub async fn update(
 /// Refuses `what` during a rolling upgrade: an older server would drop it from the record.
 pub(crate) async fn check_upgraded(store: &Store, what: &str) -> Result<(), ApiError> {
     let nodes = store.nodes().await?;
-    match nodes.iter().find(|node| !node.info.value.features.contains(PROTECTION_FEATURE)) {
-        Some(old) => Err(precondition(format!("node {} is too old for {what}", old.name)).hint("upgrade all nodes first")),
+    match nodes
+        .iter()
+        .find(|node| !node.info.value.features.contains(PROTECTION_FEATURE))
+    {
+        Some(old) => {
+            Err(precondition(format!("node {} is too old for {what}", old.name))
+                .hint("upgrade all nodes first"))
+        }
         None => Ok(()),
     }
 }
@@ -55,30 +70,58 @@ pub fn check_volume(record: &VolumeRecord) -> Result<(), ApiError> {
         return Ok(());
     }
     let name = &record.name;
-    Err(precondition(format!("volume `{name}` has deletion protection"))
-        .hint(format!("turn it off with `hearth volume update {name} --deletion-protection false`")))
+    Err(
+        precondition(format!("volume `{name}` has deletion protection")).hint(format!(
+            "turn it off with `hearth volume update {name} --deletion-protection false`"
+        )),
+    )
 }
 
 /// [`check_volume`] for some volumes of a VM. The guards hold while those stay as they are.
-pub async fn check_volumes_of(store: &Store, vm: &VmRecord, is_affected: impl Fn(&VmVolume) -> bool) -> Result<WriteSet, ApiError> {
+pub async fn check_volumes_of(
+    store: &Store,
+    vm: &VmRecord,
+    is_affected: impl Fn(&VmVolume) -> bool,
+) -> Result<WriteSet, ApiError> {
     let mut checked = WriteSet::default();
     for stored in store.volumes_of_vm(vm).await? {
-        if vm.volumes.iter().any(|held| held.id == stored.value.id && is_affected(held)) {
+        if vm
+            .volumes
+            .iter()
+            .any(|held| held.id == stored.value.id && is_affected(held))
+        {
             check_volume(&stored.value)?;
-            checked.guards.push(unchanged(&keys::volume(vm.project_id, stored.value.id), stored.revision));
+            checked.guards.push(unchanged(
+                &keys::volume(vm.project_id, stored.value.id),
+                stored.revision,
+            ));
         }
     }
     Ok(checked)
 }
 
 /// Protects some volumes of a VM.
-pub async fn protect_volumes_of(store: &Store, vm: &VmRecord, is_affected: impl Fn(&VmVolume) -> bool) -> Result<WriteSet, ApiError> {
+pub async fn protect_volumes_of(
+    store: &Store,
+    vm: &VmRecord,
+    is_affected: impl Fn(&VmVolume) -> bool,
+) -> Result<WriteSet, ApiError> {
     let mut change = WriteSet::default();
     for before in store.volumes_of_vm(vm).await? {
-        if vm.volumes.iter().any(|held| held.id == before.value.id && is_affected(held)) {
+        if vm
+            .volumes
+            .iter()
+            .any(|held| held.id == before.value.id && is_affected(held))
+        {
             let mut after = before.value.clone();
             after.volume.protected = true;
-            change = change.and(Born { before: Some(&before), after: &after }.write_set()?);
+            change = change.and(
+                Born {
+                    before: Some(&before),
+                    after: &after,
+                }
+                .write_set()?,
+            );
         }
     }
     Ok(change)

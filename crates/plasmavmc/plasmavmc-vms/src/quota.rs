@@ -46,8 +46,8 @@ pub async fn set(
         let write_set = once.write_set(&answer)?;
         if store.write_quota(project.id, &wanted, write_set).await? {
             if !store.is_dry_run() {
-tracing::info!(project = %project.name, ?limits, "quota set");
-}
+                tracing::info!(project = %project.name, ?limits, "quota set");
+            }
             return Ok(Some(answer));
         }
         Ok(None)

@@ -57,7 +57,8 @@ pub(crate) async fn check_upgraded(store: &Store, settings: &VmSettings) -> Resu
 }
 
 pub(crate) async fn check_description(store: &Store, text: &str) -> Result<(), ApiError> {
-    if text.len() > MAX_DESCRIPTION_BYTES || text.contains(|c: char| c.is_control() && !"\t\r\n".contains(c)) {
+    if text.len() > MAX_DESCRIPTION_BYTES || text.contains(|c: char| c.is_control() && !"\t\r\n".contains(c))
+    {
         return Err(invalid("invalid description")
             .hint("use at most 8 KiB of text, without control characters other than tabs and line breaks"));
     }

@@ -291,7 +291,10 @@ pub(crate) async fn plan_rollback(
     let entry = ready(old, name)?;
     let snapshot = entry.id;
     check_capable(scope, before).await?;
-    let unprotected = crate::protection::check_volumes_of(scope.store, old, |held| held.boot || entry.volumes.contains(&held.id)).await?;
+    let unprotected = crate::protection::check_volumes_of(scope.store, old, |held| {
+        held.boot || entry.volumes.contains(&held.id)
+    })
+    .await?;
     let (mut config, saved) = scope
         .store
         .snapshot(old, snapshot)

@@ -5,9 +5,9 @@ use hearth_service::error::{ApiError, ErrorKind};
 use hearth_types::{Name, PageToken};
 use iam_client::OpContext;
 use plasmavmc_client::settings::{VmDetails, VmFloatingIp};
+use plasmavmc_core::Phase;
 use plasmavmc_hub::edge::VmSummary;
 use plasmavmc_store::edge::{self, EdgeRecord};
-use plasmavmc_core::Phase;
 use plasmavmc_store::vm::VmView;
 
 use crate::{App, Scope, wire};
@@ -46,7 +46,11 @@ pub async fn get(app: &App, ctx: &OpContext, project: &str, vm: &str) -> Result<
 }
 
 async fn external_addresses(scope: &Scope<'_>) -> Result<Option<EdgeRecord>, ApiError> {
-    Ok(scope.store.get(&edge::project_key(scope.project.id)).await?.map(|stored| stored.value))
+    Ok(scope
+        .store
+        .get(&edge::project_key(scope.project.id))
+        .await?
+        .map(|stored| stored.value))
 }
 
 fn with_floating_ips(app: &App, view: &VmView, edge: Option<&EdgeRecord>) -> VmDetails {
@@ -55,7 +59,11 @@ fn with_floating_ips(app: &App, view: &VmView, edge: Option<&EdgeRecord>) -> VmD
         if let Some(target) = ip.attached.filter(|target| target.vm == vm.id)
             && VmSummary::of(vm).is_some_and(|summary| summary.has(target))
         {
-            details.floating_ips.push(VmFloatingIp::new(name.to_string(), ip.allocation.address, target.nic));
+            details.floating_ips.push(VmFloatingIp::new(
+                name.to_string(),
+                ip.allocation.address,
+                target.nic,
+            ));
         }
     }
     details

@@ -69,8 +69,8 @@ pub async fn plan(cx: &Context<'_>, subject: &Subject, request: &VolumeConfig) -
             .hint("choose another name, or delete that volume first"));
     }
     if request.deletion_protection {
- crate::protection::check_upgraded(scope.store, "the deletion protection of volumes").await?;
-}
+        crate::protection::check_upgraded(scope.store, "the deletion protection of volumes").await?;
+    }
     let keeper = keeper(app, scope, &checked).await?;
     let mut record = VolumeRecord {
         version: VERSION,
@@ -80,7 +80,7 @@ pub async fn plan(cx: &Context<'_>, subject: &Subject, request: &VolumeConfig) -
         name: checked.name.clone(),
         volume: Volume {
             frozen: request.snapshot,
-protected: request.deletion_protection,
+            protected: request.deletion_protection,
             pool: checked.pool.clone(),
             ..Volume::new(checked.class, keeper.name.as_str(), checked.size_bytes)
         },

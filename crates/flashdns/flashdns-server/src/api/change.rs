@@ -433,7 +433,15 @@ impl App {
             actor, request, what, ..
         } = &editor.author;
         if !self.store.is_dry_run() {
-            tracing::info!(actor, request, zone = zone.id(), what, names, revision, "records changed");
+            tracing::info!(
+                actor,
+                request,
+                zone = zone.id(),
+                what,
+                names,
+                revision,
+                "records changed"
+            );
         }
         if let Some(zone) = zone.primary() {
             // Late or not, the change stands.

@@ -16,7 +16,14 @@ use iam_client::OpContext;
 use super::{app::App, primary::primary_error};
 
 pub(super) const OPERATIONS: &[&str] = &[
-    "create_zone", "get_zone", "update_zone", "delete_zone", "change_records", "create_record", "get_record_set", "delete_record",
+    "create_zone",
+    "get_zone",
+    "update_zone",
+    "delete_zone",
+    "change_records",
+    "create_record",
+    "get_record_set",
+    "delete_record",
 ];
 
 /// Try DNS requests
@@ -70,7 +77,13 @@ impl App {
         assert!(self.store.is_dry_run(), "only the state task publishes zones");
         let mut zones = PrimaryZones::clone(&self.primaries.load());
         zones
-            .reload(&self.store, key, is_in_order, &self.zones.domain, self.sealer.as_deref())
+            .reload(
+                &self.store,
+                key,
+                is_in_order,
+                &self.zones.domain,
+                self.sealer.as_deref(),
+            )
             .await
             .map_err(primary_error)?;
         self.primaries.store(Arc::new(zones));

@@ -114,7 +114,10 @@ pub(crate) struct Ledger {
 
 impl Ledger {
     pub(super) fn without_accounts(&self) -> Self {
-        Self { store_bytes: self.store_bytes.load(Ordering::Relaxed).into(), ..Self::default() }
+        Self {
+            store_bytes: self.store_bytes.load(Ordering::Relaxed).into(),
+            ..Self::default()
+        }
     }
 
     fn lock(&self) -> MutexGuard<'_, HashMap<ProjectId, Account>> {

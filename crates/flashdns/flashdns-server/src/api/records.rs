@@ -41,7 +41,9 @@ impl LastNsError {
 
 impl From<LastNsError> for ApiError {
     fn from(error: LastNsError) -> Self {
-        Self::new(ErrorKind::FailedPrecondition, error.to_string()).hint("add the new name servers first").source(error)
+        Self::new(ErrorKind::FailedPrecondition, error.to_string())
+            .hint("add the new name servers first")
+            .source(error)
     }
 }
 
@@ -57,13 +59,17 @@ impl Expected {
         let set = data.set(rtype);
         let present = set.map_or(&[][..], RrSet::rdatas);
         let covers = |all: &[Box<[u8]>], some: &[Box<[u8]>]| {
-            some.iter().all(|one| all.iter().any(|other| same_record(rtype, one, other)))
+            some.iter()
+                .all(|one| all.iter().any(|other| same_record(rtype, one, other)))
         };
         let is_same = |expected: &Vec<_>| {
             let follows = is_address(rtype) && data.follows.is_some();
             !follows && expected.len() == present.len() && covers(expected, present)
         };
-        self.rdatas.as_ref().is_none_or(is_same) && self.ttl_s.is_none_or(|ttl_s| set.map(RrSet::ttl_s) == Some(ttl_s))
+        self.rdatas.as_ref().is_none_or(is_same)
+            && self
+                .ttl_s
+                .is_none_or(|ttl_s| set.map(RrSet::ttl_s) == Some(ttl_s))
     }
 }
 
@@ -177,7 +183,8 @@ impl SetChange {
         let (rtype, shown) = (*rtype, text::show_type(*rtype));
         if !self.expected.holds(rtype, data) {
             let message = format!("the {shown} records of `{name}` have changed since they were read");
-            return Err(ApiError::new(ErrorKind::FailedPrecondition, message).hint("read them again, then repeat the change"));
+            return Err(ApiError::new(ErrorKind::FailedPrecondition, message)
+                .hint("read them again, then repeat the change"));
         }
         let old = data.set(rtype).cloned();
         let ttl_s = self
@@ -382,7 +389,7 @@ impl App {
             rtype,
             ttl_s: Some(new.ttl_s),
             action: Action::Create(rdata),
-expected: Expected::default(),
+            expected: Expected::default(),
         };
         self.apply_changes(Editor::new(ctx, "record added"), &zone, &[change])
             .await?;
@@ -405,7 +412,7 @@ expected: Expected::default(),
             rtype,
             ttl_s: None,
             action: Action::Delete(rdata.into_iter().collect()),
-expected: Expected::default(),
+            expected: Expected::default(),
         };
         self.apply_changes(Editor::new(ctx, "record deleted"), &zone, &[change])
             .await?;
@@ -479,7 +486,10 @@ expected: Expected::default(),
         };
         let parse_all = |all: &Vec<String>| all.iter().map(|data| parse_stored_rdata(rtype, data)).collect();
         Ok(SetChange {
-            expected: Expected { rdatas: change.expected.as_ref().map(parse_all).transpose()?, ttl_s: change.expected_ttl_s },
+            expected: Expected {
+                rdatas: change.expected.as_ref().map(parse_all).transpose()?,
+                ttl_s: change.expected_ttl_s,
+            },
             name,
             rtype,
             ttl_s: change.ttl_s,
@@ -509,7 +519,7 @@ expected: Expected::default(),
                     .flatten()
                     .try_for_each(|change| change.apply(zone, data))?;
                 if needs_ns && data.set(Rtype::NS).is_none() {
-return Err(LastNsError(name.clone()).into());
+                    return Err(LastNsError(name.clone()).into());
                 }
             }
             Ok(())

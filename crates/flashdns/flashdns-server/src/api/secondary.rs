@@ -209,8 +209,8 @@ impl App {
             .hint("change its primaries with `hearth dns zone update`"));
         }
         if !self.store.is_dry_run() {
-tracing::info!(actor = ctx.actor().name(), request = ctx.request_id(), %zone, "secondary zone created");
-}
+            tracing::info!(actor = ctx.actor().name(), request = ctx.request_id(), %zone, "secondary zone created");
+        }
         self.served_zone(done.revision).await;
         Ok(describe(&zone, &definition, &onward.options))
     }
@@ -339,8 +339,8 @@ tracing::info!(actor = ctx.actor().name(), request = ctx.request_id(), %zone, "s
                 return Err(contended(zone));
             }
             if !self.store.is_dry_run() {
-tracing::info!(actor = ctx.actor().name(), request = ctx.request_id(), %zone, "secondary zone changed");
-}
+                tracing::info!(actor = ctx.actor().name(), request = ctx.request_id(), %zone, "secondary zone changed");
+            }
             self.served_zone(done.revision).await;
         }
         let details = describe(zone, &new, &onward.options);
@@ -374,8 +374,8 @@ tracing::info!(actor = ctx.actor().name(), request = ctx.request_id(), %zone, "s
             );
         }
         if !self.store.is_dry_run() {
-tracing::info!(actor = ctx.actor().name(), request = ctx.request_id(), %zone, "secondary zone deleted");
-}
+            tracing::info!(actor = ctx.actor().name(), request = ctx.request_id(), %zone, "secondary zone deleted");
+        }
         self.served(done.revision).await;
         Ok(())
     }

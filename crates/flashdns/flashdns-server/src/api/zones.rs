@@ -418,8 +418,8 @@ impl App {
             }
         };
         if !self.store.is_dry_run() {
-tracing::info!(actor = ctx.actor().name(), request = ctx.request_id(), zone = %name, id, "primary zone created");
-}
+            tracing::info!(actor = ctx.actor().name(), request = ctx.request_id(), zone = %name, id, "primary zone created");
+        }
         Ok(ZoneRef::Primary(self.at_revision(&id, revision).await?))
     }
 
@@ -457,13 +457,13 @@ tracing::info!(actor = ctx.actor().name(), request = ctx.request_id(), zone = %n
         };
         let changed = self.change_head(primary, true, &change).await?;
         if !self.store.is_dry_run() {
-tracing::info!(
-            actor = ctx.actor().name(),
-            request = ctx.request_id(),
-            zone = zone.id(),
-            "zone options changed"
-        );
-}
+            tracing::info!(
+                actor = ctx.actor().name(),
+                request = ctx.request_id(),
+                zone = zone.id(),
+                "zone options changed"
+            );
+        }
         Ok(ZoneRef::Primary(changed))
     }
 
@@ -535,13 +535,13 @@ tracing::info!(
             }
         };
         if !self.store.is_dry_run() {
-tracing::info!(
-            actor = ctx.actor().name(),
-            request = ctx.request_id(),
-            zone = zone.reference(),
-            "primary zone deleted"
-        );
-}
+            tracing::info!(
+                actor = ctx.actor().name(),
+                request = ctx.request_id(),
+                zone = zone.reference(),
+                "primary zone deleted"
+            );
+        }
         self.served_zone(revision).await;
         Ok(())
     }

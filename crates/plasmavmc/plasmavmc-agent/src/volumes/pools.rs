@@ -57,7 +57,9 @@ impl Volumes {
         all.map(|(name, path, error)| {
             let space = hearth_disk::Space::of(path).filter(|_| error.is_none());
             PoolUsage {
- device: space.and_then(|_| std::fs::metadata(path).ok()).map_or(0, |found| std::os::unix::fs::MetadataExt::dev(&found)),
+                device: space
+                    .and_then(|_| std::fs::metadata(path).ok())
+                    .map_or(0, |found| std::os::unix::fs::MetadataExt::dev(&found)),
                 name: name.to_owned(),
                 path: path.display().to_string(),
                 total_bytes: space.map_or(0, |space| space.total_bytes),

@@ -70,7 +70,10 @@ impl Request<'_> {
                 &mut warnings,
             )
             .await?;
-        plasmavmc_vms::protection::check_volumes_of(store, vm, |held| held.boot || volumes.iter().any(|restored| restored.id == held.id)).await?;
+        plasmavmc_vms::protection::check_volumes_of(store, vm, |held| {
+            held.boot || volumes.iter().any(|restored| restored.id == held.id)
+        })
+        .await?;
         self.choose_pools(
             options.pool.as_deref(),
             (Some(&vm.placed.node), None),

@@ -16,11 +16,11 @@ use plasmavmc_store::records::VmRecord;
 use plasmavmc_store::requests::WriteSet;
 use plasmavmc_store::time::now_ms;
 use plasmavmc_store::vm::VmView;
-use plasmavmc_vms::{identity, protection};
 use plasmavmc_vms::jobs::Success;
 use plasmavmc_vms::operation::begin;
 use plasmavmc_vms::power_actions::claim_for_start;
 use plasmavmc_vms::update::reconfigure;
+use plasmavmc_vms::{identity, protection};
 
 use super::{boot_test, in_place, volumes};
 use crate::jobs::attempt::Job;
@@ -84,11 +84,27 @@ pub async fn run(job: &Job, task: &RestoreTask) -> Result<Success, ApiError> {
 
 /// Protects the restored volumes that were protected. Their serial numbers are written in a later transaction.
 #[hearth_service::boxed]
-async fn restore_protection(job: &Job, task: &RestoreTask, vm: &VmRecord, backup: &Manifest) -> Result<(), ApiError> {
-    for saved in Metadata::of(backup)?.volumes.iter().filter(|saved| saved.protected) {
+async fn restore_protection(
+    job: &Job,
+    task: &RestoreTask,
+    vm: &VmRecord,
+    backup: &Manifest,
+) -> Result<(), ApiError> {
+    for saved in Metadata::of(backup)?
+        .volumes
+        .iter()
+        .filter(|saved| saved.protected)
+    {
         let file = format!("{VOLUME_PREFIX}{}", saved.name);
-        let id = task.volumes.iter().find(|restored| restored.file == file).map(|restored| restored.id);
-        let change = protection::protect_volumes_of(job.store(), vm, |held| (saved.boot && held.boot) || Some(held.id) == id).await?;
+        let id = task
+            .volumes
+            .iter()
+            .find(|restored| restored.file == file)
+            .map(|restored| restored.id);
+        let change = protection::protect_volumes_of(job.store(), vm, |held| {
+            (saved.boot && held.boot) || Some(held.id) == id
+        })
+        .await?;
         job.update(change, &|_, _| {}).await?;
     }
     Ok(())
@@ -223,7 +239,10 @@ async fn import(
     }
     // The last moment at which a refusal of the settings leaves the VM untouched.
     restored_record(job, task, &job.vm().await?, backup).await?;
-    protection::check_volumes_of(job.store(), &vm, |held| held.boot || task.volumes.iter().any(|restored| restored.id == held.id)).await?;
+    protection::check_volumes_of(job.store(), &vm, |held| {
+        held.boot || task.volumes.iter().any(|restored| restored.id == held.id)
+    })
+    .await?;
     job.store().fail_points().reach("restore.copied").await;
     set_stage(job, Stage::Committing).await?;
     import.commit().await?;

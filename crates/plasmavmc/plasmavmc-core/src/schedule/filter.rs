@@ -58,8 +58,8 @@ pub enum WhyNot {
     /// Too few CPUs left.
     #[error("the VM needs {need}, and {free} of {room} virtual CPUs are free")]
     Vcpus {
-/// What the VM needs.
-need: u32,
+        /// What the VM needs.
+        need: u32,
         /// What is left.
         free: u32,
         /// What may be claimed in all.
@@ -68,8 +68,8 @@ need: u32,
     /// Too little memory left.
     #[error("the VM needs {}, and {} of {} memory is free", size_text(*.need), size_text(*.free), size_text(*.room))]
     Memory {
-/// What the VM needs, in bytes.
-need: u64,
+        /// What the VM needs, in bytes.
+        need: u64,
         /// What is left, in bytes.
         free: u64,
         /// What may be claimed in all, in bytes.
@@ -78,8 +78,8 @@ need: u64,
     /// Too little disk left.
     #[error("the VM needs {}, and {} of {} disk space is free", size_text(*.need), size_text(*.free), size_text(*.room))]
     Disk {
-/// What the VM needs, in bytes.
-need: u64,
+        /// What the VM needs, in bytes.
+        need: u64,
         /// What is left, in bytes.
         free: u64,
         /// What may be claimed in all, in bytes.
@@ -161,21 +161,21 @@ fn has_room(slot: &Slot, wanted: &Placement, listener: &mut impl Listener) -> Co
     if need.vcpus > free.vcpus {
         listener.against(|| WhyNot::Vcpus {
             need: need.vcpus,
-free: free.vcpus,
+            free: free.vcpus,
             room: room.vcpus,
         })?;
     }
     if need.memory_bytes > free.memory_bytes {
         listener.against(|| WhyNot::Memory {
             need: need.memory_bytes,
-free: free.memory_bytes,
+            free: free.memory_bytes,
             room: room.memory_bytes,
         })?;
     }
     if need.disk_bytes > free.disk_bytes {
         listener.against(|| WhyNot::Disk {
             need: need.disk_bytes,
-free: free.disk_bytes,
+            free: free.disk_bytes,
             room: room.disk_bytes,
         })?;
     }

@@ -675,7 +675,11 @@ fn every_planted_mistake_is_found() {
         WhyNot::Pool(text(), free),
         WhyNot::Apart(text()),
         WhyNot::Together(text()),
-        WhyNot::Vcpus { need: 0, free: 0, room: 0 },
+        WhyNot::Vcpus {
+            need: 0,
+            free: 0,
+            room: 0,
+        },
         WhyNot::Memory { need: 0, free, room },
         WhyNot::Disk { need: 0, free, room },
         WhyNot::Cell,

@@ -18,12 +18,42 @@ const MIB: u64 = 1 << 20;
 
 /// Each with its schema, type and description.
 const ADDED_FIELDS: [(&str, &str, &str, &str); 6] = [
-    ("Volume", "deletion_protection", "boolean", "It can be neither deleted nor overwritten."),
-    ("VolumeCreate", "deletion_protection", "boolean", "Refuse to delete or overwrite it."),
-    ("Node", "vcpus_allocatable", "integer", "The vCPUs that VMs may claim in all, with overcommit."),
-    ("Node", "memory_bytes_allocatable", "integer", "The memory that VMs may claim in all, without the host's reserve."),
-    ("Operation", "cancellable", "boolean", "The caller can cancel it now. Only lists report this."),
-    ("SecurityGroup", "delete_when_unused", "boolean", "It is deleted once nothing uses it. Lists do not report this."),
+    (
+        "Volume",
+        "deletion_protection",
+        "boolean",
+        "It can be neither deleted nor overwritten.",
+    ),
+    (
+        "VolumeCreate",
+        "deletion_protection",
+        "boolean",
+        "Refuse to delete or overwrite it.",
+    ),
+    (
+        "Node",
+        "vcpus_allocatable",
+        "integer",
+        "The vCPUs that VMs may claim in all, with overcommit.",
+    ),
+    (
+        "Node",
+        "memory_bytes_allocatable",
+        "integer",
+        "The memory that VMs may claim in all, without the host's reserve.",
+    ),
+    (
+        "Operation",
+        "cancellable",
+        "boolean",
+        "The caller can cancel it now. Only lists report this.",
+    ),
+    (
+        "SecurityGroup",
+        "delete_when_unused",
+        "boolean",
+        "It is deleted once nothing uses it. Lists do not report this.",
+    ),
 ];
 
 pub(super) fn complete(document: &mut Value) {

@@ -45,8 +45,11 @@ pub(super) async fn get(
     Path(node): Path<String>,
 ) -> Result<Tagged<node::NodeDetails>, ApiError> {
     let details = node::get(&app, &ctx, &node).await?;
-let node = &details.node;
-    Ok((etag(&(node.schedulable, node.draining, &node.labels)), Json(details)))
+    let node = &details.node;
+    Ok((
+        etag(&(node.schedulable, node.draining, &node.labels)),
+        Json(details),
+    ))
 }
 
 /// Get node host features

@@ -32,8 +32,12 @@ pub(super) async fn list(
     Path(project): Path<String>,
     ListQuery { page, filter }: ListQuery<Order>,
 ) -> Result<Json<Page<operation_list::ListedOperation>>, ApiError> {
-    let (items, next_page_token) = operation_list::list(&app, &ctx, Some(&project), &page, filter.newest_first).await?;
-Ok(Json(Page { items, next_page_token }))
+    let (items, next_page_token) =
+        operation_list::list(&app, &ctx, Some(&project), &page, filter.newest_first).await?;
+    Ok(Json(Page {
+        items,
+        next_page_token,
+    }))
 }
 
 /// Get operation
@@ -86,7 +90,10 @@ pub(super) async fn list_of_cluster(
     ListQuery { page, filter }: ListQuery<Order>,
 ) -> Result<Json<Page<operation_list::ListedOperation>>, ApiError> {
     let (items, next_page_token) = operation_list::list(&app, &ctx, None, &page, filter.newest_first).await?;
-Ok(Json(Page { items, next_page_token }))
+    Ok(Json(Page {
+        items,
+        next_page_token,
+    }))
 }
 
 /// Get cluster operation

@@ -69,7 +69,7 @@ pub(super) async fn get(
     Path((project, group)): Path<(String, String)>,
 ) -> Result<Tagged<security::SecurityGroupDetails>, ApiError> {
     let details = security::get(&app, &ctx, &project, &group).await?;
-let group = &details.group;
+    let group = &details.group;
     Ok((etag(&(&group.created_at, &group.rules)), Json(details)))
 }
 

@@ -34,12 +34,13 @@ impl FromRequest<plasmavmc_backups::Backups> for VmCreateBody {
         let (cdroms, data_disks) = (fields.remove("cdroms"), fields.remove("data_disks"));
         let nics = fields.remove("nics");
         let pool = parse("`pool`", &fields.remove("pool").unwrap_or_default())?;
-        let description: Option<String> = parse("`description`", &fields.remove("description").unwrap_or_default())?;
+        let description: Option<String> =
+            parse("`description`", &fields.remove("description").unwrap_or_default())?;
         let omitted = ["vcpus", "memory_bytes"].map(|field| !fields.contains_key(field));
         let mut create = VmConfig::from(parse::<VmCreate>("request body", &Value::Object(fields))?);
         [create.default_vcpus, create.default_memory] = omitted;
         create.pool = pool;
-create.description = description.unwrap_or_default();
+        create.description = description.unwrap_or_default();
         if let Some(cdroms) = cdroms {
             create.cdroms = parse("`cdroms`", &cdroms)?;
         }

@@ -35,10 +35,13 @@ pub(super) async fn create(
     Json(mut fields): Json<Map<String, Value>>,
 ) -> Result<(StatusCode, Json<VolumeDetails>), ApiError> {
     let pool = parse("`pool`", &fields.remove("pool").unwrap_or_default())?;
-    let protected: Option<bool> = parse("`deletion_protection`", &fields.remove("deletion_protection").unwrap_or_default())?;
+    let protected: Option<bool> = parse(
+        "`deletion_protection`",
+        &fields.remove("deletion_protection").unwrap_or_default(),
+    )?;
     let mut request = VolumeConfig::from(parse::<VolumeCreate>("request body", &Value::Object(fields))?);
     request.pool = pool;
-request.deletion_protection = protected.unwrap_or(false);
+    request.deletion_protection = protected.unwrap_or(false);
     let change = Change::CreateVolume(request.clone());
     let volume = change::request(&app, &ctx, (&project, &request.name), change, &key).await?;
     Ok((StatusCode::ACCEPTED, Json(volume)))
@@ -75,7 +78,15 @@ pub(super) async fn get(
     Path((project, volume)): Path<(String, String)>,
 ) -> Result<Tagged<VolumeDetails>, ApiError> {
     let volume = volume::get(&app, &ctx, &project, &volume).await?;
-    Ok((etag(&(volume.id, volume.size_bytes, &volume.vm, volume.deletion_protection)), Json(volume)))
+    Ok((
+        etag(&(
+            volume.id,
+            volume.size_bytes,
+            &volume.vm,
+            volume.deletion_protection,
+        )),
+        Json(volume),
+    ))
 }
 
 /// Update volume
@@ -94,7 +105,9 @@ pub(super) async fn update(
     key: IdempotencyKey,
     Json(request): Json<VolumeUpdate>,
 ) -> Result<Json<VolumeDetails>, ApiError> {
-    plasmavmc_vms::protection::update(&app, &ctx, (&project, &volume), &request, &key).await.map(Json)
+    plasmavmc_vms::protection::update(&app, &ctx, (&project, &volume), &request, &key)
+        .await
+        .map(Json)
 }
 
 /// Delete volume

@@ -28,8 +28,18 @@ const STEPS: &str = r#"201 POST networks {"name": "back", "subnet": "10.60.0.0/2
 
 async fn try_all(rest: &Rest, lines: &[&str]) -> Value {
     let (expected, requests): (Vec<_>, Vec<_>) = lines.iter().map(|line| parse(line)).unzip();
-    let result = rest.run(&format!("200 POST /v1/dry-run/plasmavmc {}", json!({"requests": requests}))).await;
-    let statuses: Vec<_> = result["responses"].as_array().unwrap().iter().map(|one| one["status"].clone()).collect();
+    let result = rest
+        .run(&format!(
+            "200 POST /v1/dry-run/plasmavmc {}",
+            json!({"requests": requests})
+        ))
+        .await;
+    let statuses: Vec<_> = result["responses"]
+        .as_array()
+        .unwrap()
+        .iter()
+        .map(|one| one["status"].clone())
+        .collect();
     assert_eq!(statuses, expected, "from {}: {result}", lines[0]);
     result["responses"][0]["body"].clone()
 }
@@ -43,10 +53,22 @@ async fn each_step_has_its_real_outcome_after_tried_and_after_real_ones() {
     assert_eq!(rest.run("200 GET operations").await["items"], json!([]));
     for (index, step) in steps.iter().enumerate() {
         let tried = try_all(&rest, &steps[index..]).await;
-        assert_eq!(tried["error"]["message"], rest.run(step).await["error"]["message"]);
+        assert_eq!(
+            tried["error"]["message"],
+            rest.run(step).await["error"]["message"]
+        );
     }
-    try_all(&rest, &["501 DELETE /v1/images/tiny", "501 POST /v1/dry-run/plasmavmc {}", "501 GET nothing"]).await;
-    rest.run(r#"400 POST /v1/dry-run/plasmavmc {"requests": []}"#).await;
+    try_all(
+        &rest,
+        &[
+            "501 DELETE /v1/images/tiny",
+            "501 POST /v1/dry-run/plasmavmc {}",
+            "501 GET nothing",
+        ],
+    )
+    .await;
+    rest.run(r#"400 POST /v1/dry-run/plasmavmc {"requests": []}"#)
+        .await;
 
     rest.token = rest.cluster.user("viewer", Role::Viewer, Node::Root);
     try_all(&rest, &["403 DELETE vms/a", "200 GET vms/a"]).await;

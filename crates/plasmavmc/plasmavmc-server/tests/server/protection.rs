@@ -14,8 +14,13 @@ async fn a_protected_volume_is_neither_deleted_nor_overwritten() {
         202 POST vms {"name": "db", "image": "tiny", "volume_class": "shared"}
         202 POST vms/db/snapshots {"name": "before"}
         200 PATCH volumes/db {"deletion_protection": true}"#,
-    ).await;
-    let requests = ["POST vms/db/snapshots/before/rollback", "DELETE volumes/data?purge=true", "DELETE vms/db"];
+    )
+    .await;
+    let requests = [
+        "POST vms/db/snapshots/before/rollback",
+        "DELETE volumes/data?purge=true",
+        "DELETE vms/db",
+    ];
     for request in requests {
         let refusal = rest.run(&format!("409 {request}")).await.to_string();
         assert!(refusal.contains("has deletion protection"), "{refusal}");
@@ -26,7 +31,8 @@ async fn a_protected_volume_is_neither_deleted_nor_overwritten() {
         r#"200 PATCH volumes/db {"deletion_protection": false}
         200 PATCH volumes/data {"deletion_protection": false}
         409 PATCH volumes/data {"deletion_protection": true}"#,
-    ).await;
+    )
+    .await;
     for request in requests {
         rest.run(&format!("202 {request}")).await;
     }
@@ -51,14 +57,25 @@ async fn a_deferred_deletion_waits_for_the_last_user() {
         404 POST vms {"name": "b", "image": "tiny"}
         200 GET vms/a"#,
     ).await;
-    assert_eq!((&vm["security_groups"], &vm["description"]), (&json!(["kept", "web"]), &json!("Notes")));
-    assert_eq!(rest.run("200 GET /v1/images").await["items"][0]["id"], vm["image_id"]);
+    assert_eq!(
+        (&vm["security_groups"], &vm["description"]),
+        (&json!(["kept", "web"]), &json!("Notes"))
+    );
+    assert_eq!(
+        rest.run("200 GET /v1/images").await["items"][0]["id"],
+        vm["image_id"]
+    );
     let deleted = rest.run("202 DELETE vms/a?purge=true").await;
-    assert_eq!(rest.run("200 GET operations?newest_first=true&limit=1").await["items"][0]["id"], deleted["operation"]);
+    assert_eq!(
+        rest.run("200 GET operations?newest_first=true&limit=1").await["items"][0]["id"],
+        deleted["operation"]
+    );
     until("the deletions are complete", async || {
         let markers = rest.cluster.store.list("/plasmavmc/v1/deferred/").await.unwrap();
         markers.kvs.is_empty().then_some(())
-    }).await;
-    rest.run("404 GET security-groups/web\n404 GET security-groups/peer\n200 GET security-groups/kept").await;
+    })
+    .await;
+    rest.run("404 GET security-groups/web\n404 GET security-groups/peer\n200 GET security-groups/kept")
+        .await;
     assert_eq!(rest.run("200 GET /v1/images").await["items"], json!([]));
 }

@@ -18,9 +18,18 @@ pub(crate) struct Rest {
 /// The expected status, and the request as a dry run takes it.
 pub(crate) fn parse(line: &str) -> (u16, Value) {
     let words: Vec<_> = line.trim().splitn(4, ' ').collect();
-    let prefix = if words[2].starts_with('/') { "" } else { "/v1/projects/default/" };
-    let body = words.get(3).map(|body| serde_json::from_str::<Value>(body).unwrap());
-    (words[0].parse().unwrap(), json!({"method": words[1], "path": format!("{prefix}{}", words[2]), "body": body}))
+    let prefix = if words[2].starts_with('/') {
+        ""
+    } else {
+        "/v1/projects/default/"
+    };
+    let body = words
+        .get(3)
+        .map(|body| serde_json::from_str::<Value>(body).unwrap());
+    (
+        words[0].parse().unwrap(),
+        json!({"method": words[1], "path": format!("{prefix}{}", words[2]), "body": body}),
+    )
 }
 
 impl Rest {
@@ -28,11 +37,23 @@ impl Rest {
         let cluster = Cluster::start().await;
         let (server, client, _) = cluster.ready().await;
         let features = &[
-            "volumes", "boot_volumes", "security_groups", "networks", "vm_update", "snapshots",
-            plasmavmc_client::nics::FEATURE, plasmavmc_client::storage::PROTECTION_FEATURE,
+            "volumes",
+            "boot_volumes",
+            "security_groups",
+            "networks",
+            "vm_update",
+            "snapshots",
+            plasmavmc_client::nics::FEATURE,
+            plasmavmc_client::storage::PROTECTION_FEATURE,
         ];
         Self {
-            _node: SimAgent::start(&cluster, "node01", vec![server.endpoint()], Size { features, ..SMALL }).await,
+            _node: SimAgent::start(
+                &cluster,
+                "node01",
+                vec![server.endpoint()],
+                Size { features, ..SMALL },
+            )
+            .await,
             token: cluster.user("rita", Role::Admin, Node::Root),
             http: crate::conventions::http(&cluster),
             url: client.base_url().to_string(),
@@ -45,14 +66,20 @@ impl Rest {
     pub(crate) async fn send(&self, line: &str) -> Result<Value, Value> {
         let (status, request) = parse(line);
         let url = format!("{}{}", self.url, request["path"].as_str().unwrap());
-        let mut builder = self.http.request(request["method"].as_str().unwrap().parse().unwrap(), url);
+        let mut builder = self
+            .http
+            .request(request["method"].as_str().unwrap().parse().unwrap(), url);
         if !request["body"].is_null() {
             builder = builder.json(&request["body"]);
         }
         let response = builder.bearer_auth(&self.token).send().await.unwrap();
         let found = response.status().as_u16();
         let body = response.json().await.unwrap_or_default();
-        if found == status { Ok(body) } else { Err(json!([found, body])) }
+        if found == status {
+            Ok(body)
+        } else {
+            Err(json!([found, body]))
+        }
     }
 
     /// Sends each line and waits for its operation. Returns the last body.
@@ -62,7 +89,13 @@ impl Rest {
             body = self.send(line).await.expect(line);
             if let Some(id) = body["operation"].as_str() {
                 let operation = format!("200 GET operations/{id}");
-                until(line, async || self.send(&operation).await.ok().filter(|found| found["state"] == "done")).await;
+                until(line, async || {
+                    self.send(&operation)
+                        .await
+                        .ok()
+                        .filter(|found| found["state"] == "done")
+                })
+                .await;
             }
         }
         body

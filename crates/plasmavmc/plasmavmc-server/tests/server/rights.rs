@@ -30,7 +30,7 @@ fn request(operation: &str) -> (&'static str, Option<&'static str>) {
         "create_group" => ("", Some(r#"{"name": "X", "rule": "apart"}"#)),
         "create_network" => ("", Some(r#"{"name": "X", "subnet": "10.0.0.0/24"}"#)),
         "dry_run_plasmavmc" => ("", Some(r#"{"requests": [{"method": "GET", "path": "/"}]}"#)),
-"update_volume" | "add_nic" | "update_nic" | "update_network" => ("", Some("{}")),
+        "update_volume" | "add_nic" | "update_nic" | "update_network" => ("", Some("{}")),
         "list_nics" | "get_nic" | "remove_nic" => ("", None),
         "create_bridged_network" => ("", Some(r#"{"name": "X", "config": {}}"#)),
         "update_bridged_network" | "update_overlay" => ("", Some("{}")),

@@ -49,7 +49,7 @@ pub fn vm_record(held: &Assignment, node: &Name) -> Option<VmRecord> {
     let boot = spec.boot_volume.iter().map(|held| volume(held, true));
     let others = spec.volumes.iter().map(|held| volume(held, false));
     Some(VmRecord {
-description: String::new(),
+        description: String::new(),
         version: VERSION,
         id,
         project_id: project_id.unwrap_or(NO_PROJECT),

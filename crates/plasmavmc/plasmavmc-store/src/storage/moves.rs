@@ -205,7 +205,11 @@ impl Store {
         Ok(change)
     }
 
-    pub(crate) async fn complete_move(&self, stored: &Stored<VolumeRecord>, moving: &Move) -> Result<bool, StoreError> {
+    pub(crate) async fn complete_move(
+        &self,
+        stored: &Stored<VolumeRecord>,
+        moving: &Move,
+    ) -> Result<bool, StoreError> {
         let record = &stored.value;
         let mut end = self.ending(record, moving).await?;
         let (volume, discard_epoch) = record.volume.relocated(moving.to.clone(), moving.receiver());

@@ -93,7 +93,12 @@ async fn submit(
         };
         if !is_queued && future.is_some() {
             planned = match change.plan(&cx, &present).await {
-                Err(_) if store.is_dry_run() => return Err(ApiError::new(ErrorKind::Unimplemented, "a request that depends on queued ones has no dry run")),
+                Err(_) if store.is_dry_run() => {
+                    return Err(ApiError::new(
+                        ErrorKind::Unimplemented,
+                        "a request that depends on queued ones has no dry run",
+                    ));
+                }
                 planned => planned?,
             };
         }

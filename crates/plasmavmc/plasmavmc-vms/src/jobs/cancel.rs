@@ -5,8 +5,8 @@ use iam_client::{OpContext, ResourceRef, Role};
 use plasmavmc_client::types::Operation;
 use plasmavmc_store::jobs::{CLUSTER, JobRecord, Task, stopping};
 use plasmavmc_store::operation::OperationRecord;
-use plasmavmc_store::time::now_ms;
 use plasmavmc_store::records::{VmRecord, VolumeRecord};
+use plasmavmc_store::time::now_ms;
 use plasmavmc_store::{Store, Stored, retry};
 
 use super::precondition;
@@ -21,7 +21,11 @@ pub async fn cancel(
 ) -> Result<Operation, ApiError> {
     retry("cancelling an operation", || async {
         let (scope, operation) = operation_list::find(app, ctx, project, id).await?;
-        if Cancellation::plan(scope.store, ctx, &operation).await?.commit(scope.store, ctx).await? {
+        if Cancellation::plan(scope.store, ctx, &operation)
+            .await?
+            .commit(scope.store, ctx)
+            .await?
+        {
             return Ok(Some(wire::operation(&operation, &scope.project.name)));
         }
         Ok(None)
@@ -47,81 +51,84 @@ pub(crate) enum Cancellation {
 }
 
 impl Cancellation {
-/// Fails unless the caller can cancel the operation now.
-pub(crate) async fn plan(store: &Store, ctx: &OpContext, operation: &OperationRecord) -> Result<Self, ApiError> {
-    let (id, project) = (operation.id, operation.project_id);
-    let resource = if project == CLUSTER {
-        ResourceRef::Root
-    } else {
-        ResourceRef::Project(project)
-    };
-    if let Some(job) = store.job_of(operation).await? {
-        let permission = job.value.kind_and_permission().1;
-        let action = Role::Admin.actions().find(|action| action.name == permission);
-        let action = action.ok_or_else(|| {
-            precondition(format!("this server does not know the permission `{permission}`"))
-                .hint("upgrade it")
-        })?;
-        ctx.check(action.name, &resource)?;
-        if let Some((why, hint)) = job.value.uncancellable() {
-            return Err(precondition(why).hint(hint));
-        }
-return Ok(Self::Job(Box::new(job)));
-    }
-    if !operation.is_open() {
-        return Err(precondition(format!("operation {id} has already ended"))
-            .hint("`hearth op show` shows its result"));
-    }
-    if let Some(target) = &operation.volume
-        && let Some(volume) = store.volume(project, target.id).await?
-        && volume
-            .value
-            .volume
-            .moving
-            .as_ref()
-            .is_some_and(|moving| moving.id == id.to_string())
-    {
-        ctx.check("vmc.volume.resize", &resource)?;
-        return Ok(Self::Move(Box::new(volume)));
-    }
-    let vm = store.vm(project, operation.vm).await?.map(|view| view.record);
-    let Some(vm) = vm.filter(|vm| {
-        vm.value
-            .migration
-            .as_ref()
-            .is_some_and(|migration| migration.operation == id)
-    }) else {
-        let message = format!(
-            "this `{}` cannot be cancelled, because it was already sent to the node",
-            operation.kind_name()
-        );
-        return Err(
-            precondition(message).hint("wait for it to finish, or request the state that you want instead")
-        );
-    };
-    if operation.who == drain::ACTOR {
-        ctx.check("vmc.node.update", &ResourceRef::Root)?;
-    } else {
-        ctx.check("vmc.vm.start", &resource)?;
-    }
-Ok(Self::Migration(Box::new(vm)))
-}
-
-async fn commit(self, store: &Store, ctx: &OpContext) -> Result<bool, ApiError> {
-    let reason = format!("cancelled by {}", ctx.actor().name());
-    Ok(match self {
-        Self::Job(job) => {
-            let mut change = stopping(&job, Err(reason))?;
-            if let (Task::Drain { node }, None) = (&job.value.task, &job.value.outcome) {
-                change = change.and(drain::stop(store, node).await?);
+    /// Fails unless the caller can cancel the operation now.
+    pub(crate) async fn plan(
+        store: &Store,
+        ctx: &OpContext,
+        operation: &OperationRecord,
+    ) -> Result<Self, ApiError> {
+        let (id, project) = (operation.id, operation.project_id);
+        let resource = if project == CLUSTER {
+            ResourceRef::Root
+        } else {
+            ResourceRef::Project(project)
+        };
+        if let Some(job) = store.job_of(operation).await? {
+            let permission = job.value.kind_and_permission().1;
+            let action = Role::Admin.actions().find(|action| action.name == permission);
+            let action = action.ok_or_else(|| {
+                precondition(format!("this server does not know the permission `{permission}`"))
+                    .hint("upgrade it")
+            })?;
+            ctx.check(action.name, &resource)?;
+            if let Some((why, hint)) = job.value.uncancellable() {
+                return Err(precondition(why).hint(hint));
             }
-            store.commit("cancelling a job", change).await?
+            return Ok(Self::Job(Box::new(job)));
         }
-        Self::Move(volume) => store.abort_move(&volume, &reason).await?,
-        Self::Migration(vm) => {
-            let reason = format!("{reason}; the VM stays on node {}", vm.value.placed.node);
-            store.give_up_migration(&vm, &reason, None, now_ms()).await?
+        if !operation.is_open() {
+            return Err(precondition(format!("operation {id} has already ended"))
+                .hint("`hearth op show` shows its result"));
         }
-    })
-}
+        if let Some(target) = &operation.volume
+            && let Some(volume) = store.volume(project, target.id).await?
+            && volume
+                .value
+                .volume
+                .moving
+                .as_ref()
+                .is_some_and(|moving| moving.id == id.to_string())
+        {
+            ctx.check("vmc.volume.resize", &resource)?;
+            return Ok(Self::Move(Box::new(volume)));
+        }
+        let vm = store.vm(project, operation.vm).await?.map(|view| view.record);
+        let Some(vm) = vm.filter(|vm| {
+            vm.value
+                .migration
+                .as_ref()
+                .is_some_and(|migration| migration.operation == id)
+        }) else {
+            let message = format!(
+                "this `{}` cannot be cancelled, because it was already sent to the node",
+                operation.kind_name()
+            );
+            return Err(precondition(message)
+                .hint("wait for it to finish, or request the state that you want instead"));
+        };
+        if operation.who == drain::ACTOR {
+            ctx.check("vmc.node.update", &ResourceRef::Root)?;
+        } else {
+            ctx.check("vmc.vm.start", &resource)?;
+        }
+        Ok(Self::Migration(Box::new(vm)))
+    }
+
+    async fn commit(self, store: &Store, ctx: &OpContext) -> Result<bool, ApiError> {
+        let reason = format!("cancelled by {}", ctx.actor().name());
+        Ok(match self {
+            Self::Job(job) => {
+                let mut change = stopping(&job, Err(reason))?;
+                if let (Task::Drain { node }, None) = (&job.value.task, &job.value.outcome) {
+                    change = change.and(drain::stop(store, node).await?);
+                }
+                store.commit("cancelling a job", change).await?
+            }
+            Self::Move(volume) => store.abort_move(&volume, &reason).await?,
+            Self::Migration(vm) => {
+                let reason = format!("{reason}; the VM stays on node {}", vm.value.placed.node);
+                store.give_up_migration(&vm, &reason, None, now_ms()).await?
+            }
+        })
+    }
 }

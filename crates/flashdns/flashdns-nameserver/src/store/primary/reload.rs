@@ -39,8 +39,19 @@ impl PrimaryZones {
                 }
             }
         }
-        let builder = Builder { entries: &entries, domain, sealer, signatures: &Cache::new(Default::default()), is_in_order };
-        self.insert(Arc::new(builder.build(id, head, stored.mod_revision, old.as_deref())?));
+        let builder = Builder {
+            entries: &entries,
+            domain,
+            sealer,
+            signatures: &Cache::new(Default::default()),
+            is_in_order,
+        };
+        self.insert(Arc::new(builder.build(
+            id,
+            head,
+            stored.mod_revision,
+            old.as_deref(),
+        )?));
         Ok(())
     }
 }
