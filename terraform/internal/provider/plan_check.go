@@ -116,7 +116,10 @@ switch {
 case err == nil && isFaithful:
 i.steps, i.isExact = trial.Steps(), len(unknown) == 0
 case !isFaithful && api.Kind(err) != "" && !api.IsNotFound(err):
+if i.action != replacing {
 return nil
+}
+return doubt{fmt.Errorf("tried without %s, which only the apply knows: %w", strings.Join(unknown, ", "), err)}
 case api.Kind(err) != "" && i.action != replacing && s.plan.mayLackChange(i):
 return doubt{err}
 case api.Kind(err) == "failed_precondition" && i.action == updating && isTrue(fields(i.after.raw)["ha"]) && !isTrue(fields(i.before.raw)["ha"]):

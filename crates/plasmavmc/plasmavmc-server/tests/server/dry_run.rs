@@ -5,16 +5,16 @@ use serde_json::{Value, json};
 
 use crate::rest::{Rest, parse};
 
-const STEPS: &str = r#"201 POST networks {"name": "back", "subnet": "10.60.0.0/24"}
+const STEPS: &str = r#"200 POST networks {"name": "back", "subnet": "10.60.0.0/24"}
     400 POST networks {"name": "tiny", "subnet": "10.61.0.0/31"}
-    201 POST security-groups {"name": "web"}
-    404 POST vms {"name": "a", "image": "tinyy"}
+    200 POST security-groups {"name": "web"}
+    400 POST vms {"name": "a", "image": "tinyy"}
     202 POST vms {"name": "a", "image": "tiny", "network": "back", "security_groups": ["web"], "memory_bytes": 3221225472}
     429 POST vms {"name": "b", "image": "tiny", "memory_bytes": 3221225472}
-    409 DELETE networks/back
+    412 DELETE networks/back
     202 POST volumes {"name": "data", "size_bytes": 16777216}
     202 POST volumes/data/attach {"vm": "a"}
-    409 DELETE volumes/data
+    412 DELETE volumes/data
     202 POST volumes/data/detach
     202 DELETE volumes/data
     202 POST volumes {"name": "data", "size_bytes": 1048576}

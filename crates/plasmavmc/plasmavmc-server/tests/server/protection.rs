@@ -22,7 +22,7 @@ async fn a_protected_volume_is_neither_deleted_nor_overwritten() {
         "DELETE vms/db",
     ];
     for request in requests {
-        let refusal = rest.run(&format!("409 {request}")).await.to_string();
+        let refusal = rest.run(&format!("412 {request}")).await.to_string();
         assert!(refusal.contains("has deletion protection"), "{refusal}");
     }
     // An older server would drop the flag.
@@ -30,7 +30,7 @@ async fn a_protected_volume_is_neither_deleted_nor_overwritten() {
     rest.run(
         r#"200 PATCH volumes/db {"deletion_protection": false}
         200 PATCH volumes/data {"deletion_protection": false}
-        409 PATCH volumes/data {"deletion_protection": true}"#,
+        412 PATCH volumes/data {"deletion_protection": true}"#,
     )
     .await;
     for request in requests {
@@ -42,19 +42,19 @@ async fn a_protected_volume_is_neither_deleted_nor_overwritten() {
 async fn a_deferred_deletion_waits_for_the_last_user() {
     let rest = Rest::start().await;
     let vm = rest.run(
-        r#"201 POST security-groups {"name": "peer"}
-        201 POST security-groups {"name": "web", "rules": [{"direction": "ingress", "traffic": "any", "peer": "peer"}]}
-        201 POST security-groups {"name": "kept"}
+        r#"200 POST security-groups {"name": "peer"}
+        200 POST security-groups {"name": "web", "rules": [{"direction": "ingress", "traffic": "any", "peer": "peer"}]}
+        200 POST security-groups {"name": "kept"}
         202 POST vms {"name": "a", "image": "tiny", "security_groups": ["web", "kept"], "description": "Notes"}
-        409 DELETE security-groups/web
+        412 DELETE security-groups/web
         204 DELETE security-groups/web?when_unused=true
         204 DELETE security-groups/peer?when_unused=true
         204 DELETE security-groups/kept?when_unused=true
-        201 POST security-groups {"name": "kept"}
+        200 POST security-groups {"name": "kept"}
         200 GET security-groups/peer
-        409 DELETE /v1/images/tiny
+        412 DELETE /v1/images/tiny
         204 DELETE /v1/images/tiny?when_unused=true
-        404 POST vms {"name": "b", "image": "tiny"}
+        400 POST vms {"name": "b", "image": "tiny"}
         200 GET vms/a"#,
     ).await;
     assert_eq!(

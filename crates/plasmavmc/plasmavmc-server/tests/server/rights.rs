@@ -313,6 +313,7 @@ async fn every_operation_answers_every_kind_of_caller_as_drawn() {
         get_device_mapping 401         401         403         403         403         403         404-it
         update_device_mapping 401         401         403         403         403         403         404-it
         delete_device_mapping 401         401         403         403         403         403         404-it
+        dry_run_plasmavmc 401         401         200         200         200         200         200
         list_catalog_images 401         401         200         200         200         200         200
         list_images      401         401         200         200         200         200         200
         get_image        401         401         404-image   404-image   404-image   404-image   404-image
@@ -465,6 +466,7 @@ async fn every_operation_answers_every_kind_of_caller_as_drawn() {
         create_volume    401         401         403         400         400         404-project 400
         get_volume       401         401         404-volume  404-volume  404-volume  404-project 404-volume
         delete_volume    401         401         403         404-volume  404-volume  404-project 404-volume
+        update_volume    401         401         403         404-volume  404-volume  404-project 404-volume
         attach_volume    401         401         403         404-volume  404-volume  404-project 404-volume
         download_volume  401         401         403         404-volume  404-volume  404-project 404-volume
         upload_volume    401         401         403         404-volume  404-volume  404-project 404-volume
