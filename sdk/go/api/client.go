@@ -5,7 +5,7 @@ package api
 
 import (
 	"bytes"
-"cmp"
+	"cmp"
 	"context"
 	"crypto/rand"
 	"crypto/tls"
@@ -23,8 +23,8 @@ const (
 	// With the delays doubling, a request is retried for about half a minute.
 	maxAttempts      = 8
 	maxResponseBytes = 64 << 20
-// How long the response to a change is still awaited after its context has ended.
-gracePeriod = 30 * time.Second
+	// How long the response to a change is still awaited after its context has ended.
+	gracePeriod = 30 * time.Second
 )
 
 var firstRetryDelay = 250 * time.Millisecond
@@ -36,10 +36,10 @@ type Client struct {
 	URLs map[string]string
 	// Token returns an API key, or an access token that is still valid.
 	Token func(context.Context) (string, error)
-// UserAgent names the program. Default: hearth-go.
-UserAgent string
+	// UserAgent names the program. Default: hearth-go.
+	UserAgent string
 
-dryRun *journal
+	dryRun *journal
 }
 
 // URLsAt returns the services' base URLs at a cluster's API address.
@@ -59,23 +59,23 @@ func Ptr[T any](v T) *T { return &v }
 
 // A Param is a query parameter. One with an empty value is left out.
 type Param struct {
-Name string
-Value any
+	Name  string
+	Value any
 }
 
 type request struct {
 	service, method string
 	path            []string
-query []Param
-body any
-upload *Upload
-hasDryRun bool
+	query           []Param
+	body            any
+	upload          *Upload
+	hasDryRun       bool
 }
 
 // Do calls an operation that has no method. The path is given in segments, such as {"v1", "nodes"}. The body and the result
 // are JSON, and either may be nil.
 func (c *Client) Do(ctx context.Context, service, method string, path []string, body, result any, query ...Param) error {
-return c.do(ctx, request{service: service, method: method, path: path, query: query, body: body, hasDryRun: true}, result)
+	return c.do(ctx, request{service: service, method: method, path: path, query: query, body: body, hasDryRun: true}, result)
 }
 
 func call[T any](ctx context.Context, c *Client, r request) (*T, error) {
@@ -87,22 +87,22 @@ func call[T any](ctx context.Context, c *Client, r request) (*T, error) {
 }
 
 func (c *Client) do(ctx context.Context, r request, result any) error {
-if c.IsDryRun() {
-return c.try(ctx, r, result)
-}
-return c.retry(ctx, r, result)
+	if c.IsDryRun() {
+		return c.try(ctx, r, result)
+	}
+	return c.retry(ctx, r, result)
 }
 
 // retry repeats a request while the cluster is unavailable. All attempts carry one idempotency key, so a change is made once.
 func (c *Client) retry(ctx context.Context, r request, result any) error {
-sending := ctx
-if c.isChange(r) && r.upload == nil && ctx.Err() == nil {
-// The server completes a change whether or not the caller waits, and only the response says what it has created.
-var cancel context.CancelFunc
-sending, cancel = context.WithCancel(context.WithoutCancel(ctx))
-defer cancel()
-defer context.AfterFunc(ctx, func() { time.AfterFunc(gracePeriod, cancel) })()
-}
+	sending := ctx
+	if c.isChange(r) && r.upload == nil && ctx.Err() == nil {
+		// The server completes a change whether or not the caller waits, and only the response says what it has created.
+		var cancel context.CancelFunc
+		sending, cancel = context.WithCancel(context.WithoutCancel(ctx))
+		defer cancel()
+		defer context.AfterFunc(ctx, func() { time.AfterFunc(gracePeriod, cancel) })()
+	}
 	key, delay := rand.Text(), firstRetryDelay
 	var previous error
 	for attempt := 1; ; attempt++ {
@@ -111,7 +111,7 @@ defer context.AfterFunc(ctx, func() { time.AfterFunc(gracePeriod, cancel) })()
 			return err
 		}
 		err = c.send(prepared.WithContext(sending), result)
-if previous != nil && Kind(err) == "conflict" {
+		if previous != nil && Kind(err) == "conflict" {
 			// Some services do not repeat a request that has failed, and say only that.
 			return fmt.Errorf("%w\n\nThe previous attempt: %v", err, previous)
 		}
@@ -143,31 +143,31 @@ func IsTransient(err error) bool {
 
 // target returns the path and query.
 func (r request) target() (target string, err error) {
-for _, segment := range r.path {
-// These would select another route.
-if segment == "" || segment == "." || segment == ".." {
-return "", fmt.Errorf("%q is not a valid name", segment)
-}
-target += "/" + url.PathEscape(segment)
-}
-query := url.Values{}
-for _, param := range r.query {
-if value := fmt.Sprint(param.Value); value != "" {
-query.Add(param.Name, value)
-}
-}
-return strings.TrimSuffix(target+"?"+query.Encode(), "?"), nil
+	for _, segment := range r.path {
+		// These would select another route.
+		if segment == "" || segment == "." || segment == ".." {
+			return "", fmt.Errorf("%q is not a valid name", segment)
+		}
+		target += "/" + url.PathEscape(segment)
+	}
+	query := url.Values{}
+	for _, param := range r.query {
+		if value := fmt.Sprint(param.Value); value != "" {
+			query.Add(param.Name, value)
+		}
+	}
+	return strings.TrimSuffix(target+"?"+query.Encode(), "?"), nil
 }
 
 func (c *Client) prepare(ctx context.Context, r request, key string) (*http.Request, error) {
-base, exists := c.URLs[r.service]
-if !exists {
-return nil, fmt.Errorf("the client has no URL for the service %q", r.service)
-}
-target, err := r.target()
-if err != nil {
-return nil, err
-}
+	base, exists := c.URLs[r.service]
+	if !exists {
+		return nil, fmt.Errorf("the client has no URL for the service %q", r.service)
+	}
+	target, err := r.target()
+	if err != nil {
+		return nil, err
+	}
 	token, err := c.Token(ctx)
 	if err != nil {
 		return nil, err
@@ -209,7 +209,7 @@ func (c *Client) send(prepared *http.Request, result any) error {
 	if err != nil {
 		return &url.Error{Op: prepared.Method, URL: prepared.URL.String(), Err: err}
 	}
-return decode(prepared.Method+" "+prepared.URL.String(), response.StatusCode, data, result)
+	return decode(prepared.Method+" "+prepared.URL.String(), response.StatusCode, data, result)
 }
 
 func decode(request string, status int, data []byte, result any) error {

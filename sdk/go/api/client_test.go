@@ -60,19 +60,19 @@ func TestListsFollowTheirPagesAndNamesStayOneSegment(t *testing.T) {
 }
 
 func TestAnInterruptFinishesTheChangeThatWasSentAndStartsNoOther(t *testing.T) {
-ctx, interrupt := context.WithCancel(t.Context())
-defer interrupt()
-requests := 0
-client := serve(t, func(w http.ResponseWriter, _ *http.Request) {
-requests++
-interrupt()
-// More than the sockets buffer, so that the client reads it after the interrupt.
-fmt.Fprint(w, strings.Repeat(" ", 16<<20), `{"id": "new"}`)
-})
-if vm, err := client.CreateVM(ctx, "p", VmCreate{}); err != nil || vm.ID != "new" {
-t.Fatal(vm, err)
-}
-if _, err := client.CreateVM(ctx, "p", VmCreate{}); err == nil || requests != 1 {
-t.Fatal(requests, err)
-}
+	ctx, interrupt := context.WithCancel(t.Context())
+	defer interrupt()
+	requests := 0
+	client := serve(t, func(w http.ResponseWriter, _ *http.Request) {
+		requests++
+		interrupt()
+		// More than the sockets buffer, so that the client reads it after the interrupt.
+		fmt.Fprint(w, strings.Repeat(" ", 16<<20), `{"id": "new"}`)
+	})
+	if vm, err := client.CreateVM(ctx, "p", VmCreate{}); err != nil || vm.ID != "new" {
+		t.Fatal(vm, err)
+	}
+	if _, err := client.CreateVM(ctx, "p", VmCreate{}); err == nil || requests != 1 {
+		t.Fatal(requests, err)
+	}
 }

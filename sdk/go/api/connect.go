@@ -1,45 +1,45 @@
 package api
 
 import (
-"context"
-"crypto/tls"
-"crypto/x509"
-"errors"
-"fmt"
-"net/http"
-"net/url"
-"os"
-"strings"
+	"context"
+	"crypto/tls"
+	"crypto/x509"
+	"errors"
+	"fmt"
+	"net/http"
+	"net/url"
+	"os"
+	"strings"
 )
 
 // A Config says where a cluster is and who calls it.
 type Config struct {
-// URL is the cluster's API address, such as https://cloud.example.com:8440.
-URL string
-APIKey string
-// The CAs to trust, in a PEM file or as PEM text. Default: those of the system.
-CAFile, CACertificate string
+	// URL is the cluster's API address, such as https://cloud.example.com:8440.
+	URL    string
+	APIKey string
+	// The CAs to trust, in a PEM file or as PEM text. Default: those of the system.
+	CAFile, CACertificate string
 }
 
 // ConfigFromEnv reads HEARTH_URL, HEARTH_API_KEY and HEARTH_CA_FILE, as the CLI does.
 func ConfigFromEnv() Config {
-return Config{URL: os.Getenv("HEARTH_URL"), APIKey: os.Getenv("HEARTH_API_KEY"), CAFile: os.Getenv("HEARTH_CA_FILE")}
+	return Config{URL: os.Getenv("HEARTH_URL"), APIKey: os.Getenv("HEARTH_API_KEY"), CAFile: os.Getenv("HEARTH_CA_FILE")}
 }
 
 // New returns a client. It does not connect yet.
 func New(config Config) (*Client, error) {
-if parsed, err := url.Parse(config.URL); err != nil || parsed.Scheme != "https" || parsed.Host == "" {
-return nil, fmt.Errorf("%q is not an HTTPS URL such as https://cloud.example.com:8440", config.URL)
-}
-key := strings.TrimSpace(config.APIKey)
-if key == "" {
-return nil, errors.New("the API key is empty; create one with `hearth iam key create`")
-}
-transport, err := NewHTTPClient(config.CAFile, config.CACertificate)
-if err != nil {
-return nil, err
-}
-return &Client{HTTP: transport, URLs: URLsAt(config.URL), Token: func(context.Context) (string, error) { return key, nil }}, nil
+	if parsed, err := url.Parse(config.URL); err != nil || parsed.Scheme != "https" || parsed.Host == "" {
+		return nil, fmt.Errorf("%q is not an HTTPS URL such as https://cloud.example.com:8440", config.URL)
+	}
+	key := strings.TrimSpace(config.APIKey)
+	if key == "" {
+		return nil, errors.New("the API key is empty; create one with `hearth iam key create`")
+	}
+	transport, err := NewHTTPClient(config.CAFile, config.CACertificate)
+	if err != nil {
+		return nil, err
+	}
+	return &Client{HTTP: transport, URLs: URLsAt(config.URL), Token: func(context.Context) (string, error) { return key, nil }}, nil
 }
 
 // NewHTTPClient trusts the given CAs, or without any those of the system.
@@ -62,4 +62,3 @@ func NewHTTPClient(caFile, certificates string) (*http.Client, error) {
 	noRedirects := func(*http.Request, []*http.Request) error { return http.ErrUseLastResponse }
 	return &http.Client{Transport: transport, CheckRedirect: noRedirects}, nil
 }
-

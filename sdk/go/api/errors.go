@@ -1,8 +1,8 @@
 package api
 
 import (
-"errors"
-"fmt"
+	"errors"
+	"fmt"
 )
 
 // An Error is a refusal by a server.
@@ -35,9 +35,9 @@ func IsNotFound(err error) bool { return Kind(err) == "not_found" }
 
 // Kind returns the kind of a server's refusal, such as "failed_precondition". For other errors it is empty.
 func Kind(err error) string {
-var refusal *Error
-if errors.As(err, &refusal) {
-return refusal.Kind
-}
-return ""
+	var refusal *Error
+	if errors.As(err, &refusal) {
+		return refusal.Kind
+	}
+	return ""
 }

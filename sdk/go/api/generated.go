@@ -14,14 +14,19 @@ func (c *Client) GetProject(ctx context.Context, project string) (*ProjectView, 
 	return call[ProjectView](ctx, c, request{service: "aegis", method: "GET", path: []string{"v1", "projects", project}})
 }
 
+// ListProjects calls GET /v1/projects. It takes [WithPageToken].
+func (c *Client) ListProjects(ctx context.Context, query ...Param) (*PageProjectView, error) {
+	return call[PageProjectView](ctx, c, request{service: "aegis", method: "GET", path: []string{"v1", "projects"}, query: query})
+}
+
 // MoveProject calls PATCH /v1/projects/{project}.
 func (c *Client) MoveProject(ctx context.Context, project string, body ProjectMove) (*ProjectView, error) {
 	return call[ProjectView](ctx, c, request{service: "aegis", method: "PATCH", path: []string{"v1", "projects", project}, body: body})
 }
 
-// DeleteProject calls DELETE /v1/projects/{project}.
-func (c *Client) DeleteProject(ctx context.Context, project string, force string) error {
-	return c.do(ctx, request{service: "aegis", method: "DELETE", path: []string{"v1", "projects", project}, query: map[string]string{"force": force}}, nil)
+// DeleteProject calls DELETE /v1/projects/{project}. It takes [WithForce].
+func (c *Client) DeleteProject(ctx context.Context, project string, query ...Param) error {
+	return c.do(ctx, request{service: "aegis", method: "DELETE", path: []string{"v1", "projects", project}, query: query}, nil)
 }
 
 // GetProjectQuotas calls GET /v1/projects/{project}/quotas.
@@ -34,14 +39,69 @@ func (c *Client) CreateBinding(ctx context.Context, body NewBinding) (*BindingVi
 	return call[BindingView](ctx, c, request{service: "aegis", method: "POST", path: []string{"v1", "bindings"}, body: body})
 }
 
-// ListBindings calls GET /v1/bindings.
-func (c *Client) ListBindings(ctx context.Context, on string, pageToken string) (*PageBindingView, error) {
-	return call[PageBindingView](ctx, c, request{service: "aegis", method: "GET", path: []string{"v1", "bindings"}, query: map[string]string{"on": on, "page_token": pageToken}})
+// ListBindings calls GET /v1/bindings. It takes [WithOn] and [WithPageToken].
+func (c *Client) ListBindings(ctx context.Context, query ...Param) (*PageBindingView, error) {
+	return call[PageBindingView](ctx, c, request{service: "aegis", method: "GET", path: []string{"v1", "bindings"}, query: query})
 }
 
 // DeleteBinding calls DELETE /v1/bindings/{binding}.
 func (c *Client) DeleteBinding(ctx context.Context, binding string) error {
 	return c.do(ctx, request{service: "aegis", method: "DELETE", path: []string{"v1", "bindings", binding}}, nil)
+}
+
+// CreateUser calls POST /v1/users.
+func (c *Client) CreateUser(ctx context.Context, body NewUser) (*UserView, error) {
+	return call[UserView](ctx, c, request{service: "aegis", method: "POST", path: []string{"v1", "users"}, body: body})
+}
+
+// GetUser calls GET /v1/users/{user}.
+func (c *Client) GetUser(ctx context.Context, user string) (*UserView, error) {
+	return call[UserView](ctx, c, request{service: "aegis", method: "GET", path: []string{"v1", "users", user}})
+}
+
+// ChangeUser calls PATCH /v1/users/{user}.
+func (c *Client) ChangeUser(ctx context.Context, user string, body UserChange) (*UserView, error) {
+	return call[UserView](ctx, c, request{service: "aegis", method: "PATCH", path: []string{"v1", "users", user}, body: body})
+}
+
+// DeleteUser calls DELETE /v1/users/{user}.
+func (c *Client) DeleteUser(ctx context.Context, user string) error {
+	return c.do(ctx, request{service: "aegis", method: "DELETE", path: []string{"v1", "users", user}}, nil)
+}
+
+// PutGroup calls PUT /v1/groups/{group}.
+func (c *Client) PutGroup(ctx context.Context, group string, body GroupMembers) (*GroupView, error) {
+	return call[GroupView](ctx, c, request{service: "aegis", method: "PUT", path: []string{"v1", "groups", group}, body: body})
+}
+
+// GetGroup calls GET /v1/groups/{group}.
+func (c *Client) GetGroup(ctx context.Context, group string) (*GroupView, error) {
+	return call[GroupView](ctx, c, request{service: "aegis", method: "GET", path: []string{"v1", "groups", group}})
+}
+
+// UpdateGroup calls PATCH /v1/groups/{group}.
+func (c *Client) UpdateGroup(ctx context.Context, group string, body GroupUpdate) (*GroupView, error) {
+	return call[GroupView](ctx, c, request{service: "aegis", method: "PATCH", path: []string{"v1", "groups", group}, body: body})
+}
+
+// DeleteGroup calls DELETE /v1/groups/{group}.
+func (c *Client) DeleteGroup(ctx context.Context, group string) error {
+	return c.do(ctx, request{service: "aegis", method: "DELETE", path: []string{"v1", "groups", group}}, nil)
+}
+
+// CreateServiceAccount calls POST /v1/projects/{project}/service-accounts.
+func (c *Client) CreateServiceAccount(ctx context.Context, project string, body NewServiceAccount) (*ServiceAccountView, error) {
+	return call[ServiceAccountView](ctx, c, request{service: "aegis", method: "POST", path: []string{"v1", "projects", project, "service-accounts"}, body: body})
+}
+
+// ListServiceAccounts calls GET /v1/projects/{project}/service-accounts. It takes [WithPageToken].
+func (c *Client) ListServiceAccounts(ctx context.Context, project string, query ...Param) (*PageServiceAccountView, error) {
+	return call[PageServiceAccountView](ctx, c, request{service: "aegis", method: "GET", path: []string{"v1", "projects", project, "service-accounts"}, query: query})
+}
+
+// DeleteServiceAccount calls DELETE /v1/projects/{project}/service-accounts/{account}.
+func (c *Client) DeleteServiceAccount(ctx context.Context, project string, account string) error {
+	return c.do(ctx, request{service: "aegis", method: "DELETE", path: []string{"v1", "projects", project, "service-accounts", account}}, nil)
 }
 
 type BindingView struct {
@@ -68,6 +128,22 @@ type ConditionHours struct {
 	Until int64 `json:"until"`
 }
 
+type GroupMembers struct {
+	Members []string `json:"members"`
+}
+
+type GroupUpdate struct {
+	RequireMFA *bool `json:"require_mfa,omitzero"`
+}
+
+type GroupView struct {
+	ID          string   `json:"id"`
+	Name        string   `json:"name"`
+	DisplayName *string  `json:"display_name,omitzero"`
+	Members     []string `json:"members"`
+	RequireMFA  *bool    `json:"require_mfa,omitzero"`
+}
+
 type NewBinding struct {
 	Subject   string     `json:"subject"`
 	Role      string     `json:"role"`
@@ -81,6 +157,19 @@ type NewProject struct {
 	Folder       *string `json:"folder,omitzero"`
 }
 
+type NewServiceAccount struct {
+	Name string `json:"name"`
+}
+
+type NewUser struct {
+	Name        string  `json:"name"`
+	Email       *string `json:"email,omitzero"`
+	DisplayName *string `json:"display_name,omitzero"`
+	GivenName   *string `json:"given_name,omitzero"`
+	FamilyName  *string `json:"family_name,omitzero"`
+	RequireMFA  *bool   `json:"require_mfa,omitzero"`
+}
+
 type PageBindingView struct {
 	Items         []PageBindingViewItems `json:"items"`
 	NextPageToken *string                `json:"next_page_token,omitzero"`
@@ -92,6 +181,28 @@ type PageBindingViewItems struct {
 	Role      string     `json:"role"`
 	On        string     `json:"on"`
 	Condition *Condition `json:"condition,omitzero"`
+}
+
+type PageProjectView struct {
+	Items         []PageProjectViewItems `json:"items"`
+	NextPageToken *string                `json:"next_page_token,omitzero"`
+}
+
+type PageProjectViewItems struct {
+	ID           string  `json:"id"`
+	Name         string  `json:"name"`
+	Organisation string  `json:"organisation"`
+	Folder       *string `json:"folder,omitzero"`
+}
+
+type PageServiceAccountView struct {
+	Items         []PageServiceAccountViewItems `json:"items"`
+	NextPageToken *string                       `json:"next_page_token,omitzero"`
+}
+
+type PageServiceAccountViewItems struct {
+	ID   string `json:"id"`
+	Name string `json:"name"`
 }
 
 type ProjectMove struct {
@@ -110,6 +221,32 @@ type ResourceQuotas struct {
 	Warnings []string `json:"warnings"`
 }
 
+type ServiceAccountView struct {
+	ID   string `json:"id"`
+	Name string `json:"name"`
+}
+
+type UserChange struct {
+	Email       *string `json:"email,omitzero"`
+	DisplayName *string `json:"display_name,omitzero"`
+	GivenName   *string `json:"given_name,omitzero"`
+	FamilyName  *string `json:"family_name,omitzero"`
+	RequireMFA  *bool   `json:"require_mfa,omitzero"`
+	Disabled    *bool   `json:"disabled,omitzero"`
+}
+
+type UserView struct {
+	ID          string  `json:"id"`
+	Name        string  `json:"name"`
+	Username    *string `json:"username,omitzero"`
+	Email       *string `json:"email,omitzero"`
+	DisplayName *string `json:"display_name,omitzero"`
+	GivenName   *string `json:"given_name,omitzero"`
+	FamilyName  *string `json:"family_name,omitzero"`
+	RequireMFA  *bool   `json:"require_mfa,omitzero"`
+	Disabled    bool    `json:"disabled"`
+}
+
 // GetOperation calls GET /v1/projects/{project}/operations/{operation}.
 func (c *Client) GetOperation(ctx context.Context, project string, operation string) (*Operation, error) {
 	return call[Operation](ctx, c, request{service: "plasmavmc", method: "GET", path: []string{"v1", "projects", project, "operations", operation}})
@@ -117,42 +254,52 @@ func (c *Client) GetOperation(ctx context.Context, project string, operation str
 
 // CreateBackupSchedule calls POST /v1/projects/{project}/backup-schedules.
 func (c *Client) CreateBackupSchedule(ctx context.Context, project string, body BackupScheduleCreate) (*BackupSchedule, error) {
-	return call[BackupSchedule](ctx, c, request{service: "plasmavmc", method: "POST", path: []string{"v1", "projects", project, "backup-schedules"}, body: body})
+	return call[BackupSchedule](ctx, c, request{service: "plasmavmc", method: "POST", path: []string{"v1", "projects", project, "backup-schedules"}, hasDryRun: true, body: body})
 }
 
 // GetBackupSchedule calls GET /v1/projects/{project}/backup-schedules/{schedule}.
 func (c *Client) GetBackupSchedule(ctx context.Context, project string, schedule string) (*BackupSchedule, error) {
-	return call[BackupSchedule](ctx, c, request{service: "plasmavmc", method: "GET", path: []string{"v1", "projects", project, "backup-schedules", schedule}})
+	return call[BackupSchedule](ctx, c, request{service: "plasmavmc", method: "GET", path: []string{"v1", "projects", project, "backup-schedules", schedule}, hasDryRun: true})
 }
 
 // UpdateBackupSchedule calls PATCH /v1/projects/{project}/backup-schedules/{schedule}.
 func (c *Client) UpdateBackupSchedule(ctx context.Context, project string, schedule string, body BackupScheduleUpdate) (*BackupSchedule, error) {
-	return call[BackupSchedule](ctx, c, request{service: "plasmavmc", method: "PATCH", path: []string{"v1", "projects", project, "backup-schedules", schedule}, body: body})
+	return call[BackupSchedule](ctx, c, request{service: "plasmavmc", method: "PATCH", path: []string{"v1", "projects", project, "backup-schedules", schedule}, hasDryRun: true, body: body})
 }
 
 // DeleteBackupSchedule calls DELETE /v1/projects/{project}/backup-schedules/{schedule}.
 func (c *Client) DeleteBackupSchedule(ctx context.Context, project string, schedule string) error {
-	return c.do(ctx, request{service: "plasmavmc", method: "DELETE", path: []string{"v1", "projects", project, "backup-schedules", schedule}}, nil)
+	return c.do(ctx, request{service: "plasmavmc", method: "DELETE", path: []string{"v1", "projects", project, "backup-schedules", schedule}, hasDryRun: true}, nil)
 }
 
-// ListProjectImages calls GET /v1/projects/{project}/images.
-func (c *Client) ListProjectImages(ctx context.Context, project string, pageToken string) (*ProjectImageList, error) {
-	return call[ProjectImageList](ctx, c, request{service: "plasmavmc", method: "GET", path: []string{"v1", "projects", project, "images"}, query: map[string]string{"page_token": pageToken}})
+// ListProjectImages calls GET /v1/projects/{project}/images. It takes [WithPageToken].
+func (c *Client) ListProjectImages(ctx context.Context, project string, query ...Param) (*ProjectImageList, error) {
+	return call[ProjectImageList](ctx, c, request{service: "plasmavmc", method: "GET", path: []string{"v1", "projects", project, "images"}, query: query})
 }
 
-// ImportProjectImage calls PUT /v1/projects/{project}/images/{name}.
-func (c *Client) ImportProjectImage(ctx context.Context, project string, name string, sha256 string, upload *Upload) (*ProjectImage, error) {
-	return call[ProjectImage](ctx, c, request{service: "plasmavmc", method: "PUT", path: []string{"v1", "projects", project, "images", name}, query: map[string]string{"sha256": sha256}, upload: upload})
+// ImportProjectImage calls PUT /v1/projects/{project}/images/{name}. It takes [WithSHA256].
+func (c *Client) ImportProjectImage(ctx context.Context, project string, name string, upload *Upload, query ...Param) (*ProjectImage, error) {
+	return call[ProjectImage](ctx, c, request{service: "plasmavmc", method: "PUT", path: []string{"v1", "projects", project, "images", name}, upload: upload, query: query})
 }
 
-// DeleteProjectImage calls DELETE /v1/projects/{project}/images/{name}.
-func (c *Client) DeleteProjectImage(ctx context.Context, project string, name string) error {
-	return c.do(ctx, request{service: "plasmavmc", method: "DELETE", path: []string{"v1", "projects", project, "images", name}}, nil)
+// DownloadProjectImage calls POST /v1/projects/{project}/image-downloads.
+func (c *Client) DownloadProjectImage(ctx context.Context, project string, body ImageDownload) (*ProjectImage, error) {
+	return call[ProjectImage](ctx, c, request{service: "plasmavmc", method: "POST", path: []string{"v1", "projects", project, "image-downloads"}, body: body})
 }
 
-// DeleteImage calls DELETE /v1/images/{name}.
-func (c *Client) DeleteImage(ctx context.Context, name string) error {
-	return c.do(ctx, request{service: "plasmavmc", method: "DELETE", path: []string{"v1", "images", name}}, nil)
+// ListCatalogImages calls GET /v1/image-catalog. It takes [WithPageToken].
+func (c *Client) ListCatalogImages(ctx context.Context, query ...Param) (*CatalogImageList, error) {
+	return call[CatalogImageList](ctx, c, request{service: "plasmavmc", method: "GET", path: []string{"v1", "image-catalog"}, query: query})
+}
+
+// DeleteProjectImage calls DELETE /v1/projects/{project}/images/{name}. It takes [WithWhenUnused].
+func (c *Client) DeleteProjectImage(ctx context.Context, project string, name string, query ...Param) error {
+	return c.do(ctx, request{service: "plasmavmc", method: "DELETE", path: []string{"v1", "projects", project, "images", name}, query: query}, nil)
+}
+
+// DeleteImage calls DELETE /v1/images/{name}. It takes [WithWhenUnused].
+func (c *Client) DeleteImage(ctx context.Context, name string, query ...Param) error {
+	return c.do(ctx, request{service: "plasmavmc", method: "DELETE", path: []string{"v1", "images", name}, query: query}, nil)
 }
 
 // PublishImage calls POST /v1/projects/{project}/images/{name}/publish.
@@ -167,322 +314,342 @@ func (c *Client) UnpublishImage(ctx context.Context, project string, name string
 
 // CreateVM calls POST /v1/projects/{project}/vms.
 func (c *Client) CreateVM(ctx context.Context, project string, body VmCreate) (*Vm, error) {
-	return call[Vm](ctx, c, request{service: "plasmavmc", method: "POST", path: []string{"v1", "projects", project, "vms"}, body: body})
+	return call[Vm](ctx, c, request{service: "plasmavmc", method: "POST", path: []string{"v1", "projects", project, "vms"}, hasDryRun: true, body: body})
 }
 
 // GetVM calls GET /v1/projects/{project}/vms/{vm}.
 func (c *Client) GetVM(ctx context.Context, project string, vm string) (*Vm, error) {
-	return call[Vm](ctx, c, request{service: "plasmavmc", method: "GET", path: []string{"v1", "projects", project, "vms", vm}})
+	return call[Vm](ctx, c, request{service: "plasmavmc", method: "GET", path: []string{"v1", "projects", project, "vms", vm}, hasDryRun: true})
 }
 
-// ListVms calls GET /v1/projects/{project}/vms.
-func (c *Client) ListVms(ctx context.Context, project string, pageToken string) (*VmList, error) {
-	return call[VmList](ctx, c, request{service: "plasmavmc", method: "GET", path: []string{"v1", "projects", project, "vms"}, query: map[string]string{"page_token": pageToken}})
+// ListVms calls GET /v1/projects/{project}/vms. It takes [WithPageToken].
+func (c *Client) ListVms(ctx context.Context, project string, query ...Param) (*VmList, error) {
+	return call[VmList](ctx, c, request{service: "plasmavmc", method: "GET", path: []string{"v1", "projects", project, "vms"}, hasDryRun: true, query: query})
 }
 
 // UpdateVM calls PATCH /v1/projects/{project}/vms/{vm}.
 func (c *Client) UpdateVM(ctx context.Context, project string, vm string, body VmUpdate) (*Vm, error) {
-	return call[Vm](ctx, c, request{service: "plasmavmc", method: "PATCH", path: []string{"v1", "projects", project, "vms", vm}, body: body})
+	return call[Vm](ctx, c, request{service: "plasmavmc", method: "PATCH", path: []string{"v1", "projects", project, "vms", vm}, hasDryRun: true, body: body})
 }
 
 // DeleteVM calls DELETE /v1/projects/{project}/vms/{vm}.
 func (c *Client) DeleteVM(ctx context.Context, project string, vm string) (*Vm, error) {
-	return call[Vm](ctx, c, request{service: "plasmavmc", method: "DELETE", path: []string{"v1", "projects", project, "vms", vm}})
+	return call[Vm](ctx, c, request{service: "plasmavmc", method: "DELETE", path: []string{"v1", "projects", project, "vms", vm}, hasDryRun: true})
 }
 
 // StartVM calls POST /v1/projects/{project}/vms/{vm}/start.
 func (c *Client) StartVM(ctx context.Context, project string, vm string) (*Vm, error) {
-	return call[Vm](ctx, c, request{service: "plasmavmc", method: "POST", path: []string{"v1", "projects", project, "vms", vm, "start"}})
+	return call[Vm](ctx, c, request{service: "plasmavmc", method: "POST", path: []string{"v1", "projects", project, "vms", vm, "start"}, hasDryRun: true})
 }
 
 // StopVM calls POST /v1/projects/{project}/vms/{vm}/stop.
 func (c *Client) StopVM(ctx context.Context, project string, vm string, body VmStop) (*Vm, error) {
-	return call[Vm](ctx, c, request{service: "plasmavmc", method: "POST", path: []string{"v1", "projects", project, "vms", vm, "stop"}, body: body})
+	return call[Vm](ctx, c, request{service: "plasmavmc", method: "POST", path: []string{"v1", "projects", project, "vms", vm, "stop"}, hasDryRun: true, body: body})
 }
 
 // RebootVM calls POST /v1/projects/{project}/vms/{vm}/reboot.
 func (c *Client) RebootVM(ctx context.Context, project string, vm string, body VmReboot) (*Vm, error) {
-	return call[Vm](ctx, c, request{service: "plasmavmc", method: "POST", path: []string{"v1", "projects", project, "vms", vm, "reboot"}, body: body})
+	return call[Vm](ctx, c, request{service: "plasmavmc", method: "POST", path: []string{"v1", "projects", project, "vms", vm, "reboot"}, hasDryRun: true, body: body})
+}
+
+// ResumeVM calls POST /v1/projects/{project}/vms/{vm}/resume.
+func (c *Client) ResumeVM(ctx context.Context, project string, vm string) (*Vm, error) {
+	return call[Vm](ctx, c, request{service: "plasmavmc", method: "POST", path: []string{"v1", "projects", project, "vms", vm, "resume"}, hasDryRun: true})
+}
+
+// CloneVM calls POST /v1/projects/{project}/vms/{vm}/clone.
+func (c *Client) CloneVM(ctx context.Context, project string, vm string, body VmClone) (*Vm, error) {
+	return call[Vm](ctx, c, request{service: "plasmavmc", method: "POST", path: []string{"v1", "projects", project, "vms", vm, "clone"}, hasDryRun: true, body: body})
+}
+
+// GetGuest calls GET /v1/projects/{project}/vms/{vm}/guest.
+func (c *Client) GetGuest(ctx context.Context, project string, vm string) (*GuestInfo, error) {
+	return call[GuestInfo](ctx, c, request{service: "plasmavmc", method: "GET", path: []string{"v1", "projects", project, "vms", vm, "guest"}})
 }
 
 // SetVMSecurityGroups calls PUT /v1/projects/{project}/vms/{vm}/security-groups.
 func (c *Client) SetVMSecurityGroups(ctx context.Context, project string, vm string, body VmSecurityGroups) (*Vm, error) {
-	return call[Vm](ctx, c, request{service: "plasmavmc", method: "PUT", path: []string{"v1", "projects", project, "vms", vm, "security-groups"}, body: body})
+	return call[Vm](ctx, c, request{service: "plasmavmc", method: "PUT", path: []string{"v1", "projects", project, "vms", vm, "security-groups"}, hasDryRun: true, body: body})
 }
 
 // InsertCdrom calls PUT /v1/projects/{project}/vms/{vm}/cdroms/{drive}.
 func (c *Client) InsertCdrom(ctx context.Context, project string, vm string, drive string, body CdromInsert) (*Vm, error) {
-	return call[Vm](ctx, c, request{service: "plasmavmc", method: "PUT", path: []string{"v1", "projects", project, "vms", vm, "cdroms", drive}, body: body})
+	return call[Vm](ctx, c, request{service: "plasmavmc", method: "PUT", path: []string{"v1", "projects", project, "vms", vm, "cdroms", drive}, hasDryRun: true, body: body})
 }
 
 // EjectCdrom calls DELETE /v1/projects/{project}/vms/{vm}/cdroms/{drive}.
 func (c *Client) EjectCdrom(ctx context.Context, project string, vm string, drive string) (*Vm, error) {
-	return call[Vm](ctx, c, request{service: "plasmavmc", method: "DELETE", path: []string{"v1", "projects", project, "vms", vm, "cdroms", drive}})
+	return call[Vm](ctx, c, request{service: "plasmavmc", method: "DELETE", path: []string{"v1", "projects", project, "vms", vm, "cdroms", drive}, hasDryRun: true})
 }
 
 // AddNIC calls POST /v1/projects/{project}/vms/{vm}/nics.
 func (c *Client) AddNIC(ctx context.Context, project string, vm string, body NicCreate) (*Vm, error) {
-	return call[Vm](ctx, c, request{service: "plasmavmc", method: "POST", path: []string{"v1", "projects", project, "vms", vm, "nics"}, body: body})
+	return call[Vm](ctx, c, request{service: "plasmavmc", method: "POST", path: []string{"v1", "projects", project, "vms", vm, "nics"}, hasDryRun: true, body: body})
 }
 
 // UpdateNIC calls PATCH /v1/projects/{project}/vms/{vm}/nics/{index}.
 func (c *Client) UpdateNIC(ctx context.Context, project string, vm string, index string, body NicUpdate) (*Vm, error) {
-	return call[Vm](ctx, c, request{service: "plasmavmc", method: "PATCH", path: []string{"v1", "projects", project, "vms", vm, "nics", index}, body: body})
+	return call[Vm](ctx, c, request{service: "plasmavmc", method: "PATCH", path: []string{"v1", "projects", project, "vms", vm, "nics", index}, hasDryRun: true, body: body})
 }
 
 // RemoveNIC calls DELETE /v1/projects/{project}/vms/{vm}/nics/{index}.
 func (c *Client) RemoveNIC(ctx context.Context, project string, vm string, index string) (*Vm, error) {
-	return call[Vm](ctx, c, request{service: "plasmavmc", method: "DELETE", path: []string{"v1", "projects", project, "vms", vm, "nics", index}})
+	return call[Vm](ctx, c, request{service: "plasmavmc", method: "DELETE", path: []string{"v1", "projects", project, "vms", vm, "nics", index}, hasDryRun: true})
 }
 
 // CreateVolume calls POST /v1/projects/{project}/volumes.
 func (c *Client) CreateVolume(ctx context.Context, project string, body VolumeCreate) (*Volume, error) {
-	return call[Volume](ctx, c, request{service: "plasmavmc", method: "POST", path: []string{"v1", "projects", project, "volumes"}, body: body})
+	return call[Volume](ctx, c, request{service: "plasmavmc", method: "POST", path: []string{"v1", "projects", project, "volumes"}, hasDryRun: true, body: body})
 }
 
 // GetVolume calls GET /v1/projects/{project}/volumes/{volume}.
 func (c *Client) GetVolume(ctx context.Context, project string, volume string) (*Volume, error) {
-	return call[Volume](ctx, c, request{service: "plasmavmc", method: "GET", path: []string{"v1", "projects", project, "volumes", volume}})
+	return call[Volume](ctx, c, request{service: "plasmavmc", method: "GET", path: []string{"v1", "projects", project, "volumes", volume}, hasDryRun: true})
 }
 
-// ListVolumes calls GET /v1/projects/{project}/volumes.
-func (c *Client) ListVolumes(ctx context.Context, project string, pageToken string) (*VolumeList, error) {
-	return call[VolumeList](ctx, c, request{service: "plasmavmc", method: "GET", path: []string{"v1", "projects", project, "volumes"}, query: map[string]string{"page_token": pageToken}})
+// ListVolumes calls GET /v1/projects/{project}/volumes. It takes [WithPageToken].
+func (c *Client) ListVolumes(ctx context.Context, project string, query ...Param) (*VolumeList, error) {
+	return call[VolumeList](ctx, c, request{service: "plasmavmc", method: "GET", path: []string{"v1", "projects", project, "volumes"}, hasDryRun: true, query: query})
+}
+
+// UpdateVolume calls PATCH /v1/projects/{project}/volumes/{volume}.
+func (c *Client) UpdateVolume(ctx context.Context, project string, volume string, body VolumeUpdate) (*Volume, error) {
+	return call[Volume](ctx, c, request{service: "plasmavmc", method: "PATCH", path: []string{"v1", "projects", project, "volumes", volume}, hasDryRun: true, body: body})
 }
 
 // ResizeVolume calls POST /v1/projects/{project}/volumes/{volume}/resize.
 func (c *Client) ResizeVolume(ctx context.Context, project string, volume string, body VolumeResize) (*Volume, error) {
-	return call[Volume](ctx, c, request{service: "plasmavmc", method: "POST", path: []string{"v1", "projects", project, "volumes", volume, "resize"}, body: body})
+	return call[Volume](ctx, c, request{service: "plasmavmc", method: "POST", path: []string{"v1", "projects", project, "volumes", volume, "resize"}, hasDryRun: true, body: body})
 }
 
 // MoveVolume calls POST /v1/projects/{project}/volumes/{volume}/move.
 func (c *Client) MoveVolume(ctx context.Context, project string, volume string, body DiskMove) (*Volume, error) {
-	return call[Volume](ctx, c, request{service: "plasmavmc", method: "POST", path: []string{"v1", "projects", project, "volumes", volume, "move"}, body: body})
+	return call[Volume](ctx, c, request{service: "plasmavmc", method: "POST", path: []string{"v1", "projects", project, "volumes", volume, "move"}, hasDryRun: true, body: body})
 }
 
 // MoveRootDisk calls POST /v1/projects/{project}/vms/{vm}/move-disk.
 func (c *Client) MoveRootDisk(ctx context.Context, project string, vm string, body DiskMove) (*Vm, error) {
-	return call[Vm](ctx, c, request{service: "plasmavmc", method: "POST", path: []string{"v1", "projects", project, "vms", vm, "move-disk"}, body: body})
+	return call[Vm](ctx, c, request{service: "plasmavmc", method: "POST", path: []string{"v1", "projects", project, "vms", vm, "move-disk"}, hasDryRun: true, body: body})
 }
 
 // SetReplication calls PUT /v1/projects/{project}/vms/{vm}/replication.
 func (c *Client) SetReplication(ctx context.Context, project string, vm string, body ReplicationSettings) (*Vm, error) {
-	return call[Vm](ctx, c, request{service: "plasmavmc", method: "PUT", path: []string{"v1", "projects", project, "vms", vm, "replication"}, body: body})
+	return call[Vm](ctx, c, request{service: "plasmavmc", method: "PUT", path: []string{"v1", "projects", project, "vms", vm, "replication"}, hasDryRun: true, body: body})
 }
 
 // DeleteReplication calls DELETE /v1/projects/{project}/vms/{vm}/replication.
 func (c *Client) DeleteReplication(ctx context.Context, project string, vm string) (*Vm, error) {
-	return call[Vm](ctx, c, request{service: "plasmavmc", method: "DELETE", path: []string{"v1", "projects", project, "vms", vm, "replication"}})
+	return call[Vm](ctx, c, request{service: "plasmavmc", method: "DELETE", path: []string{"v1", "projects", project, "vms", vm, "replication"}, hasDryRun: true})
 }
 
 // DeleteVolume calls DELETE /v1/projects/{project}/volumes/{volume}.
 func (c *Client) DeleteVolume(ctx context.Context, project string, volume string) (*Volume, error) {
-	return call[Volume](ctx, c, request{service: "plasmavmc", method: "DELETE", path: []string{"v1", "projects", project, "volumes", volume}})
+	return call[Volume](ctx, c, request{service: "plasmavmc", method: "DELETE", path: []string{"v1", "projects", project, "volumes", volume}, hasDryRun: true})
 }
 
 // AttachVolume calls POST /v1/projects/{project}/volumes/{volume}/attach.
 func (c *Client) AttachVolume(ctx context.Context, project string, volume string, body VolumeAttach) (*Volume, error) {
-	return call[Volume](ctx, c, request{service: "plasmavmc", method: "POST", path: []string{"v1", "projects", project, "volumes", volume, "attach"}, body: body})
+	return call[Volume](ctx, c, request{service: "plasmavmc", method: "POST", path: []string{"v1", "projects", project, "volumes", volume, "attach"}, hasDryRun: true, body: body})
 }
 
 // DetachVolume calls POST /v1/projects/{project}/volumes/{volume}/detach.
 func (c *Client) DetachVolume(ctx context.Context, project string, volume string) (*Volume, error) {
-	return call[Volume](ctx, c, request{service: "plasmavmc", method: "POST", path: []string{"v1", "projects", project, "volumes", volume, "detach"}})
+	return call[Volume](ctx, c, request{service: "plasmavmc", method: "POST", path: []string{"v1", "projects", project, "volumes", volume, "detach"}, hasDryRun: true})
 }
 
 // CreateNetwork calls POST /v1/projects/{project}/networks.
 func (c *Client) CreateNetwork(ctx context.Context, project string, body NetworkCreate) (*Network, error) {
-	return call[Network](ctx, c, request{service: "plasmavmc", method: "POST", path: []string{"v1", "projects", project, "networks"}, body: body})
+	return call[Network](ctx, c, request{service: "plasmavmc", method: "POST", path: []string{"v1", "projects", project, "networks"}, hasDryRun: true, body: body})
 }
 
 // GetNetwork calls GET /v1/projects/{project}/networks/{network}.
 func (c *Client) GetNetwork(ctx context.Context, project string, network string) (*Network, error) {
-	return call[Network](ctx, c, request{service: "plasmavmc", method: "GET", path: []string{"v1", "projects", project, "networks", network}})
+	return call[Network](ctx, c, request{service: "plasmavmc", method: "GET", path: []string{"v1", "projects", project, "networks", network}, hasDryRun: true})
 }
 
 // UpdateNetwork calls PATCH /v1/projects/{project}/networks/{network}.
 func (c *Client) UpdateNetwork(ctx context.Context, project string, network string, body NetworkUpdate) (*Network, error) {
-	return call[Network](ctx, c, request{service: "plasmavmc", method: "PATCH", path: []string{"v1", "projects", project, "networks", network}, body: body})
+	return call[Network](ctx, c, request{service: "plasmavmc", method: "PATCH", path: []string{"v1", "projects", project, "networks", network}, hasDryRun: true, body: body})
 }
 
 // DeleteNetwork calls DELETE /v1/projects/{project}/networks/{network}.
 func (c *Client) DeleteNetwork(ctx context.Context, project string, network string) error {
-	return c.do(ctx, request{service: "plasmavmc", method: "DELETE", path: []string{"v1", "projects", project, "networks", network}}, nil)
+	return c.do(ctx, request{service: "plasmavmc", method: "DELETE", path: []string{"v1", "projects", project, "networks", network}, hasDryRun: true}, nil)
 }
 
 // CreateBridgedNetwork calls POST /v1/bridged-networks.
 func (c *Client) CreateBridgedNetwork(ctx context.Context, body BridgedNetworkCreate) (*BridgedNetwork, error) {
-	return call[BridgedNetwork](ctx, c, request{service: "plasmavmc", method: "POST", path: []string{"v1", "bridged-networks"}, body: body})
+	return call[BridgedNetwork](ctx, c, request{service: "plasmavmc", method: "POST", path: []string{"v1", "bridged-networks"}, hasDryRun: true, body: body})
 }
 
 // GetBridgedNetwork calls GET /v1/bridged-networks/{network}.
 func (c *Client) GetBridgedNetwork(ctx context.Context, network string) (*BridgedNetwork, error) {
-	return call[BridgedNetwork](ctx, c, request{service: "plasmavmc", method: "GET", path: []string{"v1", "bridged-networks", network}})
+	return call[BridgedNetwork](ctx, c, request{service: "plasmavmc", method: "GET", path: []string{"v1", "bridged-networks", network}, hasDryRun: true})
 }
 
 // UpdateBridgedNetwork calls PUT /v1/bridged-networks/{network}.
 func (c *Client) UpdateBridgedNetwork(ctx context.Context, network string, body BridgedNetworkConfig) (*BridgedNetwork, error) {
-	return call[BridgedNetwork](ctx, c, request{service: "plasmavmc", method: "PUT", path: []string{"v1", "bridged-networks", network}, body: body})
+	return call[BridgedNetwork](ctx, c, request{service: "plasmavmc", method: "PUT", path: []string{"v1", "bridged-networks", network}, hasDryRun: true, body: body})
 }
 
 // DeleteBridgedNetwork calls DELETE /v1/bridged-networks/{network}.
 func (c *Client) DeleteBridgedNetwork(ctx context.Context, network string) error {
-	return c.do(ctx, request{service: "plasmavmc", method: "DELETE", path: []string{"v1", "bridged-networks", network}}, nil)
+	return c.do(ctx, request{service: "plasmavmc", method: "DELETE", path: []string{"v1", "bridged-networks", network}, hasDryRun: true}, nil)
 }
 
 // CreateDeviceMapping calls POST /v1/device-mappings.
 func (c *Client) CreateDeviceMapping(ctx context.Context, body DeviceMappingCreate) (*DeviceMapping, error) {
-	return call[DeviceMapping](ctx, c, request{service: "plasmavmc", method: "POST", path: []string{"v1", "device-mappings"}, body: body})
+	return call[DeviceMapping](ctx, c, request{service: "plasmavmc", method: "POST", path: []string{"v1", "device-mappings"}, hasDryRun: true, body: body})
 }
 
 // GetDeviceMapping calls GET /v1/device-mappings/{mapping}.
 func (c *Client) GetDeviceMapping(ctx context.Context, mapping string) (*DeviceMapping, error) {
-	return call[DeviceMapping](ctx, c, request{service: "plasmavmc", method: "GET", path: []string{"v1", "device-mappings", mapping}})
+	return call[DeviceMapping](ctx, c, request{service: "plasmavmc", method: "GET", path: []string{"v1", "device-mappings", mapping}, hasDryRun: true})
 }
 
 // UpdateDeviceMapping calls PUT /v1/device-mappings/{mapping}.
 func (c *Client) UpdateDeviceMapping(ctx context.Context, mapping string, body DeviceMappingConfig) (*DeviceMapping, error) {
-	return call[DeviceMapping](ctx, c, request{service: "plasmavmc", method: "PUT", path: []string{"v1", "device-mappings", mapping}, body: body})
+	return call[DeviceMapping](ctx, c, request{service: "plasmavmc", method: "PUT", path: []string{"v1", "device-mappings", mapping}, hasDryRun: true, body: body})
 }
 
 // DeleteDeviceMapping calls DELETE /v1/device-mappings/{mapping}.
 func (c *Client) DeleteDeviceMapping(ctx context.Context, mapping string) error {
-	return c.do(ctx, request{service: "plasmavmc", method: "DELETE", path: []string{"v1", "device-mappings", mapping}}, nil)
+	return c.do(ctx, request{service: "plasmavmc", method: "DELETE", path: []string{"v1", "device-mappings", mapping}, hasDryRun: true}, nil)
 }
 
 // CreateIPPool calls POST /v1/ip-pools.
 func (c *Client) CreateIPPool(ctx context.Context, body IpPoolCreate) (*IpPool, error) {
-	return call[IpPool](ctx, c, request{service: "plasmavmc", method: "POST", path: []string{"v1", "ip-pools"}, body: body})
+	return call[IpPool](ctx, c, request{service: "plasmavmc", method: "POST", path: []string{"v1", "ip-pools"}, hasDryRun: true, body: body})
 }
 
 // GetIPPool calls GET /v1/ip-pools/{pool}.
 func (c *Client) GetIPPool(ctx context.Context, pool string) (*IpPool, error) {
-	return call[IpPool](ctx, c, request{service: "plasmavmc", method: "GET", path: []string{"v1", "ip-pools", pool}})
+	return call[IpPool](ctx, c, request{service: "plasmavmc", method: "GET", path: []string{"v1", "ip-pools", pool}, hasDryRun: true})
 }
 
 // UpdateIPPool calls PATCH /v1/ip-pools/{pool}.
 func (c *Client) UpdateIPPool(ctx context.Context, pool string, body IpPoolUpdate) (*IpPool, error) {
-	return call[IpPool](ctx, c, request{service: "plasmavmc", method: "PATCH", path: []string{"v1", "ip-pools", pool}, body: body})
+	return call[IpPool](ctx, c, request{service: "plasmavmc", method: "PATCH", path: []string{"v1", "ip-pools", pool}, hasDryRun: true, body: body})
 }
 
 // DeleteIPPool calls DELETE /v1/ip-pools/{pool}.
 func (c *Client) DeleteIPPool(ctx context.Context, pool string) error {
-	return c.do(ctx, request{service: "plasmavmc", method: "DELETE", path: []string{"v1", "ip-pools", pool}}, nil)
+	return c.do(ctx, request{service: "plasmavmc", method: "DELETE", path: []string{"v1", "ip-pools", pool}, hasDryRun: true}, nil)
 }
 
 // CreateFloatingIP calls POST /v1/projects/{project}/floating-ips.
 func (c *Client) CreateFloatingIP(ctx context.Context, project string, body FloatingIpCreate) (*FloatingIp, error) {
-	return call[FloatingIp](ctx, c, request{service: "plasmavmc", method: "POST", path: []string{"v1", "projects", project, "floating-ips"}, body: body})
+	return call[FloatingIp](ctx, c, request{service: "plasmavmc", method: "POST", path: []string{"v1", "projects", project, "floating-ips"}, hasDryRun: true, body: body})
 }
 
 // GetFloatingIP calls GET /v1/projects/{project}/floating-ips/{floating_ip}.
 func (c *Client) GetFloatingIP(ctx context.Context, project string, floatingIP string) (*FloatingIp, error) {
-	return call[FloatingIp](ctx, c, request{service: "plasmavmc", method: "GET", path: []string{"v1", "projects", project, "floating-ips", floatingIP}})
+	return call[FloatingIp](ctx, c, request{service: "plasmavmc", method: "GET", path: []string{"v1", "projects", project, "floating-ips", floatingIP}, hasDryRun: true})
 }
 
 // UpdateFloatingIP calls PATCH /v1/projects/{project}/floating-ips/{floating_ip}.
 func (c *Client) UpdateFloatingIP(ctx context.Context, project string, floatingIP string, body FloatingIpUpdate) (*FloatingIp, error) {
-	return call[FloatingIp](ctx, c, request{service: "plasmavmc", method: "PATCH", path: []string{"v1", "projects", project, "floating-ips", floatingIP}, body: body})
+	return call[FloatingIp](ctx, c, request{service: "plasmavmc", method: "PATCH", path: []string{"v1", "projects", project, "floating-ips", floatingIP}, hasDryRun: true, body: body})
 }
 
 // AttachFloatingIP calls POST /v1/projects/{project}/floating-ips/{floating_ip}/attach.
 func (c *Client) AttachFloatingIP(ctx context.Context, project string, floatingIP string, body FloatingIpAttach) (*FloatingIp, error) {
-	return call[FloatingIp](ctx, c, request{service: "plasmavmc", method: "POST", path: []string{"v1", "projects", project, "floating-ips", floatingIP, "attach"}, body: body})
+	return call[FloatingIp](ctx, c, request{service: "plasmavmc", method: "POST", path: []string{"v1", "projects", project, "floating-ips", floatingIP, "attach"}, hasDryRun: true, body: body})
 }
 
 // DetachFloatingIP calls POST /v1/projects/{project}/floating-ips/{floating_ip}/detach.
 func (c *Client) DetachFloatingIP(ctx context.Context, project string, floatingIP string) (*FloatingIp, error) {
-	return call[FloatingIp](ctx, c, request{service: "plasmavmc", method: "POST", path: []string{"v1", "projects", project, "floating-ips", floatingIP, "detach"}})
+	return call[FloatingIp](ctx, c, request{service: "plasmavmc", method: "POST", path: []string{"v1", "projects", project, "floating-ips", floatingIP, "detach"}, hasDryRun: true})
 }
 
 // DeleteFloatingIP calls DELETE /v1/projects/{project}/floating-ips/{floating_ip}.
 func (c *Client) DeleteFloatingIP(ctx context.Context, project string, floatingIP string) error {
-	return c.do(ctx, request{service: "plasmavmc", method: "DELETE", path: []string{"v1", "projects", project, "floating-ips", floatingIP}}, nil)
+	return c.do(ctx, request{service: "plasmavmc", method: "DELETE", path: []string{"v1", "projects", project, "floating-ips", floatingIP}, hasDryRun: true}, nil)
 }
 
 // CreatePortForward calls POST /v1/projects/{project}/floating-ips/{floating_ip}/forwards.
 func (c *Client) CreatePortForward(ctx context.Context, project string, floatingIP string, body PortForwardCreate) (*PortForward, error) {
-	return call[PortForward](ctx, c, request{service: "plasmavmc", method: "POST", path: []string{"v1", "projects", project, "floating-ips", floatingIP, "forwards"}, body: body})
+	return call[PortForward](ctx, c, request{service: "plasmavmc", method: "POST", path: []string{"v1", "projects", project, "floating-ips", floatingIP, "forwards"}, hasDryRun: true, body: body})
 }
 
 // DeletePortForward calls DELETE /v1/projects/{project}/floating-ips/{floating_ip}/forwards/{protocol}/{port}.
 func (c *Client) DeletePortForward(ctx context.Context, project string, floatingIP string, protocol string, port string) error {
-	return c.do(ctx, request{service: "plasmavmc", method: "DELETE", path: []string{"v1", "projects", project, "floating-ips", floatingIP, "forwards", protocol, port}}, nil)
+	return c.do(ctx, request{service: "plasmavmc", method: "DELETE", path: []string{"v1", "projects", project, "floating-ips", floatingIP, "forwards", protocol, port}, hasDryRun: true}, nil)
 }
 
 // CreateLoadBalancer calls POST /v1/projects/{project}/load-balancers.
 func (c *Client) CreateLoadBalancer(ctx context.Context, project string, body LoadBalancerCreate) (*LoadBalancer, error) {
-	return call[LoadBalancer](ctx, c, request{service: "plasmavmc", method: "POST", path: []string{"v1", "projects", project, "load-balancers"}, body: body})
+	return call[LoadBalancer](ctx, c, request{service: "plasmavmc", method: "POST", path: []string{"v1", "projects", project, "load-balancers"}, hasDryRun: true, body: body})
 }
 
 // GetLoadBalancer calls GET /v1/projects/{project}/load-balancers/{load_balancer}.
 func (c *Client) GetLoadBalancer(ctx context.Context, project string, loadBalancer string) (*LoadBalancer, error) {
-	return call[LoadBalancer](ctx, c, request{service: "plasmavmc", method: "GET", path: []string{"v1", "projects", project, "load-balancers", loadBalancer}})
+	return call[LoadBalancer](ctx, c, request{service: "plasmavmc", method: "GET", path: []string{"v1", "projects", project, "load-balancers", loadBalancer}, hasDryRun: true})
 }
 
 // UpdateLoadBalancer calls PATCH /v1/projects/{project}/load-balancers/{load_balancer}.
 func (c *Client) UpdateLoadBalancer(ctx context.Context, project string, loadBalancer string, body LoadBalancerUpdate) (*LoadBalancer, error) {
-	return call[LoadBalancer](ctx, c, request{service: "plasmavmc", method: "PATCH", path: []string{"v1", "projects", project, "load-balancers", loadBalancer}, body: body})
+	return call[LoadBalancer](ctx, c, request{service: "plasmavmc", method: "PATCH", path: []string{"v1", "projects", project, "load-balancers", loadBalancer}, hasDryRun: true, body: body})
 }
 
 // DeleteLoadBalancer calls DELETE /v1/projects/{project}/load-balancers/{load_balancer}.
 func (c *Client) DeleteLoadBalancer(ctx context.Context, project string, loadBalancer string) error {
-	return c.do(ctx, request{service: "plasmavmc", method: "DELETE", path: []string{"v1", "projects", project, "load-balancers", loadBalancer}}, nil)
+	return c.do(ctx, request{service: "plasmavmc", method: "DELETE", path: []string{"v1", "projects", project, "load-balancers", loadBalancer}, hasDryRun: true}, nil)
 }
 
 // CreateSecurityGroup calls POST /v1/projects/{project}/security-groups.
 func (c *Client) CreateSecurityGroup(ctx context.Context, project string, body SecurityGroupCreate) (*SecurityGroup, error) {
-	return call[SecurityGroup](ctx, c, request{service: "plasmavmc", method: "POST", path: []string{"v1", "projects", project, "security-groups"}, body: body})
+	return call[SecurityGroup](ctx, c, request{service: "plasmavmc", method: "POST", path: []string{"v1", "projects", project, "security-groups"}, hasDryRun: true, body: body})
 }
 
 // GetSecurityGroup calls GET /v1/projects/{project}/security-groups/{group}.
 func (c *Client) GetSecurityGroup(ctx context.Context, project string, group string) (*SecurityGroup, error) {
-	return call[SecurityGroup](ctx, c, request{service: "plasmavmc", method: "GET", path: []string{"v1", "projects", project, "security-groups", group}})
+	return call[SecurityGroup](ctx, c, request{service: "plasmavmc", method: "GET", path: []string{"v1", "projects", project, "security-groups", group}, hasDryRun: true})
 }
 
 // ChangeSecurityRules calls POST /v1/projects/{project}/security-groups/{group}/rules.
 func (c *Client) ChangeSecurityRules(ctx context.Context, project string, group string, body SecurityRulesChange) (*SecurityGroup, error) {
-	return call[SecurityGroup](ctx, c, request{service: "plasmavmc", method: "POST", path: []string{"v1", "projects", project, "security-groups", group, "rules"}, body: body})
+	return call[SecurityGroup](ctx, c, request{service: "plasmavmc", method: "POST", path: []string{"v1", "projects", project, "security-groups", group, "rules"}, hasDryRun: true, body: body})
 }
 
-// DeleteSecurityGroup calls DELETE /v1/projects/{project}/security-groups/{group}.
-func (c *Client) DeleteSecurityGroup(ctx context.Context, project string, group string) error {
-	return c.do(ctx, request{service: "plasmavmc", method: "DELETE", path: []string{"v1", "projects", project, "security-groups", group}}, nil)
+// DeleteSecurityGroup calls DELETE /v1/projects/{project}/security-groups/{group}. It takes [WithWhenUnused].
+func (c *Client) DeleteSecurityGroup(ctx context.Context, project string, group string, query ...Param) error {
+	return c.do(ctx, request{service: "plasmavmc", method: "DELETE", path: []string{"v1", "projects", project, "security-groups", group}, hasDryRun: true, query: query}, nil)
 }
 
-// CreateGroup calls POST /v1/projects/{project}/groups.
-func (c *Client) CreateGroup(ctx context.Context, project string, body GroupCreate) (*Group, error) {
-	return call[Group](ctx, c, request{service: "plasmavmc", method: "POST", path: []string{"v1", "projects", project, "groups"}, body: body})
+// CreatePlacementGroup calls POST /v1/projects/{project}/groups.
+func (c *Client) CreatePlacementGroup(ctx context.Context, project string, body GroupCreate) (*Group, error) {
+	return call[Group](ctx, c, request{service: "plasmavmc", method: "POST", path: []string{"v1", "projects", project, "groups"}, hasDryRun: true, body: body})
 }
 
-// GetGroup calls GET /v1/projects/{project}/groups/{group}.
-func (c *Client) GetGroup(ctx context.Context, project string, group string) (*Group, error) {
-	return call[Group](ctx, c, request{service: "plasmavmc", method: "GET", path: []string{"v1", "projects", project, "groups", group}})
+// GetPlacementGroup calls GET /v1/projects/{project}/groups/{group}.
+func (c *Client) GetPlacementGroup(ctx context.Context, project string, group string) (*Group, error) {
+	return call[Group](ctx, c, request{service: "plasmavmc", method: "GET", path: []string{"v1", "projects", project, "groups", group}, hasDryRun: true})
 }
 
-// DeleteGroup calls DELETE /v1/projects/{project}/groups/{group}.
-func (c *Client) DeleteGroup(ctx context.Context, project string, group string) error {
-	return c.do(ctx, request{service: "plasmavmc", method: "DELETE", path: []string{"v1", "projects", project, "groups", group}}, nil)
+// DeletePlacementGroup calls DELETE /v1/projects/{project}/groups/{group}.
+func (c *Client) DeletePlacementGroup(ctx context.Context, project string, group string) error {
+	return c.do(ctx, request{service: "plasmavmc", method: "DELETE", path: []string{"v1", "projects", project, "groups", group}, hasDryRun: true}, nil)
 }
 
 // GetQuota calls GET /v1/projects/{project}/quota.
 func (c *Client) GetQuota(ctx context.Context, project string) (*Quota, error) {
-	return call[Quota](ctx, c, request{service: "plasmavmc", method: "GET", path: []string{"v1", "projects", project, "quota"}})
+	return call[Quota](ctx, c, request{service: "plasmavmc", method: "GET", path: []string{"v1", "projects", project, "quota"}, hasDryRun: true})
 }
 
 // SetQuota calls PUT /v1/projects/{project}/quota.
 func (c *Client) SetQuota(ctx context.Context, project string, body QuotaLimits) (*Quota, error) {
-	return call[Quota](ctx, c, request{service: "plasmavmc", method: "PUT", path: []string{"v1", "projects", project, "quota"}, body: body})
+	return call[Quota](ctx, c, request{service: "plasmavmc", method: "PUT", path: []string{"v1", "projects", project, "quota"}, hasDryRun: true, body: body})
 }
 
 // GetNetworkQuota calls GET /v1/projects/{project}/network-quota.
 func (c *Client) GetNetworkQuota(ctx context.Context, project string) (*NetworkQuota, error) {
-	return call[NetworkQuota](ctx, c, request{service: "plasmavmc", method: "GET", path: []string{"v1", "projects", project, "network-quota"}})
+	return call[NetworkQuota](ctx, c, request{service: "plasmavmc", method: "GET", path: []string{"v1", "projects", project, "network-quota"}, hasDryRun: true})
 }
 
 // SetNetworkQuota calls PUT /v1/projects/{project}/network-quota.
 func (c *Client) SetNetworkQuota(ctx context.Context, project string, body NetworkQuotaLimits) (*NetworkQuota, error) {
-	return call[NetworkQuota](ctx, c, request{service: "plasmavmc", method: "PUT", path: []string{"v1", "projects", project, "network-quota"}, body: body})
+	return call[NetworkQuota](ctx, c, request{service: "plasmavmc", method: "PUT", path: []string{"v1", "projects", project, "network-quota"}, hasDryRun: true, body: body})
 }
 
 type AllowedAddress struct {
@@ -582,6 +749,17 @@ type BridgedNetworkNode struct {
 	Reason *string `json:"reason,omitzero"`
 }
 
+type CatalogImage struct {
+	Name string `json:"name"`
+	User string `json:"user"`
+	URL  string `json:"url"`
+}
+
+type CatalogImageList struct {
+	Items         []CatalogImage `json:"items"`
+	NextPageToken *string        `json:"next_page_token,omitzero"`
+}
+
 type Cdrom struct {
 	Drive int64  `json:"drive"`
 	Image string `json:"image"`
@@ -589,6 +767,11 @@ type Cdrom struct {
 
 type CdromInsert struct {
 	Image string `json:"image"`
+}
+
+type DataDisk struct {
+	Image     *string `json:"image,omitzero"`
+	SizeBytes *int64  `json:"size_bytes,omitzero"`
 }
 
 type DeviceMapping struct {
@@ -650,6 +833,21 @@ type GroupCreate struct {
 	Name   string `json:"name"`
 	Rule   string `json:"rule"`
 	Strict *bool  `json:"strict,omitzero"`
+}
+
+type GuestInfo struct {
+	Agent       string  `json:"agent"`
+	Boot        string  `json:"boot"`
+	BootFailure *string `json:"boot_failure,omitzero"`
+	Hostname    *string `json:"hostname,omitzero"`
+}
+
+type ImageDownload struct {
+	Name     string  `json:"name"`
+	Catalog  *string `json:"catalog,omitzero"`
+	Mirror   *string `json:"mirror,omitzero"`
+	URL      *string `json:"url,omitzero"`
+	Checksum *string `json:"checksum,omitzero"`
 }
 
 type ImageSource struct {
@@ -877,8 +1075,9 @@ type ReplicationSettings struct {
 }
 
 type SecurityGroup struct {
-	Name  string         `json:"name"`
-	Rules []SecurityRule `json:"rules"`
+	Name             string         `json:"name"`
+	Rules            []SecurityRule `json:"rules"`
+	DeleteWhenUnused *bool          `json:"delete_when_unused,omitzero"`
 }
 
 type SecurityGroupCreate struct {
@@ -926,6 +1125,19 @@ type Vm struct {
 	Nics           []Nic             `json:"nics,omitzero"`
 	Pool           *string           `json:"pool,omitzero"`
 	Replication    *Replication      `json:"replication,omitzero"`
+	Description    *string           `json:"description,omitzero"`
+	OwnsBootVolume *bool             `json:"owns_boot_volume,omitzero"`
+	VolumeClass    *string           `json:"volume_class,omitzero"`
+	NodeSelector   map[string]string `json:"node_selector,omitzero"`
+	Paused         *bool             `json:"paused,omitzero"`
+	Volumes        []string          `json:"volumes,omitzero"`
+	FloatingIps    []VmFloatingIp    `json:"floating_ips,omitzero"`
+}
+
+type VmClone struct {
+	Name     string  `json:"name"`
+	Snapshot *string `json:"snapshot,omitzero"`
+	Start    *bool   `json:"start,omitzero"`
 }
 
 type VmCreate struct {
@@ -952,6 +1164,14 @@ type VmCreate struct {
 	Cdroms         []string          `json:"cdroms,omitzero"`
 	Settings       *VmSettings       `json:"settings,omitzero"`
 	Nics           []NicCreate       `json:"nics,omitzero"`
+	DataDisks      []DataDisk        `json:"data_disks,omitzero"`
+	Description    *string           `json:"description,omitzero"`
+}
+
+type VmFloatingIp struct {
+	Name    string `json:"name"`
+	Address string `json:"address"`
+	NIC     int64  `json:"nic"`
 }
 
 type VmList struct {
@@ -985,9 +1205,12 @@ type VmSettings struct {
 	StartOrder         *int64   `json:"start_order,omitzero"`
 	StartDelayS        *int64   `json:"start_delay_s,omitzero"`
 	ShutdownTimeoutS   *int64   `json:"shutdown_timeout_s,omitzero"`
+	CdromDrives        *int64   `json:"cdrom_drives,omitzero"`
 }
 
 type VmStop struct {
+	Force    *bool  `json:"force,omitzero"`
+	TimeoutS *int64 `json:"timeout_s,omitzero"`
 }
 
 type VmUpdate struct {
@@ -1002,22 +1225,24 @@ type VmUpdate struct {
 	HA             *bool              `json:"ha,omitzero"`
 	Restart        *string            `json:"restart,omitzero"`
 	Settings       map[string]any     `json:"settings,omitzero"`
+	Description    *string            `json:"description,omitzero"`
 }
 
 type Volume struct {
-	ID        string  `json:"id"`
-	Name      string  `json:"name"`
-	SizeBytes int64   `json:"size_bytes"`
-	Class     string  `json:"class"`
-	Node      *string `json:"node,omitzero"`
-	Image     *string `json:"image,omitzero"`
-	Source    *string `json:"source,omitzero"`
-	Snapshot  *bool   `json:"snapshot,omitzero"`
-	Serial    string  `json:"serial"`
-	State     string  `json:"state"`
-	VM        *string `json:"vm,omitzero"`
-	Operation *string `json:"operation,omitzero"`
-	Pool      *string `json:"pool,omitzero"`
+	ID                 string  `json:"id"`
+	Name               string  `json:"name"`
+	SizeBytes          int64   `json:"size_bytes"`
+	Class              string  `json:"class"`
+	Node               *string `json:"node,omitzero"`
+	Image              *string `json:"image,omitzero"`
+	Source             *string `json:"source,omitzero"`
+	Snapshot           *bool   `json:"snapshot,omitzero"`
+	Serial             string  `json:"serial"`
+	State              string  `json:"state"`
+	VM                 *string `json:"vm,omitzero"`
+	Operation          *string `json:"operation,omitzero"`
+	Pool               *string `json:"pool,omitzero"`
+	DeletionProtection *bool   `json:"deletion_protection,omitzero"`
 }
 
 type VolumeAttach struct {
@@ -1025,14 +1250,15 @@ type VolumeAttach struct {
 }
 
 type VolumeCreate struct {
-	Name      string  `json:"name"`
-	SizeBytes *int64  `json:"size_bytes,omitzero"`
-	Class     *string `json:"class,omitzero"`
-	Node      *string `json:"node,omitzero"`
-	Image     *string `json:"image,omitzero"`
-	Source    *string `json:"source,omitzero"`
-	Snapshot  *bool   `json:"snapshot,omitzero"`
-	Pool      *string `json:"pool,omitzero"`
+	Name               string  `json:"name"`
+	SizeBytes          *int64  `json:"size_bytes,omitzero"`
+	Class              *string `json:"class,omitzero"`
+	Node               *string `json:"node,omitzero"`
+	Image              *string `json:"image,omitzero"`
+	Source             *string `json:"source,omitzero"`
+	Snapshot           *bool   `json:"snapshot,omitzero"`
+	Pool               *string `json:"pool,omitzero"`
+	DeletionProtection *bool   `json:"deletion_protection,omitzero"`
 }
 
 type VolumeList struct {
@@ -1044,24 +1270,28 @@ type VolumeResize struct {
 	SizeBytes int64 `json:"size_bytes"`
 }
 
+type VolumeUpdate struct {
+	DeletionProtection *bool `json:"deletion_protection,omitzero"`
+}
+
 // CreateZone calls POST /v1/zones.
 func (c *Client) CreateZone(ctx context.Context, body NewZone) (*Zone, error) {
-	return call[Zone](ctx, c, request{service: "flashdns", method: "POST", path: []string{"v1", "zones"}, body: body})
+	return call[Zone](ctx, c, request{service: "flashdns", method: "POST", path: []string{"v1", "zones"}, hasDryRun: true, body: body})
 }
 
 // GetZone calls GET /v1/zones/{zone}.
 func (c *Client) GetZone(ctx context.Context, zone string) (*Zone, error) {
-	return call[Zone](ctx, c, request{service: "flashdns", method: "GET", path: []string{"v1", "zones", zone}})
+	return call[Zone](ctx, c, request{service: "flashdns", method: "GET", path: []string{"v1", "zones", zone}, hasDryRun: true})
 }
 
 // UpdateZone calls PATCH /v1/zones/{zone}.
 func (c *Client) UpdateZone(ctx context.Context, zone string, body ZoneUpdate) (*Zone, error) {
-	return call[Zone](ctx, c, request{service: "flashdns", method: "PATCH", path: []string{"v1", "zones", zone}, body: body})
+	return call[Zone](ctx, c, request{service: "flashdns", method: "PATCH", path: []string{"v1", "zones", zone}, hasDryRun: true, body: body})
 }
 
 // DeleteZone calls DELETE /v1/zones/{zone}.
 func (c *Client) DeleteZone(ctx context.Context, zone string) error {
-	return c.do(ctx, request{service: "flashdns", method: "DELETE", path: []string{"v1", "zones", zone}}, nil)
+	return c.do(ctx, request{service: "flashdns", method: "DELETE", path: []string{"v1", "zones", zone}, hasDryRun: true}, nil)
 }
 
 // GetSigning calls GET /v1/zones/{zone}/dnssec.
@@ -1079,14 +1309,23 @@ func (c *Client) UnsignZone(ctx context.Context, zone string) error {
 	return c.do(ctx, request{service: "flashdns", method: "DELETE", path: []string{"v1", "zones", zone, "dnssec"}}, nil)
 }
 
+// SetAlgorithm calls PUT /v1/zones/{zone}/dnssec/algorithm.
+func (c *Client) SetAlgorithm(ctx context.Context, zone string, body SetAlgorithm) (*SignedZone, error) {
+	return call[SignedZone](ctx, c, request{service: "flashdns", method: "PUT", path: []string{"v1", "zones", zone, "dnssec", "algorithm"}, body: body})
+}
+
 // ChangeRecords calls POST /v1/zones/{zone}/changes.
 func (c *Client) ChangeRecords(ctx context.Context, zone string, body RecordChanges) (*ChangeResult, error) {
-	return call[ChangeResult](ctx, c, request{service: "flashdns", method: "POST", path: []string{"v1", "zones", zone, "changes"}, body: body})
+	return call[ChangeResult](ctx, c, request{service: "flashdns", method: "POST", path: []string{"v1", "zones", zone, "changes"}, hasDryRun: true, body: body})
 }
 
 // GetRecordSet calls GET /v1/zones/{zone}/records/{name}/{type}.
 func (c *Client) GetRecordSet(ctx context.Context, zone string, name string, kind string) (*RecordSet, error) {
-	return call[RecordSet](ctx, c, request{service: "flashdns", method: "GET", path: []string{"v1", "zones", zone, "records", name, kind}})
+	return call[RecordSet](ctx, c, request{service: "flashdns", method: "GET", path: []string{"v1", "zones", zone, "records", name, kind}, hasDryRun: true})
+}
+
+type AlgorithmRollover struct {
+	Algorithm string `json:"algorithm"`
 }
 
 type ChangeResult struct {
@@ -1100,26 +1339,35 @@ type NewZone struct {
 }
 
 type PrimaryDetails struct {
-	Visibility    string   `json:"visibility"`
-	AllowTransfer []string `json:"allow_transfer"`
-	TransferKeys  []string `json:"transfer_keys"`
-	Notify        []string `json:"notify"`
-	NotifyKey     *string  `json:"notify_key,omitzero"`
+	Visibility        string   `json:"visibility"`
+	AllowTransfer     []string `json:"allow_transfer"`
+	TransferKeys      []string `json:"transfer_keys"`
+	Notify            []string `json:"notify"`
+	NotifyKey         *string  `json:"notify_key,omitzero"`
+	NotifyNameservers *bool    `json:"notify_nameservers,omitzero"`
+	UpdateKeys        []string `json:"update_keys,omitzero"`
+	AllowUpdate       []string `json:"allow_update,omitzero"`
+	Producer          *string  `json:"producer,omitzero"`
+	MemberOf          *string  `json:"member_of,omitzero"`
 }
 
 type Record struct {
-	Data string  `json:"data"`
-	TTLS int64   `json:"ttl_s"`
-	VM   *string `json:"vm,omitzero"`
+	Data       string  `json:"data"`
+	TTLS       int64   `json:"ttl_s"`
+	VM         *string `json:"vm,omitzero"`
+	FloatingIP *string `json:"floating_ip,omitzero"`
 }
 
 type RecordChange struct {
-	Action string   `json:"action"`
-	Name   string   `json:"name"`
-	Type   string   `json:"type"`
-	TTLS   *int64   `json:"ttl_s,omitzero"`
-	Data   []string `json:"data,omitzero"`
-	VM     *string  `json:"vm,omitzero"`
+	Action       string   `json:"action"`
+	Name         string   `json:"name"`
+	Type         string   `json:"type"`
+	TTLS         *int64   `json:"ttl_s,omitzero"`
+	Data         []string `json:"data,omitzero"`
+	VM           *string  `json:"vm,omitzero"`
+	FloatingIP   *string  `json:"floating_ip,omitzero"`
+	Expected     []string `json:"expected,omitzero"`
+	ExpectedTTLS *int64   `json:"expected_ttl_s,omitzero"`
 }
 
 type RecordChanges struct {
@@ -1130,13 +1378,19 @@ type RecordSet struct {
 	Records []Record `json:"records"`
 }
 
+type SetAlgorithm struct {
+	Algorithm string `json:"algorithm"`
+}
+
 type SignedZone struct {
-	Keys    []SigningKey `json:"keys"`
-	Leaving bool         `json:"leaving"`
+	Keys              []SigningKey       `json:"keys"`
+	Leaving           bool               `json:"leaving"`
+	AlgorithmRollover *AlgorithmRollover `json:"algorithm_rollover,omitzero"`
 }
 
 type SigningKey struct {
-	DS *string `json:"ds,omitzero"`
+	DS     *string `json:"ds,omitzero"`
+	Dnskey string  `json:"dnskey"`
 }
 
 type Zone struct {
@@ -1148,11 +1402,16 @@ type Zone struct {
 }
 
 type ZoneUpdate struct {
-	Visibility    *string  `json:"visibility,omitzero"`
-	AllowTransfer []string `json:"allow_transfer,omitzero"`
-	TransferKeys  []string `json:"transfer_keys,omitzero"`
-	Notify        []string `json:"notify,omitzero"`
-	NotifyKey     *string  `json:"notify_key,omitzero"`
+	Visibility        *string  `json:"visibility,omitzero"`
+	AllowTransfer     []string `json:"allow_transfer,omitzero"`
+	TransferKeys      []string `json:"transfer_keys,omitzero"`
+	Notify            []string `json:"notify,omitzero"`
+	NotifyKey         *string  `json:"notify_key,omitzero"`
+	NotifyNameservers *bool    `json:"notify_nameservers,omitzero"`
+	UpdateKeys        []string `json:"update_keys,omitzero"`
+	AllowUpdate       []string `json:"allow_update,omitzero"`
+	Producer          *string  `json:"producer,omitzero"`
+	MemberOf          *string  `json:"member_of,omitzero"`
 }
 
 // CreateDatabase calls POST /v1/databases.
@@ -1163,6 +1422,11 @@ func (c *Client) CreateDatabase(ctx context.Context, body DatabaseCreate) (*Data
 // GetDatabase calls GET /v1/databases/{name}.
 func (c *Client) GetDatabase(ctx context.Context, name string) (*DatabaseDetail, error) {
 	return call[DatabaseDetail](ctx, c, request{service: "flaredb", method: "GET", path: []string{"v1", "databases", name}})
+}
+
+// ListDatabases calls GET /v1/databases. It takes [WithPageToken].
+func (c *Client) ListDatabases(ctx context.Context, query ...Param) (*DatabaseList, error) {
+	return call[DatabaseList](ctx, c, request{service: "flaredb", method: "GET", path: []string{"v1", "databases"}, query: query})
 }
 
 // UpdateDatabase calls PATCH /v1/databases/{name}.
@@ -1189,6 +1453,11 @@ type DatabaseDetail struct {
 	PD          []string     `json:"pd"`
 }
 
+type DatabaseList struct {
+	Items         []DatabaseView `json:"items"`
+	NextPageToken *string        `json:"next_page_token,omitzero"`
+}
+
 type DatabaseUpdate struct {
 	Project     *string `json:"project,omitzero"`
 	QuotaBytes  *int64  `json:"quota_bytes,omitzero"`
@@ -1204,3 +1473,18 @@ type DatabaseView struct {
 	QuotaBytes *int64  `json:"quota_bytes,omitzero"`
 	QuotaRPS   *int64  `json:"quota_rps,omitzero"`
 }
+
+// WithForce sets the query parameter force.
+func WithForce(value bool) Param { return Param{"force", value} }
+
+// WithOn sets the query parameter on.
+func WithOn(value string) Param { return Param{"on", value} }
+
+// WithPageToken sets the query parameter page_token.
+func WithPageToken(value string) Param { return Param{"page_token", value} }
+
+// WithSHA256 sets the query parameter sha256.
+func WithSHA256(value string) Param { return Param{"sha256", value} }
+
+// WithWhenUnused sets the query parameter when_unused.
+func WithWhenUnused(value bool) Param { return Param{"when_unused", value} }

@@ -21,48 +21,50 @@ func all[Page, Item any](fetch func(token Param) (*Page, error), split func(*Pag
 
 // AllProjects returns the projects that the caller can access.
 func (c *Client) AllProjects(ctx context.Context) ([]PageProjectViewItems, error) {
-return all(func(token Param) (*PageProjectView, error) { return c.ListProjects(ctx, token) },
-func(page *PageProjectView) ([]PageProjectViewItems, *string) { return page.Items, page.NextPageToken })
+	return all(func(token Param) (*PageProjectView, error) { return c.ListProjects(ctx, token) },
+		func(page *PageProjectView) ([]PageProjectViewItems, *string) { return page.Items, page.NextPageToken })
 }
 
 // AllBindings returns the role bindings on a scope.
 func (c *Client) AllBindings(ctx context.Context, scope string) ([]PageBindingViewItems, error) {
-return all(func(token Param) (*PageBindingView, error) { return c.ListBindings(ctx, WithOn(scope), token) },
-func(page *PageBindingView) ([]PageBindingViewItems, *string) { return page.Items, page.NextPageToken })
+	return all(func(token Param) (*PageBindingView, error) { return c.ListBindings(ctx, WithOn(scope), token) },
+		func(page *PageBindingView) ([]PageBindingViewItems, *string) { return page.Items, page.NextPageToken })
 }
 
 // AllServiceAccounts returns a project's service accounts.
 func (c *Client) AllServiceAccounts(ctx context.Context, project string) ([]PageServiceAccountViewItems, error) {
-return all(func(token Param) (*PageServiceAccountView, error) { return c.ListServiceAccounts(ctx, project, token) },
-func(page *PageServiceAccountView) ([]PageServiceAccountViewItems, *string) { return page.Items, page.NextPageToken })
+	return all(func(token Param) (*PageServiceAccountView, error) { return c.ListServiceAccounts(ctx, project, token) },
+		func(page *PageServiceAccountView) ([]PageServiceAccountViewItems, *string) {
+			return page.Items, page.NextPageToken
+		})
 }
 
 // AllImages returns a project's images, then the public ones.
 func (c *Client) AllImages(ctx context.Context, project string) ([]ProjectImage, error) {
-return all(func(token Param) (*ProjectImageList, error) { return c.ListProjectImages(ctx, project, token) },
-func(page *ProjectImageList) ([]ProjectImage, *string) { return page.Items, page.NextPageToken })
+	return all(func(token Param) (*ProjectImageList, error) { return c.ListProjectImages(ctx, project, token) },
+		func(page *ProjectImageList) ([]ProjectImage, *string) { return page.Items, page.NextPageToken })
 }
 
 // AllCatalogImages returns the images of the catalog.
 func (c *Client) AllCatalogImages(ctx context.Context) ([]CatalogImage, error) {
-return all(func(token Param) (*CatalogImageList, error) { return c.ListCatalogImages(ctx, token) },
-func(page *CatalogImageList) ([]CatalogImage, *string) { return page.Items, page.NextPageToken })
+	return all(func(token Param) (*CatalogImageList, error) { return c.ListCatalogImages(ctx, token) },
+		func(page *CatalogImageList) ([]CatalogImage, *string) { return page.Items, page.NextPageToken })
 }
 
 // AllVms returns a project's VMs.
 func (c *Client) AllVms(ctx context.Context, project string) ([]Vm, error) {
-return all(func(token Param) (*VmList, error) { return c.ListVms(ctx, project, token) },
-func(page *VmList) ([]Vm, *string) { return page.Items, page.NextPageToken })
+	return all(func(token Param) (*VmList, error) { return c.ListVms(ctx, project, token) },
+		func(page *VmList) ([]Vm, *string) { return page.Items, page.NextPageToken })
 }
 
 // AllVolumes returns a project's volumes.
 func (c *Client) AllVolumes(ctx context.Context, project string) ([]Volume, error) {
-return all(func(token Param) (*VolumeList, error) { return c.ListVolumes(ctx, project, token) },
-func(page *VolumeList) ([]Volume, *string) { return page.Items, page.NextPageToken })
+	return all(func(token Param) (*VolumeList, error) { return c.ListVolumes(ctx, project, token) },
+		func(page *VolumeList) ([]Volume, *string) { return page.Items, page.NextPageToken })
 }
 
 // AllDatabases returns the databases that the caller can see.
 func (c *Client) AllDatabases(ctx context.Context) ([]DatabaseView, error) {
-return all(func(token Param) (*DatabaseList, error) { return c.ListDatabases(ctx, token) },
-func(page *DatabaseList) ([]DatabaseView, *string) { return page.Items, page.NextPageToken })
+	return all(func(token Param) (*DatabaseList, error) { return c.ListDatabases(ctx, token) },
+		func(page *DatabaseList) ([]DatabaseView, *string) { return page.Items, page.NextPageToken })
 }

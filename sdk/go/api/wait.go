@@ -1,10 +1,10 @@
 package api
 
 import (
-"cmp"
-"context"
-"fmt"
-"time"
+	"cmp"
+	"context"
+	"fmt"
+	"time"
 )
 
 const (
@@ -15,9 +15,9 @@ const (
 // Poll calls check until it returns no status or an error. The last status says what a timeout has interrupted.
 // In a dry run there is nothing to wait for.
 func (c *Client) Poll(ctx context.Context, check func() (status string, err error)) error {
-if c.IsDryRun() {
-return nil
-}
+	if c.IsDryRun() {
+		return nil
+	}
 	var last string
 	for delay := pollInterval; ; delay = min(delay*3/2, maxPollInterval) {
 		status, err := check()
@@ -30,7 +30,7 @@ return nil
 		last = status
 		select {
 		case <-ctx.Done():
-return fmt.Errorf("stopped waiting: %s: %w", last, ctx.Err())
+			return fmt.Errorf("stopped waiting: %s: %w", last, ctx.Err())
 		case <-time.After(delay):
 		}
 	}
@@ -62,4 +62,3 @@ func (c *Client) Progress(ctx context.Context, project string, id *string) (stri
 	}
 	return status, nil
 }
-

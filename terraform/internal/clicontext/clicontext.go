@@ -15,7 +15,7 @@ import (
 	"net/url"
 	"os"
 	"path/filepath"
-"regexp"
+	"regexp"
 	"strings"
 	"time"
 
@@ -79,13 +79,13 @@ func Load(path, name string) (*Context, error) {
 		return nil, fmt.Errorf("there is no context %q in %s; sign in with `hearth login`, or set `url` and `api_key`", name, path)
 	}
 	found.path, found.name = path, name
-// The CLI's own copy of the CA, after its directory has been moved.
-if _, err := os.Stat(found.CA); found.CA != "" && err != nil {
-beside := filepath.Join(filepath.Dir(path), "ca-"+regexp.MustCompile(`[^\pL\pN]`).ReplaceAllString(name, "-"))
-if _, err := os.Stat(beside); err == nil {
-found.CA = beside
-}
-}
+	// The CLI's own copy of the CA, after its directory has been moved.
+	if _, err := os.Stat(found.CA); found.CA != "" && err != nil {
+		beside := filepath.Join(filepath.Dir(path), "ca-"+regexp.MustCompile(`[^\pL\pN]`).ReplaceAllString(name, "-"))
+		if _, err := os.Stat(beside); err == nil {
+			found.CA = beside
+		}
+	}
 	return found, nil
 }
 
@@ -107,12 +107,12 @@ func (c *Context) Token(ctx context.Context, client *http.Client) (string, error
 	if now, err := c.reload(); err == nil && now.isFresh() {
 		return now.AccessToken, nil
 	}
-return c.renew(ctx, client, "")
+	return c.renew(ctx, client, "")
 }
 
 // CredentialsToken returns a token that can create users, and that only Aegis accepts. It needs a recent sign-in.
 func (c *Context) CredentialsToken(ctx context.Context, client *http.Client) (string, error) {
-return c.renew(ctx, client, "hearth-credentials")
+	return c.renew(ctx, client, "hearth-credentials")
 }
 
 func (c *Context) renew(ctx context.Context, client *http.Client, audience string) (string, error) {
@@ -125,24 +125,24 @@ func (c *Context) renew(ctx context.Context, client *http.Client, audience strin
 	if err != nil {
 		return "", err
 	}
-if now.isFresh() && (audience == "" || now.RefreshToken == "") {
-return now.AccessToken, nil
-}
-// An interrupt must not lose the new refresh token.
-ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), refreshTimeout)
-defer cancel()
-renewed, err := c.refresh(ctx, client, now, audience)
-if err != nil {
-return "", err
-}
-token := renewed.AccessToken
-if audience != "" {
-renewed.AccessToken, renewed.ExpiresAt = now.AccessToken, now.ExpiresAt
-}
-if err := c.store(renewed); err != nil {
-return "", fmt.Errorf("cannot store the refreshed session in %s: %w", c.path, err)
-}
-return token, nil
+	if now.isFresh() && (audience == "" || now.RefreshToken == "") {
+		return now.AccessToken, nil
+	}
+	// An interrupt must not lose the new refresh token.
+	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), refreshTimeout)
+	defer cancel()
+	renewed, err := c.refresh(ctx, client, now, audience)
+	if err != nil {
+		return "", err
+	}
+	token := renewed.AccessToken
+	if audience != "" {
+		renewed.AccessToken, renewed.ExpiresAt = now.AccessToken, now.ExpiresAt
+	}
+	if err := c.store(renewed); err != nil {
+		return "", fmt.Errorf("cannot store the refreshed session in %s: %w", c.path, err)
+	}
+	return token, nil
 }
 
 func (c *Context) reload() (*session, error) {
@@ -179,10 +179,10 @@ func (c *Context) refreshOnce(ctx context.Context, client *http.Client, old *ses
 		return nil, ended
 	}
 	form := url.Values{"grant_type": {"refresh_token"}, "client_id": {"hearth-cli"}, "refresh_token": {old.RefreshToken}}
-if audience != "" {
-form.Set("audience", audience)
-ended = fmt.Errorf("this needs a sign-in within the last 15 minutes, or an API key: %w", ended)
-}
+	if audience != "" {
+		form.Set("audience", audience)
+		ended = fmt.Errorf("this needs a sign-in within the last 15 minutes, or an API key: %w", ended)
+	}
 	request, err := http.NewRequestWithContext(ctx, http.MethodPost, c.Aegis+"/oauth2/token", strings.NewReader(form.Encode()))
 	if err != nil {
 		return nil, err

@@ -1,7 +1,7 @@
 package provider
 
 import (
-"regexp"
+	"regexp"
 
 	"github.com/hashicorp/terraform-plugin-framework-validators/listvalidator"
 	"github.com/hashicorp/terraform-plugin-framework-validators/mapvalidator"
@@ -66,23 +66,23 @@ func oneOf(attribute schema.StringAttribute, values ...string) schema.StringAttr
 
 // conflicting makes an attribute exclude others.
 func conflicting(attribute schema.StringAttribute, others ...string) schema.StringAttribute {
-return checked(attribute, stringvalidator.ConflictsWith(convert(others, path.MatchRoot)...))
+	return checked(attribute, stringvalidator.ConflictsWith(convert(others, path.MatchRoot)...))
 }
 
 func requiring(attribute schema.StringAttribute, other string) schema.StringAttribute {
-return checked(attribute, stringvalidator.AlsoRequires(path.MatchRoot(other)))
+	return checked(attribute, stringvalidator.AlsoRequires(path.MatchRoot(other)))
 }
 
 // label is the name of a resource that has no dry run, so that a mistake does not show only after the old one is deleted.
 func label(description string) schema.StringAttribute {
-return checked(text(required, description, replaces), stringvalidator.RegexMatches(regexp.MustCompile(`^[a-z]([a-z0-9-]{0,61}[a-z0-9])?$`),
-"must be at most 63 lowercase letters, digits and inner hyphens, and start with a letter"))
+	return checked(text(required, description, replaces), stringvalidator.RegexMatches(regexp.MustCompile(`^[a-z]([a-z0-9-]{0,61}[a-z0-9])?$`),
+		"must be at most 63 lowercase letters, digits and inner hyphens, and start with a letter"))
 }
 
 func sizeList(description string, modifiers ...modifier) schema.ListAttribute {
-attribute := textList(optional, description, modifiers...)
-attribute.Validators = append(attribute.Validators, listvalidator.ValueStringsAre(parses(size.Parse)))
-return attribute
+	attribute := textList(optional, description, modifiers...)
+	attribute.Validators = append(attribute.Validators, listvalidator.ValueStringsAre(parses(size.Parse)))
+	return attribute
 }
 
 func byteSize(p presence, description string) schema.StringAttribute {
@@ -154,7 +154,7 @@ var (
 )
 
 func hasDefault(attribute schema.Attribute) bool {
-boolean, _ := attribute.(schema.BoolAttribute)
-text, _ := attribute.(schema.StringAttribute)
-return boolean.Default != nil || text.Default != nil
+	boolean, _ := attribute.(schema.BoolAttribute)
+	text, _ := attribute.(schema.StringAttribute)
+	return boolean.Default != nil || text.Default != nil
 }

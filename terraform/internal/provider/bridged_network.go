@@ -103,9 +103,9 @@ func (b *bridgedNetwork) create(ctx context.Context, s *session) error {
 
 // awaitNodes waits for the nodes to set the network up, because VMs are placed only where it is ready.
 func (b *bridgedNetwork) awaitNodes(ctx context.Context, s *session) error {
-if s.IsDryRun() {
-return api.ErrNoDryRun
-}
+	if s.IsDryRun() {
+		return api.ErrNoDryRun
+	}
 	deadline := time.Now().Add(bridgeSetup)
 	return s.Poll(ctx, func() (string, error) {
 		found, err := s.GetBridgedNetwork(ctx, b.Name)

@@ -25,9 +25,9 @@ var dnsRecords = &kind[dnsRecord, *dnsRecord]{
 		"values": valuesAttribute(),
 		"vm": checked(text(optional, "Name or ID of a VM whose addresses the A and AAAA records follow."),
 			stringvalidator.ExactlyOneOf(path.MatchRoot("values"), path.MatchRoot("floating_ip"))),
-"floating_ip": text(optional, "Name or ID of a floating IP whose address the record follows."),
-"project": computed("The zone's project.", stable),
-		"fqdn": computed("The fully qualified name, without a trailing dot.", stable),
+		"floating_ip": text(optional, "Name or ID of a floating IP whose address the record follows."),
+		"project":     computed("The zone's project.", stable),
+		"fqdn":        computed("The fully qualified name, without a trailing dot.", stable),
 	},
 }
 
@@ -51,8 +51,8 @@ type dnsRecord struct {
 	VM     *string  `tfsdk:"vm"`
 	FQDN   *string  `tfsdk:"fqdn"`
 
-FloatingIP *string `tfsdk:"floating_ip"`
-Project *string `tfsdk:"project"`
+	FloatingIP *string `tfsdk:"floating_ip"`
+	Project    *string `tfsdk:"project"`
 }
 
 // qualify follows the CLI: a name is relative unless it ends with a dot or with the zone's name.
@@ -70,16 +70,16 @@ func qualify(name, zoneID string) string {
 
 // qualifyTarget follows the CLI too: a target without any dot is in the zone.
 func qualifyTarget(recordType, data, zoneID string) string {
-words := strings.Fields(data)
-hasTarget := slices.Contains([]string{"CNAME", "DNAME", "ALIAS", "NS", "PTR", "MX", "SRV"}, strings.ToUpper(recordType))
-if !hasTarget || len(words) == 0 || words[0] == `\#` {
-return data
-}
-if target := &words[len(words)-1]; !strings.Contains(*target, ".") && strings.Trim(*target, "0123456789") != "" {
-*target = qualify(*target, zoneID) + "."
-return strings.Join(words, " ")
-}
-return data
+	words := strings.Fields(data)
+	hasTarget := slices.Contains([]string{"CNAME", "DNAME", "ALIAS", "NS", "PTR", "MX", "SRV"}, strings.ToUpper(recordType))
+	if !hasTarget || len(words) == 0 || words[0] == `\#` {
+		return data
+	}
+	if target := &words[len(words)-1]; !strings.Contains(*target, ".") && strings.Trim(*target, "0123456789") != "" {
+		*target = qualify(*target, zoneID) + "."
+		return strings.Join(words, " ")
+	}
+	return data
 }
 
 // quoteText turns a text into TXT data: strings of at most 255 bytes.
@@ -123,18 +123,18 @@ func (r *dnsRecord) locate(id string) error {
 }
 
 func (r *dnsRecord) change(ctx context.Context, s *session, change api.RecordChange) error {
-zone, err := s.exactZone(ctx, r.Zone)
-if err != nil {
-return err
-}
-// The project of a new record is only known here.
-for kind, followed := range map[string]*string{"vm": change.VM, "floating_ip": change.FloatingIP} {
-if followed != nil && zone.Project != nil {
-if *followed, err = s.nameOf(ctx, kind, *zone.Project, *followed); err != nil {
-return err
-}
-}
-}
+	zone, err := s.exactZone(ctx, r.Zone)
+	if err != nil {
+		return err
+	}
+	// The project of a new record is only known here.
+	for kind, followed := range map[string]*string{"vm": change.VM, "floating_ip": change.FloatingIP} {
+		if followed != nil && zone.Project != nil {
+			if *followed, err = s.nameOf(ctx, kind, *zone.Project, *followed); err != nil {
+				return err
+			}
+		}
+	}
 	change.Name, change.Type = qualify(r.Name, r.Zone)+".", strings.ToUpper(r.Type)
 	_, err = s.ChangeRecords(ctx, r.Zone, api.RecordChanges{Changes: []api.RecordChange{change}})
 	return err
@@ -158,16 +158,16 @@ func (r *dnsRecord) create(ctx context.Context, s *session) error {
 }
 
 func (r *dnsRecord) read(ctx context.Context, s *session) error {
-zone, err := s.exactZone(ctx, r.Zone)
-if err != nil {
-return err
-}
+	zone, err := s.exactZone(ctx, r.Zone)
+	if err != nil {
+		return err
+	}
 	found, err := s.GetRecordSet(ctx, r.Zone, qualify(r.Name, r.Zone)+".", strings.ToUpper(r.Type))
 	if err != nil {
-return withinVisibleParent(err)
-}
-r.identify()
-r.Project, r.Values = zone.Project, nil
+		return withinVisibleParent(err)
+	}
+	r.identify()
+	r.Project, r.Values = zone.Project, nil
 	for _, record := range found.Records {
 		if r.TTL, r.VM, r.FloatingIP = &record.TTLS, record.VM, record.FloatingIP; r.VM == nil && r.FloatingIP == nil {
 			r.Values = append(r.Values, record.Data)
@@ -189,9 +189,9 @@ func (r *dnsRecord) delete(ctx context.Context, s *session) error {
 }
 
 func (r *dnsRecord) substitute(attribute string) bool {
-example, exists := map[string]string{"A": "192.0.2.1", "AAAA": "2001:db8::1", "CNAME": "example.com.", "TXT": "text"}[strings.ToUpper(r.Type)]
-if exists && attribute != "ttl" {
-r.Values, r.VM, r.FloatingIP = []string{example}, nil, nil
-}
-return exists || attribute == "ttl"
+	example, exists := map[string]string{"A": "192.0.2.1", "AAAA": "2001:db8::1", "CNAME": "example.com.", "TXT": "text"}[strings.ToUpper(r.Type)]
+	if exists && attribute != "ttl" {
+		r.Values, r.VM, r.FloatingIP = []string{example}, nil, nil
+	}
+	return exists || attribute == "ttl"
 }

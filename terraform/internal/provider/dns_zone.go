@@ -3,17 +3,17 @@ package provider
 import (
 	"cmp"
 	"context"
-"maps"
-"slices"
 	"fmt"
+	"maps"
 	"net/netip"
+	"slices"
 	"strings"
 	"unicode/utf8"
 
 	"github.com/hashicorp/terraform-plugin-framework-validators/setvalidator"
 	"github.com/hashicorp/terraform-plugin-framework/resource/schema"
 	"github.com/hashicorp/terraform-plugin-framework/resource/schema/stringdefault"
-"github.com/hashicorp/terraform-plugin-framework/types"
+	"github.com/hashicorp/terraform-plugin-framework/types"
 
 	"hearth.internal/sdk/api"
 )
@@ -33,12 +33,12 @@ var dnsZones = &kind[dnsZone, *dnsZone]{
 		"dnssec":         flag(false, "Sign the zone."),
 		"ds_records":     textList(readOnly, "Data of the DS records for the parent zone.", stableUnless("dnssec"), followsAlgorithm),
 
-"dnssec_algorithm": oneOf(text(optional, "With `dnssec`, the algorithm to roll over to."), slices.Sorted(maps.Values(dnssecAlgorithms))...),
-"notify_nameservers": boolean(chosen, "Also send NOTIFY to the servers in its NS records."),
-"update_keys": textSet(chosen, "The `listed_only` TSIG keys that may update the zone."),
-"allow_update": textSet(chosen, "Networks that dynamic updates must come from. Empty allows any."),
-"producer": oneOf(text(chosen, "Make a new zone a catalog of these zones."), "project", "assigned"),
-"member_of": text(chosen, "The catalog zone that it is assigned to. Empty removes the assignment.", equivalent(plainDomain)),
+		"dnssec_algorithm":   oneOf(text(optional, "With `dnssec`, the algorithm to roll over to."), slices.Sorted(maps.Values(dnssecAlgorithms))...),
+		"notify_nameservers": boolean(chosen, "Also send NOTIFY to the servers in its NS records."),
+		"update_keys":        textSet(chosen, "The `listed_only` TSIG keys that may update the zone."),
+		"allow_update":       textSet(chosen, "Networks that dynamic updates must come from. Empty allows any."),
+		"producer":           oneOf(text(chosen, "Make a new zone a catalog of these zones."), "project", "assigned"),
+		"member_of":          text(chosen, "The catalog zone that it is assigned to. Empty removes the assignment.", equivalent(plainDomain)),
 	},
 }
 
@@ -46,9 +46,9 @@ var dnsZones = &kind[dnsZone, *dnsZone]{
 var dnssecAlgorithms = map[string]string{"8": "rsasha256", "10": "rsasha512", "13": "ecdsap256sha256", "14": "ecdsap384sha384", "15": "ed25519"}
 
 func followsAlgorithm(c *change) {
-if !c.plan["dnssec_algorithm"].Equal(c.state["dnssec_algorithm"]) {
-c.new = types.ListUnknown(types.StringType)
-}
+	if !c.plan["dnssec_algorithm"].Equal(c.state["dnssec_algorithm"]) {
+		c.new = types.ListUnknown(types.StringType)
+	}
 }
 
 func visibilityAttribute() schema.Attribute {
@@ -80,12 +80,12 @@ type dnsZone struct {
 	DNSSEC        bool     `tfsdk:"dnssec"`
 	DSRecords     []string `tfsdk:"ds_records"`
 
-Algorithm *string `tfsdk:"dnssec_algorithm"`
-NotifyNameservers *bool `tfsdk:"notify_nameservers"`
-UpdateKeys []string `tfsdk:"update_keys"`
-AllowUpdate []string `tfsdk:"allow_update"`
-Producer *string `tfsdk:"producer"`
-MemberOf *string `tfsdk:"member_of"`
+	Algorithm         *string  `tfsdk:"dnssec_algorithm"`
+	NotifyNameservers *bool    `tfsdk:"notify_nameservers"`
+	UpdateKeys        []string `tfsdk:"update_keys"`
+	AllowUpdate       []string `tfsdk:"allow_update"`
+	Producer          *string  `tfsdk:"producer"`
+	MemberOf          *string  `tfsdk:"member_of"`
 }
 
 // plainDomain is a domain name or a zone's ID in lower case, without the name's trailing dot.
@@ -110,19 +110,19 @@ func (z *dnsZone) locate(id string) error {
 }
 
 func (z *dnsZone) predictID(s *session) string {
-if z.Visibility == "private" {
-return plainDomain(z.Name) + "@" + s.project(&z.Project)
-}
-return plainDomain(z.Name)
+	if z.Visibility == "private" {
+		return plainDomain(z.Name) + "@" + s.project(&z.Project)
+	}
+	return plainDomain(z.Name)
 }
 
 func (z *dnsZone) options(old *dnsZone) api.ZoneUpdate {
 	return api.ZoneUpdate{
 		AllowTransfer: orEmpty(z.AllowTransfer), TransferKeys: orEmpty(z.TransferKeys), Notify: orEmpty(z.Notify),
 		NotifyKey: ptr(value(z.NotifyKey)), Visibility: changed(&z.Visibility, &old.Visibility),
-UpdateKeys: changedList(z.UpdateKeys, old.UpdateKeys), AllowUpdate: changedList(z.AllowUpdate, old.AllowUpdate),
-Producer: changed(z.Producer, old.Producer), MemberOf: changedFromZero(z.MemberOf, old.MemberOf),
-NotifyNameservers: changedFromZero(z.NotifyNameservers, old.NotifyNameservers),
+		UpdateKeys: changedList(z.UpdateKeys, old.UpdateKeys), AllowUpdate: changedList(z.AllowUpdate, old.AllowUpdate),
+		Producer: changed(z.Producer, old.Producer), MemberOf: changedFromZero(z.MemberOf, old.MemberOf),
+		NotifyNameservers: changedFromZero(z.NotifyNameservers, old.NotifyNameservers),
 	}
 }
 
@@ -139,7 +139,7 @@ func (z *dnsZone) create(ctx context.Context, s *session) error {
 		return err
 	}
 	z.ID = ptr(zoneID(created))
-return z.sign(ctx, s, &dnsZone{})
+	return z.sign(ctx, s, &dnsZone{})
 }
 
 func (z *dnsZone) find(ctx context.Context, s *session) (*api.Zone, error) {
@@ -173,8 +173,8 @@ func (z *dnsZone) read(ctx context.Context, s *session) error {
 	z.ID, z.Name, z.Project, z.Visibility = &id, plainDomain(found.Name), found.Project, primary.Visibility
 	z.AllowTransfer, z.TransferKeys = nonEmpty(primary.AllowTransfer), nonEmpty(primary.TransferKeys)
 	z.Notify, z.NotifyKey = nonEmpty(primary.Notify), primary.NotifyKey
-z.UpdateKeys, z.AllowUpdate, z.NotifyNameservers = orEmpty(primary.UpdateKeys), orEmpty(primary.AllowUpdate), ptr(value(primary.NotifyNameservers))
-z.Producer, z.MemberOf = primary.Producer, ptr(plainDomain(value(primary.MemberOf)))
+	z.UpdateKeys, z.AllowUpdate, z.NotifyNameservers = orEmpty(primary.UpdateKeys), orEmpty(primary.AllowUpdate), ptr(value(primary.NotifyNameservers))
+	z.Producer, z.MemberOf = primary.Producer, ptr(plainDomain(value(primary.MemberOf)))
 	servers, err := s.GetRecordSet(ctx, id, found.Name, "NS")
 	if err != nil && !api.IsNotFound(err) {
 		return err
@@ -190,9 +190,9 @@ z.Producer, z.MemberOf = primary.Producer, ptr(plainDomain(value(primary.MemberO
 	}
 	z.DNSSEC = !signing.Leaving
 	for _, key := range signing.Keys {
-if words := strings.Fields(key.Dnskey); z.Algorithm != nil && len(words) > 2 {
-z.Algorithm = ptr(cmp.Or(value(signing.AlgorithmRollover).Algorithm, dnssecAlgorithms[words[2]]))
-}
+		if words := strings.Fields(key.Dnskey); z.Algorithm != nil && len(words) > 2 {
+			z.Algorithm = ptr(cmp.Or(value(signing.AlgorithmRollover).Algorithm, dnssecAlgorithms[words[2]]))
+		}
 		if key.DS != nil && z.DNSSEC {
 			z.DSRecords = append(z.DSRecords, *key.DS)
 		}
@@ -217,20 +217,20 @@ func (z *dnsZone) update(ctx context.Context, s *session, old *dnsZone) error {
 			return err
 		}
 	}
-return z.sign(ctx, s, old)
+	return z.sign(ctx, s, old)
 }
 
 func (z *dnsZone) sign(ctx context.Context, s *session, old *dnsZone) (err error) {
-// Signing has no dry run, and no effect on those of records.
-if s.IsDryRun() {
-return nil
-}
-if z.DNSSEC && !old.DNSSEC {
-_, err = s.SignZone(ctx, *z.ID)
-}
-if err == nil && z.DNSSEC && z.Algorithm != nil {
-_, err = s.SetAlgorithm(ctx, *z.ID, api.SetAlgorithm{Algorithm: *z.Algorithm})
-}
+	// Signing has no dry run, and no effect on those of records.
+	if s.IsDryRun() {
+		return nil
+	}
+	if z.DNSSEC && !old.DNSSEC {
+		_, err = s.SignZone(ctx, *z.ID)
+	}
+	if err == nil && z.DNSSEC && z.Algorithm != nil {
+		_, err = s.SetAlgorithm(ctx, *z.ID, api.SetAlgorithm{Algorithm: *z.Algorithm})
+	}
 	if old.DNSSEC && !z.DNSSEC {
 		s.diagnostics.AddWarning("Zone "+z.Name+" stays signed for now",
 			"It is unsigned after the DS records have been removed from the parent zone and that has been confirmed. See docs/guides/dns.md.")

@@ -90,7 +90,7 @@ func (f *floatingIP) update(ctx context.Context, s *session, old *floatingIP) er
 			return err
 		}
 	}
-_, isVmNew := s.plan.created.Load(keyOf("vm", *f.Project, value(f.VM)))
+	_, isVmNew := s.plan.created.Load(keyOf("vm", *f.Project, value(f.VM)))
 	if !differs(f.VM, old.VM) && !differs(f.NIC, old.NIC) && !isVmNew {
 		return nil
 	}
@@ -115,8 +115,8 @@ func (f *floatingIP) delete(ctx context.Context, s *session) error {
 }
 
 func (f *floatingIP) substitute(attribute string) bool {
-if attribute == "vm" {
-f.VM, f.NIC = nil, nil
-}
-return attribute == "vm" || attribute == "description"
+	if attribute == "vm" {
+		f.VM, f.NIC = nil, nil
+	}
+	return attribute == "vm" || attribute == "description"
 }

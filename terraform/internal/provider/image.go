@@ -21,8 +21,8 @@ var images = &kind[image, *image]{
 		"name":        text(required, "Name, unique in the project.", equivalent(imageLabel), replaces),
 		"source_file": conflicting(text(optional, "A local file to upload.", replacesUnlessSameContent), "source_url"),
 		"source_url":  text(optional, "A URL to download and then upload. An `http://` URL needs `sha256`.", replacesUnlessSameContent),
-"catalog": conflicting(text(optional, "An image of the catalog, which the server downloads.", replacesUnlessSameContent), "source_file", "source_url"),
-"mirror": requiring(text(optional, "Replaces the scheme and host of that image's publisher."), "catalog"),
+		"catalog":     conflicting(text(optional, "An image of the catalog, which the server downloads.", replacesUnlessSameContent), "source_file", "source_url"),
+		"mirror":      requiring(text(optional, "Replaces the scheme and host of that image's publisher."), "catalog"),
 		"sha256": checked(text(chosen, "SHA-256 of the source. It is verified if given.", equivalent(strings.ToLower), replaces),
 			stringvalidator.RegexMatches(regexp.MustCompile(`^[[:xdigit:]]{64}$`), "must be 64 hexadecimal digits")),
 		"public":    flag(false, "Let every project use it."),
@@ -36,8 +36,8 @@ type image struct {
 	inProject
 	SourceFile *string `tfsdk:"source_file"`
 	SourceURL  *string `tfsdk:"source_url"`
-Catalog *string `tfsdk:"catalog"`
-Mirror *string `tfsdk:"mirror"`
+	Catalog    *string `tfsdk:"catalog"`
+	Mirror     *string `tfsdk:"mirror"`
 	SHA256     *string `tfsdk:"sha256"`
 	Public     bool    `tfsdk:"public"`
 	Format     *string `tfsdk:"format"`
@@ -85,18 +85,18 @@ func (s *session) imageName(ctx context.Context, project string, reference *stri
 }
 
 func (i *image) create(ctx context.Context, s *session) error {
-if s.IsDryRun() {
-return cmp.Or(i.checkSource(ctx, s), api.ErrNoDryRun)
-}
-created, err := i.importSource(ctx, s)
-if err != nil {
-return err
-}
-i.ID = &created.ID
-for _, warning := range created.Warnings {
-s.diagnostics.AddWarning("Image "+i.Name, warning)
-}
-return i.update(ctx, s, &image{})
+	if s.IsDryRun() {
+		return cmp.Or(i.checkSource(ctx, s), api.ErrNoDryRun)
+	}
+	created, err := i.importSource(ctx, s)
+	if err != nil {
+		return err
+	}
+	i.ID = &created.ID
+	for _, warning := range created.Warnings {
+		s.diagnostics.AddWarning("Image "+i.Name, warning)
+	}
+	return i.update(ctx, s, &image{})
 }
 
 func (i *image) read(ctx context.Context, s *session) error {
@@ -126,10 +126,10 @@ func (i *image) update(ctx context.Context, s *session, old *image) (err error) 
 }
 
 func (i *image) delete(ctx context.Context, s *session) error {
-return s.deleteWhenUnused("Image "+i.Name, "It has been renamed, and is deleted with the last disk that needs it.", func(query ...api.Param) error {
-if i.Public {
-return s.DeleteImage(ctx, imageLabel(i.Name), query...)
-}
-	return s.DeleteProjectImage(ctx, *i.Project, i.Name, query...)
-})
+	return s.deleteWhenUnused("Image "+i.Name, "It has been renamed, and is deleted with the last disk that needs it.", func(query ...api.Param) error {
+		if i.Public {
+			return s.DeleteImage(ctx, imageLabel(i.Name), query...)
+		}
+		return s.DeleteProjectImage(ctx, *i.Project, i.Name, query...)
+	})
 }

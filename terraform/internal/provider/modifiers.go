@@ -4,7 +4,7 @@ import (
 	"context"
 
 	"github.com/hashicorp/terraform-plugin-framework/attr"
-"github.com/hashicorp/terraform-plugin-framework/path"
+	"github.com/hashicorp/terraform-plugin-framework/path"
 	"github.com/hashicorp/terraform-plugin-framework/resource/schema/planmodifier"
 	"github.com/hashicorp/terraform-plugin-framework/schema/validator"
 	"github.com/hashicorp/terraform-plugin-framework/tfsdk"
@@ -53,20 +53,20 @@ func replacesUnlessImported(c *change) {
 
 // replacesUnlessOriginIsLost is for what a disk was copied from. A restore loses that, and an import need not repeat it.
 func replacesUnlessOriginIsLost(c *change) {
-hasOrigin := func(all map[string]tftypes.Value) bool {
-return !all["image"].IsNull() || !all["boot_volume"].IsNull() || !all["source"].IsNull()
-}
-if !c.imported || (hasOrigin(c.state) && hasOrigin(c.config)) {
-replaces(c)
-}
+	hasOrigin := func(all map[string]tftypes.Value) bool {
+		return !all["image"].IsNull() || !all["boot_volume"].IsNull() || !all["source"].IsNull()
+	}
+	if !c.imported || (hasOrigin(c.state) && hasOrigin(c.config)) {
+		replaces(c)
+	}
 }
 
 func isEmpty(v attr.Value) bool {
 	switch collection := v.(type) {
 	case types.Set:
 		return !v.IsUnknown() && len(collection.Elements()) == 0
-case types.List:
-return !v.IsUnknown() && len(collection.Elements()) == 0
+	case types.List:
+		return !v.IsUnknown() && len(collection.Elements()) == 0
 	case types.Map:
 		return !v.IsUnknown() && len(collection.Elements()) == 0
 	}
@@ -111,11 +111,11 @@ func modify[V attr.Value](
 		return planned, false
 	}
 	c := change{old, planned, configured, fields(state.Raw), fields(plan.Raw), fields(config.Raw), isImported(ctx, private), false}
-m(&c)
-if c.replace {
-// The framework does not tell ModifyPlan.
-setPrivate(ctx, private, replacedByKey, append(takePrivate[[]string](ctx, private, replacedByKey), at.String()))
-}
+	m(&c)
+	if c.replace {
+		// The framework does not tell ModifyPlan.
+		setPrivate(ctx, private, replacedByKey, append(takePrivate[[]string](ctx, private, replacedByKey), at.String()))
+	}
 	return c.new.(V), c.replace
 }
 

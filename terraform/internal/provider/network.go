@@ -2,7 +2,7 @@ package provider
 
 import (
 	"context"
-"fmt"
+	"fmt"
 
 	"hearth.internal/sdk/api"
 )
@@ -71,16 +71,16 @@ func (n *network) delete(ctx context.Context, s *session) error {
 }
 
 func (n *network) release(ctx context.Context, s *session) error {
-return s.eachVm(ctx, *n.Project, func(vm *api.Vm) (err error) {
-if value(vm.Network) == n.Name {
-err = s.releaseVm(ctx, *n.Project, vm.Name)
-return err
-}
-for _, nic := range vm.Nics {
-if err == nil && value(nic.Network) == n.Name {
-_, err = s.RemoveNIC(ctx, *n.Project, vm.Name, fmt.Sprint(nic.Index))
-}
-}
-return err
-})
+	return s.eachVm(ctx, *n.Project, func(vm *api.Vm) (err error) {
+		if value(vm.Network) == n.Name {
+			err = s.releaseVm(ctx, *n.Project, vm.Name)
+			return err
+		}
+		for _, nic := range vm.Nics {
+			if err == nil && value(nic.Network) == n.Name {
+				_, err = s.RemoveNIC(ctx, *n.Project, vm.Name, fmt.Sprint(nic.Index))
+			}
+		}
+		return err
+	})
 }

@@ -2,7 +2,7 @@ package provider
 
 import (
 	"context"
-"slices"
+	"slices"
 
 	"hearth.internal/sdk/api"
 )
@@ -49,10 +49,10 @@ func (g *placementGroup) delete(ctx context.Context, s *session) error {
 }
 
 func (g *placementGroup) release(ctx context.Context, s *session) error {
-return s.eachVm(ctx, *g.Project, func(vm *api.Vm) (err error) {
-if slices.Contains(vm.Groups, g.Name) {
-err = s.releaseVm(ctx, *g.Project, vm.Name)
-}
-return err
-})
+	return s.eachVm(ctx, *g.Project, func(vm *api.Vm) (err error) {
+		if slices.Contains(vm.Groups, g.Name) {
+			err = s.releaseVm(ctx, *g.Project, vm.Name)
+		}
+		return err
+	})
 }

@@ -9,7 +9,7 @@ import (
 	"errors"
 	"fmt"
 	"os"
-"slices"
+	"slices"
 	"strings"
 
 	"github.com/hashicorp/terraform-plugin-framework/datasource"
@@ -33,7 +33,7 @@ type settings struct {
 	CACertificate *string `tfsdk:"ca_certificate"`
 	Context       *string `tfsdk:"context"`
 	Project       *string `tfsdk:"project"`
-PlanChecks *string `tfsdk:"plan_checks"`
+	PlanChecks    *string `tfsdk:"plan_checks"`
 }
 
 func (hearth) Metadata(_ context.Context, _ provider.MetadataRequest, response *provider.MetadataResponse) {
@@ -51,7 +51,7 @@ func (hearth) Schema(_ context.Context, _ provider.SchemaRequest, response *prov
 		"ca_certificate": setting("The CAs to trust, in PEM."),
 		"context":        setting("The CLI context to use. Default: HEARTH_CONTEXT, else the current one."),
 		"project":        setting("The project of resources that name none. Default: HEARTH_PROJECT, else the context's."),
-"plan_checks": setting("What a plan does about a change that would be refused: `error`, `warn` or `off`. Default: HEARTH_PLAN_CHECKS, else `error`."),
+		"plan_checks":    setting("What a plan does about a change that would be refused: `error`, `warn` or `off`. Default: HEARTH_PLAN_CHECKS, else `error`."),
 	}}
 }
 
@@ -89,50 +89,50 @@ func connect(given settings) (*cluster, error) {
 		// A missing secret must not turn into the CLI's session, which may have more permissions.
 		return nil, errors.New("`api_key` or HEARTH_API_KEY is empty; set it to a key, or unset it to use the CLI's session")
 	}
-config := api.Config{
-URL: address, APIKey: key, CAFile: cmp.Or(value(given.CAFile), os.Getenv("HEARTH_CA_FILE")), CACertificate: value(given.CACertificate),
-}
-c := &cluster{
-defaultProject: cmp.Or(value(given.Project), os.Getenv("HEARTH_PROJECT")),
-planChecks: cmp.Or(value(given.PlanChecks), os.Getenv("HEARTH_PLAN_CHECKS"), "error"),
-}
-var err error
-switch {
-case !slices.Contains([]string{"error", "warn", "off"}, c.planChecks):
-err = fmt.Errorf("`plan_checks` or HEARTH_PLAN_CHECKS is %q; expected `error`, `warn` or `off`", c.planChecks)
-case address == "":
-err = c.useContext(cmp.Or(value(given.Context), os.Getenv("HEARTH_CONTEXT")), config)
-case key == "":
-// The CLI's session is never sent to an address that is not its own.
-err = errors.New("`url` needs `api_key` or HEARTH_API_KEY; create a key with `hearth iam key create`")
-default:
-c.client, err = api.New(config)
-}
-if err != nil {
-return nil, err
-}
-// FlashDNS lets this user agent delete a zone's last NS records.
-c.client.UserAgent, c.defaultProject = "terraform-provider-hearth", cmp.Or(c.defaultProject, "default")
-return c, nil
+	config := api.Config{
+		URL: address, APIKey: key, CAFile: cmp.Or(value(given.CAFile), os.Getenv("HEARTH_CA_FILE")), CACertificate: value(given.CACertificate),
+	}
+	c := &cluster{
+		defaultProject: cmp.Or(value(given.Project), os.Getenv("HEARTH_PROJECT")),
+		planChecks:     cmp.Or(value(given.PlanChecks), os.Getenv("HEARTH_PLAN_CHECKS"), "error"),
+	}
+	var err error
+	switch {
+	case !slices.Contains([]string{"error", "warn", "off"}, c.planChecks):
+		err = fmt.Errorf("`plan_checks` or HEARTH_PLAN_CHECKS is %q; expected `error`, `warn` or `off`", c.planChecks)
+	case address == "":
+		err = c.useContext(cmp.Or(value(given.Context), os.Getenv("HEARTH_CONTEXT")), config)
+	case key == "":
+		// The CLI's session is never sent to an address that is not its own.
+		err = errors.New("`url` needs `api_key` or HEARTH_API_KEY; create a key with `hearth iam key create`")
+	default:
+		c.client, err = api.New(config)
+	}
+	if err != nil {
+		return nil, err
+	}
+	// FlashDNS lets this user agent delete a zone's last NS records.
+	c.client.UserAgent, c.defaultProject = "terraform-provider-hearth", cmp.Or(c.defaultProject, "default")
+	return c, nil
 }
 
 // useContext completes the settings from a context of the CLI.
 func (c *cluster) useContext(name string, config api.Config) error {
-saved, err := clicontext.Load(clicontext.DefaultPath(), name)
-if err != nil {
-return err
-}
-transport, err := api.NewHTTPClient(cmp.Or(config.CAFile, saved.CA), config.CACertificate)
-if err != nil {
-return err
-}
-c.defaultProject = cmp.Or(c.defaultProject, saved.Project)
-c.client = &api.Client{HTTP: transport, URLs: saved.URLs(), Token: func(context.Context) (string, error) { return config.APIKey, nil }}
-if config.APIKey == "" {
-c.client.Token = func(ctx context.Context) (string, error) { return saved.Token(ctx, transport) }
-c.credentialsToken = func(ctx context.Context) (string, error) { return saved.CredentialsToken(ctx, transport) }
-}
-return nil
+	saved, err := clicontext.Load(clicontext.DefaultPath(), name)
+	if err != nil {
+		return err
+	}
+	transport, err := api.NewHTTPClient(cmp.Or(config.CAFile, saved.CA), config.CACertificate)
+	if err != nil {
+		return err
+	}
+	c.defaultProject = cmp.Or(c.defaultProject, saved.Project)
+	c.client = &api.Client{HTTP: transport, URLs: saved.URLs(), Token: func(context.Context) (string, error) { return config.APIKey, nil }}
+	if config.APIKey == "" {
+		c.client.Token = func(ctx context.Context) (string, error) { return saved.Token(ctx, transport) }
+		c.credentialsToken = func(ctx context.Context) (string, error) { return saved.CredentialsToken(ctx, transport) }
+	}
+	return nil
 }
 
 func (hearth) Resources(context.Context) []func() resource.Resource {

@@ -1,8 +1,8 @@
 package provider
 
 import (
+	"cmp"
 	"context"
-"cmp"
 	"errors"
 	"fmt"
 	"maps"
@@ -102,13 +102,13 @@ func (k *kind[M, P]) decode(ctx context.Context, raw tftypes.Value, diagnostics 
 
 // load is decode with names in place of IDs.
 func (k *kind[M, P]) load(ctx context.Context, s *session, raw tftypes.Value, which func(string, reference) bool) P {
-ctx, cancel := context.WithTimeout(ctx, defaultTimeouts["read"])
-defer cancel()
-return k.decode(ctx, s.resolve(ctx, k.name, raw, which), s.diagnostics)
+	ctx, cancel := context.WithTimeout(ctx, defaultTimeouts["read"])
+	defer cancel()
+	return k.decode(ctx, s.resolve(ctx, k.name, raw, which), s.diagnostics)
 }
 
 func (k *kind[M, P]) projectOf(ctx context.Context, s *session, model P) string {
-return textIn(fields(k.encode(ctx, model, s.diagnostics)), "project")
+	return textIn(fields(k.encode(ctx, model, s.diagnostics)), "project")
 }
 
 func (k *kind[M, P]) encode(ctx context.Context, model P, diagnostics *diag.Diagnostics) tftypes.Value {
@@ -149,13 +149,13 @@ func (r *managed[M, P]) Configure(_ context.Context, request resource.ConfigureR
 
 // applying starts a call that changes the cluster.
 func (r *managed[M, P]) applying(diagnostics *diag.Diagnostics) *session {
-r.cluster.plan.isApplying.Store(true)
-return r.cluster.session(diagnostics)
+	r.cluster.plan.isApplying.Store(true)
+	return r.cluster.session(diagnostics)
 }
 
 func (r *managed[M, P]) Create(ctx context.Context, request resource.CreateRequest, response *resource.CreateResponse) {
-diagnostics, s := &response.Diagnostics, r.applying(&response.Diagnostics)
-model := r.load(ctx, s, withText(request.Plan.Raw, "id", nil), forChanges)
+	diagnostics, s := &response.Diagnostics, r.applying(&response.Diagnostics)
+	model := r.load(ctx, s, withText(request.Plan.Raw, "id", nil), forChanges)
 	if diagnostics.HasError() {
 		return
 	}
@@ -173,22 +173,22 @@ model := r.load(ctx, s, withText(request.Plan.Raw, "id", nil), forChanges)
 
 // existing returns the resource that has the name of a new one, if there is any.
 func (r *managed[M, P]) existing(ctx context.Context, s *session, model P) (P, error) {
-if r.preexists != nil && r.preexists(model) {
-return nil, nil
-}
-found := P(ptr(*model))
-err := found.read(ctx, s)
-if api.IsNotFound(err) {
-return nil, nil
-}
-return found, err
+	if r.preexists != nil && r.preexists(model) {
+		return nil, nil
+	}
+	found := P(ptr(*model))
+	err := found.read(ctx, s)
+	if api.IsNotFound(err) {
+		return nil, nil
+	}
+	return found, err
 }
 
 func (r *managed[M, P]) create(ctx context.Context, s *session, model P) error {
-// Several API calls succeed if an identical resource exists. Terraform would then destroy what it did not create.
-if found, err := r.existing(ctx, s, model); found != nil {
-return cmp.Or(err, errExists)
-}
+	// Several API calls succeed if an identical resource exists. Terraform would then destroy what it did not create.
+	if found, err := r.existing(ctx, s, model); found != nil {
+		return cmp.Or(err, errExists)
+	}
 	for {
 		err := model.create(ctx, s)
 		created := s.projectCreated.Load()
@@ -200,40 +200,40 @@ return cmp.Or(err, errExists)
 }
 
 func (r *managed[M, P]) Read(ctx context.Context, request resource.ReadRequest, response *resource.ReadResponse) {
-diagnostics, s := &response.Diagnostics, r.cluster.session(&response.Diagnostics)
-model := r.load(ctx, s, request.State.Raw, forLookups)
+	diagnostics, s := &response.Diagnostics, r.cluster.session(&response.Diagnostics)
+	model := r.load(ctx, s, request.State.Raw, forLookups)
 	if diagnostics.HasError() {
 		return
 	}
 	ctx, cancel := context.WithTimeout(ctx, model.base().Timeouts.of("read"))
 	defer cancel()
-switch exists, err := r.refresh(ctx, s, model); {
-case r.failed(ctx, "read", err, diagnostics):
-case exists:
-s.plan.refreshed.Store(keyOf(r.name, "", *model.base().ID), true)
-response.State.Raw = r.refreshed(ctx, request.State.Raw, model, response.Private, diagnostics)
-default:
-response.State.RemoveResource(ctx)
-}
+	switch exists, err := r.refresh(ctx, s, model); {
+	case r.failed(ctx, "read", err, diagnostics):
+	case exists:
+		s.plan.refreshed.Store(keyOf(r.name, "", *model.base().ID), true)
+		response.State.Raw = r.refreshed(ctx, request.State.Raw, model, response.Private, diagnostics)
+	default:
+		response.State.RemoveResource(ctx)
+	}
 }
 
 func (r *managed[M, P]) refresh(ctx context.Context, s *session, model P) (exists bool, err error) {
-if err = model.read(ctx, s); api.IsNotFound(err) {
-return false, s.confirmGone(ctx, r.projectOf(ctx, s, model), err)
-}
-return err == nil, err
+	if err = model.read(ctx, s); api.IsNotFound(err) {
+		return false, s.confirmGone(ctx, r.projectOf(ctx, s, model), err)
+	}
+	return err == nil, err
 }
 
 func (r *managed[M, P]) Update(ctx context.Context, request resource.UpdateRequest, response *resource.UpdateResponse) {
-diagnostics, s := &response.Diagnostics, r.applying(&response.Diagnostics)
-model, old := r.load(ctx, s, request.Plan.Raw, forChanges), r.load(ctx, s, request.State.Raw, forChanges)
-diagnostics.Append(response.Private.SetKey(ctx, intentKey, nil)...)
+	diagnostics, s := &response.Diagnostics, r.applying(&response.Diagnostics)
+	model, old := r.load(ctx, s, request.Plan.Raw, forChanges), r.load(ctx, s, request.State.Raw, forChanges)
+	diagnostics.Append(response.Private.SetKey(ctx, intentKey, nil)...)
 	if diagnostics.HasError() {
 		return
 	}
 	ctx, cancel := context.WithTimeout(ctx, model.base().Timeouts.of("update"))
 	defer cancel()
-s.adopts = isImported(ctx, response.Private)
+	s.adopts = isImported(ctx, response.Private)
 	err := model.update(ctx, s, old)
 	if err == nil {
 		err = model.read(ctx, s)
@@ -241,32 +241,32 @@ s.adopts = isImported(ctx, response.Private)
 	if !r.failed(ctx, "update", err, diagnostics) {
 		response.State.Raw = r.applied(ctx, request.Config.Raw, request.Plan.Raw, model, response.Private, diagnostics)
 		diagnostics.Append(response.Private.SetKey(ctx, importedKey, nil)...)
-} else if id := model.base().ID; id != nil {
-// A step before the failure may have changed it.
-response.State.Raw = withText(request.State.Raw, "id", *id)
-}
+	} else if id := model.base().ID; id != nil {
+		// A step before the failure may have changed it.
+		response.State.Raw = withText(request.State.Raw, "id", *id)
+	}
 }
 
 func (r *managed[M, P]) Delete(ctx context.Context, request resource.DeleteRequest, response *resource.DeleteResponse) {
-diagnostics, s := &response.Diagnostics, r.applying(&response.Diagnostics)
-model := r.load(ctx, s, request.State.Raw, forLookups)
+	diagnostics, s := &response.Diagnostics, r.applying(&response.Diagnostics)
+	model := r.load(ctx, s, request.State.Raw, forLookups)
 	if diagnostics.HasError() {
 		return
 	}
 	ctx, cancel := context.WithTimeout(ctx, model.base().Timeouts.of("delete"))
 	defer cancel()
-r.failed(ctx, "delete", r.delete(ctx, s, model), diagnostics)
+	r.failed(ctx, "delete", r.delete(ctx, s, model), diagnostics)
 }
 
 func (r *managed[M, P]) delete(ctx context.Context, s *session, model P) error {
-// The API deletes by name, and since the plan the name may have passed to another resource.
-exists, err := r.refresh(ctx, s, model)
-if exists {
-if err = model.delete(ctx, s); api.IsNotFound(err) {
-return nil
-}
-}
-return err
+	// The API deletes by name, and since the plan the name may have passed to another resource.
+	exists, err := r.refresh(ctx, s, model)
+	if exists {
+		if err = model.delete(ctx, s); api.IsNotFound(err) {
+			return nil
+		}
+	}
+	return err
 }
 
 func (r *managed[M, P]) ImportState(ctx context.Context, request resource.ImportStateRequest, response *resource.ImportStateResponse) {

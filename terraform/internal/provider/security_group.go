@@ -5,7 +5,7 @@ import (
 	"slices"
 
 	"github.com/hashicorp/terraform-plugin-framework/resource/schema"
-"github.com/hashicorp/terraform-plugin-go/tftypes"
+	"github.com/hashicorp/terraform-plugin-go/tftypes"
 
 	"hearth.internal/sdk/api"
 )
@@ -24,10 +24,10 @@ var securityGroups = &kind[securityGroup, *securityGroup]{
 	name: "security_group", description: "Ingress and egress rules for VMs.",
 	preexists: func(g *securityGroup) bool { return g.Name == defaultSecurityGroup },
 	attributes: attributes{
-		"project":       projectAttribute,
-		"name":          nameAttribute,
-		"closed_egress": flag(false, "Deny all egress if there is no egress rule. Otherwise such a group allows all egress."),
-"exclusive_rules": boolean(optional, "Remove every rule that is not in `rules`. Default: true."),
+		"project":         projectAttribute,
+		"name":            nameAttribute,
+		"closed_egress":   flag(false, "Deny all egress if there is no egress rule. Otherwise such a group allows all egress."),
+		"exclusive_rules": boolean(optional, "Remove every rule that is not in `rules`. Default: true."),
 		"rules": schema.SetNestedAttribute{Optional: true, Description: "Allow rules.", NestedObject: schema.NestedAttributeObject{
 			Attributes: attributes{
 				"direction": oneOf(text(required, "`ingress` or `egress`."), "ingress", "egress"),
@@ -40,24 +40,24 @@ var securityGroups = &kind[securityGroup, *securityGroup]{
 
 type securityGroup struct {
 	namedInProject
-	ClosedEgress bool   `tfsdk:"closed_egress"`
-	Rules        []rule `tfsdk:"rules"`
-ExclusiveRules *bool `tfsdk:"exclusive_rules"`
+	ClosedEgress   bool   `tfsdk:"closed_egress"`
+	Rules          []rule `tfsdk:"rules"`
+	ExclusiveRules *bool  `tfsdk:"exclusive_rules"`
 }
 
 func (g *securityGroup) isExclusive() bool { return g.ExclusiveRules == nil || *g.ExclusiveRules }
 
 // isIneffective tells whether a single rule is for egress, which its group leaves free.
 func isIneffective(rule, group tftypes.Value) bool {
-isForEgress := func(rule tftypes.Value) bool { return textIn(fields(rule), "direction") == "egress" }
-var inline []tftypes.Value
-isKnown := fields(group)["rules"].As(&inline) == nil
-return isKnown && isForEgress(rule) && !isTrue(fields(group)["closed_egress"]) && !slices.ContainsFunc(inline, isForEgress)
+	isForEgress := func(rule tftypes.Value) bool { return textIn(fields(rule), "direction") == "egress" }
+	var inline []tftypes.Value
+	isKnown := fields(group)["rules"].As(&inline) == nil
+	return isKnown && isForEgress(rule) && !isTrue(fields(group)["closed_egress"]) && !slices.ContainsFunc(inline, isForEgress)
 }
 
 func hasExclusiveRules(group tftypes.Value) bool {
-exclusive := fields(group)["exclusive_rules"]
-return exclusive.IsNull() || isTrue(exclusive)
+	exclusive := fields(group)["exclusive_rules"]
+	return exclusive.IsNull() || isTrue(exclusive)
 }
 
 type rule struct {
@@ -98,13 +98,13 @@ func (g *securityGroup) read(ctx context.Context, s *session) error {
 	if err != nil {
 		return err
 	}
-if value(found.DeleteWhenUnused) {
-return api.NotFound("the security group %q is being deleted", g.Name)
-}
+	if value(found.DeleteWhenUnused) {
+		return api.NotFound("the security group %q is being deleted", g.Name)
+	}
 	g.found()
-if !g.isExclusive() {
-return nil
-}
+	if !g.isExclusive() {
+		return nil
+	}
 	rules := convert(found.Rules, func(r api.SecurityRule) rule { return rule(r) })
 	others := slices.DeleteFunc(slices.Clone(rules), func(r rule) bool { return r == freeEgress })
 	if !slices.ContainsFunc(others, isEgress) {
@@ -117,22 +117,22 @@ return nil
 
 // update replaces its rules in one atomic request, in which removals come first.
 func (g *securityGroup) update(ctx context.Context, s *session, old *securityGroup) error {
-s.rules.Lock()
-defer s.rules.Unlock()
-if s.adopts {
-// An import also reads the rules of others.
-old = &securityGroup{}
-}
-change := api.SecurityRulesChange{Remove: old.effective(), Add: g.effective()}
-if g.isExclusive() {
-current, err := s.GetSecurityGroup(ctx, *g.Project, g.Name)
-if err != nil {
-return err
-}
-change.Remove = current.Rules
-}
-_, err := s.ChangeSecurityRules(ctx, *g.Project, g.Name, change)
-return err
+	s.rules.Lock()
+	defer s.rules.Unlock()
+	if s.adopts {
+		// An import also reads the rules of others.
+		old = &securityGroup{}
+	}
+	change := api.SecurityRulesChange{Remove: old.effective(), Add: g.effective()}
+	if g.isExclusive() {
+		current, err := s.GetSecurityGroup(ctx, *g.Project, g.Name)
+		if err != nil {
+			return err
+		}
+		change.Remove = current.Rules
+	}
+	_, err := s.ChangeSecurityRules(ctx, *g.Project, g.Name, change)
+	return err
 }
 
 func (g *securityGroup) delete(ctx context.Context, s *session) error {
@@ -140,8 +140,8 @@ func (g *securityGroup) delete(ctx context.Context, s *session) error {
 		s.diagnostics.AddWarning("The default security group cannot be deleted", "It keeps its rules and is no longer managed.")
 		return nil
 	}
-const consequence = "It stays in effect until no VM is in it and no rule names it, and is deleted then."
-return s.deleteWhenUnused("Security group "+g.Name, consequence, func(query ...api.Param) error {
-return s.DeleteSecurityGroup(ctx, *g.Project, g.Name, query...)
-})
+	const consequence = "It stays in effect until no VM is in it and no rule names it, and is deleted then."
+	return s.deleteWhenUnused("Security group "+g.Name, consequence, func(query ...api.Param) error {
+		return s.DeleteSecurityGroup(ctx, *g.Project, g.Name, query...)
+	})
 }

@@ -20,9 +20,9 @@ const (
 	reportedKey = "reported_v1"
 	// Set from an import until the first update.
 	importedKey = "imported"
-// Within one plan: the attributes that force a replacement, and the token of the intent.
-replacedByKey = "replaced_by"
-intentKey = "intent"
+	// Within one plan: the attributes that force a replacement, and the token of the intent.
+	replacedByKey = "replaced_by"
+	intentKey     = "intent"
 )
 
 type privateState interface {
@@ -32,20 +32,20 @@ type privateState interface {
 
 // These cannot fail for the keys above.
 func setPrivate(ctx context.Context, private privateState, key string, content any) {
-encoded, _ := json.Marshal(content)
-private.SetKey(ctx, key, encoded)
+	encoded, _ := json.Marshal(content)
+	private.SetKey(ctx, key, encoded)
 }
 
 func takePrivate[T any](ctx context.Context, private privateState, key string) (content T) {
-encoded, _ := private.GetKey(ctx, key)
-_ = json.Unmarshal(encoded, &content)
-private.SetKey(ctx, key, nil)
-return content
+	encoded, _ := private.GetKey(ctx, key)
+	_ = json.Unmarshal(encoded, &content)
+	private.SetKey(ctx, key, nil)
+	return content
 }
 
 func isImported(ctx context.Context, private privateState) bool {
-imported, _ := private.GetKey(ctx, importedKey)
-return len(imported) > 0
+	imported, _ := private.GetKey(ctx, importedKey)
+	return len(imported) > 0
 }
 
 // applied returns the state after a create or update: the plan, completed by what the API reports.
@@ -106,9 +106,9 @@ func fields(object tftypes.Value) map[string]tftypes.Value {
 
 // withText sets a string attribute, which may be nil or unknown.
 func withText(object tftypes.Value, name string, text any) tftypes.Value {
-all := fields(object)
-all[name] = tftypes.NewValue(tftypes.String, text)
-return tftypes.NewValue(object.Type(), all)
+	all := fields(object)
+	all[name] = tftypes.NewValue(tftypes.String, text)
+	return tftypes.NewValue(object.Type(), all)
 }
 
 func isTrue(flag tftypes.Value) (holds bool) { return flag.As(&holds) == nil && holds }

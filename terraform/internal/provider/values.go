@@ -3,7 +3,7 @@ package provider
 import (
 	"reflect"
 	"regexp"
-"slices"
+	"slices"
 
 	"hearth/terraform/internal/size"
 )
@@ -74,10 +74,10 @@ var isID = regexp.MustCompile(`^[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}$`).Mat
 
 // first returns nil if no item matches.
 func first[T any](list []T, matches func(T) bool) *T {
-if at := slices.IndexFunc(list, matches); at >= 0 {
-return &list[at]
-}
-return nil
+	if at := slices.IndexFunc(list, matches); at >= 0 {
+		return &list[at]
+	}
+	return nil
 }
 
 // changedFromZero is `changed` for a field that older servers refuse: an absent old value counts as the zero value.
@@ -85,8 +85,8 @@ func changedFromZero[T any](planned, old *T) *T { return changed(planned, ptr(va
 
 // changedList is the same for a list.
 func changedList(planned, old []string) []string {
-if slices.Equal(planned, old) {
-return nil
-}
-return planned
+	if slices.Equal(planned, old) {
+		return nil
+	}
+	return planned
 }

@@ -3,8 +3,8 @@ package provider
 import (
 	"cmp"
 	"context"
-"strings"
 	"slices"
+	"strings"
 
 	"github.com/hashicorp/terraform-plugin-framework-validators/stringvalidator"
 	"github.com/hashicorp/terraform-plugin-framework/path"
@@ -21,13 +21,13 @@ var vms = &kind[vm, *vm]{
 		"name":             text(required, "Name, unique in the project."),
 		"image":            conflicting(text(optional, "Name or ID of the image.", equivalent(imageLabel), orID("image_id"), replacesUnlessOriginIsLost), "boot_volume"),
 		"boot_volume":      text(optional, "Name or ID of a volume to boot from instead. It outlives the VM.", replacesUnlessOriginIsLost),
-"clone": cloneAttribute,
-"clone_snapshot": requiring(text(optional, "The snapshot to clone. Default: the present state.", replacesUnlessImported), "clone"),
-"data_disks": sizeList("Sizes of volumes that are created with it.", replacesUnlessImported),
-"description": text(chosen, "Notes."),
-"wait_for": oneOf(text(optional, "What an apply that starts it waits for. Default: its address."), "running", "boot", "guest"),
-"mac": text(chosen, "MAC address of its primary NIC. Default: a generated one.", equivalent(strings.ToLower), replaces),
-"cdrom_drives": number(chosen, "Number of CD-ROM drives."),
+		"clone":            cloneAttribute,
+		"clone_snapshot":   requiring(text(optional, "The snapshot to clone. Default: the present state.", replacesUnlessImported), "clone"),
+		"data_disks":       sizeList("Sizes of volumes that are created with it.", replacesUnlessImported),
+		"description":      text(chosen, "Notes."),
+		"wait_for":         oneOf(text(optional, "What an apply that starts it waits for. Default: its address."), "running", "boot", "guest"),
+		"mac":              text(chosen, "MAC address of its primary NIC. Default: a generated one.", equivalent(strings.ToLower), replaces),
+		"cdrom_drives":     number(chosen, "Number of CD-ROM drives."),
 		"vcpus":            number(chosen, "Virtual CPUs."),
 		"memory":           byteSize(chosen, "Memory."),
 		"disk_size":        byteSize(chosen, "Size of the root disk, which can only grow. Default: the image's."),
@@ -87,12 +87,12 @@ type vm struct {
 	hardware
 	Image             *string           `tfsdk:"image"`
 	BootVolume        *string           `tfsdk:"boot_volume"`
-Clone *string `tfsdk:"clone"`
-CloneSnapshot *string `tfsdk:"clone_snapshot"`
-DataDisks []string `tfsdk:"data_disks"`
-Description *string `tfsdk:"description"`
-WaitFor *string `tfsdk:"wait_for"`
-MAC *string `tfsdk:"mac"`
+	Clone             *string           `tfsdk:"clone"`
+	CloneSnapshot     *string           `tfsdk:"clone_snapshot"`
+	DataDisks         []string          `tfsdk:"data_disks"`
+	Description       *string           `tfsdk:"description"`
+	WaitFor           *string           `tfsdk:"wait_for"`
+	MAC               *string           `tfsdk:"mac"`
 	Vcpus             *int64            `tfsdk:"vcpus"`
 	Memory            *string           `tfsdk:"memory"`
 	DiskSize          *string           `tfsdk:"disk_size"`
@@ -134,7 +134,7 @@ type hardware struct {
 	CloudInit          *bool    `tfsdk:"cloud_init"`
 	Devices            []string `tfsdk:"devices"`
 	BootOrder          []string `tfsdk:"boot_order"`
-CdromDrives *int64 `tfsdk:"cdrom_drives"`
+	CdromDrives        *int64   `tfsdk:"cdrom_drives"`
 	CPUModel           *string  `tfsdk:"cpu_model"`
 	MachineType        *string  `tfsdk:"machine_type"`
 	MaxVcpus           *int64   `tfsdk:"max_vcpus"`
@@ -195,12 +195,12 @@ func (v *vm) read(ctx context.Context, s *session) error {
 	if err != nil {
 		return err
 	}
-v.readRootDisk(found)
-if v.ID == nil {
-v.NodeSelector = found.NodeSelector
-}
-v.ID, v.Name, v.hardware = &found.ID, found.Name, hardwareOf(value(found.Settings))
-v.Description, v.MAC = ptr(value(found.Description)), nonZero(value(nicOf(found, 0)).MAC)
+	v.readRootDisk(found)
+	if v.ID == nil {
+		v.NodeSelector = found.NodeSelector
+	}
+	v.ID, v.Name, v.hardware = &found.ID, found.Name, hardwareOf(value(found.Settings))
+	v.Description, v.MAC = ptr(value(found.Description)), nonZero(value(nicOf(found, 0)).MAC)
 	v.Vcpus, v.Memory, v.DiskSize = &found.Vcpus, fromBytes(&found.MemoryBytes), fromBytes(&found.DiskBytes)
 	v.Network, v.SecurityGroups, v.PlacementGroups = found.Network, withoutDefault(found.SecurityGroups), nonEmpty(found.Groups)
 	v.Hypervisor, v.HA, v.RestartPolicy = found.Hypervisor, value(found.HA), ptr(cmp.Or(value(found.Restart), "on-failure"))
@@ -224,20 +224,20 @@ v.Description, v.MAC = ptr(value(found.Description)), nonZero(value(nicOf(found,
 }
 
 func (v *vm) readRootDisk(found *api.Vm) {
-v.ImageID = &found.ImageID
-// The API also reports a root disk with a `volume_class` as a boot volume. With an older server, only its name tells them apart.
-isOwn := *cmp.Or(found.OwnsBootVolume, ptr(value(found.BootVolume) == found.Name))
-// The state has the last word, because a difference would replace the VM.
-if found.BootVolume != nil && (v.BootVolume != nil || (v.ID == nil && !isOwn)) {
-v.Image, v.BootVolume = nil, found.BootVolume
-return
-}
-// A VM that was restored from a backup has no image.
-v.Image = cmp.Or(nonZero(found.Image), v.Image)
-isReported := found.BootVolume == nil || found.OwnsBootVolume != nil
-if isReported && (v.ID == nil || v.VolumeClass != nil) {
-v.VolumeClass = found.VolumeClass
-}
+	v.ImageID = &found.ImageID
+	// The API also reports a root disk with a `volume_class` as a boot volume. With an older server, only its name tells them apart.
+	isOwn := *cmp.Or(found.OwnsBootVolume, ptr(value(found.BootVolume) == found.Name))
+	// The state has the last word, because a difference would replace the VM.
+	if found.BootVolume != nil && (v.BootVolume != nil || (v.ID == nil && !isOwn)) {
+		v.Image, v.BootVolume = nil, found.BootVolume
+		return
+	}
+	// A VM that was restored from a backup has no image.
+	v.Image = cmp.Or(nonZero(found.Image), v.Image)
+	isReported := found.BootVolume == nil || found.OwnsBootVolume != nil
+	if isReported && (v.ID == nil || v.VolumeClass != nil) {
+		v.VolumeClass = found.VolumeClass
+	}
 }
 
 func pendingFields(vm *api.Vm) []string {

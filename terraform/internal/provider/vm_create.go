@@ -1,25 +1,25 @@
 package provider
 
 import (
-"cmp"
-"context"
-"fmt"
-"slices"
+	"cmp"
+	"context"
+	"fmt"
+	"slices"
 
-"hearth.internal/sdk/api"
+	"hearth.internal/sdk/api"
 )
 
 var cloneAttribute = conflicting(text(optional, "Name or ID of a VM to clone.", replacesUnlessImported),
-"image", "boot_volume", "data_disks", "address", "mac", "placement_groups", "node_selector", "hypervisor")
+	"image", "boot_volume", "data_disks", "address", "mac", "placement_groups", "node_selector", "hypervisor")
 
 func (v *vm) create(ctx context.Context, s *session) error {
 	project := s.project(&v.Project)
-if !s.IsDryRun() {
-s.plan.created.Store(keyOf("vm", project, v.Name), true)
-}
-if v.Clone != nil {
-return v.clone(ctx, s)
-}
+	if !s.IsDryRun() {
+		s.plan.created.Store(keyOf("vm", project, v.Name), true)
+	}
+	if v.Clone != nil {
+		return v.clone(ctx, s)
+	}
 	image, err := s.imageName(ctx, project, v.Image)
 	if err != nil {
 		return err
@@ -34,62 +34,62 @@ return v.clone(ctx, s)
 		Network: v.Network, SecurityGroups: v.SecurityGroups, Groups: v.PlacementGroups, NodeSelector: v.NodeSelector,
 		Labels: v.Labels, SSHKeys: v.SSHKeys, UserData: v.UserData, UserDataBase64: v.UserDataBase64,
 		Hypervisor: v.Hypervisor, HA: &v.HA, Restart: v.RestartPolicy, Start: &v.Running, Nics: nics,
-Description: changedFromZero(v.Description, nil),
-DataDisks: convert(v.DataDisks, func(size string) api.DataDisk { return api.DataDisk{SizeBytes: toBytes(&size)} }),
+		Description: changedFromZero(v.Description, nil),
+		DataDisks:   convert(v.DataDisks, func(size string) api.DataDisk { return api.DataDisk{SizeBytes: toBytes(&size)} }),
 	})
 	if err != nil {
 		return err
 	}
 	v.ID = &created.ID
 	if err := s.Wait(ctx, project, created.Operation); err != nil {
-return err
-}
-return v.awaitGuest(ctx, s)
+		return err
+	}
+	return v.awaitGuest(ctx, s)
 }
 
 // clone copies the source, and makes the configured changes before the first start.
 func (v *vm) clone(ctx context.Context, s *session) error {
-source, err := s.GetVM(ctx, *v.Project, *v.Clone)
-if err != nil {
-return err
-}
-if changed(v.Network, source.Network) != nil {
-return fmt.Errorf("a clone is in the network of its source, which is not %q; remove `network`", *v.Network)
-}
-created, err := s.CloneVM(ctx, *v.Project, source.Name, api.VmClone{Name: v.Name, Snapshot: v.CloneSnapshot, Start: ptr(false)})
-if err != nil {
-return err
-}
-copied := &vm{inProject: v.inProject}
-v.ID = &created.ID
-if err = s.Wait(ctx, *v.Project, created.Operation); err == nil {
-err = copied.read(ctx, s)
-}
-if err != nil {
-return err
-}
-if v.SecurityGroups == nil {
-// The default group may admit more.
-v.SecurityGroups = copied.SecurityGroups
-}
-// It is found by name, because a dry run has no lasting IDs.
-v.CloudInit, copied.ID, s.adopts = cmp.Or(v.CloudInit, copied.CloudInit), nil, true
-return v.update(ctx, s, copied)
+	source, err := s.GetVM(ctx, *v.Project, *v.Clone)
+	if err != nil {
+		return err
+	}
+	if changed(v.Network, source.Network) != nil {
+		return fmt.Errorf("a clone is in the network of its source, which is not %q; remove `network`", *v.Network)
+	}
+	created, err := s.CloneVM(ctx, *v.Project, source.Name, api.VmClone{Name: v.Name, Snapshot: v.CloneSnapshot, Start: ptr(false)})
+	if err != nil {
+		return err
+	}
+	copied := &vm{inProject: v.inProject}
+	v.ID = &created.ID
+	if err = s.Wait(ctx, *v.Project, created.Operation); err == nil {
+		err = copied.read(ctx, s)
+	}
+	if err != nil {
+		return err
+	}
+	if v.SecurityGroups == nil {
+		// The default group may admit more.
+		v.SecurityGroups = copied.SecurityGroups
+	}
+	// It is found by name, because a dry run has no lasting IDs.
+	v.CloudInit, copied.ID, s.adopts = cmp.Or(v.CloudInit, copied.CloudInit), nil, true
+	return v.update(ctx, s, copied)
 }
 
 func (v *vm) substitute(attribute string) bool {
-switch attribute {
-case "image", "boot_volume", "clone":
-if v.ID != nil || v.Image != nil {
-return true
-}
-v.DiskSize = cmp.Or(v.DiskSize, ptr("1GiB"))
-return false
-case "network":
-v.Address, v.MAC = nil, nil
-return true
-}
-return slices.Contains([]string{
-"address", "mac", "security_groups", "placement_groups", "node_selector", "labels", "description", "ssh_keys", "user_data", "user_data_base64",
-}, attribute)
+	switch attribute {
+	case "image", "boot_volume", "clone":
+		if v.ID != nil || v.Image != nil {
+			return true
+		}
+		v.DiskSize = cmp.Or(v.DiskSize, ptr("1GiB"))
+		return false
+	case "network":
+		v.Address, v.MAC = nil, nil
+		return true
+	}
+	return slices.Contains([]string{
+		"address", "mac", "security_groups", "placement_groups", "node_selector", "labels", "description", "ssh_keys", "user_data", "user_data_base64",
+	}, attribute)
 }

@@ -9,7 +9,7 @@ import (
 	"github.com/hashicorp/terraform-plugin-framework/datasource/schema"
 	"github.com/hashicorp/terraform-plugin-framework/types"
 
-"hearth.internal/sdk/api"
+	"hearth.internal/sdk/api"
 )
 
 // vmList is the data source hearth_vms.
@@ -58,11 +58,11 @@ func (d *vmList) Read(ctx context.Context, request datasource.ReadRequest, respo
 	ctx, cancel := context.WithTimeout(ctx, defaultTimeouts["read"])
 	defer cancel()
 	s := d.cluster.session(&response.Diagnostics)
-var all []api.Vm
-project, err := s.nameOf(ctx, "project", "", s.project(&model.Project))
-if err == nil {
-all, err = s.AllVms(ctx, project)
-}
+	var all []api.Vm
+	project, err := s.nameOf(ctx, "project", "", s.project(&model.Project))
+	if err == nil {
+		all, err = s.AllVms(ctx, project)
+	}
 	if err != nil {
 		response.Diagnostics.AddError("Cannot read hearth_vms", err.Error())
 		return

@@ -14,10 +14,10 @@ import (
 // update stops the VM first and starts it last, so that it boots with all changes.
 func (v *vm) update(ctx context.Context, s *session, old *vm) error {
 	project := *v.Project
-if s.adopts && v.VolumeClass == nil && v.Pool == nil {
-// The root disk stays where it is.
-old.VolumeClass = nil
-}
+	if s.adopts && v.VolumeClass == nil && v.Pool == nil {
+		// The root disk stays where it is.
+		old.VolumeClass = nil
+	}
 	now, err := s.findVm(ctx, project, old.Name, value(old.ID))
 	// step makes a change and waits for it, unless an earlier one has failed.
 	step := func(isNeeded bool, change func() (*api.Vm, error)) {
@@ -55,9 +55,9 @@ old.VolumeClass = nil
 		})
 	}
 	step(v.Running && !old.Running, func() (*api.Vm, error) { return s.StartVM(ctx, project, now.Name) })
-if err == nil && !old.Running {
-err = v.awaitGuest(ctx, s)
-}
+	if err == nil && !old.Running {
+		err = v.awaitGuest(ctx, s)
+	}
 	if err == nil {
 		now, err = s.GetVM(ctx, project, now.Name)
 	}
@@ -71,10 +71,10 @@ err = v.awaitGuest(ctx, s)
 		return nil
 	}
 	step(v.Running, func() (*api.Vm, error) { return s.RebootVM(ctx, project, now.Name, api.VmReboot{}) })
-if err != nil {
-return err
-}
-return v.awaitGuest(ctx, s)
+	if err != nil {
+		return err
+	}
+	return v.awaitGuest(ctx, s)
 }
 
 func itemAt(list []string, index int) string {

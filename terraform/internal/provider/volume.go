@@ -1,8 +1,8 @@
 package provider
 
 import (
+	"cmp"
 	"context"
-"cmp"
 	"slices"
 
 	"github.com/hashicorp/terraform-plugin-framework/types"
@@ -24,7 +24,7 @@ var volumes = &kind[volume, *volume]{
 		"snapshot": flag(false, "Make it a read-only snapshot of `source`.", replaces),
 		"serial":   computed("A guest finds the disk at `/dev/disk/by-id/virtio-SERIAL`.", stable),
 
-"deletion_protection": boolean(chosen, "Refuse to delete or overwrite it."),
+		"deletion_protection": boolean(chosen, "Refuse to delete or overwrite it."),
 	},
 }
 
@@ -53,7 +53,7 @@ type volume struct {
 	Snapshot bool    `tfsdk:"snapshot"`
 	Serial   *string `tfsdk:"serial"`
 
-DeletionProtection *bool `tfsdk:"deletion_protection"`
+	DeletionProtection *bool `tfsdk:"deletion_protection"`
 }
 
 // referencedVolume accepts a name or an ID.
@@ -92,17 +92,17 @@ func (v *volume) read(ctx context.Context, s *session) error {
 		return api.NotFound("the volume %q has been deleted and created again", v.Name)
 	}
 	v.ID, v.Size, v.Class, v.Node = &found.ID, fromBytes(&found.SizeBytes), &found.Class, found.Node
-v.Image, v.Source = cmp.Or(found.Image, v.Image), cmp.Or(found.Source, v.Source)
-v.Snapshot, v.Serial, v.Pool, v.DeletionProtection = value(found.Snapshot), &found.Serial, found.Pool, ptr(value(found.DeletionProtection))
+	v.Image, v.Source = cmp.Or(found.Image, v.Image), cmp.Or(found.Source, v.Source)
+	v.Snapshot, v.Serial, v.Pool, v.DeletionProtection = value(found.Snapshot), &found.Serial, found.Pool, ptr(value(found.DeletionProtection))
 	return nil
 }
 
 func (v *volume) update(ctx context.Context, s *session, old *volume) error {
-if protection := changedFromZero(v.DeletionProtection, old.DeletionProtection); protection != nil {
-if _, err := s.UpdateVolume(ctx, *v.Project, v.Name, api.VolumeUpdate{DeletionProtection: protection}); err != nil {
-return err
-}
-}
+	if protection := changedFromZero(v.DeletionProtection, old.DeletionProtection); protection != nil {
+		if _, err := s.UpdateVolume(ctx, *v.Project, v.Name, api.VolumeUpdate{DeletionProtection: protection}); err != nil {
+			return err
+		}
+	}
 	if changed(v.Class, old.Class) != nil || changed(v.Pool, old.Pool) != nil {
 		moved, err := s.MoveVolume(ctx, *v.Project, v.Name, api.DiskMove{Class: v.Class, Pool: v.Pool})
 		if err == nil {
@@ -138,16 +138,16 @@ func (v *volume) delete(ctx context.Context, s *session) error {
 }
 
 func (v *volume) substitute(attribute string) bool {
-return attribute == "node" || (attribute == "image" && v.Image != nil)
+	return attribute == "node" || (attribute == "image" && v.Image != nil)
 }
 
 func (v *volume) release(ctx context.Context, s *session) error {
-return s.eachVm(ctx, *v.Project, func(vm *api.Vm) (err error) {
-if value(vm.BootVolume) == v.Name {
-err = s.releaseVm(ctx, *v.Project, vm.Name)
-} else if slices.Contains(vm.Volumes, v.Name) {
-_, err = s.DetachVolume(ctx, *v.Project, v.Name)
-}
-return err
-})
+	return s.eachVm(ctx, *v.Project, func(vm *api.Vm) (err error) {
+		if value(vm.BootVolume) == v.Name {
+			err = s.releaseVm(ctx, *v.Project, vm.Name)
+		} else if slices.Contains(vm.Volumes, v.Name) {
+			_, err = s.DetachVolume(ctx, *v.Project, v.Name)
+		}
+		return err
+	})
 }

@@ -2,7 +2,7 @@ package provider
 
 import (
 	"context"
-"fmt"
+	"fmt"
 
 	"hearth.internal/sdk/api"
 )
@@ -15,7 +15,7 @@ var volumeAttachments = &kind[volumeAttachment, *volumeAttachment]{
 		"vm":      text(required, "Name or ID of the VM.", orID("vm_id"), replaces),
 		"vm_id":   computed("ID of the VM.", stable),
 
-"stop_before_detach": boolean(optional, "Shut the VM down for the detach, and start it again afterwards."),
+		"stop_before_detach": boolean(optional, "Shut the VM down for the detach, and start it again afterwards."),
 	},
 }
 
@@ -27,7 +27,7 @@ type volumeAttachment struct {
 	VM      string  `tfsdk:"vm"`
 	VMID    *string `tfsdk:"vm_id"`
 
-StopBeforeDetach *bool `tfsdk:"stop_before_detach"`
+	StopBeforeDetach *bool `tfsdk:"stop_before_detach"`
 }
 
 func (a *volumeAttachment) locate(id string) error {
@@ -82,24 +82,24 @@ func (a *volumeAttachment) read(ctx context.Context, s *session) error {
 func (*volumeAttachment) update(context.Context, *session, *volumeAttachment) error { return nil }
 
 func (a *volumeAttachment) delete(ctx context.Context, s *session) error {
-detach := func() error {
-volume, err := s.referencedVolume(ctx, *a.Project, a.Volume)
-if err == nil {
-volume, err = s.DetachVolume(ctx, *a.Project, volume.Name)
-}
-if err != nil {
-return err
-}
-return s.Wait(ctx, *a.Project, volume.Operation)
-}
-vm, err := s.referencedVm(ctx, *a.Project, a.VM)
-switch {
-case err != nil:
-return err
-case value(a.StopBeforeDetach):
-return s.whileStopped(ctx, *a.Project, vm.Name, detach)
-case s.IsDryRun() && value(vm.Paused):
-return doubt{fmt.Errorf("the VM %q is paused and cannot release the disk; resume it, or first apply `stop_before_detach`", vm.Name)}
-}
-return detach()
+	detach := func() error {
+		volume, err := s.referencedVolume(ctx, *a.Project, a.Volume)
+		if err == nil {
+			volume, err = s.DetachVolume(ctx, *a.Project, volume.Name)
+		}
+		if err != nil {
+			return err
+		}
+		return s.Wait(ctx, *a.Project, volume.Operation)
+	}
+	vm, err := s.referencedVm(ctx, *a.Project, a.VM)
+	switch {
+	case err != nil:
+		return err
+	case value(a.StopBeforeDetach):
+		return s.whileStopped(ctx, *a.Project, vm.Name, detach)
+	case s.IsDryRun() && value(vm.Paused):
+		return doubt{fmt.Errorf("the VM %q is paused and cannot release the disk; resume it, or first apply `stop_before_detach`", vm.Name)}
+	}
+	return detach()
 }

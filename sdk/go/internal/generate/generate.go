@@ -24,9 +24,9 @@ type generator struct {
 	*section
 	source  document
 	structs map[string]string
-// The constructors of query parameters, which all documents share.
-params map[string]string
-	errors  []error
+	// The constructors of query parameters, which all documents share.
+	params map[string]string
+	errors []error
 }
 
 func generate(selection string, documents fs.FS) ([]byte, error) {
@@ -57,9 +57,9 @@ func generate(selection string, documents fs.FS) ([]byte, error) {
 			return nil, errors.Join(g.errors...)
 		}
 	}
-for _, name := range slices.Sorted(maps.Keys(params)) {
-code += params[name]
-}
+	for _, name := range slices.Sorted(maps.Keys(params)) {
+		code += params[name]
+	}
 	return format.Source([]byte(code))
 }
 
@@ -91,9 +91,9 @@ func (g *generator) method(method, route string, op operation, used usedOperatio
 		}
 	}
 	request := fmt.Sprintf("service: %q, method: %q, path: []string{%s}", g.document, method, strings.Join(segments, ", "))
-if op.DryRun {
-request += ", hasDryRun: true"
-}
+	if op.DryRun {
+		request += ", hasDryRun: true"
+	}
 	if op.RequestBody != nil {
 		if content, isJSON := op.RequestBody.Content["application/json"]; isJSON {
 			goType, _ := g.goType(content.Schema, "", true)
@@ -102,12 +102,12 @@ request += ", hasDryRun: true"
 			parameters, request = append(parameters, "upload *Upload"), request+", upload: upload"
 		}
 	}
-name, comment := exported(used.name), fmt.Sprintf("calls %s %s.", method, route)
-if len(used.query) > 0 {
-parameters, request = append(parameters, "query ...Param"), request+", query: query"
-comment += " It takes " + strings.Join(g.query(op, used.query), " and ") + "."
-}
-signature := fmt.Sprintf("\n// %s %s\nfunc (c *Client) %[1]s(%[3]s)", name, comment, strings.Join(parameters, ", "))
+	name, comment := exported(used.name), fmt.Sprintf("calls %s %s.", method, route)
+	if len(used.query) > 0 {
+		parameters, request = append(parameters, "query ...Param"), request+", query: query"
+		comment += " It takes " + strings.Join(g.query(op, used.query), " and ") + "."
+	}
+	signature := fmt.Sprintf("\n// %s %s\nfunc (c *Client) %[1]s(%[3]s)", name, comment, strings.Join(parameters, ", "))
 	for _, status := range slices.Sorted(maps.Keys(op.Responses)) {
 		if content, isJSON := op.Responses[status].Content["application/json"]; isJSON && status[0] == '2' {
 			result, _ := g.goType(content.Schema, "", false)
@@ -119,18 +119,18 @@ signature := fmt.Sprintf("\n// %s %s\nfunc (c *Client) %[1]s(%[3]s)", name, comm
 
 // query returns links to the constructors of an operation's query parameters.
 func (g *generator) query(op operation, names []string) (links []string) {
-for _, name := range names {
-at := slices.IndexFunc(op.Parameters, func(p parameter) bool { return p.Name == name && p.In == "query" })
-if at < 0 {
-g.fail("`%s` has no query parameter `%s`", op.OperationID, name)
-continue
-}
-constructor := "With" + exported(name)
-goType, _ := g.goType(op.Parameters[at].Schema, name, true)
-g.params[name] = fmt.Sprintf("\n// %s sets the query parameter %s.\nfunc %[1]s(value %[3]s) Param { return Param{%[2]q, value} }\n", constructor, name, goType)
-links = append(links, "["+constructor+"]")
-}
-return links
+	for _, name := range names {
+		at := slices.IndexFunc(op.Parameters, func(p parameter) bool { return p.Name == name && p.In == "query" })
+		if at < 0 {
+			g.fail("`%s` has no query parameter `%s`", op.OperationID, name)
+			continue
+		}
+		constructor := "With" + exported(name)
+		goType, _ := g.goType(op.Parameters[at].Schema, name, true)
+		g.params[name] = fmt.Sprintf("\n// %s sets the query parameter %s.\nfunc %[1]s(value %[3]s) Param { return Param{%[2]q, value} }\n", constructor, name, goType)
+		links = append(links, "["+constructor+"]")
+	}
+	return links
 }
 
 // goType returns the type of a schema, and whether it may be null. An inline object gets the given name.

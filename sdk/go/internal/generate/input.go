@@ -1,7 +1,7 @@
 package main
 
 import (
-"cmp"
+	"cmp"
 	"encoding/json"
 	"fmt"
 	"strings"
@@ -15,15 +15,15 @@ type document struct {
 
 type operation struct {
 	OperationID string
-	DryRun bool `json:"x-dry-run"`
+	DryRun      bool `json:"x-dry-run"`
 	Parameters  []parameter
 	RequestBody *body
 	Responses   map[string]body
 }
 
 type parameter struct {
-Name, In string
-Schema *schema
+	Name, In string
+	Schema   *schema
 }
 
 type body struct {
@@ -61,7 +61,7 @@ type section struct {
 
 type usedOperation struct {
 	id, name string
-	query []string
+	query    []string
 }
 
 func parseSelection(text string) ([]*section, error) {
@@ -82,8 +82,8 @@ func parseSelection(text string) ([]*section, error) {
 		if name, isSchema := strings.CutSuffix(words[0], ":"); isSchema {
 			current.fields[name] = words[1:]
 		} else {
-id, name, _ := strings.Cut(words[0], "=")
-current.operations = append(current.operations, usedOperation{id, cmp.Or(name, id), words[1:]})
+			id, name, _ := strings.Cut(words[0], "=")
+			current.operations = append(current.operations, usedOperation{id, cmp.Or(name, id), words[1:]})
 		}
 	}
 	return sections, nil

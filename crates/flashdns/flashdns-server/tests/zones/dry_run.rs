@@ -22,7 +22,7 @@ async fn a_dry_run_has_the_outcomes_of_the_real_requests_and_no_effect() {
         (changes, change("A", "192.0.2.2", Some(&["192.0.2.9"])), 412),
         (changes, change("A", "192.0.2.2", Some(&["192.0.2.1"])), 200),
         (changes, change("A", "192.0.2", None), 400),
-        (changes, change("CNAME", "example.net.", None), 409),
+        (changes, change("CNAME", "example.net.", None), 412),
         ("DELETE /v1/zones/p.example", Value::Null, 204),
         ("GET /v1/zones/p.example", Value::Null, 404),
         ("POST /v1/zones", zone, 201),
