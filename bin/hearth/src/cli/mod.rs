@@ -7,6 +7,7 @@ pub(crate) mod chainfire;
 pub(crate) mod cluster;
 pub(crate) mod cluster_backup;
 pub(crate) mod config;
+pub(crate) mod context;
 pub(crate) mod db;
 pub(crate) mod device;
 pub(crate) mod dns;
@@ -18,6 +19,7 @@ mod help_tests;
 pub(crate) mod iam;
 pub(crate) mod image;
 pub(crate) mod inventory;
+pub(crate) mod listing;
 pub(crate) mod metal;
 mod metal_layout;
 pub(crate) mod metal_os;
@@ -28,6 +30,7 @@ pub(crate) mod node;
 pub(crate) mod notification;
 pub(crate) mod orphan;
 pub(crate) mod quota;
+pub(crate) mod selector;
 pub(crate) mod storage;
 pub(crate) mod trash;
 pub(crate) mod values;
@@ -96,6 +99,14 @@ pub(crate) struct Global {
     pub(crate) data_dir: Option<PathBuf>,
 }
 
+impl Global {
+    /// `--project`, but not HEARTH_PROJECT.
+    pub(crate) fn project_flag(&self) -> Option<&Name> {
+        let has_flag = std::env::args_os().any(|word| word.as_encoded_bytes().starts_with(b"--project"));
+        self.project.as_ref().filter(|_| has_flag)
+    }
+}
+
 #[derive(Subcommand)]
 pub(crate) enum Command {
     /// Start the cluster on this machine, creating it if needed
@@ -146,6 +157,9 @@ pub(crate) enum Command {
     Logout,
     /// Show the current user and their roles
     Whoami,
+    /// Manage contexts: the clusters that you are signed in to
+    #[command(subcommand)]
+    Context(context::Context),
     /// Manage disk images
     #[command(subcommand)]
     Image(Image),

@@ -46,6 +46,8 @@ pub(super) struct Metadata {
     pub(super) read_bytes: u64,
     /// A [`VmConfig`]. It is parsed only for a restore, so that a build can list backups whose settings it does not know.
     pub(super) config: Value,
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub(super) vm_description: String,
     /// Absent in the backups of older builds.
     pub(super) identity: Option<Identity>,
     /// The machine type that the VM was pinned to.
@@ -76,6 +78,8 @@ pub(super) struct SavedVolume {
     /// It is deleted with its VM.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(super) own: bool,
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(super) protected: bool,
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -102,6 +106,7 @@ impl Metadata {
             incremental: false,
             read_bytes: 0,
             config: Value::Null,
+            vm_description: String::new(),
             identity: None,
             machine_type: None,
             volumes: Vec::new(),
@@ -119,7 +124,11 @@ impl Metadata {
             vm.security_groups.contains(&group.name)
                 || (vm.security_groups.is_empty() && group.name.as_str() == DEFAULT_GROUP)
         });
+        let records = store.volumes_of_vm(vm).await?;
         let volumes = vm.volumes.iter().map(|volume| SavedVolume {
+            protected: records
+                .iter()
+                .any(|stored| stored.value.id == volume.id && stored.value.volume.protected),
             name: volume.name.clone(),
             class: volume.class.as_str().to_owned(),
             boot: volume.boot,
@@ -135,6 +144,7 @@ impl Metadata {
         Ok(Self {
             vm_id: vm.id,
             config: serde_json::json!(vm.config()),
+            vm_description: vm.description.clone(),
             identity: Some(vm.identity()),
             machine_type: vm
                 .pinned_machine_type

@@ -40,6 +40,17 @@ impl ImageRecord {
     }
 }
 
+impl VmRecord {
+    /// The images that it needs.
+    pub fn image_ids(&self) -> impl Iterator<Item = ImageId> {
+        self.image
+            .iter()
+            .chain(&self.rescue)
+            .chain(self.cdroms.values())
+            .map(|image| image.id)
+    }
+}
+
 impl Store {
     /// All images, public or not, by name; private ones before a public one of the same name.
     pub async fn images(&self) -> Result<Vec<Stored<ImageRecord>>, StoreError> {
@@ -108,6 +119,22 @@ impl Store {
         Ok(self.txn("changing an image's visibility", txn).await?.succeeded)
     }
 
+    /// Gives an image another name. False when it has changed meanwhile or the name is taken.
+    pub async fn rename_image(
+        &self,
+        image: &Stored<ImageRecord>,
+        renamed: &ImageRecord,
+        mut change: WriteSet,
+    ) -> Result<bool, StoreError> {
+        change.guards.extend([
+            unchanged(&image.value.key(), image.revision),
+            Compare::absent(renamed.name_key()),
+        ]);
+        change.writes.push(Op::delete(image.value.name_key()));
+        change.writes.extend(renamed.writes()?);
+        self.commit("renaming an image", change).await
+    }
+
     /// Marks an image as being deleted, or takes the mark away. From the mark on no VM can be made from it, because
     /// every creation compares the image's revision. `None` when it has changed meanwhile.
     pub async fn mark_image(
@@ -154,13 +181,7 @@ impl Store {
             .map_err(while_doing("listing VMs"))?;
         for kv in &listing.kvs {
             let vm: Stored<VmRecord> = decode(kv)?;
-            let mut used = vm
-                .value
-                .image
-                .iter()
-                .chain(&vm.value.rescue)
-                .chain(vm.value.cdroms.values());
-            if used.any(|used| used.id == image) {
+            if vm.value.image_ids().any(|used| used == image) {
                 return Ok(Some(vm.value));
             }
         }
