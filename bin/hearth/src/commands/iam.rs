@@ -7,6 +7,7 @@ mod project_deletion;
 pub(super) mod prompt;
 mod providers;
 pub(super) mod settings;
+mod transfer;
 pub(super) mod users;
 
 use std::path::PathBuf;

@@ -2,6 +2,7 @@
 
 use caseless::Caseless as _;
 use hearth_types::{Name, PrincipalId};
+use sha2::{Digest as _, Sha256};
 use unicode_normalization::UnicodeNormalization as _;
 use unicode_security::{
     GeneralSecurityProfile as _, RestrictionLevel, RestrictionLevelDetection as _, skeleton,
@@ -22,11 +23,11 @@ pub enum NameKind {
 }
 
 impl NameKind {
-    /// Never `/`, which separates the parts of a subject.
+    /// A username has no `/`, so that it is never mistaken for a subject such as `group/NAME`.
     const fn punctuation(self) -> &'static str {
         match self {
-            Self::User => ".-_@+'$#",
-            Self::Group => ".-_@+'$#&(),:! ",
+            Self::User => ".-_@+'$#&(),:!%^~{}=|\\ ",
+            Self::Group => ".-_@+'$#&(),:!%^~{}=|\\ /[]*?;<>\"",
         }
     }
 }
@@ -53,6 +54,13 @@ fn plain_apostrophe(c: char) -> char {
     if c == '\u{2019}' { '\'' } else { c }
 }
 
+/// Visible punctuation and symbols outside ASCII: dashes, quotation marks, currencies, arrows and pictographs.
+const fn is_symbol(c: char) -> bool {
+    matches!(c, '\u{a1}'..='\u{ac}' | '\u{ae}'..='\u{bf}' | '\u{2010}'..='\u{2027}' | '\u{20a0}'..='\u{20bf}'
+        | '\u{2190}'..='\u{21ff}' | '\u{2600}'..='\u{27bf}' | '\u{3001}'..='\u{3003}' | '\u{3008}'..='\u{3011}'
+        | '\u{1f300}'..='\u{1f6ff}' | '\u{1f900}'..='\u{1faff}')
+}
+
 /// Validates a new name and returns it as it is stored: in NFKC, with its case, without surplus spaces.
 ///
 /// # Errors
@@ -68,9 +76,9 @@ pub fn validate(text: &str, kind: NameKind) -> Result<String, NameError> {
         return Err(NameError::TooLong);
     }
     let punctuation = kind.punctuation();
-    let is_allowed = |c: char| {
-        c.is_ascii_alphanumeric() || punctuation.contains(c) || !c.is_ascii() && c.identifier_allowed()
-    };
+    let is_separator = |c: char| punctuation.contains(c) || is_symbol(c);
+    let is_allowed =
+        |c: char| c.is_ascii_alphanumeric() || is_separator(c) || !c.is_ascii() && c.identifier_allowed();
     if let Some(refused) = name.chars().find(|c| !is_allowed(*c)) {
         return Err(NameError::Character(refused, punctuation));
     }
@@ -78,7 +86,7 @@ pub fn validate(text: &str, kind: NameKind) -> Result<String, NameError> {
         return Err(NameError::Empty);
     }
     let is_mixed = |word: &&str| !word.check_restriction_level(RestrictionLevel::HighlyRestrictive);
-    match name.split(|c| punctuation.contains(c)).find(is_mixed) {
+    match name.split(is_separator).find(is_mixed) {
         Some(word) => Err(NameError::MixedScripts(word.to_owned())),
         None => Ok(name),
     }
@@ -123,14 +131,33 @@ impl FoldedName {
 
 /// Whether a reader could take one name for the other.
 ///
-/// Two DNS labels never count: `amie` and `arnie` have always been two valid names.
+/// Within ASCII, only `I`, `l` and `|` count: `amie` and `arnie` are two ordinary names.
 #[must_use]
 pub fn confusable(one: &str, other: &str) -> bool {
     let are_alike = |one: &str, other: &str| skeleton(one).eq(skeleton(other));
     if one.is_ascii() && other.is_ascii() {
-        return are_alike(one, other) && (one.parse::<Name>().is_err() || other.parse::<Name>().is_err());
+        return one.replace(['I', '|'], "l") == other.replace(['I', '|'], "l");
     }
     are_alike(one, other) || are_alike(FoldedName::new(one).as_str(), FoldedName::new(other).as_str())
+}
+
+/// Keys for an index: two names that are [`confusable`] have one of them in common.
+#[must_use]
+pub fn skeletons(name: &str) -> [String; 2] {
+    [name, FoldedName::new(name).as_str()].map(|form| skeleton(form).collect())
+}
+
+/// The name of the OAuth client that has this `client_id`: the ID itself if it is a DNS label, otherwise one derived from it.
+/// `None` unless the ID is 1 to 255 printable ASCII characters (RFC 6749 appendix A.1).
+#[must_use]
+pub fn client_label(client_id: &str) -> Option<Name> {
+    if !(1..=255).contains(&client_id.len()) || !client_id.bytes().all(|byte| matches!(byte, b' '..=b'~')) {
+        return None;
+    }
+    client_id.parse().ok().or_else(|| {
+        let suffix = u32::from_be_bytes(*Sha256::digest(client_id).first_chunk()?);
+        slug(&FoldedName::new(client_id), suffix.into()).ok()
+    })
 }
 
 /// The DNS label that stands for a name in the policy and in the API's `name` field. A name that is no label gets the end
@@ -140,24 +167,28 @@ pub fn confusable(one: &str, other: &str) -> bool {
 /// None for a name that [`validate`] has returned.
 pub fn label(name: &str, id: PrincipalId) -> Result<Name, hearth_types::NameError> {
     let folded = FoldedName::new(name);
-    folded.0.parse().or_else(|_| {
-        let ascii: String = folded
-            .0
-            .nfd()
-            .filter(char::is_ascii)
-            .take(MAX_SLUG_LENGTH)
-            .collect();
-        let words = ascii.split(|c: char| !c.is_ascii_alphanumeric());
-        let mut words: Vec<&str> = words.filter(|word| !word.is_empty()).collect();
-        if !words
-            .first()
-            .is_some_and(|word| word.starts_with(|c: char| c.is_ascii_lowercase()))
-        {
-            words.insert(0, "id");
-        }
-        let suffix = id.as_uuid().as_u128() & 0xffff_ffff;
-        format!("{}-{suffix:08x}", words.join("-")).parse()
-    })
+    folded
+        .0
+        .parse()
+        .or_else(|_| slug(&folded, id.as_uuid().as_u128() & 0xffff_ffff))
+}
+
+fn slug(folded: &FoldedName, suffix: u128) -> Result<Name, hearth_types::NameError> {
+    let ascii: String = folded
+        .0
+        .nfd()
+        .filter(char::is_ascii)
+        .take(MAX_SLUG_LENGTH)
+        .collect();
+    let words = ascii.split(|c: char| !c.is_ascii_alphanumeric());
+    let mut words: Vec<&str> = words.filter(|word| !word.is_empty()).collect();
+    if !words
+        .first()
+        .is_some_and(|word| word.starts_with(|c: char| c.is_ascii_lowercase()))
+    {
+        words.insert(0, "id");
+    }
+    format!("{}-{suffix:08x}", words.join("-")).parse()
 }
 
 #[cfg(test)]
@@ -172,6 +203,7 @@ mod tests {
             ("Ada", "ada"),
             ("Jane.Doe@example.org", "jane-doe-example-org-0a4b1c2d"),
             ("j_doe", "j-doe-0a4b1c2d"),
+            ("front desk", "front-desk-0a4b1c2d"),
             ("jörg.müller", "jorg-muller-0a4b1c2d"),
             ("o'brien", "o-brien-0a4b1c2d"),
             ("a+b@example.org", "a-b-example-org-0a4b1c2d"),
@@ -195,7 +227,6 @@ mod tests {
         for name in [
             "",
             "..",
-            "a b",
             "a/b",
             "a\nb",
             "ad\u{200b}min",
@@ -233,8 +264,14 @@ mod tests {
             ("pauI", "paul"),
         ] {
             assert!(confusable(one, other), "{one}");
+            assert!(skeletons(one).iter().any(|key| skeletons(other).contains(key)));
         }
-        for (one, other) in [("amie", "arnie"), ("jörg", "jorg"), ("Ian", "Lan")] {
+        for (one, other) in [
+            ("amie", "arnie"),
+            ("amie@example.org", "arnie@example.org"),
+            ("jörg", "jorg"),
+            ("Ian", "Lan"),
+        ] {
             assert!(!confusable(one, other), "{one}");
         }
     }

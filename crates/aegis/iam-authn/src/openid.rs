@@ -1,5 +1,5 @@
 //! Tokens for programs that sign people in here (OpenID Connect Core 1.0): the ID token, which tells the program who it
-//! is, and the access token, which opens nothing but the userinfo endpoint.
+//! is, and the access token, which is for the userinfo endpoint or for the application's own APIs.
 //!
 //! None of them is an access token of the cluster: those have other claims and another audience, so that a program
 //! which people sign in to cannot act in their name.
@@ -169,6 +169,77 @@ pub struct AppClaims {
     pub epoch: u64,
     /// The program's chain of tokens: when that has ended, so has this.
     pub chain: String,
+}
+
+/// An access token for an application's own APIs (RFC 9068). Whatever its audience, no build accepts it as a token of the
+/// cluster, which has neither `azp` nor `chain` and allows no unknown claim.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ResourceClaims {
+    /// The issuer.
+    pub iss: String,
+    /// The user, or the client itself.
+    pub sub: PrincipalId,
+    /// The APIs that may accept it.
+    pub aud: Vec<String>,
+    /// Expiry time, in Unix seconds.
+    pub exp: u64,
+    /// Issue time, in Unix seconds.
+    pub iat: u64,
+    /// The token's ID.
+    pub jti: String,
+    /// The client's ID.
+    pub client_id: String,
+    /// The same, under its name in OpenID Connect.
+    pub azp: String,
+    /// The granted scopes.
+    pub scope: String,
+    /// The refresh-token family, or the client, that it ends with.
+    pub chain: String,
+    /// Claims about the subject.
+    #[serde(flatten)]
+    pub subject: serde_json::Map<String, serde_json::Value>,
+}
+
+impl From<AppClaims> for ResourceClaims {
+    fn from(claims: AppClaims) -> Self {
+        Self {
+            iss: claims.iss,
+            sub: claims.sub,
+            aud: vec![claims.aud],
+            exp: claims.exp,
+            iat: claims.iat,
+            jti: claims.jti,
+            azp: claims.client_id.clone(),
+            client_id: claims.client_id,
+            scope: claims.scope,
+            chain: claims.chain,
+            subject: serde_json::Map::new(),
+        }
+    }
+}
+
+impl ResourceClaims {
+    /// Signs the token.
+    ///
+    /// # Errors
+    /// [`TokenError::Signature`] when the key is not usable.
+    pub fn sign(&self, signer: Signer<'_>) -> Result<String, TokenError> {
+        signer.sign(ACCESS_TYPE, self)
+    }
+
+    /// Whether a token says that it is of this kind. That proves nothing.
+    #[must_use]
+    pub fn is_claimed_by(text: &str) -> bool {
+        crate::assertion::unverified_claims(text).is_some_and(|claims| claims.contains_key("azp"))
+    }
+
+    /// The claims of a token that this issuer has signed and that has not expired. No other kind of token has `azp`.
+    #[must_use]
+    pub fn verify(text: &str, keys: &KeySet, rsa_keys: &[&RsaKey], issuer: &str, now_s: u64) -> Option<Self> {
+        let by_rsa = rsa_keys.iter().find_map(|key| key.public.open(text));
+        let claims: Self = by_rsa.or_else(|| open_as(ACCESS_TYPE, text, keys).ok())?;
+        (claims.iss == issuer && now_s < claims.exp).then_some(claims)
+    }
 }
 
 /// Signs an ID token.

@@ -80,6 +80,12 @@ pub fn hash(password: &str, salt: &[u8; SALT_LENGTH]) -> Result<String, Password
     Ok(hash.to_string())
 }
 
+/// Whether a stored hash has the algorithm and the cost of [`hash`].
+#[must_use]
+pub fn is_current(stored: &str) -> bool {
+    stored.starts_with(&format!("$argon2id$v=19$m={MEMORY_KIB},t={PASSES},p={LANES}$"))
+}
+
 /// Whether the password is the one that was hashed. With `None` (no such user) it takes as long and says no.
 #[must_use]
 pub fn verify(password: &str, stored: Option<&str>) -> bool {

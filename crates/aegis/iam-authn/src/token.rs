@@ -241,6 +241,9 @@ pub fn verify(
     expect: Expectation<'_>,
     now_s: u64,
 ) -> Result<AccessClaims, TokenError> {
+    if token.len() > MAX_TOKEN_LENGTH {
+        return Err(TokenError::Malformed);
+    }
     let claims: AccessClaims = open_as(TYPE, token, keys)?;
     check_claims(&claims, expect, now_s)?;
     Ok(claims)
@@ -248,13 +251,8 @@ pub fn verify(
 
 /// What a token of the type says, if one of the keys signed it. Its times, issuer and audience are not looked at.
 pub(crate) fn open_as<T: DeserializeOwned>(typ: &str, token: &str, keys: &KeySet) -> Result<T, TokenError> {
-    // ID tokens list the user's groups.
-    let limit = if typ == TYPE {
-        MAX_TOKEN_LENGTH
-    } else {
-        crate::assertion::MAX_LENGTH
-    };
-    if token.len() > limit {
+    // Applications' tokens list the user's groups.
+    if token.len() > crate::assertion::MAX_LENGTH {
         return Err(TokenError::Malformed);
     }
     let mut parts = token.split('.');

@@ -2,6 +2,7 @@
 //! gone.
 
 use aws_lc_rs::hmac;
+use serde::{Deserialize, Serialize};
 use subtle::ConstantTimeEq;
 
 /// Bytes of a key: as long as the hash (RFC 4226 section 4, R6).
@@ -39,30 +40,99 @@ fn letter(bits: u32) -> char {
     BASE32.get(at).copied().map_or('A', char::from)
 }
 
-/// The code of a step of 30 seconds (RFC 4226 section 5.3).
+/// Decodes base32 in either case, with or without padding.
 #[must_use]
-pub fn code(key: &[u8], step: u64) -> String {
-    let key = hmac::Key::new(hmac::HMAC_SHA1_FOR_LEGACY_USE_ONLY, key);
-    let tag = hmac::sign(&key, &step.to_be_bytes());
-    let tag = tag.as_ref();
-    let offset = usize::from(tag.last().copied().unwrap_or_default() & 15);
-    let word = tag.get(offset..offset + 4).unwrap_or_default();
-    let number = word.iter().fold(0_u32, |all, byte| (all << 8) | u32::from(*byte)) & 0x7fff_ffff;
-    format!("{:06}", number % 1_000_000)
+pub fn from_base32(text: &str) -> Option<Vec<u8>> {
+    let (mut out, mut bits, mut count) = (Vec::new(), 0_usize, 0);
+    for letter in text.trim_end_matches('=').bytes() {
+        bits = (bits << 5)
+            | BASE32
+                .iter()
+                .position(|one| *one == letter.to_ascii_uppercase())?;
+        count += 5;
+        if count >= 8 {
+            count -= 8;
+            out.push(u8::try_from((bits >> count) & 0xff).ok()?);
+        }
+    }
+    Some(out)
 }
 
-/// The step that a typed code belongs to: the one at `now_s`, or one of its neighbours, since clocks differ and typing
-/// takes time. Never one up to `used`: a code is good once (RFC 6238 section 5.2).
+/// The HMAC's hash function.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Algorithm {
+    /// SHA-1, which every app supports.
+    HmacSHA1,
+    /// SHA-256.
+    HmacSHA256,
+    /// SHA-512.
+    HmacSHA512,
+}
+
+/// How an app computes its codes. Only imported apps differ from the default.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Parameters {
+    /// The hash function.
+    pub algorithm: Algorithm,
+    /// The length of a code: 6 to 8.
+    pub digits: u8,
+    /// Seconds of one code.
+    pub period_s: u64,
+}
+
+impl Default for Parameters {
+    fn default() -> Self {
+        Self {
+            algorithm: Algorithm::HmacSHA1,
+            digits: 6,
+            period_s: STEP_S,
+        }
+    }
+}
+
+impl Parameters {
+    /// The code of a time step (RFC 4226 section 5.3).
+    #[must_use]
+    pub fn code(self, key: &[u8], step: u64) -> String {
+        let algorithm = match self.algorithm {
+            Algorithm::HmacSHA1 => hmac::HMAC_SHA1_FOR_LEGACY_USE_ONLY,
+            Algorithm::HmacSHA256 => hmac::HMAC_SHA256,
+            Algorithm::HmacSHA512 => hmac::HMAC_SHA512,
+        };
+        let tag = hmac::sign(&hmac::Key::new(algorithm, key), &step.to_be_bytes());
+        let tag = tag.as_ref();
+        let offset = usize::from(tag.last().copied().unwrap_or_default() & 15);
+        let word = tag.get(offset..offset + 4).unwrap_or_default();
+        let number = word.iter().fold(0_u32, |all, byte| (all << 8) | u32::from(*byte)) & 0x7fff_ffff;
+        let digits = self.digits.clamp(6, 8);
+        format!("{:01$}", number % 10_u32.pow(digits.into()), usize::from(digits))
+    }
+
+    /// The step that a typed code belongs to: the one at `now_s`, or one of its neighbours, since clocks differ and typing
+    /// takes time. Never one up to `used`: a code is good once (RFC 6238 section 5.2).
+    #[must_use]
+    pub fn verify(self, key: &[u8], typed: &str, now_s: u64, used: u64) -> Option<u64> {
+        let typed: String = typed.chars().filter(|c| !c.is_whitespace()).collect();
+        let now = now_s.checked_div(self.period_s)?;
+        let steps = now.saturating_sub(1)..=now + 1;
+        // All are tried, so that it takes the same time whichever fits.
+        steps.fold(None, |found, step| {
+            let fits = bool::from(self.code(key, step).as_bytes().ct_eq(typed.as_bytes()));
+            if fits && step > used { Some(step) } else { found }
+        })
+    }
+}
+
+/// [`Parameters::code`] with the default parameters.
+#[must_use]
+pub fn code(key: &[u8], step: u64) -> String {
+    Parameters::default().code(key, step)
+}
+
+/// [`Parameters::verify`] with the default parameters.
 #[must_use]
 pub fn verify(key: &[u8], typed: &str, now_s: u64, used: u64) -> Option<u64> {
-    let typed: String = typed.chars().filter(|c| !c.is_whitespace()).collect();
-    let now = now_s / STEP_S;
-    let steps = now.saturating_sub(1)..=now + 1;
-    // All are tried, so that it takes the same time whichever fits.
-    steps.fold(None, |found, step| {
-        let fits = bool::from(code(key, step).as_bytes().ct_eq(typed.as_bytes()));
-        if fits && step > used { Some(step) } else { found }
-    })
+    Parameters::default().verify(key, typed, now_s, used)
 }
 
 /// The address that an authenticator app reads, also as a picture.
@@ -117,6 +187,18 @@ mod tests {
         ] {
             assert_eq!(verify(KEY, expected, time, 0), Some(time / 30), "{time}");
         }
+        for (algorithm, length, expected) in [
+            (Algorithm::HmacSHA256, 32, "46119246"),
+            (Algorithm::HmacSHA512, 64, "90693936"),
+        ] {
+            let parameters = Parameters {
+                algorithm,
+                digits: 8,
+                period_s: 30,
+            };
+            assert_eq!(parameters.code(&KEY.repeat(4)[..length], 1), expected);
+        }
+        assert_eq!(from_base32("mzxw6yq=").unwrap(), b"foob");
         assert_eq!(base32(KEY), "GEZDGNBVGY3TQOJQGEZDGNBVGY3TQOJQ");
         assert_eq!(
             (base32(b"f"), base32(b"foob"), base32(b"")),

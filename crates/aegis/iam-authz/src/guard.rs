@@ -274,10 +274,13 @@ fn put_group(
         return Ok(());
     }
     leave_denies(world, asker, subject)?;
+    let above = world.subjects_of(subject).unwrap_or_default();
+    if world.bindings_of(&above).next().is_none() {
+        return Ok(());
+    }
     let mut next = world.clone();
     next.apply(change);
     let grantees = grantees(&next, subject);
-    let above = world.subjects_of(subject).unwrap_or_default();
     for binding in world.bindings_of(&above) {
         let condition = binding.condition.as_ref();
         grant(world, asker, &grantees, binding.role, binding.node, condition)?;

@@ -1,6 +1,7 @@
 //! The entity graph: principals, groups, the hierarchy. What is bound and denied in it stands in `policies.rs`.
 //!
-//! Records are shared by `Arc`, so that cloning a world for the next snapshot copies pointers only.
+//! Records are shared by `Arc`, so that cloning a world for the next snapshot copies pointers only. The maps that grow
+//! with the number of users are persistent, and are not copied at all.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
@@ -43,9 +44,9 @@ pub enum GraphError {
 /// Principals, groups, the hierarchy and the bindings at one revision.
 #[derive(Clone, Debug, Default)]
 pub struct World {
-    principals: HashMap<PrincipalId, Arc<Principal>>,
-    groups: HashMap<PrincipalId, Arc<Group>>,
-    groups_of: HashMap<Subject, BTreeSet<PrincipalId>>,
+    principals: imbl::HashMap<PrincipalId, Arc<Principal>>,
+    groups: imbl::HashMap<PrincipalId, Arc<Group>>,
+    groups_of: imbl::HashMap<Subject, BTreeSet<PrincipalId>>,
     organisations: BTreeMap<OrganisationId, Arc<Organisation>>,
     folders: BTreeMap<FolderId, Arc<Folder>>,
     projects: BTreeMap<ProjectId, Arc<Project>>,
@@ -122,9 +123,19 @@ impl World {
         {
             return Err(GraphError::Cycle(group.name.clone()));
         }
-        // Adding a member lengthens the chains of everything below it too; the graph is small and writes are rare.
-        if next.groups_of.keys().any(|member| next.above(member).is_none()) {
-            return Err(GraphError::TooDeep(group.name.clone()));
+        // Only the new members, and everything below them, get more groups.
+        let is_new = |member: &&Subject| self.direct_groups(member).all(|above| above != id);
+        let mut open: Vec<&Subject> = group.members.iter().filter(is_new).collect();
+        let mut seen = BTreeSet::new();
+        while let Some(member) = open.pop() {
+            if next.above(member).is_none() {
+                return Err(GraphError::TooDeep(group.name.clone()));
+            }
+            if let Subject::Group(below) = member
+                && seen.insert(below)
+            {
+                open.extend(next.group(*below).into_iter().flat_map(|below| &below.members));
+            }
         }
         Ok(())
     }
@@ -387,9 +398,9 @@ impl World {
         found
     }
 
-    #[cfg(test)]
-    pub(crate) fn direct_groups(&self, subject: &Subject) -> BTreeSet<PrincipalId> {
-        self.groups_of.get(subject).cloned().unwrap_or_default()
+    /// The groups that list the subject as a member, whether or not it exists.
+    pub fn direct_groups<'a>(&'a self, subject: &Subject) -> impl Iterator<Item = PrincipalId> + use<'a> {
+        self.groups_of.get(subject).into_iter().flatten().copied()
     }
 }
 

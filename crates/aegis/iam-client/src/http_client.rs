@@ -30,7 +30,8 @@ const SERVER: Server = Server {
 /// Prefixes of the POST requests that never carry the idempotency key. Aegis keeps no record of the first three, so the key
 /// would make the client repeat what must not be repeated: a one-time code, for example, works only once. The others
 /// change nothing, and would use the key up.
-const UNKEYED: [&str; 7] = [
+const UNKEYED: [&str; 8] = [
+    "/v1/user-exports",
     "/oauth2/",
     "/v1/sessions",
     "/v1/bootstrap",

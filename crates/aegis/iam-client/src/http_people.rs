@@ -10,7 +10,7 @@ use crate::AegisClient;
 use crate::http_client::Result;
 use crate::wire::people::{
     Group, GroupUpdate, ImportOptions, ImportReport, NewPasswordLink, NewSshKey, PasswordLink, ProfileUpdate,
-    SshKey, User, UserCreate, UserUpdate,
+    SshKey, User, UserAttributes, UserCreate, UserExport, UserExportOptions, UserUpdate,
 };
 use crate::wire::settings::{
     Directory, DirectorySettings, DirectorySync, SignInSettings, SignInSettingsUpdate, SmtpSettings,
@@ -105,13 +105,42 @@ impl AegisClient {
             .await
     }
 
-    /// Creates and updates users from a CSV file.
+    /// Creates and updates users from a CSV file or a Keycloak realm export.
     ///
     /// # Errors
     /// [`crate::ClientError`].
     pub async fn import_users(&self, file: Vec<u8>, options: &ImportOptions) -> Result<ImportReport> {
         let request = self.upload(Method::POST, "/v1/user-imports", file);
         self.json(request.query(options).timeout(BULK_TIMEOUT)).await
+    }
+
+    /// Exports the users, groups and OAuth clients.
+    ///
+    /// # Errors
+    /// [`crate::ClientError`].
+    pub async fn export_users(&self, options: &UserExportOptions) -> Result<UserExport> {
+        let request = self.request(Method::POST, "/v1/user-exports");
+        self.json(request.json(options).timeout(BULK_TIMEOUT)).await
+    }
+
+    /// Gets a user's attributes.
+    ///
+    /// # Errors
+    /// [`crate::ClientError`].
+    pub async fn user_attributes(&self, name: &str) -> Result<UserAttributes> {
+        self.get(&user_path(name, "/attributes")).await
+    }
+
+    /// Replaces a user's attributes.
+    ///
+    /// # Errors
+    /// [`crate::ClientError`].
+    pub async fn set_user_attributes(&self, name: &str, all: &UserAttributes) -> Result<UserAttributes> {
+        self.json(
+            self.request(Method::PUT, &user_path(name, "/attributes"))
+                .json(all),
+        )
+        .await
     }
 
     /// Gets the caller's profile.
@@ -303,8 +332,12 @@ impl AegisClient {
     /// # Errors
     /// [`crate::ClientError`].
     pub async fn set_directory(&self, name: &str, settings: &DirectorySettings) -> Result<Directory> {
-        self.json(self.request(Method::PUT, &directory_path(name)).json(settings))
-            .await
+        self.json(
+            self.request(Method::PUT, &directory_path(name))
+                .json(settings)
+                .timeout(BULK_TIMEOUT),
+        )
+        .await
     }
 
     /// Synchronizes users and groups with an LDAP directory now.

@@ -40,6 +40,7 @@ mod http_people;
 mod http_programs;
 mod http_rights;
 mod http_trust;
+mod index;
 mod profiles;
 pub mod projects;
 pub mod records;
@@ -57,9 +58,11 @@ pub use authorizer::{
 pub use delegation::{Creator, DNS_KEYS_AUDIENCE, Delegation};
 pub use extract::{Authenticated, OpContext};
 pub use http_client::{AegisClient, CLI_CLIENT, ClientError, DeviceWait, Session};
+pub use iam_authn::names::client_label;
 pub use iam_authn::{WorkloadKind, WorkloadPath, trail};
 pub use iam_authz::{
     Attributes, Cap, Condition, ConditionError, Hours, Network, Node, ResourceRef, Role, RoleRef, Subject,
 };
+pub use index::IndexKey;
 pub use revocation::{Credential, REVOCATIONS, RevocationList, TokenSource};
 pub use snapshot::Snapshot;

@@ -59,6 +59,9 @@ pub struct ProfileRecord {
     /// SCIM's `emails` as they were provisioned.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub scim_emails: Vec<serde_json::Value>,
+    /// The time of the last change in Unix milliseconds, once SCIM has written the user or group.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub modified_ms: Option<u64>,
 }
 
 /// The cluster's sign-in settings.

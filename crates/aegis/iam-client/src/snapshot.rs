@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::str::FromStr;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use hearth_service::format::Format;
 use hearth_types::{DenyId, PrincipalId};
@@ -15,6 +15,7 @@ use serde::de::DeserializeOwned;
 use uuid::Uuid;
 
 use crate::RevocationList;
+use crate::index::{Index, IndexKey};
 use crate::records::{
     APPLICATION_ACTION_PREFIX, ApiKeyRecord, ApplicationRecord, BindingRecord, DenyRecord, FolderRecord,
     GroupRecord, IssuerRecord, OrganisationRecord, PUBLIC_PREFIX, PrincipalRecord, ProfileRecord,
@@ -31,7 +32,8 @@ pub struct Snapshot {
     api_keys: BTreeMap<Uuid, Arc<ApiKeyRecord>>,
     issuers: BTreeMap<String, Arc<IssuerRecord>>,
     applications: BTreeMap<String, Arc<ApplicationRecord>>,
-    profiles: BTreeMap<PrincipalId, Arc<ProfileRecord>>,
+    index: OnceLock<Index>,
+    profiles: imbl::OrdMap<PrincipalId, Arc<ProfileRecord>>,
     revocations: BTreeMap<PrincipalId, Arc<RevocationList>>,
     sign_in_settings: SignInSettingsRecord,
     revision: i64,
@@ -89,10 +91,21 @@ impl Snapshot {
     /// The name of a principal or a group as people write it, such as `Jane.Doe@example.org`.
     #[must_use]
     pub fn name_of(&self, id: PrincipalId) -> Option<&str> {
-        let principal = self.world.principal(id).map(|principal| &principal.name);
-        let label = principal.or_else(|| self.world.group(id).map(|group| &group.name))?;
+        let label = self.label_of(id)?;
         let name = self.profile(id).and_then(|profile| profile.name.as_deref());
         Some(name.unwrap_or(label.as_str()))
+    }
+
+    pub(crate) fn label_of(&self, id: PrincipalId) -> Option<&hearth_types::Name> {
+        let principal = self.world.principal(id).map(|principal| &principal.name);
+        principal.or_else(|| self.world.group(id).map(|group| &group.name))
+    }
+
+    /// The principals and groups that may have this key; the caller must compare each. Changes through [`Self::world_mut`]
+    /// are not followed.
+    #[must_use]
+    pub fn candidates(&self, key: IndexKey<'_>) -> Vec<PrincipalId> {
+        self.index.get_or_init(|| Index::of(self)).find(key)
     }
 
     /// A principal's recently ended sessions.
@@ -159,6 +172,8 @@ impl Snapshot {
                 self.deny_everything(id);
             }
         }
+        let indexed = parse_id(id).filter(|_| matches!(kind, "principals" | "groups" | "profiles"));
+        let indexed = indexed.and_then(|id| Some((id, self.index.get()?.hashes(self, id))));
         let known = match kind {
             "principals" => self.apply_principal(id, value),
             "groups" => self.apply_group(id, value),
@@ -178,6 +193,12 @@ impl Snapshot {
             "settings" if id == "sign-in" => self.apply_sign_in_settings(value),
             _ => Some(()),
         };
+        if let Some((id, old)) = indexed
+            && let Some(mut index) = self.index.take()
+        {
+            index.update(self, id, &old);
+            self.index = index.into();
+        }
         if let Err(error) = version {
             tracing::error!(%error, "an Aegis record was rejected and grants nothing");
         } else if known.is_none() {

@@ -68,9 +68,9 @@ pub(crate) enum User {
     },
     /// Reset a user's second factor
     ResetFactor { name: String },
-    /// Create and update users from a CSV file
+    /// Create and update users from a CSV file or a Keycloak realm export
     Import {
-        /// File with a header row: username, display name, given name, family name, email, groups, password, enabled
+        /// CSV file with a header row, realm file, or the directory of `kc.sh export --dir`
         file: PathBuf,
         /// Check the file and show what would change
         #[arg(long)]
@@ -84,6 +84,30 @@ pub(crate) enum User {
         /// Encoding of the file, such as windows-1250 (default: detected)
         #[arg(long)]
         encoding: Option<String>,
+        /// Realm to import (default: the only one besides master)
+        #[arg(long)]
+        realm: Option<String>,
+        /// Ignore this CSV column (repeatable)
+        #[arg(long, value_name = "HEADER")]
+        ignore_column: Vec<String>,
+    },
+    /// Write the users, groups and OAuth clients to a Keycloak realm file
+    Export {
+        /// File to create, which only you can read; - for standard output
+        file: PathBuf,
+        /// Include password hashes and TOTP secrets
+        #[arg(long)]
+        credentials: bool,
+    },
+    /// Show or change a user's attributes, which custom claims pass to applications
+    Attributes {
+        name: String,
+        /// Attributes to set; repeat a key to give it several values
+        #[arg(value_name = "KEY=VALUE", value_parser = super::sso::pair)]
+        set: Vec<(String, String)>,
+        /// Remove an attribute (repeatable)
+        #[arg(long, value_name = "KEY")]
+        unset: Vec<String>,
     },
 }
 
@@ -274,6 +298,12 @@ pub(crate) struct DirectorySet {
     pub(crate) name: Name,
     /// `ldaps://HOST`, or `ldap://HOST` with StartTLS
     pub(crate) url: String,
+    /// Another server of the directory, used if the first is unreachable (repeatable)
+    #[arg(long, value_name = "URL")]
+    pub(crate) fallback_url: Vec<String>,
+    /// Accept exactly the server certificate with this SHA-256 fingerprint (repeatable)
+    #[arg(long, value_name = "FINGERPRINT", conflicts_with_all = ["ca", "allow_plaintext"])]
+    pub(crate) pin: Vec<String>,
     /// Account that searches (default: anonymous). The password is read from the terminal or standard input
     #[arg(long, value_name = "DN")]
     pub(crate) bind_dn: Option<String>,

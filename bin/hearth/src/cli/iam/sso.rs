@@ -11,13 +11,16 @@ pub(crate) enum Client {
     /// List OAuth clients
     List,
     /// Show an OAuth client and its settings
-    Show { name: Name },
+    Show {
+        #[arg(value_parser = client_name)]
+        name: Name,
+    },
     /// Create an OAuth client; its secret is shown once
     Create {
         /// Its `client_id`
-        name: Name,
+        name: String,
         /// Exact redirect URI (repeatable)
-        #[arg(long, required_unless_present = "device_flow")]
+        #[arg(long, required_unless_present_any = ["device_flow", "client_credentials", "forward_auth"])]
         redirect_uri: Vec<String>,
         /// Post-logout redirect URI (repeatable)
         #[arg(long)]
@@ -30,6 +33,7 @@ pub(crate) enum Client {
     },
     /// Change an OAuth client. A repeatable option replaces the whole list
     Update {
+        #[arg(value_parser = client_name)]
         name: Name,
         /// Exact redirect URI (repeatable)
         #[arg(long)]
@@ -48,6 +52,7 @@ pub(crate) enum Client {
     },
     /// Rotate the client secret; the new one is shown once
     Secret {
+        #[arg(value_parser = client_name)]
         name: Name,
         /// Keep the old secret valid until the next rotation, or until `update --revoke-old-secret`
         #[arg(long)]
@@ -55,12 +60,16 @@ pub(crate) enum Client {
     },
     /// Replace the client's public keys (private_key_jwt). Omit the files to remove all
     Keys {
+        #[arg(value_parser = client_name)]
         name: Name,
         /// Public keys, as `openssl pkey -pubout` writes them
         files: Vec<PathBuf>,
     },
     /// Delete an OAuth client and end its sessions
-    Delete { name: Name },
+    Delete {
+        #[arg(value_parser = client_name)]
+        name: Name,
+    },
 }
 
 #[derive(Args)]
@@ -95,6 +104,24 @@ pub(crate) struct ClientArgs {
     /// Send a logout token to this URI when a session ends
     #[arg(long, value_name = "URI")]
     pub(crate) backchannel_logout_uri: Option<String>,
+    /// Issue access tokens for this API, with the user's claims (repeatable)
+    #[arg(long)]
+    pub(crate) audience: Vec<String>,
+    /// Put ROLE into the claim `roles` for the members of GROUP (repeatable)
+    #[arg(long, value_name = "ROLE=GROUP", value_parser = pair)]
+    pub(crate) role: Vec<(String, String)>,
+    /// Add a claim, such as dept=attribute:department or tenant=text:acme (repeatable)
+    #[arg(long, value_name = "NAME=SOURCE", value_parser = pair)]
+    pub(crate) claim: Vec<(String, String)>,
+    /// Let the client get access tokens for itself
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    pub(crate) client_credentials: Option<bool>,
+    /// Give those tokens the roles of this group (repeatable)
+    #[arg(long, value_name = "GROUP")]
+    pub(crate) service_group: Vec<String>,
+    /// Protect the application at this origin through nginx, Traefik or Caddy
+    #[arg(long, value_name = "URL")]
+    pub(crate) forward_auth: Option<String>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, ValueEnum)]
@@ -105,6 +132,11 @@ pub(crate) enum ClientList {
     AllowedOrigins,
     DefaultScopes,
     BackchannelLogoutUri,
+    Audiences,
+    Roles,
+    Claims,
+    ServiceGroups,
+    ForwardAuth,
 }
 
 #[derive(Subcommand)]
@@ -163,6 +195,12 @@ pub(crate) struct ProviderArgs {
     /// Link a new identity to the user who has the same verified email address
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     pub(crate) link_by_email: Option<bool>,
+    /// Treat an email address as verified if the provider does not say, as Entra ID
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    pub(crate) trust_email: Option<bool>,
+    /// Link a new identity to the user whose SCIM `externalId` is in this claim, such as oid
+    #[arg(long, value_name = "CLAIM")]
+    pub(crate) external_id_claim: Option<String>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, ValueEnum)]
@@ -170,6 +208,7 @@ pub(crate) enum ProviderList {
     GroupMappings,
     ExtraScopes,
     MfaAcrValues,
+    ExternalIdClaim,
 }
 
 #[derive(Subcommand)]
@@ -196,6 +235,16 @@ pub(crate) enum Application {
     },
     /// Delete an application whose permissions no role has
     Delete { name: Name },
+}
+
+/// Accepts a client's name or its ID.
+pub(crate) fn client_name(text: &str) -> Result<Name, &'static str> {
+    iam_client::client_label(text).ok_or("a client ID has 1 to 255 printable ASCII characters")
+}
+
+pub(super) fn pair(text: &str) -> Result<(String, String), &'static str> {
+    let (key, value) = text.split_once('=').ok_or("expected two values joined by `=`")?;
+    Ok((key.to_owned(), value.to_owned()))
 }
 
 fn algorithm(text: &str) -> Result<IdTokenAlgorithm, &'static str> {

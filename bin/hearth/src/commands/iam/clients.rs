@@ -2,18 +2,30 @@
 
 use anyhow::Result;
 use hearth_types::ErrorKind;
-use iam_client::wire::{ClientSecret, ClientSettings, OAuthClient, OAuthClientCreate, OAuthClientUpdate};
+use iam_client::wire::{
+    ClaimMapping, ClientSecret, ClientSettings, OAuthClient, OAuthClientCreate, OAuthClientUpdate,
+    RoleMapping,
+};
 
-use crate::cli::iam::sso::{Client, ClientArgs, ClientList};
+use crate::cli::iam::sso::{Client, ClientArgs, ClientList, client_name};
 use crate::commands::Env;
 use crate::failure::fail;
 use crate::output::{Row, note};
+
+/// An older server sends only the name.
+fn client_id(client: &OAuthClient) -> String {
+    if client.client_id.is_empty() {
+        client.name.to_string()
+    } else {
+        client.client_id.clone()
+    }
+}
 
 impl Row for OAuthClient {
     const HEADER: &'static [&'static str] = &["name", "public", "redirect uris", "logout uris"];
     fn cells(&self) -> Vec<String> {
         vec![
-            self.name.to_string(),
+            client_id(self),
             self.public.to_string(),
             self.redirect_uris.join(" "),
             self.logout_uris.join(" "),
@@ -55,15 +67,40 @@ fn settings(args: ClientArgs, clear: &[ClientList]) -> Result<ClientSettings> {
         ClientList::BackchannelLogoutUri,
     )?;
     settings.backchannel_logout_uri = uri.map(|uri| uri.concat());
+    settings.client_credentials = args.client_credentials;
+    settings.audiences = change(args.audience, ClientList::Audiences)?;
+    settings.service_groups = change(args.service_group, ClientList::ServiceGroups)?;
+    let url = change(Vec::from_iter(args.forward_auth), ClientList::ForwardAuth)?;
+    settings.forward_auth_url = url.map(|url| url.concat());
+    let roles = args
+        .role
+        .into_iter()
+        .map(|(role, group)| RoleMapping::new(role, group));
+    settings.roles = list_change(roles.collect(), clear.contains(&ClientList::Roles))?;
+    let claims = args
+        .claim
+        .into_iter()
+        .map(|(name, source)| ClaimMapping::new(name, source));
+    settings.claims = list_change(claims.collect(), clear.contains(&ClientList::Claims))?;
     Ok(settings)
 }
 
 fn details(client: &OAuthClient) -> Vec<(&'static str, String)> {
     let settings = &client.settings;
     let list = |values: &Option<Vec<String>>| values.as_deref().unwrap_or_default().join(", ");
+    let roles = settings
+        .roles
+        .iter()
+        .flatten()
+        .map(|one| format!("{}={}", one.role, one.group));
+    let claims = settings
+        .claims
+        .iter()
+        .flatten()
+        .map(|one| format!("{}={}", one.name, one.source));
     let algorithm = serde_json::json!(settings.id_token_algorithm);
     vec![
-        ("client id", client.name.to_string()),
+        ("client id", client_id(client)),
         ("public", client.public.to_string()),
         ("redirect uris", client.redirect_uris.join(" ")),
         ("logout uris", client.logout_uris.join(" ")),
@@ -74,6 +111,12 @@ fn details(client: &OAuthClient) -> Vec<(&'static str, String)> {
         ("allowed groups", list(&settings.allowed_groups)),
         ("allowed origins", list(&settings.allowed_origins)),
         ("default scopes", list(&settings.default_scopes)),
+        ("audiences", list(&settings.audiences)),
+        ("roles", Vec::from_iter(roles).join(", ")),
+        ("claims", Vec::from_iter(claims).join(", ")),
+        ("client credentials", shown(settings.client_credentials.as_ref())),
+        ("service groups", list(&settings.service_groups)),
+        ("forward auth", shown(settings.forward_auth_url.as_ref())),
         ("id token algorithm", shown(algorithm.as_str().as_ref())),
         ("require pkce", shown(settings.require_pkce.as_ref())),
         ("require mfa", shown(settings.require_mfa.as_ref())),
@@ -87,13 +130,9 @@ fn details(client: &OAuthClient) -> Vec<(&'static str, String)> {
     ]
 }
 
-fn credentials(
-    name: &hearth_types::Name,
-    secret: Option<&String>,
-    issuer: &str,
-) -> [(&'static str, String); 3] {
+fn credentials(id: String, secret: Option<&String>, issuer: &str) -> [(&'static str, String); 3] {
     [
-        ("client id", name.to_string()),
+        ("client id", id),
         ("client secret", shown(secret)),
         ("issuer", issuer.to_owned()),
     ]
@@ -115,12 +154,14 @@ pub(super) async fn run(env: &Env, command: Client) -> Result<()> {
             public,
             settings: args,
         } => {
-            let mut new = OAuthClientCreate::new(name, redirect_uri);
+            let label = client_name(&name).map_err(|why| fail(ErrorKind::InvalidArgument, why, ""))?;
+            let mut new = OAuthClientCreate::new(label, redirect_uri);
+            new.client_id = Some(name).filter(|id| id != new.name.as_str());
             (new.public, new.logout_uris, new.settings) = (public, logout_uri, settings(*args, &[])?);
             let made = aegis.create_oauth_client(&new).await?;
             env.out.one(
                 &made,
-                &credentials(&new.name, made.client_secret.as_ref(), &made.issuer),
+                &credentials(client_id(&made.client), made.client_secret.as_ref(), &made.issuer),
             )
         }
         Client::Update {
@@ -144,13 +185,16 @@ pub(super) async fn run(env: &Env, command: Client) -> Result<()> {
             env.out.one(&client, &details(&client))
         }
         Client::Secret { name, keep_old } => {
+            // Rotating a secret does not require the permission to read the client.
+            let id = aegis
+                .oauth_client(&name)
+                .await
+                .map_or_else(|_| name.to_string(), |client| client_id(&client));
             let made = aegis
                 .create_program_secret(name.as_ref(), &ClientSecret { keep_old })
                 .await?;
-            env.out.one(
-                &made,
-                &credentials(&name, made.client_secret.as_ref(), &made.issuer),
-            )
+            env.out
+                .one(&made, &credentials(id, made.client_secret.as_ref(), &made.issuer))
         }
         Client::Keys { name, files } => {
             let keys = super::public_keys(&files)?;

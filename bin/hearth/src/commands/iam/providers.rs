@@ -29,6 +29,12 @@ fn settings(args: ProviderArgs, clear: &[ProviderList]) -> Result<ProviderSettin
     let mut settings = ProviderSettings::default();
     settings.trust_mfa = args.trust_mfa;
     settings.link_by_email = args.link_by_email;
+    settings.trust_email = args.trust_email;
+    let claim = list_change(
+        Vec::from_iter(args.external_id_claim),
+        clear.contains(&ProviderList::ExternalIdClaim),
+    )?;
+    settings.external_id_claim = claim.map(|claim| claim.concat());
     settings.groups_claim = args.groups_claim;
     settings.group_mappings = list_change(args.map_group, clear.contains(&ProviderList::GroupMappings))?;
     settings.extra_scopes = list_change(args.extra_scope, clear.contains(&ProviderList::ExtraScopes))?;
@@ -45,6 +51,8 @@ fn details(provider: &IdentityProvider) -> Vec<(&'static str, String)> {
         ("redirect uri", shown(provider.redirect_uri.as_ref())),
         ("creates users", provider.creates_users.to_string()),
         ("link by email", shown(settings.link_by_email.as_ref())),
+        ("trust email", shown(settings.trust_email.as_ref())),
+        ("external id claim", shown(settings.external_id_claim.as_ref())),
         ("trust mfa", shown(settings.trust_mfa.as_ref())),
         ("mfa acr values", list(&settings.mfa_acr_values)),
         ("extra scopes", list(&settings.extra_scopes)),

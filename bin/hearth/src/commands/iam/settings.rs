@@ -161,6 +161,8 @@ fn show_directory(env: &Env, directory: &wire::Directory) -> Result<()> {
     let mut fields = vec![
         ("name", directory.name.clone()),
         ("url", settings.url.clone()),
+        ("fallback urls", settings.fallback_urls.join(" ")),
+        ("pinned certificates", settings.pinned_certificates.join(" ")),
         ("kind", word(&settings.kind)),
         ("bind dn", word(&settings.bind_dn)),
         ("base dn", word(&settings.base_dn)),
@@ -192,6 +194,7 @@ async fn set_directory(env: &Env, given: DirectorySet) -> Result<()> {
         (given.bind_dn, given.base_dn, given.group_base_dn);
     (settings.user_filter, settings.group_filter) = (given.user_filter, given.group_filter);
     (settings.username_attribute, settings.sync_interval_s) = (given.username_attribute, given.sync_interval);
+    (settings.fallback_urls, settings.pinned_certificates) = (given.fallback_url, given.pin);
     settings.kind = given.kind.map(|kind| match kind {
         DirectoryKind::Ldap => wire::DirectoryKind::Ldap,
         DirectoryKind::ActiveDirectory => wire::DirectoryKind::ActiveDirectory,

@@ -1,6 +1,5 @@
 //! `hearth iam user`, `profile`, `ssh-key` and `recover-admin`.
 
-use std::path::Path;
 use std::time::Duration;
 
 use anyhow::Result;
@@ -11,12 +10,12 @@ use hearth_types::ErrorKind;
 use iam_client::AegisClient;
 use iam_client::wire::PasswordChange;
 use iam_client::wire::people::{
-    self as wire, ImportOptions, ImportOutcome, ImportedUser, NewPasswordLink, NewSshKey, PasswordLink,
-    ProfileUpdate, UserCreate, UserUpdate,
+    self as wire, ImportOptions, NewPasswordLink, NewSshKey, PasswordLink, ProfileUpdate, UserCreate,
+    UserUpdate,
 };
 use rand::distr::{Alphanumeric, SampleString as _};
 
-use super::{prompt, span, step};
+use super::{prompt, span, step, transfer};
 use crate::cli::iam::people::{Profile, ProfileFields, SshKey, User};
 use crate::cluster::layout::Layout;
 use crate::commands::session::aegis_for_credentials;
@@ -46,35 +45,6 @@ impl Row for wire::User {
             self.disabled.to_string(),
             self.display_name.clone().unwrap_or_default(),
             self.email.clone().unwrap_or_default(),
-        ]
-    }
-}
-
-impl Row for ImportedUser {
-    const HEADER: &'static [&'static str] = &[
-        "line",
-        "name",
-        "result",
-        "display name",
-        "email",
-        "groups",
-        "invitation",
-    ];
-    fn cells(&self) -> Vec<String> {
-        let outcome = match self.outcome {
-            ImportOutcome::Created => "created",
-            ImportOutcome::Unchanged => "unchanged",
-            _ => "updated",
-        };
-        let sent = self.invitation_sent_to.as_ref().map(|_| "sent".to_owned());
-        vec![
-            self.line.to_string(),
-            self.username.clone(),
-            format!("{outcome}{}", if self.disabled { ", disabled" } else { "" }),
-            self.display_name.clone().unwrap_or_default(),
-            self.email.clone().unwrap_or_default(),
-            self.groups.join(", "),
-            self.invitation_url.clone().or(sent).unwrap_or_default(),
         ]
     }
 }
@@ -180,19 +150,26 @@ async fn create(
     )
 }
 
-async fn import(env: &Env, file: &Path, options: &ImportOptions) -> Result<()> {
-    let bytes = guest_data::read("CSV file", file)?;
-    let report = aegis_for_credentials(env)
-        .await?
-        .import_users(bytes, options)
-        .await?;
-    for warning in &report.warnings {
-        note(format!("warning: {warning}"));
+async fn attributes(env: &Env, name: &str, set: Vec<(String, String)>, unset: &[String]) -> Result<()> {
+    let mut all = env.context.aegis().await?.user_attributes(name).await?;
+    if !set.is_empty() || !unset.is_empty() {
+        for key in unset.iter().chain(set.iter().map(|(key, _)| key)) {
+            all.attributes.remove(key);
+        }
+        for (key, value) in set {
+            all.attributes.entry(key).or_default().push(value);
+        }
+        all = aegis_for_credentials(env)
+            .await?
+            .set_user_attributes(name, &all)
+            .await?;
     }
-    if options.dry_run == Some(true) {
-        note("dry run: nothing was changed");
-    }
-    env.out.list(&report.users)
+    let fields: Vec<_> = all
+        .attributes
+        .iter()
+        .map(|(key, values)| (key.as_str(), values.join(", ")))
+        .collect();
+    env.out.one(&all, &fields)
 }
 
 pub(super) async fn run(env: &Env, command: User) -> Result<()> {
@@ -286,13 +263,23 @@ pub(super) async fn run(env: &Env, command: User) -> Result<()> {
             invite,
             send_email,
             encoding,
+            realm,
+            ignore_column,
         } => {
             let mut options = ImportOptions::default();
             (options.dry_run, options.invite, options.send_email) =
                 (Some(dry_run), Some(invite), Some(send_email));
-            options.encoding = encoding;
-            import(env, &file, &options).await
+            (options.encoding, options.realm) = (encoding, realm);
+            // Headers are compared without their punctuation.
+            let headers: Vec<_> = ignore_column
+                .iter()
+                .map(|header| header.replace(',', " "))
+                .collect();
+            options.ignore_columns = (!headers.is_empty()).then(|| headers.join(","));
+            transfer::import(env, &file, &options).await
         }
+        User::Export { file, credentials } => transfer::export(env, &file, credentials).await,
+        User::Attributes { name, set, unset } => attributes(env, &name, set, &unset).await,
     }
 }
 

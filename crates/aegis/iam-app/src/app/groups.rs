@@ -11,9 +11,10 @@ use uuid::Uuid;
 
 use super::changes::{refuse_acting_as, refuse_gain};
 use super::directory::without_bindings;
+use super::members::{MAX_MEMBERS, group_ids, is_shard};
 use super::mutate::Plan;
 use super::paths::{find_group, no_such, parse_subject, subject_path};
-use super::provision::{GroupSpec, MAX_MEMBERS};
+use super::provision::GroupSpec;
 use super::users::{Edit, Target, Written, refuse_directory_entry};
 use super::{Aegis, Revised, invalid};
 use crate::store::Commit;
@@ -28,6 +29,7 @@ impl Target<'_> {
             Self::Id(id) => snapshot
                 .world()
                 .group(id)
+                .filter(|_| !is_shard(id))
                 .map(|_| id)
                 .ok_or_else(|| no_such("group", &id.to_string())),
         }
@@ -127,8 +129,9 @@ impl Aegis {
     pub fn groups(&self, context: &OpContext) -> Result<Vec<Group>, ApiError> {
         context.check("iam.group.list", &ResourceRef::Root)?;
         let snapshot = self.authorizer().snapshot();
-        let groups = snapshot.world().groups();
-        groups.map(|(id, _)| group_view(&snapshot, id)).collect()
+        group_ids(snapshot.world())
+            .map(|id| group_view(&snapshot, id))
+            .collect()
     }
 
     /// Gets a group.
@@ -258,7 +261,9 @@ impl Aegis {
             let change = Change::RemoveGroup(id);
             // Its members would escape the deny policies that name it.
             refuse_gain(context, snapshot, &change)?;
-            let mut commit = Commit::default().change(snapshot.world(), &change);
+            let mut commit = Commit::default()
+                .change(snapshot.world(), &change)
+                .without_shards(snapshot.world(), id);
             if let Some(profile) = snapshot.profile(id) {
                 commit = commit.replace(profile_key(id), Some(profile), None);
             }

@@ -4,6 +4,7 @@ mod account;
 mod applications;
 mod ask;
 mod assertion;
+mod attributes;
 mod audit;
 mod audit_outboxes;
 mod authorities;
@@ -23,6 +24,7 @@ mod keys;
 mod ldap;
 mod limiter;
 mod mail;
+mod members;
 mod metrics;
 mod mfa;
 mod mutate;
@@ -30,6 +32,7 @@ mod node_url;
 pub mod openid;
 mod organisation_limits;
 mod passkeys;
+mod password_hash;
 mod password_policy;
 mod paths;
 mod places;
@@ -38,6 +41,7 @@ mod project_deletion;
 mod project_services;
 mod provision;
 mod quotas;
+mod realm;
 mod refresh;
 mod restore;
 mod revocation;
@@ -75,6 +79,7 @@ pub use device::{Decision, DeviceError, DeviceSummary};
 pub use exchange::Exchange;
 pub use factor::NewFactor;
 pub use federation::{Departure, Return};
+pub use iam_client::wire::people::MAX_IMPORT_BYTES;
 pub(crate) use issuers::is_same_origin;
 pub use metrics::Metrics;
 pub use mutate::Revised;
@@ -85,7 +90,6 @@ pub use session::SessionError;
 pub use setup::{Secrets, SetupError};
 pub use sign_in_settings::{Branding, MAX_LOGO_BYTES};
 pub use signin::Origin;
-pub use user_import::MAX_IMPORT_BYTES;
 
 use crate::archive::Archive;
 use crate::seal::Sealer;
@@ -282,4 +286,11 @@ pub(crate) fn random<const N: usize>() -> Result<[u8; N], ApiError> {
 
 pub(crate) fn invalid(message: impl Into<String>) -> ApiError {
     ApiError::new(ErrorKind::InvalidArgument, message)
+}
+
+/// The first half of the SHA-256 of a value's JSON. Stored IDs are derived from it.
+fn digest(value: &impl serde::Serialize) -> u128 {
+    let json = serde_json::to_vec(value).unwrap_or_default();
+    let hash = aws_lc_rs::digest::digest(&aws_lc_rs::digest::SHA256, &json);
+    u128::from_be_bytes(hash.as_ref().first_chunk().copied().unwrap_or_default())
 }

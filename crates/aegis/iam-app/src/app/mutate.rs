@@ -85,16 +85,11 @@ impl Aegis {
                 target,
                 detail,
             } = plan(&self.inner.authorizer.snapshot())?;
-            let next = PolicyRecord {
-                v: VERSION,
-                generation: generation + 1,
-            };
             let by = by();
-            let commit = commit
-                .guard(POLICY_KEY, at)
-                .put(POLICY_KEY, &next)
-                .audit(&by, action, &target, &detail);
-            match self.commit(commit).await {
+            match self
+                .commit_stages(commit, (generation, at), &by, (action, &target, &detail))
+                .await
+            {
                 Ok(revision) => {
                     self.inner.metrics.changed(action);
                     tracing::info!(actor = by.name, action, target, "the policy changed");
@@ -107,6 +102,33 @@ impl Aegis {
             }
         }
         Err(ApiError::new(ErrorKind::Conflict, "too many concurrent policy changes").hint("retry"))
+    }
+
+    /// Commits the stages of a change, then the change. Each is guarded by the one before, so the check holds for all.
+    #[hearth_service::boxed]
+    async fn commit_stages(
+        &self,
+        mut commit: Commit,
+        policy: (u64, i64),
+        by: &Acting,
+        audit: (&str, &str, &str),
+    ) -> Result<i64, StoreError> {
+        let ((generation, mut at), (action, target, detail)) = (policy, audit);
+        let mut stages = std::mem::take(&mut commit.staged);
+        let last = stages.pop().unwrap_or_default();
+        for stage in &mut stages {
+            stage.guards.clone_from(&commit.guards);
+        }
+        stages.push(commit.and(last));
+        for (generation, stage) in (generation + 1..).zip(stages) {
+            let next = PolicyRecord {
+                v: VERSION,
+                generation,
+            };
+            let stage = stage.guard(POLICY_KEY, at).put(POLICY_KEY, &next);
+            at = self.commit(stage.audit(by, action, target, detail)).await?;
+        }
+        Ok(at)
     }
 
     /// Makes a commit count as a policy change, which wakes every server. For writes that are not planned over the snapshot;

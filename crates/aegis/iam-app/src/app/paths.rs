@@ -6,10 +6,11 @@ use hearth_types::{FolderId, Name, OrganisationId, PrincipalId};
 use iam_authn::WorkloadPath;
 use iam_authn::names::FoldedName;
 use iam_authz::{Folder, Group, Node, PolicyRef, Principal, PrincipalKind, Role, RoleRef, Subject};
-use iam_client::Snapshot;
 use iam_client::wire::{BindingView, DenyView};
+use iam_client::{IndexKey, Snapshot};
 
 use super::invalid;
+use super::members::is_shard;
 use super::signin::find_user;
 
 /// The same text for a thing that does not exist and one that the caller may not see.
@@ -28,15 +29,31 @@ pub(super) fn is_named(snapshot: &Snapshot, id: PrincipalId, label: &Name, name:
 
 pub(crate) fn find_group<'a>(snapshot: &'a Snapshot, name: &str) -> Option<(PrincipalId, &'a Group)> {
     let name = FoldedName::new(name);
-    let mut groups = snapshot.world().groups();
+    let ids = snapshot
+        .candidates(IndexKey::Name(name.as_str()))
+        .into_iter()
+        .filter(|id| !is_shard(*id));
+    let mut groups = ids.filter_map(|id| Some((id, snapshot.world().group(id)?)));
     groups.find(|(id, group)| is_named(snapshot, *id, &group.name, &name))
+}
+
+/// The users who may have this key.
+pub(super) fn users_by<'a>(
+    snapshot: &'a Snapshot,
+    key: IndexKey<'_>,
+) -> impl Iterator<Item = (PrincipalId, &'a Principal)> + use<'a> {
+    let all = snapshot
+        .candidates(key)
+        .into_iter()
+        .filter_map(|id| Some((id, snapshot.world().principal(id)?)));
+    all.filter(|(_, one)| one.kind == PrincipalKind::User)
 }
 
 /// The user who has this address, if it is verified.
 pub(crate) fn find_by_email<'a>(snapshot: &'a Snapshot, email: &str) -> Option<(PrincipalId, &'a Principal)> {
     // Only ASCII case is ignored: under Unicode folding, other mailboxes than the user's would match.
     let is_same = |stored: &str| stored.eq_ignore_ascii_case(email.trim());
-    snapshot.world().principals().find(|(id, _)| {
+    users_by(snapshot, IndexKey::Email(&email.trim().to_ascii_lowercase())).find(|(id, _)| {
         let profile = snapshot.profile(*id).filter(|profile| profile.email_verified);
         profile
             .and_then(|profile| profile.email.as_deref())

@@ -7,17 +7,15 @@ use hearth_service::error::{ApiError, ErrorKind};
 use hearth_types::{Name, PrincipalId};
 use iam_authn::names::{self, NameKind};
 use iam_authz::{Change, Group, Principal, PrincipalKind, Subject};
-use iam_client::Snapshot;
 use iam_client::records::{ProfileRecord, VERSION, profile_key};
+use iam_client::{IndexKey, Snapshot};
 
-use super::changes::graph;
-use super::invalid;
+use super::members::{direct_groups, members};
 use super::paths::{find_by_email, find_group};
 use super::signin::find_user;
+use super::{invalid, now_ms};
 use crate::store::{Commit, StoreError};
 
-/// Most direct members of one group.
-pub(super) const MAX_MEMBERS: usize = 1000;
 /// The longest display name, in characters.
 const MAX_TEXT_LENGTH: usize = 200;
 
@@ -28,6 +26,8 @@ pub(crate) struct UserSpec {
     pub(crate) disabled: bool,
     /// End all sessions and API keys even if `disabled` stays.
     pub(crate) revoke_tokens: bool,
+    /// A new user's ID comes from outside, so a deleted user may have had it.
+    pub(crate) has_imported_id: bool,
     pub(crate) profile: ProfileRecord,
 }
 
@@ -57,6 +57,7 @@ impl UserSpec {
             name: snapshot.name_of(id).unwrap_or_default().to_owned(),
             disabled: snapshot.world().principal(id).is_some_and(|user| user.disabled),
             revoke_tokens: false,
+            has_imported_id: false,
             profile: snapshot.profile(id).cloned().unwrap_or_default(),
         }
     }
@@ -68,6 +69,12 @@ impl UserSpec {
         }
     }
 
+    /// Makes the address unverified if it is another user's: it then neither signs in nor receives reset links.
+    pub(crate) fn share_email(&mut self, snapshot: &Snapshot, id: PrincipalId) {
+        let is_free = |email: &str| refuse_taken_email(snapshot, id, email).is_ok();
+        self.profile.email_verified &= self.profile.email.as_deref().is_some_and(is_free);
+    }
+
     /// Takes over a provider's profile. An unusable value is dropped: it must not keep the user from signing in.
     pub(crate) fn adopt(&mut self, snapshot: &Snapshot, id: PrincipalId, user: &ExternalUser) {
         let usable = |text: &Option<String>| clean_text("name", text.as_deref()).unwrap_or_default();
@@ -75,20 +82,15 @@ impl UserSpec {
         self.profile.given_name = usable(&user.given_name);
         self.profile.family_name = usable(&user.family_name);
         self.profile.email = clean_email(user.email.as_deref()).unwrap_or_default();
-        let is_free = |email: &str| refuse_taken_email(snapshot, id, email).is_ok();
-        self.profile.email_verified =
-            user.email_verified && self.profile.email.as_deref().is_some_and(is_free);
+        self.profile.email_verified = user.email_verified;
+        self.share_email(snapshot, id);
     }
 }
 
 impl GroupSpec {
     /// The group as it is, without members that were deleted; empty if there is none.
     pub(crate) fn of(snapshot: &Snapshot, id: PrincipalId) -> Self {
-        let members = snapshot
-            .world()
-            .group(id)
-            .into_iter()
-            .flat_map(|group| &group.members);
+        let members = members(snapshot.world(), id);
         let exists = |member: &&Subject| member.id().is_some_and(|id| snapshot.name_of(id).is_some());
         Self {
             name: snapshot.name_of(id).unwrap_or_default().to_owned(),
@@ -147,14 +149,15 @@ fn claim_name(
     let name = names::validate(text, kind).map_err(|error| invalid(error.to_string()))?;
     let label = names::label(&name, id).map_err(|error| invalid(error.to_string()))?;
     let world = snapshot.world();
-    let (what, all): (_, Vec<PrincipalId>) = match kind {
-        NameKind::User => {
-            let users = world
-                .principals()
-                .filter(|(_, one)| one.kind == PrincipalKind::User);
-            ("user", users.map(|(id, _)| id).collect())
-        }
-        NameKind::Group => ("group", world.groups().map(|(id, _)| id).collect()),
+    let what = match kind {
+        NameKind::User => "user",
+        NameKind::Group => "group",
+    };
+    let is_same_kind = |other: PrincipalId| match kind {
+        NameKind::User => world
+            .principal(other)
+            .is_some_and(|one| one.kind == PrincipalKind::User),
+        NameKind::Group => world.group(other).is_some(),
     };
     let holder = |name: &str| match kind {
         NameKind::User => find_user(snapshot, name).map(|(id, _)| id),
@@ -169,9 +172,10 @@ fn claim_name(
         let other = snapshot.name_of(other).unwrap_or_default();
         return taken(format!("{what} `{other}` already exists"));
     }
-    let mut others = all
+    let mut others = names::skeletons(&name)
         .into_iter()
-        .filter(|other| *other != id)
+        .flat_map(|skeleton| snapshot.candidates(IndexKey::Skeleton(&skeleton)))
+        .filter(|other| *other != id && is_same_kind(*other))
         .filter_map(|other| snapshot.name_of(other));
     match others.find(|other| names::confusable(&name, other)) {
         Some(other) => taken(format!(
@@ -181,10 +185,18 @@ fn claim_name(
     }
 }
 
+/// Updates the time of the last change, if the profile keeps one.
+fn touch(profile: &mut ProfileRecord) {
+    profile.modified_ms = profile.modified_ms.map(|_| now_ms());
+}
+
 impl Commit {
     /// Whether it writes nothing.
     pub fn is_empty(&self) -> bool {
-        self.puts.is_empty() && self.deletes.is_empty() && self.delete_prefixes.is_empty()
+        self.puts.is_empty()
+            && self.deletes.is_empty()
+            && self.delete_prefixes.is_empty()
+            && self.staged.is_empty()
     }
 
     /// The snapshot as it will be after this commit.
@@ -195,6 +207,7 @@ impl Commit {
     }
 
     pub(crate) fn apply_to(&self, snapshot: &mut Snapshot) {
+        self.staged.iter().for_each(|stage| stage.apply_to(snapshot));
         self.deletes.iter().for_each(|key| snapshot.apply(key, None));
         self.puts
             .iter()
@@ -215,6 +228,9 @@ impl Commit {
         profile.v = 0;
         let is_empty = profile == ProfileRecord::default();
         profile.v = VERSION;
+        if old != Some(&profile) {
+            touch(&mut profile);
+        }
         let new = (!is_empty).then_some(&profile);
         Ok(if old == new {
             self
@@ -248,16 +264,19 @@ impl Commit {
             Some(email) if profile.email_verified => refuse_taken_email(snapshot, id, email)?,
             _ => profile.email_verified = false,
         }
+        // Above every epoch that an earlier holder of the ID had, whose credentials must stay void.
+        let first_epoch = if spec.has_imported_id { now_ms() } else { 1 };
         let revokes = |old: &Principal| spec.revoke_tokens || old.disabled != spec.disabled;
         let user = Principal {
             kind: PrincipalKind::User,
             name,
             disabled: spec.disabled,
-            epoch: old.map_or(1, |old| old.epoch + u64::from(revokes(old))),
+            epoch: old.map_or(first_epoch, |old| old.epoch + u64::from(revokes(old))),
             project: None,
             boundary: old.and_then(|old| old.boundary),
         };
         if old != Some(&user) {
+            touch(&mut profile);
             self = self.change(snapshot.world(), &Change::PutPrincipal(id, user.clone()));
         }
         Ok((self.put_profile(snapshot, id, profile)?, user))
@@ -287,11 +306,6 @@ impl Commit {
             .filter(|member| seen.insert(*member))
             .cloned()
             .collect();
-        if members.len() > MAX_MEMBERS {
-            return Err(invalid(format!(
-                "a group has at most {MAX_MEMBERS} members; nest groups"
-            )));
-        }
         if members
             .iter()
             .any(|member| matches!(member, Subject::Workload(_)))
@@ -301,10 +315,11 @@ impl Commit {
             ));
         }
         let group = Group { name, members };
-        if old != Some(&group) {
-            snapshot.world().check_group(id, &group).map_err(graph)?;
-            self = self.change(snapshot.world(), &Change::PutGroup(id, group.clone()));
+        let writes = Self::default().put_members(snapshot.world(), id, &group)?;
+        if !writes.is_empty() {
+            touch(&mut profile);
         }
+        self = self.and(writes);
         Ok((self.put_profile(snapshot, id, profile)?, group))
     }
 
@@ -346,9 +361,9 @@ impl Commit {
         wanted: &BTreeMap<PrincipalId, bool>,
     ) -> Result<Self, ApiError> {
         let member = Subject::User(user);
+        let current = direct_groups(snapshot.world(), &member);
         for (&id, &is_member) in wanted {
-            let group = snapshot.world().group(id);
-            if group.is_none_or(|group| group.members.contains(&member) == is_member) {
+            if snapshot.world().group(id).is_none() || current.contains(&id) == is_member {
                 continue;
             }
             let mut spec = GroupSpec::of(snapshot, id);

@@ -13,7 +13,7 @@ use hearth_service::pki::{Authority, write_private};
 use iam_client::records::{
     API_KEYS, POLICY_KEY, PUBLIC_PREFIX, PolicyRecord, SigningKeyRecord, signing_key_key,
 };
-use serde::{Deserialize, Serialize};
+use serde::Deserialize;
 use serde_json::{Value, json};
 
 use super::authorities::sealed;
@@ -32,11 +32,14 @@ use crate::store::records::{
 use crate::store::trust_records::{
     AUTHORITIES_KEY, AuthoritiesRecord, HOME_KEY, HomeRecord, LINKS, PROVIDERS,
 };
-use crate::store::user_records::{DELETED_PROJECTS, DIRECTORIES, LOGO_KEY, SMTP_KEY, SSH_KEYS, USER_LINKS};
+use crate::store::user_records::{
+    DELETED_PROJECTS, DIRECTORIES, LOGO_KEY, SMTP_KEY, SSH_KEYS, USER_DATA, USER_LINKS,
+};
 use crate::store::{Commit, FORMAT, StoreError};
 
 /// What says who somebody is and what they may do. A record of that kind under a new prefix belongs here.
-const LASTING: [&str; 19] = [
+const LASTING: [&str; 20] = [
+    USER_DATA,
     PUBLIC_PREFIX,
     GRANTS,
     DELETED_PROJECTS,
@@ -89,9 +92,8 @@ pub struct Witness {
 }
 
 /// The file, before it is sealed.
-#[derive(Serialize, Deserialize)]
+#[derive(Deserialize)]
 struct Testimony {
-    v: u32,
     cluster_id: u64,
     /// Of the policy.
     generation: u64,
@@ -129,7 +131,6 @@ impl Aegis {
             if testimony.is_none() && witness.file.with_file_name(KEEP_CREDENTIALS).exists() {
                 let (generation, records) = (self.policy().await?.0, self.lasting().await?);
                 testimony = Some(Testimony {
-                    v: VERSION,
                     cluster_id,
                     generation,
                     records,
@@ -185,14 +186,23 @@ impl Aegis {
             return Ok(());
         }
         let (generation, _) = self.policy().await?;
-        let testimony = Testimony {
-            v: VERSION,
-            cluster_id,
-            generation,
-            records: self.lasting().await?,
-        };
-        let text = serde_json::to_vec(&testimony).ok();
-        let bytes = text.and_then(|text| self.inner.sealer.seal(SEALED_FOR.as_bytes(), &text));
+        // A `Testimony`, joined from the stored JSON: parsed, the records of many users take ten times the memory.
+        let head = format!(r#"{{"v":{VERSION},"cluster_id":{cluster_id},"generation":{generation}"#);
+        let (mut text, mut separator) = (head.into_bytes(), "");
+        text.extend(br#","records":{"#);
+        for prefix in LASTING {
+            for stored in self.store().list(prefix).await? {
+                stored.read::<serde::de::IgnoredAny>()?;
+                if stored.key != POLICY_KEY {
+                    text.extend(format!("{separator}{}:", Value::from(stored.key)).bytes());
+                    text.extend(stored.value);
+                    separator = ",";
+                }
+                tokio::task::coop::consume_budget().await;
+            }
+        }
+        text.extend(b"}}");
+        let bytes = self.inner.sealer.seal(SEALED_FOR.as_bytes(), &text);
         let bytes = bytes.ok_or_else(|| {
             ApiError::internal("encrypting the revocation snapshot", SealError::Seal(SEALED_FOR))
         })?;

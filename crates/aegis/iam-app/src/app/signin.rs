@@ -7,12 +7,13 @@ use hearth_service::error::{ApiError, ErrorKind};
 use hearth_types::PrincipalId;
 use iam_authn::names::FoldedName;
 use iam_authn::password;
-use iam_authz::{Principal, PrincipalKind, Subject};
+use iam_authz::{Principal, Subject};
 use iam_client::wire::{SessionRequest, TokenResponse};
-use iam_client::{CLI_CLIENT, Snapshot};
+use iam_client::{CLI_CLIENT, IndexKey, Snapshot};
 use tokio::sync::Semaphore;
 
-use super::paths::{find_by_email, is_named};
+use super::password_hash;
+use super::paths::{find_by_email, is_named, users_by};
 use super::session::Holder;
 use super::{Acting, Aegis, Caller, invalid};
 use crate::store::Commit;
@@ -75,7 +76,8 @@ impl Hashing {
 
     async fn verify(&self, text: &str, stored: Option<String>) -> Result<bool, ApiError> {
         let text = text.to_owned();
-        self.run(move || password::verify(&text, stored.as_deref())).await
+        self.run(move || password_hash::verify(&text, stored.as_deref()))
+            .await
     }
 }
 
@@ -99,8 +101,8 @@ fn wrong() -> ApiError {
 
 pub(super) fn find_user<'a>(snapshot: &'a Snapshot, name: &str) -> Option<(PrincipalId, &'a Principal)> {
     let name = FoldedName::new(name);
-    let mut users = snapshot.world().principals();
-    users.find(|(id, user)| user.kind == PrincipalKind::User && is_named(snapshot, *id, &user.name, &name))
+    let mut users = users_by(snapshot, IndexKey::Name(name.as_str()));
+    users.find(|(id, user)| is_named(snapshot, *id, &user.name, &name))
 }
 
 impl Aegis {
@@ -121,7 +123,11 @@ impl Aegis {
         // The same reads for unknown names, so that the answer takes as long.
         let key = password_key(known.unwrap_or(PrincipalId::from_uuid(uuid::Uuid::nil())));
         let stored = self.store().get(&key).await?;
+        let revision = stored.as_ref().map_or(0, |stored| stored.mod_revision);
         let stored = stored.map(|stored| stored.read::<PasswordRecord>()).transpose()?;
+        let is_imported = stored
+            .as_ref()
+            .is_some_and(|record| !password::is_current(&record.hash));
         let directories = self.stored_directories().await?;
         let fits = self
             .inner
@@ -156,6 +162,12 @@ impl Aegis {
         let (id, reason) = match verified {
             Some((id, user)) if !user.disabled => {
                 self.inner.metrics.sign_in(true);
+                if fits
+                    && is_imported
+                    && let Err(error) = self.rehash(id, password, revision).await
+                {
+                    tracing::info!(%error, "an imported password hash stays until the next sign-in");
+                }
                 return Ok((id, user));
             }
             Some((id, _)) => (Some(id), "the user is disabled"),
@@ -168,6 +180,14 @@ impl Aegis {
         self.inner.metrics.sign_in(false);
         self.record_failed_sign_in(id, reason, caller).await;
         Err(wrong())
+    }
+
+    /// Replaces an imported hash, unless the password has changed since `revision`.
+    async fn rehash(&self, user: PrincipalId, password: &str, revision: i64) -> Result<(), ApiError> {
+        let hash = self.inner.hashing.hash(password, super::random()?).await?;
+        let commit = Commit::default().guard(password_key(user), revision);
+        self.store().commit(commit.put_password(user, &hash)).await?;
+        Ok(())
     }
 
     /// Signs in with a password.

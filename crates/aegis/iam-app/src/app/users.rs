@@ -11,6 +11,7 @@ use uuid::Uuid;
 
 use super::changes::{refuse_acting_as, refuse_gain, refuse_ordinary_token};
 use super::directory::without_bindings;
+use super::members::{all_groups, direct_groups};
 use super::mutate::Plan;
 use super::paths::no_such;
 use super::provision::{GroupSpec, UserSpec};
@@ -21,7 +22,7 @@ use crate::store::Commit;
 use crate::store::openid_records::consents_key;
 use crate::store::records::{factor_key, password_key};
 use crate::store::trust_records::{LINKS, LinkRecord};
-use crate::store::user_records::ssh_keys_key;
+use crate::store::user_records::{USER_DATA, ssh_keys_key};
 
 /// Most groups that a deleted user leaves in the same transaction, which has a limited size. In the others its ID stays
 /// until their next change, and is not shown.
@@ -41,7 +42,7 @@ impl Target<'_> {
         Self::New(PrincipalId::from_uuid(Uuid::now_v7()))
     }
 
-    fn user(self, snapshot: &Snapshot) -> Result<PrincipalId, ApiError> {
+    pub(super) fn user(self, snapshot: &Snapshot) -> Result<PrincipalId, ApiError> {
         match self {
             Self::New(id) => Ok(id),
             Self::Named(name) => find_user(snapshot, name)
@@ -74,11 +75,7 @@ pub(super) fn user_ids(snapshot: &Snapshot) -> impl Iterator<Item = PrincipalId>
 
 /// The groups that a user is in, directly or through others.
 pub(super) fn groups_of(snapshot: &Snapshot, user: PrincipalId) -> Vec<PrincipalId> {
-    let subjects = snapshot
-        .world()
-        .subjects_of(&Subject::User(user))
-        .unwrap_or_default();
-    subjects.iter().skip(1).filter_map(Subject::id).collect()
+    all_groups(snapshot.world(), &Subject::User(user))
 }
 
 pub(super) fn user_view(snapshot: &Snapshot, id: PrincipalId) -> Result<User, ApiError> {
@@ -159,7 +156,7 @@ pub(super) fn plan_user(
     }
     if is_new {
         refuse_ordinary_token(context)?;
-    } else if changes_identity || was.require_mfa && !is.require_mfa {
+    } else if changes_identity || was.external_id != is.external_id || was.require_mfa && !is.require_mfa {
         refuse_acting_as(context, snapshot, &subject)?;
     }
     if spec.disabled && context.actor().subject() == &subject {
@@ -357,6 +354,7 @@ impl Aegis {
                 .without_user_links(id)
                 .delete(ssh_keys_key(id))
                 .delete(consents_key(id));
+            commit.delete_prefixes.push(format!("{USER_DATA}{id}/"));
             if let Some(profile) = snapshot.profile(id) {
                 commit = commit.replace(profile_key(id), Some(profile), None);
             }
@@ -365,10 +363,8 @@ impl Aegis {
                     commit = commit.delete(&stored.key);
                 }
             }
-            let groups = world
-                .groups()
-                .filter(|(_, group)| group.members.contains(&subject));
-            for (group, _) in groups.take(MAX_GROUPS_LEFT) {
+            let groups = direct_groups(world, &subject).into_iter();
+            for group in groups.take(MAX_GROUPS_LEFT) {
                 let mut spec = GroupSpec::of(snapshot, group);
                 spec.members.retain(|member| *member != subject);
                 commit = commit.put_group(snapshot, group, &spec)?.0;

@@ -127,6 +127,6 @@ pub(super) async fn introspect(
     // Who has no secret can be anybody (RFC 7662 section 2.1).
     let client = credentials.with_secret(&aegis).await?;
     Ok(no_store(
-        Json(aegis.introspect(&client, &form.token).await?).into_response(),
+        Json(aegis.introspect(&client, &form.token).await?.into_json()).into_response(),
     ))
 }

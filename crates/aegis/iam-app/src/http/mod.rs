@@ -5,6 +5,7 @@ pub mod branding;
 mod check;
 mod cors;
 mod extract;
+pub mod forward_auth;
 mod introspection;
 pub mod oauth;
 pub mod pages;

@@ -92,6 +92,8 @@ impl From<GrantError> for OAuthRefusal {
     fn from(error: GrantError) -> Self {
         match error {
             GrantError::Invalid | GrantError::OtherClient => refusal("invalid_grant", error),
+            GrantError::Unauthorized => refusal("unauthorized_client", error),
+            GrantError::Target => refusal("invalid_target", error),
             GrantError::NotRevocable => refusal("unsupported_token_type", error),
             GrantError::Client => Self {
                 status: StatusCode::UNAUTHORIZED,
@@ -178,6 +180,15 @@ impl Credentials {
     /// The program that this is.
     pub(super) async fn client(&self, aegis: &Aegis) -> Result<Client, GrantError> {
         aegis.authenticate_client(&self.id, self.proof()).await
+    }
+
+    /// Whether these are credentials, and not a service account's. An OAuth client's ID may be a UUID too.
+    fn is_of_client(&self, aegis: &Aegis) -> bool {
+        let is_account = self
+            .id
+            .parse()
+            .is_ok_and(|id| aegis.authorizer().snapshot().world().principal(id).is_some());
+        !is_account && (self.secret.is_some() || self.assertion.is_some())
     }
 
     fn proof(&self) -> ClientProof<'_> {
@@ -399,6 +410,12 @@ pub(super) async fn token(
             } else {
                 aegis.refresh(token, audience, &caller).await?
             }
+        }
+        "client_credentials" if credentials.is_of_client(&aegis) => {
+            let client = credentials.with_secret(&aegis).await?;
+            aegis
+                .client_token(&client, audience.or(form.resource.as_deref()))
+                .await?
         }
         "client_credentials" => match (&credentials.assertion, &credentials.secret) {
             (Some(assertion), _) => {

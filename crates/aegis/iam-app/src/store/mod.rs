@@ -55,6 +55,8 @@ pub struct Commit {
     pub delete_prefixes: Vec<String>,
     /// What records that are replaced or deleted say until then. It is not written anywhere but into the audit trail.
     pub before: Vec<(String, serde_json::Value)>,
+    /// Writes that would not fit into one transaction. A policy change commits them first, one by one.
+    pub staged: Vec<Commit>,
 }
 
 /// Why the store did not do it.
@@ -218,6 +220,7 @@ impl Store {
             !commit.puts.is_empty() || !commit.deletes.is_empty() || !commit.delete_prefixes.is_empty(),
             "a commit writes something"
         );
+        assert!(commit.staged.is_empty(), "only a policy change has stages");
         match self {
             Self::Chainfire(store) => store.commit(commit).await,
             Self::Memory(store) => {
@@ -247,6 +250,18 @@ impl Commit {
         // Records are plain structs with text keys: writing them as JSON cannot fail.
         self.puts
             .push((key.into(), serde_json::to_vec(record).unwrap_or_default()));
+        self
+    }
+
+    /// Adds the guards and writes of a commit of other keys.
+    #[must_use]
+    pub fn and(mut self, other: Self) -> Self {
+        self.guards.extend(other.guards);
+        self.puts.extend(other.puts);
+        self.deletes.extend(other.deletes);
+        self.delete_prefixes.extend(other.delete_prefixes);
+        self.before.extend(other.before);
+        self.staged.extend(other.staged);
         self
     }
 

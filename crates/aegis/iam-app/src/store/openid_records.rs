@@ -39,6 +39,12 @@ pub fn client_options_key(client: Uuid) -> String {
     format!("{CLIENT_OPTIONS}{client}")
 }
 
+/// The key of a client's [`ClientTokensRecord`]. One listing reads it together with the options.
+#[must_use]
+pub fn client_tokens_key(client: Uuid) -> String {
+    format!("{CLIENT_OPTIONS}{client}/tokens")
+}
+
 /// The key of a client's part in a browser session.
 #[must_use]
 pub fn logout_key(grant: &Grant) -> String {
@@ -151,6 +157,33 @@ impl Default for ClientOptionsRecord {
             backchannel_logout_uri: None,
         }
     }
+}
+
+/// What a client's tokens contain, and its further ways to get them. Older builds neither read nor rewrite this record. There
+/// is none while every field is empty.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct ClientTokensRecord {
+    /// [`super::records::VERSION`].
+    pub v: u32,
+    /// The `client_id`, unless it is the name.
+    pub client_id: Option<String>,
+    /// The realm that it was imported from.
+    pub realm: Option<String>,
+    /// The `aud` of its access tokens.
+    pub audiences: Vec<String>,
+    /// It may get tokens for itself.
+    pub client_credentials: bool,
+    /// Their `sub`, unless it is [`ClientRecord::id`].
+    pub service_subject: Option<PrincipalId>,
+    /// The groups that their claims follow.
+    pub service_groups: Vec<PrincipalId>,
+    /// Roles, each with a group that has it.
+    pub roles: Vec<(String, PrincipalId)>,
+    /// Custom claims, each with its source.
+    pub claims: Vec<(String, String)>,
+    /// The origin of the application behind a reverse proxy.
+    pub forward_auth_url: Option<String>,
 }
 
 /// How and when a person proved who they are.

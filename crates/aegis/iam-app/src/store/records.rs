@@ -140,6 +140,12 @@ pub struct FactorRecord {
     pub v: u32,
     /// What the authenticator app has; the store seals it.
     pub key: Vec<u8>,
+    /// The keys of further imported apps.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub other_keys: Vec<Vec<u8>>,
+    /// Those of imported apps, unless they are the default.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub parameters: Option<iam_authn::totp::Parameters>,
     /// A first code was shown: it counts.
     pub confirmed: bool,
     /// The last time step whose code was used.
@@ -195,7 +201,7 @@ pub struct BootstrapRecord {
 pub struct PasswordRecord {
     /// [`VERSION`].
     pub v: u32,
-    /// argon2id, PHC string format.
+    /// Argon2id in the PHC string format, or an imported hash until the first sign-in.
     pub hash: String,
 }
 

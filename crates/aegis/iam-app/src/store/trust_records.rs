@@ -90,6 +90,12 @@ pub struct ClaimRules {
     pub mfa_acr_values: Vec<String>,
     /// A verified email address links a new identity to the user who has it.
     pub link_by_email: bool,
+    /// An address without `email_verified` counts as verified.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub trust_email: bool,
+    /// The claim that links a new identity to the user with that `externalId`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub external_id_claim: Option<String>,
     /// Scopes besides the standard ones.
     pub extra_scopes: Vec<String>,
     /// The claim with the user's groups, unless it is `groups`.

@@ -21,6 +21,48 @@ pub const DIRECTORY_SYNCS: &str = "/aegis/v1/secret/directory-syncs/";
 /// Deleted projects, by name and ID.
 pub const DELETED_PROJECTS: &str = "/aegis/v1/secret/deleted-projects/";
 
+/// Users' attributes and import records, below each user's ID.
+pub const USER_DATA: &str = "/aegis/v1/secret/user-data/";
+
+/// The key of a user's [`AttributesRecord`].
+#[must_use]
+pub fn attributes_key(user: PrincipalId) -> String {
+    format!("{USER_DATA}{user}/attributes")
+}
+
+/// The key of a user's [`ImportRecord`].
+#[must_use]
+pub fn import_key(user: PrincipalId) -> String {
+    format!("{USER_DATA}{user}/import")
+}
+
+/// Values by key.
+pub type Attributes = std::collections::BTreeMap<String, Vec<String>>;
+
+/// A user's attributes.
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub struct AttributesRecord {
+    /// The format version.
+    pub v: u32,
+    /// The attributes.
+    pub attributes: Attributes,
+}
+
+/// What a realm said about a user at the last import, mostly as digests. The next import applies only what differs, so it does
+/// not undo changes that were made here.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ImportRecord {
+    /// The format version.
+    pub v: u32,
+    pub realm: String,
+    pub enabled: bool,
+    pub require_mfa: bool,
+    pub profile: Option<u64>,
+    pub attributes: Option<u64>,
+    pub password: Option<u64>,
+    pub factor: Option<u64>,
+}
+
 /// The key of a user's SSH keys.
 #[must_use]
 pub fn ssh_keys_key(user: PrincipalId) -> String {
@@ -131,6 +173,9 @@ pub struct DirectoryRecord {
     pub group_filter: String,
     /// Seconds between synchronizations.
     pub sync_interval_s: u64,
+    /// Users are members of their primary groups. Off in older records, so that an upgrade gives nobody a group.
+    #[serde(default)]
+    pub primary_groups: bool,
 }
 
 /// How to reach an LDAP server.
@@ -138,6 +183,12 @@ pub struct DirectoryRecord {
 pub struct LdapServerRecord {
     /// The URL.
     pub url: String,
+    /// Tried in order if that one is unreachable.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub fallback_urls: Vec<String>,
+    /// SHA-256 of the accepted certificates, in lower-case hex.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub pinned_certificates: Vec<String>,
     /// Do not use StartTLS.
     pub allow_plaintext: bool,
     /// CA certificates, PEM.

@@ -116,7 +116,7 @@ fn entities(world: &World) -> Vec<Entity> {
         node(Node::Project(id), &[parent])
     }));
     let principal = |subject: Subject, disabled: bool| {
-        let groups = world.direct_groups(&subject).into_iter().map(Subject::Group);
+        let groups = world.direct_groups(&subject).map(Subject::Group);
         let parents = groups.map(|group| ENGINE.subject_uid(&group).unwrap()).collect();
         ENGINE.principal_entity(&subject, disabled, parents).unwrap()
     };

@@ -41,8 +41,8 @@ pub use audit::{
 pub use clients::{ClientSecret, ClientView, NewClient, NewClientSecret, PublicKeys};
 pub use keys::{ApiKeyQuery, ApiKeyView, KeyRotation, NewApiKey, NewApiKeySecret};
 pub use oauth_clients::{
-    ClientSettings, IdTokenAlgorithm, OAuthClient, OAuthClientCreate, OAuthClientCredentials,
-    OAuthClientUpdate,
+    ClaimMapping, ClientSettings, IdTokenAlgorithm, OAuthClient, OAuthClientCreate, OAuthClientCredentials,
+    OAuthClientUpdate, RoleMapping,
 };
 pub use providers::{GroupMapping, IdentityProvider, IdentityProviderSpec, ProviderSettings};
 pub use rights::{

@@ -55,6 +55,71 @@ pub struct ClientSettings {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(max_length = 1024)]
     pub backchannel_logout_uri: Option<String>,
+    /// The `aud` of access tokens, which then also have the user's claims. If empty, they are only for the userinfo endpoint.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(max_items = 20)]
+    pub audiences: Option<Vec<String>>,
+    /// Allow the `client_credentials` grant. Its tokens give no access to the cluster. Default: false.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub client_credentials: Option<bool>,
+    /// Names of the groups whose roles and claims the client's own tokens get.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(max_items = 100)]
+    pub service_groups: Option<Vec<String>>,
+    /// The values of the claim `roles`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(max_items = 100)]
+    pub roles: Option<Vec<RoleMapping>>,
+    /// Custom claims.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(max_items = 100)]
+    pub claims: Option<Vec<ClaimMapping>>,
+    /// The origin of the application that a reverse proxy protects with this client. Empty for none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(max_length = 1024)]
+    pub forward_auth_url: Option<String>,
+}
+
+/// Gives the members of a group a role in an application.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+#[non_exhaustive]
+pub struct RoleMapping {
+    /// The role, as the application names it.
+    #[schema(min_length = 1, max_length = 200)]
+    pub role: String,
+    /// The group's name.
+    pub group: String,
+}
+
+impl RoleMapping {
+    /// Gives `role` to `group`.
+    #[must_use]
+    pub const fn new(role: String, group: String) -> Self {
+        Self { role, group }
+    }
+}
+
+/// A custom claim. Lists with the same name are merged.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+#[non_exhaustive]
+pub struct ClaimMapping {
+    /// The claim's name. Unless it is a URL, dots lead into nested objects; a backslash escapes a dot.
+    #[schema(min_length = 1, max_length = 1024)]
+    pub name: String,
+    /// `id`, `username`, `email`, `name`, `given-name`, `family-name`, `roles`, `groups`, `groups:PREFIX`, `group-paths`,
+    /// `group-names`, `attribute:KEY`, `attributes:KEY`, `text:TEXT` or `json:JSON`.
+    #[schema(min_length = 1, max_length = 1024)]
+    pub source: String,
+}
+
+impl ClaimMapping {
+    /// Fills the claim `name` from `source`.
+    #[must_use]
+    pub const fn new(name: String, source: String) -> Self {
+        Self { name, source }
+    }
 }
 
 impl ClientSettings {
@@ -69,7 +134,10 @@ impl ClientSettings {
 #[schema(as = ClientView)]
 #[non_exhaustive]
 pub struct OAuthClient {
-    /// The name, which is also the `client_id`.
+    /// The ID that the application is configured with.
+    #[serde(default)]
+    pub client_id: String,
+    /// The name: the `client_id` if that is a DNS label, otherwise derived from it.
     #[schema(value_type = String, pattern = "^[a-z]([a-z0-9-]{0,61}[a-z0-9])?$")]
     pub name: Name,
     /// Whether it is a public client, such as a browser or native application, which has no secret.
@@ -93,6 +161,7 @@ impl OAuthClient {
     #[must_use]
     pub fn new(client: super::ClientView, settings: ClientSettings) -> Self {
         Self {
+            client_id: client.name.to_string(),
             name: client.name,
             public: client.public,
             redirect_uris: client.redirect_uris,
@@ -113,11 +182,15 @@ pub struct OAuthClientCreate {
     /// The name, which becomes the `client_id`.
     #[schema(value_type = String, pattern = "^[a-z]([a-z0-9-]{0,61}[a-z0-9])?$")]
     pub name: Name,
+    /// A client ID that is not a DNS label, such as `My_App`. The name is then derived from it, and `name` is ignored.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(min_length = 1, max_length = 255)]
+    pub client_id: Option<String>,
     /// Create a public client, which gets no secret.
     #[serde(default)]
     pub public: bool,
     /// Allowed redirect URIs after sign-in. They must match exactly, except for the port of `http://127.0.0.1` and
-    /// `http://[::1]`. At least one is required, unless `settings.device_flow` is set to true.
+    /// `http://[::1]`. At least one is required, unless `settings` has `device_flow`, `client_credentials` or `forward_auth_url`.
     #[schema(max_items = 20)]
     pub redirect_uris: Vec<String>,
     /// Allowed redirect URIs after sign-out.
@@ -135,6 +208,7 @@ impl OAuthClientCreate {
     pub fn new(name: Name, redirect_uris: Vec<String>) -> Self {
         Self {
             name,
+            client_id: None,
             public: false,
             redirect_uris,
             logout_uris: Vec::new(),

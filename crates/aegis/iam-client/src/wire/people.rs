@@ -281,7 +281,7 @@ pub struct GroupUpdate {
     pub require_mfa: Option<bool>,
 }
 
-/// How to import a CSV file.
+/// How to import a file.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, IntoParams)]
 #[into_params(parameter_in = Query)]
 #[serde(deny_unknown_fields)]
@@ -299,6 +299,12 @@ pub struct ImportOptions {
     /// The file's encoding, such as `windows-1250`. Default: detected.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub encoding: Option<String>,
+    /// The realm to import from a Keycloak export. Default: the only one besides `master`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub realm: Option<String>,
+    /// Headers of CSV columns to ignore, separated by commas.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub ignore_columns: Option<String>,
 }
 
 /// What an import does to a user.
@@ -318,7 +324,7 @@ pub enum ImportOutcome {
 #[derive(Clone, Serialize, Deserialize, ToSchema)]
 #[non_exhaustive]
 pub struct ImportedUser {
-    /// The line in the file.
+    /// The line in a CSV file, or the position among the users of a realm.
     pub line: u64,
     /// The username.
     pub username: String,
@@ -368,9 +374,69 @@ pub struct ImportReport {
     pub users: Vec<ImportedUser>,
     /// Ignored columns, an assumed encoding, invitations that could not be sent.
     pub warnings: Vec<String>,
+    /// The groups and roles of a realm.
+    #[serde(default)]
+    pub groups: Vec<ImportedItem>,
+    /// The OAuth clients of a realm.
+    #[serde(default)]
+    pub clients: Vec<ImportedItem>,
+    /// What cannot be imported from a realm, each with the reason.
+    #[serde(default)]
+    pub skipped: Vec<String>,
+}
+
+/// An imported group or OAuth client.
+#[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
+pub struct ImportedItem {
+    /// The group's name or the client's ID.
+    pub name: String,
+    /// What the import does.
+    pub outcome: ImportOutcome,
+}
+
+impl ImportedItem {
+    /// An item with this outcome.
+    #[must_use]
+    pub const fn new(name: String, outcome: ImportOutcome) -> Self {
+        Self { name, outcome }
+    }
+}
+
+/// The largest file of an import, in bytes.
+pub const MAX_IMPORT_BYTES: usize = 128 << 20;
+
+/// What to export.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+#[non_exhaustive]
+pub struct UserExportOptions {
+    /// Include password hashes, TOTP secrets and the hashes of client secrets.
+    #[serde(default)]
+    pub credentials: bool,
+}
+
+/// The users, groups and OAuth clients.
+#[derive(Clone, Default, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
+pub struct UserExport {
+    /// The content of a Keycloak realm file.
+    pub document: String,
+    /// What Keycloak would not take over from it.
+    pub warnings: Vec<String>,
+}
+
+/// A user's attributes, for custom claims.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+#[non_exhaustive]
+pub struct UserAttributes {
+    /// The values by key; at most 8 KiB in all.
+    pub attributes: std::collections::BTreeMap<String, Vec<String>>,
 }
 
 hide_secrets!(
+    UserExport => "UserExport",
     UserCreate => "UserCreate",
     UserUpdate => "UserUpdate",
     PasswordLink => "PasswordLink",

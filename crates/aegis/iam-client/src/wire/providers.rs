@@ -41,6 +41,13 @@ pub struct ProviderSettings {
     /// Link an unknown identity to the user who has the same verified email address. Default: false.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub link_by_email: Option<bool>,
+    /// Treat an email address as verified if the provider sends no `email_verified`. Default: false.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub trust_email: Option<bool>,
+    /// Link an unknown identity to the user whose SCIM `externalId` is the value of this claim. Empty for none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(max_length = 255)]
+    pub external_id_claim: Option<String>,
     /// Scopes to request in addition to the standard ones.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(max_items = 20)]

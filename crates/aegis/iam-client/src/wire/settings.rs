@@ -104,6 +104,14 @@ pub struct DirectorySettings {
     /// `ldaps://HOST[:PORT]`, or `ldap://HOST[:PORT]` with StartTLS.
     #[schema(max_length = 1024)]
     pub url: String,
+    /// Other servers of the same directory, which are tried in order if `url` is unreachable.
+    #[schema(max_items = 4)]
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub fallback_urls: Vec<String>,
+    /// SHA-256 fingerprints in hex. Exactly these server certificates are accepted, whatever their names, issuers and dates.
+    #[schema(max_items = 10)]
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub pinned_certificates: Vec<String>,
     /// Do not use StartTLS with `ldap://`. Passwords then cross the network unencrypted.
     #[serde(default)]
     pub allow_plaintext: bool,

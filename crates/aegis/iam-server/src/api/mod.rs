@@ -196,6 +196,7 @@ fn api() -> Api<Aegis> {
             "set_application",
             "set_logo",
             "import_users",
+            "set_user_attributes",
         ])
         .body_limit(MAX_BODY)
         .body_limit_of(&["set_logo"], iam_app::app::MAX_LOGO_BYTES as u64)
@@ -250,6 +251,7 @@ pub fn openapi() -> String {
 pub fn router(aegis: Aegis, requests: RequestStore, health: Router) -> Router {
     let with_state = scim::router()
         .merge(console::router())
+        .merge(http::forward_auth::router())
         .route("/", get(branding::start_page))
         .route("/internal/stranded", get(projects::stranded))
         .route("/internal/directories", get(settings::failing_directories))

@@ -13,7 +13,7 @@ use iam_app::{
 use iam_client::OpContext;
 use iam_client::wire::people::{
     Group, GroupUpdate, ImportOptions, ImportReport, NewPasswordLink, NewSshKey, PasswordLink, ProfileUpdate,
-    SshKey, User, UserCreate, UserUpdate,
+    SshKey, User, UserAttributes, UserCreate, UserExport, UserExportOptions, UserUpdate,
 };
 use iam_client::wire::{GroupMembers, Page};
 use utoipa_axum::router::OpenApiRouter;
@@ -30,6 +30,8 @@ pub(super) fn endpoints() -> OpenApiRouter<Aegis> {
         .routes(routes!(create_password_link))
         .routes(routes!(recover_administrator))
         .routes(routes!(import_users))
+        .routes(routes!(export_users))
+        .routes(routes!(get_user_attributes, set_user_attributes))
         .routes(routes!(get_profile, update_profile))
         .routes(routes!(list_own_ssh_keys, add_own_ssh_key))
         .routes(routes!(delete_own_ssh_key))
@@ -178,7 +180,8 @@ async fn recover_administrator(
 
 /// Import users
 ///
-/// Creates and updates users from a CSV file of up to 1 MiB and 2000 rows. A file with a mistake changes nothing.
+/// Creates and updates up to 100000 users from a CSV file or a Keycloak realm export, whose files may be concatenated. A CSV
+/// file with a mistake changes nothing. A realm requires the role `admin` on the root scope.
 #[utoipa::path(post, path = "/v1/user-imports", tag = "users",
     params(
         ImportOptions,
@@ -194,8 +197,55 @@ async fn import_users(
     context.check("iam.user.create", &iam_client::ResourceRef::Root)?;
     let file = upload::read(body, MAX_IMPORT_BYTES).await?;
     Ok(no_store(
-        Json(aegis.import_users(&context, &file, &options).await?).into_response(),
+        Json(aegis.import_users(&context, file, &options).await?).into_response(),
     ))
+}
+
+/// Export users
+///
+/// Returns the users, groups and OAuth clients as a Keycloak realm file. Requires the role `admin` on the root scope, and for
+/// credentials a user who has signed in recently.
+#[utoipa::path(post, path = "/v1/user-exports", tag = "users",
+    request_body = UserExportOptions,
+    responses((status = 200, description = "The export", body = UserExport)))]
+async fn export_users(
+    aegis: Aegis,
+    context: OpContext,
+    Json(body): Json<UserExportOptions>,
+) -> Result<Response, ApiError> {
+    Ok(no_store(
+        Json(aegis.export_users(&context, &body).await?).into_response(),
+    ))
+}
+
+/// Get user attributes
+///
+/// Returns the values that custom claims can pass to applications.
+#[utoipa::path(get, path = "/v1/users/{user}/attributes", tag = "users",
+    params(("user" = String, Path, description = "The username")),
+    responses((status = 200, description = "The attributes", body = UserAttributes)))]
+async fn get_user_attributes(
+    aegis: Aegis,
+    context: OpContext,
+    Path(user): Path<String>,
+) -> Result<Json<UserAttributes>, ApiError> {
+    Ok(Json(aegis.user_attributes(&context, &user).await?))
+}
+
+/// Set user attributes
+///
+/// Replaces all of them. Requires all of the user's permissions, and a token for the audience `hearth-credentials`.
+#[utoipa::path(put, path = "/v1/users/{user}/attributes", tag = "users",
+    params(("user" = String, Path, description = "The username")),
+    request_body = UserAttributes,
+    responses((status = 200, description = "The attributes", body = UserAttributes)))]
+async fn set_user_attributes(
+    aegis: Aegis,
+    context: OpContext,
+    Path(user): Path<String>,
+    Json(body): Json<UserAttributes>,
+) -> Result<Revised<UserAttributes>, ApiError> {
+    aegis.set_user_attributes(&context, &user, &body).await
 }
 
 /// Get own profile

@@ -269,6 +269,75 @@ pub(super) static FORMATS: &[Format] = &[
         fix: "delete them",
     },
     Format {
+        id: "imported-hashes",
+        blocks: true,
+        since: Later,
+        prefixes: &["/aegis/v1/secret/passwords/"],
+        uses: Uses::When(|record| {
+            record["hash"]
+                .as_str()
+                .is_some_and(|hash| !hash.starts_with("$argon2"))
+        }),
+        what: "imported PBKDF2 and bcrypt hashes, whose users could not sign in",
+        fix: "let these users sign in once, or set their passwords",
+    },
+    Format {
+        id: "imported-totp",
+        blocks: true,
+        since: Later,
+        prefixes: &["/aegis/v1/secret/factors/"],
+        uses: Uses::When(|record| record["parameters"].is_object() || record["other_keys"].is_array()),
+        what: "imported authenticator apps with other parameters or several keys, which an older Aegis drops",
+        fix: "run `hearth iam user reset-factor NAME`",
+    },
+    Format {
+        id: "client-tokens",
+        blocks: true,
+        since: Later,
+        prefixes: &["/aegis/v1/secret/client-options/"],
+        uses: Uses::KeyHas("/tokens"),
+        what: "OAuth clients that were imported, or have a free-form ID, roles, claims, audiences, client credentials or forward auth",
+        fix: "clear these settings, or delete the clients",
+    },
+    Format {
+        id: "large-groups",
+        blocks: true,
+        since: Later,
+        prefixes: &["/aegis/v1/public/groups/"],
+        uses: Uses::KeyHas("/ffffffff-"),
+        what: "groups of over 1000 members, from which an older Aegis cannot remove everybody",
+        fix: "delete or empty them",
+    },
+    Format {
+        id: "directory-servers",
+        blocks: true,
+        since: Later,
+        prefixes: &["/aegis/v1/secret/directories/"],
+        uses: Uses::When(|record| {
+            has_field(record, "pinned_certificates") || has_field(record, "fallback_urls")
+        }),
+        what: "LDAP directories with pinned certificates or fallback URLs",
+        fix: "set them again without these",
+    },
+    Format {
+        id: "primary-groups",
+        blocks: false,
+        since: Later,
+        prefixes: &["/aegis/v1/secret/directories/"],
+        uses: Uses::When(|record| record["primary_groups"] == true),
+        what: "LDAP directories whose users would leave their primary groups",
+        fix: "check the role bindings and deny policies of groups such as Domain Users",
+    },
+    Format {
+        id: "provider-links",
+        blocks: true,
+        since: Later,
+        prefixes: &["/aegis/v1/secret/providers/"],
+        uses: Uses::When(|record| has_field(record, "trust_email") || has_field(record, "external_id_claim")),
+        what: "identity providers with trusted email addresses or an external ID claim",
+        fix: "clear these settings",
+    },
+    Format {
         id: "machine-roles",
         blocks: true,
         since: Second,

@@ -4,13 +4,13 @@ use hearth_service::error::{ApiError, ErrorKind};
 use hearth_types::PrincipalId;
 use iam_authn::names::{self, NameKind};
 use iam_authz::Subject;
-use iam_client::Snapshot;
+use iam_client::{IndexKey, Snapshot};
 use uuid::Uuid;
 
 use super::claims::Claims;
 use super::people::refused;
 use crate::app::mutate::Plan;
-use crate::app::paths::find_by_email;
+use crate::app::paths::{find_by_email, users_by};
 use crate::app::provision::ExternalUser;
 use crate::app::{Acting, Aegis, Caller};
 use crate::store::Commit;
@@ -35,6 +35,19 @@ fn link(provider: &ProviderRecord, sub: &str, principal: PrincipalId) -> Commit 
     Commit::default().guard(&key, 0).put(&key, &record)
 }
 
+/// The user with this `externalId`, if there is exactly one.
+fn find_by_external_id(snapshot: &Snapshot, value: &str) -> Option<PrincipalId> {
+    let has_it = |id: &PrincipalId| {
+        snapshot
+            .profile(*id)
+            .is_some_and(|profile| profile.external_id.as_deref() == Some(value))
+    };
+    let mut users = users_by(snapshot, IndexKey::ExternalId(value))
+        .map(|(id, _)| id)
+        .filter(has_it);
+    users.next().filter(|_| users.next().is_none())
+}
+
 /// What has changed at the provider. A part of the profile that it does not send stays as it is.
 fn changes(
     snapshot: &Snapshot,
@@ -44,7 +57,10 @@ fn changes(
 ) -> Result<Commit, ApiError> {
     let mut commit = Commit::default();
     if provider.creates_users() {
-        let (mut user, old) = (claims.user(), snapshot.profile(id).cloned().unwrap_or_default());
+        let (mut user, old) = (
+            claims.user(&provider.rules),
+            snapshot.profile(id).cloned().unwrap_or_default(),
+        );
         user.display_name = user.display_name.or(old.display_name);
         user.given_name = user.given_name.or(old.given_name);
         user.family_name = user.family_name.or(old.family_name);
@@ -83,12 +99,20 @@ impl Aegis {
         claims: &Claims,
         caller: &Caller,
     ) -> Result<PrincipalId, ApiError> {
-        let (user, snapshot) = (claims.user(), self.authorizer().snapshot());
+        let (user, snapshot) = (claims.user(&provider.rules), self.authorizer().snapshot());
         let email = user
             .email
             .as_deref()
             .filter(|_| provider.rules.link_by_email && user.email_verified);
-        if let Some((id, _)) = email.and_then(|email| find_by_email(&snapshot, email)) {
+        let external_id = provider
+            .rules
+            .external_id_claim
+            .as_ref()
+            .and_then(|claim| claims.text(claim));
+        let by_id =
+            external_id.and_then(|value| Some((find_by_external_id(&snapshot, value)?, "external ID")));
+        let by_email = || Some((find_by_email(&snapshot, email?)?.0, "email address"));
+        if let Some((id, how)) = by_id.or_else(by_email) {
             // Addresses are given out again; the identity that was linked first keeps the account.
             if self
                 .links_of(id)
@@ -99,7 +123,7 @@ impl Aegis {
                 return Err(unlinked(
                     provider,
                     sub,
-                    "the account with your email address is linked to another identity",
+                    &format!("the account with your {how} is linked to another identity"),
                 ));
             }
             let by = Acting::principal(
@@ -107,7 +131,7 @@ impl Aegis {
                 snapshot.name_of(id).unwrap_or_default(),
                 caller,
             );
-            let detail = format!("{sub} of {}, by email address", provider.name);
+            let detail = format!("{sub} of {}, by {how}", provider.name);
             self.commit(link(provider, sub, id).audit(&by, "link.create", &format!("user/{id}"), &detail))
                 .await?;
             return Ok(id);

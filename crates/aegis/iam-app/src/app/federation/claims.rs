@@ -43,7 +43,7 @@ fn nested<'a>(claims: &'a Map<String, Value>, path: &str) -> Option<&'a Value> {
 }
 
 impl Claims {
-    fn text(&self, name: &str) -> Option<&str> {
+    pub(super) fn text(&self, name: &str) -> Option<&str> {
         text(&self.userinfo, name).or_else(|| text(&self.id_token, name))
     }
 
@@ -55,20 +55,24 @@ impl Claims {
     }
 
     /// The profile, without a name.
-    pub(super) fn user(&self) -> ExternalUser {
+    pub(super) fn user(&self, rules: &ClaimRules) -> ExternalUser {
         let owned = |name| self.text(name).map(str::to_owned);
         // The address and its flag must come from the same place. Amazon Cognito sends the flag as a string.
         let contact = [&self.userinfo, &self.id_token]
             .into_iter()
             .find(|claims| text(claims, "email").is_some());
         let verified = contact.and_then(|claims| claims.get("email_verified"));
+        // Entra ID never sends that flag. Its ID token can say whether the tenant owns the address's domain.
+        let by_domain = self.id_token.get("xms_edov").filter(|_| rules.trust_email);
         ExternalUser {
             name: String::new(),
             display_name: owned("name"),
             given_name: owned("given_name"),
             family_name: owned("family_name"),
             email: owned("email"),
-            email_verified: verified.is_some_and(|flag| flag == true || flag == "true"),
+            email_verified: verified
+                .or(by_domain)
+                .map_or(rules.trust_email, |flag| flag == true || flag == "true"),
         }
     }
 
@@ -168,11 +172,15 @@ mod tests {
     #[test]
     fn one_address_does_not_verify_another() {
         let verified = json!({"email": "eve@corp.example", "email_verified": true});
-        let user = claims(&verified, &json!({"email": "ada@corp.example"})).user();
+        let user = claims(&verified, &json!({"email": "ada@corp.example"})).user(&ClaimRules::default());
         assert_eq!(
             (user.email.as_deref(), user.email_verified),
             (Some("ada@corp.example"), false)
         );
-        assert!(claims(&verified, &json!({})).user().email_verified);
+        assert!(
+            claims(&verified, &json!({}))
+                .user(&ClaimRules::default())
+                .email_verified
+        );
     }
 }

@@ -54,8 +54,8 @@ fn anybody() -> Subject {
     Subject::Workload("anybody".to_owned())
 }
 
-/// With links by email, the provider can sign in as any user, so the caller must hold everything that any user can.
-fn check_link_by_email(context: &OpContext, snapshot: &Snapshot) -> Result<(), ApiError> {
+/// With automatic links, the provider can sign in as any user, so the caller must hold everything that any user can.
+fn check_automatic_links(context: &OpContext, snapshot: &Snapshot) -> Result<(), ApiError> {
     let everything = Binding {
         id: BindingId::from_uuid(Uuid::nil()),
         subject: anybody(),
@@ -77,8 +77,16 @@ impl ProviderRecord {
         let rules = &mut self.rules;
         self.trust_mfa = settings.trust_mfa.unwrap_or(self.trust_mfa);
         rules.link_by_email = settings.link_by_email.unwrap_or(rules.link_by_email);
-        if settings.link_by_email == Some(true) {
-            check_link_by_email(context, snapshot)?;
+        rules.trust_email = settings.trust_email.unwrap_or(rules.trust_email);
+        if let Some(claim) = &settings.external_id_claim {
+            rules.external_id_claim = Some(claim.clone()).filter(|claim| !claim.is_empty());
+            if !claim.is_empty() {
+                check_text(claim, "the external ID claim")?;
+                check_automatic_links(context, snapshot)?;
+            }
+        }
+        if settings.link_by_email == Some(true) || settings.trust_email == Some(true) {
+            check_automatic_links(context, snapshot)?;
         }
         if let Some(values) = &settings.mfa_acr_values {
             rules.mfa_acr_values = checked_words(values, "`acr` values")?;
@@ -123,6 +131,8 @@ impl ProviderRecord {
         settings.trust_mfa = Some(self.trust_mfa);
         settings.mfa_acr_values = Some(rules.mfa_acr_values);
         settings.link_by_email = Some(rules.link_by_email);
+        settings.trust_email = Some(rules.trust_email);
+        settings.external_id_claim = Some(rules.external_id_claim.unwrap_or_default());
         settings.extra_scopes = Some(rules.extra_scopes);
         settings.groups_claim = Some(
             rules

@@ -10,20 +10,29 @@ use iam_client::wire::settings::DirectoryKind;
 use ldap3::adapters::{Adapter, EntriesOnly, PagedResults};
 use ldap3::{Ldap, LdapConnAsync, LdapConnSettings, LdapError, Scope, SearchEntry, ldap_escape};
 
-use super::entries::{LdapGroup, LdapUser, group_attributes, user_attributes, values};
+use super::entries::{
+    LdapGroup, LdapUser, MEMBERS, PrimaryGroup, group_attributes, member_range, normalize_dn,
+    user_attributes, values,
+};
+use super::pin::Pins;
+use crate::app::members::MAX_MEMBERS;
 use crate::store::user_records::{DirectoryRecord, LdapServerRecord};
 
 /// For connecting, and for a bind.
 const TIMEOUT: Duration = Duration::from_secs(10);
+/// For connecting while there is another server to try.
+const FAILOVER_TIMEOUT: Duration = Duration::from_secs(3);
 /// For a search with all its pages.
-const SEARCH_TIMEOUT: Duration = Duration::from_secs(60);
+const SEARCH_TIMEOUT: Duration = Duration::from_secs(300);
 /// Not above OpenLDAP's default size limit.
 const PAGE_SIZE: i32 = 500;
 /// Most users, and most groups, of one directory.
-const MAX_ENTRIES: usize = 10_000;
+const MAX_ENTRIES: usize = 100_000;
 /// `LDAP_CAP_ACTIVE_DIRECTORY_OID`.
 const ACTIVE_DIRECTORY: &str = "1.2.840.113556.1.4.800";
 const SIZE_LIMIT_EXCEEDED: u32 = 4;
+const STRONGER_AUTH_REQUIRED: u32 = 8;
+const CONFIDENTIALITY_REQUIRED: u32 = 13;
 const NO_SUCH_OBJECT: u32 = 32;
 const BUSY: u32 = 51;
 const UNAVAILABLE: u32 = 52;
@@ -42,8 +51,23 @@ fn failed(doing: &str, error: &LdapError) -> ApiError {
         LdapError::LdapResult { result } if result.rc == NO_SUCH_OBJECT => {
             failure.hint("check the base DN, and that the bind DN may read it")
         }
+        LdapError::LdapResult { result }
+            if matches!(result.rc, STRONGER_AUTH_REQUIRED | CONFIDENTIALITY_REQUIRED) =>
+        {
+            unusable(format!("cannot {doing}: the server requires encryption"))
+                .hint("use ldaps://, or ldap:// without allowing plaintext")
+        }
         _ => failure,
     }
+}
+
+/// The server's response to a password.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Bind {
+    Accepted,
+    Refused,
+    /// It is correct, but has expired or was reset.
+    MustChange,
 }
 
 /// A connection that is bound as the search account. It is driven only during an operation, so it needs no task.
@@ -53,21 +77,82 @@ pub(super) struct Connection {
 }
 
 impl Connection {
+    /// Connects to the first server that works. A refused password is not tried at the others, which would lock the account.
     pub(super) async fn open(server: &LdapServerRecord) -> Result<Self, ApiError> {
-        install_tls_provider();
-        let mut settings = LdapConnSettings::new()
-            .set_conn_timeout(TIMEOUT)
-            .set_starttls(!server.allow_plaintext);
-        if let Some(ca) = &server.ca {
-            let config = rustls::ClientConfig::builder()
-                .with_root_certificates(parse_ca(ca)?)
-                .with_no_client_auth();
-            settings = settings.set_config(Arc::new(config));
+        let (mut url, mut others) = (&server.url, server.fallback_urls.iter());
+        loop {
+            let next = others.next();
+            let timeout = next.map_or(TIMEOUT, |_| FAILOVER_TIMEOUT);
+            let dn = server.login.as_ref().map_or("", |(dn, _)| dn);
+            let message = match (Self::open_at(server, url, timeout).await, next) {
+                (Ok((connection, Bind::Accepted)), _) => return Ok(connection),
+                (Ok((_, Bind::Refused)), _) => {
+                    format!("the directory refuses the bind DN `{dn}` or its password")
+                }
+                (Ok((_, Bind::MustChange)), _) => {
+                    format!("the password of the bind DN `{dn}` must be changed")
+                }
+                (Err(error), None) => return Err(error),
+                (Err(error), Some(next)) => {
+                    tracing::warn!(url, error = error.message, "trying the directory's next server");
+                    url = next;
+                    continue;
+                }
+            };
+            return Err(unusable(message));
         }
-        let (connection, ldap) = LdapConnAsync::with_settings(settings, &server.url)
+    }
+
+    async fn open_at(
+        server: &LdapServerRecord,
+        url: &str,
+        timeout: Duration,
+    ) -> Result<(Self, Bind), ApiError> {
+        install_tls_provider();
+        let tls = match &server.ca {
+            _ if !server.pinned_certificates.is_empty() => {
+                Some(Pins::new(&server.pinned_certificates).config())
+            }
+            Some(ca) => Some(
+                rustls::ClientConfig::builder()
+                    .with_root_certificates(parse_ca(ca)?)
+                    .with_no_client_auth(),
+            ),
+            None => None,
+        };
+        let mut connection = Self::connect(server, url, tls, timeout).await?;
+        let bind = match &server.login {
+            Some((dn, password)) => connection.bind(dn, &password.0).await?,
+            None => Bind::Accepted,
+        };
+        Ok((connection, bind))
+    }
+
+    /// The fingerprint of the first server's certificate. The handshake is aborted.
+    pub(super) async fn fingerprint(server: &LdapServerRecord) -> Option<String> {
+        let pins = Pins::new(&[]);
+        Self::connect(server, &server.url, Some(pins.clone().config()), TIMEOUT)
+            .await
+            .err()?;
+        pins.seen.get().cloned()
+    }
+
+    async fn connect(
+        server: &LdapServerRecord,
+        url: &str,
+        tls: Option<rustls::ClientConfig>,
+        timeout: Duration,
+    ) -> Result<Self, ApiError> {
+        let mut settings = LdapConnSettings::new()
+            .set_conn_timeout(timeout)
+            .set_starttls(!server.allow_plaintext);
+        if let Some(tls) = tls {
+            settings = settings.set_config(Arc::new(tls));
+        }
+        let (connection, ldap) = LdapConnAsync::with_settings(settings, url)
             .await
             .map_err(|error| {
-                failed(&format!("connect to {}", server.url), &error)
+                failed(&format!("connect to {url}"), &error)
                     .hint("check the URL and the CA; ldap:// requires StartTLS unless plaintext is allowed")
             })?;
         let driver = Box::pin(async move {
@@ -75,15 +160,7 @@ impl Connection {
             let _ = connection.drive().await;
             std::future::pending().await
         });
-        let mut connection = Self { ldap, driver };
-        if let Some((dn, password)) = &server.login
-            && !connection.bind(dn, &password.0).await?
-        {
-            return Err(unusable(format!(
-                "the directory refuses the bind DN `{dn}` or its password"
-            )));
-        }
-        Ok(connection)
+        Ok(Self { ldap, driver })
     }
 
     async fn run<T>(
@@ -99,16 +176,24 @@ impl Connection {
     }
 
     /// Whether the server accepts the password. The connection is then bound as `dn`.
-    pub(super) async fn bind(&mut self, dn: &str, password: &str) -> Result<bool, ApiError> {
+    pub(super) async fn bind(&mut self, dn: &str, password: &str) -> Result<Bind, ApiError> {
         // Many servers take this for an anonymous bind and report success (RFC 4513 section 5.1.2).
         if password.is_empty() {
-            return Ok(false);
+            return Ok(Bind::Refused);
         }
         let mut ldap = self.ldap.clone();
         let bind = async move {
-            match ldap.simple_bind(dn, password).await? {
-                result if matches!(result.rc, BUSY | UNAVAILABLE) => Err(LdapError::LdapResult { result }),
-                result => Ok(result.rc == 0),
+            let result = ldap.simple_bind(dn, password).await?;
+            match result.rc {
+                0 => Ok(Bind::Accepted),
+                BUSY | UNAVAILABLE | STRONGER_AUTH_REQUIRED | CONFIDENTIALITY_REQUIRED => {
+                    Err(LdapError::LdapResult { result })
+                }
+                // Active Directory's `ERROR_PASSWORD_MUST_CHANGE` and `ERROR_PASSWORD_EXPIRED`.
+                _ if result.text.contains("data 773,") || result.text.contains("data 532,") => {
+                    Ok(Bind::MustChange)
+                }
+                _ => Ok(Bind::Refused),
             }
         };
         self.run("bind", TIMEOUT, bind).await
@@ -195,22 +280,52 @@ impl Connection {
         let entries = self
             .search(&directory.base_dn, &filter, user_attributes(username))
             .await?;
-        Ok(entries
-            .iter()
-            .map(|entry| LdapUser::new(entry, username))
-            .collect())
+        let read = |entry: SearchEntry| {
+            let mut user = LdapUser::new(&entry, username);
+            user.primary_group.take_if(|_| !directory.primary_groups);
+            user
+        };
+        Ok(entries.into_iter().map(read).collect())
     }
 
-    async fn groups(
-        &mut self,
-        directory: &DirectoryRecord,
-        condition: &str,
-    ) -> Result<Vec<LdapGroup>, ApiError> {
-        let filter = format!("(&{}{condition})", directory.group_filter);
-        let entries = self
-            .search(&directory.group_base_dn, &filter, group_attributes())
-            .await?;
-        Ok(entries.iter().map(LdapGroup::new).collect())
+    /// All groups with their members.
+    async fn groups(&mut self, directory: &DirectoryRecord) -> Result<Vec<LdapGroup>, ApiError> {
+        let attributes = [&group_attributes()[..], &MEMBERS].concat();
+        let mut groups = Vec::new();
+        for entry in self
+            .search(&directory.group_base_dn, &directory.group_filter, attributes)
+            .await?
+        {
+            let mut group = LdapGroup::new(&entry);
+            self.read_ranges(&mut group, entry).await?;
+            groups.push(group);
+        }
+        Ok(groups)
+    }
+
+    /// Active Directory returns the members of a large group 1500 at a time (MS-ADTS section 3.1.1.3.1.3.3).
+    async fn read_ranges(&mut self, group: &mut LdapGroup, mut entry: SearchEntry) -> Result<(), ApiError> {
+        let doing = format!("read the members of `{}`", group.dn);
+        while let Some((dns, next)) = member_range(&entry) {
+            group.member_dns.extend(dns.iter().map(|dn| normalize_dn(dn)));
+            let Some(next) = next.filter(|_| group.member_dns.len() <= 10 * MAX_MEMBERS) else {
+                break;
+            };
+            let (mut ldap, dn, range) = (
+                self.ldap.clone(),
+                group.dn.clone(),
+                vec![format!("member;range={next}-*")],
+            );
+            let search = async move {
+                ldap.search(&dn, Scope::Base, "(objectClass=*)", range)
+                    .await?
+                    .success()
+            };
+            let found = self.run(&doing, TIMEOUT, search).await?.0.into_iter().next();
+            entry =
+                SearchEntry::construct(found.ok_or_else(|| unusable(format!("cannot {doing}: it is gone")))?);
+        }
+        Ok(())
     }
 
     pub(super) async fn read_all(
@@ -232,7 +347,7 @@ impl Connection {
                 unusable(message).hint("check the base DN, the filter, and what the bind DN may read")
             );
         }
-        Ok((users, self.groups(directory, "").await?))
+        Ok((users, self.groups(directory).await?))
     }
 
     /// The one user with this username, else the one with this email address or user principal name.
@@ -265,13 +380,34 @@ impl Connection {
         directory: &DirectoryRecord,
         user: &LdapUser,
     ) -> Result<Vec<LdapGroup>, ApiError> {
-        let dn = ldap_escape(&user.dn).into_owned();
         let by_uid = user
             .uid
             .as_ref()
             .map(|uid| format!("(memberUid={})", ldap_escape(uid)))
             .unwrap_or_default();
-        self.groups(directory, &format!("(|(member={dn})(uniqueMember={dn}){by_uid})"))
-            .await
+        let primary = user
+            .primary_group
+            .as_ref()
+            .map(PrimaryGroup::filter)
+            .unwrap_or_default();
+        self.groups_with(directory, &user.dn, &(by_uid + &primary)).await
+    }
+
+    /// The groups that list `dn` or match one of the filters in `others`, without their members.
+    pub(super) async fn groups_with(
+        &mut self,
+        directory: &DirectoryRecord,
+        dn: &str,
+        others: &str,
+    ) -> Result<Vec<LdapGroup>, ApiError> {
+        let dn = ldap_escape(dn).into_owned();
+        let filter = format!(
+            "(&{}(|(member={dn})(uniqueMember={dn}){others}))",
+            directory.group_filter
+        );
+        let entries = self
+            .search(&directory.group_base_dn, &filter, group_attributes())
+            .await?;
+        Ok(entries.iter().map(LdapGroup::new).collect())
     }
 }

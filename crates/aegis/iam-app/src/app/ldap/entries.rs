@@ -8,6 +8,7 @@ use crate::app::provision::ExternalUser;
 
 /// Attributes with an entry's stable ID, which survives a rename.
 const IDS: [&str; 3] = ["objectGUID", "entryUUID", "nsUniqueId"];
+pub(super) const MEMBERS: [&str; 3] = ["member", "uniqueMember", "memberUid"];
 /// `ACCOUNTDISABLE` in Active Directory's `userAccountControl`.
 const ACCOUNT_DISABLED: u32 = 2;
 /// The value of `pwdAccountLockedTime` for a lock by an administrator. Others are lockouts after failed binds.
@@ -16,7 +17,7 @@ const LOCKED_PERMANENTLY: &str = "000001010000Z";
 pub(super) fn user_attributes(username: &str) -> Vec<&str> {
     let profile = ["displayName", "cn", "givenName", "sn", "mail"];
     let status = ["userAccountControl", "nsAccountLock", "pwdAccountLockedTime"];
-    [username, "uid"]
+    [username, "uid", "objectSid", "primaryGroupID", "gidNumber"]
         .into_iter()
         .chain(IDS)
         .chain(profile)
@@ -26,10 +27,7 @@ pub(super) fn user_attributes(username: &str) -> Vec<&str> {
 }
 
 pub(super) fn group_attributes() -> Vec<&'static str> {
-    ["cn", "member", "uniqueMember", "memberUid"]
-        .into_iter()
-        .chain(IDS)
-        .collect()
+    ["cn", "objectSid", "gidNumber"].into_iter().chain(IDS).collect()
 }
 
 /// The values of an attribute, whose name is case-insensitive.
@@ -59,17 +57,63 @@ pub(super) fn normalize_dn(dn: &str) -> String {
 }
 
 /// A GUID is binary, but arrives as text when its bytes happen to be UTF-8, so every ID is taken as bytes.
+fn bytes(entry: &SearchEntry, attribute: &str) -> Option<Vec<u8>> {
+    let binary = entry
+        .bin_attrs
+        .iter()
+        .find(|(name, _)| name.eq_ignore_ascii_case(attribute));
+    binary
+        .and_then(|(_, values)| values.first().cloned())
+        .or_else(|| first(entry, attribute).map(String::into_bytes))
+}
+
+/// The values of `member;range=FIRST-LAST`, and where the next range begins.
+pub(super) fn member_range(entry: &SearchEntry) -> Option<(&[String], Option<u32>)> {
+    let is_range = |name: &str| name.to_lowercase().starts_with("member;range=");
+    let (name, dns) = entry
+        .attrs
+        .iter()
+        .find(|(name, dns)| is_range(name) && !dns.is_empty())?;
+    let last = name.rsplit_once('-')?.1.parse::<u32>().ok();
+    Some((dns, last.and_then(|last| last.checked_add(1))))
+}
+
+/// How a user's entry names its primary group, which does not list the user.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub(super) enum PrimaryGroup {
+    Sid(Vec<u8>),
+    Gid(u32),
+}
+
+impl PrimaryGroup {
+    fn of_group(entry: &SearchEntry) -> Option<Self> {
+        bytes(entry, "objectSid")
+            .map(Self::Sid)
+            .or_else(|| first(entry, "gidNumber")?.parse().ok().map(Self::Gid))
+    }
+
+    fn of_user(entry: &SearchEntry) -> Option<Self> {
+        let mut group = Self::of_group(entry)?;
+        if let Self::Sid(sid) = &mut group {
+            // The SIDs of a domain differ only in their last number.
+            *sid.last_chunk_mut()? = first(entry, "primaryGroupID")?.parse::<u32>().ok()?.to_le_bytes();
+        }
+        Some(group)
+    }
+
+    pub(super) fn filter(&self) -> String {
+        match self {
+            Self::Sid(sid) => {
+                let escaped: Vec<_> = sid.iter().map(|byte| format!("\\{byte:02x}")).collect();
+                format!("(objectSid={})", escaped.concat())
+            }
+            Self::Gid(gid) => format!("(gidNumber={gid})"),
+        }
+    }
+}
+
 fn stable_id(entry: &SearchEntry) -> String {
-    let bytes = |attribute: &str| {
-        let binary = entry
-            .bin_attrs
-            .iter()
-            .find(|(name, _)| name.eq_ignore_ascii_case(attribute));
-        binary
-            .and_then(|(_, values)| values.first().cloned())
-            .or_else(|| first(entry, attribute).map(String::into_bytes))
-    };
-    let id = IDS.into_iter().find_map(bytes);
+    let id = IDS.into_iter().find_map(|attribute| bytes(entry, attribute));
     id.map_or_else(|| normalize_dn(&entry.dn), |id| id.escape_ascii().to_string())
 }
 
@@ -79,6 +123,7 @@ pub(super) struct LdapUser {
     pub(super) id: String,
     /// What `memberUid` refers to.
     pub(super) uid: Option<String>,
+    pub(super) primary_group: Option<PrimaryGroup>,
     pub(super) disabled: bool,
     pub(super) password_stamp: Option<u64>,
     /// The name is empty if the entry lacks the attribute.
@@ -96,6 +141,7 @@ impl LdapUser {
             dn: entry.dn.clone(),
             id: stable_id(entry),
             uid: first(entry, "uid"),
+            primary_group: PrimaryGroup::of_user(entry),
             disabled,
             password_stamp: validity::password_stamp(entry),
             user: ExternalUser {
@@ -118,8 +164,7 @@ pub(super) struct LdapGroup {
     /// Normalized DNs of users and groups.
     pub(super) member_dns: Vec<String>,
     pub(super) member_uids: Vec<String>,
-    /// Active Directory has returned only a range of the members.
-    pub(super) is_truncated: bool,
+    pub(super) as_primary: Option<PrimaryGroup>,
 }
 
 impl LdapGroup {
@@ -133,10 +178,7 @@ impl LdapGroup {
             name: first(entry, "cn").unwrap_or_default(),
             member_dns: dns.map(|dn| normalize_dn(dn)).collect(),
             member_uids: values(entry, "memberUid").to_vec(),
-            is_truncated: entry
-                .attrs
-                .keys()
-                .any(|name| name.to_lowercase().starts_with("member;range=")),
+            as_primary: PrimaryGroup::of_group(entry),
         }
     }
 }

@@ -4,6 +4,7 @@
 
 mod client;
 mod entries;
+mod pin;
 mod sync;
 mod validity;
 
@@ -14,6 +15,7 @@ use iam_client::OpContext;
 use iam_client::wire::settings::{Directory, DirectoryKind, DirectorySettings, DirectorySync};
 
 use self::client::Connection;
+pub(super) use self::validity::is_past_filetime;
 use super::paths::no_such;
 use super::sign_in_settings::require_administrator;
 use super::{Acting, Aegis, invalid};
@@ -26,6 +28,8 @@ use crate::store::{Commit, StoreError};
 /// The monitor waits 8 seconds for its report.
 const PROBE_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(5);
 const MAX_DIRECTORIES: usize = 8;
+const MAX_FALLBACK_URLS: usize = 4;
+const MAX_PINS: usize = 10;
 const SYNC_INTERVALS_S: std::ops::RangeInclusive<u64> = 60..=7 * 24 * 3600;
 const DEFAULT_SYNC_INTERVAL_S: u64 = 900;
 
@@ -46,11 +50,33 @@ fn server_record(settings: &DirectorySettings) -> Result<LdapServerRecord, ApiEr
             && url.host_str().is_some_and(|host| !host.is_empty())
             && !has_more
     };
-    let url = url::Url::parse(settings.url.trim()).ok().filter(is_server);
+    let parse = |text: &String| {
+        let url = url::Url::parse(text.trim()).ok().filter(is_server);
+        url.map(String::from)
+            .ok_or_else(|| invalid("the URL must be ldaps://HOST[:PORT] or ldap://HOST[:PORT]"))
+    };
+    let pins = &settings.pinned_certificates;
+    if settings.fallback_urls.len() > MAX_FALLBACK_URLS || pins.len() > MAX_PINS {
+        return Err(invalid(format!(
+            "a directory has at most {MAX_FALLBACK_URLS} fallback URLs and {MAX_PINS} pinned certificates"
+        )));
+    }
+    if !pins.is_empty() && (settings.ca.is_some() || settings.allow_plaintext) {
+        return Err(invalid(
+            "a pinned certificate cannot be combined with a CA or with plaintext",
+        ));
+    }
     Ok(LdapServerRecord {
-        url: url
-            .ok_or_else(|| invalid("the URL must be ldaps://HOST[:PORT] or ldap://HOST[:PORT]"))?
-            .into(),
+        url: parse(&settings.url)?,
+        fallback_urls: settings
+            .fallback_urls
+            .iter()
+            .map(parse)
+            .collect::<Result<_, _>>()?,
+        pinned_certificates: pins
+            .iter()
+            .map(|text| pin::parse_fingerprint(text))
+            .collect::<Result<_, _>>()?,
         allow_plaintext: settings.allow_plaintext,
         ca: settings.ca.clone(),
         login: service_login(
@@ -59,6 +85,32 @@ fn server_record(settings: &DirectorySettings) -> Result<LdapServerRecord, ApiEr
             settings.bind_password.as_deref(),
         )?,
     })
+}
+
+/// Each of the servers on its own.
+fn each_server(server: &LdapServerRecord) -> Vec<LdapServerRecord> {
+    let urls = std::iter::once(&server.url).chain(&server.fallback_urls);
+    urls.map(|url| LdapServerRecord {
+        url: url.clone(),
+        fallback_urls: Vec::new(),
+        ..server.clone()
+    })
+    .collect()
+}
+
+/// Connects to one server. If its certificate is not trusted, the error says how to pin it.
+async fn try_server(server: &LdapServerRecord) -> Result<(), ApiError> {
+    let Err(error) = Connection::open(server).await else {
+        return Ok(());
+    };
+    if error.message.contains("invalid peer certificate")
+        && let Some(fingerprint) = Connection::fingerprint(server).await
+    {
+        return Err(error.hint(format!(
+            "give its CA, or check this SHA-256 fingerprint on the server and pin it: {fingerprint}"
+        )));
+    }
+    Err(error)
 }
 
 /// Accepts a filter without its outer parentheses, as `ldapsearch` does.
@@ -87,6 +139,9 @@ async fn resolve(name: Name, settings: &DirectorySettings) -> Result<DirectoryRe
             "the synchronization interval must be between 1 minute and 7 days",
         ));
     }
+    for one in each_server(&server) {
+        try_server(&one).await?;
+    }
     let mut connection = Connection::open(&server).await?;
     let (detected, naming_context) = connection.describe().await?;
     let kind = settings.kind.unwrap_or(detected);
@@ -94,7 +149,7 @@ async fn resolve(name: Name, settings: &DirectorySettings) -> Result<DirectoryRe
         DirectoryKind::ActiveDirectory => (
             "(&(objectCategory=person)(objectClass=user)(!(isCriticalSystemObject=TRUE)))",
             "sAMAccountName",
-            "(&(objectClass=group)(!(isCriticalSystemObject=TRUE)))",
+            "(objectClass=group)",
         ),
         _ => (
             "(|(objectClass=inetOrgPerson)(objectClass=posixAccount))",
@@ -131,6 +186,7 @@ async fn resolve(name: Name, settings: &DirectorySettings) -> Result<DirectoryRe
         group_filter: filter(settings.group_filter.as_deref(), groups)?,
         base_dn,
         sync_interval_s,
+        primary_groups: true,
     };
     // Settings that cannot be synchronized are not stored.
     connection.read_all(&record).await?;
@@ -196,6 +252,8 @@ impl Aegis {
         let (settings, server) = (&mut view.settings, record.server);
         (settings.url, settings.allow_plaintext, settings.ca) =
             (server.url, server.allow_plaintext, server.ca);
+        (settings.fallback_urls, settings.pinned_certificates) =
+            (server.fallback_urls, server.pinned_certificates);
         settings.bind_dn = server.login.map(|(dn, _)| dn);
         (settings.kind, settings.sync_interval_s) = (Some(record.kind), Some(record.sync_interval_s));
         (settings.base_dn, settings.user_filter) = (Some(record.base_dn), Some(record.user_filter));
@@ -241,10 +299,20 @@ impl Aegis {
     ) -> Result<Option<(Name, String)>, StoreError> {
         // Frequent binds with an outdated password would lock the account.
         record.server.login = None;
-        let problem = match tokio::time::timeout(PROBE_TIMEOUT, Connection::open(&record.server)).await {
-            Err(_) => Some("it does not respond".to_owned()),
-            Ok(Err(error)) => Some(error.message),
-            Ok(Ok(_)) => self
+        let probes = each_server(&record.server).into_iter().map(|server| async move {
+            match tokio::time::timeout(PROBE_TIMEOUT, Connection::open(&server)).await {
+                Err(_) => Some(format!("{} does not respond", server.url)),
+                Ok(opened) => opened.err().map(|error| error.message),
+            }
+        });
+        let problem = match futures::future::join_all(probes)
+            .await
+            .into_iter()
+            .flatten()
+            .next()
+        {
+            Some(problem) => Some(problem),
+            None => self
                 .last_sync(&record.name)
                 .await?
                 .0

@@ -8,18 +8,22 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use hearth_service::error::{ApiError, ErrorKind};
 use hearth_service::tasks::chain;
 use hearth_types::PrincipalId;
+use iam_authn::names::NameKind;
 use iam_authz::Subject;
-use iam_client::Snapshot;
+use iam_client::{IndexKey, Snapshot};
 use uuid::Uuid;
 
 use super::StoredDirectory;
-use super::client::Connection;
-use super::entries::{LdapGroup, LdapUser, normalize_dn};
+use super::client::{Bind, Connection};
+use super::entries::{LdapGroup, LdapUser, PrimaryGroup, normalize_dn};
 use super::validity::follow_password;
+use crate::app::members::{direct_groups, group_ids};
 use crate::app::mutate::Plan;
-use crate::app::provision::{GroupSpec, MAX_MEMBERS, UserSpec};
+use crate::app::paths::{find_by_email, find_group};
+use crate::app::provision::{GroupSpec, UserSpec};
+use crate::app::signin::find_user;
 use crate::app::users::user_ids;
-use crate::app::{Acting, Aegis, invalid, now_ms};
+use crate::app::{Acting, Aegis, now_ms};
 use crate::store::records::VERSION;
 use crate::store::user_records::{DIRECTORIES, DIRECTORY_SYNCS, DirectorySyncRecord};
 use crate::store::{Commit, StoreError};
@@ -29,23 +33,19 @@ const MAX_SKIPPED_SHOWN: usize = 100;
 /// Plans a change of one user or group, and returns whom it is about.
 type Step<'a> = &'a (dyn Fn(&Snapshot) -> Result<(Subject, Commit), ApiError> + Sync);
 
-fn group_ids(snapshot: &Snapshot) -> impl Iterator<Item = PrincipalId> {
-    snapshot.world().groups().map(|(id, _)| id)
-}
-
 fn belongs_to(snapshot: &Snapshot, id: PrincipalId, directory: &str) -> bool {
     snapshot
         .profile(id)
         .is_some_and(|profile| profile.directory.as_deref() == Some(directory))
 }
 
-/// The user or group among `ids` that stands for an entry. One without a directory stems from a deleted one.
-fn linked(
-    snapshot: &Snapshot,
-    mut ids: impl Iterator<Item = PrincipalId>,
-    directory: &str,
-    entry: &str,
-) -> Option<PrincipalId> {
+/// The user or group that stands for an entry. One without a directory stems from a deleted one.
+fn linked(snapshot: &Snapshot, kind: NameKind, directory: &str, entry: &str) -> Option<PrincipalId> {
+    let is_kind = |id: &PrincipalId| snapshot.world().group(*id).is_some() == (kind == NameKind::Group);
+    let mut ids = snapshot
+        .candidates(IndexKey::DirectoryId(entry))
+        .into_iter()
+        .filter(is_kind);
     ids.find(|id| {
         snapshot.profile(*id).is_some_and(|profile| {
             profile.directory_id.as_deref() == Some(entry)
@@ -58,6 +58,11 @@ fn fresh_id() -> PrincipalId {
     PrincipalId::from_uuid(Uuid::now_v7())
 }
 
+/// The name of a user or group whose entry is gone, once another entry has taken its name.
+fn former_name(name: &str, id: PrincipalId) -> String {
+    format!("{name:.50} (former {:08x})", id.as_uuid().as_u128() & 0xffff_ffff)
+}
+
 /// The directory enables only those whom it has disabled itself.
 fn follow_status(spec: &mut UserSpec, disabled: bool) {
     if disabled && !spec.disabled || !disabled && spec.profile.disabled_by_directory {
@@ -66,7 +71,7 @@ fn follow_status(spec: &mut UserSpec, disabled: bool) {
 }
 
 fn plan_user(snapshot: &Snapshot, directory: &str, entry: &LdapUser) -> Result<(Subject, Commit), ApiError> {
-    let known = linked(snapshot, user_ids(snapshot), directory, &entry.id);
+    let known = linked(snapshot, NameKind::User, directory, &entry.id);
     let id = known.unwrap_or_else(fresh_id);
     let mut spec = UserSpec::of(snapshot, id);
     (spec.profile.directory, spec.profile.directory_id) =
@@ -95,7 +100,10 @@ fn plan_group_name(
     directory: &str,
     entry: &LdapGroup,
 ) -> Result<(Subject, Commit), ApiError> {
-    let id = linked(snapshot, group_ids(snapshot), directory, &entry.id).unwrap_or_else(fresh_id);
+    let id = linked(snapshot, NameKind::Group, directory, &entry.id).unwrap_or_else(fresh_id);
+    if belongs_to(snapshot, id, directory) && snapshot.name_of(id) == Some(&entry.name) {
+        return Ok((Subject::Group(id), Commit::default()));
+    }
     let mut spec = GroupSpec::of(snapshot, id);
     (spec.profile.directory, spec.profile.directory_id) =
         (Some(directory.to_owned()), Some(entry.id.clone()));
@@ -129,6 +137,7 @@ struct Run<'a> {
     /// Users and groups by their normalized DN.
     by_dn: HashMap<String, Subject>,
     by_uid: HashMap<String, Subject>,
+    by_primary_group: HashMap<PrimaryGroup, Vec<Subject>>,
 }
 
 impl<'a> Run<'a> {
@@ -139,6 +148,7 @@ impl<'a> Run<'a> {
             report: DirectorySyncRecord::default(),
             by_dn: HashMap::new(),
             by_uid: HashMap::new(),
+            by_primary_group: HashMap::new(),
         }
     }
 
@@ -183,10 +193,30 @@ impl<'a> Run<'a> {
             belongs_to(&snapshot, *id, name) && entry.is_none_or(|entry| !present.contains(entry))
         };
         let departed: Vec<_> = user_ids(&snapshot).filter(has_left).collect();
+        let (mut name_holders, mut email_holders) = (BTreeSet::new(), BTreeSet::new());
+        for LdapUser { user, .. } in entries.iter().filter(|_| !departed.is_empty()) {
+            name_holders.extend(find_user(&snapshot, &user.name).map(|(id, _)| id));
+            email_holders.extend(
+                user.email
+                    .as_ref()
+                    .and_then(|email| Some(find_by_email(&snapshot, email)?.0)),
+            );
+        }
         for id in departed {
             let step: Step<'_> = &|snapshot| {
                 let mut spec = UserSpec::of(snapshot, id);
                 follow_status(&mut spec, true);
+                spec.profile.email_verified &= !email_holders.contains(&id);
+                let renamed = UserSpec {
+                    name: former_name(&spec.name, id),
+                    ..spec.clone()
+                };
+                if name_holders.contains(&id)
+                    && !spec.name.is_empty()
+                    && let Ok((commit, _)) = Commit::default().put_user(snapshot, id, &renamed)
+                {
+                    return Ok((Subject::User(id), commit));
+                }
                 Ok((
                     Subject::User(id),
                     Commit::default().put_user(snapshot, id, &spec)?.0,
@@ -201,6 +231,12 @@ impl<'a> Run<'a> {
             {
                 self.by_uid
                     .extend(entry.uid.clone().map(|uid| (uid, user.clone())));
+                if let Some(group) = &entry.primary_group {
+                    self.by_primary_group
+                        .entry(group.clone())
+                        .or_default()
+                        .push(user.clone());
+                }
                 self.by_dn.insert(normalize_dn(&entry.dn), user);
             }
         }
@@ -221,7 +257,7 @@ impl<'a> Run<'a> {
             // A group whose new name cannot be used keeps the old one.
             let id = applied
                 .and_then(|group| group.id())
-                .or_else(|| linked(&snapshot, group_ids(&snapshot), name, &entry.id));
+                .or_else(|| linked(&snapshot, NameKind::Group, name, &entry.id));
             if let Some(id) = id {
                 self.by_dn.insert(normalize_dn(&entry.dn), Subject::Group(id));
                 groups.insert(id, entry);
@@ -230,42 +266,91 @@ impl<'a> Run<'a> {
         Ok(groups)
     }
 
+    /// Renames the groups whose entry is gone and whose name another entry has.
+    async fn free_group_names(&mut self, entries: &[LdapGroup]) -> Result<(), ApiError> {
+        let (name, snapshot) = (self.name(), self.aegis.authorizer().snapshot());
+        let present: BTreeSet<_> = entries
+            .iter()
+            .filter_map(|entry| linked(&snapshot, NameKind::Group, name, &entry.id))
+            .collect();
+        for entry in entries {
+            let holder = find_group(&snapshot, &entry.name).map(|(id, _)| id);
+            let Some(id) = holder.filter(|id| belongs_to(&snapshot, *id, name) && !present.contains(id))
+            else {
+                continue;
+            };
+            let step: Step<'_> = &|snapshot| {
+                let mut spec = GroupSpec::of(snapshot, id);
+                if !spec.name.is_empty() {
+                    spec.name = former_name(&spec.name, id);
+                }
+                Ok((
+                    Subject::Group(id),
+                    Commit::default().put_group(snapshot, id, &spec)?.0,
+                ))
+            };
+            self.apply(&entry.dn, step).await?;
+        }
+        Ok(())
+    }
+
+    /// The members of an entry. A nested group that is among `dissolved` is replaced by its members.
+    fn members(&self, entry: &LdapGroup, dissolved: &HashMap<String, &LdapGroup>) -> BTreeSet<Subject> {
+        let (mut members, mut open, mut seen) = (BTreeSet::new(), vec![entry], BTreeSet::new());
+        while let Some(entry) = open.pop() {
+            for dn in &entry.member_dns {
+                match dissolved.get(dn) {
+                    Some(nested) => open.extend(seen.insert(dn).then_some(*nested)),
+                    None => members.extend(self.by_dn.get(dn).cloned()),
+                }
+            }
+            members.extend(
+                entry
+                    .member_uids
+                    .iter()
+                    .filter_map(|uid| self.by_uid.get(uid))
+                    .cloned(),
+            );
+            let primary = entry
+                .as_primary
+                .as_ref()
+                .and_then(|group| self.by_primary_group.get(group));
+            members.extend(primary.into_iter().flatten().cloned());
+        }
+        members
+    }
+
     async fn groups(&mut self, entries: &[LdapGroup]) -> Result<(), ApiError> {
+        self.free_group_names(entries).await?;
         let groups = self.group_names(entries).await?;
+        let mut skipped: HashMap<_, _> = entries
+            .iter()
+            .map(|entry| (normalize_dn(&entry.dn), entry))
+            .collect();
+        skipped.retain(|dn, _| !self.by_dn.contains_key(dn));
         let snapshot = self.aegis.authorizer().snapshot();
-        let own: Vec<_> = group_ids(&snapshot)
+        let own: Vec<_> = group_ids(snapshot.world())
             .filter(|id| belongs_to(&snapshot, *id, self.name()))
             .collect();
         for id in own {
-            let (entry, mut members) = (groups.get(&id), BTreeSet::new());
-            if let Some(entry) = entry {
-                members.extend(
-                    entry
-                        .member_dns
-                        .iter()
-                        .filter_map(|dn| self.by_dn.get(dn))
-                        .cloned(),
-                );
-                members.extend(
-                    entry
-                        .member_uids
-                        .iter()
-                        .filter_map(|uid| self.by_uid.get(uid))
-                        .cloned(),
-                );
-            }
-            let is_truncated = entry.is_some_and(|entry| entry.is_truncated);
-            let step: Step<'_> = &|snapshot| match is_truncated {
-                true => Err(invalid(format!("a group has at most {MAX_MEMBERS} members"))),
-                false => plan_members(snapshot, id, &members),
-            };
+            let mut members = groups
+                .get(&id)
+                .map(|entry| self.members(entry, &skipped))
+                .unwrap_or_default();
             let label = snapshot.name_of(id).unwrap_or_default();
-            if self.apply(label, step).await?.is_none() {
-                // Too large, or part of a cycle. Those who have left it must lose it all the same.
-                let mut kept: BTreeSet<_> = GroupSpec::of(&snapshot, id).members.into_iter().collect();
-                kept.retain(|member| members.contains(member));
-                self.apply(label, &|snapshot| plan_members(snapshot, id, &kept))
-                    .await?;
+            // After a cycle or a limit, first without new groups, then without new members: those who have left must lose it.
+            for keeps_new_users in [true, false, false] {
+                if self
+                    .apply(label, &|snapshot| plan_members(snapshot, id, &members))
+                    .await?
+                    .is_some()
+                {
+                    break;
+                }
+                let old: BTreeSet<_> = GroupSpec::of(&snapshot, id).members.into_iter().collect();
+                members.retain(|member| {
+                    old.contains(member) || keeps_new_users && matches!(member, Subject::User(_))
+                });
             }
         }
         Ok(())
@@ -285,13 +370,35 @@ impl<'a> Run<'a> {
             tracing::warn!(directory = name, skipped = ?self.report.skipped, "a directory's user cannot be created");
             return Ok(None);
         };
-        let groups = self.group_names(groups).await?;
+        let mut found = groups.to_vec();
+        let mut groups = BTreeSet::new();
+        let mut seen = BTreeSet::new();
+        // As in a full synchronization, the members of a skipped group are members of its parents.
+        while let Some(group) = found.pop() {
+            if !seen.insert(group.id.clone()) {
+                continue;
+            }
+            match self.group_names(std::slice::from_ref(&group)).await?.pop_first() {
+                Some((id, _)) => {
+                    groups.insert(id);
+                }
+                None => {
+                    let record = &self.directory.record;
+                    found.extend(
+                        Connection::open(&record.server)
+                            .await?
+                            .groups_with(record, &group.dn, "")
+                            .await?,
+                    );
+                }
+            }
+        }
         let snapshot = self.aegis.authorizer().snapshot();
-        let own: Vec<_> = group_ids(&snapshot)
-            .filter(|id| belongs_to(&snapshot, *id, name))
-            .collect();
+        let mut own = direct_groups(snapshot.world(), &Subject::User(user));
+        own.extend(&groups);
+        own.retain(|id| belongs_to(&snapshot, *id, name));
         for id in own {
-            let wanted = BTreeMap::from([(id, groups.contains_key(&id))]);
+            let wanted = BTreeMap::from([(id, groups.contains(&id))]);
             let step: Step<'_> = &|snapshot| {
                 Ok((
                     Subject::Group(id),
@@ -421,20 +528,20 @@ impl Aegis {
                 };
                 // Before the bind: the user may not be allowed to read groups.
                 let groups = connection.groups_of(record, &entry).await?;
-                Ok::<_, ApiError>(
-                    connection
-                        .bind(&entry.dn, password)
-                        .await?
-                        .then_some((entry, groups)),
-                )
+                let bind = connection.bind(&entry.dn, password).await?;
+                Ok::<_, ApiError>(Some((bind, entry, groups)))
             };
             match verified.await {
-                Ok(Some((entry, groups))) => {
+                Ok(Some((Bind::MustChange, ..))) => {
+                    let error = ApiError::new(ErrorKind::Unauthenticated, "your password must be changed");
+                    return Err(error.hint("change it in your organisation's directory, then sign in again"));
+                }
+                Ok(Some((Bind::Accepted, entry, groups))) => {
                     let user = Run::new(self, directory).one_user(&entry, &groups).await?;
                     // The name may have passed to another entry.
                     return Ok(user.filter(|user| known.is_none_or(|known| known == *user)));
                 }
-                Ok(None) => {}
+                Ok(None | Some((Bind::Refused, ..))) => {}
                 Err(error) => {
                     tracing::warn!(directory = %record.name, error = error.message, "cannot check a password at the directory");
                     failure = Some(
@@ -451,7 +558,7 @@ impl Aegis {
     pub(super) async fn detach_all(&self, directory: &str, by: &Acting) -> Result<usize, ApiError> {
         self.catch_up().await?;
         let snapshot = self.authorizer().snapshot();
-        let all = user_ids(&snapshot).chain(group_ids(&snapshot));
+        let all = user_ids(&snapshot).chain(group_ids(snapshot.world()));
         let own: Vec<_> = all.filter(|id| belongs_to(&snapshot, *id, directory)).collect();
         for &id in &own {
             let step: Step<'_> = &|snapshot| {

@@ -44,13 +44,14 @@ fn time(entry: &SearchEntry, attribute: &str) -> Option<u64> {
     digits(values(entry, attribute).first()?)
 }
 
+/// Zero means never.
+pub(in crate::app) fn is_past_filetime(time: u64, now_s: u64) -> bool {
+    (1..=(now_s + FILETIME_UNIX_EPOCH_S) * FILETIME_PER_S).contains(&time)
+}
+
 pub(super) fn is_expired(entry: &SearchEntry, now_s: u64) -> bool {
     let now = stamp(now_s);
     let ends = [
-        (
-            number(entry, "accountExpires"),
-            (now_s + FILETIME_UNIX_EPOCH_S) * FILETIME_PER_S,
-        ),
         (number(entry, "shadowExpire"), now_s / DAY_S),
         (time(entry, "pwdEndTime"), now),
         (time(entry, "krbPrincipalExpiration"), now),
@@ -58,6 +59,7 @@ pub(super) fn is_expired(entry: &SearchEntry, now_s: u64) -> bool {
     // Zero means never.
     ends.into_iter()
         .any(|(end, now)| end.is_some_and(|end| (1..=now).contains(&end)))
+        || number(entry, "accountExpires").is_some_and(|end| is_past_filetime(end, now_s))
 }
 
 /// When the password was set, as [`digits`].

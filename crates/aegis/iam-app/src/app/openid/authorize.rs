@@ -254,11 +254,13 @@ impl Aegis {
         let client = self
             .load_client(&request.client_id)
             .await?
+            .filter(|client| client.id() == request.client_id)
             .ok_or_else(|| wrong("the application that sent you here is not registered"))?;
         let uris = &client.record.redirect_uris;
-        if !uris
-            .iter()
-            .any(|uri| redirect::matches(uri, &request.redirect_uri))
+        if client.callback().as_ref() != Some(&request.redirect_uri)
+            && !uris
+                .iter()
+                .any(|uri| redirect::matches(uri, &request.redirect_uri))
         {
             return Err(wrong("the redirect URI is not registered for this application"));
         }
@@ -291,7 +293,7 @@ impl Aegis {
         let (client, silent) = (&known.client, known.prompts("none"));
         let login_required = |why| known.refuse(issuer, &Refusal("login_required", why));
         let sign_in = |why| {
-            let client = client.record.name.to_string();
+            let client = client.id().to_owned();
             if silent {
                 login_required(why)
             } else {
@@ -340,7 +342,7 @@ impl Aegis {
                 )
             } else {
                 Next::Consent {
-                    client: client.record.name.to_string(),
+                    client: client.id().to_owned(),
                     redirect_uri: request.redirect_uri.clone(),
                     scopes,
                 }

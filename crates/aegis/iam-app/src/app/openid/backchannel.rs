@@ -168,7 +168,7 @@ impl Aegis {
         let claims = LogoutClaims {
             iss: &record.issuer,
             sub: record.grant.principal,
-            aud: record.grant.client_name.as_str(),
+            aud: client.id(),
             exp: iat + TOKEN_LIFETIME_S,
             iat,
             jti: Uuid::now_v7().to_string(),

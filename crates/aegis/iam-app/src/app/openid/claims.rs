@@ -1,12 +1,12 @@
 //! The claims about a user that scopes release, in ID tokens and at the userinfo endpoint.
 
 use hearth_types::PrincipalId;
-use iam_authz::Subject;
 use iam_client::Snapshot;
 use serde::Serialize;
 use utoipa::ToSchema;
 
 use super::Scopes;
+use crate::app::users::groups_of;
 
 /// Claims about the user (OpenID Connect Core section 5.3).
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, ToSchema)]
@@ -64,14 +64,10 @@ impl UserInfo {
 }
 
 fn group_names(snapshot: &Snapshot, user: PrincipalId) -> Vec<String> {
-    let subjects = snapshot
-        .world()
-        .subjects_of(&Subject::User(user))
-        .unwrap_or_default();
-    let names = subjects.iter().filter_map(|subject| match subject {
-        Subject::Group(id) => snapshot.name_of(*id).map(str::to_owned),
-        Subject::User(_) | Subject::ServiceAccount(_) | Subject::Workload(_) => None,
-    });
+    let names = groups_of(snapshot, user)
+        .into_iter()
+        .filter_map(|id| snapshot.name_of(id))
+        .map(str::to_owned);
     let mut names: Vec<String> = names.collect();
     names.sort();
     names

@@ -4,19 +4,20 @@ use hearth_service::error::ApiError;
 use hearth_types::PrincipalId;
 use iam_authn::redirect::{self, RedirectError};
 use iam_authz::Subject;
-use iam_client::Snapshot;
-use iam_client::wire::{ClientSettings, ClientView, OAuthClient};
+use iam_client::wire::{ClaimMapping, ClientSettings, ClientView, OAuthClient, RoleMapping};
+use iam_client::{CREDENTIALS_AUDIENCE, DEFAULT_AUDIENCE, DNS_KEYS_AUDIENCE, Snapshot};
 
 use super::origins::origin_of;
-use super::{Client, Scopes};
+use super::{Client, MAX_CLAIMS, Scopes, check_claim};
 use crate::app::invalid;
 use crate::app::paths::{find_group, no_such};
+use crate::app::provision::clean_text;
 use crate::store::RESTRICTED_VERSION;
 use crate::store::openid_records::Proof;
 use crate::store::records::VERSION;
 
 /// Most URIs or origins of one kind.
-const MAX_URIS: usize = 20;
+pub(in crate::app) const MAX_URIS: usize = 20;
 const MAX_GROUPS: usize = 100;
 /// `openid` and `offline_access` change what is issued, so a client must request them itself.
 const CLAIM_SCOPES: [&str; 3] = ["profile", "email", "groups"];
@@ -45,9 +46,86 @@ fn checked_origin(text: &str) -> Result<String, ApiError> {
     })
 }
 
+/// A deleted group is shown by its ID, and may be sent back if it is among the `current` ones.
+fn group_id(snapshot: &Snapshot, name: &str, current: &[PrincipalId]) -> Result<PrincipalId, ApiError> {
+    let kept = || name.parse().ok().filter(|id| current.contains(id));
+    find_group(snapshot, name)
+        .map(|(id, _)| id)
+        .or_else(kept)
+        .ok_or_else(|| no_such("group", name))
+}
+
+fn checked_audience(text: &str) -> Result<String, ApiError> {
+    if [DEFAULT_AUDIENCE, CREDENTIALS_AUDIENCE, DNS_KEYS_AUDIENCE].contains(&text.trim()) {
+        return Err(invalid(format!("the audience `{text}` is the cluster's own"))
+            .hint("use a service account to call the cluster's API"));
+    }
+    clean_text("audience", Some(text))?.ok_or_else(|| invalid("an audience cannot be empty"))
+}
+
 impl Client {
+    fn apply_token_settings(
+        &mut self,
+        snapshot: &Snapshot,
+        settings: &ClientSettings,
+    ) -> Result<(), ApiError> {
+        let tokens = &mut self.tokens;
+        tokens.client_credentials = settings.client_credentials.unwrap_or(tokens.client_credentials);
+        if let Some(audiences) = &settings.audiences {
+            check_count(audiences.len(), MAX_URIS, "audiences")?;
+            tokens.audiences = audiences
+                .iter()
+                .map(|text| checked_audience(text))
+                .collect::<Result<_, _>>()?;
+        }
+        if let Some(names) = &settings.service_groups {
+            check_count(names.len(), MAX_GROUPS, "service groups")?;
+            let find = |name: &String| group_id(snapshot, name, &tokens.service_groups);
+            tokens.service_groups = names.iter().map(find).collect::<Result<_, _>>()?;
+        }
+        if let Some(roles) = &settings.roles {
+            check_count(roles.len(), MAX_GROUPS, "roles")?;
+            let current: Vec<_> = tokens.roles.drain(..).map(|(_, group)| group).collect();
+            for mapping in roles {
+                let role = clean_text("role", Some(&mapping.role))?
+                    .ok_or_else(|| invalid("a role cannot be empty"))?;
+                tokens
+                    .roles
+                    .push((role, group_id(snapshot, &mapping.group, &current)?));
+            }
+        }
+        if let Some(claims) = &settings.claims {
+            check_count(claims.len(), MAX_CLAIMS, "custom claims")?;
+            claims
+                .iter()
+                .try_for_each(|claim| check_claim(&claim.name, &claim.source))?;
+            tokens.claims = claims
+                .iter()
+                .map(|claim| (claim.name.clone(), claim.source.clone()))
+                .collect();
+        }
+        if let Some(url) = settings
+            .forward_auth_url
+            .clone()
+            .or_else(|| tokens.forward_auth_url.clone())
+        {
+            let check = || check_uri(&url, self.options.allow_http).and_then(|()| checked_origin(&url));
+            tokens.forward_auth_url = (!url.is_empty()).then(check).transpose()?;
+        }
+        if self.record.public && (tokens.client_credentials || tokens.forward_auth_url.is_some()) {
+            return Err(invalid(
+                "a public client can use neither client credentials nor forward auth",
+            ));
+        }
+        Ok(())
+    }
+
     /// Applies the settings that are given, then validates the whole client.
-    pub(super) fn apply(&mut self, snapshot: &Snapshot, settings: &ClientSettings) -> Result<(), ApiError> {
+    pub(in crate::app) fn apply(
+        &mut self,
+        snapshot: &Snapshot,
+        settings: &ClientSettings,
+    ) -> Result<(), ApiError> {
         let (record, options) = (&mut self.record, &mut self.options);
         options.algorithm = settings.id_token_algorithm.unwrap_or(options.algorithm);
         for (setting, given) in [
@@ -66,14 +144,7 @@ impl Client {
         }
         if let Some(names) = &settings.allowed_groups {
             check_count(names.len(), MAX_GROUPS, "allowed groups")?;
-            // A deleted group is shown by its ID, and may be sent back.
-            let kept = |name: &str| name.parse().ok().filter(|id| record.allowed_groups.contains(id));
-            let find = |name: &String| {
-                let found = find_group(snapshot, name)
-                    .map(|(id, _)| id)
-                    .or_else(|| kept(name));
-                found.ok_or_else(|| no_such("group", name))
-            };
+            let find = |name: &String| group_id(snapshot, name, &record.allowed_groups);
             let mut groups = names.iter().map(find).collect::<Result<Vec<PrincipalId>, _>>()?;
             groups.sort();
             groups.dedup();
@@ -115,10 +186,11 @@ impl Client {
         check_count(record.logout_uris.len(), MAX_URIS, "logout URIs")?;
         let uris = record.redirect_uris.iter().chain(&record.logout_uris);
         uris.chain(&options.backchannel_logout_uri)
-            .try_for_each(|uri| check_uri(uri, options.allow_http))
+            .try_for_each(|uri| check_uri(uri, options.allow_http))?;
+        self.apply_token_settings(snapshot, settings)
     }
 
-    pub(super) fn view(&self, snapshot: &Snapshot) -> OAuthClient {
+    pub(in crate::app) fn view(&self, snapshot: &Snapshot) -> OAuthClient {
         let (record, options) = (self.record.clone(), self.options.clone());
         let name = |id: &PrincipalId| {
             snapshot
@@ -141,6 +213,21 @@ impl Client {
                 .collect(),
         );
         settings.backchannel_logout_uri = Some(options.backchannel_logout_uri.unwrap_or_default());
+        let tokens = self.tokens.clone();
+        settings.audiences = Some(tokens.audiences);
+        settings.client_credentials = Some(tokens.client_credentials);
+        settings.service_groups = Some(tokens.service_groups.iter().map(name).collect());
+        let roles = tokens
+            .roles
+            .into_iter()
+            .map(|(role, group)| RoleMapping::new(role, name(&group)));
+        settings.roles = Some(roles.collect());
+        let claims = tokens
+            .claims
+            .into_iter()
+            .map(|(name, source)| ClaimMapping::new(name, source));
+        settings.claims = Some(claims.collect());
+        settings.forward_auth_url = Some(tokens.forward_auth_url.unwrap_or_default());
         let client = ClientView {
             name: record.name,
             public: record.public,
@@ -149,13 +236,14 @@ impl Client {
             created_ms: record.created_ms,
         };
         let mut view = OAuthClient::new(client, settings);
+        self.id().clone_into(&mut view.client_id);
         view.has_old_secret = record.secrets.len() > 1;
         view
     }
 
-    /// The scopes that a request gets. One without any gets a predefined set (RFC 6749 section 3.3).
+    /// The scopes that a request gets. One without a known scope gets a predefined set (RFC 6749 section 3.3).
     pub(super) fn scopes(&self, requested: &str) -> Scopes {
-        let requested = if requested.trim().is_empty() {
+        let requested = if Scopes::parse(requested) == Scopes::default() {
             "profile email"
         } else {
             requested
@@ -190,7 +278,7 @@ impl Client {
     }
 }
 
-fn check_uri(uri: &str, allow_http: bool) -> Result<(), ApiError> {
+pub(in crate::app) fn check_uri(uri: &str, allow_http: bool) -> Result<(), ApiError> {
     match redirect::check(uri) {
         Ok(()) => Ok(()),
         Err(RedirectError::Insecure(_)) if allow_http => Ok(()),

@@ -3,8 +3,8 @@
 use std::collections::HashMap;
 
 use hearth_service::error::{ApiError, ErrorKind};
-use hearth_types::Name;
-use iam_authn::{Secret, SecretKind};
+use iam_authn::names::client_label;
+use iam_authn::{Secret, SecretHash, SecretKind};
 use iam_authz::ResourceRef;
 use iam_client::wire::{
     ClientSecret, IdTokenAlgorithm, OAuthClient, OAuthClientCreate, OAuthClientCredentials, OAuthClientUpdate,
@@ -17,33 +17,116 @@ use crate::app::mutate::Plan;
 use crate::app::paths::no_such;
 use crate::app::{Aegis, Revised, invalid, now_ms, random};
 use crate::store::openid_records::{
-    CLIENT_OPTIONS, CLIENTS, ClientOptionsRecord, ClientRecord, client_key, client_options_key,
+    CLIENT_OPTIONS, CLIENTS, ClientOptionsRecord, ClientRecord, ClientTokensRecord, client_key,
+    client_options_key, client_tokens_key,
 };
 use crate::store::records::VERSION;
 use crate::store::{Commit, StoreError, Stored};
 
 /// Most programs.
-const MAX_CLIENTS: usize = 1000;
+pub(in crate::app) const MAX_CLIENTS: usize = 1000;
 /// A secret and the one before it.
 const MAX_SECRETS: usize = 2;
 
 /// A program that exists.
 #[derive(Clone, Debug)]
 pub struct Client {
-    pub(super) record: ClientRecord,
-    pub(super) options: ClientOptionsRecord,
+    pub(in crate::app) record: ClientRecord,
+    pub(in crate::app) options: ClientOptionsRecord,
+    pub(in crate::app) tokens: ClientTokensRecord,
     /// When the record was last written; 0 for a new client.
     revision: i64,
 }
 
+/// The hash of a secret that another provider has issued.
+pub(in crate::app) fn imported_secret(text: &str) -> SecretHash {
+    SecretHash::of(&format!("imported:{text}"))
+}
+
 impl Client {
-    /// Writes both records, unless the client was changed since it was read.
+    /// A client with the default settings and no secret.
+    pub(in crate::app) fn new(client_id: &str, public: bool) -> Result<Self, ApiError> {
+        let name = client_label(client_id)
+            .ok_or_else(|| invalid("a client ID has 1 to 255 printable ASCII characters"))?;
+        Ok(Self {
+            tokens: ClientTokensRecord {
+                client_id: (name.as_str() != client_id).then(|| client_id.to_owned()),
+                ..ClientTokensRecord::default()
+            },
+            record: ClientRecord {
+                v: VERSION,
+                id: Uuid::now_v7(),
+                name,
+                public,
+                redirect_uris: Vec::new(),
+                logout_uris: Vec::new(),
+                secrets: Vec::new(),
+                keys: Vec::new(),
+                created_ms: now_ms(),
+                allowed_groups: Vec::new(),
+                require_mfa: false,
+            },
+            options: ClientOptionsRecord {
+                algorithm: IdTokenAlgorithm::Rs256,
+                require_pkce: public,
+                ..ClientOptionsRecord::default()
+            },
+            revision: 0,
+        })
+    }
+
+    /// `find` looks up a key below [`CLIENT_OPTIONS`].
+    fn read<'a>(
+        record: ClientRecord,
+        revision: i64,
+        find: impl Fn(String) -> Option<&'a Stored>,
+    ) -> Result<Self, StoreError> {
+        let options = find(client_options_key(record.id)).map(Stored::read);
+        let tokens = find(client_tokens_key(record.id)).map(Stored::read);
+        Ok(Self {
+            record,
+            options: options.transpose()?.unwrap_or_default(),
+            tokens: tokens.transpose()?.unwrap_or_default(),
+            revision,
+        })
+    }
+
+    /// Its `client_id`.
+    pub(in crate::app) fn id(&self) -> &str {
+        self.tokens
+            .client_id
+            .as_deref()
+            .unwrap_or(self.record.name.as_str())
+    }
+
+    /// Whether nothing but the device flow could use it. An imported client may only verify tokens.
+    fn lacks_redirect_uri(&self) -> bool {
+        let tokens = &self.tokens;
+        self.record.redirect_uris.is_empty()
+            && !tokens.client_credentials
+            && tokens.forward_auth_url.is_none()
+            && tokens.realm.is_none()
+    }
+
+    /// Writes its records, unless the client was changed since it was read.
     fn save(&self) -> Commit {
         let key = client_key(self.record.name.as_str());
         let commit = Commit::default()
             .guard(&key, self.revision)
             .put(&key, &self.record);
-        commit.put(client_options_key(self.record.id), &self.options)
+        let mut tokens = ClientTokensRecord {
+            v: 0,
+            ..self.tokens.clone()
+        };
+        let is_used = tokens != ClientTokensRecord::default();
+        tokens.v = VERSION;
+        commit
+            .put(client_options_key(self.record.id), &self.options)
+            .replace(
+                client_tokens_key(self.record.id),
+                None,
+                is_used.then_some(&tokens),
+            )
     }
 }
 
@@ -66,7 +149,7 @@ impl std::fmt::Debug for ClientProof<'_> {
 
 fn no_redirect_uri() -> ApiError {
     invalid("an OAuth client requires at least one redirect URI")
-        .hint("for a client that uses only the device flow, set `device_flow` (--device-flow)")
+        .hint("or set `device_flow` (--device-flow), `client_credentials` or `forward_auth_url`")
 }
 
 impl Aegis {
@@ -75,10 +158,10 @@ impl Aegis {
         name: &str,
     ) -> Result<Option<(Stored, ClientRecord)>, StoreError> {
         // Only a name is a part of a key.
-        if name.parse::<Name>().is_err() {
+        let Some(name) = client_label(name) else {
             return Ok(None);
-        }
-        let Some(stored) = self.store().get(&client_key(name)).await? else {
+        };
+        let Some(stored) = self.store().get(&client_key(name.as_str())).await? else {
             return Ok(None);
         };
         let record = stored.read()?;
@@ -90,16 +173,11 @@ impl Aegis {
         let Some((stored, record)) = self.find_client(name).await? else {
             return Ok(None);
         };
-        let options = self.store().get(&client_options_key(record.id)).await?;
-        Ok(Some(Client {
-            record,
-            options: options
-                .as_ref()
-                .map(Stored::read)
-                .transpose()?
-                .unwrap_or_default(),
-            revision: stored.mod_revision,
-        }))
+        let others = self.store().list(&client_options_key(record.id)).await?;
+        let client = Client::read(record, stored.mod_revision, |key| {
+            others.iter().find(|one| one.key == key)
+        })?;
+        Ok((client.id() == name || client.record.name.as_str() == name).then_some(client))
     }
 
     async fn existing_client(&self, name: &str) -> Result<Client, ApiError> {
@@ -108,17 +186,13 @@ impl Aegis {
             .ok_or_else(|| no_such("client", name))
     }
 
-    pub(super) async fn all_clients(&self) -> Result<Vec<Client>, StoreError> {
+    pub(in crate::app) async fn all_clients(&self) -> Result<Vec<Client>, StoreError> {
         let records = self.store().list(CLIENTS).await?;
         let options = self.store().list(CLIENT_OPTIONS).await?;
         let options: HashMap<&str, &Stored> = options.iter().map(|one| (one.key.as_str(), one)).collect();
         let read = |stored: &Stored| {
-            let record: ClientRecord = stored.read()?;
-            let options = options.get(client_options_key(record.id).as_str());
-            Ok(Client {
-                record,
-                options: options.map(|one| one.read()).transpose()?.unwrap_or_default(),
-                revision: stored.mod_revision,
+            Client::read(stored.read()?, stored.mod_revision, |key| {
+                options.get(key.as_str()).copied()
             })
         };
         records.iter().map(read).collect()
@@ -145,7 +219,7 @@ impl Aegis {
         Ok(client.view(&self.authorizer().snapshot()))
     }
 
-    async fn save_client(
+    pub(in crate::app) async fn save_client(
         &self,
         context: &OpContext,
         action: &'static str,
@@ -186,42 +260,27 @@ impl Aegis {
         new: &OAuthClientCreate,
     ) -> Result<Revised<OAuthClientCredentials>, ApiError> {
         context.check("iam.client.create", &ResourceRef::Root)?;
-        if new.redirect_uris.is_empty() && new.settings.device_flow != Some(true) {
-            return Err(no_redirect_uri());
-        }
-        let secret = Secret::new(SecretKind::Client, new.name.as_str(), &random()?);
-        let mut client = Client {
-            record: ClientRecord {
-                v: VERSION,
-                id: Uuid::now_v7(),
-                name: new.name.clone(),
-                public: new.public,
-                redirect_uris: new.redirect_uris.clone(),
-                logout_uris: new.logout_uris.clone(),
-                secrets: if new.public {
-                    Vec::new()
-                } else {
-                    vec![secret.hash()]
-                },
-                keys: Vec::new(),
-                created_ms: now_ms(),
-                allowed_groups: Vec::new(),
-                require_mfa: false,
-            },
-            options: ClientOptionsRecord {
-                algorithm: IdTokenAlgorithm::Rs256,
-                require_pkce: new.public,
-                ..ClientOptionsRecord::default()
-            },
-            revision: 0,
-        };
+        let mut client = Client::new(new.client_id.as_deref().unwrap_or(new.name.as_str()), new.public)?;
+        let name = client.record.name.clone();
+        let secret = Secret::new(SecretKind::Client, name.as_str(), &random()?);
+        client.record.secrets.extend((!new.public).then(|| secret.hash()));
+        client.record.redirect_uris.clone_from(&new.redirect_uris);
+        client.record.logout_uris.clone_from(&new.logout_uris);
+        client.options.first_party = new
+            .settings
+            .forward_auth_url
+            .as_ref()
+            .is_some_and(|url| !url.is_empty());
         self.catch_up().await?;
         client.apply(&self.authorizer().snapshot(), &new.settings)?;
+        if client.lacks_redirect_uri() && new.settings.device_flow != Some(true) {
+            return Err(no_redirect_uri());
+        }
         let taken = || {
-            let message = format!("client `{}` already exists", new.name);
+            let message = format!("client `{}` already exists", client.id());
             ApiError::new(ErrorKind::AlreadyExists, message)
         };
-        if new.name.as_str() == CLI_CLIENT || self.find_client(new.name.as_str()).await?.is_some() {
+        if name.as_str() == CLI_CLIENT || self.find_client(name.as_str()).await?.is_some() {
             return Err(taken());
         }
         if self.store().list(CLIENTS).await?.len() >= MAX_CLIENTS {
@@ -229,7 +288,11 @@ impl Aegis {
             return Err(ApiError::new(ErrorKind::ResourceExhausted, message).hint("delete some first"));
         }
         let settings = serde_json::json!(new.settings);
-        let detail = format!("{} to {} with {settings}", new.name, new.redirect_uris.join(" "));
+        let detail = format!(
+            "{} to {} with {settings}",
+            client.id(),
+            new.redirect_uris.join(" ")
+        );
         match self
             .save_client(context, "iam.client.create", &client, &detail)
             .await
@@ -237,7 +300,7 @@ impl Aegis {
             Ok(saved) => Ok(self.with_secret(saved, &secret)),
             // Somebody made it at the same moment.
             Err(error) if error.kind == ErrorKind::Conflict => {
-                let is_there = self.find_client(new.name.as_str()).await?.is_some();
+                let is_there = self.find_client(name.as_str()).await?.is_some();
                 Err(if is_there { taken() } else { error })
             }
             Err(other) => Err(other),
@@ -268,7 +331,7 @@ impl Aegis {
         }
         self.catch_up().await?;
         client.apply(&self.authorizer().snapshot(), &update.settings)?;
-        if client.record.redirect_uris.is_empty() && !client.options.device_flow {
+        if client.lacks_redirect_uri() && !client.options.device_flow {
             return Err(no_redirect_uri());
         }
         let detail = format!("{name}: {}", serde_json::json!(update));
@@ -293,7 +356,7 @@ impl Aegis {
             let message = format!("`{name}` is a public client, which has no secret");
             return Err(ApiError::new(ErrorKind::FailedPrecondition, message));
         }
-        let secret = Secret::new(SecretKind::Client, name, &random()?);
+        let secret = Secret::new(SecretKind::Client, record.name.as_str(), &random()?);
         let kept = if request.keep_old { MAX_SECRETS - 1 } else { 0 };
         record.secrets.drain(..record.secrets.len().saturating_sub(kept));
         record.secrets.push(secret.hash());
@@ -319,7 +382,8 @@ impl Aegis {
                 commit: Commit::default()
                     .guard(&stored.key, stored.mod_revision)
                     .delete(&stored.key)
-                    .delete(client_options_key(record.id)),
+                    .delete(client_options_key(record.id))
+                    .delete(client_tokens_key(record.id)),
                 action: "iam.client.delete",
                 target: format!("client/{}", record.id),
                 detail: name.to_owned(),
@@ -337,15 +401,20 @@ impl Aegis {
         name: &str,
         proof: ClientProof<'_>,
     ) -> Result<Client, GrantError> {
-        let client = self.load_client(name).await?.ok_or(GrantError::Client)?;
+        let client = self
+            .load_client(name)
+            .await?
+            .filter(|client| client.id() == name)
+            .ok_or(GrantError::Client)?;
         let record = &client.record;
         let proven = match proof {
             ClientProof::Nothing => record.public,
             ClientProof::Assertion(text) => self.accepts_assertion(name, &record.keys, text).await?,
-            ClientProof::Secret(text) => Secret::parse(SecretKind::Client, text).is_ok_and(|secret| {
-                let hash = secret.hash();
+            ClientProof::Secret(text) => {
+                let hash = Secret::parse(SecretKind::Client, text)
+                    .map_or_else(|_| imported_secret(text), |secret| secret.hash());
                 !record.public && record.secrets.iter().any(|one| one.matches(&hash))
-            }),
+            }
         };
         proven.then_some(client).ok_or(GrantError::Client)
     }

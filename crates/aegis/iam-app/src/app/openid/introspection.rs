@@ -4,14 +4,15 @@ use std::time::SystemTime;
 
 use hearth_service::error::ApiError;
 use hearth_types::PrincipalId;
-use iam_authn::openid::{AppClaims, verify_access};
+use iam_authn::openid::{ResourceClaims, verify_access};
 use iam_authn::token::{self, Expectation};
 use iam_authn::{Secret, SecretKind};
 use iam_client::DEFAULT_AUDIENCE;
 use serde::Serialize;
 use utoipa::ToSchema;
 
-use super::{Client, GrantError, Scopes, UserInfo};
+use super::custom_claims::Claims;
+use super::{Client, GrantError, Scopes};
 use crate::app::{Aegis, Caller, now_ms};
 
 /// A token introspection response (RFC 7662 section 2.2). For an invalid token it has only `active`.
@@ -47,36 +48,64 @@ pub struct Introspection {
     /// Issue time, in Unix seconds.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub iat: Option<u64>,
+    /// The token's claims about its subject.
+    #[serde(skip)]
+    pub claims: Claims,
+}
+
+impl Introspection {
+    /// The response, with the subject's claims beside the standard fields.
+    #[must_use]
+    pub fn into_json(mut self) -> Claims {
+        if let serde_json::Value::Object(fields) = serde_json::json!(self) {
+            self.claims.extend(fields);
+        }
+        self.claims
+    }
 }
 
 impl Aegis {
     /// The claims of a program's access token, while all that it stands on is there.
-    async fn live_access(&self, token: &str) -> Result<Option<AppClaims>, ApiError> {
-        let snapshot = self.authorizer().snapshot();
-        let now_s = now_ms() / 1000;
-        let Ok(claims) = verify_access(token, snapshot.keys(), &self.expected_issuer(token), now_s) else {
-            return Ok(None);
+    async fn live_access(&self, token: &str) -> Result<Option<(ResourceClaims, Client)>, ApiError> {
+        let (snapshot, issuer, now_s) = (
+            self.authorizer().snapshot(),
+            self.expected_issuer(token),
+            now_ms() / 1000,
+        );
+        let claims = match verify_access(token, snapshot.keys(), &issuer, now_s) {
+            Ok(claims) => Some(claims.into()),
+            Err(_) if ResourceClaims::is_claimed_by(token) => {
+                let rsa_keys = self.rsa_keys().await;
+                let rsa_keys: Vec<_> = rsa_keys.iter().map(AsRef::as_ref).collect();
+                ResourceClaims::verify(token, snapshot.keys(), &rsa_keys, &issuer, now_s)
+            }
+            Err(_) => None,
         };
-        let Some((_, chain)) = self.chain(&claims.chain).await? else {
+        let Some(claims) = claims else {
             return Ok(None);
         };
         let Some(client) = self.load_client(&claims.client_id).await? else {
             return Ok(None);
         };
-        Ok(self.is_live(&client, &chain).await?.then_some(claims))
+        let is_live = match self.chain(&claims.chain).await? {
+            Some((_, chain)) => self.is_live(&client, &chain).await?,
+            None => client.tokens.client_credentials && claims.chain == client.service_chain(),
+        };
+        Ok(is_live.then_some((claims, client)))
     }
 
     /// What the holder of a program's access token may know of the person.
     ///
     /// # Errors
     /// [`GrantError::Invalid`].
-    pub async fn user_info(&self, token: &str) -> Result<UserInfo, GrantError> {
-        let claims = self.live_access(token).await?.ok_or(GrantError::Invalid)?;
-        Ok(UserInfo::of(
-            &self.authorizer().snapshot(),
-            claims.sub,
-            Scopes::parse(&claims.scope),
-        ))
+    pub async fn user_info(&self, token: &str) -> Result<Claims, GrantError> {
+        let live = self.live_access(token).await?;
+        let (claims, client) = live
+            .filter(|(claims, client)| claims.chain != client.service_chain())
+            .ok_or(GrantError::Invalid)?;
+        Ok(self
+            .user_claims(&client, claims.sub, Scopes::parse(&claims.scope))
+            .await?)
     }
 
     /// What a token is, for a program that was shown one.
@@ -86,14 +115,19 @@ impl Aegis {
     pub async fn introspect(&self, client: &Client, text: &str) -> Result<Introspection, GrantError> {
         let issuer = self.expected_issuer(text);
         let name = |id| self.authorizer().snapshot().name_of(id).map(str::to_owned);
-        if let Some(claims) = self.live_access(text).await? {
+        if let Some((mut claims, _)) = self.live_access(text).await? {
+            let own = claims.aud.iter().find(|one| *one == client.id());
+            if own.is_none() && claims.client_id != client.id() {
+                claims.subject.clear();
+            }
             return Ok(Introspection {
                 active: true,
                 sub: Some(claims.sub),
                 username: name(claims.sub),
                 client_id: Some(claims.client_id),
                 scope: Some(claims.scope),
-                aud: Some(claims.aud),
+                aud: own.or(claims.aud.first()).cloned(),
+                claims: claims.subject,
                 iss: Some(issuer),
                 token_type: Some("Bearer"),
                 exp: Some(claims.exp),
@@ -122,6 +156,7 @@ impl Aegis {
             client_id: Some(claims.client_id),
             scope: claims.scope,
             aud: Some(claims.aud),
+            claims: Claims::new(),
             iss: Some(issuer.clone()),
             token_type: Some("Bearer"),
             exp: Some(claims.exp),
@@ -147,7 +182,7 @@ impl Aegis {
         Ok(Introspection {
             active: true,
             sub: Some(chain.grant.principal),
-            client_id: Some(chain.grant.client_name.to_string()),
+            client_id: Some(client.id().to_owned()),
             scope: Some(chain.grant.scope),
             iss: Some(self.issuer().to_owned()),
             exp: Some(chain.end_ms.min(chain.idle_end_ms) / 1000),
@@ -175,7 +210,10 @@ impl Aegis {
         // As in a refresh, a superseded token counts: a thief may hold the current one.
         let handle = if let Ok(secret) = Secret::parse(SecretKind::AppRefresh, text) {
             secret.handle().to_owned()
-        } else if let Some(claims) = self.live_access(text).await? {
+        } else if let Some((claims, owner)) = self.live_access(text).await? {
+            if claims.chain == owner.service_chain() {
+                return Err(GrantError::NotRevocable);
+            }
             claims.chain
         } else if self.is_irrevocable(text).await {
             return Err(GrantError::NotRevocable);

@@ -10,7 +10,7 @@ use iam_authz::Subject;
 use iam_client::wire::TokenResponse;
 use uuid::Uuid;
 
-use super::{Client, Scopes, UserInfo};
+use super::{Client, Scopes};
 use crate::app::refresh::{Family, Refreshed};
 use crate::app::{Acting, Aegis, Caller, invalid, ms, now_ms, random};
 use crate::store::openid_records::{
@@ -36,6 +36,12 @@ pub enum GrantError {
     /// The code or token is unknown, was used before, has ended, or belongs to somebody else. One answer for all.
     #[error("the code or token is invalid or expired; the user must sign in again")]
     Invalid,
+    /// The grant type is not enabled for the client.
+    #[error("this client may not use client_credentials; see `hearth iam client update --help`")]
+    Unauthorized,
+    /// The audience is not one of the client's.
+    #[error("this client gets no tokens for that audience")]
+    Target,
     /// A revocation of another client's token.
     #[error("the token was issued to another client, and was not revoked")]
     OtherClient,
@@ -305,16 +311,23 @@ impl Aegis {
             exp: iat + lifetime,
             iat,
             jti: Uuid::now_v7().to_string(),
-            client_id: grant.client_name.to_string(),
+            client_id: client.id().to_owned(),
             scope: grant.scope.clone(),
             epoch: grant.epoch,
             chain: refresh.handle().to_owned(),
         };
-        let access = self.signed(|key| sign_access(&access, key))?;
         let scopes = Scopes::parse(&grant.scope);
+        let user = self.user_claims(client, grant.principal, scopes).await?;
+        let access = if client.tokens.audiences.is_empty() {
+            self.signed(|key| sign_access(&access, key))?
+        } else {
+            let mut claims = self.resource_claims(client, access.sub, access.chain, user.clone());
+            claims.scope = access.scope;
+            self.sign_for_client(client, |signer| claims.sign(signer)).await?
+        };
         let id = IdClaims {
             iss: self.issuer(),
-            aud: grant.client_name.as_str(),
+            aud: client.id(),
             exp: iat + lifetime,
             iat,
             auth_time: grant.proof.at_s,
@@ -323,7 +336,7 @@ impl Aegis {
             sid: &grant.browser,
             nonce,
             at_hash: at_hash(&access),
-            user: UserInfo::of(&self.authorizer().snapshot(), grant.principal, scopes),
+            user,
         };
         let id_token = if scopes.has("openid") {
             Some(

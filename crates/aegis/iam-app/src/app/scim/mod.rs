@@ -4,17 +4,20 @@
 mod filter;
 mod patch;
 mod resources;
+mod revoke;
 mod schema;
 
 use hearth_service::error::{ApiError, ErrorKind};
 use hearth_types::PrincipalId;
+use iam_authn::names::FoldedName;
 use iam_authz::ResourceRef;
-use iam_client::{OpContext, Snapshot};
+use iam_client::{IndexKey, OpContext, Snapshot};
 use serde_json::{Map, Value, json};
 
 use self::filter::{Filter, Path, items};
 use self::schema::{MAX_RESULTS, canonicalize};
 use super::Aegis;
+use super::members::{group_ids, is_shard};
 use super::paths::no_such;
 use super::provision::{GroupSpec, UserSpec};
 use super::users::{Edit, Target, user_by_id, user_ids};
@@ -62,6 +65,13 @@ impl Kind {
 
     fn parse_id(self, id: &str) -> Result<PrincipalId, ApiError> {
         id.parse().map_err(|_| no_such(self.noun(), id))
+    }
+
+    fn exists(self, snapshot: &Snapshot, id: PrincipalId) -> bool {
+        match self {
+            Self::User => user_by_id(snapshot, id).is_ok(),
+            Self::Group => snapshot.world().group(id).is_some() && !is_shard(id),
+        }
     }
 
     fn render(self, snapshot: &Snapshot, base: &str, id: PrincipalId) -> Value {
@@ -234,18 +244,29 @@ impl Aegis {
         // A client reads what it has just written, perhaps through another replica.
         self.catch_up().await?;
         let (snapshot, base, mut found) = (self.authorizer().snapshot(), self.scim_base(), Vec::new());
-        for &kind in kinds {
-            match kind {
-                Kind::User => found.extend(user_ids(&snapshot).map(|id| (id, kind))),
-                Kind::Group => found.extend(snapshot.world().groups().map(|(id, _)| (id, kind))),
+        // Clients look up every user and group before they create it; that need not render all the others.
+        let candidates = match filter.as_ref().and_then(Filter::equality) {
+            Some(("externalId", Value::String(id))) => Some(snapshot.candidates(IndexKey::ExternalId(id))),
+            Some((attribute, Value::String(name)))
+                if attribute == "userName" || attribute == "displayName" && kinds == [Kind::Group] =>
+            {
+                Some(snapshot.candidates(IndexKey::Name(FoldedName::new(name).as_str())))
             }
+            _ => None,
+        };
+        for &kind in kinds {
+            let ids: Vec<_> = match (&candidates, kind) {
+                (Some(ids), _) => ids
+                    .iter()
+                    .copied()
+                    .filter(|id| kind.exists(&snapshot, *id))
+                    .collect(),
+                (None, Kind::User) => user_ids(&snapshot).collect(),
+                (None, Kind::Group) => group_ids(snapshot.world()).collect(),
+            };
+            found.extend(ids.into_iter().map(|id| (id, kind)));
         }
         found.sort_by_key(|(id, _)| *id);
-        // Clients look up every user by name before they create it; that need not render all the others.
-        if let Some(("userName", Value::String(name))) = filter.as_ref().and_then(Filter::equality) {
-            let user = super::signin::find_user(&snapshot, name).map(|(id, _)| id);
-            found.retain(|(id, _)| Some(*id) == user);
-        }
         if let Some(filter) = &filter {
             found.retain(|(id, kind)| filter.matches(&kind.render(&snapshot, &base, *id)));
         }
@@ -270,11 +291,9 @@ impl Aegis {
         kind.check_read(context)?;
         self.catch_up().await?;
         let (snapshot, parsed) = (self.authorizer().snapshot(), kind.parse_id(id)?);
-        let exists = match kind {
-            Kind::User => user_by_id(&snapshot, parsed).is_ok(),
-            Kind::Group => snapshot.world().group(parsed).is_some(),
-        };
-        let resource = exists.then(|| kind.render(&snapshot, &self.scim_base(), parsed));
+        let resource = kind
+            .exists(&snapshot, parsed)
+            .then(|| kind.render(&snapshot, &self.scim_base(), parsed));
         Ok(Projection::new(query)?.apply(resource.ok_or_else(|| no_such(kind.noun(), id))?))
     }
 
@@ -305,15 +324,33 @@ impl Aegis {
             }
             Write::Create | Write::Replace(_) => Ok(body.clone()),
         };
-        let user: Edit<'_, UserSpec> =
-            &|snapshot, id, spec| resources::read_user(&wanted(snapshot, id)?, missing, spec);
+        let user: Edit<'_, UserSpec> = &|snapshot, id, spec| {
+            resources::read_user(&wanted(snapshot, id)?, missing, spec)?;
+            spec.share_email(snapshot, id);
+            Ok(())
+        };
         let group: Edit<'_, GroupSpec> =
             &|snapshot, id, spec| resources::read_group(snapshot, &wanted(snapshot, id)?, missing, spec);
         let written = match kind {
-            Kind::User => self.write_user(context, target, None, user).await?,
-            Kind::Group => self.write_group(context, target, group).await?,
+            Kind::User => self.write_user(context, target, None, user).await,
+            Kind::Group => self.write_group(context, target, group).await,
         };
-        let (id, snapshot) = written.value;
+        let (id, snapshot) = match (written, target) {
+            (Err(refusal), Target::Id(id)) if refusal.kind != ErrorKind::Unavailable => {
+                let valid_part = |snapshot: &Snapshot| match write {
+                    Write::Patch(_) => {
+                        let mut resource = kind.render(snapshot, &base, id);
+                        patch::apply_valid(&mut resource, body);
+                        resource
+                    }
+                    Write::Create | Write::Replace(_) => body.clone(),
+                };
+                return Err(self
+                    .revoke_despite(refusal, context, (kind, id), &valid_part)
+                    .await);
+            }
+            (written, _) => written?.value,
+        };
         Ok(projection.apply(kind.render(&snapshot, &base, id)))
     }
 
@@ -322,10 +359,17 @@ impl Aegis {
     /// # Errors
     /// As the REST API's deletion of users and groups.
     pub async fn scim_delete(&self, context: &OpContext, kind: Kind, id: &str) -> Result<(), ApiError> {
-        let target = Target::Id(kind.parse_id(id)?);
-        match kind {
-            Kind::User => self.remove_user(context, target).await.map(drop),
-            Kind::Group => self.remove_group(context, target).await.map(drop),
+        let id = kind.parse_id(id)?;
+        let removed = match kind {
+            Kind::User => self.remove_user(context, Target::Id(id)).await,
+            Kind::Group => self.remove_group(context, Target::Id(id)).await,
+        };
+        match removed {
+            Err(refusal) if refusal.kind == ErrorKind::FailedPrecondition => {
+                let gone = |_: &Snapshot| json!({"active": false, "members": []});
+                Err(self.revoke_despite(refusal, context, (kind, id), &gone).await)
+            }
+            removed => removed.map(drop),
         }
     }
 }

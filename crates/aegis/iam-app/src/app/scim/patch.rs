@@ -1,5 +1,7 @@
 //! PATCH (RFC 7644 section 3.5.2) on a resource's JSON, including the forms that Microsoft Entra ID and Okta send.
 
+use std::collections::HashSet;
+
 use hearth_service::error::ApiError;
 use serde_json::{Value, json};
 
@@ -57,6 +59,22 @@ pub(super) fn apply(resource: &mut Value, request: &Value) -> Result<(), ApiErro
     Ok(())
 }
 
+/// Applies those operations of a request that are valid.
+pub(super) fn apply_valid(resource: &mut Value, request: &Value) {
+    for one in items(&request["Operations"]).iter().take(MAX_OPERATIONS) {
+        let singles = match one["value"].as_object().filter(|_| one["path"].is_null()) {
+            Some(attributes) => attributes
+                .iter()
+                .map(|(path, value)| json!({"op": one["op"], "value": {path: value}}))
+                .collect(),
+            None => vec![one.clone()],
+        };
+        for single in singles {
+            let _invalid = apply(resource, &json!({"Operations": [single]}));
+        }
+    }
+}
+
 /// Sets a value or one of its sub-attributes; the sub-attributes of a complex value are merged.
 fn set(target: &mut Value, sub: Option<&str>, value: &Value) {
     let value = sub.map_or_else(|| value.clone(), |sub| json!({ sub: value }));
@@ -77,9 +95,13 @@ fn apply_at(resource: &mut Value, operation: Operation, path: &Path, value: &Val
         set(target, sub, new);
         return Ok(());
     }
-    let mut list = items(target).to_vec();
+    let mut list = match target.take() {
+        Value::Array(list) => list,
+        other => items(&other).to_vec(),
+    };
     let is_selected = |item: &Value| path.filter.as_ref().is_none_or(|filter| filter.matches(item));
-    let is_given = |item: &Value| items(value).iter().any(|given| given["value"] == item["value"]);
+    let given: HashSet<&Value> = items(value).iter().map(|given| &given["value"]).collect();
+    let is_given = |item: &Value| given.contains(&item["value"]);
     match (operation, &path.filter, sub) {
         // Entra ID names the members to remove in `value`.
         (Operation::Remove, None, None) if !value.is_null() => list.retain(|item| !is_given(item)),
@@ -96,8 +118,10 @@ fn apply_at(resource: &mut Value, operation: Operation, path: &Path, value: &Val
             if operation != Operation::Remove && !list.iter().any(is_selected) {
                 // Entra ID sets `emails[type eq "work"].value` whether or not there is such an address.
                 let equality = path.filter.as_ref().and_then(|filter| filter.equality());
-                let (key, wanted) =
-                    equality.ok_or_else(|| ScimType::NoTarget.error("no value matches the path"))?;
+                let Some((key, wanted)) = equality else {
+                    *target = list.into();
+                    return Err(ScimType::NoTarget.error("no value matches the path"));
+                };
                 list.push(canonicalize(json!({ key: wanted })));
             }
             list.iter_mut()

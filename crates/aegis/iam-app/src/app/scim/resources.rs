@@ -1,6 +1,9 @@
 //! Users and groups as SCIM resources, and back. Attributes that Aegis does not store are ignored, because provisioning
 //! clients send them by default. So is `password`, for which Okta sends a placeholder.
 
+use std::time::Duration;
+
+use hearth_service::clock::rfc3339;
 use hearth_service::error::ApiError;
 use hearth_types::PrincipalId;
 use iam_authz::Subject;
@@ -10,6 +13,7 @@ use serde_json::{Value, json};
 use super::ScimType;
 use super::filter::items;
 use super::schema::{GROUP, USER};
+use crate::app::members::is_shard;
 use crate::app::provision::{GroupSpec, UserSpec, clean_email, clean_text};
 use crate::app::users::{groups_of, user_by_id};
 
@@ -32,8 +36,9 @@ fn reference(snapshot: &Snapshot, base: &str, kind: &str, id: PrincipalId) -> Va
     json!({"value": id, "$ref": format!("{base}/{kind}s/{id}"), "display": snapshot.name_of(id)})
 }
 
-fn meta(base: &str, kind: &str, id: PrincipalId) -> Value {
-    json!({"resourceType": kind, "location": format!("{base}/{kind}s/{id}")})
+fn meta(base: &str, kind: &str, id: PrincipalId, modified_ms: Option<u64>) -> Value {
+    let modified = modified_ms.and_then(|ms| rfc3339(Duration::from_millis(ms)));
+    json!({"resourceType": kind, "location": format!("{base}/{kind}s/{id}"), "lastModified": modified})
 }
 
 /// The address that Aegis uses: the primary one, else the one for work, else the first.
@@ -68,7 +73,7 @@ pub(super) fn user(snapshot: &Snapshot, base: &str, id: PrincipalId) -> Value {
         .map(|group| reference(snapshot, base, "Group", group))
         .collect();
     compact(json!({
-        "schemas": [USER], "id": id, "externalId": profile.external_id, "meta": meta(base, "User", id),
+        "schemas": [USER], "id": id, "externalId": profile.external_id, "meta": meta(base, "User", id, profile.modified_ms),
         "userName": name, "displayName": profile.display_name, "active": !disabled, "emails": emails, "groups": groups,
         "name": {"givenName": profile.given_name, "familyName": profile.family_name},
     }))
@@ -87,7 +92,7 @@ pub(super) fn group(snapshot: &Snapshot, base: &str, id: PrincipalId) -> Value {
         Some(member)
     });
     compact(json!({
-        "schemas": [GROUP], "id": id, "externalId": spec.profile.external_id, "meta": meta(base, "Group", id),
+        "schemas": [GROUP], "id": id, "externalId": spec.profile.external_id, "meta": meta(base, "Group", id, spec.profile.modified_ms),
         "displayName": spec.name, "members": Vec::from_iter(members),
     }))
 }
@@ -105,7 +110,7 @@ fn required(resource: &Value, name: &str, missing: ScimType) -> Result<String, A
 }
 
 /// Entra ID sends booleans as `"True"` and `"False"`.
-fn boolean(parent: &Value, name: &str) -> Result<Option<bool>, ApiError> {
+pub(super) fn boolean(parent: &Value, name: &str) -> Result<Option<bool>, ApiError> {
     let value = &parent[name];
     match value
         .as_bool()
@@ -124,7 +129,8 @@ pub(super) fn read_user(resource: &Value, missing: ScimType, spec: &mut UserSpec
     spec.profile.display_name = text(resource, "displayName")?;
     spec.profile.given_name = text(&resource["name"], "givenName")?;
     spec.profile.family_name = text(&resource["name"], "familyName")?;
-    spec.profile.external_id = text(resource, "externalId")?;
+    spec.profile.external_id = clean_text("external ID", text(resource, "externalId")?.as_deref())?;
+    spec.profile.modified_ms.get_or_insert(0);
     // Leaving it out must not enable anybody.
     spec.disabled = boolean(resource, "active")?.map_or(spec.disabled, |active| !active);
     let mut emails = Vec::new();
@@ -157,14 +163,17 @@ pub(super) fn read_group(
     spec: &mut GroupSpec,
 ) -> Result<(), ApiError> {
     spec.name = required(resource, "displayName", missing)?;
-    spec.profile.external_id = text(resource, "externalId")?;
+    spec.profile.external_id = clean_text("external ID", text(resource, "externalId")?.as_deref())?;
+    spec.profile.modified_ms.get_or_insert(0);
     spec.members
         .retain(|member| matches!(member, Subject::ServiceAccount(_)));
     for member in items(&resource["members"]) {
         let value = required(member, "value", ScimType::InvalidValue)?;
         spec.members.push(match value.parse() {
             Ok(id) if user_by_id(snapshot, id).is_ok() => Subject::User(id),
-            Ok(id) if snapshot.world().group(id).is_some() => Subject::Group(id),
+            Ok(id) if snapshot.world().group(id).is_some() && !is_shard(id) => Subject::Group(id),
+            // A provider goes on listing a member that was deleted here.
+            Ok(_) => continue,
             _ => return Err(ScimType::InvalidValue.error(format!("no user or group has the ID `{value:.60}`"))),
         });
     }

@@ -8,7 +8,8 @@ pub(super) const GROUP: &str = "urn:ietf:params:scim:schemas:core:2.0:Group";
 pub(super) const MAX_RESULTS: usize = 1000;
 
 /// The names that are not all lower case.
-const MIXED_CASE: [&str; 9] = [
+const MIXED_CASE: [&str; 10] = [
+    "lastModified",
     "userName",
     "displayName",
     "givenName",

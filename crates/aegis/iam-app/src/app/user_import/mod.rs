@@ -1,11 +1,14 @@
 //! Imports users from a CSV file. The whole file is first tried on a copy of the policy, so a file with a mistake changes
-//! nothing. Then each user is one transaction; an interrupted import is finished by repeating it.
+//! nothing. An interrupted import is finished by repeating it.
 
+mod cells;
 mod decode;
+mod status;
 mod table;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashMap};
 
+use axum::body::Bytes;
 use hearth_service::error::{ApiError, ErrorKind};
 use hearth_types::PrincipalId;
 use iam_authn::names::FoldedName;
@@ -14,21 +17,32 @@ use iam_client::wire::people::{ImportOptions, ImportOutcome, ImportReport, Impor
 use iam_client::{OpContext, Snapshot};
 use uuid::Uuid;
 
+pub(super) use self::cells::Password;
 use self::table::Row;
 use super::groups::plan_group;
+use super::members::direct_groups;
+use super::mutate::Plan;
 use super::password_policy::check_new_password;
 use super::paths::find_group;
 use super::provision::{GroupSpec, UserSpec};
 use super::signin::find_user;
-use super::users::{Edit, Target, assign, plan_user};
+use super::users::{Edit, assign, plan_user, user_by_id};
 use super::{Aegis, invalid};
+use crate::store::Commit;
 
-/// The largest file, in bytes.
-pub const MAX_IMPORT_BYTES: usize = 1 << 20;
+/// Most users in one file.
+pub(super) const MAX_USERS: usize = 100_000;
+/// Each is hashed, or sent an invitation, while the request waits.
+const MAX_SLOW_USERS: usize = 2000;
+/// Up to this many users, each has a transaction and an audit record of its own.
+const MAX_UNBATCHED: usize = 100;
+/// A user takes up to 6 of a transaction's 128 operations.
+const BATCH: usize = 20;
 const MAX_PROBLEMS_SHOWN: usize = 10;
 
 /// Empty cells leave a field as it is.
-fn apply_row(row: &Row, spec: &mut UserSpec) {
+fn wanted(snapshot: &Snapshot, id: PrincipalId, row: &Row) -> UserSpec {
+    let mut spec = UserSpec::of(snapshot, id);
     if spec.name.is_empty() {
         spec.name.clone_from(&row.username);
     }
@@ -37,9 +51,35 @@ fn apply_row(row: &Row, spec: &mut UserSpec) {
     assign(&mut spec.profile.family_name, row.family_name.as_ref());
     if row.email.is_some() {
         spec.set_email(row.email.clone());
+        spec.share_email(snapshot, id);
     }
     spec.disabled = row.disabled.unwrap_or(spec.disabled);
+    spec
 }
+
+pub(super) fn limit_plain_passwords<'a>(
+    passwords: impl Iterator<Item = &'a Password>,
+) -> Result<(), ApiError> {
+    if passwords.filter(|one| matches!(one, Password::Plain(_))).count() > MAX_SLOW_USERS {
+        return Err(invalid(format!(
+            "the file has more than {MAX_SLOW_USERS} passwords in plain text"
+        ))
+        .hint("split it"));
+    }
+    Ok(())
+}
+
+/// Runs seconds of computation beside the event loop.
+pub(super) async fn compute<T: Send + 'static>(
+    work: impl FnOnce() -> Result<T, ApiError> + Send + 'static,
+) -> Result<T, ApiError> {
+    tokio::task::spawn_blocking(work)
+        .await
+        .map_err(|error| ApiError::internal("processing the file", error))?
+}
+
+/// Plans the change of one user. It is called again after a concurrent change.
+type PlanOne<'a, T> = &'a (dyn Fn(&Snapshot, &T) -> Result<Plan<()>, ApiError> + Sync);
 
 /// What the file does to one user.
 struct PlannedUser<'a> {
@@ -60,24 +100,22 @@ struct PlannedGroup<'a> {
 struct DryRun<'a> {
     snapshot: Snapshot,
     users: Vec<PlannedUser<'a>>,
+    lines: HashMap<PrincipalId, u64>,
     groups: BTreeMap<FoldedName, PlannedGroup<'a>>,
 }
 
 impl<'a> DryRun<'a> {
     fn user(&mut self, context: &OpContext, row: &'a Row) -> Result<(), ApiError> {
         let known = find_user(&self.snapshot, &row.username).map(|(id, _)| id);
-        if let Some(earlier) = self.users.iter().find(|user| Some(user.id) == known) {
-            return Err(invalid(format!(
-                "`{}` is also on line {}",
-                row.username, earlier.row.line
-            )));
+        if let Some(earlier) = known.and_then(|id| self.lines.get(&id)) {
+            return Err(invalid(format!("`{}` is also on line {earlier}", row.username)));
         }
-        if let (None, Some(password)) = (known, &row.password) {
+        if let (None, Some(Password::Plain(password))) = (known, &row.password) {
             check_new_password(password, &row.username)?;
         }
         let id = known.unwrap_or_else(|| PrincipalId::from_uuid(Uuid::now_v7()));
-        let mut spec = UserSpec::of(&self.snapshot, id);
-        apply_row(row, &mut spec);
+        self.lines.insert(id, row.line);
+        let spec = wanted(&self.snapshot, id, row);
         let (disabled, is_written) = (spec.disabled, spec != UserSpec::of(&self.snapshot, id));
         if is_written {
             plan_user(context, &self.snapshot, id, spec, None)?
@@ -85,9 +123,10 @@ impl<'a> DryRun<'a> {
                 .apply_to(&mut self.snapshot);
         }
         let mut is_changed = is_written;
+        let current = direct_groups(self.snapshot.world(), &Subject::User(id));
         for name in &row.groups {
             let group = find_group(&self.snapshot, name);
-            if !group.is_some_and(|(_, group)| group.members.contains(&Subject::User(id))) {
+            if !group.is_some_and(|(group, _)| current.contains(&group)) {
                 let new = PlannedGroup {
                     name,
                     line: row.line,
@@ -160,32 +199,81 @@ fn refuse(mut problems: Vec<(u64, String)>) -> Result<(), ApiError> {
 }
 
 impl Aegis {
-    /// Creates and updates the users of a CSV file, and adds them to groups.
+    /// Creates and updates the users of a CSV file or a Keycloak realm, and adds them to groups.
     ///
     /// # Errors
     /// 400 with the lines at fault, 401 with an ordinary token, 403.
     pub async fn import_users(
         &self,
         context: &OpContext,
-        file: &[u8],
+        file: Bytes,
         options: &ImportOptions,
     ) -> Result<ImportReport, ApiError> {
         context.check("iam.user.create", &ResourceRef::Root)?;
         context.check("iam.user.list", &ResourceRef::Root)?;
         super::changes::refuse_ordinary_token(context)?;
-        let (mut report, mut problems) = (ImportReport::default(), Vec::new());
-        let text = decode::decode(file, options.encoding.as_deref(), &mut report.warnings)?;
-        let rows = table::read(&text, &mut report.warnings, &mut problems)?;
+        let (encoding, mut report) = (options.encoding.clone(), ImportReport::default());
+        let (text, mut report) = compute(move || {
+            Ok((
+                decode::decode(&file, encoding.as_deref(), &mut report.warnings)?,
+                report,
+            ))
+        })
+        .await?;
         let mut invitation = NewPasswordLink::default();
         invitation.send_email = options.send_email == Some(true);
         if invitation.send_email {
             self.mailer().await?;
         }
         self.catch_up().await?;
+        let is_json = text
+            .trim_start_matches(|c: char| c == '[' || c.is_whitespace())
+            .starts_with('{');
+        match (is_json, &options.realm, &options.ignore_columns) {
+            (true, _, None) => self.import_realm(context, text, options, &mut report).await?,
+            (false, None, _) => self.import_table(context, text, options, &mut report).await?,
+            _ => {
+                return Err(invalid(
+                    "only a Keycloak export has realms, and only a CSV file has columns",
+                ));
+            }
+        }
+        if options.dry_run != Some(true) && (invitation.send_email || options.invite == Some(true)) {
+            self.invite_all(context, &mut report.users, &invitation, &mut report.warnings)
+                .await?;
+        }
+        Ok(report)
+    }
+
+    async fn import_table(
+        &self,
+        context: &OpContext,
+        text: String,
+        options: &ImportOptions,
+        report: &mut ImportReport,
+    ) -> Result<(), ApiError> {
+        let ignored = options.ignore_columns.clone().unwrap_or_default();
+        let (mut warnings, mut problems) = (Vec::new(), Vec::new());
+        let read = move || {
+            Ok((
+                table::read(&text, &ignored, &mut warnings, &mut problems)?,
+                warnings,
+                problems,
+            ))
+        };
+        let (rows, warnings, mut problems) = compute(read).await?;
+        report.warnings.extend(warnings);
+        limit_plain_passwords(rows.iter().filter_map(|row| row.password.as_ref()))?;
+        if rows.len() > MAX_SLOW_USERS && (options.invite == Some(true) || options.send_email == Some(true)) {
+            return Err(
+                invalid(format!("one import invites at most {MAX_SLOW_USERS} users")).hint("split the file"),
+            );
+        }
         let snapshot = Snapshot::clone(&self.authorizer().snapshot());
         let mut plan = DryRun {
             snapshot,
             users: Vec::new(),
+            lines: HashMap::new(),
             groups: BTreeMap::new(),
         };
         for row in &rows {
@@ -196,6 +284,18 @@ impl Aegis {
         }
         plan.groups(context, &mut report.warnings, &mut problems);
         refuse(problems)?;
+        for user in plan.users.iter().filter(|user| user.row.email.is_some()) {
+            if plan
+                .snapshot
+                .profile(user.id)
+                .is_some_and(|profile| !profile.email_verified)
+            {
+                report.warnings.push(format!(
+                    "line {}: the email address is shared or not verified",
+                    user.row.line
+                ));
+            }
+        }
         if plan
             .users
             .iter()
@@ -209,31 +309,75 @@ impl Aegis {
             self.write_import(context, &plan)
                 .await
                 .map_err(|error| error.hint("the import is incomplete; repeat it"))?;
-            if invitation.send_email || options.invite == Some(true) {
-                self.invite_all(context, &mut plan.users, &invitation, &mut report.warnings)
-                    .await?;
-            }
         }
         report.users = plan.users.into_iter().map(|user| user.view).collect();
-        Ok(report)
+        Ok(())
+    }
+
+    pub(super) async fn stored_hash(&self, password: Option<&Password>) -> Result<Option<String>, ApiError> {
+        Ok(match password {
+            Some(Password::Plain(text)) => Some(self.inner.hashing.hash(text, super::random()?).await?),
+            Some(Password::Hash(hash)) => Some(hash.clone()),
+            None => None,
+        })
+    }
+
+    /// Writes distinct users. Each is written whole, with its status and credentials, or not at all.
+    pub(super) async fn write_users<T: Sync>(
+        &self,
+        context: &OpContext,
+        users: &[T],
+        plan: PlanOne<'_, T>,
+    ) -> Result<(), ApiError> {
+        for batch in users.chunks(if users.len() > MAX_UNBATCHED { BATCH } else { 1 }) {
+            self.mutate(context, |snapshot| {
+                if let [user] = batch {
+                    return plan(snapshot, user);
+                }
+                let (mut next, mut commit, mut targets) = (snapshot.clone(), Commit::default(), Vec::new());
+                for user in batch {
+                    let planned = plan(&next, user)?;
+                    planned.commit.apply_to(&mut next);
+                    commit = commit.and(planned.commit);
+                    targets.push(planned.target);
+                }
+                Ok(Plan {
+                    value: (),
+                    commit,
+                    action: "user.import",
+                    target: "root".to_owned(),
+                    detail: targets.join(" "),
+                })
+            })
+            .await?;
+        }
+        Ok(())
     }
 
     async fn write_import(&self, context: &OpContext, plan: &DryRun<'_>) -> Result<(), ApiError> {
+        let mut users = Vec::new();
         for user in plan.users.iter().filter(|user| user.is_written) {
-            let (target, hash) = match (user.view.outcome, &user.row.password) {
-                (ImportOutcome::Created, Some(password)) => (
-                    Target::New(user.id),
-                    Some(self.hash_new_password(password, &user.row.username).await?),
-                ),
-                (ImportOutcome::Created, None) => (Target::New(user.id), None),
-                _ => (Target::Id(user.id), None),
-            };
-            let edit: Edit<'_, UserSpec> = &|_, _, spec| {
-                apply_row(user.row, spec);
-                Ok(())
-            };
-            self.write_user(context, target, hash.as_deref(), edit).await?;
+            let is_new = user.view.outcome == ImportOutcome::Created;
+            users.push((
+                user,
+                is_new,
+                self.stored_hash(user.row.password.as_ref().filter(|_| is_new))
+                    .await?,
+            ));
         }
+        self.write_users(context, &users, &|snapshot, (user, is_new, hash)| {
+            if !is_new {
+                user_by_id(snapshot, user.id)?;
+            }
+            plan_user(
+                context,
+                snapshot,
+                user.id,
+                wanted(snapshot, user.id, user.row),
+                hash.as_deref(),
+            )
+        })
+        .await?;
         for group in plan.groups.values() {
             let edit: Edit<'_, GroupSpec> = &|_, _, spec| {
                 spec.members.extend(group.members.iter().cloned());
@@ -248,25 +392,30 @@ impl Aegis {
     async fn invite_all(
         &self,
         context: &OpContext,
-        users: &mut [PlannedUser<'_>],
+        users: &mut [ImportedUser],
         invitation: &NewPasswordLink,
         warnings: &mut Vec<String>,
     ) -> Result<(), ApiError> {
         let mut failures_in_a_row = 0;
         for user in users {
-            if user.view.disabled || self.has_password(user.id).await? {
+            let snapshot = self.authorizer().snapshot();
+            let Some((id, _)) = find_user(&snapshot, &user.username) else {
+                continue;
+            };
+            // A password would keep the user's directory from adopting the account.
+            let is_from_directory = snapshot
+                .profile(id)
+                .is_some_and(|profile| profile.directory_id.is_some());
+            if user.disabled || is_from_directory || self.has_password(id).await? {
                 continue;
             }
             match self
-                .create_password_link(context, &user.view.username, invitation)
+                .create_password_link(context, &user.username, invitation)
                 .await
             {
                 Ok(link) => {
-                    (
-                        user.view.invitation_url,
-                        user.view.invitation_sent_to,
-                        failures_in_a_row,
-                    ) = (link.url, link.sent_to, 0)
+                    (user.invitation_url, user.invitation_sent_to, failures_in_a_row) =
+                        (link.url, link.sent_to, 0)
                 }
                 Err(error)
                     if matches!(
@@ -274,8 +423,8 @@ impl Aegis {
                         ErrorKind::FailedPrecondition | ErrorKind::PermissionDenied
                     ) =>
                 {
-                    failures_in_a_row += usize::from(user.row.email.is_some());
-                    warnings.push(format!("line {}: not invited: {}", user.row.line, error.message));
+                    failures_in_a_row += usize::from(user.email.is_some());
+                    warnings.push(format!("line {}: not invited: {}", user.line, error.message));
                 }
                 Err(error) => return Err(error),
             }
@@ -283,7 +432,7 @@ impl Aegis {
             if failures_in_a_row == 3 {
                 warnings.push(format!(
                     "nobody after line {} was invited; repeat the import",
-                    user.row.line
+                    user.line
                 ));
                 break;
             }

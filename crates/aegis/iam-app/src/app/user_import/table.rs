@@ -4,14 +4,28 @@ use std::collections::BTreeMap;
 
 use hearth_service::error::ApiError;
 
+use super::MAX_USERS;
+use super::cells::{self, Password};
+use super::status::{StatusColumn, is_ambiguous, word};
 use crate::app::invalid;
 
-/// Most users in one file.
-const MAX_ROWS: usize = 2000;
+/// Most cells of one file.
+const MAX_CELLS: usize = 8_000_000;
 /// The header is among the first rows; a title may stand above it.
 const MAX_TITLE_ROWS: usize = 20;
 /// What exports write for a missing value.
-const PLACEHOLDERS: [&str; 8] = ["NULL", "null", "N/A", "n/a", "#N/A", "\\N", "NaN", "-"];
+const PLACEHOLDERS: [&str; 10] = [
+    "System.Object[]",
+    "Microsoft.ActiveDirectory.Management.ADPropertyValueCollection",
+    "NULL",
+    "null",
+    "N/A",
+    "n/a",
+    "#N/A",
+    "\\N",
+    "NaN",
+    "-",
+];
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Column {
@@ -23,13 +37,18 @@ enum Column {
     FamilyName,
     Email,
     Groups,
+    /// Passwords or their hashes, depending on the values.
     Password,
-    Enabled,
-    Disabled,
+    PlainPassword,
+    PasswordHash,
+    /// Google's: if it has a value, the password is a hash.
+    HashFunction,
+    /// csvde also exports computers, groups and containers.
+    ObjectClass,
 }
 
 /// Headers without case and punctuation. Of two for one column, the earlier one counts.
-const HEADERS: [(Column, &[&str]); 10] = [
+const HEADERS: [(Column, &[&str]); 12] = [
     (
         Column::Username,
         &[
@@ -57,13 +76,15 @@ const HEADERS: [(Column, &[&str]); 10] = [
         Column::Email,
         &["email", "emailaddress", "mail", "primaryemail", "emailadresse"],
     ),
-    (Column::Groups, &["groups", "group", "gruppen"]),
+    (Column::Groups, &["groups", "group", "gruppen", "memberof"]),
     (Column::Password, &["password", "initialpassword", "passwort"]),
+    (Column::PlainPassword, &["plainpassword"]),
     (
-        Column::Enabled,
-        &["enabled", "active", "accountenabled", "status"],
+        Column::PasswordHash,
+        &["passwordhash", "hashedpassword", "encryptedpassword"],
     ),
-    (Column::Disabled, &["disabled", "suspended", "blocksignin"]),
+    (Column::HashFunction, &["passwordhashfunction"]),
+    (Column::ObjectClass, &["objectclass"]),
 ];
 
 /// A user in the file. An empty cell is `None`.
@@ -76,7 +97,7 @@ pub(super) struct Row {
     pub(super) family_name: Option<String>,
     pub(super) email: Option<String>,
     pub(super) groups: Vec<String>,
-    pub(super) password: Option<String>,
+    pub(super) password: Option<Password>,
     pub(super) disabled: Option<bool>,
 }
 
@@ -111,14 +132,21 @@ fn records(text: &str, delimiter: u8, limit: usize) -> Vec<Record> {
     all
 }
 
-/// The column of a header and the rank of its spelling. Templates add remarks in brackets.
+/// Templates add remarks in brackets, and Okta a prefix.
+fn header_word(header: &str) -> String {
+    let name = header
+        .split(['[', '('])
+        .next()
+        .unwrap_or_default()
+        .trim()
+        .to_lowercase();
+    let field = name.trim_start_matches("user.").trim_start_matches("profile.");
+    word(if field == "name" { &name } else { field })
+}
+
+/// The column of a header and the rank of its spelling.
 fn recognize(header: &str) -> Option<(Column, usize)> {
-    let word = header.split(['[', '(']).next().unwrap_or_default();
-    let word: String = word
-        .chars()
-        .filter(|c| c.is_alphanumeric())
-        .flat_map(char::to_lowercase)
-        .collect();
+    let word = header_word(header);
     HEADERS
         .iter()
         .find_map(|(column, names)| Some((*column, names.iter().position(|name| *name == word)?)))
@@ -156,6 +184,73 @@ fn cell_text(cell: &str) -> &str {
         .filter(|inner| !inner.contains('"'))
         .or(number)
         .unwrap_or(text)
+}
+
+impl Record {
+    /// A cell that has a value.
+    fn text(&self, index: usize) -> Option<&str> {
+        Some(cell_text(self.cells.get(index)?))
+            .filter(|text| !text.is_empty() && !PLACEHOLDERS.contains(text))
+    }
+}
+
+fn values(rows: &[Record], index: usize) -> impl Iterator<Item = &str> {
+    rows.iter().filter_map(move |row| row.text(index))
+}
+
+/// A column that says whether a user is blocked.
+struct Status<'a> {
+    index: usize,
+    header: &'a str,
+    column: StatusColumn,
+    /// It marks with `x`, so an empty cell means no.
+    has_marks: bool,
+}
+
+/// Finds the status columns, and reports the remaining ones.
+fn status_columns<'a>(
+    header: &'a Record,
+    rows: &[Record],
+    used: &BTreeMap<Column, usize>,
+    warnings: &mut Vec<String>,
+) -> Result<Vec<Status<'a>>, ApiError> {
+    let (mut statuses, mut unused) = (Vec::new(), Vec::new());
+    let has_expiry = header
+        .cells
+        .iter()
+        .any(|cell| StatusColumn::of(&header_word(cell)) == Some(StatusColumn::Expiry));
+    for (index, cell) in header.cells.iter().enumerate() {
+        let (header, word) = (cell.trim(), header_word(cell));
+        if header.is_empty() || used.values().any(|used| *used == index) {
+            continue;
+        }
+        // PowerShell repeats the expiry as a local date.
+        let is_repeated = has_expiry && word == "accountexpirationdate";
+        if let Some(column) = StatusColumn::of(&word) {
+            let has_marks = column == StatusColumn::Enabled
+                && values(rows, index).any(|text| text.eq_ignore_ascii_case("x"));
+            statuses.push(Status {
+                index,
+                header,
+                column,
+                has_marks,
+            });
+        } else if !is_repeated && is_ambiguous(&word, values(rows, index)) {
+            return Err(invalid(format!(
+                "the column `{header:.60}` is ambiguous: it may say who is blocked"
+            ))
+            .hint("rename it to `enabled` or `disabled`, or ignore it (--ignore-column)"));
+        } else {
+            unused.push(format!("`{header:.60}`"));
+        }
+    }
+    if has_expiry {
+        warnings.push("expired accounts are disabled; later expiry dates are not kept".to_owned());
+    }
+    if !unused.is_empty() {
+        warnings.push(format!("ignored columns: {}", unused.join(", ")));
+    }
+    Ok(statuses)
 }
 
 /// Which cell holds which column.
@@ -198,30 +293,62 @@ fn map_columns(
         warnings.push("there is no column `username`, so the email addresses are the usernames".to_owned());
         columns.insert(Column::Username, email);
     }
-    let unused = header
-        .cells
-        .iter()
-        .enumerate()
-        .filter(|(index, cell)| !cell.trim().is_empty() && !columns.values().any(|used| used == index));
-    let unused: Vec<_> = unused.map(|(_, cell)| format!("`{:.60}`", cell.trim())).collect();
-    if !unused.is_empty() {
-        warnings.push(format!("ignored columns: {}", unused.join(", ")));
+    if let Some(&index) = columns.get(&Column::Username)
+        && let Some(name) = header.cells.get(index)
+        && matches!(header_word(name).as_str(), "name" | "user")
+        && values(rows, index).any(|text| text.contains(char::is_whitespace))
+    {
+        return Err(invalid(format!(
+            "the column `{:.60}` is ambiguous: its values have spaces",
+            name.trim()
+        ))
+        .hint("rename it to `username` or `display name`"));
+    }
+    // One hash makes all values suspect: those of some schemes look like passwords.
+    if let Some(index) = columns.remove(&Column::Password) {
+        let column = if values(rows, index).any(cells::is_hash) {
+            Column::PasswordHash
+        } else {
+            Column::PlainPassword
+        };
+        if columns.insert(column, index).is_some() {
+            return Err(
+                invalid("the column `password` is ambiguous: another one has passwords too")
+                    .hint("ignore one of them (--ignore-column)"),
+            );
+        }
     }
     Ok(columns)
 }
 
-fn boolean(text: &str) -> Result<bool, String> {
-    match text.to_lowercase().as_str() {
-        "true" | "t" | "yes" | "y" | "1" | "x" | "active" | "enabled" | "wahr" | "ja" | "vrai" | "oui" => {
-            Ok(true)
-        }
-        "false" | "f" | "no" | "n" | "0" | "inactive" | "disabled" | "suspended" | "falsch" | "nein"
-        | "faux" | "non" => Ok(false),
-        _ => Err(format!("`{text:.40}` is neither yes nor no")),
+fn is_blocked(record: &Record, statuses: &[Status<'_>]) -> Result<Option<bool>, String> {
+    let mut blocked = None;
+    for Status {
+        index,
+        header,
+        column,
+        has_marks,
+    } in statuses
+    {
+        blocked = blocked.max(match record.text(*index) {
+            Some(text) => column
+                .blocks(text)
+                .map_err(|why| format!("column `{header:.60}`: {why}"))?,
+            None if record.cells.len() <= *index => {
+                return Err(format!("it ends before the column `{header:.60}`"));
+            }
+            None => has_marks.then_some(true),
+        });
     }
+    Ok(blocked)
 }
 
-fn row(record: &Record, columns: &BTreeMap<Column, usize>, width: usize) -> Result<Row, String> {
+fn row(
+    record: &Record,
+    columns: &BTreeMap<Column, usize>,
+    statuses: &[Status<'_>],
+    width: usize,
+) -> Result<Row, String> {
     if record.has_open_quote {
         return Err("a quotation mark is not closed".to_owned());
     }
@@ -237,12 +364,8 @@ fn row(record: &Record, columns: &BTreeMap<Column, usize>, width: usize) -> Resu
         );
     }
     let raw = |column| record.cells.get(*columns.get(&column)?);
-    let text = |column| {
-        raw(column)
-            .map(|cell| cell_text(cell))
-            .filter(|text| !text.is_empty() && !PLACEHOLDERS.contains(text))
-    };
-    let owned = |column| text(column).map(|text| text.replace('\u{a0}', " "));
+    let text = |column| record.text(*columns.get(&column)?);
+    let owned = |column| text(column).map(|text| cells::unhex(text).replace('\u{a0}', " "));
     let username = owned(Column::Username).ok_or("the username is missing")?;
     let is_rounded = username.contains(['.', ',', '+']) && username.replace(',', ".").parse::<f64>().is_ok();
     if is_rounded {
@@ -255,12 +378,26 @@ fn row(record: &Record, columns: &BTreeMap<Column, usize>, width: usize) -> Resu
     {
         return Err(format!("`{username}` looks like a summary row; remove it"));
     }
-    let enabled = text(Column::Enabled).map(boolean).transpose()?;
-    let disabled = text(Column::Disabled).map(boolean).transpose()?;
-    let groups = text(Column::Groups)
-        .unwrap_or_default()
-        .split([';', ',', '|', '\n'])
-        .map(str::trim);
+    let is_alone = record.cells.iter().filter(|cell| !cell.trim().is_empty()).count() == 1;
+    if username.starts_with('=')
+        || username.contains([',', ':'])
+        || is_alone && width > 1 && username.contains([' ', '|'])
+    {
+        return Err(format!(
+            "`{username:.40}` looks like a note or a formula; remove it"
+        ));
+    }
+    let secret = |column| text(column).filter(|text| !cells::is_masked(text));
+    let password = match (secret(Column::PasswordHash), secret(Column::PlainPassword)) {
+        (Some(hash), _) => Some(cells::hash(hash)?),
+        (None, Some(hash)) if text(Column::HashFunction).is_some() || cells::hash(hash).is_ok() => {
+            Some(cells::hash(hash)?)
+        }
+        (None, plain) => plain
+            .and(raw(Column::PlainPassword))
+            .cloned()
+            .map(Password::Plain),
+    };
     Ok(Row {
         line: record.line,
         username,
@@ -268,50 +405,67 @@ fn row(record: &Record, columns: &BTreeMap<Column, usize>, width: usize) -> Resu
         given_name: owned(Column::GivenName),
         family_name: owned(Column::FamilyName),
         email: owned(Column::Email),
-        groups: groups
-            .filter(|name| !name.is_empty())
-            .map(str::to_owned)
-            .collect(),
-        password: text(Column::Password).and(raw(Column::Password)).cloned(),
-        disabled: disabled.max(enabled.map(|enabled| !enabled)),
+        groups: cells::groups(text(Column::Groups).unwrap_or_default())?,
+        password,
+        disabled: is_blocked(record, statuses)?,
     })
 }
 
 /// Reads the rows. Those that cannot be read are added to `problems`.
 pub(super) fn read(
     text: &str,
+    ignored: &str,
     warnings: &mut Vec<String>,
     problems: &mut Vec<(u64, String)>,
 ) -> Result<Vec<Row>, ApiError> {
+    if text.bytes().filter(|byte| b",;\t|".contains(byte)).count() > MAX_CELLS {
+        return Err(invalid(format!("the file has more than {MAX_CELLS} cells")).hint("export fewer columns"));
+    }
     let (delimiter, index) = find_header(text).ok_or_else(|| {
         invalid("the file has no header with a column `username` or `email`")
             .hint("begin it with a line such as username,display name,email,groups")
     })?;
-    let all = records(text, delimiter, index + MAX_ROWS + 2);
-    let Some((header, body)) = all
-        .get(index..)
-        .and_then(<[Record]>::split_first)
-        .filter(|(_, body)| !body.is_empty())
-    else {
+    let mut all = records(text, delimiter, index + MAX_USERS + 2)
+        .into_iter()
+        .skip(index);
+    let (header, mut body) = (all.next(), Vec::from_iter(all));
+    let Some(mut header) = header.filter(|_| !body.is_empty()) else {
         return Err(invalid("the file has a header but no users"));
     };
-    if body.len() > MAX_ROWS {
-        return Err(invalid(format!("the file has more than {MAX_ROWS} users")).hint("split it"));
+    if body.len() > MAX_USERS {
+        return Err(invalid(format!("the file has more than {MAX_USERS} users")).hint("split it"));
     }
-    let columns = map_columns(header, body, warnings)?;
     let width = header
         .cells
         .iter()
         .rposition(|cell| !cell.trim().is_empty())
         .map_or(0, |last| last + 1);
+    body.retain(|record| {
+        record.cells != header.cells && !record.cells.first().is_some_and(|cell| cell.starts_with("# "))
+    });
+    for name in ignored.split(',').filter(|name| !name.is_empty()) {
+        let cell = header
+            .cells
+            .iter_mut()
+            .find(|cell| header_word(cell) == header_word(name));
+        cell.ok_or_else(|| invalid(format!("there is no column `{name:.60}` to ignore")))?
+            .clear();
+    }
+    let columns = map_columns(&header, &body, warnings)?;
+    if let Some(&index) = columns.get(&Column::ObjectClass) {
+        let before = body.len();
+        body.retain(|record| record.text(index).is_none_or(cells::is_user_class));
+        warnings.extend(
+            (body.len() < before)
+                .then(|| format!("ignored entries that are not users: {}", before - body.len())),
+        );
+    }
+    let statuses = status_columns(&header, &body, &columns, warnings)?;
     let mut rows = Vec::new();
     for record in body {
-        let is_comment = record.cells.first().is_some_and(|cell| cell.starts_with("# "));
-        if !is_comment && record.cells != header.cells {
-            match row(record, &columns, width) {
-                Ok(row) => rows.push(row),
-                Err(problem) => problems.push((record.line, problem)),
-            }
+        match row(&record, &columns, &statuses, width) {
+            Ok(row) => rows.push(row),
+            Err(problem) => problems.push((record.line, problem)),
         }
     }
     Ok(rows)
@@ -325,7 +479,7 @@ mod tests {
     fn parse(bytes: &[u8]) -> Result<Vec<Row>, String> {
         let (mut warnings, mut problems) = (Vec::new(), Vec::new());
         let text = decode(bytes, None, &mut warnings).map_err(|error| error.message)?;
-        let rows = read(&text, &mut warnings, &mut problems).map_err(|error| error.message)?;
+        let rows = read(&text, "", &mut warnings, &mut problems).map_err(|error| error.message)?;
         problems
             .first()
             .map_or(Ok(rows), |(line, problem)| Err(format!("line {line}: {problem}")))
@@ -352,9 +506,51 @@ mod tests {
     }
 
     #[test]
+    fn the_second_user_of_each_export_is_blocked() {
+        for file in [
+            "username,disabled\na,active\nb,disabled\n",
+            "username,active\na,x\nb,\n",
+            "username,is_active,Status\na,t,Active\nb,t,Locked out\n",
+            "Email Address [Required],Password [Required],Status [READ ONLY],New Status [UPLOAD ONLY]\na@x.org,****,Active,\nb@x.org,****,Archived,\n",
+            "Block credential,DirSyncEnabled,Password never expires,State,User principal name\nFalse,True,True,WA,a\nTrue,,True,WA,b\n",
+            "version:v1.0\nUser name [userPrincipalName] Required,Block sign in (Yes/No) [accountEnabled] Required\na,No\nb,Yes\n",
+            "userPrincipalName,accountEnabled,onPremisesSyncEnabled\na,True,False\nb,False,True\n",
+            "status,activated,statusChanged,profile.login\nPASSWORD_EXPIRED,2020,2021,a\nDEPROVISIONED,2020,2021,b\n",
+            "objectClass,sAMAccountName,userAccountControl\nuser,a,66048\ncomputer,PC$,4096\ncontainer,,\nuser,b,514\n",
+            "#TYPE ADUser\nAccountExpirationDate,accountExpires,Enabled,SamAccountName\n,9223372036854775807,True,a\n1/2/2019,132000000000000000,True,b\n",
+        ] {
+            let rows = parse(file.as_bytes()).unwrap();
+            let disabled: Vec<_> = rows.iter().map(|row| row.disabled).collect();
+            assert_eq!(disabled, [Some(false), Some(true)], "{file}");
+            assert!(rows.iter().all(|row| row.password.is_none()), "{file}");
+        }
+    }
+
+    #[test]
+    fn csvde_encodes_names_and_lists_groups_by_dn() {
+        let file =
+            b"sAMAccountName,memberOf\nX'6ac3b67267',\"CN=Sales\\\\, EMEA,DC=x;CN=ops,CN=Users,DC=x\"\n";
+        let rows = parse(file).unwrap();
+        assert_eq!(rows[0].username, "jörg");
+        assert_eq!(rows[0].groups, ["Sales, EMEA", "ops"]);
+    }
+
+    #[test]
     fn what_cannot_be_read_is_named() {
         for (file, expected) in [
             (&b"PK\x03\x04"[..], "workbook"),
+            (b"username,Login locked?\nada,1\n", "`Login locked?` is ambiguous"),
+            (b"username,State\nada,suspended\n", "`State` is ambiguous"),
+            (b"name\nAda King\n", "`name` is ambiguous"),
+            (b"username,enabled\nada\n", "ends before"),
+            (
+                b"username,password\nada,5f4dcc3b5aa765d61d8327deb882cf99\n",
+                "password hash",
+            ),
+            (
+                b"username,password,Password Hash Function\nada,abJnggxhB/yWI,crypt\n",
+                "password hash",
+            ),
             (b"ada,ada@example.org\n", "no header"),
             (b"username,name\nivan,\xc8\xe2\xe0\xed\n", "encoding"),
             (

@@ -1,0 +1,133 @@
+//! `hearth iam user import` and `export`.
+
+use std::path::Path;
+
+use anyhow::{Context as _, Result};
+use hearth_types::ErrorKind;
+use iam_client::wire::people::{
+    ImportOptions, ImportOutcome, ImportedUser, MAX_IMPORT_BYTES, UserExportOptions,
+};
+
+use crate::commands::session::aegis_for_credentials;
+use crate::commands::{Env, text_file};
+use crate::failure::fail;
+use crate::output::{Row, note};
+
+impl Row for ImportedUser {
+    const HEADER: &'static [&'static str] = &[
+        "line",
+        "name",
+        "result",
+        "display name",
+        "email",
+        "groups",
+        "invitation",
+    ];
+    fn cells(&self) -> Vec<String> {
+        let outcome = match self.outcome {
+            ImportOutcome::Created => "created",
+            ImportOutcome::Unchanged => "unchanged",
+            _ => "updated",
+        };
+        let sent = self.invitation_sent_to.as_ref().map(|_| "sent".to_owned());
+        vec![
+            self.line.to_string(),
+            self.username.clone(),
+            format!("{outcome}{}", if self.disabled { ", disabled" } else { "" }),
+            self.display_name.clone().unwrap_or_default(),
+            self.email.clone().unwrap_or_default(),
+            self.groups.join(", "),
+            self.invitation_url.clone().or(sent).unwrap_or_default(),
+        ]
+    }
+}
+
+/// A file, or the concatenated files of `kc.sh export --dir`.
+fn read(path: &Path) -> Result<Vec<u8>> {
+    if !path.is_dir() {
+        return text_file::bytes("file", path, MAX_IMPORT_BYTES as u64);
+    }
+    let entries = path
+        .read_dir()
+        .and_then(|entries| entries.map(|entry| Ok(entry?.path())).collect());
+    let mut files: Vec<std::path::PathBuf> =
+        entries.with_context(|| format!("cannot read `{}`", path.display()))?;
+    files.retain(|file| {
+        file.extension().is_some_and(|extension| extension == "json") && !file.ends_with("version.json")
+    });
+    files.sort();
+    if files.is_empty() {
+        return Err(fail(
+            ErrorKind::InvalidArgument,
+            format!("`{}` has no JSON files", path.display()),
+            "give a file, or the directory of `kc.sh export --dir`",
+        ));
+    }
+    let mut all = Vec::new();
+    for file in files {
+        all.extend(text_file::bytes(
+            "file",
+            &file,
+            (MAX_IMPORT_BYTES - all.len()) as u64,
+        )?);
+    }
+    Ok(all)
+}
+
+pub(super) async fn import(env: &Env, path: &Path, options: &ImportOptions) -> Result<()> {
+    let bytes = read(path)?;
+    let report = aegis_for_credentials(env)
+        .await?
+        .import_users(bytes, options)
+        .await?;
+    env.out.list(&report.users)?;
+    for (kind, items) in [("groups and roles", &report.groups), ("clients", &report.clients)] {
+        for (outcome, word) in [
+            (ImportOutcome::Created, "created"),
+            (ImportOutcome::Updated, "updated"),
+            (ImportOutcome::Unchanged, "unchanged"),
+        ] {
+            let names: Vec<_> = items
+                .iter()
+                .filter(|item| item.outcome == outcome)
+                .map(|item| item.name.as_str())
+                .collect();
+            if !names.is_empty() {
+                note(format!("{kind} {word}: {}", names.join(", ")));
+            }
+        }
+    }
+    for warning in report.warnings.iter().chain(&report.skipped) {
+        note(format!("warning: {warning}"));
+    }
+    if options.dry_run == Some(true) {
+        note("dry run: nothing was changed");
+    }
+    Ok(())
+}
+
+pub(super) async fn export(env: &Env, file: &Path, credentials: bool) -> Result<()> {
+    if file.symlink_metadata().is_ok() {
+        return Err(fail(
+            ErrorKind::AlreadyExists,
+            format!("`{}` already exists", file.display()),
+            "remove it, or choose another name",
+        ));
+    }
+    let mut options = UserExportOptions::default();
+    options.credentials = credentials;
+    let export = aegis_for_credentials(env).await?.export_users(&options).await?;
+    for warning in &export.warnings {
+        note(format!("warning: {warning}"));
+    }
+    if file == Path::new("-") {
+        return crate::output::print(&export.document);
+    }
+    hearth_service::pki::write_private(file, export.document.as_bytes())?;
+    note(format!(
+        "wrote `{}` {} credentials",
+        file.display(),
+        if credentials { "with" } else { "without" }
+    ));
+    Ok(())
+}

@@ -1,0 +1,95 @@
+//! Users' attributes: free values that an administrator sets, and that custom claims pass to applications.
+
+use hearth_service::error::ApiError;
+use hearth_types::PrincipalId;
+use iam_authz::{ResourceRef, Subject};
+use iam_client::OpContext;
+use iam_client::wire::people::UserAttributes;
+
+use super::changes::refuse_acting_as;
+use super::mutate::Plan;
+use super::users::Target;
+use super::{Aegis, Revised, invalid};
+use crate::store::records::VERSION;
+use crate::store::user_records::{Attributes, AttributesRecord, attributes_key};
+use crate::store::{Commit, StoreError};
+
+/// Of one user, as JSON.
+const MAX_BYTES: usize = 8 << 10;
+
+pub(super) fn check_attributes(attributes: &Attributes) -> Result<(), ApiError> {
+    if attributes
+        .keys()
+        .any(|key| key.is_empty() || key.contains(char::is_control))
+    {
+        return Err(invalid("an attribute's key must be one line of text"));
+    }
+    if serde_json::to_vec(attributes).unwrap_or_default().len() > MAX_BYTES {
+        return Err(invalid(format!(
+            "a user has at most {} KiB of attributes",
+            MAX_BYTES >> 10
+        )));
+    }
+    Ok(())
+}
+
+impl Commit {
+    pub(super) fn put_attributes(self, user: PrincipalId, attributes: &Attributes) -> Self {
+        let record = AttributesRecord {
+            v: VERSION,
+            attributes: attributes.clone(),
+        };
+        self.replace(
+            attributes_key(user),
+            None,
+            (!attributes.is_empty()).then_some(&record),
+        )
+    }
+}
+
+impl Aegis {
+    pub(super) async fn attributes_of(&self, user: PrincipalId) -> Result<Attributes, StoreError> {
+        match self.store().get(&attributes_key(user)).await? {
+            Some(stored) => Ok(stored.read::<AttributesRecord>()?.attributes),
+            None => Ok(Attributes::new()),
+        }
+    }
+
+    /// Gets a user's attributes.
+    ///
+    /// # Errors
+    /// 403, 404.
+    pub async fn user_attributes(&self, context: &OpContext, name: &str) -> Result<UserAttributes, ApiError> {
+        context.check("iam.user.get", &ResourceRef::Root)?;
+        let id = Target::Named(name).user(&self.authorizer().snapshot())?;
+        let mut view = UserAttributes::default();
+        view.attributes = self.attributes_of(id).await?;
+        Ok(view)
+    }
+
+    /// Replaces a user's attributes.
+    ///
+    /// # Errors
+    /// As a change of the user's name: an application may recognise the user by an attribute.
+    pub async fn set_user_attributes(
+        &self,
+        context: &OpContext,
+        name: &str,
+        wanted: &UserAttributes,
+    ) -> Result<Revised<UserAttributes>, ApiError> {
+        self.mutate(context, |snapshot| {
+            context.check("iam.user.update", &ResourceRef::Root)?;
+            check_attributes(&wanted.attributes)?;
+            let id = Target::Named(name).user(snapshot)?;
+            refuse_acting_as(context, snapshot, &Subject::User(id))?;
+            Ok(Plan {
+                value: wanted.clone(),
+                commit: Commit::default().put_attributes(id, &wanted.attributes),
+                action: "iam.user.update",
+                target: format!("user/{id}"),
+                detail: format!("attributes of {name}"),
+            })
+        })
+        .await
+    }
+}

@@ -1,0 +1,169 @@
+//! How the members of a group are stored.
+//!
+//! A record holds 1000 members. The others are in shards: nested groups that Aegis does not show. To every service, also of an
+//! older release, a shard is an ordinary group, so role bindings and deny policies reach all members.
+//!
+//! A member never moves between records. An interrupted change of several shards has therefore added or removed some of the
+//! members that it should, and no others.
+
+use std::collections::{BTreeSet, HashSet};
+
+use hearth_service::error::ApiError;
+use hearth_types::PrincipalId;
+use iam_authz::{Change, Group, Subject, World};
+use uuid::Uuid;
+
+use super::changes::graph;
+use super::{digest, invalid};
+use crate::store::Commit;
+
+/// Most direct members of one group.
+pub(super) const MAX_MEMBERS: usize = 100_000;
+const RECORD_MEMBERS: usize = 1000;
+/// The first 32 bits of a shard's ID. The IDs of other groups begin with their creation time, or a zero byte if imported.
+const SHARD_MARK: u128 = 0xffff_ffff;
+
+pub(super) fn is_shard(id: PrincipalId) -> bool {
+    id.as_uuid().as_u128() >> 96 == SHARD_MARK
+}
+
+fn shard_ids(group: PrincipalId) -> impl Iterator<Item = PrincipalId> {
+    let base = (SHARD_MARK << 96) | (digest(&group) >> 40 << 8);
+    (1..MAX_MEMBERS / RECORD_MEMBERS).map(move |n| PrincipalId::from_uuid(Uuid::from_u128(base | n as u128)))
+}
+
+fn stored(world: &World, id: PrincipalId) -> &[Subject] {
+    world.group(id).map_or(&[], |group| &group.members)
+}
+
+/// All groups.
+pub(super) fn group_ids(world: &World) -> impl Iterator<Item = PrincipalId> {
+    world.groups().map(|(id, _)| id).filter(|id| !is_shard(*id))
+}
+
+/// The direct members of a group.
+pub(super) fn members(world: &World, id: PrincipalId) -> impl Iterator<Item = &Subject> {
+    stored(world, id).iter().flat_map(|member| match member {
+        Subject::Group(shard) if is_shard(*shard) => stored(world, *shard),
+        member => std::slice::from_ref(member),
+    })
+}
+
+/// The groups that a subject is a direct member of.
+pub(super) fn direct_groups(world: &World, subject: &Subject) -> BTreeSet<PrincipalId> {
+    let owner = |id| {
+        if is_shard(id) {
+            world.direct_groups(&Subject::Group(id)).next()
+        } else {
+            Some(id)
+        }
+    };
+    world.direct_groups(subject).filter_map(owner).collect()
+}
+
+/// The groups that a subject is in, directly or through others.
+pub(super) fn all_groups(world: &World, subject: &Subject) -> Vec<PrincipalId> {
+    let subjects = world.subjects_of(subject).unwrap_or_default();
+    subjects
+        .iter()
+        .skip(1)
+        .filter_map(Subject::id)
+        .filter(|id| !is_shard(*id))
+        .collect()
+}
+
+impl Commit {
+    /// Writes the records of a group that differ. Its members are distinct.
+    pub(super) fn put_members(
+        mut self,
+        world: &World,
+        id: PrincipalId,
+        group: &Group,
+    ) -> Result<Self, ApiError> {
+        if group.members.len() > MAX_MEMBERS {
+            return Err(invalid(format!(
+                "a group has at most {MAX_MEMBERS} members; nest groups"
+            )));
+        }
+        let wanted: HashSet<_> = group.members.iter().collect();
+        let present: HashSet<_> = members(world, id).collect();
+        let mut added = group.members.iter().filter(|member| !present.contains(member));
+        let mut fill = |old: &[Subject]| {
+            let mut kept: Vec<_> = old
+                .iter()
+                .filter(|member| wanted.contains(member))
+                .cloned()
+                .collect();
+            kept.extend(
+                added
+                    .by_ref()
+                    .take(RECORD_MEMBERS.saturating_sub(kept.len()))
+                    .cloned(),
+            );
+            kept
+        };
+        let mut head = Group {
+            name: group.name.clone(),
+            members: fill(stored(world, id)),
+        };
+        let (mut next, mut shards) = (world.clone(), Vec::new());
+        for shard in shard_ids(id) {
+            if world
+                .direct_groups(&Subject::Group(shard))
+                .all(|owner| owner != id)
+                && world.group(shard).is_some()
+            {
+                // An interrupted change has left it behind.
+                next.remove_group(shard);
+            }
+            let members = fill(stored(&next, shard));
+            if members.is_empty() {
+                self = self.without_shard(world, shard);
+            } else {
+                head.members.push(Subject::Group(shard));
+                shards.push((shard, members));
+            }
+        }
+        if shards.is_empty() {
+            // In the order that was given.
+            head.members.clone_from(&group.members);
+        }
+        if world.group(id) != Some(&head) {
+            next.check_group(id, &head).map_err(graph)?;
+            next.put_group(id, head.clone());
+            self = self.change(world, &Change::PutGroup(id, head));
+        }
+        for (shard, members) in shards {
+            if stored(&next, shard) == members {
+                continue;
+            }
+            // An error names the group.
+            let mut record = Group {
+                name: group.name.clone(),
+                members,
+            };
+            next.check_group(shard, &record).map_err(graph)?;
+            record.name = format!("shard-{shard}")
+                .parse::<hearth_types::Name>()
+                .map_err(|error| ApiError::internal("naming a shard", error))?;
+            if world.group(shard) != Some(&record) {
+                self.staged
+                    .push(Self::default().change(world, &Change::PutGroup(shard, record)));
+            }
+        }
+        Ok(self)
+    }
+
+    fn without_shard(mut self, world: &World, shard: PrincipalId) -> Self {
+        if world.group(shard).is_some() {
+            self.staged
+                .push(Self::default().change(world, &Change::RemoveGroup(shard)));
+        }
+        self
+    }
+
+    /// Deletes the shards of a group that is deleted.
+    pub(super) fn without_shards(self, world: &World, id: PrincipalId) -> Self {
+        shard_ids(id).fold(self, |commit, shard| commit.without_shard(world, shard))
+    }
+}

@@ -1,0 +1,251 @@
+//! A client's roles and custom claims.
+
+use std::collections::BTreeSet;
+
+use hearth_service::error::ApiError;
+use hearth_types::PrincipalId;
+use iam_authz::Subject;
+use iam_client::Snapshot;
+use serde_json::{Map, Value, json};
+
+use super::{Client, Scopes, UserInfo};
+use crate::app::members::{all_groups, direct_groups};
+use crate::app::{Aegis, invalid};
+use crate::store::user_records::Attributes;
+
+pub(in crate::app) const MAX_CLAIMS: usize = 100;
+const MAX_TEXT: usize = 1024;
+const MAX_DEPTH: usize = 8;
+/// The names of groups that stand for a realm's and a client's roles begin with these.
+pub(in crate::app) const ROLE_PREFIXES: [&str; 2] = ["role:", "role@"];
+/// Claims that Aegis vouches for, or by which it tells its kinds of token apart.
+const RESERVED: &str = "iss sub aud exp iat nbf jti auth_time nonce acr amr sid at_hash c_hash azp client_id scope epoch chain \
+    mfa_at events cnf email email_verified";
+
+pub(super) type Claims = Map<String, Value>;
+
+enum Source<'a> {
+    Id,
+    Username,
+    Email,
+    Name,
+    GivenName,
+    FamilyName,
+    Roles,
+    /// All groups whose name has this prefix, without it.
+    Groups(&'a str),
+    GroupPaths,
+    GroupNames,
+    Attribute(&'a str),
+    Attributes(&'a str),
+    Constant(Value),
+}
+
+impl<'a> Source<'a> {
+    fn parse(text: &'a str) -> Option<Self> {
+        Some(match text.split_once(':').unwrap_or((text, "")) {
+            ("id", "") => Self::Id,
+            ("username", "") => Self::Username,
+            ("email", "") => Self::Email,
+            ("name", "") => Self::Name,
+            ("given-name", "") => Self::GivenName,
+            ("family-name", "") => Self::FamilyName,
+            ("roles", "") => Self::Roles,
+            ("group-paths", "") => Self::GroupPaths,
+            ("group-names", "") => Self::GroupNames,
+            ("groups", prefix) => Self::Groups(prefix),
+            (_, "") => return None,
+            ("attribute", key) => Self::Attribute(key),
+            ("attributes", key) => Self::Attributes(key),
+            ("text", text) => Self::Constant(text.into()),
+            ("json", text) => Self::Constant(text.parse().ok()?),
+            _ => return None,
+        })
+    }
+}
+
+/// The keys that lead to a claim.
+fn path(name: &str) -> Vec<String> {
+    if name
+        .split_once("://")
+        .is_some_and(|(scheme, _)| !scheme.contains('.'))
+    {
+        return vec![name.replace("\\.", ".")];
+    }
+    name.replace("\\.", "\0")
+        .split('.')
+        .map(|key| key.replace('\0', "."))
+        .collect()
+}
+
+pub(in crate::app) fn check_claim(name: &str, source: &str) -> Result<(), ApiError> {
+    let keys = path(name);
+    if name.len() > MAX_TEXT
+        || name.contains(char::is_control)
+        || keys.len() > MAX_DEPTH
+        || keys.iter().any(String::is_empty)
+    {
+        return Err(invalid(format!("`{name:.60}` is not a valid name of a claim")));
+    }
+    if RESERVED
+        .split(' ')
+        .any(|one| keys.first().is_some_and(|key| key == one))
+    {
+        return Err(invalid(format!("the claim `{name}` is reserved")));
+    }
+    if source.len() > MAX_TEXT || Source::parse(source).is_none() {
+        let hint = "use id, username, email, name, given-name, family-name, roles, groups[:PREFIX], group-paths, group-names, \
+            attribute:KEY, attributes:KEY, text:TEXT or json:JSON";
+        return Err(invalid(format!("`{source:.60}` is not a source of a claim")).hint(hint));
+    }
+    Ok(())
+}
+
+fn insert(claims: &mut Claims, keys: &[String], value: Value) {
+    let Some((key, rest)) = keys.split_first() else {
+        return;
+    };
+    match (claims.entry(key).or_insert_with(|| json!({})), rest, value) {
+        (Value::Array(list), [], Value::Array(mut more)) => {
+            more.retain(|one| !list.contains(one));
+            list.extend(more);
+        }
+        (target, [], value) => *target = value,
+        (Value::Object(inner), _, value) => insert(inner, rest, value),
+        _ => {}
+    }
+}
+
+/// Whom the claims describe.
+struct Holder<'a> {
+    snapshot: &'a Snapshot,
+    profile: UserInfo,
+    direct: BTreeSet<PrincipalId>,
+    all: BTreeSet<PrincipalId>,
+    attributes: Attributes,
+}
+
+impl Holder<'_> {
+    fn value(&self, client: &Client, source: Source<'_>) -> Value {
+        let names = |ids: &BTreeSet<PrincipalId>| {
+            ids.iter()
+                .filter_map(|id| self.snapshot.name_of(*id))
+                .collect::<BTreeSet<_>>()
+                .into_iter()
+        };
+        let direct = || {
+            names(&self.direct).filter(|name| !ROLE_PREFIXES.iter().any(|prefix| name.starts_with(prefix)))
+        };
+        let profile = &self.profile;
+        match source {
+            Source::Id => json!(profile.sub),
+            Source::Username => json!(profile.preferred_username),
+            // No `email_verified` accompanies this claim.
+            Source::Email if profile.email_verified != Some(true) => Value::Null,
+            Source::Email => json!(profile.email),
+            Source::Name => json!(profile.name),
+            Source::GivenName => json!(profile.given_name),
+            Source::FamilyName => json!(profile.family_name),
+            Source::Roles => json!(client.roles_of(&self.all)),
+            Source::Groups(prefix) => names(&self.all)
+                .filter_map(|name| name.strip_prefix(prefix))
+                .collect(),
+            Source::GroupPaths => direct()
+                .map(|name| format!("/{}", name.trim_start_matches('/')))
+                .collect(),
+            Source::GroupNames => direct().filter_map(|name| name.rsplit('/').next()).collect(),
+            Source::Attribute(key) => json!(self.attributes.get(key).and_then(|values| values.first())),
+            Source::Attributes(key) => json!(self.attributes.get(key)),
+            Source::Constant(value) => value,
+        }
+    }
+
+    /// A custom claim replaces the standard one of its name, even if it has no value.
+    fn add_claims(&self, client: &Client, claims: &mut Claims) {
+        let mut custom = Claims::new();
+        let all = client
+            .tokens
+            .claims
+            .iter()
+            .filter_map(|(name, source)| Some((name.as_str(), Source::parse(source)?)));
+        let roles = (!client.tokens.roles.is_empty()).then_some(("roles", Source::Roles));
+        for (name, source) in roles.into_iter().chain(all) {
+            claims.remove(name);
+            let (keys, value) = (path(name), self.value(client, source));
+            if !value.is_null() && (keys.len() == 1 || value != json!([])) {
+                insert(&mut custom, &keys, value);
+            }
+        }
+        claims.extend(custom);
+    }
+}
+
+impl Client {
+    pub(super) fn roles_of(&self, groups: &BTreeSet<PrincipalId>) -> BTreeSet<&str> {
+        let held = self
+            .tokens
+            .roles
+            .iter()
+            .filter(|(_, group)| groups.contains(group));
+        held.map(|(role, _)| role.as_str()).collect()
+    }
+
+    /// The claims of the client's own tokens.
+    pub(super) fn service_claims(&self, snapshot: &Snapshot) -> Claims {
+        let (world, mut claims) = (snapshot.world(), Claims::new());
+        let direct: BTreeSet<_> = self
+            .tokens
+            .service_groups
+            .iter()
+            .copied()
+            .filter(|id| world.group(*id).is_some())
+            .collect();
+        let above = direct
+            .iter()
+            .flat_map(|id| all_groups(world, &Subject::Group(*id)));
+        let holder = Holder {
+            snapshot,
+            profile: UserInfo::of(snapshot, self.service_subject(), Scopes::default()),
+            all: above.chain(direct.iter().copied()).collect(),
+            direct,
+            attributes: Attributes::new(),
+        };
+        holder.add_claims(self, &mut claims);
+        claims
+    }
+}
+
+impl Aegis {
+    /// `sub`, the claims that the scopes release, and the client's roles and custom claims.
+    pub(super) async fn user_claims(
+        &self,
+        client: &Client,
+        user: PrincipalId,
+        scopes: Scopes,
+    ) -> Result<Claims, ApiError> {
+        let (snapshot, custom) = (self.authorizer().snapshot(), &client.tokens.claims);
+        let mut claims = json!(UserInfo::of(&snapshot, user, scopes))
+            .as_object_mut()
+            .map(std::mem::take)
+            .unwrap_or_default();
+        if custom.is_empty() && client.tokens.roles.is_empty() {
+            return Ok(claims);
+        }
+        let needs_attributes = custom.iter().any(|(_, source)| source.starts_with("attribute"));
+        let attributes = if needs_attributes {
+            self.attributes_of(user).await?
+        } else {
+            Attributes::new()
+        };
+        let (world, subject) = (snapshot.world(), Subject::User(user));
+        let holder = Holder {
+            snapshot: &snapshot,
+            profile: UserInfo::of(&snapshot, user, Scopes::parse("profile email")),
+            direct: direct_groups(world, &subject),
+            all: all_groups(world, &subject).into_iter().collect(),
+            attributes,
+        };
+        holder.add_claims(client, &mut claims);
+        Ok(claims)
+    }
+}

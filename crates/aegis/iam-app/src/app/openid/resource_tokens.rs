@@ -1,0 +1,107 @@
+//! Access tokens for an application's own APIs (RFC 9068), for a user or for the client itself.
+
+use hearth_service::clock::now_s;
+use hearth_service::error::ApiError;
+use hearth_types::PrincipalId;
+use iam_authn::openid::ResourceClaims;
+use iam_client::wire::TokenResponse;
+use serde_json::Value;
+use uuid::Uuid;
+
+use super::custom_claims::Claims;
+use super::{Client, GrantError};
+use crate::app::Aegis;
+
+impl Client {
+    pub(in crate::app) fn service_subject(&self) -> PrincipalId {
+        self.tokens
+            .service_subject
+            .unwrap_or(PrincipalId::from_uuid(self.record.id))
+    }
+
+    /// What the client's own tokens have in place of a refresh-token family.
+    pub(super) fn service_chain(&self) -> String {
+        format!("client:{}", self.record.id)
+    }
+
+    /// As in Keycloak, a token is also for every client whose roles it has.
+    fn audiences(&self, claims: &Claims) -> Vec<String> {
+        let mut all = self.tokens.audiences.clone();
+        if all.is_empty() {
+            all.push(self.id().to_owned());
+        }
+        for (other, _) in claims
+            .get("resource_access")
+            .and_then(Value::as_object)
+            .into_iter()
+            .flatten()
+        {
+            if !all.contains(other) {
+                all.push(other.clone());
+            }
+        }
+        all
+    }
+}
+
+impl Aegis {
+    pub(super) fn resource_claims(
+        &self,
+        client: &Client,
+        sub: PrincipalId,
+        chain: String,
+        mut subject: Claims,
+    ) -> ResourceClaims {
+        subject.remove("sub");
+        let iat = now_s();
+        ResourceClaims {
+            iss: self.issuer().to_owned(),
+            sub,
+            aud: client.audiences(&subject),
+            exp: iat + self.settings().access_token_lifetime_s,
+            iat,
+            jti: Uuid::now_v7().to_string(),
+            client_id: client.id().to_owned(),
+            azp: client.id().to_owned(),
+            scope: String::new(),
+            chain,
+            subject,
+        }
+    }
+
+    /// The `client_credentials` grant of an authenticated OAuth client. `audience` narrows the token to one of its audiences.
+    ///
+    /// # Errors
+    /// [`GrantError::Unauthorized`], [`GrantError::Target`].
+    pub async fn client_token(
+        &self,
+        client: &Client,
+        audience: Option<&str>,
+    ) -> Result<TokenResponse, GrantError> {
+        self.authorizer()
+            .can_decide("iam.client.get")
+            .map_err(ApiError::from)?;
+        let (snapshot, sub) = (self.authorizer().snapshot(), client.service_subject());
+        if !client.tokens.client_credentials || snapshot.name_of(sub).is_some() {
+            return Err(GrantError::Unauthorized);
+        }
+        let mut claims = self.resource_claims(
+            client,
+            sub,
+            client.service_chain(),
+            client.service_claims(&snapshot),
+        );
+        claims
+            .aud
+            .retain(|one| audience.is_none_or(|wanted| wanted.is_empty() || wanted == one));
+        if claims.aud.is_empty() {
+            return Err(GrantError::Target);
+        }
+        Ok(TokenResponse {
+            access_token: self.sign_for_client(client, |signer| claims.sign(signer)).await?,
+            token_type: "Bearer".to_owned(),
+            expires_in: claims.exp - claims.iat,
+            ..TokenResponse::default()
+        })
+    }
+}

@@ -1,0 +1,300 @@
+//! The clients of a realm. One that exists is left as it is.
+
+use std::collections::{BTreeSet, HashSet};
+
+use hearth_service::error::ApiError;
+use iam_authn::SecretHash;
+use iam_client::CLI_CLIENT;
+use iam_client::wire::people::{ImportOutcome, ImportedItem};
+use iam_client::wire::{ClientSettings, IdTokenAlgorithm};
+use serde::{Deserialize, Serialize};
+
+use super::file::{self, is_placeholder, text};
+use super::users::kept_id;
+use super::{DryRun, mappers};
+use crate::app::invalid;
+use crate::app::openid::{Client, MAX_CLIENTS, MAX_URIS, check_uri, imported_secret};
+
+/// The attribute in which an export keeps a [`NativeClient`].
+pub(super) const NATIVE: &str = "hearth.client";
+
+/// What Keycloak has no fields for.
+#[derive(Serialize, Deserialize)]
+pub(super) struct NativeClient {
+    pub(super) settings: ClientSettings,
+    pub(super) secrets: Vec<SecretHash>,
+    pub(super) keys: Vec<String>,
+}
+
+pub(super) fn is_built_in(client_id: &str) -> bool {
+    [
+        "account",
+        "account-console",
+        "admin-cli",
+        "admin-permissions",
+        "broker",
+        "master-realm",
+        "realm-management",
+        "security-admin-console",
+    ]
+    .contains(&client_id)
+}
+
+impl file::Client {
+    fn attribute(&self, key: &str) -> String {
+        text(&self.attributes[key])
+    }
+
+    /// The usable ones of these URIs. Of `https://app/*`, only `https://app/` is.
+    fn uris(&self, what: &str, given: &[String], notes: &mut Vec<String>) -> Vec<String> {
+        let mut kept = Vec::new();
+        for uri in given.iter().filter(|uri| !matches!(uri.as_str(), "" | "+" | "-")) {
+            let root = if uri.starts_with('/') {
+                self.root_url.trim_end_matches('/')
+            } else {
+                ""
+            };
+            let exact = format!("{root}{}", uri.trim_end_matches('*'));
+            let is_usable = check_uri(&exact, true).is_ok() && kept.len() < MAX_URIS;
+            if uri.contains('*') {
+                notes.push(format!(
+                    "the {what} `{uri:.200}` has a wildcard; register the exact ones"
+                ));
+            } else if !is_usable {
+                notes.push(format!("the {what} `{uri:.200}` is not imported"));
+            }
+            if is_usable && !kept.contains(&exact) {
+                kept.push(exact);
+            }
+        }
+        kept
+    }
+
+    fn add_settings(&self, client: &mut Client, settings: &mut ClientSettings, notes: &mut Vec<String>) {
+        let has_secret = self
+            .client_authenticator_type
+            .as_ref()
+            .is_none_or(|kind| kind == "client-secret");
+        let secret = self
+            .secret
+            .as_deref()
+            .filter(|secret| has_secret && !self.public_client && !is_placeholder(secret));
+        client.record.secrets.extend(secret.map(imported_secret));
+        // Such a flow usually limits who may sign in.
+        let has_flow = self
+            .authentication_flow_binding_overrides
+            .get("browser")
+            .is_some_and(|flow| !text(flow).is_empty());
+        if has_flow {
+            client.record.redirect_uris.clear();
+        }
+        let mut origins = self.uris("web origin", &self.web_origins, notes);
+        origins.retain(|origin| {
+            origin.starts_with("http") && origin.trim_end_matches('/').split('/').count() == 3
+        });
+        let logout = self.uris(
+            "back-channel logout URI",
+            &[self.attribute("backchannel.logout.url")],
+            notes,
+        );
+        let mut all = client
+            .record
+            .redirect_uris
+            .iter()
+            .chain(&client.record.logout_uris)
+            .chain(&origins)
+            .chain(&logout);
+        settings.allow_http = Some(all.any(|uri| check_uri(uri, false).is_err()));
+        (settings.allowed_origins, settings.backchannel_logout_uri) = (Some(origins), Some(logout.concat()));
+        let (has_pkce, algorithm) = (
+            !self.attribute("pkce.code.challenge.method").is_empty(),
+            self.attribute("id.token.signed.response.alg"),
+        );
+        settings.require_pkce = Some(self.public_client || has_pkce);
+        settings.first_party = Some(!self.consent_required);
+        settings.device_flow =
+            Some(!has_flow && self.attribute("oauth2.device.authorization.grant.enabled") == "true");
+        settings.client_credentials =
+            Some(self.service_accounts_enabled && !self.public_client && !self.bearer_only);
+        settings.id_token_algorithm = (algorithm == "ES256").then_some(IdTokenAlgorithm::Es256);
+        let others = [
+            (
+                secret.is_none() && !self.public_client,
+                "the file has no usable secret; run `hearth iam client secret` or `keys`",
+            ),
+            (
+                has_flow,
+                "has its own sign-in flow; set its allowed groups, then its redirect URIs",
+            ),
+            (self.public_client && !has_pkce, "must use PKCE"),
+            (self.implicit_flow_enabled, "the implicit flow is not supported"),
+            (
+                self.direct_access_grants_enabled,
+                "the password grant is not supported",
+            ),
+            (
+                self.authorization_services_enabled,
+                "authorization services are not imported",
+            ),
+            (
+                !matches!(algorithm.as_str(), "" | "RS256" | "ES256"),
+                "its tokens are signed with RS256",
+            ),
+        ];
+        notes.extend(
+            others
+                .iter()
+                .filter(|(applies, _)| *applies)
+                .map(|(_, note)| (*note).to_owned()),
+        );
+    }
+}
+
+impl DryRun<'_> {
+    fn native_settings(&self, json: &str, client: &mut Client) -> Result<ClientSettings, ApiError> {
+        let NativeClient {
+            mut settings,
+            secrets,
+            keys,
+        } = serde_json::from_str(json)
+            .ok()
+            .filter(|_| json.len() <= 256 << 10)
+            .ok_or_else(|| invalid(format!("the attribute `{NATIVE}` cannot be read")))?;
+        (client.record.secrets, client.record.keys) = (secrets, keys);
+        let of_roles = settings
+            .roles
+            .iter_mut()
+            .flatten()
+            .map(|mapping| &mut mapping.group);
+        // They mean the file's groups, not local ones of the same name.
+        for name in settings
+            .allowed_groups
+            .iter_mut()
+            .chain(&mut settings.service_groups)
+            .flatten()
+            .chain(of_roles)
+        {
+            let id = self
+                .groups
+                .id(&format!("/{name}"))
+                .or_else(|| self.groups.id(name));
+            *name = id
+                .and_then(|id| self.snapshot.name_of(id))
+                .ok_or_else(|| invalid(format!("its group `{name}` is not imported")))?
+                .to_owned();
+        }
+        Ok(settings)
+    }
+
+    fn client(
+        &self,
+        given: &file::Client,
+        attribute_keys: &BTreeSet<&str>,
+        notes: &mut Vec<String>,
+    ) -> Result<Client, ApiError> {
+        if given
+            .protocol
+            .as_ref()
+            .is_some_and(|protocol| protocol != "openid-connect")
+        {
+            return Err(invalid("only OpenID Connect is supported"));
+        }
+        // An export disables a client whose restrictions only Hearth enforces.
+        if given.enabled == Some(false) && !given.attributes[NATIVE].is_string()
+            || self.realm.enabled == Some(false)
+        {
+            return Err(invalid("it is disabled"));
+        }
+        let mut client = Client::new(&given.client_id, given.public_client)?;
+        client.tokens.realm = Some(self.realm.realm.clone());
+        if given.standard_flow_enabled != Some(false) && !given.bearer_only {
+            client.record.redirect_uris = given.uris("redirect URI", &given.redirect_uris, notes);
+        }
+        let mut logout: Vec<_> = given
+            .attribute("post.logout.redirect.uris")
+            .split("##")
+            .map(str::to_owned)
+            .collect();
+        if logout.iter().any(|uri| matches!(uri.as_str(), "" | "+")) {
+            logout.extend(client.record.redirect_uris.clone());
+        }
+        client.record.logout_uris = given.uris("logout URI", &logout, notes);
+        let mut settings = if let Some(json) = given.attributes[NATIVE].as_str() {
+            self.native_settings(json, &mut client)?
+        } else {
+            let mut settings = mappers::settings(self.realm, &self.groups, attribute_keys, given, notes);
+            given.add_settings(&mut client, &mut settings, notes);
+            settings
+        };
+        if let Some(account) = self
+            .realm
+            .users
+            .iter()
+            .find(|user| user.service_account_client_id.as_ref() == Some(&given.client_id))
+        {
+            let is_free = |id: &_| self.snapshot.name_of(*id).is_none() && !self.reserved.contains(id);
+            client.tokens.service_subject = kept_id(account.id.as_deref()).filter(is_free);
+            client.tokens.service_groups = self.groups.resolve(account.group_keys()).into_iter().collect();
+            settings.client_credentials = settings
+                .client_credentials
+                .filter(|_| account.enabled == Some(true));
+        }
+        client.apply(&self.snapshot, &settings)?;
+        Ok(client)
+    }
+
+    /// The clients to create. Those of an earlier import are added to `unchanged`.
+    pub(super) fn plan_clients(
+        &mut self,
+        existing: &[Client],
+        unchanged: &mut Vec<ImportedItem>,
+    ) -> Vec<Client> {
+        let (realm, mut created) = (self.realm, Vec::new());
+        let attribute_keys = realm
+            .users
+            .iter()
+            .flat_map(|user| user.attributes.keys())
+            .map(String::as_str)
+            .collect();
+        let mut names: HashSet<_> = existing.iter().map(|client| client.record.name.clone()).collect();
+        for given in realm
+            .clients
+            .iter()
+            .filter(|client| !is_built_in(&client.client_id))
+        {
+            let (id, mut notes) = (&given.client_id, Vec::new());
+            let earlier = existing
+                .iter()
+                .find(|client| client.id() == id && client.tokens.realm.as_ref() == Some(&realm.realm));
+            match (self.client(given, &attribute_keys, &mut notes), earlier) {
+                (planned, Some(earlier)) => {
+                    unchanged.push(ImportedItem::new(id.clone(), ImportOutcome::Unchanged));
+                    let is_same = |new: Client| {
+                        new.record.secrets == earlier.record.secrets
+                            && new.record.redirect_uris == earlier.record.redirect_uris
+                            && new.view(&self.snapshot).settings == earlier.view(&self.snapshot).settings
+                    };
+                    if !planned.is_ok_and(is_same) {
+                        notes = vec![
+                            "differs from the file and stays as it is; to replace it, delete it first"
+                                .to_owned(),
+                        ];
+                    }
+                }
+                (Err(error), None) => notes = vec![format!("not imported: {}", error.message)],
+                _ if names.len() >= MAX_CLIENTS => {
+                    notes = vec![format!("not imported: the limit is {MAX_CLIENTS} clients")]
+                }
+                (Ok(client), None) if id != CLI_CLIENT && names.insert(client.record.name.clone()) => {
+                    self.reserved.insert(client.service_subject());
+                    created.push(client);
+                }
+                _ => notes = vec!["not imported: another client has the ID".to_owned()],
+            }
+            for note in notes {
+                self.skipped.add("client", id, note);
+            }
+        }
+        created
+    }
+}

@@ -1,0 +1,360 @@
+//! Writes the users, groups and clients as a realm file.
+//!
+//! Keycloak's groups form a tree, and Hearth's may have several parents. So only `a/b` stays below `a`; for any other nesting, the
+//! members are listed in the outer group too.
+
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::sync::Arc;
+
+use hearth_service::error::{ApiError, ErrorKind};
+use hearth_types::PrincipalId;
+use iam_authz::{Node, Subject};
+use iam_client::wire::people::{UserExport, UserExportOptions};
+use iam_client::{OpContext, Snapshot};
+use serde_json::{Value, json};
+
+use super::Skipped;
+use super::clients::{NATIVE, NativeClient};
+use super::credentials::{write_password, write_totp};
+use super::groups::role_prefix;
+use super::users::{DIRECTORY_ID, DISPLAY_NAME, REQUIRE_MFA};
+use crate::app::changes::refuse_acting_as;
+use crate::app::members::{all_groups, direct_groups, group_ids};
+use crate::app::openid::Client;
+use crate::app::password_hash::PasswordHash;
+use crate::app::provision::UserSpec;
+use crate::app::sign_in_settings::require_administrator;
+use crate::app::user_import::compute;
+use crate::app::users::user_ids;
+use crate::app::{Acting, Aegis};
+use crate::store::Commit;
+use crate::store::records::{FACTORS, FactorRecord, PASSWORDS, PasswordRecord};
+use crate::store::user_records::{AttributesRecord, USER_DATA};
+
+struct Export {
+    snapshot: Arc<Snapshot>,
+    clients: Vec<Client>,
+    credentials: bool,
+    attributes: HashMap<PrincipalId, AttributesRecord>,
+    passwords: HashMap<PrincipalId, PasswordRecord>,
+    factors: HashMap<PrincipalId, FactorRecord>,
+    /// The groups that stand for roles, each with its client, if any, and the role's name.
+    roles: BTreeMap<PrincipalId, (Option<String>, String)>,
+    /// The other groups, each with its parent in the tree.
+    parents: BTreeMap<PrincipalId, Option<PrincipalId>>,
+}
+
+impl Export {
+    fn name(&self, id: PrincipalId) -> &str {
+        self.snapshot.name_of(id).unwrap_or_default()
+    }
+
+    fn classify_groups(&mut self) {
+        let owners = self.clients.iter().map(|client| Some(client.id())).chain([None]);
+        let owners: HashMap<_, _> = owners
+            .map(|owner| (role_prefix(owner), owner.map(str::to_owned)))
+            .collect();
+        let snapshot = &self.snapshot;
+        for id in group_ids(snapshot.world()) {
+            let name = snapshot.name_of(id).unwrap_or_default();
+            if let Some((prefix, role)) = name.split_once(':')
+                && let Some(owner) = owners.get(&format!("{prefix}:"))
+            {
+                self.roles.insert(id, (owner.clone(), role.to_owned()));
+            } else {
+                let above = direct_groups(snapshot.world(), &Subject::Group(id));
+                let path = name.rsplit_once('/').map(|(path, _)| path);
+                self.parents.insert(
+                    id,
+                    above.into_iter().find(|parent| snapshot.name_of(*parent) == path),
+                );
+            }
+        }
+    }
+
+    /// The realm's and the clients' roles among these groups.
+    fn roles_in(
+        &self,
+        ids: impl IntoIterator<Item = PrincipalId>,
+        show: impl Fn(PrincipalId, &str) -> Value,
+    ) -> Value {
+        let (mut of_realm, mut of_clients) = (Vec::new(), BTreeMap::<&str, Vec<Value>>::new());
+        for (id, (client, name)) in ids.into_iter().filter_map(|id| self.roles.get_key_value(&id)) {
+            client
+                .as_deref()
+                .map_or(&mut of_realm, |client| of_clients.entry(client).or_default())
+                .push(show(*id, name));
+        }
+        json!({"realm": of_realm, "client": of_clients})
+    }
+
+    fn roles_of_group(&self, id: PrincipalId) -> Value {
+        self.roles_in(
+            direct_groups(self.snapshot.world(), &Subject::Group(id)),
+            |_, name| name.into(),
+        )
+    }
+
+    fn tree(
+        &self,
+        children: &BTreeMap<Option<PrincipalId>, Vec<PrincipalId>>,
+        parent: Option<PrincipalId>,
+    ) -> Vec<Value> {
+        let group = |&id: &PrincipalId| {
+            let (path, roles) = (self.name(id), self.roles_of_group(id));
+            let name = parent.and(path.rsplit('/').next()).unwrap_or(path);
+            let mfa = self
+                .snapshot
+                .profile(id)
+                .filter(|profile| profile.require_mfa)
+                .map(|_| (REQUIRE_MFA, ["true"]));
+            json!({"id": id, "name": name, "path": format!("/{path}"), "attributes": BTreeMap::from_iter(mfa),
+                "realmRoles": roles["realm"], "clientRoles": roles["client"], "subGroups": self.tree(children, Some(id))})
+        };
+        children.get(&parent).into_iter().flatten().map(group).collect()
+    }
+
+    fn add_memberships(&self, user: &mut Value, direct: &BTreeSet<PrincipalId>) {
+        let above = direct
+            .iter()
+            .flat_map(|id| all_groups(self.snapshot.world(), &Subject::Group(*id)));
+        let all: BTreeSet<_> = above
+            .chain(direct.iter().copied())
+            .filter(|id| self.parents.contains_key(id))
+            .collect();
+        let implied: BTreeSet<_> = all.iter().filter_map(|id| *self.parents.get(id)?).collect();
+        let listed = all
+            .iter()
+            .filter(|id| direct.contains(id) || !implied.contains(id));
+        user["groups"] = listed.map(|id| format!("/{}", self.name(*id))).collect();
+        let mut roles = self.roles_in(direct.iter().copied(), |_, name| name.into());
+        (user["realmRoles"], user["clientRoles"]) = (roles["realm"].take(), roles["client"].take());
+    }
+
+    fn user(&self, id: PrincipalId, warnings: &mut Skipped) -> Value {
+        let (
+            snapshot,
+            UserSpec {
+                name,
+                disabled,
+                profile,
+                ..
+            },
+        ) = (&self.snapshot, UserSpec::of(&self.snapshot, id));
+        let hash = self
+            .passwords
+            .get(&id)
+            .and_then(|record| PasswordHash::parse(&record.hash).ok());
+        if matches!(hash, Some(PasswordHash::Bcrypt { .. })) {
+            warnings.add("user", &name, "Keycloak needs an extension for a bcrypt hash");
+        }
+        let mut credentials = Vec::from_iter(hash.map(write_password));
+        let factor = self.factors.get(&id).filter(|factor| factor.confirmed);
+        if let Some(factor) = factor.filter(|_| self.credentials) {
+            credentials.extend(
+                factor
+                    .other_keys
+                    .iter()
+                    .chain([&factor.key])
+                    .map(|key| write_totp(key, factor.parameters.unwrap_or_default())),
+            );
+        }
+        let groups = all_groups(snapshot.world(), &Subject::User(id));
+        let requires_mfa = profile.require_mfa
+            || snapshot.sign_in_settings().require_mfa
+            || groups
+                .iter()
+                .filter_map(|id| snapshot.profile(*id))
+                .any(|group| group.require_mfa);
+        let must_enrol = factor.map_or(requires_mfa, |_| !self.credentials);
+        let mut attributes = self
+            .attributes
+            .get(&id)
+            .map(|record| record.attributes.clone())
+            .unwrap_or_default();
+        for (key, value) in [
+            (DISPLAY_NAME, profile.display_name),
+            (DIRECTORY_ID, profile.directory_id),
+            (REQUIRE_MFA, requires_mfa.then(|| "true".to_owned())),
+        ] {
+            attributes.remove(key);
+            attributes.extend(value.map(|value| (key.to_owned(), vec![value])));
+        }
+        let mut user = json!({"id": id, "username": name, "enabled": !disabled, "email": profile.email,
+            "emailVerified": profile.email_verified, "firstName": profile.given_name, "lastName": profile.family_name,
+            "attributes": attributes, "credentials": credentials,
+            "requiredActions": Vec::from_iter(must_enrol.then_some("CONFIGURE_TOTP"))});
+        self.add_memberships(&mut user, &direct_groups(snapshot.world(), &Subject::User(id)));
+        user
+    }
+
+    fn service_account(&self, client: &Client) -> Value {
+        let mut user = json!({"id": client.service_subject(), "username": format!("service-account-{}", client.record.name),
+            "enabled": true, "serviceAccountClientId": client.id()});
+        self.add_memberships(&mut user, &client.tokens.service_groups.iter().copied().collect());
+        user
+    }
+
+    fn client(&self, client: &Client, warnings: &mut Skipped) -> Value {
+        let (record, options, tokens) = (&client.record, &client.options, &client.tokens);
+        // Keycloak would let everybody in.
+        let is_restricted = record.require_mfa || !record.allowed_groups.is_empty();
+        for (applies, warning) in [
+            (
+                !record.public,
+                "needs its secret set in Keycloak; only a hash is stored",
+            ),
+            (
+                is_restricted,
+                "is disabled for Keycloak, which ignores allowed groups and required MFA",
+            ),
+            (
+                tokens.claims.len() + tokens.roles.len() + tokens.audiences.len() > 0,
+                "needs mappers in Keycloak for its claims and audiences",
+            ),
+        ] {
+            if applies {
+                warnings.add("client", client.id(), warning);
+            }
+        }
+        let native = NativeClient {
+            settings: client.view(&self.snapshot).settings,
+            secrets: record
+                .secrets
+                .iter()
+                .filter(|_| self.credentials)
+                .cloned()
+                .collect(),
+            keys: record.keys.clone(),
+        };
+        let logout = if record.logout_uris.is_empty() {
+            "-".to_owned()
+        } else {
+            record.logout_uris.join("##")
+        };
+        let origins = [&options.allowed_origins[..], &["+".to_owned()]].concat();
+        json!({"clientId": client.id(), "protocol": "openid-connect", "enabled": !is_restricted, "publicClient": record.public,
+            "redirectUris": record.redirect_uris, "webOrigins": origins, "consentRequired": !options.first_party,
+            "directAccessGrantsEnabled": false, "serviceAccountsEnabled": tokens.client_credentials,
+            "attributes": {
+                "post.logout.redirect.uris": logout,
+                "backchannel.logout.url": options.backchannel_logout_uri.as_deref().unwrap_or_default(),
+                "pkce.code.challenge.method": if options.require_pkce { "S256" } else { "" },
+                "oauth2.device.authorization.grant.enabled": options.device_flow.to_string(),
+                "id.token.signed.response.alg": options.algorithm,
+                NATIVE: json!(native).to_string(),
+            },
+        })
+    }
+
+    fn write(mut self) -> UserExport {
+        self.classify_groups();
+        let (mut warnings, mut children) = (Skipped::default(), BTreeMap::<_, Vec<_>>::new());
+        for (id, parent) in &self.parents {
+            children.entry(*parent).or_default().push(*id);
+        }
+        let groups = json!(self.tree(&children, None));
+        let roles = self.roles_in(
+            self.roles.keys().copied(),
+            |id, name| json!({"id": id, "name": name, "composites": self.roles_of_group(id)}),
+        );
+        let clients: Value = self
+            .clients
+            .iter()
+            .map(|client| self.client(client, &mut warnings))
+            .collect();
+        let (ids, mut addresses) = (BTreeSet::from_iter(user_ids(&self.snapshot)), BTreeSet::new());
+        let shared = ids
+            .iter()
+            .filter_map(|id| self.snapshot.profile(*id)?.email.as_ref())
+            .any(|email| !addresses.insert(email.to_lowercase()));
+        let accounts = self
+            .clients
+            .iter()
+            .filter(|client| client.tokens.client_credentials)
+            .map(|client| self.service_account(client));
+        // One at a time: as a tree, all of them take ten times the memory.
+        let users = ids
+            .into_iter()
+            .map(|id| self.user(id, &mut warnings))
+            .chain(accounts)
+            .map(|user| user.to_string());
+        let users = Vec::from_iter(users).join(",\n");
+        let mut export = UserExport::default();
+        export.document = format!(
+            r#"{{"realm": "hearth", "enabled": true, "duplicateEmailsAllowed": {shared}, "loginWithEmailAllowed": {},
+"attributes": {{"hearth.export": "1"}}, "groups": {groups:#}, "roles": {roles:#}, "clients": {clients:#}, "users": [
+{users}
+]}}
+"#,
+            !shared
+        );
+        export.warnings = warnings.lines();
+        export
+    }
+}
+
+impl Aegis {
+    /// Exports the users, groups and OAuth clients.
+    ///
+    /// # Errors
+    /// 403 for everybody but an unrestricted administrator; with credentials, also for API keys and service accounts.
+    #[hearth_service::boxed]
+    pub async fn export_users(
+        &self,
+        context: &OpContext,
+        options: &UserExportOptions,
+    ) -> Result<UserExport, ApiError> {
+        self.catch_up().await?;
+        let (snapshot, actor, credentials) =
+            (self.authorizer().snapshot(), context.actor(), options.credentials);
+        require_administrator(context, &snapshot)?;
+        for action in [
+            "iam.user.list",
+            "iam.user.get",
+            "iam.group.list",
+            "iam.client.list",
+        ] {
+            context.check(action, &Node::Root.as_resource())?;
+        }
+        let mut passwords = HashMap::new();
+        if credentials {
+            // A provisioning client's key often has the role `admin`, and is stored at a third party.
+            if actor.api_key().is_some() || !matches!(actor.subject(), Subject::User(_)) {
+                return Err(ApiError::new(
+                    ErrorKind::PermissionDenied,
+                    "only a signed-in user can export credentials",
+                )
+                .hint("sign in with `hearth login`"));
+            }
+            for action in ["iam.user.update", "iam.client.update"] {
+                context.check(action, &Node::Root.as_resource())?;
+            }
+            // With a user's credentials, the caller could escape its own conditions and deny policies.
+            for subject in BTreeSet::from_iter(snapshot.world().bindings().map(|binding| &binding.subject)) {
+                if matches!(subject, Subject::User(_) | Subject::Group(_)) {
+                    refuse_acting_as(context, &snapshot, subject)?;
+                }
+            }
+            passwords = self.records_by_user(PASSWORDS, "").await?;
+        }
+        let export = Export {
+            snapshot,
+            clients: self.all_clients().await?,
+            credentials,
+            attributes: self.records_by_user(USER_DATA, "/attributes").await?,
+            passwords,
+            factors: self.records_by_user(FACTORS, "").await?,
+            roles: BTreeMap::new(),
+            parents: BTreeMap::new(),
+        };
+        let detail = if credentials {
+            "with credentials"
+        } else {
+            "without credentials"
+        };
+        self.commit(Commit::default().audit(&Acting::of(context), "user.export", "root", detail))
+            .await?;
+        compute(move || Ok(export.write())).await
+    }
+}

@@ -1,0 +1,362 @@
+//! The JSON of `kc.sh export`: the parts of Keycloak's `RealmRepresentation` that an import reads.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use hearth_service::error::ApiError;
+use serde::de::IgnoredAny;
+use serde::{Deserialize, Deserializer};
+use serde_json::Value;
+
+use crate::app::invalid;
+use crate::app::user_import::MAX_USERS;
+
+/// Lists by client ID.
+pub(super) type ByClient<T> = BTreeMap<String, Vec<T>>;
+
+fn or_default<'de, D: Deserializer<'de>, T: Default + Deserialize<'de>>(from: D) -> Result<T, D::Error> {
+    Option::deserialize(from).map(Option::unwrap_or_default)
+}
+
+/// The values of a setting. Keycloak writes strings or lists of them, and also reads numbers and booleans.
+pub(super) fn texts(value: &Value) -> Vec<String> {
+    match value {
+        Value::Null => Vec::new(),
+        Value::String(text) => vec![text.clone()],
+        Value::Array(items) => items.iter().flat_map(texts).collect(),
+        other => vec![other.to_string()],
+    }
+}
+
+/// The first of [`texts`], or an empty string.
+pub(super) fn text(value: &Value) -> String {
+    texts(value).into_iter().next().unwrap_or_default()
+}
+
+/// What the admin console writes for a secret, and what Keycloak would fill in from its environment or vault.
+pub(super) fn is_placeholder(secret: &str) -> bool {
+    secret.chars().all(|c| c == '*') || secret.contains("${") || secret.starts_with("$(")
+}
+
+/// A realm file, or a file with some of its users.
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub(super) struct Realm {
+    pub(super) realm: String,
+    pub(super) enabled: Option<bool>,
+    #[serde(deserialize_with = "or_default")]
+    pub(super) verify_email: bool,
+    #[serde(deserialize_with = "or_default")]
+    pub(super) users: Vec<User>,
+    #[serde(deserialize_with = "or_default")]
+    pub(super) federated_users: Vec<IgnoredAny>,
+    #[serde(deserialize_with = "or_default")]
+    pub(super) groups: Vec<Group>,
+    #[serde(deserialize_with = "or_default")]
+    pub(super) roles: Roles,
+    #[serde(deserialize_with = "or_default")]
+    pub(super) clients: Vec<Client>,
+    #[serde(deserialize_with = "or_default")]
+    pub(super) client_scopes: Vec<Scope>,
+    #[serde(deserialize_with = "or_default")]
+    pub(super) default_default_client_scopes: Vec<String>,
+    #[serde(deserialize_with = "or_default")]
+    pub(super) default_groups: Vec<String>,
+    #[serde(deserialize_with = "or_default")]
+    pub(super) identity_providers: Vec<Value>,
+    #[serde(deserialize_with = "or_default")]
+    pub(super) organizations: Vec<IgnoredAny>,
+    pub(super) components: Value,
+    pub(super) attributes: Value,
+    pub(super) browser_flow: Option<String>,
+    #[serde(deserialize_with = "or_default")]
+    pub(super) authentication_flows: Vec<Value>,
+    pub(super) password_policy: Option<String>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub(super) struct User {
+    pub(super) id: Option<String>,
+    #[serde(deserialize_with = "or_default")]
+    pub(super) username: String,
+    pub(super) enabled: Option<bool>,
+    pub(super) email: Option<String>,
+    #[serde(deserialize_with = "or_default")]
+    pub(super) email_verified: bool,
+    pub(super) first_name: Option<String>,
+    pub(super) last_name: Option<String>,
+    #[serde(deserialize_with = "or_default")]
+    pub(super) attributes: BTreeMap<String, Value>,
+    #[serde(deserialize_with = "or_default")]
+    pub(super) totp: bool,
+    #[serde(deserialize_with = "or_default")]
+    pub(super) credentials: Vec<Credential>,
+    #[serde(deserialize_with = "or_default")]
+    pub(super) required_actions: Vec<String>,
+    #[serde(deserialize_with = "or_default")]
+    pub(super) groups: Vec<String>,
+    #[serde(deserialize_with = "or_default")]
+    pub(super) realm_roles: Vec<String>,
+    #[serde(deserialize_with = "or_default")]
+    pub(super) client_roles: ByClient<String>,
+    #[serde(deserialize_with = "or_default")]
+    pub(super) federated_identities: Vec<IgnoredAny>,
+    pub(super) federation_link: Option<String>,
+    pub(super) service_account_client_id: Option<String>,
+}
+
+/// Before version 8, Keycloak wrote the fields after `temporary` in place of the two JSON strings.
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub(super) struct Credential {
+    #[serde(rename = "type")]
+    pub(super) kind: String,
+    pub(super) secret_data: Option<String>,
+    pub(super) credential_data: Option<String>,
+    pub(super) value: Option<String>,
+    #[serde(deserialize_with = "or_default")]
+    pub(super) temporary: bool,
+    pub(super) hashed_salted_value: Option<String>,
+    pub(super) salt: Option<String>,
+    pub(super) algorithm: Option<String>,
+    pub(super) hash_iterations: Option<i32>,
+    pub(super) digits: Option<i32>,
+    pub(super) period: Option<i32>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub(super) struct Group {
+    pub(super) id: Option<String>,
+    pub(super) name: String,
+    pub(super) path: Option<String>,
+    #[serde(deserialize_with = "or_default")]
+    pub(super) attributes: BTreeMap<String, Value>,
+    #[serde(deserialize_with = "or_default")]
+    pub(super) realm_roles: Vec<String>,
+    #[serde(deserialize_with = "or_default")]
+    pub(super) client_roles: ByClient<String>,
+    #[serde(deserialize_with = "or_default")]
+    pub(super) sub_groups: Vec<Group>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub(super) struct Roles {
+    #[serde(deserialize_with = "or_default")]
+    pub(super) realm: Vec<Role>,
+    #[serde(deserialize_with = "or_default")]
+    pub(super) client: ByClient<Role>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub(super) struct Role {
+    pub(super) id: Option<String>,
+    pub(super) name: String,
+    #[serde(deserialize_with = "or_default")]
+    pub(super) composites: Composites,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub(super) struct Composites {
+    #[serde(deserialize_with = "or_default")]
+    pub(super) realm: Vec<String>,
+    #[serde(deserialize_with = "or_default")]
+    pub(super) client: ByClient<String>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub(super) struct Client {
+    pub(super) client_id: String,
+    pub(super) enabled: Option<bool>,
+    pub(super) protocol: Option<String>,
+    #[serde(deserialize_with = "or_default")]
+    pub(super) public_client: bool,
+    #[serde(deserialize_with = "or_default")]
+    pub(super) bearer_only: bool,
+    pub(super) secret: Option<String>,
+    pub(super) client_authenticator_type: Option<String>,
+    #[serde(deserialize_with = "or_default")]
+    pub(super) root_url: String,
+    #[serde(deserialize_with = "or_default")]
+    pub(super) redirect_uris: Vec<String>,
+    #[serde(deserialize_with = "or_default")]
+    pub(super) web_origins: Vec<String>,
+    #[serde(deserialize_with = "or_default")]
+    pub(super) consent_required: bool,
+    pub(super) standard_flow_enabled: Option<bool>,
+    #[serde(deserialize_with = "or_default")]
+    pub(super) implicit_flow_enabled: bool,
+    #[serde(deserialize_with = "or_default")]
+    pub(super) direct_access_grants_enabled: bool,
+    #[serde(deserialize_with = "or_default")]
+    pub(super) service_accounts_enabled: bool,
+    #[serde(deserialize_with = "or_default")]
+    pub(super) authorization_services_enabled: bool,
+    pub(super) full_scope_allowed: Option<bool>,
+    pub(super) attributes: Value,
+    #[serde(deserialize_with = "or_default")]
+    pub(super) authentication_flow_binding_overrides: BTreeMap<String, Value>,
+    #[serde(deserialize_with = "or_default")]
+    pub(super) protocol_mappers: Vec<Mapper>,
+    pub(super) default_client_scopes: Option<Vec<String>>,
+    #[serde(deserialize_with = "or_default")]
+    pub(super) optional_client_scopes: Vec<String>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub(super) struct Scope {
+    pub(super) name: String,
+    #[serde(deserialize_with = "or_default")]
+    pub(super) protocol_mappers: Vec<Mapper>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub(super) struct Mapper {
+    pub(super) name: String,
+    pub(super) protocol_mapper: String,
+    pub(super) config: Value,
+}
+
+impl Realm {
+    /// Whether Hearth has written the file. In Keycloak, users may be able to set any attribute.
+    pub(super) fn is_native(&self) -> bool {
+        self.attributes["hearth.export"] == "1" && self.components.is_null()
+    }
+
+    pub(super) fn user_federations(&self) -> impl Iterator<Item = &Value> {
+        self.components["org.keycloak.storage.UserStorageProvider"]
+            .as_array()
+            .into_iter()
+            .flatten()
+    }
+
+    /// Whether a sign-in flow always asks for a second factor.
+    pub(super) fn flow_requires_mfa(&self, alias: &str, seen: &mut BTreeSet<String>) -> bool {
+        let flow = self
+            .authentication_flows
+            .iter()
+            .find(|flow| flow["alias"] == alias);
+        let steps = flow
+            .filter(|_| seen.len() < 100 && seen.insert(alias.to_owned()))
+            .and_then(|flow| flow["authenticationExecutions"].as_array());
+        steps.into_iter().flatten().any(|step| {
+            let is_factor = matches!(
+                step["authenticator"].as_str(),
+                Some("auth-otp-form" | "webauthn-authenticator")
+            );
+            matches!(step["requirement"].as_str(), Some("REQUIRED" | "ALTERNATIVE"))
+                && (is_factor
+                    || step["flowAlias"]
+                        .as_str()
+                        .is_some_and(|inner| self.flow_requires_mfa(inner, seen)))
+        })
+    }
+
+    /// What the realm has besides users, groups, roles and clients.
+    pub(super) fn unsupported(&self) -> Vec<String> {
+        let settings = [
+            (
+                self.enabled == Some(false),
+                "it is disabled, so its users and clients are too",
+            ),
+            (
+                self.users
+                    .iter()
+                    .all(|user| user.service_account_client_id.is_some()),
+                "the file has no users; only `kc.sh export` writes them",
+            ),
+            (
+                !self.federated_users.is_empty(),
+                "users that only a user federation stores are not imported",
+            ),
+            (
+                !self.default_groups.is_empty(),
+                "default groups do not apply to new users",
+            ),
+            (!self.organizations.is_empty(), "organizations are not imported"),
+            (
+                self.browser_flow.as_ref().is_some_and(|flow| flow != "browser"),
+                "of its sign-in flow, only a second factor for everybody is imported",
+            ),
+            (
+                self.password_policy
+                    .as_ref()
+                    .is_some_and(|policy| !policy.is_empty()),
+                "the password policy is not imported",
+            ),
+        ];
+        let mut all: Vec<_> = settings
+            .iter()
+            .filter(|(applies, _)| *applies)
+            .map(|(_, reason)| (*reason).to_owned())
+            .collect();
+        for name in self.identity_providers.iter().map(|one| text(&one["alias"])) {
+            all.push(format!(
+                "add the identity provider `{name}` with `hearth iam provider set`"
+            ));
+        }
+        for name in self.user_federations().map(|one| text(&one["name"])) {
+            all.push(format!(
+                "add the user federation `{name}` with `hearth iam directory set`"
+            ));
+        }
+        all
+    }
+}
+
+/// Reads one realm from a list of realms, or from the concatenated files of an export.
+pub(super) fn read(text: &str, wanted: Option<&str>) -> Result<Realm, ApiError> {
+    let parsed: Result<Vec<Realm>, _> = if text.trim_start().starts_with('[') {
+        serde_json::from_str(text)
+    } else {
+        serde_json::Deserializer::from_str(text).into_iter().collect()
+    };
+    let refused = |why: &str| {
+        invalid(format!("the file is not a Keycloak realm export: {why:.300}"))
+            .hint("create one with `kc.sh export --realm NAME --file FILE`")
+    };
+    let mut files = parsed.map_err(|error| refused(&error.to_string()))?;
+    let names: BTreeSet<_> = files.iter().map(|file| file.realm.clone()).collect();
+    if names.iter().any(|name| !(1..=255).contains(&name.len())) {
+        return Err(refused("it has no valid field `realm`"));
+    }
+    let is_chosen =
+        |name: &&String| wanted.map_or(names.len() == 1 || *name != "master", |wanted| wanted == *name);
+    let [name] = names.iter().filter(is_chosen).collect::<Vec<_>>()[..] else {
+        let names = Vec::from_iter(names).join("`, `");
+        return Err(invalid(format!("the export has the realms `{names:.500}`")).hint("choose one (--realm)"));
+    };
+    files.retain(|file| file.realm == *name);
+    let users: Vec<_> = files
+        .iter_mut()
+        .flat_map(|file| std::mem::take(&mut file.users))
+        .collect();
+    let federated_users = files
+        .iter_mut()
+        .flat_map(|file| std::mem::take(&mut file.federated_users))
+        .collect();
+    if users.len() > MAX_USERS {
+        return Err(invalid(format!("the realm has more than {MAX_USERS} users")));
+    }
+    let count = files.len();
+    files.retain(|file| {
+        count == 1
+            || file.enabled.is_some()
+            || file.groups.len() + file.clients.len() + file.roles.realm.len() > 0
+    });
+    if files.len() > 1 {
+        return Err(refused("it has the realm twice"));
+    }
+    Ok(Realm {
+        realm: name.clone(),
+        users,
+        federated_users,
+        ..files.pop().unwrap_or_default()
+    })
+}

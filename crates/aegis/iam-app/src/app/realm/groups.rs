@@ -1,0 +1,335 @@
+//! The groups and roles of a realm. Each is known by a key: a group's path, or the name of the group that stands for a role.
+
+use std::collections::{BTreeMap, BTreeSet, HashSet};
+
+use hearth_service::error::ApiError;
+use hearth_types::PrincipalId;
+use iam_authn::names::client_label;
+use iam_authz::Subject;
+use iam_client::wire::people::{ImportOutcome, ImportedItem};
+
+use super::DryRun;
+use super::clients::is_built_in;
+use super::file::{ByClient, Group, Realm, User};
+use super::users::{REQUIRE_MFA, derived_id, kept_id};
+use crate::app::groups::plan_group;
+use crate::app::invalid;
+use crate::app::members::direct_groups;
+use crate::app::openid::ROLE_PREFIXES;
+use crate::app::paths::find_group;
+use crate::app::provision::GroupSpec;
+
+/// What the names of a client's roles begin with; `None` is the realm.
+pub(super) fn role_prefix(client_id: Option<&str>) -> String {
+    let [of_realm, of_client] = ROLE_PREFIXES;
+    client_id.map_or_else(
+        || of_realm.to_owned(),
+        |id| {
+            format!(
+                "{of_client}{}:",
+                client_label(id).map(String::from).unwrap_or_default()
+            )
+        },
+    )
+}
+
+/// `None` for Keycloak's own roles.
+fn role_key(client_id: Option<&str>, role: &str) -> Option<String> {
+    let is_own = client_id.map_or(
+        matches!(role, "offline_access" | "uma_authorization"),
+        is_built_in,
+    );
+    (!is_own).then(|| role_prefix(client_id) + role.trim())
+}
+
+fn role_keys(of_realm: &[String], of_clients: &ByClient<String>) -> Vec<String> {
+    let of_clients = of_clients
+        .iter()
+        .flat_map(|(client, roles)| roles.iter().map(|role| role_key(Some(client), role)));
+    of_realm
+        .iter()
+        .map(|role| role_key(None, role))
+        .chain(of_clients)
+        .flatten()
+        .collect()
+}
+
+impl User {
+    pub(super) fn group_keys(&self) -> Vec<String> {
+        let paths = self
+            .groups
+            .iter()
+            .map(|path| format!("/{}", path.strip_prefix('/').unwrap_or(path)));
+        paths
+            .chain(role_keys(&self.realm_roles, &self.client_roles))
+            .collect()
+    }
+}
+
+#[derive(Default)]
+struct Node {
+    /// The ID in the file.
+    given_id: Option<PrincipalId>,
+    /// The keys of the groups that it is a member of. `None` if the file only mentions it.
+    parents: Option<Vec<String>>,
+    has_attributes: bool,
+    require_mfa: bool,
+}
+
+/// A change of one group. Concurrent changes of other members stay.
+pub(super) struct GroupChange {
+    pub(super) id: PrincipalId,
+    /// For a new group: its name, and whether it requires a second factor.
+    new: Option<(String, bool)>,
+    added: Vec<Subject>,
+    removed: BTreeSet<Subject>,
+}
+
+impl GroupChange {
+    const fn of(id: PrincipalId) -> Self {
+        Self {
+            id,
+            new: None,
+            added: Vec::new(),
+            removed: BTreeSet::new(),
+        }
+    }
+
+    pub(super) fn apply(&self, mut spec: GroupSpec) -> GroupSpec {
+        if let Some(new) = &self.new {
+            (spec.name, spec.profile.require_mfa) = new.clone();
+        }
+        spec.members.retain(|member| !self.removed.contains(member));
+        spec.members.extend(self.added.iter().cloned());
+        spec
+    }
+}
+
+#[derive(Default)]
+pub(super) struct Groups {
+    nodes: BTreeMap<String, Node>,
+    /// Those that exist after the import.
+    ids: BTreeMap<String, PrincipalId>,
+    pub(super) changes: Vec<GroupChange>,
+}
+
+impl Groups {
+    pub(super) fn of(realm: &Realm) -> Self {
+        let mut all = Self::default();
+        all.add_tree(None, &realm.groups);
+        let of_clients = realm
+            .roles
+            .client
+            .iter()
+            .map(|(client, roles)| (Some(client.as_str()), roles));
+        for (client, roles) in of_clients.chain([(None, &realm.roles.realm)]) {
+            for role in roles {
+                let node = Node {
+                    given_id: kept_id(role.id.as_deref()),
+                    parents: Some(role_keys(&role.composites.realm, &role.composites.client)),
+                    ..Node::default()
+                };
+                all.nodes
+                    .extend(role_key(client, &role.name).map(|key| (key, node)));
+            }
+        }
+        let parents: Vec<_> = all
+            .nodes
+            .values()
+            .flat_map(|node| node.parents.clone())
+            .flatten()
+            .collect();
+        for key in realm.users.iter().flat_map(User::group_keys).chain(parents) {
+            all.nodes.entry(key).or_default();
+        }
+        all
+    }
+
+    fn add_tree(&mut self, parent: Option<&str>, groups: &[Group]) {
+        for group in groups {
+            // Newer versions can escape a slash in a name, and then do so in the users' paths too.
+            let escaped = group
+                .path
+                .clone()
+                .filter(|path| path.starts_with('/') && path.contains("~/"));
+            let path = escaped.unwrap_or_else(|| format!("{}/{}", parent.unwrap_or_default(), group.name));
+            let mut parents = role_keys(&group.realm_roles, &group.client_roles);
+            parents.extend(parent.map(str::to_owned));
+            self.add_tree(Some(&path), &group.sub_groups);
+            self.nodes.insert(
+                path,
+                Node {
+                    given_id: kept_id(group.id.as_deref()),
+                    parents: Some(parents),
+                    has_attributes: group.attributes.keys().any(|key| key != REQUIRE_MFA),
+                    require_mfa: group.attributes.contains_key(REQUIRE_MFA),
+                },
+            );
+        }
+    }
+
+    pub(super) fn has_roles(&self, client_id: &str) -> bool {
+        let prefix = role_prefix(Some(client_id));
+        self.ids
+            .range(prefix.clone()..)
+            .next()
+            .is_some_and(|(key, _)| key.starts_with(&prefix))
+    }
+
+    /// The group of a key.
+    pub(super) fn id(&self, key: &str) -> Option<PrincipalId> {
+        self.ids.get(key).copied()
+    }
+
+    /// The groups of these keys. One that is not imported is replaced by its parents.
+    pub(super) fn resolve(&self, mut keys: Vec<String>) -> BTreeSet<PrincipalId> {
+        let (mut found, mut seen) = (BTreeSet::new(), BTreeSet::new());
+        while let Some(key) = keys.pop() {
+            if let Some(id) = self.id(&key) {
+                found.insert(id);
+            } else if let Some(node) = self.nodes.get(&key)
+                && seen.insert(key)
+            {
+                keys.extend(node.parents.iter().flatten().cloned());
+            }
+        }
+        found
+    }
+}
+
+impl DryRun<'_> {
+    fn change_group(&mut self, change: GroupChange) -> Result<(), ApiError> {
+        let spec = change.apply(GroupSpec::of(&self.snapshot, change.id));
+        plan_group(self.context, &self.snapshot, change.id, &spec)?
+            .commit
+            .apply_to(&mut self.snapshot);
+        self.groups.changes.push(change);
+        Ok(())
+    }
+
+    /// Finds or creates a group. A local one of the same name is never used: the realm's members would get its role bindings.
+    fn place_group(&mut self, key: &str, node: &Node) -> Result<PrincipalId, ApiError> {
+        let (id, short) = (
+            derived_id(&self.realm.realm, "group", key),
+            key.strip_prefix('/').unwrap_or(key),
+        );
+        let holder = find_group(&self.snapshot, short).map(|(id, _)| id);
+        if self.snapshot.world().group(id).is_some() {
+            return Ok(id);
+        }
+        // The file is this cluster's own export.
+        if let Some(same) = holder.filter(|_| holder == node.given_id) {
+            return Ok(same);
+        }
+        if self.reserved.contains(&id) || self.snapshot.name_of(id).is_some() {
+            return Err(invalid("a user, a policy or a deleted project refers to its ID"));
+        }
+        let is_taken = holder.is_some() || ROLE_PREFIXES.iter().any(|prefix| short.starts_with(prefix));
+        let name = if is_taken { key } else { short };
+        // A deleted group's ID stays in its parents until they are written again.
+        for parent in direct_groups(self.snapshot.world(), &Subject::Group(id)) {
+            self.change_group(GroupChange::of(parent))?;
+        }
+        self.change_group(GroupChange {
+            new: Some((name.to_owned(), node.require_mfa)),
+            ..GroupChange::of(id)
+        })?;
+        if name != short {
+            self.skipped
+                .add("group", key, "keeps the leading slash, because its name is taken");
+        }
+        Ok(id)
+    }
+
+    /// Creates the groups, and makes the memberships of the file's users, groups and roles in them follow the file.
+    pub(super) async fn plan_groups(&mut self) -> Vec<ImportedItem> {
+        let (before, nodes) = (self.snapshot.clone(), std::mem::take(&mut self.groups.nodes));
+        for (key, node) in &nodes {
+            match self.place_group(key, node) {
+                Ok(id) => self.groups.ids.extend([(key.clone(), id)]),
+                Err(error) => self
+                    .skipped
+                    .add("group", key, format!("not imported: {}", error.message)),
+            }
+            if node.has_attributes {
+                self.skipped.add("group", key, "attributes are not imported");
+            }
+            tokio::task::coop::consume_budget().await;
+        }
+        self.groups.nodes = nodes;
+        let changes = self.membership_changes();
+        let mut changed = HashSet::new();
+        for change in changes {
+            let id = change.id;
+            match self.change_group(change) {
+                Ok(()) => changed.extend([id]),
+                Err(error) => self.skipped.add(
+                    "group",
+                    self.snapshot.name_of(id).unwrap_or_default(),
+                    format!("members are not imported: {}", error.message),
+                ),
+            }
+            tokio::task::yield_now().await;
+        }
+        let item = |id: &PrincipalId| {
+            let outcome = match before.world().group(*id) {
+                None => ImportOutcome::Created,
+                Some(_) if changed.contains(id) => ImportOutcome::Updated,
+                Some(_) => ImportOutcome::Unchanged,
+            };
+            ImportedItem::new(self.snapshot.name_of(*id).unwrap_or_default().to_owned(), outcome)
+        };
+        self.groups.ids.values().map(item).collect()
+    }
+
+    /// Removals come first and on their own, so that they apply even if an addition breaks a limit.
+    fn membership_changes(&self) -> Vec<GroupChange> {
+        let (groups, realm) = (&self.groups, &self.realm.realm);
+        let nested = groups.nodes.iter().filter_map(|(key, node)| {
+            let id = groups
+                .id(key)
+                .filter(|id| *id == derived_id(realm, "group", key))?;
+            Some((Subject::Group(id), node.parents.clone()?))
+        });
+        let users = self
+            .accounts
+            .iter()
+            .map(|account| (Subject::User(account.id), account.user.group_keys()));
+        // Also the groups that an earlier import has created, and that the realm no longer has.
+        let is_of_realm = |id: &&PrincipalId| {
+            let name = self.snapshot.name_of(**id).unwrap_or_default();
+            [name, &format!("/{name}")]
+                .iter()
+                .any(|key| derived_id(realm, "group", key) == **id)
+        };
+        let (known, mut changes) = (
+            HashSet::<&PrincipalId>::from_iter(groups.ids.values()),
+            BTreeMap::new(),
+        );
+        for (member, keys) in nested.chain(users) {
+            let (current, wanted) = (
+                direct_groups(self.snapshot.world(), &member),
+                groups.resolve(keys),
+            );
+            for &id in current
+                .difference(&wanted)
+                .filter(|id| known.contains(*id) || is_of_realm(id))
+            {
+                changes
+                    .entry((0, id))
+                    .or_insert_with(|| GroupChange::of(id))
+                    .removed
+                    .insert(member.clone());
+            }
+            let order = if matches!(member, Subject::Group(_)) { 1 } else { 2 };
+            for &id in wanted.difference(&current) {
+                changes
+                    .entry((order, id))
+                    .or_insert_with(|| GroupChange::of(id))
+                    .added
+                    .push(member.clone());
+            }
+        }
+        changes.into_values().collect()
+    }
+}

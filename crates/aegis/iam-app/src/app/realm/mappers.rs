@@ -1,0 +1,239 @@
+//! A client's protocol mappers and client scopes, as custom claims and audiences.
+
+use std::collections::BTreeSet;
+
+use iam_client::wire::{ClaimMapping, ClientSettings};
+
+use super::file::{Client, Mapper, Realm, text};
+use super::groups::{Groups, role_prefix};
+use crate::app::openid::{MAX_CLAIMS, check_claim};
+
+/// Claims that Aegis issues by itself, with their sources in Keycloak.
+const STANDARD: [(&str, &str); 5] = [
+    ("preferred_username", "username"),
+    ("given_name", "firstName"),
+    ("family_name", "lastName"),
+    ("email", "email"),
+    ("email_verified", "emailVerified"),
+];
+/// The other claims of Keycloak's scope `profile`, which are imported only if a user has a value.
+const PROFILE_CLAIMS: &str =
+    "middle_name nickname profile picture website gender birthdate zoneinfo locale updated_at";
+const DEFAULT_SCOPES: &str =
+    "openid profile email groups roles web-origins acr basic role_list service_account";
+/// Keycloak's own mappers that need no counterpart.
+const IMPLIED: [&str; 7] = [
+    "oidc-full-name-mapper",
+    "oidc-sub-mapper",
+    "oidc-acr-mapper",
+    "oidc-amr-mapper",
+    "oidc-allowed-origins-mapper",
+    "oidc-audience-resolve-mapper",
+    "oidc-usersessionmodel-note-mapper",
+];
+/// Every client has these, whether or not it uses them.
+const OPTIONAL_SCOPES: [&str; 7] = [
+    "address",
+    "phone",
+    "offline_access",
+    "microprofile-jwt",
+    "organization",
+    "profile",
+    "email",
+];
+
+struct Mapping<'a> {
+    realm: &'a Realm,
+    groups: &'a Groups,
+    client: &'a Client,
+    attribute_keys: &'a BTreeSet<&'a str>,
+    claims: Vec<ClaimMapping>,
+    audiences: Vec<String>,
+}
+
+impl Mapping<'_> {
+    /// Keycloak's default.
+    fn has_full_scope(&self) -> bool {
+        self.client
+            .full_scope_allowed
+            .unwrap_or(!self.client.consent_required)
+    }
+
+    fn claim(&mut self, name: &str, source: &str) -> Option<()> {
+        check_claim(name, source)
+            .ok()
+            .filter(|()| self.claims.len() < MAX_CLAIMS)?;
+        let claim = ClaimMapping::new(name.to_owned(), source.to_owned());
+        if !self.claims.contains(&claim) {
+            self.claims.push(claim);
+        }
+        Some(())
+    }
+
+    fn realm_roles(&mut self, name: &str) -> Option<()> {
+        if !self.has_full_scope() {
+            return Some(());
+        }
+        self.claim(name, &format!("groups:{}", role_prefix(None)))
+    }
+
+    fn client_roles(&mut self, name: &str, only: &str) -> Option<()> {
+        let has_full_scope = self.has_full_scope();
+        let others = self.realm.clients.iter().filter(|_| has_full_scope);
+        for id in std::iter::once(self.client)
+            .chain(others)
+            .map(|client| &client.client_id)
+        {
+            if (only.is_empty() || only == id) && self.groups.has_roles(id) {
+                self.claim(
+                    &name.replace("${client_id}", &id.replace('.', "\\.")),
+                    &format!("groups:{}", role_prefix(Some(id))),
+                )?;
+            }
+        }
+        Some(())
+    }
+
+    /// `None` if the mapper has no counterpart.
+    fn add(&mut self, mapper: &Mapper) -> Option<()> {
+        let get = |key: &str| text(&mapper.config[key]);
+        let (name, kind) = (get("claim.name"), mapper.protocol_mapper.as_str());
+        let is_on = |place: &&str| get(&format!("{place}.token.claim")) == "true";
+        if IMPLIED.contains(&kind) {
+            return Some(());
+        }
+        if kind.contains("pairwise") {
+            return None;
+        }
+        if !["id", "access", "userinfo"].iter().any(is_on) {
+            return (!name.is_empty() || kind == "oidc-audience-mapper").then_some(());
+        }
+        let is_text = matches!(get("jsonType.label").as_str(), "" | "String");
+        match kind {
+            "oidc-audience-mapper" => {
+                let audience = ["included.client.audience", "included.custom.audience"]
+                    .map(get)
+                    .into_iter()
+                    .find(|one| !one.is_empty())?;
+                if is_on(&"access") && !self.audiences.contains(&audience) {
+                    self.audiences.push(audience);
+                }
+                Some(())
+            }
+            "oidc-group-membership-mapper" => self.claim(
+                &name,
+                if get("full.path") == "true" {
+                    "group-paths"
+                } else {
+                    "group-names"
+                },
+            ),
+            "oidc-hardcoded-claim-mapper" => self.claim(
+                &name,
+                &format!("{}:{}", if is_text { "text" } else { "json" }, get("claim.value")),
+            ),
+            "oidc-usermodel-realm-role-mapper" if get("usermodel.realmRoleMapping.rolePrefix").is_empty() => {
+                self.realm_roles(&name)
+            }
+            "oidc-usermodel-client-role-mapper"
+                if get("usermodel.clientRoleMapping.rolePrefix").is_empty() =>
+            {
+                self.client_roles(&name, &get("usermodel.clientRoleMapping.clientId"))
+            }
+            "oidc-usermodel-property-mapper" | "oidc-usermodel-attribute-mapper" => {
+                match get("user.attribute").as_str() {
+                    key if STANDARD.contains(&(name.as_str(), key)) => Some(()),
+                    key @ ("id" | "username" | "email") => self.claim(&name, key),
+                    "firstName" => self.claim(&name, "given-name"),
+                    "lastName" => self.claim(&name, "family-name"),
+                    _ if kind == "oidc-usermodel-property-mapper" => None,
+                    key if !self.attribute_keys.contains(key)
+                        && PROFILE_CLAIMS.split(' ').any(|one| one == name) =>
+                    {
+                        Some(())
+                    }
+                    _ if !is_text => None,
+                    key if get("multivalued") == "true" => self.claim(&name, &format!("attributes:{key}")),
+                    key => self.claim(&name, &format!("attribute:{key}")),
+                }
+            }
+            _ => None,
+        }
+    }
+}
+
+/// The settings that follow from a client's mappers and scopes. `attribute_keys` are those that any user has.
+pub(super) fn settings(
+    realm: &Realm,
+    groups: &Groups,
+    attribute_keys: &BTreeSet<&str>,
+    client: &Client,
+    notes: &mut Vec<String>,
+) -> ClientSettings {
+    let mut mapping = Mapping {
+        realm,
+        groups,
+        client,
+        attribute_keys,
+        claims: Vec::new(),
+        audiences: vec![client.client_id.clone()],
+    };
+    let mut scopes = client
+        .default_client_scopes
+        .as_ref()
+        .unwrap_or(&realm.default_default_client_scopes)
+        .clone();
+    // Keycloak adds its own scopes to a realm that has none.
+    if realm.client_scopes.is_empty() && client.default_client_scopes.is_none() {
+        scopes = ["profile", "email", "roles"].map(str::to_owned).into();
+    }
+    for scope in client
+        .optional_client_scopes
+        .iter()
+        .filter(|scope| !OPTIONAL_SCOPES.contains(&scope.as_str()))
+    {
+        if matches!(scope.as_str(), "groups" | "roles") {
+            scopes.push(scope.clone());
+        } else {
+            notes.push(format!("the optional scope `{scope:.60}` is not imported"));
+        }
+    }
+    let shared = realm
+        .client_scopes
+        .iter()
+        .filter(|scope| scopes.contains(&scope.name));
+    for mapper in client
+        .protocol_mappers
+        .iter()
+        .chain(shared.flat_map(|scope| &scope.protocol_mappers))
+    {
+        if mapping.add(mapper).is_none() {
+            notes.push(format!(
+                "the mapper `{:.60}` ({:.60}) is not imported",
+                mapper.name, mapper.protocol_mapper
+            ));
+        }
+    }
+    if realm.client_scopes.is_empty() && scopes.iter().any(|scope| scope == "roles") {
+        let added = mapping
+            .realm_roles("realm_access.roles")
+            .and(mapping.client_roles("resource_access.${client_id}.roles", ""));
+        notes.extend(
+            added
+                .is_none()
+                .then(|| format!("only {MAX_CLAIMS} claims are imported")),
+        );
+    }
+    if !mapping.has_full_scope() {
+        notes.push("its tokens have only its own roles; scope mappings are not imported".to_owned());
+    }
+    let is_built_in = |scope: &&String| DEFAULT_SCOPES.split(' ').any(|one| one == *scope);
+    for scope in scopes.iter().filter(|scope| !is_built_in(scope)) {
+        notes.push(format!("the scope `{scope:.60}` is not named in tokens"));
+    }
+    scopes.retain(|scope| matches!(scope.as_str(), "profile" | "email"));
+    let mut settings = ClientSettings::default();
+    (settings.claims, settings.audiences, settings.default_scopes) =
+        (Some(mapping.claims), Some(mapping.audiences), Some(scopes));
+    settings
+}

@@ -1,0 +1,234 @@
+//! Keycloak realm files: the way in, and the way out.
+//!
+//! | in a realm | here |
+//! |---|---|
+//! | a user's `id` | the user's ID, so every build issues the same `sub` |
+//! | the group `/staff/dev` | the group `staff/dev`, a member of `staff` |
+//! | a role | the group `role:NAME` or `role@CLIENT:NAME`, whose members are the users, groups and composite roles that have it |
+//! | a protocol mapper | a custom claim or an audience |
+//!
+//! An import changes only what an import of the same realm has created, and grants no role of the cluster. It is tried on a copy
+//! of the policy first. What cannot be imported is left out and reported.
+
+mod clients;
+mod credentials;
+mod export;
+mod file;
+mod groups;
+mod mappers;
+mod users;
+
+use std::collections::{BTreeMap, HashMap, HashSet};
+
+use hearth_service::error::ApiError;
+use hearth_types::PrincipalId;
+use iam_authz::Subject;
+use iam_client::wire::people::{ImportOptions, ImportOutcome, ImportReport, ImportedItem};
+use iam_client::{OpContext, Snapshot};
+
+use self::file::Realm;
+use self::groups::Groups;
+use self::users::Account;
+use super::Aegis;
+use super::groups::plan_group;
+use super::members::direct_groups;
+use super::openid::Client;
+use super::provision::GroupSpec;
+use super::sign_in_settings::require_administrator;
+use super::user_import::{compute, limit_plain_passwords};
+use super::users::Target;
+use crate::store::user_records::{DELETED_PROJECTS, DeletedProjectRecord, ImportRecord, USER_DATA};
+
+/// What is left out: the names of users, groups or clients, by their kind and the reason.
+#[derive(Default)]
+struct Skipped(BTreeMap<(&'static str, String), Vec<String>>);
+
+impl Skipped {
+    fn add(&mut self, kind: &'static str, name: &str, reason: impl Into<String>) {
+        self.0
+            .entry((kind, reason.into()))
+            .or_default()
+            .push(format!("`{name:.254}`"));
+    }
+
+    fn lines(self) -> Vec<String> {
+        let mut lines = Vec::new();
+        for ((kind, reason), mut names) in self.0 {
+            names.dedup();
+            lines.extend(
+                names
+                    .chunks(20)
+                    .map(|some| format!("{kind} {}: {reason}", some.join(", "))),
+            );
+        }
+        lines
+    }
+}
+
+/// The import, tried on a copy of the policy.
+struct DryRun<'a> {
+    context: &'a OpContext,
+    realm: &'a Realm,
+    snapshot: Snapshot,
+    skipped: Skipped,
+    /// The records of earlier imports.
+    earlier: HashMap<PrincipalId, ImportRecord>,
+    /// IDs that a new user cannot have.
+    reserved: HashSet<PrincipalId>,
+    /// The users that the import manages.
+    accounts: Vec<Account<'a>>,
+    seen: HashSet<PrincipalId>,
+    groups: Groups,
+}
+
+impl Aegis {
+    /// The IDs to which something other than a user refers, and whose meaning a new user would inherit.
+    async fn reserved_ids(
+        &self,
+        snapshot: &Snapshot,
+        clients: &[Client],
+    ) -> Result<HashSet<PrincipalId>, ApiError> {
+        let world = snapshot.world();
+        let denied = world
+            .denies()
+            .flat_map(|deny| deny.subjects.iter().chain(&deny.except));
+        let mut ids: HashSet<_> = world
+            .bindings()
+            .map(|binding| &binding.subject)
+            .chain(denied)
+            .filter_map(Subject::id)
+            .collect();
+        ids.extend(clients.iter().map(Client::service_subject));
+        for stored in self.store().list(DELETED_PROJECTS).await? {
+            ids.extend(
+                stored
+                    .read::<DeletedProjectRecord>()?
+                    .bindings
+                    .iter()
+                    .filter_map(|(_, binding)| binding.subject.id()),
+            );
+        }
+        Ok(ids)
+    }
+
+    /// The records at `PREFIX` `USER` `SUFFIX`.
+    async fn records_by_user<T: serde::de::DeserializeOwned>(
+        &self,
+        prefix: &str,
+        suffix: &str,
+    ) -> Result<HashMap<PrincipalId, T>, ApiError> {
+        let mut records = HashMap::new();
+        for stored in self.store().list(prefix).await? {
+            if let Some(id) = stored
+                .key
+                .strip_prefix(prefix)
+                .and_then(|rest| rest.strip_suffix(suffix)?.parse().ok())
+            {
+                records.insert(id, stored.read()?);
+            }
+        }
+        Ok(records)
+    }
+
+    #[hearth_service::boxed]
+    pub(super) async fn import_realm(
+        &self,
+        context: &OpContext,
+        text: String,
+        options: &ImportOptions,
+        report: &mut ImportReport,
+    ) -> Result<(), ApiError> {
+        // Whoever chooses a user's ID becomes, to every application, whoever has had it.
+        require_administrator(context, &self.authorizer().snapshot())?;
+        let wanted = options.realm.clone();
+        let realm = compute(move || file::read(&text, wanted.as_deref())).await?;
+        let (snapshot, existing) = (self.authorizer().snapshot(), self.all_clients().await?);
+        let (earlier, reserved) = (
+            self.records_by_user(USER_DATA, "/import").await?,
+            self.reserved_ids(&snapshot, &existing).await?,
+        );
+        let mut run = DryRun {
+            context,
+            realm: &realm,
+            snapshot: Snapshot::clone(&snapshot),
+            skipped: Skipped::default(),
+            earlier,
+            reserved,
+            accounts: Vec::new(),
+            seen: HashSet::new(),
+            groups: Groups::of(&realm),
+        };
+        for reason in realm.unsupported() {
+            run.skipped.add("realm", &realm.realm, reason);
+        }
+        for (position, user) in (1..).zip(&realm.users) {
+            if user.service_account_client_id.is_none()
+                && let Err(error) = run.user(position, user)
+            {
+                run.skipped
+                    .add("user", &user.username, format!("not imported: {}", error.message));
+            }
+            tokio::task::coop::consume_budget().await;
+        }
+        limit_plain_passwords(
+            run.accounts
+                .iter()
+                .filter_map(|account| account.password.as_ref()),
+        )?;
+        report.groups = run.plan_groups().await;
+        let clients = run.plan_clients(&existing, &mut report.clients);
+        report.users = run
+            .accounts
+            .iter()
+            .map(|account| account.view(&snapshot, &run.snapshot))
+            .collect();
+        if options.dry_run != Some(true) {
+            self.write_realm(&run, &clients)
+                .await
+                .map_err(|error| error.hint("the import is incomplete; repeat it"))?;
+        }
+        report.clients.extend(
+            clients
+                .iter()
+                .map(|client| ImportedItem::new(client.id().to_owned(), ImportOutcome::Created)),
+        );
+        report.skipped = run.skipped.lines();
+        Ok(())
+    }
+
+    async fn write_realm(&self, run: &DryRun<'_>, clients: &[Client]) -> Result<(), ApiError> {
+        let (context, mut users) = (run.context, Vec::new());
+        for account in run.accounts.iter().filter(|account| account.is_written()) {
+            if account.earlier.is_none() {
+                // A deleted user's ID stays in some of its groups until they are written again.
+                let stale = direct_groups(self.authorizer().snapshot().world(), &Subject::User(account.id));
+                for group in stale {
+                    self.write_group(context, Target::Id(group), &|_, _, _| Ok(()))
+                        .await?;
+                }
+            }
+            users.push((account, self.stored_hash(account.password.as_ref()).await?));
+        }
+        self.write_users(context, &users, &|snapshot, (account, hash)| {
+            account.plan(context, snapshot, hash.as_deref())
+        })
+        .await?;
+        for change in &run.groups.changes {
+            self.mutate(context, |snapshot| {
+                plan_group(
+                    context,
+                    snapshot,
+                    change.id,
+                    &change.apply(GroupSpec::of(snapshot, change.id)),
+                )
+            })
+            .await?;
+        }
+        for client in clients {
+            let detail = format!("{} from the realm {}", client.id(), run.realm.realm);
+            self.save_client(context, "iam.client.create", client, &detail)
+                .await?;
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,388 @@
+//! The users of a realm.
+
+use std::collections::BTreeSet;
+
+use hearth_service::error::{ApiError, ErrorKind};
+use hearth_types::PrincipalId;
+use iam_authn::names::FoldedName;
+use iam_authz::Subject;
+use iam_client::wire::people::{ImportOutcome, ImportedUser};
+use iam_client::{OpContext, Snapshot};
+use uuid::Uuid;
+
+use super::DryRun;
+use super::file::{Realm, User, text, texts};
+use crate::app::attributes::check_attributes;
+use crate::app::members::{direct_groups, is_shard};
+use crate::app::mutate::Plan;
+use crate::app::provision::{ExternalUser, GroupSpec, UserSpec};
+use crate::app::signin::find_user;
+use crate::app::user_import::Password;
+use crate::app::users::plan_user;
+use crate::app::{digest, invalid};
+use crate::store::Commit;
+use crate::store::records::{FactorRecord, VERSION, factor_key, password_key};
+use crate::store::user_records::{Attributes, ImportRecord, import_key};
+
+/// Most authenticator apps of one user.
+const MAX_APPS: usize = 5;
+/// The attributes in which an export keeps what Keycloak has no field for.
+pub(super) const DISPLAY_NAME: &str = "hearth.displayName";
+pub(super) const DIRECTORY_ID: &str = "hearth.directoryId";
+pub(super) const REQUIRE_MFA: &str = "hearth.requireMfa";
+
+/// An ID that is written as Aegis writes it, so that `sub` stays the same text.
+pub(super) fn kept_id(id: Option<&str>) -> Option<PrincipalId> {
+    let uuid = Uuid::parse_str(id?).ok().filter(|uuid| !uuid.is_nil())?;
+    Some(PrincipalId::from_uuid(uuid)).filter(|kept| id == Some(&kept.to_string()) && !is_shard(*kept))
+}
+
+/// An ID that every import of the realm derives again.
+pub(super) fn derived_id(realm: &str, kind: &str, name: &str) -> PrincipalId {
+    let bytes = (digest(&[realm, kind, name]) >> 8).to_be_bytes();
+    PrincipalId::from_uuid(uuid::Builder::from_custom_bytes(bytes).into_uuid())
+}
+
+fn short_digest(value: &impl serde::Serialize) -> Option<u64> {
+    u64::try_from(digest(value) >> 64).ok()
+}
+
+impl User {
+    fn attribute(&self, key: &str) -> Option<String> {
+        self.attributes.get(key).map(text)
+    }
+
+    fn must(&self, action: &str) -> bool {
+        self.required_actions.iter().any(|one| one == action)
+    }
+
+    fn profile(&self) -> ExternalUser {
+        let names: Vec<_> = self
+            .first_name
+            .iter()
+            .chain(&self.last_name)
+            .map(String::as_str)
+            .collect();
+        ExternalUser {
+            name: self.username.clone(),
+            display_name: self.attribute(DISPLAY_NAME).or_else(|| Some(names.join(" "))),
+            given_name: self.first_name.clone(),
+            family_name: self.last_name.clone(),
+            email: self.email.clone(),
+            email_verified: self.email_verified,
+        }
+    }
+
+    /// The ID of the user's LDAP entry, by which a directory that is added later adopts the user.
+    fn directory_id(&self, realm: &Realm) -> Option<String> {
+        let Some(link) = &self.federation_link else {
+            return self
+                .attribute(DIRECTORY_ID)
+                .filter(|id| realm.is_native() && id.len() <= 1024);
+        };
+        let federation = realm.user_federations().find(|one| one["id"] == **link)?;
+        let id = self.attribute("LDAP_ID").filter(|id| id.len() <= 64)?;
+        match text(&federation["config"]["uuidLDAPAttribute"])
+            .to_lowercase()
+            .as_str()
+        {
+            "objectguid" => Some(
+                Uuid::parse_str(&id)
+                    .ok()?
+                    .to_bytes_le()
+                    .escape_ascii()
+                    .to_string(),
+            ),
+            "entryuuid" | "nsuniqueid" => Some(id),
+            _ => None,
+        }
+    }
+
+    fn password(&self, realm: &Realm) -> Result<Password, String> {
+        let credential = self
+            .credentials
+            .iter()
+            .find(|one| one.kind == "password")
+            .ok_or("the file has none")?;
+        // With these, Keycloak does not complete a sign-in either.
+        if credential.temporary || self.must("UPDATE_PASSWORD") {
+            return Err("it had to be changed".to_owned());
+        }
+        if !self.email_verified && (realm.verify_email || self.must("VERIFY_EMAIL")) {
+            return Err("the email address had to be verified first".to_owned());
+        }
+        credential.password()
+    }
+
+    /// The authenticator apps, and whether the user has any second factor.
+    fn factor(&self, notes: &mut Vec<String>) -> (Option<FactorRecord>, bool) {
+        let (mut keys, mut shared, mut has_any) = (Vec::new(), None, self.totp);
+        for credential in self
+            .credentials
+            .iter()
+            .filter(|one| !matches!(one.kind.as_str(), "password" | "password-history"))
+        {
+            has_any |= !matches!(credential.kind.as_str(), "webauthn-passwordless" | "kerberos");
+            match credential.totp() {
+                Some((key, parameters))
+                    if *shared.get_or_insert(parameters) == parameters && keys.len() < MAX_APPS =>
+                {
+                    keys.push(key)
+                }
+                _ => notes.push(format!(
+                    "a credential of the type `{:.40}` is not imported",
+                    credential.kind
+                )),
+            }
+        }
+        let record = keys.pop().map(|key| FactorRecord {
+            v: VERSION,
+            key,
+            other_keys: keys,
+            parameters: shared.filter(|one| *one != Default::default()),
+            confirmed: true,
+            ..FactorRecord::default()
+        });
+        (record, has_any)
+    }
+}
+
+/// A user to import. Its credentials are only those that differ from the last import's.
+pub(super) struct Account<'a> {
+    pub(super) user: &'a User,
+    position: u64,
+    pub(super) id: PrincipalId,
+    /// `None` for a new user.
+    pub(super) earlier: Option<ImportRecord>,
+    record: ImportRecord,
+    directory_id: Option<String>,
+    attributes: Attributes,
+    pub(super) password: Option<Password>,
+    factor: Option<FactorRecord>,
+}
+
+impl<'a> Account<'a> {
+    fn read(
+        realm: &Realm,
+        (position, user): (u64, &'a User),
+        id: PrincipalId,
+        earlier: Option<ImportRecord>,
+        notes: &mut Vec<String>,
+    ) -> Self {
+        let directory_id = user.directory_id(realm);
+        let password = match (&directory_id, user.password(realm)) {
+            (Some(_), _) => Err("no password until you add the LDAP directory".to_owned()),
+            (None, password) => {
+                password.map_err(|why| format!("no password, because {why}; send an invitation"))
+            }
+        };
+        let password = password.map_err(|note| notes.push(note)).ok();
+        let (factor, has_factor) = user.factor(notes);
+        let must_enrol =
+            factor.is_none() && (has_factor || user.must("CONFIGURE_TOTP") || user.must("webauthn-register"));
+        let own = user
+            .attributes
+            .iter()
+            .filter(|(key, _)| !key.starts_with("hearth."));
+        let mut attributes: Attributes = own.map(|(key, value)| (key.clone(), texts(value))).collect();
+        if let Err(error) = check_attributes(&attributes) {
+            notes.push(format!("no attributes: {}", error.message));
+            attributes.clear();
+        }
+        let others = [
+            (must_enrol, "must set up a second factor at the next sign-in"),
+            (user.enabled.is_none(), "disabled, because `enabled` is missing"),
+            (
+                !user.federated_identities.is_empty(),
+                "links to identity providers are not imported",
+            ),
+            (
+                user.id.as_ref().is_some_and(|old| *old != id.to_string()),
+                "gets a new `sub`, because the ID is not a UUID in lower case",
+            ),
+        ];
+        notes.extend(
+            others
+                .iter()
+                .filter(|(applies, _)| *applies)
+                .map(|(_, note)| (*note).to_owned()),
+        );
+        let old = earlier.clone().unwrap_or_default();
+        let flow = realm.browser_flow.as_deref().unwrap_or("browser");
+        let record = ImportRecord {
+            v: VERSION,
+            realm: realm.realm.clone(),
+            enabled: user.enabled == Some(true) && realm.enabled != Some(false),
+            require_mfa: must_enrol
+                || user.attributes.contains_key(REQUIRE_MFA)
+                || realm.flow_requires_mfa(flow, &mut BTreeSet::new()),
+            profile: short_digest(&(
+                &user.username,
+                &user.first_name,
+                &user.last_name,
+                user.attribute(DISPLAY_NAME),
+                &user.email,
+                user.email_verified,
+            )),
+            attributes: short_digest(&attributes),
+            password: match &password {
+                Some(Password::Hash(hash)) => short_digest(hash),
+                // A fast digest of a password could be cracked.
+                Some(Password::Plain(_)) => Some(0),
+                // It was reset in the realm, so the one from an earlier import must go.
+                None if user.credentials.iter().any(|one| one.kind == "password") => None,
+                None => old.password,
+            },
+            factor: factor
+                .as_ref()
+                .and_then(|one| short_digest(&(&one.key, &one.other_keys)))
+                .or(old.factor),
+        };
+        Self {
+            user,
+            position,
+            id,
+            earlier,
+            directory_id,
+            attributes,
+            password: password.filter(|_| record.password != old.password),
+            factor: factor.filter(|_| record.factor != old.factor),
+            record,
+        }
+    }
+
+    pub(super) fn is_written(&self) -> bool {
+        self.earlier.as_ref() != Some(&self.record)
+    }
+
+    pub(super) fn plan(
+        &self,
+        context: &OpContext,
+        snapshot: &Snapshot,
+        hash: Option<&str>,
+    ) -> Result<Plan<()>, ApiError> {
+        let (id, new, is_new) = (self.id, &self.record, self.earlier.is_none());
+        if is_new != snapshot.name_of(id).is_none() {
+            return Err(ApiError::new(
+                ErrorKind::Conflict,
+                "a user was created or deleted meanwhile",
+            ));
+        }
+        let (old, mut spec) = (
+            self.earlier.clone().unwrap_or_default(),
+            UserSpec::of(snapshot, id),
+        );
+        if is_new {
+            (spec.has_imported_id, spec.profile.directory_id) = (true, self.directory_id.clone());
+        }
+        if is_new || old.enabled != new.enabled {
+            spec.disabled = !new.enabled;
+        }
+        spec.profile.require_mfa |= new.require_mfa && !old.require_mfa;
+        spec.revoke_tokens = old.password != new.password;
+        if old.profile != new.profile && spec.profile.directory.is_none() {
+            spec.adopt(snapshot, id, &self.user.profile());
+            // A new name that cannot be used must not keep a user from being disabled.
+            let renamed = UserSpec {
+                name: self.user.username.clone(),
+                ..spec.clone()
+            };
+            if is_new || Commit::default().put_user(snapshot, id, &renamed).is_ok() {
+                spec = renamed;
+            }
+        }
+        let mut plan = plan_user(context, snapshot, id, spec, None)?;
+        plan.commit = plan.commit.put(import_key(id), new);
+        match hash {
+            Some(hash) => plan.commit = plan.commit.put_password(id, hash),
+            None if old.password != new.password => plan.commit = plan.commit.delete(password_key(id)),
+            None => {}
+        }
+        if let Some(factor) = &self.factor {
+            plan.commit = plan.commit.put(factor_key(id), factor);
+        }
+        if old.attributes != new.attributes {
+            plan.commit = plan.commit.put_attributes(id, &self.attributes);
+        }
+        Ok(plan)
+    }
+
+    pub(super) fn view(&self, before: &Snapshot, after: &Snapshot) -> ImportedUser {
+        let [old, new] =
+            [before, after].map(|snapshot| direct_groups(snapshot.world(), &Subject::User(self.id)));
+        let outcome = match self.earlier {
+            None => ImportOutcome::Created,
+            Some(_) if self.is_written() || old != new => ImportOutcome::Updated,
+            Some(_) => ImportOutcome::Unchanged,
+        };
+        let spec = UserSpec::of(after, self.id);
+        let mut view = ImportedUser::new(self.position, spec.name, outcome);
+        (view.display_name, view.email, view.disabled) =
+            (spec.profile.display_name, spec.profile.email, spec.disabled);
+        view.groups = new
+            .into_iter()
+            .filter_map(|id| after.name_of(id))
+            .map(str::to_owned)
+            .collect();
+        view.groups.sort();
+        view
+    }
+}
+
+impl<'a> DryRun<'a> {
+    pub(super) fn user(&mut self, position: u64, user: &'a User) -> Result<(), ApiError> {
+        let (realm, name) = (&self.realm.realm, FoldedName::new(&user.username));
+        let id = kept_id(user.id.as_deref())
+            .unwrap_or_else(|| derived_id(realm, "user", user.id.as_deref().unwrap_or(name.as_str())));
+        if !self.seen.insert(id) {
+            return Err(invalid("an earlier user in the file has the same ID"));
+        }
+        let earlier = match (self.snapshot.name_of(id), self.earlier.remove(&id)) {
+            (None, _) if self.reserved.contains(&id) => {
+                return Err(invalid(
+                    "a policy, a deleted project or a client refers to the ID",
+                ));
+            }
+            (None, _) if find_user(&self.snapshot, &user.username).is_some() => {
+                return Err(invalid("another user has the name; rename that one and repeat"));
+            }
+            (None, _) => None,
+            (Some(_), Some(earlier)) if earlier.realm == *realm => Some(earlier),
+            (Some(_), _) => return Err(invalid("the ID exists here, and does not come from this realm")),
+        };
+        let mut notes = Vec::new();
+        let account = Account::read(self.realm, (position, user), id, earlier, &mut notes);
+        if account.is_written() {
+            for group in direct_groups(self.snapshot.world(), &Subject::User(id))
+                .into_iter()
+                .filter(|_| account.earlier.is_none())
+            {
+                // As the import will: this drops the ID of a deleted user.
+                let spec = GroupSpec::of(&self.snapshot, group);
+                Commit::default()
+                    .put_group(&self.snapshot, group, &spec)?
+                    .0
+                    .apply_to(&mut self.snapshot);
+            }
+            account
+                .plan(self.context, &self.snapshot, None)?
+                .commit
+                .apply_to(&mut self.snapshot);
+            let stored = UserSpec::of(&self.snapshot, id);
+            let has_email = user.email.as_ref().is_some_and(|email| !email.is_empty());
+            if has_email
+                && (stored.profile.email.is_none() || user.email_verified && !stored.profile.email_verified)
+            {
+                notes.push("the email address is invalid, or another user's and not verified".to_owned());
+            }
+            if account.earlier.is_some() && !name.matches(&stored.name) {
+                notes.push(format!("keeps the name `{}`", stored.name));
+            }
+        }
+        for note in notes {
+            self.skipped.add("user", &user.username, note);
+        }
+        self.accounts.push(account);
+        Ok(())
+    }
+}

@@ -1,0 +1,75 @@
+//! The part of a refused request that takes access away. It is applied on its own, with the usual permission checks: a provider
+//! repeats a failing request for days, and somebody who has left must not keep access meanwhile.
+
+use std::collections::HashSet;
+
+use hearth_service::error::{ApiError, ErrorKind};
+use hearth_types::PrincipalId;
+use iam_authz::Subject;
+use iam_client::{OpContext, Snapshot};
+use serde_json::Value;
+
+use super::filter::items;
+use super::{Kind, resources};
+use crate::app::Aegis;
+use crate::app::provision::{GroupSpec, UserSpec};
+use crate::app::users::{Edit, Target};
+
+/// The members that a group should have, unless the resource is too malformed to tell.
+fn listed_members(group: &Value) -> Option<HashSet<PrincipalId>> {
+    group.get("members").or_else(|| group.get("displayName"))?;
+    let values = items(&group["members"])
+        .iter()
+        .map(|member| member["value"].as_str())
+        .collect::<Option<Vec<_>>>()?;
+    let ids: HashSet<_> = values.iter().filter_map(|value| value.parse().ok()).collect();
+    (ids.is_empty() == values.is_empty()).then_some(ids)
+}
+
+impl Aegis {
+    /// Deactivates the user or removes members as `wanted` says, and returns the error to respond with.
+    pub(super) async fn revoke_despite(
+        &self,
+        mut refusal: ApiError,
+        context: &OpContext,
+        (kind, id): (Kind, PrincipalId),
+        wanted: &(dyn Fn(&Snapshot) -> Value + Sync),
+    ) -> ApiError {
+        let nothing = || ApiError::new(ErrorKind::FailedPrecondition, "nothing to revoke");
+        let user: Edit<'_, UserSpec> = &|snapshot, _, spec| {
+            if spec.disabled || resources::boolean(&wanted(snapshot), "active")? != Some(false) {
+                return Err(nothing());
+            }
+            spec.disabled = true;
+            Ok(())
+        };
+        let group: Edit<'_, GroupSpec> = &|snapshot, _, spec| {
+            let (listed, before) = (
+                listed_members(&wanted(snapshot)).ok_or_else(nothing)?,
+                spec.members.len(),
+            );
+            spec.members.retain(|member| match member {
+                Subject::User(id) | Subject::Group(id) => listed.contains(id),
+                Subject::ServiceAccount(_) | Subject::Workload(_) => true,
+            });
+            (spec.members.len() < before).then_some(()).ok_or_else(nothing)
+        };
+        let (written, done) = match kind {
+            Kind::User => (
+                self.write_user(context, Target::Id(id), None, user).await,
+                "; only the deactivation was applied",
+            ),
+            Kind::Group => (
+                self.write_group(context, Target::Id(id), group).await,
+                "; only the removal of members was applied",
+            ),
+        };
+        match written {
+            Ok(_) => refusal.message.push_str(done),
+            // The provider must retry.
+            Err(error) if error.kind == ErrorKind::Unavailable => return error,
+            Err(_) => {}
+        }
+        refusal
+    }
+}

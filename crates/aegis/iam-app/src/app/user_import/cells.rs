@@ -1,0 +1,91 @@
+//! The values that providers' exports put into a cell.
+
+use crate::app::password_hash::{PasswordHash, looks_like_hash};
+
+/// A password in a file.
+#[derive(Clone, PartialEq, Eq)]
+pub(in crate::app) enum Password {
+    Plain(String),
+    /// In its stored form.
+    Hash(String),
+}
+
+/// Google writes asterisks, and Django `!` with 40 random characters for a user without a password.
+pub(super) fn is_masked(text: &str) -> bool {
+    let is_random = |rest: &str| rest.len() == 40 && rest.chars().all(|c| c.is_ascii_alphanumeric());
+    text.chars().all(|c| "*!•●".contains(c))
+        || text.strip_prefix('!').is_some_and(is_random)
+        || ["redacted", "hidden", "encrypted"].contains(&super::status::word(text).as_str())
+}
+
+/// A locked account's hash begins with `!`.
+pub(super) fn is_hash(text: &str) -> bool {
+    !is_masked(text) && looks_like_hash(text.trim_start_matches('!'))
+}
+
+pub(super) fn hash(text: &str) -> Result<Password, String> {
+    match PasswordHash::parse(text) {
+        Ok(hash) => Ok(Password::Hash(hash.to_string())),
+        Err(error) => Err(format!(
+            "{error}: empty the cell, or name a column without hashes `plain password`"
+        )),
+    }
+}
+
+/// csvde writes text that is not ASCII as `X'4ac3b6'`.
+pub(super) fn unhex(text: &str) -> String {
+    let digits = text.strip_prefix("X'").and_then(|rest| rest.strip_suffix('\''));
+    digits
+        .and_then(|digits| String::from_utf8(hex::decode(digits).ok()?).ok())
+        .unwrap_or_else(|| text.to_owned())
+}
+
+/// The `CN` of a group's DN (RFC 4514). csvde doubles the backslashes.
+fn common_name(dn: &str) -> Option<String> {
+    let (_, rest) = dn
+        .split_once('=')
+        .filter(|(key, _)| key.eq_ignore_ascii_case("cn"))?;
+    let rest = rest.replace("\\\\", "\\");
+    let (mut name, mut chars) = (String::new(), rest.chars());
+    loop {
+        match chars.next()? {
+            ',' => break,
+            '\\' => name.push(chars.next().filter(|c| !c.is_ascii_hexdigit())?),
+            c => name.push(c),
+        }
+    }
+    // DNs that are joined by commas or spaces.
+    let tail = chars.as_str().to_lowercase();
+    tail.split_once("dc=")
+        .is_none_or(|(_, domain)| !domain.contains("cn="))
+        .then_some(name)
+}
+
+/// A list of names or DNs.
+pub(super) fn groups(text: &str) -> Result<Vec<String>, String> {
+    let mut names = Vec::new();
+    for item in text.split([';', '|', '\n']).map(|item| unhex(item.trim())) {
+        if item.contains('=') {
+            names.push(common_name(&item).ok_or_else(|| format!("`{item:.60}` is not the DN of one group"))?);
+        } else if item.starts_with(['[', '{']) && item.ends_with([']', '}']) {
+            let list: Vec<String> =
+                serde_json::from_str(&item).map_err(|_| format!("`{item:.60}` is not a list of groups"))?;
+            names.extend(list);
+        } else {
+            names.extend(item.split(',').map(|name| name.trim().to_owned()));
+        }
+    }
+    names.retain(|name| !name.is_empty());
+    Ok(names)
+}
+
+/// In Active Directory, computers and contacts are persons too.
+pub(super) fn is_user_class(classes: &str) -> bool {
+    let classes = classes.to_lowercase();
+    let has_any = |names: &[&str]| {
+        classes
+            .split(|c: char| !c.is_alphanumeric())
+            .any(|class| names.contains(&class))
+    };
+    has_any(&["user", "person", "inetorgperson", "posixaccount"]) && !has_any(&["computer", "contact"])
+}

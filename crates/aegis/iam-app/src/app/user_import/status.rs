@@ -1,0 +1,92 @@
+//! Whether a user in a CSV file is blocked. Every column that says so counts, and one that may say so stops the import.
+
+use hearth_service::clock::now_s;
+
+use crate::app::ldap::is_past_filetime;
+
+/// How a column says it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum StatusColumn {
+    Enabled,
+    Disabled,
+    /// Active Directory's `userAccountControl`.
+    Flags,
+    /// Its `accountExpires`.
+    Expiry,
+    /// Any value is the time at which the user was blocked.
+    BlockedAt,
+}
+
+const HEADERS: [(StatusColumn, &str); 5] = [
+    (
+        StatusColumn::Enabled,
+        "enabled active isenabled isactive accountenabled status accountstatus userstatus newstatus aktiv",
+    ),
+    (
+        StatusColumn::Disabled,
+        "disabled suspended blocked locked inactive deactivated archived deleted isdisabled issuspended isblocked \
+         islocked isdeleted accountdisabled blocksignin blockcredential signinblocked lockedout nsaccountlock gesperrt",
+    ),
+    (StatusColumn::Flags, "useraccountcontrol"),
+    (StatusColumn::Expiry, "accountexpires"),
+    (
+        StatusColumn::BlockedAt,
+        "softdeletiontimestamp deleteddatetime deletiontime deletedat",
+    ),
+];
+const YES: &str = "true t yes y 1 x wahr ja vrai oui";
+const NO: &str = "false f no n 0 falsch nein faux non";
+/// These mean the same under any header. Okta's `staged` users have never been activated.
+const BLOCKED: &str = "disabled suspended inactive blocked locked lockedout deactivated deprovisioned archived deleted terminated staged gesperrt";
+const ACTIVE: &str =
+    "active enabled allowed provisioned pendinguseraction recovery passwordreset passwordexpired aktiv";
+/// Parts of unknown headers that suggest a status, and parts that show it to be that of something else.
+const SUSPECT: &str = "lock disab enabl suspen active deactiv status expir delet archiv terminat banned prohibit sperr aktiv actif";
+const UNRELATED: &str = "password pwd sync mfa 2sv 2fa factor licen mail protect changed last lockouttime marital directory msexch msrtc transitioning";
+
+/// Text without its case and punctuation.
+pub(super) fn word(text: &str) -> String {
+    text.chars()
+        .filter(|c| c.is_alphanumeric())
+        .flat_map(char::to_lowercase)
+        .collect()
+}
+
+fn has(list: &str, word: &str) -> bool {
+    list.split(' ').any(|one| one == word)
+}
+
+/// Whether an unknown column with these values may say who is blocked.
+pub(super) fn is_ambiguous<'a>(header: &str, mut values: impl Iterator<Item = &'a str>) -> bool {
+    let has_part = |list: &str| list.split(' ').any(|part| header.contains(part));
+    let is_suspect = has_part(SUSPECT);
+    !has_part(UNRELATED) && values.any(|value| is_suspect || value.len() < 20 && has(BLOCKED, &word(value)))
+}
+
+impl StatusColumn {
+    pub(super) fn of(header: &str) -> Option<Self> {
+        HEADERS
+            .iter()
+            .find(|(_, names)| has(names, header))
+            .map(|(column, _)| *column)
+    }
+
+    /// Whether the value blocks the user. `None` if it neither blocks nor enables.
+    pub(super) fn blocks(self, text: &str) -> Result<Option<bool>, String> {
+        let no_number = || format!("`{text:.40}` is not a whole number");
+        let (lower, word) = (text.to_lowercase(), word(text));
+        match self {
+            Self::BlockedAt => Ok(Some(true)),
+            // `ACCOUNTDISABLE` and `LOCKOUT`.
+            Self::Flags => Ok(Some(text.parse::<u32>().map_err(|_| no_number())? & 0x12 != 0)),
+            Self::Expiry => {
+                Ok(is_past_filetime(text.parse().map_err(|_| no_number())?, now_s()).then_some(true))
+            }
+            _ if has(BLOCKED, &word) => Ok(Some(true)),
+            _ if has(ACTIVE, &word) => Ok(Some(false)),
+            _ if has(YES, &lower) => Ok(Some(self == Self::Disabled)),
+            _ if has(NO, &lower) => Ok(Some(self == Self::Enabled)),
+            _ => Err(format!("`{text:.40}` is neither yes nor no")),
+        }
+    }
+}

@@ -1,0 +1,224 @@
+//! The endpoints that a reverse proxy asks before it passes a request on. Only a signed-in, permitted user gets a 2xx response.
+//!
+//! Traefik and Caddy relay every other response to the browser. nginx's `auth_request` understands only 401 and 403, so it asks
+//! `/check`, and passes a refused request to the main endpoint.
+
+use axum::Router;
+use axum::http::{HeaderMap, HeaderValue, StatusCode, header};
+use axum::response::{IntoResponse as _, Response};
+use axum::routing::any;
+use hearth_api::Path;
+use hearth_service::error::{ApiError, ErrorKind};
+
+use super::oauth::no_store;
+use super::pages::{named_cookie, redirect};
+use crate::app::openid::{CALLBACK_PATH, GrantError, ProtectedApplication};
+use crate::app::{Aegis, Caller};
+
+const SIGN_OUT_PATH: &str = "/.hearth/sign-out";
+/// All are always sent, so that the proxy overwrites the client's.
+const IDENTITY: [&str; 6] = [
+    "remote-subject",
+    "remote-user",
+    "remote-name",
+    "remote-email",
+    "remote-groups",
+    "remote-roles",
+];
+const SESSION: &str = "app";
+const VERIFIER: &str = "pkce";
+
+/// They follow the proxies' protocols, so they are not in the OpenAPI document.
+pub fn router() -> Router<Aegis> {
+    Router::new()
+        .route("/forward-auth/{client}", any(serve))
+        .route("/forward-auth/{client}/check", any(check))
+}
+
+/// A request to the application.
+struct Original<'a> {
+    application: ProtectedApplication<'a>,
+    headers: &'a HeaderMap,
+    uri: &'a str,
+    path: &'a str,
+    query: &'a str,
+}
+
+fn refuse(status: StatusCode, text: &'static str) -> Response {
+    no_store((status, text).into_response())
+}
+
+/// A comma in a name must not make two names of it.
+fn list(names: &[String]) -> String {
+    Vec::from_iter(
+        names
+            .iter()
+            .map(|name| name.replace('%', "%25").replace(',', "%2C")),
+    )
+    .join(",")
+}
+
+impl<'a> Original<'a> {
+    async fn new(aegis: &'a Aegis, client: &str, headers: &'a HeaderMap) -> Result<Self, ApiError> {
+        // CGI, PHP and WSGI read `Remote_User` as `Remote-User`, and the proxy would not overwrite it.
+        let is_disguised = |name: &str| {
+            name.contains(['_', '.']) && IDENTITY.contains(&name.replace(['_', '.'], "-").as_str())
+        };
+        if let Some(name) = headers.keys().find(|name| is_disguised(name.as_str())) {
+            return Err(ApiError::new(
+                ErrorKind::PermissionDenied,
+                format!("the header `{name}` is not allowed"),
+            ));
+        }
+        let missing = || {
+            ApiError::new(
+                ErrorKind::InvalidArgument,
+                "the proxy must send the header X-Forwarded-Uri",
+            )
+        };
+        let uri = headers
+            .get("x-forwarded-uri")
+            .ok_or_else(missing)?
+            .to_str()
+            .unwrap_or("/");
+        let (path, query) = uri.split_once('?').unwrap_or((uri, ""));
+        Ok(Self {
+            application: aegis.protected_application(client).await?,
+            headers,
+            uri,
+            path,
+            query,
+        })
+    }
+
+    /// Cookies do not tell ports apart, so the name includes the client's.
+    fn cookie_name(&self, kind: &str) -> String {
+        let prefix = if self.application.is_https() {
+            "__Host-"
+        } else {
+            ""
+        };
+        format!("{prefix}hearth-{kind}-{}", self.application.name())
+    }
+
+    fn cookie(&self, kind: &str) -> Option<&str> {
+        named_cookie(self.headers, &self.cookie_name(kind))
+    }
+
+    /// Redirects, and sets a cookie or deletes it.
+    fn redirect(&self, to: &str, kind: &str, value: &str) -> Response {
+        let secure = if self.application.is_https() {
+            "; Secure"
+        } else {
+            ""
+        };
+        let end = match (kind, value) {
+            (_, "") => "; Max-Age=0",
+            (VERIFIER, _) => "; Max-Age=3600",
+            _ => "",
+        };
+        let cookie = format!(
+            "{}={value}; Path=/; HttpOnly; SameSite=Lax{secure}{end}",
+            self.cookie_name(kind)
+        );
+        ([(header::SET_COOKIE, cookie)], redirect(to)).into_response()
+    }
+
+    /// The response that lets the request pass, if it may.
+    async fn admit(&self) -> Result<Option<Response>, ApiError> {
+        let cookie = self
+            .cookie(SESSION)
+            .filter(|_| ![CALLBACK_PATH, SIGN_OUT_PATH].contains(&self.path));
+        let Some((user, roles)) = self.application.user(cookie.unwrap_or_default()).await? else {
+            return Ok(None);
+        };
+        let values = [
+            user.sub.to_string(),
+            user.preferred_username.unwrap_or_default(),
+            user.name.unwrap_or_default(),
+            user.email
+                .filter(|_| user.email_verified == Some(true))
+                .unwrap_or_default(),
+            list(&user.groups.unwrap_or_default()),
+            list(&roles),
+        ];
+        let mut response = no_store(StatusCode::OK.into_response());
+        for (name, value) in IDENTITY.into_iter().zip(values) {
+            let value = HeaderValue::try_from(value)
+                .map_err(|error| ApiError::internal("writing an identity header", error))?;
+            response.headers_mut().insert(name, value);
+        }
+        Ok(Some(response))
+    }
+
+    async fn callback(&self, caller: &Caller) -> Result<Response, ApiError> {
+        let parameter = |name: &str| {
+            url::form_urlencoded::parse(self.query.as_bytes())
+                .find(|(key, _)| key == name)
+                .map(|(_, value)| value)
+        };
+        let Some(code) = parameter("code") else {
+            return Ok(refuse(
+                StatusCode::FORBIDDEN,
+                "Your account has no access to this application.\n",
+            ));
+        };
+        match self
+            .application
+            .finish(&code, self.cookie(VERIFIER), caller)
+            .await
+        {
+            Ok(session) => Ok(self.redirect(
+                &self.application.url(&parameter("state").unwrap_or_default()),
+                SESSION,
+                &session,
+            )),
+            Err(GrantError::Api(error)) => Err(error),
+            Err(_) => Ok(refuse(
+                StatusCode::FORBIDDEN,
+                "The sign-in has expired, or began in another browser. Open the application again.\n",
+            )),
+        }
+    }
+}
+
+async fn check(aegis: Aegis, Path(client): Path<String>, headers: HeaderMap) -> Result<Response, ApiError> {
+    let admitted = Original::new(&aegis, &client, &headers).await?.admit().await?;
+    Ok(admitted.unwrap_or_else(|| refuse(StatusCode::UNAUTHORIZED, "")))
+}
+
+async fn serve(
+    aegis: Aegis,
+    caller: Caller,
+    Path(client): Path<String>,
+    headers: HeaderMap,
+) -> Result<Response, ApiError> {
+    let original = Original::new(&aegis, &client, &headers).await?;
+    if let Some(response) = original.admit().await? {
+        return Ok(response);
+    }
+    let is_read = headers
+        .get("x-forwarded-method")
+        .is_none_or(|method| method == "GET" || method == "HEAD");
+    match original.path {
+        CALLBACK_PATH => original.callback(&caller).await,
+        SIGN_OUT_PATH => {
+            let to = original
+                .application
+                .sign_out(original.cookie(SESSION).unwrap_or_default(), &caller)
+                .await?;
+            Ok(original.redirect(&to, SESSION, ""))
+        }
+        // After a redirect, the request would seem to have succeeded.
+        _ if !is_read => Ok(refuse(
+            StatusCode::UNAUTHORIZED,
+            "You are not signed in. Reload the application.\n",
+        )),
+        _ => {
+            let (to, verifier) = original
+                .application
+                .begin(original.uri, original.cookie(VERIFIER))?;
+            Ok(original.redirect(&to, VERIFIER, &verifier))
+        }
+    }
+}

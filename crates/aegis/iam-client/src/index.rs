@@ -1,0 +1,86 @@
+//! Finds users and groups by something other than their ID. The index is built at its first use, so only Aegis has one.
+
+use std::hash::{BuildHasher as _, RandomState};
+
+use hearth_types::PrincipalId;
+use iam_authn::names::{FoldedName, skeletons};
+use uuid::Uuid;
+
+use crate::Snapshot;
+
+/// What [`Snapshot::candidates`] searches by.
+#[derive(Clone, Copy, Debug, Hash)]
+#[non_exhaustive]
+pub enum IndexKey<'a> {
+    /// A label or a folded name.
+    Name(&'a str),
+    /// One of a name's [`skeletons`].
+    Skeleton(&'a str),
+    /// A verified email address, in ASCII lower case.
+    Email(&'a str),
+    /// The ID of a directory entry.
+    DirectoryId(&'a str),
+    /// SCIM's `externalId`.
+    ExternalId(&'a str),
+}
+
+/// Holds only the keys' hashes.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Index {
+    hasher: RandomState,
+    entries: imbl::OrdSet<(u64, PrincipalId)>,
+}
+
+impl Index {
+    pub(crate) fn of(snapshot: &Snapshot) -> Self {
+        let (mut index, world) = (Self::default(), snapshot.world());
+        let groups = world.groups().map(|(id, _)| id);
+        for id in world.principals().map(|(id, _)| id).chain(groups) {
+            index.update(snapshot, id, &[]);
+        }
+        index
+    }
+
+    pub(crate) fn hashes(&self, snapshot: &Snapshot, id: PrincipalId) -> Vec<u64> {
+        let (Some(label), Some(name)) = (snapshot.label_of(id), snapshot.name_of(id)) else {
+            return Vec::new();
+        };
+        let hash = |key: IndexKey<'_>| self.hasher.hash_one(key);
+        let mut all = vec![
+            hash(IndexKey::Name(label.as_str())),
+            hash(IndexKey::Name(FoldedName::new(name).as_str())),
+        ];
+        all.extend(skeletons(name).map(|skeleton| hash(IndexKey::Skeleton(&skeleton))));
+        if let Some(profile) = snapshot.profile(id) {
+            let email = profile.email.as_ref().filter(|_| profile.email_verified);
+            all.extend(email.map(|email| hash(IndexKey::Email(&email.to_ascii_lowercase()))));
+            all.extend(
+                profile
+                    .directory_id
+                    .as_deref()
+                    .map(IndexKey::DirectoryId)
+                    .map(hash),
+            );
+            all.extend(profile.external_id.as_deref().map(IndexKey::ExternalId).map(hash));
+        }
+        all.dedup();
+        all
+    }
+
+    /// Follows a change of `id`, which had the hashes `old` before it.
+    pub(crate) fn update(&mut self, snapshot: &Snapshot, id: PrincipalId, old: &[u64]) {
+        let new = self.hashes(snapshot, id);
+        for hash in old.iter().filter(|hash| !new.contains(hash)) {
+            self.entries.remove(&(*hash, id));
+        }
+        for hash in new.iter().filter(|hash| !old.contains(hash)) {
+            self.entries.insert((*hash, id));
+        }
+    }
+
+    pub(crate) fn find(&self, key: IndexKey<'_>) -> Vec<PrincipalId> {
+        let hash = self.hasher.hash_one(key);
+        let [first, last] = [Uuid::nil(), Uuid::max()].map(|id| (hash, PrincipalId::from_uuid(id)));
+        self.entries.range(first..=last).map(|(_, id)| *id).collect()
+    }
+}
