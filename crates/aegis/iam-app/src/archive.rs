@@ -18,6 +18,8 @@ use crate::store::{Commit, Store, StoreError, Stored};
 pub(crate) const BLOCK: usize = 256;
 /// Most blocks that are moved at a time; the next sweep goes on.
 const MAX_MOVED: usize = 256;
+/// Most bytes in one write to FlareDB.
+const MAX_PUT_BYTES: usize = 1 << 20;
 
 /// The records, wherever they lie.
 #[derive(Debug)]
@@ -76,7 +78,12 @@ impl Archive {
             value: stored.value.clone().into(),
         };
         let pairs: Vec<Pair> = block.iter().map(pair).collect();
-        Ok(self.database()?.put_all(&pairs, ttl_s).await?)
+        // A record of a group's members can have 120 KiB.
+        let largest = pairs.iter().map(|pair| pair.value.len()).max().unwrap_or(0);
+        for some in pairs.chunks((MAX_PUT_BYTES / (largest + 1)).max(1)) {
+            self.database()?.put_all(some, ttl_s).await?;
+        }
+        Ok(())
     }
 
     /// The next records from a number on, at most as many as a block has.

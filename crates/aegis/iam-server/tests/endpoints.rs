@@ -96,6 +96,27 @@ fn user_rows() -> Vec<Row> {
         ),
         row("POST", "/v1/user-imports", "/v1/user-imports", Empty, ROOT(400)),
         row(
+            "POST",
+            "/v1/user-exports",
+            "/v1/user-exports",
+            Json("{}"),
+            ROOT(200),
+        ),
+        row(
+            "GET",
+            "/v1/users/{user}/attributes",
+            "/v1/users/vera/attributes",
+            Empty,
+            ROOT(200),
+        ),
+        row(
+            "PUT",
+            "/v1/users/{user}/attributes",
+            "/v1/users/vera/attributes",
+            Json(r#"{"attributes":{}}"#),
+            ROOT(200),
+        ),
+        row(
             "PATCH",
             "/v1/groups/{group}",
             "/v1/groups/readers",

@@ -585,3 +585,58 @@ async fn an_exchanged_token_ends_with_its_federated_identity() {
         assert_eq!(server.get("/v1/whoami", &token).await.status, 401);
     }
 }
+
+#[tokio::test]
+async fn entra_id_links_by_its_object_id_or_a_trusted_address() {
+    let (server, root) = bootstrapped().await;
+    let corp = Puppet::known_as("corp", &server, &root).await;
+    create_person(&server, &root, "ada", "Ada", "ada@corp.example").await;
+    let bob = server
+        .post(
+            "/scim/v2/Users",
+            Some(&root),
+            &json!({"userName": "bob", "externalId": "0b"}),
+        )
+        .await
+        .str("/id");
+    let eve = server.user(&root, "eve").await;
+    let role = json!({"name": "sso", "actions": ["iam.provider.set", "iam.user.list", "iam.user.update"]});
+    server.post("/v1/roles", Some(&root), &role).await;
+    server.bind(&root, "user/eve", "sso", "root").await;
+    server.bind(&root, "user/bob", "admin", "root").await;
+    let takeover = json!({"userName": "bob", "externalId": "0e"});
+    assert_eq!(
+        ask(&server, &eve, "PUT", &format!("/scim/v2/Users/{bob}"), takeover)
+            .await
+            .status,
+        403
+    );
+    assert_eq!(
+        configure(&server, &root, json!({"link_by_email": true})).await,
+        200
+    );
+    for (name, setting, right, wrong) in [
+        (
+            "bob",
+            json!({"external_id_claim": "oid"}),
+            json!({"oid": "0b"}),
+            json!({"oid": "0B"}),
+        ),
+        (
+            "ada",
+            json!({"trust_email": true}),
+            json!({"email": "ada@corp.example"}),
+            json!({"email": "ada@corp.example", "xms_edov": false}),
+        ),
+    ] {
+        let arrives = async |mut claims: Value| {
+            (claims["sub"], claims["preferred_username"]) = (json!(name), json!(name));
+            corp.signs_in("corp", &server, claims).await
+        };
+        assert_eq!(arrives(right.clone()).await, None);
+        assert_eq!(configure(&server, &eve, setting.clone()).await, 403);
+        assert_eq!(configure(&server, &root, setting).await, 200);
+        assert_eq!(arrives(wrong).await, None);
+        assert_eq!(arrives(right).await.as_deref(), Some(name));
+    }
+}

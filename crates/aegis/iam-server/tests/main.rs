@@ -26,6 +26,7 @@ mod people;
 mod processes;
 mod races;
 mod refresh;
+mod resource_tokens;
 mod rights;
 mod rotation;
 mod sign_out;

@@ -205,7 +205,7 @@ impl Server {
         }
         let response = self.router.clone().oneshot(request).await.unwrap();
         let (status, headers) = (response.status(), response.headers().clone());
-        let bytes = to_bytes(response.into_body(), 1 << 20).await.unwrap();
+        let bytes = to_bytes(response.into_body(), usize::MAX).await.unwrap();
         Answer {
             status,
             headers,

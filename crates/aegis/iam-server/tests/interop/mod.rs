@@ -3,6 +3,7 @@
 
 mod apache;
 mod browser_app;
+mod forward_auth;
 mod gitea;
 mod kubernetes;
 mod nginx;
@@ -13,6 +14,7 @@ mod web;
 
 use std::path::{Path, PathBuf};
 
+use hearth_service::pki::Authority;
 use hearth_service::tasks::Tasks;
 use serde_json::{Value, json};
 
@@ -73,6 +75,22 @@ impl Provider {
     async fn register_default(&self, name: &str, redirect_uri: &str) -> String {
         self.register(json!({"name": name, "redirect_uris": [redirect_uri]}))
             .await
+    }
+
+    /// Starts the API proxy in front of Aegis, with the certificate `api.crt`, and returns its port.
+    async fn start_api_proxy(&self, trusted: &[&str]) -> u16 {
+        let (dir, api_port) = (self.dir(), test_env::keep_port().unwrap());
+        let authority = Authority::load(&self.server.ca_cert, &self.server.ca_key).unwrap();
+        let backend = json!({"name": "aegis", "address": self.issuer.trim_start_matches("https://")});
+        let config = json!({
+            "service": {"name": "api", "data_dir": dir},
+            "tls": tls::issue(dir, &authority, "api"),
+            "api": {"listen": format!("127.0.0.1:{api_port}"), "trusted_proxies": trusted, "backends": [backend]},
+        });
+        hearth_proxy::run(serde_json::from_value(config).unwrap(), self.tasks.clone())
+            .await
+            .unwrap();
+        api_port
     }
 
     fn web(&self) -> Web {

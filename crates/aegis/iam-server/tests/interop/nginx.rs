@@ -1,50 +1,46 @@
 //! Behind nginx and the API proxy, network conditions, rate limits and the audit log see the real client.
 
-use hearth_service::pki::Authority;
 use serde_json::json;
 
 use super::process::{Process, program};
 use super::web::Web;
 use super::{Provider, USER};
-use crate::common::{PASSWORD, tls};
+use crate::common::PASSWORD;
 
 /// nginx connects from the network that the binding names, as a proxy in an office does.
 const PROXY: &str = "127.0.10.1";
 const OFFICE: &str = "127.0.10.7";
 const OUTSIDE: &str = "127.0.99.5";
 
-/// Returns the URLs of nginx and of the API proxy.
-async fn start(provider: &Provider) -> Option<(Process, String, String)> {
-    let (mut command, dir) = (program("nginx")?, provider.dir());
-    let [api_port, port] = [(); 2].map(|()| test_env::keep_port().unwrap());
-    let authority = Authority::load(&provider.server.ca_cert, &provider.server.ca_key).unwrap();
-    let backend = json!({"name": "aegis", "address": provider.issuer.trim_start_matches("https://")});
-    let config = json!({
-        "service": {"name": "api", "data_dir": dir},
-        "tls": tls::issue(dir, &authority, "api"),
-        "api": {"listen": format!("127.0.0.1:{api_port}"), "trusted_proxies": [PROXY], "backends": [backend]},
-    });
-    hearth_proxy::run(serde_json::from_value(config).unwrap(), provider.tasks.clone())
-        .await
-        .unwrap();
+/// A configuration with one HTTPS server.
+pub(super) fn config(port: u16, server: &str) -> String {
     let temporary = ["client_body", "proxy", "fastcgi", "uwsgi", "scgi"]
         .map(|name| format!("{name}_temp_path {name};"))
         .concat();
-    let config = format!(
+    format!(
         "daemon off; master_process off; pid nginx.pid; events {{}}
          http {{ access_log off; {temporary}
-           server {{
-             listen 127.0.0.1:{port} ssl; ssl_certificate api.crt; ssl_certificate_key api.key;
-             location / {{
-               proxy_pass https://127.0.0.1:{api_port}; proxy_bind {PROXY}; proxy_http_version 1.1;
-               proxy_ssl_verify on; proxy_ssl_trusted_certificate ca.crt; proxy_ssl_name localhost;
-               proxy_set_header Host $http_host;
-               proxy_set_header X-Forwarded-For $proxy_add_x_forwarded_for;
-             }}
-           }}
+           server {{ listen 127.0.0.1:{port} ssl; ssl_certificate api.crt; ssl_certificate_key api.key; {server} }}
+         }}"
+    )
+}
+
+/// Returns the URLs of nginx and of the API proxy.
+async fn start(provider: &Provider) -> Option<(Process, String, String)> {
+    let (mut command, dir) = (program("nginx")?, provider.dir());
+    let (api_port, port) = (
+        provider.start_api_proxy(&[PROXY]).await,
+        test_env::keep_port().unwrap(),
+    );
+    let location = format!(
+        "location / {{
+           proxy_pass https://127.0.0.1:{api_port}; proxy_bind {PROXY}; proxy_http_version 1.1;
+           proxy_ssl_verify on; proxy_ssl_trusted_certificate ca.crt; proxy_ssl_name localhost;
+           proxy_set_header Host $http_host;
+           proxy_set_header X-Forwarded-For $proxy_add_x_forwarded_for;
          }}"
     );
-    std::fs::write(dir.join("nginx.conf"), config).unwrap();
+    std::fs::write(dir.join("nginx.conf"), config(port, &location)).unwrap();
     let mut process = Process::spawn(
         command.args(["-e", "stderr", "-c", "nginx.conf", "-p"]).arg(dir),
         dir,

@@ -89,6 +89,13 @@ impl Web {
         panic!("too many redirects, the last to {url}");
     }
 
+    pub(super) async fn get_with(&mut self, url: &str, headers: &[(&str, &str)]) -> Page {
+        let request = headers.iter().fold(self.http.get(url), |request, (name, value)| {
+            request.header(*name, *value)
+        });
+        self.load(url.parse().unwrap(), request).await
+    }
+
     pub(super) async fn get(&mut self, url: &str) -> Page {
         self.load(url.parse().unwrap(), self.http.get(url)).await
     }

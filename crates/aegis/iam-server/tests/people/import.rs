@@ -5,14 +5,14 @@ use serde_json::{Value, json};
 use super::{Api, NEW_PASSWORD, sign_in};
 use crate::common::{Answer, As, PASSWORD, bootstrapped};
 
-async fn import(api: Api<'_>, query: &str, file: &str) -> Answer {
+pub(super) async fn import(api: Api<'_>, query: &str, file: &str) -> Answer {
     let (path, who) = (format!("/v1/user-imports?{query}"), As::Token(api.1.to_owned()));
     api.0
         .send("POST", &path, &who, "application/octet-stream", file.to_owned())
         .await
 }
 
-fn outcomes(report: &Answer) -> Vec<String> {
+pub(super) fn outcomes(report: &Answer) -> Vec<String> {
     let users = report.json()["users"]
         .as_array()
         .unwrap_or_else(|| panic!("{}", report.text))
@@ -70,7 +70,6 @@ async fn a_file_with_a_mistake_or_an_escalation_changes_nothing() {
     for (row, reason) in [
         ("ADA,,", "line 3: `ADA` is also on line 2"),
         ("bob,bob@,", "line 3: `bob@` is not an email address"),
-        ("bob,ada@example.org,", "line 3: another user has"),
         ("root,desk@example.org,", "line 3: this would grant"),
         ("bob,,admins", "line 3: group `admins`: this would grant"),
     ] {
@@ -87,4 +86,73 @@ async fn a_file_with_a_mistake_or_an_escalation_changes_nothing() {
         );
         admin.expect(404, "GET /v1/users/ada", Value::Null).await;
     }
+}
+
+#[tokio::test]
+async fn hashes_blocked_users_and_shared_addresses_arrive_as_they_were() {
+    let (server, root) = bootstrapped().await;
+    let api = Api(&server, &root);
+    let hash = "pbkdf2_sha256$1000$salt$hropprl6YUSMpjD5oFNBx8K76ksmmJLY/0+4AZ5WDMQ=";
+    let file =
+        format!("username,email,password,is_active,Locker\nada,a@x.org,{hash},t,1\nbob,a@x.org,{hash},f,2\n");
+    assert!(
+        import(api, "", &file)
+            .await
+            .text
+            .contains("`Locker` is ambiguous")
+    );
+    assert_eq!(
+        outcomes(&import(api, "ignore_columns=locker", &file).await),
+        ["created"; 2]
+    );
+    for (name, password, status) in [
+        ("ada", hash, 401),
+        ("bob", PASSWORD, 401),
+        ("a@x.org", PASSWORD, 200),
+    ] {
+        assert_eq!(sign_in(&server, name, password).await.status, status, "{name}");
+    }
+    assert_eq!(api.get("/v1/users/bob").await["email_verified"], false);
+    assert_eq!(
+        outcomes(&import(api, "ignore_columns=locker", &file).await),
+        ["unchanged"; 2]
+    );
+}
+
+#[tokio::test]
+async fn a_large_group_is_one_group_to_users_and_nested_groups_to_services() {
+    let (server, root) = bootstrapped().await;
+    let api = Api(&server, &root);
+    let rows: Vec<_> = (0..2001).map(|n| format!("u{n},all\n")).collect();
+    let file = format!("username,groups\n{}", rows.concat());
+    assert_eq!(outcomes(&import(api, "", &file).await), ["created"; 2001]);
+    let records = || server.aegis.authorizer().snapshot().world().groups().count();
+    let last = server.user(&root, "last").await;
+    let join = json!({"add": ["user/last"]});
+    api.expect(200, "PATCH /v1/groups/all", join.clone()).await;
+    server.bind(&root, "group/all", "viewer", "root").await;
+    assert_eq!(
+        Api(&server, &last).get("/v1/users/last").await["groups"],
+        json!(["all"])
+    );
+    let groups = api.get("/v1/groups").await;
+    assert_eq!((groups["items"].as_array().unwrap().len(), records()), (1, 3));
+    assert_eq!(groups["items"][0]["members"].as_array().unwrap().len(), 2002);
+    api.expect(412, "PATCH /v1/groups/all", json!({"add": ["group/all"]}))
+        .await;
+
+    api.expect(
+        200,
+        "PATCH /v1/groups/all",
+        json!({"remove": ["user/last", "user/u1500"]}),
+    )
+    .await;
+    assert_eq!(server.get("/v1/users/last", &last).await.status, 403);
+    Api(&server, &api.help_desk().await)
+        .expect(403, "PATCH /v1/groups/all", join)
+        .await;
+    api.expect(204, "DELETE /v1/users/u2000", Value::Null).await;
+    assert_eq!(records(), 2);
+    api.expect(204, "DELETE /v1/groups/all", Value::Null).await;
+    assert_eq!(records(), 0);
 }

@@ -127,7 +127,22 @@ impl Slapd {
     }
 }
 
-async fn sync(api: Api<'_>) -> Value {
+/// Sets the directory without a CA, and pins the certificate that the refusal names.
+pub(super) async fn set_pinned(api: Api<'_>, mut settings: Value) {
+    settings["ca"] = Value::Null;
+    let refused = api
+        .expect(412, "PUT /v1/directories/corp", settings.clone())
+        .await
+        .text;
+    let fingerprint = &refused.split_once("pin it: ").expect(&refused).1[..64];
+    for (status, pin) in [(412, "ab".repeat(32)), (200, fingerprint.to_uppercase())] {
+        settings["pinned_certificates"] = json!([pin]);
+        api.expect(status, "PUT /v1/directories/corp", settings.clone())
+            .await;
+    }
+}
+
+pub(super) async fn sync(api: Api<'_>) -> Value {
     api.expect(200, "POST /v1/directories/corp/sync", Value::Null)
         .await
         .json()
@@ -263,6 +278,17 @@ async fn only_the_right_password_of_the_right_entry_signs_in() {
         401,
         "a new entry does not inherit the account"
     );
+    server.bind(&root, "user/ada", "viewer", "root").await;
+    sync(api).await;
+    let token = sign_in(&server, "ada@example.org", LDAP_PASSWORD)
+        .await
+        .str("/access_token");
+    let whoami = Api(&server, &token).get("/v1/whoami").await;
+    assert_eq!(
+        json!([whoami["subject"], whoami["bindings"]]),
+        json!(["user/ada", []])
+    );
+    assert_eq!(sync(api).await["changes"], 0);
 }
 
 #[tokio::test]
@@ -304,4 +330,46 @@ async fn expiry_and_password_changes_in_the_directory_revoke_credentials() {
         .modify(&change("uid=ada", "modify\ndelete: accountExpires"))
         .await;
     assert_eq!(sign_in(&server, "ada", LDAP_PASSWORD).await.status, 200);
+}
+
+#[tokio::test]
+async fn members_keep_their_primary_group_and_the_parents_of_a_skipped_one() {
+    let (server, root) = bootstrapped().await;
+    let api = Api(&server, &root);
+    let Some(slapd) = Slapd::start(&server).await else {
+        return;
+    };
+    api.expect(200, "PUT /v1/groups/Site%20Admins", json!({"members": []}))
+        .await;
+    let primary = "modify\nadd: objectClass\nobjectClass: extensibleObject\n-\nadd: gidNumber\ngidNumber: 1";
+    slapd.modify(&change("uid=jörg", primary)).await;
+    set_pinned(api, slapd.settings(&server)).await;
+    sync(api).await;
+    for name in ["ada", "jörg"] {
+        assert_eq!(sign_in(&server, name, LDAP_PASSWORD).await.status, 200);
+    }
+    assert_eq!(api.get("/v1/users/ada").await["groups"], json!(["staff", "unix"]));
+    assert_eq!(api.get("/v1/users/j%C3%B6rg").await["groups"], json!(["unix"]));
+    assert_eq!(sync(api).await["changes"], 0);
+}
+
+#[tokio::test]
+async fn a_second_server_takes_over() {
+    let (server, root) = bootstrapped().await;
+    let api = Api(&server, &root);
+    let (Some(mut first), Some(second)) = (Slapd::start(&server).await, Slapd::start(&server).await) else {
+        return;
+    };
+    let mut settings = first.settings(&server);
+    settings["fallback_urls"] = json!([second.tls_url]);
+    api.expect(200, "PUT /v1/directories/corp", settings).await;
+    first.process.kill().await.unwrap();
+    assert_eq!(sync(api).await["users"], 3);
+    assert_eq!(sign_in(&server, "ada", LDAP_PASSWORD).await.status, 200);
+    assert!(
+        api.get("/internal/directories")
+            .await
+            .to_string()
+            .contains(&first.url)
+    );
 }

@@ -5,6 +5,8 @@ mod import;
 mod ldap;
 mod links;
 mod mfa;
+mod realm;
+mod samba;
 mod scim;
 mod users;
 

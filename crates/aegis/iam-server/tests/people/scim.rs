@@ -114,6 +114,61 @@ async fn a_provisioning_client_manages_users_and_groups() {
 }
 
 #[tokio::test]
+async fn deactivation_and_removal_apply_whatever_else_conflicts() {
+    let (server, root) = bootstrapped().await;
+    let (scim, mut ids) = (Api(&server, &root), Vec::new());
+    for name in ["amie@example.org", "arnie@example.org", "front desk"] {
+        let new = json!({"userName": name, "emails": [{"value": "team@example.org"}]});
+        ids.push(scim.expect(201, "POST /scim/v2/Users", new).await.str("/id"));
+    }
+    let replace = |path: &str, value: &str| json!({"op": "Replace", "path": path, "value": value});
+    for (id, status, conflict) in [
+        (&ids[0], 409, replace("userName", "root")),
+        (&ids[1], 400, replace("id", "x")),
+        (&ids[2], 200, replace("emails.value", "TEAM@example.org")),
+    ] {
+        scim.expect(
+            status,
+            &format!("PATCH /scim/v2/Users/{id}"),
+            patch(&[conflict, replace("active", "False")]),
+        )
+        .await;
+        assert_eq!(scim.get(&format!("/scim/v2/Users/{id}")).await["active"], false);
+    }
+    let filter = encode("meta.lastModified gt \"2020-01-01T00:00:00Z\"");
+    assert_eq!(
+        scim.get(&format!("/scim/v2/Users?filter={filter}")).await["totalResults"],
+        3
+    );
+
+    let group = |name: &str, ids: &[String]| {
+        let members: Vec<_> = ids.iter().map(|id| json!({"value": id})).collect();
+        json!({"displayName": name, "members": members})
+    };
+    scim.expect(201, "POST /scim/v2/Groups", group("Sales – EMEA", &[]))
+        .await;
+    let id = scim
+        .expect(201, "POST /scim/v2/Groups", group("Dev/Test", &ids))
+        .await
+        .str("/id");
+    scim.expect(204, &format!("DELETE /scim/v2/Users/{}", ids[2]), Value::Null)
+        .await;
+    for (status, body, members) in [
+        (
+            200,
+            group("Dev/Test", &ids[1..]),
+            json!(["user/arnie@example.org"]),
+        ),
+        (400, json!({}), json!(["user/arnie@example.org"])),
+        (409, group("Sales – EMEA", &ids[..1]), json!([])),
+    ] {
+        scim.expect(status, &format!("PUT /scim/v2/Groups/{id}"), body)
+            .await;
+        assert_eq!(scim.get("/v1/groups/Dev%2FTest").await["members"], members);
+    }
+}
+
+#[tokio::test]
 async fn scim_gives_no_more_than_the_rest_api() {
     let (server, root) = bootstrapped().await;
     let admin = Api(&server, &root);

@@ -290,7 +290,14 @@ impl Connection {
 
     /// All groups with their members.
     async fn groups(&mut self, directory: &DirectoryRecord) -> Result<Vec<LdapGroup>, ApiError> {
-        let attributes = [&group_attributes()[..], &MEMBERS].concat();
+        let mut attributes = group_attributes();
+        match directory.kind {
+            // Windows returns a range in any case, and Samba only if it is asked to.
+            DirectoryKind::ActiveDirectory => {
+                attributes.extend(["member;range=0-999", "uniqueMember", "memberUid"])
+            }
+            _ => attributes.extend(MEMBERS),
+        }
         let mut groups = Vec::new();
         for entry in self
             .search(&directory.group_base_dn, &directory.group_filter, attributes)
@@ -303,7 +310,7 @@ impl Connection {
         Ok(groups)
     }
 
-    /// Active Directory returns the members of a large group 1500 at a time (MS-ADTS section 3.1.1.3.1.3.3).
+    /// Active Directory returns the members of a large group in ranges (MS-ADTS section 3.1.1.3.1.3.3).
     async fn read_ranges(&mut self, group: &mut LdapGroup, mut entry: SearchEntry) -> Result<(), ApiError> {
         let doing = format!("read the members of `{}`", group.dn);
         while let Some((dns, next)) = member_range(&entry) {

@@ -18,7 +18,7 @@ mod groups;
 mod mappers;
 mod users;
 
-use std::collections::{BTreeMap, HashMap, HashSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 
 use hearth_service::error::ApiError;
 use hearth_types::PrincipalId;
@@ -169,6 +169,17 @@ impl Aegis {
                     .add("user", &user.username, format!("not imported: {}", error.message));
             }
             tokio::task::coop::consume_budget().await;
+        }
+        let absent = run
+            .earlier
+            .iter()
+            .filter(|(_, earlier)| earlier.realm == realm.realm);
+        for name in BTreeSet::from_iter(absent.filter_map(|(id, _)| snapshot.name_of(*id))) {
+            run.skipped.add(
+                "user",
+                name,
+                "was imported earlier and is not in the file; delete or disable it",
+            );
         }
         limit_plain_passwords(
             run.accounts

@@ -1,0 +1,230 @@
+//! nginx, Traefik and Caddy protect an application, with the configurations of the guide.
+
+use axum::http::HeaderMap;
+use serde_json::{Value, json};
+
+use super::process::{Process, program};
+use super::{Provider, USER};
+use crate::common::browser::{Browser, encode, onward, parameter};
+use crate::common::program::{Program, call};
+use crate::common::tls;
+
+const GUIDE: &str = include_str!("../../../../../docs/guides/forward-auth.md");
+
+async fn echo(headers: HeaderMap) -> String {
+    let identity = headers
+        .iter()
+        .filter(|(name, value)| name.as_str().starts_with("remote") && !value.is_empty());
+    let mut lines: Vec<_> = identity
+        .map(|(name, value)| format!("{name}={}", String::from_utf8_lossy(value.as_bytes())))
+        .collect();
+    lines.sort();
+    lines.join(" ")
+}
+
+async fn start(proxy: &str, provider: &Provider, port: u16) -> Option<Process> {
+    let (mut command, dir) = (program(proxy)?, provider.dir());
+    let application = tls::serve_plain(axum::Router::new().fallback(echo)).await;
+    let api = format!("127.0.0.1:{}", provider.start_api_proxy(&[]).await);
+    let language = if proxy == "traefik" { "yaml" } else { proxy };
+    let block = GUIDE
+        .split_once(&format!("```{language}\n"))
+        .unwrap()
+        .1
+        .split("```")
+        .next()
+        .unwrap();
+    let block = block
+        .replace("http://127.0.0.1:3000", &application)
+        .replace("/etc/hearth/ca.crt", "ca.crt");
+    let block = block.replace("cloud.example.org:8440", &api);
+    let (config, arguments) = match proxy {
+        "nginx" => (
+            super::nginx::config(port, &format!("proxy_ssl_name localhost;\n{block}")),
+            "-e stderr -c proxy.yml -p .".to_owned(),
+        ),
+        "caddy" => {
+            let site = block.replace(
+                "wiki.example.org {",
+                &format!("https://:{port} {{\nbind 127.0.0.1\ntls api.crt api.key"),
+            );
+            (
+                format!("{{\nadmin off\nauto_https off\ndefault_sni localhost\n}}\n{site}"),
+                "run --adapter caddyfile --config proxy.yml".to_owned(),
+            )
+        }
+        _ => {
+            let tls =
+                "tls: {stores: {default: {defaultCertificate: {certFile: api.crt, keyFile: api.key}}}}\n";
+            let options = "--global.checkNewVersion=false --global.sendAnonymousUsage=false --providers.file.filename=proxy.yml";
+            (
+                block.replace("wiki.example.org", "127.0.0.1") + tls,
+                format!("{options} --entryPoints.web.address=127.0.0.1:{port}"),
+            )
+        }
+    };
+    std::fs::write(dir.join("proxy.yml"), config).unwrap();
+    let mut process = Process::spawn(command.args(arguments.split(' ')).env("HOME", dir), dir);
+    let (http, url) = (provider.web().http, format!("https://127.0.0.1:{port}/"));
+    let has_routes = async || {
+        http.get(&url)
+            .send()
+            .await
+            .is_ok_and(|response| response.status() != 404)
+    };
+    process.wait_for("its routes", has_routes).await;
+    Some(process)
+}
+
+async fn protects(proxy: &str) {
+    let (provider, port) = (Provider::start().await, test_env::keep_port().unwrap());
+    let origin = format!("https://127.0.0.1:{port}");
+    let set_members = async |members: Value| {
+        let set = call(
+            &provider.server,
+            &provider.root,
+            "PUT",
+            "/v1/groups/B%C3%BCro,admins",
+            json!({"members": members}),
+        )
+        .await;
+        assert_eq!(set.status, 200, "{}", set.text);
+    };
+    set_members(json!([])).await;
+    let settings = json!({"forward_auth_url": origin, "allowed_groups": ["Büro,admins"]});
+    provider
+        .register(json!({"name": "wiki", "redirect_uris": [], "settings": settings}))
+        .await;
+    let Some(_process) = start(proxy, &provider, port).await else {
+        return;
+    };
+    let (mut web, url) = (provider.web(), format!("{origin}/a%20page?x=1&y=%2F"));
+    let forged = [
+        ("remote-user", "root"),
+        ("remote-groups", "admins"),
+        ("remote-roles", "Admin"),
+        ("x-forwarded-host", "other.invalid"),
+    ];
+    let page = web.get_with(&url, &forged).await;
+    assert!(page.is_sign_in(), "{page:?}");
+    assert_eq!(web.http.post(&url).body("x").send().await.unwrap().status(), 401);
+    assert_eq!(web.sign_in(&url).await.status, 403);
+
+    let member = json!([format!("user/{USER}")]);
+    set_members(member.clone()).await;
+    let identity = format!(
+        "remote-email=jane@example.org remote-groups=Büro%2Cadmins remote-name=Jane Doe remote-subject={} remote-user={USER}",
+        provider.sub
+    );
+    let page = web.get(&url).await;
+    assert_eq!((page.url.as_str(), &page.text), (url.as_str(), &identity));
+    assert_eq!(web.get_with(&url, &forged).await.text, identity);
+    let page = web.get_with(&url, &[("remote_user", "root")]).await;
+    assert!(page.status == 403 || page.text == identity, "{page:?}");
+    set_members(json!([])).await;
+    assert_eq!(web.get(&url).await.status, 403);
+    set_members(member).await;
+
+    for sign_out in [
+        format!("{origin}/.hearth/sign-out"),
+        format!("{}/oauth2/logout", provider.issuer),
+    ] {
+        assert_eq!(web.sign_in(&url).await.text, identity);
+        let (mut copy, question) = (web.clone(), web.get(&sign_out).await);
+        web.submit(&question, "/sign-out", &[]).await;
+        assert!(copy.get(&url).await.is_sign_in(), "{sign_out}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn nginx_protects_an_application() {
+    protects("nginx").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn traefik_protects_an_application() {
+    protects("traefik").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn caddy_protects_an_application() {
+    protects("caddy").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_session_is_for_one_browser_and_one_application() {
+    let provider = Provider::start().await;
+    let (server, http, mut browser) = (&provider.server, provider.web().http, Browser::default());
+    for name in ["wiki", "shop"] {
+        let settings = json!({"forward_auth_url": format!("https://{name}.example")});
+        provider
+            .register(json!({"name": name, "redirect_uris": [], "settings": settings}))
+            .await;
+    }
+    let ask = async |client: &str, uri: &str, cookie: &str| {
+        let request = http.get(format!("{}/forward-auth/{client}", provider.issuer));
+        let response = request
+            .header("x-forwarded-uri", uri)
+            .header("cookie", cookie)
+            .send()
+            .await
+            .unwrap();
+        let header = |name| {
+            response
+                .headers()
+                .get(name)
+                .map_or("", |value| value.to_str().unwrap())
+                .to_owned()
+        };
+        (
+            response.status().as_u16(),
+            header("location"),
+            header("set-cookie"),
+        )
+    };
+    let (_, to, verifier) = ask("wiki", "/", "").await;
+    let request = to.strip_prefix(&provider.issuer).unwrap();
+    let page = browser.get(server, request).await;
+    browser.sign_in(server, &page, USER).await;
+    let mut callback = async |request: &str, state: &str| {
+        let code = parameter(&onward(&browser.get(server, request).await).unwrap(), "code").unwrap();
+        format!("/.hearth/callback?code={code}&state={}", encode(state))
+    };
+    let other_browser = ask("wiki", "/", "").await.2;
+    for request in [request, request.split("&code_challenge").next().unwrap()] {
+        for cookie in ["", "__Host-hearth-pkce-wiki=", &other_browser] {
+            assert_eq!(ask("wiki", &callback(request, "/").await, cookie).await.0, 403);
+        }
+    }
+    for state in [
+        "https://other.invalid/",
+        "//other.invalid",
+        "@other.invalid",
+        ".other.invalid",
+    ] {
+        let (_, to, cookie) = ask("wiki", &callback(request, state).await, &verifier).await;
+        assert!(to.starts_with("https://wiki.example/"), "{to}");
+        let value = cookie
+            .strip_prefix("__Host-hearth-app-wiki=")
+            .unwrap()
+            .strip_suffix("; Path=/; HttpOnly; SameSite=Lax; Secure")
+            .unwrap();
+        assert_eq!(ask("wiki", "/", &cookie).await.0, 200);
+        assert_eq!(
+            ask("shop/check", "/", &cookie.replace("app-wiki", "app-shop"))
+                .await
+                .0,
+            401
+        );
+        assert_eq!(
+            Program {
+                name: "wiki",
+                secret: None
+            }
+            .refresh(server, value)
+            .await
+            .status,
+            401
+        );
+    }
+}

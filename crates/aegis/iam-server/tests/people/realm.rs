@@ -1,0 +1,261 @@
+//! Moving in from Keycloak, and out again. The hashes in `realm.json` are from Python's hashlib.
+
+use hearth_service::clock::now_s;
+use iam_authn::totp::{Algorithm, Parameters};
+use serde_json::{Value, json};
+
+use super::import::{import, outcomes};
+use super::{Api, NEW_PASSWORD, open_browser, sign_in};
+use crate::common::program::{Program, claims};
+use crate::common::{PASSWORD, Server, bootstrapped};
+
+const REALM: &str = include_str!("realm.json");
+const SUB: &str = "5b0c7a52-3f0e-4d0b-9c55-000000000001";
+
+fn stored_hash(server: &Server) -> String {
+    let stored = server
+        .store
+        .dump()
+        .into_iter()
+        .find(|one| one.key.ends_with(&format!("passwords/{SUB}")));
+    String::from_utf8(stored.unwrap().value).unwrap()
+}
+
+async fn assert_moved_in(server: &Server) {
+    let app = Program {
+        name: "My_App",
+        secret: Some("canary-old-secret".to_owned()),
+    };
+    let tokens = app
+        .signed_in(server, &mut open_browser(server, "moved").await.0)
+        .await;
+    let (id, access) = (
+        claims(&tokens.str("/id_token")),
+        claims(&tokens.str("/access_token")),
+    );
+    assert_eq!(
+        json!([id["aud"], access["aud"]]),
+        json!(["My_App", ["My_App", "api"]])
+    );
+    for seen in [
+        id,
+        access,
+        server
+            .get("/oauth2/userinfo", &tokens.str("/access_token"))
+            .await
+            .json(),
+    ] {
+        assert_eq!(
+            json!([seen["sub"], seen["name"], seen["org"]["unit"]]),
+            json!([SUB, "Jörg", "R&D"])
+        );
+        assert_eq!(seen["groups"], json!(["/admins", "/staff/Sales – EMEA"]));
+        assert_eq!(seen["realm_access"]["roles"], json!(["reader", "writer"]));
+        assert_eq!(seen["resource_access"], json!({"My_App": {"roles": ["edit"]}}));
+    }
+    let own = claims(
+        &app.token(server, &[("grant_type", "client_credentials")])
+            .await
+            .str("/access_token"),
+    );
+    assert_eq!(own["sub"], SUB.replace("01", "06"));
+    assert_eq!(own["realm_access"]["roles"], json!(["reader"]));
+
+    for (name, reason) in [
+        ("coded", "requires a code"),
+        ("counter", "requires a second factor"),
+        ("left", "incorrect"),
+        ("reset", "incorrect"),
+    ] {
+        let refused = sign_in(server, name, PASSWORD).await;
+        assert!(
+            refused.status == 401 && refused.text.contains(reason),
+            "{name}: {}",
+            refused.text
+        );
+    }
+    let parameters = Parameters {
+        algorithm: Algorithm::HmacSHA256,
+        digits: 8,
+        period_s: 60,
+    };
+    for (ahead, key) in [(0, b"DJmQfC73VGFhw7D4QJ8A"), (1, b"ABCDEFGHIJKLMNOPQRST")] {
+        let code = parameters.code(key, now_s() / 60 + ahead);
+        let request = json!({"username": "coded", "password": PASSWORD, "code": code});
+        assert_eq!(server.post("/v1/sessions", None, &request).await.status, 200);
+    }
+}
+
+#[tokio::test]
+async fn a_realm_moves_in_and_out_with_its_credentials() {
+    let (server, root) = bootstrapped().await;
+    let (api, empty) = (Api(&server, &root), server.store.dump());
+    let planned = import(api, "dry_run=true", REALM).await;
+    assert_eq!(outcomes(&planned), ["created"; 5]);
+    assert!(server.store.dump() == empty);
+    for note in [
+        "`legacy`: not imported",
+        "`/old/*` has a wildcard",
+        "mapper `script`",
+        "`counter`: a credential",
+        "`reset`: no password",
+        "`coded`: the email",
+    ] {
+        assert!(planned.text.contains(note), "{note}: {}", planned.text);
+    }
+    assert_eq!(import(api, "", REALM).await.text, planned.text);
+    assert!(stored_hash(&server).contains("$pbkdf2-sha256$"));
+    assert_moved_in(&server).await;
+    assert!(stored_hash(&server).contains("$argon2id$"));
+
+    let before = server.store.dump();
+    let again = import(api, "", REALM).await;
+    assert_eq!(outcomes(&again), ["unchanged"; 5]);
+    assert!(server.store.dump() == before && !again.text.contains("differs"));
+
+    api.expect(
+        200,
+        "PATCH /v1/clients/My_App",
+        json!({"settings": {"allowed_groups": ["staff"]}}),
+    )
+    .await;
+    let export = api
+        .expect(200, "POST /v1/user-exports", json!({"credentials": true}))
+        .await;
+    assert_eq!(
+        api.get("/v1/audit?limit=1").await["items"][0]["action"],
+        "user.export"
+    );
+    let before = server.store.dump();
+    assert_eq!(import(api, "", &export.str("/document")).await.status, 200);
+    assert!(server.store.dump() == before);
+    let (next, root) = bootstrapped().await;
+    assert_eq!(
+        outcomes(&import(Api(&next, &root), "", &export.str("/document")).await),
+        ["created"; 5]
+    );
+    assert_moved_in(&next).await;
+    assert_eq!(
+        Api(&next, &root).get("/v1/clients/My_App").await["settings"]["allowed_groups"],
+        json!(["staff"])
+    );
+}
+
+#[tokio::test]
+async fn a_later_export_brings_its_changes_and_undoes_none_of_ours() {
+    let (server, root) = bootstrapped().await;
+    let (api, mut realm) = (Api(&server, &root), REALM.parse::<Value>().unwrap());
+    import(api, "", REALM).await;
+    api.expect(200, "PATCH /v1/users/moved", json!({"password": NEW_PASSWORD}))
+        .await;
+    api.expect(200, "PATCH /v1/users/counter", json!({"disabled": true}))
+        .await;
+    let mut users = realm["users"].take();
+    (users[0]["lastName"], users[0]["groups"]) = (json!("King"), json!(["/admins"]));
+    (users[1]["enabled"], users[1]["username"]) = (json!(false), json!("root"));
+    users[4]["requiredActions"] = json!([]);
+    // As `kc.sh export --dir` splits it.
+    let files = [
+        realm,
+        json!({"realm": "example", "users": users}),
+        json!({"realm": "master"}),
+    ];
+    let report = import(api, "", &files.map(|file| file.to_string()).concat()).await;
+    assert_eq!(
+        outcomes(&report),
+        ["updated", "updated", "unchanged", "unchanged", "updated"]
+    );
+    assert_eq!(sign_in(&server, "moved", NEW_PASSWORD).await.status, 200);
+    assert_eq!(sign_in(&server, "reset", PASSWORD).await.status, 200);
+    assert_eq!(api.get("/v1/users/moved").await["groups"], json!(["admins"]));
+    for name in ["coded", "counter"] {
+        assert_eq!(api.get(&format!("/v1/users/{name}")).await["disabled"], true);
+    }
+}
+
+#[tokio::test]
+async fn a_realm_takes_over_nothing_and_revives_nothing() {
+    let (server, root) = bootstrapped().await;
+    let api = Api(&server, &root);
+    let group = api
+        .expect(200, "PUT /v1/groups/admins", json!({"members": []}))
+        .await
+        .str("/id");
+    server.bind(&root, "group/admins", "admin", "root").await;
+    let own = server.get("/v1/whoami", &root).await.str("/id");
+    for (id, name) in [
+        (own.as_str(), "root"),
+        (&own, "other"),
+        (&group, "other"),
+        (SUB, "ROOT"),
+    ] {
+        let user = json!({"id": id, "username": name, "enabled": true});
+        let report = import(api, "", &json!({"realm": "x", "users": [user]}).to_string()).await;
+        assert!(
+            outcomes(&report).is_empty() && report.text.contains("not imported"),
+            "{}",
+            report.text
+        );
+    }
+    import(api, "", REALM).await;
+    assert!(outcomes(&import(api, "", &REALM.replace("\"example\"", "\"other\"")).await).is_empty());
+    let old = server.tokens("moved").await;
+    assert_eq!(
+        server.get("/v1/users", &old.str("/access_token")).await.status,
+        403
+    );
+    // More groups than a deletion leaves.
+    for n in 0..10 {
+        api.expect(
+            200,
+            &format!("PUT /v1/groups/local-{n}"),
+            json!({"members": ["user/moved"]}),
+        )
+        .await;
+    }
+    api.expect(204, "DELETE /v1/users/moved", Value::Null).await;
+    assert_eq!(outcomes(&import(api, "", REALM).await)[0], "created");
+    assert!(!api.get("/v1/users/moved").await.to_string().contains("local-"));
+    assert_eq!(
+        server.get("/v1/whoami", &old.str("/access_token")).await.status,
+        401
+    );
+    assert_eq!(
+        server
+            .token_for_credentials(&old.str("/refresh_token"))
+            .await
+            .status,
+        400
+    );
+}
+
+#[tokio::test]
+async fn only_a_signed_in_administrator_gets_hashes() {
+    let (server, root) = bootstrapped().await;
+    let api = Api(&server, &root);
+    let desk = api.help_desk().await;
+    assert_eq!(import(Api(&server, &desk), "", REALM).await.status, 403);
+    import(api, "", REALM).await;
+    let key = api
+        .expect(201, "POST /v1/keys", json!({"name": "k"}))
+        .await
+        .str("/secret");
+    let ordinary = server.tokens("root").await.str("/access_token");
+    let limited = server.user(&root, "limited").await;
+    server.bind(&root, "user/limited", "admin", "root").await;
+    let deny = json!({"on": "project/default", "actions": ["vmc.*"], "subjects": ["user/limited"]});
+    api.expect(201, "POST /v1/denies", deny).await;
+    for (token, status) in [(&desk, 403), (&key, 403), (&ordinary, 401), (&limited, 403)] {
+        Api(&server, token)
+            .expect(status, "POST /v1/user-exports", json!({"credentials": true}))
+            .await;
+    }
+    let plain = Api(&server, &key)
+        .expect(200, "POST /v1/user-exports", json!({}))
+        .await
+        .str("/document");
+    assert!(
+        !plain.contains("secretData") && plain.contains(r#"\"secrets\":[]"#),
+        "{plain}"
+    );
+}

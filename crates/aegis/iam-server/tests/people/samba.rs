@@ -1,0 +1,154 @@
+//! A Samba domain as Debian provisions it. Its ports are fixed, so the test runs in its own network and PID namespaces.
+
+use std::path::Path;
+use std::process::{Command, Stdio};
+use std::time::{Duration, Instant};
+
+use serde_json::json;
+
+use super::ldap::{set_pinned, sync};
+use super::{Api, sign_in};
+use crate::common::bootstrapped;
+
+const SAMBA: &str = "/usr/sbin/samba";
+const SECRET: &str = "Canary-in-Samba-1";
+const USERS: &str = "CN=Users,DC=corp,DC=test";
+
+fn run(line: &str, more: &[&str]) {
+    let mut words = line.split(' ');
+    let output = Command::new(words.next().unwrap())
+        .args(words)
+        .args(more)
+        .output()
+        .unwrap();
+    assert!(
+        output.status.success(),
+        "{line}: {}{}",
+        String::from_utf8_lossy(&output.stdout),
+        String::from_utf8_lossy(&output.stderr)
+    );
+}
+
+#[test]
+fn a_default_domain_synchronizes() {
+    if test_env::requires_full("a Samba domain") {
+        return;
+    }
+    if !Path::new(SAMBA).exists() {
+        return test_env::skip("Samba is not installed; ./test --full installs it");
+    }
+    let program = std::env::current_exe().unwrap();
+    run(
+        "unshare --net --pid --kill-child --mount-proc",
+        &[
+            program.to_str().unwrap(),
+            "--ignored",
+            "--exact",
+            "people::samba::in_namespace",
+        ],
+    );
+}
+
+fn provision(dir: &str) {
+    std::fs::write(format!("{dir}/empty.conf"), "").unwrap();
+    let options = [
+        "interfaces=lo",
+        "bind interfaces only=yes",
+        "server services=ldap",
+        "vfs objects=dfs_samba4 acl_xattr xattr_tdb",
+        &format!("pid directory={dir}"),
+        &format!("ncalrpc dir={dir}/ncalrpc"),
+        &format!("log file={dir}/log"),
+        &format!("xattr_tdb:file={dir}/xattr.tdb"),
+    ]
+    .map(|option| format!("--option={option}"));
+    let line = format!(
+        "samba-tool domain provision -s {dir}/empty.conf --targetdir={dir} --realm=CORP.TEST --domain=CORP --host-name=dc1 \
+         --host-ip=127.0.0.1 --dns-backend=NONE --adminpass={SECRET}"
+    );
+    run(&line, &options.each_ref().map(String::as_str));
+    let (mut users, mut group) = (
+        String::new(),
+        format!("dn: CN=Sales – EMEA,{USERS}\nobjectClass: group\n"),
+    );
+    for n in 0..1051 {
+        users += &format!("dn: CN=u{n},{USERS}\nobjectClass: user\nsAMAccountName: u{n}\n\n");
+        group += &format!("member: CN=u{n},{USERS}\n");
+    }
+    std::fs::write(format!("{dir}/users.ldif"), users + &group).unwrap();
+    run(&format!("ldbadd -H {dir}/private/sam.ldb {dir}/users.ldif"), &[]);
+}
+
+#[tokio::test]
+#[ignore = "the child process of a_default_domain_synchronizes"]
+async fn in_namespace() {
+    assert_eq!(std::process::id(), 1, "it must run in its own namespaces");
+    run("ip link set lo up", &[]);
+    let dir = tempfile::tempdir().unwrap();
+    let dir = dir.path().to_str().unwrap();
+    provision(dir);
+    let config = format!("--configfile={dir}/etc/smb.conf");
+    let tool = |line: &str, more: &[&str]| run(&format!("samba-tool {line} {config}"), more);
+    tool("user create", &["front desk", SECRET]);
+    tool("user create --must-change-at-next-login", &["new", SECRET]);
+    tool("group addmembers", &["Domain Admins", "front desk"]);
+    let mut samba = tokio::process::Command::new(SAMBA);
+    samba.args([
+        &config,
+        "--foreground",
+        "--no-process-group",
+        "--debug-stdout",
+        "--model=single",
+    ]);
+    let (mut samba, started) = (
+        samba.stdin(Stdio::null()).kill_on_drop(true).spawn().unwrap(),
+        Instant::now(),
+    );
+    while tokio::net::TcpStream::connect("127.0.0.1:636").await.is_err() {
+        assert!(
+            started.elapsed() < Duration::from_secs(180),
+            "Samba does not start"
+        );
+        tokio::time::sleep(Duration::from_millis(100)).await;
+    }
+
+    let (server, root) = bootstrapped().await;
+    let api = Api(&server, &root);
+    let mut settings =
+        json!({"url": "ldap://127.0.0.1", "bind_dn": "Administrator@corp.test", "bind_password": SECRET});
+    set_pinned(api, settings.clone()).await;
+    settings["allow_plaintext"] = true.into();
+    let refused = api.expect(412, "PUT /v1/directories/corp", settings).await;
+    assert!(refused.text.contains("requires encryption"), "{}", refused.text);
+    let report = sync(api).await;
+    assert_eq!(json!([report["users"], report["skipped"]]), json!([1053, []]));
+    let token = sign_in(&server, "CORP\\front desk", SECRET)
+        .await
+        .str("/access_token");
+    for (group, count) in [
+        ("Sales%20%E2%80%93%20EMEA", 1051),
+        ("Domain%20Users", 1053),
+        ("Domain%20Admins", 1),
+    ] {
+        assert_eq!(
+            api.get(&format!("/v1/groups/{group}")).await["members"]
+                .as_array()
+                .unwrap()
+                .len(),
+            count,
+            "{group}"
+        );
+    }
+    assert_eq!(sync(api).await["changes"], 0);
+    assert!(
+        sign_in(&server, "new", SECRET)
+            .await
+            .text
+            .contains("must be changed")
+    );
+    assert!(sign_in(&server, "new", "wrong").await.text.contains("incorrect"));
+    tool("user setexpiry --days=-1", &["front desk"]);
+    sync(api).await;
+    assert_eq!(server.get("/v1/whoami", &token).await.status, 401);
+    samba.kill().await.unwrap();
+}
