@@ -38,6 +38,9 @@ pub struct ProfileRecord {
     /// Whether the user, an administrator or a directory has confirmed the address. No two users share a verified one.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub email_verified: bool,
+    /// The address that a directory or an import has confirmed while it was another user's.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub shared_email: Option<String>,
     /// Whether the user, or every member of the group, needs a second factor to sign in.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub require_mfa: bool,

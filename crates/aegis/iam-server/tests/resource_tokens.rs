@@ -113,6 +113,44 @@ async fn no_setting_makes_a_token_of_the_cluster() {
     let settings = json!({"id_token_algorithm": "ES256", "audiences": [URL], "client_credentials": true,
         "claims": [{"name": "resource_access.hearth", "source": "json:1"}]});
     app.configure(&server, &root, settings).await;
+    let (eve, ordinary) = (
+        server.user(&root, "eve").await,
+        server.tokens("root").await.str("/access_token"),
+    );
+    server
+        .post(
+            "/v1/roles",
+            Some(&root),
+            &json!({"name": "apps", "actions": ["iam.client.update"]}),
+        )
+        .await;
+    server.bind(&root, "user/eve", "apps", "root").await;
+    for (token, status) in [(&eve, 403), (&ordinary, 401)] {
+        let change = async |settings| {
+            call(
+                &server,
+                token,
+                "PATCH",
+                "/v1/clients/hearth",
+                json!({"settings": settings}),
+            )
+            .await
+            .status
+        };
+        assert_eq!(change(claim("groups")).await, status);
+        assert_eq!(change(json!({"require_pkce": true})).await, 200);
+        assert_eq!(
+            change(json!({"forward_auth_url": "https://aegis.test:1"})).await,
+            400
+        );
+        assert_eq!(
+            server
+                .post("/v1/clients/hearth/secrets", Some(token), &json!({}))
+                .await
+                .status,
+            status
+        );
+    }
     let user = app.signed_in(&server, &mut Browser::default()).await;
     let own = app
         .token(&server, &[OWN, ("audience", "hearth")])

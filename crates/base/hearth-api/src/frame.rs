@@ -21,6 +21,7 @@ use crate::guard::oversized;
 use crate::request_body::{SMALL_BYTES, declared_length, discard, too_large};
 use crate::request_store::RequestStore;
 use crate::routes::{Precondition, Route, Routes};
+use crate::rules::{Selection, select};
 use crate::streams::{OpenStream, Streams};
 use crate::{derived, etag, idempotency};
 
@@ -33,6 +34,8 @@ pub(crate) struct Frame {
     pub(crate) routes: Routes,
     pub(crate) requests: RequestStore,
     pub(crate) body_limit: u64,
+    /// The exceptions, for paths that are not in the document.
+    pub(crate) limits: Vec<(Selection, u64)>,
     pub(crate) streams: Streams,
 }
 
@@ -46,9 +49,10 @@ impl Frame {
     async fn serve(self: Arc<Self>, request: Request) -> Response {
         let length = declared_length(&request);
         let Some(route) = self.route_of(&request) else {
-            if length.is_some_and(|bytes| bytes > MAX_UNDOCUMENTED_BYTES) {
+            let limit = select(&self.limits, "", request.uri().path()).unwrap_or(MAX_UNDOCUMENTED_BYTES);
+            if length.is_some_and(|bytes| bytes > limit) {
                 discard(request.into_body(), &self.requests.tasks);
-                return too_large(MAX_UNDOCUMENTED_BYTES, DOCUMENT_HINT);
+                return too_large(limit, DOCUMENT_HINT);
             }
             return self.call(request).await;
         };

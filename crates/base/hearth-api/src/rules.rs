@@ -38,7 +38,7 @@ fn selects(selector: &str, id: &str, path: &str) -> bool {
     selector == id || path.starts_with(selector)
 }
 
-fn select<T: Copy>(entries: &[(Selection, T)], id: &str, path: &str) -> Option<T> {
+pub(crate) fn select<T: Copy>(entries: &[(Selection, T)], id: &str, path: &str) -> Option<T> {
     entries
         .iter()
         .rfind(|(selection, _)| selection.iter().any(|one| selects(one, id, path)))

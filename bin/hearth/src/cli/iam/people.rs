@@ -331,6 +331,9 @@ pub(crate) struct DirectorySet {
     /// Which entries are groups
     #[arg(long, value_name = "FILTER")]
     pub(crate) group_filter: Option<String>,
+    /// Make users members of their primary groups (default: unchanged, or true for a new directory)
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    pub(crate) primary_groups: Option<bool>,
     /// Time between synchronizations (default: 15m)
     #[arg(long, value_name = "DURATION", value_parser = seconds)]
     pub(crate) sync_interval: Option<u64>,

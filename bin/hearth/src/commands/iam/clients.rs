@@ -9,6 +9,7 @@ use iam_client::wire::{
 
 use crate::cli::iam::sso::{Client, ClientArgs, ClientList, client_name};
 use crate::commands::Env;
+use crate::commands::session::aegis_for_credentials;
 use crate::failure::fail;
 use crate::output::{Row, note};
 
@@ -85,6 +86,19 @@ fn settings(args: ClientArgs, clear: &[ClientList]) -> Result<ClientSettings> {
     Ok(settings)
 }
 
+/// Whether the options change what tokens contain.
+fn sets_tokens(args: &ClientArgs, clear: &[ClientList]) -> bool {
+    let lists = [
+        ClientList::Audiences,
+        ClientList::Roles,
+        ClientList::Claims,
+        ClientList::ServiceGroups,
+    ];
+    args.audience.len() + args.role.len() + args.claim.len() + args.service_group.len() > 0
+        || args.client_credentials.is_some()
+        || lists.iter().any(|list| clear.contains(list))
+}
+
 fn details(client: &OAuthClient) -> Vec<(&'static str, String)> {
     let settings = &client.settings;
     let list = |values: &Option<Vec<String>>| values.as_deref().unwrap_or_default().join(", ");
@@ -139,7 +153,19 @@ fn credentials(id: String, secret: Option<&String>, issuer: &str) -> [(&'static 
 }
 
 pub(super) async fn run(env: &Env, command: Client) -> Result<()> {
-    let aegis = env.context.aegis().await?;
+    let mut aegis = env.context.aegis().await?;
+    let needs_credentials_token = match &command {
+        Client::Create { settings, .. } => sets_tokens(settings, &[]),
+        Client::Update { settings, clear, .. } => sets_tokens(settings, clear),
+        Client::Secret { name, .. } | Client::Keys { name, .. } => aegis
+            .oauth_client(name)
+            .await
+            .is_ok_and(|client| client.settings.client_credentials == Some(true)),
+        Client::List | Client::Show { .. } | Client::Delete { .. } => false,
+    };
+    if needs_credentials_token {
+        aegis = aegis_for_credentials(env).await?;
+    }
     match command {
         Client::List => env.out.list(&aegis.oauth_clients().await?),
         Client::Show { name } => {

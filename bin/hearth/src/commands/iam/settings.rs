@@ -169,6 +169,7 @@ fn show_directory(env: &Env, directory: &wire::Directory) -> Result<()> {
         ("user filter", word(&settings.user_filter)),
         ("username attribute", word(&settings.username_attribute)),
         ("group base dn", word(&settings.group_base_dn)),
+        ("primary groups", word(&settings.primary_groups)),
         ("group filter", word(&settings.group_filter)),
         (
             "sync interval",
@@ -195,6 +196,7 @@ async fn set_directory(env: &Env, given: DirectorySet) -> Result<()> {
     (settings.user_filter, settings.group_filter) = (given.user_filter, given.group_filter);
     (settings.username_attribute, settings.sync_interval_s) = (given.username_attribute, given.sync_interval);
     (settings.fallback_urls, settings.pinned_certificates) = (given.fallback_url, given.pin);
+    settings.primary_groups = given.primary_groups;
     settings.kind = given.kind.map(|kind| match kind {
         DirectoryKind::Ldap => wire::DirectoryKind::Ldap,
         DirectoryKind::ActiveDirectory => wire::DirectoryKind::ActiveDirectory,

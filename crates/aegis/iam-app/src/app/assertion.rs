@@ -73,6 +73,7 @@ impl Aegis {
         context.check("iam.client.update", &ResourceRef::Root)?;
         let keys = checked(wanted)?;
         let found = self.find_client(name).await?;
+        self.client_for_credentials(context, name).await?;
         let (stored, mut record) = found.ok_or_else(|| no_such("client", name))?;
         if record.public {
             let message = format!("`{name}` is a public client, which cannot have keys");

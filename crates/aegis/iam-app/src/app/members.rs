@@ -72,6 +72,12 @@ pub(super) fn all_groups(world: &World, subject: &Subject) -> Vec<PrincipalId> {
         .collect()
 }
 
+/// Whether a subject stays below the limit of its groups if it joins this one, also through a shard.
+pub(super) fn has_room(world: &World, subject: &Subject, group: PrincipalId) -> bool {
+    let all = [subject, &Subject::Group(group)].map(|one| world.subjects_of(one).unwrap_or_default());
+    BTreeSet::from_iter(all.iter().flatten()).len() <= iam_authz::MAX_GROUPS_OF_ONE
+}
+
 impl Commit {
     /// Writes the records of a group that differ. Its members are distinct.
     pub(super) fn put_members(

@@ -69,10 +69,16 @@ impl UserSpec {
         }
     }
 
-    /// Makes the address unverified if it is another user's: it then neither signs in nor receives reset links.
+    /// Makes the address unverified while it is another user's: it then neither signs in nor receives reset links.
     pub(crate) fn share_email(&mut self, snapshot: &Snapshot, id: PrincipalId) {
         let is_free = |email: &str| refuse_taken_email(snapshot, id, email).is_ok();
-        self.profile.email_verified &= self.profile.email.as_deref().is_some_and(is_free);
+        let profile = &mut self.profile;
+        let is_confirmed = profile.email_verified || profile.shared_email == profile.email;
+        profile.email_verified = is_confirmed && profile.email.as_deref().is_some_and(is_free);
+        profile.shared_email = profile
+            .email
+            .clone()
+            .filter(|_| is_confirmed && !profile.email_verified);
     }
 
     /// Takes over a provider's profile. An unusable value is dropped: it must not keep the user from signing in.
@@ -82,7 +88,7 @@ impl UserSpec {
         self.profile.given_name = usable(&user.given_name);
         self.profile.family_name = usable(&user.family_name);
         self.profile.email = clean_email(user.email.as_deref()).unwrap_or_default();
-        self.profile.email_verified = user.email_verified;
+        (self.profile.email_verified, self.profile.shared_email) = (user.email_verified, None);
         self.share_email(snapshot, id);
     }
 }

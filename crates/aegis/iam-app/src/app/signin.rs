@@ -1,6 +1,7 @@
 //! Passwords.
 
 use std::net::IpAddr;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use hearth_service::error::{ApiError, ErrorKind};
@@ -34,14 +35,14 @@ pub struct Origin {
 /// Runs argon2 beside the event loop, a few at a time.
 #[derive(Debug)]
 pub(crate) struct Hashing {
-    running: Semaphore,
+    running: Arc<Semaphore>,
     waiting: Semaphore,
 }
 
 impl Default for Hashing {
     fn default() -> Self {
         Self {
-            running: Semaphore::new(CONCURRENT),
+            running: Semaphore::new(CONCURRENT).into(),
             waiting: Semaphore::new(CONCURRENT + WAITING),
         }
     }
@@ -53,14 +54,19 @@ impl Hashing {
             ApiError::new(ErrorKind::Unavailable, "too many concurrent sign-ins").hint("retry in a moment")
         };
         let _place = self.waiting.try_acquire().map_err(busy)?;
-        let _slot = self
+        let slot = self
             .running
-            .acquire()
+            .clone()
+            .acquire_owned()
             .await
             .map_err(|error| ApiError::internal("hashing", error))?;
-        tokio::task::spawn_blocking(work)
-            .await
-            .map_err(|error| ApiError::internal("hashing", error))
+        // The work goes on if the request is cancelled, and keeps its slot.
+        tokio::task::spawn_blocking(move || {
+            let _slot = slot;
+            work()
+        })
+        .await
+        .map_err(|error| ApiError::internal("hashing", error))
     }
 
     pub(crate) async fn hash(

@@ -22,7 +22,7 @@ use crate::store::Commit;
 use crate::store::openid_records::consents_key;
 use crate::store::records::{factor_key, password_key};
 use crate::store::trust_records::{LINKS, LinkRecord};
-use crate::store::user_records::{USER_DATA, ssh_keys_key};
+use crate::store::user_records::{attributes_key, ssh_keys_key};
 
 /// Most groups that a deleted user leaves in the same transaction, which has a limited size. In the others its ID stays
 /// until their next change, and is not shown.
@@ -354,7 +354,8 @@ impl Aegis {
                 .without_user_links(id)
                 .delete(ssh_keys_key(id))
                 .delete(consents_key(id));
-            commit.delete_prefixes.push(format!("{USER_DATA}{id}/"));
+            // The import record stays, so that the next import knows of the deletion.
+            commit = commit.delete(attributes_key(id));
             if let Some(profile) = snapshot.profile(id) {
                 commit = commit.replace(profile_key(id), Some(profile), None);
             }

@@ -1,7 +1,7 @@
 //! The endpoints that a reverse proxy asks before it passes a request on. Only a signed-in, permitted user gets a 2xx response.
 //!
 //! Traefik and Caddy relay every other response to the browser. nginx's `auth_request` understands only 401 and 403, so it asks
-//! `/check`, and passes a refused request to the main endpoint.
+//! `/check`, and passes a refused request to `/sign-in`.
 
 use axum::Router;
 use axum::http::{HeaderMap, HeaderValue, StatusCode, header};
@@ -33,6 +33,7 @@ pub fn router() -> Router<Aegis> {
     Router::new()
         .route("/forward-auth/{client}", any(serve))
         .route("/forward-auth/{client}/check", any(check))
+        .route("/forward-auth/{client}/sign-in", any(sign_in))
 }
 
 /// A request to the application.
@@ -46,6 +47,13 @@ struct Original<'a> {
 
 fn refuse(status: StatusCode, text: &'static str) -> Response {
     no_store((status, text).into_response())
+}
+
+fn not_allowed(name: &str) -> ApiError {
+    ApiError::new(
+        ErrorKind::PermissionDenied,
+        format!("the header `{name}` is not allowed"),
+    )
 }
 
 /// A comma in a name must not make two names of it.
@@ -65,10 +73,7 @@ impl<'a> Original<'a> {
             name.contains(['_', '.']) && IDENTITY.contains(&name.replace(['_', '.'], "-").as_str())
         };
         if let Some(name) = headers.keys().find(|name| is_disguised(name.as_str())) {
-            return Err(ApiError::new(
-                ErrorKind::PermissionDenied,
-                format!("the header `{name}` is not allowed"),
-            ));
+            return Err(not_allowed(name.as_str()));
         }
         let missing = || {
             ApiError::new(
@@ -144,6 +149,10 @@ impl<'a> Original<'a> {
         ];
         let mut response = no_store(StatusCode::OK.into_response());
         for (name, value) in IDENTITY.into_iter().zip(values) {
+            // Some versions of Caddy keep the client's header if ours is empty.
+            if value.is_empty() && self.headers.contains_key(name) {
+                return Err(not_allowed(name));
+            }
             let value = HeaderValue::try_from(value)
                 .map_err(|error| ApiError::internal("writing an identity header", error))?;
             response.headers_mut().insert(name, value);
@@ -194,18 +203,37 @@ async fn serve(
     headers: HeaderMap,
 ) -> Result<Response, ApiError> {
     let original = Original::new(&aegis, &client, &headers).await?;
-    if let Some(response) = original.admit().await? {
-        return Ok(response);
+    match original.admit().await? {
+        Some(response) => Ok(response),
+        None => respond(&original, &caller).await,
     }
+}
+
+async fn sign_in(
+    aegis: Aegis,
+    caller: Caller,
+    Path(client): Path<String>,
+    headers: HeaderMap,
+) -> Result<Response, ApiError> {
+    respond(&Original::new(&aegis, &client, &headers).await?, &caller).await
+}
+
+/// The response to a request that does not pass.
+async fn respond(original: &Original<'_>, caller: &Caller) -> Result<Response, ApiError> {
+    let headers = original.headers;
     let is_read = headers
         .get("x-forwarded-method")
         .is_none_or(|method| method == "GET" || method == "HEAD");
     match original.path {
-        CALLBACK_PATH => original.callback(&caller).await,
+        CALLBACK_PATH => original.callback(caller).await,
         SIGN_OUT_PATH => {
+            // Any other site can send a browser here.
+            let is_asking = headers
+                .get("sec-fetch-site")
+                .is_some_and(|site| site == "same-origin" || site == "none");
             let to = original
                 .application
-                .sign_out(original.cookie(SESSION).unwrap_or_default(), &caller)
+                .sign_out(original.cookie(SESSION).unwrap_or_default(), is_asking, caller)
                 .await?;
             Ok(original.redirect(&to, SESSION, ""))
         }

@@ -203,9 +203,9 @@ pub fn named_cookie<'a>(headers: &'a HeaderMap, wanted: &str) -> Option<&'a str>
     let texts = headers
         .get_all(header::COOKIE)
         .iter()
-        .filter_map(|value| value.to_str().ok());
+        .flat_map(|value| value.as_bytes().split(|byte| *byte == b';'));
     let pairs = texts
-        .flat_map(|text| text.split(';'))
+        .filter_map(|pair| str::from_utf8(pair).ok())
         .filter_map(|pair| pair.trim().split_once('='));
     let mut ours = pairs.filter(|(name, _)| *name == wanted).map(|(_, value)| value);
     match (ours.next(), ours.next()) {

@@ -199,6 +199,7 @@ fn api() -> Api<Aegis> {
             "set_user_attributes",
         ])
         .body_limit(MAX_BODY)
+        .body_limit_of(&["/scim/v2/Groups"], scim::MAX_GROUP_BODY as u64)
         .body_limit_of(&["set_logo"], iam_app::app::MAX_LOGO_BYTES as u64)
         .body_limit_of(&["import_users"], iam_app::app::MAX_IMPORT_BYTES as u64)
         .unaudited(

@@ -17,8 +17,9 @@ use serde_json::{Value, json};
 
 use super::upload;
 
-/// Enough for a group with all its members.
 const MAX_BODY: usize = 1 << 20;
+/// Enough for a group with all its members.
+pub(super) const MAX_GROUP_BODY: usize = 16 << 20;
 const CONTENT_TYPE: HeaderValue = HeaderValue::from_static("application/scim+json");
 
 pub(super) fn router() -> Router<Aegis> {
@@ -110,7 +111,13 @@ async fn route(
     let (endpoint, id) = path
         .split_once('/')
         .map_or((path, None), |(endpoint, id)| (endpoint, Some(id)));
-    let body = async { parse_body(&upload::read(body, MAX_BODY).await?) };
+    let is_large = endpoint == "Groups"
+        && method != Method::GET
+        && context
+            .check("iam.group.update", &iam_client::ResourceRef::Root)
+            .is_ok();
+    let limit = if is_large { MAX_GROUP_BODY } else { MAX_BODY };
+    let body = async { parse_body(&upload::read(body, limit).await?) };
     let ok = |resource: Value| respond(StatusCode::OK, &resource);
     let kind = match endpoint {
         "Users" => Kind::User,

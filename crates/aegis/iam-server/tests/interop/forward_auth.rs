@@ -125,6 +125,13 @@ async fn protects(proxy: &str) {
     assert_eq!(web.get(&url).await.status, 403);
     set_members(member).await;
 
+    let mut copy = web.clone();
+    web.get_with(
+        &format!("{origin}/.hearth/sign-out"),
+        &[("sec-fetch-site", "same-origin")],
+    )
+    .await;
+    assert!(copy.get(&url).await.is_sign_in());
     for sign_out in [
         format!("{origin}/.hearth/sign-out"),
         format!("{}/oauth2/logout", provider.issuer),
@@ -209,7 +216,7 @@ async fn a_session_is_for_one_browser_and_one_application() {
             .unwrap()
             .strip_suffix("; Path=/; HttpOnly; SameSite=Lax; Secure")
             .unwrap();
-        assert_eq!(ask("wiki", "/", &cookie).await.0, 200);
+        assert_eq!(ask("wiki", "/", &format!("name=Jörg; {cookie}")).await.0, 200);
         assert_eq!(
             ask("shop/check", "/", &cookie.replace("app-wiki", "app-shop"))
                 .await

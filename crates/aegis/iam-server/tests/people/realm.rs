@@ -199,6 +199,18 @@ async fn a_realm_takes_over_nothing_and_revives_nothing() {
     }
     import(api, "", REALM).await;
     assert!(outcomes(&import(api, "", &REALM.replace("\"example\"", "\"other\"")).await).is_empty());
+    let second = json!({"realm": "second", "clients": [{"clientId": "shop"}]});
+    import(api, "", &second.to_string()).await;
+    assert_eq!(
+        api.get("/v1/clients/shop").await["settings"]["claims"],
+        json!([]),
+        "the roles are another realm's"
+    );
+    api.expect(400, "POST /scim/v2/Groups", json!({"displayName": "role:admin"}))
+        .await;
+    // The second epoch, which a user that is created disabled and then enabled would have too.
+    api.expect(200, "PATCH /v1/users/moved", json!({"disabled": false}))
+        .await;
     let old = server.tokens("moved").await;
     assert_eq!(
         server.get("/v1/users", &old.str("/access_token")).await.status,
@@ -215,6 +227,9 @@ async fn a_realm_takes_over_nothing_and_revives_nothing() {
     }
     api.expect(204, "DELETE /v1/users/moved", Value::Null).await;
     assert_eq!(outcomes(&import(api, "", REALM).await)[0], "created");
+    assert_eq!(api.get("/v1/users/moved").await["disabled"], true);
+    api.expect(200, "PATCH /v1/users/moved", json!({"disabled": false}))
+        .await;
     assert!(!api.get("/v1/users/moved").await.to_string().contains("local-"));
     assert_eq!(
         server.get("/v1/whoami", &old.str("/access_token")).await.status,

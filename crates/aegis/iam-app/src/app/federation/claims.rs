@@ -70,9 +70,9 @@ impl Claims {
             given_name: owned("given_name"),
             family_name: owned("family_name"),
             email: owned("email"),
-            email_verified: verified
-                .or(by_domain)
-                .map_or(rules.trust_email, |flag| flag == true || flag == "true"),
+            email_verified: verified.or(by_domain).map_or(rules.trust_email, |flag| {
+                flag == true || flag == "true" || flag == "1" || flag == 1
+            }),
         }
     }
 

@@ -231,8 +231,9 @@ impl Aegis {
             return Ok(claims);
         };
         let rules = &provider.rules;
-        let decides =
-            !rules.group_mappings.is_empty() || is_new && (provider.creates_users() || rules.link_by_email);
+        let decides = !rules.group_mappings.is_empty()
+            || is_new
+                && (provider.creates_users() || rules.link_by_email || rules.external_id_claim.is_some());
         match fetch::<Map<String, Value>>(published.http.get(url).bearer_auth(token)).await {
             // Section 5.3.2.
             Ok(userinfo) if userinfo.get("sub").is_none_or(|sub| *sub != identity.sub) => {

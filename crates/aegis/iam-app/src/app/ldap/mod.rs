@@ -131,7 +131,11 @@ fn filter(given: Option<&str>, default: &str) -> Result<String, ApiError> {
 }
 
 /// Connects, and fills in what the settings leave open from the server's root DSE.
-async fn resolve(name: Name, settings: &DirectorySettings) -> Result<DirectoryRecord, ApiError> {
+async fn resolve(
+    name: Name,
+    settings: &DirectorySettings,
+    old: Option<&DirectoryRecord>,
+) -> Result<DirectoryRecord, ApiError> {
     let server = server_record(settings)?;
     let sync_interval_s = settings.sync_interval_s.unwrap_or(DEFAULT_SYNC_INTERVAL_S);
     if !SYNC_INTERVALS_S.contains(&sync_interval_s) {
@@ -139,8 +143,15 @@ async fn resolve(name: Name, settings: &DirectorySettings) -> Result<DirectoryRe
             "the synchronization interval must be between 1 minute and 7 days",
         ));
     }
+    // A known server that is down must not prevent a change of the bind password.
+    let known = old
+        .filter(|_| !server.fallback_urls.is_empty())
+        .map(|old| each_server(&old.server))
+        .unwrap_or_default();
     for one in each_server(&server) {
-        try_server(&one).await?;
+        if known.iter().all(|old| old.url != one.url) {
+            try_server(&one).await?;
+        }
     }
     let mut connection = Connection::open(&server).await?;
     let (detected, naming_context) = connection.describe().await?;
@@ -186,7 +197,9 @@ async fn resolve(name: Name, settings: &DirectorySettings) -> Result<DirectoryRe
         group_filter: filter(settings.group_filter.as_deref(), groups)?,
         base_dn,
         sync_interval_s,
-        primary_groups: true,
+        primary_groups: settings
+            .primary_groups
+            .unwrap_or_else(|| old.is_none_or(|old| old.primary_groups)),
     };
     // Settings that cannot be synchronized are not stored.
     connection.read_all(&record).await?;
@@ -259,6 +272,7 @@ impl Aegis {
         (settings.base_dn, settings.user_filter) = (Some(record.base_dn), Some(record.user_filter));
         (settings.group_base_dn, settings.group_filter) =
             (Some(record.group_base_dn), Some(record.group_filter));
+        settings.primary_groups = Some(record.primary_groups);
         settings.username_attribute = Some(record.username_attribute);
         Ok(view)
     }
@@ -364,7 +378,11 @@ impl Aegis {
             let message = format!("the limit of {MAX_DIRECTORIES} directories is reached");
             return Err(ApiError::new(ErrorKind::ResourceExhausted, message));
         }
-        let record = resolve(name.clone(), settings).await?;
+        let old = others
+            .iter()
+            .map(|other| &other.record)
+            .find(|old| old.name == name);
+        let record = resolve(name.clone(), settings, old).await?;
         let commit = Commit::default().put(format!("{DIRECTORIES}{name}"), &record);
         let (by, target) = (Acting::of(context), format!("directory/{name}"));
         self.commit(commit.audit(&by, "directory.set", &target, &record.server.url))

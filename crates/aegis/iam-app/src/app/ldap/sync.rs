@@ -17,8 +17,9 @@ use super::StoredDirectory;
 use super::client::{Bind, Connection};
 use super::entries::{LdapGroup, LdapUser, PrimaryGroup, normalize_dn};
 use super::validity::follow_password;
-use crate::app::members::{direct_groups, group_ids};
+use crate::app::members::{direct_groups, group_ids, has_room};
 use crate::app::mutate::Plan;
+use crate::app::openid::refuse_reserved_name;
 use crate::app::paths::{find_by_email, find_group};
 use crate::app::provision::{GroupSpec, UserSpec};
 use crate::app::signin::find_user;
@@ -107,6 +108,7 @@ fn plan_group_name(
     let mut spec = GroupSpec::of(snapshot, id);
     (spec.profile.directory, spec.profile.directory_id) =
         (Some(directory.to_owned()), Some(entry.id.clone()));
+    refuse_reserved_name(&entry.name)?;
     spec.name.clone_from(&entry.name);
     Ok((
         Subject::Group(id),
@@ -347,9 +349,13 @@ impl<'a> Run<'a> {
                 {
                     break;
                 }
+                let now = self.aegis.authorizer().snapshot();
                 let old: BTreeSet<_> = GroupSpec::of(&snapshot, id).members.into_iter().collect();
                 members.retain(|member| {
-                    old.contains(member) || keeps_new_users && matches!(member, Subject::User(_))
+                    old.contains(member)
+                        || keeps_new_users
+                            && matches!(member, Subject::User(_))
+                            && has_room(now.world(), member, id)
                 });
             }
         }

@@ -15,6 +15,7 @@ use uuid::Uuid;
 use super::GrantError;
 use crate::app::mutate::Plan;
 use crate::app::paths::no_such;
+use crate::app::sign_in_settings::require_administrator;
 use crate::app::{Aegis, Revised, invalid, now_ms, random};
 use crate::store::openid_records::{
     CLIENT_OPTIONS, CLIENTS, ClientOptionsRecord, ClientRecord, ClientTokensRecord, client_key,
@@ -89,6 +90,17 @@ impl Client {
             tokens: tokens.transpose()?.unwrap_or_default(),
             revision,
         })
+    }
+
+    /// Whoever chooses these can be anybody in any application.
+    fn token_contents(&self) -> ClientTokensRecord {
+        ClientTokensRecord {
+            v: 0,
+            client_id: None,
+            realm: None,
+            forward_auth_url: None,
+            ..self.tokens.clone()
+        }
     }
 
     /// Its `client_id`.
@@ -186,6 +198,19 @@ impl Aegis {
             .ok_or_else(|| no_such("client", name))
     }
 
+    /// A client that is to get a secret or keys. With client credentials, these are enough to get its roles.
+    pub(in crate::app) async fn client_for_credentials(
+        &self,
+        context: &OpContext,
+        name: &str,
+    ) -> Result<Client, ApiError> {
+        let client = self.existing_client(name).await?;
+        if client.tokens.client_credentials {
+            require_administrator(context, &self.authorizer().snapshot())?;
+        }
+        Ok(client)
+    }
+
     pub(in crate::app) async fn all_clients(&self) -> Result<Vec<Client>, StoreError> {
         let records = self.store().list(CLIENTS).await?;
         let options = self.store().list(CLIENT_OPTIONS).await?;
@@ -226,6 +251,7 @@ impl Aegis {
         client: &Client,
         detail: &str,
     ) -> Result<Revised<OAuthClient>, ApiError> {
+        self.refuse_own_host(client)?;
         if client.options.algorithm == IdTokenAlgorithm::Rs256 {
             self.publish_rsa_keys().await?;
         }
@@ -275,6 +301,9 @@ impl Aegis {
         client.apply(&self.authorizer().snapshot(), &new.settings)?;
         if client.lacks_redirect_uri() && new.settings.device_flow != Some(true) {
             return Err(no_redirect_uri());
+        }
+        if client.token_contents() != ClientTokensRecord::default() {
+            require_administrator(context, &self.authorizer().snapshot())?;
         }
         let taken = || {
             let message = format!("client `{}` already exists", client.id());
@@ -330,7 +359,11 @@ impl Aegis {
             record.secrets.drain(..record.secrets.len().saturating_sub(1));
         }
         self.catch_up().await?;
+        let before = client.token_contents();
         client.apply(&self.authorizer().snapshot(), &update.settings)?;
+        if client.token_contents() != before {
+            require_administrator(context, &self.authorizer().snapshot())?;
+        }
         if client.lacks_redirect_uri() && !client.options.device_flow {
             return Err(no_redirect_uri());
         }
@@ -350,7 +383,7 @@ impl Aegis {
         request: &ClientSecret,
     ) -> Result<Revised<OAuthClientCredentials>, ApiError> {
         context.check("iam.client.update", &ResourceRef::Root)?;
-        let mut client = self.existing_client(name).await?;
+        let mut client = self.client_for_credentials(context, name).await?;
         let record = &mut client.record;
         if record.public {
             let message = format!("`{name}` is a public client, which has no secret");

@@ -4,12 +4,14 @@ use std::collections::BTreeSet;
 
 use hearth_service::error::ApiError;
 use hearth_types::PrincipalId;
+use iam_authn::names::FoldedName;
 use iam_authz::Subject;
 use iam_client::Snapshot;
 use serde_json::{Map, Value, json};
 
 use super::{Client, Scopes, UserInfo};
 use crate::app::members::{all_groups, direct_groups};
+use crate::app::paths::find_group;
 use crate::app::{Aegis, invalid};
 use crate::store::user_records::Attributes;
 
@@ -62,6 +64,21 @@ impl<'a> Source<'a> {
             _ => return None,
         })
     }
+}
+
+pub(in crate::app) fn is_role(name: &str) -> bool {
+    ROLE_PREFIXES.iter().any(|prefix| name.starts_with(prefix))
+}
+
+/// Whoever can create a group in a directory must not get an application's role by its name.
+pub(in crate::app) fn refuse_reserved_name(name: &str) -> Result<(), ApiError> {
+    let folded = FoldedName::new(name);
+    if is_role(folded.as_str()) || folded.as_str().starts_with('/') {
+        return Err(invalid(
+            "a directory's group cannot begin with `role:`, `role@` or `/`",
+        ));
+    }
+    Ok(())
 }
 
 /// The keys that lead to a claim.
@@ -126,6 +143,21 @@ struct Holder<'a> {
 }
 
 impl Holder<'_> {
+    /// A group as Keycloak lists it. `None` for a role, and for a local group that could pass for the imported `/NAME`.
+    fn path_and_name(&self, id: PrincipalId) -> Option<(&str, &str)> {
+        let (snapshot, name) = (self.snapshot, self.snapshot.name_of(id)?);
+        if is_role(name) || find_group(snapshot, &format!("/{name}")).is_some() {
+            return None;
+        }
+        let path = name.trim_start_matches('/');
+        let parents = direct_groups(snapshot.world(), &Subject::Group(id));
+        let below = |parent| {
+            path.strip_prefix(snapshot.name_of(parent)?.trim_start_matches('/'))?
+                .strip_prefix('/')
+        };
+        Some((path, parents.into_iter().find_map(below).unwrap_or(path)))
+    }
+
     fn value(&self, client: &Client, source: Source<'_>) -> Value {
         let names = |ids: &BTreeSet<PrincipalId>| {
             ids.iter()
@@ -134,7 +166,11 @@ impl Holder<'_> {
                 .into_iter()
         };
         let direct = || {
-            names(&self.direct).filter(|name| !ROLE_PREFIXES.iter().any(|prefix| name.starts_with(prefix)))
+            self.direct
+                .iter()
+                .filter_map(|id| self.path_and_name(*id))
+                .collect::<BTreeSet<_>>()
+                .into_iter()
         };
         let profile = &self.profile;
         match source {
@@ -150,10 +186,8 @@ impl Holder<'_> {
             Source::Groups(prefix) => names(&self.all)
                 .filter_map(|name| name.strip_prefix(prefix))
                 .collect(),
-            Source::GroupPaths => direct()
-                .map(|name| format!("/{}", name.trim_start_matches('/')))
-                .collect(),
-            Source::GroupNames => direct().filter_map(|name| name.rsplit('/').next()).collect(),
+            Source::GroupPaths => direct().map(|(path, _)| format!("/{path}")).collect(),
+            Source::GroupNames => direct().map(|(_, name)| name).collect(),
             Source::Attribute(key) => json!(self.attributes.get(key).and_then(|values| values.first())),
             Source::Attributes(key) => json!(self.attributes.get(key)),
             Source::Constant(value) => value,

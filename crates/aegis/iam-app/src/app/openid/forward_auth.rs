@@ -2,7 +2,7 @@
 //!
 //! It runs the code flow with PKCE, and keeps the refresh token in a cookie of the application's own host. The token is never
 //! rotated, and is useless at the token endpoint without the client's secret. So an application that reads its users' cookies
-//! gets into no other application. Browsers return only to the client's registered origin, whatever a request says.
+//! gets into no application on another host. Browsers return only to the client's registered origin, whatever a request says.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
@@ -12,7 +12,7 @@ use iam_authn::{Secret, SecretKind, pkce, redirect};
 use super::{Client, GrantError, Scopes, UserInfo};
 use crate::app::paths::no_such;
 use crate::app::users::groups_of;
-use crate::app::{Aegis, Caller, random};
+use crate::app::{Aegis, Caller, invalid, random};
 use crate::store::openid_records::Grant;
 
 /// The path of the redirect URI.
@@ -49,6 +49,26 @@ fn local_path(path: &str) -> &str {
 }
 
 impl Aegis {
+    /// Cookies do not tell ports apart, so such an application would receive its users' sessions of the cluster.
+    pub(super) fn refuse_own_host(&self, client: &Client) -> Result<(), ApiError> {
+        let host = |url: &str| {
+            Some(
+                url::Url::parse(url)
+                    .ok()
+                    .filter(|url| url.scheme() == "https")?
+                    .host_str()?
+                    .to_owned(),
+            )
+        };
+        match client.tokens.forward_auth_url.as_deref().and_then(host) {
+            Some(name) if name != "127.0.0.1" && host(self.issuer()).as_ref() == Some(&name) => Err(invalid(
+                format!("an application on `{name}` would receive Hearth's own cookies"),
+            )
+            .hint("give it a host name of its own")),
+            _ => Ok(()),
+        }
+    }
+
     /// The application of a client.
     ///
     /// # Errors
@@ -150,9 +170,23 @@ impl ProtectedApplication<'_> {
         }))
     }
 
-    /// Ends the application's session, and returns the page that offers to sign out of everything.
-    pub(crate) async fn sign_out(&self, cookie: &str, caller: &Caller) -> Result<String, ApiError> {
+    /// Ends the application's session, and the whole sign-in if the user `is_asking`. Otherwise the returned page asks first.
+    pub(crate) async fn sign_out(
+        &self,
+        cookie: &str,
+        is_asking: bool,
+        caller: &Caller,
+    ) -> Result<String, ApiError> {
         if let Some((secret, grant)) = self.session(cookie).await? {
+            if is_asking {
+                let (by, detail) = (
+                    self.aegis.person(grant.principal, caller),
+                    format!("requested by {}", self.name()),
+                );
+                self.aegis
+                    .end_browser_session(grant.principal, &grant.browser, &by, &detail)
+                    .await?;
+            }
             self.aegis
                 .end_chain(secret.handle(), &grant, "client.revoke", caller)
                 .await?;

@@ -33,7 +33,7 @@ pub struct Introspection {
     /// The token's scopes.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub scope: Option<String>,
-    /// The audience.
+    /// The audience. For an application's token with several, it is a list.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub aud: Option<String>,
     /// The issuer.
@@ -116,9 +116,13 @@ impl Aegis {
         let issuer = self.expected_issuer(text);
         let name = |id| self.authorizer().snapshot().name_of(id).map(str::to_owned);
         if let Some((mut claims, _)) = self.live_access(text).await? {
-            let own = claims.aud.iter().find(|one| *one == client.id());
-            if own.is_none() && claims.client_id != client.id() {
+            if claims.aud.iter().all(|one| one != client.id()) && claims.client_id != client.id() {
                 claims.subject.clear();
+            }
+            if claims.aud.len() > 1 {
+                claims
+                    .subject
+                    .insert("aud".to_owned(), claims.aud.drain(..).collect());
             }
             return Ok(Introspection {
                 active: true,
@@ -126,7 +130,7 @@ impl Aegis {
                 username: name(claims.sub),
                 client_id: Some(claims.client_id),
                 scope: Some(claims.scope),
-                aud: own.or(claims.aud.first()).cloned(),
+                aud: claims.aud.pop(),
                 claims: claims.subject,
                 iss: Some(issuer),
                 token_type: Some("Bearer"),

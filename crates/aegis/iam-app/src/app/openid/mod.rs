@@ -33,7 +33,7 @@ pub use claims::UserInfo;
 pub(super) use client_settings::{MAX_URIS, check_uri};
 pub use clients::{Client, ClientProof};
 pub(super) use clients::{MAX_CLIENTS, imported_secret};
-pub(super) use custom_claims::{MAX_CLAIMS, ROLE_PREFIXES, check_claim};
+pub(super) use custom_claims::{MAX_CLAIMS, ROLE_PREFIXES, check_claim, is_role, refuse_reserved_name};
 pub use forward_auth::{CALLBACK_PATH, ProtectedApplication};
 pub use introspection::Introspection;
 pub use logout::{LogoutRequest, SignOut};

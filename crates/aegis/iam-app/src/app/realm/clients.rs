@@ -200,9 +200,7 @@ impl DryRun<'_> {
             return Err(invalid("only OpenID Connect is supported"));
         }
         // An export disables a client whose restrictions only Hearth enforces.
-        if given.enabled == Some(false) && !given.attributes[NATIVE].is_string()
-            || self.realm.enabled == Some(false)
-        {
+        if given.enabled == Some(false) && !self.realm.is_native() || self.realm.enabled == Some(false) {
             return Err(invalid("it is disabled"));
         }
         let mut client = Client::new(&given.client_id, given.public_client)?;
@@ -219,7 +217,10 @@ impl DryRun<'_> {
             logout.extend(client.record.redirect_uris.clone());
         }
         client.record.logout_uris = given.uris("logout URI", &logout, notes);
-        let mut settings = if let Some(json) = given.attributes[NATIVE].as_str() {
+        let mut settings = if let Some(json) = given.attributes[NATIVE]
+            .as_str()
+            .filter(|_| self.realm.is_native())
+        {
             self.native_settings(json, &mut client)?
         } else {
             let mut settings = mappers::settings(self.realm, &self.groups, attribute_keys, given, notes);

@@ -260,7 +260,15 @@ impl Realm {
 
     /// What the realm has besides users, groups, roles and clients.
     pub(super) fn unsupported(&self) -> Vec<String> {
+        let mappers = self
+            .user_federations()
+            .map(|one| one["subComponents"].to_string())
+            .collect::<String>();
         let settings = [
+            (
+                mappers.contains("group-ldap-mapper") || mappers.contains("role-ldap-mapper"),
+                "groups and roles from LDAP arrive as copies, which the directory does not update; see the guide",
+            ),
             (
                 self.enabled == Some(false),
                 "it is disabled, so its users and clients are too",

@@ -14,9 +14,9 @@ use super::file::{ByClient, Group, Realm, User};
 use super::users::{REQUIRE_MFA, derived_id, kept_id};
 use crate::app::groups::plan_group;
 use crate::app::invalid;
-use crate::app::members::direct_groups;
-use crate::app::openid::ROLE_PREFIXES;
-use crate::app::paths::find_group;
+use crate::app::members::{direct_groups, group_ids, has_room};
+use crate::app::openid::{ROLE_PREFIXES, is_role};
+use crate::app::paths::{find_group, subject_path};
 use crate::app::provision::GroupSpec;
 
 /// What the names of a client's roles begin with; `None` is the realm.
@@ -111,6 +111,8 @@ pub(super) struct Groups {
     /// Those that exist after the import.
     ids: BTreeMap<String, PrincipalId>,
     pub(super) changes: Vec<GroupChange>,
+    /// The names of roles that are not this realm's.
+    pub(super) foreign_roles: Vec<String>,
 }
 
 impl Groups {
@@ -224,7 +226,7 @@ impl DryRun<'_> {
         if self.reserved.contains(&id) || self.snapshot.name_of(id).is_some() {
             return Err(invalid("a user, a policy or a deleted project refers to its ID"));
         }
-        let is_taken = holder.is_some() || ROLE_PREFIXES.iter().any(|prefix| short.starts_with(prefix));
+        let is_taken = holder.is_some() || is_role(short);
         let name = if is_taken { key } else { short };
         // A deleted group's ID stays in its parents until they are written again.
         for parent in direct_groups(self.snapshot.world(), &Subject::Group(id)) {
@@ -257,10 +259,31 @@ impl DryRun<'_> {
             tokio::task::coop::consume_budget().await;
         }
         self.groups.nodes = nodes;
+        let is_foreign = |id, name: &str| {
+            is_role(name)
+                && self.groups.id(name) != Some(id)
+                && derived_id(&self.realm.realm, "group", name) != id
+        };
+        let foreign =
+            group_ids(before.world()).filter_map(|id| before.name_of(id).filter(|name| is_foreign(id, name)));
+        self.groups.foreign_roles = foreign.map(str::to_owned).collect();
         let changes = self.membership_changes();
         let mut changed = HashSet::new();
-        for change in changes {
+        for mut change in changes {
             let id = change.id;
+            for member in change
+                .added
+                .extract_if(.., |member| !has_room(self.snapshot.world(), member, id))
+            {
+                self.skipped.add(
+                    "member",
+                    &subject_path(&self.snapshot, &member),
+                    "has too many groups and roles; some are left out",
+                );
+            }
+            if change.added.is_empty() && change.removed.is_empty() {
+                continue;
+            }
             match self.change_group(change) {
                 Ok(()) => changed.extend([id]),
                 Err(error) => self.skipped.add(

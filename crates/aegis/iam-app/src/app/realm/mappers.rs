@@ -49,6 +49,7 @@ struct Mapping<'a> {
     attribute_keys: &'a BTreeSet<&'a str>,
     claims: Vec<ClaimMapping>,
     audiences: Vec<String>,
+    notes: Vec<String>,
 }
 
 impl Mapping<'_> {
@@ -63,6 +64,18 @@ impl Mapping<'_> {
         check_claim(name, source)
             .ok()
             .filter(|()| self.claims.len() < MAX_CLAIMS)?;
+        if let Some(prefix) = source.strip_prefix("groups:")
+            && self
+                .groups
+                .foreign_roles
+                .iter()
+                .any(|role| role.starts_with(prefix))
+        {
+            self.notes.push(format!(
+                "no claim `{name}`: groups named `{prefix}*` exist that are not this realm's"
+            ));
+            return Some(());
+        }
         let claim = ClaimMapping::new(name.to_owned(), source.to_owned());
         if !self.claims.contains(&claim) {
             self.claims.push(claim);
@@ -176,6 +189,7 @@ pub(super) fn settings(
         client,
         attribute_keys,
         claims: Vec::new(),
+        notes: Vec::new(),
         audiences: vec![client.client_id.clone()],
     };
     let mut scopes = client
@@ -232,6 +246,7 @@ pub(super) fn settings(
         notes.push(format!("the scope `{scope:.60}` is not named in tokens"));
     }
     scopes.retain(|scope| matches!(scope.as_str(), "profile" | "email"));
+    notes.extend(mapping.notes);
     let mut settings = ClientSettings::default();
     (settings.claims, settings.audiences, settings.default_scopes) =
         (Some(mapping.claims), Some(mapping.audiences), Some(scopes));

@@ -35,7 +35,7 @@ use super::members::direct_groups;
 use super::openid::Client;
 use super::provision::GroupSpec;
 use super::sign_in_settings::require_administrator;
-use super::user_import::{compute, limit_plain_passwords};
+use super::user_import::{compute, limit_invitations, limit_plain_passwords};
 use super::users::Target;
 use crate::store::user_records::{DELETED_PROJECTS, DeletedProjectRecord, ImportRecord, USER_DATA};
 
@@ -186,6 +186,13 @@ impl Aegis {
                 .iter()
                 .filter_map(|account| account.password.as_ref()),
         )?;
+        limit_invitations(
+            options,
+            run.accounts
+                .iter()
+                .filter(|account| account.needs_invitation())
+                .count(),
+        )?;
         report.groups = run.plan_groups().await;
         let clients = run.plan_clients(&existing, &mut report.clients);
         report.users = run
@@ -203,6 +210,11 @@ impl Aegis {
                 .iter()
                 .map(|client| ImportedItem::new(client.id().to_owned(), ImportOutcome::Created)),
         );
+        if !clients.is_empty() {
+            report
+                .warnings
+                .push("every user of the cluster can sign in to a client without allowed groups".to_owned());
+        }
         report.skipped = run.skipped.lines();
         Ok(())
     }

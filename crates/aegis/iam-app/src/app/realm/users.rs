@@ -13,6 +13,7 @@ use uuid::Uuid;
 use super::DryRun;
 use super::file::{Realm, User, text, texts};
 use crate::app::attributes::check_attributes;
+use crate::app::changes::refuse_acting_as;
 use crate::app::members::{direct_groups, is_shard};
 use crate::app::mutate::Plan;
 use crate::app::provision::{ExternalUser, GroupSpec, UserSpec};
@@ -108,7 +109,10 @@ impl User {
         if credential.temporary || self.must("UPDATE_PASSWORD") {
             return Err("it had to be changed".to_owned());
         }
-        if !self.email_verified && (realm.verify_email || self.must("VERIFY_EMAIL")) {
+        if self.email.as_ref().is_some_and(|email| !email.is_empty())
+            && !self.email_verified
+            && (realm.verify_email || self.must("VERIFY_EMAIL"))
+        {
             return Err("the email address had to be verified first".to_owned());
         }
         credential.password()
@@ -155,6 +159,7 @@ pub(super) struct Account<'a> {
     /// `None` for a new user.
     pub(super) earlier: Option<ImportRecord>,
     record: ImportRecord,
+    was_deleted: bool,
     directory_id: Option<String>,
     attributes: Attributes,
     pub(super) password: Option<Password>,
@@ -236,11 +241,12 @@ impl<'a> Account<'a> {
             factor: factor
                 .as_ref()
                 .and_then(|one| short_digest(&(&one.key, &one.other_keys)))
-                .or(old.factor),
+                .or(old.factor.filter(|_| user.credentials.is_empty())),
         };
         Self {
             user,
             position,
+            was_deleted: false,
             id,
             earlier,
             directory_id,
@@ -249,6 +255,10 @@ impl<'a> Account<'a> {
             factor: factor.filter(|_| record.factor != old.factor),
             record,
         }
+    }
+
+    pub(super) fn needs_invitation(&self) -> bool {
+        self.record.enabled && self.record.password.is_none() && self.directory_id.is_none()
     }
 
     pub(super) fn is_written(&self) -> bool {
@@ -276,10 +286,13 @@ impl<'a> Account<'a> {
             (spec.has_imported_id, spec.profile.directory_id) = (true, self.directory_id.clone());
         }
         if is_new || old.enabled != new.enabled {
-            spec.disabled = !new.enabled;
+            spec.disabled = !new.enabled || self.was_deleted;
         }
         spec.profile.require_mfa |= new.require_mfa && !old.require_mfa;
-        spec.revoke_tokens = old.password != new.password;
+        spec.revoke_tokens = (old.password, old.factor) != (new.password, new.factor);
+        if !is_new && (spec.revoke_tokens || old.attributes != new.attributes) {
+            refuse_acting_as(context, snapshot, &Subject::User(id))?;
+        }
         if old.profile != new.profile && spec.profile.directory.is_none() {
             spec.adopt(snapshot, id, &self.user.profile());
             // A new name that cannot be used must not keep a user from being disabled.
@@ -298,8 +311,8 @@ impl<'a> Account<'a> {
             None if old.password != new.password => plan.commit = plan.commit.delete(password_key(id)),
             None => {}
         }
-        if let Some(factor) = &self.factor {
-            plan.commit = plan.commit.put(factor_key(id), factor);
+        if old.factor != new.factor {
+            plan.commit = plan.commit.replace(factor_key(id), None, self.factor.as_ref());
         }
         if old.attributes != new.attributes {
             plan.commit = plan.commit.put_attributes(id, &self.attributes);
@@ -337,6 +350,7 @@ impl<'a> DryRun<'a> {
         if !self.seen.insert(id) {
             return Err(invalid("an earlier user in the file has the same ID"));
         }
+        let was_deleted = self.snapshot.name_of(id).is_none() && self.earlier.contains_key(&id);
         let earlier = match (self.snapshot.name_of(id), self.earlier.remove(&id)) {
             (None, _) if self.reserved.contains(&id) => {
                 return Err(invalid(
@@ -351,7 +365,11 @@ impl<'a> DryRun<'a> {
             (Some(_), _) => return Err(invalid("the ID exists here, and does not come from this realm")),
         };
         let mut notes = Vec::new();
-        let account = Account::read(self.realm, (position, user), id, earlier, &mut notes);
+        let account = Account {
+            was_deleted,
+            ..Account::read(self.realm, (position, user), id, earlier, &mut notes)
+        };
+        notes.extend(was_deleted.then(|| "was deleted here, so it returns disabled".to_owned()));
         if account.is_written() {
             for group in direct_groups(self.snapshot.world(), &Subject::User(id))
                 .into_iter()

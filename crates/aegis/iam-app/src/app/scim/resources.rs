@@ -14,6 +14,7 @@ use super::ScimType;
 use super::filter::items;
 use super::schema::{GROUP, USER};
 use crate::app::members::is_shard;
+use crate::app::openid::refuse_reserved_name;
 use crate::app::provision::{GroupSpec, UserSpec, clean_email, clean_text};
 use crate::app::users::{groups_of, user_by_id};
 
@@ -162,7 +163,11 @@ pub(super) fn read_group(
     missing: ScimType,
     spec: &mut GroupSpec,
 ) -> Result<(), ApiError> {
-    spec.name = required(resource, "displayName", missing)?;
+    let name = required(resource, "displayName", missing)?;
+    if name != spec.name {
+        refuse_reserved_name(&name)?;
+    }
+    spec.name = name;
     spec.profile.external_id = clean_text("external ID", text(resource, "externalId")?.as_deref())?;
     spec.profile.modified_ms.get_or_insert(0);
     spec.members

@@ -61,10 +61,29 @@ fn common_name(dn: &str) -> Option<String> {
         .then_some(name)
 }
 
+/// Groups of one name in different organizational units would be merged.
+pub(super) fn refuse_namesakes<'a>(cells: impl Iterator<Item = &'a str>) -> Result<(), String> {
+    let mut dns = std::collections::HashMap::new();
+    for dn in cells.flat_map(items).map(|dn| dn.to_lowercase()) {
+        if let Some(name) = common_name(&dn)
+            && *dns.entry(name.clone()).or_insert_with(|| dn.clone()) != dn
+        {
+            return Err(format!(
+                "two groups with different DNs are named `{name:.60}`; rename one in the file"
+            ));
+        }
+    }
+    Ok(())
+}
+
+fn items(text: &str) -> impl Iterator<Item = String> {
+    text.split([';', '|', '\n']).map(|item| unhex(item.trim()))
+}
+
 /// A list of names or DNs.
 pub(super) fn groups(text: &str) -> Result<Vec<String>, String> {
     let mut names = Vec::new();
-    for item in text.split([';', '|', '\n']).map(|item| unhex(item.trim())) {
+    for item in items(text) {
         if item.contains('=') {
             names.push(common_name(&item).ok_or_else(|| format!("`{item:.60}` is not the DN of one group"))?);
         } else if item.starts_with(['[', '{']) && item.ends_with([']', '}']) {

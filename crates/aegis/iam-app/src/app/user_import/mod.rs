@@ -69,6 +69,16 @@ pub(super) fn limit_plain_passwords<'a>(
     Ok(())
 }
 
+pub(super) fn limit_invitations(options: &ImportOptions, count: usize) -> Result<(), ApiError> {
+    if count > MAX_SLOW_USERS && (options.invite == Some(true) || options.send_email == Some(true)) {
+        return Err(
+            invalid(format!("one import invites at most {MAX_SLOW_USERS} users"))
+                .hint("import without invitations, then invite with smaller CSV files"),
+        );
+    }
+    Ok(())
+}
+
 /// Runs seconds of computation beside the event loop.
 pub(super) async fn compute<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, ApiError> + Send + 'static,
@@ -170,6 +180,17 @@ impl<'a> DryRun<'a> {
                 group.name.clone_into(&mut spec.name);
                 warnings.push(format!("the group `{}` is new", group.name));
             }
+            let above = self
+                .snapshot
+                .world()
+                .subjects_of(&Subject::Group(id))
+                .unwrap_or_default();
+            if self.snapshot.world().bindings_of(&above).next().is_some() {
+                warnings.push(format!(
+                    "the new members of `{}` get its role bindings",
+                    group.name
+                ));
+            }
             spec.members.extend(group.members.iter().cloned());
             match plan_group(context, &self.snapshot, id, &spec) {
                 Ok(plan) => plan.commit.apply_to(&mut self.snapshot),
@@ -264,11 +285,7 @@ impl Aegis {
         let (rows, warnings, mut problems) = compute(read).await?;
         report.warnings.extend(warnings);
         limit_plain_passwords(rows.iter().filter_map(|row| row.password.as_ref()))?;
-        if rows.len() > MAX_SLOW_USERS && (options.invite == Some(true) || options.send_email == Some(true)) {
-            return Err(
-                invalid(format!("one import invites at most {MAX_SLOW_USERS} users")).hint("split the file"),
-            );
-        }
+        limit_invitations(options, rows.iter().filter(|row| row.password.is_none()).count())?;
         let snapshot = Snapshot::clone(&self.authorizer().snapshot());
         let mut plan = DryRun {
             snapshot,

@@ -20,7 +20,7 @@ pub(super) enum StatusColumn {
 const HEADERS: [(StatusColumn, &str); 5] = [
     (
         StatusColumn::Enabled,
-        "enabled active isenabled isactive accountenabled status accountstatus userstatus newstatus aktiv",
+        "enabled active isenabled isactive accountenabled status accountstatus userstatus newstatus signinallowed aktiv",
     ),
     (
         StatusColumn::Disabled,
@@ -37,12 +37,14 @@ const HEADERS: [(StatusColumn, &str); 5] = [
 const YES: &str = "true t yes y 1 x wahr ja vrai oui";
 const NO: &str = "false f no n 0 falsch nein faux non";
 /// These mean the same under any header. Okta's `staged` users have never been activated.
-const BLOCKED: &str = "disabled suspended inactive blocked locked lockedout deactivated deprovisioned archived deleted terminated staged gesperrt";
+const BLOCKED: &str = "disabled suspended inactive blocked locked lockedout deactivated deprovisioned archived deleted terminated staged banned expired ldapblocked gesperrt";
 const ACTIVE: &str =
     "active enabled allowed provisioned pendinguseraction recovery passwordreset passwordexpired aktiv";
 /// Parts of unknown headers that suggest a status, and parts that show it to be that of something else.
-const SUSPECT: &str = "lock disab enabl suspen active deactiv status expir delet archiv terminat banned prohibit sperr aktiv actif";
-const UNRELATED: &str = "password pwd sync mfa 2sv 2fa factor licen mail protect changed last lockouttime marital directory msexch msrtc transitioning";
+const SUSPECT: &str = "lock disab enabl suspen active deactiv status expir delet archiv terminat banned prohibit cansign canlog inallowed allowlog allowsign sperr aktiv actif";
+const UNRELATED: &str = "password pwd sync mail changed last lockouttime marital directory msexch msrtc";
+/// Features that have a status of their own.
+const FEATURES: &str = "mfa 2sv 2fa factor licen protect gemini";
 
 /// Text without its case and punctuation.
 pub(super) fn word(text: &str) -> String {
@@ -59,8 +61,13 @@ fn has(list: &str, word: &str) -> bool {
 /// Whether an unknown column with these values may say who is blocked.
 pub(super) fn is_ambiguous<'a>(header: &str, mut values: impl Iterator<Item = &'a str>) -> bool {
     let has_part = |list: &str| list.split(' ').any(|part| header.contains(part));
-    let is_suspect = has_part(SUSPECT);
-    !has_part(UNRELATED) && values.any(|value| is_suspect || value.len() < 20 && has(BLOCKED, &word(value)))
+    let is_suspect = has_part(SUSPECT) && !has_part(UNRELATED);
+    !has_part(FEATURES) && values.any(|value| is_suspect || value.len() < 20 && has(BLOCKED, &word(value)))
+}
+
+/// Whether a remark in a header defines the values, as in `Status (1=disabled)`.
+pub(super) fn has_legend(header: &str) -> bool {
+    header.contains('=') || header.contains(':') && header.contains(['(', '['])
 }
 
 impl StatusColumn {

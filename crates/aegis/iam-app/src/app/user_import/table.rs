@@ -6,7 +6,7 @@ use hearth_service::error::ApiError;
 
 use super::MAX_USERS;
 use super::cells::{self, Password};
-use super::status::{StatusColumn, is_ambiguous, word};
+use super::status::{self, StatusColumn, has_legend, is_ambiguous, word};
 use crate::app::invalid;
 
 /// Most cells of one file.
@@ -226,7 +226,7 @@ fn status_columns<'a>(
         }
         // PowerShell repeats the expiry as a local date.
         let is_repeated = has_expiry && word == "accountexpirationdate";
-        if let Some(column) = StatusColumn::of(&word) {
+        if let Some(column) = StatusColumn::of(&word).filter(|_| !has_legend(header)) {
             let has_marks = column == StatusColumn::Enabled
                 && values(rows, index).any(|text| text.eq_ignore_ascii_case("x"));
             statuses.push(Status {
@@ -235,7 +235,7 @@ fn status_columns<'a>(
                 column,
                 has_marks,
             });
-        } else if !is_repeated && is_ambiguous(&word, values(rows, index)) {
+        } else if !is_repeated && is_ambiguous(&status::word(header), values(rows, index)) {
             return Err(invalid(format!(
                 "the column `{header:.60}` is ambiguous: it may say who is blocked"
             ))
@@ -303,6 +303,15 @@ fn map_columns(
             name.trim()
         ))
         .hint("rename it to `username` or `display name`"));
+    }
+    if let Some(&index) = columns.get(&Column::Username)
+        && !columns.contains_key(&Column::Email)
+        && values(rows, index).all(|name| name.contains('@'))
+    {
+        warnings.push(
+            "there is no column `email`; if the usernames are addresses, rename their column to it"
+                .to_owned(),
+        );
     }
     // One hash makes all values suspect: those of some schemes look like passwords.
     if let Some(index) = columns.remove(&Column::Password) {
@@ -461,6 +470,9 @@ pub(super) fn read(
         );
     }
     let statuses = status_columns(&header, &body, &columns, warnings)?;
+    if let Some(&index) = columns.get(&Column::Groups) {
+        cells::refuse_namesakes(values(&body, index)).map_err(invalid)?;
+    }
     let mut rows = Vec::new();
     for record in body {
         match row(&record, &columns, &statuses, width) {
@@ -543,6 +555,15 @@ mod tests {
             (b"username,State\nada,suspended\n", "`State` is ambiguous"),
             (b"name\nAda King\n", "`name` is ambiguous"),
             (b"username,enabled\nada\n", "ends before"),
+            (b"username,Status (1=disabled)\nada,1\n", "is ambiguous"),
+            (
+                b"username,Active Directory Status\nada,Disabled\n",
+                "is ambiguous",
+            ),
+            (
+                b"username,memberOf\na,\"CN=x,OU=A\"\nb,\"CN=x,OU=B\"\n",
+                "two groups",
+            ),
             (
                 b"username,password\nada,5f4dcc3b5aa765d61d8327deb882cf99\n",
                 "password hash",
