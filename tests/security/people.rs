@@ -1,6 +1,7 @@
 //! A user's life on the command line, from the import to the deletion, and the recovery of an administrator.
 
 use std::fs;
+use std::os::unix::fs::MetadataExt as _;
 
 use anyhow::{Context, Result, ensure};
 use hearth_tests::{Cmd, Platform, wait};
@@ -31,7 +32,45 @@ fn set_password(platform: &Platform, link: &str) -> Cmd {
         .stdin(format!("token={token}&new_password={FIRST}&repeated={FIRST}"))
 }
 
+fn move_in_and_out(platform: &Platform) -> Result<()> {
+    let (directory, file) = (platform.data().join("realm"), platform.data().join("export.json"));
+    fs::create_dir(&directory)?;
+    fs::write(
+        directory.join("x-realm.json"),
+        r#"{"realm": "x", "clients": [{"clientId": "My_App"}]}"#,
+    )?;
+    // Enough for full transactions.
+    let users: Vec<_> = (0..101)
+        .map(|n| serde_json::json!({"username": format!("moved-{n}"), "groups": ["/Dev/Test"]}))
+        .collect();
+    fs::write(
+        directory.join("x-users-0.json"),
+        serde_json::json!({"realm": "x", "users": users}).to_string(),
+    )?;
+    platform
+        .hearth("iam user import")
+        .arg(&directory)
+        .ok()?
+        .says(&["clients created: My_App", "no usable secret"])?;
+    for (words, expected) in [
+        ("iam group show Dev/Test", "user/moved-100"),
+        ("iam user attributes moved-0 site=a site=b", "a, b"),
+        (
+            "iam client update My_App --client-credentials --role Admin=Dev/Test",
+            "Admin=Dev/Test",
+        ),
+        ("iam client secret My_App", "My_App"),
+        ("iam client create Other_App --client-credentials", "Other_App"),
+    ] {
+        platform.hearth(words).ok()?.says(&[expected])?;
+    }
+    platform.hearth("iam user export --credentials").arg(&file).ok()?;
+    ensure!(file.metadata()?.mode() & 0o777 == 0o600 && fs::read_to_string(&file)?.contains("secretData"));
+    Ok(())
+}
+
 pub(super) fn come_and_go(platform: &Platform) -> Result<()> {
+    move_in_and_out(platform)?;
     let (csv, key) = (
         platform.data().join("staff.csv"),
         platform.data().join("jane.pub"),

@@ -57,6 +57,18 @@ const CASES: &[(&str, &str, &str, bool)] = &[
         false,
     ),
     ("project delete lab --force", "archived-zones", "www", false),
+    (
+        "iam client create wiki --forward-auth https://wiki.example",
+        "client-tokens",
+        "client-options",
+        false,
+    ),
+    (
+        "iam client update wiki --require-mfa",
+        "oauth-restrictions",
+        "wiki",
+        true,
+    ),
 ];
 
 #[test]

@@ -14,6 +14,7 @@ mod cluster;
 mod dns;
 mod flaredb;
 mod loads;
+mod realm;
 mod scheduler;
 mod summary;
 mod table;
@@ -68,7 +69,7 @@ pub(crate) struct BenchArgs {
     /// The hearthd to measure; `HEARTH_PROFILE=dist ./hearth build` builds the default.
     #[arg(long, default_value = "target/dist/hearthd")]
     hearthd: PathBuf,
-    /// The command line of the platform that runs, for `vm`.
+    /// The command line of the platform that runs, for `vm`; or that is started, for `realm`.
     #[arg(long, default_value = "target/release/hearth")]
     hearth: PathBuf,
     /// The parts of `vm` to run.
@@ -114,6 +115,8 @@ enum What {
     Firewall,
     /// FlareDB beside etcd, PostgreSQL and its own engine alone.
     Flaredb,
+    /// Imports of Keycloak realms with 5000 and 50000 users. Needs root; only --hearth counts.
+    Realm,
     /// Decisions of PlasmaVMC's scheduler; only --seconds counts.
     Scheduler,
     /// A VM's start, disk and network beside bare QEMU, its snapshots, and its backups beside restic, on the cluster that
@@ -176,6 +179,7 @@ pub(crate) fn run(args: &BenchArgs) -> Result<()> {
         What::Dns => dns::run(args),
         What::Firewall => firewall(),
         What::Flaredb => flaredb::run(args, &with_etcd(args)?),
+        What::Realm => realm::run(args),
         What::Scheduler => scheduler::run(args.seconds()),
         What::Vm => vm::run(args),
     }

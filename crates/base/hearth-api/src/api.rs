@@ -178,6 +178,7 @@ fn assemble(
         routes,
         requests,
         body_limit: exceptions.default_limit(),
+        limits: exceptions.limits.clone(),
         streams: Streams::default(),
     }
     .into_router()

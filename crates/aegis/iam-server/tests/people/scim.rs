@@ -159,6 +159,11 @@ async fn deactivation_and_removal_apply_whatever_else_conflicts() {
             group("Dev/Test", &ids[1..]),
             json!(["user/arnie@example.org"]),
         ),
+        (
+            200,
+            group("Dev/Test", &vec![ids[1].clone(); 25_000]),
+            json!(["user/arnie@example.org"]),
+        ),
         (400, json!({}), json!(["user/arnie@example.org"])),
         (409, group("Sales – EMEA", &ids[..1]), json!([])),
     ] {

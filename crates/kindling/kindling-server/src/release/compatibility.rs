@@ -7,6 +7,7 @@ use std::process::Stdio;
 
 use chainfire_client::{Client, ClientConfig, KeyValue, TableError};
 use hearth_node::Layout;
+use hearth_seal::Sealer;
 use hearth_service::error::{ApiError, ErrorKind};
 use hearth_service::socket;
 use hearth_service::tls::Identity;
@@ -18,6 +19,8 @@ use crate::app::App;
 
 /// The most resources of one format that are named.
 const MAX_NAMES: usize = 20;
+/// Aegis encrypts these records.
+const SEALED: &[u8] = b"/aegis/v1/secret/";
 
 pub(super) async fn check(app: &App, release: &Release) -> Result<Compatibility, ApiError> {
     let program = match release.file_name() {
@@ -32,15 +35,22 @@ pub(super) async fn check(app: &App, release: &Release) -> Result<Compatibility,
         .hint("`hearth cluster releases` shows the releases that each machine has")
     })?;
     let chainfire = operator_client(app)?;
+    let sealer = Sealer::load(&app.config.seal_key_file)
+        .map_err(|error| ApiError::internal("reading the seal key", error))?;
+    let unsealed = |kv: &KeyValue| {
+        kv.key
+            .starts_with(SEALED)
+            .then(|| sealer.open(&kv.key, &kv.value))
+            .flatten()
+    };
     let mut compatibility = Compatibility::default();
     for format in FORMATS.iter().filter(|format| !readable.contains(format.id)) {
         let mut found = UnreadableRecords::new(format.id, format.what, format.fix, format.blocks);
         for prefix in format.prefixes {
             let scan = |page: Vec<KeyValue>| {
-                for name in page
-                    .iter()
-                    .flat_map(|kv| format.names_in(&kv.key_text(), &kv.value))
-                {
+                for name in page.iter().flat_map(|kv| {
+                    format.names_in(&kv.key_text(), unsealed(kv).as_deref().unwrap_or(&kv.value))
+                }) {
                     found.count += 1;
                     if found.names.len() < MAX_NAMES {
                         found.names.push(name);

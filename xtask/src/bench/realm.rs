@@ -1,0 +1,72 @@
+//! Imports Keycloak realms of two sizes into new clusters. Each user has a password hash, a TOTP secret, an attribute, a group of
+//! 100 and a role that everybody has.
+
+use std::time::Instant;
+
+use anyhow::{Result, ensure};
+use hearth_tests::Platform;
+use serde_json::{Value, json};
+
+use super::cluster::{cpu_of, mib_of};
+use super::{BenchArgs, load_average};
+
+fn user(n: usize) -> Value {
+    let credential = |kind, data: Value| {
+        let secret = json!({"value": format!("{n:044}"), "salt": format!("{n:024}")});
+        json!({"type": kind, "secretData": secret.to_string(), "credentialData": data.to_string()})
+    };
+    let credentials = [
+        credential(
+            "password",
+            json!({"algorithm": "pbkdf2-sha256", "hashIterations": 27500}),
+        ),
+        credential(
+            "otp",
+            json!({"subType": "totp", "algorithm": "HmacSHA1", "digits": 6, "period": 30}),
+        ),
+    ];
+    json!({"username": format!("user.{n}"), "enabled": true, "firstName": "User", "lastName": n.to_string(),
+        "email": format!("user.{n}@example.org"), "emailVerified": true, "attributes": {"number": [n.to_string()]},
+        "groups": [format!("/team-{}", n / 100)], "realmRoles": ["staff"], "credentials": credentials})
+}
+
+fn measure(platform: &Platform, count: usize) -> Result<()> {
+    let [file, export] = ["realm.json", "export.json"].map(|name| platform.sandbox().path().join(name));
+    let users = Vec::from_iter((0..count).map(|n| user(n).to_string())).join(",");
+    std::fs::write(&file, format!(r#"{{"realm": "bench", "users": [{users}]}}"#))?;
+    platform.up_command("--only dns").ok()?;
+    let aegis = platform.pid("aegis")?;
+    for (step, words, path, outcome) in [
+        ("import", "iam user import", &file, Some("created")),
+        ("second import", "iam user import", &file, Some("unchanged")),
+        ("export", "iam user export --credentials", &export, None),
+    ] {
+        let (begun, before) = (Instant::now(), cpu_of(aegis)?);
+        let output = platform.hearth(words).arg(path).limit_s(900).ok()?;
+        ensure!(
+            outcome.is_none_or(|word| output.stdout.matches(word).count() == count)
+                && !output.stderr.contains("warning"),
+            "{:.1000}",
+            output.stderr
+        );
+        println!(
+            "| {count} | {step} | {:.1} | {:.1} | {:.0} | {:.0} | {:.1} |",
+            begun.elapsed().as_secs_f64(),
+            (cpu_of(aegis)? - before).as_secs_f64(),
+            mib_of(aegis, "status", "VmHWM:")?,
+            mib_of(platform.pid("flashdns")?, "status", "VmRSS:")?,
+            load_average()
+        );
+    }
+    Ok(())
+}
+
+pub(super) fn run(args: &BenchArgs) -> Result<()> {
+    println!(
+        "| users | step | seconds | Aegis's CPU seconds | its peak MiB so far | another service's MiB | load |"
+    );
+    for count in [5000, 50_000] {
+        Platform::scenario_of(args.hearth.canonicalize()?, |platform| measure(platform, count))?;
+    }
+    Ok(())
+}
