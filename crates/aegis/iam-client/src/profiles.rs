@@ -38,6 +38,9 @@ pub struct ProfileRecord {
     /// Whether the user, an administrator or a directory has confirmed the address. No two users share a verified one.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub email_verified: bool,
+    /// The address that a directory or an import has confirmed while it was another user's.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub shared_email: Option<String>,
     /// Whether the user, or every member of the group, needs a second factor to sign in.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub require_mfa: bool,
@@ -59,6 +62,9 @@ pub struct ProfileRecord {
     /// SCIM's `emails` as they were provisioned.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub scim_emails: Vec<serde_json::Value>,
+    /// The time of the last change in Unix milliseconds, once SCIM has written the user or group.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub modified_ms: Option<u64>,
 }
 
 /// The cluster's sign-in settings.
