@@ -17,7 +17,7 @@ export class ApiError extends Error {
 
   /** Creating credentials requires a sign-in within the last 15 minutes. */
   get needsRecentSignIn(): boolean {
-    return this.hint?.includes('hearth-credentials') ?? false;
+    return /hearth-(credentials|dns-keys)/.test(this.hint ?? '');
   }
 }
 

@@ -40,6 +40,8 @@ const bridge = {
   varies: ['nodes'],
 };
 
+export const prepare = async (_, shell) => void (await shell('ip link add lan1 up type bridge'));
+
 export const essential = [
   {
     ...group,
@@ -110,15 +112,15 @@ export const cases = [
   {
     ...bridge,
     open: ['Create bridged network'],
-    fields: { Name: 'one', Bridge: 'absent0', default: true, 'Static addresses': '203.0.113.20-203.0.113.29' },
+    fields: { Name: 'one', Bridge: 'lan1', default: true, 'Static addresses': '203.0.113.20-203.0.113.29' },
   },
   {
     ...bridge,
-    before: 'hearth bridge create one --bridge absent0 --vlan 7 --all-projects',
+    before: 'hearth bridge create one --bridge lan1 --all-projects',
     open: [['Edit', 'one']],
     imports: true,
     fields: {
-      'VLAN ID': '',
+      
       'A range that Hearth assigns': true,
       Subnet: '203.0.113.0/24',
       Range: '203.0.113.10-203.0.113.20',

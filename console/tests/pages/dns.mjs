@@ -13,6 +13,9 @@ export async function run(t) {
     await t.open('/projects/default/dns');
     await ui.create('Create zone', { Domain: ZONE });
     await ui.heading(ZONE);
+    // A session can create TSIG keys, but cannot read private DNSSEC keys.
+    const exported = await t.page.request.post(`/v1/zones/${ZONE}/dnssec/export`, { headers: { origin: t.url } });
+    assert.match(await exported.text(), /hearth-dns-keys/);
     await ui.create('Add record', { Name: 'note', Type: 'TXT', Values: MARKUP });
     await ui.row('<script>window.injected=1</script>').waitFor();
     assert.deepEqual(await records('note'), [`"${MARKUP.replaceAll('"', '\\"')}"`]);

@@ -284,8 +284,14 @@ impl Proxy {
         let (Some(aegis), Some(session)) = (aegis, session) else {
             return self.forwarder.forward(backend, target, client, request).await;
         };
+        let method = request.method().clone();
         session
-            .authenticate(aegis, &backend.name, client, request.headers_mut())
+            .authenticate(
+                aegis,
+                (&backend.name, &method, target.path()),
+                client,
+                request.headers_mut(),
+            )
             .await?;
         let mut response = self.forwarder.forward(backend, target, client, request).await?;
         session::protect(&mut response);

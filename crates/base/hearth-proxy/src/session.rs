@@ -56,23 +56,23 @@ impl Session {
         Ok(Some(Self(cookie)))
     }
 
-    /// Replaces the request's cookies by an access token for `service`.
+    /// Replaces the request's cookies by an access token for that request to `service`.
     ///
     /// # Errors
     /// 401 if the session has ended; 503 if Aegis cannot tell.
     pub(crate) async fn authenticate(
         self,
         aegis: &Backend,
-        service: &str,
+        (service, method, path): (&str, &Method, &str),
         client: IpAddr,
         headers: &mut HeaderMap,
     ) -> Result<(), ApiError> {
         let mut exchange = Request::new(Body::empty());
         *exchange.method_mut() = Method::POST;
-        *exchange.uri_mut() = Uri::from_static(if service == AEGIS {
-            "/session/token?for_aegis=true"
-        } else {
-            "/session/token"
+        *exchange.uri_mut() = Uri::from_static(match (service, method.as_str(), path) {
+            (AEGIS, ..) => "/session/token?for_aegis=true",
+            ("flashdns", "POST", "/v1/keys") => "/session/token?for_dns_keys=true",
+            _ => "/session/token",
         });
         exchange.headers_mut().insert(SESSION_HEADER, self.0);
         if let Ok(address) = HeaderValue::try_from(client.to_string()) {

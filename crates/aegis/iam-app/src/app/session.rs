@@ -204,12 +204,16 @@ impl Aegis {
         self.access_token(holder, None, client_id, DEFAULT_AUDIENCE, at)
     }
 
-    /// An access token for one request of the web console. After a recent sign-in, one that is `for_aegis` can create
-    /// credentials.
+    /// An access token for one request of the web console. It is for `if_recent`, an audience that can create
+    /// credentials, only after a recent sign-in.
     ///
     /// # Errors
     /// When the signing key is not usable.
-    pub fn console_token(&self, browser: &Browser, for_aegis: bool) -> Result<String, ApiError> {
+    pub fn console_token(
+        &self,
+        browser: &Browser,
+        if_recent: Option<&'static str>,
+    ) -> Result<String, ApiError> {
         let holder = Holder {
             principal: browser.principal,
             epoch: browser.epoch,
@@ -218,11 +222,7 @@ impl Aegis {
         };
         let now = now_ms();
         let is_recent = now / 1000 < browser.auth_at() + CREDENTIALS_FOR_S;
-        let audience = if for_aegis && is_recent {
-            CREDENTIALS_AUDIENCE
-        } else {
-            DEFAULT_AUDIENCE
-        };
+        let audience = if_recent.filter(|_| is_recent).unwrap_or(DEFAULT_AUDIENCE);
         self.access_token(
             holder,
             Some(browser.handle()),

@@ -14,6 +14,7 @@ use iam_app::{
         return_to::{CONSOLE, ReturnTo},
     },
 };
+use iam_client::{CREDENTIALS_AUDIENCE, DNS_KEYS_AUDIENCE};
 use serde::Deserialize;
 
 use super::sign_in;
@@ -67,6 +68,9 @@ struct TokenQuery {
     /// Whether the token will be sent to Aegis only.
     #[serde(default)]
     for_aegis: bool,
+    /// Whether it will be sent to FlashDNS only, to create a TSIG key.
+    #[serde(default)]
+    for_dns_keys: bool,
 }
 
 /// Responds with an access token as plain text.
@@ -79,7 +83,12 @@ async fn token(
     let browser = aegis.browser(session.unwrap_or_default()).await?;
     let browser =
         browser.ok_or_else(|| ApiError::new(ErrorKind::Unauthenticated, "the session has ended"))?;
+    let if_recent = if query.for_aegis {
+        Some(CREDENTIALS_AUDIENCE)
+    } else {
+        query.for_dns_keys.then_some(DNS_KEYS_AUDIENCE)
+    };
     Ok(no_store(
-        aegis.console_token(&browser, query.for_aegis)?.into_response(),
+        aegis.console_token(&browser, if_recent)?.into_response(),
     ))
 }
