@@ -100,7 +100,9 @@ export const EXEMPT = {
     'aegis POST /v1/sessions',
     'aegis POST /v1/whoami/tokens',
   ],
-  'returns private keys, and needs a token audience that a browser session does not get for it': ['flashdns POST /v1/zones/{zone}/dnssec/export'],
+  'returns private keys, and needs a token audience that a browser session does not get for it': [
+    'flashdns POST /v1/zones/{zone}/dnssec/export',
+  ],
   'signs a key that is made on the client’s machine; the database’s page shows the command': [
     'aegis POST /v1/certificates/database',
   ],

@@ -57,7 +57,8 @@ export function useSubmit(action: () => unknown, onSuccess?: () => void) {
     markEdited: () => {
       isEdited.current = true;
     },
-    mayDiscard: () => busy ? confirm('This has not finished yet. Close it anyway?') : !isEdited.current || confirm(DISCARD),
+    mayDiscard: () =>
+      busy ? confirm('This has not finished yet. Close it anyway?') : !isEdited.current || confirm(DISCARD),
   };
 }
 

@@ -11,7 +11,8 @@ const estimateSize = () => ROW_HEIGHT;
 /** The range of rows to render, and the heights of the space before and after them. `body` is the `tbody`'s ref. */
 export function useVisibleRows(count: number) {
   const [element, body] = useState<HTMLElement | null>(null);
-  const isVirtual = count > MAX_PLAIN_ROWS;
+  // Only the window's scrolling is followed.
+  const isVirtual = count > MAX_PLAIN_ROWS && !element?.closest('.task-panel, .dialog');
   const scrollMargin = isVirtual && element ? Math.round(element.getBoundingClientRect().top + scrollY) : 0;
   const items = useWindowVirtualizer({
     count,

@@ -122,15 +122,19 @@ export async function compareAll(t, group) {
 
 /** An import hides what an edit's block does to a VM that Terraform itself has created. */
 export async function editManagedVm(t) {
-const [creation] = CASES.essential;
-const cwd = await mkdtemp(join(t.scratch, 'form-'));
-await apply(cwd, (await fillIn(t, { ...creation, fields: { ...creation.fields, 'User data': '#cloud-config\n' } })).terraform, {});
-const edit = await fillIn(t, { page: '/projects/default/vms/one', open: ['Edit'], fields: { vCPUs: '2' } });
-const tofu = await workspace(cwd, edit.terraform);
-await tofu('plan', '-out=plan');
-const { actions, after } = JSON.parse(await tofu('show', '-json', 'plan')).resource_changes[0].change;
-assert.deepEqual([actions, after.vcpus, after.user_data], [['update'], 2, '#cloud-config\n']);
-await shell(t, creation.after);
+  const [creation] = CASES.essential;
+  const cwd = await mkdtemp(join(t.scratch, 'form-'));
+  await apply(
+    cwd,
+    (await fillIn(t, { ...creation, fields: { ...creation.fields, 'User data': '#cloud-config\n' } })).terraform,
+    {},
+  );
+  const edit = await fillIn(t, { page: '/projects/default/vms/one', open: ['Edit'], fields: { vCPUs: '2' } });
+  const tofu = await workspace(cwd, edit.terraform);
+  await tofu('plan', '-out=plan');
+  const { actions, after } = JSON.parse(await tofu('show', '-json', 'plan')).resource_changes[0].change;
+  assert.deepEqual([actions, after.vcpus, after.user_data], [['update'], 2, '#cloud-config\n']);
+  await shell(t, creation.after);
 }
 
 export async function equivalence(t) {

@@ -8,7 +8,7 @@ const SSH_KEY = 'ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIOMqqnkVzrm0SdG6UOoqKLsabgH
 const TEXT = '-it\'s "$(id)" ${x} %{y} \\';
 const DISK = Buffer.concat([Buffer.alloc(510, 0xf4), Buffer.from([0x55, 0xaa])], 1 << 20);
 const ISO = Buffer.concat([Buffer.alloc(32_768), Buffer.from('\x01CD001\x01')], 1 << 20);
-const CREATE = 'hearth vm create one --image blank --memory 64MiB --node-label rack=a --wait';
+const CREATE = 'hearth vm create one --image blank --memory 128MiB --node-label rack=a --wait';
 const purge = (kind, ...names) => names.map((name) => `hearth ${kind} delete ${name} --purge --wait`).join('\n');
 const CHOSEN = ['address', 'mac'];
 
@@ -61,7 +61,9 @@ export const essential = [
     ...creation,
     open: ['Add data disk'],
     read: [`${API}/vms/one`, `${API}/volumes/one-disk2`],
-    varies: [...CHOSEN, 'node'],
+    // Nodes report the last three in their own time.
+    varies: [...CHOSEN, 'node', 'state', 'state_reason', 'seen_bytes'],
+    after: `${creation.after}\ntimeout 90 sh -c 'while hearth volume show one-disk2; do sleep 0.2; done'`,
     fields: {
       Name: 'one',
       Image: 'tiny',
@@ -107,7 +109,7 @@ export const cases = [
       'vCPU hot-plug limit': '4',
       'Memory hot-plug limit': '2',
       'Machine type': 'latest',
-      'Restart policy': 'never',
+      'Restart policy': 'always',
       'Start order': '0',
       'Start delay (s)': '5',
       'Shutdown timeout (s)': '7',

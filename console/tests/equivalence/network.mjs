@@ -120,7 +120,6 @@ export const cases = [
     open: [['Edit', 'one']],
     imports: true,
     fields: {
-      
       'A range that Hearth assigns': true,
       Subnet: '203.0.113.0/24',
       Range: '203.0.113.10-203.0.113.20',

@@ -170,7 +170,8 @@ export const cases = [
     page: '/notifications',
     open: ['Add silence'],
     fields: { Check: 'node-down', Node: 'node02', Comment: 'new disks' },
-    read: '/v1/silences', varies: ['ends_ms'],
+    read: '/v1/silences',
+    varies: ['ends_ms'],
     after: `hearth notification silence delete ${idsOf('notification silence list')}`,
   },
   {

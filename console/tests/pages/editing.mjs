@@ -1,14 +1,17 @@
 // Forms do what they show, and lose neither the user's entries nor someone else's change.
 import assert from 'node:assert/strict';
 import { compareAll, editManagedVm } from '../equivalence/compare.mjs';
-import { fileOf, forms } from '../forms.mjs'; import { hasTerraform } from '../terraform.mjs';
+import { fileOf, forms } from '../forms.mjs';
+import { hasTerraform } from '../terraform.mjs';
 
 const PROJECT = '/projects/default';
 
 export async function run(t) {
   await compareAll(t, 'essential');
-  if (hasTerraform) await t.step('the block of an edit keeps a managed VM’s disks and user data', () => editManagedVm(t));
-await t.page.goto('/console/'); await conflicts(t, forms(t));
+  if (hasTerraform)
+    await t.step('the block of an edit keeps a managed VM’s disks and user data', () => editManagedVm(t));
+  await t.page.goto('/console/');
+  await conflicts(t, forms(t));
   await leaving(t, forms(t));
 }
 

@@ -24,7 +24,7 @@ export async function run(t) {
     await ui.finished('Update moved');
     const { settings } = await t.json('vm', 'show', 'moved');
     assert.deepEqual([settings.nic_model, settings.volume_buses, !settings.no_cloud_init], ['vmxnet3', ['scsi'], true]);
-    await t.json('vm', 'delete', 'moved', '--purge', '--wait');
+    await t.hearth('vm', 'delete', 'moved', '--purge', '--wait');
   });
 
   await t.step('copy a file to a guest and back, and set its password', async () => {

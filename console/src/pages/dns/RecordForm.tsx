@@ -1,5 +1,6 @@
 import { useQuery } from '@tanstack/react-query';
-import { dns, type Dns } from '../../api/client';
+import { dns, unwrap, type Dns } from '../../api/client';
+import { changedMeanwhile } from '../../api/errors';
 import { FieldRow, FormDialog, NumberField, RadioGroup, SelectField, TextArea, TextField, useForm } from '../../kit';
 import { cli, flag, terraform } from '../../lib/command';
 import { NameSelect, VmSelect, floatingIpsQuery, lines, operands, type Closable } from '../shared';
@@ -64,11 +65,14 @@ export function RecordForm({
   const kept =
     action === 'add' ? all.filter((record) => record.name === name.toLowerCase() && record.type === type) : existing;
   // The addresses of a VM or floating IP change by themselves, so what they follow is compared instead.
-async function checkFollowed() {
-if (!first?.vm && !first?.floating_ip) return;
-const { records } = await unwrap(dns.GET('/v1/zones/{zone}/records', { params: { ...zoneParams(zone), query: { name, type } } }));
-if ((['vm', 'floating_ip', 'ttl_s'] as const).some((key) => records[0]?.[key] !== first[key])) throw changedMeanwhile();
-}
+  async function checkFollowed() {
+    if (!first?.vm && !first?.floating_ip) return;
+    const { records } = await unwrap(
+      dns.GET('/v1/zones/{zone}/records', { params: { ...zoneParams(zone), query: { name, type } } }),
+    );
+    if ((['vm', 'floating_ip', 'ttl_s'] as const).some((key) => records[0]?.[key] !== first[key]))
+      throw changedMeanwhile();
+  }
   const precondition = action === 'set' &&
     !first?.vm &&
     !first?.floating_ip && { expected: existing.map((record) => record.data), expected_ttl_s: first?.ttl_s };
@@ -96,8 +100,9 @@ if ((['vm', 'floating_ip', 'ttl_s'] as const).some((key) => records[0]?.[key] !=
         vm,
         floating_ip,
       })}
-      onSubmit={async () => { await checkFollowed(); await 
-        changeRecords(zone, {
+      onSubmit={async () => {
+        await checkFollowed();
+        await changeRecords(zone, {
           action,
           name,
           type,
@@ -106,8 +111,8 @@ if ((['vm', 'floating_ip', 'ttl_s'] as const).some((key) => records[0]?.[key] !=
           data: source === 'values' ? data : undefined,
           vm,
           floating_ip,
-        }); }
-      }
+        });
+      }}
     >
       {!first && (
         <TextField

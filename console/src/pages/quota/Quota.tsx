@@ -1,4 +1,5 @@
 import { useQuery } from '@tanstack/react-query';
+import { useRef } from 'react';
 import { aegis, unwrap, vmc, type Vmc } from '../../api/client';
 import { ifMatch } from '../../api/versions';
 import { Button, Card, FormDialog, Loaded, Meter, NumberField, Page, useForm, useProject } from '../../kit';
@@ -103,14 +104,30 @@ function EditQuota({
     return limit == null ? undefined : isSize(key) ? sizeArgument(limit) : String(limit);
   };
   // Two requests. If the second fails, the first must not be repeated with its old ETag.
-const saved = useRef(JSON.stringify(compute));
-async function save() {
-if (saved.current !== JSON.stringify(compute)) await vmc.PUT('/v1/projects/{project}/quota', { params: inPath(project), headers: ifMatch(vmQuota), body: compute });
-saved.current = JSON.stringify(compute);
-if (floating_ips === limits.floating_ips && load_balancers === limits.load_balancers) return;
-await vmc.PUT('/v1/projects/{project}/network-quota', { params: inPath(project), headers: ifMatch(networkQuota), body: { floating_ips, load_balancers } }).catch((error: Error) => { throw new Error(`only the limits of VMs and volumes are saved. Floating IPs and load balancers: ${error.message}`, { cause: error }); });
-}
-const { vms, vcpus, volumes } = values;
+  const saved = useRef(JSON.stringify(compute));
+  async function save() {
+    if (saved.current !== JSON.stringify(compute))
+      await vmc.PUT('/v1/projects/{project}/quota', {
+        params: inPath(project),
+        headers: ifMatch(vmQuota),
+        body: compute,
+      });
+    saved.current = JSON.stringify(compute);
+    if (floating_ips === limits.floating_ips && load_balancers === limits.load_balancers) return;
+    await vmc
+      .PUT('/v1/projects/{project}/network-quota', {
+        params: inPath(project),
+        headers: ifMatch(networkQuota),
+        body: { floating_ips, load_balancers },
+      })
+      .catch((error: Error) => {
+        throw new Error(
+          `only the limits of VMs and volumes are saved. Floating IPs and load balancers: ${error.message}`,
+          { cause: error },
+        );
+      });
+  }
+  const { vms, vcpus, volumes } = values;
   return (
     <FormDialog
       title={`Quota of ${project}`}

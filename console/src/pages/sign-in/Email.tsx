@@ -1,5 +1,6 @@
 import { useQuery } from '@tanstack/react-query';
 import { aegis, unwrap, type Aegis } from '../../api/client';
+import { changedMeanwhile } from '../../api/errors';
 import { ifMatch, unlessMissing } from '../../api/versions';
 import { Button, Card, Loaded, Properties, toast } from '../../kit';
 import { cli } from '../../lib/command';
@@ -28,7 +29,8 @@ const editSmtp = (existing?: Aegis['SmtpSettings']) =>
       ca: caSetting('ca'),
     },
     cli: ({ values, flags }) => cli('iam', 'smtp', 'set', values.host, flags),
-    async onSubmit({ values }) { if (!existing && (await unlessMissing(aegis.GET('/v1/smtp')))) throw changedMeanwhile();
+    async onSubmit({ values }) {
+      if (!existing && (await unlessMissing(aegis.GET('/v1/smtp')))) throw changedMeanwhile();
       if (values.username && !values.password) throw new Error('enter the password of that username');
       return aegis.PUT('/v1/smtp', { headers: ifMatch(existing), body: values });
     },

@@ -81,7 +81,12 @@ const connectProvider = (existing?: Provider) =>
     submitLabel: existing ? 'Save' : 'Add provider',
     settings: {
       name: !existing && NAME_SETTING,
-      issuer: !existing && { label: 'Issuer URL', required: true, placeholder: 'https://accounts.example.org', flag: false },
+      issuer: !existing && {
+        label: 'Issuer URL',
+        required: true,
+        placeholder: 'https://accounts.example.org',
+        flag: false,
+      },
       client_id: {
         label: 'Client ID',
         narrow: true,
@@ -90,10 +95,14 @@ const connectProvider = (existing?: Provider) =>
       },
       secret: { label: 'Client secret', kind: 'secret', narrow: true, required: !!existing, flag: false },
       create_users: { label: 'Create users at their first sign-in', kind: 'checkbox', hint: 'They get no roles.' },
-      ca: { ...caSetting('ca'), ...(existing && { advanced: false, hint: 'If it was added with one, enter exactly the same text again.' }) },
+      ca: {
+        ...caSetting('ca'),
+        ...(existing && { advanced: false, hint: 'If it was added with one, enter exactly the same text again.' }),
+      },
     },
     initial: { create_users: existing?.creates_users },
-    cli: ({ values, flags }) => cli('iam', 'provider', 'set', existing?.name ?? values.name, existing?.issuer ?? values.issuer, flags),
+    cli: ({ values, flags }) =>
+      cli('iam', 'provider', 'set', existing?.name ?? values.name, existing?.issuer ?? values.issuer, flags),
     async onSubmit({ values: { name, issuer, ca, client_id, secret = '', create_users } }) {
       if (!existing) await requireNew('a provider', read(name));
       const client = client_id ? { id: client_id, secret, creates_users: create_users } : undefined;

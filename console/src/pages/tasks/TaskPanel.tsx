@@ -1,20 +1,25 @@
 import { useQuery } from '@tanstack/react-query';
 import { X } from 'lucide-react';
 import { useState } from 'react';
-import { operationsPage } from '../../api/operations';
+import { isActive, operationsPage } from '../../api/operations';
 import { acrossProjects, whoamiQuery } from '../../api/queries';
 import { Button, Checkbox, useCan, useParam, useProject } from '../../kit';
 import { usePaged, type Closable } from '../shared';
 import { TaskTable, type Task } from './TaskTable';
 
 const POLL_MS = 2000;
+const MAX_ACROSS_PROJECTS = 200;
 
 /** The newest page of the cluster's tasks and of each project's. */
 async function everywhere(projects: string[], withCluster: boolean) {
   const items = await acrossProjects<Task>(withCluster ? ['', ...projects] : projects, async (project) =>
     (await operationsPage(project)).items.map((task) => ({ ...task, ofCluster: !project })),
   );
-  return { items: items.sort((a, b) => b.id.localeCompare(a.id)) };
+  return {
+    items: items
+      .sort((a, b) => Number(isActive(b)) - Number(isActive(a)) || b.id.localeCompare(a.id))
+      .slice(0, MAX_ACROSS_PROJECTS),
+  };
 }
 
 /** Stays open below the page while the user works. */

@@ -2,7 +2,7 @@ import { ListChecks } from 'lucide-react';
 import type { ReactNode } from 'react';
 import { vmc, type Vmc } from '../../api/client';
 import { isActive } from '../../api/operations';
-import { Badge, Button, Copyable, Message, Meter, Properties, Table, Time, type QueryState } from '../../kit';
+import { Badge, Button, Copyable, Message, Meter, None, Properties, Table, Time, type QueryState } from '../../kit';
 import { capitalize } from '../../lib/format';
 import { useSubjectName } from '../identity/SubjectField';
 import { openDetails, openPrompt, TextButton, Warnings } from '../shared';
@@ -12,7 +12,8 @@ type Operation = Vmc['Operation'];
 export type Task = Operation & { ofCluster?: boolean };
 
 const TONES = { pending: 'neutral', running: 'info', done: 'success', failed: 'danger' } as const;
-const actionOf = ({ kind }: Task) => capitalize(kind.replaceAll('_', ' '));
+const actionOf = ({ kind }: Task) =>
+  capitalize(kind.replaceAll('_', ' ').replace(/\b(vm|nic)\b/, (word) => word.toUpperCase()));
 const targetOf = ({ volume, vm }: Task) => volume ?? vm;
 
 function duration({ created_at, ended_at }: Task) {
@@ -32,7 +33,8 @@ function Progress({ task }: { task: Task }) {
         text={detail ?? undefined}
       />
     );
-  return <Message text={error ?? detail ?? steps.at(-1)?.name ?? ''} />;
+  const text = error ?? detail ?? (isActive(task) && steps.at(-1)?.name);
+  return text ? <Message text={text} /> : <None />;
 }
 
 const showSteps = (task: Task) =>

@@ -9,7 +9,13 @@ import { downloadFile } from '../shared';
 const DOWNLOADS = `${import.meta.env.BASE_URL}downloads`;
 
 const contentsOf = (name: string) =>
-  name.startsWith('terraform-') ? 'Terraform provider' : name.startsWith('SHA256') ? 'Checksums' : name.startsWith('hearth-linux') ? 'CLI, as installed on this node' : 'CLI';
+  name.startsWith('terraform-')
+    ? 'Terraform provider'
+    : name.startsWith('SHA256')
+      ? 'Checksums'
+      : name.startsWith('hearth-linux')
+        ? 'CLI, as installed on this node'
+        : 'CLI';
 
 async function downloadCa() {
   const { ca } = (await (await request('/.well-known/hearth')).json()) as { ca: string };

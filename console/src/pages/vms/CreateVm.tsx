@@ -68,7 +68,8 @@ const EXPLAIN_DELAY_MS = 400;
 export function CreateVm() {
   const project = useProject();
   const images = useQuery(imagesQuery(project));
-  const volumes = useQuery(volumesQuery(project)); const keys = useQuery({
+  const volumes = useQuery(volumesQuery(project));
+  const keys = useQuery({
     queryKey: ['vm-choices', 'ssh-keys'],
     queryFn: () => listAll((query) => aegis.GET('/v1/whoami/ssh-keys', { params: { query } })),
   });
@@ -186,7 +187,9 @@ function CreateForm({
           <NameField autoFocus {...bind('name')} />
           <FieldRow>
             <SelectField
-              label="Image" required placeholder={values.image ? undefined : 'Select…'}
+              label="Image"
+              required
+              placeholder={values.image ? undefined : 'Select…'}
               options={[
                 ...names(images).map((name) => ({
                   value: name,

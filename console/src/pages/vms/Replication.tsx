@@ -1,6 +1,7 @@
 import { useQuery } from '@tanstack/react-query';
 import { Copy } from 'lucide-react';
-import { vmc } from '../../api/client';
+import { unwrap, vmc } from '../../api/client';
+import { changedMeanwhile } from '../../api/errors';
 import { ifMatch } from '../../api/versions';
 import { Badge, Button, FormDialog, Notice, NumberField, Section, Table, Time, useForm } from '../../kit';
 import { flag, terraform } from '../../lib/command';
@@ -126,11 +127,29 @@ function ReplicationDialog({ vm, onClose }: VmDialogProps) {
       description="With high availability, the VM restarts from its replica when its node fails."
       submitLabel="Save"
       onClose={onClose}
-      cli={command(vm, 'vm', 'replication', 'set', vm.name, flag('to', body.node), flag('every', Number.isInteger(minutes) ? `${minutes}m` : `${body.interval_s}s`))}
+      cli={command(
+        vm,
+        'vm',
+        'replication',
+        'set',
+        vm.name,
+        flag('to', body.node),
+        flag('every', Number.isInteger(minutes) ? `${minutes}m` : `${body.interval_s}s`),
+      )}
       terraform={terraform('hearth_vm_replication', vm.name, { project: vm.project, vm: vm.name, ...body })}
       onSubmit={async () => {
-if (!vm.replication && (await unwrap(vmc.GET('/v1/projects/{project}/vms/{vm}', about(vm)))).replication) throw changedMeanwhile();
-await track(vm, `Replicate ${vm.name}`, vmc.PUT('/v1/projects/{project}/vms/{vm}/replication', { ...about(vm), headers: ifMatch(vm.replication ?? undefined), body })); }}
+        if (!vm.replication && (await unwrap(vmc.GET('/v1/projects/{project}/vms/{vm}', about(vm)))).replication)
+          throw changedMeanwhile();
+        await track(
+          vm,
+          `Replicate ${vm.name}`,
+          vmc.PUT('/v1/projects/{project}/vms/{vm}/replication', {
+            ...about(vm),
+            headers: ifMatch(vm.replication ?? undefined),
+            body,
+          }),
+        );
+      }}
     >
       <NameSelect
         label="Target node"

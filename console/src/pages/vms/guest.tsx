@@ -87,10 +87,10 @@ function SetPassword({ vm, onClose }: VmDialogProps) {
   const { values, bind } = useForm({ user: 'root', password: '' });
   async function submit() {
     const exec = await execute(vm, {
-      command: ['chpasswd'],
-      stdin_base64: toBase64(`${values.user}:${values.password}\n`),
+      command: ['passwd', '--', values.user],
+      stdin_base64: toBase64(`${values.password}\n`.repeat(2)),
     });
-    if (exec.exit_code !== 0) throw new Error(fromBase64(exec.stderr_base64).trim() || '`chpasswd` failed');
+    if (exec.exit_code !== 0) throw new Error(fromBase64(exec.stderr_base64).trim() || '`passwd` failed');
     toast.success(`Set the password of ${values.user}`);
   }
   return (

@@ -200,7 +200,14 @@ export function changedVmBlock(vm: Vm, changes: Partial<Vmc['VmCreate']>) {
     ...defined(changes),
     settings: { ...vm.settings, ...defined(changes.settings) },
   });
-// The API does not tell how a managed VM's block has set these. A difference would clear them, or replace the VM.
-const unknown = ['image', 'data_disks', 'clone', 'clone_snapshot', ...(changes.ssh_keys ? [] : ['ssh_keys']), ...(changes.user_data ? [] : ['user_data', 'user_data_base64'])];
-return block.replace(/}$/, `\n  lifecycle {\n    ignore_changes = [${unknown.join(', ')}]\n  }\n}`);
+  // The API does not tell how a managed VM's block has set these. A difference would clear them, or replace the VM.
+  const unknown = [
+    'image',
+    'data_disks',
+    'clone',
+    'clone_snapshot',
+    ...(changes.ssh_keys ? [] : ['ssh_keys']),
+    ...(changes.user_data ? [] : ['user_data', 'user_data_base64']),
+  ];
+  return block.replace(/}$/, `\n  lifecycle {\n    ignore_changes = [${unknown.join(', ')}]\n  }\n}`);
 }
