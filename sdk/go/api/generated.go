@@ -1391,6 +1391,7 @@ type SignedZone struct {
 type SigningKey struct {
 	DS     *string `json:"ds,omitzero"`
 	Dnskey string  `json:"dnskey"`
+	Phase  string  `json:"phase"`
 }
 
 type Zone struct {

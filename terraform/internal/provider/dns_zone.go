@@ -13,7 +13,6 @@ import (
 	"github.com/hashicorp/terraform-plugin-framework-validators/setvalidator"
 	"github.com/hashicorp/terraform-plugin-framework/resource/schema"
 	"github.com/hashicorp/terraform-plugin-framework/resource/schema/stringdefault"
-	"github.com/hashicorp/terraform-plugin-framework/types"
 
 	"hearth.internal/sdk/api"
 )
@@ -40,15 +39,6 @@ var dnsZones = &kind[dnsZone, *dnsZone]{
 		"producer":           oneOf(text(chosen, "Make a new zone a catalog of these zones."), "project", "assigned"),
 		"member_of":          text(chosen, "The catalog zone that it is assigned to. Empty removes the assignment.", equivalent(plainDomain)),
 	},
-}
-
-// By their number in a DNSKEY record.
-var dnssecAlgorithms = map[string]string{"8": "rsasha256", "10": "rsasha512", "13": "ecdsap256sha256", "14": "ecdsap384sha384", "15": "ed25519"}
-
-func followsAlgorithm(c *change) {
-	if !c.plan["dnssec_algorithm"].Equal(c.state["dnssec_algorithm"]) {
-		c.new = types.ListUnknown(types.StringType)
-	}
 }
 
 func visibilityAttribute() schema.Attribute {
@@ -190,8 +180,8 @@ func (z *dnsZone) read(ctx context.Context, s *session) error {
 	}
 	z.DNSSEC = !signing.Leaving
 	for _, key := range signing.Keys {
-		if words := strings.Fields(key.Dnskey); z.Algorithm != nil && len(words) > 2 {
-			z.Algorithm = ptr(cmp.Or(value(signing.AlgorithmRollover).Algorithm, dnssecAlgorithms[words[2]]))
+		if z.Algorithm != nil {
+			z.Algorithm = ptr(cmp.Or(value(signing.AlgorithmRollover).Algorithm, algorithmOf(key)))
 		}
 		if key.DS != nil && z.DNSSEC {
 			z.DSRecords = append(z.DSRecords, *key.DS)
@@ -218,25 +208,6 @@ func (z *dnsZone) update(ctx context.Context, s *session, old *dnsZone) error {
 		}
 	}
 	return z.sign(ctx, s, old)
-}
-
-func (z *dnsZone) sign(ctx context.Context, s *session, old *dnsZone) (err error) {
-	// Signing has no dry run, and no effect on those of records.
-	if s.IsDryRun() {
-		return nil
-	}
-	if z.DNSSEC && !old.DNSSEC {
-		_, err = s.SignZone(ctx, *z.ID)
-	}
-	if err == nil && z.DNSSEC && z.Algorithm != nil {
-		_, err = s.SetAlgorithm(ctx, *z.ID, api.SetAlgorithm{Algorithm: *z.Algorithm})
-	}
-	if old.DNSSEC && !z.DNSSEC {
-		s.diagnostics.AddWarning("Zone "+z.Name+" stays signed for now",
-			"It is unsigned after the DS records have been removed from the parent zone and that has been confirmed. See docs/guides/dns.md.")
-		return s.UnsignZone(ctx, *z.ID)
-	}
-	return err
 }
 
 func (z *dnsZone) delete(ctx context.Context, s *session) error { return s.DeleteZone(ctx, *z.ID) }

@@ -8,6 +8,7 @@ terraform {
 }
 
 variable "changed" { default = false }
+variable "algorithm" { default = "ecdsap256sha256" }
 variable "image_file" { type = string }
 variable "image_url" { type = string }
 variable "image_url_sha256" { type = string }
@@ -203,7 +204,7 @@ resource "hearth_dns_zone" "shop" {
   notify      = var.changed ? ["192.0.2.53"] : []
   dnssec      = var.changed
 
-  dnssec_algorithm = var.changed ? "ed25519" : null
+  dnssec_algorithm = var.changed ? var.algorithm : null
   member_of        = hearth_dns_zone.catalog.id
   allow_update     = var.changed ? ["192.0.2.0/24"] : []
 }

@@ -232,6 +232,8 @@ fn change(platform: &Platform, tofu: &Tofu<'_>) -> Result<()> {
         security_group.web vm.spare vm.web volume.data floating_ip.web ip_pool.public load_balancer.web network.backend \
         vm_nic.shared device_mapping.gpu user.grace group.staff security_group.db";
     expect(&tofu.converge()?, &[("update", updated)])?;
+    tofu::refusal(tofu.command("plan -var algorithm=ed25519 -target=hearth_dns_zone.shop"))?
+        .says(&["while all keys are active"])?;
     is_changed(platform)
 }
 
