@@ -50,7 +50,7 @@ pub(super) const VALID: &[Edit] = &[
     ("rename a network", |e| e.set("network", "name", "net#")),
     ("rename a group", |e| e.set("security_group", "name", "group#")),
     ("rename a record", |e| e.set("dns_record", "name", "record#")),
-    ("grow a root disk", |e| e.set("vm", "disk_size", "#0MiB")),
+    ("grow a root disk", |e| e.set("vm", "disk_size", "${512 + #}MiB")),
     ("grow a volume", |e| e.set("volume", "size", "#MiB")),
     ("share a volume", |e| e.set("volume", "class", "shared")),
     ("change a subnet", |e| e.change_subnet("id")),
@@ -196,7 +196,7 @@ impl Editor {
         let running =
             test_env::size(false, true) && !self.resources.values().any(|other| other["running"] == true);
         let vm = json!({
-            "image": "tiny", "memory": "128MiB", "disk_size": "128MiB", "running": running, "wait_for": "guest",
+            "image": "tiny", "memory": "128MiB", "disk_size": "512MiB", "running": running, "wait_for": "guest",
             "network": self.reference("network"), "security_groups": [self.reference("security_group")],
         });
         self.add("vm", vm);

@@ -20,19 +20,16 @@ fn the_state_of_a_released_provider_keeps_working() -> Result<()> {
     };
     let sources = Path::new(env!("CARGO_TARGET_TMPDIR")).join("released-provider");
     fs::create_dir_all(&sources)?;
-    let archive = Cmd::new("git")
-        .dir(&root())
-        .words("archive -o")
-        .arg(sources.join("all.tar"));
-    if archive
-        .arg(RELEASE)
-        .words("terraform bin/VERSION tests/compat/terraform")
-        .ok()
-        .is_err()
-    {
+    let git = |words| Cmd::new("git").dir(&root()).words(words);
+    if git("cat-file -e").arg(RELEASE).ok().is_err() {
         test_env::unsupported("the released Terraform provider is built from the Git history");
         return Ok(());
     }
+    git("archive -o")
+        .arg(sources.join("all.tar"))
+        .arg(RELEASE)
+        .words("terraform Cargo.toml tests/compat/terraform")
+        .ok()?;
     Cmd::new("tar").words("xf all.tar").dir(&sources).ok()?;
     let released = sources.join("mirror");
     Cmd::new(sources.join("terraform/install.sh"))

@@ -7,8 +7,8 @@ use crate::agent::{SMALL, SimAgent, Size};
 use crate::harness::{Cluster, Server, until};
 
 pub(crate) struct Rest {
-    _node: SimAgent,
-    pub(crate) server: Server,
+    nodes: Vec<SimAgent>,
+    server: Server,
     pub(crate) cluster: Cluster,
     pub(crate) token: String,
     http: reqwest::Client,
@@ -46,20 +46,33 @@ impl Rest {
             plasmavmc_client::nics::FEATURE,
             plasmavmc_client::storage::PROTECTION_FEATURE,
         ];
-        Self {
-            _node: SimAgent::start(
-                &cluster,
-                "node01",
-                vec![server.endpoint()],
-                Size { features, ..SMALL },
-            )
-            .await,
+        let mut rest = Self {
+            nodes: Vec::new(),
             token: cluster.user("rita", Role::Admin, Node::Root),
             http: crate::conventions::http(&cluster),
             url: client.base_url().to_string(),
             server,
             cluster,
-        }
+        };
+        rest.add_node(Size { features, ..SMALL }).await;
+        rest
+    }
+
+    pub(crate) async fn add_node(&mut self, size: Size) {
+        let index = self.nodes.len();
+        self.nodes.push(
+            SimAgent::start(
+                &self.cluster,
+                &format!("node{index}"),
+                vec![self.server.endpoint()],
+                size,
+            )
+            .await,
+        );
+        until("the node is listed", async || {
+            self.run("200 GET /v1/nodes").await["items"].get(index).map(drop)
+        })
+        .await;
     }
 
     /// The body, as an error if the status is another.
