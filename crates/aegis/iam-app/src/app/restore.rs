@@ -7,6 +7,7 @@
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
 
 use hearth_service::error::ApiError;
 use hearth_service::pki::{Authority, write_private};
@@ -80,6 +81,9 @@ const TOGETHER: usize = 20;
 /// `hearth cluster restore` leaves this file beside the witness: the operator trusts the backup's credentials.
 const KEEP_CREDENTIALS: &str = "keep-credentials";
 
+/// Every sign-in outdates the file, which is written whole. This bounds the work, however many users there are.
+const BYTES_PER_SECOND: u64 = 512 << 10;
+
 type Records = BTreeMap<String, Value>;
 
 /// What a server knows apart from the store.
@@ -89,6 +93,8 @@ pub struct Witness {
     authority: Option<Authority>,
     /// Revision of the last act in the audit trail when the file was written.
     written_at: i64,
+    /// The file is not written again before this.
+    paused_until: Option<Instant>,
 }
 
 /// The file, before it is sealed.
@@ -108,7 +114,13 @@ impl Witness {
             file: data_dir.join("witness"),
             authority,
             written_at: 0,
+            paused_until: None,
         }
+    }
+
+    /// Makes the next pass write the file if anything has changed, however large it is.
+    pub const fn end_pause(&mut self) {
+        self.paused_until = None;
     }
 }
 
@@ -127,6 +139,7 @@ impl Aegis {
             .transpose()?;
         let home = home.map(|home| home.cluster_id);
         if home != Some(cluster_id) {
+            witness.end_pause();
             let mut testimony = self.testimony(&witness.file)?;
             if testimony.is_none() && witness.file.with_file_name(KEEP_CREDENTIALS).exists() {
                 let (generation, records) = (self.policy().await?.0, self.lasting().await?);
@@ -182,7 +195,7 @@ impl Aegis {
             .get(TRAIL_HEAD)
             .await?
             .map_or(0, |head| head.mod_revision);
-        if at == witness.written_at {
+        if at == witness.written_at || witness.paused_until.is_some_and(|end| Instant::now() < end) {
             return Ok(());
         }
         let (generation, _) = self.policy().await?;
@@ -209,6 +222,8 @@ impl Aegis {
         write_private(&witness.file, &bytes)
             .map_err(|error| ApiError::internal("writing the revocation snapshot", error))?;
         witness.written_at = at;
+        witness.paused_until =
+            Some(Instant::now() + Duration::from_secs(bytes.len() as u64 / BYTES_PER_SECOND));
         // The witness takes precedence from now on, so a marker that stays does no harm.
         let _ = std::fs::remove_file(witness.file.with_file_name(KEEP_CREDENTIALS));
         Ok(())

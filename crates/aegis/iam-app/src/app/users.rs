@@ -213,14 +213,27 @@ impl Commit {
 }
 
 impl Aegis {
-    /// Lists all users.
+    /// Lists the first `count` users whose label sorts after `after`.
     ///
     /// # Errors
     /// 403.
-    pub fn users(&self, context: &OpContext) -> Result<Vec<User>, ApiError> {
+    pub fn users(&self, context: &OpContext, after: &str, count: usize) -> Result<Vec<User>, ApiError> {
         context.check("iam.user.list", &ResourceRef::Root)?;
         let snapshot = self.authorizer().snapshot();
-        user_ids(&snapshot).map(|id| user_view(&snapshot, id)).collect()
+        let users = snapshot
+            .world()
+            .principals()
+            .filter(|(_, one)| one.kind == PrincipalKind::User);
+        let mut found: Vec<_> = users
+            .map(|(id, user)| (user.name.as_str(), id))
+            .filter(|(label, _)| *label > after)
+            .collect();
+        found.sort_unstable();
+        found
+            .iter()
+            .take(count)
+            .map(|(_, id)| user_view(&snapshot, *id))
+            .collect()
     }
 
     /// Gets a user.

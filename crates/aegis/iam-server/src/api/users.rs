@@ -54,9 +54,10 @@ async fn list_users(
     context: OpContext,
     query: ListQuery<Unfiltered>,
 ) -> Result<Json<Page<User>>, ApiError> {
-    Ok(page_of(query.page, aegis.users(&context)?, |user| {
-        user.name.to_string()
-    }))
+    // One more than the largest page shows whether there is another.
+    let count = hearth_types::MAX_PAGE_SIZE as usize + 1;
+    let users = aegis.users(&context, query.page.after().unwrap_or_default(), count)?;
+    Ok(page_of(query.page, users, |user| user.name.to_string()))
 }
 
 /// Create user

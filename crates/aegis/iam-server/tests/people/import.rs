@@ -126,6 +126,12 @@ async fn a_large_group_is_one_group_to_users_and_nested_groups_to_services() {
     let rows: Vec<_> = (0..2001).map(|n| format!("u{n},all\n")).collect();
     let file = format!("username,groups\n{}", rows.concat());
     assert_eq!(outcomes(&import(api, "", &file).await), ["created"; 2001]);
+    let (mut page, mut listed) = (api.get("/v1/users").await, 0);
+    while let Some(next) = page["next_page"].as_str() {
+        listed += page["items"].as_array().unwrap().len();
+        page = api.get(&format!("/v1/users?page={next}")).await;
+    }
+    assert_eq!(listed + page["items"].as_array().unwrap().len(), 2002);
     let records = || server.aegis.authorizer().snapshot().world().groups().count();
     let last = server.user(&root, "last").await;
     let join = json!({"add": ["user/last"]});

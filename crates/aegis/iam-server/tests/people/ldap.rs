@@ -50,8 +50,8 @@ impl Slapd {
             .map(|name| format!("include /etc/ldap/schema/{name}.schema\n"));
         // `bind_anon_dn`: a DN with an empty password binds successfully, as in Active Directory.
         let config = format!(
-            "{}{ACTIVE_DIRECTORY_SCHEMA}modulepath /usr/lib/ldap\nmoduleload back_mdb\nallow bind_anon_dn\nTLSCertificateFile {}\nTLSCertificateKeyFile {}\n\
-             database mdb\ndbnosync\nsuffix {BASE}\ndirectory {}\nrootdn cn=admin,{BASE}\nrootpw {BIND_PASSWORD}\n\
+            "{}{ACTIVE_DIRECTORY_SCHEMA}modulepath /usr/lib/ldap\nmoduleload back_mdb\nallow bind_anon_dn\nsortvals member\nTLSCertificateFile {}\nTLSCertificateKeyFile {}\n\
+             database mdb\ndbnosync\nmaxsize 1073741824\nsuffix {BASE}\ndirectory {}\nrootdn cn=admin,{BASE}\nrootpw {BIND_PASSWORD}\n\
              limits dn.exact=\"uid=ada,{BASE}\" size=2\naccess to * by users read by anonymous auth\n",
             schemas.concat(),
             certificate.display(),
@@ -372,4 +372,45 @@ async fn a_second_server_takes_over() {
             .to_string()
             .contains(&first.url)
     );
+}
+
+#[tokio::test]
+async fn a_large_group_follows_the_directory() {
+    let (server, root) = bootstrapped().await;
+    let Some(slapd) = Slapd::start(&server).await else {
+        return;
+    };
+    // It outlives an access token.
+    let key = Api(&server, &root)
+        .expect(201, "POST /v1/keys", json!({"name": "k"}))
+        .await
+        .str("/secret");
+    let (api, count) = (Api(&server, &key), test_env::size(1051, 50_000));
+    let (mut users, mut group) = (
+        String::new(),
+        format!("dn: cn=all,{BASE}\nobjectClass: groupOfNames\n"),
+    );
+    for n in 0..count {
+        users += &person(&format!("u{n}"));
+        group += &format!("member: uid=u{n},{BASE}\n");
+    }
+    slapd.modify(&(users + &group)).await;
+    api.expect(200, "PUT /v1/directories/corp", slapd.settings(&server))
+        .await;
+    sync(api).await;
+    slapd
+        .modify(&change(
+            "cn=all",
+            &format!("modify\ndelete: member\nmember: uid=u1050,{BASE}"),
+        ))
+        .await;
+    assert_eq!(sync(api).await["changes"], 1);
+    assert_eq!(
+        api.get("/v1/groups/all").await["members"]
+            .as_array()
+            .unwrap()
+            .len(),
+        count - 1
+    );
+    assert_eq!(api.get("/v1/users/u1050").await["groups"], json!([]));
 }

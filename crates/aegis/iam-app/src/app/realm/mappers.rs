@@ -112,7 +112,7 @@ impl Mapping<'_> {
         let get = |key: &str| text(&mapper.config[key]);
         let (name, kind) = (get("claim.name"), mapper.protocol_mapper.as_str());
         let is_on = |place: &&str| get(&format!("{place}.token.claim")) == "true";
-        if IMPLIED.contains(&kind) {
+        if IMPLIED.contains(&kind) || kind.starts_with("saml-") {
             return Some(());
         }
         if kind.contains("pairwise") {
