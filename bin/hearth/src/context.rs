@@ -349,7 +349,7 @@ impl Context {
         // Reports an ended session here, with Aegis's own error.
         self.access_token().await?;
         let (urls, ca) = self.target(Service::PlasmaVmc).await?;
-        let tls = plasmavmc_client::tls_from_ca(endpoints::read_ca(&ca)?.as_bytes())?;
+        let tls = plasmavmc_client::tls_from_ca(read_ca(&ca)?.as_bytes())?;
         let client = PlasmaClient::new(&urls, tls, Arc::new(Tokens(self.clone())))?;
         Ok(self.keyed(client, |client, key| client.with_idempotency_key(key)))
     }
