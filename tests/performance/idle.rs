@@ -13,7 +13,7 @@ const SETTLE: Duration = Duration::from_secs(10);
 /// The period of the slowest frequent work: sweeps and the metrics collector.
 const WATCHED: Duration = Duration::from_secs(30);
 
-/// What an idle cloud with all services and no guest may use (SPECIFICATION.md).
+/// What an idle cloud with all services and no guest may use (docs/benchmarks.md).
 struct Budget {
     /// Counts only the times that a thread went to sleep. How often it is preempted depends on the host's load.
     wakeups_per_s: f64,

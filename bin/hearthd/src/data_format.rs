@@ -2,7 +2,7 @@
 //!
 //! The file `FORMAT` in a data directory versions everything in it that has no version of its own. It is checked before the
 //! role opens anything, because opening a Raft log or a storage engine already writes to it.
-//! docs/guides/compatibility.md says how to introduce a new version.
+//! docs/guides/formats.md says how to introduce a new version.
 
 use hearth_service::format::Format;
 

@@ -48,7 +48,7 @@ pub(crate) struct BenchArgs {
     /// Only these parts of the summary.
     #[arg(long, value_enum)]
     part: Vec<summary::Part>,
-    /// Fail if a ratio of the summary is a quarter below the one in SPECIFICATION.md.
+    /// Fail if a ratio of the summary is a quarter below the one in docs/benchmarks.md.
     #[arg(long)]
     check: bool,
     /// Only these loads (put, get, serializable-get, txn, range-1000, watch); all when left out.

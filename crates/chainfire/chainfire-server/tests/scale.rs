@@ -1,6 +1,6 @@
 //! Many watchers and many leases against real members. What must hold at any size is asserted; figures are printed.
 //!
-//! By default the sizes are small. `./test --full` takes those of SPECIFICATION.md.
+//! By default the sizes are small. `./test --full` takes those of docs/benchmarks.md.
 
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},

@@ -11,7 +11,7 @@ use crate::common;
 use crate::common::{Bed, Proxy, Running, dig_until, installed, skip};
 use crate::members::Members;
 
-/// Time in which a change must be visible, by SPECIFICATION.md.
+/// Time in which a change must be visible, by docs/benchmarks.md.
 const VISIBLE: Duration = Duration::from_millis(100);
 
 #[tokio::test(flavor = "multi_thread")]

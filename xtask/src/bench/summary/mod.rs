@@ -1,4 +1,4 @@
-//! `cargo xtask-fast bench summary`: the table of SPECIFICATION.md's section "Speed". Each service and its peer take turns
+//! `cargo xtask-fast bench summary`: the first table of docs/benchmarks.md. Each service and its peer take turns
 //! under the peer's own load generator, where it has one.
 
 mod agent;
@@ -72,7 +72,7 @@ pub(super) fn run(args: &BenchArgs) -> Result<()> {
         super::version(&programs)
     );
     if args.check {
-        let specification = std::fs::read_to_string(hearth_tests::root().join("SPECIFICATION.md"))?;
+        let specification = std::fs::read_to_string(hearth_tests::root().join("docs/benchmarks.md"))?;
         let regressions = table.regressions(&specification);
         ensure!(regressions.is_empty(), "{}", regressions.join("\n"));
     }
