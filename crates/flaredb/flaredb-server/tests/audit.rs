@@ -39,6 +39,7 @@ impl Audited {
             bootstrap_token: Some("t".repeat(43)),
         };
         let settings = Settings {
+            console_url: None,
             incarnation: None,
             public_url: URL.to_owned(),
             domain: DOMAIN.to_owned(),
