@@ -194,6 +194,7 @@ mod tests {
         ("PUT vms/{vm}/file", "needs a guest agent; to the cluster it is a write by the guest"),
         ("PUT vms/{vm}/cdroms/{drive}", "a CD is read-only, and the guest has no driver to check it"),
         ("DELETE vms/{vm}/cdroms/{drive}", "a CD is read-only, and the guest has no driver to check it"),
+        ("PATCH volumes/{volume}", "sets only deletion protection, which no node sees"),
         ("PATCH vms/{vm}/nics/{index}", "changes only the node's filters and rate limits, as `secure` does"),
     ];
 
