@@ -100,6 +100,9 @@ func (i *intent) id() string { return textIn(fields(i.before.raw), "id") }
 
 func (i *intent) String() string {
 	name := cmp.Or(textIn(fields(i.before.raw), "name"), textIn(fields(i.after.raw), "name"), i.id())
+	if planned := textIn(fields(i.after.raw), "name"); planned != "" && planned != name {
+		name += " (renamed to " + planned + ")"
+	}
 	return strings.TrimSpace("hearth_" + i.kind + " " + name)
 }
 
@@ -170,7 +173,7 @@ func (p *plan) stepsBefore(i *intent) (steps []api.Step) {
 		// Quotas and the default pool apply without a reference.
 		if included[other] || other.kind == "quota" || other.kind == "ip_pool" {
 			include(other)
-		} else if len(other.steps) > 0 && unrelated < maxUnrelated && i.action != deleting {
+		} else if len(other.steps) > 0 && unrelated < maxUnrelated {
 			include(other)
 			unrelated++
 		}

@@ -89,9 +89,13 @@ func (r *managed[M, P]) try(ctx context.Context, s *session, i *intent, config t
 	// The warnings of an apply describe what has happened.
 	trial := *s
 	trial.Client, trial.diagnostics = s.DryRun(s.plan.stepsBefore(i)...), new(diag.Diagnostics)
-	if i.action == deleting {
-		// Its steps are not kept, because deletions are planned in any order.
-		return weigh(r.tryDelete(ctx, &trial, i), &trial)
+	if i.action == deleting || (i.action == replacing && r.name == "volume_attachment") {
+		// An apply starts with these, so they see no other change. Their steps are not kept: deletions are planned in any order.
+		alone := trial
+		alone.Client = s.DryRun()
+		if err := r.tryDelete(ctx, &alone, i); err != nil || i.action == deleting {
+			return weigh(err, &alone)
+		}
 	}
 	for name, configured := range fields(config) {
 		if !configured.IsFullyKnown() && !fields(i.after.raw)[name].IsFullyKnown() {
@@ -184,7 +188,8 @@ func (r *managed[M, P]) tryDelete(ctx context.Context, s *session, i *intent) er
 	if err == nil {
 		err = r.delete(ctx, s, old)
 	}
-	if api.Kind(err) == "failed_precondition" || api.Kind(err) == "conflict" {
+	canBeInUse := r.name != "vm" && r.name != "volume_attachment"
+	if (canBeInUse && api.Kind(err) == "failed_precondition") || api.Kind(err) == "conflict" {
 		// What uses it may be deleted first.
 		return api.ErrNoDryRun
 	}

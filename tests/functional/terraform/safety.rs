@@ -76,6 +76,15 @@ fn references_converge(platform: &Platform, tofu: &Tofu<'_>) -> Result<()> {
     platform.hearth("security-group show debug").refused()?;
     platform.hearth("vm start pet --wait").ok()?;
     platform.hearth("vm stop pet --force --wait").ok()?;
+    // The volume could not be detached.
+    platform.hearth("vm snapshot create shop before --wait").ok()?;
+    for plan in [
+        "plan -replace=hearth_vm.shop",
+        "plan -destroy -target=hearth_volume_attachment.data",
+    ] {
+        refusal(tofu.command(plan))?.says(&["would fail", "is part of snapshots"])?;
+    }
+    platform.hearth("vm snapshot delete shop before --wait").ok()?;
     tofu.command("taint hearth_vm.shop").ok()?;
     expect(
         &tofu.converge()?,
