@@ -10,7 +10,7 @@ const GROUPS = Object.entries({ compute, dns, identity, metal, network, system }
 
 export const CASES = {
   ...Object.fromEntries(GROUPS.map(([name, { cases }]) => [name, cases])),
-  essential: [...compute.essential, ...network.essential],
+  essential: network.essential,
 };
 /** Each makes what a group's cases need, and may return a function that stops its servers. */
 export const FIXTURES = Object.fromEntries(GROUPS.map(([name, { prepare }]) => [name, prepare]));

@@ -7,6 +7,7 @@ import { promisify } from 'node:util';
 import { forms } from '../forms.mjs';
 import { hasTerraform, importOf, workspace } from '../terraform.mjs';
 import { CASES, FIXTURES } from './cases.mjs';
+import { withDataDisk as creation } from './compute.mjs';
 
 /** Fields that differ between any two creations. A case adds its own as `varies`. */
 const VARYING = /^(id|etag|operation|epoch|serial|(observed_)?generation|(created|deleted)_ms)$|_at$/;
@@ -122,7 +123,6 @@ export async function compareAll(t, group) {
 
 /** An import hides what an edit's block does to a VM that Terraform itself has created. */
 export async function editManagedVm(t) {
-  const [creation] = CASES.essential;
   const cwd = await mkdtemp(join(t.scratch, 'form-'));
   await apply(
     cwd,

@@ -55,27 +55,26 @@ export async function prepare(t, shell) {
     hearth vm export base base.ova`);
 }
 
-/** These need nothing prepared, and also run at the standard level. */
-export const essential = [
-  {
-    ...creation,
-    open: ['Add data disk'],
-    read: [`${API}/vms/one`, `${API}/volumes/one-disk2`],
-    // Nodes report the last three in their own time.
-    varies: [...CHOSEN, 'node', 'state', 'state_reason', 'seen_bytes'],
-    after: `${creation.after}\ntimeout 90 sh -c 'while hearth volume show one-disk2; do sleep 0.2; done'`,
-    fields: {
-      Name: 'one',
-      Image: 'tiny',
-      'Data disk 1 (GiB)': '0.25',
-      Notes: TEXT,
-      'Root disk bus': 'scsi',
-      'Start the VM': false,
-    },
+/** It needs nothing prepared. */
+export const withDataDisk = {
+  ...creation,
+  open: ['Add data disk'],
+  read: [`${API}/vms/one`, `${API}/volumes/one-disk2`],
+  // Nodes report the last three in their own time.
+  varies: [...CHOSEN, 'node', 'state', 'state_reason', 'seen_bytes'],
+  after: `${creation.after}\ntimeout 90 sh -c 'while hearth volume show one-disk2; do sleep 0.2; done'`,
+  fields: {
+    Name: 'one',
+    Image: 'tiny',
+    'Data disk 1 (GiB)': '0.25',
+    Notes: TEXT,
+    'Root disk bus': 'scsi',
+    'Start the VM': false,
   },
-];
+};
 
 export const cases = [
+  withDataDisk,
   {
     ...creation,
     open: ['Add label'],

@@ -147,6 +147,8 @@ export const cases = [
       None: true,
       Realm: 'acme',
     },
+    // A realm's user that was deleted here, as it is after the first import, returns disabled.
+    varies: ['disabled'],
   },
   {
     ...user,

@@ -41,6 +41,8 @@ export async function run(t) {
     );
     const accounts = () =>
       t.hearth('vm', 'exec', 'web', '--', 'sh', '-c', 'grep -h ^root: /etc/passwd /etc/shadow; true');
+    // BusyBox does not find a user by ID whose password field is empty, as it is in the tiny image.
+    await t.hearth('vm', 'exec', 'web', '--', 'sed', '-i', 's/^root::/root:x:/', '/etc/passwd');
     assert.doesNotMatch(await accounts(), /^root:[^:]{13}/m);
     await inGuest('Set a password', 'Set password', { Password: 'it’s new', 'Repeat password': 'it’s new' });
     assert.match(await accounts(), /^root:[^:]{13}/m);

@@ -14,11 +14,17 @@ export async function run(t) {
   t.page = await t.newPage();
   await arrive(t, forms(t), link);
   await useVm(t, forms(t));
-  await oversee(t, forms(t, admin), admin);
-  await useTrash(t, forms(t));
+  if (t.full) {
+    await oversee(t, forms(t, admin), admin);
+    await useTrash(t, forms(t));
+  } else {
+    await t.hearth('vm', 'delete', 'files', '--project', 'team', '--purge', '--wait');
+  }
   await t.page.context().close();
   t.page = admin;
   await t.hearth('bridge', 'delete', 'site');
+  // The overview follows the project that was last open.
+  await t.open('/projects/default/vms');
 }
 
 async function invite(t, ui) {

@@ -122,7 +122,9 @@ impl Table {
             let documented =
                 line.and_then(|line| line.split('|').nth(1 + RATIO_CELL)?.trim().parse::<f64>().ok());
             match documented {
-                None => Some(format!("`{name}` has no ratio in docs/benchmarks.md; add its row")),
+                None => Some(format!(
+                    "`{name}` has no ratio in docs/benchmarks.md; add its row"
+                )),
                 Some(documented) if ratio >= TOLERATED * documented => None,
                 Some(documented) => Some(format!(
                     "`{name}`: the ratio is {ratio:.2}, and documented is {documented}"
