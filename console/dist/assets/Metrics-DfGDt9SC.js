@@ -1,0 +1,1 @@
+export{t as Metrics}from"./Metrics-_sP0CYCR.js";

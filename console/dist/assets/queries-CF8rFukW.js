@@ -1,1 +1,0 @@
-import{Ht as e,It as t}from"./kit-CLugE0t-.js";var n=n=>({queryKey:[`node-pools`,n],queryFn:()=>t(t=>e.GET(`/v1/nodes/{node}/pools`,{params:{path:{node:n},query:t}}))});export{n as t};
