@@ -341,8 +341,10 @@ fn tend_forever(aegis: &Aegis, mut witness: Witness, ca_key: PathBuf, tasks: &Ta
         loop {
             // Once more at the end: a restore begins with a stop.
             let is_last = tokio::time::timeout(TEND_PERIOD, stop.stopping()).await.is_ok();
-            if is_last { witness.end_pause(); }
-let tended = tend(&aegis, &mut witness, None).await;
+            if is_last {
+                witness.end_pause();
+            }
+            let tended = tend(&aegis, &mut witness, None).await;
             if let Err(error) = tended.and(tend_key_file(&aegis, &ca_key).await) {
                 tracing::warn!(error = %chain(&error), "cannot refresh keys, issuers or the revocation snapshot; retrying later");
             }

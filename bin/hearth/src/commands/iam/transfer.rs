@@ -76,6 +76,9 @@ fn read(path: &Path) -> Result<Vec<u8>> {
 
 pub(super) async fn import(env: &Env, path: &Path, options: &ImportOptions) -> Result<()> {
     let bytes = read(path)?;
+    if options.dry_run != Some(true) && bytes.len() > 256 << 10 {
+        note("this can take minutes; if it is interrupted, repeat it to import the rest");
+    }
     let report = aegis_for_credentials(env)
         .await?
         .import_users(bytes, options)
@@ -123,7 +126,12 @@ pub(super) async fn export(env: &Env, file: &Path, credentials: bool) -> Result<
     if file == Path::new("-") {
         return crate::output::print(&export.document);
     }
-    hearth_service::pki::write_private(file, export.document.as_bytes())?;
+    hearth_service::pki::write_private(file, export.document.as_bytes()).inspect_err(|_| {
+        // The partly written file has credentials too.
+        let mut partial = file.as_os_str().to_owned();
+        partial.push(".new");
+        let _ = std::fs::remove_file(partial);
+    })?;
     note(format!(
         "wrote `{}` {} credentials",
         file.display(),

@@ -275,7 +275,12 @@ impl DryRun<'_> {
                             && new.record.redirect_uris == earlier.record.redirect_uris
                             && new.view(&self.snapshot).settings == earlier.view(&self.snapshot).settings
                     };
-                    if !planned.is_ok_and(is_same) {
+                    if let Err(error) = &planned {
+                        notes = vec![format!(
+                            "works until you delete it, although in the file {}",
+                            error.message
+                        )];
+                    } else if !planned.is_ok_and(is_same) {
                         notes = vec![
                             "differs from the file and stays as it is; to replace it, delete it first"
                                 .to_owned(),

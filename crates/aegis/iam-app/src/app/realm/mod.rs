@@ -173,7 +173,7 @@ impl Aegis {
         let absent = run
             .earlier
             .iter()
-            .filter(|(_, earlier)| earlier.realm == realm.realm);
+            .filter(|(_, earlier)| !run.seen.is_empty() && earlier.realm == realm.realm);
         for name in BTreeSet::from_iter(absent.filter_map(|(id, _)| snapshot.name_of(*id))) {
             run.skipped.add(
                 "user",

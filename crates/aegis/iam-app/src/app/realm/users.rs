@@ -371,6 +371,7 @@ impl<'a> DryRun<'a> {
         };
         notes.extend(was_deleted.then(|| "was deleted here, so it returns disabled".to_owned()));
         if account.is_written() {
+            let was_disabled = UserSpec::of(&self.snapshot, id).disabled;
             for group in direct_groups(self.snapshot.world(), &Subject::User(id))
                 .into_iter()
                 .filter(|_| account.earlier.is_none())
@@ -387,6 +388,9 @@ impl<'a> DryRun<'a> {
                 .commit
                 .apply_to(&mut self.snapshot);
             let stored = UserSpec::of(&self.snapshot, id);
+            if was_disabled && !stored.disabled {
+                notes.push("is enabled again, as in the file".to_owned());
+            }
             let has_email = user.email.as_ref().is_some_and(|email| !email.is_empty());
             if has_email
                 && (stored.profile.email.is_none() || user.email_verified && !stored.profile.email_verified)

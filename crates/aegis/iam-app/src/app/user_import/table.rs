@@ -236,10 +236,15 @@ fn status_columns<'a>(
                 has_marks,
             });
         } else if !is_repeated && is_ambiguous(&status::word(header), values(rows, index)) {
+            let hint = if word == "accountexpirationdate" {
+                "its dates depend on the locale; export `accountExpires` too"
+            } else {
+                "rename it to `enabled` or `disabled`, or ignore it (--ignore-column)"
+            };
             return Err(invalid(format!(
                 "the column `{header:.60}` is ambiguous: it may say who is blocked"
             ))
-            .hint("rename it to `enabled` or `disabled`, or ignore it (--ignore-column)"));
+            .hint(hint));
         } else {
             unused.push(format!("`{header:.60}`"));
         }
@@ -479,6 +484,16 @@ pub(super) fn read(
             Ok(row) => rows.push(row),
             Err(problem) => problems.push((record.line, problem)),
         }
+    }
+    if statuses
+        .iter()
+        .any(|status| status.column == StatusColumn::Enabled)
+        && let Some(row) = rows.iter().find(|row| row.disabled.is_none())
+    {
+        warnings.push(format!(
+            "new users without a status are enabled, as on line {}",
+            row.line
+        ));
     }
     Ok(rows)
 }
