@@ -6,6 +6,7 @@ import (
 	"cmp"
 	"context"
 	"crypto/rand"
+	"fmt"
 	"slices"
 
 	"github.com/hashicorp/terraform-plugin-framework/diag"
@@ -102,8 +103,12 @@ func (p *plan) followReplacements(i *intent, response *resource.ModifyPlanRespon
 		if u.bond == reattached && (other != nil || wasCreated) {
 			response.Plan.Raw = withText(response.Plan.Raw, "vm_id", tftypes.UnknownValue)
 		}
-		// A VM has data, so only the configuration may ask for that.
-		if u.bond == dependent && i.kind != "vm" && other != nil && !p.isApplying.Load() {
+		if u.bond == dependent && other != nil && !p.isApplying.Load() {
+			// A refusal would also hit `replace_triggered_by`, which a provider cannot see.
+			if i.kind == "vm" {
+				response.Diagnostics.AddWarning(fmt.Sprintf("%s is replaced together with %s", i, other),
+					"The VM goes to the trash with its root disk. To keep it, undo that change.")
+			}
 			response.Plan.Raw = withText(response.Plan.Raw, "id", tftypes.UnknownValue)
 			response.RequiresReplace.Append(path.Root("id"))
 			return true

@@ -68,6 +68,9 @@ pub(super) const VALID: &[Edit] = &[
         e.any("vm")["node_selector"] = json!({"rack": e.rng.random_range(1..=3)})
     }),
     ("swap names and IDs", Editor::respell),
+    ("change the subnet of a VM that would stay", |e| {
+        e.change_subnet("name")
+    }),
 ];
 
 /// The cluster would refuse these, some only after a deletion.
@@ -87,9 +90,6 @@ pub(super) const INVALID: &[Edit] = &[
     ("copy a missing volume", |e| e.set("volume", "source", "nothing")),
     ("make a subnet too small", |e| {
         e.set("network", "subnet", "10.60.#.0/31")
-    }),
-    ("change the subnet of a VM that would stay", |e| {
-        e.change_subnet("name")
     }),
     ("mistype a port", |e| {
         e.any("security_group")["rules"] = e.rules("tcp:70000")

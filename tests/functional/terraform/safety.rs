@@ -45,6 +45,7 @@ fn no_mistake_loses_data_or_state() -> Result<()> {
             )],
         )?;
         refusal(tofu.command("destroy -auto-approve"))?.says(&["hearth_vm shop has deletion protection"])?;
+        a_vm_follows_its_network(&tofu).context("a reference by name")?;
         references_converge(platform, &tofu).context("references")?;
         mistakes_change_nothing(&tofu).context("mistakes")?;
         platform.hearth("project create other").ok()?;
@@ -62,6 +63,25 @@ fn no_mistake_loses_data_or_state() -> Result<()> {
         imports_replace_nothing(platform, &tofu).context("imports")?;
         the_sdks_example_works(platform, &example, key).context("the SDK")
     })
+}
+
+fn a_vm_follows_its_network(tofu: &Tofu<'_>) -> Result<()> {
+    refusal(tofu.command("plan -replace=hearth_network.back"))?
+        .says(&["hearth_vm shop has deletion protection"])?;
+    let other = |subnet: &str, triggers: &[&str]| {
+        let vm = json!({
+            "name": "front", "image": "tiny", "running": false, "network": "${hearth_network.front.name}",
+            "lifecycle": {"replace_triggered_by": triggers},
+        });
+        let resources = json!({"hearth_network": {"front": {"name": "front", "subnet": subnet}}, "hearth_vm": {"front": vm}});
+        tofu.write("front.tf.json", &json!({"resource": resources}).to_string())?;
+        tofu.converge()
+    };
+    other("10.61.0.0/24", &[])?;
+    let replaced = [("replace", "network.front vm.front")];
+    expect(&other("10.62.0.0/24", &[])?, &replaced)?;
+    // As the guide of release 2da93797 has it.
+    expect(&other("10.63.0.0/24", &["hearth_network.front"])?, &replaced)
 }
 
 fn references_converge(platform: &Platform, tofu: &Tofu<'_>) -> Result<()> {
