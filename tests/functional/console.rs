@@ -38,9 +38,18 @@ fn run(node: Cmd, scratch: &Path, scenario: &str, limit_s: u64) -> Result<()> {
     Ok(())
 }
 
-/// A bridge in the test's namespace, on which the test itself is another host.
+/// Two bridges in the test's namespace. On `lan0`, the test itself is another host.
 fn add_lan() -> Result<()> {
-    Cmd::new("ip").words("link add lan0 up type bridge").ok()?;
+    for bridge in ["lan0", "lan1"] {
+        // Without a link-local address: Chromium aborts its requests whenever an address appears.
+        for words in [
+            format!("add {bridge} type bridge"),
+            format!("set {bridge} addrgenmode none"),
+            format!("set {bridge} up"),
+        ] {
+            Cmd::new("ip").arg("link").words(&words).ok()?;
+        }
+    }
     Cmd::new("ip")
         .words("address add 198.18.0.1/24 dev lan0")
         .ok()

@@ -40,8 +40,6 @@ const bridge = {
   varies: ['nodes'],
 };
 
-export const prepare = async (_, shell) => void (await shell('ip link add lan1 up type bridge'));
-
 /** These need nothing prepared, and run at the standard level. */
 export const essential = [
   {

@@ -7,6 +7,7 @@ const PASSWORD = 'a long enough password';
 
 export async function run(t) {
   if (!t.full) return;
+  await t.signInAgain();
   for (const flows of [people, access, credentials, cleanUp]) await flows(t, forms(t));
 }
 

@@ -22,7 +22,7 @@ import { Chips, DetailPage, StateBadge, VmLink, machinesQuery } from '../shared'
 import { PoolTable } from '../storage/PoolTable';
 import { nodeActions } from './actions';
 import { nodeParams } from './forms';
-import { BytesMeter, CpuMeter, statusOf } from './Nodes';
+import { BytesMeter, CpuMeter, statusOf, StorageMeter } from './Nodes';
 import { memoryCapacity } from './queries';
 import { useIsStandalone } from './Standalone';
 
@@ -98,7 +98,7 @@ function Overview({ node }: { node: Vmc['Node'] }) {
         <Card title="Allocated">
           <CpuMeter node={node} />
           <BytesMeter label="Memory" used={node.memory_bytes_claimed} total={memoryCapacity(node)} />
-          <BytesMeter label="Disk" used={node.disk_bytes_claimed} total={node.disk_bytes} />
+          <StorageMeter node={node} />
         </Card>
         <Card title="Details">
           <Properties

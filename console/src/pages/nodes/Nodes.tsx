@@ -6,7 +6,7 @@ import { formatBytes } from '../../lib/format';
 import { Chips, Mono, StateBadge, machinesQuery, nodesQuery, openDetails, openForm, pagePath } from '../shared';
 import { nodeActions, removeAction } from './actions';
 import { AddNode } from './forms';
-import { memoryCapacity, vcpuCapacity } from './queries';
+import { memoryCapacity, storageTotals, usePools, vcpuCapacity } from './queries';
 import { Standalone, useIsStandalone } from './Standalone';
 
 type Node = Vmc['Node'];
@@ -33,6 +33,19 @@ export const CpuMeter = ({ node }: { node: Node }) => (
 
 export function BytesMeter({ label, used, total }: { label: string; used: number; total: number }) {
   return <Meter label={label} value={used} max={total} text={`${formatBytes(used)} of ${formatBytes(total)}`} />;
+}
+
+/** The real use of a node's file systems, beside what is allocated on them. */
+export function StorageMeter({ node }: { node: Node }) {
+  const { used, total } = storageTotals(usePools(node.name).data ?? []);
+  return (
+    <Meter
+      label={`${formatBytes(node.disk_bytes_claimed)} of disks`}
+      value={used}
+      max={total}
+      text={total ? `${formatBytes(total - used)} free` : 'use unknown'}
+    />
+  );
 }
 
 export function Nodes() {
@@ -72,9 +85,9 @@ export function Nodes() {
             cell: (node) => <BytesMeter label="Memory" used={node.memory_bytes_claimed} total={memoryCapacity(node)} />,
           },
           {
-            header: 'Disk',
+            header: 'Storage',
             secondary: true,
-            cell: (node) => <BytesMeter label="Disk" used={node.disk_bytes_claimed} total={node.disk_bytes} />,
+            cell: (node) => <StorageMeter node={node} />,
           },
         ]}
         rowActions={(node) => nodeActions(node, isStandalone)}

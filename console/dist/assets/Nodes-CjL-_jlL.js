@@ -1,0 +1,1 @@
+export{r as Nodes}from"./Nodes-B2Dn_Hsk.js";
