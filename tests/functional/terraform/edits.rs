@@ -68,7 +68,7 @@ pub(super) const VALID: &[Edit] = &[
         e.any("vm")["node_selector"] = json!({"rack": e.rng.random_range(1..=3)})
     }),
     ("swap names and IDs", Editor::respell),
-    ("change the subnet of a VM that would stay", |e| {
+    ("change a subnet that VMs refer to by name", |e| {
         e.change_subnet("name")
     }),
 ];
