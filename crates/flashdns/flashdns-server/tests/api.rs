@@ -63,6 +63,7 @@ const UNDO: &str = "POST /v1/zones/{zone}/history/{id}/undo";
 const UPDATE: &str = "PATCH /v1/zones/{zone}";
 const PROMOTE: &str = "POST /v1/zones/{zone}/promote";
 const CHANGES: &str = "POST /v1/zones/{zone}/changes";
+const DRY_RUN: &str = "POST /v1/dry-run/flashdns";
 const IMPORT_KEYS: &str = "POST /v1/zones/{zone}/dnssec/keys";
 const DENIAL: &str = "PUT /v1/zones/{zone}/dnssec/denial";
 const ALGORITHM: &str = "PUT /v1/zones/{zone}/dnssec/algorithm";
@@ -77,6 +78,8 @@ const TABLE: &[(&str, &str, [u16; 9])] = &[
     (ZONES,  "",                           [401, 401, 200, 200, 200, 200, 200, 200, 200]),
     (ZONE,   "p.hearth.internal.",         [401, 401, 404, 200, 200, 200, 404, 200, 200]),
     (ZONE,   "hearth.internal.",           [401, 401, 404, 404, 404, 404, 404, 200, 200]),
+    // `zones::dry_run` checks the permissions of the requests inside it.
+    (DRY_RUN, "",                          [401, 401, 200, 200, 200, 200, 200, 200, 200]),
     // A zone without a primary; what becomes of others stands in `secondary`.
     (NEW_ZONE, "",                         [401, 401, 403, 403, 403, 403, 403, 403, 400]),
     (NO_ZONE, "example.",                  [401, 401, 404, 404, 404, 404, 404, 404, 404]),
@@ -257,6 +260,7 @@ async fn every_caller_gets_what_the_table_says() {
                     IMPORT_FILES => Some(
                         json!({"file": "@ 60 SOA ns h 1 2 3 4 5", "create": true, "project": "p", "dry_run": true}),
                     ),
+                    DRY_RUN => Some(json!({"requests": [{"method": "GET", "path": "/v1/zones"}]})),
                     PROMOTE => Some(json!({})),
                     CHANGES => Some(
                         json!({"changes": [{"action": "set", "name": name, "type": "A", "data": ["192.0.2.1"]}]}),
