@@ -32,7 +32,7 @@ export function Schedules({ project }: { project: string }) {
           { header: 'Name', value: (schedule) => schedule.name },
           { header: 'When (UTC)', secondary: true, cell: (schedule) => <Mono>{schedule.schedule}</Mono> },
           {
-            header: 'Selects',
+            header: 'Selection',
             secondary: true,
             cell: ({ selection }) =>
               selection.all ? (
@@ -50,7 +50,7 @@ export function Schedules({ project }: { project: string }) {
             secondary: true,
             value: (schedule) => (schedule.snapshot ? '(snapshots)' : schedule.target),
           },
-          { header: 'Keeps', secondary: true, cell: (schedule) => describeRetention(schedule.retention) },
+          { header: 'Retention', secondary: true, cell: (schedule) => describeRetention(schedule.retention) },
           {
             header: 'Last run',
             cell: ({ last_run: run }) => run && <RunSummary state={run.state} at={run.started_at} />,

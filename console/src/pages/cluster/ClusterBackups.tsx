@@ -200,7 +200,7 @@ function Summary({ status: { runs, schedule, overdue, last_success_at, next_run_
         <Properties
           items={[
             ['When (UTC)', schedule ? <Mono>{schedule.schedule}</Mono> : 'Not scheduled'],
-            schedule && ['Keeps', describeRetention(schedule.retention)],
+            schedule && ['Retention', describeRetention(schedule.retention)],
             schedule && ['Next run', <Time value={next_run_at} />],
             [
               'Last complete backup',

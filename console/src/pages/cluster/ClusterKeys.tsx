@@ -167,7 +167,7 @@ function Authority({ bundle, behind }: Aegis['Authorities']) {
           ['Signing', <Mono>{bundle.signing}</Mono>],
           ['Prepared', <Mono>{bundle.next}</Mono>],
           ['Previous', <Mono>{bundle.previous}</Mono>],
-          ['Processes behind', <Chips items={behind} />],
+          ['Pending processes', <Chips items={behind} />],
         ]}
       />
     </Card>

@@ -80,7 +80,7 @@ export function FloatingIps() {
             cell: (ip) => <StateBadge state={stateOf(ip)} />,
           },
           {
-            header: 'Leads to',
+            header: 'Target',
             secondary: true,
             value: (ip) => ip.vm,
             cell: ({ vm, forwards }) =>
