@@ -102,7 +102,8 @@ pub(crate) struct Global {
 impl Global {
     /// `--project`, but not HEARTH_PROJECT.
     pub(crate) fn project_flag(&self) -> Option<&Name> {
-        let has_flag = std::env::args_os().any(|word| word.as_encoded_bytes().starts_with(b"--project"));
+        let is_flag = |word: &str| word == "--project" || word.starts_with("--project=");
+        let has_flag = std::env::args_os().any(|word| word.to_str().is_some_and(is_flag));
         self.project.as_ref().filter(|_| has_flag)
     }
 }

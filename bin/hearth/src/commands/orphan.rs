@@ -152,9 +152,7 @@ pub(crate) async fn run(env: &Env, command: Command) -> Result<()> {
 
 /// The project on the command line. `HEARTH_PROJECT` is a habit of the shell, and must not hand one tenant's data to another.
 fn named_project(env: &Env) -> Option<Name> {
-    let is_flag = |word: &str| word == "--project" || word.starts_with("--project=");
-    let named = std::env::args_os().any(|word| word.to_str().is_some_and(is_flag));
-    env.global.project.clone().filter(|_| named)
+    env.global.project_flag().cloned()
 }
 
 fn placement_driver(env: &Env) -> Result<Pd> {
