@@ -87,10 +87,12 @@ pub(crate) fn find(name: &str) -> Result<&'static Part> {
 }
 
 impl Part {
-    /// Whether it runs optimised tests or simulations. The other parts only drive builds of their own, so they share
-    /// the build of `./test`.
+    /// Whether it needs the `test-full` build: the simulations, and the tests with gigabytes or millions of records. The
+    /// other parts mostly wait for guests or drive builds of their own, so they share the build of `./test`.
     pub(crate) fn is_optimised(&self) -> bool {
-        !matches!(self.name, "kvm" | "mutants" | "attacks" | "speed")
+        ["sim", "chainfire", "flaredb", "flashdns"]
+            .iter()
+            .any(|prefix| self.name.starts_with(prefix))
     }
 
     /// The nextest filter of its `test` step.
