@@ -33,7 +33,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result, anyhow, ensure};
+use anyhow::{Context, Result, anyhow, bail, ensure};
 use clap::{Parser, Subcommand};
 
 use self::cluster::Cluster;
@@ -217,12 +217,14 @@ impl Args {
             );
         }
         print!("{report}");
-        ensure!(
-            failures.is_empty(),
-            "{} failures; their scripts and the logs are in {}",
-            failures.len(),
-            output.display()
-        );
+        // A script can be longer than the output that `./test` shows, so the error repeats the cause.
+        if let Some(Failure { step, message, .. }) = failures.first() {
+            bail!(
+                "{} failures; their scripts and the logs are in {}. The first: {step}: {message}",
+                failures.len(),
+                output.display()
+            );
+        }
         ensure!(!interrupt::is_requested(), "interrupted");
         Ok(())
     }
