@@ -134,7 +134,7 @@ pub(crate) fn print(text: &str) -> Result<()> {
 }
 
 /// A reader that went away (`hearth vm list | head -1`) is not an error.
-fn print_exact(text: &str) -> Result<()> {
+pub(crate) fn print_exact(text: &str) -> Result<()> {
     let mut out = std::io::stdout().lock();
     match writeln!(out, "{text}").and_then(|()| out.flush()) {
         Err(error) if error.kind() == std::io::ErrorKind::BrokenPipe => Ok(()),

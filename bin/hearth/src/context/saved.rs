@@ -83,11 +83,12 @@ impl Context {
         }
     }
 
-    fn edit(&self, change: impl FnOnce(&mut Contexts) -> Result<()>) -> Result<()> {
+    fn edit<T>(&self, change: impl FnOnce(&mut Contexts) -> Result<T>) -> Result<T> {
         let _lock = self.lock()?;
         let mut file = self.read()?;
-        change(&mut file)?;
-        self.write(&file)
+        let result = change(&mut file)?;
+        self.write(&file)?;
+        Ok(result)
     }
 
     /// The name of the selected context, which need not exist.
@@ -106,15 +107,12 @@ impl Context {
     /// Stores a sign-in to a cluster. Unless the user named a context, that cluster's context becomes the current one, and
     /// no other cluster's is replaced.
     pub(crate) fn save_cluster(&self, settings: &Settings) -> Result<()> {
-        self.edit(|file| {
+        let (previous, name) = self.edit(|file| {
             let previous = self.chosen(file);
             let name = self
                 .name
                 .clone()
                 .unwrap_or_else(|| file.name_for(&settings.aegis, &previous));
-            if name != previous {
-                note(format!("switched from the context `{previous}` to `{name}`"));
-            }
             let mut settings = settings.clone();
             if let Some(saved) = file
                 .contexts
@@ -132,10 +130,14 @@ impl Context {
             {
                 file.current = Some(name.clone());
             }
-            let _ = fs::remove_file(self.file_of(&name, "ca"));
-            *self.selected.lock().unwrap_or_else(PoisonError::into_inner) = Some(name);
-            Ok(())
-        })
+            Ok((previous, name))
+        })?;
+        if name != previous {
+            note(format!("switched from the context `{previous}` to `{name}`"));
+        }
+        let _ = fs::remove_file(self.file_of(&name, "ca"));
+        *self.selected.lock().unwrap_or_else(PoisonError::into_inner) = Some(name);
+        Ok(())
     }
 
     /// Keeps the context usable when its CA file is deleted. Until then the file counts, since a rotation updates it.
