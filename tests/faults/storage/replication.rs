@@ -87,10 +87,15 @@ fn after_a_power_cut_a_vm_has_lost_only_what_followed_its_last_replica() -> Resu
         wait::until("the new replica", 120, || {
             Ok((platform.json("vm replication show vm")?["ready"] == true).then_some(()))
         })?;
+        // What `node remove` decides by, without waiting for a sweep.
+        let claimed = || anyhow::Ok(platform.json("node cordon node01")?["disk_bytes_claimed"].as_u64());
+        ensure!(claimed()? >= Some(17 * MIB), "the replica claims no space");
         platform
             .hearth("vm replication delete vm")
             .ok()?
             .says(&["HA is off"])?;
+        ensure!(claimed()? == Some(0), "the deleted replica still claims space");
+        nodes.run(&["node uncordon node01"])?;
         nodes.run(&["vm stop vm --force --wait", "vm migrate vm --wait"])?;
         nodes.has_disks(&[
             "agent-node01/vms",

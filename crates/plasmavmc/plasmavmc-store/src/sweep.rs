@@ -62,6 +62,23 @@ pub(super) fn places(vm: &VmRecord) -> impl Iterator<Item = &Name> {
 }
 
 impl Store {
+    /// Corrects a node's volume claims now. Those of replicas otherwise follow their VMs only at the next sweep, which is too late
+    /// for deciding whether the node can be removed.
+    #[hearth_service::boxed]
+    pub async fn reconcile_volume_claims(&self, node: &Name) -> Result<(), StoreError> {
+        let key = keys::node_alloc(node);
+        crate::retry("correcting volume claims", || async {
+            let picture = self.picture().await?;
+            let Some((_, alloc)) = picture.allocs.iter().find(|(other, _)| *other == key) else {
+                return Ok(Some(()));
+            };
+            let trimmed =
+                self.trim_volume_claims(&key, alloc, &picture.volumes, picture.incoming_claims(&key), None);
+            Ok(trimmed.await?.map(drop))
+        })
+        .await
+    }
+
     /// Reads the picture: belongings first, VMs last.
     pub async fn picture(&self) -> Result<Picture, StoreError> {
         let list = async |prefix: &str| {
@@ -208,8 +225,9 @@ impl Store {
             if trimmed == 0 {
                 let volumes = &picture.volumes;
                 swept.leftovers += self
-                    .trim_volume_claims(key, alloc, volumes, picture.incoming_claims(key), leader)
-                    .await?;
+                    .trim_volume_claims(key, alloc, volumes, picture.incoming_claims(key), Some(leader))
+                    .await?
+                    .unwrap_or(0);
             }
         }
         self.sweep_idle(&picture).await?;

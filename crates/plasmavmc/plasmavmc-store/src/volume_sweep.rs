@@ -186,15 +186,15 @@ impl Store {
         Ok(self.txn("giving out work on a volume", txn).await?.succeeded)
     }
 
-    /// Makes the claims of volumes on a node those that there are; how many were wrong.
+    /// Corrects a node's volume claims, and returns how many records it rewrote. `None` if the picture is outdated.
     pub(crate) async fn trim_volume_claims(
         &self,
         key: &str,
         alloc: &Stored<AllocRecord>,
         picture: &VolumeSnapshot,
         incoming: Vec<(Option<&str>, VolumeId, u64)>,
-        leader: &Compare,
-    ) -> Result<u64, StoreError> {
+        leader: Option<&Compare>,
+    ) -> Result<Option<u64>, StoreError> {
         let volumes = &picture.volumes;
         let orphans = picture.orphans.iter().map(|orphan| &orphan.value);
         let orphans = orphans
@@ -214,7 +214,7 @@ impl Store {
         }
         let there: BTreeSet<_> = alloc.value.alloc.volumes().collect();
         if wanted == there {
-            return Ok(0);
+            return Ok(Some(0));
         }
         let mut mended = alloc.value.clone();
         for (_, id, _) in there.difference(&wanted) {
@@ -236,11 +236,14 @@ impl Store {
             })
             .take(MAX_COMPARES)
             .collect();
-        compares.extend([unchanged(key, alloc.revision), leader.clone()]);
+        compares.push(unchanged(key, alloc.revision));
+        compares.extend(leader.cloned());
         let txn = Txn::new().when(compares).then([alloc_op(key, &mended)?]);
-        Ok(u64::from(
-            self.txn("mending claims of volumes", txn).await?.succeeded,
-        ))
+        Ok(self
+            .txn("correcting volume claims", txn)
+            .await?
+            .succeeded
+            .then_some(1))
     }
 }
 

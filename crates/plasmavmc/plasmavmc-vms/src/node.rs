@@ -58,7 +58,11 @@ pub async fn update(
     let store = app.in_cluster(ctx, "vmc.node.update")?;
     let once = Once::new(store, None, key, "update_node", &(node, change))?;
     once.run(|| async {
-        let mut found = find(store, node).await?;
+        // `hearth node remove` cordons the node, and refuses if the response shows claims.
+        let mut found = match change.schedulable {
+            Some(false) => find_reconciled(store, node).await?,
+            _ => find(store, node).await?,
+        };
         let mut wanted = found.info.value.clone();
         wanted.schedulable = change.schedulable.unwrap_or(wanted.schedulable);
         wanted.draining = change.draining.unwrap_or(wanted.draining);
@@ -106,7 +110,7 @@ pub async fn delete(app: &App, ctx: &OpContext, node: &str, key: &IdempotencyKey
     let once = Once::new(store, None, key, "delete_node", &node)?;
     let refused = |why: &str| ApiError::new(ErrorKind::FailedPrecondition, format!("node `{node}` {why}"));
     once.run(|| async {
-        let found = find(store, node).await?;
+        let found = find_reconciled(store, node).await?;
         let claims = &found.alloc.value.alloc;
         if claims.vms().next().is_some() || claims.volumes().next().is_some() {
             return Err(refused("still has VMs or volumes")
@@ -151,6 +155,13 @@ pub async fn vms(app: &App, ctx: &OpContext, node: &str) -> Result<NodeVmList, A
         });
     }
     Ok(NodeVmList { items })
+}
+
+async fn find_reconciled(store: &Store, node: &str) -> Result<NodeSnapshot, ApiError> {
+    store
+        .reconcile_volume_claims(&find(store, node).await?.name)
+        .await?;
+    find(store, node).await
 }
 
 pub async fn find(store: &Store, node: &str) -> Result<NodeSnapshot, ApiError> {
