@@ -6,8 +6,8 @@ use crate::Finding;
 use crate::checks::{
     ADDRESS_LOST, CERTIFICATE_EXPIRED, CERTIFICATE_EXPIRING, CERTIFICATE_NOT_YET_VALID,
     CERTIFICATE_UNREADABLE, CONFIG_INVALID, DATA_MISSING, DISK_FULL, DISK_LOW, FORWARD_DROP, HOST_NETWORK,
-    INPUT_DROP, NETWORK_OVERLAP, POOL_UNAVAILABLE, PORT_IN_USE, PROCESS_DOWN, PROCESS_NOT_READY,
-    RAID_DEGRADED, SERVICES_STOPPED,
+    INPUT_DROP, NETWORK_DRIFT, NETWORK_OVERLAP, POOL_UNAVAILABLE, PORT_IN_USE, PROCESS_DOWN,
+    PROCESS_NOT_READY, RAID_DEGRADED, SERVICES_STOPPED,
 };
 use crate::facts::{
     CertificateFacts, CertificateKind, DegradedArray, DiskFacts, Machine, NodeFacts, ProcessFacts,
@@ -52,6 +52,10 @@ pub(super) fn host(machine: &Machine, facts: &NodeFacts, findings: &mut Vec<Find
     }
     findings.extend(facts.degraded_arrays.iter().map(|one| array(node, one)));
     for problem in facts.agents.iter().flat_map(|agent| &agent.network) {
+        // The agent reports a lost address too, but `address-lost` has the fix.
+        if facts.address_missing && problem.check == NETWORK_DRIFT.name {
+            continue;
+        }
         let mut known = [FORWARD_DROP, INPUT_DROP, NETWORK_OVERLAP]
             .into_iter()
             .chain(super::network::OF_AGENTS);

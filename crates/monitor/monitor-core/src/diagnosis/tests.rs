@@ -280,6 +280,10 @@ const FAULTS: &[(&str, &str, Plant)] = &[
         c.node(0).address_missing = true;
         c.stop(0, 1);
     }),
+    ("address-lost@b", "10.0.0.2", |c| {
+        c.node(1).address_missing = true;
+        c.network("host-network-drift");
+    }),
     ("clock-skew@c", "20 min behind", |c| c.skew(2, -1201)),
     ("clock-skew@a", "20 min behind", |c| {
         c.skew(1, 1200);
