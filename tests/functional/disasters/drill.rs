@@ -163,6 +163,34 @@ fn a_restored_cluster_never_contacts_its_original() -> Result<()> {
     })
 }
 
+#[test]
+fn a_restored_vm_does_not_rely_on_the_originals_replica() -> Result<()> {
+    if test_env::requires_full("restoring a replicated VM") {
+        return Ok(());
+    }
+    scenario(3, |machines| {
+        let (live, spare) = (machines.get(1)?, machines.get(2)?);
+        let is_needed = |line: &&str| !line.contains("config set") && !line.contains("volume");
+        live.shell(&Vec::from_iter(LIVE.lines().filter(is_needed)).join("\n"))
+            .ok()?;
+        join(machines.get(3)?, live, "--roles compute")?;
+        live.done("vm stop web --force --wait")?;
+        live.done("vm replication set web --wait")?;
+        live.done("cluster backup create --disks --wait")?;
+
+        spare.shell(COUNT_PACKETS).ok()?;
+        spare.shell(RESTORE).ok()?;
+        let replication = spare.done("-o json vm replication show web")?.json()?;
+        ensure!(replication["ready"] == false, "{replication}");
+        has_sent_nothing(spare)?;
+
+        spare.done("reset --yes")?;
+        machines.share_kvm_verdict()?;
+        let restored = spare.shell(&format!("{RESTORE} --single-node")).ok()?;
+        restored.says(&["the replication of"]).map(drop)
+    })
+}
+
 /// The agent is suspended, so that the backup waits at the first volume while the second is deleted.
 fn deletion_during_a_backup(on: &Machine) -> Result<()> {
     on.shell("for name in first second; do hearth volume create $name --size 1MiB --wait; done")

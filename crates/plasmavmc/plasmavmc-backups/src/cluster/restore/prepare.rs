@@ -288,6 +288,11 @@ impl Restore<'_> {
             vm.volumes
                 .iter_mut()
                 .for_each(|volume| volume.class = StorageClass::Local);
+        } else if exists && before.disks.replication.is_some() && vm.disks.replication.is_none() {
+            item.not_restored.push(format!(
+                "the replication of {}: there is no second node, so HA is off too; join one and run `hearth vm replication set`",
+                item.name
+            ));
         }
         for volume in vm
             .volumes
@@ -353,6 +358,10 @@ impl Restore<'_> {
                 write_set.writes.push(replication.delete()?);
                 vm.ha = false;
             }
+        }
+        // These describe the original's replica. The node that replaces its node reports its own.
+        if let Some(replication) = &mut vm.disks.replication {
+            (replication.address, replication.last) = (String::new(), None);
         }
         vm.disks.promoted = None;
         if let Some(migration) = vm.migration.take() {
