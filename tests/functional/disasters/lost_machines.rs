@@ -39,6 +39,14 @@ fn machines_move_and_are_lost_until_one_is_left() -> Result<()> {
 
         destroy(first, machines)?;
         sign_in(second, &password)?;
+        for command in ["iam recover-admin rescue", "login --username rescue"] {
+            second
+                .hearth(command)
+                .arg("--password-stdin")
+                .stdin("a new password for tests")
+                .ok()?;
+        }
+        ensure!(!second.data().join("pki/root.key").exists());
         names_itself(second)?;
         replace(machines.get(4)?, second).context("a lost machine")?;
 

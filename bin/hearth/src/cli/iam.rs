@@ -29,7 +29,7 @@ pub(crate) enum Iam {
     /// Manage the organisation's name and logo, and MFA for everybody
     #[command(subcommand)]
     Settings(people::Settings),
-    /// Regain access as an administrator. Run it on the cluster's first node
+    /// Regain access as an administrator. Run it on a control-plane node
     RecoverAdmin {
         /// The user, who is created if necessary and loses all credentials
         #[arg(default_value = "admin")]

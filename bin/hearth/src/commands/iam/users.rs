@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use anyhow::Result;
-use hearth_node::roles;
+use hearth_node::{pki, roles};
 use hearth_service::clock::now_ms;
 use hearth_service::tls::Identity;
 use hearth_types::ErrorKind;
@@ -14,6 +14,7 @@ use iam_client::wire::people::{
     UserUpdate,
 };
 use rand::distr::{Alphanumeric, SampleString as _};
+use tempfile::TempPath;
 
 use super::{prompt, span, step, transfer};
 use crate::cli::iam::people::{Profile, ProfileFields, SshKey, User};
@@ -410,6 +411,16 @@ pub(crate) async fn profile_ssh_keys(env: &Env) -> Vec<String> {
 pub(super) async fn recover_administrator(env: &Env, name: &str, password_stdin: bool) -> Result<()> {
     let layout = Layout::load(&data_dir(&env.global))?;
     let files = layout.tls("root");
+    // Only the first node keeps an operator's certificate, and that node may be lost.
+    let _temporary = if layout.spec.joined && pki::has_ca_key(&layout) {
+        pki::name_machine(&layout, &pki::machine_name(&layout))?;
+        Some([
+            TempPath::try_from_path(&files.key)?,
+            TempPath::try_from_path(&files.cert)?,
+        ])
+    } else {
+        None
+    };
     if !files.key.exists() {
         let message = format!(
             "the operator's key `{}` is missing or not accessible",
@@ -418,7 +429,7 @@ pub(super) async fn recover_administrator(env: &Env, name: &str, password_stdin:
         return Err(fail(
             ErrorKind::FailedPrecondition,
             message,
-            "run this as the cluster's owner on the node where the cluster was created",
+            "run this as the cluster's owner on a control-plane node",
         ));
     }
     let mut change = UserUpdate::default();
