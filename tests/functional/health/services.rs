@@ -92,6 +92,10 @@ fn network(platform: &Platform) -> Result<()> {
 
 fn vms_and_backups(platform: &Platform) -> Result<()> {
     let status = || platform.hearth(STATUS);
+    // A mount of its own, as of a NAS: a plain directory in /tmp is refused.
+    let target = platform.sandbox().path().join("target");
+    fs::create_dir(&target)?;
+    Cmd::new("mount").arg("--bind").arg(&target).arg(&target).ok()?;
     backup_target::directory(platform, "target")?;
     platform
         .hearth("backup schedule create nightly --all --schedule daily")

@@ -97,7 +97,9 @@ fn lost_for_good(platform: &Platform) -> Result<()> {
 #[test]
 fn an_administrator_deletes_a_vm_while_another_program_takes_all_free_space() -> Result<()> {
     Platform::light_scenario(&[], |platform| {
-        platform.sandbox().mount_small(platform.data(), 400 * MIB)?;
+        // In `--full`, the image has a disk of 512 MiB.
+        let size = test_env::size(400, 1024) * MIB;
+        platform.sandbox().mount_small(platform.data(), size)?;
         platform.up("--nodes 1 --no-first-vm")?;
         platform.hearth("vm create big --image tiny --wait").ok()?;
         let credentials = fs::read_to_string(platform.data().join("admin-credentials"))?;
@@ -115,7 +117,7 @@ fn an_administrator_deletes_a_vm_while_another_program_takes_all_free_space() ->
             platform.pid("chainfire-1")?,
             File::create(platform.data().join("filler"))?,
         );
-        let fill = || drop(io::copy(&mut io::repeat(1).take(400 * MIB), &mut &filler));
+        let fill = || drop(io::copy(&mut io::repeat(1).take(size), &mut &filler));
         let done = AtomicBool::new(false);
         fill();
         std::thread::scope(|scope| {
