@@ -71,7 +71,7 @@ impl Writer {
             for write in disk.random_writes(&mut self.rng) {
                 self.guest.write(serial, &write)?;
                 // QEMU ignores a trim while it copies the disk. What the guest reads next must stay.
-                if !matches!(write.fill, Fill::Trim) || self.guest.read(serial)? != *disk {
+                if !matches!(write.fill, Fill::Trim) || disk.check(&self.guest.read(serial)?, "").is_err() {
                     disk.apply(&write);
                 }
             }
