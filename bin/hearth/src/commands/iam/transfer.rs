@@ -124,7 +124,11 @@ pub(super) async fn export(env: &Env, file: &Path, credentials: bool) -> Result<
         note(format!("warning: {warning}"));
     }
     if file == Path::new("-") {
-        return crate::output::print_exact(&export.document);
+        return if std::io::IsTerminal::is_terminal(&std::io::stdout()) {
+            crate::output::print(&export.document)
+        } else {
+            crate::output::print_exact(&export.document)
+        };
     }
     hearth_service::pki::write_private(file, export.document.as_bytes()).inspect_err(|_| {
         // The partly written file has credentials too.

@@ -407,9 +407,11 @@ pub(crate) async fn profile_ssh_keys(env: &Env) -> Vec<String> {
     }
 }
 
-/// Works without a session: the operator's certificate in the first node's data directory authorizes it.
+/// Works without a session: the keys in the node's data directory authorize it.
 pub(super) async fn recover_administrator(env: &Env, name: &str, password_stdin: bool) -> Result<()> {
     let layout = Layout::load(&data_dir(&env.global))?;
+    let mut change = UserUpdate::default();
+    change.password = password_stdin.then(secret_from_stdin).transpose()?;
     let files = layout.tls("root");
     // Only the first node keeps an operator's certificate, and that node may be lost.
     let _temporary = if layout.spec.joined && pki::has_ca_key(&layout) {
@@ -432,8 +434,6 @@ pub(super) async fn recover_administrator(env: &Env, name: &str, password_stdin:
             "run this as the cluster's owner on a control-plane node",
         ));
     }
-    let mut change = UserUpdate::default();
-    change.password = password_stdin.then(secret_from_stdin).transpose()?;
     let aegis = AegisClient::with_identity(&layout.url(roles::AEGIS), &Identity::load(&files)?)?;
     let link = aegis.recover_administrator(name).await?;
     note(format!(
