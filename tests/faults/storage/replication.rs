@@ -191,6 +191,21 @@ fn replication_survives_crashes_and_follows_its_schedule() -> Result<()> {
         writer.during(|| nodes.run(&["vm migrate vm --wait"]))?;
         caught_up()?;
         ensure!(shown()?["node"] == "node02");
+        let receiver = platform.pid("agent-node02")?;
+        nodes.without_power("node01", || {
+            send(receiver, Signal::SIGKILL);
+            wait::until("both nodes are down", 120, || {
+                let listed = platform.json("node list")?;
+                Ok((listed[0]["state"] == "down" && listed[1]["state"] == "down").then_some(()))
+            })?;
+            let node = platform.json("node cordon node02")?;
+            ensure!(
+                node["disk_bytes_claimed"].as_u64() >= Some(17 * MIB),
+                "the last copy does not prevent a removal: {node}"
+            );
+            Ok(())
+        })?;
+        platform.settled("vm", "running", 90)?;
         nodes.run(&["vm delete vm --purge --wait"])?;
         nodes.has_disks(&[
             "agent-node01/vms/.trash",

@@ -384,7 +384,8 @@ impl Picture {
         self.alive.contains(&format!("{}{node}", keys::SESSIONS))
     }
 
-    /// What migrations and replicas claim of a node's pools. Replicas do not keep a lost node from being removed.
+    /// What migrations and replicas claim of a node's pools. A replica keeps a lost node from being removed only if it may
+    /// be the last copy.
     fn incoming_claims(&self, alloc_key: &str) -> Vec<(Option<&str>, VolumeId, u64)> {
         let mut claims = Vec::new();
         for vm in self.vms.iter().map(|vm| &vm.value) {
@@ -401,7 +402,8 @@ impl Picture {
                 );
             }
             if vm.disks.replication.as_ref().is_some_and(|replica| {
-                keys::node_alloc(&replica.node) == alloc_key && self.is_alive(replica.node.as_str())
+                keys::node_alloc(&replica.node) == alloc_key
+                    && (self.is_alive(replica.node.as_str()) || !self.is_alive(vm.placed.node.as_str()))
             }) {
                 claims.extend(vm.replica_claims());
             }

@@ -158,9 +158,11 @@ pub async fn vms(app: &App, ctx: &OpContext, node: &str) -> Result<NodeVmList, A
 }
 
 async fn find_reconciled(store: &Store, node: &str) -> Result<NodeSnapshot, ApiError> {
-    store
-        .reconcile_volume_claims(&find(store, node).await?.name)
-        .await?;
+    let name = find(store, node).await?.name;
+    // Another VM's unreadable record must not prevent a cordon.
+    if let Err(error) = store.reconcile_volume_claims(&name).await {
+        tracing::warn!(%node, %error, "cannot correct the node's volume claims");
+    }
     find(store, node).await
 }
 

@@ -17,6 +17,7 @@ use plasmavmc_store::overlay::NodeNetwork;
 use plasmavmc_store::power::DesiredState;
 use plasmavmc_store::records::{NodeRecord, VERSION, VmRecord, VolumeRecord};
 use plasmavmc_store::requests::WriteSet;
+use plasmavmc_store::storage::replication::Replication;
 use plasmavmc_store::{Store, Stored, edge, encode, keys, snapshot};
 use uuid::Uuid;
 
@@ -359,9 +360,12 @@ impl Restore<'_> {
                 vm.ha = false;
             }
         }
-        // These describe the original's replica. The node that replaces its node reports its own.
+        // The address and the last run are the original's. The replacement of the replica's node reports its own.
         if let Some(replication) = &mut vm.disks.replication {
-            (replication.address, replication.last) = (String::new(), None);
+            **replication = Replication {
+                id: replication.id.clone(),
+                ..Replication::new(replication.node.clone(), replication.interval_s)
+            };
         }
         vm.disks.promoted = None;
         if let Some(migration) = vm.migration.take() {
