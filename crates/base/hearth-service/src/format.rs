@@ -1,7 +1,7 @@
 //! Versions of stored formats: a reader checks the version first and refuses data from a newer build.
 //!
 //! A missing version marker means version 1, so data from before the markers needs no migration. The formats are listed
-//! in docs/guides/compatibility.md.
+//! in docs/guides/formats.md.
 
 use std::fmt::Display;
 use std::io;

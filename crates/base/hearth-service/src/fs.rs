@@ -25,9 +25,11 @@ pub fn write_atomic(path: &Path, contents: &[u8], mode: u32) -> io::Result<()> {
         .truncate(true)
         .mode(mode)
         .open(&temporary)?;
-    file.write_all(contents)?;
-    file.sync_all()?;
-    rename_durably(&temporary, path)
+    file.write_all(contents)
+        .and_then(|()| file.sync_all())
+        .and_then(|()| rename_durably(&temporary, path))
+        // It may hold secrets, or the last free blocks of the disk.
+        .inspect_err(|_| drop(std::fs::remove_file(&temporary)))
 }
 
 /// Renames a file that is already synced, and syncs the directory that it arrives in.
@@ -53,6 +55,15 @@ mod tests {
     use std::os::unix::fs::PermissionsExt;
 
     use super::*;
+
+    #[test]
+    fn a_failed_write_leaves_no_temporary_file() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("key");
+        std::fs::create_dir(&path).unwrap();
+        assert!(write_atomic(&path, b"secret", 0o600).is_err());
+        assert!(!path.with_added_extension("new").exists());
+    }
 
     #[test]
     fn a_leftover_temporary_file_does_not_lend_its_permissions() {

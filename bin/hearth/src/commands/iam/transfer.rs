@@ -130,12 +130,7 @@ pub(super) async fn export(env: &Env, file: &Path, credentials: bool) -> Result<
             crate::output::print_exact(&export.document)
         };
     }
-    hearth_service::pki::write_private(file, export.document.as_bytes()).inspect_err(|_| {
-        // The partly written file has credentials too.
-        let mut partial = file.as_os_str().to_owned();
-        partial.push(".new");
-        let _ = std::fs::remove_file(partial);
-    })?;
+    hearth_service::pki::write_private(file, export.document.as_bytes())?;
     note(format!(
         "wrote `{}` {} credentials",
         file.display(),
