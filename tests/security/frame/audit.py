@@ -91,6 +91,30 @@ def changes(token, key, powerdns):
     assert "create_token" in {record.get("operation") for record in records("result=success")}
 
 
+def dry_runs(shop):
+    tenant("neighbor")
+    record = {"name": "www", "type": "A", "data": "192.0.2.1"}
+    for index, (service, method, path, body) in enumerate([
+        ("plasmavmc", "POST", "/v1/projects/neighbor/vms", {"name": "web", "image": "tiny"}),
+        ("plasmavmc", "DELETE", "/v1/ip-pools/public", None),
+        ("flashdns", "POST", "/v1/zones/neighbor.hearth.internal/records", record),
+    ]):  # fmt: skip
+        allowed = {
+            "plasmavmc": {"path": "/v1/projects/shop/security-groups", "body": {"name": "tried"}},
+            "flashdns": {"path": "/v1/zones/shop.hearth.internal/records", "body": record},
+        }[service]
+        ids = [f"tried-{index}", f"real-{index}"]
+        run = {"requests": [{"method": "POST", **allowed}, {"method": method, "path": path, "body": body}]}
+        responses = ok("POST", f"/v1/dry-run/{service}", shop, run, headers={"X-Request-Id": ids[0]})["responses"]
+        assert responses[0]["status"] < 300, responses
+        send(method, proxied(service, path), shop, body, {"X-Request-Id": ids[1]})
+        until("both are recorded", lambda ids=ids: set(ids) <= {one["request_id"] for one in records()})
+        [tried], [real] = ([one for one in records() if one["request_id"] == wanted] for wanted in ids)
+        assert (tried["result"], tried["detail"]) == ("denied", "dry run"), tried
+        for field in ["actor", "address", "action", "operation", "target", "project_id", "result", "status"]:
+            assert tried.get(field) == real.get(field), (tried, real)
+
+
 def isolation(shop):
     old, owner = tenant("rival")
     assert send("DELETE", "/v1/projects/rival/vms/web", shop)[0] == 404
@@ -116,6 +140,7 @@ def main():
     until("the key is served", lambda: send("GET", "/api/v1/servers", headers=powerdns)[0] == 200)
     changes(token, key, powerdns)
     send("DELETE", f"/v1/keys/{token}", token)
+    dry_runs(token)
     every_route(token, powerdns)
     isolation(token)
     log = json.dumps(records())

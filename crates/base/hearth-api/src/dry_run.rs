@@ -18,6 +18,7 @@ use hearth_service::error::{ApiError, ErrorKind};
 use hearth_service::server::RequestId;
 use hearth_service::tls::PeerIdentity;
 use iam_client::OpContext;
+use iam_client::access::RequestAccess;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use tokio::sync::{Mutex, Semaphore};
@@ -25,14 +26,16 @@ use tower::ServiceExt;
 use tracing::Instrument;
 use utoipa::ToSchema;
 
+use crate::audit::{AuditedCall, target};
 use crate::extract::invalid;
-use crate::guard::oversized;
+use crate::guard::{origin, oversized};
+use crate::request_store::RequestStore;
 use crate::routes::Routes;
 
 /// The largest body of a dry run.
 pub(crate) const MAX_BODY_BYTES: u64 = 8 << 20;
-/// Why a dry run has no audit record.
-pub(crate) const AUDIT_EXEMPTION: &str = "a dry run changes nothing";
+/// Why a dry run has no audit record of its own.
+pub(crate) const AUDIT_EXEMPTION: &str = "a dry run changes nothing; each denied request in it is recorded";
 const MAX_REQUESTS: usize = 256;
 const MAX_RESPONSE_BYTES: usize = 16 << 20;
 /// Dry runs of one process at a time. Others wait.
@@ -152,7 +155,7 @@ impl<S: DryRunState> DryRunner<S> {
                     state.settle().await?;
                 }
                 let is_read = request.method == "GET";
-                let (head, body) = call(&handlers, &self.routes, request.into_http(caller)?)
+                let (head, body) = call(&handlers, &self.routes, caller, request.into_http(caller)?)
                     .await
                     .into_parts();
                 let body = axum::body::to_bytes(body, room).await;
@@ -173,7 +176,7 @@ impl<S: DryRunState> DryRunner<S> {
     }
 }
 
-async fn call(handlers: &Router, routes: &Routes, request: Request<String>) -> Response {
+async fn call(handlers: &Router, routes: &Routes, caller: &Parts, request: Request<String>) -> Response {
     let (method, path) = (request.method(), request.uri().path());
     let Some(route) = routes.find(method, path).filter(|route| route.rules.dry_run) else {
         return ApiError::new(
@@ -186,7 +189,31 @@ async fn call(handlers: &Router, routes: &Routes, request: Request<String>) -> R
     if request.body().len() as u64 > route.rules.body_limit {
         return oversized(route);
     }
-    let Ok(response) = handlers.clone().oneshot(request.map(Body::from)).await;
+    let name = route
+        .creates
+        .then(|| target::name_in(request.body().as_bytes()))
+        .flatten();
+    let request = request.map(Body::from);
+    let store = caller
+        .extensions
+        .get::<RequestStore>()
+        .filter(|_| route.rules.audited);
+    let Some((store, outbox)) = store.and_then(|store| Some((store, store.outbox.as_ref()?))) else {
+        let Ok(response) = handlers.clone().oneshot(request).await;
+        return response;
+    };
+    let access = RequestAccess::default();
+    // The handler reports a failure.
+    let _ = access.observe(async { (store.authenticate)(caller) }).await;
+    let project =
+        target::project(&route.template, request.uri().path()).and_then(|name| access.project_named(&name));
+    let record = AuditedCall::new(outbox, access.clone(), origin(route, &request, project));
+    if let Some(name) = name {
+        record.created().get_or_init(|| name);
+    }
+    // The record is not the current one, so no handler commits it as a success.
+    let Ok(response) = access.observe(handlers.clone().oneshot(request)).await;
+    record.finish_dry_run(response.status()).await;
     response
 }
 

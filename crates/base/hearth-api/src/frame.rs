@@ -46,7 +46,7 @@ impl Frame {
         Router::new().fallback(async move |request: Request| frame.serve(request).await)
     }
 
-    async fn serve(self: Arc<Self>, request: Request) -> Response {
+    async fn serve(self: Arc<Self>, mut request: Request) -> Response {
         let length = declared_length(&request);
         let Some(route) = self.route_of(&request) else {
             let limit = select(&self.limits, "", request.uri().path()).unwrap_or(MAX_UNDOCUMENTED_BYTES);
@@ -59,6 +59,9 @@ impl Frame {
         if length.is_some_and(|bytes| bytes > route.rules.body_limit) {
             discard(request.into_body(), &self.requests.tasks);
             return oversized(route);
+        }
+        if route.rules.dry_runner {
+            request.extensions_mut().insert(self.requests.clone());
         }
         if !is_keyed(route, request.headers()) && resource_to_check(route, request.headers()).is_none() {
             let is_small = length.is_some_and(|bytes| bytes <= SMALL_BYTES);

@@ -33,7 +33,7 @@ pub(crate) fn oversized(route: &Route) -> Response {
     )
 }
 
-fn origin(route: &Route, request: &Request, project: Option<ProjectRef>) -> Origin {
+pub(crate) fn origin(route: &Route, request: &Request, project: Option<ProjectRef>) -> Origin {
     let extensions = request.extensions();
     Origin {
         operation: route.rules.operation.clone(),

@@ -28,6 +28,8 @@ pub(crate) struct Rules {
     pub(crate) audited: bool,
     pub(crate) stream: bool,
     pub(crate) dry_run: bool,
+    /// It is the route that performs dry runs.
+    pub(crate) dry_runner: bool,
     /// It may write to Chainfire's reserve.
     pub(crate) essential: bool,
     /// The stream also counts towards its project's limit.
@@ -112,6 +114,7 @@ impl Exceptions {
         }
         Rules {
             dry_run,
+            dry_runner: exemption == Some(crate::dry_run::AUDIT_EXEMPTION),
             essential: method.is_safe()
                 || method == Method::DELETE
                 || select(&self.essential, &id, path) == Some(true),

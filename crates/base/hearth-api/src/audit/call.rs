@@ -231,6 +231,20 @@ impl AuditedCall {
         self.0.outbox.enqueue(tenant, self.event(status), did_nothing)
     }
 
+    /// Records a request of a dry run if it was denied. It counts towards the caller's limit of recorded refusals.
+    pub(crate) async fn finish_dry_run(&self, status: StatusCode) {
+        let event = Event {
+            detail: "dry run".to_owned(),
+            ..self.event(Some(status))
+        };
+        if matches!(event.result, AuditResult::Denied)
+            && let Some(tenant) = self.0.access.tenant()
+            && let Some(receipt) = self.0.outbox.enqueue(tenant, event, true)
+        {
+            receipt.wait_briefly().await;
+        }
+    }
+
     /// Records the result. Returns false if a success must not be acknowledged, because its record is not stored yet.
     #[hearth_service::boxed]
     pub async fn finish(&self, status: StatusCode) -> bool {
