@@ -27,6 +27,7 @@ fn a_reused_name_inherits_nothing_and_nothing_is_left() -> Result<()> {
         serves("shop", true)?;
         refuses_deletion(old, &id).context("a project in use")?;
 
+        old.hearth("volume update vol1 --deletion-protection true").ok()?;
         let before = old.quotas()?;
         platform.hearth("project delete shop --force").ok()?;
         serves("shop", false)?;
@@ -41,7 +42,7 @@ fn a_reused_name_inherits_nothing_and_nothing_is_left() -> Result<()> {
         platform
             .hearth(&format!("project purge {id}"))
             .refused()?
-            .says(&["still has VMs"])?;
+            .says(&["still has VMs", "volumes (1)"])?;
 
         platform
             .hearth("project undelete shop")
@@ -56,6 +57,11 @@ fn a_reused_name_inherits_nothing_and_nothing_is_left() -> Result<()> {
         };
         let after = old.quotas()?;
         ensure!(after == before, "{before:?} became {after:?}");
+        old.hearth("volume delete vol1")
+            .refused()?
+            .says(&["has deletion protection"])?;
+        old.hearth("volume update vol1 --deletion-protection false")
+            .ok()?;
         serves("mart", true)?;
         old.hearth("dns history mart.hearth.internal")
             .ok()?
@@ -193,6 +199,8 @@ fn etcdctl(platform: &Platform, words: &str) -> Cmd {
 fn refuses_deletion(tenant: Tenant<'_>, id: &str) -> Result<()> {
     let (platform, quotas) = (tenant.platform, tenant.quotas()?);
     let refusal = platform.hearth("project delete shop").refused()?;
+    refusal.says(&["pass --force"])?;
+    ensure!(!refusal.stderr.contains("force=true"), "{refusal}");
     for resource in quotas.values().filter(|one| one["blocks_deletion"] == true) {
         refusal.says(&[&text(&resource["description"])?])?;
     }
