@@ -27,6 +27,8 @@ type Step struct {
 	Method  string          `json:"method"`
 	Path    string          `json:"path"`
 	Body    json.RawMessage `json:"body,omitempty"`
+	// Optional lets the dry run go on if this step is now refused.
+	Optional bool `json:"-"`
 }
 
 type journal struct {
@@ -105,8 +107,10 @@ func (c *Client) replay(ctx context.Context, steps []Step, result any) error {
 	if outcome.Status == http.StatusNotImplemented {
 		return ErrNoDryRun
 	}
-	if isRefused(outcome) && slices.ContainsFunc(run.Responses[:last], isRefused) {
-		return fmt.Errorf("%w: an earlier step is no longer accepted", ErrNoDryRun)
+	for index, earlier := range steps[:last] {
+		if isRefused(outcome) && isRefused(run.Responses[index]) && !earlier.Optional {
+			return fmt.Errorf("%w: an earlier step is no longer accepted", ErrNoDryRun)
+		}
 	}
 	return decode(step.Method+" "+step.Path, outcome.Status, outcome.Body, result)
 }

@@ -2,6 +2,7 @@ package provider
 
 import (
 	"context"
+	"math/big"
 
 	"github.com/hashicorp/terraform-plugin-framework/attr"
 	"github.com/hashicorp/terraform-plugin-framework/path"
@@ -101,6 +102,13 @@ func textOf(v attr.Value) (string, bool) {
 func textIn(object map[string]tftypes.Value, name string) (text string) {
 	_ = object[name].As(&text)
 	return text
+}
+
+func numberIn(object map[string]tftypes.Value, name string) int64 {
+	var number big.Float
+	_ = object[name].As(&number)
+	whole, _ := number.Int64()
+	return whole
 }
 
 func modify[V attr.Value](

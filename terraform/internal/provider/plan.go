@@ -2,6 +2,8 @@ package provider
 
 import (
 	"cmp"
+	"context"
+	"errors"
 	"fmt"
 	"slices"
 	"strings"
@@ -19,15 +21,26 @@ const maxUnrelated = 32
 // A plan collects what Terraform plans for one resource after the other, each after those that it depends on.
 type plan struct {
 	sync.Mutex
+	id      string
 	intents []*intent
+	saved   record
+	// It is made with `-refresh=false`.
+	isUnrefreshed bool
 	// After a failure of the server, the rest of the plan is not checked.
 	isUnchecked bool
-	// The resources in the state, by the key of their ID.
+	// A *stateEntry for each resource that has been refreshed, by the key of its ID.
 	refreshed sync.Map
 	// The VMs that this apply has created, by key.
 	created sync.Map
 	// Terraform plans each change again just before it applies it. The checks are over by then.
 	isApplying atomic.Bool
+}
+
+type stateEntry struct {
+	kind         string
+	planDeletion func(context.Context, *session) *intent
+	// The result of planDeletion, once it was needed.
+	deletion *intent
 }
 
 // A key is one way to refer to a resource. IDs, and names that are unique in the cluster, have no project.
@@ -79,14 +92,52 @@ type intent struct {
 	before, after version
 	// Identifies it in the private state, which Terraform passes on when it plans the second half of a replacement.
 	token string
-	// Terraform plans a tainted resource like a new one. This one has the name of a resource in the state.
-	seemsTainted bool
+	// The ID of another resource that has its name.
+	holder string
+	// It is planned as new, and checked as the replacement of the holder: that may be tainted, or in a block that was renamed.
+	takesOver bool
 	// Its requests, and the changes that they rely on.
 	steps []api.Step
 	needs []*intent
 	// The steps are exactly what the apply will send.
 	isExact   bool
 	metOutage bool
+	// For the review: a refusal that the rest of the plan may resolve, and the dry runs of the change and of its deletion.
+	refusal    error
+	pending    *pending
+	removal    *removal
+	retry      func(ctx context.Context, earlier []api.Step) ([]api.Step, error)
+	tryRemoval func(context.Context) *removal
+}
+
+// isNew tells whether Terraform has planned it without a state.
+func (i *intent) isNew() bool { return i.action == creating || i.takesOver }
+
+func (i *intent) postpone(refusal error) { i.refusal, i.pending = refusal, &pending{refusal: refusal} }
+
+// giveUpTakeover makes it a plain creation again.
+func (i *intent) giveUpTakeover() {
+	i.action, i.takesOver, i.before, i.steps, i.isExact = creating, false, version{}, nil, false
+}
+
+// intentOf returns the plan of a resource in the state, if it has one yet.
+func (p *plan) intentOf(kind, id string) *intent {
+	return value(first(p.intents, func(i *intent) bool { return i.kind == kind && !i.isNew() && i.id() == id }))
+}
+
+// seemsTainted tells whether an intent takes over a resource that is in the state and has no plan of its own.
+func (p *plan) seemsTainted(i *intent) bool {
+	return i.takesOver && p.isInState(i.kind, i.holder) && p.intentOf(i.kind, i.holder) == nil
+}
+
+// keepBlock notes that a resource still has its own block, so that no other takes it over.
+func (p *plan) keepBlock(kept *intent) {
+	for _, i := range p.intents {
+		if i.takesOver && i.kind == kept.kind && i.holder == kept.id() {
+			i.giveUpTakeover()
+			i.postpone(errExists)
+		}
+	}
 }
 
 func (i *intent) destroys() bool {
@@ -187,18 +238,38 @@ func (p *plan) stepsBefore(i *intent) (steps []api.Step) {
 }
 
 // conflict compares an intent with the others in both directions, because unrelated resources are planned in any order.
-func (p *plan) conflict(i *intent) error {
+func (p *plan) conflict(i *intent) (warning error) {
 	for _, other := range p.intents {
-		if err := cmp.Or(i.conflict(other), other.conflict(i)); err != nil {
-			return err
+		for _, err := range []error{p.conflictWith(i, other), p.conflictWith(other, i)} {
+			if err != nil && !errors.As(err, new(doubt)) {
+				return err
+			}
+			warning = cmp.Or(warning, err)
 		}
 	}
-	return nil
+	return warning
 }
 
-func (i *intent) conflict(other *intent) error {
-	if i.seemsTainted && i.kind == other.kind && i.id() == other.id() {
-		return fmt.Errorf("%s already exists at another address in the state; add a `moved` block, or choose another name", i)
+// hasNameOf tells whether both would have the same name after the apply.
+func (i *intent) hasNameOf(other *intent) bool {
+	if i.kind != other.kind || (i.holder == "" && i.pending == nil) {
+		return false
+	}
+	if other.action == keeping || other.action == updating {
+		if other.id() == i.holder && slices.Equal(other.before.keys, other.after.keys) {
+			return true
+		}
+	}
+	// Records of different zones or types share names.
+	return i.kind != "dns_record" && slices.ContainsFunc(i.after.keys, func(k key) bool { return slices.Contains(other.after.keys, k) })
+}
+
+func (p *plan) conflictWith(i, other *intent) error {
+	if i.hasNameOf(other) {
+		return fmt.Errorf("%s already exists in another block of the configuration; choose another name", i)
+	}
+	if i.takesOver && other.action == deleting && i.kind == other.kind && i.holder == other.id() {
+		return doubt{fmt.Errorf("%s is destroyed and created again, because its block was renamed; to keep it, add a `moved` block", i)}
 	}
 	for _, u := range i.after.uses {
 		if u.attribute == "security_group" && u.names(other.after.keys) && hasExclusiveRules(other.after.raw) {
@@ -207,20 +278,15 @@ func (i *intent) conflict(other *intent) error {
 		if u.attribute == "security_group" && i.action != keeping && u.names(other.after.keys) && isIneffective(i.after.raw, other.after.raw) {
 			return doubt{fmt.Errorf("%s allows all egress despite this rule; set its `closed_egress`", other)}
 		}
-		if !other.destroys() || other.seemsTainted || !u.names(other.before.keys) {
+		if !other.destroys() || other.takesOver || !u.names(other.before.keys) {
 			continue
 		}
 		isNew := i.action == replacing || !slices.Contains(i.before.uses, u)
-		isReplaced := u.names(other.after.keys)
+		isReplaced := u.names(other.after.keys) || slices.ContainsFunc(p.intents, func(next *intent) bool { return u.names(next.after.keys) })
 		if (u.bond == dependent && !isNew) || (isNew && !isReplaced) {
-			return fmt.Errorf("%s is destroyed, but the `%s` of %s still names it; remove the reference, or refer to the `id` to replace both", other, u.attribute, i)
+			return fmt.Errorf("%s is destroyed, but the `%s` of %s still names it; remove the reference, refer to the `id` to replace both, "+
+				"or add a `moved` block if its block was renamed", other, u.attribute, i)
 		}
 	}
 	return nil
-}
-
-func (p *plan) renames(kind, id string) bool {
-	return slices.ContainsFunc(p.intents, func(i *intent) bool {
-		return i.kind == kind && i.action == updating && i.id() == id && !slices.Equal(i.before.keys, i.after.keys)
-	})
 }

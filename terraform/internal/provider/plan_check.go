@@ -9,11 +9,13 @@ import (
 	"fmt"
 	"slices"
 	"strings"
+	"sync"
 
 	"github.com/hashicorp/terraform-plugin-framework/diag"
 	"github.com/hashicorp/terraform-plugin-go/tftypes"
 
 	"hearth.internal/sdk/api"
+	"hearth/terraform/internal/invocation"
 )
 
 // A model that can be tried without an attribute that is only known during the apply.
@@ -31,14 +33,22 @@ type releasing interface {
 // A doubt is a reason why the apply may fail. A plan only warns about it.
 type doubt struct{ error }
 
-const checkHint = "\n\nNothing has been changed. The check does not know of `destroy`, `-replace`, `replace_triggered_by`, or what the " +
-	"deletion of other resources frees. If one of them resolves this, set HEARTH_PLAN_CHECKS=warn."
+// A certainty is a refusal that no other change resolves, whatever its kind.
+type certainty struct{ error }
 
-// warnOfReplacement checks a replacement from its first half, with the plan that the second half will have.
-func (r *managed[M, P]) warnOfReplacement(ctx context.Context, s *session, i intent, config tftypes.Value) {
-	if s.plan.isApplying.Load() {
-		return
-	}
+const (
+	checkHint   = "\n\nNothing has been changed. To go on regardless, set HEARTH_PLAN_CHECKS=warn."
+	pendingHint = "\n\nThe rest of this plan may resolve that. If it does not, the apply fails and destroys nothing."
+)
+
+var (
+	command            = sync.OnceValue(invocation.Current)
+	hasReplaceTriggers = sync.OnceValue(invocation.HasReplaceTriggers)
+)
+
+// checkReplacement checks a replacement from its first half, with the plan that the second half will have.
+func (r *managed[M, P]) checkReplacement(ctx context.Context, s *session, firstHalf *intent, config tftypes.Value) diag.Diagnostics {
+	i := intent{kind: r.name, before: firstHalf.before, after: firstHalf.after}
 	fresh := fields(config)
 	for name, attribute := range r.attributes {
 		if hasDefault(attribute) {
@@ -48,8 +58,39 @@ func (r *managed[M, P]) warnOfReplacement(ctx context.Context, s *session, i int
 	quiet := s.cluster.session(new(diag.Diagnostics))
 	i.action, i.after = replacing, r.version(ctx, quiet, tftypes.NewValue(config.Type(), fresh), config)
 	r.check(ctx, quiet, &i, config)
-	s.diagnostics.Append(quiet.diagnostics.Warnings()...)
 	s.plan.isUnchecked = s.plan.isUnchecked || i.metOutage
+	return *quiet.diagnostics
+}
+
+// mayBeReplaced tells whether Terraform may still turn an update into a replacement, and that would succeed.
+func (r *managed[M, P]) mayBeReplaced(ctx context.Context, s *session, i *intent, config tftypes.Value) bool {
+	return i.action == updating && (command().Replaces("hearth_"+r.name) || hasReplaceTriggers()) && !r.checkReplacement(ctx, s, i, config).HasError()
+}
+
+// tryInPlan tries a change after those planned so far, and leaves a refusal to the review if later ones may resolve it.
+func (r *managed[M, P]) tryInPlan(ctx context.Context, s *session, i *intent, config tftypes.Value) error {
+	unknown := s.plan.link(i)
+	i.retry = func(ctx context.Context, earlier []api.Step) ([]api.Step, error) {
+		again := *i
+		err := r.try(ctx, s.trial(), &again, config, unknown, earlier)
+		return again.steps, err
+	}
+	err := r.try(ctx, s, i, config, unknown, s.plan.stepsBefore(i))
+	isAccepted := err == nil || errors.Is(err, api.ErrNoDryRun)
+	switch {
+	case isAccepted && i.takesOver && !s.plan.isInState(i.kind, i.holder):
+		err = errExists
+	case isAccepted || isOutage(err) || errors.As(err, new(doubt)):
+		return err
+	case isContention(err) || r.mayBeReplaced(ctx, s, i, config):
+		i.postpone(err)
+	default:
+		return err
+	}
+	if s.planChecks == "error" {
+		err = fmt.Errorf("%w%s", err, pendingHint)
+	}
+	return doubt{err}
 }
 
 func (r *managed[M, P]) check(ctx context.Context, s *session, i *intent, config tftypes.Value) {
@@ -57,9 +98,9 @@ func (r *managed[M, P]) check(ctx context.Context, s *session, i *intent, config
 	var err error
 	if s.planChecks != "off" {
 		if i.action != keeping && !p.isUnchecked {
-			err = r.try(ctx, s, i, config)
+			err = r.tryInPlan(ctx, s, i, config)
 		}
-		if conflict := p.conflict(i); conflict != nil && (err == nil || !errors.As(conflict, new(doubt))) {
+		if conflict := p.conflict(i); conflict != nil && (err == nil || errors.Is(err, api.ErrNoDryRun) || !errors.As(conflict, new(doubt))) {
 			err = conflict
 		}
 	}
@@ -84,17 +125,13 @@ func isOutage(err error) bool {
 }
 
 // try runs the code of the apply with a client that makes dry runs.
-func (r *managed[M, P]) try(ctx context.Context, s *session, i *intent, config tftypes.Value) error {
-	unknown := s.plan.link(i)
-	// The warnings of an apply describe what has happened.
-	trial := *s
-	trial.Client, trial.diagnostics = s.DryRun(s.plan.stepsBefore(i)...), new(diag.Diagnostics)
+func (r *managed[M, P]) try(ctx context.Context, s *session, i *intent, config tftypes.Value, unknown []string, earlier []api.Step) error {
+	trial := s.trial(earlier...)
 	if i.action == deleting || (i.action == replacing && r.name == "volume_attachment") {
 		// An apply starts with these, so they see no other change. Their steps are not kept: deletions are planned in any order.
-		alone := trial
-		alone.Client = s.DryRun()
-		if err := r.tryDelete(ctx, &alone, i); err != nil || i.action == deleting {
-			return weigh(err, &alone)
+		alone := s.trial()
+		if err := r.tryDelete(ctx, alone, i); err != nil || i.action == deleting {
+			return weigh(asCertainty(err), alone)
 		}
 	}
 	for name, configured := range fields(config) {
@@ -102,19 +139,19 @@ func (r *managed[M, P]) try(ctx context.Context, s *session, i *intent, config t
 			unknown = append(unknown, name)
 		}
 	}
-	model, isFaithful := r.approximate(ctx, &trial, i, unknown)
+	model, isFaithful := r.approximate(ctx, trial, i, unknown)
 	if model == nil {
 		return nil
 	}
 	var err error
 	if i.action == updating {
-		err = model.update(ctx, &trial, r.load(ctx, &trial, i.before.raw, forChanges))
+		err = model.update(ctx, trial, r.load(ctx, trial, i.before.raw, forChanges))
 	} else {
-		err = r.tryCreate(ctx, &trial, i, model)
+		err = r.tryCreate(ctx, trial, i, model)
 	}
 	if err == nil && len(trial.releasedVms) > 0 {
 		s.diagnostics.AddWarning(fmt.Sprintf("%s has VMs", i), "It can only be replaced after these are deleted: "+strings.Join(trial.releasedVms, ", ")+
-			". If this plan does not destroy all of them, the apply fails after it has destroyed the others.")
+			". If this plan does not destroy all of them, the apply fails. Unless `plan_checks` is relaxed, it then destroys nothing.")
 	}
 	switch {
 	case err == nil && isFaithful:
@@ -135,7 +172,15 @@ func (r *managed[M, P]) try(ctx context.Context, s *session, i *intent, config t
 			return doubt{err}
 		}
 	}
-	return weigh(err, &trial)
+	return weigh(err, trial)
+}
+
+// asCertainty is for the refusal of a deletion, which an apply does before its other changes.
+func asCertainty(err error) error {
+	if isContention(err) {
+		return certainty{err}
+	}
+	return err
 }
 
 // weigh turns the refusals that say little about the apply into doubts.
@@ -202,18 +247,26 @@ func (r *managed[M, P]) tryCreate(ctx context.Context, s *session, i *intent, mo
 	if err != nil {
 		return err
 	}
-	if i.action == creating && existing != nil && s.plan.isInState(r.name, *existing.base().ID) && !s.plan.renames(r.name, *existing.base().ID) {
-		raw := r.encode(ctx, existing, s.diagnostics)
-		i.action, i.seemsTainted, i.before = replacing, true, r.version(ctx, live, raw, raw)
+	if existing != nil && *existing.base().ID != i.id() {
+		i.holder = *existing.base().ID
+		if own := s.plan.intentOf(r.name, i.holder); i.action == creating && (own == nil || own.action == deleting) {
+			raw := r.encode(ctx, existing, s.diagnostics)
+			i.action, i.takesOver, i.before = replacing, true, r.version(ctx, live, raw, raw)
+		}
 	}
 	if s.isReplacement = i.action == replacing; s.isReplacement {
 		err = r.tryDelete(ctx, s, i)
+	}
+	isKept := api.Kind(err) != "" || isTrue(fields(i.before.raw)["deletion_protection"])
+	if i.takesOver && isKept && !s.plan.isInState(r.name, i.holder) {
+		i.giveUpTakeover()
+		return errExists
 	}
 	if err == nil {
 		return r.create(ctx, s, model)
 	}
 	if !errors.Is(err, api.ErrNoDryRun) {
-		return err
+		return asCertainty(err)
 	}
 	// The old resource is still there, so only the refusals count that it cannot cause.
 	if existing != nil && *existing.base().ID != i.id() {

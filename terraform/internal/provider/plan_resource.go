@@ -30,17 +30,27 @@ func (r *managed[M, P]) ModifyPlan(ctx context.Context, request resource.ModifyP
 	if !state.IsNull() && !planned.IsNull() {
 		*planned = r.withoutRespelling(ctx, s, state, config, *planned)
 	}
-	i := &intent{kind: r.name, before: r.version(ctx, s, state, state), after: r.version(ctx, s, *planned, config)}
+	if state.IsNull() || planned.IsNull() {
+		setPrivate(ctx, response.Private, planKey, p.id)
+	}
+	i := r.newIntent(ctx, s, keeping, state)
+	i.after = r.version(ctx, s, *planned, config)
+	p.isUnrefreshed = p.isUnrefreshed || (!state.IsNull() && !p.isInState(r.name, i.id()))
+	// `destroy` first plans the configuration, and discards the result.
+	isChecked := !p.isApplying.Load() && (planned.IsNull() || !command().Destroys)
 	switch {
 	case planned.IsNull():
 		i.action = deleting
 	case !state.IsNull():
+		p.keepBlock(i)
 		i.token = rand.Text()
 		setPrivate(ctx, response.Private, intentKey, i.token)
 		isChanged := func(name string) bool { return !fields(*planned)[name].Equal(fields(state)[name]) }
 		if slices.ContainsFunc(replacedBy, isChanged) || p.followReplacements(i, response) {
 			// Terraform calls again without the state, and then shows only errors.
-			r.warnOfReplacement(ctx, s, *i, config)
+			if isChecked {
+				s.diagnostics.Append(r.checkReplacement(ctx, s, i, config).Warnings()...)
+			}
 			i.after = version{}
 			p.intents = append(p.intents, i)
 			return
@@ -52,16 +62,32 @@ func (r *managed[M, P]) ModifyPlan(ctx context.Context, request resource.ModifyP
 		i.action, i.before = replacing, firstHalf.before
 	default:
 		i.action = creating
-		if id := r.predictedID(ctx, s, i.after.raw, config); id != "" && !p.isInState(r.name, id) {
-			*planned = withText(*planned, "id", id)
-		}
 	}
-	if !p.isApplying.Load() && !s.diagnostics.HasError() {
+	if isChecked && !s.diagnostics.HasError() {
 		r.check(ctx, s, i, config)
 		// Not before the warning has been shown.
 		p.isUnchecked = p.isUnchecked || (i.metOutage && firstHalf == nil)
 		p.intents = append(p.intents, i)
+		if s.planChecks == "error" && !command().Destroys {
+			p.review(ctx, s)
+		}
 	}
+	// An ID that passes to a new resource stays unknown, so that those that refer to it are replaced too.
+	if i.isNew() && i.holder == "" {
+		if id := r.predictedID(ctx, s, i.after.raw, config); id != "" && !p.isInState(r.name, id) {
+			*planned = withText(*planned, "id", id)
+		}
+	}
+}
+
+func (r *managed[M, P]) newIntent(ctx context.Context, s *session, action action, state tftypes.Value) *intent {
+	i := &intent{kind: r.name, action: action, before: r.version(ctx, s, state, state)}
+	i.tryRemoval = func(ctx context.Context) *removal {
+		trial := s.trial()
+		err := r.tryDelete(ctx, trial, &intent{action: replacing, before: i.before})
+		return &removal{trial.Steps(), err}
+	}
+	return i
 }
 
 func (p *plan) isInState(kind, id string) bool {
@@ -106,6 +132,9 @@ func (p *plan) followReplacements(i *intent, response *resource.ModifyPlanRespon
 		if u.bond == dependent && other != nil && !p.isApplying.Load() {
 			// A refusal would also hit `replace_triggered_by`, which a provider cannot see.
 			if i.kind == "vm" {
+				if other.takesOver && !p.seemsTainted(other) {
+					continue
+				}
 				response.Diagnostics.AddWarning(fmt.Sprintf("%s is replaced together with %s", i, other),
 					"The VM goes to the trash with its root disk. To keep it, undo that change.")
 			}

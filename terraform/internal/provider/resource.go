@@ -147,21 +147,28 @@ func (r *managed[M, P]) Configure(_ context.Context, request resource.ConfigureR
 	r.cluster, _ = request.ProviderData.(*cluster)
 }
 
-// applying starts a call that changes the cluster.
+// applying starts a call that changes the cluster. The caller must end it.
 func (r *managed[M, P]) applying(diagnostics *diag.Diagnostics) *session {
 	r.cluster.plan.isApplying.Store(true)
+	r.cluster.apply.active.Add(1)
 	return r.cluster.session(diagnostics)
 }
 
 func (r *managed[M, P]) Create(ctx context.Context, request resource.CreateRequest, response *resource.CreateResponse) {
 	diagnostics, s := &response.Diagnostics, r.applying(&response.Diagnostics)
+	defer s.apply.end(diagnostics)
 	model := r.load(ctx, s, withText(request.Plan.Raw, "id", nil), forChanges)
 	if diagnostics.HasError() {
 		return
 	}
 	ctx, cancel := context.WithTimeout(ctx, model.base().Timeouts.of("create"))
 	defer cancel()
-	err := r.create(ctx, s, model)
+	var err error
+	s.apply.repeatWhile(ctx, func() bool {
+		err = r.create(ctx, s, model)
+		// An image would be uploaded each time.
+		return model.base().ID == nil && isContention(err) && (r.name != "image" || errors.Is(err, errExists))
+	})
 	if err == nil {
 		err = model.read(ctx, s)
 	}
@@ -210,8 +217,11 @@ func (r *managed[M, P]) Read(ctx context.Context, request resource.ReadRequest, 
 	switch exists, err := r.refresh(ctx, s, model); {
 	case r.failed(ctx, "read", err, diagnostics):
 	case exists:
-		s.plan.refreshed.Store(keyOf(r.name, "", *model.base().ID), true)
-		response.State.Raw = r.refreshed(ctx, request.State.Raw, model, response.Private, diagnostics)
+		state := r.refreshed(ctx, request.State.Raw, model, response.Private, diagnostics)
+		response.State.Raw = state
+		s.plan.refreshed.Store(keyOf(r.name, "", *model.base().ID), &stateEntry{
+			kind: r.name, planDeletion: func(ctx context.Context, s *session) *intent { return r.newIntent(ctx, s, deleting, state) },
+		})
 	default:
 		response.State.RemoveResource(ctx)
 	}
@@ -226,6 +236,7 @@ func (r *managed[M, P]) refresh(ctx context.Context, s *session, model P) (exist
 
 func (r *managed[M, P]) Update(ctx context.Context, request resource.UpdateRequest, response *resource.UpdateResponse) {
 	diagnostics, s := &response.Diagnostics, r.applying(&response.Diagnostics)
+	defer s.apply.end(diagnostics)
 	model, old := r.load(ctx, s, request.Plan.Raw, forChanges), r.load(ctx, s, request.State.Raw, forChanges)
 	diagnostics.Append(response.Private.SetKey(ctx, intentKey, nil)...)
 	if diagnostics.HasError() {
@@ -234,6 +245,12 @@ func (r *managed[M, P]) Update(ctx context.Context, request resource.UpdateReque
 	ctx, cancel := context.WithTimeout(ctx, model.base().Timeouts.of("update"))
 	defer cancel()
 	s.adopts = isImported(ctx, response.Private)
+	// An update has several steps and cannot be repeated, so it waits until its dry run passes.
+	s.apply.repeatWhile(ctx, func() bool {
+		trial := s.trial()
+		load := func(raw tftypes.Value) P { return r.load(ctx, trial, raw, forChanges) }
+		return s.planChecks != "off" && isContention(load(request.Plan.Raw).update(ctx, trial, load(request.State.Raw)))
+	})
 	err := model.update(ctx, s, old)
 	if err == nil {
 		err = model.read(ctx, s)
@@ -249,12 +266,18 @@ func (r *managed[M, P]) Update(ctx context.Context, request resource.UpdateReque
 
 func (r *managed[M, P]) Delete(ctx context.Context, request resource.DeleteRequest, response *resource.DeleteResponse) {
 	diagnostics, s := &response.Diagnostics, r.applying(&response.Diagnostics)
+	defer s.apply.end(diagnostics)
 	model := r.load(ctx, s, request.State.Raw, forLookups)
 	if diagnostics.HasError() {
 		return
 	}
 	ctx, cancel := context.WithTimeout(ctx, model.base().Timeouts.of("delete"))
 	defer cancel()
+	if err := s.checkRecord(ctx, takePrivate[string](ctx, response.Private, planKey)); err != nil {
+		diagnostics.AddError("Nothing is destroyed, because the apply would fail", err.Error()+
+			"\n\nCorrect that and plan again. If a resource of another provider block resolves it, set HEARTH_PLAN_CHECKS=warn.")
+		return
+	}
 	r.failed(ctx, "delete", r.delete(ctx, s, model), diagnostics)
 }
 

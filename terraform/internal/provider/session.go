@@ -22,6 +22,7 @@ type cluster struct {
 	// When this provider last created a project. The other services learn of it a moment after Aegis.
 	projectCreated atomic.Pointer[time.Time]
 	plan           plan
+	apply          apply
 	shutdowns      shutdowns
 	// Held while the rules of a security group are read and then changed.
 	rules sync.Mutex
@@ -42,6 +43,11 @@ type session struct {
 
 func (c *cluster) session(diagnostics *diag.Diagnostics) *session {
 	return &session{Client: c.client, cluster: c, diagnostics: diagnostics}
+}
+
+// trial returns a session that makes dry runs. It drops warnings, which describe what an apply has done.
+func (s *session) trial(earlier ...api.Step) *session {
+	return &session{Client: s.client.DryRun(earlier...), cluster: s.cluster, diagnostics: new(diag.Diagnostics), adopts: s.adopts}
 }
 
 // project returns an object's project, which it sets to the default if there is none.

@@ -23,6 +23,8 @@ const (
 	// Within one plan: the attributes that force a replacement, and the token of the intent.
 	replacedByKey = "replaced_by"
 	intentKey     = "intent"
+	// From a plan to its deletions: the ID of the plan.
+	planKey = "plan"
 )
 
 type privateState interface {

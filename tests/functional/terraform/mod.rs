@@ -4,6 +4,7 @@ mod ansible;
 mod edits;
 mod guests;
 mod lan;
+mod plan_checks;
 mod random;
 mod refusals;
 mod safety;
@@ -65,7 +66,10 @@ const HISTORY: [&str; 5] = ["/changes/", "/operations/", "/requests/", "/serials
 #[test]
 fn the_providers_unit_tests_pass() -> Result<()> {
     if tofu::has_go() {
-        for packages in ["../sdk/go ./...", ". ./internal/clicontext ./internal/size"] {
+        for packages in [
+            "../sdk/go ./...",
+            ". ./internal/clicontext ./internal/invocation ./internal/size",
+        ] {
             tofu::go(&format!("test -C {packages} -buildvcs=false -vet=off -count=1")).ok()?;
         }
     }

@@ -21,13 +21,9 @@ pub(super) fn are_clear(platform: &Platform, mirror: &Path) -> Result<()> {
     apply().refused()?.says(&["`url` needs `api_key`"])?;
     apply().env("HEARTH_API_KEY", "").refused()?.says(&["is empty"])?;
     the_cli_reads_the_same_variables(platform, secret)?;
-    refusal(apply().env("HEARTH_API_KEY", secret))?.says(&["spread would fail", "it already exists"])?;
-    let output = refusal(
-        apply()
-            .env("HEARTH_API_KEY", secret)
-            .env("HEARTH_PLAN_CHECKS", "warn"),
-    )?;
+    let output = refusal(apply().env("HEARTH_API_KEY", secret))?;
     output.says(&[
+        "spread may fail",
         "it already exists; import it",
         "nothing was uploaded",
         "is not HTTPS; set `sha256`",

@@ -12,7 +12,7 @@ use plasmavmc_client::settings::{VmConfig, VmDetails};
 use plasmavmc_client::types::RestartPolicy;
 use plasmavmc_core::{
     Decision, Desired, InvalidRequest, Network, NetworkMode, OperationKind, Pick, Placement, RawRequest,
-    VmRequest, validate,
+    VmRequest, WhyNot, validate,
 };
 use plasmavmc_store::Stored;
 use plasmavmc_store::identity::Identity;
@@ -330,10 +330,16 @@ impl Placing<'_> {
         nodes.refresh(self.scope.store).await?;
         nodes.decide(wanted, pick, rand::random()).map_err(|none| {
             self.app.metrics().placements_refused.inc();
-            ApiError::new(ErrorKind::ResourceExhausted, none.to_string()).hint(
-                "request less, delete unused resources or add a node; `hearth node list` shows free \
-                 capacity and `hearth vm create --explain` the reasons for each node",
-            )
+            let is_hopeless = none.rejected.iter().all(|(_, reasons)| reasons.iter().any(holds_on_empty_node));
+            let remedy = if is_hopeless && !none.rejected.is_empty() {
+                // The Terraform provider looks for the last words.
+                "change the VM or add a node, because no deletion would help"
+            } else {
+                "request less, delete unused resources or add a node"
+            };
+            ApiError::new(ErrorKind::ResourceExhausted, none.to_string()).hint(format!(
+                "{remedy}; `hearth node list` shows free capacity and `hearth vm create --explain` the reasons for each node"
+            ))
         })
     }
 
@@ -571,4 +577,27 @@ async fn in_time<T>(ctx: &OpContext, work: impl Future<Output = Result<T, ApiErr
             Err(ApiError::new(ErrorKind::DeadlineExceeded, message)
                 .hint("retry it with the same idempotency key"))
         })
+}
+
+/// Whether a reason against a node remains when all other VMs and volumes are gone.
+fn holds_on_empty_node(why: &WhyNot) -> bool {
+    match why {
+        WhyNot::Vcpus { need, room, .. } => need > room,
+        WhyNot::Memory { need, room, .. } | WhyNot::Disk { need, room, .. } => need > room,
+        WhyNot::Device(_)
+        | WhyNot::Volume(_)
+        | WhyNot::Pool(..)
+        | WhyNot::Apart(_)
+        | WhyNot::Together(_)
+        | WhyNot::Cell => false,
+        WhyNot::NotAlive
+        | WhyNot::NotSchedulable
+        | WhyNot::Label(_)
+        | WhyNot::NetworkMode(_)
+        | WhyNot::Hypervisor(_)
+        | WhyNot::Architecture(_)
+        | WhyNot::Feature(_)
+        | WhyNot::Platform(_)
+        | WhyNot::NoPool(_) => true,
+    }
 }

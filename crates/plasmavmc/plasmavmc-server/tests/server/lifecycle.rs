@@ -177,7 +177,7 @@ async fn refusals_say_what_and_why_and_leave_nothing() {
     };
     assert_eq!(
         refused(|_| {}).await,
-        "resource_exhausted: no node can take the VM: node01: the VM needs 256 MiB, and 128 MiB of 128 MiB memory is free; request less, delete unused resources or add a node; `hearth node list` shows free capacity and `hearth vm create --explain` the reasons for each node"
+        "resource_exhausted: no node can take the VM: node01: the VM needs 256 MiB, and 128 MiB of 128 MiB memory is free; change the VM or add a node, because no deletion would help; `hearth node list` shows free capacity and `hearth vm create --explain` the reasons for each node"
     );
     assert_eq!(
         refused(|request| request.memory_bytes = 0).await,
