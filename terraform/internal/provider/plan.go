@@ -24,6 +24,10 @@ type plan struct {
 	id      string
 	intents []*intent
 	saved   record
+	// The pending changes that the review has accepted, in that order.
+	resolved []*intent
+	// The calls that wait for the lock. Only the last of them reviews the plan.
+	queued atomic.Int64
 	// It is made with `-refresh=false`.
 	isUnrefreshed bool
 	// After a failure of the server, the rest of the plan is not checked.

@@ -20,7 +20,9 @@ type predictable interface{ predictID(*session) string }
 
 func (r *managed[M, P]) ModifyPlan(ctx context.Context, request resource.ModifyPlanRequest, response *resource.ModifyPlanResponse) {
 	s, p := r.cluster.session(&response.Diagnostics), &r.cluster.plan
+	p.queued.Add(1)
 	p.Lock()
+	p.queued.Add(-1)
 	defer p.Unlock()
 	ctx, cancel := context.WithTimeout(ctx, defaultTimeouts["read"])
 	defer cancel()
@@ -68,7 +70,7 @@ func (r *managed[M, P]) ModifyPlan(ctx context.Context, request resource.ModifyP
 		// Not before the warning has been shown.
 		p.isUnchecked = p.isUnchecked || (i.metOutage && firstHalf == nil)
 		p.intents = append(p.intents, i)
-		if s.planChecks == "error" && !command().Destroys {
+		if s.planChecks == "error" && !command().Destroys && p.queued.Load() == 0 {
 			p.review(ctx, s)
 		}
 	}

@@ -6,7 +6,6 @@ package provider
 
 import (
 	"context"
-	"errors"
 	"fmt"
 	"reflect"
 	"slices"
@@ -23,6 +22,8 @@ type pending struct {
 	isTried        bool
 	// The deletions that it then relied on.
 	assumed []*intent
+	// How many accepted changes the plan had. A later one may take what this one needs.
+	changes int
 }
 
 // A removal is the dry run of a deletion alone.
@@ -79,14 +80,21 @@ func (p *plan) deletions(ctx context.Context, s *session) (all []*intent) {
 
 func (p *plan) firstRefusal(ctx context.Context, deletions []*intent) (*intent, error) {
 	isWithdrawn := func(deletion *intent) bool { return !slices.Contains(deletions, deletion) }
+	isOutdated := func(i *intent) bool {
+		return i.pending.refusal != nil || i.pending.changes != p.changes() || !slices.Contains(p.intents, i) ||
+			slices.ContainsFunc(i.pending.assumed, isWithdrawn)
+	}
+	if slices.ContainsFunc(p.resolved, isOutdated) {
+		for _, i := range p.resolved {
+			i.postpone(i.refusal)
+		}
+		p.resolved = nil
+	}
 	var open []*intent
 	for _, i := range p.intents {
 		isHolder := func(other *intent) bool { return other.kind == i.kind && other.id() == i.holder }
 		if i.takesOver && !slices.ContainsFunc(deletions, isHolder) {
 			return i, errExists
-		}
-		if i.pending != nil && i.pending.refusal == nil && slices.ContainsFunc(i.pending.assumed, isWithdrawn) {
-			i.pending = &pending{refusal: i.refusal}
 		}
 		if i.pending != nil && i.pending.refusal != nil {
 			open = append(open, i)
@@ -107,10 +115,10 @@ func (p *plan) firstRefusal(ctx context.Context, deletions []*intent) (*intent, 
 
 // resolves tries a pending change after all others. If the outcome cannot be known, the change counts as possible.
 func (p *plan) resolves(ctx context.Context, i *intent, deletions []*intent) bool {
-	var earlier, resolved []api.Step
+	var earlier []api.Step
 	isUnknown, isDeleted := p.mayLackChange(i), map[key]bool{}
 	for _, other := range p.intents {
-		earlier, resolved = append(earlier, other.steps...), append(resolved, value(other.pending).steps...)
+		earlier = append(earlier, other.steps...)
 		if other.action == replacing && len(other.steps) > 0 {
 			isDeleted[key{other.kind, "", other.id()}] = true
 		}
@@ -118,16 +126,18 @@ func (p *plan) resolves(ctx context.Context, i *intent, deletions []*intent) boo
 		isUnknown = isUnknown || (isUntried && other.kind == i.kind)
 	}
 	for _, other := range deletions {
-		if other == i || isDeleted[key{other.kind, "", other.id()}] {
+		if isDeleted[key{other.kind, "", other.id()}] {
 			continue
 		}
 		if other.removal == nil {
 			other.removal = other.tryRemoval(ctx)
 		}
 		earlier = append(earlier, other.removal.steps...)
-		isUnknown = isUnknown || (other.kind == i.kind && other.removal.err != nil && api.Kind(other.removal.err) == "")
+		isUnknown = isUnknown || (other != i && other.kind == i.kind && other.removal.err != nil && api.Kind(other.removal.err) == "")
 	}
-	earlier = append(earlier, resolved...)
+	for _, other := range p.resolved {
+		earlier = append(earlier, other.pending.steps...)
+	}
 	for index := range earlier {
 		// Deletions overlap: that of a network includes those of its VMs.
 		earlier[index].Optional = true
@@ -135,15 +145,22 @@ func (p *plan) resolves(ctx context.Context, i *intent, deletions []*intent) boo
 	if !isUnknown && i.pending.isTried && reflect.DeepEqual(earlier, i.pending.earlier) {
 		return false
 	}
-	i.pending = &pending{earlier: earlier, isTried: true, assumed: deletions}
-	if isUnknown {
-		return true
+	i.pending = &pending{earlier: earlier, isTried: true, assumed: deletions, changes: p.changes()}
+	if !isUnknown {
+		steps, err := i.retry(ctx, earlier)
+		if isContention(err) || (api.Kind(err) != "" && api.Kind(err) == api.Kind(i.refusal)) {
+			i.pending.refusal = err
+			return false
+		}
+		i.pending.steps = steps
 	}
-	steps, err := i.retry(ctx, earlier)
-	isRepeated := api.Kind(err) != "" && api.Kind(err) == api.Kind(i.refusal) && !errors.As(err, new(doubt))
-	if isContention(err) || isRepeated {
-		i.pending.refusal = err
+	p.resolved = append(p.resolved, i)
+	return true
+}
+
+func (p *plan) changes() (count int) {
+	for _, i := range p.intents {
+		count += min(len(i.steps), 1)
 	}
-	i.pending.steps = steps
-	return i.pending.refusal == nil
+	return count
 }

@@ -36,8 +36,13 @@ fn valid_plans_apply_and_others_destroy_nothing() -> Result<()> {
                 "locals": {"net": format!("10.{}", 60 + number)},
             });
             let tofu = Tofu::init(platform, &mirror, name, &[("main.tf.json", &main.to_string())])?;
-            if let Err(error) = case(&Project { platform, tofu, name }) {
+            let project = Project { platform, tofu, name };
+            if let Err(error) = case(&project) {
                 failures.push(format!("case {name}: {error:#}"));
+            }
+            // The node has room for only a few.
+            for vm in project.listed("name")? {
+                project.hearth(&format!("vm delete {vm} --wait"))?;
             }
         }
         ensure!(failures.is_empty(), "{}", failures.join("\n"));
@@ -101,19 +106,17 @@ impl Project<'_> {
         self.tofu.command("plan -detailed-exitcode").ok().map(drop)
     }
 
+    /// One field of each VM.
+    fn listed(&self, field: &str) -> Result<Vec<String>> {
+        let vms = self.platform.json(&format!("vm list --project {}", self.name))?;
+        let text = |vm: &Value| Ok(vm[field].as_str().context("no such field")?.to_owned());
+        vms.as_array().context("no list")?.iter().map(text).collect()
+    }
+
     fn destroys_nothing(&self, command: &str, reason: &str) -> Result<()> {
-        let ids = || -> Result<Vec<Value>> {
-            let vms = self.platform.json(&format!("vm list --project {}", self.name))?;
-            Ok(vms
-                .as_array()
-                .context("no list")?
-                .iter()
-                .map(|vm| vm["id"].clone())
-                .collect())
-        };
-        let before = ids()?;
+        let before = self.listed("id")?;
         let output = refusal(self.tofu.command(command))?;
-        ensure!(ids()? == before, "VMs were destroyed: {output}");
+        ensure!(self.listed("id")? == before, "VMs were destroyed: {output}");
         output.says(&["would fail", reason]).map(drop)
     }
 }
