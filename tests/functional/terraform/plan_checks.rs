@@ -8,16 +8,17 @@ use super::tofu::{self, Tofu, refusal};
 
 type Case = (&'static str, fn(&Project<'_>) -> Result<()>);
 
+/// The standard level runs the first three.
 const CASES: &[Case] = &[
+    ("destroy", an_invalid_configuration_is_destroyed),
+    ("unmanaged", unmanaged_vms_keep_the_managed_ones),
     ("quota", a_deletion_frees_quota),
     ("address", addresses_change_hands),
     ("name", a_rename_frees_a_name),
     ("replace", a_forced_replacement_shrinks_a_disk),
     ("taint", a_tainted_vm_is_renamed),
     ("block", blocks_are_renamed),
-    ("destroy", an_invalid_configuration_is_destroyed),
     ("taken", what_stays_taken_destroys_nothing),
-    ("unmanaged", unmanaged_vms_keep_the_managed_ones),
 ];
 
 #[test]
@@ -28,7 +29,7 @@ fn valid_plans_apply_and_others_destroy_nothing() -> Result<()> {
     Platform::light_scenario(&[], |platform| {
         platform.up("--nodes 1 --no-first-vm")?;
         let mut failures = Vec::new();
-        for (number, &(name, case)) in CASES.iter().enumerate() {
+        for (number, &(name, case)) in CASES.iter().enumerate().take(test_env::size(3, CASES.len())) {
             platform.hearth("project create").arg(name).ok()?;
             let main = json!({
                 "terraform": {"required_providers": {"hearth": {"source": "hearth.internal/hearth/hearth"}}},

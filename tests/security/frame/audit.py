@@ -92,12 +92,11 @@ def changes(token, key, powerdns):
 
 
 def dry_runs(shop):
-    tenant("neighbor")
-    record = {"name": "www", "type": "A", "data": "192.0.2.1"}
+    record = {"name": "www.shop.hearth.internal", "type": "A", "data": "192.0.2.1"}
     for index, (service, method, path, body) in enumerate([
-        ("plasmavmc", "POST", "/v1/projects/neighbor/vms", {"name": "web", "image": "tiny"}),
+        ("plasmavmc", "POST", "/v1/projects/default/vms", {"name": "web", "image": "tiny"}),
         ("plasmavmc", "DELETE", "/v1/ip-pools/public", None),
-        ("flashdns", "POST", "/v1/zones/neighbor.hearth.internal/records", record),
+        ("flashdns", "POST", "/v1/zones/default.hearth.internal/records", record),
     ]):  # fmt: skip
         allowed = {
             "plasmavmc": {"path": "/v1/projects/shop/security-groups", "body": {"name": "tried"}},
