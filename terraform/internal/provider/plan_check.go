@@ -38,7 +38,8 @@ type certainty struct{ error }
 
 const (
 	checkHint   = "\n\nNothing has been changed. To go on regardless, set HEARTH_PLAN_CHECKS=warn."
-	pendingHint = "\n\nThe rest of this plan may resolve that. If it does not, the apply fails and destroys nothing."
+	pendingHint = "\n\nThe rest of this plan may resolve that. If it does not, the apply fails, and this provider block destroys nothing. " +
+		"That check needs this plan's `.terraform` directory."
 )
 
 var (

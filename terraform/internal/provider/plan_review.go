@@ -6,6 +6,7 @@ package provider
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"reflect"
 	"slices"
@@ -35,21 +36,27 @@ type removal struct {
 // review brings the plan's record up to date.
 func (p *plan) review(ctx context.Context, s *session) {
 	var now record
-	// Without a refresh, a new resource may replace a tainted one that the provider never sees.
-	isBlind := p.isUnrefreshed && slices.ContainsFunc(p.intents, (*intent).isNew)
-	if deletions := p.deletions(ctx, s); len(deletions) > 0 && !isBlind {
+	if deletions := p.deletions(ctx, s); len(deletions) > 0 {
 		if refused, err := p.firstRefusal(ctx, deletions); err != nil {
 			now.Refusal = fmt.Sprintf("The change of %s would fail: %v", refused, err)
 		}
-		now.noteDeletions(p, deletions)
+		if !p.mayHideTainted("vm") && !p.mayHideTainted("vm_nic") {
+			now.noteDeletions(p, deletions)
+		}
 	}
 	if reflect.DeepEqual(now, p.saved) {
 		return
 	}
-	p.saved = now
 	if err := now.save(p.id); err != nil {
 		s.diagnostics.AddWarning("The apply will not be checked", "It may destroy resources and then fail.\n\n"+err.Error())
+		return
 	}
+	p.saved = now
+}
+
+// mayHideTainted tells whether a new resource may replace a tainted one, which a provider never sees without a refresh.
+func (p *plan) mayHideTainted(kind string) bool {
+	return p.isUnrefreshed && slices.ContainsFunc(p.intents, func(i *intent) bool { return i.kind == kind && i.isNew() })
 }
 
 // deletions returns what the apply destroys, if the plan ends here.
@@ -92,6 +99,9 @@ func (p *plan) firstRefusal(ctx context.Context, deletions []*intent) (*intent, 
 	}
 	var open []*intent
 	for _, i := range p.intents {
+		if i.isNew() && p.isUnrefreshed {
+			continue
+		}
 		isHolder := func(other *intent) bool { return other.kind == i.kind && other.id() == i.holder }
 		if i.takesOver && !slices.ContainsFunc(deletions, isHolder) {
 			return i, errExists
@@ -113,49 +123,61 @@ func (p *plan) firstRefusal(ctx context.Context, deletions []*intent) (*intent, 
 	return nil, nil
 }
 
-// resolves tries a pending change after all others. If the outcome cannot be known, the change counts as possible.
-func (p *plan) resolves(ctx context.Context, i *intent, deletions []*intent) bool {
-	var earlier []api.Step
-	isUnknown, isDeleted := p.mayLackChange(i), map[key]bool{}
-	for _, other := range p.intents {
-		earlier = append(earlier, other.steps...)
-		if other.action == replacing && len(other.steps) > 0 {
-			isDeleted[key{other.kind, "", other.id()}] = true
-		}
-		isUntried := other.action == updating && !other.isExact && other.steps == nil && other.pending == nil
-		isUnknown = isUnknown || (isUntried && other.kind == i.kind)
+// stepsOfAll returns the requests of the accepted changes, of the other deletions, and of the changes that those have resolved.
+func (p *plan) stepsOfAll(ctx context.Context, deletions []*intent) (steps []api.Step) {
+	for _, i := range p.intents {
+		steps = append(steps, i.steps...)
 	}
-	for _, other := range deletions {
-		if isDeleted[key{other.kind, "", other.id()}] {
+	for _, i := range deletions {
+		if len(i.steps) > 0 {
 			continue
 		}
-		if other.removal == nil {
-			other.removal = other.tryRemoval(ctx)
+		if i.removal == nil {
+			i.removal = i.tryRemoval(ctx)
 		}
-		earlier = append(earlier, other.removal.steps...)
-		isUnknown = isUnknown || (other != i && other.kind == i.kind && other.removal.err != nil && api.Kind(other.removal.err) == "")
+		for _, step := range i.removal.steps {
+			// The deletion of a network includes those of its VMs. A repeated one would hit a VM's successor.
+			if !slices.ContainsFunc(steps, func(other api.Step) bool { return reflect.DeepEqual(other, step) }) {
+				steps = append(steps, step)
+			}
+		}
 	}
-	for _, other := range p.resolved {
-		earlier = append(earlier, other.pending.steps...)
+	for _, i := range p.resolved {
+		steps = append(steps, i.pending.steps...)
 	}
-	for index := range earlier {
-		// Deletions overlap: that of a network includes those of its VMs.
-		earlier[index].Optional = true
+	for index := range steps {
+		// A detach may follow the deletion of its VM.
+		steps[index].Optional = true
 	}
-	if !isUnknown && i.pending.isTried && reflect.DeepEqual(earlier, i.pending.earlier) {
+	return steps
+}
+
+// resolves tries a pending change after all others.
+func (p *plan) resolves(ctx context.Context, i *intent, deletions []*intent) bool {
+	earlier, err := p.stepsOfAll(ctx, deletions), i.pending.refusal
+	var steps []api.Step
+	if !i.pending.isTried || !reflect.DeepEqual(earlier, i.pending.earlier) {
+		steps, err = i.retry(ctx, earlier)
+	}
+	i.pending = &pending{earlier: earlier, steps: steps, isTried: !isOutage(err), assumed: deletions, changes: p.changes()}
+	isUnknown := p.isUnchecked || errors.Is(err, api.ErrNoDryRun) || errors.As(err, new(doubt))
+	if err != nil && !isUnknown && !(isContention(err) && p.mayBeFreedUntried(i, deletions)) {
+		i.pending.refusal = err
 		return false
-	}
-	i.pending = &pending{earlier: earlier, isTried: true, assumed: deletions, changes: p.changes()}
-	if !isUnknown {
-		steps, err := i.retry(ctx, earlier)
-		if isContention(err) || (api.Kind(err) != "" && api.Kind(err) == api.Kind(i.refusal)) {
-			i.pending.refusal = err
-			return false
-		}
-		i.pending.steps = steps
 	}
 	p.resolved = append(p.resolved, i)
 	return true
+}
+
+// mayBeFreedUntried tells whether a change without a dry run may free what an intent needs. A replacement relies only on
+// the one that has its name.
+func (p *plan) mayBeFreedUntried(i *intent, deletions []*intent) bool {
+	return slices.ContainsFunc(slices.Concat(p.intents, deletions), func(other *intent) bool {
+		failure := value(other.removal).err
+		isUntriedDeletion := errors.Is(failure, api.ErrNoDryRun) || errors.As(failure, new(doubt))
+		isUntriedUpdate := other.action == updating && !other.isExact && other.steps == nil && other.pending == nil
+		return (isUntriedDeletion || isUntriedUpdate) && other.kind == i.kind && (i.action != replacing || other.id() == i.holder)
+	})
 }
 
 func (p *plan) changes() (count int) {

@@ -207,6 +207,9 @@ fn what_stays_taken_destroys_nothing(p: &Project<'_>) -> Result<()> {
     p.vms(json!({"a": at("a", 10), "b": at("b", 11)}))?.applies("")?;
     p.vms(json!({"a": at("a", 11), "b": at("b", 11)}))?
         .destroys_nothing("apply -auto-approve", "already in use")?;
+    // The name is freed, which uncovers the next refusal.
+    p.vms(json!({"a": {"name": "b", "image": "tinyy"}}))?
+        .destroys_nothing("apply -auto-approve", "tinyy")?;
     p.hearth("vm create pet --image tiny --memory 64MiB --no-start --wait")?;
     p.vms(json!({"a": at("a", 10), "pet": {}}))?
         .destroys_nothing("apply -auto-approve", "already exists")

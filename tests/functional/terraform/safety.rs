@@ -69,10 +69,12 @@ fn a_vm_follows_its_network(tofu: &Tofu<'_>) -> Result<()> {
     refusal(tofu.command("plan -replace=hearth_network.back"))?
         .says(&["hearth_vm shop has deletion protection"])?;
     let other = |subnet: &str, triggers: &[&str]| {
-        let vm = json!({
+        let mut vm = json!({
             "name": "front", "image": "tiny", "running": false, "network": "${hearth_network.front.name}",
-            "lifecycle": {"replace_triggered_by": triggers},
         });
+        if !triggers.is_empty() {
+            vm["lifecycle"] = json!({"replace_triggered_by": triggers});
+        }
         let resources = json!({"hearth_network": {"front": {"name": "front", "subnet": subnet}}, "hearth_vm": {"front": vm}});
         tofu.write("front.tf.json", &json!({"resource": resources}).to_string())?;
         tofu.converge()
@@ -81,7 +83,9 @@ fn a_vm_follows_its_network(tofu: &Tofu<'_>) -> Result<()> {
     let replaced = [("replace", "network.front vm.front")];
     expect(&other("10.62.0.0/24", &[])?, &replaced)?;
     // As the guide of release 2da93797 has it.
-    expect(&other("10.63.0.0/24", &["hearth_network.front"])?, &replaced)
+    expect(&other("10.63.0.0/24", &["hearth_network.front"])?, &replaced)?;
+    // With a trigger in the configuration, a smaller disk would be only a warning.
+    expect(&other("10.63.0.0/24", &[])?, &[])
 }
 
 fn references_converge(platform: &Platform, tofu: &Tofu<'_>) -> Result<()> {
