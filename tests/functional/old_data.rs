@@ -94,10 +94,22 @@ fn opens(fixture: &Fixture, overrides: &[&str]) -> Result<()> {
             fixture.shell(script).ok()?.says(&[expected]).map(drop)
         })?;
     }
+    downloaded_backup_boots(fixture).context("the release's `vm backup`")?;
     newer_placement_state_is_refused(fixture)?;
     // Last, because from here on etcd's tools need a password.
     let as_reader = "etcdctl auth enable; etcdctl --user reader:throwaway-password get /app/config";
     fixture.shell(as_reader).ok()?.says(&["second"]).map(drop)
+}
+
+/// The oldest file is the release's, from the guest's first boot.
+fn downloaded_backup_boots(fixture: &Fixture) -> Result<()> {
+    let restore = r#"files=(vm-backup/*.qcow2); qemu-img convert -O qcow2 "${files[0]}" merged.qcow2
+        hearth image import merged.qcow2 --name merged
+        hearth vm create merged --image merged --memory 64MiB --wait"#;
+    fixture.shell(restore).ok()?;
+    wait::until_ok("the guest boots", 90, || {
+        fixture.shell("boots merged").ok()?.says(&["boots=2"]).map(drop)
+    })
 }
 
 /// The old records do not say which disks exist.

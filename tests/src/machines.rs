@@ -4,6 +4,7 @@ use std::fs;
 use std::net::UdpSocket;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Stdio};
+use std::sync::{Mutex, PoisonError};
 
 use anyhow::{Context, Result, anyhow};
 use nix::sched::{CloneFlags, setns};
@@ -30,7 +31,7 @@ pub struct Machine {
     /// Its address.
     pub address: String,
     data: PathBuf,
-    hearth: PathBuf,
+    hearth: Mutex<PathBuf>,
     image: PathBuf,
     home: PathBuf,
     /// Holds the namespaces.
@@ -62,7 +63,8 @@ impl Machines {
     }
 
     /// A mount that all machines of [`Machines::scenario_in_memory`] share, as of a NAS.
-    pub(crate) fn storage(&self) -> PathBuf {
+    #[must_use]
+    pub fn storage(&self) -> PathBuf {
         self.path().join("storage")
     }
 
@@ -175,7 +177,7 @@ impl Machine {
         let machine = Machine {
             address: format!("10.90.0.{number}"),
             data: home.join("d"),
-            hearth: hearth.to_owned(),
+            hearth: Mutex::new(hearth.to_owned()),
             image: image.to_owned(),
             home,
             holder,
@@ -229,6 +231,15 @@ impl Machine {
             .map(drop)
     }
 
+    /// From now on, commands use this `hearth` and the `hearthd` beside it. Running processes are not restarted.
+    pub(crate) fn install(&self, hearth: PathBuf) {
+        *self.hearth.lock().unwrap_or_else(PoisonError::into_inner) = hearth;
+    }
+
+    fn installed(&self) -> PathBuf {
+        self.hearth.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
     /// `hearth` on this machine, as its root.
     #[must_use]
     pub fn hearth(&self, words: &str) -> Cmd {
@@ -238,7 +249,7 @@ impl Machine {
     /// The same with another data folder, whose name begins with `d` too.
     #[must_use]
     pub fn hearth_in(&self, data: &Path, words: &str) -> Cmd {
-        self.with_environment(self.run(&self.hearth), data)
+        self.with_environment(self.run(self.installed()), data)
             .words(words)
             .limit_s(240)
     }
@@ -247,7 +258,7 @@ impl Machine {
     #[must_use]
     pub fn shell(&self, script: &str) -> Cmd {
         let inherited = std::env::var("PATH").unwrap_or_default();
-        let programs = self.hearth.parent().unwrap_or(&self.hearth);
+        let programs = self.installed().with_file_name("");
         self.with_environment(self.run("bash"), &self.data)
             .env("PATH", format!("{}:{inherited}", programs.display()))
             .words("-euo pipefail -c")

@@ -43,7 +43,7 @@ const LISTS: [&str; 8] = [
     "image list --project blue",
 ];
 
-pub(super) struct Inventory {
+pub(crate) struct Inventory {
     lists: Vec<Value>,
     api_key: String,
     vm: Value,
@@ -107,7 +107,7 @@ fn audit_records(on: &Machine) -> Result<Vec<String>> {
 
 impl Inventory {
     /// The VM and its volume go to `node`.
-    pub(super) fn create(on: &Machine, node: &str) -> Result<Self> {
+    pub(crate) fn create(on: &Machine, node: &str) -> Result<Self> {
         on.shell(CREATE).ok()?;
         let api_key = fill_database(on)?;
         wait::until_ok("the node has registered", 120, || {
@@ -130,7 +130,7 @@ impl Inventory {
         })
     }
 
-    pub(super) fn check(&self, on: &Machine) -> Result<()> {
+    pub(crate) fn check(&self, on: &Machine) -> Result<()> {
         for (words, before) in LISTS.iter().zip(&self.lists) {
             let now = json(on, words)?;
             ensure!(now == *before, "`hearth {words}` was {before} and is {now}");

@@ -2,7 +2,7 @@
 
 mod certificates;
 mod drill;
-mod inventory;
+pub(super) mod inventory;
 mod key_rotation;
 mod lost_cluster;
 mod lost_machines;
@@ -41,7 +41,7 @@ fn join(machine: &Machine, first: &Machine, options: &str) -> Result<()> {
         .map(drop)
 }
 
-fn sign_in(on: &Machine, password: &str) -> Result<()> {
+pub(super) fn sign_in(on: &Machine, password: &str) -> Result<()> {
     wait::until_ok("the administrator signs in", 120, || {
         on.hearth("login --username admin --password-stdin")
             .stdin(password)
@@ -50,7 +50,7 @@ fn sign_in(on: &Machine, password: &str) -> Result<()> {
     })
 }
 
-fn wait_for_replicas(on: &Machine, count: usize) -> Result<()> {
+pub(super) fn wait_for_replicas(on: &Machine, count: usize) -> Result<()> {
     wait::until_ok(&format!("every region has {count} replicas"), 300, || {
         let status = on.hearth("-o json db status").ok()?.json()?;
         let mut regions = status["regions"].as_array().into_iter().flatten();

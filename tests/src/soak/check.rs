@@ -193,7 +193,7 @@ impl Project<'_> {
         Ok(())
     }
 
-    fn check_guest(&self, vm: &Vm) -> Result<()> {
+    pub(super) fn check_guest(&self, vm: &Vm) -> Result<()> {
         let mut guest = self.guest(vm)?;
         let expected = (
             vm.is_rescue,

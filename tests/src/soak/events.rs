@@ -29,6 +29,8 @@ pub(super) enum Event {
     MissingMount,
     FullDisk,
     Drill,
+    Upgrade,
+    Install,
     LinkFlap,
     RoutesDeleted,
     SysctlsReset,
@@ -127,6 +129,8 @@ impl Runner<'_> {
                 machine.resize_disk(MEMORY_DISK_BYTES)?;
             }
             Event::Drill => self.drill(number).context("in a restore drill")?,
+            Event::Upgrade => self.upgrade(number).context("in the upgrade")?,
+            Event::Install => machine.install(crate::program("hearth")?),
             _ => super::host_events::run(cluster, event, number)?,
         }
         cluster.journal.count("events");

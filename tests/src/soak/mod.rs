@@ -26,6 +26,7 @@ mod requests;
 mod runner;
 mod script;
 mod shorten;
+mod upgrade;
 pub mod writer;
 
 use std::fs;
@@ -36,11 +37,13 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use clap::{Parser, Subcommand};
 
-use self::cluster::Cluster;
+use self::cluster::{Cluster, PROXY};
 use self::events::{Event, SPARE};
+use self::records::Records;
 use self::report::{Failure, Journal};
 use self::runner::Runner;
 use self::script::{Line, Step};
+pub use self::upgrade::{Scenario, run_from};
 use crate::machines::Machines;
 use crate::{Cmd, Need, store};
 
@@ -62,6 +65,9 @@ pub struct Args {
     /// Seconds to spend on shortening the scripts of failures
     #[arg(long, global = true, default_value_t = 180, value_name = "SECONDS")]
     shorten: u64,
+    /// Start the cluster with the programs of an earlier release, for scripts with `upgrade`
+    #[arg(long, global = true, value_name = "DIRECTORY")]
+    from: Option<PathBuf>,
     /// Print every step
     #[arg(long, global = true)]
     verbose: bool,
@@ -101,7 +107,7 @@ pub fn run_with<'a>(arguments: impl IntoIterator<Item = &'a str>) -> Result<()> 
 /// If there was a failure.
 pub fn run(args: &Args) -> Result<()> {
     interrupt::listen()?;
-    let output = crate::target_dir()?.join(format!("soak-{}", std::process::id()));
+    let output = output_directory()?;
     let mut failures = vec![];
     match &args.mode {
         Mode::Pairs(selection) => {
@@ -155,12 +161,27 @@ pub fn run(args: &Args) -> Result<()> {
     args.report(&failures, &output)
 }
 
+fn output_directory() -> Result<PathBuf> {
+    Ok(crate::target_dir()?.join(format!("soak-{}", std::process::id())))
+}
+
 impl Args {
     /// Runs `body` on a new cluster. It has a thread of its own, because it enters new namespaces.
     fn with_cluster(&self, body: impl FnOnce(&mut Runner<'_>) -> Result<()> + Send) -> Result<()> {
         let scenario = |machines: &Machines| {
+            if let Some(programs) = &self.from {
+                for number in 1..SPARE {
+                    machines
+                        .get(number.into())?
+                        .install(std::path::absolute(programs.join("hearth"))?);
+                }
+            }
             let cluster = Cluster::start(machines, Journal::new(self.verbose))?;
-            body(&mut Runner::new(&cluster, self.workers.into())?)
+            let mut runner = Runner::new(&cluster, self.workers.into())?;
+            if self.from.is_some() {
+                Records::wait_until_served(&cluster.api(machines.get(1)?, PROXY, "/v1")?)?;
+            }
+            body(&mut runner)
         };
         let needs = [
             store::NEED,
@@ -175,22 +196,26 @@ impl Args {
         outcome.map_err(|_| anyhow!("the soak panicked"))?
     }
 
-    /// Runs a script on a new cluster. After a failure, the machines' logs are copied to `logs`.
     fn execute(&self, script: &[Line], logs: Option<&Path>) -> Result<Vec<Failure>> {
+        self.collect_failures(logs, |runner| {
+            runner.run(script)?;
+            runner.check_end()
+        })
+    }
+
+    /// Runs `body` on a new cluster. After a failure, the machines' logs are copied to `logs`.
+    fn collect_failures(
+        &self,
+        logs: Option<&Path>,
+        body: impl FnOnce(&mut Runner<'_>) -> Result<()> + Send,
+    ) -> Result<Vec<Failure>> {
         let mut failures = vec![];
         self.with_cluster(|runner| {
             let cluster = runner.cluster;
-            let mut outcome = runner.run(script);
-            failures = cluster.journal.take_failures();
-            if failures.is_empty() {
-                outcome = outcome
-                    .and_then(|()| runner.check_recovered())
-                    .and_then(|()| cluster.check_leaks());
-            }
-            if let Err(error) = outcome {
+            if let Err(error) = body(runner) {
                 cluster.journal.fail(None, "the cluster", &error);
-                failures.extend(cluster.journal.take_failures());
             }
+            failures = cluster.journal.take_failures();
             cluster.journal.print_counts();
             if let Some(logs) = logs.filter(|_| !failures.is_empty()) {
                 fs::create_dir_all(logs)?;
@@ -204,13 +229,18 @@ impl Args {
 
     fn report(&self, failures: &[Failure], output: &Path) -> Result<()> {
         let end = Instant::now() + Duration::from_secs(self.shorten);
+        let from = self
+            .from
+            .as_ref()
+            .map(|programs| format!(" --from {}", programs.display()))
+            .unwrap_or_default();
         let mut report = String::new();
         for (index, failure) in failures.iter().enumerate() {
             let script = script::print(&self.shortened(failure, end)?);
             let file = output.join(format!("{}.soak", index + 1));
             fs::write(&file, format!("# {}\n{script}", failure.step))?;
             report += &format!(
-                "\n{}: {}\n{script}cargo xtask soak replay {}\n",
+                "\n{}: {}\n{script}cargo xtask soak replay {}{from}\n",
                 failure.step,
                 failure.message,
                 file.display()
@@ -245,7 +275,7 @@ impl Args {
         let mut requests = rest.clone();
         requests.retain(|line| matches!(line, Line::Lane(_, step) if !step.crashes()));
         let mut needs_events = true;
-        if requests.last() == rest.last() {
+        if self.from.is_none() && requests.last() == rest.last() {
             self.with_cluster(|runner| {
                 runner.run(joins)?;
                 let mut fails = |lines: &[Line]| {

@@ -32,6 +32,13 @@ impl Records {
         Ok(Records::default())
     }
 
+    /// The gateway of an earlier release learns of a new database only after its creation has returned.
+    pub(super) fn wait_until_served(api: &Api) -> Result<()> {
+        DATABASES
+            .iter()
+            .try_for_each(|name| poll(LIMIT_S, || api.delete(&format!("databases/{name}/keys/k0"))).map(drop))
+    }
+
     /// Adds, overwrites and deletes some.
     pub(super) fn change(&mut self, api: &Api) -> Result<()> {
         self.round += 1;

@@ -91,6 +91,10 @@ impl Journal {
         });
     }
 
+    pub(super) fn has_failures(&self) -> bool {
+        !lock(&self.failures).is_empty()
+    }
+
     pub(super) fn take_failures(&self) -> Vec<Failure> {
         std::mem::take(&mut lock(&self.failures))
     }

@@ -41,6 +41,11 @@ impl<'a> Runner<'a> {
 
     /// A lane's failure is recorded, and the lane goes on in a new project. Any other failure ends the run.
     pub(super) fn run(&mut self, script: &[Line]) -> Result<()> {
+        self.run_part(script, true)
+    }
+
+    /// After the last part, the lanes' projects are emptied.
+    pub(super) fn run_part(&mut self, script: &[Line], is_last: bool) -> Result<()> {
         let mut steps = BTreeMap::<String, Vec<Step>>::new();
         for line in script.iter().take_while(|_| !interrupt::is_requested()) {
             match line {
@@ -60,8 +65,17 @@ impl<'a> Runner<'a> {
         for lane in self.projects.keys() {
             steps.entry(lane.clone()).or_default();
         }
-        self.run_lanes(steps, true);
+        self.run_lanes(steps, is_last);
         Ok(())
+    }
+
+    /// Checks nothing after a lane's failure, which may have left things behind.
+    pub(super) fn check_end(&mut self) -> Result<()> {
+        if self.cluster.journal.has_failures() {
+            return Ok(());
+        }
+        self.check_recovered()?;
+        self.cluster.check_leaks()
     }
 
     fn run_lanes(&mut self, steps: BTreeMap<String, Vec<Step>>, is_last: bool) {

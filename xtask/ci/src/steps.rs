@@ -12,8 +12,8 @@ use crate::parts::{self, Part};
 
 /// The step that every later one needs.
 pub(crate) const BUILD: &str = "build";
-/// The first release, from which `--full` upgrades a live cluster.
-const BASELINE: &str = "9542c81";
+/// The releases from which `--full` upgrades live clusters.
+const RELEASES: [&str; 2] = ["9542c81", "2da93797"];
 
 const LINT_WHILE_BUILDING: &str = "export RUSTC_WORKSPACE_WRAPPER=\"$PWD/scripts/rustc-with-clippy\"; ";
 
@@ -118,8 +118,8 @@ pub(crate) fn all(options: &Options, changed: Option<&Selection>, target: &Path)
     ];
     if full {
         let baseline = path("baseline");
-        let script = format!("scripts/build-commit {BASELINE} {baseline}");
-        steps.push(step("baseline", Lane::First, &script));
+        let builds = RELEASES.map(|release| format!("scripts/build-commit {release} {baseline}/{release}"));
+        steps.push(step("baseline", Lane::First, &builds.join(" && ")));
         // What users install: emulated machines cannot keep up with less, and the documented ratios are of it.
         let programs = "cargo build --locked --profile dist -p hearth -p hearthd -p kindling-installer";
         steps.push(step("dist", Lane::First, programs));

@@ -18,7 +18,7 @@ use chainfire_client::{Client, ClientConfig, Error};
 use hearth_service::tasks::{Kind, Tasks};
 use nix::sys::signal::Signal;
 
-/// Names the directory with the baseline release's programs.
+/// Names the directory that has each release's programs in a subdirectory.
 const BASELINE: &str = "HEARTH_BASELINE_PROGRAMS";
 
 /// What the writer has done.
@@ -200,11 +200,21 @@ async fn members_restart_one_by_one_and_no_call_fails() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn members_are_updated_one_by_one_without_a_lost_write() {
+async fn members_upgrade_from_9542c81_and_roll_back_without_a_lost_write() {
+    upgrade_and_roll_back("9542c81").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn members_upgrade_from_2da93797_and_roll_back_without_a_lost_write() {
+    upgrade_and_roll_back("2da93797").await;
+}
+
+async fn upgrade_and_roll_back(release: &str) {
     if test_env::requires_full("the upgrade from the baseline release") {
         return;
     }
-    let Some(old) = std::env::var_os(BASELINE).map(|dir| PathBuf::from(dir).join("hearthd")) else {
+    let Some(old) = std::env::var_os(BASELINE).map(|dir| PathBuf::from(dir).join(release).join("hearthd"))
+    else {
         return test_env::skip(format_args!("{BASELINE} is not set; ./test --full sets it"));
     };
     let dir = tempfile::tempdir().unwrap();

@@ -1,4 +1,6 @@
-//! Every release's configuration files are accepted, and a live cluster upgrades from 9542c81.
+//! Every release's configuration files are accepted, and a live cluster upgrades from each release.
+
+mod soak;
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -8,7 +10,7 @@ use hearth_tests::guest::Console;
 use hearth_tests::machines::{Machine, Machines};
 use hearth_tests::{Cmd, Need, program, store, tiny_image, wait};
 
-/// Names the directory with the baseline's `hearth` and `hearthd`.
+/// Names the directory that has each release's `hearth` and `hearthd` in a subdirectory.
 const BASELINE: &str = "HEARTH_BASELINE_PROGRAMS";
 const ZONE: &str = "default.hearth.internal";
 
@@ -22,12 +24,29 @@ fn configuration_keys_keep_the_baseline() -> Result<()> {
 }
 
 #[test]
-fn a_live_cluster_upgrades_from_the_baseline_and_rolls_back() -> Result<()> {
+fn a_live_cluster_upgrades_from_9542c81_and_rolls_back() -> Result<()> {
+    upgrade_and_roll_back("9542c81")
+}
+
+#[test]
+fn a_live_cluster_upgrades_from_2da93797_and_rolls_back() -> Result<()> {
+    upgrade_and_roll_back("2da93797")
+}
+
+/// The directory of a release's programs, or `None` if the test is skipped.
+fn programs_of(release: &str) -> Option<PathBuf> {
     if test_env::requires_full("the upgrade from the baseline release") {
-        return Ok(());
+        return None;
     }
-    let Some(programs) = std::env::var_os(BASELINE).map(PathBuf::from) else {
+    let Some(directory) = std::env::var_os(BASELINE) else {
         test_env::skip(format_args!("{BASELINE} is not set; ./test --full sets it"));
+        return None;
+    };
+    Some(Path::new(&directory).join(release))
+}
+
+fn upgrade_and_roll_back(release: &str) -> Result<()> {
+    let Some(programs) = programs_of(release) else {
         return Ok(());
     };
     let image = tiny_image()?;
@@ -68,7 +87,7 @@ fn a_live_cluster_upgrades_from_the_baseline_and_rolls_back() -> Result<()> {
                 machines.get(number)?.hearth("status --local").ok().map(drop)
             })?;
         }
-        cluster.all_run(&program("hearthd")?)?;
+        all_run(machines, &program("hearthd")?)?;
         cluster
             .check(&["before"], key, guest)
             .context("after the upgrade")?;
@@ -77,7 +96,7 @@ fn a_live_cluster_upgrades_from_the_baseline_and_rolls_back() -> Result<()> {
         Console::open(first.hearth("vm console second"))?.log_in("second")?;
 
         first.hearth("cluster rollback").limit_s(1200).ok()?;
-        cluster.all_run(&cluster.programs.join("hearthd"))?;
+        all_run(machines, &cluster.programs.join("hearthd"))?;
         cluster
             .check(&["before", "after"], key, guest)
             .context("after the rollback")?;
@@ -195,21 +214,21 @@ impl Cluster<'_> {
         let found = processes.find(|(_, line)| line.contains("qemu-system") && line.contains(id));
         Ok(found.context("the guest does not run")?.0)
     }
+}
 
-    /// Every server of every machine runs a copy of this program.
-    fn all_run(&self, hearthd: &Path) -> Result<()> {
-        let size = fs::metadata(hearthd)?.len();
-        let mut servers = self.machines.processes();
-        servers.retain(|(_, line)| line.contains("--own-session"));
-        ensure!(servers.len() >= 3 * 11, "only {} servers run", servers.len());
-        for (pid, line) in servers {
-            ensure!(
-                fs::metadata(format!("/proc/{pid}/exe"))?.len() == size,
-                "another build runs `{line}`"
-            );
-        }
-        Ok(())
+/// Every server of every machine runs a copy of this program.
+fn all_run(machines: &Machines, hearthd: &Path) -> Result<()> {
+    let size = fs::metadata(hearthd)?.len();
+    let mut servers = machines.processes();
+    servers.retain(|(_, line)| line.contains("--own-session"));
+    ensure!(servers.len() >= 3 * 11, "only {} servers run", servers.len());
+    for (pid, line) in servers {
+        ensure!(
+            fs::metadata(format!("/proc/{pid}/exe"))?.len() == size,
+            "another build runs `{line}`"
+        );
     }
+    Ok(())
 }
 
 /// A request for the key `k` of a database, at a machine's own gateway.

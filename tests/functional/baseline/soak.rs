@@ -1,0 +1,92 @@
+//! A cluster of 2da93797 with one of everything is upgraded while its guests write, and then goes through the soak.
+
+use std::fs;
+
+use anyhow::{Context, Result, ensure};
+use hearth_tests::machines::{Machine, Machines};
+use hearth_tests::{program, root, soak, wait};
+
+use super::{all_run, programs_of};
+use crate::functional::disasters::inventory::Inventory;
+use crate::functional::disasters::{sign_in, wait_for_replicas};
+
+#[test]
+fn a_cluster_of_2da93797_is_upgraded_in_use_and_passes_the_soak() -> Result<()> {
+    let Some(programs) = programs_of("2da93797") else {
+        return Ok(());
+    };
+    soak::run_from(&programs, |soak| {
+        let machines = soak.machines();
+        let first = machines.get(1)?;
+        soak.run(&read("before.txt")?)?;
+        wait_for_replicas(first, 3)?;
+        all_run(machines, &programs.join("hearthd"))?;
+        resources(first, "create")?;
+        let inventory = Inventory::create(first, "node01")?;
+        resources(first, "publish")?;
+        probe(machines)?;
+        let shown = resources(first, "show")?;
+        // The release takes the cluster backup, and this build restores it.
+        soak.run("drill 1")?;
+        let backups = first.done("-o json cluster backup list")?.json()?;
+        let backup = backups[0]["id"].as_str().context("no cluster backup")?;
+
+        soak.run("upgrade 1")?;
+        all_run(machines, &program("hearthd")?)?;
+        // Until `install`, every command runs the release's CLI with the login that it saved.
+        inventory.check(first).context("after the upgrade")?;
+        let now = resources(first, "show")?;
+        ensure!(now == shown, "the resources were\n{shown}\nand are\n{now}");
+        probe(machines)?;
+        resources(first, "use")?;
+        soak.run(&read("after.txt")?)?;
+        all_run(machines, &program("hearthd")?)?;
+        resources(first, "delete")?;
+        soak.run(&read("../../faults/soak.txt")?)?;
+        soak.finish()?;
+
+        let restored = restore(machines, backup)?;
+        inventory
+            .check(restored)
+            .context("after restoring the release's cluster backup")
+    })
+}
+
+fn read(file: &str) -> Result<String> {
+    Ok(fs::read_to_string(
+        root().join("tests/functional/baseline").join(file),
+    )?)
+}
+
+/// Runs a function of `resources.sh`.
+fn resources(on: &Machine, function: &str) -> Result<String> {
+    let script = root().join("tests/functional/baseline/resources.sh");
+    Ok(on
+        .shell(&format!(r#". "$0"; {function}"#))
+        .arg(script)
+        .ok()?
+        .stdout)
+}
+
+/// From the fourth machine, which is outside the cluster.
+fn probe(machines: &Machines) -> Result<()> {
+    wait::until_ok("the public addresses answer", 120, || {
+        resources(machines.get(4)?, "probe").map(drop)
+    })
+}
+
+/// Loses the cluster, and restores its first node on the fourth machine.
+fn restore<'a>(machines: &'a Machines, backup: &str) -> Result<&'a Machine> {
+    for number in 1..=3 {
+        machines.get(number)?.cut_power(machines)?;
+    }
+    let spare = machines.get(4)?;
+    machines.share_kvm_verdict()?;
+    spare.done(&format!(
+        "cluster restore {backup} --directory {0}/nas --passphrase-file {0}/passphrase --shared-volumes restore --address {1}",
+        machines.storage().display(),
+        spare.address
+    ))?;
+    sign_in(spare, &machines.get(1)?.password()?)?;
+    Ok(spare)
+}

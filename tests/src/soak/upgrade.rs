@@ -1,0 +1,114 @@
+//! The soak on a cluster that an earlier release has created.
+
+use std::path::Path;
+use std::thread;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, anyhow, ensure};
+use clap::Parser;
+
+use super::model::Power;
+use super::project::Project;
+use super::runner::Runner;
+use super::{Args, output_directory, script};
+use crate::machines::Machines;
+use crate::program;
+
+/// The pause between two rounds of writes during an upgrade.
+const WRITE_PAUSE: Duration = Duration::from_millis(500);
+
+/// A soak that a test runs in parts, with steps of its own between them.
+#[expect(missing_debug_implementations, reason = "it holds a whole cluster")]
+pub struct Scenario<'a, 'b>(&'a mut Runner<'b>);
+
+/// Runs `body` on a cluster of one machine. Machines 1 to 3 have these programs, and machine 4 has this build.
+///
+/// # Errors
+/// If `body` or a step of its scripts has failed.
+pub fn run_from(
+    programs: &Path,
+    body: impl FnOnce(&mut Scenario<'_, '_>) -> Result<()> + Send,
+) -> Result<()> {
+    // A script lacks the test's own steps, so it is not shortened.
+    let mut args = Args::try_parse_from(["soak", "replay", "-", "--shorten=0"])?;
+    args.from = Some(programs.to_owned());
+    let output = output_directory()?;
+    let failures = args.collect_failures(Some(&output), |runner| body(&mut Scenario(runner)))?;
+    args.report(&failures, &output)
+}
+
+impl<'b> Scenario<'_, 'b> {
+    /// All four machines.
+    #[must_use]
+    pub fn machines(&self) -> &'b Machines {
+        self.0.cluster.machines
+    }
+
+    /// Runs a script. Its lanes keep their VMs for the next one.
+    ///
+    /// # Errors
+    /// If an event fails. The failures of lanes are reported at the end.
+    pub fn run(&mut self, script: &str) -> Result<()> {
+        self.0.run_part(&script::parse(script)?, false)
+    }
+
+    /// Empties the lanes' projects and checks for leaks. The test must have purged its own VMs and volumes.
+    ///
+    /// # Errors
+    /// If something is left.
+    pub fn finish(&mut self) -> Result<()> {
+        self.0.run(&[])?;
+        self.0.check_end()
+    }
+}
+
+impl Runner<'_> {
+    /// Upgrades the cluster to this build, while every running guest writes and reads its disks.
+    pub(super) fn upgrade(&mut self, number: usize) -> Result<()> {
+        let command = self
+            .cluster
+            .server(number - 1)?
+            .hearth("cluster upgrade")
+            .arg(program("hearthd")?);
+        let mut writers = Vec::from_iter(
+            self.projects
+                .values_mut()
+                .filter(|project| project.model.vm.power == Power::Running),
+        );
+        thread::scope(|scope| {
+            let upgrade = scope.spawn(|| command.limit_s(1200).ok());
+            let (mut rounds, mut slowest) = (0, Duration::ZERO);
+            while !upgrade.is_finished() {
+                for project in &mut writers {
+                    let started = Instant::now();
+                    project
+                        .write_and_read()
+                        .with_context(|| format!("in project p{}", project.number))?;
+                    slowest = slowest.max(started.elapsed());
+                }
+                rounds += 1;
+                thread::sleep(WRITE_PAUSE);
+            }
+            println!(
+                "  {} guests wrote {rounds} times each; the slowest took {slowest:.1?}",
+                writers.len()
+            );
+            upgrade
+                .join()
+                .map_err(|_| anyhow!("the upgrade panicked"))?
+                .map(drop)
+        })
+    }
+}
+
+impl Project<'_> {
+    /// Uses no API, because the servers restart.
+    fn write_and_read(&mut self) -> Result<()> {
+        let seed = self.next_serial();
+        self.write(seed)?;
+        let vm = &self.model.vm;
+        let has_answered = self.guest(vm)?.info().is_ok_and(|info| info.is_port_open);
+        ensure!(vm.is_port_open || !has_answered, "a closed port has answered");
+        self.check_guest(vm)
+    }
+}
