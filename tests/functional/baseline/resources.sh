@@ -84,5 +84,6 @@ delete() {
     hearth trash purge --all
     hearth -o json volume list | jq -r '.[].name' | xargs -rn 1 hearth volume delete --purge --wait
   done
+  hearth image delete own --project blue
   hearth network delete back
 }

@@ -22,7 +22,7 @@ fn a_cluster_of_2da93797_is_upgraded_in_use_and_passes_the_soak() -> Result<()> 
         wait_for_replicas(first, 3)?;
         all_run(machines, &programs.join("hearthd"))?;
         resources(first, "create")?;
-        let inventory = Inventory::create(first, "node01")?;
+        let mut inventory = Inventory::create(first, "node01")?;
         resources(first, "publish")?;
         probe(machines)?;
         let shown = resources(first, "show")?;
@@ -41,6 +41,7 @@ fn a_cluster_of_2da93797_is_upgraded_in_use_and_passes_the_soak() -> Result<()> 
         resources(first, "use")?;
         soak.run(&read("after.txt")?)?;
         all_run(machines, &program("hearthd")?)?;
+        inventory.reread_lists(first)?;
         resources(first, "delete")?;
         soak.run(&read("../../faults/soak.txt")?)?;
         soak.finish()?;

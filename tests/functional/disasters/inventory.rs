@@ -55,6 +55,10 @@ fn json(on: &Machine, words: &str) -> Result<Value> {
     on.done(&format!("-o json {words}"))?.json()
 }
 
+fn lists(on: &Machine) -> Result<Vec<Value>> {
+    LISTS.iter().map(|words| json(on, words)).collect()
+}
+
 fn in_guest(on: &Machine, script: &str) -> Result<String> {
     wait::until("the guest agent answers", BOOT_LIMIT_S, || {
         let output = on.hearth("vm exec web -- sh -ec").arg(script).ok()?;
@@ -97,7 +101,8 @@ pub(super) fn check_database(on: &Machine, api_key: &str) -> Result<()> {
 fn audit_records(on: &Machine) -> Result<Vec<String>> {
     let file = on.data().with_file_name("audit");
     on.hearth("audit export").arg(&file).ok()?;
-    let text = fs::read_to_string(file)?;
+    let text = fs::read_to_string(&file)?;
+    fs::remove_file(file)?;
     Ok(text
         .lines()
         .filter(|line| line.contains("project.create"))
@@ -122,12 +127,18 @@ impl Inventory {
         )?;
         on.done("vm snapshot create web tuesday --wait")?;
         Ok(Self {
-            lists: LISTS.iter().map(|words| json(on, words)).collect::<Result<_>>()?,
+            lists: lists(on)?,
             api_key,
             vm: json(on, "vm show web")?,
             disk: fs::read(on.data().with_file_name("own.raw"))?,
             audit_records: audit_records(on)?,
         })
+    }
+
+    /// For later checks with a newer CLI, which prints more fields.
+    pub(crate) fn reread_lists(&mut self, on: &Machine) -> Result<()> {
+        self.lists = lists(on)?;
+        Ok(())
     }
 
     pub(crate) fn check(&self, on: &Machine) -> Result<()> {

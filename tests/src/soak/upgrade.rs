@@ -29,6 +29,7 @@ pub fn run_from(
     programs: &Path,
     body: impl FnOnce(&mut Scenario<'_, '_>) -> Result<()> + Send,
 ) -> Result<()> {
+    super::interrupt::listen()?;
     // A script lacks the test's own steps, so it is not shortened.
     let mut args = Args::try_parse_from(["soak", "replay", "-", "--shorten=0"])?;
     args.from = Some(programs.to_owned());
@@ -49,7 +50,9 @@ impl<'b> Scenario<'_, 'b> {
     /// # Errors
     /// If an event fails. The failures of lanes are reported at the end.
     pub fn run(&mut self, script: &str) -> Result<()> {
-        self.0.run_part(&script::parse(script)?, false)
+        self.0.run_part(&script::parse(script)?, false)?;
+        ensure!(!super::interrupt::is_requested(), "interrupted");
+        Ok(())
     }
 
     /// Empties the lanes' projects and checks for leaks. The test must have purged its own VMs and volumes.
