@@ -467,12 +467,11 @@ async fn profile_groups_and_mfa_follow_the_provider() {
     );
     // Replacing the secret keeps the settings.
     let again = json!({"issuer": corp.url, "ca": corp.ca, "client": {"id": "hearth", "secret": "t", "creates_users": true}});
-    assert_eq!(
-        ask(&server, &root, "PUT", "/v1/providers/corp", again)
-            .await
-            .json()["settings"]["group_mappings"],
-        mappings
-    );
+    let provider = ask(&server, &root, "PUT", "/v1/providers/corp", again)
+        .await
+        .json();
+    assert_eq!(provider["settings"]["group_mappings"], mappings);
+    crate::common::assert_released_clients_read("ProviderSettings", &provider["settings"]);
     let wiki = Program::new(&server, &root, "wiki", false).await;
     let sign_in = async |userinfo: Value, amr: Value| {
         corp.state.lock().unwrap().2 = userinfo;

@@ -571,6 +571,7 @@ async fn a_client_is_changed_whole_or_not_at_all() {
         )
         .await
         .json();
+    crate::common::assert_released_clients_read("ClientSettings", &rotated["client"]["settings"]);
     assert_eq!(
         [
             &rotated["client"]["has_old_secret"],

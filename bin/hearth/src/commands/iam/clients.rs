@@ -128,7 +128,10 @@ fn details(client: &OAuthClient) -> Vec<(&'static str, String)> {
         ("audiences", list(&settings.audiences)),
         ("roles", Vec::from_iter(roles).join(", ")),
         ("claims", Vec::from_iter(claims).join(", ")),
-        ("client credentials", shown(settings.client_credentials.as_ref())),
+        (
+            "client credentials",
+            settings.client_credentials.unwrap_or_default().to_string(),
+        ),
         ("service groups", list(&settings.service_groups)),
         ("forward auth", shown(settings.forward_auth_url.as_ref())),
         ("id token algorithm", shown(algorithm.as_str().as_ref())),

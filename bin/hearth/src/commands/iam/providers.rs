@@ -51,7 +51,10 @@ fn details(provider: &IdentityProvider) -> Vec<(&'static str, String)> {
         ("redirect uri", shown(provider.redirect_uri.as_ref())),
         ("creates users", provider.creates_users.to_string()),
         ("link by email", shown(settings.link_by_email.as_ref())),
-        ("trust email", shown(settings.trust_email.as_ref())),
+        (
+            "trust email",
+            settings.trust_email.unwrap_or_default().to_string(),
+        ),
         ("external id claim", shown(settings.external_id_claim.as_ref())),
         ("trust mfa", shown(settings.trust_mfa.as_ref())),
         ("mfa acr values", list(&settings.mfa_acr_values)),

@@ -169,7 +169,10 @@ fn show_directory(env: &Env, directory: &wire::Directory) -> Result<()> {
         ("user filter", word(&settings.user_filter)),
         ("username attribute", word(&settings.username_attribute)),
         ("group base dn", word(&settings.group_base_dn)),
-        ("primary groups", word(&settings.primary_groups)),
+        (
+            "primary groups",
+            settings.primary_groups.unwrap_or_default().to_string(),
+        ),
         ("group filter", word(&settings.group_filter)),
         (
             "sync interval",

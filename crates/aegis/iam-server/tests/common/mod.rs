@@ -293,3 +293,16 @@ impl Server {
 pub(crate) fn memory(server: &Server) -> Store {
     server.store.clone().into_store()
 }
+
+/// Clients of 2da93797 refuse settings with a field that they do not know.
+pub(crate) fn assert_released_clients_read(schema: &str, settings: &serde_json::Value) {
+    let document = include_str!("../../../../base/api-baseline/baseline/2da93797/openapi/aegis.json");
+    let document: serde_json::Value = serde_json::from_str(document).unwrap();
+    let known = &document["components"]["schemas"][schema]["properties"];
+    for field in settings.as_object().unwrap().keys() {
+        assert!(
+            !known[field].is_null(),
+            "`{schema}` has the unused field `{field}`"
+        );
+    }
+}

@@ -351,6 +351,12 @@ async fn members_keep_their_primary_group_and_the_parents_of_a_skipped_one() {
     assert_eq!(api.get("/v1/users/ada").await["groups"], json!(["staff", "unix"]));
     assert_eq!(api.get("/v1/users/j%C3%B6rg").await["groups"], json!(["unix"]));
     assert_eq!(sync(api).await["changes"], 0);
+
+    // As a directory from before the upgrade.
+    let mut settings = slapd.settings(&server);
+    settings["primary_groups"] = json!(false);
+    let directory = api.expect(200, "PUT /v1/directories/corp", settings).await.json();
+    crate::common::assert_released_clients_read("DirectorySettings", &directory["settings"]);
 }
 
 #[tokio::test]

@@ -203,7 +203,7 @@ async fn a_realm_takes_over_nothing_and_revives_nothing() {
     import(api, "", &second.to_string()).await;
     assert_eq!(
         api.get("/v1/clients/shop").await["settings"]["claims"],
-        json!([]),
+        json!(null),
         "the roles are another realm's"
     );
     api.expect(400, "POST /scim/v2/Groups", json!({"displayName": "role:admin"}))

@@ -131,8 +131,9 @@ impl ProviderRecord {
         settings.trust_mfa = Some(self.trust_mfa);
         settings.mfa_acr_values = Some(rules.mfa_acr_values);
         settings.link_by_email = Some(rules.link_by_email);
-        settings.trust_email = Some(rules.trust_email);
-        settings.external_id_claim = Some(rules.external_id_claim.unwrap_or_default());
+        // Omitted unless used: clients of 2da93797 refuse settings that they do not know.
+        settings.trust_email = rules.trust_email.then_some(true);
+        settings.external_id_claim = rules.external_id_claim;
         settings.extra_scopes = Some(rules.extra_scopes);
         settings.groups_claim = Some(
             rules

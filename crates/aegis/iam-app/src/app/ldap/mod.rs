@@ -272,7 +272,8 @@ impl Aegis {
         (settings.base_dn, settings.user_filter) = (Some(record.base_dn), Some(record.user_filter));
         (settings.group_base_dn, settings.group_filter) =
             (Some(record.group_base_dn), Some(record.group_filter));
-        settings.primary_groups = Some(record.primary_groups);
+        // Omitted unless used: clients of 2da93797 refuse settings that they do not know.
+        settings.primary_groups = record.primary_groups.then_some(true);
         settings.username_attribute = Some(record.username_attribute);
         Ok(view)
     }

@@ -63,6 +63,10 @@ fn checked_audience(text: &str) -> Result<String, ApiError> {
     clean_text("audience", Some(text))?.ok_or_else(|| invalid("an audience cannot be empty"))
 }
 
+fn non_empty<T>(items: Vec<T>) -> Option<Vec<T>> {
+    (!items.is_empty()).then_some(items)
+}
+
 impl Client {
     fn apply_token_settings(
         &mut self,
@@ -214,20 +218,21 @@ impl Client {
         );
         settings.backchannel_logout_uri = Some(options.backchannel_logout_uri.unwrap_or_default());
         let tokens = self.tokens.clone();
-        settings.audiences = Some(tokens.audiences);
-        settings.client_credentials = Some(tokens.client_credentials);
-        settings.service_groups = Some(tokens.service_groups.iter().map(name).collect());
+        // Clients of 2da93797 refuse settings that they do not know, so these are omitted unless they are used.
+        settings.audiences = non_empty(tokens.audiences);
+        settings.client_credentials = tokens.client_credentials.then_some(true);
+        settings.service_groups = non_empty(tokens.service_groups.iter().map(name).collect());
         let roles = tokens
             .roles
             .into_iter()
             .map(|(role, group)| RoleMapping::new(role, name(&group)));
-        settings.roles = Some(roles.collect());
+        settings.roles = non_empty(roles.collect());
         let claims = tokens
             .claims
             .into_iter()
             .map(|(name, source)| ClaimMapping::new(name, source));
-        settings.claims = Some(claims.collect());
-        settings.forward_auth_url = Some(tokens.forward_auth_url.unwrap_or_default());
+        settings.claims = non_empty(claims.collect());
+        settings.forward_auth_url = tokens.forward_auth_url;
         let client = ClientView {
             name: record.name,
             public: record.public,
