@@ -25,11 +25,11 @@ fn a_cluster_of_2da93797_is_upgraded_in_use_and_passes_the_soak() -> Result<()> 
         let mut inventory = Inventory::create(first, "node01")?;
         resources(first, "publish")?;
         probe(machines)?;
-        let shown = resources(first, "show")?;
         // The release takes the cluster backup, and this build restores it.
         soak.run("drill 1")?;
         let backups = first.done("-o json cluster backup list")?.json()?;
         let backup = backups[0]["id"].as_str().context("no cluster backup")?;
+        let shown = resources(first, "show")?;
 
         soak.run("upgrade 1")?;
         all_run(machines, &program("hearthd")?)?;
