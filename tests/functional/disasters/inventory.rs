@@ -43,7 +43,7 @@ const LISTS: [&str; 8] = [
     "image list --project blue",
 ];
 
-pub(super) struct Inventory {
+pub(crate) struct Inventory {
     lists: Vec<Value>,
     api_key: String,
     vm: Value,
@@ -53,6 +53,10 @@ pub(super) struct Inventory {
 
 fn json(on: &Machine, words: &str) -> Result<Value> {
     on.done(&format!("-o json {words}"))?.json()
+}
+
+fn lists(on: &Machine) -> Result<Vec<Value>> {
+    LISTS.iter().map(|words| json(on, words)).collect()
 }
 
 fn in_guest(on: &Machine, script: &str) -> Result<String> {
@@ -97,7 +101,8 @@ pub(super) fn check_database(on: &Machine, api_key: &str) -> Result<()> {
 fn audit_records(on: &Machine) -> Result<Vec<String>> {
     let file = on.data().with_file_name("audit");
     on.hearth("audit export").arg(&file).ok()?;
-    let text = fs::read_to_string(file)?;
+    let text = fs::read_to_string(&file)?;
+    fs::remove_file(file)?;
     Ok(text
         .lines()
         .filter(|line| line.contains("project.create"))
@@ -107,7 +112,7 @@ fn audit_records(on: &Machine) -> Result<Vec<String>> {
 
 impl Inventory {
     /// The VM and its volume go to `node`.
-    pub(super) fn create(on: &Machine, node: &str) -> Result<Self> {
+    pub(crate) fn create(on: &Machine, node: &str) -> Result<Self> {
         on.shell(CREATE).ok()?;
         let api_key = fill_database(on)?;
         wait::until_ok("the node has registered", 120, || {
@@ -122,7 +127,7 @@ impl Inventory {
         )?;
         on.done("vm snapshot create web tuesday --wait")?;
         Ok(Self {
-            lists: LISTS.iter().map(|words| json(on, words)).collect::<Result<_>>()?,
+            lists: lists(on)?,
             api_key,
             vm: json(on, "vm show web")?,
             disk: fs::read(on.data().with_file_name("own.raw"))?,
@@ -130,7 +135,13 @@ impl Inventory {
         })
     }
 
-    pub(super) fn check(&self, on: &Machine) -> Result<()> {
+    /// For later checks with a newer CLI, which prints more fields.
+    pub(crate) fn reread_lists(&mut self, on: &Machine) -> Result<()> {
+        self.lists = lists(on)?;
+        Ok(())
+    }
+
+    pub(crate) fn check(&self, on: &Machine) -> Result<()> {
         for (words, before) in LISTS.iter().zip(&self.lists) {
             let now = json(on, words)?;
             ensure!(now == *before, "`hearth {words}` was {before} and is {now}");
