@@ -1,14 +1,14 @@
 // A browser and the CLI, both pointed at a running cluster. tests/functional/console.rs starts the cluster.
 import assert from 'node:assert/strict';
 import { execFile } from 'node:child_process';
-import { existsSync } from 'node:fs';
 import { mkdir, readFile } from 'node:fs/promises';
-import { delimiter, join } from 'node:path';
+import { join } from 'node:path';
 import { promisify } from 'node:util';
 import axe from 'axe-core';
-import { chromium } from 'playwright-core';
+import { launch } from './browser/launch.mjs';
 
 const TIMEOUT_MS = 90_000;
+const AEGIS_PORT = 8443;
 
 /** Markup that sets `window.injected` if it is ever treated as HTML. */
 export const MARKUP = '<script>window.injected=1</script><img src=x onerror="window.injected=1">';
@@ -33,15 +33,8 @@ export const succeeded = (page, title) =>
   });
 
 export async function start() {
-  const executablePath = variable('PATH')
-    .split(delimiter)
-    .map((directory) => join(directory, 'chromium'))
-    .find(existsSync);
-  assert(executablePath, 'chromium is not on PATH');
-  const browser = await chromium.launch({
-    executablePath,
-    args: ['--disable-gpu', '--disable-quic', '--ignore-certificate-errors'],
-  });
+  const { hostname, port } = new URL(variable('CONSOLE_URL'));
+  const browser = await launch(hostname, [port, AEGIS_PORT]);
   const credentials = await readFile(join(variable('HEARTH_DATA_DIR'), 'admin-credentials'), 'utf8');
   const t = {
     url: variable('CONSOLE_URL'),

@@ -41,12 +41,7 @@ fn run(node: Cmd, scratch: &Path, scenario: &str, limit_s: u64) -> Result<()> {
 /// Two bridges in the test's namespace. On `lan0`, the test itself is another host.
 fn add_lan() -> Result<()> {
     for bridge in ["lan0", "lan1"] {
-        // Without a link-local address: Chromium aborts its requests whenever an address appears.
-        for words in [
-            format!("add {bridge} type bridge"),
-            format!("set {bridge} addrgenmode none"),
-            format!("set {bridge} up"),
-        ] {
+        for words in [format!("add {bridge} type bridge"), format!("set {bridge} up")] {
             Cmd::new("ip").arg("link").words(&words).ok()?;
         }
     }

@@ -1,0 +1,3 @@
+#!/bin/sh
+# Playwright runs this in place of Chromium; see launch.mjs.
+exec nsenter --net="$CONSOLE_NETNS" chromium "$@"
