@@ -19,7 +19,11 @@ rustPlatform.buildRustPackage {
       ../bin
       ../console/dist
       ../crates
+      ../docs/README.md
+      ../docs/cli.md
       ../docs/dependencies.md
+      ../docs/guides
+      ../docs/runbooks
       ../images
       ../openapi
       ../packaging

@@ -1,4 +1,4 @@
-//! Compresses the web console's committed build (`console/dist`) and lists its files for `src/roles.rs`.
+//! Compresses the web console's committed build (`console/dist`) and the manual, and lists their files for `src/roles.rs`.
 
 use std::error::Error;
 use std::fmt::Write as _;
@@ -11,18 +11,37 @@ use flate2::write::GzEncoder;
 #[path = "../version.rs"]
 mod version;
 
+/// Cargo runs this in the package's directory.
+const ROOT: &str = "../..";
+const DIST: &str = "console/dist";
+/// `nix/package.nix` lists these too.
+const SOURCES: [&str; 5] = [
+    DIST,
+    "docs/README.md",
+    "docs/cli.md",
+    "docs/guides",
+    "docs/runbooks",
+];
+
 fn main() -> Result<(), Box<dyn Error>> {
     version::emit();
-    // Cargo runs this in the package's directory.
-    let dist = Path::new("../../console/dist");
-    println!("cargo::rerun-if-changed={}", dist.display());
     let out = PathBuf::from(std::env::var_os("OUT_DIR").ok_or("OUT_DIR is not set")?);
     let mut files = vec![];
-    list(dist, &mut files).map_err(|error| format!("cannot read console/dist: {error}"))?;
+    for source in SOURCES {
+        let path = Path::new(ROOT).join(source);
+        println!("cargo::rerun-if-changed={}", path.display());
+        list(path, &mut files).map_err(|error| format!("cannot read {source}: {error}"))?;
+    }
     files.sort();
     let mut table = String::from("&[\n");
     for (index, file) in files.iter().enumerate() {
-        let path = file.strip_prefix(dist)?.display();
+        let source = file.strip_prefix(ROOT)?;
+        let path = match source.strip_prefix(DIST) {
+            Ok(path) => path.to_owned(),
+            Err(_) if source.extension().is_some_and(|end| end == "md") => source.with_extension("txt"),
+            Err(_) => continue,
+        };
+        let path = path.display();
         let plain = std::fs::read(file)?;
         let mut gzip = GzEncoder::new(vec![], Compression::default());
         gzip.write_all(&plain)?;
@@ -36,14 +55,10 @@ fn main() -> Result<(), Box<dyn Error>> {
     Ok(std::fs::write(out.join("console.rs"), table + "]")?)
 }
 
-fn list(directory: &Path, files: &mut Vec<PathBuf>) -> std::io::Result<()> {
-    for entry in std::fs::read_dir(directory)? {
-        let path = entry?.path();
-        if path.is_dir() {
-            list(&path, files)?;
-        } else {
-            files.push(path);
-        }
+fn list(path: PathBuf, files: &mut Vec<PathBuf>) -> std::io::Result<()> {
+    if path.symlink_metadata()?.is_dir() {
+        return std::fs::read_dir(path)?.try_for_each(|entry| list(entry?.path(), files));
     }
+    files.push(path);
     Ok(())
 }

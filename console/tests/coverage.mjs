@@ -4,7 +4,7 @@ import { readdirSync, readFileSync } from 'node:fs';
 import { test } from 'node:test';
 import { CASES, NOT_COMPARED } from './equivalence/cases.mjs';
 import { BY_URL, EXEMPT, INSTEAD, UNCONDITIONAL } from './exemptions.mjs';
-import { calls, formIds, keysIn, urls } from './source.mjs';
+import { calls, docsPages, formIds, keysIn, urls } from './source.mjs';
 
 const directory = new URL('../../openapi/', import.meta.url);
 const documents = Object.fromEntries(
@@ -99,4 +99,13 @@ test('each form is compared with its command and its Terraform block', (t) => {
     Object.values(NOT_COMPARED).flat(),
   );
   t.diagnostic(`${formIds.size} forms: ${compared.size} compared`);
+});
+
+test('each link to the documentation leads to a page and a heading', () => {
+  assert(docsPages.length > 0);
+  for (const link of docsPages) {
+    const [page, anchor] = link.split('#');
+    const text = readFileSync(new URL(`../../docs/${page}.md`, import.meta.url), 'utf8');
+    assert(!anchor || new RegExp(`^#+ ${anchor.replaceAll('-', '[ -]')}$`, 'im').test(text), link);
+  }
 });

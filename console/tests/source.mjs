@@ -82,3 +82,9 @@ export const formIds = new Set(
 /** The keys of the object literals in these declarations. */
 export const keysIn = (ids) =>
   collect((node, id) => ids.includes(id) && ts.isObjectLiteralExpression(node.parent) && node.name?.text);
+
+/** The pages of the documentation that routes and links name. */
+export const docsPages = collect((node) => {
+  if (ts.isPropertyAssignment(node) && node.name.text === 'guide') return `guides/${node.initializer.text}`;
+  return ts.isJsxAttribute(node) && node.parent.parent.tagName.text === 'DocsLink' && node.initializer.text;
+});

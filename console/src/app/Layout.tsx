@@ -4,16 +4,26 @@ import { MenuIcon, Search } from 'lucide-react';
 import { lazy, Suspense, useEffect, useState } from 'react';
 import { isKind } from '../api/errors';
 import { whoamiQuery } from '../api/queries';
-import { Button, ErrorState, Loading } from '../kit';
+import { Button, ErrorState, Loading, toast } from '../kit';
 import { DialogHost } from '../kit/Dialog';
 import { Toasts } from '../kit/Toasts';
+import { HelpLink } from './HelpLink';
 import { ProjectSwitcher } from './ProjectSwitcher';
 import { Sidebar } from './Sidebar';
 import { TaskToggle } from './TaskToggle';
 import { UserMenu } from './UserMenu';
 
-const Palette = lazy(() => import('./Palette'));
-const TaskPanel = lazy(() => import('../pages/tasks/TaskPanel'));
+/** Stands in for a panel whose script did not load, in an outage or after an upgrade. The page keeps its entries. */
+function NotLoaded({ onClose }: { onClose: () => void }) {
+  useEffect(() => {
+    toast.error('Cannot load this part of the console', 'reload the page once the cluster responds');
+    onClose();
+  }, [onClose]);
+  return <></>;
+}
+
+const Palette = lazy(() => import('./Palette').catch(() => ({ default: NotLoaded })));
+const TaskPanel = lazy(() => import('../pages/tasks/TaskPanel').catch(() => ({ default: NotLoaded })));
 
 export function Layout() {
   const whoami = useQuery(whoamiQuery);
@@ -67,6 +77,7 @@ export function Layout() {
           <kbd aria-hidden data-keys={navigator.userAgent.includes('Mac') ? '⌘ K' : 'Ctrl K'} />
         </button>
         <TaskToggle isOpen={tasksOpen} onClick={() => setTasksOpen(!tasksOpen)} />
+        <HelpLink />
         <UserMenu subject={whoami.data.subject} />
       </header>
       <Sidebar onNavigate={() => setMenuPath(undefined)} />

@@ -13,6 +13,8 @@ export type NavSection = 'Home' | (typeof VIEWS)[View][number];
 /** A page. `$project` in its path is the current project; other `$name` segments are read with `useParam`. */
 export interface PageRoute {
   path: string;
+  /** What Help opens: the name of a file in docs/guides, with an optional `#heading`. */
+  guide: string;
   /** Loaded when the page is first opened. */
   load: () => Promise<ComponentType>;
   /** Lists the page in the sidebar and the command palette. `permission` hides it from users who lack it. */

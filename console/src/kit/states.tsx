@@ -3,12 +3,31 @@ import { CircleAlert, CircleCheck, Inbox, Info, Lock, SearchX, TriangleAlert, ty
 import { useEffect, useRef, type ReactNode } from 'react';
 import { signInUrl } from '../api/client';
 import { ApiError, isKind } from '../api/errors';
+import { docsUrl } from '../lib/docs';
 import { sentence } from '../lib/format';
 import { Button } from './Button';
 
-/** Text from the API, in which backticks mark code. */
+/** Opens a page of the documentation in a new tab. */
+export const DocsLink = ({ page, children }: { page: string; children: ReactNode }) => (
+  <a href={docsUrl(page)} target="_blank" rel="noreferrer">
+    {children}
+  </a>
+);
+
+const withLinks = (text: string) =>
+  text.split(/\bdocs\/((?:guides|runbooks)\/[\w-]+\.md(?:#[\w-]+)?)/).map((part, index) =>
+    index % 2 ? (
+      <DocsLink key={index} page={part.replace('.md', '')}>
+        docs/{part}
+      </DocsLink>
+    ) : (
+      part
+    ),
+  );
+
+/** Text from the API, in which backticks mark code. The path of a guide becomes a link. */
 export function Message({ text }: { text: string }) {
-  return text.split(/`([^`]*)`/).map((part, index) => (index % 2 ? <code key={index}>{part}</code> : part));
+  return text.split(/`([^`]*)`/).map((part, index) => (index % 2 ? <code key={index}>{part}</code> : withLinks(part)));
 }
 
 /** What went wrong and what to do next. A denial names the missing permission. */

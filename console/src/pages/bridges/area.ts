@@ -5,6 +5,7 @@ export default {
   pages: [
     {
       path: '/host-networking',
+      guide: 'bridged-networks',
       load: async () => (await import('./HostNetworking')).HostNetworking,
       nav: {
         section: 'Infrastructure',
@@ -14,7 +15,11 @@ export default {
         permission: 'vmc.bridge.list',
       },
     },
-    { path: '/bridged-networks/$network', load: async () => (await import('./Bridges')).BridgePage },
+    {
+      path: '/bridged-networks/$network',
+      guide: 'bridged-networks',
+      load: async () => (await import('./Bridges')).BridgePage,
+    },
   ],
   commands: [{ label: 'Bridged networks', to: '/host-networking' }],
 } satisfies Area;

@@ -5,9 +5,14 @@ export default {
   pages: [
     {
       path: '/projects/$project/databases',
+      guide: 'flaredb',
       load: async () => (await import('./Databases')).Databases,
       nav: { section: 'Data', label: 'Databases', icon: Database, order: 10 },
     },
-    { path: '/projects/$project/databases/$database', load: async () => (await import('./Databases')).DatabasePage },
+    {
+      path: '/projects/$project/databases/$database',
+      guide: 'flaredb',
+      load: async () => (await import('./Databases')).DatabasePage,
+    },
   ],
 } satisfies Area;

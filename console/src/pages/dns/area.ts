@@ -5,9 +5,14 @@ export default {
   pages: [
     {
       path: '/projects/$project/dns',
+      guide: 'dns-zones',
       load: async () => (await import('./Zones')).Zones,
       nav: { section: 'Network', label: 'DNS', icon: Globe, order: 50 },
     },
-    { path: '/projects/$project/dns/$zone', load: async () => (await import('./ZonePage')).ZonePage },
+    {
+      path: '/projects/$project/dns/$zone',
+      guide: 'dns-zones',
+      load: async () => (await import('./ZonePage')).ZonePage,
+    },
   ],
 } satisfies Area;

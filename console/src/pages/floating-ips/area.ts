@@ -5,10 +5,15 @@ export default {
   pages: [
     {
       path: '/projects/$project/floating-ips',
+      guide: 'floating-ips',
       load: async () => (await import('./FloatingIps')).FloatingIps,
       nav: { section: 'Network', label: 'Floating IPs', icon: MapPin, order: 30 },
     },
-    { path: '/projects/$project/floating-ips/$ip', load: async () => (await import('./FloatingIps')).FloatingIpPage },
+    {
+      path: '/projects/$project/floating-ips/$ip',
+      guide: 'floating-ips',
+      load: async () => (await import('./FloatingIps')).FloatingIpPage,
+    },
   ],
   commands: [{ label: 'Port forwards', to: '/projects/$project/floating-ips' }],
 } satisfies Area;

@@ -5,43 +5,51 @@ export default {
   pages: [
     {
       path: '/projects/$project/access',
+      guide: 'identity',
       load: async () => (await import('./Access')).ProjectAccess,
       nav: { section: 'Project', label: 'Access', icon: ShieldUser, order: 20, permission: 'iam.binding.list' },
     },
     {
       path: '/projects',
+      guide: 'projects',
       load: async () => (await import('./Projects')).Projects,
       nav: { section: 'Directory', label: 'Projects', icon: FolderKanban, order: 10 },
     },
     {
       path: '/users',
+      guide: 'users',
       load: async () => (await import('./Users')).Users,
       nav: { section: 'Directory', label: 'Users', icon: User, order: 20, permission: 'iam.user.list' },
     },
-    { path: '/users/$user', load: async () => (await import('./UserPage')).UserPage },
+    { path: '/users/$user', guide: 'users', load: async () => (await import('./UserPage')).UserPage },
     {
       path: '/groups',
+      guide: 'users',
       load: async () => (await import('./Groups')).Groups,
       nav: { section: 'Directory', label: 'Groups', icon: Users, order: 30, permission: 'iam.group.list' },
     },
-    { path: '/groups/$group', load: async () => (await import('./Groups')).GroupPage },
+    { path: '/groups/$group', guide: 'users', load: async () => (await import('./Groups')).GroupPage },
     {
       path: '/roles',
+      guide: 'identity',
       load: async () => (await import('./Roles')).Roles,
       nav: { section: 'Access', label: 'Roles', icon: UserCog, order: 40, permission: 'iam.role.list' },
     },
     {
       path: '/bindings',
+      guide: 'identity',
       load: async () => (await import('./Access')).ClusterAccess,
       nav: { section: 'Access', label: 'Policies', icon: Link2, order: 50, permission: 'iam.binding.list' },
     },
     {
       path: '/clients',
+      guide: 'oauth-clients',
       load: async () => (await import('./Clients')).Clients,
       nav: { section: 'Access', label: 'OAuth clients', icon: AppWindow, order: 60, permission: 'iam.client.list' },
     },
     {
       path: '/api-keys',
+      guide: 'api',
       load: async () => (await import('./ApiKeys')).ApiKeys,
       nav: { section: 'Access', label: 'API keys', icon: KeyRound, order: 70 },
     },

@@ -5,12 +5,18 @@ export default {
   pages: [
     {
       path: '/projects/$project/networks',
+      guide: 'networks',
       load: async () => (await import('./Networks')).Networks,
       nav: { section: 'Network', label: 'Networks', icon: Network, order: 10 },
     },
-    { path: '/projects/$project/networks/$network', load: async () => (await import('./Networks')).NetworkPage },
+    {
+      path: '/projects/$project/networks/$network',
+      guide: 'networks',
+      load: async () => (await import('./Networks')).NetworkPage,
+    },
     {
       path: '/projects/$project/trace',
+      guide: 'network-trace',
       load: async () => (await import('./Trace')).Trace,
       nav: { section: 'Network', label: 'Packet trace', icon: Route, order: 60, permission: 'vmc.network.trace' },
     },

@@ -5,6 +5,7 @@ export default {
   pages: [
     {
       path: '/notifications',
+      guide: 'notifications',
       load: async () => (await import('./Notifications')).Notifications,
       nav: {
         section: 'Operations',

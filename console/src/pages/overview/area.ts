@@ -5,6 +5,7 @@ export default {
   pages: [
     {
       path: '/',
+      guide: 'console',
       load: async () => (await import('./Overview')).Overview,
       nav: { section: 'Home', label: 'Overview', icon: LayoutDashboard, order: 0 },
     },

@@ -5,16 +5,22 @@ export default {
   pages: [
     {
       path: '/vms',
+      guide: 'vm-operations',
       load: async () => (await import('./VmList')).AllVms,
       nav: { section: 'Home', label: 'All VMs', icon: Boxes, order: 10 },
     },
     {
       path: '/projects/$project/vms',
+      guide: 'vm-operations',
       load: async () => (await import('./VmList')).VmList,
       nav: { section: 'Compute', label: 'Virtual machines', icon: Server, order: 10 },
     },
-    { path: '/projects/$project/new-vm', load: async () => (await import('./CreateVm')).CreateVm },
-    { path: '/projects/$project/vms/$vm', load: async () => (await import('./VmDetail')).VmDetail },
+    { path: '/projects/$project/new-vm', guide: 'guests', load: async () => (await import('./CreateVm')).CreateVm },
+    {
+      path: '/projects/$project/vms/$vm',
+      guide: 'vm-operations',
+      load: async () => (await import('./VmDetail')).VmDetail,
+    },
   ],
   commands: [{ label: 'Create VM', to: '/projects/$project/new-vm' }],
 } satisfies Area;

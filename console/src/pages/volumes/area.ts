@@ -5,9 +5,14 @@ export default {
   pages: [
     {
       path: '/projects/$project/volumes',
+      guide: 'volumes',
       load: async () => (await import('./Volumes')).Volumes,
       nav: { section: 'Compute', label: 'Volumes', icon: HardDrive, order: 30 },
     },
-    { path: '/projects/$project/volumes/$volume', load: async () => (await import('./Volumes')).VolumePage },
+    {
+      path: '/projects/$project/volumes/$volume',
+      guide: 'volumes',
+      load: async () => (await import('./Volumes')).VolumePage,
+    },
   ],
 } satisfies Area;

@@ -1,0 +1,23 @@
+import assert from 'node:assert/strict';
+import { forms } from '../forms.mjs';
+
+export const sweep = ['/docs', '/docs/guides/backups', '/docs/runbooks/lost-quorum'];
+
+export async function run(t) {
+  await t.step('Help opens the page’s guide, whose links lead to others', async () => {
+    await t.open('/projects/default/quota');
+    const [tab] = await Promise.all([
+      t.page.context().waitForEvent('page'),
+      t.page.getByRole('link', { name: 'Help', exact: true }).click(),
+    ]);
+    const ui = forms(t, tab);
+    await ui.heading('Projects and quotas');
+    assert.equal(await tab.locator(new URL(tab.url()).hash).innerText(), 'Quotas');
+    await ui.follow('Documentation');
+    await ui.follow('web console');
+    await ui.heading('The web console');
+    await tab.goto('/console/docs/guides/missing');
+    await ui.shows('no such page');
+    await tab.close();
+  });
+}
