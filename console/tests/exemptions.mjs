@@ -5,7 +5,7 @@ const VM = `${PROJECT}/vms/{vm}`;
 
 /** Downloads, uploads and streams, with the declaration that builds the URL. */
 export const BY_URL = {
-  'kindling PUT /v1/machines/{node}/releases/{release}': 'cluster/rollOut',
+  'kindling PUT /v1/machines/{node}/releases/{release}': 'cluster/sendRelease',
   [`plasmavmc GET ${PROJECT}/backups/{backup}/contents`]: 'backups/DownloadBackup',
   [`plasmavmc GET ${PROJECT}/events`]: 'vms/follow',
   [`plasmavmc PUT ${PROJECT}/images/{name}`]: 'images/AddImage',
@@ -41,6 +41,7 @@ export const INSTEAD = {
   'flashdns DELETE /v1/zones/{zone}/records/{name}/{type}': 'flashdns POST /v1/zones/{zone}/changes',
   'kindling GET /v1/authority': 'aegis GET /v1/authorities',
   'kindling GET /v1/os': 'kindling GET /v1/machines/{node}/os',
+  'kindling POST /v1/os': 'kindling POST /v1/machines/{node}/os',
   'kindling GET /v1/releases': 'kindling GET /v1/machines/{node}/releases',
   'kindling POST /v1/releases': 'kindling POST /v1/machines/{node}/releases',
   'kindling PUT /v1/releases/{release}': 'kindling PUT /v1/machines/{node}/releases/{release}',
@@ -107,8 +108,6 @@ export const EXEMPT = {
     'aegis POST /v1/certificates/database',
   ],
   'input for verification, which a page from the audited cluster cannot vouch for': ['aegis GET /v1/audit/records'],
-  'single steps of `hearth metal os update`, which would reboot a node without draining it; the console has no such rollout':
-    ['kindling POST /v1/os', 'kindling POST /v1/machines/{node}/os'],
 };
 
 /** Declarations with a PUT or PATCH that has no `If-Match`, by reason. */
@@ -119,7 +118,7 @@ export const UNCONDITIONAL = {
     'identity/changeMembers',
     'identity/clientActions',
     'identity/userActions',
-    'nodes/nodeActions',
+    'nodes/setMaintenance',
     'nodes/updateNode',
     'sign-in/UploadLogo',
     'vms/InsertDialog',

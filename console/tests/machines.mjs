@@ -7,6 +7,7 @@ import { promisify } from 'node:util';
 import { compareAll } from './equivalence/compare.mjs';
 import { fileOf, forms } from './forms.mjs';
 import { MARKUP } from './harness.mjs';
+import { osUpdates } from './os.mjs';
 import * as commands from './pages/commands.mjs';
 
 const MAC = '52-54-00-00-00-07';
@@ -17,7 +18,7 @@ export async function machines(t) {
   await t.signIn(t.admin);
   await compareAll(t, 'metal');
   await t.page.goto('/console/');
-  for (const flows of [tokens, joining, bareMetal, upgrades, removal]) await flows(t, forms(t));
+  for (const flows of [tokens, joining, bareMetal, upgrades, osUpdates, removal]) await flows(t, forms(t));
   await commands.checkCli(t);
 }
 

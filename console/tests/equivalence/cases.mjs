@@ -32,6 +32,7 @@ export const NOT_COMPARED = {
   'its only result is a random secret': ['cluster/rotateSigningKey', 'identity/ResetPassword'],
   'it restarts or installs machines; machines.mjs checks the button’s result': [
     'cluster/RollBack',
+    'cluster/UpdateOs',
     'cluster/Upgrade',
     'metal/Approve',
   ],

@@ -3,25 +3,28 @@ import { CircleArrowUp } from 'lucide-react';
 import { useState } from 'react';
 import { ActionButton, FileField, FormDialog, Message, Page, SelectField, Table, toast } from '../../kit';
 import { cli, flag } from '../../lib/command';
+import { capitalize } from '../../lib/format';
 import { Standalone, useIsStandalone } from '../nodes/Standalone';
 import {
   Chips,
-  Mono,
   StateBadge,
   Warnings,
   machinesQuery,
+  nodesQuery,
   openForm,
   operands,
   useTransfer,
   type Closable,
 } from '../shared';
-import { checkRecords, inUpgradeOrder, releaseOf, releasesOf, rollOut, type Machine } from './rollout';
+import { OsUpdates } from './OsUpdates';
+import { checkRecords, inUpgradeOrder, releaseName, releaseOf, releasesOf, rollOut, type Machine } from './rollout';
 
 const permission = 'vmc.node.update';
 const HOW =
   'One machine at a time restarts its services; VMs keep running. A machine that fails rolls back and stops the rollout.';
 
 export function Upgrades() {
+  const nodes = useQuery(nodesQuery).data;
   const { data: machines, error, refetch } = useQuery({ ...machinesQuery, select: inUpgradeOrder });
   const all = machines ?? [];
   const results = useQueries({
@@ -41,7 +44,7 @@ export function Upgrades() {
   return (
     <Page
       title="Upgrades"
-      description="The build of hearthd that each machine runs."
+      description="The release that each machine runs. An uploaded build is named by the start of its SHA-256."
       actions={
         <>
           <ActionButton
@@ -91,13 +94,17 @@ export function Upgrades() {
               ),
             },
             {
-              header: 'Release',
-              value: ({ releases }) => releases?.running,
-              cell: ({ releases }) => <Mono>{releases?.running}</Mono>,
+              header: 'Version',
+              value: ({ machine }) => nodes?.find(({ name }) => name === machine.node)?.agent_version,
             },
-            { header: 'Previous', secondary: true, cell: ({ releases }) => <Mono>{releases?.previous}</Mono> },
+            { header: 'Release', value: ({ releases }) => releases && capitalize(releaseName(releases.running)) },
             {
-              header: 'Problems',
+              header: 'Previous',
+              secondary: true,
+              value: ({ releases }) => releases?.previous && capitalize(releaseName(releases.previous)),
+            },
+            {
+              header: 'Not ready',
               secondary: true,
               cell: ({ releases, error }) =>
                 error ? <Message text={error.message} /> : <Chips items={releases?.unready} />,
@@ -105,6 +112,7 @@ export function Upgrades() {
           ]}
         />
       )}
+      {all.length > 0 && <OsUpdates machines={all} />}
     </Page>
   );
 }
@@ -117,7 +125,7 @@ function Upgrade({ machines, onClose }: { machines: Machine[] } & Closable) {
       if (!program) return;
       const release = await releaseOf(program);
       await rollOut({ machines, release, program, signal, report });
-      toast.success(`All machines run ${release}`);
+      toast.success(`All machines run ${releaseName(release)}`);
     });
   return (
     <FormDialog
@@ -146,7 +154,7 @@ function RollBack({ machines, earlier, onClose }: { machines: Machine[]; earlier
     transfer.run('Starting…', async (signal, report) => {
       await checkRecords(release);
       await rollOut({ machines: machines.toReversed(), release, signal, report });
-      toast.success(`All machines run ${release}`);
+      toast.success(`All machines run ${releaseName(release)}`);
     });
   return (
     <FormDialog
@@ -157,7 +165,12 @@ function RollBack({ machines, earlier, onClose }: { machines: Machine[]; earlier
       cli={cli('cluster', 'rollback', flag('to', release))}
       onSubmit={rollBack}
     >
-      <SelectField label="Release" options={earlier} value={release} onChange={setRelease} />
+      <SelectField
+        label="Release"
+        options={earlier.map((value) => ({ value, label: capitalize(releaseName(value)) }))}
+        value={release}
+        onChange={setRelease}
+      />
       {transfer.progress}
     </FormDialog>
   );

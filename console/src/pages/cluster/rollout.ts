@@ -8,7 +8,10 @@ export type Machine = Kindling['Machine'];
 const HEALTH_TIMEOUT_MS = 30_000;
 const TRIAL_TIMEOUT_MS = 30 * 60_000;
 
-const paramsOf = ({ node }: Machine) => ({ path: { node } });
+export const releaseName = (release: string) =>
+  release === 'installed' ? 'the installed package' : `build ${release}`;
+
+export const paramsOf = ({ node }: Machine) => ({ path: { node } });
 
 export const releasesOf = (machine: Machine) =>
   unwrap(kindling.GET('/v1/machines/{node}/releases', { params: paramsOf(machine) }));
@@ -23,14 +26,14 @@ export async function releaseOf(program: Blob): Promise<string> {
   return digest.getBigUint64(0).toString(16).padStart(16, '0');
 }
 
-async function retry<T>(timeoutMs: number, signal: AbortSignal, attempt: () => Promise<T>): Promise<T> {
+export async function retry<T>(timeoutMs: number, signal: AbortSignal, attempt: () => Promise<T>): Promise<T> {
   const deadline = Date.now() + timeoutMs;
   for (;;) {
     signal.throwIfAborted();
     try {
       return await attempt();
     } catch (error) {
-      if (Date.now() > deadline || isKind(error, 'permission_denied')) throw error;
+      if (Date.now() > deadline || isKind(error, 'permission_denied') || isKind(error, 'unauthenticated')) throw error;
     }
     await new Promise((resolve) => setTimeout(resolve, 1000));
   }
@@ -53,16 +56,27 @@ export async function checkRecords(release: string): Promise<void> {
   const { unreadable } = await unwrap(kindling.GET('/v1/releases/{release}/compatibility', { params }));
   const blocking = unreadable.filter(({ blocks }) => blocks);
   const lines = blocking.map(({ description, names, fix }) => `${description} (${names.join(', ')}): ${fix}`);
-  if (lines.length > 0) throw new Error(`Release \`${release}\` cannot read ${lines.join('. Nor ')}`);
+  if (lines.length > 0) throw new Error(`${releaseName(release)} cannot read ${lines.join('. Nor ')}`);
 }
 
-interface Rollout {
+export interface Progress {
+  signal: AbortSignal;
+  report: (step: string) => void;
+}
+
+export const waitForOthers = (machines: Machine[], next: Machine, signal: AbortSignal) =>
+  retry(HEALTH_TIMEOUT_MS, signal, () => checkOthers(machines, next));
+
+export function sendRelease({ node }: Machine, release: string, file: File, { signal, report }: Progress) {
+  const onProgress = (part: number) => report(`Uploading ${file.name} to ${node}: ${Math.round(part * 100)}%`);
+  return upload(serviceUrl('kindling', `/v1/machines/${node}/releases/${release}`), file, { signal, onProgress });
+}
+
+interface Rollout extends Progress {
   machines: Machine[];
   release: string;
   /** Absent for a rollback, whose release the machines still have. */
-  program?: Blob;
-  signal: AbortSignal;
-  report: (step: string) => void;
+  program?: File;
 }
 
 export async function rollOut({ machines, release, program, signal, report }: Rollout): Promise<void> {
@@ -70,16 +84,13 @@ export async function rollOut({ machines, release, program, signal, report }: Ro
     const { node } = machine;
     report(`Checking ${node}…`);
     if ((await retry(HEALTH_TIMEOUT_MS, signal, () => releasesOf(machine))).running === release) continue;
-    if (program) {
-      const onProgress = (part: number) => report(`Uploading to ${node}: ${Math.round(part * 100)}%`);
-      await upload(serviceUrl('kindling', `/v1/machines/${node}/releases/${release}`), program, { signal, onProgress });
-    }
-    await retry(HEALTH_TIMEOUT_MS, signal, () => checkOthers(machines, machine));
+    if (program) await sendRelease(machine, release, program, { signal, report });
+    await waitForOthers(machines, machine, signal);
     report(`Restarting the services of ${node}…`);
     await kindling.POST('/v1/machines/{node}/releases', { params: paramsOf(machine), body: { release }, signal });
     // The machine does not answer until its trial has ended.
     const { running, failure } = await retry(TRIAL_TIMEOUT_MS, signal, () => releasesOf(machine));
     if (running !== release)
-      throw new Error(`${node} rolled back to \`${running}\`, and the rollout has stopped: ${failure}`);
+      throw new Error(`${node} rolled back to ${releaseName(running)}, and the rollout has stopped: ${failure}`);
   }
 }

@@ -1,27 +1,14 @@
 import { useQuery } from '@tanstack/react-query';
 import { Box } from 'lucide-react';
-import { kindling, listAll, unwrap, vmc, type Vmc } from '../../api/client';
-import { isKind } from '../../api/errors';
-import {
-  Badge,
-  Card,
-  Labels,
-  Loaded,
-  Message,
-  Notice,
-  Properties,
-  Section,
-  Table,
-  Tabs,
-  useGo,
-  useParam,
-} from '../../kit';
+import { listAll, unwrap, vmc, type Vmc } from '../../api/client';
+import { Card, Labels, Message, Notice, Properties, Section, Table, Tabs, useGo, useParam } from '../../kit';
 import { plural } from '../../lib/format';
 import { Metrics } from '../metrics/Metrics';
 import { Chips, DetailPage, StateBadge, VmLink, machinesQuery } from '../shared';
 import { PoolTable } from '../storage/PoolTable';
 import { nodeActions } from './actions';
 import { nodeParams } from './forms';
+import { Host } from './Host';
 import { BytesMeter, CpuMeter, statusOf, StorageMeter } from './Nodes';
 import { memoryCapacity } from './queries';
 import { useIsStandalone } from './Standalone';
@@ -131,78 +118,5 @@ function Overview({ node }: { node: Vmc['Node'] }) {
         />
       </Section>
     </>
-  );
-}
-
-function Host({ node }: { node: Vmc['Node'] }) {
-  const isStandalone = useIsStandalone();
-  const query = useQuery({
-    queryKey: ['node-host', node.name],
-    queryFn: () => unwrap(vmc.GET('/v1/nodes/{node}/host', { params: nodeParams(node.name) })),
-  });
-  return (
-    <Loaded query={query}>
-      {(host) => (
-        <>
-          <Card>
-            <Properties
-              items={[
-                ['Architecture', node.architecture],
-                ['Accelerator', <Message text={`${node.accelerator}: ${node.accelerator_reason}`} />],
-                ['Hypervisors', <Chips items={node.hypervisors} />],
-                ['QEMU', host.qemu_version],
-                ['CPU vendor', host.cpu_vendor],
-                ['Cluster CPU baseline', host.cluster_cpu_baseline],
-                ['Agent features', <Chips items={host.agent_features} />],
-              ]}
-            />
-          </Card>
-          {!isStandalone && <OperatingSystem node={node.name} />}
-          <Section title="Optional features">
-            <Table
-              label="optional features"
-              rows={host.features}
-              searchable={false}
-              rowKey={(feature) => feature.name}
-              empty={{ title: 'The agent reports none' }}
-              columns={[
-                { header: 'Feature', value: (feature) => feature.name },
-                {
-                  header: 'Status',
-                  cell: (feature) =>
-                    feature.available ? <Badge tone="success">available</Badge> : <Badge>unavailable</Badge>,
-                },
-                { header: 'Reason', secondary: true, cell: ({ reason }) => reason && <Message text={reason} /> },
-              ]}
-            />
-          </Section>
-        </>
-      )}
-    </Loaded>
-  );
-}
-
-function OperatingSystem({ node }: { node: string }) {
-  const query = useQuery({
-    queryKey: ['node-os', node],
-    queryFn: () => unwrap(kindling.GET('/v1/machines/{node}/os', { params: nodeParams(node) })),
-  });
-  // Further agents on one machine are not machines of their own.
-  if (isKind(query.error, 'not_found')) return null;
-  return (
-    <Card title="Operating system">
-      <Loaded query={query}>
-        {(os) => (
-          <Properties
-            items={[
-              ['Kernel', os.kernel],
-              ['Image', os.running ?? 'Not installed by Hearth'],
-              !!os.running && ['Spare slot', os.spare],
-              !!os.running && ['Update', os.failure ?? os.activity],
-            ]}
-          />
-        )}
-      </Loaded>
-    </Card>
   );
 }

@@ -4,7 +4,7 @@ import { toast, type Action, type Actions } from '../../kit';
 import { cli } from '../../lib/command';
 import { plural } from '../../lib/format';
 import { editCurrent, openConfirm, openForm, openPrompt } from '../shared';
-import { EditLabels, nodeParams, updateNode } from './forms';
+import { EditLabels, nodeParams, setMaintenance, updateNode } from './forms';
 
 const permission = 'vmc.node.update';
 /** How long a removed machine's agent may take to lose its session. */
@@ -24,8 +24,7 @@ export function nodeActions(node: Vmc['Node'], isStandalone: boolean, onRemoved?
         onSubmit,
       }),
   });
-  const maintain = (enabled: boolean) => () =>
-    vmc.PUT('/v1/nodes/{node}/maintenance', { params: nodeParams(name), body: { enabled } });
+  const maintain = (enabled: boolean) => () => setMaintenance(name, enabled);
   return [
     node.draining
       ? action(

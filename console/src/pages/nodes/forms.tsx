@@ -92,3 +92,6 @@ export function EditLabels({ node, onClose }: { node: Vmc['Node'] } & Closable) 
     </FormDialog>
   );
 }
+
+export const setMaintenance = (name: string, enabled: boolean) =>
+  vmc.PUT('/v1/nodes/{node}/maintenance', { params: nodeParams(name), body: { enabled } });
