@@ -95,8 +95,9 @@ async function access(t, ui) {
     await ui.look();
     await ui.fill({ Action: 'iam.role.*' }, t.page);
     await t.page.keyboard.press('Enter');
-    await ui.row('iam.binding').first().waitFor({ state: 'hidden' });
-    await ui.press('iam.role.update');
+    await ui.row('role binding').first().waitFor({ state: 'hidden' });
+    await ui.press('Update custom role');
+    await ui.dialog.getByText(/^The role admin of .* on the whole cluster$/).waitFor();
     await ui.dialog
       .getByText(/vmc\.vm\.stop/)
       .first()
@@ -107,12 +108,7 @@ async function access(t, ui) {
 }
 
 async function credentials(t, ui) {
-  // Credentials need a recent sign-in.
-  const page = await t.newPage();
-  await page.goto('/console/');
-  await t.signIn(t.admin, page);
-  await t.page.context().addCookies(await page.context().cookies());
-  await page.context().close();
+  await t.signInAgain();
 
   await t.step('create a service account with a secret and an API key', async () => {
     await t.open('/projects/shop/access?tab=service-accounts');

@@ -102,9 +102,10 @@ async function operate(t, ui) {
     });
     assert.equal((await ui.download(() => ui.press('Download support bundle'))).readUInt16BE(), 0x1f8b);
     await t.open('/projects/default/access?tab=check');
-    await ui.fill({ Permission: 'vmc.vm.delete', Subject: `user/${t.admin.username}` }, t.page);
+    await ui.fill({ Permission: 'vmc.vm.delete', Name: t.admin.username }, t.page);
     await ui.press('Check');
     await ui.shows(/^allowed$/);
+    await ui.shows(/^The role admin of .* on the whole cluster$/);
     await ui.look();
   });
 }

@@ -16,8 +16,11 @@ import {
   useForm,
   useProject,
 } from '../../kit';
+import { Policies } from '../identity/Policies';
 import { groupsQuery, usersQuery } from '../identity/queries';
+import { usernameOf } from '../identity/userForms';
 import { Chips, Diff, Mono, TextButton, openDetails, projectsQuery, usePaged } from '../shared';
+import { useTitles } from './titles';
 
 const NO_FILTERS = { about: '', actor: '', action: '', project: '', resource: '', result: '', hours: '', until: '' };
 type Filters = Partial<typeof NO_FILTERS>;
@@ -35,13 +38,20 @@ const PERIODS = [
 ];
 
 const UUID = /[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}/g;
+/** Kinds whose IDs lead to no name. */
+const UNNAMED = new RegExp(`^(binding|browser|deny|role|session)[ /]${UUID.source}`);
 
 /** Returns a function that replaces IDs in a text with current names, or else shortens them. */
 function useNames(enabled: boolean) {
-  const known = [useQuery(projectsQuery), useQuery({ ...usersQuery, enabled }), useQuery({ ...groupsQuery, enabled })];
-  const names = new Map(known.flatMap(({ data = [] }) => data.map(({ id, name }) => [id, name] as const)));
-  return (text: string) => text.replace(UUID, (id) => names.get(id) ?? `…${id.slice(-6)}`);
+  const names = new Map<string, string>();
+  for (const { id, name } of useQuery(projectsQuery).data ?? []) names.set(id, name);
+  for (const user of useQuery({ ...usersQuery, enabled }).data ?? []) names.set(user.id, usernameOf(user));
+  for (const group of useQuery({ ...groupsQuery, enabled }).data ?? [])
+    names.set(group.id, group.display_name ?? group.name);
+  return (text: string) => text.replace(UNNAMED, '$1').replace(UUID, (id) => names.get(id) ?? `…${id.slice(-6)}`);
 }
+
+const targetOf = ({ target }: Aegis['AuditView']) => (target === 'root' ? 'cluster' : target);
 
 export const AuditLog = () => <Records />;
 
@@ -49,6 +59,7 @@ export const ProjectAuditLog = () => <Records project={useProject()} />;
 
 function Records({ project }: { project?: string }) {
   const withNames = useNames(!project);
+  const titleOf = useTitles();
   const filters = useSearch({ strict: false }) as Filters;
   const { query, more } = usePaged(['audit', project, filters], async (page_token) => {
     const { hours, until } = filters;
@@ -87,13 +98,15 @@ function Records({ project }: { project?: string }) {
           { header: 'Time', cell: (record) => <Time value={record.time_ms} /> },
           {
             header: 'Action',
-            cell: (record) => <TextButton onClick={() => showRecord(record)}>{record.action}</TextButton>,
+            cell: (record) => (
+              <TextButton onClick={() => showRecord(record, titleOf(record), withNames)}>{titleOf(record)}</TextButton>
+            ),
           },
           { header: 'Actor', cell: (record) => record.actor_name },
-          { header: 'Target', secondary: true, cell: (record) => withNames(record.target) },
+          { header: 'Target', secondary: true, cell: (record) => withNames(targetOf(record)) },
           { header: 'Project', secondary: true, cell: (record) => record.project },
           { header: 'Result', cell: (record) => record.result },
-          { header: 'Detail', secondary: true, cell: (record) => withNames(record.detail ?? record.operation ?? '') },
+          { header: 'Detail', secondary: true, cell: (record) => withNames(record.detail ?? '') },
         ]}
       />
       {more}
@@ -144,25 +157,36 @@ function FilterBar({ filters, inProject }: { filters: Filters; inProject: boolea
   );
 }
 
+/** `v` is the version of the stored format. */
 const fields = (sign: string, values?: object | null) =>
-  Object.entries(values ?? {}).map(([key, value]) => `${sign} ${key}: ${JSON.stringify(value)}`);
+  Object.entries(values ?? {})
+    .filter(([key]) => key !== 'v')
+    .map(([key, value]) => `${sign} ${key}: ${JSON.stringify(value)}`);
 
-function showRecord(record: Aegis['AuditView']) {
+function showRecord(record: Aegis['AuditView'], title: string, withNames: (text: string) => string) {
   openDetails(
-    record.action,
+    title,
     <>
       <Properties
         items={[
           ['Time', new Date(record.time_ms).toLocaleString()],
           ['Actor', record.actor_name],
-          ['Target', <Mono>{record.target}</Mono>],
+          ['Target', withNames(targetOf(record))],
           ['Project', record.project ?? record.project_id],
-          ['Operation', record.operation],
           ['Result', record.status ? `${record.result} (${record.status})` : record.result],
-          ['Detail', record.detail],
+          ['Detail', withNames(record.detail ?? '')],
           ['Address', record.address],
           ['Credential', record.credential],
-          ['Allowed by', <Chips items={record.allowed_by} />],
+          [
+            'Allowed by',
+            <Policies references={record.allowed_by} scope={record.project ? `project/${record.project}` : 'root'} />,
+          ],
+          [
+            'As recorded',
+            <Chips
+              items={[record.actor, record.action, record.operation, record.target].flatMap((one) => one || [])}
+            />,
+          ],
           ['Request ID', <Mono>{record.request_id}</Mono>],
           ['Record number', record.id],
         ]}
@@ -173,7 +197,7 @@ function showRecord(record: Aegis['AuditView']) {
           description={<Mono>{what}</Mono>}
           title={before && after ? 'Changed' : after ? 'Created' : 'Deleted'}
         >
-          <Diff lines={[...fields('-', before), ...fields('+', after)]} />
+          <Diff lines={[...fields('-', before), ...fields('+', after)].map(withNames)} />
         </Section>
       ))}
     </>,

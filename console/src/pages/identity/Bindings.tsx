@@ -1,11 +1,11 @@
 import { useQuery } from '@tanstack/react-query';
 import { Link2, Plus } from 'lucide-react';
-import { aegis, listAll, type Aegis } from '../../api/client';
+import { aegis, type Aegis } from '../../api/client';
 import { Advanced, Badge, Button, FormDialog, SelectField, Table, useForm } from '../../kit';
 import { cli, flag, terraform } from '../../lib/command';
 import { openForm, openPrompt, useSettings, type Closable } from '../shared';
 import { CONDITIONS, describeCondition, orUnconditional } from './conditions';
-import { rolesQuery, useRoleNames } from './queries';
+import { bindingsQuery, rolesQuery, useRoleNames } from './queries';
 import { Simulation } from './Simulation';
 import { kindOf, nameOf, NO_SUBJECT, SubjectField, useSubjectName } from './SubjectField';
 
@@ -13,10 +13,7 @@ export const scopeName = (scope: string) => (scope === 'root' ? 'the whole clust
 
 export function Bindings({ scope }: { scope: string }) {
   const subjectName = useSubjectName();
-  const query = useQuery({
-    queryKey: ['bindings', scope],
-    queryFn: () => listAll((query) => aegis.GET('/v1/bindings', { params: { query: { ...query, on: scope } } })),
-  });
+  const query = useQuery(bindingsQuery(scope));
   const revoke = ({ id, subject, role }: Aegis['BindingView']) =>
     openPrompt({
       title: 'Revoke role',

@@ -1,11 +1,12 @@
 import { useQuery } from '@tanstack/react-query';
 import { Ban, Plus } from 'lucide-react';
-import { aegis, listAll, type Aegis } from '../../api/client';
+import { aegis, type Aegis } from '../../api/client';
 import { Advanced, Button, FormDialog, Table } from '../../kit';
 import { cli, flag } from '../../lib/command';
 import { Chips, openForm, openPrompt, useSettings, type Closable, type Settings } from '../shared';
 import { scopeName } from './Bindings';
 import { CONDITIONS, describeCondition, orUnconditional } from './conditions';
+import { deniesQuery } from './queries';
 import { Simulation } from './Simulation';
 import { useSubjectName } from './SubjectField';
 
@@ -47,10 +48,7 @@ const deleteDeny = (id: string) =>
 
 export function Denies({ scope }: { scope: string }) {
   const subjectName = useSubjectName();
-  const query = useQuery({
-    queryKey: ['denies', scope],
-    queryFn: () => listAll((query) => aegis.GET('/v1/denies', { params: { query: { ...query, on: scope } } })),
-  });
+  const query = useQuery(deniesQuery(scope));
   return (
     <Table
       label="deny policies"

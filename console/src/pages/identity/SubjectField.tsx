@@ -19,7 +19,16 @@ const MAX_SUGGESTIONS = 100;
 export const NO_SUBJECT = 'user/';
 
 /** A subject's path, such as `user/ada`. Names can be typed by those who may not list them. */
-export function SubjectField({ value, onChange }: { value: string; onChange: (subject: string) => void }) {
+export function SubjectField({
+  value,
+  optional,
+  onChange,
+}: {
+  value: string;
+  /** Allows an empty name, and says what that means. */
+  optional?: string;
+  onChange: (subject: string) => void;
+}) {
   const project = useProject();
   const [kind = 'user', ...rest] = value.split('/');
   const users = useQuery({ ...usersQuery, enabled: kind === 'user' }).data?.map(usernameOf);
@@ -34,7 +43,8 @@ export function SubjectField({ value, onChange }: { value: string; onChange: (su
       <SelectField label="Kind" options={KINDS} value={kind} onChange={(next) => onChange(`${next}/`)} />
       <SuggestField
         label="Name"
-        required
+        required={!optional}
+        hint={optional}
         placeholder={kind === 'service-account' ? 'PROJECT/NAME' : undefined}
         suggestions={
           { user: users, group: groups, 'service-account': accounts }[kind]

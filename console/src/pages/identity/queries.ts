@@ -17,6 +17,18 @@ export const rolesQuery = queryOptions({
   queryFn: () => listAll((query) => aegis.GET('/v1/roles', { params: { query } })),
 });
 
+export const bindingsQuery = (on: string) =>
+  queryOptions({
+    queryKey: ['bindings', on],
+    queryFn: () => listAll((query) => aegis.GET('/v1/bindings', { params: { query: { ...query, on } } })),
+  });
+
+export const deniesQuery = (on: string) =>
+  queryOptions({
+    queryKey: ['denies', on],
+    queryFn: () => listAll((query) => aegis.GET('/v1/denies', { params: { query: { ...query, on } } })),
+  });
+
 export const organisationsQuery = queryOptions({
   queryKey: ['organisations'],
   queryFn: () => listAll((query) => aegis.GET('/v1/organisations', { params: { query } })),
