@@ -52,3 +52,5 @@ export const unreachable = () =>
 export const isKind = (error: unknown, kind: string) => error instanceof ApiError && error.kind === kind;
 
 export const isDenied = (error: unknown) => isKind(error, 'permission_denied') || isKind(error, 'not_found');
+
+export const isOutage = (error: unknown) => isKind(error, 'unavailable') || isKind(error, 'deadline_exceeded');

@@ -1,26 +1,28 @@
 import { toast } from '../kit/toast';
 import { unwrap, vmc, type Vmc } from './client';
-import { isKind } from './errors';
+import { isOutage } from './errors';
 import { refresh } from './queries';
 
-const MAX_UNAVAILABLE = 20;
+/** Long enough for a reboot of the only control-plane node. */
+const MAX_OUTAGE_MS = 30 * 60_000;
 
-/** Waits for a PlasmaVMC operation to end, and throws if it failed. */
-export async function waitForOperation(
+/** Waits for a PlasmaVMC operation to end. An outage of the API does not end it. */
+async function waitForOperation(
   project: string,
   id: string,
-  onProgress?: (operation: Vmc['Operation']) => void,
+  report: (progress?: string) => void,
 ): Promise<Vmc['Operation']> {
   const params = { path: { project, operation: id } };
-  for (let delay = 300, unavailable = 0; ; delay = Math.min(delay * 1.5, 2000)) {
+  for (let delay = 300, outageMs = 0; ; delay = Math.min(delay * 1.5, 2000)) {
     try {
       const operation = await unwrap(vmc.GET('/v1/projects/{project}/operations/{operation}', { params }));
-      if (operation.state === 'done') return operation;
-      if (operation.state === 'failed') throw new Error(operation.error ?? 'the operation failed');
-      unavailable = 0;
-      onProgress?.(operation);
+      if (!isActive(operation)) return operation;
+      outageMs = 0;
+      report(operation.error ?? operation.detail ?? operation.steps.at(-1)?.name);
     } catch (error) {
-      if (!isKind(error, 'unavailable') || ++unavailable > MAX_UNAVAILABLE) throw error;
+      outageMs += delay;
+      if (!isOutage(error) || outageMs > MAX_OUTAGE_MS) throw error;
+      report('Waiting for the cluster to respond');
     }
     await new Promise((resolve) => setTimeout(resolve, delay));
   }
@@ -30,8 +32,11 @@ export async function waitForOperation(
 export function trackOperation(project: string, id: string | null | undefined, title: string): void {
   if (!id) return toast.success(title);
   const progress = toast.progress(title);
-  waitForOperation(project, id, (now) => progress.update(now.error ?? now.detail ?? now.steps.at(-1)?.name))
-    .then(() => progress.done(), progress.fail)
+  waitForOperation(project, id, progress.update)
+    .then(
+      ({ state, error }) => (state === 'done' ? progress.done() : progress.fail(error ?? 'the operation failed')),
+      (error: Error) => progress.fail(`its result is unknown: ${error.message}. It may still finish; see Tasks`),
+    )
     .finally(refresh);
 }
 
