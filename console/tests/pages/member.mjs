@@ -66,6 +66,8 @@ async function arrive(t, ui, link) {
     await page.goto('https://127.0.0.1:8443/account');
     await page.getByRole('link', { name: 'Open the console' }).click();
     await ui.heading('Overview');
+    // The project has no quota of its own, so the default applies.
+    await page.getByRole('group', { name: 'Virtual machines' }).getByText('of 5,000').waitFor();
   });
 }
 

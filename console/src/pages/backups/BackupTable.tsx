@@ -7,6 +7,7 @@ import { formatBytes } from '../../lib/format';
 import { Mono, TextButton, Warnings, inPath, listAllOf, openConfirm, openDetails, openForm } from '../shared';
 import { DownloadBackup } from './DownloadBackup';
 import { RestoreBackup, VerifyBackup, backupParams, subjectOf } from './forms';
+import { RecoverFiles } from './RecoverFiles';
 
 export { BackUpDialog } from './forms';
 
@@ -125,6 +126,11 @@ function backupActions(project: string, backup: Backup): Actions {
       label: 'Restore',
       permission: 'vmc.backup.restore',
       run: () => openForm(RestoreBackup, { project, backup }),
+    },
+    !backup.database && {
+      label: 'Recover files',
+      permission: 'vmc.backup.restore',
+      run: () => openDetails(`Recover files of ${backup.vm}`, <RecoverFiles project={project} backup={backup} />),
     },
     { label: 'Download', permission: 'vmc.backup.restore', run: () => openForm(DownloadBackup, { project, backup }) },
     { label: 'Verify', permission: 'vmc.backup.verify', run: () => openForm(VerifyBackup, { project, backup }) },

@@ -36,13 +36,7 @@ export function DownloadBackup({ project, backup, onClose }: { project: string; 
           To restore it, run <code>{cli('db', 'restore', database, file)}</code> on a control-plane node.
         </p>
       ) : (
-        <>
-          <SelectField label="Disk" placeholder="Root disk" options={volumes} value={volume} onChange={setVolume} />
-          <p className="muted">
-            For a single file, run{' '}
-            <code>{cli('backup', 'download', id, 'FILE', flag('path', '/PATH'), flag('project', project))}</code>.
-          </p>
-        </>
+        <SelectField label="Disk" placeholder="Root disk" options={volumes} value={volume} onChange={setVolume} />
       )}
     </FormDialog>
   );

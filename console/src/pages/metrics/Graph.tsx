@@ -7,6 +7,11 @@ export interface GraphProps {
   data: uPlot.AlignedData;
   labels: string[];
   format: (value: number) => string;
+  /** The ends of the time axis, in seconds. */
+  from: number;
+  to: number;
+  /** The value axis reaches at least this far, so that an idle machine does not look busy. */
+  top: number;
   /** Ticks are powers of two. */
   binary?: boolean;
 }
@@ -21,7 +26,10 @@ function resolveColour(element: HTMLElement, token: string): string {
   return getComputedStyle(element).outlineColor;
 }
 
-function options(element: HTMLElement, { labels, format, binary }: Omit<GraphProps, 'data'>): uPlot.Options {
+function options(
+  element: HTMLElement,
+  { labels, format, binary, top }: Omit<GraphProps, 'data' | 'from' | 'to'>,
+): uPlot.Options {
   const colour = (token: string) => () => resolveColour(element, token);
   const axis = {
     stroke: colour('--muted'),
@@ -33,8 +41,8 @@ function options(element: HTMLElement, { labels, format, binary }: Omit<GraphPro
   return {
     width: element.clientWidth,
     height: HEIGHT,
-    cursor: { y: false, drag: { x: false }, sync: { key: 'metrics' } },
-    scales: { y: { range: (_plot, _min, max) => [0, Math.max(max * 1.1, binary ? 4 : 1)] } },
+    cursor: { y: false, drag: { x: false }, bind: { dblclick: () => null }, sync: { key: 'metrics' } },
+    scales: { y: { range: (_plot, _min, max) => [0, max > top ? max * 1.1 : top] } },
     axes: [
       {
         ...axis,
@@ -75,12 +83,12 @@ function options(element: HTMLElement, { labels, format, binary }: Omit<GraphPro
 }
 
 /** A time series. `labels` and `format` must keep their identity between renders. */
-export function Graph({ data, labels, format, binary }: GraphProps) {
+export function Graph({ data, from, to, top, labels, format, binary }: GraphProps) {
   const container = useRef<HTMLDivElement>(null);
   const plot = useRef<uPlot>(null);
   useEffect(() => {
     const element = container.current as HTMLDivElement;
-    const graph = new uPlot(options(element, { labels, format, binary }), undefined, element);
+    const graph = new uPlot(options(element, { labels, format, binary, top }), undefined, element);
     plot.current = graph;
     const size = new ResizeObserver(() => graph.setSize({ width: element.clientWidth, height: HEIGHT }));
     size.observe(element);
@@ -91,7 +99,10 @@ export function Graph({ data, labels, format, binary }: GraphProps) {
       theme.disconnect();
       graph.destroy();
     };
-  }, [labels, format, binary]);
-  useEffect(() => plot.current?.setData(data), [data]);
+  }, [labels, format, binary, top]);
+  useEffect(() => {
+    plot.current?.setData(data);
+    plot.current?.setScale('x', { min: from, max: to });
+  }, [data, from, to, top]);
   return <div className="graph" ref={container} />;
 }

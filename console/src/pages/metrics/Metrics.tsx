@@ -1,15 +1,16 @@
 import { keepPreviousData, useQuery } from '@tanstack/react-query';
 import { ChartLine } from 'lucide-react';
-import { useMemo, useState } from 'react';
+import { useMemo } from 'react';
 import type { Vmc } from '../../api/client';
-import { Card, EmptyState, Loaded, RadioGroup } from '../../kit';
-import { formatBytes } from '../../lib/format';
+import { Card, EmptyState, Loaded, RadioGroup, useSearchParam } from '../../kit';
+import { formatBytes, MIB } from '../../lib/format';
 import { Graph, type GraphProps } from './Graph';
 import './metrics.css';
 
 type Point = Vmc['MetricPoint'];
 
-interface Chart extends Omit<GraphProps, 'data'> {
+interface Chart extends Pick<GraphProps, 'labels' | 'format' | 'binary'> {
+  top: (point: Point) => number;
   title: string;
   values: (point: Point) => (number | null | undefined)[];
 }
@@ -19,12 +20,14 @@ const rate = (bytes: number) => `${formatBytes(bytes)}/s`;
 const CHARTS: Chart[] = [
   {
     title: 'CPU',
+    top: () => 100,
     labels: ['Used'],
     format: (percent) => `${Number(percent.toFixed(1))}%`,
     values: ({ cpus, cpus_used }) => [cpus && cpus_used != null ? (100 * cpus_used) / cpus : null],
   },
   {
     title: 'Memory',
+    top: (point) => point.memory_size_bytes ?? MIB,
     labels: ['Used on the host'],
     format: formatBytes,
     binary: true,
@@ -32,6 +35,7 @@ const CHARTS: Chart[] = [
   },
   {
     title: 'Disk',
+    top: () => MIB,
     labels: ['Read', 'Written'],
     format: rate,
     binary: true,
@@ -39,6 +43,7 @@ const CHARTS: Chart[] = [
   },
   {
     title: 'Network',
+    top: () => MIB / 16,
     labels: ['Received', 'Sent'],
     format: rate,
     binary: true,
@@ -47,10 +52,17 @@ const CHARTS: Chart[] = [
 ];
 
 const RANGES = [
+  { value: '600', label: '10 minutes' },
   { value: '3600', label: '1 hour' },
   { value: '86400', label: '1 day' },
   { value: '604800', label: '1 week' },
 ];
+
+/** The period ends now. It is widened to include every point, because the browser's clock may be wrong. */
+function withPeriod(history: Vmc['MetricHistory'], seconds: number) {
+  const to = Math.max(Date.now() / 1000, history.points.at(-1)?.time_s ?? 0);
+  return { ...history, from: Math.min(to - seconds, history.points[0]?.time_s ?? to), to };
+}
 
 /** The graphs of a VM or a node. */
 export function Metrics({
@@ -60,10 +72,11 @@ export function Metrics({
   queryKey: unknown[];
   load: (since_s: number) => Promise<Vmc['MetricHistory']>;
 }) {
-  const [range, setRange] = useState('3600');
+  const [chosen, setRange] = useSearchParam('range');
+  const range = RANGES.find(({ value }) => value === chosen)?.value ?? '3600';
   const query = useQuery({
     queryKey: [...queryKey, 'metrics', range],
-    queryFn: () => load(Number(range)),
+    queryFn: async () => withPeriod(await load(Number(range)), Number(range)),
     placeholderData: keepPreviousData,
   });
   return (
@@ -76,7 +89,7 @@ export function Metrics({
               <EmptyState
                 icon={ChartLine}
                 title="Not enough samples yet"
-                description={`This range has one point every ${history.step_s} seconds.`}
+                description={`This range has one point every ${history.step_s < 120 ? `${history.step_s} seconds` : `${history.step_s / 60} minutes`}.`}
               />
             </Card>
           ) : (
@@ -92,7 +105,13 @@ export function Metrics({
   );
 }
 
-function ChartCard({ chart, history: { points, step_s } }: { chart: Chart; history: Vmc['MetricHistory'] }) {
+function ChartCard({
+  chart,
+  history: { points, step_s, from, to },
+}: {
+  chart: Chart;
+  history: ReturnType<typeof withPeriod>;
+}) {
   const data = useMemo((): GraphProps['data'] => {
     // An empty point after each gap breaks the line there.
     const all = points.flatMap((point, index): Point[] =>
@@ -107,7 +126,15 @@ function ChartCard({ chart, history: { points, step_s } }: { chart: Chart; histo
   }, [chart, points, step_s]);
   return (
     <Card title={chart.title}>
-      <Graph data={data} labels={chart.labels} format={chart.format} binary={chart.binary} />
+      <Graph
+        data={data}
+        from={from}
+        to={to}
+        top={Math.max(...points.map(chart.top))}
+        labels={chart.labels}
+        format={chart.format}
+        binary={chart.binary}
+      />
     </Card>
   );
 }

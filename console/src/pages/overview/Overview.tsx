@@ -1,6 +1,6 @@
 import { useQuery } from '@tanstack/react-query';
 import { Folder, Plus } from 'lucide-react';
-import { listAll, unwrap, vmc } from '../../api/client';
+import { aegis, listAll, unwrap, vmc } from '../../api/client';
 import { isDenied } from '../../api/errors';
 import { Card, EmptyState, Link, LinkButton, Loaded, Meter, None, Page, Section, useProject } from '../../kit';
 import { formatBytes, plural, sum } from '../../lib/format';
@@ -99,21 +99,34 @@ function StorageUse() {
   );
 }
 
+const QUOTAS = [
+  ['vms', 'Virtual machines'],
+  ['vcpus', 'vCPUs'],
+  ['memory_bytes', 'Memory', formatBytes],
+  ['disk_bytes', 'Root disks', formatBytes],
+] as const;
+
 /** For users who may not see the cluster's nodes. */
 function ProjectOverview({ project, vms }: { project: string; vms: Vm[] }) {
   const quota = useQuery({
-    queryKey: ['overview', 'quota', project],
-    queryFn: () => unwrap(vmc.GET('/v1/projects/{project}/quota', { params: { path: { project } } })),
+    queryKey: ['quota', project],
+    queryFn: () => unwrap(aegis.GET('/v1/projects/{project}/quotas', { params: { path: { project } } })),
   });
   return (
     <>
       <Loaded query={quota}>
-        {({ limits, ...used }) => (
+        {({ resources }) => (
           <div className="stats">
-            <Usage label="Virtual machines" used={used.vms_used} limit={limits.vms} />
-            <Usage label="vCPUs" used={used.vcpus_used} limit={limits.vcpus} />
-            <Usage label="Memory" used={used.memory_bytes_used} limit={limits.memory_bytes} format={formatBytes} />
-            <Usage label="Disk" used={used.disk_bytes_used} limit={limits.disk_bytes} format={formatBytes} />
+            {QUOTAS.map(([kind, label, format]) => {
+              const { used, limit } = resources.find((one) => one.kind === kind) ?? {};
+              return used == null ? (
+                <Stat key={kind} label={label} value={<None />}>
+                  Not available now
+                </Stat>
+              ) : (
+                <Usage key={kind} label={label} used={used} limit={limit} format={format} />
+              );
+            })}
           </div>
         )}
       </Loaded>

@@ -5,7 +5,7 @@ import { ifMatch } from '../../api/versions';
 import { Button, Card, FormDialog, Loaded, Meter, NumberField, Page, useForm, useProject } from '../../kit';
 import { cli, flag, terraform } from '../../lib/command';
 import { formatBytes, sizeArgument } from '../../lib/format';
-import { editCurrent, inPath, openForm, SizeField, type Closable } from '../shared';
+import { editCurrent, inPath, openForm, SizeField, Warnings, type Closable } from '../shared';
 import { editLimits } from './limits';
 import { Usage } from './Usage';
 
@@ -22,6 +22,18 @@ const LIMITS = [
   ['floating_ips', 'Floating IPs', 'floating-ips'],
   ['load_balancers', 'Load balancers', 'load-balancers'],
 ] as const;
+
+/** What counts, where the label does not say it. */
+const COUNTED: Record<string, string> = {
+  vms: 'Running or stopped.',
+  vcpus: 'Of running and stopped VMs.',
+  memory_bytes: 'Of running and stopped VMs.',
+  disk_bytes: 'Their full size, however little is written.',
+  volumes: 'Including snapshots of volumes.',
+  volume_bytes: 'The full size of volumes, of their snapshots and of VM snapshots.',
+  image_bytes: 'Private images only.',
+  backup_bytes: 'On each target, after deduplication.',
+};
 
 const isSize = (key: string) => key.endsWith('_bytes');
 
@@ -62,6 +74,7 @@ export function Quota() {
         </>
       }
     >
+      <Warnings items={query.data?.warnings} />
       <Loaded query={query}>
         {(quota) => (
           <div className="tiles">
@@ -69,7 +82,7 @@ export function Quota() {
               const label =
                 LIMITS.find(([known]) => known === key)?.[1] ??
                 description.charAt(0).toUpperCase() + description.slice(1);
-              const format = isSize(key) ? formatBytes : String;
+              const format = isSize(key) ? formatBytes : (count: number) => count.toLocaleString('en');
               return (
                 <Card key={key}>
                   <strong className="figure">{used == null ? 'unknown' : format(used)}</strong>
@@ -79,6 +92,7 @@ export function Quota() {
                     max={limit ?? 0}
                     text={limit == null ? 'no limit' : `of ${format(limit)}`}
                   />
+                  {COUNTED[key] && <small>{COUNTED[key]}</small>}
                 </Card>
               );
             })}
@@ -161,6 +175,7 @@ function EditQuota({
               key={key}
               label={label}
               placeholder="Default"
+              hint={COUNTED[key]}
               value={values[key] ?? undefined}
               onChange={(limit) => set({ [key]: limit })}
             />
