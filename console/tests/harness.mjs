@@ -97,8 +97,9 @@ export async function start() {
       await page.waitForFunction(() => !document.querySelector('.skeleton'));
     },
 
-    /** Creating credentials and changing sign-in settings need a recent sign-in. */
+    /** Creating credentials and changing sign-in settings need a sign-in within 15 minutes, in the CLI too. */
     async signInAgain() {
+      await t.hearth('login', '--username', t.admin.username, '--password-stdin', { input: t.admin.password });
       await t.page.goto('/session/sign-in');
       await t.signIn(t.admin);
     },

@@ -13,6 +13,8 @@ import { withDataDisk as creation } from './compute.mjs';
 const VARYING = /^(id|etag|operation|epoch|serial|(observed_)?generation|(created|deleted)_ms)$|_at$/;
 const UUID = /[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}/g;
 const SETTLE_POLLS = 1800;
+/** A group can take longer than a sign-in stays recent. */
+const SIGN_IN_EVERY_MS = 5 * 60_000;
 
 export async function shell(t, script, { cwd = t.scratch, input = '' } = {}) {
   const env = { ...process.env, PATH: dirname(t.hearthPath) + delimiter + process.env.PATH };
@@ -115,7 +117,14 @@ export async function compare(t, example) {
 export async function compareAll(t, group) {
   const stop = await FIXTURES[group]?.(t, (script) => shell(t, script));
   try {
-    for (const example of CASES[group]) await t.step(`${example.form} does what it shows`, () => compare(t, example));
+    let signedIn = performance.now();
+    for (const example of CASES[group]) {
+      if (performance.now() - signedIn > SIGN_IN_EVERY_MS) {
+        await t.signInAgain();
+        signedIn = performance.now();
+      }
+      await t.step(`${example.form} does what it shows`, () => compare(t, example));
+    }
   } finally {
     await stop?.();
   }
