@@ -1,1 +1,0 @@
-export{t as Backups}from"./Backups-2mFcfDvj.js";

@@ -1,1 +1,0 @@
-export{r as Nodes}from"./Nodes-B2Dn_Hsk.js";

@@ -1,0 +1,1 @@
+export{n as Trash}from"./Trash-DQ5ie21x.js";
