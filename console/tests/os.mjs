@@ -63,7 +63,7 @@ export async function osUpdates(t, ui) {
     assert.match(await ui.attempt(SUBMIT, await files()), /no quorum/);
     for (const { name, sha256 } of JSON.parse(await readFile(join(directory, 'manifest.json'))).artifacts)
       assert.deepEqual(
-        await readFile(join(t.dataDirectory, 'releases', sha256.slice(0, 16))),
+        await readFile(join(t.dataDirectory, 'kindling/releases', sha256.slice(0, 16))),
         await readFile(join(directory, name)),
       );
     await t.hearth('node', 'label', 'worker', 'only=here');

@@ -92,11 +92,15 @@ export function Graph({ data, from, to, top, labels, format, binary }: GraphProp
     plot.current = graph;
     const size = new ResizeObserver(() => graph.setSize({ width: element.clientWidth, height: HEIGHT }));
     size.observe(element);
-    const theme = new MutationObserver(() => graph.redraw(false));
+    const redraw = () => graph.redraw(false);
+    const systemTheme = matchMedia('(prefers-color-scheme: dark)');
+    systemTheme.addEventListener('change', redraw);
+    const theme = new MutationObserver(redraw);
     theme.observe(document.documentElement, { attributeFilter: ['data-theme'] });
     return () => {
       size.disconnect();
       theme.disconnect();
+      systemTheme.removeEventListener('change', redraw);
       graph.destroy();
     };
   }, [labels, format, binary, top]);
