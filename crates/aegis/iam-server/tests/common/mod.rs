@@ -295,9 +295,9 @@ pub(crate) fn memory(server: &Server) -> Store {
 }
 
 /// Clients of 2da93797 refuse settings with a field that they do not know.
-pub(crate) fn assert_released_clients_read(schema: &str, settings: &serde_json::Value) {
+pub(crate) fn assert_released_clients_read(schema: &str, settings: &Value) {
     let document = include_str!("../../../../base/api-baseline/baseline/2da93797/openapi/aegis.json");
-    let document: serde_json::Value = serde_json::from_str(document).unwrap();
+    let document: Value = serde_json::from_str(document).unwrap();
     let known = &document["components"]["schemas"][schema]["properties"];
     for field in settings.as_object().unwrap().keys() {
         assert!(
