@@ -1,4 +1,5 @@
-//! A cluster of 2da93797 with one of everything is upgraded while its guests write, and then goes through the soak.
+//! A cluster of 2da93797 is upgraded while its guests write, and then goes through the soak. It has one of everything except
+//! HA and UEFI VMs, Ceph, bridged networks, LDAP directories and identity providers.
 
 use std::fs;
 

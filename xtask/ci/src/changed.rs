@@ -85,6 +85,8 @@ impl Selection {
             ["terraform" | "sdk", ..] => self.add_scenarios("functional::terraform"),
             ["docs", ..] | [_] if file.ends_with(".md") => {
                 self.tests.insert("package(monitor-core)".to_owned());
+                // The console embeds the guides, and links to their headings.
+                self.steps.extend(file.starts_with("docs/").then_some("console"));
                 self.add_scenarios(DOCUMENTED);
                 return Some(());
             }

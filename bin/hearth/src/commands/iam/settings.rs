@@ -205,6 +205,14 @@ async fn set_directory(env: &Env, given: DirectorySet) -> Result<()> {
         DirectoryKind::ActiveDirectory => wire::DirectoryKind::ActiveDirectory,
     });
     let aegis = aegis_for_credentials(env).await?;
+    // The API's default is false, because clients of 2da93797 cannot read a directory that has this setting.
+    if settings.primary_groups.is_none() {
+        let known = env.context.aegis().await?.directories().await?;
+        settings.primary_groups = known
+            .iter()
+            .all(|other| other.name != given.name.as_str())
+            .then_some(true);
+    }
     let mut directory = aegis.set_directory(given.name.as_str(), &settings).await?;
     directory.last_sync = Some(
         step(env, &aegis, "sync")

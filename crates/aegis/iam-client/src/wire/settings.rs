@@ -150,7 +150,7 @@ pub struct DirectorySettings {
     #[schema(max_length = 1024)]
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub group_filter: Option<String>,
-    /// Make users members of their primary groups. Default: unchanged, or true for a new directory.
+    /// Make users members of their primary groups. Default: unchanged, or false for a new directory.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub primary_groups: Option<bool>,
     /// Seconds between synchronizations. Default: 900.

@@ -343,7 +343,14 @@ async fn members_keep_their_primary_group_and_the_parents_of_a_skipped_one() {
         .await;
     let primary = "modify\nadd: objectClass\nobjectClass: extensibleObject\n-\nadd: gidNumber\ngidNumber: 1";
     slapd.modify(&change("uid=jörg", primary)).await;
-    set_pinned(api, slapd.settings(&server)).await;
+    let mut settings = slapd.settings(&server);
+    let directory = api
+        .expect(200, "PUT /v1/directories/corp", settings.clone())
+        .await
+        .json();
+    crate::common::assert_released_clients_read("DirectorySettings", &directory["settings"]);
+    settings["primary_groups"] = json!(true);
+    set_pinned(api, settings).await;
     sync(api).await;
     for name in ["ada", "jörg"] {
         assert_eq!(sign_in(&server, name, LDAP_PASSWORD).await.status, 200);
@@ -351,12 +358,6 @@ async fn members_keep_their_primary_group_and_the_parents_of_a_skipped_one() {
     assert_eq!(api.get("/v1/users/ada").await["groups"], json!(["staff", "unix"]));
     assert_eq!(api.get("/v1/users/j%C3%B6rg").await["groups"], json!(["unix"]));
     assert_eq!(sync(api).await["changes"], 0);
-
-    // As a directory from before the upgrade.
-    let mut settings = slapd.settings(&server);
-    settings["primary_groups"] = json!(false);
-    let directory = api.expect(200, "PUT /v1/directories/corp", settings).await.json();
-    crate::common::assert_released_clients_read("DirectorySettings", &directory["settings"]);
 }
 
 #[tokio::test]

@@ -114,8 +114,7 @@ async fn in_namespace() {
 
     let (server, root) = bootstrapped().await;
     let api = Api(&server, &root);
-    let mut settings =
-        json!({"url": "ldap://127.0.0.1", "bind_dn": "Administrator@corp.test", "bind_password": SECRET});
+    let mut settings = json!({"url": "ldap://127.0.0.1", "bind_dn": "Administrator@corp.test", "bind_password": SECRET, "primary_groups": true});
     set_pinned(api, settings.clone()).await;
     settings["allow_plaintext"] = true.into();
     let refused = api.expect(412, "PUT /v1/directories/corp", settings).await;

@@ -199,7 +199,7 @@ async fn resolve(
         sync_interval_s,
         primary_groups: settings
             .primary_groups
-            .unwrap_or_else(|| old.is_none_or(|old| old.primary_groups)),
+            .unwrap_or_else(|| old.is_some_and(|old| old.primary_groups)),
     };
     // Settings that cannot be synchronized are not stored.
     connection.read_all(&record).await?;
