@@ -1,5 +1,5 @@
 import { useQuery } from '@tanstack/react-query';
-import { Link, Outlet, useLocation } from '@tanstack/react-router';
+import { Link, Outlet, useLocation, useMatches } from '@tanstack/react-router';
 import { MenuIcon, Search } from 'lucide-react';
 import { lazy, Suspense, useEffect, useState } from 'react';
 import { isKind } from '../api/errors';
@@ -25,7 +25,31 @@ function NotLoaded({ onClose }: { onClose: () => void }) {
 const Palette = lazy(() => import('./Palette').catch(() => ({ default: NotLoaded })));
 const TaskPanel = lazy(() => import('../pages/tasks/TaskPanel').catch(() => ({ default: NotLoaded })));
 
+const Brand = () => (
+  <Link to="/" className="brand" aria-label="Hearth">
+    <img src={`${import.meta.env.BASE_URL}icon.svg`} alt="" width={24} height={24} />
+    <span>Hearth</span>
+  </Link>
+);
+
+/** The documentation calls no API, so that the runbooks open while nobody can sign in. */
 export function Layout() {
+  const isDocs = useMatches({ select: (matches) => String(matches.at(-1)?.routeId) === '/docs/$' });
+  if (!isDocs) return <SignedInLayout />;
+  return (
+    <>
+      <header className="topbar docs-topbar">
+        <Brand />
+      </header>
+      <main id="main" className="docs-main">
+        <Outlet />
+      </main>
+      <Toasts />
+    </>
+  );
+}
+
+function SignedInLayout() {
   const whoami = useQuery(whoamiQuery);
   const path = useLocation({ select: (location) => location.pathname });
   // The phone's menu closes when the page changes.
@@ -66,10 +90,7 @@ export function Layout() {
           aria-expanded={menuOpen}
           onClick={() => setMenuPath(menuOpen ? undefined : path)}
         />
-        <Link to="/" className="brand" aria-label="Hearth">
-          <img src={`${import.meta.env.BASE_URL}icon.svg`} alt="" width={24} height={24} />
-          <span>Hearth</span>
-        </Link>
+        <Brand />
         <ProjectSwitcher />
         <button type="button" className="palette-trigger" aria-label="Search" onClick={() => setPaletteOpen(true)}>
           <Search size={15} aria-hidden />

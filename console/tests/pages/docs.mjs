@@ -20,4 +20,11 @@ export async function run(t) {
     await ui.shows('no such page');
     await tab.close();
   });
+  await t.step('the runbooks need no sign-in', async () => {
+    const page = await t.newPage();
+    await page.goto('/console/docs');
+    await forms(t, page).follow('runbooks');
+    await forms(t, page).heading('Runbooks');
+    await page.context().close();
+  });
 }

@@ -41,14 +41,17 @@ const UUID = /[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}/g;
 /** Kinds whose IDs lead to no name. */
 const UNNAMED = new RegExp(`^(binding|browser|deny|role|session)[ /]${UUID.source}`);
 
-/** Returns a function that replaces IDs in a text with current names, or else shortens them. */
+/** `withNames` replaces IDs with current names, or else shortens them. `annotate` adds the names and keeps each ID. */
 function useNames(enabled: boolean) {
   const names = new Map<string, string>();
   for (const { id, name } of useQuery(projectsQuery).data ?? []) names.set(id, name);
   for (const user of useQuery({ ...usersQuery, enabled }).data ?? []) names.set(user.id, usernameOf(user));
   for (const group of useQuery({ ...groupsQuery, enabled }).data ?? [])
     names.set(group.id, group.display_name ?? group.name);
-  return (text: string) => text.replace(UNNAMED, '$1').replace(UUID, (id) => names.get(id) ?? `…${id.slice(-6)}`);
+  return {
+    withNames: (text: string) => text.replace(UNNAMED, '$1').replace(UUID, (id) => names.get(id) ?? `…${id.slice(-6)}`),
+    annotate: (text: string) => text.replace(UUID, (id) => (names.has(id) ? `${names.get(id)} (${id})` : id)),
+  };
 }
 
 const targetOf = ({ target }: Aegis['AuditView']) => (target === 'root' ? 'cluster' : target);
@@ -58,7 +61,7 @@ export const AuditLog = () => <Records />;
 export const ProjectAuditLog = () => <Records project={useProject()} />;
 
 function Records({ project }: { project?: string }) {
-  const withNames = useNames(!project);
+  const { withNames, annotate } = useNames(!project);
   const titleOf = useTitles();
   const filters = useSearch({ strict: false }) as Filters;
   const { query, more } = usePaged(['audit', project, filters], async (page_token) => {
@@ -99,7 +102,7 @@ function Records({ project }: { project?: string }) {
           {
             header: 'Action',
             cell: (record) => (
-              <TextButton onClick={() => showRecord(record, titleOf(record), withNames)}>{titleOf(record)}</TextButton>
+              <TextButton onClick={() => showRecord(record, titleOf(record), annotate)}>{titleOf(record)}</TextButton>
             ),
           },
           { header: 'Actor', cell: (record) => record.actor_name },
@@ -163,7 +166,7 @@ const fields = (sign: string, values?: object | null) =>
     .filter(([key]) => key !== 'v')
     .map(([key, value]) => `${sign} ${key}: ${JSON.stringify(value)}`);
 
-function showRecord(record: Aegis['AuditView'], title: string, withNames: (text: string) => string) {
+function showRecord(record: Aegis['AuditView'], title: string, annotate: (text: string) => string) {
   openDetails(
     title,
     <>
@@ -171,10 +174,10 @@ function showRecord(record: Aegis['AuditView'], title: string, withNames: (text:
         items={[
           ['Time', new Date(record.time_ms).toLocaleString()],
           ['Actor', record.actor_name],
-          ['Target', withNames(targetOf(record))],
+          ['Target', annotate(targetOf(record))],
           ['Project', record.project ?? record.project_id],
           ['Result', record.status ? `${record.result} (${record.status})` : record.result],
-          ['Detail', withNames(record.detail ?? '')],
+          ['Detail', annotate(record.detail ?? '')],
           ['Address', record.address],
           ['Credential', record.credential],
           [
@@ -197,7 +200,7 @@ function showRecord(record: Aegis['AuditView'], title: string, withNames: (text:
           description={<Mono>{what}</Mono>}
           title={before && after ? 'Changed' : after ? 'Created' : 'Deleted'}
         >
-          <Diff lines={[...fields('-', before), ...fields('+', after)].map(withNames)} />
+          <Diff lines={[...fields('-', before), ...fields('+', after)].map(annotate)} />
         </Section>
       ))}
     </>,

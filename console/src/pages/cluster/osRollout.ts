@@ -111,6 +111,8 @@ async function reboot(machine: Machine, rollout: OsRollout) {
 
 /** Returns the nodes that were already cordoned, and stay so. */
 export async function rollOutOs(chosen: Machine[], rollout: OsRollout): Promise<string[]> {
+  // A node that is down stops the rollout before any other reboots.
+  await Promise.all(chosen.map(osOf));
   const cordoned = [];
   for (const machine of chosen) {
     rollout.report(`Checking ${machine.node}…`);

@@ -80,6 +80,8 @@ function Element({ token, page }: { token: MarkedToken; page: string }) {
       return inside(token) ?? token.text;
     case 'escape':
       return token.text;
+    case 'checkbox':
+      return token.checked ? '☑ ' : '☐ ';
     case 'def':
     case 'image':
       return null;
