@@ -26,7 +26,7 @@ const editDirectory = (existing?: Aegis['Directory']) =>
     title: existing ? `Edit directory ${existing.name}` : 'Add LDAP directory',
     description: 'The settings are tried before they are saved.',
     submitLabel: existing ? 'Save' : 'Add directory',
-    initial: existing && { primary_groups: false, ...existing.settings },
+    initial: { primary_groups: !existing, ...existing?.settings },
     settings: {
       name: !existing && NAME_SETTING,
       url: { label: 'URL', required: true, placeholder: 'ldaps://ldap.example.org', flag: false },
