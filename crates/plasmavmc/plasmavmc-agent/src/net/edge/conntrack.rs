@@ -26,6 +26,8 @@ pub(super) struct FlowFilter {
     pub(super) ports: Option<Ports>,
     /// Only those that were sent on to this endpoint.
     pub(super) endpoint: Option<SocketAddr>,
+    /// Leaves out those whose destination was translated.
+    pub(super) untranslated_only: bool,
 }
 
 /// One direction of a connection. Without ports, they are 0.
@@ -47,6 +49,7 @@ impl FlowFilter {
         let is_masked = reply.destination != original.source && has(reply.destination);
         (has(original.destination) || is_masked)
             && self.endpoint.is_none_or(|endpoint| endpoint == reply.source)
+            && (!self.untranslated_only || reply.source == original.destination)
     }
 }
 
@@ -93,4 +96,35 @@ pub(super) fn delete(filters: &[FlowFilter]) -> io::Result<()> {
         }
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_new_forward_keeps_the_connections_that_it_has_translated() {
+        let tuple = |source: &str, destination: &str| Tuple {
+            protocol: TCP,
+            source: source.parse().unwrap(),
+            destination: destination.parse().unwrap(),
+        };
+        let original = tuple("192.0.2.9:40000", "192.0.2.1:22");
+        for (untranslated_only, server, is_deleted) in [
+            (true, "10.0.0.5:22", false),
+            (true, "192.0.2.1:22", true),
+            (false, "10.0.0.5:22", true),
+        ] {
+            let filter = FlowFilter {
+                address: original.destination.ip(),
+                ports: None,
+                endpoint: None,
+                untranslated_only,
+            };
+            assert_eq!(
+                filter.matches(&original, &tuple(server, "192.0.2.9:40000")),
+                is_deleted
+            );
+        }
+    }
 }

@@ -289,7 +289,11 @@ impl State {
             .flows
             .iter()
             .flat_map(|known| known.symmetric_difference(&flows));
-        let stale: Vec<FlowFilter> = changed.map(|(filter, _)| *filter).collect();
+        // The rules are in place, so a new forward may already carry connections.
+        let stale = Vec::from_iter(changed.map(|flow| FlowFilter {
+            untranslated_only: matches!(flow.1, Some(Translation::Forward { .. })) && flows.contains(flow),
+            ..flow.0
+        }));
         if !stale.is_empty() {
             let deleted = tokio::task::spawn_blocking(move || conntrack::delete(&stale)).await;
             deleted

@@ -301,6 +301,7 @@ impl Setup {
             address: *address,
             ports: ports.copied(),
             endpoint: endpoint.copied(),
+            untranslated_only: false,
         };
         let mut flows: BTreeSet<_> = self
             .addresses
