@@ -266,6 +266,10 @@ fn a_load_balancer_uses_the_healthy_backends_of_both_nodes() {
         client.reaches(WEB, &format!("near {ADDRESS}"));
         client.reaches(WEB, "far 198.51.100.1");
     }
+    // Writing the rules cleans up the connections from before them. Those that they have balanced keep their backend.
+    let balanced = ["far 198.51.100.1", &format!("near {ADDRESS}")].map(|backend| lan.reaches(WEB, backend));
+    one.namespace.block_on(one.routed.edge.restore_rules());
+    assert!(balanced.iter().all(echoes));
     host::docker_is_reported(&lan, &one);
     has_health(["", ""]);
     // Relays are for the load balancer alone.
