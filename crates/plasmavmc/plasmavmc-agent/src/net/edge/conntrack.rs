@@ -1,12 +1,10 @@
-//! Deletes tracked connections (ctnetlink). The kernel translates a connection as it did its first packet, whatever the rules
-//! say by now.
+//! Deletes tracked connections (ctnetlink).
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 
 use nix::libc;
 
-use super::plan::Ports;
 use crate::net::netlink::{Client, DUMP, attribute};
 
 /// `struct nfgenmsg`, whose first byte is the address family.
@@ -15,41 +13,30 @@ const CT_GET: u16 = 0x0101;
 const CT_DELETE: u16 = 0x0102;
 const CTA_TUPLE_ORIG: u16 = 1;
 const CTA_TUPLE_REPLY: u16 = 2;
-const TCP: u8 = 6;
-const UDP: u8 = 17;
-
-/// Selects the connections to an address, and those whose source was translated to it.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct FlowFilter {
-    pub(super) address: IpAddr,
-    /// `None`: all ports and protocols.
-    pub(super) ports: Option<Ports>,
-    /// Only those that were sent on to this endpoint.
-    pub(super) endpoint: Option<SocketAddr>,
-    /// Leaves out those whose destination was translated.
-    pub(super) untranslated_only: bool,
-}
+pub(super) const TCP: u8 = 6;
+pub(super) const UDP: u8 = 17;
 
 /// One direction of a connection. Without ports, they are 0.
-struct Tuple {
-    protocol: u8,
-    source: SocketAddr,
-    destination: SocketAddr,
+#[derive(Debug)]
+pub(super) struct Tuple {
+    pub(super) protocol: u8,
+    pub(super) source: SocketAddr,
+    pub(super) destination: SocketAddr,
 }
 
-impl FlowFilter {
-    fn matches(&self, original: &Tuple, reply: &Tuple) -> bool {
-        let has = |socket: SocketAddr| {
-            let is_inside = |ports: Ports| {
-                original.protocol == if ports.udp { UDP } else { TCP }
-                    && (ports.first..=ports.last).contains(&socket.port())
-            };
-            socket.ip() == self.address && self.ports.is_none_or(is_inside)
-        };
-        let is_masked = reply.destination != original.source && has(reply.destination);
-        (has(original.destination) || is_masked)
-            && self.endpoint.is_none_or(|endpoint| endpoint == reply.source)
-            && (!self.untranslated_only || reply.source == original.destination)
+#[derive(Debug)]
+pub(super) struct Connection {
+    pub(super) original: Tuple,
+    pub(super) reply: Tuple,
+}
+
+impl Connection {
+    pub(super) fn translated_source(&self) -> Option<SocketAddr> {
+        Some(self.reply.destination).filter(|source| *source != self.original.source)
+    }
+
+    pub(super) fn translated_destination(&self) -> Option<SocketAddr> {
+        Some(self.reply.source).filter(|destination| *destination != self.original.destination)
     }
 }
 
@@ -75,15 +62,15 @@ fn tuple(attributes: &[u8], kind: u16) -> Option<Tuple> {
     })
 }
 
-/// Deletes the connections that any filter selects. Blocks.
-pub(super) fn delete(filters: &[FlowFilter]) -> io::Result<()> {
+/// Deletes the connections that `is_stale` selects. Blocks.
+pub(super) fn delete(is_stale: impl Fn(&Connection) -> bool) -> io::Result<()> {
     let (mut client, mut selected) = (Client::open(libc::NETLINK_NETFILTER)?, Vec::new());
     client.request(CT_GET, DUMP, &[0; FAMILY_BYTES], |body| {
         let attributes = body.get(FAMILY_BYTES..).unwrap_or_default();
         if let (Some(original), Some(reply)) = (
             tuple(attributes, CTA_TUPLE_ORIG),
             tuple(attributes, CTA_TUPLE_REPLY),
-        ) && filters.iter().any(|filter| filter.matches(&original, &reply))
+        ) && is_stale(&Connection { original, reply })
         {
             selected.push(body.to_vec());
         }
@@ -96,35 +83,4 @@ pub(super) fn delete(filters: &[FlowFilter]) -> io::Result<()> {
         }
     }
     Ok(())
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_new_forward_keeps_the_connections_that_it_has_translated() {
-        let tuple = |source: &str, destination: &str| Tuple {
-            protocol: TCP,
-            source: source.parse().unwrap(),
-            destination: destination.parse().unwrap(),
-        };
-        let original = tuple("192.0.2.9:40000", "192.0.2.1:22");
-        for (untranslated_only, server, is_deleted) in [
-            (true, "10.0.0.5:22", false),
-            (true, "192.0.2.1:22", true),
-            (false, "10.0.0.5:22", true),
-        ] {
-            let filter = FlowFilter {
-                address: original.destination.ip(),
-                ports: None,
-                endpoint: None,
-                untranslated_only,
-            };
-            assert_eq!(
-                filter.matches(&original, &tuple(server, "192.0.2.9:40000")),
-                is_deleted
-            );
-        }
-    }
 }

@@ -9,6 +9,7 @@
 
 mod conntrack;
 mod findings;
+mod flows;
 mod hairpin;
 mod health;
 mod listeners;
@@ -35,13 +36,13 @@ use tokio::sync::{Mutex, watch};
 use super::error::NetError;
 use super::guest::Guest;
 use super::table;
-use conntrack::FlowFilter;
+use flows::Flows;
 use hairpin::Hairpin;
 use health::Checker;
 use network::HostNetwork;
 use plan::Plan;
 use responder::Claims;
-use setup::{ActivePort, Inputs, Setup, Translation};
+use setup::{ActivePort, Inputs, Setup};
 
 /// The node's external addresses. Clones share them.
 #[derive(Debug, Clone)]
@@ -70,7 +71,7 @@ struct State {
     /// The script that was applied last.
     script: Option<String>,
     /// `None` until the first setup: an earlier agent's connections are left alone.
-    flows: Option<BTreeSet<(FlowFilter, Option<Translation>)>>,
+    flows: Option<Flows>,
     /// The host may have tables or devices for external addresses.
     in_use: bool,
     /// The interfaces of its addresses, and of those that it may have to take over.
@@ -93,7 +94,7 @@ impl Edge {
             checker: Checker::default(),
             stored: store::Contents::default(),
             script: None,
-            flows: Some(BTreeSet::new()),
+            flows: Some(Flows::default()),
             in_use: false,
             uplinks: BTreeMap::new(),
         };
@@ -154,7 +155,7 @@ impl Edge {
     /// Writes the tables again, and deletes the connections that were tracked without them.
     pub(super) async fn restore_rules(&self) {
         let mut state = self.state.lock().await;
-        (state.script, state.flows) = (None, Some(BTreeSet::new()));
+        (state.script, state.flows) = (None, Some(Flows::default()));
         self.reconcile(&mut state).await;
     }
 
@@ -284,18 +285,9 @@ impl State {
             self.script = Some(script);
         }
         self.hairpin.set(&self.netlink, &host, &setup.addresses).await?;
-        let flows = setup.flows();
-        let changed = self
-            .flows
-            .iter()
-            .flat_map(|known| known.symmetric_difference(&flows));
-        // The rules are in place, so a new forward may already carry connections.
-        let stale = Vec::from_iter(changed.map(|flow| FlowFilter {
-            untranslated_only: matches!(flow.1, Some(Translation::Forward { .. })) && flows.contains(flow),
-            ..flow.0
-        }));
-        if !stale.is_empty() {
-            let deleted = tokio::task::spawn_blocking(move || conntrack::delete(&stale)).await;
+        let flows = Flows::of(&setup);
+        if let Some(is_stale) = self.flows.as_ref().and_then(|old| old.stale_after(&flows)) {
+            let deleted = tokio::task::spawn_blocking(move || conntrack::delete(is_stale)).await;
             deleted
                 .unwrap_or_else(|error| Err(io::Error::other(error)))
                 .map_err(|source| NetError::Io {

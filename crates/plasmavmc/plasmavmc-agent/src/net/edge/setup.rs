@@ -7,7 +7,6 @@ use hearth_types::VmId;
 use ipnet::{IpNet, Ipv4Net};
 use serde::{Deserialize, Serialize};
 
-use super::conntrack::FlowFilter;
 use super::health::{BackendId, Health, Probe};
 use super::listeners::Listener;
 use super::network::{HostNetwork, Uplink};
@@ -293,43 +292,5 @@ impl Setup {
                 target_port: relay.target_port,
             });
         }
-    }
-
-    /// The connections that each part stands for. They are deleted when the part appears or disappears.
-    pub(super) fn flows(&self) -> BTreeSet<(FlowFilter, Option<Translation>)> {
-        let filter = |address: &IpAddr, ports: Option<&Ports>, endpoint: Option<&SocketAddr>| FlowFilter {
-            address: *address,
-            ports: ports.copied(),
-            endpoint: endpoint.copied(),
-            untranslated_only: false,
-        };
-        let mut flows: BTreeSet<_> = self
-            .addresses
-            .iter()
-            .map(|address| (filter(address, None, None), None))
-            .collect();
-        for translation in &self.translations {
-            match translation {
-                Translation::Whole { address, .. } => {
-                    flows.insert((filter(address, None, None), Some(translation.clone())));
-                }
-                Translation::Forward { address, ports, .. }
-                | Translation::Handoff { address, ports, .. }
-                | Translation::Relay { address, ports, .. } => {
-                    flows.insert((filter(address, Some(ports), None), Some(translation.clone())));
-                }
-                // TCP connections to an unhealthy backend may finish. UDP flows never would, so they are moved.
-                Translation::Listener {
-                    address,
-                    ports,
-                    endpoints,
-                    ..
-                } => {
-                    let moved = endpoints.iter().filter(|_| ports.udp).map(Some).chain([None]);
-                    flows.extend(moved.map(|endpoint| (filter(address, Some(ports), endpoint), None)));
-                }
-            }
-        }
-        flows
     }
 }

@@ -1,0 +1,291 @@
+//! Decides which tracked connections a change of the rules makes stale. The kernel translates a connection as it did its first
+//! packet, whatever the rules say by now.
+//!
+//! Connections are deleted after the new rules are in place, or the old rules would track them again. By then the new rules may
+//! have translated connections of their own, and those must stay.
+
+use std::collections::BTreeSet;
+use std::net::{IpAddr, SocketAddr};
+
+use super::conntrack::{Connection, TCP, UDP};
+use super::plan::Ports;
+use super::setup::{Destination, Setup, Translation};
+
+/// The connections to an address, and those whose source was translated to it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct Filter {
+    address: IpAddr,
+    /// `None`: all ports and protocols.
+    ports: Option<Ports>,
+    /// Only those that were sent on to this endpoint.
+    endpoint: Option<SocketAddr>,
+}
+
+impl Filter {
+    const fn new(address: IpAddr, ports: Option<Ports>) -> Self {
+        Self {
+            address,
+            ports,
+            endpoint: None,
+        }
+    }
+
+    fn has(&self, protocol: u8, socket: SocketAddr) -> bool {
+        let is_inside = |ports: Ports| {
+            protocol == if ports.udp { UDP } else { TCP }
+                && (ports.first..=ports.last).contains(&socket.port())
+        };
+        socket.ip() == self.address && self.ports.is_none_or(is_inside)
+    }
+
+    fn is_inbound(&self, Connection { original, .. }: &Connection) -> bool {
+        self.has(original.protocol, original.destination)
+    }
+
+    fn is_outbound(&self, connection: &Connection) -> bool {
+        connection
+            .translated_source()
+            .is_some_and(|source| self.has(connection.original.protocol, source))
+    }
+
+    fn matches(&self, connection: &Connection) -> bool {
+        (self.is_inbound(connection) || self.is_outbound(connection))
+            && self
+                .endpoint
+                .is_none_or(|endpoint| endpoint == connection.reply.source)
+    }
+}
+
+/// Where the rules send the connections of a filter.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+struct Target {
+    filter: Filter,
+    address: IpAddr,
+    /// `None`: the port is not translated.
+    port: Option<u16>,
+    /// Tells apart guests that have the same address in different private networks.
+    tap: Option<String>,
+}
+
+impl Target {
+    fn guest(filter: Filter, to: &Destination, port: Option<u16>) -> Self {
+        Self {
+            filter,
+            address: to.address.addr(),
+            port,
+            tap: Some(to.tap.clone()),
+        }
+    }
+
+    fn has_translated(&self, connection: &Connection) -> bool {
+        let is_target = |socket: SocketAddr| {
+            socket.ip() == self.address && self.port.is_none_or(|port| port == socket.port())
+        };
+        if !self.filter.is_inbound(connection) {
+            return self.filter.is_outbound(connection) && is_target(connection.original.source);
+        }
+        match connection.translated_destination() {
+            Some(destination) => is_target(destination),
+            // On its way into the hairpin.
+            None => connection.translated_source().map(|source| source.ip()) == Some(self.filter.address),
+        }
+    }
+}
+
+/// The connections that a set of rules stands for.
+#[derive(Debug, Clone, Default)]
+pub(super) struct Flows {
+    /// The connections of a part are stale when the part appears or disappears.
+    parts: BTreeSet<(Filter, Option<Translation>)>,
+    targets: BTreeSet<Target>,
+}
+
+impl Flows {
+    pub(super) fn of(setup: &Setup) -> Self {
+        let mut flows = Self::default();
+        for address in &setup.addresses {
+            flows.parts.insert((Filter::new(*address, None), None));
+        }
+        for translation in &setup.translations {
+            flows.add(translation);
+        }
+        flows
+    }
+
+    fn add(&mut self, translation: &Translation) {
+        let filter = match translation {
+            Translation::Whole { address, to } => {
+                let filter = Filter::new(*address, None);
+                self.targets.insert(Target::guest(filter, to, None));
+                filter
+            }
+            Translation::Forward {
+                address,
+                ports,
+                to,
+                target_port,
+            }
+            | Translation::Relay {
+                address,
+                ports,
+                to,
+                target_port,
+                ..
+            } => {
+                let filter = Filter::new(*address, Some(*ports));
+                let port = (ports.first == ports.last).then_some(*target_port);
+                self.targets.insert(Target::guest(filter, to, port));
+                filter
+            }
+            Translation::Handoff { address, ports, .. } => Filter::new(*address, Some(*ports)),
+            Translation::Listener {
+                address,
+                ports,
+                endpoints,
+                ..
+            } => return self.add_listener(Filter::new(*address, Some(*ports)), ports.udp, endpoints),
+        };
+        self.parts.insert((filter, Some(translation.clone())));
+    }
+
+    fn add_listener(&mut self, filter: Filter, is_udp: bool, endpoints: &[SocketAddr]) {
+        self.parts.insert((filter, None));
+        for endpoint in endpoints {
+            self.targets.insert(Target {
+                filter,
+                address: endpoint.ip(),
+                port: Some(endpoint.port()),
+                tap: None,
+            });
+            // TCP connections to an unhealthy backend may finish. UDP flows never would, so they are moved.
+            if is_udp {
+                let endpoint = Some(*endpoint);
+                self.parts.insert((Filter { endpoint, ..filter }, None));
+            }
+        }
+    }
+
+    /// Selects the connections that are stale once `new` has replaced these rules. `None` if there can be none.
+    pub(super) fn stale_after(&self, new: &Self) -> Option<impl Fn(&Connection) -> bool + use<>> {
+        let changed = Vec::from_iter(self.parts.symmetric_difference(&new.parts).map(|part| part.0));
+        if changed.is_empty() {
+            return None;
+        }
+        let removed: BTreeSet<Target> = &self.targets - &new.targets;
+        let current = new.targets.clone();
+        Some(move |connection: &Connection| {
+            let is_of = |targets: &BTreeSet<Target>| targets.iter().any(|to| to.has_translated(connection));
+            changed.iter().any(|filter| filter.matches(connection)) && (is_of(&removed) || !is_of(&current))
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::conntrack::Tuple;
+    use super::*;
+
+    const ADDRESS: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(192, 0, 2, 100));
+    const HTTP: Ports = Ports {
+        udp: false,
+        first: 80,
+        last: 80,
+    };
+
+    fn guest(tap: &str, address: &str) -> Destination {
+        Destination {
+            tap: tap.to_owned(),
+            address: format!("{address}/24").parse().unwrap(),
+            network: 1,
+        }
+    }
+
+    fn whole(tap: &str, address: &str) -> Translation {
+        Translation::Whole {
+            address: ADDRESS,
+            to: guest(tap, address),
+        }
+    }
+
+    fn forward(target_port: u16) -> Translation {
+        Translation::Forward {
+            address: ADDRESS,
+            ports: HTTP,
+            to: guest("a", "10.0.0.5"),
+            target_port,
+        }
+    }
+
+    /// `connection` has the source and destination before translation, and then after it.
+    fn is_stale(old: &[Translation], new: &[Translation], connection: &str) -> bool {
+        let [old, new] = [old, new].map(|translations| {
+            Flows::of(&Setup {
+                addresses: translations.iter().map(|_| ADDRESS).collect(),
+                translations: translations.iter().cloned().collect(),
+                ..Setup::default()
+            })
+        });
+        let sockets = Vec::from_iter(connection.split(' ').map(|socket| socket.parse().unwrap()));
+        let tuple = |source: usize, destination: usize| Tuple {
+            protocol: TCP,
+            source: sockets[source],
+            destination: sockets[destination],
+        };
+        let connection = Connection {
+            original: tuple(0, 1),
+            reply: tuple(3, 2),
+        };
+        old.stale_after(&new)
+            .is_some_and(|is_stale| is_stale(&connection))
+    }
+
+    const UNTRANSLATED: &str = "192.0.2.9:4000 192.0.2.100:80 192.0.2.9:4000 192.0.2.100:80";
+    const MASQUERADED: &str = "10.0.0.9:4000 192.0.2.100:80 192.0.2.1:4000 192.0.2.100:80";
+    const HAIRPIN: &str = "10.0.0.9:4000 192.0.2.100:80 192.0.2.100:4000 192.0.2.100:80";
+    const INBOUND: &str = "192.0.2.9:4000 192.0.2.100:80 192.0.2.9:4000 10.0.0.5:80";
+    const OUTBOUND: &str = "10.0.0.5:80 192.0.2.9:4000 192.0.2.100:80 192.0.2.9:4000";
+
+    #[test]
+    fn new_rules_keep_their_own_connections_and_end_earlier_ones() {
+        let listener = Translation::Listener {
+            address: ADDRESS,
+            ports: HTTP,
+            endpoints: vec!["10.0.0.5:80".parse().unwrap()],
+            sources: vec![],
+        };
+        for new in [[whole("a", "10.0.0.5")], [forward(80)], [listener]] {
+            for (connection, expected) in [
+                (UNTRANSLATED, true),
+                (MASQUERADED, true),
+                (HAIRPIN, false),
+                (INBOUND, false),
+                (OUTBOUND, false),
+            ] {
+                assert_eq!(is_stale(&[], &new, connection), expected, "{new:?}: {connection}");
+                assert!(is_stale(&new, &[], connection), "{new:?}: {connection}");
+            }
+        }
+    }
+
+    #[test]
+    fn a_changed_target_ends_only_the_connections_of_the_old_one() {
+        for other in [whole("b", "10.0.0.6"), forward(8080)] {
+            let (own, other) = ([whole("a", "10.0.0.5")], [other]);
+            assert!(is_stale(&own, &other, INBOUND), "{other:?}");
+            assert!(!is_stale(&other, &own, INBOUND), "{other:?}");
+        }
+    }
+
+    #[test]
+    fn a_guest_with_the_same_address_in_another_network_inherits_no_connection() {
+        for new in [whole("b", "10.0.0.5"), forward(80)] {
+            for connection in [INBOUND, OUTBOUND] {
+                assert!(is_stale(
+                    &[whole("c", "10.0.0.5")],
+                    std::slice::from_ref(&new),
+                    connection
+                ));
+            }
+        }
+    }
+}
