@@ -39,7 +39,7 @@ pub(crate) static PARTS: &[Part] = &[
     steps("portable", &["portable"]),
     steps("mutants", &["mutants"]),
     steps("attacks", &["attacks"]),
-    steps("speed", &["dist", "speed"]),
+    steps("speed", &["release", "speed"]),
     steps("sim", &["sim", "sim-fence"]),
     steps("sim-chainfire", &["sim-chainfire"]),
     steps("sim-flaredb", &["sim-flaredb"]),

@@ -120,21 +120,21 @@ pub(crate) fn all(options: &Options, changed: Option<&Selection>, target: &Path)
         let baseline = path("baseline");
         let builds = RELEASES.map(|release| format!("scripts/build-commit {release} {baseline}/{release}"));
         steps.push(step("baseline", Lane::First, &builds.join(" && ")));
-        // What users install: emulated machines cannot keep up with less, and the documented ratios are of it.
+        // What the packages have. Emulated machines cannot keep up with less.
         let programs = "cargo build --locked --profile dist -p hearth -p hearthd -p kindling-installer";
         steps.push(step("dist", Lane::First, programs));
-        // Before the tests, so that it has the machine to itself.
-        let (dist, scratch) = (path("dist"), path(""));
+        // What `./hearth up` builds.
+        let programs = "cargo build --locked --release -p hearth -p hearthd";
+        steps.push(step("release", Lane::First, programs));
+        let (dist, release, scratch) = (path("dist"), path("release"), path(""));
+        // The benchmarks, and an emulated machine with nested guests, need the host to themselves.
         let speed =
-            format!("cargo xtask-fast bench summary --check --hearthd {dist}/hearthd --dir {scratch}");
-        steps.push(step("speed", Lane::First, &speed));
-        // What `./hearth up` builds. An emulated machine with nested guests also needs the host to itself.
-        steps.push(step(
-            "release",
-            Lane::First,
-            "cargo build --locked --release -p hearth -p hearthd",
-        ));
-        let (release, mut kvm) = (path("release"), nextest(&[parts::RELEASE_TESTS.to_owned()]));
+            format!("cargo xtask-release bench summary --check --hearthd {release}/hearthd --dir {scratch}");
+        steps.push(Step {
+            kind: Kind::Figures,
+            ..step("speed", Lane::First, &speed)
+        });
+        let mut kvm = nextest(&[parts::RELEASE_TESTS.to_owned()]);
         if options.filter.is_some() && options.part.is_none() {
             // The filter may be meant for the `test` step alone.
             kvm += " --no-tests pass";
@@ -245,7 +245,7 @@ mod tests {
         assert_eq!(
             names(&steps(Level::Full)),
             format!(
-                "fmt build tidy baseline dist speed release kvm {checks} doc advisories portable attacks mutants"
+                "fmt build tidy baseline dist release speed kvm {checks} doc advisories portable attacks mutants"
             )
         );
     }

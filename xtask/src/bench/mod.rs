@@ -7,7 +7,7 @@
 //! the rate, because it is what the shared cores hide. Rounds are interleaved (A B A B ...), and the load average
 //! stands beside every figure: on a busy machine the run says so, and its ratios mean little.
 //!
-//! Run it with `cargo xtask-fast bench chainfire`: a client built without optimisation takes the cores from the
+//! Run it with `cargo xtask-release bench chainfire`: a client built without optimisation takes the cores from the
 //! servers.
 
 mod cluster;
@@ -42,7 +42,7 @@ pub(crate) struct BenchArgs {
     /// Interleaved rounds; the median is shown (default: 3; for `summary`, 5).
     #[arg(long)]
     rounds: Option<usize>,
-    /// Seconds for each measurement (default: 4; for `summary`, 10).
+    /// Seconds for each measurement (default: 4; for FlareDB in `summary`, 10).
     #[arg(long)]
     seconds: Option<u64>,
     /// Only these parts of the summary.
@@ -66,8 +66,8 @@ pub(crate) struct BenchArgs {
     /// For `dns`: only the table of primary zones beside Knot, with DNSSEC and updates.
     #[arg(long)]
     primary_only: bool,
-    /// The hearthd to measure; `HEARTH_PROFILE=dist ./hearth build` builds the default.
-    #[arg(long, default_value = "target/dist/hearthd")]
+    /// The hearthd to measure; `./hearth build` builds the default.
+    #[arg(long, default_value = "target/release/hearthd")]
     hearthd: PathBuf,
     /// The command line of the platform that runs, for `vm`; or that is started, for `realm`.
     #[arg(long, default_value = "target/release/hearth")]
@@ -96,14 +96,13 @@ impl BenchArgs {
     }
 
     fn seconds(&self) -> u64 {
-        self.seconds
-            .unwrap_or(if self.what == What::Summary { 10 } else { 4 })
+        self.seconds.unwrap_or(4)
     }
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 enum What {
-    /// Every service beside its peer, in one table. Builds etcd with Go, and takes about half an hour.
+    /// Every service beside its peer, in one table. Builds etcd with Go, and takes about 20 minutes.
     Summary,
     /// Aegis's remote decisions and policy changes; no option counts.
     Aegis,
@@ -264,12 +263,10 @@ fn programs(args: &BenchArgs) -> Result<Programs> {
         args.rounds() > 0 && args.seconds() > 0,
         "at least one round and one second"
     );
-    let hearthd = args.hearthd.canonicalize().with_context(|| {
-        format!(
-            "no {}: build it with `HEARTH_PROFILE=dist ./hearth build`",
-            args.hearthd.display()
-        )
-    })?;
+    let hearthd = args
+        .hearthd
+        .canonicalize()
+        .with_context(|| format!("no {}: build it with `./hearth build`", args.hearthd.display()))?;
     std::fs::create_dir_all(&args.dir)?;
     let kind = nix::sys::statfs::statfs(&args.dir)?.filesystem_type();
     ensure!(

@@ -1,4 +1,4 @@
-//! `cargo xtask-fast bench scheduler`: how many placements PlasmaVMC's scheduler decides a second, in memory, with
+//! `cargo xtask-release bench scheduler`: how many placements PlasmaVMC's scheduler decides a second, in memory, with
 //! every decision's claim put into the picture before the next.
 //!
 //! The nodes differ in size, labels and images; every tenth is cordoned or dead. What a decision costs in the store is

@@ -25,7 +25,7 @@ fn side(figures: &[Figure]) -> (f64, String) {
 pub(super) fn print(figures: &Figures, args: &BenchArgs, etcd: &str) {
     let cores = std::thread::available_parallelism().map_or(1, usize::from);
     let build = if cfg!(debug_assertions) {
-        "without optimisation: it takes the servers' cores, use `cargo xtask-fast`"
+        "without optimisation: it takes the servers' cores, use `cargo xtask-release`"
     } else {
         "with optimisation"
     };

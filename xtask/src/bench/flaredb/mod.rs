@@ -1,4 +1,4 @@
-//! `cargo xtask-fast bench flaredb`: YCSB's core workloads A, B, C, E and F against FlareDB with one store and with three,
+//! `cargo xtask-release bench flaredb`: YCSB's core workloads A, B, C, E and F against FlareDB with one store and with three,
 //! three-member etcd, PostgreSQL, and FlareDB's engine alone, in turn, on this machine; then that engine beside RocksDB.
 //!
 //! 1000-byte values, keys chosen by YCSB's scrambled Zipfian distribution. FlareDB's figures hold its placement driver and a
