@@ -68,12 +68,13 @@ fn no_guest_misses_a_tick() -> Result<()> {
 /// Each guest's process, and how far its console has counted without a gap.
 fn ticks(machines: &Machines) -> Result<Vec<(u32, usize)>> {
     let mut all = vec![];
-    for (pid, _) in machines
+    for (pid, line) in machines
         .processes()
         .iter()
         .filter(|(_, line)| line.contains("guest=g"))
     {
-        let console = fs::read(format!("/proc/{pid}/cwd/console.log"))?;
+        let log = line.split(',').find_map(|option| option.strip_prefix("logfile="));
+        let console = fs::read(log.context("QEMU has no console log")?)?;
         let console = String::from_utf8_lossy(&console);
         let counted: Vec<usize> = console
             .split('<')
