@@ -25,6 +25,7 @@ fn a_missing_disk_is_reported_and_never_recreated() -> Result<()> {
         let backup = disks.back_up("web")?;
         late_mount(&disks).context("a late mount")?;
         lost_files(&disks, &backup).context("lost files")?;
+        lost_during_resize(&disks).context("a volume lost during a resize")?;
         lost_firmware_state(&disks).context("lost UEFI variables")
     })
 }
@@ -112,6 +113,19 @@ fn lost_files(disks: &Disks<'_>, backup: &str) -> Result<()> {
     disks.starts_with("web", 1)?;
     disks.volume_has("data", 2)?;
     disks.run(&["status"])
+}
+
+/// The resize cannot finish, and must not keep the volume from being refilled.
+fn lost_during_resize(disks: &Disks<'_>) -> Result<()> {
+    disks.run(&["volume create grown --size 8MiB --wait"])?;
+    let id = super::text(&disks.0.json("volume show grown")?, "id")?;
+    fs::remove_dir_all(disks.0.data().join("agent-node01/volumes").join(id))?;
+    disks.run(&["volume resize grown 16MiB"])?;
+    disks.refuses("volume download grown got", "is missing")?;
+    disks.upload("grown", 3)?;
+    disks.volume_has("grown", 3)?;
+    ensure!(fs::metadata(disks.0.sandbox().path().join("download"))?.len() == 16 << 20);
+    Ok(())
 }
 
 fn lost_firmware_state(disks: &Disks<'_>) -> Result<()> {

@@ -16,6 +16,7 @@ use plasmavmc_store::records::{VmRecord, VolumeRecord};
 use plasmavmc_store::requests::WriteSet;
 use plasmavmc_store::volume::VolumeChange;
 use plasmavmc_store::volume_sweep::keeper_for;
+use plasmavmc_store::{StoreError, Stored};
 use tokio::time::{Instant, sleep};
 
 use crate::change::admission::activity_of;
@@ -48,7 +49,8 @@ async fn begin_transfer(
     Transfer::begin(app, job, &volume.name).await
 }
 
-/// Finds the VM that a volume is attached to, or else gives a node a new epoch in which to open it.
+/// Finds the VM that a volume is attached to, or the node whose work on it keeps failing, or else gives a node a new epoch in
+/// which to open it.
 pub async fn open(scope: &Scope<'_>, name: &str) -> Result<(VolumeRecord, Opener), ApiError> {
     let deadline = Instant::now() + BUSY_LIMIT;
     loop {
@@ -97,20 +99,32 @@ async fn try_open(scope: &Scope<'_>, name: &str) -> Result<Option<(VolumeRecord,
             let node = node.ok_or_else(|| no_keeper(record.volume.class))?;
             // Two nodes may never open a volume in the same epoch.
             record.volume.epoch += 1;
-            let change = VolumeChange {
-                before: Some(&before),
-                after: Some(&record),
-                vm: None,
-                quota: None,
-                alloc: None,
-                write_set: WriteSet::default(),
-            };
-            Ok(scope
-                .store
-                .change_volume(change)
-                .await?
-                .then_some((record, Opener::Node(node))))
+            let is_stored = update(scope, &before, &record).await?;
+            Ok(is_stored.then_some((record, Opener::Node(node))))
+        }
+        // Waiting would never end if the data is lost, and only an upload can replace it. The node's lock on the volume keeps
+        // its retries out of the transfer, which runs into the same error or gets past it.
+        Holder::Keeper { ref node } if record.volume.made && record.volume.trouble.is_some() => {
+            let node = node.parse().map_err(|_| no_keeper(record.volume.class))?;
+            Ok(Some((record, Opener::Node(node))))
         }
         _ => Ok(None),
     }
+}
+
+/// Stores a change of the volume alone. False if the volume has changed since it was read.
+async fn update(
+    scope: &Scope<'_>,
+    before: &Stored<VolumeRecord>,
+    after: &VolumeRecord,
+) -> Result<bool, StoreError> {
+    let change = VolumeChange {
+        before: Some(before),
+        after: Some(after),
+        vm: None,
+        quota: None,
+        alloc: None,
+        write_set: WriteSet::default(),
+    };
+    scope.store.change_volume(change).await
 }

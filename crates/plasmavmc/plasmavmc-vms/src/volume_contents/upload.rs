@@ -18,11 +18,12 @@ use plasmavmc_core::{Desired, VolumeRefused};
 use plasmavmc_hub::images::{ImageError, Incoming, blocking, is_sha256};
 use plasmavmc_hub::transfer::{Import, Item};
 use plasmavmc_image::{ImportError, MappedDisk};
+use plasmavmc_store::Stored;
 use plasmavmc_store::jobs::TransferKind;
 use plasmavmc_store::records::{VmRecord, VolumeRecord};
 
 use super::body::{BLOCK_BYTES, Blocks};
-use super::{Opener, begin_transfer, open};
+use super::{Opener, begin_transfer, open, update};
 use crate::idempotency::IdempotencyKey;
 use crate::image_import::refused as image_refused;
 use crate::jobs::Job;
@@ -96,6 +97,19 @@ fn check_stopped(volume: &VolumeRecord, vm: &VmRecord) -> Result<(), ApiError> {
     Err(ApiError::new(ErrorKind::FailedPrecondition, message).hint("stop the VM or detach the volume first"))
 }
 
+/// Work that failed for want of the old contents is repeated now, instead of after the node's back-off.
+async fn resume_pending_work(scope: &Scope<'_>, before: &Stored<VolumeRecord>) {
+    if before.value.volume.keeper().is_none() {
+        return;
+    }
+    let mut after = before.value.clone();
+    after.volume.generation += 1;
+    after.volume.trouble = None;
+    if let Err(error) = update(scope, before, &after).await {
+        tracing::warn!(%error, "cannot resume the work on an uploaded volume; its node will retry");
+    }
+}
+
 fn io_failed(error: std::io::Error) -> ApiError {
     image_refused(error.into())
 }
@@ -118,17 +132,19 @@ impl Upload<'_> {
             Some((_files, disk)) => send_mapped(&mut import, disk).await?,
             None => self.send_raw(&mut import, first, raw).await?,
         }
-        let now = find(self.scope, volume.name.as_str()).await?.value;
+        let stored = find(self.scope, volume.name.as_str()).await?;
+        let now = &stored.value;
         if now.id != volume.id
             || now.volume.holder_node() != volume.volume.holder_node()
             || now.volume.vm() != volume.volume.vm()
         {
             return Err(self.changed());
         }
-        crate::protection::check_volume(&now)?;
+        crate::protection::check_volume(now)?;
         self.job.begin_commit().await?;
         import.commit().await?;
-        Ok(now)
+        resume_pending_work(self.scope, &stored).await;
+        Ok(stored.value)
     }
 
     fn changed(&self) -> ApiError {
