@@ -29,7 +29,7 @@ fn a_bridged_guest_gets_a_lease() {
 
 #[test]
 fn a_bridged_guest_gets_a_lease_on_a_vlan() {
-    let probe = "ip link add name veth0 type veth && ip link add link veth0 name vlan1 type vlan id 1";
+    let probe = "ip link add name probe0 type veth && ip link add link probe0 name vlan1 type vlan id 1";
     if has_programs(&["dnsmasq", "busybox"]) {
         where_kernel_has(
             "802.1Q",
