@@ -55,6 +55,11 @@ pub(super) const fn mark(network: u16) -> u32 {
     MARK | network as u32
 }
 
+/// The network that a mark selects; 0, the shared one, unless [`mark`] made it.
+pub(super) fn network_of(mark: u32) -> u16 {
+    u16::try_from(mark ^ MARK).unwrap_or(0)
+}
+
 /// The routing table of a network.
 pub(super) const fn table(network: u16) -> u32 {
     if network == 0 { MAIN_TABLE } else { mark(network) }

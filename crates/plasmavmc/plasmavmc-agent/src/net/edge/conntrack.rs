@@ -13,6 +13,7 @@ const CT_GET: u16 = 0x0101;
 const CT_DELETE: u16 = 0x0102;
 const CTA_TUPLE_ORIG: u16 = 1;
 const CTA_TUPLE_REPLY: u16 = 2;
+const CTA_MARK: u16 = 8;
 pub(super) const TCP: u8 = 6;
 pub(super) const UDP: u8 = 17;
 
@@ -28,9 +29,19 @@ pub(super) struct Tuple {
 pub(super) struct Connection {
     pub(super) original: Tuple,
     pub(super) reply: Tuple,
+    pub(super) mark: u32,
 }
 
 impl Connection {
+    fn parse(attributes: &[u8]) -> Option<Self> {
+        let mark = attribute(attributes, CTA_MARK).and_then(|bytes| bytes.first_chunk::<4>());
+        Some(Self {
+            original: tuple(attributes, CTA_TUPLE_ORIG)?,
+            reply: tuple(attributes, CTA_TUPLE_REPLY)?,
+            mark: mark.map_or(0, |mark| u32::from_be_bytes(*mark)),
+        })
+    }
+
     pub(super) fn translated_source(&self) -> Option<SocketAddr> {
         Some(self.reply.destination).filter(|source| *source != self.original.source)
     }
@@ -67,11 +78,7 @@ pub(super) fn delete(is_stale: impl Fn(&Connection) -> bool) -> io::Result<()> {
     let (mut client, mut selected) = (Client::open(libc::NETLINK_NETFILTER)?, Vec::new());
     client.request(CT_GET, DUMP, &[0; FAMILY_BYTES], |body| {
         let attributes = body.get(FAMILY_BYTES..).unwrap_or_default();
-        if let (Some(original), Some(reply)) = (
-            tuple(attributes, CTA_TUPLE_ORIG),
-            tuple(attributes, CTA_TUPLE_REPLY),
-        ) && is_stale(&Connection { original, reply })
-        {
+        if Connection::parse(attributes).is_some_and(|connection| is_stale(&connection)) {
             selected.push(body.to_vec());
         }
     })?;

@@ -10,6 +10,7 @@ use std::net::{IpAddr, SocketAddr};
 use super::conntrack::{Connection, TCP, UDP};
 use super::plan::Ports;
 use super::setup::{Destination, Setup, Translation};
+use crate::net::layout;
 
 /// The connections to an address, and those whose source was translated to it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -63,23 +64,30 @@ struct Target {
     address: IpAddr,
     /// `None`: the port is not translated.
     port: Option<u16>,
-    /// Tells apart guests that have the same address in different private networks.
-    tap: Option<String>,
+    /// A guest's network. Private networks may use the same addresses.
+    network: Option<u16>,
+    /// Any change of a guest's translation makes it another target.
+    translation: Option<Translation>,
 }
 
 impl Target {
-    fn guest(filter: Filter, to: &Destination, port: Option<u16>) -> Self {
+    fn guest(translation: &Translation, filter: Filter, to: &Destination, port: Option<u16>) -> Self {
         Self {
             filter,
             address: to.address.addr(),
             port,
-            tap: Some(to.tap.clone()),
+            network: Some(to.network),
+            translation: Some(translation.clone()),
         }
     }
 
     fn has_translated(&self, connection: &Connection) -> bool {
         let is_target = |socket: SocketAddr| {
-            socket.ip() == self.address && self.port.is_none_or(|port| port == socket.port())
+            socket.ip() == self.address
+                && self.port.is_none_or(|port| port == socket.port())
+                && self
+                    .network
+                    .is_none_or(|network| network == layout::network_of(connection.mark))
         };
         if !self.filter.is_inbound(connection) {
             return self.filter.is_outbound(connection) && is_target(connection.original.source);
@@ -116,7 +124,7 @@ impl Flows {
         let filter = match translation {
             Translation::Whole { address, to } => {
                 let filter = Filter::new(*address, None);
-                self.targets.insert(Target::guest(filter, to, None));
+                self.targets.insert(Target::guest(translation, filter, to, None));
                 filter
             }
             Translation::Forward {
@@ -134,7 +142,7 @@ impl Flows {
             } => {
                 let filter = Filter::new(*address, Some(*ports));
                 let port = (ports.first == ports.last).then_some(*target_port);
-                self.targets.insert(Target::guest(filter, to, port));
+                self.targets.insert(Target::guest(translation, filter, to, port));
                 filter
             }
             Translation::Handoff { address, ports, .. } => Filter::new(*address, Some(*ports)),
@@ -155,7 +163,8 @@ impl Flows {
                 filter,
                 address: endpoint.ip(),
                 port: Some(endpoint.port()),
-                tap: None,
+                network: None,
+                translation: None,
             });
             // TCP connections to an unhealthy backend may finish. UDP flows never would, so they are moved.
             if is_udp {
@@ -216,7 +225,7 @@ mod tests {
         }
     }
 
-    /// `connection` has the source and destination before translation, and then after it.
+    /// `connection` has the source and destination before translation, and then after it. It is of network 1.
     fn is_stale(old: &[Translation], new: &[Translation], connection: &str) -> bool {
         let [old, new] = [old, new].map(|translations| {
             Flows::of(&Setup {
@@ -234,6 +243,7 @@ mod tests {
         let connection = Connection {
             original: tuple(0, 1),
             reply: tuple(3, 2),
+            mark: layout::mark(1),
         };
         old.stale_after(&new)
             .is_some_and(|is_stale| is_stale(&connection))
@@ -277,14 +287,20 @@ mod tests {
     }
 
     #[test]
-    fn a_guest_with_the_same_address_in_another_network_inherits_no_connection() {
-        for new in [whole("b", "10.0.0.5"), forward(80)] {
-            for connection in [INBOUND, OUTBOUND] {
-                assert!(is_stale(
-                    &[whole("c", "10.0.0.5")],
-                    std::slice::from_ref(&new),
-                    connection
-                ));
+    fn a_guest_with_the_same_address_inherits_no_connection() {
+        let old = [whole("c", "10.0.0.5")];
+        for connection in [INBOUND, OUTBOUND] {
+            for new in [whole("b", "10.0.0.5"), forward(80)] {
+                assert!(is_stale(&old, &[new], connection), "{connection}");
+            }
+            // After a repair or a failed change, the old rules are not known.
+            for network in [0, 2] {
+                let to = Destination {
+                    network,
+                    ..guest("b", "10.0.0.5")
+                };
+                let new = Translation::Whole { address: ADDRESS, to };
+                assert!(is_stale(&[], &[new], connection), "{network}: {connection}");
             }
         }
     }

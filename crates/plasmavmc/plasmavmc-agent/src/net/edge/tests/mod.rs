@@ -101,6 +101,14 @@ fn a_floating_ip_obeys_security_groups_and_moves_with_its_flows() {
         &[],
     );
     assert_eq!(ask(&flow).as_deref(), Some("second"));
+    // The flow also moves if the old rules are not known, as after a repair.
+    one.routed.edge.state.blocking_lock().flows = Some(super::Flows::default());
+    one.plan(&[attached(ADDRESS, &first)], &[]);
+    assert_eq!(ask(&flow).as_deref(), Some("first"));
+    one.plan(
+        &[attached(ADDRESS, &second), attached("192.0.2.101", &shared)],
+        &[],
+    );
     far.namespace.reaches(WEB, "second 192.0.2.2");
     shared.namespace.reaches(WEB, "second 192.0.2.101");
     for near in [&one.namespace, &first.namespace, &second.namespace] {
