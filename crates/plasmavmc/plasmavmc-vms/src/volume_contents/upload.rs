@@ -14,11 +14,10 @@ use iam_client::OpContext;
 use plasmavmc_client::contents::VolumeUploadQuery;
 use plasmavmc_client::sparse::is_zero;
 use plasmavmc_client::types::Volume;
-use plasmavmc_core::{Desired, VolumeRefused};
+use plasmavmc_core::{Desired, Holder, VolumeRefused};
 use plasmavmc_hub::images::{ImageError, Incoming, blocking, is_sha256};
 use plasmavmc_hub::transfer::{Import, Item};
 use plasmavmc_image::{ImportError, MappedDisk};
-use plasmavmc_store::Stored;
 use plasmavmc_store::jobs::TransferKind;
 use plasmavmc_store::records::{VmRecord, VolumeRecord};
 
@@ -30,6 +29,9 @@ use crate::jobs::Job;
 use crate::vm::invalid;
 use crate::volume::{find, refused, shown};
 use crate::{App, Scope};
+
+/// Only the node's reports compete with [`resume_pending_work`], and they are seconds apart.
+const RESUME_ATTEMPTS: usize = 3;
 
 struct Upload<'a> {
     job: &'a Job,
@@ -97,17 +99,22 @@ fn check_stopped(volume: &VolumeRecord, vm: &VmRecord) -> Result<(), ApiError> {
     Err(ApiError::new(ErrorKind::FailedPrecondition, message).hint("stop the VM or detach the volume first"))
 }
 
-/// Work that failed for want of the old contents is repeated now, instead of after the node's back-off.
-async fn resume_pending_work(scope: &Scope<'_>, before: &Stored<VolumeRecord>) {
-    if before.value.volume.keeper().is_none() {
-        return;
+/// Work that failed for want of the old contents is repeated now, instead of after the node's back-off. A restore from the trash
+/// that found nothing is dropped, because it would replace the upload.
+async fn resume_pending_work(scope: &Scope<'_>, uploaded: &VolumeRecord) -> Result<VolumeRecord, ApiError> {
+    for _ in 0..RESUME_ATTEMPTS {
+        let stored = scope.store.volume(scope.project.id, uploaded.id).await?;
+        let Some(before) = stored.filter(|stored| stored.value.volume.epoch == uploaded.volume.epoch) else {
+            break;
+        };
+        let mut after = before.value.clone();
+        after.volume.generation += 1;
+        (after.volume.trouble, after.volume.restore) = (None, None);
+        if update(scope, &before, &after).await? {
+            return Ok(after);
+        }
     }
-    let mut after = before.value.clone();
-    after.volume.generation += 1;
-    after.volume.trouble = None;
-    if let Err(error) = update(scope, before, &after).await {
-        tracing::warn!(%error, "cannot resume the work on an uploaded volume; its node will retry");
-    }
+    Ok(uploaded.clone())
 }
 
 fn io_failed(error: std::io::Error) -> ApiError {
@@ -132,19 +139,24 @@ impl Upload<'_> {
             Some((_files, disk)) => send_mapped(&mut import, disk).await?,
             None => self.send_raw(&mut import, first, raw).await?,
         }
-        let stored = find(self.scope, volume.name.as_str()).await?;
-        let now = &stored.value;
-        if now.id != volume.id
-            || now.volume.holder_node() != volume.volume.holder_node()
-            || now.volume.vm() != volume.volume.vm()
-        {
+        let now = find(self.scope, volume.name.as_str()).await?.value;
+        // A node that has finished its work on the volume lets go of it in the same epoch.
+        let is_released = now.volume.holder == Holder::Nobody && now.volume.epoch == volume.volume.epoch;
+        let has_moved = !is_released && now.volume.holder_node() != volume.volume.holder_node();
+        if now.id != volume.id || has_moved || now.volume.vm() != volume.volume.vm() {
             return Err(self.changed());
         }
-        crate::protection::check_volume(now)?;
+        crate::protection::check_volume(&now)?;
         self.job.begin_commit().await?;
         import.commit().await?;
-        resume_pending_work(self.scope, &stored).await;
-        Ok(stored.value)
+        if now.volume.keeper().is_none() {
+            return Ok(now);
+        }
+        let resumed = resume_pending_work(self.scope, &now).await;
+        Ok(resumed.unwrap_or_else(|error| {
+            tracing::warn!(%error, "cannot resume the work on an uploaded volume; its node will retry");
+            now
+        }))
     }
 
     fn changed(&self) -> ApiError {
