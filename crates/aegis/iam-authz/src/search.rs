@@ -6,7 +6,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crate::world::subject_of;
 use crate::{
-    Attributes, AuthenticatedBy, Change, Context, Node, Question, ResourceRef, Subject, World, action, decide,
+    Attributes, AuthenticatedBy, Binding, Change, Context, Deny, Node, Question, ResourceRef, Subject, World,
+    action, decide,
 };
 
 /// Most differences that a dry run shows.
@@ -200,14 +201,12 @@ impl Reach {
 
     fn of_change(&mut self, world: &World, change: &Change) {
         match change {
-            Change::PutBinding(binding) => self.of_binding(world, &binding.subject, binding.node),
-            Change::RemoveBinding(id) => {
+            Change::PutBinding(Binding { id, .. }) | Change::RemoveBinding(id) => {
                 if let Some(binding) = world.binding(*id) {
-                    self.of_binding(world, &binding.subject.clone(), binding.node);
+                    self.add(world, binding.node, &world.members_of(&binding.subject));
                 }
             }
-            Change::PutDeny(deny) => self.add(world, deny.node, &everybody(world)),
-            Change::RemoveDeny(id) => {
+            Change::PutDeny(Deny { id, .. }) | Change::RemoveDeny(id) => {
                 if let Some(deny) = world.deny(*id) {
                     self.add(world, deny.node, &everybody(world));
                 }
@@ -233,9 +232,5 @@ impl Reach {
                 self.add(world, Node::Root, &everybody(world));
             }
         }
-    }
-
-    fn of_binding(&mut self, world: &World, subject: &Subject, node: Node) {
-        self.add(world, node, &world.members_of(subject));
     }
 }

@@ -131,6 +131,36 @@ fn taking_away_exactly_what_decided_flips_the_answer() {
 }
 
 #[test]
+fn a_dry_run_shows_what_a_replaced_binding_granted() {
+    let mut rng = Rng::new(super::seed(7));
+    let mut losing = 0;
+    for _ in 0..10 {
+        let (before, context) = (random::world(&mut rng), random::context(&mut rng));
+        let Some(old) = before.bindings().next() else {
+            continue;
+        };
+        let dry_run = |change: Change| {
+            let mut after = before.clone();
+            after.apply(&change);
+            difference(&before, &after, &[change], context)
+        };
+        // Nobody has this name, so the new binding grants the old subjects nothing.
+        let subject = Subject::Workload("unused".to_owned());
+        let (replaced, is_complete) = dry_run(Change::PutBinding(Binding {
+            subject,
+            ..old.clone()
+        }));
+        let (lost, _) = dry_run(Change::RemoveBinding(old.id));
+        assert!(
+            !is_complete || lost.iter().all(|one| replaced.contains(one)),
+            "{old:?}"
+        );
+        losing += usize::from(is_complete && !lost.is_empty());
+    }
+    assert!(losing > 0);
+}
+
+#[test]
 fn a_dry_run_shows_every_difference() {
     let mut rng = Rng::new(super::seed(7));
     let mut differing = 0;
