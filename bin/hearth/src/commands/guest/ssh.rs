@@ -1,7 +1,9 @@
 //! `hearth vm ssh`.
 
 use std::ffi::OsString;
+use std::net::{IpAddr, TcpStream};
 use std::process::Command;
+use std::time::Duration;
 
 use anyhow::Result;
 use hearth_service::os::CommandExt;
@@ -12,6 +14,9 @@ use plasmavmc_client::types::VmState;
 use crate::commands::vm::existing;
 use crate::failure::fail;
 
+/// With user-mode networking, this port leads to a guest's port 22 if the agent cannot listen on that one.
+const SHIFTED_PORT: u16 = 10_022;
+
 /// The user that cloud-init gives the SSH keys to in a distribution's cloud images.
 fn default_user(os_id: &str) -> &str {
     match os_id {
@@ -20,6 +25,24 @@ fn default_user(os_id: &str) -> &str {
         "mswindows" => "Administrator",
         _ => "root",
     }
+}
+
+/// Whether `ssh` must be sent to [`SHIFTED_PORT`]. Port 22 of a loopback address is then closed, or the host's own SSH server.
+fn needs_shifted_port(address: IpAddr, args: &[OsString]) -> bool {
+    let uses_default_port = || {
+        let settings = Command::new("ssh")
+            .args(["-G", &address.to_string()])
+            .args(args)
+            .output();
+        settings.is_ok_and(|settings| {
+            String::from_utf8_lossy(&settings.stdout)
+                .lines()
+                .any(|line| line == "port 22")
+        })
+    };
+    address.is_loopback()
+        && uses_default_port()
+        && TcpStream::connect_timeout(&(address, SHIFTED_PORT).into(), Duration::from_secs(5)).is_ok()
 }
 
 /// Replaces this process with `ssh`.
@@ -51,6 +74,9 @@ pub(super) async fn run(
     // Addresses are reused, so the host key is remembered under the VM's id.
     let alias = format!("HostKeyAlias=hearth-{}", vm.id);
     let mut ssh = Command::new("ssh");
+    if needs_shifted_port(address, args) {
+        ssh.args(["-p", &SHIFTED_PORT.to_string()]);
+    }
     let error = ssh
         .args(["-o", &alias, "-l", &user, &address.to_string()])
         .args(args)
@@ -61,4 +87,23 @@ pub(super) async fn run(
         format!("cannot run `ssh`: {error}"),
         hint,
     ))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_shifted_port_is_used_if_it_is_open_and_no_other_is_given() {
+        let [.., high, low] = std::process::id().to_be_bytes();
+        let address = IpAddr::from([127, 78, high, low]);
+        let needs = |args: &str| {
+            let args = ["-F", "/dev/null"].into_iter().chain(args.split(' '));
+            needs_shifted_port(address, &Vec::from_iter(args.map(OsString::from)))
+        };
+        assert!(!needs("true"));
+        let _forward = std::net::TcpListener::bind((address, SHIFTED_PORT)).unwrap();
+        assert!(needs("-i key mkdir -p 2222"));
+        assert!(!needs("-p 2222 true"));
+    }
 }
