@@ -385,6 +385,15 @@ impl Volume {
         })
     }
 
+    /// An upload has replaced its contents. A pending restore from the trash is dropped, because it would replace the upload.
+    #[must_use]
+    pub fn refilled(self) -> Self {
+        Self {
+            restore: None,
+            ..self.wanted()
+        }
+    }
+
     /// A VM gets it.
     ///
     /// # Errors

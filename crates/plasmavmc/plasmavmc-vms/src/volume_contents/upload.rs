@@ -9,6 +9,7 @@ use std::sync::Arc;
 
 use axum::body::BodyDataStream;
 use bytes::Bytes;
+use chainfire_client::Retry;
 use hearth_service::error::{ApiError, ErrorKind};
 use iam_client::OpContext;
 use plasmavmc_client::contents::VolumeUploadQuery;
@@ -29,9 +30,6 @@ use crate::jobs::Job;
 use crate::vm::invalid;
 use crate::volume::{find, refused, shown};
 use crate::{App, Scope};
-
-/// Only the node's reports compete with [`resume_pending_work`], and they are seconds apart.
-const RESUME_ATTEMPTS: usize = 3;
 
 struct Upload<'a> {
     job: &'a Job,
@@ -99,17 +97,16 @@ fn check_stopped(volume: &VolumeRecord, vm: &VmRecord) -> Result<(), ApiError> {
     Err(ApiError::new(ErrorKind::FailedPrecondition, message).hint("stop the VM or detach the volume first"))
 }
 
-/// Work that failed for want of the old contents is repeated now, instead of after the node's back-off. A restore from the trash
-/// that found nothing is dropped, because it would replace the upload.
+/// Work that failed for want of the old contents is repeated now, instead of after the node's back-off.
 async fn resume_pending_work(scope: &Scope<'_>, uploaded: &VolumeRecord) -> Result<VolumeRecord, ApiError> {
-    for _ in 0..RESUME_ATTEMPTS {
+    let mut retry = Retry::new();
+    while retry.attempt().await.is_ok() {
         let stored = scope.store.volume(scope.project.id, uploaded.id).await?;
         let Some(before) = stored.filter(|stored| stored.value.volume.epoch == uploaded.volume.epoch) else {
             break;
         };
         let mut after = before.value.clone();
-        after.volume.generation += 1;
-        (after.volume.trouble, after.volume.restore) = (None, None);
+        after.volume = after.volume.refilled();
         if update(scope, &before, &after).await? {
             return Ok(after);
         }
