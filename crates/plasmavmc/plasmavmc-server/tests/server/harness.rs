@@ -17,7 +17,7 @@ use hearth_service::tls::Identity;
 use hearth_types::Name;
 use iam_client::testing::{DOMAIN, TestWorld};
 use iam_client::{Node, Role};
-use plasmavmc_client::{PlasmaClient, StaticToken, tls_from_ca};
+use plasmavmc_client::{PlasmaClient, StaticToken, TokenProvider, tls_from_ca};
 use plasmavmc_server::{Parts, PlasmaConfig, serve};
 use tokio::runtime::Runtime;
 
@@ -393,9 +393,13 @@ impl Cluster {
     }
 
     pub(crate) fn client(&self, server: &Server, token: &str) -> PlasmaClient {
+        self.client_with(server, Arc::new(StaticToken(token.to_owned())))
+    }
+
+    pub(crate) fn client_with(&self, server: &Server, token: Arc<dyn TokenProvider>) -> PlasmaClient {
         let tls = tls_from_ca(self.pki.authority.cert_pem().as_bytes()).unwrap();
         let url = format!("https://{}", server.address);
-        PlasmaClient::new(&url, tls, Arc::new(StaticToken(token.to_owned()))).unwrap()
+        PlasmaClient::new(&url, tls, token).unwrap()
     }
 
     /// A server, an administrator's client of it, the project `default`, and the image `tiny`.
