@@ -70,6 +70,7 @@ pub(crate) static PARTS: &[Part] = &[
     tests("chainfire", TEST, "package(chainfire-*)"),
     tests("flaredb-faults", TEST, "package(flaredb-*) & test(nemesis)"),
     tests("flaredb", TEST, "package(flaredb-*)"),
+    tests("aegis-policies", TEST, "package(iam-authz)"),
     tests("aegis", TEST, "package(iam-*)"),
     tests("flashdns", TEST, "package(flashdns-*)"),
     tests("hypervisor", TEST, "package(plasmavmc-hypervisor) | package(plasmavmc-contract)"),
@@ -90,9 +91,8 @@ impl Part {
     /// Whether it needs the `test-full` build: the simulations, and the tests with gigabytes or millions of records. The
     /// other parts mostly wait for guests or drive builds of their own, so they share the build of `./test`.
     pub(crate) fn is_optimised(&self) -> bool {
-        ["sim", "chainfire", "flaredb", "flashdns"]
-            .iter()
-            .any(|prefix| self.name.starts_with(prefix))
+        self.name.starts_with("sim")
+            || ["chainfire", "flaredb", "aegis-policies", "flashdns"].contains(&self.name)
     }
 
     /// The nextest filter of its `test` step.
