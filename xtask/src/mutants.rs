@@ -6,6 +6,7 @@
 
 use std::{
     fs,
+    os::unix::fs::symlink,
     path::{Path, PathBuf},
     process::Command,
 };
@@ -15,8 +16,8 @@ use anyhow::{Context, Result, bail, ensure};
 use crate::root;
 
 const CRATE: &str = "crates/flashdns/flashdns-core";
-/// What its tests are built from beside it.
-const BESIDE: &[&str] = &["crates/base/test-env"];
+/// The only crates of the workspace that a core can depend on.
+const BASE: &str = "crates/base";
 /// What a comparison that found something says.
 const FOUND: &str = "unexplained differences";
 const COMPARED: &str = "answers of";
@@ -137,13 +138,11 @@ fn compare(folder: &Path, bug: Option<&Bug>) -> Result<(bool, String)> {
 
 /// A workspace of the one crate.
 fn prepare(folder: &Path, bug: Option<&Bug>) -> Result<()> {
-    for path in BESIDE.iter().chain(&[CRATE]) {
-        let to = folder.join(path);
-        if to.exists() {
-            fs::remove_dir_all(&to)?;
-        }
-        copy(&root().join(path), &to)?;
+    if folder.exists() {
+        fs::remove_dir_all(folder)?;
     }
+    copy(&root().join(CRATE), &folder.join(CRATE))?;
+    symlink(root().join(BASE), folder.join(BASE))?;
     let manifest = fs::read_to_string(root().join("Cargo.toml"))?;
     let members = "members = [\"crates/*/*\", \"bin/*\", \"tests\", \"xtask\", \"xtask/ci\"]";
     ensure!(
@@ -191,5 +190,21 @@ mod tests {
         for bug in super::BUGS {
             super::mutated(bug).unwrap();
         }
+    }
+
+    #[test]
+    fn the_copy_has_all_of_its_dependencies() {
+        let folder = tempfile::tempdir().unwrap();
+        super::prepare(folder.path(), None).unwrap();
+        let output = super::Command::new(env!("CARGO"))
+            .args(["metadata", "--offline", "--no-deps", "--format-version=1"])
+            .current_dir(folder.path())
+            .output()
+            .unwrap();
+        assert!(
+            output.status.success(),
+            "{}",
+            String::from_utf8_lossy(&output.stderr)
+        );
     }
 }
