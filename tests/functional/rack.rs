@@ -156,6 +156,6 @@ fn guest(at: &Node<'_>) -> Result<()> {
     at.done("hearth vm create web --image tiny --memory 96MiB --node-label place=here --wait")?;
     at.done("until grep -q 'web login:' /var/lib/hearth/agent-*/vms/*/console.log; do sleep 5; done")?;
     at.done("grep 'populated 1' /sys/fs/cgroup/hearth/cgroup.events")?;
-    at.done("nslookup -type=a web.default.hearth.internal 127.0.0.1:5300 | grep 10.77.")
+    at.done("dig @127.0.0.1 -p 5300 +short web.default.hearth.internal | grep ^10.77.")
         .map(drop)
 }
