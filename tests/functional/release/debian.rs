@@ -18,7 +18,7 @@ if $update; then exit 1; fi
 sed -i s/Hurth/Hearth/ /mnt/release/InRelease
 $update
 "#;
-const INSTALL: &str = "DEBIAN_FRONTEND=noninteractive apt-get install --yes --no-install-recommends hearth $(cat /root/recommends)";
+const INSTALL: &str = "DEBIAN_FRONTEND=noninteractive apt-get install --yes --no-install-recommends hearth";
 const SERVE_VMDK: &str = "
 cd /srv
 qemu-img convert -O vmdk -o subformat=streamOptimized /usr/lib/hearth/images/tiny.qcow2 disk.vmdk
@@ -30,7 +30,7 @@ update-ca-certificates
 systemd-run -p WorkingDirectory=/srv openssl s_server -WWW -accept 127.0.0.1:4443 -cert cert -key key
 ";
 
-pub(super) fn install_and_use(suite: &str, files: &Path) -> Result<()> {
+pub(super) fn install_and_use(suite: &str, files: &Path, cloud_image: Option<&Path>) -> Result<()> {
     let cache = Path::new(env!("CARGO_TARGET_TMPDIR")).join("clean-debian");
     let base = super::script("clean-debian.sh")
         .arg(suite)
@@ -67,5 +67,12 @@ pub(super) fn install_and_use(suite: &str, files: &Path) -> Result<()> {
     let version = machine.hearth("--version").ok()?.stdout.replace("hearth ", "");
     machine.hearth("status").ok()?.says(&[version.trim()])?;
     shell(SERVE_VMDK)?;
-    shell("/mnt/readme.sh https://127.0.0.1:4443/disk.vmdk").map(drop)
+    shell("/mnt/readme.sh https://127.0.0.1:4443/disk.vmdk")?;
+    if let Some(image) = cloud_image {
+        std::fs::copy(image, share.join("debian.qcow2"))?;
+        let script = root().join("tests/functional/release/cloud-image.sh");
+        std::fs::copy(script, share.join("cloud-image.sh"))?;
+        shell("/mnt/cloud-image.sh /mnt/debian.qcow2")?;
+    }
+    Ok(())
 }

@@ -5,7 +5,7 @@ mod debian;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
-use hearth_tests::{Cmd, Need, Sandbox, program, root, tiny_image};
+use hearth_tests::{Cmd, Need, Sandbox, cloud_image, program, root, tiny_image};
 
 fn script(name: &str) -> Cmd {
     Cmd::new(root().join("tests/functional/release").join(name)).limit_s(3600)
@@ -39,8 +39,9 @@ fn a_release_installs_on_clean_systems() -> Result<()> {
         }
         Ok(())
     })?;
-    for suite in ["bookworm", "trixie"] {
-        in_thread(|| debian::install_and_use(suite, &files)).context(suite)?;
+    let image = cloud_image("trixie")?;
+    for (suite, image) in [("bookworm", None), ("trixie", Some(image.as_path()))] {
+        in_thread(|| debian::install_and_use(suite, &files, image)).context(suite)?;
     }
     Ok(())
 }
