@@ -49,7 +49,7 @@ pub(crate) enum StopOutcome {
 pub(crate) async fn interruption(commands: &mut tokio::sync::mpsc::Receiver<Command>) -> Option<Command> {
     loop {
         match commands.recv().await? {
-            Command::Lease(_) => {}
+            Command::Lease(command) => command.defer(),
             other => return Some(other),
         }
     }

@@ -716,8 +716,8 @@ impl VmTask {
         }
         match command {
             // Their requesters try again.
-            Command::Clone { .. } | Command::Copy { .. } | Command::Lease(_)
-                if self.progress.held_move.is_some() => {}
+            Command::Clone { .. } | Command::Copy { .. } if self.progress.held_move.is_some() => {}
+            Command::Lease(command) if self.progress.held_move.is_some() => command.defer(),
             Command::Hold { grace, done } => match &mut self.hold {
                 Some((shorter, waiting)) => {
                     *shorter = grace.min(*shorter);

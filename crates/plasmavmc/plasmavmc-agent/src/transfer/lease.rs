@@ -38,6 +38,17 @@ pub(crate) enum LeaseCommand {
     Complete { done: Reply<()> },
 }
 
+impl LeaseCommand {
+    /// Responds for a task that is moving the VM or a disk. A new transfer then waits; a dropped request would cancel it.
+    pub(crate) fn defer(self) {
+        if let Self::Acquire { done, .. } = self {
+            drop(done.send(Err(TransferError::Busy(
+                "the VM or one of its disks is being moved",
+            ))));
+        }
+    }
+}
+
 /// What the VM's task hands out. It takes the disks back by cancelling and then waiting until this is dropped.
 #[derive(Debug)]
 pub(crate) struct Loan {
@@ -129,5 +140,25 @@ impl Lease {
     ) -> Result<(), TransferError> {
         let outcome = self.loan.cancelled.run_until_cancelled(work).await;
         outcome.unwrap_or(Err(TransferError::Cancelled))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::command::interruption;
+
+    #[tokio::test]
+    async fn a_transfer_waits_while_the_task_moves_a_disk() {
+        let (commands, mut task) = mpsc::channel(1);
+        let acquire = ask(&commands, |done| LeaseCommand::Acquire {
+            request: Box::default(),
+            importing: false,
+            done,
+        });
+        tokio::select! {
+            loan = acquire => assert!(matches!(loan, Err(TransferError::Busy(_))), "{loan:?}"),
+            command = interruption(&mut task) => panic!("the move was interrupted by {command:?}"),
+        }
     }
 }

@@ -53,8 +53,9 @@ fn is_moving(wanted: &Assignment) -> bool {
     wanted.disks.as_ref().is_some_and(|plan| plan.moving.is_some())
 }
 
-/// Whether the step from one assignment to the next needs the disks.
-fn needs_disks(before: &Assignment, after: &Assignment) -> bool {
+/// Whether the step from one assignment to the next needs the disks. Stopping a guest that is not `running` does not.
+fn needs_disks(before: &Assignment, after: &Assignment, running: bool) -> bool {
+    let stays_off = !running && after.power() != Power::On;
     let essence = |wanted: &Assignment| {
         let disk_bytes = wanted.spec.as_ref().map(|spec| spec.disk_bytes);
         let power = (wanted.power, power_generation(wanted), wanted.boot_generation);
@@ -62,7 +63,7 @@ fn needs_disks(before: &Assignment, after: &Assignment) -> bool {
             wanted.epoch,
             wanted.delete,
             wanted.migrate_out.is_some() || is_moving(wanted),
-            power,
+            (!stays_off).then_some(power),
             disk_bytes,
         )
     };
@@ -104,7 +105,7 @@ impl VmTask {
         let (running, node_stops) = (self.machine.is_some(), self.hold.is_some());
         let must_end = |borrower: &Borrower| {
             let conflicts =
-                node_stops || borrower.running != running || needs_disks(&borrower.wanted, wanted);
+                node_stops || borrower.running != running || needs_disks(&borrower.wanted, wanted, running);
             conflicts
                 || borrower.held.is_closed()
                 || (borrower.is_background && borrower.wanted.generation != wanted.generation)
@@ -307,7 +308,7 @@ mod tests {
             after.generation += 1;
             change(&mut after, &mut spec);
             after.spec = Some(spec);
-            needs_disks(&before, &after)
+            needs_disks(&before, &after, true)
         };
         assert!(!cancels(&|wanted, _| wanted.paused = true));
         assert!(!cancels(&|_, spec| spec.volumes.push(volume("b"))));
@@ -316,5 +317,21 @@ mod tests {
         assert!(cancels(&|_, spec| spec.disk_bytes += 1));
         assert!(cancels(&|wanted, _| wanted.power_generation = 2));
         assert!(cancels(&|wanted, _| wanted.delete = true));
+    }
+
+    #[test]
+    fn only_a_start_takes_the_disks_of_a_stopped_guest() {
+        let request = |power: Power, power_generation| Assignment {
+            power: power.into(),
+            power_generation,
+            ..Assignment::default()
+        };
+        // With `On`, the guest has shut itself down.
+        for before in [Power::Off, Power::OffForced, Power::On] {
+            for after in [Power::Off, Power::OffForced, Power::On] {
+                let cancels = needs_disks(&request(before, 1), &request(after, 2), false);
+                assert_eq!(cancels, after == Power::On, "{before:?}, {after:?}");
+            }
+        }
     }
 }
