@@ -208,6 +208,13 @@ struct Seen {
     administered: usize,
 }
 
+impl Seen {
+    /// A generator whose users may do nothing, or everything, would prove little.
+    const fn is_enough(&self, steps: usize) -> bool {
+        self.allowed > steps / 50 && self.denied > steps / 50 && self.administered > steps / 20
+    }
+}
+
 impl Pair {
     /// Both answers to one request.
     async fn ask(&self, act: &Act) -> (Outcome, Outcome) {
@@ -272,7 +279,11 @@ impl Pair {
         random.upright = true;
         let mut root = self.restore_root().await;
         let (mut logins, mut revision, mut seen) = (vec![Login::default()], 1, Seen::default());
-        for n in 0..steps {
+        // Some seeds take longer to grant anything.
+        for n in 0..4 * steps {
+            if n >= steps && seen.is_enough(steps) {
+                break;
+            }
             // Administration is mostly root's; data is mostly the others'.
             let administers = random.one_in(2);
             let by_root = random.below(10) < if administers { 8 } else { 1 };
@@ -355,14 +366,10 @@ async fn the_same_users_may_do_the_same() {
         let seen = pair.play_users(seed, steps).await;
         let seen = seen.unwrap_or_else(|difference| panic!("{difference}"));
         println!(
-            "seed {seed}, etcd {}: {steps} requests about and by users, {seen:?}, {} s: no difference",
+            "seed {seed}, etcd {}: at least {steps} requests about and by users, {seen:?}, {} s: no difference",
             pair.version,
             began.elapsed().as_secs()
         );
-        // A generator whose users may do nothing, or everything, would prove little.
-        assert!(
-            seen.allowed > steps / 50 && seen.denied > steps / 50 && seen.administered > steps / 20,
-            "{seen:?}"
-        );
+        assert!(seen.is_enough(steps), "{seen:?}");
     }
 }
