@@ -199,7 +199,7 @@ pub const fn admit(current: Activity, requested: Activity) -> Verdict {
         },
         Copy => match requested {
             DeleteVolume => Refuse,
-            Delete | Resize | Migrate | Rollback | Import | Restore | Attach | Detach => Queue,
+            Delete | Resize | Migrate | Rollback | Export | Import | Restore | Attach | Detach => Queue,
             _ => Run,
         },
         // The next attempt must find the same contents. The other requests may be the remedy.
