@@ -26,11 +26,20 @@ struct Borrower {
     /// The disks of a running guest; `None` is a root disk in the VM's directory.
     disks: Vec<Option<DiskId>>,
     running: bool,
+    importing: bool,
     /// It gives way to all other work.
     is_background: bool,
     cancel: CancellationToken,
     /// Closed once the loan has been dropped.
     held: mpsc::Sender<()>,
+}
+
+impl Borrower {
+    /// Cancels the transfer, and waits until it has closed the disks.
+    async fn recall(&self) {
+        self.cancel.cancel();
+        self.held.closed().await;
+    }
 }
 
 impl Lending {
@@ -58,12 +67,14 @@ fn needs_disks(before: &Assignment, after: &Assignment, running: bool) -> bool {
     let stays_off = !running && after.power() != Power::On;
     let essence = |wanted: &Assignment| {
         let disk_bytes = wanted.spec.as_ref().map(|spec| spec.disk_bytes);
-        let power = (wanted.power, power_generation(wanted), wanted.boot_generation);
+        let power = (wanted.power, power_generation(wanted));
         (
             wanted.epoch,
             wanted.delete,
             wanted.migrate_out.is_some() || is_moving(wanted),
             (!stays_off).then_some(power),
+            // A rollback raises it.
+            wanted.boot_generation,
             disk_bytes,
         )
     };
@@ -111,8 +122,7 @@ impl VmTask {
                 || (borrower.is_background && borrower.wanted.generation != wanted.generation)
         };
         if let Some(borrower) = self.lending.borrower.take_if(|borrower| must_end(borrower)) {
-            borrower.cancel.cancel();
-            borrower.held.closed().await;
+            borrower.recall().await;
         }
         if self.lending.is_active() {
             return Ok(());
@@ -149,8 +159,7 @@ impl VmTask {
     /// Interrupts a replication, which starts again afterwards.
     pub(super) async fn end_background_loan(&mut self) {
         if let Some(borrower) = self.lending.borrower.take_if(|borrower| borrower.is_background) {
-            borrower.cancel.cancel();
-            borrower.held.closed().await;
+            borrower.recall().await;
             // The next step repeats it, and reports its error.
             let _ = self.settle_loan(&borrower.wanted).await;
         }
@@ -201,6 +210,14 @@ impl VmTask {
         if !request.background {
             self.end_background_loan().await;
         }
+        // The control plane queues an import behind every export, except a cluster backup or a replication. Those start over.
+        if let Some(borrower) = self
+            .lending
+            .borrower
+            .take_if(|borrower| importing && !borrower.importing)
+        {
+            borrower.recall().await;
+        }
         self.settle_loan(&wanted).await?;
         if self.lending.is_active() {
             return Err(TransferError::Busy(
@@ -234,6 +251,7 @@ impl VmTask {
             wanted,
             disks,
             running,
+            importing,
             is_background: request.background,
             cancel: cancelled.clone(),
             held: sender,
@@ -320,7 +338,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_start_takes_the_disks_of_a_stopped_guest() {
+    fn only_a_start_or_a_rollback_takes_the_disks_of_a_stopped_guest() {
         let request = |power: Power, power_generation| Assignment {
             power: power.into(),
             power_generation,
@@ -333,5 +351,10 @@ mod tests {
                 assert_eq!(cancels, after == Power::On, "{before:?}, {after:?}");
             }
         }
+        let rollback = Assignment {
+            boot_generation: 2,
+            ..request(Power::Off, 1)
+        };
+        assert!(needs_disks(&request(Power::Off, 1), &rollback, false));
     }
 }
