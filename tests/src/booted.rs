@@ -36,7 +36,7 @@ impl Booted {
             );
             return Ok(None);
         }
-        sandbox.mount_small(&folder.join("layer"), 4 << 30)?;
+        sandbox.mount_small(&folder.join("layer"), 16 << 30)?;
         Self::boot(folder).map(Some)
     }
 
