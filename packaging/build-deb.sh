@@ -58,6 +58,7 @@ printf 'hearth (%s) unstable; urgency=medium\n\n  * NEWS.gz lists the changes.\n
 install -D -m 644 -t "$root/usr/share/doc/hearth/guides" "$here"/docs/guides/*.md
 install -d "$root/usr/share/lintian/overrides"
 printf '%s\n' "# The package ships this target." "hearth: systemd-service-file-refers-to-unusual-wantedby-target hearth.target *" \
+  "# It embeds the units, which only make that directory read-only." "hearth: uses-dpkg-database-directly [usr/lib/hearth/bin/hearth]" \
   >"$root/usr/share/lintian/overrides/hearth"
 for tool in prometheus grafana; do
   install -D -m 644 -t "$root/usr/share/hearth/monitoring/$tool" "$here/monitoring/$tool"/*
