@@ -35,6 +35,7 @@ if mkdir "$folder/layer/booted" 2>/dev/null; then
   printf '[Manager]\nRebootWatchdogSec=0\n' >"$root/etc/systemd/system.conf"
 fi
 
+: >"$folder/init-started"
 cd "$root"
 mkdir run/old
 pivot_root . run/old

@@ -4,7 +4,7 @@ use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Stdio};
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
 
 use crate::{Cmd, Sandbox, wait};
 
@@ -60,6 +60,8 @@ impl Booted {
         fs::create_dir(own_group(&folder))?;
         let script = folder.join("boot.sh");
         fs::write(&script, BOOT)?;
+        let started = folder.join("init-started");
+        Cmd::new("rm").arg("-f").arg(&started).ok()?;
         let said = File::create(folder.join("boot.log"))?;
         // Its control groups begin where it is when it gets a name space of them.
         let init = Cmd::new("sh")
@@ -80,6 +82,8 @@ impl Booted {
             .context("cannot start the machine's init")?;
         let machine = Booted { folder, init };
         let up = wait::until_ok("the machine is up", 60, || {
+            // A command that entered the PID namespace before the init would be its PID 1, and end it on exit.
+            ensure!(started.exists(), "its init has not started");
             machine
                 .run("systemctl")
                 .words("is-active multi-user.target")
