@@ -133,24 +133,28 @@ impl Run<'_> {
     }
 
     fn fuzz(&self) -> Result<()> {
-        self.tool("schemathesis")
+        // The run outlasts an access token.
+        let key = self.platform.json("iam key create fuzzer")?;
+        let bearer = format!(
+            "Authorization: Bearer {}",
+            key["secret"].as_str().context("no API key")?
+        );
+        let fuzzed = self
+            .tool("schemathesis")
             .arg("--config-file")
             .arg(root().join("tests/compat/openapi/schemathesis.toml"))
             .words(&format!(
                 "run openapi.json --url {URL} --checks {CHECKS} --phases fuzzing"
             ))
-            .words(&format!(
-                "--max-examples {} --seed 1 --no-shrink",
-                test_env::size(3, 100)
-            ))
+            .words("--max-examples 100 --seed 1 --no-shrink")
             .words("--generation-database none --generation-with-security-parameters false")
             .words("--suppress-health-check all --max-redirects 0 --request-timeout 60 --tls-verify")
             .arg(self.ca())
             .arg("--header")
-            .arg(format!("Authorization: Bearer {}", self.token))
+            .arg(&bearer)
             .ok()?;
-        // With a token that had stopped working, the run would have seen nothing but 401.
-        let bearer = format!("Authorization: Bearer {}", self.token);
+        println!("{}", fuzzed.stdout);
+        // With a key that had stopped working, the run would have seen nothing but 401.
         self.curl("/v1/users")
             .arg("--header")
             .arg(bearer)
