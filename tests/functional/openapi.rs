@@ -27,7 +27,29 @@ fn schemathesis_fuzzes_the_served_document() -> Result<()> {
         run.validate().context("validating")?;
         // This leaves a VM and an image for the fuzzer to find.
         run.use_generated_client().context("using a generated client")?;
-        run.fuzz()
+        let header = format!(
+            "Authorization: Bearer {}",
+            run.create_key("iam key create fuzzer")?
+        );
+        run.fuzz("--exclude-path-regex ^/api(/|$)", &header, "/v1/users")
+    })
+}
+
+#[test]
+fn schemathesis_fuzzes_the_powerdns_api() -> Result<()> {
+    if test_env::requires_full("fuzzing the API") {
+        return Ok(());
+    }
+    scenario(|run| {
+        run.validate().context("validating")?;
+        run.platform
+            .json("dns zone create example.test --nameservers ns1.example.invalid")?;
+        let header = format!("X-API-Key: fuzzer:{}", run.create_key("dns key create fuzzer")?);
+        run.fuzz(
+            "--include-path-regex ^/api(/|$)",
+            &header,
+            "/api/v1/servers/localhost/zones",
+        )
     })
 }
 
@@ -132,34 +154,34 @@ impl Run<'_> {
             .map(drop)
     }
 
-    fn fuzz(&self) -> Result<()> {
-        // The run outlasts an access token.
-        let key = self.platform.json("iam key create fuzzer")?;
-        let bearer = format!(
-            "Authorization: Bearer {}",
-            key["secret"].as_str().context("no API key")?
-        );
+    /// Fuzzes the operations that `selection` selects. The credential in `header` must outlast the run, which an access token does not.
+    fn fuzz(&self, selection: &str, header: &str, protected_path: &str) -> Result<()> {
         let fuzzed = self
             .tool("schemathesis")
             .arg("--config-file")
             .arg(root().join("tests/compat/openapi/schemathesis.toml"))
             .words(&format!(
-                "run openapi.json --url {URL} --checks {CHECKS} --phases fuzzing"
+                "run openapi.json --url {URL} --checks {CHECKS} --phases fuzzing {selection}"
             ))
             .words("--max-examples 100 --seed 1 --no-shrink")
             .words("--generation-database none --generation-with-security-parameters false")
             .words("--suppress-health-check all --max-redirects 0 --request-timeout 60 --tls-verify")
             .arg(self.ca())
             .arg("--header")
-            .arg(&bearer)
+            .arg(header)
             .ok()?;
         println!("{}", fuzzed.stdout);
         // With a key that had stopped working, the run would have seen nothing but 401.
-        self.curl("/v1/users")
+        self.curl(protected_path)
             .arg("--header")
-            .arg(bearer)
-            .ok()?
-            .says(&["admin"])
+            .arg(header)
+            .ok()
             .map(drop)
+    }
+
+    /// Runs a command that creates a key, and returns its secret.
+    fn create_key(&self, command: &str) -> Result<String> {
+        let key = self.platform.json(command)?;
+        Ok(key["secret"].as_str().context("no secret")?.to_owned())
     }
 }
