@@ -35,9 +35,9 @@ if mkdir "$folder/layer/booted" 2>/dev/null; then
   printf '[Manager]\nRebootWatchdogSec=0\n' >"$root/etc/systemd/system.conf"
 fi
 
-: >"$folder/init-started"
 cd "$root"
 mkdir run/old
 pivot_root . run/old
 umount -l /run/old
+: >/mnt/init-started
 exec env -i container=test PATH=/usr/sbin:/usr/bin:/sbin:/bin /lib/systemd/systemd --unit=multi-user.target --log-level=notice

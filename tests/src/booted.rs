@@ -60,7 +60,7 @@ impl Booted {
         fs::create_dir(own_group(&folder))?;
         let script = folder.join("boot.sh");
         fs::write(&script, BOOT)?;
-        let started = folder.join("init-started");
+        let started = Self::share(&folder).join("init-started");
         Cmd::new("rm").arg("-f").arg(&started).ok()?;
         let said = File::create(folder.join("boot.log"))?;
         // Its control groups begin where it is when it gets a name space of them.
@@ -82,7 +82,7 @@ impl Booted {
             .context("cannot start the machine's init")?;
         let machine = Booted { folder, init };
         let up = wait::until_ok("the machine is up", 60, || {
-            // A command that entered the PID namespace before the init would be its PID 1, and end it on exit.
+            // An earlier command could reach the host's systemd, or become the namespace's PID 1 and end it on exit.
             ensure!(started.exists(), "its init has not started");
             machine
                 .run("systemctl")
