@@ -4,7 +4,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, ensure};
-use hearth_tests::{Cmd, Platform, root};
+use hearth_tests::{Cmd, Output, Platform, root};
 
 const URL: &str = "https://127.0.0.1:8440";
 const CHECKS: &str = "not_a_server_error,status_code_conformance,content_type_conformance,\
@@ -20,37 +20,54 @@ fn foreign_tools_validate_and_generate_from_the_served_document() -> Result<()> 
 
 #[test]
 fn schemathesis_fuzzes_the_served_document() -> Result<()> {
-    if test_env::requires_full("fuzzing the API") {
-        return Ok(());
-    }
-    scenario(|run| {
-        run.validate().context("validating")?;
+    fuzz_scenario(|run| {
         // This leaves a VM and an image for the fuzzer to find.
         run.use_generated_client().context("using a generated client")?;
+        // The run outlasts an access token.
         let header = format!(
             "Authorization: Bearer {}",
             run.create_key("iam key create fuzzer")?
         );
-        run.fuzz("--exclude-path-regex ^/api(/|$)", &header, "/v1/users")
+        run.fuzz("--exclude-path-regex ^/api(/|$)", &header)?;
+        run.get("/v1/users", &header)?.says(&["admin"]).map(drop)
+    })
+}
+
+#[test]
+fn schemathesis_fuzzes_the_operations_that_refuse_api_keys() -> Result<()> {
+    fuzz_scenario(|run| {
+        let header = format!("Authorization: Bearer {}", run.token);
+        run.fuzz("--include-path-regex ^/v1/whoami|^/v1/users/.*/sessions", &header)?;
+        run.get("/v1/whoami", &header)?.says(&["admin"]).map(drop)
     })
 }
 
 #[test]
 fn schemathesis_fuzzes_the_powerdns_api() -> Result<()> {
+    fuzz_scenario(|run| {
+        for zone in ["example.test", "deleted.test"] {
+            run.platform.json(&format!(
+                "dns zone create {zone} --nameservers ns1.example.invalid"
+            ))?;
+        }
+        let header = format!("X-API-Key: fuzzer:{}", run.create_key("dns key create fuzzer")?);
+        run.fuzz("--include-path-regex ^/api(/|$)", &header)?;
+        let zones = run.get("/api/v1/servers/localhost/zones", &header)?;
+        zones.says(&["example.test."])?;
+        ensure!(
+            !zones.stdout.contains("deleted.test."),
+            "the fuzzer did not reach its zones: {zones}"
+        );
+        Ok(())
+    })
+}
+
+/// Each scenario ends with a request of its own: with a credential that had stopped working, the fuzzer would see only 401, and pass.
+fn fuzz_scenario(steps: impl FnOnce(&Run<'_>) -> Result<()>) -> Result<()> {
     if test_env::requires_full("fuzzing the API") {
         return Ok(());
     }
-    scenario(|run| {
-        run.validate().context("validating")?;
-        run.platform
-            .json("dns zone create example.test --nameservers ns1.example.invalid")?;
-        let header = format!("X-API-Key: fuzzer:{}", run.create_key("dns key create fuzzer")?);
-        run.fuzz(
-            "--include-path-regex ^/api(/|$)",
-            &header,
-            "/api/v1/servers/localhost/zones",
-        )
-    })
+    scenario(steps)
 }
 
 fn scenario(steps: impl FnOnce(&Run<'_>) -> Result<()>) -> Result<()> {
@@ -67,6 +84,10 @@ fn scenario(steps: impl FnOnce(&Run<'_>) -> Result<()>) -> Result<()> {
             tools,
             token: platform.access_token()?,
         };
+        run.curl("/openapi.json")
+            .words("--output")
+            .arg(run.document())
+            .ok()?;
         steps(&run)
     })
 }
@@ -92,6 +113,10 @@ impl Run<'_> {
             .limit_s(test_env::size(540, 7200))
     }
 
+    fn document(&self) -> PathBuf {
+        self.platform.sandbox().path().join("openapi.json")
+    }
+
     fn ca(&self) -> PathBuf {
         self.platform.data().join("pki/ca.crt")
     }
@@ -103,13 +128,13 @@ impl Run<'_> {
             .arg(format!("{URL}{path}"))
     }
 
+    fn get(&self, path: &str, header: &str) -> Result<Output> {
+        self.curl(path).arg("--header").arg(header).ok()
+    }
+
     /// The merged document holds every operation of the five committed ones, and all six are valid.
     fn validate(&self) -> Result<()> {
-        let merged = self.curl("/openapi.json").ok()?.json()?;
-        fs::write(
-            self.platform.sandbox().path().join("openapi.json"),
-            merged.to_string(),
-        )?;
+        let merged: serde_json::Value = serde_json::from_slice(&fs::read(self.document())?)?;
         let mut validator = self.tool("openapi-spec-validator").arg("openapi.json");
         for service in api_baseline::openapi::services(&root().join("openapi"))? {
             let file = root().join(format!("openapi/{service}.json"));
@@ -154,8 +179,7 @@ impl Run<'_> {
             .map(drop)
     }
 
-    /// Fuzzes the operations that `selection` selects. The credential in `header` must outlast the run, which an access token does not.
-    fn fuzz(&self, selection: &str, header: &str, protected_path: &str) -> Result<()> {
+    fn fuzz(&self, selection: &str, header: &str) -> Result<()> {
         let fuzzed = self
             .tool("schemathesis")
             .arg("--config-file")
@@ -171,12 +195,7 @@ impl Run<'_> {
             .arg(header)
             .ok()?;
         println!("{}", fuzzed.stdout);
-        // With a key that had stopped working, the run would have seen nothing but 401.
-        self.curl(protected_path)
-            .arg("--header")
-            .arg(header)
-            .ok()
-            .map(drop)
+        Ok(())
     }
 
     /// Runs a command that creates a key, and returns its secret.
