@@ -62,7 +62,7 @@ impl Machines {
         })
     }
 
-    /// A mount that all machines of [`Machines::scenario_in_memory`] share, as of a NAS.
+    /// A mount that all machines of `Machines::scenario_in_memory` share, as of a NAS.
     #[must_use]
     pub fn storage(&self) -> PathBuf {
         self.path().join("storage")

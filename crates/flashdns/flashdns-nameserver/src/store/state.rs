@@ -2,13 +2,13 @@
 //! snapshots come out.
 //!
 //! The serial is a Chainfire revision, and all servers must come to the same one. A server goes through the store's last
-//! hour when it starts ([anew](State::anew), changes, then [in place](State::replace) of the state before), so it has the
+//! hour when it starts (`State::anew`, changes, then [in place](State::replace) of the state before), so it has the
 //! serials and the journal of one that was there all the time. What came before that hour shows in the newest revision
 //! among the entries and in the mark at `record::SERIAL_KEY`: deletions leave no entry, so whoever sees one is
-//! [due](State::mark_due) to write its revision into the mark.
+//! due (`State::mark_due`) to write its revision into the mark.
 //!
 //! When one source is silent for long, a change may come after a newer one of the other. Then the records
-//! are right but the serial was already told without them: the server is [unsettled](State::take_unsettled) and writes
+//! are right but the serial was already told without them: the server is unsettled (`State::take_unsettled`) and writes
 //! `record::SETTLE_KEY`, whose revision becomes everybody's next serial. Between, and whenever the serial moves
 //! other than by a change seen in its order, the journal knows nothing and secondaries get whole zones.
 

@@ -1,4 +1,4 @@
-//! Keeps an [`EdgeState`] current by watch. Every server has one.
+//! Keeps an `EdgeState` current by watch. Every server has one.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
