@@ -26,7 +26,7 @@ fn schemathesis_fuzzes_the_served_document() -> Result<()> {
         // The run outlasts an access token.
         let header = format!(
             "Authorization: Bearer {}",
-            run.create_key("iam key create fuzzer")?
+            run.platform.create_key("iam key create fuzzer")?
         );
         run.fuzz("--exclude-path-regex ^/api(/|$)", &header)?;
         run.get("/v1/users", &header)?.says(&["admin"]).map(drop)
@@ -50,7 +50,10 @@ fn schemathesis_fuzzes_the_powerdns_api() -> Result<()> {
                 "dns zone create {zone} --nameservers ns1.example.invalid"
             ))?;
         }
-        let header = format!("X-API-Key: fuzzer:{}", run.create_key("dns key create fuzzer")?);
+        let header = format!(
+            "X-API-Key: fuzzer:{}",
+            run.platform.create_key("dns key create fuzzer")?
+        );
         run.fuzz("--include-path-regex ^/api(/|$)", &header)?;
         let zones = run.get("/api/v1/servers/localhost/zones", &header)?;
         zones.says(&["example.test."])?;
@@ -196,11 +199,5 @@ impl Run<'_> {
             .ok()?;
         println!("{}", fuzzed.stdout);
         Ok(())
-    }
-
-    /// Runs a command that creates a key, and returns its secret.
-    fn create_key(&self, command: &str) -> Result<String> {
-        let key = self.platform.json(command)?;
-        Ok(key["secret"].as_str().context("no secret")?.to_owned())
     }
 }

@@ -49,10 +49,9 @@ fn what_is_newer_than_the_backup_is_reported_and_adopted() -> Result<()> {
 /// Creates a project and returns an API key for it.
 fn tenant(platform: &Platform, project: &str) -> Result<String> {
     platform.hearth(&format!("iam project create {project}")).ok()?;
-    let key = platform.json(&format!(
+    platform.create_key(&format!(
         "iam key create {project} --role operator --on project/{project}"
-    ))?;
-    Ok(key["secret"].as_str().context("no secret")?.to_owned())
+    ))
 }
 
 fn salary(platform: &Platform, method: &str, database: &str, key: &str) -> Result<(u16, String)> {

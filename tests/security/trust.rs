@@ -22,10 +22,7 @@ fn nodes() -> u8 {
 fn what_was_retired_stays_so() -> Result<()> {
     Platform::scenario(&[Need::Program("curl", "curl")], |platform| {
         platform.up(&format!("--no-first-vm --nodes {}", nodes()))?;
-        let key = platform.json("iam key create ci")?["secret"]
-            .as_str()
-            .context("no secret")?
-            .to_owned();
+        let key = platform.create_key("iam key create ci")?;
         let by_key = || curl(platform, IMAGES).arg("--oauth2-bearer").arg(&key);
         let (pki, stolen) = (platform.data().join("pki"), platform.data().join("stolen.pem"));
         fs::write(

@@ -178,6 +178,15 @@ impl Platform {
         self.hearth("-o json").words(words).ok()?.json()
     }
 
+    /// Runs a command that creates an API key or a TSIG key, and returns the key's secret.
+    ///
+    /// # Errors
+    /// When it fails or prints no secret.
+    pub fn create_key(&self, words: &str) -> Result<String> {
+        let key = self.json(words)?;
+        Ok(key["secret"].as_str().context("no secret")?.to_owned())
+    }
+
     /// `hearth quota show` for VMs, volumes and addresses: without backups and the trash, which outlive them.
     ///
     /// # Errors

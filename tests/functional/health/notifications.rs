@@ -10,7 +10,7 @@ use hearth_tests::{Cmd, Platform, backup_target, send, store, wait};
 use nix::sys::signal::Signal;
 
 use super::receiver::{PYTHON, Receiver, SECRET};
-use super::{API, secret, viewer_key, without};
+use super::{API, viewer_key, without};
 use crate::functional::machines::token;
 
 const KEY: &str = "/aegis/monitor/v1/notifications";
@@ -162,11 +162,7 @@ fn bad_input(platform: &Platform) -> Result<()> {
 }
 
 fn permissions(platform: &Platform, receiver: &Receiver) -> Result<()> {
-    let tenant = secret(
-        &platform
-            .hearth("-o json iam key create tenant --role admin --on project/default")
-            .ok()?,
-    )?;
+    let tenant = platform.create_key("iam key create tenant --role admin --on project/default")?;
     let viewer = viewer_key(platform)?;
     let with = |key: &str, words: &str| {
         platform

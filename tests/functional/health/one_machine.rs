@@ -8,7 +8,7 @@ use hearth_tests::{Cmd, Platform, wait};
 use serde_json::Value;
 
 use super::{
-    API, CURL, FAKETIME, STATUS, expect, firewall, get, image_file, secret, viewer_key, with_clock, without,
+    API, CURL, FAKETIME, STATUS, expect, firewall, get, image_file, viewer_key, with_clock, without,
 };
 
 /// `hearth` on a computer that has no node.
@@ -35,7 +35,7 @@ fn faults_are_named_and_logs_and_metrics_are_served() -> Result<()> {
         platform.up("--nodes 1 --no-first-vm")?;
         let (key, admin) = (
             viewer_key(platform)?,
-            secret(&platform.hearth("-o json iam key create admin").ok()?)?,
+            platform.create_key("iam key create admin")?,
         );
         sign_in(platform, "viewer", &key)?;
         sign_in(platform, "admin", &admin)?;
@@ -131,11 +131,7 @@ fn metrics(platform: &Platform, key: &str) -> Result<()> {
 }
 
 fn permissions(platform: &Platform, viewer: &str) -> Result<()> {
-    let tenant = secret(
-        &platform
-            .hearth("-o json iam key create tenant --role admin --on project/default")
-            .ok()?,
-    )?;
+    let tenant = platform.create_key("iam key create tenant --role admin --on project/default")?;
     for (key, path, expected) in [
         (tenant.as_str(), "/v1/monitoring/health", "403"),
         (tenant.as_str(), "/v1/monitoring/liveness", "403"),

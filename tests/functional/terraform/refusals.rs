@@ -2,14 +2,13 @@
 
 use std::path::Path;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Result, ensure};
 use hearth_tests::Platform;
 
 use super::tofu::{Tofu, refusal};
 
 pub(super) fn are_clear(platform: &Platform, mirror: &Path) -> Result<()> {
-    let key = platform.json("iam key create terraform --role operator --on project/shop")?;
-    let secret = key["secret"].as_str().context("no secret")?;
+    let secret = &platform.create_key("iam key create terraform --role operator --on project/shop")?;
     let main = super::configuration("refused/main.tf")?;
     let tofu = Tofu::init(platform, mirror, "refused", &[("main.tf", main.as_str())])?;
     let apply = || {

@@ -49,8 +49,7 @@ fn no_mistake_loses_data_or_state() -> Result<()> {
         references_converge(platform, &tofu).context("references")?;
         mistakes_change_nothing(&tofu).context("mistakes")?;
         platform.hearth("project create other").ok()?;
-        let key = platform.json("iam key create other --role admin --on project/other")?;
-        let key = key["secret"].as_str().context("no secret")?;
+        let key = &platform.create_key("iam key create other --role admin --on project/other")?;
         for command in [
             "apply -auto-approve",
             "destroy -auto-approve -refresh=false -target=hearth_dns_record.www",

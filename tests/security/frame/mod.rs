@@ -15,10 +15,7 @@ fn start(platform: &Platform) -> Result<String> {
     Cmd::new("ip").words("link add lan up type bridge").ok()?;
     Cmd::new("ip").words("address add 10.90.0.1/24 dev lan").ok()?;
     platform.up("--no-first-vm --address 10.90.0.1")?;
-    Ok(platform.json("iam key create tests")?["secret"]
-        .as_str()
-        .unwrap_or_default()
-        .to_owned())
+    platform.create_key("iam key create tests")
 }
 
 fn script(platform: &Platform, key: &str, words: &str) -> Result<()> {
