@@ -23,6 +23,11 @@ struct Folder {
 
 impl Folder {
     fn new() -> Folder {
+        Folder::running("exec sleep 1000")
+    }
+
+    /// Each process runs `script` after its first line of output.
+    fn running(script: &str) -> Folder {
         let dir = tempfile::tempdir().unwrap();
         let data = dir.path();
         fs::create_dir_all(data.join("conf")).unwrap();
@@ -42,7 +47,7 @@ impl Folder {
         let process = |name: &str, stage: u32, ready: &str| {
             format!(
                 "[[process]]\nname='{name}'\nstage={stage}\nready='unix:{d}/{ready}'\nprogram='/bin/sh'\n\
-                 args=['-c','echo {name} is here; exec sleep 1000']\n"
+                 args=['-c','echo {name} is here; {script}']\n"
             )
         };
         let plan = format!("[tls]\nca='{d}/ca.crt'\ncert='{d}/root.crt'\nkey='{d}/root.key'\n")
@@ -89,7 +94,11 @@ impl Drop for Folder {
             let _ = child.wait();
         }
         for name in ["first", "second", "late", "kindling", "added"] {
-            if let Some(pid) = self.pid(name) {
+            // The file outlives its process, whose pid may be reused.
+            let text = fs::read_to_string(self.path(&format!("run/{name}.pid"))).unwrap_or_default();
+            let is_same =
+                |pid: &u32| start_time(*pid).is_some_and(|start| text == format!("{pid} {start}\n"));
+            if let Some(pid) = self.pid(name).filter(is_same) {
                 signal(pid, Signal::SIGKILL);
             }
         }
@@ -109,6 +118,11 @@ fn wait<T>(what: &str, mut found: impl FnMut() -> Option<T>) -> T {
 
 fn signal(pid: u32, signal: Signal) {
     let _ = kill(Pid::from_raw(i32::try_from(pid).unwrap()), signal);
+}
+
+fn start_time(pid: u32) -> Option<String> {
+    let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
+    Some(stat.rsplit_once(')')?.1.split_whitespace().nth(19)?.to_owned())
 }
 
 fn alive(pid: u32) -> bool {
@@ -148,6 +162,39 @@ fn starts_in_order_restarts_what_dies_and_stops_everything() {
     }
     assert_eq!(folder.pid("first"), None);
     assert!(!folder.path("run/supervisor.pid").exists());
+}
+
+#[test]
+fn a_process_that_keeps_crashing_restarts_after_growing_delays() {
+    let mut folder = Folder::running("exit 1");
+    let begin = Instant::now();
+    folder.supervise();
+    wait("the fifth start", || {
+        let log = fs::read_to_string(folder.path("log/first.log")).ok()?;
+        (log.matches("first is here").count() >= 5).then_some(())
+    });
+    let delays = Duration::from_millis(250 + 500 + 1000 + 2000);
+    assert!(begin.elapsed() >= delays, "{:?}", begin.elapsed());
+}
+
+#[test]
+fn a_process_that_ignores_sigterm_is_killed_after_20_seconds() {
+    let mut folder = Folder::running(r#"trap "" TERM; echo ignoring; exec sleep 1000"#);
+    let supervisor = folder.supervise();
+    let first = folder.wait_for("first", None);
+    wait("the trap", || {
+        let log = fs::read_to_string(folder.path("log/first.log")).ok()?;
+        log.contains("ignoring").then_some(())
+    });
+    signal(supervisor, Signal::SIGTERM);
+    std::thread::sleep(Duration::from_secs(10));
+    assert!(alive(first), "it had no time to stop");
+    std::thread::sleep(Duration::from_secs(10));
+    let status = wait("the supervisor's exit", || {
+        folder.supervisors[0].try_wait().unwrap()
+    });
+    assert!(status.success(), "{status}");
+    assert!(!alive(first));
 }
 
 #[test]

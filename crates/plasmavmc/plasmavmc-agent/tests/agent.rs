@@ -99,8 +99,13 @@ impl Drop for World {
             .flatten()
             .flatten()
         {
-            let pid = std::fs::read_to_string(folder.path().join("qemu.pid")).unwrap_or_default();
-            if let Ok(pid) = pid.trim().parse() {
+            let file = folder.path().join("qemu.pid");
+            let pid = std::fs::read_to_string(&file).unwrap_or_default();
+            // A killed QEMU leaves its file behind, and its pid may be reused.
+            let command =
+                std::fs::read_to_string(format!("/proc/{}/cmdline", pid.trim())).unwrap_or_default();
+            let is_same = command.split('\0').any(|word| file == Path::new(word));
+            if let (true, Ok(pid)) = (is_same, pid.trim().parse()) {
                 let _ = nix::sys::signal::kill(nix::unistd::Pid::from_raw(pid), nix::sys::signal::SIGKILL);
             }
         }
