@@ -19,7 +19,7 @@ use test_env::size;
 
 const SERVER: &str = "plasmavmc";
 /// Counts in memory and on the disk, with `$pause` between steps.
-const COUNT: &str = "while ! grep -q ' /data ' /proc/mounts; do sleep 1; done; { (i=0; : >/data/all; while :; do i=$((i+1)); echo $i >>/data/all; echo $i >/data/n; \
+const COUNT: &str = "{ (i=0; : >/data/all; while :; do i=$((i+1)); echo $i >>/data/all; echo $i >/data/n; \
     mv /data/n /data/count; sync; echo $i >/tmp/n; mv /tmp/n /tmp/count; $pause; done) & }";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -98,16 +98,21 @@ fn a_guest_goes_to_and_fro_and_is_on_one_node_whatever_dies() -> Result<()> {
 }
 
 fn rounds(platform: &Platform, id: &str, round: &[&[(Who, &str)]]) -> Result<()> {
-    begin_to_count(platform)?;
+    begin_to_count(&mut log_in(platform)?)?;
     let all = size(round[..2].to_vec(), round.repeat(4));
     all.iter().enumerate().try_for_each(|(number, points)| {
         migrate(platform, id, number, points).with_context(|| format!("{number}: {points:?}"))
     })
 }
 
-fn begin_to_count(platform: &Platform) -> Result<()> {
+fn log_in(platform: &Platform) -> Result<Console> {
     let mut console = Console::open(platform.hearth("vm console web"))?;
     console.log_in("web")?;
+    console.run("while ! grep -q ' /data ' /proc/mounts; do sleep 1; done")?;
+    Ok(console)
+}
+
+fn begin_to_count(console: &mut Console) -> Result<()> {
     console.run(size("pause='sleep 0.3'", "pause=:"))?;
     console.run(COUNT)?;
     console
@@ -209,25 +214,30 @@ fn migrate(platform: &Platform, id: &str, number: usize, points: &[(Who, &str)])
     );
     if killed {
         // Its memory is gone, as with any QEMU that dies; its disk is not.
-        return begin_to_count(platform);
+        let mut console = log_in(platform)?;
+        let said = console.run(&compare_disk(before.0))?;
+        ensure!(said.ends_with("whole"), "a synced write is lost: {said}");
+        return begin_to_count(&mut console);
     }
     let after = counted(platform)?;
     ensure!(
         after.0 > before.0 && after.1 == before.1,
         "{before:?}, then {after:?}"
     );
-    // From the disk, not from the guest's cache.
-    let check = format!(
-        "echo 3 >/proc/sys/vm/drop_caches; seq {0} >/tmp/all; head -n {0} /data/all | cmp - /tmp/all && echo whole",
-        after.0
-    );
     let said = wait::until("the guest reads its disk", 90, || {
         Console::open(platform.hearth("vm console web"))?
-            .run(&check)
+            .run(&compare_disk(after.0))
             .map(Some)
     })?;
     ensure!(said.ends_with("whole"), "something that it wrote is lost: {said}");
     Ok(())
+}
+
+/// A command that prints `whole` if the disk, not the guest's cache, has every number up to `count`.
+fn compare_disk(count: u64) -> String {
+    format!(
+        "echo 3 >/proc/sys/vm/drop_caches; seq {count} >/tmp/all; head -n {count} /data/all | cmp - /tmp/all && echo whole"
+    )
 }
 
 fn with_its_own_disk(platform: &Platform) -> Result<String> {

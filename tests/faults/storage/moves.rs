@@ -171,8 +171,10 @@ fn a_crash_at_any_step_of_a_move_loses_nothing() -> Result<()> {
         }
         for (service, point) in [
             ("agent-node01", "agent.migrate.files"),
+            ("agent-node02", "agent.migrate.waiting"),
             ("agent-node01", "agent.migrate.sending"),
             ("agent-node02", "agent.migrate.loaded"),
+            ("agent-node01", "agent.migrate.sent"),
             ("agent-node01", "agent.migrate.handed"),
             ("agent-node02", "agent.migrate.claimed"),
         ] {
