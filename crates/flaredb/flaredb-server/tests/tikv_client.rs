@@ -3,7 +3,7 @@
 //! It pins 240 packages, so it is built only in `./test --full`.
 
 use std::path::{Path, PathBuf};
-use std::process::Command;
+use std::process::{Command, Stdio};
 
 use crate::common::{Cluster, Options};
 
@@ -14,9 +14,9 @@ async fn its_own_integration_tests_pass() {
     }
     let program = build();
     // Ten keys a region, as in the client's own configuration of TiKV for its tests.
-    run(&program, 10, true, &["--skip", LARGE, "--skip", BACKWARDS]).await;
-    run(&program, 10_000, false, &[LARGE]).await;
-    run(&program, 10_000, false, &[BACKWARDS]).await;
+    run(&program, 10, true, &["--skip", LARGE, "--skip", BACKWARDS], 25).await;
+    run(&program, 10_000, false, &[LARGE], 1).await;
+    run(&program, 10_000, false, &[BACKWARDS], 1).await;
 }
 
 /// Writes 100 000 keys, which are to be some twenty regions and not thousands.
@@ -25,21 +25,25 @@ const LARGE: &str = "raw_large_batch_put";
 const BACKWARDS: &str = "raw_write_million";
 
 /// `split_first`: the tests make 40 regions before they begin.
-async fn run(program: &Path, region_max_keys: u64, split_first: bool, chosen: &[&str]) {
+async fn run(program: &Path, region_max_keys: u64, split_first: bool, chosen: &[&str], tests: usize) {
     let mut cluster = Cluster::start(&Options {
         region_max_keys,
         ..Options::default()
     });
     drop(cluster.raw("tenant/a", "DEFAULT").await);
-    let status = Command::new(program)
+    let output = Command::new(program)
         .args(chosen)
         .arg("--test-threads=1")
         .env("PD_ADDRS", &cluster.pd_address)
         .envs(split_first.then_some(("MULTI_REGION", "1")))
-        .status()
+        .stderr(Stdio::inherit())
+        .output()
         .unwrap();
+    let report = String::from_utf8_lossy(&output.stdout);
+    println!("{report}");
     cluster.assert_alive();
-    assert!(status.success(), "{status}");
+    assert!(output.status.success(), "{}", output.status);
+    assert!(report.contains(&format!("test result: ok. {tests} passed;")));
 }
 
 fn cargo() -> Command {

@@ -85,11 +85,13 @@ pub enum Bug {
 }
 
 impl Bug {
-    /// Those that are known to be found, with the number of seeds within which each must be. The others were looked for once, for too
-    /// short a time to say anything.
-    pub const ALL: [(Bug, u64); 6] = [
+    /// Every bug, with the number of seeds within which it must be found.
+    pub const ALL: [(Bug, u64); 9] = [
         (Bug::AbsorbUnfrozen, 40),
         (Bug::HastyThaw, 100),
+        (Bug::ForgottenMerge, 400),
+        (Bug::StaleBorders, 1000),
+        (Bug::UnsyncedAnswer, 1000),
         (Bug::ForgottenWindow, 40),
         (Bug::ReadPastLocks, 40),
         (Bug::CommitInThePast, 40),
