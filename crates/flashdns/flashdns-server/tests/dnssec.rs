@@ -406,6 +406,28 @@ async fn random_zones_validate() {
     world.server.stop().await;
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn a_chain_that_goes_through_one_dname_twice_validates() {
+    if !signed::can_verify() {
+        return;
+    }
+    let Some(world) = World::new().await else { return };
+    let ds = [ds(&world.sign(ZONE).await)];
+    let file = "$TTL 60\n@ SOA x y 1 2 3 4 5\nold DNAME new\na.new CNAME b.old\nb.new A 192.0.2.1\n";
+    world.import(ZONE, file).await;
+    let query = [("a.old.hearth.internal.".to_owned(), "A".to_owned())];
+    let verdicts = signed::verdicts(world.server.dns, ZONE, &ds, system_s(), &query);
+    assert_eq!(verdicts, ["alias answer"]);
+    let folder = tempfile::tempdir().unwrap();
+    let said = signed::delv(world.server.dns, folder.path(), ZONE, &ds[0], &[&query[0].0, "A"]);
+    assert!(
+        said.contains("; fully validated") && said.contains("192.0.2.1"),
+        "{said}"
+    );
+    assert!(!said.contains("unsigned answer"), "{said}");
+    world.server.stop().await;
+}
+
 async fn rights(world: &World) {
     for (method, path) in [
         ("POST", "/v1/zones/hearth.internal/dnssec"),

@@ -70,7 +70,9 @@ pub fn reason(kind: Kind, rtype: u16, zone: &str, ours: &Reply, theirs: &Reply) 
             Some("Knot does not set TC when the SOA alone does not fit")
         }
         Kind::Bind
-            if theirs.rcode == SERVFAIL && ours.rcode == 0 && (ours.tc || ours.answer == theirs.answer) =>
+            if theirs.rcode == SERVFAIL
+                && ours.rcode == 0
+                && (ours.tc || ours.answer == theirs.answer || (theirs.tc && is_loop(&ours.answer))) =>
         {
             Some("BIND answers a loop of aliases with SERVFAIL")
         }
@@ -79,7 +81,8 @@ pub fn reason(kind: Kind, rtype: u16, zone: &str, ours: &Reply, theirs: &Reply) 
         }
         _ if theirs.tc
             && !ours.tc
-            && ours.rcode == theirs.rcode
+            // A chain that is cut before its end has no response code yet.
+            && (ours.rcode == theirs.rcode || (theirs.rcode == 0 && theirs.answer != ours.answer))
             && theirs.answer.is_subset(&ours.answer)
             && theirs.authority.is_subset(&ours.authority) =>
         {
@@ -87,6 +90,12 @@ pub fn reason(kind: Kind, rtype: u16, zone: &str, ours: &Reply, theirs: &Reply) 
         }
         _ => None,
     }
+}
+
+/// Whether the answer's chain of CNAMEs has no end.
+fn is_loop(answer: &BTreeSet<Record>) -> bool {
+    let aliases = || answer.iter().filter(|(_, rtype, ..)| *rtype == CNAME);
+    aliases().next().is_some() && aliases().all(|(.., target)| aliases().any(|(owner, ..)| owner == target))
 }
 
 /// Whether a record is a DNAME whose target lies at or below its owner.

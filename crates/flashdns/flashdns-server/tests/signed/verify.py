@@ -96,6 +96,12 @@ def denial(reply, name, keys, now):
     return types(nsec)
 
 
+def is_synthesized(rrset, dname):
+    if rrset.rdtype != dns.rdatatype.CNAME or rrset.name == dname.name or not rrset.name.is_subdomain(dname.name):
+        return False
+    return rrset[0].target == rrset.name.relativize(dname.name).concatenate(dname[0].target)
+
+
 def check(server, port, zone, keys, now, name, rtype):
     reply = ask(server, port, name, rtype)
     rtype = dns.rdatatype.from_text(rtype)
@@ -103,19 +109,18 @@ def check(server, port, zone, keys, now, name, rtype):
     if reply.rcode() != dns.rcode.NOERROR:
         raise Bad("rcode %s" % dns.rcode.to_text(reply.rcode()))
     at, aliases = qname, 0
-    made = set()
+    dnames = []
     for rrset in reply.answer:
         if rrset.rdtype == dns.rdatatype.RRSIG:
             continue
-        if rrset.rdtype == dns.rdatatype.CNAME and rrset.name in made:
-            continue
-        if rrset.rdtype == dns.rdatatype.DNAME and rtype != dns.rdatatype.DNAME:
-            verified(reply.answer, rrset, keys, now)
-            made.add(at)
-            at = dns.name.Name(at.relativize(rrset.name).labels + rrset[0].target.labels)
+        # A response has each DNAME once, even if the chain goes through it twice.
+        if any(is_synthesized(rrset, dname) for dname in dnames):
+            at = rrset[0].target
             aliases += 1
             continue
         verified(reply.answer, rrset, keys, now)
+        if rrset.rdtype == dns.rdatatype.DNAME:
+            dnames.append(rrset)
         if rrset.rdtype == dns.rdatatype.CNAME and rtype not in (dns.rdatatype.CNAME, dns.rdatatype.ANY):
             at = rrset[0].target
             aliases += 1
