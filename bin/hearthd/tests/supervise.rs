@@ -165,7 +165,7 @@ fn starts_in_order_restarts_what_dies_and_stops_everything() {
 }
 
 #[test]
-fn a_process_that_keeps_crashing_restarts_after_growing_delays() {
+fn a_process_that_keeps_crashing_restarts_with_back_off() {
     let mut folder = Folder::running("exit 1");
     let begin = Instant::now();
     folder.supervise();
@@ -186,15 +186,19 @@ fn a_process_that_ignores_sigterm_is_killed_after_20_seconds() {
         let log = fs::read_to_string(folder.path("log/first.log")).ok()?;
         log.contains("ignoring").then_some(())
     });
+    let begin = Instant::now();
     signal(supervisor, Signal::SIGTERM);
-    std::thread::sleep(Duration::from_secs(10));
-    assert!(alive(first), "it had no time to stop");
-    std::thread::sleep(Duration::from_secs(10));
+    std::thread::sleep(Duration::from_secs(15));
+    wait("the kill", || (!alive(first)).then_some(()));
+    assert!(
+        begin.elapsed() >= Duration::from_secs(20),
+        "{:?}",
+        begin.elapsed()
+    );
     let status = wait("the supervisor's exit", || {
         folder.supervisors[0].try_wait().unwrap()
     });
     assert!(status.success(), "{status}");
-    assert!(!alive(first));
 }
 
 #[test]

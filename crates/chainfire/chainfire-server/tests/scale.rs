@@ -563,6 +563,7 @@ async fn leases_survive_their_leaders_and_end_when_nobody_renews_them() {
         gone.unwrap(),
         load()
     );
+    assert!(kept.renewals.load(Ordering::Relaxed) > 0, "no lease was renewed");
     let early = kept.early.lock().unwrap().clone();
     assert!(early.is_empty(), "revoked early: {early:?}\n{}", cluster.logs());
     // All that were renewed in time live, on every member.
@@ -570,7 +571,6 @@ async fn leases_survive_their_leaders_and_end_when_nobody_renews_them() {
     println!("{} leases were renewed too late by this test", missed.len());
     for address in &endpoints {
         let living = living(address).await.unwrap();
-        assert!(!living.is_empty(), "no lease was kept alive");
         let renewed = kept.renewed.lock().unwrap().clone();
         for (place, renewed) in renewed.iter().enumerate() {
             let alive = living.contains(&kept_id(place));
