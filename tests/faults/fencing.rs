@@ -317,7 +317,7 @@ const SECOND_DISK: &str =
     "$(for d in /sys/block/vd*; do [ $(cat $d/size) = 16384 ] && echo /dev/${d##*/}; done)";
 
 /// The tiny guest mounts its own disk in the background.
-const MOUNTED: &str = "while ! grep -q ' /data ' /proc/mounts; do sleep 1; done";
+pub(super) const MOUNTED: &str = "while ! grep -q ' /data ' /proc/mounts; do sleep 1; done";
 
 /// The guest writes a mark to its own disk and one to its volume.
 fn leave_marks(platform: &Platform, run: u32) -> Result<()> {

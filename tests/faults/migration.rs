@@ -17,6 +17,8 @@ use hearth_tests::{Platform, is_running, leaks, repeat, send, store, wait};
 use nix::sys::signal::Signal;
 use test_env::size;
 
+use super::fencing::MOUNTED;
+
 const SERVER: &str = "plasmavmc";
 /// Counts in memory and on the disk, with `$pause` between steps.
 const COUNT: &str = "{ (i=0; : >/data/all; while :; do i=$((i+1)); echo $i >>/data/all; echo $i >/data/n; \
@@ -108,7 +110,7 @@ fn rounds(platform: &Platform, id: &str, round: &[&[(Who, &str)]]) -> Result<()>
 fn log_in(platform: &Platform) -> Result<Console> {
     let mut console = Console::open(platform.hearth("vm console web"))?;
     console.log_in("web")?;
-    console.run("while ! grep -q ' /data ' /proc/mounts; do sleep 1; done")?;
+    console.run(MOUNTED)?;
     Ok(console)
 }
 

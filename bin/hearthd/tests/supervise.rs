@@ -105,13 +105,17 @@ impl Drop for Folder {
     }
 }
 
-fn wait<T>(what: &str, mut found: impl FnMut() -> Option<T>) -> T {
+fn wait<T>(what: &str, found: impl FnMut() -> Option<T>) -> T {
+    wait_up_to(LIMIT, what, found)
+}
+
+fn wait_up_to<T>(limit: Duration, what: &str, mut found: impl FnMut() -> Option<T>) -> T {
     let begin = Instant::now();
     loop {
         if let Some(value) = found() {
             return value;
         }
-        assert!(begin.elapsed() < LIMIT, "{what} did not happen in {LIMIT:?}");
+        assert!(begin.elapsed() < limit, "{what} did not happen in {limit:?}");
         std::thread::sleep(Duration::from_millis(20));
     }
 }
@@ -120,14 +124,16 @@ fn signal(pid: u32, signal: Signal) {
     let _ = kill(Pid::from_raw(i32::try_from(pid).unwrap()), signal);
 }
 
+/// `None` if the process has exited.
 fn start_time(pid: u32) -> Option<String> {
     let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
-    Some(stat.rsplit_once(')')?.1.split_whitespace().nth(19)?.to_owned())
+    let mut fields = stat.rsplit_once(')')?.1.split_whitespace();
+    fields.next().filter(|state| *state != "Z")?;
+    fields.nth(18).map(str::to_owned)
 }
 
 fn alive(pid: u32) -> bool {
-    fs::read_to_string(format!("/proc/{pid}/stat"))
-        .is_ok_and(|s| !s.rsplit(')').next().unwrap().trim_start().starts_with('Z'))
+    start_time(pid).is_some()
 }
 
 #[test]
@@ -188,8 +194,9 @@ fn a_process_that_ignores_sigterm_is_killed_after_20_seconds() {
     });
     let begin = Instant::now();
     signal(supervisor, Signal::SIGTERM);
-    std::thread::sleep(Duration::from_secs(15));
-    wait("the kill", || (!alive(first)).then_some(()));
+    wait_up_to(Duration::from_secs(35), "the kill", || {
+        (!alive(first)).then_some(())
+    });
     assert!(
         begin.elapsed() >= Duration::from_secs(20),
         "{:?}",
