@@ -39,6 +39,8 @@ fn seeds_that_once_failed_pass() {
         (183, 5),
         // A leader that applies its own removal and leads on.
         (10_004, 3),
+        // A removed member stops, and the leader fails before a follower knows that the removal is committed.
+        (3804, 3),
     ];
     for (seed, members) in found {
         sim::run_many(seed, 1, members, 1, |_| {}).unwrap_or_else(|e| panic!("{e}"));

@@ -1,6 +1,7 @@
 //! One Raft group on this node: the library's state machine with everything around it.
 
 mod batching;
+mod deferred;
 mod lease;
 mod messages;
 mod ready;
@@ -49,6 +50,8 @@ pub(crate) struct Group<F: FileSystem> {
     node: RawNode<GroupLog<F>>,
     machine: Box<dyn StateMachine>,
     applied: u64,
+    /// A committed removal that the leader may not apply yet, and the committed entries after it.
+    deferred: Vec<raft::eraftpb::Entry>,
     /// `applied` at the last [`crate::Input::TrimLog`].
     applied_at_trim: u64,
     /// Consecutive trims at which a follower lacked old entries.
@@ -140,6 +143,7 @@ impl<F: FileSystem> Group<F> {
             node,
             machine: group.machine,
             applied: machine_index,
+            deferred: Vec::new(),
             applied_at_trim: 0,
             lagging_trims: 0,
             leader: LeaderInfo::default(),

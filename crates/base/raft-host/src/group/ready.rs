@@ -19,7 +19,7 @@ use crate::log::{Batch, Log};
 use crate::machine::{Committed, Payload};
 use crate::proposals::Origin;
 use crate::wire::MembershipRecord;
-use crate::{Applied, ConfChangeError, Fatal, GroupId, Membership, Peer, ProposeError};
+use crate::{Applied, ConfChangeError, Fatal, GroupId, Membership, NodeId, Peer, ProposeError};
 
 /// The library's membership change, decoded here so that nothing from a peer meets its parser.
 #[derive(Clone, PartialEq, prost::Message)]
@@ -49,6 +49,7 @@ impl<F: FileSystem> Group<F> {
         now: u64,
         out: &mut Output,
     ) -> Result<bool, Fatal> {
+        self.apply_deferred(log, out)?;
         self.submit_if_idle(out);
         if !self.node.has_ready() {
             return Ok(false);
@@ -137,16 +138,29 @@ impl<F: FileSystem> Group<F> {
 
     /// Applies committed entries in runs; a membership change ends a run, because the library must know it before
     /// it goes on.
-    fn apply(&mut self, log: &mut Log<F>, entries: Vec<Entry>, out: &mut Output) -> Result<(), Fatal> {
+    pub(super) fn apply(
+        &mut self,
+        log: &mut Log<F>,
+        entries: Vec<Entry>,
+        out: &mut Output,
+    ) -> Result<(), Fatal> {
         let mut run: Vec<Entry> = Vec::new();
         for entry in entries {
+            if !self.deferred.is_empty() {
+                self.deferred.push(entry);
+                continue;
+            }
             if entry.get_entry_type() == EntryType::EntryNormal {
                 run.push(entry);
                 continue;
             }
             self.apply_run(&run, out)?;
             run.clear();
-            self.apply_change(log, &entry, out)?;
+            if self.must_defer(&entry) {
+                self.defer(log, entry)?;
+            } else {
+                self.apply_change(log, &entry, out)?;
+            }
         }
         self.apply_run(&run, out)
     }
@@ -222,6 +236,25 @@ impl<F: FileSystem> Group<F> {
             out.replies.push(Reply::ConfChanged(id, outcome));
         }
         Ok(())
+    }
+
+    /// The voters that a membership change takes away.
+    pub(super) fn removed_voters(&self, entry: &Entry) -> Vec<NodeId> {
+        let Ok(record) = ChangeRecord::decode(entry.data.as_ref()) else {
+            return Vec::new();
+        };
+        let voters: Vec<NodeId> = self.membership().voters().collect();
+        match &record.changes[..] {
+            // The end of a joint change. Its beginning takes nobody away.
+            [] => {
+                let outgoing = self.membership().outgoing.iter().copied();
+                outgoing.filter(|id| !voters.contains(id)).collect()
+            }
+            [only] if only.kind == ConfChangeType::RemoveNode as i32 && voters.contains(&only.node) => {
+                vec![only.node]
+            }
+            _ => Vec::new(),
+        }
     }
 
     /// A node can come to lead before it applies its own removal, which an earlier leader proposed. The library lets

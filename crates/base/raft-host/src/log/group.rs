@@ -280,6 +280,12 @@ impl<F: FileSystem> GroupLog<F> {
         }
     }
 
+    /// Stores that the entries up to `index`, which are on disk, are committed.
+    pub(crate) fn set_committed(&mut self, batch: &mut Batch, index: u64) -> Result<(), String> {
+        self.hard.commit = self.hard.commit.max(index);
+        self.put_hard_state(batch)
+    }
+
     /// Notes the members that hold from entry `index` on.
     pub(crate) fn set_membership(
         &mut self,

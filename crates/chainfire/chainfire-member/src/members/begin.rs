@@ -8,9 +8,10 @@
 //!   id written to DATA/member, then the log's folder with its disk number, then the log
 //! ```
 
-use std::path::Path;
+use std::{path::Path, time::Duration};
 
 use raft_host::{NodeId, Peer};
+use tokio::time::{Instant, sleep};
 
 use crate::members::{
     identity::{self, MemberFile},
@@ -27,6 +28,9 @@ use crate::{
 pub const LOG_DIR: &str = "raft";
 /// Folder of the state within the data folder.
 pub const STATE_DIR: &str = "state";
+/// An election starts within two timeouts; this leaves time for a second one.
+const CONFIRMATION_ELECTION_TIMEOUTS: u32 = 4;
+const CONFIRMATION_PAUSE: Duration = Duration::from_millis(50);
 
 /// Who a member is.
 #[derive(Debug, Clone, Copy)]
@@ -128,6 +132,7 @@ pub(crate) async fn until_out(node: &Node, file: MemberFile) -> Result<(), Serve
                 members.members.is_empty() || members.get(node.id).is_some()
             };
             if !in_it && node.shared.members().is_removed(node.id) {
+                await_confirmation(node).await;
                 return Refusal::Removed;
             }
             if membership.changed().await.is_err() {
@@ -148,6 +153,16 @@ pub(crate) async fn until_out(node: &Node, file: MemberFile) -> Result<(), Serve
     }
     removed(file, &node.data_dir)?;
     Err(ServerError::Removed)
+}
+
+/// Keeps a removed member voting until a peer refuses it, which ends this wait. Before that, the leader may have failed with only this
+/// member knowing that the removal is committed, and the others then need its vote.
+async fn await_confirmation(node: &Node) {
+    let end = Instant::now() + node.config.election_timeout() * CONFIRMATION_ELECTION_TIMEOUTS;
+    while Instant::now() < end {
+        node.peers.ping();
+        sleep(CONFIRMATION_PAUSE).await;
+    }
 }
 
 /// Remembers that this member is out: it will not start again with this data.

@@ -25,6 +25,7 @@ use tonic::{Code, Status, metadata::MetadataValue, transport::Channel};
 
 use crate::{
     config::MAX_REQUEST_BYTES,
+    node::GROUP,
     peer::{
         dialer::Dialer,
         traffic::Traffic,
@@ -147,6 +148,18 @@ impl Peers {
     pub(crate) fn refused(&self, refusal: Refusal) {
         if refusal.is_final() {
             self.0.final_refusal.send_replace(Some(refusal));
+        }
+    }
+
+    /// Sends every peer an empty message, so that a peer that refuses this member says so.
+    pub(crate) fn ping(&self) {
+        for (id, route) in self.routes().iter() {
+            let _ = route.queue.try_send(PeerMessage {
+                group: GROUP,
+                from: self.0.own.member,
+                to: *id,
+                body: None,
+            });
         }
     }
 

@@ -1,0 +1,63 @@
+//! A leader applies the removal of a voter only once enough of the remaining voters know that it is committed.
+//!
+//! A change takes effect on each member when that member applies it. If only the leader knew of a removal's commit, the removed
+//! member could be stopped while the followers still count it, and the leader's failure would then leave them without a quorum.
+//! The wait costs one round trip, and needs no other members than the commit did.
+
+use raft::eraftpb::Entry;
+use raft_engine::env::FileSystem;
+
+use super::Group;
+use crate::host::{Output, Reply};
+use crate::log::Log;
+use crate::{ConfChangeError, Fatal};
+
+impl<F: FileSystem> Group<F> {
+    /// Whether a committed membership change has to wait.
+    pub(super) fn must_defer(&self, change: &Entry) -> bool {
+        let removed = self.removed_voters(change);
+        if removed.is_empty() || !self.leads() {
+            return false;
+        }
+        let members = self.node.raft.prs();
+        let informed = members
+            .iter()
+            .filter(|(_, progress)| progress.committed_index >= change.index);
+        // Any majority of the remaining voters then has one that knows, and the others learn it from its vote messages.
+        let counted = informed
+            .map(|(id, _)| *id)
+            .chain(removed)
+            .chain([self.config.node]);
+        !members.has_quorum(&counted.collect())
+    }
+
+    /// Stores the commit before any member hears of it: the removed member may be gone when this one restarts.
+    pub(super) fn defer(&mut self, log: &mut Log<F>, change: Entry) -> Result<(), Fatal> {
+        let mut batch = log.batch();
+        let stored = self.node.mut_store().set_committed(&mut batch, change.index);
+        stored.map_err(|e| self.fatal("storing the commit index", &e))?;
+        log.commit(batch)?;
+        self.deferred.push(change);
+        Ok(())
+    }
+
+    /// Applies the deferred entries if they need wait no longer. The library reports no work when that happens.
+    pub(super) fn apply_deferred(&mut self, log: &mut Log<F>, out: &mut Output) -> Result<(), Fatal> {
+        if self.deferred.first().is_none_or(|change| self.must_defer(change)) {
+            return Ok(());
+        }
+        if !self.leads() {
+            // The change is committed, but its caller must not rely on a quorum knowing that.
+            let callers = std::mem::take(&mut self.conf_changes).into_values();
+            out.replies
+                .extend(callers.map(|(id, _)| Reply::ConfChanged(id, Err(ConfChangeError::Unknown))));
+        }
+        let entries = std::mem::take(&mut self.deferred);
+        // A pending snapshot contains them, and the library already uses its membership.
+        if self.received.is_none() {
+            self.apply(log, entries, out)?;
+            self.node.advance_apply_to(self.applied);
+        }
+        Ok(())
+    }
+}
