@@ -117,7 +117,6 @@ fn open(endpoint: &str, security: Security, options: &ChannelOptions) -> Result<
         return Err(wrong());
     }
     let mut builder = Endpoint::from(uri)
-        .connect_timeout(options.connect_timeout)
         .tcp_nodelay(true)
         .http2_keep_alive_interval(options.keep_alive)
         .keep_alive_timeout(options.keep_alive)
@@ -130,6 +129,7 @@ fn open(endpoint: &str, security: Security, options: &ChannelOptions) -> Result<
     Ok(builder.connect_with_connector_lazy(Connector {
         security,
         expect: options.expect,
+        timeout: options.connect_timeout,
     }))
 }
 
@@ -138,6 +138,8 @@ fn open(endpoint: &str, security: Security, options: &ChannelOptions) -> Result<
 struct Connector {
     security: Security,
     expect: Option<&'static str>,
+    /// Applied here because tonic does not report its own connect timeout as a connect error, which [`never_sent`] looks for.
+    timeout: Duration,
 }
 
 #[derive(Clone, Debug)]
@@ -160,7 +162,10 @@ impl tower::Service<Uri> for Connector {
 
     fn call(&mut self, uri: Uri) -> Self::Future {
         let connector = self.clone();
-        Box::pin(async move { connector.connect(&uri).await.map_err(Into::into) })
+        Box::pin(async move {
+            let connected = tokio::time::timeout(connector.timeout, connector.connect(&uri)).await;
+            Ok(connected.map_err(|_| ConnectError::Io(std::io::ErrorKind::TimedOut.into()))??)
+        })
     }
 }
 

@@ -407,3 +407,21 @@ async fn no_call_is_sent_on_a_connection_that_the_server_never_serves() {
     let status = outcome.unwrap_err();
     assert!(hearth_service::client::never_sent(&status), "{status:?}");
 }
+
+/// As with a server that has bound its port and still replays its log.
+#[tokio::test]
+async fn a_call_whose_connection_times_out_is_safe_to_retry() {
+    let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let options = ChannelOptions {
+        connect_timeout: Duration::from_millis(50),
+        ..ChannelOptions::default()
+    };
+    let channel = channel(&listener.local_addr().unwrap().to_string(), None, &options).unwrap();
+    let mut client = tonic_health::pb::health_client::HealthClient::new(channel);
+    let outcome = client
+        .check(tonic_health::pb::HealthCheckRequest::default())
+        .await;
+    let status = outcome.unwrap_err();
+    assert!(hearth_service::client::never_sent(&status), "{status:?}");
+    assert_eq!(status.code(), tonic::Code::Unavailable);
+}
