@@ -263,8 +263,11 @@ impl Disk {
             };
             let generation = current + 1;
             let handle = self.open_generation(keyspace.name(), generation)?;
-            // An earlier import that was dropped half-way may have left something here.
-            handle.clear().map_err(|e| self.error(e))?;
+            // An earlier import that was dropped half-way may have left something here. A `clear` is journaled, and makes the
+            // next start replay everything after it into memory, flushed or not.
+            if !handle.is_empty().map_err(|e| self.error(e))? {
+                handle.clear().map_err(|e| self.error(e))?;
+            }
             next.insert(keyspace.name.clone(), (generation, handle));
         }
         Ok(DiskReplace {

@@ -579,9 +579,8 @@ async fn a_large_snapshot_survives_kills_at_both_ends_in_little_memory() {
     }
     let peak = peak_mib(cluster.members[spare].pid());
     println!("{mib} MiB arrived in at most {peak} MiB of memory");
-    // Caches, memtables and the window; far from the whole. At full size the interrupted transfer also leaves up to two
-    // journals of 64 MiB, which the engine replays into memory at start.
-    assert!(peak < 125 + test_env::size(0, 2 * 64), "{peak} MiB");
+    // Caches, memtables and the window; far from the whole.
+    assert!(peak < 125, "{peak} MiB");
 }
 
 #[tokio::test(flavor = "multi_thread")]
