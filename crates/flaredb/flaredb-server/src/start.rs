@@ -22,6 +22,7 @@ use tonic::service::Routes;
 use crate::config::Config;
 use crate::content::ContentService;
 use crate::groups::{self, Groups};
+use crate::handover::WriteGate;
 use crate::heartbeat::Heart;
 use crate::identity::{self, StoreFile};
 use crate::machine::Shared;
@@ -147,6 +148,7 @@ pub fn run(config: Config, tasks: Tasks) -> RoleFuture<ServerError> {
             fates: Fates::new(pd.clone(), Some(identity.clone())),
             metrics: Metrics::default(),
             waiters: Waiters::default(),
+            writes: WriteGate::new(),
             checked: AtomicU64::new(0),
         });
         let own = Sender {

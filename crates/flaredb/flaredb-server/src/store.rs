@@ -18,6 +18,7 @@ use raft_host::{HostHandle, ProposeError, ReadError, Role};
 use tonic::Status;
 
 use crate::convert;
+use crate::handover::WriteGate;
 use crate::machine::Shared;
 use crate::metrics::Metrics;
 use crate::mvcc::Mvcc;
@@ -84,6 +85,7 @@ pub(crate) struct Inner {
     pub(crate) fates: Fates,
     pub(crate) metrics: Metrics,
     pub(crate) waiters: Waiters,
+    pub(crate) writes: WriteGate,
     /// Keys that requests came with.
     pub(crate) checked: AtomicU64,
 }
@@ -252,6 +254,9 @@ impl Store {
         };
         let data = Bytes::from(command.encode_to_vec());
         check_write_size(region, data.len())?;
+        let Some(_in_flight) = self.writes.enter() else {
+            return Err(convert::not_leader(region.id, None).into());
+        };
         let applied = match self.raft.propose(region.id, data).await {
             Ok(applied) => applied,
             Err(ProposeError::NotLeader { leader }) => {

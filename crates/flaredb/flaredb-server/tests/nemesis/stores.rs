@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 
 use flaredb_client::wire::own::{StoreChange, StoreStatus};
 use flaredb_client::{Error, Pd};
+use futures::future::join_all;
 
 use crate::common::{Cluster, Options, answered, until, writers};
 
@@ -61,6 +62,41 @@ async fn restart(cluster: &mut Cluster, pd: &Pd, place: usize) {
     until("others lead", async || !leads().await).await;
     cluster.stores[place].start();
     until("it leads again", leads).await;
+}
+
+/// The only store cannot transfer leadership, so it stops in the middle of the writes.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_store_that_stops_as_leader_leaves_no_write_in_doubt() {
+    let mut cluster = Cluster::start(&Options {
+        stores: 1,
+        ..Options::default()
+    });
+    let mut clients = Vec::new();
+    for _ in 0..8 {
+        clients.push(cluster.raw("tenant/a", "DEFAULT").await);
+    }
+    answered(|| clients[0].put(b"first", b"x", 0)).await.unwrap();
+    let (sent, written, over) = (Cell::new(0_usize), Cell::new(0_usize), Cell::new(false));
+    let writing = join_all(clients.iter().map(async |db| {
+        while !over.get() {
+            let key = sent.replace(sent.get() + 1).to_be_bytes();
+            match db.put(&key, b"x", 0).await {
+                Ok(()) => written.set(written.get() + 1),
+                // Certainly not applied, which the count below checks.
+                Err(Error::Unavailable(_)) => {}
+                Err(error) => panic!("{error:?}"),
+            }
+        }
+    }));
+    let restarting = async {
+        until("writes are in flight", async || written.get() >= 100).await;
+        cluster.stores[0].stop().await;
+        cluster.stores[0].start();
+        over.set(true);
+    };
+    tokio::join!(writing, restarting);
+    let stored = answered(|| clients[0].scan(&[0], &[1], sent.get())).await;
+    assert_eq!(stored.unwrap().len(), written.get());
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
