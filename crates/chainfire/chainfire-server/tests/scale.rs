@@ -571,6 +571,7 @@ async fn leases_survive_their_leaders_and_end_when_nobody_renews_them() {
     println!("{} leases were renewed too late by this test", missed.len());
     for address in &endpoints {
         let living = living(address).await.unwrap();
+        assert!(!living.is_empty(), "no lease was kept alive");
         let renewed = kept.renewed.lock().unwrap().clone();
         for (place, renewed) in renewed.iter().enumerate() {
             let alive = living.contains(&kept_id(place));

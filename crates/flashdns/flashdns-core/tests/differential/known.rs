@@ -12,6 +12,7 @@ const CNAME: u16 = 5;
 const DNAME: u16 = 39;
 const ANY: u16 = 255;
 const SERVFAIL: u16 = 2;
+const NXDOMAIN: u16 = 3;
 const YXDOMAIN: u16 = 6;
 /// Only query names are this long.
 const LONG_NAME: usize = 200;
@@ -72,7 +73,9 @@ pub fn reason(kind: Kind, rtype: u16, zone: &str, ours: &Reply, theirs: &Reply) 
         Kind::Bind
             if theirs.rcode == SERVFAIL
                 && ours.rcode == 0
-                && (ours.tc || ours.answer == theirs.answer || (theirs.tc && is_loop(&ours.answer))) =>
+                && (ours.tc
+                    || ours.answer == theirs.answer
+                    || (theirs.tc && theirs.answer.is_subset(&ours.answer) && is_loop(&ours.answer))) =>
         {
             Some("BIND answers a loop of aliases with SERVFAIL")
         }
@@ -81,8 +84,7 @@ pub fn reason(kind: Kind, rtype: u16, zone: &str, ours: &Reply, theirs: &Reply) 
         }
         _ if theirs.tc
             && !ours.tc
-            // A chain that is cut before its end has no response code yet.
-            && (ours.rcode == theirs.rcode || (theirs.rcode == 0 && theirs.answer != ours.answer))
+            && (ours.rcode == theirs.rcode || is_cut_before_end(ours, theirs))
             && theirs.answer.is_subset(&ours.answer)
             && theirs.authority.is_subset(&ours.authority) =>
         {
@@ -90,6 +92,14 @@ pub fn reason(kind: Kind, rtype: u16, zone: &str, ours: &Reply, theirs: &Reply) 
         }
         _ => None,
     }
+}
+
+/// A chain that is truncated before its last alias has no response code yet.
+fn is_cut_before_end(ours: &Reply, theirs: &Reply) -> bool {
+    let mut missing = ours.answer.difference(&theirs.answer);
+    theirs.rcode == 0
+        && matches!(ours.rcode, NXDOMAIN | YXDOMAIN)
+        && missing.any(|(_, rtype, ..)| matches!(*rtype, CNAME | DNAME))
 }
 
 /// Whether the answer's chain of CNAMEs has no end.

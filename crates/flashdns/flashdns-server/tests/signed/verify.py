@@ -18,6 +18,7 @@ import dns.rrset
 
 NXNAME = 128
 CO = 0x4000
+MAX_CHAIN = 16
 
 
 class Bad(Exception):
@@ -114,7 +115,7 @@ def check(server, port, zone, keys, now, name, rtype):
         if rrset.rdtype == dns.rdatatype.RRSIG:
             continue
         # A response has each DNAME once, even if the chain goes through it twice.
-        if any(is_synthesized(rrset, dname) for dname in dnames):
+        if rrset.name == at and any(is_synthesized(rrset, dname) for dname in dnames):
             at = rrset[0].target
             aliases += 1
             continue
@@ -136,6 +137,11 @@ def check(server, port, zone, keys, now, name, rtype):
     if not at.is_subdomain(zone):
         return prefix + "elsewhere"
     if not reply.authority:
+        is_loop = any(rrset.rdtype == dns.rdatatype.CNAME and rrset.name == at for rrset in reply.answer)
+        is_asked = rtype == dns.rdatatype.CNAME and aliases > 0
+        is_endless = any(dname[0].target.is_subdomain(dname.name) for dname in dnames)
+        if not (is_loop or is_asked or is_endless or aliases >= MAX_CHAIN):
+            raise Bad("the response ends without an answer or a proof: %s" % reply)
         return prefix + "end"
     soa = [rrset for rrset in reply.authority if rrset.rdtype == dns.rdatatype.SOA]
     if len(soa) != 1 or soa[0].name != zone:
