@@ -1,6 +1,9 @@
 //! The host on its thread, with real files; messages go from queue to queue.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "tests")]
 
+#[path = "threads/removal.rs"]
+mod removal;
+
 use std::any::Any;
 use std::collections::HashMap;
 use std::path::Path;

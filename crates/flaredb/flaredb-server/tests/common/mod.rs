@@ -307,10 +307,11 @@ impl Cluster {
             "flaredb-pd",
             format!(
                 "{}[chainfire_client]\nendpoints = [\"127.0.0.1:{client}\"]\n[flaredb_pd]\nname = \"pd-1\"\n\
-                 listen = \"{pd_address}\"\nplaintext_loopback = true\nreplicas = 3\ndead_after_s = 10\n\
+                 listen = \"{pd_address}\"\nplaintext_loopback = true\nreplicas = {}\ndead_after_s = 10\n\
                  v1_txn_port = {v1_txn_port}\nv1_raw_port = {v1_raw_port}\n\
                  gc_life_time_s = {}\nmerge_after_s = {}\n{}",
                 frame("pd", "service/flaredb-pd"),
+                if options.stores == 1 { 1 } else { 3 },
                 options.gc_life_time_s,
                 options.merge_after_s,
                 grants.replace("{table}", "flaredb_pd"),

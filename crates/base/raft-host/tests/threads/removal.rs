@@ -1,0 +1,108 @@
+//! The removal of one of four voters, message by message.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::path::Path;
+use std::sync::Arc;
+
+use raft_host::wire::{Body, PeerMessage};
+use raft_host::{ConfChange, DefaultFileSystem, GroupConfig, Host, Input, NodeId, Reply};
+
+use crate::{Lines, config, peer};
+
+#[derive(Default)]
+struct Cluster {
+    hosts: BTreeMap<NodeId, Host<DefaultFileSystem>>,
+    replies: Vec<Reply>,
+    /// Messages that `run` was told not to deliver.
+    held: Vec<PeerMessage>,
+}
+
+impl Cluster {
+    fn start(&mut self, node: NodeId, dir: &Path) {
+        let group = GroupConfig {
+            id: 1,
+            initial: (1..=4).map(peer).collect(),
+            machine: Box::new(Lines::default()),
+        };
+        let host = Host::open(config(node, dir), Arc::new(DefaultFileSystem), vec![group]);
+        self.hosts.insert(node, host.unwrap());
+    }
+
+    /// Runs until no message is in flight.
+    fn run(&mut self, node: NodeId, input: Input, hold: impl Fn(&PeerMessage) -> bool) {
+        let mut inputs = VecDeque::from([(node, input)]);
+        while let Some((node, input)) = inputs.pop_front() {
+            let Some(host) = self.hosts.get_mut(&node) else {
+                continue;
+            };
+            let output = host.round(vec![input], &mut |_| {}).unwrap();
+            self.replies.extend(output.replies);
+            for message in output.messages {
+                if hold(&message) {
+                    self.held.push(message);
+                } else {
+                    inputs.push_back((message.to, Input::Peer(Box::new(message))));
+                }
+            }
+        }
+    }
+
+    fn voters(&self, node: NodeId) -> Vec<NodeId> {
+        self.hosts[&node].membership(1).unwrap().voters().collect()
+    }
+
+    /// Node 1 has committed the removal of node 4. Nodes 2 and 3 have the entry, but not the news of its commit.
+    fn during_removal(dir: &Path) -> Cluster {
+        let mut cluster = Cluster::default();
+        (1..=4).for_each(|node| cluster.start(node, dir));
+        cluster.run(1, Input::Campaign { group: 1 }, |_| false);
+        let index = cluster.hosts[&1].status(1).unwrap().last_index + 1;
+        let removal = Input::ConfChange {
+            group: 1,
+            id: 1,
+            change: ConfChange::Remove(4),
+        };
+        cluster.run(1, removal, |message| {
+            let tells = matches!(&message.body, Some(Body::Raft(raft)) if raft.commit >= index);
+            tells && [2, 3].contains(&message.to)
+        });
+        assert_eq!(cluster.hosts[&1].status(1).unwrap().commit, index);
+        cluster
+    }
+}
+
+#[test]
+fn an_acknowledged_removal_survives_the_loss_of_the_leader_and_the_removed_voter() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut cluster = Cluster::during_removal(dir.path());
+    assert_eq!(cluster.replies, []);
+    assert_eq!(cluster.voters(1), [1, 2, 3, 4]);
+
+    for message in std::mem::take(&mut cluster.held)
+        .into_iter()
+        .filter(|m| m.to == 2)
+    {
+        cluster.run(2, Input::Peer(Box::new(message)), |message| message.to == 3);
+    }
+    assert!(matches!(cluster.replies[..], [Reply::ConfChanged(1, Ok(_))]));
+    assert_eq!(cluster.voters(3), [1, 2, 3, 4]);
+
+    cluster.hosts.retain(|node, _| [2, 3].contains(node));
+    for node in [2, 3].repeat(100) {
+        cluster.run(node, Input::Tick, |_| false);
+    }
+    let leader = cluster.hosts[&3].leader(1).unwrap().leader;
+    assert!(matches!(leader, Some(2 | 3)), "{leader:?}");
+    assert_eq!(cluster.voters(3), [1, 2, 3]);
+}
+
+#[test]
+fn a_leader_that_restarts_remembers_a_removal_that_only_the_removed_voter_knows() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut cluster = Cluster::during_removal(dir.path());
+    assert_eq!(cluster.voters(4), [1, 2, 3]);
+    cluster.hosts.clear();
+    cluster.start(1, dir.path());
+    cluster.run(1, Input::Tick, |_| false);
+    assert_eq!(cluster.voters(1), [1, 2, 3]);
+}
