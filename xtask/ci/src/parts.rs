@@ -91,8 +91,12 @@ impl Part {
     /// Whether it needs the `test-full` build: the simulations, and the tests with gigabytes or millions of records. The
     /// other parts mostly wait for guests or drive builds of their own, so they share the build of `./test`.
     pub(crate) fn is_optimised(&self) -> bool {
-        self.name.starts_with("sim")
-            || ["chainfire", "flaredb", "aegis-policies", "flashdns"].contains(&self.name)
+        self.is_simulation() || ["chainfire", "flaredb", "aegis-policies", "flashdns"].contains(&self.name)
+    }
+
+    /// Whether it runs nothing but `xtask sim`.
+    pub(crate) fn is_simulation(&self) -> bool {
+        self.steps.iter().all(|step| step.starts_with("sim"))
     }
 
     /// The nextest filter of its `test` step.

@@ -81,11 +81,17 @@ pub(crate) fn all(options: &Options, changed: Option<&Selection>, target: &Path)
     let wrapper = if optimised { "" } else { LINT_WHILE_BUILDING };
     let compile = format!("{wrapper}cargo build --locked --workspace --bins --tests --profile {profile}");
     let directory = path(profile);
-    let build = format!(
-        "scripts/crate-cache restore {directory}; {compile} --timings; scripts/crate-cache save {directory}; \
-         cargo nextest list --locked --workspace --cargo-profile {profile} --list-type binaries-only -T json >{binaries}; \
-         cargo metadata --locked --format-version 1 >{metadata}"
-    );
+    let restore = format!("scripts/crate-cache restore {directory}");
+    let build = if options.part.is_some_and(Part::is_simulation) {
+        // `--examples` makes cargo resolve features with the dev-dependencies, as for the tests, so both builds share their crates.
+        format!("{restore}; cargo build --locked --workspace --bin xtask --examples --profile {profile}")
+    } else {
+        format!(
+            "{restore}; {compile} --timings; scripts/crate-cache save {directory}; \
+             cargo nextest list --locked --workspace --cargo-profile {profile} --list-type binaries-only -T json >{binaries}; \
+             cargo metadata --locked --format-version 1 >{metadata}"
+        )
+    };
     // At small sizes, a test waits for about half of its time. More tests at once only slow each other down.
     let threads = std::thread::available_parallelism().map_or(2, usize::from) * if full { 1 } else { 2 };
     let nextest = |filters: &[String]| {
