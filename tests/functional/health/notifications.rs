@@ -250,11 +250,9 @@ fn three_machines_notify_once_and_the_last_one_still_does() -> Result<()> {
         wait::until_ok("the others know what was sent", 60, || {
             let ledger: serde_json::Value =
                 serde_json::from_slice(&fs::read(third.data().join("monitor/alerts.json"))?)?;
-            ensure!(
-                ledger["alerts"]["dns-zone-unserved/node03/"]["receipts"]
-                    .as_object()
-                    .is_some_and(|receipts| receipts.len() == 2)
-            );
+            // The first node's failed delivery leaves a receipt too.
+            let receipts = &ledger["alerts"]["dns-zone-unserved/node03/"]["receipts"];
+            ensure!(delivered(receipts) == 2, "{receipts}");
             Ok(())
         })?;
 
@@ -266,6 +264,13 @@ fn three_machines_notify_once_and_the_last_one_still_does() -> Result<()> {
         receiver.has(1, "webhook", unserved)?;
         receiver.has(0, "mail", "restore-drill")
     })
+}
+
+fn delivered(receipts: &serde_json::Value) -> usize {
+    let receipts = receipts.as_object().into_iter().flatten();
+    receipts
+        .filter(|(_, receipt)| receipt["status"] == "firing")
+        .count()
 }
 
 /// Leaves the drill running, with the finding `restore-drill`.
