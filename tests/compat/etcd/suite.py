@@ -45,7 +45,10 @@ def prepare(root, suite, hearthd):
     go("build", "-o", f"{programs}/", "go.etcd.io/etcd/etcdctl/v3", "go.etcd.io/etcd/etcdutl/v3")
     go("test", "-c", "-vet=off", "-tags=e2e", "-o", f"{programs}/", f"{MODULE}/{suite}")
     (programs / "etcd").symlink_to(hearthd.resolve())
-    tests, etcd = map(Path, go("list", "-m", "-f", "{{.Dir}}", MODULE, "go.etcd.io/etcd/v3").splitlines())
+    # Nothing that is built above imports the root module, so it has to be downloaded.
+    modules = [MODULE, "go.etcd.io/etcd/v3"]
+    go("mod", "download", *modules)
+    tests, etcd = map(Path, go("list", "-m", "-f", "{{.Dir}}", *modules).splitlines())
     shutil.copytree(tests / "fixtures", root / "tests/fixtures")
     shutil.copy(etcd / "etcd.conf.yml.sample", root)
     return programs / f"{suite}.test"
