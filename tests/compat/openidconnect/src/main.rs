@@ -8,11 +8,13 @@ use std::io::{BufRead as _, Write as _};
 use std::process::{Command, Stdio};
 
 use anyhow::{Context as _, Result, anyhow, ensure};
-use openidconnect::core::{CoreAuthenticationFlow, CoreClient, CoreProviderMetadata, CoreUserInfoClaims};
+use openidconnect::core::{
+    CoreAuthenticationFlow, CoreClient, CoreErrorResponseType, CoreProviderMetadata, CoreUserInfoClaims,
+};
 use openidconnect::{
     AccessTokenHash, AuthorizationCode, ClientId, ClientSecret, CsrfToken, DeviceAuthorizationUrl, HttpRequest,
-    HttpResponse, IssuerUrl, Nonce, OAuth2TokenResponse as _, PkceCodeChallenge, RedirectUrl, Scope,
-    TokenResponse as _, http,
+    HttpResponse, IssuerUrl, Nonce, OAuth2TokenResponse as _, PkceCodeChallenge, RedirectUrl,
+    RequestTokenError, Scope, TokenResponse as _, http,
 };
 
 const CALLBACK: &str = "https://wiki.example/cb";
@@ -94,7 +96,17 @@ fn main() -> Result<()> {
     let next = client.exchange_refresh_token(refresh)?.request(&http)?;
     let again = next.id_token().context("no ID token")?.claims(&known, |_: Option<&Nonce>| Ok(()))?;
     ensure!(again.subject() == claims.subject(), "somebody else");
-    ensure!(client.exchange_refresh_token(refresh)?.request(&http).is_err(), "a refresh token worked twice");
+    // A client that lost the response may repeat the request, until it has used the successor.
+    let retried = client.exchange_refresh_token(refresh)?.request(&http)?;
+    let successor = retried.refresh_token().context("no refresh token")?;
+    let last = client.exchange_refresh_token(successor)?.request(&http)?;
+    let last = last.refresh_token().context("no refresh token")?;
+    for (token, what) in [(refresh, "a reused refresh token"), (last, "the newest token of a revoked family")] {
+        let result = client.exchange_refresh_token(token)?.request(&http);
+        let refused = matches!(&result, Err(RequestTokenError::ServerResponse(error))
+            if *error.error() == CoreErrorResponseType::InvalidGrant);
+        ensure!(refused, "{what} was not refused with invalid_grant: {result:?}");
+    }
 
     // A service account.
     let account = CoreClient::from_provider_metadata(
