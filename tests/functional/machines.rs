@@ -316,9 +316,7 @@ fn removed(first: &Machine, second: &Machine) -> Result<()> {
     };
     let before = ask()?;
     ensure!(before.stdout.contains("service/plasmavmc"), "{before}");
-    wait::until_ok("the first machine is out", 60, || {
-        second.hearth("node remove node01").ok().map(drop)
-    })?;
+    second.done("node remove node01")?;
     let nodes = second.done("node list")?;
     ensure!(!nodes.stdout.contains("node01"), "{nodes}");
     wait::until_ok("its certificates are refused", 60, || {

@@ -86,11 +86,7 @@ fn a_majority_starts_after_40_days_and_2_years_and_a_wrong_clock_heals() -> Resu
             start_together(&runbook, &[worker], &clock).context(name)?;
             works(second, &password, &clock, name).context(name)?;
         }
-        wait::until_ok("the first machine is removed", 120, || {
-            with_clock(second.hearth("node remove node01"), &clock)
-                .ok()
-                .map(drop)
-        })?;
+        with_clock(second.hearth("node remove node01"), &clock).ok()?;
         stays_out(first, second, &clock)?;
 
         // The clock was wrong, and is corrected while everything runs.

@@ -1,8 +1,12 @@
 //! `hearth node remove` and FlareDB.
 
+use std::thread;
+use std::time::Duration;
+
 use anyhow::{Result, ensure};
 use hearth_tests::machines::{Machine, Machines};
-use hearth_tests::wait;
+use hearth_tests::{send, wait};
+use nix::sys::signal::Signal;
 
 use crate::functional::machines::token;
 
@@ -73,6 +77,49 @@ fn the_first_of_two_machines_is_removed_with_no_loss() -> Result<()> {
         second.done("db recover")?.says(&["nothing to recover"])?;
         is_whole(second, 1)
     })
+}
+
+/// Removes the second of two machines while `process` of the first is stopped for `stall`.
+fn remove_during_a_stall(process: &str, stall: Duration) -> Result<()> {
+    if test_env::requires_full("removing a machine while a process is stopped") {
+        return Ok(());
+    }
+    Machines::scenario(2, &[], |machines| {
+        let (first, second) = (machines.get(1)?, machines.get(2)?);
+        start(first)?;
+        first.done("config set aegis.access_token_lifetime_s=10 --restart")?;
+        join(second, "node02", first)?;
+        is_whole(first, 2)?;
+        sign_in(first, &first.password()?)?;
+        let mut pids = vec![first.pid("supervisor")?, first.pid(process)?];
+        if process == "flaredb-pd" {
+            // It would take over.
+            pids.extend([second.pid("supervisor")?, second.pid(process)?]);
+        }
+        pids.iter().for_each(|pid| send(*pid, Signal::SIGSTOP));
+        thread::scope(|scope| {
+            scope.spawn(|| {
+                thread::sleep(stall);
+                pids.iter().for_each(|pid| send(*pid, Signal::SIGCONT));
+            });
+            // By then, a silent store counts as down.
+            thread::sleep(Duration::from_secs(6));
+            first.done("node remove node02")
+        })?;
+        second.hearth("reset --yes").ok()?;
+        is_whole(first, 1)
+    })
+}
+
+#[test]
+fn a_removal_waits_for_a_store_that_is_briefly_silent() -> Result<()> {
+    remove_during_a_stall("flaredb-1", Duration::from_secs(13))
+}
+
+/// The first request fails after 20 s, when its access token has expired.
+#[test]
+fn a_removal_outlasts_an_outage_of_the_placement_driver_and_its_access_token() -> Result<()> {
+    remove_during_a_stall("flaredb-pd", Duration::from_secs(40))
 }
 
 #[test]

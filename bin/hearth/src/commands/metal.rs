@@ -6,7 +6,6 @@ use std::time::Duration;
 
 use anyhow::Result;
 use hearth_types::ErrorKind;
-use kindling_client::KindlingClient;
 use kindling_client::metal::layout::Layout;
 use kindling_client::metal::{
     ApprovalRequest, Disk, InstallRequest, LogEntry, Mac, MetalMachine, MetalSetup, MetalState, Outcome,
@@ -111,7 +110,7 @@ pub(crate) async fn run(env: &Env, data: &Path, command: Command) -> Result<()> 
             kindling.metal_machine(&machine).await?;
             env.out.list(&kindling.metal_log(&machine, 0).await?.entries)
         }
-        Command::Watch { machine } => watch(&kindling().await?, machine.as_ref()).await,
+        Command::Watch { machine } => watch(env, machine.as_ref()).await,
         #[cfg(not(target_os = "linux"))]
         Command::Publish { .. } | Command::Dhcp(_) => crate::failure::needs_linux(),
         #[cfg(target_os = "linux")]
@@ -124,9 +123,11 @@ pub(crate) async fn run(env: &Env, data: &Path, command: Command) -> Result<()> 
 }
 
 /// Prints each report as it comes.
-async fn watch(kindling: &KindlingClient, only: Option<&Mac>) -> Result<()> {
+async fn watch(env: &Env, only: Option<&Mac>) -> Result<()> {
     let mut states: BTreeMap<Mac, (MetalState, u64)> = BTreeMap::new();
     loop {
+        // A new client each time, because the access token may expire during an installation.
+        let kindling = env.context.kindling().await?;
         let machines = match only {
             Some(machine) => vec![kindling.metal_machine(machine).await?],
             None => kindling.metal().await?.machines,

@@ -38,6 +38,7 @@ mod network;
 mod network_trace;
 mod nic;
 mod node;
+mod node_remove;
 mod notification;
 pub(crate) mod op;
 mod orphan;

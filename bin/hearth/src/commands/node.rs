@@ -17,8 +17,6 @@ use crate::host_features;
 use crate::output::{Format, Progress, Row, bytes, note, print};
 
 const LOOK: Duration = Duration::from_millis(250);
-/// How long the session of a machine that was put out may last.
-const SESSION_LIMIT: Duration = Duration::from_secs(90);
 
 /// How long a listing waits for Kindling.
 const ROLES_TIMEOUT: Duration = Duration::from_secs(3);
@@ -129,122 +127,6 @@ async fn create_token(env: &Env, request: &TokenRequest) -> Result<()> {
     Ok(())
 }
 
-/// Nothing new is placed there first; then the machine goes.
-async fn remove(env: &Env, client: &PlasmaClient, name: &Name, force: bool) -> Result<()> {
-    let kindling = env.context.kindling().await?;
-    let cordon = NodeUpdate {
-        schedulable: Some(false),
-        ..NodeUpdate::default()
-    };
-    let node = match client.update_node(name, &cordon).await {
-        Ok(node) if node.vms > 0 && !force => {
-            return Err(fail(
-                ErrorKind::FailedPrecondition,
-                format!("{} VMs are placed on `{name}`", node.vms),
-                "move them with `hearth node drain` or delete them; --force abandons the data on that node",
-            ));
-        }
-        Ok(node) if node.disk_bytes_claimed > 0 && !force => {
-            return Err(fail(
-                ErrorKind::FailedPrecondition,
-                format!(
-                    "`{name}` has the only copy of {} of local volumes or replicas",
-                    bytes(node.disk_bytes_claimed)
-                ),
-                "move them with `hearth volume move --node` and `hearth vm replication set --to`; --force abandons the data on that node",
-            ));
-        }
-        Ok(node) => Some(node),
-        // Its agent has never come.
-        Err(error) if error.is_not_found() => None,
-        Err(error) => return Err(error.into()),
-    };
-    let superseded = superseded_disks(env, client, name).await?;
-    if !superseded.is_empty() && !force {
-        return Err(fail(
-            ErrorKind::FailedPrecondition,
-            format!(
-                "the trash on `{name}` has the only copy of earlier disks of {}",
-                superseded.join(", ")
-            ),
-            "restore or purge them with `hearth trash`; --force abandons the data on that node",
-        ));
-    }
-    let had_keys = holds_keys(&kindling, name).await;
-    let mut progress = Progress::new();
-    progress.show(format!("removing `{name}`"));
-    loop {
-        match kindling.remove_machine(name).await {
-            Err(error) if error.kind() == Some(ErrorKind::Conflict) => {
-                progress.show(format!("waiting: {error}"))
-            }
-            // An earlier command has got that far.
-            Err(error) if error.kind() == Some(ErrorKind::NotFound) && node.is_some() => break,
-            removed => break removed?,
-        }
-        tokio::time::sleep(LOOK).await;
-    }
-    drop(progress);
-    if node.is_some() {
-        forget(client, name).await?;
-    }
-    note(
-        if !superseded.is_empty() || node.is_some_and(|node| node.vms > 0 || node.disk_bytes_claimed > 0) {
-            format!(
-                "removed `{name}`; its local disks are the only copies, and `hearth reset` on that machine deletes them"
-            )
-        } else {
-            format!("removed `{name}`; on that machine, run `hearth reset`")
-        },
-    );
-    if had_keys {
-        note(
-            "it still has the CA key and the seal keys; keep it off the network, and replace them with `hearth cluster rotate-keys`",
-        );
-    }
-    Ok(())
-}
-
-async fn holds_keys(kindling: &kindling_client::KindlingClient, name: &Name) -> bool {
-    let machines = kindling.machine_details().await.unwrap_or_default();
-    machines
-        .iter()
-        .any(|machine| machine.node == *name && machine.address.is_some() && !machine.compute_only)
-}
-
-/// What a node's trash keeps although no user has deleted it, in the projects that the caller may see.
-async fn superseded_disks(env: &Env, client: &PlasmaClient, node: &Name) -> Result<Vec<String>> {
-    let mut names = Vec::new();
-    for project in env.context.aegis().await?.projects().await? {
-        let items = match client.list_trash(&project.name).await {
-            Err(error) if error.is_not_found() || error.kind() == Some(ErrorKind::PermissionDenied) => {
-                continue;
-            }
-            items => items?,
-        };
-        let kept = items
-            .iter()
-            .filter(|item| item.node.as_ref() == Some(node) && item.expires_at.is_none());
-        names.extend(kept.map(|item| format!("{}/{}", project.name, item.name)));
-    }
-    Ok(names)
-}
-
-/// Takes a node off the list, so that the next machine of that name does not come into its cordon.
-async fn forget(client: &PlasmaClient, name: &Name) -> Result<()> {
-    let begin = Instant::now();
-    while client.get_node(name).await?.state == NodeState::Ready && begin.elapsed() < SESSION_LIMIT {
-        tokio::time::sleep(LOOK).await;
-    }
-    match client.delete_node(name).await {
-        Err(error) if error.kind() == Some(ErrorKind::FailedPrecondition) => {
-            note(format!("the node stays listed and cordoned: {error}"));
-            Ok(())
-        }
-        deleted => Ok(deleted?),
-    }
-}
-
 pub(crate) async fn run(env: &Env, command: Command) -> Result<()> {
     let client = env.plasmavmc().await?;
     let cordon = |schedulable| NodeUpdate {
@@ -272,7 +154,7 @@ pub(crate) async fn run(env: &Env, command: Command) -> Result<()> {
         Command::Machines => env
             .out
             .list(&env.context.kindling().await?.machine_details().await?),
-        Command::Remove { name, force } => remove(env, &client, &name, force).await,
+        Command::Remove { name, force } => super::node_remove::run(env, &client, &name, force).await,
         Command::List(selector) => {
             let (nodes, machines) = tokio::join!(client.list_nodes(), machines_if_available(env));
             let nodes = nodes?

@@ -69,6 +69,10 @@ fn decide(term: &Term, leaving: &BTreeSet<u64>) -> Result<(Action, usize), Strin
     if !down.is_empty() && term.began.elapsed() < SILENT {
         return Ok((Action::Wait, count));
     }
+    // Neither a refusal nor a recovery is due while a silent store may still come back.
+    let are_gone = down
+        .iter()
+        .all(|store| store.heard.unwrap_or(term.began).elapsed() >= GONE_AFTER);
     let down_ids: BTreeSet<u64> = down.iter().map(|store| store.record.id).collect();
     let down_names = Vec::from_iter(down.iter().map(|store| store.record.name.as_str())).join(", ");
     let has_full_copy = |region: &&Region| {
@@ -81,6 +85,9 @@ fn decide(term: &Term, leaving: &BTreeSet<u64>) -> Result<(Action, usize), Strin
         .collect();
     let is_down = leaving.is_subset(&down_ids);
     if !stuck.is_empty() {
+        if !are_gone {
+            return Ok((Action::Wait, count));
+        }
         if !(is_down && stuck.iter().all(has_full_copy)) {
             return Err(format!(
                 "{} of its regions have no quorum, because these stores are down: {down_names}; start them, or run \
@@ -88,10 +95,7 @@ fn decide(term: &Term, leaving: &BTreeSet<u64>) -> Result<(Action, usize), Strin
                 stuck.len()
             ));
         }
-        let is_gone = down
-            .iter()
-            .all(|store| store.heard.unwrap_or(term.began).elapsed() >= GONE_AFTER);
-        return Ok((if is_gone { Action::Recover } else { Action::Wait }, count));
+        return Ok((Action::Recover, count));
     }
     let staying = || {
         cluster
@@ -104,6 +108,9 @@ fn decide(term: &Term, leaving: &BTreeSet<u64>) -> Result<(Action, usize), Strin
         staying().filter(|store| store.lives()).count(),
     );
     if live < needed {
+        if !are_gone {
+            return Ok((Action::Wait, count));
+        }
         return Err(format!(
             "its regions need {needed} other stores, but {live} are available; start or undrain the others in \
              `hearth db status`, or drain those that are gone with `hearth db store drain`"

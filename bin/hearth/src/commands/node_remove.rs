@@ -1,0 +1,154 @@
+//! `hearth node remove`.
+
+use std::time::{Duration, Instant};
+
+use anyhow::Result;
+use hearth_types::{ErrorKind, Name};
+use plasmavmc_client::PlasmaClient;
+use plasmavmc_client::types::{NodeState, NodeUpdate};
+use tokio::time::sleep;
+
+use super::Env;
+use crate::failure::{self, fail};
+use crate::output::{Progress, bytes, note};
+
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+/// How long a request is repeated after its first failure.
+const FAILOVER_LIMIT: Duration = Duration::from_secs(60);
+/// How long the agent session of a removed machine may last.
+const SESSION_LIMIT: Duration = Duration::from_secs(90);
+
+/// Cordons the node, checks that it has no data of its own, and removes its machine.
+pub(super) async fn run(env: &Env, client: &PlasmaClient, name: &Name, force: bool) -> Result<()> {
+    let cordon = NodeUpdate {
+        schedulable: Some(false),
+        ..NodeUpdate::default()
+    };
+    let node = match client.update_node(name, &cordon).await {
+        Ok(node) if node.vms > 0 && !force => {
+            return Err(fail(
+                ErrorKind::FailedPrecondition,
+                format!("{} VMs are placed on `{name}`", node.vms),
+                "move them with `hearth node drain` or delete them; --force abandons the data on that node",
+            ));
+        }
+        Ok(node) if node.disk_bytes_claimed > 0 && !force => {
+            return Err(fail(
+                ErrorKind::FailedPrecondition,
+                format!(
+                    "`{name}` has the only copy of {} of local volumes or replicas",
+                    bytes(node.disk_bytes_claimed)
+                ),
+                "move them with `hearth volume move --node` and `hearth vm replication set --to`; --force abandons the data on that node",
+            ));
+        }
+        Ok(node) => Some(node),
+        // Its agent has never come.
+        Err(error) if error.is_not_found() => None,
+        Err(error) => return Err(error.into()),
+    };
+    let superseded = superseded_disks(env, client, name).await?;
+    if !superseded.is_empty() && !force {
+        return Err(fail(
+            ErrorKind::FailedPrecondition,
+            format!(
+                "the trash on `{name}` has the only copy of earlier disks of {}",
+                superseded.join(", ")
+            ),
+            "restore or purge them with `hearth trash`; --force abandons the data on that node",
+        ));
+    }
+    let had_keys = holds_keys(&env.context.kindling().await?, name).await;
+    let mut progress = Progress::new();
+    progress.show(format!("removing `{name}`"));
+    // A new client for each request, because the access token may expire during the drain.
+    let remove = async || Ok(env.context.kindling().await?.remove_machine(name).await?);
+    while let Err(error) = retry_during_failover(&remove).await {
+        match failure::kind(&error) {
+            Some(ErrorKind::Conflict) => progress.show(format!("waiting: {error}")),
+            // An earlier request or command has removed the machine.
+            Some(ErrorKind::NotFound) if node.is_some() || had_keys => break,
+            _ => return Err(error),
+        }
+        sleep(POLL_INTERVAL).await;
+    }
+    drop(progress);
+    if node.is_some() {
+        forget(client, name).await?;
+    }
+    note(
+        if !superseded.is_empty() || node.is_some_and(|node| node.vms > 0 || node.disk_bytes_claimed > 0) {
+            format!(
+                "removed `{name}`; its local disks are the only copies, and `hearth reset` on that machine deletes them"
+            )
+        } else {
+            format!("removed `{name}`; on that machine, run `hearth reset`")
+        },
+    );
+    if had_keys {
+        note(
+            "it still has the CA key and the seal keys; keep it off the network, and replace them with `hearth cluster rotate-keys`",
+        );
+    }
+    Ok(())
+}
+
+async fn holds_keys(kindling: &kindling_client::KindlingClient, name: &Name) -> bool {
+    let machines = kindling.machine_details().await.unwrap_or_default();
+    machines
+        .iter()
+        .any(|machine| machine.node == *name && machine.address.is_some() && !machine.compute_only)
+}
+
+/// What a node's trash keeps although no user has deleted it, in the projects that the caller may see.
+async fn superseded_disks(env: &Env, client: &PlasmaClient, node: &Name) -> Result<Vec<String>> {
+    let mut names = Vec::new();
+    for project in env.context.aegis().await?.projects().await? {
+        let items = match client.list_trash(&project.name).await {
+            Err(error) if error.is_not_found() || error.kind() == Some(ErrorKind::PermissionDenied) => {
+                continue;
+            }
+            items => items?,
+        };
+        let kept = items
+            .iter()
+            .filter(|item| item.node.as_ref() == Some(node) && item.expires_at.is_none());
+        names.extend(kept.map(|item| format!("{}/{}", project.name, item.name)));
+    }
+    Ok(names)
+}
+
+/// Deletes the node's record, so that the next machine of that name is not cordoned.
+async fn forget(client: &PlasmaClient, name: &Name) -> Result<()> {
+    let begin = Instant::now();
+    let is_ready = async || Ok(client.get_node(name).await?.state == NodeState::Ready);
+    while retry_during_failover(&is_ready).await? && begin.elapsed() < SESSION_LIMIT {
+        sleep(POLL_INTERVAL).await;
+    }
+    let deleted = retry_during_failover(async || Ok(client.delete_node(name).await?)).await;
+    deleted.or_else(|error| match failure::kind(&error) {
+        Some(ErrorKind::FailedPrecondition) => {
+            note(format!("the node stays listed and cordoned: {error}"));
+            Ok(())
+        }
+        // The response to an earlier attempt was lost.
+        Some(ErrorKind::NotFound) => Ok(()),
+        _ => Err(error),
+    })
+}
+
+/// Repeats a request while the cluster is unavailable: the leaving machine may lead Chainfire and the placement driver.
+async fn retry_during_failover<T>(request: impl AsyncFn() -> Result<T>) -> Result<T> {
+    let mut first_failure = None;
+    loop {
+        let result = request().await;
+        let kind = result.as_ref().err().and_then(failure::kind);
+        if !matches!(kind, Some(ErrorKind::Unavailable | ErrorKind::DeadlineExceeded))
+            || first_failure.get_or_insert_with(Instant::now).elapsed() >= FAILOVER_LIMIT
+        {
+            return result;
+        }
+        sleep(RETRY_INTERVAL).await;
+    }
+}
