@@ -229,14 +229,10 @@ fn prometheus(platform: &Platform) -> Result<()> {
         .says(&of_vm)?
         .says(&["hearth_node_cpu_seconds_total", "hearth_node_up"])?;
     for command in ["node metrics node01", "vm metrics web"] {
-        println!(
-            "{}",
-            platform
-                .hearth(command)
-                .ok()?
-                .says(&["cpu", "memory", "MiB"])?
-                .stdout
-        );
+        let shown = platform.hearth(command).ok()?;
+        let is_memory = |row: &str| row.starts_with("memory") && (row.contains("MiB") || row.contains("GiB"));
+        ensure!(shown.says(&["cpu"])?.stdout.lines().any(is_memory), "{shown}");
+        println!("{}", shown.stdout);
     }
     Ok(())
 }

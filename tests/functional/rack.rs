@@ -121,7 +121,7 @@ fn installed_again(node: &mut Node<'_>) -> Result<()> {
     whoami().ok()?.says(&["service/plasmavmc"])?;
     node.metal.cut_power();
     seed.wait_for_failover()?;
-    seed.done("node remove node02")?;
+    seed.hearth("node remove node02").limit_s(PATIENCE_S).ok()?;
     seed.done(&format!("metal wipe {}", node.metal.mac))?;
     node.metal.switch_on(&["DISK"])?;
     node.metal.until_says("is erased")?;
@@ -139,6 +139,7 @@ fn by_themselves(machines: &Machines, first: &Node<'_>, last: &Node<'_>) -> Resu
     let left = first.done("hearth node machines")?;
     ensure!(!left.stdout.contains("node01"), "{left}");
     first.seed.cut_power(machines)?;
+    first.wait_until("hearth node machines && hearth iam project list && hearth vm list")?;
     let members = first.done("hearth chainfire member list")?;
     members.says(&["node02", "node03", "node04"])?;
     ensure!(
@@ -152,8 +153,14 @@ fn by_themselves(machines: &Machines, first: &Node<'_>, last: &Node<'_>) -> Resu
 fn guest(at: &Node<'_>) -> Result<()> {
     // The emulated processor has SVM. A kernel comes up with it in 20 s, too late for the agent's trial; emulated twice over it takes 240.
     at.done("hearth config set agent.accelerator kvm --restart")?;
+    at.wait_until(&format!(
+        "hearth node list | grep -E '^{} +ready .* kvm '",
+        at.name
+    ))?;
     at.done(&format!("hearth node label {} place=here", at.name))?;
-    at.done("hearth vm create web --image tiny --memory 96MiB --node-label place=here --wait")?;
+    at.done(&format!(
+        "hearth vm create web --image tiny --memory 96MiB --node-label place=here --wait --timeout {PATIENCE_S}"
+    ))?;
     at.done("until grep -q 'web login:' /var/lib/hearth/agent-*/vms/*/console.log; do sleep 5; done")?;
     at.done("grep 'populated 1' /sys/fs/cgroup/hearth/cgroup.events")?;
     at.done("dig @127.0.0.1 -p 5300 +short web.default.hearth.internal | grep ^10.77.")
