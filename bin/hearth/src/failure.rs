@@ -101,6 +101,9 @@ pub(crate) fn kind(error: &anyhow::Error) -> Option<ErrorKind> {
         match cause.downcast_ref::<iam_client::ClientError>()? {
             iam_client::ClientError::Api { kind, .. } => Some(*kind),
             iam_client::ClientError::Unreachable { .. } => Some(ErrorKind::Unavailable),
+            iam_client::ClientError::OAuth { error, .. } if error == "temporarily_unavailable" => {
+                Some(ErrorKind::Unavailable)
+            }
             iam_client::ClientError::OAuth { .. } => Some(ErrorKind::Unauthenticated),
             iam_client::ClientError::DeviceExpired => Some(ErrorKind::DeadlineExceeded),
             _ => None,
@@ -235,6 +238,20 @@ mod tests {
     fn a_kind_has_an_exit_code_that_is_not_success_nor_claps() {
         for kind in ErrorKind::ALL {
             assert!(!matches!(exit_code(kind), 0 | 2), "{kind:?}");
+        }
+    }
+
+    #[test]
+    fn an_outage_of_the_token_endpoint_is_not_a_failed_sign_in() {
+        for (error, expected) in [
+            ("temporarily_unavailable", ErrorKind::Unavailable),
+            ("invalid_grant", ErrorKind::Unauthenticated),
+        ] {
+            let error = iam_client::ClientError::OAuth {
+                error: error.to_owned(),
+                description: String::new(),
+            };
+            assert_eq!(kind(&error.into()), Some(expected));
         }
     }
 

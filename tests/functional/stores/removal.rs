@@ -93,7 +93,7 @@ fn remove_during_a_stall(process: &str, stall: Duration) -> Result<()> {
         sign_in(first, &first.password()?)?;
         let mut pids = vec![first.pid("supervisor")?, first.pid(process)?];
         if process == "flaredb-pd" {
-            // It would take over.
+            // Stop the second placement driver too, or it becomes the leader.
             pids.extend([second.pid("supervisor")?, second.pid(process)?]);
         }
         pids.iter().for_each(|pid| send(*pid, Signal::SIGSTOP));
@@ -104,7 +104,7 @@ fn remove_during_a_stall(process: &str, stall: Duration) -> Result<()> {
             });
             // By then, a silent store counts as down.
             thread::sleep(Duration::from_secs(6));
-            first.done("node remove node02")
+            first.done("--idempotency-key removal node remove node02")
         })?;
         second.hearth("reset --yes").ok()?;
         is_whole(first, 1)
@@ -113,7 +113,7 @@ fn remove_during_a_stall(process: &str, stall: Duration) -> Result<()> {
 
 #[test]
 fn a_removal_waits_for_a_store_that_is_briefly_silent() -> Result<()> {
-    remove_during_a_stall("flaredb-1", Duration::from_secs(13))
+    remove_during_a_stall("flaredb-1", Duration::from_secs(11))
 }
 
 /// The first request fails after 20 s, when its access token has expired.

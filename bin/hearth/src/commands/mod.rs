@@ -74,7 +74,7 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context as _, Result};
 use plasmavmc_client::PlasmaClient;
 
-use crate::cli::{Cli, Cluster, Command, Global, Join, TOKEN_VARIABLE, Up};
+use crate::cli::{Cli, Cluster, Command, Global, Join, Node, TOKEN_VARIABLE, Up};
 use crate::cluster::status;
 #[cfg(target_os = "linux")]
 use crate::cluster::unit_files::InstallUnits;
@@ -100,7 +100,8 @@ impl Env {
 pub(crate) async fn run(cli: Cli, out: Output) -> Result<()> {
     // These commands make many unrelated changes, and are safe to repeat without a key.
     let is_setup = matches!(cli.command, Command::Up(_) | Command::Join(_));
-    let idempotency_key = cli.global.idempotency_key.clone().filter(|_| !is_setup);
+    let ignores_key = is_setup || matches!(cli.command, Command::Node(Node::Remove { .. }));
+    let idempotency_key = cli.global.idempotency_key.clone().filter(|_| !ignores_key);
     let context = Context::new(cli.global.context.clone()).with_idempotency_key(idempotency_key);
     let edits_context = is_setup
         || matches!(

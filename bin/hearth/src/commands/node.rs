@@ -154,7 +154,7 @@ pub(crate) async fn run(env: &Env, command: Command) -> Result<()> {
         Command::Machines => env
             .out
             .list(&env.context.kindling().await?.machine_details().await?),
-        Command::Remove { name, force } => super::node_remove::run(env, &client, &name, force).await,
+        Command::Remove { name, force } => super::node_remove::run(env, &name, force).await,
         Command::List(selector) => {
             let (nodes, machines) = tokio::join!(client.list_nodes(), machines_if_available(env));
             let nodes = nodes?

@@ -4,6 +4,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::Result;
 use hearth_types::{ErrorKind, Name};
+use kindling_client::types::MachineDetails;
 use plasmavmc_client::PlasmaClient;
 use plasmavmc_client::types::{NodeState, NodeUpdate};
 use tokio::time::sleep;
@@ -19,8 +20,49 @@ const FAILOVER_LIMIT: Duration = Duration::from_secs(60);
 /// How long the agent session of a removed machine may last.
 const SESSION_LIMIT: Duration = Duration::from_secs(90);
 
-/// Cordons the node, checks that it has no data of its own, and removes its machine.
-pub(super) async fn run(env: &Env, client: &PlasmaClient, name: &Name, force: bool) -> Result<()> {
+/// What PlasmaVMC has on a cordoned node.
+struct Cordoned {
+    is_registered: bool,
+    has_disks: bool,
+}
+
+/// Every request makes its own client, because the access token may expire during the drain.
+pub(super) async fn run(env: &Env, name: &Name, force: bool) -> Result<()> {
+    let node = retry_during_failover(|| cordon(env, name, force)).await?;
+    let machine = retry_during_failover(|| find_machine(env, name)).await?;
+    let mut progress = Progress::new();
+    progress.show(format!("removing `{name}`"));
+    while let Err(error) = retry_during_failover(|| remove_machine(env, name)).await {
+        match failure::kind(&error) {
+            Some(ErrorKind::Conflict) => progress.show(format!("waiting: {error}")),
+            // An earlier request or command has removed the machine.
+            Some(ErrorKind::NotFound) if node.is_registered || machine.is_some() => break,
+            _ => return Err(error),
+        }
+        sleep(POLL_INTERVAL).await;
+    }
+    drop(progress);
+    if node.is_registered {
+        forget(env, name).await?;
+    }
+    note(if node.has_disks {
+        format!(
+            "removed `{name}`; its local disks are the only copies, and `hearth reset` on that machine deletes them"
+        )
+    } else {
+        format!("removed `{name}`; on that machine, run `hearth reset`")
+    });
+    if machine.is_some_and(|machine| machine.address.is_some() && !machine.compute_only) {
+        note(
+            "it still has the CA key and the seal keys; keep it off the network, and replace them with `hearth cluster rotate-keys`",
+        );
+    }
+    Ok(())
+}
+
+/// Cordons the node. Without `force`, fails if it has the only copy of some data.
+async fn cordon(env: &Env, name: &Name, force: bool) -> Result<Cordoned> {
+    let client = env.plasmavmc().await?;
     let cordon = NodeUpdate {
         schedulable: Some(false),
         ..NodeUpdate::default()
@@ -44,11 +86,11 @@ pub(super) async fn run(env: &Env, client: &PlasmaClient, name: &Name, force: bo
             ));
         }
         Ok(node) => Some(node),
-        // Its agent has never come.
+        // Its agent has never registered.
         Err(error) if error.is_not_found() => None,
         Err(error) => return Err(error.into()),
     };
-    let superseded = superseded_disks(env, client, name).await?;
+    let superseded = superseded_disks(env, &client, name).await?;
     if !superseded.is_empty() && !force {
         return Err(fail(
             ErrorKind::FailedPrecondition,
@@ -59,46 +101,11 @@ pub(super) async fn run(env: &Env, client: &PlasmaClient, name: &Name, force: bo
             "restore or purge them with `hearth trash`; --force abandons the data on that node",
         ));
     }
-    let had_keys = holds_keys(&env.context.kindling().await?, name).await;
-    let mut progress = Progress::new();
-    progress.show(format!("removing `{name}`"));
-    // A new client for each request, because the access token may expire during the drain.
-    let remove = async || Ok(env.context.kindling().await?.remove_machine(name).await?);
-    while let Err(error) = retry_during_failover(&remove).await {
-        match failure::kind(&error) {
-            Some(ErrorKind::Conflict) => progress.show(format!("waiting: {error}")),
-            // An earlier request or command has removed the machine.
-            Some(ErrorKind::NotFound) if node.is_some() || had_keys => break,
-            _ => return Err(error),
-        }
-        sleep(POLL_INTERVAL).await;
-    }
-    drop(progress);
-    if node.is_some() {
-        forget(client, name).await?;
-    }
-    note(
-        if !superseded.is_empty() || node.is_some_and(|node| node.vms > 0 || node.disk_bytes_claimed > 0) {
-            format!(
-                "removed `{name}`; its local disks are the only copies, and `hearth reset` on that machine deletes them"
-            )
-        } else {
-            format!("removed `{name}`; on that machine, run `hearth reset`")
-        },
-    );
-    if had_keys {
-        note(
-            "it still has the CA key and the seal keys; keep it off the network, and replace them with `hearth cluster rotate-keys`",
-        );
-    }
-    Ok(())
-}
-
-async fn holds_keys(kindling: &kindling_client::KindlingClient, name: &Name) -> bool {
-    let machines = kindling.machine_details().await.unwrap_or_default();
-    machines
-        .iter()
-        .any(|machine| machine.node == *name && machine.address.is_some() && !machine.compute_only)
+    Ok(Cordoned {
+        is_registered: node.is_some(),
+        has_disks: !superseded.is_empty()
+            || node.is_some_and(|node| node.vms > 0 || node.disk_bytes_claimed > 0),
+    })
 }
 
 /// What a node's trash keeps although no user has deleted it, in the projects that the caller may see.
@@ -119,14 +126,40 @@ async fn superseded_disks(env: &Env, client: &PlasmaClient, node: &Name) -> Resu
     Ok(names)
 }
 
+/// `None` also if the caller may not list machines.
+async fn find_machine(env: &Env, name: &Name) -> Result<Option<MachineDetails>> {
+    let machines = env.context.kindling().await?.machine_details().await;
+    match machines.map_err(anyhow::Error::from) {
+        Ok(machines) => Ok(machines.into_iter().find(|machine| machine.node == *name)),
+        Err(error) if is_outage(&error) => Err(error),
+        Err(_) => Ok(None),
+    }
+}
+
+async fn remove_machine(env: &Env, name: &Name) -> Result<()> {
+    match env.context.kindling().await?.remove_machine(name).await {
+        // Release 2da93797 also responds with 404 if it misses the Chainfire member, before it has revoked the certificates.
+        Err(error)
+            if error.kind() == Some(ErrorKind::NotFound) && find_machine(env, name).await?.is_some() =>
+        {
+            Err(fail(
+                ErrorKind::Unavailable,
+                error.to_string(),
+                "run the command again",
+            ))
+        }
+        result => Ok(result?),
+    }
+}
+
 /// Deletes the node's record, so that the next machine of that name is not cordoned.
-async fn forget(client: &PlasmaClient, name: &Name) -> Result<()> {
+async fn forget(env: &Env, name: &Name) -> Result<()> {
     let begin = Instant::now();
-    let is_ready = async || Ok(client.get_node(name).await?.state == NodeState::Ready);
+    let is_ready = async || Ok(env.plasmavmc().await?.get_node(name).await?.state == NodeState::Ready);
     while retry_during_failover(&is_ready).await? && begin.elapsed() < SESSION_LIMIT {
         sleep(POLL_INTERVAL).await;
     }
-    let deleted = retry_during_failover(async || Ok(client.delete_node(name).await?)).await;
+    let deleted = retry_during_failover(async || Ok(env.plasmavmc().await?.delete_node(name).await?)).await;
     deleted.or_else(|error| match failure::kind(&error) {
         Some(ErrorKind::FailedPrecondition) => {
             note(format!("the node stays listed and cordoned: {error}"));
@@ -138,13 +171,19 @@ async fn forget(client: &PlasmaClient, name: &Name) -> Result<()> {
     })
 }
 
+fn is_outage(error: &anyhow::Error) -> bool {
+    matches!(
+        failure::kind(error),
+        Some(ErrorKind::Unavailable | ErrorKind::DeadlineExceeded)
+    )
+}
+
 /// Repeats a request while the cluster is unavailable: the leaving machine may lead Chainfire and the placement driver.
 async fn retry_during_failover<T>(request: impl AsyncFn() -> Result<T>) -> Result<T> {
     let mut first_failure = None;
     loop {
         let result = request().await;
-        let kind = result.as_ref().err().and_then(failure::kind);
-        if !matches!(kind, Some(ErrorKind::Unavailable | ErrorKind::DeadlineExceeded))
+        if !result.as_ref().is_err_and(is_outage)
             || first_failure.get_or_insert_with(Instant::now).elapsed() >= FAILOVER_LIMIT
         {
             return result;

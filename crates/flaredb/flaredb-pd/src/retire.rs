@@ -69,7 +69,7 @@ fn decide(term: &Term, leaving: &BTreeSet<u64>) -> Result<(Action, usize), Strin
     if !down.is_empty() && term.began.elapsed() < SILENT {
         return Ok((Action::Wait, count));
     }
-    // Neither a refusal nor a recovery is due while a silent store may still come back.
+    // Wait before refusing or recovering: a silent store may only be restarting.
     let are_gone = down
         .iter()
         .all(|store| store.heard.unwrap_or(term.began).elapsed() >= GONE_AFTER);

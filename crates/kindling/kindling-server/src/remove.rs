@@ -1,6 +1,7 @@
 //! A machine leaves the cluster: its data moves to the others, then it loses its Chainfire member, its FlareDB store and its
 //! certificates.
 
+use std::fmt::Display;
 use std::net::{IpAddr, SocketAddr};
 
 use chainfire_client::Retry;
@@ -17,6 +18,17 @@ fn leads_to(urls: &[String], address: IpAddr) -> bool {
         .filter_map(|url| url.split_once("://"))
         .filter_map(|(_, rest)| rest.parse::<SocketAddr>().ok())
         .any(|at| at.ip() == address)
+}
+
+fn member_error(node: &Name, kind: ErrorKind, cause: &dyn Display) -> ApiError {
+    let message = format!("cannot remove the Chainfire member of `{node}`: {cause}");
+    if kind == ErrorKind::NotFound {
+        // Clients take 404 to mean that the machine is gone, but its certificates are still valid.
+        return ApiError::new(ErrorKind::Unavailable, message)
+            .hint("the members have just changed; repeat the request");
+    }
+    ApiError::new(kind, message)
+        .hint("first start the control-plane nodes that are down; the remaining members must keep a quorum")
 }
 
 impl App {
@@ -74,15 +86,7 @@ impl App {
     }
 
     async fn leave_store(&self, node: &Name, address: IpAddr) -> Result<(), ApiError> {
-        let failed = |error: chainfire_client::Error| {
-            ApiError::new(
-                error.kind(),
-                format!("cannot remove the Chainfire member of `{node}`: {error}"),
-            )
-            .hint(
-                "first start the control-plane nodes that are down; the remaining members must keep a quorum",
-            )
-        };
+        let failed = |error: chainfire_client::Error| member_error(node, error.kind(), &error);
         let client = self.store.client();
         let members = client.member_list().await.map_err(failed)?;
         for member in members {
@@ -97,6 +101,14 @@ impl App {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_missing_member_is_not_reported_as_a_missing_machine() {
+        let node = "node02".parse().unwrap();
+        let kind = |kind| member_error(&node, kind, &"cause").kind;
+        assert_eq!(kind(ErrorKind::NotFound), ErrorKind::Unavailable);
+        assert_eq!(kind(ErrorKind::FailedPrecondition), ErrorKind::FailedPrecondition);
+    }
 
     #[test]
     fn a_member_is_known_by_its_address() {
