@@ -15,6 +15,7 @@ mod layers;
 mod manifests;
 mod programs;
 mod sizes;
+mod skips;
 mod sources;
 #[cfg(test)]
 mod tests;
@@ -59,11 +60,13 @@ fn check_sources(
         findings.extend(sources::header(&package.name, &fs::read_to_string(&lib)?));
     }
     let host_programs = fs::read_to_string(root.join("packaging/host-programs"))?;
+    let expected_skips = fs::read_to_string(root.join(skips::FILE))?;
     for path in rust_files(folder)? {
         let text = fs::read_to_string(&path)?;
         let shown = path.strip_prefix(root).unwrap_or(&path).display().to_string();
         findings.extend(sources::unowned(&shown, &text));
         findings.extend(programs::unlisted(&shown, &text, &host_programs));
+        findings.extend(skips::unlisted(&shown, &text, &expected_skips));
         let in_src = path.starts_with(folder.join("src"));
         if in_src {
             findings.extend(sources::unrun_test(&shown, &text, manifest));
