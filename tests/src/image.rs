@@ -156,7 +156,7 @@ pub fn metal_image_with_guests() -> Result<(PathBuf, PathBuf)> {
         "--tiny-image".as_ref(),
         tiny.as_os_str(),
     ];
-    let programs = dist_programs()?;
+    let programs = release_programs()?;
     Ok((
         metal_of(
             &programs,
@@ -178,7 +178,7 @@ pub fn metal_image_for_updates() -> Result<(PathBuf, PathBuf)> {
     let options = ["--ssh-keys".as_ref(), public.as_os_str()];
     Ok((
         metal_of(
-            &dist_programs()?,
+            &release_programs()?,
             "metal-image-for-updates",
             "--kernel cloud --no-extras",
             &options,
@@ -187,8 +187,8 @@ pub fn metal_image_for_updates() -> Result<(PathBuf, PathBuf)> {
     ))
 }
 
-fn dist_programs() -> Result<PathBuf> {
-    std::env::var_os("HEARTH_DIST_PROGRAMS").map_or_else(programs, |folder| Ok(root().join(folder)))
+fn release_programs() -> Result<PathBuf> {
+    std::env::var_os("HEARTH_RELEASE_PROGRAMS").map_or_else(programs, |folder| Ok(root().join(folder)))
 }
 
 fn metal(name: &str, flags: &str, options: &[&OsStr]) -> Result<PathBuf> {

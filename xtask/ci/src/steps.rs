@@ -126,13 +126,10 @@ pub(crate) fn all(options: &Options, changed: Option<&Selection>, target: &Path)
         let baseline = path("baseline");
         let builds = RELEASES.map(|release| format!("scripts/build-commit {release} {baseline}/{release}"));
         steps.push(step("baseline", Lane::First, &builds.join(" && ")));
-        // What the packages have. Emulated machines cannot keep up with less.
-        let programs = "cargo build --locked --profile dist -p hearth -p hearthd -p kindling-installer";
-        steps.push(step("dist", Lane::First, programs));
-        // What `./hearth up` builds.
-        let programs = "cargo build --locked --release -p hearth -p hearthd";
+        // What `./hearth metal image` builds: the programs of `./hearth up`, and the installer.
+        let programs = "cargo build --locked --release -p hearth -p hearthd -p kindling-installer";
         steps.push(step("release", Lane::First, programs));
-        let (dist, release, scratch) = (path("dist"), path("release"), path(""));
+        let (release, scratch) = (path("release"), path(""));
         // The benchmarks, and an emulated machine with nested guests, need the host to themselves.
         let speed =
             format!("cargo xtask-release bench summary --check --hearthd {release}/hearthd --dir {scratch}");
@@ -150,7 +147,7 @@ pub(crate) fn all(options: &Options, changed: Option<&Selection>, target: &Path)
             kind: report(),
             ..step("kvm", Lane::First, &kvm)
         });
-        test = format!("HEARTH_BASELINE_PROGRAMS={baseline} HEARTH_DIST_PROGRAMS={dist} {test}");
+        test = format!("HEARTH_BASELINE_PROGRAMS={baseline} HEARTH_RELEASE_PROGRAMS={release} {test}");
     }
     steps.push(Step {
         kind: report(),
@@ -251,7 +248,7 @@ mod tests {
         assert_eq!(
             names(&steps(Level::Full)),
             format!(
-                "fmt build tidy baseline dist release speed kvm {checks} doc advisories portable attacks mutants"
+                "fmt build tidy baseline release speed kvm {checks} doc advisories portable attacks mutants"
             )
         );
     }
