@@ -20,11 +20,9 @@ fn projects_are_apart_until_a_rule_says_otherwise() -> Result<()> {
                 .hearth(&format!("vm create {vm} --group apart {create}"))
                 .ok()?;
         }
-        // PlasmaVMC hears of a new project a moment later.
-        wait::until_ok("a VM in the new project", 60, || {
-            let eve = platform.hearth(&format!("--project other vm create eve {create}"));
-            eve.ok().map(drop)
-        })?;
+        platform
+            .hearth(&format!("--project other vm create eve {create}"))
+            .ok()?;
         for vm in ["ann", "bob"] {
             platform.settled(vm, "running", 120)?;
         }

@@ -19,14 +19,12 @@ fn laptop(platform: &Platform, who: &str, words: &str) -> Cmd {
 }
 
 fn sign_in(platform: &Platform, who: &str, key: &str) -> Result<()> {
-    wait::until_ok("the key is known", 60, || {
-        let login = laptop(platform, who, &format!("login --api-key-stdin --url {API} --ca"));
-        login
-            .arg(platform.data().join("pki/ca.crt"))
-            .stdin(key)
-            .ok()
-            .map(drop)
-    })
+    let login = laptop(platform, who, &format!("login --api-key-stdin --url {API} --ca"));
+    login
+        .arg(platform.data().join("pki/ca.crt"))
+        .stdin(key)
+        .ok()
+        .map(drop)
 }
 
 #[test]

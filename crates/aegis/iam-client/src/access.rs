@@ -9,7 +9,7 @@ use hearth_service::error::{ApiError, ErrorKind};
 use hearth_types::{PrincipalId, ProjectId};
 use iam_authz::{Question, decide, visible};
 
-use crate::{Actor, Attributes, Authorizer, Node, ProjectRef, ResourceRef, Snapshot};
+use crate::{Actor, Attributes, AuthnError, Authorizer, Node, ProjectRef, ResourceRef, Snapshot};
 
 const MAX_CHECKS: usize = 64;
 /// Keys and conditional bindings expire without a change of the policy.
@@ -28,6 +28,8 @@ pub struct RequestAccess(Arc<Mutex<State>>);
 #[derive(Debug, Default)]
 struct State {
     caller: Option<(Actor, Authorizer, Instant)>,
+    /// The authorizer whose snapshot lacks the credential or its owner.
+    rejected_by: Option<Authorizer>,
     passed: Vec<Check>,
     last_denied: Option<Check>,
     description: Option<Description>,
@@ -88,6 +90,12 @@ pub(crate) fn note_caller(actor: &Actor, authorizer: &Authorizer) {
             .caller
             .get_or_insert_with(|| (actor.clone(), authorizer.clone(), Instant::now()));
     });
+}
+
+pub(crate) fn note_rejection(error: &AuthnError, authorizer: &Authorizer) {
+    if matches!(error, AuthnError::Key | AuthnError::Revoked) {
+        with_current(|state| state.rejected_by = Some(authorizer.clone()));
+    }
 }
 
 pub(crate) fn just_authenticated() -> Option<Actor> {
@@ -219,6 +227,17 @@ impl RequestAccess {
                 actor.context(),
             )
         })
+    }
+
+    /// Refreshes the policy snapshot if it lacks the credential or the caller's access to `project`, because either may be newer
+    /// than the snapshot. A hidden project takes as long as a missing one. Returns whether the snapshot was refreshed.
+    pub async fn refresh_if_unknown(&self, project: Option<&str>) -> bool {
+        let is_unknown = |name: &&str| self.project_named(name).is_none_or(|found| !self.sees(found.id));
+        let rejected_by = self.state().rejected_by.take();
+        match rejected_by.or_else(|| project.filter(is_unknown).and_then(|_| Some(self.caller()?.1))) {
+            Some(authorizer) => crate::watch::refresh(&authorizer).await,
+            None => false,
+        }
     }
 
     /// What [`describe`] was given.

@@ -98,6 +98,8 @@ pub(crate) struct Inner {
     age: Mutex<Age>,
     /// Asks for a proof of freshness now.
     pub(crate) poke: tokio::sync::Notify,
+    /// The same at a limited rate, for requests that anybody can send.
+    pub(crate) refresh: tokio::sync::Notify,
     /// A request has relied on the snapshot since the last proof.
     pub(crate) used: AtomicBool,
     /// Asks for a reload: the watch misses something.
@@ -249,6 +251,7 @@ impl Authorizer {
                 reach: tokio::sync::watch::Sender::new(reach),
                 age: Mutex::new(age),
                 poke: tokio::sync::Notify::new(),
+                refresh: tokio::sync::Notify::new(),
                 used: AtomicBool::new(true),
                 reload: tokio::sync::Notify::new(),
             }),
@@ -295,6 +298,14 @@ impl Authorizer {
             Age::Never => None,
             Age::Since(at) => Some(at.elapsed()),
             Age::Fixed(age) => Some(age),
+        }
+    }
+
+    /// When the last successful proof was sent; `None` without a watch or a snapshot.
+    pub(crate) fn proven_at(&self) -> Option<Instant> {
+        match *self.inner.age.lock().unwrap_or_else(PoisonError::into_inner) {
+            Age::Since(at) => Some(at),
+            Age::Never | Age::Fixed(_) => None,
         }
     }
 

@@ -130,7 +130,7 @@ fn authenticate(parts: &Parts, authorizer: &Authorizer) -> Result<Actor, AuthnEr
     if let Some(actor) = access::just_authenticated() {
         return Ok(actor);
     }
-    let actor = identify(parts, authorizer)?;
+    let actor = identify(parts, authorizer).inspect_err(|error| access::note_rejection(error, authorizer))?;
     // The peer of the connection; what a header says about it is not asked.
     let actor = match parts.extensions.get::<ConnectInfo<SocketAddr>>() {
         Some(peer) => actor.from_address(peer.0.ip()),

@@ -13,7 +13,7 @@ use hearth_service::clock::{since_epoch, until_tick};
 use hearth_service::tasks::{Kind, Tasks};
 
 use crate::records::{POLICY_KEY, PUBLIC_PREFIX};
-use crate::{Authorizer, Snapshot};
+use crate::{Authorizer, MAX_STALE_MUTATION, Snapshot};
 
 /// How long `start` waits for the first snapshot.
 pub(crate) const FIRST_LOAD: Duration = Duration::from_secs(5);
@@ -23,6 +23,8 @@ const IDLE_PROOF_PERIOD: Duration = Duration::from_secs(2);
 const IDLE_AFTER: Duration = Duration::from_secs(10);
 /// Shortest pause between two proofs of freshness.
 const MIN_PROOF_PAUSE: Duration = Duration::from_millis(250);
+/// Shortest interval between the proofs that [`refresh`] causes.
+const MIN_REFRESH_INTERVAL: Duration = Duration::from_millis(10);
 /// Longest a proof may take.
 const PROOF_DEADLINE: Duration = Duration::from_secs(2);
 /// How long the watch may lag behind a proof before the snapshot is loaded again.
@@ -131,8 +133,27 @@ async fn prove_forever(client: &Client, authorizer: &Authorizer) {
         tokio::select! {
             () = tokio::time::sleep(pause) => {}
             () = authorizer.inner.poke.notified() => {}
+            () = authorizer.inner.refresh.notified() => {
+                tokio::time::sleep(MIN_REFRESH_INTERVAL.saturating_sub(sent.elapsed())).await;
+            }
         }
     }
+}
+
+/// Waits until the snapshot has every change that was committed before this call, and returns whether it has. Concurrent
+/// calls share a proof. Nothing waits during an outage of Chainfire.
+pub(crate) async fn refresh(authorizer: &Authorizer) -> bool {
+    let called = Instant::now();
+    if authorizer
+        .proven_at()
+        .is_none_or(|at| at.elapsed() > MAX_STALE_MUTATION)
+    {
+        return false;
+    }
+    let mut reach = authorizer.inner.reach.subscribe();
+    authorizer.inner.refresh.notify_one();
+    let proven = reach.wait_for(|_| authorizer.proven_at() >= Some(called));
+    tokio::time::timeout(MAX_LAG, proven).await.is_ok()
 }
 
 /// Decides when the next proof is due.

@@ -95,14 +95,16 @@ impl Frame {
     pub(crate) async fn serve_guarded(&self, route: &Route, request: Request) -> Response {
         let access = RequestAccess::default();
         let (parts, body) = request.into_parts();
+        let project = target::project(&route.template, parts.uri.path());
         if !(route.foreign || route.public) {
             // The handler reports a failure.
-            let _ = access
-                .observe(async { (self.requests.authenticate)(&parts) })
-                .await;
+            let authenticate = || access.observe(async { drop((self.requests.authenticate)(&parts)) });
+            authenticate().await;
+            if access.refresh_if_unknown(project.as_deref()).await {
+                authenticate().await;
+            }
         }
-        let project =
-            target::project(&route.template, parts.uri.path()).and_then(|name| access.project_named(&name));
+        let project = project.and_then(|name| access.project_named(&name));
         let request = Request::from_parts(parts, body);
         let outbox = self.requests.outbox.as_ref().filter(|_| route.rules.audited);
         let call = outbox

@@ -7,6 +7,7 @@ use hearth_service::pki::{Authority, LeafRequest};
 use hearth_service::tasks::{Kind, Tasks};
 
 pub(crate) struct Chainfire {
+    pub(crate) address: String,
     pub(crate) client: Client,
     pub(crate) tasks: Tasks,
     _directory: tempfile::TempDir,
@@ -45,12 +46,13 @@ impl Chainfire {
         let tasks = Tasks::new();
         let member = chainfire_server::run(toml::from_str(&config).unwrap(), tasks.clone());
         tasks.spawn("member", Kind::Background, async { Ok(member.await?) });
-        let client = Client::connect(&ClientConfig::new([address]), None).unwrap();
+        let client = Client::connect(&ClientConfig::new([address.clone()]), None).unwrap();
         let deadline = Instant::now() + Duration::from_secs(60);
         while let Err(error) = client.get("/").await {
             assert!(Instant::now() < deadline, "{error}");
         }
         Self {
+            address,
             client,
             tasks,
             _directory: directory,

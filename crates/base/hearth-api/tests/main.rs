@@ -5,4 +5,5 @@
 mod fixture;
 mod frame;
 mod guards;
+mod policy_lag;
 mod tables;

@@ -1,0 +1,158 @@
+//! Requests that reach a service before its watch has delivered a new project or credential.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::Router;
+use axum::body::Body;
+use axum::extract::Request;
+use chainfire_client::{Client, ClientConfig};
+use hearth_api::{Api, Path, RequestStore, routes};
+use hearth_service::error::ApiError;
+use hearth_service::tasks::Kind;
+use hearth_types::{BindingId, OrganisationId, PrincipalId, ProjectId};
+use iam_client::testing::{DOMAIN, ISSUER, TestWorld};
+use iam_client::{Authorizer, AuthorizerConfig, Node, OpContext, Role, RoleRef, Subject, records};
+use serde_json::{Value, json};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::RwLock;
+use tower::ServiceExt;
+use utoipa_axum::router::OpenApiRouter;
+use uuid::Uuid;
+
+use crate::fixture::Chainfire;
+
+/// How long after a request the service receives the change.
+const LAG: Duration = Duration::from_millis(50);
+
+#[utoipa::path(get, path = "/v1/projects/{project}/thing")]
+async fn show(ctx: OpContext, Path(project): Path<String>) -> Result<(), ApiError> {
+    ctx.authorizer()
+        .check_project(ctx.actor(), "vmc.vm.get", &project.parse().unwrap())?;
+    Ok(())
+}
+
+async fn forward(mut client: TcpStream, address: &str, gate: &RwLock<()>) -> std::io::Result<()> {
+    let mut server = TcpStream::connect(address).await?;
+    let ((mut requests, mut to_client), (mut responses, mut to_server)) = (client.split(), server.split());
+    let respond = async {
+        let mut bytes = vec![];
+        while responses.read_buf(&mut bytes).await? > 0 {
+            let _open = gate.read().await;
+            to_client.write_all(&std::mem::take(&mut bytes)).await?;
+        }
+        Ok(())
+    };
+    tokio::try_join!(tokio::io::copy(&mut requests, &mut to_server), respond).map(drop)
+}
+
+/// A client that receives nothing while `gate` is locked for writing.
+async fn gated_client(chainfire: &Chainfire, gate: Arc<RwLock<()>>) -> Client {
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let config = ClientConfig::new([listener.local_addr().unwrap().to_string()]);
+    let (tasks, address) = (chainfire.tasks.clone(), chainfire.address.clone());
+    chainfire.tasks.spawn("proxy", Kind::Background, async move {
+        while let Ok((client, _)) = listener.accept().await {
+            let (address, gate) = (address.clone(), gate.clone());
+            tasks.spawn("connection", Kind::Background, async move {
+                Ok(forward(client, &address, &gate).await?)
+            });
+        }
+        Ok(())
+    });
+    Client::connect(&config, None).unwrap()
+}
+
+struct Service {
+    chainfire: Chainfire,
+    gate: Arc<RwLock<()>>,
+    router: Router,
+}
+
+impl Service {
+    async fn start() -> Self {
+        let (chainfire, gate) = (Chainfire::start().await, Arc::default());
+        let client = gated_client(&chainfire, Arc::clone(&gate)).await;
+        let config = AuthorizerConfig::new(ISSUER, DOMAIN);
+        let authorizer = Authorizer::start(client, config, &chainfire.tasks).await.unwrap();
+        let callers = authorizer.clone();
+        let requests = RequestStore::new(&chainfire.client, "/test/", &chainfire.tasks, move |parts| {
+            callers.caller_scope(parts)
+        });
+        let api = Api::new("Test", "Things.", OpenApiRouter::new().routes(routes!(show)));
+        let router = api.into_router(authorizer, requests, Router::new());
+        Self {
+            chainfire,
+            gate,
+            router,
+        }
+    }
+
+    /// Commits the records, and sends a request before the service can know of them.
+    async fn status_after(&self, changes: &[(String, Value)], secret: &str, project: &str) -> u16 {
+        let closed = self.gate.write().await;
+        let marker = (records::POLICY_KEY.to_owned(), json!({"v": records::VERSION}));
+        for (key, value) in changes.iter().chain([&marker]) {
+            self.chainfire.client.put(key, value.to_string()).await.unwrap();
+        }
+        let request = Request::get(format!("/v1/projects/{project}/thing"))
+            .header("authorization", format!("Bearer {secret}"))
+            .body(Body::empty());
+        let open = async {
+            tokio::time::sleep(LAG).await;
+            drop(closed);
+        };
+        let (response, ()) = tokio::join!(self.router.clone().oneshot(request.unwrap()), open);
+        response.unwrap().status().as_u16()
+    }
+}
+
+fn project(organisation: OrganisationId, name: &str) -> (ProjectId, (String, Value)) {
+    let id = ProjectId::from_uuid(Uuid::now_v7());
+    let record = json!({"v": records::VERSION, "name": name, "organisation": organisation});
+    (id, (records::project_key(id), record))
+}
+
+fn binding(user: PrincipalId, node: Node) -> (String, Value) {
+    let (subject, role) = (Subject::User(user), RoleRef::from(Role::Admin));
+    let record = json!({"v": records::VERSION, "subject": subject, "role": role, "node": node});
+    (records::binding_key(BindingId::from_uuid(Uuid::now_v7())), record)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_new_key_project_and_membership_work_at_once() {
+    let (service, world) = (Service::start().await, TestWorld::new().unwrap());
+    let user = world.user("ada").unwrap();
+    let [(key, secret), (_, unknown)] = [(); 2].map(|()| world.api_key(user, None, u64::MAX).unwrap());
+    let organisation = OrganisationId::from_uuid(Uuid::now_v7());
+    let [shop, blog, foreign] = ["shop", "blog", "foreign"].map(|name| project(organisation, name));
+    let v = records::VERSION;
+    let new_key = [
+        (
+            records::organisation_key(organisation),
+            json!({"v": v, "name": "default"}),
+        ),
+        (
+            records::principal_key(user),
+            json!({"v": v, "kind": "user", "name": "ada", "disabled": false, "epoch": 0}),
+        ),
+        (
+            records::api_key_key(key),
+            json!(world.authorizer().snapshot().api_key(key)),
+        ),
+        shop.1,
+        binding(user, Node::Project(shop.0)),
+    ];
+    let new_project = [blog.1, binding(user, Node::Project(blog.0))];
+    let new_member = [binding(user, Node::Project(foreign.0))];
+    let statuses = [
+        service.status_after(&new_key, &secret, "shop").await,
+        service.status_after(&new_project, &secret, "blog").await,
+        service.status_after(&[foreign.1], &secret, "foreign").await,
+        service.status_after(&new_member, &secret, "foreign").await,
+        service.status_after(&[], &secret, "missing").await,
+        service.status_after(&[], &unknown, "shop").await,
+    ];
+    assert_eq!(statuses, [200, 200, 404, 200, 404, 401]);
+}
