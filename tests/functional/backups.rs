@@ -3,7 +3,6 @@
 use std::fs;
 
 use anyhow::{Context, Result, ensure};
-use hearth_tests::wait::until;
 use hearth_tests::{Cmd, Platform, backup_target, exec};
 use serde_json::Value;
 
@@ -94,9 +93,7 @@ fn a_guest_comes_back_from_its_backups() -> Result<()> {
         platform.hearth(&format!("backup delete {first}")).ok()?;
         platform.hearth("backup target gc nas --wait").ok()?;
         platform.hearth("vm delete web --wait").ok()?;
-        until("the volume is free", 60, || {
-            Ok(platform.hearth("volume delete data --wait").ok().ok())
-        })?;
+        platform.hearth("volume delete data --wait").ok()?;
         platform.hearth("image delete tiny").ok()?;
         platform
             .hearth(&format!("vm restore {second} --name copy --start --wait"))

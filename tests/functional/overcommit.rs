@@ -1,6 +1,6 @@
 //! `memory_percent` and `release_stopped_vms`.
 
-use anyhow::Result;
+use anyhow::{Result, ensure};
 use hearth_tests::Platform;
 use hearth_tests::wait::until;
 
@@ -21,6 +21,11 @@ fn stopped_vms_release_their_node_and_start_only_where_they_fit() -> Result<()> 
         };
         platform.up("--no-first-vm --nodes 1")?;
         run("config set agent.memory_mib 128 --restart")?;
+        let node = platform.json("node show node01")?;
+        ensure!(
+            node["memory_bytes"] == 128 << 20,
+            "the restart returned before the agent had registered: {node}"
+        );
         allocated(0)?;
         create("one").ok()?;
         run("vm stop one --force --wait")?;

@@ -136,6 +136,8 @@ fn scenario(sandbox: &Sandbox, machine: &Booted) -> Result<()> {
     let backups = back_up_and_upgrade(machine).context("backups in private directories")?;
     machine.systemctl("restart hearth").ok()?;
     is_well(machine).context("after `systemctl restart hearth`")?;
+    // Unlike systemd, it waits until the agent has registered its shared directory.
+    machine.hearth("up").ok()?;
     create_shared_volume(machine, "first")?;
     backups_work(machine, &backups, "/var/backups/hearth")?;
     is_same(sandbox, guest)?;
@@ -250,12 +252,11 @@ fn add_sandbox_checks(sandbox: &Sandbox, machine: &Booted) -> Result<()> {
 }
 
 fn create_shared_volume(machine: &Booted, name: &str) -> Result<()> {
-    let create =
-        format!("-o json --idempotency-key {name} volume create {name} --size 16MiB --class shared --wait");
-    // Refused until the restarted agent has registered its shared directory.
-    wait::until_ok("a shared volume is created", 60, || {
-        machine.hearth(&create).ok().map(drop)
-    })?;
+    machine
+        .hearth(&format!(
+            "volume create {name} --size 16MiB --class shared --wait"
+        ))
+        .ok()?;
     let volume = machine.hearth("-o json volume show").arg(name).ok()?.json()?;
     let files = machine.run("find").arg(SHARED).ok()?;
     files

@@ -117,12 +117,10 @@ fn own_zone(platform: &Platform) -> Result<()> {
         let dig = Cmd::new("dig").words("+short +time=1 @127.0.0.1 shop.example.com");
         dig.ok()?.says(&["192.0.2.2"]).map(drop)
     })?;
-    wait::until_ok("the zone is deleted", 30, || {
-        platform
-            .hearth("dns zone delete example.com --force")
-            .ok()
-            .map(drop)
-    })
+    platform
+        .hearth("dns zone delete example.com --force")
+        .ok()
+        .map(drop)
 }
 
 fn export_keys(platform: &Platform) -> Result<()> {

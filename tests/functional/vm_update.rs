@@ -149,12 +149,11 @@ fn move_stopped(platform: &Platform) -> Result<()> {
         // It may fail or succeed; the next attempt must succeed.
         platform.hearth("vm migrate www --wait").run()?;
         ensure!(!point.exists(), "not reached: {}", point.display());
-        wait::until_ok("it is moved", 60, || {
-            if text(platform, "www", "node")? != target {
-                platform.hearth("vm migrate www --wait").ok()?;
-            }
-            Ok(())
-        })?;
+        // Waits until the restarted agent has registered.
+        platform.up("")?;
+        if text(platform, "www", "node")? != target {
+            platform.hearth("vm migrate www --wait").ok()?;
+        }
         platform.settled("www", "stopped", 60)?;
     }
     platform.hearth("vm update www --disk 1GiB --wait").ok()?;

@@ -109,23 +109,9 @@ pub(crate) async fn start(layout: &Layout, image: Option<&Path>, context: &Conte
             "warning: {error:#}; start the missing stores, or run `hearth db recover` if their disks are lost"
         ));
     }
-    wait_registered(layout).await;
+    supervisor::wait_registered(layout).await;
     super::orphans::report(layout, context).await;
     summary(layout)
-}
-
-/// Waits until the cluster lists this node, so that the next command can place VMs on it.
-async fn wait_registered(layout: &Layout) {
-    let (begin, mut progress) = (Instant::now(), Progress::new());
-    for agent in layout.processes_of("agent") {
-        while super::control::is_registered(&layout.control_socket(&agent.name)).await == Some(false) {
-            if begin.elapsed() > ANSWER_LIMIT {
-                return progress.done("warning: this node has not registered yet; `hearth status` shows why");
-            }
-            progress.show("waiting for this node to register");
-            tokio::time::sleep(supervisor::POLL).await;
-        }
-    }
 }
 
 /// Exchanges the token for certificates, and writes the node spec.

@@ -57,7 +57,9 @@ pub(super) async fn restart(layout: &Layout, processes: &[hearth_node::Process])
         }
         supervisor::wait_for(layout, std::slice::from_ref(process)).await?;
     }
-    supervisor::wait_ready(layout).await
+    supervisor::wait_ready(layout).await?;
+    supervisor::wait_registered(layout).await;
+    Ok(())
 }
 
 /// Makes the certificate that readiness is checked with valid. Without the CA key, its process has to ask the cluster.

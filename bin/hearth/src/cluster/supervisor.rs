@@ -22,6 +22,7 @@ use crate::processes::{Known, holder_of};
 pub(super) const READY_LIMIT: Duration = Duration::from_secs(180);
 /// A machine that joins waits so long for its store of the database, when everything else is ready.
 const DATABASE_LIMIT: Duration = Duration::from_secs(30);
+const REGISTRATION_LIMIT: Duration = Duration::from_secs(60);
 pub(super) const POLL: Duration = Duration::from_millis(200);
 /// Lines of a log that are shown when its process does not come up.
 const LOG_LINES: usize = 12;
@@ -96,6 +97,20 @@ pub(crate) fn hearthd() -> Result<PathBuf> {
 
 pub(crate) async fn wait_ready(layout: &Layout) -> Result<()> {
     wait_for(layout, &layout.processes()).await
+}
+
+/// Waits until the cluster lists this node with its current settings, so that the next command can use them.
+pub(super) async fn wait_registered(layout: &Layout) {
+    let (begin, mut progress) = (Instant::now(), Progress::new());
+    for agent in layout.processes_of("agent") {
+        while super::control::is_registered(&layout.control_socket(&agent.name)).await == Some(false) {
+            if begin.elapsed() > REGISTRATION_LIMIT {
+                return progress.done("warning: this node has not registered yet; `hearth status` shows why");
+            }
+            progress.show("waiting for this node to register");
+            tokio::time::sleep(POLL).await;
+        }
+    }
 }
 
 /// Waits until these processes are ready.

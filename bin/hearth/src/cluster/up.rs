@@ -78,6 +78,8 @@ pub(crate) async fn run(data: &Path, options: &Options, context: &Context) -> Re
     }
     let client = context.plasmavmc().await?;
     wait_nodes(&layout, &client).await?;
+    // The ready nodes may be other machines, or this one under the lease of its previous agent.
+    supervisor::wait_registered(&layout).await;
     super::orphans::report(&layout, context).await;
     let image = register_image(&client, tiny).await?;
     if !options.first_vm {
