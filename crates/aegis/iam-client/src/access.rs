@@ -28,7 +28,7 @@ pub struct RequestAccess(Arc<Mutex<State>>);
 #[derive(Debug, Default)]
 struct State {
     caller: Option<(Actor, Authorizer, Instant)>,
-    /// The authorizer whose snapshot lacks the credential or its owner.
+    /// The authorizer that rejected the credential as unknown or revoked, which must look alike.
     rejected_by: Option<Authorizer>,
     passed: Vec<Check>,
     last_denied: Option<Check>,

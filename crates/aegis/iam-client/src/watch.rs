@@ -141,7 +141,7 @@ async fn prove_forever(client: &Client, authorizer: &Authorizer) {
 }
 
 /// Waits until the snapshot has every change that was committed before this call, and returns whether it has. Concurrent
-/// calls share a proof. Nothing waits during an outage of Chainfire.
+/// calls share a proof. Once an outage of Chainfire has made the snapshot stale, it returns at once.
 pub(crate) async fn refresh(authorizer: &Authorizer) -> bool {
     let called = Instant::now();
     if authorizer

@@ -66,7 +66,8 @@ impl Frame {
         if !is_keyed(route, request.headers()) && resource_to_check(route, request.headers()).is_none() {
             let is_small = length.is_some_and(|bytes| bytes <= SMALL_BYTES);
             if is_small && !(route.rules.audited || route.rules.stream) {
-                return self.handle(route, request).await;
+                let (access, request) = self.authenticate(route, request).await;
+                return access.observe(self.handle(route, request)).await;
             }
             return self.serve_guarded(route, request).await;
         }

@@ -91,21 +91,31 @@ async fn note_generated_name(call: &AuditedCall, response: Response) -> Response
 }
 
 impl Frame {
+    /// Identifies the caller on a policy that is recent enough to know it and the path's project. The handler reports a failure.
+    pub(crate) async fn authenticate(&self, route: &Route, request: Request) -> (RequestAccess, Request) {
+        let (parts, body) = request.into_parts();
+        let attempt = || async {
+            let access = RequestAccess::default();
+            if !(route.foreign || route.public) {
+                let _ = access
+                    .observe(async { (self.requests.authenticate)(&parts) })
+                    .await;
+            }
+            access
+        };
+        let mut access = attempt().await;
+        let project = target::project(&route.template, parts.uri.path());
+        if access.refresh_if_unknown(project.as_deref()).await {
+            access = attempt().await;
+        }
+        (access, Request::from_parts(parts, body))
+    }
+
     #[hearth_service::boxed]
     pub(crate) async fn serve_guarded(&self, route: &Route, request: Request) -> Response {
-        let access = RequestAccess::default();
-        let (parts, body) = request.into_parts();
-        let project = target::project(&route.template, parts.uri.path());
-        if !(route.foreign || route.public) {
-            // The handler reports a failure.
-            let authenticate = || access.observe(async { drop((self.requests.authenticate)(&parts)) });
-            authenticate().await;
-            if access.refresh_if_unknown(project.as_deref()).await {
-                authenticate().await;
-            }
-        }
-        let project = project.and_then(|name| access.project_named(&name));
-        let request = Request::from_parts(parts, body);
+        let (access, request) = self.authenticate(route, request).await;
+        let project = target::project(&route.template, request.uri().path())
+            .and_then(|name| access.project_named(&name));
         let outbox = self.requests.outbox.as_ref().filter(|_| route.rules.audited);
         let call = outbox
             .map(|outbox| AuditedCall::new(outbox, access.clone(), origin(route, &request, project.clone())));
