@@ -58,7 +58,9 @@ pub(super) async fn restart(layout: &Layout, processes: &[hearth_node::Process])
         supervisor::wait_for(layout, std::slice::from_ref(process)).await?;
     }
     supervisor::wait_ready(layout).await?;
-    supervisor::wait_registered(layout).await;
+    if processes.iter().any(|process| process.role.name == "agent") {
+        supervisor::wait_registered(layout).await;
+    }
     Ok(())
 }
 

@@ -71,6 +71,7 @@ pub(crate) async fn run(data: &Path, options: &Options, context: &Context) -> Re
         "all services are ready after {:.1} s",
         begin.elapsed().as_secs_f64()
     ));
+    supervisor::wait_registered(&layout).await;
     let signed_in = layout.spec.runs("aegis") && sign_in::run(&layout, context).await?;
     if !(signed_in && runs_guests) {
         super::orphans::report(&layout, context).await;
@@ -78,8 +79,6 @@ pub(crate) async fn run(data: &Path, options: &Options, context: &Context) -> Re
     }
     let client = context.plasmavmc().await?;
     wait_nodes(&layout, &client).await?;
-    // The ready nodes may be other machines, or this one under the lease of its previous agent.
-    supervisor::wait_registered(&layout).await;
     super::orphans::report(&layout, context).await;
     let image = register_image(&client, tiny).await?;
     if !options.first_vm {
