@@ -3,12 +3,16 @@
 use std::time::{Duration, Instant, SystemTime};
 
 use chainfire_client::{Client, ClientConfig};
+use hearth_service::config::TlsConfig;
 use hearth_service::pki::{Authority, LeafRequest};
 use hearth_service::tasks::{Kind, Tasks};
+use hearth_service::tls::Identity;
 
 pub(crate) struct Chainfire {
     pub(crate) address: String,
     pub(crate) client: Client,
+    /// The member's own, which may write the services' prefixes.
+    pub(crate) identity: Identity,
     pub(crate) tasks: Tasks,
     _directory: tempfile::TempDir,
 }
@@ -54,6 +58,7 @@ impl Chainfire {
         Self {
             address,
             client,
+            identity: Identity::load(&TlsConfig { ca, cert, key }).unwrap(),
             tasks,
             _directory: directory,
         }

@@ -61,7 +61,7 @@ async fn gated_client(chainfire: &Chainfire, gate: Arc<RwLock<()>>) -> Client {
         }
         Ok(())
     });
-    Client::connect(&config, None).unwrap()
+    Client::connect(&config, Some(chainfire.identity.clone())).unwrap()
 }
 
 struct Service {
@@ -91,10 +91,12 @@ impl Service {
 
     /// Commits the records, and sends a request before the service can know of them.
     async fn status_after(&self, changes: &[(String, Value)], secret: &str, project: &str) -> u16 {
+        let config = ClientConfig::new([self.chainfire.address.clone()]);
+        let writer = Client::connect(&config, Some(self.chainfire.identity.clone())).unwrap();
         let closed = self.gate.write().await;
         let marker = (records::POLICY_KEY.to_owned(), json!({"v": records::VERSION}));
         for (key, value) in changes.iter().chain([&marker]) {
-            self.chainfire.client.put(key, value.to_string()).await.unwrap();
+            writer.put(key, value.to_string()).await.unwrap();
         }
         let request = Request::get(format!("/v1/projects/{project}/thing"))
             .header("authorization", format!("Bearer {secret}"))
