@@ -44,9 +44,10 @@ fn three_blank_machines_become_a_cluster() -> Result<()> {
         reached("three nodes run");
         installed_again(&mut nodes[0])?;
         reached("node02 is another machine");
-        by_themselves(machines, &nodes[0], &nodes[2])?;
+        let show_logs = |_: &anyhow::Error| nodes.iter().for_each(Node::show_logs);
+        by_themselves(machines, &nodes[0], &nodes[2]).inspect_err(show_logs)?;
         reached("three voters by themselves");
-        guest(&nodes[0])?;
+        guest(&nodes[0]).inspect_err(show_logs)?;
         reached("a guest is up");
         Ok(())
     })
@@ -95,6 +96,15 @@ impl Node<'_> {
     /// Polls a condition, which changes nothing.
     fn wait_until(&self, condition: &str) -> Result<()> {
         wait::until_ok(condition, PATIENCE_S, || self.done(condition).map(drop))
+    }
+
+    /// The sandbox prints only the logs of the machine that is not emulated.
+    fn show_logs(&self) {
+        let ssh = self.ssh("date; cat /proc/loadavg; tail -n 30 /var/lib/hearth/log/*.log");
+        match ssh.and_then(|ssh| ssh.limit_s(60).run()) {
+            Ok(output) => println!("--- {}\n{}", self.name, output.stdout),
+            Err(error) => println!("--- {} does not respond: {error:#}", self.name),
+        }
     }
 
     fn sign_in(&self) -> Result<()> {
