@@ -132,7 +132,7 @@ impl Evacuation {
                 "cannot check that other nodes have the images of `{}`: PlasmaVMC does not respond",
                 self.node
             );
-            return Err(ApiError::new(ErrorKind::FailedPrecondition, message)
+            return Err(ApiError::new(ErrorKind::Unavailable, message)
                 .hint("`hearth status` shows why; then try again"));
         };
         match missing.difference(&lost_already).next() {
@@ -151,5 +151,47 @@ impl Evacuation {
         let report = report
             .inspect_err(|error| tracing::warn!(%host, %error, "cannot check which images a machine has"));
         Some(report.ok()?.missing_images)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::SystemTime;
+
+    use hearth_service::config::TlsConfig;
+    use hearth_service::pki::{Authority, LeafRequest};
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_silent_plasmavmc_delays_a_removal_with_an_error_that_clients_retry() {
+        let directory = tempfile::tempdir().unwrap();
+        let authority = Authority::create("hearth.internal", SystemTime::now()).unwrap();
+        let request = LeafRequest {
+            trust_domain: "hearth.internal".into(),
+            path: "service/kindling".into(),
+            dns: vec![],
+            ips: vec![],
+            lifetime: Duration::from_secs(3600),
+        };
+        let leaf = authority.issue(&request, SystemTime::now()).unwrap();
+        let [ca, cert, key] = ["ca", "cert", "key"].map(|name| directory.path().join(name));
+        std::fs::write(&ca, authority.cert_pem()).unwrap();
+        std::fs::write(&cert, &leaf.cert_pem).unwrap();
+        std::fs::write(&key, &leaf.key_pem).unwrap();
+        // Connections succeed, so the machine is up, but nothing responds.
+        let silent = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        let address = silent.local_addr().unwrap();
+        let evacuation = Evacuation {
+            node: "node01".parse().unwrap(),
+            address: address.ip(),
+            others: vec![],
+            pd: Pd::with_deadline(&[address.to_string()], None, PD_TIMEOUT).unwrap(),
+            identity: Identity::load(&TlsConfig { ca, cert, key }).unwrap(),
+            plasmavmc_port: address.port(),
+            kindling_port: address.port(),
+        };
+        let error = evacuation.check_images().await.unwrap_err();
+        assert_eq!(error.kind, ErrorKind::Unavailable, "{error:?}");
     }
 }
