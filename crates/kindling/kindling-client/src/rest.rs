@@ -17,7 +17,7 @@ use crate::types::{
 const CALL_TIMEOUT: Duration = Duration::from_secs(60);
 const KINDLING: Server = Server {
     name: "Kindling",
-    hint: "it runs only in clusters created with `hearth up --address`",
+    hint: "check the network, and that the cluster was created with `hearth up --address`",
 };
 
 /// A client of one Kindling server.

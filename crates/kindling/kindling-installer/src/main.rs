@@ -201,7 +201,7 @@ async fn connect(settings: &Settings) -> Result<KindlingClient> {
     let authority = loop {
         match kindling_client::authority(&url, &settings.authority).await {
             Ok(authority) => break authority,
-            Err(error) if !said => println!("hearth: {error}; retrying"),
+            Err(error) if !said => println!("hearth: {:#}; retrying", anyhow::Error::from(error)),
             Err(_) => {}
         }
         said = true;

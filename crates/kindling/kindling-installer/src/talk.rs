@@ -30,7 +30,7 @@ pub(crate) async fn patiently<T>(call: impl AsyncFn() -> Result<T, RestError>) -
         match call().await {
             Err(error) if !is_refusal(&error) => {
                 if !said {
-                    println!("hearth: {error}; retrying");
+                    println!("hearth: {:#}; retrying", anyhow::Error::from(error));
                 }
                 said = true;
                 tokio::time::sleep(PAUSE).await;
