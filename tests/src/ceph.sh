@@ -1,15 +1,15 @@
 #!/usr/bin/env bash
-# ceph.sh DIR: runs a Ceph cluster of one monitor and one in-memory OSD on loopback, with cephx, until it is terminated.
+# ceph.sh DIR [ADDRESS]: runs a Ceph cluster of one monitor and one in-memory OSD, by default on loopback, with cephx, until it is terminated.
 # Prints `ready` once the pool `vms` has the namespace `hearth`, which `client.hearth` (DIR/hearth.keyring) may use.
 set -euo pipefail
-dir=$1
+dir=$1 address=${2:-127.0.0.1}
 fsid=$(cat /proc/sys/kernel/random/uuid)
 export CEPH_CONF=$dir/ceph.conf
 mkdir -p "$dir/mon" "$dir/osd"
 cat >"$CEPH_CONF" <<END
 [global]
 fsid = $fsid
-mon_host = v2:127.0.0.1:3300
+mon_host = v2:$address:3300
 keyring = $dir/keyring
 run_dir = $dir
 crash_dir = $dir
@@ -24,8 +24,8 @@ mon_data_avail_crit = 0
 paxos_propose_interval = 0.1
 [osd]
 osd_data = $dir/osd
-public_addr = 127.0.0.1
-cluster_addr = 127.0.0.1
+public_addr = $address
+cluster_addr = $address
 osd_objectstore = memstore
 memstore_device_bytes = 1073741824
 osd_op_num_shards = 1
@@ -39,7 +39,7 @@ key() { ceph-authtool "$dir/keyring" --gen-key --name "$@"; }
 key mon. --create-keyring --cap mon 'allow *'
 key client.admin --cap mon 'allow *' --cap osd 'allow *'
 key osd.0 --cap mon 'allow profile osd' --cap osd 'allow *'
-monmaptool --create --fsid "$fsid" --addv a '[v2:127.0.0.1:3300]' "$dir/monmap"
+monmaptool --create --fsid "$fsid" --addv a "[v2:$address:3300]" "$dir/monmap"
 ceph-mon --mkfs --id a --monmap "$dir/monmap"
 ceph-mon --foreground --id a &
 

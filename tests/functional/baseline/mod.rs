@@ -1,5 +1,6 @@
 //! Every release's configuration files are accepted, and a live cluster upgrades from each release.
 
+mod external;
 mod soak;
 
 use std::fs;

@@ -1,5 +1,5 @@
 # shellcheck shell=bash
-# The kinds of resources that neither the soak nor disasters/inventory.rs creates. soak.rs calls these functions in order.
+# The kinds of resources that the soak, external.rs and disasters/inventory.rs do not create. soak.rs calls these functions in order.
 cd "$HOME" || exit
 
 create() {
@@ -43,6 +43,8 @@ show() {
   json . iam client show portal
   json . iam application show wiki
   json . iam settings show
+  json . iam provider show sso
+  json . iam link list
   json . ip-pool show lan
   json 'map({name, address, vm})' floating-ip list
   json . port-forward list

@@ -1,12 +1,12 @@
-//! A cluster of 2da93797 is upgraded while its guests write, and then goes through the soak. It has one of everything except
-//! HA and UEFI VMs, Ceph, bridged networks, LDAP directories and identity providers.
+//! A cluster of 2da93797 with one of everything is upgraded while its guests write, and then goes through the soak.
 
 use std::fs;
 
 use anyhow::{Context, Result, ensure};
 use hearth_tests::machines::{Machine, Machines};
-use hearth_tests::{program, root, soak, wait};
+use hearth_tests::{installer_image, program, root, soak, wait};
 
+use super::external::External;
 use super::{all_run, programs_of};
 use crate::functional::disasters::inventory::Inventory;
 use crate::functional::disasters::{sign_in, wait_for_replicas};
@@ -16,13 +16,16 @@ fn a_cluster_of_2da93797_is_upgraded_in_use_and_passes_the_soak() -> Result<()> 
     let Some(programs) = programs_of("2da93797") else {
         return Ok(());
     };
+    let installer = installer_image()?;
     soak::run_from(&programs, |soak| {
         let machines = soak.machines();
         let first = machines.get(1)?;
         soak.run(&read("before.txt")?)?;
+        let mut external = External::start(machines)?;
         wait_for_replicas(first, 3)?;
         all_run(machines, &programs.join("hearthd"))?;
         resources(first, "create")?;
+        external.create(&installer)?;
         let mut inventory = Inventory::create(first, "node01")?;
         resources(first, "publish")?;
         probe(machines)?;
@@ -39,7 +42,10 @@ fn a_cluster_of_2da93797_is_upgraded_in_use_and_passes_the_soak() -> Result<()> 
         let now = resources(first, "show")?;
         ensure!(now == shown, "the resources were\n{shown}\nand are\n{now}");
         probe(machines)?;
+        external.check_undisturbed().context("after the upgrade")?;
         resources(first, "use")?;
+        external.move_guests()?;
+        external.delete()?;
         soak.run(&read("after.txt")?)?;
         all_run(machines, &program("hearthd")?)?;
         inventory.reread_lists(first)?;
@@ -50,6 +56,7 @@ fn a_cluster_of_2da93797_is_upgraded_in_use_and_passes_the_soak() -> Result<()> 
         let restored = restore(machines, backup)?;
         inventory
             .check(restored)
+            .and_then(|()| external.sign_in(restored))
             .context("after restoring the release's cluster backup")
     })
 }

@@ -1,0 +1,195 @@
+//! What needs servers or firmware outside the cluster: an LDAP directory, an identity provider, a bridged VM, an HA VM in Ceph,
+//! and a VM with UEFI and a TPM.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context, Result, ensure};
+use hearth_tests::guest::{Console, answers_echo};
+use hearth_tests::machines::{Machine, Machines};
+use hearth_tests::{Cmd, Output, is_running, root, send, wait};
+use nix::sys::signal::Signal;
+
+/// The test's own address on the machines' link.
+const HOST: &str = "10.90.0.254";
+const BRIDGED: [u8; 4] = [10, 90, 0, 120];
+const BOOT_LIMIT_S: u64 = 600;
+const BOOTED: &str = "hearth-installer: booted from disk";
+/// Counts on the root disk until `/tmp/stop` exists. Each number is synced before the next.
+const COUNT: &str = "(n=0; until [ -e /tmp/stop ]; do n=$((n + 1)); echo $n >>/data/count && sync || touch /tmp/failed; sleep 1; done; \
+    touch /tmp/stopped) </dev/null >/dev/null 2>&1 &";
+
+pub(super) struct External<'a> {
+    machines: &'a Machines,
+    directory: PathBuf,
+    /// The QEMU processes that the release started.
+    guests: Vec<u32>,
+}
+
+impl<'a> External<'a> {
+    /// Starts the servers, and gives the cluster's three machines Ceph's settings.
+    pub(super) fn start(machines: &'a Machines) -> Result<Self> {
+        let external = Self {
+            machines,
+            directory: machines.path().join("external"),
+            guests: vec![],
+        };
+        fs::create_dir(&external.directory)?;
+        let on_host = |function: &str| {
+            let shell = Cmd::new("bash").words("-euo pipefail -c").arg(call(function));
+            external.with_script(shell).ok().map(drop)
+        };
+        on_host("serve")?;
+        wait::until_ok("the external servers", 300, || on_host("is_ready"))?;
+        for number in 1..=3 {
+            external.run(machines.get(number)?, "use_ceph")?;
+        }
+        Ok(external)
+    }
+
+    /// Leaves the HA guest writing.
+    pub(super) fn create(&mut self, installer: &Path) -> Result<()> {
+        let on = self.machines.get(1)?;
+        let create = self.with_script(on.shell(&call("create")));
+        create.env("INSTALLER", installer).ok()?;
+        let mut console = Console::open(on.hearth("vm console pc"))?;
+        console.expect(BOOTED, BOOT_LIMIT_S)?;
+        console.run("marker write survives")?;
+        drop(console);
+        wait_for_agent(on)?;
+        in_ha_guest(on, COUNT)?;
+        self.guests = ["bridged", "ha", "pc"]
+            .into_iter()
+            .map(|vm| self.qemu(vm))
+            .collect::<Result<_>>()?;
+        self.check(on)
+    }
+
+    /// The guests have run through the upgrade, and no write has failed.
+    pub(super) fn check_undisturbed(&self) -> Result<()> {
+        let on = self.machines.get(1)?;
+        ensure!(
+            self.guests.iter().all(|pid| is_running(*pid)),
+            "a guest was restarted"
+        );
+        in_ha_guest(
+            on,
+            "touch /tmp/stop; until [ -e /tmp/stopped ]; do sleep 1; done; test ! -e /tmp/failed",
+        )?;
+        self.check(on)
+    }
+
+    /// Migrates the release's guests, makes the HA VM fail over, and restarts the UEFI VM from its stored state.
+    pub(super) fn move_guests(&self) -> Result<()> {
+        let on = self.machines.get(1)?;
+        let counted = in_ha_guest(on, "cat /data/count")?.stdout;
+        for vm in ["bridged", "pc"] {
+            on.done(&format!("vm migrate {vm} --wait"))?;
+        }
+        self.check(on)?;
+        self.fail_over()?;
+        wait_for_agent(on)?;
+        ensure!(
+            in_ha_guest(on, "cat /data/count")?.stdout == counted,
+            "writes were lost"
+        );
+        on.done("vm stop pc --force --wait")?;
+        on.done("vm start pc --wait")?;
+        wait::until_ok("the UEFI VM has booted", BOOT_LIMIT_S, || {
+            let uptime = Console::open(on.hearth("vm console pc"))?.run("cat /proc/uptime");
+            uptime.map(drop)
+        })?;
+        self.check(on)
+    }
+
+    pub(super) fn delete(&self) -> Result<()> {
+        self.run(self.machines.get(1)?, "delete")?;
+        // The release moved each address to a bridge.
+        (1..=3).try_for_each(|number| {
+            let machine = self.machines.get(number)?;
+            wait::until_ok("the uplink has its address again", 60, || {
+                let addresses = machine.run("ip").words("address show eth0").ok()?;
+                addresses.says(&[&machine.address]).map(drop)
+            })
+        })
+    }
+
+    pub(super) fn sign_in(&self, on: &Machine) -> Result<()> {
+        self.run(on, "sign_in").map(drop)
+    }
+
+    fn check(&self, on: &Machine) -> Result<()> {
+        self.sign_in(on)?;
+        answers_echo(BRIDGED.into(), BOOT_LIMIT_S)?;
+        in_ha_guest(
+            on,
+            "seq $(wc -l </data/count) | cmp - /data/count; test -s /data/count",
+        )?;
+        let markers = Console::open(on.hearth("vm console pc"))?.run("marker read")?;
+        ensure!(markers.contains("uefi=survives tpm=survives"), "{markers}");
+        Ok(())
+    }
+
+    /// Suspends the agents of the HA VM's node, which leaves the soak's guests there running.
+    fn fail_over(&self) -> Result<()> {
+        let (node, old) = (self.field("ha", "node")?, self.qemu("ha")?);
+        let machine = self.machines.get(node.trim_start_matches("node").parse()?)?;
+        let pid = |role: &str| machine.pid(&format!("{role}-{node}"));
+        let agents = [pid("agent")?, pid("guard")?];
+        agents.iter().for_each(|pid| send(*pid, Signal::SIGSTOP));
+        let moved = wait::until_ok("the HA VM runs on another node", 300, || {
+            ensure!(self.field("ha", "node")? != node && self.field("ha", "state")? == "running");
+            Ok(())
+        });
+        agents.iter().for_each(|pid| send(*pid, Signal::SIGCONT));
+        moved?;
+        wait::until_ok("the node has fenced its guest and is back", 120, || {
+            ensure!(!is_running(old), "the old guest runs");
+            self.machines.get(1)?.done("status").map(drop)
+        })
+    }
+
+    fn field(&self, vm: &str, name: &str) -> Result<String> {
+        let shown = self
+            .machines
+            .get(1)?
+            .done(&format!("-o json vm show {vm}"))?
+            .json()?;
+        let value = shown[name]
+            .as_str()
+            .with_context(|| format!("no {name}: {shown}"))?;
+        Ok(value.to_owned())
+    }
+
+    fn qemu(&self, vm: &str) -> Result<u32> {
+        let id = self.field(vm, "id")?;
+        let mut processes = self.machines.processes().into_iter();
+        let found = processes.find(|(_, line)| line.contains("qemu-system") && line.contains(&id));
+        Ok(found.with_context(|| format!("`{vm}` does not run"))?.0)
+    }
+
+    fn run(&self, on: &Machine, function: &str) -> Result<Output> {
+        self.with_script(on.shell(&call(function))).ok()
+    }
+
+    fn with_script(&self, shell: Cmd) -> Cmd {
+        shell
+            .arg(root().join("tests/functional/baseline/external.sh"))
+            .env("EXTERNAL", &self.directory)
+            .env("HOST", HOST)
+    }
+}
+
+fn call(function: &str) -> String {
+    format!(r#". "$0"; {function}"#)
+}
+
+fn in_ha_guest(on: &Machine, script: &str) -> Result<Output> {
+    on.hearth("vm exec ha -- sh -ec").arg(script).ok()
+}
+
+fn wait_for_agent(on: &Machine) -> Result<()> {
+    wait::until_ok("the HA guest has booted", BOOT_LIMIT_S, || {
+        in_ha_guest(on, "test -e /data/boots").map(drop)
+    })
+}
