@@ -13,6 +13,8 @@ use hearth_tests::machines::{Machine, Machines};
 use hearth_tests::{Cmd, Need, store, wait};
 use serde_json::Value;
 
+use super::disasters::sign_in;
+
 /// How many try to use one token.
 const RACERS: usize = 20;
 
@@ -52,6 +54,7 @@ fn three_machines_are_one_cluster_and_any_may_be_lost() -> Result<()> {
         super::upgrade::check(machines, first, second).context("upgrades")?;
         crate::faults::cut_off::check(machines, first, second).context("the first machine is cut off")?;
 
+        sign_in(second, &first.password()?)?;
         first.cut_power(machines)?;
         goes_on(machines, second, third, &third_data).context("without the first machine")?;
         removed(first, second).context("the first machine is removed")?;
@@ -176,14 +179,14 @@ fn is_one_store(first: &Machine, third: &Machine) -> Result<()> {
         ensure!(members.len() == 3 && vote, "{members:?}");
         Ok(())
     })?;
-    wait::until_ok("the first machine writes", 60, || {
-        etcdctl(first, "put /test/from first").ok().map(drop)
-    })?;
-    wait::until_ok("the third machine reads it", 60, || {
-        let read = etcdctl(third, "get --print-value-only /test/from").ok()?;
-        ensure!(read.stdout.trim() == "first", "{read}");
-        Ok(())
-    })
+    write_is_read(first, third, "first")
+}
+
+fn write_is_read(writer: &Machine, reader: &Machine, value: &str) -> Result<()> {
+    etcdctl(writer, "put /test/from").arg(value).ok()?;
+    let read = etcdctl(reader, "get --print-value-only /test/from").ok()?;
+    ensure!(read.stdout.trim() == value, "{read}");
+    Ok(())
 }
 
 /// Every region has a replica on each machine.
@@ -208,9 +211,7 @@ fn is_one_database(at: &Machine) -> Result<()> {
 }
 
 fn guest_elsewhere(first: &Machine) -> Result<()> {
-    wait::until_ok("the second machine is a node", 120, || {
-        first.hearth("node label node02 place=second").ok().map(drop)
-    })?;
+    first.done("node label node02 place=second")?;
     // Under a key the same request may be repeated.
     first.done(
         "--idempotency-key web vm create web --image tiny --memory 96MiB --node-label place=second --wait",
@@ -239,14 +240,8 @@ fn guest_elsewhere(first: &Machine) -> Result<()> {
 
 /// Store, names, sign-in and virtual machines, asked on the machines that are left.
 fn goes_on(machines: &Machines, second: &Machine, third: &Machine, third_data: &Path) -> Result<()> {
-    wait::until_ok("the store takes writes", 60, || {
-        etcdctl(second, "put /test/from second").ok().map(drop)
-    })?;
-    wait::until_ok("the third machine reads them", 60, || {
-        let read = etcdctl(third, "get --print-value-only /test/from").ok()?;
-        ensure!(read.stdout.trim() == "second", "{read}");
-        Ok(())
-    })?;
+    second.wait_for_failover()?;
+    write_is_read(second, third, "second")?;
     wait::until_ok("the database has leaders for all regions", 60, || {
         let status = second.hearth("-o json db status").ok()?.json()?;
         let stores = status["stores"].as_array().context("no stores")?;
@@ -261,17 +256,8 @@ fn goes_on(machines: &Machines, second: &Machine, third: &Machine, third_data: &
         ensure!(led, "{status}");
         Ok(())
     })?;
-    wait::until_ok("and takes changes", 60, || {
-        second.hearth("db set outlives --quota-rps 7").ok().map(drop)
-    })?;
-    let password = machines.get(1)?.password()?;
-    wait::until_ok("the second machine signs people in", 60, || {
-        second
-            .hearth("login --username admin --password-stdin")
-            .stdin(password.as_str())
-            .ok()
-            .map(drop)
-    })?;
+    second.done("db set outlives --quota-rps 7")?;
+    sign_in(second, &machines.get(1)?.password()?)?;
     wait::until_ok("the second machine shows its guest", 60, || {
         let vm = second.hearth("-o json vm show web").ok()?.json()?;
         ensure!(vm["state"] == "running", "{vm}");
@@ -324,10 +310,8 @@ fn removed(first: &Machine, second: &Machine) -> Result<()> {
         ensure!(after.code != Some(0), "{after}");
         Ok(())
     })?;
-    wait::until_ok("two members are left, and work", 60, || {
-        let members = etcdctl(second, "member list -w json").ok()?.json()?;
-        let left = members["members"].as_array().map(Vec::len);
-        ensure!(left == Some(2), "{members}");
-        etcdctl(second, "put /test/from two").ok().map(drop)
-    })
+    let members = etcdctl(second, "member list -w json").ok()?.json()?;
+    let left = members["members"].as_array().map(Vec::len);
+    ensure!(left == Some(2), "{members}");
+    write_is_read(second, second, "two")
 }

@@ -37,7 +37,9 @@ fn machines_move_and_are_lost_until_one_is_left() -> Result<()> {
             change_address(machine, address, first).with_context(|| format!("moving to {address}"))?;
         }
 
+        sign_in(second, &password)?;
         destroy(first, machines)?;
+        second.wait_for_failover()?;
         sign_in(second, &password)?;
         for command in ["iam recover-admin rescue", "login --username rescue"] {
             second

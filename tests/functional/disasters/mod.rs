@@ -42,12 +42,8 @@ fn join(machine: &Machine, first: &Machine, options: &str) -> Result<()> {
 }
 
 pub(super) fn sign_in(on: &Machine, password: &str) -> Result<()> {
-    wait::until_ok("the administrator signs in", 120, || {
-        on.hearth("login --username admin --password-stdin")
-            .stdin(password)
-            .ok()
-            .map(drop)
-    })
+    let login = on.hearth("login --username admin --password-stdin");
+    login.stdin(password).ok().map(drop)
 }
 
 pub(super) fn wait_for_replicas(on: &Machine, count: usize) -> Result<()> {

@@ -8,6 +8,7 @@ use hearth_tests::machines::{Machine, Machines};
 use hearth_tests::{send, wait};
 use nix::sys::signal::Signal;
 
+use crate::functional::disasters::sign_in;
 use crate::functional::machines::token;
 
 const MODES: [&str; 2] = ["raw", "txn"];
@@ -56,13 +57,6 @@ fn is_whole(on: &Machine, stores: usize) -> Result<()> {
             .says(&["kept"])
             .map(drop)
     })
-}
-
-fn sign_in(on: &Machine, password: &str) -> Result<()> {
-    on.hearth("login --username admin --password-stdin")
-        .stdin(password)
-        .ok()
-        .map(drop)
 }
 
 #[test]
