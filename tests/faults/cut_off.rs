@@ -9,11 +9,8 @@ use hearth_tests::{Cmd, is_running, wait};
 
 pub(crate) fn check(machines: &Machines, first: &Machine, second: &Machine) -> Result<()> {
     first.done("node label node01 takes=it")?;
-    let create = "--idempotency-key ha -o json vm create ha --image tiny --memory 96MiB --node-label takes=it --ha --wait";
-    // After the upgrades its agent may be on its way back.
-    let vm = wait::until("the guest runs", 60, || {
-        first.hearth(create).ok()?.json().map(Some)
-    })?;
+    let create = "-o json vm create ha --image tiny --memory 96MiB --node-label takes=it --ha --wait";
+    let vm = first.done(create)?.json()?;
     let id = vm["id"].as_str().context("no id")?;
     first.done("node label node02 takes=it")?;
     let guests = || {

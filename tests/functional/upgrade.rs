@@ -21,6 +21,31 @@ fn build(machines: &Machines, name: &str, first: &str) -> Result<PathBuf> {
     Ok(path)
 }
 
+#[test]
+fn a_build_whose_agent_cannot_register_is_rolled_back() -> Result<()> {
+    if test_env::requires_full("waiting for an upgrade's time limit") {
+        return Ok(());
+    }
+    Machines::scenario(1, &[], |machines| {
+        let first = machines.get(1)?;
+        machines.share_kvm_verdict()?;
+        first.done(&format!("up --no-first-vm --nodes 1 --address {}", first.address))?;
+        let wrong_port =
+            r#"[ $1 != agent ] || { sed 's/:8444"/:1"/g' "$3" >"$3.lost"; set -- $1 $2 "$3.lost" $4; }"#;
+        let upgrade = first
+            .hearth("cluster upgrade")
+            .arg(build(machines, "lost", wrong_port)?);
+        upgrade.limit_s(900).refused()?.says(&[
+            "node01 rolled back to installed",
+            "`agent-node01` has not registered",
+        ])?;
+        ensure!(running(machines, "lost") == 0, "the other build still runs");
+        first
+            .done("vm create web --image tiny --memory 96MiB --wait")
+            .map(drop)
+    })
+}
+
 /// How many servers run a build.
 fn running(machines: &Machines, name: &str) -> usize {
     let has_mark = |(pid, line): &(u32, String)| {
