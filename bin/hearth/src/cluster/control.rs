@@ -20,12 +20,9 @@ pub(crate) async fn responds(socket: &Path) -> bool {
 
 /// Whether the cluster lists the agent's node. `None` if the agent does not say, as an older one.
 pub(crate) async fn is_registered(socket: &Path) -> Option<bool> {
-    tokio::time::timeout(RESPONSE_LIMIT, request(socket, "GET", "/registered"))
+    monitor_probe::control::is_registered(socket, RESPONSE_LIMIT)
         .await
         .ok()?
-        .ok()?
-        .parse()
-        .ok()
 }
 
 /// Shuts the agent's guests down, and powers off those that take too long.

@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use anyhow::{Context, Result};
 use hearth_service::config::TlsConfig;
-use hearth_service::socket::connect;
 use hearth_service::tls::Identity;
+use monitor_probe::control;
 
 const LIMIT: Duration = Duration::from_secs(2);
 
@@ -31,13 +31,16 @@ impl Probe {
         http.build()?.get(url).send().await
     }
 
+    /// Whether the agent behind this readiness target has registered its node. An older agent does not say, and counts as registered.
+    pub(crate) async fn is_registered(target: &str) -> bool {
+        let socket = Path::new(target.trim_start_matches("unix:"));
+        matches!(control::is_registered(socket, LIMIT).await, Ok(None | Some(true)))
+    }
+
     /// `target` as in the plan.
     pub(crate) async fn is_ready(&self, target: &str) -> bool {
         if let Some(path) = target.strip_prefix("unix:") {
-            return matches!(
-                tokio::time::timeout(LIMIT, connect(Path::new(path))).await,
-                Ok(Ok(_))
-            );
+            return control::accepts(Path::new(path)).await;
         }
         match self.get(target).await {
             Ok(answer) => answer.status().is_success(),

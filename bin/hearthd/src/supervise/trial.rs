@@ -1,8 +1,8 @@
 //! Tries another release by restarting one process after the other with it (decision 0070).
 //!
 //! ```text
-//! recorded ──> its plan ──> each process: stop, start, ready ──> all stay ready ──> selected
-//!                  └── a process exits, or is not ready in time ──> old plan, old release
+//! recorded ──> its plan ──> each process: stop, start, ready ──> agents register ──> all stay ready ──> selected
+//!                  └── a process exits, or is not ready or registered in time ──> old plan, old release
 //! ```
 //!
 //! The supervisor itself stays the installed program, so no release can prevent its own rollback.
@@ -16,6 +16,7 @@ use kindling_client::release::{Release, Releases, Trial};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::UnixStream;
 
+use super::probe::Probe;
 use super::process::{Process, TICK, stop_all};
 use super::{Supervisor, plan};
 
@@ -111,6 +112,8 @@ impl Supervisor {
         let program = self.releases.program(release);
         self.releases.select(|selection| selection.is_trying = true)?;
         let plan = plan::of_program(&program, &self.data_dir).await?;
+        // An agent that is not registered now does not block the release that may repair it.
+        let registered = self.registered_agents().await;
         self.apply(plan.process, &program).await;
         let mut started = Vec::new();
         for name in self.hearthd_processes() {
@@ -118,6 +121,7 @@ impl Supervisor {
             self.process(&name)?.hearthd.clone_from(&program);
             started.push((self.restart(&name).await?, name));
         }
+        self.wait_registered(&registered).await?;
         tokio::time::sleep(PROBATION).await;
         for (since, name) in started {
             self.wait_ready(&name, since).await?;
@@ -162,6 +166,35 @@ impl Supervisor {
             .with_context(|| format!("`{name}` does not start"))?;
         self.wait_ready(name, since).await?;
         Ok(since)
+    }
+
+    /// An agent is ready without its servers, because it must run guests during their outage. So readiness does not show that they
+    /// can work together.
+    async fn registered_agents(&self) -> Vec<String> {
+        let mut names = Vec::new();
+        for entry in self.entries() {
+            let is_agent = entry.args.first().is_some_and(|role| role == "agent");
+            if is_agent && Probe::is_registered(&entry.ready).await {
+                names.push(entry.name);
+            }
+        }
+        names
+    }
+
+    async fn wait_registered(&mut self, agents: &[String]) -> Result<()> {
+        let begin = Instant::now();
+        loop {
+            let registered = self.registered_agents().await;
+            let Some(name) = agents.iter().find(|name| !registered.contains(name)) else {
+                return Ok(());
+            };
+            ensure!(
+                begin.elapsed() < READY_TIMEOUT,
+                "`{name}` has not registered after {READY_TIMEOUT:?}"
+            );
+            tokio::time::sleep(TICK).await;
+            self.tick(u32::MAX);
+        }
     }
 
     async fn wait_ready(&mut self, name: &str, since: Instant) -> Result<()> {

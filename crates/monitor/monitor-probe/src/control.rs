@@ -19,6 +19,17 @@ pub async fn accepts(socket: &Path) -> bool {
     )
 }
 
+/// Whether the cluster lists the agent's node. `None` for an older agent, which does not report that.
+///
+/// # Errors
+/// When the agent does not respond within `timeout`, or its response is invalid.
+pub async fn is_registered(socket: &Path, timeout: Duration) -> io::Result<Option<bool>> {
+    match tokio::time::timeout(timeout, exchange(socket, "GET", "/registered")).await?? {
+        (StatusCode::NOT_FOUND, _) => Ok(None),
+        (_, body) => body.parse().map(Some).map_err(io::Error::other),
+    }
+}
+
 /// Sends one request and returns the body of a successful response.
 ///
 /// # Errors
