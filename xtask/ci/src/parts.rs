@@ -99,6 +99,11 @@ impl Part {
         self.steps.iter().all(|step| step.starts_with("sim"))
     }
 
+    /// The only package that it builds, if its tests start no other program.
+    pub(crate) fn only_package(&self) -> Option<&'static str> {
+        (self.name == "aegis-policies").then_some("iam-authz")
+    }
+
     /// The nextest filter of its `test` step.
     pub(crate) fn filter(&self) -> Option<String> {
         let earlier = PARTS

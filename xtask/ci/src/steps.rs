@@ -82,14 +82,21 @@ pub(crate) fn all(options: &Options, changed: Option<&Selection>, target: &Path)
     let compile = format!("{wrapper}cargo build --locked --workspace --bins --tests --profile {profile}");
     let directory = path(profile);
     let restore = format!("scripts/crate-cache restore {directory}");
-    let build = if options.part.is_some_and(Part::is_simulation) {
+    let list = |packages: &str| {
+        format!(
+            "cargo nextest list --locked {packages} --cargo-profile {profile} --list-type binaries-only -T json >{binaries}; \
+             cargo metadata --locked --format-version 1 >{metadata}"
+        )
+    };
+    let build = if let Some(package) = options.part.and_then(Part::only_package) {
+        format!("{restore}; {}", list(&format!("--package {package}")))
+    } else if options.part.is_some_and(Part::is_simulation) {
         // `--examples` makes cargo resolve features with the dev-dependencies, as for the tests, so both builds share their crates.
         format!("{restore}; cargo build --locked --workspace --bin xtask --examples --profile {profile}")
     } else {
         format!(
-            "{restore}; {compile} --timings; scripts/crate-cache save {directory}; \
-             cargo nextest list --locked --workspace --cargo-profile {profile} --list-type binaries-only -T json >{binaries}; \
-             cargo metadata --locked --format-version 1 >{metadata}"
+            "{restore}; {compile} --timings; scripts/crate-cache save {directory}; {}",
+            list("--workspace")
         )
     };
     // At small sizes, a test waits for about half of its time. More tests at once only slow each other down.
