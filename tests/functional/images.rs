@@ -75,9 +75,6 @@ fn from_a_mirror(platform: &Platform) -> Result<()> {
 
 fn visibility(platform: &Platform) -> Result<()> {
     platform.hearth("iam project create other").ok()?;
-    wait::until_ok("the project is known", 30, || {
-        platform.hearth("--project other vm list").ok().map(drop)
-    })?;
     let seen_by_other = || -> Result<Vec<String>> {
         let list = platform.json("--project other image list")?;
         let images = list.as_array().context("no list")?;

@@ -4,7 +4,7 @@ use std::fs;
 use std::os::unix::fs::MetadataExt as _;
 
 use anyhow::{Context, Result, ensure};
-use hearth_tests::{Cmd, Platform, wait};
+use hearth_tests::{Cmd, Platform};
 
 const KEY: &str =
     "ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIGCSLepQd+6TnlADzy7nZI9VNQmvkSViPRrMFuj5UiRP jane@laptop";
@@ -100,9 +100,6 @@ pub(super) fn come_and_go(platform: &Platform) -> Result<()> {
         .arg(&key)
         .ok()?
         .says(&["SHA256:"])?;
-    wait::until_ok("PlasmaVMC knows the binding", 30, || {
-        platform.hearth_as("jane", "--project lab vm list").ok().map(drop)
-    })?;
     let create = "--project lab vm create keyed --image tiny --cpus 1 --memory 128MiB";
     platform
         .hearth_as("jane", create)

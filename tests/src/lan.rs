@@ -79,10 +79,8 @@ impl Lan<'_> {
                 let token = self.control.done(&token)?.stdout;
                 machine.hearth(&format!("join {first} --token {token}")).ok()?;
             }
-            wait::until_ok("the node is listed", 120, || {
-                let label = format!("node label node0{number} machine={number}");
-                self.control.hearth(&label).ok().map(drop)
-            })?;
+            self.control
+                .done(&format!("node label node0{number} machine={number}"))?;
         }
         Ok(())
     }

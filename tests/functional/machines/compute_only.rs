@@ -77,12 +77,9 @@ pub(super) fn join(control: &Machine, compute: &Machine, name: &str) -> Result<(
     compute
         .hearth(&format!("join {} --token {token}", control.address))
         .ok()?;
-    wait::until_ok("the compute-only node is listed", 120, || {
-        control
-            .hearth(&format!("node label {name} place=compute"))
-            .ok()
-            .map(drop)
-    })
+    control
+        .done(&format!("node label {name} place=compute"))
+        .map(drop)
 }
 
 fn kill_and_recover(compute: &Machine, service: &str) -> Result<()> {
