@@ -1,11 +1,13 @@
-//! `hearth cluster upgrade` and `rollback` on three machines, of which the second has a guest.
+//! `hearth cluster upgrade` and `rollback`: builds that fail, on one machine and on three.
 
 use std::fs;
 use std::path::PathBuf;
 
 use anyhow::{Context, Result, ensure};
 use hearth_tests::machines::{Machine, Machines};
-use hearth_tests::{program, wait};
+use hearth_tests::{idle_image, is_running, program, store, wait};
+
+const CREATE_HA: &str = "vm create ha --image idle --memory 64MiB --ha --wait";
 
 /// Another build: the real program behind a line of the shell, with a mark in its environment.
 fn build(machines: &Machines, name: &str, first: &str) -> Result<PathBuf> {
@@ -21,29 +23,88 @@ fn build(machines: &Machines, name: &str, first: &str) -> Result<PathBuf> {
     Ok(path)
 }
 
-#[test]
-fn a_build_whose_agent_cannot_register_is_rolled_back() -> Result<()> {
-    if test_env::requires_full("waiting for an upgrade's time limit") {
-        return Ok(());
-    }
-    Machines::scenario(1, &[], |machines| {
+fn on_one_machine(scenario: impl FnOnce(&Machines, &Machine) -> Result<()>) -> Result<()> {
+    Machines::scenario(1, &[store::NEED], |machines| {
         let first = machines.get(1)?;
         machines.share_kvm_verdict()?;
         first.done(&format!("up --no-first-vm --nodes 1 --address {}", first.address))?;
-        let wrong_port =
-            r#"[ $1 != agent ] || { sed 's/:8444"/:1"/g' "$3" >"$3.lost"; set -- $1 $2 "$3.lost" $4; }"#;
+        first.hearth("image import --name idle").arg(idle_image()?).ok()?;
+        scenario(machines, first)
+    })
+}
+
+/// Upgrades to a build in which `role` connects to a closed port instead of `port`.
+fn is_rolled_back_without(role: &str, port: u16) -> Result<()> {
+    if test_env::requires_full("waiting for an upgrade's time limit") {
+        return Ok(());
+    }
+    on_one_machine(|machines, first| {
+        let wrong_port = format!(
+            r#"[ $1 != {role} ] || {{ sed 's/:{port}"/:1"/g' "$3" >"$3.lost"; set -- $1 $2 "$3.lost" $4; }}"#
+        );
         let upgrade = first
             .hearth("cluster upgrade")
-            .arg(build(machines, "lost", wrong_port)?);
+            .arg(build(machines, "lost", &wrong_port)?);
         upgrade.limit_s(900).refused()?.says(&[
             "node01 rolled back to installed",
-            "`agent-node01` has not registered",
+            &format!("`{role}-node01` is not connected"),
         ])?;
         ensure!(running(machines, "lost") == 0, "the other build still runs");
-        first
-            .done("vm create web --image tiny --memory 96MiB --wait")
-            .map(drop)
+        first.done(CREATE_HA).map(drop)
     })
+}
+
+#[test]
+fn a_build_whose_agent_cannot_register_is_rolled_back() -> Result<()> {
+    is_rolled_back_without("agent", 8444)
+}
+
+#[test]
+fn a_build_whose_guard_gets_no_lease_is_rolled_back() -> Result<()> {
+    is_rolled_back_without("guard", 2379)
+}
+
+#[test]
+fn a_rollback_restarts_nothing_while_chainfire_is_full() -> Result<()> {
+    on_one_machine(|machines, first| {
+        first.done("config set chainfire.quota_bytes 16777216 --restart")?;
+        first.done(CREATE_HA)?;
+        let guest = guest(machines).context("no guest")?;
+        first
+            .hearth("cluster upgrade")
+            .arg(build(machines, "next", "")?)
+            .ok()?;
+        let (guard, upgraded) = (first.pid("guard-node01")?, running(machines, "next"));
+        first
+            .shell("for key in $(seq 17); do head -c 1M /dev/zero | etcdctl put /fill/$key || break; done; etcdctl alarm list")
+            .ok()?
+            .says(&["NOSPACE"])?;
+        first
+            .hearth("cluster rollback")
+            .refused()?
+            .says(&["was not restarted", "free some space"])?;
+        ensure!(first.pid("guard-node01")? == guard && running(machines, "next") == upgraded);
+
+        first
+            .shell("etcdctl del --prefix /fill/; hearth chainfire compact")
+            .ok()?;
+        wait::until_ok("the alarm is cleared", 60, || {
+            let alarms = first.run("etcdctl").words("alarm list").ok()?;
+            ensure!(alarms.stdout.trim().is_empty(), "{alarms}");
+            Ok(())
+        })?;
+        first.done("cluster rollback")?;
+        ensure!(
+            running(machines, "next") == 0 && is_running(guest.0),
+            "the HA guest was stopped"
+        );
+        Ok(())
+    })
+}
+
+fn guest(machines: &Machines) -> Option<(u32, String)> {
+    let mut processes = machines.processes().into_iter();
+    processes.find(|(_, line)| line.contains("qemu-system") && line.contains("/vms/"))
 }
 
 /// How many servers run a build.
@@ -78,13 +139,10 @@ fn check_forwarding(first: &Machine) -> Result<()> {
 }
 
 pub(crate) fn check(machines: &Machines, first: &Machine, second: &Machine) -> Result<()> {
-    let guest = || {
-        machines
-            .processes()
-            .into_iter()
-            .find(|(_, line)| line.contains("qemu-system") && line.contains("/vms/"))
-    };
-    let (before, untouched) = (guest().context("no guest")?, second.pid("chainfire-node02")?);
+    let (before, untouched) = (
+        guest(machines).context("no guest")?,
+        second.pid("chainfire-node02")?,
+    );
     let upgrade = |build: PathBuf| first.hearth("cluster upgrade").arg(build).limit_s(900);
 
     let broken = build(machines, "broken", "[ $1 != flashdns ] || exit 1")?;
@@ -125,6 +183,6 @@ pub(crate) fn check(machines: &Machines, first: &Machine, second: &Machine) -> R
         .ok()?
         .says(&["all machines run installed"])?;
     ensure!(running(machines, "fussy") == 0, "the other build still runs");
-    ensure!(guest() == Some(before), "the guest was touched");
+    ensure!(guest(machines) == Some(before), "the guest was touched");
     Ok(())
 }

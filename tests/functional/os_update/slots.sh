@@ -80,16 +80,18 @@ test "$(os status | xargs)" = "activity=idle running=$a"
 
 echo "an unhealthy one falls back"
 stage $b
-os try $b 60
-boot sda
-echo 'guard-a ready fenced' >health
-os after-boot
-test -e run/rebooting
-boot sda
-os after-boot
-boot sdb
-says running=$a
-says 'not healthy after 60 s'
+for health in 'guard-a ready fenced' $'guard-a ready holds its lease\nagent-a ready not registered'; do
+  os try $b 60
+  boot sda
+  echo "$health" >health
+  os after-boot
+  test -e run/rebooting
+  boot sda
+  os after-boot
+  boot sdb
+  says running=$a
+  says 'not healthy after 60 s'
+done
 
 echo "the next image replaces the spare one"
 os try $b 60

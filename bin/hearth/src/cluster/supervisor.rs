@@ -100,7 +100,7 @@ pub(crate) async fn wait_ready(layout: &Layout) -> Result<()> {
 }
 
 /// Waits until the cluster lists this node with its current settings, so that the next command can use them.
-pub(super) async fn wait_registered(layout: &Layout) {
+pub(crate) async fn wait_registered(layout: &Layout) {
     let (begin, mut progress) = (Instant::now(), Progress::new());
     for agent in layout.processes_of("agent") {
         while super::control::is_registered(&layout.control_socket(&agent.name)).await == Some(false) {

@@ -4,6 +4,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
+use hearth_node::plan::Entry;
 use hearth_service::config::TlsConfig;
 use hearth_service::tls::Identity;
 use monitor_probe::control;
@@ -31,10 +32,15 @@ impl Probe {
         http.build()?.get(url).send().await
     }
 
-    /// Whether the agent behind this readiness target has registered its node. An older agent does not say, and counts as registered.
-    pub(crate) async fn is_registered(target: &str) -> bool {
-        let socket = Path::new(target.trim_start_matches("unix:"));
-        matches!(control::is_registered(socket, LIMIT).await, Ok(None | Some(true)))
+    /// Whether an agent is registered, or a guard holds its lease. Both are ready without that, because they must work during an
+    /// outage of the control plane. Other processes, and agents too old to report it, count as connected.
+    pub(crate) async fn is_connected(entry: &Entry) -> bool {
+        let socket = Path::new(entry.ready.trim_start_matches("unix:"));
+        match entry.args.first().map(String::as_str) {
+            Some("agent") => matches!(control::is_registered(socket, LIMIT).await, Ok(None | Some(true))),
+            Some("guard") => control::holds_lease(socket, LIMIT).await,
+            _ => true,
+        }
     }
 
     /// `target` as in the plan.

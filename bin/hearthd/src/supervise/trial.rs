@@ -1,9 +1,12 @@
 //! Tries another release by restarting one process after the other with it (decision 0070).
 //!
 //! ```text
-//! recorded ──> its plan ──> each process: stop, start, ready ──> agents register ──> all stay ready ──> selected
-//!                  └── a process exits, or is not ready or registered in time ──> old plan, old release
+//! recorded ──> its plan ──> each process: stop, start, ready ──> all stay ready ──> selected
+//!                  └── a process exits, or is not ready in time ──> old plan, old release
 //! ```
+//!
+//! An agent or guard that was connected to the cluster before the trial must also connect again. One that was not does not block the
+//! release that may repair it.
 //!
 //! The supervisor itself stays the installed program, so no release can prevent its own rollback.
 
@@ -48,9 +51,13 @@ impl Supervisor {
         drop(stream);
         if let (Some(Trial { release }), Ok(_)) = (trial, response) {
             let (before, mut touched) = (self.entries(), Vec::new());
-            match self.try_release(&release, &mut touched).await {
+            let connected = self.connected().await;
+            match self.try_release(&release, &connected, &mut touched).await {
                 Ok(()) => tracing::info!(%release, "upgrade complete"),
-                Err(error) => self.roll_back(before, &touched, format!("{error:#}")).await,
+                Err(error) => {
+                    self.roll_back(before, &connected, &touched, format!("{error:#}"))
+                        .await
+                }
             }
             self.releases.prune();
         }
@@ -62,6 +69,7 @@ impl Supervisor {
         if self.releases.selection.is_trying {
             self.roll_back(
                 self.entries(),
+                &[],
                 &self.hearthd_processes(),
                 "the upgrade was interrupted".to_owned(),
             )
@@ -100,6 +108,16 @@ impl Supervisor {
         own.map(|entry| entry.name).collect()
     }
 
+    async fn connected(&self) -> Vec<String> {
+        let mut names = Vec::new();
+        for entry in self.entries() {
+            if Probe::is_connected(&entry).await {
+                names.push(entry.name);
+            }
+        }
+        names
+    }
+
     fn process(&mut self, name: &str) -> Result<&mut Process> {
         let found = self
             .processes
@@ -108,23 +126,25 @@ impl Supervisor {
         found.with_context(|| format!("`{name}` is not part of this node"))
     }
 
-    async fn try_release(&mut self, release: &Release, touched: &mut Vec<String>) -> Result<()> {
+    async fn try_release(
+        &mut self,
+        release: &Release,
+        connected: &[String],
+        touched: &mut Vec<String>,
+    ) -> Result<()> {
         let program = self.releases.program(release);
         self.releases.select(|selection| selection.is_trying = true)?;
         let plan = plan::of_program(&program, &self.data_dir).await?;
-        // An agent that is not registered now does not block the release that may repair it.
-        let registered = self.registered_agents().await;
         self.apply(plan.process, &program).await;
         let mut started = Vec::new();
         for name in self.hearthd_processes() {
             touched.push(name.clone());
             self.process(&name)?.hearthd.clone_from(&program);
-            started.push((self.restart(&name).await?, name));
+            started.push((self.restart(&name, connected).await?, name));
         }
-        self.wait_registered(&registered).await?;
         tokio::time::sleep(PROBATION).await;
         for (since, name) in started {
-            self.wait_ready(&name, since).await?;
+            self.wait_ready(&name, since, connected).await?;
         }
         self.releases.select(|selection| {
             selection.previous = Some(std::mem::replace(&mut selection.running, release.clone()));
@@ -132,7 +152,13 @@ impl Supervisor {
         })
     }
 
-    async fn roll_back(&mut self, before: Vec<Entry>, touched: &[String], reason: String) {
+    async fn roll_back(
+        &mut self,
+        before: Vec<Entry>,
+        connected: &[String],
+        touched: &[String],
+        reason: String,
+    ) {
         tracing::warn!(reason, release = %self.releases.selection.running, "the upgrade failed; rolling back");
         let program = self.releases.running();
         self.apply(before, &program).await;
@@ -144,7 +170,7 @@ impl Supervisor {
             .iter()
             .filter(|name| touched.contains(name))
         {
-            if let Err(error) = self.restart(name).await {
+            if let Err(error) = self.restart(name, connected).await {
                 tracing::error!(%error, "the previous release fails too");
             }
         }
@@ -157,59 +183,34 @@ impl Supervisor {
     }
 
     /// Restarts a process and waits until it is ready. Returns its start time.
-    async fn restart(&mut self, name: &str) -> Result<Instant> {
+    async fn restart(&mut self, name: &str, connected: &[String]) -> Result<Instant> {
         let process = self.process(name)?;
         stop_all(std::slice::from_mut(process)).await;
         process.tick(Instant::now());
         let since = process
             .running_since()
             .with_context(|| format!("`{name}` does not start"))?;
-        self.wait_ready(name, since).await?;
+        self.wait_ready(name, since, connected).await?;
         Ok(since)
     }
 
-    /// An agent is ready without its servers, because it must run guests during their outage. So readiness does not show that they
-    /// can work together.
-    async fn registered_agents(&self) -> Vec<String> {
-        let mut names = Vec::new();
-        for entry in self.entries() {
-            let is_agent = entry.args.first().is_some_and(|role| role == "agent");
-            if is_agent && Probe::is_registered(&entry.ready).await {
-                names.push(entry.name);
-            }
-        }
-        names
-    }
-
-    async fn wait_registered(&mut self, agents: &[String]) -> Result<()> {
-        let begin = Instant::now();
-        loop {
-            let registered = self.registered_agents().await;
-            let Some(name) = agents.iter().find(|name| !registered.contains(name)) else {
-                return Ok(());
-            };
-            ensure!(
-                begin.elapsed() < READY_TIMEOUT,
-                "`{name}` has not registered after {READY_TIMEOUT:?}"
-            );
-            tokio::time::sleep(TICK).await;
-            self.tick(u32::MAX);
-        }
-    }
-
-    async fn wait_ready(&mut self, name: &str, since: Instant) -> Result<()> {
-        let (begin, target) = (Instant::now(), self.process(name)?.entry.ready.clone());
+    async fn wait_ready(&mut self, name: &str, since: Instant, connected: &[String]) -> Result<()> {
+        let (begin, entry) = (Instant::now(), self.process(name)?.entry.clone());
         loop {
             ensure!(
                 self.process(name)?.running_since() == Some(since),
                 "`{name}` exited"
             );
-            if self.probe.is_ready(&target).await {
+            let missing = if !self.probe.is_ready(&entry.ready).await {
+                "ready"
+            } else if connected.contains(&entry.name) && !Probe::is_connected(&entry).await {
+                "connected to the cluster"
+            } else {
                 return Ok(());
-            }
+            };
             ensure!(
                 begin.elapsed() < READY_TIMEOUT,
-                "`{name}` is not ready after {READY_TIMEOUT:?}"
+                "`{name}` is not {missing} after {READY_TIMEOUT:?}"
             );
             tokio::time::sleep(TICK).await;
             self.tick(u32::MAX);

@@ -9,6 +9,8 @@ use http_body_util::{BodyExt, Limited};
 use hyper::StatusCode;
 use hyper_util::rt::TokioIo;
 
+use crate::node::GuardStatus;
+
 const MAX_RESPONSE_BYTES: usize = 16 << 20;
 
 /// Whether the socket accepts a connection.
@@ -28,6 +30,12 @@ pub async fn is_registered(socket: &Path, timeout: Duration) -> io::Result<Optio
         (StatusCode::NOT_FOUND, _) => Ok(None),
         (_, body) => body.parse().map(Some).map_err(io::Error::other),
     }
+}
+
+/// Whether a guard responds within `timeout`, and holds its lease.
+pub async fn holds_lease(socket: &Path, timeout: Duration) -> bool {
+    let body = get(socket, "/status", timeout).await.unwrap_or_default();
+    serde_json::from_str::<GuardStatus>(&body).is_ok_and(|status| status.standing.lease_held)
 }
 
 /// Sends one request and returns the body of a successful response.

@@ -117,6 +117,9 @@ pub(crate) async fn keep_connected(
             () = tasks.stopping() => return,
         };
         current.set(None);
+        node.session
+            .has_synced
+            .store(false, std::sync::atomic::Ordering::Relaxed);
         let lasted = started.elapsed();
         let reason = ended.err().map_or_else(String::new, |e| chain(&e));
         tracing::warn!(

@@ -22,7 +22,7 @@ const RETRY_PAUSE: Duration = Duration::from_secs(1);
 pub(crate) struct State {
     /// Published in the node's key.
     pub(crate) published: watch::Sender<Session>,
-    /// The control plane has sent this run of the agent its assignments.
+    /// The control plane has sent the assignments on the current connection.
     pub(crate) has_synced: AtomicBool,
     has_lease: AtomicBool,
 }
@@ -39,7 +39,7 @@ impl State {
         }
     }
 
-    /// Whether the cluster lists the node as ready.
+    /// Whether the cluster lists the node as ready, and the agent receives its assignments.
     pub(crate) fn is_registered(&self) -> bool {
         self.has_synced.load(Ordering::Relaxed) && self.has_lease.load(Ordering::Relaxed)
     }

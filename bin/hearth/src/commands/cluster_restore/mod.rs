@@ -201,6 +201,7 @@ async fn start(layout: &Layout, options: &Options, env: &Env) -> Result<()> {
     supervisor::start(layout)?;
     supervisor::wait_ready(layout).await?;
     database::wait_ready(layout).await?;
+    supervisor::wait_registered(layout).await;
     env.context.save_cluster(&sign_in::settings(layout, None))?;
     sign_in::run(layout, &env.context).await.map(drop)
 }

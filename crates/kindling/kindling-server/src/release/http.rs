@@ -67,9 +67,25 @@ async fn try_release(
     Json(trial): Json<Trial>,
 ) -> Result<StatusCode, ApiError> {
     ctx.check("vmc.node.update", &ResourceRef::Root)?;
+    require_leases(&app).await?;
     tracing::info!(release = %trial.release, by = ctx.actor().name(), "upgrade requested");
     ask_supervisor(&app.releases, Some(trial)).await?;
     Ok(StatusCode::ACCEPTED)
+}
+
+/// A full Chainfire renews leases but grants none. A restarted guard would then kill its HA guests, and no node could restart them.
+async fn require_leases(app: &App) -> Result<(), ApiError> {
+    match app.store.client().lease_grant(1).await {
+        // The lease expires by itself.
+        Ok(_) => Ok(()),
+        Err(error) => Err(ApiError::new(
+            error.kind(),
+            format!("the node was not restarted, because Chainfire cannot grant it a lease: {error}"),
+        )
+        .hint(
+            "`hearth status` shows why; if Chainfire's disk or quota is full, free some space, then retry",
+        )),
+    }
 }
 
 /// Upload release
@@ -133,6 +149,7 @@ async fn try_node_release(
 ) -> Result<StatusCode, ApiError> {
     ctx.check("vmc.node.update", &ResourceRef::Root)?;
     let client = client_for(&app, &node, &headers).await?;
+    require_leases(&app).await?;
     tracing::info!(%node, release = %trial.release, by = ctx.actor().name(), "upgrade requested");
     client
         .try_release(&trial)
