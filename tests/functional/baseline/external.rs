@@ -27,7 +27,7 @@ pub(super) struct External<'a> {
 }
 
 impl<'a> External<'a> {
-    /// Starts the servers, and gives the cluster's three machines Ceph's settings.
+    /// Starts the servers, and prepares the cluster's three machines for them.
     pub(super) fn start(machines: &'a Machines) -> Result<Self> {
         let external = Self {
             machines,
@@ -42,7 +42,7 @@ impl<'a> External<'a> {
         on_host("serve")?;
         wait::until_ok("the external servers", 300, || on_host("is_ready"))?;
         for number in 1..=3 {
-            external.run(machines.get(number)?, "use_ceph")?;
+            external.run(machines.get(number)?, "prepare")?;
         }
         Ok(external)
     }

@@ -46,7 +46,9 @@ is_ready() {
   grep -qx ready ceph.log && : <"/dev/tcp/$HOST/6360" && curl -sSf --noproxy '*' --cacert ca.crt "https://$HOST:9444/keys"
 }
 
-use_ceph() {
+# What ceph.md and bridged-networks.md ask of each machine.
+prepare() {
+  sysctl net.bridge.bridge-nf-call-iptables=0
   cat >>"$HEARTH_DATA_DIR/conf/node.toml" <<END
 
 [overrides.agent.ceph]

@@ -69,6 +69,10 @@ impl Links {
         self.0.get(name)
     }
 
+    pub(super) fn is_bridge(&self, name: &str) -> bool {
+        self.get(name).is_some_and(|link| link.kind == "bridge")
+    }
+
     /// Whether an interface exists and is down or unplugged. A bridge keeps its own carrier while any guest is attached, so its
     /// outward ports decide; one without any is a host-only bridge.
     pub(super) fn lacks_carrier(&self, name: &str) -> bool {

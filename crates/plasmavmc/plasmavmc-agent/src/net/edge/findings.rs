@@ -1,9 +1,12 @@
 //! External addresses that do not answer, for `hearth status`.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
-use super::Edge;
+use super::network::HostNetwork;
+use super::plan::Role;
+use super::{Edge, State};
 use crate::net::HostFinding;
+use crate::net::sysctl::read_sysctl;
 
 pub(in crate::net) struct Report {
     pub(in crate::net) findings: Vec<HostFinding>,
@@ -12,9 +15,41 @@ pub(in crate::net) struct Report {
     pub(in crate::net) has_balancers: bool,
 }
 
+impl State {
+    /// The addresses of load balancers that cannot reach a backend's node, with the bridge that both are on. With
+    /// `bridge-nf-call-iptables`, the kernel bridges such a translated packet instead of routing it, and never back out of the same
+    /// port. Health checks start on the node, so they still pass.
+    async fn blocked_by_bridges(&self) -> BTreeMap<String, String> {
+        let mut blocked = BTreeMap::new();
+        if self.plan.addresses.is_empty()
+            || read_sysctl("net/bridge/bridge-nf-call-iptables").as_deref() != Some("1")
+        {
+            return blocked;
+        }
+        // `apply` reports this error.
+        let Ok(host) = HostNetwork::read(&self.netlink).await else {
+            return blocked;
+        };
+        for entry in &self.plan.addresses {
+            if let (Role::Balanced(balancer), Some(uplink)) = (&entry.role, self.uplinks.get(&entry.address))
+                && host.devices.is_bridge(uplink)
+                && balancer
+                    .backends
+                    .iter()
+                    .filter_map(|backend| backend.peer)
+                    .any(|peer| host.interface_for(peer) == Some(uplink))
+            {
+                blocked.insert(entry.address.to_string(), uplink.clone());
+            }
+        }
+        blocked
+    }
+}
+
 impl Edge {
     pub(in crate::net) async fn report(&self) -> Report {
         let state = self.state.lock().await;
+        let blocked = Box::pin(state.blocked_by_bridges()).await;
         let (given, mut findings) = (&state.given, Vec::new());
         for status in &self.status.borrow().addresses {
             let Some(entry) = given
@@ -62,6 +97,15 @@ impl Edge {
                     project: None,
                     cause: format!("{subject} does not answer: {}", status.problem),
                     cure: format!("remove the cause; see `{show}`"),
+                });
+            } else if let Some(bridge) = blocked.get(&status.address) {
+                findings.push(HostFinding {
+                    check: "address-unreachable",
+                    project: None,
+                    cause: format!(
+                        "{subject} cannot reach backends on other nodes, because the bridge `{bridge}` passes its frames to the firewall"
+                    ),
+                    cure: "run: sysctl -w net.bridge.bridge-nf-call-iptables=0".to_owned(),
                 });
             } else if let Some(first) = status.backends.first().filter(|_| unhealthy == backends) {
                 findings.push(HostFinding {

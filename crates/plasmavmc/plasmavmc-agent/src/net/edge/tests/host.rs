@@ -180,6 +180,28 @@ pub(super) fn docker_is_reported(lan: &Namespace, node: &Node) {
     node.reports(&[]);
 }
 
+/// Moves the node's LAN address to a bridge, and reaches the other node through it.
+pub(super) fn a_filtering_bridge_is_reported(lan: &Namespace, node: &Node) {
+    if !std::path::Path::new("/proc/sys/net/bridge").exists() {
+        return test_env::unsupported("bridged networks need the kernel module br_netfilter");
+    }
+    node.namespace.sh(&format!(
+        "echo 1 >/proc/sys/net/bridge/bridge-nf-call-iptables
+         ip link add br0 address $(ip -br link show eth0 | awk '{{ print $3 }}') up type bridge
+         ip address flush dev eth0; ip link set eth0 master br0; ip address add 192.0.2.1/24 dev br0
+         ip route add default via {CLIENT}; ip route add 198.51.100.2 via 192.0.2.2"
+    ));
+    lan.reaches(WEB, &format!("near {ADDRESS}"));
+    for _ in 0..2 {
+        assert_ne!(lan.greeting(WEB).as_deref(), Some("far 198.51.100.1"));
+    }
+    node.reports(&["address-unreachable"]);
+    node.namespace
+        .sh(node.findings()[0].cure.strip_prefix("run: ").unwrap());
+    lan.reaches(WEB, "far 198.51.100.1");
+    node.reports(&[]);
+}
+
 #[test]
 fn ports_of_a_nodes_own_address_are_forwarded_unless_the_node_listens() {
     let Some((lan, one, two)) = cluster() else { return };

@@ -279,6 +279,7 @@ fn a_load_balancer_uses_the_healthy_backends_of_both_nodes() {
     one.namespace.block_on(one.routed.edge.restore_rules());
     assert!(balanced.iter().all(echoes));
     host::docker_is_reported(&lan, &one);
+    host::a_filtering_bridge_is_reported(&lan, &one);
     has_health(["", ""]);
     // Relays are for the load balancer alone.
     assert_eq!(lan.greeting("192.0.2.100:61000"), None);
