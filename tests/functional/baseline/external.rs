@@ -95,10 +95,8 @@ impl<'a> External<'a> {
         );
         on.done("vm stop pc --force --wait")?;
         on.done("vm start pc --wait")?;
-        wait::until_ok("the UEFI VM has booted", BOOT_LIMIT_S, || {
-            let uptime = Console::open(on.hearth("vm console pc"))?.run("cat /proc/uptime");
-            uptime.map(drop)
-        })?;
+        // The console's history on its new node has no earlier boot.
+        Console::open(on.hearth("vm console pc"))?.expect(BOOTED, BOOT_LIMIT_S)?;
         self.check(on)
     }
 

@@ -44,7 +44,7 @@ show() {
   json . iam application show wiki
   json . iam settings show
   json . iam provider show sso
-  json . iam link list
+  json . iam link list user/kim
   json . ip-pool show lan
   json 'map({name, address, vm})' floating-ip list
   json . port-forward list
