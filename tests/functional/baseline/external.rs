@@ -97,11 +97,16 @@ impl<'a> External<'a> {
         on.done("vm start pc --wait")?;
         // The console's history on its new node has no earlier boot.
         Console::open(on.hearth("vm console pc"))?.expect(BOOTED, BOOT_LIMIT_S)?;
-        self.check(on)
+        self.check(on)?;
+        on.done("vm delete pc --wait").map(drop)
     }
 
+    /// Needs this build's CLI. The other two guests have survived the soak's power cut and reboot.
     pub(super) fn delete(&self) -> Result<()> {
-        self.run(self.machines.get(1)?, "delete")?;
+        let on = self.machines.get(1)?;
+        wait_for_agent(on)?;
+        check_tiny_guests(on)?;
+        self.run(on, "delete")?;
         // The release moved each address to a bridge.
         (1..=3).try_for_each(|number| {
             let machine = self.machines.get(number)?;
@@ -118,11 +123,7 @@ impl<'a> External<'a> {
 
     fn check(&self, on: &Machine) -> Result<()> {
         self.sign_in(on)?;
-        answers_echo(BRIDGED.into(), BOOT_LIMIT_S)?;
-        in_ha_guest(
-            on,
-            "seq $(wc -l </data/count) | cmp - /data/count; test -s /data/count",
-        )?;
+        check_tiny_guests(on)?;
         let markers = Console::open(on.hearth("vm console pc"))?.run("marker read")?;
         ensure!(markers.contains("uefi=survives tpm=survives"), "{markers}");
         Ok(())
@@ -184,6 +185,15 @@ fn call(function: &str) -> String {
 
 fn in_ha_guest(on: &Machine, script: &str) -> Result<Output> {
     on.hearth("vm exec ha -- sh -ec").arg(script).ok()
+}
+
+fn check_tiny_guests(on: &Machine) -> Result<()> {
+    answers_echo(BRIDGED.into(), BOOT_LIMIT_S)?;
+    in_ha_guest(
+        on,
+        "seq $(wc -l </data/count) | cmp - /data/count; test -s /data/count",
+    )
+    .map(drop)
 }
 
 fn wait_for_agent(on: &Machine) -> Result<()> {

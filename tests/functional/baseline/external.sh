@@ -89,7 +89,7 @@ sign_in() {
 }
 
 delete() {
-  for vm in bridged ha pc; do hearth vm delete "$vm" --wait; done
+  for vm in bridged ha; do hearth vm delete "$vm" --wait; done
   hearth trash purge --all
   hearth image delete installer
   hearth bridge delete lan

@@ -45,10 +45,10 @@ fn a_cluster_of_2da93797_is_upgraded_in_use_and_passes_the_soak() -> Result<()> 
         external.check_undisturbed().context("after the upgrade")?;
         resources(first, "use")?;
         external.move_guests()?;
-        external.delete()?;
         soak.run(&read("after.txt")?)?;
         all_run(machines, &program("hearthd")?)?;
         inventory.reread_lists(first)?;
+        external.delete()?;
         resources(first, "delete")?;
         soak.run(&read("../../faults/soak.txt")?)?;
         soak.finish()?;
