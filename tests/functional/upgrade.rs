@@ -68,12 +68,12 @@ fn a_build_whose_guard_gets_no_lease_is_rolled_back() -> Result<()> {
 fn a_rollback_restarts_nothing_while_chainfire_is_full() -> Result<()> {
     on_one_machine(|machines, first| {
         first.done("config set chainfire.quota_bytes 16777216 --restart")?;
-        first.done(CREATE_HA)?;
-        let guest = guest(machines).context("no guest")?;
         first
             .hearth("cluster upgrade")
             .arg(build(machines, "next", "")?)
             .ok()?;
+        first.done(CREATE_HA)?;
+        let guest = guest(machines).context("no guest")?;
         let (guard, upgraded) = (first.pid("guard-node01")?, running(machines, "next"));
         first
             .shell("for key in $(seq 17); do head -c 1M /dev/zero | etcdctl put /fill/$key || break; done; etcdctl alarm list")
@@ -84,6 +84,7 @@ fn a_rollback_restarts_nothing_while_chainfire_is_full() -> Result<()> {
             .refused()?
             .says(&["was not restarted", "free some space"])?;
         ensure!(first.pid("guard-node01")? == guard && running(machines, "next") == upgraded);
+        ensure!(is_running(guest.0), "the HA guest was stopped");
 
         first
             .shell("etcdctl del --prefix /fill/; hearth chainfire compact")
@@ -94,10 +95,7 @@ fn a_rollback_restarts_nothing_while_chainfire_is_full() -> Result<()> {
             Ok(())
         })?;
         first.done("cluster rollback")?;
-        ensure!(
-            running(machines, "next") == 0 && is_running(guest.0),
-            "the HA guest was stopped"
-        );
+        ensure!(running(machines, "next") == 0, "the other build still runs");
         Ok(())
     })
 }

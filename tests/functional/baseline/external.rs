@@ -16,7 +16,7 @@ const BRIDGED: [u8; 4] = [10, 90, 0, 120];
 const BOOT_LIMIT_S: u64 = 600;
 const BOOTED: &str = "hearth-installer: booted from disk";
 /// Counts on the root disk until `/tmp/stop` exists. Each number is synced before the next.
-const COUNT: &str = "(n=0; until [ -e /tmp/stop ]; do n=$((n + 1)); echo $n >>/data/count && sync || touch /tmp/failed; sleep 1; done; \
+const COUNT: &str = "(n=0; until [ -e /tmp/stop ]; do n=$((n + 1)); echo $n >>/data/count && sync /data/count || touch /tmp/failed; sleep 1; done; \
     touch /tmp/stopped) </dev/null >/dev/null 2>&1 &";
 
 pub(super) struct External<'a> {
@@ -191,7 +191,7 @@ fn check_tiny_guests(on: &Machine) -> Result<()> {
     answers_echo(BRIDGED.into(), BOOT_LIMIT_S)?;
     in_ha_guest(
         on,
-        "seq $(wc -l </data/count) | cmp - /data/count; test -s /data/count",
+        "cp /data/count /tmp/count; seq $(wc -l </tmp/count) | cmp - /tmp/count; test -s /tmp/count",
     )
     .map(drop)
 }
