@@ -90,7 +90,7 @@ for health in 'guard-a ready fenced' $'guard-a ready holds its lease\nagent-a re
   os after-boot
   boot sdb
   says running=$a
-  says 'not healthy after 60 s'
+  says "not healthy after 60 s: $(tail -n 1 health)"
 done
 
 echo "the next image replaces the spare one"

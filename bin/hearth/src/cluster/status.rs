@@ -117,7 +117,7 @@ impl Prober {
     pub(crate) async fn processes(&self, layout: &Layout, processes: &[Process]) -> Vec<ProcessStatus> {
         let states = self.probe.processes(processes).await;
         let mut rows: Vec<ProcessStatus> = states.into_iter().map(|state| state.health.into()).collect();
-        describe_agents(layout, &mut rows).await;
+        describe_guards(layout, &mut rows).await;
         rows
     }
 
@@ -172,15 +172,20 @@ impl Prober {
     }
 }
 
-/// Agents and guards are ready without the control plane, so their rows say whether they reach it. `hearth-os` reads these words.
+/// An agent is ready without the control plane, so its row says whether it is registered. `hearth-os` reads these words.
 async fn describe_agents(layout: &Layout, rows: &mut [ProcessStatus]) {
     for agent in layout.processes_of("agent") {
-        if let Some(row) = rows.iter_mut().find(|row| row.ready && row.name == agent.name)
-            && control::is_registered(&layout.control_socket(&agent.name)).await == Some(false)
-        {
-            "not registered".clone_into(&mut row.detail);
+        if let Some(row) = rows.iter_mut().find(|row| row.ready && row.name == agent.name) {
+            match monitor_probe::control::is_registered(&layout.control_socket(&agent.name), LIMIT).await {
+                Ok(None | Some(true)) => {}
+                Ok(Some(false)) => "not registered".clone_into(&mut row.detail),
+                Err(error) => row.detail = format!("not registered, or not responding: {error}"),
+            }
         }
     }
+}
+
+async fn describe_guards(layout: &Layout, rows: &mut [ProcessStatus]) {
     for guard in layout.processes_of("guard") {
         if let Some(row) = rows.iter_mut().find(|row| row.ready && row.name == guard.name) {
             row.detail = match control::guard_status(&layout.control_socket(&guard.name)).await {
@@ -210,6 +215,7 @@ pub(crate) async fn run(data: &Path, local: bool, context: &Context, out: Output
     }
     if let Some(layout) = layout {
         describe_agents(layout, &mut rows).await;
+        describe_guards(layout, &mut rows).await;
         // Only details are missing without the operator's certificate.
         if let Ok(prober) = Prober::new(layout) {
             prober.describe_members(layout, &mut rows).await;
@@ -253,6 +259,7 @@ fn describe_node(layout: &Layout) {
 async fn run_local(layout: &Layout, out: Output) -> Result<()> {
     let prober = Prober::new(layout)?;
     let mut all = prober.processes(layout, &layout.processes()).await;
+    describe_agents(layout, &mut all).await;
     prober.describe_members(layout, &mut all).await;
     out.list(&all)?;
     describe_node(layout);
