@@ -92,6 +92,11 @@ fn a_majority_starts_after_40_days_and_2_years_and_a_wrong_clock_heals() -> Resu
         // The clock was wrong, and is corrected while everything runs.
         fs::write(&clock, "+0")?;
         works(second, &password, &clock, "corrected").context("after the clock was corrected")?;
+        // Its open connections keep it ready until each process has noticed the new time.
+        wait::until_ok("the compute-only node's certificates are valid now", 60, || {
+            let verify = "cd $HEARTH_DATA_DIR/pki; openssl verify -CAfile ca.crt relay.crt agent-worker.crt guard-worker.crt";
+            worker.shell(verify).ok().map(drop)
+        })?;
         reissue_needs_the_key_and_a_member(worker, second)?;
         runbook.finish()
     })
