@@ -70,7 +70,8 @@ install -D -m 644 -t "$root/usr/share/man/man8" "$here/packaging/hearthd.8"
 gzip -9n "$root"/usr/share/man/man*/*
 
 # The C library that the programs were built with, at least.
-glibc=$(objdump -T "$own/bin/hearth" "$own/bin/hearthd" | sed -n 's/.*GLIBC_\([0-9.]*\).*/\1/p' | sort -Vu | tail -1)
+# Packed relocations need glibc 2.36.
+glibc=$(objdump -p "$own/bin/hearth" "$own/bin/hearthd" | sed -n 's/GLIBC_ABI_DT_RELR/GLIBC_2.36/; s/.*GLIBC_\([0-9][0-9.]*\).*/\1/p' | sort -Vu | tail -1)
 packages() { "$here/packaging/host-packages" debian "$@" | paste -sd, | sed 's/,/, /g'; }
 # An essential package is named only with a version: this one has `setpriv --pdeathsig`.
 needs=$(packages required optional | sed 's/util-linux/& (>= 2.33)/')

@@ -1,9 +1,11 @@
 //! Compresses the web console's committed build (`console/dist`) and the manual, and lists their files for `src/roles.rs`.
+//! Also chooses the format of relocations.
 
 use std::error::Error;
 use std::fmt::Write as _;
 use std::io::Write as _;
 use std::path::{Path, PathBuf};
+use std::process::Command;
 
 use flate2::Compression;
 use flate2::write::GzEncoder;
@@ -25,6 +27,10 @@ const SOURCES: [&str; 5] = [
 
 fn main() -> Result<(), Box<dyn Error>> {
     version::emit();
+    if has_packed_relocations() {
+        // The plain table takes 10 MiB, which every process reads at its start.
+        println!("cargo::rustc-link-arg-bins=-Wl,-z,pack-relative-relocs");
+    }
     let out = PathBuf::from(std::env::var_os("OUT_DIR").ok_or("OUT_DIR is not set")?);
     let mut files = vec![];
     for source in SOURCES {
@@ -53,6 +59,21 @@ fn main() -> Result<(), Box<dyn Error>> {
         )?;
     }
     Ok(std::fs::write(out.join("console.rs"), table + "]")?)
+}
+
+/// Whether the target's loader reads `DT_RELR`, as glibc's does since 2.36. That is known only for a native build.
+fn has_packed_relocations() -> bool {
+    let glibc = || {
+        let output = Command::new("getconf").arg("GNU_LIBC_VERSION").output().ok()?;
+        let text = String::from_utf8(output.stdout).ok()?;
+        let mut numbers = text
+            .trim()
+            .strip_prefix("glibc ")?
+            .split('.')
+            .map(|number| number.parse::<u32>().ok());
+        Some((numbers.next()??, numbers.next()??))
+    };
+    std::env::var_os("HOST") == std::env::var_os("TARGET") && glibc() >= Some((2, 36))
 }
 
 fn list(path: PathBuf, files: &mut Vec<PathBuf>) -> std::io::Result<()> {
