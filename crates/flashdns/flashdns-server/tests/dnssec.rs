@@ -9,6 +9,7 @@ use std::{
 use crate::common::{Answer, Bed, PATIENCE, Running, dig, dig_until, installed};
 use crate::signed;
 use flashdns_server::{Clock, Config, Server};
+use hearth_types::PrincipalId;
 use iam_client::{Authorizer, Node, Role, testing::TestWorld};
 use serde_json::{Value, json};
 
@@ -19,7 +20,8 @@ struct World {
     bed: Bed,
     server: Running,
     clock: Clock,
-    root: String,
+    iam: TestWorld,
+    root: PrincipalId,
     operator: String,
 }
 
@@ -39,28 +41,34 @@ impl World {
     async fn new() -> Option<Self> {
         let bed = Bed::new()?;
         bed.ready().await;
-        let world = TestWorld::new().unwrap();
-        let p = Node::Project(world.project("p").unwrap());
-        let token = |name: &str, role, node| {
-            let user = world.user(name).unwrap();
-            world.bind(user, role, node);
-            world.token(user).unwrap()
+        let iam = TestWorld::new().unwrap();
+        let p = Node::Project(iam.project("p").unwrap());
+        let user = |name: &str, role, node| {
+            let user = iam.user(name).unwrap();
+            iam.bind(user, role, node);
+            user
         };
-        let root = token("root", Role::Admin, Node::Root);
-        let operator = token("operator", Role::Operator, p);
+        let root = user("root", Role::Admin, Node::Root);
+        let operator = iam.token(user("operator", Role::Operator, p)).unwrap();
         let config = config(&bed, [7; 32]);
-        let (server, clock) = serve(&bed, &config, Some(world.authorizer())).await;
+        let (server, clock) = serve(&bed, &config, Some(iam.authorizer())).await;
         Some(Self {
             bed,
             server,
             clock,
+            iam,
             root,
             operator,
         })
     }
 
+    /// A new one for each request, because a full-size test outlasts a token's ten minutes.
+    fn root_token(&self) -> String {
+        self.iam.token(self.root).unwrap()
+    }
+
     async fn call(&self, method: &str, path: &str, body: Option<Value>) -> (u16, Value) {
-        self.call_as(&self.root, method, path, body).await
+        self.call_as(&self.root_token(), method, path, body).await
     }
 
     async fn call_as(&self, token: &str, method: &str, path: &str, body: Option<Value>) -> (u16, Value) {
@@ -74,7 +82,7 @@ impl World {
     async fn import(&self, zone: &str, file: &str) {
         let done = self
             .server
-            .import(&self.bed.pki, zone, Some(&self.root), file)
+            .import(&self.bed.pki, zone, Some(&self.root_token()), file)
             .await;
         assert_eq!(done.0, 200, "{}", done.1);
     }

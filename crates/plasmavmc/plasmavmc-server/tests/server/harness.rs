@@ -4,17 +4,18 @@ use std::ffi::OsStr;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant, SystemTime};
 
 use chainfire_client::{Client, ClientConfig};
+use futures::future::BoxFuture;
 use hearth_service::config::TlsConfig;
 use hearth_service::fail_points::FailPoints;
 use hearth_service::pki::{Authority, LEAF_LIFETIME, LeafRequest};
 use hearth_service::server::Listener;
 use hearth_service::tasks::{Kind, Tasks};
 use hearth_service::tls::Identity;
-use hearth_types::Name;
+use hearth_types::{Name, PrincipalId};
 use iam_client::testing::{DOMAIN, TestWorld};
 use iam_client::{Node, Role};
 use plasmavmc_client::{PlasmaClient, StaticToken, TokenProvider, tls_from_ca};
@@ -189,7 +190,7 @@ pub(crate) struct Cluster {
     process: Store,
     folder: tempfile::TempDir,
     pki: Pki,
-    pub(crate) world: TestWorld,
+    pub(crate) world: Arc<TestWorld>,
     pub(crate) tasks: Tasks,
     pub(crate) store: Client,
     /// The address of servers that start from now on. With one, they forward calls to each other.
@@ -278,7 +279,7 @@ impl Cluster {
             assert!(Instant::now() < deadline, "the store did not start");
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
-        let world = TestWorld::new().unwrap();
+        let world = Arc::new(TestWorld::new().unwrap());
         Self {
             process,
             folder,
@@ -392,6 +393,17 @@ impl Cluster {
         self.world.token(user).unwrap()
     }
 
+    /// Creates the administrator `root`.
+    pub(crate) fn admin_token(&self) -> Arc<dyn TokenProvider> {
+        let user = self.world.user("root").unwrap();
+        self.world.bind(user, Role::Admin, Node::Root);
+        Arc::new(RenewedToken {
+            current: Mutex::new((Instant::now(), self.world.token(user).unwrap())),
+            world: self.world.clone(),
+            user,
+        })
+    }
+
     pub(crate) fn client(&self, server: &Server, token: &str) -> PlasmaClient {
         self.client_with(server, Arc::new(StaticToken(token.to_owned())))
     }
@@ -464,5 +476,22 @@ pub(crate) async fn until<T>(what: &str, mut check: impl AsyncFnMut() -> Option<
         }
         assert!(Instant::now() < deadline, "did not happen in time: {what}");
         tokio::time::sleep(Duration::from_millis(30)).await;
+    }
+}
+
+/// An access token that is renewed every minute, because full-size tests outlast a token's ten minutes.
+struct RenewedToken {
+    world: Arc<TestWorld>,
+    user: PrincipalId,
+    current: Mutex<(Instant, String)>,
+}
+
+impl TokenProvider for RenewedToken {
+    fn token(&self) -> BoxFuture<'_, Result<String, String>> {
+        let (issued, token) = &mut *self.current.lock().unwrap();
+        if issued.elapsed() > Duration::from_secs(60) {
+            (*issued, *token) = (Instant::now(), self.world.token(self.user).unwrap());
+        }
+        Box::pin(std::future::ready(Ok(token.clone())))
     }
 }

@@ -20,14 +20,14 @@ pub(crate) struct Three {
 
 pub(crate) async fn three(cluster: &Cluster) -> Three {
     cluster.world.project("default").unwrap();
-    let token = cluster.user("root", Role::Admin, Node::Root);
+    let token = cluster.admin_token();
     let mut servers = Vec::new();
     for number in 0..SERVERS {
         servers.push(cluster.server(&format!("vmc-{number}")).await);
     }
     let clients: Vec<_> = servers
         .iter()
-        .map(|server| cluster.client(server, &token))
+        .map(|server| cluster.client_with(server, token.clone()))
         .collect();
     cluster.import(&clients[0], "tiny").await;
     Three { servers, clients }

@@ -3,14 +3,9 @@
 //! The agents are simulated and speak the real protocol, the store is a real Chainfire member. By default a small fraction of the size;
 //! `./test --full` takes 1000 agents and 20 000 VMs.
 
-use std::sync::Arc;
-use std::time::{Duration, Instant, SystemTime};
+use std::time::{Duration, Instant};
 
 use futures::StreamExt;
-use futures::future::BoxFuture;
-use hearth_types::PrincipalId;
-use iam_client::{Node, Role};
-use plasmavmc_client::TokenProvider;
 use plasmavmc_client::types::VmState;
 
 use crate::agent::{SMALL, SimAgent, Size};
@@ -54,31 +49,6 @@ fn scale() -> Scale {
     }
 }
 
-/// One access token for each minute, because the full size outlasts a token's ten minutes.
-struct RenewedToken {
-    since: Instant,
-    tokens: Vec<String>,
-}
-
-impl RenewedToken {
-    fn new(cluster: &Cluster, user: PrincipalId, duration: Duration) -> Self {
-        let issued =
-            (0..=duration.as_secs() / 60).map(|minute| SystemTime::now() + Duration::from_secs(60 * minute));
-        let tokens = issued
-            .map(|at| cluster.world.token_at(user, at).unwrap())
-            .collect();
-        let since = Instant::now();
-        Self { since, tokens }
-    }
-}
-
-impl TokenProvider for RenewedToken {
-    fn token(&self) -> BoxFuture<'_, Result<String, String>> {
-        let token = self.tokens.get(self.since.elapsed().as_secs() as usize / 60);
-        Box::pin(async move { token.cloned().ok_or_else(|| "the test is out of time".to_owned()) })
-    }
-}
-
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn many_agents_converge_while_servers_are_killed() {
     let scale = scale();
@@ -89,9 +59,7 @@ async fn many_agents_converge_while_servers_are_killed() {
     for project in &projects {
         cluster.world.project(project.as_str()).unwrap();
     }
-    let root = cluster.world.user("root").unwrap();
-    cluster.world.bind(root, Role::Admin, Node::Root);
-    let token = Arc::new(RenewedToken::new(&cluster, root, scale.patience));
+    let token = cluster.admin_token();
     let mut config = Cluster::config();
     config.sweep_s = scale.sweep_s;
     let mut servers = Vec::new();
