@@ -111,9 +111,7 @@ fn sign_in(laptop: &Laptop, first: &Machine, password: &str) -> Result<()> {
         let command = laptop.hearth(&format!("login --username admin --password-stdin {words}"));
         command.stdin(password)
     };
-    wait::until_ok("the name signs users in", 60, || {
-        login(&format!("--context name --url {URL}")).ok().map(drop)
-    })?;
+    login(&format!("--context name --url {URL}")).ok()?;
     let old = format!("--context old --url https://{}:8443", first.address);
     login(&old).refused()?.says(&["not from a trusted CA", "--ca"])?;
     login(&format!(

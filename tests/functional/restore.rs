@@ -118,11 +118,8 @@ fn adopt(platform: &Platform, key: &str, before: &Value) -> Result<()> {
         .hearth("orphan adopt payroll")
         .env("HEARTH_PROJECT", "red")
         .ok()?;
-    wait::until_ok("blue reads its key", 30, || {
-        let read = salary(platform, "GET", "payroll", key)?;
-        ensure!(read == (200, "secret".to_owned()), "{read:?}");
-        Ok(())
-    })?;
+    let read = salary(platform, "GET", "payroll", key)?;
+    ensure!(read == (200, "secret".to_owned()), "{read:?}");
 
     platform
         .hearth("orphan adopt web")

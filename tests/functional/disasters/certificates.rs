@@ -40,18 +40,13 @@ fn start_together(runbook: &Runbook, machines: &[&Machine], clock: &Path) -> Res
     })
 }
 
-fn works(on: &Machine, password: &str, clock: &Path, network: &str) -> Result<()> {
+/// The cluster takes a sign-in and a change, and the compute-only node is ready.
+fn works(on: &Machine, password: &str, clock: &Path, group: &str) -> Result<()> {
     let script = format!(
-        "hearth login --username admin --password-stdin; hearth --idempotency-key {network} security-group create {network}; hearth -o json node show worker"
+        "hearth login --username admin --password-stdin; hearth --idempotency-key {group} security-group create {group}; hearth -o json node show worker"
     );
-    wait::until_ok(
-        "the cluster takes changes and the compute-only node is ready",
-        180,
-        || {
-            let node = with_clock(on.shell(&script), clock).stdin(password).ok()?;
-            node.says(&["\"state\": \"ready\""]).map(drop)
-        },
-    )
+    let node = with_clock(on.shell(&script), clock).stdin(password).ok()?;
+    node.says(&["\"state\": \"ready\""]).map(drop)
 }
 
 fn power_off(all: &[&Machine], machines: &Machines) -> Result<()> {
@@ -91,7 +86,9 @@ fn a_majority_starts_after_40_days_and_2_years_and_a_wrong_clock_heals() -> Resu
 
         // The clock was wrong, and is corrected while everything runs.
         fs::write(&clock, "+0")?;
-        works(second, &password, &clock, "corrected").context("after the clock was corrected")?;
+        wait::until_ok("the cluster has noticed the corrected clock", 180, || {
+            works(second, &password, &clock, "corrected")
+        })?;
         // Its open connections keep it ready until each process has noticed the new time.
         wait::until_ok("the compute-only node's certificates are valid now", 60, || {
             let verify = "cd $HEARTH_DATA_DIR/pki; openssl verify -CAfile ca.crt relay.crt agent-worker.crt guard-worker.crt";

@@ -59,11 +59,13 @@ fn lists(on: &Machine) -> Result<Vec<Value>> {
     LISTS.iter().map(|words| json(on, words)).collect()
 }
 
+/// Runs a script once, when the guest has mounted its root disk and sees its volume.
 fn in_guest(on: &Machine, script: &str) -> Result<String> {
-    wait::until("the guest agent answers", BOOT_LIMIT_S, || {
-        let output = on.hearth("vm exec web -- sh -ec").arg(script).ok()?;
-        Ok(Some(output.stdout.trim().to_owned()))
-    })
+    let exec = |script| on.hearth("vm exec web -- sh -ec").arg(script).ok();
+    wait::until_ok("the guest has its disks", BOOT_LIMIT_S, || {
+        exec("test -e /data/boots -a -b /dev/vdb").map(drop)
+    })?;
+    Ok(exec(script)?.stdout.trim().to_owned())
 }
 
 pub(super) fn database_key(on: &Machine, api_key: &str, database: &str) -> Cmd {
@@ -81,6 +83,7 @@ pub(super) fn database_key(on: &Machine, api_key: &str, database: &str) -> Cmd {
 pub(super) fn fill_database(on: &Machine) -> Result<String> {
     let key = json(on, "iam key create app --role operator --on project/blue")?;
     let key = key["secret"].as_str().context("no secret")?.to_owned();
+    // The upgrade test runs this against release 2da93797, which can reject a new API key at first.
     wait::until_ok("the database takes a key", 60, || {
         database_key(on, &key, "shop")
             .words("--request PUT --data-binary 42")
@@ -91,11 +94,9 @@ pub(super) fn fill_database(on: &Machine) -> Result<String> {
 }
 
 pub(super) fn check_database(on: &Machine, api_key: &str) -> Result<()> {
-    wait::until_ok("the database has its key", 120, || {
-        let read = database_key(on, api_key, "shop").ok()?;
-        ensure!(read.stdout == "42", "{read}");
-        Ok(())
-    })
+    let read = database_key(on, api_key, "shop").ok()?;
+    ensure!(read.stdout == "42", "{read}");
+    Ok(())
 }
 
 fn audit_records(on: &Machine) -> Result<Vec<String>> {
@@ -115,15 +116,13 @@ impl Inventory {
     pub(crate) fn create(on: &Machine, node: &str) -> Result<Self> {
         on.shell(CREATE).ok()?;
         let api_key = fill_database(on)?;
-        wait::until_ok("the node has registered", 120, || {
-            on.hearth(&format!("node label {node} place=here")).ok().map(drop)
-        })?;
+        on.done(&format!("node label {node} place=here"))?;
         on.done("vm create web --image tiny --memory 96MiB --node-label place=here --wait")?;
         on.done(&format!("volume create data --size 8MiB --node {node} --wait"))?;
         on.done("volume attach data web --wait")?;
         in_guest(
             on,
-            "test -e /data/boots -a -b /dev/vdb; echo on-the-root-disk > /data/note; echo on-the-volume > /dev/vdb; sync",
+            "echo on-the-root-disk > /data/note; echo on-the-volume > /dev/vdb; sync",
         )?;
         on.done("vm snapshot create web tuesday --wait")?;
         Ok(Self {
