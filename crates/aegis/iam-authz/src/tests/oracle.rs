@@ -174,7 +174,7 @@ impl Seen {
     }
 }
 
-const QUESTIONS_PER_WORLD: u64 = 40;
+pub(super) const QUESTIONS_PER_WORLD: u64 = 40;
 const CHANGES: u64 = 6;
 
 /// Asks random questions about random worlds until there were this many, and returns the first disagreement between

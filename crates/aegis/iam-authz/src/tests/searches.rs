@@ -82,8 +82,13 @@ fn taking_away_exactly_what_decided_flips_the_answer() {
     let mut rng = Rng::new(super::seed(5));
     let tags = random::all_tags();
     let (mut to_no, mut to_yes) = (0, 0);
-    for _ in 0..super::cases() {
-        let world = random::world(&mut rng);
+    // Parsing a world's policies costs far more than a decision.
+    let cases_per_world = test_env::size(1, super::oracle::QUESTIONS_PER_WORLD);
+    let mut world = World::new();
+    for case in 0..super::cases() {
+        if case.is_multiple_of(cases_per_world) {
+            world = random::world(&mut rng);
+        }
         let (subject, resource) = (random::asking(&mut rng), random::target(&mut rng));
         let question = Question {
             subject: &subject,
