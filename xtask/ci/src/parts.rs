@@ -99,9 +99,17 @@ impl Part {
         self.steps.iter().all(|step| step.starts_with("sim"))
     }
 
-    /// The only package that it builds, if its tests start no other program.
-    pub(crate) fn only_package(&self) -> Option<&'static str> {
-        (self.name == "aegis-policies").then_some("iam-authz")
+    /// The packages that it builds instead of the workspace, as cargo options. These parts start no program of another package.
+    /// They select the same packages, so that cargo resolves the same features and one build serves them all.
+    pub(crate) fn packages(&self) -> Option<&'static str> {
+        ["chainfire", "flashdns", "aegis-policies"]
+            .contains(&self.name)
+            .then_some("-p 'chainfire-*' -p 'flashdns-*' -p iam-authz")
+    }
+
+    /// Whether it runs anything of the test build. The benchmarks and the CLI's type check have builds of their own.
+    pub(crate) fn needs_test_build(&self) -> bool {
+        !["speed", "portable"].contains(&self.name)
     }
 
     /// The nextest filter of its `test` step.

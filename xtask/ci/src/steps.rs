@@ -88,8 +88,8 @@ pub(crate) fn all(options: &Options, changed: Option<&Selection>, target: &Path)
              cargo metadata --locked --format-version 1 >{metadata}"
         )
     };
-    let build = if let Some(package) = options.part.and_then(Part::only_package) {
-        format!("{restore}; {}", list(&format!("--package {package}")))
+    let build = if let Some(packages) = options.part.and_then(Part::packages) {
+        format!("{restore}; {}", list(packages))
     } else if options.part.is_some_and(Part::is_simulation) {
         // `--examples` makes cargo resolve features with the dev-dependencies, as for the tests, so both builds share their crates.
         format!("{restore}; cargo build --locked --workspace --bin xtask --examples --profile {profile}")
@@ -203,7 +203,7 @@ pub(crate) fn all(options: &Options, changed: Option<&Selection>, target: &Path)
         });
     }
     steps.retain(|step| {
-        step.name == BUILD
+        step.name == BUILD && options.part.is_none_or(Part::needs_test_build)
             || options.part.is_none_or(|part| part.steps.contains(&step.name))
                 && changed.is_none_or(|changed| changed.steps.contains(step.name))
     });
@@ -270,7 +270,14 @@ mod tests {
                 ..Options::default()
             };
             let steps = all(&options, None, Path::new("/target"));
-            assert_eq!(steps.len(), part.steps.len() + 1, "{}", part.name);
+            let uses_test_build = steps.iter().any(|step| {
+                step.name != BUILD
+                    && ["/target/test-", "binaries.json"]
+                        .iter()
+                        .any(|file| step.script.contains(file))
+            });
+            let expected = part.steps.len() + usize::from(uses_test_build);
+            assert_eq!(steps.len(), expected, "{}", part.name);
             found.extend(steps.iter().map(|step| step.name));
         }
         assert_eq!(found, steps(Level::Full).iter().map(|step| step.name).collect());
