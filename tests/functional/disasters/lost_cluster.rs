@@ -53,6 +53,7 @@ fn a_cluster_comes_back_on_another_machine() -> Result<()> {
         old.hearth(&format!("up --no-first-vm --address {}", old.address))
             .ok()?;
         let inventory = Inventory::create(old, "node01")?;
+        order_wipe(old)?;
         runbook.run("Before the disaster", old, &offsite.variables(old))?;
         old.hearth("backup target delete offsite")
             .refused()?
@@ -75,6 +76,11 @@ fn a_cluster_comes_back_on_another_machine() -> Result<()> {
             .run("Check the result", new, &[])?
             .says(&["daily 02:30"])?;
         inventory.check(new)?;
+        for words in ["metal list", &format!("metal show {METAL}")] {
+            new.done(words)?
+                .says(&["installed"])
+                .context("the backup's wipe is still pending")?;
+        }
         let listed = new.done("-o json node machines")?.stdout;
         ensure!(
             listed.contains(&new.address) && !listed.contains(&old.address),
@@ -83,6 +89,22 @@ fn a_cluster_comes_back_on_another_machine() -> Result<()> {
         ensure!(fs::read_to_string(new.data().join("pki/refused-machines"))?.contains("node01-first"));
         life_cycle(new, &offsite)
     })
+}
+
+const METAL: &str = "52-54-00-00-00-07";
+
+/// Records an installed bare-metal machine, which is to be erased at its next network boot.
+fn order_wipe(on: &Machine) -> Result<()> {
+    let record = serde_json::json!({
+        "v": 1, "seen_s": 5, "stage": {"installed": {"node": "node07", "disk": "A", "wipe": false, "begun": true}},
+        "facts": {"model": "m", "serial": "", "firmware": "bios", "cpus": 1, "memory_bytes": 2, "disks": []},
+    });
+    on.shell(&format!(
+        "ETCDCTL_API=3 etcdctl put /kindling/v1/metal/{METAL} '{record}'"
+    ))
+    .ok()?;
+    on.done(&format!("metal wipe {METAL}"))?;
+    on.done("metal list")?.says(&["erasing"]).map(drop)
 }
 
 /// None of these may leave anything in the way of the real restore.

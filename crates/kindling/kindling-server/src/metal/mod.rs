@@ -377,7 +377,8 @@ impl App {
             retry.attempt().await?;
             let stored = self.store.metal(&machine).await?;
             let stored = stored.ok_or_else(|| unknown(&machine))?;
-            let next = change(&stored.value).map_err(|refusal| refused(&machine, &refusal))?;
+            let mut next = change(&stored.value).map_err(|refusal| refused(&machine, &refusal))?;
+            next.ordered_in = Some(self.store.cluster_id().await?);
             if self
                 .store
                 .put_metal(&machine, stored.revision, &next, false)

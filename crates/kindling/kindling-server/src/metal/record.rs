@@ -50,6 +50,9 @@ pub(crate) struct MetalRecord {
     /// Its last report; the number says how many there were.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     last: Option<LogEntry>,
+    /// Chainfire's cluster ID at the last approval or wipe. A restore changes that ID. Older builds do not record it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) ordered_in: Option<u64>,
 }
 
 /// How far it is.
@@ -174,6 +177,21 @@ impl MetalRecord {
             stage: Stage::Discovered,
             seen_s: now_s,
             last: None,
+            ordered_in: None,
+        }
+    }
+
+    /// Withdraws an approval or wipe that a restore of Chainfire has brought back. It may have been carried out after the backup, and
+    /// would now overwrite a node that is in use.
+    pub(crate) fn withdraw_stale_order(&mut self, cluster_id: u64) {
+        if let Stage::Approved(plan) | Stage::Installing(plan) | Stage::Erasing(plan) = &self.stage
+            && self.ordered_in.is_some_and(|id| id != cluster_id)
+        {
+            *self = self.at(if plan.begun {
+                Stage::Installed(plan.clone())
+            } else {
+                Stage::Discovered
+            });
         }
     }
 
@@ -568,6 +586,28 @@ mod tests {
             doubted.approve(&mac(), &approval(None, false), &Roles::default()),
             Err(Refusal::InUse("A".into()))
         );
+    }
+
+    #[test]
+    fn an_order_from_a_restored_backup_touches_no_disk() {
+        let approved = waiting(&[disk("A", 100, false)])
+            .approve(&mac(), &approval(None, true), &Roles::default())
+            .unwrap();
+        let installing = approved
+            .report("k", entry(Step::Partition, Outcome::Begun))
+            .unwrap();
+        let erasing = installing.wipe().unwrap();
+        for record in [approved, installing, erasing] {
+            let leaves = [None, Some(1), Some(2)].map(|ordered_in| {
+                let mut record = MetalRecord {
+                    ordered_in,
+                    ..record.clone()
+                };
+                record.withdraw_stale_order(1);
+                record.greet("k", facts(&[disk("A", 100, true)]), 2).1 == Answer::Leave
+            });
+            assert_eq!(leaves, [false, false, true], "{record:?}");
+        }
     }
 
     #[test]

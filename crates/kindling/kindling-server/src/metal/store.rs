@@ -2,7 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use chainfire_client::{Op, Stored, Table, Txn};
+use chainfire_client::wire::etcdserverpb::RangeRequest;
+use chainfire_client::{Op, Stored, Table, TableError, Txn};
 use hearth_service::error::ApiError;
 use hearth_service::format::Format;
 use kindling_client::metal::{LogEntry, Mac};
@@ -31,12 +32,28 @@ impl Store {
         Table::new(self.client(), &format!("{LOGS}{machine}/")).versioned(FORMAT, "v")
     }
 
+    pub(super) async fn cluster_id(&self) -> Result<u64, ApiError> {
+        let request = RangeRequest {
+            key: METAL.into(),
+            serializable: true,
+            ..RangeRequest::default()
+        };
+        let response = self.client().range(request).await.map_err(TableError::from)?;
+        Ok(response.header.map_or(0, |header| header.cluster_id))
+    }
+
     pub(crate) async fn metal(&self, machine: &Mac) -> Result<Option<Stored<MetalRecord>>, ApiError> {
-        Ok(self.metal_table().get(&machine.to_string()).await?)
+        let mut found = self.metal_table().get(&machine.to_string()).await?;
+        if let Some(stored) = found.as_mut().filter(|stored| stored.value.ordered_in.is_some()) {
+            stored.value.withdraw_stale_order(self.cluster_id().await?);
+        }
+        Ok(found)
     }
 
     pub(crate) async fn all_metal(&self) -> Result<BTreeMap<Mac, Stored<MetalRecord>>, ApiError> {
-        let named = |stored: Stored<MetalRecord>| {
+        let cluster_id = self.cluster_id().await?;
+        let named = |mut stored: Stored<MetalRecord>| {
+            stored.value.withdraw_stale_order(cluster_id);
             let machine = stored.name.parse();
             Ok((
                 machine.map_err(|error| ApiError::internal("reading the address of a machine", error))?,
