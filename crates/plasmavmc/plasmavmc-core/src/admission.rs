@@ -48,7 +48,7 @@ pub enum Activity {
     DeleteVolume,
     /// Fills the disks of a new VM or volume from a clone's source or a backup.
     Provision,
-    /// The VM is kept stopped until it has its disks.
+    /// The VM cannot be started until it has its disks.
     Hold,
     /// A snapshot or rollback that its node cannot finish now.
     Stalled,

@@ -48,11 +48,12 @@ pub(crate) fn task(record: TaskRecord) -> agent::StorageTask {
 
 pub(crate) fn disk_plan(vm: &VmRecord) -> agent::DiskPlan {
     let disks = &vm.disks;
-    // Disks that still wait for their data must not replace a replica.
+    // Disks that still wait for their data must not replace a replica. A VM that still runs before an overwrite has its own.
+    let has_data = vm.hold.is_none() || vm.desired == plasmavmc_core::Desired::Running;
     let replication = disks
         .replication
         .as_ref()
-        .filter(|replication| vm.hold.is_none() && !replication.address.is_empty());
+        .filter(|replication| has_data && !replication.address.is_empty());
     agent::DiskPlan {
         moving: disks.moving.as_ref().map(|moving| agent::MoveDisk {
             id: moving.id.clone(),

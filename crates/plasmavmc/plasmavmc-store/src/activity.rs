@@ -9,7 +9,7 @@ use uuid::Uuid;
 
 use crate::records::VmRecord;
 
-/// Keeps a VM stopped until it has its disks.
+/// Keeps a VM from being started until it has its disks.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Hold {
     /// The job that releases it.

@@ -85,7 +85,7 @@ pub async fn plan(
     let (record, mut write_set) = update::prepare(app, scope, before, record).await?;
     write_set.guards.extend(guard);
     let mut planned = update::planned(cx, before, record, write_set)?;
-    // A held VM is stopped, and a restore keeps its CDs.
+    // A restore keeps the VM's CDs.
     if before.record.value.hold.is_some() {
         planned.activity = Activity::Metadata;
     }

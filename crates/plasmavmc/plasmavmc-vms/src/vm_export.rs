@@ -17,6 +17,7 @@ use plasmavmc_store::records::VmRecord;
 use tokio_util::io::ReaderStream;
 
 use crate::App;
+use crate::change::admission::check_transferable;
 use crate::image_import::refused;
 use crate::jobs::{Job, Transfer, new_job};
 use crate::vm_import::plan::{BUSES, MODELS, SHARED};
@@ -83,7 +84,7 @@ impl Contents {
     async fn open(job: &Job, ctx: &OpContext) -> Result<Self, ApiError> {
         let view = job.vm().await?;
         let record = &view.record.value;
-        record.check_has_data()?;
+        check_transferable(job.store(), record).await?;
         view.check_disks_present()?;
         if record.volumes.iter().any(|volume| !(volume.boot && volume.own)) {
             job.app

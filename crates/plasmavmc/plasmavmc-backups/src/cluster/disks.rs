@@ -14,6 +14,7 @@ use plasmavmc_store::backups::BackupTask;
 use plasmavmc_store::keys;
 use plasmavmc_store::records::{VmRecord, VolumeRecord};
 use plasmavmc_vms::Scope;
+use plasmavmc_vms::change::admission::check_transferable;
 use plasmavmc_vms::volume_contents::{Opener, open};
 use tokio::time::{Instant, sleep};
 
@@ -169,7 +170,7 @@ async fn export_vm(app: &Backups, listed: &VmRecord) -> Result<Option<(VmRecord,
             return Ok(None);
         };
         let vm = view.record.value;
-        vm.check_has_data()?;
+        check_transferable(app.store(), &vm).await?;
         if !view.node_alive {
             return Err(precondition(format!("node {} is down", vm.placed.node)));
         }

@@ -5,10 +5,13 @@ use plasmavmc_client::backups::{BackupJob, BackupRestore};
 use plasmavmc_client::settings::VmConfig;
 use plasmavmc_core::admission::{Activity, Verdict};
 use plasmavmc_core::{Desired, OperationKind, StorageClass};
+use plasmavmc_store::Store;
 use plasmavmc_store::backups::Purpose;
 use plasmavmc_store::identity::FEATURE;
+use plasmavmc_store::operation::OperationRecord;
 use plasmavmc_store::power::DesiredState;
 use plasmavmc_store::records::VmRecord;
+use plasmavmc_store::requests::WriteSet;
 use plasmavmc_store::time::now_ms;
 use plasmavmc_store::vm::VmView;
 use plasmavmc_vms::change::Subject;
@@ -18,6 +21,7 @@ use plasmavmc_vms::operation::begin_with_id;
 use plasmavmc_vms::settings::check_unprotected;
 use plasmavmc_vms::update::reconfigure;
 use plasmavmc_vms::vm::invalid;
+use uuid::Uuid;
 
 use super::identity::old_agent_warning;
 use super::{Plan, Request, volumes};
@@ -27,6 +31,20 @@ use crate::{precondition, size_text};
 pub(super) fn settings_for(mut config: VmConfig, root_bytes: u64) -> VmConfig {
     config.disk_bytes = root_bytes;
     config
+}
+
+/// The stopped VM, the stop as an operation of the restore `id`, and the writes that supersede earlier power requests.
+pub(super) async fn plan_stop(
+    store: &Store,
+    vm: &VmRecord,
+    id: Uuid,
+    who: &str,
+) -> Result<(VmRecord, OperationRecord, WriteSet), ApiError> {
+    let forced = vm.desired != Desired::Running && vm.forced;
+    let stopped = DesiredState::power(vm, Desired::Stopped, forced).of(vm);
+    let mut stop = begin_with_id(id, who, OperationKind::Restore, &mut stopped.clone(), now_ms());
+    let superseded = store.succeeding(vm, &mut stop).await?;
+    Ok((stopped, stop, superseded))
 }
 
 impl Request<'_> {
@@ -122,18 +140,14 @@ impl Request<'_> {
             warnings,
         };
         let (answer, hold, change) = self.queue(&plan, &restored)?;
-        let mut held = DesiredState::power(vm, Desired::Stopped, !was_running && vm.forced).of(vm);
-        // The stop supersedes earlier power requests.
-        let mut stop = begin_with_id(
-            hold.id,
-            self.ctx.actor().name(),
-            OperationKind::Restore,
-            &mut held.clone(),
-            now_ms(),
-        );
-        let mut change = change
-            .and(admission.cancelling(&jobs, &stop)?)
-            .and(store.succeeding(vm, &mut stop).await?);
+        let (stopped, stop, superseded) = plan_stop(store, vm, hold.id, self.ctx.actor().name()).await?;
+        let change = change.and(admission.cancelling(&jobs, &stop)?);
+        // A stop would interrupt the export, so the job stops the VM when its turn comes.
+        let (mut held, mut change) = if was_running && admission.waits_for(Activity::Export) {
+            (vm.clone(), change)
+        } else {
+            (stopped, change.and(superseded))
+        };
         change
             .guards
             .extend(admission.guards.into_iter().chain(jobs.guards));

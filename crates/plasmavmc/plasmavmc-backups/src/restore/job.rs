@@ -1,4 +1,4 @@
-//! The job of a restore: waits for the VM to stop, imports the backup, and releases the VM.
+//! The job of a restore: stops the VM, imports the backup, and releases the VM.
 
 use std::time::Duration;
 
@@ -35,6 +35,7 @@ pub(super) const POLL: Duration = Duration::from_millis(250);
 pub async fn run(job: &Job, task: &RestoreTask) -> Result<Success, ApiError> {
     let (repository, backup) = job.backup().await?;
     if task.stage != Stage::Committed {
+        stop_if_running(job).await?;
         for volume in &task.volumes {
             let serial = task
                 .identity
@@ -175,6 +176,18 @@ pub(super) fn request_power(
         vm,
         now_ms(),
     ))?)
+}
+
+/// An overwritten VM keeps running while the restore waits for an export.
+async fn stop_if_running(job: &Job) -> Result<(), ApiError> {
+    let vm = job.vm().await?.record;
+    if vm.value.desired == Desired::Running {
+        let (stopped, _, superseded) =
+            in_place::plan_stop(job.store(), &vm.value, job.record.id, &job.record.who).await?;
+        job.update(superseded.and(rewriting(&vm, &stopped)?), &|_, _| {})
+            .await?;
+    }
+    Ok(())
 }
 
 /// The node powers the guest off after the VM's stop timeout, so this ends while the node is reachable.

@@ -10,7 +10,7 @@ use plasmavmc_store::activity::Busy;
 use plasmavmc_store::backups::Purpose;
 use plasmavmc_store::jobs::{JobRecord, Jobs, Task, TransferKind, stopping};
 use plasmavmc_store::operation::{OperationRecord, OperationRef};
-use plasmavmc_store::records::VolumeRecord;
+use plasmavmc_store::records::{VmRecord, VolumeRecord};
 use plasmavmc_store::requests::WriteSet;
 use plasmavmc_store::vm::VmView;
 use plasmavmc_store::{Store, keys};
@@ -46,6 +46,18 @@ pub(crate) fn activity_of(job: &JobRecord) -> Option<Activity> {
         | Task::Drain { .. }
         | Task::ClusterBackup { .. } => None,
     }
+}
+
+/// Refuses a transfer if the VM's disks do not have their data yet. A queued overwrite holds the VM too, but has not touched them.
+pub async fn check_transferable(store: &Store, vm: &VmRecord) -> Result<(), ApiError> {
+    let Some(hold) = &vm.hold else { return Ok(()) };
+    let is_waiting = |job: &JobRecord| {
+        job.id == hold.id && !job.has_started() && activity_of(job) == Some(Activity::Restore)
+    };
+    if store.jobs(Some(vm.project_id)).await?.records().any(is_waiting) {
+        return Ok(());
+    }
+    vm.check_has_data()
 }
 
 impl Admission {
@@ -232,6 +244,11 @@ impl Admission {
     /// Fails with `kind` if an activity gives `verdict`.
     pub fn check(&self, verdict: Verdict, kind: ErrorKind) -> Result<(), ApiError> {
         self.first(verdict).map_or(Ok(()), |busy| Err(busy.error(kind)))
+    }
+
+    /// Whether the request is queued behind `activity`.
+    pub fn waits_for(&self, activity: Activity) -> bool {
+        self.with(Verdict::Queue).any(|busy| busy.activity == activity)
     }
 
     pub(super) fn supersedes(&self, activity: Activity) -> bool {

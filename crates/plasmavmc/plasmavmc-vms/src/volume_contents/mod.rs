@@ -9,9 +9,8 @@ use std::time::Duration;
 use hearth_service::error::{ApiError, ErrorKind};
 use hearth_types::Name;
 use iam_client::OpContext;
-use plasmavmc_core::admission::Activity;
 use plasmavmc_core::{Desired, Holder, VolumeRefused};
-use plasmavmc_store::jobs::{JobRecord, Task, TransferKind};
+use plasmavmc_store::jobs::{Task, TransferKind};
 use plasmavmc_store::records::{VmRecord, VolumeRecord};
 use plasmavmc_store::requests::WriteSet;
 use plasmavmc_store::volume::VolumeChange;
@@ -19,7 +18,7 @@ use plasmavmc_store::volume_sweep::keeper_for;
 use plasmavmc_store::{StoreError, Stored};
 use tokio::time::{Instant, sleep};
 
-use crate::change::admission::activity_of;
+use crate::change::admission::check_transferable;
 use crate::jobs::{Transfer, new_job};
 use crate::volume::{find, no_keeper, refused};
 use crate::{App, Scope};
@@ -82,16 +81,7 @@ async fn try_open(scope: &Scope<'_>, name: &str) -> Result<Option<(VolumeRecord,
             let Some(view) = view.filter(|view| view.record.value.desired != Desired::Deleted) else {
                 return Ok(None);
             };
-            // A restore that was accepted later waits for this transfer.
-            if let Some(hold) = &view.record.value.hold {
-                let jobs = scope.store.jobs(Some(scope.project.id)).await?;
-                let is_waiting = |job: &JobRecord| {
-                    job.id == hold.id && !job.has_started() && activity_of(job) == Some(Activity::Restore)
-                };
-                if !jobs.records().any(is_waiting) {
-                    view.record.value.check_has_data()?;
-                }
-            }
+            check_transferable(scope.store, &view.record.value).await?;
             Ok(Some((record, Opener::Vm(Box::new(view.record.value)))))
         }
         Holder::Nobody if !record.volume.needs_keeper() => {

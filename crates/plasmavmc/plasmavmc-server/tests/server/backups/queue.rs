@@ -2,15 +2,17 @@
 
 use hearth_types::ErrorKind;
 use iam_client::{Node, Role};
+use plasmavmc_client::backups::BackupJob;
 use plasmavmc_client::snapshots::VmSnapshotCreate;
 use plasmavmc_client::types::OperationState::{Done, Failed, Pending};
-use plasmavmc_client::types::{Operation, VmState, VmStop};
+use plasmavmc_client::types::{Operation, PageQuery, VmState, VmStop};
 use serde_json::json;
 use tokio::time::timeout;
 
 use super::{Fixture, MIB, body, refused};
 use crate::crash::insist;
 use crate::harness::{PATIENCE, name, until};
+use crate::lifecycle::settled;
 
 /// The VM `web` with the snapshot `s`, and the operation of its backup, which hangs before it commits.
 async fn backing_up() -> (Fixture, String) {
@@ -21,6 +23,11 @@ async fn backing_up() -> (Fixture, String) {
         .create_vm_snapshot(&it.project, &name("web"), &VmSnapshotCreate::new("s"))
         .await;
     assert_eq!(ended(&it, &snapshot.unwrap().operation).await.state, Done);
+    let backup = hanging_backup(&it).await;
+    (it, backup.operation)
+}
+
+async fn hanging_backup(it: &Fixture) -> BackupJob {
     let reached = it.server.fail_points.arm("job.copied");
     let backup = it
         .client
@@ -28,7 +35,17 @@ async fn backing_up() -> (Fixture, String) {
         .await
         .unwrap();
     timeout(PATIENCE, reached).await.unwrap().unwrap();
-    (it, backup.operation)
+    backup
+}
+
+/// The VM `web`, a backup of it with 1 in its disk, and a second one with 2, which hangs before it commits.
+async fn backing_up_again() -> (Fixture, String, BackupJob) {
+    let it = Fixture::start().await;
+    let vm = it.vm(json!({"name": "web"}), 1).await;
+    let first = it.back_up("web").await;
+    it.fill(&format!("{}/root", vm.id), 2);
+    let second = hanging_backup(&it).await;
+    (it, first, second)
 }
 
 async fn operation(it: &Fixture, id: &Option<String>) -> Operation {
@@ -172,4 +189,77 @@ async fn a_restore_waits_for_a_copy_that_its_stop_has_interrupted() {
     .await;
     it.agent.work_now().await;
     it.done(&restore).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_restore_stops_its_vm_only_after_an_export() {
+    let ((mut it, old, export), web) = (backing_up_again().await, name("web"));
+    let queue_restore = async || {
+        let restore = it.restore(&old, json!({"overwrite": true})).await.unwrap();
+        until("the restore waits for the export", async || {
+            let detail = operation(&it, &Some(restore.operation.clone())).await.detail;
+            detail.filter(|detail| detail.contains(&export.operation))
+        })
+        .await;
+        let state = it.client.get_vm(&it.project, &web).await.unwrap().state;
+        assert_eq!((state, it.agent.guests()[0].starts), (VmState::Running, 1));
+        restore
+    };
+
+    let cancelled = queue_restore().await;
+    it.client
+        .cancel_operation(Some(&it.project), &cancelled.operation)
+        .await
+        .unwrap();
+    assert_eq!(it.ended(&cancelled).await.state, Failed);
+
+    let restore = queue_restore().await;
+    it.server = it.cluster.replace(it.server, "vmc-1", it.config.clone()).await;
+    it.done(&export).await;
+    it.done(&restore).await;
+    let state = settled(&it.client, &it.project, "web").await.state;
+    assert_eq!((state, it.agent.guests()[0].starts), (VmState::Running, 2));
+    it.done(&it.restore(&export.id, json!({"name": "copy"})).await.unwrap())
+        .await;
+    assert_eq!(
+        (it.root_filling("web").await, it.root_filling("copy").await),
+        (1, 2)
+    );
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_queued_export_reads_the_disks_before_a_later_restore() {
+    let (it, old, backup) = backing_up_again().await;
+    let export = async {
+        let mut export = it.client.export_vm(&it.project, &name("web")).await.unwrap();
+        let mut bytes = Vec::new();
+        while let Some((_, extent)) = export.next().await.unwrap() {
+            bytes.extend(extent);
+        }
+        bytes
+    };
+    let restore = async {
+        until("the export is queued", async || {
+            let list = it
+                .client
+                .list_operations(&it.project, &PageQuery::default())
+                .await;
+            let mut details = list
+                .unwrap()
+                .items
+                .into_iter()
+                .filter_map(|operation| operation.detail);
+            details.find(|detail| detail.contains("waiting for"))
+        })
+        .await;
+        let restore = it.restore(&old, json!({"overwrite": true})).await.unwrap();
+        it.client
+            .cancel_operation(Some(&it.project), &backup.operation)
+            .await
+            .unwrap();
+        it.done(&restore).await;
+    };
+    let (exported, ()) = tokio::join!(export, restore);
+    assert!(exported.ends_with(&vec![2; MIB]));
+    assert_eq!(it.root_filling("web").await, 1);
 }
