@@ -295,11 +295,19 @@ pub struct Jobs {
     /// The transfers whose requests are alive.
     pub owned: BTreeSet<Uuid>,
     pub revision: i64,
+    /// The revision at which each of `all` was accepted.
+    accepted: Vec<i64>,
 }
 
 impl Jobs {
     pub fn records(&self) -> impl Iterator<Item = &JobRecord> {
         self.all.iter().map(|job| &job.value)
+    }
+
+    /// Whether `job` already existed at `revision`.
+    pub fn existed_at(&self, job: &JobRecord, revision: i64) -> bool {
+        let count = self.accepted.partition_point(|accepted| *accepted <= revision);
+        self.records().take(count).any(|other| other.id == job.id)
     }
 
     /// The jobs of the same project that were accepted before `job`.
@@ -326,6 +334,7 @@ impl Store {
                 .less(read.revision + 1)
         };
         Ok(Jobs {
+            accepted: records.iter().map(|kv| kv.create_revision).collect(),
             all: records.into_iter().map(decode).collect::<Result<_, _>>()?,
             guards: prefixes.iter().take(2).map(none_added).collect(),
             owned: pairs(&read, 2)

@@ -7,9 +7,13 @@ use hearth_service::client::{ChannelOptions, channel};
 use hearth_types::{ErrorKind, Name};
 use iam_client::{Node, Role};
 use plasmavmc_client::PlasmaClient;
+use plasmavmc_client::agent::node_disks_client::NodeDisksClient;
 use plasmavmc_client::agent::node_holdings_client::NodeHoldingsClient;
-use plasmavmc_client::agent::{Assignment, HeldVolume, Holdings};
-use plasmavmc_client::types::{NetworkCreate, NodeUpdate, OrphanAdopt, Vm, VmCreate, VolumeState};
+use plasmavmc_client::agent::{Assignment, HeldVolume, Holdings, Purge, TrashReport};
+use plasmavmc_client::snapshots::VmSnapshotCreate;
+use plasmavmc_client::types::{
+    NetworkCreate, NodeUpdate, Operation, OperationState, OrphanAdopt, Vm, VmCreate, VmState, VolumeState,
+};
 
 use crate::agent::{SimAgent, Size};
 use crate::harness::{Cluster, Server, name, until};
@@ -17,11 +21,25 @@ use crate::lifecycle::settled;
 use crate::volumes::{is, wanted};
 
 const NODE: Size = Size {
-    features: &["pause", "resets", "volumes", "security_groups", "networks"],
+    features: &[
+        "pause",
+        "resets",
+        "volumes",
+        "security_groups",
+        "networks",
+        "snapshots",
+        "trash",
+    ],
     vcpus: 16,
     ..crate::agent::SMALL
 };
 const CLUSTER_KEY: &str = "/plasmavmc/v1/cluster/info";
+
+/// Makes the records look like those of another Chainfire cluster.
+pub(crate) async fn mark_as_restored(cluster: &Cluster) {
+    let other = r#"{"version": 1, "chainfire": 1, "restored": false, "unheard": []}"#;
+    cluster.store.put(CLUSTER_KEY, other).await.unwrap();
+}
 
 struct World {
     cluster: Cluster,
@@ -81,8 +99,7 @@ impl World {
             cluster.store.put(&kv.key, kv.value.clone()).await.unwrap();
         }
         if !old {
-            let other = r#"{"version": 1, "chainfire": 1, "restored": false, "unheard": []}"#;
-            cluster.store.put(CLUSTER_KEY, other).await.unwrap();
+            mark_as_restored(&cluster).await;
         }
         World {
             server: cluster.server_with("vmc-1", config).await,
@@ -115,6 +132,33 @@ impl World {
         let reply = hub.report(holdings).await.unwrap().into_inner();
         assert_eq!(reply.unconfirmed, Vec::<String>::new());
         reply.stop
+    }
+
+    /// What `n1` is told to purge when it reports an empty trash.
+    async fn purge_orders(&self) -> Vec<Purge> {
+        let identity = self.cluster.identity("node/n1");
+        let hub = channel(
+            &self.server.endpoint(),
+            Some(&identity),
+            &ChannelOptions::default(),
+        );
+        let report = TrashReport {
+            class: "local".to_owned(),
+            ..TrashReport::default()
+        };
+        let orders = NodeDisksClient::new(hub.unwrap()).sync_trash(report).await;
+        orders.unwrap().into_inner().purges
+    }
+
+    async fn ended(&self, id: Option<String>) -> Operation {
+        until("the operation ends", async || {
+            let operation = self
+                .client
+                .get_operation(&self.project, id.as_ref().unwrap())
+                .await;
+            Some(operation.unwrap()).filter(|operation| operation.ended_at.is_some())
+        })
+        .await
     }
 
     async fn vm(&self, project: &Name, vm: &str, network: Option<&str>) -> Vm {
@@ -412,4 +456,73 @@ async fn records_catch_up_with_the_epochs_that_nodes_have_seen() {
         .map(|v| (v.epoch, v.size_bytes))
         .collect();
     assert_eq!(attached, [(8, 16 << 20)]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_pending_deletion_spares_what_was_restored_from_the_trash() {
+    let (world, agent) = World::start().await;
+    let (client, project) = (world.client.clone(), world.project.clone());
+    let mut deletions = Vec::new();
+    for vm in ["restored", "deleted"] {
+        world.vm(&project, vm, None).await;
+    }
+    let mut volumes = [world.volume("restored").await, world.volume("deleted").await];
+    agent.memory.lock().unwrap().lazy = true;
+    for volume in ["restored", "deleted"] {
+        deletions.push(
+            client
+                .delete_volume(&project, &name(volume))
+                .await
+                .unwrap()
+                .operation,
+        );
+    }
+    let mut journal = power_off(agent).await;
+    for vm in ["restored", "deleted"] {
+        deletions.push(client.delete_vm(&project, &name(vm)).await.unwrap().operation);
+    }
+    let backup = world.backup().await;
+    journal[0].generation += 3;
+    volumes[0].epoch += 3;
+
+    let world = world.restore(&backup, false).await;
+    world.report("n1", &journal, &volumes).await;
+    let _agent = world.agent("n1").await;
+    let mut states = Vec::new();
+    for deletion in deletions {
+        states.push(world.ended(deletion).await.state);
+    }
+    assert_eq!(states, [OperationState::Failed, OperationState::Done].repeat(2));
+    assert_eq!(
+        settled(&client, &project, "restored").await.state,
+        VmState::Running
+    );
+    is(&client, &project, "restored", VolumeState::Available).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn purging_an_old_trash_item_keeps_the_snapshots_of_its_restored_vm() {
+    let (world, agent) = World::start().await;
+    let (client, project) = (world.client.clone(), world.project.clone());
+    let web = world.vm(&project, "web", None).await.name;
+    let snapshot = client
+        .create_vm_snapshot(&project, &web, &VmSnapshotCreate::new("s"))
+        .await;
+    world.ended(snapshot.unwrap().operation).await;
+    let restored = agent.guests().remove(0).assignment;
+    world
+        .ended(client.delete_vm(&project, &web).await.unwrap().operation)
+        .await;
+    let item = client.list_trash(&project).await.unwrap().remove(0);
+    let backup = world.backup().await;
+    power_off(agent).await;
+
+    let world = world.restore(&backup, false).await;
+    client.purge_trash_item(&project, &item.id).await.unwrap();
+    assert_eq!(world.purge_orders().await, []);
+    world.report("n1", &[restored], &[]).await;
+    let _agent = world.agent("n1").await;
+    assert_eq!(world.purge_orders().await[0].snapshot_ids.len(), 0);
+    world.report("n1", &[], &[]).await;
+    assert_eq!(world.purge_orders().await[0].snapshot_ids.len(), 1);
 }

@@ -24,6 +24,9 @@ pub struct ClusterRecord {
     pub chainfire: u64,
     /// The records may come from a backup.
     pub restored: bool,
+    /// Records up to this revision come from the backup. 0 if no restore is known.
+    #[serde(default)]
+    pub restored_revision: i64,
     /// Nodes that have not connected since.
     unheard: BTreeSet<Name>,
 }
@@ -44,7 +47,9 @@ impl Store {
                 ..RangeRequest::default()
             };
             let reply = self.client().range(request).await.map_err(while_doing(DOING))?;
-            let chainfire = reply.header.map_or(0, |header| header.cluster_id);
+            let (chainfire, revision) = reply
+                .header
+                .map_or((0, 0), |header| (header.cluster_id, header.revision));
             let stored = reply.kvs.into_iter().next().map(KeyValue::from);
             let stored = stored.as_ref().map(decode::<ClusterRecord>).transpose()?;
             let mut record = match &stored {
@@ -56,6 +61,7 @@ impl Store {
                         version: VERSION,
                         chainfire,
                         restored: stored.is_some() || !nodes.is_empty(),
+                        restored_revision: stored.as_ref().map_or(0, |_| revision),
                         unheard: unheard.map(|node| node.name.clone()).collect(),
                     }
                 }

@@ -1,10 +1,11 @@
 //! Moves the records of VMs and volumes that are in the backup past the epochs and generations that their nodes have seen.
 //!
 //! What is wanted of them stays as in the backup. Where their data is does not: a VM that has moved since stays where it went.
+//! A pending deletion is withdrawn if the VM or volume has been restored from the trash since.
 //! Counters in records never fall otherwise, so none of this happens in a cluster that was not restored.
 
 use chainfire_client::Op;
-use hearth_types::Name;
+use hearth_types::{Name, ProjectId};
 use plasmavmc_client::agent::{Assignment, HeldVolume, Power};
 use plasmavmc_client::trash::ROOT_FILE;
 use plasmavmc_core::StorageClass;
@@ -13,12 +14,15 @@ use plasmavmc_core::{Desired, Holder, Resources, Volume};
 
 use super::spec::{power_generation, spent_epoch};
 use crate::migration::{evicted, regrouped};
+use crate::operation::OperationRef;
 use crate::records::{EvictedRecord, VmRecord, VolumeRecord};
 use crate::requests::WriteSet;
+use crate::time::now_ms;
 use crate::volume::VolumeChange;
 use crate::{Store, StoreError, encode, keys, retry, unchanged};
 
 const DOING: &str = "bringing a record up to date with its node";
+const INTERRUPTED: &str = "interrupted by a restore of Chainfire";
 
 /// The record of a VM as it has to be, if `node` is ahead of it.
 fn vm_after(record: &VmRecord, node: &Name, held: &Assignment) -> Option<VmRecord> {
@@ -50,8 +54,16 @@ fn vm_after(record: &VmRecord, node: &Name, held: &Assignment) -> Option<VmRecor
     let under_way = after.migration.take().map(|moving| moving.way.epoch);
     let given_up = under_way.filter(|epoch| *epoch > held.epoch).unwrap_or(0);
     after.spent_epoch = record.spent_epoch.max(spent_epoch(held)).max(given_up);
+    if record.desired == Desired::Deleted && after.disks.trash_item.take().is_some() {
+        after.desired = if held.power() == Power::On {
+            Desired::Running
+        } else {
+            Desired::Stopped
+        };
+        after.forced = held.power() == Power::OffForced;
+    }
     // A guest is started or restarted only where the backup wants something else than the node has.
-    let same_power = (record.desired == Desired::Running) == (held.power() == Power::On);
+    let same_power = (after.desired == Desired::Running) == (held.power() == Power::On);
     after.power_generation = if same_power {
         power_generation(held)
     } else {
@@ -91,6 +103,14 @@ fn location(node: &Name, class: &str, pool: &str) -> Option<Location> {
 /// A volume as it has to be, if its file on `node` is ahead of it.
 fn volume_after(volume: &Volume, node: &Name, held: &HeldVolume) -> Option<Volume> {
     let at = location(node, &held.class, &held.pool)?;
+    if volume.deleting && volume.trash_item.is_some() && held.epoch > volume.highest_epoch() {
+        let restored = Volume {
+            deleting: false,
+            trash_item: None,
+            ..volume.freed()
+        };
+        return volume_after(&restored, node, held);
+    }
     if at != volume.location() || volume.moving.is_some() {
         // Only a move that the record has missed leaves a copy in a later epoch than any that it knows.
         let stays_attached =
@@ -153,10 +173,18 @@ impl Store {
             else {
                 return Ok(Some(()));
             };
-            if stored.value.disks.moving.is_some() { self.abort_move_of(&stored.value, "interrupted by a restore of Chainfire").await?; return Ok(None); }
-let Some(mut after) = vm_after(&stored.value, node, held) else {
+            if stored.value.disks.moving.is_some() {
+                self.abort_move_of(&stored.value, INTERRUPTED).await?;
+                return Ok(None);
+            }
+            let Some(mut after) = vm_after(&stored.value, node, held) else {
                 return Ok(Some(()));
             };
+            if after.desired != stored.value.desired
+                && !self.fail_deletion(record.project_id, after.operation).await?
+            {
+                return Ok(None);
+            }
             let write_set = if stored.value.placed.node == *node {
                 let claim = after.claim();
                 self.claiming(node, |alloc| alloc.resize(record.id, claim))
@@ -165,11 +193,25 @@ let Some(mut after) = vm_after(&stored.value, node, held) else {
                 self.relocating(&stored.value, &mut after, held).await?
             };
             if self.change_desired(&stored, &after, write_set).await? {
-                tracing::warn!(vm = %record.id, %node, epoch = held.epoch, "the record of a VM was behind its node");
+                tracing::warn!(vm = %record.id, %node, epoch = held.epoch, "VM record was outdated");
                 return Ok(Some(()));
             }
-Ok(None)
-}).await
+            Ok(None)
+        })
+        .await
+    }
+
+    /// Ends the operation of a withdrawn deletion. False if that has changed meanwhile.
+    async fn fail_deletion(
+        &self,
+        project: ProjectId,
+        operation: Option<OperationRef>,
+    ) -> Result<bool, StoreError> {
+        let why = "withdrawn, because the data was restored from the trash after Chainfire's backup";
+        let change = self.changing_operations(project, operation, |open| {
+            open.clone().end(Some(why.to_owned()), now_ms())
+        });
+        self.commit(DOING, change.await?).await
     }
 
     /// What changes with a VM that turns out to be on another node. The sweep frees its claim on the old one.
@@ -257,14 +299,19 @@ Ok(None)
                 return Ok(Some(()));
             };
             if stored.value.volume.moving.is_some() {
-// The move was committed after the backup. Its copy is past the epoch in which this discards it.
-self.abort_move(&stored, "interrupted by a restore of Chainfire").await?;
-return Ok(None);
-}
-let after = VolumeRecord {
+                // The move was committed after the backup. Its copy is past the epoch in which this discards it.
+                self.abort_move(&stored, INTERRUPTED).await?;
+                return Ok(None);
+            }
+            let after = VolumeRecord {
                 volume,
                 ..stored.value.clone()
             };
+            if after.volume.trash_item != stored.value.volume.trash_item
+                && !self.fail_deletion(record.project_id, after.operation).await?
+            {
+                return Ok(None);
+            }
             let vm = match stored.value.volume.vm() {
                 Some(vm) => self.get::<VmRecord>(&keys::vm(record.project_id, vm)).await?,
                 None => None,
@@ -273,8 +320,9 @@ let after = VolumeRecord {
                 let mut vm = vm.value.clone();
                 vm.generation += 1;
                 vm.refresh_volume(&after);
-vm.volumes.retain(|own| own.id != after.id || own.boot || after.volume.vm().is_some());
-vm
+                vm.volumes
+                    .retain(|own| own.id != after.id || own.boot || after.volume.vm().is_some());
+                vm
             });
             let change = VolumeChange {
                 before: Some(&stored),
@@ -285,10 +333,11 @@ vm
                 write_set: WriteSet::default(),
             };
             if self.change_volume(change).await? {
-                tracing::warn!(volume = %record.id, epoch = held.epoch, "the record of a volume was behind its file");
+                tracing::warn!(volume = %record.id, epoch = held.epoch, "volume record was outdated");
                 return Ok(Some(()));
             }
-Ok(None)
-}).await
+            Ok(None)
+        })
+        .await
     }
 }

@@ -308,16 +308,18 @@ impl Store {
         Ok(true)
     }
 
-    /// The deleted VM of an item, unless it exists again. Its snapshots end with the item.
+    /// The deleted VM of an item, unless it exists again, also as an orphan. Its snapshots end with the item.
     async fn ended_vm<'a>(&self, item: &'a TrashRecord) -> Result<Option<&'a VmRecord>, StoreError> {
         let Some(vm) = item.vm.as_deref().filter(|_| item.reason == TrashReason::Deleted) else {
             return Ok(None);
         };
-        Ok(self
-            .get::<VmRecord>(&keys::vm(vm.project_id, vm.id))
-            .await?
-            .is_none()
-            .then_some(vm))
+        // The orphan first, so that an adoption in between is seen.
+        let exists = self.orphan(*vm.id.as_uuid()).await?.is_some()
+            || self
+                .get::<VmRecord>(&keys::vm(vm.project_id, vm.id))
+                .await?
+                .is_some();
+        Ok((!exists).then_some(vm))
     }
 
     /// Writes an item if it is as it was read. One without entries is deleted.

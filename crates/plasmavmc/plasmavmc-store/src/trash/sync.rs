@@ -131,6 +131,11 @@ impl Store {
             if !listing.entries.contains_key(&(item.id, part.disk)) && !self.is_in_trash(item).await? {
                 continue;
             }
+            // After a restore of Chainfire, a node that has not reported yet may have the VM, and still need its snapshots.
+            let has_snapshots = item.vm.iter().any(|vm| !vm.snapshots.entries.is_empty());
+            if has_snapshots && !self.awaited_nodes().await?.is_empty() {
+                continue;
+            }
             let mut order = Purge {
                 entry: item.entry(&part.disk),
                 ..Purge::default()

@@ -9,10 +9,11 @@ use iam_client::ProjectRef;
 use plasmavmc_core::{Desired, OperationState};
 use plasmavmc_store::jobs::{JobRecord, Outcome, Task};
 use plasmavmc_store::operation::{OperationRecord, beginning, replacing};
+use plasmavmc_store::records::VmRecord;
 use plasmavmc_store::requests::WriteSet;
 use plasmavmc_store::time::now_ms;
 use plasmavmc_store::vm::VmView;
-use plasmavmc_store::{Store, Stored, encode, unchanged};
+use plasmavmc_store::{Store, Stored, encode, keys, unchanged};
 
 use super::{contended, precondition, size_text};
 use crate::{App, Scope};
@@ -69,6 +70,17 @@ impl Job {
         let view = self.find_vm().await?;
         view.filter(|view| view.record.value.desired != Desired::Deleted)
             .ok_or_else(|| precondition("the VM was deleted"))
+    }
+
+    /// The VM that the job holds, unless it is being deleted. An import creates its VM before its record names it.
+    pub(crate) async fn held_vm(&self) -> Result<Option<Stored<VmRecord>>, ApiError> {
+        let vms = self
+            .store()
+            .list_all::<VmRecord>(&keys::vms_of(self.record.project_id))
+            .await?;
+        Ok(vms.into_iter().find(|Stored { value: vm, .. }| {
+            vm.desired != Desired::Deleted && vm.hold.as_ref().is_some_and(|hold| hold.id == self.record.id)
+        }))
     }
 
     async fn records(&self) -> Result<(Stored<JobRecord>, Stored<OperationRecord>), ApiError> {
@@ -175,17 +187,26 @@ impl Job {
             .map(drop)
     }
 
-    /// Deletes the job's record and ends its operation, together with `extra`.
+    /// Ends the job together with `extra`, and deletes the VM of an unfinished import.
     pub(super) async fn finish(&self, outcome: Outcome, extra: WriteSet) -> Result<(), ApiError> {
+        let extra = extra.and(crate::vm_import::discard_unfinished(self).await?);
+        self.end(outcome, JobRecord::data_after_failure, extra).await
+    }
+
+    /// Deletes the job's record and ends its operation, together with `extra`.
+    pub(super) async fn end(
+        &self,
+        outcome: Outcome,
+        failure_detail: fn(&JobRecord) -> Option<&'static str>,
+        extra: WriteSet,
+    ) -> Result<(), ApiError> {
         let (Stored { value: job, .. }, operation) = self.records().await?;
         let mut ended = operation.value.end(outcome.clone().err(), now_ms());
         ended.detail = outcome
             .clone()
             .ok()
-            .or_else(|| job.data_after_failure().map(str::to_owned));
-        let mut change = extra
-            .and(beginning(&ended)?)
-            .and(crate::vm_import::discard_unfinished(self).await?);
+            .or_else(|| failure_detail(&job).map(str::to_owned));
+        let mut change = extra.and(beginning(&ended)?);
         change
             .guards
             .extend([self.leader.clone(), Compare::exists(job.key())]);

@@ -12,6 +12,7 @@
 pub mod cancel;
 mod job;
 pub mod runner;
+mod stale;
 mod transfer;
 
 use chainfire_client::{WatchEvent, WatchOptions, WatchUpdate};

@@ -16,7 +16,7 @@ use tokio::time::sleep;
 use tokio_util::sync::{CancellationToken, DropGuard};
 use uuid::Uuid;
 
-use super::{Job, Success, describe, precondition, transfer};
+use super::{Job, Success, describe, precondition, stale, transfer};
 use crate::App;
 use crate::change::queue;
 
@@ -93,9 +93,10 @@ impl Runner {
         // Before the records are read, so that they include all that finished work has written.
         self.running.retain(|_, worker| !worker.ended.is_cancelled());
         let jobs = self.app.store().jobs(None).await?;
+        let restored_revision = self.app.store().cluster(None).await?.restored_revision;
         let (mut next, mut failure) = (Next::Idle, None);
         for job in &jobs.all {
-            match self.advance(&job.value, &jobs).await {
+            match self.advance(&job.value, &jobs, restored_revision).await {
                 Ok(true) => next = Next::OnChange(keys::CHANGES, jobs.revision),
                 Ok(false) => {}
                 Err(error) => failure = Some(error),
@@ -105,7 +106,12 @@ impl Runner {
     }
 
     /// Returns whether the job waits for other work.
-    async fn advance(&mut self, record: &JobRecord, jobs: &Jobs) -> Result<bool, ApiError> {
+    async fn advance(
+        &mut self,
+        record: &JobRecord,
+        jobs: &Jobs,
+        restored_revision: i64,
+    ) -> Result<bool, ApiError> {
         if let Some(worker) = self.running.get_mut(&record.id) {
             if record.outcome.is_some() && !worker.is_clean_up {
                 worker.stop = None;
@@ -122,6 +128,9 @@ impl Runner {
             return Ok(false);
         }
         let mut job = Job::new(&self.app, self.term.guard.clone(), record.clone());
+        if jobs.existed_at(record, restored_revision) && stale::is_destructive(record) {
+            return stale::abandon(&job).await.map(|()| false);
+        }
         if matches!(record.task, Task::Transfer(_)) {
             job.record
                 .outcome

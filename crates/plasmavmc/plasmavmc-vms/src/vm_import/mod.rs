@@ -243,13 +243,7 @@ pub(crate) async fn discard_unfinished(job: &Job) -> Result<WriteSet, ApiError> 
         &keys::quota(record.project_id),
         store.basis(record.project_id, []).await?.quota.revision,
     );
-    let vms = store
-        .list_all::<VmRecord>(&keys::vms_of(record.project_id))
-        .await?;
-    let is_held = |vm: &VmRecord| {
-        vm.desired != Desired::Deleted && vm.hold.as_ref().is_some_and(|hold| hold.id == record.id)
-    };
-    let Some(before) = vms.iter().find(|vm| is_held(&vm.value)) else {
+    let Some(before) = job.held_vm().await? else {
         return Ok(WriteSet {
             guards: vec![quota],
             writes: Vec::new(),
@@ -262,5 +256,5 @@ pub(crate) async fn discard_unfinished(job: &Job) -> Result<WriteSet, ApiError> 
         &mut vm,
         now_ms(),
     );
-    Ok(beginning(&begun)?.and(rewriting(before, &vm)?))
+    Ok(beginning(&begun)?.and(rewriting(&before, &vm)?))
 }

@@ -12,9 +12,10 @@ use plasmavmc_hub::transfer::{Import, Item};
 use plasmavmc_store::background::{BackgroundTask, Next, PassResult};
 use plasmavmc_store::jobs::{CLUSTER, Task};
 use plasmavmc_store::power::DesiredState;
-use plasmavmc_store::records::VmRecord;
+use plasmavmc_store::records::{VmRecord, VolumeRecord};
 use plasmavmc_store::requests::WriteSet;
-use plasmavmc_store::{Store, encode, keys, unchanged};
+use plasmavmc_store::vm::VmView;
+use plasmavmc_store::{Store, Stored, encode, keys, unchanged};
 use plasmavmc_vms::jobs::{Job, cluster, new_job};
 use plasmavmc_vms::volume_contents::Opener;
 use uuid::Uuid;
@@ -67,10 +68,7 @@ pub async fn run(app: &Backups, job: &Job, id: Uuid) -> Result<String, ApiError>
             store.get::<ItemRecord>(&item_key(id)).await?,
             store.get::<RestoreRecord>(KEY).await?,
         );
-        let Some((item, restore)) = item
-            .zip(restore)
-            .map(|(item, restore)| (item.value, restore.value))
-        else {
+        let Some((Stored { value: item, .. }, restore)) = item.zip(restore) else {
             return Err(ApiError::new(
                 ErrorKind::DataLoss,
                 "a later cluster restore has replaced this one",
@@ -90,7 +88,8 @@ pub async fn run(app: &Backups, job: &Job, id: Uuid) -> Result<String, ApiError>
         let mut importer = Importer {
             app,
             job,
-            source: (restore.target.as_str(), &restore.backup),
+            source: (restore.value.target.as_str(), &restore.value.backup),
+            is_stale: restore.revision <= store.cluster(None).await?.restored_revision,
             item,
         };
         let result = match work {
@@ -119,6 +118,8 @@ struct Importer<'a> {
     job: &'a Job,
     /// The target and the backup.
     source: (&'a str, &'a str),
+    /// Chainfire was restored again since. A pending disk may have been imported and used after that backup, so it is left as it is.
+    is_stale: bool,
     item: ItemRecord,
 }
 
@@ -261,18 +262,18 @@ impl Importer<'_> {
         }
     }
 
-    async fn vm(
-        &mut self,
-        project: ProjectId,
-        id: VmId,
-        start: bool,
-        files: &[String],
-    ) -> Result<(), ApiError> {
-        let store = self.app.store();
-        let view = store.vm(project, id).await?;
-        let Some(view) = view.filter(|view| view.record.value.desired != Desired::Deleted) else {
-            return self.end_as_deleted().await;
-        };
+    fn skipped(&self) -> String {
+        format!(
+            "the data of {}: Chainfire was restored before its import was recorded, so it is kept as it is; check it, and restore it again if it is empty",
+            self.item.name
+        )
+    }
+
+    /// Returns what was not restored.
+    async fn import_vm(&mut self, view: &VmView, files: &[String]) -> Result<Option<String>, ApiError> {
+        if self.is_stale {
+            return Ok(Some(self.skipped()));
+        }
         let vm = &view.record.value;
         if !view.node_alive {
             return Err(precondition(format!("waiting for node {}", vm.placed.node)));
@@ -285,21 +286,60 @@ impl Importer<'_> {
             .collect::<Option<_>>()
             .ok_or_else(|| precondition("the VM's volumes have changed"))?;
         let import = self.app.hub().import_vm(vm, &items).await?;
-        let lost = self.send(import, &source, files).await?;
+        self.send(import, &source, files).await
+    }
+
+    /// Returns what was not restored.
+    async fn import_volume(&mut self, record: &VolumeRecord) -> Result<Option<String>, ApiError> {
+        if self.is_stale {
+            return Ok(Some(self.skipped()));
+        }
+        if let Some(node) = &record.volume.node
+            && !self
+                .app
+                .store()
+                .nodes()
+                .await?
+                .iter()
+                .any(|known| known.alive && known.name.as_str() == node)
+        {
+            return Err(precondition(format!("waiting for node {node}")));
+        }
+        let source = self.open().await?;
+        let (volume, Opener::Node(node)) = open_volume(self.app, record).await? else {
+            return Err(precondition("the volume is attached; detach it"));
+        };
+        let import = self.app.hub().import_volume(&volume, &node).await?;
+        self.send(import, &source, &[volume_file(record.id)]).await
+    }
+
+    async fn vm(
+        &mut self,
+        project: ProjectId,
+        id: VmId,
+        start: bool,
+        files: &[String],
+    ) -> Result<(), ApiError> {
+        let store = self.app.store();
+        let view = store.vm(project, id).await?;
+        let Some(view) = view.filter(|view| view.record.value.desired != Desired::Deleted) else {
+            return self.end_as_deleted().await;
+        };
+        let lost = self.import_vm(&view, files).await?;
         let now = store
             .get::<VmRecord>(&keys::vm(project, id))
             .await?
             .ok_or_else(contended)?;
         let starts = start && lost.is_none() && now.value.desired == Desired::Stopped;
-        let wanted = if starts {
-            DesiredState::power(&now.value, Desired::Running, false)
+        let mut released = if starts {
+            DesiredState::power(&now.value, Desired::Running, false).of(&now.value)
+        } else if self.is_stale {
+            // In the same generation, so that the record still catches up with its node.
+            now.value.clone()
         } else {
-            DesiredState::now(&now.value)
+            DesiredState::now(&now.value).of(&now.value)
         };
-        let released = VmRecord {
-            hold: None,
-            ..wanted.of(&now.value)
-        };
+        released.hold = None;
         store
             .change_desired(&now, &released, self.done(lost)?)
             .await?
@@ -316,21 +356,7 @@ impl Importer<'_> {
         else {
             return self.end_as_deleted().await;
         };
-        if let Some(node) = &stored.value.volume.node
-            && !store
-                .nodes()
-                .await?
-                .iter()
-                .any(|known| known.alive && known.name.as_str() == node)
-        {
-            return Err(precondition(format!("waiting for node {node}")));
-        }
-        let source = self.open().await?;
-        let (volume, Opener::Node(node)) = open_volume(self.app, &stored.value).await? else {
-            return Err(precondition("the volume is attached; detach it"));
-        };
-        let import = self.app.hub().import_volume(&volume, &node).await?;
-        let lost = self.send(import, &source, &[volume_file(id)]).await?;
+        let lost = self.import_volume(&stored.value).await?;
         let mut now = store.volume(project, id).await?.ok_or_else(contended)?;
         (now.value.volume.frozen, now.value.volume.trouble) = (read_only, lost.clone());
         let (key, mut change) = (keys::volume(project, id), self.done(lost)?);

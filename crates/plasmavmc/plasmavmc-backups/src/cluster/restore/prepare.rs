@@ -100,6 +100,8 @@ impl Restore<'_> {
             .await?
             .is_none_or(|known| known.value.id != self.handover.id)
         {
+            // Notes this restore of Chainfire first, so that the record below does not count as part of the backup.
+            store.cluster(None).await?;
             let target = targets::relocate(store, repositories, HANDOVER_FILE, &self.handover.target).await?;
             let record = RestoreRecord {
                 version: VERSION,

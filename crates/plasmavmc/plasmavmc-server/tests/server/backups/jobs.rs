@@ -16,8 +16,8 @@ use crate::harness::{PATIENCE, until};
 use crate::volumes::{is, wanted};
 
 /// The VM `web`, the detached volumes `in` and `out`, and a web server with an image. The user `olga` sends the requests.
-struct Jobs {
-    it: Fixture,
+pub(super) struct Jobs {
+    pub(super) it: Fixture,
     token: String,
     image_url: String,
     /// Each ends with the status and body of its response.
@@ -46,7 +46,7 @@ fn vm_stream() -> Vec<u8> {
 }
 
 impl Jobs {
-    async fn start() -> Self {
+    pub(super) async fn start() -> Self {
         let it = Fixture::start().await;
         it.vm(json!({"name": "web"}), 1).await;
         for volume in ["in", "out"] {
@@ -128,7 +128,7 @@ impl Jobs {
     }
 
     /// Starts a job that hangs at a fail point.
-    async fn stall(&mut self, kind: &str, point: &str) -> Operation {
+    pub(super) async fn stall(&mut self, kind: &str, point: &str) -> Operation {
         let reached = self.it.server.fail_points.arm(point);
         self.send(kind);
         timeout(PATIENCE, reached).await.expect(kind).unwrap();

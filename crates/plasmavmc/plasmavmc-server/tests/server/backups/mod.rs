@@ -7,6 +7,7 @@ mod loss;
 mod queue;
 mod restore;
 mod schedules;
+mod stale_jobs;
 mod targets;
 
 use std::path::{Path, PathBuf};
