@@ -100,11 +100,12 @@ fn order_wipe(on: &Machine) -> Result<()> {
         "facts": {"model": "m", "serial": "", "firmware": "bios", "cpus": 1, "memory_bytes": 2, "disks": []},
     });
     on.shell(&format!(
-        "ETCDCTL_API=3 etcdctl put /kindling/v1/metal/{METAL} '{record}'"
+        "cd $HEARTH_DATA_DIR/pki; etcdctl --endpoints https://127.0.0.1:2379 --cacert ca.crt --cert kindling.crt --key kindling.key \
+         put /kindling/v1/metal/{METAL} '{record}'"
     ))
     .ok()?;
     on.done(&format!("metal wipe {METAL}"))?;
-    on.done("metal list")?.says(&["erasing"]).map(drop)
+    on.done("metal list")?.says(&["to be erased"]).map(drop)
 }
 
 /// None of these may leave anything in the way of the real restore.
