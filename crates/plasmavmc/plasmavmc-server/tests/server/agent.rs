@@ -193,7 +193,8 @@ impl SimAgent {
         size: Size,
         memory: Arc<Mutex<Memory>>,
     ) -> Self {
-        let lease = cluster.store.lease_grant(600).await.unwrap();
+        // It is never renewed, so it must outlast the longest test.
+        let lease = cluster.store.lease_grant(3600).await.unwrap();
         let session = format!("/plasmavmc/v1/sessions/{node}");
         cluster
             .store
