@@ -99,12 +99,14 @@ impl Part {
         self.steps.iter().all(|step| step.starts_with("sim"))
     }
 
-    /// The packages that it builds instead of the workspace, as cargo options. These parts start no program of another package.
-    /// They select the same packages, so that cargo resolves the same features and one build serves them all.
+    /// The packages that it builds instead of the workspace, if its tests start no program of another package.
     pub(crate) fn packages(&self) -> Option<&'static str> {
-        ["chainfire", "flashdns", "aegis-policies"]
-            .contains(&self.name)
-            .then_some("-p 'chainfire-*' -p 'flashdns-*' -p iam-authz")
+        match self.name {
+            "aegis-policies" => Some("iam-authz"),
+            "chainfire" => Some("chainfire-*"),
+            "flashdns" => Some("flashdns-*"),
+            _ => None,
+        }
     }
 
     /// Whether it runs anything of the test build. The benchmarks and the CLI's type check have builds of their own.

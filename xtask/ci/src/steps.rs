@@ -89,7 +89,7 @@ pub(crate) fn all(options: &Options, changed: Option<&Selection>, target: &Path)
         )
     };
     let build = if let Some(packages) = options.part.and_then(Part::packages) {
-        format!("{restore}; {}", list(packages))
+        format!("{restore}; {}", list(&format!("--package {}", quoted(packages))))
     } else if options.part.is_some_and(Part::is_simulation) {
         // `--examples` makes cargo resolve features with the dev-dependencies, as for the tests, so both builds share their crates.
         format!("{restore}; cargo build --locked --workspace --bin xtask --examples --profile {profile}")
