@@ -78,7 +78,7 @@ fn a_cluster_comes_back_on_another_machine() -> Result<()> {
         inventory.check(new)?;
         for words in ["metal list", &format!("metal show {METAL}")] {
             new.done(words)?
-                .says(&["installed"])
+                .says(&["discovered"])
                 .context("the backup's wipe is still pending")?;
         }
         let listed = new.done("-o json node machines")?.stdout;

@@ -184,14 +184,12 @@ impl MetalRecord {
     /// Withdraws an approval or wipe that a restore of Chainfire has brought back. It may have been carried out after the backup, and
     /// would now overwrite a node that is in use.
     pub(crate) fn withdraw_stale_order(&mut self, cluster_id: u64) {
-        if let Stage::Approved(plan) | Stage::Installing(plan) | Stage::Erasing(plan) = &self.stage
-            && self.ordered_in.is_some_and(|id| id != cluster_id)
-        {
-            *self = self.at(if plan.begun {
-                Stage::Installed(plan.clone())
-            } else {
-                Stage::Discovered
-            });
+        if self.ordered_in.is_some_and(|id| id != cluster_id) {
+            // A machine that was to be erased does not get its name back, which another one may have by now.
+            *self = self.at(self
+                .may_have_joined()
+                .cloned()
+                .map_or(Stage::Discovered, Stage::Installed));
         }
     }
 
@@ -597,7 +595,8 @@ mod tests {
             .report("k", entry(Step::Partition, Outcome::Begun))
             .unwrap();
         let erasing = installing.wipe().unwrap();
-        for record in [approved, installing, erasing] {
+        let doubted = approved.greet("other", facts(&[]), 2).0;
+        for record in [approved, doubted, installing, erasing] {
             let leaves = [None, Some(1), Some(2)].map(|ordered_in| {
                 let mut record = MetalRecord {
                     ordered_in,

@@ -17,7 +17,7 @@ use plasmavmc_client::types::{
 
 use crate::agent::{SimAgent, Size};
 use crate::harness::{Cluster, Server, name, until};
-use crate::lifecycle::settled;
+use crate::lifecycle::{gone, settled};
 use crate::volumes::{is, wanted};
 
 const NODE: Size = Size {
@@ -483,6 +483,7 @@ async fn a_pending_deletion_spares_what_was_restored_from_the_trash() {
     }
     let backup = world.backup().await;
     journal[0].generation += 3;
+    journal[0].epoch += 1;
     volumes[0].epoch += 3;
 
     let world = world.restore(&backup, false).await;
@@ -523,6 +524,14 @@ async fn purging_an_old_trash_item_keeps_the_snapshots_of_its_restored_vm() {
     world.report("n1", &[restored], &[]).await;
     let _agent = world.agent("n1").await;
     assert_eq!(world.purge_orders().await[0].snapshot_ids.len(), 0);
-    world.report("n1", &[], &[]).await;
+    let records = world.cluster.store.list("/plasmavmc/v1/snapshots/").await;
+    assert_eq!(records.unwrap().kvs.len(), 1);
+
+    world.cluster.world.project("other").unwrap();
+    let adoption: OrphanAdopt = serde_json::from_str(r#"{"project": "other"}"#).unwrap();
+    client.adopt_orphan(&item.resource_id, &adoption).await.unwrap();
+    assert_eq!(world.purge_orders().await[0].snapshot_ids.len(), 0);
+    client.purge_vm(&name("other"), &web).await.unwrap();
+    gone(&client, &name("other"), "web").await;
     assert_eq!(world.purge_orders().await[0].snapshot_ids.len(), 1);
 }

@@ -313,12 +313,18 @@ impl Store {
         let Some(vm) = item.vm.as_deref().filter(|_| item.reason == TrashReason::Deleted) else {
             return Ok(None);
         };
-        // The orphan first, so that an adoption in between is seen.
-        let exists = self.orphan(*vm.id.as_uuid()).await?.is_some()
-            || self
-                .get::<VmRecord>(&keys::vm(vm.project_id, vm.id))
-                .await?
-                .is_some();
+        // The orphan first, so that an adoption in between is seen. That may be into another project, which matters for snapshots.
+        if self.orphan(*vm.id.as_uuid()).await?.is_some() {
+            return Ok(None);
+        }
+        let prefix = if vm.snapshots.entries.is_empty() {
+            keys::vm(vm.project_id, vm.id)
+        } else {
+            keys::VMS.to_owned()
+        };
+        let list = Txn::new().then([Op::list_keys(prefix)]);
+        let all = self.txn("looking for a restored VM", list).await?;
+        let exists = pairs(&all, 0).iter().any(|kv| keys::last(&kv.key) == Some(vm.id));
         Ok((!exists).then_some(vm))
     }
 
@@ -337,16 +343,21 @@ impl Store {
                 after.put()?
             }],
         };
-        if after.state == State::Purging && before.value.state != State::Purging {
-            change.writes.push(Op::put(SYNC_SIGNAL, ""));
-            if let Some(vm) = self.ended_vm(after).await? {
-                change
-                    .guards
-                    .push(Compare::absent(keys::vm(vm.project_id, vm.id)));
-                change
-                    .writes
-                    .push(Op::delete_prefix(snapshot::keys_of(vm.project_id, vm.id)));
-            }
+        let begins_purge = after.state == State::Purging && before.value.state != State::Purging;
+        change
+            .writes
+            .extend(begins_purge.then(|| Op::put(SYNC_SIGNAL, "")));
+        // A node that has not reported since a restore may have the VM. Its snapshots' records then go only with the item.
+        if (begins_purge && self.awaited_nodes().await?.is_empty()
+            || after.state == State::Purging && after.parts.is_empty())
+            && let Some(vm) = self.ended_vm(after).await?
+        {
+            change
+                .guards
+                .push(Compare::absent(keys::vm(vm.project_id, vm.id)));
+            change
+                .writes
+                .push(Op::delete_prefix(snapshot::keys_of(vm.project_id, vm.id)));
         }
         Ok(change)
     }

@@ -133,7 +133,8 @@ impl Store {
             }
             // After a restore of Chainfire, a node that has not reported yet may have the VM, and still need its snapshots.
             let has_snapshots = item.vm.iter().any(|vm| !vm.snapshots.entries.is_empty());
-            if has_snapshots && !self.awaited_nodes().await?.is_empty() {
+            if has_snapshots && item.reason == TrashReason::Deleted && !self.awaited_nodes().await?.is_empty()
+            {
                 continue;
             }
             let mut order = Purge {
