@@ -169,7 +169,8 @@ fn a_dry_run_shows_what_a_replaced_binding_granted() {
 fn a_dry_run_shows_every_difference() {
     let mut rng = Rng::new(super::seed(7));
     let mut differing = 0;
-    for _ in 0..super::cases() / 500 {
+    // Each world takes two decisions for every subject, node and action.
+    for _ in 0..test_env::size(2, 200) {
         let before = random::world(&mut rng);
         let change = random::change(&mut rng);
         let mut after = before.clone();
