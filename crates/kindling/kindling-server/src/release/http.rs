@@ -58,7 +58,7 @@ async fn show_releases(ctx: OpContext, State(app): State<App>) -> Result<Json<Re
 
 /// Upgrade node
 ///
-/// Restarts the processes of the node that serves this request with another release. The node rolls back unless all become ready.
+/// Restarts the processes of the node that serves this request with another release. The node rolls back unless all become ready. Refused while Chainfire is full.
 #[utoipa::path(post, path = "/v1/releases", tag = "releases", request_body = Trial,
     responses((status = 202), (status = 412, description = "The node lacks that release, or has no supervisor")))]
 async fn try_release(
@@ -73,7 +73,7 @@ async fn try_release(
     Ok(StatusCode::ACCEPTED)
 }
 
-/// A full Chainfire renews leases but grants none. A restarted guard would then kill its HA guests, and no node could restart them.
+/// A full Chainfire renews leases but grants none. A restarted agent could not register, and an older build's guard would kill its HA guests.
 async fn require_leases(app: &App) -> Result<(), ApiError> {
     match app.store.client().lease_grant(1).await {
         // The lease expires by itself.
@@ -137,7 +137,7 @@ async fn show_node_releases(
 
 /// Upgrade machine
 ///
-/// Restarts the node's processes with another release. The node rolls back unless all become ready.
+/// Restarts the node's processes with another release. The node rolls back unless all become ready. Refused while Chainfire is full.
 #[utoipa::path(post, path = "/v1/machines/{node}/releases", tag = "releases", params(NodePath), request_body = Trial,
     responses((status = 202), (status = 412, description = "The node lacks that release, has no supervisor, or has not joined")))]
 async fn try_node_release(
