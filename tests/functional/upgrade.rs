@@ -84,6 +84,7 @@ fn a_rollback_restarts_nothing_while_chainfire_is_full() -> Result<()> {
             .refused()?
             .says(&["was not restarted", "free some space"])?;
         ensure!(first.pid("guard-node01")? == guard && running(machines, "next") == upgraded);
+        kill_guard(first)?;
         ensure!(is_running(guest.0), "the HA guest was stopped");
 
         first
@@ -96,6 +97,24 @@ fn a_rollback_restarts_nothing_while_chainfire_is_full() -> Result<()> {
         })?;
         first.done("cluster rollback")?;
         ensure!(running(machines, "next") == 0, "the other build still runs");
+        ensure!(is_running(guest.0), "the rollback stopped the HA guest");
+        Ok(())
+    })
+}
+
+/// Kills the guard, and waits until its successor has renewed the lease for longer than the TTL.
+fn kill_guard(machine: &Machine) -> Result<()> {
+    let renewed_ms = || {
+        let state: serde_json::Value =
+            serde_json::from_slice(&fs::read(machine.data().join("guard-node01/guard.json"))?)?;
+        state["basis_ms"].as_u64().context("the guard has lost its lease")
+    };
+    let expiry_ms = renewed_ms()? + 15_000;
+    machine
+        .shell(&format!("kill -9 {}", machine.pid("guard-node01")?))
+        .ok()?;
+    wait::until_ok("the restarted guard renews its lease", 60, || {
+        ensure!(renewed_ms()? > expiry_ms);
         Ok(())
     })
 }

@@ -1,4 +1,7 @@
 //! The guard's lease and record in the store.
+//!
+//! A full Chainfire renews leases, but grants none and accepts no writes. A restarted guard therefore resumes the lease of its
+//! predecessor. That is safe before its own record is written: no fence can be written while the lease's key exists.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -7,6 +10,7 @@ use std::time::Duration;
 use chainfire_client::{Client, Compare, Error, Op, Txn};
 use hearth_service::clock::{since_epoch, until_tick};
 use hearth_service::tasks::chain;
+use hearth_types::ErrorKind;
 use plasmavmc_client::guard::{self, GuardRecord};
 use plasmavmc_core::fence::{GuardInput, TIMES};
 use plasmavmc_hypervisor::host_boot_id;
@@ -21,6 +25,21 @@ const RENEW_LIMIT: Duration = Duration::from_millis(2_500);
 const ACQUIRE_LIMIT: Duration = Duration::from_secs(5);
 const RETRY: Duration = Duration::from_millis(300);
 
+/// The lease that the guard holds, as far as it knows.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Lease {
+    Recorded(i64),
+    /// Resumed while Chainfire is full. Each renewal looks it up again, until a write rules out a predecessor's delayed one.
+    Unrecorded,
+}
+
+/// An unreadable record counts as a fence: no HA guest then runs before it is replaced.
+fn is_fence(record: &[u8]) -> bool {
+    serde_json::from_slice::<GuardRecord>(record).map_or(true, |record| {
+        record.version > guard::FORMAT || record.fenced_at_ms.is_some()
+    })
+}
+
 /// Holds the lease.
 #[derive(Debug)]
 pub(crate) struct Holder {
@@ -29,8 +48,7 @@ pub(crate) struct Holder {
     node: String,
     agent_data_dir: PathBuf,
     record: GuardRecord,
-    /// The lease that we hold, as far as we know.
-    lease: Option<i64>,
+    lease: Option<Lease>,
     /// Revision of our record; 0: there is none.
     known: i64,
     fenced: bool,
@@ -62,8 +80,8 @@ impl Holder {
     pub(crate) async fn hold(mut self) {
         loop {
             let pause = match self.lease {
-                Some(lease) => self.renew(lease).await,
-                None => self.acquire().await,
+                Some(Lease::Recorded(lease)) => self.renew(lease).await,
+                Some(Lease::Unrecorded) | None => self.acquire().await,
             };
             tokio::time::sleep(pause).await;
         }
@@ -95,12 +113,17 @@ impl Holder {
                 Duration::from_millis(next.saturating_sub(now_ms())).min(tick)
             }
             Err(Error::LeaseNotFound) => {
-                tracing::warn!(node = self.node, "the lease expired; requesting a new one");
-                self.shared.hear(GuardInput::Gone);
-                self.lease = None;
+                self.lose_lease();
                 Duration::ZERO
             }
             Err(error) => self.trouble("the lease was not renewed", &error),
+        }
+    }
+
+    fn lose_lease(&mut self) {
+        if self.lease.take().is_some() {
+            tracing::warn!(node = self.node, "the lease expired; requesting a new one");
+            self.shared.hear(GuardInput::Gone);
         }
     }
 
@@ -115,16 +138,16 @@ impl Holder {
         }
         let sent_ms = now_ms();
         match self.try_acquire().await {
-            Ok(Some((lease, revision))) => {
-                self.lease = Some(lease);
-                self.known = revision;
+            Ok(Some(lease)) => {
                 if std::mem::take(&mut self.fenced) {
                     tracing::warn!(
                         node = self.node,
                         "no highly available guest is left; clearing the fence"
                     );
                 }
-                tracing::info!(node = self.node, lease, "the guard holds its lease");
+                if self.lease.replace(lease) != Some(lease) {
+                    tracing::info!(node = self.node, ?lease, "the guard holds its lease");
+                }
                 self.shared.hear(GuardInput::Held { sent_ms });
                 Duration::from_millis(TIMES.renew_ms)
             }
@@ -142,31 +165,56 @@ impl Holder {
         }
     }
 
-    /// Lease and revision; none: the record is not as we knew it, but now we know.
-    async fn try_acquire(&mut self) -> Result<Option<(i64, i64)>, Error> {
+    /// Renews the lease of this node's key, and returns it if it has the configured TTL.
+    async fn resume(&mut self, client: &Client, ttl_s: i64) -> Result<Option<i64>, Error> {
+        let held = client.get(guard::lease_key(&self.node)).await?;
+        if let Some(held) = held.filter(|held| !is_fence(&held.value)) {
+            match client.lease_keep_alive_once(held.lease).await {
+                Ok(renewed_s) if renewed_s == ttl_s => {
+                    // The record is written together with this key.
+                    self.known = self.known.max(held.mod_revision);
+                    return Ok(Some(held.lease));
+                }
+                Ok(_) | Err(Error::LeaseNotFound) => {}
+                Err(error) => return Err(error),
+            }
+        }
+        self.lose_lease();
+        Ok(None)
+    }
+
+    /// `None`: the record has changed, and `known` and `fenced` now describe it.
+    async fn try_acquire(&mut self) -> Result<Option<Lease>, Error> {
         let client = self.client(ACQUIRE_LIMIT);
         let ttl_s = i64::try_from(self.shared.times.lease_ms / 1000).unwrap_or(i64::MAX);
-        let lease = client.lease_grant(ttl_s).await?.id();
+        let resumed = self.resume(&client, ttl_s).await?;
+        let lease = match resumed {
+            Some(lease) => lease,
+            None => client.lease_grant(ttl_s).await?.id(),
+        };
         let value = serde_json::to_vec(&self.record).unwrap_or_default();
         let (record, held) = (guard::record_key(&self.node), guard::lease_key(&self.node));
         let txn = Txn::new()
             .when([Compare::mod_revision(&record).equal(self.known)])
             .then([Op::put(&record, &value), Op::put_with_lease(&held, &value, lease)])
             .otherwise([Op::get(&record)]);
-        let outcome = client.txn(txn).await?;
+        let outcome = match client.txn(txn).await {
+            Err(error) if resumed.is_some() && error.kind() == ErrorKind::ResourceExhausted => {
+                return Ok(Some(Lease::Unrecorded));
+            }
+            outcome => outcome?,
+        };
         if outcome.succeeded {
-            return Ok(Some((lease, outcome.revision)));
+            self.known = outcome.revision;
+            return Ok(Some(Lease::Recorded(lease)));
         }
         let found = outcome.get(0);
         self.known = found.map_or(0, |kv| kv.mod_revision);
-        // What cannot be read is taken for a fence: then nothing movable lives before it is replaced.
-        self.fenced = found.is_some_and(|kv| {
-            serde_json::from_slice::<GuardRecord>(&kv.value).map_or(true, |record| {
-                record.version > guard::FORMAT || record.fenced_at_ms.is_some()
-            })
-        });
-        // Nothing hangs on the lease; if this fails it runs out.
-        let _ = client.lease_revoke(lease).await;
+        self.fenced = found.is_some_and(|kv| is_fence(&kv.value));
+        if resumed.is_none() {
+            // No key is attached to the lease; if this fails, it expires.
+            let _ = client.lease_revoke(lease).await;
+        }
         Ok(None)
     }
 

@@ -226,10 +226,47 @@ pub(crate) async fn keep_file(shared: Arc<Shared>, data_dir: PathBuf) {
     }
 }
 
-/// Whole or not at all. Not synced: what it says is worth nothing after the next boot.
+/// Atomic unless the disk is full. Not synced, because the state is void after a reboot.
 fn replace(folder: &Path, state: &GuardState) -> io::Result<()> {
     let part = folder.join(format!("{}.part", guard::STATE_FILE));
+    let path = folder.join(guard::STATE_FILE);
     let bytes = serde_json::to_vec(state).map_err(io::Error::other)?;
-    File::create(&part)?.write_all(&bytes)?;
-    std::fs::rename(&part, folder.join(guard::STATE_FILE))
+    match std::fs::write(&part, &bytes).and_then(|()| std::fs::rename(&part, &path)) {
+        // With an outdated file, the next guard would kill the HA guests at once.
+        Err(error)
+            if matches!(
+                error.kind(),
+                io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded
+            ) =>
+        {
+            overwrite(&path, bytes).or(Err(error))
+        }
+        outcome => outcome,
+    }
+}
+
+/// Replaces a file's JSON with one write into the block that it already has.
+fn overwrite(path: &Path, mut json: Vec<u8>) -> io::Result<()> {
+    let mut file = File::options().write(true).open(path)?;
+    let length = usize::try_from(file.metadata()?.len()).map_err(io::Error::other)?;
+    json.resize(json.len().max(length), b' ');
+    file.write_all(&json)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_state_is_updated_on_a_full_disk() {
+        let directory = tempfile::tempdir().unwrap();
+        let mut state = GuardState::default();
+        replace(directory.path(), &state).unwrap();
+        std::os::unix::fs::symlink("/dev/full", directory.path().join("guard.json.part")).unwrap();
+        for basis_ms in [Some(123_456_789), None] {
+            state.basis_ms = basis_ms;
+            replace(directory.path(), &state).unwrap();
+            assert_eq!(guard::read_state(directory.path()).as_ref(), Some(&state));
+        }
+    }
 }

@@ -161,7 +161,7 @@ impl Guard {
         let Some(basis) = self.basis_ms else {
             return Level::Kill;
         };
-        // Only this process's renewals get the grace: its lease replaces that of an earlier process, and may be shorter.
+        // Only this process's renewals get the grace: its lease may replace that of an earlier process, and may be shorter.
         let basis = self.renewed_ms.map_or(basis, |renewed| {
             basis.max(renewed.saturating_add(self.times.grace_ms))
         });
