@@ -459,6 +459,37 @@ async fn records_catch_up_with_the_epochs_that_nodes_have_seen() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_late_copy_in_a_reused_epoch_goes_to_the_trash() {
+    let (world, agent) = World::start().await;
+    let vm = world.vm(&world.project, "web", None).await;
+    let backup = world.backup().await;
+    let mut journal = power_off(agent).await;
+    journal[0].epoch += 1;
+
+    let world = world.restore(&backup, false).await;
+    // The record reaches this epoch on n3, as by a failover, before the others report their copies. n1 is then
+    // already evicted, in the epoch of the backup.
+    for node in ["n3", "n2", "n1", "n3"] {
+        world.report(node, &journal, &[]).await;
+    }
+    let evictions = async |node: &str| {
+        let key = format!("/plasmavmc/v1/evicted/{node}/{}", vm.id);
+        let found = world.cluster.store.get(key).await.unwrap()?;
+        Some(serde_json::from_slice::<serde_json::Value>(&found.value).unwrap())
+    };
+    for node in ["n1", "n2"] {
+        let eviction = evictions(node).await.expect("the late copy is ignored");
+        assert!(
+            eviction["trash_item"].is_string() && eviction["epoch"] == 2,
+            "{node}: {eviction}"
+        );
+    }
+    assert_eq!(evictions("n3").await, None);
+    let vm = world.client.get_vm(&world.project, &vm.name).await.unwrap();
+    assert_eq!(vm.node.as_deref(), Some("n3"));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_pending_deletion_spares_what_was_restored_from_the_trash() {
     let (world, agent) = World::start().await;
     let (client, project) = (world.client.clone(), world.project.clone());

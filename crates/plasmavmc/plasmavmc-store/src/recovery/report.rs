@@ -7,11 +7,12 @@ use hearth_types::{Name, VmId, VolumeId};
 use plasmavmc_client::agent::{Assignment, HeldVolume, Holdings, HoldingsReply};
 use plasmavmc_client::trash::TrashReason;
 
-use super::orphan::{OrphanVm, OrphanVolume, creating, vm_key, volume_key};
+use super::orphan::{OrphanVm, OrphanVolume, vm_key, volume_key};
 use super::spec::vm_record;
 use crate::migration::evicted;
 use crate::records::{EvictedRecord, VERSION, VmRecord, VolumeRecord};
-use crate::{Store, StoreError, keys, retry};
+use crate::requests::WriteSet;
+use crate::{Store, StoreError, encode, keys, retry, unchanged};
 
 const DOING: &str = "recording what a node holds";
 
@@ -52,7 +53,7 @@ impl Store {
         for (id, vm) in vms {
             if let Some(record) = records.get(&id) {
                 self.catch_up_vm(node, record, vm).await?;
-                if record.side_of(node).is_none() && vm.epoch < record.placed.epoch {
+                if record.side_of(node).is_none() && self.is_superseded(record, vm.epoch).await? {
                     self.supersede(node, record, vm.epoch).await?;
                 }
             } else if self
@@ -75,8 +76,19 @@ impl Store {
         Ok(())
     }
 
-    /// Has a node move its old copy of a VM to the trash. Its directory was not mounted when the VM was evicted.
+    /// Whether a copy on another node has been replaced. After a restore, a failover can reuse the epoch of a node that reports late.
+    async fn is_superseded(&self, vm: &VmRecord, epoch: u64) -> Result<bool, StoreError> {
+        Ok(epoch < vm.placed.epoch || (epoch == vm.placed.epoch && self.cluster(None).await?.restored))
+    }
+
+    /// Has a node move its old copy of a VM to the trash. Its directory was not mounted when the VM was evicted, or a restore has
+    /// lost the record of that copy.
     async fn supersede(&self, node: &Name, vm: &VmRecord, epoch: u64) -> Result<(), StoreError> {
+        let key = keys::evicted(node, vm.id);
+        let known = self.get::<EvictedRecord>(&key).await?;
+        if known.as_ref().is_some_and(|known| known.value.epoch >= epoch) {
+            return Ok(());
+        }
         let items = self
             .trash(Some(vm.project_id))
             .await?
@@ -88,13 +100,21 @@ impl Store {
                 .as_ref()
                 .is_some_and(|old| (old.id, old.placed.epoch) == (vm.id, epoch))
         });
+        let item = item
+            .map(|item| item.id)
+            .or_else(|| known.as_ref()?.value.trash_item);
         let eviction = EvictedRecord {
             migrated: false,
-            trash_item: Some(item.map_or_else(uuid::Uuid::now_v7, |item| item.id)),
+            trash_item: Some(item.unwrap_or_else(uuid::Uuid::now_v7)),
             ..evicted(vm, epoch)
         };
-        let mut change = creating(&keys::evicted(node, vm.id), &eviction)?;
-        change.guards.push(Compare::absent(keys::assign(node, vm.id)));
+        let change = WriteSet {
+            guards: vec![
+                unchanged(&key, known.map_or(0, |known| known.revision)),
+                Compare::absent(keys::assign(node, vm.id)),
+            ],
+            writes: vec![encode(&key, &eviction)?],
+        };
         self.commit(DOING, change).await.map(drop)
     }
 
