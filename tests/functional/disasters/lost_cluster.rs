@@ -249,9 +249,45 @@ fn a_scheduled_backup_without_disks_restores_onto_one_node() -> Result<()> {
         new.done(&format!(
             "vm restore {} --overwrite --start --wait",
             vm_backup["id"].as_str().context("no id")?
-        ))
-        .map(drop)
+        ))?;
+        check_restored_retention(new)
     })
+}
+
+/// The restored schedule, which keeps one backup and runs every minute, prunes older backups only after it is set again.
+fn check_restored_retention(new: &Machine) -> Result<()> {
+    let source = new.done("-o json cluster restore-status")?.json()?["backup"].take();
+    let newest_run = || anyhow::Ok(new.done("-o json cluster backup status")?.json()?["runs"][0].take());
+    let is_source_kept_by_next_run = || {
+        let before = newest_run()?;
+        wait::until_ok("a scheduled backup succeeds", 300, || {
+            let run = newest_run()?;
+            ensure!(
+                run["backup"] != before["backup"] && run["state"] == "succeeded",
+                "{run}"
+            );
+            Ok(())
+        })?;
+        let listed = new.done("-o json cluster backup list")?.json()?;
+        anyhow::Ok(
+            listed
+                .as_array()
+                .context("no list")?
+                .iter()
+                .any(|backup| backup["id"] == source),
+        )
+    };
+    ensure!(
+        is_source_kept_by_next_run()?,
+        "the restored schedule pruned {source}"
+    );
+    new.done("cluster backup status")?
+        .says(&["all before the restore"])?;
+    new.hearth("cluster backup schedule set --keep-last 1 --schedule")
+        .arg("* * * * *")
+        .ok()?;
+    ensure!(!is_source_kept_by_next_run()?, "{source} is still kept");
+    Ok(())
 }
 
 /// Kills the command once it has started the first services.

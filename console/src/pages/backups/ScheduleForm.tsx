@@ -16,7 +16,7 @@ import {
 import { cli, flag, terraform } from '../../lib/command';
 import { boolFlag, inPath, pairs, projectPath, type Closable } from '../shared';
 import { ExcludedVolumes, TargetSelect, useDatabases } from './forms';
-import { DEFAULT_RETENTION, RetentionField, WhenField, retentionFlags, withZeros } from './retention';
+import { DEFAULT_RETENTION, RESTORE_WARNING, RetentionField, WhenField, retentionFlags, withZeros } from './retention';
 
 const KINDS = [
   { value: 'vms', label: 'VM backups' },
@@ -45,6 +45,7 @@ export function ScheduleForm({
     vms: existing?.selection.vms ?? [],
     labels: Object.entries(existing?.selection.labels ?? {}),
     retention: existing?.retention ?? DEFAULT_RETENTION,
+    setsRetention: !existing?.keep_all_before,
     kind: existing?.snapshot ? 'snapshots' : existing?.selection.databases ? 'databases' : 'vms',
     databases: existing?.selection.databases ?? [],
     excluded: existing?.exclude_volumes ?? [],
@@ -65,7 +66,7 @@ export function ScheduleForm({
     target: target || undefined,
     selection: { all: by === 'all', vms, labels: Object.fromEntries(labels), databases },
     exclude_volumes: excluded,
-    retention,
+    retention: values.setsRetention ? retention : {},
     verify,
   };
   const options = [
@@ -78,7 +79,7 @@ export function ScheduleForm({
     flag('snapshot', snapshot && !existing),
     flag('exclude-volume', excluded),
     flag('all-volumes', !!existing?.exclude_volumes && excluded.length === 0),
-    retentionFlags(retention),
+    retentionFlags(body.retention),
     (verify || existing) && boolFlag('verify', verify),
   ];
   async function save() {
@@ -141,7 +142,10 @@ export function ScheduleForm({
         />
       )}
       {kind === 'vms' && <ExcludedVolumes project={project} {...bind('excluded')} />}
-      <RetentionField {...bind('retention')} />
+      {existing?.keep_all_before && (
+        <Checkbox label="Set the retention again" hint={RESTORE_WARNING} {...bind('setsRetention')} />
+      )}
+      {values.setsRetention && <RetentionField {...bind('retention')} />}
       {!snapshot && <Checkbox label="Verify each backup" hint="Before older ones are deleted." {...bind('verify')} />}
     </FormDialog>
   );

@@ -50,7 +50,11 @@ export function Schedules({ project }: { project: string }) {
             secondary: true,
             value: (schedule) => (schedule.snapshot ? '(snapshots)' : schedule.target),
           },
-          { header: 'Retention', secondary: true, cell: (schedule) => describeRetention(schedule.retention) },
+          {
+            header: 'Retention',
+            secondary: true,
+            cell: (schedule) => describeRetention(schedule.retention, schedule.keep_all_before),
+          },
           {
             header: 'Last run',
             cell: ({ last_run: run }) => run && <RunSummary state={run.state} at={run.started_at} />,

@@ -10,6 +10,9 @@ const PERIODS = ['last', 'hourly', 'daily', 'weekly', 'monthly', 'yearly'] as co
 
 export const DEFAULT_RETENTION: Retention = { keep_daily: 7, keep_weekly: 4, keep_monthly: 6 };
 
+export const RESTORE_WARNING =
+  'The cluster was restored, so this retention may be outdated. Once you save it, it also deletes backups from before the restore.';
+
 /** An update leaves omitted periods as they are, so empty ones must be sent as 0. */
 export const withZeros = (retention: Retention): Retention =>
   Object.fromEntries(PERIODS.map((period) => [`keep_${period}`, retention[`keep_${period}`] ?? 0]));
@@ -17,11 +20,14 @@ export const withZeros = (retention: Retention): Retention =>
 export const retentionFlags = (retention: Retention) =>
   PERIODS.map((period) => flag(`keep-${period}`, retention[`keep_${period}`]));
 
-export const describeRetention = (retention: Retention = {}) =>
-  PERIODS.flatMap((period) => {
+export function describeRetention(retention: Retention = {}, keepAllBefore?: string | null) {
+  const kept = PERIODS.flatMap((period) => {
     const count = retention[`keep_${period}`];
     return count ? [period === 'last' ? `last ${count}` : `${count} ${period}`] : [];
-  }).join(', ') || 'all';
+  }).join(', ');
+  if (!kept) return 'all';
+  return keepAllBefore ? `${kept}; all from before the cluster's restore, until you set the retention again` : kept;
+}
 
 export function RetentionField({ value, onChange }: { value: Retention; onChange: (value: Retention) => void }) {
   return (

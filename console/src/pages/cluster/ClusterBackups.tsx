@@ -29,7 +29,14 @@ import { cli, flag } from '../../lib/command';
 import { formatBytes } from '../../lib/format';
 import { NoTarget } from '../backups/Backups';
 import { RestoreBackup, TargetSelect } from '../backups/forms';
-import { DEFAULT_RETENTION, RetentionField, WhenField, describeRetention, retentionFlags } from '../backups/retention';
+import {
+  DEFAULT_RETENTION,
+  RESTORE_WARNING,
+  RetentionField,
+  WhenField,
+  describeRetention,
+  retentionFlags,
+} from '../backups/retention';
 import {
   Chips,
   Mono,
@@ -150,7 +157,8 @@ function RestoreStatus() {
   );
 }
 
-function Summary({ status: { runs, schedule, overdue, last_success_at, next_run_at } }: { status: Status }) {
+function Summary({ status }: { status: Status }) {
+  const { runs, schedule, overdue, last_success_at, next_run_at, keep_all_before } = status;
   const [last] = runs;
   const permission = 'cluster.backup.set';
   const removeSchedule = () =>
@@ -187,7 +195,10 @@ function Summary({ status: { runs, schedule, overdue, last_success_at, next_run_
         title="Schedule"
         actions={
           <>
-            <Button permission={permission} onClick={() => openForm(SetSchedule, { existing: schedule ?? undefined })}>
+            <Button
+              permission={permission}
+              onClick={() => openForm(SetSchedule, { existing: schedule ?? undefined, isRestored: !!keep_all_before })}
+            >
               {schedule ? 'Edit schedule' : 'Set schedule'}
             </Button>
             <Menu
@@ -200,7 +211,7 @@ function Summary({ status: { runs, schedule, overdue, last_success_at, next_run_
         <Properties
           items={[
             ['When (UTC)', schedule ? <Mono>{schedule.schedule}</Mono> : 'Not scheduled'],
-            schedule && ['Retention', describeRetention(schedule.retention)],
+            schedule && ['Retention', describeRetention(schedule.retention, keep_all_before)],
             schedule && ['Next run', <Time value={next_run_at} />],
             [
               'Last complete backup',
@@ -307,7 +318,11 @@ function BackUpNow({ onClose }: Closable) {
   );
 }
 
-function SetSchedule({ existing, onClose }: { existing?: Vmc['ClusterBackupSchedule'] } & Closable) {
+function SetSchedule({
+  existing,
+  isRestored,
+  onClose,
+}: { existing?: Vmc['ClusterBackupSchedule']; isRestored?: boolean } & Closable) {
   const { values, bind } = useForm({
     schedule: existing?.schedule ?? 'daily 02:30',
     target: existing?.target ?? '',
@@ -341,6 +356,7 @@ function SetSchedule({ existing, onClose }: { existing?: Vmc['ClusterBackupSched
         <WhenField {...bind('schedule')} />
         <TargetSelect {...bind('target')} />
       </FieldRow>
+      {isRestored && <Notice tone="warning">{RESTORE_WARNING}</Notice>}
       <RetentionField {...bind('retention')} />
       <Checkbox {...DISKS} {...bind('disks')} />
     </FormDialog>

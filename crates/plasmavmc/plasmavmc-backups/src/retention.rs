@@ -6,8 +6,37 @@ use std::collections::BTreeSet;
 use hearth_backup::Manifest;
 use plasmavmc_client::backups::cluster::format::Metadata as ClusterMetadata;
 use plasmavmc_core::backup::Retention;
+use plasmavmc_store::time::rfc3339;
+use plasmavmc_store::{Store, StoreError};
 
 use crate::metadata::{Metadata, VOLUME_PREFIX};
+
+/// Exempts what is older than a restore of Chainfire from pruning, until the schedule's retention is set again. The restored
+/// schedule may have been deleted, disabled or given a longer retention after Chainfire's backup.
+#[derive(Clone, Copy)]
+pub(super) struct RestoreHold {
+    before_ms: Option<i64>,
+}
+
+impl RestoreHold {
+    pub(super) fn new(restored_at_ms: Option<i64>, confirmed_restore_ms: Option<i64>) -> Self {
+        Self {
+            before_ms: restored_at_ms.filter(|_| restored_at_ms != confirmed_restore_ms),
+        }
+    }
+
+    pub(super) async fn load(store: &Store, confirmed_restore_ms: Option<i64>) -> Result<Self, StoreError> {
+        Ok(Self::new(store.restored_at_ms().await?, confirmed_restore_ms))
+    }
+
+    pub(super) fn keeps(self, created_at_ms: i64) -> bool {
+        self.before_ms.is_some_and(|before_ms| created_at_ms < before_ms)
+    }
+
+    pub(super) fn show(self) -> Option<String> {
+        self.before_ms.map(rfc3339)
+    }
+}
 
 /// What retention needs to know of a backup that is not corrupt.
 pub(super) struct Candidate<'a> {

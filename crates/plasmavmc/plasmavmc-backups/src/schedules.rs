@@ -22,6 +22,7 @@ use plasmavmc_vms::idempotency::{IdempotencyKey, Once};
 use plasmavmc_vms::vm::{self, invalid};
 
 use crate::database::{self, Databases};
+use crate::retention::RestoreHold;
 use crate::{Backups, parse_name, precondition, scheduler, snapshots, targets};
 
 const MAX_NAMES: usize = 500;
@@ -177,7 +178,7 @@ pub(super) fn show_retention(retention: Retention) -> BackupRetention {
     keep
 }
 
-fn show(schedule: &ScheduleRecord, vms: &[VmRecord]) -> BackupSchedule {
+fn show(schedule: &ScheduleRecord, vms: &[VmRecord], restored_at_ms: Option<i64>) -> BackupSchedule {
     let mut shown = BackupSchedule::default();
     (shown.name, shown.target) = (
         schedule.name.to_string(),
@@ -199,6 +200,7 @@ fn show(schedule: &ScheduleRecord, vms: &[VmRecord]) -> BackupSchedule {
         }
     }
     shown.retention = show_retention(schedule.retention);
+    shown.keep_all_before = RestoreHold::new(restored_at_ms, schedule.confirmed_restore_ms).show();
     let cron = schedule.cron.parse::<Cron>().ok().filter(|_| schedule.enabled);
     shown.next_run_at = cron
         .and_then(|cron| cron.next_after(schedule.handled_at_ms))
@@ -206,6 +208,11 @@ fn show(schedule: &ScheduleRecord, vms: &[VmRecord]) -> BackupSchedule {
     shown.last_run = schedule.run.as_ref().map(show_run);
     shown.created_at = rfc3339(schedule.created_at_ms);
     shown
+}
+
+async fn show_one(scope: &Scope<'_>, schedule: &ScheduleRecord) -> Result<BackupSchedule, ApiError> {
+    let (_, vms) = scope.store.vms_of(scope.project.id).await?;
+    Ok(show(schedule, &vms, scope.store.restored_at_ms().await?))
 }
 
 fn show_run(run: &ScheduleRun) -> BackupScheduleRun {
@@ -236,7 +243,7 @@ async fn write(
     } else if matches!(schedule.selection, Selection::Databases(_)) && !schedule.excluded_volumes.is_empty() {
         return Err(invalid("a schedule of databases has no volumes to exclude"));
     }
-    let answer = show(schedule, &scope.store.vms_of(scope.project.id).await?.1);
+    let answer = show_one(scope, schedule).await?;
     let mut change = once.write_set(&answer)?;
     change.guards.push(unchanged(&schedule.key(), revision));
     change
@@ -292,6 +299,7 @@ pub async fn create(
             cron: cron.clone(),
             selection: selection(app, ctx, &scope, &request.selection).await?,
             retention: retention(request.retention, Retention::default())?,
+            confirmed_restore_ms: scope.store.restored_at_ms().await?,
             verify: request.verify,
             enabled: true,
             handled_at_ms: now_ms(),
@@ -308,9 +316,10 @@ pub async fn list(app: &Backups, ctx: &OpContext, project: &str) -> Result<Vec<B
     let scope = app.in_project(ctx, "vmc.backupschedule.list", project)?;
     let schedules = scope.store.backup_schedules(Some(scope.project.id)).await?;
     let (_, vms) = scope.store.vms_of(scope.project.id).await?;
+    let restored_at_ms = scope.store.restored_at_ms().await?;
     Ok(schedules
         .iter()
-        .map(|schedule| show(&schedule.value, &vms))
+        .map(|schedule| show(&schedule.value, &vms, restored_at_ms))
         .collect())
 }
 
@@ -323,7 +332,7 @@ pub async fn get(
 ) -> Result<BackupSchedule, ApiError> {
     let scope = app.in_project(ctx, "vmc.backupschedule.list", project)?;
     let schedule = find(&scope, name).await?.value;
-    Ok(show(&schedule, &scope.store.vms_of(scope.project.id).await?.1))
+    show_one(&scope, &schedule).await
 }
 
 pub async fn update(
@@ -358,7 +367,10 @@ pub async fn update(
             }
             schedule.selection = selection(app, ctx, &scope, asked).await?;
         }
-        schedule.retention = retention(update.retention, schedule.retention)?;
+        if update.retention != BackupRetention::default() {
+            schedule.retention = retention(update.retention, schedule.retention)?;
+            schedule.confirmed_restore_ms = scope.store.restored_at_ms().await?;
+        }
         schedule.verify = update.verify.unwrap_or(schedule.verify);
         schedule.enabled = update.enabled.unwrap_or(schedule.enabled);
         if timing != (schedule.cron.clone(), schedule.enabled) {

@@ -17,8 +17,12 @@ use plasmavmc_vms::snapshot::MAX_SNAPSHOTS;
 use plasmavmc_vms::vm::invalid;
 use uuid::Uuid;
 
+use crate::retention::RestoreHold;
+
 /// How long a run waits for one VM.
 const WAIT_LIMIT_MS: i64 = 600_000;
+const HOLD_NOTE: &str =
+    "; the schedule keeps all snapshots from before the cluster's restore until its retention is set again";
 
 /// A snapshot would keep an HA VM with a disposable root disk from failing over.
 pub(crate) fn is_suitable(vm: &VmRecord) -> bool {
@@ -88,6 +92,7 @@ pub(crate) async fn settle(
     operation: Uuid,
 ) -> Result<Option<WriteSet>, ApiError> {
     let operation = scope.store.operation(scope.project.id, operation).await?;
+    let hold = RestoreHold::load(scope.store, schedule.confirmed_restore_ms).await?;
     match operation.map(|stored| stored.value) {
         Some(operation) if operation.is_open() && now_ms() - operation.created_at_ms < WAIT_LIMIT_MS => {
             return Ok(None);
@@ -108,11 +113,14 @@ pub(crate) async fn settle(
             ));
         }
         Some(operation) if operation.state == OperationState::Done => run.succeeded += 1,
-        Some(operation) => run.fail(&format!(
-            "{}: {}",
-            operation.vm_name,
-            operation.error.unwrap_or_default()
-        )),
+        Some(operation) => {
+            let note = hold.show().map_or("", |_| HOLD_NOTE);
+            run.fail(&format!(
+                "{}: {}{note}",
+                operation.vm_name,
+                operation.error.unwrap_or_default()
+            ));
+        }
         None => run.fail("the result of a snapshot has expired"),
     }
     (run.job, run.pending) = (None, run.pending.saturating_sub(1));
@@ -120,12 +128,17 @@ pub(crate) async fn settle(
     if let Some(id) = run.cursor
         && let Some(view) = scope.store.vm(scope.project.id, id).await?
     {
-        return prune(scope, schedule, &view.record.value).await.map(Some);
+        return prune(scope, schedule, hold, &view.record.value).await.map(Some);
     }
     Ok(Some(WriteSet::default()))
 }
 
-async fn prune(scope: &Scope<'_>, schedule: &ScheduleRecord, vm: &VmRecord) -> Result<WriteSet, ApiError> {
+async fn prune(
+    scope: &Scope<'_>,
+    schedule: &ScheduleRecord,
+    hold: RestoreHold,
+    vm: &VmRecord,
+) -> Result<WriteSet, ApiError> {
     let (actor, mut own) = (schedule.actor(), Vec::new());
     for entry in vm.snapshots.entries.iter().rev() {
         if entry.state == VmSnapshotState::Ready
@@ -142,7 +155,12 @@ async fn prune(scope: &Scope<'_>, schedule: &ScheduleRecord, vm: &VmRecord) -> R
     let times: Vec<i64> = own.iter().map(|entry| created_at_ms(&entry.id)).collect();
     let mut change = WriteSet::default();
     for index in schedule.retention.expired(&times) {
-        let Some(entry) = own.get(index) else { continue };
+        let Some(entry) = own
+            .get(index)
+            .filter(|entry| !hold.keeps(created_at_ms(&entry.id)))
+        else {
+            continue;
+        };
         let deletion = Change::DeleteSnapshot(entry.name.to_string());
         let job = system_job(
             scope,

@@ -98,6 +98,9 @@ pub struct ScheduleRecord {
     pub created_at_ms: i64,
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub excluded_volumes: BTreeSet<Name>,
+    /// The cluster's `restored_at_ms` when the retention was last set.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub confirmed_restore_ms: Option<i64>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -162,7 +162,10 @@ fn show_status(env: &Env, status: &ClusterBackupStatus) -> Result<()> {
             ("schedule", format!("{} (UTC)", set.schedule)),
             ("target", set.target.clone().unwrap_or_default()),
             ("disks", yes_or_no(set.disks)),
-            ("keep", schedule::kept(set.retention)),
+            (
+                "keep",
+                schedule::kept(set.retention, status.keep_all_before.as_deref()),
+            ),
             ("next run", status.next_run_at.clone().unwrap_or_default()),
             ("overdue", yes_or_no(status.overdue)),
         ],

@@ -153,7 +153,7 @@ async fn run_now(client: &PlasmaClient, project: &Name, name: &Name, wait: &Wait
     Ok(schedule)
 }
 
-pub(super) fn kept(keep: BackupRetention) -> String {
+pub(super) fn kept(keep: BackupRetention, all_before: Option<&str>) -> String {
     let options = [
         ("last", keep.keep_last),
         ("hourly", keep.keep_hourly),
@@ -169,6 +169,11 @@ pub(super) fn kept(keep: BackupRetention) -> String {
     );
     if set.is_empty() {
         "all".to_owned()
+    } else if let Some(time) = all_before {
+        format!(
+            "{}; all before the restore at {time}, until a --keep option is set again",
+            set.join(", ")
+        )
     } else {
         set.join(", ")
     }
@@ -192,7 +197,10 @@ fn show(env: &Env, schedule: &BackupSchedule) -> Result<()> {
         ("schedule", format!("{} (UTC)", schedule.schedule)),
         ("vms", selected(&schedule.selection)),
         ("excluded volumes", schedule.exclude_volumes.join(",")),
-        ("keep", kept(schedule.retention)),
+        (
+            "keep",
+            kept(schedule.retention, schedule.keep_all_before.as_deref()),
+        ),
         ("verify", if schedule.verify { "yes" } else { "no" }.to_owned()),
         ("next run", next_run(schedule)),
     ];

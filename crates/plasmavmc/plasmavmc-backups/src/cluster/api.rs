@@ -220,6 +220,7 @@ pub async fn set_schedule(
     let schedule = Schedule {
         cron: schedules::cron(&request.schedule)?,
         retention: schedules::retention(request.retention, Retention::default())?,
+        confirmed_restore_ms: store.restored_at_ms().await?,
         target: choose_target(store, request.target.as_deref()).await?,
         disks: request.disks,
         created_at_ms: now_ms(),

@@ -13,7 +13,7 @@ use plasmavmc_vms::jobs::Job;
 use super::state::{self, Outcome, Run, StateRecord, Task};
 use super::{api, restore, take};
 use crate::repositories::api_error;
-use crate::retention::{Candidate, expired, file_names};
+use crate::retention::{Candidate, RestoreHold, expired, file_names};
 use crate::{Backups, precondition, scheduler, targets};
 
 /// Bounds a message in the state record.
@@ -199,19 +199,22 @@ impl Attempt<'_> {
             .backups
             .iter()
             .filter_map(|backup| Some((backup, api::metadata(backup).ok()?)));
-        let (ids, candidates): (Vec<_>, Vec<_>) = readable
+        let (backups, candidates): (Vec<_>, Vec<_>) = readable
             .filter(|(_, metadata)| metadata.scheduled && !metadata.is_corrupt())
             .map(|(backup, metadata)| {
                 (
-                    backup.id.as_str(),
+                    (backup.id.as_str(), metadata.created_at_ms),
                     Candidate::of_cluster(file_names(backup), &metadata),
                 )
             })
             .unzip();
         let needed = restore::needed_backup(store).await?.map(|(_, id)| id);
+        let hold = RestoreHold::load(store, schedule.confirmed_restore_ms).await?;
         let mut doomed: Vec<&str> = expired(&candidates, schedule.retention, now_ms())
             .into_iter()
-            .filter_map(|index| ids.get(index).copied())
+            .filter_map(|index| backups.get(index))
+            .filter(|(_, created_at_ms)| !hold.keeps(*created_at_ms))
+            .map(|(id, _)| *id)
             .collect();
         let jobs = store.backup_jobs(None).await?;
         doomed.retain(|id| Some(*id) != needed.as_deref() && jobs.iter().all(|job| job.backup != *id));

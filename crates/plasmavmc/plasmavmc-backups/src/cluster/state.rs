@@ -14,6 +14,7 @@ use plasmavmc_vms::jobs::{cluster, new_job};
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
+use crate::retention::RestoreHold;
 use crate::{precondition, schedules};
 
 pub(super) const KEY: &str = "/plasmavmc/v1/backups/cluster";
@@ -42,6 +43,9 @@ pub struct Schedule {
     pub(super) cron: String,
     pub(super) disks: bool,
     pub(super) retention: Retention,
+    /// The cluster's `restored_at_ms` when the retention was last set.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) confirmed_restore_ms: Option<i64>,
     pub(super) created_at_ms: i64,
     /// Every run up to this time was started or skipped.
     pub(super) handled_at_ms: i64,
@@ -319,6 +323,9 @@ pub async fn status(store: &Store) -> Result<ClusterBackupStatus, ApiError> {
         (shown.schedule, shown.target) = (schedule.cron.clone(), Some(schedule.target.to_string()));
         (shown.disks, shown.retention) = (schedule.disks, schedules::show_retention(schedule.retention));
         status.schedule = Some(shown);
+        status.keep_all_before = RestoreHold::load(store, schedule.confirmed_restore_ms)
+            .await?
+            .show();
         let cron = schedule.cron.parse::<Cron>().ok();
         status.next_run_at = cron
             .and_then(|cron| cron.next_after(schedule.handled_at_ms))
@@ -342,6 +349,7 @@ mod tests {
             cron: "0 0 * * *".to_owned(),
             disks: false,
             retention: Retention::default(),
+            confirmed_restore_ms: None,
             created_at_ms: 1,
             handled_at_ms,
         };

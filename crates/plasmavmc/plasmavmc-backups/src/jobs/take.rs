@@ -7,7 +7,7 @@ use hearth_service::error::ApiError;
 use hearth_types::VolumeId;
 use plasmavmc_core::backup::Retention;
 use plasmavmc_hub::transfer::{Checkpoint, Export, ExportOptions, Extent, Item};
-use plasmavmc_store::backups::BackupTask;
+use plasmavmc_store::backups::{BackupTask, ScheduleRecord};
 use plasmavmc_store::jobs::Task;
 use plasmavmc_store::records::VmRecord;
 use plasmavmc_store::time::now_ms;
@@ -17,7 +17,7 @@ use super::attempt::Job;
 use super::verify;
 use crate::metadata::{Metadata, ROOT_FILE, STATE_PREFIX, VOLUME_PREFIX};
 use crate::repositories::api_error;
-use crate::retention::{self, Candidate};
+use crate::retention::{self, Candidate, RestoreHold};
 use crate::{cluster, contended, precondition, size_text};
 
 pub(super) async fn run(job: &Job, task: &BackupTask) -> Result<String, ApiError> {
@@ -46,7 +46,7 @@ pub(super) async fn run(job: &Job, task: &BackupTask) -> Result<String, ApiError
             verify::check(job, &repository, &backup).await?;
             result += ", verified";
         }
-        let deleted = prune(job, task, &repository, &backup, schedule.value.retention).await?;
+        let deleted = prune(job, task, &repository, &backup, &schedule.value).await?;
         result += &format!("; expired backups deleted: {deleted}");
     }
     Ok(result)
@@ -92,6 +92,7 @@ async fn base(
 }
 
 /// Whether its schedule's retention will delete a backup once this one is taken. A full quota must not stop that rotation.
+/// A [`RestoreHold`] is ignored, so that backups continue; it adds at most as many as the retention keeps.
 async fn replaces_another(job: &Job, task: &BackupTask, repository: &Repository) -> Result<bool, ApiError> {
     let retention = job.schedule(task).await?.map(|schedule| schedule.value.retention);
     let Some(retention) = retention.filter(|retention| *retention != Retention::default()) else {
@@ -257,9 +258,9 @@ async fn prune(
     task: &BackupTask,
     repository: &Repository,
     newest: &Manifest,
-    retention: Retention,
+    schedule: &ScheduleRecord,
 ) -> Result<usize, ApiError> {
-    if retention == Retention::default() {
+    if schedule.retention == Retention::default() {
         return Ok(0);
     }
     job.step("pruning", None).await?;
@@ -272,9 +273,11 @@ async fn prune(
         .into_iter()
         .map(|job| job.backup)
         .collect();
-    let expired = retention::expired(&Candidate::of_vm(&backups), retention, now_ms())
+    let hold = RestoreHold::load(job.store(), schedule.confirmed_restore_ms).await?;
+    let expired = retention::expired(&Candidate::of_vm(&backups), schedule.retention, now_ms())
         .into_iter()
-        .filter_map(|index| backups.get(index));
+        .filter_map(|index| backups.get(index))
+        .filter(|(_, metadata)| !hold.keeps(metadata.created_at_ms));
     let expired: Vec<_> = expired
         .map(|(backup, _)| backup)
         .filter(|backup| !in_use.contains(&backup.id))

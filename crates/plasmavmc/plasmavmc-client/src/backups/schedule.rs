@@ -139,6 +139,9 @@ pub struct BackupSchedule {
     pub verify: bool,
     /// Whether the schedule runs.
     pub enabled: bool,
+    /// Time of a restore of the cluster (RFC 3339). Nothing older is pruned until the retention is set again.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub keep_all_before: Option<String>,
     /// The next run (RFC 3339); absent while it is disabled.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub next_run_at: Option<String>,

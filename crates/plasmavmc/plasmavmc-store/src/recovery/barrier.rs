@@ -13,6 +13,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::records::{Record, VERSION};
 use crate::requests::WriteSet;
+use crate::time::now_ms;
 use crate::{Store, StoreError, decode, encode, retry, unchanged, while_doing};
 
 const KEY: &str = "/plasmavmc/v1/cluster/info";
@@ -27,6 +28,9 @@ pub struct ClusterRecord {
     /// Records up to this revision come from the backup. 0 if no restore is known.
     #[serde(default)]
     pub restored_revision: i64,
+    /// When the last restore was noticed.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub restored_at_ms: Option<i64>,
     /// Nodes that have not connected since.
     unheard: BTreeSet<Name>,
 }
@@ -62,6 +66,7 @@ impl Store {
                         chainfire,
                         restored: stored.is_some() || !nodes.is_empty(),
                         restored_revision: stored.as_ref().map_or(0, |_| revision),
+                        restored_at_ms: stored.as_ref().map(|_| now_ms()),
                         unheard: unheard.map(|node| node.name.clone()).collect(),
                     }
                 }
@@ -77,6 +82,12 @@ impl Store {
             Ok(self.commit(DOING, change).await?.then_some(record))
         })
         .await
+    }
+
+    /// When the last restore of Chainfire was noticed.
+    #[hearth_service::boxed]
+    pub async fn restored_at_ms(&self) -> Result<Option<i64>, StoreError> {
+        Ok(self.cluster(None).await?.restored_at_ms)
     }
 
     /// Nodes that may hold VMs which nobody knows of. An administrator gives up on one by cordoning or deleting it.

@@ -120,6 +120,9 @@ pub struct ClusterBackupStatus {
     /// The schedule, if there is one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub schedule: Option<ClusterBackupSchedule>,
+    /// Time of a restore of the cluster (RFC 3339). Nothing older is pruned until the retention is set again.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub keep_all_before: Option<String>,
     /// The next scheduled run, in RFC 3339 format.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub next_run_at: Option<String>,

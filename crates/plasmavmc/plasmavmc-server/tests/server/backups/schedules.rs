@@ -1,10 +1,12 @@
 //! Schedules: selection, missed runs and retention.
 
 use plasmavmc_client::backups::BackupScheduleRun;
+use plasmavmc_client::types::PageQuery;
 use serde_json::{Value, json};
 
 use super::{Fixture, body, refused};
 use crate::harness::{name, until};
+use crate::restore::mark_as_restored;
 
 pub(super) async fn finished_run(it: &Fixture) -> BackupScheduleRun {
     until("the run ends", async || {
@@ -113,4 +115,83 @@ async fn a_schedule_makes_up_for_missed_runs_once_and_prunes_only_its_own_backup
     assert_eq!((&*run.state, run.succeeded, run.failed), ("failed", 1, 1));
     client.delete_backup_schedule(project, &nightly).await.unwrap();
     assert_eq!(it.backups().await.len(), 6);
+}
+
+/// Runs the schedule, and returns the ids of the backups and snapshots that are left, oldest first.
+async fn left_after_run(it: &Fixture) -> Vec<String> {
+    it.client
+        .run_backup_schedule(&it.project, &name("nightly"))
+        .await
+        .unwrap();
+    assert_eq!(finished_run(it).await.errors, [""; 0]);
+    until("the pruning ends", async || {
+        let open = it
+            .client
+            .list_operations(&it.project, &PageQuery::default())
+            .await
+            .unwrap()
+            .items;
+        open.iter()
+            .all(|operation| operation.ended_at.is_some())
+            .then_some(())
+    })
+    .await;
+    let snapshots = it
+        .client
+        .list_vm_snapshots(&it.project, &name("web"))
+        .await
+        .unwrap();
+    let backups = it.backups().await.into_iter().map(|backup| backup.id);
+    backups
+        .chain(snapshots.into_iter().map(|snapshot| snapshot.id))
+        .collect()
+}
+
+async fn check_restored_schedule(snapshot: bool) {
+    let it = Fixture::start().await;
+    it.vm(json!({"name": "web"}), 1).await;
+    let schedule = json!({
+        "name": "nightly", "schedule": "yearly", "selection": {"all": true}, "retention": {"keep_last": 9}, "snapshot": snapshot,
+    });
+    it.client
+        .create_backup_schedule(&it.project, &body(schedule))
+        .await
+        .unwrap();
+    let update = async |fields| {
+        it.client
+            .update_backup_schedule(&it.project, &name("nightly"), &body(fields))
+            .await
+            .unwrap()
+            .keep_all_before
+    };
+    let keep_one = json!({"retention": {"keep_last": 1}});
+    left_after_run(&it).await;
+    let old = left_after_run(&it).await;
+    // The retention in Chainfire's backup.
+    assert_eq!(update(keep_one.clone()).await, None);
+    mark_as_restored(&it.cluster).await;
+
+    assert!(update(json!({"enabled": true})).await.is_some());
+    let (first, second) = (left_after_run(&it).await, left_after_run(&it).await);
+    assert!(second.starts_with(&old), "{old:?} became {second:?}");
+    assert!(second.len() == 3 && second != first, "newer ones rotate");
+
+    assert_eq!(update(keep_one).await, None);
+    assert_eq!(left_after_run(&it).await.len(), 1);
+    mark_as_restored(&it.cluster).await;
+    assert_eq!(
+        left_after_run(&it).await.len(),
+        2,
+        "each restore needs its own confirmation"
+    );
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_restored_schedule_keeps_older_backups_until_its_retention_is_set() {
+    check_restored_schedule(false).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_restored_schedule_keeps_older_snapshots_until_its_retention_is_set() {
+    check_restored_schedule(true).await;
 }
