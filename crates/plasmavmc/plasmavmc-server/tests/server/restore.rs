@@ -9,7 +9,7 @@ use iam_client::{Node, Role};
 use plasmavmc_client::PlasmaClient;
 use plasmavmc_client::agent::node_disks_client::NodeDisksClient;
 use plasmavmc_client::agent::node_holdings_client::NodeHoldingsClient;
-use plasmavmc_client::agent::{Assignment, HeldVolume, Holdings, Purge, TrashReport};
+use plasmavmc_client::agent::{Assignment, HeldVolume, Holdings, Purge, TrashEntry, TrashReport};
 use plasmavmc_client::snapshots::VmSnapshotCreate;
 use plasmavmc_client::types::{
     NetworkCreate, NodeUpdate, Operation, OperationState, OrphanAdopt, Vm, VmCreate, VmState, VolumeState,
@@ -136,18 +136,41 @@ impl World {
 
     /// What `n1` is told to purge when it reports an empty trash.
     async fn purge_orders(&self) -> Vec<Purge> {
-        let identity = self.cluster.identity("node/n1");
+        self.sync_trash("n1", &[]).await
+    }
+
+    /// Reports the entries of a node's trash, and returns what it is told to purge.
+    async fn sync_trash(&self, node: &str, entries: &[&str]) -> Vec<Purge> {
+        let identity = self.cluster.identity(&format!("node/{node}"));
         let hub = channel(
             &self.server.endpoint(),
             Some(&identity),
             &ChannelOptions::default(),
         );
+        let entries = entries.iter().map(|&name| TrashEntry {
+            name: name.to_owned(),
+            used_bytes: 1 << 20,
+        });
         let report = TrashReport {
             class: "local".to_owned(),
+            entries: entries.collect(),
             ..TrashReport::default()
         };
         let orders = NodeDisksClient::new(hub.unwrap()).sync_trash(report).await;
         orders.unwrap().into_inner().purges
+    }
+
+    async fn eviction(&self, node: &str, vm: &Vm) -> Option<serde_json::Value> {
+        let key = format!("/plasmavmc/v1/evicted/{node}/{}", vm.id);
+        let found = self.cluster.store.get(key).await.unwrap()?;
+        Some(serde_json::from_slice(&found.value).unwrap())
+    }
+
+    /// The trash entry to which a node is told to move its copy of a VM.
+    async fn superseded_entry(&self, node: &str, vm: &Vm) -> String {
+        let eviction = self.eviction(node, vm).await.expect("the copy is ignored");
+        let item = eviction["trash_item"].as_str().unwrap();
+        format!("{item}.{}.superseded", vm.id)
     }
 
     async fn ended(&self, id: Option<String>) -> Operation {
@@ -472,21 +495,48 @@ async fn a_late_copy_in_a_reused_epoch_goes_to_the_trash() {
     for node in ["n3", "n2", "n1", "n3"] {
         world.report(node, &journal, &[]).await;
     }
-    let evictions = async |node: &str| {
-        let key = format!("/plasmavmc/v1/evicted/{node}/{}", vm.id);
-        let found = world.cluster.store.get(key).await.unwrap()?;
-        Some(serde_json::from_slice::<serde_json::Value>(&found.value).unwrap())
-    };
     for node in ["n1", "n2"] {
-        let eviction = evictions(node).await.expect("the late copy is ignored");
+        let eviction = world.eviction(node, &vm).await.expect("the late copy is ignored");
         assert!(
             eviction["trash_item"].is_string() && eviction["epoch"] == 2,
             "{node}: {eviction}"
         );
     }
-    assert_eq!(evictions("n3").await, None);
+    assert_eq!(world.eviction("n3", &vm).await, None);
     let vm = world.client.get_vm(&world.project, &vm.name).await.unwrap();
     assert_eq!(vm.node.as_deref(), Some("n3"));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_late_copy_joins_no_purged_item_and_no_item_of_another_node() {
+    let (world, agent) = World::start().await;
+    let (client, project) = (world.client.clone(), world.project.clone());
+    let vm = world.vm(&project, "web", None).await;
+    let backup = world.backup().await;
+    let old = power_off(agent).await;
+    let mut new = old.clone();
+    new[0].epoch += 1;
+
+    let world = world.restore(&backup, false).await;
+    world.report("n3", &new, &[]).await;
+    world.report("n2", &old, &[]).await;
+    let purged = world.superseded_entry("n2", &vm).await;
+    world.sync_trash("n2", &[&purged]).await;
+    let item = client.list_trash(&project).await.unwrap().remove(0);
+    client.purge_trash_item(&project, &item.id).await.unwrap();
+
+    for node in ["n2", "n4"] {
+        world.report(node, &new, &[]).await;
+        let entry = world.superseded_entry(node, &vm).await;
+        let orders = world.sync_trash(node, &[&entry]).await;
+        assert!(
+            orders.iter().all(|order| order.entry != entry),
+            "{node} is told to purge its newer copy"
+        );
+    }
+    let items = client.list_trash(&project).await.unwrap();
+    let nodes: Vec<_> = items.into_iter().filter_map(|item| item.node).collect();
+    assert_eq!(nodes, [name("n2"), name("n4")]);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -12,6 +12,7 @@ use super::spec::vm_record;
 use crate::migration::evicted;
 use crate::records::{EvictedRecord, VERSION, VmRecord, VolumeRecord};
 use crate::requests::WriteSet;
+use crate::trash::State;
 use crate::{Store, StoreError, encode, keys, retry, unchanged};
 
 const DOING: &str = "recording what a node holds";
@@ -53,7 +54,7 @@ impl Store {
         for (id, vm) in vms {
             if let Some(record) = records.get(&id) {
                 self.catch_up_vm(node, record, vm).await?;
-                if record.side_of(node).is_none() && self.is_superseded(record, vm.epoch).await? {
+                if record.side_of(node).is_none() {
                     self.supersede(node, record, vm.epoch).await?;
                 }
             } else if self
@@ -83,7 +84,17 @@ impl Store {
 
     /// Has a node move its old copy of a VM to the trash. Its directory was not mounted when the VM was evicted, or a restore has
     /// lost the record of that copy.
-    async fn supersede(&self, node: &Name, vm: &VmRecord, epoch: u64) -> Result<(), StoreError> {
+    async fn supersede(&self, node: &Name, listed: &VmRecord, epoch: u64) -> Result<(), StoreError> {
+        // The record may have changed since it was listed, by a failover or by catching up with this node.
+        let current = self
+            .get::<VmRecord>(&keys::vm(listed.project_id, listed.id))
+            .await?;
+        let Some(vm) = current.as_ref().map(|vm| &vm.value) else {
+            return Ok(());
+        };
+        if vm.side_of(node).is_some() || !self.is_superseded(vm, epoch).await? {
+            return Ok(());
+        }
         let key = keys::evicted(node, vm.id);
         let known = self.get::<EvictedRecord>(&key).await?;
         if known.as_ref().is_some_and(|known| known.value.epoch >= epoch) {
@@ -94,18 +105,17 @@ impl Store {
             .await?
             .into_iter()
             .map(|item| item.value);
-        let mut items = items.filter(|item| item.reason == TrashReason::Superseded);
+        // A restore lets epochs repeat, so the item of this epoch may be that of another copy, which the user has purged.
+        let mut items =
+            items.filter(|item| (item.reason, item.state) == (TrashReason::Superseded, State::Kept));
         let item = items.find(|item| {
             item.vm
                 .as_ref()
-                .is_some_and(|old| (old.id, old.placed.epoch) == (vm.id, epoch))
+                .is_some_and(|old| (old.id, old.placed.epoch, &old.placed.node) == (vm.id, epoch, node))
         });
-        let item = item
-            .map(|item| item.id)
-            .or_else(|| known.as_ref()?.value.trash_item);
         let eviction = EvictedRecord {
             migrated: false,
-            trash_item: Some(item.unwrap_or_else(uuid::Uuid::now_v7)),
+            trash_item: Some(item.map_or_else(uuid::Uuid::now_v7, |item| item.id)),
             ..evicted(vm, epoch)
         };
         let change = WriteSet {
