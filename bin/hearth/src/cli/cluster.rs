@@ -20,7 +20,7 @@ pub(crate) struct ClusterOptions {
     /// DNS name at which clients reach the cluster
     #[arg(long, value_name = "NAME")]
     pub(crate) public_name: Option<String>,
-    /// Number of nodes to run on this machine, 1 to 16 (default: 3, or 1 with --only; cannot be changed later)
+    /// Number of nodes to run on this machine, 1 to 16 (default: 3, or 1 with --only or --address; cannot be changed later)
     #[arg(long)]
     pub(crate) nodes: Option<u32>,
     /// DNS domain of the cluster (default: `hearth.internal`; cannot be changed later)

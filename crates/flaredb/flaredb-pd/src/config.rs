@@ -42,7 +42,7 @@ pub struct Pd {
     /// Accept plain text on loopback, with access to the keyspace DEFAULT only.
     #[serde(default)]
     pub plaintext_loopback: bool,
-    /// Replicas per region, each on a different store. With fewer stores, the largest odd number that fits.
+    /// Replicas per region, each on a different store. With fewer stores, the largest odd number that fits, or 2 on two stores.
     #[serde(default = "default_replicas")]
     pub replicas: usize,
     /// Number of stores needed to bootstrap the initial regions. Default: `replicas`.
