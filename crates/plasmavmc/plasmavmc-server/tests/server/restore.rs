@@ -512,6 +512,8 @@ async fn a_late_copy_joins_no_purged_item_and_no_item_of_another_node() {
     let (world, agent) = World::start().await;
     let (client, project) = (world.client.clone(), world.project.clone());
     let vm = world.vm(&project, "web", None).await;
+    // A purged item waits only for a registered node.
+    power_off(world.agent("n2").await).await;
     let backup = world.backup().await;
     let old = power_off(agent).await;
     let mut new = old.clone();
