@@ -1,5 +1,5 @@
 use anyhow::{Context, Result, ensure};
-use hearth_tests::{Platform, send, wait};
+use hearth_tests::{Platform, backup_target, send, wait};
 use nix::sys::signal::Signal;
 
 use super::Nodes;
@@ -126,6 +126,49 @@ fn after_a_power_cut_a_vm_has_lost_only_what_followed_its_last_replica() -> Resu
 }
 
 #[test]
+fn no_request_costs_the_replica_of_a_lost_volume() -> Result<()> {
+    Platform::light_scenario(&[], |platform| {
+        let (nodes, mut writer) = Nodes::start(platform)?;
+        backup_target::directory(platform, "backups")?;
+        nodes.run(&["backup create vm --wait"])?;
+        let backup = platform.json("backup list")?[0]["id"].take();
+        let restore = format!(
+            "vm restore {} --overwrite --wait",
+            backup.as_str().context("no ID")?
+        );
+        nodes.run(&[
+            "vm update vm --shutdown-timeout 1s --wait",
+            &restore,
+            "vm start vm --wait-for running",
+        ])?;
+        writer.check()?;
+        writer.fill(0..64, 8)?;
+        nodes.run(&["vm replication set vm --every 1d --wait"])?;
+
+        // The node notices this only when the restore has stopped the guest.
+        let log = platform.json("volume show log")?["id"].take();
+        let log = log.as_str().context("no ID")?;
+        std::fs::remove_dir_all(nodes.pool().join("node01/fast").join(log))?;
+        nodes.refuses(&restore, "only copy")?;
+        nodes.run(&["vm stop vm --force --wait"])?;
+        for request in [
+            "trash restore vm --overwrite",
+            "volume detach log",
+            "vm delete vm",
+        ] {
+            nodes.refuses(request, "only copy")?;
+        }
+        nodes.without_power("node01", || {
+            wait::until_ok("the node's leases have expired", 120, || {
+                nodes.run(&["vm replication failover vm"])
+            })
+        })?;
+        nodes.run(&["vm start vm --wait-for running"])?;
+        writer.check()
+    })
+}
+
+#[test]
 fn replication_survives_crashes_and_follows_its_schedule() -> Result<()> {
     if test_env::requires_full("crashes at every step of a replication, and its schedule") {
         return Ok(());
@@ -173,6 +216,9 @@ fn replication_survives_crashes_and_follows_its_schedule() -> Result<()> {
         })?;
         ensure!(shown()?["last_run"]["transferred_bytes"] == 0);
         nodes.crashing("agent-node02", "agent.replica.promoting", || {
+            // The failover finds this detachment unfinished.
+            send(platform.pid("agent-node01")?, Signal::SIGSTOP);
+            nodes.run(&["volume detach log"])?;
             nodes.without_power("node01", || {
                 wait::until_ok("the finding", 300, || {
                     platform
@@ -182,7 +228,7 @@ fn replication_survives_crashes_and_follows_its_schedule() -> Result<()> {
                         .map(drop)
                 })?;
                 nodes.refuses("vm replication delete vm", "only copy")?;
-                nodes.run(&["volume detach log", "vm replication failover vm"])
+                nodes.run(&["vm replication failover vm"])
             })
         })?;
         nodes.run(&["volume attach log vm --wait", "vm start vm --wait-for running"])?;

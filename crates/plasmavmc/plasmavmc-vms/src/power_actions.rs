@@ -213,6 +213,7 @@ async fn desired_state<'i>(
                 || record.snapshots.clone_source.is_some();
             let trash_item = cx.app.config().trash_item(*purge || is_empty);
             if trash_item.is_some() && record.desired != Desired::Deleted {
+                crate::replication::check_dispensable(view)?;
                 cx.scope.store.admit_trash_item(record.project_id).await?;
             }
             (record.desired != Desired::Deleted).then_some(DesiredState {

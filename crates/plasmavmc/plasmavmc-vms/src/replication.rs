@@ -1,7 +1,7 @@
 //! Requests on the replication of a VM, and where a replicated VM fails over to.
 
 use hearth_service::error::{ApiError, ErrorKind};
-use hearth_types::Name;
+use hearth_types::{Name, VolumeId};
 use iam_client::OpContext;
 use plasmavmc_client::replication::{self as wire, ReplicationSettings};
 use plasmavmc_core::admission::Activity;
@@ -117,15 +117,40 @@ pub async fn plan(
     cx.rewrite(Activity::Metadata, begun, before, after, change)
 }
 
-fn check_dispensable(view: &VmView) -> Result<(), ApiError> {
-    if view.record.value.bootable_replica().is_some() && !(view.node_alive && view.missing_disks().is_empty())
-    {
-        return Err(
-            precondition("the present replica may be the only copy of the VM's disks")
-                .hint("repair the VM's node, or run `hearth vm replication failover` first"),
-        );
+/// Refuses a request after which a replica that may be the only copy would be overwritten or deleted. The trash cannot keep
+/// what the VM's own node has lost.
+pub fn check_dispensable(view: &VmView) -> Result<(), ApiError> {
+    let vm = &view.record.value;
+    let Some(replica) = vm.bootable_replica() else {
+        return Ok(());
+    };
+    // The message about a missing volume contains its ID.
+    let is_unreplicated = |message: &String| {
+        let mut others = vm.volumes.iter().filter(|volume| !replica.has(volume));
+        others.any(|volume| message.contains(&volume.id.to_string()))
+    };
+    if view.node_alive && view.missing_disks().iter().all(is_unreplicated) {
+        return Ok(());
     }
-    Ok(())
+    let (name, node) = (&vm.name, &vm.placed.node);
+    Err(precondition(format!(
+        "the replica on node {} may be the only copy of the disks of VM `{name}`",
+        replica.node
+    ))
+    .hint(format!(
+        "repair node {node}, or run `hearth vm replication failover {name}` while it is down; \
+         `hearth vm delete {name} --purge` discards the VM and its replica"
+    )))
+}
+
+/// [`check_dispensable`], if the replica has this volume.
+pub(crate) fn check_volume_dispensable(view: &VmView, id: VolumeId) -> Result<(), ApiError> {
+    let vm = &view.record.value;
+    let volume = vm.local_volumes().find(|volume| volume.id == id);
+    match vm.bootable_replica().zip(volume) {
+        Some((replica, volume)) if replica.has(volume) => check_dispensable(view),
+        _ => Ok(()),
+    }
 }
 
 /// Refuses a disk that would make every run of the VM's replication fail.
@@ -274,7 +299,7 @@ async fn fail_over(cx: &Context<'_>, before: &VmView) -> Result<Planned, ApiErro
             .is_some_and(|guard| guard.lease)
     {
         return Err(precondition(format!(
-            "node {} is up{}, and has newer data than the replica",
+            "node {} is up{}, and may have newer data than the replica",
             vm.placed.node,
             if before.node_alive {
                 ""
@@ -293,7 +318,7 @@ async fn fail_over(cx: &Context<'_>, before: &VmView) -> Result<Planned, ApiErro
             "the guest may still be writing to the shared volume `{}`",
             shared.name
         ))
-        .hint("only HA, which fences the node, restarts such a VM"));
+        .hint("stop the VM while its node or a replacement of that name is up, then try again; only HA fences a running one"));
     }
     let replica = vm.bootable_replica().ok_or_else(|| {
         precondition("the VM's root disk has no complete replica")

@@ -131,6 +131,7 @@ pub async fn plan(cx: &Context<'_>, subject: &Subject, action: &VolumeAction) ->
         VolumeAction::Detach => match &mut vm {
             Some(vm) => {
                 detach(&mut after, vm)?;
+                crate::replication::check_volume_dispensable(subject.vm()?, after.id)?;
                 (
                     OperationKind::DetachVolume,
                     Activity::Detach,

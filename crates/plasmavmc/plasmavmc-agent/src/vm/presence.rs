@@ -83,16 +83,24 @@ impl VmTask {
             }
             checks.push(self.inspect_state(root.parent().unwrap_or(&root), spec, &mut files));
         }
-        // A running guest has its volumes open, and must stay manageable while shared storage hangs.
-        for volume in volumes_of(spec).filter(|_| self.machine.is_none()) {
-            checks.push(self.node.volumes.check_present(volume));
-            is_incomplete |=
-                volume.class != crate::ceph::CLASS && self.node.volumes.is_new(volume).unwrap_or(false);
-        }
-        let missing: Vec<String> = checks
+        let mut missing: Vec<String> = checks
             .iter()
             .filter_map(|check| Some(chain(check.as_ref().err()?)))
             .collect();
+        // A running guest has its volumes open, and must stay manageable while shared storage hangs.
+        for volume in volumes_of(spec).filter(|_| self.machine.is_none()) {
+            if let Err(error) = self.node.volumes.check_present(volume) {
+                // The control plane tells by the ID whether a replica has the volume.
+                let (id, message) = (&volume.volume_id, chain(&error));
+                missing.push(if message.contains(id) {
+                    message
+                } else {
+                    format!("volume {id}: {message}")
+                });
+            }
+            is_incomplete |=
+                volume.class != crate::ceph::CLASS && self.node.volumes.is_new(volume).unwrap_or(false);
+        }
         if missing != self.presence.report.missing {
             self.snapshots.recheck();
         }

@@ -67,6 +67,7 @@ impl Request<'_> {
             );
         }
         self.check_replaceable(vm)?;
+        plasmavmc_vms::replication::check_dispensable(view)?;
         let store = self.scope.store;
         let jobs = store.jobs(Some(vm.project_id)).await?;
         let earlier: Vec<_> = jobs.records().collect();

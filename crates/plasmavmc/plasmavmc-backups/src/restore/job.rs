@@ -251,7 +251,12 @@ async fn import(
         done_bytes += file.size_bytes;
     }
     // The last moment at which a refusal of the settings leaves the VM untouched.
-    restored_record(job, task, &job.vm().await?, backup).await?;
+    let view = job.vm().await?;
+    restored_record(job, task, &view, backup).await?;
+    // A lost volume is reported only once its guest has stopped. An interrupted commit must finish, and a lost session is retried.
+    if view.node_alive && !matches!(task.stage, Stage::Committing) {
+        plasmavmc_vms::replication::check_dispensable(&view)?;
+    }
     protection::check_volumes_of(job.store(), &vm, |held| {
         held.boot || task.volumes.iter().any(|restored| restored.id == held.id)
     })

@@ -574,7 +574,7 @@ impl Plan<'_> {
         })?;
         let vm = &view.record.value;
         check_unprotected(vm)?;
-
+        crate::replication::check_dispensable(&view)?;
         if !view.stays_off() || view.seen().is_none_or(|seen| seen.generation < vm.generation) {
             return Err(refused(
                 format!("VM `{}` is not stopped, or has a change in progress", vm.name),

@@ -21,6 +21,7 @@ use plasmavmc_hub::transfer::{Import, Item};
 use plasmavmc_image::{ImportError, MappedDisk};
 use plasmavmc_store::jobs::TransferKind;
 use plasmavmc_store::records::{VmRecord, VolumeRecord};
+use plasmavmc_store::vm::VmView;
 
 use super::body::{BLOCK_BYTES, Blocks};
 use super::{Opener, begin_transfer, open, update};
@@ -63,10 +64,9 @@ pub async fn upload(
     }
     crate::protection::check_volume(&volume)?;
     // Checked again later, but a long upload should not be in vain.
-    if let Some(vm) = volume.volume.vm()
-        && let Some(vm) = scope.store.vm(scope.project.id, vm).await?
-    {
+    if let Some(vm) = holder(&scope, &volume).await? {
         check_stopped(&volume, &vm.record.value)?;
+        crate::replication::check_volume_dispensable(&vm, volume.id)?;
     }
     // The old contents go to the trash.
     scope.store.admit_trash_item(scope.project.id).await?;
@@ -84,6 +84,14 @@ pub async fn upload(
     let answer = shown(&scope, &volume).await?.volume;
     once.keep(&answer, Vec::new()).await?;
     Ok(answer)
+}
+
+/// The VM that the volume is attached to.
+async fn holder(scope: &Scope<'_>, volume: &VolumeRecord) -> Result<Option<VmView>, ApiError> {
+    match volume.volume.vm() {
+        Some(vm) => Ok(scope.store.vm(scope.project.id, vm).await?),
+        None => Ok(None),
+    }
 }
 
 fn check_stopped(volume: &VolumeRecord, vm: &VmRecord) -> Result<(), ApiError> {
@@ -144,6 +152,9 @@ impl Upload<'_> {
             return Err(self.changed());
         }
         crate::protection::check_volume(&now)?;
+        if let Some(vm) = holder(self.scope, &now).await? {
+            crate::replication::check_volume_dispensable(&vm, now.id)?;
+        }
         self.job.begin_commit().await?;
         import.commit().await?;
         if now.volume.keeper().is_none() {
