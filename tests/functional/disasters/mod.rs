@@ -7,6 +7,7 @@ mod key_rotation;
 mod lost_cluster;
 mod lost_machines;
 mod reissue;
+mod replacement;
 mod runbook;
 
 use std::fs;

@@ -1,0 +1,84 @@
+//! A machine is lost with VMs on it, and its replacement takes its name. The steps are in `replacement.sh`.
+
+use anyhow::{Context, Result};
+use hearth_tests::machines::{Machine, Machines};
+
+use super::runbook::Runbook;
+use super::{destroy, join, scenario, sign_in, wait_for_replicas};
+use crate::functional::machines::token;
+
+#[test]
+fn the_vms_of_a_lost_compute_node_are_recovered() -> Result<()> {
+    scenario(3, |machines| {
+        let (survivor, lost) = (machines.get(1)?, machines.get(2)?);
+        survivor.done(&format!(
+            "up --no-first-vm --name survivor --address {}",
+            survivor.address
+        ))?;
+        join(lost, survivor, "--name lost --roles compute")?;
+        replace(machines, lost, survivor, "compute")
+    })
+}
+
+#[test]
+fn the_vms_of_the_first_machine_are_recovered() -> Result<()> {
+    if test_env::requires_full("replacing a control-plane node under its name") {
+        return Ok(());
+    }
+    scenario(4, |machines| {
+        let (lost, survivor) = (machines.get(1)?, machines.get(2)?);
+        lost.done(&format!(
+            "up --no-first-vm --name lost --address {}",
+            lost.address
+        ))?;
+        join(survivor, lost, "--name survivor")?;
+        join(machines.get(4)?, lost, "--roles control-plane")?;
+        sign_in(survivor, &lost.password()?)?;
+        wait_for_replicas(survivor, 3)?;
+        replace(machines, lost, survivor, "control-plane,compute")?;
+        wait_for_replicas(survivor, 3)
+    })
+}
+
+fn step(on: &Machine, name: &str) -> Result<()> {
+    let steps = hearth_tests::root().join("tests/functional/disasters/replacement.sh");
+    let command = on.shell(&format!(r#". "$STEPS"; set -x; {name}"#));
+    command
+        .env("STEPS", steps)
+        .ok()
+        .map(drop)
+        .with_context(|| name.to_owned())
+}
+
+/// The third machine is the replacement.
+fn replace(machines: &Machines, lost: &Machine, survivor: &Machine, roles: &str) -> Result<()> {
+    let (runbook, replacement) = (Runbook::open("lost-machine")?, machines.get(3)?);
+    step(survivor, "set_storage")?;
+    step(lost, "set_storage")?;
+    step(survivor, "create_vms")?;
+
+    destroy(lost, machines)?;
+    step(lost, "lose_pool")?;
+    survivor.wait_for_failover()?;
+    step(survivor, "fail_over")?;
+    runbook.run("Remove it", survivor, &[("NODE", "lost")])?;
+    if roles != "compute" {
+        runbook.run("Rotate the keys", survivor, &[])?;
+    }
+    step(survivor, "restore_elsewhere")?;
+
+    let token = token(survivor, &format!("--name lost --roles {roles}"))?;
+    runbook.run(
+        "Join the replacement",
+        replacement,
+        &[("ADDRESS", &survivor.address), ("TOKEN", &token)],
+    )?;
+    step(replacement, "set_storage")?;
+    step(survivor, "restore_in_place")?;
+
+    step(replacement, "hearth down --guest-timeout 1")?;
+    survivor.wait_for_failover()?;
+    step(survivor, "fail_over_late")?;
+    step(replacement, "hearth up")?;
+    step(survivor, "check_recovered")
+}
