@@ -145,10 +145,36 @@ fn no_request_costs_the_replica_of_a_lost_volume() -> Result<()> {
         writer.fill(0..64, 8)?;
         nodes.run(&["vm replication set vm --every 1d --wait"])?;
 
-        // The node notices this only when the restore has stopped the guest.
+        // The volume disappears under the running guest, and comes back.
         let log = platform.json("volume show log")?["id"].take();
-        let log = log.as_str().context("no ID")?;
-        std::fs::remove_dir_all(nodes.pool().join("node01/fast").join(log))?;
+        let log = nodes
+            .pool()
+            .join("node01/fast")
+            .join(log.as_str().context("no ID")?);
+        let away = nodes.pool().join("node01/away");
+        let status = || platform.hearth("-o json status").run();
+        std::fs::rename(&log, &away)?;
+        wait::until_ok("the finding", 60, || {
+            status()?.says(&["disk-missing", "default/vm lacks"]).map(drop)
+        })?;
+        for request in [
+            &restore,
+            "volume detach log",
+            "vm delete vm",
+            "vm replication delete vm",
+        ] {
+            nodes.refuses(request, "only copy")?;
+        }
+        // The guest still has it open, so its latest writes can be saved.
+        writer.fill(0..32, 9)?;
+        nodes.run(&["vm replication run vm --wait", "backup create vm --wait"])?;
+        std::fs::rename(&away, &log)?;
+        wait::until("the finding is gone", 60, || {
+            Ok((!status()?.stdout.contains("disk-missing")).then_some(()))
+        })?;
+
+        // If the request comes before the node's next report, its job must refuse it.
+        std::fs::remove_dir_all(&log)?;
         nodes.refuses(&restore, "only copy")?;
         nodes.run(&["vm stop vm --force --wait"])?;
         for request in [
@@ -165,6 +191,37 @@ fn no_request_costs_the_replica_of_a_lost_volume() -> Result<()> {
         })?;
         nodes.run(&["vm start vm --wait-for running"])?;
         writer.check()
+    })
+}
+
+#[test]
+fn a_replica_keeps_the_uefi_variables_that_a_running_guest_has_lost() -> Result<()> {
+    Platform::light_scenario(&[], |platform| {
+        let (nodes, _) = Nodes::start(platform)?;
+        nodes.run(&[
+            "vm stop vm --force --wait",
+            "vm update vm --firmware uefi --memory 128MiB",
+            "vm start vm --wait-for running",
+            "vm pause vm --wait",
+            "vm replication set vm --every 1d --wait",
+        ])?;
+        let id = platform.vm("vm")?["id"].take();
+        let file = format!("vms/{}/efivars.fd", id.as_str().context("no ID")?);
+        let variables = |agent: &str| platform.data().join(agent).join(&file);
+        let before = std::fs::read(variables("agent-node01"))?;
+        std::fs::remove_file(variables("agent-node01"))?;
+        nodes.refuses("vm replication run vm --wait", "efivars.fd` is missing")?;
+        nodes.run(&["vm stop vm --force --wait"])?;
+        nodes.without_power("node01", || {
+            wait::until_ok("the node's leases have expired", 120, || {
+                nodes.run(&["vm replication failover vm"])
+            })
+        })?;
+        let after = wait::until("the promoted replica", 60, || {
+            Ok(std::fs::read(variables("agent-node02")).ok())
+        })?;
+        ensure!(after == before, "the UEFI variables differ");
+        Ok(())
     })
 }
 

@@ -58,7 +58,7 @@ use crate::volumes::Ready;
 use crate::{disks, hardware};
 use hotplug::Hotplug;
 use power::{CpuAction, GuestStatus};
-pub(crate) use presence::expect_state_reset;
+pub(crate) use presence::{check_state, expect_state_reset};
 pub(crate) use snapshots::CloneRequest;
 
 /// How often an idle VM is polled.

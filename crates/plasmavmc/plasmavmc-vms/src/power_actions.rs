@@ -212,8 +212,10 @@ async fn desired_state<'i>(
             let is_empty = (view.phase() == Phase::Gone && record.boot_volume().is_none())
                 || record.snapshots.clone_source.is_some();
             let trash_item = cx.app.config().trash_item(*purge || is_empty);
-            if trash_item.is_some() && record.desired != Desired::Deleted {
+            if !*purge && record.desired != Desired::Deleted {
                 crate::replication::check_dispensable(view)?;
+            }
+            if trash_item.is_some() && record.desired != Desired::Deleted {
                 cx.scope.store.admit_trash_item(record.project_id).await?;
             }
             (record.desired != Desired::Deleted).then_some(DesiredState {

@@ -11,8 +11,9 @@ pub(super) fn all(facts: &ClusterFacts, compute: &ComputeFacts, findings: &mut V
     for vm in &compute.missing_disks {
         let (what, _) = vm.reason.rsplit_once("; ").unwrap_or((&vm.reason, ""));
         findings.push(DISK_MISSING.finding(&vm.node, format!("the VM {} lacks a disk: {what}", vm.name),
-            "mount its file system, and the VM recovers by itself; if the data is lost, use a replica with \
-             `hearth vm replication failover`, or else run `hearth vm restore BACKUP --overwrite` or delete the VM"));
+            "mount its file system, and the VM recovers by itself; back up a running guest before you stop it; \
+             if the data is lost, use a replica with `hearth vm replication failover`, or else run \
+             `hearth vm restore BACKUP --overwrite` or delete the VM"));
     }
     for vm in &compute.waiting_vms {
         findings.push(HA_WAITING.finding(

@@ -174,9 +174,7 @@ async fn run(node: &Node, wanted: &Assignment, job: &Job, background: bool) -> R
         job,
         last,
     };
-    let sent = lease
-        .run(Box::pin(sender.send(wanted.generation, &mut stream)))
-        .await;
+    let sent = lease.run(Box::pin(sender.send(wanted, &mut stream))).await;
     drop(lease);
     if let Err(TransferError::Vm(VmError::Migration(MigrationError::Disconnected))) = sent
         && let Ok(Err(why)) = timeout(HELLO_LIMIT, Message::receive(&mut stream)).await
@@ -273,7 +271,7 @@ impl Sender<'_> {
         Ok(export)
     }
 
-    async fn send(self, generation: u64, stream: &mut PeerStream) -> Result<(), TransferError> {
+    async fn send(self, wanted: &Assignment, stream: &mut PeerStream) -> Result<(), TransferError> {
         let (loan, taken_at_ms) = (
             &self.lease.loan,
             i64::try_from(hearth_service::clock::now_s() * 1000).unwrap_or(0),
@@ -285,6 +283,10 @@ impl Sender<'_> {
             self.export_stopped().await?
         };
         let state = state_files::read(loan.root.dir())?;
+        // A run replaces all of the replica's state files, which may be the only copies.
+        let mut absent: Vec<String> = wanted.disks.iter().flat_map(|plan| plan.files.clone()).collect();
+        absent.retain(|file| state.iter().all(|(name, _)| name != file));
+        crate::vm::check_state(loan.root.dir(), &loan.spec, &absent).map_err(VmError::from)?;
         let mut disks = Vec::new();
         for (index, (name, pool, _)) in self.job.disks.iter().enumerate() {
             let (size_bytes, mode) = match (
@@ -308,7 +310,7 @@ impl Sender<'_> {
         Message::Run(Run {
             checkpoint: export.checkpoint.clone(),
             taken_at_ms,
-            generation,
+            generation: wanted.generation,
             request: self.job.plan.request,
             disks: disks.clone(),
         })

@@ -141,6 +141,10 @@ impl Hotplug {
         self.seen.push(seen(volume, 0, Some(chain(why))));
     }
 
+    pub(crate) fn has_seen(&self, volume: &Volume) -> bool {
+        self.seen.iter().any(|seen| is_about(seen, volume))
+    }
+
     /// The volume states to report, and whether they are complete for this assignment.
     pub(crate) fn report(&self, wanted: &Assignment) -> (Vec<VolumeSeen>, bool) {
         (self.seen.clone(), self.generation == Some(wanted.generation))

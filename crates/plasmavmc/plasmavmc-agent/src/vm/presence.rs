@@ -66,6 +66,22 @@ pub(crate) fn expect_state_reset(directory: &Path) -> Result<(), VmError> {
     Ok(())
 }
 
+/// Fails if the VM needs one of the `absent` state files, unless they were removed on purpose.
+pub(crate) fn check_state(directory: &Path, spec: &VmSpec, absent: &[String]) -> Result<(), VolumeError> {
+    let settings = spec.settings().unwrap_or_default();
+    let needed = state_files::needed(
+        directory,
+        settings.has_uefi(),
+        settings.has_secure_boot(),
+        settings.tpm == Some(true),
+    );
+    let missing = needed
+        .into_iter()
+        .find(|file| absent.iter().any(|name| name == file.name))
+        .filter(|_| !directory.join(STATE_RESET).exists());
+    missing.map_or(Ok(()), |file| Err(VolumeError::Missing(file.path)))
+}
+
 impl VmTask {
     pub(super) fn inspect_disks(&mut self, wanted: &Assignment, hypervisor: &dyn Hypervisor) {
         let Some(spec) = &wanted.spec else { return };
@@ -87,8 +103,12 @@ impl VmTask {
             .iter()
             .filter_map(|check| Some(chain(check.as_ref().err()?)))
             .collect();
-        // A running guest has its volumes open, and must stay manageable while shared storage hangs.
-        for volume in volumes_of(spec).filter(|_| self.machine.is_none()) {
+        for volume in volumes_of(spec) {
+            // A running guest must stay manageable while shared storage hangs. A volume leaves the trash when it is hot-plugged.
+            let is_in_trash = volume.restore.is_some() && !self.hotplug.has_seen(volume);
+            if self.machine.is_some() && (volume.class != "local" || is_in_trash) {
+                continue;
+            }
             if let Err(error) = self.node.volumes.check_present(volume) {
                 // The control plane tells by the ID whether a replica has the volume.
                 let (id, message) = (&volume.volume_id, chain(&error));
@@ -141,17 +161,7 @@ impl VmTask {
             }
             return Ok(());
         }
-        let settings = spec.settings().unwrap_or_default();
-        let needed = state_files::needed(
-            directory,
-            settings.has_uefi(),
-            settings.has_secure_boot(),
-            settings.tpm == Some(true),
-        );
-        let missing = needed
-            .into_iter()
-            .find(|file| absent.iter().any(|name| name == file.name));
-        missing.map_or(Ok(()), |file| Err(VolumeError::Missing(file.path)))
+        check_state(directory, spec, &absent)
     }
 
     /// Keeps a guest off while a disk is missing. There is no back-off, so that it starts as soon as the disk is back.

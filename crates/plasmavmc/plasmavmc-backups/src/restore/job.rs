@@ -253,7 +253,7 @@ async fn import(
     // The last moment at which a refusal of the settings leaves the VM untouched.
     let view = job.vm().await?;
     restored_record(job, task, &view, backup).await?;
-    // A lost volume is reported only once its guest has stopped. An interrupted commit must finish, and a lost session is retried.
+    // A disk may have been lost since the request. An interrupted commit must finish, and a lost session is retried.
     if view.node_alive && !matches!(task.stage, Stage::Committing) {
         plasmavmc_vms::replication::check_dispensable(&view)?;
     }
