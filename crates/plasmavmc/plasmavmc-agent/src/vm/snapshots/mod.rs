@@ -152,10 +152,6 @@ impl VmTask {
                 self.stop_reclaiming(Duration::ZERO).await?;
             }
         }
-        if self.presence.missing().is_some() && self.snapshots.is_merging() {
-            // Nothing would poll the merge, and replication waits for it.
-            self.yield_disks().await;
-        }
         // The layers below a missing one would look unused.
         if self.presence.missing().is_some() || !self.reclaim(wanted, spec).await {
             for id in std::mem::take(&mut self.snapshots.unpinned) {
