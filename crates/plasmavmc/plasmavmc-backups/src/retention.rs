@@ -9,7 +9,7 @@ use plasmavmc_core::backup::Retention;
 use plasmavmc_store::time::rfc3339;
 use plasmavmc_store::{Store, StoreError};
 
-use crate::metadata::{Metadata, VOLUME_PREFIX};
+use crate::metadata::{Metadata, STATE_PREFIX, VOLUME_PREFIX};
 
 /// Exempts what is older than a restore of Chainfire from pruning, until the schedule's retention is set again. The restored
 /// schedule may have been deleted, disabled or given a longer retention after Chainfire's backup.
@@ -74,7 +74,8 @@ impl<'a> Candidate<'a> {
         }
     }
 
-    /// A volume that has left its VM may have no other backup. After a failed boot test, so may a guest that boots.
+    /// A volume that has left its VM may have no other backup, nor may lost UEFI or TPM state.
+    /// After a failed boot test, the same holds for a guest that boots.
     pub(super) fn of_vm(backups: &'a [(Manifest, Metadata)]) -> Vec<Self> {
         let booted = |metadata: &Metadata| metadata.verification.as_ref().and_then(|last| last.booted);
         let has_failed = backups
@@ -82,7 +83,7 @@ impl<'a> Candidate<'a> {
             .any(|(_, metadata)| booted(metadata) == Some(false));
         let candidates = backups.iter().map(|(backup, metadata)| {
             let mut holds = file_names(backup);
-            holds.retain(|name| name.starts_with(VOLUME_PREFIX));
+            holds.retain(|name| name.starts_with(VOLUME_PREFIX) || name.starts_with(STATE_PREFIX));
             if has_failed && let Some(boots) = booted(metadata) {
                 // The last test is kept too, as the evidence.
                 holds.push(BOOT_TESTED);

@@ -96,10 +96,18 @@ async fn retention_keeps_the_last_good_backup_of_every_disk() {
         plasmavmc_client::types::VolumeState::Available,
     )
     .await;
+    let state = format!("{}/state/uefi-vars", web.id);
+    it.fill(&state, 4);
     run().await;
+    run().await;
+    it.agent.memory.lock().unwrap().disks.remove(&state);
     run().await;
     let good = it.backups().await;
-    assert_eq!(good.len(), 2, "the last backup of the volume, and the newest");
+    assert_eq!(
+        good.len(),
+        3,
+        "the last with the volume, the last with the UEFI variables, and the newest"
+    );
 
     // The next backup reuses chunks that have rotted since a manual backup stored them.
     let intact = it.chunks();
