@@ -133,6 +133,12 @@ fn disks_change_pool_and_class_in_place() -> Result<()> {
             "vm start vm --wait-for running",
         ])?;
         writer.check()?;
+
+        nodes.run(&["vm delete vm --wait", "volume move data --node node01 --wait"])?;
+        let restored = platform.hearth("trash restore vm").ok()?;
+        restored.says(&["the volume `data`", "has moved"])?;
+        nodes.run(&["volume attach data vm", "vm start vm --wait-for running"])?;
+        writer.check()?;
         nodes.has_disks(&["agent-node02/volumes", "agent-node02/volumes", "shared/volumes"])?;
         nodes.run(&[
             "vm delete vm --purge --wait",

@@ -65,6 +65,8 @@ impl Listing {
         for vm in &self.vms {
             let state = if vm["paused"] == true {
                 "paused"
+            } else if vm["state"] == "stopped" && vm["desired_power"] == "on" {
+                "about to start"
             } else {
                 text(&vm["state"])
             };

@@ -83,6 +83,8 @@ pub(super) struct Model {
 pub(super) struct Request {
     pub(super) action: Action,
     pub(super) vm: String,
+    /// Also while the deletion is unfinished.
+    pub(super) is_vm_deleted: bool,
     pub(super) volume: String,
     pub(super) snapshot: String,
     pub(super) backup: String,
@@ -208,6 +210,7 @@ impl Model {
         Request {
             action,
             vm: vm.name.clone(),
+            is_vm_deleted: vm.is_deleted,
             volume: name(volume.map(|volume| &volume.name)),
             snapshot: name(choose(&vm.snapshots, choice).map(|saved| &saved.name)),
             backup: name(choose(&vm.backups, choice).map(|saved| &saved.name)),

@@ -189,9 +189,9 @@ impl Project<'_> {
             .to_owned())
     }
 
-    fn other_storage(&self, volume: &str) -> Value {
+    fn other_storage(&self, request: &Request, volume: &str) -> Value {
         // A deleted VM would not get back a volume that has gone to another node.
-        let is_local = self.listing.volume(volume)["class"] == "shared" && !self.model.vm.is_deleted;
+        let is_local = self.listing.volume(volume)["class"] == "shared" && !request.is_vm_deleted;
         json!({ "class": if is_local { "local" } else { "shared" }, "node": is_local.then(|| &self.listing.vm(&self.model.vm.name)["node"]).filter(|_| self.listing.volume(volume)["vm"].is_null()) })
     }
 
@@ -219,8 +219,8 @@ impl Project<'_> {
             CreateVolume if self.model.storage == Storage::Local => {
                 json!({ "name": name, "size_bytes": size })
             }
-            MoveVolume => self.other_storage(&request.volume),
-            MoveRoot => self.other_storage(text(&self.listing.vm(vm)["boot_volume"])),
+            MoveVolume => self.other_storage(request, &request.volume),
+            MoveRoot => self.other_storage(request, text(&self.listing.vm(vm)["boot_volume"])),
             Replicate => json!({ "interval_s": 60 }),
             CreateVolume => json!({ "name": name, "size_bytes": size, "class": "shared" }),
             CopyVolume => json!({ "name": name, "source": request.volume, "snapshot": true }),
