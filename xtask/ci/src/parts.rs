@@ -104,6 +104,7 @@ impl Part {
         match self.name {
             "aegis-policies" => Some("iam-authz"),
             "chainfire" => Some("chainfire-*"),
+            "flaredb" => Some("flaredb-*"),
             "flashdns" => Some("flashdns-*"),
             _ => None,
         }
