@@ -34,6 +34,8 @@ pub(crate) enum KeepError {
     Chainfire(#[from] Error),
     #[error("another placement driver is now the leader")]
     Deposed,
+    #[error("it resigned because its machine is being removed")]
+    Resigned,
     #[error("the stored {0} is corrupt")]
     Damaged(&'static str),
     #[error(transparent)]

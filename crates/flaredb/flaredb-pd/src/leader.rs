@@ -2,7 +2,7 @@
 //! over a bounded queue.
 //!
 //! ```text
-//!   follower --campaign won, state read--> leads --lease lost, or Chainfire says no--> follower
+//!   follower --campaign won, state read--> leads --lease lost, Chainfire error, or resignation--> follower
 //! ```
 
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -98,6 +98,8 @@ pub(crate) struct Term {
     demand: Notify,
     /// A database may have been marked as deleted.
     pub(crate) deletions: Notify,
+    /// Ends the term and revokes its lease.
+    pub(crate) resignation: Notify,
 }
 
 /// What requests see. Clones share it.
@@ -257,6 +259,7 @@ impl Leader {
             asked: AtomicBool::new(false),
             demand: Notify::new(),
             deletions: Notify::new(),
+            resignation: Notify::new(),
         });
         let mut owner = Owner {
             keep: keep.clone(),
@@ -273,6 +276,12 @@ impl Leader {
             ended = windows(&keep, &term) => ended,
             ended = owner.serve(events) => ended,
             () = databases::erase(&self.shared, &self.address, &self.identity) => Ok(()),
+            () = term.resignation.notified() => {
+                // A request that arrives after a successor's first timestamp must not get one from this term.
+                self.shared.set(None);
+                lease.revoke().await?;
+                Err(KeepError::Resigned)
+            }
         }
     }
 }

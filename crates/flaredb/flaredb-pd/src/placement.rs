@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use chainfire_client::Client;
 use flaredb_client::wire::own::placement_server::Placement;
 use flaredb_client::wire::own::{
     CancelReply, CancelRequest, ChangeStoreReply, ChangeStoreRequest, HeartbeatReply, HeartbeatRequest,
@@ -19,6 +20,7 @@ use tokio::time::Instant;
 use tonic::{Request, Response, Status};
 
 use crate::leader::{Event, Shared};
+use crate::members::Member;
 use crate::pd::access;
 
 /// The certificate of stores.
@@ -28,7 +30,8 @@ const KINDLING_IDENTITY: &str = "service/kindling";
 
 pub(crate) struct PlacementService {
     pub(crate) shared: Shared,
-    pub(crate) own: String,
+    pub(crate) client: Client,
+    pub(crate) own: Member,
     pub(crate) grants: Arc<Grants>,
 }
 
@@ -123,6 +126,7 @@ impl Placement for PlacementService {
             self.check_operator(&request)?;
         }
         let request = request.into_inner();
+        self.hand_over_if_removed(&request).await?;
         Ok(Response::new(
             self.shared.ask(|reply| Event::Retire(request, reply)).await?,
         ))
@@ -189,7 +193,7 @@ impl Placement for PlacementService {
             stores: stores.collect(),
             regions: regions.collect(),
             keyspaces: keyspaces.collect(),
-            leader: self.own.clone(),
+            leader: self.own.name.clone(),
             planned: term.planned(&cluster),
         }))
     }

@@ -13,6 +13,8 @@ use crate::cluster::{Cluster, SILENT, Store, StoreRecord};
 use crate::keep::KeepError;
 use crate::leader::{Owner, Term};
 use crate::lost_stores::has_quorum;
+use crate::members::{Member, Members};
+use crate::placement::PlacementService;
 
 /// Names of retired stores that are remembered.
 const MAX_RETIRED: usize = 64;
@@ -40,10 +42,31 @@ impl Cluster {
     }
 }
 
-fn is_on_machine(store: &StoreRecord, machine: &RetireRequest) -> bool {
-    let address = store.address.parse::<SocketAddr>();
-    store.name == format!("flaredb-1-{}", machine.node)
+fn is_on_machine(role: &str, name: &str, address: &str, machine: &RetireRequest) -> bool {
+    let address = address.parse::<SocketAddr>();
+    name == format!("{role}-{}", machine.node)
         || address.is_ok_and(|address| machine.address.parse() == Ok(address.ip()))
+}
+
+impl PlacementService {
+    /// Resigns if this leader's machine is being removed, and fails so that the client retries at the successor. Otherwise
+    /// FlareDB would have no leader from the revocation of the machine's certificates until the lease expires.
+    pub(crate) async fn hand_over_if_removed(&self, machine: &RetireRequest) -> Result<(), Status> {
+        let term = self.shared.term()?;
+        let is_leaving =
+            |member: &Member| is_on_machine("flaredb-pd", &member.name, &member.address, machine);
+        if !machine.remove || !is_leaving(&self.own) {
+            return Ok(());
+        }
+        let members = Members::load(&self.client, &self.own).await?;
+        if members.all.iter().all(is_leaving) {
+            return Ok(());
+        }
+        term.resignation.notify_one();
+        Err(Status::unavailable(
+            "the placement driver is transferring its leadership",
+        ))
+    }
 }
 
 #[derive(Clone, Copy)]
@@ -131,7 +154,7 @@ impl Owner {
                 .values()
                 .map(|store| store.record.clone()),
         );
-        stores.retain(|store| is_on_machine(store, &request));
+        stores.retain(|store| is_on_machine("flaredb-1", &store.name, &store.address, &request));
         if stores.is_empty() {
             return Ok(Ok(RetireReply::default()));
         }

@@ -119,7 +119,8 @@ pub fn run(config: Config, tasks: Tasks) -> RoleFuture<ServerError> {
         });
         let placement = PlacementService {
             shared: shared.clone(),
-            own: own.name.clone(),
+            client: client.clone(),
+            own: own.clone(),
             grants: grants.clone(),
         };
         let databases = DatabaseService {

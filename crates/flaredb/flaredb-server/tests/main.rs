@@ -21,6 +21,7 @@ mod python;
 mod raw;
 mod repair;
 mod restore;
+mod retire;
 mod tikv_client;
 mod transactions;
 mod upgrade;

@@ -77,7 +77,7 @@ fn child() {
 pub struct Server {
     name: String,
     role: &'static str,
-    config: PathBuf,
+    pub config: PathBuf,
     log: PathBuf,
     /// More of its environment, from its next start on.
     pub environment: Vec<(&'static str, String)>,

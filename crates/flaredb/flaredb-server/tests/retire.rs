@@ -1,0 +1,62 @@
+//! The removal of the machine whose placement driver is the leader.
+
+use flaredb_client::wire::own::{CreateRequest, RetireRequest};
+use flaredb_client::wire::pdpb::{GetMembersRequest, pd_client::PdClient};
+use hearth_service::client::{ChannelOptions, channel};
+
+use crate::common::{Cluster, Options, until};
+
+const FIRST: &str = "flaredb-pd-node01";
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_leader_hands_over_before_its_machine_is_removed() {
+    let mut cluster = Cluster::prepare(&Options {
+        stores: 1,
+        ..Options::default()
+    });
+    cluster.pd.kill();
+    let path = &cluster.pd.config;
+    let mut config: flaredb_pd::Config = toml::from_str(&std::fs::read_to_string(path).unwrap()).unwrap();
+    config.flaredb_pd.name = FIRST.to_owned();
+    std::fs::write(path, toml::to_string(&config).unwrap()).unwrap();
+    cluster.pd.start();
+    cluster.stores[0].start();
+    cluster.raw("operator/root", "DEFAULT").await;
+
+    let pd = cluster.pd();
+    let leader_after = async |node: &str, remove: bool| {
+        let request = RetireRequest {
+            node: node.to_owned(),
+            remove,
+            ..RetireRequest::default()
+        };
+        pd.retire(&request).await.unwrap();
+        pd.status().await.unwrap().leader
+    };
+    assert_eq!(leader_after("node01", true).await, FIRST, "there is no successor");
+
+    let _second = cluster.second_pd();
+    let identity = cluster.identity("operator/root");
+    let mut first =
+        PdClient::new(channel(&cluster.pd_address, Some(&identity), &ChannelOptions::default()).unwrap());
+    until("both are members", async || {
+        let response = first.get_members(GetMembersRequest::default()).await.unwrap();
+        response.into_inner().members.len() == 2
+    })
+    .await;
+    assert_eq!(
+        leader_after("node03", true).await,
+        FIRST,
+        "another machine leaves"
+    );
+    assert_eq!(leader_after("node01", false).await, FIRST, "it only drains");
+
+    let before = pd.timestamp().await.unwrap();
+    assert_eq!(leader_after("node01", true).await, "pd-2");
+    assert!(pd.timestamp().await.unwrap() > before);
+    let request = CreateRequest {
+        name: "afterwards".to_owned(),
+        ..CreateRequest::default()
+    };
+    pd.create_database(&request).await.unwrap();
+}
