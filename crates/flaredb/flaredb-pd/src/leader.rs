@@ -98,7 +98,7 @@ pub(crate) struct Term {
     demand: Notify,
     /// A database may have been marked as deleted.
     pub(crate) deletions: Notify,
-    /// Ends the term and revokes its lease.
+    /// Ends the term.
     pub(crate) resignation: Notify,
 }
 
@@ -211,9 +211,10 @@ impl Leader {
     pub(crate) async fn run(self, mut events: mpsc::Receiver<Event>) {
         let mut told = String::new();
         while !self.tasks.is_stopping() {
+            let mut lease_id = None;
             tokio::select! {
                 () = self.tasks.stopping() => return,
-                ended = self.term(&mut events) => {
+                ended = self.term(&mut events, &mut lease_id) => {
                     self.shared.set(None);
                     let why = ended.map_or_else(|e| e.to_string(), |()| "the lease is lost".to_owned());
                     if told != why {
@@ -224,12 +225,34 @@ impl Leader {
             }
             // Requests of the term that has ended are answered by their dropped channels.
             while events.try_recv().is_ok() {}
+            if let Some(id) = lease_id {
+                tokio::select! {
+                    () = self.tasks.stopping() => return,
+                    () = self.revoke(id) => {}
+                }
+            }
             sleep(RETRY_PAUSE).await;
         }
     }
 
-    async fn term(&self, events: &mut mpsc::Receiver<Event>) -> Result<(), KeepError> {
+    /// A lease is renewed even after its term, and would block every election. Revoke it only once requests no longer see the
+    /// term, or one could get an earlier timestamp than the successor has issued.
+    async fn revoke(&self, lease_id: i64) {
+        while !matches!(
+            self.client.lease_revoke(lease_id).await,
+            Ok(()) | Err(chainfire_client::Error::LeaseNotFound)
+        ) {
+            sleep(RETRY_PAUSE).await;
+        }
+    }
+
+    async fn term(
+        &self,
+        events: &mut mpsc::Receiver<Event>,
+        lease_id: &mut Option<i64>,
+    ) -> Result<(), KeepError> {
         let lease = self.client.lease_grant(LEASE_TTL_S).await?;
+        *lease_id = Some(lease.id());
         let mut alive = lease.keep_alive_in(&self.tasks);
         members::register(&self.client, &lease, &self.address, &self.value).await?;
         let election = self.client.election(LEADER);
@@ -276,12 +299,7 @@ impl Leader {
             ended = windows(&keep, &term) => ended,
             ended = owner.serve(events) => ended,
             () = databases::erase(&self.shared, &self.address, &self.identity) => Ok(()),
-            () = term.resignation.notified() => {
-                // A request that arrives after a successor's first timestamp must not get one from this term.
-                self.shared.set(None);
-                lease.revoke().await?;
-                Err(KeepError::Resigned)
-            }
+            () = term.resignation.notified() => Err(KeepError::Resigned),
         }
     }
 }

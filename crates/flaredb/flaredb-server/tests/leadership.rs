@@ -1,5 +1,8 @@
-//! The removal of the machine whose placement driver is the leader.
+//! How a placement driver gives up its leadership.
 
+use chainfire_client::wire::etcdserverpb::alarm_request::AlarmAction;
+use chainfire_client::wire::etcdserverpb::maintenance_client::MaintenanceClient;
+use chainfire_client::wire::etcdserverpb::{AlarmRequest, AlarmType};
 use flaredb_client::wire::own::{CreateRequest, RetireRequest};
 use flaredb_client::wire::pdpb::{GetMembersRequest, pd_client::PdClient};
 use hearth_service::client::{ChannelOptions, channel};
@@ -58,5 +61,41 @@ async fn a_leader_hands_over_before_its_machine_is_removed() {
         name: "afterwards".to_owned(),
         ..CreateRequest::default()
     };
+    pd.create_database(&request).await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_leader_is_elected_again_after_chainfire_was_full() {
+    let mut cluster = Cluster::start(&Options {
+        stores: 1,
+        ..Options::default()
+    });
+    cluster.raw("operator/root", "DEFAULT").await;
+    let identity = cluster.identity("operator/root");
+    let mut chainfire = MaintenanceClient::new(
+        channel(
+            &cluster.chainfire_address,
+            Some(&identity),
+            &ChannelOptions::default(),
+        )
+        .unwrap(),
+    );
+    let no_space = |action: AlarmAction| AlarmRequest {
+        action: action.into(),
+        member_id: 1,
+        alarm: AlarmType::Nospace.into(),
+    };
+    let request = CreateRequest {
+        name: "shop".to_owned(),
+        ..CreateRequest::default()
+    };
+    let pd = cluster.pd();
+    let before = pd.timestamp().await.unwrap();
+
+    chainfire.alarm(no_space(AlarmAction::Activate)).await.unwrap();
+    pd.create_database(&request).await.unwrap_err();
+    chainfire.alarm(no_space(AlarmAction::Deactivate)).await.unwrap();
+
+    assert!(pd.timestamp().await.unwrap() > before);
     pd.create_database(&request).await.unwrap();
 }
