@@ -16,6 +16,9 @@ pub struct Hold {
     pub id: Uuid,
     /// Completes "the VM is ...".
     pub reason: String,
+    /// A stop was requested during the hold, so the job must not start the VM.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub keep_stopped: bool,
 }
 
 /// An unfinished activity.
@@ -89,6 +92,17 @@ impl VmRecord {
             _ => None,
         }));
         all
+    }
+
+    /// Keeps the job that holds the VM from starting it.
+    pub const fn cancel_pending_start(&mut self) {
+        if let Some(hold) = &mut self.hold {
+            hold.keep_stopped = true;
+        }
+    }
+
+    pub fn is_start_cancelled(&self) -> bool {
+        self.hold.as_ref().is_some_and(|hold| hold.keep_stopped)
     }
 
     /// Refuses to read disks that do not have the VM's data yet.

@@ -57,10 +57,6 @@ pub async fn plan(cx: &Context<'_>, before: &VmView, action: &PowerAction) -> Re
             (OperationKind::Start, Activity::Pause)
         }
         PowerAction::Start => (OperationKind::Start, Activity::Start),
-        // It only shortens the shutdown that a restore is waiting for.
-        PowerAction::Stop(how) if how.force && old.hold.is_some() && before.phase() == Phase::Stopping => {
-            (OperationKind::Stop, Activity::Metadata)
-        }
         PowerAction::Stop(_) => (OperationKind::Stop, Activity::Stop),
         PowerAction::Pause => (OperationKind::Pause, Activity::Pause),
         PowerAction::Resume => (OperationKind::Resume, Activity::Pause),
@@ -74,6 +70,9 @@ pub async fn plan(cx: &Context<'_>, before: &VmView, action: &PowerAction) -> Re
         return plan_unchanged(cx, before, kind, activity).await;
     };
     let mut after = desired.of(old);
+    if kind == OperationKind::Stop {
+        after.cancel_pending_start();
+    }
     let mut begun = cx.begin(kind, &mut after);
     if matches!(action, PowerAction::Reboot(_)) {
         begun = begun.shown_as("reboot");
@@ -240,11 +239,14 @@ async fn plan_unchanged(
         .open_operations(old.project_id, old.operation)
         .await?;
     let mut after = old.clone();
+    if kind == OperationKind::Stop {
+        after.cancel_pending_start();
+    }
     let is_same = |open: &OperationRecord| open.kind_name() == kind.as_str() || open.kind_name() == "create";
     if let Some(open) = open
         .last()
         .map(|open| &open.value)
-        .filter(|open| cx.caller.is_some() && is_same(open))
+        .filter(|open| cx.caller.is_some() && is_same(open) && after.hold == old.hold)
     {
         after.operation = Some(OperationRef {
             id: open.id,
@@ -266,7 +268,7 @@ async fn plan_unchanged(
         writes: vec![encode(&keys::vm(old.project_id, old.id), &after)?],
     };
     let response = cx.show(before, &after);
-    // It is no reason to abort a migration. A stop still waits for a restore, which may start the VM.
+    // It is no reason to abort a migration.
     let is_inert = old.migration.is_some() || old.disks.moving.is_some() || kind == OperationKind::Unrescue;
     Ok(Planned {
         activity: if is_inert { Activity::Metadata } else { activity },

@@ -59,7 +59,7 @@ async fn settle_vm(job: &Job, task: &RestoreTask) -> Result<bool, ApiError> {
                 return Ok(true);
             }
             let restart = was_running && task.stage == Stage::Importing && vm.desired == Desired::Stopped;
-            if restart {
+            if restart && !view.record.value.is_start_cancelled() {
                 start(job, &mut vm)?
             } else {
                 WriteSet::default()

@@ -60,7 +60,8 @@ pub async fn run(job: &Job, task: &RestoreTask) -> Result<Success, ApiError> {
     }
     let view = job.vm().await?;
     restore_protection(job, task, &view.record.value, &backup).await?;
-    let no_room = if task.start {
+    let starts = task.start && !view.record.value.is_start_cancelled();
+    let no_room = if starts {
         claim_room(job, task, &view, &backup).await?
     } else {
         None
@@ -69,7 +70,7 @@ pub async fn run(job: &Job, task: &RestoreTask) -> Result<Success, ApiError> {
     vm.hold = None;
     let state = match no_room {
         Some(why) => format!("stopped, because {why}"),
-        None if task.start => {
+        None if starts => {
             change = change.and(start(job, &mut vm)?);
             "starting".to_owned()
         }

@@ -176,6 +176,11 @@ impl<'a> Request<'a> {
             .once
             .write_set(&answer)?
             .and(jobs::queue(&job, self.ctx.actor().name(), name)?);
-        Ok((answer, Hold { id: job.id, reason }, change))
+        let hold = Hold {
+            id: job.id,
+            reason,
+            keep_stopped: false,
+        };
+        Ok((answer, hold, change))
     }
 }

@@ -63,6 +63,8 @@ pub(crate) struct Memory {
     pub(crate) files: BTreeMap<String, u64>,
     /// Guests keep volumes that they are asked for.
     pub(crate) clinging: bool,
+    /// Guests stay in this state after a shutdown request, until it is forced.
+    pub(crate) hung_shutdown: Option<VmState>,
     /// What this node does about guests that are to come or to go.
     pub(crate) mood: Mood,
     /// Work on volumes waits for [`SimAgent::work_now`].
@@ -567,11 +569,13 @@ impl Talk {
             guest.state
         };
         let power = Power::try_from(assignment.power).unwrap();
+        let hung = self.memory.lock().unwrap().hung_shutdown;
         let steps: &[VmState] = match (assignment.delete, power, before) {
             (false, ..) if assignment.migrate_in.is_some() => &[VmState::Preparing],
             (true, ..) => &[VmState::Stopping, VmState::Gone],
             (_, Power::On, VmState::Running) => &[VmState::Running],
             (_, Power::On, _) => &[VmState::Preparing, VmState::Starting, VmState::Running],
+            _ if hung.is_some() && power != Power::OffForced => hung.as_slice(),
             (_, _, VmState::Running) => &[VmState::Stopping, VmState::Stopped],
             _ => &[VmState::Stopped],
         };

@@ -3,9 +3,8 @@
 use chainfire_client::Compare;
 use hearth_service::error::{ApiError, ErrorKind};
 use hearth_types::ProjectId;
-use plasmavmc_core::Holder;
-use plasmavmc_core::Phase;
 use plasmavmc_core::admission::{Activity, Verdict, admit, admit_behind};
+use plasmavmc_core::{Desired, Holder, Phase};
 use plasmavmc_store::activity::Busy;
 use plasmavmc_store::backups::Purpose;
 use plasmavmc_store::jobs::{JobRecord, Jobs, Task, TransferKind, stopping};
@@ -46,6 +45,14 @@ pub(crate) fn activity_of(job: &JobRecord) -> Option<Activity> {
         | Task::Drain { .. }
         | Task::ClusterBackup { .. } => None,
     }
+}
+
+/// Whether `job` holds the subject's VM, and no longer keeps it running.
+fn has_requested_shutdown(job: &JobRecord, subject: &Subject) -> bool {
+    subject.vm.as_ref().is_some_and(|view| {
+        let vm = &view.record.value;
+        vm.desired == Desired::Stopped && vm.hold.as_ref().is_some_and(|hold| hold.id == job.id)
+    })
 }
 
 /// Refuses a transfer if the VM's disks do not have their data yet. A queued overwrite holds the VM too, but has not touched them.
@@ -93,6 +100,10 @@ impl Admission {
             let Some(activity) = activity_of(job) else {
                 continue;
             };
+            // The stop then only cancels the restore's start. Earlier, it would interrupt an export of the old disks.
+            if requested == Activity::Stop && has_requested_shutdown(job, subject) {
+                continue;
+            }
             let mut busy = Busy::new(&name, activity, Some(job.id));
             if let Task::Request { kind, .. } = &job.task {
                 busy.is_queued = true;

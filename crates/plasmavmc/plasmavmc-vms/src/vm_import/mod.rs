@@ -117,6 +117,7 @@ async fn create_held(job: &Job, ctx: &OpContext, plan: &Plan) -> Result<Job, Api
         vm.hold = Some(Hold {
             id: job.record.id,
             reason: "being imported".to_owned(),
+            keep_stopped: false,
         });
         Ok(WriteSet {
             guards: guards.clone(),

@@ -330,7 +330,10 @@ impl Importer<'_> {
             .get::<VmRecord>(&keys::vm(project, id))
             .await?
             .ok_or_else(contended)?;
-        let starts = start && lost.is_none() && now.value.desired == Desired::Stopped;
+        let starts = start
+            && lost.is_none()
+            && now.value.desired == Desired::Stopped
+            && !now.value.is_start_cancelled();
         let mut released = if starts {
             DesiredState::power(&now.value, Desired::Running, false).of(&now.value)
         } else if self.is_stale {

@@ -324,6 +324,7 @@ impl Restore<'_> {
             vm.hold = Some(Hold {
                 id: HOLD,
                 reason: "waiting for its disks from the cluster backup".to_owned(),
+                keep_stopped: false,
             });
             item.node = Some(vm.placed.node.to_string());
             item.pending = Some(Work::Vm {

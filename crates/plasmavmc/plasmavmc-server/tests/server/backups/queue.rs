@@ -2,6 +2,7 @@
 
 use hearth_types::ErrorKind;
 use iam_client::{Node, Role};
+use plasmavmc_client::agent::VmState as GuestState;
 use plasmavmc_client::backups::BackupJob;
 use plasmavmc_client::snapshots::VmSnapshotCreate;
 use plasmavmc_client::types::OperationState::{Done, Failed, Pending};
@@ -262,4 +263,87 @@ async fn a_queued_export_reads_the_disks_before_a_later_restore() {
     let (exported, ()) = tokio::join!(export, restore);
     assert!(exported.ends_with(&vec![2; MIB]));
     assert_eq!(it.root_filling("web").await, 1);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_forced_stop_ends_the_shutdown_for_a_restore_and_outlasts_the_restore() {
+    let it = Fixture::start().await;
+    // With `Running`, the node has not reported the shutdown yet.
+    for (vm, reported) in [("web", GuestState::Stopping), ("db", GuestState::Running)] {
+        let id = it.vm(json!({"name": vm}), 1).await.id;
+        let backup = it.back_up(vm).await;
+        it.fill(&format!("{id}/root"), 2);
+        it.agent.memory.lock().unwrap().hung_shutdown = Some(reported);
+        let restore = it.restore(&backup, json!({"overwrite": true})).await.unwrap();
+        until("the restore waits for the shutdown", async || {
+            let steps = operation(&it, &Some(restore.operation.clone())).await.steps;
+            format!("{steps:?}").contains("waiting for the VM").then_some(())
+        })
+        .await;
+
+        let force = body(json!({"force": true}));
+        let stop = it.client.stop_vm(&it.project, &name(vm), &force).await.unwrap();
+        it.done(&restore).await;
+        assert_eq!(ended(&it, &stop.operation).await.state, Done);
+        let state = settled(&it.client, &it.project, vm).await.state;
+        assert_eq!((state, it.root_filling(vm).await), (VmState::Stopped, 1));
+    }
+    assert!(it.agent.guests().iter().all(|guest| guest.starts == 1));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_restore_does_not_start_a_vm_that_was_stopped_during_the_import() {
+    let mut it = Fixture::start().await;
+    it.vm(json!({"name": "web"}), 1).await;
+    it.vm(json!({"name": "db"}), 2).await;
+    let backup = it.back_up("web").await;
+    for (vm, is_cancelled, data) in [("new", false, 1), ("web", false, 1), ("db", true, 2)] {
+        let reached = it.server.fail_points.arm("restore.copied");
+        let options = json!({"name": vm, "overwrite": true, "start": true});
+        let restore = it.restore(&backup, options).await.unwrap();
+        timeout(PATIENCE, reached).await.unwrap().unwrap();
+        let stop = it
+            .client
+            .stop_vm(&it.project, &name(vm), &VmStop::default())
+            .await
+            .unwrap();
+        if is_cancelled {
+            it.client
+                .cancel_operation(Some(&it.project), &restore.operation)
+                .await
+                .unwrap();
+            assert_eq!(it.ended(&restore).await.state, Failed);
+        } else {
+            it.server = it
+                .cluster
+                .replace(it.server, &format!("vmc-{vm}"), it.config.clone())
+                .await;
+            it.done(&restore).await;
+        }
+        assert_eq!(ended(&it, &stop.operation).await.state, Done);
+        let state = settled(&it.client, &it.project, vm).await.state;
+        assert_eq!(
+            (state, it.root_filling(vm).await),
+            (VmState::Stopped, data),
+            "{vm}"
+        );
+    }
+    assert_eq!(it.agent.guests().iter().map(|guest| guest.starts).sum::<u32>(), 2);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_forced_stop_waits_for_the_export_before_a_restore() {
+    let ((mut it, old, export), web) = (backing_up_again().await, name("web"));
+    it.agent.memory.lock().unwrap().hung_shutdown = Some(GuestState::Stopping);
+    let restore = it.restore(&old, json!({"overwrite": true})).await.unwrap();
+    let force = body(json!({"force": true}));
+    let stop = it.client.stop_vm(&it.project, &web, &force).await.unwrap();
+    let detail = operation(&it, &stop.operation).await.detail;
+    assert!(detail.unwrap().contains(&restore.operation));
+
+    it.server = it.cluster.replace(it.server, "vmc-1", it.config.clone()).await;
+    it.done(&export).await;
+    it.done(&restore).await;
+    let state = settled(&it.client, &it.project, "web").await.state;
+    assert_eq!((state, it.agent.guests()[0].starts), (VmState::Stopped, 1));
 }
