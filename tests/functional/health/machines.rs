@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result};
 use hearth_tests::machines::{Machine, Machines};
 use hearth_tests::{Cmd, wait};
 
@@ -54,17 +54,8 @@ fn faults_of_machines_are_named_from_any_computer() -> Result<()> {
         expect(|| first.hearth(STATUS), &["chainfire-member-down"])?.says(&["chainfire-node03"])?;
         firewall(third.run("nft"), "input", "policy accept")?;
 
-        // Regions must be replicated before a machine can be lost without them.
-        wait::until_ok("every store has every region", 300, || {
-            let status = first.hearth("-o json db status").ok()?.json()?;
-            let stores = status["stores"].as_array().context("no stores")?;
-            let regions = status["regions"].as_array().map(|regions| regions.len() as u64);
-            ensure!(
-                stores.len() == 3 && stores.iter().all(|store| store["replicas"].as_u64() == regions),
-                "{status}"
-            );
-            Ok(())
-        })?;
+        // A cluster without findings survives the loss of a machine.
+        expect(status, &[])?;
         third.cut_power(machines)?;
         expect(status, &["node-down on node03"])?.says(&["hearth node remove node03"])?;
         laptop

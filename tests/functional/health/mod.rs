@@ -5,6 +5,7 @@ mod notifications;
 mod one_machine;
 mod prometheus;
 mod receiver;
+mod redundancy;
 mod services;
 mod slow_disks;
 

@@ -4,12 +4,14 @@ use std::fmt;
 
 use axum::routing::get;
 use axum::{Json, Router};
+use flaredb_core::region::Replica;
 use hearth_service::health::Health;
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::DescriptorEncoder;
 use prometheus_client::metrics::MetricType;
 use serde::Serialize;
 
+use crate::cluster::Cluster;
 use crate::leader::Shared;
 
 /// What the leader knows. The field names are read by monitors of other releases.
@@ -18,10 +20,21 @@ struct Summary {
     stores: usize,
     regions: usize,
     leaderless_regions: usize,
+    under_replicated_regions: usize,
     /// The stores that have replicas and send no heartbeats.
     down_stores: Vec<String>,
     orphans: usize,
     bytes: u64,
+}
+
+/// A learner may not have the data yet. A voter on a store that is down counts: `down_stores` reports that.
+fn under_replicated_regions(cluster: &Cluster, replicas: usize) -> usize {
+    let is_voter = |replica: &&Replica| !replica.learner && cluster.stores.contains_key(&replica.store);
+    cluster
+        .regions
+        .iter()
+        .filter(|entry| entry.region.replicas.iter().filter(is_voter).count() < replicas)
+        .count()
 }
 
 fn summary(shared: &Shared) -> Option<Summary> {
@@ -45,6 +58,7 @@ fn summary(shared: &Shared) -> Option<Summary> {
             .iter()
             .filter(|entry| !lives(entry.leader))
             .count(),
+        under_replicated_regions: under_replicated_regions(&cluster, term.replicas(&cluster)),
         down_stores: down.map(|store| store.record.name.clone()).collect(),
         orphans: orphans.count(),
         bytes: cluster.regions.iter().map(|entry| entry.bytes).sum(),
@@ -86,6 +100,11 @@ impl Collector for Gauges {
             summary.leaderless_regions as u64,
         )?;
         gauge(
+            "under_replicated_regions",
+            "Regions with too few voting replicas",
+            summary.under_replicated_regions as u64,
+        )?;
+        gauge(
             "data_bytes",
             "Approximate size of one replica of all regions",
             summary.bytes,
@@ -100,4 +119,28 @@ pub(crate) fn router(shared: Shared, health: &Health) -> Router {
         "/internal/health",
         get(move || async move { Json(summary(&shared)) }),
     )
+}
+
+#[cfg(test)]
+mod tests {
+    use flaredb_core::keys::DEFAULT;
+    use flaredb_core::region::layout;
+
+    use super::*;
+    use crate::cluster::Store;
+
+    #[test]
+    fn learners_and_removed_stores_do_not_count_as_replicas() {
+        let mut cluster = Cluster::default();
+        cluster.stores.extend([1, 2, 3].map(|id| (id, Store::default())));
+        let mut regions = layout(&[DEFAULT], &[1, 2, 3], 1);
+        regions[0].replicas[2].learner = true;
+        regions[1].replicas[2].store = 4;
+        regions[2].replicas.truncate(1);
+        for region in regions {
+            cluster.regions.load(region);
+        }
+        let counts = [1, 2, 3].map(|replicas| under_replicated_regions(&cluster, replicas));
+        assert_eq!(counts, [0, 1, 3]);
+    }
 }

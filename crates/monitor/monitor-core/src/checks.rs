@@ -77,9 +77,11 @@ checks! {
     NO_PLACEMENT_DRIVER "flaredb-no-leader" Critical;
     LEADERLESS_REGIONS "flaredb-leaderless-regions" Critical;
     STORE_DOWN "flaredb-store-down" Critical;
+    UNDER_REPLICATED_REGIONS "flaredb-under-replicated" Warning;
     AGENT_DISCONNECTED "agent-disconnected" Critical;
     FENCING_LEASE "fencing-lease-lost" Critical;
     IMAGE_MISSING "image-missing" Critical;
+    IMAGE_UNDER_REPLICATED "image-under-replicated" Warning;
     VOLUME_MISSING "volume-missing" Critical;
     DISK_MISSING "disk-missing" Critical;
     DISK_SUPERSEDED "disk-superseded" Warning;

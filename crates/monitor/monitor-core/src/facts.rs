@@ -239,6 +239,8 @@ pub struct FlareDbFacts {
     pub regions: u64,
     /// Those that no live store leads.
     pub leaderless_regions: u64,
+    /// Those with too few voting replicas.
+    pub under_replicated_regions: u64,
     /// The stores that have sent no recent heartbeat.
     pub down_stores: Vec<String>,
     /// Databases that are newer than a restored backup.

@@ -5,8 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::{duration, is_explained, list};
 use crate::Finding;
 use crate::checks::{
-    AGENT_DISCONNECTED, BACKUP_FAILED, BACKUP_OVERDUE, CHECK_FAILED, FENCING_LEASE, IMAGE_MISSING, ORPHANS,
-    VM_FAILED, VOLUME_MISSING,
+    AGENT_DISCONNECTED, BACKUP_FAILED, BACKUP_OVERDUE, CHECK_FAILED, FENCING_LEASE, IMAGE_MISSING,
+    IMAGE_UNDER_REPLICATED, ORPHANS, VM_FAILED, VOLUME_MISSING,
 };
 use crate::facts::{AgentFacts, BackupFacts, ClusterFacts, ComputeFacts};
 
@@ -67,6 +67,7 @@ pub(super) fn all(facts: &ClusterFacts, findings: &mut Vec<Finding>) {
         }
     }
     images(&servers, findings);
+    under_replicated_images(&servers, findings);
     volumes(facts, compute, findings);
     super::guest_disks::all(facts, compute, findings);
     for vm in &compute.failed_vms {
@@ -100,6 +101,30 @@ fn images(servers: &[&ComputeFacts], findings: &mut Vec<Finding>) {
             format!("no running control-plane node has the file of the image {}", list(lost)),
             "import the same file again with `hearth image import`, or remove the image with `hearth image delete`",
         ));
+    }
+}
+
+/// Images that only one of several servers has. A tenant's import causes this, so each project has its own finding.
+fn under_replicated_images(servers: &[&ComputeFacts], findings: &mut Vec<Finding>) {
+    let mut copies: BTreeMap<&str, usize> = BTreeMap::new();
+    for server in servers {
+        for image in BTreeSet::from_iter(&server.missing_images) {
+            *copies.entry(image).or_insert(servers.len()) -= 1;
+        }
+    }
+    let mut by_project: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
+    for (image, _) in copies.into_iter().filter(|(_, copies)| *copies == 1) {
+        let (project, _) = image.split_once('/').unwrap_or_default();
+        by_project.entry(project).or_default().push(image);
+    }
+    for (project, images) in by_project {
+        let cause = format!(
+            "only one running control-plane node has these images: {}",
+            list(images)
+        );
+        let fix = "keep all control-plane nodes running until they are copied; if this lasts, see `hearth logs plasmavmc`, \
+                   and import a damaged image again";
+        findings.push(IMAGE_UNDER_REPLICATED.finding("", cause, fix).in_project(project));
     }
 }
 

@@ -7,6 +7,7 @@ use super::{is_explained, list, size};
 use crate::Finding;
 use crate::checks::{
     CORRUPT, LEADERLESS_REGIONS, MEMBER_DOWN, NO_PLACEMENT_DRIVER, NO_QUORUM, NOSPACE, QUOTA, STORE_DOWN,
+    UNDER_REPLICATED_REGIONS,
 };
 use crate::facts::{ClusterFacts, Contact, MemberFacts};
 
@@ -182,6 +183,17 @@ pub(super) fn flaredb(facts: &ClusterFacts, findings: &mut Vec<Finding>) {
                 "if their data is lost, run \
              `hearth db recover` (docs/runbooks/lost-database-replicas.md)",
             ),
+        ));
+    }
+    if database.under_replicated_regions > 0 {
+        findings.push(UNDER_REPLICATED_REGIONS.finding(
+            "",
+            format!(
+                "{} of {} FlareDB regions have too few replicas, so losing a node can make them unavailable or lose data",
+                database.under_replicated_regions, database.regions
+            ),
+            "keep all control-plane nodes running until they are replicated; if `hearth db status --regions` shows no \
+             progress, start or drain the stores that are down, or see `hearth logs flaredb-server`",
         ));
     }
 }

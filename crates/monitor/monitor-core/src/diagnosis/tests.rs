@@ -157,6 +157,13 @@ impl Cluster {
         self.each(|node| change(&mut node.chainfire.as_mut().unwrap().members[index]));
     }
 
+    fn single_copy(&mut self, image: &str) {
+        for index in [1, 2] {
+            let compute = self.node(index).compute.as_mut().unwrap();
+            compute.missing_images.push(image.to_owned());
+        }
+    }
+
     fn database(&mut self) -> &mut FlareDbFacts {
         self.node(0).flaredb.as_mut().unwrap()
     }
@@ -417,6 +424,9 @@ const FAULTS: &[(&str, &str, Plant)] = &[
     ("flaredb-store-down@", "flaredb-1-gone", |c| {
         c.database().down_stores.push("flaredb-1-gone".to_owned())
     }),
+    ("flaredb-under-replicated@", "1 of 11", |c| {
+        c.database().under_replicated_regions = 1
+    }),
     ("agent-disconnected@b", "agent of b", |c| {
         c.compute(|compute| compute.disconnected_nodes.push("b".to_owned()))
     }),
@@ -428,6 +438,9 @@ const FAULTS: &[(&str, &str, Plant)] = &[
     }),
     ("image-missing@", "image debian", |c| {
         c.compute(|compute| compute.missing_images.push("debian".to_owned()))
+    }),
+    ("image-under-replicated@", "images: debian", |c| {
+        c.single_copy("debian")
     }),
     ("volume-missing@b", "shop/on-b", |c| {
         drop(c.node(1).agents[0].volumes.remove(0))
@@ -622,6 +635,18 @@ fn each_fault_is_named_with_its_cause_and_nothing_else() {
         assert!(first.cause.contains(cause) && !first.fix.is_empty(), "{first:?}");
         assert_eq!(report.healthy, first.severity == crate::Severity::Warning);
     }
+}
+
+#[test]
+fn an_under_replicated_image_is_reported_in_its_project() {
+    let report = report(|c| {
+        for image in ["debian", "shop/a", "shop/b"] {
+            c.single_copy(image);
+        }
+    });
+    let projects: Vec<_> = report.findings.iter().map(|found| &found.project).collect();
+    assert_eq!(projects, ["", "shop"]);
+    assert!(report.findings[1].cause.ends_with("images: shop/a, shop/b"));
 }
 
 #[test]

@@ -1,0 +1,44 @@
+//! Data that a new machine has not copied yet.
+
+use std::fs;
+
+use anyhow::{Context, Result};
+use hearth_tests::machines::Machines;
+
+use super::{STATUS, expect};
+use crate::functional::machines::token;
+
+#[test]
+fn status_warns_until_a_new_machine_has_the_regions_and_images() -> Result<()> {
+    Machines::scenario(2, &[], |machines| {
+        let (first, second) = (machines.get(1)?, machines.get(2)?);
+        let status = || first.hearth(STATUS);
+        first
+            .hearth(&format!("up --only control-plane --address {}", first.address))
+            .ok()?;
+        let source = machines.path().join("disk.raw");
+        fs::write(&source, vec![7; 1 << 20])?;
+        let import = first.hearth("-o json image import --name disk --format raw");
+        let image = import.arg(source).ok()?.json()?;
+        expect(status, &[])?;
+
+        // Neither a damaged image nor a paused region can be copied.
+        let sha256 = image["sha256"].as_str().context("no checksum")?;
+        let file = first.data().join("plasmavmc/images").join(sha256);
+        let intact = first.data().join("intact");
+        fs::rename(&file, &intact)?;
+        fs::write(&file, "damaged")?;
+        let region = first.done("-o json db status")?.json()?["regions"][0]["region"].take();
+        first.done(&format!("db leave-alone {region}"))?;
+
+        let token = token(first, "--roles control-plane")?;
+        second
+            .hearth(&format!("join {} --token {token}", first.address))
+            .ok()?;
+        expect(status, &["flaredb-under-replicated", "image-under-replicated"])?;
+        fs::rename(&intact, &file)?;
+        expect(status, &["flaredb-under-replicated"])?;
+        first.done(&format!("db leave-alone {region} --seconds 0"))?;
+        expect(status, &[]).map(drop)
+    })
+}
