@@ -163,6 +163,7 @@ fn three_machines_come_back_at_other_addresses() -> Result<()> {
         join(machines.get(2)?, old, "")?;
         join(machines.get(3)?, old, "")?;
         let (inventory, password) = (Inventory::create(old, "node02")?, old.password()?);
+        old.done("vm create idle --disk 16MiB --memory 96MiB --node-label place=here --wait")?;
         runbook.run("Before the disaster", old, &offsite.variables(old))?;
         (1..=3).try_for_each(|number| destroy(machines.get(number)?, machines))?;
 
@@ -175,6 +176,7 @@ fn three_machines_come_back_at_other_addresses() -> Result<()> {
         new.hearth("backup create web --wait")
             .refused()?
             .says(&["waiting for its disks"])?;
+        new.done("vm stop idle")?;
         for (node, number) in [("node02", 5), ("node03", 6)] {
             let token = runbook
                 .run("Create a token for each other machine", new, &[("NODE", node)])?
@@ -190,6 +192,8 @@ fn three_machines_come_back_at_other_addresses() -> Result<()> {
         runbook.run("Check the result", new, &[])?;
         inventory.check(new)?;
         wait_for_replicas(new, 3)?;
+        let idle = new.done("-o json vm show idle")?.json()?;
+        ensure!(idle["state"] == "stopped", "the restore undid a stop: {idle}");
         runbook.finish()
     })
 }
