@@ -54,23 +54,37 @@ impl ImageReplicator {
         &self,
         request: &FetchImageRequest,
     ) -> Result<Option<Streaming<ImageChunk>>, StoreError> {
+        for server in self.peers().await? {
+            if let Some(chunks) = self.fetch(server, request).await {
+                return Ok(Some(chunks));
+            }
+        }
+        Ok(None)
+    }
+
+    async fn peers(&self) -> Result<Vec<SocketAddr>, StoreError> {
+        let mut servers = self.store.servers().await?;
+        servers.retain(|server| *server != self.address);
+        Ok(servers)
+    }
+
+    async fn fetch(&self, server: SocketAddr, request: &FetchImageRequest) -> Option<Streaming<ImageChunk>> {
         let options = ChannelOptions {
             expect: Some("service/plasmavmc"),
             ..ChannelOptions::default()
         };
-        let servers = self.store.servers().await?;
-        for server in servers.into_iter().filter(|server| *server != self.address) {
-            let Ok(channel) = channel(&server.to_string(), Some(&self.identity), &options) else {
-                continue;
-            };
-            let mut other = AgentHubClient::new(channel);
-            match timeout(ANSWER_LIMIT, other.fetch_image(request.clone())).await {
-                Ok(Ok(answer)) => return Ok(Some(answer.into_inner())),
-                Ok(Err(status)) => tracing::debug!(%server, %status, "no image from there"),
-                Err(_) => tracing::debug!(%server, "no answer from there"),
-            }
+        let channel = channel(&server.to_string(), Some(&self.identity), &options).ok()?;
+        match timeout(
+            ANSWER_LIMIT,
+            AgentHubClient::new(channel).fetch_image(request.clone()),
+        )
+        .await
+        {
+            Ok(Ok(response)) => return Some(response.into_inner()),
+            Ok(Err(status)) => tracing::debug!(%server, %status, "the server has no copy of the image"),
+            Err(_) => tracing::debug!(%server, "the image request timed out"),
         }
-        Ok(None)
+        None
     }
 
     pub fn background_tasks(&self, tasks: &Tasks) -> [BackgroundTask; 2] {
@@ -129,11 +143,23 @@ impl ImageReplicator {
             sha256: image.sha256.clone(),
             offset: 0,
         };
-        let chunks = self.elsewhere(&request).await?.ok_or(CopyError::Nowhere)?;
-        let bytes = chunks.map_ok(|chunk| chunk.data.into());
-        let received = self.files.receive(bytes, &image.sha256).await?;
-        let kept = self.files.keep(received).await;
-        Ok(kept.map_err(ImageError::from)?)
+        let mut last_error = CopyError::Nowhere;
+        for server in self.peers().await? {
+            let Some(chunks) = self.fetch(server, &request).await else {
+                continue;
+            };
+            let bytes = chunks.map_ok(|chunk| chunk.data.into());
+            match self.files.receive(bytes, &image.sha256).await {
+                Ok(received) => return Ok(self.files.keep(received).await.map_err(ImageError::from)?),
+                // Another source does not help with the local disk.
+                Err(error @ ImageError::Disk(_)) => return Err(error.into()),
+                Err(error) => {
+                    tracing::warn!(%server, image = %image.name, %error, "cannot copy the image from this server");
+                    last_error = error.into();
+                }
+            }
+        }
+        Err(last_error)
     }
 }
 

@@ -210,6 +210,25 @@ async fn an_image_outlives_the_server_that_it_was_imported_at() {
     .await;
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_damaged_copy_does_not_block_replication_of_an_intact_one() {
+    let cluster = Cluster::start().await;
+    let (_first, client, _) = cluster.ready().await;
+    let sha256 = client.get_image(&name("tiny")).await.unwrap().sha256;
+    let file = |server: &str| cluster.folder_of(server).join("images").join(&sha256);
+    let copied = async |server: &str| until("a copy", async || std::fs::read(file(server)).ok()).await;
+    let _second = cluster.server("vmc-2").await;
+    let intact = copied("vmc-2").await;
+    // The order in which servers are asked depends on their ports.
+    for (damaged, new) in [("vmc-1", "vmc-3"), ("vmc-2", "vmc-4")] {
+        std::fs::write(file(damaged), "damaged").unwrap();
+        let server = cluster.server(new).await;
+        assert!(copied(new).await == intact);
+        server.kill();
+        std::fs::write(file(damaged), &intact).unwrap();
+    }
+}
+
 /// A small file system in memory, unmounted when dropped.
 struct SmallDisk(std::path::PathBuf);
 
