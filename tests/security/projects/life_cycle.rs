@@ -1,4 +1,7 @@
 //! A project with one of everything is deleted, its name is reused, and it is restored and purged.
+//!
+//! Covers: iam-app, iam-client::projects, flashdns-server, flaredb-gateway, plasmavmc-networks, plasmavmc-backups,
+//! plasmavmc-store::project, hearth::iam
 
 use anyhow::{Context, Result, ensure};
 use hearth_tests::{Cmd, Platform, store, wait};
@@ -29,7 +32,9 @@ fn a_reused_name_inherits_nothing_and_nothing_is_left() -> Result<()> {
 
         old.hearth("volume update vol1 --deletion-protection true").ok()?;
         let before = old.quotas()?;
-        platform.hearth("project delete shop --force").ok()?;
+        // As `project delete --force` of release 2da93797 does.
+        let status = released_cli(platform, "DELETE /v1/projects/shop")?;
+        ensure!(status == "204", "a plain DELETE gets {status}");
         serves("shop", false)?;
         serves(&format!("deleted-{}", id.replace('-', "")), false)?;
         let new = Tenant::new(platform, "shop", "bob")?;
@@ -196,11 +201,25 @@ fn etcdctl(platform: &Platform, words: &str) -> Cmd {
     })
 }
 
+/// Sends a request without a `User-Agent`, like the released CLIs. Returns the response's status.
+fn released_cli(platform: &Platform, request: &str) -> Result<String> {
+    let (method, path) = request.split_once(' ').context("no path")?;
+    let curl = Cmd::new("curl")
+        .words("-sS --noproxy * -o /dev/null -w %{http_code} -H User-Agent: --cacert")
+        .arg(platform.data().join("pki/ca.crt"))
+        .words(&format!("-X {method} https://127.0.0.1:8440{path} -H"))
+        .arg(format!("Authorization: Bearer {}", platform.access_token()?));
+    Ok(curl.ok()?.stdout)
+}
+
 fn refuses_deletion(tenant: Tenant<'_>, id: &str) -> Result<()> {
     let (platform, quotas) = (tenant.platform, tenant.quotas()?);
     let refusal = platform.hearth("project delete shop").refused()?;
     refusal.says(&["pass --force"])?;
-    ensure!(!refusal.stderr.contains("force=true"), "{refusal}");
+    // As `project delete` of release 42771329 does.
+    released_cli(platform, "GET /v1/default-quotas")?;
+    let status = released_cli(platform, "DELETE /v1/projects/shop")?;
+    ensure!(status == "412", "the previous release's CLI gets {status}");
     for resource in quotas.values().filter(|one| one["blocks_deletion"] == true) {
         refusal.says(&[&text(&resource["description"])?])?;
     }

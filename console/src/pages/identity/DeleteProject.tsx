@@ -42,7 +42,7 @@ export function DeleteProject({ project, onClose }: { project: string } & Closab
       cli={cli('project', 'delete', project)}
       onSubmit={() =>
         aegis
-          .DELETE('/v1/projects/{project}', { params: inPath(project) })
+          .DELETE('/v1/projects/{project}', { params: { ...inPath(project), query: { force: false } } })
           .then(() => toast.success(`Deleted project ${project}`))
       }
     >

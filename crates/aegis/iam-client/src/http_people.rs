@@ -219,7 +219,7 @@ impl AegisClient {
             .await
     }
 
-    /// Deletes an empty project.
+    /// Deletes a project, which can be restored with its resources. See also [`Self::delete_empty_project`].
     ///
     /// # Errors
     /// [`crate::ClientError`].

@@ -45,17 +45,6 @@ async fn require_support(aegis: &AegisClient, feature: &str, hint: &'static str)
     }
 }
 
-/// The server's hint names the query parameter.
-fn with_cli_hint(mut error: ClientError) -> ClientError {
-    if let ClientError::Api { hint: Some(hint), .. } = &mut error
-        && hint.contains("?force=true")
-    {
-        "delete those first, or pass --force, which keeps them until the project is restored"
-            .clone_into(hint);
-    }
-    error
-}
-
 pub(super) async fn delete(env: &Env, project: &Name, force: bool) -> Result<()> {
     let aegis = env.context.aegis().await?;
     if force {
@@ -67,10 +56,7 @@ pub(super) async fn delete(env: &Env, project: &Name, force: bool) -> Result<()>
             "upgrade the cluster, or check yourself and pass --force",
         )
         .await?;
-        aegis
-            .delete_project(project.as_str())
-            .await
-            .map_err(with_cli_hint)?;
+        aegis.delete_empty_project(project).await?;
     }
     note(format!(
         "deleted the project `{project}`; `hearth project undelete {project}` restores it"

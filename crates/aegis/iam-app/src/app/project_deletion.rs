@@ -178,9 +178,9 @@ impl Aegis {
         if left.is_empty() {
             return Ok(());
         }
-        Err(in_use(&format!(
-            "project `{name}` still has {}",
-            ResourceQuota::summary(&left))).hint("delete those first. `?force=true`, which a current CLI sends for `--force`, leaves them until the project is restored"))
+        let message = format!("project `{name}` still has {}", ResourceQuota::summary(&left));
+        Err(in_use(&message)
+            .hint("delete those first, or pass --force, which keeps them until the project is restored"))
     }
 
     async fn remove_project(

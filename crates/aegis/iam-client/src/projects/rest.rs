@@ -38,6 +38,15 @@ impl AegisClient {
             .await
     }
 
+    /// Deletes a project unless other services have resources of it. Servers of release 2da93797 do not check.
+    ///
+    /// # Errors
+    /// [`crate::ClientError`].
+    pub async fn delete_empty_project(&self, name: &Name) -> Result<()> {
+        self.json(self.request(Method::DELETE, &format!("/v1/projects/{name}?force=false")))
+            .await
+    }
+
     /// Deletes a project even if other services have resources of it.
     ///
     /// # Errors

@@ -1,6 +1,6 @@
 //! Deleting and restoring projects, and their quotas.
 
-use axum::http::{HeaderName, HeaderValue, header};
+use axum::http::{HeaderMap, HeaderName, HeaderValue, header};
 use hearth_api::{Json, ListQuery, PageAlias, Pagination, Path, Query, routes};
 use hearth_service::error::ApiError;
 use iam_app::app::{Aegis, Revised};
@@ -13,8 +13,8 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 use utoipa_axum::router::OpenApiRouter;
 
-use super::Gone;
 use super::extract::{Unfiltered, page_of};
+use super::{Gone, previous_cli};
 
 pub(super) fn endpoints() -> OpenApiRouter<Aegis> {
     OpenApiRouter::new()
@@ -28,15 +28,15 @@ pub(super) fn endpoints() -> OpenApiRouter<Aegis> {
 #[derive(Deserialize, utoipa::IntoParams)]
 #[into_params(parameter_in = Query)]
 pub(super) struct DeleteOptions {
-    /// Do not check for resources in other services. They keep running, without their DNS names, until the project is restored.
-    #[serde(default)]
-    force: bool,
+    /// With `false`, the request fails with 412 while the project has resources in other services, and with 503 while a service
+    /// cannot tell. Default: `true`.
+    force: Option<bool>,
 }
 
 /// Delete project
 ///
-/// Fails with 412 while the project has resources, and with 503 while a service cannot tell. Its role bindings, backups, trash and
-/// settings are kept for restoring it.
+/// Nothing is destroyed. The project's resources keep running, without their DNS names, until it is restored. Its role bindings,
+/// backups, trash and settings are kept too. Pass `force=false` to delete only an empty project.
 #[utoipa::path(delete, path = "/v1/projects/{project}", tag = "places",
     params(("project" = String, Path, description = "Name of the project", pattern = "^[a-z]([a-z0-9-]{0,61}[a-z0-9])?$"), DeleteOptions),
     responses((status = 204, description = "Deleted")))]
@@ -45,11 +45,11 @@ pub(super) async fn delete_project(
     context: OpContext,
     Path(project): Path<String>,
     Query(options): Query<DeleteOptions>,
+    headers: HeaderMap,
 ) -> Result<Gone, ApiError> {
-    aegis
-        .delete_project(&context, &project, options.force)
-        .await
-        .map(Gone)
+    let expects_check = previous_cli::expects_check(&context, &headers);
+    let force = options.force.unwrap_or(!expects_check);
+    aegis.delete_project(&context, &project, force).await.map(Gone)
 }
 
 /// Restore deleted project
@@ -139,7 +139,12 @@ async fn update_project_quotas(
 /// Returns the limits of projects that have none of their own. Requires `vmc.quota.get` on the root.
 #[utoipa::path(get, path = "/v1/default-quotas", tag = "places",
     responses((status = 200, description = "The quotas", body = ResourceQuotas)))]
-async fn get_default_quotas(aegis: Aegis, context: OpContext) -> Result<Json<ResourceQuotas>, ApiError> {
+async fn get_default_quotas(
+    aegis: Aegis,
+    context: OpContext,
+    headers: HeaderMap,
+) -> Result<Json<ResourceQuotas>, ApiError> {
+    previous_cli::record_quota_read(&context, &headers);
     aegis.quotas(&context, None).await.map(Json)
 }
 
