@@ -75,9 +75,9 @@ pub struct FlashDnsConfig {
     /// created.
     #[serde(default)]
     pub seal_key_file: Option<PathBuf>,
-    /// Whether creating a TSIG key takes an API key or a token for the audience `hearth-dns-keys`. Turn it off for clients that
-    /// send an ordinary access token; a stolen token can then be turned into a lasting key.
-    #[serde(default = "enabled")]
+    /// Whether creating a TSIG key takes an API key or a token for the audience `hearth-dns-keys`. Turn it on so that a
+    /// stolen access token cannot be turned into a lasting key. The CLI of release 2da93797 then cannot create keys.
+    #[serde(default)]
     pub keys_need_credentials_token: bool,
     /// Unix socket of a dnstap receiver. Default: no query logging.
     #[serde(default)]

@@ -71,9 +71,9 @@ async fn a_key_inherits_the_limit_of_its_source_and_ends_with_it() {
     world
         .call("nobody", "POST /v1/keys", json!({"name": "k"}), 403)
         .await;
-    world
-        .call("ordinary", "POST /v1/keys", json!({"name": "k"}), 401)
-        .await;
+    // The CLI of release 2da93797 sends its session's token.
+    let of_session = world.key("ordinary", json!({"name": "of-session"})).await;
+    assert!(world.updates(&of_session, ZONE));
     world
         .call("viewer", "DELETE /v1/keys/own", Value::Null, 403)
         .await;
@@ -105,6 +105,21 @@ async fn a_key_inherits_the_limit_of_its_source_and_ends_with_it() {
     assert!(world.updates(&own, "p.hearth.internal"));
     world.iam.revoke_credentials(ada, "ada").unwrap();
     assert!(!world.updates(&own, ZONE));
+    assert!(!world.updates(&of_session, "p.hearth.internal"));
+
+    world.config.flashdns.keys_need_credentials_token = true;
+    let strict = world.second_server().await;
+    std::mem::replace(&mut world.server, strict).stop().await;
+    let eve = world.iam.user("eve").unwrap();
+    world.iam.bind(eve, Role::Admin, Node::Root);
+    world.tokens.extend([
+        ("session", world.iam.token(eve).unwrap()),
+        ("eve", world.iam.dns_keys_token(eve).unwrap()),
+    ]);
+    world
+        .call("session", "POST /v1/keys", json!({"name": "k"}), 401)
+        .await;
+    world.key("eve", json!({"name": "k"})).await;
     world.server.stop().await;
 }
 
