@@ -1,4 +1,7 @@
 //! A tenant creates every kind of resource until it is refused, and nobody else notices.
+//!
+//! Covers: iam-client::projects, flashdns-server, flaredb-gateway, plasmavmc-networks, plasmavmc-store::quota,
+//! plasmavmc-vms::quota, hearth::quota
 
 use std::collections::BTreeSet;
 use std::{fs, thread};
@@ -166,10 +169,18 @@ fn shared_pool(greedy: Tenant<'_>, other: Tenant<'_>) -> Result<()> {
         .hearth("ip-pool create small --range 198.51.100.1-198.51.100.2 --all-projects")
         .ok()?;
     greedy.hearth("floating-ip create first --pool small").ok()?;
+    // Only a quota keeps addresses free for other projects.
+    greedy.hearth("floating-ip create last --pool small").ok()?;
+    greedy.hearth("floating-ip delete last").ok()?;
+    let used = &greedy.quotas()?["floating_ips"]["used"];
+    greedy
+        .root()
+        .hearth(&format!("quota set --floating-ips {used}"))
+        .ok()?;
     greedy
         .hearth("floating-ip create last --pool small")
         .refused()?
-        .says(&["shared IP pool"])?;
+        .says(&["quota"])?;
     other
         .hearth("floating-ip create last --pool small")
         .ok()
@@ -200,11 +211,9 @@ fn disk_reserve(greedy: Tenant<'_>, other: Tenant<'_>) -> Result<()> {
         &large,
         vec![8; usize::try_from(size - IMAGE_DISK_BYTES / 8 - (2 << 20))?],
     )?;
-    greedy
-        .hearth("image import --format raw")
-        .arg(large)
-        .refused()?
-        .says(&["three quarters"])?;
+    // Only a quota keeps space free for other projects.
+    greedy.hearth("image import --format raw").arg(large).ok()?;
+    greedy.hearth("image delete greedy").ok()?;
     other.create(kind("images")?, 2).ok().map(drop)
 }
 

@@ -325,19 +325,5 @@ async fn check_quota(
         images.iter().map(|image| image.size_bytes).sum(),
         sizes.iter().sum(),
     );
-    limits.admit(ResourceKind::ImageBytes, used, added)?;
-    // Under the default quota, a project leaves a quarter of the space to the others. The new files are on the disk already.
-    let is_shared = app.authorizer().snapshot().world().projects().count() > 1;
-    if is_shared
-        && !limits.is_own(ResourceKind::ImageBytes)
-        && app
-            .images()
-            .room_bytes()
-            .is_some_and(|room| (used + added) / 3 > room)
-    {
-        let message = "the project's images would take more than three quarters of the disk space that is available to them";
-        return Err(ApiError::new(ErrorKind::ResourceExhausted, message)
-            .hint("delete unused images, or ask an administrator for `hearth quota set --image-size SIZE`"));
-    }
-    Ok(())
+    limits.admit(ResourceKind::ImageBytes, used, added)
 }

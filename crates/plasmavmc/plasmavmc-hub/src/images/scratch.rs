@@ -17,12 +17,6 @@ impl ImageFiles {
         }
     }
 
-    /// The free space beyond the disk's reserve, if the file system tells.
-    pub fn room_bytes(&self) -> Option<u64> {
-        hearth_disk::Space::of(&self.folder)
-            .map(|space| space.free_bytes.saturating_sub(space.reserve_bytes()))
-    }
-
     /// Unpacks and converts an upload into a volume of `volume_bytes`. The result lives as long as the upload.
     pub async fn map_disk(
         &self,

@@ -5,7 +5,6 @@ use std::net::IpAddr;
 
 use hearth_service::error::{ApiError, ErrorKind};
 use hearth_types::Name;
-use iam_client::Authorizer;
 use iam_client::projects::ResourceKind;
 use plasmavmc_client::edge::AddressKind;
 use plasmavmc_store::edge::{Allocation, Pool};
@@ -44,7 +43,6 @@ impl Project {
     /// Needs the addresses of all projects in the snapshot.
     pub(super) fn allocate(
         &self,
-        authorizer: &Authorizer,
         kind: AddressKind,
         request: AddressRequest<'_>,
     ) -> Result<Allocation, ApiError> {
@@ -92,40 +90,12 @@ impl Project {
                     .hint("release an address, or ask an administrator to add a range")
                 })?,
         };
-        if !self.limits.is_own(kind) {
-            self.check_share(authorizer, name, pool)?;
-        }
         Ok(Allocation {
             address,
             pool: name.clone(),
             is_nodes,
             created_at_ms: now_ms(),
         })
-    }
-
-    /// Under the default quota, a project leaves a quarter of a shared pool to the others.
-    fn check_share(&self, authorizer: &Authorizer, name: &Name, pool: &Pool) -> Result<(), ApiError> {
-        let size: u64 = pool.ranges.iter().map(|range| u64::from(range.size())).sum();
-        let held = self
-            .record
-            .allocations()
-            .values()
-            .filter(|held| held.pool == *name)
-            .count() as u64;
-        let is_shared = || {
-            authorizer
-                .snapshot()
-                .world()
-                .projects()
-                .any(|(id, _)| id != self.id && pool.is_offered_to(id))
-        };
-        if held < (size * 3 / 4).max(1) || !is_shared() {
-            return Ok(());
-        }
-        let message = format!(
-            "the project has {held} of the {size} addresses of the shared IP pool `{name}`, which is all that the default quota allows"
-        );
-        Err(ApiError::new(ErrorKind::ResourceExhausted, message).hint("release an address, or ask an administrator for `hearth quota set --floating-ips N --load-balancers N`"))
     }
 
     fn choose_pool(&self, request: AddressRequest<'_>) -> Result<(&Name, &Pool), ApiError> {

@@ -173,7 +173,7 @@ pub async fn create(
             return Err(ApiError::new(ErrorKind::AlreadyExists, message).hint("choose another name"));
         }
         let mut ip = FloatingIp {
-            allocation: project.allocate(app.authorizer(), AddressKind::FloatingIp, wanted)?,
+            allocation: project.allocate(AddressKind::FloatingIp, wanted)?,
             description: request.description.clone(),
             attached: None,
             forwards: Vec::new(),

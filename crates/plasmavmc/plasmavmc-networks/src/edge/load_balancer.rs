@@ -124,7 +124,7 @@ pub async fn create(
             return Err(ApiError::new(ErrorKind::AlreadyExists, message)
                 .hint("choose another name, or change it with `hearth load-balancer update`"));
         }
-        let allocation = project.allocate(app.authorizer(), AddressKind::LoadBalancer, wanted)?;
+        let allocation = project.allocate(AddressKind::LoadBalancer, wanted)?;
         if allocation.address.is_ipv6() {
             return Err(precondition(format!(
                 "IP pool `{}` is IPv6, and load balancers need IPv4",
