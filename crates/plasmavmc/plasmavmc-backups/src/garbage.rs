@@ -6,7 +6,7 @@ use std::time::Duration;
 use chainfire_client::{Compare, Op};
 use hearth_service::error::{ApiError, ErrorKind};
 use hearth_types::Name;
-use plasmavmc_store::background::{BackgroundTask, Lock, Next, PassResult};
+use plasmavmc_store::background::{BackgroundTask, Next, PassResult};
 use plasmavmc_store::backups::{
     CollectionRecord, GARBAGE, OTHER_SCHEDULES, SCHEDULES, collection_key, garbage_key, target_key,
 };
@@ -31,7 +31,6 @@ pub fn task(app: &Backups) -> BackgroundTask {
     })
     .on_keys(&[GARBAGE, BACKUP_JOBS, JOBS, SCHEDULES, OTHER_SCHEDULES])
     .max_backoff(RETRY)
-    .needs(Lock::Backups)
 }
 
 /// A collection reads the whole namespace and locks out backups, so it waits for them and for the end of a schedule's run.

@@ -10,7 +10,7 @@ use hearth_service::error::{ApiError, ErrorKind};
 use hearth_types::{Name, VmId};
 use plasmavmc_core::Desired;
 use plasmavmc_core::backup::Cron;
-use plasmavmc_store::background::{BackgroundTask, Lock, Next, PassResult, Term};
+use plasmavmc_store::background::{BackgroundTask, Next, PassResult, Term};
 use plasmavmc_store::backups::{
     BackupTask, OTHER_SCHEDULES, Purpose, SCHEDULES, ScheduleRecord, ScheduleRun, Selection, TARGETS,
     TargetRecord,
@@ -45,7 +45,6 @@ pub fn task(app: &Backups, term: &Term) -> BackgroundTask {
     )
     .on_keys(&[SCHEDULES, OTHER_SCHEDULES, TARGETS])
     .every(PERIOD)
-    .needs(Lock::Backups)
 }
 
 async fn advance_all(app: &Backups, leader: &Compare) -> PassResult {

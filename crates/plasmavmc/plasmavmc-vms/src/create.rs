@@ -103,9 +103,8 @@ pub async fn place(
     let request = &crate::platform::resolved(app, scope.store, request).await?;
     let root = Root::find(scope, request).await?;
     let valid = validated(app, request, &root)?;
-    settings::check_description(scope.store, &request.description).await?;
+    settings::check_description(&request.description)?;
     scope.store.check_all_reported().await?;
-    crate::hardware::check_upgraded(scope.store, &request.settings, &valid.user_data).await?;
     let placing = async {
         let placing = Placing {
             app,

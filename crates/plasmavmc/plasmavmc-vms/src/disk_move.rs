@@ -276,7 +276,6 @@ impl Disk<'_> {
         {
             return Ok(Planned::nothing(json!(null)));
         }
-        pools::check_upgraded(&nodes)?;
         ready_node(&nodes, &sender, before.class)?;
         let receiver = ready_node(&nodes, to.node.as_ref().unwrap_or(&sender), to.class)?;
         if let Some(view) = self.vm {

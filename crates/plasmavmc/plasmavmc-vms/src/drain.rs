@@ -8,7 +8,7 @@ use hearth_service::clock::next_tick;
 use hearth_service::error::{ApiError, ErrorKind};
 use hearth_types::Name;
 use plasmavmc_core::{Desired, Phase};
-use plasmavmc_store::background::{BackgroundTask, Lock, Next, PassResult, SAFETY_NET, Term};
+use plasmavmc_store::background::{BackgroundTask, Next, PassResult, SAFETY_NET, Term};
 use plasmavmc_store::jobs::{CLUSTER, JOBS, Task};
 use plasmavmc_store::maintenance::{MaintenanceRecord, replacing};
 use plasmavmc_store::node::NodeSnapshot;
@@ -48,7 +48,6 @@ pub fn task(app: &App, term: &Term) -> BackgroundTask {
     .on_signal(app.nodes().subscribe())
     .every(SAFETY_NET)
     .at_most_every(LOOK_EVERY)
-    .needs(Lock::Reconciler)
 }
 
 async fn pass(app: &App, leader: &Compare) -> PassResult {

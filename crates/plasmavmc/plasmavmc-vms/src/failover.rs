@@ -12,7 +12,7 @@ use hearth_types::Name;
 use plasmavmc_core::fence::{Look, Standing, TIMES, TakeOver, may_restart_elsewhere};
 use plasmavmc_core::{Pick, Placement};
 use plasmavmc_hub::node_cache::NodeCache;
-use plasmavmc_store::background::{BackgroundTask, Lock, Next, PassResult, SAFETY_NET, Term};
+use plasmavmc_store::background::{BackgroundTask, Next, PassResult, SAFETY_NET, Term};
 use plasmavmc_store::disks::rewriting;
 use plasmavmc_store::failover::{GuardView, Move, candidate};
 use plasmavmc_store::records::VmRecord;
@@ -47,7 +47,6 @@ pub fn task(store: &Store, nodes: &NodeCache, term: &Term) -> BackgroundTask {
         .every(SAFETY_NET)
         .at_most_every(LOOK_EVERY)
         .max_backoff(LOOK_EVERY)
-        .needs(Lock::Reconciler)
 }
 
 struct Watch {

@@ -3,21 +3,18 @@
 use hearth_service::error::{ApiError, ErrorKind};
 use iam_client::OpContext;
 use plasmavmc_client::hardware::{
-    BootDevice, DiskBus, EXTENDED_FEATURE, Firmware, GuestOs, ImageDefaults, MAX_CDROM_DRIVES, NicModel,
+    BootDevice, DiskBus, Firmware, GuestOs, ImageDefaults, MAX_CDROM_DRIVES, NicModel,
 };
 use plasmavmc_client::settings::{VmConfig, VmSettings};
 use plasmavmc_core::device::MAX_DEVICES;
 use plasmavmc_core::nic::MAX_PLUGGED_DEVICES;
 use plasmavmc_core::{Hypervisor, VmRequest};
-use plasmavmc_store::Store;
 
 use crate::vm::invalid;
 use crate::{App, image};
 
 /// Enough for the installers of the common Linux distributions.
 const INSTALLER_MEMORY_BYTES: u64 = 2 << 30;
-/// Older agents do not start a guest with more.
-const OLD_MAX_USER_DATA_BYTES: usize = 64 << 10;
 /// OVMF does not start with less.
 const MIN_UEFI_MEMORY_BYTES: u64 = 128 << 20;
 
@@ -104,35 +101,6 @@ fn completed(mut request: VmConfig, of_image: &ImageDefaults) -> VmConfig {
         request.memory_bytes = memory_bytes.unwrap_or(request.memory_bytes);
     }
     request
-}
-
-/// Whether an older server could not read the VM's record, or an older agent not start it.
-pub(crate) fn needs_upgrade(settings: &VmSettings, user_data: &str) -> bool {
-    settings.has_extended_hardware()
-        || !settings.devices.is_empty()
-        || user_data.len() > OLD_MAX_USER_DATA_BYTES
-}
-
-/// Refuses such a VM during a rolling upgrade.
-pub(crate) async fn check_upgraded(
-    store: &Store,
-    settings: &VmSettings,
-    user_data: &str,
-) -> Result<(), ApiError> {
-    if needs_upgrade(settings, user_data)
-        && let Some(old) = store
-            .nodes()
-            .await?
-            .iter()
-            .find(|node| !node.info.value.features.contains(EXTENDED_FEATURE))
-    {
-        let message = format!(
-            "node {} is too old for imported VMs, SCSI, e1000e, vmxnet3, volume buses, passthrough and over 64 KiB of user data",
-            old.name
-        );
-        return Err(ApiError::new(ErrorKind::FailedPrecondition, message).hint("upgrade all nodes first"));
-    }
-    Ok(())
 }
 
 pub(crate) fn validate(settings: &VmSettings, vm: &VmRequest) -> Result<(), ApiError> {

@@ -64,9 +64,6 @@ impl Media {
             return Err(invalid("a boot volume cannot be combined with a pool")
                 .hint("move the volume with `hearth volume move`"));
         }
-        if pool.is_some() {
-            crate::pools::check_upgraded(&scope.store.nodes().await?)?;
-        }
         let mut media = Self {
             pool,
             cdroms: BTreeMap::new(),

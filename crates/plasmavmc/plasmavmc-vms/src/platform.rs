@@ -66,7 +66,6 @@ pub async fn resolved(app: &App, store: &Store, request: &VmConfig) -> Result<Vm
             .clone_from(&app.config().default_cpu_model);
     }
     resolve(store, &mut request.settings).await?;
-    crate::settings::check_upgraded(store, &request.settings).await?;
     Ok(request)
 }
 

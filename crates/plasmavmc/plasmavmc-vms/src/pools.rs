@@ -7,7 +7,7 @@ use hearth_service::error::{ApiError, ErrorKind};
 use hearth_types::{Name, VolumeId};
 use iam_client::OpContext;
 use plasmavmc_client::agent::guest_call::Request;
-use plasmavmc_client::storage::{DEFAULT_POOL, FEATURE, StoragePool, StoragePoolList};
+use plasmavmc_client::storage::{DEFAULT_POOL, StoragePool, StoragePoolList};
 use plasmavmc_core::{Alloc, Placement, StorageClass};
 use plasmavmc_store::node::NodeSnapshot;
 
@@ -30,20 +30,6 @@ pub fn parse(pool: Option<&str>, class: StorageClass) -> Result<Option<String>, 
         invalid(format!("invalid pool name: {error}")).hint("`hearth node pools` lists the pools")
     })?;
     Ok((name.as_str() != DEFAULT_POOL).then(|| name.into()))
-}
-
-/// Refuses pools, moves and replication during a rolling upgrade: an older server would drop them from the records.
-pub fn check_upgraded(nodes: &[NodeSnapshot]) -> Result<(), ApiError> {
-    let old = nodes
-        .iter()
-        .find(|node| !node.info.value.features.contains(FEATURE));
-    old.map_or(Ok(()), |old| {
-        Err(precondition(format!(
-            "node {} is too old for storage pools, disk moves and replication",
-            old.name
-        ))
-        .hint("upgrade all nodes first"))
-    })
 }
 
 /// Asks the scheduler for room in a pool.
@@ -83,7 +69,6 @@ pub async fn list(app: &App, ctx: &OpContext, name: &str) -> Result<StoragePoolL
     let node = node::find(app.in_cluster(ctx, "vmc.node.list")?, name).await?;
     let (info, alloc) = (&node.info.value, &node.alloc.value.alloc);
     let measured = async {
-        check_upgraded(std::slice::from_ref(&node))?;
         app.hub()
             .calls_to(&node.name)
             .await?

@@ -2,7 +2,7 @@
 
 use hearth_service::error::ApiError;
 use iam_client::OpContext;
-use plasmavmc_client::storage::{PROTECTION_FEATURE, VolumeDetails, VolumeUpdate};
+use plasmavmc_client::storage::{VolumeDetails, VolumeUpdate};
 use plasmavmc_core::VolumeRefused;
 use plasmavmc_store::records::{VmRecord, VmVolume, VolumeRecord};
 use plasmavmc_store::requests::WriteSet;
@@ -30,9 +30,6 @@ pub async fn update(
             return Err(volume::refused(&VolumeRefused::Deleting));
         }
         after.volume.protected = request.deletion_protection.unwrap_or(after.volume.protected);
-        if after.volume.protected {
-            check_upgraded(scope.store, "the deletion protection of volumes").await?;
-        }
         let response = volume::shown(&scope, &after).await?;
         let change = Born {
             before: Some(&before),
@@ -47,21 +44,6 @@ pub async fn update(
             .then_some(response))
     })
     .await
-}
-
-/// Refuses `what` during a rolling upgrade: an older server would drop it from the record.
-pub(crate) async fn check_upgraded(store: &Store, what: &str) -> Result<(), ApiError> {
-    let nodes = store.nodes().await?;
-    match nodes
-        .iter()
-        .find(|node| !node.info.value.features.contains(PROTECTION_FEATURE))
-    {
-        Some(old) => {
-            Err(precondition(format!("node {} is too old for {what}", old.name))
-                .hint("upgrade all nodes first"))
-        }
-        None => Ok(()),
-    }
 }
 
 /// Refuses to delete or overwrite a protected volume.

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use chainfire_client::Compare;
-use plasmavmc_store::background::{BackgroundTask, Lock, Next, PassResult, Term};
+use plasmavmc_store::background::{BackgroundTask, Next, PassResult, Term};
 use plasmavmc_store::keys;
 use plasmavmc_store::sweep::Swept;
 use plasmavmc_store::time::now_ms;
@@ -23,7 +23,6 @@ pub fn task(app: &App, term: &Term) -> BackgroundTask {
     .on_keys(&[keys::SESSIONS])
     .every(period)
     .max_backoff(period)
-    .needs(Lock::Reconciler)
 }
 
 async fn sweep(app: &App, leader: &Compare, trimmer: &mut Trimmer) -> PassResult {

@@ -230,7 +230,6 @@ async fn set(
         );
     }
     check_dispensable(before)?;
-    pools::check_upgraded(&store.nodes().await?)?;
     // CPUs and memory are needed only at a failover.
     let mut wanted = Placement {
         resources: Resources::default(),

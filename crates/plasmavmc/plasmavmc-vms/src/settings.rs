@@ -2,9 +2,7 @@
 
 use hearth_service::error::{ApiError, ErrorKind};
 use plasmavmc_client::settings::VmSettings;
-use plasmavmc_client::startup;
 use plasmavmc_core::VmRequest;
-use plasmavmc_store::Store;
 use plasmavmc_store::records::VmRecord;
 
 use crate::vm::{DEFAULT_STOP_TIMEOUT_S, MAX_STOP_TIMEOUT_S, invalid};
@@ -37,35 +35,13 @@ pub(crate) fn validate(settings: &VmSettings, vm: &VmRequest) -> Result<(), ApiE
     Ok(())
 }
 
-/// Refuses the start and shutdown settings during a rolling upgrade: an older server cannot read a record that has them.
-pub(crate) async fn check_upgraded(store: &Store, settings: &VmSettings) -> Result<(), ApiError> {
-    if !settings.has_startup() {
-        return Ok(());
-    }
-    let nodes = store.nodes().await?;
-    let Some(old) = nodes
-        .iter()
-        .find(|node| !node.info.value.features.contains(startup::FEATURE))
-    else {
-        return Ok(());
-    };
-    let message = format!(
-        "node {} is too old for a start order, start delay or shutdown timeout",
-        old.name
-    );
-    Err(ApiError::new(ErrorKind::FailedPrecondition, message).hint("upgrade all nodes first"))
-}
-
-pub(crate) async fn check_description(store: &Store, text: &str) -> Result<(), ApiError> {
+pub(crate) fn check_description(text: &str) -> Result<(), ApiError> {
     if text.len() > MAX_DESCRIPTION_BYTES || text.contains(|c: char| c.is_control() && !"\t\r\n".contains(c))
     {
         return Err(invalid("invalid description")
             .hint("use at most 8 KiB of text, without control characters other than tabs and line breaks"));
     }
-    if text.is_empty() {
-        return Ok(());
-    }
-    crate::protection::check_upgraded(store, "the description of a VM").await
+    Ok(())
 }
 
 /// The seconds that a guest gets to shut down, unless the request has its own.

@@ -40,7 +40,7 @@ pub async fn plan(cx: &Context<'_>, before: &VmView, request: &VmUpdate) -> Resu
     crate::platform::resolve(scope.store, &mut after.settings).await?;
     let valid = validated(app, &after, request)?;
     if let Some(description) = &request.description {
-        settings::check_description(scope.store, description).await?;
+        settings::check_description(description)?;
         after.description.clone_from(description);
     }
     after.name = valid.name;
@@ -171,17 +171,11 @@ pub async fn prepare(
         return Ok((DesiredState::now(old).of(old), WriteSet::default()));
     }
     check_node(scope, old, &after).await?;
-    if !old.settings.has_startup() {
-        settings::check_upgraded(scope.store, &after.settings).await?;
-    }
     if after.settings.shutdown_timeout_s != old.settings.shutdown_timeout_s {
         after.stop_timeout_s = settings::shutdown_timeout_s(&after.settings);
     }
     if (&after.ssh_keys, &after.user_data) != (&old.ssh_keys, &old.user_data) {
         after.updates.guest_data_revision += 1;
-    }
-    if !crate::hardware::needs_upgrade(&old.settings, &old.user_data) {
-        crate::hardware::check_upgraded(scope.store, &after.settings, &after.user_data).await?;
     }
     if after.ha != old.ha {
         after.updates.ha_unconfirmed = after.ha && !before.stays_off();

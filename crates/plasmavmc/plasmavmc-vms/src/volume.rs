@@ -114,9 +114,7 @@ pub async fn plan(cx: &Context<'_>, subject: &Subject, action: &VolumeAction) ->
     let (kind, activity, goal) = match action {
         VolumeAction::Attach(_) => {
             let vm = vm.insert(vm_with(&subject.vm()?.record.value, |_| {}));
-            if let Some(node) = disk_move::needed_on(subject)
-                && pools::check_upgraded(&scope.store.nodes().await?).is_ok()
-            {
+            if let Some(node) = disk_move::needed_on(subject) {
                 // Only a forecast: the request is queued, and moves the volume first.
                 disk_move::plan_to_node(cx, before, node).await?;
                 after.volume.node = Some(node.to_string());

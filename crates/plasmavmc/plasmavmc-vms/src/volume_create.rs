@@ -68,9 +68,6 @@ pub async fn plan(cx: &Context<'_>, subject: &Subject, request: &VolumeConfig) -
         return Err(ApiError::new(ErrorKind::AlreadyExists, message)
             .hint("choose another name, or delete that volume first"));
     }
-    if request.deletion_protection {
-        crate::protection::check_upgraded(scope.store, "the deletion protection of volumes").await?;
-    }
     let keeper = keeper(app, scope, &checked).await?;
     let mut record = VolumeRecord {
         version: VERSION,
@@ -218,9 +215,6 @@ fn source(subject: &Subject, request: &VolumeConfig) -> Result<Option<Stored<Vol
 /// The node that makes it, and keeps it if it is local.
 async fn keeper(app: &App, scope: &Scope<'_>, checked: &Checked) -> Result<NodeSnapshot, ApiError> {
     let (nodes, pool) = (scope.store.nodes().await?, checked.pool.as_deref());
-    if pool.is_some() {
-        pools::check_upgraded(&nodes)?;
-    }
     let mut nodes = able(app, nodes, checked.class, pool);
     if let Some(source) = &checked.source {
         // Only who has the source open, or would, can copy it.

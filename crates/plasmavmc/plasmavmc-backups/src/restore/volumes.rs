@@ -186,7 +186,7 @@ impl Request<'_> {
                 found.claim_disk(&policy, &mut alloc, (pool.as_deref(), new_id(), *bytes))
             })
         });
-        if has_room && plasmavmc_vms::pools::check_upgraded(&nodes).is_ok() {
+        if has_room {
             return Ok(());
         }
         let names = BTreeSet::from_iter(disks.iter().filter_map(|(_, pool)| pool.as_deref()));

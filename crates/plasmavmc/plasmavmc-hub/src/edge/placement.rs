@@ -8,7 +8,7 @@ use chainfire_client::Compare;
 use hearth_types::{Name, ProjectId};
 use plasmavmc_client::edge::FEATURE;
 use plasmavmc_store::Store;
-use plasmavmc_store::background::{BackgroundTask, Lock, Next, PassResult, Term};
+use plasmavmc_store::background::{BackgroundTask, Next, PassResult, Term};
 use plasmavmc_store::edge::{EdgeRecord, LoadBalancer, Relay, project_write};
 
 use super::cache::EdgeCache;
@@ -34,7 +34,6 @@ pub fn task(store: &Store, cache: &EdgeCache, nodes: &NodeCache, term: &Term) ->
     )
     .on_signal(cache.subscribe())
     .every(PERIOD)
-    .needs(Lock::Reconciler)
 }
 
 async fn place(store: &Store, cache: &EdgeCache, nodes: &NodeCache, leader: &Compare) -> PassResult {

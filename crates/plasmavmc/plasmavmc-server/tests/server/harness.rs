@@ -447,7 +447,6 @@ impl Cluster {
             "/sessions/",
             "/servers/",
             "/leader",
-            "/backupleader",
             "/requests/",
             "/api/audit/",
             "/operations/",

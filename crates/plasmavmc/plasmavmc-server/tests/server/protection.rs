@@ -2,13 +2,12 @@
 
 use serde_json::json;
 
-use crate::agent::SMALL;
 use crate::harness::until;
 use crate::rest::Rest;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_protected_volume_is_neither_deleted_nor_overwritten() {
-    let mut rest = Rest::start().await;
+    let rest = Rest::start().await;
     rest.run(
         r#"202 POST volumes {"name": "data", "size_bytes": 1048576, "deletion_protection": true}
         202 POST vms {"name": "db", "image": "tiny", "volume_class": "shared"}
@@ -25,12 +24,9 @@ async fn a_protected_volume_is_neither_deleted_nor_overwritten() {
         let refusal = rest.run(&format!("412 {request}")).await.to_string();
         assert!(refusal.contains("has deletion protection"), "{refusal}");
     }
-    // An older server would drop the flag.
-    rest.add_node(SMALL).await;
     rest.run(
         r#"200 PATCH volumes/db {"deletion_protection": false}
-        200 PATCH volumes/data {"deletion_protection": false}
-        412 PATCH volumes/data {"deletion_protection": true}"#,
+        200 PATCH volumes/data {"deletion_protection": false}"#,
     )
     .await;
     for request in requests {

@@ -80,7 +80,7 @@ impl World {
     async fn backup(&self) -> Vec<KeyValue> {
         let all = self.cluster.store.list("/plasmavmc/").await.unwrap().kvs;
         let of_servers = |kv: &KeyValue| {
-            ["/leader", "/backupleader", "/servers/"]
+            ["/leader", "/servers/"]
                 .iter()
                 .any(|part| kv.key_text().contains(part))
         };

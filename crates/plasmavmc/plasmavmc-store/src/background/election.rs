@@ -1,14 +1,10 @@
 //! The election of the one server that runs the leader's tasks.
-//!
-//! Older servers hold two other elections. The leader takes their keys as [`Lock`]s, under the lease of its own key, so work that
-//! older servers also do never runs twice, and work that they do not know never waits for them.
 
 use std::net::SocketAddr;
 
 use chainfire_client::{Client, Compare, Error, Lease};
 use futures::future::join_all;
 use hearth_service::tasks::Tasks;
-use tokio::sync::watch;
 
 use super::{BackgroundTask, Next, PassResult};
 use crate::while_doing;
@@ -17,28 +13,11 @@ const KEY: &str = "/plasmavmc/v1/leadership";
 /// Seconds after which a silent leader is replaced.
 const LEASE_S: i64 = 10;
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Lock {
-    Reconciler,
-    Backups,
-}
-
-impl Lock {
-    const fn key(self) -> &'static str {
-        match self {
-            Self::Reconciler => "/plasmavmc/v1/leader",
-            Self::Backups => "/plasmavmc/v1/backupleader",
-        }
-    }
-}
-
 /// This server's time as the leader.
 #[derive(Clone, Debug)]
 pub struct Term {
     /// Belongs in each of the leader's transactions.
     pub guard: Compare,
-    /// The locks that it has so far.
-    pub locks: watch::Receiver<Vec<Lock>>,
 }
 
 type LeaderTasks = Box<dyn Fn(&Term) -> Vec<BackgroundTask> + Send + Sync>;
@@ -83,16 +62,16 @@ impl Candidate {
     /// A leader with this server's address is dead, because this process has its port. Nobody need wait for its lease.
     /// Only the first campaign assumes so, or two servers on the same wildcard address would depose each other forever.
     async fn replace_lease(&mut self) -> Result<Lease, Error> {
-        let mut stale = Vec::from_iter(self.lease);
-        for key in [KEY, Lock::Backups.key()] {
-            let holder = self.client.get(key).await?;
-            stale.extend(
+        let stale = match self.lease {
+            Some(own) => Some(own),
+            None => {
+                let holder = self.client.get(KEY).await?;
                 holder
-                    .filter(|holder| self.lease.is_none() && holder.value == self.address)
-                    .map(|holder| holder.lease),
-            );
-        }
-        for lease in stale {
+                    .filter(|holder| holder.value == self.address)
+                    .map(|holder| holder.lease)
+            }
+        };
+        if let Some(lease) = stale {
             match self.client.lease_revoke(lease).await {
                 Err(Error::LeaseNotFound) => {}
                 revoked => revoked?,
@@ -106,39 +85,14 @@ impl Candidate {
     async fn lead(&self, lease: &Lease) -> Result<(), Error> {
         let leadership = self.client.election(KEY).campaign(lease, &self.address).await?;
         tracing::info!(token = leadership.token(), "this server is the leader");
-        let (held, locks) = watch::channel(Vec::new());
         let term = Term {
             guard: leadership.guard(),
-            locks,
         };
-        let mut running = Vec::new();
-        for task in (self.leader_tasks)(&term) {
-            let (needed, mut locks) = (task.lock, term.locks.clone());
-            running.push(async move {
-                if locks
-                    .wait_for(|held| needed.is_none_or(|lock| held.contains(&lock)))
-                    .await
-                    .is_ok()
-                {
-                    task.drive(&self.client).await;
-                }
-            });
-        }
+        let tasks = (self.leader_tasks)(&term);
+        let running = join_all(tasks.into_iter().map(|task| task.drive(&self.client)));
         tokio::select! {
             lost = leadership.lost() => lost,
-            lost = self.hold(Lock::Reconciler, lease, &held) => lost,
-            lost = self.hold(Lock::Backups, lease, &held) => lost,
-            _ = join_all(running) => Ok(()),
+            _ = running => Ok(()),
         }
-    }
-
-    async fn hold(&self, lock: Lock, lease: &Lease, held: &watch::Sender<Vec<Lock>>) -> Result<(), Error> {
-        let won = self
-            .client
-            .election(lock.key())
-            .campaign(lease, &self.address)
-            .await?;
-        held.send_modify(|held| held.push(lock));
-        won.lost().await
     }
 }

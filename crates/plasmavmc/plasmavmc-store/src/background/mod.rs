@@ -19,7 +19,7 @@ use tokio::sync::{Notify, watch};
 use tokio::time::{sleep, timeout};
 
 pub use self::cache::Cache;
-pub use self::election::{Lock, Term};
+pub use self::election::Term;
 
 /// The period of a task that must not depend on a watch alone, which can stall without an error.
 pub const SAFETY_NET: Duration = Duration::from_secs(30);
@@ -61,7 +61,6 @@ pub struct BackgroundTask {
     period: Option<Duration>,
     pace: Option<Duration>,
     max_backoff: Duration,
-    lock: Option<Lock>,
 }
 
 impl BackgroundTask {
@@ -74,7 +73,6 @@ impl BackgroundTask {
             period: None,
             pace: None,
             max_backoff: DEFAULT_MAX_BACKOFF,
-            lock: None,
         }
     }
 
@@ -104,12 +102,6 @@ impl BackgroundTask {
 
     pub const fn max_backoff(mut self, limit: Duration) -> Self {
         self.max_backoff = limit;
-        self
-    }
-
-    /// Makes one of the leader's tasks wait until no older server does the same work.
-    pub const fn needs(mut self, lock: Lock) -> Self {
-        self.lock = Some(lock);
         self
     }
 

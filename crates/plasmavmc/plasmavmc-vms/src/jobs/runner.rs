@@ -7,7 +7,7 @@ use std::time::Duration;
 use futures::future::{BoxFuture, OptionFuture};
 use hearth_service::error::{ApiError, ErrorKind};
 use hearth_service::tasks::{Kind, chain};
-use plasmavmc_store::background::{BackgroundTask, Lock, Next, PassResult, SAFETY_NET, Term};
+use plasmavmc_store::background::{BackgroundTask, Next, PassResult, SAFETY_NET, Term};
 use plasmavmc_store::jobs::{BACKUP_JOBS, JOBS, JobRecord, Jobs, OWNERS, Outcome, Task};
 use plasmavmc_store::keys;
 use plasmavmc_store::requests::WriteSet;
@@ -84,7 +84,6 @@ pub fn task(app: &App, term: &Term, executor: Box<dyn Executor>) -> BackgroundTa
     BackgroundTask::new("job runner", runner, |runner| Box::pin(runner.pass()))
         .on_keys(&[BACKUP_JOBS, JOBS, OWNERS])
         .on_signal(ends)
-        .on_signal(term.locks.clone())
         .every(SAFETY_NET)
 }
 
@@ -118,13 +117,7 @@ impl Runner {
             }
             return Ok(false);
         }
-        let older_servers_run_it = match record.task {
-            Task::ClusterBackup { .. } | Task::ClusterRestore { .. } => record.outcome.is_none(),
-            _ => record.task.backup_kind().is_some(),
-        };
-        if jobs.owned.contains(&record.id)
-            || (older_servers_run_it && !self.term.locks.borrow().contains(&Lock::Backups))
-        {
+        if jobs.owned.contains(&record.id) {
             return Ok(false);
         }
         let mut job = Job::new(&self.app, self.term.guard.clone(), record.clone());

@@ -20,7 +20,7 @@ use plasmavmc_store::records::VmRecord;
 use crate::media::data_disk_name;
 use crate::nic::lookup;
 use crate::vm::invalid;
-use crate::{App, Scope, create, explain, hardware};
+use crate::{App, Scope, create, explain};
 
 pub(crate) const BUSES: [(Bus, DiskBus); 4] = [
     (Bus::Virtio, DiskBus::Virtio),
@@ -289,7 +289,6 @@ impl Plan {
                 holder.record.value.id,
             ));
         }
-        hardware::check_upgraded(scope.store, &self.config.settings, "").await?;
         let explanation = Box::pin(explain::creation(
             app,
             ctx,

@@ -303,15 +303,12 @@ async fn image_jobs_outlive_their_server_and_transfers_end_with_it() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn only_the_jobs_that_an_older_leader_knows_are_left_to_it() {
+async fn a_job_that_an_older_release_has_stored_is_run() {
     let mut jobs = Jobs::start().await;
-    let (store, elections) = (
-        jobs.it.cluster.store.clone(),
-        ["/plasmavmc/v1/leader", "/plasmavmc/v1/backupleader"],
-    );
-    for key in elections {
-        store.put(key, "older").await.unwrap();
-    }
+    let store = jobs.it.cluster.store.clone();
+    // No job runs while another server seems to lead.
+    let election = "/plasmavmc/v1/leadership";
+    store.put(election, "another").await.unwrap();
     jobs.it.server = jobs
         .it
         .cluster
@@ -324,11 +321,9 @@ async fn only_the_jobs_that_an_older_leader_knows_are_left_to_it() {
             .await
     };
     let backup = insist("queueing a backup", create).await;
-    jobs.send("download_image");
-    assert_eq!(jobs.response().await.unwrap().0, 201);
     assert_eq!(jobs.last("backup", |_| true).await.state, OperationState::Pending);
 
-    // The older server rewrites the job without the fields that it does not know, and stops.
+    // Release 2da93797 stored only these fields.
     let stored = store
         .list("/plasmavmc/v1/backups/jobs/")
         .await
@@ -342,9 +337,7 @@ async fn only_the_jobs_that_an_older_leader_knows_are_left_to_it() {
         .map(|field| (field, record.get(field).unwrap().clone()))
         .collect();
     store.put(&stored.key, older.to_string()).await.unwrap();
-    for key in elections {
-        store.delete(key).await.unwrap();
-    }
+    store.delete(election).await.unwrap();
     jobs.it.done(&backup).await;
 }
 
