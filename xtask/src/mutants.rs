@@ -144,7 +144,8 @@ fn prepare(folder: &Path, bug: Option<&Bug>) -> Result<()> {
     copy(&root().join(CRATE), &folder.join(CRATE))?;
     symlink(root().join(BASE), folder.join(BASE))?;
     let manifest = fs::read_to_string(root().join("Cargo.toml"))?;
-    let members = "members = [\"crates/*/*\", \"bin/*\", \"tests\", \"xtask\", \"xtask/ci\"]";
+    let members =
+        "members = [\"crates/*/*\", \"bin/*\", \"tests\", \"xtask\", \"xtask/ci\", \"xtask/features\"]";
     ensure!(
         manifest.contains(members),
         "the root manifest names its members otherwise"

@@ -20,7 +20,11 @@ pub(crate) fn run(args: &soak::Args) -> Result<()> {
 fn build() -> Result<()> {
     let own = std::env::current_exe()?;
     let directory = own.parent().and_then(|parent| parent.file_name()?.to_str());
-    let profile = directory.filter(|name| *name != "debug").unwrap_or("dev");
+    let profile = directory.filter(|name| *name != "debug").unwrap_or("test");
+    let target = own
+        .ancestors()
+        .nth(2)
+        .context("this program is in no target directory")?;
     let status = Command::new(std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into()))
         .args([
             "build",
@@ -32,6 +36,7 @@ fn build() -> Result<()> {
             "--profile",
             profile,
         ])
+        .env("CARGO_TARGET_DIR", target)
         .current_dir(crate::root())
         .status()
         .context("starting cargo")?;

@@ -186,7 +186,7 @@ pub(crate) fn run(args: &BenchArgs) -> Result<()> {
 
 /// A target of its own crate, whose test harness it uses.
 fn aegis() -> Result<()> {
-    let bench = "bench --profile release-lite -p iam-server --bench aegis";
+    let bench = "bench -p iam-server --bench aegis";
     let status = Command::new("cargo").args(bench.split(' ')).status()?;
     ensure!(status.success(), "the benchmark ended with {status}");
     Ok(())

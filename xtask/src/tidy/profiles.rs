@@ -1,0 +1,69 @@
+//! The build profiles: there are four, `release` optimises every crate, and `dist` optimises every crate fully.
+
+use anyhow::{Context, Result};
+use toml::{Table, Value};
+
+use super::Finding;
+
+const PROFILES: [&str; 4] = ["dev", "dist", "release", "test"];
+const FULL_OPTIMISATION: i64 = 3;
+
+pub(super) fn check(workspace: &str) -> Result<Vec<Finding>> {
+    let manifest: Table = toml::from_str(workspace).context("root Cargo.toml")?;
+    let profiles = manifest.get("profile").and_then(Value::as_table);
+    let profiles = profiles.context("the root Cargo.toml has no profiles")?;
+    let unknown = profiles.keys().filter(|name| !PROFILES.contains(&name.as_str()));
+    let mut findings: Vec<Finding> = unknown
+        .map(|name| {
+            format!(
+                "the profile `{name}` is another build to test; use one of {}",
+                PROFILES.join(", ")
+            )
+        })
+        .collect();
+    // An unoptimised crate also slows the crates above it, because they share its instances of generic functions.
+    for (name, level) in levels(profiles, "release") {
+        if level == 0 {
+            findings.push(format!(
+                "`release` leaves `{name}` unoptimised; give it opt-level 1 or more"
+            ));
+        }
+    }
+    // `dist` inherits the exceptions of `dev`.
+    let mut dist = levels(profiles, "dev");
+    dist.extend(levels(profiles, "dist"));
+    for (name, _) in dist.iter().filter(|(_, level)| **level < FULL_OPTIMISATION) {
+        findings.push(format!(
+            "`dist` lowers the optimisation of `{name}`; give it opt-level 3 in [profile.dist.package]"
+        ));
+    }
+    Ok(findings)
+}
+
+/// The crates that have an optimisation level of their own in a profile.
+fn levels<'a>(profiles: &'a Table, profile: &str) -> std::collections::BTreeMap<&'a str, i64> {
+    let packages = profiles
+        .get(profile)
+        .and_then(|profile| profile.get("package")?.as_table());
+    let entries = packages.into_iter().flatten();
+    entries
+        .filter_map(|(name, settings)| Some((name.as_str(), settings.get("opt-level")?.as_integer()?)))
+        .collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn further_profiles_and_lowered_levels_are_found() {
+        let manifest = "[profile.fast]\n[profile.release.package]\na.opt-level = 0\nb.opt-level = 1\n\
+            [profile.dev.package]\nc.opt-level = 1\nd.opt-level = 2\n[profile.dist.package]\nd.opt-level = 3";
+        let findings = check(manifest).unwrap();
+        let names: Vec<&str> = findings
+            .iter()
+            .filter_map(|text| text.split(';').next()?.rsplit('`').nth(1))
+            .collect();
+        assert_eq!(names, ["fast", "a", "c"]);
+    }
+}
