@@ -2,7 +2,7 @@
 # shellcheck shell=bash
 
 readonly TOOLS=${XDG_CACHE_HOME:-$HOME/.cache}/hearth/tools
-readonly VERSIONS=(actionlint=1.7.12 cargo-nextest=0.9.132 cargo-deny=0.19.0 ruff=0.16.9 go=1.26.3 weed=4.18 oauth2-proxy=7.15.1 npm=20 tofu=1.11.5 traefik=3.7.1)
+readonly VERSIONS=(go=1.26.3 actionlint=1.7.12 cargo-nextest=0.9.132 cargo-deny=0.19.0 ruff=0.16.9 weed=4.18 oauth2-proxy=7.15.1 npm=20 tofu=1.11.5 traefik=3.7.1)
 readonly FULL_VERSIONS=(kube-apiserver=1.34.3 gitea=1.25.5)
 
 # install_tool NAME VERSION PREFIX : conda-forge's build where micromamba is at hand, else from the tool's own registry.
@@ -23,9 +23,36 @@ install_tool() {
     echo "building $1 from source; this takes minutes, once" >&2
     CARGO_PROFILE_DEV_DEBUG=0 cargo install --locked --debug --root "$3" "$1@$2" >&2
     ;;
+  actionlint) GOBIN=$3/bin go install "github.com/rhysd/actionlint/cmd/actionlint@v$2" >&2 ;;
+  go) install_go_toolchain "$2" "$3" ;;
   ruff) python3 -m venv "$3/venv" && "$3/venv/bin/pip" install --quiet "ruff==$2" && install -D "$3/venv/bin/ruff" "$3/bin/ruff" ;;
   *) return 1 ;;
   esac
+}
+
+# install_go_toolchain VERSION PREFIX : Debian 12's Go is too old for our modules, but it can fetch and verify a newer one.
+install_go_toolchain() {
+  local module
+  command -v go >/dev/null || return 1
+  module=golang.org/toolchain@v0.0.1-go$1.linux-$(go env GOARCH)
+  (cd / && GOFLAGS=-modcacherw GOMODCACHE=$2.download go mod download "$module") >&2 || return 1
+  mv "$2.download/$module" "$2"
+  rm -rf "$2.download"
+  # A module's archive has no permissions, and no nested go.mod files.
+  chmod -R u+w,a+x "$2/bin" "$2/pkg/tool"
+  find "$2/src" -name _go.mod -execdir cp _go.mod go.mod ';'
+}
+
+# Whether Node.js is new enough for the console and for the OpenID Connect libraries.
+has_current_node() {
+  command -v npm >/dev/null && printf 'v20.19\n%s\n' "$(node --version)" | sort --version-sort --check=quiet
+}
+
+# The Debian packages that stand in for conda-forge's Go and Node.js. Those of Debian 12 serve only some tests.
+missing_languages() {
+  if command -v micromamba >/dev/null || ! command -v dpkg-query >/dev/null; then return 0; fi
+  command -v go >/dev/null || echo golang-go
+  command -v npm >/dev/null || echo nodejs npm
 }
 
 # The OpenAPI tools share one Python environment, whose own `python3` stays off PATH.
@@ -75,13 +102,14 @@ install_npm_tools() {
     fi
   fi
   PATH=$prefix/bin:$PATH
-  export NODE_PATH=$prefix/node_modules
+  export ESLINT_MODULES=$prefix/node_modules
+  if has_current_node; then export NODE_PATH=$prefix/node_modules; fi
 }
 
 # The web console's packages, where its build and its browser test look for them.
 install_console_packages() {
   local stamp=console/node_modules/.installed-lock.json
-  if ! command -v npm >/dev/null || cmp -s console/package-lock.json "$stamp"; then return 0; fi
+  if ! has_current_node || cmp -s console/package-lock.json "$stamp"; then return 0; fi
   echo "installing the console's packages into console/node_modules" >&2
   if (cd console && npm ci --no-audit --no-fund --loglevel error >&2); then
     cp console/package-lock.json "$stamp"
@@ -98,11 +126,11 @@ install_tools() {
     name=${tool%=*} version=${tool#*=} prefix=$TOOLS/${tool/=/-}
     # Go 1.21 and later fetch the toolchain that a module asks for.
     if [ "$name" = go ] && go env GOTOOLCHAIN 2>/dev/null | grep -q .; then continue; fi
-    if [ "$name" = npm ] && command -v npm >/dev/null; then continue; fi
+    if [ "$name" = npm ] && has_current_node; then continue; fi
     if [ ! -x "$prefix/bin/$name" ]; then
       echo "installing $name $version into $prefix" >&2
       rm -rf "$prefix"
-      install_tool "$name" "$version" "$prefix" || echo "warning: $name could not be installed; install it yourself, or install micromamba" >&2
+      install_tool "$name" "$version" "$prefix" || echo "warning: $name $version could not be installed; the tests that need it are skipped" >&2
     fi
     case "$name" in
     actionlint | gitea | ruff)

@@ -185,7 +185,7 @@ mod tests {
     #[test]
     fn a_cut_stops_packets_in_one_direction_and_ends() {
         if !available() {
-            eprintln!("skipped: needs root, ip and nft");
+            test_env::unsupported("needs root, ip and nft");
             return;
         }
         let network = Network::new("test", 2).unwrap();
@@ -196,7 +196,7 @@ mod tests {
             from.run(&["ping", "-c", "1", "-W", "1", &to.to_string()]).is_ok()
         };
         if tool(&["ping", "-V"]).is_err() {
-            eprintln!("skipped: needs ping");
+            test_env::skip("ping is not installed (apt install iputils-ping)");
             return;
         }
         assert!(reaches(a, b_address) && reaches(b, a_address));

@@ -573,7 +573,7 @@ async fn etcdctl_saves_a_snapshot_that_our_tool_reads() {
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("saved.db");
     let Some(out) = cluster.etcdctl(&["snapshot", "save", file.to_str().unwrap()]) else {
-        println!("skipped: etcdctl is not installed");
+        test_env::skip("etcdctl is not installed (apt install etcd-client)");
         return;
     };
     assert!(out.status.success(), "{}", String::from_utf8_lossy(&out.stderr));

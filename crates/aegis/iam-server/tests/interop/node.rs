@@ -16,7 +16,9 @@ pub(super) fn modules() -> Option<PathBuf> {
         .map(PathBuf::from)
         .filter(|path| path.join("oidc-provider").is_dir());
     if modules.is_none() {
-        test_env::skip("the packages of tests/compat/npm are not in NODE_PATH; ./test installs them");
+        test_env::skip(
+            "the packages of tests/compat/npm are not in NODE_PATH; they need Node.js 20.19 or later",
+        );
     }
     modules
 }

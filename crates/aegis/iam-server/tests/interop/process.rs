@@ -16,7 +16,7 @@ pub(super) fn program(name: &str) -> Option<Command> {
         .map(|directory| directory.join(name))
         .find(|file| file.is_file())
     else {
-        test_env::skip(format_args!("{name} is not installed; ./test installs it"));
+        test_env::skip(format_args!("{name} is not installed"));
         return None;
     };
     let mut command = Command::new(file);
