@@ -1,5 +1,9 @@
 //! The data directory that each release wrote (`fixtures/`) opens whole and takes writes, and the same data marked with
 //! a newer format version is refused unchanged.
+//!
+//! Covers: kv-engine, raft-host, hearth-node, hearth-seal, hearth-backup, chainfire-member, flaredb-server, flaredb-pd,
+//! iam-app, flashdns-nameserver, kindling-server, plasmavmc-store, plasmavmc-client, plasmavmc-backups,
+//! plasmavmc-agent::journal, plasmavmc-hypervisor::intent, hearthd::data_format
 
 use std::fs;
 use std::path::Path;
@@ -53,6 +57,14 @@ fn data_of_2da93797_opens_whole() -> Result<()> {
     fixture.with_logs(opens(&fixture, &["agent-node01.image_cache_mib 1000 override"]))
 }
 
+#[test]
+fn data_of_42771329_opens_whole() -> Result<()> {
+    let Some(fixture) = Fixture::unpack("42771329")? else {
+        return Ok(());
+    };
+    fixture.with_logs(opens(&fixture, &["agent-node01.image_cache_mib 1000 override"]))
+}
+
 fn opens(fixture: &Fixture, overrides: &[&str]) -> Result<()> {
     // Before the old node takes its ports.
     fixture
@@ -94,11 +106,23 @@ fn opens(fixture: &Fixture, overrides: &[&str]) -> Result<()> {
             fixture.shell(script).ok()?.says(&[expected]).map(drop)
         })?;
     }
+    is_finalized(fixture).context("finalizing the upgrade")?;
     downloaded_backup_boots(fixture).context("the release's `vm backup`")?;
     newer_placement_state_is_refused(fixture)?;
     // Last, because from here on etcd's tools need a password.
     let as_reader = "etcdctl auth enable; etcdctl --user reader:throwaway-password get /app/config";
     fixture.shell(as_reader).ok()?.says(&["second"]).map(drop)
+}
+
+fn is_finalized(fixture: &Fixture) -> Result<()> {
+    let reminder = "upgrade-not-finalized";
+    fixture.shell("hearth status").run()?.says(&[reminder])?;
+    fixture.shell("hearth cluster upgrade --finalize").ok()?;
+    wait::until_ok("the reminder is gone", 60, || {
+        let status = fixture.shell("hearth status").run()?;
+        ensure!(!status.stdout.contains(reminder), "{status}");
+        Ok(())
+    })
 }
 
 /// The oldest file is the release's, from the guest's first boot.
@@ -122,9 +146,9 @@ fn starts_without_its_disks(fixture: &Fixture) -> Result<()> {
         fixture.shell("hearth status").refused()?.says(&ids).map(drop)
     })?;
     // Fails if a directory was created anew.
-    fixture
-        .shell("for disk in away/*/disk.qcow2; do mv ${disk%/*} ../data/agent-node01/vms/; done")
-        .ok()?;
+    let bring_back = "for disk in away/*/disk.qcow2; do mv ${disk%/*} ../data/agent-node01/vms/; done
+        [ ! -d away/.trash ] || mv -T away/.trash ../data/agent-node01/vms/.trash";
+    fixture.shell(bring_back).ok()?;
     wait::until_ok("the disks are found", 60, || {
         let status = fixture.shell("hearth status").run()?;
         ensure!(!status.stdout.contains("lacks a disk"), "{status}");
