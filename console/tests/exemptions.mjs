@@ -96,6 +96,7 @@ export const EXEMPT = {
     'kindling GET /v1/membership',
     'kindling GET /v1/seal-key',
   ],
+  'needed once after an upgrade; the health page shows the command': ['aegis * /v1/feature-level*'],
   'for when nobody can sign in': ['aegis POST /v1/bootstrap', 'aegis POST /v1/users/{user}/recover'],
   'returns an access token, which scripts of the page must not get': [
     'aegis POST /v1/sessions',

@@ -1,4 +1,6 @@
-//! Every release's configuration files are accepted, and a live cluster upgrades from each release.
+//! Every release's configuration files are accepted, its clusters can be upgraded, and its CLI works afterwards.
+//!
+//! Covers: hearth-node, kindling-server::release, hearthd::supervise, hearthd::data_format, hearth::upgrade
 
 mod external;
 mod soak;
@@ -25,13 +27,18 @@ fn configuration_keys_keep_the_baseline() -> Result<()> {
 }
 
 #[test]
-fn a_live_cluster_upgrades_from_9542c81_and_rolls_back() -> Result<()> {
-    upgrade_and_roll_back("9542c81")
+fn a_live_cluster_of_the_previous_release_upgrades_rolls_back_and_is_finalized() -> Result<()> {
+    with_cluster_of(api_baseline::PREVIOUS_RELEASE, upgrade_live)
 }
 
 #[test]
-fn a_live_cluster_upgrades_from_2da93797_and_rolls_back() -> Result<()> {
-    upgrade_and_roll_back("2da93797")
+fn a_stopped_cluster_of_9542c81_upgrades_and_serves_its_cli() -> Result<()> {
+    with_cluster_of("9542c81", upgrade_stopped)
+}
+
+#[test]
+fn a_stopped_cluster_of_2da93797_upgrades_and_serves_its_cli() -> Result<()> {
+    with_cluster_of("2da93797", upgrade_stopped)
 }
 
 /// The directory of a release's programs, or `None` if the test is skipped.
@@ -46,7 +53,8 @@ fn programs_of(release: &str) -> Option<PathBuf> {
     Some(Path::new(&directory).join(release))
 }
 
-fn upgrade_and_roll_back(release: &str) -> Result<()> {
+/// Runs `upgrade` on three machines of a release, which have stored something in every service. It gets an API key.
+fn with_cluster_of(release: &str, upgrade: fn(&Cluster<'_>, &str) -> Result<()>) -> Result<()> {
     let Some(programs) = programs_of(release) else {
         return Ok(());
     };
@@ -72,39 +80,90 @@ fn upgrade_and_roll_back(release: &str) -> Result<()> {
         cluster
             .write("before", key)
             .context("writing with the baseline")?;
-        let create = "vm create web --image tiny --memory 96MiB --node-label place=second --wait";
-        cluster.old(first, create).ok()?;
-        let mut console = Console::open(cluster.old(first, "vm console web"))?;
-        console.log_in("web")?;
-        console.run("echo kept >/tmp/mark")?;
-        drop(console);
-        let guest = cluster.guest()?;
-
-        let upgrade = cluster.old(first, "cluster upgrade").arg(program("hearthd")?);
-        upgrade.limit_s(1200).ok()?;
-        // The baseline's supervisors still run. The status includes the roles that this build adds.
-        for number in 1..=3 {
-            wait::until_ok("every process of this build is ready", 120, || {
-                machines.get(number)?.hearth("status --local").ok().map(drop)
-            })?;
-        }
-        all_run(machines, &program("hearthd")?)?;
-        cluster
-            .check(&["before"], key, guest)
-            .context("after the upgrade")?;
-        cluster.write("after", key).context("writing after the upgrade")?;
-        first.done("vm create second --image tiny --memory 96MiB --wait")?;
-        Console::open(first.hearth("vm console second"))?.log_in("second")?;
-
-        first.hearth("cluster rollback").limit_s(1200).ok()?;
-        all_run(machines, &cluster.programs.join("hearthd"))?;
-        cluster
-            .check(&["before", "after"], key, guest)
-            .context("after the rollback")?;
-        let vm = cluster.old(first, "-o json vm show second").ok()?.json()?;
-        ensure!(vm["state"] == "running", "{vm}");
-        Ok(())
+        upgrade(&cluster, key)
     })
+}
+
+fn upgrade_live(cluster: &Cluster<'_>, key: &str) -> Result<()> {
+    let machines = cluster.machines;
+    let first = machines.get(1)?;
+    let create = "vm create web --image tiny --memory 96MiB --node-label place=second --wait";
+    cluster.old(first, create).ok()?;
+    let mut console = Console::open(cluster.old(first, "vm console web"))?;
+    console.log_in("web")?;
+    console.run("echo kept >/tmp/mark")?;
+    drop(console);
+    let guest = cluster.guest()?;
+
+    let upgrade = cluster.old(first, "cluster upgrade").arg(program("hearthd")?);
+    upgrade.limit_s(1200).ok()?;
+    // The baseline's supervisors still run. The status includes the roles that this build adds.
+    for number in 1..=3 {
+        wait::until_ok("every process of this build is ready", 120, || {
+            machines.get(number)?.hearth("status --local").ok().map(drop)
+        })?;
+    }
+    all_run(machines, &program("hearthd")?)?;
+    cluster
+        .check(&["before"], key, guest)
+        .context("after the upgrade")?;
+    cluster.write("after", key).context("writing after the upgrade")?;
+    first.done("vm create second --image tiny --memory 96MiB --wait")?;
+    Console::open(first.hearth("vm console second"))?.log_in("second")?;
+
+    first.hearth("status").run()?.says(&["upgrade-not-finalized"])?;
+    first.hearth("cluster rollback").limit_s(1200).ok()?;
+    all_run(machines, &cluster.programs.join("hearthd"))?;
+    cluster
+        .check(&["before", "after"], key, guest)
+        .context("after the rollback")?;
+    let vm = cluster.old(first, "-o json vm show second").ok()?.json()?;
+    ensure!(vm["state"] == "running", "{vm}");
+
+    first
+        .hearth("cluster upgrade --finalize")
+        .refused()?
+        .says(&["older build"])?;
+    first
+        .hearth("cluster upgrade --finalize")
+        .arg(program("hearthd")?)
+        .limit_s(1200)
+        .ok()?;
+    first
+        .hearth("cluster rollback")
+        .refused()?
+        .says(&["feature-level"])?;
+    cluster
+        .check(&["before", "after"], key, guest)
+        .context("after finalizing")
+}
+
+fn upgrade_stopped(cluster: &Cluster<'_>, key: &str) -> Result<()> {
+    let machines = [
+        cluster.machines.get(1)?,
+        cluster.machines.get(2)?,
+        cluster.machines.get(3)?,
+    ];
+    for machine in machines {
+        cluster.old(machine, "down").ok()?;
+    }
+    // Each machine waits for a quorum, so they start together.
+    std::thread::scope(|scope| {
+        let starts =
+            machines.map(|machine| scope.spawn(|| machine.hearth("up --no-first-vm").limit_s(300).ok()));
+        starts
+            .into_iter()
+            .try_for_each(|start| start.join().unwrap().map(drop))
+    })?;
+    all_run(cluster.machines, &program("hearthd")?)?;
+    cluster.write("after", key).context("writing after the upgrade")?;
+    cluster.check_data(&["before", "after"], key)?;
+    let first = machines[0];
+    cluster
+        .old(first, "vm create web --image tiny --memory 96MiB --wait")
+        .ok()?;
+    cluster.old(first, "dns key create office").ok()?;
+    first.done("cluster upgrade --finalize").map(drop)
 }
 
 struct Cluster<'a> {
@@ -171,8 +230,8 @@ impl Cluster<'_> {
         })
     }
 
-    /// Every machine has what was written, and the guest has run on.
-    fn check(&self, names: &[&str], key: &str, guest: u32) -> Result<()> {
+    /// Every machine has what was written.
+    fn check_data(&self, names: &[&str], key: &str) -> Result<()> {
         let first = self.machines.get(1)?;
         for name in names {
             let value = format!("value-{name}");
@@ -194,7 +253,13 @@ impl Cluster<'_> {
                 .ok()?
                 .says(&["8001"])?;
         }
-        first.done("audit verify")?;
+        first.done("audit verify").map(drop)
+    }
+
+    /// Every machine has what was written, and the guest still runs.
+    fn check(&self, names: &[&str], key: &str, guest: u32) -> Result<()> {
+        self.check_data(names, key)?;
+        let first = self.machines.get(1)?;
         ensure!(self.guest()? == guest, "the guest was restarted");
         wait::until_ok("the guest has its file", 120, || {
             let mut console = Console::open(first.hearth("vm console web"))?;

@@ -1,4 +1,6 @@
-//! A cluster of 2da93797 with one of everything is upgraded while its guests write, and then goes through the soak.
+//! A cluster of the previous release with one of everything is upgraded while its guests write, and then goes through the soak.
+//!
+//! Covers: kindling-server::release, plasmavmc-store::records
 
 use std::fs;
 
@@ -12,8 +14,8 @@ use crate::functional::disasters::inventory::Inventory;
 use crate::functional::disasters::{sign_in, wait_for_replicas};
 
 #[test]
-fn a_cluster_of_2da93797_is_upgraded_in_use_and_passes_the_soak() -> Result<()> {
-    let Some(programs) = programs_of("2da93797") else {
+fn a_cluster_of_the_previous_release_is_upgraded_in_use_and_passes_the_soak() -> Result<()> {
+    let Some(programs) = programs_of(api_baseline::PREVIOUS_RELEASE) else {
         return Ok(());
     };
     let installer = installer_image()?;

@@ -1,139 +1,108 @@
-//! `cluster rollback` names the records that the older build cannot read.
+//! A cluster rolls back only to the previous release, and only until its upgrade is finalized.
+//!
+//! Covers: feature-tables, kindling-server::release, iam-app::feature_level, iam-client::feature_level, hearth::upgrade
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Result, ensure};
 use hearth_tests::machines::{Machine, Machines};
+use hearth_tests::{Cmd, Need, store, wait};
 
-/// Stand-ins for the two releases, with the subcommands that tell them apart.
-const FIRST: (&str, &str) = ("1111111111111111", "exit 2");
-const SECOND: (&str, &str) = ("2222222222222222", "[ \"$1\" = monitor ]");
+/// Stand-ins for builds, by how they respond to `hearthd formats`.
+const OLDER: &str = "1111111111111111";
+const PREVIOUS: &str = "2222222222222222";
+const SCRIPTS: [(&str, &str); 2] = [(OLDER, "exit 2"), (PREVIOUS, "echo vm-settings")];
 
-/// A command, the format that it stores, a part of the resource's name, and whether the second release reads it.
-const CASES: &[(&str, &str, &str, bool)] = &[
-    (
-        "dns zone create shop.test",
-        "primary-zones",
-        "default/shop.test",
-        true,
-    ),
-    (
-        "floating-ip create front",
-        "external-addresses",
-        "default/front",
-        true,
-    ),
-    (
-        "network create inner --subnet 10.60.0.0/24 --mtu 1300",
-        "network-options",
-        "networks/",
-        true,
-    ),
-    ("db set orders --gc-life-time 2h", "database-gc", "format", true),
-    (
-        "vm update web --deletion-protection",
-        "vm-settings",
-        "default/web",
-        true,
-    ),
-    (
-        "node token create --name gpu --roles compute",
-        "machine-roles",
-        "gpu",
-        true,
-    ),
-    (
-        "node token create --name small --roles witness",
-        "witness",
-        "small",
-        false,
-    ),
-    ("volume delete data --wait", "trash", "default/data", false),
-    (
-        "vm update web --start-order 1",
-        "start-order",
-        "default/web",
-        false,
-    ),
-    ("project delete lab --force", "archived-zones", "www", false),
-    (
-        "iam client create wiki --forward-auth https://wiki.example",
-        "client-tokens",
-        "client-options",
-        false,
-    ),
-    (
-        "iam client update wiki --require-mfa",
-        "oauth-restrictions",
-        "wiki",
-        true,
-    ),
-];
+const LEVEL_KEY: &str = "/aegis/v1/public/settings/feature-level";
 
 #[test]
-fn a_rollback_names_what_the_older_build_cannot_read() -> Result<()> {
-    Machines::scenario(1, &[], |machines| {
+fn finalizing_waits_for_every_process_and_ends_rollbacks() -> Result<()> {
+    Machines::scenario(1, &[store::NEED, Need::Program("curl", "curl")], |machines| {
         machines.share_kvm_verdict()?;
         let node = machines.get(1)?;
         node.hearth(&format!("up --no-first-vm --address {}", node.address))
             .ok()?;
-        for (release, script) in [FIRST, SECOND] {
+        for (release, script) in SCRIPTS {
             let path = node.data().join("kindling/releases").join(release);
             fs::write(&path, format!("#!/bin/sh\n{script}\n"))?;
             fs::set_permissions(&path, fs::Permissions::from_mode(0o700))?;
         }
-        for words in [
-            "project create lab",
-            "vm create web --image tiny --memory 64MiB --wait",
-            "vm stop web --force --wait",
-            "volume create data --size 1MiB --wait",
-            "db create orders",
-            "ip-pool create public --range 192.0.2.101-192.0.2.108 --all-projects",
-            "dns record add lab.hearth.internal www A 192.0.2.1",
-        ] {
-            node.done(words)?;
-        }
-        node.done(&format!("cluster rollback --dry-run --to {}", FIRST.0))?
-            .says(&["can read"])?;
-
-        for (words, ..) in CASES {
-            node.done(words)?;
-        }
+        let rollback = |release: &str| node.hearth(&format!("cluster rollback --to {release}"));
         let before = node.pid("plasmavmc")?;
-        let (first, second) = (refusal(node, FIRST.0)?, refusal(node, SECOND.0)?);
-        for (_, format, name, second_reads) in CASES {
-            let row = first
-                .lines()
-                .find(|row| row.starts_with(format))
-                .with_context(|| format!("no {format} in {first}"))?;
-            ensure!(row.contains(name), "{row}");
-            ensure!(
-                second.lines().any(|row| row.starts_with(format)) != *second_reads,
-                "{format}: {second}"
-            );
-        }
-        node.done("vm update web --deletion-protection false")?;
-        node.done("vm delete web --wait")?;
-        let trashed = refusal(node, SECOND.0)?;
-        ensure!(
-            trashed
-                .lines()
-                .any(|row| row.starts_with("start-order") && row.contains("default/web")),
-            "{trashed}"
-        );
-        ensure!(node.pid("plasmavmc")? == before, "a process was restarted");
-        node.hearth("cluster rollback --to 3333333333333333")
+
+        // A new cluster starts at the newest level.
+        rollback(PREVIOUS)
+            .refused()?
+            .says(&["feature-level", "restore a cluster backup"])?;
+        rollback("installed").words("--dry-run").ok()?;
+        rollback("3333333333333333")
             .refused()?
             .says(&["cannot run release"])?;
-        Ok(())
+
+        // An upgraded cluster has no level, and here one process that has not been upgraded.
+        etcdctl(node).words(&format!("del {LEVEL_KEY}")).ok()?;
+        rollback(PREVIOUS).words("--dry-run").ok()?.says(&["can read"])?;
+        rollback(OLDER).refused()?.says(&["unsupported-release"])?;
+        reports(node, "but its machines support level")?;
+        report_old_build(node)?;
+        reports(node, "/old-process")?;
+        node.hearth("cluster upgrade --finalize")
+            .refused()?
+            .says(&["/old-process", "--force"])?;
+        rollback(PREVIOUS).words("--dry-run").ok()?;
+
+        node.done("cluster upgrade --finalize --force")?;
+        node.done("cluster upgrade --finalize")?;
+        rollback(PREVIOUS).refused()?.says(&["feature-level"])?;
+        report_old_build(node)?;
+        reports(node, "build-outdated")?;
+        ensure!(node.pid("plasmavmc")? == before, "a process was restarted");
+
+        etcdctl(node)
+            .words(&format!(r#"put {LEVEL_KEY} {{"v":1,"level":99}}"#))
+            .ok()?;
+        hearth_tests::send(node.pid("aegis")?, nix::sys::signal::Signal::SIGKILL);
+        wait::until_ok("Aegis refuses a cluster of a later release", 60, || {
+            let log = fs::read_to_string(node.data().join("log/aegis.log"))?;
+            ensure!(log.contains("the cluster is at feature level 99"), "{log}");
+            Ok(())
+        })
     })
 }
 
-fn refusal(node: &Machine, release: &str) -> Result<String> {
-    let output = node
-        .hearth(&format!("cluster rollback --to {release}"))
-        .refused()?;
-    output.says(&["cannot read these records", "fix: restore or purge"])?;
-    Ok(output.stdout)
+fn reports(node: &Machine, finding: &str) -> Result<()> {
+    wait::until_ok(finding, 60, || {
+        node.hearth("status").run()?.says(&[finding]).map(drop)
+    })
+}
+
+/// Sends the report of a process of the previous release, which names no feature level.
+fn report_old_build(node: &Machine) -> Result<()> {
+    let curl = node
+        .run("curl")
+        .words("-sS --fail-with-body --noproxy * https://127.0.0.1:8443/v1/authorities/holders");
+    as_operator(curl, node)
+        .words(r#"--json {"process":"old-process","issuer":"ca","trusted":["ca"]}"#)
+        .ok()
+        .map(drop)
+}
+
+fn etcdctl(node: &Machine) -> Cmd {
+    as_operator(
+        node.run("etcdctl").words("--endpoints https://127.0.0.1:2379"),
+        node,
+    )
+}
+
+/// curl and etcdctl have the same flags for certificates.
+fn as_operator(command: Cmd, node: &Machine) -> Cmd {
+    let pki = node.data().join("pki");
+    command
+        .arg("--cacert")
+        .arg(pki.join("ca.crt"))
+        .arg("--cert")
+        .arg(pki.join("root.crt"))
+        .arg("--key")
+        .arg(pki.join("root.key"))
 }

@@ -130,14 +130,21 @@ pub(crate) enum Cluster {
     /// Upgrade one machine at a time; a machine that fails rolls back and stops the upgrade
     Upgrade {
         /// The new `hearthd` binary
-        program: PathBuf,
+        #[arg(required_unless_present = "finalize")]
+        program: Option<PathBuf>,
+        /// Turn on the new formats once all machines run the new build. The cluster cannot roll back afterwards
+        #[arg(long)]
+        finalize: bool,
+        /// Finalize although some processes last ran an older build, because they will never run again
+        #[arg(long, requires = "finalize")]
+        force: bool,
     },
     /// Roll back to an earlier build, one machine at a time
     Rollback {
         /// Release to roll back to (default: the first machine's previous one)
         #[arg(long, value_name = "RELEASE")]
         to: Option<kindling_client::release::Release>,
-        /// Only check that the release can read the cluster's records
+        /// Only check that the release supports the cluster's feature level
         #[arg(long)]
         dry_run: bool,
         /// Roll back even if that check fails. The release may lose or misread newer records

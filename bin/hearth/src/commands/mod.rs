@@ -179,7 +179,11 @@ pub(crate) async fn run(cli: Cli, out: Output) -> Result<()> {
             Box::pin(rotate_keys::run(&env, force, yes)).await
         }
         Command::Cluster(Cluster::Releases) => upgrade::list(&env).await,
-        Command::Cluster(Cluster::Upgrade { program }) => upgrade::upgrade(&env, &program).await,
+        Command::Cluster(Cluster::Upgrade {
+            program,
+            finalize,
+            force,
+        }) => upgrade::upgrade(&env, program.as_deref(), finalize, force).await,
         Command::Cluster(Cluster::Rollback { to, dry_run, force }) => {
             upgrade::rollback(&env, to, dry_run, force).await
         }

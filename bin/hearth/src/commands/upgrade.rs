@@ -1,6 +1,7 @@
 //! Rolling upgrades of `hearthd`. Each machine runs and rolls back its own trial, so this command can be interrupted at
 //! any point and run again.
 
+mod finalize;
 pub(super) mod os;
 mod os_image;
 
@@ -110,7 +111,19 @@ pub(super) async fn list(env: &Env) -> Result<()> {
     env.out.list(&all)
 }
 
-pub(super) async fn upgrade(env: &Env, path: &Path) -> Result<()> {
+pub(super) async fn upgrade(env: &Env, program: Option<&Path>, finalize: bool, force: bool) -> Result<()> {
+    if let Some(path) = program {
+        roll_out(env, path).await?;
+        if !finalize {
+            note("once you need no rollback, run `hearth cluster upgrade --finalize`");
+            return Ok(());
+        }
+        finalize::wait_for_reports(env).await;
+    }
+    finalize::finalize(env, force).await
+}
+
+async fn roll_out(env: &Env, path: &Path) -> Result<()> {
     let program = std::fs::read(path).with_context(|| format!("cannot read `{}`", path.display()))?;
     let release = Release::of(Sha256::digest(&program).into());
     roll(env, &Machine::all(env).await?, release, Some(&program)).await
@@ -148,7 +161,11 @@ impl Row for UnreadableRecords {
         vec![
             self.format.clone(),
             if self.blocks { "yes" } else { "no" }.to_owned(),
-            self.count.to_string(),
+            if self.count == 0 {
+                String::new()
+            } else {
+                self.count.to_string()
+            },
             self.names.join(", "),
         ]
     }
@@ -193,7 +210,7 @@ async fn check_records(env: &Env, machines: &[Machine], release: &Release) -> Re
         return Err(fail(
             ErrorKind::FailedPrecondition,
             format!("release {release} cannot read these records"),
-            "apply the fixes above, or take a cluster backup and use --force",
+            "a cluster can roll back only to the previous release, and only before the upgrade is finalized; --force rolls back anyway",
         ));
     }
     Ok(())

@@ -59,10 +59,12 @@ pub fn spawn_renewer(identity: Identity, process: &str, aegis_url: &str, tasks: 
 async fn renew_forever(identity: &Identity, process: &str, url: &str) {
     let mut has_failed = false;
     loop {
+        let mut trusted = identity.trusted();
+        trusted.push(feature_tables::FeatureLevel::NEWEST.label());
         let standing = Standing {
             process: process.to_owned(),
             issuer: identity.issuer(),
-            trusted: identity.trusted(),
+            trusted,
         };
         // Aegis acts on what it is told. By then every other reader of these files in this process has seen them too.
         tokio::time::sleep(RECHECK).await;

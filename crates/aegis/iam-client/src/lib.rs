@@ -32,6 +32,7 @@ mod authorizer;
 pub mod certs;
 mod delegation;
 mod extract;
+pub mod feature_level;
 mod http_applications;
 mod http_audit;
 mod http_client;

@@ -1080,6 +1080,20 @@ fn other_rows() -> Vec<Row> {
         ),
         row(
             "GET",
+            "/v1/feature-level",
+            "/v1/feature-level",
+            Empty,
+            [401, 401, 403, 403, 403, 403, 200, 200],
+        ),
+        row(
+            "POST",
+            "/v1/feature-level/finalize",
+            "/v1/feature-level/finalize",
+            Json(r#"{"force":true}"#),
+            [401, 401, 403, 403, 403, 403, 200, 403],
+        ),
+        row(
+            "GET",
             "/v1/key-rotation/keyring",
             "/v1/key-rotation/keyring",
             Empty,

@@ -4,7 +4,7 @@ use std::fs;
 use std::path::PathBuf;
 
 use anyhow::{Result, bail, ensure};
-use api_baseline::{Facts, config, grpc, openapi, rust_api, terraform, unlisted};
+use api_baseline::{Facts, config, grpc, openapi, rust_api, stored, terraform, unlisted};
 
 fn main() -> Result<()> {
     let args: Vec<PathBuf> = std::env::args_os().skip(1).map(PathBuf::from).collect();
@@ -24,6 +24,7 @@ fn main() -> Result<()> {
     }
     write("grpc", grpc::describe(&sources.join("proto"))?)?;
     write("clients", rust_api::describe(sources, &rust_api::CLIENTS)?)?;
+    write("stored", stored::describe(sources)?)?;
     for (name, paths) in unlisted::AREAS {
         // In the first releases, each server was one crate.
         let former = |path: &&str| {

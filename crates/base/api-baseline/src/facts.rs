@@ -72,6 +72,22 @@ impl Facts {
         };
         self.0.iter().flat_map(missing).collect()
     }
+
+    /// What `current` has added: `ITEM`, or `ITEM.FACT` in a known item. An item with the facts of a vanished one was renamed.
+    #[must_use]
+    pub fn additions(&self, current: &Self) -> BTreeSet<String> {
+        let vanished = self.0.iter().filter(|(item, _)| !current.0.contains_key(*item));
+        let vanished = Vec::from_iter(vanished.map(|(_, facts)| facts));
+        let mut added = BTreeSet::new();
+        for (item, facts) in &current.0 {
+            if let Some(old) = self.0.get(item) {
+                added.extend(facts.difference(old).map(|fact| format!("{item}.{fact}")));
+            } else if !vanished.contains(&facts) {
+                added.insert(item.clone());
+            }
+        }
+        added
+    }
 }
 
 fn requirements(facts: &BTreeSet<String>) -> impl Iterator<Item = BTreeSet<&str>> {

@@ -15,6 +15,7 @@ mod facts;
 pub mod grpc;
 pub mod openapi;
 pub mod rust_api;
+pub mod stored;
 pub mod terraform;
 pub mod unlisted;
 
@@ -24,7 +25,10 @@ use anyhow::{Context, Result};
 pub use facts::Facts;
 
 /// The released commits, oldest first.
-pub const RELEASES: [&str; 2] = ["9542c81", "2da93797"];
+pub const RELEASES: [&str; 3] = ["9542c81", "2da93797", "42771329"];
+
+/// The release from which a live cluster upgrades, and to which it can roll back.
+pub const PREVIOUS_RELEASE: &str = RELEASES[RELEASES.len() - 1];
 
 /// The directory of a release's baseline files.
 #[must_use]

@@ -85,7 +85,7 @@ fn is_serde(attributes: &[Attribute]) -> bool {
 }
 
 /// The value of `#[serde(KEY = "VALUE")]`.
-fn serde_option(attributes: &[Attribute], key: &str) -> Option<String> {
+pub(crate) fn serde_option(attributes: &[Attribute], key: &str) -> Option<String> {
     let value = |option: &String| {
         Some(
             option

@@ -5,6 +5,7 @@
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "tests")]
 
 mod planted;
+mod stored;
 
 use std::path::{Path, PathBuf};
 

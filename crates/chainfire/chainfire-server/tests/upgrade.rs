@@ -20,6 +20,7 @@ use nix::sys::signal::Signal;
 
 /// Names the directory that has each release's programs in a subdirectory.
 const BASELINE: &str = "HEARTH_BASELINE_PROGRAMS";
+const PREVIOUS_RELEASE: &str = "42771329";
 
 /// What the writer has done.
 #[derive(Default)]
@@ -200,20 +201,12 @@ async fn members_restart_one_by_one_and_no_call_fails() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn members_upgrade_from_9542c81_and_roll_back_without_a_lost_write() {
-    upgrade_and_roll_back("9542c81").await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn members_upgrade_from_2da93797_and_roll_back_without_a_lost_write() {
-    upgrade_and_roll_back("2da93797").await;
-}
-
-async fn upgrade_and_roll_back(release: &str) {
+async fn members_upgrade_from_the_previous_release_and_roll_back_without_a_lost_write() {
     if test_env::requires_full("the upgrade from the baseline release") {
         return;
     }
-    let Some(old) = std::env::var_os(BASELINE).map(|dir| PathBuf::from(dir).join(release).join("hearthd"))
+    let Some(old) =
+        std::env::var_os(BASELINE).map(|dir| PathBuf::from(dir).join(PREVIOUS_RELEASE).join("hearthd"))
     else {
         return test_env::skip(format_args!("{BASELINE} is not set; ./test --full sets it"));
     };

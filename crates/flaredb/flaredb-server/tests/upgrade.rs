@@ -1,4 +1,4 @@
-//! Stores of this build and of each release in `HEARTH_BASELINE_PROGRAMS` serve the same regions.
+//! Stores of this build and of the previous release in `HEARTH_BASELINE_PROGRAMS` serve the same regions.
 
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -11,23 +11,16 @@ use crate::common::writers::{check_writers, write_until};
 use crate::common::{Cluster, Options, until};
 
 const BASELINE: &str = "HEARTH_BASELINE_PROGRAMS";
+const PREVIOUS_RELEASE: &str = "42771329";
 const KEPT_ENTRIES: usize = 50;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn stores_upgrade_from_9542c81_and_roll_back_without_a_lost_write() {
-    upgrade_and_roll_back("9542c81").await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn stores_upgrade_from_2da93797_and_roll_back_without_a_lost_write() {
-    upgrade_and_roll_back("2da93797").await;
-}
-
-async fn upgrade_and_roll_back(release: &str) {
+async fn stores_upgrade_from_the_previous_release_and_roll_back_without_a_lost_write() {
     if test_env::requires_full("the upgrade from the baseline release") {
         return;
     }
-    let Some(old) = std::env::var_os(BASELINE).map(|dir| PathBuf::from(dir).join(release).join("hearthd"))
+    let Some(old) =
+        std::env::var_os(BASELINE).map(|dir| PathBuf::from(dir).join(PREVIOUS_RELEASE).join("hearthd"))
     else {
         return test_env::skip(format_args!("{BASELINE} is not set; ./test --full sets it"));
     };

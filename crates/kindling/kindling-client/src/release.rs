@@ -125,7 +125,7 @@ pub struct UnreadableRecords {
     pub fix: String,
     /// Whether they prevent a rollback. Otherwise the release only ignores them.
     pub blocks: bool,
-    /// The number of resources.
+    /// The number of resources, or 0 if they were not counted.
     pub count: u64,
     /// The first 20 of them.
     pub names: Vec<String>,

@@ -53,6 +53,8 @@ checks! {
     CERTIFICATE_EXPIRING "certificate-expiring" Warning;
     KEYS_EXPOSED "keys-exposed" Warning;
     KEY_ROTATION "key-rotation" Warning;
+    NOT_FINALIZED "upgrade-not-finalized" Warning;
+    BUILD_OUTDATED "build-outdated" Critical;
     DISK_FULL "disk-full" Critical;
     DISK_LOW "disk-low" Warning;
     DISK_SLOW "disk-slow" Warning;

@@ -93,6 +93,8 @@ pub struct NodeFacts {
     pub compute: Option<ComputeFacts>,
     /// Absent unless its Aegis responded.
     pub keys: Option<KeyFacts>,
+    /// Absent unless its Aegis responded and knows feature levels.
+    pub feature_level: Option<FeatureLevelFacts>,
     /// Absent unless its FlashDNS responded.
     pub dns: Option<DnsFacts>,
     /// The LDAP directories that its Aegis cannot use, each with the reason. Absent unless Aegis responded.
@@ -119,6 +121,18 @@ pub struct KeyFacts {
     pub waiting_for: Vec<String>,
     /// The removed control-plane machines whose copies of the keys are still valid.
     pub exposed_to: Vec<String>,
+}
+
+/// Aegis's report on the progress of an upgrade.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct FeatureLevelFacts {
+    /// The cluster's feature level.
+    pub level: u32,
+    /// The level of that Aegis's build.
+    pub newest: u32,
+    /// The processes whose builds have a lower level than that.
+    pub outdated: Vec<String>,
 }
 
 /// One process.

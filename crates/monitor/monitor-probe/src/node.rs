@@ -130,18 +130,20 @@ impl Probe {
             chainfire::facts(&self.layout, identity).await
         };
         let reports = join_all(ready.iter().map(|process| self.report(process)));
-        let (chainfire, reports, stranded, directories, dns, targets, latencies) = tokio::join!(
+        let (chainfire, reports, stranded, directories, dns, targets, level, latencies) = tokio::join!(
             chainfire,
             reports,
             self.optional_report(&ready, "aegis", "/internal/stranded"),
             self.optional_report(&ready, "aegis", "/internal/directories"),
             self.optional_report(&ready, "flashdns", SERVICE_FACTS),
             self.optional_report(&ready, "monitor", crate::paths::FAILING_TARGETS),
+            self.optional_report(&ready, "aegis", "/v1/feature-level"),
             self.sync_latencies(&processes),
         );
         (facts.stranded, facts.failing_targets) = (stranded.unwrap_or_default(), targets.unwrap_or_default());
         (facts.failing_directories, facts.dns, facts.sync_latencies) = (directories, dns, latencies);
         facts.chainfire = chainfire;
+        facts.feature_level = level;
         for (process, report) in ready.into_iter().zip(reports) {
             if let Some(Err(why)) = report.map(|body| add_report(&mut facts, process, &body?)) {
                 facts.failed_probes.push((process.role.name.to_owned(), why));

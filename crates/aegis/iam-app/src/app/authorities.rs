@@ -35,7 +35,7 @@ const MAX_TRUSTED: usize = 8;
 /// Longest name of a process or an authority, in bytes.
 const MAX_NAME: usize = 128;
 /// Most processes that one forced step forgets: a transaction takes 128 operations.
-const MAX_FORGOTTEN: usize = 100;
+pub(super) const MAX_FORGOTTEN: usize = 100;
 
 pub(super) fn sealed(sealer: &Sealer, authority: &Authority) -> Result<AuthorityRecord, SealError> {
     Ok(AuthorityRecord {

@@ -16,6 +16,7 @@ mod device;
 mod directory;
 mod exchange;
 mod factor;
+mod feature_level;
 mod federation;
 mod grants;
 mod groups;

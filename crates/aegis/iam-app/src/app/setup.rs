@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use std::time::Instant;
 
+use feature_tables::FeatureLevel;
 use hearth_service::SyncArc;
 use hearth_service::error::{ApiError, ErrorKind};
 use hearth_service::pki::{Authority, PkiError};
@@ -11,6 +12,7 @@ use hearth_types::{BindingId, Name, OrganisationId, PrincipalId, ProjectId};
 use iam_authn::SecretHash;
 use iam_authz::{Node, PrincipalKind, Role, Subject};
 use iam_client::Authorizer;
+use iam_client::feature_level::{self, FeatureLevelRecord};
 use iam_client::records::{
     BindingRecord, OrganisationRecord, POLICY_KEY, PolicyRecord, PrincipalRecord, ProjectRecord,
     SigningKeyRecord, VERSION as PUBLIC_VERSION, binding_key, organisation_key, principal_key, project_key,
@@ -20,6 +22,7 @@ use iam_client::wire::{BootstrapRequest, UserView};
 use uuid::Uuid;
 
 use super::authorities::{CA_KEY, opened, sealed};
+use super::feature_level::StoredLevel;
 use super::mutate::{Plan, read_policy};
 use super::signin::Hashing;
 use super::signing::{Signing, new_key};
@@ -77,6 +80,13 @@ pub enum SetupError {
     /// The token file has nothing usable in it.
     #[error("the bootstrap token is shorter than {MIN_TOKEN} characters; `hearth cluster init` creates one")]
     ShortToken,
+    /// A newer build has finalized its upgrade.
+    #[error(
+        "the cluster is at feature level {0}, but this build of Hearth supports only level {newest}; run the newer build, or \
+         restore a backup from before the upgrade",
+        newest = FeatureLevel::NEWEST
+    )]
+    NewerCluster(FeatureLevel),
 }
 
 impl Aegis {
@@ -90,6 +100,10 @@ impl Aegis {
         settings: Settings,
         secrets: &Secrets,
     ) -> Result<Self, SetupError> {
+        let level = StoredLevel::read(&store).await?.level;
+        if level > FeatureLevel::NEWEST {
+            return Err(SetupError::NewerCluster(level));
+        }
         let metrics = super::Metrics::default();
         let name = format!("{}/audit", settings.domain);
         let trail = Trail::open(store.clone(), &secrets.sealer, &name, metrics.clone()).await?;
@@ -173,6 +187,7 @@ async fn first_commit(store: &Store, secrets: &Secrets) -> Result<Audited, Setup
         .guard(ROOT_KEY, 0)
         .guard(POLICY_KEY, policy_at)
         .put(ROOT_KEY, &root)
+        .put(feature_level::KEY, &FeatureLevelRecord::NEWEST)
         .put(
             BOOTSTRAP_KEY,
             &BootstrapRecord {

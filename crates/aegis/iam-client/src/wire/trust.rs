@@ -65,7 +65,7 @@ pub struct Standing {
     /// Name of the CA that signed its certificate.
     #[schema(min_length = 1, max_length = 128)]
     pub issuer: String,
-    /// Names of the CAs that it trusts.
+    /// Names of the CAs that it trusts, and the feature level of its build as `feature-level/N`.
     #[schema(max_items = 8)]
     pub trusted: Vec<String>,
 }

@@ -15,6 +15,7 @@ mod device_page;
 mod document;
 mod extract;
 mod factor_pages;
+mod feature_level;
 mod federation;
 mod form_post;
 mod issuers;
@@ -23,6 +24,7 @@ mod link_pages;
 mod openid;
 mod passkeys;
 mod people;
+mod previous_cli;
 mod projects;
 mod rights;
 mod scim;
@@ -107,6 +109,7 @@ fn endpoints() -> OpenApiRouter<Aegis> {
         .routes(routes!(sign_ins::end_of_user))
         .merge(users::endpoints())
         .merge(settings::endpoints())
+        .merge(feature_level::endpoints())
         .routes(routes!(
             people::list_service_accounts,
             people::create_service_account

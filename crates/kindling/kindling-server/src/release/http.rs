@@ -107,7 +107,7 @@ async fn put_release(
 
 /// Check release compatibility
 ///
-/// Lists the cluster's records that a release on the node that serves this request cannot read. Call it before a rollback.
+/// Lists the features of the cluster's feature level that a release on the node that serves this request lacks. Call it before a rollback.
 #[utoipa::path(get, path = "/v1/releases/{release}/compatibility", tag = "releases", params(("release" = Release, Path, description = "A release that the node has.")),
     responses((status = 200, body = Compatibility), (status = 412, description = "The node lacks that release")))]
 async fn check_release(

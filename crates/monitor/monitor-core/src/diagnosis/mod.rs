@@ -14,6 +14,7 @@ mod slow_disks;
 mod stores;
 #[cfg(test)]
 mod tests;
+mod upgrade;
 
 pub use client::{diagnose_client_clock, diagnose_endpoints};
 
@@ -46,6 +47,7 @@ pub fn diagnose(facts: &ClusterFacts) -> Vec<Finding> {
     durability::all(facts, &mut findings);
     external::all(facts, &mut findings);
     keys::rotation(facts, &mut findings);
+    upgrade::feature_level(facts, &mut findings);
     findings
 }
 

@@ -556,6 +556,27 @@ const FAULTS: &[(&str, &str, Plant)] = &[
         let keys = c.node(0).keys.get_or_insert_default();
         (keys.phase, keys.waiting_for) = ("replacing_ca".to_owned(), vec!["b-1".to_owned()]);
     }),
+    (
+        "upgrade-not-finalized@",
+        "at feature level 1, but its machines support level 2",
+        |c| {
+            let status = c.node(0).feature_level.get_or_insert_default();
+            status.level = 1;
+            status.newest = 2;
+        },
+    ),
+    (
+        "upgrade-not-finalized@",
+        "has not reached b-1/node/b/agent",
+        |c| {
+            let status = c.node(0).feature_level.get_or_insert_default();
+            status.newest = 1;
+            status.outdated = vec!["b-1/node/b/agent".to_owned()];
+        },
+    ),
+    ("build-outdated@", "the build of b-1/node/b/agent is older", |c| {
+        c.node(1).feature_level.get_or_insert_default().outdated = vec!["b-1/node/b/agent".to_owned()];
+    }),
     ("restore-drill@", "is a restore drill", |c| {
         c.each(|node| node.drill = true)
     }),

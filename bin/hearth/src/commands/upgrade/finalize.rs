@@ -1,0 +1,49 @@
+//! `hearth cluster upgrade --finalize`.
+
+use std::time::Duration;
+
+use anyhow::{Result, ensure};
+use hearth_types::ErrorKind;
+use iam_client::ClientError;
+use iam_client::feature_level::FinalizeRequest;
+
+use crate::commands::Env;
+use crate::failure::fail;
+use crate::output::note;
+
+/// How long restarted processes may take to report their build to Aegis.
+const REPORT_LIMIT: Duration = Duration::from_secs(60);
+
+/// Waits until the processes of a finished upgrade have reported. If some never do, finalizing names them.
+pub(super) async fn wait_for_reports(env: &Env) {
+    let have_reported = async || {
+        let status = env.context.aegis().await?.feature_level().await?;
+        ensure!(status.outdated.is_empty(), "some processes are outdated");
+        Ok(())
+    };
+    let _ = super::within(REPORT_LIMIT, have_reported).await;
+}
+
+pub(super) async fn finalize(env: &Env, force: bool) -> Result<()> {
+    let mut request = FinalizeRequest::default();
+    request.force = force;
+    let status = match env.context.aegis().await?.finalize_upgrade(&request).await {
+        Err(
+            ClientError::Api {
+                kind: ErrorKind::NotFound,
+                ..
+            }
+            | ClientError::Unexpected { status: 404 },
+        ) => {
+            return Err(fail(
+                ErrorKind::FailedPrecondition,
+                "cannot finalize the upgrade, because the server still runs an older build",
+                "upgrade all machines first",
+            ));
+        }
+        result => result?,
+    };
+    note("the upgrade is finalized; the cluster can no longer roll back");
+    env.out
+        .one(&status, &[("feature level", status.level.to_string())])
+}

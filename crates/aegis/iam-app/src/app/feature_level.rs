@@ -1,0 +1,105 @@
+//! Raises the cluster's feature level once every process runs a build that has it.
+//!
+//! Each process reports its build's level among the names of the CAs that it trusts. That list is the one part of the
+//! report that an Aegis of the previous release also stores and replaces. A field of its own would keep its value on a
+//! machine that has rolled back, and the upgrade could then be finalized without that machine.
+
+use feature_tables::FeatureLevel;
+use hearth_service::error::{ApiError, ErrorKind};
+use iam_client::feature_level::{FeatureLevelRecord, FeatureLevelStatus, FinalizeRequest, KEY};
+use iam_client::{OpContext, ResourceRef, WorkloadKind};
+
+use super::authorities::MAX_FORGOTTEN;
+use super::{Acting, Aegis};
+use crate::store::trust_records::{HOLDERS, HolderRecord};
+use crate::store::{Commit, Store, StoreError};
+
+const FINALIZE: &str = "vmc.node.update";
+/// Maximum number of processes named in a refusal.
+const MAX_NAMED: usize = 10;
+
+pub(super) struct StoredLevel {
+    pub(super) level: FeatureLevel,
+    revision: i64,
+}
+
+impl StoredLevel {
+    pub(super) async fn read(store: &Store) -> Result<Self, StoreError> {
+        let stored = store.get(KEY).await?;
+        let record = stored.as_ref().map(|stored| stored.read()).transpose()?;
+        Ok(Self {
+            level: FeatureLevelRecord::level_of(record),
+            revision: stored.map_or(0, |stored| stored.mod_revision),
+        })
+    }
+}
+
+fn is_outdated(process: &HolderRecord) -> bool {
+    FeatureLevel::from_labels(process.trusted.iter().map(String::as_str)) < FeatureLevel::NEWEST
+}
+
+impl Aegis {
+    /// The progress of an upgrade. Services may read it for health checks.
+    ///
+    /// # Errors
+    /// 403.
+    pub async fn feature_level(&self, context: &OpContext) -> Result<FeatureLevelStatus, ApiError> {
+        let workload = context.actor().workload();
+        if workload.is_none_or(|workload| workload.kind != WorkloadKind::Service) {
+            context.check("vmc.node.list", &ResourceRef::Root)?;
+        }
+        self.feature_level_status().await
+    }
+
+    /// Raises the level to this build's. Repeating the request changes nothing.
+    ///
+    /// # Errors
+    /// 403; 412 while a process is outdated.
+    pub async fn finalize_upgrade(
+        &self,
+        context: &OpContext,
+        request: &FinalizeRequest,
+    ) -> Result<FeatureLevelStatus, ApiError> {
+        context.check(FINALIZE, &ResourceRef::Root)?;
+        let stored = StoredLevel::read(self.store()).await?;
+        let outdated = self.processes_where(is_outdated).await?;
+        if !outdated.is_empty() && !request.force {
+            return Err(outdated_error(&outdated));
+        }
+        // The guard keeps a slow request from lowering the level that a newer server has set meanwhile.
+        let mut commit = Commit::default().guard(KEY, stored.revision);
+        if stored.level < FeatureLevel::NEWEST {
+            commit = commit.put(KEY, &FeatureLevelRecord::NEWEST);
+        } else if outdated.is_empty() {
+            return self.feature_level_status().await;
+        }
+        // A process that still runs reports again, and `hearth status` then names it.
+        for process in outdated.iter().take(MAX_FORGOTTEN) {
+            commit = commit.delete(format!("{HOLDERS}{process}"));
+        }
+        let detail = format!("level {}", FeatureLevel::NEWEST);
+        self.commit(commit.audit(&Acting::of(context), FINALIZE, "feature-level", &detail))
+            .await?;
+        self.feature_level_status().await
+    }
+
+    async fn feature_level_status(&self) -> Result<FeatureLevelStatus, ApiError> {
+        let mut status = FeatureLevelStatus::default();
+        status.level = StoredLevel::read(self.store()).await?.level.0;
+        status.newest = FeatureLevel::NEWEST.0;
+        status.outdated = self.processes_where(is_outdated).await?;
+        Ok(status)
+    }
+}
+
+fn outdated_error(outdated: &[String]) -> ApiError {
+    let mut names = outdated[..outdated.len().min(MAX_NAMED)].join(", ");
+    if outdated.len() > MAX_NAMED {
+        names += &format!(" and {} more", outdated.len() - MAX_NAMED);
+    }
+    ApiError::new(
+        ErrorKind::FailedPrecondition,
+        format!("cannot finalize the upgrade, because these processes last ran an older build: {names}"),
+    )
+    .hint("upgrade and start their machines, or remove them; --force ignores processes that will never run again")
+}

@@ -1,0 +1,96 @@
+//! The cluster's feature level, as Aegis publishes it for all services.
+
+use chainfire_client::Client;
+use feature_tables::FeatureLevel;
+use hearth_service::error::{ApiError, ErrorKind};
+use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
+
+use crate::records::VERSION;
+use crate::{AegisClient, ClientError};
+
+/// The key of the [`FeatureLevelRecord`]. It is absent until a cluster of an earlier release is finalized.
+pub const KEY: &str = "/aegis/v1/public/settings/feature-level";
+
+/// The stored level. Every later build must be able to read it, so fields are only added.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FeatureLevelRecord {
+    v: u32,
+    level: u32,
+}
+
+impl FeatureLevelRecord {
+    /// The record of this build's level.
+    pub const NEWEST: Self = Self {
+        v: VERSION,
+        level: FeatureLevel::NEWEST.0,
+    };
+
+    /// The level of a cluster that has this record, or none.
+    #[must_use]
+    pub fn level_of(record: Option<Self>) -> FeatureLevel {
+        record.map_or(FeatureLevel::PREVIOUS, |record| FeatureLevel(record.level))
+    }
+}
+
+/// Reads the cluster's level, linearizably.
+///
+/// # Errors
+/// If Chainfire does not respond, or the record is damaged.
+pub async fn read(chainfire: &Client) -> Result<FeatureLevel, ApiError> {
+    let stored = chainfire.get(KEY).await.map_err(|error| {
+        ApiError::new(
+            ErrorKind::Unavailable,
+            "cannot read the cluster's feature level from Chainfire",
+        )
+        .hint("try again; `hearth status` shows the cluster's health")
+        .source(error)
+    })?;
+    let record = stored
+        .map(|stored| serde_json::from_slice(&stored.value))
+        .transpose();
+    let record = record.map_err(|error| ApiError::internal("reading the cluster's feature level", error))?;
+    Ok(FeatureLevelRecord::level_of(record))
+}
+
+/// The progress of an upgrade.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
+pub struct FeatureLevelStatus {
+    /// The cluster's feature level.
+    pub level: u32,
+    /// The level of the server's build. If it is higher, the upgrade has not been finalized.
+    pub newest: u32,
+    /// The processes whose builds have a lower level than `newest`, as `MACHINE/IDENTITY/PROCESS`.
+    pub outdated: Vec<String>,
+}
+
+/// A request to raise the cluster's feature level.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(default, deny_unknown_fields)]
+#[non_exhaustive]
+pub struct FinalizeRequest {
+    /// Ignore the outdated processes, because they will never run again.
+    pub force: bool,
+}
+
+impl AegisClient {
+    /// Gets the cluster's feature level.
+    ///
+    /// # Errors
+    /// Not found, if the server is of a release without feature levels.
+    pub async fn feature_level(&self) -> Result<FeatureLevelStatus, ClientError> {
+        self.get("/v1/feature-level").await
+    }
+
+    /// Raises the cluster's feature level to that of the server's build.
+    ///
+    /// # Errors
+    /// A failed precondition, while a process is outdated.
+    pub async fn finalize_upgrade(
+        &self,
+        request: &FinalizeRequest,
+    ) -> Result<FeatureLevelStatus, ClientError> {
+        self.post("/v1/feature-level/finalize", request).await
+    }
+}

@@ -1,0 +1,173 @@
+//! The fields that services store or send between their processes, read from the sources.
+//!
+//! Such a type derives both `Serialize` and `Deserialize` without being in an OpenAPI document, or derives a protobuf
+//! `Message`. The types of its fields count too.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
+
+use anyhow::Result;
+use syn::visit::{self, Visit};
+use syn::{Attribute, Fields, Ident, ItemEnum, ItemMod, ItemStruct};
+
+use crate::Facts;
+use crate::rust_api::{arguments, is_test, parse, text};
+use crate::unlisted::serde_option;
+
+/// Crates that store nothing of the product.
+const FOR_TESTS: [&str; 4] = ["api-baseline", "plasmavmc-contract", "test-env", "testkit"];
+
+/// Describes each stored type as `CRATE::Type`, with its fields and variants.
+///
+/// # Errors
+/// When a source file cannot be read or parsed.
+pub fn describe(root: &Path) -> Result<Facts> {
+    let mut scanner = Scanner::default();
+    for manifest in [
+        crate::files(&root.join("crates"), "toml")?,
+        vec![root.join("bin/hearthd/Cargo.toml")],
+    ]
+    .concat()
+    {
+        let sources = manifest.with_file_name("src");
+        let name = manifest.iter().nth_back(1).unwrap_or_default().to_string_lossy();
+        if !manifest.ends_with("Cargo.toml")
+            || !sources.is_dir()
+            || FOR_TESTS.contains(&&*name)
+            || name.ends_with("-sim")
+        {
+            continue;
+        }
+        scanner.package = name.into_owned();
+        for file in crate::files(&sources, "rs")? {
+            let relative = file.strip_prefix(&sources)?.to_string_lossy();
+            if !relative.contains("tests") {
+                scanner.visit_file(&parse(&file)?);
+            }
+        }
+    }
+    Ok(scanner.stored_types())
+}
+
+#[derive(Default)]
+struct Type {
+    package: String,
+    name: String,
+    is_root: bool,
+    members: BTreeSet<String>,
+    /// Every identifier in the types of its fields.
+    mentions: BTreeSet<String>,
+}
+
+impl Type {
+    fn add_fields(&mut self, prefix: &str, fields: &Fields) {
+        for (index, field) in fields.iter().enumerate() {
+            if arguments(&field.attrs, "serde")
+                .iter()
+                .any(|option| option == "skip")
+            {
+                continue;
+            }
+            let name = field
+                .ident
+                .as_ref()
+                .map_or_else(|| index.to_string(), Ident::to_string);
+            self.members
+                .insert(format!("{prefix}{}", stored_name(name, &field.attrs)));
+            let field_type = text(&field.ty);
+            let words = field_type.split(|character: char| !character.is_alphanumeric());
+            self.mentions.extend(words.map(str::to_owned));
+        }
+    }
+}
+
+/// The name or protobuf tag on disk. A variant is written in snake case, so renaming it with `#[serde(rename)]` changes nothing.
+fn stored_name(name: String, attributes: &[Attribute]) -> String {
+    let prost = arguments(attributes, "prost");
+    if let Some(tag) = prost.iter().find_map(|option| option.strip_prefix("tag = ")) {
+        return format!("tag_{}", tag.trim_matches('"'));
+    }
+    let mut snake_case = String::new();
+    for character in serde_option(attributes, "rename").unwrap_or(name).chars() {
+        if character.is_uppercase() && !snake_case.is_empty() {
+            snake_case.push('_');
+        }
+        snake_case.push(if character == '-' {
+            '_'
+        } else {
+            character.to_ascii_lowercase()
+        });
+    }
+    snake_case
+}
+
+#[derive(Default)]
+struct Scanner {
+    package: String,
+    types: Vec<Type>,
+}
+
+impl Scanner {
+    /// `None` for a type that is not serialized.
+    fn start(&mut self, name: &Ident, attributes: &[Attribute]) -> Option<&mut Type> {
+        let derived = arguments(attributes, "derive");
+        let derives = |name: &str| derived.iter().any(|found| found == name);
+        let is_protobuf = derives("Message") || derives("Oneof");
+        if !is_protobuf && !derives("Serialize") && !derives("Deserialize") {
+            return None;
+        }
+        self.types.push(Type {
+            package: self.package.clone(),
+            name: name.to_string(),
+            is_root: is_protobuf || derives("Serialize") && derives("Deserialize") && !derives("ToSchema"),
+            ..Type::default()
+        });
+        self.types.last_mut()
+    }
+
+    fn stored_types(&self) -> Facts {
+        let mut by_name: BTreeMap<&str, Vec<&Type>> = BTreeMap::new();
+        for found in &self.types {
+            by_name.entry(&found.name).or_default().push(found);
+        }
+        let mut facts = Facts::default();
+        let mut pending: Vec<&Type> = self.types.iter().filter(|found| found.is_root).collect();
+        while let Some(stored) = pending.pop() {
+            for member in &stored.members {
+                facts.add(&format!("{}::{}", stored.package, stored.name), member);
+            }
+            // Paths are not resolved, so every type of a mentioned name counts.
+            let mentioned = stored
+                .mentions
+                .iter()
+                .filter_map(|name| by_name.remove(name.as_str()));
+            pending.extend(mentioned.flatten().filter(|found| !found.is_root));
+        }
+        facts
+    }
+}
+
+impl Visit<'_> for Scanner {
+    fn visit_item_mod(&mut self, module: &ItemMod) {
+        if !is_test(&module.attrs) {
+            visit::visit_item_mod(self, module);
+        }
+    }
+
+    fn visit_item_struct(&mut self, item: &ItemStruct) {
+        if let Some(found) = self.start(&item.ident, &item.attrs) {
+            found.add_fields("", &item.fields);
+        }
+    }
+
+    fn visit_item_enum(&mut self, item: &ItemEnum) {
+        let Some(found) = self.start(&item.ident, &item.attrs) else {
+            return;
+        };
+        for variant in &item.variants {
+            let name = stored_name(variant.ident.to_string(), &variant.attrs);
+            found.add_fields(&format!("{name}."), &variant.fields);
+            found.members.insert(name);
+        }
+    }
+}

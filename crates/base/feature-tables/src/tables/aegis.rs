@@ -1,0 +1,24 @@
+//! Aegis's changes since the previous release.
+
+use crate::{Feature, FeatureLevel};
+
+/// The record of the cluster's level.
+pub const FEATURE_LEVEL: Feature = Feature {
+    id: "feature-level",
+    level: FeatureLevel(2),
+    summary: "the cluster's feature level",
+    note: "Finalizing ends the possibility of a rollback.",
+    stored: &["iam-client::FeatureLevelRecord"],
+};
+
+pub(super) const TABLE: &[Feature] = &[
+    FEATURE_LEVEL,
+    Feature {
+        id: "project-deletion",
+        level: FeatureLevel::PREVIOUS,
+        summary: "deleting a project that has resources",
+        note: "`DELETE /v1/projects/NAME` succeeds, as in `2da93797`, and can be [undone](projects.md#delete-and-restore). Add \
+            `?force=false` to refuse such a project. The CLI and the Terraform provider of every release behave as before.",
+        stored: &[],
+    },
+];

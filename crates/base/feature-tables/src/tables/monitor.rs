@@ -1,0 +1,14 @@
+//! The monitor's changes since the previous release.
+
+use crate::{Feature, FeatureLevel};
+
+pub(super) const TABLE: &[Feature] = &[Feature {
+    id: "upgrade-findings",
+    level: FeatureLevel::PREVIOUS,
+    summary: "the findings `upgrade-not-finalized` and `build-outdated`",
+    note: "`hearth status` warns until you finalize the upgrade.",
+    stored: &[
+        "monitor-core::FeatureLevelFacts",
+        "monitor-core::NodeFacts.feature_level",
+    ],
+}];

@@ -1,0 +1,11 @@
+//! PlasmaVMC's changes since the previous release.
+
+use crate::{Feature, FeatureLevel};
+
+pub(super) const TABLE: &[Feature] = &[Feature {
+    id: "whole-shared-pools",
+    level: FeatureLevel::PREVIOUS,
+    summary: "a project's share of IP pools and of the disk for images",
+    note: "One project can take all of them, as in `2da93797`. To keep a share free for others, set [quotas](projects.md#quotas).",
+    stored: &[],
+}];
