@@ -1,4 +1,8 @@
 //! Migrations keep a disk's bytes, and merges and backups stay within space and memory. No guest boots.
+//!
+//! Covers: plasmavmc-agent::copy, plasmavmc-agent::transfer, plasmavmc-agent::blocked_merges,
+//! plasmavmc-hypervisor::layers, plasmavmc-hypervisor::space, plasmavmc-vms::migrate, plasmavmc-vms::snapshot,
+//! plasmavmc-store::migration, plasmavmc-store::snapshot, plasmavmc-backups, hearth-disk
 
 use std::fs;
 use std::path::{Path, PathBuf};

@@ -1,5 +1,8 @@
 //! Agent and server end themselves at named points of a creation and a deletion; the same commands, repeated with the
 //! same keys: each VM exists once, and in the end nothing of it is left.
+//!
+//! Covers: plasmavmc-agent::vm, plasmavmc-agent::journal, plasmavmc-hypervisor::intent, plasmavmc-vms::create,
+//! plasmavmc-store::vm, plasmavmc-store::requests, plasmavmc-vms::idempotency, hearth-service
 
 use std::fs;
 use std::path::PathBuf;

@@ -2,6 +2,9 @@
 //! time; what is on the node's own disk does not notice. A store without quorum touches nobody.
 //!
 //! `./test --full` repeats the partition 20 times, keeps the store and then the servers away for 300 s, and freezes a whole node.
+//!
+//! Covers: plasmavmc-guard, plasmavmc-core::fence, plasmavmc-agent::fencing, plasmavmc-vms::failover,
+//! plasmavmc-store::failover
 
 use std::collections::BTreeMap;
 use std::fs;

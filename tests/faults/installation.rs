@@ -1,4 +1,6 @@
 //! What can go wrong while a machine is installed, beside a DHCP server that is somebody else's.
+//!
+//! Covers: kindling-installer, kindling-server::metal
 
 use std::fs;
 use std::os::unix::fs::FileExt;

@@ -1,6 +1,10 @@
 //! SIGKILL to every service in turn while VMs come and go: no guest dies, nothing is lost, nothing leaks.
 //!
 //! `./test` runs one node, and `./test --full` three. `compute_only` kills the services that only such a node has.
+//!
+//! Covers: chainfire-member, chainfire-client, kv-engine, raft-host, iam-app, flashdns-nameserver, plasmavmc-hub,
+//! plasmavmc-agent::journal, plasmavmc-agent::session, plasmavmc-agent::supervisor, plasmavmc-store::observe,
+//! plasmavmc-vms::reconcile, hearthd::supervise
 
 use std::fs;
 use std::net::IpAddr;

@@ -3,6 +3,9 @@
 //! runs in the end, the guest has not noticed more than it must, and nothing is left.
 //!
 //! `./test` runs the first two migrations of [`ROUND`] and of [`OWN_DISK`]; `./test --full` runs all of them four times.
+//!
+//! Covers: plasmavmc-agent::copy, plasmavmc-agent::vm, plasmavmc-hypervisor::kvm, plasmavmc-vms::migrate,
+//! plasmavmc-store::migration, plasmavmc-core::migration
 
 use std::fs;
 use std::path::{Path, PathBuf};

@@ -1,5 +1,8 @@
 //! The Chainfire members and FlareDB stores of three nodes restart one by one under writes. No command fails, none is
 //! repeated, and every acknowledged write is there afterwards.
+//!
+//! Covers: chainfire-member, chainfire-server, chainfire-client, flaredb-server, flaredb-pd, flaredb-client, raft-host,
+//! kv-engine
 
 use std::collections::BTreeSet;
 

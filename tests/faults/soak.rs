@@ -1,4 +1,7 @@
 //! The soak (`docs/guides/soak.md`): a fixed script in every run, all pairs and new seeds in `--full`.
+//!
+//! Covers: plasmavmc-agent, plasmavmc-hypervisor, plasmavmc-core, plasmavmc-store, plasmavmc-vms, plasmavmc-hub,
+//! plasmavmc-backups
 
 use anyhow::Result;
 use hearth_tests::{root, soak};

@@ -1,5 +1,7 @@
 //! Guests on three machines count on their serial consoles while all servers and agents of PlasmaVMC are killed, in one order after the
 //! other. It takes 20 guests and 24 of the 720 orders.
+//!
+//! Covers: plasmavmc-hub, plasmavmc-guard, plasmavmc-agent::session, plasmavmc-agent::supervisor
 
 use std::fs;
 use std::time::Duration;

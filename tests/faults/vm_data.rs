@@ -1,4 +1,7 @@
 //! Agent and server are killed during snapshots, rollbacks, backups and restores: nothing is lost, nothing leaks.
+//!
+//! Covers: plasmavmc-backups, hearth-backup, plasmavmc-agent::transfer, plasmavmc-hypervisor::layers,
+//! plasmavmc-vms::snapshot
 
 use std::collections::BTreeSet;
 use std::fs;

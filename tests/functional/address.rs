@@ -1,4 +1,6 @@
 //! A laptop and an OIDC client know only the cluster's name, and keep working when the first machine dies.
+//!
+//! Covers: hearth-proxy, iam-app, iam-server, hearth-node, hearth-service, hearth::context, hearth::session
 
 use std::fs;
 use std::path::{Path, PathBuf};

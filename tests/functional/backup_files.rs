@@ -1,4 +1,6 @@
 //! Single files from a backup, with Debian's libguestfs.
+//!
+//! Covers: plasmavmc-backups, hearth::backup
 
 use std::fs;
 

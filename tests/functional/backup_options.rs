@@ -1,4 +1,7 @@
 //! Excluded volumes, downloads, one VM of a cluster backup, and schedules of snapshots and databases.
+//!
+//! Covers: plasmavmc-backups, hearth-backup, plasmavmc-store::backups, hearth::backup, hearth::vm_backup,
+//! hearth::backup_chain
 
 use std::fs;
 

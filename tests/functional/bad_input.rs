@@ -1,4 +1,7 @@
 //! What a user gets wrong: a message that says what, why and what to do, a code other than 0, nothing half-made.
+//!
+//! Covers: hearth-types, hearth-text, hearth-api, plasmavmc-core, plasmavmc-client, plasmavmc-image,
+//! plasmavmc-vms::create, plasmavmc-vms::settings, hearth::values
 
 use std::fs::{self, File};
 use std::net::TcpListener;

@@ -1,4 +1,6 @@
 //! The storage class `rbd` against a real Ceph cluster: one monitor and one OSD in the test's network namespace.
+//!
+//! Covers: plasmavmc-agent::ceph, plasmavmc-hypervisor::rbd
 
 use std::fs::{self, File};
 use std::path::PathBuf;

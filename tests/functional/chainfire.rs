@@ -1,5 +1,7 @@
 //! `hearth chainfire` on a platform as `hearth up` makes it: every command, a fourth member that comes and goes, a backup
 //! that is put back, and the disaster of docs/guides/chainfire.md: two of three disks are gone.
+//!
+//! Covers: chainfire-server, chainfire-member, chainfire-core, hearth::chainfire, hearthd::chainfire_tool
 
 use std::collections::BTreeSet;
 use std::fs;

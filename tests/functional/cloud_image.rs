@@ -1,4 +1,6 @@
 //! What people start: a distribution's cloud image with cloud-init, from its import to its second boot.
+//!
+//! Covers: plasmavmc-image, plasmavmc-agent::net, hearth::image
 
 use std::fs;
 use std::path::Path;

@@ -1,4 +1,6 @@
 //! The CLI on a member's laptop and in scripts.
+//!
+//! Covers: hearth, hearth-service, hearth-types, plasmavmc-client, iam-client
 
 use std::fs;
 

@@ -1,4 +1,6 @@
 //! The web console in Chromium, against a real cluster. The steps are in `console/tests`.
+//!
+//! Covers: hearth-proxy, console/
 
 mod copies;
 
@@ -18,7 +20,7 @@ const NEEDS: &[Need] = &[
 fn has_playwright() -> bool {
     let is_installed = root().join("console/node_modules/playwright-core").exists();
     if !is_installed {
-        test_env::skip("the console's packages are not installed; run `npm ci` in console/");
+        test_env::skip("the console's packages are not installed; they need Node.js 20.19 or later");
     }
     is_installed
 }

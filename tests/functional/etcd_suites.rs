@@ -1,4 +1,6 @@
 //! etcd's own test suites against `hearthd etcd`; `tests/compat/etcd/differences.txt` lists the exceptions.
+//!
+//! Covers: chainfire-server, chainfire-member, chainfire-core, hearthd::etcd
 
 use anyhow::Result;
 use hearth_tests::{Cmd, program, root};

@@ -1,4 +1,6 @@
 //! Foreign etcd tools against the three members: Debian's `etcdctl` and the Rust crate `etcd-client`.
+//!
+//! Covers: chainfire-server, chainfire-member, chainfire-core
 
 use std::io::{BufRead, BufReader};
 use std::path::Path;

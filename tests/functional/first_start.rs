@@ -1,4 +1,7 @@
 //! The very first `hearth up`, and then the README's first VM in five commands, word for word.
+//!
+//! Covers: hearth, hearthd, hearth-node, hearth-macros, hearth-allocator, hearth-service, plasmavmc-client,
+//! plasmavmc-server
 
 use std::fs;
 

@@ -1,4 +1,6 @@
 //! Debian's qemu-guest-agent in the tiny guest, boot failures, and metrics, through the command line.
+//!
+//! Covers: plasmavmc-agent::guest, plasmavmc-hypervisor::guest_agent, plasmavmc-vms::guest, hearth::guest
 
 use std::fs;
 

@@ -1,4 +1,6 @@
 //! Hearth on its host: the guests' range, what `down` undoes, and what `reset` deletes.
+//!
+//! Covers: plasmavmc-agent::net, hearth::down, hearth::reset, hearth::guest_network
 
 use std::fs;
 

@@ -1,4 +1,8 @@
 //! `hearth image`: a well-known name from a local mirror, and who can see what was imported.
+//!
+//! Covers: plasmavmc-image, plasmavmc-hub::images, plasmavmc-agent::images, plasmavmc-vms::image,
+//! plasmavmc-vms::image_import, plasmavmc-vms::image_download, plasmavmc-vms::image_job, plasmavmc-store::image,
+//! hearth::image
 
 use std::fs;
 use std::process::{Child, Stdio};

@@ -1,4 +1,6 @@
 //! A system boots from an ISO image under UEFI with Secure Boot and a TPM, installs itself on an empty disk, and boots from that.
+//!
+//! Covers: plasmavmc-hypervisor::kvm, plasmavmc-vms::cdrom, plasmavmc-vms::media, hearth::cdrom
 
 use std::fs;
 

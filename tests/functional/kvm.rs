@@ -1,4 +1,6 @@
 //! A compute node with real KVM, vhost-net and cgroups. It is an emulated machine, so the test's host needs none of them.
+//!
+//! Covers: plasmavmc-hypervisor::kvm, plasmavmc-agent::capacity
 
 mod node;
 mod passthrough;

@@ -1,4 +1,7 @@
 //! One VM through its whole life, with the same bytes at the end.
+//!
+//! Covers: plasmavmc-agent::vm, plasmavmc-agent::console, plasmavmc-hypervisor::kvm, plasmavmc-vms::power_actions,
+//! plasmavmc-store::power, hearth::vm
 
 use std::fs;
 

@@ -1,4 +1,6 @@
 //! Three machines become one cluster by the commands of the README, and the cluster outlives the loss of any of them.
+//!
+//! Covers: kindling-server, kindling-client, hearth-node, hearth::join, hearth::node
 
 mod compute_only;
 mod rollback;

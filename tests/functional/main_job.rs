@@ -1,4 +1,7 @@
 //! The main job: three VMs on three nodes, from `hearth up` to nothing left.
+//!
+//! Covers: plasmavmc-agent, plasmavmc-hypervisor, plasmavmc-core, plasmavmc-store, plasmavmc-vms, plasmavmc-hub,
+//! plasmavmc-client, plasmavmc-dns, flashdns-nameserver, flashdns-core, flaredb-metrics, hearth::vm, hearth::metrics
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;

@@ -1,5 +1,7 @@
 //! A machine with blank disks starts from the network, is found, approved and installed, starts from its disk, and is a node
 //! of the cluster.
+//!
+//! Covers: kindling-installer, kindling-server::metal, kindling-client, hearth::metal, hearth::metal_layout
 
 use anyhow::{Result, ensure};
 use hearth_tests::machines::{Machine, Machines};

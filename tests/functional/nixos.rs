@@ -1,6 +1,8 @@
 //! `nix/`, as far as it can be checked without NixOS: `hearthd` accepts the node specs that Nix derives from the inventory, and
 //! they give the same processes as the CLI's. Where `HEARTH_NIXPKGS` names a checkout of nixpkgs, and `HEARTH_DISKO` one of disko,
 //! the modules and the machines are evaluated too.
+//!
+//! Covers: hearth-node
 
 use std::collections::BTreeSet;
 use std::fs;

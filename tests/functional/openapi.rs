@@ -1,4 +1,6 @@
 //! The served OpenAPI documents, as a validator, a client generator and a fuzzer read them.
+//!
+//! Covers: hearth-api, hearth-proxy, plasmavmc-server::http
 
 use std::fs;
 use std::path::{Path, PathBuf};

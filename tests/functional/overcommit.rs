@@ -1,4 +1,6 @@
 //! `memory_percent` and `release_stopped_vms`.
+//!
+//! Covers: plasmavmc-core::schedule, plasmavmc-agent::capacity, plasmavmc-store::node
 
 use anyhow::{Result, ensure};
 use hearth_tests::Platform;

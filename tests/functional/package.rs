@@ -1,5 +1,7 @@
 //! The Debian package, on a machine that systemd has started: it begins a cluster by itself, its units start what it
 //! consists of, and guests do not notice.
+//!
+//! Covers: hearthd::supervise, hearth-node, hearth::systemd, hearth::unit_files, packaging/
 
 use std::fs;
 use std::path::{Path, PathBuf};

@@ -2,6 +2,8 @@
 //! and runs a guest. One has UEFI, and one is wiped and installed again.
 //!
 //! Emulated, three nodes need optimised programs: `./test --full` builds them.
+//!
+//! Covers: kindling-installer, kindling-server::metal
 
 use std::path::Path;
 use std::time::Instant;

@@ -1,4 +1,7 @@
 //! Guests shut down cleanly with their node, and return in order.
+//!
+//! Covers: plasmavmc-agent::shutdown, plasmavmc-agent::start_order, plasmavmc-store::shutdown, hearth::down,
+//! hearth::stop_guests
 
 use std::fs;
 

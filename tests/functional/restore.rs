@@ -1,4 +1,7 @@
 //! The restore of docs/guides/chainfire.md with a database, a VM, its image and volumes that are newer than the backup.
+//!
+//! Covers: chainfire-server::offline, plasmavmc-backups, flaredb-pd, plasmavmc-store::recovery, plasmavmc-vms::jobs,
+//! plasmavmc-vms::orphan, plasmavmc-vms::adopt, hearth::chainfire, hearth::orphan, hearth::backups
 
 use std::fs;
 

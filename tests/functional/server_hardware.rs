@@ -1,4 +1,6 @@
 //! The installer on the disks, controllers and networks that servers have, with Debian's full kernel.
+//!
+//! Covers: kindling-installer
 
 use std::fs;
 use std::path::{Path, PathBuf};

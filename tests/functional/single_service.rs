@@ -1,4 +1,7 @@
 //! `hearth up --only dns`, and `hearth config` on that running node.
+//!
+//! Covers: flashdns-server, flashdns-nameserver, flashdns-core, flashdns-client, flashdns-ecdsa, hearth-node,
+//! hearth::dns, hearth::config
 
 mod dns_addresses;
 mod dns_import;

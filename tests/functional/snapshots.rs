@@ -1,4 +1,7 @@
 //! Snapshots, rollbacks and clones of a real guest, with its agent and its QEMU killed on the way.
+//!
+//! Covers: plasmavmc-hypervisor::layers, plasmavmc-vms::snapshot, plasmavmc-vms::clone, plasmavmc-store::snapshot,
+//! hearth::vm_snapshot
 
 use std::fs;
 use std::path::PathBuf;

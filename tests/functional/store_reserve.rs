@@ -1,4 +1,6 @@
 //! Chainfire's quota is used up through the API.
+//!
+//! Covers: chainfire-member, hearth-api, iam-app
 
 use anyhow::{Context, Result, ensure};
 use hearth_tests::{Cmd, Need, Platform, wait};

@@ -1,4 +1,6 @@
 //! A guest that suspends itself to RAM, as those that an earlier release started can, does not stay asleep.
+//!
+//! Covers: plasmavmc-hypervisor::kvm, plasmavmc-agent::vm
 
 use std::path::Path;
 

@@ -1,4 +1,6 @@
 //! `hearth cluster upgrade` and `rollback`: builds that fail, on one machine and on three.
+//!
+//! Covers: kindling-server::release, hearthd::supervise, hearth::upgrade
 
 use std::fs;
 use std::path::PathBuf;

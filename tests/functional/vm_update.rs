@@ -1,4 +1,6 @@
 //! A real guest is resized, renamed, migrated, rebooted and moved while stopped, with agents killed on the way.
+//!
+//! Covers: plasmavmc-vms::update, plasmavmc-vms::resize, plasmavmc-store::update, hearth::vm_update
 
 use std::fs;
 use std::path::PathBuf;

@@ -1,4 +1,7 @@
 //! Files go into volumes and come out again, and a VM becomes an image, with a real guest and agents killed on the way.
+//!
+//! Covers: plasmavmc-agent::transfer, plasmavmc-vms::volume_contents, plasmavmc-vms::image_create,
+//! hearth::volume_contents
 
 use std::fs::{self, File};
 use std::os::unix::fs::{FileExt, MetadataExt};

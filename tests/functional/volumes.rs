@@ -1,5 +1,8 @@
 //! A volume goes from a real guest to another, grows while it is used, and is deleted; agent and server end themselves
 //! on the way. What cannot be is refused and says why.
+//!
+//! Covers: plasmavmc-agent::volumes, plasmavmc-agent::volume_reconciler, plasmavmc-vms::volume,
+//! plasmavmc-vms::volume_create, plasmavmc-store::volume, hearth::volume
 
 use std::fs;
 use std::path::PathBuf;

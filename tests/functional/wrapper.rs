@@ -1,4 +1,6 @@
 //! `./hearth` and the image builder on hosts other than a root shell on Debian 12.
+//!
+//! Covers: packaging/
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;

@@ -1,4 +1,6 @@
 //! What the idle platform costs.
+//!
+//! Covers: hearth-allocator, hearth-service, flaredb-metrics, plasmavmc-store::idle
 
 use std::collections::BTreeMap;
 use std::fs;

@@ -1,5 +1,8 @@
 //! Real guests of two projects on one machine: strangers do not reach each other until a rule says so, and nobody speaks as
 //! somebody else.
+//!
+//! Covers: plasmavmc-networks, plasmavmc-agent::net, plasmavmc-store::security, plasmavmc-store::port_claims,
+//! plasmavmc-hypervisor::sandbox
 
 use anyhow::{Context, Result, ensure};
 use hearth_tests::guest::{self, Console};

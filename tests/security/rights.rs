@@ -1,4 +1,7 @@
 //! Who may do what, as the command line and plain HTTPS see it.
+//!
+//! Covers: iam-app, iam-server, iam-authn, iam-authz, iam-client, flaredb-gateway, flaredb-server, flaredb-pd,
+//! kindling-server, plasmavmc-server::http, hearth::iam, hearth::rights, hearth::databases, hearth::db, hearth::audit
 
 use std::fs;
 

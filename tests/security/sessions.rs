@@ -1,4 +1,6 @@
 //! A lost response to a token refresh does not sign the user out, and a stolen refresh token still ends the session.
+//!
+//! Covers: iam-app, iam-server, iam-authn, hearth::session, hearth::context
 
 use std::fs;
 use std::io::{self, Read, Write};

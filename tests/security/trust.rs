@@ -1,5 +1,8 @@
 //! A guest proves who it is; the certificate authority is replaced while people work; a backup from before brings nothing back; and
 //! without Aegis guests run and names are answered.
+//!
+//! Covers: iam-app, iam-server, iam-authn, iam-client, hearth-seal, plasmavmc-agent::metadata, plasmavmc-vms::identity,
+//! hearth::trust
 
 use std::fs;
 use std::sync::atomic::{AtomicBool, Ordering};

@@ -1,4 +1,7 @@
 //! HA with local root disks: one node stalls while another is shut down on purpose.
+//!
+//! Covers: plasmavmc-guard, plasmavmc-core::fence, plasmavmc-agent::fencing, plasmavmc-agent::shutdown,
+//! plasmavmc-vms::failover, plasmavmc-store::failover, plasmavmc-store::shutdown, hearth::down, hearth::stop_guests
 
 use std::io::{Read, Write};
 use std::os::unix::net::UnixStream;

@@ -1,4 +1,6 @@
 //! Disks that are missing, as when their file system is not mounted.
+//!
+//! Covers: plasmavmc-agent::disks, plasmavmc-agent::presence, plasmavmc-agent::holdings, plasmavmc-store::disks
 
 use std::fs;
 

@@ -1,4 +1,6 @@
 //! Deleted and overwritten disks come back from the trash.
+//!
+//! Covers: plasmavmc-agent::trash, plasmavmc-vms::trash, plasmavmc-store::trash, hearth::trash
 
 use std::fs;
 

@@ -1,3 +1,6 @@
+//! Covers: plasmavmc-agent::storage, plasmavmc-agent::copy, plasmavmc-vms::disk_move, plasmavmc-vms::pools,
+//! plasmavmc-store::storage, plasmavmc-core::storage, hearth::storage, hearth::local_disk, hearth::pools
+
 use anyhow::{Context, Result, ensure};
 use hearth_tests::Platform;
 

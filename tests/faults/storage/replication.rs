@@ -1,3 +1,6 @@
+//! Covers: plasmavmc-agent::storage, plasmavmc-vms::replication, plasmavmc-store::storage, plasmavmc-core::storage,
+//! hearth::replication, hearth::storage
+
 use anyhow::{Context, Result, ensure};
 use hearth_tests::{Platform, backup_target, send, wait};
 use nix::sys::signal::Signal;

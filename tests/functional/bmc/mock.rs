@@ -1,4 +1,6 @@
 //! The life of a BMC record, and the deviations of real BMCs, against `mock.py`.
+//!
+//! Covers: kindling-server::bmc, kindling-client, hearth::bmc
 
 use std::fs;
 use std::path::PathBuf;

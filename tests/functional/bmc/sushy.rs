@@ -1,4 +1,6 @@
 //! OpenStack's Redfish emulator, unmodified, with its fake driver. It has Basic authentication, TLS 1.2, and power changes that take seconds.
+//!
+//! Covers: kindling-server::bmc, hearth::bmc
 
 use std::fs;
 

@@ -1,4 +1,6 @@
 //! Machines that were off for longer than their certificates last, and a clock that was wrong.
+//!
+//! Covers: hearth-node, iam-client, kindling-server
 
 use std::fs;
 use std::path::Path;

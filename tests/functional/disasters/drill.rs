@@ -1,4 +1,6 @@
 //! Restores beside the live cluster, on its link.
+//!
+//! Covers: plasmavmc-backups, hearth-service, hearth-node, hearth::cluster_restore
 
 use std::fs;
 

@@ -1,4 +1,6 @@
 //! After `hearth cluster rotate-keys`, a removed machine's keys open nothing, and the cluster still opens everything.
+//!
+//! Covers: hearth-seal, iam-app::rotation, kindling-server, hearth::rotate_keys
 
 use std::fs;
 

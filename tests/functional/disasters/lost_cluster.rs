@@ -1,4 +1,7 @@
 //! Everything is lost but the backup and its passphrase.
+//!
+//! Covers: plasmavmc-backups, hearth-backup, chainfire-server::offline, flaredb-client, plasmavmc-store::recovery,
+//! hearth::cluster_restore, hearth::cluster_backup, hearth::backup::cluster
 
 use std::fs;
 

@@ -1,4 +1,6 @@
 //! Machines move, one is lost, then a majority, then every replica of the database.
+//!
+//! Covers: kindling-server, chainfire-server::offline, flaredb-pd, hearth::db_recover
 
 use std::fs;
 

@@ -1,4 +1,6 @@
 //! What Kindling reissues without a valid certificate, and when it changes a node's address.
+//!
+//! Covers: kindling-server, kindling-client, hearth-node
 
 use std::fs;
 

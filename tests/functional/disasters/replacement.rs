@@ -1,4 +1,7 @@
 //! A machine is lost with VMs on it, and its replacement takes its name. The steps are in `replacement.sh`.
+//!
+//! Covers: kindling-server, plasmavmc-vms::node, plasmavmc-vms::orphan, plasmavmc-vms::adopt, hearth::orphan,
+//! hearth::node_remove
 
 use anyhow::{Context, Result};
 use hearth_tests::machines::{Machine, Machines};

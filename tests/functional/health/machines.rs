@@ -1,4 +1,6 @@
 //! Faults of whole machines, seen from another computer.
+//!
+//! Covers: monitor-core, monitor-probe, monitor-server
 
 use std::fs;
 

@@ -1,4 +1,6 @@
 //! Real faults reach a real SMTP server and webhooks.
+//!
+//! Covers: monitor-core, monitor-server, monitor-client, hearth-mail, plasmavmc-store::incidents, hearth::notification
 
 use std::fs;
 use std::time::Instant;

@@ -1,4 +1,7 @@
 //! One machine, seen from itself and from another computer.
+//!
+//! Covers: monitor-core, monitor-probe, monitor-server, monitor-client, plasmavmc-server::health, hearth::status,
+//! hearth::doctor, hearth::health, hearth::logs, hearth::monitoring
 
 use std::fs::{self, File};
 use std::io::Write;

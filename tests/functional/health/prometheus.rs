@@ -1,4 +1,6 @@
 //! Prometheus with the shipped configuration, rules and dashboards.
+//!
+//! Covers: monitor-server, flaredb-metrics, hearth::metrics, hearth::monitoring
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};

@@ -1,4 +1,6 @@
 //! Data that a new machine has not copied yet.
+//!
+//! Covers: monitor-core, monitor-probe, flaredb-pd, plasmavmc-server::health
 
 use std::fs;
 

@@ -1,4 +1,6 @@
 //! Faults of one machine's services and disk.
+//!
+//! Covers: monitor-core, monitor-probe, hearth-disk
 
 use std::fs::{self, File};
 use std::io::{self, Read};

@@ -1,4 +1,6 @@
 //! Slow disks are named, and a longer fence timeout keeps HA guests through them.
+//!
+//! Covers: monitor-core, monitor-probe, plasmavmc-guard
 
 use std::time::{Duration, Instant};
 

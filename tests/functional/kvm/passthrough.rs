@@ -1,4 +1,7 @@
 //! PCI and USB passthrough, on the emulated node's IOMMU.
+//!
+//! Covers: plasmavmc-hypervisor::passthrough, plasmavmc-vms::devices, plasmavmc-vms::device_mappings,
+//! plasmavmc-store::devices, hearth::device
 
 use super::*;
 

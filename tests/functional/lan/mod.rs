@@ -1,6 +1,9 @@
 //! VMs that the LAN can reach: real guests on three machines, next to a DHCP server.
 //!
 //! The steps share one cluster. `HEARTH_TEST_STEPS=bridged,overlay` runs only those.
+//!
+//! Covers: plasmavmc-networks, plasmavmc-agent::net, plasmavmc-store::bridge, plasmavmc-store::overlay, hearth::bridge,
+//! hearth::overlay, hearth::tunnels
 
 mod bridged;
 mod edge;

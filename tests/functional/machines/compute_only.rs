@@ -1,4 +1,6 @@
 //! A compute-only node joins, runs a VM, is upgraded and is lost, and never holds a cluster secret or a vote.
+//!
+//! Covers: kindling-server, kindling-client, hearth-node, plasmavmc-hub, hearth::join, hearth::node, hearth::upgrade
 
 use std::collections::BTreeSet;
 use std::fs;

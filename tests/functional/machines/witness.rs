@@ -1,4 +1,6 @@
 //! Two machines and a witness survive the loss of any one of the three.
+//!
+//! Covers: kindling-server, hearth-node, hearth::join
 
 use anyhow::{Context, Result, ensure};
 use hearth_tests::machines::{Machine, Machines};

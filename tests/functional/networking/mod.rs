@@ -1,4 +1,8 @@
 //! Networking on one node, with two real guests that all steps share.
+//!
+//! Covers: plasmavmc-networks, plasmavmc-dns, plasmavmc-agent::net, plasmavmc-vms::nic, plasmavmc-store::edge,
+//! plasmavmc-store::network, plasmavmc-store::port, plasmavmc-store::security, hearth::network, hearth::edge,
+//! hearth::nic, hearth::security, hearth::network_trace
 
 pub(crate) mod edge;
 pub(crate) mod ipv6;

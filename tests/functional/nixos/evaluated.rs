@@ -1,4 +1,6 @@
 //! The machines, evaluated against a full checkout of nixpkgs, and what evaluation yields, run for real.
+//!
+//! Covers: nix/
 
 use std::fs;
 use std::path::Path;

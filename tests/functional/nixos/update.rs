@@ -1,4 +1,6 @@
 //! The rollout, the trial boot and the update gate, on a machine that is a directory.
+//!
+//! Covers: nix/update/
 
 use anyhow::Result;
 use hearth_tests::{Cmd, root};

@@ -1,4 +1,6 @@
 //! OS updates of bare-metal nodes.
+//!
+//! Covers: kindling-server::release, hearth::upgrade, hearth::metal_os
 
 use std::fs;
 use std::os::unix::fs::FileExt;

@@ -1,4 +1,6 @@
 //! The files of a release, used as docs/guides/downloads.md says.
+//!
+//! Covers: packaging/
 
 mod debian;
 

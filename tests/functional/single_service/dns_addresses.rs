@@ -1,4 +1,6 @@
 //! FlashDNS on a host with several addresses, among Knot and BIND. All addresses exist only in the test's network namespace.
+//!
+//! Covers: flashdns-nameserver, flashdns-server, hearth::dns
 
 use std::collections::BTreeSet;
 use std::fs;

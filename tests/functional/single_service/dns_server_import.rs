@@ -1,4 +1,6 @@
 //! `hearth dns import-server`, from a running BIND and a running PowerDNS.
+//!
+//! Covers: flashdns-server, flashdns-core, flashdns-client, hearth::dns
 
 use std::fs;
 use std::path::PathBuf;

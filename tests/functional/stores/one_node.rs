@@ -1,4 +1,7 @@
 //! A node that has the only copy of everything.
+//!
+//! Covers: flaredb-pd, flaredb-server, hearth-node, hearthd::stored, hearth::missing_data, hearth::db_recover,
+//! hearth::db, hearth::backups
 
 use std::fs::{self, File};
 use std::io::{self, Read};

@@ -1,4 +1,6 @@
 //! `hearth node remove` and FlareDB.
+//!
+//! Covers: flaredb-pd, flaredb-core, kindling-server, hearth::node_remove
 
 use std::thread;
 use std::time::Duration;

@@ -1,4 +1,6 @@
 //! What needs a running guest: waiting for it and its lease, clones of a catalog image, and a shutdown before a detach.
+//!
+//! Covers: sdk/, terraform/
 
 use std::fs;
 use std::path::Path;

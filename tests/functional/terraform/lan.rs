@@ -1,4 +1,6 @@
 //! Port forwards and bridged networks, from their creation to their removal.
+//!
+//! Covers: sdk/, terraform/
 
 use std::path::Path;
 

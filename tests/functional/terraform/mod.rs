@@ -1,4 +1,6 @@
 //! The Terraform provider with OpenTofu, and the inventory with Ansible, against a cluster.
+//!
+//! Covers: sdk/, terraform/, plasmavmc-server::http, hearth::inventory
 
 mod ansible;
 mod edits;

@@ -1,4 +1,6 @@
 //! Changes whose outcome depends on the rest of the plan: the valid ones apply, and the others destroy nothing.
+//!
+//! Covers: sdk/, terraform/, plasmavmc-store::dry_run, hearth-api::dry_run, chainfire-client::overlay
 
 use anyhow::{Context, Result, ensure};
 use hearth_tests::Platform;

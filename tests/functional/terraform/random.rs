@@ -1,4 +1,6 @@
 //! Seeded random edits on three nodes: each fails in the plan or converges, and the volumes keep their bytes.
+//!
+//! Covers: sdk/, terraform/, plasmavmc-store::dry_run, plasmavmc-vms::update
 
 use std::collections::BTreeMap;
 use std::fs;

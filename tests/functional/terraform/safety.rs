@@ -1,4 +1,6 @@
 //! Mistakes fail in the plan, and neither they nor the wrong credentials lose data or state.
+//!
+//! Covers: sdk/, terraform/, plasmavmc-store::dry_run, plasmavmc-vms::protection
 
 use std::path::Path;
 

@@ -1,4 +1,6 @@
 //! The state that a released provider saved needs no change. 9542c81 has no provider.
+//!
+//! Covers: sdk/, terraform/
 
 use std::fs;
 use std::path::Path;

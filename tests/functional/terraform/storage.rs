@@ -1,4 +1,6 @@
 //! Volumes follow their VM and change their pool or class in place; a VM is replicated.
+//!
+//! Covers: sdk/, terraform/
 
 use anyhow::{Result, ensure};
 use hearth_tests::Platform;

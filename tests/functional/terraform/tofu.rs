@@ -11,7 +11,7 @@ use serde_json::Value;
 /// Builds the provider into a mirror for one test. This needs the machine's network, so it comes before the sandbox.
 pub(crate) fn install(test: &str) -> Result<Option<PathBuf>> {
     if Cmd::new("tofu").arg("-version").run().is_err() {
-        test_env::skip("`tofu` is not on PATH; ./test installs it with micromamba");
+        test_env::skip("`tofu` is not installed");
         return Ok(None);
     }
     if !has_go() {

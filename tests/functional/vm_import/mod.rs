@@ -1,4 +1,7 @@
 //! VMs that libvirt's tools have defined are imported, boot as they were, and are exported again.
+//!
+//! Covers: plasmavmc-image, plasmavmc-agent::transfer, plasmavmc-vms::vm_import, plasmavmc-vms::vm_export,
+//! hearth::vm_import, hearth::vm_export, hearth::vm_transfer
 
 use std::path::Path;
 

@@ -1,4 +1,7 @@
 //! Every kind of credential against every kind of revocation.
+//!
+//! Covers: iam-app, iam-server, iam-client, iam-authn, hearth-api, flaredb-gateway, flashdns-server, kindling-server,
+//! hearth-service::grants
 
 mod kinds;
 mod routes;

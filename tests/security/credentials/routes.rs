@@ -1,4 +1,6 @@
 //! Every mutating route whose response has a field named like a credential is in the table of kinds, or is exempt here.
+//!
+//! Covers: iam-server
 
 use std::collections::BTreeSet;
 use std::fs;

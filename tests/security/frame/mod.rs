@@ -1,4 +1,7 @@
 //! What the REST frame does for every route in `openapi/`: audit records, size limits, and the end of streams at a revocation.
+//!
+//! Covers: hearth-api, hearth-proxy, iam-client, plasmavmc-server::http, plasmavmc-backups, flaredb-gateway,
+//! hearth::audit
 
 use anyhow::{Result, ensure};
 use hearth_tests::{Cmd, Need, Platform, root, send};

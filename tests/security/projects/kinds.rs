@@ -1,4 +1,6 @@
 //! Every kind of resource that a project can own, and the routes that create it.
+//!
+//! Covers: iam-client::projects
 
 use std::collections::BTreeSet;
 use std::fs;

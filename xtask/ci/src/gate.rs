@@ -2,7 +2,7 @@
 //! them fails the run.
 
 /// For each, a test whose name contains it must have passed.
-pub(crate) const REQUIRED: [&str; 12] = [
+pub(crate) const REQUIRED: [&str; 13] = [
     "faults::fencing::a_cut_off_node_never_runs_a_guest_twice",
     "faults::kill_nine::",
     "faults::migration::",
@@ -10,6 +10,7 @@ pub(crate) const REQUIRED: [&str; 12] = [
     "faults::soak::fixed_script",
     "functional::machines::compute_only::",
     "functional::old_data::data_of_2da93797",
+    "functional::old_data::data_of_42771329",
     "functional::old_data::data_of_9542c81",
     "qemu_final_sync::",
     "security::isolation::",

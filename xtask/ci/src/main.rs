@@ -3,33 +3,41 @@
 //! It is a crate of its own, with few dependencies, so that it starts in seconds and the workspace is compiled only
 //! once. It knows nothing of the product: it runs programs and counts what they report.
 //!
-//! Invariants: no step is left out silently; the last line is `N passed, N failed, N skipped`.
+//! Invariants: no step is left out silently; no step leaves a process behind; the last line is
+//! `N passed, N failed, N skipped`.
 
 use std::path::{Path, PathBuf};
-use std::process::{Command, ExitCode};
+use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
 
-use crate::changed::Selection;
-use crate::options::{Level, Options, USAGE};
-use crate::report::{Counts, Results};
-use crate::skips::ExpectedSkips;
-use crate::steps::{Kind, Lane, Step};
+use crate::changed::{Selection, Workspace};
+use crate::options::{Options, USAGE};
+use crate::parts::Part;
+use crate::report::Counts;
+use crate::runner::{Runner, StepResult};
+use crate::skips::{ExpectedSkips, Skip};
 
 mod changed;
 mod gate;
+mod git;
 mod options;
 mod parts;
+mod passes;
 mod process;
 mod report;
+mod runner;
 mod skips;
 mod steps;
-
-/// Lines of a simulation's figures that are shown.
-const FIGURE_LINES: usize = 72;
+mod supervise;
+mod test_build;
 
 fn main() -> Result<ExitCode> {
+    let arguments = Vec::from_iter(std::env::args_os().skip(1));
+    if arguments.first().is_some_and(|first| first == supervise::FLAG) {
+        return supervise::run(&arguments[1..]);
+    }
     let usage = format!("{USAGE}\n\nParts: {}", parts::names());
     let options = match Options::parse(std::env::args().skip(1)) {
         Ok(Some(options)) => options,
@@ -43,163 +51,137 @@ fn main() -> Result<ExitCode> {
         }
     };
     let started = Instant::now();
-    let root = Path::new(env!("CARGO_MANIFEST_DIR")).ancestors().nth(2);
-    std::env::set_current_dir(root.context("the workspace has no root directory")?)?;
-    let target = std::path::absolute(std::env::var_os("CARGO_TARGET_DIR").unwrap_or("target".into()))?;
-    let runner = Runner {
-        level: options.level,
+    enter_workspace()?;
+    let run = Run {
         expected_skips: ExpectedSkips::load(options.level)?,
-        logs: target.join("ci"),
+        target: std::path::absolute(std::env::var_os("CARGO_TARGET_DIR").unwrap_or("target".into()))?,
     };
-    let mut changed = None;
-    if options.changed {
-        changed = Selection::of(&changed::files(options.base.as_deref())?, Path::new("."));
-        if changed.is_none() {
-            println!("one of them can affect every check, so all are run");
-        }
-    }
-    let (steps, left_out) = steps::select(steps::all(&options, changed.as_ref(), &target), &options.only)?;
-    let mut done = runner.run_all(&steps)?;
-    done.extend(
-        left_out
-            .iter()
-            .map(|name| Done::skipped(name, "left out by --only")),
-    );
-    let summary = summary(&done, started.elapsed());
-    std::fs::write(runner.logs.join("times.txt"), &summary)?;
-    print!("{summary}");
-    let total: Counts = done.iter().map(|step| step.counts).sum();
-    println!(
-        "logs and the time of every test: {}\n{total}",
-        runner.logs.display()
-    );
-    Ok(ExitCode::from(u8::from(total.failed > 0)))
+    let results = if options.runs_whole_parts() {
+        run.parts(&options)?
+    } else {
+        run.steps(&options, run.logs())?
+    };
+    run.print_summary(&results, started.elapsed())?;
+    Ok(ExitCode::from(u8::from(total(&results).failed > 0)))
 }
 
-/// A finished step.
-struct Done {
-    name: &'static str,
-    took: Duration,
-    counts: Counts,
+fn enter_workspace() -> Result<()> {
+    let root = Path::new(env!("CARGO_MANIFEST_DIR")).ancestors().nth(2);
+    Ok(std::env::set_current_dir(
+        root.context("the workspace has no root directory")?,
+    )?)
 }
 
-impl Done {
-    fn skipped(name: &'static str, reason: &str) -> Done {
-        println!("SKIPPED: step `{name}`: {reason}");
-        Done {
-            name,
-            took: Duration::ZERO,
-            counts: Counts::SKIPPED,
-        }
-    }
-}
-
-struct Runner {
-    level: Level,
+struct Run {
     expected_skips: ExpectedSkips,
-    logs: PathBuf,
+    target: PathBuf,
 }
 
-impl Runner {
-    /// Tests spend much of their time waiting, so other checks and the simulations run beside them at idle priority.
-    fn run_all(&self, steps: &[Step]) -> Result<Vec<Done>> {
-        let mut done = self.run_lane(steps, Lane::First)?;
-        if done
-            .iter()
-            .any(|step| step.name == steps::BUILD && step.counts.failed > 0)
-        {
-            let rest = steps.iter().filter(|step| step.lane != Lane::First);
-            done.extend(rest.map(|step| Done::skipped(step.name, "the build failed")));
-            return Ok(done);
-        }
-        let (tests, background) = std::thread::scope(|scope| {
-            let background = scope.spawn(|| self.run_lane(steps, Lane::Background));
-            (self.run_lane(steps, Lane::Tests), background.join())
-        });
-        done.extend(tests?);
-        done.extend(background.unwrap_or_else(|panic| std::panic::resume_unwind(panic))?);
-        Ok(done)
+impl Run {
+    fn logs(&self) -> PathBuf {
+        self.target.join("ci")
     }
 
-    fn run_lane(&self, steps: &[Step], lane: Lane) -> Result<Vec<Done>> {
-        let steps = steps.iter().filter(|step| step.lane == lane);
-        steps.map(|step| self.run(step)).collect()
-    }
-
-    fn run(&self, step: &Step) -> Result<Done> {
-        if let Kind::Tests(junit) = &step.kind {
-            // The report of an earlier run must not be counted.
-            let _ = std::fs::remove_file(junit);
+    /// Runs parts of `--full` one after the other. Each result is recorded at once, so `--stale` resumes an interrupted run.
+    fn parts(&self, options: &Options) -> Result<Vec<StepResult>> {
+        let is_requested = |part: &&Part| options.part.is_none_or(|requested| requested == *part);
+        let mut parts = Vec::from_iter(parts::PARTS.iter().filter(is_requested));
+        if options.stale {
+            parts = passes::stale(&parts)?;
+            let names = Vec::from_iter(parts.iter().map(|part| part.name));
+            println!("{} stale parts: {}", names.len(), names.join(" "));
         }
-        println!("== {}: {}", step.name, step.script);
-        let outcome = process::run(step.name, &mut self.command(step), step.limit, &self.logs)?;
-        let (mut results, mut shown) = match &step.kind {
-            Kind::Tests(junit) if junit.exists() => {
-                let mut results = Results::from_junit(&std::fs::read_to_string(junit)?)?;
-                step.required.iter().for_each(|name| results.require(name));
-                std::fs::write(
-                    self.logs.join(format!("{}-times.txt", step.name)),
-                    results.times(usize::MAX),
-                )?;
-                let shown = results.details(&self.expected_skips);
-                (results, shown)
+        let mut all_results = vec![];
+        for part in parts {
+            println!("==== part {}", part.name);
+            // A file that is edited during the run must leave the part stale.
+            let digest = passes::input_digest(part)?;
+            let options = Options {
+                part: Some(part),
+                ..options.clone()
+            };
+            let mut results = self.steps(&options, self.logs().join(part.name))?;
+            passes::record(part, (total(&results).failed == 0).then_some(digest))?;
+            for result in &mut results {
+                result.name = format!("{}: {}", part.name, result.name);
             }
-            _ => {
-                let results = Results::of_step(step.name, outcome.ok, &outcome.output);
-                let shown = match step.kind {
-                    Kind::Figures if outcome.ok => report::tail(&outcome.output, FIGURE_LINES),
-                    _ => String::new(),
-                };
-                let shown = shown + &results.problems(&self.expected_skips);
-                (results, shown)
-            }
-        };
-        if !outcome.ok && results.counts(&self.expected_skips).failed == 0 {
-            // The runner itself failed, or was stopped.
-            results = Results::of_step(step.name, false, &outcome.output);
-            shown += &results.problems(&self.expected_skips);
+            all_results.extend(results);
         }
-        let counts = results.counts(&self.expected_skips);
-        let seconds = outcome.took.as_secs_f64();
-        println!("{shown}   {} in {seconds:.1} s: {counts}", step.name);
-        Ok(Done {
-            name: step.name,
-            took: outcome.took,
-            counts,
-        })
+        Ok(all_results)
     }
 
-    fn command(&self, step: &Step) -> Command {
-        let mut command = Command::new(if step.lane == Lane::Background {
-            "chrt"
+    fn steps(&self, options: &Options, logs: PathBuf) -> Result<Vec<StepResult>> {
+        let changed = if options.changed {
+            select_changed(options)?
         } else {
-            "sh"
-        });
-        if step.lane == Lane::Background {
-            command.args(["--idle", "0", "sh"]);
+            None
+        };
+        let steps = steps::all(options, changed.as_ref(), &self.target);
+        let (steps, left_out) = steps::select(steps, &options.only)?;
+        let runner = Runner {
+            level: options.level,
+            expected_skips: &self.expected_skips,
+            logs,
+        };
+        let mut results = runner.run_all(&steps)?;
+        results.extend(
+            left_out
+                .iter()
+                .map(|name| StepResult::skipped(name, "left out by --only")),
+        );
+        Ok(results)
+    }
+
+    fn print_summary(&self, results: &[StepResult], took: Duration) -> Result<()> {
+        let skips: Vec<&Skip> = results.iter().flat_map(|result| &result.skips).collect();
+        let times = times(results, took);
+        let logs = self.logs();
+        std::fs::create_dir_all(&logs)?;
+        std::fs::write(logs.join("times.txt"), &times)?;
+        std::fs::write(
+            logs.join("skips.txt"),
+            String::from_iter(skips.iter().map(|skip| format!("{skip}\n"))),
+        )?;
+        print!("{times}{}", skips::sum_by_reason(&skips));
+        println!("logs, every skip and the time of every test: {}", logs.display());
+        if let Some(line) = self.expected_skips.missing_tools_line(&skips) {
+            println!("{line}");
         }
-        command
-            .args(["-ec", &step.script])
-            .env("HEARTH_TEST_LEVEL", self.level.name())
-            // An error says what was being done; its frames would push that out of the lines that are shown.
-            .env("RUST_LIB_BACKTRACE", "0")
-            .env_remove("RUST_LOG");
-        // `cargo run` sets these for this program. Build scripts that watch them would be run again.
-        for (name, _) in std::env::vars_os() {
-            let text = name.to_string_lossy();
-            if text.starts_with("CARGO_PKG_") || text.starts_with("CARGO_MANIFEST_") {
-                command.env_remove(&name);
-            }
-        }
-        command
+        println!("{}", total(results));
+        Ok(())
     }
 }
 
-fn summary(done: &[Done], took: Duration) -> String {
-    let mut text = format!("== all steps in {:.0} s\n", took.as_secs_f64());
-    for step in done {
-        let verdict = if step.counts.failed > 0 { "  FAILED" } else { "" };
-        text += &format!("   {:>7.1} s  {}{verdict}\n", step.took.as_secs_f64(), step.name);
+/// `None` if everything must run.
+fn select_changed(options: &Options) -> Result<Option<Selection>> {
+    let files = git::changed_files(options.base.as_deref())?;
+    let selection = Workspace::load(&git::files()?)?.select(&files);
+    match &selection {
+        Ok(selection) => println!("{selection}"),
+        Err(file) => println!("{file} can affect every check, so all are run"),
+    }
+    Ok(selection.ok())
+}
+
+fn total(results: &[StepResult]) -> Counts {
+    results.iter().map(|result| result.counts).sum()
+}
+
+fn times(results: &[StepResult], took: Duration) -> String {
+    let cpu_time: Duration = results.iter().map(|result| result.cpu_time).sum();
+    let mut text = format!(
+        "== all steps in {} s and {} CPU-seconds\n",
+        took.as_secs(),
+        cpu_time.as_secs()
+    );
+    for result in results {
+        let verdict = if result.counts.failed > 0 { "  FAILED" } else { "" };
+        text += &format!(
+            "   {:>7.1} s  {:>7.1} CPU-s  {}{verdict}\n",
+            result.took.as_secs_f64(),
+            result.cpu_time.as_secs_f64(),
+            result.name
+        );
     }
     text
 }

@@ -5,13 +5,14 @@ use anyhow::{Context, Result, bail, ensure};
 use crate::parts::{self, Part};
 
 pub(crate) const USAGE: &str = "\
-Usage: ./test [--quick | --changed [BASE] | --full [--part NAME]] [--only STEP]... [--filter EXPRESSION]
+Usage: ./test [--quick | --changed [BASE] | --full [--part NAME] [--stale]] [--only STEP]... [--filter EXPRESSION]
 
   (default)            what CI runs: lints, simulations and tests at a small size
   --quick              formatting, lints, unit tests and the README's first VM
   --changed [BASE]     the checks for files changed since BASE (default: the upstream branch, or HEAD)
   --full               full sizes, KVM, cloud images, the rack, foreign test suites; takes hours
   --part NAME          one part of --full
+  --stale              only the parts of --full whose inputs have changed since they last passed
   --only STEP          run only this step and the build; may be repeated
   --filter EXPRESSION  run only the tests that this nextest filter selects, as in 'test(cloud_image)'";
 
@@ -34,10 +35,11 @@ impl Level {
     }
 }
 
-#[derive(Debug, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct Options {
     pub(crate) level: Level,
     pub(crate) part: Option<&'static Part>,
+    pub(crate) stale: bool,
     pub(crate) changed: bool,
     /// What `--changed` compares with.
     pub(crate) base: Option<String>,
@@ -48,7 +50,8 @@ pub(crate) struct Options {
 impl Options {
     /// `None` when help was requested.
     pub(crate) fn parse(args: impl Iterator<Item = String>) -> Result<Option<Options>> {
-        let (mut options, mut args) = (Options::default(), args.peekable());
+        let mut options = Options::default();
+        let mut args = args.peekable();
         while let Some(arg) = args.next() {
             let (flag, inline) = arg
                 .split_once('=')
@@ -76,7 +79,12 @@ impl Options {
                         .map(str::to_owned)
                         .or_else(|| args.next_if(|next| !next.starts_with('-')));
                 }
-                "--only" => options.only.push(value()?),
+                "--stale" => options.stale = true,
+                "--only" => options.only.push(match value()? {
+                    // The step's earlier name.
+                    name if name == "release" => parts::DIST.to_owned(),
+                    name => name,
+                }),
                 "--filter" => options.filter = Some(value()?),
                 // Still accepted; no step depends on the time that is left.
                 "--minutes" => drop(value()?),
@@ -92,7 +100,16 @@ impl Options {
             !options.changed || options.level == Level::Standard,
             "--changed cannot be combined with --quick or --full"
         );
+        ensure!(
+            !options.stale || options.runs_whole_parts(),
+            "--stale needs --full, and cannot be combined with --only or --filter"
+        );
         Ok(Some(options))
+    }
+
+    /// Whether the run consists of whole parts of `--full`, whose results are recorded.
+    pub(crate) fn runs_whole_parts(&self) -> bool {
+        self.level == Level::Full && self.only.is_empty() && self.filter.is_none()
     }
 }
 
@@ -125,6 +142,8 @@ mod tests {
             "--part kvm",
             "--full --part kmv",
             "--full --changed",
+            "--stale",
+            "--full --stale --only test",
         ] {
             assert!(parse(bad).is_err(), "{bad}");
         }

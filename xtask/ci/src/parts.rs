@@ -2,80 +2,146 @@
 
 use anyhow::{Context, Result};
 
-/// The tests of the `kvm` step, which runs them on `release` programs.
-pub(crate) const RELEASE_TESTS: &str = "package(hearth-tests) & test(/^(functional::kvm|performance)::/)";
+use crate::changed::{END_TO_END, Selection};
 
+/// The step that builds the programs that packages hold.
+pub(crate) const DIST: &str = "dist";
+
+/// Which test binaries a part builds.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Build {
+    /// The part's steps have builds of their own.
+    None,
+    /// The build of `./test`.
+    Standard,
+    /// The same, but the scenarios run the `dist` programs.
+    StandardOnDist,
+    /// Only the part's crates, optimised for gigabytes or millions of records.
+    Optimised,
+    /// Only `xtask`, optimised for thousands of seeds.
+    Simulations,
+}
+
+/// A test belongs to the first part that matches it.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Part {
     pub(crate) name: &'static str,
     /// Its steps besides the build.
     pub(crate) steps: &'static [&'static str],
-    /// A nextest filter for its `test` step. A test belongs to the first part that matches it.
-    tests: Option<&'static str>,
+    pub(crate) build: Build,
+    /// End-to-end modules or single tests. The empty name matches all.
+    scenarios: &'static [&'static str],
+    /// Other crates. A name that ends in `*` is a prefix.
+    pub(crate) packages: &'static [&'static str],
+    /// A regular expression that limits the tests of `packages`.
+    test_names: Option<&'static str>,
 }
 
-const fn steps(name: &'static str, steps: &'static [&'static str]) -> Part {
+const fn steps(name: &'static str, steps: &'static [&'static str], build: Build) -> Part {
     Part {
         name,
         steps,
-        tests: None,
+        build,
+        scenarios: &[],
+        packages: &[],
+        test_names: None,
     }
 }
 
-const fn tests(name: &'static str, steps: &'static [&'static str], filter: &'static str) -> Part {
+const fn scenarios(name: &'static str, scenarios: &'static [&'static str]) -> Part {
     Part {
-        name,
-        steps,
-        tests: Some(filter),
+        scenarios,
+        ..steps(name, &["test"], Build::Standard)
     }
 }
 
-const TEST: &[&str] = &["test"];
+const fn packages(name: &'static str, packages: &'static [&'static str], build: Build) -> Part {
+    Part {
+        packages,
+        ..steps(name, &["test"], build)
+    }
+}
+
+impl Part {
+    const fn with_steps(self, steps: &'static [&'static str]) -> Part {
+        Part { steps, ..self }
+    }
+
+    const fn on_dist(self) -> Part {
+        Part {
+            steps: &[DIST, "test"],
+            build: Build::StandardOnDist,
+            ..self
+        }
+    }
+
+    const fn named(self, test_names: &'static str) -> Part {
+        Part {
+            test_names: Some(test_names),
+            ..self
+        }
+    }
+}
+
+/// Its tests have a step of their own, which runs alone on the host.
+pub(crate) const KVM: Part = scenarios("kvm", &["functional::kvm", "performance"]).with_steps(&[DIST, "kvm"]);
 
 #[rustfmt::skip]
 pub(crate) static PARTS: &[Part] = &[
-    steps("lint", &["fmt", "tidy", "clippy", "deny", "lint", "console", "doc", "advisories"]),
-    steps("kvm", &["release", "kvm"]),
-    steps("portable", &["portable"]),
-    steps("mutants", &["mutants"]),
-    steps("attacks", &["attacks"]),
-    steps("speed", &["release", "speed"]),
-    steps("sim", &["sim", "sim-fence"]),
-    steps("sim-chainfire", &["sim-chainfire"]),
-    steps("sim-flaredb", &["sim-flaredb"]),
-    steps("sim-stores", &["sim-stores"]),
-    tests("upgrade", &["baseline", "test"], "test(/^(functional::(baseline|upgrade|old_data)|upgrade)::/)"),
-    tests("rack", &["release", "test"], "test(/^functional::rack::/)"),
-    tests("os-update", &["release", "test"], "test(/^functional::os_update::/)"),
-    tests("metal", TEST, "test(/^functional::(metal|bmc|console)::/)"),
-    tests("server-hardware", TEST, "test(/^functional::server_hardware::/)"),
-    tests("power-cuts", TEST, "test(/^faults::installation::/)"),
-    tests("packages", TEST, "test(/^functional::(nixos|package|reboot|wrapper)::/)"),
-    tests("release", TEST, "test(/^functional::release::/)"),
-    tests("etcd-suites", TEST, "test(/^functional::etcd_suites::/)"),
-    tests("fencing", TEST, "test(/^faults::(fencing|cut_off)::/)"),
-    tests("migration", TEST, "test(/^faults::(migration|disk_copies|storage)::/)"),
-    tests("soak-sequence", TEST, "test(=faults::soak::pairs_in_sequence)"),
-    tests("soak-overlap", TEST, "test(=faults::soak::pairs_overlapping)"),
-    tests("soak-random", TEST, "test(=faults::soak::new_seeds)"),
-    tests("faults", TEST, "package(hearth-tests) & test(/^faults::/)"),
-    tests("disasters", TEST, "test(/^functional::(disasters|restore|rescue)::/)"),
-    tests("machines", TEST, "test(/^functional::(machines|stores|health)::/)"),
-    tests("ceph", TEST, "test(/^functional::ceph::/)"),
-    tests("storage", TEST, "test(/^functional::(backups|backup_files|backup_options|snapshots|volumes|volume_contents|images)::/)"),
-    tests("networks", TEST, "test(/^functional::(lan|networking|tunnels|host|terraform)::/)"),
-    tests("guests", TEST, "test(/^functional::(cloud_image|life_cycle|install|guest_agent|vm_import|vm_update)::/)"),
-    tests("end-to-end", TEST, "package(hearth-tests)"),
-    tests("chainfire-faults", TEST, "package(chainfire-*) & test(/nemesis|differential|crash/)"),
-    tests("chainfire", TEST, "package(chainfire-*)"),
-    tests("flaredb-faults", TEST, "package(flaredb-*) & test(nemesis)"),
-    tests("flaredb", TEST, "package(flaredb-*)"),
-    tests("aegis-policies", TEST, "package(iam-authz)"),
-    tests("aegis", TEST, "package(iam-*)"),
-    tests("flashdns", TEST, "package(flashdns-*)"),
-    tests("hypervisor", TEST, "package(plasmavmc-hypervisor) | package(plasmavmc-contract)"),
-    tests("plasmavmc", TEST, "package(plasmavmc-*)"),
-    tests("other", TEST, "all()"),
+    steps("lint", &["fmt", "tidy", "clippy", "deny", "lint", "console", "doc", "advisories"], Build::Standard),
+    KVM,
+    steps("portable", &["portable"], Build::None),
+    steps("mutants", &["mutants"], Build::Standard),
+    steps("attacks", &["attacks"], Build::Standard),
+    steps("speed", &[DIST, "speed"], Build::None),
+    steps("sim", &["sim", "sim-fence"], Build::Simulations),
+    steps("sim-chainfire", &["sim-chainfire"], Build::Simulations),
+    steps("sim-flaredb", &["sim-flaredb"], Build::Simulations),
+    steps("sim-stores", &["sim-stores"], Build::Simulations),
+    Part {
+        steps: &["baseline", "test"],
+        scenarios: &["functional::baseline", "functional::upgrade", "functional::old_data"],
+        ..packages("upgrade", &["chainfire-server", "flaredb-server"], Build::Standard).named("^upgrade::")
+    },
+    scenarios("rack", &["functional::rack"]).with_steps(&[DIST, "test"]),
+    scenarios("os-update", &["functional::os_update"]).with_steps(&[DIST, "test"]),
+    scenarios("metal", &["functional::metal", "functional::bmc", "functional::console"]),
+    scenarios("server-hardware", &["functional::server_hardware"]),
+    scenarios("power-cuts", &["faults::installation"]),
+    scenarios("packages", &["functional::nixos", "functional::package", "functional::reboot", "functional::wrapper"]).on_dist(),
+    scenarios("release", &["functional::release"]).on_dist(),
+    scenarios("etcd-suites", &["functional::etcd_suites"]),
+    scenarios("fencing", &["faults::fencing"]),
+    scenarios("migration", &["faults::migration", "faults::disk_copies", "faults::storage"]),
+    scenarios("soak-sequence", &["faults::soak::pairs_in_sequence"]),
+    scenarios("soak-overlap", &["faults::soak::pairs_overlapping"]),
+    scenarios("soak-random", &["faults::soak::new_seeds"]),
+    scenarios("faults", &["faults"]),
+    scenarios("disasters", &["functional::disasters", "functional::restore", "functional::rescue"]),
+    scenarios("machines", &["functional::machines", "functional::stores", "functional::health"]),
+    scenarios("ceph", &["functional::ceph"]),
+    scenarios("storage", &[
+        "functional::backups", "functional::backup_files", "functional::backup_options", "functional::snapshots",
+        "functional::volumes", "functional::volume_contents", "functional::images",
+    ]),
+    scenarios("networks", &[
+        "functional::lan", "functional::networking", "functional::tunnels", "functional::host", "functional::terraform",
+    ]),
+    scenarios("guests", &[
+        "functional::cloud_image", "functional::life_cycle", "functional::install", "functional::guest_agent",
+        "functional::vm_import", "functional::vm_update",
+    ]),
+    scenarios("end-to-end", &[""]),
+    packages("chainfire-faults", &["chainfire-*"], Build::Standard).named("nemesis|differential|crash"),
+    packages("chainfire", &["chainfire-*"], Build::Optimised),
+    packages("flaredb-faults", &["flaredb-*"], Build::Standard).named("nemesis"),
+    packages("flaredb", &["flaredb-*"], Build::Optimised),
+    packages("aegis-policies", &["iam-authz"], Build::Optimised),
+    packages("aegis", &["iam-*"], Build::Standard),
+    packages("flashdns", &["flashdns-*"], Build::Optimised),
+    packages("hypervisor", &["plasmavmc-hypervisor", "plasmavmc-contract"], Build::Standard),
+    packages("plasmavmc", &["plasmavmc-*"], Build::Standard),
+    packages("other", &["*"], Build::Standard),
 ];
 
 pub(crate) fn names() -> String {
@@ -88,43 +154,82 @@ pub(crate) fn find(name: &str) -> Result<&'static Part> {
 }
 
 impl Part {
-    /// Whether it needs the `test-full` build: the simulations, and the tests with gigabytes or millions of records. The
-    /// other parts mostly wait for guests or drive builds of their own, so they share the build of `./test`.
-    pub(crate) fn is_optimised(&self) -> bool {
-        self.is_simulation() || ["chainfire", "flaredb", "aegis-policies", "flashdns"].contains(&self.name)
-    }
-
-    /// Whether it runs nothing but `xtask sim`.
-    pub(crate) fn is_simulation(&self) -> bool {
-        self.steps.iter().all(|step| step.starts_with("sim"))
-    }
-
-    /// The packages that it builds instead of the workspace, if its tests start no program of another package.
-    pub(crate) fn packages(&self) -> Option<&'static str> {
-        match self.name {
-            "aegis-policies" => Some("iam-authz"),
-            "chainfire" => Some("chainfire-*"),
-            "flaredb" => Some("flaredb-*"),
-            "flashdns" => Some("flashdns-*"),
-            _ => None,
-        }
-    }
-
-    /// Whether it runs anything of the test build. The benchmarks and the CLI's type check have builds of their own.
-    pub(crate) fn needs_test_build(&self) -> bool {
-        !["speed", "portable"].contains(&self.name)
-    }
-
-    /// The nextest filter of its `test` step.
+    /// The nextest filter of its tests, if it has any.
     pub(crate) fn filter(&self) -> Option<String> {
-        let earlier = PARTS
-            .iter()
-            .take_while(|part| *part != self)
-            .filter_map(|part| part.tests);
-        Some(earlier.fold(format!("({})", self.tests?), |filter, other| {
-            format!("{filter} & not ({other})")
-        }))
+        let mut filter = format!("({})", self.matching_tests()?);
+        for other in self.earlier().filter_map(Part::matching_tests) {
+            filter += &format!(" & not ({other})");
+        }
+        Some(filter)
     }
+
+    fn matching_tests(&self) -> Option<String> {
+        let mut filters = vec![];
+        match self.scenarios {
+            [] => {}
+            [""] => filters.push(format!("package({END_TO_END})")),
+            names => filters.push(format!(
+                "package({END_TO_END}) & test(/^({})(::|$)/)",
+                names.join("|")
+            )),
+        }
+        let names = self.test_names.map(|names| format!(" & test(/{names}/)"));
+        for package in self.packages {
+            filters.push(format!(
+                "package({package}){}",
+                names.as_deref().unwrap_or_default()
+            ));
+        }
+        (!filters.is_empty()).then(|| filters.join(" | "))
+    }
+
+    /// Whether the selection has one of the part's steps or tests.
+    pub(crate) fn is_affected_by(&self, selection: &Selection) -> bool {
+        // Every change selects the step `test`, but not this part's tests.
+        let has_step = self
+            .steps
+            .iter()
+            .any(|step| *step != "test" && selection.steps.contains(step));
+        let has_package = selection.packages.iter().any(|name| self.has_tests_of(name));
+        let has_module = selection.modules.iter().any(|test| match test.package.as_str() {
+            END_TO_END => self.has_scenarios_of(&test.module),
+            package => self.has_tests_of(package),
+        });
+        has_step || has_package || has_module
+    }
+
+    fn has_tests_of(&self, package: &str) -> bool {
+        if package == END_TO_END {
+            return !self.scenarios.is_empty();
+        }
+        let matches = |part: &Part| {
+            part.packages
+                .iter()
+                .any(|pattern| match pattern.strip_suffix('*') {
+                    Some(prefix) => package.starts_with(prefix),
+                    None => *pattern == package,
+                })
+        };
+        matches(self)
+            && !self
+                .earlier()
+                .any(|part| part.test_names.is_none() && matches(part))
+    }
+
+    fn has_scenarios_of(&self, module: &str) -> bool {
+        let has_all = |part: &Part| part.scenarios.iter().any(|name| is_in_module(module, name));
+        let has_some = has_all(self) || self.scenarios.iter().any(|name| is_in_module(name, module));
+        has_some && !self.earlier().any(has_all)
+    }
+
+    fn earlier(&self) -> impl Iterator<Item = &'static Part> {
+        PARTS.iter().take_while(|part| part.name != self.name)
+    }
+}
+
+fn is_in_module(name: &str, module: &str) -> bool {
+    let rest = name.strip_prefix(module);
+    module.is_empty() || rest.is_some_and(|rest| rest.is_empty() || rest.starts_with("::"))
 }
 
 #[cfg(test)]
@@ -135,8 +240,8 @@ mod tests {
     fn the_last_part_takes_the_tests_that_no_other_has() {
         let (last, others) = PARTS.split_last().unwrap();
         let filter = last.filter().unwrap();
-        assert!(filter.starts_with("(all())"), "{filter}");
-        for tests in others.iter().filter_map(|part| part.tests) {
+        assert!(filter.starts_with("(package(*))"), "{filter}");
+        for tests in others.iter().filter_map(Part::matching_tests) {
             assert!(filter.contains(&format!("& not ({tests})")), "{tests}");
         }
     }

@@ -1,14 +1,16 @@
-//! Runs the program of one step under a time limit and keeps its output.
+//! Runs the command of one step under a time limit and keeps its output.
 
 use std::fs::{self, File};
 use std::os::unix::process::CommandExt;
 use std::path::Path;
-use std::process::{Command, ExitStatus, Stdio};
+use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
-use nix::sys::signal::{Signal, killpg};
+use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
+
+use crate::supervise;
 
 /// A progress line is printed this often while a step runs.
 const HEARTBEAT: Duration = Duration::from_secs(120);
@@ -17,103 +19,85 @@ pub(crate) struct Outcome {
     pub(crate) ok: bool,
     pub(crate) output: String,
     pub(crate) took: Duration,
+    /// Of the command and everything that it started.
+    pub(crate) cpu_time: Duration,
 }
 
-/// Runs `command` (its own process group) for at most `limit`; output goes to `logs/name.log`.
+/// A supervisor, whose further arguments are the command to run.
+pub(crate) fn supervised() -> Command {
+    // This path stays valid when cargo replaces the program's file.
+    let mut command = Command::new("/proc/self/exe");
+    command.arg(supervise::FLAG);
+    command
+}
+
+/// Runs a [`supervised`] command for at most `limit`. Its output goes to `logs/name.log`.
 pub(crate) fn run(name: &str, command: &mut Command, limit: Duration, logs: &Path) -> Result<Outcome> {
     fs::create_dir_all(logs)?;
     let log = logs.join(format!("{name}.log"));
     let started = Instant::now();
-    let status = run_bounded(name, command, limit, &log).with_context(|| format!("step {name}"))?;
-    if status.is_none() {
+    let mut child = command
+        .stdin(Stdio::null())
+        .stdout(Stdio::piped())
+        .stderr(File::create(&log)?)
+        .process_group(0)
+        .spawn()
+        .with_context(|| format!("cannot start the step `{name}`"))?;
+    if !ends_within(name, &mut child, limit)? {
         println!("   {name} was stopped: it took longer than {} s", limit.as_secs());
+        kill(Pid::from_raw(i32::try_from(child.id())?), Signal::SIGTERM)?;
     }
+    let report = child.wait_with_output()?;
+    let cpu_ms = String::from_utf8_lossy(&report.stdout).trim().parse();
     Ok(Outcome {
-        ok: status.is_some_and(|status| status.success()),
+        ok: report.status.success(),
         output: String::from_utf8_lossy(&fs::read(&log)?).into_owned(),
         took: started.elapsed(),
+        cpu_time: Duration::from_millis(cpu_ms.unwrap_or_default()),
     })
 }
 
-fn run_bounded(name: &str, command: &mut Command, limit: Duration, log: &Path) -> Result<Option<ExitStatus>> {
-    let file = File::create(log)?;
-    let mut child = command
-        .stdin(Stdio::null())
-        .stdout(file.try_clone()?)
-        .stderr(file)
-        .process_group(0)
-        .spawn()
-        .with_context(|| format!("cannot start `{}`", command.get_program().display()))?;
-    let group = Pid::from_raw(i32::try_from(child.id())?);
+fn ends_within(name: &str, child: &mut Child, limit: Duration) -> Result<bool> {
     let started = Instant::now();
-    let mut next_sign = HEARTBEAT;
-    loop {
-        if let Some(status) = child.try_wait()? {
-            return Ok(Some(status));
-        }
+    let mut next_heartbeat = HEARTBEAT;
+    while child.try_wait()?.is_none() {
         if started.elapsed() > limit {
-            // The group, so that what the step started does not outlive it.
-            let _ = killpg(group, Signal::SIGTERM);
-            std::thread::sleep(Duration::from_secs(5));
-            let _ = killpg(group, Signal::SIGKILL);
-            child.wait()?;
-            return Ok(None);
+            return Ok(false);
         }
-        if started.elapsed() > next_sign {
+        if started.elapsed() > next_heartbeat {
             println!("   ... {name}: {} s", started.elapsed().as_secs());
-            next_sign += HEARTBEAT;
+            next_heartbeat += HEARTBEAT;
         }
         std::thread::sleep(Duration::from_millis(50));
     }
+    Ok(true)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn logs(name: &str) -> std::path::PathBuf {
-        std::env::temp_dir().join(format!("xtask-step-{}-{name}", std::process::id()))
+    fn run_script(name: &str, script: &str, limit: Duration) -> Outcome {
+        let logs = std::env::temp_dir().join(format!("hearth-ci-{}-{name}", std::process::id()));
+        let outcome = run(name, Command::new("sh").args(["-c", script]), limit, &logs).unwrap();
+        fs::remove_dir_all(logs).unwrap();
+        outcome
     }
 
     #[test]
-    fn keeps_output_and_status() {
-        let dir = logs("output");
-        let mut command = Command::new("sh");
-        command.args(["-c", "echo out; echo err >&2; exit 3"]);
-        let outcome = run("sh", &mut command, Duration::from_secs(10), &dir).unwrap();
+    fn output_status_and_cpu_time_are_kept() {
+        let outcome = run_script(
+            "output",
+            "echo 1500; echo why >&2; exit 3",
+            Duration::from_secs(60),
+        );
         assert!(!outcome.ok);
-        assert!(outcome.output.contains("out") && outcome.output.contains("err"));
-        fs::remove_dir_all(dir).unwrap();
+        assert_eq!(outcome.output, "why\n");
+        assert_eq!(outcome.cpu_time, Duration::from_millis(1500));
     }
 
     #[test]
-    fn a_step_over_its_bound_is_stopped_with_its_children() {
-        let dir = logs("bound");
-        let mut command = Command::new("sh");
-        command.args(["-c", "sleep 600 & echo $!; wait"]);
-        let started = Instant::now();
-        let outcome = run("sleep", &mut command, Duration::from_millis(300), &dir).unwrap();
-        assert!(!outcome.ok);
-        assert!(started.elapsed() < Duration::from_secs(30));
-        let child: i32 = outcome.output.trim().parse().unwrap();
-        let gone = (0..50).any(|_| {
-            std::thread::sleep(Duration::from_millis(100));
-            !is_running(child)
-        });
-        assert!(gone, "the child of a stopped step still runs");
-        fs::remove_dir_all(dir).unwrap();
-    }
-
-    /// A process that nobody reaped yet (state Z) does not count as running.
-    fn is_running(pid: i32) -> bool {
-        match fs::read_to_string(format!("/proc/{pid}/stat")) {
-            Ok(stat) => !stat
-                .rsplit(')')
-                .next()
-                .unwrap_or("")
-                .trim_start()
-                .starts_with('Z'),
-            Err(_) => false,
-        }
+    fn a_step_is_stopped_at_its_limit() {
+        assert!(!run_script("limit", "exec sleep 600", Duration::from_millis(100)).ok);
     }
 }

@@ -4,10 +4,10 @@ use std::fmt::Write;
 
 use anyhow::{Context, Result};
 
-use crate::skips::{self, ExpectedSkips};
+use crate::skips::{self, ExpectedSkips, Skip};
 
 /// A test that returns early prints this; the runner sees a pass.
-const SKIPPED: &str = "SKIPPED: ";
+pub(crate) const SKIPPED: &str = "SKIPPED: ";
 /// Lines of a failed check's output that are shown.
 const TAIL_LINES: usize = 80;
 /// Slowest tests that every run shows.
@@ -150,14 +150,20 @@ impl Results {
         })
     }
 
-    /// Every skip with its reason, and every failure, also of a first attempt, with the end of its output.
+    pub(crate) fn skips(&self) -> Vec<Skip> {
+        let skips_of = |check: &Check| {
+            let skips = check.skips().map(|reason| Skip {
+                check: check.name.clone(),
+                reason: reason.trim_end().to_owned(),
+            });
+            skips.collect::<Vec<_>>()
+        };
+        self.0.iter().flat_map(skips_of).collect()
+    }
+
+    /// Every failure, also of a first attempt, with the end of its output.
     pub(crate) fn problems(&self, expected: &ExpectedSkips) -> String {
         let mut text = String::new();
-        for check in &self.0 {
-            for reason in check.skips() {
-                let _ = writeln!(text, "   {SKIPPED}{}: {reason}", check.name);
-            }
-        }
         for check in &self.0 {
             if let Some(output) = &check.flaky {
                 let _ = write!(text, "   FLAKY: {}\n{}", check.name, tail(output, TAIL_LINES));
@@ -258,10 +264,10 @@ SKIPPED: not supported on this machine: no KVM</system-out></testcase>
         let results = Results::from_junit(REPORT).unwrap();
         let shown = results.problems(&expected(Level::Standard));
         assert!(shown.contains("FAILED: a fails\n   | why it failed"), "{shown}");
-        assert!(
-            shown.contains("a two_skips: no etcd") && !shown.contains("noise"),
-            "{shown}"
-        );
+        assert!(!shown.contains("noise"), "{shown}");
+        let skips = results.skips();
+        assert_eq!(skips.len(), 3);
+        assert_eq!(skips[1].to_string(), "a two_skips: no etcd");
         assert_eq!(
             results.times(2),
             "       2.0 s  a fails\n       1.0 s  a no_kvm\n"

@@ -1,13 +1,40 @@
-//! The committed list of expected skips. Any other skip fails, so that a failed installation cannot leave a run green.
+//! Skipped checks, and the committed list of expected ones. Any other skip fails, so that a failed installation cannot
+//! leave a run green.
+
+use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::{Context, Result, bail};
 
 use crate::options::Level;
+use crate::report::SKIPPED;
 
 pub(crate) const FILE: &str = ".config/expected-skips.txt";
+/// How the reason of a test that only `--full` runs ends.
+const FULL_ONLY: &str = "runs in ./test --full";
+const HOW_TO_ADD_TOOLS: &str = "install micromamba (https://mamba.readthedocs.io) and run ./test again";
 
-/// The reasons that are expected in this run. One that ends in `*` is a prefix.
-pub(crate) struct ExpectedSkips(Vec<String>);
+#[derive(Debug)]
+pub(crate) struct Skip {
+    /// The test or step.
+    pub(crate) check: String,
+    pub(crate) reason: String,
+}
+
+impl std::fmt::Display for Skip {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "{}: {}", self.check, self.reason)
+    }
+}
+
+struct Expected {
+    /// A reason that ends in `*` is a prefix.
+    reason: String,
+    /// What this skip leaves untested, if micromamba would avoid it.
+    untested: Option<String>,
+}
+
+/// The reasons that are expected in this run.
+pub(crate) struct ExpectedSkips(Vec<Expected>);
 
 impl ExpectedSkips {
     pub(crate) fn load(level: Level) -> Result<Self> {
@@ -19,40 +46,86 @@ impl ExpectedSkips {
     }
 
     pub(crate) fn parse(text: &str, level: Level, has_micromamba: bool) -> Result<Self> {
-        let (mut reasons, mut applies) = (vec![], None);
+        let mut expected = vec![];
+        let mut applies = None;
+        let mut untested = None;
         let lines = text.trim_start_matches('\u{feff}').lines().map(str::trim);
         for line in lines.filter(|line| !line.is_empty() && !line.starts_with('#')) {
-            match (line, applies) {
-                ("[every level]", _) => applies = Some(true),
-                ("[below full]", _) => applies = Some(level < Level::Full),
-                ("[below full, without micromamba]", _) => {
-                    applies = Some(level < Level::Full && !has_micromamba)
-                }
-                _ if line.starts_with('[') => bail!("{FILE}: unknown section `{line}`"),
-                (_, None) => bail!("{FILE}: `{line}` is outside a section"),
-                (_, Some(applies)) => reasons.extend(applies.then(|| line.to_owned())),
+            if let Some(section) = line.strip_prefix('[') {
+                let section = section.trim_end_matches(']');
+                untested = section.strip_prefix("below full, without micromamba: ");
+                applies = Some(match section {
+                    "every level" => true,
+                    "below full" => level < Level::Full,
+                    _ if untested.is_some() => level < Level::Full && !has_micromamba,
+                    _ => bail!("{FILE}: unknown section `{line}`"),
+                });
+            } else if applies.with_context(|| format!("{FILE}: `{line}` is outside a section"))? {
+                expected.push(Expected {
+                    reason: line.to_owned(),
+                    untested: untested.map(str::to_owned),
+                });
             }
         }
-        Ok(Self(reasons))
+        Ok(Self(expected))
     }
 
     pub(crate) fn contains(&self, reason: &str) -> bool {
-        self.0.iter().any(|expected| match expected.strip_suffix('*') {
-            Some(prefix) => reason.starts_with(prefix),
-            None => reason.trim_end() == expected,
+        self.find(reason).is_some()
+    }
+
+    fn find(&self, reason: &str) -> Option<&Expected> {
+        self.0
+            .iter()
+            .find(|expected| match expected.reason.strip_suffix('*') {
+                Some(prefix) => reason.starts_with(prefix),
+                None => reason.trim_end() == expected.reason,
+            })
+    }
+
+    /// One line that names what missing tools left untested, and how to get them.
+    pub(crate) fn missing_tools_line(&self, skips: &[&Skip]) -> Option<String> {
+        let untested = skips
+            .iter()
+            .filter_map(|skip| self.find(&skip.reason)?.untested.as_deref());
+        let untested = Vec::from_iter(untested.collect::<BTreeSet<_>>());
+        (!untested.is_empty()).then(|| {
+            format!(
+                "NOT TESTED: {}. To add them, {HOW_TO_ADD_TOOLS}.",
+                untested.join("; ")
+            )
         })
     }
+}
+
+/// One line for each reason, with the number of checks that it skipped.
+pub(crate) fn sum_by_reason(skips: &[&Skip]) -> String {
+    let mut checks: BTreeMap<&str, BTreeSet<&str>> = BTreeMap::new();
+    for skip in skips {
+        let reason = if skip.reason.ends_with(FULL_ONLY) {
+            FULL_ONLY
+        } else {
+            &skip.reason
+        };
+        checks.entry(reason).or_default().insert(&skip.check);
+    }
+    let lines = checks
+        .iter()
+        .map(|(reason, checks)| format!("{SKIPPED}{:>3}  {reason}\n", checks.len()));
+    lines.collect()
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
+    const LIST: &str = "[every level]\r\nno KVM*\n[below full]\nlong\n\
+        [below full, without micromamba: Terraform]\nno tofu\n[below full, without micromamba: S3]\nno weed";
+
     #[test]
     fn a_reason_is_expected_only_where_its_section_applies() {
-        let text = "[every level]\r\nno KVM*\n[below full]\nlong\n[below full, without micromamba]\nno tofu";
         let expected = |level, has_micromamba| {
-            let skips = ExpectedSkips::parse(text, level, has_micromamba).unwrap();
+            let skips = ExpectedSkips::parse(LIST, level, has_micromamba).unwrap();
             ["no KVM: denied", "long", "no tofu", "longer"].map(|reason| skips.contains(reason))
         };
         assert_eq!(expected(Level::Standard, false), [true, true, true, false]);
@@ -61,5 +134,32 @@ mod tests {
         for bad in ["no section", "[ful]\nlong"] {
             assert!(ExpectedSkips::parse(bad, Level::Standard, true).is_err(), "{bad}");
         }
+    }
+
+    #[test]
+    fn skips_are_summed_and_missing_tools_are_named() {
+        let reasons = [
+            "no tofu",
+            "Ceph runs in ./test --full",
+            "no tofu",
+            "a rack runs in ./test --full",
+            "long",
+        ];
+        let skips = Vec::from_iter(reasons.iter().enumerate().map(|(number, reason)| Skip {
+            check: number.to_string(),
+            reason: (*reason).to_owned(),
+        }));
+        let skips = Vec::from_iter(&skips);
+        assert_eq!(
+            sum_by_reason(&skips),
+            "SKIPPED:   1  long\nSKIPPED:   2  no tofu\nSKIPPED:   2  runs in ./test --full\n"
+        );
+        let expected = ExpectedSkips::parse(LIST, Level::Standard, false).unwrap();
+        let line = expected.missing_tools_line(&skips).unwrap();
+        assert!(
+            line.starts_with("NOT TESTED: Terraform. To add them, install micromamba"),
+            "{line}"
+        );
+        assert_eq!(expected.missing_tools_line(&skips[3..]), None);
     }
 }

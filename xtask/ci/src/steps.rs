@@ -8,14 +8,13 @@ use anyhow::{Result, ensure};
 use crate::changed::Selection;
 use crate::gate;
 use crate::options::{Level, Options};
-use crate::parts::{self, Part};
+use crate::parts::{self, Build, DIST, Part};
+use crate::test_build::{TestBuild, quoted};
 
 /// The step that every later one needs.
 pub(crate) const BUILD: &str = "build";
-/// The releases from which `--full` upgrades live clusters.
-const RELEASES: [&str; 2] = ["9542c81", "2da93797"];
-
-const LINT_WHILE_BUILDING: &str = "export RUSTC_WORKSPACE_WRAPPER=\"$PWD/scripts/rustc-with-clippy\"; ";
+/// The releases whose programs `--full` runs.
+const RELEASES: [&str; 3] = ["9542c81", "2da93797", "42771329"];
 
 /// The simulated systems, with their numbers of seeds at the standard and at the full level.
 const SIMULATIONS: [(&str, &str, u32, u32); 5] = [
@@ -60,154 +59,192 @@ pub(crate) struct Step {
 
 /// The steps of a level, part or change, each lane's in the order of running.
 pub(crate) fn all(options: &Options, changed: Option<&Selection>, target: &Path) -> Vec<Step> {
-    let (level, full) = (options.level, options.level == Level::Full);
-    // Only a hang reaches the limit: a background step may wait for the whole of the tests.
-    let limit = Duration::from_secs(if full { 24 * 3600 } else { 75 * 60 });
-    let step = |name, lane, script: &str| Step {
-        name,
-        script: script.to_owned(),
-        lane,
-        kind: Kind::Whole,
-        limit,
-        required: &[],
+    let plan = Plan {
+        options,
+        changed,
+        build: TestBuild::new(options.part, changed, target),
     };
-    let path = |name: &str| quoted(&target.join(name).to_string_lossy());
-    let optimised = full && options.part.is_none_or(Part::is_optimised);
-    let profile = if optimised { "test-full" } else { "test-standard" };
-    let xtask = path(&format!("{profile}/xtask"));
-    // Programs and tests are built together, so that cargo resolves features once. nextest is then given the list of
-    // binaries and runs no cargo, which leaves the build directory's lock to the other steps.
-    let (binaries, metadata) = (path("ci/binaries.json"), path("ci/metadata.json"));
-    let wrapper = if optimised { "" } else { LINT_WHILE_BUILDING };
-    let compile = format!("{wrapper}cargo build --locked --workspace --bins --tests --profile {profile}");
-    let directory = path(profile);
-    let restore = format!("scripts/crate-cache restore {directory}");
-    let list = |packages: &str| {
-        format!(
-            "cargo nextest list --locked {packages} --cargo-profile {profile} --list-type binaries-only -T json >{binaries}; \
-             cargo metadata --locked --format-version 1 >{metadata}"
-        )
-    };
-    let build = if let Some(packages) = options.part.and_then(Part::packages) {
-        format!("{restore}; {}", list(&format!("--package {}", quoted(packages))))
-    } else if options.part.is_some_and(Part::is_simulation) {
-        // `--examples` makes cargo resolve features with the dev-dependencies, as for the tests, so both builds share their crates.
-        format!("{restore}; cargo build --locked --workspace --bin xtask --examples --profile {profile}")
-    } else {
-        format!(
-            "{restore}; {compile} --timings; scripts/crate-cache save {directory}; {}",
-            list("--workspace")
-        )
-    };
-    // At small sizes, a test waits for about half of its time. More tests at once only slow each other down.
-    let threads = std::thread::available_parallelism().map_or(2, usize::from) * if full { 1 } else { 2 };
-    let nextest = |filters: &[String]| {
-        let mut command = format!(
-            "cargo nextest run --binaries-metadata {binaries} --cargo-metadata {metadata} --profile {} --test-threads {threads}",
-            level.name()
-        );
-        let filters = Vec::from_iter(
-            filters
-                .iter()
-                .chain(&options.filter)
-                .map(|filter| format!("({filter})")),
-        );
-        if !filters.is_empty() {
-            command += &format!(" --ignore-default-filter -E {}", quoted(&filters.join(" & ")));
-        }
-        command
-    };
-    // nextest keeps its reports here whatever the target directory is.
-    let report = || Kind::Tests(Path::new("target/nextest").join(level.name()).join("junit.xml"));
-    let mut filters = Vec::from_iter(changed.map(Selection::filter));
-    filters.extend(options.part.and_then(Part::filter));
-    filters.extend(full.then(|| format!("not ({})", parts::RELEASE_TESTS)));
-    let mut test = nextest(&filters);
-    let is_gate = level == Level::Standard && filters.is_empty() && options.filter.is_none();
     let mut steps = vec![
-        step("fmt", Lane::First, "cargo fmt --all --check"),
-        step(BUILD, Lane::First, &build),
-        step("tidy", Lane::First, &format!("{xtask} tidy")),
+        plan.step("fmt", Lane::First, "cargo fmt --all --check"),
+        plan.step(BUILD, Lane::First, &plan.build.script()),
+        plan.step("tidy", Lane::First, &plan.xtask("tidy")),
     ];
-    if full {
-        let baseline = path("baseline");
-        let builds = RELEASES.map(|release| format!("scripts/build-commit {release} {baseline}/{release}"));
-        steps.push(step("baseline", Lane::First, &builds.join(" && ")));
-        // What `./hearth metal image` builds: the programs of `./hearth up`, and the installer.
-        let programs = "cargo build --locked --release -p hearth -p hearthd -p kindling-installer";
-        steps.push(step("release", Lane::First, programs));
-        let (release, scratch) = (path("release"), path(""));
-        // The benchmarks, and an emulated machine with nested guests, need the host to themselves.
-        let speed =
-            format!("cargo xtask-release bench summary --check --hearthd {release}/hearthd --dir {scratch}");
-        steps.push(Step {
-            kind: Kind::Figures,
-            ..step("speed", Lane::First, &speed)
-        });
-        let mut kvm = nextest(&[parts::RELEASE_TESTS.to_owned()]);
-        if options.filter.is_some() && options.part.is_none() {
-            // The filter may be meant for the `test` step alone.
-            kvm += " --no-tests pass";
-        }
-        let kvm = format!("HEARTH_TEST_PROGRAMS={release} HEARTH_RELEASE_PROGRAMS={release} {kvm}");
-        steps.push(Step {
-            kind: report(),
-            ..step("kvm", Lane::First, &kvm)
-        });
-        test = format!("HEARTH_BASELINE_PROGRAMS={baseline} HEARTH_RELEASE_PROGRAMS={release} {test}");
+    if plan.is_full() {
+        steps.extend(plan.steps_on_other_builds());
     }
-    steps.push(Step {
-        kind: report(),
-        required: if is_gate { &gate::REQUIRED } else { &[] },
-        ..step("test", Lane::Tests, &test)
-    });
-    steps.push(if full {
-        // In the build's profile, which saves running the build scripts again.
-        let clippy =
-            format!("cargo clippy --locked --workspace --all-targets --profile {profile} -- -D warnings");
-        step("clippy", Lane::Background, &clippy)
-    } else {
-        // Nothing is compiled: cargo repeats the warnings of the build.
-        let warnings = format!("{compile} --quiet 2>&1 | (! grep ^)");
-        step("clippy", Lane::First, &warnings)
-    });
-    if level >= Level::Standard {
-        let deny = "cargo deny --locked --log-level error check bans licenses sources";
-        steps.push(step("deny", Lane::Background, deny));
-        // Before the tests, which then find the Go packages compiled; side by side, each would compile them.
-        steps.push(step("lint", Lane::First, "scripts/lint"));
-        steps.push(step("console", Lane::Background, "scripts/check-console"));
-        steps.extend(SIMULATIONS.map(|(name, system, standard, many)| {
-            let seeds = if full { many } else { standard };
-            Step {
-                kind: Kind::Figures,
-                ..step(
-                    name,
-                    Lane::Background,
-                    &format!("{xtask} sim {system} --seeds {seeds}"),
-                )
-            }
-        }));
+    steps.push(plan.test());
+    steps.push(plan.clippy());
+    if options.level >= Level::Standard {
+        steps.extend(plan.standard_checks());
     }
-    if full {
-        let doc = format!(
-            "RUSTDOCFLAGS='-D warnings' cargo doc --locked --workspace --no-deps --profile {profile}"
-        );
-        steps.push(step("doc", Lane::Background, &doc));
-        steps.push(step("advisories", Lane::Background, "scripts/check-advisories"));
-        steps.push(step("portable", Lane::Background, "scripts/check-portable"));
-        steps.push(step("attacks", Lane::Background, &format!("{xtask} attacks")));
-        steps.push(Step {
-            kind: Kind::Figures,
-            ..step("mutants", Lane::Background, &format!("{xtask} mutants"))
-        });
+    if plan.is_full() {
+        steps.extend(plan.full_checks());
     }
-    steps.retain(|step| {
-        step.name == BUILD && options.part.is_none_or(Part::needs_test_build)
-            || options.part.is_none_or(|part| part.steps.contains(&step.name))
-                && changed.is_none_or(|changed| changed.steps.contains(step.name))
-    });
+    steps.retain(|step| plan.includes(step.name));
     steps
+}
+
+struct Plan<'a> {
+    options: &'a Options,
+    changed: Option<&'a Selection>,
+    build: TestBuild,
+}
+
+impl Plan<'_> {
+    fn is_full(&self) -> bool {
+        self.options.level == Level::Full
+    }
+
+    fn includes(&self, step: &str) -> bool {
+        let part = self.options.part;
+        if step == BUILD {
+            return part.is_none_or(|part| part.build != Build::None);
+        }
+        part.is_none_or(|part| part.steps.contains(&step))
+            && self.changed.is_none_or(|changed| changed.steps.contains(step))
+    }
+
+    fn step(&self, name: &'static str, lane: Lane, script: &str) -> Step {
+        // Only a hang reaches the limit: a background step may wait for the whole of the tests.
+        let limit_s = if self.is_full() { 24 * 3600 } else { 75 * 60 };
+        Step {
+            name,
+            script: script.to_owned(),
+            lane,
+            kind: Kind::Whole,
+            limit: Duration::from_secs(limit_s),
+            required: &[],
+        }
+    }
+
+    fn figures(&self, name: &'static str, lane: Lane, script: &str) -> Step {
+        Step {
+            kind: Kind::Figures,
+            ..self.step(name, lane, script)
+        }
+    }
+
+    fn xtask(&self, arguments: &str) -> String {
+        format!("{} {arguments}", self.build.xtask())
+    }
+
+    /// A step that runs the tests that all of `filters` and the user's filter select.
+    fn nextest(&self, name: &'static str, lane: Lane, filters: &[String]) -> Step {
+        let level = self.options.level.name();
+        // At small sizes, a test waits for about half of its time. More tests at once only slow each other down.
+        let tests_per_core = if self.is_full() { 1 } else { 2 };
+        let threads = std::thread::available_parallelism().map_or(2, usize::from) * tests_per_core;
+        let mut script = format!(
+            "{} --profile {level} --test-threads {threads}",
+            self.build.nextest()
+        );
+        let filters = filters.iter().chain(&self.options.filter);
+        let filters = Vec::from_iter(filters.map(|filter| format!("({filter})")));
+        if !filters.is_empty() {
+            script += &format!(" --ignore-default-filter -E {}", quoted(&filters.join(" & ")));
+        }
+        Step {
+            // nextest keeps its reports here whatever the target directory is.
+            kind: Kind::Tests(Path::new("target/nextest").join(level).join("junit.xml")),
+            ..self.step(name, lane, &script)
+        }
+    }
+
+    fn test(&self) -> Step {
+        let part = self.options.part;
+        let mut filters = Vec::from_iter(self.changed.map(Selection::filter));
+        filters.extend(part.and_then(Part::filter));
+        if self.is_full() && part.is_none() {
+            filters.extend(parts::KVM.filter().map(|kvm| format!("not ({kvm})")));
+        }
+        let mut step = self.nextest("test", Lane::Tests, &filters);
+        if self.is_full() {
+            let is_on_dist = part.is_some_and(|part| part.build == Build::StandardOnDist);
+            step.script = self.program_variables(is_on_dist) + &step.script;
+        }
+        if self.options.level == Level::Standard && filters.is_empty() && self.options.filter.is_none() {
+            step.required = &gate::REQUIRED;
+        }
+        step
+    }
+
+    /// Tells the tests where the programs of earlier releases and of `dist` are.
+    fn program_variables(&self, is_on_dist: bool) -> String {
+        let baseline = self.build.path("baseline");
+        let dist = self.build.path(DIST);
+        let mut variables = format!("HEARTH_BASELINE_PROGRAMS={baseline} HEARTH_RELEASE_PROGRAMS={dist} ");
+        if is_on_dist {
+            variables += &format!("HEARTH_TEST_PROGRAMS={dist} ");
+        }
+        variables
+    }
+
+    fn clippy(&self) -> Step {
+        if self.is_full() {
+            // In the build's profile, which saves running the build scripts again.
+            let clippy = "cargo clippy --locked --workspace --all-targets --profile test -- -D warnings";
+            self.step("clippy", Lane::Background, clippy)
+        } else {
+            self.step("clippy", Lane::First, &self.build.check_warnings())
+        }
+    }
+
+    /// The builds of earlier releases and of `dist`, and the steps that need the host to themselves.
+    fn steps_on_other_builds(&self) -> [Step; 4] {
+        let baseline = self.build.path("baseline");
+        let builds = RELEASES.map(|release| format!("scripts/build-commit {release} {baseline}/{release}"));
+        // What the packages hold, and the installer of `./hearth metal image`.
+        let dist = "cargo build --locked --profile dist -p hearth -p hearthd -p kindling-installer";
+        let speed = format!(
+            "cargo xtask-release bench summary --check --hearthd {} --hearth {} --dir {}",
+            self.build.path("dist/hearthd"),
+            self.build.path("dist/hearth"),
+            self.build.path("")
+        );
+        let mut kvm = self.nextest("kvm", Lane::First, &Vec::from_iter(parts::KVM.filter()));
+        kvm.script = self.program_variables(true) + &kvm.script;
+        if self.options.filter.is_some() && self.options.part.is_none() {
+            // The filter may be meant for the `test` step alone.
+            kvm.script += " --no-tests pass";
+        }
+        [
+            self.step("baseline", Lane::First, &builds.join(" && ")),
+            self.step(DIST, Lane::First, dist),
+            self.figures("speed", Lane::First, &speed),
+            kvm,
+        ]
+    }
+
+    fn standard_checks(&self) -> Vec<Step> {
+        let deny = "cargo deny --locked --log-level error check bans licenses sources";
+        let mut steps = vec![
+            self.step("deny", Lane::Background, deny),
+            // Before the tests, which then find the Go packages compiled; side by side, each would compile them.
+            self.step("lint", Lane::First, "scripts/lint"),
+            self.step("console", Lane::Background, "scripts/check-console"),
+        ];
+        for (name, system, standard_seeds, full_seeds) in SIMULATIONS {
+            let seeds = if self.is_full() {
+                full_seeds
+            } else {
+                standard_seeds
+            };
+            let script = self.xtask(&format!("sim {system} --seeds {seeds}"));
+            steps.push(self.figures(name, Lane::Background, &script));
+        }
+        steps
+    }
+
+    fn full_checks(&self) -> [Step; 5] {
+        let doc = "RUSTDOCFLAGS='-D warnings' cargo doc --locked --workspace --no-deps --profile test";
+        [
+            self.step("doc", Lane::Background, doc),
+            self.step("advisories", Lane::Background, "scripts/check-advisories"),
+            self.step("portable", Lane::Background, "scripts/check-portable"),
+            self.step("attacks", Lane::Background, &self.xtask("attacks")),
+            self.figures("mutants", Lane::Background, &self.xtask("mutants")),
+        ]
+    }
 }
 
 /// The steps that `--only` keeps, and the names of the others.
@@ -224,10 +261,6 @@ pub(crate) fn select(steps: Vec<Step>, only: &[String]) -> Result<(Vec<Step>, Ve
         .into_iter()
         .partition(|step| only.is_empty() || step.name == BUILD || only.iter().any(|name| name == step.name));
     Ok((kept, left_out.iter().map(|step| step.name).collect()))
-}
-
-fn quoted(word: &str) -> String {
-    format!("'{}'", word.replace('\'', r"'\''"))
 }
 
 #[cfg(test)]
@@ -255,7 +288,7 @@ mod tests {
         assert_eq!(
             names(&steps(Level::Full)),
             format!(
-                "fmt build tidy baseline release speed kvm {checks} doc advisories portable attacks mutants"
+                "fmt build tidy baseline dist speed kvm {checks} doc advisories portable attacks mutants"
             )
         );
     }
@@ -272,7 +305,7 @@ mod tests {
             let steps = all(&options, None, Path::new("/target"));
             let uses_test_build = steps.iter().any(|step| {
                 step.name != BUILD
-                    && ["/target/test-", "binaries.json"]
+                    && ["debug/xtask", "binaries.json"]
                         .iter()
                         .any(|file| step.script.contains(file))
             });
@@ -281,6 +314,29 @@ mod tests {
             found.extend(steps.iter().map(|step| step.name));
         }
         assert_eq!(found, steps(Level::Full).iter().map(|step| step.name).collect());
+    }
+
+    #[test]
+    fn packages_benchmarks_and_kvm_run_the_dist_programs() {
+        let expected = [
+            ("packages", "HEARTH_TEST_PROGRAMS='/target/dist' "),
+            ("release", "HEARTH_TEST_PROGRAMS='/target/dist' "),
+            ("kvm", "HEARTH_TEST_PROGRAMS='/target/dist' "),
+            ("speed", "--hearthd '/target/dist/hearthd'"),
+        ];
+        for (part, argument) in expected {
+            let options = Options {
+                level: Level::Full,
+                part: Some(parts::find(part).unwrap()),
+                ..Options::default()
+            };
+            let steps = all(&options, None, Path::new("/target"));
+            let [.., build, run] = &steps[..] else {
+                panic!("{part} has too few steps");
+            };
+            assert!(build.script.contains("--profile dist"), "{part}");
+            assert!(run.script.contains(argument), "{part}: {}", run.script);
+        }
     }
 
     #[test]

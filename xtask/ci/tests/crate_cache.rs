@@ -5,18 +5,18 @@ use std::process::Command;
 const SCENARIO: &str = r#"
 cd "$(mktemp -d)"; trap 'rm -rf "$PWD"' EXIT
 export HEARTH_CRATE_CACHE="$PWD/the cache"
-mkdir -p a/test-standard/{deps,build/serde_json-1a,.fingerprint/{serde_json-1a,hearth-ci-2b}}
-touch a/test-standard/deps/{libserde_json-1a.rlib,hearth_ci-2b}
-"$0" save "$PWD/a/test-standard"
-"$0" restore "$PWD/b/test-standard" >&2
-(cd b/test-standard; echo */* .fingerprint/*)
+mkdir -p a/debug/{deps,build/serde_json-1a,.fingerprint/{serde_json-1a,hearth-ci-2b}}
+touch a/debug/deps/{libserde_json-1a.rlib,hearth_ci-2b}
+"$0" save "$PWD/a/debug"
+"$0" restore "$PWD/b/debug" >&2
+(cd b/debug; echo */* .fingerprint/*)
 
-CFLAGS=-Dother "$0" restore "$PWD/other/test-standard"
-test ! -e other/test-standard
+CFLAGS=-Dother "$0" restore "$PWD/other/debug"
+test ! -e other/debug
 truncate -s -3 "$HEARTH_CRATE_CACHE"/*
-"$0" restore "$PWD/damaged/test-standard"
+"$0" restore "$PWD/damaged/debug"
 rmdir damaged "$HEARTH_CRATE_CACHE"
-HEARTH_CRATE_CACHE=/dev/null/unwritable "$0" save "$PWD/a/test-standard"
+HEARTH_CRATE_CACHE=/dev/null/unwritable "$0" save "$PWD/a/debug"
 "#;
 
 #[test]

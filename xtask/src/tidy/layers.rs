@@ -27,6 +27,7 @@ enum Layer {
 const TABLE: &[(&str, Layer, &str)] = &[
     ("hearth-types", Layer::Types, ""),
     ("hearth-text", Layer::Types, ""),
+    ("feature-tables", Layer::Types, ""),
     ("chainfire-core", Layer::Core, "chainfire"),
     ("iam-authn", Layer::Core, "aegis"),
     ("iam-authz", Layer::Core, "aegis"),
@@ -83,6 +84,7 @@ const TABLE: &[(&str, Layer, &str)] = &[
     ("hearthd", Layer::Top, ""),
     ("hearth-tests", Layer::Top, ""),
     ("hearth-ci", Layer::Top, ""),
+    ("hearth-features", Layer::Top, ""),
     ("proto-codegen", Layer::Top, ""),
     ("xtask", Layer::Top, ""),
 ];
@@ -146,14 +148,18 @@ pub(crate) struct Package {
     pub(crate) name: String,
     #[serde(rename = "manifest_path")]
     pub(crate) manifest: PathBuf,
-    dependencies: Vec<Dependency>,
+    pub(super) dependencies: Vec<Dependency>,
 }
 
 #[derive(Debug, Deserialize)]
-struct Dependency {
-    name: String,
+pub(super) struct Dependency {
+    pub(super) name: String,
     /// None: ordinary; "dev" or "build" else.
-    kind: Option<String>,
+    pub(super) kind: Option<String>,
+    #[serde(default)]
+    pub(super) features: Vec<String>,
+    /// The platforms that have it, if not all do.
+    pub(super) target: Option<String>,
 }
 
 impl Package {
@@ -176,6 +182,13 @@ pub(crate) fn parse(metadata: &str) -> Result<Vec<Package>> {
 
 pub(crate) fn is_pure_core(name: &str) -> bool {
     matches!(place(name), Some((Layer::Types | Layer::Core, _)))
+}
+
+/// Whether a crate is part of a program that users run.
+pub(super) fn is_product(name: &str) -> bool {
+    let is_tool = matches!(place(name), Some((Layer::Top, _))) && !["hearth", "hearthd"].contains(&name);
+    let is_simulation = SIMULATIONS.iter().any(|(simulation, _)| *simulation == name);
+    !is_tool && !is_simulation && !FOR_TESTS.contains(&name) && name != "plasmavmc-contract"
 }
 
 /// The server that a crate is a part of, or else the crate itself.
@@ -223,8 +236,8 @@ pub(crate) fn check(packages: &[Package]) -> Vec<Finding> {
 
 fn edge(name: &str, from: (Layer, &str), dependency: &str, to: (Layer, &str)) -> Vec<Finding> {
     let mut findings = vec![];
-    // The benchmarks drive guests as the black-box tests do.
-    let test_support = (name, dependency) == ("xtask", "hearth-tests");
+    // The benchmarks drive guests as the black-box tests do, and `tidy` reads scenarios' headers as `./test` does.
+    let test_support = name == "xtask" && ["hearth-tests", "hearth-ci"].contains(&dependency);
     if to.0 > from.0 || (to.0 == Layer::Top && !test_support) {
         findings.push(format!(
             "`{name}` -> `{dependency}` points up (invariant 1): arrows point down only"

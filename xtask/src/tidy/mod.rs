@@ -11,8 +11,11 @@ use anyhow::{Context, Result, bail};
 
 use crate::root;
 
+mod coverage;
+mod features;
 mod layers;
 mod manifests;
+mod profiles;
 mod programs;
 mod sizes;
 mod skips;
@@ -31,11 +34,15 @@ pub(crate) fn run() -> Result<ExitCode> {
     let workspace = fs::read_to_string(root.join("Cargo.toml"))?;
     let dependencies = fs::read_to_string(root.join("docs/dependencies.md")).unwrap_or_default();
     findings.extend(manifests::undocumented(&workspace, &dependencies)?);
+    findings.extend(profiles::check(&workspace)?);
+    findings.extend(features::check(&packages));
+    let mut sources = vec![];
     for package in &packages {
         let text = fs::read_to_string(&package.manifest)?;
         findings.extend(manifests::check(&package.name, &text)?);
-        check_sources(package, &text, &root, &mut findings)?;
+        sources.extend(check_sources(package, &text, &root, &mut findings)?);
     }
+    findings.extend(coverage::check(&sources, |path| root.join(path).exists()));
     sizes::print(&rust_files(&root)?, &root)?;
     for finding in &findings {
         println!("tidy: {finding}");
@@ -48,12 +55,13 @@ pub(crate) fn run() -> Result<ExitCode> {
     })
 }
 
+/// Adds the findings in a crate's sources, and returns the sources.
 fn check_sources(
     package: &layers::Package,
     manifest: &str,
     root: &Path,
     findings: &mut Vec<Finding>,
-) -> Result<()> {
+) -> Result<Vec<coverage::SourceFile>> {
     let folder = package.manifest.parent().context("a manifest lies in a folder")?;
     let lib = folder.join("src/lib.rs");
     if lib.exists() {
@@ -61,6 +69,7 @@ fn check_sources(
     }
     let host_programs = fs::read_to_string(root.join("packaging/host-programs"))?;
     let expected_skips = fs::read_to_string(root.join(skips::FILE))?;
+    let mut files = vec![];
     for path in rust_files(folder)? {
         let text = fs::read_to_string(&path)?;
         let shown = path.strip_prefix(root).unwrap_or(&path).display().to_string();
@@ -74,8 +83,14 @@ fn check_sources(
         if layers::is_pure_core(&package.name) && in_src && !sources::is_test_file(&path) {
             findings.extend(sources::impure(&shown, &text));
         }
+        files.push(coverage::SourceFile {
+            package: package.name.clone(),
+            path: shown,
+            path_in_package: path.strip_prefix(folder)?.display().to_string(),
+            text,
+        });
     }
-    Ok(())
+    Ok(files)
 }
 
 fn metadata(root: &Path) -> Result<String> {

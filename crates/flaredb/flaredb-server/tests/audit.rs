@@ -1,4 +1,6 @@
 //! Aegis's audit trail moves into the keyspace `iam`, and reads as before.
+//!
+//! Covers: iam-app, iam-server
 
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};

@@ -1,0 +1,328 @@
+//! What a changed file selects, for `--changed` and `--full --stale`.
+//!
+//! Nothing here lists tests. The selection follows from cargo's dependency graph, from the scenarios' `Covers:` headers,
+//! and from the paths that sources name. A file that nothing is known to read selects everything.
+
+use anyhow::{Context, Result};
+use hearth_ci::{SCENARIO_DIRECTORIES, Subject};
+
+use self::packages::{Package, Packages};
+use self::references::{Reference, Tree};
+pub(crate) use self::selection::{Selection, TestModule};
+
+mod packages;
+mod references;
+mod selection;
+#[cfg(test)]
+mod tests;
+
+/// The crate of the end-to-end scenarios.
+pub(crate) const END_TO_END: &str = "hearth-tests";
+/// The crate that has no tests and depends on all others.
+pub(crate) const FEATURES: &str = "hearth-features";
+/// Every scenario runs these.
+const PROGRAMS: [&str; 2] = ["hearth", "hearthd"];
+/// Their tests walk sources and documents all over the repository.
+const ALWAYS_TESTED: [&str; 5] = ["api-baseline", "hearth", "hearth-ci", "hearthd", "xtask"];
+/// They decide how everything is built or tested.
+const GLOBAL: [&str; 8] = [
+    ".cargo",
+    ".ci",
+    ".config/nextest.toml",
+    "Cargo.lock",
+    "Cargo.toml",
+    "clippy.toml",
+    "scripts",
+    "test",
+];
+/// Only the steps that every change selects, and the linters, read these.
+const LINTED_ONLY: [&str; 7] = [
+    ".config",
+    ".gitattributes",
+    ".github",
+    ".gitignore",
+    "LICENSE",
+    "deny.toml",
+    "rustfmt.toml",
+];
+/// What the console's build reads.
+const CONSOLE_INPUTS: [&str; 3] = ["console", "docs", "openapi"];
+/// The steps that test some crates without being their tests.
+const STEPS_OF_CRATES: [(&str, &[&str]); 9] = [
+    ("sim", &["testkit"]),
+    ("sim-chainfire", &["chainfire-sim"]),
+    ("sim-flaredb", &["flaredb-sim"]),
+    ("sim-stores", &["flaredb-sim"]),
+    ("sim-fence", &["plasmavmc-sim"]),
+    ("attacks", &["iam-server"]),
+    ("mutants", &["flashdns-core"]),
+    ("portable", &["hearth"]),
+    (
+        "speed",
+        &[
+            "chainfire-server",
+            "flaredb-pd",
+            "flaredb-server",
+            "flashdns-server",
+            "iam-server",
+        ],
+    ),
+];
+
+/// A Rust file.
+#[derive(Debug)]
+struct Source {
+    path: String,
+    references: Vec<Reference>,
+    subjects: Vec<Subject>,
+    is_scenario: bool,
+    /// Of a file in a scenario directory: the words of its `use` statements, and the modules in its paths.
+    imports: Vec<String>,
+}
+
+#[derive(Debug)]
+pub(crate) struct Workspace {
+    packages: Packages,
+    sources: Vec<Source>,
+}
+
+impl Workspace {
+    /// Reads the work tree, whose files are `files`.
+    pub(crate) fn load(files: &[String]) -> Result<Workspace> {
+        let tree = Tree::new(files);
+        let mut sources = vec![];
+        // The checks in `xtask` name many files, and every change runs them.
+        for path in files
+            .iter()
+            .filter(|path| path.ends_with(".rs") && !is_within(path, "xtask"))
+        {
+            let text = std::fs::read_to_string(path).with_context(|| format!("cannot read {path}"))?;
+            sources.push(Source {
+                path: path.clone(),
+                references: tree.references(path, &text),
+                subjects: hearth_ci::subjects(&text),
+                is_scenario: hearth_ci::is_scenario(path, &text),
+                imports: scenario_group(path).map(|_| imports(&text)).unwrap_or_default(),
+            });
+        }
+        Ok(Workspace {
+            packages: Packages::load()?,
+            sources,
+        })
+    }
+
+    /// What `files` can affect, or else the first of them that can affect everything.
+    pub(crate) fn select<'a>(&self, files: &'a [String]) -> Result<Selection, &'a str> {
+        let mut selection = Selection::default();
+        for file in files {
+            if !self.add_file(file, &mut selection) {
+                return Err(file);
+            }
+        }
+        for (step, crates) in STEPS_OF_CRATES {
+            let is_step_edited = files.iter().any(|file| is_within(file, "xtask/src"));
+            if is_step_edited || crates.iter().any(|name| selection.packages.contains(*name)) {
+                selection.steps.insert(step);
+            }
+        }
+        selection.steps.extend(["fmt", "tidy", "clippy", "test"]);
+        selection.packages.extend(ALWAYS_TESTED.map(str::to_owned));
+        selection.packages.remove(FEATURES);
+        Ok(selection)
+    }
+
+    /// Returns false if the file can affect everything.
+    fn add_file(&self, file: &str, selection: &mut Selection) -> bool {
+        let is_in = |paths: &[&str]| paths.iter().any(|path| is_within(file, path));
+        if is_in(&GLOBAL) {
+            return false;
+        }
+        let is_document = file.ends_with(".md") || is_within(file, "docs");
+        if !is_document && !file.ends_with(".rs") {
+            selection.steps.insert("lint");
+        }
+        if file.ends_with(".toml") {
+            selection.steps.insert("deny");
+        }
+        if is_in(&CONSOLE_INPUTS) {
+            selection.steps.insert("console");
+        }
+        let is_read = self.add_readers(file, is_document || is_within(file, "console"), selection);
+        match self.packages.owner(file) {
+            // Scripts, fixtures and foreign clients matter only to the tests that name them.
+            Some(package) if package.name == END_TO_END && is_read && !is_harness_or_scenario(file) => true,
+            Some(package) => {
+                self.add_file_of(package, file, selection);
+                true
+            }
+            // A Rust file outside every crate belongs to one that was moved or deleted.
+            None if file.ends_with(".rs") => false,
+            None => is_read || is_document || is_in(&LINTED_ONLY),
+        }
+    }
+
+    /// Selects what names `file`, and returns whether anything does. A program only serves the assets that it embeds.
+    fn add_readers(&self, file: &str, is_asset: bool, selection: &mut Selection) -> bool {
+        let mut is_read = false;
+        for source in &self.sources {
+            let is_covered =
+                |subject: &Subject| matches!(subject, Subject::Path(path) if is_within(file, path));
+            if source.subjects.iter().any(is_covered) {
+                self.add_module(source, selection);
+                is_read = true;
+            }
+            // Rust files are named one by one; a directory is named for its other files.
+            let names_file = |reference: &&Reference| {
+                reference.path == file || !is_harness_or_scenario(file) && is_within(file, &reference.path)
+            };
+            for reference in source.references.iter().filter(names_file) {
+                let Some(reader) = self.packages.owner(&source.path) else {
+                    continue;
+                };
+                is_read = true;
+                if reader.name != END_TO_END && (is_asset || reference.is_in_test_module) {
+                    selection.packages.insert(reader.name.clone());
+                } else {
+                    self.add_file_of(reader, &source.path, selection);
+                }
+            }
+        }
+        is_read
+    }
+
+    fn add_file_of(&self, package: &Package, file: &str, selection: &mut Selection) {
+        let relative = &file[package.directory.len() + 1..];
+        if package.name == END_TO_END {
+            self.add_scenario_file(file, selection);
+        } else if is_test_code(relative) {
+            selection.packages.insert(package.name.clone());
+        } else {
+            self.add_dependents(package, selection);
+            self.add_covering(package, relative, selection);
+            if relative.starts_with("generated/") {
+                selection.packages.insert("proto-codegen".to_owned());
+            }
+        }
+    }
+
+    fn add_dependents(&self, changed: &Package, selection: &mut Selection) {
+        for package in self.packages.linking(changed) {
+            selection.packages.insert(package.name.clone());
+            // The scenarios link a few base crates for their types; their headers say what they cover.
+            let users = self
+                .packages
+                .tested_with(package)
+                .filter(|user| user.name != END_TO_END);
+            selection.packages.extend(users.map(|user| user.name.clone()));
+        }
+        let importers = self.packages.importing(changed);
+        selection.compiled.extend(importers.map(|user| user.name.clone()));
+    }
+
+    /// Selects the scenarios that cover the file's crate or module. If none names its module, any part of the crate may
+    /// depend on the file, so all scenarios that touch the crate are selected.
+    fn add_covering(&self, package: &Package, relative: &str, selection: &mut Selection) {
+        let names_module = |subject: &Subject| subject.is_module_of(&package.name, relative);
+        let is_named = self
+            .sources
+            .iter()
+            .flat_map(|source| &source.subjects)
+            .any(names_module);
+        if !is_named && PROGRAMS.contains(&package.name.as_str()) {
+            selection.packages.insert(END_TO_END.to_owned());
+        }
+        let covers = |subject: &Subject| match subject {
+            Subject::Module { .. } if is_named => names_module(subject),
+            _ => subject.package() == Some(&package.name),
+        };
+        for source in self
+            .sources
+            .iter()
+            .filter(|source| source.subjects.iter().any(covers))
+        {
+            self.add_module(source, selection);
+        }
+    }
+
+    /// Selects the scenarios of the file's group, and of the groups that import it. The harness selects all.
+    fn add_scenario_file(&self, file: &str, selection: &mut Selection) {
+        let Some(group) = scenario_group(file) else {
+            selection.packages.insert(END_TO_END.to_owned());
+            return;
+        };
+        let mut groups = vec![group];
+        let mut next = 0;
+        while let Some(used) = groups.get(next) {
+            let name = used.rsplit('/').next().unwrap_or_default();
+            let importers = self
+                .sources
+                .iter()
+                .filter(|source| source.imports.iter().any(|word| word == name));
+            for importer in importers.filter_map(|source| scenario_group(&source.path)) {
+                if !groups.contains(&importer) {
+                    groups.push(importer);
+                }
+            }
+            next += 1;
+        }
+        for source in self.sources.iter().filter(|source| source.is_scenario) {
+            if scenario_group(&source.path).is_some_and(|group| groups.contains(&group)) {
+                self.add_module(source, selection);
+            }
+        }
+        selection.compiled.insert(END_TO_END.to_owned());
+    }
+
+    fn add_module(&self, source: &Source, selection: &mut Selection) {
+        let Some(package) = self.packages.owner(&source.path) else {
+            return;
+        };
+        let relative = source.path[package.directory.len() + 1..].trim_start_matches("tests/");
+        let module = relative.trim_end_matches(".rs").trim_end_matches("/mod");
+        selection.modules.insert(TestModule {
+            package: package.name.clone(),
+            module: module.replace('/', "::"),
+        });
+    }
+}
+
+/// Whether `file` is `path` or below it.
+fn is_within(file: &str, path: &str) -> bool {
+    let rest = file.strip_prefix(path);
+    rest.is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
+}
+
+fn is_harness_or_scenario(file: &str) -> bool {
+    file.ends_with(".rs") && (is_within(file, "tests/src") || scenario_group(file).is_some())
+}
+
+/// Whether only a crate's own tests use a file, given its path in the crate.
+fn is_test_code(relative: &str) -> bool {
+    let is_test_directory = |name| ["tests", "benches", "examples"].contains(&name);
+    relative.split('/').any(is_test_directory)
+        || relative.ends_with("/tests.rs")
+        || relative.ends_with("_tests.rs")
+}
+
+/// A top-level module of scenarios with its submodules: `tests/functional/machines` for `machines.rs` and `machines/*`.
+fn scenario_group(file: &str) -> Option<&str> {
+    let directory = SCENARIO_DIRECTORIES
+        .iter()
+        .find(|directory| file.starts_with(**directory))?;
+    let name = file[directory.len()..].split(['/', '.']).next()?;
+    Some(&file[..directory.len() + name.len()])
+}
+
+/// The names in every path that starts with `crate::` or `super::`, including those in braces.
+fn imports(source: &str) -> Vec<String> {
+    let paths = ["crate::", "super::"]
+        .into_iter()
+        .flat_map(|start| source.split(start).skip(1));
+    let is_word = |character: char| character.is_alphanumeric() || character == '_';
+    paths
+        .filter_map(|rest| rest.split([';', '(']).next())
+        .flat_map(|path| path.split(|character| !is_word(character)))
+        .filter(|word| !word.is_empty())
+        .map(str::to_owned)
+        .collect()
+}

@@ -1,0 +1,118 @@
+//! The workspace's crates and the dependencies between them.
+
+use std::collections::BTreeSet;
+use std::path::Path;
+use std::process::Command;
+
+use anyhow::{Context, Result, ensure};
+use serde_json::Value;
+
+#[derive(Debug)]
+pub(super) struct Package {
+    pub(super) name: String,
+    /// Relative to the workspace.
+    pub(super) directory: String,
+    dependencies: BTreeSet<String>,
+    dev_dependencies: BTreeSet<String>,
+}
+
+impl Package {
+    fn parse(metadata: &Value, root: &Path) -> Option<Package> {
+        let manifest = Path::new(metadata["manifest_path"].as_str()?);
+        let dependencies = metadata["dependencies"].as_array()?;
+        let names = |is_dev: bool| {
+            let of_kind = dependencies
+                .iter()
+                .filter(|entry| (entry["kind"] == "dev") == is_dev);
+            of_kind
+                .filter_map(|entry| Some(entry["name"].as_str()?.to_owned()))
+                .collect()
+        };
+        Some(Package {
+            name: metadata["name"].as_str()?.to_owned(),
+            directory: manifest.parent()?.strip_prefix(root).ok()?.to_str()?.to_owned(),
+            dependencies: names(false),
+            dev_dependencies: names(true),
+        })
+    }
+
+    /// `None` for the base crates and the programs.
+    fn service(&self) -> Option<&str> {
+        let service = self.directory.strip_prefix("crates/")?.split('/').next()?;
+        (service != "base").then_some(service)
+    }
+
+    /// Whether this crate's tests use `other` as a helper of their own. Another service is only their fixture: nearly all
+    /// tests run on a Chainfire, and none of them is about Chainfire. A test that is names it in a `Covers:` header.
+    fn is_tested_with(&self, other: &Package) -> bool {
+        self.dev_dependencies.contains(&other.name)
+            && (other.service().is_none() || other.service() == self.service())
+    }
+}
+
+#[derive(Debug)]
+pub(super) struct Packages(Vec<Package>);
+
+impl Packages {
+    pub(super) fn load() -> Result<Packages> {
+        let output = Command::new("cargo")
+            .args(["metadata", "--format-version", "1", "--no-deps"])
+            .output()
+            .context("cannot run cargo")?;
+        ensure!(
+            output.status.success(),
+            "cargo metadata: {}",
+            String::from_utf8_lossy(&output.stderr).trim()
+        );
+        let metadata: Value = serde_json::from_slice(&output.stdout)?;
+        let parse = || {
+            let root = Path::new(metadata["workspace_root"].as_str()?);
+            let packages = metadata["packages"].as_array()?.iter();
+            packages
+                .map(|package| Package::parse(package, root))
+                .collect::<Option<Vec<_>>>()
+        };
+        parse()
+            .map(Packages)
+            .context("cannot read the output of cargo metadata")
+    }
+
+    /// The innermost crate whose directory has `file`.
+    pub(super) fn owner(&self, file: &str) -> Option<&Package> {
+        let owners = self
+            .0
+            .iter()
+            .filter(|package| super::is_within(file, &package.directory));
+        owners.max_by_key(|package| package.directory.len())
+    }
+
+    /// `changed` and every crate that links it.
+    pub(super) fn linking<'a>(&'a self, changed: &'a Package) -> Vec<&'a Package> {
+        let mut found = vec![changed];
+        let mut next = 0;
+        while let Some(used) = found.get(next) {
+            let users = self
+                .0
+                .iter()
+                .filter(|user| user.dependencies.contains(&used.name));
+            let new: Vec<&Package> = users
+                .filter(|user| !found.iter().any(|known| known.name == user.name))
+                .collect();
+            found.extend(new);
+            next += 1;
+        }
+        found
+    }
+
+    /// The crates whose tests use `helper`, other than as a fixture.
+    pub(super) fn tested_with<'a>(&'a self, helper: &'a Package) -> impl Iterator<Item = &'a Package> {
+        self.0.iter().filter(|user| user.is_tested_with(helper))
+    }
+
+    /// The crates whose tests can stop compiling when the interface of `changed` changes.
+    pub(super) fn importing<'a>(&'a self, changed: &'a Package) -> impl Iterator<Item = &'a Package> {
+        self.0
+            .iter()
+            .filter(|user| user.dev_dependencies.contains(&changed.name))
+    }
+}

@@ -1,0 +1,121 @@
+//! The repository's files that a Rust source reads, found in its string literals.
+
+use std::collections::BTreeSet;
+
+/// A file or directory that a source names.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) struct Reference {
+    pub(super) path: String,
+    /// Whether it is below the source's `#[cfg(test)] mod tests`.
+    pub(super) is_in_test_module: bool,
+}
+
+/// Every file and directory of the repository.
+#[derive(Debug)]
+pub(super) struct Tree<'a> {
+    files: BTreeSet<&'a str>,
+    directories: BTreeSet<&'a str>,
+}
+
+impl<'a> Tree<'a> {
+    pub(super) fn new(files: &'a [String]) -> Self {
+        let ancestors = |file: &'a String| file.match_indices('/').map(|(end, _)| &file[..end]);
+        Tree {
+            files: files.iter().map(String::as_str).collect(),
+            directories: files.iter().flat_map(ancestors).collect(),
+        }
+    }
+
+    fn contains(&self, path: &str) -> bool {
+        self.files.contains(path) || self.directories.contains(path)
+    }
+
+    /// The references of the source file `file`. A literal that only looks like a path costs some needless tests.
+    pub(super) fn references(&self, file: &str, source: &str) -> Vec<Reference> {
+        let mut references = vec![];
+        let mut is_in_test_module = false;
+        let mut before = "";
+        for literal in source.split('"') {
+            is_in_test_module |= before.contains("#[cfg(test)]\nmod tests {");
+            let is_path = literal.contains('/') || before.ends_with("root().join(");
+            if is_path && let Some(path) = self.resolve(file, literal) {
+                references.push(Reference {
+                    path: self.with_neighbours(&path).to_owned(),
+                    is_in_test_module,
+                });
+            }
+            before = literal;
+        }
+        references
+    }
+
+    /// A path is relative to the source file, to its crate or to the workspace. One with a placeholder stands for the
+    /// directory before the placeholder.
+    fn resolve(&self, file: &str, literal: &str) -> Option<String> {
+        let literal = match literal.split_once('{') {
+            Some((start, _)) => parent(start),
+            None => literal,
+        };
+        let mut rest = literal
+            .strip_prefix("/../")
+            .unwrap_or(literal)
+            .trim_end_matches('/');
+        let mut directory = parent(file);
+        while let Some(below) = rest.strip_prefix("../") {
+            rest = below;
+            directory = parent(directory);
+        }
+        let beside_source = format!("{directory}/{rest}");
+        if literal.starts_with("../") && self.contains(&beside_source) {
+            return Some(beside_source);
+        }
+        self.contains(rest).then(|| rest.to_owned())
+    }
+
+    /// A script or a manifest is taken to read everything in its directory.
+    fn with_neighbours<'p>(&self, path: &'p str) -> &'p str {
+        let is_data = [".md", ".json", ".rs", ".txt"]
+            .iter()
+            .any(|end| path.ends_with(end));
+        if is_data || !self.files.contains(path) || parent(path).is_empty() {
+            path
+        } else {
+            parent(path)
+        }
+    }
+}
+
+fn parent(path: &str) -> &str {
+    path.rsplit_once('/').map_or("", |(parent, _)| parent)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_way_to_name_a_file_is_found() {
+        let files = [
+            "a/b/tests/help.rs",
+            "guides/x.md",
+            "pictures/tiny/build.sh",
+            "start",
+        ]
+        .map(String::from);
+        let tree = Tree::new(&files);
+        let cases = [
+            (r#"#[path = "../../b/tests/help.rs"]"#, "a/b/tests/help.rs"),
+            (r#"include_str!("../../../guides/x.md")"#, "guides/x.md"),
+            (r#"concat!(env!("DIR"), "/../../guides")"#, "guides"),
+            (r#"format!("guides/{name}.md")"#, "guides"),
+            (r#"join("pictures/tiny/build.sh")"#, "pictures/tiny"),
+            (r#"root().join("start")"#, "start"),
+            (r#"get("/guides/x.md"); run("start"); join("guides/y.md")"#, ""),
+        ];
+        for (source, expected) in cases {
+            let references = tree.references("a/c/tests/main.rs", source);
+            let found: String = references.into_iter().map(|reference| reference.path).collect();
+            assert_eq!(found, expected, "{source}");
+        }
+    }
+}

@@ -1,0 +1,49 @@
+//! The steps and tests that some changed files can affect.
+
+use std::collections::BTreeSet;
+
+/// The tests of one source file.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct TestModule {
+    pub(crate) package: String,
+    /// As in the tests' names: `functional::backups`.
+    pub(crate) module: String,
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct Selection {
+    pub(crate) steps: BTreeSet<&'static str>,
+    /// The crates of which every test runs.
+    pub(crate) packages: BTreeSet<String>,
+    pub(crate) modules: BTreeSet<TestModule>,
+    /// Further crates whose tests must still compile.
+    pub(super) compiled: BTreeSet<String>,
+}
+
+impl Selection {
+    /// The nextest filter.
+    pub(crate) fn filter(&self) -> String {
+        let packages = self.packages.iter().map(|name| format!("package(={name})"));
+        let modules = self.modules.iter().map(|test| {
+            let TestModule { package, module } = test;
+            format!("(package(={package}) & test(/^{module}::[^:]+$/))")
+        });
+        packages.chain(modules).collect::<Vec<_>>().join(" | ")
+    }
+
+    /// The crates whose programs and tests are built.
+    pub(crate) fn built_packages(&self) -> BTreeSet<&str> {
+        let of_modules = self.modules.iter().map(|test| &test.package);
+        let names = self.packages.iter().chain(&self.compiled).chain(of_modules);
+        names.map(String::as_str).collect()
+    }
+}
+
+impl std::fmt::Display for Selection {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        let packages: Vec<&str> = self.packages.iter().map(String::as_str).collect();
+        let modules: Vec<&str> = self.modules.iter().map(|test| test.module.as_str()).collect();
+        writeln!(f, "selected crates: {}", packages.join(" "))?;
+        write!(f, "selected scenarios: {}", modules.join(" "))
+    }
+}

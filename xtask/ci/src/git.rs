@@ -1,0 +1,103 @@
+//! The work tree's files, as git sees them.
+
+use std::io::Write;
+use std::process::{Command, Stdio};
+
+use anyhow::{Context, Result, ensure};
+
+const LOCK_FILE: &str = "Cargo.lock";
+
+/// The files that exist and are not ignored, including untracked ones.
+pub(crate) fn files() -> Result<Vec<String>> {
+    let mut files = names(&["ls-files", "--cached", "--others", "--exclude-standard", "-z"])?;
+    files.retain(|file| std::path::Path::new(file).is_file());
+    files.sort();
+    files.dedup();
+    Ok(files)
+}
+
+/// The files that differ from the merge base of `HEAD` and `base`, including uncommitted and untracked ones. The default
+/// base is the upstream branch, or `HEAD` if there is none.
+pub(crate) fn changed_files(base: Option<&str>) -> Result<Vec<String>> {
+    let merge_base = |base: &str| git(&["merge-base", "--end-of-options", base, "HEAD"], "");
+    let commit = match base {
+        Some(base) => merge_base(base)
+            .with_context(|| format!("cannot compare with `{base}`; name a commit or branch"))?,
+        None => merge_base("@{upstream}").or_else(|_| merge_base("HEAD"))?,
+    };
+    let commit = commit.trim();
+    let mut files = names(&["diff", "--name-only", "--no-renames", "-z", commit, "--"])?;
+    files.extend(names(&["ls-files", "--others", "--exclude-standard", "-z"])?);
+    println!("files changed since {commit:.8}: {}", files.len());
+    let old_lock = git(&["show", &format!("{commit}:{LOCK_FILE}")], "")?;
+    if foreign_crates(&old_lock) == foreign_crates(&std::fs::read_to_string(LOCK_FILE)?) {
+        files.retain(|file| file != LOCK_FILE);
+    }
+    Ok(files)
+}
+
+/// The hash of each file's contents.
+pub(crate) fn hash_files(files: &[String]) -> Result<Vec<String>> {
+    let output = git(&["hash-object", "--stdin-paths"], &files.join("\n"))?;
+    let mut hashes: Vec<String> = output.lines().map(str::to_owned).collect();
+    ensure!(hashes.len() == files.len(), "git did not hash every file");
+    if let Some(index) = files.iter().position(|file| file == LOCK_FILE) {
+        hashes[index] = hash_text(&foreign_crates(&std::fs::read_to_string(LOCK_FILE)?).concat())?;
+    }
+    Ok(hashes)
+}
+
+pub(crate) fn hash_text(text: &str) -> Result<String> {
+    Ok(git(&["hash-object", "--stdin"], text)?.trim().to_owned())
+}
+
+/// The lock file's entries for foreign crates. Those for our own crates only repeat their manifests.
+fn foreign_crates(lock: &str) -> Vec<&str> {
+    let entries = lock.split("[[package]]");
+    entries.filter(|entry| entry.contains("\nsource = ")).collect()
+}
+
+fn names(arguments: &[&str]) -> Result<Vec<String>> {
+    let output = git(arguments, "")?;
+    Ok(output.split_terminator('\0').map(str::to_owned).collect())
+}
+
+fn git(arguments: &[&str], input: &str) -> Result<String> {
+    let mut child = Command::new("git")
+        .args(arguments)
+        .stdin(Stdio::piped())
+        .stdout(Stdio::piped())
+        .stderr(Stdio::piped())
+        .spawn()
+        .context("cannot run git")?;
+    let mut stdin = child.stdin.take().context("git has no standard input")?;
+    // Git writes while it reads, so one thread doing both would block on a full pipe.
+    let output = std::thread::scope(|scope| {
+        scope.spawn(move || stdin.write_all(input.as_bytes()));
+        child.wait_with_output()
+    })?;
+    ensure!(
+        output.status.success(),
+        "git: {}",
+        String::from_utf8_lossy(&output.stderr).trim()
+    );
+    Ok(String::from_utf8_lossy(&output.stdout).into_owned())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_foreign_crates_count_in_the_lock_file() {
+        let lock = |own: &str, version: &str| {
+            format!("[[package]]\nname = \"own\"\n{own}\n[[package]]\nversion = {version}\nsource = \"r\"\n")
+        };
+        let before = lock("", "1");
+        assert_eq!(
+            foreign_crates(&before),
+            foreign_crates(&lock("dependencies", "1"))
+        );
+        assert_ne!(foreign_crates(&before), foreign_crates(&lock("", "2")));
+    }
+}

@@ -1,0 +1,89 @@
+//! The process between the driver and a step's command, which ends everything that the command has started.
+//!
+//! Servers and guests detach from the tests that start them, so an interrupted test would leave them running. The
+//! supervisor is their subreaper: they stay its descendants. It kills them when the command ends, when it is told to
+//! stop, and when the driver dies, even by SIGKILL.
+
+use std::ffi::OsString;
+use std::io::stderr;
+use std::process::{Command, ExitCode};
+use std::time::Duration;
+
+use anyhow::{Context, Result};
+use nix::sys::prctl;
+use nix::sys::resource::{UsageWho, getrusage};
+use nix::sys::signal::{SigSet, Signal, kill};
+use nix::sys::time::TimeValLike;
+use nix::sys::wait::{WaitPidFlag, WaitStatus, waitpid};
+use nix::unistd::Pid;
+
+/// The first argument that makes this program a supervisor. The rest is the command.
+pub(crate) const FLAG: &str = "--supervise";
+
+/// Runs the command with all its output on standard error. Prints the CPU milliseconds of it and its descendants.
+pub(crate) fn run(command: &[OsString]) -> Result<ExitCode> {
+    prctl::set_child_subreaper(true)?;
+    prctl::set_pdeathsig(Signal::SIGTERM)?;
+    let (program, arguments) = command.split_first().context("no command to supervise")?;
+    let child = Command::new(program).args(arguments).stdout(stderr()).spawn();
+    let child = child.with_context(|| format!("cannot start `{}`", program.display()))?;
+    let has_succeeded = wait_for(Pid::from_raw(i32::try_from(child.id())?));
+    kill_descendants()?;
+    let usage = getrusage(UsageWho::RUSAGE_CHILDREN)?;
+    println!("{}", (usage.user_time() + usage.system_time()).num_milliseconds());
+    Ok(ExitCode::from(u8::from(!has_succeeded?)))
+}
+
+/// Reaps orphans until the command ends or a signal asks to stop. Returns whether the command succeeded.
+fn wait_for(command: Pid) -> Result<bool> {
+    // The signals are blocked only now, because the command would have inherited the mask.
+    let signals = Signal::SIGCHLD | Signal::SIGTERM | Signal::SIGINT | Signal::SIGHUP;
+    SigSet::thread_block(&signals)?;
+    loop {
+        match waitpid(None, Some(WaitPidFlag::WNOHANG)) {
+            Ok(WaitStatus::StillAlive) => {
+                if signals.wait()? != Signal::SIGCHLD {
+                    return Ok(false);
+                }
+            }
+            Ok(status) if status.pid() == Some(command) => {
+                return Ok(status == WaitStatus::Exited(command, 0));
+            }
+            // An orphan has been reaped. nix reports one that a real-time signal ended as an invalid status.
+            Ok(_) | Err(nix::Error::EINVAL) => {}
+            Err(error) => return Err(error.into()),
+        }
+    }
+}
+
+/// Kills the children until none is left. The children of a killed process become this one's.
+fn kill_descendants() -> Result<()> {
+    /// A process in uninterruptible sleep must not hang the run.
+    const MAX_ROUNDS: usize = 1000;
+    for _ in 0..MAX_ROUNDS {
+        let children = children()?;
+        if children.is_empty() {
+            return Ok(());
+        }
+        for child in children {
+            // It may have ended already, and one that is still dying is reaped in a later round.
+            let _ = kill(child, Signal::SIGKILL);
+            let _ = waitpid(child, Some(WaitPidFlag::WNOHANG));
+        }
+        std::thread::sleep(Duration::from_millis(20));
+    }
+    anyhow::bail!("these processes cannot be killed: {:?}", children()?)
+}
+
+fn children() -> Result<Vec<Pid>> {
+    let own = Pid::this().to_string();
+    let is_child = |pid: &i32| {
+        let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
+        // After the name in parentheses come the state and the parent.
+        let fields = stat.rsplit(')').next().unwrap_or_default();
+        fields.split_whitespace().nth(1) == Some(&own)
+    };
+    let entries = std::fs::read_dir("/proc")?;
+    let pids = entries.filter_map(|entry| entry.ok()?.file_name().to_str()?.parse().ok());
+    Ok(pids.filter(is_child).map(Pid::from_raw).collect())
+}

@@ -1,0 +1,130 @@
+//! The cargo commands that build the tests of one run.
+
+use std::path::{Path, PathBuf};
+
+use crate::changed::{FEATURES, Selection};
+use crate::parts::{Build, Part};
+
+const LINT_WHILE_BUILDING: &str = "export RUSTC_WORKSPACE_WRAPPER=\"$PWD/scripts/rustc-with-clippy\"; ";
+/// Crates that have a level of their own in the profile keep it.
+const OPTIMISE: &str =
+    "export CARGO_PROFILE_TEST_OPT_LEVEL=2 CARGO_PROFILE_TEST_DEBUG=0 CARGO_INCREMENTAL=0; ";
+
+pub(crate) struct TestBuild {
+    kind: Build,
+    /// The target directory of the run.
+    target: PathBuf,
+    /// Cargo's arguments that select the crates, or `None` for the whole workspace.
+    packages: Option<String>,
+}
+
+impl TestBuild {
+    pub(crate) fn new(part: Option<&Part>, changed: Option<&Selection>, target: &Path) -> TestBuild {
+        let kind = part.map_or(Build::Standard, |part| part.build);
+        let names = match (part, changed) {
+            (Some(part), _) if kind == Build::Optimised => Some(part.packages.to_vec()),
+            (_, Some(changed)) => Some(Vec::from_iter(changed.built_packages())),
+            _ => None,
+        };
+        // With the crate `FEATURES`, a few crates are built exactly as in a build of all.
+        let arguments = |names: Vec<&str>| {
+            let names = [FEATURES].into_iter().chain(names);
+            names
+                .map(|name| format!("-p {}", quoted(name)))
+                .collect::<Vec<_>>()
+                .join(" ")
+        };
+        TestBuild {
+            kind,
+            target: target.to_owned(),
+            packages: names.map(arguments),
+        }
+    }
+
+    /// The build step. Programs and tests are built together, so that cargo resolves features once.
+    pub(crate) fn script(&self) -> String {
+        let directory = self.profile_path("");
+        let mut commands = vec![format!("scripts/crate-cache restore {directory}")];
+        if self.kind == Build::Simulations {
+            // `--examples` makes cargo resolve features with the dev-dependencies, as for the tests.
+            commands
+                .push("cargo build --locked --workspace --bin xtask --examples --profile test".to_owned());
+            return self.environment() + &commands.join("; ");
+        }
+        commands.push(format!("{} --timings", self.compile()));
+        if self.packages.is_none() {
+            commands.push(format!("scripts/crate-cache save {directory}"));
+        }
+        let packages = self.package_arguments();
+        let binaries = self.path("ci/binaries.json");
+        let metadata = self.path("ci/metadata.json");
+        commands.push(format!(
+            "cargo nextest list --locked {packages} --tests --list-type binaries-only -T json >{binaries}"
+        ));
+        commands.push(format!("cargo metadata --locked --format-version 1 >{metadata}"));
+        self.environment() + &commands.join("; ")
+    }
+
+    /// Fails if the build had warnings. Nothing is compiled: cargo repeats them.
+    pub(crate) fn check_warnings(&self) -> String {
+        format!(
+            "{}{} --quiet 2>&1 | (! grep ^)",
+            self.environment(),
+            self.compile()
+        )
+    }
+
+    /// nextest gets the list of binaries and runs no cargo, which leaves the build directory's lock to the other steps.
+    pub(crate) fn nextest(&self) -> String {
+        format!(
+            "cargo nextest run --binaries-metadata {} --cargo-metadata {}",
+            self.path("ci/binaries.json"),
+            self.path("ci/metadata.json")
+        )
+    }
+
+    pub(crate) fn xtask(&self) -> String {
+        self.profile_path("xtask")
+    }
+
+    /// A path in the target directory, quoted for the shell.
+    pub(crate) fn path(&self, name: &str) -> String {
+        quoted(&self.target.join(name).to_string_lossy())
+    }
+
+    fn compile(&self) -> String {
+        format!(
+            "cargo build --locked {} --bins --tests --profile test",
+            self.package_arguments()
+        )
+    }
+
+    fn package_arguments(&self) -> &str {
+        self.packages.as_deref().unwrap_or("--workspace")
+    }
+
+    fn is_optimised(&self) -> bool {
+        matches!(self.kind, Build::Optimised | Build::Simulations)
+    }
+
+    fn environment(&self) -> String {
+        if self.is_optimised() {
+            format!("{OPTIMISE}export CARGO_TARGET_DIR={}; ", self.path("optimised"))
+        } else {
+            LINT_WHILE_BUILDING.to_owned()
+        }
+    }
+
+    fn profile_path(&self, name: &str) -> String {
+        let directory = if self.is_optimised() {
+            "optimised/debug"
+        } else {
+            "debug"
+        };
+        self.path(format!("{directory}/{name}").trim_end_matches('/'))
+    }
+}
+
+pub(crate) fn quoted(word: &str) -> String {
+    format!("'{}'", word.replace('\'', r"'\''"))
+}

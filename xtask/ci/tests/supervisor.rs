@@ -1,0 +1,59 @@
+//! A step leaves no process behind, however it ends.
+
+use std::io::{BufRead, BufReader, Read};
+use std::path::Path;
+use std::process::{Command, Stdio};
+
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
+
+/// Starts a server as `hearth up` does: in a session of its own, and without a parent. Prints its process id.
+const DETACH: &str = "(setsid sleep 600 >/dev/null 2>&1 & echo $!)";
+
+/// Runs `parent`, a shell script whose arguments are the supervisor and the step. Sends it `signal` once the step's server
+/// runs. Returns whether it succeeded.
+fn assert_server_ends(parent: &str, step: &str, signal: Option<Signal>) -> bool {
+    let mut process = Command::new("sh")
+        .args(["-c", parent, "sh", env!("CARGO_BIN_EXE_hearth-ci"), "--supervise"])
+        .args(["sh", "-c", &format!("{DETACH}; {step}")])
+        .stdout(Stdio::null())
+        .stderr(Stdio::piped())
+        .spawn()
+        .unwrap();
+    let mut log = BufReader::new(process.stderr.take().unwrap());
+    let mut server = String::new();
+    log.read_line(&mut server).unwrap();
+    let server = format!("/proc/{}", server.trim().parse::<u32>().unwrap());
+    if let Some(signal) = signal {
+        assert!(Path::new(&server).exists());
+        kill(Pid::from_raw(process.id().try_into().unwrap()), signal).unwrap();
+    }
+    // The log ends when the supervisor does.
+    log.read_to_end(&mut vec![]).unwrap();
+    assert!(!Path::new(&server).exists(), "the step's server still runs");
+    process.wait().unwrap().success()
+}
+
+#[test]
+fn after_the_step_has_ended() {
+    assert!(assert_server_ends(r#"exec "$@""#, "true", None));
+    assert!(!assert_server_ends(r#"exec "$@""#, "exit 3", None));
+}
+
+#[test]
+fn when_the_step_is_stopped() {
+    assert!(!assert_server_ends(
+        r#"exec "$@""#,
+        "sleep 600",
+        Some(Signal::SIGTERM)
+    ));
+}
+
+#[test]
+fn when_the_driver_is_killed() {
+    assert!(!assert_server_ends(
+        r#""$@"; true"#,
+        "sleep 600",
+        Some(Signal::SIGKILL)
+    ));
+}

@@ -1,0 +1,112 @@
+//! Every end-to-end scenario names what it covers, and every crate of the product is covered. `./test --changed` selects
+//! scenarios by these headers.
+
+use hearth_ci::Subject;
+
+use super::Finding;
+use super::layers;
+
+/// A Rust file of the workspace.
+pub(super) struct SourceFile {
+    pub(super) package: String,
+    /// Relative to the workspace.
+    pub(super) path: String,
+    /// Relative to the crate.
+    pub(super) path_in_package: String,
+    pub(super) text: String,
+}
+
+/// `exists` says whether the workspace has a file or directory.
+pub(super) fn check(sources: &[SourceFile], exists: impl Fn(&str) -> bool) -> Vec<Finding> {
+    let mut findings = vec![];
+    let mut uncovered: Vec<&str> = sources.iter().map(|source| source.package.as_str()).collect();
+    uncovered.dedup();
+    uncovered.retain(|name| layers::is_product(name));
+    for source in sources {
+        let path = &source.path;
+        let subjects = hearth_ci::subjects(&source.text);
+        let is_scenario = hearth_ci::is_scenario(path, &source.text);
+        if is_scenario && subjects.is_empty() {
+            findings.push(format!(
+                "{path} has tests but no `//! Covers:` header; name the crates that they test"
+            ));
+        }
+        if !subjects.is_empty() && !is_scenario && !source.text.contains("#[tokio::test") {
+            findings.push(format!(
+                "{path} has a `//! Covers:` header but no test; move it to the file with the tests"
+            ));
+        }
+        for subject in subjects {
+            let is_known = match &subject {
+                Subject::Crate(name) => sources.iter().any(|file| file.package == *name),
+                Subject::Module { .. } => sources
+                    .iter()
+                    .any(|file| subject.is_module_of(&file.package, &file.path_in_package)),
+                Subject::Path(path) => exists(path),
+            };
+            if !is_known {
+                findings.push(format!("{path} covers `{subject}`, which does not exist"));
+            }
+            uncovered.retain(|name| !is_scenario || subject.package() != Some(name));
+        }
+    }
+    let advice = "name it in the `//! Covers:` header of the scenarios that test it";
+    findings.extend(
+        uncovered
+            .iter()
+            .map(|name| format!("no end-to-end scenario covers `{name}`; {advice}")),
+    );
+    findings
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn findings(scenario: &str) -> String {
+        let file = |package: &str, path: &str, text: &str| SourceFile {
+            package: package.to_owned(),
+            path: path.to_owned(),
+            path_in_package: "src/store.rs".to_owned(),
+            text: text.to_owned(),
+        };
+        let sources = [
+            file("iam-app", "crates/iam-app/src/store.rs", ""),
+            file("testkit", "crates/testkit/src/store.rs", ""),
+            file("hearth-tests", "tests/security/a.rs", scenario),
+        ];
+        check(&sources, |path| path == "sdk").join("\n")
+    }
+
+    #[test]
+    fn headers_and_crates_must_match() {
+        assert_eq!(findings("//! Covers: iam-app::store, sdk/\n#[test]"), "");
+        let cases = [
+            ("#[test]", "no `//! Covers:` header"),
+            (
+                "//! Covers: sdk/\n#[test]",
+                "no end-to-end scenario covers `iam-app`",
+            ),
+            ("//! Covers: iam-app", "but no test"),
+            (
+                "//! Covers: iam-app, iam-ap\n#[test]",
+                "`iam-ap`, which does not exist",
+            ),
+            (
+                "//! Covers: iam-app::stor\n#[test]",
+                "`iam-app::stor`, which does not exist",
+            ),
+            (
+                "//! Covers: iam-app, skd/\n#[test]",
+                "`skd/`, which does not exist",
+            ),
+        ];
+        for (scenario, expected) in cases {
+            assert!(
+                findings(scenario).contains(expected),
+                "{scenario}: {}",
+                findings(scenario)
+            );
+        }
+    }
+}
