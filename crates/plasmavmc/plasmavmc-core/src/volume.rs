@@ -182,7 +182,7 @@ pub enum VolumeRefused {
     NotAttached,
     /// A local volume of another node.
     #[error(
-        "the volume is local to node `{volume}` but the VM is on `{vm}`; upgrade all nodes so that it can move, or use a volume of class `shared`"
+        "the volume is local to node `{volume}` but the VM is on `{vm}`; move it with `hearth volume move`, or use a volume of class `shared`"
     )]
     Elsewhere {
         /// The volume's node.

@@ -71,7 +71,7 @@ fn what_is_done_with_a_volume_in_each_state() {
         free
           attach to 1 here: epoch 2, generation 2, Vm { vm: VmId(00000000-0000-0000-0000-000000000001), node: "a", leaving: false, plugged: false }
           attach to 2 here: epoch 2, generation 2, Vm { vm: VmId(00000000-0000-0000-0000-000000000002), node: "a", leaving: false, plugged: false }
-          attach elsewhere: the volume is local to node `a` but the VM is on `b`; upgrade all nodes so that it can move, or use a volume of class `shared`
+          attach elsewhere: the volume is local to node `a` but the VM is on `b`; move it with `hearth volume move`, or use a volume of class `shared`
           detach: the volume is not attached to a VM
           resize to 2 GiB: epoch 1, generation 2, Nobody
           resize to 512 MiB: the volume has 1 GiB and cannot shrink; create a smaller one and copy the data

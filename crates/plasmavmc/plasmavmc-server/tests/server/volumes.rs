@@ -251,10 +251,6 @@ async fn what_cannot_be_is_refused_and_says_why() {
         client.attach_volume(&project, &name("local"), "ghost").await,
     );
     say(
-        "elsewhere",
-        client.attach_volume(&project, &name("local"), "b").await,
-    );
-    say(
         "old agent",
         client.attach_volume(&project, &name("shared"), "old").await,
     );
@@ -322,7 +318,6 @@ async fn what_cannot_be_is_refused_and_says_why() {
         node: FailedPrecondition: node `node9` cannot take a new volume now; check in `hearth node list` that the node exists, is ready and is not cordoned
         shared on a node: InvalidArgument: a shared volume cannot be placed on a node; omit the node, or use the class `local`
         no VM: NotFound: VM `ghost` not found in project `default`; list VMs with `hearth vm list`
-        elsewhere: FailedPrecondition: the volume is local to node `node1` but the VM is on `node2`; upgrade all nodes so that it can move, or use a volume of class `shared`
         old agent: FailedPrecondition: the agent of node node3 is too old for volumes; upgrade the agent; its guests keep running
         not attached: FailedPrecondition: the volume is not attached to a VM
         twice: FailedPrecondition: the volume is already attached to this VM
