@@ -147,8 +147,10 @@ impl Workspace {
         if is_in(&CONSOLE_INPUTS) {
             selection.steps.insert("console");
         }
-        let is_read = self.add_readers(file, is_document || is_within(file, "console"), selection);
-        match self.packages.owner(file) {
+        let owner = self.packages.owner(file);
+        let is_data = is_document || is_within(file, "console") || owner.is_some();
+        let is_read = self.add_readers(file, is_data, selection);
+        match owner {
             // Scripts, fixtures and foreign clients matter only to the tests that name them.
             Some(package) if package.name == END_TO_END && is_read && !is_harness_or_scenario(file) => true,
             Some(package) => {
@@ -161,8 +163,9 @@ impl Workspace {
         }
     }
 
-    /// Selects what names `file`, and returns whether anything does. A program only serves the assets that it embeds.
-    fn add_readers(&self, file: &str, is_asset: bool, selection: &mut Selection) -> bool {
+    /// Selects what names `file`, and returns whether anything does. `is_data` means that the file cannot change
+    /// what its readers do: programs only serve the documents that they embed, and only checks read other crates' files.
+    fn add_readers(&self, file: &str, is_data: bool, selection: &mut Selection) -> bool {
         let mut is_read = false;
         for source in &self.sources {
             let is_covered =
@@ -180,7 +183,7 @@ impl Workspace {
                     continue;
                 };
                 is_read = true;
-                if reader.name != END_TO_END && (is_asset || reference.is_in_test_module) {
+                if reader.name != END_TO_END && (is_data || reference.is_in_test_module) {
                     selection.packages.insert(reader.name.clone());
                 } else {
                     self.add_file_of(reader, &source.path, selection);
@@ -208,13 +211,12 @@ impl Workspace {
     fn add_dependents(&self, changed: &Package, selection: &mut Selection) {
         for package in self.packages.linking(changed) {
             selection.packages.insert(package.name.clone());
+            let users = self.packages.importing(package);
             // The scenarios link a few base crates for their types; their headers say what they cover.
-            let users = self
-                .packages
-                .tested_with(package)
-                .filter(|user| user.name != END_TO_END);
+            let users = users.filter(|user| user.name != END_TO_END && !user.has_as_fixture(changed));
             selection.packages.extend(users.map(|user| user.name.clone()));
         }
+        // Their tests must still compile.
         let importers = self.packages.importing(changed);
         selection.compiled.extend(importers.map(|user| user.name.clone()));
     }

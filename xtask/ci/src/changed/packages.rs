@@ -42,11 +42,10 @@ impl Package {
         (service != "base").then_some(service)
     }
 
-    /// Whether this crate's tests use `other` as a helper of their own. Another service is only their fixture: nearly all
-    /// tests run on a Chainfire, and none of them is about Chainfire. A test that is names it in a `Covers:` header.
-    fn is_tested_with(&self, other: &Package) -> bool {
-        self.dev_dependencies.contains(&other.name)
-            && (other.service().is_none() || other.service() == self.service())
+    /// Whether another service is only this crate's fixture: nearly all tests run on a Chainfire, and none of them is about
+    /// Chainfire. A test that is about another service names it in a `Covers:` header.
+    pub(super) fn has_as_fixture(&self, other: &Package) -> bool {
+        other.service().is_some() && other.service() != self.service()
     }
 }
 
@@ -104,12 +103,7 @@ impl Packages {
         found
     }
 
-    /// The crates whose tests use `helper`, other than as a fixture.
-    pub(super) fn tested_with<'a>(&'a self, helper: &'a Package) -> impl Iterator<Item = &'a Package> {
-        self.0.iter().filter(|user| user.is_tested_with(helper))
-    }
-
-    /// The crates whose tests can stop compiling when the interface of `changed` changes.
+    /// The crates whose tests import `changed`.
     pub(super) fn importing<'a>(&'a self, changed: &'a Package) -> impl Iterator<Item = &'a Package> {
         self.0
             .iter()
