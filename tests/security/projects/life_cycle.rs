@@ -216,10 +216,14 @@ fn refuses_deletion(tenant: Tenant<'_>, id: &str) -> Result<()> {
     let (platform, quotas) = (tenant.platform, tenant.quotas()?);
     let refusal = platform.hearth("project delete shop").refused()?;
     refusal.says(&["pass --force"])?;
-    // As `project delete` of release 42771329 does.
-    released_cli(platform, "GET /v1/default-quotas")?;
-    let status = released_cli(platform, "DELETE /v1/projects/shop")?;
-    ensure!(status == "412", "the previous release's CLI gets {status}");
+    // As two `project delete` of release 42771329 at once do.
+    for _ in 0..2 {
+        released_cli(platform, "GET /v1/default-quotas")?;
+    }
+    for _ in 0..2 {
+        let status = released_cli(platform, "DELETE /v1/projects/shop")?;
+        ensure!(status == "412", "the previous release's CLI gets {status}");
+    }
     for resource in quotas.values().filter(|one| one["blocks_deletion"] == true) {
         refusal.says(&[&text(&resource["description"])?])?;
     }

@@ -4,10 +4,11 @@
 //! results. Only the former reads the default quotas just before, to find out whether the server checks. Neither sends a
 //! `User-Agent`, which tells them from browsers, curl and the Terraform provider.
 //!
-//! A wrong guess refuses a deletion once. A restart between the two requests lets one through, which can be undone.
+//! A wrong guess refuses a deletion once. A restart or a long delay between the two requests lets one through,
+//! which can be undone.
 
-use std::collections::BTreeMap;
-use std::sync::{Mutex, PoisonError};
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use axum::http::{HeaderMap, header};
@@ -16,16 +17,30 @@ use iam_client::{OpContext, Subject};
 /// The longest time between the command's two requests.
 const MAX_DELAY: Duration = Duration::from_secs(10);
 
-/// When each caller without a `User-Agent` last read the default quotas.
-static QUOTA_READS: Mutex<BTreeMap<Subject, Instant>> = Mutex::new(BTreeMap::new());
+/// When each caller without a `User-Agent` has read the default quotas. Each read stands for one command, because a script
+/// may run several at once.
+static QUOTA_READS: Mutex<BTreeMap<Subject, VecDeque<Instant>>> = Mutex::new(BTreeMap::new());
+
+fn recent_reads() -> MutexGuard<'static, BTreeMap<Subject, VecDeque<Instant>>> {
+    let mut callers = QUOTA_READS.lock().unwrap_or_else(PoisonError::into_inner);
+    callers.retain(|_, reads| {
+        while reads
+            .pop_front_if(|read_at| read_at.elapsed() >= MAX_DELAY)
+            .is_some()
+        {}
+        !reads.is_empty()
+    });
+    callers
+}
 
 pub(super) fn record_quota_read(context: &OpContext, headers: &HeaderMap) {
-    if headers.contains_key(header::USER_AGENT) {
-        return;
+    if !headers.contains_key(header::USER_AGENT) {
+        let caller = context.actor().subject().clone();
+        recent_reads()
+            .entry(caller)
+            .or_default()
+            .push_back(Instant::now());
     }
-    let mut reads = QUOTA_READS.lock().unwrap_or_else(PoisonError::into_inner);
-    reads.retain(|_, read_at| read_at.elapsed() < MAX_DELAY);
-    reads.insert(context.actor().subject().clone(), Instant::now());
 }
 
 /// Whether a deletion without the parameter `force` comes from that command.
@@ -33,7 +48,7 @@ pub(super) fn expects_check(context: &OpContext, headers: &HeaderMap) -> bool {
     if headers.contains_key(header::USER_AGENT) {
         return false;
     }
-    let mut reads = QUOTA_READS.lock().unwrap_or_else(PoisonError::into_inner);
-    let read_at = reads.remove(context.actor().subject());
-    read_at.is_some_and(|read_at| read_at.elapsed() < MAX_DELAY)
+    let mut callers = recent_reads();
+    let reads = callers.get_mut(context.actor().subject());
+    reads.and_then(VecDeque::pop_front).is_some()
 }

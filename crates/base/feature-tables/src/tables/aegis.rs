@@ -18,7 +18,8 @@ pub(super) const TABLE: &[Feature] = &[
         level: FeatureLevel::PREVIOUS,
         summary: "deleting a project that has resources",
         note: "`DELETE /v1/projects/NAME` succeeds, as in `2da93797`, and can be [undone](projects.md#delete-and-restore). Add \
-            `?force=false` to refuse such a project. The CLI and the Terraform provider of every release behave as before.",
+            `?force=false` to refuse such a project. The CLI and the Terraform provider of every release behave as before. \
+            In Rust, call `delete_empty_project` for that; in Go, pass `WithForce(false)` to `DeleteProject`.",
         stored: &[],
     },
 ];
