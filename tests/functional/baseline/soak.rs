@@ -1,6 +1,7 @@
 //! A cluster of the previous release with one of everything is upgraded while its guests write, and then goes through the soak.
 //!
-//! Covers: kindling-server::release, plasmavmc-store::records
+//! Covers: kindling-server::release, feature-tables, plasmavmc-store, plasmavmc-vms, plasmavmc-hub, plasmavmc-agent,
+//! plasmavmc-guard, plasmavmc-backups, plasmavmc-client, iam-app, flashdns-nameserver, flaredb-pd
 
 use std::fs;
 

@@ -222,9 +222,13 @@ impl<'a> Cluster<'a> {
             .lines()
             .filter(|line| line.starts_with("critical") || line.starts_with("warning"))
             // That depends on the test host.
-            .filter(|line| !line.starts_with("warning: disk-slow"));
+            .filter(|line| !line.starts_with("warning: disk-slow"))
+            // After an upgrade, the soak runs at the previous release's feature level.
+            .filter(|line| !line.starts_with("warning: upgrade-not-finalized"));
         let (count, expected) = if *lock(&self.has_exposed_keys) {
             (1, "warning: keys-exposed")
+        } else if output.stdout.contains("warning: upgrade-not-finalized") {
+            (0, "warning: upgrade-not-finalized")
         } else if output.stdout.contains("warning: disk-slow") {
             (0, "warning: disk-slow")
         } else {

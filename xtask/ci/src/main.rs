@@ -101,7 +101,12 @@ impl Run {
                 ..options.clone()
             };
             let mut results = self.steps(&options, self.logs().join(part.name))?;
-            passes::record(part, (total(&results).failed == 0).then_some(digest))?;
+            let counts = total(&results);
+            let pass = passes::Pass {
+                input_digest: digest,
+                skipped: counts.skipped,
+            };
+            passes::record(part, (counts.failed == 0).then_some(pass))?;
             for result in &mut results {
                 result.name = format!("{}: {}", part.name, result.name);
             }

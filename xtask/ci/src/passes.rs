@@ -12,45 +12,67 @@ use crate::parts::Part;
 
 /// It is committed, so that a pass counts for every clone.
 pub(crate) const FILE: &str = ".config/full-passes.txt";
-const HEADER: &str =
-    "# Written by `./test --full`: the digest of each part's inputs when the part last passed.\n";
+const HEADER: &str = "# Written by `./test --full`: each part's last pass, as the digest of its inputs and the number of its skips.\n";
 
 /// A digest of the work tree's files that can affect a part.
 pub(crate) fn input_digest(part: &Part) -> Result<String> {
     Ok(input_digests(&[part])?.concat())
 }
 
-/// Those of `parts` that have not passed with today's inputs.
-pub(crate) fn stale<'a>(parts: &[&'a Part]) -> Result<Vec<&'a Part>> {
-    let passes = load()?;
-    let current = parts.iter().zip(input_digests(parts)?);
-    let stale = current.filter(|(part, digest)| passes.get(part.name) != Some(digest));
-    Ok(stale.map(|(part, _)| *part).collect())
+#[derive(Debug)]
+pub(crate) struct Pass {
+    pub(crate) input_digest: String,
+    /// Another machine may be able to run these checks.
+    pub(crate) skipped: u64,
 }
 
-/// Records a pass with the inputs `digest`. `None` withdraws the last pass, because the part has failed.
-pub(crate) fn record(part: &Part, digest: Option<String>) -> Result<()> {
+/// Those of `parts` that have not passed with today's inputs. Prints the others that passed with skips.
+pub(crate) fn stale<'a>(parts: &[&'a Part]) -> Result<Vec<&'a Part>> {
+    let passes = load()?;
+    let mut stale = vec![];
+    for (part, digest) in parts.iter().zip(input_digests(parts)?) {
+        match passes.get(part.name).filter(|pass| pass.input_digest == digest) {
+            None => stale.push(*part),
+            Some(pass) if pass.skipped > 0 => {
+                println!(
+                    "the part {0} has passed with {1} skips; `./test --full --part {0}` runs it again",
+                    part.name, pass.skipped
+                );
+            }
+            Some(_) => {}
+        }
+    }
+    Ok(stale)
+}
+
+/// `None` withdraws the last pass, because the part has failed.
+pub(crate) fn record(part: &Part, pass: Option<Pass>) -> Result<()> {
     let mut passes = load()?;
     passes.remove(part.name);
-    passes.extend(digest.map(|digest| (part.name.to_owned(), digest)));
+    passes.extend(pass.map(|pass| (part.name.to_owned(), pass)));
     let mut text = HEADER.to_owned();
-    for (name, digest) in passes {
-        writeln!(text, "{name} {digest}")?;
+    for (name, pass) in passes {
+        writeln!(text, "{name} {} {}", pass.input_digest, pass.skipped)?;
     }
     std::fs::write(FILE, text).with_context(|| format!("cannot write {FILE}"))
 }
 
 /// A line that cannot be read is no pass, so its part runs again.
-fn load() -> Result<BTreeMap<String, String>> {
+fn load() -> Result<BTreeMap<String, Pass>> {
     let text = match std::fs::read_to_string(FILE) {
         Err(error) if error.kind() == ErrorKind::NotFound => String::new(),
         result => result.with_context(|| format!("cannot read {FILE}"))?,
     };
-    let lines = text.lines().filter(|line| !line.starts_with('#'));
-    let entries = lines.filter_map(|line| line.trim().split_once(' '));
-    Ok(entries
-        .map(|(name, digest)| (name.to_owned(), digest.to_owned()))
-        .collect())
+    let parse = |line: &str| {
+        let mut words = line.split_whitespace();
+        let name = words.next()?.to_owned();
+        let pass = Pass {
+            input_digest: words.next()?.to_owned(),
+            skipped: words.next()?.parse().ok()?,
+        };
+        Some((name, pass))
+    };
+    Ok(text.lines().filter_map(parse).collect())
 }
 
 fn input_digests(parts: &[&Part]) -> Result<Vec<String>> {

@@ -120,7 +120,12 @@ impl Workspace {
             }
         }
         for (step, crates) in STEPS_OF_CRATES {
-            let is_step_edited = files.iter().any(|file| is_within(file, "xtask/src"));
+            let is_input = |file: &String| match file.as_str() {
+                "docs/benchmarks.md" => step == "speed",
+                "xtask/defences.toml" => step == "attacks",
+                _ => is_within(file, "xtask/src") || step == "speed" && is_in_server_program(file),
+            };
+            let is_step_edited = files.iter().any(is_input);
             if is_step_edited || crates.iter().any(|name| selection.packages.contains(*name)) {
                 selection.steps.insert(step);
             }
@@ -292,6 +297,11 @@ impl Workspace {
 fn is_within(file: &str, path: &str) -> bool {
     let rest = file.strip_prefix(path);
     rest.is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
+}
+
+/// Whether a file shapes every server without being in one of their crates.
+fn is_in_server_program(file: &str) -> bool {
+    is_within(file, "bin/hearthd/src") || is_within(file, "crates/base/hearth-allocator")
 }
 
 fn is_harness_or_scenario(file: &str) -> bool {
