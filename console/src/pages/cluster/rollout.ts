@@ -55,7 +55,7 @@ export async function checkRecords(release: string): Promise<void> {
   const params = { path: { release } };
   const { unreadable } = await unwrap(kindling.GET('/v1/releases/{release}/compatibility', { params }));
   const blocking = unreadable.filter(({ blocks }) => blocks);
-  const lines = blocking.map(({ description, names, fix }) => `${description} (${names.join(', ')}): ${fix}`);
+  const lines = blocking.map(({ description, fix }) => `${description}: ${fix}`);
   if (lines.length > 0) throw new Error(`${releaseName(release)} cannot read ${lines.join('. Nor ')}`);
 }
 
