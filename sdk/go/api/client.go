@@ -70,6 +70,7 @@ type request struct {
 	body            any
 	upload          *Upload
 	hasDryRun       bool
+	writeBack       *writeBack
 }
 
 // Do calls an operation that has no method. The path is given in segments, such as {"v1", "nodes"}. The body and the result
@@ -89,6 +90,13 @@ func call[T any](ctx context.Context, c *Client, r request) (*T, error) {
 func (c *Client) do(ctx context.Context, r request, result any) error {
 	if c.IsDryRun() {
 		return c.try(ctx, r, result)
+	}
+	if r.writeBack != nil {
+		body, err := c.withUnknownFields(ctx, r)
+		if err != nil {
+			return err
+		}
+		r.body = body
 	}
 	return c.retry(ctx, r, result)
 }
@@ -222,6 +230,7 @@ func decode(request string, status int, data []byte, result any) error {
 			}
 		}
 		body.Error.Status = status
+		body.Error.Reason = cmp.Or(body.Error.Reason, reasonOfOlderServer(body.Error))
 		return body.Error
 	}
 	if result == nil {

@@ -76,3 +76,19 @@ func TestAnInterruptFinishesTheChangeThatWasSentAndStartsNoOther(t *testing.T) {
 		t.Fatal(requests, err)
 	}
 }
+
+func TestTheHintDecidesTheReasonOnlyIfTheServerSendsNone(t *testing.T) {
+	for fields, expected := range map[string]string{
+		`"reason":"exceeds_every_node","hint":"reworded"`:               ReasonExceedsEveryNode,
+		`"reason":"resource_exhausted","hint":"no deletion would help"`: "resource_exhausted",
+		`"hint":"add a node, because no deletion would help"`:           ReasonExceedsEveryNode,
+		`"hint":"request less"`:                                         "resource_exhausted",
+	} {
+		client := serve(t, func(w http.ResponseWriter, _ *http.Request) {
+			http.Error(w, `{"error":{"kind":"resource_exhausted",`+fields+`}}`, http.StatusTooManyRequests)
+		})
+		if _, err := client.GetProject(t.Context(), "p"); Reason(err) != expected {
+			t.Errorf("%s: %q", fields, Reason(err))
+		}
+	}
+}

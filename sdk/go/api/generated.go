@@ -264,7 +264,8 @@ func (c *Client) GetBackupSchedule(ctx context.Context, project string, schedule
 
 // UpdateBackupSchedule calls PATCH /v1/projects/{project}/backup-schedules/{schedule}.
 func (c *Client) UpdateBackupSchedule(ctx context.Context, project string, schedule string, body BackupScheduleUpdate) (*BackupSchedule, error) {
-	return call[BackupSchedule](ctx, c, request{service: "plasmavmc", method: "PATCH", path: []string{"v1", "projects", project, "backup-schedules", schedule}, hasDryRun: true, body: body})
+	return call[BackupSchedule](ctx, c, request{service: "plasmavmc", method: "PATCH", path: []string{"v1", "projects", project, "backup-schedules", schedule}, hasDryRun: true, body: body,
+		writeBack: &writeBack{[]string{"v1", "projects", project, "backup-schedules", schedule}, []part{{"retention", "retention", known[BackupRetention]}, {"selection", "selection", known[BackupSelection]}}}})
 }
 
 // DeleteBackupSchedule calls DELETE /v1/projects/{project}/backup-schedules/{schedule}.
@@ -389,7 +390,8 @@ func (c *Client) AddNIC(ctx context.Context, project string, vm string, body Nic
 
 // UpdateNIC calls PATCH /v1/projects/{project}/vms/{vm}/nics/{index}.
 func (c *Client) UpdateNIC(ctx context.Context, project string, vm string, index string, body NicUpdate) (*Vm, error) {
-	return call[Vm](ctx, c, request{service: "plasmavmc", method: "PATCH", path: []string{"v1", "projects", project, "vms", vm, "nics", index}, hasDryRun: true, body: body})
+	return call[Vm](ctx, c, request{service: "plasmavmc", method: "PATCH", path: []string{"v1", "projects", project, "vms", vm, "nics", index}, hasDryRun: true, body: body,
+		writeBack: &writeBack{[]string{"v1", "projects", project, "vms", vm, "nics", index}, []part{{"allowed_addresses", "allowed_addresses", known[[]AllowedAddress]}}}})
 }
 
 // RemoveNIC calls DELETE /v1/projects/{project}/vms/{vm}/nics/{index}.
@@ -489,7 +491,8 @@ func (c *Client) GetBridgedNetwork(ctx context.Context, network string) (*Bridge
 
 // UpdateBridgedNetwork calls PUT /v1/bridged-networks/{network}.
 func (c *Client) UpdateBridgedNetwork(ctx context.Context, network string, body BridgedNetworkConfig) (*BridgedNetwork, error) {
-	return call[BridgedNetwork](ctx, c, request{service: "plasmavmc", method: "PUT", path: []string{"v1", "bridged-networks", network}, hasDryRun: true, body: body})
+	return call[BridgedNetwork](ctx, c, request{service: "plasmavmc", method: "PUT", path: []string{"v1", "bridged-networks", network}, hasDryRun: true, body: body,
+		writeBack: &writeBack{[]string{"v1", "bridged-networks", network}, []part{{"", "config", known[BridgedNetworkConfig]}, {"grants", "grants", known[BridgedGrants]}}}})
 }
 
 // DeleteBridgedNetwork calls DELETE /v1/bridged-networks/{network}.
@@ -509,7 +512,8 @@ func (c *Client) GetDeviceMapping(ctx context.Context, mapping string) (*DeviceM
 
 // UpdateDeviceMapping calls PUT /v1/device-mappings/{mapping}.
 func (c *Client) UpdateDeviceMapping(ctx context.Context, mapping string, body DeviceMappingConfig) (*DeviceMapping, error) {
-	return call[DeviceMapping](ctx, c, request{service: "plasmavmc", method: "PUT", path: []string{"v1", "device-mappings", mapping}, hasDryRun: true, body: body})
+	return call[DeviceMapping](ctx, c, request{service: "plasmavmc", method: "PUT", path: []string{"v1", "device-mappings", mapping}, hasDryRun: true, body: body,
+		writeBack: &writeBack{[]string{"v1", "device-mappings", mapping}, []part{{"", "config", known[DeviceMappingConfig]}}}})
 }
 
 // DeleteDeviceMapping calls DELETE /v1/device-mappings/{mapping}.
@@ -589,7 +593,8 @@ func (c *Client) GetLoadBalancer(ctx context.Context, project string, loadBalanc
 
 // UpdateLoadBalancer calls PATCH /v1/projects/{project}/load-balancers/{load_balancer}.
 func (c *Client) UpdateLoadBalancer(ctx context.Context, project string, loadBalancer string, body LoadBalancerUpdate) (*LoadBalancer, error) {
-	return call[LoadBalancer](ctx, c, request{service: "plasmavmc", method: "PATCH", path: []string{"v1", "projects", project, "load-balancers", loadBalancer}, hasDryRun: true, body: body})
+	return call[LoadBalancer](ctx, c, request{service: "plasmavmc", method: "PATCH", path: []string{"v1", "projects", project, "load-balancers", loadBalancer}, hasDryRun: true, body: body,
+		writeBack: &writeBack{[]string{"v1", "projects", project, "load-balancers", loadBalancer}, []part{{"health_check", "health_check", known[LoadBalancerHealthCheck]}, {"listeners", "listeners", known[[]LoadBalancerListener]}}}})
 }
 
 // DeleteLoadBalancer calls DELETE /v1/projects/{project}/load-balancers/{load_balancer}.
@@ -609,7 +614,8 @@ func (c *Client) GetSecurityGroup(ctx context.Context, project string, group str
 
 // ChangeSecurityRules calls POST /v1/projects/{project}/security-groups/{group}/rules.
 func (c *Client) ChangeSecurityRules(ctx context.Context, project string, group string, body SecurityRulesChange) (*SecurityGroup, error) {
-	return call[SecurityGroup](ctx, c, request{service: "plasmavmc", method: "POST", path: []string{"v1", "projects", project, "security-groups", group, "rules"}, hasDryRun: true, body: body})
+	return call[SecurityGroup](ctx, c, request{service: "plasmavmc", method: "POST", path: []string{"v1", "projects", project, "security-groups", group, "rules"}, hasDryRun: true, body: body,
+		writeBack: &writeBack{[]string{"v1", "projects", project, "security-groups", group}, []part{{"add", "rules", known[[]SecurityRule]}, {"remove", "rules", known[[]SecurityRule]}}}})
 }
 
 // DeleteSecurityGroup calls DELETE /v1/projects/{project}/security-groups/{group}. It takes [WithWhenUnused].
@@ -639,7 +645,8 @@ func (c *Client) GetQuota(ctx context.Context, project string) (*Quota, error) {
 
 // SetQuota calls PUT /v1/projects/{project}/quota.
 func (c *Client) SetQuota(ctx context.Context, project string, body QuotaLimits) (*Quota, error) {
-	return call[Quota](ctx, c, request{service: "plasmavmc", method: "PUT", path: []string{"v1", "projects", project, "quota"}, hasDryRun: true, body: body})
+	return call[Quota](ctx, c, request{service: "plasmavmc", method: "PUT", path: []string{"v1", "projects", project, "quota"}, hasDryRun: true, body: body,
+		writeBack: &writeBack{[]string{"v1", "projects", project, "quota"}, []part{{"", "limits", known[QuotaLimits]}}}})
 }
 
 // GetNetworkQuota calls GET /v1/projects/{project}/network-quota.
@@ -649,7 +656,8 @@ func (c *Client) GetNetworkQuota(ctx context.Context, project string) (*NetworkQ
 
 // SetNetworkQuota calls PUT /v1/projects/{project}/network-quota.
 func (c *Client) SetNetworkQuota(ctx context.Context, project string, body NetworkQuotaLimits) (*NetworkQuota, error) {
-	return call[NetworkQuota](ctx, c, request{service: "plasmavmc", method: "PUT", path: []string{"v1", "projects", project, "network-quota"}, hasDryRun: true, body: body})
+	return call[NetworkQuota](ctx, c, request{service: "plasmavmc", method: "PUT", path: []string{"v1", "projects", project, "network-quota"}, hasDryRun: true, body: body,
+		writeBack: &writeBack{[]string{"v1", "projects", project, "network-quota"}, []part{{"", "limits", known[NetworkQuotaLimits]}}}})
 }
 
 type AllowedAddress struct {

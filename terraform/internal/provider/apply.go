@@ -6,7 +6,6 @@ import (
 	"context"
 	"errors"
 	"slices"
-	"strings"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -35,7 +34,7 @@ func isContention(err error) bool {
 		return errors.Is(err, errExists)
 	}
 	return slices.Contains([]string{"already_exists", "conflict", "failed_precondition", "resource_exhausted"}, refusal.Kind) &&
-		!strings.Contains(refusal.Hint, "no deletion would help")
+		refusal.Reason != api.ReasonExceedsEveryNode
 }
 
 // end wakes the waiting changes, unless this one has failed.

@@ -98,6 +98,7 @@ func (g *generator) method(method, route string, op operation, used usedOperatio
 		if content, isJSON := op.RequestBody.Content["application/json"]; isJSON {
 			goType, _ := g.goType(content.Schema, "", true)
 			parameters, request = append(parameters, "body "+goType), request+", body: body"
+			request += g.writeBack(method, route, segments, content.Schema)
 		} else {
 			parameters, request = append(parameters, "upload *Upload"), request+", upload: upload"
 		}
