@@ -131,6 +131,19 @@ fn details(error: &anyhow::Error) -> (Option<String>, Option<String>) {
     (None, None)
 }
 
+/// The `reason` code of a server's refusal.
+fn reason(error: &anyhow::Error) -> Option<String> {
+    error.chain().find_map(|cause| {
+        if let Some(RestError::Refused(detail)) = cause.downcast_ref() {
+            return detail.reason.clone();
+        }
+        if let Some(client) = cause.downcast_ref::<plasmavmc_client::ClientError>() {
+            return client.reason();
+        }
+        cause.downcast_ref::<iam_client::ClientError>()?.reason()
+    })
+}
+
 /// Prints the failure and returns its exit code.
 pub(crate) fn report(error: &anyhow::Error, format: Format) -> ExitCode {
     if let Some(ExitStatus(status)) = error.downcast_ref() {
@@ -140,7 +153,7 @@ pub(crate) fn report(error: &anyhow::Error, format: Format) -> ExitCode {
         if format == Format::Json {
             to_stderr!(
                 "{}\n",
-                json!({"error": {"kind": "interrupted", "message": error.to_string()}})
+                json!({"error": {"kind": "interrupted", "reason": "interrupted", "message": error.to_string()}})
             );
         } else {
             to_stderr!("\n{error}\n");
@@ -187,6 +200,7 @@ pub(crate) fn print(error: &anyhow::Error, format: Format) {
         let kind = kind.unwrap_or(ErrorKind::Internal);
         let error = ErrorDetail {
             kind,
+            reason: Some(reason(error).unwrap_or_else(|| kind.to_string())),
             message,
             hint: hint.map(str::to_owned),
             request_id,

@@ -32,10 +32,13 @@ mod host_features;
 mod output;
 mod processes;
 mod terminal;
+#[cfg(test)]
+mod tolerance_tests;
 mod vm_wait;
 
 fn main() -> ExitCode {
     hearth_service::set_version(env!("HEARTH_VERSION"));
+    hearth_service::rest::tolerance::observe(output::unknown::record);
     let parsed = cli::command().try_get_matches();
     let (cli, table) = match parsed.and_then(|matches| {
         Ok((

@@ -3,6 +3,7 @@
 //! Text for people passes through [`escape`], because much of it was written by other users. JSON and YAML stay exact.
 
 mod columns;
+pub(crate) mod unknown;
 
 use std::io::{IsTerminal, Write};
 use std::time::Duration;
@@ -12,8 +13,10 @@ use clap::ValueEnum;
 use hearth_types::{ErrorKind, Name};
 use indicatif::{ProgressBar, ProgressStyle};
 use serde::Serialize;
+use serde_json::Value;
 
 pub(crate) use self::columns::TableOptions;
+use self::unknown::{as_sent, has_unknown_values, show_in_cells};
 use crate::failure::fail;
 
 /// How data is printed.
@@ -54,48 +57,54 @@ impl Output {
 
     /// A listing.
     pub(crate) fn list<T: Serialize + Row>(self, items: &[T]) -> Result<()> {
+        let needs_json =
+            self.format != Format::Table || !self.table.columns.is_empty() || has_unknown_values();
+        let values = if needs_json { as_sent(items)? } else { Value::Null };
         if self.format != Format::Table {
-            return self.value(items);
+            return self.value(&values);
         }
-        // Through the serializer of `value`: another one would be compiled for every listed type.
-        let values = if self.table.columns.is_empty() {
-            Vec::new()
-        } else {
-            serde_json::from_str(&serde_json::to_string_pretty(items)?)?
-        };
-        self.table
-            .print(T::HEADER, items.iter().map(Row::cells).collect(), &values)
+        let values = values.as_array().map_or(&[][..], Vec::as_slice);
+        self.rows(T::HEADER, items.iter().map(Row::cells).collect(), values)
     }
 
     /// A listing across projects. Each item gets a column and a field `project`.
     pub(crate) fn list_with_projects<T: Serialize + Row>(self, items: &[(Name, T)]) -> Result<()> {
         let (mut rows, mut values) = (Vec::new(), Vec::new());
         for (project, item) in items {
-            let mut value = serde_json::to_value(item)?;
+            let mut value = as_sent(item)?;
             value["project"] = project.as_str().into();
             values.push(value);
             rows.push([vec![project.to_string()], item.cells()].concat());
         }
         if self.format != Format::Table {
-            return self.value(&values);
+            return self.value(&values.into());
         }
-        self.table
-            .print(&[&["project"], T::HEADER].concat(), rows, &values)
+        self.rows(&[&["project"], T::HEADER].concat(), rows, &values)
+    }
+
+    fn rows(self, header: &[&str], mut rows: Vec<Vec<String>>, values: &[Value]) -> Result<()> {
+        for (row, value) in rows.iter_mut().zip(values) {
+            show_in_cells(value, header, row);
+        }
+        self.table.print(header, rows, values)
     }
 
     /// One thing: for people, names and values below one another.
-    pub(crate) fn one<T: Serialize + ?Sized>(self, item: &T, people: &[(&str, String)]) -> Result<()> {
+    pub(crate) fn one<T: Serialize + ?Sized>(self, item: &T, fields: &[(&str, String)]) -> Result<()> {
         if self.format != Format::Table {
-            return self.value(item);
+            return self.value(&as_sent(item)?);
         }
-        print(&details(people))
+        if has_unknown_values() {
+            return print(&details_with_unknown_values(&as_sent(item)?, fields));
+        }
+        print(&details(fields))
     }
 
     /// A value for programs.
-    fn value<T: Serialize + ?Sized>(self, value: &T) -> Result<()> {
+    fn value(self, value: &Value) -> Result<()> {
         match self.format {
             Format::Yaml => {
-                let text = serde_saphyr::to_string(&value).context("cannot write YAML")?;
+                let text = serde_saphyr::to_string(value).context("cannot write YAML")?;
                 print_exact(text.strip_suffix('\n').unwrap_or(&text))
             }
             _ => print_exact(&serde_json::to_string_pretty(value)?),
@@ -150,6 +159,16 @@ fn details(fields: &[(&str, String)]) -> String {
         .filter(|(_, value)| !value.is_empty())
         .map(|(name, value)| escape(&format!("{name:<width$}  {value}")));
     Vec::from_iter(lines).join("\n").trim_end().to_owned()
+}
+
+/// The same for an item that may have unknown values. One that no field shows gets a line of its own.
+fn details_with_unknown_values(item: &Value, fields: &[(&str, String)]) -> String {
+    let (names, mut cells): (Vec<&str>, Vec<String>) = fields.iter().cloned().unzip();
+    let others = show_in_cells(item, &names, &mut cells);
+    let others = others
+        .iter()
+        .map(|other| (other.field.as_str(), other.value.clone()));
+    details(&Vec::from_iter(names.into_iter().zip(cells).chain(others)))
 }
 
 /// Aligned columns without lines: easy to read, easy to cut.

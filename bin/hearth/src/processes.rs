@@ -6,19 +6,40 @@ use std::path::Path;
 
 pub(crate) use monitor_probe::Known;
 
+/// Why a port cannot be bound.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum PortHolder {
+    #[error("`{name}` (pid {pid})")]
+    Process { name: String, pid: u32 },
+    #[error("a process of another user")]
+    AnotherUser,
+    #[error("no process, but binding it fails: {0}")]
+    Unusable(String),
+}
+
+impl PortHolder {
+    pub(crate) fn may_be(&self, process: u32) -> bool {
+        match self {
+            Self::Process { pid, .. } => *pid == process,
+            Self::AnotherUser => true,
+            Self::Unusable(_) => false,
+        }
+    }
+}
+
 /// Whether somebody listens on this loopback port, and who, as far as we may see.
-pub(crate) fn holder_of(port: u16) -> Option<String> {
+pub(crate) fn holder_of(port: u16) -> Option<PortHolder> {
     match TcpListener::bind(("127.0.0.1", port)) {
         Ok(_) => None,
         Err(error) if error.kind() == std::io::ErrorKind::AddrInUse => {
-            Some(listener_name(port).unwrap_or_else(|| "a process of another user".to_owned()))
+            Some(listener(port).unwrap_or(PortHolder::AnotherUser))
         }
-        Err(error) => Some(format!("no process, but binding it fails: {error}")),
+        Err(error) => Some(PortHolder::Unusable(error.to_string())),
     }
 }
 
 /// Program and pid of the listener: from the socket's inode in /proc/net/tcp to an open file.
-fn listener_name(port: u16) -> Option<String> {
+fn listener(port: u16) -> Option<PortHolder> {
     let inode = ["/proc/net/tcp", "/proc/net/tcp6"].iter().find_map(|table| {
         let text = fs::read_to_string(table).ok()?;
         text.lines().skip(1).find_map(|line| {
@@ -39,7 +60,8 @@ fn listener_name(port: u16) -> Option<String> {
         let holds = |f: fs::DirEntry| fs::read_link(f.path()).is_ok_and(|l| l.to_string_lossy() == wanted);
         if files.flatten().any(holds) {
             let name = fs::read_to_string(entry.path().join("comm")).unwrap_or_default();
-            return Some(format!("`{}` (pid {pid})", name.trim()));
+            let name = name.trim().to_owned();
+            return Some(PortHolder::Process { name, pid });
         }
     }
     None
@@ -82,9 +104,13 @@ mod tests {
         let port = listener.local_addr().unwrap().port();
         let holder = holder_of(port).unwrap();
         assert!(
-            holder.contains(&format!("pid {}", std::process::id())),
+            holder
+                .to_string()
+                .contains(&format!("pid {}", std::process::id())),
             "{holder}"
         );
+        assert!(holder.may_be(std::process::id()));
+        assert!(!holder.may_be(std::process::id() / 10));
         drop(listener);
         assert_eq!(holder_of(port), None);
     }

@@ -309,9 +309,7 @@ fn ports(layout: &Layout) -> Vec<Finding> {
         let own = Known::from_file(&layout.pid_file(&process.name));
         for port in &process.ports {
             let Some(holder) = holder_of(*port) else { continue };
-            if own.is_some_and(|k| {
-                holder.contains(&format!("pid {}", k.pid)) || holder.contains("another user")
-            }) {
+            if own.is_some_and(|own| holder.may_be(own.pid)) {
                 continue;
             }
             findings.push(finding(

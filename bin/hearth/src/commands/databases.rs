@@ -178,7 +178,7 @@ pub(super) fn show(env: &Env, database: Database) -> Result<()> {
 
 #[derive(Serialize)]
 struct WithSettings<'a> {
-    #[serde(flatten)]
+    #[serde(flatten, serialize_with = "crate::output::unknown::flattened")]
     database: &'a DatabaseView,
     /// Null: the cluster's setting.
     gc_life_time_s: Option<u64>,

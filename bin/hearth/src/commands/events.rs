@@ -37,7 +37,8 @@ pub(crate) async fn run(env: &Env, after: Option<String>) -> Result<()> {
                 let name = |id: &VmId| names.get(id).map_or_else(|| id.to_string(), ToString::to_string);
                 format!("{now}  {}", escape(&shown(&event, name)))
             }
-            _ => json!({"id": events.position(), "event": event}).to_string(),
+            _ => json!({"id": events.position(), "event": crate::output::unknown::as_sent(&event)?})
+                .to_string(),
         };
         let mut out = std::io::stdout().lock();
         if writeln!(out, "{line}").and_then(|()| out.flush()).is_err() {

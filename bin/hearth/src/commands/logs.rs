@@ -104,7 +104,7 @@ fn show(env: &Env, entries: &[LogEntry]) -> Result<()> {
             "{} {}/{} {}",
             entry.time, entry.node, entry.process, entry.message
         ))),
-        _ => serde_json::to_string(entry),
+        _ => crate::output::unknown::as_sent(entry).map(|entry| entry.to_string()),
     };
     let lines = entries.iter().map(line).collect::<Result<Vec<_>, _>>()?;
     if lines.is_empty() {

@@ -171,9 +171,9 @@ async fn watch(env: &Env, only: Option<&Mac>) -> Result<()> {
 
 #[derive(Serialize)]
 struct MachineWithSetup<'a> {
-    #[serde(flatten)]
+    #[serde(flatten, serialize_with = "crate::output::unknown::flattened")]
     machine: &'a MetalMachine,
-    #[serde(flatten)]
+    #[serde(flatten, serialize_with = "crate::output::unknown::flattened")]
     setup: &'a MetalSetup,
 }
 

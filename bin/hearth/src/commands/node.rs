@@ -24,7 +24,7 @@ const ROLES_TIMEOUT: Duration = Duration::from_secs(3);
 /// A node as PlasmaVMC reports it, with its roles from Kindling.
 #[derive(Serialize)]
 struct NodeWithRoles {
-    #[serde(flatten)]
+    #[serde(flatten, serialize_with = "crate::output::unknown::flattened")]
     node: Node,
     /// Empty where Kindling does not respond, as in a cluster on one machine.
     #[serde(skip_serializing_if = "Vec::is_empty")]

@@ -237,15 +237,15 @@ async fn adopt_database(env: &Env, orphan: &Database, name: Option<Name>) -> Res
         name,
         project,
     };
-    let adopted = match placement_driver(env)?.adopt_orphan(&request).await {
-        Err(flaredb_client::Error::Invalid(why)) if why.ends_with("already exists") => {
+    let adopted = match placement_driver(env)?.try_adopt_orphan(&request).await {
+        Err(flaredb_client::NamingError::Taken(why)) => {
             return Err(fail(
                 ErrorKind::AlreadyExists,
                 why,
                 "give the orphan another name with `--name`",
             ));
         }
-        adopted => adopted.map_err(databases::told)?,
+        adopted => adopted.map_err(|error| databases::told(error.into()))?,
     };
     databases::show(env, adopted)?;
     note(format!(

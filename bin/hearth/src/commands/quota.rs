@@ -18,7 +18,7 @@ type Settings = [(Kind, QuotaSetting)];
 /// All quotas of a project. The first two are absent without PlasmaVMC.
 #[derive(Serialize)]
 struct Quotas<'a> {
-    #[serde(flatten)]
+    #[serde(flatten, serialize_with = "crate::output::unknown::flattened")]
     compute: Option<&'a Quota>,
     network: Option<NetworkQuota>,
     resources: &'a [ResourceQuota],

@@ -21,7 +21,7 @@ const LIST_LIMIT: usize = 100_000;
 #[derive(Serialize)]
 struct Replicated {
     vm: Name,
-    #[serde(flatten)]
+    #[serde(flatten, serialize_with = "crate::output::unknown::flattened")]
     replication: Replication,
 }
 

@@ -482,7 +482,7 @@ pub(super) fn show(env: &Env, vm: &VmDetails) -> Result<()> {
 fn show_with_guest(env: &Env, vm: &VmDetails, guest: Option<GuestInfo>) -> Result<()> {
     #[derive(serde::Serialize)]
     struct Shown<'a> {
-        #[serde(flatten)]
+        #[serde(flatten, serialize_with = "crate::output::unknown::flattened")]
         vm: &'a VmDetails,
         #[serde(skip_serializing_if = "Option::is_none")]
         guest: Option<GuestInfo>,

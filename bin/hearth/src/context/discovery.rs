@@ -9,7 +9,7 @@ use futures::stream::FuturesUnordered;
 use hearth_service::tasks::chain;
 use hearth_service::tls::anonymous_client_config;
 use hearth_types::ErrorKind;
-use monitor_core::facts::EndpointFacts;
+use monitor_core::facts::{EndpointFacts, Readiness};
 use serde::Deserialize;
 
 use crate::failure::fail;
@@ -105,13 +105,21 @@ pub(super) async fn readiness(urls: Vec<String>, ca: &Path) -> Result<Vec<Endpoi
     let client = &client(ca)?;
     let checks = urls.into_iter().map(|url| async move {
         let request = client.get(format!("{url}/readyz")).timeout(2 * PROBE_TIMEOUT);
-        let readiness = match async { request.send().await?.text().await }.await {
-            Ok(body) => Ok(format!("{:.500}", body.trim())),
-            Err(error) => Err(chain(&error.without_url())),
-        };
+        let readiness = read_readiness(request).await;
+        let readiness = readiness.map_err(|error| chain(&error.without_url()));
         EndpointFacts { url, readiness }
     });
     Ok(futures::future::join_all(checks).await)
+}
+
+async fn read_readiness(request: reqwest::RequestBuilder) -> reqwest::Result<Readiness> {
+    let response = request.send().await?;
+    let header = response.headers().get(hearth_service::health::WAITING_FOR);
+    Ok(Readiness {
+        ready: response.status() != reqwest::StatusCode::SERVICE_UNAVAILABLE,
+        waiting_for: header.and_then(|list| list.to_str().ok()).map(str::to_owned),
+        text: format!("{:.500}", response.text().await?.trim()),
+    })
 }
 
 /// The first address that reports being ready, or else the earliest in the list that responds at all. Asking them

@@ -3,8 +3,8 @@
 use std::path::Path;
 use std::time::{Duration, SystemTime};
 
-use hearth_service::error::{ErrorBody, ErrorDetail, ErrorKind};
-use hearth_service::rest::{IDEMPOTENCY_KEY, RestClient, RestError, Server, segment};
+use hearth_service::error::{ErrorDetail, ErrorKind};
+use hearth_service::rest::{IDEMPOTENCY_KEY, Payload, RestClient, RestError, Server, refusal, segment};
 use hearth_service::tls::{Identity, TlsError, anonymous_client_config};
 use reqwest::{Method, RequestBuilder, StatusCode};
 use serde::de::DeserializeOwned;
@@ -152,6 +152,19 @@ impl Session {
     }
 }
 
+impl ClientError {
+    /// The `reason` code of the server's refusal, such as `etag_mismatch`. Earlier releases send none.
+    ///
+    /// This type cannot gain a field, so the code is looked up among the last 1024 refusals that the process received.
+    #[must_use]
+    pub fn reason(&self) -> Option<String> {
+        match self {
+            Self::Api { request_id, .. } => refusal::reason_of(request_id.as_ref()?),
+            _ => None,
+        }
+    }
+}
+
 impl From<RestError> for ClientError {
     fn from(error: RestError) -> Self {
         match error {
@@ -163,6 +176,7 @@ impl From<RestError> for ClientError {
                 message,
                 hint,
                 request_id,
+                ..
             }) => Self::Api {
                 kind,
                 message,
@@ -201,7 +215,7 @@ impl AegisClient {
 
     fn with(url: &str, tls: rustls::ClientConfig) -> Result<Self> {
         Ok(Self {
-            rest: RestClient::new(SERVER, url, tls, None, TIMEOUT)?,
+            rest: RestClient::new(SERVER, url, tls, None, TIMEOUT)?.with_tolerance(crate::TOLERANCE),
             idempotency_key: None,
         })
     }
@@ -239,28 +253,24 @@ impl AegisClient {
         }
     }
 
-    pub(crate) async fn json<T: DeserializeOwned>(&self, request: RequestBuilder) -> Result<T> {
+    pub(crate) async fn json<T: DeserializeOwned + Serialize>(&self, request: RequestBuilder) -> Result<T> {
         let response = self.rest.send(request).await?;
         let status = response.status();
-        let body = response
-            .bytes()
-            .await
-            .map_err(|source| self.rest.unreachable(source))?;
+        let payload = Payload::read(response).await;
+        let payload = payload.map_err(|source| self.rest.unreachable(source))?;
         if !status.is_success() {
-            return Err(refusal(status, &body));
+            return Err(refusal(status, &payload.bytes));
         }
-        // An answer without a body reads as `null`, for calls that return `()`.
-        let body: &[u8] = if body.is_empty() { b"null" } else { &body };
-        serde_json::from_slice(body).map_err(|_| ClientError::Unexpected {
+        self.rest.decode(&payload).map_err(|_| ClientError::Unexpected {
             status: status.as_u16(),
         })
     }
 
-    pub(crate) async fn get<T: DeserializeOwned>(&self, path: &str) -> Result<T> {
+    pub(crate) async fn get<T: DeserializeOwned + Serialize>(&self, path: &str) -> Result<T> {
         self.json(self.request(Method::GET, path)).await
     }
 
-    pub(crate) async fn list<T: DeserializeOwned>(&self, path: &str) -> Result<Vec<T>> {
+    pub(crate) async fn list<T: DeserializeOwned + Serialize>(&self, path: &str) -> Result<Vec<T>> {
         let mut items = Vec::new();
         let mut next: Option<String> = None;
         for _ in 0..MAX_PAGES {
@@ -279,7 +289,7 @@ impl AegisClient {
         Ok(items)
     }
 
-    pub(crate) async fn post<T: DeserializeOwned>(
+    pub(crate) async fn post<T: DeserializeOwned + Serialize>(
         &self,
         path: &str,
         body: &(impl Serialize + Sync),
@@ -629,7 +639,7 @@ impl AegisClient {
 }
 
 fn refusal(status: StatusCode, body: &[u8]) -> ClientError {
-    if let Ok(ErrorBody { error }) = serde_json::from_slice(body) {
+    if let Some(error) = refusal::parse(status, body) {
         return RestError::Refused(error).into();
     }
     if let Ok(OAuthError {

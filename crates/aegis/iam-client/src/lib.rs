@@ -48,6 +48,7 @@ pub mod records;
 mod revocation;
 mod snapshot;
 pub mod testing;
+mod tolerance;
 mod watch;
 pub mod wire;
 
@@ -67,3 +68,4 @@ pub use iam_authz::{
 pub use index::IndexKey;
 pub use revocation::{Credential, REVOCATIONS, RevocationList, TokenSource};
 pub use snapshot::Snapshot;
+pub use tolerance::TOLERANCE;

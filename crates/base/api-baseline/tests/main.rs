@@ -6,6 +6,7 @@
 
 mod planted;
 mod stored;
+mod tolerance;
 
 use std::path::{Path, PathBuf};
 

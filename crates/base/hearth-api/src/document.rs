@@ -1,7 +1,7 @@
 //! Completes a service's OpenAPI document with the shared conventions, and derives the frame's routes from it.
 
 use axum::http::{Method, StatusCode};
-use hearth_types::ErrorKind;
+use hearth_types::{ErrorKind, ErrorReason};
 use serde_json::{Value, json};
 
 use crate::derived::{self, DerivedField, escape};
@@ -226,6 +226,11 @@ fn add_components(components: &mut Value) {
         "properties": {"error": {"$ref": "#/components/schemas/ErrorDetail"}},
     });
     let kinds = ErrorKind::ALL.map(|kind| format!("`{kind}`")).join(", ");
+    let reasons = ErrorReason::ALL.map(|reason| format!("`{}`", reason.as_str()));
+    let reason = format!(
+        "A code for programs: {}, or else the same as `kind`. Later releases add codes.",
+        reasons.join(", ")
+    );
     components["schemas"]["ErrorDetail"] = json!({
         "type": "object",
         "description": "What failed, why, and what to do next.",
@@ -234,6 +239,7 @@ fn add_components(components: &mut Value) {
             "hint": {"type": ["string", "null"], "description": "What to do next."},
             "kind": {"type": "string", "description": format!("One of {kinds}.")},
             "message": {"type": "string", "description": "What failed and why."},
+            "reason": {"type": "string", "description": reason},
             "request_id": {"type": ["string", "null"], "description": "The id of the request in the server's log."},
         },
     });

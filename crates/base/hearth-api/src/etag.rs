@@ -12,7 +12,7 @@ use axum::http::request::Parts;
 use axum::http::{HeaderValue, Method, StatusCode, Uri, header};
 use axum::response::{IntoResponse, Response};
 use chainfire_client::{Compare, Lease, Op, TableError, Txn};
-use hearth_service::error::{ApiError, ErrorKind};
+use hearth_service::error::{ApiError, ErrorKind, ErrorReason};
 use serde::Serialize;
 use tokio::time::Instant;
 
@@ -39,7 +39,7 @@ pub(crate) fn of_bytes(bytes: &[u8]) -> HeaderValue {
 /// The response to a request whose `If-Match` does not hold for `current`, the response to a GET of its resource.
 pub(crate) fn failure(request: &Parts, current: Response) -> Option<Response> {
     let changed = |message| {
-        let error = ApiError::new(ErrorKind::FailedPrecondition, message);
+        let error = ApiError::new(ErrorKind::FailedPrecondition, message).reason(ErrorReason::EtagMismatch);
         Some(
             error
                 .hint("read the resource again, then retry with its new `ETag`")

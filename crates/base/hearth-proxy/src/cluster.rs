@@ -26,6 +26,8 @@ pub(crate) struct Cluster {
 pub(crate) struct Status {
     /// Why this node is not ready. Empty if it is.
     pub(crate) problems: Vec<String>,
+    /// The same for programs; see [`hearth_service::health::WAITING_FOR`].
+    pub(crate) waiting_for: Vec<String>,
     /// The control-plane nodes as last seen, without loopback addresses.
     pub(crate) nodes: Option<BTreeSet<IpAddr>>,
 }
@@ -44,12 +46,20 @@ impl Cluster {
             return status.clone();
         }
         let (problems, members) = join(join_all(backends.iter().map(problem)), self.members()).await;
+        let not_ready = backends
+            .iter()
+            .zip(&problems)
+            .filter(|(_, problem)| problem.is_some());
+        status.waiting_for = not_ready.map(|(backend, _)| backend.name.clone()).collect();
         status.problems = problems.into_iter().flatten().collect();
         match members {
             Ok(members) => status.nodes = Some(members.iter().filter_map(address).collect()),
             // Members of the first release do not know this role. They still have a quorum.
             Err(ErrorKind::PermissionDenied) => {}
-            Err(_) => status.problems.push("Chainfire has no quorum".to_owned()),
+            Err(_) => {
+                status.problems.push("Chainfire has no quorum".to_owned());
+                status.waiting_for.push("quorum".to_owned());
+            }
         }
         *checked = Some(Instant::now());
         status.clone()

@@ -150,14 +150,14 @@ async fn version() -> Json<Value> {
     Json(json!({ "service": "api", "version": hearth_service::version() }))
 }
 
-async fn readyz(State(proxy): Shared) -> (StatusCode, String) {
-    match proxy.status().await.problems.as_slice() {
-        [] => (StatusCode::OK, "ok\n".to_owned()),
-        problems => (
-            StatusCode::SERVICE_UNAVAILABLE,
-            format!("not ready: {}\n", problems.join("; ")),
-        ),
+async fn readyz(State(proxy): Shared) -> Response {
+    let status = proxy.status().await;
+    if status.problems.is_empty() {
+        return "ok\n".into_response();
     }
+    let headers = [(hearth_service::health::WAITING_FOR, status.waiting_for.join(","))];
+    let body = format!("not ready: {}\n", status.problems.join("; "));
+    (StatusCode::SERVICE_UNAVAILABLE, headers, body).into_response()
 }
 
 /// For collectors on this node only, because the port may face the internet.

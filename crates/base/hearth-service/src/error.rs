@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use axum::Json;
 use axum::response::{IntoResponse, Response};
-pub use hearth_types::ErrorKind;
+pub use hearth_types::{ErrorKind, ErrorReason};
 use http::StatusCode;
 use serde::{Deserialize, Serialize};
 
@@ -16,6 +16,8 @@ use serde::{Deserialize, Serialize};
 pub struct ApiError {
     /// What kind of failure.
     pub kind: ErrorKind,
+    /// Set where callers must tell this failure from others of its kind.
+    pub reason: Option<ErrorReason>,
     /// What happened and why, as a lower-case sentence fragment with user input in backticks.
     pub message: String,
     /// What to do next.
@@ -36,6 +38,9 @@ pub struct ErrorBody {
 pub struct ErrorDetail {
     /// What kind of failure.
     pub kind: ErrorKind,
+    /// An [`ErrorReason`], or else the kind again. Earlier releases send none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub reason: Option<String>,
     /// What happened and why.
     pub message: String,
     /// What to do next.
@@ -52,9 +57,31 @@ impl ApiError {
     pub fn new(kind: ErrorKind, message: impl Into<String>) -> Self {
         Self {
             kind,
+            reason: None,
             message: message.into(),
             hint: None,
             source: None,
+        }
+    }
+
+    /// Adds the code by which programs recognise this failure.
+    #[must_use]
+    pub const fn reason(mut self, reason: ErrorReason) -> Self {
+        self.reason = Some(reason);
+        self
+    }
+
+    /// What the caller sees.
+    pub(crate) fn body(&self, request_id: Option<&str>) -> ErrorBody {
+        let reason = self.reason.map_or(self.kind.as_str(), ErrorReason::as_str);
+        ErrorBody {
+            error: ErrorDetail {
+                kind: self.kind,
+                reason: Some(reason.to_owned()),
+                message: self.message.clone(),
+                hint: self.hint.clone(),
+                request_id: request_id.map(str::to_owned),
+            },
         }
     }
 
@@ -143,14 +170,7 @@ impl From<ApiError> for tonic::Status {
 impl IntoResponse for ApiError {
     /// The answer without its request id; [`crate::server::serve`] adds that and logs the cause.
     fn into_response(self) -> Response {
-        let body = ErrorBody {
-            error: ErrorDetail {
-                kind: self.kind,
-                message: self.message.clone(),
-                hint: self.hint.clone(),
-                request_id: None,
-            },
-        };
+        let body = self.body(None);
         let mut response = (http_status(self.kind), Json(body)).into_response();
         if self.kind == ErrorKind::Unauthenticated {
             response.headers_mut().insert(
@@ -173,6 +193,14 @@ mod tests {
             assert!(http_status(kind).as_u16() >= 400, "{kind}");
             assert_ne!(grpc_code(kind), tonic::Code::Ok, "{kind}");
         }
+    }
+
+    #[test]
+    fn every_error_has_a_reason() {
+        let error = ApiError::new(ErrorKind::FailedPrecondition, "no");
+        let reason = |error: &ApiError| error.body(None).error.reason.unwrap();
+        assert_eq!(reason(&error), "failed_precondition");
+        assert_eq!(reason(&error.reason(ErrorReason::EtagMismatch)), "etag_mismatch");
     }
 
     #[test]

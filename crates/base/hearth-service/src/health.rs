@@ -89,6 +89,10 @@ pub fn metrics_router(health: Health) -> Router {
     Router::new().route("/metrics", get(metrics)).with_state(health)
 }
 
+/// The header in which the API proxy's `/readyz` lists, separated by commas, the services that are not ready, and
+/// `quorum` if Chainfire has none.
+pub const WAITING_FOR: &str = "hearth-waiting-for";
+
 /// Where a store tells the monitor how many milliseconds its disk takes for a sync.
 pub const SYNC_LATENCY_PATH: &str = "/internal/sync-latency";
 

@@ -1,6 +1,8 @@
 //! The core of every typed REST client: connections, bearer tokens, idempotency keys, retries and failover.
 
 mod endpoints;
+pub mod refusal;
+pub mod tolerance;
 
 use std::fmt;
 use std::sync::Arc;
@@ -9,10 +11,12 @@ use std::time::Duration;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC};
 use reqwest::redirect::Policy;
 use reqwest::{Method, Request, RequestBuilder, Response, StatusCode};
+use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use self::endpoints::Endpoints;
-use crate::error::{ErrorBody, ErrorDetail, ErrorKind};
+use self::tolerance::{Decoder, Tolerance};
+use crate::error::{ErrorDetail, ErrorKind};
 use crate::tls::TlsError;
 
 /// The request header that makes a mutation safe to repeat.
@@ -75,12 +79,39 @@ pub struct Server {
     pub hint: &'static str,
 }
 
-/// Calls one service at one or more endpoints. Clones share the connections and the current endpoint.
+/// The path of the GET that a response belongs to.
+#[derive(Clone, Debug)]
+struct ReadPath(String);
+
+/// The whole body of a response, for [`RestClient::decode`].
+#[derive(Debug)]
+pub struct Payload {
+    /// The body.
+    pub bytes: bytes::Bytes,
+    read_path: Option<ReadPath>,
+}
+
+impl Payload {
+    /// Reads the body of a response from [`RestClient::send`].
+    ///
+    /// # Errors
+    /// When the connection breaks.
+    #[crate::boxed]
+    pub async fn read(mut response: Response) -> reqwest::Result<Payload> {
+        let read_path = response.extensions_mut().remove();
+        let bytes = response.bytes().await?;
+        Ok(Payload { bytes, read_path })
+    }
+}
+
+/// Calls one service at one or more endpoints. Clones share the connections, the current endpoint and the unknown
+/// parts of what they have read.
 #[derive(Clone)]
 pub struct RestClient {
     http: reqwest::Client,
     server: Server,
     endpoints: Arc<Endpoints>,
+    decoder: Arc<Decoder>,
     timeout: Duration,
     rounds: u32,
     token: Option<String>,
@@ -136,11 +167,21 @@ impl RestClient {
             http,
             server,
             endpoints,
+            decoder: Arc::default(),
             timeout,
             rounds: 1,
             token: token.map(str::to_owned),
             idempotency_key: None,
         })
+    }
+
+    /// The same client, with its service's rules for the responses of later releases.
+    #[must_use]
+    pub fn with_tolerance(self, tolerance: Tolerance) -> Self {
+        Self {
+            decoder: Arc::new(Decoder::new(tolerance)),
+            ..self
+        }
     }
 
     /// The same client with another bearer token.
@@ -221,11 +262,23 @@ impl RestClient {
     /// [`RestError::Unreachable`].
     #[crate::boxed]
     pub async fn send(&self, request: RequestBuilder) -> Result<Response, RestError> {
-        let request = request.build().map_err(|error| self.unreachable(error))?;
+        let mut request = request.build().map_err(|error| self.unreachable(error))?;
         if request.try_clone().is_none() {
             self.reachable_url().await?;
         }
-        self.fail_over(request).await
+        let target = self.endpoints.split(request.url()).unwrap_or_default();
+        let path = target.split('?').next().unwrap_or_default();
+        let body = request.body().and_then(reqwest::Body::as_bytes);
+        let method = request.method().as_str();
+        if let Some(completed) = body.and_then(|body| self.decoder.complete(method, path, body)) {
+            *request.body_mut() = Some(completed.into());
+        }
+        let is_read = request.method() == Method::GET;
+        let mut response = self.fail_over(request).await?;
+        if is_read {
+            response.extensions_mut().insert(ReadPath(path.to_owned()));
+        }
+        Ok(response)
     }
 
     #[crate::boxed]
@@ -276,28 +329,56 @@ impl RestClient {
     ///
     /// # Errors
     /// [`RestError`].
-    #[crate::boxed]
     pub async fn body(&self, request: RequestBuilder) -> Result<Vec<u8>, RestError> {
-        let response = self.send(request).await?;
-        let status = response.status();
-        let body = response.bytes().await.map_err(|e| self.unreachable(e))?;
-        if status.is_success() {
-            return Ok(body.into());
-        }
-        match serde_json::from_slice::<ErrorBody>(&body) {
-            Ok(body) => Err(RestError::Refused(body.error)),
-            Err(_) => Err(self.unexpected(status.as_u16())),
-        }
+        Ok(self.payload(request).await?.bytes.into())
     }
 
-    /// A successful answer, read as JSON.
+    #[crate::boxed]
+    async fn payload(&self, request: RequestBuilder) -> Result<Payload, RestError> {
+        let response = self.send(request).await?;
+        let status = response.status();
+        let payload = Payload::read(response).await.map_err(|e| self.unreachable(e))?;
+        if status.is_success() {
+            return Ok(payload);
+        }
+        let refusal = refusal::parse(status, &payload.bytes);
+        Err(refusal.map_or_else(|| self.unexpected(status.as_u16()), RestError::Refused))
+    }
+
+    /// A successful response, read as JSON with [`tolerance`] for later releases.
     ///
     /// # Errors
     /// [`RestError`].
-    pub async fn json<T: DeserializeOwned>(&self, request: RequestBuilder) -> Result<T, RestError> {
-        let body = self.body(request).await?;
+    pub async fn json<T: DeserializeOwned + Serialize>(
+        &self,
+        request: RequestBuilder,
+    ) -> Result<T, RestError> {
+        let payload = self.payload(request).await?;
         // A success whose body is not ours comes from something else than the server.
-        serde_json::from_slice(&body).map_err(|_| self.unexpected(200))
+        self.decode(&payload).map_err(|_| self.unexpected(200))
+    }
+
+    /// The same without tolerance, for a response that a machine acts on, such as the order to partition its disks.
+    ///
+    /// # Errors
+    /// [`RestError`].
+    pub async fn strict_json<T: DeserializeOwned>(&self, request: RequestBuilder) -> Result<T, RestError> {
+        let payload = self.payload(request).await?;
+        serde_json::from_slice(&payload.bytes).map_err(|_| self.unexpected(200))
+    }
+
+    /// Reads a body as JSON with [`tolerance`] for later releases. An empty body is `null`, for calls that return `()`.
+    ///
+    /// # Errors
+    /// When it is not JSON, lacks a required field or has a value of another type.
+    pub fn decode<T: DeserializeOwned + Serialize>(&self, payload: &Payload) -> serde_json::Result<T> {
+        let path = payload.read_path.as_ref().map(|path| path.0.as_str());
+        let body: &[u8] = if payload.bytes.is_empty() {
+            b"null"
+        } else {
+            &payload.bytes
+        };
+        self.decoder.decode(path, body)
     }
 
     /// A successful answer that is text.

@@ -48,7 +48,7 @@ pub use self::external::{ExternalClient, ExternalConnection, serve_external};
 pub use self::forwarded::{CLIENT_ADDRESS, PROXY_IDENTITY};
 pub use self::rejected::{log_failed_handshake, log_rejected};
 pub use self::unary::{MESSAGE_PREFIX, UnaryFuture, UnaryReply, UnaryService};
-use crate::error::{ApiError, ErrorBody, ErrorDetail, ErrorKind};
+use crate::error::{ApiError, ErrorKind};
 use crate::machines::PeerNames;
 use crate::socket::Stream;
 use crate::tasks::{Kind, Tasks, chain};
@@ -597,7 +597,7 @@ async fn answer(router: Router, request: Request<Body>, remote: SocketAddr, peer
     let mut response = route(router, request, grpc).instrument(span.clone()).await;
     unread::drain(unread).await;
     if let Some(error) = response.extensions_mut().remove::<ApiError>() {
-        response = span.in_scope(|| finish_error(response, error, &id));
+        response = span.in_scope(|| finish_error(response, &error, &id));
     }
     // Every read and write of the store is a gRPC call, so there a generated id is sent only with errors.
     let send_id = !grpc || response.headers().contains_key("grpc-status");
@@ -657,21 +657,15 @@ fn next_id() -> String {
 }
 
 /// Writes the request's id into an error answer and logs the cause, once.
-fn finish_error(response: Response, error: ApiError, id: &str) -> Response {
+fn finish_error(response: Response, error: &ApiError, id: &str) -> Response {
     if matches!(error.kind, ErrorKind::Internal | ErrorKind::DataLoss) {
-        tracing::error!(error = %chain(&error), "the request failed");
+        tracing::error!(error = %chain(error), "the request failed");
     } else {
-        tracing::debug!(error = %chain(&error), kind = %error.kind, "the request was refused");
+        tracing::debug!(error = %chain(error), kind = %error.kind, "the request was refused");
     }
-    let detail = ErrorDetail {
-        kind: error.kind,
-        message: error.message,
-        hint: error.hint,
-        request_id: Some(id.to_owned()),
-    };
     let (mut parts, _) = response.into_parts();
     parts.headers.remove(http::header::CONTENT_LENGTH);
-    let body = serde_json::to_vec(&ErrorBody { error: detail }).unwrap_or_default();
+    let body = serde_json::to_vec(&error.body(Some(id))).unwrap_or_default();
     Response::from_parts(parts, Body::from(body))
 }
 

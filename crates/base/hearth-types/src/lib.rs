@@ -9,12 +9,14 @@
 //! serde uses the same text as `Display`.
 
 mod error_kind;
+mod error_reason;
 pub mod id;
 mod labels;
 mod name;
 mod page;
 
 pub use error_kind::ErrorKind;
+pub use error_reason::ErrorReason;
 pub use id::{
     BindingId, DenyId, FolderId, ImageId, OperationId, OrganisationId, PrincipalId, ProjectId, RoleId, VmId,
     VolumeId,

@@ -27,6 +27,39 @@ pub enum Error {
     Invalid(String),
 }
 
+/// Why a database did not get a name.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
+pub enum NamingError {
+    /// Another database has the name. The text is the placement driver's message.
+    #[error("{0}")]
+    Taken(String),
+    /// Any other failure.
+    #[error(transparent)]
+    Other(#[from] Error),
+}
+
+impl NamingError {
+    /// Separates the refusal of a name from the failures that the client's retry loop handles.
+    pub(crate) fn separate<T>(reply: Result<tonic::Response<T>, Status>) -> Result<Result<T, Self>, Status> {
+        match reply {
+            Err(status) if status.code() == Code::AlreadyExists => {
+                Ok(Err(Self::Taken(status.message().to_owned())))
+            }
+            reply => Ok(Ok(reply?.into_inner())),
+        }
+    }
+}
+
+impl From<NamingError> for Error {
+    fn from(error: NamingError) -> Error {
+        match error {
+            NamingError::Taken(why) => Error::Invalid(why),
+            NamingError::Other(error) => error,
+        }
+    }
+}
+
 impl From<Error> for ApiError {
     fn from(error: Error) -> ApiError {
         if let Some(why) = error.quota_exceeded() {
@@ -53,7 +86,8 @@ impl Error {
         }
     }
 
-    /// The store's message, if it refused a write because the database is full.
+    /// The store's message, if it refused a write because the database is full. kvproto carries such a refusal only
+    /// as text, so [`FULL`] is part of the protocol, and this is the one place that reads it.
     pub fn quota_exceeded(&self) -> Option<&str> {
         match self {
             Error::Invalid(why) if why.starts_with("the database `") && why.contains(FULL) => Some(why),

@@ -34,7 +34,7 @@ pub mod wire;
 
 pub use content::{Content, Item};
 pub use erase::Eraser;
-pub use error::Error;
+pub use error::{Error, NamingError};
 pub use fate::{Fate, Fates};
 pub use flaredb_core::keys::{DEFAULT, IAM, KeyspaceId, METRICS, Mode, prefix_end};
 pub use flaredb_core::tso::physical_ms;

@@ -22,7 +22,7 @@ use crate::wire::own::{
     SettleReply, SettleRequest, StatusReply, StatusRequest, StoreChange, WaitReply, WaitRequest,
 };
 use crate::wire::pdpb::{self, pd_client::PdClient};
-use crate::{Error, Result, from_wire};
+use crate::{Error, NamingError, Result, from_wire};
 
 /// The certificate that a placement driver must show.
 pub(crate) const PD_IDENTITY: &str = "service/flaredb-pd";
@@ -184,10 +184,19 @@ impl Pd {
     /// Makes a database; comes back when it can be used.
     #[hearth_service::boxed]
     pub async fn create_database(&self, request: &CreateRequest) -> Result<Database> {
-        let reply = self
-            .once(|channel| async move { DatabasesClient::new(channel).create(request.clone()).await })
-            .await?;
-        Ok(reply.into_inner())
+        Ok(self.try_create_database(request).await?)
+    }
+
+    /// The same, with an error that tells whether the name is taken.
+    #[hearth_service::boxed]
+    pub async fn try_create_database(
+        &self,
+        request: &CreateRequest,
+    ) -> std::result::Result<Database, NamingError> {
+        self.once(|channel| async move {
+            NamingError::separate(DatabasesClient::new(channel).create(request.clone()).await)
+        })
+        .await?
     }
 
     /// Changes a database's limits, and who reaches it; comes back when the stores go by it.

@@ -5,7 +5,7 @@ use crate::wire::own::{
     AdoptOrphanRequest, Database, DeleteOrphanRequest, ListOrphansReply, ListOrphansRequest,
     ReconcileRequest, RecoverRegionsReply, RecoverRegionsRequest, Rules,
 };
-use crate::{Pd, Result};
+use crate::{NamingError, Pd, Result};
 
 /// The first `conf_ver` of a region that replaces one without a quorum. All others begin at 1.
 pub const REBUILT_CONF_VER: u64 = 0;
@@ -58,10 +58,19 @@ impl Pd {
     /// Makes an orphaned keyspace a database again, with its data.
     #[hearth_service::boxed]
     pub async fn adopt_orphan(&self, request: &AdoptOrphanRequest) -> Result<Database> {
-        let reply = self
-            .once(|channel| async move { RecoveryClient::new(channel).adopt_orphan(request.clone()).await })
-            .await?;
-        Ok(reply.into_inner())
+        Ok(self.try_adopt_orphan(request).await?)
+    }
+
+    /// The same, with an error that tells whether the name is taken.
+    #[hearth_service::boxed]
+    pub async fn try_adopt_orphan(
+        &self,
+        request: &AdoptOrphanRequest,
+    ) -> std::result::Result<Database, NamingError> {
+        self.once(|channel| async move {
+            NamingError::separate(RecoveryClient::new(channel).adopt_orphan(request.clone()).await)
+        })
+        .await?
     }
 
     /// Gives up lost stores, and replaces the regions that have no quorum without them.

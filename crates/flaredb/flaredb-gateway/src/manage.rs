@@ -4,6 +4,7 @@
 
 use axum::extract::State;
 use axum::http::StatusCode;
+use flaredb_client::NamingError;
 use flaredb_client::gateway::DatabaseDescription;
 use flaredb_client::wire::own::{ChangeRequest, CreateRequest, Project};
 use flaredb_client::{Error, Pd};
@@ -85,9 +86,6 @@ fn find_project(app: &App, name: Option<&str>) -> Result<Option<Project>, ApiErr
 /// The client reports every refusal of the placement driver as [`Error::Invalid`], with its message.
 fn api_error(error: Error) -> ApiError {
     match error {
-        Error::Invalid(why) if why.ends_with("already exists") => {
-            ApiError::new(ErrorKind::AlreadyExists, why).hint("choose another name")
-        }
         Error::Invalid(why) => ApiError::new(ErrorKind::InvalidArgument, why),
         Error::Unknown(_) => ApiError::new(
             ErrorKind::DeadlineExceeded,
@@ -121,7 +119,15 @@ pub(crate) async fn create_database(
     // First, so that nothing can fail once the database exists.
     let ports = app.catalog.v1_ports(&ctx).await?;
     let _admitted = app.admit(request.project.as_ref(), &request.name).await?;
-    let created = pd.create_database(&request).await.map_err(api_error)?;
+    let created = pd
+        .try_create_database(&request)
+        .await
+        .map_err(|error| match error {
+            NamingError::Taken(why) => {
+                ApiError::new(ErrorKind::AlreadyExists, why).hint("choose another name")
+            }
+            other => api_error(other.into()),
+        })?;
     // The placement driver's transaction cannot require an open project, so check afterwards.
     if app.is_closed(request.project.as_ref()).await {
         pd.delete_database(&request.name).await.map_err(api_error)?;

@@ -106,7 +106,7 @@ impl std::fmt::Debug for CreateKey {
     }
 }
 
-#[derive(Deserialize)]
+#[derive(Serialize, Deserialize)]
 struct Keys {
     keys: Vec<KeyDetails>,
 }

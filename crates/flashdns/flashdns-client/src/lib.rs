@@ -11,10 +11,12 @@ pub mod import;
 pub mod keys;
 pub mod records;
 mod rest;
+mod tolerance;
 pub mod types;
 pub mod zones;
 
 pub use rest::DnsClient;
+pub use tolerance::TOLERANCE;
 
 /// A zone as one segment of a path. URLs drop the segment `.`, so the root is spelled as in PowerDNS's API.
 fn zone_segment(zone: &str) -> String {

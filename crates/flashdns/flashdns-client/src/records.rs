@@ -135,7 +135,7 @@ pub struct ChangeResult {
     pub id: Option<String>,
 }
 
-#[derive(Deserialize)]
+#[derive(Serialize, Deserialize)]
 struct Page {
     records: Vec<Record>,
     #[serde(default)]

@@ -35,7 +35,8 @@ impl DnsClient {
     /// [`RestError`] when the CA's file cannot be used.
     pub fn new(url: &str, ca: &Path, token: &str) -> Result<Self, RestError> {
         let tls = anonymous_client_config(ca)?;
-        let rest = RestClient::new(FLASHDNS, url, tls, Some(token), CALL_TIMEOUT)?;
+        let rest =
+            RestClient::new(FLASHDNS, url, tls, Some(token), CALL_TIMEOUT)?.with_tolerance(crate::TOLERANCE);
         Ok(Self { rest })
     }
 

@@ -276,7 +276,7 @@ pub struct PromoteZone {
     pub options: Option<ZoneUpdate>,
 }
 
-#[derive(Deserialize)]
+#[derive(Serialize, Deserialize)]
 struct Zones {
     zones: Vec<ZoneDetails>,
 }

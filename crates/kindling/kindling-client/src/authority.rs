@@ -45,6 +45,7 @@ pub fn pinned(pem: &str) -> Option<Vec<u8>> {
 fn foreign() -> RestError {
     RestError::Refused(ErrorDetail {
         kind: ErrorKind::Unauthenticated,
+        reason: None,
         message: "the server does not belong to the cluster that issued the token".to_owned(),
         hint: Some("check the address, and that you copied the whole token".to_owned()),
         request_id: None,

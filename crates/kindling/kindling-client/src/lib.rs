@@ -19,8 +19,10 @@ pub mod release;
 pub mod renewal;
 mod rest;
 mod token;
+mod tolerance;
 pub mod types;
 
 pub use authority::{authority, pinned};
 pub use rest::KindlingClient;
 pub use token::{Token, TokenError};
+pub use tolerance::TOLERANCE;

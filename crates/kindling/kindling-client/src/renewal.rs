@@ -88,6 +88,6 @@ pub async fn reissue(urls: &str, identity: &Identity) -> Result<(), ReissueError
 
 async fn send(client: KindlingClient, request: &ReissueRequest) -> Result<ReissuedCertificate, RestError> {
     let rest = client.rest;
-    rest.json(rest.request(Method::POST, "/v1/join/reissue").json(request))
+    rest.strict_json(rest.request(Method::POST, "/v1/join/reissue").json(request))
         .await
 }

@@ -56,7 +56,7 @@ impl KindlingClient {
     }
 
     pub(crate) fn with(url: &str, tls: rustls::ClientConfig, token: Option<&str>) -> Result<Self, RestError> {
-        let rest = RestClient::new(KINDLING, url, tls, token, CALL_TIMEOUT)?;
+        let rest = RestClient::new(KINDLING, url, tls, token, CALL_TIMEOUT)?.with_tolerance(crate::TOLERANCE);
         Ok(Self {
             rest,
             releases: "/v1/releases".to_owned(),
@@ -103,7 +103,7 @@ impl KindlingClient {
     /// [`RestError`]; not found on servers of the first release.
     pub async fn join_plan(&self, request: &JoinPlanRequest) -> Result<JoinPlan, RestError> {
         self.rest
-            .json(self.rest.request(Method::POST, "/v1/join/plan").json(request))
+            .strict_json(self.rest.request(Method::POST, "/v1/join/plan").json(request))
             .await
     }
 
@@ -113,7 +113,7 @@ impl KindlingClient {
     /// [`RestError`].
     pub async fn join(&self, request: &JoinRequest) -> Result<JoinAnswer, RestError> {
         self.rest
-            .json(self.rest.request(Method::POST, "/v1/join").json(request))
+            .strict_json(self.rest.request(Method::POST, "/v1/join").json(request))
             .await
     }
 
@@ -123,7 +123,7 @@ impl KindlingClient {
     /// [`RestError`].
     pub async fn seal_key(&self) -> Result<SealKey, RestError> {
         self.rest
-            .json(self.rest.request(Method::GET, "/v1/seal-key"))
+            .strict_json(self.rest.request(Method::GET, "/v1/seal-key"))
             .await
     }
 

@@ -146,7 +146,7 @@ impl Evacuation {
         let tls = rustls::ClientConfig::clone(&self.identity.client_config());
         let client = RestClient::new(PLASMAVMC, &url, tls, None, REPORT_TIMEOUT).ok()?;
         let report = client
-            .json::<ImageReport>(client.request(reqwest::Method::GET, "/internal/health"))
+            .strict_json::<ImageReport>(client.request(reqwest::Method::GET, "/internal/health"))
             .await;
         let report = report
             .inspect_err(|error| tracing::warn!(%host, %error, "cannot check which images a machine has"));

@@ -7,6 +7,7 @@
 //! Invariants: the wire types only gain fields.
 
 pub mod notifications;
+mod tolerance;
 
 use std::path::Path;
 use std::time::Duration;
@@ -16,6 +17,7 @@ use hearth_service::tls::anonymous_client_config;
 pub use monitor_core::logs::{LogEntry, LogPage, LogQuery};
 pub use monitor_core::{Finding, HealthReport, NodeHealth, NodeState, ProcessHealth, Severity};
 use reqwest::Method;
+pub use tolerance::TOLERANCE;
 
 const MONITOR: Server = Server {
     name: "the monitor",
@@ -35,7 +37,8 @@ impl MonitorClient {
     /// # Errors
     /// When the CA file cannot be used.
     pub fn new(urls: &str, ca: &Path, token: &str) -> Result<Self, RestError> {
-        RestClient::new(MONITOR, urls, anonymous_client_config(ca)?, Some(token), TIMEOUT).map(Self)
+        let rest = RestClient::new(MONITOR, urls, anonymous_client_config(ca)?, Some(token), TIMEOUT)?;
+        Ok(Self(rest.with_tolerance(TOLERANCE)))
     }
 
     /// The same client, whose changes carry this idempotency key.

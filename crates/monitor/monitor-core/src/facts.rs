@@ -147,6 +147,8 @@ pub struct ProcessFacts {
     pub last_error: Option<String>,
     /// If it does not run: one of its ports on which something else listens.
     pub taken_port: Option<u16>,
+    /// Of an API proxy that is not ready: its header `Hearth-Waiting-For`.
+    pub waiting_for: Option<String>,
 }
 
 /// Who issues a certificate.
@@ -520,8 +522,31 @@ pub struct GuardFacts {
 pub struct EndpointFacts {
     /// The address.
     pub url: String,
-    /// The body of `/readyz`, or why there was no response.
-    pub readiness: Result<String, String>,
+    /// The response to `/readyz`, or why there was none.
+    pub readiness: Result<Readiness, String>,
+}
+
+/// An API proxy's response to `/readyz`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Readiness {
+    /// False if its status is 503.
+    pub ready: bool,
+    /// Its header `Hearth-Waiting-For`.
+    pub waiting_for: Option<String>,
+    /// Its body.
+    pub text: String,
+}
+
+impl Readiness {
+    /// Whether the proxy waits for a service of this name, or for `quorum`.
+    #[must_use]
+    pub fn waits_for(&self, what: &str) -> bool {
+        match &self.waiting_for {
+            Some(list) => list.split(',').any(|name| name == what),
+            // Proxies up to release 42771329 name them only in the text, and its monitors pass on only that.
+            None => self.text.contains(what),
+        }
+    }
 }
 
 impl Machine {

@@ -19,6 +19,39 @@ pub(crate) const NO_QUERY: &[(&str, &str)] = &[];
 /// A client, with the TLS configuration that it was built from.
 type Built = (Arc<ClientConfig>, reqwest::Client);
 
+pub(crate) struct Response {
+    pub(crate) status: StatusCode,
+    pub(crate) waiting_for: Option<String>,
+    pub(crate) body: String,
+}
+
+/// Why a request did not succeed.
+#[derive(Debug, Default)]
+pub(crate) struct Failure {
+    pub(crate) message: String,
+    pub(crate) timed_out: bool,
+    /// See [`hearth_service::health::WAITING_FOR`].
+    pub(crate) waiting_for: Option<String>,
+}
+
+impl From<String> for Failure {
+    fn from(message: String) -> Self {
+        Self {
+            message,
+            ..Self::default()
+        }
+    }
+}
+
+impl From<reqwest::Error> for Failure {
+    fn from(error: reqwest::Error) -> Self {
+        Self {
+            timed_out: error.is_timeout(),
+            ..describe(&error).into()
+        }
+    }
+}
+
 /// A pool of connections. Clones share it. The default has no certificate, and all its requests fail.
 #[derive(Clone, Debug, Default)]
 pub struct Http {
@@ -57,24 +90,29 @@ impl Http {
         Ok(client)
     }
 
-    /// The status and body of a response, or why there is none.
+    /// A response, or why there is none.
     pub(crate) async fn get(
         &self,
         address: SocketAddr,
         path: &str,
         query: &(impl Serialize + Sync + ?Sized),
         timeout: Duration,
-    ) -> Result<(StatusCode, String), String> {
+    ) -> Result<Response, Failure> {
         let request = self.client()?.get(format!("https://{address}{path}"));
-        let sent = request.query(query).timeout(timeout).send().await;
-        let (mut response, mut body) = (sent.map_err(|error| describe(&error))?, vec![]);
-        while let Some(chunk) = response.chunk().await.map_err(|error| describe(&error))? {
+        let mut response = request.query(query).timeout(timeout).send().await?;
+        let mut body = vec![];
+        while let Some(chunk) = response.chunk().await? {
             if body.len() + chunk.len() > MAX_RESPONSE_BYTES {
-                return Err("the response is too large".to_owned());
+                return Err("the response is too large".to_owned().into());
             }
             body.extend_from_slice(&chunk);
         }
-        Ok((response.status(), String::from_utf8_lossy(&body).into_owned()))
+        let header = response.headers().get(hearth_service::health::WAITING_FOR);
+        Ok(Response {
+            status: response.status(),
+            waiting_for: header.and_then(|list| list.to_str().ok()).map(str::to_owned),
+            body: String::from_utf8_lossy(&body).into_owned(),
+        })
     }
 
     /// The body of a successful response.
@@ -85,13 +123,13 @@ impl Http {
         query: &(impl Serialize + Sync + ?Sized),
         timeout: Duration,
     ) -> Result<String, String> {
-        match self.get(address, path, query, timeout).await? {
-            (status, body) if status.is_success() => Ok(body),
-            (status, body) => {
-                let error = parse::<hearth_service::error::ErrorBody>(&body);
-                Err(error.map_or_else(|_| format!("HTTP {status}"), |body| body.error.message))
-            }
+        let response = self.get(address, path, query, timeout).await;
+        let Response { status, body, .. } = response.map_err(|failure| failure.message)?;
+        if status.is_success() {
+            return Ok(body);
         }
+        let error = parse::<hearth_service::error::ErrorBody>(&body);
+        Err(error.map_or_else(|_| format!("HTTP {status}"), |body| body.error.message))
     }
 }
 

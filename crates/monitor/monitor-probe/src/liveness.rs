@@ -37,7 +37,7 @@ impl Probe {
         let response = self.http.get(monitor, paths::LIVENESS, NO_QUERY, MACHINE_TIMEOUT);
         match response.await {
             // A monitor of an older release lacks the route, but it has responded.
-            Ok((_, body)) => parse(&body).unwrap_or_default(),
+            Ok(response) => parse(&response.body).unwrap_or_default(),
             Err(_) => LivenessReport::from_iter([Unresponsive::new(&member.name, None)]),
         }
     }

@@ -10,7 +10,7 @@ use monitor_core::ProcessHealth;
 use monitor_core::facts::{GuardFacts, NodeFacts, ProcessFacts};
 use serde::Deserialize;
 
-use crate::http::{NO_QUERY, TIMED_OUT, listens, parse};
+use crate::http::{Failure, NO_QUERY, listens, parse};
 use crate::{Known, Probe, chainfire, control, host, logs, raid};
 
 /// How long a process may take to say that it is ready.
@@ -53,7 +53,7 @@ impl Probe {
         let readiness = self.readiness(process).await;
         let known = Known::from_file(&pid_file);
         let mut health = ProcessHealth::default();
-        if readiness.as_ref().err().is_none_or(|why| why != TIMED_OUT) {
+        if readiness.as_ref().err().is_none_or(|failure| !failure.timed_out) {
             health.version = self.version(process).await;
         }
         health.name.clone_from(&process.name);
@@ -62,25 +62,32 @@ impl Probe {
         health.uptime_s = known.and_then(Known::age_s);
         health.memory_bytes = known.and_then(Known::resident_bytes);
         health.ports.clone_from(&process.ports);
-        health.detail = readiness.err().unwrap_or_default();
+        let failure = readiness.err().unwrap_or_default();
+        health.detail = failure.message;
         ProcessFacts {
+            waiting_for: failure.waiting_for,
             role: process.role.name.to_owned(),
             health,
             ..ProcessFacts::default()
         }
     }
 
-    pub(crate) async fn readiness(&self, process: &Process) -> Result<(), String> {
+    pub(crate) async fn readiness(&self, process: &Process) -> Result<(), Failure> {
         let Some(address) = process.listen(0) else {
             let accepts = control::accepts(&self.layout.control_socket(&process.name)).await;
             return accepts
                 .then_some(())
-                .ok_or_else(|| "control socket not responding".to_owned());
+                .ok_or_else(|| "control socket not responding".to_owned().into());
         };
-        match self.http.get(address, "/readyz", NO_QUERY, READY_TIMEOUT).await? {
-            (status, _) if status.is_success() => Ok(()),
-            (_, body) => Err(format!("{:.500}", body.trim())),
+        let response = self.http.get(address, "/readyz", NO_QUERY, READY_TIMEOUT).await?;
+        if response.status.is_success() {
+            return Ok(());
         }
+        Err(Failure {
+            message: format!("{:.500}", response.body.trim()),
+            timed_out: false,
+            waiting_for: response.waiting_for,
+        })
     }
 
     async fn version(&self, process: &Process) -> Option<String> {

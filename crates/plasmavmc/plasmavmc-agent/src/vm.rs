@@ -37,7 +37,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use hearth_service::tasks::chain;
-use plasmavmc_client::agent::{Assignment, Meter, Observed, Power, Restart, VmSpec, VmState, Volume};
+use plasmavmc_client::agent::{
+    Assignment, Meter, Observed, Power, Restart, StateCause, VmSpec, VmState, Volume,
+};
 use plasmavmc_hypervisor::{
     Adopted, DiskSpec, Ended, Hardware, Hypervisor, HypervisorError, Machine, MachineId, MachineInfo,
     MachineSpec, RunState, VolumeDisk, cpu_time_ms,
@@ -289,7 +291,8 @@ impl VmTask {
                     Some(why) => format!("{why}; the restart policy is `never`"),
                     None => "the guest shut down".to_owned(),
                 };
-                Ok(self.stay_stopped(wanted, reason).await)
+                let cause = self.crashed.map_or(StateCause::Other, |_| StateCause::Crashed);
+                Ok(self.stay_stopped(wanted, cause, reason).await)
             }
             (true, false) => self.start(wanted, &*hypervisor).await,
             (false, true) => self.stop(wanted).await,
@@ -300,19 +303,21 @@ impl VmTask {
                 } else {
                     ""
                 };
-                let next = self.stay_stopped(wanted, reason.to_owned()).await;
+                let next = self
+                    .stay_stopped(wanted, StateCause::Other, reason.to_owned())
+                    .await;
                 self.notify_stopped();
                 Ok(next)
             }
         }
     }
 
-    async fn stay_stopped(&mut self, wanted: &Assignment, reason: String) -> Next {
+    async fn stay_stopped(&mut self, wanted: &Assignment, cause: StateCause, reason: String) -> Next {
         let reason = self.presence.missing().cloned().unwrap_or(reason);
         // Slow storage must not delay the report of a stop.
-        self.report(wanted, VmState::Stopped, reason.clone());
+        self.report_cause(wanted, VmState::Stopped, cause, reason.clone());
         if Box::pin(self.grow_stopped_volumes(wanted)).await {
-            self.report(wanted, VmState::Stopped, reason);
+            self.report_cause(wanted, VmState::Stopped, cause, reason);
         }
         self.idle()
     }
@@ -801,6 +806,12 @@ impl VmTask {
         self.report_guest(wanted, state, false, reason);
     }
 
+    fn report_cause(&self, wanted: &Assignment, state: VmState, cause: StateCause, reason: String) {
+        let mut seen = self.observed(wanted, state, false, reason);
+        seen.set_cause(cause);
+        self.node.observations.put(&self.id, seen);
+    }
+
     fn report_guest(&self, wanted: &Assignment, state: VmState, paused: bool, reason: String) {
         let seen = self.observed(wanted, state, paused, reason);
         self.node.observations.put(&self.id, seen);
@@ -821,6 +832,7 @@ impl VmTask {
             seq: 0,
             state: state.into(),
             reason: self.guest_link.reason(state, reason),
+            cause: StateCause::Other.into(),
             pid: info.map_or(0, |i| i.pid),
             started_at_unix_ms: info.map_or(0, |i| i.started_at_unix_ms),
             accelerator: info.map_or_else(String::new, |i| i.accelerator.clone()),

@@ -327,6 +327,17 @@ pub struct DiskReport {
     /// one message for each missing disk, layer or state file
     #[prost(string, repeated, tag = "2")]
     pub missing: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// what those messages are about; agents up to release 42771329 leave it out
+    #[prost(message, optional, tag = "3")]
+    pub missing_disks: ::core::option::Option<MissingDisks>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct MissingDisks {
+    /// the root disk, one of its layers or a state file
+    #[prost(bool, tag = "1")]
+    pub own_files: bool,
+    #[prost(string, repeated, tag = "2")]
+    pub volume_ids: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 /// While this trash entry exists, it is moved into the disk's place before the disk is used.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -2595,6 +2606,9 @@ pub struct Observed {
     /// of a QEMU guest that runs
     #[prost(message, optional, tag = "160")]
     pub platform: ::core::option::Option<RunningPlatform>,
+    /// `reason`, for programs
+    #[prost(enumeration = "StateCause", tag = "10")]
+    pub cause: i32,
 }
 /// Counters of a guest's process, which begin anew with each.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -2821,6 +2835,41 @@ impl VmState {
             "VM_STATE_STOPPED" => Some(Self::Stopped),
             "VM_STATE_FAILED" => Some(Self::Failed),
             "VM_STATE_GONE" => Some(Self::Gone),
+            _ => None,
+        }
+    }
+}
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum StateCause {
+    /// from agents up to release 42771329
+    Unspecified = 0,
+    Other = 1,
+    /// the VM waits for its turn
+    StartOrder = 2,
+    /// the guest crashed, and its restart policy leaves it stopped
+    Crashed = 3,
+}
+impl StateCause {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "STATE_CAUSE_UNSPECIFIED",
+            Self::Other => "STATE_CAUSE_OTHER",
+            Self::StartOrder => "STATE_CAUSE_START_ORDER",
+            Self::Crashed => "STATE_CAUSE_CRASHED",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "STATE_CAUSE_UNSPECIFIED" => Some(Self::Unspecified),
+            "STATE_CAUSE_OTHER" => Some(Self::Other),
+            "STATE_CAUSE_START_ORDER" => Some(Self::StartOrder),
+            "STATE_CAUSE_CRASHED" => Some(Self::Crashed),
             _ => None,
         }
     }

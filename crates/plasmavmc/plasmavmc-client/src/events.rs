@@ -170,7 +170,7 @@ impl Lines {
                 self.position = Some(id);
             }
             // One that cannot be read is of a kind that this version does not know.
-            if let Ok(event) = serde_json::from_str(&self.data) {
+            if let Ok(event) = crate::TOLERANCE.decode(self.data.as_bytes()) {
                 self.events.push_back((event, self.position.clone()));
             }
             self.data.clear();

@@ -59,6 +59,7 @@ pub mod snapshots;
 pub mod sparse;
 pub mod startup;
 pub mod storage;
+mod tolerance;
 pub mod trace;
 pub mod trash;
 pub mod types;
@@ -72,3 +73,4 @@ pub use plasmavmc_dns::{names, relay};
 pub use rest::{
     ClientError, ImageUpload, KEY_HEADER, PlasmaClient, StaticToken, TokenProvider, digest_of, tls_from_ca,
 };
+pub use tolerance::TOLERANCE;

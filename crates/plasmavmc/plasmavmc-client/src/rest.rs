@@ -7,11 +7,12 @@ use std::time::Duration;
 
 use futures::StreamExt;
 use futures::future::BoxFuture;
-use hearth_service::rest::{RestClient, RestError, Server};
+use hearth_service::rest::{Payload, RestClient, RestError, Server, refusal};
 use hearth_types::{ErrorKind, Name, PageToken};
 use reqwest::{Method, RequestBuilder, Response, StatusCode};
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
+use serde::Serialize;
 use serde::de::DeserializeOwned;
 use sha2::{Digest, Sha256};
 use tokio::io::AsyncReadExt;
@@ -19,8 +20,8 @@ use tokio_util::io::ReaderStream;
 
 use crate::images::{ImageImport, ImageImportQuery};
 use crate::types::{
-    ErrorBody, Image, ImageFormat, ImageList, NodeList, PageQuery, Vm, VmCreate, VmList, VmMigrate, VmRescue,
-    VmStop, VmUsage, VmUsageList,
+    Image, ImageFormat, ImageList, NodeList, PageQuery, Vm, VmCreate, VmList, VmMigrate, VmRescue, VmStop,
+    VmUsage, VmUsageList,
 };
 
 /// Longest a call other than an upload may take.
@@ -112,6 +113,17 @@ impl ClientError {
             Self::Transport { .. } => Some(ErrorKind::Unavailable),
             Self::Token(_) => Some(ErrorKind::Unauthenticated),
             Self::Answer { .. } | Self::File { .. } | Self::Setup(_) => None,
+        }
+    }
+
+    /// The `reason` code of the server's refusal, such as `etag_mismatch`. Earlier releases send none.
+    ///
+    /// This type cannot gain a field, so the code is looked up among the last 1024 refusals that the process received.
+    #[must_use]
+    pub fn reason(&self) -> Option<String> {
+        match self {
+            Self::Api { detail, .. } => refusal::reason_of(detail.request_id.as_ref()?),
+            _ => None,
         }
     }
 
@@ -207,7 +219,7 @@ impl PlasmaClient {
         let rest = RestClient::new(server, base_url, config.clone(), None, CALL_TIMEOUT)
             .map_err(|error| ClientError::Setup(format!("cannot set up the HTTP client: {error}")))?;
         Ok(Self {
-            rest: rest.with_rounds(ROUNDS),
+            rest: rest.with_rounds(ROUNDS).with_tolerance(crate::TOLERANCE),
             tls: Arc::new(config),
             token,
             key: None,
@@ -232,7 +244,7 @@ impl PlasmaClient {
     }
 
     /// Sends a mutation with an idempotency key, so that it takes effect once however often it is retried.
-    pub(crate) async fn change<T: DeserializeOwned>(
+    pub(crate) async fn change<T: DeserializeOwned + Serialize>(
         &self,
         what: &'static str,
         request: RequestBuilder,
@@ -483,7 +495,7 @@ impl PlasmaClient {
         self.import_public_image(&import, progress).await
     }
 
-    pub(crate) async fn put_image<T: DeserializeOwned>(
+    pub(crate) async fn put_image<T: DeserializeOwned + Serialize>(
         &self,
         path: &str,
         upload: &ImageImport,
@@ -527,14 +539,22 @@ impl PlasmaClient {
             .await
     }
 
-    pub(crate) async fn call<T: DeserializeOwned>(
+    pub(crate) async fn call<T: DeserializeOwned + Serialize>(
         &self,
         what: &'static str,
         request: RequestBuilder,
     ) -> Result<T, ClientError> {
         let response = self.send(request).await?;
-        let bytes = response.bytes().await.map_err(|e| self.transport(e))?;
-        serde_json::from_slice(&bytes).map_err(|e| ClientError::Answer {
+        self.decode(what, response).await
+    }
+
+    pub(crate) async fn decode<T: DeserializeOwned + Serialize>(
+        &self,
+        what: &'static str,
+        response: Response,
+    ) -> Result<T, ClientError> {
+        let payload = Payload::read(response).await.map_err(|e| self.transport(e))?;
+        self.rest.decode(&payload).map_err(|e| ClientError::Answer {
             what,
             source: e.into(),
         })
@@ -581,30 +601,21 @@ fn vm_path(project: &Name, vm: &Name, rest: &str) -> String {
 /// An error answer as a [`ClientError`], also when something between us and the server made it.
 pub(crate) fn error_from(status: StatusCode, body: &[u8]) -> ClientError {
     let body = body.get(..MAX_ERROR_BYTES).unwrap_or(body);
-    let detail = serde_json::from_slice::<ErrorBody>(body).map_or_else(
-        |_| crate::types::ErrorDetail {
-            kind: kind_of(status),
+    let detail = match refusal::parse(status, body) {
+        Some(detail) => crate::types::ErrorDetail {
+            kind: detail.kind,
+            message: detail.message,
+            hint: detail.hint,
+            request_id: detail.request_id,
+        },
+        None => crate::types::ErrorDetail {
+            kind: refusal::kind_of(status),
             message: format!("the server responded with {status}"),
             hint: None,
             request_id: None,
         },
-        |body| body.error,
-    );
+    };
     ClientError::Api { status, detail }
-}
-
-const fn kind_of(status: StatusCode) -> ErrorKind {
-    match status.as_u16() {
-        401 => ErrorKind::Unauthenticated,
-        403 => ErrorKind::PermissionDenied,
-        404 => ErrorKind::NotFound,
-        409 => ErrorKind::Conflict,
-        429 => ErrorKind::ResourceExhausted,
-        502 | 503 => ErrorKind::Unavailable,
-        504 => ErrorKind::DeadlineExceeded,
-        400..=499 => ErrorKind::InvalidArgument,
-        _ => ErrorKind::Internal,
-    }
 }
 
 /// Digest of a file's bytes, hexadecimal.
@@ -630,9 +641,10 @@ mod tests {
 
     #[test]
     fn errors_are_read_from_our_body_and_from_foreign_ones() {
-        let ours = br#"{"error":{"kind":"not_found","message":"no VM `web`","hint":"list them"}}"#;
+        let ours = br#"{"error":{"kind":"not_found","message":"no VM `web`","hint":"list them","reason":"gone","request_id":"1"}}"#;
         let error = error_from(StatusCode::NOT_FOUND, ours);
         assert!(error.is_not_found());
+        assert_eq!(error.reason().as_deref(), Some("gone"));
         assert_eq!(error.to_string(), "no VM `web`; list them");
         let foreign = error_from(StatusCode::BAD_GATEWAY, b"<html>");
         assert_eq!(foreign.kind(), Some(ErrorKind::Unavailable));

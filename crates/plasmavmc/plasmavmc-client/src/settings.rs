@@ -307,6 +307,9 @@ pub struct VmDetails {
     /// Labels that its node must have.
     #[serde(default, skip_serializing_if = "is_default")]
     pub node_selector: std::collections::BTreeMap<String, String>,
+    /// Of a stopped VM: whether its guest crashed and the restart policy left it stopped.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub crashed: Option<bool>,
 }
 
 /// A floating IP that is attached to a VM.
@@ -342,6 +345,7 @@ impl From<Vm> for VmDetails {
             description: String::new(),
             floating_ips: Vec::new(),
             owns_boot_volume: None,
+            crashed: None,
             volume_class: None,
             node_selector: Default::default(),
             nics: Vec::new(),
@@ -383,7 +387,7 @@ impl PendingChange {
     }
 }
 
-#[derive(Deserialize)]
+#[derive(Serialize, Deserialize)]
 struct Page {
     items: Vec<VmDetails>,
     #[serde(default)]

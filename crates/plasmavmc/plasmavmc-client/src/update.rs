@@ -146,7 +146,7 @@ impl PlasmaClient {
         let etag = etag
             .ok_or_else(|| unreadable("it has no ETag".into()))?
             .to_owned();
-        let details = response.json().await.map_err(|error| unreadable(error.into()))?;
+        let details = self.decode("reading a VM", response).await?;
         Ok((details, etag))
     }
 

@@ -110,6 +110,7 @@ pub(crate) fn observed_record(seen: &agent::Observed, reporter: &str) -> Result<
         generation: seen.observed_generation,
         phase,
         reason: seen.reason.clone(),
+        cause: plasmavmc_store::state_cause::StateCause::of_report(seen),
         reporter: reporter.to_owned(),
         seq: seen.seq,
         pid: seen.pid,

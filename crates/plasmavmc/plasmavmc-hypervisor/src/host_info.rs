@@ -48,6 +48,8 @@ pub struct HostInfo {
     pub address_bits: Option<u32>,
     /// The optional features.
     pub features: Vec<HostFeature>,
+    /// A run of QEMU failed in a way that says nothing about the host, so a feature may be missing only for now.
+    pub inconclusive: bool,
 }
 
 /// An optional feature, which is used where it is available.

@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 
 use hearth_service::error::{ApiError, ErrorKind};
-use hearth_types::Name;
-use plasmavmc_client::agent::{DiskReport, Holdings};
+use hearth_types::{Name, VolumeId};
+use plasmavmc_client::agent::{DiskReport, Holdings, MissingDisks};
 use plasmavmc_client::trash::ROOT_FILE;
 use plasmavmc_core::{Desired, Phase, TrashSource};
 use serde::{Deserialize, Serialize};
@@ -66,7 +66,44 @@ impl DiskState {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DisksSeen {
     files: BTreeSet<String>,
+    /// Messages for people.
     pub missing: Vec<String>,
+    /// What is missing. Empty if only the messages say it.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    missing_disks: Vec<Disk>,
+}
+
+/// A part of a VM's data.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Disk {
+    /// The root disk or a firmware state file.
+    OwnFile,
+    Volume(VolumeId),
+}
+
+impl DisksSeen {
+    /// Which disks of a VM with these `volumes` are missing.
+    fn missing_of(&self, volumes: &[VolumeId]) -> Vec<Disk> {
+        if !self.missing_disks.is_empty() {
+            return self.missing_disks.clone();
+        }
+        // Agents up to release 42771329 send only messages, and its servers store only those. Each message about a
+        // volume contains the volume's ID.
+        let classify = |message: &String| {
+            let named = volumes.iter().find(|id| message.contains(&id.to_string()));
+            named.map_or(Disk::OwnFile, |id| Disk::Volume(*id))
+        };
+        self.missing.iter().map(classify).collect()
+    }
+}
+
+fn disks_of(missing: &MissingDisks) -> Vec<Disk> {
+    let own = missing.own_files.then_some(Disk::OwnFile);
+    // Every replica has the VM's own files, so an invalid ID protects the replica.
+    let volumes = missing.volume_ids.iter().take(MAX_REPORTED);
+    let volumes = volumes.map(|id| id.parse().map_or(Disk::OwnFile, Disk::Volume));
+    own.into_iter().chain(volumes).collect()
 }
 
 impl From<&DiskReport> for DisksSeen {
@@ -74,12 +111,20 @@ impl From<&DiskReport> for DisksSeen {
         Self {
             files: report.files.iter().take(MAX_REPORTED).cloned().collect(),
             missing: report.missing.iter().take(MAX_REPORTED).cloned().collect(),
+            missing_disks: report.missing_disks.as_ref().map(disks_of).unwrap_or_default(),
         }
     }
 }
 
 impl VmView {
-    /// What its node last reported as missing.
+    /// Which disks its node last reported as missing.
+    pub fn lost_disks(&self) -> Vec<Disk> {
+        let volumes = Vec::from_iter(self.record.value.volumes.iter().map(|volume| volume.id));
+        let seen = self.seen().and_then(|seen| seen.disks.as_ref());
+        seen.map(|disks| disks.missing_of(&volumes)).unwrap_or_default()
+    }
+
+    /// The node's messages about [`Self::lost_disks`].
     pub fn missing_disks(&self) -> &[String] {
         self.seen()
             .and_then(|seen| seen.disks.as_ref())
@@ -198,5 +243,41 @@ impl Store {
                 && vm.generation > 1
                 && seen.phase == Phase::Stopped);
         Ok(seen.meter.is_some() || was_filled || (!is_reimaging && self.has_run(vm).await?))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn messages_decide_what_is_missing_only_in_the_report_of_an_older_agent() {
+        let volume = VolumeId::from_uuid(Uuid::from_u128(7));
+        let missing = |message: String, missing_disks| {
+            let report = DiskReport {
+                missing: vec![message],
+                missing_disks,
+                ..DiskReport::default()
+            };
+            DisksSeen::from(&report).missing_of(&[volume])
+        };
+        let root = MissingDisks {
+            own_files: true,
+            volume_ids: vec![],
+        };
+        let data = MissingDisks {
+            own_files: false,
+            volume_ids: vec![volume.to_string()],
+        };
+        assert_eq!(
+            missing(format!("a layer from {volume} is gone"), Some(root)),
+            [Disk::OwnFile]
+        );
+        assert_eq!(missing("gone".to_owned(), Some(data)), [Disk::Volume(volume)]);
+        assert_eq!(
+            missing(format!("volume {volume}: gone"), None),
+            [Disk::Volume(volume)]
+        );
+        assert_eq!(missing("gone".to_owned(), None), [Disk::OwnFile]);
     }
 }

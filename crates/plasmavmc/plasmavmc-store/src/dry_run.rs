@@ -71,6 +71,7 @@ impl Store {
             generation: vm.generation,
             phase,
             reason: String::new(),
+            cause: None,
             reporter: "dry run".to_owned(),
             seq: last.as_ref().map_or(1, |last| last.seq + 1),
             pid: 0,

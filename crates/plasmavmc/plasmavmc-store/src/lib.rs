@@ -54,6 +54,7 @@ pub mod security;
 pub mod shutdown;
 pub mod snapshot;
 mod snapshot_plan;
+pub mod state_cause;
 pub mod storage;
 pub mod sweep;
 pub mod time;

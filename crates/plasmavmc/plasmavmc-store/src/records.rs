@@ -378,6 +378,9 @@ pub struct ObservedRecord {
     pub generation: u64,
     pub phase: Phase,
     pub reason: String,
+    /// Read it with [`Self::state_cause`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub cause: Option<crate::state_cause::StateCause>,
     /// The agent's incarnation.
     pub reporter: String,
     pub seq: u64,

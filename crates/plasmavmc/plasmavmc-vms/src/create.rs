@@ -330,13 +330,15 @@ impl Placing<'_> {
         nodes.decide(wanted, pick, rand::random()).map_err(|none| {
             self.app.metrics().placements_refused.inc();
             let is_hopeless = none.rejected.iter().all(|(_, reasons)| reasons.iter().any(holds_on_empty_node));
+            let mut error = ApiError::new(ErrorKind::ResourceExhausted, none.to_string());
             let remedy = if is_hopeless && !none.rejected.is_empty() {
-                // The Terraform provider looks for the last words.
+                error.reason = Some(hearth_types::ErrorReason::ExceedsEveryNode);
+                // The Terraform provider of release 42771329 looks for the last words.
                 "change the VM or add a node, because no deletion would help"
             } else {
                 "request less, delete unused resources or add a node"
             };
-            ApiError::new(ErrorKind::ResourceExhausted, none.to_string()).hint(format!(
+            error.hint(format!(
                 "{remedy}; `hearth node list` shows free capacity and `hearth vm create --explain` the reasons for each node"
             ))
         })

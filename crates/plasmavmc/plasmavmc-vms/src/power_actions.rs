@@ -3,7 +3,6 @@
 use hearth_service::error::{ApiError, ErrorKind};
 use iam_client::OpContext;
 use plasmavmc_client::settings::{VmDetails, VmSettings};
-use plasmavmc_client::startup;
 use plasmavmc_client::types::{VmRescue, VmStop};
 use plasmavmc_client::update::VmReboot;
 use plasmavmc_core::admission::Activity;
@@ -13,6 +12,7 @@ use plasmavmc_store::operation::{OperationRecord, OperationRef};
 use plasmavmc_store::power::{BootFrom, DesiredState};
 use plasmavmc_store::records::{ImageRecord, VmRecord};
 use plasmavmc_store::requests::WriteSet;
+use plasmavmc_store::state_cause::StateCause;
 use plasmavmc_store::time::now_ms;
 use plasmavmc_store::vm::VmView;
 use plasmavmc_store::{Stored, encode, keys, unchanged};
@@ -140,7 +140,7 @@ async fn desired_state<'i>(
             let off = matches!(view.phase(), Phase::Stopped | Phase::Failed);
             let is_queued = view
                 .seen()
-                .is_some_and(|seen| seen.reason.starts_with(startup::WAITING));
+                .is_some_and(|seen| seen.state_cause() == StateCause::StartOrder);
             (record.desired != Desired::Running || record.paused || off || is_queued).then_some(running)
         }
         PowerAction::Stop(how) => {

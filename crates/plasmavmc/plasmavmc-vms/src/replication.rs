@@ -7,6 +7,7 @@ use plasmavmc_client::replication::{self as wire, ReplicationSettings};
 use plasmavmc_core::admission::Activity;
 use plasmavmc_core::{Desired, Hypervisor, OperationKind, Placement, Resources};
 use plasmavmc_hub::node_cache::NodeCache;
+use plasmavmc_store::disks::Disk;
 use plasmavmc_store::node::NodeSnapshot;
 use plasmavmc_store::records::{AllocRecord, VmRecord};
 use plasmavmc_store::requests::WriteSet;
@@ -124,12 +125,11 @@ pub fn check_dispensable(view: &VmView) -> Result<(), ApiError> {
     let Some(replica) = vm.bootable_replica() else {
         return Ok(());
     };
-    // The message about a missing volume contains its ID.
-    let is_unreplicated = |message: &String| {
+    let is_unreplicated = |disk: &Disk| {
         let mut others = vm.volumes.iter().filter(|volume| !replica.has(volume));
-        others.any(|volume| message.contains(&volume.id.to_string()))
+        others.any(|volume| *disk == Disk::Volume(volume.id))
     };
-    if view.node_alive && view.missing_disks().iter().all(is_unreplicated) {
+    if view.node_alive && view.lost_disks().iter().all(is_unreplicated) {
         return Ok(());
     }
     let (name, node) = (&vm.name, &vm.placed.node);

@@ -23,6 +23,7 @@ use plasmavmc_store::records::{
     GroupRecord, ImageRecord, ImageUse, NetworkRecord, ObservedRecord, SecurityGroupRecord, VmRecord,
     VolumeRecord,
 };
+use plasmavmc_store::state_cause::StateCause;
 use plasmavmc_store::time::rfc3339;
 use plasmavmc_store::usage::UsageRecord;
 use plasmavmc_store::vm::VmView;
@@ -48,6 +49,10 @@ pub fn vm(view: &VmView, domain: &str) -> VmDetails {
         details.volume_class = root.class.is_shared().then(|| root.class.as_str().to_owned());
     }
     details.replication = crate::replication::shown(record);
+    if details.state == VmState::Stopped {
+        let cause = view.seen().map(|seen| seen.state_cause());
+        details.crashed = Some(cause == Some(StateCause::Crashed));
+    }
     details.pending = crate::pending::changes(view);
     details.warnings.extend(record.ha_warning());
     let has_guest_data = !record.ssh_keys.is_empty() || !record.user_data.is_empty();

@@ -218,7 +218,7 @@ async fn wait_for_data(layout: &Layout) -> Result<(ClusterRestore, bool)> {
     loop {
         tokio::time::sleep(POLL).await;
         let restore: ClusterRestore = match rest
-            .json(rest.request(reqwest::Method::GET, "/v1/cluster/restore"))
+            .strict_json(rest.request(reqwest::Method::GET, "/v1/cluster/restore"))
             .await
         {
             Err(_) if working_at.elapsed() < STUCK_LIMIT => continue,

@@ -15,7 +15,7 @@ use crate::output::{Row, note};
 struct ForwardRow<'a> {
     floating_ip: &'a str,
     address: &'a str,
-    #[serde(flatten)]
+    #[serde(flatten, serialize_with = "crate::output::unknown::flattened")]
     forward: &'a PortForward,
 }
 

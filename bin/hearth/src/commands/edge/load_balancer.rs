@@ -79,7 +79,12 @@ pub(crate) async fn run(env: &Env, command: Command) -> Result<()> {
             show(env, &client.create_load_balancer(&project, &balancer).await?)
         }
         Command::Update { name, settings } => {
-            let current = client.get_load_balancer(&project, &name).await?.health_check;
+            // `--check` replaces the check. A client that has not read the old one sends none of its unknown parts back.
+            let reader = match settings.check {
+                Some(_) => env.plasmavmc().await?,
+                None => client.clone(),
+            };
+            let current = reader.get_load_balancer(&project, &name).await?.health_check;
             let mut update = LoadBalancerUpdate::default();
             update.health_check = Some(health_check(&settings, &current));
             update.selector = given(settings.selector).map(|labels| labels.into_iter().collect());

@@ -152,18 +152,22 @@ async fn create(
 }
 
 async fn attributes(env: &Env, name: &str, set: Vec<(String, String)>, unset: &[String]) -> Result<()> {
-    let mut all = env.context.aegis().await?.user_attributes(name).await?;
-    if !set.is_empty() || !unset.is_empty() {
+    let changes = !set.is_empty() || !unset.is_empty();
+    // One client reads and writes, so that unknown fields are sent back.
+    let aegis = if changes {
+        aegis_for_credentials(env).await?
+    } else {
+        env.context.aegis().await?
+    };
+    let mut all = aegis.user_attributes(name).await?;
+    if changes {
         for key in unset.iter().chain(set.iter().map(|(key, _)| key)) {
             all.attributes.remove(key);
         }
         for (key, value) in set {
             all.attributes.entry(key).or_default().push(value);
         }
-        all = aegis_for_credentials(env)
-            .await?
-            .set_user_attributes(name, &all)
-            .await?;
+        all = aegis.set_user_attributes(name, &all).await?;
     }
     let fields: Vec<_> = all
         .attributes

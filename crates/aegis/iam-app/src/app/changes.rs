@@ -82,7 +82,8 @@ pub(super) fn refuse_ordinary_token(context: &OpContext) -> Result<(), ApiError>
         return Ok(());
     }
     let message = "an ordinary access token cannot create long-lived credentials";
-    Err(ApiError::new(ErrorKind::Unauthenticated, message).hint(format!(
+    let error = ApiError::new(ErrorKind::Unauthenticated, message);
+    Err(error.reason(hearth_types::ErrorReason::CredentialsTokenRequired).hint(format!(
         "get a token for the audience `{CREDENTIALS_AUDIENCE}`, as `hearth` does automatically; see docs/guides/sign-in.md"
     )))
 }

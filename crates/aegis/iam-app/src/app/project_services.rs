@@ -65,7 +65,7 @@ async fn send(
             TIMEOUT,
         )?;
         client
-            .json(client.request(Method::POST, PATH).json(request))
+            .strict_json(client.request(Method::POST, PATH).json(request))
             .await
     };
     response.await.map_err(|error| {

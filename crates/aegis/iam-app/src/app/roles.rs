@@ -416,6 +416,7 @@ impl Aegis {
                     ErrorKind::FailedPrecondition,
                     "`If-Match` failed: the boundary has changed",
                 )
+                .reason(hearth_types::ErrorReason::EtagMismatch)
                 .hint("read it again, then retry with its new `ETag`"));
             }
             principal.boundary = match &wanted.limit {

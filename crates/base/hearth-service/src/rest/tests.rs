@@ -12,6 +12,10 @@ async fn start(tasks: &Tasks, status: u16) -> (String, Arc<AtomicUsize>) {
         counter.fetch_add(usize::from(uri.path() == "/v1/x"), Ordering::SeqCst);
         (StatusCode::from_u16(status).unwrap(), uri.to_string())
     });
+    (listen(tasks, router).await, calls)
+}
+
+async fn listen(tasks: &Tasks, router: axum::Router) -> String {
     let listener = Listener::bind(([127, 0, 0, 1], 0).into()).await.unwrap();
     let url = format!("http://{}", listener.local_addr());
     let options = ServeOptions {
@@ -23,7 +27,7 @@ async fn start(tasks: &Tasks, status: u16) -> (String, Arc<AtomicUsize>) {
     };
     let serving = serve(listener, router, options, tasks.clone());
     tasks.spawn("server", Kind::Background, async { Ok(serving.await?) });
-    (url, calls)
+    url
 }
 
 fn client(urls: &[&str]) -> RestClient {
@@ -97,4 +101,33 @@ async fn a_mutation_is_repeated_only_with_an_idempotency_key() {
 fn a_name_stays_one_segment() {
     assert_eq!(segment("p.h.i."), "p.h.i.");
     assert_eq!(segment("a/../b?c"), "a%2F..%2Fb%3Fc");
+}
+
+#[tokio::test]
+async fn a_client_and_its_clones_send_back_what_they_did_not_understand() {
+    #[derive(Serialize, serde::Deserialize)]
+    #[serde(deny_unknown_fields)]
+    struct Limits {
+        vms: u32,
+    }
+    const TOLERANCE: Tolerance = Tolerance {
+        stand_ins: &[],
+        write_backs: &[tolerance::WriteBack::body("/v1/{project}/limits", "")],
+    };
+    let tasks = Tasks::new();
+    let echo = axum::routing::get(async || r#"{"vms":1,"gpus":2}"#).put(async |body: String| body);
+    let url = listen(&tasks, axum::Router::new().fallback_service(echo)).await;
+    let rest = client(&[&format!("{url}/prefix")]).with_tolerance(TOLERANCE);
+    let put = async |rest: RestClient, path: &str| -> serde_json::Value {
+        let request = rest.request(Method::PUT, path).json(&Limits { vms: 5 });
+        rest.json(request).await.unwrap()
+    };
+
+    let get = || rest.request(Method::GET, "/v1/a/limits");
+    assert!(rest.strict_json::<Limits>(get()).await.is_err());
+    assert_eq!(rest.json::<Limits>(get()).await.unwrap().vms, 1);
+    let kept = put(rest.with_idempotency_key("k"), "/v1/a/limits").await;
+    assert_eq!(kept, serde_json::json!({"vms": 5, "gpus": 2}));
+    assert_eq!(put(rest, "/v1/b/limits").await, serde_json::json!({"vms": 5}));
+    tasks.stop("done");
 }

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use flaredb_core::keys::Mode;
 use hearth_service::rest::{RestClient, RestError, segment};
 use reqwest::{Method, RequestBuilder};
-use serde::Deserialize;
+use serde::{Deserialize, Serialize};
 
 use super::GatewayClient;
 use crate::Pair;
@@ -22,7 +22,7 @@ pub struct GatewayKeys {
     mode: Mode,
 }
 
-#[derive(Deserialize)]
+#[derive(Serialize, Deserialize)]
 struct Page {
     keys: Vec<String>,
     #[serde(default)]

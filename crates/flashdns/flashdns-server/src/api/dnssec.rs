@@ -263,6 +263,7 @@ impl App {
                 ErrorKind::Unauthenticated,
                 "an ordinary access token cannot export private keys",
             )
+            .reason(hearth_types::ErrorReason::CredentialsTokenRequired)
             .hint(format!(
                 "use `hearth dns export-keys`, an API key, or a token for the audience `{DNS_KEYS_AUDIENCE}`"
             )));

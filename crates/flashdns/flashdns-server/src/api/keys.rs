@@ -179,6 +179,7 @@ impl App {
         }
         if self.keys_need_credentials_token && parent.is_none() && !ctx.actor().can_make_credentials() {
             return Err(ApiError::new(ErrorKind::Unauthenticated, "an ordinary access token cannot create long-lived credentials")
+                .reason(hearth_types::ErrorReason::CredentialsTokenRequired)
                 .hint(format!("upgrade `hearth`, or use an API key or a token for the audience `{DNS_KEYS_AUDIENCE}`; an administrator \
                      can also turn off `flashdns.keys_need_credentials_token`")));
         }

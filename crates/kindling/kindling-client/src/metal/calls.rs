@@ -39,7 +39,7 @@ impl KindlingClient {
     /// [`RestError`].
     pub async fn hello(&self, hello: &Hello) -> Result<Instruction, RestError> {
         self.rest
-            .json(self.rest.request(Method::POST, "/v1/installer/hello").json(hello))
+            .strict_json(self.rest.request(Method::POST, "/v1/installer/hello").json(hello))
             .await
     }
 
@@ -58,7 +58,7 @@ impl KindlingClient {
     /// [`RestError`]; a refusal when this machine does not install.
     pub async fn claim_token(&self, claim: &Claim) -> Result<MadeToken, RestError> {
         self.rest
-            .json(self.rest.request(Method::POST, "/v1/installer/token").json(claim))
+            .strict_json(self.rest.request(Method::POST, "/v1/installer/token").json(claim))
             .await
     }
 

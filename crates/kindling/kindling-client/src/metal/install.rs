@@ -200,7 +200,7 @@ impl KindlingClient {
     /// [`RestError`]; older servers have only [`KindlingClient::hello`].
     pub async fn register(&self, registration: &Registration) -> Result<Action, RestError> {
         let request = self.rest.request(Method::POST, "/v1/installer/register");
-        self.rest.json(request.json(registration)).await
+        self.rest.strict_json(request.json(registration)).await
     }
 
     /// Approves a machine with a disk and network layout.

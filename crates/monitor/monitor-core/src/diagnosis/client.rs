@@ -18,7 +18,7 @@ pub fn diagnose_endpoints(endpoints: &[EndpointFacts]) -> Vec<Finding> {
             .iter()
             .filter_map(|endpoint| endpoint.readiness.as_ref().ok())
     };
-    let lost_quorum = responses().count() > 0 && responses().all(|body| body.contains("no quorum"));
+    let lost_quorum = responses().count() > 0 && responses().all(|response| response.waits_for("quorum"));
     let mut findings = vec![];
     if lost_quorum {
         let cause = format!(
@@ -32,8 +32,8 @@ pub fn diagnose_endpoints(endpoints: &[EndpointFacts]) -> Vec<Finding> {
     }
     for EndpointFacts { url, readiness } in endpoints {
         findings.push(match readiness {
-            Ok(body) if lost_quorum || !body.starts_with("not ready") => continue,
-            Ok(body) => PROCESS_NOT_READY.finding("", format!("{url} is {body}"), doctor),
+            Ok(response) if lost_quorum || response.ready => continue,
+            Ok(response) => PROCESS_NOT_READY.finding("", format!("{url} is {}", response.text), doctor),
             Err(why) if why.contains("certificate expired") => {
                 CERTIFICATE_EXPIRED.finding("", format!("the certificate of {url} has expired"), &clocks)
             }

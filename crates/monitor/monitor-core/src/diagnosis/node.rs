@@ -248,5 +248,10 @@ fn waits_for_backend(process: &ProcessFacts, facts: &NodeFacts) -> bool {
         .processes
         .iter()
         .filter(|other| !other.health.ready && other.role != "api");
-    process.role == "api" && broken.any(|other| process.health.detail.contains(&other.role))
+    let readiness = crate::facts::Readiness {
+        ready: process.health.ready,
+        waiting_for: process.waiting_for.clone(),
+        text: process.health.detail.clone(),
+    };
+    process.role == "api" && broken.any(|other| readiness.waits_for(&other.role))
 }

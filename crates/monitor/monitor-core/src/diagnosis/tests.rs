@@ -698,10 +698,16 @@ fn an_isolated_observer_does_not_call_others_down() {
 
 #[test]
 fn a_client_without_a_report_diagnoses_the_api_addresses() {
+    // A header follows the text after `|`.
+    let response = |text: &str| Readiness {
+        ready: text == "ok",
+        waiting_for: text.split_once('|').map(|(_, header)| header.to_owned()),
+        text: text.to_owned(),
+    };
     let check = |results: &[Result<&str, &str>]| {
         let endpoint = |result: &Result<&str, &str>| EndpointFacts {
             url: "https://a".to_owned(),
-            readiness: result.map(str::to_owned).map_err(str::to_owned),
+            readiness: result.map(response).map_err(str::to_owned),
         };
         names(&diagnose_endpoints(
             &results.iter().map(endpoint).collect::<Vec<_>>(),
@@ -709,6 +715,8 @@ fn a_client_without_a_report_diagnoses_the_api_addresses() {
     };
     let no_quorum = Ok("not ready: aegis is not ready; Chainfire has no quorum");
     assert_eq!(check(&[Ok("ok")]), "");
+    assert_eq!(check(&[Ok("reworded|aegis,quorum")]), "chainfire-no-quorum@");
+    assert_eq!(check(&[Ok("aegis: no quorum|aegis")]), "process-not-ready@");
     assert_eq!(
         check(&[no_quorum, Err("refused")]),
         "chainfire-no-quorum@ api-unreachable@"

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use hearth_service::fs::write_atomic;
 use hearth_service::tasks::chain;
-use plasmavmc_client::agent::{Assignment, DiskReport, VmSpec, VmState};
+use plasmavmc_client::agent::{Assignment, DiskReport, MissingDisks, VmSpec, VmState};
 use plasmavmc_client::trash::ROOT_FILE;
 use plasmavmc_hypervisor::Hypervisor;
 use plasmavmc_hypervisor::kvm::state_files;
@@ -103,6 +103,10 @@ impl VmTask {
             .iter()
             .filter_map(|check| Some(chain(check.as_ref().err()?)))
             .collect();
+        let mut missing_disks = MissingDisks {
+            own_files: !missing.is_empty(),
+            volume_ids: Vec::new(),
+        };
         for volume in volumes_of(spec) {
             // A running guest must stay manageable while shared storage hangs. A volume leaves the trash when it is hot-plugged.
             let is_in_trash = volume.restore.is_some() && !self.hotplug.has_seen(volume);
@@ -110,7 +114,8 @@ impl VmTask {
                 continue;
             }
             if let Err(error) = self.node.volumes.check_present(volume) {
-                // The control plane tells by the ID whether a replica has the volume.
+                missing_disks.volume_ids.push(volume.volume_id.clone());
+                // A server of release 42771329 looks for the ID in the message.
                 let (id, message) = (&volume.volume_id, chain(&error));
                 missing.push(if message.contains(id) {
                     message
@@ -130,6 +135,7 @@ impl VmTask {
             report: DiskReport {
                 files: files.into_iter().collect(),
                 missing,
+                missing_disks: Some(missing_disks),
             },
             unconfirmed: is_incomplete && !is_current && self.machine.is_none(),
         };

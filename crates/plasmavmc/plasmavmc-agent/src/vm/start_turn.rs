@@ -2,7 +2,7 @@
 
 use std::time::{Duration, UNIX_EPOCH};
 
-use plasmavmc_client::agent::{Assignment, Power, VmState};
+use plasmavmc_client::agent::{Assignment, Power, StateCause, VmState};
 use plasmavmc_client::startup::WAITING;
 use tokio::time::Instant;
 
@@ -14,15 +14,17 @@ pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(500);
 impl VmTask {
     /// Whether a VM that could start must not do so yet. Reports the reason.
     pub(super) fn must_wait(&mut self, wanted: &Assignment) -> bool {
+        let mut cause = StateCause::Other;
         let reason = if self.node.vms.is_going_down() {
             "this node is shutting down".to_owned()
         } else if let Some(earlier) = self.node.start_queue.blocker(&self.id, Instant::now()) {
+            cause = StateCause::StartOrder;
             format!("{WAITING}, after `{earlier}`; `hearth vm start` starts it now")
         } else {
             return false;
         };
         self.hotplug.clear(wanted);
-        self.report(wanted, VmState::Preparing, reason);
+        self.report_cause(wanted, VmState::Preparing, cause, reason);
         true
     }
 

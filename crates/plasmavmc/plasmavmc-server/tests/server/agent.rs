@@ -382,6 +382,8 @@ impl Talk {
 
     fn observed(&self, guest: &Guest, state: VmState) -> Observed {
         Observed {
+            // As an older agent, so that the server must classify the text.
+            cause: 0,
             vm_id: guest.assignment.vm_id.clone(),
             epoch: guest.assignment.epoch,
             observed_generation: guest.assignment.generation,

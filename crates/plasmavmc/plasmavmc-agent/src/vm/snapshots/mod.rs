@@ -12,7 +12,7 @@ mod clone;
 mod disk_set;
 mod reclaim;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use hearth_service::tasks::chain;
@@ -34,6 +34,8 @@ use reclaim::Reclaim;
 pub(super) struct Snapshots {
     epoch: u64,
     seen: BTreeMap<String, SnapshotSeen>,
+    /// Those of `seen` that failed because their data is not on the disks.
+    lost: BTreeSet<String>,
     /// Unpinned, and reported as deleted once their space has been reclaimed.
     unpinned: Vec<String>,
     /// The id of the rollback that has ended, and why it was refused.
@@ -70,12 +72,18 @@ impl Snapshots {
 
     /// The disks have changed, so each snapshot is looked up again.
     pub(super) fn recheck(&mut self) {
+        let lost = std::mem::take(&mut self.lost);
         self.seen
-            .retain(|_, seen| seen.status() != SnapshotStatus::Ready && seen.error != MISSING);
+            .retain(|id, seen| seen.status() != SnapshotStatus::Ready && !lost.contains(id));
     }
 
     fn status(&self, id: &str) -> SnapshotStatus {
         self.seen.get(id).map(SnapshotSeen::status).unwrap_or_default()
+    }
+
+    fn note_lost(&mut self, id: &str) {
+        self.note(id, SnapshotStatus::Failed, MISSING.to_owned(), false);
+        self.lost.insert(id.to_owned());
     }
 
     fn note(&mut self, id: &str, status: SnapshotStatus, error: String, consistent: bool) {
@@ -85,6 +93,7 @@ impl Snapshots {
             error,
             consistent,
         };
+        self.lost.remove(id);
         self.seen.insert(id.to_owned(), seen);
     }
 }
@@ -189,13 +198,13 @@ impl VmTask {
             volume_ids.retain(|id| *id != volume.volume_id);
         }
         let disks = self.claim_disks(spec, &volume_ids).await?;
-        let (status, error, consistent) = if deleting {
+        let (status, consistent) = if deleting {
             disks.delete(&id).await?;
             self.node.fail_points.reach("agent.snapshot.unpinned").await;
             self.snapshots.unpinned.push(snapshot.id.clone());
-            (SnapshotStatus::Pending, "", false)
+            (SnapshotStatus::Pending, false)
         } else if disks.find(&id).await?.is_some() {
-            (SnapshotStatus::Ready, "", false)
+            (SnapshotStatus::Ready, false)
         } else if snapshot.goal() == SnapshotGoal::Create {
             disks.delete(&id).await?;
             let (capture, consistent) = self.capture(&disks, &id).await?;
@@ -203,12 +212,13 @@ impl VmTask {
             disks.pin(&capture, &self.id)?;
             self.node.fail_points.reach("agent.snapshot.pinned").await;
             tracing::info!(vm = %self.id, snapshot = snapshot.name, consistent, "snapshot created");
-            (SnapshotStatus::Ready, "", consistent)
+            (SnapshotStatus::Ready, consistent)
         } else {
-            (SnapshotStatus::Failed, MISSING, false)
+            self.snapshots.note_lost(&snapshot.id);
+            return Ok(());
         };
         self.snapshots
-            .note(&snapshot.id, status, error.to_owned(), consistent);
+            .note(&snapshot.id, status, String::new(), consistent);
         Ok(())
     }
 

@@ -1,6 +1,6 @@
 //! The Hyper-V enlightenments of Windows guests, which not every KVM has.
 
-use super::query;
+use super::{TrialError, query};
 
 /// See QEMU's `docs/system/i386/hyperv.rst`. These need nothing of the host's CPU, only of its kernel.
 const ENLIGHTENMENTS: [(&str, &str); 10] = [
@@ -16,9 +16,6 @@ const ENLIGHTENMENTS: [(&str, &str); 10] = [
     ("hv-ipi", "on"),
 ];
 
-/// Begins the reason of a trial that says nothing about the host.
-pub(super) const INCONCLUSIVE: &str = "the probe failed and will be repeated";
-
 /// QEMU's arguments for the enlightenments.
 pub(crate) fn arguments() -> impl Iterator<Item = String> {
     ENLIGHTENMENTS
@@ -27,15 +24,15 @@ pub(crate) fn arguments() -> impl Iterator<Item = String> {
 }
 
 /// Creates a vCPU with the enlightenments. Nothing less shows whether KVM accepts their registers.
-pub(super) async fn probe(program: &str) -> Result<(), String> {
+pub(super) async fn probe(program: &str) -> Result<(), TrialError> {
     let trial = query::host_vcpu(program, arguments().collect()).await;
     trial.map(drop).map_err(|why| {
         let message = why.to_lowercase();
         let refusals = ["hyper-v", "hyperv", "msr", "not implemented"];
         if refusals.iter().any(|word| message.contains(word)) {
-            format!("KVM refuses the enlightenments: {why}")
+            TrialError::Unsupported(format!("KVM refuses the enlightenments: {why}"))
         } else {
-            format!("{INCONCLUSIVE}: {why}")
+            TrialError::Inconclusive(format!("the probe failed and will be repeated: {why}"))
         }
     })
 }

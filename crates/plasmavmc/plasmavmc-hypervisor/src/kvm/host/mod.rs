@@ -37,7 +37,15 @@ const OPTIONAL: [&str; 9] = [
 /// The physical address bits of an emulated CPU.
 const TCG_ADDRESS_BITS: u32 = 40;
 
-const TRIAL_FAILED: &str = "QEMU does not start as another user";
+/// Why a trial run of QEMU did not show that a feature works.
+#[derive(Debug, thiserror::Error)]
+enum TrialError {
+    #[error("{0}")]
+    Unsupported(String),
+    /// The host may only have been busy.
+    #[error("{0}")]
+    Inconclusive(String),
+}
 
 /// The result is valid for one QEMU binary and one accelerator.
 type CacheKey = (Option<(PathBuf, SystemTime)>, AcceleratorKind);
@@ -135,6 +143,7 @@ impl HostProbe {
                 query::run(Command::new(&self.settings.program), kind).await,
             ),
         };
+        let inconclusive = matches!(confinement, Err(TrialError::Inconclusive(_)));
         let runs = qemu
             .as_ref()
             .map(drop)
@@ -151,7 +160,7 @@ impl HostProbe {
         let checks = [
             (QEMU, runs.clone()),
             (KVM, kvm.ok_or_else(|| accelerator.reason.clone())),
-            (CONFINEMENT, confinement),
+            (CONFINEMENT, confinement.map_err(|why| why.to_string())),
             (
                 CGROUP,
                 self.unless_disabled(CGROUP, || Cgroups::new(&self.settings).enable(&self.root)),
@@ -172,6 +181,7 @@ impl HostProbe {
             missing: self.unless_disabled(name, || check).err(),
         });
         info.features = features.into();
+        info.inconclusive = inconclusive;
         match kind {
             AcceleratorKind::Kvm => self.probe_vcpu(&mut info).await,
             AcceleratorKind::Tcg => info.address_bits = Some(TCG_ADDRESS_BITS),
@@ -188,11 +198,12 @@ impl HostProbe {
         }
         let missing = match self.unless_disabled(HYPER_V, || Ok(())) {
             Ok(()) => hyper_v::probe(program).await.err(),
-            Err(disabled) => Some(disabled),
+            Err(disabled) => Some(TrialError::Unsupported(disabled)),
         };
+        info.inconclusive |= matches!(missing, Some(TrialError::Inconclusive(_)));
         info.features.push(HostFeature {
             name: HYPER_V,
-            missing,
+            missing: missing.map(|why| why.to_string()),
         });
     }
 
@@ -204,13 +215,16 @@ impl HostProbe {
     }
 
     /// The query runs in a sandbox like a guest's, which proves that QEMU works there.
-    async fn query_confined(&self, accelerator: AcceleratorKind) -> Result<Supported, String> {
+    async fn query_confined(&self, accelerator: AcceleratorKind) -> Result<Supported, TrialError> {
         if self.settings.confinement == Confinement::Off {
-            return Err("disabled in the agent's configuration".to_owned());
+            return Err(TrialError::Unsupported(
+                "disabled in the agent's configuration".to_owned(),
+            ));
         }
-        let command = sandbox::trial_command(&self.settings.program, &self.root, accelerator)?;
+        let command = sandbox::trial_command(&self.settings.program, &self.root, accelerator)
+            .map_err(TrialError::Unsupported)?;
         let answers = query::run(command, accelerator).await;
-        answers.map_err(|why| format!("{TRIAL_FAILED}: {why}"))
+        answers.map_err(|why| TrialError::Inconclusive(format!("QEMU does not start as another user: {why}")))
     }
 
     fn direct_io(&self) -> Result<(), String> {
@@ -241,11 +255,7 @@ pub(super) fn is_qemu_9_or_later(version: &str) -> bool {
 
 /// A run of QEMU may have failed only because the host was busy, which must not cost guests a feature for good.
 fn is_final(info: &HostInfo) -> bool {
-    let failed = |feature, prefix| info.missing(feature).is_some_and(|why| why.starts_with(prefix));
-    info.has(QEMU)
-        && info.address_bits.is_some()
-        && !failed(CONFINEMENT, TRIAL_FAILED)
-        && !failed(HYPER_V, hyper_v::INCONCLUSIVE)
+    info.has(QEMU) && info.address_bits.is_some() && !info.inconclusive
 }
 
 fn can_open(device: &str) -> Result<(), String> {

@@ -1,0 +1,186 @@
+//! Shows the fields and enum values of later releases, which the clients' types leave out or replace by stand-ins.
+//!
+//! Commands print typed responses, or parts of them. Each part is looked up by its JSON among the responses that this
+//! process has received.
+
+use std::collections::HashMap;
+use std::sync::{LazyLock, Mutex, MutexGuard, PoisonError};
+
+use hearth_service::rest::tolerance::{Received, UnknownValue, restore};
+use serde::{Serialize, Serializer};
+use serde_json::Value;
+
+/// Maximum number of remembered parts, for commands that follow a stream. Above it, the older responses are dropped.
+const MAX_PARTS: usize = 200_000;
+
+#[derive(Default)]
+struct Responses {
+    /// What the server sent, by what was understood of it, for each object and array in which the two differ.
+    sent: HashMap<Value, Value>,
+    unknown_values: Vec<UnknownValue>,
+}
+
+static RESPONSES: LazyLock<Mutex<Responses>> = LazyLock::new(Mutex::default);
+
+fn responses() -> MutexGuard<'static, Responses> {
+    RESPONSES.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// Remembers a response, and warns once of each unknown value.
+pub(crate) fn record(response: &Received) {
+    let mut responses = responses();
+    if responses.sent.len() > MAX_PARTS {
+        responses.sent.clear();
+    }
+    responses.insert(&response.known, &response.sent);
+    for unknown in &response.unknown_values {
+        if !responses.unknown_values.contains(unknown) {
+            super::note(format!(
+                "warning: this version of `hearth` does not know the {} `{}`, and treats it as `{}`; upgrade `hearth`",
+                unknown.field, unknown.value, unknown.stand_in
+            ));
+            responses.unknown_values.push(unknown.clone());
+        }
+    }
+}
+
+impl Responses {
+    fn insert(&mut self, known: &Value, sent: &Value) {
+        match (known, sent) {
+            (Value::Object(fields), Value::Object(_)) if !fields.is_empty() => {
+                for (name, field) in fields {
+                    self.insert(field, &sent[name]);
+                }
+            }
+            (Value::Array(items), Value::Array(sent)) if !items.is_empty() => {
+                for (item, sent) in items.iter().zip(sent) {
+                    self.insert(item, sent);
+                }
+            }
+            // Anything else is too common to identify a part.
+            _ => return,
+        }
+        if known == sent {
+            self.sent.remove(known);
+        } else {
+            self.sent.insert(known.clone(), sent.clone());
+        }
+    }
+
+    fn restore(&self, value: &mut Value) {
+        if let Some((known, sent)) = self.sent.get_key_value(value) {
+            return restore(value, known, sent);
+        }
+        match value {
+            Value::Object(fields) => fields.values_mut().for_each(|field| self.restore(field)),
+            Value::Array(items) => items.iter_mut().for_each(|item| self.restore(item)),
+            _ => {}
+        }
+    }
+}
+
+/// The JSON of a value, in which all that came from a server is as it was sent.
+pub(crate) fn as_sent<T: Serialize + ?Sized>(value: &T) -> serde_json::Result<Value> {
+    parse_and_restore(&serde_json::to_vec(value)?)
+}
+
+fn parse_and_restore(json: &[u8]) -> serde_json::Result<Value> {
+    let mut value = serde_json::from_slice(json)?;
+    responses().restore(&mut value);
+    Ok(value)
+}
+
+/// For a response that is `flatten`ed into a command's own struct, where [`as_sent`] would not recognise it.
+pub(crate) fn flattened<T: Serialize, S: Serializer>(value: &T, serializer: S) -> Result<S::Ok, S::Error> {
+    as_sent(value)
+        .map_err(serde::ser::Error::custom)?
+        .serialize(serializer)
+}
+
+pub(super) fn has_unknown_values() -> bool {
+    !responses().unknown_values.is_empty()
+}
+
+/// Puts the unknown values of `item`, from [`as_sent`], into the cells that show their stand-ins. Returns the values for
+/// which it finds no cell.
+pub(super) fn show_in_cells(item: &Value, headings: &[&str], cells: &mut [String]) -> Vec<UnknownValue> {
+    let mut without_cell = responses().unknown_values.clone();
+    without_cell.retain(|unknown| contains(item, "", unknown) && !show(unknown, item, headings, cells));
+    without_cell
+}
+
+fn contains(json: &Value, field: &str, unknown: &UnknownValue) -> bool {
+    match json {
+        Value::String(text) => field == unknown.field && *text == unknown.value,
+        Value::Array(items) => items.iter().any(|item| contains(item, field, unknown)),
+        Value::Object(fields) => fields.iter().any(|(name, value)| contains(value, name, unknown)),
+        _ => false,
+    }
+}
+
+/// The cell is the one under the field's name, or else the only one that is the stand-in.
+fn show(unknown: &UnknownValue, item: &Value, headings: &[&str], cells: &mut [String]) -> bool {
+    let own_field = item.get(&unknown.field);
+    if own_field.is_some_and(|value| !contains(value, &unknown.field, unknown)) {
+        // The value belongs to a nested object, and a cell of this name to the item.
+        return false;
+    }
+    let is_named = |heading: &&str| heading.replace(' ', "_") == unknown.field;
+    if let Some(cell) = headings
+        .iter()
+        .position(is_named)
+        .and_then(|index| cells.get_mut(index))
+    {
+        *cell = if cell.contains(unknown.stand_in) {
+            cell.replacen(unknown.stand_in, &unknown.value, 1)
+        } else {
+            unknown.value.clone()
+        };
+        return true;
+    }
+    let mut candidates = cells.iter_mut().filter(|cell| **cell == unknown.stand_in);
+    let Some(cell) = candidates.next().filter(|_| candidates.next().is_none()) else {
+        return false;
+    };
+    cell.clone_from(&unknown.value);
+    true
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn parts_of_responses_are_shown_as_they_were_last_sent() {
+        let known = json!({"name": "web", "state": "pending", "settings": {"bus": "virtio"}});
+        let sent = json!({"name": "web", "state": "paused", "settings": {"bus": "nvme", "later": 1}});
+        let unknown = |field: &str, value: &str, stand_in| UnknownValue {
+            field: field.to_owned(),
+            value: value.to_owned(),
+            stand_in,
+        };
+        record(&Received {
+            known: json!({"items": [known]}),
+            sent: json!({"items": [sent]}),
+            unknown_values: vec![
+                unknown("state", "paused", "pending"),
+                unknown("bus", "nvme", "virtio"),
+            ],
+        });
+        assert_eq!(as_sent(&json!({"vm": known})).unwrap(), json!({"vm": sent}));
+
+        let mut cells = ["pending", "pending (1 s)"].map(str::to_owned);
+        let without_cell = show_in_cells(&sent, &["name", "state"], &mut cells);
+        assert_eq!(cells, ["pending", "paused (1 s)"]);
+        assert_eq!(without_cell, [unknown("bus", "nvme", "virtio")]);
+
+        record(&Received {
+            known: known.clone(),
+            sent: known.clone(),
+            unknown_values: vec![],
+        });
+        assert_eq!(as_sent(&known).unwrap(), known);
+    }
+}

@@ -1,0 +1,133 @@
+//! Checks that no operation or command escapes the tolerance for later releases. The CLI links every client.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::{Path, PathBuf};
+
+use hearth_service::rest::tolerance::Tolerance;
+use serde_json::Value;
+
+/// Operations that share a type with a GET and still are no read-modify-write of a Rust client.
+const NOT_WRITTEN_BACK: [&str; 2] = [
+    // PowerDNS's API, which our clients do not call.
+    "/api/v1/servers/{server}/zones/{zone}",
+    // The query selects the resource, and the client cannot read it.
+    "/v1/boundaries",
+];
+
+fn root() -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("../..")
+}
+
+fn tolerance_of(service: &str) -> Tolerance {
+    match service {
+        "aegis" => iam_client::TOLERANCE,
+        "flashdns" => flashdns_client::TOLERANCE,
+        "kindling" => kindling_client::TOLERANCE,
+        "monitor" => monitor_client::TOLERANCE,
+        "plasmavmc" => plasmavmc_client::TOLERANCE,
+        _ => Tolerance::default(),
+    }
+}
+
+/// The schema of the objects in a field: its own, its items' or that of the alternative to `null`.
+fn object_schema<'a>(document: &'a Value, schema: &'a Value) -> Option<&'a str> {
+    if let Some(reference) = schema["$ref"].as_str() {
+        let target = document.pointer(reference.trim_start_matches('#'))?;
+        return target.get("properties").map(|_| reference);
+    }
+    let mut inner = schema["oneOf"]
+        .as_array()
+        .into_iter()
+        .flatten()
+        .chain(schema.get("items"));
+    inner.find_map(|schema| object_schema(document, schema))
+}
+
+/// The schemas of a JSON body and of its fields, by JSON pointer.
+fn parts<'a>(document: &'a Value, body: &'a Value) -> BTreeMap<String, &'a str> {
+    let Some(whole) = object_schema(document, &body["content"]["application/json"]["schema"]) else {
+        return BTreeMap::new();
+    };
+    let mut parts = BTreeMap::from([(String::new(), whole)]);
+    let fields = &document.pointer(whole.trim_start_matches('#')).unwrap()["properties"];
+    for (name, field) in fields.as_object().unwrap() {
+        parts.extend(object_schema(document, field).map(|schema| (format!("/{name}"), schema)));
+    }
+    parts
+}
+
+fn response_parts<'a>(document: &'a Value, path: &str) -> BTreeMap<String, &'a str> {
+    parts(document, &document["paths"][path]["get"]["responses"]["200"])
+}
+
+#[test]
+fn every_request_that_shares_a_type_with_its_resource_is_written_back() {
+    let directory = root().join("openapi");
+    let mut missing = Vec::new();
+    for service in api_baseline::openapi::services(&directory).unwrap() {
+        let text = std::fs::read_to_string(directory.join(format!("{service}.json"))).unwrap();
+        let document: Value = serde_json::from_str(&text).unwrap();
+        let rules = tolerance_of(&service).write_backs;
+        let mut confirmed = BTreeSet::new();
+        for (path, operations) in document["paths"].as_object().unwrap() {
+            let parent = path.rsplit_once('/').unwrap().0;
+            let has_get = operations.get("get").is_some();
+            let resource = response_parts(&document, if has_get { path } else { parent });
+            for method in ["PUT", "PATCH", "POST"] {
+                let request = parts(&document, &operations[method.to_lowercase()]["requestBody"]);
+                let mut covered = BTreeSet::new();
+                for (index, rule) in rules.iter().enumerate() {
+                    if rule.write_path == path && rule.applies_to(method, path) && !request.is_empty() {
+                        let response = response_parts(&document, rule.read_path);
+                        assert!(request.contains_key(rule.request_part), "{rule:?}");
+                        assert_eq!(
+                            request.get(rule.request_part),
+                            response.get(rule.response_part),
+                            "{rule:?}"
+                        );
+                        confirmed.insert(index);
+                        covered.insert(rule.request_part);
+                    }
+                }
+                let creates = method == "POST" && has_get;
+                if creates || covered.contains("") || NOT_WRITTEN_BACK.contains(&path.as_str()) {
+                    continue;
+                }
+                for (pointer, schema) in &request {
+                    if resource.values().any(|shared| shared == schema) && !covered.contains(pointer.as_str())
+                    {
+                        missing.push(format!("{service}: `{pointer}` of {method} {path}"));
+                    }
+                }
+            }
+        }
+        assert_eq!(
+            confirmed.len(),
+            rules.len(),
+            "{service} has a rule for no operation"
+        );
+    }
+    assert!(
+        missing.is_empty(),
+        "add a `WriteBack` to the client's tolerance.rs: {missing:#?}"
+    );
+}
+
+#[test]
+fn every_flattened_response_is_shown_as_it_was_sent() {
+    let mut paths = vec![
+        root().join("bin/hearth/src/commands"),
+        root().join("bin/hearth/src/cluster"),
+    ];
+    while let Some(path) = paths.pop() {
+        if path.is_dir() {
+            paths.extend(path.read_dir().unwrap().map(|entry| entry.unwrap().path()));
+        } else {
+            assert!(
+                !std::fs::read_to_string(&path).unwrap().contains("serde(flatten)"),
+                "{}: add `serialize_with = \"crate::output::unknown::flattened\"`",
+                path.display()
+            );
+        }
+    }
+}

@@ -1,0 +1,23 @@
+//! How this client treats the responses of later releases.
+
+use hearth_service::rest::tolerance::{Tolerance, WriteBack};
+
+/// Public for the test that compares it with the OpenAPI document.
+#[doc(hidden)]
+pub const TOLERANCE: Tolerance = Tolerance {
+    stand_ins: &["unknown", "resealing"],
+    write_backs: &[
+        WriteBack::field("/v1/applications/{application}", "/resources"),
+        WriteBack::field("/v1/clients/{client}", "/settings"),
+        WriteBack::body("/v1/clients/{client}/public-keys", ""),
+        WriteBack::body("/v1/directories/{directory}", "/settings"),
+        WriteBack::body(
+            "/v1/projects/{project}/service-accounts/{account}/public-keys",
+            "",
+        ),
+        WriteBack::field("/v1/providers/{provider}", "/settings").only("PUT"),
+        WriteBack::body("/v1/providers/{provider}", "/settings").only("PATCH"),
+        WriteBack::body("/v1/smtp", ""),
+        WriteBack::body("/v1/users/{user}/attributes", ""),
+    ],
+};

@@ -1,0 +1,159 @@
+//! The REST clients read every response with one tolerant decoder (`hearth_service::rest::tolerance`). These tests
+//! read the clients' sources for the two ways around it: a type that hides its errors, and a call that parses by itself.
+
+use std::collections::BTreeSet;
+use std::path::PathBuf;
+
+use quote::ToTokens;
+use syn::{Fields, Item};
+
+use crate::root;
+
+const SOURCES: [&str; 7] = [
+    "crates/aegis/iam-client/src",
+    "crates/flaredb/flaredb-client/src",
+    "crates/flashdns/flashdns-client/src",
+    "crates/kindling/kindling-client/src",
+    "crates/monitor/monitor-client/src",
+    "crates/monitor/monitor-core/src",
+    "crates/plasmavmc/plasmavmc-client/src",
+];
+
+/// Types that the decoder cannot repair, and why that does no harm.
+const OPAQUE_TYPES: [(&str, &str); 10] = [
+    ("Action", "the installer is strict"),
+    ("Instruction", "the installer is strict"),
+    ("Call", "a request"),
+    ("Evaluations", "a request"),
+    ("OsUpdate", "a request"),
+    ("Trial", "a request"),
+    ("VmConfig", "a request"),
+    ("VolumeConfig", "a request"),
+    ("Event", "the stream skips an event of an unknown kind"),
+    ("TokenSource", "stored"),
+];
+
+/// Files that parse JSON by themselves, and what they parse.
+const OWN_PARSERS: [(&str, &str); 8] = [
+    ("iam-client/src/http_client.rs", "OAuth's errors"),
+    ("iam-client/src/projects/limits.rs", "stored records"),
+    ("iam-client/src/snapshot.rs", "stored records"),
+    ("kindling-client/src/manifest.rs", "a signed file"),
+    ("plasmavmc-client/src/guard.rs", "a local file"),
+    (
+        "plasmavmc-client/src/settings.rs",
+        "requests, and the agent protocol",
+    ),
+    ("plasmavmc-client/src/storage.rs", "requests"),
+    ("plasmavmc-client/src/update.rs", "requests"),
+];
+
+fn files() -> Vec<PathBuf> {
+    let mut pending = Vec::from(SOURCES.map(|path| root().join(path)));
+    let mut files = Vec::new();
+    while let Some(path) = pending.pop() {
+        if path.is_dir() {
+            pending.extend(path.read_dir().unwrap().map(|entry| entry.unwrap().path()));
+        } else if !path.ends_with("tests.rs") {
+            files.push(path);
+        }
+    }
+    files
+}
+
+/// The items outside tests, without their documentation.
+fn items(source: &str) -> Vec<Item> {
+    let code = source.lines().filter(|line| !line.trim_start().starts_with("//"));
+    let mut items = syn::parse_file(&Vec::from_iter(code).join("\n")).unwrap().items;
+    items.retain(|item| !text(item).starts_with("#[cfg(test)]"));
+    items
+}
+
+fn text(tokens: &impl ToTokens) -> String {
+    tokens.to_token_stream().to_string().replace(' ', "")
+}
+
+/// The name of a type that replaces or swallows serde's "unknown field" and "unknown variant", or has no stand-in.
+fn opaque_type(item: &Item) -> Option<String> {
+    let code = text(item).replace("try_from=\"String\"", "");
+    let attributes = code
+        .split("#[serde(")
+        .skip(1)
+        .filter_map(|rest| rest.split(")]").next());
+    let mut options = attributes
+        .flat_map(|list| list.split(','))
+        .filter_map(|option| option.split('=').next());
+    let hides =
+        options.any(|name| ["untagged", "tag", "try_from", "with", "deserialize_with"].contains(&name));
+    match item {
+        Item::Struct(structure) if code.contains("Deserialize") => hides.then(|| structure.ident.to_string()),
+        Item::Enum(choice) if code.contains("Deserialize") => {
+            let has_data = choice
+                .variants
+                .iter()
+                .any(|variant| !matches!(variant.fields, Fields::Unit));
+            (hides || has_data).then(|| choice.ident.to_string())
+        }
+        Item::Impl(block) if text(&block.trait_.as_ref()?.1).contains("Deserialize<") => {
+            Some(text(&block.self_ty))
+        }
+        _ => None,
+    }
+}
+
+#[test]
+fn every_wire_type_can_be_read_tolerantly() {
+    let mut found = BTreeSet::new();
+    for file in files() {
+        found.extend(
+            items(&std::fs::read_to_string(file).unwrap())
+                .iter()
+                .filter_map(opaque_type),
+        );
+    }
+    assert_eq!(
+        found,
+        OPAQUE_TYPES.iter().map(|(name, _)| (*name).to_owned()).collect(),
+        "a response needs derived structs and enums without data; list any other type with its reason"
+    );
+}
+
+#[test]
+fn no_call_parses_its_response_by_itself() {
+    let mut found = BTreeSet::new();
+    for file in files() {
+        let code: String = items(&std::fs::read_to_string(&file).unwrap())
+            .iter()
+            .map(text)
+            .collect();
+        assert!(
+            !code.contains(".json().await") && !code.contains(".json::<"),
+            "{}",
+            file.display()
+        );
+        if code.contains("serde_json::from_") {
+            let path = file.strip_prefix(root().join("crates")).unwrap();
+            found.insert(path.iter().skip(1).collect::<PathBuf>());
+        }
+    }
+    assert_eq!(
+        found,
+        OWN_PARSERS.iter().map(|(path, _)| PathBuf::from(path)).collect(),
+        "read responses with `RestClient::json` or `decode`"
+    );
+}
+
+#[test]
+fn the_check_finds_each_way_to_hide_an_error() {
+    let source = r#"
+        #[derive(Deserialize)] #[serde(deny_unknown_fields)] struct Strict { #[serde(flatten)] a: A }
+        #[derive(Deserialize)] enum Closed { A, B }
+        #[derive(Deserialize)] #[serde(untagged)] enum Untagged { A, B }
+        #[derive(Deserialize)] enum Data { A(u8) }
+        #[derive(Deserialize)] #[serde(try_from = "Value")] struct Converted {}
+        #[derive(Deserialize)] struct Custom { #[serde(default, deserialize_with = "f")] a: A }
+        impl<'de> Deserialize<'de> for Manual {}
+    "#;
+    let found = Vec::from_iter(items(source).iter().filter_map(opaque_type));
+    assert_eq!(found, ["Untagged", "Data", "Converted", "Custom", "Manual"]);
+}

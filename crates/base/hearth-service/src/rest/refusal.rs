@@ -1,0 +1,84 @@
+//! Reads error responses.
+
+use std::collections::VecDeque;
+use std::sync::{Mutex, PoisonError};
+
+use reqwest::StatusCode;
+use serde_json::Value;
+
+use crate::error::{ErrorBody, ErrorDetail, ErrorKind};
+
+/// How many refusals of this process [`reason_of`] knows.
+const MAX_RECENT: usize = 1024;
+
+struct Refusal {
+    request_id: String,
+    reason: String,
+}
+
+static RECENT: Mutex<VecDeque<Refusal>> = Mutex::new(VecDeque::new());
+
+/// Reads the body of an error response, unless it is in another format. A kind that this version does not know is
+/// replaced by that of the status.
+#[must_use]
+pub fn parse(status: StatusCode, body: &[u8]) -> Option<ErrorDetail> {
+    let mut body: Value = serde_json::from_slice(body).ok()?;
+    let kind = body.pointer_mut("/error/kind")?;
+    if !ErrorKind::ALL.iter().any(|known| *kind == known.as_str()) {
+        *kind = kind_of(status).as_str().into();
+    }
+    let detail = serde_json::from_value::<ErrorBody>(body).ok()?.error;
+    if let Some((request_id, reason)) = detail.request_id.clone().zip(detail.reason.clone()) {
+        let mut recent = RECENT.lock().unwrap_or_else(PoisonError::into_inner);
+        recent.truncate(MAX_RECENT - 1);
+        recent.push_front(Refusal { request_id, reason });
+    }
+    Some(detail)
+}
+
+/// The reason of a recent refusal. This serves the released error types of PlasmaVMC's and Aegis's clients, which have
+/// the request's id but cannot gain a field.
+#[must_use]
+pub fn reason_of(request_id: &str) -> Option<String> {
+    let recent = RECENT.lock().unwrap_or_else(PoisonError::into_inner);
+    let refusal = recent.iter().find(|refusal| refusal.request_id == request_id)?;
+    Some(refusal.reason.clone())
+}
+
+/// The kind of a response that does not name one.
+#[must_use]
+pub const fn kind_of(status: StatusCode) -> ErrorKind {
+    match status.as_u16() {
+        401 => ErrorKind::Unauthenticated,
+        403 => ErrorKind::PermissionDenied,
+        404 => ErrorKind::NotFound,
+        409 => ErrorKind::Conflict,
+        412 => ErrorKind::FailedPrecondition,
+        429 => ErrorKind::ResourceExhausted,
+        502 | 503 => ErrorKind::Unavailable,
+        504 => ErrorKind::DeadlineExceeded,
+        400..=499 => ErrorKind::InvalidArgument,
+        _ => ErrorKind::Internal,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_later_kind_keeps_its_message_and_reason() {
+        let body =
+            br#"{"error": {"kind": "later", "reason": "why", "message": "m", "request_id": "7", "more": 1}}"#;
+        let detail = parse(StatusCode::CONFLICT, body).unwrap();
+        assert_eq!(detail.kind, ErrorKind::Conflict);
+        assert_eq!(detail.message, "m");
+        assert_eq!(detail.reason.as_deref(), Some("why"));
+        assert_eq!(reason_of("7").as_deref(), Some("why"));
+        assert_eq!(reason_of("8"), None);
+        assert_eq!(
+            parse(StatusCode::BAD_REQUEST, br#"{"error": "invalid_grant"}"#),
+            None
+        );
+    }
+}

@@ -1,0 +1,132 @@
+//! Reads a response into a strict type, by removing or replacing whatever the type refuses as unknown.
+
+use serde::de::{DeserializeOwned, Error as _};
+use serde_json::Value;
+
+use super::UnknownValue;
+use super::deserializer::{Error, Node};
+
+/// Maximum number of distinct unknown fields and values in one response. Each costs one more pass.
+const MAX_REPAIRS: usize = 1000;
+
+/// A response that is being made readable.
+pub(super) struct Document {
+    json: Value,
+    stand_ins: &'static [&'static str],
+    pub(super) unknown_values: Vec<UnknownValue>,
+}
+
+enum Step {
+    Field(String),
+    /// Every item of an array, so that a long list needs no more passes than one item.
+    Items,
+}
+
+/// Where an unknown word is: among the keys of the object at `path`, or the string at `path`.
+struct Location {
+    path: Vec<Step>,
+    is_key: bool,
+}
+
+impl Document {
+    pub(super) const fn new(json: Value, stand_ins: &'static [&'static str]) -> Self {
+        Self {
+            json,
+            stand_ins,
+            unknown_values: Vec::new(),
+        }
+    }
+
+    pub(super) fn decode<T: DeserializeOwned>(&mut self) -> serde_json::Result<T> {
+        for _ in 0..MAX_REPAIRS {
+            match T::deserialize(Node(&self.json)) {
+                Ok(value) => return Ok(value),
+                Err(error) => self.repair(&error)?,
+            }
+        }
+        Err(serde_json::Error::custom("too many unknown fields and values"))
+    }
+
+    fn repair(&mut self, error: &Error) -> serde_json::Result<()> {
+        let unreadable = || serde_json::Error::custom(error);
+        let Error::Unknown {
+            text,
+            address,
+            expected,
+        } = error
+        else {
+            return Err(unreadable());
+        };
+        let location = locate(&self.json, *address).ok_or_else(unreadable)?;
+        if location.is_key {
+            for_each(&mut self.json, &location.path, &|object| {
+                if let Value::Object(fields) = object {
+                    fields.retain(|key, _| key != text);
+                }
+            });
+            return Ok(());
+        }
+        let preferred = self.stand_ins.iter().find(|word| expected.contains(word));
+        let stand_in = *preferred.or(expected.first()).ok_or_else(unreadable)?;
+        for_each(&mut self.json, &location.path, &|value| {
+            if value.as_str() == Some(text) {
+                *value = stand_in.into();
+            }
+        });
+        let field = location.path.into_iter().rev().find_map(|step| match step {
+            Step::Field(name) => Some(name),
+            Step::Items => None,
+        });
+        self.unknown_values.push(UnknownValue {
+            field: field.unwrap_or_default(),
+            value: text.clone(),
+            stand_in,
+        });
+        Ok(())
+    }
+}
+
+/// Finds the key or string at `address`.
+fn locate(json: &Value, address: usize) -> Option<Location> {
+    // All empty strings have the same address.
+    let is_there = |text: &str| !text.is_empty() && text.as_ptr().addr() == address;
+    let here = |is_key| Location {
+        path: Vec::new(),
+        is_key,
+    };
+    let below = |step, mut location: Location| {
+        location.path.insert(0, step);
+        location
+    };
+    match json {
+        Value::String(text) => is_there(text).then(|| here(false)),
+        Value::Array(items) => {
+            let location = items.iter().find_map(|item| locate(item, address))?;
+            Some(below(Step::Items, location))
+        }
+        Value::Object(fields) => fields.iter().find_map(|(key, value)| {
+            if is_there(key) {
+                return Some(here(true));
+            }
+            let location = locate(value, address)?;
+            Some(below(Step::Field(key.clone()), location))
+        }),
+        _ => None,
+    }
+}
+
+fn for_each(json: &mut Value, path: &[Step], change: &dyn Fn(&mut Value)) {
+    match path.split_first() {
+        None => change(json),
+        Some((Step::Field(name), rest)) => {
+            if let Some(value) = json.get_mut(name) {
+                for_each(value, rest, change);
+            }
+        }
+        Some((Step::Items, rest)) => {
+            for item in json.as_array_mut().into_iter().flatten() {
+                for_each(item, rest, change);
+            }
+        }
+    }
+}

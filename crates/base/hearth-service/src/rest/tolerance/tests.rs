@@ -1,0 +1,153 @@
+use std::collections::BTreeMap;
+
+use serde::Deserialize;
+use serde_json::json;
+
+use super::*;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+enum State {
+    Ready,
+    Down,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+enum Protocol {
+    Tcp,
+    Udp,
+}
+
+#[derive(Debug, PartialEq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+struct Rule {
+    protocol: Protocol,
+    port: u16,
+}
+
+#[derive(Debug, PartialEq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+struct Config {
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    limit: Option<u32>,
+    default: Protocol,
+    rules: Vec<Rule>,
+}
+
+#[derive(Debug, PartialEq, Serialize, Deserialize)]
+struct Basic {
+    name: String,
+    state: State,
+    config: Config,
+}
+
+#[derive(Debug, PartialEq, Serialize, Deserialize)]
+struct Details {
+    #[serde(flatten)]
+    basic: Basic,
+    counts: BTreeMap<State, u32>,
+    ports: BTreeMap<u16, Option<Protocol>>,
+}
+
+const TOLERANCE: Tolerance = Tolerance {
+    stand_ins: &["down"],
+    write_backs: &[WriteBack::body("/things/{thing}", "/config")],
+};
+
+/// A response in which the word `later` is at every kind of place.
+fn later() -> Value {
+    json!({
+        "name": "later",
+        "state": "later",
+        "later": 1,
+        "config": {
+            "limit": 5,
+            "later": {"a": [1]},
+            "default": "later",
+            "rules": [{"protocol": "udp", "port": 1, "later": true}, {"protocol": "later", "port": 2}],
+        },
+        "counts": {"ready": 1, "later": 2},
+        "ports": {"80": "later", "81": null},
+    })
+}
+
+fn bytes(json: &impl Serialize) -> Vec<u8> {
+    serde_json::to_vec(json).unwrap()
+}
+
+#[test]
+fn unknown_fields_are_left_out_and_unknown_values_get_stand_ins() {
+    assert!(serde_json::from_value::<Details>(later()).is_err());
+    let details: Details = TOLERANCE.decode(&bytes(&later())).unwrap();
+    let expected = json!({
+        "name": "later",
+        "state": "down",
+        "config": {
+            "limit": 5,
+            "default": "tcp",
+            "rules": [{"protocol": "udp", "port": 1}, {"protocol": "tcp", "port": 2}],
+        },
+        "counts": {"ready": 1},
+        "ports": {"80": "tcp", "81": null},
+    });
+    assert_eq!(json!(details), expected);
+
+    let mut restored = expected.clone();
+    restore(&mut restored, &expected, &later());
+    assert_eq!(restored, later());
+}
+
+#[test]
+fn a_list_needs_no_more_passes_than_its_items_have_unknown_parts() {
+    let mut document = Document::new(json!(vec![later(); 2000]), &[]);
+    assert_eq!(document.decode::<Vec<Details>>().unwrap().len(), 2000);
+    let fields = document.unknown_values.iter().map(|value| value.field.as_str());
+    let mut fields = Vec::from_iter(fields);
+    fields.sort_unstable();
+    assert_eq!(fields, ["80", "default", "protocol", "state"]);
+}
+
+#[test]
+fn a_response_of_another_shape_is_an_error() {
+    for wrong in [
+        json!({"protocol": "tcp"}),
+        json!({"protocol": "tcp", "port": "1"}),
+        json!({"protocol": "tcp", "port": 65536}),
+        json!({"protocol": 1, "port": 1}),
+        json!({"protocol": "", "port": 1}),
+        json!("tcp"),
+    ] {
+        assert!(TOLERANCE.decode::<Rule>(&bytes(&wrong)).is_err(), "{wrong}");
+    }
+}
+
+#[test]
+fn a_write_keeps_the_unknown_parts_of_its_own_resource() {
+    let decoder = Decoder::new(TOLERANCE);
+    let read = |json: &Value| {
+        decoder
+            .decode::<Details>(Some("/things/a"), &bytes(json))
+            .unwrap()
+    };
+    let sent =
+        |config: &Config| parse(&decoder.complete("PUT", "/things/a", &bytes(config)).unwrap()).unwrap();
+    let mut config = read(&later()).basic.config;
+    assert_eq!(sent(&config), later()["config"]);
+
+    config.limit = None;
+    config.default = Protocol::Udp;
+    config.rules[0].port = 3;
+    config.rules.reverse();
+    let expected = json!({
+        "later": {"a": [1]},
+        "default": "udp",
+        "rules": [{"protocol": "later", "port": 2}, {"protocol": "udp", "port": 3}],
+    });
+    assert_eq!(sent(&config), expected);
+    assert_eq!(decoder.complete("PUT", "/things/b", &bytes(&config)), None);
+
+    // Another client has removed the unknown parts.
+    read(&json!(read(&later())));
+    assert_eq!(decoder.complete("PUT", "/things/a", &bytes(&config)), None);
+}
