@@ -6,27 +6,30 @@ export class ApiError extends Error {
     message: string,
     readonly hint?: string,
     readonly requestId?: string,
+    readonly reason = kind,
   ) {
     super(message);
   }
 
-  /** The permission that the caller lacks, if the server named one. */
-  get permission(): string | undefined {
-    return this.kind === 'permission_denied' ? /`([a-z]+(?:\.[\w-]+)+)`/.exec(this.message)?.[1] : undefined;
-  }
-
   /** Creating credentials requires a sign-in within the last 15 minutes. */
   get needsRecentSignIn(): boolean {
-    return /hearth-(credentials|dns-keys)/.test(this.hint ?? '');
+    return this.reason === 'credentials_token_required';
   }
+}
+
+/** Servers up to release 42771329 send no reason, so their text is classified here. */
+function reasonOfOlderServer({ kind, message, hint }: Record<string, string | undefined>) {
+  if (message?.startsWith('`If-Match` failed')) return 'etag_mismatch';
+  return /hearth-(credentials|dns-keys)/.test(hint ?? '') ? 'credentials_token_required' : kind;
 }
 
 export function parseError(status: number, body: string): ApiError {
   try {
     const { error } = JSON.parse(body) as { error: Record<string, string | undefined> };
-    if (error.message?.startsWith('`If-Match` failed')) return changedMeanwhile();
+    const reason = error.reason ?? reasonOfOlderServer(error);
+    if (reason === 'etag_mismatch') return changedMeanwhile();
     if (error.kind && error.message)
-      return new ApiError(status, error.kind, error.message, error.hint, error.request_id);
+      return new ApiError(status, error.kind, error.message, error.hint, error.request_id, reason);
   } catch {
     // A reverse proxy's error page is not JSON.
   }

@@ -30,7 +30,7 @@ export function Message({ text }: { text: string }) {
   return text.split(/`([^`]*)`/).map((part, index) => (index % 2 ? <code key={index}>{part}</code> : withLinks(part)));
 }
 
-/** What went wrong and what to do next. A denial names the missing permission. */
+/** What went wrong and what to do next. */
 export function ErrorText({ error }: { error: unknown }) {
   const api = error instanceof ApiError ? error : undefined;
   if (api && (api.needsRecentSignIn || api.kind === 'unauthenticated')) {
@@ -44,11 +44,7 @@ export function ErrorText({ error }: { error: unknown }) {
       </p>
     );
   }
-  const message = api?.permission
-    ? `You need the permission \`${api.permission}\``
-    : error instanceof Error
-      ? error.message
-      : String(error);
+  const message = error instanceof Error ? error.message : String(error);
   return (
     <>
       <p>

@@ -1,7 +1,7 @@
 import { Badge, type Tone } from '../../kit';
 import type { Vm } from './vm';
 
-type Observed = Pick<Vm, 'state' | 'paused' | 'moving_to' | 'state_reason'>;
+type Observed = Pick<Vm, 'state' | 'paused' | 'moving_to' | 'state_reason' | 'crashed'>;
 
 const TONES: Partial<Record<string, Tone>> = {
   running: 'success',
@@ -12,10 +12,10 @@ const TONES: Partial<Record<string, Tone>> = {
   paused: 'warning',
 };
 
-export function stateName({ state, paused, moving_to, state_reason }: Observed): string {
+export function stateName({ state, paused, moving_to, state_reason, crashed }: Observed): string {
   if (moving_to) return 'migrating';
-  // The API reports a crashed VM that is not restarted as stopped; only the reason tells them apart.
-  if (state === 'stopped' && state_reason?.endsWith('the restart policy is `never`')) return 'crashed';
+  // Servers up to release 42771329 send no `crashed`, and say it only in the text.
+  if (state === 'stopped' && (crashed ?? state_reason?.endsWith('the restart policy is `never`'))) return 'crashed';
   return paused && state === 'running' ? 'paused' : state;
 }
 

@@ -1,0 +1,1 @@
+export{t as Backups}from"./Backups-3oVX94L_.js";

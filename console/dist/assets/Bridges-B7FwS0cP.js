@@ -1,0 +1,1 @@
+export{t as BridgePage}from"./Bridges-Dijva0ZU.js";

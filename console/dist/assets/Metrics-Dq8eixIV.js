@@ -1,0 +1,1 @@
+export{t as Metrics}from"./Metrics-DYJf48E7.js";

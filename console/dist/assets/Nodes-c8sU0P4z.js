@@ -1,0 +1,1 @@
+export{r as Nodes}from"./Nodes-Cgsb5v3V.js";
