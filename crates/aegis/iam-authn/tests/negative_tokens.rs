@@ -1,6 +1,8 @@
 //! Every way known to us of forging an access token, each refused.
 
 use hearth_types::PrincipalId;
+use iam_authn::federation::{VmClaims, sign_for_vm, verify_of_vm};
+use iam_authn::openid::{AppClaims, ResourceClaims, Signer, sign_access, verify_access};
 use iam_authn::token::{AccessClaims, Expectation, KeySet, PublicKey, SigningKey, TokenError, sign, verify};
 use jsonwebtoken::{Algorithm, EncodingKey, Header};
 use rcgen::{KeyPair, PublicKeyData};
@@ -356,4 +358,70 @@ fn no_token_is_made_that_lives_too_long() {
     let mut claims = claims();
     claims.exp = claims.iat + 601;
     assert_eq!(sign(&claims, &bench.key), Err(TokenError::Times));
+}
+
+#[test]
+fn an_oauth_clients_access_token_expires_and_is_for_its_issuer() {
+    let bench = bench();
+    let good = AppClaims {
+        iss: EXPECT.issuer.to_owned(),
+        sub: claims().sub,
+        aud: EXPECT.issuer.to_owned(),
+        exp: NOW + 300,
+        iat: NOW,
+        jti: "t1".to_owned(),
+        client_id: "wiki".to_owned(),
+        scope: "openid".to_owned(),
+        epoch: 1,
+        chain: "c1".to_owned(),
+    };
+    let error = |claims: &AppClaims, now_s| {
+        let token = sign_access(claims, &bench.key).unwrap();
+        verify_access(&token, &bench.keys, EXPECT.issuer, now_s).err()
+    };
+    assert_eq!(error(&good, NOW + 299), None);
+    assert_eq!(error(&good, NOW + 300), Some(TokenError::Expired));
+    let mut other_issuer = good.clone();
+    other_issuer.iss = "https://other.test".to_owned();
+    assert_eq!(error(&other_issuer, NOW), Some(TokenError::Issuer));
+    let mut other_audience = good.clone();
+    other_audience.aud = "hearth".to_owned();
+    assert_eq!(error(&other_audience, NOW), Some(TokenError::Audience));
+
+    // The same for a token whose audience is an API.
+    let token = ResourceClaims::from(good)
+        .sign(Signer::Es256(&bench.key))
+        .unwrap();
+    let is_valid = |issuer, now_s| ResourceClaims::verify(&token, &bench.keys, &[], issuer, now_s).is_some();
+    assert!(is_valid(EXPECT.issuer, NOW + 299));
+    assert!(!is_valid(EXPECT.issuer, NOW + 300));
+    assert!(!is_valid("https://other.test", NOW));
+}
+
+#[test]
+fn a_vms_token_expires_and_is_for_its_audience() {
+    let bench = bench();
+    let error = |iss, aud, now_s| {
+        let claims = VmClaims {
+            iss,
+            sub: "1",
+            aud,
+            iat: NOW,
+            exp: NOW + 300,
+            project: "default",
+            name: "web",
+        };
+        let token = sign_for_vm(&claims, &bench.key).unwrap();
+        verify_of_vm(&token, &bench.keys, EXPECT, now_s).err()
+    };
+    assert_eq!(error(EXPECT.issuer, EXPECT.audience, NOW + 299), None);
+    assert_eq!(
+        error(EXPECT.issuer, EXPECT.audience, NOW + 300),
+        Some(TokenError::Expired)
+    );
+    assert_eq!(error(EXPECT.issuer, "other", NOW), Some(TokenError::Audience));
+    assert_eq!(
+        error("https://other.test", EXPECT.audience, NOW),
+        Some(TokenError::Issuer)
+    );
 }

@@ -123,3 +123,40 @@ async fn calls_on_one_connection_do_not_hold_each_other_up() {
     }
     tasks.stop("done");
 }
+
+#[tokio::test]
+async fn the_connection_of_a_users_certificate_ends_when_that_expires() {
+    use std::time::SystemTime;
+
+    use rustls::pki_types::pem::PemObject as _;
+
+    use crate::pki::{Authority, LeafRequest};
+
+    let hour = Duration::from_secs(3600);
+    let authority = Authority::create("hearth.test", SystemTime::now()).unwrap();
+    let request = LeafRequest {
+        trust_domain: "hearth.test".to_owned(),
+        path: "service/test".to_owned(),
+        dns: vec!["localhost".to_owned()],
+        ips: Vec::new(),
+        lifetime: hour,
+    };
+    let valid = authority.issue(&request, SystemTime::now()).unwrap();
+    let expired = authority.issue(&request, SystemTime::now() - 2 * hour).unwrap();
+    let directory = tempfile::tempdir().unwrap();
+    let write = |name: &str, text: &str| {
+        std::fs::write(directory.path().join(name), text).unwrap();
+        directory.path().join(name)
+    };
+    let identity = Identity::load(&crate::config::TlsConfig {
+        ca: write("ca.crt", authority.cert_pem()),
+        cert: write("own.crt", &valid.cert_pem),
+        key: write("own.key", &valid.key_pem),
+    })
+    .unwrap();
+    for (certificate, ends) in [(&valid, false), (&expired, true)] {
+        let chain = [CertificateDer::from_pem_slice(certificate.cert_pem.as_bytes()).unwrap()];
+        let ended = tokio::time::timeout(Duration::ZERO, revocation(&identity, Some("grant"), &chain)).await;
+        assert_eq!(ended.is_ok(), ends);
+    }
+}

@@ -109,3 +109,48 @@ async fn token(
         (code, format!("{}\n", status.message()))
     })
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_token_needs_a_session_that_is_the_guests_own_and_has_not_expired() {
+        let desk = Arc::new(Desk {
+            who: VmTokenRequest::default(),
+            hub: Mutex::new(None),
+            sessions: Mutex::default(),
+        });
+        let headers = |fields: &[(&'static str, &str)]| {
+            let mut headers = HeaderMap::new();
+            for (name, value) in fields {
+                headers.insert(*name, value.parse().unwrap());
+            }
+            headers
+        };
+        let begin =
+            async |fields: &[(&'static str, &str)]| session(State(desk.clone()), headers(fields)).await;
+        let status = async |secret: &str| {
+            let query = Query(For {
+                audience: String::new(),
+            });
+            let response = token(State(desk.clone()), query, headers(&[(SESSION, secret)])).await;
+            response.unwrap_err().0
+        };
+        for proxy in ["x-forwarded-for", "forwarded"] {
+            let refused = begin(&[(LIFE, "60"), (proxy, "192.0.2.1")]).await;
+            assert_eq!(refused.unwrap_err().0, StatusCode::FORBIDDEN);
+        }
+        assert_eq!(
+            begin(&[(LIFE, "21601")]).await.unwrap_err().0,
+            StatusCode::BAD_REQUEST
+        );
+
+        let secret = begin(&[(LIFE, "60")]).await.unwrap();
+        // Without a hub, an accepted session gets 404.
+        assert_eq!(status(&secret).await, StatusCode::NOT_FOUND);
+        assert_eq!(status("another").await, StatusCode::UNAUTHORIZED);
+        desk.sessions.lock().await[0].1 -= Duration::from_secs(60);
+        assert_eq!(status(&secret).await, StatusCode::UNAUTHORIZED);
+    }
+}
