@@ -6,10 +6,12 @@ use std::process::Command;
 use flaredb_client::wire::own::databases_client::DatabasesClient;
 use flaredb_client::wire::own::peer_client::PeerClient;
 use flaredb_client::wire::own::placement_client::PlacementClient;
+use flaredb_client::wire::own::recovery_client::RecoveryClient;
 use flaredb_client::wire::own::{self, HoldRequest};
 use flaredb_client::wire::pdpb::{AllocIdRequest, pd_client::PdClient};
 use flaredb_core::keys::IAM;
 use hearth_service::client::{ChannelOptions, channel};
+use hearth_service::tls::Identity;
 use tonic::Code;
 use tonic_health::pb::HealthCheckRequest;
 use tonic_health::pb::health_check_response::ServingStatus;
@@ -22,8 +24,10 @@ async fn health_unknown_paths_and_plain_text_administration() {
     let mut cluster = Cluster::start(&Options::default());
     drop(cluster.raw("tenant/a", "DEFAULT").await);
     no_administration_in_plain_text(&cluster).await;
+    the_gateway_grants_no_identity(&cluster).await;
 
     let tenant = cluster.identity("database/project/shop/1");
+    administration_is_refused(&cluster, Some(&tenant)).await;
     let servers = [
         (&mut cluster.stores[0], &cluster.store_addresses[0]),
         (&mut cluster.pd, &cluster.pd_address),
@@ -74,12 +78,12 @@ async fn health_unknown_paths_and_plain_text_administration() {
     }
 }
 
-/// Plain text has the same permissions for every user of the machine, so this one stands for all.
-async fn no_administration_in_plain_text(cluster: &Cluster) {
-    let plain = |address: &str| channel(address, None, &ChannelOptions::default()).unwrap();
-    let mut placement = PlacementClient::new(plain(&cluster.pd_address));
-    let mut databases = DatabasesClient::new(plain(&cluster.pd_address));
-    let mut peer = PeerClient::new(plain(&cluster.store_addresses[0]));
+async fn administration_is_refused(cluster: &Cluster, identity: Option<&Identity>) {
+    let connect = |address: &str| channel(address, identity, &ChannelOptions::default()).unwrap();
+    let mut placement = PlacementClient::new(connect(&cluster.pd_address));
+    let mut databases = DatabasesClient::new(connect(&cluster.pd_address));
+    let mut recovery = RecoveryClient::new(connect(&cluster.pd_address));
+    let mut peer = PeerClient::new(connect(&cluster.store_addresses[0]));
     let refusals = [
         placement.join(own::JoinRequest::default()).await.err(),
         placement.heartbeat(own::HeartbeatRequest::default()).await.err(),
@@ -91,11 +95,29 @@ async fn no_administration_in_plain_text(cluster: &Cluster) {
             .change_store(own::ChangeStoreRequest::default())
             .await
             .err(),
+        placement.retire(own::RetireRequest::default()).await.err(),
+        recovery.reconcile(own::ReconcileRequest::default()).await.err(),
+        recovery
+            .list_orphans(own::ListOrphansRequest::default())
+            .await
+            .err(),
+        recovery
+            .adopt_orphan(own::AdoptOrphanRequest::default())
+            .await
+            .err(),
+        recovery
+            .delete_orphan(own::DeleteOrphanRequest::default())
+            .await
+            .err(),
+        recovery
+            .recover_regions(own::RecoverRegionsRequest::default())
+            .await
+            .err(),
         databases.create(own::CreateRequest::default()).await.err(),
         databases.list(own::ListRequest::default()).await.err(),
         databases.change(own::ChangeRequest::default()).await.err(),
         databases.delete(own::DeleteRequest::default()).await.err(),
-        PdClient::new(plain(&cluster.pd_address))
+        PdClient::new(connect(&cluster.pd_address))
             .alloc_id(AllocIdRequest::default())
             .await
             .err(),
@@ -109,6 +131,33 @@ async fn no_administration_in_plain_text(cluster: &Cluster) {
             "call {index}"
         );
     }
+}
+
+/// The gateway manages databases, but must not open one to a certificate of its choice.
+async fn the_gateway_grants_no_identity(cluster: &Cluster) {
+    let gateway = cluster.identity(flaredb_client::gateway::IDENTITY);
+    let connection = channel(&cluster.pd_address, Some(&gateway), &ChannelOptions::default()).unwrap();
+    let mut databases = DatabasesClient::new(connection);
+    let create = crate::databases::wanted("shop", 0, 0);
+    let change = own::ChangeRequest {
+        identities: create.identities.clone(),
+        ..own::ChangeRequest::default()
+    };
+    assert_eq!(
+        databases.create(create).await.unwrap_err().code(),
+        Code::PermissionDenied
+    );
+    assert_eq!(
+        databases.change(change).await.unwrap_err().code(),
+        Code::PermissionDenied
+    );
+}
+
+/// Plain text has the same permissions for every user of the machine, so this one stands for all.
+async fn no_administration_in_plain_text(cluster: &Cluster) {
+    administration_is_refused(cluster, None).await;
+    let plain = |address: &str| channel(address, None, &ChannelOptions::default()).unwrap();
+    let mut databases = DatabasesClient::new(plain(&cluster.pd_address));
     let hold = HoldRequest {
         keyspace: IAM.0,
         ts: 1,
