@@ -52,7 +52,6 @@ fn three_machines_are_one_cluster_and_any_may_be_lost() -> Result<()> {
         is_one_database(first).context("the database on three machines")?;
         guest_elsewhere(first).context("a guest on another machine")?;
         no_secret_lies_about(machines, &token)?;
-        crate::security::kindling::check(first).context("who may ask Kindling for what")?;
         super::upgrade::check(machines, first, second).context("upgrades")?;
         crate::faults::cut_off::check(machines, first, second).context("the first machine is cut off")?;
 

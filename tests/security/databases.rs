@@ -11,34 +11,16 @@ use super::rights::{VMS, https, https_with, refused};
 const GATEWAY: &str = "https://127.0.0.1:8448";
 const REGIONS: &str = "https://127.0.0.1:2389/pd/api/v1/regions";
 
-/// What every endpoint answers to: nobody, the project's viewer, its operator, the administrator of another project.
-const TABLE: [(&str, &str, [u16; 4]); 6] = [
-    ("GET", "/v1/databases", [401, 200, 200, 200]),
-    ("GET", "/v1/databases/{name}", [401, 200, 200, 404]),
-    ("PUT", "/v1/databases/{name}/keys/{key}", [401, 403, 204, 404]),
-    ("GET", "/v1/databases/{name}/keys/{key}", [401, 403, 200, 404]),
-    ("GET", "/v1/databases/{name}/keys", [401, 403, 200, 404]),
-    ("DELETE", "/v1/databases/{name}/keys/{key}", [401, 403, 204, 404]),
-];
-
-/// Endpoints that need a permission on the root, each with a valid body.
-const MANAGEMENT: [(&str, &str, &str); 3] = [
-    ("POST", "/v1/databases", r#"{"name":"mine","project":"default"}"#),
-    ("PATCH", "/v1/databases/{name}", r#"{"project":"default"}"#),
-    ("DELETE", "/v1/databases/{name}", ""),
-];
-
 pub(crate) fn belong_to_their_project(platform: &Platform) -> Result<()> {
     let (mut ids, mut keys) = (Vec::new(), Vec::new());
-    for (role, on) in [("viewer", "other"), ("operator", "other"), ("admin", "default")] {
+    for (role, on) in [("operator", "other"), ("admin", "default")] {
         let made = platform.json(&format!("iam key create {role} --role {role} --on project/{on}"))?;
         ids.push(text(&made["key"]["id"])?.to_owned());
         keys.push(text(&made["secret"])?.to_owned());
     }
     platform.hearth("db create shop --project other").ok()?;
-    table(platform, &keys)?;
-    invisible(platform, &keys[2])?;
-    values(platform, &keys[1])?;
+    invisible(platform, &keys[1])?;
+    values(platform, &keys[0])?;
     super::database_keys::with_the_cli(platform)?;
     certificates(platform)?;
     ids.iter()
@@ -47,44 +29,6 @@ pub(crate) fn belong_to_their_project(platform: &Platform) -> Result<()> {
 
 fn text(value: &Value) -> Result<&str> {
     value.as_str().with_context(|| format!("{value} is no text"))
-}
-
-fn table(platform: &Platform, keys: &[String]) -> Result<()> {
-    let described: Value = serde_json::from_str(include_str!("../../openapi/flaredb.json"))?;
-    let mut untried = BTreeSet::new();
-    for (path, methods) in described["paths"].as_object().context("no paths")? {
-        let methods = methods.as_object().context("no methods")?.keys();
-        untried.extend(methods.map(|method| (method.to_uppercase(), path.as_str())));
-    }
-    for (method, path, expected) in TABLE {
-        untried.remove(&(method.to_owned(), path));
-        let url = format!(
-            "{GATEWAY}{}",
-            path.replace("{name}", "shop").replace("{key}", "k")
-        );
-        let callers = [None]
-            .into_iter()
-            .chain(keys.iter().map(|key| Some(key.as_str())));
-        for (token, expected) in callers.zip(expected) {
-            let (status, body) = https(platform, method, &url, token)?;
-            ensure!(
-                status == expected,
-                "{method} {path}: {status} instead of {expected}: {body}"
-            );
-        }
-    }
-    for (method, path, body) in MANAGEMENT {
-        untried.remove(&(method.to_owned(), path));
-        let url = format!("{GATEWAY}{}", path.replace("{name}", "shop"));
-        let more = ["-d", body];
-        for key in keys {
-            let (status, body) = https_with(platform, method, &url, Some(key), &more)?;
-            ensure!(status == 403, "{method} {path}: {status} instead of 403: {body}");
-        }
-        ensure!(https_with(platform, method, &url, None, &more)?.0 == 401);
-    }
-    ensure!(untried.is_empty(), "not in the table: {untried:?}");
-    Ok(())
 }
 
 fn invisible(platform: &Platform, stranger: &str) -> Result<()> {

@@ -6,7 +6,6 @@ pub(crate) mod database_keys;
 mod databases;
 mod frame;
 pub(crate) mod isolation;
-pub(crate) mod kindling;
 mod people;
 mod projects;
 pub(crate) mod rights;

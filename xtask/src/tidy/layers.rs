@@ -80,6 +80,7 @@ const TABLE: &[(&str, Layer, &str)] = &[
     ("plasmavmc-agent", Layer::Server, "plasmavmc"),
     ("plasmavmc-guard", Layer::Server, "plasmavmc"),
     ("plasmavmc-server", Layer::Server, "plasmavmc"),
+    ("access-test", Layer::Top, ""),
     ("hearth", Layer::Top, ""),
     ("hearthd", Layer::Top, ""),
     ("hearth-tests", Layer::Top, ""),
@@ -115,7 +116,7 @@ const SIMULATIONS: &[(&str, &str)] = &[
 ];
 
 /// What only tests stand on.
-const FOR_TESTS: &[&str] = &["testkit", "test-env", "api-baseline"];
+const FOR_TESTS: &[&str] = &["testkit", "test-env", "api-baseline", "access-test"];
 
 /// What a pure core may not stand on: run time, network, files, clock, randomness.
 const IMPURE: &[&str] = &[

@@ -118,7 +118,7 @@ const GROUPS: [Group; 55] = [
     group(
         "13 ids of other tenants",
         &[
-            "iam-server/tests/endpoints.rs every_endpoint_answers_every_caller_as_expected",
+            "iam-server/tests/permissions.rs every_request_needs_exactly_its_permissions",
             "iam-server/tests/endpoints.rs invisible_and_missing_look_the_same",
         ],
         "",
@@ -238,7 +238,7 @@ const GROUPS: [Group; 55] = [
         "28 a service that lends its own rights",
         &[
             "iam-server/tests/attacks.rs a_service_that_forwards_a_request_acts_as_its_user",
-            "iam-server/tests/endpoints.rs every_endpoint_answers_every_caller_as_expected",
+            "iam-server/tests/permissions.rs every_request_needs_exactly_its_permissions",
         ],
         "",
     ),

@@ -639,3 +639,34 @@ async fn entra_id_links_by_its_object_id_or_a_trusted_address() {
         assert_eq!(arrives(right).await.as_deref(), Some(name));
     }
 }
+
+#[tokio::test]
+async fn a_sign_in_at_another_provider_expires() {
+    use base64::Engine as _;
+    use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+
+    let (server, root) = bootstrapped().await;
+    let corp = Puppet::known_as("corp", &server, &root).await;
+    assert_eq!(link(&server, &root, "user/root", "corp", JOB).await, 204);
+    let stored = crate::common::memory(&server)
+        .get("/aegis/v1/secret/providers/corp")
+        .await;
+    let record: Value = stored.unwrap().unwrap().read().unwrap();
+    let provider: uuid::Uuid = record["id"].as_str().unwrap().parse().unwrap();
+    let sealer = crate::common::sealer();
+    for (age_s, status) in [(600, 401), (1, 303)] {
+        let mut browser = Browser::default();
+        let callback = corp.visit("corp", &server, &mut browser, json!({})).await;
+        let sealed = URL_SAFE_NO_PAD.decode(browser.away.unwrap()).unwrap();
+        let mut state: Value =
+            serde_json::from_slice(&sealer.open(provider.as_bytes(), &sealed).unwrap()).unwrap();
+        state["begun_s"] = json!(state["begun_s"].as_u64().unwrap() - age_s);
+        let aged = sealer.seal(provider.as_bytes(), state.to_string().as_bytes());
+        browser.away = Some(URL_SAFE_NO_PAD.encode(aged.unwrap()));
+        assert_eq!(
+            browser.get(&server, &callback).await.status,
+            status,
+            "after {age_s} s"
+        );
+    }
+}

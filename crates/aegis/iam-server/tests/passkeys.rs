@@ -310,3 +310,20 @@ async fn after_a_change_of_issuer_a_passkey_works_at_the_old_address_only() {
         assert_eq!(page.status, status, "{host}: {}", page.text);
     }
 }
+
+#[tokio::test]
+async fn a_challenge_expires() {
+    let (server, _) = bootstrapped().await;
+    let mut browser = signed_in(&server, "root").await;
+    let (mut device, _) = Device::register(&server, &mut browser, "one").await;
+    let now_ms = iam_server::app::now_ms();
+    for (end_ms, status) in [(now_ms - 1, 401), (now_ms + 600_000, 303)] {
+        let note = format!("{end_ms} sign-in");
+        let challenge = crate::common::sealer().seal(b"passkey challenge", note.as_bytes());
+        let fields = device.sign(&encode(challenge.unwrap()), VERIFIED);
+        assert_eq!(
+            show(&server, &mut Browser::default(), &fields).await.status,
+            status
+        );
+    }
+}

@@ -147,6 +147,9 @@ async fn a_user_without_a_second_factor_sets_one_up_for_a_client() {
         ("then", &then),
         ("code", &code),
     ];
+    let forged = [&[("token", "forged")], &fields[1..]].concat();
+    let refused = browser.submit(&server, "/second-factor/enrol", &forged).await;
+    assert_eq!(refused.status, 401, "{}", refused.text);
     let done = browser.submit(&server, "/second-factor/enrol", &fields).await;
     assert_eq!(done.status, 200, "{}", done.text);
     let to = onward(&browser.get(&server, &then).await).unwrap();

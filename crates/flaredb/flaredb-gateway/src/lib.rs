@@ -16,6 +16,8 @@ mod http;
 mod keys;
 mod manage;
 mod metrics;
+#[cfg(test)]
+mod permission_test;
 mod projects;
 mod start;
 

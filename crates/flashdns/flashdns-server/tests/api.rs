@@ -1,10 +1,6 @@
-//! The REST interface: who may do what, what is refused, what is served then.
+//! The REST interface: what is refused, and what is served after a change.
 
-use std::{
-    collections::BTreeSet,
-    path::Path,
-    time::{Duration, SystemTime},
-};
+use std::{collections::BTreeMap, path::Path, time::Duration};
 
 use crate::common::{Bed, Dice, Running, dig_until};
 use iam_client::{Node, Role, testing::TestWorld};
@@ -26,171 +22,28 @@ fn the_committed_openapi_file_is_fresh() {
     assert_eq!(hearth_api::lint(&serde_json::from_str(&actual).unwrap()), [""; 0]);
 }
 
-/// Callers, in the order of the columns of [`TABLE`].
-const CALLERS: [&str; 9] = [
-    "nobody",
-    "expired",
-    "unbound",
-    "viewer",
-    "operator",
-    "admin",
-    "other",
-    "root-viewer",
-    "root-admin",
-];
-
-const ZONES: &str = "GET /v1/zones";
-const ZONE: &str = "GET /v1/zones/{zone}";
-const KEY: &str = "GET /v1/keys/{name}";
-const SET: &str = "GET /v1/zones/{zone}/records/{name}/{type}";
-const NEW_ZONE: &str = "POST /v1/zones";
-const NO_ZONE: &str = "DELETE /v1/zones/{zone}";
-const LIST: &str = "GET /v1/zones/{zone}/records";
-const CREATE: &str = "POST /v1/zones/{zone}/records";
-const EXPORT: &str = "GET /v1/zones/{zone}/file";
-const IMPORT: &str = "PUT /v1/zones/{zone}/file";
-const IMPORT_FILES: &str = "POST /v1/zones/{zone}/import";
-const KEYS: &str = "GET /v1/keys";
-const NEW_KEY: &str = "POST /v1/keys";
-const NO_KEY: &str = "DELETE /v1/keys/{name}";
-const SIGNING: &str = "GET /v1/zones/{zone}/dnssec";
-const SIGN: &str = "POST /v1/zones/{zone}/dnssec";
-const UNSIGN: &str = "DELETE /v1/zones/{zone}/dnssec";
-const ROLL: &str = "POST /v1/zones/{zone}/dnssec/rolls";
-const DS: &str = "PUT /v1/zones/{zone}/dnssec/ds";
-const HISTORY: &str = "GET /v1/zones/{zone}/history";
-const UNDO: &str = "POST /v1/zones/{zone}/history/{id}/undo";
-const UPDATE: &str = "PATCH /v1/zones/{zone}";
-const PROMOTE: &str = "POST /v1/zones/{zone}/promote";
-const CHANGES: &str = "POST /v1/zones/{zone}/changes";
-const DRY_RUN: &str = "POST /v1/dry-run/flashdns";
-const IMPORT_KEYS: &str = "POST /v1/zones/{zone}/dnssec/keys";
-const DENIAL: &str = "PUT /v1/zones/{zone}/dnssec/denial";
-const ALGORITHM: &str = "PUT /v1/zones/{zone}/dnssec/algorithm";
-const EXPORT_KEYS: &str = "POST /v1/zones/{zone}/dnssec/export";
-const DELETE: &str = "DELETE /v1/zones/{zone}/records/{name}/{type}";
-
-/// Endpoint, zone, expected status for each caller. `p` is the project that viewer, operator and admin are
-/// bound in; `other` is an operator of another one. That the cluster's own zones exist is no secret: 403, not 404.
-#[rustfmt::skip]
-const TABLE: &[(&str, &str, [u16; 9])] = &[
-    //                                      nobody exp  unb  view oper adm  oth  r-vi r-ad
-    (ZONES,  "",                           [401, 401, 200, 200, 200, 200, 200, 200, 200]),
-    (ZONE,   "p.hearth.internal.",         [401, 401, 404, 200, 200, 200, 404, 200, 200]),
-    (ZONE,   "hearth.internal.",           [401, 401, 404, 404, 404, 404, 404, 200, 200]),
-    // `zones::dry_run` checks the permissions of the requests inside it.
-    (DRY_RUN, "",                          [401, 401, 200, 200, 200, 200, 200, 200, 200]),
-    // A zone without a primary; what becomes of others stands in `secondary`.
-    (NEW_ZONE, "",                         [401, 401, 403, 403, 403, 403, 403, 403, 400]),
-    (NO_ZONE, "example.",                  [401, 401, 404, 404, 404, 404, 404, 404, 404]),
-    (NO_ZONE, "hearth.internal.",          [401, 401, 403, 403, 403, 403, 403, 403, 400]),
-    // This server has no seal key; what keys may do stands in `transfers` and `updates`.
-    (KEYS,    "",                          [401, 401, 200, 200, 200, 200, 200, 200, 200]),
-    (NEW_KEY, "",                          [401, 401, 412, 412, 412, 412, 412, 412, 412]),
-    (KEY,     "",                          [401, 401, 404, 404, 404, 404, 404, 404, 404]),
-    (NO_KEY,  "",                          [401, 401, 404, 404, 404, 404, 404, 404, 404]),
-    // Nor has it keys of signed zones, for the same reason; what they may do stands in `dnssec`.
-    (SIGNING, "hearth.internal.",          [401, 401, 403, 403, 403, 403, 403, 404, 404]),
-    (SIGN,    "hearth.internal.",          [401, 401, 403, 403, 403, 403, 403, 403, 412]),
-    (SIGN,    "p.hearth.internal.",        [401, 401, 404, 403, 403, 400, 404, 403, 400]),
-    (UNSIGN,  "hearth.internal.",          [401, 401, 403, 403, 403, 403, 403, 403, 404]),
-    (ROLL,    "hearth.internal.",          [401, 401, 403, 403, 403, 403, 403, 403, 412]),
-    (DS,      "hearth.internal.",          [401, 401, 403, 403, 403, 403, 403, 403, 404]),
-    (HISTORY, "p.hearth.internal.",        [401, 401, 404, 200, 200, 200, 404, 200, 200]),
-    (UNDO,    "p.hearth.internal.",        [401, 401, 404, 403, 404, 404, 404, 403, 404]),
-    (HISTORY, "hearth.internal.",          [401, 401, 403, 403, 403, 403, 403, 200, 200]),
-    (UNDO,    "hearth.internal.",          [401, 401, 403, 403, 403, 403, 403, 403, 404]),
-    (LIST,   "p.hearth.internal.",         [401, 401, 404, 200, 200, 200, 404, 200, 200]),
-    (CREATE, "p.hearth.internal.",         [401, 401, 404, 403, 201, 201, 404, 403, 201]),
-    (SET,    "p.hearth.internal.",         [401, 401, 404, 200, 200, 200, 404, 200, 200]),
-    (DELETE, "p.hearth.internal.",         [401, 401, 404, 403, 204, 204, 404, 403, 204]),
-    (EXPORT, "p.hearth.internal.",         [401, 401, 404, 200, 200, 200, 404, 200, 200]),
-    (IMPORT, "p.hearth.internal.",         [401, 401, 404, 403, 200, 200, 404, 403, 200]),
-    (EXPORT, "hearth.internal.",           [401, 401, 403, 403, 403, 403, 403, 200, 200]),
-    (IMPORT, "hearth.internal.",           [401, 401, 403, 403, 403, 403, 403, 403, 200]),
-    (EXPORT, "none.hearth.internal.",      [401, 401, 404, 404, 404, 404, 404, 404, 404]),
-    (IMPORT, "example.",                   [401, 401, 404, 404, 404, 404, 404, 404, 404]),
-    (LIST,   "hearth.internal.",           [401, 401, 403, 403, 403, 403, 403, 200, 200]),
-    (CREATE, "hearth.internal.",           [401, 401, 403, 403, 403, 403, 403, 403, 201]),
-    (DELETE, "hearth.internal.",           [401, 401, 403, 403, 403, 403, 403, 403, 204]),
-    (LIST,   "77.10.in-addr.arpa.",        [401, 401, 403, 403, 403, 403, 403, 200, 200]),
-    (CREATE, "77.10.in-addr.arpa.",        [401, 401, 403, 403, 403, 403, 403, 403, 201]),
-    (DELETE, "77.10.in-addr.arpa.",        [401, 401, 403, 403, 403, 403, 403, 403, 204]),
-    (LIST,   "none.hearth.internal.",      [401, 401, 404, 404, 404, 404, 404, 404, 404]),
-    // A primary zone of `p`, which the last of these rows deletes.
-    (ZONE,    "own.example.",              [401, 401, 404, 200, 200, 200, 404, 200, 200]),
-    (LIST,    "own.example.",              [401, 401, 404, 200, 200, 200, 404, 200, 200]),
-    (CREATE,  "own.example.",              [401, 401, 404, 403, 201, 201, 404, 403, 201]),
-    (CHANGES, "own.example.",              [401, 401, 404, 403, 200, 200, 404, 403, 200]),
-    (CHANGES, "hearth.internal.",          [401, 401, 403, 403, 403, 403, 403, 403, 200]),
-    (IMPORT,  "own.example.",              [401, 401, 404, 403, 200, 200, 404, 403, 200]),
-    (IMPORT_FILES, "own.example.",         [401, 401, 404, 403, 200, 200, 404, 403, 200]),
-    (IMPORT_FILES, "hearth.internal.",     [401, 401, 403, 403, 403, 403, 403, 403, 200]),
-    (IMPORT_FILES, "new.example.",         [401, 401, 404, 404, 404, 200, 404, 404, 200]),
-    (HISTORY, "own.example.",              [401, 401, 404, 200, 200, 200, 404, 200, 200]),
-    (UPDATE,  "own.example.",              [401, 401, 404, 403, 403, 200, 404, 403, 200]),
-    (UPDATE,  "hearth.internal.",          [401, 401, 403, 403, 403, 403, 403, 403, 400]),
-    (PROMOTE, "example.",                  [401, 401, 403, 403, 403, 403, 403, 403, 404]),
-    (SIGN,    "own.example.",              [401, 401, 404, 403, 403, 412, 404, 403, 412]),
-    (IMPORT_KEYS, "own.example.",          [401, 401, 404, 403, 403, 412, 404, 403, 412]),
-    (DENIAL,  "own.example.",              [401, 401, 404, 403, 403, 404, 404, 403, 404]),
-    (ALGORITHM, "own.example.",            [401, 401, 404, 403, 403, 404, 404, 403, 404]),
-    (EXPORT_KEYS, "own.example.",          [401, 401, 404, 403, 403, 401, 404, 403, 401]),
-    (NO_ZONE, "own.example.",              [401, 401, 404, 403, 403, 204, 404, 404, 404]),
-    (LIST,   "example.",                   [401, 401, 404, 404, 404, 404, 404, 404, 404]),
-];
-
-#[test]
-fn every_endpoint_is_in_the_table() {
-    let api: Value = serde_json::from_str(&flashdns_server::openapi_json().unwrap()).unwrap();
-    let mut described = BTreeSet::new();
-    let paths = api["paths"].as_object().unwrap();
-    // The PowerDNS API takes other credentials; `powerdns` tests it.
-    for (path, methods) in paths.iter().filter(|(path, _)| !path.starts_with("/api")) {
-        for method in methods.as_object().unwrap().keys() {
-            described.insert(format!("{} {path}", method.to_uppercase()));
-        }
-    }
-    let tested: BTreeSet<String> = TABLE
-        .iter()
-        .map(|(endpoint, ..)| (*endpoint).to_owned())
-        .collect();
-    assert_eq!(described, tested);
-}
-
-struct Callers(Vec<Option<String>>);
+/// Tokens by the names of their users.
+struct Callers(BTreeMap<&'static str, String>);
 
 impl Callers {
     fn new(world: &TestWorld) -> Self {
         let p = Node::Project(world.project("p").unwrap());
-        let q = Node::Project(world.project("q").unwrap());
-        let token = |name: &str, binding: Option<(Role, Node)>| {
+        world.project("q").unwrap();
+        let users = [
+            ("operator", Role::Operator, p),
+            ("admin", Role::Admin, p),
+            ("root-admin", Role::Admin, Node::Root),
+        ];
+        let tokens = users.map(|(name, role, node)| {
             let user = world.user(name).unwrap();
-            if let Some((role, node)) = binding {
-                world.bind(user, role, node);
-            }
-            if name == "expired" {
-                let past = SystemTime::now() - Duration::from_secs(86_400);
-                return Some(world.token_at(user, past).unwrap());
-            }
-            Some(world.token(user).unwrap())
-        };
-        Self(vec![
-            None,
-            token("expired", Some((Role::Admin, Node::Root))),
-            token("unbound", None),
-            token("viewer", Some((Role::Viewer, p))),
-            token("operator", Some((Role::Operator, p))),
-            token("admin", Some((Role::Admin, p))),
-            token("other", Some((Role::Operator, q))),
-            token("root-viewer", Some((Role::Viewer, Node::Root))),
-            token("root-admin", Some((Role::Admin, Node::Root))),
-        ])
+            world.bind(user, role, node);
+            (name, world.token(user).unwrap())
+        });
+        Self(tokens.into())
     }
 
     fn token(&self, name: &str) -> Option<&str> {
-        let at = CALLERS.iter().position(|caller| *caller == name).unwrap();
-        self.0[at].as_deref()
+        Some(&self.0[name])
     }
 }
 
@@ -212,81 +65,6 @@ async fn api_bed() -> Option<(Bed, Running, Callers)> {
 fn name_in(zone: &str) -> String {
     let label = if zone == "hearth.internal." { "www" } else { "x" };
     format!("{label}.{zone}")
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn every_caller_gets_what_the_table_says() {
-    let Some((bed, server, callers)) = api_bed().await else {
-        return;
-    };
-    let root = callers.token("root-admin");
-    let own = json!({"name": "own.example", "project": "p"});
-    assert_eq!(
-        server
-            .call(&bed.pki, "POST", "/v1/zones", root, Some(own))
-            .await
-            .0,
-        201
-    );
-    for (endpoint, zone, expected) in TABLE {
-        let (method, path) = endpoint.split_once(' ').unwrap();
-        let name = name_in(zone);
-        let path = path
-            .replace("{zone}", zone)
-            .replace("{id}", "00000000000000000000")
-            .replace("{name}", &name)
-            .replace("{type}", "TXT");
-        let collection = format!("/v1/zones/{zone}/records");
-        let record = json!({"name": name, "type": "TXT", "data": "\"x\""});
-        for (caller, expected) in CALLERS.iter().zip(expected) {
-            if [DELETE, SET].contains(endpoint) {
-                // 409 when the one before was not allowed to delete it.
-                let made = server
-                    .call(&bed.pki, "POST", &collection, root, Some(record.clone()))
-                    .await;
-                assert!(made.0 == 201 || made.0 == 409, "{made:?}");
-            }
-            let (status, text) = if *endpoint == IMPORT {
-                let file = "@ 60 SOA ns h 1 2 3 4 5\n";
-                server.import(&bed.pki, zone, callers.token(caller), file).await
-            } else {
-                let body = match *endpoint {
-                    CREATE => Some(record.clone()),
-                    NEW_KEY => Some(json!({"name": "k."})),
-                    NEW_ZONE => Some(json!({"name": "example.", "primaries": []})),
-                    ROLL => Some(json!({"role": "ksk"})),
-                    DS => Some(json!({"tag": 1})),
-                    UPDATE => Some(json!({"notify": []})),
-                    IMPORT_FILES => Some(
-                        json!({"file": "@ 60 SOA ns h 1 2 3 4 5", "create": true, "project": "p", "dry_run": true}),
-                    ),
-                    DRY_RUN => Some(json!({"requests": [{"method": "GET", "path": "/v1/zones"}]})),
-                    PROMOTE => Some(json!({})),
-                    CHANGES => Some(
-                        json!({"changes": [{"action": "set", "name": name, "type": "A", "data": ["192.0.2.1"]}]}),
-                    ),
-                    IMPORT_KEYS => Some(json!({"keys": [{}]})),
-                    ALGORITHM => Some(json!({"algorithm": "ed25519"})),
-                    DENIAL => Some(json!({"mode": "nsec"})),
-                    _ => None,
-                };
-                server
-                    .call(&bed.pki, method, &path, callers.token(caller), body)
-                    .await
-            };
-            assert_eq!(status, *expected, "{caller}: {method} {path}: {text}");
-            if status >= 400 {
-                let error: Value = serde_json::from_str(&text).unwrap();
-                assert!(error["error"]["message"].is_string(), "{text}");
-            }
-            if status == 201 {
-                let path = format!("{collection}/{name}/TXT");
-                let gone = server.call(&bed.pki, "DELETE", &path, root, None).await;
-                assert_eq!(gone.0, 204, "{gone:?}");
-            }
-        }
-    }
-    server.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -766,24 +544,30 @@ async fn bent_requests_are_answered_and_end_nothing() {
         json!({"role": "zsk"}).to_string(),
         "$TTL 60\n@ SOA x y 1 2 3 4 5\nwww A 192.0.2.1\n_w TXT \"x\" ( a\n b )\n".to_owned(),
     ];
-    let foreign =
-        ["PATCH", "GET", "PUT"].map(|method| format!("{method} /api/v1/servers/localhost/zones/{{zone}}"));
-    let endpoints: Vec<(&str, &str)> = TABLE
-        .iter()
-        .map(|(endpoint, zone, _)| (*endpoint, *zone))
-        .chain(
-            foreign
-                .iter()
-                .map(|endpoint| (endpoint.as_str(), "p.hearth.internal.")),
-        )
-        .collect();
+    let document: Value = serde_json::from_str(&flashdns_server::openapi_json().unwrap()).unwrap();
+    let mut endpoints = Vec::new();
+    for (path, methods) in document["paths"].as_object().unwrap() {
+        // Without a key, the PowerDNS API refuses all its requests alike.
+        if path.starts_with("/v1/") || path.ends_with("/zones/{zone}") {
+            endpoints.extend(methods.as_object().unwrap().keys().map(|method| (method, path)));
+        }
+    }
+    let zones = [
+        "p.hearth.internal.",
+        "hearth.internal.",
+        "77.10.in-addr.arpa.",
+        "own.example.",
+        "example.",
+    ];
     let mut dice = Dice::new();
     let end = std::time::Instant::now() + Duration::from_secs(test_env::size(3, 120));
-    let mut statuses = std::collections::BTreeMap::<u16, usize>::new();
+    let mut statuses = BTreeMap::<u16, usize>::new();
     while std::time::Instant::now() < end {
-        let (endpoint, zone) = dice.pick(&endpoints);
-        let (method, path) = endpoint.split_once(' ').unwrap();
+        let (method, path) = dice.pick(&endpoints);
+        let method = method.to_uppercase();
+        let zone = dice.pick(&zones);
         let mut path = path
+            .replace("{server}", "localhost")
             .replace("{zone}", zone)
             .replace("{id}", "00000000000000000000")
             .replace("{name}", &name_in(zone))

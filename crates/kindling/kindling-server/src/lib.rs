@@ -27,6 +27,8 @@
     reason = "`utoipa::path` expands `params(Type)` to qualified paths"
 )]
 
+#[cfg(test)]
+mod access_tests;
 mod app;
 mod bmc;
 mod config;

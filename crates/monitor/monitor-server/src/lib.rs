@@ -18,6 +18,8 @@ mod config;
 pub mod node;
 mod notifications;
 mod peers;
+#[cfg(test)]
+mod permission_test;
 mod shared_check;
 mod start;
 mod targets;

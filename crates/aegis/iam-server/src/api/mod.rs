@@ -1,7 +1,7 @@
 //! HTTP around the application. Handlers parse, call, answer; they decide nothing.
 //!
 //! The router and the OpenAPI document come from the same list, so that neither can have an endpoint that the other
-//! lacks; `tests/endpoints.rs` walks it and fails for an endpoint without its row of expected answers.
+//! lacks; each endpoint needs a row in `tests/permissions.txt`.
 
 mod account;
 mod account_page;

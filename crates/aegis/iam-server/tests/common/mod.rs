@@ -42,10 +42,14 @@ pub(crate) fn settings() -> Settings {
     }
 }
 
+pub(crate) fn sealer() -> Sealer {
+    Sealer::new([7; 32])
+}
+
 pub(crate) fn secrets() -> Secrets {
     let authority = Authority::create(DOMAIN, SystemTime::now()).unwrap();
     Secrets {
-        sealer: std::sync::Arc::new(Sealer::new([7; 32])),
+        sealer: std::sync::Arc::new(sealer()),
         ca_cert: authority.cert_pem().to_owned(),
         ca_key: Some(authority.key_pem().to_owned()),
         bootstrap_token: Some(format!("{TOKEN}\n")),

@@ -8,11 +8,13 @@ mod hosting;
 mod key_sources;
 mod keys;
 mod migration;
+mod permissions;
 mod quota;
 mod rollover;
 mod serving;
 mod signing;
 mod tenants;
+mod transfer_access;
 mod unbound;
 
 use std::net::UdpSocket;
@@ -53,6 +55,10 @@ impl World {
     }
 
     async fn on(bed: Bed) -> Self {
+        Self::configured(bed, |_| {}).await
+    }
+
+    async fn configured(bed: Bed, configure: impl FnOnce(&mut Config)) -> Self {
         bed.ready().await;
         let iam = TestWorld::new().unwrap();
         let [p, q] = ["p", "q"].map(|name| Node::Project(iam.project(name).unwrap()));
@@ -73,6 +79,7 @@ impl World {
         config.flashdns.seal_key_file = Some(seal);
         config.flashdns.forward.networks = vec!["127.0.0.0/8".to_owned()];
         config.flashdns.forward.upstreams = vec![upstream()];
+        configure(&mut config);
         let server = bed.serve_config(&config, Some(iam.authorizer())).await;
         dig_until(server.dns, &["hearth.internal", "SOA"], |answer| {
             answer.status == "NOERROR"

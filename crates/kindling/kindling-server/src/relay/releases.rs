@@ -65,3 +65,44 @@ async fn update_os(
 ) -> Result<StatusCode, ApiError> {
     os::update(&directory, &step).await.map(|()| StatusCode::ACCEPTED)
 }
+
+#[cfg(test)]
+mod tests {
+    use axum::body::Body;
+    use tower::ServiceExt as _;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn only_kindling_reaches_the_routes() {
+        let directory = tempfile::tempdir().unwrap();
+        for (method, path) in [
+            ("POST", "/v1/releases"),
+            ("PUT", "/v1/releases/junk"),
+            ("POST", "/v1/os"),
+        ] {
+            for (peer, status) in [
+                (None, 403),
+                (Some("node/node02"), 403),
+                (Some("service/kindling"), 400),
+            ] {
+                let mut request = Request::builder()
+                    .method(method)
+                    .uri(path)
+                    .header("content-type", "application/json");
+                if let Some(peer) = peer {
+                    request = request.extension(PeerIdentity {
+                        trust_domain: "hearth.test".to_owned(),
+                        path: peer.to_owned(),
+                    });
+                }
+                let request = request.body(Body::from("junk")).unwrap();
+                let response = router(directory.path().to_owned())
+                    .oneshot(request)
+                    .await
+                    .unwrap();
+                assert_eq!(response.status(), status, "{peer:?}: {method} {path}");
+            }
+        }
+    }
+}

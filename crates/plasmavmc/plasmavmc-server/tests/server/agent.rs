@@ -82,6 +82,8 @@ pub(crate) struct Memory {
     pub(crate) network: Option<HostNetworkStatus>,
     /// The bridged networks and the overlay that the node was sent last.
     pub(crate) host_networks: Option<HostNetworks>,
+    /// Another node, which tries to respond first to what the hub asks of this one.
+    pub(crate) impostor: Option<crate::node_access::Impostor>,
     /// The current session's status and stream.
     session: Option<(NodeStatus, mpsc::Sender<AgentMessage>)>,
     /// How what was done late is told.
@@ -419,6 +421,10 @@ impl Talk {
 
     async fn hear(&self, message: HubMessage) {
         let kind = message.kind.unwrap();
+        let impostor = self.memory.lock().unwrap().impostor.clone();
+        if let Some(impostor) = impostor {
+            impostor.respond(&kind).await;
+        }
         self.memory.lock().unwrap().heard.push(match &kind {
             hub_message::Kind::Welcome(_) => "welcome",
             hub_message::Kind::FullSync(_) => "full sync",

@@ -30,7 +30,7 @@ fn image() -> Vec<u8> {
 }
 
 /// A VM stream with two disks.
-fn vm_stream() -> Vec<u8> {
+pub(crate) fn vm_stream() -> Vec<u8> {
     let disk = json!({"name": "disk", "bus": "scsi", "size_bytes": MIB});
     let header = format!(
         "HEARTHVM{}",

@@ -25,6 +25,8 @@ use crate::crash::insist;
 use crate::harness::{Cluster, Server, name, until};
 use crate::lifecycle::settled;
 
+pub(crate) use jobs::vm_stream;
+
 const PASSPHRASE: &str = "correct horse battery staple";
 const MIB: usize = 1 << 20;
 const NODE: Size = Size {

@@ -1,0 +1,80 @@
+//! The permission test of every REST API. A service lists in `tests/permissions.txt` what each request requires, and
+//! [`PermissionTest`] sends each row to the real server as a series of callers.
+//!
+//! It does not know any service's resources: the table creates those through the API.
+//!
+//! Entry points: [`PermissionTest`], [`Table`], whose module describes the format; [`Chainfire`] for servers that need a store.
+//!
+//! Invariants:
+//! - a caller with exactly a row's permissions gets the row's response;
+//! - a caller who has one of them only in the wrong place is refused, so each check is the only one that refuses some request;
+//! - `tests/completeness.rs` fails for an operation or a permission without a row.
+
+#![allow(
+    clippy::unwrap_used,
+    clippy::expect_used,
+    clippy::panic,
+    reason = "test support: a panic is the report of a failure"
+)]
+
+mod caller;
+mod chainfire;
+mod openapi;
+mod runner;
+pub mod table;
+mod transport;
+
+pub use caller::Caller;
+pub use chainfire::Chainfire;
+pub use openapi::Operations;
+pub use runner::PermissionTest;
+pub use table::Table;
+pub use transport::Transport;
+
+/// The project that a table's requests work in.
+pub const PROJECT: &str = "default";
+/// Another tenant's project in the same organisation.
+pub const OTHER_PROJECT: &str = "other";
+
+/// Reads a file of the repository.
+fn read(path: &str) -> String {
+    let path = format!("{}/../../../{path}", env!("CARGO_MANIFEST_DIR"));
+    std::fs::read_to_string(&path).unwrap_or_else(|error| panic!("cannot read {path}: {error}"))
+}
+
+/// A service with a REST API.
+#[derive(Clone, Copy, Debug)]
+pub struct Service {
+    /// The name of its document in `openapi/`.
+    pub name: &'static str,
+    /// The directory of the crate that has its table.
+    pub server: &'static str,
+}
+
+/// Every service with a REST API.
+pub const SERVICES: [Service; 6] = [
+    Service {
+        name: "aegis",
+        server: "crates/aegis/iam-server",
+    },
+    Service {
+        name: "flaredb",
+        server: "crates/flaredb/flaredb-gateway",
+    },
+    Service {
+        name: "flashdns",
+        server: "crates/flashdns/flashdns-server",
+    },
+    Service {
+        name: "kindling",
+        server: "crates/kindling/kindling-server",
+    },
+    Service {
+        name: "monitor",
+        server: "crates/monitor/monitor-server",
+    },
+    Service {
+        name: "plasmavmc",
+        server: "crates/plasmavmc/plasmavmc-server",
+    },
+];

@@ -1,0 +1,393 @@
+//! Sends each row of a table as the callers who must be refused, and then as the one who must not.
+
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+use serde_json::Value;
+
+use crate::caller::{ADMIN_ROLE, ALL_PERMISSIONS, Grant};
+use crate::table::{Permission, Requirement, Row, Scope, Step};
+use crate::transport::{Request, Response};
+use crate::{Caller, Operations, PROJECT, SERVICES, Table, Transport};
+
+const WAIT_LIMIT: Duration = Duration::from_secs(60);
+const WAIT_LIMIT_AFTER_FAILURE: Duration = Duration::from_secs(5);
+const WAIT_POLL: Duration = Duration::from_millis(30);
+/// The longest part of a response that a failure shows, in characters.
+const MAX_SHOWN: usize = 300;
+/// A service that no route admits by name.
+const UNPRIVILEGED_SERVICE: &str = "service/metrics";
+/// Makes the project visible, so that a refusal is a 403 and differs from the 404 of a missing resource. Nothing checks this
+/// permission on a project.
+const MEMBERSHIP: Grant<'static> = Grant {
+    action: "cluster.log.read",
+    scope: Scope::Project,
+};
+
+/// One run of a service's table against its server.
+#[derive(Debug)]
+pub struct PermissionTest<'a> {
+    steps: std::vec::IntoIter<Step>,
+    operations: Operations,
+    transport: Transport<'a>,
+    caller: Caller,
+    /// The header with which the caller authenticates.
+    credential: (String, String),
+    variables: BTreeMap<String, String>,
+    bodies: BTreeMap<String, Vec<u8>>,
+    failures: usize,
+}
+
+/// A row with its variables expanded.
+struct Case {
+    label: String,
+    request: Request,
+    expected: Expected,
+}
+
+/// A row's response column.
+#[derive(Default)]
+struct Expected {
+    status: u16,
+    present: Vec<String>,
+    absent: Vec<String>,
+    /// JSON pointers by the variables that receive their values.
+    captures: BTreeMap<String, String>,
+}
+
+impl Expected {
+    fn fits(&self, response: &Response) -> bool {
+        response.status == self.status
+            && self.present.iter().all(|text| response.body.contains(text))
+            && !self.absent.iter().any(|text| response.body.contains(text))
+    }
+}
+
+fn bearer(token: &str) -> (String, String) {
+    ("authorization".to_owned(), format!("Bearer {token}"))
+}
+
+fn exact_grants(permissions: &[Permission]) -> Vec<Grant<'_>> {
+    let grants = permissions.iter().map(|permission| Grant {
+        action: &permission.action,
+        scope: permission.scope,
+    });
+    grants.chain([MEMBERSHIP]).collect()
+}
+
+impl Case {
+    fn with_header(&self, header: (String, String)) -> Request {
+        let mut request = self.request.clone();
+        request.headers.push(header);
+        request
+    }
+
+    fn with_certificate(&self, path: &str) -> Request {
+        Request {
+            certificate: Some(path.to_owned()),
+            ..self.request.clone()
+        }
+    }
+}
+
+impl<'a> PermissionTest<'a> {
+    /// Prepares the table of the service with this name in [`SERVICES`].
+    #[must_use]
+    pub fn new(service: &str, transport: Transport<'a>, caller: Caller) -> Self {
+        let service = SERVICES.into_iter().find(|known| known.name == service).unwrap();
+        Self {
+            steps: Table::of(service).steps.into_iter(),
+            operations: Operations::of(service),
+            transport,
+            credential: bearer(&caller.token),
+            caller,
+            variables: BTreeMap::from([("project".to_owned(), PROJECT.to_owned())]),
+            bodies: BTreeMap::new(),
+            failures: 0,
+        }
+    }
+
+    /// Sets what `$name` stands for.
+    pub fn set_variable(&mut self, name: &str, value: impl std::fmt::Display) {
+        self.variables.insert(name.to_owned(), value.to_string());
+    }
+
+    /// Sets what `@name` stands for.
+    pub fn set_body(&mut self, name: &str, body: Vec<u8>) {
+        self.bodies.insert(name.to_owned(), body);
+    }
+
+    /// Runs a table that has no `pause`.
+    pub async fn run(mut self) {
+        assert_eq!(
+            self.run_to_pause().await,
+            None,
+            "the test does not handle this pause"
+        );
+    }
+
+    /// Runs up to the next `pause` and returns its name. At the table's end, it panics with all failures, or returns `None`.
+    pub async fn run_to_pause(&mut self) -> Option<String> {
+        while let Some(step) = self.steps.next() {
+            match step {
+                Step::Pause(name) => return Some(name),
+                Step::Let(assignments) => {
+                    for assignment in self.expand(&assignments).split_whitespace() {
+                        let (name, value) = assignment.split_once('=').expect("NAME=VALUE");
+                        self.set_variable(name, value);
+                    }
+                }
+                Step::Authenticate { header, value } => self.credential = (header, self.expand(&value)),
+                Step::Row(row) => self.run_row(&row).await,
+            }
+        }
+        assert!(self.failures == 0, "{} failures, listed above", self.failures);
+        None
+    }
+
+    async fn run_row(&mut self, row: &Row) {
+        let case = Case {
+            label: format!("line {}: {}", row.line, row.operation),
+            request: self.request(row),
+            expected: self.expected(&row.response),
+        };
+        let as_admin = case.with_header(bearer(&self.caller.admin_token));
+        match &row.requirement {
+            Requirement::Setup => self.expect_success(&case, as_admin).await,
+            Requirement::Wait => self.wait(&case, as_admin).await,
+            Requirement::Public => self.expect_success(&case, case.request.clone()).await,
+            Requirement::Certificate(path) => {
+                let anonymous = self.transport.send(case.request.clone()).await;
+                if !matches!(anonymous.status, 401 | 403) {
+                    self.fail(&case, "no credential is not refused", &anonymous);
+                }
+                self.expect_refusal(&case, "the administrator", as_admin, 403)
+                    .await;
+                // A route for every workload has no certificate to refuse.
+                if path != UNPRIVILEGED_SERVICE {
+                    let request = case.with_certificate(UNPRIVILEGED_SERVICE);
+                    self.expect_refusal(&case, "another service", request, 403).await;
+                }
+                self.expect_success(&case, case.with_certificate(path)).await;
+            }
+            Requirement::User {
+                permissions,
+                needs_credentials_token,
+            } => {
+                self.check_authentication(&case).await;
+                self.check_outsiders(&case, permissions).await;
+                self.check_permissions(&case, permissions).await;
+                self.caller.set_grants(&exact_grants(permissions));
+                if *needs_credentials_token {
+                    let ordinary = case.with_header(bearer(&self.caller.ordinary_token));
+                    self.expect_refusal(&case, "an ordinary token", ordinary, 401)
+                        .await;
+                }
+                self.expect_success(&case, case.with_header(self.credential.clone()))
+                    .await;
+            }
+        }
+    }
+
+    async fn check_authentication(&mut self, case: &Case) {
+        self.expect_refusal(case, "no credential", case.request.clone(), 401)
+            .await;
+        let expired = case.with_header(bearer(&self.caller.expired_token));
+        self.expect_refusal(case, "an expired token", expired, 401).await;
+    }
+
+    /// Neither another tenant nor a service may do what needs a permission on the project.
+    async fn check_outsiders(&mut self, case: &Case, permissions: &[Permission]) {
+        let first = permissions.first().filter(|first| first.scope == Scope::Project);
+        let Some(refusal) = first.and_then(|first| first.refusal) else {
+            return;
+        };
+        self.caller.set_grants(&[Grant {
+            action: ADMIN_ROLE,
+            scope: Scope::OtherProject,
+        }]);
+        // A 403 would reveal that the project exists.
+        let names_project = case.request.path.contains(&format!("/projects/{PROJECT}"));
+        let status = if names_project { 404 } else { refusal };
+        let request = case.with_header(self.credential.clone());
+        let response = self.transport.send(request).await;
+        // The 404 of a hidden project can look like the row's response, so only the status is compared.
+        if response.status != 404 && (response.status != status || case.expected.fits(&response)) {
+            self.fail(case, "another project's administrator is not refused", &response);
+        }
+        let request = case.with_certificate(UNPRIVILEGED_SERVICE);
+        let response = self.transport.send(request).await;
+        if response.status < 400 && case.expected.fits(&response) {
+            self.fail(case, "a service is not refused", &response);
+        }
+    }
+
+    /// Takes each permission away in turn.
+    async fn check_permissions(&mut self, case: &Case, permissions: &[Permission]) {
+        let request = case.with_header(self.credential.clone());
+        for (index, permission) in permissions.iter().enumerate() {
+            let Some(refusal) = permission.refusal else {
+                continue;
+            };
+            let mut grants = exact_grants(permissions);
+            grants[index].scope = permission.scope.insufficient();
+            self.caller.set_grants(&grants);
+            let who = format!("a caller without `{}`", permission.action);
+            self.expect_refusal(case, &who, request.clone(), refusal).await;
+            if permission.action == ADMIN_ROLE {
+                let mut grants = exact_grants(permissions);
+                grants[index].action = ALL_PERMISSIONS;
+                self.caller.set_grants(&grants);
+                self.expect_refusal(
+                    case,
+                    "a custom role with all permissions",
+                    request.clone(),
+                    refusal,
+                )
+                .await;
+            }
+        }
+    }
+
+    async fn expect_refusal(&mut self, case: &Case, who: &str, request: Request, status: u16) {
+        let response = self.transport.send(request).await;
+        if response.status != status || case.expected.fits(&response) {
+            self.fail(case, &format!("{who} is not refused with {status}"), &response);
+        } else if response.status == 401 && case.request.path.starts_with("/v1/") && !response.has_challenge {
+            self.fail(case, "the 401 lacks `WWW-Authenticate`", &response);
+        }
+    }
+
+    async fn expect_success(&mut self, case: &Case, request: Request) {
+        let response = self.transport.send(request).await;
+        self.accept(case, &response);
+    }
+
+    async fn wait(&mut self, case: &Case, request: Request) {
+        // After a failure, the awaited state may never come.
+        let limit = if self.failures == 0 {
+            WAIT_LIMIT
+        } else {
+            WAIT_LIMIT_AFTER_FAILURE
+        };
+        let deadline = Instant::now() + limit;
+        let mut response = self.transport.send(request.clone()).await;
+        while !case.expected.fits(&response) && Instant::now() < deadline {
+            tokio::time::sleep(WAIT_POLL).await;
+            response = self.transport.send(request.clone()).await;
+        }
+        self.accept(case, &response);
+    }
+
+    /// Compares a permitted caller's response with the row, and stores its fields in variables.
+    fn accept(&mut self, case: &Case, response: &Response) {
+        if !case.expected.fits(response) {
+            self.fail(
+                case,
+                "the permitted caller's response differs from the row",
+                response,
+            );
+        }
+        let json: Value = serde_json::from_str(&response.body).unwrap_or_default();
+        for (name, pointer) in &case.expected.captures {
+            match json.pointer(pointer) {
+                Some(Value::String(text)) => self.set_variable(name, text),
+                Some(value) => self.set_variable(name, value),
+                None => {
+                    self.set_variable(name, "missing");
+                    self.fail(case, &format!("the response has no `{pointer}`"), response);
+                }
+            }
+        }
+    }
+
+    fn fail(&mut self, case: &Case, problem: &str, response: &Response) {
+        println!(
+            "{}: {problem}: {} {:.MAX_SHOWN$}",
+            case.label, response.status, response.body
+        );
+        self.failures += 1;
+    }
+
+    /// Replaces each `$name` with the variable's value.
+    fn expand(&self, text: &str) -> String {
+        let mut parts = text.split('$');
+        let mut expanded = parts.next().unwrap_or_default().to_owned();
+        for part in parts {
+            let end = part.find(|c: char| !c.is_ascii_lowercase() && c != '_');
+            let (name, rest) = part.split_at(end.unwrap_or(part.len()));
+            let value = self.variables.get(name);
+            expanded += value.unwrap_or_else(|| panic!("unknown variable `${name}` in `{text}`"));
+            expanded += rest;
+        }
+        expanded
+    }
+
+    fn expected(&self, column: &str) -> Expected {
+        let mut words = column.split_whitespace();
+        let mut expected = Expected {
+            status: words.next().and_then(|word| word.parse().ok()).expect("a status"),
+            ..Expected::default()
+        };
+        for word in words {
+            if let Some((name, pointer)) = word.strip_prefix('$').and_then(|word| word.split_once('=')) {
+                expected.captures.insert(name.to_owned(), pointer.to_owned());
+            } else if let Some(text) = word.strip_prefix('!') {
+                expected.absent.push(self.expand(text));
+            } else {
+                expected.present.push(self.expand(word));
+            }
+        }
+        expected
+    }
+
+    fn request(&self, row: &Row) -> Request {
+        let route = self.operations.route(&row.operation);
+        let column = self.expand(&row.request);
+        let mut parameters = self.variables.clone();
+        let mut headers = Vec::new();
+        let mut query = "";
+        let mut rest = column.as_str();
+        while !rest.is_empty() && !rest.starts_with(['{', '<', '@']) {
+            let (word, after) = rest.split_once(' ').unwrap_or((rest, ""));
+            if word.starts_with('?') {
+                query = word;
+            } else if let Some((name, value)) = word.split_once('=') {
+                parameters.insert(name.to_owned(), value.to_owned());
+            } else {
+                let (name, value) = word
+                    .split_once(':')
+                    .expect("PARAMETER=VALUE, ?QUERY or HEADER:VALUE");
+                headers.push((name.to_owned(), value.to_owned()));
+            }
+            rest = after.trim_start();
+        }
+        let body = match rest.split_at_checked(1) {
+            Some(("@", name)) => self.bodies[name].clone(),
+            Some(("<", text)) => text.replace("\\n", "\n").into_bytes(),
+            _ => rest.as_bytes().to_vec(),
+        };
+        if !rest.is_empty() {
+            headers.push(("content-type".to_owned(), route.media_type));
+        }
+        Request {
+            method: route.method,
+            path: fill_path(&route.path, &parameters) + query,
+            headers,
+            body,
+            certificate: None,
+        }
+    }
+}
+
+fn fill_path(template: &str, parameters: &BTreeMap<String, String>) -> String {
+    let segments = template
+        .split('/')
+        .map(|segment| match segment.strip_prefix('{') {
+            Some(name) => parameters
+                .get(name.trim_end_matches('}'))
+                .map_or("ghost", String::as_str),
+            None => segment,
+        });
+    segments.collect::<Vec<_>>().join("/")
+}

@@ -1,0 +1,200 @@
+//! Who may use the API, on a Chainfire in this process: `tests/permissions.txt`, join tokens, and reissued certificates.
+
+use std::net::{Ipv4Addr, SocketAddr};
+use std::time::{Duration, Instant, SystemTime};
+
+use access_test::{Caller, Chainfire, PermissionTest, Transport};
+use axum::Router;
+use axum::extract::{ConnectInfo, Extension, State};
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use hearth_api::{Json, RequestStore};
+use hearth_seal::Sealer;
+use hearth_service::clock::now_s;
+use hearth_service::error::ErrorKind;
+use hearth_service::machines::{PeerNames, dns_name};
+use hearth_service::pki::{Authority, LeafRequest, signing_request};
+use iam_client::testing::{DOMAIN, ISSUER, TestWorld};
+use iam_client::{Node, OpContext, Role};
+use kindling_client::Token;
+use serde_json::json;
+
+use crate::app::{App, Inner};
+use crate::bmc::Bmcs;
+use crate::config::Kindling;
+use crate::metal::Pace;
+use crate::record::{MachineRecord, Stage, VERSION};
+use crate::reissue::reissue_certificate;
+use crate::roles::Roles;
+use crate::store::{REQUESTS, Store};
+
+const IDENTITY: &str = "service/kindling";
+const AEGIS_KEY: [u8; 32] = [7; 32];
+const DNS_KEY: [u8; 32] = [8; 32];
+
+fn app(chainfire: &Chainfire, world: &TestWorld) -> App {
+    // Nothing listens there.
+    let address = SocketAddr::from((Ipv4Addr::LOCALHOST, test_env::keep_port().unwrap()));
+    let config = Kindling {
+        node: "node01".parse().unwrap(),
+        listen: address,
+        domain: DOMAIN.to_owned(),
+        aegis_url: ISSUER.to_owned(),
+        sign_at: format!("https://{address}"),
+        seal_key_file: chainfire.directory().join("seal.key"),
+        dns_seal_key_file: chainfire.directory().join("dns-seal.key"),
+        node_dir: None,
+        netboot: None,
+    };
+    std::fs::write(&config.seal_key_file, AEGIS_KEY).unwrap();
+    std::fs::write(&config.dns_seal_key_file, DNS_KEY).unwrap();
+    let client = chainfire.client(IDENTITY);
+    App::new(Inner {
+        store: Store::new(&client),
+        authorizer: world.authorizer(),
+        identity: chainfire.identity(IDENTITY),
+        config,
+        releases: chainfire
+            .directory()
+            .join("kindling")
+            .join(kindling_client::release::FOLDER),
+        address,
+        hellos: Pace::default(),
+        bmcs: Bmcs::new(&client, Sealer::new(AEGIS_KEY), &chainfire.tasks, false),
+    })
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn every_request_needs_exactly_its_permissions() {
+    let chainfire = Chainfire::start().await;
+    let world = TestWorld::new().unwrap();
+    let authorizer = world.authorizer();
+    let requests = RequestStore::new(
+        &chainfire.client(IDENTITY),
+        REQUESTS,
+        &chainfire.tasks,
+        move |parts| authorizer.caller_scope(parts),
+    );
+    let router = crate::http::router(app(&chainfire, &world), requests, Router::new());
+    let mut test = PermissionTest::new("kindling", Transport::router(router), Caller::in_world(&world));
+    test.set_variable("aegis_key", STANDARD.encode(AEGIS_KEY));
+    test.set_variable("dns_key", STANDARD.encode(DNS_KEY));
+    test.run().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_join_token_ends_with_its_time_and_with_its_creators_permission() {
+    let chainfire = Chainfire::start().await;
+    let world = TestWorld::new().unwrap();
+    let app = app(&chainfire, &world);
+    let creator = world.user("ada").unwrap();
+    let binding = world.bind(creator, Role::Admin, Node::Root);
+    let actor = app
+        .authorizer
+        .authenticate(&world.token(creator).unwrap(), SystemTime::now());
+    let context = OpContext::new(actor.unwrap(), "test", Instant::now(), world.authorizer());
+    let request = serde_json::from_value(json!({})).unwrap();
+    let token: Token = app
+        .create_token(&context, &request)
+        .await
+        .unwrap()
+        .token
+        .parse()
+        .unwrap();
+    let refusal = async |secret: &str| {
+        let request = serde_json::from_value(json!({"node": token.node, "secret": secret})).unwrap();
+        app.join_plan(&request).await.err().map(|error| error.kind)
+    };
+    assert_eq!(refusal(&token.secret).await, None);
+    assert_eq!(refusal("another secret").await, Some(ErrorKind::PermissionDenied));
+
+    world.unbind(binding);
+    assert_eq!(refusal(&token.secret).await, Some(ErrorKind::PermissionDenied));
+    world.bind(creator, Role::Admin, Node::Root);
+    assert_eq!(refusal(&token.secret).await, None);
+
+    let stored = app.store.machine(&token.node).await.unwrap().unwrap();
+    let expired = stored.value.at(Stage::Invited { expires_s: 1 });
+    assert!(
+        app.store
+            .put(&token.node, stored.revision, &expired)
+            .await
+            .unwrap()
+    );
+    assert_eq!(refusal(&token.secret).await, Some(ErrorKind::PermissionDenied));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_certificate_is_reissued_only_to_its_machine() {
+    const MACHINE: &str = "node02-1";
+    const HOUR_S: u64 = 3600;
+    let home = SocketAddr::from(([127, 0, 0, 2], 1));
+    let elsewhere = SocketAddr::from(([127, 0, 0, 3], 1));
+    let chainfire = Chainfire::start().await;
+    let app = app(&chainfire, &TestWorld::new().unwrap());
+    let record = MachineRecord {
+        v: VERSION,
+        creator: None,
+        machine: MACHINE.to_owned(),
+        secret: None,
+        roles: Roles::parse(&["compute".to_owned()]).unwrap(),
+        stage: Stage::Joined {
+            keys: String::new(),
+            address: home.ip(),
+            certificates: Vec::new(),
+        },
+    };
+    assert!(
+        app.store
+            .put(&"node02".parse().unwrap(), 0, &record)
+            .await
+            .unwrap()
+    );
+    let (_, csr) = signing_request("node/node02").unwrap();
+    let (_, other_csr) = signing_request("node/node02").unwrap();
+    let sign = |authority: &Authority, path: &str, machine: &str, lifetime_s| {
+        let request = LeafRequest {
+            trust_domain: DOMAIN.to_owned(),
+            path: path.to_owned(),
+            dns: vec![dns_name(machine, DOMAIN)],
+            ips: Vec::new(),
+            lifetime: Duration::from_secs(lifetime_s),
+        };
+        let minute_ago = SystemTime::now() - Duration::from_secs(60);
+        authority.sign_csr(&csr, &request, minute_ago).unwrap()
+    };
+    let own = &chainfire.authority;
+    let foreign = Authority::create(DOMAIN, SystemTime::now()).unwrap();
+    let valid = sign(own, "node/node02", MACHINE, HOUR_S);
+    let expired = sign(own, "node/node02", MACHINE, 30);
+    for (certificate, csr, source, reason) in [
+        (
+            sign(&foreign, "node/node02", MACHINE, HOUR_S),
+            &csr,
+            home,
+            "not signed by",
+        ),
+        (valid.clone(), &other_csr, home, "another key"),
+        (
+            sign(own, "node/node02", "node02-2", HOUR_S),
+            &csr,
+            home,
+            "was removed",
+        ),
+        (
+            sign(own, "service/aegis", MACHINE, HOUR_S),
+            &csr,
+            home,
+            "not this machine's",
+        ),
+        (expired, &csr, elsewhere, "the machine's address"),
+        (valid, &csr, elsewhere, "client certificate"),
+    ] {
+        let request = json!({"certificate": certificate, "valid_at": now_s() - 60, "csr": csr});
+        let request = Json(serde_json::from_value(request).unwrap());
+        let client = Some(Extension(PeerNames::default()));
+        let response = reissue_certificate(State(app.clone()), ConnectInfo(source), client, request).await;
+        let error = response.err().unwrap();
+        assert!(error.message.contains(reason), "{reason}: {error}");
+    }
+}

@@ -1,0 +1,137 @@
+//! A node acts only for itself and for its own VMs.
+
+use hearth_service::client::{ChannelOptions, channel};
+use plasmavmc_client::agent::agent_hub_client::AgentHubClient;
+use plasmavmc_client::agent::disk_transfer_client::DiskTransferClient;
+use plasmavmc_client::agent::guest_calls_client::GuestCallsClient;
+use plasmavmc_client::agent::{
+    AgentMessage, ConsoleChunk, GuestReply, Hello, NodeStatus, TransferFrame, agent_message, hub_message,
+    transfer_frame,
+};
+use plasmavmc_client::types::VmCreate;
+use tonic::Code;
+use tonic::transport::Channel;
+
+use crate::agent::{SMALL, SimAgent, Size};
+use crate::harness::{Cluster, name};
+use crate::lifecycle::settled;
+use crate::migration::nodes;
+
+/// A node that has learned the IDs of the hub's requests to another node.
+#[derive(Clone, Debug)]
+pub(crate) struct Impostor(Channel);
+
+impl Impostor {
+    /// Responds to the request. If the hub accepts that, the real node's response comes too late.
+    pub(crate) async fn respond(self, request: &hub_message::Kind) {
+        match request {
+            hub_message::Kind::OpenConsole(open) => {
+                let chunk = ConsoleChunk {
+                    console_id: open.console_id.clone(),
+                    data: b"password: ".to_vec(),
+                    error: String::new(),
+                };
+                let attached = AgentHubClient::new(self.0)
+                    .console_attach(futures::stream::iter([chunk]))
+                    .await;
+                // It ends when the hub has decided.
+                let _ = attached.unwrap().into_inner().message().await;
+            }
+            hub_message::Kind::OpenTransfer(id) => {
+                let frame = TransferFrame {
+                    kind: Some(transfer_frame::Kind::Attach(id.clone())),
+                };
+                let _ = DiskTransferClient::new(self.0)
+                    .attach(futures::stream::iter([frame]))
+                    .await;
+            }
+            hub_message::Kind::GuestCall(call) => {
+                let reply = GuestReply {
+                    call_id: call.call_id.clone(),
+                    ..GuestReply::default()
+                };
+                GuestCallsClient::new(self.0).reply(reply).await.unwrap();
+            }
+            _ => {}
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn no_node_takes_over_the_console_the_guest_calls_or_the_disks_of_another() {
+    let cluster = Cluster::start().await;
+    let (server, client, project) = cluster.ready().await;
+    let size = Size {
+        features: &["guest_calls", "disk_transfer"],
+        ..SMALL
+    };
+    let agent = SimAgent::start(&cluster, "node01", vec![server.endpoint()], size).await;
+    nodes(&client, 1).await;
+    client
+        .create_vm(&project, &VmCreate::new("web", "tiny"), None)
+        .await
+        .unwrap();
+    settled(&client, &project, "web").await;
+    let other_node = cluster.identity("node/node02");
+    let hub = channel(&server.endpoint(), Some(&other_node), &ChannelOptions::default()).unwrap();
+    agent.memory.lock().unwrap().impostor = Some(Impostor(hub.clone()));
+
+    let mut console = client.console(&project, &name("web")).await.unwrap();
+    assert_eq!(console.recv().await.unwrap().unwrap(), "login: ");
+    let metrics = client.vm_metrics(&project, &name("web"), 60).await.unwrap();
+    assert_eq!(metrics.points.len(), 1);
+    client
+        .create_image(&project, &"copy".parse().unwrap(), "web")
+        .await
+        .unwrap();
+
+    // Only servers relay transfers.
+    let relayed = DiskTransferClient::new(hub).relay(futures::stream::empty()).await;
+    assert_eq!(relayed.unwrap_err().code(), Code::PermissionDenied);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_node_speaks_for_itself_only() {
+    let cluster = Cluster::start().await;
+    let (server, client, _) = cluster.ready().await;
+    let hello = |node: &str| AgentMessage {
+        kind: Some(agent_message::Kind::Hello(Hello {
+            node: node.to_owned(),
+            incarnation: "one".to_owned(),
+            protocol_min: 1,
+            protocol_max: 1,
+            status: Some(NodeStatus {
+                network_mode: "user".to_owned(),
+                ..NodeStatus::default()
+            }),
+            ..Hello::default()
+        })),
+    };
+    let end = async |identity: &str, node: &str| {
+        let hub = channel(
+            &server.endpoint(),
+            Some(&cluster.identity(identity)),
+            &ChannelOptions::default(),
+        );
+        // The stream stays open from this side until the hub ends it.
+        let messages =
+            futures::StreamExt::chain(futures::stream::iter([hello(node)]), futures::stream::pending());
+        let mut answers = match AgentHubClient::new(hub.unwrap()).session(messages).await {
+            Ok(answers) => answers.into_inner(),
+            Err(status) => return status.code(),
+        };
+        match answers.message().await {
+            Ok(Some(_)) => Code::Ok,
+            Ok(None) => panic!("the stream ended without a word"),
+            Err(status) => status.code(),
+        }
+    };
+    assert_eq!(end("node/node01", "node02").await, Code::InvalidArgument);
+    assert_eq!(end("service/aegis", "node02").await, Code::PermissionDenied);
+    assert!(
+        client.list_nodes().await.unwrap().items.is_empty(),
+        "a refused hello registers nothing"
+    );
+    assert_eq!(end("node/node01", "node01").await, Code::Ok);
+    assert_eq!(client.list_nodes().await.unwrap().items.len(), 1);
+}

@@ -1,0 +1,91 @@
+//! Runs `tests/permissions.txt` against a server with simulated agents.
+
+use access_test::{Caller, PermissionTest, Transport};
+use hearth_service::client::{ChannelOptions, channel};
+use iam_client::{Node, Role};
+use plasmavmc_client::agent::node_holdings_client::NodeHoldingsClient;
+use plasmavmc_client::agent::{Assignment, Holdings};
+
+use crate::agent::{Mood, SMALL, SimAgent, Size};
+use crate::harness::{Cluster, Server};
+use crate::migration::nodes;
+
+const NODE: Size = Size {
+    vcpus: 32,
+    features: &[
+        "boot_volumes",
+        "disk_moves",
+        "disk_transfer",
+        "edge",
+        "empty_disk",
+        "extended_hardware",
+        "guest_identity",
+        "migration",
+        "networks",
+        "nics",
+        "restart_policy",
+        "security_groups",
+        "snapshots",
+        "trash",
+        "virtual_hardware",
+        "vm_update",
+        "volume_copies",
+        "volumes",
+    ],
+    ..SMALL
+};
+
+/// Reports a VM that has no record, as a node does after a restore of Chainfire. Returns the orphan's ID.
+async fn report_orphan(cluster: &Cluster, server: &Server, agent: &SimAgent) -> String {
+    let orphan = Assignment {
+        vm_id: uuid::Uuid::now_v7().to_string(),
+        ..agent.guests().remove(0).assignment
+    };
+    let identity = cluster.identity("node/node01");
+    let hub = channel(&server.endpoint(), Some(&identity), &ChannelOptions::default()).unwrap();
+    let holdings = Holdings {
+        vms: vec![orphan.clone()],
+        confirmed: vec![orphan.vm_id.clone()],
+        ..Holdings::default()
+    };
+    NodeHoldingsClient::new(hub).report(holdings).await.unwrap();
+    orphan.vm_id
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn every_request_needs_exactly_its_permissions() {
+    let cluster = Cluster::start().await;
+    let caller = Caller::in_world(&cluster.world);
+    let mut config = Cluster::config();
+    let key_file = cluster.folder_of("seal.key");
+    std::fs::write(&key_file, [7; 32]).unwrap();
+    config.seal_key_file = Some(key_file);
+    let server = cluster.server_with("vmc-1", config).await;
+    let client = cluster.client(&server, &cluster.user("root", Role::Admin, Node::Root));
+    let mut agents = vec![SimAgent::start(&cluster, "node01", vec![server.endpoint()], NODE).await];
+    nodes(&client, 1).await;
+
+    let transport = Transport::https(server.address, |path| cluster.identity(path).files().clone());
+    let mut test = PermissionTest::new("plasmavmc", transport, caller);
+    test.set_variable("data", cluster.folder_of("targets").display());
+    test.set_variable(
+        "closed",
+        format!("http://127.0.0.1:{}/", test_env::keep_port().unwrap()),
+    );
+    test.set_body("two_disks", crate::backups::vm_stream());
+    while let Some(pause) = test.run_to_pause().await {
+        match pause.as_str() {
+            "add-silent-node" => {
+                agents.push(SimAgent::start(&cluster, "node02", vec![server.endpoint()], NODE).await);
+                nodes(&client, 2).await;
+                for agent in &agents {
+                    agent.memory.lock().unwrap().mood = Mood::Silent;
+                }
+            }
+            "report-orphans" => {
+                test.set_variable("orphan_vm", report_orphan(&cluster, &server, &agents[0]).await)
+            }
+            other => panic!("unknown pause `{other}`"),
+        }
+    }
+}
