@@ -212,10 +212,17 @@ fn another_tenant(platform: &Platform, from_cluster: &str, database: &str) -> Re
     run(
         platform,
         &[
-            "iam role create restorer vmc.backup.list vmc.backup.restore",
+            "iam role create restorer vmc.backup.list vmc.backup.restore vmc.vm.backup vmc.backupschedule.set",
             "iam binding create user/eve restorer --on project/default",
         ],
     )?;
+    for words in [
+        "backup create --database stock",
+        "backup schedule create s --database stock --schedule daily",
+    ] {
+        let backup = platform.hearth_as("eve", "--project default").words(words);
+        backup.refused()?.says(&["db.key.read"])?;
+    }
     for (backup, permission) in [
         (database, "db.key.read"),
         (
