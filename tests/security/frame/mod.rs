@@ -21,6 +21,15 @@ fn start(platform: &Platform) -> Result<String> {
     platform.create_key("iam key create tests")
 }
 
+/// Keeps a stream that nobody reads from fitting into the sockets on its way. Linux 6.16 and later let a receive buffer grow
+/// to 32 MiB, so a backup could be complete before its revocation. The setting belongs to the test's network namespace.
+fn limit_socket_buffers() -> Result<()> {
+    for setting in ["tcp_rmem", "tcp_wmem"] {
+        std::fs::write(format!("/proc/sys/net/ipv4/{setting}"), "4096 131072 1048576")?;
+    }
+    Ok(())
+}
+
 fn script(platform: &Platform, key: &str, words: &str) -> Result<()> {
     let python = Cmd::new("python3")
         .dir(&root().join("tests/security/frame"))
@@ -59,6 +68,7 @@ fn every_route_is_audited_and_bounded() -> Result<()> {
 #[test]
 fn every_stream_ends_at_every_revocation() -> Result<()> {
     Platform::scenario(NEEDS, |platform| {
+        limit_socket_buffers()?;
         let key = start(platform)?;
         hearth_tests::backup_target::directory(platform, "nas")?;
         let noise = platform.sandbox().path().join("noise");

@@ -138,6 +138,7 @@ def check(user, token, revoke, prefix="/"):
     for name, connection in waiting.items():
         answer = is_answered(connection)
         assert answer is None, (name, answer)
+    assert "download_disk" in {one["kind"] for one in transfers()}, "the backup ended before the revocation"
 
     revoke()
     revoked = time.monotonic()
