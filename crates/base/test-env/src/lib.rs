@@ -1,9 +1,9 @@
-//! What tests need from their environment: free ports, the test level, a way to report a skip, and an S3 server.
+//! What tests need from their environment: free ports, the test level, a way to report a skip, an S3 server, and power cuts.
 //!
 //! It does not know any service, and only tests and benchmarks depend on it.
 //!
 //! Entry points: [`free_port`], [`keep_port`], [`size`], [`seed`], [`requires_full`], [`skip`], [`unsupported`], [`S3Server`],
-//! [`run_in_guest`], [`kill`].
+//! [`run_in_guest`], [`kill`], [`power_cut::begin`].
 //!
 //! Invariants:
 //! - no two port leases at one time are of the same port, and a lease leaves nothing behind;
@@ -12,6 +12,7 @@
 mod guest;
 mod level;
 mod ports;
+pub mod power_cut;
 mod process;
 mod s3;
 

@@ -1,0 +1,148 @@
+//! Checks that code survives a power cut, from the system calls that it really makes.
+//!
+//! [`begin`] runs the calling test again under `strace`, with its threads and child processes. It replays the calls on a model
+//! in which a file's contents are durable only after a sync of the file, and a name only after a sync of its directory. The
+//! test fails if:
+//!
+//! 1. anything below [`Scenario::dir`] is not durable when a step is [acknowledged](Scenario::acknowledge);
+//! 2. a file or directory is renamed or linked before its contents are durable;
+//! 3. something is renamed into place, or a durable name is removed, while an earlier write or new name is not durable;
+//! 4. a step replaces a file by removing or truncating it first;
+//! 5. no [protected](Scenario::protect) file would survive at some moment;
+//! 6. an acknowledged step has changed nothing, so that it proves nothing.
+//!
+//! ```no_run
+//! # fn save(_: &std::path::Path) {}
+//! let Some(scenario) = test_env::power_cut::begin() else { return };
+//! save(&scenario.dir().join("key"));
+//! scenario.acknowledge("save");
+//! ```
+//!
+//! The model does not see permissions, times, or writes through `mmap` or `io_uring`. Paths must be absolute.
+//!
+//! A pattern is matched against a path relative to the directory, and against each of its tails. `*` matches any text.
+
+mod model;
+mod replay;
+#[cfg(test)]
+mod tests;
+mod trace;
+
+use std::fs::{self, File};
+use std::io::{self, Write};
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use replay::Mark;
+
+/// Tells the traced process the directory that holds [`DATA`], [`MARKS`] and [`TRACE`].
+const WORK_DIR_VARIABLE: &str = "HEARTH_TEST_POWER_CUT";
+const DATA: &str = "data";
+/// One line for each mark. The trace shows when each line was written.
+const MARKS: &str = "marks";
+const TRACE: &str = "trace";
+
+/// The traced side of a test.
+#[derive(Debug)]
+pub struct Scenario {
+    dir: PathBuf,
+    marks: File,
+}
+
+impl Scenario {
+    /// An empty directory. Only what is below it is checked.
+    #[must_use]
+    pub fn dir(&self) -> &Path {
+        &self.dir
+    }
+
+    /// Ends a set-up: everything counts as durable, and the calls since the last acknowledgement are not checked.
+    pub fn assume_durable(&self) {
+        self.mark(Mark::AssumeDurable, "");
+    }
+
+    /// States that the product has just reported `step` as done.
+    pub fn acknowledge(&self, step: &str) {
+        self.mark(Mark::Acknowledge, step);
+    }
+
+    /// Exempts what a power cut may lose or bring back, such as a lock file or a cache.
+    pub fn ignore(&self, pattern: &str) {
+        self.mark(Mark::Ignore, pattern);
+    }
+
+    /// Exempts the renames and removals of these paths from rules 3 and 4, for example because they run concurrently.
+    pub fn allow_any_order(&self, pattern: &str) {
+        self.mark(Mark::AnyOrder, pattern);
+    }
+
+    /// Requires that at least one matching file would survive a power cut at every moment until the next acknowledgement.
+    pub fn protect(&self, pattern: &str) {
+        self.mark(Mark::Protect, pattern);
+    }
+
+    /// `None` unless this is the traced process.
+    fn of_traced_process() -> io::Result<Option<Self>> {
+        let Some(work_dir) = std::env::var_os(WORK_DIR_VARIABLE).map(PathBuf::from) else {
+            return Ok(None);
+        };
+        Ok(Some(Self {
+            dir: work_dir.join(DATA),
+            marks: File::create_new(work_dir.join(MARKS))?,
+        }))
+    }
+
+    fn mark(&self, mark: Mark, text: &str) {
+        let written = (&self.marks).write_all(mark.line(text).as_bytes());
+        assert!(written.is_ok(), "cannot write a mark: {written:?}");
+    }
+}
+
+/// Call this first in a test. It returns the scenario in the traced process, and `None` in the original one once the trace has
+/// passed. What follows the last acknowledgement is not checked.
+///
+/// # Panics
+/// When a rule is broken, the traced test fails, or `strace` cannot run.
+#[must_use]
+#[expect(clippy::panic, reason = "only tests call it")]
+pub fn begin() -> Option<Scenario> {
+    let scenario = Scenario::of_traced_process().unwrap_or_else(|error| panic!("{error}"));
+    if scenario.is_none() {
+        let violations = trace_this_test().unwrap_or_else(|error| panic!("{error}"));
+        assert!(
+            violations.is_empty(),
+            "a power cut could lose or damage data:\n{}",
+            violations.join("\n")
+        );
+    }
+    scenario
+}
+
+/// Returns the broken rules.
+fn trace_this_test() -> io::Result<Vec<String>> {
+    let temporary = tempfile::tempdir()?;
+    let work_dir = temporary.path().canonicalize()?;
+    fs::create_dir(work_dir.join(DATA))?;
+    // The test harness names each test's thread after the test.
+    let thread = std::thread::current();
+    let output = Command::new("strace")
+        .args(trace::arguments())
+        .arg("-o")
+        .arg(work_dir.join(TRACE))
+        .arg(std::env::current_exe()?)
+        .args(["--exact", thread.name().unwrap_or_default(), "--nocapture"])
+        .env(WORK_DIR_VARIABLE, &work_dir)
+        .output()
+        .map_err(|error| io::Error::other(format!("cannot run strace ({error}); ./test installs it")))?;
+    if !output.status.success() || !work_dir.join(MARKS).exists() {
+        return Err(io::Error::other(format!(
+            "the scenario failed under strace:\n{}{}",
+            String::from_utf8_lossy(&output.stdout),
+            String::from_utf8_lossy(&output.stderr)
+        )));
+    }
+    let trace = fs::read_to_string(work_dir.join(TRACE))?;
+    let marks = fs::read_to_string(work_dir.join(MARKS))?;
+    let calls = trace::parse(&trace, &work_dir).map_err(io::Error::other)?;
+    replay::replay(&calls, &marks).map_err(io::Error::other)
+}

@@ -1,0 +1,162 @@
+//! A file system that knows which of its changes a power cut could undo. It promises only what POSIX does.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ffi::{OsStr, OsString};
+use std::fmt;
+use std::path::{Path, PathBuf};
+
+/// An index into [`FileSystem::inodes`].
+pub(super) type InodeId = usize;
+
+const ROOT: InodeId = 0;
+
+/// A file has no entries, and a directory no data.
+#[derive(Default)]
+struct Inode {
+    has_data: bool,
+    has_unsynced_data: bool,
+    entries: BTreeMap<OsString, InodeId>,
+    synced_entries: BTreeMap<OsString, InodeId>,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum ChangeKind {
+    Contents,
+    Name,
+    Removal,
+}
+
+/// A change that a power cut could undo.
+pub(super) struct Change {
+    pub(super) path: PathBuf,
+    pub(super) kind: ChangeKind,
+}
+
+impl fmt::Display for Change {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let path = self.path.display();
+        match self.kind {
+            ChangeKind::Contents => write!(f, "the contents of `{path}` are not synced"),
+            ChangeKind::Name => write!(f, "the name `{path}` is not synced"),
+            ChangeKind::Removal => write!(f, "the removal of `{path}` is not synced"),
+        }
+    }
+}
+
+pub(super) struct FileSystem {
+    inodes: Vec<Inode>,
+}
+
+impl FileSystem {
+    pub(super) fn new() -> Self {
+        Self {
+            inodes: vec![Inode::default()],
+        }
+    }
+
+    pub(super) fn find(&self, path: &Path) -> Option<InodeId> {
+        path.iter()
+            .try_fold(ROOT, |dir, name| self.inodes[dir].entries.get(name).copied())
+    }
+
+    /// What `path` names if a power cut undoes every unsynced change.
+    pub(super) fn find_synced(&self, path: &Path) -> Option<InodeId> {
+        path.iter().try_fold(ROOT, |dir, name| {
+            self.inodes[dir].synced_entries.get(name).copied()
+        })
+    }
+
+    /// Whether `path` names a whole file, whichever changes a power cut undoes.
+    pub(super) fn survives(&self, path: &Path) -> bool {
+        let is_whole = |inode: InodeId| self.inodes[inode].has_data && !self.inodes[inode].has_unsynced_data;
+        self.find(path).is_some_and(is_whole) && self.find_synced(path).is_some_and(is_whole)
+    }
+
+    pub(super) fn has_data(&self, path: &Path) -> bool {
+        self.find(path).is_some_and(|inode| self.inodes[inode].has_data)
+    }
+
+    pub(super) fn create(&mut self, path: &Path) -> Option<()> {
+        if self.find(path).is_none() {
+            self.inodes.push(Inode::default());
+            self.link(self.inodes.len() - 1, path)?;
+        }
+        Some(())
+    }
+
+    pub(super) fn link(&mut self, inode: InodeId, path: &Path) -> Option<()> {
+        let (dir, name) = self.entry(path)?;
+        dir.entries.insert(name.to_owned(), inode);
+        Some(())
+    }
+
+    pub(super) fn unlink(&mut self, path: &Path) -> Option<InodeId> {
+        let (dir, name) = self.entry(path)?;
+        dir.entries.remove(name)
+    }
+
+    pub(super) fn write(&mut self, path: &Path) -> Option<()> {
+        let inode = self.find(path)?;
+        self.inodes[inode].has_data = true;
+        self.inodes[inode].has_unsynced_data = true;
+        Some(())
+    }
+
+    pub(super) fn sync(&mut self, path: &Path) -> Option<()> {
+        let inode = self.find(path)?;
+        self.inodes[inode].sync();
+        Some(())
+    }
+
+    pub(super) fn sync_everything(&mut self) {
+        self.inodes.iter_mut().for_each(Inode::sync);
+    }
+
+    /// The unsynced changes to the file `path`, or below the directory `path`. Its own name does not count.
+    pub(super) fn unsynced(&self, path: &Path) -> Vec<Change> {
+        let mut changes = Vec::new();
+        for path in self.tree(path) {
+            let Some(inode) = self.find(&path).map(|inode| &self.inodes[inode]) else {
+                continue;
+            };
+            let names: BTreeSet<_> = inode.entries.keys().chain(inode.synced_entries.keys()).collect();
+            for name in names {
+                let kind = match inode.entries.get(name) {
+                    current if current == inode.synced_entries.get(name) => continue,
+                    Some(_) => ChangeKind::Name,
+                    None => ChangeKind::Removal,
+                };
+                let path = path.join(name);
+                changes.push(Change { path, kind });
+            }
+            if inode.has_unsynced_data {
+                let kind = ChangeKind::Contents;
+                changes.push(Change { path, kind });
+            }
+        }
+        changes
+    }
+
+    /// `path` and everything below it.
+    pub(super) fn tree(&self, path: &Path) -> Vec<PathBuf> {
+        let mut paths = vec![path.to_owned()];
+        if let Some(inode) = self.find(path) {
+            for name in self.inodes[inode].entries.keys() {
+                paths.extend(self.tree(&path.join(name)));
+            }
+        }
+        paths
+    }
+
+    fn entry<'a>(&mut self, path: &'a Path) -> Option<(&mut Inode, &'a OsStr)> {
+        let dir = self.find(path.parent()?)?;
+        Some((&mut self.inodes[dir], path.file_name()?))
+    }
+}
+
+impl Inode {
+    fn sync(&mut self) {
+        self.has_unsynced_data = false;
+        self.synced_entries = self.entries.clone();
+    }
+}

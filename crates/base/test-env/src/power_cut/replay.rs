@@ -1,0 +1,270 @@
+//! Replays a trace on the model, and applies the rules that the parent module lists.
+
+use std::collections::BTreeSet;
+use std::path::{Path, PathBuf};
+
+use super::model::{Change, ChangeKind, FileSystem};
+use super::trace::Call;
+
+/// Nothing refers to a file with such a name yet, so it may be renamed to or removed in any order.
+const TEMPORARY: [&str; 3] = ["*.new", "*.part", "*.tmp"];
+
+/// What a scenario states between system calls.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Mark {
+    AssumeDurable,
+    Acknowledge,
+    Ignore,
+    AnyOrder,
+    Protect,
+}
+
+impl Mark {
+    const ALL: [Self; 5] = [
+        Self::AssumeDurable,
+        Self::Acknowledge,
+        Self::Ignore,
+        Self::AnyOrder,
+        Self::Protect,
+    ];
+
+    pub(super) fn line(self, text: &str) -> String {
+        format!("{self:?} {text}\n")
+    }
+
+    fn parse(line: &str) -> Option<(Self, &str)> {
+        let (name, text) = line.split_once(' ')?;
+        let mark = Self::ALL.into_iter().find(|mark| format!("{mark:?}") == name)?;
+        Some((mark, text))
+    }
+}
+
+/// What has happened since the last acknowledgement.
+#[derive(Default)]
+struct Step<'a> {
+    has_changes: bool,
+    /// Durable files that were removed or truncated.
+    destroyed: BTreeSet<PathBuf>,
+    protected: Vec<&'a str>,
+    violations: BTreeSet<String>,
+}
+
+struct Replay<'a> {
+    files: FileSystem,
+    ignored: Vec<&'a str>,
+    any_order: Vec<&'a str>,
+    has_acknowledgement: bool,
+    step: Step<'a>,
+    violations: Vec<String>,
+}
+
+/// Returns the broken rules, each with the name of its step.
+pub(super) fn replay(calls: &[Call], marks: &str) -> Result<Vec<String>, String> {
+    let mut replay = Replay {
+        files: FileSystem::new(),
+        ignored: Vec::new(),
+        any_order: Vec::new(),
+        has_acknowledgement: false,
+        step: Step::default(),
+        violations: Vec::new(),
+    };
+    let mut marks = marks.lines();
+    for call in calls {
+        if *call == Call::Mark {
+            let (mark, text) = marks.next().and_then(Mark::parse).ok_or("a mark is unreadable")?;
+            replay.mark(mark, text);
+        } else {
+            replay.call(call)?;
+        }
+    }
+    if marks.next().is_some() {
+        return Err("the trace lacks some of the scenario's marks".to_owned());
+    }
+    if !replay.has_acknowledgement {
+        return Err("the scenario acknowledges nothing".to_owned());
+    }
+    Ok(replay.violations)
+}
+
+impl<'a> Replay<'a> {
+    fn mark(&mut self, mark: Mark, text: &'a str) {
+        match mark {
+            Mark::AssumeDurable => {
+                self.step = Step::default();
+                self.files.sync_everything();
+            }
+            Mark::Acknowledge => self.acknowledge(text),
+            Mark::Ignore => self.ignored.push(text),
+            Mark::AnyOrder => self.any_order.push(text),
+            Mark::Protect => self.step.protected.push(text),
+        }
+    }
+
+    fn call(&mut self, call: &Call) -> Result<(), String> {
+        self.check_before(call);
+        if self.apply(call).is_none() {
+            return Err(format!(
+                "the trace does not show where this path came from: {call:?}"
+            ));
+        }
+        self.check_protected();
+        Ok(())
+    }
+
+    fn apply(&mut self, call: &Call) -> Option<()> {
+        let files = &mut self.files;
+        match call {
+            Call::Create(path) | Call::CreateDir(path) => files.create(path),
+            Call::Truncate(path) if files.has_data(path) => files.write(path),
+            Call::Truncate(_) | Call::Mark => Some(()),
+            Call::Write(path) => files.write(path),
+            Call::Sync(path) => files.sync(path),
+            Call::Link { from, to } => files.link(files.find(from)?, to),
+            Call::Rename { from, to } => {
+                let inode = files.unlink(from)?;
+                files.link(inode, to)
+            }
+            Call::Exchange { first, second } => {
+                let first_inode = files.find(first)?;
+                files.link(files.find(second)?, first)?;
+                files.link(first_inode, second)
+            }
+            // The trace does not show the creation of a socket.
+            Call::Remove(path) => {
+                files.unlink(path);
+                Some(())
+            }
+        }
+    }
+
+    fn check_before(&mut self, call: &Call) {
+        let changed = match call {
+            Call::Mark | Call::Sync(_) => return,
+            Call::Create(path) if self.files.find(path).is_some() => return,
+            Call::Create(path) | Call::CreateDir(path) | Call::Write(path) => path,
+            Call::Truncate(path) => {
+                if self.files.has_data(path) {
+                    self.note_destruction(path);
+                }
+                path
+            }
+            Call::Link { from, to } => {
+                self.check_source(from, to);
+                to
+            }
+            Call::Rename { from, to }
+            | Call::Exchange {
+                first: from,
+                second: to,
+            } => {
+                self.check_source(from, to);
+                self.check_order(from, to, "is put in place");
+                to
+            }
+            Call::Remove(path) => {
+                if self.files.find_synced(path).is_some() {
+                    self.check_order(path, path, "is removed");
+                }
+                self.note_destruction(path);
+                path
+            }
+        };
+        self.step.has_changes |= !self.is_ignored(changed);
+    }
+
+    /// Rule 2.
+    fn check_source(&mut self, from: &Path, to: &Path) {
+        if self.is_ignored(to) {
+            return;
+        }
+        for change in self.unsynced(from) {
+            self.report(format!("`{}` appears while {change}", to.display()));
+        }
+    }
+
+    /// Rule 3. `source` is the name that disappears.
+    fn check_order(&mut self, source: &Path, target: &Path, action: &str) {
+        if !self.is_ordered(target) {
+            return;
+        }
+        for change in self.unsynced(Path::new("")) {
+            let is_exempt = change.kind == ChangeKind::Removal || change.path.starts_with(source);
+            if !is_exempt {
+                self.report(format!("`{}` {action} while {change}", target.display()));
+            }
+        }
+    }
+
+    fn note_destruction(&mut self, path: &Path) {
+        if self.is_ordered(path) && self.files.find_synced(path).is_some() {
+            self.step.destroyed.insert(path.to_owned());
+        }
+    }
+
+    /// Rule 5.
+    fn check_protected(&mut self) {
+        for pattern in self.step.protected.clone() {
+            let paths = self.files.tree(Path::new(""));
+            let is_kept = |path: &PathBuf| matches_any(&[pattern], path) && self.files.survives(path);
+            if !paths.iter().any(is_kept) {
+                self.report(format!("for a moment, no file `{pattern}` is durable"));
+            }
+        }
+    }
+
+    /// Rules 1, 4 and 6.
+    fn acknowledge(&mut self, name: &str) {
+        for change in self.unsynced(Path::new("")) {
+            self.report(format!("acknowledged while {change}"));
+        }
+        for path in self.step.destroyed.clone() {
+            if self.files.find(&path).is_some() {
+                self.report(format!("`{}` is destroyed before it is replaced", path.display()));
+            }
+        }
+        if !self.step.has_changes {
+            self.report("nothing was changed".to_owned());
+        }
+        self.has_acknowledgement = true;
+        let step = std::mem::take(&mut self.step);
+        let named = step
+            .violations
+            .iter()
+            .map(|violation| format!("{name}: {violation}"));
+        self.violations.extend(named);
+    }
+
+    fn report(&mut self, violation: String) {
+        self.step.violations.insert(violation);
+    }
+
+    fn unsynced(&self, path: &Path) -> Vec<Change> {
+        let mut changes = self.files.unsynced(path);
+        changes.retain(|change| !self.is_ignored(&change.path));
+        changes
+    }
+
+    fn is_ignored(&self, path: &Path) -> bool {
+        matches_any(&self.ignored, path)
+    }
+
+    fn is_ordered(&self, path: &Path) -> bool {
+        !self.is_ignored(path) && !matches_any(&self.any_order, path) && !matches_any(&TEMPORARY, path)
+    }
+}
+
+fn matches_any(patterns: &[&str], path: &Path) -> bool {
+    let text = path.to_string_lossy();
+    let tails = text.match_indices('/').map(|(index, _)| &text[index + 1..]);
+    let mut candidates = std::iter::once(&*text).chain(tails);
+    candidates.any(|candidate| patterns.iter().any(|pattern| matches(pattern, candidate)))
+}
+
+fn matches(pattern: &str, text: &str) -> bool {
+    let Some((literal, pattern)) = pattern.split_once('*') else {
+        return pattern == text;
+    };
+    text.strip_prefix(literal).is_some_and(|text| {
+        (0..=text.len()).any(|skipped| text.get(skipped..).is_some_and(|rest| matches(pattern, rest)))
+    })
+}

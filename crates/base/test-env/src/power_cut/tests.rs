@@ -1,0 +1,131 @@
+//! Each rule is broken on purpose, with real system calls.
+
+use std::fs::{self, File};
+use std::path::Path;
+use std::process::Command;
+
+use super::{Scenario, trace_this_test};
+
+#[track_caller]
+fn expect(violations: &[&str], run: impl FnOnce(&Scenario, &Path)) {
+    match Scenario::of_traced_process().unwrap() {
+        Some(scenario) => run(&scenario, scenario.dir()),
+        None => assert_eq!(trace_this_test().unwrap(), violations),
+    }
+}
+
+fn sync(path: &Path) {
+    File::open(path).unwrap().sync_all().unwrap();
+}
+
+fn write_synced(path: &Path) {
+    fs::write(path, "data").unwrap();
+    sync(path);
+}
+
+#[test]
+fn correct_sequences_pass() {
+    expect(&[], |scenario, dir| {
+        fs::create_dir(dir.join("sub")).unwrap();
+        sync(&dir.join("sub/.."));
+        for step in ["create", "replace"] {
+            write_synced(&dir.join("sub/a.new"));
+            fs::rename(dir.join("sub/a.new"), dir.join("sub/a")).unwrap();
+            sync(&dir.join("sub"));
+            scenario.acknowledge(step);
+        }
+        scenario.ignore("*.lock");
+        fs::write(dir.join("a.lock"), "unsynced").unwrap();
+        fs::remove_dir_all(dir.join("sub")).unwrap();
+        sync(dir);
+        scenario.acknowledge("remove");
+    });
+}
+
+#[test]
+fn an_acknowledgement_before_any_sync_is_found() {
+    let violations = [
+        "file: acknowledged while the contents of `a` are not synced",
+        "name: acknowledged while the name `b` is not synced",
+        "parent: acknowledged while the name `sub` is not synced",
+        "source: acknowledged while the removal of `b` is not synced",
+        "late write: acknowledged while the contents of `sub/b` are not synced",
+        "idle: nothing was changed",
+    ];
+    expect(&violations, |scenario, dir| {
+        fs::write(dir.join("a"), "data").unwrap();
+        sync(dir);
+        scenario.acknowledge("file");
+        scenario.assume_durable();
+        write_synced(&dir.join("b"));
+        scenario.acknowledge("name");
+        scenario.assume_durable();
+        fs::create_dir(dir.join("sub")).unwrap();
+        sync(&dir.join("sub"));
+        scenario.acknowledge("parent");
+        scenario.assume_durable();
+        fs::rename(dir.join("b"), dir.join("sub/b")).unwrap();
+        sync(&dir.join("sub"));
+        scenario.acknowledge("source");
+        scenario.assume_durable();
+        let file = File::options().write(true).open(dir.join("sub/b")).unwrap();
+        file.sync_all().unwrap();
+        file.set_len(1).unwrap();
+        scenario.acknowledge("late write");
+        scenario.assume_durable();
+        scenario.acknowledge("idle");
+    });
+}
+
+#[test]
+fn a_wrong_order_is_found_although_everything_is_synced_in_the_end() {
+    let violations = [
+        "rename: `a` appears while the contents of `a.new` are not synced",
+        "commit: `b` is put in place while the name `data` is not synced",
+        "remove: `b` is removed while the name `c` is not synced",
+        "truncate: `c` is destroyed before it is replaced",
+        "rotate: for a moment, no file `c*` is durable",
+    ];
+    expect(&violations, |scenario, dir| {
+        fs::write(dir.join("a.new"), "data").unwrap();
+        fs::rename(dir.join("a.new"), dir.join("a")).unwrap();
+        sync(&dir.join("a"));
+        sync(dir);
+        scenario.acknowledge("rename");
+        write_synced(&dir.join("data"));
+        fs::rename(dir.join("a"), dir.join("b")).unwrap();
+        sync(dir);
+        scenario.acknowledge("commit");
+        write_synced(&dir.join("c"));
+        fs::remove_file(dir.join("b")).unwrap();
+        sync(dir);
+        scenario.acknowledge("remove");
+        write_synced(&dir.join("c"));
+        scenario.acknowledge("truncate");
+        scenario.protect("c*");
+        fs::remove_file(dir.join("c")).unwrap();
+        write_synced(&dir.join("c2"));
+        sync(dir);
+        scenario.acknowledge("rotate");
+    });
+}
+
+#[test]
+fn threads_and_child_processes_are_followed() {
+    let violations = [
+        "both: acknowledged while the contents of `child` are not synced",
+        "both: acknowledged while the contents of `thread` are not synced",
+    ];
+    expect(&violations, |scenario, dir| {
+        std::thread::scope(|scope| {
+            scope.spawn(|| fs::write(dir.join("thread"), "data").unwrap());
+        });
+        let copied = Command::new("sh")
+            .args(["-c", "echo data >child"])
+            .current_dir(dir)
+            .status();
+        assert!(copied.unwrap().success());
+        sync(dir);
+        scenario.acknowledge("both");
+    });
+}

@@ -1,0 +1,177 @@
+//! Turns the output of `strace` into the calls that matter for durability.
+
+use std::path::{Component, Path, PathBuf};
+
+use super::{DATA, MARKS};
+
+/// A name with `?` does not exist on every architecture.
+const TRACED_CALLS: &str = "trace=?open,openat,?creat,write,writev,pwrite64,pwritev,pwritev2,ftruncate,truncate,fallocate,\
+    sendfile,copy_file_range,splice,fsync,fdatasync,?mkdir,mkdirat,?rename,?renameat,renameat2,?link,linkat,?symlink,\
+    symlinkat,?unlink,unlinkat,?rmdir";
+
+/// A successful system call. Paths are relative to the scenario's directory.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum Call {
+    /// The scenario wrote its next mark.
+    Mark,
+    /// Creates a file or symbolic link, unless it exists.
+    Create(PathBuf),
+    CreateDir(PathBuf),
+    Truncate(PathBuf),
+    Write(PathBuf),
+    Sync(PathBuf),
+    Link {
+        from: PathBuf,
+        to: PathBuf,
+    },
+    Rename {
+        from: PathBuf,
+        to: PathBuf,
+    },
+    Exchange {
+        first: PathBuf,
+        second: PathBuf,
+    },
+    Remove(PathBuf),
+}
+
+/// Follows children, prints the paths of descriptors but no data, and prints only successful calls, each on one line.
+pub(super) fn arguments() -> [&'static str; 10] {
+    [
+        "-f",
+        "--seccomp-bpf",
+        "-qq",
+        "-y",
+        "-s0",
+        "-z",
+        "-e",
+        "signal=none",
+        "-e",
+        TRACED_CALLS,
+    ]
+}
+
+/// Fails on a line that names the scenario's directory and is not understood, so that no call is missed silently.
+pub(super) fn parse(trace: &str, work_dir: &Path) -> Result<Vec<Call>, String> {
+    let prefix = work_dir.to_string_lossy();
+    let mut calls = Vec::new();
+    for text in trace.lines().filter(|text| text.contains(&*prefix)) {
+        let parsed = Line::split(text, work_dir).and_then(|line| line.calls());
+        calls.extend(parsed.ok_or_else(|| format!("cannot interpret this system call: {text}"))?);
+    }
+    Ok(calls)
+}
+
+/// `PID NAME(ARGUMENT, ...) = RESULT`.
+struct Line<'a> {
+    name: &'a str,
+    arguments: Vec<&'a str>,
+    result: &'a str,
+    work_dir: &'a Path,
+}
+
+impl<'a> Line<'a> {
+    fn split(text: &'a str, work_dir: &'a Path) -> Option<Self> {
+        let (_pid, text) = text.split_once(' ')?;
+        let (name, text) = text.trim_start().split_once('(')?;
+        let (arguments, result) = text.rsplit_once(" = ")?;
+        Some(Self {
+            name,
+            arguments: arguments.trim_end().strip_suffix(')')?.split(", ").collect(),
+            result,
+            work_dir,
+        })
+    }
+
+    fn calls(&self) -> Option<Vec<Call>> {
+        let call = match self.name {
+            "open" | "openat" | "creat" => return Some(self.open()),
+            "write" if descriptor_path(self.arguments.first()?) == Some(self.work_dir.join(MARKS)) => {
+                Some(Call::Mark)
+            }
+            // It only reserves space.
+            "fallocate" if self.arguments.get(1) == Some(&"FALLOC_FL_KEEP_SIZE") => None,
+            "write" | "writev" | "pwrite64" | "pwritev" | "pwritev2" | "ftruncate" | "fallocate"
+            | "sendfile" => self.descriptor(0).map(Call::Write),
+            "copy_file_range" | "splice" => self.descriptor(2).map(Call::Write),
+            "truncate" => self.path(0).map(Call::Write),
+            "fsync" | "fdatasync" => self.descriptor(0).map(Call::Sync),
+            "mkdir" => self.path(0).map(Call::CreateDir),
+            "mkdirat" => self.path_at(0).map(Call::CreateDir),
+            "symlink" => self.path(1).map(Call::Create),
+            "symlinkat" => self.path_at(1).map(Call::Create),
+            "unlink" | "rmdir" => self.path(0).map(Call::Remove),
+            "unlinkat" => self.path_at(0).map(Call::Remove),
+            "link" | "rename" => Some(self.with_two_paths(self.path(0)?, self.path(1)?)),
+            "linkat" | "renameat" | "renameat2" => {
+                Some(self.with_two_paths(self.path_at(0)?, self.path_at(2)?))
+            }
+            _ => return None,
+        };
+        Some(call.into_iter().collect())
+    }
+
+    fn open(&self) -> Vec<Call> {
+        let mut calls = Vec::new();
+        if let Some(path) = descriptor_path(self.result).and_then(|path| self.relative(&path)) {
+            if self.name == "creat" || self.has_flag("O_CREAT") {
+                calls.push(Call::Create(path.clone()));
+            }
+            if self.name == "creat" || self.has_flag("O_TRUNC") {
+                calls.push(Call::Truncate(path));
+            }
+        }
+        calls
+    }
+
+    fn with_two_paths(&self, from: PathBuf, to: PathBuf) -> Call {
+        if self.name.starts_with("link") {
+            Call::Link { from, to }
+        } else if self.has_flag("RENAME_EXCHANGE") {
+            Call::Exchange {
+                first: from,
+                second: to,
+            }
+        } else {
+            Call::Rename { from, to }
+        }
+    }
+
+    fn has_flag(&self, flag: &str) -> bool {
+        let mut flags = self.arguments.iter().flat_map(|argument| argument.split('|'));
+        flags.any(|found| found == flag)
+    }
+
+    fn descriptor(&self, index: usize) -> Option<PathBuf> {
+        self.relative(&descriptor_path(self.arguments.get(index)?)?)
+    }
+
+    fn path(&self, index: usize) -> Option<PathBuf> {
+        self.relative(Path::new(self.arguments.get(index)?.trim_matches('"')))
+    }
+
+    /// A directory's descriptor, followed by a path that may be relative to it.
+    fn path_at(&self, index: usize) -> Option<PathBuf> {
+        let dir = descriptor_path(self.arguments.get(index)?).unwrap_or_default();
+        self.relative(&dir.join(self.arguments.get(index + 1)?.trim_matches('"')))
+    }
+
+    /// `None` outside the scenario's directory.
+    fn relative(&self, path: &Path) -> Option<PathBuf> {
+        let mut normal = PathBuf::new();
+        for component in path.components() {
+            if component == Component::ParentDir {
+                normal.pop();
+            } else {
+                normal.push(component);
+            }
+        }
+        Some(normal.strip_prefix(self.work_dir.join(DATA)).ok()?.to_owned())
+    }
+}
+
+/// The path in `3</path>`. `None` if the file has been deleted.
+fn descriptor_path(text: &str) -> Option<PathBuf> {
+    let path = text.split_once('<')?.1.strip_suffix('>')?;
+    (!path.ends_with(" (deleted)")).then(|| path.into())
+}
