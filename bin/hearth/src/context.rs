@@ -20,6 +20,7 @@ use flaredb_client::gateway::GatewayClient;
 use flashdns_client::DnsClient;
 use futures::FutureExt;
 use futures::future::BoxFuture;
+use hearth_disk::durable;
 use hearth_service::format::{self, Format};
 use hearth_types::{ErrorKind, Name};
 use iam_client::wire::SIGN_IN_TOO_OLD;
@@ -262,7 +263,8 @@ impl Context {
 
     fn lock(&self) -> Result<File> {
         if let Some(folder) = self.path.parent() {
-            fs::create_dir_all(folder).with_context(|| format!("cannot create `{}`", folder.display()))?;
+            durable::create_dir_all(folder, durable::DEFAULT_DIR)
+                .with_context(|| format!("cannot create `{}`", folder.display()))?;
         }
         let path = self.path.with_added_extension("lock");
         let file = File::options().create(true).read(true).append(true).open(&path);

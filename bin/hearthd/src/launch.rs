@@ -5,6 +5,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
+use hearth_disk::durable;
 use hearth_node::Role;
 use hearth_service::config::{ServiceConfig, TlsConfig};
 use hearth_service::format::Format;
@@ -129,7 +130,7 @@ impl Job<'_> {
         // The directory may have appeared meanwhile.
         format.check_directory(&service.data_dir)?;
         crate::log_rotation::start();
-        std::fs::create_dir_all(&service.data_dir)
+        durable::create_dir_all(&service.data_dir, durable::DEFAULT_DIR)
             .with_context(|| format!("cannot create the data directory {}", service.data_dir.display()))?;
         // A crash may have left a renewed certificate half in place.
         iam_client::certs::recover(&tls).context("cannot finish the renewal of the certificate")?;

@@ -9,6 +9,8 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use hearth_disk::durable;
+
 const LIMIT_BYTES: u64 = 16 << 20;
 /// `NAME.log.1` to `NAME.log.3`.
 const OLD_FILES: u32 = 3;
@@ -25,9 +27,9 @@ pub(crate) fn rotate_if_large(log: &Path) -> io::Result<()> {
     }
     let old = |number: u32| log.with_extension(format!("log.{number}"));
     for number in (1..OLD_FILES).rev().filter(|number| old(*number).exists()) {
-        fs::rename(old(number), old(number + 1))?;
+        durable::rename_volatile(&old(number), &old(number + 1))?;
     }
-    fs::rename(log, old(1))
+    durable::rename_volatile(log, &old(1))
 }
 
 /// Starts rotating, if standard error is a file `log/NAME.log`. The journal and terminals are left alone.

@@ -10,6 +10,7 @@ use anyhow::{Context, Result};
 use chainfire_client::wire::etcdserverpb::MemberListRequest;
 use chainfire_client::wire::etcdserverpb::cluster_client::ClusterClient;
 use chainfire_client::{Client, ClientConfig};
+use hearth_disk::durable;
 use hearth_node::{pki, roles};
 use hearth_service::client::{ChannelOptions, channel};
 use hearth_service::tls::Identity;
@@ -46,7 +47,7 @@ pub(crate) async fn change(data: &Path, address: IpAddr) -> Result<()> {
                 "copy pki/ca.key from another control-plane node's data directory",
             ));
         }
-        std::fs::write(marker(&layout), "").context("cannot write to conf/")?;
+        durable::write(&marker(&layout), b"", 0o666).context("cannot write to conf/")?;
         // Of two members neither can decide alone, so this works only while the old address does.
         let _ = tokio::time::timeout(EARLY_LIMIT, update_member(&layout, address)).await;
     }
@@ -73,7 +74,7 @@ pub(crate) async fn announce(layout: &Layout) -> Result<()> {
         progress.show("waiting for Chainfire to accept the new address");
         tokio::time::sleep(POLL).await;
     }
-    std::fs::remove_file(marker(layout)).context("cannot write to conf/")
+    durable::remove_file(&marker(layout)).context("cannot write to conf/")
 }
 
 async fn update_member(layout: &Layout, address: IpAddr) -> Result<()> {

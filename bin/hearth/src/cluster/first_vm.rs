@@ -3,6 +3,7 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result};
+use hearth_disk::durable;
 use hearth_types::{ErrorKind, Name};
 use plasmavmc_client::types::{Vm, VmCreate};
 use plasmavmc_client::{Console, PlasmaClient};
@@ -48,7 +49,7 @@ pub(crate) fn is_decided(layout: &Layout) -> bool {
 }
 
 pub(crate) fn note_decided(layout: &Layout) -> Result<()> {
-    std::fs::write(marker(layout), b"the first VM was shown or left out\n")
+    durable::write(&marker(layout), b"the first VM was shown or left out\n", 0o666)
         .context("cannot write to the data directory")
 }
 

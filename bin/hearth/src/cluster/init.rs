@@ -10,6 +10,7 @@ use std::path::Path;
 use std::time::SystemTime;
 
 use anyhow::{Context, Result};
+use hearth_disk::durable;
 use hearth_node::{NodeSpec, RoleSet, SpecFile, pki};
 use hearth_service::pki::{Authority, write_private};
 use hearth_types::ErrorKind;
@@ -168,7 +169,7 @@ pub(crate) fn directories(layout: &Layout) -> Result<()> {
     let is_new = !layout.data.exists();
     for name in ["", "conf", "pki", "log", "run", "shared"] {
         let path = layout.data.join(name);
-        fs::create_dir_all(&path)
+        durable::create_dir_all(&path, durable::DEFAULT_DIR)
             .with_context(|| format!("cannot create the directory `{}`", path.display()))?;
     }
     for (name, is_ours) in [("", is_new), ("pki", true)] {
@@ -179,7 +180,8 @@ pub(crate) fn directories(layout: &Layout) -> Result<()> {
     // With several machines, the directory is shared only if the operator mounts it on all.
     let mark = layout.shared().join(SHARED_MARK);
     if layout.spec.address.is_none() && !mark.exists() && !pki::is_drill(layout) {
-        fs::write(&mark, SHARED_TEXT).with_context(|| format!("cannot write `{}`", mark.display()))?;
+        durable::write(&mark, SHARED_TEXT.as_bytes(), 0o666)
+            .with_context(|| format!("cannot write `{}`", mark.display()))?;
     }
     Ok(())
 }
@@ -331,5 +333,14 @@ mod tests {
             "{error}"
         );
         assert!(!dir.path().join("data").exists());
+    }
+
+    #[test]
+    fn a_new_nodes_keys_and_configuration_survive_a_power_cut() {
+        let Some(scenario) = test_env::power_cut::begin() else {
+            return;
+        };
+        run(&scenario.dir().join("data"), &options()).unwrap();
+        scenario.acknowledge("create");
     }
 }

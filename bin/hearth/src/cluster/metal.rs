@@ -7,6 +7,7 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result};
+use hearth_disk::durable;
 use hearth_service::pki::write_private;
 use hearth_types::ErrorKind;
 use kindling_client::manifest::{Artifact, MANIFEST, Manifest, ManifestKey, SIGNATURE};
@@ -61,7 +62,7 @@ pub(crate) async fn publish(data: &Path, from: &Path, kernel_args: &str) -> Resu
     let key = ManifestKey::from_seed(&seed)?;
 
     let folder = layout.data.join("metal");
-    fs::create_dir_all(&folder)
+    durable::create_dir_all(&folder, durable::DEFAULT_DIR)
         .with_context(|| format!("cannot create the directory `{}`", folder.display()))?;
     let mut artifacts = vec![];
     for (name, file) in &image.files {
@@ -196,8 +197,7 @@ fn take_over(from: &Path, folder: &Path, name: &str) -> Result<Artifact> {
             target.write_all(read)?;
             size += read.len() as u64;
         }
-        target.sync_all()?;
-        hearth_service::fs::rename_durably(&new, &folder.join(name))?;
+        durable::commit(&target, &new, &folder.join(name))?;
         Ok((size, hex::encode(digest.finalize())))
     };
     let (size_bytes, sha256) =
@@ -365,5 +365,16 @@ mod tests {
             artifact.sha256,
             "ba7816bf8f01cfea414140de5dae2223b00361a396177a9cb410ff61f20015ad"
         );
+    }
+
+    #[test]
+    fn a_copied_image_file_survives_a_power_cut() {
+        let Some(scenario) = test_env::power_cut::begin() else {
+            return;
+        };
+        fs::write(scenario.dir().join("source"), "kernel").unwrap();
+        scenario.assume_durable();
+        take_over(&scenario.dir().join("source"), scenario.dir(), "kernel").unwrap();
+        scenario.acknowledge("copy");
     }
 }

@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 use anyhow::{Context as _, Result, ensure};
+use hearth_disk::durable;
 
 use super::layout::Layout;
 use crate::output::note;
@@ -24,7 +25,7 @@ pub(crate) fn provide(layout: &Layout, given: Option<&Path>) -> Result<Option<Pa
         if !copy.exists() {
             let new = copy.with_extension("new");
             fs::copy(&found, &new)
-                .and_then(|_| fs::rename(&new, &copy))
+                .and_then(|_| durable::rename(&new, &copy))
                 .with_context(|| format!("cannot copy the tiny image to `{}`", copy.display()))?;
         }
         return Ok(Some(found));

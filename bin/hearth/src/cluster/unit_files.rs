@@ -8,7 +8,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 
 use anyhow::{Context, Result};
-use hearth_service::fs::{rename_durably, write_atomic};
+use hearth_disk::durable;
 use hearth_types::ErrorKind;
 
 use super::layout::Layout;
@@ -190,7 +190,7 @@ fn install(layout: &Layout) -> Result<()> {
             .replace(PACKAGED_DATA, &layout.data.to_string_lossy());
         let file = Path::new(UNIT_DIRECTORY).join(name);
         if !fs::read_to_string(&file).is_ok_and(|old| old == text) {
-            write_atomic(&file, text.as_bytes(), 0o644)
+            durable::write(&file, text.as_bytes(), 0o644)
                 .with_context(|| format!("cannot write `{}`", file.display()))?;
             changed = true;
         }
@@ -217,13 +217,11 @@ fn copy_program(from: &Path, to: &Path) -> io::Result<bool> {
     if stamp(to).ok() == Some(source) {
         return Ok(false);
     }
-    fs::create_dir_all(PROGRAMS)?;
-    let new = to.with_extension("new");
-    let mut file = File::create(&new)?;
-    io::copy(&mut File::open(from)?, &mut file).inspect_err(|_| drop(fs::remove_file(&new)))?;
-    file.set_permissions(fs::Permissions::from_mode(0o755))?;
-    file.set_modified(source.1)?;
-    file.sync_all()?;
-    drop(file);
-    rename_durably(&new, to).map(|()| true)
+    durable::create_dir_all(Path::new(PROGRAMS), durable::DEFAULT_DIR)?;
+    durable::write_via(&to.with_extension("new"), to, 0o755, |file| {
+        io::copy(&mut File::open(from)?, file)?;
+        file.set_permissions(fs::Permissions::from_mode(0o755))?;
+        file.set_modified(source.1)
+    })?;
+    Ok(true)
 }

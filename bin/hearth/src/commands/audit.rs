@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result};
+use hearth_disk::durable;
 use hearth_service::format::Format;
 use hearth_service::os::OpenOptionsExt;
 use hearth_types::ErrorKind;
@@ -333,7 +334,7 @@ async fn export(env: &Env, path: &Path) -> Result<()> {
         .with_context(|| format!("cannot write `{}`", path.display()))?;
     write!(out, "\n{}", state.checkpoint)?;
     let file = out.into_inner().context("cannot finish writing the export")?;
-    file.sync_all()?;
+    durable::sync_new_file(&file, path)?;
     note(format!(
         "exported {} records; verify them with `hearth audit verify {} --key {key}`",
         signed.size - state.start.size(),

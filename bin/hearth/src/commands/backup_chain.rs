@@ -8,6 +8,7 @@ use std::fs::{self, File};
 use std::io::{self, Read, Write};
 use std::path::Path;
 
+use hearth_disk::durable;
 use hearth_service::os::{FileExt, MetadataExt, OpenOptionsExt};
 use sha2::{Digest, Sha256};
 use time::OffsetDateTime;
@@ -143,13 +144,14 @@ impl Chain {
         let lines = earlier
             .chain([(sha256, name)])
             .map(|(sha256, name)| format!("{sha256}  {name}\n"));
+        let path = directory.join(format!("{name}.sha256"));
         let mut file = File::options()
             .write(true)
             .create_new(true)
             .mode(0o600)
-            .open(directory.join(format!("{name}.sha256")))?;
+            .open(&path)?;
         file.write_all(lines.collect::<String>().as_bytes())?;
-        file.sync_all()
+        durable::sync_new_file(&file, &path)
     }
 }
 
@@ -310,5 +312,16 @@ mod tests {
             chain.check_untouched(dir.path()),
             Err(ChainError::Missing(_))
         ));
+    }
+
+    #[test]
+    fn checksums_survive_a_power_cut() {
+        let Some(scenario) = test_env::power_cut::begin() else {
+            return;
+        };
+        Chain::default()
+            .write_checksums(scenario.dir(), "web", "00")
+            .unwrap();
+        scenario.acknowledge("write");
     }
 }

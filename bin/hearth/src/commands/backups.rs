@@ -8,6 +8,7 @@ use anyhow::{Context, Result};
 use flaredb_client::backup::{Backup, BackupError, Header, Subject, Totals, save};
 use flaredb_client::wire::own::{CreateRequest, Database};
 use flaredb_client::{Error, Pd, physical_ms};
+use hearth_disk::durable;
 use hearth_service::os::{MetadataExt, OpenOptionsExt};
 use hearth_service::tls::Identity;
 use hearth_types::ErrorKind;
@@ -124,8 +125,8 @@ impl Part {
     }
 
     fn keep(mut self, file: &Path) -> Result<()> {
-        let cannot = || format!("cannot rename `{}`", self.path.display());
-        hearth_service::fs::rename_durably(&self.path, file).with_context(cannot)?;
+        let cannot = || format!("cannot write `{}`", file.display());
+        durable::commit(&self.out, &self.path, file).with_context(cannot)?;
         self.kept = true;
         Ok(())
     }
@@ -159,8 +160,6 @@ pub(crate) async fn backup(env: &Env, pd: &Pd, identity: Identity, name: &str, f
     let (header, totals) = saved
         .map_err(failed)
         .with_context(|| format!("no backup was written to `{}`", file.display()))?;
-    let synced = part.out.sync_all();
-    synced.with_context(|| format!("cannot write `{}`", part.path.display()))?;
     part.keep(file)?;
     Shown::new(&header, totals).show(env.out)
 }
@@ -209,4 +208,20 @@ pub(crate) async fn restore(env: &Env, pd: &Pd, identity: Identity, name: &str, 
         note(format!("{found} keys already existed"));
     }
     Shown::new(backup.header(), backup.totals()).show(env.out)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_kept_backup_survives_a_power_cut() {
+        let Some(scenario) = test_env::power_cut::begin() else {
+            return;
+        };
+        let mut part = Part::begin(scenario.dir().join("backup.part")).unwrap();
+        io::Write::write_all(&mut part.out, b"backup").unwrap();
+        part.keep(&scenario.dir().join("backup")).unwrap();
+        scenario.acknowledge("keep");
+    }
 }

@@ -8,6 +8,7 @@ use anyhow::{Context, Result};
 use flaredb_client::gateway::{DatabaseDescription, DatabaseView};
 use flaredb_client::wire::own::{ChangeRequest, CreateRequest, Database, Project};
 use flaredb_client::{Error, Pd};
+use hearth_disk::durable;
 use hearth_service::pki::{signing_request, write_private};
 use hearth_types::{ErrorKind, Name};
 use iam_client::projects::ResourceKind;
@@ -237,7 +238,7 @@ pub(crate) async fn credentials(env: &Env, name: &Name, days: u32, out: &Path) -
         .await?
         .create_database_certificate(&new)
         .await?;
-    std::fs::create_dir_all(out)
+    durable::create_dir_all(out, durable::DEFAULT_DIR)
         .with_context(|| format!("cannot create the directory `{}`", out.display()))?;
     let mut fields = vec![
         ("address", pd.join(",")),

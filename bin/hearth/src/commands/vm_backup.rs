@@ -5,6 +5,7 @@ use std::io::Write;
 use std::path::Path;
 
 use anyhow::{Context as _, Result};
+use hearth_disk::durable;
 use hearth_service::os::OpenOptionsExt;
 use hearth_types::{ErrorKind, Name};
 use plasmavmc_client::{Console, PlasmaClient};
@@ -22,7 +23,7 @@ pub(super) async fn run(
     directory: &Path,
     full: bool,
 ) -> Result<()> {
-    fs::create_dir_all(directory)
+    durable::create_dir_all(directory, durable::DEFAULT_DIR)
         .with_context(|| format!("cannot create the directory `{}`", directory.display()))?;
     let disk = volume.map_or_else(|| vm.to_string(), |volume| format!("{vm}.{volume}"));
     let chain = if full {
@@ -37,7 +38,7 @@ pub(super) async fn run(
     let saved = async {
         let (file, sha256) = receive(stream, &part).await?;
         let summary = seal(&chain, directory, &name, &file, &sha256)?;
-        hearth_service::fs::rename_durably(&part, &path)?;
+        durable::commit(&file, &part, &path)?;
         anyhow::Ok(format!("{}: {summary}", bytes(file.metadata()?.len())))
     };
     let saved = saved.await.inspect_err(|_| drop(fs::remove_file(&part)));
@@ -110,6 +111,5 @@ async fn receive(mut stream: Console, part: &Path) -> Result<(File, String)> {
         digest.update(&piece);
         file.write_all(&piece)?;
     }
-    file.sync_all()?;
     Ok((file, hex::encode(digest.finalize())))
 }

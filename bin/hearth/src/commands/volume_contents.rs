@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Mutex;
 
 use anyhow::{Context as _, Result};
+use hearth_disk::durable;
 use hearth_service::os::OpenOptionsExt;
 use hearth_types::{ErrorKind, Name};
 use plasmavmc_client::PlasmaClient;
@@ -81,9 +82,10 @@ impl Partial {
 
     pub(super) fn keep(self, target: &Path, force: bool) -> Result<()> {
         let unwritable = || format!("cannot write `{}`", target.display());
-        self.file.sync_all().with_context(unwritable)?;
+        // The slow sync comes first, so that the check is followed by the rename at once.
+        durable::sync_file(&self.file).with_context(unwritable)?;
         check_target(target, force)?;
-        fs::rename(&self.path, target).with_context(unwritable)
+        durable::commit(&self.file, &self.path, target).with_context(unwritable)
     }
 }
 
@@ -142,4 +144,21 @@ pub(super) async fn download(
         size_bytes,
     };
     env.out.one(&downloaded, &people)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_download_survives_a_power_cut() {
+        let Some(scenario) = test_env::power_cut::begin() else {
+            return;
+        };
+        let target = scenario.dir().join("volume.raw");
+        let partial = Partial::create(&target, false).unwrap();
+        partial.file.set_len(512).unwrap();
+        partial.keep(&target, false).unwrap();
+        scenario.acknowledge("keep");
+    }
 }

@@ -267,4 +267,20 @@ mod tests {
         command().delete("b-example-2").unwrap();
         assert!(command().settings().is_err());
     }
+
+    #[test]
+    fn a_saved_context_survives_a_power_cut() {
+        let Some(scenario) = test_env::power_cut::begin() else {
+            return;
+        };
+        scenario.ignore("*.lock");
+        let context = Context {
+            path: scenario.dir().join("hearth/config.toml"),
+            ..Context::new(None)
+        };
+        context.save_cluster(&cluster("https://a")).unwrap();
+        scenario.acknowledge("add a cluster");
+        context.save(&cluster("https://b")).unwrap();
+        scenario.acknowledge("change it");
+    }
 }

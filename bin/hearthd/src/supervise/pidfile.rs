@@ -4,6 +4,7 @@ use std::fs;
 use std::path::Path;
 
 use anyhow::{Context, Result};
+use hearth_disk::durable;
 
 /// A process: its pid and when it was started (clock ticks since boot, /proc/PID/stat field 22).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -44,7 +45,7 @@ pub(crate) fn write(path: &Path, pid: u32) -> Result<()> {
             }
             write()
         })
-        .and_then(|()| fs::rename(&new, path))
+        .and_then(|()| durable::rename_volatile(&new, path))
         .with_context(|| format!("cannot write {}", path.display()))
 }
 

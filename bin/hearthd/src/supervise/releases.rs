@@ -1,10 +1,11 @@
 //! The builds of `hearthd` that a machine has, and which one is selected.
 
-use std::fs::{self, DirBuilder};
-use std::os::unix::fs::{DirBuilderExt, MetadataExt};
+use std::fs;
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
+use hearth_disk::durable;
 use hearth_service::format::Format;
 use hearth_service::pki::write_private;
 use kindling_client::release::{FOLDER, Release, SOCKET};
@@ -62,7 +63,7 @@ impl ReleaseStore {
     }
 
     pub(super) fn listen(&self) -> Result<UnixListener> {
-        let made = DirBuilder::new().recursive(true).mode(0o700).create(&self.folder);
+        let made = durable::create_dir_all(&self.folder, durable::PRIVATE_DIR);
         made.and_then(|()| hearth_service::socket::bind(&self.folder.join(SOCKET)))
             .with_context(|| format!("cannot listen in {}", self.folder.display()))
     }
@@ -115,5 +116,16 @@ mod tests {
         fs::write(folder.join(CHOICE), r#"{"version":2}"#).unwrap();
         let error = ReleaseStore::open(dir.path()).err().unwrap().to_string();
         assert!(error.contains("choice.json` has format version 2"), "{error}");
+    }
+
+    #[tokio::test]
+    async fn the_selected_release_survives_a_power_cut() {
+        let Some(scenario) = test_env::power_cut::begin() else {
+            return;
+        };
+        let mut store = ReleaseStore::open(scenario.dir()).unwrap();
+        let _listener = store.listen().unwrap();
+        store.select(|selection| selection.is_trying = true).unwrap();
+        scenario.acknowledge("select");
     }
 }

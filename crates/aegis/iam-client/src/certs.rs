@@ -3,11 +3,13 @@
 //! The private key is made here and never leaves the machine. Both files are written beside the old ones first, then
 //! the key is renamed into place, then the certificate; [`recover`] finishes what a crash between the two left.
 
+use std::fs::File;
+use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
+use hearth_disk::durable;
 use hearth_service::config::TlsConfig;
-use hearth_service::fs::{rename_durably, write_atomic};
 use hearth_service::pki::{PkiError, signing_request, write_private};
 use hearth_service::tasks::{Kind, Tasks, chain};
 use hearth_service::tls::{Identity, RECHECK};
@@ -103,12 +105,13 @@ fn trust(files: &TlsConfig, certificates: &str) -> Result<(), RenewError> {
         return Ok(());
     }
     let own = files.ca.with_added_extension(uuid::Uuid::now_v7().to_string());
-    write_atomic(&own, certificates.as_bytes(), 0o644).map_err(|source| PkiError::Write {
-        path: own.display().to_string(),
+    let fill = |file: &mut File| file.write_all(certificates.as_bytes());
+    durable::write_via(&own, &files.ca, 0o644, fill).map_err(|source| PkiError::Write {
+        path: files.ca.display().to_string(),
         source,
     })?;
     tracing::info!("the trusted CAs have changed");
-    rename(&own, &files.ca)
+    Ok(())
 }
 
 /// Whether two thirds of the life are over.
@@ -146,8 +149,8 @@ pub fn recover(files: &TlsConfig) -> Result<(), RenewError> {
         (true, false) => rename(&cert, &files.cert),
         // Nothing was put in place yet: the old pair is whole.
         (_, true) => {
-            let _unused = std::fs::remove_file(&key);
-            let _unused = std::fs::remove_file(&cert);
+            // The certificate goes first: left alone, it would be put in place without its key.
+            let _unused = durable::remove_file(&cert).and_then(|()| durable::remove_file(&key));
             Ok(())
         }
         (false, false) => Ok(()),
@@ -159,7 +162,7 @@ fn staged(path: &Path) -> PathBuf {
 }
 
 fn rename(from: &Path, to: &Path) -> Result<(), RenewError> {
-    rename_durably(from, to).map_err(|source| RenewError::Rename {
+    durable::rename(from, to).map_err(|source| RenewError::Rename {
         path: from.to_owned(),
         source,
     })
@@ -203,5 +206,41 @@ mod tests {
         recover(&files).unwrap();
         assert_eq!((read("cert"), read("key")), ("new".to_owned(), "new".to_owned()));
         assert!(!path("cert.next").exists());
+    }
+
+    #[test]
+    fn trusted_cas_and_a_recovered_renewal_survive_a_power_cut() {
+        let Some(scenario) = test_env::power_cut::begin() else {
+            return;
+        };
+        let path = |name: &str| scenario.dir().join(name);
+        let files = TlsConfig {
+            ca: path("ca"),
+            cert: path("cert"),
+            key: path("key"),
+        };
+        trust(&files, "authorities").unwrap();
+        scenario.acknowledge("trust");
+
+        std::fs::write(path("cert.next"), "new").unwrap();
+        scenario.assume_durable();
+        recover(&files).unwrap();
+        scenario.acknowledge("finish a renewal");
+    }
+
+    #[test]
+    fn an_interrupted_recovery_never_leaves_a_certificate_without_its_key() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = |name: &str| dir.path().join(name);
+        let files = TlsConfig {
+            ca: path("ca"),
+            cert: path("cert"),
+            key: path("key"),
+        };
+        std::fs::write(path("key.next"), "new").unwrap();
+        // Its removal fails, which leaves what a crash at that point would.
+        std::fs::create_dir(path("cert.next")).unwrap();
+        recover(&files).unwrap();
+        assert!(path("key.next").exists());
     }
 }

@@ -3,8 +3,8 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use hearth_disk::durable;
 use hearth_service::error::{ApiError, ErrorKind};
-use hearth_service::fs::write_atomic;
 use hearth_service::tasks::{Kind, Tasks, chain};
 use iam_app::app::Aegis;
 
@@ -26,7 +26,7 @@ async fn write_revoked_grants(aegis: &Aegis, file: &Path) -> Result<(), ApiError
     if std::fs::read_to_string(file).unwrap_or_default() == text {
         return Ok(());
     }
-    write_atomic(file, text.as_bytes(), 0o644)
+    durable::write(file, text.as_bytes(), 0o644)
         .map_err(|error| ApiError::internal("writing the revoked grants", error))
 }
 

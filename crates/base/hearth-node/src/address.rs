@@ -1,9 +1,10 @@
 //! Gives a node another address, or its first one.
 
-use std::fs;
 use std::io::ErrorKind;
 use std::net::IpAddr;
 use std::path::Path;
+
+use hearth_disk::durable;
 
 use crate::cluster_file::ClusterFile;
 use crate::{Layout, NodeError, SpecFile, pki};
@@ -53,7 +54,7 @@ impl Layout {
         for (old, new) in members.zip(self.processes_of("chainfire")) {
             for path in [Self::state, Self::conf, Self::baseline_path] {
                 let (from, to) = (path(self, &old.name), path(self, &new.name));
-                match fs::rename(&from, to) {
+                match durable::rename(&from, &to) {
                     Err(error) if error.kind() == ErrorKind::NotFound => {}
                     renamed => renamed.map_err(NodeError::io("rename", &from))?,
                 }

@@ -7,6 +7,8 @@ use std::fs::{self, File};
 use std::io;
 use std::path::{Path, PathBuf};
 
+use hearth_disk::durable;
+
 use crate::{Layout, NodeError, Process};
 
 const RECORDS: &str = "conf/.stores";
@@ -236,9 +238,8 @@ impl Layout {
             .map(|name| self.record(&name))
             .filter(|path| !path.exists())
         {
-            fs::create_dir_all(&records)
-                .and_then(|()| File::create(&path))
-                .and_then(|_| File::open(&records)?.sync_all())
+            durable::create_dir_all(&records, durable::DEFAULT_DIR)
+                .and_then(|()| create_record(&path))
                 .map_err(NodeError::io("create", &path))?;
         }
         Ok(())
@@ -258,23 +259,28 @@ impl Layout {
         self.record_stores()?;
         // The record keeps the process waiting until everything has moved.
         let record = self.record(&process.name);
-        File::create(&record).map_err(NodeError::io("create", &record))?;
+        create_record(&record).map_err(NodeError::io("create", &record))?;
         if kind != StoreKind::Images && !is_empty(&dir) {
             set_remains_aside(&dir).map_err(NodeError::io("move aside the contents of", &dir))?;
         }
-        fs::remove_file(&record).map_err(NodeError::io("remove", &record))
+        durable::remove_file(&record).map_err(NodeError::io("remove", &record))
     }
+}
+
+fn create_record(path: &Path) -> io::Result<()> {
+    File::create(path)?;
+    durable::sync_parent(path)
 }
 
 /// Stays within `dir` and leaves empty directories, because they may be mount points.
 fn set_remains_aside(dir: &Path) -> io::Result<()> {
     const PREFIX: &str = "before-loss-";
     let kept = dir.join(format!("{PREFIX}{}", hearth_service::clock::now_ms()));
-    fs::create_dir(&kept)?;
+    durable::create_dir_all(&kept, durable::DEFAULT_DIR)?;
     for entry in fs::read_dir(dir)?.collect::<io::Result<Vec<_>>>()? {
         if !entry.file_name().to_string_lossy().starts_with(PREFIX) && !is_empty(&entry.path()) {
-            fs::rename(entry.path(), kept.join(entry.file_name()))?;
+            durable::rename(&entry.path(), &kept.join(entry.file_name()))?;
         }
     }
-    File::open(dir)?.sync_all()
+    Ok(())
 }

@@ -1,9 +1,10 @@
 //! Writes `conf/` from the spec.
 
-use std::fs::{self, File};
+use std::fs::File;
 use std::io::ErrorKind;
 use std::path::Path;
 
+use hearth_disk::durable;
 use hearth_service::pki::write_private;
 use serde::Serialize;
 use toml::Table;
@@ -28,7 +29,8 @@ impl Layout {
     pub fn sync(&self) -> Result<(), NodeError> {
         self.check_config_versions()?;
         let generated = self.data.join("conf/.generated");
-        fs::create_dir_all(&generated).map_err(NodeError::io("create", &generated))?;
+        durable::create_dir_all(&generated, durable::DEFAULT_DIR)
+            .map_err(NodeError::io("create", &generated))?;
         // Before the configuration files: those that exist tell which processes an earlier release has run.
         self.record_stores()?;
         let _lock = self.lock(true)?;
@@ -64,7 +66,7 @@ impl Layout {
         self.spec.validate()?;
         self.check_unchanged()?;
         let conf = self.data.join("conf");
-        fs::create_dir_all(&conf).map_err(NodeError::io("create", &conf))?;
+        durable::create_dir_all(&conf, durable::DEFAULT_DIR).map_err(NodeError::io("create", &conf))?;
         let _lock = self.lock(true)?;
         self.write_spec(&SpecFile::of(&self.data, &self.spec)?)
     }

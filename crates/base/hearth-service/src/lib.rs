@@ -22,7 +22,6 @@ pub mod error;
 pub mod external_tls;
 pub mod fail_points;
 pub mod format;
-pub mod fs;
 pub mod grants;
 pub mod health;
 pub mod incarnation;

@@ -7,6 +7,7 @@ use std::net::IpAddr;
 use std::path::Path;
 use std::time::{Duration, SystemTime};
 
+use hearth_disk::durable;
 use rcgen::{
     BasicConstraints, CertificateParams, CertificateSigningRequestParams, DistinguishedName, DnType,
     ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair, KeyUsagePurpose, PublicKeyData as _, SanType,
@@ -298,7 +299,7 @@ pub fn requested_key(csr_pem: &str) -> Result<Vec<u8>, PkiError> {
 /// # Errors
 /// [`PkiError::Write`] with what the system said.
 pub fn write_private(path: &Path, contents: &[u8]) -> Result<(), PkiError> {
-    crate::fs::write_atomic(path, contents, 0o600).map_err(|source| PkiError::Write {
+    durable::write(path, contents, 0o600).map_err(|source| PkiError::Write {
         path: path.display().to_string(),
         source,
     })

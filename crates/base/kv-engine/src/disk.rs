@@ -15,6 +15,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
 
 use bytes::Bytes;
 use fjall::{Database, KeyspaceCreateOptions, PersistMode, Readable};
+use hearth_disk::durable;
 
 use crate::batch::Batch;
 use crate::range::Range;
@@ -68,6 +69,8 @@ impl std::fmt::Debug for Disk {
 
 impl Disk {
     pub(crate) fn open(path: &Path, config: &EngineConfig) -> Result<Disk, EngineError> {
+        // fjall would not sync the directory above.
+        durable::create_dir_all(path, durable::DEFAULT_DIR).map_err(|e| io_error(path, &e))?;
         unfinished::clear(path)?;
         let builder = Database::builder(path)
             .cache_size(config.cache_bytes)
@@ -86,9 +89,7 @@ impl Disk {
                 });
             }
         };
-        let generations = db
-            .keyspace(GENERATIONS, KeyspaceCreateOptions::default)
-            .map_err(|e| engine_error(path, e))?;
+        let generations = open_keyspace(&db, path, GENERATIONS, KeyspaceCreateOptions::default())?;
         let inner = Inner {
             path: path.to_owned(),
             db,
@@ -147,9 +148,9 @@ impl Disk {
 
     fn open_generation(&self, name: &str, generation: u64) -> Result<fjall::Keyspace, EngineError> {
         let bytes = self.inner.memtable_bytes;
-        let options = || KeyspaceCreateOptions::default().max_memtable_size(bytes);
-        let opened = self.inner.db.keyspace(&format!("{name}.{generation}"), options);
-        opened.map_err(|e| self.error(e))
+        let options = KeyspaceCreateOptions::default().max_memtable_size(bytes);
+        let name = format!("{name}.{generation}");
+        open_keyspace(&self.inner.db, &self.inner.path, &name, options)
     }
 
     pub(crate) fn create(&self, name: &str) -> Result<(), EngineError> {
@@ -277,6 +278,21 @@ impl Disk {
     }
 }
 
+/// Opens or creates a fjall keyspace. fjall does not sync the name of a new keyspace's directory.
+fn open_keyspace(
+    db: &Database,
+    path: &Path,
+    name: &str,
+    options: KeyspaceCreateOptions,
+) -> Result<fjall::Keyspace, EngineError> {
+    let is_new = !db.keyspace_exists(name);
+    let keyspace = db.keyspace(name, || options).map_err(|e| engine_error(path, e))?;
+    if is_new {
+        durable::sync_parent(keyspace.path()).map_err(|e| io_error(path, &e))?;
+    }
+    Ok(keyspace)
+}
+
 fn find(handles: &Handles, keyspace: &Keyspace) -> Result<fjall::Keyspace, EngineError> {
     let found = handles.get(&keyspace.name).map(|(_, handle)| handle.clone());
     found.ok_or_else(|| EngineError::NoKeyspace(keyspace.name().to_owned()))
@@ -402,6 +418,13 @@ impl DiskRange {
     pub(crate) fn next_back(&mut self) -> Option<Result<(Bytes, Bytes), EngineError>> {
         let guard = self.iter.next_back()?;
         Some(self.pair(guard))
+    }
+}
+
+fn io_error(path: &Path, error: &std::io::Error) -> EngineError {
+    EngineError::Io {
+        path: path.to_owned(),
+        what: error.to_string(),
     }
 }
 

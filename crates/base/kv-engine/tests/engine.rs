@@ -499,3 +499,26 @@ fn a_nearly_full_disk_gets_its_space_back() {
     assert!(free() > 20 << 20, "{} bytes are free", free());
     umount2(disk, MntFlags::MNT_DETACH).unwrap();
 }
+
+#[test]
+fn what_is_persisted_or_imported_survives_a_power_cut() {
+    let Some(scenario) = test_env::power_cut::begin() else {
+        return;
+    };
+    // fjall writes this file while it creates a keyspace, which holds nothing yet.
+    scenario.allow_any_order("keyspaces/*/current");
+    let engine = Engine::open(&scenario.dir().join("state"), &EngineConfig::default()).unwrap();
+    let keyspaces = [engine.keyspace("a").unwrap()];
+    for value in ["first", "second"] {
+        put(&engine, &keyspaces[0], &[("key", value)]);
+        engine.persist().unwrap();
+        scenario.acknowledge(value);
+    }
+    let mut export = engine.snapshot().unwrap().export(&keyspaces);
+    let mut import = engine.import(&keyspaces).unwrap();
+    while let Some(chunk) = export.next_chunk(1024).unwrap() {
+        import.feed(&chunk).unwrap();
+    }
+    import.finish().unwrap();
+    scenario.acknowledge("import");
+}

@@ -858,3 +858,24 @@ async fn a_log_of_few_large_entries_is_trimmed() {
     let host = start_as(config, &[peer(1)], &lines, &routes);
     assert_eq!(propose(&host, "after".to_owned()).await.response, "103");
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn applied_proposals_survive_a_power_cut() {
+    let Some(scenario) = test_env::power_cut::begin() else {
+        return;
+    };
+    // The mark is a lower bound, and the lock is void after a reboot.
+    scenario.ignore("MARK");
+    scenario.ignore("LOCK");
+    // It has only its header here, which raft-engine writes again if it is torn.
+    scenario.ignore("*.rewrite");
+    let routes = Routes::default();
+    let host = start(1, scenario.dir(), &[peer(1)], &Lines::default(), &routes);
+    // These fill several log files.
+    for _ in 0..4 {
+        let noise = (0..10_000_u32).map(|n| format!("{:x}", n.wrapping_mul(0x9e37_79b9)));
+        propose(&host, noise.collect()).await;
+        scenario.acknowledge("propose");
+    }
+    stop(host, &routes, 1).await;
+}

@@ -14,6 +14,7 @@ use chainfire_member::{
     node::{GROUP, Node},
     state::error::StorageError,
 };
+use hearth_disk::durable;
 use hearth_service::volatile::Volatility;
 use tokio::time::sleep;
 
@@ -99,17 +100,17 @@ async fn one(node: &Node, dir: &Path) -> Result<(PathBuf, BackupInfo), ScheduleE
             path: part.clone(),
             source,
         };
-        fs::create_dir_all(&dir).map_err(cannot)?;
+        durable::create_dir_all(&dir, durable::DEFAULT_DIR).map_err(cannot)?;
         let mut file = File::create(&part).map_err(cannot)?;
         let written = picture.write(|bytes| file.write_all(bytes));
         let kept = match written {
-            Ok(()) => file.sync_all().map_err(cannot),
+            Ok(()) => Ok(()),
             Err(WriteEnd::Engine(error)) => Err(ScheduleError::State(error.to_string())),
             Err(WriteEnd::Sink(error)) => Err(cannot(error)),
         };
         let checked = kept.and_then(|()| Ok(check_backup(&part)?));
         let info = checked.inspect_err(|_| drop(fs::remove_file(&part)))?;
-        hearth_service::fs::rename_durably(&part, &path).map_err(cannot)?;
+        durable::commit(&file, &part, &path).map_err(cannot)?;
         Ok((path, info))
     };
     tokio::task::spawn_blocking(work)
@@ -130,7 +131,7 @@ fn rotate(dir: &Path, member: &str, keep: usize) {
     names.sort();
     let old = names.len().saturating_sub(keep.max(1));
     for path in names.into_iter().take(old) {
-        if let Err(error) = fs::remove_file(&path) {
+        if let Err(error) = durable::remove_file(&path) {
             tracing::warn!(%error, path = %path.display(), "an old backup cannot be removed");
         }
     }

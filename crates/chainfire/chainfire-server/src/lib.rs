@@ -11,6 +11,8 @@
 mod backups;
 mod grpc;
 pub mod offline;
+#[cfg(test)]
+mod power_cut_tests;
 mod probes;
 pub mod standalone;
 mod start;

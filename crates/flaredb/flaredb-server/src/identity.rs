@@ -4,6 +4,7 @@ use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 
+use hearth_disk::durable;
 use serde::{Deserialize, Serialize};
 
 const FILE: &str = "store";
@@ -43,7 +44,7 @@ pub(crate) fn load(dir: &Path, fresh: u64) -> io::Result<StoreFile> {
 
 /// Writes the file, whole or not at all.
 pub(crate) fn save(dir: &Path, file: &StoreFile) -> io::Result<()> {
-    hearth_service::fs::write_atomic(
+    durable::write(
         &path(dir),
         &serde_json::to_vec(file).map_err(io::Error::other)?,
         0o666,
@@ -64,5 +65,17 @@ mod tests {
         assert_eq!(load(dir.path(), 8).unwrap(), file);
         fs::write(path(dir.path()), "nonsense").unwrap();
         assert!(load(dir.path(), 8).is_err());
+    }
+
+    #[test]
+    fn the_identity_survives_a_power_cut() {
+        let Some(scenario) = test_env::power_cut::begin() else {
+            return;
+        };
+        let mut file = load(scenario.dir(), 7).unwrap();
+        scenario.acknowledge("create");
+        file.store = 3;
+        save(scenario.dir(), &file).unwrap();
+        scenario.acknowledge("save");
     }
 }

@@ -15,6 +15,7 @@ use std::{fs, io};
 use flaredb_client::recovery::{REBUILT_CONF_VER, rebuild_count};
 use flaredb_client::wire::own::{JoinReply, JoinRequest};
 use flaredb_core::region::Region;
+use hearth_disk::durable;
 use hearth_service::clock::next_tick;
 use hearth_service::tasks::{Kind, Tasks};
 use kv_engine::Batch;
@@ -130,7 +131,7 @@ fn begin(store: &Store, reply: &JoinReply, directory: &Path) -> Result<(), Rebui
     }
     let (new, old) = pending(&store.tables, reply)?;
     if !old.is_empty() {
-        hearth_service::fs::write_atomic(&directory.join(FILE), &reply.encode_to_vec(), 0o600)?;
+        durable::write(&directory.join(FILE), &reply.encode_to_vec(), 0o600)?;
         return Err(RebuildError::Restart);
     }
     if !new.is_empty() {
@@ -165,5 +166,35 @@ pub(crate) fn finish(directory: &Path, store: u64, tables: &Tables) -> Result<()
     // Again, because the logs may have split or merged regions.
     let (new, old) = pending(tables, &reply)?;
     replace(tables, &new, &old)?;
-    Ok(fs::remove_file(path)?)
+    Ok(durable::remove_file(&path)?)
+}
+
+#[cfg(test)]
+mod tests {
+    use kv_engine::{Engine, EngineConfig};
+
+    use super::*;
+
+    #[test]
+    fn recovered_regions_are_durable_before_the_request_is_removed() {
+        let Some(scenario) = test_env::power_cut::begin() else {
+            return;
+        };
+        let engine = Engine::open(&scenario.dir().join("state"), &EngineConfig::default()).unwrap();
+        let tables = Tables::open(engine).unwrap();
+        let mut region = Region {
+            id: 1,
+            ..Region::default()
+        };
+        region.epoch.conf_ver = REBUILT_CONF_VER;
+        let reply = JoinReply {
+            regions: vec![region.encode_to_vec().into()],
+            ..JoinReply::default()
+        };
+        fs::write(scenario.dir().join(FILE), reply.encode_to_vec()).unwrap();
+        scenario.assume_durable();
+        finish(scenario.dir(), 1, &tables).unwrap();
+        scenario.acknowledge("finish");
+        assert_eq!(tables.regions().unwrap().len(), 1);
+    }
 }

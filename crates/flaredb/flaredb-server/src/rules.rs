@@ -12,6 +12,7 @@ use flaredb_core::access::{Access, Grants};
 use flaredb_core::keys::KeyspaceId;
 use flaredb_core::quota::{Bucket, FULL, share};
 use flaredb_core::region::Region;
+use hearth_disk::durable;
 use hearth_service::clock::now_ms;
 use hearth_service::tls::{PeerIdentity, Plaintext};
 use http::Extensions;
@@ -113,7 +114,7 @@ impl Rules {
 
     /// Goes by other rules from now on.
     pub(crate) fn set(&self, rules: own::Rules) -> io::Result<()> {
-        hearth_service::fs::write_atomic(&self.dir.join(FILE), &rules.encode_to_vec(), 0o666)?;
+        durable::write(&self.dir.join(FILE), &rules.encode_to_vec(), 0o666)?;
         *self.current.write().unwrap_or_else(PoisonError::into_inner) = Arc::new(Current::new(rules));
         Ok(())
     }
@@ -247,5 +248,20 @@ mod tests {
         };
         assert!(count(3, &tenant) < 10);
         assert_eq!((count(3, &Access::All), count(0, &tenant)), (10, 10));
+    }
+
+    #[test]
+    fn rules_survive_a_power_cut() {
+        let Some(scenario) = test_env::power_cut::begin() else {
+            return;
+        };
+        let rules = Rules::load(scenario.dir(), &[]).unwrap();
+        rules
+            .set(own::Rules {
+                revision: 9,
+                databases: Vec::new(),
+            })
+            .unwrap();
+        scenario.acknowledge("set");
     }
 }

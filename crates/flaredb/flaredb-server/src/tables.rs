@@ -221,3 +221,34 @@ impl Tables {
         Ok(self.engine.persist()?)
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use kv_engine::EngineConfig;
+
+    use super::*;
+
+    #[test]
+    fn the_first_regions_and_a_reported_region_survive_a_power_cut() {
+        let Some(scenario) = test_env::power_cut::begin() else {
+            return;
+        };
+        // fjall writes this file while it creates a keyspace, which holds nothing yet.
+        scenario.allow_any_order("keyspaces/*/current");
+        let engine = Engine::open(&scenario.dir().join("state"), &EngineConfig::default()).unwrap();
+        let tables = Tables::open(engine).unwrap();
+        let mut region = Region {
+            id: 1,
+            ..Region::default()
+        };
+        tables.bootstrap(std::slice::from_ref(&region)).unwrap();
+        scenario.acknowledge("bootstrap");
+
+        region.id = 2;
+        let mut batch = Batch::new();
+        tables.put_region(&mut batch, &region);
+        tables.engine.write(batch).unwrap();
+        assert!(tables.look(2).unwrap().is_some());
+        scenario.acknowledge("report a region");
+    }
+}

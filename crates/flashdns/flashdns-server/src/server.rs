@@ -37,6 +37,7 @@ use flashdns_nameserver::{
     update_queue,
     zones::ZoneError,
 };
+use hearth_disk::durable;
 use hearth_seal::{KeyFileError, Sealer};
 use hearth_service::{
     SyncArc,
@@ -148,7 +149,7 @@ impl Server {
         let health = Health::new(&config.service.name);
         health.register(|registry| metrics.register(registry));
         let folder = config.service.data_dir.clone();
-        std::fs::create_dir_all(&folder).map_err(StartError::Folder)?;
+        durable::create_dir_all(&folder, durable::DEFAULT_DIR).map_err(StartError::Folder)?;
         let sealer = match &config.flashdns.seal_key_file {
             Some(path) => Some(Arc::new(Sealer::load(path)?)),
             None => None,

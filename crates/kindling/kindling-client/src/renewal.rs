@@ -3,8 +3,8 @@
 use std::fs;
 use std::time::{SystemTime, UNIX_EPOCH};
 
+use hearth_disk::durable;
 use hearth_service::error::ErrorKind;
-use hearth_service::fs::write_atomic;
 use hearth_service::rest::RestError;
 use hearth_service::tls::Identity;
 use reqwest::Method;
@@ -83,7 +83,11 @@ pub async fn reissue(urls: &str, identity: &Identity) -> Result<(), ReissueError
         }
         response => response?,
     };
-    Ok(write_atomic(&files.cert, reissued.certificate.as_bytes(), 0o600)?)
+    Ok(durable::write(
+        &files.cert,
+        reissued.certificate.as_bytes(),
+        0o600,
+    )?)
 }
 
 async fn send(client: KindlingClient, request: &ReissueRequest) -> Result<ReissuedCertificate, RestError> {

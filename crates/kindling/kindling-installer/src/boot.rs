@@ -5,6 +5,7 @@ use std::io::Write;
 use std::path::Path;
 
 use anyhow::{Context, Result, ensure};
+use hearth_disk::durable;
 use kindling_client::manifest::{INITRD, KERNEL};
 
 use crate::host::Found;
@@ -48,7 +49,7 @@ pub(crate) fn install(found: &Found, files: &Path, image: &str, arguments: &str)
         ensure!(code.len() <= MAX_BOOT_CODE, "the boot code is too long");
         let mut disk = OpenOptions::new().write(true).open(&found.device)?;
         disk.write_all(&code)?;
-        disk.sync_all()?;
+        durable::sync_file(&disk)?;
     }
     run("umount", &[MOUNT], "")?;
     Ok(log)

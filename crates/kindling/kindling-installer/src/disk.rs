@@ -4,6 +4,7 @@ use std::fs::{File, OpenOptions};
 use std::io::{self, Read, Seek, SeekFrom, Write};
 use std::path::Path;
 
+use hearth_disk::durable;
 use nix::fcntl::{FallocateFlags, fallocate};
 
 /// How much of each end is looked at, and erased.
@@ -36,7 +37,7 @@ pub(crate) fn erase(device: &Path) -> io::Result<()> {
         file.seek(SeekFrom::Start(at))?;
         io::copy(&mut io::repeat(0).take(END.min(size)), &mut file)?;
     }
-    file.sync_all()
+    durable::sync_file(&file)
 }
 
 /// Makes all of it zeros: at once where the disk guarantees zeros for unmapped blocks, else by writing them.
@@ -45,7 +46,7 @@ pub(crate) fn zero(device: &Path) -> io::Result<()> {
     let size = i64::try_from(file.seek(SeekFrom::End(0))?).map_err(io::Error::other)?;
     let fill = |mode| fallocate(&file, mode | FallocateFlags::FALLOC_FL_KEEP_SIZE, 0, size);
     fill(FallocateFlags::FALLOC_FL_PUNCH_HOLE).or_else(|_| fill(FallocateFlags::FALLOC_FL_ZERO_RANGE))?;
-    file.sync_all()
+    durable::sync_file(&file)
 }
 
 /// Leaves the machine's secret on a disk that is being installed on, so that the machine is known again when its power is
@@ -54,7 +55,7 @@ pub(crate) fn remember(device: &Path, secret: &str) -> io::Result<()> {
     let mut file = OpenOptions::new().write(true).open(device)?;
     file.seek(SeekFrom::Start(NOTE_AT))?;
     file.write_all(format!("{NOTE}{secret}\n").as_bytes())?;
-    file.sync_all()
+    durable::sync_file(&file)
 }
 
 /// Takes the secret off again: whoever uses the installed system can read the disk.
@@ -62,7 +63,7 @@ pub(crate) fn forget(device: &Path) -> io::Result<()> {
     let mut file = OpenOptions::new().write(true).open(device)?;
     file.seek(SeekFrom::Start(NOTE_AT))?;
     file.write_all(&[0; MAX_NOTE])?;
-    file.sync_all()
+    durable::sync_file(&file)
 }
 
 /// The secret that an earlier start of this machine has left.
@@ -106,5 +107,23 @@ mod tests {
         std::fs::write(&device, vec![1; 3 << 20]).unwrap();
         zero(&device).unwrap();
         assert!(std::fs::read(&device).unwrap() == vec![0; 3 << 20]);
+    }
+
+    #[test]
+    fn changes_to_a_disk_survive_a_power_cut() {
+        let Some(scenario) = test_env::power_cut::begin() else {
+            return;
+        };
+        let device = scenario.dir().join("disk");
+        File::create(&device).unwrap().set_len(4 * END).unwrap();
+        scenario.assume_durable();
+        remember(&device, "secret").unwrap();
+        scenario.acknowledge("remember");
+        forget(&device).unwrap();
+        scenario.acknowledge("forget");
+        erase(&device).unwrap();
+        scenario.acknowledge("erase");
+        zero(&device).unwrap();
+        scenario.acknowledge("zero");
     }
 }

@@ -8,8 +8,8 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use chainfire_client::{ListWatch, ListWatchUpdate};
+use hearth_disk::durable;
 use hearth_service::error::ApiError;
-use hearth_service::fs::write_atomic;
 use hearth_service::health::Health;
 use hearth_service::tasks::chain;
 
@@ -96,7 +96,7 @@ pub(crate) fn read_lines(file: &Path) -> io::Result<BTreeSet<String>> {
 
 pub(crate) fn write_lines(file: &Path, lines: &BTreeSet<String>) -> io::Result<()> {
     let text: String = lines.iter().flat_map(|line| [line, "\n"]).collect();
-    write_atomic(file, text.as_bytes(), 0o600)
+    durable::write(file, text.as_bytes(), 0o600)
 }
 
 #[cfg(test)]
@@ -114,5 +114,18 @@ mod tests {
             .collect();
         assert_eq!(all, ["node02-a", "node03-b"]);
         assert_eq!(std::fs::read_to_string(file).unwrap(), "node02-a\nnode03-b\n");
+    }
+
+    #[test]
+    fn the_list_of_refused_machines_survives_a_power_cut() {
+        let Some(scenario) = test_env::power_cut::begin() else {
+            return;
+        };
+        write_lines(
+            &scenario.dir().join("refused"),
+            &BTreeSet::from(["machine".to_owned()]),
+        )
+        .unwrap();
+        scenario.acknowledge("write");
     }
 }

@@ -3,6 +3,7 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use hearth_disk::durable;
 use hearth_node::plan::RESTORED_FILE;
 use hearth_service::error::ApiError;
 use hearth_service::incarnation::Incarnation;
@@ -37,6 +38,6 @@ async fn remove_all(store: &Store, marker: &Path, own: &str) -> Result<(), ApiEr
         }
     }
     // A marker that came back after a power cut would remove the machines that have joined since.
-    hearth_service::fs::rename_durably(marker, &marker.with_extension("done"))
+    durable::rename(marker, &marker.with_extension("done"))
         .map_err(|error| ApiError::internal("removing the restore marker", error))
 }

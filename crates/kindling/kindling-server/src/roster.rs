@@ -7,6 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
+use hearth_disk::durable;
 use hearth_service::error::ApiError;
 use hearth_service::format::Format;
 use hearth_service::pki::write_private;
@@ -88,7 +89,8 @@ pub(crate) async fn sync(store: &Store, file: &Path, refused: &BTreeSet<String>)
         let doing = "writing the list of admitted machines";
         let bytes = crate::store::json(&Roster { v: VERSION, machines })?;
         if let Some(directory) = file.parent() {
-            std::fs::create_dir_all(directory).map_err(|error| ApiError::internal(doing, error))?;
+            durable::create_dir_all(directory, durable::DEFAULT_DIR)
+                .map_err(|error| ApiError::internal(doing, error))?;
         }
         write_private(file, &bytes).map_err(|error| ApiError::internal(doing, error))?;
     }

@@ -9,6 +9,7 @@ use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
 use futures::future::{BoxFuture, FutureExt, Shared};
+use hearth_disk::durable;
 use plasmavmc_client::agent::ImageRef;
 use sha2::{Digest, Sha256};
 use tokio::time::timeout;
@@ -80,7 +81,7 @@ pub(crate) struct ImageCache {
 impl ImageCache {
     /// Opens the folder and removes what an earlier run left half-made.
     pub(crate) fn open(folder: &Path, limit_mib: u64, source: Arc<dyn ImageSource>) -> io::Result<Self> {
-        fs::create_dir_all(folder)?;
+        durable::create_dir_all(folder, durable::DEFAULT_DIR)?;
         let folder = folder.canonicalize()?;
         for entry in fs::read_dir(&folder)? {
             let path = entry?.path();
@@ -296,12 +297,11 @@ impl Job {
                 reason,
             });
         }
-        file.sync_all().map_err(self.io("sync"))?;
         let mut permissions = file.metadata().map_err(self.io("inspect"))?.permissions();
         permissions.set_readonly(true);
         file.set_permissions(permissions).map_err(self.io("protect"))?;
         let target = self.folder.join(&self.sha256);
-        hearth_service::fs::rename_durably(part, &target).map_err(self.io("store"))?;
+        durable::commit(file, part, &target).map_err(self.io("store"))?;
         Ok(target)
     }
 
@@ -504,5 +504,16 @@ mod tests {
             assert_eq!(names(dir.path()).len(), left);
         }
         assert!(cache.has(&image), "it was just requested");
+    }
+
+    #[tokio::test]
+    async fn a_fetched_image_survives_a_power_cut() {
+        let Some(scenario) = test_env::power_cut::begin() else {
+            return;
+        };
+        let (shop, image) = shop(&[5; 95], 0);
+        let cache = ImageCache::open(&scenario.dir().join("images"), 1, shop).unwrap();
+        cache.ensure(&image, &BTreeSet::new()).await.unwrap();
+        scenario.acknowledge("fetch");
     }
 }

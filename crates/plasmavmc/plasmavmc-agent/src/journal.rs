@@ -12,8 +12,8 @@ use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 use std::{fs, io};
 
+use hearth_disk::durable;
 use hearth_service::format::Format;
-use hearth_service::fs::write_atomic;
 use plasmavmc_client::agent::Assignment;
 use plasmavmc_hypervisor::MachineId;
 use prost::Message;
@@ -92,7 +92,7 @@ impl Journal {
             path: folder.to_owned(),
             source,
         };
-        fs::create_dir_all(folder).map_err(failed)?;
+        durable::create_dir_all(folder, durable::DEFAULT_DIR).map_err(failed)?;
         let mut entries = Vec::new();
         for file in fs::read_dir(folder).map_err(failed)? {
             let path = file.map_err(failed)?.path();
@@ -165,7 +165,7 @@ impl Journal {
             path: path.clone(),
             source: io::Error::other(e),
         })?;
-        write_atomic(&path, &bytes, 0o600).map_err(|source| JournalError { path, source })
+        durable::write(&path, &bytes, 0o600).map_err(|source| JournalError { path, source })
     }
 }
 
@@ -310,5 +310,22 @@ mod tests {
         fs::write(dir.path().join("vm-1.vm"), text).unwrap();
         let error = Journal::open(dir.path()).err().unwrap().source;
         assert!(error.to_string().contains("has format version 2"), "{error}");
+    }
+
+    #[test]
+    fn records_survive_a_power_cut() {
+        let Some(scenario) = test_env::power_cut::begin() else {
+            return;
+        };
+        let (journal, _) = Journal::open(&scenario.dir().join("journal")).unwrap();
+        journal.put(&crate::vm_tests::id(), &Entry::default()).unwrap();
+        scenario.acknowledge("put");
+        journal
+            .put_action(ActionRecord {
+                id: "a".to_owned(),
+                outcome: None,
+            })
+            .unwrap();
+        scenario.acknowledge("put an action");
     }
 }

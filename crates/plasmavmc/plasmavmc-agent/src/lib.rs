@@ -73,6 +73,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use hearth_disk::durable;
 use hearth_service::fail_points::FailPoints;
 use hearth_service::health::Health;
 use hearth_service::server::{BindError, DRAIN, Listener, ServeOptions, serve};
@@ -175,7 +176,7 @@ pub fn run(mut config: Config, tasks: Tasks) -> RoleFuture<AgentError> {
             path: data_dir.clone(),
             source,
         };
-        fs::create_dir_all(&data_dir).map_err(in_data_dir)?;
+        durable::create_dir_all(&data_dir, durable::DEFAULT_DIR).map_err(in_data_dir)?;
         let data_dir = data_dir.canonicalize().map_err(in_data_dir)?;
         let _lock = lock(&data_dir)?;
         let control = control::bind(&data_dir).map_err(in_data_dir)?;

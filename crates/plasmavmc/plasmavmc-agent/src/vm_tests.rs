@@ -11,7 +11,9 @@ use hearth_service::fail_points::FailPoints;
 use hearth_service::tasks::Tasks;
 use plasmavmc_client::agent::{Assignment, ImageRef, Nic, Observed, Power, Restart, VmSpec, VmState};
 use plasmavmc_hypervisor::fake::{FakeHost, FakeHypervisor};
-use plasmavmc_hypervisor::{HypervisorRegistry, MachineId};
+use plasmavmc_hypervisor::{
+    Accelerator, AcceleratorKind, Hypervisor, HypervisorRegistry, KvmBackend, MachineId,
+};
 use sha2::{Digest, Sha256};
 
 use crate::command::StopOutcome;
@@ -64,6 +66,20 @@ pub(crate) fn id() -> MachineId {
 }
 
 pub(crate) async fn start_node(dir: &std::path::Path, host: &FakeHost) -> (Arc<Node>, Tasks) {
+    start_node_with(dir, Arc::new(FakeHypervisor::new(host.clone()))).await
+}
+
+/// A node that keeps real disk files in `dir/vms`, for tests that start no guest.
+pub(crate) async fn node_with_disks(dir: &std::path::Path) -> Arc<Node> {
+    let accelerator = Accelerator {
+        kind: AcceleratorKind::Tcg,
+        reason: "a test".to_owned(),
+    };
+    let hypervisor = KvmBackend::new(&dir.join("vms"), accelerator).unwrap();
+    start_node_with(dir, Arc::new(hypervisor)).await.0
+}
+
+async fn start_node_with(dir: &std::path::Path, hypervisor: Arc<dyn Hypervisor>) -> (Arc<Node>, Tasks) {
     let tasks = Tasks::new();
     let config = AgentConfig {
         guard_dir: None,
@@ -93,7 +109,7 @@ pub(crate) async fn start_node(dir: &std::path::Path, host: &FakeHost) -> (Arc<N
     let images = ImageCache::open(&dir.join("images"), 1, Arc::new(OneImage)).unwrap();
     let (journal, entries) = Journal::open(&dir.join("journal")).unwrap();
     let mut registry = HypervisorRegistry::new();
-    registry.register(Arc::new(FakeHypervisor::new(host.clone())));
+    registry.register(hypervisor);
     let data_dir = dir.to_owned();
     let parts = Parts {
         config,

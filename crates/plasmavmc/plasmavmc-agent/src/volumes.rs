@@ -14,13 +14,12 @@ mod retire;
 use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io;
-use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use hearth_disk::durable;
 use hearth_service::fail_points::FailPoints;
 use hearth_service::format::Format;
-use hearth_service::fs::write_atomic;
 use hearth_service::volatile::Volatility;
 use nix::fcntl::{Flock, FlockArg};
 use plasmavmc_client::agent::Volume;
@@ -251,7 +250,7 @@ impl Volumes {
             return Err(VolumeError::Volatile(why));
         }
         // Nobody else looks inside, whatever the mode of the shared directory is.
-        let made = fs::DirBuilder::new().recursive(true).mode(0o700).create(&folder);
+        let made = durable::create_dir_all(&folder, durable::PRIVATE_DIR);
         made.map_err(VolumeError::io("make", &folder))?;
         let path = folder.join(LOCK);
         let begin = Instant::now();
@@ -271,14 +270,12 @@ impl Volumes {
             match (may_open(last.as_ref(), &us, lock.is_some()), lock) {
                 (Ok(()), Some(lock)) => {
                     if last.as_ref() != Some(&us) {
-                        if folder.join(INCOMING).exists() {
-                            fs::remove_file(folder.join(INCOMING))
-                                .map_err(VolumeError::io("remove", &folder))?;
-                        }
+                        durable::remove_file(&folder.join(INCOMING))
+                            .map_err(VolumeError::io("remove", &folder))?;
                         let bytes = serde_json::to_vec(&us)
                             .map_err(|error| VolumeError::io("write", &path)(io::Error::other(error)))?;
                         // Readable as the umask allows: other nodes read it.
-                        write_atomic(&folder.join(NOTE), &bytes, 0o666)
+                        durable::write(&folder.join(NOTE), &bytes, 0o666)
                             .map_err(VolumeError::io("write", &folder))?;
                     }
                     if let Some(ceph) = self.ceph_for(&volume.class)? {
@@ -514,5 +511,27 @@ mod tests {
         fs::write(dir.path().join(NOTE), r#"{"version":2,"epoch":1,"node":"a"}"#).unwrap();
         let error = hearth_service::tasks::chain(&read_note(dir.path()).unwrap_err());
         assert!(error.contains("has format version 2"), "{error}");
+    }
+
+    #[tokio::test]
+    async fn a_volume_its_epoch_and_its_deletion_survive_a_power_cut() {
+        let Some(scenario) = test_env::power_cut::begin() else {
+            return;
+        };
+        scenario.ignore(LOCK);
+        let volumes = node("a", scenario.dir());
+        let ready = volumes.ready(&volume(1, "local", 1 << 20), None).await.unwrap();
+        scenario.acknowledge("create");
+        fs::write(ready.disk.path.with_file_name(INCOMING), "").unwrap();
+        drop(ready);
+        scenario.assume_durable();
+        let later = volume(2, "local", 1 << 20);
+        volumes.confirm_copy(&later).await.unwrap();
+        scenario.acknowledge("claim in a later epoch");
+        volumes
+            .retire(&later, crate::trash::Disposal::Destroy)
+            .await
+            .unwrap();
+        scenario.acknowledge("delete");
     }
 }

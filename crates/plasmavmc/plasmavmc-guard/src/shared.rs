@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use hearth_disk::durable;
 use plasmavmc_client::guard::{self, GuardState, Members, StoppedProcess};
 use plasmavmc_core::fence::{Guard, GuardInput, Level, Said, Times};
 use plasmavmc_hypervisor::{ProcessIdentity, host_boot_id};
@@ -231,7 +232,7 @@ fn replace(folder: &Path, state: &GuardState) -> io::Result<()> {
     let part = folder.join(format!("{}.part", guard::STATE_FILE));
     let path = folder.join(guard::STATE_FILE);
     let bytes = serde_json::to_vec(state).map_err(io::Error::other)?;
-    match std::fs::write(&part, &bytes).and_then(|()| std::fs::rename(&part, &path)) {
+    match std::fs::write(&part, &bytes).and_then(|()| durable::rename_volatile(&part, &path)) {
         // With an outdated file, the next guard would kill the HA guests at once.
         Err(error)
             if matches!(

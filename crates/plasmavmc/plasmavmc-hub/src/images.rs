@@ -19,6 +19,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::{Stream, StreamExt};
+use hearth_disk::durable;
 use plasmavmc_client::types::ImageFormat;
 use plasmavmc_image::{DataDisk, ImportError, Kind, Limits, Options, Prepared, Requirements, StoredFormat};
 use sha2::{Digest, Sha256};
@@ -96,7 +97,7 @@ impl DiskFile {
     fn of(prepared: &Prepared) -> std::io::Result<Self> {
         let (mut file, mut hash) = (std::fs::File::open(&prepared.path)?, Sha256::new());
         let size_bytes = std::io::copy(&mut file, &mut hash)?;
-        file.sync_all()?;
+        durable::sync_file(&file)?;
         Ok(Self {
             path: prepared.path.clone(),
             format: image_format(prepared.format),
@@ -155,7 +156,7 @@ impl ImageFiles {
     /// Opens the folder and removes what interrupted uploads have left.
     pub async fn open(data_dir: &Path, limits: ImageLimits) -> std::io::Result<Self> {
         let folder = data_dir.join("images");
-        fs::create_dir_all(&folder).await?;
+        durable::create_dir_all(&folder, durable::DEFAULT_DIR)?;
         let lock = std::fs::File::create(folder.join(".lock"))?;
         lock.try_lock().map_err(|error| match error {
             std::fs::TryLockError::WouldBlock => std::io::Error::new(
@@ -266,17 +267,21 @@ impl ImageFiles {
         }
     }
 
-    /// Makes a received file an image file: it is synced and renamed, then the folder is synced.
+    /// Makes a received file an image file, durably.
     pub async fn keep(&self, incoming: Incoming) -> std::io::Result<()> {
-        File::open(&incoming.path).await?.sync_all().await?;
-        fs::rename(&incoming.path, self.path(&incoming.sha256)).await?;
-        File::open(&self.folder).await?.sync_all().await
+        self.put_in_place(&incoming.path, &incoming.sha256).await
+    }
+
+    async fn put_in_place(&self, file: &Path, sha256: &str) -> std::io::Result<()> {
+        let from = file.to_owned();
+        let to = self.path(sha256);
+        tokio::task::spawn_blocking(move || durable::rename(&from, &to)).await?
     }
 
     /// Keeps an upload with its data disks.
     pub async fn keep_all(&self, inspected: Inspected) -> std::io::Result<()> {
         for file in inspected.data_disks.iter().flat_map(|disk| &disk.file) {
-            fs::rename(&file.path, self.path(&file.sha256)).await?;
+            self.put_in_place(&file.path, &file.sha256).await?;
         }
         self.keep(inspected.file).await
     }
@@ -345,7 +350,7 @@ fn prepare(
         data_disks.push(InspectedDisk { file, size_bytes });
     }
     // The slow sync happens here, and not in `keep` under the lock on changes.
-    std::fs::File::open(&file.path)?.sync_all()?;
+    durable::sync_path(&file.path)?;
     Ok(Inspected {
         file,
         format: image_format(prepared.format),

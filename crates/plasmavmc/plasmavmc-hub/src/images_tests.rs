@@ -79,3 +79,22 @@ async fn nothing_is_left_of_what_is_refused_or_breaks_off() {
     ImageFiles::open(folder.path(), limits).await.unwrap();
     assert_eq!(leftovers(&folder), 0);
 }
+
+#[tokio::test]
+async fn a_kept_image_survives_a_power_cut() {
+    let Some(scenario) = test_env::power_cut::begin() else {
+        return;
+    };
+    // Uploads in progress are removed at every start.
+    for pattern in ["incoming", "incoming/*", ".lock"] {
+        scenario.ignore(pattern);
+    }
+    let limits = ImageLimits {
+        max_bytes: 1 << 20,
+        max_virtual_bytes: 1 << 30,
+    };
+    let files = ImageFiles::open(scenario.dir(), limits).await.unwrap();
+    let upload = files.receive(body(&[b"abc"]), ABC).await.unwrap();
+    files.keep(upload).await.unwrap();
+    scenario.acknowledge("keep");
+}

@@ -5,10 +5,11 @@
 
 use std::fs;
 use std::io;
-use std::os::unix::fs::{DirBuilderExt, MetadataExt};
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use hearth_disk::durable;
 use tokio::process::{Child, Command};
 use tokio::time::timeout;
 
@@ -307,11 +308,7 @@ pub(crate) fn stable_hash(text: &std::ffi::OsStr) -> u32 {
 }
 
 fn make_private(folder: &Path) -> Result<(), HypervisorError> {
-    fs::DirBuilder::new()
-        .recursive(true)
-        .mode(0o700)
-        .create(folder)
-        .map_err(HypervisorError::io("make", folder))
+    durable::create_dir_all(folder, durable::PRIVATE_DIR).map_err(HypervisorError::io("make", folder))
 }
 
 pub(crate) fn last_words(errors: &Path, status: std::process::ExitStatus) -> String {

@@ -1,9 +1,10 @@
 //! The record of a machine: written and synced before its process exists.
 
-use std::fs::{self, File};
+use std::fs;
 use std::io::{self, Write};
 use std::path::Path;
 
+use hearth_disk::durable;
 use serde::{Deserialize, Serialize};
 
 use crate::kvm::Profile;
@@ -105,21 +106,10 @@ impl Intent {
     }
 }
 
-/// Replaces `folder/name` atomically and syncs file and folder.
+/// Replaces `folder/name` by way of `NAME.part`, the temporary name that listings of a VM's files skip.
 pub(crate) fn write_durably(folder: &Path, name: &str, bytes: &[u8]) -> io::Result<()> {
     let part = folder.join(format!("{name}.part"));
-    let written = (|| {
-        let mut file = File::create(&part)?;
-        file.write_all(bytes)?;
-        file.sync_all()?;
-        fs::rename(&part, folder.join(name))?;
-        File::open(folder)?.sync_all()
-    })();
-    if written.is_err() {
-        // The error that matters is the first one; a leftover is overwritten by the next attempt.
-        let _ = fs::remove_file(&part);
-    }
-    written
+    durable::write_via(&part, &folder.join(name), 0o666, |file| file.write_all(bytes))
 }
 
 #[cfg(test)]

@@ -34,6 +34,8 @@ mod hypervisor;
 mod intent;
 pub mod kvm;
 mod movable;
+#[cfg(test)]
+mod power_cut_tests;
 mod process;
 pub mod rbd;
 mod registry;

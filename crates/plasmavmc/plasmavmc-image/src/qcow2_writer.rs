@@ -11,6 +11,8 @@ use std::fs::File;
 use std::io;
 use std::os::unix::fs::FileExt;
 
+use hearth_disk::durable;
+
 use crate::bytes::{SECTOR, is_zero};
 
 const CLUSTER_BITS: u32 = 16;
@@ -175,7 +177,7 @@ impl Qcow2Writer {
         ];
         self.file.set_len(self.end)?;
         self.file.write_all_at(&big_endian(&header), 0)?;
-        self.file.sync_all()
+        durable::sync_file(&self.file)
     }
 
     fn close_tables_before(&mut self, table: u64) -> io::Result<()> {

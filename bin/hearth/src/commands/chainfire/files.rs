@@ -4,6 +4,7 @@ use std::io::{IsTerminal, Write};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
+use hearth_disk::durable;
 use hearth_service::os::OpenOptionsExt;
 use hearth_types::ErrorKind;
 use serde::{Deserialize, Serialize};
@@ -215,8 +216,7 @@ pub(super) async fn backup(access: &Access, file: &Path, member: Option<&str>, o
             return Err(error.context(format!("no backup was written to `{}`", file.display())));
         }
     };
-    hearth_service::fs::rename_durably(&part, file)
-        .with_context(|| format!("cannot rename `{}`", part.display()))?;
+    durable::rename(&part, file).with_context(|| format!("cannot write `{}`", file.display()))?;
     show(&info, file, out)
 }
 
@@ -260,7 +260,7 @@ async fn download(client: &chainfire_client::Client, part: &Path) -> Result<()> 
             progress.show(format!("{} of {} MiB", got >> 20, (got + remaining) >> 20));
         }
     }
-    file.sync_all().with_context(cannot)
+    Ok(())
 }
 
 /// The endpoint among ours that is this member's.

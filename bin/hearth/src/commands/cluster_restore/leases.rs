@@ -1,10 +1,10 @@
 //! Ends the leases of the original's processes, whose keys would lead the restored ones to its addresses.
 
 use std::collections::BTreeSet;
-use std::fs;
 
 use anyhow::{Context, Result};
 use chainfire_client::{Client, ClientConfig};
+use hearth_disk::durable;
 use hearth_node::plan::STALE_LEASES_FILE;
 use hearth_node::roles::{ROLES, StoreAccess};
 use hearth_service::tls::Identity;
@@ -46,5 +46,5 @@ pub(super) async fn revoke(layout: &Layout) -> Result<()> {
     }
     drop(client);
     services::stop(layout).await?;
-    fs::remove_file(&marker).with_context(|| format!("cannot remove `{}`", marker.display()))
+    durable::remove_file(&marker).with_context(|| format!("cannot remove `{}`", marker.display()))
 }

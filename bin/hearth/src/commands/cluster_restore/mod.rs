@@ -19,9 +19,9 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result};
 use hearth_backup::{Keyring, Sealer};
+use hearth_disk::durable;
 use hearth_node::plan::{RESTORED_FILE, RESTORING_FILE};
 use hearth_node::{pki, roles};
-use hearth_service::fs::rename_durably;
 use hearth_service::pki::write_private;
 use hearth_service::rest::{RestClient, Server};
 use hearth_service::tls::Identity;
@@ -183,11 +183,12 @@ fn hand_over(
     files.extend((!choices.revoke_credentials).then_some(("aegis", "keep-credentials", Vec::new())));
     for (process, name, contents) in files {
         let directory = layout.state(process);
-        fs::create_dir_all(&directory).with_context(|| format!("cannot create `{}`", directory.display()))?;
+        durable::create_dir_all(&directory, durable::DEFAULT_DIR)
+            .with_context(|| format!("cannot create `{}`", directory.display()))?;
         write_private(&directory.join(name), &contents)?;
     }
     first_vm::note_decided(layout)?;
-    rename_durably(
+    durable::rename(
         &layout.data.join(RESTORING_FILE),
         &layout.data.join(RESTORED_FILE),
     )

@@ -5,6 +5,7 @@ use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
 use std::path::{Component, Path};
 
 use anyhow::{Context, Result};
+use hearth_disk::durable;
 use hearth_node::plan::{RESTORING_FILE, STALE_LEASES_FILE};
 use hearth_node::{NodeSpec, RoleSet, pki};
 use hearth_service::format::parse_toml;
@@ -205,7 +206,8 @@ async fn write_files(layout: &mut Layout, source: &Source) -> Result<()> {
     (layout.spec.public.certificate, layout.spec.public.key) =
         (has_own.then_some(certificate), has_own.then_some(key));
     let directory = layout.data.join(SPECS_DIRECTORY);
-    fs::create_dir_all(&directory).with_context(|| format!("cannot create `{}`", directory.display()))?;
+    durable::create_dir_all(&directory, durable::DEFAULT_DIR)
+        .with_context(|| format!("cannot create `{}`", directory.display()))?;
     for (spec, text) in parse_specs(source)?.iter().zip(source.metadata.specs.values()) {
         write_private(&directory.join(format!("{}.toml", spec.name)), text.as_bytes())?;
     }
@@ -227,7 +229,7 @@ async fn download_chainfire(layout: &Layout, source: &Source) -> Result<()> {
         .open(&path)
         .with_context(cannot)?;
     source.extract(CHAINFIRE_FILE, &mut file).await.map_err(failed)?;
-    file.sync_all().with_context(cannot)
+    durable::sync_new_file(&file, &path).with_context(cannot)
 }
 
 /// Does nothing to members that an earlier attempt has restored.

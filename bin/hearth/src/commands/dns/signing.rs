@@ -5,7 +5,7 @@ use std::path::Path;
 use anyhow::{Context as _, Result};
 use flashdns_client::DnsClient;
 use flashdns_client::dnssec::{Algorithm, RolloverStage};
-use hearth_service::fs::write_atomic;
+use hearth_disk::durable;
 use hearth_types::ErrorKind;
 use serde::Serialize;
 
@@ -95,7 +95,8 @@ pub(super) async fn export_keys(env: &Env, client: &DnsClient, zone: &str, direc
         }
         exported => exported?,
     };
-    std::fs::create_dir_all(directory).with_context(|| format!("cannot create `{}`", directory.display()))?;
+    durable::create_dir_all(directory, durable::DEFAULT_DIR)
+        .with_context(|| format!("cannot create `{}`", directory.display()))?;
     let (stem, mut written) = (file_stem(&exported.zone), Vec::new());
     for key in &exported.keys {
         for (ending, text, mode) in [
@@ -105,7 +106,7 @@ pub(super) async fn export_keys(env: &Env, client: &DnsClient, zone: &str, direc
             let Some(text) = text else { continue };
             let path = directory.join(format!("K{stem}+{:03}+{:05}.{ending}", key.algorithm, key.tag));
             let file = path.display().to_string();
-            write_atomic(&path, text.as_bytes(), mode).with_context(|| format!("cannot write `{file}`"))?;
+            durable::write(&path, text.as_bytes(), mode).with_context(|| format!("cannot write `{file}`"))?;
             written.push(KeyFile { tag: key.tag, file });
         }
     }

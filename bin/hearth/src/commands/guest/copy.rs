@@ -4,6 +4,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result};
 use futures::StreamExt;
+use hearth_disk::durable;
 use hearth_service::os::PermissionsExt;
 use hearth_types::{ErrorKind, Name};
 use plasmavmc_client::PlasmaClient;
@@ -137,8 +138,7 @@ async fn download(
     if let Some(existing) = existing {
         file.set_permissions(existing.permissions()).await?;
     }
-    file.sync_all().await.with_context(cannot_write)?;
-    std::fs::rename(&temporary.0, &target).with_context(cannot_write)
+    durable::commit(&file.into_std().await, &temporary.0, &target).with_context(cannot_write)
 }
 
 #[cfg(test)]

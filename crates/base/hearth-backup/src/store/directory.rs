@@ -1,12 +1,12 @@
 //! Objects as files in a directory.
 
 use std::fmt;
-use std::fs::{self, DirBuilder, File, Metadata, OpenOptions, Permissions};
+use std::fs::{self, File, Metadata, Permissions};
 use std::io::{self, Read, Write};
-use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt, PermissionsExt};
+use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
-use hearth_service::fs::rename_durably;
+use hearth_disk::durable;
 use hearth_service::volatile::Volatility;
 
 use super::{DATA_PREFIXES, MAX_OBJECT_BYTES, Object, TEMPORARY_SUFFIX, too_large};
@@ -45,36 +45,13 @@ fn optional<T>(result: io::Result<T>) -> io::Result<Option<T>> {
     }
 }
 
-/// Creates a directory and its parents, each of them durably.
-fn create_directories(path: &Path) -> io::Result<()> {
-    let Some(parent) = path.parent().filter(|_| !path.is_dir()) else {
-        return Ok(());
-    };
-    create_directories(parent)?;
-    match DirBuilder::new().mode(0o700).create(path) {
-        Err(error) if error.kind() != io::ErrorKind::AlreadyExists => Err(error),
-        _ => File::open(parent)?.sync_all(),
-    }
-}
-
 fn write(path: &Path, contents: &[u8], mode: u32) -> Result<()> {
     // The name is unique, because two writers may store the same chunk at once.
     let temporary = path.with_extension(hex::encode(random::<8>()?) + TEMPORARY_SUFFIX);
-    let written = (|| {
-        path.parent().map_or(Ok(()), create_directories)?;
-        let mut file = OpenOptions::new()
-            .write(true)
-            .create_new(true)
-            .mode(mode)
-            .open(&temporary)?;
-        file.write_all(contents)?;
-        file.sync_all()?;
-        rename_durably(&temporary, path)
-    })();
-    if written.is_err() {
-        let _ = fs::remove_file(&temporary);
+    if let Some(dir) = path.parent() {
+        durable::create_dir_all(dir, durable::PRIVATE_DIR).map_err(failed("write", path))?;
     }
-    written.map_err(failed("write", path))
+    durable::write_via(&temporary, path, mode, |file| file.write_all(contents)).map_err(failed("write", path))
 }
 
 impl Directory {
@@ -177,19 +154,15 @@ impl Directory {
         Ok(())
     }
 
-    /// Durable, so that a deleted backup cannot come back after its chunks were collected.
     pub(super) fn delete(&self, name: &str) -> Result<()> {
         let path = self.0.join(name);
-        let removed = optional(fs::remove_file(&path)).map_err(failed("delete", &path))?;
-        match path
-            .parent()
-            .filter(|_| removed.is_some() && name.starts_with("backups/"))
-        {
-            Some(parent) => File::open(parent)
-                .and_then(|parent| parent.sync_all())
-                .map_err(failed("sync", parent)),
-            None => Ok(()),
-        }
+        let removed = if name.starts_with("backups/") {
+            // A deleted backup must not come back after its chunks were collected.
+            durable::remove_file(&path)
+        } else {
+            optional(fs::remove_file(&path)).map(drop)
+        };
+        removed.map_err(failed("delete", &path))
     }
 
     fn entries(&self, prefix: &str) -> Result<Vec<(String, Metadata)>> {

@@ -19,6 +19,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Instant;
 
+use hearth_disk::durable;
 use prost::Message as _;
 use raft_engine::env::FileSystem;
 use raft_engine::{Config, Engine, LogBatch, MessageExt, ReadableSize, RecoveryMode};
@@ -97,7 +98,12 @@ fn digest(group: u64, key: &[u8], value: &[u8]) -> u32 {
 
 impl<F: FileSystem> Log<F> {
     pub(crate) fn open(dir: &Path, config: &LogConfig, file_system: Arc<F>) -> Result<Log<F>, OpenError> {
-        // raft-engine creates its folder without syncing the one above; that is the caller's set-up to do.
+        let io_error = |error: std::io::Error| OpenError::Io {
+            dir: dir.to_owned(),
+            what: error.to_string(),
+        };
+        // raft-engine would not sync the directory above.
+        durable::create_dir_all(dir, durable::DEFAULT_DIR).map_err(io_error)?;
         let engine_config = Config {
             dir: dir.to_string_lossy().into_owned(),
             recovery_mode: RecoveryMode::TolerateTailCorruption,
@@ -147,6 +153,10 @@ impl<F: FileSystem> Log<F> {
             return Err(damaged(
                 "a group's record is corrupt or missing in the `*.rewrite` files".to_owned(),
             ));
+        }
+        if seq == 0 {
+            // raft-engine syncs the name of every file but the first.
+            durable::sync_dir(dir).map_err(io_error)?;
         }
         Ok(Log {
             engine: Arc::new(engine),

@@ -2,6 +2,7 @@
 //!
 //! The cluster's id is derived from the incarnation, so without it the member would be refused as a stranger.
 
+use hearth_disk::durable;
 use tonic::Status;
 
 use super::{
@@ -60,7 +61,7 @@ pub(crate) async fn learn_incarnation(config: &Config, dialer: &Dialer) -> Resul
             .and_then(|rest| rest.strip_prefix('#'));
         if let Some(learned) = learned.filter(|learned| incarnation::is_valid(learned)) {
             begin::folder(directory)?;
-            hearth_service::fs::write_atomic(&path, learned.as_bytes(), 0o666)
+            durable::write(&path, learned.as_bytes(), 0o666)
                 .map_err(|source| ServerError::Incarnation { path, source })?;
         }
         break;

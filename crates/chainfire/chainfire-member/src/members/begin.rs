@@ -10,6 +10,7 @@
 
 use std::{path::Path, time::Duration};
 
+use hearth_disk::durable;
 use raft_host::{NodeId, Peer};
 use tokio::time::{Instant, sleep};
 
@@ -42,7 +43,7 @@ pub(crate) struct Begun {
 
 /// Makes a folder where there is none.
 pub(crate) fn folder(path: &Path) -> Result<(), ServerError> {
-    std::fs::create_dir_all(path).map_err(|source| ServerError::Folder {
+    durable::create_dir_all(path, durable::DEFAULT_DIR).map_err(|source| ServerError::Folder {
         path: path.to_owned(),
         source,
     })

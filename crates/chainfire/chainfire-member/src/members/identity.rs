@@ -6,6 +6,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
+use hearth_disk::durable;
 use raft_host::NodeId;
 
 use crate::error::ServerError;
@@ -105,7 +106,7 @@ pub(crate) fn has_log(log_dir: &Path) -> bool {
 
 fn replace(dir: &Path, name: &str, text: &str) -> Result<(), ServerError> {
     let path: PathBuf = dir.join(name);
-    hearth_service::fs::write_atomic(&path, text.as_bytes(), 0o666).map_err(|source| ServerError::Folder {
+    durable::write(&path, text.as_bytes(), 0o666).map_err(|source| ServerError::Folder {
         path: path.clone(),
         source,
     })

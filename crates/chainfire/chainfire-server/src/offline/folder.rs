@@ -9,13 +9,11 @@
 //! ```
 
 use std::{
-    fs::{self, File},
-    io,
+    fs, io,
     path::{Path, PathBuf},
 };
 
-use nix::errno::Errno;
-use nix::fcntl::{AT_FDCWD, RenameFlags, renameat2};
+use hearth_disk::durable;
 
 /// Name of the mark in a rebuilt folder.
 const MARK: &str = "REBUILT";
@@ -86,20 +84,16 @@ pub(crate) fn is_empty(dir: &Path) -> Result<bool, FolderError> {
 /// Makes an empty folder beside `dir`, throwing away what an interrupted run left there.
 pub(crate) fn begin(dir: &Path) -> Result<PathBuf, FolderError> {
     let part = beside(dir);
-    match fs::remove_dir_all(&part) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(failed("remove", &part)(error)),
-        _ => {}
-    }
-    fs::create_dir_all(&part).map_err(failed("create the directory", &part))?;
+    durable::remove_dir_all(&part).map_err(failed("remove", &part))?;
+    durable::create_dir_all(&part, durable::DEFAULT_DIR).map_err(failed("create the directory", &part))?;
     write(&part.join(MARK), BUILDING)?;
     Ok(part)
 }
 
 /// Everything in the folder is there: makes it durable and says so.
 pub(crate) fn complete(part: &Path, token: &str) -> Result<(), FolderError> {
-    sync_all(part)?;
-    write(&part.join(MARK), &format!("{COMPLETE}{token}\n"))?;
-    sync(parent(part))
+    durable::sync_tree(part).map_err(failed("sync", part))?;
+    write(&part.join(MARK), &format!("{COMPLETE}{token}\n"))
 }
 
 /// Puts the complete folder beside `dir` in its place; what was there goes to a folder with `stamp` in its name, which
@@ -108,28 +102,26 @@ pub(crate) fn put_in_place(dir: &Path, stamp: &str) -> Result<Option<PathBuf>, F
     let part = beside(dir);
     if let Mark::Complete(_) = mark(&part)? {
         if !dir.exists() {
-            fs::rename(&part, dir).map_err(failed("rename", &part))?;
+            rename(&part, dir)?;
         } else if !exchange(&part, dir)? {
             // The file system cannot exchange. A crash between the two leaves no `dir`, and the next run goes on here.
-            let name = free_name(dir, stamp);
-            fs::rename(dir, &name).map_err(failed("rename", dir))?;
-            fs::rename(&part, dir).map_err(failed("rename", &part))?;
-            sync(parent(dir))?;
+            let name = set_aside(dir, stamp)?;
+            rename(&part, dir)?;
             forget_mark(dir)?;
             return Ok(Some(name));
         }
-        sync(parent(dir))?;
     }
     let mut kept = None;
     if part.exists() {
         if is_empty(&part)? {
-            fs::remove_dir(&part).map_err(failed("remove", &part))?;
+            fs::remove_dir(&part)
+                .and_then(|()| durable::sync_parent(&part))
+                .map_err(failed("remove", &part))?;
         } else {
             let name = free_name(dir, stamp);
-            fs::rename(&part, &name).map_err(failed("rename", &part))?;
+            rename(&part, &name)?;
             kept = Some(name);
         }
-        sync(parent(dir))?;
     }
     forget_mark(dir)?;
     Ok(kept)
@@ -138,28 +130,23 @@ pub(crate) fn put_in_place(dir: &Path, stamp: &str) -> Result<Option<PathBuf>, F
 /// Renames `dir` to an unused name with `stamp` in it, and returns that.
 pub(crate) fn set_aside(dir: &Path, stamp: &str) -> Result<PathBuf, FolderError> {
     let name = free_name(dir, stamp);
-    fs::rename(dir, &name).map_err(failed("rename", dir))?;
-    sync(parent(dir))?;
+    rename(dir, &name)?;
     Ok(name)
 }
 
 /// Removes the mark of a finished run.
 pub(crate) fn forget_mark(dir: &Path) -> Result<(), FolderError> {
     let path = dir.join(MARK);
-    match fs::remove_file(&path) {
-        Ok(()) => sync(dir),
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-        Err(error) => Err(failed("remove", &path)(error)),
-    }
+    durable::remove_file(&path).map_err(failed("remove", &path))
+}
+
+fn rename(from: &Path, to: &Path) -> Result<(), FolderError> {
+    durable::rename(from, to).map_err(failed("rename", from))
 }
 
 /// False when the file system cannot.
 fn exchange(part: &Path, dir: &Path) -> Result<bool, FolderError> {
-    match renameat2(AT_FDCWD, part, AT_FDCWD, dir, RenameFlags::RENAME_EXCHANGE) {
-        Ok(()) => Ok(true),
-        Err(Errno::EINVAL | Errno::ENOSYS) => Ok(false),
-        Err(errno) => Err(failed("swap in the rebuilt directory for", dir)(errno.into())),
-    }
+    durable::exchange(part, dir).map_err(failed("swap in the rebuilt directory for", dir))
 }
 
 fn free_name(dir: &Path, stamp: &str) -> PathBuf {
@@ -173,37 +160,7 @@ fn free_name(dir: &Path, stamp: &str) -> PathBuf {
 
 /// Writes a small file, whole or not at all, durably.
 pub(crate) fn write(path: &Path, text: &str) -> Result<(), FolderError> {
-    let temporary = path.with_added_extension("new");
-    fs::write(&temporary, text).map_err(failed("write", &temporary))?;
-    sync(&temporary)?;
-    fs::rename(&temporary, path).map_err(failed("rename", &temporary))?;
-    sync(parent(path))
-}
-
-fn parent(path: &Path) -> &Path {
-    match path.parent() {
-        Some(parent) if !parent.as_os_str().is_empty() => parent,
-        _ => Path::new("."),
-    }
-}
-
-fn sync(path: &Path) -> Result<(), FolderError> {
-    File::open(path)
-        .and_then(|file| file.sync_all())
-        .map_err(failed("sync", path))
-}
-
-/// Syncs every file and folder below `dir`.
-fn sync_all(dir: &Path) -> Result<(), FolderError> {
-    for entry in fs::read_dir(dir).map_err(failed("inspect", dir))? {
-        let path = entry.map_err(failed("inspect", dir))?.path();
-        if path.is_dir() {
-            sync_all(&path)?;
-        } else {
-            sync(&path)?;
-        }
-    }
-    sync(dir)
+    durable::write(path, text.as_bytes(), 0o666).map_err(failed("write", path))
 }
 
 /// Copies a folder of plain files.

@@ -3,7 +3,7 @@
 //! As in etcd, the `--initial-*` flags matter only until the member has data. They end up in its incarnation, from which the
 //! cluster's id is derived; a joining member gets the incarnation from the cluster.
 
-use std::{fs::DirBuilder, os::unix::fs::DirBuilderExt, path::Path};
+use std::path::Path;
 
 use chainfire_member::{
     config::{Config, InitialState},
@@ -11,6 +11,7 @@ use chainfire_member::{
     members::{adopt, identity::MemberFile},
     peer::dialer::Dialer,
 };
+use hearth_disk::durable;
 use hearth_node::stored::StoreKind;
 use hearth_service::format::Format;
 
@@ -28,7 +29,7 @@ pub(super) const MEMBER: &str = "member";
 
 /// Creates a directory that only its owner can read, if it is missing.
 pub(super) fn create(path: &Path) -> Result<(), StandaloneError> {
-    let created = DirBuilder::new().recursive(true).mode(0o700).create(path);
+    let created = durable::create_dir_all(path, durable::PRIVATE_DIR);
     created.map_err(failed(format!("create the data directory `{}`", path.display())))
 }
 
@@ -121,16 +122,14 @@ fn initialize(settings: &Settings, config: &Config) -> Result<(), StandaloneErro
     let path = directory.join(incarnation::FILE);
     if config.chainfire.initial_cluster_state == InitialState::Existing {
         // A failed attempt may have left that of another cluster.
-        let _absent = std::fs::remove_file(path);
-        return Ok(());
+        return durable::remove_file(&path).map_err(failed(format!("remove `{}`", path.display())));
     }
     let members = config.chainfire.members.iter();
     let members: Vec<_> = members
         .map(|member| format!("{}={}", member.name, member.peer))
         .collect();
     let life = short_digest(&format!("{} {}", settings.cluster_token, members.join(" ")));
-    hearth_service::fs::write_atomic(&path, life.as_bytes(), 0o600)
-        .map_err(failed(format!("write `{}`", path.display())))
+    durable::write(&path, life.as_bytes(), 0o600).map_err(failed(format!("write `{}`", path.display())))
 }
 
 /// Makes this member a cluster of its own, with everything in its log. It runs before anything is served, so it may block.

@@ -21,7 +21,7 @@ use chainfire_member::{
     members::urls,
     peer::dialer::Dialer,
 };
-use hearth_service::fs::{rename_durably, write_atomic};
+use hearth_disk::durable;
 use sha2::{Digest, Sha256};
 
 use super::{StandaloneError, data_dir::MEMBER, error::failed, settings::Settings};
@@ -118,7 +118,7 @@ pub(super) fn remember(settings: &Settings) -> Result<(), StandaloneError> {
         .chain([settings.config.service.data_dir.join(LAST_SEEN)])
     {
         if !fs::read_to_string(&path).is_ok_and(|seen| seen == found) {
-            write_atomic(&path, found.as_bytes(), 0o600)
+            durable::write(&path, found.as_bytes(), 0o600)
                 .map_err(failed(format!("write `{}`", path.display())))?;
         }
     }
@@ -166,7 +166,7 @@ pub(super) fn import(settings: &Settings, config: &Config) -> Result<(), Standal
         if pending.exists() {
             retire()?;
         }
-        rename_durably(&member, &pending).map_err(failed(format!("rename `{}`", member.display())))?;
+        durable::rename(&member, &pending).map_err(failed(format!("rename `{}`", member.display())))?;
     }
     let cluster = restored_cluster(settings, &pending)?
         .ok_or_else(|| StandaloneError::EtcdData(pending.clone(), "it is not a fresh restore".to_owned()))?;

@@ -7,12 +7,13 @@
 //! Secondary zones are saved in the same format (see `transfer::secondary`). Files are replaced atomically.
 
 use std::{
-    fs::{self, File},
+    fs,
     io::{self, Write},
     path::Path,
 };
 
 use bytes::Bytes;
+use hearth_disk::durable;
 use prost::Message;
 use serde::Deserialize;
 
@@ -141,12 +142,10 @@ pub(crate) fn store(folder: &Path, saved: &Saved) -> io::Result<()> {
 /// Replaces a file, whose name has no extension.
 pub(crate) fn write(path: &Path, magic: &str, body: &[u8]) -> io::Result<()> {
     // Written in parts: joining them would hold the body, which can be hundreds of MiB, in memory twice.
-    let fresh = path.with_extension("new");
-    let mut file = File::create(&fresh)?;
-    writeln!(file, "{}", header_of(magic, body))?;
-    file.write_all(body)?;
-    file.sync_all()?;
-    hearth_service::fs::rename_durably(&fresh, path)
+    durable::write_via(&path.with_extension("new"), path, 0o666, |file| {
+        writeln!(file, "{}", header_of(magic, body))?;
+        file.write_all(body)
+    })
 }
 
 #[cfg(test)]
@@ -187,5 +186,21 @@ mod tests {
         let earlier = br#"{"cluster":18446744073709551615,"serial_revision":9,"entries":[["/k","v",7]]}"#;
         write(&path, "flashdns-state 1", earlier).unwrap();
         assert_eq!(load(folder.path()).unwrap(), Some(saved));
+    }
+
+    #[test]
+    fn the_saved_state_survives_a_power_cut() {
+        let Some(scenario) = test_env::power_cut::begin() else {
+            return;
+        };
+        for serial_revision in [1, 2] {
+            let saved = Saved {
+                cluster: 1,
+                serial_revision,
+                entries: Entries::from_iter(Vec::<Entry>::new()),
+            };
+            store(scenario.dir(), &saved).unwrap();
+            scenario.acknowledge("store");
+        }
     }
 }

@@ -17,6 +17,7 @@ use std::{
 
 use aws_lc_rs::digest::{SHA256, digest};
 use flashdns_core::{CopyRows, DnsName, secondary::SecondaryTree};
+use hearth_disk::durable;
 
 use crate::store::{persist, secondary::SecondaryZones};
 
@@ -103,29 +104,27 @@ impl Files {
     /// Points a zone's link to `file`, and deletes the file that it named before.
     fn point_to(&self, zone: &DnsName, file: &Path) -> io::Result<()> {
         let (link, name) = (self.link(zone), file.file_name().unwrap_or_default());
-        match self.linked(zone) {
-            None => std::os::unix::fs::symlink(name, link),
-            Some(previous) if previous == file => Ok(()),
-            Some(previous) => {
-                let staged = link.with_added_extension("new");
-                remove_if_present(&staged)?;
-                std::os::unix::fs::symlink(name, &staged)?;
-                hearth_service::fs::rename_durably(&staged, &link)?;
-                remove_if_present(&previous)
-            }
+        let previous = self.linked(zone);
+        if previous.as_deref() == Some(file) {
+            return Ok(());
         }
+        let staged = link.with_added_extension("new");
+        remove_if_present(&staged)?;
+        std::os::unix::fs::symlink(name, &staged)?;
+        durable::rename(&staged, &link)?;
+        previous.map_or(Ok(()), |previous| durable::remove_file(&previous))
     }
 
     pub(super) fn remove(&self, zone: &DnsName) -> io::Result<()> {
         self.linked(zone)
             .into_iter()
             .chain([self.link(zone)])
-            .try_for_each(|path| remove_if_present(&path))
+            .try_for_each(|path| durable::remove_file(&path))
     }
 
     /// Creates the directory, deletes unfinished files, and lists the others.
     pub(super) fn prepare(&self) -> io::Result<HashSet<PathBuf>> {
-        fs::create_dir_all(&self.0)?;
+        durable::create_dir_all(&self.0, durable::DEFAULT_DIR)?;
         let mut found = HashSet::new();
         for entry in fs::read_dir(&self.0)? {
             let path = entry?.path();
@@ -150,5 +149,42 @@ impl Files {
             }
         }
         found.iter().try_for_each(|path| remove_if_present(path))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use flashdns_core::{RrSet, Rtype, incoming::ZoneCopy};
+
+    use super::*;
+
+    fn transferred(zone: &DnsName) -> SecondaryTree {
+        // Two root names, and five numbers of four bytes.
+        let soa = [&[0, 0][..], &[1; 20]].concat();
+        let name_servers = RrSet::new(Rtype::NS, 60, vec![zone.wire().into()]).unwrap();
+        SecondaryTree::empty(zone).apply(&ZoneCopy {
+            soa: RrSet::new(Rtype::SOA, 60, vec![soa.into()]).unwrap(),
+            names: [(zone.clone(), vec![name_servers])].into_iter().collect(),
+            is_whole: true,
+        })
+    }
+
+    #[test]
+    fn a_zone_always_has_a_durable_copy_until_it_is_removed() {
+        let Some(scenario) = test_env::power_cut::begin() else {
+            return;
+        };
+        let zone: DnsName = "example.".parse().unwrap();
+        let files = Files::new(scenario.dir());
+        files.prepare().unwrap();
+        files.write(&transferred(&zone), 1, 100).unwrap();
+        scenario.acknowledge("first transfer");
+        for (step, since) in [("refresh", 1), ("transfer with new settings", 2)] {
+            scenario.protect("copies/*");
+            files.write(&transferred(&zone), since, 200).unwrap();
+            scenario.acknowledge(step);
+        }
+        files.remove(&zone).unwrap();
+        scenario.acknowledge("remove");
     }
 }

@@ -11,8 +11,8 @@ use std::path::Path;
 use std::time::Duration;
 
 use futures::StreamExt as _;
+use hearth_disk::durable;
 use hearth_service::error::{ApiError, ErrorKind};
-use hearth_service::fs::rename_durably;
 use hearth_service::socket;
 use kindling_client::release::{Release, Releases, SOCKET, Trial};
 use sha2::{Digest, Sha256};
@@ -69,8 +69,11 @@ async fn receive(body: axum::body::Body, part: &Path, expected: &Release) -> Res
         )));
     }
     file.flush().await.map_err(failed)?;
-    file.sync_all().await.map_err(failed)?;
-    rename_durably(part, &part.with_file_name(release.to_string())).map_err(failed)
+    let file = file.into_std().await;
+    let part = part.to_owned();
+    let path = part.with_file_name(release.to_string());
+    let committed = tokio::task::spawn_blocking(move || durable::commit(&file, &part, &path)).await;
+    committed.map_err(io::Error::other).flatten().map_err(failed)
 }
 
 fn no_supervisor(error: io::Error) -> ApiError {
@@ -102,5 +105,22 @@ pub(crate) async fn ask_supervisor(directory: &Path, trial: Option<Trial>) -> Re
             "this node is starting its processes",
         )
         .hint("try again")),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn an_uploaded_release_survives_a_power_cut() {
+        let Some(scenario) = test_env::power_cut::begin() else {
+            return;
+        };
+        let release = Release::of(Sha256::digest("program").into());
+        store_release(scenario.dir(), &release, "program".into())
+            .await
+            .unwrap();
+        scenario.acknowledge("upload");
     }
 }

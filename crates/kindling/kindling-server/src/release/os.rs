@@ -5,8 +5,8 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 use std::{fs, io};
 
+use hearth_disk::durable;
 use hearth_service::error::{ApiError, ErrorKind};
-use hearth_service::fs::write_atomic;
 use kindling_client::os::{KEY_FILE, OsActivity, OsStatus, OsUpdate, SignedImage, TrialBoot};
 
 use crate::app::invalid;
@@ -127,7 +127,7 @@ fn admit(image: &SignedImage, uploads: &Path, key_file: &Path) -> Result<Vec<OsS
         }
         args.extend([path.into_os_string(), file.sha256.into()]);
     }
-    write_atomic(key_file, key.as_bytes(), 0o644)
+    durable::write(key_file, key.as_bytes(), 0o644)
         .map_err(|error| ApiError::internal("storing the image key", error))?;
     Ok(args)
 }
@@ -165,5 +165,16 @@ mod tests {
         assert!(!admits(&changed) && !admits(&other));
         other.replace_key = true;
         assert!(admits(&other) && !admits(&signed(1)));
+    }
+
+    #[test]
+    fn the_trusted_key_survives_a_power_cut() {
+        let Some(scenario) = test_env::power_cut::begin() else {
+            return;
+        };
+        fs::write(scenario.dir().join("ab".repeat(8)), "").unwrap();
+        scenario.assume_durable();
+        admit(&signed(1), scenario.dir(), &scenario.dir().join(KEY_FILE)).unwrap();
+        scenario.acknowledge("trust the first key");
     }
 }

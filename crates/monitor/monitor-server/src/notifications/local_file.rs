@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use hearth_service::fs::write_atomic;
+use hearth_disk::durable;
 use tokio::sync::watch;
 
 const RETRY: Duration = Duration::from_secs(10);
@@ -42,8 +42,10 @@ impl LocalFile {
         while changes.changed().await.is_ok() {
             let (path, bytes) = (self.path.clone(), self.get());
             let write = move || {
-                path.parent().map(std::fs::create_dir_all).transpose()?;
-                write_atomic(&path, &bytes, 0o600)
+                if let Some(dir) = path.parent() {
+                    durable::create_dir_all(dir, durable::DEFAULT_DIR)?;
+                }
+                durable::write(&path, &bytes, 0o600)
             };
             if let Ok(Err(error)) = tokio::task::spawn_blocking(write).await {
                 tracing::warn!(path = %self.path.display(), %error, "cannot save the state of notifications; retrying");

@@ -7,16 +7,18 @@
 use std::io::{self, SeekFrom};
 use std::path::{Component, Path, PathBuf};
 
+use hearth_disk::durable;
 use plasmavmc_hypervisor::kvm::layers::{Chain, LayerName, LayeredDisk};
 use plasmavmc_hypervisor::kvm::{state_files, volume_file};
 use plasmavmc_hypervisor::{DiskSpec, HypervisorError};
 use serde::{Deserialize, Serialize};
-use tokio::fs::{DirBuilder, File};
+use tokio::fs::File;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncSeekExt, AsyncWrite, AsyncWriteExt};
 use tokio::time::{Instant, timeout};
 
 use super::{PROGRESS_INTERVAL, Report, STALL_TIMEOUT};
 use crate::error::MigrationError;
+use crate::trash::blocking;
 
 const EXTENT_BYTES: usize = 1 << 20;
 /// The target syncs after this many bytes, so that the last sync is short.
@@ -191,24 +193,6 @@ impl Manifest {
             let (_, bytes) = read_extent(from, state_files::MAX_BYTES).await?;
             state_files::write(root.dir(), name, &bytes)?;
         }
-        // Each new entry, up to those of a pool's first use.
-        let mut directories: Vec<PathBuf> = vec![root.dir().join(".."), root.dir().to_owned()];
-        if root
-            .dir()
-            .join("../../..")
-            .join(crate::volumes::pools::MARK)
-            .exists()
-        {
-            directories.extend(["../..", "../../.."].map(|up| root.dir().join(up)));
-        }
-        let parents = self.files.iter().flat_map(|name| name.ancestors().skip(1));
-        directories.extend(parents.map(|parent| root.dir().join(parent)));
-        directories.sort();
-        directories.dedup();
-        for directory in &directories {
-            let synced = async { File::open(directory).await?.sync_all().await };
-            synced.await.map_err(failed("sync", directory))?;
-        }
         if let Some(disk) = image.filter(|disk| disk.base().is_some()) {
             root.adopt_copied(&disk.image, disk.format).await?;
         }
@@ -252,7 +236,7 @@ async fn receive_file(path: &Path, from: Reader<'_>) -> Result<(), MigrationErro
         let written = async {
             if bytes.is_empty() {
                 file.set_len(offset).await?;
-                return file.sync_all().await;
+                return sync(&file, path).await;
             }
             file.seek(SeekFrom::Start(offset)).await?;
             file.write_all(&bytes).await?;
@@ -261,7 +245,7 @@ async fn receive_file(path: &Path, from: Reader<'_>) -> Result<(), MigrationErro
             unsynced += bytes.len();
             if unsynced >= SYNC_BYTES {
                 unsynced = 0;
-                file.sync_data().await?;
+                sync(&file, path).await?;
             }
             Ok(())
         };
@@ -273,8 +257,15 @@ async fn receive_file(path: &Path, from: Reader<'_>) -> Result<(), MigrationErro
 }
 
 async fn create_dir(path: &Path) -> Result<(), MigrationError> {
-    let created = DirBuilder::new().recursive(true).mode(0o700).create(path).await;
+    let dir = path.to_owned();
+    let created = blocking(move || durable::create_dir_all(&dir, durable::PRIVATE_DIR)).await;
     created.map_err(failed("create", path))
+}
+
+async fn sync(file: &File, path: &Path) -> io::Result<()> {
+    let file = file.try_clone().await?.into_std().await;
+    let path = path.to_owned();
+    blocking(move || durable::sync_new_file(&file, &path)).await
 }
 
 async fn write_extent(to: Writer<'_>, offset: u64, bytes: &[u8]) -> Result<(), MigrationError> {
@@ -363,5 +354,25 @@ mod tests {
                 .await;
             assert!(received.is_err() && !outside.exists());
         }
+    }
+
+    #[tokio::test]
+    async fn received_files_survive_a_power_cut() {
+        let Some(scenario) = test_env::power_cut::begin() else {
+            return;
+        };
+        let source = root(scenario.dir(), "source");
+        let snapshot = source
+            .dir()
+            .join("snapshots/0199c2f2-7d3c-7a53-9b7e-2f6f0a4b1c2d");
+        fs::create_dir_all(&snapshot).unwrap();
+        fs::write(snapshot.join("pin.json"), "pin").unwrap();
+        fs::write(&source.active, "disk").unwrap();
+        state_files::write(source.dir(), "tpm2-00.permall", b"sealed").unwrap();
+        scenario.assume_durable();
+        let target = root(scenario.dir(), "pool/volumes/target");
+        let manifest = Manifest::of_stopped(&source).unwrap();
+        manifest.copy(&source, &target, None, &|_, _| ()).await.unwrap();
+        scenario.acknowledge("receive");
     }
 }

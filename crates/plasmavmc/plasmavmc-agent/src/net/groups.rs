@@ -7,7 +7,7 @@ use std::io;
 use std::net::{IpAddr, Ipv4Addr};
 use std::path::{Path, PathBuf};
 
-use hearth_service::fs::write_atomic;
+use hearth_disk::durable;
 use hearth_service::tasks::chain;
 use ipnet::{IpNet, Ipv4Net};
 use plasmavmc_client::agent::{Firewall, FirewallRule, SecurityGroup};
@@ -90,7 +90,7 @@ impl Groups {
             shared_ranges: self.shared.iter().map(IpNet::to_string).collect(),
             ..Firewall::default()
         };
-        write_atomic(&self.folder.join(FILE), &all.encode_to_vec(), 0o600).map_err(|source| NetError::Io {
+        durable::write(&self.folder.join(FILE), &all.encode_to_vec(), 0o600).map_err(|source| NetError::Io {
             action: "store the security groups",
             source,
         })

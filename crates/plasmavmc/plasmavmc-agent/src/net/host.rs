@@ -8,6 +8,7 @@ use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
+use hearth_disk::durable;
 use hearth_service::format::Format;
 use plasmavmc_hypervisor::host_boot_id;
 use serde::{Deserialize, Serialize};
@@ -145,9 +146,7 @@ impl Host {
         }
         let bytes = serde_json::to_vec(&self.changes).map_err(io::Error::other);
         // A full disk must not keep guests off the network.
-        if let Err(error) =
-            bytes.and_then(|bytes| hearth_service::fs::write_atomic(&self.path, &bytes, 0o600))
-        {
+        if let Err(error) = bytes.and_then(|bytes| durable::write(&self.path, &bytes, 0o600)) {
             tracing::warn!(%error, "cannot record a change of the host's network; only a reboot will undo it");
         }
     }

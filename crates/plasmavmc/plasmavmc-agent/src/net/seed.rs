@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::time::Duration;
 
+use hearth_disk::durable;
 use plasmavmc_hypervisor::MachineId;
 use tokio::process::Command;
 
@@ -150,7 +151,8 @@ pub(crate) async fn make(folder: &Path, guest: &Guest, syntax: Syntax) -> Result
                 String::from_utf8_lossy(&output.stderr).trim().to_owned(),
             ));
         }
-        fs::rename(&part, &target)?;
+        // Every start makes it again.
+        durable::rename_volatile(&part, &target)?;
         Ok(target.clone())
     };
     let made = made.await;

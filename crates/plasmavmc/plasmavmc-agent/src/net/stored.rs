@@ -3,6 +3,7 @@
 use std::path::Path;
 use std::{fs, io};
 
+use hearth_disk::durable;
 use hearth_service::format::Format;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -32,9 +33,25 @@ pub(super) fn write<T: Serialize>(path: &Path, value: Option<&T>) -> Result<(), 
     let written = match value {
         Some(value) => serde_json::to_vec(value)
             .map_err(io::Error::other)
-            .and_then(|bytes| hearth_service::fs::write_atomic(path, &bytes, 0o600)),
-        None if path.exists() => fs::remove_file(path),
-        None => Ok(()),
+            .and_then(|bytes| durable::write(path, &bytes, 0o600)),
+        None => durable::remove_file(path),
     };
     written.map_err(|error| NetError::Host(format!("cannot write `{}`: {error}", path.display())))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_write_and_a_removal_survive_a_power_cut() {
+        let Some(scenario) = test_env::power_cut::begin() else {
+            return;
+        };
+        let path = scenario.dir().join("record.json");
+        write(&path, Some(&1)).unwrap();
+        scenario.acknowledge("write");
+        write::<u8>(&path, None).unwrap();
+        scenario.acknowledge("remove");
+    }
 }

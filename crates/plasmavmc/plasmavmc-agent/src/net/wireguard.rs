@@ -6,6 +6,7 @@
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 use std::path::Path;
 
+use hearth_disk::durable;
 use plasmavmc_client::agent::OverlayPeer;
 
 use super::error::NetError;
@@ -46,7 +47,7 @@ pub(super) async fn public_key(data_dir: &Path) -> Result<String, NetError> {
     if !path.exists() {
         let key = ip::run("wg genkey", "").await;
         let key = key.map_err(|error| NetError::Host(format!("{error}; install wireguard-tools")))?;
-        hearth_service::fs::write_atomic(&path, key.as_bytes(), 0o600).map_err(|source| NetError::Io {
+        durable::write(&path, key.as_bytes(), 0o600).map_err(|source| NetError::Io {
             action: "store the WireGuard key",
             source,
         })?;

@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use hearth_service::fs::write_atomic;
+use hearth_disk::durable;
 use plasmavmc_client::agent::{DiscardCopy, Volume, VolumeCopy};
 use plasmavmc_client::trash::TrashReason;
 use plasmavmc_core::fence::OpenRefused;
@@ -96,7 +96,7 @@ pub(crate) async fn begin(node: &Node, copy: &VolumeCopy) -> Result<Ready, Volum
 /// Writes the marker of a new copy. It names the task that has completed the copy, if any.
 pub(super) fn mark(disk: &VolumeDisk, task: &str) -> Result<(), VolumeError> {
     let path = disk.path.with_file_name(INCOMING);
-    write_atomic(&path, task.as_bytes(), 0o600).map_err(VolumeError::io("write", &path))
+    durable::write(&path, task.as_bytes(), 0o600).map_err(VolumeError::io("write", &path))
 }
 
 /// Runs `work`, unless the storage of a new copy reaches its reserve of free space.
@@ -163,7 +163,6 @@ impl Original {
                 let exported = image.export(SNAPSHOT, &part).await;
                 exported.and(image.remove_snapshot(SNAPSHOT).await)?;
                 volume_file::put(&part, &to.path)?;
-                layered(to).create_dir()?;
             }
             (None, Some(image)) => {
                 let base = self

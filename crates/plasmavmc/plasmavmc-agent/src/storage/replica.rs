@@ -14,8 +14,8 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
+use hearth_disk::durable;
 use hearth_service::format::Format;
-use hearth_service::fs::{rename_durably, write_atomic};
 use plasmavmc_client::agent::{ReplicaState, VolumeCopy};
 use plasmavmc_client::trash::ROOT_FILE;
 use plasmavmc_core::fence::Owner;
@@ -76,15 +76,12 @@ pub(crate) struct Replica<'a> {
 fn write_json(path: &Path, value: &impl Serialize) -> Result<(), VolumeError> {
     serde_json::to_vec(value)
         .map_err(io::Error::from)
-        .and_then(|bytes| write_atomic(path, &bytes, 0o600))
+        .and_then(|bytes| durable::write(path, &bytes, 0o600))
         .map_err(VolumeError::io("write", path))
 }
 
 fn remove(path: &Path) -> Result<(), VolumeError> {
-    match fs::remove_file(path) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(VolumeError::io("remove", path)(error)),
-        _ => Ok(()),
-    }
+    durable::remove_file(path).map_err(VolumeError::io("remove", path))
 }
 
 async fn destroy(directory: &Path) -> Result<(), VolumeError> {
@@ -177,9 +174,7 @@ impl<'a> Replica<'a> {
                         // They may be damaged, which would fail every merge.
                         trash::remove_moved_root(files.dir()).await?;
                     } else if files.active.exists() && !below.exists() {
-                        fs::hard_link(&files.active, &below)
-                            .and_then(|()| fs::File::open(files.dir())?.sync_all())
-                            .map_err(VolumeError::io("link", &below))?;
+                        durable::hard_link(&files.active, &below).map_err(VolumeError::io("link", &below))?;
                     }
                     volume_file::put(&next, &files.active)?;
                     self.node.fail_points.reach("agent.replica.applying").await;
@@ -244,7 +239,7 @@ impl<'a> Replica<'a> {
                 },
             )?;
             let place = copies::layered(&node.volumes.disk(volume)?);
-            rename_durably(files.dir(), place.dir()).map_err(VolumeError::io("move", files.dir()))?;
+            durable::rename(files.dir(), place.dir()).map_err(VolumeError::io("move", files.dir()))?;
             node.fail_points.reach("agent.replica.promoting").await;
         }
         for directory in self.in_pools() {
@@ -255,7 +250,7 @@ impl<'a> Replica<'a> {
                 .map_err(|error| VolumeError::io("read", &self.home.join(RECORD))(io::Error::other(error)))?;
             state_files::write(&self.home, name, &bytes)?;
         }
-        rename_durably(&self.home, vm_directory).map_err(VolumeError::io("move", &self.home))?;
+        durable::rename(&self.home, vm_directory).map_err(VolumeError::io("move", &self.home))?;
         Ok(remove(&vm_directory.join(RECORD))?)
     }
 

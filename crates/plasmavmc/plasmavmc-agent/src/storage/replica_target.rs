@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::fs::File;
 use std::os::unix::fs::OpenOptionsExt;
 
+use hearth_disk::durable;
 use hearth_service::tasks::chain;
 use plasmavmc_client::agent::StorageReport;
 use plasmavmc_hypervisor::export::{DiskReader, Extent};
@@ -154,7 +155,8 @@ async fn stage(
     if disk.mode != Mode::Full {
         writer = writer.backed_by(below.to_string());
     }
-    let (file, mut received, mut synced) = (tokio::fs::File::from_std(file), 0, 0);
+    let mut received = 0;
+    let mut synced = 0;
     loop {
         let written = match Message::receive(from).await? {
             (Message::Data { offset, .. }, data) => {
@@ -172,18 +174,95 @@ async fn stage(
         writer = written.map_err(failed())?;
         if received - synced >= SYNC_BYTES {
             synced = received;
-            file.sync_data().await.map_err(failed())?;
+            let file = file.try_clone().map_err(failed())?;
+            blocking(move || durable::sync_file(&file))
+                .await
+                .map_err(failed())?;
         }
     }
     let directory = files.dir().to_owned();
-    // All of `NODE/POOL/.replicas/ID/VOLUME` may be new.
-    let depth = if disk.pool.is_empty() { 4 } else { 6 };
     let finished = blocking(move || {
         writer.finish()?;
-        directory
-            .ancestors()
-            .take(depth)
-            .try_for_each(|path| File::open(path)?.sync_all())
+        durable::sync_dir(&directory)
     });
     Ok(finished.await.map(|()| received).map_err(failed())?)
+}
+
+#[cfg(test)]
+mod tests {
+    use plasmavmc_client::agent::VolumeCopy;
+    use plasmavmc_client::trash::ROOT_FILE;
+
+    use super::super::replica_stream::Run;
+    use super::*;
+
+    const VOLUME: &str = "0199c2f2-7d3c-7a53-9b7e-2f6f0a4b1c2d";
+
+    /// Stages some data for a root disk and a volume, and commits the run.
+    async fn commit_run(replica: &Replica<'_>, mode: Mode, below: &str) {
+        let below = LayerName::parse(below).unwrap();
+        let disks = [ROOT_FILE, VOLUME].map(|name| RunDisk {
+            name: name.to_owned(),
+            pool: String::new(),
+            size_bytes: 1 << 20,
+            mode,
+        });
+        let mut stream = Vec::new();
+        let data = vec![7; 64 << 10];
+        Message::Data {
+            offset: 0,
+            length: data.len(),
+        }
+        .send(&mut stream, &data)
+        .await
+        .unwrap();
+        Message::End.send(&mut stream, &[]).await.unwrap();
+        for disk in &disks {
+            let files = replica.disk(&disk.name, &disk.pool).unwrap();
+            stage(&files, disk, &below, &mut &stream[..]).await.unwrap();
+        }
+        let run = Run {
+            checkpoint: String::new(),
+            taken_at_ms: 1,
+            generation: 1,
+            request: 1,
+            disks: disks.into(),
+        };
+        let record = Record {
+            run,
+            sent_bytes: 0,
+            duration_ms: 0,
+            state_files: BTreeMap::from([("efivars.fd".to_owned(), "00".to_owned())]),
+            staged: Some(below),
+        };
+        replica.write(&record).unwrap();
+    }
+
+    #[tokio::test]
+    async fn runs_and_a_promotion_survive_a_power_cut() {
+        let Some(scenario) = test_env::power_cut::begin() else {
+            return;
+        };
+        let node = crate::vm_tests::node_with_disks(scenario.dir()).await;
+        scenario.assume_durable();
+        scenario.ignore("inode-*");
+        let replica = Replica::new(&node, "vm-1").unwrap();
+        for (number, mode) in [Mode::Full, Mode::Dirty].into_iter().enumerate() {
+            commit_run(&replica, mode, &format!("layer-{number:032x}.qcow2")).await;
+            scenario.acknowledge("commit a run");
+            replica.settle().await.unwrap();
+            scenario.acknowledge("apply a run");
+        }
+        let volume = VolumeCopy {
+            volume_id: VOLUME.to_owned(),
+            class: "local".to_owned(),
+            epoch: 2,
+            ..VolumeCopy::default()
+        };
+        replica
+            .promote(&[volume], &scenario.dir().join("vms/vm-1"))
+            .await
+            .unwrap();
+        scenario.acknowledge("promote");
+    }
 }

@@ -11,11 +11,10 @@
 
 use std::fs;
 use std::io;
-use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 
+use hearth_disk::durable;
 use hearth_service::format::Format;
-use hearth_service::fs::write_atomic;
 use hearth_service::tasks::chain;
 use plasmavmc_client::agent::VmSpec;
 use plasmavmc_hypervisor::kvm::state_files;
@@ -60,25 +59,11 @@ pub(super) fn staged_path(node: &Node, disk: &Disk) -> PathBuf {
 }
 
 fn create_private(directory: &Path) -> Result<(), TransferError> {
-    let created = fs::DirBuilder::new()
-        .recursive(true)
-        .mode(0o700)
-        .create(directory);
-    let synced = created.and_then(|()| sync_parent(directory));
-    synced.map_err(TransferError::write(directory))
-}
-
-fn sync_parent(path: &Path) -> io::Result<()> {
-    fs::File::open(path.parent().unwrap_or(path))?.sync_all()
+    durable::create_dir_all(directory, durable::PRIVATE_DIR).map_err(TransferError::write(directory))
 }
 
 pub(super) fn remove(path: &Path) -> Result<(), TransferError> {
-    match fs::remove_file(path) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-        removed => removed
-            .and_then(|()| sync_parent(path))
-            .map_err(TransferError::write(path)),
-    }
+    durable::remove_file(path).map_err(TransferError::write(path))
 }
 
 /// The directory of all imports, created if needed.
@@ -158,7 +143,7 @@ impl Staging {
     /// Puts the staged files in place. They are complete and synced.
     pub(super) async fn commit(mut self, node: &Node, disks: &[Disk]) -> Result<(), TransferError> {
         for disk in &self.record.disks {
-            sync_parent(&disk.path).map_err(TransferError::write(&disk.path))?;
+            durable::sync_parent(&disk.path).map_err(TransferError::write(&disk.path))?;
         }
         node.fail_points.reach("agent.import.staged").await;
         let vm = self
@@ -232,7 +217,7 @@ impl Staging {
     fn save(&self) -> Result<(), TransferError> {
         let path = self.directory.join(RECORD);
         let bytes = serde_json::to_vec(&self.record).map_err(io::Error::from);
-        let written = bytes.and_then(|bytes| write_atomic(&path, &bytes, 0o600));
+        let written = bytes.and_then(|bytes| durable::write(&path, &bytes, 0o600));
         written.map_err(TransferError::write(&path))
     }
 
@@ -247,10 +232,39 @@ impl Drop for Staging {
             return;
         }
         let removed = self.remove_disks().and_then(|()| {
-            fs::remove_dir_all(&self.directory).map_err(TransferError::write(&self.directory))
+            durable::remove_dir_all(&self.directory).map_err(TransferError::write(&self.directory))
         });
         if let Err(error) = removed {
             tracing::warn!(error = %chain(&error), "cannot remove the files of an import");
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use plasmavmc_image::Qcow2Writer;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn an_import_is_committed_only_after_its_files_are_durable() {
+        let Some(scenario) = test_env::power_cut::begin() else {
+            return;
+        };
+        let node = crate::vm_tests::node_with_disks(scenario.dir()).await;
+        let vm_directory = scenario.dir().join("vms/vm-1");
+        fs::create_dir(&vm_directory).unwrap();
+        scenario.assume_durable();
+        let disks = [Disk::Root(vm_directory.clone())];
+        for (step, state_file) in [("first import", "efivars.fd"), ("overwrite", "tpm2-00.permall")] {
+            let staging = Staging::create(&node, "vm-1", Some((&vm_directory, true)), &disks).unwrap();
+            staging.put_state(state_file, b"state").unwrap();
+            let file = fs::File::create(staged_path(&node, &disks[0])).unwrap();
+            let mut writer = Qcow2Writer::new(file, 1 << 20).unwrap();
+            writer.write(0, &vec![7; 64 << 10]).unwrap();
+            writer.finish().unwrap();
+            staging.commit(&node, &disks).await.unwrap();
+            scenario.acknowledge(step);
         }
     }
 }

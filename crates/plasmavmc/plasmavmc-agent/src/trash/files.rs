@@ -1,10 +1,11 @@
 //! Trash entries that are directories.
 
-use std::fs::{self, DirBuilder, File};
+use std::fs;
 use std::io;
-use std::os::unix::fs::{DirBuilderExt, MetadataExt};
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
+use hearth_disk::durable;
 use plasmavmc_client::trash::{EntryName, TrashReason};
 use plasmavmc_hypervisor::MachineId;
 use plasmavmc_hypervisor::kvm::layers::{Chain, LayeredDisk};
@@ -84,19 +85,8 @@ pub(super) fn base_images(entry: &Path) -> Vec<String> {
     disk_files(entry).iter().flatten().filter_map(image).collect()
 }
 
-fn sync_parent(path: &Path) -> io::Result<()> {
-    File::open(path.parent().unwrap_or(path))?.sync_all()
-}
-
-pub(super) fn rename(from: &Path, to: &Path) -> io::Result<()> {
-    fs::rename(from, to)?;
-    sync_parent(to).and_then(|()| sync_parent(from))
-}
-
 fn create_parent(path: &Path) -> io::Result<()> {
-    let parent = path.parent().unwrap_or(path);
-    DirBuilder::new().recursive(true).mode(0o700).create(parent)?;
-    sync_parent(parent)
+    durable::create_dir_all(path.parent().unwrap_or(path), durable::PRIVATE_DIR)
 }
 
 /// The path of a new entry for `directory`. An entry that exists is never replaced.
@@ -115,7 +105,7 @@ fn new_entry(directory: &Path, item: Uuid, reason: TrashReason) -> io::Result<Pa
 }
 
 pub(super) fn move_to_trash(directory: &Path, item: Uuid, reason: TrashReason) -> io::Result<()> {
-    match new_entry(directory, item, reason).and_then(|entry| rename(directory, &entry)) {
+    match new_entry(directory, item, reason).and_then(|entry| durable::rename(directory, &entry)) {
         // It would be purged for space at once, and a deletion must be able to free a full disk.
         Err(error)
             if reason == TrashReason::Deleted
@@ -142,11 +132,10 @@ pub(super) fn link_into_trash(directory: &Path, item: Uuid) -> io::Result<()> {
     {
         let link = part.join(&file);
         create_parent(&link)?;
-        fs::hard_link(directory.join(&file), &link)?;
-        sync_parent(&link)?;
+        durable::hard_link(&directory.join(&file), &link)?;
     }
     copy_state(directory, &part)?;
-    rename(&part, &new_entry(directory, item, TrashReason::Replaced)?)
+    durable::rename(&part, &new_entry(directory, item, TrashReason::Replaced)?)
 }
 
 fn copy_state(from: &Path, to: &Path) -> io::Result<()> {
@@ -166,7 +155,7 @@ pub(super) fn prepare_restore(entry: &Path, vm: Option<&MachineId>) -> io::Resul
         volume_file::put(&part, &disk.active).map_err(io::Error::other)?;
     }
     // The hypervisor's record of the last start has the old id, and the state files belong to the old VM's user.
-    ignore_absence(fs::remove_file(entry.join("intent.json")))?;
+    durable::remove_file(&entry.join("intent.json"))?;
     copy_state(entry, entry)?;
     let Some(vm) = vm else { return Ok(()) };
     for snapshot in disk.snapshots().map_err(io::Error::other)? {
@@ -195,9 +184,9 @@ fn ignore_absence(outcome: io::Result<()>) -> io::Result<()> {
 /// The data goes first, so that a volume's owner record refuses a stale holder for as long as there is any.
 pub(super) fn remove(directory: &Path) -> io::Result<()> {
     for file in disk_files(directory)? {
-        ignore_absence(fs::remove_file(file))?;
+        durable::remove_file(&file)?;
     }
-    ignore_absence(fs::remove_dir_all(directory))
+    durable::remove_dir_all(directory)
 }
 
 /// Removes a disk with its snapshots, and leaves the other files of its directory.
@@ -214,7 +203,7 @@ pub(super) fn remove_layers(directory: &Path) -> io::Result<()> {
     {
         ignore_absence(fs::remove_file(directory.join(file)))?;
     }
-    sync_parent(&disk.active)
+    durable::sync_dir(directory)
 }
 
 /// Destroys an entry's data and returns its tombstone. The rename comes first, so that a restore gets all of it or nothing.
@@ -226,9 +215,9 @@ pub(super) fn purge(name: &EntryName, entry: &Path) -> io::Result<PathBuf> {
         }
         .to_string(),
     );
-    match rename(entry, &tombstone) {
+    match durable::rename(entry, &tombstone) {
         Err(error) if error.kind() == io::ErrorKind::StorageFull => {
-            remove(entry).and_then(|()| fs::create_dir_all(&tombstone))?
+            remove(entry).and_then(|()| durable::create_dir_all(&tombstone, durable::DEFAULT_DIR))?
         }
         renamed => ignore_absence(renamed)?,
     }
@@ -239,5 +228,6 @@ pub(super) fn purge(name: &EntryName, entry: &Path) -> io::Result<PathBuf> {
             fs::remove_file(child)
         })?;
     }
+    ignore_absence(durable::sync_dir(&tombstone))?;
     Ok(tombstone)
 }

@@ -17,6 +17,7 @@ mod tests;
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
+use hearth_disk::durable;
 use plasmavmc_client::agent::{TrashSource, Volume};
 use plasmavmc_client::trash::{EntryName, TrashReason};
 use plasmavmc_hypervisor::MachineId;
@@ -162,7 +163,7 @@ pub(crate) async fn restore(
             let prepared = blocking(move || files::prepare_restore(&entry, vm.as_ref()).map(|()| entry));
             let entry = prepared.await.map_err(VolumeError::io("restore", directory))?;
             retire(disk, replaced).await?;
-            files::rename(&entry, directory).map_err(VolumeError::io("restore", directory))?;
+            durable::rename(&entry, directory).map_err(VolumeError::io("restore", directory))?;
         }
         GuestDisk::Rbd(ceph, volume) => {
             retire(disk, replaced).await?;

@@ -51,3 +51,46 @@ async fn the_entry_of_an_interrupted_overwrite_is_restored_as_a_separate_file() 
     fs::write(original.join("disk.qcow2"), "changed").unwrap();
     assert_eq!(fs::read_to_string(copy.join("disk.qcow2")).unwrap(), "one");
 }
+
+#[tokio::test]
+async fn every_move_into_and_out_of_the_trash_survives_a_power_cut() {
+    let Some(scenario) = test_env::power_cut::begin() else {
+        return;
+    };
+    let original = scenario.dir().join("one");
+    let snapshot = original.join("snapshots").join(Uuid::now_v7().to_string());
+    fs::create_dir_all(&snapshot).unwrap();
+    fs::write(snapshot.join("state-efivars.fd"), "variables").unwrap();
+    for file in ["disk.qcow2", "efivars.fd", "intent.json"] {
+        fs::write(original.join(file), "data").unwrap();
+    }
+    scenario.assume_durable();
+
+    let item = Uuid::now_v7();
+    retire(GuestDisk::Directory(&original), Disposal::Overwrite(item))
+        .await
+        .unwrap();
+    scenario.acknowledge("overwrite");
+    let source = TrashSource {
+        entry: format!("{item}.one.replaced"),
+        replaced_item: String::new(),
+    };
+    let restored = scenario.dir().join("two");
+    restore(GuestDisk::Directory(&restored), &source, None)
+        .await
+        .unwrap();
+    scenario.acknowledge("restore");
+    remove_moved_root(&restored).await.unwrap();
+    scenario.acknowledge("remove a moved root disk");
+    retire(GuestDisk::Directory(&restored), Disposal::Destroy)
+        .await
+        .unwrap();
+    scenario.acknowledge("destroy");
+
+    let deleted = Disposal::Trash(Uuid::now_v7(), TrashReason::Deleted);
+    retire(GuestDisk::Directory(&original), deleted).await.unwrap();
+    scenario.acknowledge("delete");
+    let (name, entry) = files::list(&scenario.dir().join(files::TRASH)).unwrap().remove(0);
+    files::purge(&name, &entry).unwrap();
+    scenario.acknowledge("purge");
+}

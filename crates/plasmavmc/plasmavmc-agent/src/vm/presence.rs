@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use std::path::Path;
 use std::time::Duration;
 
-use hearth_service::fs::write_atomic;
+use hearth_disk::durable;
 use hearth_service::tasks::chain;
 use plasmavmc_client::agent::{Assignment, DiskReport, MissingDisks, VmSpec, VmState};
 use plasmavmc_client::trash::ROOT_FILE;
@@ -61,7 +61,7 @@ impl Presence {
 pub(crate) fn expect_state_reset(directory: &Path) -> Result<(), VmError> {
     let path = directory.join(STATE_RESET);
     if directory.exists() {
-        write_atomic(&path, b"", 0o600).map_err(VolumeError::io("write", &path))?;
+        durable::write(&path, b"", 0o600).map_err(VolumeError::io("write", &path))?;
     }
     Ok(())
 }
@@ -163,7 +163,7 @@ impl VmTask {
             files.retain(|file| !absent.contains(file));
             if absent.is_empty() && !self.lending.is_active() {
                 // The next inspection tries again.
-                let _ = std::fs::remove_file(marker);
+                let _ = durable::remove_file(&marker);
             }
             return Ok(());
         }

@@ -1,8 +1,10 @@
 //! Root disks for Firecracker: raw files, made whole from an image.
 
-use std::fs::{self, File, OpenOptions};
+use std::fs::{self, OpenOptions};
 use std::path::Path;
 use std::time::Duration;
+
+use hearth_disk::durable;
 
 use crate::kvm::disk::{MAX_VIRTUAL_BYTES, initial_size, qemu_img};
 use crate::{DiskSpec, HypervisorError};
@@ -34,12 +36,10 @@ pub(super) async fn ensure(disk: &DiskSpec, target: &Path) -> Result<(), Hypervi
         Ok(()) => OpenOptions::new()
             .write(true)
             .open(&part)
-            .and_then(|f| {
-                f.set_len(size)?;
-                f.sync_all()
+            .and_then(|file| {
+                file.set_len(size)?;
+                durable::commit(&file, &part, target)
             })
-            .and_then(|()| fs::rename(&part, target))
-            .and_then(|()| File::open(target.parent().unwrap_or(target))?.sync_all())
             .map_err(HypervisorError::io("make", target)),
         Err(error) => Err(error),
     };
@@ -54,7 +54,24 @@ fn grow(path: &Path, size_bytes: u64) -> std::io::Result<()> {
     let file = OpenOptions::new().write(true).open(path)?;
     if file.metadata()?.len() < size_bytes {
         file.set_len(size_bytes)?;
-        file.sync_all()?;
+        durable::sync_file(&file)?;
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_new_or_grown_disk_survives_a_power_cut() {
+        let Some(scenario) = test_env::power_cut::begin() else {
+            return;
+        };
+        let target = scenario.dir().join("disk.raw");
+        ensure(&DiskSpec::empty(1 << 20), &target).await.unwrap();
+        scenario.acknowledge("create");
+        ensure(&DiskSpec::empty(2 << 20), &target).await.unwrap();
+        scenario.acknowledge("grow");
+    }
 }

@@ -9,6 +9,8 @@ use std::io;
 use std::os::unix::fs::chown;
 use std::path::{Path, PathBuf};
 
+use hearth_disk::durable;
+
 use super::api::SOCKET;
 use super::plan::{DISK, LOG};
 use crate::folders::{own_user, remove_folder};
@@ -92,6 +94,6 @@ impl<'a> Jail<'a> {
         if outside.exists() {
             return Ok(());
         }
-        fs::rename(self.socket(), &outside).map_err(HypervisorError::io("make", outside))
+        durable::rename_volatile(&self.socket(), &outside).map_err(HypervisorError::io("make", outside))
     }
 }

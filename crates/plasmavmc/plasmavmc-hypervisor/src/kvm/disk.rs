@@ -131,12 +131,7 @@ pub(crate) async fn ensure_overlay(disk: &DiskSpec, target: &Path) -> Result<(),
     }
     args.extend([part.as_os_str(), size.as_ref()]);
     let made = match qemu_img(&args, LIMIT).await {
-        Ok(_) => std::fs::File::open(&part)
-            .and_then(|f| f.sync_all())
-            .and_then(|()| std::fs::rename(&part, target))
-            // The disk is reported as existing from now on, so it must survive a power cut.
-            .and_then(|()| std::fs::File::open(target.parent().unwrap_or(target))?.sync_all())
-            .map_err(HypervisorError::io("make", target)),
+        Ok(_) => super::volume_file::put(&part, target),
         Err(error) => Err(error),
     };
     if made.is_err() {

@@ -2,6 +2,7 @@
 
 use std::path::Path;
 
+use hearth_disk::durable;
 use serde_json::{Value, json};
 
 use super::command::{Board, utf8};
@@ -25,7 +26,7 @@ const UNBOUNDED_CACHES_FACTOR: usize = 11;
 pub(super) fn keep_crash_log(folder: &Path) -> Result<(), HypervisorError> {
     let (log, kept) = (folder.join(super::ERRORS), folder.join(CRASH_LOG));
     if log.exists() && Intent::read(folder)?.is_some_and(|last| last.ended == Some(Ended::Crashed)) {
-        std::fs::rename(log, &kept).map_err(HypervisorError::io("write", &kept))?;
+        durable::rename_volatile(&log, &kept).map_err(HypervisorError::io("write", &kept))?;
         tracing::warn!(log = %kept.display(), "restarting a guest that crashed");
     }
     Ok(())

@@ -3,10 +3,11 @@
 //! Snapshots, backups and offline moves carry these as opaque named files. A live migration carries their contents in its own
 //! stream. A file exists once the VM has started with the device that it belongs to.
 
-use std::fs::{self, DirBuilder, File};
+use std::fs::{self, File};
 use std::io;
-use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
+
+use hearth_disk::durable;
 
 use crate::HypervisorError;
 use crate::folders::remove_file;
@@ -111,14 +112,8 @@ pub fn write(vm_directory: &Path, name: &str, bytes: &[u8]) -> Result<(), Hyperv
         )));
     }
     let directory = parent(vm_directory, name);
-    let written = DirBuilder::new()
-        .recursive(true)
-        .mode(0o700)
-        .create(&directory)
-        // Whatever the VM's user left under the temporary name is removed, not written through.
-        .map(|()| drop(fs::remove_file(directory.join(format!("{name}.part")))))
-        .and_then(|()| write_durably(&directory, name, bytes))
-        .and_then(|()| File::open(vm_directory)?.sync_all());
+    let written = durable::create_dir_all(&directory, durable::PRIVATE_DIR)
+        .and_then(|()| write_durably(&directory, name, bytes));
     written.map_err(HypervisorError::io("write", directory.join(name)))
 }
 
@@ -139,7 +134,7 @@ pub(super) fn sync(vm_directory: &Path) -> io::Result<()> {
     for path in files.chain([vm_directory.join(TPM_DIRECTORY), vm_directory.to_owned()]) {
         match open(&path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-            file => file?.sync_all()?,
+            file => durable::sync_file(&file?)?,
         }
     }
     Ok(())

@@ -79,3 +79,20 @@ pub(super) async fn stop(vm_directory: &Path) -> Result<(), HypervisorError> {
     }
     state_files::sync(vm_directory).map_err(HypervisorError::io("sync", vm_directory))
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn what_swtpm_has_written_survives_a_power_cut_after_the_stop() {
+        let Some(scenario) = test_env::power_cut::begin() else {
+            return;
+        };
+        let state_dir = scenario.dir().join(TPM_DIRECTORY);
+        std::fs::create_dir(&state_dir).unwrap();
+        std::fs::write(state_dir.join("tpm2-00.permall"), "state").unwrap();
+        stop(scenario.dir()).await.unwrap();
+        scenario.acknowledge("stop");
+    }
+}

@@ -2,10 +2,11 @@
 //! image's lock where a QEMU has it open.
 
 use std::ffi::OsStr;
-use std::fs::{self, File};
+use std::fs;
 use std::path::Path;
 use std::time::Duration;
 
+use hearth_disk::durable;
 use serde_json::Value;
 
 use super::disk::{MAX_VIRTUAL_BYTES, inspect, qemu_img, qemu_img_until};
@@ -108,11 +109,7 @@ async fn convert(from: &Path, format: ImageFormat, to: &Path) -> Result<(), Hype
 /// # Errors
 /// When it cannot be synced or moved.
 pub fn put(part: &Path, file: &Path) -> Result<(), HypervisorError> {
-    File::open(part)
-        .and_then(|made| made.sync_all())
-        .and_then(|()| fs::rename(part, file))
-        .and_then(|()| File::open(file.parent().unwrap_or(Path::new("/")))?.sync_all())
-        .map_err(HypervisorError::io("make", file))
+    durable::rename(part, file).map_err(HypervisorError::io("make", file))
 }
 
 async fn fill(

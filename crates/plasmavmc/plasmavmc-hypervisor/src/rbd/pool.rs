@@ -8,6 +8,7 @@ use std::process::Stdio;
 use std::sync::Mutex;
 use std::time::Duration;
 
+use hearth_disk::durable;
 use nix::errno::Errno;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -139,7 +140,7 @@ impl RbdPool {
         let _writing = WRITING.lock();
         if fs::read_to_string(path).ok().as_ref() != Some(&text) {
             let part = path.with_extension("part");
-            let written = write_private(&part, &text).and_then(|()| fs::rename(&part, path));
+            let written = write_private(&part, &text).and_then(|()| durable::rename_volatile(&part, path));
             written.map_err(HypervisorError::io("write", path))?;
         }
         Ok(path)

@@ -170,3 +170,20 @@ impl KeyFiles {
         Ok(())
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_new_seal_key_survives_a_power_cut() {
+        let Some(scenario) = test_env::power_cut::begin() else {
+            return;
+        };
+        let file = scenario.dir().join("seal.key");
+        std::fs::write(&file, Keyring::new([1; 32]).to_bytes()).unwrap();
+        scenario.assume_durable();
+        extend(&file, std::iter::once([2; 32]), &[2; 32]).unwrap();
+        scenario.acknowledge("add a key");
+    }
+}

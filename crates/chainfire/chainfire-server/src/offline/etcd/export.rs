@@ -20,6 +20,7 @@ use chainfire_member::{
         record::{EventRecord, value_lease},
     },
 };
+use hearth_disk::durable;
 use kv_engine::Exported;
 use prost::Message;
 use sha2::{Digest, Sha256};
@@ -204,7 +205,7 @@ pub fn export(backup: &Path, target: &Path) -> Result<BackupInfo, OfflineError> 
         let _ = std::fs::remove_file(&part);
     }
     let info = exported?;
-    hearth_service::fs::rename_durably(&part, target).map_err(folder::failed("rename", &part))?;
+    durable::rename(&part, target).map_err(folder::failed("rename", &part))?;
     Ok(info)
 }
 
@@ -239,6 +240,5 @@ fn write_file(backup: &Path, compacted: i64, path: &Path) -> Result<(), OfflineE
         let path = backup.to_owned();
         written.map_err(|what| BackupError::Content { path, what })?;
     }
-    let synced = file.flush().and_then(|()| file.get_ref().sync_all());
-    Ok(synced.map_err(failed())?)
+    Ok(file.flush().map_err(failed())?)
 }

@@ -4,7 +4,7 @@ use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 
-use hearth_service::fs::write_atomic;
+use hearth_disk::durable;
 use plasmavmc_client::agent::{VmSpec, Volume};
 use plasmavmc_hypervisor::kvm::layers::{LayerName, LayeredDisk, Pin};
 use plasmavmc_hypervisor::kvm::state_files;
@@ -162,7 +162,7 @@ impl DiskSet {
                 .home
                 .create_snapshot_dir(id)?
                 .join(format!("{STATE_PREFIX}{name}"));
-            write_atomic(&path, &bytes, 0o600).map_err(io_error("write", &path))?;
+            durable::write(&path, &bytes, 0o600).map_err(io_error("write", &path))?;
         }
         let mut live = Vec::new();
         if let Some(machine) = machine {
@@ -282,7 +282,7 @@ impl DiskSet {
     pub(super) fn mark_applied(&self, id: &str) -> Result<(), VmError> {
         self.home.create_dir()?;
         let path = self.home.dir().join(APPLIED);
-        write_atomic(&path, id.as_bytes(), 0o600).map_err(io_error("write", &path))
+        durable::write(&path, id.as_bytes(), 0o600).map_err(io_error("write", &path))
     }
 
     /// Merges the layers of all disks but the boot disk, which no guest has open.

@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use std::path::Path;
 
 use chainfire_client::Op;
+use hearth_disk::durable;
 use hearth_service::error::{ApiError, ErrorKind};
 use hearth_types::{Name, ProjectId};
 use plasmavmc_client::backups::cluster::format::{FORMAT, HANDOVER_FILE, Handover};
@@ -57,7 +58,7 @@ pub async fn prepare(store: &Store, repositories: &Repositories, data_dir: &Path
             applied => break applied?,
         }
     }
-    hearth_service::fs::rename_durably(&path, &path.with_extension("done")).map_err(|error| unusable(&error))
+    durable::rename(&path, &path.with_extension("done")).map_err(|error| unusable(&error))
 }
 
 struct Restore<'a> {

@@ -9,6 +9,8 @@ use std::io;
 use std::os::unix::fs::{MetadataExt, symlink};
 use std::path::{Path, PathBuf};
 
+use hearth_disk::durable;
+
 use super::LayeredDisk;
 use super::directory::names;
 use crate::HypervisorError;
@@ -28,7 +30,7 @@ pub(super) fn of(file: &Path) -> Result<PathBuf, HypervisorError> {
         // Left by a crash, if it exists.
         let _ = fs::remove_file(&part);
         symlink(target, &part)?;
-        fs::rename(&part, &alias).map(|()| alias)
+        durable::rename_volatile(&part, &alias).map(|()| alias)
     };
     create().map_err(HypervisorError::io("link to", file))
 }

@@ -2,12 +2,13 @@
 
 use std::collections::BTreeSet;
 use std::ffi::OsStr;
-use std::fs::{self, File};
+use std::fs;
 use std::io;
-use std::os::unix::fs::{DirBuilderExt, MetadataExt};
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use hearth_disk::durable;
 use serde::{Deserialize, Serialize};
 
 use super::header::{Backing, Header};
@@ -45,9 +46,7 @@ impl LayeredDisk {
     }
 
     pub(super) fn sync(&self) -> Result<(), HypervisorError> {
-        File::open(self.dir())
-            .and_then(|dir| dir.sync_all())
-            .map_err(HypervisorError::io("sync", self.dir()))
+        durable::sync_dir(self.dir()).map_err(HypervisorError::io("sync", self.dir()))
     }
 
     pub(super) fn layers(&self) -> Result<Vec<LayerName>, HypervisorError> {
@@ -106,12 +105,7 @@ impl LayeredDisk {
     /// # Errors
     /// When the file system refuses.
     pub fn create_dir(&self) -> Result<(), HypervisorError> {
-        let created = fs::DirBuilder::new()
-            .recursive(true)
-            .mode(0o700)
-            .create(self.dir());
-        created
-            .and_then(|()| File::open(self.dir().join(".."))?.sync_all())
+        durable::create_dir_all(self.dir(), durable::PRIVATE_DIR)
             .map_err(HypervisorError::io("create", self.dir()))
     }
 
@@ -161,8 +155,7 @@ impl LayeredDisk {
     /// Renames the active layer to `layer` and puts an empty one on top. The disk is never without an active layer.
     pub(super) async fn rotate(&self, layer: &LayerName, size_bytes: u64) -> Result<(), HypervisorError> {
         let frozen = self.path(layer);
-        fs::hard_link(&self.active, &frozen).map_err(HypervisorError::io("link", &frozen))?;
-        self.sync()?;
+        durable::hard_link(&self.active, &frozen).map_err(HypervisorError::io("link", &frozen))?;
         super::alias::of(&frozen)?;
         self.create_active(layer, size_bytes).await
     }
@@ -229,9 +222,8 @@ impl LayeredDisk {
         }
         for name in chain.frozen.iter().chain([layer]) {
             let link = self.path(name);
-            fs::hard_link(source.path(name), &link).map_err(HypervisorError::io("link", &link))?;
+            durable::hard_link(&source.path(name), &link).map_err(HypervisorError::io("link", &link))?;
         }
-        self.sync()?;
         self.create_active(layer, chain.size_bytes).await
     }
 
@@ -258,8 +250,9 @@ impl LayeredDisk {
                 flush(&self.path(other)).await?;
             }
             self.flush().await?;
-            remove_file(&self.path(layer))?;
-            return self.sync().and_then(|()| self.repair_aliases());
+            let path = self.path(layer);
+            durable::remove_file(&path).map_err(HypervisorError::io("remove", &path))?;
+            return self.repair_aliases();
         }
         let plan = self.plan(step, false).await?;
         let child = self.path_or_active(plan.child.as_ref());
@@ -360,8 +353,12 @@ impl LayeredDisk {
 }
 
 async fn flush(path: &Path) -> Result<(), HypervisorError> {
-    let flushed = async { tokio::fs::File::open(path).await?.sync_data().await };
-    flushed.await.map_err(HypervisorError::io("sync", path))
+    let file = path.to_owned();
+    let flushed = tokio::task::spawn_blocking(move || durable::sync_path(&file)).await;
+    flushed
+        .map_err(io::Error::other)
+        .flatten()
+        .map_err(HypervisorError::io("sync", path))
 }
 
 fn rebase_args<'a>(layer: &'a Path, onto: &'a Backing, flags: &[&'static str]) -> Vec<&'a OsStr> {

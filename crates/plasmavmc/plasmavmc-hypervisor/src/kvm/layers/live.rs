@@ -11,6 +11,7 @@ use std::fs;
 use std::io;
 
 use futures::future::BoxFuture;
+use hearth_disk::durable;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
@@ -200,10 +201,9 @@ impl KvmMachine {
                 None => {}
             }
             if Chain::read(&disk.active)?.frozen.first() == Some(&layer) {
-                fs::rename(disk.path(&layer), &disk.active)
+                // Durable before the guest's next flush is relied on.
+                durable::rename(&disk.path(&layer), &disk.active)
                     .map_err(HypervisorError::io("restore", &disk.active))?;
-                // Before the guest's next flush is relied on.
-                disk.sync()?;
             }
             disk.repair_aliases()?;
             remove_file(&disk.path(&layer))?;

@@ -1,14 +1,15 @@
 //! Pins: the record, in a disk's own directory, that a snapshot needs a layer. They stay with a shared volume when its VM
 //! moves, and only an explicit deletion removes them.
 
-use std::fs::{self, File};
+use std::fs;
 use std::io;
 use std::path::PathBuf;
 
+use hearth_disk::durable;
 use serde::{Deserialize, Serialize};
 
 use super::{LayerName, LayeredDisk};
-use crate::folders::{remove_file, remove_folder};
+use crate::folders::remove_file;
 use crate::intent::write_durably;
 use crate::{DiskId, HypervisorError, MachineId};
 
@@ -52,10 +53,8 @@ impl LayeredDisk {
     pub fn create_snapshot_dir(&self, snapshot: &DiskId) -> Result<PathBuf, HypervisorError> {
         let dir = self.snapshot_dir(snapshot);
         self.create_dir()?;
-        fs::create_dir_all(&dir)
-            .and_then(|()| File::open(self.dir().join(SNAPSHOTS))?.sync_all())
-            .map_err(HypervisorError::io("create", &dir))?;
-        self.sync().map(|()| dir)
+        durable::create_dir_all(&dir, durable::DEFAULT_DIR).map_err(HypervisorError::io("create", &dir))?;
+        Ok(dir)
     }
 
     /// Records a snapshot durably, replacing an earlier pin of it.
@@ -100,11 +99,8 @@ impl LayeredDisk {
             return Ok(());
         }
         remove_file(&dir.join(PIN))?;
-        remove_folder(&dir)?;
         // A pin that came back after a power cut would name a layer that has been merged since.
-        File::open(&all)
-            .and_then(|all| all.sync_all())
-            .map_err(HypervisorError::io("sync", &all))?;
+        durable::remove_dir_all(&dir).map_err(HypervisorError::io("remove", &dir))?;
         // Fails while other snapshots remain.
         let _ = fs::remove_dir(all);
         Ok(())

@@ -1,0 +1,33 @@
+//! A repository in a directory survives a power cut.
+
+use hearth_backup::{Location, Repository};
+use serde_json::json;
+use test_env::power_cut;
+
+use crate::support::{MIB, PASSPHRASE, PROJECT, back_up, noise};
+
+#[tokio::test]
+async fn a_backup_exists_only_after_its_chunks_and_stays_deleted() {
+    let Some(scenario) = power_cut::begin() else {
+        return;
+    };
+    scenario.ignore("locks/*");
+    // Chunks are written in parallel.
+    scenario.allow_any_order("chunks/*");
+    let location = Location::Directory(scenario.dir().join("new/repository"));
+    let repository = Repository::open_or_create(&location, PASSPHRASE, "test")
+        .await
+        .unwrap();
+    scenario.acknowledge("create");
+    back_up(&repository, "first", &noise(1, 5 * MIB)).await;
+    scenario.acknowledge("back up");
+    repository
+        .set_metadata(PROJECT, "first", json!({}))
+        .await
+        .unwrap();
+    scenario.acknowledge("set metadata");
+    repository.change_passphrase("another passphrase").await.unwrap();
+    scenario.acknowledge("change the passphrase");
+    repository.delete(PROJECT, "first").await.unwrap();
+    scenario.acknowledge("delete");
+}

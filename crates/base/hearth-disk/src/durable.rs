@@ -1,0 +1,267 @@
+//! File operations that survive a power cut. All of them block.
+//!
+//! A file's contents are durable once the file is synced. Its name is durable once its directory is synced, and so on up to
+//! the root. Each function here returns only when its whole change is durable, so consecutive calls take effect in order.
+//!
+//! | to | call |
+//! |---|---|
+//! | replace a file | [`write()`], or [`write_via`] to stream it or to choose the temporary name |
+//! | put a finished file in place | [`commit`] with its handle; [`rename`] if another program has written it |
+//! | finish a file that was created under its final name | [`sync_new_file`] |
+//! | change a directory | [`create_dir_all`], [`hard_link`], [`rename`], [`remove_file`], [`remove_dir_all`] |
+//! | change a file in place | [`sync_file`] or [`sync_path`] afterwards |
+//!
+//! `cargo xtask tidy` refuses syncs and renames anywhere else. `test_env::power_cut` tests the callers.
+
+use std::fs::{self, DirBuilder, File};
+use std::io::{self, ErrorKind, Write};
+use std::path::Path;
+
+/// The mode of a directory that only its owner may enter.
+pub const PRIVATE_DIR: u32 = 0o700;
+/// The mode of a directory whose permissions the umask decides.
+pub const DEFAULT_DIR: u32 = 0o777;
+
+/// Replaces a file atomically, by way of `PATH.new`. Writers of one path must exclude each other.
+///
+/// # Errors
+/// The first failed system call.
+pub fn write(path: &Path, contents: &[u8], mode: u32) -> io::Result<()> {
+    let temporary = path.with_added_extension("new");
+    write_via(&temporary, path, mode, |file| file.write_all(contents))
+}
+
+/// Replaces a file atomically: creates `temporary` with the permission bits `mode`, lets `fill` write it, and commits it.
+/// Windows ignores the mode.
+///
+/// # Errors
+/// That of `fill`, or the first failed system call. No temporary file is left.
+pub fn write_via<T>(
+    temporary: &Path,
+    path: &Path,
+    mode: u32,
+    fill: impl FnOnce(&mut File) -> io::Result<T>,
+) -> io::Result<T> {
+    // A leftover would keep its permissions, and a symbolic link would be written through.
+    if_present(fs::remove_file(temporary))?;
+    let mut file = create_new(temporary, mode)?;
+    let written = fill(&mut file).and_then(|value| commit(&file, temporary, path).map(|()| value));
+    if written.is_err() {
+        // It may hold secrets, or the last free blocks of the disk.
+        let _ = fs::remove_file(temporary);
+    }
+    written
+}
+
+/// Syncs `file`, whose name is `temporary`, and renames it to `path`. Flush any buffer first.
+///
+/// # Errors
+/// The first failed system call.
+pub fn commit(file: &File, temporary: &Path, path: &Path) -> io::Result<()> {
+    sync_file(file)?;
+    move_entry(temporary, path)
+}
+
+/// Renames a file, a symbolic link or a directory. A file is synced first; what is inside a directory must be durable already.
+///
+/// # Errors
+/// The first failed system call.
+pub fn rename(from: &Path, to: &Path) -> io::Result<()> {
+    if fs::symlink_metadata(from)?.is_file() {
+        sync_path(from)?;
+    }
+    move_entry(from, to)
+}
+
+/// Renames without any sync. Only for what is void or rebuilt after a reboot, such as a socket or a process id, and for logs.
+///
+/// # Errors
+/// When the rename fails.
+pub fn rename_volatile(from: &Path, to: &Path) -> io::Result<()> {
+    fs::rename(from, to)
+}
+
+/// Swaps two durable directories in one step. Returns false, and changes nothing, if the file system cannot do that.
+///
+/// # Errors
+/// The first failed system call.
+#[cfg(target_os = "linux")]
+pub fn exchange(first: &Path, second: &Path) -> io::Result<bool> {
+    use nix::errno::Errno;
+    use nix::fcntl::{AT_FDCWD, RenameFlags, renameat2};
+
+    match renameat2(AT_FDCWD, first, AT_FDCWD, second, RenameFlags::RENAME_EXCHANGE) {
+        Ok(()) => sync_parents(first, second).map(|()| true),
+        Err(Errno::EINVAL | Errno::ENOSYS) => Ok(false),
+        Err(errno) => Err(errno.into()),
+    }
+}
+
+/// Gives a durable file a second name.
+///
+/// # Errors
+/// The first failed system call.
+pub fn hard_link(original: &Path, link: &Path) -> io::Result<()> {
+    fs::hard_link(original, link)?;
+    sync_parent(link)
+}
+
+/// Creates a directory and its missing parents with the permission bits `mode`. An existing directory costs no sync.
+///
+/// # Errors
+/// The first failed system call.
+pub fn create_dir_all(path: &Path, mode: u32) -> io::Result<()> {
+    if path.as_os_str().is_empty() || path.is_dir() {
+        return Ok(());
+    }
+    if let Some(parent) = path.parent().filter(|parent| !parent.exists()) {
+        create_dir_all(parent, mode)?;
+    }
+    match create_dir(path, mode) {
+        Err(error) if !path.is_dir() => Err(error),
+        // A concurrent caller that has created it may not have synced it yet.
+        _ => sync_parent(path),
+    }
+}
+
+/// Removes a file, if it exists.
+///
+/// # Errors
+/// The first failed system call.
+pub fn remove_file(path: &Path) -> io::Result<()> {
+    if if_present(fs::remove_file(path))? {
+        sync_parent(path)?;
+    }
+    Ok(())
+}
+
+/// Removes a directory with its contents, if it exists. A power cut during the call may leave any part of them.
+///
+/// # Errors
+/// The first failed system call.
+pub fn remove_dir_all(path: &Path) -> io::Result<()> {
+    if if_present(fs::remove_dir_all(path))? {
+        sync_parent(path)?;
+    }
+    Ok(())
+}
+
+/// Syncs the contents of an open file or device, but not its name.
+///
+/// # Errors
+/// When the sync fails. What is on the disk is unknown then.
+pub fn sync_file(file: &File) -> io::Result<()> {
+    file.sync_all()
+}
+
+/// Syncs the contents and the name of a file that was created as `path`.
+///
+/// # Errors
+/// The first failed system call.
+pub fn sync_new_file(file: &File, path: &Path) -> io::Result<()> {
+    sync_file(file)?;
+    sync_parent(path)
+}
+
+/// Syncs the contents of a file that any process has written, but not its name.
+///
+/// # Errors
+/// The first failed system call.
+pub fn sync_path(path: &Path) -> io::Result<()> {
+    // Windows syncs only through a handle that may write.
+    sync_file(&File::options().read(true).write(cfg!(windows)).open(path)?)
+}
+
+/// Syncs the names in a directory. Does nothing where that is impossible: on Windows, on some network and FUSE file systems,
+/// and in a directory that the user may write but not read.
+///
+/// # Errors
+/// Any other failure.
+pub fn sync_dir(dir: &Path) -> io::Result<()> {
+    if cfg!(windows) {
+        return Ok(());
+    }
+    let opened = match File::open(dir) {
+        Err(error) if error.kind() == ErrorKind::PermissionDenied => return Ok(()),
+        opened => opened?,
+    };
+    match opened.sync_all() {
+        Err(error) if matches!(error.kind(), ErrorKind::InvalidInput | ErrorKind::Unsupported) => Ok(()),
+        synced => synced,
+    }
+}
+
+/// Syncs the directory that has, or had, the name `path`.
+///
+/// # Errors
+/// As [`sync_dir`].
+pub fn sync_parent(path: &Path) -> io::Result<()> {
+    sync_dir(parent_of(path))
+}
+
+/// Syncs a directory and everything below it, but not its own name.
+///
+/// # Errors
+/// The first failed system call.
+pub fn sync_tree(dir: &Path) -> io::Result<()> {
+    for entry in fs::read_dir(dir)? {
+        let entry = entry?;
+        let kind = entry.file_type()?;
+        if kind.is_dir() {
+            sync_tree(&entry.path())?;
+        } else if kind.is_file() {
+            sync_path(&entry.path())?;
+        }
+    }
+    sync_dir(dir)
+}
+
+fn move_entry(from: &Path, to: &Path) -> io::Result<()> {
+    fs::rename(from, to)?;
+    sync_parents(from, to)
+}
+
+/// The destination comes first, so that a power cut in between leaves two names and not none.
+fn sync_parents(from: &Path, to: &Path) -> io::Result<()> {
+    sync_parent(to)?;
+    if parent_of(from) != parent_of(to) {
+        sync_parent(from)?;
+    }
+    Ok(())
+}
+
+fn parent_of(path: &Path) -> &Path {
+    let parent = path.parent().filter(|parent| !parent.as_os_str().is_empty());
+    parent.unwrap_or(Path::new("."))
+}
+
+/// Whether there was something to remove.
+fn if_present(removal: io::Result<()>) -> io::Result<bool> {
+    match removal {
+        Ok(()) => Ok(true),
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(false),
+        Err(error) => Err(error),
+    }
+}
+
+#[cfg(unix)]
+fn create_new(path: &Path, mode: u32) -> io::Result<File> {
+    use std::os::unix::fs::OpenOptionsExt;
+    File::options().write(true).create_new(true).mode(mode).open(path)
+}
+
+#[cfg(not(unix))]
+fn create_new(path: &Path, _mode: u32) -> io::Result<File> {
+    File::create_new(path)
+}
+
+#[cfg(unix)]
+fn create_dir(path: &Path, mode: u32) -> io::Result<()> {
+    use std::os::unix::fs::DirBuilderExt;
+    DirBuilder::new().mode(mode).create(path)
+}
+
+#[cfg(not(unix))]
+fn create_dir(path: &Path, _mode: u32) -> io::Result<()> {
+    DirBuilder::new().create(path)
+}

@@ -1,0 +1,100 @@
+//! Each durable operation, checked against a power cut.
+#![expect(clippy::unwrap_used, reason = "tests")]
+
+use std::fs::{self, File};
+use std::io::Write;
+use std::os::unix::fs::PermissionsExt;
+use std::path::Path;
+
+use hearth_disk::durable;
+use test_env::power_cut;
+
+fn unsynced_file(path: &Path) -> File {
+    let mut file = File::create(path).unwrap();
+    file.write_all(b"data").unwrap();
+    file
+}
+
+#[test]
+fn files_survive_a_power_cut() {
+    let Some(scenario) = power_cut::begin() else {
+        return;
+    };
+    let path = |name| scenario.dir().join(name);
+    for step in ["create", "replace"] {
+        durable::write(&path("a"), step.as_bytes(), 0o600).unwrap();
+        scenario.acknowledge(step);
+    }
+    let file = unsynced_file(&path("b.part"));
+    durable::commit(&file, &path("b.part"), &path("b")).unwrap();
+    scenario.acknowledge("commit");
+    unsynced_file(&path("c.part"));
+    durable::rename(&path("c.part"), &path("c")).unwrap();
+    scenario.acknowledge("rename");
+    let mut file = unsynced_file(&path("d"));
+    durable::sync_new_file(&file, &path("d")).unwrap();
+    scenario.acknowledge("new file");
+    file.write_all(b"more").unwrap();
+    durable::sync_path(&path("d")).unwrap();
+    scenario.acknowledge("append");
+    durable::hard_link(&path("d"), &path("e")).unwrap();
+    scenario.acknowledge("link");
+    durable::remove_file(&path("d")).unwrap();
+    scenario.acknowledge("remove");
+    durable::remove_file(&path("d")).unwrap();
+}
+
+#[test]
+fn directories_survive_a_power_cut() {
+    let Some(scenario) = power_cut::begin() else {
+        return;
+    };
+    let path = |name| scenario.dir().join(name);
+    durable::create_dir_all(&path("a/b/c"), durable::PRIVATE_DIR).unwrap();
+    scenario.acknowledge("create");
+    assert_eq!(path("a").metadata().unwrap().permissions().mode() & 0o777, 0o700);
+    unsynced_file(&path("a/b/c/file"));
+    durable::sync_tree(&path("a")).unwrap();
+    scenario.acknowledge("sync a tree");
+    durable::rename(&path("a/b/c"), &path("c")).unwrap();
+    scenario.acknowledge("move");
+    if durable::exchange(&path("c"), &path("a/b")).unwrap() {
+        scenario.acknowledge("exchange");
+    }
+    durable::remove_dir_all(&path("a")).unwrap();
+    scenario.acknowledge("remove");
+    durable::remove_dir_all(&path("a")).unwrap();
+}
+
+#[test]
+fn a_bare_file_name_is_in_the_working_directory() {
+    durable::sync_parent(Path::new("config.toml")).unwrap();
+    assert!(durable::sync_parent(Path::new("missing/config.toml")).is_err());
+}
+
+#[test]
+fn a_file_is_not_taken_for_a_directory() {
+    let file = tempfile::NamedTempFile::new().unwrap();
+    assert!(durable::create_dir_all(file.path(), durable::DEFAULT_DIR).is_err());
+    assert!(durable::create_dir_all(&file.path().join("sub"), durable::DEFAULT_DIR).is_err());
+}
+
+#[test]
+fn a_failed_write_leaves_no_temporary_file() {
+    let directory = tempfile::tempdir().unwrap();
+    let path = directory.path().join("key");
+    fs::create_dir(&path).unwrap();
+    assert!(durable::write(&path, b"secret", 0o600).is_err());
+    assert!(!path.with_added_extension("new").exists());
+}
+
+#[test]
+fn a_leftover_temporary_file_does_not_lend_its_permissions() {
+    let directory = tempfile::tempdir().unwrap();
+    let path = directory.path().join("key");
+    fs::write(directory.path().join("key.new"), "longer old content").unwrap();
+    durable::write(&path, b"secret", 0o600).unwrap();
+    assert_eq!(fs::read(&path).unwrap(), b"secret");
+    assert_eq!(path.metadata().unwrap().permissions().mode() & 0o777, 0o600);
+    assert_eq!(fs::read_dir(directory.path()).unwrap().count(), 1);
+}

@@ -1,0 +1,118 @@
+//! A member's own files, its backups and the offline tools survive a power cut. `raft-host` and `kv-engine` test the log and
+//! the state.
+
+use std::fs;
+use std::net::Ipv4Addr;
+use std::path::Path;
+use std::time::{Duration, SystemTime};
+
+use hearth_service::pki::{Authority, LEAF_LIFETIME, LeafRequest};
+use hearth_service::tasks::Tasks;
+use test_env::power_cut::{self, Scenario};
+
+use crate::Config;
+use crate::offline::{self, DEFAULT_BUMP, RecoverOptions, RestoreOptions};
+
+const LIMIT: Duration = Duration::from_secs(60);
+
+/// A cluster of one member, which makes a backup every second and keeps one.
+fn configure(dir: &Path) -> Config {
+    let authority = Authority::create("hearth.internal", SystemTime::now()).unwrap();
+    let request = LeafRequest {
+        trust_domain: "hearth.internal".into(),
+        path: "service/chainfire".into(),
+        dns: vec!["localhost".into()],
+        ips: vec![Ipv4Addr::LOCALHOST.into()],
+        lifetime: LEAF_LIFETIME,
+    };
+    let issued = authority.issue(&request, SystemTime::now()).unwrap();
+    fs::write(dir.join("ca"), authority.cert_pem()).unwrap();
+    fs::write(dir.join("cert"), issued.cert_pem).unwrap();
+    fs::write(dir.join("key"), issued.key_pem).unwrap();
+    let client = format!("127.0.0.1:{}", test_env::keep_port().unwrap());
+    let peer = format!("127.0.0.1:{}", test_env::keep_port().unwrap());
+    let root = dir.display();
+    let text = format!(
+        r#"
+        service = {{ name = "m1", data_dir = "{root}/running" }}
+        tls = {{ ca = "{root}/ca", cert = "{root}/cert", key = "{root}/key" }}
+        [chainfire]
+        member = "m1"
+        cluster = "test"
+        listen_client = "{client}"
+        listen_peer = "{peer}"
+        backup_dir = "{root}/backups"
+        backup_every_s = 1
+        backup_keep = 1
+        members = [{{ name = "m1", client = "{client}", peer = "{peer}" }}]
+        "#
+    );
+    fs::write(dir.join("conf.toml"), text).unwrap();
+    hearth_service::config::load(&dir.join("conf.toml")).unwrap()
+}
+
+async fn run_until_a_backup_is_replaced(scenario: &Scenario, config: Config) {
+    let old_backup = scenario.dir().join("backups/m1-1700000000-r1.chainfire");
+    fs::create_dir(scenario.dir().join("backups")).unwrap();
+    fs::write(&old_backup, "old").unwrap();
+    scenario.assume_durable();
+    // These change in the background.
+    for pattern in [
+        "running/raft/*.raftlog*",
+        "running/raft/MARK",
+        "running/raft/LOCK",
+        "running/state/*",
+        "running/reserve",
+    ] {
+        scenario.ignore(pattern);
+    }
+    scenario.protect("backups/*.chainfire");
+    let tasks = Tasks::new();
+    crate::run(config, tasks.clone()).await.unwrap();
+    let replaced = async {
+        while old_backup.exists() {
+            tokio::time::sleep(Duration::from_millis(20)).await;
+        }
+    };
+    tokio::time::timeout(LIMIT, replaced).await.unwrap();
+    tasks.stop("the test is over");
+    assert!(tasks.finished(LIMIT).await);
+    scenario.acknowledge("start and back up");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_member_its_backup_and_what_is_restored_from_it_are_durable() {
+    let Some(scenario) = power_cut::begin() else {
+        return;
+    };
+    let mut config = configure(scenario.dir());
+    run_until_a_backup_is_replaced(&scenario, config.clone()).await;
+    let mut backups = fs::read_dir(scenario.dir().join("backups")).unwrap();
+    let backup = backups.next().unwrap().unwrap().path();
+
+    offline::export(&backup, &scenario.dir().join("etcd.db")).unwrap();
+    scenario.acknowledge("export");
+
+    // Until its mark says that it is complete, a rebuilt directory counts for nothing.
+    for pattern in ["*.rebuilt/*/*", "*.rebuilt/incarnation"] {
+        scenario.allow_any_order(pattern);
+    }
+    config.service.data_dir = scenario.dir().join("restored");
+    let configs = [config];
+    let options = RestoreOptions {
+        bump: DEFAULT_BUMP,
+        token: None,
+    };
+    offline::restore(&backup, &configs, &options).unwrap();
+    scenario.acknowledge("restore");
+
+    let options = RecoverOptions {
+        bump: DEFAULT_BUMP,
+        survivor: None,
+        force: true,
+        incarnation: "recovered".to_owned(),
+        stamp: "recovery".to_owned(),
+    };
+    offline::recover(&configs, &options).unwrap();
+    scenario.acknowledge("recover");
+}
