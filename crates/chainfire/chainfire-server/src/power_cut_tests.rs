@@ -59,6 +59,7 @@ async fn run_until_a_backup_is_replaced(scenario: &Scenario, config: Config) {
     // These change in the background.
     for pattern in [
         "running/raft/*.raftlog*",
+        "running/raft/*.rewrite",
         "running/raft/MARK",
         "running/raft/LOCK",
         "running/state/*",
@@ -106,6 +107,8 @@ async fn a_member_its_backup_and_what_is_restored_from_it_are_durable() {
     offline::restore(&backup, &configs, &options).unwrap();
     scenario.acknowledge("restore");
 
+    // Opening the old state deletes fjall's outdated version files, which may come back.
+    scenario.ignore("keyspaces/*/v*");
     let options = RecoverOptions {
         bump: DEFAULT_BUMP,
         survivor: None,
