@@ -12,6 +12,7 @@ use anyhow::{Context, Result, bail};
 use crate::root;
 
 mod coverage;
+mod durable;
 mod features;
 mod layers;
 mod manifests;
@@ -74,6 +75,7 @@ fn check_sources(
         let text = fs::read_to_string(&path)?;
         let shown = path.strip_prefix(root).unwrap_or(&path).display().to_string();
         findings.extend(sources::unowned(&shown, &text));
+        findings.extend(durable::raw_calls(&shown, &text));
         findings.extend(programs::unlisted(&shown, &text, &host_programs));
         findings.extend(skips::unlisted(&shown, &text, &expected_skips));
         let in_src = path.starts_with(folder.join("src"));

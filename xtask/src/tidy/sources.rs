@@ -48,7 +48,7 @@ pub(crate) fn impure(shown: &str, text: &str) -> Vec<Finding> {
 }
 
 /// Lines of `text` with their numbers, without blocks that stand under `#[cfg(test)]`.
-fn without_tests(text: &str) -> Vec<(usize, &str)> {
+pub(super) fn without_tests(text: &str) -> Vec<(usize, &str)> {
     let mut kept = vec![];
     let mut lines = text.lines().enumerate();
     while let Some((index, line)) = lines.next() {

@@ -1,0 +1,88 @@
+//! Product code syncs and renames files only through `hearth_disk::durable`, and writes without a sync only on purpose.
+
+use std::path::Path;
+
+use super::Finding;
+use super::sources::{is_test_file, without_tests};
+
+const MODULE: &str = "crates/base/hearth-disk/src/durable.rs";
+const RAW_CALLS: [&str; 7] = [
+    "sync_all",
+    "sync_data",
+    "fs::rename",
+    "renameat",
+    "fsync(",
+    "fdatasync(",
+    "syncfs(",
+];
+const TEST_SUPPORT: [&str; 3] = ["/api-baseline/", "/test-env/", "/testkit/"];
+/// Where `fs::write` is right.
+const UNSYNCED_WRITERS: &[&str] = &[
+    // The kernel's files.
+    "plasmavmc-agent/src/net/sysctl.rs",
+    "plasmavmc-guard/src/memory.rs",
+    "plasmavmc-hypervisor/src/kvm/passthrough/mod.rs",
+    "plasmavmc-hypervisor/src/kvm/sandbox/cgroup.rs",
+    // Files that may be lost in a reboot.
+    "flashdns-nameserver/src/store/state_task.rs",
+    "hearth/src/cluster/supervisor.rs",
+    "hearthd/src/source.rs",
+    "hearthd/src/supervise/mod.rs",
+    "hearthd/src/supervise/pidfile.rs",
+    "plasmavmc-guard/src/shared.rs",
+    // Scratch files, and output that a command can produce again.
+    "hearth/src/cluster/tiny_image.rs",
+    "hearth/src/commands/dns/import/mod.rs",
+    "hearth/src/commands/upgrade/os_image.rs",
+    "plasmavmc-agent/src/net/seed.rs",
+    "plasmavmc-backups/src/probe.rs",
+    "plasmavmc-hypervisor/src/firecracker/disk.rs",
+    // It unmounts what it has written.
+    "kindling-installer/src/",
+];
+
+pub(super) fn raw_calls(path: &str, source: &str) -> Vec<Finding> {
+    let is_product = (path.starts_with("crates/") || path.starts_with("bin/"))
+        && path.contains("/src/")
+        && !is_test_file(Path::new(path))
+        && !TEST_SUPPORT.iter().any(|part| path.contains(part));
+    if !is_product || path == MODULE {
+        return vec![];
+    }
+    let may_write = UNSYNCED_WRITERS.iter().any(|writer| path.contains(writer));
+    let mut findings = vec![];
+    for (number, line) in without_tests(source) {
+        let code = line.split("//").next().unwrap_or_default();
+        if code.contains("fs::write(") && !may_write {
+            findings.push(format!("{path}:{number}: a power cut may undo `fs::write`; call `durable::write`, or list the file in xtask/src/tidy/durable.rs"));
+        }
+        if let Some(call) = RAW_CALLS.iter().find(|call| code.contains(**call)) {
+            let call = call.trim_end_matches('(');
+            findings.push(format!(
+                "{path}:{number}: `{call}` bypasses hearth_disk::durable; call that module instead"
+            ));
+        }
+    }
+    findings
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_module_and_tests_may_sync_or_rename() {
+        let product = "crates/a/b/src/lib.rs";
+        for line in [
+            "file.sync_all()?;",
+            "tokio::fs::rename(a, b).await?;",
+            "fs::write(a, b)?;",
+        ] {
+            assert_eq!(raw_calls(product, line).len(), 1, "{line}");
+            assert!(raw_calls(MODULE, line).is_empty());
+            assert!(raw_calls("crates/a/b/tests/main.rs", line).is_empty());
+        }
+        assert!(raw_calls("bin/hearthd/src/source.rs", "fs::write(a, b)?;").is_empty());
+        assert!(raw_calls(product, "durable::rename(a, b)?; // Not fs::rename.").is_empty());
+    }
+}
