@@ -8,7 +8,7 @@ use std::path::Path;
 
 use anyhow::Result;
 use syn::visit::{self, Visit};
-use syn::{Attribute, Fields, Ident, ItemEnum, ItemMod, ItemStruct};
+use syn::{Attribute, Fields, Ident, ItemEnum, ItemMod, ItemStruct, Visibility};
 
 use crate::Facts;
 use crate::rust_api::{arguments, is_test, parse, text};
@@ -41,7 +41,12 @@ pub fn describe(root: &Path) -> Result<Facts> {
         scanner.package = name.into_owned();
         for file in crate::files(&sources, "rs")? {
             let relative = file.strip_prefix(&sources)?.to_string_lossy();
-            if !relative.contains("tests") {
+            let source = crate::read(&file)?;
+            // Parsing takes most of the time.
+            let may_have_types = ["erialize", "Message", "Oneof"]
+                .iter()
+                .any(|word| source.contains(word));
+            if may_have_types && !relative.contains("tests") {
                 scanner.visit_file(&parse(&file)?);
             }
         }
@@ -157,6 +162,9 @@ impl Visit<'_> for Scanner {
     fn visit_item_struct(&mut self, item: &ItemStruct) {
         if let Some(found) = self.start(&item.ident, &item.attrs) {
             found.add_fields("", &item.fields);
+            // A client's private struct wraps a REST response, unless it has a format version.
+            let is_private = matches!(item.vis, Visibility::Inherited) && found.package.ends_with("-client");
+            found.is_root &= !is_private || ["v", "version"].iter().any(|name| found.members.contains(*name));
         }
     }
 

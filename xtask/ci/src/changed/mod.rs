@@ -23,7 +23,14 @@ pub(crate) const FEATURES: &str = "hearth-features";
 /// Every scenario runs these.
 const PROGRAMS: [&str; 2] = ["hearth", "hearthd"];
 /// Their tests walk sources and documents all over the repository.
-const ALWAYS_TESTED: [&str; 5] = ["api-baseline", "hearth", "hearth-ci", "hearthd", "xtask"];
+const ALWAYS_TESTED: [&str; 6] = [
+    "access-test",
+    "api-baseline",
+    "hearth",
+    "hearth-ci",
+    "hearthd",
+    "xtask",
+];
 /// They decide how everything is built or tested.
 const GLOBAL: [&str; 8] = [
     ".cargo",

@@ -6,9 +6,11 @@ pub mod aegis;
 pub mod flashdns;
 pub mod monitor;
 pub mod plasmavmc;
+pub mod shared;
 
 /// Each service's name and table.
 pub const SERVICES: &[(&str, &[Feature])] = &[
+    ("all", shared::TABLE),
     ("Aegis", aegis::TABLE),
     ("Chainfire", &[]),
     ("FlareDB", &[]),

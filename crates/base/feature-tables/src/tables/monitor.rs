@@ -2,13 +2,22 @@
 
 use crate::{Feature, FeatureLevel};
 
-pub(super) const TABLE: &[Feature] = &[Feature {
-    id: "upgrade-findings",
-    level: FeatureLevel::PREVIOUS,
-    summary: "the findings `upgrade-not-finalized` and `build-outdated`",
-    note: "`hearth status` warns until you finalize the upgrade.",
-    stored: &[
-        "monitor-core::FeatureLevelFacts",
-        "monitor-core::NodeFacts.feature_level",
-    ],
-}];
+pub(super) const TABLE: &[Feature] = &[
+    Feature {
+        id: "proxy-readiness",
+        level: FeatureLevel::PREVIOUS,
+        summary: "the header `Hearth-Waiting-For` of the API proxy's `/readyz`",
+        note: "",
+        stored: &["monitor-core::ProcessFacts.waiting_for"],
+    },
+    Feature {
+        id: "upgrade-findings",
+        level: FeatureLevel::PREVIOUS,
+        summary: "the findings `upgrade-not-finalized` and `build-outdated`",
+        note: "`hearth status` warns until you finalize the upgrade.",
+        stored: &[
+            "monitor-core::FeatureLevelFacts",
+            "monitor-core::NodeFacts.feature_level",
+        ],
+    },
+];

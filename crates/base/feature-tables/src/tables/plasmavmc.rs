@@ -2,10 +2,24 @@
 
 use crate::{Feature, FeatureLevel};
 
-pub(super) const TABLE: &[Feature] = &[Feature {
-    id: "whole-shared-pools",
-    level: FeatureLevel::PREVIOUS,
-    summary: "a project's share of IP pools and of the disk for images",
-    note: "One project can take all of them, as in `2da93797`. To keep a share free for others, set [quotas](projects.md#quotas).",
-    stored: &[],
-}];
+pub(super) const TABLE: &[Feature] = &[
+    Feature {
+        id: "typed-observations",
+        level: FeatureLevel::PREVIOUS,
+        summary: "the cause of a VM's state, and its missing disks, as fields instead of messages",
+        note: "",
+        stored: &[
+            "plasmavmc-store::Disk",
+            "plasmavmc-store::DisksSeen.missing_disks",
+            "plasmavmc-store::ObservedRecord.cause",
+            "plasmavmc-store::StateCause",
+        ],
+    },
+    Feature {
+        id: "whole-shared-pools",
+        level: FeatureLevel::PREVIOUS,
+        summary: "a project's share of IP pools and of the disk for images",
+        note: "One project can take all of them, as in `2da93797`. To keep a share free for others, set [quotas](projects.md#quotas).",
+        stored: &[],
+    },
+];
