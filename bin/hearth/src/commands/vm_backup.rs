@@ -111,5 +111,7 @@ async fn receive(mut stream: Console, part: &Path) -> Result<(File, String)> {
         digest.update(&piece);
         file.write_all(&piece)?;
     }
+    // A full disk may show only now, and must leave no checksum file.
+    durable::sync_file(&file)?;
     Ok((file, hex::encode(digest.finalize())))
 }

@@ -110,7 +110,8 @@ async fn one(node: &Node, dir: &Path) -> Result<(PathBuf, BackupInfo), ScheduleE
         };
         let checked = kept.and_then(|()| Ok(check_backup(&part)?));
         let info = checked.inspect_err(|_| drop(fs::remove_file(&part)))?;
-        durable::commit(&file, &part, &path).map_err(cannot)?;
+        let committed = durable::commit(&file, &part, &path).map_err(cannot);
+        committed.inspect_err(|_| drop(fs::remove_file(&part)))?;
         Ok((path, info))
     };
     tokio::task::spawn_blocking(work)
@@ -131,7 +132,8 @@ fn rotate(dir: &Path, member: &str, keep: usize) {
     names.sort();
     let old = names.len().saturating_sub(keep.max(1));
     for path in names.into_iter().take(old) {
-        if let Err(error) = durable::remove_file(&path) {
+        // Not synced, because this runs on the runtime's thread. A backup that comes back is removed again.
+        if let Err(error) = fs::remove_file(&path) {
             tracing::warn!(%error, path = %path.display(), "an old backup cannot be removed");
         }
     }

@@ -208,7 +208,11 @@ pub(super) async fn backup(access: &Access, file: &Path, member: Option<&str>, o
         Ok(()) => check(&part).await,
         Err(error) => Err(error),
     };
-    let info = match checked {
+    let committed = checked.and_then(|info| {
+        durable::rename(&part, file)?;
+        Ok(info)
+    });
+    let info = match committed {
         Ok(info) => info,
         Err(error) => {
             // Half a backup is worse than none.
@@ -216,7 +220,6 @@ pub(super) async fn backup(access: &Access, file: &Path, member: Option<&str>, o
             return Err(error.context(format!("no backup was written to `{}`", file.display())));
         }
     };
-    durable::rename(&part, file).with_context(|| format!("cannot write `{}`", file.display()))?;
     show(&info, file, out)
 }
 

@@ -34,7 +34,9 @@ pub(super) fn write<T: Serialize>(path: &Path, value: Option<&T>) -> Result<(), 
         Some(value) => serde_json::to_vec(value)
             .map_err(io::Error::other)
             .and_then(|bytes| durable::write(path, &bytes, 0o600)),
-        None => durable::remove_file(path),
+        None if path.exists() => durable::remove_file(path),
+        // A read-only file system refuses to remove even a missing file.
+        None => Ok(()),
     };
     written.map_err(|error| NetError::Host(format!("cannot write `{}`: {error}", path.display())))
 }

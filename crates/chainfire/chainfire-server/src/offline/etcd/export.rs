@@ -201,12 +201,11 @@ pub fn export(backup: &Path, target: &Path) -> Result<BackupInfo, OfflineError> 
     let compacted = check_backup(backup)?.compacted;
     let part = target.with_added_extension("export");
     let exported = write_file(backup, compacted, &part).and_then(|()| Ok(check_backup(&part)?));
-    if exported.is_err() {
-        let _ = std::fs::remove_file(&part);
-    }
-    let info = exported?;
-    durable::rename(&part, target).map_err(folder::failed("rename", &part))?;
-    Ok(info)
+    let committed = exported.and_then(|info| {
+        durable::rename(&part, target).map_err(folder::failed("rename", &part))?;
+        Ok(info)
+    });
+    committed.inspect_err(|_| drop(std::fs::remove_file(&part)))
 }
 
 fn write_file(backup: &Path, compacted: i64, path: &Path) -> Result<(), OfflineError> {

@@ -201,9 +201,11 @@ impl KvmMachine {
                 None => {}
             }
             if Chain::read(&disk.active)?.frozen.first() == Some(&layer) {
-                // Durable before the guest's next flush is relied on.
-                durable::rename(&disk.path(&layer), &disk.active)
+                // The guest flushes this file itself, and syncing it here could be slow or fail. Only the name must be
+                // durable before the guest's next flush is relied on.
+                durable::rename_volatile(&disk.path(&layer), &disk.active)
                     .map_err(HypervisorError::io("restore", &disk.active))?;
+                disk.sync()?;
             }
             disk.repair_aliases()?;
             remove_file(&disk.path(&layer))?;

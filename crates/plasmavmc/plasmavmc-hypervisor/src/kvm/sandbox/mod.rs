@@ -18,6 +18,7 @@ use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt, chown, symli
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 
+use hearth_disk::durable;
 use tokio::process::Command;
 
 use super::command::{CONSOLE, MONITOR, SCREEN};
@@ -272,7 +273,7 @@ fn create_missing(grants: &[Grant]) -> Result<(), HypervisorError> {
                 .mode(0o600)
                 .open(path)
                 .map(drop),
-            Access::Directory => DirBuilder::new().recursive(true).mode(0o700).create(path),
+            Access::Directory => durable::create_dir_all(path, durable::PRIVATE_DIR),
         };
         created.map_err(HypervisorError::io("make", path))?;
     }

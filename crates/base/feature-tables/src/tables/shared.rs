@@ -1,0 +1,11 @@
+//! The changes since the previous release that all services have.
+
+use crate::{Feature, FeatureLevel};
+
+pub(super) const TABLE: &[Feature] = &[Feature {
+    id: "error-reasons",
+    level: FeatureLevel::PREVIOUS,
+    summary: "the field `reason` of error responses",
+    note: "Decide by this code instead of by the message.",
+    stored: &["hearth-service::ErrorDetail.reason"],
+}];
