@@ -131,3 +131,11 @@ fn every_flattened_response_is_shown_as_it_was_sent() {
         }
     }
 }
+
+#[test]
+fn a_trash_item_with_an_unknown_reason_is_not_purged_with_the_others() {
+    use plasmavmc_client::trash::TrashReason;
+
+    let reason: TrashReason = plasmavmc_client::TOLERANCE.decode(b"\"later\"").unwrap();
+    assert_eq!(reason, TrashReason::Superseded);
+}

@@ -19,7 +19,8 @@ const fn security_rules(request_part: &'static str) -> WriteBack {
 /// Public for the test that compares it with the OpenAPI document.
 #[doc(hidden)]
 pub const TOLERANCE: Tolerance = Tolerance {
-    stand_ins: &["unknown", "down", "other", "on"],
+    // A trash item with an unknown reason counts as superseded, which `trash purge --all` spares.
+    stand_ins: &["unknown", "down", "other", "on", "superseded"],
     write_backs: &[
         WriteBack::body(BRIDGED_NETWORK, "/config"),
         WriteBack::field(BRIDGED_NETWORK, "/grants"),
