@@ -15,7 +15,7 @@ const RAW_CALLS: [&str; 7] = [
     "fdatasync(",
     "syncfs(",
 ];
-const TEST_SUPPORT: [&str; 3] = ["/api-baseline/", "/test-env/", "/testkit/"];
+const TEST_SUPPORT: [&str; 4] = ["/access-test/", "/api-baseline/", "/test-env/", "/testkit/"];
 /// Where `fs::write` is right.
 const UNSYNCED_WRITERS: &[&str] = &[
     // The kernel's files.

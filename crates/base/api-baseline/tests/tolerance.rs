@@ -34,7 +34,8 @@ const OPAQUE_TYPES: [(&str, &str); 10] = [
 ];
 
 /// Files that parse JSON by themselves, and what they parse.
-const OWN_PARSERS: [(&str, &str); 8] = [
+const OWN_PARSERS: [(&str, &str); 9] = [
+    ("iam-client/src/feature_level.rs", "a stored record"),
     ("iam-client/src/http_client.rs", "OAuth's errors"),
     ("iam-client/src/projects/limits.rs", "stored records"),
     ("iam-client/src/snapshot.rs", "stored records"),

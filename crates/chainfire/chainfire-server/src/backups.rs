@@ -65,7 +65,11 @@ pub(crate) async fn run(node: &Node) {
         match one(node, &dir).await {
             Ok((path, info)) => {
                 tracing::info!(path = %path.display(), revision = info.revision, bytes = info.bytes, "backup created");
-                rotate(&dir, &config.member, config.backup_keep);
+                let dir = dir.clone();
+                let member = config.member.clone();
+                let keep = config.backup_keep;
+                // The removals are synced, and the directory may be on a slow network file system.
+                let _ = tokio::task::spawn_blocking(move || rotate(&dir, &member, keep)).await;
             }
             Err(ScheduleError::Stopping) => return,
             Err(error) => {
@@ -132,8 +136,7 @@ fn rotate(dir: &Path, member: &str, keep: usize) {
     names.sort();
     let old = names.len().saturating_sub(keep.max(1));
     for path in names.into_iter().take(old) {
-        // Not synced, because this runs on the runtime's thread. A backup that comes back is removed again.
-        if let Err(error) = fs::remove_file(&path) {
+        if let Err(error) = durable::remove_file(&path) {
             tracing::warn!(%error, path = %path.display(), "an old backup cannot be removed");
         }
     }

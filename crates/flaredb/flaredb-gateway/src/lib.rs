@@ -17,7 +17,7 @@ mod keys;
 mod manage;
 mod metrics;
 #[cfg(test)]
-mod permission_test;
+mod permission_tests;
 mod projects;
 mod start;
 

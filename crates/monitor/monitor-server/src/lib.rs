@@ -19,7 +19,7 @@ pub mod node;
 mod notifications;
 mod peers;
 #[cfg(test)]
-mod permission_test;
+mod permission_tests;
 mod shared_check;
 mod start;
 mod targets;
