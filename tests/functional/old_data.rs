@@ -27,7 +27,8 @@ const NEEDS: [Need; 7] = [
 ];
 
 /// A write to each service, and what must be read back.
-const WRITES: [(&str, &str); 6] = [
+const WRITES: [(&str, &str); 7] = [
+    ("hearth quota set --vms 4321; hearth quota show", "4321"),
     ("etcdctl put /app/new written; etcdctl get /app/new", "written"),
     ("hearth iam group set added user/ada; hearth iam group list", "added"),
     ("db orders/keys/new -X PUT -d written; db orders/keys/new", "written"),
