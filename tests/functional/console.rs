@@ -55,7 +55,7 @@ fn add_lan() -> Result<()> {
 
 fn browse(platform: &Platform, scenario: &str, limit_s: u64, mirror: Option<&Path>) -> Result<()> {
     let scratch = platform.sandbox().path();
-    let node = Cmd::new("node")
+    let node = super::terraform::tofu::with_plugin_settings(Cmd::new("node"))
         .env("CONSOLE_URL", "https://127.0.0.1:8440")
         .env("HEARTH_CONFIG", scratch.join("root.toml"))
         .env("HEARTH_DATA_DIR", platform.data())

@@ -19,8 +19,11 @@ const ZONE: &str = "default.hearth.internal";
 
 #[test]
 fn configuration_keys_keep_the_baseline() -> Result<()> {
+    let programs = program("hearthd")?.with_file_name("");
+    // No key is ever removed, so the previous release's files have the keys of all releases.
+    let current = api_baseline::config::describe(api_baseline::PREVIOUS_RELEASE, &programs)?;
     for release in api_baseline::RELEASES {
-        let current = api_baseline::config::describe(release, &program("hearthd")?.with_file_name(""))?;
+        api_baseline::config::check_samples(release, &programs)?;
         api_baseline::assert_compatible(&api_baseline::baseline(release, "config")?.breaks(&current));
     }
     Ok(())

@@ -23,6 +23,11 @@ pub(crate) fn install(test: &str) -> Result<Option<PathBuf>> {
     Ok(Some(mirror))
 }
 
+/// Turns off TLS between OpenTofu and the provider, except in `--full`. Their keys and handshake take two thirds of a command's CPU time.
+pub(crate) fn with_plugin_settings(command: Cmd) -> Cmd {
+    command.env("TF_DISABLE_PLUGIN_TLS", test_env::size("1", ""))
+}
+
 pub(super) fn go(words: &str) -> Cmd {
     Cmd::new("go")
         .words(words)
@@ -80,7 +85,7 @@ impl<'a> Tofu<'a> {
     /// `tofu` with the CLI's context of the administrator.
     pub(super) fn command(&self, words: &str) -> Cmd {
         let home = self.platform.sandbox().path();
-        Cmd::new("tofu")
+        with_plugin_settings(Cmd::new("tofu"))
             .words(words)
             .dir(&self.directory)
             .env("HOME", home)

@@ -34,20 +34,34 @@ pub const ROLES: [(&str, &str, bool); 15] = [
 /// # Errors
 /// When a program refuses a complete file of the baseline: a key is gone, has another type, or a new one is required.
 pub fn describe(release: &str, programs: &Path) -> Result<Facts> {
-    let samples: Table = crate::read(&crate::directory(release).join("config-samples.toml"))?.parse()?;
     let mut facts = Facts::default();
+    for_each_sample(release, programs, |name, sample, parser| {
+        describe_file(name, sample, parser, &mut facts)
+    })?;
+    Ok(facts)
+}
+
+/// Gives the programs a release's complete files, without the thousand variations of [`describe`].
+///
+/// # Errors
+/// When a program refuses one.
+pub fn check_samples(release: &str, programs: &Path) -> Result<()> {
+    for_each_sample(release, programs, check_sample)
+}
+
+fn for_each_sample(
+    release: &str,
+    programs: &Path,
+    mut visit: impl FnMut(&str, &Table, Parser) -> Result<()>,
+) -> Result<()> {
+    let samples: Table = crate::read(&crate::directory(release).join("config-samples.toml"))?.parse()?;
     for (role, own, has_client) in ROLES.into_iter().filter(|role| samples.contains_key(role.1)) {
         let mut sample = samples.clone();
         sample.retain(|table, _| {
             ["service", "tls", own].contains(&table) || has_client && table == "chainfire_client"
         });
         let command = ["hearthd", role, "--check-config", "--config", "role.toml"];
-        describe_file(
-            role,
-            &sample,
-            &|text| run(programs, &command, "role.toml", text),
-            &mut facts,
-        )?;
+        visit(role, &sample, &|text| run(programs, &command, "role.toml", text))?;
     }
     // Each of these commands reads the file and then fails on its argument, before it does anything.
     let spec = [
@@ -82,14 +96,9 @@ pub fn describe(release: &str, programs: &Path) -> Result<Facts> {
         let Some(sample) = samples.get(name).and_then(Value::as_table) else {
             continue;
         };
-        describe_file(
-            name,
-            sample,
-            &|text| run(programs, command, file, text),
-            &mut facts,
-        )?;
+        visit(name, sample, &|text| run(programs, command, file, text))?;
     }
-    Ok(facts)
+    Ok(())
 }
 
 /// Parses a file's text; `Some` is the message with which it was refused.
@@ -119,10 +128,15 @@ fn run(programs: &Path, command: &[&str], file: &str, text: &str) -> Result<Opti
 /// # Errors
 /// When the sample itself is refused.
 pub fn describe_file(name: &str, sample: &Table, parser: Parser, facts: &mut Facts) -> Result<()> {
-    if let Some(message) = parser(&toml::to_string(sample)?)? {
-        return Err(anyhow!("a `{name}` file of the baseline is refused: {message}"));
-    }
+    check_sample(name, sample, parser)?;
     Prober { name, sample, parser }.table(&[], sample, facts)
+}
+
+fn check_sample(name: &str, sample: &Table, parser: Parser) -> Result<()> {
+    match parser(&toml::to_string(sample)?)? {
+        Some(message) => Err(anyhow!("a `{name}` file of the baseline is refused: {message}")),
+        None => Ok(()),
+    }
 }
 
 struct Prober<'a> {
