@@ -1,40 +1,23 @@
-//! Waiting with a limit.
+//! [`test_env::wait`] for scenarios, which return `anyhow` errors and count in seconds.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result};
+use test_env::wait::try_until;
 
-const STEP: Duration = Duration::from_millis(100);
-
-/// Asks again and again until there is a value, at most `seconds`.
+/// Polls until `found` returns a value, for at most `seconds`.
 ///
 /// # Errors
-/// At the limit; with the last error of `found`, if it had one.
+/// At the limit, with the last error of `found`.
 pub fn until<T>(what: &str, seconds: u64, mut found: impl FnMut() -> Result<Option<T>>) -> Result<T> {
-    let begin = Instant::now();
-    loop {
-        let asked = Instant::now();
-        let last = match found() {
-            Ok(Some(value)) => return Ok(value),
-            Ok(None) => None,
-            Err(error) => Some(error),
-        };
-        if begin.elapsed() > Duration::from_secs(seconds) {
-            let late = format!("{what}: not within {seconds} s");
-            return match last {
-                Some(error) => Err(error).context(late),
-                None => bail!(late),
-            };
-        }
-        // A check usually starts a program: polling must leave the CPUs to what is waited for.
-        std::thread::sleep((2 * asked.elapsed()).clamp(STEP, 5 * STEP));
-    }
+    let check = || found()?.context("the last check found nothing");
+    Ok(try_until(what, Duration::from_secs(seconds), check)?)
 }
 
-/// Asks until `check` has no complaint, at most `seconds`.
+/// Polls until `check` succeeds, for at most `seconds`.
 ///
 /// # Errors
-/// At the limit: the last complaint.
-pub fn until_ok(what: &str, seconds: u64, mut check: impl FnMut() -> Result<()>) -> Result<()> {
-    until(what, seconds, || check().map(Some))
+/// At the limit, with the last error of `check`.
+pub fn until_ok(what: &str, seconds: u64, check: impl FnMut() -> Result<()>) -> Result<()> {
+    Ok(try_until(what, Duration::from_secs(seconds), check)?)
 }

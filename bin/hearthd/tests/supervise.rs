@@ -12,6 +12,7 @@ use std::time::{Duration, Instant, SystemTime};
 use hearth_service::pki::{Authority, LeafRequest};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
+use test_env::wait;
 
 const LIMIT: Duration = Duration::from_secs(20);
 
@@ -106,18 +107,7 @@ impl Drop for Folder {
 }
 
 fn wait<T>(what: &str, found: impl FnMut() -> Option<T>) -> T {
-    wait_up_to(LIMIT, what, found)
-}
-
-fn wait_up_to<T>(limit: Duration, what: &str, mut found: impl FnMut() -> Option<T>) -> T {
-    let begin = Instant::now();
-    loop {
-        if let Some(value) = found() {
-            return value;
-        }
-        assert!(begin.elapsed() < limit, "{what} did not happen in {limit:?}");
-        std::thread::sleep(Duration::from_millis(20));
-    }
+    wait::until(what, LIMIT, found)
 }
 
 fn signal(pid: u32, signal: Signal) {
@@ -194,7 +184,7 @@ fn a_process_that_ignores_sigterm_is_killed_after_20_seconds() {
     });
     let begin = Instant::now();
     signal(supervisor, Signal::SIGTERM);
-    wait_up_to(Duration::from_secs(35), "the kill", || {
+    wait::until("the kill", Duration::from_secs(35), || {
         (!alive(first)).then_some(())
     });
     assert!(

@@ -15,7 +15,6 @@ const RAW_CALLS: [&str; 7] = [
     "fdatasync(",
     "syncfs(",
 ];
-const TEST_SUPPORT: [&str; 4] = ["/access-test/", "/api-baseline/", "/test-env/", "/testkit/"];
 /// Where `fs::write` is right.
 const UNSYNCED_WRITERS: &[&str] = &[
     // The kernel's files.
@@ -45,7 +44,7 @@ pub(super) fn raw_calls(path: &str, source: &str) -> Vec<Finding> {
     let is_product = (path.starts_with("crates/") || path.starts_with("bin/"))
         && path.contains("/src/")
         && !is_test_file(Path::new(path))
-        && !TEST_SUPPORT.iter().any(|part| path.contains(part));
+        && !test_env::is_support_file(path);
     if !is_product || path == MODULE {
         return vec![];
     }

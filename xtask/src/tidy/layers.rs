@@ -5,6 +5,7 @@ use std::path::PathBuf;
 
 use anyhow::Result;
 use serde::Deserialize;
+use test_env::is_support_crate;
 
 use super::Finding;
 
@@ -81,6 +82,7 @@ const TABLE: &[(&str, Layer, &str)] = &[
     ("plasmavmc-guard", Layer::Server, "plasmavmc"),
     ("plasmavmc-server", Layer::Server, "plasmavmc"),
     ("access-test", Layer::Top, ""),
+    ("test-cluster", Layer::Top, ""),
     ("hearth", Layer::Top, ""),
     ("hearthd", Layer::Top, ""),
     ("hearth-tests", Layer::Top, ""),
@@ -114,9 +116,6 @@ const SIMULATIONS: &[(&str, &str)] = &[
     ("flaredb-sim", "flaredb-server"),
     ("plasmavmc-sim", "plasmavmc-core"),
 ];
-
-/// What only tests stand on.
-const FOR_TESTS: &[&str] = &["testkit", "test-env", "api-baseline", "access-test"];
 
 /// What a pure core may not stand on: run time, network, files, clock, randomness.
 const IMPURE: &[&str] = &[
@@ -189,7 +188,7 @@ pub(crate) fn is_pure_core(name: &str) -> bool {
 pub(super) fn is_product(name: &str) -> bool {
     let is_tool = matches!(place(name), Some((Layer::Top, _))) && !["hearth", "hearthd"].contains(&name);
     let is_simulation = SIMULATIONS.iter().any(|(simulation, _)| *simulation == name);
-    !is_tool && !is_simulation && !FOR_TESTS.contains(&name) && name != "plasmavmc-contract"
+    !is_tool && !is_simulation && !is_support_crate(name)
 }
 
 /// The server that a crate is a part of, or else the crate itself.
@@ -239,7 +238,8 @@ fn edge(name: &str, from: (Layer, &str), dependency: &str, to: (Layer, &str)) ->
     let mut findings = vec![];
     // The benchmarks drive guests as the black-box tests do, and `tidy` reads scenarios' headers as `./test` does.
     let test_support = name == "xtask" && ["hearth-tests", "hearth-ci"].contains(&dependency);
-    if to.0 > from.0 || (to.0 == Layer::Top && !test_support) {
+    let is_among_support = is_support_crate(name) && is_support_crate(dependency);
+    if to.0 > from.0 || (to.0 == Layer::Top && !test_support && !is_among_support) {
         findings.push(format!(
             "`{name}` -> `{dependency}` points up (invariant 1): arrows point down only"
         ));
@@ -254,7 +254,7 @@ fn edge(name: &str, from: (Layer, &str), dependency: &str, to: (Layer, &str)) ->
             "`{name}` -> `{dependency}`: a simulation is for xtask only"
         ));
     }
-    if FOR_TESTS.contains(&dependency) && from.0 != Layer::Top && simulated.is_none() {
+    if is_support_crate(dependency) && !is_among_support && from.0 != Layer::Top && simulated.is_none() {
         findings.push(format!("`{name}` -> `{dependency}`: it is a dev-dependency only"));
     }
     let other = !to.1.is_empty() && to.1 != from.1;

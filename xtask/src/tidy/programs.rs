@@ -12,17 +12,12 @@ const CALLS: [&str; 7] = [
     "run(job,\"",
     "constPROGRAM:&str=\"",
 ];
-/// Test support, and the installer, which runs in an image of its own.
-const EXEMPT: [&str; 4] = [
-    "/api-baseline/",
-    "/test-env/",
-    "/testkit/",
-    "/kindling-installer/",
-];
+/// The installer runs in an image of its own.
+const EXEMPT: &str = "/kindling-installer/";
 
 pub(super) fn unlisted(path: &str, source: &str, list: &str) -> Vec<Finding> {
     let is_product = (path.starts_with("crates/") || path.starts_with("bin/")) && path.contains("/src/");
-    if !is_product || path.contains("tests") || EXEMPT.iter().any(|part| path.contains(part)) {
+    if !is_product || path.contains("tests") || test_env::is_support_file(path) || path.contains(EXEMPT) {
         return vec![];
     }
     let end = ["\nmod tests {", "\npub(crate) mod tests {"]

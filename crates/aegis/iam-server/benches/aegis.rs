@@ -16,7 +16,7 @@ mod common;
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
-use common::members::Members;
+use common::members::Cluster;
 use common::{DOMAIN, URL, tls};
 use hearth_service::tasks::Tasks;
 use iam_authz::{ResourceRef, Role};
@@ -156,19 +156,20 @@ async fn ask<F: Future<Output = bool> + Send + 'static>(how: &str, clients: usiz
 
 /// From the request to change a right until every server decides by it.
 async fn spread() {
-    let (members, tasks) = (Members::new(), Tasks::new());
-    for n in 0..3 {
-        let config = toml::from_str(&std::fs::read_to_string(members.config(n)).unwrap()).unwrap();
+    let cluster = Cluster::new();
+    let tasks = Tasks::new();
+    for member in &cluster.members.all {
+        let config = hearth_service::config::load(&member.config).unwrap();
         chainfire_server::run(config, tasks.clone()).await.unwrap();
     }
-    members.leader(&members.client()).await;
-    let server = members.server(&tasks).await;
+    test_cluster::leader(&cluster.client()).await.unwrap();
+    let server = cluster.server(&tasks).await;
     let root = server.first_administrator().await;
     let mut servers = Vec::new();
     for _ in 0..SERVERS {
         // `sign_in` gives tokens that only Aegis takes.
         let config = AuthorizerConfig::new(URL, DOMAIN).of_aegis();
-        servers.push(Authorizer::start(members.client(), config, &tasks).await.unwrap());
+        servers.push(Authorizer::start(cluster.client(), config, &tasks).await.unwrap());
     }
     let (mut answered, mut known) = (Vec::new(), Vec::new());
     for n in 0..CHANGES {

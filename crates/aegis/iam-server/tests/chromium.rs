@@ -4,13 +4,14 @@
 
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use crate::common::{PASSWORD, tls};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use hearth_service::tasks::Tasks;
 use serde_json::{Value, json};
+use test_env::wait;
 
 /// Every page has come by then.
 const PATIENCE: Duration = Duration::from_secs(60);
@@ -59,15 +60,16 @@ impl Driver {
             format!("--ignore-certificate-errors-spki-list={certificate}"),
         ];
         let wanted = json!({"capabilities": {"alwaysMatch": {"goog:chromeOptions": {"args": arguments}}}});
-        let begun = Instant::now();
-        let made = loop {
-            let url = driver.session.clone();
-            match driver.http.post(url).json(&wanted).send().await {
-                Ok(answer) => break answer.json::<Value>().await.unwrap(),
-                Err(error) => assert!(begun.elapsed() < PATIENCE, "{error}"),
-            }
-            tokio::time::sleep(Duration::from_millis(50)).await;
+        let request = async || {
+            driver
+                .http
+                .post(driver.session.clone())
+                .json(&wanted)
+                .send()
+                .await
         };
+        let answer = wait::until_async("the driver answers", PATIENCE, request).await;
+        let made = answer.json::<Value>().await.unwrap();
         let id = made["value"]["sessionId"]
             .as_str()
             .unwrap_or_else(|| panic!("{made}"));
@@ -112,16 +114,14 @@ impl Driver {
 
     /// Waits for a page with this text.
     pub(crate) async fn sees(&self, text: &str) {
-        let begun = Instant::now();
-        loop {
+        wait::until_async(&format!("the page shows `{text}`"), PATIENCE, async || {
             let script = json!({"script": "return document.body?.innerText ?? ''", "args": []});
             let page = self.post("execute/sync", script).await;
-            if page.as_str().is_some_and(|page| page.contains(text)) {
-                return;
-            }
-            assert!(begun.elapsed() < PATIENCE, "no `{text}` in {page}");
-            tokio::time::sleep(Duration::from_millis(50)).await;
-        }
+            wait::require(page.as_str().is_some_and(|page| page.contains(text)), || {
+                page.to_string()
+            })
+        })
+        .await;
     }
 }
 

@@ -1,15 +1,12 @@
-//! Aegis as a process runs it, over a real store: Debian's etcd with the cluster's certificates stands in for
-//! Chainfire, which speaks the same protocol. Two replicas, a server that embeds the decision, real TLS.
+//! Aegis as a process runs it, over a real Chainfire: two replicas, a server that embeds the decision, real TLS.
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant, SystemTime};
 
 use crate::common::browser::field;
 use chainfire_client::ClientConfig;
-use hearth_service::config::{ServiceConfig, TlsConfig};
-use hearth_service::pki::{Authority, LeafRequest};
+use hearth_service::config::ServiceConfig;
 use hearth_service::tasks::Tasks;
 use hearth_service::tls::Identity;
 use iam_client::wire::{
@@ -21,7 +18,8 @@ use iam_client::{
     Role, Session, certs, trail,
 };
 use iam_server::{AegisConfig, Config};
-use tempfile::TempDir;
+use test_cluster::{Member, Pki};
+use test_env::wait;
 
 const DOMAIN: &str = "hearth.test";
 const TOKEN: &str = "bootstrap-token-0123456789abcdef";
@@ -35,101 +33,40 @@ fn free_port() -> SocketAddr {
 
 /// A folder with the cluster's certificates, and the store.
 struct Cluster {
-    dir: TempDir,
-    authority: Authority,
-    store: SocketAddr,
-    etcd: Child,
-}
-
-impl Drop for Cluster {
-    fn drop(&mut self) {
-        let _ = self.etcd.kill();
-        let _ = self.etcd.wait();
-    }
-}
-
-fn issue(authority: &Authority, dir: &Path, path: &str, lifetime: Duration) -> TlsConfig {
-    let request = LeafRequest {
-        trust_domain: DOMAIN.to_owned(),
-        path: path.to_owned(),
-        dns: vec!["localhost".to_owned()],
-        ips: vec![std::net::Ipv4Addr::LOCALHOST.into()],
-        lifetime,
-    };
-    let issued = authority.issue(&request, SystemTime::now()).unwrap();
-    let file = |suffix: &str| dir.join(format!("{}.{suffix}", path.replace('/', "-")));
-    std::fs::write(file("crt"), issued.cert_pem).unwrap();
-    std::fs::write(file("key"), issued.key_pem).unwrap();
-    TlsConfig {
-        ca: dir.join("ca.crt"),
-        cert: file("crt"),
-        key: file("key"),
-    }
+    store: Member,
+    pki: Pki,
 }
 
 const SECOND: Duration = Duration::from_secs(1);
 const DAY: Duration = Duration::from_secs(24 * 3600);
 
-fn start_etcd(dir: &Path, tls: &TlsConfig, address: SocketAddr, peer: SocketAddr) -> Child {
-    let url = format!("https://{address}");
-    let peer = format!("http://{peer}");
-    let file = |path: &PathBuf| path.display().to_string();
-    Command::new("etcd")
-        .args([
-            "--name",
-            "one",
-            "--logger",
-            "zap",
-            "--log-level",
-            "error",
-            "--data-dir",
-        ])
-        .arg(dir.join("etcd"))
-        .args(["--listen-client-urls", &url, "--advertise-client-urls", &url])
-        .args([
-            "--listen-peer-urls",
-            &peer,
-            "--initial-advertise-peer-urls",
-            &peer,
-        ])
-        .args(["--initial-cluster", &format!("one={peer}")])
-        .args(["--cert-file", &file(&tls.cert), "--key-file", &file(&tls.key)])
-        .args(["--client-cert-auth", "--trusted-ca-file", &file(&tls.ca)])
-        .stdout(Stdio::null())
-        .stderr(Stdio::null())
-        .spawn()
-        .expect("these tests need Debian's package etcd-server (`./test` installs it)")
-}
-
 impl Cluster {
-    fn start() -> Self {
-        let dir = tempfile::tempdir().unwrap();
-        let authority = Authority::create(DOMAIN, SystemTime::now()).unwrap();
-        std::fs::write(dir.path().join("ca.crt"), authority.cert_pem()).unwrap();
-        std::fs::write(dir.path().join("ca.key"), authority.key_pem()).unwrap();
-        std::fs::write(dir.path().join("bootstrap.token"), format!("{TOKEN}\n")).unwrap();
-        std::fs::write(dir.path().join("seal.key"), [5; 32]).unwrap();
-        let tls = issue(&authority, dir.path(), "service/chainfire", DAY);
-        let (store, peer) = (free_port(), free_port());
-        let etcd = start_etcd(dir.path(), &tls, store, peer);
-        Self {
-            dir,
-            authority,
-            store,
-            etcd,
-        }
+    async fn start() -> Self {
+        let pki = Pki::new(DOMAIN);
+        let folder = pki.folder.path();
+        std::fs::write(folder.join("ca.key"), pki.authority.key_pem()).unwrap();
+        std::fs::write(folder.join("bootstrap.token"), format!("{TOKEN}\n")).unwrap();
+        std::fs::write(folder.join("seal.key"), [5; 32]).unwrap();
+        let cluster = Self {
+            store: Member::start_alone(&pki),
+            pki,
+        };
+        test_cluster::leader(&cluster.client("operator/root"))
+            .await
+            .unwrap();
+        cluster
     }
 
-    fn identity(&self, path: &str) -> Identity {
-        Identity::load(&issue(&self.authority, self.dir.path(), path, DAY)).unwrap()
+    fn client(&self, path: &str) -> chainfire_client::Client {
+        self.pki.client([self.store.client.clone()], path)
     }
 
     fn ca(&self) -> PathBuf {
-        self.dir.path().join("ca.crt")
+        self.pki.ca()
     }
 
     fn config(&self, name: &str, listen: SocketAddr, public_url: &str) -> Config {
-        let path = |file: &str| self.dir.path().join(file);
+        let path = |file: &str| self.pki.folder.path().join(file);
         std::fs::create_dir_all(path(name)).unwrap();
         Config {
             service: ServiceConfig {
@@ -140,8 +77,8 @@ impl Cluster {
                 renew_certificate_at: None,
                 address: None,
             },
-            tls: issue(&self.authority, self.dir.path(), "service/aegis", DAY),
-            chainfire_client: ClientConfig::new([self.store.to_string()]),
+            tls: self.pki.issue("service/aegis"),
+            chainfire_client: ClientConfig::new([self.store.client.clone()]),
             aegis: AegisConfig {
                 project_services: Default::default(),
                 listen,
@@ -162,28 +99,15 @@ impl Cluster {
 
     /// A server that embeds the decision, as PlasmaVMC and FlashDNS do.
     async fn other_server(&self, issuer: &str, tasks: &Tasks) -> Authorizer {
-        let identity = self.identity("service/plasmavmc");
-        let client =
-            chainfire_client::Client::connect(&ClientConfig::new([self.store.to_string()]), Some(identity))
-                .unwrap();
+        let client = self.client("service/plasmavmc");
         Authorizer::start(client, AuthorizerConfig::new(issuer, DOMAIN), tasks)
             .await
             .unwrap()
     }
 }
 
-async fn eventually<T>(what: &str, mut look: impl AsyncFnMut() -> Option<T>) -> T {
-    let begun = Instant::now();
-    loop {
-        if let Some(found) = look().await {
-            return found;
-        }
-        assert!(
-            begun.elapsed() < PATIENCE,
-            "{what} did not happen within {PATIENCE:?}"
-        );
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
+async fn eventually<T>(what: &str, look: impl AsyncFnMut() -> Option<T>) -> T {
+    wait::until_async(what, PATIENCE, look).await
 }
 
 fn boot(username: &str) -> BootstrapRequest {
@@ -208,7 +132,7 @@ async fn signed_in(client: &AegisClient, username: &str) -> AegisClient {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn two_replicas_one_world_and_a_server_that_watches_it() {
-    let cluster = Cluster::start();
+    let cluster = Cluster::start().await;
     let tasks = Tasks::new();
     let (one, two) = (free_port(), free_port());
     let issuer = format!("https://{one}");
@@ -259,9 +183,7 @@ async fn two_replicas_one_world_and_a_server_that_watches_it() {
 
 /// What the store holds of secrets is ciphertext, hashes included: whoever reads it can guess at nothing.
 async fn secrets_are_sealed(cluster: &Cluster) {
-    let identity = cluster.identity("operator/root");
-    let endpoints = ClientConfig::new([cluster.store.to_string()]);
-    let client = chainfire_client::Client::connect(&endpoints, Some(identity)).unwrap();
+    let client = cluster.client("operator/root");
     let listing = client.list("/aegis/v1/secret/").await.unwrap();
     assert!(listing.kvs.len() > 3, "{} secrets", listing.kvs.len());
     for kv in listing.kvs {
@@ -482,16 +404,14 @@ async fn device_flow(cluster: &Cluster, client: &AegisClient, issuer: &str, admi
 
 /// Neither side talks to somebody of another cluster.
 async fn trust_is_checked(cluster: &Cluster, issuer: &str) {
-    let foreign_dir = tempfile::tempdir().unwrap();
-    let foreign = Authority::create(DOMAIN, SystemTime::now()).unwrap();
-    std::fs::write(foreign_dir.path().join("ca.crt"), foreign.cert_pem()).unwrap();
-    let client = AegisClient::new(issuer, &foreign_dir.path().join("ca.crt")).unwrap();
+    let foreign = Pki::new(DOMAIN);
+    let client = AegisClient::new(issuer, &foreign.ca()).unwrap();
     assert!(
         matches!(client.roles().await, Err(ClientError::Unreachable { .. })),
         "a server of another CA"
     );
     // A certificate of another CA with the same words in it, shown to our server.
-    let mut files = issue(&foreign, foreign_dir.path(), "service/aegis", DAY);
+    let mut files = foreign.issue("service/aegis");
     files.ca = cluster.ca();
     let intruder = AegisClient::with_identity(issuer, &Identity::load(&files).unwrap()).unwrap();
     assert!(
@@ -499,7 +419,7 @@ async fn trust_is_checked(cluster: &Cluster, issuer: &str) {
         "a client of another CA"
     );
     // A certificate that a node made with its own, for the operator.
-    let node = issue(&cluster.authority, foreign_dir.path(), "node/thief", DAY);
+    let node = cluster.pki.issue("node/thief");
     let read = |path: &Path| std::fs::read_to_string(path).unwrap();
     let own = rcgen::KeyPair::from_pem(&read(&node.key)).unwrap();
     let issuer_node = rcgen::Issuer::from_ca_cert_pem(&read(&node.cert), own).unwrap();
@@ -510,23 +430,13 @@ async fn trust_is_checked(cluster: &Cluster, issuer: &str) {
     let forged = wanted.signed_by(&key, &issuer_node).unwrap();
     std::fs::write(&node.cert, forged.pem() + &read(&node.cert)).unwrap();
     std::fs::write(&node.key, key.serialize_pem()).unwrap();
-    let forger = TlsConfig {
-        ca: cluster.ca(),
-        ..node
-    };
-    let forger = AegisClient::with_identity(issuer, &Identity::load(&forger).unwrap()).unwrap();
+    let forger = AegisClient::with_identity(issuer, &Identity::load(&node).unwrap()).unwrap();
     assert!(
         matches!(forger.whoami().await, Err(ClientError::Unreachable { .. })),
         "a certificate that its holder made"
     );
     // One of ours that has expired.
-    let mut files = issue(
-        &cluster.authority,
-        foreign_dir.path(),
-        "service/late",
-        Duration::ZERO,
-    );
-    files.ca = cluster.ca();
+    let files = cluster.pki.issue_for("service/late", Duration::ZERO);
     tokio::time::sleep(Duration::from_millis(1500)).await;
     let late = AegisClient::with_identity(issuer, &Identity::load(&files).unwrap()).unwrap();
     assert!(
@@ -537,12 +447,9 @@ async fn trust_is_checked(cluster: &Cluster, issuer: &str) {
 
 async fn certificates_renew(cluster: &Cluster, issuer: &str) {
     // Nearly at its end: made to live ten seconds (and backdated five minutes for slow clocks).
-    let files = issue(
-        &cluster.authority,
-        cluster.dir.path(),
-        "service/flashdns",
-        Duration::from_secs(600),
-    );
+    let files = cluster
+        .pki
+        .issue_for("service/flashdns", Duration::from_secs(600));
     let identity = Identity::load(&files).unwrap();
     let before = std::fs::read_to_string(&files.cert).unwrap();
     certs::renew(&identity, issuer).await.unwrap();
@@ -559,7 +466,7 @@ async fn certificates_renew(cluster: &Cluster, issuer: &str) {
         .await
         .unwrap();
     assert_eq!(me.subject, "workload/service/flashdns");
-    let names: Vec<_> = std::fs::read_dir(cluster.dir.path())
+    let names: Vec<_> = std::fs::read_dir(cluster.pki.folder.path())
         .unwrap()
         .map(|entry| entry.unwrap().file_name())
         .collect();
@@ -594,8 +501,7 @@ async fn staleness_is_told(mut cluster: Cluster, authorizer: &Authorizer) {
     let actor = authorizer.authenticate_peer(&root).unwrap();
     let ask = |action| authorizer.check(&actor, action, &ResourceRef::Root).map(|_| ());
     eventually("a fresh snapshot", async || ask("vmc.image.import").ok()).await;
-    cluster.etcd.kill().unwrap();
-    cluster.etcd.wait().unwrap();
+    cluster.store.kill();
     let begun = Instant::now();
     eventually("stale", async || ask("vmc.image.import").err()).await;
     println!("changes were refused after {:?}", begun.elapsed());
@@ -606,13 +512,7 @@ async fn staleness_is_told(mut cluster: Cluster, authorizer: &Authorizer) {
         Err(Denied::Stale)
     );
     // It comes back on the same data: fresh again without a restart of anything.
-    let tls = TlsConfig {
-        ca: cluster.ca(),
-        cert: cluster.dir.path().join("service-chainfire.crt"),
-        key: cluster.dir.path().join("service-chainfire.key"),
-    };
-    let peer = free_port();
-    cluster.etcd = start_etcd(cluster.dir.path(), &tls, cluster.store, peer);
+    cluster.store.start();
     eventually("fresh again", async || ask("vmc.image.import").ok()).await;
 }
 

@@ -3,12 +3,11 @@
 //! The store is three members of Chainfire, each a process of its own (this program again). `./test --full` repeats the
 //! races, with the kill at another moment each time.
 
-use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
 use crate::common;
 use crate::common::browser::{Browser, form};
-use crate::common::members::{Members, PATIENCE};
+use crate::common::members::{Cluster, PATIENCE};
 use crate::common::program::{CALLBACK, Program, VERIFIER};
 use crate::common::{PASSWORD, Server, TOKEN};
 use axum::body::{Body, to_bytes};
@@ -16,83 +15,21 @@ use axum::http::Request;
 use chainfire_client::Client;
 use hearth_service::tasks::Tasks;
 use serde_json::{Value, json};
+use test_env::wait;
 use tower::ServiceExt as _;
 
-/// Names a member's configuration for the process that runs it.
-const MEMBER: &str = "AEGIS_TEST_MEMBER";
 const TRIES: usize = 64;
-
-/// What a child process does instead of testing.
-#[test]
-#[ignore = "entry point of a child process"]
-fn child() {
-    let Ok(path) = std::env::var(MEMBER) else { return };
-    let config: chainfire_server::Config = toml::from_str(&std::fs::read_to_string(path).unwrap()).unwrap();
-    let runtime = tokio::runtime::Builder::new_multi_thread()
-        .worker_threads(2)
-        .enable_all()
-        .build()
-        .unwrap();
-    runtime.block_on(async {
-        let tasks = Tasks::new();
-        chainfire_server::run(config, tasks.clone()).await.unwrap();
-        tasks.run_until_signal(Duration::from_secs(5)).await.unwrap();
-    });
-}
-
-struct Running {
-    members: Members,
-    children: Vec<Option<Child>>,
-}
-
-impl Drop for Running {
-    fn drop(&mut self) {
-        for child in self.children.iter_mut().flatten() {
-            let _ = child.kill();
-            let _ = child.wait();
-        }
-    }
-}
-
-impl Running {
-    fn start() -> Self {
-        let mut running = Self {
-            members: Members::new(),
-            children: vec![None, None, None],
-        };
-        (0..3).for_each(|n| running.run(n));
-        running
-    }
-
-    fn run(&mut self, n: usize) {
-        let child = Command::new(std::env::current_exe().unwrap())
-            .args([
-                "--exact",
-                "races::child",
-                "--ignored",
-                "--nocapture",
-                "--test-threads=1",
-            ])
-            .env(MEMBER, self.members.config(n))
-            .stdin(Stdio::null())
-            .stdout(Stdio::null())
-            .stderr(Stdio::null())
-            .spawn()
-            .unwrap();
-        self.children[n] = Some(child);
-    }
-}
 
 /// Sends the same request 64 times, spread over the servers, and kills the store's leader `after` that. Returns the
 /// successful responses.
 async fn race(
-    running: &mut Running,
+    cluster: &mut Cluster,
     client: &Client,
     servers: &[Server],
     request: (&str, &str, String),
     after: Duration,
 ) -> Vec<Value> {
-    let leader = running.members.leader(client).await;
+    let leader = test_cluster::leader(client).await.unwrap();
     let (path, kind, body) = request;
     let (mut tries, begun) = (tokio::task::JoinSet::new(), Instant::now());
     for server in servers.iter().cycle().take(TRIES) {
@@ -108,11 +45,9 @@ async fn race(
         });
     }
     tokio::time::sleep(after).await;
-    let mut killed = running.children[leader].take().unwrap();
-    killed.kill().unwrap();
-    killed.wait().unwrap();
+    cluster.members.all[leader].kill();
     let answers = tries.join_all().await;
-    running.run(leader);
+    cluster.members.all[leader].start();
     let mut counts = std::collections::BTreeMap::<u16, usize>::new();
     answers
         .iter()
@@ -131,7 +66,7 @@ async fn race(
             .all(|status| [200, 201, 400, 409, 412, 503].contains(status)),
         "{counts:?}"
     );
-    running.members.leader(client).await;
+    test_cluster::leader(client).await.unwrap();
     won.iter()
         .map(|(_, body)| serde_json::from_slice(body).unwrap())
         .collect()
@@ -166,15 +101,11 @@ async fn one_successor_works(servers: &[Server], raced: &str, responses: &[Value
 
 /// The answer, once the store has a leader again.
 async fn settled(server: &Server, body: &str) -> common::Answer {
-    let begun = Instant::now();
-    loop {
+    wait::until_async("the store has a leader", PATIENCE, async || {
         let answer = server.form("/oauth2/token", body).await;
-        if answer.status != 503 {
-            return answer;
-        }
-        assert!(begun.elapsed() < PATIENCE, "{}", answer.text);
-        tokio::time::sleep(Duration::from_millis(100)).await;
-    }
+        wait::require(answer.status != 503, || answer.text.clone()).map(|()| answer)
+    })
+    .await
 }
 
 /// What was won once is not won again. When nobody got an answer, it may not have been won at all.
@@ -191,13 +122,15 @@ async fn what_works_once_does_so_while_the_leader_dies() {
         .with_max_level(tracing::Level::ERROR)
         .with_test_writer()
         .try_init();
-    let (mut running, tasks) = (Running::start(), Tasks::new());
-    let client = running.members.client();
-    running.members.leader(&client).await;
+    let tasks = Tasks::new();
+    let mut cluster = Cluster::new();
+    cluster.members.start_all();
+    let client = cluster.client();
+    test_cluster::leader(&client).await.unwrap();
     let (one, two, three) = tokio::join!(
-        running.members.server(&tasks),
-        running.members.server(&tasks),
-        running.members.server(&tasks)
+        cluster.server(&tasks),
+        cluster.server(&tasks),
+        cluster.server(&tasks)
     );
     let servers = [one, two, three];
     let after = |round: u64| Duration::from_millis(3 + 7 * round);
@@ -206,7 +139,7 @@ async fn what_works_once_does_so_while_the_leader_dies() {
     let request = ("/v1/bootstrap", "application/json", boot.clone());
     // Hashing the password comes first, and takes longest.
     let winners = race(
-        &mut running,
+        &mut cluster,
         &client,
         &servers,
         request,
@@ -215,19 +148,15 @@ async fn what_works_once_does_so_while_the_leader_dies() {
     .await;
     at_most_one(winners);
     // When the answer of the one that won was lost, it is done all the same; when nobody won, somebody can now.
-    let begun = Instant::now();
-    let users = loop {
+    let users = wait::until_async("there is an administrator", PATIENCE, async || {
         servers[0]
             .post("/v1/bootstrap", None, &serde_json::from_str(&boot).unwrap())
             .await;
         let snapshot = servers[0].aegis.authorizer().snapshot();
         let users = snapshot.world().principals().count();
-        if users > 0 {
-            break users;
-        }
-        assert!(begun.elapsed() < PATIENCE, "no administrator");
-        tokio::time::sleep(Duration::from_millis(100)).await;
-    };
+        (users > 0).then_some(users)
+    })
+    .await;
     assert_eq!(users, 1);
 
     let rounds = test_env::size(1, 20);
@@ -238,7 +167,7 @@ async fn what_works_once_does_so_while_the_leader_dies() {
         let token = servers[0].tokens("root").await.str("/refresh_token");
         let body = form(&[("grant_type", "refresh_token"), ("refresh_token", &token)]);
         let next = race(
-            &mut running,
+            &mut cluster,
             &client,
             &servers,
             ("/oauth2/token", FORM, body.clone()),
@@ -257,7 +186,7 @@ async fn what_works_once_does_so_while_the_leader_dies() {
             ("code_verifier", VERIFIER),
         ]);
         let tokens = race(
-            &mut running,
+            &mut cluster,
             &client,
             &servers,
             ("/oauth2/token", FORM, body.clone()),

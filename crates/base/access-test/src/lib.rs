@@ -18,17 +18,16 @@
 )]
 
 mod caller;
-mod chainfire;
 mod openapi;
 mod runner;
 pub mod table;
 mod transport;
 
 pub use caller::Caller;
-pub use chainfire::Chainfire;
 pub use openapi::Operations;
 pub use runner::PermissionTest;
 pub use table::Table;
+pub use test_cluster::Chainfire;
 pub use transport::Transport;
 
 /// The project that a table's requests work in.

@@ -1,9 +1,10 @@
 //! Sends each row of a table as the callers who must be refused, and then as the one who must not.
 
 use std::collections::BTreeMap;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use serde_json::Value;
+use test_env::wait;
 
 use crate::caller::{ADMIN_ROLE, ALL_PERMISSIONS, Grant};
 use crate::table::{Permission, Requirement, Row, Scope, Step};
@@ -12,7 +13,6 @@ use crate::{Caller, Operations, PROJECT, SERVICES, Table, Transport};
 
 const WAIT_LIMIT: Duration = Duration::from_secs(60);
 const WAIT_LIMIT_AFTER_FAILURE: Duration = Duration::from_secs(5);
-const WAIT_POLL: Duration = Duration::from_millis(30);
 /// The longest part of a response that a failure shows, in characters.
 const MAX_SHOWN: usize = 300;
 /// A service that no route admits by name.
@@ -270,13 +270,14 @@ impl<'a> PermissionTest<'a> {
         } else {
             WAIT_LIMIT_AFTER_FAILURE
         };
-        let deadline = Instant::now() + limit;
-        let mut response = self.transport.send(request.clone()).await;
-        while !case.expected.fits(&response) && Instant::now() < deadline {
-            tokio::time::sleep(WAIT_POLL).await;
-            response = self.transport.send(request.clone()).await;
-        }
-        self.accept(case, &response);
+        let mut last = None;
+        // `accept` reports a timeout, as a response that does not fit.
+        let _ = wait::try_until_async("the response fits", limit, async || {
+            let response = last.insert(self.transport.send(request.clone()).await);
+            case.expected.fits(response)
+        })
+        .await;
+        self.accept(case, &last.unwrap());
     }
 
     /// Compares a permitted caller's response with the row, and stores its fields in variables.

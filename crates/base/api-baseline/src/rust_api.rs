@@ -46,7 +46,11 @@ pub fn describe(root: &Path, crates: &[&str]) -> Result<Facts> {
 }
 
 pub(crate) fn parse(file: &Path) -> Result<syn::File> {
-    syn::parse_file(&crate::read(file)?).with_context(|| format!("cannot parse {}", file.display()))
+    parse_source(file, &crate::read(file)?)
+}
+
+pub(crate) fn parse_source(file: &Path, source: &str) -> Result<syn::File> {
+    syn::parse_file(source).with_context(|| format!("cannot parse {}", file.display()))
 }
 
 /// Tokens as text, without the differences that line wrapping makes.

@@ -11,11 +11,8 @@ use syn::visit::{self, Visit};
 use syn::{Attribute, Fields, Ident, ItemEnum, ItemMod, ItemStruct, Visibility};
 
 use crate::Facts;
-use crate::rust_api::{arguments, is_test, parse, text};
+use crate::rust_api::{arguments, is_test, parse_source, text};
 use crate::unlisted::serde_option;
-
-/// Crates that store nothing of the product.
-const FOR_TESTS: [&str; 4] = ["api-baseline", "plasmavmc-contract", "test-env", "testkit"];
 
 /// Describes each stored type as `CRATE::Type`, with its fields and variants.
 ///
@@ -33,21 +30,23 @@ pub fn describe(root: &Path) -> Result<Facts> {
         let name = manifest.iter().nth_back(1).unwrap_or_default().to_string_lossy();
         if !manifest.ends_with("Cargo.toml")
             || !sources.is_dir()
-            || FOR_TESTS.contains(&&*name)
+            || test_env::is_support_crate(&name)
             || name.ends_with("-sim")
         {
             continue;
         }
         scanner.package = name.into_owned();
         for file in crate::files(&sources, "rs")? {
-            let relative = file.strip_prefix(&sources)?.to_string_lossy();
+            if file.strip_prefix(&sources)?.to_string_lossy().contains("tests") {
+                continue;
+            }
             let source = crate::read(&file)?;
             // Parsing takes most of the time.
             let may_have_types = ["erialize", "Message", "Oneof"]
                 .iter()
                 .any(|word| source.contains(word));
-            if may_have_types && !relative.contains("tests") {
-                scanner.visit_file(&parse(&file)?);
+            if may_have_types {
+                scanner.visit_file(&parse_source(&file, &source)?);
             }
         }
     }

@@ -12,6 +12,7 @@ use futures::{SinkExt, StreamExt};
 use hearth_service::tls::PeerIdentity;
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use serde_json::{Value, json};
+use test_env::wait;
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
@@ -66,9 +67,10 @@ async fn routes_are_learned_from_services_that_start_later() {
     fixture
         .service("flashdns", dns, &["/v1/keys", "/v1/zones/{zone}"], router)
         .await;
-    while fixture.get("/readyz").await.0 != 200 || fixture.get("/openapi.json").await.0 != 200 {
-        tokio::time::sleep(Duration::from_millis(50)).await;
-    }
+    wait::until_async("the proxy is ready", Duration::from_secs(60), async || {
+        fixture.get("/readyz").await.0 == 200 && fixture.get("/openapi.json").await.0 == 200
+    })
+    .await;
     assert_eq!(fixture.get("/v1/zones/z").await.1, "dns /v1/zones/z");
     assert_eq!(fixture.get("/v1/keys").await.1, "aegis /v1/keys");
     assert_eq!(

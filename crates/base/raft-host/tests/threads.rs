@@ -9,7 +9,7 @@ use std::collections::HashMap;
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use bytes::Bytes;
 use raft_host::wire::{Body, Entry, PeerMessage, RaftMessage};
@@ -18,6 +18,7 @@ use raft_host::{
     LogConfig, MachineError, NodeId, OpenError, Payload, Peer, ProposeError, SnapshotSink, SnapshotSource,
     StateMachine, TransferError, Transport,
 };
+use test_env::wait;
 
 const LONG: Duration = Duration::from_secs(30);
 
@@ -174,25 +175,19 @@ async fn leader(of: &HostHandle) -> NodeId {
 
 /// Proposes until a leader takes it: on a busy machine leadership moves, and a refusal is definite.
 async fn propose(host: &HostHandle, text: String) -> Applied {
-    let deadline = Instant::now() + LONG;
-    loop {
+    let host = host.clone();
+    wait::until_async("a leader takes the proposal", LONG, async move || {
         match host.propose(1, text.clone().into()).await {
-            Ok(applied) => return applied,
-            Err(ProposeError::NotLeader { .. } | ProposeError::Dropped | ProposeError::Busy) => {
-                assert!(Instant::now() < deadline, "nobody takes proposals");
-                tokio::time::sleep(Duration::from_millis(20)).await;
-            }
-            Err(e) => panic!("{e}"),
+            Ok(applied) => Some(applied),
+            Err(ProposeError::NotLeader { .. } | ProposeError::Dropped | ProposeError::Busy) => None,
+            Err(error) => panic!("{error}"),
         }
-    }
+    })
+    .await
 }
 
-async fn until(what: &str, mut done: impl AsyncFnMut() -> bool) {
-    let deadline = Instant::now() + LONG;
-    while !done().await {
-        assert!(Instant::now() < deadline, "{what} did not happen");
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
+async fn until(what: &str, done: impl AsyncFnMut() -> bool) {
+    wait::until_async(what, LONG, done).await;
 }
 
 struct Three {

@@ -1,9 +1,9 @@
-//! What tests need from their environment: free ports, the test level, a way to report a skip, an S3 server, and power cuts.
+//! What tests need from their environment: free ports, waiting, the test level, a way to report a skip, an S3 server, and power cuts.
 //!
 //! It does not know any service, and only tests and benchmarks depend on it.
 //!
-//! Entry points: [`free_port`], [`keep_port`], [`size`], [`seed`], [`requires_full`], [`skip`], [`unsupported`], [`S3Server`],
-//! [`run_in_guest`], [`kill`], [`power_cut::begin`].
+//! Entry points: [`wait::until`], [`free_port`], [`keep_port`], [`size`], [`seed`], [`requires_full`], [`skip`], [`unsupported`], [`S3Server`],
+//! [`run_in_guest`], [`power_cut::begin`], [`is_support_crate`].
 //!
 //! Invariants:
 //! - no two port leases at one time are of the same port, and a lease leaves nothing behind;
@@ -13,11 +13,12 @@ mod guest;
 mod level;
 mod ports;
 pub mod power_cut;
-mod process;
 mod s3;
+mod support;
+pub mod wait;
 
 pub use guest::{is_in_guest, run_in_guest};
 pub use level::{Level, requires_full, seed, size, skip, unsupported};
 pub use ports::{PortLease, free_port, keep_port};
-pub use process::kill;
 pub use s3::S3Server;
+pub use support::{is_support_crate, is_support_file};

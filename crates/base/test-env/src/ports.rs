@@ -79,13 +79,12 @@ fn is_free(port: u16) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use std::{
-        collections::BTreeSet,
-        thread,
-        time::{Duration, Instant},
-    };
+    use std::{collections::BTreeSet, time::Duration};
 
     use super::*;
+    use crate::wait;
+
+    const LIMIT: Duration = Duration::from_secs(10);
 
     #[test]
     fn leases_differ_and_can_be_bound() {
@@ -104,11 +103,7 @@ mod tests {
         assert!(UnixListener::bind_addr(&name).is_err());
         drop(lease);
         // As below.
-        let patience = Instant::now() + Duration::from_secs(10);
-        while UnixListener::bind_addr(&name).is_err() {
-            assert!(Instant::now() < patience, "the lease goes on");
-            thread::sleep(Duration::from_millis(5));
-        }
+        wait::until("the lease ends", LIMIT, || UnixListener::bind_addr(&name));
     }
 
     #[test]
@@ -118,10 +113,6 @@ mod tests {
         assert!(!is_free(lease.port()));
         drop(listener);
         // A child that another test is just forking holds the listener until it executes its program.
-        let patience = Instant::now() + Duration::from_secs(10);
-        while !is_free(lease.port()) {
-            assert!(Instant::now() < patience, "port {} stays taken", lease.port());
-            thread::sleep(Duration::from_millis(5));
-        }
+        wait::until("the port is free", LIMIT, || is_free(lease.port()));
     }
 }

@@ -5,9 +5,9 @@ use std::io::{self, Read, Write};
 use std::net::TcpStream;
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use crate::{PortLease, free_port, skip};
+use crate::{PortLease, free_port, skip, wait};
 
 const START_TIMEOUT: Duration = Duration::from_secs(120);
 const PORT_OPTIONS: [&str; 8] = [
@@ -93,15 +93,12 @@ impl S3Server {
             }
             Err(error) => return Err(error),
         };
-        let deadline = Instant::now() + START_TIMEOUT;
-        while server.probe().is_err() {
-            if server.process.try_wait()?.is_some() || Instant::now() > deadline {
-                return Err(io::Error::other(format!(
-                    "SeaweedFS did not start:\n{}",
-                    fs::read_to_string(log)?
-                )));
-            }
-            std::thread::sleep(Duration::from_millis(100));
+        let started = wait::try_until("SeaweedFS starts", START_TIMEOUT, || {
+            server.probe().is_ok() || !matches!(server.process.try_wait(), Ok(None))
+        });
+        if started.is_err() || server.process.try_wait()?.is_some() {
+            let log = fs::read_to_string(log)?;
+            return Err(io::Error::other(format!("SeaweedFS did not start:\n{log}")));
         }
         Ok(Some(server))
     }

@@ -1,17 +1,17 @@
 //! Real processes for black-box tests: started, watched, paused, killed; gone when the test ends.
 
+use std::borrow::BorrowMut;
 use std::fs::{self, File};
 use std::io;
 use std::net::{SocketAddr, TcpStream};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
+use test_env::wait;
 
-/// Pause between two looks at something.
-const POLL: Duration = Duration::from_millis(20);
 /// Lines of a log shown with an error.
 const LOG_LINES: usize = 40;
 
@@ -55,12 +55,19 @@ pub enum ProcessError {
 pub struct Process {
     name: String,
     child: Child,
+    /// Whether its exit status was collected, after which its process id may be another process's.
+    is_reaped: bool,
     log: PathBuf,
 }
 
 impl Process {
     /// Starts `command`, its output and errors appended to the file `log`.
-    pub fn spawn(name: &str, mut command: Command, log: &Path) -> Result<Process, ProcessError> {
+    pub fn spawn(
+        name: &str,
+        mut command: impl BorrowMut<Command>,
+        log: &Path,
+    ) -> Result<Process, ProcessError> {
+        let command: &mut Command = command.borrow_mut();
         let start = || -> io::Result<Child> {
             let out = File::options().create(true).append(true).open(log)?;
             let err = out.try_clone()?;
@@ -74,6 +81,7 @@ impl Process {
         Ok(Process {
             name: name.to_owned(),
             child,
+            is_reaped: false,
             log: log.to_owned(),
         })
     }
@@ -88,11 +96,14 @@ impl Process {
         &self.name
     }
 
+    /// Its output so far.
+    pub fn log(&self) -> String {
+        String::from_utf8_lossy(&fs::read(&self.log).unwrap_or_default()).into_owned()
+    }
+
     /// The end of its log.
     pub fn log_tail(&self) -> String {
-        let text = fs::read(&self.log)
-            .map(|b| String::from_utf8_lossy(&b).into_owned())
-            .unwrap_or_default();
+        let text = self.log();
         let lines: Vec<&str> = text.lines().collect();
         lines
             .get(lines.len().saturating_sub(LOG_LINES)..)
@@ -107,27 +118,42 @@ impl Process {
         }
     }
 
-    fn signal(&self, signal: Signal) -> Result<(), ProcessError> {
+    /// Sends a signal.
+    pub fn signal(&self, signal: Signal) -> Result<(), ProcessError> {
         let pid = Pid::from_raw(i32::try_from(self.child.id()).unwrap_or(0));
         kill(pid, signal).map_err(|e| self.io(e.into()))
     }
 
     /// How it ended, when it has.
     pub fn ended(&mut self) -> Result<Option<ExitStatus>, ProcessError> {
-        self.child.try_wait().map_err(|e| ProcessError::Io {
-            name: self.name.clone(),
-            source: e,
-        })
+        let status = self.child.try_wait().map_err(|error| self.io(error))?;
+        self.is_reaped = status.is_some();
+        Ok(status)
     }
 
-    /// SIGKILL, and waits for the end.
+    /// Fails with the end of its log if it has ended.
+    pub fn check_alive(&mut self) -> Result<(), ProcessError> {
+        match self.ended()? {
+            None => Ok(()),
+            Some(status) => Err(ProcessError::Ended {
+                name: self.name.clone(),
+                status,
+                log: self.log_tail(),
+            }),
+        }
+    }
+
+    /// SIGKILL, and waits for the end. Also removes the shared memory that a preloaded libfaketime has no chance to.
     pub fn kill(&mut self) -> Result<ExitStatus, ProcessError> {
-        let io = |e| ProcessError::Io {
-            name: self.name.clone(),
-            source: e,
-        };
-        self.child.kill().map_err(io)?;
-        self.child.wait().map_err(io)
+        self.child.kill().map_err(|error| self.io(error))?;
+        // Before the wait, while the process id cannot be reused.
+        if !self.is_reaped {
+            for name in ["faketime_shm", "sem.faketime_sem"] {
+                let _ = fs::remove_file(format!("/dev/shm/{name}_{}", self.pid()));
+            }
+        }
+        self.is_reaped = true;
+        self.child.wait().map_err(|error| self.io(error))
     }
 
     /// SIGSTOP: it stands still.
@@ -142,53 +168,48 @@ impl Process {
 
     /// SIGTERM, and waits for the end. An error leaves it running.
     pub fn terminate(&mut self, within: Duration) -> Result<ExitStatus, ProcessError> {
-        self.signal(Signal::SIGTERM)?;
-        let mut ended = None;
-        self.wait_until("its end", within, |p| {
-            ended = p.ended()?;
-            Ok(ended.is_some())
-        })?;
-        ended.ok_or_else(|| self.timed_out("its end", within))
+        if !self.is_reaped {
+            self.signal(Signal::SIGTERM)?;
+        }
+        self.wait_for_exit(within)
+    }
+
+    /// Waits for the end. An error leaves it running.
+    pub fn wait_for_exit(&mut self, within: Duration) -> Result<ExitStatus, ProcessError> {
+        self.wait_until("its end", within, Process::ended)
     }
 
     /// Waits until it listens on `address`. Fails at once when it ends.
     pub fn wait_for_port(&mut self, address: SocketAddr, within: Duration) -> Result<(), ProcessError> {
-        self.wait_until(&format!("listening on {address}"), within, |p| {
+        self.wait_until(&format!("listening on {address}"), within, |process| {
             if TcpStream::connect_timeout(&address, Duration::from_millis(200)).is_ok() {
-                return Ok(true);
+                return Ok(Some(()));
             }
-            match p.ended()? {
-                None => Ok(false),
-                Some(status) => Err(ProcessError::Ended {
-                    name: p.name.clone(),
-                    status,
-                    log: p.log_tail(),
-                }),
-            }
+            process.check_alive().map(|()| None)
         })
     }
 
-    /// Waits until its log contains `text`.
+    /// Waits until its log contains `text`. Fails at once when it ends without that.
     pub fn wait_for_log(&mut self, text: &str, within: Duration) -> Result<(), ProcessError> {
-        self.wait_until(&format!("`{text}` in its log"), within, |p| {
-            Ok(fs::read_to_string(&p.log).is_ok_and(|log| log.contains(text)))
+        self.wait_until(&format!("`{text}` in its log"), within, |process| {
+            // First, because the text may be the last that it writes.
+            let alive = process.check_alive();
+            if process.log().contains(text) {
+                return Ok(Some(()));
+            }
+            alive.map(|()| None)
         })
     }
 
-    fn wait_until(
+    /// An error of `check` ends the wait at once.
+    fn wait_until<T>(
         &mut self,
         what: &str,
         within: Duration,
-        mut done: impl FnMut(&mut Process) -> Result<bool, ProcessError>,
-    ) -> Result<(), ProcessError> {
-        let deadline = Instant::now() + within;
-        while !done(self)? {
-            if Instant::now() >= deadline {
-                return Err(self.timed_out(what, within));
-            }
-            std::thread::sleep(POLL);
-        }
-        Ok(())
+        mut check: impl FnMut(&mut Process) -> Result<Option<T>, ProcessError>,
+    ) -> Result<T, ProcessError> {
+        let outcome = wait::try_until(what, within, || check(self).transpose());
+        outcome.map_err(|_| self.timed_out(what, within))?
     }
 
     fn timed_out(&self, what: &str, within: Duration) -> ProcessError {
@@ -204,8 +225,7 @@ impl Process {
 impl Drop for Process {
     fn drop(&mut self) {
         // It may have ended already.
-        drop(self.child.kill());
-        drop(self.child.wait());
+        drop(self.kill());
     }
 }
 
@@ -222,22 +242,14 @@ pub fn run_bounded(
     let log = folder.path().join("output");
     command.stdin(Stdio::null());
     let mut process = Process::spawn(name, command, &log)?;
-    let mut status = None;
-    process.wait_until("its end", within, |p| {
-        status = p.ended()?;
-        Ok(status.is_some())
-    })?;
-    let output = fs::read(&log)
-        .map(|b| String::from_utf8_lossy(&b).into_owned())
-        .unwrap_or_default();
-    match status {
-        Some(status) => Ok((status, output)),
-        None => Err(process.timed_out("its end", within)),
-    }
+    let status = process.wait_for_exit(within)?;
+    Ok((status, process.log()))
 }
 
 #[cfg(test)]
 mod tests {
+    use std::time::Instant;
+
     use super::*;
 
     fn shell(script: &str) -> Command {
@@ -262,11 +274,9 @@ mod tests {
         .unwrap();
         process.wait_for_log("ready", Duration::from_secs(10)).unwrap();
         let reaches = |wanted: &dyn Fn(char) -> bool| {
-            let deadline = Instant::now() + Duration::from_secs(10);
-            while !state(process.pid()).is_some_and(wanted) {
-                assert!(Instant::now() < deadline, "state {:?}", state(process.pid()));
-                std::thread::sleep(POLL);
-            }
+            wait::until("the state changes", Duration::from_secs(10), || {
+                state(process.pid()).is_some_and(wanted)
+            });
         };
         process.pause().unwrap();
         reaches(&|s| s == 'T');

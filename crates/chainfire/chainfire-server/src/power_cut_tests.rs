@@ -2,13 +2,13 @@
 //! the state.
 
 use std::fs;
-use std::net::Ipv4Addr;
 use std::path::Path;
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
-use hearth_service::pki::{Authority, LEAF_LIFETIME, LeafRequest};
 use hearth_service::tasks::Tasks;
+use test_cluster::Pki;
 use test_env::power_cut::{self, Scenario};
+use test_env::wait;
 
 use crate::Config;
 use crate::offline::{self, DEFAULT_BUMP, RecoverOptions, RestoreOptions};
@@ -16,26 +16,14 @@ use crate::offline::{self, DEFAULT_BUMP, RecoverOptions, RestoreOptions};
 const LIMIT: Duration = Duration::from_secs(60);
 
 /// A cluster of one member, which makes a backup every second and keeps one.
-fn configure(dir: &Path) -> Config {
-    let authority = Authority::create("hearth.internal", SystemTime::now()).unwrap();
-    let request = LeafRequest {
-        trust_domain: "hearth.internal".into(),
-        path: "service/chainfire".into(),
-        dns: vec!["localhost".into()],
-        ips: vec![Ipv4Addr::LOCALHOST.into()],
-        lifetime: LEAF_LIFETIME,
-    };
-    let issued = authority.issue(&request, SystemTime::now()).unwrap();
-    fs::write(dir.join("ca"), authority.cert_pem()).unwrap();
-    fs::write(dir.join("cert"), issued.cert_pem).unwrap();
-    fs::write(dir.join("key"), issued.key_pem).unwrap();
+fn configure(dir: &Path, pki: &Pki) -> Config {
+    let header = pki.config_header("m1", "service/chainfire", &dir.join("running"));
     let client = format!("127.0.0.1:{}", test_env::keep_port().unwrap());
     let peer = format!("127.0.0.1:{}", test_env::keep_port().unwrap());
     let root = dir.display();
     let text = format!(
         r#"
-        service = {{ name = "m1", data_dir = "{root}/running" }}
-        tls = {{ ca = "{root}/ca", cert = "{root}/cert", key = "{root}/key" }}
+        {header}
         [chainfire]
         member = "m1"
         cluster = "test"
@@ -70,12 +58,7 @@ async fn run_until_a_backup_is_replaced(scenario: &Scenario, config: Config) {
     scenario.protect("backups/*.chainfire");
     let tasks = Tasks::new();
     crate::run(config, tasks.clone()).await.unwrap();
-    let replaced = async {
-        while old_backup.exists() {
-            tokio::time::sleep(Duration::from_millis(20)).await;
-        }
-    };
-    tokio::time::timeout(LIMIT, replaced).await.unwrap();
+    wait::until_async("the old backup is deleted", LIMIT, async || !old_backup.exists()).await;
     tasks.stop("the test is over");
     assert!(tasks.finished(LIMIT).await);
     scenario.acknowledge("start and back up");
@@ -86,7 +69,8 @@ async fn a_member_its_backup_and_what_is_restored_from_it_are_durable() {
     let Some(scenario) = power_cut::begin() else {
         return;
     };
-    let mut config = configure(scenario.dir());
+    let pki = Pki::new("hearth.internal");
+    let mut config = configure(scenario.dir(), &pki);
     run_until_a_backup_is_replaced(&scenario, config.clone()).await;
     let mut backups = fs::read_dir(scenario.dir().join("backups")).unwrap();
     let backup = backups.next().unwrap().unwrap().path();

@@ -19,14 +19,14 @@ const JUMPS: [[i64; 3]; 4] = [[1800, 0, 0], [1800, 1800, 3000], [0, 3000, 60], [
 const SHORT: i64 = 4;
 
 /// What makes a process read its clock of day through a file; the monotonic one stays.
-fn environment(file: &Path) -> Vec<(String, String)> {
+fn environment(file: &Path) -> Vec<(&'static str, String)> {
     let one = || "1".to_owned();
     vec![
-        ("LD_PRELOAD".into(), LIBRARY.into()),
-        ("FAKETIME_TIMESTAMP_FILE".into(), file.display().to_string()),
-        ("FAKETIME_NO_CACHE".into(), one()),
-        ("FAKETIME_DONT_FAKE_MONOTONIC".into(), one()),
-        ("DONT_FAKE_MONOTONIC".into(), one()),
+        ("LD_PRELOAD", LIBRARY.into()),
+        ("FAKETIME_TIMESTAMP_FILE", file.display().to_string()),
+        ("FAKETIME_NO_CACHE", one()),
+        ("FAKETIME_DONT_FAKE_MONOTONIC", one()),
+        ("DONT_FAKE_MONOTONIC", one()),
     ]
 }
 

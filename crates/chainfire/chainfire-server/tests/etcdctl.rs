@@ -6,6 +6,8 @@ use std::{
     process::{Command, Output, Stdio},
 };
 
+use test_env::wait;
+
 use crate::common;
 use crate::common::Cluster;
 
@@ -534,14 +536,13 @@ fn members(ctl: &Ctl<'_>) {
         "--learner",
     ];
     // The members are published a moment after the start.
-    let mut out = ctl.output(&add);
-    for _ in 0..100 {
-        if out.status.success() {
-            break;
-        }
-        std::thread::sleep(std::time::Duration::from_millis(200));
-        out = ctl.output(&add);
-    }
+    let out = wait::until("the learner is added", std::time::Duration::from_secs(20), || {
+        let out = ctl.output(&add);
+        wait::require(out.status.success(), || {
+            String::from_utf8_lossy(&out.stderr).into_owned()
+        })
+        .map(|()| out)
+    });
     let added = String::from_utf8_lossy(&out.stdout).into_owned();
     assert!(
         added.contains("added to cluster"),
@@ -551,16 +552,15 @@ fn members(ctl: &Ctl<'_>) {
     let id = added.split_whitespace().nth(1).unwrap();
     // Each list is the answer of one member, which may not have heard of the last change yet.
     let becomes = |wanted: Option<&str>| {
-        let mut line = None;
-        for _ in 0..100 {
-            let list = ctl.ok(&["member", "list"]);
-            line = list.lines().find(|line| line.starts_with(id)).map(str::to_owned);
-            if line.as_deref() == wanted {
-                return;
-            }
-            std::thread::sleep(std::time::Duration::from_millis(200));
-        }
-        panic!("{line:?} instead of {wanted:?}");
+        wait::until(
+            &format!("the member is {wanted:?}"),
+            std::time::Duration::from_secs(20),
+            || {
+                let list = ctl.ok(&["member", "list"]);
+                let line = list.lines().find(|line| line.starts_with(id));
+                wait::require(line == wanted, || format!("{line:?}"))
+            },
+        );
     };
     becomes(Some(&format!("{id}, unstarted, , https://127.0.0.1:9, , true")));
     let early = ctl.fails(&["member", "promote", id]);

@@ -16,6 +16,7 @@ use chainfire_client::{
     wire::etcdserverpb::{self as pb, cluster_client::ClusterClient, maintenance_client::MaintenanceClient},
 };
 use hearth_service::tasks::{Kind, Tasks};
+use test_env::wait;
 use tokio::time::{Instant, sleep};
 use tonic::{Status, transport::Channel};
 
@@ -102,26 +103,26 @@ fn published_in_log(cluster: &Cluster) -> bool {
 /// Promotes a learner as soon as it is ready.
 async fn promote(cluster: &Cluster, through: usize, id: u64) {
     let mut admin = Admin::of(cluster, through).await;
-    let end = Instant::now() + PATIENCE;
-    while let Err(error) = admin.promote(id).await {
-        let early = error.message().contains("in sync with leader");
-        assert!(early && Instant::now() < end, "{error}\n{}", cluster.logs());
-        sleep(Duration::from_millis(100)).await;
-    }
+    wait::until_async("the learner is promoted", PATIENCE, async || {
+        let promoted = admin.promote(id).await;
+        if let Err(error) = &promoted {
+            let is_early = error.message().contains("in sync with leader");
+            assert!(is_early, "{error}\n{}", cluster.logs());
+        }
+        promoted.map_err(|error| format!("{error}\n{}", cluster.logs()))
+    })
+    .await;
 }
 
 /// Adds a member as a learner, starts it, and makes it a voter.
 async fn grow(cluster: &mut Cluster, member: usize, through: usize) -> u64 {
     let mut admin = Admin::of(cluster, through).await;
-    let end = Instant::now() + PATIENCE;
-    let id = loop {
-        match admin.add(&url(cluster, member), true).await {
-            Ok((id, _)) => break id,
-            // The member that was added last is not heard of yet.
-            Err(error) => assert!(Instant::now() < end, "{error}\n{}", cluster.logs()),
-        }
-        sleep(Duration::from_millis(200)).await;
-    };
+    // It is refused until the member that was added last has been heard.
+    let (id, _) = wait::until_async("the member is added", PATIENCE, async || {
+        let added = admin.add(&url(cluster, member), true).await;
+        added.map_err(|error| format!("{error}\n{}", cluster.logs()))
+    })
+    .await;
     cluster.configure_joining(member, "");
     cluster.members[member].start();
     promote(cluster, through, id).await;
@@ -277,17 +278,12 @@ async fn every_member_is_replaced_in_turn_under_load() {
         // The leader too, asked of itself: it hands over first.
         let gone = ids[&format!("m{old}")];
         let mut admin = Admin::of(&cluster, old).await;
-        let end = Instant::now() + PATIENCE;
-        loop {
-            match admin.remove(gone).await {
-                Ok(members) => {
-                    assert!(members.iter().all(|member| member.id != gone));
-                    break;
-                }
-                Err(error) => assert!(Instant::now() < end, "{error}\n{}", cluster.logs()),
-            }
-            sleep(Duration::from_millis(200)).await;
-        }
+        let members = wait::until_async("the member is removed", PATIENCE, async || {
+            let removed = admin.remove(gone).await;
+            removed.map_err(|error| format!("{error}\n{}", cluster.logs()))
+        })
+        .await;
+        assert!(members.iter().all(|member| member.id != gone));
         let said = cluster.members[old].ended().await;
         assert!(said.contains("was removed from the cluster"), "{said}");
         let (code, said) = cluster.members[old].run_to_end();
@@ -592,14 +588,14 @@ async fn a_leader_with_a_slow_disk_hands_over_and_one_with_a_failing_disk_ends()
     let slow = cluster.leader().await;
     let fault = cluster.members[slow].dir.join(FAULT);
     std::fs::write(&fault, "slow 350").unwrap();
-    let end = Instant::now() + PATIENCE * 2;
-    while !cluster.members[slow]
-        .log()
-        .contains("transferring leadership: this member's disk is slow")
-    {
-        assert!(Instant::now() < end, "{}", cluster.logs());
-        sleep(Duration::from_millis(200)).await;
-    }
+    wait::until_async("the slow leader hands over", PATIENCE * 2, async || {
+        let log = cluster.members[slow].log();
+        wait::require(
+            log.contains("transferring leadership: this member's disk is slow"),
+            || cluster.logs(),
+        )
+    })
+    .await;
     let mut leader = slow;
     eventually("another one leads", async || {
         leader = cluster.leader().await;

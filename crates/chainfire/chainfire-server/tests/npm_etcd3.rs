@@ -4,8 +4,10 @@
 use std::{
     path::{Path, PathBuf},
     process::{Command, Output, Stdio},
-    time::{Duration, Instant},
+    time::Duration,
 };
+
+use test_env::wait;
 
 use crate::common::Cluster;
 
@@ -93,18 +95,11 @@ fn limited(mut command: Command, folder: &Path, limit: Duration) -> Result<Outpu
         .stderr(std::fs::File::create(&errors).unwrap())
         .spawn()
         .map_err(|error| format!("{name}: {error}"))?;
-    let begin = Instant::now();
-    let status = loop {
-        if let Some(status) = child.try_wait().unwrap() {
-            break status;
-        }
-        if begin.elapsed() > limit {
-            let _ = child.kill();
-            let _ = child.wait();
-            let said = std::fs::read_to_string(&said).unwrap();
-            return Err(format!("{name} had no end after {limit:?}; it said: {said}"));
-        }
-        std::thread::sleep(Duration::from_millis(50));
+    let Ok(status) = wait::try_until(&name, limit, || child.try_wait().unwrap()) else {
+        let _ = child.kill();
+        let _ = child.wait();
+        let said = std::fs::read_to_string(&said).unwrap();
+        return Err(format!("{name} had no end after {limit:?}; it said: {said}"));
     };
     Ok(Output {
         status,

@@ -21,6 +21,7 @@ use chainfire_client::wire::etcdserverpb::{
 use futures::{StreamExt, stream};
 use hearth_service::tasks::{Kind, Tasks};
 use nix::sys::signal::Signal;
+use test_env::wait;
 use tokio::{
     sync::mpsc,
     time::{Instant, sleep, timeout},
@@ -278,15 +279,11 @@ async fn stuck_and_lagging_watchers_cost_others_nothing_and_little_memory() {
         expected.entry(ALL).or_default().push(*revision);
     }
     assert_eq!(*told.revisions.lock().unwrap(), expected);
-    let end = Instant::now() + PATIENCE * 10;
-    while caught_up.load(Ordering::SeqCst) < behind {
-        assert!(
-            Instant::now() < end,
-            "still catching up: {}",
-            caught_up.load(Ordering::SeqCst)
-        );
-        sleep(Duration::from_millis(100)).await;
-    }
+    wait::until_async("all watchers catch up", PATIENCE * 10, async || {
+        let done = caught_up.load(Ordering::SeqCst);
+        wait::require(done >= behind, || format!("{done} have"))
+    })
+    .await;
     println!("put beside nobody: {}", show(&mut idle));
     let still_behind = still_behind.into_inner();
     println!(
@@ -493,7 +490,7 @@ async fn leases_survive_their_leaders_and_end_when_nobody_renews_them() {
     println!("{kept_count} leases granted in {:.1?}", granting.elapsed());
 
     // Steady state: what keeping them costs.
-    let members: Vec<u32> = cluster.members.iter().map(common::Member::pid).collect();
+    let members: Vec<u32> = cluster.members.iter().map(|member| member.pid()).collect();
     let used = |members: &[u32]| members.iter().map(|pid| cpu(*pid)).sum::<Duration>();
     let window = Duration::from_secs(sized(2, 20) as u64);
     let (from, renewals) = (used(&members), kept.renewals.load(Ordering::Relaxed));

@@ -6,7 +6,6 @@ use std::{
     time::{Duration, Instant},
 };
 
-use crate::common;
 use crate::common::{Cluster, PATIENCE, eventually};
 use chainfire_client::wire::etcdserverpb::{
     AlarmRequest, AlarmType, CompactionRequest, DeleteRangeRequest, HashKvRequest, LeaseGrantRequest,
@@ -15,6 +14,7 @@ use chainfire_client::wire::etcdserverpb::{
 };
 use chainfire_client::{Compare, Error, Op, Txn};
 use kv_engine::{Batch, Engine, EngineConfig};
+use test_env::wait;
 use tokio::time::{sleep, timeout};
 use tonic::transport::Channel;
 
@@ -281,7 +281,7 @@ async fn a_member_whose_state_went_wrong_stops_and_no_other() {
     // All agree, for longer than two comparisons take.
     sleep(Duration::from_secs(11)).await;
     assert!(
-        cluster.members.iter_mut().all(common::Member::is_running),
+        cluster.members.iter_mut().all(|member| member.is_running()),
         "{}",
         cluster.logs()
     );
@@ -306,11 +306,10 @@ async fn a_member_whose_state_went_wrong_stops_and_no_other() {
         }
     })
     .await;
-    let end = Instant::now() + PATIENCE;
-    while cluster.members[wrong].is_running() {
-        assert!(Instant::now() < end, "it goes on\n{}", cluster.logs());
-        sleep(Duration::from_millis(100)).await;
-    }
+    wait::until_async("the wrong member stops", PATIENCE, async || {
+        wait::require(!cluster.members[wrong].is_running(), || cluster.logs())
+    })
+    .await;
     let log = cluster.members[wrong].log();
     assert!(
         log.contains("state of this member differs from the majority's"),
@@ -345,11 +344,10 @@ async fn a_member_whose_state_went_wrong_stops_and_no_other() {
     assert_eq!(&living.get("outcome").await.unwrap().unwrap().value[..], b"then");
     // Started again, it stops again: it stays wrong.
     cluster.members[wrong].start();
-    let end = Instant::now() + PATIENCE;
-    while cluster.members[wrong].is_running() {
-        assert!(Instant::now() < end, "it goes on");
-        sleep(Duration::from_millis(100)).await;
-    }
+    wait::until_async("the wrong member stops", PATIENCE, async || {
+        !cluster.members[wrong].is_running()
+    })
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

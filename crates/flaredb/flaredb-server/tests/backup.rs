@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::io::Cursor;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use crate::common::txn::{Txn, delete, put};
 use crate::common::{Cluster, Options, PATIENCE, answered};
@@ -11,6 +11,7 @@ use flaredb_client::backup::{Backup, BackupError, Header, Subject, Totals, save}
 use flaredb_client::wire::own::{CreateRequest, Database, DatabaseState};
 use flaredb_client::{Content, Item, KeyspaceId, Mode, Raw};
 use flaredb_core::keys::DEFAULT;
+use test_env::wait;
 
 const CLIENTS: usize = 4;
 /// Accounts of one client; nobody else moves what they hold.
@@ -84,22 +85,20 @@ fn by_key(items: &[Item], mode: Mode) -> BTreeMap<String, String> {
 }
 
 async fn database(cluster: &Cluster, name: &str, quota_bytes: u64) -> KeyspaceId {
-    let (pd, end) = (cluster.pd(), Instant::now() + PATIENCE);
+    let pd = cluster.pd();
     let request = CreateRequest {
         name: name.to_owned(),
         quota_bytes,
         ..CreateRequest::default()
     };
-    loop {
-        // Its answer may get lost: then it is there already.
+    wait::until_async(&format!("`{name}` is made"), PATIENCE, async || {
+        // If the answer is lost, the database may exist all the same.
         let _ = pd.create_database(&request).await;
         let all = answered(|| pd.databases()).await.unwrap();
-        let found = all.iter().find(|database| database.name == name);
-        if let Some(database) = found.filter(|database| database.state() != DatabaseState::Making) {
-            return KeyspaceId(database.keyspace);
-        }
-        assert!(Instant::now() < end, "`{name}` is not made");
-    }
+        let found = all.iter().find(|database| database.name == name)?;
+        (found.state() != DatabaseState::Making).then_some(KeyspaceId(found.keyspace))
+    })
+    .await
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -180,11 +179,11 @@ async fn died(db: &Txn) {
 
 /// Waits until so many more transfers are made.
 async fn busy(done: &AtomicU64, more: u64) {
-    let (least, end) = (done.load(Ordering::Relaxed) + more, Instant::now() + PATIENCE);
-    while done.load(Ordering::Relaxed) < least {
-        assert!(Instant::now() < end, "the bank stands still");
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
+    let least = done.load(Ordering::Relaxed) + more;
+    wait::until_async("the bank makes progress", PATIENCE, async || {
+        done.load(Ordering::Relaxed) >= least
+    })
+    .await;
 }
 
 /// Makes the backup while clients write and a store is away.

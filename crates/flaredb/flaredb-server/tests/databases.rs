@@ -13,6 +13,7 @@ use flaredb_client::wire::{kvrpcpb as kv, metapb};
 use flaredb_client::{Error, Pd, Raw, Route, gateway};
 use flaredb_core::keys::{KeyspaceId, Mode, bounds};
 use hearth_service::client::{ChannelOptions, channel};
+use test_env::wait;
 use tonic::transport::Channel;
 
 pub(crate) fn wanted(name: &str, quota_bytes: u64, quota_rps: u64) -> CreateRequest {
@@ -125,16 +126,11 @@ async fn a_tenant_has_a_database_of_its_own() {
         answered(|| acme.get(b"k")).await,
         Err(Error::Refused(_))
     ));
-    let end = Instant::now() + PATIENCE;
-    while answered(|| pd.databases())
-        .await
-        .unwrap()
-        .iter()
-        .any(|database| database.name == "acme")
-    {
-        assert!(Instant::now() < end, "the deleted database stays");
-        tokio::time::sleep(Duration::from_millis(200)).await;
-    }
+    wait::until_async("the deleted database is gone", PATIENCE, async || {
+        let all = answered(|| pd.databases()).await.unwrap();
+        all.iter().all(|database| database.name != "acme")
+    })
+    .await;
     // The same name is another database, with nothing in it.
     let again = create(&pd, wanted("acme", 0, 0)).await;
     assert!(again.keyspace > slow.keyspace);
@@ -171,10 +167,11 @@ async fn full(acme: &Raw, default: &Raw) {
         let key = number.to_be_bytes();
         answered(|| acme.delete(&key)).await.unwrap();
     }
-    while acme.put(b"again", b"v", 0).await.is_err() {
-        assert!(Instant::now() < end, "it stays full when everything is deleted");
-        tokio::time::sleep(Duration::from_millis(100)).await;
-    }
+    let remaining = end.saturating_duration_since(Instant::now());
+    wait::until_async("the emptied database takes writes", remaining, async || {
+        acme.put(b"again", b"v", 0).await
+    })
+    .await;
 }
 
 fn context(route: &Route) -> Option<kv::Context> {
@@ -237,14 +234,13 @@ async fn changed(cluster: &Cluster, pd: &Pd) {
         gc_life_time_s: None,
         project: None,
     };
-    let end = Instant::now() + PATIENCE;
-    let changed = loop {
+    let changed = wait::until_async("the database is changed", PATIENCE, async || {
         match pd.change_database(&request).await {
-            Ok(changed) => break changed,
             Err(error @ (Error::Invalid(_) | Error::Refused(_))) => panic!("{error}"),
-            Err(_) => assert!(Instant::now() < end, "the database is not changed"),
+            outcome => outcome,
         }
-    };
+    })
+    .await;
     assert_eq!(
         (changed.quota_rps, changed.identities),
         (0, request.identities.clone())
@@ -343,12 +339,11 @@ async fn strangers(cluster: &Cluster, keyspace: KeyspaceId) {
     for address in &cluster.store_addresses {
         let identity = cluster.identity("tenant/a");
         let connection = channel(address, Some(&identity), &ChannelOptions::default()).unwrap();
-        let end = Instant::now() + PATIENCE;
         // A store that lags may not have all of the regions yet.
-        while refused(&connection, &requests).await != Some(requests.len()) {
-            assert!(Instant::now() < end, "{address} does not refuse everything");
-            tokio::time::sleep(Duration::from_millis(200)).await;
-        }
+        wait::until_async(&format!("{address} refuses everything"), PATIENCE, async || {
+            refused(&connection, &requests).await == Some(requests.len())
+        })
+        .await;
     }
 }
 

@@ -24,7 +24,7 @@ macro_rules! call {
 }
 
 async fn start() -> (Cluster, Txn) {
-    let mut cluster = Cluster::start(&Options::default());
+    let mut cluster = Cluster::start(&Options::one_store());
     drop(cluster.raw("tenant/a", "DEFAULT").await);
     let db = Txn::new(&cluster);
     (cluster, db)

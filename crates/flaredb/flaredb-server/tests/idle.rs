@@ -6,6 +6,7 @@ use crate::common;
 use crate::common::{Cluster, Options, PATIENCE, answered};
 use flaredb_client::Raw;
 use flaredb_core::keys::{DEFAULT, Mode, bounds};
+use test_env::wait;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
@@ -26,20 +27,21 @@ async fn sleeping(address: &str) -> Option<u64> {
 async fn all_asleep(cluster: &mut Cluster) {
     let end = Instant::now() + PATIENCE;
     for address in cluster.store_addresses.clone() {
-        loop {
-            cluster.assert_alive();
-            let pd = cluster.pd();
-            let regions = answered(|| pd.status()).await.unwrap().regions.len() as u64;
-            let found = sleeping(&address).await;
-            if regions > 0 && found == Some(regions) {
-                break;
-            }
-            assert!(
-                Instant::now() < end,
-                "{address}: {found:?} of {regions} regions sleep"
-            );
-            tokio::time::sleep(Duration::from_millis(300)).await;
-        }
+        let remaining = end.saturating_duration_since(Instant::now());
+        let pd = cluster.pd();
+        wait::until_async(
+            &format!("the regions of {address} sleep"),
+            remaining,
+            async || {
+                cluster.assert_alive();
+                let regions = answered(|| pd.status()).await.unwrap().regions.len() as u64;
+                let found = sleeping(&address).await;
+                wait::require(regions > 0 && found == Some(regions), || {
+                    format!("{found:?} of {regions} do")
+                })
+            },
+        )
+        .await;
     }
 }
 
@@ -65,17 +67,14 @@ async fn grow(cluster: &mut Cluster, db: &Raw, wanted: usize) {
             .await
             .unwrap();
     }
-    let end = Instant::now() + PATIENCE * 5;
-    loop {
+    let pd = cluster.pd();
+    let found = wait::until_async("the regions split", PATIENCE * 5, async || {
         cluster.assert_alive();
-        let pd = cluster.pd();
         let found = answered(|| pd.status()).await.unwrap().regions.len();
-        if found >= wanted {
-            return println!("{found} regions");
-        }
-        assert!(Instant::now() < end, "only {found} regions");
-        tokio::time::sleep(Duration::from_secs(2)).await;
-    }
+        wait::require(found >= wanted, || format!("only {found} regions")).map(|()| found)
+    })
+    .await;
+    println!("{found} regions");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

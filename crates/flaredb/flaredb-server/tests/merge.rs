@@ -1,12 +1,13 @@
 //! Regions that hold little become one again, while clients write and stores are killed.
 
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use crate::common::writers::{check_writers, covered, regions, write_until};
 use crate::common::{Cluster, Options, PATIENCE, answered};
 use flaredb_client::Raw;
 use flaredb_core::keys::{DEFAULT, Mode};
+use test_env::wait;
 
 /// Regions of the raw half of DEFAULT.
 async fn count(cluster: &Cluster) -> usize {
@@ -18,16 +19,12 @@ async fn count(cluster: &Cluster) -> usize {
 }
 
 async fn until(cluster: &mut Cluster, what: &str, done: impl Fn(usize) -> bool) {
-    let end = Instant::now() + PATIENCE;
-    loop {
+    wait::until_async(what, PATIENCE, async || {
         let found = count(cluster).await;
-        if done(found) {
-            return;
-        }
         cluster.assert_alive();
-        assert!(Instant::now() < end, "{what}: there are {found} regions");
-        tokio::time::sleep(Duration::from_millis(200)).await;
-    }
+        wait::require(done(found), || format!("there are {found} regions"))
+    })
+    .await;
 }
 
 /// Many keys at both ends of those that the writers use, and between them.

@@ -1,11 +1,12 @@
 //! The recorder: metrics of processes are kept in the reserved keyspace, which nobody else reaches.
 
 use std::fmt::Write;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use crate::common::{Cluster, Options, PATIENCE};
 use flaredb_client::{Error, Raw, metrics};
 use hearth_service::tasks::Tasks;
+use test_env::wait;
 
 /// Every store shows it.
 const METRIC: &str = "flaredb_sleeping_regions";
@@ -72,25 +73,22 @@ fn config(cluster: &Cluster) -> flaredb_metrics::Config {
 
 /// Waits for two samples of each store.
 async fn samples(raw: &Raw, since_ms: u64) {
-    let end = Instant::now() + PATIENCE;
-    loop {
-        let found = metrics::course(raw, METRIC, since_ms).await;
-        if let Ok(found) = &found
-            && found.len() == 3
-            && found.values().all(|samples| samples.len() >= 2)
-        {
-            let labels: Vec<_> = found.keys().collect();
-            assert_eq!(
-                labels,
-                [
-                    "process=\"store-0\"",
-                    "process=\"store-1\"",
-                    "process=\"store-2\""
-                ]
-            );
-            return;
-        }
-        assert!(Instant::now() < end, "there are no samples: {found:?}");
-        tokio::time::sleep(Duration::from_millis(200)).await;
-    }
+    let found = wait::until_async(
+        "each store has samples",
+        PATIENCE,
+        async || match metrics::course(raw, METRIC, since_ms).await {
+            Ok(found) if found.len() == 3 && found.values().all(|samples| samples.len() >= 2) => Ok(found),
+            other => Err(format!("{other:?}")),
+        },
+    )
+    .await;
+    let labels: Vec<_> = found.keys().collect();
+    assert_eq!(
+        labels,
+        [
+            "process=\"store-0\"",
+            "process=\"store-1\"",
+            "process=\"store-2\""
+        ]
+    );
 }

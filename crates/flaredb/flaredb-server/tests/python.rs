@@ -42,7 +42,7 @@ async fn a_raw_and_a_transactional_tour() {
         );
         return;
     }
-    let mut cluster = Cluster::start(&Options::default());
+    let mut cluster = Cluster::start(&Options::one_store());
     let raw = cluster.raw("tenant/a", "DEFAULT").await;
     raw.put(b"k0", b"of version 2", 0).await.unwrap();
     raw.delete(b"k0").await.unwrap();

@@ -2,13 +2,14 @@
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use crate::common;
 use crate::common::writers::{check_writers, covered, regions, write_until};
 use crate::common::{Cluster, Options, PATIENCE};
 use flaredb_client::{Error, Raw};
 use flaredb_core::region::first_flaw;
+use test_env::wait;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn raw_keys_and_who_reaches_them() {
@@ -43,11 +44,10 @@ async fn raw_keys_and_who_reaches_them() {
     // A value with an end is gone after it, for readers and for compare-and-swap.
     db.put(b"long", b"x", 3_600).await.unwrap();
     db.put(b"t", b"short", 2).await.unwrap();
-    let end = Instant::now() + PATIENCE;
-    while db.get(b"t").await.unwrap().is_some() {
-        assert!(Instant::now() < end, "a value stays beyond its end");
-        tokio::time::sleep(Duration::from_millis(200)).await;
-    }
+    wait::until_async("the value expires", PATIENCE, async || {
+        db.get(b"t").await.unwrap().is_none()
+    })
+    .await;
     assert!(db.get(b"long").await.unwrap().is_some());
     assert!(
         db.compare_and_swap(b"t", None, Some(b"new"), 0)
@@ -114,18 +114,16 @@ async fn moved(cluster: &mut Cluster) {
     cluster.stores[0].kill();
     std::fs::write(&file, text.replace(&cluster.store_addresses[0], &address)).unwrap();
     cluster.stores[0].start();
-    let end = Instant::now() + PATIENCE;
-    loop {
-        let status = cluster.pd().status().await;
-        if status.is_ok_and(|status| status.stores.iter().any(|store| store.address == address)) {
-            return;
-        }
-        assert!(
-            Instant::now() < end,
-            "the placement driver does not know {address}"
-        );
-        tokio::time::sleep(Duration::from_millis(200)).await;
-    }
+    let pd = cluster.pd();
+    wait::until_async(
+        &format!("the placement driver knows {address}"),
+        PATIENCE,
+        async || {
+            let status = pd.status().await;
+            status.is_ok_and(|status| status.stores.iter().any(|store| store.address == address))
+        },
+    )
+    .await;
 }
 
 /// Writers that never stop, stores that are killed one after another: what was acknowledged is there, and reads never
@@ -162,10 +160,10 @@ async fn nothing_acknowledged_is_lost_when_stores_are_killed() {
             cluster.stores[victim].start();
         }
         // All stores are back: enough is written, however slow the machine is.
-        let end = Instant::now() + PATIENCE;
-        while done.load(Ordering::Relaxed) < 400 && Instant::now() < end {
-            tokio::time::sleep(Duration::from_millis(200)).await;
-        }
+        wait::until_async("400 writes are done", PATIENCE, async || {
+            done.load(Ordering::Relaxed) >= 400
+        })
+        .await;
         stop.store(true, Ordering::Relaxed);
     };
     let (written, ()) = tokio::join!(written, killer);
@@ -173,11 +171,10 @@ async fn nothing_acknowledged_is_lost_when_stores_are_killed() {
     let acknowledged = check_writers(&db, written).await;
     assert!(acknowledged > 100, "only {acknowledged} keys were acknowledged");
     covered(&cluster).await;
-    let end = Instant::now() + PATIENCE;
-    while regions(&cluster).await.len() <= 9 {
-        assert!(Instant::now() < end, "nothing was split");
-        tokio::time::sleep(Duration::from_millis(300)).await;
-    }
+    wait::until_async("regions split", PATIENCE, async || {
+        regions(&cluster).await.len() > 9
+    })
+    .await;
     println!("{acknowledged} keys, {} regions", regions(&cluster).await.len());
 }
 

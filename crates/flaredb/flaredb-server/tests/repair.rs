@@ -7,13 +7,14 @@ use crate::common::{Cluster, Options, PATIENCE};
 use flaredb_client::{Error, Raw};
 use flaredb_core::region::Region;
 use prost::Message;
+use test_env::wait;
 
 /// Waits until every region has exactly three voters, none of them on `without`, and all are led.
 async fn repaired(cluster: &mut Cluster, without: u64) -> Vec<Region> {
-    let end = Instant::now() + PATIENCE;
-    loop {
+    let pd = cluster.pd();
+    wait::until_async("the regions are repaired", PATIENCE, async || {
         cluster.assert_alive();
-        let status = cluster.pd().status().await.unwrap();
+        let status = pd.status().await.unwrap();
         let regions: Vec<(Region, u64)> = status
             .regions
             .iter()
@@ -27,12 +28,11 @@ async fn repaired(cluster: &mut Cluster, without: u64) -> Vec<Region> {
                 .count();
             voters == 3 && region.replicas.len() == 3 && *leader != without
         };
-        if !regions.is_empty() && regions.iter().all(whole) {
-            return regions.into_iter().map(|(region, _)| region).collect();
-        }
-        assert!(Instant::now() < end, "not repaired: {regions:?}");
-        tokio::time::sleep(Duration::from_millis(500)).await;
-    }
+        let is_repaired = !regions.is_empty() && regions.iter().all(whole);
+        wait::require(is_repaired, || format!("{regions:?}"))
+            .map(|()| regions.into_iter().map(|(region, _)| region).collect())
+    })
+    .await
 }
 
 /// Nobody else writes these keys: what may have been done when a store died is done once more.

@@ -1,7 +1,6 @@
 //! Old versions are collected, by nobody's request, and nobody who may still read misses one.
 
 use std::collections::BTreeMap;
-use std::time::{Duration, Instant};
 
 use crate::common::txn::{Txn, delete, put};
 use crate::common::{Cluster, Options, PATIENCE, answered};
@@ -16,6 +15,7 @@ use flaredb_core::region::Region;
 use flaredb_core::tso::physical_ms;
 use hearth_service::client::{ChannelOptions, channel};
 use prost::Message;
+use test_env::wait;
 
 const KEYS: usize = 12;
 const VERSIONS: usize = 12;
@@ -81,15 +81,11 @@ async fn old_versions_go_and_readers_do_not_notice() {
     for (key, versions) in &history {
         let newest = versions.values().next_back().unwrap();
         // Whoever comes from before hears so once the region has collected, and is never told something wrong.
-        let deadline = Instant::now() + PATIENCE;
-        let late = loop {
-            match db.get(key, running).await {
-                Err(late) => break late,
-                Ok(found) => assert_eq!(found, None, "{key}"),
-            }
-            assert!(Instant::now() < deadline, "`{key}` is not collected");
-            tokio::time::sleep(Duration::from_millis(200)).await;
-        };
+        let late = wait::until_async(&format!("`{key}` is collected"), PATIENCE, async || {
+            let read = db.get(key, running).await;
+            read.map(|found| assert_eq!(found, None, "{key}")).err()
+        })
+        .await;
         assert!(late.abort.contains("too old"), "{late:?}");
         let late = db.prewrite(&put(key, "late"), key, running, 1_000).await;
         assert!(late[0].abort.contains("too old"), "{late:?}");
@@ -146,9 +142,10 @@ async fn kept_for_a_service(cluster: &Cluster, db: &Txn) {
     assert_eq!(stub(600, old).await, old);
     db.write(put("k00", "new")).await;
     // The clock goes on, far beyond the life time of a version.
-    while physical_ms(db.now().await) < physical_ms(old) + 6_000 {
-        tokio::time::sleep(Duration::from_millis(200)).await;
-    }
+    wait::until_async("six seconds pass", PATIENCE, async || {
+        physical_ms(db.now().await) >= physical_ms(old) + 6_000
+    })
+    .await;
     let held = until(cluster, |status| !status.held_by.is_empty()).await;
     assert_eq!(held.held_by, "backup");
     assert!(held.safe_point <= old && held.settled <= old, "{held:?}");
@@ -161,26 +158,23 @@ async fn kept_for_a_service(cluster: &Cluster, db: &Txn) {
 
 /// Waits until the placement driver says this of the keyspace DEFAULT.
 async fn until(cluster: &Cluster, reached: impl Fn(&KeyspaceStatus) -> bool) -> KeyspaceStatus {
-    let (pd, deadline) = (cluster.pd(), Instant::now() + PATIENCE);
-    loop {
+    let pd = cluster.pd();
+    wait::until_async("the keyspace's status", PATIENCE, async || {
         let status = answered(|| pd.status()).await.unwrap();
         let keyspace = status
             .keyspaces
             .into_iter()
             .find(|k| k.name == "DEFAULT")
             .unwrap();
-        if reached(&keyspace) {
-            return keyspace;
-        }
-        assert!(Instant::now() < deadline, "{keyspace:?}");
-        tokio::time::sleep(Duration::from_millis(200)).await;
-    }
+        wait::require(reached(&keyspace), || format!("{keyspace:?}")).map(|()| keyspace)
+    })
+    .await
 }
 
 /// Waits until the regions were measured with so many records of transactions.
 async fn measured(cluster: &Cluster, reached: impl Fn(u64) -> bool) {
-    let (pd, deadline) = (cluster.pd(), Instant::now() + PATIENCE);
-    loop {
+    let pd = cluster.pd();
+    wait::until_async("the number of versions", PATIENCE, async || {
         let status = answered(|| pd.status()).await.unwrap();
         let of = |region: &RegionStatus| {
             let found = Region::decode(region.region.clone()).unwrap();
@@ -188,10 +182,7 @@ async fn measured(cluster: &Cluster, reached: impl Fn(u64) -> bool) {
             (mode == Mode::Txn).then_some(region.keys)
         };
         let versions = status.regions.iter().filter_map(of).sum();
-        if reached(versions) {
-            return;
-        }
-        assert!(Instant::now() < deadline, "{versions} versions");
-        tokio::time::sleep(Duration::from_millis(300)).await;
-    }
+        wait::require(reached(versions), || format!("{versions} versions"))
+    })
+    .await;
 }

@@ -410,7 +410,7 @@ async fn without_the_store_changes_are_refused_and_names_answered() {
     let Some((mut bed, server, callers)) = api_bed().await else {
         return;
     };
-    bed.etcd.kill();
+    bed.chainfire.kill_all();
     let record = json!({"name": "a.p.hearth.internal", "type": "A", "data": "192.0.2.1"});
     let path = "/v1/zones/p.hearth.internal/records";
     let (status, text) = server

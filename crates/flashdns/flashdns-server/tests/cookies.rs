@@ -7,6 +7,7 @@ use std::{
 
 use crate::common::{Bed, PATIENCE, Running, dig_until};
 use flashdns_server::Config;
+use test_env::wait;
 
 /// Longest silence that is taken for the end of the replies.
 const QUIET: Duration = Duration::from_secs(2);
@@ -48,16 +49,12 @@ async fn a_cookie_of_one_server_is_good_at_the_other() {
     let two = serve(&bed, &config(&bed, "two")).await;
     let client = "0102030405060708";
     // Until both have the secret from the store, each makes cookies of its own.
-    let deadline = Instant::now() + PATIENCE;
-    loop {
+    wait::until_async("the servers have the same secret", PATIENCE, async || {
         let made = cookie(&one, client);
         assert_eq!((made.len(), &made[..16]), (48, client));
-        if cookie(&two, &made) == made {
-            break;
-        }
-        assert!(Instant::now() < deadline, "the servers have different secrets");
-        tokio::time::sleep(Duration::from_millis(50)).await;
-    }
+        cookie(&two, &made) == made
+    })
+    .await;
     assert!(two.metric(&bed.pki, "flashdns_cookies_good_total").await >= 1);
     let stored = bed.store.get("/flashdns/v1/cookies").await.unwrap().unwrap();
     assert!(String::from_utf8_lossy(&stored.value).starts_with("{\"version\":1,"));

@@ -3,7 +3,7 @@
 use std::{
     collections::BTreeMap,
     path::Path,
-    time::{Duration, Instant, SystemTime, UNIX_EPOCH},
+    time::{SystemTime, UNIX_EPOCH},
 };
 
 use crate::common::{Answer, Bed, PATIENCE, Running, dig, dig_until, installed};
@@ -12,6 +12,7 @@ use flashdns_server::{Clock, Config, Server};
 use hearth_types::PrincipalId;
 use iam_client::{Authorizer, Node, Role, testing::TestWorld};
 use serde_json::{Value, json};
+use test_env::wait;
 
 const ZONE: &str = "hearth.internal.";
 const REVERSE: &str = "77.10.in-addr.arpa.";
@@ -477,21 +478,17 @@ impl World {
     /// Sets the clock and waits until the keys stand as wanted: `ROLE PHASE`, oldest first.
     async fn at(&self, ahead_s: i64, wanted: &[&str]) -> Value {
         self.clock.set_ahead(ahead_s);
-        let deadline = Instant::now() + PATIENCE;
-        loop {
+        wait::until_async(&format!("the keys are {wanted:?}"), PATIENCE, async || {
             let signed = self.signing().await;
             let keys = signed["keys"].as_array().unwrap();
             let text = |key: &Value, what: &str| key[what].as_str().unwrap().to_owned();
-            let stand = keys
+            let phases = keys
                 .iter()
                 .map(|key| text(key, "role") + " " + &text(key, "phase"));
-            let stand: Vec<String> = stand.collect();
-            if stand == wanted {
-                return signed;
-            }
-            assert!(Instant::now() < deadline, "{stand:?}, not {wanted:?}");
-            tokio::time::sleep(Duration::from_millis(20)).await;
-        }
+            let phases: Vec<String> = phases.collect();
+            wait::require(phases == wanted, || format!("{phases:?}")).map(|()| signed)
+        })
+        .await
     }
 
     async fn note_ds(&self, tag: Option<u64>) {

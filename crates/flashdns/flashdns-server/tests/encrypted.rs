@@ -10,6 +10,7 @@ use std::{
 use crate::common;
 use crate::common::{Bed, Running, dig_until, installed, skip};
 use flashdns_server::{Server, config::FlashDnsConfig};
+use test_env::wait;
 
 struct World {
     bed: Bed,
@@ -175,7 +176,7 @@ async fn an_own_certificate_is_served_and_read_again_when_it_is_renewed() {
         std::fs::write(&path, pem.replace('\n', "\r\n")).unwrap();
         path
     };
-    let foreign = common::Pki::new();
+    let foreign = common::Pki::new("hearth.internal");
     let Some(world) = World::with(|bed, config| config.tls_certificate = Some(install(bed, &foreign))).await
     else {
         return;
@@ -189,11 +190,12 @@ async fn an_own_certificate_is_served_and_read_again_when_it_is_renewed() {
     };
     assert_eq!(verified(), [false; 2], "kdig trusts only the cluster's CA");
     install(&world.bed, &world.bed.pki);
-    let deadline = Instant::now() + common::PATIENCE;
-    while verified() != [true; 2] {
-        assert!(Instant::now() < deadline, "the renewed certificate is not served");
-        tokio::time::sleep(Duration::from_secs(1)).await;
-    }
+    wait::until_async(
+        "the renewed certificate is served",
+        common::PATIENCE,
+        async || verified() == [true; 2],
+    )
+    .await;
     let mut config = world.bed.config(world.bed.data.path().join("other"));
     config.flashdns.tls_certificate = Some(config.tls.cert.clone());
     let error = hearth_service::tasks::chain(&Server::bind(&config).await.unwrap_err()).to_string();

@@ -6,10 +6,10 @@ use std::{
     fs,
     io::{BufRead, BufReader},
     process::{Child, Command, Stdio},
-    time::{Duration, Instant},
+    time::Duration,
 };
 
-use crate::common::{Bed, PATIENCE, dig_until};
+use crate::common::{Bed, dig_until};
 use flashdns_server::{Config, Server};
 use hearth_service::tasks::Tasks;
 
@@ -99,10 +99,7 @@ async fn an_idle_server_is_small_and_sleeps() {
         answer.answer.len() == 1
     })
     .await;
-    let settled = Instant::now();
-    while settled.elapsed() < Duration::from_secs(3) && settled.elapsed() < PATIENCE {
-        tokio::time::sleep(Duration::from_millis(100)).await;
-    }
+    tokio::time::sleep(Duration::from_secs(3)).await;
     let before = idle.sleeps();
     tokio::time::sleep(WINDOW).await;
     let after = idle.sleeps();

@@ -11,7 +11,6 @@ mod files;
 mod forward;
 mod guests;
 mod idle;
-mod members;
 mod powerdns;
 mod powerdns_ids;
 mod primaries;

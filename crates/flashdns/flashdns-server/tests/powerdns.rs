@@ -8,13 +8,13 @@ use std::{
     fmt::Write,
     path::{Path, PathBuf},
     process::{Child, Command, Output, Stdio},
-    time::{Duration, Instant},
 };
 
 use crate::common::{Bed, PATIENCE, Running, dig_until, installed, skip};
 use iam_client::{Node, Role, testing::TestWorld};
 use plasmavmc_dns::names::PublishedName;
 use serde_json::{Value, json};
+use test_env::wait;
 
 const ZONE: &str = "p.hearth.internal.";
 const LOCALHOST: &str = "/api/v1/servers/localhost";
@@ -39,15 +39,15 @@ impl Daemon {
                 .spawn()
                 .unwrap(),
         );
-        let deadline = Instant::now() + PATIENCE;
-        while tokio::net::TcpStream::connect(("127.0.0.1", port)).await.is_err() {
-            let is_running = daemon.0.try_wait().unwrap().is_none();
+        wait::until_async(&format!("{command:?} listens"), PATIENCE, async || {
+            let connected = tokio::net::TcpStream::connect(("127.0.0.1", port)).await;
             assert!(
-                is_running && Instant::now() < deadline,
-                "{command:?} did not start"
+                connected.is_ok() || daemon.0.try_wait().unwrap().is_none(),
+                "{command:?} has exited"
             );
-            tokio::time::sleep(Duration::from_millis(50)).await;
-        }
+            connected
+        })
+        .await;
         daemon
     }
 }

@@ -5,7 +5,6 @@ use std::{
     io::{Read, Write},
     net::{SocketAddr, TcpListener, TcpStream},
     sync::Arc,
-    time::{Duration, Instant},
 };
 
 use crate::common;
@@ -21,6 +20,7 @@ use flashdns_core::{
 use flashdns_server::Config;
 use iam_client::{Node, Role, testing::TestWorld};
 use serde_json::{Value, json};
+use test_env::wait;
 
 const KEY: &str = "shared.example.";
 const SECRET: &str = "c29tZSBzZWNyZXQgdGhhdCB0d28gcGFydGllcyBrbm93";
@@ -79,18 +79,14 @@ impl World {
 
     /// Waits until a zone here is as its primary has it.
     async fn same(&self, zone: &str, primary: &Primary) {
-        let deadline = Instant::now() + PATIENCE;
-        loop {
+        wait::until_async(&format!("{zone} is as on the primary"), PATIENCE, async || {
             let theirs = records(primary.server.address, zone, &["-y", primary.key()]);
             let ours = records(self.server.dns, zone, &[]);
-            if theirs == ours && ours.len() > 2 {
-                return;
-            }
-            if Instant::now() > deadline {
-                assert_eq!(ours, theirs, "{zone}\n{}", primary.server.log());
-            }
-            tokio::time::sleep(Duration::from_millis(50)).await;
-        }
+            wait::require(theirs == ours && ours.len() > 2, || {
+                format!("{ours:?}, not {theirs:?}\n{}", primary.server.log())
+            })
+        })
+        .await;
     }
 }
 
@@ -143,14 +139,13 @@ async fn zones_of_other_servers_are_followed_and_forgotten_when_they_are_too_old
     }
     let able = kinds.iter().filter(|kind| **kind != Kind::Nsd).count();
     // A transfer is counted when it is done, which is after its records are served.
-    let deadline = Instant::now() + PATIENCE;
-    let changes = loop {
-        let changes = world.refreshes("changes").await - before;
-        if changes >= 2 * able as u64 || Instant::now() > deadline {
-            break changes;
-        }
-        tokio::time::sleep(Duration::from_millis(100)).await;
-    };
+    let mut changes = 0;
+    // The assertions below report a timeout.
+    let _ = wait::try_until_async("the changes arrive", PATIENCE, async || {
+        changes = world.refreshes("changes").await - before;
+        changes >= 2 * able as u64
+    })
+    .await;
     println!("{changes} transfers by changes");
     assert!(changes >= 2 * able as u64, "{changes}");
 
@@ -233,15 +228,11 @@ async fn what_cannot_be_copied_is_said() {
     // Nobody is there: that is seen in the list.
     let zone = json!({"name": "a.example", "primaries": ["127.0.0.1:1"]});
     assert_eq!(world.call("POST", "/v1/zones", Some(zone)).await.0, 201);
-    let deadline = Instant::now() + PATIENCE;
-    loop {
+    wait::until_async("the failure is shown", PATIENCE, async || {
         let (_, text) = world.call("GET", "/v1/zones", None).await;
-        if text.contains("cannot connect to 127.0.0.1:1") {
-            break;
-        }
-        assert!(Instant::now() < deadline, "{text}");
-        tokio::time::sleep(Duration::from_millis(50)).await;
-    }
+        wait::require(text.contains("cannot connect to 127.0.0.1:1"), || text)
+    })
+    .await;
     assert!(world.refreshes("failed").await > 0);
     // Who is no primary of a zone is not heard.
     let notify = b"\xbe\xef\x20\0\0\x01\0\0\0\0\0\0\x01a\x07example\0\0\x06\0\x01";

@@ -6,6 +6,8 @@ use std::{
     time::{Duration, Instant},
 };
 
+use test_env::wait;
+
 use crate::common;
 use crate::common::{Bed, dig_until};
 
@@ -110,11 +112,10 @@ async fn greedy_clients_do_not_keep_others_out() {
     );
     drop(idle);
     drop(deaf);
-    let free = Instant::now();
-    while server.metric(&bed.pki, "flashdns_tcp_connections").await > 0 {
-        assert!(free.elapsed() < common::PATIENCE, "connections are left over");
-        tokio::time::sleep(Duration::from_millis(50)).await;
-    }
+    wait::until_async("all connections are closed", common::PATIENCE, async || {
+        server.metric(&bed.pki, "flashdns_tcp_connections").await == 0
+    })
+    .await;
     server.stop().await;
 }
 

@@ -8,7 +8,6 @@ use std::{
 
 use crate::common;
 use crate::common::{Answer, Bed, Dice, PATIENCE, Running, dig_until};
-use crate::members::Members;
 use crate::secondaries;
 use crate::secondaries::{Kind, Primary, Secondary, records};
 use base64::{Engine as _, engine::general_purpose::STANDARD};
@@ -16,6 +15,7 @@ use flashdns_core::tsig::{Algorithm, Key, Signer};
 use flashdns_server::Config;
 use iam_client::{Authorizer, Node, Role, testing::TestWorld};
 use serde_json::{Value, json};
+use test_env::wait;
 
 const DOMAIN: &str = "hearth.internal.";
 const REVERSE: &str = "77.10.in-addr.arpa.";
@@ -74,17 +74,14 @@ impl World {
 
     /// An administrator's request, again and again while the store cannot be asked. Its status.
     async fn change(&self, method: &str, path: &str, body: Option<Value>) -> u16 {
-        let deadline = Instant::now() + PATIENCE;
-        loop {
+        wait::until_async(&format!("{method} {path}"), PATIENCE, async || {
             let call = self
                 .server
                 .call(&self.bed.pki, method, path, Some(&self.root), body.clone());
             let (status, text) = call.await;
-            if status < 500 {
-                return status;
-            }
-            assert!(Instant::now() < deadline, "{status} {text}");
-        }
+            wait::require(status < 500, || format!("{status} {text}")).map(|()| status)
+        })
+        .await
     }
 
     /// Stops the server, does something, and starts it at the same address with the same data.
@@ -349,10 +346,11 @@ async fn every_server_knows_the_changes_before_its_start() {
     let deadline = Instant::now() + PATIENCE;
     for key in ["cookies", "served"] {
         let key = format!("/flashdns/v1/{key}");
-        while world.bed.store.get(&key).await.unwrap().is_none() {
-            assert!(Instant::now() < deadline, "no {key} was written");
-            tokio::time::sleep(Duration::from_millis(20)).await;
-        }
+        let remaining = deadline.saturating_duration_since(Instant::now());
+        wait::until_async(&format!("{key} is written"), remaining, async || {
+            world.bed.store.get(&key).await.unwrap()
+        })
+        .await;
     }
     let brief = publish(&world.bed, world.server.dns, "a", "10.77.0.1").await;
     let first = world.serial(DOMAIN);
@@ -448,10 +446,8 @@ async fn keep(world: &World, number: usize) -> String {
 /// Waits until the secondaries have what the server has.
 fn same(world: &World, servers: &[Secondary]) {
     // A VM that was just published may come between two looks: what counts is that they become equal.
-    let deadline = Instant::now() + PATIENCE;
-    loop {
+    wait::until("the secondaries have the same records", PATIENCE, || {
         let serial = world.serial(DOMAIN);
-        let mut different = None;
         for zone in [DOMAIN, REVERSE] {
             for server in servers {
                 server.wait_for(zone, &serial);
@@ -459,18 +455,16 @@ fn same(world: &World, servers: &[Secondary]) {
                 let ours = records(world.server.dns, zone, &[]);
                 assert!(ours.len() > 2, "{ours:?}");
                 if theirs != ours {
-                    different = Some((server, theirs, ours));
+                    return Err(format!(
+                        "{:?} has {theirs:?}, not {ours:?}\n{}",
+                        server.kind,
+                        server.log()
+                    ));
                 }
             }
         }
-        let Some((server, theirs, ours)) = different else {
-            return;
-        };
-        if Instant::now() > deadline {
-            assert_eq!(theirs, ours, "{:?}:\n{}", server.kind, server.log());
-        }
-        std::thread::sleep(Duration::from_millis(100));
-    }
+        Ok(())
+    });
 }
 
 /// Transfers to a secondary since the server's start: by changes, whole.
@@ -488,10 +482,9 @@ async fn counts(world: &World, server: &Secondary) -> (u64, u64) {
 async fn other_servers_follow_random_edits_by_changes() {
     let kinds: Vec<Kind> = Kind::ALL.into_iter().filter(|kind| kind.is_installed()).collect();
     let addresses: Vec<SocketAddr> = kinds.iter().map(|_| secondaries::address()).collect();
-    let Some(mut bed) = Bed::new() else { return };
-    let mut members = Members::start(&bed.pki);
-    bed.move_to(members.ports.clone());
-    let world = World::on(bed, &addresses, &["127.0.0.0/8"], None).await;
+    let Some(bed) = Bed::with_members(3) else { return };
+    let mut world = World::on(bed, &addresses, &["127.0.0.0/8"], None).await;
+    let mut kills = 0;
     let mut dice = Dice::new();
     for _ in 0..20 {
         edit(&world, &mut dice).await;
@@ -517,7 +510,8 @@ async fn other_servers_follow_random_edits_by_changes() {
     let (edits, mut kept) = (test_env::size(60_usize, 1000), Vec::new());
     for round in 0..edits {
         if round % KILL_EVERY == KILL_EVERY / 2 {
-            members.kill_leader(&world.bed.store).await;
+            world.bed.chainfire.restart_leader(&world.bed.store).await;
+            kills += 1;
         }
         edit(&world, &mut dice).await;
         if round % 5 == 0 {
@@ -534,7 +528,7 @@ async fn other_servers_follow_random_edits_by_changes() {
         kept.iter().all(|line| zone.contains(line)),
         "something acknowledged is gone: {zone:#?}"
     );
-    println!("{edits} edits, {} leaders of the store killed", members.kills);
+    println!("{edits} edits, {kills} leaders of the store killed");
     for server in &servers {
         let (changes, whole) = counts(&world, server).await;
         for line in server

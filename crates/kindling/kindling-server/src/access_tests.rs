@@ -163,7 +163,7 @@ async fn a_certificate_is_reissued_only_to_its_machine() {
         let minute_ago = SystemTime::now() - Duration::from_secs(60);
         authority.sign_csr(&csr, &request, minute_ago).unwrap()
     };
-    let own = &chainfire.authority;
+    let own = &chainfire.pki.authority;
     let foreign = Authority::create(DOMAIN, SystemTime::now()).unwrap();
     let valid = sign(own, "node/node02", MACHINE, HOUR_S);
     let expired = sign(own, "node/node02", MACHINE, 30);

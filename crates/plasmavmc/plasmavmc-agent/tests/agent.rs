@@ -21,9 +21,10 @@ use plasmavmc_client::agent::{
     Action, Assignment, ConsoleChunk, ImageRef, Nic, OpenConsole, Power, Reset, VmSpec, VmState, action,
     hub_message,
 };
+use test_env::wait;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpStream, UdpSocket, UnixStream};
-use tokio::time::{sleep, timeout};
+use tokio::time::timeout;
 
 const BOOT_LIMIT: Duration = Duration::from_secs(100);
 const VM: &str = "0190a1b2-0000-7000-8000-00000000000a";
@@ -212,7 +213,6 @@ impl Viewer {
 }
 
 async fn echo_until_answered(address: Ipv4Addr, port: u16) {
-    let started = Instant::now();
     let echo = async || -> std::io::Result<[u8; 6]> {
         let mut stream = TcpStream::connect((address, port)).await?;
         stream.write_all(b"hello\n").await?;
@@ -220,13 +220,16 @@ async fn echo_until_answered(address: Ipv4Addr, port: u16) {
         stream.read_exact(&mut answer).await?;
         Ok(answer)
     };
-    loop {
-        match timeout(Duration::from_secs(3), echo()).await {
-            Ok(Ok(answer)) => return assert_eq!(&answer, b"hello\n"),
-            other => assert!(started.elapsed() < Duration::from_secs(40), "no echo: {other:?}"),
-        }
-        sleep(Duration::from_millis(200)).await;
-    }
+    let answer = wait::until_async(
+        "the guest echoes",
+        Duration::from_secs(40),
+        async || match timeout(Duration::from_secs(3), echo()).await {
+            Ok(Ok(answer)) => Ok(answer),
+            other => Err(format!("{other:?}")),
+        },
+    )
+    .await;
+    assert_eq!(&answer, b"hello\n");
 }
 
 async fn control(data_dir: &Path, request: &str) -> String {
@@ -535,21 +538,18 @@ async fn guest_is_kept_in_its_place(viewer: &mut Viewer, resolver: UdpSocket) {
     let shown = viewer.until("code 1\r\n").await;
     assert!(!shown.contains("code 0"), "{shown}");
     // Nor can it speak under another address.
-    let dropped = async {
-        loop {
-            let counters = Command::new("nft").args(["list", "counters"]).output().unwrap();
-            let counters = String::from_utf8_lossy(&counters.stdout).into_owned();
-            let mut lines = counters.lines().skip_while(|line| !line.contains("_source {"));
-            if lines.nth(1).is_some_and(|l| !l.contains("packets 0 ")) {
-                return;
-            }
-            sleep(Duration::from_millis(100)).await;
-        }
-    };
     viewer
         .say("ip addr add 10.77.0.99/32 dev eth0; ping -c 2 -W 1 -I 10.77.0.99 10.77.0.1\n")
         .await;
-    timeout(Duration::from_secs(20), dropped)
-        .await
-        .expect("no packet with a foreign address was dropped");
+    wait::until_async(
+        "a packet with a foreign address is dropped",
+        Duration::from_secs(20),
+        async || {
+            let counters = Command::new("nft").args(["list", "counters"]).output().unwrap();
+            let counters = String::from_utf8_lossy(&counters.stdout).into_owned();
+            let mut lines = counters.lines().skip_while(|line| !line.contains("_source {"));
+            lines.nth(1).is_some_and(|line| !line.contains("packets 0 "))
+        },
+    )
+    .await;
 }

@@ -5,13 +5,14 @@ use std::io::{Read, Write};
 use std::os::unix::net::UnixStream;
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use plasmavmc_hypervisor::Boot;
 use plasmavmc_hypervisor::firecracker::Request;
 use plasmavmc_hypervisor::firecracker::plan::requests;
 use plasmavmc_hypervisor::{DiskSpec, ImageFormat, MachineId, MachineSpec, NetBackend, NicSpec};
 use serde_json::{Value, json};
+use test_env::wait;
 
 /// One process of the imitation; ended with its owner.
 struct Imitation {
@@ -33,11 +34,9 @@ impl Imitation {
             .spawn()
             .unwrap();
         let this = Self { child, dir };
-        let started = Instant::now();
-        while UnixStream::connect(this.socket()).is_err() {
-            assert!(started.elapsed() < Duration::from_secs(30), "it does not come up");
-            std::thread::sleep(Duration::from_millis(10));
-        }
+        wait::until("it listens", Duration::from_secs(30), || {
+            UnixStream::connect(this.socket())
+        });
         this
     }
 

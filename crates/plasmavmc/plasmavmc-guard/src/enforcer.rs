@@ -127,15 +127,9 @@ mod tests {
     }
 
     fn wait_for(child: &Child, wanted: char) {
-        let begin = Instant::now();
-        while state(child) != wanted {
-            assert!(
-                begin.elapsed() < Duration::from_secs(20),
-                "it is {}",
-                state(child)
-            );
-            std::thread::sleep(Duration::from_millis(10));
-        }
+        test_env::wait::until(&format!("its state is {wanted}"), Duration::from_secs(20), || {
+            state(child) == wanted
+        });
     }
 
     #[test]

@@ -12,9 +12,10 @@ use plasmavmc_hypervisor::{
     HypervisorError, ImageFormat, KvmBackend, Machine, MachineId, MachineSpec, NetBackend, NicSpec,
     Preference, RunState,
 };
+use test_env::wait;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
-use tokio::time::{sleep, timeout};
+use tokio::time::timeout;
 
 /// A guest under TCG on a machine that builds other things at the same time.
 const BOOT_LIMIT: Duration = Duration::from_secs(90);
@@ -95,14 +96,16 @@ async fn echo(address: Ipv4Addr) -> std::io::Result<Vec<u8>> {
 
 /// QEMU accepts connections before the guest listens: tried again until one is answered.
 async fn echo_until_answered(address: Ipv4Addr) {
-    let started = Instant::now();
-    loop {
-        match timeout(Duration::from_secs(5), echo(address)).await {
-            Ok(Ok(answer)) => return assert_eq!(answer, b"hello guest\n"),
-            other => assert!(started.elapsed() < Duration::from_secs(30), "no echo: {other:?}"),
-        }
-        sleep(Duration::from_millis(100)).await;
-    }
+    let answer = wait::until_async(
+        "the guest echoes",
+        Duration::from_secs(30),
+        async || match timeout(Duration::from_secs(5), echo(address)).await {
+            Ok(Ok(answer)) => Ok(answer),
+            other => Err(format!("{other:?}")),
+        },
+    )
+    .await;
+    assert_eq!(answer, b"hello guest\n");
 }
 
 fn sum(path: &Path) -> String {

@@ -1,9 +1,10 @@
 //! A live migration loses no write to memory, also under an emulator that needs padded memory for that.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use plasmavmc_hypervisor::kvm::volume_file;
 use plasmavmc_hypervisor::{Hypervisor, ImageFormat, Machine, Passage};
+use test_env::wait;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::{sleep, timeout};
 
@@ -87,11 +88,10 @@ async fn no_write_is_lost_while_memory_is_copied() {
         }
     }
     drop(into);
-    let begin = Instant::now();
-    while !matches!(target.passage().await.unwrap(), Passage::Complete { .. }) {
-        assert!(begin.elapsed() < LIMIT, "it does not arrive");
-        sleep(Duration::from_millis(10)).await;
-    }
+    wait::until_async("the guest arrives", LIMIT, async || {
+        matches!(target.passage().await.unwrap(), Passage::Complete { .. })
+    })
+    .await;
     source.end().await.unwrap();
     target.resume().await.unwrap();
     // The first verdict may be of a round that began before the guest was stopped.

@@ -3,7 +3,7 @@
 use std::fs;
 use std::path::Path;
 use std::process::Command;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use plasmavmc_hypervisor::kvm::{firmware, state_files};
 use plasmavmc_hypervisor::{
@@ -11,6 +11,7 @@ use plasmavmc_hypervisor::{
     MachineSpec, Medium,
 };
 use serde_json::json;
+use test_env::wait;
 
 use crate::sweep::Sweep;
 
@@ -21,15 +22,15 @@ const UNSIGNED: &str = "/boot/ipxe.efi";
 const BOOT_LIMIT: Duration = Duration::from_secs(600);
 
 async fn shown_until(machine: &dyn Machine, marker: &str) -> String {
-    let begin = Instant::now();
-    loop {
+    wait::until_async(&format!("the console shows `{marker}`"), BOOT_LIMIT, async || {
         let shown = String::from_utf8_lossy(&machine.console_history(64 << 10).unwrap()).into_owned();
         if shown.contains(marker) {
-            return shown;
+            Ok(shown)
+        } else {
+            Err(shown)
         }
-        assert!(begin.elapsed() < BOOT_LIMIT, "no `{marker}` in time: {shown}");
-        tokio::time::sleep(Duration::from_millis(100)).await;
-    }
+    })
+    .await
 }
 
 fn unsigned_cd(directory: &Path) -> Medium {

@@ -12,6 +12,7 @@ use plasmavmc_hypervisor::{
     Passage, VolumeDisk, tap,
 };
 use serde_json::json;
+use test_env::wait;
 use tokio::io::AsyncWriteExt;
 use tokio::time::sleep;
 
@@ -227,15 +228,12 @@ async fn user_mode_networking_keeps_only_the_capability_for_its_low_ports() {
 }
 
 async fn crash(machine: &mut dyn Machine) -> &'static str {
-    let begin = Instant::now();
-    loop {
-        if let Some(reason) = machine.status().await.unwrap().crash_reason() {
-            assert_eq!(machine.end().await.unwrap(), Ended::Crashed);
-            return reason;
-        }
-        assert!(begin.elapsed() < LIMIT, "no crash was reported");
-        sleep(Duration::from_millis(50)).await;
-    }
+    let reason = wait::until_async("a crash is reported", LIMIT, async || {
+        machine.status().await.unwrap().crash_reason()
+    })
+    .await;
+    assert_eq!(machine.end().await.unwrap(), Ended::Crashed);
+    reason
 }
 
 /// Live-migrates a guest that boots from a volume.
@@ -246,11 +244,10 @@ async fn migrate(shell: Shell, to: &KvmBackend, spec: &MachineSpec) -> Shell {
         .await
         .unwrap();
     drop(into);
-    let begin = Instant::now();
-    while !matches!(target.passage().await.unwrap(), Passage::Complete { .. }) {
-        assert!(begin.elapsed() < LIMIT, "it does not arrive");
-        sleep(Duration::from_millis(10)).await;
-    }
+    wait::until_async("the guest arrives", LIMIT, async || {
+        matches!(target.passage().await.unwrap(), Passage::Complete { .. })
+    })
+    .await;
     target.resume().await.unwrap();
     source.end().await.unwrap();
     let console = target.console().await.unwrap();

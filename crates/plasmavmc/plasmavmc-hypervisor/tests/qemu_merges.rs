@@ -16,6 +16,7 @@ use plasmavmc_hypervisor::{
     MachineSpec,
 };
 use serde_json::{Value, json};
+use test_env::wait;
 use tokio::time::sleep;
 
 use crate::monitor;
@@ -138,11 +139,10 @@ impl Fixture {
     }
 
     async fn job_is(&self, status: &str) {
-        let begin = Instant::now();
-        while self.qmp("query-jobs", json!({}))[0]["status"] != status {
-            assert!(begin.elapsed() < LIMIT, "the job is never {status}");
-            sleep(Duration::from_millis(5)).await;
-        }
+        wait::until_async(&format!("the job is {status}"), LIMIT, async || {
+            self.qmp("query-jobs", json!({}))[0]["status"] == status
+        })
+        .await;
     }
 
     async fn kill(&self) {
@@ -180,10 +180,11 @@ pub(crate) async fn merge_all(machine: &mut dyn Machine, disk: &LayeredDisk) {
             continue;
         }
         assert!(layers.begin_merge(disk, &step).await.unwrap());
-        while !layers.merge_is_done().await.unwrap() {
-            assert!(begin.elapsed() < LIMIT, "the merge does not end");
-            sleep(Duration::from_millis(10)).await;
-        }
+        let remaining = LIMIT.saturating_sub(begin.elapsed());
+        wait::until_async("the merge ends", remaining, async || {
+            layers.merge_is_done().await.unwrap()
+        })
+        .await;
     }
 }
 

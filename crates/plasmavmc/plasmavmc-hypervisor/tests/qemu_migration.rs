@@ -5,7 +5,6 @@ use std::fs;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::time::{Duration, Instant};
 
 use crate::shell::{LIMIT, Shell};
 use crate::sweep;
@@ -15,7 +14,7 @@ use plasmavmc_hypervisor::{
     Accelerator, AcceleratorKind, DiskId, DiskSpec, Hypervisor, ImageFormat, KvmBackend, Machine, MachineId,
     MachineSpec, Passage, RunState, VolumeDisk,
 };
-use tokio::time::sleep;
+use test_env::wait;
 
 const MIB: u64 = 1 << 20;
 /// Counts, in memory and on the disk, as fast as the disk takes it.
@@ -101,11 +100,10 @@ async fn over(from: &mut dyn Machine, to: &Host, spec: &MachineSpec) -> (Box<dyn
     let mut out = from.send().await.unwrap();
     tokio::io::copy(&mut out, &mut into).await.unwrap();
     drop(into);
-    let begin = Instant::now();
-    while !matches!(machine.passage().await.unwrap(), Passage::Complete { .. }) {
-        assert!(begin.elapsed() < LIMIT, "it does not arrive");
-        sleep(Duration::from_millis(10)).await;
-    }
+    wait::until_async("the guest arrives", LIMIT, async || {
+        matches!(machine.passage().await.unwrap(), Passage::Complete { .. })
+    })
+    .await;
     let sent = from.passage().await.unwrap();
     assert!(matches!(sent, Passage::Complete { .. }), "{sent:?}");
     for machine in [from, &mut *machine] {
@@ -121,10 +119,7 @@ async fn count(shell: &mut Shell) -> u64 {
 
 /// The counter goes on, and the disk has what the guest has written.
 async fn goes_on(shell: &mut Shell, before: u64) {
-    let begin = Instant::now();
-    while count(shell).await <= before {
-        assert!(begin.elapsed() < LIMIT, "it does not count any more");
-    }
+    wait::until_async("the guest counts on", LIMIT, async || count(shell).await > before).await;
     let on_disk = shell
         .run("echo 3 >/proc/sys/vm/drop_caches; cat /data/count")
         .await;
@@ -228,11 +223,10 @@ async fn a_guest_goes_to_another_host_and_back_and_writes_all_the_time() {
     let (machine, into) = a.backend.receive(&third, &portrait).await.unwrap();
     let out = shell.machine.send().await.unwrap();
     drop((into, out, machine));
-    let begin = Instant::now();
-    while !matches!(shell.machine.passage().await.unwrap(), Passage::Failed(_)) {
-        assert!(begin.elapsed() < LIMIT, "it does not notice");
-        sleep(Duration::from_millis(20)).await;
-    }
+    wait::until_async("the migration fails", LIMIT, async || {
+        matches!(shell.machine.passage().await.unwrap(), Passage::Failed(_))
+    })
+    .await;
     shell.machine.stay().await.unwrap();
     before = count(&mut shell).await;
     goes_on(&mut shell, before).await;
@@ -240,18 +234,15 @@ async fn a_guest_goes_to_another_host_and_back_and_writes_all_the_time() {
     b.backend.delete(&third.id).await.unwrap();
     assert_eq!(writers(&first.disk.image), 0);
     // A process is gone a moment before the last of its threads lets go of the lock.
-    let begin = Instant::now();
-    let checked = loop {
+    let checked = wait::until_async("the image is unlocked", LIMIT, async || {
         let checked = Command::new("qemu-img")
             .arg("check")
             .arg(&first.disk.image)
             .output()
             .unwrap();
-        let locked = String::from_utf8_lossy(&checked.stderr).contains("lock");
-        if !locked || begin.elapsed() > LIMIT {
-            break checked;
-        }
-        sleep(Duration::from_millis(50)).await;
-    };
+        let is_locked = String::from_utf8_lossy(&checked.stderr).contains("lock");
+        (!is_locked).then_some(checked)
+    })
+    .await;
     assert!(checked.status.success(), "{checked:?}");
 }

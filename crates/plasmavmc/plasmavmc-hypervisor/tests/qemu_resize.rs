@@ -1,10 +1,8 @@
 //! Hot-plug with real QEMUs. The machines have nothing to boot: `tests/functional/vm_update.rs` looks from inside a guest.
 
-use std::time::{Duration, Instant};
-
 use plasmavmc_hypervisor::kvm::volume_file;
 use plasmavmc_hypervisor::{Adopted, HotplugLimits, Hypervisor, MachineSize, MachineSpec, Passage};
-use tokio::time::sleep;
+use test_env::wait;
 
 use crate::qemu_migration::{Host, spec};
 use crate::shell::LIMIT;
@@ -34,11 +32,10 @@ async fn what_was_hot_plugged_survives_adoption_and_migration() {
     let [source, target] = ["a", "b"].map(|name| Host::new(dir.path(), name).backend);
     let mut machine = source.start(&first).await.unwrap();
     // QEMU lists the disk behind a root port only once the firmware has configured the port.
-    let started = Instant::now();
-    while let Err(error) = machine.portrait().await {
-        assert!(started.elapsed() < LIMIT, "{error}");
-        sleep(Duration::from_millis(50)).await;
-    }
+    wait::until_async("the machine can be described", LIMIT, async || {
+        machine.portrait().await
+    })
+    .await;
     machine.pause().await.unwrap();
     for (wanted, reached) in [
         (size(2, 256), size(2, 256)),
@@ -69,11 +66,10 @@ async fn what_was_hot_plugged_survives_adoption_and_migration() {
         .await
         .unwrap();
     drop(into);
-    let begin = Instant::now();
-    while !matches!(arrived.passage().await.unwrap(), Passage::Complete { .. }) {
-        assert!(begin.elapsed() < LIMIT, "it does not arrive");
-        sleep(Duration::from_millis(10)).await;
-    }
+    wait::until_async("the guest arrives", LIMIT, async || {
+        matches!(arrived.passage().await.unwrap(), Passage::Complete { .. })
+    })
+    .await;
     machine.end().await.unwrap();
     assert_eq!(arrived.size().await.unwrap(), Some(size(3, 512)));
     arrived.resize(size(4, 640)).await.unwrap();

@@ -13,6 +13,7 @@ use plasmavmc_hypervisor::{
     Accelerator, AcceleratorKind, DiskId, DiskSpec, Hypervisor, ImageFormat, KvmBackend, MachineId,
     MachineSpec, VolumeDisk,
 };
+use test_env::wait;
 use tokio::time::sleep;
 
 const MIB: u64 = 1 << 20;
@@ -48,19 +49,15 @@ pub(crate) fn spec(name: &str, image: &Path, volumes: Vec<VolumeDisk>) -> Machin
 impl Shell {
     /// The guest's name of the disk with this serial number, as soon as it has one.
     async fn disk(&mut self, id: &DiskId) -> String {
-        let begin = Instant::now();
-        loop {
-            let look = format!(
-                "for d in /sys/block/vd*; do [ \"$(cat $d/serial)\" = {} ] && echo ${{d##*/}}; done",
-                id.serial()
-            );
+        let look = format!(
+            "for d in /sys/block/vd*; do [ \"$(cat $d/serial)\" = {} ] && echo ${{d##*/}}; done",
+            id.serial()
+        );
+        wait::until_async("the guest sees the disk", LIMIT, async || {
             let found = self.run(&look).await;
-            if !found.is_empty() {
-                return found;
-            }
-            assert!(begin.elapsed() < LIMIT, "the guest does not see the disk");
-            sleep(Duration::from_millis(200)).await;
-        }
+            (!found.is_empty()).then_some(found)
+        })
+        .await
     }
 
     pub(crate) async fn unplugged(&mut self, id: &DiskId) {
@@ -134,10 +131,10 @@ async fn a_volume_comes_grows_goes_and_another_guest_reads_it() {
     ))
     .await;
     a.machine.grow(&id, 24 * MIB).await.unwrap();
-    let begin = Instant::now();
-    while a.run(&format!("cat /sys/block/{name}/size")).await != (24 * MIB / 512).to_string() {
-        assert!(begin.elapsed() < LIMIT, "the guest does not see the new size");
-    }
+    wait::until_async("the guest sees the new size", LIMIT, async || {
+        a.run(&format!("cat /sys/block/{name}/size")).await == (24 * MIB / 512).to_string()
+    })
+    .await;
 
     // Nobody else can open it meanwhile: neither a QEMU nor whoever makes volumes larger.
     let second = spec("b", &image, vec![disk.clone()]);
@@ -161,10 +158,10 @@ async fn a_volume_comes_grows_goes_and_another_guest_reads_it() {
     ))
     .await;
     let begin = Instant::now();
-    while !a.machine.copied(&id).await.unwrap() {
-        assert!(begin.elapsed() < LIMIT, "the copy does not end");
-        sleep(Duration::from_millis(50)).await;
-    }
+    wait::until_async("the copy ends", LIMIT, async || {
+        a.machine.copied(&id).await.unwrap()
+    })
+    .await;
     println!("copied after {:.2} s", begin.elapsed().as_secs_f64());
     a.machine.plug(&copy).await.unwrap();
     let copied = a.disk(&copy.id).await;

@@ -310,3 +310,9 @@ pub(crate) fn assert_released_clients_read(schema: &str, settings: &Value) {
         );
     }
 }
+
+#[test]
+#[ignore = "entry point of a child process"]
+fn child() {
+    test_cluster::child::run_chainfire();
+}

@@ -2,8 +2,10 @@
 
 use std::fs::File;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
-use std::time::{Duration, Instant};
+use std::process::Command;
+use std::time::Duration;
+
+use test_env::wait;
 
 /// Every wait ends by then, on a machine that does much else.
 pub(super) const PATIENCE: Duration = Duration::from_secs(180);
@@ -24,43 +26,37 @@ pub(super) fn program(name: &str) -> Option<Command> {
     Some(command)
 }
 
-pub(super) struct Process {
-    child: Child,
-    log: PathBuf,
-}
+/// How long a program has to exit after SIGTERM.
+const STOP_LIMIT: Duration = Duration::from_secs(5);
+
+pub(super) struct Process(testkit::process::Process);
 
 impl Process {
     /// Starts the command in `dir`, which also gets its log.
     pub(super) fn spawn(command: &mut Command, dir: &Path) -> Self {
-        let log = dir.join(
-            Path::new(command.get_program())
-                .with_extension("log")
-                .file_name()
-                .unwrap(),
-        );
-        let file = File::create(&log).unwrap();
-        command
-            .current_dir(dir)
-            .stdin(Stdio::null())
-            .stdout(file.try_clone().unwrap())
-            .stderr(file);
-        Self {
-            child: command.spawn().unwrap(),
-            log,
-        }
+        let name = Path::new(command.get_program()).file_name().unwrap();
+        let name = name.to_string_lossy().into_owned();
+        let log = dir.join(format!("{name}.log"));
+        File::create(&log).unwrap();
+        command.current_dir(dir);
+        Self(testkit::process::Process::spawn(&name, command, &log).unwrap())
     }
 
     pub(super) fn log(&self) -> String {
-        std::fs::read_to_string(&self.log).unwrap()
+        self.0.log()
     }
 
+    /// Fails at once if the program exits.
     pub(super) async fn wait_for(&mut self, what: &str, mut is_done: impl AsyncFnMut() -> bool) {
-        let begun = Instant::now();
-        while !is_done().await {
-            assert_eq!(self.child.try_wait().unwrap(), None, "it exited before {what}");
-            assert!(begun.elapsed() < PATIENCE, "still waiting for {what}");
-            tokio::time::sleep(Duration::from_millis(100)).await;
-        }
+        wait::until_async(what, PATIENCE, async || {
+            let is_done = is_done().await;
+            assert!(
+                is_done || self.0.ended().unwrap().is_none(),
+                "it exited before {what}"
+            );
+            is_done
+        })
+        .await;
     }
 
     pub(super) async fn wait_for_port(&mut self, port: u16) {
@@ -69,35 +65,17 @@ impl Process {
     }
 
     pub(super) async fn succeeds(mut self) {
-        let begun = Instant::now();
-        while self.child.try_wait().unwrap().is_none() {
-            assert!(begun.elapsed() < PATIENCE, "it does not exit");
-            tokio::time::sleep(Duration::from_millis(50)).await;
-        }
-        assert!(self.child.wait().unwrap().success());
+        let status = wait::until_async("its exit", PATIENCE, async || self.0.ended().unwrap()).await;
+        assert!(status.success());
     }
 }
 
 impl Drop for Process {
     fn drop(&mut self) {
         if std::thread::panicking() {
-            let log = self.log();
-            let lines: Vec<&str> = log.lines().collect();
-            eprintln!(
-                "--- {}\n{}",
-                self.log.display(),
-                lines[lines.len().saturating_sub(30)..].join("\n")
-            );
+            eprintln!("--- {}\n{}", self.0.name(), self.0.log_tail());
         }
         // SIGTERM first: Apache removes its semaphores, and the others stop their children.
-        if matches!(self.child.try_wait(), Ok(None)) {
-            let _ = Command::new("kill").arg(self.child.id().to_string()).status();
-        }
-        let begun = Instant::now();
-        while matches!(self.child.try_wait(), Ok(None)) && begun.elapsed() < Duration::from_secs(5) {
-            std::thread::sleep(Duration::from_millis(20));
-        }
-        let _ = self.child.kill();
-        let _ = self.child.wait();
+        let _ = self.0.terminate(STOP_LIMIT);
     }
 }

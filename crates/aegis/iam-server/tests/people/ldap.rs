@@ -1,9 +1,10 @@
 //! Sign-in and synchronization against Debian's OpenLDAP server.
 
 use std::process::Stdio;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use serde_json::{Value, json};
+use test_env::wait;
 use tokio::io::AsyncWriteExt as _;
 use tokio::process::{Child, Command};
 
@@ -68,17 +69,9 @@ impl Slapd {
         command
             .args(["-d", "0", "-h", &format!("{url} {tls_url}"), "-f"])
             .arg(dir.path().join("slapd.conf"));
-        let (process, started) = (command.kill_on_drop(true).spawn().unwrap(), Instant::now());
-        while tokio::net::TcpStream::connect(("127.0.0.1", ports[0]))
-            .await
-            .is_err()
-        {
-            assert!(
-                started.elapsed() < Duration::from_secs(60),
-                "slapd does not start"
-            );
-            tokio::time::sleep(Duration::from_millis(20)).await;
-        }
+        let process = command.kill_on_drop(true).spawn().unwrap();
+        let connect = async || tokio::net::TcpStream::connect(("127.0.0.1", ports[0])).await;
+        wait::until_async("slapd listens", Duration::from_secs(60), connect).await;
         let slapd = Self {
             process,
             _dir: dir,

@@ -2,9 +2,10 @@
 
 use std::path::Path;
 use std::process::{Command, Stdio};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use serde_json::json;
+use test_env::wait;
 
 use super::ldap::{set_pinned, sync};
 use super::{Api, sign_in};
@@ -100,17 +101,9 @@ async fn in_namespace() {
         "--debug-stdout",
         "--model=single",
     ]);
-    let (mut samba, started) = (
-        samba.stdin(Stdio::null()).kill_on_drop(true).spawn().unwrap(),
-        Instant::now(),
-    );
-    while tokio::net::TcpStream::connect("127.0.0.1:636").await.is_err() {
-        assert!(
-            started.elapsed() < Duration::from_secs(180),
-            "Samba does not start"
-        );
-        tokio::time::sleep(Duration::from_millis(100)).await;
-    }
+    let mut samba = samba.stdin(Stdio::null()).kill_on_drop(true).spawn().unwrap();
+    let connect = async || tokio::net::TcpStream::connect("127.0.0.1:636").await;
+    wait::until_async("Samba listens", Duration::from_secs(180), connect).await;
 
     let (server, root) = bootstrapped().await;
     let api = Api(&server, &root);

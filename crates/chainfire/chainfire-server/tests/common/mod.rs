@@ -1,7 +1,4 @@
-//! A cluster of member processes on loopback, with its own certificate authority.
-//!
-//! A member's process is this test binary itself, started again with [`MEMBER_CONFIG`] set: so it is always built from
-//! the code under test.
+//! A cluster of `test_cluster`'s members that can grow, with faulty disks, planted bugs and etcdctl.
 #![allow(
     dead_code,
     unreachable_pub,
@@ -15,140 +12,23 @@
 pub mod disk;
 
 use std::{
-    net::Ipv4Addr,
-    os::unix::process::CommandExt,
-    path::{Path, PathBuf},
-    process::{Child, Command, Stdio},
-    time::{Duration, SystemTime},
+    path::PathBuf,
+    process::{Command, Stdio},
+    time::Duration,
 };
 
 use chainfire_client::{Client, ClientConfig};
-use hearth_service::{
-    config::TlsConfig,
-    pki::{Authority, LEAF_LIFETIME, LeafRequest},
-    tls::Identity,
-};
-use tokio::time::{Instant, sleep};
+use hearth_service::config::TlsConfig;
+pub use test_cluster::Member;
+use test_cluster::Pki;
+use test_env::wait;
 
 /// Longest wait for anything in a test.
 pub const PATIENCE: Duration = Duration::from_secs(60);
 
-pub struct Member {
-    pub name: String,
-    pub client: String,
-    pub peer: String,
-    pub dir: PathBuf,
-    /// A bug that the member is to have.
-    bug: Option<String>,
-    /// More of its environment, from its next start on.
-    pub environment: Vec<(String, String)>,
-    /// Another release's `hearthd` that it runs, from its next start on.
-    pub release: Option<PathBuf>,
-    child: Option<Child>,
-}
-
-/// The `hearthd` that members run instead of this program, for figures of an optimised build.
-fn given_hearthd() -> Option<PathBuf> {
-    std::env::var_os("HEARTH_TEST_HEARTHD").map(PathBuf::from)
-}
-
-impl Member {
-    /// SIGKILL, as a power cut for the process.
-    pub fn kill(&mut self) {
-        if let Some(child) = self.child.take() {
-            test_env::kill(child);
-        }
-    }
-
-    pub fn signal(&self, signal: nix::sys::signal::Signal) {
-        let pid = self.child.as_ref().unwrap().id();
-        nix::sys::signal::kill(nix::unistd::Pid::from_raw(pid.cast_signed()), signal).unwrap();
-    }
-
-    /// Also the Unix group that it runs in, by which an island knows its packets.
-    pub fn peer_port(&self) -> u16 {
-        self.peer.parse::<std::net::SocketAddr>().unwrap().port()
-    }
-
-    pub fn pid(&self) -> u32 {
-        self.child.as_ref().unwrap().id()
-    }
-
-    /// Whether its process has not ended.
-    pub fn is_running(&mut self) -> bool {
-        self.child
-            .as_mut()
-            .is_some_and(|child| child.try_wait().unwrap().is_none())
-    }
-
-    pub fn start(&mut self) {
-        let log = std::fs::File::options()
-            .create(true)
-            .append(true)
-            .open(self.dir.join("log"))
-            .unwrap();
-        let config = self.dir.join("conf.toml");
-        let mut command = match &self.release {
-            Some(hearthd) => {
-                let mut command = Command::new(hearthd);
-                command.args(["chainfire", "--config"]).arg(config);
-                command
-            }
-            None => program(&config),
-        };
-        if nix::unistd::geteuid().is_root() {
-            command.gid(self.peer_port().into());
-        }
-        let child = command
-            .envs(self.bug.as_ref().map(|bug| (MEMBER_BUG, bug)))
-            .envs(self.environment.iter().cloned())
-            .stdout(log.try_clone().unwrap())
-            .stderr(log)
-            .stdin(Stdio::null())
-            .spawn()
-            .unwrap();
-        self.child = Some(child);
-    }
-
-    /// Runs it to its end, for starts that must fail; exit code and what it said.
-    pub fn run_to_end(&self) -> (Option<i32>, String) {
-        let out = program(&self.dir.join("conf.toml")).output().unwrap();
-        let text = [out.stdout, out.stderr].concat();
-        (out.status.code(), String::from_utf8_lossy(&text).into_owned())
-    }
-
-    /// Waits until its process has ended by itself; what it said.
-    pub async fn ended(&mut self) -> String {
-        let name = self.name.clone();
-        eventually(&format!("{name} ends"), async || {
-            self.child
-                .as_mut()
-                .is_none_or(|child| child.try_wait().unwrap().is_some())
-        })
-        .await;
-        self.child = None;
-        self.log()
-    }
-
-    pub fn runs(&self) -> bool {
-        self.child.is_some()
-    }
-
-    pub fn log(&self) -> String {
-        std::fs::read_to_string(self.dir.join("log")).unwrap_or_default()
-    }
-}
-
-impl Drop for Member {
-    fn drop(&mut self) {
-        self.kill();
-    }
-}
-
 pub struct Cluster {
     pub members: Vec<Member>,
-    authority: Authority,
-    dir: tempfile::TempDir,
+    pki: Pki,
 }
 
 impl Cluster {
@@ -164,7 +44,7 @@ impl Cluster {
 
     /// The same, with the data in a folder and members with a planted bug.
     pub async fn start_in(dir: tempfile::TempDir, count: usize, more: &str, bug: Option<&str>) -> Cluster {
-        Cluster::start_release(dir, count, more, bug, given_hearthd()).await
+        Cluster::start_release(dir, count, more, bug, None).await
     }
 
     /// The same, run by another release's `hearthd`.
@@ -175,33 +55,22 @@ impl Cluster {
         bug: Option<&str>,
         release: Option<PathBuf>,
     ) -> Cluster {
-        let authority = Authority::create("hearth.internal", SystemTime::now()).unwrap();
         let mut cluster = Cluster {
             members: Vec::new(),
-            authority,
-            dir,
+            pki: Pki::in_folder(dir, "hearth.internal"),
         };
-        let ports = free_ports(2 * count);
-        for (n, pair) in ports.chunks(2).enumerate() {
-            let name = format!("m{n}");
-            let member_dir = cluster.dir.path().join(&name);
-            std::fs::create_dir(&member_dir).unwrap();
-            cluster.members.push(Member {
-                name,
-                client: format!("127.0.0.1:{}", pair[0]),
-                peer: format!("127.0.0.1:{}", pair[1]),
-                dir: member_dir,
-                bug: bug.map(str::to_owned),
-                environment: Vec::new(),
-                release: release.clone(),
-                child: None,
-            });
+        for _ in 0..count {
+            cluster.spare();
         }
-        let tls = cluster.leaf("service/chainfire");
-        for n in 0..count {
-            let text = cluster.config(n, &tls, more);
-            std::fs::write(cluster.members[n].dir.join("conf.toml"), text).unwrap();
-            cluster.members[n].start();
+        for member in &cluster.members {
+            member.configure(&cluster.pki, &cluster.members, &format!("{PLAINTEXT}\n{more}"));
+        }
+        for member in &mut cluster.members {
+            member
+                .environment
+                .extend(bug.map(|bug| (MEMBER_BUG, bug.to_owned())));
+            member.release.clone_from(&release);
+            member.start();
         }
         cluster.ready().await;
         cluster
@@ -210,105 +79,29 @@ impl Cluster {
     /// A member that is to join later: its folder and ports, not started.
     pub fn spare(&mut self) -> usize {
         let n = self.members.len();
-        let name = format!("m{n}");
-        let dir = self.dir.path().join(&name);
-        std::fs::create_dir(&dir).unwrap();
-        let ports = free_ports(2);
-        self.members.push(Member {
-            name,
-            client: format!("127.0.0.1:{}", ports[0]),
-            peer: format!("127.0.0.1:{}", ports[1]),
-            dir,
-            bug: None,
-            environment: Vec::new(),
-            release: given_hearthd(),
-            child: None,
-        });
+        let mut member = Member::new(&self.pki, &format!("m{n}"));
+        if nix::unistd::geteuid().is_root() {
+            // An island recognises a member's packets by this group.
+            member.group = member.peer_port().into();
+        }
+        self.members.push(member);
         n
     }
 
     /// Writes the configuration of a member that joins those that run.
     pub fn configure_joining(&self, own: usize, more: &str) {
-        let tls = self.leaf("service/chainfire");
-        let more = format!("initial_cluster_state = \"existing\"\n{more}");
-        let listed = |n: &usize| *n == own || self.members[*n].runs();
-        let text = self.config_of(own, &tls, &more, (0..self.members.len()).filter(listed));
-        std::fs::write(self.members[own].dir.join("conf.toml"), text).unwrap();
-    }
-
-    fn config(&self, own: usize, tls: &TlsConfig, more: &str) -> String {
-        self.config_of(own, tls, more, 0..self.members.len())
-    }
-
-    fn config_of(
-        &self,
-        own: usize,
-        tls: &TlsConfig,
-        more: &str,
-        listed: impl Iterator<Item = usize>,
-    ) -> String {
         let own = &self.members[own];
-        let mut text = format!(
-            "[service]\nname = \"{}\"\ndata_dir = \"{}\"\nlog_level = \"info\"\nshutdown_grace_s = 60\n\
-             [tls]\nca = \"{}\"\ncert = \"{}\"\nkey = \"{}\"\n\
-             [chainfire]\nmember = \"{}\"\ncluster = \"test\"\nlisten_client = \"{}\"\nlisten_peer = \"{}\"\n\
-             plaintext_loopback = true\n{more}\n",
-            own.name,
-            own.dir.join("data").display(),
-            tls.ca.display(),
-            tls.cert.display(),
-            tls.key.display(),
-            own.name,
-            own.client,
-            own.peer
-        );
-        for member in listed.map(|n| &self.members[n]) {
-            text += &format!(
-                "[[chainfire.members]]\nname = \"{}\"\nclient = \"{}\"\npeer = \"{}\"\n",
-                member.name, member.client, member.peer
-            );
-        }
-        text
-    }
-
-    fn leaf(&self, path: &str) -> TlsConfig {
-        let request = LeafRequest {
-            trust_domain: "hearth.internal".into(),
-            path: path.into(),
-            dns: vec!["localhost".into()],
-            ips: vec![Ipv4Addr::LOCALHOST.into()],
-            lifetime: LEAF_LIFETIME,
-        };
-        let issued = self.authority.issue(&request, SystemTime::now()).unwrap();
-        let file = |suffix: &str, text: &str| -> PathBuf {
-            let path: &Path = self.dir.path();
-            let path = path.join(format!("{}.{suffix}", request.path.replace('/', "-")));
-            std::fs::write(&path, text).unwrap();
-            path
-        };
-        TlsConfig {
-            ca: file("ca", self.authority.cert_pem()),
-            cert: file("crt", &issued.cert_pem),
-            key: file("key", &issued.key_pem),
-        }
+        let settings = format!("{PLAINTEXT}\ninitial_cluster_state = \"existing\"\n{more}");
+        let listed = self
+            .members
+            .iter()
+            .filter(|member| member.name == own.name || member.runs());
+        own.configure(&self.pki, listed, &settings);
     }
 
     /// Files of a client certificate with a common name and no identity.
     pub fn named(&self, common_name: &str) -> TlsConfig {
-        let issued = self
-            .authority
-            .issue_named(common_name, LEAF_LIFETIME, SystemTime::now())
-            .unwrap();
-        let file = |suffix: &str, text: &str| -> PathBuf {
-            let path = self.dir.path().join(format!("named-{common_name}.{suffix}"));
-            std::fs::write(&path, text).unwrap();
-            path
-        };
-        TlsConfig {
-            ca: file("ca", self.authority.cert_pem()),
-            cert: file("crt", &issued.cert_pem),
-            key: file("key", &issued.key_pem),
-        }
+        self.pki.issue_named(common_name)
     }
 
     pub fn endpoints(&self) -> Vec<String> {
@@ -317,18 +110,12 @@ impl Cluster {
 
     /// A client with an identity (`operator/root`, `service/aegis`, ...).
     pub fn client(&self, path: &str) -> Client {
-        let identity = Identity::load(&self.leaf(path)).unwrap();
-        Client::connect(&ClientConfig::new(self.endpoints()), Some(identity)).unwrap()
+        self.pki.client(self.endpoints(), path)
     }
 
     /// A client with an identity that talks to one member only.
     pub fn client_of(&self, member: usize, path: &str) -> Client {
-        let identity = Identity::load(&self.leaf(path)).unwrap();
-        Client::connect(
-            &ClientConfig::new([self.members[member].client.clone()]),
-            Some(identity),
-        )
-        .unwrap()
+        self.pki.client([self.members[member].client.clone()], path)
     }
 
     /// A client without a certificate, as etcdctl is.
@@ -338,7 +125,7 @@ impl Cluster {
 
     /// Waits until every running member answers a linearizable read.
     pub async fn ready(&self) {
-        for member in self.members.iter().filter(|member| member.child.is_some()) {
+        for member in self.members.iter().filter(|member| member.runs()) {
             let client = Client::connect(&ClientConfig::new([member.client.clone()]), None).unwrap();
             eventually(&format!("{} serves", member.name), async || {
                 client.get("ready").await.is_ok()
@@ -349,17 +136,8 @@ impl Cluster {
 
     /// Index of the leader.
     pub async fn leader(&self) -> usize {
-        let client = self.plain();
-        let end = Instant::now() + PATIENCE;
-        while Instant::now() < end {
-            for (n, (_, status)) in client.status().await.into_iter().enumerate() {
-                if status.is_ok_and(|status| status.leader == status.id) {
-                    return n;
-                }
-            }
-            sleep(Duration::from_millis(100)).await;
-        }
-        panic!("no leader in {PATIENCE:?}\n{}", self.logs());
+        let leader = test_cluster::leader(&self.plain()).await;
+        leader.unwrap_or_else(|timeout| panic!("{timeout}\n{}", self.logs()))
     }
 
     pub fn logs(&self) -> String {
@@ -399,49 +177,23 @@ impl Cluster {
     }
 }
 
-/// Tells a started copy of this binary which member it is.
-const MEMBER_CONFIG: &str = "CHAINFIRE_TEST_MEMBER_CONFIG";
-
-/// Tells it which bug to have.
+/// Tells a member which planted bug to have.
 const MEMBER_BUG: &str = "CHAINFIRE_TEST_MEMBER_BUG";
+const PLAINTEXT: &str = "plaintext_loopback = true";
 
-/// The command that runs this binary as a member.
-fn program(config: &Path) -> Command {
-    let mut command = Command::new(std::env::current_exe().unwrap());
-    command
-        .args(["--exact", "common::member_process", "--ignored", "--nocapture"])
-        .env(MEMBER_CONFIG, config);
-    command
-}
-
-/// Not a test: the body of a member's process. Does nothing when the tests run.
 #[test]
 #[ignore = "entry point of a child process"]
-fn member_process() {
-    let Some(path) = std::env::var_os(MEMBER_CONFIG) else {
-        return;
-    };
-    if let Ok(bug) = std::env::var(MEMBER_BUG) {
-        assert!(chainfire_core::planted::plant(&bug), "no such bug: {bug}");
-    }
-    if let Err(error) = serve(Path::new(&path)) {
-        eprintln!("{}", hearth_service::tasks::chain(error.as_ref()));
-        std::process::exit(1);
-    }
-}
-
-fn serve(path: &Path) -> Result<(), Box<dyn std::error::Error>> {
-    let config: chainfire_server::Config = hearth_service::config::load(path)?;
-    hearth_service::telemetry::init(&config.service);
-    let grace = Duration::from_secs(config.service.shutdown_grace_s);
-    let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build()?;
-    runtime.block_on(async {
-        let tasks = hearth_service::tasks::Tasks::new();
+fn child() {
+    test_cluster::child::run(PATIENCE, async |_, path, tasks| {
+        if let Ok(bug) = std::env::var(MEMBER_BUG) {
+            assert!(chainfire_core::planted::plant(&bug), "no such bug: {bug}");
+        }
+        let config: chainfire_server::Config = hearth_service::config::load(path)?;
+        hearth_service::telemetry::init(&config.service);
         let fault = path.with_file_name(disk::FAULT);
         let disk = std::sync::Arc::new(disk::FaultyDisk { fault });
-        chainfire_server::run_on(config, tasks.clone(), disk).await?;
-        Ok(tasks.run_until_signal(grace).await?)
-    })
+        Ok(chainfire_server::run_on(config, tasks, disk).await?)
+    });
 }
 
 /// Runs a command with text on its standard input.
@@ -463,13 +215,6 @@ pub fn free_ports(count: usize) -> Vec<u16> {
 }
 
 /// Waits until `check` holds.
-pub async fn eventually(what: &str, mut check: impl AsyncFnMut() -> bool) {
-    let end = Instant::now() + PATIENCE;
-    while Instant::now() < end {
-        if check().await {
-            return;
-        }
-        sleep(Duration::from_millis(50)).await;
-    }
-    panic!("not within {PATIENCE:?}: {what}");
+pub async fn eventually(what: &str, check: impl AsyncFnMut() -> bool) {
+    wait::until_async(what, PATIENCE, check).await;
 }

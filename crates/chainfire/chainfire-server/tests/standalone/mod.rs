@@ -8,15 +8,11 @@ mod procedures;
 mod protocol;
 mod snapshots;
 
-use std::{
-    fs,
-    os::unix::fs::PermissionsExt,
-    path::PathBuf,
-    process::{Child, Command},
-    time::{Duration, Instant},
-};
+use std::{fs, os::unix::fs::PermissionsExt, path::PathBuf, process::Command};
 
 use hearth_service::format::Format;
+use test_env::wait;
+use testkit::process::Process;
 
 use crate::common::{PATIENCE, free_ports};
 
@@ -47,10 +43,7 @@ fn process() {
 struct Site(tempfile::TempDir);
 
 /// A running server; killed when dropped.
-struct Server {
-    child: Child,
-    log: PathBuf,
-}
+struct Server(Process);
 
 /// A member's name and ports.
 struct Member {
@@ -155,17 +148,11 @@ impl Site {
     }
 
     fn spawn(&self, command: &str) -> Server {
-        let (log, path) = tempfile::NamedTempFile::new_in(self.0.path())
+        let (_, log) = tempfile::NamedTempFile::new_in(self.0.path())
             .unwrap()
             .keep()
             .unwrap();
-        let mut command = self.shell(&format!("exec {command}"));
-        let child = command
-            .stdout(log.try_clone().unwrap())
-            .stderr(log)
-            .spawn()
-            .unwrap();
-        Server { child, log: path }
+        Server(Process::spawn(command, self.shell(&format!("exec {command}")), &log).unwrap())
     }
 
     fn start(&self, command: &str) -> Server {
@@ -177,23 +164,18 @@ impl Site {
 
 impl Server {
     fn log(&self) -> String {
-        fs::read_to_string(&self.log).unwrap()
+        self.0.log()
     }
 
     #[track_caller]
     fn logs(&mut self, expected: &str) {
-        until(expected, || {
-            let ended = self.child.try_wait().unwrap().is_some();
-            let found = self.log().contains(expected);
-            assert!(found || !ended, "it ended without `{expected}`:\n{}", self.log());
-            found
-        });
+        if let Err(error) = self.0.wait_for_log(expected, PATIENCE) {
+            panic!("no `{expected}`: {error}");
+        }
     }
 
     fn terminate(mut self) {
-        let pid = nix::unistd::Pid::from_raw(self.child.id().cast_signed());
-        nix::sys::signal::kill(pid, nix::sys::signal::SIGTERM).unwrap();
-        self.child.wait().unwrap();
+        self.0.terminate(PATIENCE).unwrap();
     }
 
     fn ready(&mut self) {
@@ -203,21 +185,15 @@ impl Server {
 
 impl Drop for Server {
     fn drop(&mut self) {
-        let _ = self.child.kill();
-        let _ = self.child.wait();
         if std::thread::panicking() {
-            eprintln!("--- {}\n{}", self.log.display(), self.log());
+            eprintln!("--- {}\n{}", self.0.name(), self.log());
         }
     }
 }
 
 #[track_caller]
-fn until(what: &str, mut holds: impl FnMut() -> bool) {
-    let end = Instant::now() + PATIENCE;
-    while !holds() {
-        assert!(Instant::now() < end, "not within {PATIENCE:?}: {what}");
-        std::thread::sleep(Duration::from_millis(100));
-    }
+fn until(what: &str, holds: impl FnMut() -> bool) {
+    wait::until(what, PATIENCE, holds);
 }
 
 /// The value of the first sample that starts with `prefix`.

@@ -14,190 +14,41 @@ pub mod txn;
 pub mod v1;
 pub mod writers;
 
-use std::net::IpAddr;
-use std::os::unix::process::CommandExt;
-use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
-use std::time::{Duration, Instant, SystemTime};
+use std::path::Path;
+use std::time::Duration;
 
 use bytes::Bytes;
 use flaredb_client::{Error, Kv, Pd, Raw};
 use hearth_service::config::TlsConfig;
-use hearth_service::pki::{Authority, LeafRequest};
-use hearth_service::tasks::Tasks;
 use hearth_service::tls::Identity;
-use nix::sys::signal::{Signal, kill};
-use nix::unistd::Pid;
 use tempfile::TempDir;
+pub use test_cluster::Server;
+use test_cluster::{Member, Pki, child};
+use test_env::wait;
 
 /// Longest wait for anything that must come; only a failure waits to the end.
 pub const PATIENCE: Duration = Duration::from_secs(240);
-/// Names a `hearthd` that runs in the place of this program, for figures of a release build.
-const HEARTHD: &str = "HEARTH_TEST_HEARTHD";
-const ROLE: &str = "FLAREDB_TEST_ROLE";
-const CONFIG: &str = "FLAREDB_TEST_CONFIG";
 
-/// What a child process does instead of testing.
 #[test]
 #[ignore = "entry point of a child process"]
 fn child() {
-    let (Ok(role), Ok(path)) = (std::env::var(ROLE), std::env::var(CONFIG)) else {
-        return;
-    };
-    let text = std::fs::read_to_string(path).unwrap();
-    let runtime = tokio::runtime::Builder::new_multi_thread()
-        .worker_threads(2)
-        .enable_all()
-        .build()
-        .unwrap();
-    runtime.block_on(async {
-        let tasks = Tasks::new();
-        match role.as_str() {
-            "chainfire" => {
-                let config: chainfire_server::Config = toml::from_str(&text).unwrap();
-                hearth_service::telemetry::init(&config.service);
-                chainfire_server::run(config, tasks.clone()).await.unwrap();
-            }
-            "flaredb-pd" => {
-                let config: flaredb_pd::Config = toml::from_str(&text).unwrap();
-                hearth_service::telemetry::init(&config.service);
-                flaredb_pd::run(config, tasks.clone()).await.unwrap();
-            }
-            _ => {
-                let config: flaredb_server::Config = toml::from_str(&text).unwrap();
-                hearth_service::telemetry::init(&config.service);
-                flaredb_server::run(config, tasks.clone()).await.unwrap();
-            }
+    child::run(child::SHUTDOWN_GRACE, async |role, config, tasks| match role {
+        "chainfire" => child::start_chainfire(config, tasks).await,
+        "flaredb-pd" => {
+            let config: flaredb_pd::Config = hearth_service::config::load(config)?;
+            hearth_service::telemetry::init(&config.service);
+            Ok(flaredb_pd::run(config, tasks).await?)
         }
-        tasks.run_until_signal(Duration::from_secs(5)).await.unwrap();
+        _ => {
+            let config: flaredb_server::Config = hearth_service::config::load(config)?;
+            hearth_service::telemetry::init(&config.service);
+            Ok(flaredb_server::run(config, tasks).await?)
+        }
     });
 }
 
-/// One process.
-pub struct Server {
-    name: String,
-    role: &'static str,
-    pub config: PathBuf,
-    log: PathBuf,
-    /// More of its environment, from its next start on.
-    pub environment: Vec<(&'static str, String)>,
-    /// The Unix group that it runs in, from its next start on.
-    pub group: u32,
-    /// The `hearthd` of an earlier release that runs it, from its next start on.
-    pub release: Option<PathBuf>,
-    child: Option<Child>,
-}
-
-impl Server {
-    pub fn start(&mut self) {
-        assert!(self.child.is_none(), "{} runs", self.name);
-        let log = std::fs::OpenOptions::new()
-            .create(true)
-            .append(true)
-            .open(&self.log)
-            .unwrap();
-        let hearthd = self
-            .release
-            .clone()
-            .map(PathBuf::into_os_string)
-            .or_else(|| std::env::var_os(HEARTHD));
-        let arguments = match hearthd {
-            Some(_) => vec![self.role, "--config", self.config.to_str().unwrap()],
-            None => vec![
-                "--exact",
-                "common::child",
-                "--ignored",
-                "--nocapture",
-                "--test-threads=1",
-            ],
-        };
-        let child = Command::new(hearthd.unwrap_or_else(|| std::env::current_exe().unwrap().into()))
-            .args(arguments)
-            .env(ROLE, self.role)
-            .env(CONFIG, &self.config)
-            .envs(self.environment.iter().cloned())
-            .gid(self.group)
-            .stdin(Stdio::null())
-            .stdout(log.try_clone().unwrap())
-            .stderr(log)
-            .spawn()
-            .unwrap();
-        self.child = Some(child);
-    }
-
-    /// Processor time used so far; none when it does not run.
-    pub fn used(&self) -> Duration {
-        let Some(child) = &self.child else {
-            return Duration::ZERO;
-        };
-        let stat = std::fs::read_to_string(format!("/proc/{}/stat", child.id())).unwrap();
-        let (_, fields) = stat.rsplit_once(')').unwrap();
-        let fields: Vec<&str> = fields.split_whitespace().collect();
-        // Hundredths of a second, in the program and in the kernel.
-        let hundredths = fields[11].parse::<u64>().unwrap() + fields[12].parse::<u64>().unwrap();
-        Duration::from_millis(hundredths * 10)
-    }
-
-    /// Memory that is resident, MiB.
-    pub fn resident_mib(&self) -> u64 {
-        let Some(child) = &self.child else { return 0 };
-        let status = std::fs::read_to_string(format!("/proc/{}/status", child.id())).unwrap();
-        let line = status.lines().find(|line| line.starts_with("VmRSS")).unwrap();
-        let kib = line.split_whitespace().nth(1).unwrap();
-        kib.parse::<u64>().unwrap() / 1_024
-    }
-
-    pub fn signal(&self, signal: Signal) {
-        let pid = self.child.as_ref().unwrap().id();
-        kill(Pid::from_raw(pid.cast_signed()), signal).unwrap();
-    }
-
-    /// Asks it to end, and waits for that.
-    pub async fn stop(&mut self) {
-        self.signal(Signal::SIGTERM);
-        let child = self.child.as_mut().unwrap();
-        until("it ends", async || child.try_wait().unwrap().is_some()).await;
-        self.child = None;
-    }
-
-    /// Like a power cut for the process: SIGKILL.
-    pub fn kill(&mut self) {
-        if let Some(child) = self.child.take() {
-            test_env::kill(child);
-        }
-    }
-
-    /// Whether it has ended by itself.
-    pub fn has_ended(&mut self) -> bool {
-        self.child
-            .as_mut()
-            .is_some_and(|child| child.try_wait().unwrap().is_some())
-    }
-
-    pub fn assert_alive(&mut self) {
-        if let Some(child) = &mut self.child
-            && let Some(status) = child.try_wait().unwrap()
-        {
-            let log = std::fs::read_to_string(&self.log).unwrap_or_default();
-            let tail: Vec<&str> = log.lines().rev().take(30).collect();
-            let tail: Vec<&str> = tail.into_iter().rev().collect();
-            panic!("{} ended with {status}:\n{}", self.name, tail.join("\n"));
-        }
-    }
-}
-
-impl Drop for Server {
-    fn drop(&mut self) {
-        self.kill();
-    }
-}
-
-pub async fn until(what: &str, mut holds: impl AsyncFnMut() -> bool) {
-    let end = Instant::now() + PATIENCE;
-    while !holds().await {
-        assert!(Instant::now() < end, "never came: {what}");
-        tokio::time::sleep(Duration::from_millis(100)).await;
-    }
+pub async fn until(what: &str, holds: impl AsyncFnMut() -> bool) {
+    wait::until_async(what, PATIENCE, holds).await;
 }
 
 /// Asks until there is an answer: an election is nobody's failure. What is refused is returned.
@@ -205,15 +56,14 @@ pub async fn answered<T, F>(mut ask: impl FnMut() -> F) -> Result<T, Error>
 where
     F: Future<Output = Result<T, Error>>,
 {
-    let end = Instant::now() + PATIENCE;
-    loop {
-        match ask().await {
-            Err(Error::Unavailable(_) | Error::Unknown(_)) if Instant::now() < end => {
-                tokio::time::sleep(Duration::from_millis(200)).await;
-            }
-            answer => return answer,
-        }
-    }
+    let mut last = None;
+    // At the limit, the caller gets the last error.
+    let _ = wait::try_until_async("an answer", PATIENCE, async || {
+        let answer = last.insert(ask().await);
+        !matches!(answer, Err(Error::Unavailable(_) | Error::Unknown(_)))
+    })
+    .await;
+    last.unwrap()
 }
 
 /// The keys and values of a range.
@@ -241,6 +91,16 @@ pub struct Options {
     pub zones: &'static [&'static str],
 }
 
+impl Options {
+    /// For tests of requests and responses, to which replication adds nothing.
+    pub fn one_store() -> Options {
+        Options {
+            stores: 1,
+            ..Options::default()
+        }
+    }
+}
+
 impl Default for Options {
     fn default() -> Options {
         Options {
@@ -257,7 +117,7 @@ impl Default for Options {
 }
 
 pub struct Cluster {
-    pub chainfire: Server,
+    pub chainfire: Member,
     pub pd: Server,
     pub stores: Vec<Server>,
     pub chainfire_address: String,
@@ -266,7 +126,7 @@ pub struct Cluster {
     pub v1_txn_address: String,
     pub v1_raw_address: String,
     pub store_addresses: Vec<String>,
-    authority: Authority,
+    pki: Pki,
     pub folder: TempDir,
 }
 
@@ -284,29 +144,23 @@ impl Cluster {
     /// The same, but its stores do not run yet.
     pub fn prepare(options: &Options) -> Cluster {
         let folder = tempfile::tempdir().unwrap();
-        let authority = Authority::create("hearth.internal", SystemTime::now()).unwrap();
-        std::fs::write(folder.path().join("ca.crt"), authority.cert_pem()).unwrap();
-        let (client, peer) = (port(), port());
+        let pki = Pki::new("hearth.internal");
+        let chainfire = Member::start_alone(&pki);
+        let chainfire_address = chainfire.client.clone();
         let pd_address = format!("127.0.0.1:{}", port());
         let (v1_txn_port, v1_raw_port) = (port(), port());
-        let frame = |name: &str, identity: &str| frame(folder.path(), &authority, name, identity);
+        let frame = |name: &str, identity: &str| {
+            let data_dir = folder.path().join(name);
+            std::fs::create_dir(&data_dir).unwrap();
+            pki.config_header(name, identity, &data_dir)
+        };
         let server = |name: &str, role: &'static str, text: String| server(folder.path(), name, role, &text);
-        let chainfire = server(
-            "chainfire",
-            "chainfire",
-            format!(
-                "{}[chainfire]\nmember = \"one\"\ncluster = \"test\"\nlisten_client = \"127.0.0.1:{client}\"\n\
-                 listen_peer = \"127.0.0.1:{peer}\"\n[[chainfire.members]]\nname = \"one\"\n\
-                 client = \"127.0.0.1:{client}\"\npeer = \"127.0.0.1:{peer}\"\n",
-                frame("chainfire", "service/chainfire")
-            ),
-        );
         let grants = "[[{table}.access]]\nidentity = \"tenant/a\"\nkeyspaces = [0]\n";
         let pd = server(
             "pd",
             "flaredb-pd",
             format!(
-                "{}[chainfire_client]\nendpoints = [\"127.0.0.1:{client}\"]\n[flaredb_pd]\nname = \"pd-1\"\n\
+                "{}[chainfire_client]\nendpoints = [\"{chainfire_address}\"]\n[flaredb_pd]\nname = \"pd-1\"\n\
                  listen = \"{pd_address}\"\nplaintext_loopback = true\nreplicas = {}\ndead_after_s = 10\n\
                  v1_txn_port = {v1_txn_port}\nv1_raw_port = {v1_raw_port}\n\
                  gc_life_time_s = {}\nmerge_after_s = {}\n{}",
@@ -344,15 +198,14 @@ impl Cluster {
             chainfire,
             pd,
             stores,
-            chainfire_address: format!("127.0.0.1:{client}"),
+            chainfire_address,
             pd_address,
             v1_txn_address: format!("127.0.0.1:{v1_txn_port}"),
             v1_raw_address: format!("127.0.0.1:{v1_raw_port}"),
             store_addresses,
-            authority,
+            pki,
             folder,
         };
-        cluster.chainfire.start();
         cluster.pd.start();
         cluster
     }
@@ -382,11 +235,11 @@ impl Cluster {
     }
 
     pub fn files(&self, path: &str) -> TlsConfig {
-        issue(self.folder.path(), &self.authority, path)
+        self.pki.issue(path)
     }
 
     pub fn identity(&self, path: &str) -> Identity {
-        Identity::load(&self.files(path)).unwrap()
+        self.pki.identity(path)
     }
 
     pub fn pd(&self) -> Pd {
@@ -399,67 +252,21 @@ impl Cluster {
 
     /// A client, as the holder of a certificate; waits until the database is up.
     pub async fn raw(&mut self, identity: &str, keyspace: &str) -> Raw {
-        let end = Instant::now() + PATIENCE;
-        loop {
+        let identity = self.identity(identity);
+        wait::until_async("the database is up", PATIENCE, async || {
             self.assert_alive();
-            let identity = self.identity(identity);
-            let opened = Raw::open(std::slice::from_ref(&self.pd_address), Some(identity), keyspace).await;
-            match opened {
-                Ok(raw) if raw.get(b"is it up?").await.is_ok() => return raw,
-                Ok(_) | Err(_) if Instant::now() < end => {
-                    tokio::time::sleep(Duration::from_millis(200)).await
-                }
-                other => panic!("the database does not come up: {:?}", other.err()),
-            }
-        }
+            let pd = std::slice::from_ref(&self.pd_address);
+            let raw = Raw::open(pd, Some(identity.clone()), keyspace).await?;
+            raw.get(b"is it up?").await.map(|_| raw)
+        })
+        .await
     }
-}
-
-fn issue(folder: &Path, authority: &Authority, path: &str) -> TlsConfig {
-    let request = LeafRequest {
-        trust_domain: "hearth.internal".to_owned(),
-        path: path.to_owned(),
-        dns: vec!["localhost".to_owned()],
-        ips: vec![IpAddr::from([127, 0, 0, 1])],
-        lifetime: Duration::from_secs(3600),
-    };
-    let issued = authority.issue(&request, SystemTime::now()).unwrap();
-    let file = |end: &str| folder.join(format!("{}.{end}", path.replace('/', "-")));
-    std::fs::write(file("crt"), issued.cert_pem).unwrap();
-    std::fs::write(file("key"), issued.key_pem).unwrap();
-    TlsConfig {
-        ca: folder.join("ca.crt"),
-        cert: file("crt"),
-        key: file("key"),
-    }
-}
-
-fn frame(folder: &Path, authority: &Authority, name: &str, identity: &str) -> String {
-    let tls = issue(folder, authority, identity);
-    let data = folder.join(name);
-    std::fs::create_dir_all(&data).unwrap();
-    format!(
-        "[service]\nname = \"{name}\"\ndata_dir = \"{}\"\n[tls]\nca = \"{}\"\ncert = \"{}\"\nkey = \"{}\"\n",
-        data.display(),
-        tls.ca.display(),
-        tls.cert.display(),
-        tls.key.display(),
-    )
 }
 
 fn server(folder: &Path, name: &str, role: &'static str, text: &str) -> Server {
     let config = folder.join(format!("{name}.toml"));
     std::fs::write(&config, text).unwrap();
-    Server {
-        name: name.to_owned(),
-        role,
-        config,
-        log: folder.join(format!("{name}.log")),
-        environment: Vec::new(),
-        group: nix::unistd::getegid().as_raw(),
-        release: None,
-        child: None,
-    }
+    Server::new(name, role, &config)
 }
 
 /// A client that knows another keyspace's region and goes straight to the stores: every raw call is refused.

@@ -2,7 +2,6 @@
 
 use std::collections::BTreeMap;
 use std::sync::Mutex;
-use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use flaredb_client::Pd;
@@ -11,6 +10,7 @@ use flaredb_client::wire::{errorpb, kvrpcpb as kv, metapb};
 use flaredb_core::keys::{DEFAULT, Mode, prefix};
 use hearth_service::client::{ChannelOptions, channel};
 use hearth_service::tls::Identity;
+use test_env::wait;
 use tonic::Status;
 use tonic::transport::Channel;
 
@@ -91,19 +91,15 @@ impl Txn {
     where
         F: Future<Output = Result<(Option<errorpb::Error>, T), Status>>,
     {
-        let end = Instant::now() + PATIENCE;
-        loop {
-            let why = match self.way_to(key).await {
-                Err(error) => error.to_string(),
-                Ok((stub, context)) => match ask(stub, context).await {
-                    Ok((None, reply)) => return reply,
-                    Ok((Some(error), _)) => error.message,
-                    Err(status) => status.to_string(),
-                },
-            };
-            assert!(Instant::now() < end, "no answer: {why}");
-            tokio::time::sleep(Duration::from_millis(50)).await;
-        }
+        wait::until_async("a store answers", PATIENCE, async || {
+            let (stub, context) = self.way_to(key).await.map_err(|error| error.to_string())?;
+            match ask(stub, context).await {
+                Ok((None, reply)) => Ok(reply),
+                Ok((Some(error), _)) => Err(error.message),
+                Err(status) => Err(status.to_string()),
+            }
+        })
+        .await
     }
 
     /// The first phase of one key; the errors.

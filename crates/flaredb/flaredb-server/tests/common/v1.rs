@@ -1,8 +1,6 @@
 //! A client of API V1 that works as client-go does: it follows the placement driver's member list, and sends its requests on
 //! `BatchCommands` streams.
 
-use std::time::{Duration, Instant};
-
 use bytes::Bytes;
 use flaredb_client::wire::pdpb::{self, pd_client::PdClient};
 pub use flaredb_client::wire::tikvpb::batch_commands_request::request::Cmd as Request;
@@ -13,6 +11,7 @@ use flaredb_client::wire::{errorpb, kvrpcpb as kv};
 use flaredb_core::keys::{Mode, encode};
 use hearth_service::client::{ChannelOptions, channel};
 use hearth_service::tls::Identity;
+use test_env::wait;
 use tonic::Status;
 use tonic::transport::Channel;
 
@@ -26,14 +25,7 @@ pub struct V1 {
 
 /// Repeats a call until it succeeds.
 pub async fn retried<T, F: Future<Output = Result<T, Status>>>(call: impl Fn() -> F) -> T {
-    let end = Instant::now() + PATIENCE;
-    loop {
-        match call().await {
-            Ok(done) => return done,
-            Err(status) => assert!(Instant::now() < end, "{status}"),
-        }
-        tokio::time::sleep(Duration::from_millis(100)).await;
-    }
+    wait::until_async("the call succeeds", PATIENCE, async || call().await).await
 }
 
 /// Sends requests in one message, and returns their responses in the same order.

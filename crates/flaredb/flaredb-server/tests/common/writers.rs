@@ -2,11 +2,11 @@
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::time::{Duration, Instant};
 
 use flaredb_client::{Error, Raw};
 use flaredb_core::region::{Region, first_flaw};
 use prost::Message;
+use test_env::wait;
 
 use super::{Cluster, PATIENCE};
 
@@ -25,15 +25,11 @@ pub async fn regions(cluster: &Cluster) -> Vec<Region> {
 
 /// The map comes to cover the key space exactly once.
 pub async fn covered(cluster: &Cluster) {
-    let end = Instant::now() + PATIENCE;
-    loop {
+    wait::until_async("the regions cover all keys", PATIENCE, async || {
         let flaw = first_flaw(&regions(cluster).await);
-        if flaw.is_none() {
-            return;
-        }
-        assert!(Instant::now() < end, "the regions have a flaw at {flaw:?}");
-        tokio::time::sleep(Duration::from_millis(300)).await;
-    }
+        wait::require(flaw.is_none(), || format!("there is a flaw at {flaw:?}"))
+    })
+    .await;
 }
 
 /// Writes rising numbers to its own keys; returns for each key the last acknowledged and the last tried.

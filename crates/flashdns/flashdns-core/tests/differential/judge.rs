@@ -9,6 +9,8 @@ use std::{
     time::{Duration, Instant},
 };
 
+use test_env::wait;
+
 use crate::common::query;
 
 /// Longest wait for a server to start.
@@ -89,17 +91,13 @@ impl Judge {
         let deadline = Instant::now() + PATIENCE;
         let serves = |reply: &[u8]| reply.len() > 12 && reply[3] & 0xf == 0 && reply[7] == 1;
         for zone in zones {
-            while !judge
-                .once(&query(zone, 6, None))
-                .is_some_and(|reply| serves(&reply))
-            {
-                let said = std::fs::read_to_string(&log).unwrap_or_default();
-                assert!(
-                    Instant::now() < deadline,
-                    "{package} does not serve {zone}:\n{said}"
-                );
-                std::thread::sleep(Duration::from_millis(20));
-            }
+            let remaining = deadline.saturating_duration_since(Instant::now());
+            wait::until(&format!("{package} serves {zone}"), remaining, || {
+                let reply = judge.once(&query(zone, 6, None));
+                wait::require(reply.is_some_and(|reply| serves(&reply)), || {
+                    std::fs::read_to_string(&log).unwrap_or_default()
+                })
+            });
         }
         judge.socket.set_read_timeout(Some(REPLY_WAIT)).unwrap();
         Some(judge)

@@ -1,4 +1,4 @@
-//! A FlashDNS server in this process, fed by Debian's etcd over mutual TLS, asked by `dig`.
+//! A FlashDNS server in this process, fed by a Chainfire process over mutual TLS, asked by `dig`.
 #![allow(
     dead_code,
     unreachable_pub,
@@ -12,22 +12,20 @@
 use std::{
     io::Write,
     net::{IpAddr, SocketAddr},
-    path::{Path, PathBuf},
-    process::{Child, Command, Stdio},
-    time::{Duration, Instant, SystemTime},
+    path::PathBuf,
+    process::{Command, Stdio},
+    time::{Duration, Instant},
 };
 
 use chainfire_client::{Client, ClientConfig};
 use flashdns_server::{Config, Server};
-use hearth_service::{
-    config::TlsConfig,
-    pki::{Authority, LeafRequest},
-    tasks::{Kind, Tasks},
-    tls::Identity,
-};
+use hearth_service::tasks::{Kind, Tasks};
 use iam_client::Authorizer;
 use plasmavmc_dns::names::PublishedName;
 use tempfile::TempDir;
+use test_cluster::Members;
+pub use test_cluster::Pki;
+use test_env::wait;
 
 /// Longest wait for anything that must come.
 pub const PATIENCE: Duration = Duration::from_secs(60);
@@ -70,134 +68,17 @@ impl Dice {
     }
 }
 
-/// Certificates of one cluster.
-pub struct Pki {
-    pub folder: TempDir,
-    authority: Authority,
-}
-
-impl Pki {
-    pub fn new() -> Self {
-        let authority = Authority::create("hearth.internal", SystemTime::now()).unwrap();
-        let folder = tempfile::tempdir().unwrap();
-        std::fs::write(folder.path().join("ca.crt"), authority.cert_pem()).unwrap();
-        Self { folder, authority }
-    }
-
-    /// Whoever trusts the cluster's CA and shows no certificate.
-    pub fn browser(&self) -> reqwest::Client {
-        let tls = hearth_service::tls::anonymous_client_config(&self.folder.path().join("ca.crt")).unwrap();
-        let client = reqwest::Client::builder().tls_backend_preconfigured(tls);
-        client.build().unwrap()
-    }
-
-    pub fn issue(&self, path: &str) -> TlsConfig {
-        let request = LeafRequest {
-            trust_domain: "hearth.internal".to_owned(),
-            path: path.to_owned(),
-            dns: vec!["localhost".to_owned()],
-            ips: vec![IpAddr::from([127, 0, 0, 1])],
-            lifetime: Duration::from_secs(3600),
-        };
-        let issued = self.authority.issue(&request, SystemTime::now()).unwrap();
-        let file = |end: &str| {
-            self.folder
-                .path()
-                .join(format!("{}.{end}", path.replace('/', "-")))
-        };
-        std::fs::write(file("crt"), issued.cert_pem).unwrap();
-        std::fs::write(file("key"), issued.key_pem).unwrap();
-        TlsConfig {
-            ca: self.folder.path().join("ca.crt"),
-            cert: file("crt"),
-            key: file("key"),
-        }
-    }
-}
-
-/// One etcd member, with TLS and client certificates, that dies with the test.
-pub struct Etcd {
-    child: Option<Child>,
-    folder: TempDir,
-    tls: TlsConfig,
-    pub port: u16,
-    peer: u16,
-}
-
-impl Drop for Etcd {
-    fn drop(&mut self) {
-        self.kill();
-    }
-}
-
-impl Etcd {
-    pub fn start(pki: &Pki) -> Self {
-        let mut etcd = Self {
-            child: None,
-            folder: tempfile::tempdir().unwrap(),
-            tls: pki.issue("service/chainfire"),
-            port: free_port(),
-            peer: free_port(),
-        };
-        etcd.spawn();
-        etcd
-    }
-
-    pub fn spawn(&mut self) {
-        let client = format!("https://127.0.0.1:{}", self.port);
-        let peer = format!("http://127.0.0.1:{}", self.peer);
-        let path = |path: &Path| path.to_str().unwrap().to_owned();
-        let child = Command::new("etcd")
-            .args([
-                "--data-dir",
-                &path(self.folder.path()),
-                "--log-level",
-                "error",
-                "--name",
-                "one",
-            ])
-            .args([
-                "--listen-client-urls",
-                &client,
-                "--advertise-client-urls",
-                &client,
-            ])
-            .args([
-                "--listen-peer-urls",
-                &peer,
-                "--initial-advertise-peer-urls",
-                &peer,
-            ])
-            .args(["--initial-cluster", &format!("one={peer}")])
-            .args([
-                "--cert-file",
-                &path(&self.tls.cert),
-                "--key-file",
-                &path(&self.tls.key),
-            ])
-            .args(["--trusted-ca-file", &path(&self.tls.ca), "--client-cert-auth"])
-            .stdout(Stdio::null())
-            .stderr(Stdio::null())
-            .spawn()
-            .unwrap();
-        self.child = Some(child);
-    }
-
-    pub fn kill(&mut self) {
-        if let Some(mut child) = self.child.take() {
-            let _ = child.kill();
-            let _ = child.wait();
-        }
-    }
+#[test]
+#[ignore = "entry point of a child process"]
+fn child() {
+    test_cluster::child::run_chainfire();
 }
 
 /// Everything for a test; servers are started by [`Bed::serve`].
 pub struct Bed {
-    pub pki: Pki,
-    pub etcd: Etcd,
+    pub chainfire: Members,
     pub store: Client,
-    /// Ports of the store's members.
-    pub members: Vec<u16>,
+    pub pki: Pki,
     pub data: TempDir,
 }
 
@@ -278,68 +159,49 @@ impl Running {
     }
 }
 
-fn endpoints(members: &[u16]) -> ClientConfig {
-    ClientConfig::new(members.iter().map(|port| format!("127.0.0.1:{port}")))
-}
-
-/// The store's administrator.
-fn connect(pki: &Pki, members: &[u16]) -> Client {
-    let identity = Identity::load(&pki.issue("operator/root")).unwrap();
-    Client::connect(&endpoints(members), Some(identity)).unwrap()
-}
-
 impl Bed {
     /// `None`, with a visible line, when a program is missing.
     pub fn new() -> Option<Self> {
-        for (program, package) in [("etcd", "etcd-server"), ("dig", "bind9-dnsutils")] {
-            if !installed(program) {
-                skip(&format!("{program} is not installed (apt install {package})"));
-                return None;
-            }
+        Self::with_members(1)
+    }
+
+    /// Like [`Bed::new`], with a Chainfire of that size.
+    pub fn with_members(count: usize) -> Option<Self> {
+        if !installed("dig") {
+            skip("dig is not installed (apt install bind9-dnsutils)");
+            return None;
         }
-        let pki = Pki::new();
-        let etcd = Etcd::start(&pki);
-        let members = vec![etcd.port];
+        let pki = Pki::new("hearth.internal");
+        let chainfire = Members::start(&pki, count);
         Some(Self {
-            store: connect(&pki, &members),
+            store: pki.client(chainfire.endpoints(), "operator/root"),
+            chainfire,
             pki,
-            etcd,
-            members,
             data: tempfile::tempdir().unwrap(),
         })
     }
 
-    /// Goes on with another store, which has nothing yet.
-    pub fn move_to(&mut self, members: Vec<u16>) {
-        self.etcd.kill();
-        self.store = connect(&self.pki, &members);
-        self.members = members;
-    }
-
     pub async fn ready(&self) {
-        let deadline = Instant::now() + PATIENCE;
-        while self.store.get("ready").await.is_err() {
-            assert!(Instant::now() < deadline, "etcd did not start");
-        }
+        wait::until_async("Chainfire serves", PATIENCE, async || {
+            self.store.get("ready").await
+        })
+        .await;
     }
 
     pub fn config(&self, data: PathBuf) -> Config {
-        let mut config = self.config_via(data, self.etcd.port);
-        config.chainfire_client = endpoints(&self.members);
+        let mut config = self.config_via(data, self.chainfire.all[0].client_port());
+        config.chainfire_client = ClientConfig::new(self.chainfire.endpoints());
         config
     }
 
     /// With Chainfire at another port, such as a [`Proxy`]'s.
     pub fn config_via(&self, data: PathBuf, port: u16) -> Config {
-        let tls = self.pki.issue("service/flashdns");
+        let header = self.pki.config_header("flashdns", "service/flashdns", &data);
         let text = format!(
-            "[service]\nname = \"flashdns\"\ndata_dir = {data:?}\n\
-             [tls]\nca = {:?}\ncert = {:?}\nkey = {:?}\n\
-             [chainfire_client]\nendpoints = [\"127.0.0.1:{}\"]\n\
+            "{header}[chainfire_client]\nendpoints = [\"127.0.0.1:{port}\"]\n\
              [flashdns]\nlisten_dns = [\"127.0.0.1:0\"]\nlisten_api = \"127.0.0.1:0\"\n\
              domain = \"hearth.internal\"\nreverse_networks = [\"10.77.0.0/16\", \"fd00:77::/32\"]\n\
-             aegis_url = \"https://127.0.0.1:8443\"\n",
-            tls.ca, tls.cert, tls.key, port
+             aegis_url = \"https://127.0.0.1:8443\"\n"
         );
         toml::from_str(&text).unwrap()
     }
@@ -384,11 +246,11 @@ impl Bed {
             ttl_s: 30,
             network: 0,
         };
-        let deadline = Instant::now() + PATIENCE;
         // A store whose leader was killed needs a moment.
-        while let Err(error) = self.store.put(published.key(), published.value().unwrap()).await {
-            assert!(Instant::now() < deadline, "{error}");
-        }
+        wait::until_async("the name is stored", PATIENCE, async || {
+            self.store.put(published.key(), published.value().unwrap()).await
+        })
+        .await;
         published
     }
 }
@@ -494,15 +356,11 @@ pub fn dig(server: SocketAddr, words: &[&str]) -> Answer {
 
 /// Asks until the answer is as wanted; panics with the last answer when that does not come.
 pub async fn dig_until(server: SocketAddr, words: &[&str], wanted: impl Fn(&Answer) -> bool) -> Answer {
-    let deadline = Instant::now() + PATIENCE;
-    loop {
+    wait::until_async(&format!("the answer to {words:?}"), PATIENCE, async || {
         let answer = dig(server, words);
-        if wanted(&answer) {
-            return answer;
-        }
-        assert!(Instant::now() < deadline, "still wrong: {}", answer.text);
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
+        wait::require(wanted(&answer), || answer.text.clone()).map(|()| answer)
+    })
+    .await
 }
 
 /// Runs nsupdate on lines of its own language: what it says went wrong, or nothing.
@@ -543,19 +401,11 @@ pub fn wait_for_zones(how: &str, server: SocketAddr, zones: &[String]) {
     let started = Instant::now();
     for zone in zones {
         let name = zone.parse().unwrap();
-        while serial_of(
-            &name,
-            [1, 1],
-            &exchange(server, &query(&name, [1, 1], Query::Soa)),
-        )
-        .is_err()
-        {
-            assert!(
-                started.elapsed() < PATIENCE * test_env::size(2, 10),
-                "{zone} is not served {how}"
-            );
-            std::thread::sleep(Duration::from_millis(20));
-        }
+        let remaining = (PATIENCE * test_env::size(2, 10)).saturating_sub(started.elapsed());
+        wait::until(&format!("{zone} is served {how}"), remaining, || {
+            let reply = exchange(server, &query(&name, [1, 1], Query::Soa));
+            serial_of(&name, [1, 1], &reply).is_ok()
+        });
     }
     println!("{} zones {how}: {:?}", zones.len(), started.elapsed());
 }

@@ -11,8 +11,9 @@ use std::{
     net::SocketAddr,
     path::{Path, PathBuf},
     process::{Child, Command, Stdio},
-    time::{Duration, Instant},
 };
+
+use test_env::wait;
 
 use crate::common::{PATIENCE, dig, free_port, skip};
 
@@ -137,24 +138,20 @@ impl Secondary {
     /// Waits until it has a serial of a zone, or a later one.
     pub fn wait_for(&self, zone: &str, serial: &str) {
         let wanted: u32 = serial.parse().unwrap();
-        let deadline = Instant::now() + 3 * PATIENCE;
-        loop {
-            let answer = dig(self.address, &[zone, "SOA", "+short"]).text;
-            let has = answer
-                .split(' ')
-                .nth(2)
-                .and_then(|serial| serial.parse::<u32>().ok());
-            if has.is_some_and(|has| has >= wanted) {
-                return;
-            }
-            assert!(
-                Instant::now() < deadline,
-                "{:?} has not {zone} {serial} but `{answer}`:\n{}",
-                self.kind,
-                self.log()
-            );
-            std::thread::sleep(Duration::from_millis(50));
-        }
+        wait::until(
+            &format!("{:?} has {zone} {serial}", self.kind),
+            3 * PATIENCE,
+            || {
+                let answer = dig(self.address, &[zone, "SOA", "+short"]).text;
+                let has = answer
+                    .split(' ')
+                    .nth(2)
+                    .and_then(|serial| serial.parse::<u32>().ok());
+                wait::require(has.is_some_and(|has| has >= wanted), || {
+                    format!("`{answer}`\n{}", self.log())
+                })
+            },
+        );
     }
 }
 

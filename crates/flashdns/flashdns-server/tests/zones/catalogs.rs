@@ -1,10 +1,11 @@
 //! The catalog zones that FlashDNS produces.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use chainfire_client::{Op, Txn};
 use flashdns_nameserver::{catalog_zone, store::primary};
 use serde_json::{Value, json};
+use test_env::wait;
 
 use super::World;
 use crate::{
@@ -14,20 +15,15 @@ use crate::{
 
 /// Waits less than the period of the full pass, so it is the change that must update the catalog.
 fn lists(world: &World, catalog: &str, expected: &[&str]) {
-    let started = Instant::now();
-    loop {
+    wait::until(&format!("{catalog} lists {expected:?}"), PATIENCE / 2, || {
         let all = records(world.server.dns, catalog, &[]);
         let mut members: Vec<&str> = all
             .iter()
             .filter_map(|line| line.split_once(" ptr ")?.1.strip_suffix(".test."))
             .collect();
         members.sort_unstable();
-        if members == expected && !all.is_empty() {
-            return;
-        }
-        assert!(started.elapsed() < PATIENCE / 2, "{catalog}: {all:#?}");
-        std::thread::sleep(Duration::from_millis(20));
-    }
+        wait::require(members == expected && !all.is_empty(), || format!("{all:#?}"))
+    });
 }
 
 #[tokio::test(flavor = "multi_thread")]

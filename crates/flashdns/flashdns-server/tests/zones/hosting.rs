@@ -5,7 +5,6 @@ use serde_json::{Value, json};
 use super::World;
 use crate::{
     common::{Bed, dig_until},
-    members::Members,
     secondaries::{self, Kind, Primary, Secondary, records},
 };
 
@@ -389,7 +388,7 @@ async fn a_large_change_is_one_step_and_survives_a_restart_without_the_store() {
         .set("p-operator", ZONE, &["www.example.org A 192.0.2.1"], 200)
         .await;
     world.server.stop().await;
-    world.bed.etcd.kill();
+    world.bed.chainfire.kill_all();
     world.server = world
         .bed
         .serve_config(&world.config, Some(world.iam.authorizer()))
@@ -412,9 +411,7 @@ async fn chainfire_holds_a_million_records_and_takes_ten_thousand_at_once() {
     if test_env::requires_full("a zone with a million records") {
         return;
     }
-    let Some(mut bed) = Bed::new() else { return };
-    let members = Members::start(&bed.pki);
-    bed.move_to(members.ports.clone());
+    let Some(bed) = Bed::with_members(3) else { return };
     let world = World::on(bed).await;
     world.create("p-admin", json!({"name": ZONE})).await;
     let lines = (0..1_000_000_u32).map(|n| format!("h{n} A {}\n", std::net::Ipv4Addr::from(0x0a00_0000 + n)));

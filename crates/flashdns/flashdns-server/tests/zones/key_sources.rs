@@ -2,6 +2,7 @@
 
 use iam_client::{Cap, Node, Role, records::project_key};
 use serde_json::{Value, json};
+use test_env::wait;
 
 use super::World;
 
@@ -97,11 +98,10 @@ async fn a_key_inherits_the_limit_of_its_source_and_ends_with_it() {
     // As an earlier release has stored it.
     let source = "/flashdns/v1/keysources/own.";
     world.bed.store.delete(source).await.unwrap();
-    let deadline = std::time::Instant::now() + crate::common::PATIENCE;
-    while world.bed.store.get(source).await.unwrap().is_none() {
-        assert!(std::time::Instant::now() < deadline, "the key gets no source");
-        tokio::time::sleep(std::time::Duration::from_millis(50)).await;
-    }
+    wait::until_async("the key has a source", crate::common::PATIENCE, async || {
+        world.bed.store.get(source).await.unwrap()
+    })
+    .await;
     assert!(world.updates(&own, "p.hearth.internal"));
     world.iam.revoke_credentials(ada, "ada").unwrap();
     assert!(!world.updates(&own, ZONE));

@@ -1,15 +1,11 @@
 //! What secondaries get of signed zones and ALIAS records, the served chain, and exported keys.
 
-use std::{
-    collections::BTreeSet,
-    net::SocketAddr,
-    process::Command,
-    time::{Duration, Instant},
-};
+use std::{collections::BTreeSet, net::SocketAddr, process::Command};
 
 use flashdns_core::Rtype;
 use hearth_service::clock::now_s;
 use serde_json::{Value, json};
+use test_env::wait;
 
 use super::{World, unbound::Unbound};
 use crate::{
@@ -60,15 +56,11 @@ impl World {
 
     /// Waits until `found` finds something in the zone's DNSSEC state.
     pub(super) async fn wait_for_keys<T>(&self, found: impl Fn(&Value) -> Option<T>) -> T {
-        let deadline = Instant::now() + PATIENCE;
-        loop {
+        wait::until_async("the zone's keys", PATIENCE, async || {
             let status = self.dnssec("GET", "", Value::Null, 200).await;
-            if let Some(found) = found(&status) {
-                return found;
-            }
-            assert!(Instant::now() < deadline, "{status}");
-            tokio::time::sleep(Duration::from_millis(50)).await;
-        }
+            found(&status).ok_or(status)
+        })
+        .await
     }
 
     pub(super) async fn confirm_ds(&self) -> String {
@@ -159,16 +151,14 @@ impl StrictSecondary {
 
     /// Follows a server until it has a record, and all that the server's AXFR has.
     fn follow_until(&mut self, server: SocketAddr, record: &str) {
-        let deadline = Instant::now() + PATIENCE;
-        loop {
+        wait::until(&format!("the copy has {record}"), PATIENCE, || {
             self.follow(server);
             let whole = records(server, self.zone, &["-y", &self.key, "+time=60"]);
-            if self.records.iter().any(|line| line.starts_with(record)) && self.records.iter().eq(&whole) {
-                return;
-            }
-            assert!(Instant::now() < deadline, "{record}: {:.4000}", whole.join("\n"));
-            std::thread::sleep(Duration::from_millis(50));
-        }
+            let has_record = self.records.iter().any(|line| line.starts_with(record));
+            wait::require(has_record && self.records.iter().eq(&whole), || {
+                format!("{:.4000}", whole.join("\n"))
+            })
+        });
     }
 }
 
@@ -242,16 +232,11 @@ async fn secondaries_get_the_addresses_of_an_alias_into_another_zone() {
         ("hearth.internal.", "shop.example."),
     ] {
         // The first inputs of the built-in zones end their journal.
-        while zone == "hearth.internal."
-            && world
-                .bed
-                .store
-                .get("/flashdns/v1/transfer-inputs")
-                .await
-                .unwrap()
-                .is_none()
-        {
-            tokio::time::sleep(Duration::from_millis(20)).await;
+        if zone == "hearth.internal." {
+            wait::until_async("the transfer inputs are stored", PATIENCE, async || {
+                world.bed.store.get("/flashdns/v1/transfer-inputs").await.unwrap()
+            })
+            .await;
         }
         world
             .set("root", zone, &[&format!("first.{zone} A 192.0.2.1")], 200)

@@ -8,6 +8,7 @@ use std::sync::mpsc;
 use std::time::{Duration, Instant};
 
 use plasmavmc_client::agent::FirewallRule;
+use test_env::wait;
 
 use super::guest::Guest;
 use super::tests::packets::{self, ANSWER, ASK, arp, frame, ndp, syn, udp};
@@ -301,11 +302,10 @@ async fn an_agent_that_comes_back_finds_all(counted: u64, [ann, bob, eve]: [&Wir
     ann.text_arrives(9001, bob, 10, "still ann").await;
     // Somebody flushes the machine's rules: they are written again.
     shell("nft flush ruleset");
-    let started = Instant::now();
-    while node.routed.drops(&ann.guest.id).is_empty() {
-        assert!(started.elapsed() < LIMIT, "the rules did not come back");
-        tokio::time::sleep(Duration::from_millis(100)).await;
-    }
+    wait::until_async("the rules are back", LIMIT, async || {
+        !node.routed.drops(&ann.guest.id).is_empty()
+    })
+    .await;
     for wire in [ann, bob, eve] {
         node.routed.detach(&wire.guest.id).await.unwrap();
     }
@@ -437,15 +437,14 @@ async fn two_machines_inside() {
     ));
     let own = shell("ip -o link show lan0");
     node.routed.route(&shared5.guest).await.unwrap();
-    let started = Instant::now();
-    loop {
+    wait::until_async(&format!("the neighbour is {own}"), LIMIT, async || {
         let known = at_second(&format!("ip neigh show {address} dev lan0"));
-        if word_after(&known, "lladdr").is_some_and(|mac| own.contains(mac)) {
-            break;
-        }
-        assert!(started.elapsed() < LIMIT, "{known} is still known, not {own}");
-        tokio::time::sleep(Duration::from_millis(50)).await;
-    }
+        wait::require(
+            word_after(&known, "lladdr").is_some_and(|mac| own.contains(mac)),
+            || known.clone(),
+        )
+    })
+    .await;
     end.send(()).unwrap();
     close(node, &here).await;
     other.join().unwrap();

@@ -7,10 +7,11 @@ use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use hearth_service::tasks::Tasks;
 use plasmavmc_hypervisor::tap;
+use test_env::wait;
 
 use super::guest::Guest;
 use super::guest::tests::guest;
@@ -50,11 +51,7 @@ fn host(script: &str) -> String {
 }
 
 async fn until(what: &str, mut check: impl FnMut() -> bool) {
-    let started = Instant::now();
-    while !check() {
-        assert!(started.elapsed() < Duration::from_secs(60), "not in time: {what}");
-        tokio::time::sleep(Duration::from_millis(100)).await;
-    }
+    wait::until_async(what, Duration::from_secs(60), async || check()).await;
 }
 
 /// Copies frames until the device is gone.

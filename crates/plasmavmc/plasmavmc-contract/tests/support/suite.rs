@@ -11,13 +11,13 @@ use plasmavmc_hypervisor::{
     Adopted, ConsoleStream, Ended, Hypervisor, HypervisorError, Machine, MachineId, MachineSpec, RunState,
 };
 use serde_json::{Value, json};
+use test_env::wait;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::{sleep, timeout};
 
 /// A guest under TCG on a machine that builds other things at the same time.
 const BOOT_LIMIT: Duration = Duration::from_secs(120);
 const STOP_LIMIT: Duration = Duration::from_secs(60);
-const LOOK: Duration = Duration::from_millis(50);
 const HISTORY: usize = 1 << 18;
 
 /// Makes a specification one that must be refused; gets the most CPUs of the backend.
@@ -94,15 +94,15 @@ fn history(machine: &dyn Machine) -> String {
 }
 
 async fn wait_for(machine: &dyn Machine, words: &str, times: usize) {
-    let started = Instant::now();
-    while history(machine).matches(words).count() < times {
-        let text = history(machine);
-        assert!(
-            started.elapsed() < BOOT_LIMIT,
-            "no {times} `{words}` in time: {text}"
-        );
-        sleep(LOOK).await;
-    }
+    wait::until_async(
+        &format!("the console has {times} `{words}`"),
+        BOOT_LIMIT,
+        async || {
+            let text = history(machine);
+            wait::require(text.matches(words).count() >= times, || text)
+        },
+    )
+    .await;
 }
 
 /// How often the guest of this disk has come up: the console's log lives as long as the folder.

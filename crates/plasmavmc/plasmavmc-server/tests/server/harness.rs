@@ -1,17 +1,13 @@
 //! A cluster for one test: a store, certificates, a world of rights, servers. Everything goes when it is dropped.
 
-use std::ffi::OsStr;
-use std::net::{IpAddr, Ipv4Addr, SocketAddr};
-use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
+use std::net::{IpAddr, SocketAddr};
+use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
-use std::time::{Duration, Instant, SystemTime};
+use std::time::{Duration, Instant};
 
 use chainfire_client::{Client, ClientConfig};
 use futures::future::BoxFuture;
-use hearth_service::config::TlsConfig;
 use hearth_service::fail_points::FailPoints;
-use hearth_service::pki::{Authority, LEAF_LIFETIME, LeafRequest};
 use hearth_service::server::Listener;
 use hearth_service::tasks::{Kind, Tasks};
 use hearth_service::tls::Identity;
@@ -20,176 +16,79 @@ use iam_client::testing::{DOMAIN, TestWorld};
 use iam_client::{Node, Role};
 use plasmavmc_client::{PlasmaClient, StaticToken, TokenProvider, tls_from_ca};
 use plasmavmc_server::{Parts, PlasmaConfig, serve};
+use test_cluster::{Chainfire, Pki, free_address};
+use test_env::wait;
+use testkit::process::Process;
 use tokio::runtime::Runtime;
 
 /// Longest wait for anything in a test.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(60);
 const PREFIX: &str = "/plasmavmc/";
 
-/// The program that stands in for the store: a Chainfire member (`member CONFIG.toml`) instead of Debian's etcd.
-const CHAINFIRE: &str = "HEARTH_TEST_CHAINFIRE";
-
-/// The store of one test, on free loopback ports: Debian's etcd without fsync and TLS, or a Chainfire member.
-struct Store {
-    running: Running,
-    endpoint: String,
-    /// Chainfire knows its callers by certificate.
-    secure: bool,
-}
-
-enum Running {
-    Process(Child),
-    /// A member in this process, on a runtime of its own.
-    Here(Tasks, Option<Runtime>),
-}
-
-impl Drop for Store {
-    fn drop(&mut self) {
-        match &mut self.running {
-            Running::Process(process) => {
-                let _ = process.kill();
-                let _ = process.wait();
-            }
-            Running::Here(tasks, runtime) => {
-                tasks.stop("the test is over");
-                if let Some(runtime) = runtime.take() {
-                    runtime.shutdown_background();
-                }
-            }
-        }
-    }
-}
-
-fn free_port() -> u16 {
-    test_env::keep_port().unwrap()
+/// The store of one test.
+enum Store {
+    /// Debian's etcd without TLS and fsync. It takes as much CPU time as Chainfire, but a busy disk does not stall it.
+    Etcd {
+        _process: Process,
+        address: String,
+        pki: Pki,
+    },
+    Chainfire(Chainfire),
 }
 
 impl Store {
-    fn etcd(folder: &Path) -> Self {
-        let (client, peer) = (free_port(), free_port());
-        let (client_url, peer_url) = (
-            format!("http://127.0.0.1:{client}"),
-            format!("http://127.0.0.1:{peer}"),
-        );
-        let process = Command::new("etcd")
-            .arg("--data-dir")
-            .arg(folder.join("etcd"))
-            .args([
-                "--listen-client-urls",
-                &client_url,
-                "--advertise-client-urls",
-                &client_url,
-            ])
-            .args([
-                "--listen-peer-urls",
-                &peer_url,
-                "--initial-advertise-peer-urls",
-                &peer_url,
-            ])
-            .args([
-                "--initial-cluster",
-                &format!("default={peer_url}"),
-                "--unsafe-no-fsync",
-            ])
-            .stdout(Stdio::null())
-            .stderr(Stdio::null())
-            .spawn()
-            .expect("these tests need Debian's etcd: apt-get install etcd-server");
-        Self {
-            running: Running::Process(process),
-            endpoint: format!("127.0.0.1:{client}"),
-            secure: false,
+    fn start_etcd() -> Self {
+        let pki = Pki::new(DOMAIN);
+        let address = free_address();
+        let client = format!("http://{address}");
+        let peer = format!("http://{}", free_address());
+        let mut etcd = std::process::Command::new("etcd");
+        etcd.current_dir(pki.folder.path());
+        etcd.args([
+            "--listen-client-urls",
+            &client,
+            "--advertise-client-urls",
+            &client,
+        ]);
+        etcd.args([
+            "--listen-peer-urls",
+            &peer,
+            "--initial-advertise-peer-urls",
+            &peer,
+        ]);
+        etcd.args([
+            "--initial-cluster",
+            &format!("default={peer}"),
+            "--unsafe-no-fsync",
+        ]);
+        let process = Process::spawn("etcd", etcd, &pki.folder.path().join("etcd.log"));
+        Self::Etcd {
+            _process: process.expect("these tests need Debian's etcd: apt-get install etcd-server"),
+            address,
+            pki,
         }
     }
 
-    /// A Chainfire member in this process.
-    fn chainfire_here(folder: &Path, pki: &Pki) -> Self {
-        let (config, client) = Self::chainfire_config(folder, pki);
-        let config: chainfire_server::Config = toml::from_str(&config).unwrap();
-        let runtime = tokio::runtime::Builder::new_multi_thread()
-            .worker_threads(2)
-            .enable_all()
-            .build()
-            .unwrap();
-        let tasks = Tasks::new();
-        let member = chainfire_server::run(config, tasks.clone());
-        // It returns when it serves.
-        let started = std::thread::scope(|scope| scope.spawn(|| runtime.block_on(member)).join().unwrap());
-        started.expect("the Chainfire member does not start");
-        Self {
-            running: Running::Here(tasks, Some(runtime)),
-            endpoint: format!("127.0.0.1:{client}"),
-            secure: true,
+    fn pki(&self) -> &Pki {
+        match self {
+            Self::Etcd { pki, .. } => pki,
+            Self::Chainfire(chainfire) => &chainfire.pki,
         }
     }
 
-    fn chainfire_config(folder: &Path, pki: &Pki) -> (String, u16) {
-        let (client, peer) = (free_port(), free_port());
-        let tls = pki.files("service/chainfire");
-        let config = format!(
-            "[service]\nname = \"member\"\ndata_dir = \"{data}\"\n[tls]\nca = \"{ca}\"\ncert = \"{cert}\"\nkey = \"{key}\"\n\
-             [chainfire]\nmember = \"member\"\ncluster = \"test\"\nlisten_client = \"127.0.0.1:{client}\"\n\
-             listen_peer = \"127.0.0.1:{peer}\"\n[[chainfire.members]]\nname = \"member\"\n\
-             client = \"127.0.0.1:{client}\"\npeer = \"127.0.0.1:{peer}\"\n",
-            data = folder.join("chainfire").display(),
-            ca = tls.ca.display(),
-            cert = tls.cert.display(),
-            key = tls.key.display(),
-        );
-        (config, client)
-    }
-
-    fn chainfire(program: &OsStr, folder: &Path, pki: &Pki) -> Self {
-        let (config, client) = Self::chainfire_config(folder, pki);
-        let path = folder.join("chainfire.toml");
-        std::fs::write(&path, config).unwrap();
-        let log = std::fs::File::create(folder.join("chainfire.log")).unwrap();
-        let process = Command::new(program)
-            .arg(path)
-            .stdout(Stdio::null())
-            .stderr(log)
-            .spawn()
-            .expect("the Chainfire member does not start");
-        Self {
-            running: Running::Process(process),
-            endpoint: format!("127.0.0.1:{client}"),
-            secure: true,
-        }
-    }
-}
-
-/// Certificates of one test.
-struct Pki {
-    folder: PathBuf,
-    authority: Authority,
-}
-
-impl Pki {
-    fn files(&self, path: &str) -> TlsConfig {
-        let file = |suffix: &str| self.folder.join(format!("{}.{suffix}", path.replace('/', "-")));
-        let request = LeafRequest {
-            trust_domain: DOMAIN.to_owned(),
-            path: path.to_owned(),
-            dns: vec!["localhost".to_owned()],
-            ips: vec![IpAddr::V4(Ipv4Addr::LOCALHOST)],
-            lifetime: LEAF_LIFETIME,
-        };
-        let issued = self.authority.issue(&request, SystemTime::now()).unwrap();
-        std::fs::write(file("crt"), issued.cert_pem).unwrap();
-        std::fs::write(file("key"), issued.key_pem).unwrap();
-        TlsConfig {
-            ca: self.folder.join("ca.crt"),
-            cert: file("crt"),
-            key: file("key"),
+    fn client(&self, path: &str) -> Client {
+        match self {
+            Self::Etcd { address, .. } => {
+                Client::connect(&ClientConfig::new([address.clone()]), None).unwrap()
+            }
+            Self::Chainfire(chainfire) => chainfire.client(path),
         }
     }
 }
 
 /// Everything that servers and agents of one test share.
 pub(crate) struct Cluster {
-    process: Store,
-    folder: tempfile::TempDir,
-    pki: Pki,
+    backend: Store,
     pub(crate) world: Arc<TestWorld>,
     pub(crate) tasks: Tasks,
     pub(crate) store: Client,
@@ -244,56 +143,30 @@ impl Drop for Cluster {
 
 impl Cluster {
     pub(crate) async fn start() -> Self {
-        Self::start_on(false).await
+        Self::start_on(Store::start_etcd()).await
     }
 
     /// With a real Chainfire member as the store.
     pub(crate) async fn start_on_chainfire() -> Self {
-        Self::start_on(true).await
+        Self::start_on(Store::Chainfire(Chainfire::start().await)).await
     }
 
-    async fn start_on(chainfire: bool) -> Self {
-        let folder = tempfile::tempdir().unwrap();
-        let authority = Authority::create(DOMAIN, SystemTime::now()).unwrap();
-        std::fs::write(folder.path().join("ca.crt"), authority.cert_pem()).unwrap();
-        let pki = Pki {
-            folder: folder.path().to_owned(),
-            authority,
-        };
-        let process = match std::env::var_os(CHAINFIRE) {
-            Some(program) => Store::chainfire(&program, folder.path(), &pki),
-            None if chainfire => Store::chainfire_here(folder.path(), &pki),
-            None => Store::etcd(folder.path()),
-        };
-        let root = process
-            .secure
-            .then(|| Identity::load(&pki.files("operator/root")).unwrap());
-        let store = Client::connect(&ClientConfig::new([process.endpoint.clone()]), root).unwrap();
-        let deadline = Instant::now() + PATIENCE;
-        while store
-            .with_deadline(Duration::from_millis(500))
-            .get("/")
-            .await
-            .is_err()
-        {
-            assert!(Instant::now() < deadline, "the store did not start");
-            tokio::time::sleep(Duration::from_millis(50)).await;
-        }
-        let world = Arc::new(TestWorld::new().unwrap());
+    async fn start_on(backend: Store) -> Self {
+        let store = backend.client("operator/root");
+        let impatient = store.with_deadline(Duration::from_millis(500));
+        wait::until_async("the store serves", PATIENCE, async || impatient.get("/").await).await;
         Self {
-            process,
-            folder,
-            pki,
-            world,
-            tasks: Tasks::new(),
             store,
+            backend,
+            world: Arc::new(TestWorld::new().unwrap()),
+            tasks: Tasks::new(),
             machine_address: None,
         }
     }
 
     /// The identity of a service or a node.
     pub(crate) fn identity(&self, path: &str) -> Identity {
-        Identity::load(&self.pki.files(path)).unwrap()
+        self.backend.pki().identity(path)
     }
 
     pub(crate) fn config() -> PlasmaConfig {
@@ -321,25 +194,22 @@ impl Cluster {
             self.folder_of(name),
             self.identity("service/plasmavmc"),
         );
-        let (store, authorizer) = (self.process.endpoint.clone(), self.world.authorizer());
-        let (secure, address) = (self.process.secure, self.machine_address);
+        let authorizer = self.world.authorizer();
+        let address = self.machine_address;
         let fail_points = FailPoints::here();
         let points = fail_points.clone();
         let (say, bound) = tokio::sync::oneshot::channel();
         let stop = tasks.clone();
         let inside = runtime.enter();
+        // Inside the runtime, so that its connections die with the server.
+        let chainfire = self.backend.client("service/plasmavmc");
         tasks.spawn("server", Kind::Critical, async move {
             // One that was killed may hold the port for a moment more.
-            let begin = Instant::now();
-            let listener = loop {
-                match Listener::bind(config.listen).await {
-                    Err(_) if begin.elapsed() < PATIENCE => {
-                        tokio::time::sleep(Duration::from_millis(20)).await
-                    }
-                    bound => break bound?,
-                }
-            };
-            let chainfire = Client::connect(&ClientConfig::new([store]), secure.then(|| identity.clone()))?;
+            let listen = config.listen;
+            let listener = wait::until_async("the port is free", PATIENCE, async move || {
+                Listener::bind(listen).await
+            })
+            .await;
             let _ = say.send(listener.local_addr());
             let parts = Parts {
                 address,
@@ -374,7 +244,7 @@ impl Cluster {
 
     /// Where a server keeps its images: each its own, as on different machines.
     pub(crate) fn folder_of(&self, server: &str) -> PathBuf {
-        self.folder.path().join(format!("data-{server}"))
+        self.backend.pki().folder.path().join(format!("data-{server}"))
     }
 
     /// The folder of the server of [`Self::ready`].
@@ -383,7 +253,7 @@ impl Cluster {
     }
 
     pub(crate) fn ca_pem(&self) -> &str {
-        self.pki.authority.cert_pem()
+        self.backend.pki().authority.cert_pem()
     }
 
     /// A user with a role somewhere; the token to sign in with.
@@ -409,7 +279,7 @@ impl Cluster {
     }
 
     pub(crate) fn client_with(&self, server: &Server, token: Arc<dyn TokenProvider>) -> PlasmaClient {
-        let tls = tls_from_ca(self.pki.authority.cert_pem().as_bytes()).unwrap();
+        let tls = tls_from_ca(self.ca_pem().as_bytes()).unwrap();
         let url = format!("https://{}", server.address);
         PlasmaClient::new(&url, tls, token).unwrap()
     }
@@ -426,7 +296,7 @@ impl Cluster {
 
     /// Imports a small raw image.
     pub(crate) async fn import(&self, client: &PlasmaClient, image: &str) {
-        let path = self.folder.path().join(format!("{image}.raw"));
+        let path = self.backend.pki().folder.path().join(format!("{image}.raw"));
         std::fs::write(&path, image.repeat(1000)).unwrap();
         let upload = plasmavmc_client::ImageUpload {
             name: name(image),
@@ -467,15 +337,8 @@ pub(crate) fn name(text: &str) -> Name {
 }
 
 /// Waits until `check` gives something.
-pub(crate) async fn until<T>(what: &str, mut check: impl AsyncFnMut() -> Option<T>) -> T {
-    let deadline = Instant::now() + PATIENCE;
-    loop {
-        if let Some(found) = check().await {
-            return found;
-        }
-        assert!(Instant::now() < deadline, "did not happen in time: {what}");
-        tokio::time::sleep(Duration::from_millis(30)).await;
-    }
+pub(crate) async fn until<T>(what: &str, check: impl AsyncFnMut() -> Option<T>) -> T {
+    wait::until_async(what, PATIENCE, check).await
 }
 
 /// An access token that is renewed every minute, because full-size tests outlast a token's ten minutes.

@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 
 use futures::StreamExt;
 use plasmavmc_client::types::VmState;
+use test_env::wait;
 
 use crate::agent::{SMALL, SimAgent, Size};
 use crate::fill::create;
@@ -91,11 +92,11 @@ async fn many_agents_converge_while_servers_are_killed() {
         .buffer_unordered(COMING)
         .collect()
         .await;
-    let within = |what: &str| assert!(begin.elapsed() < scale.patience, "did not happen in time: {what}");
-    while clients[0].list_nodes().await.unwrap().items.len() < scale.agents {
-        within("all nodes register");
-        tokio::time::sleep(Duration::from_millis(200)).await;
-    }
+    let remaining = || scale.patience.saturating_sub(begin.elapsed());
+    wait::until_async("all nodes register", remaining(), async || {
+        clients[0].list_nodes().await.unwrap().items.len() >= scale.agents
+    })
+    .await;
     eprintln!("{} agents are there after {:.1?}", scale.agents, begin.elapsed());
 
     let started = Instant::now();
@@ -121,10 +122,10 @@ async fn many_agents_converge_while_servers_are_killed() {
             took[all * 99 / 100]
         );
         // Guests are counted where they run; asking for all of them again and again would be a load of its own.
-        while agents.iter().map(|agent| agent.guests().len()).sum::<usize>() < all {
-            within("all guests run");
-            tokio::time::sleep(Duration::from_millis(100)).await;
-        }
+        wait::until_async("all guests run", remaining(), async || {
+            agents.iter().map(|agent| agent.guests().len()).sum::<usize>() >= all
+        })
+        .await;
         eprintln!(
             "all guests run {:.1?} after the last was placed",
             started.elapsed() - placed_in
@@ -153,18 +154,15 @@ async fn many_agents_converge_while_servers_are_killed() {
     let last = servers.remove(0);
     servers.push(cluster.replace(last, "vmc-last", config.clone()).await);
     let healed = Instant::now();
-    loop {
+    wait::until_async("all VMs are known to run", remaining(), async || {
         let mut running = 0;
         for project in &projects {
             let vms = clients[1].all_vms(project, usize::MAX).await.unwrap_or_default();
             running += vms.iter().filter(|vm| vm.state == VmState::Running).count();
         }
-        if running == scale.vms {
-            break;
-        }
-        within("all VMs are known to run");
-        tokio::time::sleep(Duration::from_millis(500)).await;
-    }
+        running == scale.vms
+    })
+    .await;
     eprintln!(
         "{kills} servers killed; all VMs are known to run {:.1?} after the last kill",
         healed.elapsed()

@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 use plasmavmc_client::PlasmaClient;
 use plasmavmc_client::guard::{GuardRecord, lease_key, record_key};
 use plasmavmc_client::types::{Vm, VmCreate, VmState};
+use test_env::wait;
 
 use crate::agent::{SMALL, SimAgent, Size};
 use crate::harness::{Cluster, PATIENCE, Server, name, until};
@@ -64,15 +65,14 @@ async fn fenced(cluster: &Cluster, node: &str) -> bool {
 /// Waits as long as a take-over may take.
 async fn is_elsewhere(client: &PlasmaClient, before: &Vm) -> Vm {
     let begin = Instant::now();
-    loop {
+    let vm = wait::until_async("the VM runs elsewhere", TAKES, async || {
         let vm = client.get_vm(&name("default"), &before.name).await.unwrap();
-        if vm.node != before.node && vm.state == VmState::Running {
-            println!("elsewhere after {:.1} s", begin.elapsed().as_secs_f64());
-            return vm;
-        }
-        assert!(begin.elapsed() < TAKES, "still {vm:?}");
-        tokio::time::sleep(Duration::from_millis(100)).await;
-    }
+        let has_moved = vm.node != before.node && vm.state == VmState::Running;
+        wait::require(has_moved, || format!("{vm:?}")).map(|()| vm)
+    })
+    .await;
+    println!("elsewhere after {:.1} s", begin.elapsed().as_secs_f64());
+    vm
 }
 
 async fn nodes(cluster: &Cluster, server: &Server, client: &PlasmaClient) -> Vec<SimAgent> {
@@ -183,11 +183,10 @@ async fn an_only_node_is_fenced_and_gets_its_guest_back_with_each_new_lease() {
     create(&client, "web", "", true).await;
     agent.die().await;
     cluster.store.lease_revoke(lease).await.unwrap();
-    let begin = Instant::now();
-    while !fenced(&cluster, "node01").await {
-        assert!(begin.elapsed() < TAKES, "the node is not fenced");
-        tokio::time::sleep(Duration::from_millis(100)).await;
-    }
+    wait::until_async("the node is fenced", TAKES, async || {
+        fenced(&cluster, "node01").await
+    })
+    .await;
     // One deadline for all: the safety net alone would take half a minute for each.
     let deadline = Instant::now() + PATIENCE;
     for _ in 0..5 {

@@ -3,6 +3,7 @@
 use dhcproto::v4::{DhcpOption, Message, MessageType, Opcode};
 use dhcproto::{Encodable, Encoder};
 use plasmavmc_client::agent::{BridgeStatus, BridgedDhcp, BridgedNetwork, HostNetworks};
+use test_env::wait;
 
 use super::packets::{ALL_NODES, ANSWER, arp, icmp, with_header};
 use super::*;
@@ -117,11 +118,7 @@ pub(super) async fn offer(node: &Node, network: BridgedNetwork) -> String {
 }
 
 pub(super) async fn until(what: &str, mut is_done: impl FnMut() -> bool) {
-    let started = Instant::now();
-    while !is_done() {
-        assert!(started.elapsed() < LIMIT, "not in time: {what}");
-        tokio::time::sleep(Duration::from_millis(50)).await;
-    }
+    wait::until_async(what, LIMIT, async || is_done()).await;
 }
 
 pub(super) fn bridged(id: &str, last: u8) -> Guest {

@@ -5,12 +5,12 @@ use std::io::{Read, Write};
 use std::net::{IpAddr, UdpSocket};
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
-use std::time::{Duration, Instant};
 
 use plasmavmc_client::relay::Origin;
 
+use super::bridged::until;
 use super::packets::{ALL_NODES, fragments, icmp, ndp, udp, with_header};
-use super::{LIMIT, Node, Variant, Wire, allow, group, open, shell};
+use super::{Node, Variant, Wire, allow, group, open, shell};
 use crate::net::guest::Guest;
 use crate::net::isolation_tests::three_guests;
 use crate::net::restore_host;
@@ -24,14 +24,6 @@ const DESTINATION_OPTIONS: u8 = 60;
 
 fn address(text: &str) -> IpAddr {
     text.parse().unwrap()
-}
-
-async fn until(what: &str, mut is_done: impl FnMut() -> bool) {
-    let started = Instant::now();
-    while !is_done() {
-        assert!(started.elapsed() < LIMIT, "timed out waiting until {what}");
-        tokio::time::sleep(Duration::from_millis(200)).await;
-    }
 }
 
 #[test]

@@ -30,6 +30,7 @@ use super::port::port_id;
 use super::resolvers::tests::loopback;
 use super::routed::{Routed, tap_name};
 use packets::{Socket, frame, udp};
+use test_env::wait;
 
 pub(super) const LIMIT: Duration = Duration::from_secs(60);
 const SHARED6: &str = "fd77::/64";
@@ -318,14 +319,13 @@ impl Node {
         let before = self.count(blamed, reason).await;
         while victim.heard.try_recv().is_ok() {}
         from.send_frame(sent);
-        let (started, shown) = (Instant::now(), mark.escape_ascii());
-        while self.count(blamed, reason).await == before {
-            assert!(
-                started.elapsed() < LIMIT,
-                "`{shown}` was not counted as `{reason}`"
-            );
-            tokio::time::sleep(Duration::from_millis(200)).await;
-        }
+        let shown = mark.escape_ascii();
+        wait::until_async(
+            &format!("`{shown}` is counted as `{reason}`"),
+            LIMIT,
+            async || self.count(blamed, reason).await != before,
+        )
+        .await;
         assert!(
             !victim.has_heard(mark),
             "`{shown}` was counted as `{reason}`, and still arrived"

@@ -8,13 +8,14 @@ use std::process::Command;
 use std::sync::atomic::{AtomicU16, Ordering};
 use std::sync::{Arc, Mutex};
 use std::thread;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use hearth_service::tasks::Tasks;
 use nix::sched::{CloneFlags, setns, unshare};
 use plasmavmc_client::agent::{EdgeAddress, EdgePlan, EdgeRelay, Firewall, FirewallRule, SecurityGroup};
 use plasmavmc_hypervisor::tap;
 use tempfile::TempDir;
+use test_env::wait;
 use tokio::runtime::Runtime;
 
 use crate::config::LanConfig;
@@ -27,12 +28,8 @@ pub(super) const CLIENT: &str = "192.0.2.254";
 const TIMEOUT: Duration = Duration::from_secs(1);
 pub(super) const LIMIT: Duration = Duration::from_secs(30);
 
-pub(super) fn eventually(what: &str, mut check: impl FnMut() -> bool) {
-    let started = Instant::now();
-    while !check() {
-        assert!(started.elapsed() < LIMIT, "timed out: {what}");
-        thread::sleep(Duration::from_millis(50));
-    }
+pub(super) fn eventually(what: &str, check: impl FnMut() -> bool) {
+    wait::until(what, LIMIT, check);
 }
 
 pub(super) struct Namespace {

@@ -4,6 +4,7 @@ use std::net::TcpListener;
 use std::time::Instant;
 
 use plasmavmc_client::agent::{EdgePlan, HostNetworks, Overlay, OverlayPeer};
+use test_env::wait;
 
 use super::fixture::Namespace;
 use super::*;
@@ -107,21 +108,15 @@ fn kernel_events_repair_the_host_and_the_rest_is_reported() {
             assert_ne!(one.namespace.sh(STATE), before, "{fault}");
             drop(late);
             let started = Instant::now();
-            loop {
+            wait::until(&format!("{fault} is repaired"), fixture::LIMIT, || {
                 // Between two passes, so that the tools see no half-made change.
                 let _between = one.namespace.block_on(one.routed.exclude_reconciler());
                 let now = one.namespace.sh(STATE);
-                if now == before {
-                    break;
-                }
-                let [now, before] = [&now, &before].map(|state| BTreeSet::from_iter(state.lines()));
-                assert!(
-                    started.elapsed() < fixture::LIMIT,
-                    "{fault}: {:#?} instead of {:#?}",
-                    &now - &before,
-                    &before - &now
-                );
-            }
+                wait::require(now == before, || {
+                    let [now, before] = [&now, &before].map(|state| BTreeSet::from_iter(state.lines()));
+                    format!("{:#?} instead of {:#?}", &now - &before, &before - &now)
+                })
+            });
             println!("repaired within {:?}: {fault}", started.elapsed());
             works();
         }

@@ -1,0 +1,80 @@
+//! A one-member Chainfire in the test's process.
+
+use std::path::Path;
+use std::time::Duration;
+
+use chainfire_client::Client;
+use hearth_service::tasks::Tasks;
+use hearth_service::tls::Identity;
+use test_env::wait;
+use tokio::runtime::Runtime;
+
+use crate::{DOMAIN, Member, Pki, child};
+
+const START_LIMIT: Duration = Duration::from_secs(60);
+
+/// A running member. It stops when this is dropped.
+#[derive(Debug)]
+pub struct Chainfire {
+    /// Where it listens for clients.
+    pub address: String,
+    /// For the test's servers, which then stop with the member.
+    pub tasks: Tasks,
+    /// The cluster's CA.
+    pub pki: Pki,
+    /// The member has threads of its own, so a test that blocks does not stall it.
+    runtime: Option<Runtime>,
+}
+
+impl Chainfire {
+    /// Returns when the member serves.
+    pub async fn start() -> Self {
+        let pki = Pki::new(DOMAIN);
+        let member = Member::new(&pki, "m0");
+        let config = toml::from_str(&member.config_text(&pki, [&member], "")).unwrap();
+        let tasks = Tasks::new();
+        let runtime = child::runtime();
+        let started = runtime.spawn(chainfire_server::run(config, tasks.clone()));
+        let chainfire = Self {
+            address: member.client,
+            tasks,
+            pki,
+            runtime: Some(runtime),
+        };
+        started.await.unwrap().expect("Chainfire starts");
+        let client = chainfire.client("operator/root");
+        wait::until_async("Chainfire serves", START_LIMIT, async || client.get("/").await).await;
+        chainfire
+    }
+
+    /// A temporary directory that lives as long as the member.
+    pub fn directory(&self) -> &Path {
+        self.pki.folder.path()
+    }
+
+    /// The `service` and `tls` tables of a service's configuration file.
+    pub fn config_header(&self, service: &str) -> String {
+        let data_dir = self.directory().join(service);
+        self.pki
+            .config_header(service, &format!("service/{service}"), &data_dir)
+    }
+
+    /// Loads a new certificate for a path such as `service/kindling`.
+    pub fn identity(&self, path: &str) -> Identity {
+        self.pki.identity(path)
+    }
+
+    /// Connects with a new certificate for that path.
+    pub fn client(&self, path: &str) -> Client {
+        self.pki.client([self.address.clone()], path)
+    }
+}
+
+impl Drop for Chainfire {
+    fn drop(&mut self) {
+        self.tasks.stop("the test has ended");
+        if let Some(runtime) = self.runtime.take() {
+            runtime.shutdown_background();
+        }
+    }
+}

@@ -1,0 +1,164 @@
+//! A server process that a test stops and starts again.
+
+use std::fs;
+use std::os::unix::process::CommandExt;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::time::Duration;
+
+use nix::sys::signal::Signal;
+use test_env::wait;
+use testkit::process::Process;
+
+use crate::child;
+
+/// Names a `hearthd` that runs instead of the test binary, for measurements of an optimised build.
+const HEARTHD: &str = "HEARTH_TEST_HEARTHD";
+const EXIT_LIMIT: Duration = Duration::from_secs(60);
+
+/// One of `hearthd`'s roles in a process of its own, killed when dropped. Changed fields apply from the next start.
+#[derive(Debug)]
+pub struct Server {
+    /// For messages.
+    pub name: String,
+    /// Its configuration file.
+    pub config: PathBuf,
+    /// Additional environment variables.
+    pub environment: Vec<(&'static str, String)>,
+    /// The Unix group that it runs in, by which an island recognises its packets.
+    pub group: u32,
+    /// The `hearthd` that runs instead of the test binary, such as an earlier release's.
+    pub release: Option<PathBuf>,
+    role: &'static str,
+    process: Option<Process>,
+}
+
+impl Server {
+    /// Does not start it. Its log is beside the configuration file.
+    pub fn new(name: &str, role: &'static str, config: &Path) -> Self {
+        Self {
+            name: name.to_owned(),
+            config: config.to_owned(),
+            environment: Vec::new(),
+            group: nix::unistd::getegid().as_raw(),
+            release: None,
+            role,
+            process: None,
+        }
+    }
+
+    /// Starts the process, and does not wait until it serves.
+    pub fn start(&mut self) {
+        assert!(!self.is_running(), "{} is already running", self.name);
+        let hearthd = self.release.clone().map(PathBuf::into_os_string);
+        let mut command = match hearthd.or_else(|| std::env::var_os(HEARTHD)) {
+            Some(hearthd) => {
+                let mut command = Command::new(hearthd);
+                command.args([self.role, "--config"]).arg(&self.config);
+                command
+            }
+            None => child::command(self.role, &self.config),
+        };
+        command.envs(self.environment.iter().cloned()).gid(self.group);
+        self.process = Some(Process::spawn(&self.name, command, &self.log_file()).unwrap());
+    }
+
+    /// Runs another process with the same configuration, for starts that must fail. Returns its exit code and output.
+    pub fn run_to_end(&self) -> (Option<i32>, String) {
+        let output = child::command(self.role, &self.config).output().unwrap();
+        let text = [output.stdout, output.stderr].concat();
+        (output.status.code(), String::from_utf8_lossy(&text).into_owned())
+    }
+
+    /// Sends SIGKILL, and waits for the exit.
+    pub fn kill(&mut self) {
+        self.process = None;
+    }
+
+    /// Sends SIGTERM, and waits for the exit.
+    pub async fn stop(&mut self) {
+        self.signal(Signal::SIGTERM);
+        self.ended().await;
+    }
+
+    /// Waits until the process has exited by itself, and returns its log.
+    pub async fn ended(&mut self) -> String {
+        let what = format!("{} exits", self.name);
+        wait::until_async(&what, EXIT_LIMIT, async || !self.is_running()).await;
+        self.process = None;
+        self.log()
+    }
+
+    /// Sends a signal.
+    pub fn signal(&self, signal: Signal) {
+        self.process().signal(signal).unwrap();
+    }
+
+    /// The process id.
+    pub fn pid(&self) -> u32 {
+        self.process().pid()
+    }
+
+    /// Whether the test has started it and not stopped it. It may have crashed.
+    pub fn runs(&self) -> bool {
+        self.process.is_some()
+    }
+
+    /// Whether it has exited although the test has not stopped it.
+    pub fn has_ended(&mut self) -> bool {
+        let process = self.process.as_mut();
+        process.is_some_and(|process| process.ended().unwrap().is_some())
+    }
+
+    /// Whether the process is alive.
+    pub fn is_running(&mut self) -> bool {
+        self.runs() && !self.has_ended()
+    }
+
+    /// Panics with the end of the log if it [has ended](Server::has_ended).
+    pub fn assert_alive(&mut self) {
+        if let Some(Err(error)) = self.process.as_mut().map(Process::check_alive) {
+            panic!("{error}");
+        }
+    }
+
+    /// The output of all its starts.
+    pub fn log(&self) -> String {
+        fs::read_to_string(self.log_file()).unwrap_or_default()
+    }
+
+    /// The CPU time used since the last start; zero when it is stopped.
+    pub fn used(&self) -> Duration {
+        let Some(stat) = self.proc_file("stat") else {
+            return Duration::ZERO;
+        };
+        let (_, fields) = stat.rsplit_once(')').unwrap();
+        // `utime` and `stime`, in hundredths of a second.
+        let times = fields.split_whitespace().skip(11).take(2);
+        let hundredths: u64 = times.map(|time| time.parse::<u64>().unwrap()).sum();
+        Duration::from_millis(hundredths * 10)
+    }
+
+    /// Its resident memory; zero when it is stopped.
+    pub fn resident_mib(&self) -> u64 {
+        let Some(status) = self.proc_file("status") else {
+            return 0;
+        };
+        let line = status.lines().find(|line| line.starts_with("VmRSS")).unwrap();
+        let kib = line.split_whitespace().nth(1).unwrap();
+        kib.parse::<u64>().unwrap() / 1024
+    }
+
+    fn process(&self) -> &Process {
+        self.process.as_ref().expect("the server is started")
+    }
+
+    fn proc_file(&self, name: &str) -> Option<String> {
+        let pid = self.process.as_ref()?.pid();
+        Some(fs::read_to_string(format!("/proc/{pid}/{name}")).unwrap())
+    }
+
+    fn log_file(&self) -> PathBuf {
+        self.config.with_extension("log")
+    }
+}

@@ -1,0 +1,220 @@
+//! Polling until a condition holds. Tests wait with this module, and not with loops of their own.
+//!
+//! [`until`] and [`until_async`] panic at the limit; [`try_until`] and [`try_until_async`] return a [`Timeout`]. A condition
+//! returns any [`Outcome`]. It is always checked at least once, and a check that has begun is never interrupted. Limits are in
+//! real time, also when tokio's clock is paused.
+
+use std::fmt::{self, Display};
+use std::time::{Duration, Instant};
+
+const FIRST_PAUSE: Duration = Duration::from_millis(2);
+/// Pauses double up to this length.
+const STEADY_PAUSE: Duration = Duration::from_millis(100);
+/// The longest pause after a slow check.
+const MAX_PAUSE: Duration = Duration::from_millis(500);
+
+/// The result of one check: `true`, `Some` or `Ok` ends the wait.
+pub trait Outcome {
+    /// What the wait returns.
+    type Value;
+
+    /// The value, or else the error's text if there is one.
+    fn into_result(self) -> Result<Self::Value, Option<String>>;
+}
+
+impl Outcome for bool {
+    type Value = ();
+
+    fn into_result(self) -> Result<(), Option<String>> {
+        self.then_some(()).ok_or(None)
+    }
+}
+
+impl<T> Outcome for Option<T> {
+    type Value = T;
+
+    fn into_result(self) -> Result<T, Option<String>> {
+        self.ok_or(None)
+    }
+}
+
+impl<T, E: Display> Outcome for Result<T, E> {
+    type Value = T;
+
+    fn into_result(self) -> Result<T, Option<String>> {
+        // The alternate form includes the causes of an `anyhow::Error`.
+        self.map_err(|error| Some(format!("{error:#}")))
+    }
+}
+
+/// A condition did not hold within its limit.
+#[derive(Debug)]
+pub struct Timeout {
+    what: String,
+    limit: Duration,
+    last_error: Option<String>,
+}
+
+impl Display for Timeout {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(
+            formatter,
+            "{}: not within {} s",
+            self.what,
+            self.limit.as_secs_f64()
+        )?;
+        match &self.last_error {
+            Some(error) => write!(formatter, ": {error}"),
+            None => Ok(()),
+        }
+    }
+}
+
+impl std::error::Error for Timeout {}
+
+/// Blocks until `condition` holds, and returns its value.
+///
+/// # Panics
+/// At the limit, with `what` and the condition's last error.
+#[track_caller]
+pub fn until<O: Outcome>(what: &str, limit: Duration, condition: impl FnMut() -> O) -> O::Value {
+    or_panic(try_until(what, limit, condition))
+}
+
+/// Like [`until`], for asynchronous tests.
+pub async fn until_async<O: Outcome>(
+    what: &str,
+    limit: Duration,
+    condition: impl AsyncFnMut() -> O,
+) -> O::Value {
+    or_panic(try_until_async(what, limit, condition).await)
+}
+
+/// Like [`until`], but returns the timeout.
+pub fn try_until<O: Outcome>(
+    what: &str,
+    limit: Duration,
+    mut condition: impl FnMut() -> O,
+) -> Result<O::Value, Timeout> {
+    let mut schedule = Schedule::new(what, limit);
+    loop {
+        let check_started = Instant::now();
+        let pause = match condition().into_result() {
+            Ok(value) => return Ok(value),
+            Err(error) => schedule.next_pause(check_started.elapsed(), error)?,
+        };
+        std::thread::sleep(pause);
+    }
+}
+
+/// Like [`until_async`], but returns the timeout.
+pub async fn try_until_async<O: Outcome>(
+    what: &str,
+    limit: Duration,
+    mut condition: impl AsyncFnMut() -> O,
+) -> Result<O::Value, Timeout> {
+    let mut schedule = Schedule::new(what, limit);
+    loop {
+        let check_started = Instant::now();
+        let pause = match condition().await.into_result() {
+            Ok(value) => return Ok(value),
+            Err(error) => schedule.next_pause(check_started.elapsed(), error)?,
+        };
+        tokio::time::sleep(pause).await;
+    }
+}
+
+/// Turns a `bool` into an outcome whose timeout shows what was found instead.
+pub fn require(holds: bool, found: impl FnOnce() -> String) -> Result<(), String> {
+    if holds { Ok(()) } else { Err(found()) }
+}
+
+#[track_caller]
+#[expect(clippy::panic, reason = "a panic is how a test fails")]
+fn or_panic<T>(result: Result<T, Timeout>) -> T {
+    match result {
+        Ok(value) => value,
+        Err(timeout) => panic!("{timeout}"),
+    }
+}
+
+/// The pauses and the deadline of one wait.
+struct Schedule<'a> {
+    what: &'a str,
+    limit: Duration,
+    started: Instant,
+    backoff: Duration,
+    last_error: Option<String>,
+}
+
+impl<'a> Schedule<'a> {
+    fn new(what: &'a str, limit: Duration) -> Self {
+        Self {
+            what,
+            limit,
+            started: Instant::now(),
+            backoff: FIRST_PAUSE,
+            last_error: None,
+        }
+    }
+
+    /// Records a failed check, and returns the pause before the next one.
+    fn next_pause(&mut self, check_time: Duration, error: Option<String>) -> Result<Duration, Timeout> {
+        if error.is_some() {
+            self.last_error = error;
+        }
+        let Some(remaining) = self.limit.checked_sub(self.started.elapsed()) else {
+            return Err(Timeout {
+                what: self.what.to_owned(),
+                limit: self.limit,
+                last_error: self.last_error.take(),
+            });
+        };
+        // A check often starts a program: polling must leave the CPUs to what is waited for.
+        let pause = (2 * check_time).clamp(self.backoff, MAX_PAUSE);
+        self.backoff = (2 * self.backoff).min(STEADY_PAUSE);
+        Ok(pause.min(remaining))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const LONG: Duration = Duration::from_secs(60);
+
+    #[test]
+    fn a_wait_returns_the_first_value() {
+        let mut answers = [None, None, Some(3), Some(4)].into_iter();
+        assert_eq!(until("a value", LONG, || answers.next().flatten()), 3);
+        until("what holds already", Duration::ZERO, || true);
+    }
+
+    #[tokio::test]
+    async fn a_timeout_names_the_last_error() {
+        let mut checks = 0;
+        let failing = async || {
+            checks += 1;
+            require(false, || format!("error {checks}"))
+        };
+        let timeout = try_until_async("the start", Duration::from_millis(20), failing).await;
+        let expected = format!("the start: not within 0.02 s: error {checks}");
+        assert_eq!(timeout.unwrap_err().to_string(), expected);
+    }
+
+    #[test]
+    #[should_panic(expected = "the end: not within 0 s")]
+    fn a_wait_panics_at_its_limit() {
+        until("the end", Duration::ZERO, || false);
+    }
+
+    #[test]
+    fn pauses_grow_and_are_longer_after_slow_checks() {
+        let mut schedule = Schedule::new("", LONG);
+        let pauses_ms = [0, 0, 0, 0, 0, 0, 0, 0, 150, 900, 0].map(|check_ms| {
+            let pause = schedule.next_pause(Duration::from_millis(check_ms), None);
+            pause.unwrap().as_millis()
+        });
+        assert_eq!(pauses_ms, [2, 4, 8, 16, 32, 64, 100, 100, 300, 500, 100]);
+    }
+}
