@@ -4,7 +4,9 @@ use access_test::{Caller, PermissionTest, Transport};
 use hearth_service::client::{ChannelOptions, channel};
 use iam_client::{Node, Role};
 use plasmavmc_client::agent::node_holdings_client::NodeHoldingsClient;
-use plasmavmc_client::agent::{Assignment, Holdings};
+use plasmavmc_client::agent::{Assignment, HeldVolume, Holdings};
+use plasmavmc_core::OperationKind;
+use plasmavmc_store::jobs::CLUSTER;
 
 use crate::agent::{Mood, SMALL, SimAgent, Size};
 use crate::harness::{Cluster, Server};
@@ -35,8 +37,8 @@ const NODE: Size = Size {
     ..SMALL
 };
 
-/// Reports a VM that has no record, as a node does after a restore of Chainfire. Returns the orphan's ID.
-async fn report_orphan(cluster: &Cluster, server: &Server, agent: &SimAgent) -> String {
+/// Reports a VM and a volume without records, as a node does after a restore of Chainfire. Returns the VM's ID.
+async fn report_orphans(cluster: &Cluster, server: &Server, agent: &SimAgent, volume: &str) -> String {
     let orphan = Assignment {
         vm_id: uuid::Uuid::now_v7().to_string(),
         ..agent.guests().remove(0).assignment
@@ -45,11 +47,32 @@ async fn report_orphan(cluster: &Cluster, server: &Server, agent: &SimAgent) -> 
     let hub = channel(&server.endpoint(), Some(&identity), &ChannelOptions::default()).unwrap();
     let holdings = Holdings {
         vms: vec![orphan.clone()],
-        confirmed: vec![orphan.vm_id.clone()],
-        ..Holdings::default()
+        volumes: vec![HeldVolume {
+            volume_id: volume.to_owned(),
+            class: "local".to_owned(),
+            size_bytes: 1 << 20,
+            ..HeldVolume::default()
+        }],
+        confirmed: vec![orphan.vm_id.clone(), volume.to_owned()],
     };
     NodeHoldingsClient::new(hub).report(holdings).await.unwrap();
     orphan.vm_id
+}
+
+/// Stores the operation of a cluster backup, which this fixture cannot take, and returns its ID.
+async fn record_cluster_backup(cluster: &Cluster) -> uuid::Uuid {
+    let id = uuid::Uuid::now_v7();
+    let subject = (None, &crate::harness::name("cluster"));
+    let now_ms = hearth_service::clock::now_ms().try_into().unwrap();
+    let operation =
+        plasmavmc_vms::operation::accepted(id, "root", OperationKind::Backup, CLUSTER, subject, now_ms);
+    let record = serde_json::to_vec(&operation.shown_as("cluster_backup")).unwrap();
+    cluster
+        .store
+        .put(plasmavmc_store::keys::operation(CLUSTER, id), record)
+        .await
+        .unwrap();
+    id
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -83,8 +106,12 @@ async fn every_request_needs_exactly_its_permissions() {
                 }
             }
             "report-orphans" => {
-                test.set_variable("orphan_vm", report_orphan(&cluster, &server, &agents[0]).await)
+                let volume = uuid::Uuid::now_v7().to_string();
+                let vm = report_orphans(&cluster, &server, &agents[0], &volume).await;
+                test.set_variable("orphan_vm", vm);
+                test.set_variable("orphan_volume", volume);
             }
+            "record-cluster-backup" => test.set_variable("operation", record_cluster_backup(&cluster).await),
             other => panic!("unknown pause `{other}`"),
         }
     }
