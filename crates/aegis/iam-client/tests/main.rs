@@ -1,3 +1,4 @@
 //! The integration tests of iam-client, linked as one binary.
 
 mod authorizer;
+mod revocation;
