@@ -1,5 +1,7 @@
 //! Who may use the API, on a Chainfire in this process: `tests/permissions.txt`, join tokens, and reissued certificates.
 
+mod joins;
+
 use std::net::{Ipv4Addr, SocketAddr};
 use std::time::{Duration, Instant, SystemTime};
 

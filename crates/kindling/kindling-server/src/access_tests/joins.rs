@@ -1,0 +1,140 @@
+//! Joins and changes of address that fail exactly one check. The test has no Aegis, so an admitted request is `Unavailable`.
+
+use std::net::{IpAddr, SocketAddr};
+use std::time::{Duration, Instant, SystemTime};
+
+use access_test::Chainfire;
+use axum::extract::{ConnectInfo, Extension, State};
+use hearth_api::Json;
+use hearth_service::clock::now_s;
+use hearth_service::error::ErrorKind;
+use hearth_service::machines::{PeerNames, dns_name};
+use hearth_service::pki::{LeafRequest, signing_request};
+use hearth_service::tls::PeerIdentity;
+use iam_client::testing::{DOMAIN, TestWorld};
+use iam_client::{Node, OpContext, Role};
+use kindling_client::Token;
+use serde_json::json;
+
+use super::app;
+use crate::app::App;
+use crate::record::{MachineRecord, Stage, VERSION};
+use crate::reissue::reissue_certificate;
+use crate::roles::Roles;
+
+fn address(last: u8) -> IpAddr {
+    [127, 0, 0, last].into()
+}
+
+async fn add_member(app: &App, node: &str, roles: &[String], address: IpAddr) {
+    let record = MachineRecord {
+        v: VERSION,
+        creator: None,
+        machine: format!("{node}-1"),
+        secret: None,
+        roles: Roles::parse(roles).unwrap(),
+        stage: Stage::Joined {
+            keys: String::new(),
+            address,
+            certificates: Vec::new(),
+        },
+    };
+    assert!(app.store.put(&node.parse().unwrap(), 0, &record).await.unwrap());
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_join_needs_its_own_free_address_and_its_creators_permission() {
+    let chainfire = Chainfire::start().await;
+    let world = TestWorld::new().unwrap();
+    let app = app(&chainfire, &world);
+    add_member(&app, "member", &[], address(2)).await;
+    let ada = world.user("ada").unwrap();
+    let binding = world.bind(ada, Role::Admin, Node::Root);
+    let context = |actor| OpContext::new(actor, "test", Instant::now(), world.authorizer());
+    let ada_calls = context(
+        app.authorizer
+            .authenticate(&world.token(ada).unwrap(), SystemTime::now())
+            .unwrap(),
+    );
+    let create_token = async |node: &str| {
+        let request = serde_json::from_value(json!({"node": node, "roles": ["compute"]})).unwrap();
+        app.create_token(&ada_calls, &request).await
+    };
+    assert_eq!(
+        create_token("member").await.err().unwrap().kind,
+        ErrorKind::AlreadyExists
+    );
+    let token: Token = create_token("new").await.unwrap().token.parse().unwrap();
+
+    let processes = Roles::parse(&["compute".to_owned()])
+        .unwrap()
+        .processes(&token.node);
+    let requests = processes
+        .iter()
+        .map(|role| json!({"process": role.join_name(), "csr": signing_request("node/new").unwrap().1}));
+    let requests: Vec<_> = requests.collect();
+    let join = async |claimed: IpAddr, source: IpAddr| {
+        let request =
+            json!({"node": token.node, "secret": token.secret, "address": claimed, "requests": requests});
+        app.join(&serde_json::from_value(request).unwrap(), source)
+            .await
+            .err()
+            .unwrap()
+            .kind
+    };
+    assert_eq!(join(address(3), address(4)).await, ErrorKind::InvalidArgument);
+    assert_eq!(join(address(2), address(2)).await, ErrorKind::AlreadyExists);
+    world.unbind(binding);
+    assert_eq!(join(address(3), address(3)).await, ErrorKind::PermissionDenied);
+    world.bind(ada, Role::Admin, Node::Root);
+    assert_eq!(join(address(3), address(3)).await, ErrorKind::Unavailable);
+
+    for (path, may_list) in [("service/monitor", true), ("node/member", false)] {
+        let peer = PeerIdentity {
+            trust_domain: DOMAIN.to_owned(),
+            path: path.to_owned(),
+        };
+        let caller = context(app.authorizer.authenticate_peer(&peer).unwrap());
+        assert_eq!(app.list(&caller).await.is_ok(), may_list, "{path}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn only_a_compute_node_moves_and_only_to_a_free_address() {
+    let chainfire = Chainfire::start().await;
+    let app = app(&chainfire, &TestWorld::new().unwrap());
+    add_member(&app, "control", &[], address(2)).await;
+    add_member(&app, "compute", &["compute".to_owned()], address(3)).await;
+    for (node, client, to, expected) in [
+        ("control", "control-1", 4, ErrorKind::PermissionDenied),
+        ("compute", "control-1", 4, ErrorKind::PermissionDenied),
+        ("compute", "compute-1", 2, ErrorKind::AlreadyExists),
+        ("compute", "compute-1", 4, ErrorKind::Unavailable),
+    ] {
+        let leaf = LeafRequest {
+            trust_domain: DOMAIN.to_owned(),
+            path: format!("node/{node}"),
+            dns: vec![dns_name(&format!("{node}-1"), DOMAIN)],
+            ips: Vec::new(),
+            lifetime: Duration::from_secs(3600),
+        };
+        let (_, csr) = signing_request(&leaf.path).unwrap();
+        let certificate = chainfire
+            .authority
+            .sign_csr(&csr, &leaf, SystemTime::now())
+            .unwrap();
+        let request = json!({"certificate": certificate, "valid_at": now_s(), "csr": csr});
+        let request = Json(serde_json::from_value(request).unwrap());
+        let names = PeerNames {
+            dns: vec![dns_name(client, DOMAIN)],
+            ips: Vec::new(),
+        };
+        let source = ConnectInfo(SocketAddr::new(address(to), 1));
+        let response = reissue_certificate(State(app.clone()), source, Some(Extension(names)), request).await;
+        assert_eq!(
+            response.err().unwrap().kind,
+            expected,
+            "{node} as {client} to {to}"
+        );
+    }
+}
