@@ -8,6 +8,8 @@ mod local_file;
 mod notifier;
 mod silence;
 pub(crate) mod silence_api;
+#[cfg(test)]
+mod silence_tests;
 mod store;
 mod target;
 pub(crate) mod target_api;
