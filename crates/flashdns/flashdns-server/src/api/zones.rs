@@ -197,16 +197,18 @@ impl App {
         Ok(listed)
     }
 
+    fn details_with_warnings(&self, zone: &ZoneRef) -> ZoneDetails {
+        let mut details = self.details(zone);
+        details.warnings = zone
+            .primary()
+            .map(|zone| self.primary_warnings(zone))
+            .unwrap_or_default();
+        details
+    }
+
     pub(crate) fn get_zone(&self, ctx: &OpContext, text: &str) -> Result<ZoneDetails, ApiError> {
         match self.open_readable(ctx, "dns.zone.list", text) {
-            Ok(Readable::Own(zone)) => {
-                let mut details = self.details(&zone);
-                details.warnings = zone
-                    .primary()
-                    .map(|zone| self.primary_warnings(zone))
-                    .unwrap_or_default();
-                Ok(details)
-            }
+            Ok(Readable::Own(zone)) => Ok(self.details_with_warnings(&zone)),
             Ok(Readable::Secondary(zone)) => {
                 let mut details = secondary_details(&zone);
                 details.warnings = self.secondary_warnings(&zone);
@@ -505,7 +507,8 @@ impl App {
             self.change_names(&Editor::new(ctx, "serial raised"), &zone, &apex, &raise)
                 .await?;
         }
-        self.get_zone(ctx, &zone.id())
+        // The change is made, so the response must not need a further permission.
+        Ok(self.details_with_warnings(&self.open_zone(ctx, UPDATE, &zone.id())?))
     }
 
     /// Deletes a primary zone with its records, keys and history, or a secondary zone.
