@@ -10,6 +10,7 @@ mod keys;
 mod migration;
 mod permissions;
 mod quota;
+mod refusals;
 mod rollover;
 mod serving;
 mod signing;
