@@ -4,4 +4,5 @@
 
 mod auth;
 mod model;
+mod permit;
 mod watch_stream;

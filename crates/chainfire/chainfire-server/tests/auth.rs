@@ -1,6 +1,8 @@
 //! etcd's users and roles, against real members: Debian's etcdctl over TLS, tokens of both kinds, restarts, the loss of
 //! the member that gave a token out, and watches that end when their right does.
 
+mod refusals;
+
 use std::{
     path::{Path, PathBuf},
     process::{Command, Output},

@@ -14,6 +14,8 @@
 
 pub mod disk;
 
+mod identities;
+
 use std::{
     net::Ipv4Addr,
     os::unix::process::CommandExt,

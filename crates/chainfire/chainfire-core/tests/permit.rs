@@ -1,0 +1,125 @@
+//! Every part of a transaction, and every other command, needs its own permission.
+
+use chainfire_core::auth::{Access, Auth, By, Permission, Role, User};
+use chainfire_core::storage::MemoryStore;
+use chainfire_core::{
+    Command, Compare, CompareOp, CompareTarget, DeleteRange, KeyRange, Op, OpError, Put, Range, Reply, Store,
+    Txn,
+};
+
+/// `alice` may read the key `r`, write `w`, and do both to `rw`.
+fn store() -> Store<MemoryStore> {
+    let permission = |access, key: &'static str| Permission {
+        access,
+        key: key.into(),
+        range_end: "".into(),
+    };
+    let role = Role {
+        name: "role".into(),
+        permissions: vec![
+            permission(Access::Read, "r"),
+            permission(Access::ReadWrite, "rw"),
+            permission(Access::Write, "w"),
+        ],
+    };
+    let user = |name: &str, role: &str| User {
+        name: name.into(),
+        password: "".into(),
+        no_password: true,
+        roles: vec![role.into()],
+        since: 1,
+    };
+    let mut store = Store::new(MemoryStore::default());
+    store.restore_auth(Auth::restore(
+        true,
+        2,
+        [user("alice", "role"), user("root", "root")],
+        [role],
+    ));
+    store
+}
+
+fn by(name: &str) -> By {
+    By::User {
+        name: name.into(),
+        revision: 2,
+    }
+}
+
+fn refusal(by: &By, command: &Command) -> Option<OpError> {
+    match store().apply_by(by, command).unwrap().reply {
+        Reply::Refused(error) => Some(error),
+        _ => None,
+    }
+}
+
+#[test]
+fn each_part_of_a_transaction_is_checked_wherever_it_stands() {
+    let keys = |key: &'static str| KeyRange::single(key.into());
+    let get = |key| Op::Range(Range::of(keys(key)));
+    let put = |key: &'static str, prev_kv| {
+        Op::Put(Put {
+            key: key.into(),
+            prev_kv,
+            ..Put::default()
+        })
+    };
+    let delete = |key, prev_kv| {
+        Op::Delete(DeleteRange {
+            keys: keys(key),
+            prev_kv,
+        })
+    };
+    let compare = |key| {
+        let compare = Compare {
+            keys: keys(key),
+            op: CompareOp::Equal,
+            target: CompareTarget::Version(0),
+        };
+        Op::Txn(Txn {
+            compare: vec![compare],
+            ..Txn::default()
+        })
+    };
+    for (refused, allowed) in [
+        (get("w"), get("r")),
+        (compare("w"), compare("r")),
+        (put("r", false), put("w", false)),
+        (put("w", true), put("rw", true)),
+        (delete("r", false), delete("w", false)),
+        (delete("w", true), delete("rw", true)),
+    ] {
+        for (op, expected) in [(refused, Some(OpError::PermissionDenied)), (allowed, None)] {
+            let on_success = Txn {
+                success: vec![op.clone()],
+                ..Txn::default()
+            };
+            let on_failure = Txn {
+                failure: vec![op],
+                ..Txn::default()
+            };
+            for txn in [on_success, on_failure] {
+                let command = Command::Txn(txn);
+                assert_eq!(refusal(&by("alice"), &command), expected, "{command:?}");
+            }
+        }
+    }
+}
+
+#[test]
+fn leases_need_a_user_and_only_root_expires_them() {
+    let grant = Command::LeaseGrant {
+        id: 1,
+        ttl_s: 60,
+        life: 0,
+    };
+    assert_eq!(refusal(&By::NOBODY, &grant), Some(OpError::UserEmpty));
+    assert_eq!(refusal(&by("alice"), &grant), None);
+    for command in [
+        Command::LeaseExpire { leases: Vec::new() },
+        Command::LeaseCheckpoint { leases: Vec::new() },
+    ] {
+        assert_eq!(refusal(&by("alice"), &command), Some(OpError::PermissionDenied));
+        assert_eq!(refusal(&by("root"), &command), None);
+    }
+}

@@ -1,0 +1,298 @@
+//! Each gRPC method checks its caller, by certificate and by etcd user.
+
+use chainfire_client::wire::etcdserverpb::cluster_client::ClusterClient;
+use chainfire_client::wire::etcdserverpb::lease_client::LeaseClient;
+use chainfire_client::wire::etcdserverpb::maintenance_client::MaintenanceClient;
+use chainfire_client::wire::etcdserverpb::request_op::Request as Op;
+use chainfire_client::wire::etcdserverpb::{self as pb, kv_client::KvClient};
+use chainfire_member::peer::wire::{self as peer, peer_client::PeerClient};
+use prost::Message as _;
+use raft_host::PeerMessage;
+use tonic::{Code, Status};
+
+use super::{DENIED, QUICK, Tool, heard};
+use crate::common::Cluster;
+
+/// The names of the calls that were not denied.
+macro_rules! admitted {
+    ($($name:literal => $call:expr,)*) => {{
+        let mut names: Vec<&str> = Vec::new();
+        $(if !is_denied(&$call.await) { names.push($name); })*
+        names
+    }};
+}
+
+fn is_denied<T>(result: &Result<T, Status>) -> bool {
+    result
+        .as_ref()
+        .is_err_and(|status| status.code() == Code::PermissionDenied)
+}
+
+fn holder_of(cluster: &Cluster, identity: &str) -> Tool {
+    Tool {
+        channel: cluster.channel_as(identity, &cluster.members[0].client),
+        token: None,
+    }
+}
+
+const ADMINISTRATION: usize = 16;
+
+/// Sends the calls that concern the whole cluster. None of them changes it.
+async fn administration(tool: &Tool) -> Vec<&'static str> {
+    let mut kv = KvClient::new(tool.channel.clone());
+    let mut cluster = ClusterClient::new(tool.channel.clone());
+    let mut maintenance = MaintenanceClient::new(tool.channel.clone());
+    let mut auth = tool.auth();
+    let alarm = pb::AlarmRequest {
+        action: pb::alarm_request::AlarmAction::Deactivate.into(),
+        alarm: pb::AlarmType::Nospace.into(),
+        ..Default::default()
+    };
+    let update = pb::MemberUpdateRequest {
+        id: 1,
+        peer_ur_ls: vec!["https://127.0.0.1:1".into()],
+    };
+    admitted! {
+        "compact" => kv.compact(tool.request(pb::CompactionRequest { revision: i64::MAX, physical: false })),
+        "member_remove" => cluster.member_remove(tool.request(pb::MemberRemoveRequest { id: 1 })),
+        "member_update" => cluster.member_update(tool.request(update)),
+        "member_promote" => cluster.member_promote(tool.request(pb::MemberPromoteRequest { id: 1 })),
+        "alarm" => maintenance.alarm(tool.request(alarm)),
+        "defragment" => maintenance.defragment(tool.request(pb::DefragmentRequest {})),
+        "hash" => maintenance.hash(tool.request(pb::HashRequest {})),
+        "hash_kv" => maintenance.hash_kv(tool.request(pb::HashKvRequest::default())),
+        "snapshot" => maintenance.snapshot(tool.request(pb::SnapshotRequest {})),
+        "move_leader" => maintenance.move_leader(tool.request(pb::MoveLeaderRequest::default())),
+        "downgrade" => maintenance.downgrade(tool.request(pb::DowngradeRequest::default())),
+        "user_list" => auth.user_list(tool.request(pb::AuthUserListRequest {})),
+        "user_get" => auth.user_get(tool.request(pb::AuthUserGetRequest { name: "root".into() })),
+        "role_list" => auth.role_list(tool.request(pb::AuthRoleListRequest {})),
+        "role_get" => auth.role_get(tool.request(pb::AuthRoleGetRequest { role: "root".into() })),
+        "role_delete" => auth.role_delete(tool.request(pb::AuthRoleDeleteRequest { role: "ghost".into() })),
+    }
+}
+
+/// Reads and writes `key` in every way.
+async fn key_calls(tool: &Tool, key: &'static str) -> Vec<&'static str> {
+    let mut kv = KvClient::new(tool.channel.clone());
+    let get = pb::RangeRequest {
+        key: key.into(),
+        ..Default::default()
+    };
+    let put = pb::PutRequest {
+        key: key.into(),
+        ..Default::default()
+    };
+    let delete = pb::DeleteRangeRequest {
+        key: key.into(),
+        ..Default::default()
+    };
+    let ops = |op: Op| vec![pb::RequestOp { request: Some(op) }];
+    let on_success = |op| pb::TxnRequest {
+        success: ops(op),
+        ..Default::default()
+    };
+    let on_failure = |op| pb::TxnRequest {
+        failure: ops(op),
+        ..Default::default()
+    };
+    let compare = pb::TxnRequest {
+        compare: vec![pb::Compare {
+            key: key.into(),
+            ..Default::default()
+        }],
+        ..Default::default()
+    };
+    let nested = on_success(Op::RequestTxn(on_success(Op::RequestPut(put.clone()))));
+    let mut names = admitted! {
+        "range" => kv.range(tool.request(get.clone())),
+        "range_stream" => kv.range_stream(tool.request(get.clone())),
+        "txn compare" => kv.txn(tool.request(compare)),
+        "txn range" => kv.txn(tool.request(on_success(Op::RequestRange(get.clone())))),
+        "put" => kv.put(tool.request(put.clone())),
+        "delete" => kv.delete_range(tool.request(delete.clone())),
+        "txn put" => kv.txn(tool.request(on_success(Op::RequestPut(put.clone())))),
+        "txn else put" => kv.txn(tool.request(on_failure(Op::RequestPut(put.clone())))),
+        "txn delete" => kv.txn(tool.request(on_success(Op::RequestDeleteRange(delete.clone())))),
+        "nested txn" => kv.txn(tool.request(nested)),
+    };
+    if heard(&mut tool.watch(key, "").await).await.cancel_reason != DENIED {
+        names.push("watch");
+    }
+    names
+}
+
+const KEY_CALLS: usize = 11;
+const READS: [&str; 5] = ["range", "range_stream", "txn compare", "txn range", "watch"];
+const NONE: [&str; 0] = [];
+
+/// Uses a lease that `owner` has attached to `key`.
+async fn lease_calls(tool: &Tool, owner: &Tool, key: &'static str) -> Vec<&'static str> {
+    let grant = owner.request(pb::LeaseGrantRequest { ttl: 600, id: 0 });
+    let id = LeaseClient::new(owner.channel.clone())
+        .lease_grant(grant)
+        .await
+        .unwrap()
+        .into_inner()
+        .id;
+    let put = owner.request(pb::PutRequest {
+        key: key.into(),
+        lease: id,
+        ..Default::default()
+    });
+    KvClient::new(owner.channel.clone()).put(put).await.unwrap();
+    let mut leases = LeaseClient::new(tool.channel.clone());
+    let keep_alive = async {
+        let requests = tool.request(tokio_stream::iter([pb::LeaseKeepAliveRequest { id }]));
+        let mut leases = LeaseClient::new(tool.channel.clone());
+        leases
+            .lease_keep_alive(requests)
+            .await?
+            .into_inner()
+            .message()
+            .await
+    };
+    admitted! {
+        "keys" => leases.lease_time_to_live(tool.request(pb::LeaseTimeToLiveRequest { id, keys: true })),
+        "list" => leases.lease_leases(tool.request(pb::LeaseLeasesRequest {})),
+        "keep_alive" => keep_alive,
+        "revoke" => leases.lease_revoke(tool.request(pb::LeaseRevokeRequest { id })),
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn every_call_checks_the_certificate_and_the_user() {
+    let cluster = Cluster::start_with(1, QUICK).await;
+    let operator = holder_of(&cluster, "operator/root");
+    let flashdns = holder_of(&cluster, "service/flashdns");
+    let kindling = holder_of(&cluster, "service/kindling");
+    let node = holder_of(&cluster, "node/n1");
+
+    assert_eq!(administration(&operator).await.len(), ADMINISTRATION);
+    assert_eq!(administration(&flashdns).await, NONE);
+    assert_eq!(administration(&node).await, NONE);
+    assert_eq!(
+        administration(&kindling).await,
+        ["member_remove", "member_update", "member_promote"]
+    );
+    assert_eq!(key_calls(&flashdns, "/flashdns/v1/x").await.len(), KEY_CALLS);
+    assert_eq!(key_calls(&flashdns, "/aegis/v1/public/x").await, READS);
+    assert_eq!(key_calls(&flashdns, "/aegis/v1/secret/x").await, NONE);
+    assert_eq!(
+        key_calls(&node, "/plasmavmc/v1/sessions/n1").await.len(),
+        KEY_CALLS
+    );
+    assert_eq!(key_calls(&node, "/plasmavmc/v1/sessions/n2").await, NONE);
+
+    let tool = Tool::of(&cluster, 0);
+    tool.set_up().await;
+    let alice = tool.with(&tool.token("alice").await.unwrap());
+    let root = tool.with(&tool.token("root").await.unwrap());
+    assert_eq!(administration(&root).await.len(), ADMINISTRATION);
+    assert_eq!(administration(&alice).await, NONE);
+    assert_eq!(key_calls(&alice, "a").await.len(), KEY_CALLS);
+    assert_eq!(key_calls(&alice, "z").await, NONE);
+    assert_eq!(
+        lease_calls(&alice, &root, "a").await,
+        ["keys", "list", "keep_alive", "revoke"]
+    );
+    assert_eq!(lease_calls(&alice, &root, "z").await, NONE);
+    let of_service = lease_calls(&flashdns, &operator, "/aegis/v1/secret/x").await;
+    assert!(
+        !of_service.contains(&"keys") && !of_service.contains(&"revoke"),
+        "{of_service:?}"
+    );
+
+    // A token ends with the password that it was issued for.
+    let change = pb::AuthUserChangePasswordRequest {
+        name: "alice".into(),
+        password: "new".into(),
+        ..Default::default()
+    };
+    root.auth()
+        .user_change_password(root.request(change))
+        .await
+        .unwrap();
+    assert_eq!(alice.put("a").await.unwrap_err().0, Code::Unauthenticated);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_peer_port_serves_only_members_of_this_cluster() {
+    let cluster = Cluster::start(1).await;
+    let connect = |identity| PeerClient::new(cluster.channel_as(identity, &cluster.members[0].peer));
+    for (identity, expected) in [("operator/root", 0), ("service/chainfire", 8)] {
+        let mut client = connect(identity);
+        let names = admitted! {
+            "deliver" => client.deliver(tokio_stream::empty()),
+            "renew_leases" => client.renew_leases(peer::RenewLeasesRequest::default()),
+            "renew_lease" => client.renew_lease(peer::RenewLeaseRequest::default()),
+            "lease_remaining" => client.lease_remaining(peer::LeaseRemainingRequest::default()),
+            "hello" => client.hello(peer::HelloRequest::default()),
+            "join" => async { client.join(peer::JoinRequest::default()).await.map_err(only_identity) },
+            "change_members" => client.change_members(peer::ChangeMembersRequest::default()),
+            "state_hash" => client.state_hash(peer::StateHashRequest::default()),
+        };
+        assert_eq!(names.len(), expected, "{identity}: {names:?}");
+    }
+
+    let mut member = connect("service/chainfire");
+    let own = member
+        .hello(peer::HelloRequest::default())
+        .await
+        .unwrap()
+        .into_inner()
+        .sender
+        .unwrap();
+    let other = own.member ^ 1;
+    for (what, sender, from, is_accepted) in [
+        ("itself", own.clone(), own.member, true),
+        (
+            "another cluster",
+            peer::Sender {
+                cluster: own.cluster ^ 1,
+                ..own.clone()
+            },
+            own.member,
+            false,
+        ),
+        (
+            "another disk",
+            peer::Sender {
+                disk: own.disk ^ 1,
+                ..own.clone()
+            },
+            own.member,
+            false,
+        ),
+        ("another member's message", own.clone(), other, false),
+        (
+            "a stranger",
+            peer::Sender {
+                member: other,
+                ..Default::default()
+            },
+            other,
+            false,
+        ),
+    ] {
+        let message = PeerMessage {
+            from,
+            ..Default::default()
+        };
+        let frame = peer::Frame {
+            messages: vec![message.encode_to_vec().into()],
+            sender: Some(sender),
+        };
+        let result = member.deliver(tokio_stream::iter([frame])).await;
+        assert_eq!(result.is_ok(), is_accepted, "{what}: {result:?}");
+    }
+}
+
+/// Keeps the refusal of the caller's identity apart from that of an empty request.
+fn only_identity(status: Status) -> Status {
+    if status.message().contains("only cluster members") {
+        status
+    } else {
+        Status::unknown("")
+    }
+}
