@@ -1,5 +1,7 @@
 //! The second factor: what it proves, and that it cannot be left out, used twice or guessed.
 
+mod refusals;
+
 use std::time::SystemTime;
 
 use crate::common;

@@ -1,5 +1,7 @@
 //! Other issuers, over real TLS: a second Aegis where people sign in, and one that signs whatever a test wants.
 
+mod refusals;
+
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 

@@ -28,6 +28,7 @@ mod permissions;
 mod processes;
 mod races;
 mod refresh;
+mod refusals;
 mod resource_tokens;
 mod rights;
 mod rotation;

@@ -1,6 +1,8 @@
 //! Passkeys over the pages, with a device of our own: what signs in, and what a thief has tried. A real browser is in
 //! `chromium.rs`.
 
+mod refusals;
+
 use crate::common::browser::{Browser, field, onward};
 use crate::common::{Answer, As, PASSWORD, Server, URL, bootstrapped};
 use aws_lc_rs::rand::SystemRandom;

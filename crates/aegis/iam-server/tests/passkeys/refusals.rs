@@ -1,0 +1,57 @@
+//! Passkeys that fail exactly one check.
+
+use serde_json::json;
+
+use super::{Device, VERIFIED, attribute, challenge, show, signed_in};
+use crate::common::browser::{Browser, field};
+use crate::common::{PASSWORD, bootstrapped};
+use crate::refusals::set_principal_field;
+
+const USER_PRESENT: u8 = 0x01;
+
+#[tokio::test]
+async fn a_passkey_needs_a_fresh_challenge_and_a_present_enabled_user() {
+    let (server, _) = bootstrapped().await;
+    let mut browser = signed_in(&server, "root").await;
+    let (mut device, _) = Device::register(&server, &mut browser, "one").await;
+
+    // Each signature has a higher counter, so only the challenge repeats.
+    let used = challenge(&server).await;
+    for status in [303, 401] {
+        let fields = device.sign(&used, VERIFIED);
+        assert_eq!(
+            show(&server, &mut Browser::default(), &fields).await.status,
+            status
+        );
+    }
+
+    let absent = device.sign(&challenge(&server).await, VERIFIED & !USER_PRESENT);
+    assert_eq!(show(&server, &mut Browser::default(), &absent).await.status, 401);
+
+    let token = field(&browser.get(&server, "/account").await.text, "token").unwrap();
+    let begin = [
+        ("token", token.as_str()),
+        ("act", "begin-passkey"),
+        ("password", PASSWORD),
+    ];
+    let registration = attribute(
+        &browser.submit(&server, "/account", &begin).await.text,
+        "data-challenge",
+    );
+    let mut other = signed_in(&server, "root").await;
+    device.id = "two";
+    assert_eq!(device.make(&server, &mut other, &registration).await.status, 401);
+    assert_eq!(
+        device.make(&server, &mut browser, &registration).await.status,
+        200
+    );
+
+    for (disabled, status) in [(true, 401), (false, 303)] {
+        set_principal_field(&server, "root", "disabled", json!(disabled)).await;
+        let fields = device.sign(&challenge(&server).await, VERIFIED);
+        assert_eq!(
+            show(&server, &mut Browser::default(), &fields).await.status,
+            status
+        );
+    }
+}

@@ -1,0 +1,363 @@
+//! What ends a user's credentials, and what a restricted credential may not do to its account.
+
+use iam_server::store::Commit;
+use serde_json::{Value, json};
+
+use super::{browser_of, expect, is_signed_in, set_principal_field};
+use crate::common::browser::{Browser, field, onward, parameter};
+use crate::common::program::{AFTER, Program, edit_records};
+use crate::common::{PASSWORD, Server, bootstrapped, memory};
+
+/// One credential of each kind that a sign-in of `root` gives.
+struct Credentials {
+    wiki: Program,
+    browser: Browser,
+    access_token: String,
+    refresh_token: String,
+    api_key: String,
+    client_access_token: String,
+    client_refresh_token: String,
+    code: String,
+}
+
+impl Credentials {
+    async fn create(server: &Server, root: &str) -> Self {
+        let wiki = Program::new(server, root, "wiki", false).await;
+        let mut browser = Browser::default();
+        let client = wiki.signed_in(server, &mut browser).await;
+        let session = server.tokens("root").await;
+        let key = expect(server, root, 201, "POST /v1/keys", json!({"name": "ci"})).await;
+        Self {
+            access_token: session.str("/access_token"),
+            refresh_token: session.str("/refresh_token"),
+            api_key: key.str("/secret"),
+            client_access_token: client.str("/access_token"),
+            client_refresh_token: client.str("/refresh_token"),
+            code: wiki.code(server, &mut browser, &[]).await,
+            wiki,
+            browser,
+        }
+    }
+
+    /// The kinds that still work.
+    async fn accepted(&self, server: &Server) -> Vec<&'static str> {
+        let user_info = server.get("/oauth2/userinfo", &self.client_access_token).await;
+        let statuses = [
+            ("access token", server.get("/v1/whoami", &self.access_token).await),
+            ("API key", server.get("/v1/whoami", &self.api_key).await),
+            (
+                "refresh token",
+                server.token_for_credentials(&self.refresh_token).await,
+            ),
+            ("client's access token", user_info),
+            (
+                "client's refresh token",
+                self.wiki.refresh(server, &self.client_refresh_token).await,
+            ),
+            ("code", self.wiki.redeem(server, &self.code).await),
+        ];
+        let working = statuses.iter().filter(|(_, response)| response.status == 200);
+        let mut kinds: Vec<_> = working.map(|(kind, _)| *kind).collect();
+        kinds.extend(is_signed_in(server, &self.browser).await.then_some("cookie"));
+        kinds
+    }
+}
+
+#[tokio::test]
+async fn being_disabled_and_a_new_epoch_each_end_every_credential() {
+    for (field, value, remaining) in [
+        ("disabled", json!(false), 7),
+        ("disabled", json!(true), 0),
+        ("epoch", json!(9), 0),
+    ] {
+        let (server, root) = bootstrapped().await;
+        let credentials = Credentials::create(&server, &root).await;
+        set_principal_field(&server, "root", field, value).await;
+        let accepted = credentials.accepted(&server).await;
+        assert_eq!(accepted.len(), remaining, "{field}: {accepted:?}");
+    }
+}
+
+#[tokio::test]
+async fn a_new_mfa_requirement_ends_the_sessions_without_it() {
+    let (server, root) = bootstrapped().await;
+    let credentials = Credentials::create(&server, &root).await;
+    expect(
+        &server,
+        &root,
+        200,
+        "PATCH /v1/users/root",
+        json!({"require_mfa": true}),
+    )
+    .await;
+    assert_eq!(credentials.accepted(&server).await, ["access token", "API key"]);
+}
+
+#[tokio::test]
+async fn a_disabled_user_has_no_password_and_no_link() {
+    let (server, root) = bootstrapped().await;
+    let ada = json!({"name": "ada", "password": PASSWORD});
+    expect(&server, &root, 201, "POST /v1/users", ada).await;
+    let new_link = "POST /v1/users/ada/password-link";
+    let link = expect(&server, &root, 201, new_link, json!({})).await.str("/url");
+    let token = parameter(&link, "token").unwrap();
+    let sign_in = json!({"username": "ada", "password": PASSWORD});
+    for (disabled, status) in [(true, 401), (false, 200)] {
+        set_principal_field(&server, "ada", "disabled", json!(disabled)).await;
+        assert_eq!(server.post("/v1/sessions", None, &sign_in).await.status, status);
+        assert_eq!(server.aegis.password_link_user(&token).await.is_err(), disabled);
+    }
+}
+
+#[tokio::test]
+async fn a_password_link_lasts_only_while_its_creator_could_create_it() {
+    let (server, root) = bootstrapped().await;
+    let desk = server.user(&root, "desk").await;
+    expect(&server, &root, 201, "POST /v1/users", json!({"name": "ada"})).await;
+    let role = json!({"name": "help-desk", "actions": ["iam.user.update"]});
+    expect(&server, &root, 201, "POST /v1/roles", role).await;
+    let desks_binding = server.bind(&root, "user/desk", "help-desk", "root").await;
+    let link = expect(&server, &desk, 201, "POST /v1/users/ada/password-link", json!({})).await;
+    let token = parameter(&link.str("/url"), "token").unwrap();
+    let works = async || server.aegis.password_link_user(&token).await.is_ok();
+    let unbind = async |id: &str| {
+        expect(
+            &server,
+            &root,
+            204,
+            &format!("DELETE /v1/bindings/{id}"),
+            Value::Null,
+        )
+        .await;
+    };
+
+    let adas_binding = server.bind(&root, "user/ada", "viewer", "project/default").await;
+    assert!(!works().await, "the user has become stronger than the creator");
+    unbind(&adas_binding).await;
+    assert!(works().await);
+
+    unbind(&desks_binding).await;
+    assert!(!works().await, "the creator has lost the permission");
+    server.bind(&root, "user/desk", "help-desk", "root").await;
+    assert!(works().await);
+
+    set_principal_field(&server, "desk", "epoch", json!(9)).await;
+    assert!(!works().await, "the creator's credentials were revoked");
+}
+
+async fn restrict(server: &Server, token: &str, status: u16, role: &str, on: &str) -> Value {
+    let limit = json!({"role": role, "on": on});
+    expect(server, token, status, "POST /v1/whoami/tokens", limit)
+        .await
+        .json()
+}
+
+#[tokio::test]
+async fn a_restricted_token_and_an_api_key_do_not_manage_their_account() {
+    let (server, root) = bootstrapped().await;
+    let key = expect(&server, &root, 201, "POST /v1/keys", json!({"name": "ci"})).await;
+    let restricted = restrict(&server, &root, 200, "admin", "root").await;
+    let restricted = restricted["access_token"].as_str().unwrap();
+    let api_key = key.str("/secret");
+    for (request, body, status) in [
+        ("GET /v1/whoami/sessions", Value::Null, 200),
+        ("DELETE /v1/whoami/sessions/ghost", Value::Null, 404),
+        ("PATCH /v1/whoami/profile", json!({"display_name": "Root"}), 200),
+        ("DELETE /v1/whoami/ssh-keys/ghost", Value::Null, 404),
+        ("POST /v1/users/root/password-link", json!({}), 201),
+        ("POST /v1/keys", json!({"name": "more"}), 201),
+    ] {
+        expect(&server, restricted, 403, request, body.clone()).await;
+        expect(&server, &api_key, 403, request, body.clone()).await;
+        expect(&server, &root, status, request, body).await;
+    }
+    let revoke = format!("DELETE /v1/keys/{}", key.str("/key/id"));
+    expect(&server, restricted, 403, &revoke, Value::Null).await;
+    expect(&server, &root, 204, &revoke, Value::Null).await;
+}
+
+#[tokio::test]
+async fn a_restricted_token_stays_within_its_scope_and_ends_with_its_source() {
+    let (server, root) = bootstrapped().await;
+    let token_of = |response: Value| response["access_token"].as_str().unwrap().to_owned();
+    let session = server.tokens("root").await;
+    let key = expect(&server, &root, 201, "POST /v1/keys", json!({"name": "ci"})).await;
+    let of_session = token_of(
+        restrict(
+            &server,
+            &session.str("/access_token"),
+            200,
+            "operator",
+            "project/default",
+        )
+        .await,
+    );
+    let of_key = token_of(restrict(&server, &key.str("/secret"), 200, "viewer", "root").await);
+
+    restrict(&server, &of_session, 403, "operator", "root").await;
+    restrict(&server, &of_session, 403, "admin", "project/default").await;
+    restrict(&server, &of_session, 200, "viewer", "project/default").await;
+
+    let revoke = format!("token={}", session.str("/refresh_token"));
+    assert_eq!(server.form("/oauth2/revoke", &revoke).await.status, 200);
+    assert_eq!(server.get("/v1/whoami", &of_session).await.status, 401);
+    let introspector = Program::new(&server, &root, "gateway", false).await;
+    for (token, is_active) in [(&of_session, false), (&of_key, true)] {
+        let response = introspector
+            .post(&server, "/oauth2/introspect", &[("token", token)])
+            .await;
+        assert_eq!(response.json()["active"], is_active);
+    }
+
+    let store = memory(&server);
+    let stored = store.list("/aegis/v1/public/api-keys/").await.unwrap().remove(0);
+    let mut record: Value = stored.read().unwrap();
+    record["expires_s"] = json!(1);
+    store
+        .commit(Commit::default().put(stored.key, &record))
+        .await
+        .unwrap();
+    assert_eq!(server.get("/v1/whoami", &of_key).await.status, 401);
+}
+
+#[tokio::test]
+async fn the_account_page_needs_its_form_token_and_the_password() {
+    let (server, _) = bootstrapped().await;
+    let mut browser = browser_of(&server, "root").await;
+    let token = field(&browser.get(&server, "/account").await.text, "token").unwrap();
+    for act in ["begin", "begin-passkey"] {
+        for (token, password, status) in [
+            ("x", PASSWORD, 403),
+            (&token, "wrong", 401),
+            (&token, PASSWORD, 200),
+        ] {
+            let fields = [("token", token), ("act", act), ("password", password)];
+            let response = browser.submit(&server, "/account", &fields).await;
+            assert_eq!(response.status, status, "{act} with {password}");
+        }
+    }
+}
+
+#[tokio::test]
+async fn consent_and_hints_are_for_one_client_scope_and_session() {
+    let (server, root) = bootstrapped().await;
+    let wiki = Program::new(&server, &root, "wiki", false).await;
+    let other = Program::new(&server, &root, "other", false).await;
+    let mut browser = Browser::default();
+    let id_token = wiki.signed_in(&server, &mut browser).await.str("/id_token");
+    server.user(&root, "ada").await;
+    let mut adas = browser_of(&server, "ada").await;
+
+    let silent = ("prompt", Some("none"));
+    let hint = ("id_token_hint", Some(id_token.as_str()));
+    let error = async |browser: &mut Browser, request: String| {
+        parameter(&onward(&browser.get(&server, &request).await).unwrap(), "error").unwrap_or_default()
+    };
+    assert_eq!(error(&mut browser, wiki.request(&[silent, hint])).await, "");
+    assert_eq!(
+        error(&mut adas, wiki.request(&[silent, hint])).await,
+        "login_required"
+    );
+    assert_eq!(
+        error(&mut adas, wiki.request(&[silent])).await,
+        "consent_required"
+    );
+    assert_eq!(
+        error(&mut browser, other.request(&[silent])).await,
+        "consent_required"
+    );
+    let more = ("scope", Some("openid email"));
+    assert_eq!(
+        error(&mut browser, wiki.request(&[silent, more])).await,
+        "consent_required"
+    );
+    let mfa = ("acr_values", Some("2"));
+    assert_eq!(
+        error(&mut browser, wiki.request(&[silent, mfa])).await,
+        "login_required"
+    );
+
+    // Both clients have this logout URI.
+    let logout = |client: &str| {
+        format!("/oauth2/logout?id_token_hint={id_token}&client_id={client}&post_logout_redirect_uri={AFTER}")
+    };
+    assert_eq!(browser.get(&server, &logout("other")).await.status, 400);
+    let mut second = browser_of(&server, "root").await;
+    second.get(&server, &logout("wiki")).await;
+    assert!(
+        is_signed_in(&server, &second).await,
+        "the hint names another session"
+    );
+}
+
+#[tokio::test]
+async fn an_expired_session_is_not_listed() {
+    let (server, root) = bootstrapped().await;
+    let browsers = async || {
+        let sessions = server.get("/v1/whoami/sessions", &root).await;
+        sessions.text.matches("\"browser\"").count()
+    };
+    browser_of(&server, "root").await;
+    assert_eq!(browsers().await, 1);
+    edit_records(&server, "browsers/", |record| record["end_ms"] = json!(1)).await;
+    assert_eq!(browsers().await, 0);
+}
+
+#[tokio::test]
+async fn a_restricted_administrator_is_no_administrator() {
+    let (server, root) = bootstrapped().await;
+    let ada = server.user(&root, "ada").await;
+    server.bind(&root, "user/ada", "admin", "root").await;
+    let role = json!({"name": "sso", "actions": ["iam.provider.set"]});
+    expect(&server, &root, 201, "POST /v1/roles", role).await;
+    let change = "PATCH /v1/sign-in-settings";
+    expect(&server, &ada, 200, change, json!({})).await;
+    let boundary = json!({"subject": "user/ada", "limit": {"role": "sso", "on": "root"}});
+    expect(&server, &root, 200, "PUT /v1/boundaries", boundary).await;
+    expect(&server, &ada, 200, "GET /v1/sign-in-settings", Value::Null).await;
+    expect(&server, &ada, 403, change, json!({})).await;
+}
+
+#[tokio::test]
+async fn a_restored_project_gets_only_the_bindings_that_the_caller_could_create() {
+    let (server, root) = bootstrapped().await;
+    let ada = server.user(&root, "ada").await;
+    expect(&server, &root, 201, "POST /v1/users", json!({"name": "kim"})).await;
+    let role = json!({"name": "getter", "actions": ["vmc.vm.get"]});
+    expect(&server, &root, 201, "POST /v1/roles", role).await;
+    let role = json!({"name": "restorer", "actions": ["iam.project.create"]});
+    expect(&server, &root, 201, "POST /v1/roles", role).await;
+    server.bind(&root, "user/ada", "restorer", "root").await;
+    for (project, held, is_restored) in [
+        ("a", vec!["vmc.vm.get"], false),
+        ("b", vec!["iam.binding.create"], false),
+        ("c", vec!["iam.binding.create", "vmc.vm.get"], true),
+    ] {
+        let role = json!({"actions": ([held, vec!["iam.project.create"]].concat())});
+        expect(&server, &root, 200, "PUT /v1/roles/restorer", role).await;
+        server.project(&root, project).await;
+        server
+            .bind(&root, "user/kim", "getter", &format!("project/{project}"))
+            .await;
+        expect(
+            &server,
+            &root,
+            204,
+            &format!("DELETE /v1/projects/{project}"),
+            Value::Null,
+        )
+        .await;
+        expect(
+            &server,
+            &ada,
+            200,
+            &format!("POST /v1/projects/{project}/undelete"),
+            Value::Null,
+        )
+        .await;
+        let bindings = server
+            .get(&format!("/v1/bindings?on=project/{project}"), &root)
+            .await;
+        assert_eq!(bindings.text.contains("user/kim"), is_restored, "{project}");
+    }
+}

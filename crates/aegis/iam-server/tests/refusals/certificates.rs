@@ -1,0 +1,84 @@
+//! Who gets certificates and the seal keys, and what ends a database certificate.
+
+use axum::Extension;
+use hearth_service::machines::{self, PeerNames};
+use hearth_service::pki::signing_request;
+use serde_json::{Value, json};
+
+use super::{expect, set_principal_field};
+use crate::common::{As, DOMAIN, Server, bootstrapped};
+
+async fn issue(server: &Server, caller: &'static str, path: &str) -> u16 {
+    let (_, csr) = signing_request(path).unwrap();
+    let body = json!({"path": path, "machine": "node02", "address": "10.0.0.2", "csr": csr});
+    let caller = As::Certificate(caller);
+    let response = server.send(
+        "POST",
+        "/v1/certificates",
+        &caller,
+        "application/json",
+        body.to_string(),
+    );
+    response.await.status.as_u16()
+}
+
+#[tokio::test]
+async fn only_the_aegis_of_a_member_reads_the_seal_keys() {
+    let (server, _) = bootstrapped().await;
+    assert_eq!(issue(&server, "service/kindling", "operator/root").await, 400);
+    assert_eq!(issue(&server, "node/kindling", "service/aegis").await, 403);
+    assert_eq!(issue(&server, "service/kindling", "service/aegis").await, 200);
+
+    for (caller, machine, status) in [
+        ("service/aegis", "node02", 200),
+        ("service/aegis", "node03", 403),
+        ("service/plasmavmc", "node02", 403),
+        ("node/aegis", "node02", 403),
+    ] {
+        let names = PeerNames {
+            dns: vec![machines::dns_name(machine, DOMAIN)],
+            ips: Vec::new(),
+        };
+        let mut server = server.clone();
+        server.router = server.router.layer(Extension(names));
+        let who = As::Certificate(caller);
+        let response = server
+            .send("GET", "/v1/key-rotation/keyring", &who, "", String::new())
+            .await;
+        assert_eq!(response.status, status, "{caller} on {machine}");
+    }
+}
+
+#[tokio::test]
+async fn a_database_certificate_is_revoked_with_what_it_was_created_by() {
+    let (server, root) = bootstrapped().await;
+    let ada = server.user(&root, "ada").await;
+    let binding = server.bind(&root, "user/ada", "admin", "project/default").await;
+    let key = expect(&server, &ada, 201, "POST /v1/keys", json!({"name": "ci"})).await;
+    for token in [&ada, &key.str("/secret")] {
+        let (_, csr) = signing_request("client").unwrap();
+        let body = json!({"database": "shop", "project": "default", "generation": 1, "days": 1, "csr": csr});
+        let response = server.post("/v1/certificates/database", Some(token), &body).await;
+        assert!(response.status.is_success(), "{}", response.text);
+    }
+    let revoked = async || server.aegis.revoked_grants().await.unwrap().len();
+    let delete =
+        async |path: String| expect(&server, &root, 204, &format!("DELETE {path}"), Value::Null).await;
+    assert_eq!(revoked().await, 0);
+
+    for action in ["db.key.read", "db.key.write"] {
+        let deny = json!({"on": "project/default", "actions": [action]});
+        let deny = expect(&server, &root, 201, "POST /v1/denies", deny).await;
+        assert_eq!(revoked().await, 2, "{action}");
+        delete(format!("/v1/denies/{}", deny.str("/id"))).await;
+    }
+    delete(format!("/v1/bindings/{binding}")).await;
+    assert_eq!(revoked().await, 2);
+    server.bind(&root, "user/ada", "admin", "project/default").await;
+    assert_eq!(revoked().await, 0);
+
+    delete(format!("/v1/keys/{}", key.str("/key/id"))).await;
+    assert_eq!(revoked().await, 1);
+    set_principal_field(&server, "ada", "epoch", json!(9)).await;
+    assert_eq!(revoked().await, 2);
+}

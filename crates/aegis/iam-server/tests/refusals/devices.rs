@@ -1,0 +1,118 @@
+//! The device flow, for the CLI and for registered clients.
+
+use iam_authn::SecretKind;
+use serde_json::{Value, json};
+
+use super::secrets::forged;
+use super::{browser_of, expect};
+use crate::common::browser::{Browser, field};
+use crate::common::program::{Program, edit_records};
+use crate::common::{Answer, Server, bootstrapped};
+
+const CLI: Program = Program {
+    name: "hearth-cli",
+    secret: None,
+};
+
+async fn begin(server: &Server, client: &Program, fields: &[(&str, &str)]) -> Answer {
+    client.post(server, "/oauth2/device_authorization", fields).await
+}
+
+async fn poll(server: &Server, client: &Program, code: &str) -> Answer {
+    let grant = ("grant_type", "urn:ietf:params:oauth:grant-type:device_code");
+    client.token(server, &[grant, ("device_code", code)]).await
+}
+
+/// Opens the page that shows the request, and returns the status of the decision.
+async fn decide(server: &Server, browser: &mut Browser, request: &Answer, decision: &str) -> u16 {
+    let code = request.str("/user_code");
+    let page = browser.get(server, &format!("/device?user_code={code}")).await;
+    let token = field(&page.text, "token").unwrap();
+    let fields = [
+        ("user_code", code.as_str()),
+        ("token", &token),
+        ("decision", decision),
+    ];
+    browser.submit(server, "/device", &fields).await.status.as_u16()
+}
+
+#[tokio::test]
+async fn a_device_code_is_for_its_client_and_is_decided_once() {
+    for is_cli in [true, false] {
+        // A server for each, because it limits the refused user codes of an address.
+        let (server, root) = bootstrapped().await;
+        let wiki = Program::new(&server, &root, "wiki", false).await;
+        let other = Program::new(&server, &root, "other", false).await;
+        let mut browser = browser_of(&server, "root").await;
+        let client = if is_cli { &CLI } else { &wiki };
+        let request = begin(&server, client, &[]).await;
+        let code = request.str("/device_code");
+        assert_eq!(decide(&server, &mut browser, &request, "approve").await, 200);
+        assert_eq!(decide(&server, &mut browser, &request, "approve").await, 404);
+        let wrong_code = forged(SecretKind::DeviceCode, &code);
+        assert_eq!(
+            poll(&server, client, &wrong_code).await.str("/error"),
+            "expired_token"
+        );
+        assert_eq!(poll(&server, &other, &code).await.str("/error"), "expired_token");
+        assert_eq!(poll(&server, client, &code).await.status, 200);
+
+        let request = begin(&server, client, &[]).await;
+        assert_eq!(decide(&server, &mut browser, &request, "deny").await, 200);
+        assert_eq!(decide(&server, &mut browser, &request, "approve").await, 404);
+        let denied = poll(&server, client, &request.str("/device_code")).await;
+        assert_eq!(denied.str("/error"), "access_denied");
+    }
+}
+
+#[tokio::test]
+async fn a_clients_settings_hold_at_every_step_of_the_device_flow() {
+    let (server, root) = bootstrapped().await;
+    let wiki = Program::new(&server, &root, "wiki", false).await;
+    let mut browser = browser_of(&server, "root").await;
+    expect(
+        &server,
+        &root,
+        200,
+        "PUT /v1/groups/staff",
+        json!({"members": []}),
+    )
+    .await;
+    let configure = async |settings| wiki.configure(&server, &root, settings).await;
+
+    let request = begin(&server, &wiki, &[]).await;
+    configure(json!({"allowed_groups": ["staff"]})).await;
+    assert_eq!(decide(&server, &mut browser, &request, "approve").await, 403);
+    configure(json!({"allowed_groups": [], "require_mfa": true})).await;
+    assert_eq!(decide(&server, &mut browser, &request, "approve").await, 401);
+    configure(json!({"require_mfa": false})).await;
+    assert_eq!(decide(&server, &mut browser, &request, "approve").await, 200);
+
+    let code = request.str("/device_code");
+    configure(json!({"device_flow": false})).await;
+    assert_eq!(
+        begin(&server, &wiki, &[]).await.str("/error"),
+        "unauthorized_client"
+    );
+    assert_eq!(
+        poll(&server, &wiki, &code).await.str("/error"),
+        "unauthorized_client"
+    );
+    configure(json!({"device_flow": true})).await;
+    assert_eq!(poll(&server, &wiki, &code).await.status, 200);
+
+    edit_records(&server, "browsers/", |record| {
+        record["proof"]["at_s"] = json!(record["proof"]["at_s"].as_u64().unwrap() - 600);
+    })
+    .await;
+    for (max_age, status) in [("300", 401), ("3600", 200)] {
+        let request = begin(&server, &wiki, &[("max_age", max_age)]).await;
+        assert_eq!(decide(&server, &mut browser, &request, "approve").await, status);
+    }
+
+    // A new client of the same name does not inherit the request.
+    let request = begin(&server, &wiki, &[]).await;
+    expect(&server, &root, 204, "DELETE /v1/clients/wiki", Value::Null).await;
+    Program::new(&server, &root, "wiki", false).await;
+    assert_eq!(decide(&server, &mut browser, &request, "approve").await, 404);
+}

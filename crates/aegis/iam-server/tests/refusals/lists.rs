@@ -1,0 +1,135 @@
+//! Lists and lookups show nothing of another user, project or organisation.
+
+use serde_json::{Value, json};
+
+use super::{browser_of, expect};
+use crate::common::bootstrapped;
+use crate::common::browser::Browser;
+use crate::common::program::Program;
+
+#[tokio::test]
+async fn a_list_has_nothing_of_another_tenant() {
+    let (server, root) = bootstrapped().await;
+    let create = async |path: &str, body| expect(&server, &root, 201, &format!("POST {path}"), body).await;
+    let ada = server.user(&root, "ada").await;
+    let mut project_ids = Vec::new();
+    for (name, action) in [("ours", "vmc.vm.exec"), ("theirs", "vmc.vm.stop")] {
+        let organisation = format!("organisation/{name}");
+        create("/v1/organisations", json!({"name": name})).await;
+        create(
+            &format!("/v1/organisations/{name}/folders"),
+            json!({"name": name}),
+        )
+        .await;
+        let project = create("/v1/projects", json!({"name": name, "organisation": name})).await;
+        project_ids.push(project.str("/id"));
+        create(
+            &format!("/v1/projects/{name}/service-accounts"),
+            json!({"name": name}),
+        )
+        .await;
+        let account = format!("service-account/{name}/{name}");
+        server
+            .bind(&root, &account, "viewer", &format!("project/{name}"))
+            .await;
+        create("/v1/keys", json!({"name": name, "subject": account})).await;
+        create(
+            "/v1/roles",
+            json!({"name": name, "on": organisation, "actions": [action]}),
+        )
+        .await;
+        create(
+            "/v1/denies",
+            json!({"on": format!("project/{name}"), "actions": [action]}),
+        )
+        .await;
+    }
+    server.bind(&root, "user/ada", "admin", "organisation/ours").await;
+
+    let by_id = format!("/v1/audit?project={}", project_ids[0]);
+    for (token, path) in [
+        (&root, "/v1/organisations/ours/folders"),
+        (&ada, "/v1/projects/ours/service-accounts"),
+        (&ada, "/v1/bindings?on=project/ours"),
+        (&ada, "/v1/denies?on=project/ours"),
+        (&ada, "/v1/keys?subject=service-account/ours/ours"),
+        (&ada, "/v1/roles"),
+        (&ada, "/v1/whoami"),
+        (&ada, "/v1/audit?project=ours"),
+        (&ada, &by_id),
+    ] {
+        let text = server.get(path, token).await.text;
+        assert!(
+            text.contains("ours") && !text.contains("theirs"),
+            "{path}: {text}"
+        );
+    }
+
+    let by_id = format!("GET /v1/audit?project={}", project_ids[1]);
+    let simulate = |change: Value| json!({"changes": [change]});
+    let deny = server
+        .get("/v1/denies?on=project/theirs", &root)
+        .await
+        .str("/items/0/id");
+    for (request, body) in [
+        (by_id.as_str(), Value::Null),
+        ("GET /v1/roles/theirs", Value::Null),
+        ("PUT /v1/roles/theirs", json!({"actions": ["vmc.vm.get"]})),
+        (
+            "POST /v1/whoami/tokens",
+            json!({"role": "viewer", "on": "project/theirs"}),
+        ),
+        (
+            "POST /v1/simulate",
+            simulate(json!({"change": "delete_deny", "id": deny})),
+        ),
+        (
+            "POST /v1/simulate",
+            simulate(json!({"change": "put_role", "name": "theirs", "actions": ["vmc.vm.get"]})),
+        ),
+        (
+            "POST /v1/simulate",
+            simulate(json!({"change": "create_deny", "on": "project/theirs", "actions": ["vmc.vm.get"]})),
+        ),
+        (
+            "POST /v1/simulate",
+            simulate(json!({"change": "move_project", "project": "theirs", "organisation": "ours"})),
+        ),
+        (
+            "POST /v1/simulate",
+            simulate(json!({"change": "move_project", "project": "ours", "organisation": "theirs"})),
+        ),
+    ] {
+        expect(&server, &ada, 404, request, body.clone()).await;
+        expect(&server, &root, 200, request, body).await;
+    }
+    let misplaced = "GET /v1/projects/ours/service-accounts/theirs/public-keys";
+    expect(&server, &ada, 404, misplaced, Value::Null).await;
+    expect(
+        &server,
+        &ada,
+        404,
+        "GET /v1/organisations/ours/folders/theirs",
+        Value::Null,
+    )
+    .await;
+}
+
+#[tokio::test]
+async fn a_user_sees_no_session_of_another() {
+    let (server, root) = bootstrapped().await;
+    let ada = server.user(&root, "ada").await;
+    browser_of(&server, "ada").await;
+    let wiki = Program::new(&server, &root, "wiki", false).await;
+    wiki.signed_in(&server, &mut Browser::default()).await;
+    for (token, expected) in [
+        (&root, vec!["browser", "cluster", "program"]),
+        (&ada, vec!["browser", "cluster"]),
+    ] {
+        let sessions = server.get("/v1/whoami/sessions", token).await.json();
+        let sessions = sessions["items"].as_array().unwrap();
+        let mut kinds: Vec<_> = sessions.iter().map(|one| one["kind"].as_str().unwrap()).collect();
+        kinds.sort_unstable();
+        assert_eq!(kinds, expected);
+    }
+}

@@ -1,0 +1,47 @@
+//! Requests that fail exactly one check. Each stands beside the same request that passes it.
+
+mod accounts;
+mod certificates;
+mod devices;
+mod lists;
+mod secrets;
+
+use iam_server::store::Commit;
+use serde_json::Value;
+
+use crate::common::browser::Browser;
+use crate::common::program::call;
+use crate::common::{Answer, Server, memory};
+
+/// Sends `METHOD PATH`, and checks the status.
+async fn expect(server: &Server, token: &str, status: u16, request: &str, body: Value) -> Answer {
+    let (method, path) = request.split_once(' ').unwrap();
+    let response = call(server, token, method, path, body).await;
+    assert_eq!(response.status, status, "{request}: {}", response.text);
+    response
+}
+
+/// A browser in which the user has entered the password.
+pub(crate) async fn browser_of(server: &Server, user: &str) -> Browser {
+    let mut browser = Browser::default();
+    let page = browser.get(server, "/account").await;
+    browser.sign_in(server, &page, user).await;
+    browser
+}
+
+pub(crate) async fn is_signed_in(server: &Server, browser: &Browser) -> bool {
+    let cookie = browser.cookie.as_deref().unwrap_or_default();
+    server.aegis.browser(cookie).await.unwrap().is_some()
+}
+
+/// Sets one field of a principal. The API changes `disabled` and `epoch` together, so that each hides the other's check.
+pub(crate) async fn set_principal_field(server: &Server, name: &str, field: &str, value: Value) {
+    let store = memory(server);
+    let all = store.list("/aegis/v1/public/principals/").await.unwrap();
+    let is_named = |record: &Value| record["name"] == name;
+    let stored = all.iter().find(|one| is_named(&one.read().unwrap())).unwrap();
+    let mut record: Value = stored.read().unwrap();
+    record[field] = value;
+    let commit = Commit::default().put(&stored.key, &record);
+    store.commit(commit).await.unwrap();
+}

@@ -1,0 +1,156 @@
+//! A secret's handle appears in lists and logs. Whoever knows only the handle gets nothing.
+
+use axum::body::Body;
+use axum::http::{HeaderMap, Request};
+use iam_authn::{Secret, SecretKind};
+use serde_json::json;
+use tower::ServiceExt as _;
+
+use super::{browser_of, expect};
+use crate::common::browser::{Browser, form, onward, parameter};
+use crate::common::program::Program;
+use crate::common::{Server, URL, bootstrapped};
+
+/// A well-formed secret with the same handle and other random bytes.
+pub(super) fn forged(kind: SecretKind, secret: &str) -> String {
+    let secret = Secret::parse(kind, secret).unwrap();
+    Secret::new(kind, secret.handle(), &[9; 32]).reveal()
+}
+
+#[tokio::test]
+async fn a_handle_is_no_code_cookie_or_client_secret() {
+    let (server, root) = bootstrapped().await;
+    let wiki = Program::new(&server, &root, "wiki", false).await;
+    let mut browser = Browser::default();
+    let code = wiki.code(&server, &mut browser, &[]).await;
+
+    let cookie = browser.cookie.clone().unwrap();
+    let is_session = async |cookie: &str| server.aegis.browser(cookie).await.unwrap().is_some();
+    assert!(!is_session(&forged(SecretKind::Browser, &cookie)).await);
+    assert!(is_session(&cookie).await);
+
+    let impostor = Program {
+        name: "wiki",
+        secret: Some(forged(SecretKind::Client, wiki.secret.as_ref().unwrap())),
+    };
+    assert_eq!(impostor.redeem(&server, &code).await.status, 401);
+    let wrong_code = forged(SecretKind::AuthorizationCode, &code);
+    assert_eq!(wiki.redeem(&server, &wrong_code).await.status, 400);
+    let refresh = wiki.redeem(&server, &code).await.str("/refresh_token");
+
+    let is_active = async |token: &str| {
+        let response = wiki
+            .post(&server, "/oauth2/introspect", &[("token", token)])
+            .await;
+        response.json()["active"] == true
+    };
+    assert!(!is_active(&forged(SecretKind::AppRefresh, &refresh)).await);
+    assert!(is_active(&refresh).await);
+
+    // After a rotation, only the replaced token has a grace period.
+    assert_eq!(wiki.refresh(&server, &refresh).await.status, 200);
+    assert_eq!(wiki.refresh(&server, &refresh).await.status, 200);
+    let wrong_token = forged(SecretKind::AppRefresh, &refresh);
+    assert_eq!(wiki.refresh(&server, &wrong_token).await.status, 400);
+}
+
+#[tokio::test]
+async fn a_handle_is_no_api_key_link_or_account_secret() {
+    let (server, root) = bootstrapped().await;
+    let create = async |path: &str, body| expect(&server, &root, 201, &format!("POST {path}"), body).await;
+
+    let key = create("/v1/keys", json!({"name": "ci"})).await.str("/secret");
+    assert_eq!(
+        server
+            .get("/v1/whoami", &forged(SecretKind::ApiKey, &key))
+            .await
+            .status,
+        401
+    );
+    assert_eq!(server.get("/v1/whoami", &key).await.status, 200);
+
+    create("/v1/users", json!({"name": "ada"})).await;
+    let link = create("/v1/users/ada/password-link", json!({})).await.str("/url");
+    let token = parameter(&link, "token").unwrap();
+    let wrong_token = forged(SecretKind::UserLink, &token);
+    assert!(server.aegis.password_link_user(&wrong_token).await.is_err());
+    assert_eq!(server.aegis.password_link_user(&token).await.unwrap(), "ada");
+
+    let accounts = "/v1/projects/default/service-accounts";
+    let robot = create(accounts, json!({"name": "robot"})).await.str("/id");
+    let other = create(accounts, json!({"name": "other"})).await.str("/id");
+    let secret = create(&format!("{accounts}/robot/secrets"), json!({}))
+        .await
+        .str("/client_secret");
+    let sign_in =
+        async |id: &str, secret: &str| server.aegis.client_credentials(id, secret, None).await.is_ok();
+    assert!(!sign_in(&robot, &forged(SecretKind::ServiceAccount, &secret)).await);
+    assert!(!sign_in(&other, &secret).await);
+    assert!(sign_in(&robot, &secret).await);
+    super::set_principal_field(&server, "robot", "disabled", json!(true)).await;
+    assert!(!sign_in(&robot, &secret).await);
+}
+
+#[tokio::test]
+async fn a_code_is_refused_to_another_client_without_ending_its_tokens() {
+    let (server, root) = bootstrapped().await;
+    let wiki = Program::new(&server, &root, "wiki", false).await;
+    let other = Program::new(&server, &root, "other", false).await;
+    let code = wiki.code(&server, &mut Browser::default(), &[]).await;
+    let tokens = wiki.redeem(&server, &code).await;
+    let refresh = tokens.str("/refresh_token");
+
+    assert_eq!(other.redeem(&server, &code).await.status, 400);
+    assert_eq!(other.refresh(&server, &refresh).await.status, 400);
+    let anonymous = server.form("/oauth2/revoke", &form(&[("token", &refresh)])).await;
+    assert!(anonymous.status.is_client_error(), "{}", anonymous.text);
+    assert_eq!(wiki.refresh(&server, &refresh).await.status, 200);
+}
+
+/// The status and headers with which Aegis responds to a proxy that protects `wiki`.
+async fn forward_auth(server: &Server, uri: &str, headers: &[(&str, &str)]) -> (u16, HeaderMap) {
+    let mut request = Request::get("/forward-auth/wiki").header("x-forwarded-uri", uri);
+    for (name, value) in headers {
+        request = request.header(*name, *value);
+    }
+    let response = server
+        .router
+        .clone()
+        .oneshot(request.body(Body::empty()).unwrap())
+        .await
+        .unwrap();
+    (response.status().as_u16(), response.headers().clone())
+}
+
+#[tokio::test]
+async fn forward_auth_admits_only_its_own_cookie_and_no_identity_header() {
+    let (server, root) = bootstrapped().await;
+    let settings = json!({"forward_auth_url": "https://wiki.example"});
+    let client = json!({"name": "wiki", "redirect_uris": [], "settings": settings});
+    expect(&server, &root, 201, "POST /v1/clients", client).await;
+    let cookie_of = |headers: &HeaderMap| {
+        let text = headers["set-cookie"].to_str().unwrap();
+        text.split(';').next().unwrap().to_owned()
+    };
+    let (_, start) = forward_auth(&server, "/", &[]).await;
+    let request = start["location"].to_str().unwrap().strip_prefix(URL).unwrap();
+    let mut browser = browser_of(&server, "root").await;
+    let code = parameter(&onward(&browser.get(&server, request).await).unwrap(), "code").unwrap();
+    let callback = format!("/.hearth/callback?code={code}");
+    let (_, finish) = forward_auth(&server, &callback, &[("cookie", &cookie_of(&start))]).await;
+    let cookie = cookie_of(&finish);
+
+    let (name, value) = cookie.split_once('=').unwrap();
+    let wrong = format!("{name}={}", forged(SecretKind::AppRefresh, value));
+    assert_eq!(forward_auth(&server, "/", &[("cookie", &wrong)]).await.0, 303);
+    for header in ["remote_user", "remote.groups", "remote-roles"] {
+        let headers = [("cookie", cookie.as_str()), (header, "admins")];
+        assert_eq!(forward_auth(&server, "/", &headers).await.0, 403, "{header}");
+    }
+    assert_eq!(forward_auth(&server, "/", &[("cookie", &cookie)]).await.0, 200);
+
+    // A link on another site ends the application's session, but not the one at Aegis.
+    let headers = [("cookie", cookie.as_str()), ("sec-fetch-site", "cross-site")];
+    forward_auth(&server, "/.hearth/sign-out", &headers).await;
+    assert!(super::is_signed_in(&server, &browser).await);
+}
