@@ -22,6 +22,7 @@ mod python;
 mod raw;
 mod repair;
 mod restore;
+mod tenants;
 mod tikv_client;
 mod transactions;
 mod upgrade;

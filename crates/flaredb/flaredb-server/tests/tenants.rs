@@ -1,0 +1,552 @@
+//! A tenant names its own region, which passes the keyspace check, and then a key or range of its neighbor.
+
+use bytes::Bytes;
+use flaredb_client::wire::keyspacepb::{GetAllKeyspacesRequest, keyspace_client::KeyspaceClient};
+use flaredb_client::wire::own::{self, content_client::ContentClient, peer_client::PeerClient};
+use flaredb_client::wire::pdpb::{self, pd_client::PdClient};
+use flaredb_client::wire::tikvpb::tikv_client::TikvClient;
+use flaredb_client::wire::{kvrpcpb as kv, metapb};
+use flaredb_client::{Raw, Route};
+use flaredb_core::keys::{KeyspaceId, Mode, bounds};
+use hearth_service::client::{ChannelOptions, channel};
+use tonic::Code;
+use tonic::transport::Channel;
+
+use crate::common::{Cluster, Options, answered};
+use crate::databases::{create, wanted};
+
+const SECRET: &str = "the neighbor's value";
+
+/// One mode of a database, in which the key `k` is set.
+struct Keyspace {
+    start: Bytes,
+    end: Bytes,
+    key: Bytes,
+    route: Route,
+}
+
+impl Keyspace {
+    async fn fill(cluster: &Cluster, database: &Raw, id: KeyspaceId, mode: Mode, value: &str) -> Self {
+        let keys = database.kv(mode);
+        answered(|| keys.set(b"k", Some(value.as_bytes()), 0))
+            .await
+            .unwrap();
+        let (start, end) = bounds(mode, id);
+        let pd = cluster.pd();
+        Self {
+            key: [start.as_ref(), b"k"].concat().into(),
+            route: answered(|| pd.region(&start)).await.unwrap(),
+            start,
+            end,
+        }
+    }
+
+    fn context(&self) -> Option<kv::Context> {
+        let region = &self.route.region;
+        Some(kv::Context {
+            region_id: region.id,
+            region_epoch: Some(metapb::RegionEpoch {
+                conf_ver: region.epoch.conf_ver,
+                version: region.epoch.version,
+            }),
+            api_version: kv::ApiVersion::V2.into(),
+            ..Default::default()
+        })
+    }
+}
+
+/// Sends a request with a context, and returns its name and the response as text.
+macro_rules! send {
+    ($store:expr, $own:expr, $method:ident, $request:ident { $($field:ident: $value:expr),* $(,)? }) => {{
+        #[allow(clippy::needless_update, reason = "some calls set every field")]
+        let request = kv::$request { context: $own.context(), $($field: $value,)* ..Default::default() };
+        (stringify!($method), format!("{:?}", $store.$method(request).await))
+    }};
+}
+
+type Responses = Vec<(&'static str, String)>;
+
+async fn raw_key_calls(store: &mut TikvClient<Channel>, own: &Keyspace, key: &Bytes) -> Responses {
+    let key = || key.clone();
+    let pair = kv::KvPair {
+        key: key(),
+        value: "v".into(),
+        ..Default::default()
+    };
+    vec![
+        send!(store, own, raw_get, RawGetRequest { key: key() }),
+        send!(store, own, raw_get_key_ttl, RawGetKeyTtlRequest { key: key() }),
+        send!(
+            store,
+            own,
+            raw_batch_get,
+            RawBatchGetRequest {
+                keys: vec![own.key.clone(), key()]
+            }
+        ),
+        send!(
+            store,
+            own,
+            raw_put,
+            RawPutRequest {
+                key: key(),
+                value: "v".into()
+            }
+        ),
+        send!(
+            store,
+            own,
+            raw_batch_put,
+            RawBatchPutRequest { pairs: vec![pair] }
+        ),
+        send!(
+            store,
+            own,
+            raw_compare_and_swap,
+            RawCasRequest {
+                key: key(),
+                value: "v".into()
+            }
+        ),
+        send!(store, own, raw_delete, RawDeleteRequest { key: key() }),
+        send!(
+            store,
+            own,
+            raw_batch_delete,
+            RawBatchDeleteRequest { keys: vec![key()] }
+        ),
+    ]
+}
+
+async fn txn_key_calls(store: &mut TikvClient<Channel>, own: &Keyspace, key: &Bytes, ts: u64) -> Responses {
+    let key = || key.clone();
+    let mutations = |op: kv::Op| {
+        vec![kv::Mutation {
+            op: op.into(),
+            key: key(),
+            ..Default::default()
+        }]
+    };
+    let primary = || own.key.clone();
+    vec![
+        send!(
+            store,
+            own,
+            kv_get,
+            GetRequest {
+                key: key(),
+                version: ts
+            }
+        ),
+        send!(
+            store,
+            own,
+            kv_batch_get,
+            BatchGetRequest {
+                keys: vec![key()],
+                version: ts
+            }
+        ),
+        send!(
+            store,
+            own,
+            kv_pessimistic_lock,
+            PessimisticLockRequest {
+                mutations: mutations(kv::Op::PessimisticLock),
+                primary_lock: primary(),
+                start_version: ts,
+                for_update_ts: ts,
+            }
+        ),
+        send!(
+            store,
+            own,
+            kv_pessimistic_rollback,
+            PessimisticRollbackRequest {
+                keys: vec![key()],
+                start_version: ts,
+                for_update_ts: ts,
+            }
+        ),
+        send!(
+            store,
+            own,
+            kv_prewrite,
+            PrewriteRequest {
+                mutations: mutations(kv::Op::Del),
+                primary_lock: primary(),
+                start_version: ts,
+            }
+        ),
+        send!(
+            store,
+            own,
+            kv_txn_heart_beat,
+            TxnHeartBeatRequest {
+                primary_lock: key(),
+                start_version: ts
+            }
+        ),
+        send!(
+            store,
+            own,
+            kv_check_txn_status,
+            CheckTxnStatusRequest {
+                primary_key: key(),
+                lock_ts: ts
+            }
+        ),
+        send!(
+            store,
+            own,
+            kv_check_secondary_locks,
+            CheckSecondaryLocksRequest {
+                keys: vec![key()],
+                start_version: ts
+            }
+        ),
+        send!(
+            store,
+            own,
+            kv_commit,
+            CommitRequest {
+                keys: vec![key()],
+                start_version: ts,
+                commit_version: ts + 1
+            }
+        ),
+        send!(
+            store,
+            own,
+            kv_batch_rollback,
+            BatchRollbackRequest {
+                keys: vec![key()],
+                start_version: ts
+            }
+        ),
+        send!(
+            store,
+            own,
+            kv_cleanup,
+            CleanupRequest {
+                key: key(),
+                start_version: ts
+            }
+        ),
+        send!(
+            store,
+            own,
+            kv_resolve_lock,
+            ResolveLockRequest {
+                keys: vec![key()],
+                start_version: ts
+            }
+        ),
+    ]
+}
+
+fn assert_key_refused(responses: Responses, expected: bool) {
+    for (name, response) in responses {
+        assert_eq!(
+            response.contains("key_not_in_region: Some"),
+            expected,
+            "{name}: {response}"
+        );
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_tenants_own_region_leads_to_nothing_of_its_neighbor() {
+    let mut cluster = Cluster::start(&Options {
+        stores: 1,
+        ..Options::default()
+    });
+    drop(cluster.raw("tenant/a", "DEFAULT").await);
+    let pd = cluster.pd();
+    let own_id = KeyspaceId(create(&pd, wanted("own", 0, 0)).await.keyspace);
+    let other_id = KeyspaceId(create(&pd, wanted("other", 0, 0)).await.keyspace);
+    let own_database = cluster.raw("tenant/own", "own").await;
+    let other_database = cluster.raw("tenant/other", "other").await;
+    let own_raw = Keyspace::fill(&cluster, &own_database, own_id, Mode::Raw, "mine").await;
+    let own_txn = Keyspace::fill(&cluster, &own_database, own_id, Mode::Txn, "mine").await;
+    let other_raw = Keyspace::fill(&cluster, &other_database, other_id, Mode::Raw, SECRET).await;
+    let other_txn = Keyspace::fill(&cluster, &other_database, other_id, Mode::Txn, SECRET).await;
+    let connect = |identity: &str, address: &str| {
+        channel(
+            address,
+            Some(&cluster.identity(identity)),
+            &ChannelOptions::default(),
+        )
+        .unwrap()
+    };
+    let tenant = connect("tenant/own", &cluster.store_addresses[0]);
+    let mut store = TikvClient::new(tenant.clone());
+    let ts = answered(|| pd.timestamp()).await.unwrap();
+
+    // Ranges end with the region.
+    let ranges = || {
+        vec![kv::KeyRange {
+            start_key: own_raw.start.clone(),
+            end_key: other_raw.end.clone(),
+        }]
+    };
+    for (name, response) in [
+        send!(
+            store,
+            own_raw,
+            raw_scan,
+            RawScanRequest {
+                start_key: own_raw.start.clone(),
+                end_key: other_raw.end.clone(),
+                limit: 9
+            }
+        ),
+        send!(
+            store,
+            own_raw,
+            raw_scan,
+            RawScanRequest {
+                start_key: other_raw.end.clone(),
+                end_key: own_raw.start.clone(),
+                limit: 9,
+                reverse: true
+            }
+        ),
+        send!(
+            store,
+            own_raw,
+            raw_batch_scan,
+            RawBatchScanRequest {
+                ranges: ranges(),
+                each_limit: 9
+            }
+        ),
+        send!(
+            store,
+            own_txn,
+            kv_scan,
+            ScanRequest {
+                start_key: own_txn.start.clone(),
+                end_key: other_txn.end.clone(),
+                limit: 9,
+                version: ts
+            }
+        ),
+    ] {
+        assert!(
+            response.contains("mine") && !response.contains("neighbor"),
+            "{name}: {response}"
+        );
+    }
+    let (_, checksum) = send!(
+        store,
+        own_raw,
+        raw_checksum,
+        RawChecksumRequest { ranges: ranges() }
+    );
+    assert!(checksum.contains("total_kvs: 1,"), "{checksum}");
+    for (start, value) in [(&own_raw.start, true), (&other_raw.start, false)] {
+        let region = &own_raw.route.region;
+        let request = own::ReadRequest {
+            region: region.id,
+            version: region.epoch.version,
+            start: start.clone(),
+            ..Default::default()
+        };
+        let response = format!("{:?}", ContentClient::new(tenant.clone()).read(request).await);
+        assert!(
+            response.contains("mine") == value && !response.contains("neighbor"),
+            "{response}"
+        );
+    }
+
+    // Keys must be in the region.
+    assert_key_refused(raw_key_calls(&mut store, &own_raw, &other_raw.key).await, true);
+    assert_key_refused(raw_key_calls(&mut store, &own_raw, &own_raw.key).await, false);
+    assert_key_refused(
+        txn_key_calls(&mut store, &own_txn, &other_txn.key, ts).await,
+        true,
+    );
+    assert_key_refused(txn_key_calls(&mut store, &own_txn, &own_txn.key, ts).await, false);
+    let split = send!(
+        store,
+        own_raw,
+        split_region,
+        SplitRegionRequest {
+            split_keys: vec![other_raw.key.clone()],
+            is_raw_kv: true
+        }
+    );
+    assert_key_refused(vec![split], true);
+
+    // A lock must not refer to a key of another keyspace.
+    let mutations = || {
+        vec![kv::Mutation {
+            op: kv::Op::Del.into(),
+            key: own_txn.key.clone(),
+            ..Default::default()
+        }]
+    };
+    let foreign = || other_txn.key.clone();
+    for (name, response) in [
+        send!(
+            store,
+            own_txn,
+            kv_prewrite,
+            PrewriteRequest {
+                mutations: mutations(),
+                primary_lock: foreign(),
+                start_version: ts + 2
+            }
+        ),
+        send!(
+            store,
+            own_txn,
+            kv_prewrite,
+            PrewriteRequest {
+                mutations: mutations(),
+                primary_lock: own_txn.key.clone(),
+                secondaries: vec![foreign()],
+                start_version: ts + 2
+            }
+        ),
+        send!(
+            store,
+            own_txn,
+            kv_pessimistic_lock,
+            PessimisticLockRequest {
+                mutations: mutations(),
+                primary_lock: foreign(),
+                start_version: ts + 2,
+                for_update_ts: ts + 2
+            }
+        ),
+    ] {
+        assert!(response.contains("keyspace"), "{name}: {response}");
+    }
+
+    // Deletions end with the keyspace.
+    for (start, end, code) in [
+        (&other_txn.start, &other_txn.end, Some(Code::PermissionDenied)),
+        (&own_txn.start, &other_txn.end, Some(Code::InvalidArgument)),
+        (&own_txn.start, &own_txn.end, None),
+    ] {
+        let request = kv::UnsafeDestroyRangeRequest {
+            context: own_txn.context(),
+            start_key: start.clone(),
+            end_key: end.clone(),
+        };
+        assert_eq!(
+            store
+                .unsafe_destroy_range(request)
+                .await
+                .err()
+                .map(|status| status.code()),
+            code
+        );
+    }
+    for (name, response) in [
+        send!(
+            store,
+            own_raw,
+            raw_delete_range,
+            RawDeleteRangeRequest {
+                start_key: own_raw.start.clone(),
+                end_key: other_raw.end.clone()
+            }
+        ),
+        send!(
+            store,
+            own_txn,
+            kv_delete_range,
+            DeleteRangeRequest {
+                start_key: own_txn.start.clone(),
+                end_key: other_txn.end.clone()
+            }
+        ),
+    ] {
+        assert!(response.contains("region_error: None"), "{name}: {response}");
+    }
+    for mode in [Mode::Raw, Mode::Txn] {
+        let keys = other_database.kv(mode);
+        assert_eq!(answered(|| keys.get(b"k")).await.unwrap().unwrap(), SECRET);
+    }
+
+    let driver = connect("tenant/own", &cluster.pd_address);
+    placement_driver_shows_only(driver, (own_id, &own_raw), (other_id, &other_raw)).await;
+
+    // A store's certificate does not suffice to speak for another cluster.
+    let frame = own::Frame {
+        sender: Some(own::Sender {
+            cluster: 1,
+            store: u64::MAX,
+        }),
+        ..Default::default()
+    };
+    let mut peer = PeerClient::new(connect("service/flaredb", &cluster.store_addresses[0]));
+    assert_eq!(
+        peer.deliver(tokio_stream::iter([frame]))
+            .await
+            .unwrap_err()
+            .code(),
+        Code::PermissionDenied
+    );
+    peer.deliver(tokio_stream::empty()).await.unwrap();
+}
+
+async fn placement_driver_shows_only(
+    driver: Channel,
+    own: (KeyspaceId, &Keyspace),
+    other: (KeyspaceId, &Keyspace),
+) {
+    let mut pd = PdClient::new(driver.clone());
+    let keyspaces = KeyspaceClient::new(driver)
+        .get_all_keyspaces(GetAllKeyspacesRequest::default())
+        .await;
+    let names: Vec<_> = keyspaces
+        .unwrap()
+        .into_inner()
+        .keyspaces
+        .into_iter()
+        .map(|one| one.name)
+        .collect();
+    assert_eq!(names, ["own"]);
+    let regions = pd
+        .scan_regions(pdpb::ScanRegionsRequest::default())
+        .await
+        .unwrap()
+        .into_inner()
+        .regions;
+    let listed: Vec<u64> = regions
+        .into_iter()
+        .map(|entry| entry.region.unwrap().id)
+        .collect();
+
+    for ((id, keyspace), is_own) in [(other, false), (own, true)] {
+        let region_id = keyspace.route.region.id;
+        assert_eq!(listed.contains(&region_id), is_own);
+        let by_id = pdpb::GetRegionByIdRequest {
+            region_id,
+            ..Default::default()
+        };
+        assert_eq!(pd.get_region_by_id(by_id).await.is_ok(), is_own);
+        let keyspace_scope = Some(pdpb::KeyspaceScope { keyspace_id: id.0 });
+        let state = pdpb::GetGcStateRequest {
+            keyspace_scope,
+            ..Default::default()
+        };
+        assert_eq!(pd.get_gc_state(state).await.is_ok(), is_own);
+        let advance = pdpb::AdvanceGcSafePointRequest {
+            keyspace_scope,
+            target: 1,
+            ..Default::default()
+        };
+        assert_eq!(pd.advance_gc_safe_point(advance).await.is_ok(), is_own);
+        let split_keys = vec![flaredb_core::keys::encode_border(&keyspace.key)];
+        let split = pdpb::SplitRegionsRequest {
+            split_keys,
+            ..Default::default()
+        };
+        assert_eq!(pd.split_regions(split).await.is_ok(), is_own);
+    }
+}
