@@ -399,6 +399,9 @@ async fn accept(
     if grant.is_some_and(|grant| identity.is_grant_revoked(grant)) {
         return Err(reject("the client's certificate was revoked"));
     }
+    if identity.refuses(&names) {
+        return Err(reject("the client's machine was removed from the cluster"));
+    }
     tokio::select! {
         () = revocation(identity, grant, &chain) => Err("the client's certificate was revoked or has expired".into()),
         ended = drive(stream, remote, peer, router, limits, ending) => ended,

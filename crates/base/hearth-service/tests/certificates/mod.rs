@@ -1,0 +1,137 @@
+//! Client certificates that a server refuses for exactly one reason. Each client trusts the server.
+
+use std::net::{Ipv4Addr, SocketAddr};
+use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::{Duration, SystemTime};
+
+use axum::Router;
+use hearth_service::pki::{Authority, Issued, LeafRequest};
+use hearth_service::server::{Listener, ServeOptions, serve};
+use hearth_service::tasks::{Kind, Tasks};
+use hearth_service::tls::{ClientAuth, roots};
+use hearth_service::{grants, machines};
+use rustls::pki_types::pem::PemObject as _;
+use rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
+use tokio::net::TcpStream;
+
+use super::{DOMAIN, write_identity};
+
+const HOUR: Duration = Duration::from_secs(3600);
+
+fn issue(authority: &Authority, dns_name: &str, at: SystemTime) -> Issued {
+    let request = LeafRequest {
+        trust_domain: DOMAIN.to_owned(),
+        path: "node/client".to_owned(),
+        dns: vec![dns_name.to_owned()],
+        ips: Vec::new(),
+        lifetime: HOUR,
+    };
+    authority.issue(&request, at).unwrap()
+}
+
+/// A server that requires a client certificate, and counts the requests that reach its handler.
+struct Server {
+    address: SocketAddr,
+    ca: std::path::PathBuf,
+    handled: Arc<AtomicUsize>,
+}
+
+impl Server {
+    async fn start(directory: &Path, authority: &Authority, tasks: &Tasks) -> Self {
+        let identity = write_identity(directory, authority, "service/server");
+        let ca = identity.files().ca.clone();
+        let handled = Arc::new(AtomicUsize::new(0));
+        let counter = handled.clone();
+        let router = Router::new().fallback(async move || counter.fetch_add(1, Ordering::SeqCst).to_string());
+        let listener = Listener::bind((Ipv4Addr::LOCALHOST, 0).into()).await.unwrap();
+        let address = listener.local_addr();
+        let serving = serve(
+            listener,
+            router,
+            ServeOptions::tls(identity, ClientAuth::Required),
+            tasks.clone(),
+        );
+        tasks.spawn("server", Kind::Critical, async { Ok(serving.await?) });
+        Self { address, ca, handled }
+    }
+
+    async fn handles_request_on(&self, mut stream: impl AsyncRead + AsyncWrite + Unpin) -> bool {
+        let before = self.handled.load(Ordering::SeqCst);
+        // A refused client may notice at either step.
+        let _ = stream
+            .write_all(b"GET / HTTP/1.1\r\nhost: a\r\nconnection: close\r\n\r\n")
+            .await;
+        let _ = stream.read_to_end(&mut Vec::new()).await;
+        self.handled.load(Ordering::SeqCst) > before
+    }
+
+    async fn serves(&self, client: Option<&Issued>) -> bool {
+        let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
+        let builder =
+            rustls::ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions();
+        let builder = builder.unwrap().with_root_certificates(roots(&self.ca).unwrap());
+        let config = match client {
+            None => builder.with_no_client_auth(),
+            Some(client) => {
+                let certificate = CertificateDer::from_pem_slice(client.cert_pem.as_bytes()).unwrap();
+                let key = PrivateKeyDer::from_pem_slice(client.key_pem.as_bytes()).unwrap();
+                builder.with_client_auth_cert(vec![certificate], key).unwrap()
+            }
+        };
+        let stream = TcpStream::connect(self.address).await.unwrap();
+        stream.set_nodelay(true).unwrap();
+        let connector = tokio_rustls::TlsConnector::from(Arc::new(config));
+        let stream = connector.connect(self.address.ip().into(), stream).await.unwrap();
+        self.handles_request_on(stream).await
+    }
+}
+
+#[tokio::test]
+async fn a_client_needs_a_current_certificate_of_this_cluster() {
+    let (directory, tasks, now) = (tempfile::tempdir().unwrap(), Tasks::new(), SystemTime::now());
+    let authority = Authority::create(DOMAIN, now - 3 * HOUR).unwrap();
+    let server = Server::start(directory.path(), &authority, &tasks).await;
+    let foreign = Authority::create(DOMAIN, now).unwrap();
+
+    assert!(server.serves(Some(&issue(&authority, "localhost", now))).await);
+    for (what, client) in [
+        ("another CA", issue(&foreign, "localhost", now)),
+        ("expired", issue(&authority, "localhost", now - 2 * HOUR)),
+        ("no identity", authority.issue_named("root", HOUR, now).unwrap()),
+    ] {
+        assert!(!server.serves(Some(&client)).await, "{what}");
+    }
+    assert!(!server.serves(None).await);
+    let plain_text = TcpStream::connect(server.address).await.unwrap();
+    assert!(!server.handles_request_on(plain_text).await);
+    tasks.stop("test over");
+}
+
+#[tokio::test]
+async fn a_revoked_grant_and_a_removed_machine_get_no_request_through() {
+    let (directory, tasks, now) = (tempfile::tempdir().unwrap(), Tasks::new(), SystemTime::now());
+    let ca = directory.path().join("ca.crt");
+    std::fs::write(machines::refused_file(&ca), "removed\n").unwrap();
+    std::fs::write(grants::revoked_file(&ca), "revoked\n").unwrap();
+    let authority = Authority::create(DOMAIN, now).unwrap();
+    let server = Server::start(directory.path(), &authority, &tasks).await;
+    let of_machine = |name| issue(&authority, &machines::dns_name(name, DOMAIN), now);
+    let of_grant = |name| issue(&authority, &grants::dns_name(name), now);
+
+    assert!(server.serves(Some(&of_machine("member"))).await);
+    assert!(server.serves(Some(&of_grant("held"))).await);
+    // The request arrives with the end of the handshake, and must not win a race against the refusal.
+    for (what, client) in [("machine", of_machine("removed")), ("grant", of_grant("revoked"))] {
+        for _ in 0..30 {
+            assert!(!server.serves(Some(&client)).await, "{what}");
+        }
+    }
+
+    // A list that cannot be read may name any grant.
+    std::fs::write(grants::revoked_file(&ca), [0xff]).unwrap();
+    assert!(!server.serves(Some(&of_grant("held"))).await);
+    tasks.stop("test over");
+}
