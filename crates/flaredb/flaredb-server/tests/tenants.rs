@@ -55,6 +55,13 @@ impl Keyspace {
     }
 }
 
+struct Keyspaces {
+    own_raw: Keyspace,
+    own_txn: Keyspace,
+    other_raw: Keyspace,
+    other_txn: Keyspace,
+}
+
 /// Sends a request with a context, and returns its name and the response as text.
 macro_rules! send {
     ($store:expr, $own:expr, $method:ident, $request:ident { $($field:ident: $value:expr),* $(,)? }) => {{
@@ -267,10 +274,12 @@ async fn a_tenants_own_region_leads_to_nothing_of_its_neighbor() {
     let other_id = KeyspaceId(create(&pd, wanted("other", 0, 0)).await.keyspace);
     let own_database = cluster.raw("tenant/own", "own").await;
     let other_database = cluster.raw("tenant/other", "other").await;
-    let own_raw = Keyspace::fill(&cluster, &own_database, own_id, Mode::Raw, "mine").await;
-    let own_txn = Keyspace::fill(&cluster, &own_database, own_id, Mode::Txn, "mine").await;
-    let other_raw = Keyspace::fill(&cluster, &other_database, other_id, Mode::Raw, SECRET).await;
-    let other_txn = Keyspace::fill(&cluster, &other_database, other_id, Mode::Txn, SECRET).await;
+    let keyspaces = Keyspaces {
+        own_raw: Keyspace::fill(&cluster, &own_database, own_id, Mode::Raw, "mine").await,
+        own_txn: Keyspace::fill(&cluster, &own_database, own_id, Mode::Txn, "mine").await,
+        other_raw: Keyspace::fill(&cluster, &other_database, other_id, Mode::Raw, SECRET).await,
+        other_txn: Keyspace::fill(&cluster, &other_database, other_id, Mode::Txn, SECRET).await,
+    };
     let connect = |identity: &str, address: &str| {
         channel(
             address,
@@ -280,10 +289,52 @@ async fn a_tenants_own_region_leads_to_nothing_of_its_neighbor() {
         .unwrap()
     };
     let tenant = connect("tenant/own", &cluster.store_addresses[0]);
-    let mut store = TikvClient::new(tenant.clone());
     let ts = answered(|| pd.timestamp()).await.unwrap();
 
-    // Ranges end with the region.
+    ranges_end_with_the_region(&tenant, &keyspaces, ts).await;
+    keys_must_be_in_the_region(&tenant, &keyspaces, ts).await;
+    a_lock_refers_only_to_its_keyspace(&tenant, &keyspaces, ts).await;
+    deletions_end_with_the_keyspace(&tenant, &keyspaces).await;
+    for mode in [Mode::Raw, Mode::Txn] {
+        let keys = other_database.kv(mode);
+        assert_eq!(answered(|| keys.get(b"k")).await.unwrap().unwrap(), SECRET);
+    }
+
+    let driver = connect("tenant/own", &cluster.pd_address);
+    placement_driver_shows_only(
+        driver,
+        (own_id, &keyspaces.own_raw),
+        (other_id, &keyspaces.other_raw),
+    )
+    .await;
+
+    // A store's certificate does not suffice to speak for another cluster.
+    let frame = own::Frame {
+        sender: Some(own::Sender {
+            cluster: 1,
+            store: u64::MAX,
+        }),
+        ..Default::default()
+    };
+    let mut peer = PeerClient::new(connect("service/flaredb", &cluster.store_addresses[0]));
+    assert_eq!(
+        peer.deliver(tokio_stream::iter([frame]))
+            .await
+            .unwrap_err()
+            .code(),
+        Code::PermissionDenied
+    );
+    peer.deliver(tokio_stream::empty()).await.unwrap();
+}
+
+async fn ranges_end_with_the_region(tenant: &Channel, keyspaces: &Keyspaces, ts: u64) {
+    let Keyspaces {
+        own_raw,
+        own_txn,
+        other_raw,
+        other_txn,
+    } = keyspaces;
+    let mut store = TikvClient::new(tenant.clone());
     let ranges = || {
         vec![kv::KeyRange {
             start_key: own_raw.start.clone(),
@@ -359,15 +410,20 @@ async fn a_tenants_own_region_leads_to_nothing_of_its_neighbor() {
             "{response}"
         );
     }
+}
 
-    // Keys must be in the region.
-    assert_key_refused(raw_key_calls(&mut store, &own_raw, &other_raw.key).await, true);
-    assert_key_refused(raw_key_calls(&mut store, &own_raw, &own_raw.key).await, false);
-    assert_key_refused(
-        txn_key_calls(&mut store, &own_txn, &other_txn.key, ts).await,
-        true,
-    );
-    assert_key_refused(txn_key_calls(&mut store, &own_txn, &own_txn.key, ts).await, false);
+async fn keys_must_be_in_the_region(tenant: &Channel, keyspaces: &Keyspaces, ts: u64) {
+    let Keyspaces {
+        own_raw,
+        own_txn,
+        other_raw,
+        other_txn,
+    } = keyspaces;
+    let mut store = TikvClient::new(tenant.clone());
+    assert_key_refused(raw_key_calls(&mut store, own_raw, &other_raw.key).await, true);
+    assert_key_refused(raw_key_calls(&mut store, own_raw, &own_raw.key).await, false);
+    assert_key_refused(txn_key_calls(&mut store, own_txn, &other_txn.key, ts).await, true);
+    assert_key_refused(txn_key_calls(&mut store, own_txn, &own_txn.key, ts).await, false);
     let split = send!(
         store,
         own_raw,
@@ -378,8 +434,13 @@ async fn a_tenants_own_region_leads_to_nothing_of_its_neighbor() {
         }
     );
     assert_key_refused(vec![split], true);
+}
 
-    // A lock must not refer to a key of another keyspace.
+async fn a_lock_refers_only_to_its_keyspace(tenant: &Channel, keyspaces: &Keyspaces, ts: u64) {
+    let Keyspaces {
+        own_txn, other_txn, ..
+    } = keyspaces;
+    let mut store = TikvClient::new(tenant.clone());
     let mutations = || {
         vec![kv::Mutation {
             op: kv::Op::Del.into(),
@@ -424,8 +485,16 @@ async fn a_tenants_own_region_leads_to_nothing_of_its_neighbor() {
     ] {
         assert!(response.contains("keyspace"), "{name}: {response}");
     }
+}
 
-    // Deletions end with the keyspace.
+async fn deletions_end_with_the_keyspace(tenant: &Channel, keyspaces: &Keyspaces) {
+    let Keyspaces {
+        own_raw,
+        own_txn,
+        other_raw,
+        other_txn,
+    } = keyspaces;
+    let mut store = TikvClient::new(tenant.clone());
     for (start, end, code) in [
         (&other_txn.start, &other_txn.end, Some(Code::PermissionDenied)),
         (&own_txn.start, &other_txn.end, Some(Code::InvalidArgument)),
@@ -467,31 +536,6 @@ async fn a_tenants_own_region_leads_to_nothing_of_its_neighbor() {
     ] {
         assert!(response.contains("region_error: None"), "{name}: {response}");
     }
-    for mode in [Mode::Raw, Mode::Txn] {
-        let keys = other_database.kv(mode);
-        assert_eq!(answered(|| keys.get(b"k")).await.unwrap().unwrap(), SECRET);
-    }
-
-    let driver = connect("tenant/own", &cluster.pd_address);
-    placement_driver_shows_only(driver, (own_id, &own_raw), (other_id, &other_raw)).await;
-
-    // A store's certificate does not suffice to speak for another cluster.
-    let frame = own::Frame {
-        sender: Some(own::Sender {
-            cluster: 1,
-            store: u64::MAX,
-        }),
-        ..Default::default()
-    };
-    let mut peer = PeerClient::new(connect("service/flaredb", &cluster.store_addresses[0]));
-    assert_eq!(
-        peer.deliver(tokio_stream::iter([frame]))
-            .await
-            .unwrap_err()
-            .code(),
-        Code::PermissionDenied
-    );
-    peer.deliver(tokio_stream::empty()).await.unwrap();
 }
 
 async fn placement_driver_shows_only(
