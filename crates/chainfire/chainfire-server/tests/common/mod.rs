@@ -11,6 +11,8 @@
 
 pub mod disk;
 
+mod identities;
+
 use std::{
     path::PathBuf,
     process::{Command, Stdio},
