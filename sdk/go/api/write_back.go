@@ -84,12 +84,15 @@ func field(object any, name string) any {
 }
 
 // restore adds to current the fields that sent has and known lacks. Items of arrays have no identity, so a changed item
-// counts as a new one and gets nothing.
+// counts as a new one and gets nothing. So does an object with another protocol, such as a replaced health check.
 func restore(current, known, sent any) {
 	switch current := current.(type) {
 	case map[string]any:
 		knownFields, _ := known.(map[string]any)
 		sentFields, _ := sent.(map[string]any)
+		if !reflect.DeepEqual(current["protocol"], knownFields["protocol"]) {
+			return
+		}
 		for name, value := range sentFields {
 			_, isKnown := knownFields[name]
 			_, isSet := current[name]

@@ -50,6 +50,13 @@ func TestAReadModifyWriteKeepsUnknownFieldsAndValues(t *testing.T) {
 		"listeners": [{"protocol": "udp", "port": 3}, {"protocol": "sctp", "port": 1, "proxy": true}]}`)
 }
 
+func TestAHealthCheckOfAnotherProtocolGetsNoUnknownFields(t *testing.T) {
+	client, expect := laterServer(t, `{"health_check": {"protocol": "grpc", "service": "a"}}`)
+	check, _ := recode[LoadBalancerHealthCheck](json.RawMessage(`{"protocol": "tcp"}`))
+	_, err := client.UpdateLoadBalancer(t.Context(), "p", "lb", LoadBalancerUpdate{HealthCheck: &check})
+	expect(err, `{"health_check": {"protocol": "tcp"}}`)
+}
+
 func TestARuleIsRemovedWithItsUnknownFields(t *testing.T) {
 	const rule = `{"direction": "ingress", "traffic": "any", "peer": "anyone", "log": true}`
 	client, expect := laterServer(t, `{"rules": [`+rule+`]}`)
