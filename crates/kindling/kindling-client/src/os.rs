@@ -137,6 +137,15 @@ impl KindlingClient {
             .await
     }
 
+    /// [`Self::os`] as the machine sent it, with the fields and values of later releases. A server forwards this.
+    ///
+    /// # Errors
+    /// [`RestError`].
+    pub async fn os_json(&self) -> Result<serde_json::Value, RestError> {
+        let request = self.rest.request(Method::GET, &self.os_path());
+        self.rest.strict_json(request).await
+    }
+
     /// Begins a step. It has ended when [`Self::os`] reports the node as idle.
     ///
     /// # Errors

@@ -54,9 +54,9 @@ async fn show_node_os(
     State(app): State<App>,
     Path(NodePath { node }): Path<NodePath>,
     headers: HeaderMap,
-) -> Result<Json<OsStatus>, ApiError> {
+) -> Result<Json<serde_json::Value>, ApiError> {
     ctx.check("vmc.node.list", &ResourceRef::Root)?;
-    let status = client_for(&app, &node, &headers).await?.os().await;
+    let status = client_for(&app, &node, &headers).await?.os_json().await;
     status.map(Json).map_err(|error| forwarded(&node, error))
 }
 
