@@ -7,10 +7,10 @@
 use feature_tables::FeatureLevel;
 use hearth_service::error::{ApiError, ErrorKind};
 use iam_client::feature_level::{FeatureLevelRecord, FeatureLevelStatus, FinalizeRequest, KEY};
-use iam_client::{OpContext, ResourceRef, WorkloadKind};
+use iam_client::{OpContext, ResourceRef};
 
 use super::authorities::MAX_FORGOTTEN;
-use super::{Acting, Aegis};
+use super::{Acting, Aegis, check_unless_service};
 use crate::store::trust_records::{HOLDERS, HolderRecord};
 use crate::store::{Commit, Store, StoreError};
 
@@ -44,10 +44,7 @@ impl Aegis {
     /// # Errors
     /// 403.
     pub async fn feature_level(&self, context: &OpContext) -> Result<FeatureLevelStatus, ApiError> {
-        let workload = context.actor().workload();
-        if workload.is_none_or(|workload| workload.kind != WorkloadKind::Service) {
-            context.check("vmc.node.list", &ResourceRef::Root)?;
-        }
+        check_unless_service(context, "vmc.node.list")?;
         self.feature_level_status().await
     }
 

@@ -71,7 +71,7 @@ use hearth_service::SyncArc;
 pub use hearth_service::clock::now_ms;
 use hearth_service::error::{ApiError, ErrorKind};
 use hearth_service::server::RequestId;
-use iam_client::{Allowed, Authorizer, OpContext};
+use iam_client::{Allowed, Authorizer, OpContext, ResourceRef, WorkloadKind};
 
 pub use crate::trail::AuditLimits;
 pub use account::Account;
@@ -285,6 +285,15 @@ pub(crate) fn random<const N: usize>() -> Result<[u8; N], ApiError> {
         ApiError::internal("getting random bytes", std::io::Error::other(error.to_string()))
     })?;
     Ok(bytes)
+}
+
+/// Requires a permission on the whole cluster. Hearth's own services need none, because their health checks read the status.
+fn check_unless_service(context: &OpContext, action: &'static str) -> Result<(), ApiError> {
+    let workload = context.actor().workload();
+    if workload.is_none_or(|workload| workload.kind != WorkloadKind::Service) {
+        context.check(action, &ResourceRef::Root)?;
+    }
+    Ok(())
 }
 
 pub(crate) fn invalid(message: impl Into<String>) -> ApiError {

@@ -21,7 +21,7 @@ use chainfire_client::Retry;
 use hearth_service::error::{ApiError, ErrorKind};
 use hearth_service::machines::PeerNames;
 use iam_client::wire::rotation::{RotationPhase, RotationRequest, RotationStatus, SealKeyring};
-use iam_client::{OpContext, ResourceRef, WorkloadKind};
+use iam_client::{OpContext, ResourceRef};
 
 pub use self::key_files::KeyFiles;
 use self::records::{KEY_HOLDERS, KeyHolderRecord, ROTATION_KEY, RotationRecord};
@@ -130,13 +130,7 @@ impl Aegis {
     /// # Errors
     /// 403.
     pub async fn key_rotation(&self, context: &OpContext) -> Result<RotationStatus, ApiError> {
-        if context
-            .actor()
-            .workload()
-            .is_none_or(|workload| workload.kind != WorkloadKind::Service)
-        {
-            context.check("iam.authority.get", &ResourceRef::Root)?;
-        }
+        super::check_unless_service(context, "iam.authority.get")?;
         self.rotation_status(&RotationRecord::read(self.store()).await?.0)
             .await
     }
