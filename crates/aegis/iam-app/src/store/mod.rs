@@ -17,7 +17,7 @@ pub use memory::MemoryStore;
 /// Most records that one listing reads.
 pub const MAX_LISTED: usize = 1000;
 
-/// The version of a record with restrictions that builds which read only version 1 would ignore.
+/// The version of OAuth clients and identity providers, whose restrictions a build that reads only version 1 would ignore.
 pub const RESTRICTED_VERSION: u32 = 2;
 
 pub(crate) const FORMAT: Format = Format::new("the Aegis record", RESTRICTED_VERSION);

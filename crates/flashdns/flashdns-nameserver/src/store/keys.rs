@@ -28,7 +28,7 @@ use crate::store::{
 pub(crate) const PREFIX: &str = "/flashdns/v1/keys/";
 /// Longest that a request signed in with a key may take.
 pub const CALL_DEADLINE: Duration = Duration::from_secs(30);
-/// Newest version of [`StoredKey`]. It is written only for a key with limits, or with an algorithm that version 1 lacks.
+/// The version of [`StoredKey`] that is written. Version 1 only lacks fields and values.
 const VERSION: u32 = 2;
 const FORMAT: Format = Format::new("the TSIG key", VERSION);
 
@@ -130,9 +130,8 @@ pub fn value(
     (transfer, scope): (bool, KeyScope),
 ) -> Option<Vec<u8>> {
     let sealed = sealer.seal(purpose(name).as_bytes(), secret)?;
-    let is_first_version = scope.is_unlimited() && algorithm.length() >= tsig::Algorithm::Sha256.length();
     serde_json::to_vec(&StoredKey {
-        version: if is_first_version { 1 } else { VERSION },
+        version: VERSION,
         algorithm: algorithm.name().to_owned(),
         secret: record::hex(&sealed),
         owner: owner.clone(),

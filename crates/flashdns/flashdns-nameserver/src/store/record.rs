@@ -33,7 +33,7 @@ pub(crate) const SETTLE_KEY: &str = "/flashdns/v1/settle";
 pub(crate) const SERVED_KEY: &str = "/flashdns/v1/served";
 /// Keys of names begin with this.
 pub const ZONES: &str = "/flashdns/v1/zones/";
-/// Newest version of [`StoredName`]. It is written only for an SOA or extras, which version 1 would ignore or drop.
+/// The version of [`StoredName`] that is written. Version 1 only lacks fields and values.
 const VERSION: u32 = 2;
 const FORMAT: Format = Format::new("the DNS record", VERSION);
 
@@ -102,12 +102,6 @@ impl Extras {
             annotations: data.annotations.iter().map(stored).collect(),
             follows: data.follows.clone(),
         })
-    }
-
-    pub(crate) fn follows_floating_ip(&self) -> bool {
-        self.follows
-            .as_ref()
-            .is_some_and(|follow| follow.floating_ip.is_some())
     }
 
     pub(crate) fn add_to(self, data: &mut NameData) -> Result<(), RecordError> {
@@ -198,9 +192,8 @@ pub fn parse_value(value: &[u8]) -> Result<NameData, RecordError> {
 /// The value for this data.
 pub fn value(data: &NameData) -> Result<Vec<u8>, serde_json::Error> {
     let sets = data.sets.iter();
-    let is_first_version = data.is_plain() && data.set(Rtype::SOA).is_none();
     serde_json::to_vec(&StoredName {
-        version: if is_first_version { 1 } else { VERSION },
+        version: VERSION,
         sets: sets
             .map(|set| StoredSet::new(set.rtype(), set.ttl_s(), set.rdatas()))
             .collect(),
@@ -231,7 +224,7 @@ mod tests {
             RrSet::new(Rtype::TXT, 5, vec![b"\x01a".as_slice().into()]).unwrap(),
         ];
         let mut data = NameData::from(sets);
-        assert!(value(&data).unwrap().starts_with(br#"{"version":1,"#));
+        assert!(value(&data).unwrap().starts_with(br#"{"version":2,"#));
         assert_eq!(parse_value(&value(&data).unwrap()).unwrap(), data);
         data.annotations.push(Annotation {
             rtype: Rtype::A,
@@ -240,7 +233,6 @@ mod tests {
             comments: Vec::new(),
             spellings: vec!["x".to_owned()],
         });
-        assert!(value(&data).unwrap().starts_with(br#"{"version":2,"#));
         assert_eq!(parse_value(&value(&data).unwrap()).unwrap(), data);
     }
 

@@ -23,13 +23,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::roles::Roles;
 
-/// The version that is written.
-const VERSION: u32 = 1;
-/// The version while a machine may still claim a token for fewer than all roles. Release 0.1.0 would give it one for all roles,
-/// and refuses a record of this version instead.
-const VERSION_WITH_ROLES: u32 = 2;
-/// The version of an approval with a layout. Older builds would install, and erase, only the first disk.
-pub(super) const VERSION_WITH_LAYOUT: u32 = 3;
+/// The version that is written. Versions 1 and 2 lack an approval's roles or layout.
+pub(super) const VERSION: u32 = 3;
 /// How often at most it is noted that a machine was heard of.
 const SEEN_STEP_S: u64 = 60;
 
@@ -390,25 +385,8 @@ impl MetalRecord {
 
     /// The same machine, further on.
     pub(crate) fn at(&self, stage: Stage) -> Self {
-        let v = match &stage {
-            Stage::Approved(plan)
-            | Stage::Doubted(plan)
-            | Stage::Installing(plan)
-            | Stage::Installed(plan)
-            | Stage::Erasing(plan)
-                if !plan.layout.is_default() =>
-            {
-                VERSION_WITH_LAYOUT
-            }
-            Stage::Approved(plan) | Stage::Doubted(plan) | Stage::Installing(plan)
-                if !plan.roles.is_all() =>
-            {
-                VERSION_WITH_ROLES
-            }
-            _ => VERSION,
-        };
         Self {
-            v,
+            v: VERSION,
             stage,
             ..self.clone()
         }
@@ -619,8 +597,6 @@ mod tests {
             .report("k", entry(Step::Partition, Outcome::Begun))
             .unwrap();
         assert_eq!(begun.claims("k").unwrap().roles, roles);
-        let done = begun.report("k", entry(Step::Finish, Outcome::Done)).unwrap();
-        assert_eq!([approved.v, begun.v, done.v], [2, 2, 1]);
     }
 
     #[test]
@@ -664,7 +640,7 @@ mod tests {
         let (erasing, answer) = begun.wipe().unwrap().greet("k", facts(&disks), 2);
         assert_eq!(answer, Answer::Erase(["A", "B", "C"].map(String::from).into()));
         let erased = erasing.report("k", entry(Step::Erase, Outcome::Done)).unwrap();
-        assert_eq!([found.v, approved.v, erasing.v, erased.v], [1, 3, 3, 1]);
+        assert_eq!([found.v, approved.v, erasing.v, erased.v], [3; 4]);
     }
 
     /// The disk that is taken.

@@ -8,10 +8,10 @@ use hearth_service::error::ApiError;
 use hearth_service::format::Format;
 use kindling_client::metal::{LogEntry, Mac};
 
-use super::record::{MetalRecord, VERSION_WITH_LAYOUT};
+use super::record::{MetalRecord, VERSION};
 use crate::store::{FORMAT, Store};
 
-const METAL_FORMAT: Format = Format::new("the Kindling record", VERSION_WITH_LAYOUT);
+const METAL_FORMAT: Format = Format::new("the Kindling record", VERSION);
 const METAL: &str = "/kindling/v1/metal/";
 /// Their reports, by machine and number.
 const LOGS: &str = "/kindling/v1/metallogs/";

@@ -12,7 +12,6 @@ use crate::app::changes::{judge, refuse_gain};
 use crate::app::invalid;
 use crate::app::paths::{find_group, no_such};
 use crate::store::RESTRICTED_VERSION;
-use crate::store::records::VERSION;
 use crate::store::trust_records::ProviderRecord;
 
 /// All of a user's changes of membership go into one transaction.
@@ -117,12 +116,7 @@ impl ProviderRecord {
             };
             rules.group_mappings = mappings.into_iter().map(check).collect::<Result<_, ApiError>>()?;
         }
-        // An older build would leave users in groups that they have lost.
-        self.v = if rules.is_default() {
-            VERSION
-        } else {
-            RESTRICTED_VERSION
-        };
+        self.v = RESTRICTED_VERSION;
         Ok(())
     }
 

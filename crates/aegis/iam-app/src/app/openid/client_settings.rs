@@ -14,7 +14,6 @@ use crate::app::paths::{find_group, no_such};
 use crate::app::provision::clean_text;
 use crate::store::RESTRICTED_VERSION;
 use crate::store::openid_records::Proof;
-use crate::store::records::VERSION;
 
 /// Most URIs or origins of one kind.
 pub(in crate::app) const MAX_URIS: usize = 20;
@@ -178,13 +177,7 @@ impl Client {
             }
             options.backchannel_logout_uri = Some(uri.clone()).filter(|uri| !uri.is_empty());
         }
-        // An older build would let everybody in.
-        let is_restricted = record.require_mfa || !record.allowed_groups.is_empty();
-        record.v = if is_restricted {
-            RESTRICTED_VERSION
-        } else {
-            VERSION
-        };
+        record.v = RESTRICTED_VERSION;
 
         check_count(record.redirect_uris.len(), MAX_URIS, "redirect URIs")?;
         check_count(record.logout_uris.len(), MAX_URIS, "logout URIs")?;

@@ -104,7 +104,7 @@ impl StoredZone {
             self.keys.retain(|known| known.tag != tag);
             self.keys.push(stored);
         }
-        self.stamp();
+        self.version = VERSION;
         if self.keys.len() > MAX_KEYS {
             return Err(ImportError::TooMany);
         }

@@ -38,7 +38,7 @@ pub(crate) use signer::Cache;
 
 /// Keys begin with this.
 pub(crate) const PREFIX: &str = "/flashdns/v1/dnssec/";
-/// Newest version of [`StoredZone`]. It is written only for imported keys, or for a denial other than compact.
+/// The version of [`StoredZone`] that is written. Version 1 only lacks fields and values.
 const VERSION: u32 = 2;
 const FORMAT: Format = Format::new("the DNSSEC key set", VERSION);
 /// Keys made until one has a tag of its own.
@@ -285,14 +285,6 @@ impl StoredZone {
         self.made_s
     }
 
-    /// Sets the lowest version that can hold it.
-    fn stamp(&mut self) {
-        let is_first_version = self.denial.is_none()
-            && self.keys.iter().all(|key| key.algorithm.is_none())
-            && self.keys().keys.iter().any(Keys::signs_data);
-        self.version = if is_first_version { 1 } else { VERSION };
-    }
-
     pub fn denial(&self) -> Result<Denial, DnssecError> {
         Ok(match &self.denial {
             None => Denial::Compact,
@@ -313,7 +305,7 @@ impl StoredZone {
                 salt: record::hex(params.salt()),
             }),
         };
-        self.stamp();
+        self.version = VERSION;
     }
 
     /// Makes a key with a tag of its own; returns that.
@@ -398,7 +390,7 @@ impl StoredZone {
                 Leaving::DsGone { since_s } => Some(since_s),
             },
         });
-        self.stamp();
+        self.version = VERSION;
     }
 
     /// The data of a key's DNSKEY, and of the DS that the parent would have for it.

@@ -41,11 +41,9 @@ pub(crate) const HEADS: &str = "/flashdns/v1/primaries/";
 pub(crate) const RUNS: &str = "/flashdns/v1/runs/";
 pub const REGISTRY: &str = "/flashdns/registry/v1";
 const SERIALS: &str = "/flashdns/serials/v1/";
-/// Version of the head and of runs that is written. A reader refuses a newer one.
-const VERSION: u32 = 1;
-/// Version of a zone in which a name has followed a floating IP.
-const FLOATING_IP_VERSION: u32 = 2;
-const FORMAT: Format = Format::new("the primary zone", FLOATING_IP_VERSION);
+/// The version that is written. In version 1, no name follows a floating IP.
+const VERSION: u32 = 2;
+const FORMAT: Format = Format::new("the primary zone", VERSION);
 /// How far the serial jumps after Chainfire is restored from a backup, to pass the changes that were lost.
 const RESTORE_JUMP: u64 = 1_000_000;
 

@@ -48,15 +48,6 @@ struct Set {
     rdatas: Vec<Vec<u8>>,
 }
 
-/// Whether the encoded data is that of a name which follows a floating IP.
-pub(crate) fn follows_floating_ip(data: &Bytes) -> bool {
-    let extras = Data::decode(data.clone())
-        .map(|data| data.extras)
-        .unwrap_or_default();
-    !extras.is_empty()
-        && serde_json::from_slice::<Extras>(&extras).is_ok_and(|extras| extras.follows_floating_ip())
-}
-
 /// Encodes names of the zone `apex`. The SOA is stored with serial 0, because the head has the serial.
 pub fn encode<'a>(
     apex: &DnsName,

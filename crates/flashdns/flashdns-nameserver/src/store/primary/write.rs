@@ -49,9 +49,7 @@ impl Commit {
     #[hearth_service::boxed]
     pub async fn run(mut self, client: &Client) -> Result<Option<i64>, PrimaryError> {
         let mut staged = None;
-        if self.rows.values().any(run::follows_floating_ip) {
-            self.head.version = super::FLOATING_IP_VERSION;
-        }
+        self.head.version = super::VERSION;
         if self.compact || !self.rows.is_empty() {
             if !self.absorb(client).await? {
                 return Ok(None);
