@@ -1,11 +1,10 @@
 //! The files of `vm create --ssh-key` and `--user-data`.
 
-use std::fmt::Display;
 use std::path::{Path, PathBuf};
 
 use anyhow::Result;
 use hearth_types::ErrorKind;
-use plasmavmc_core::{Limits, UserData, decode_text, parse_ssh_keys};
+use plasmavmc_core::{Explain, Explanation, Limits, UserData, decode_text, parse_ssh_keys};
 
 use crate::failure::fail;
 use crate::output::note;
@@ -33,7 +32,7 @@ pub(super) fn ssh_keys(files: &[PathBuf]) -> Result<Vec<String>> {
             return Err(refused(
                 WHAT,
                 file,
-                "it contains no key; use a .pub file, such as ~/.ssh/id_ed25519.pub",
+                Explanation::new("it contains no key").hint("use a .pub file, such as ~/.ssh/id_ed25519.pub"),
             ));
         }
         for (number, key) in (1..).zip(keys) {
@@ -67,12 +66,10 @@ pub(super) fn read(what: &str, file: &Path) -> Result<Vec<u8>> {
     super::text_file::bytes(what, file, MAX_FILE_BYTES)
 }
 
-/// The text after the semicolon of `why` is the hint.
-pub(super) fn refused(what: &str, file: &Path, why: impl Display) -> anyhow::Error {
-    let why = why.to_string();
-    let (why, hint) = why.split_once("; ").unwrap_or((&why, ""));
-    let message = format!("cannot use the {what} `{}`: {why}", file.display());
-    fail(ErrorKind::InvalidArgument, message, hint)
+pub(super) fn refused(what: &str, file: &Path, why: impl Explain) -> anyhow::Error {
+    let why = why.explain();
+    let message = format!("cannot use the {what} `{}`: {}", file.display(), why.message);
+    fail(ErrorKind::InvalidArgument, message, why.hint.unwrap_or_default())
 }
 
 #[cfg(test)]

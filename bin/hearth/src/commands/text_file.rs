@@ -6,6 +6,7 @@ use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use anyhow::{Context as _, Result};
+use plasmavmc_core::Explanation;
 
 use super::guest_data::refused;
 
@@ -22,7 +23,8 @@ pub(crate) fn bytes(what: &str, file: &Path, max_bytes: u64) -> Result<Vec<u8>> 
             return Err(refused(
                 what,
                 file,
-                "another option has read standard input; give a file for one of them",
+                Explanation::new("another option has read standard input")
+                    .hint("give a file for one of them"),
             ));
         }
         read(&mut std::io::stdin())
@@ -37,7 +39,7 @@ pub(crate) fn bytes(what: &str, file: &Path, max_bytes: u64) -> Result<Vec<u8>> 
         return Err(refused(
             what,
             file,
-            format!("it is larger than {limit}; check that it is the right file"),
+            Explanation::new(format!("it is larger than {limit}")).hint("check that it is the right file"),
         ));
     }
     Ok(bytes)

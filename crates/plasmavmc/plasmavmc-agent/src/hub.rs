@@ -30,7 +30,7 @@ use crate::volume_reconciler::VolumeReconciler;
 const PROTOCOL: u32 = 1;
 /// What it can do on a routed network.
 const WHERE_ROUTED: [&str; 3] = [plasmavmc_client::nics::FEATURE, "security_groups", "networks"];
-/// What this agent can do beyond the first protocol.
+/// What this agent can do on every host. Servers of release 42771329 check each of these, and VMs' records name some.
 const FEATURES: &[&str] = &[
     plasmavmc_client::devices::FEATURE,
     plasmavmc_client::hardware::EXTENDED_FEATURE,

@@ -9,6 +9,7 @@ use std::str::FromStr;
 use serde::{Deserialize, Serialize};
 
 use crate::Network;
+use crate::explain::{Explain, Explanation};
 
 /// Valid VLAN IDs (IEEE 802.1Q).
 pub const VLAN_RANGE: RangeInclusive<u16> = 1..=4094;
@@ -19,30 +20,53 @@ const MAX_RANGE: u32 = 1 << 16;
 
 /// A value that does not describe a bridged network. The text after the semicolon says what to do.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{}", self.explain())]
 pub enum BridgeValueError {
     /// Not an interface name, or one with unusual characters.
-    #[error(
-        "`{0:.40}` is not a valid interface name; use at most 15 letters, digits, dots, hyphens and underscores, as in vmbr0"
-    )]
     Interface(String),
     /// Not a subnet.
-    #[error("`{0:.40}` is not an IPv4 subnet from /8 to /30; write it like 192.0.2.0/24")]
     Subnet(String),
     /// Not an address.
-    #[error("`{0:.40}` is not a unicast IPv4 address; write it like 192.0.2.1")]
     Address(String),
     /// Not two addresses in order, or too far apart.
-    #[error("`{0:.40}` is not a range of at most 65536 addresses; write it like 192.0.2.100-192.0.2.199")]
     Range(String),
     /// An address that no host of the subnet can have.
-    #[error("{0} is not a host address of {1}; choose one inside the subnet")]
     Outside(Ipv4Addr, Network),
     /// The range contains the gateway.
-    #[error("the range contains the gateway {0}; choose a range without it")]
     Gateway(Ipv4Addr),
     /// Too many DNS servers.
-    #[error("a network has at most {MAX_DNS_SERVERS} DNS servers; remove some")]
     DnsServers,
+}
+
+impl Explain for BridgeValueError {
+    fn explain(&self) -> Explanation {
+        match self {
+            Self::Interface(value) => {
+                Explanation::new(format!("`{value:.40}` is not a valid interface name"))
+                    .hint("use at most 15 letters, digits, dots, hyphens and underscores, as in vmbr0")
+            }
+            Self::Subnet(value) => {
+                Explanation::new(format!("`{value:.40}` is not an IPv4 subnet from /8 to /30"))
+                    .hint("write it like 192.0.2.0/24")
+            }
+            Self::Address(value) => Explanation::new(format!("`{value:.40}` is not a unicast IPv4 address"))
+                .hint("write it like 192.0.2.1"),
+            Self::Range(value) => {
+                Explanation::new(format!("`{value:.40}` is not a range of at most 65536 addresses"))
+                    .hint("write it like 192.0.2.100-192.0.2.199")
+            }
+            Self::Outside(address, subnet) => {
+                Explanation::new(format!("{address} is not a host address of {subnet}"))
+                    .hint("choose one inside the subnet")
+            }
+            Self::Gateway(value) => Explanation::new(format!("the range contains the gateway {value}"))
+                .hint("choose a range without it"),
+            Self::DnsServers => {
+                Explanation::new(format!("a network has at most {MAX_DNS_SERVERS} DNS servers"))
+                    .hint("remove some")
+            }
+        }
+    }
 }
 
 /// The name of a host's network interface. It is safe as a word of a command.

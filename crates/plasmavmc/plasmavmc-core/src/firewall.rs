@@ -8,6 +8,7 @@ use hearth_types::Name;
 use ipnet::Ipv6Net;
 use serde::{Deserialize, Serialize};
 
+use crate::explain::{Explain, Explanation};
 use crate::protocol;
 
 /// The group of VMs that were put into no other one.
@@ -77,20 +78,24 @@ pub struct SecurityRule {
 
 /// A text that is no rule.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{}", self.explain())]
 pub enum InvalidRule {
     /// Not a direction.
-    #[error("invalid direction `{0}`; use `ingress` or `egress`")]
     Direction(String),
     /// Not a kind of traffic.
-    #[error(
-        "invalid traffic `{0}`; use `tcp:22`, `udp:8000-8100`, `tcp`, `udp`, `icmp`, `icmpv6`, `any`, or an IP protocol such as `gre` or `proto:47`"
-    )]
     Traffic(String),
     /// Not another side.
-    #[error(
-        "invalid peer `{0}`; use a network such as `192.0.2.0/24` or `2001:db8::/32`, a security group, `outside` or `anyone`"
-    )]
     Peer(String),
+}
+
+impl Explain for InvalidRule {
+    fn explain(&self) -> Explanation {
+        match self {
+            Self::Direction(value) => Explanation::new(format!("invalid direction `{value}`")).hint("use `ingress` or `egress`"),
+            Self::Traffic(value) => Explanation::new(format!("invalid traffic `{value}`")).hint("use `tcp:22`, `udp:8000-8100`, `tcp`, `udp`, `icmp`, `icmpv6`, `any`, or an IP protocol such as `gre` or `proto:47`"),
+            Self::Peer(value) => Explanation::new(format!("invalid peer `{value}`")).hint("use a network such as `192.0.2.0/24` or `2001:db8::/32`, a security group, `outside` or `anyone`"),
+        }
+    }
 }
 
 impl Direction {
@@ -117,13 +122,6 @@ impl FromStr for Direction {
 }
 
 impl SecurityRule {
-    /// Whether builds from before IPv6 and arbitrary protocols can read the rule.
-    #[must_use]
-    pub const fn is_basic(&self) -> bool {
-        !matches!(self.traffic, Traffic::Sctp(..) | Traffic::Protocol(_))
-            && !matches!(self.peer, Peer::Network6(..))
-    }
-
     /// Whether the protocol and the peer are of different address families, so that no packet matches.
     #[must_use]
     pub const fn mixes_families(&self) -> bool {

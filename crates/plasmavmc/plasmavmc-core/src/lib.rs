@@ -19,6 +19,7 @@ pub mod bridge;
 pub mod bridged_port;
 pub mod device;
 pub mod edge;
+mod explain;
 pub mod fence;
 mod firewall;
 mod lifecycle;
@@ -41,6 +42,7 @@ mod volume;
 pub use account::{Account, Reading, Taken};
 pub use address::{Network, NetworkError};
 pub use alloc::{Alloc, AllocError, CellRoom, Resources, Room};
+pub use explain::{Explain, Explanation};
 pub use firewall::{
     DEFAULT_GROUP, Direction, InvalidRule, MAX_RULES, MAX_SECURITY_GROUPS, Peer, SecurityRule, Traffic,
     default_rules, free_egress, is_reserved,

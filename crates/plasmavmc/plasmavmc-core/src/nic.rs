@@ -10,6 +10,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::Network;
 use crate::address::parse_cidr;
+use crate::explain::{Explain, Explanation};
 
 /// Most NICs of a VM. They are numbered from 0.
 pub const MAX_NICS: u8 = 8;
@@ -26,18 +27,27 @@ pub const RATE_RANGE: RangeInclusive<u64> = 64_000..=100_000_000_000;
 
 /// A value that does not describe a NIC. The text after the semicolon says what to do.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{}", self.explain())]
 pub enum NicValueError {
     /// Not six pairs of hexadecimal digits.
-    #[error("`{0:.40}` is not a MAC address; write it like 02:00:00:12:34:56")]
     Mac(String),
     /// A multicast or zero MAC address.
-    #[error(
-        "`{0}` is not a unicast MAC address; use one whose first byte is even, such as 02:00:00:12:34:56"
-    )]
     NotUnicast(String),
     /// Neither an address nor a range.
-    #[error("`{0:.60}` is not an IPv4 address or range; write it like 10.0.0.100 or 10.244.1.0/24")]
     Range(String),
+}
+
+impl Explain for NicValueError {
+    fn explain(&self) -> Explanation {
+        match self {
+            Self::Mac(value) => Explanation::new(format!("`{value:.40}` is not a MAC address"))
+                .hint("write it like 02:00:00:12:34:56"),
+            Self::NotUnicast(value) => Explanation::new(format!("`{value}` is not a unicast MAC address"))
+                .hint("use one whose first byte is even, such as 02:00:00:12:34:56"),
+            Self::Range(value) => Explanation::new(format!("`{value:.60}` is not an IPv4 address or range"))
+                .hint("write it like 10.0.0.100 or 10.244.1.0/24"),
+        }
+    }
 }
 
 /// A unicast Ethernet address.

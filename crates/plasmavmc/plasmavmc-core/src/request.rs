@@ -6,6 +6,7 @@ use std::collections::BTreeSet;
 use hearth_types::{Labels, Name, NameError};
 use serde::{Deserialize, Serialize};
 
+use crate::explain::{Explain, Explanation};
 use crate::{Resources, UserData, UserDataError, parse_ssh_keys};
 
 const MIB: u64 = 1 << 20;
@@ -172,12 +173,11 @@ pub struct VmRequest {
 
 /// What is wrong with a request. The text says what, why and what to do.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{}", self.explain())]
 pub enum InvalidRequest {
     /// The name is no DNS label.
-    #[error(transparent)]
     Name(#[from] NameError),
     /// No CPU, or more than a VM may have.
-    #[error("invalid number of virtual CPUs: {asked}; use 1 to {max}")]
     Vcpus {
         /// What was asked for.
         asked: u32,
@@ -185,7 +185,6 @@ pub enum InvalidRequest {
         max: u32,
     },
     /// Too little or too much memory.
-    #[error("invalid memory size {}; use {} to {}", size_text(*.asked), size_text(*.min), size_text(*.max))]
     Memory {
         /// What was asked for, in bytes.
         asked: u64,
@@ -195,10 +194,8 @@ pub enum InvalidRequest {
         max: u64,
     },
     /// Memory that is no whole number of MiB.
-    #[error("{0} bytes of memory is not a whole number of MiB; round to a multiple of 1048576")]
     MemoryGranularity(u64),
     /// A disk smaller than the image or larger than allowed.
-    #[error("invalid disk size {}; the image needs {} and the maximum is {}", size_text(*.asked), size_text(*.image), size_text(*.max))]
     Disk {
         /// What was asked for, in bytes.
         asked: u64,
@@ -208,15 +205,13 @@ pub enum InvalidRequest {
         max: u64,
     },
     /// An entry that is not a public key.
-    #[error("SSH key number {number} is invalid: {why}")]
     SshKey {
         /// Which, from 1.
         number: usize,
         /// What is wrong with it.
-        why: String,
+        why: Explanation,
     },
     /// Too many keys.
-    #[error("too many SSH keys: {count}; the limit is {max}")]
     SshKeys {
         /// How many there are.
         count: usize,
@@ -224,19 +219,14 @@ pub enum InvalidRequest {
         max: usize,
     },
     /// User data that is too long or cannot be read.
-    #[error(transparent)]
     UserData(#[from] UserDataError),
     /// An unknown network mode.
-    #[error("unknown network mode `{0}`; use `routed` or `user`, or omit it")]
     NetworkMode(String),
     /// An unknown hypervisor.
-    #[error("invalid hypervisor name `{0}`; use one that `hearth node show` lists, or omit it")]
     Hypervisor(String),
     /// A text that is no architecture or feature.
-    #[error("invalid architecture or feature `{0}`; use 1 to 63 characters from a-z, 0-9, -, _ and .")]
     Word(String),
     /// Too many features or groups.
-    #[error("{count} {what} exceed the limit of {max}")]
     TooMany {
         /// How many there are.
         count: usize,
@@ -245,6 +235,50 @@ pub enum InvalidRequest {
         /// The most.
         max: usize,
     },
+}
+
+impl Explain for InvalidRequest {
+    fn explain(&self) -> Explanation {
+        match self {
+            Self::Name(error) => Explanation::new(error.to_string()),
+            Self::Vcpus { asked, max } => {
+                Explanation::new(format!("invalid number of virtual CPUs: {asked}"))
+                    .hint(format!("use 1 to {max}"))
+            }
+            Self::Memory { asked, min, max } => Explanation::new(format!(
+                "invalid memory size {}",
+                size_text(*asked)
+            ))
+            .hint(format!("use {} to {}", size_text(*min), size_text(*max))),
+            Self::MemoryGranularity(value) => {
+                Explanation::new(format!("{value} bytes of memory is not a whole number of MiB"))
+                    .hint("round to a multiple of 1048576")
+            }
+            Self::Disk { asked, image, max } => {
+                Explanation::new(format!("invalid disk size {}", size_text(*asked))).hint(format!(
+                    "the image needs {} and the maximum is {}",
+                    size_text(*image),
+                    size_text(*max)
+                ))
+            }
+            Self::SshKey { number, why } => why
+                .clone()
+                .prefixed(&format!("SSH key number {number} is invalid:")),
+            Self::SshKeys { count, max } => {
+                Explanation::new(format!("too many SSH keys: {count}")).hint(format!("the limit is {max}"))
+            }
+            Self::UserData(error) => error.explain(),
+            Self::NetworkMode(value) => Explanation::new(format!("unknown network mode `{value}`"))
+                .hint("use `routed` or `user`, or omit it"),
+            Self::Hypervisor(value) => Explanation::new(format!("invalid hypervisor name `{value}`"))
+                .hint("use one that `hearth node show` lists, or omit it"),
+            Self::Word(value) => Explanation::new(format!("invalid architecture or feature `{value}`"))
+                .hint("use 1 to 63 characters from a-z, 0-9, -, _ and ."),
+            Self::TooMany { count, what, max } => {
+                Explanation::new(format!("{count} {what} exceed the limit of {max}"))
+            }
+        }
+    }
 }
 
 /// A size for people, in the largest unit that keeps it a whole number.
@@ -354,24 +388,24 @@ fn check_groups(raw: &RawRequest, limits: &Limits) -> Result<BTreeSet<Name>, Inv
 fn check_ssh_keys(entries: &[String], limits: &Limits) -> Result<Vec<String>, InvalidRequest> {
     let bad = |number, why: &str| InvalidRequest::SshKey {
         number,
-        why: why.to_owned(),
+        why: Explanation::new(why).hint("give the content of a .pub file"),
     };
     let mut lines = Vec::new();
     for (number, entry) in (1..).zip(entries) {
         if entry.len() > limits.max_ssh_key_bytes {
-            return Err(bad(number, "it is too long; give the content of a .pub file"));
+            return Err(bad(number, "it is too long"));
         }
         if entry.trim().is_empty() {
-            return Err(bad(number, "it is empty; give the content of a .pub file"));
+            return Err(bad(number, "it is empty"));
         }
-        let keys = parse_ssh_keys(entry).map_err(|error| bad(number, &error.to_string()))?;
+        let keys = parse_ssh_keys(entry).map_err(|error| InvalidRequest::SshKey {
+            number,
+            why: error.explain(),
+        })?;
         lines.extend(keys.into_iter().map(|key| key.line));
     }
     if lines.is_empty() && !entries.is_empty() {
-        return Err(bad(
-            1,
-            "it has comments and no key; give the content of a .pub file",
-        ));
+        return Err(bad(1, "it has comments and no key"));
     }
     if lines.len() > limits.max_ssh_keys {
         return Err(InvalidRequest::SshKeys {

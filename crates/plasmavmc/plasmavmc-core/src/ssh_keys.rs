@@ -9,6 +9,8 @@ use ssh_key::{Algorithm, Certificate, PublicKey};
 
 use hearth_text::BOM;
 
+use crate::explain::{Explain, Explanation};
+
 const RFC4716_BEGIN: &str = "---- BEGIN SSH2 PUBLIC KEY ----";
 const RFC4716_END: &str = "---- END SSH2 PUBLIC KEY ----";
 /// The sizes that OpenSSH accepts.
@@ -45,7 +47,7 @@ pub struct AuthorizedKey {
 
 /// A line that is not a public key.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("line {line} {problem}")]
+#[error("{}", self.explain())]
 pub struct SshKeyError {
     /// The line, from 1.
     pub line: usize,
@@ -53,44 +55,52 @@ pub struct SshKeyError {
     pub problem: KeyProblem,
 }
 
+impl Explain for SshKeyError {
+    fn explain(&self) -> Explanation {
+        self.problem.explain().prefixed(&format!("line {}", self.line))
+    }
+}
+
 /// What is wrong with a line. The text after the semicolon says what to do.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[expect(missing_docs, reason = "the messages describe the variants")]
+#[error("{}", self.explain())]
 pub enum KeyProblem {
-    #[error(
-        "starts a private key, which must stay secret; give the .pub file (`ssh-keygen -y -f FILE` prints it)"
-    )]
     Private,
-    #[error(
-        "starts a PEM block, which sshd does not read; convert a public key with `ssh-keygen -i -m PKCS8 -f FILE`"
-    )]
     Pem,
-    #[error("is a fingerprint, not a key; give the content of the .pub file")]
     Fingerprint,
-    #[error("is enclosed in quotes; remove them")]
     Quoted,
-    #[error("lacks the key type; put `{0}` and a space in front of the key")]
     MissingType(String),
-    #[error("names another type than that of its key, `{0}`; copy the whole line from the .pub file")]
     WrongType(String),
-    #[error("has a key that is wrapped onto the next line; join the lines without a space")]
     Wrapped,
-    #[error("has a key that is truncated or damaged; copy the whole line from the .pub file")]
     Damaged,
-    #[error("has two keys; put each on a line of its own")]
     TwoKeys,
-    #[error("has an RSA key of {0} bits, which OpenSSH rejects; make a new one with `ssh-keygen -t ed25519`")]
     RsaSize(u32),
-    #[error(
-        "has text in front of the key that is not a list of sshd options, such as the host name of a known_hosts line; remove or correct it"
-    )]
     Options,
-    #[error("has control characters; remove them")]
     Control,
-    #[error("starts an RFC 4716 key without an END line; copy the whole file")]
     Unterminated,
-    #[error("is not an SSH public key; a key looks like `ssh-ed25519 AAAA... comment`")]
     NotAKey,
+}
+
+impl Explain for KeyProblem {
+    fn explain(&self) -> Explanation {
+        match self {
+            Self::Private => Explanation::new("starts a private key, which must stay secret").hint("give the .pub file (`ssh-keygen -y -f FILE` prints it)"),
+            Self::Pem => Explanation::new("starts a PEM block, which sshd does not read").hint("convert a public key with `ssh-keygen -i -m PKCS8 -f FILE`"),
+            Self::Fingerprint => Explanation::new("is a fingerprint, not a key").hint("give the content of the .pub file"),
+            Self::Quoted => Explanation::new("is enclosed in quotes").hint("remove them"),
+            Self::MissingType(value) => Explanation::new("lacks the key type").hint(format!("put `{value}` and a space in front of the key")),
+            Self::WrongType(value) => Explanation::new(format!("names another type than that of its key, `{value}`")).hint("copy the whole line from the .pub file"),
+            Self::Wrapped => Explanation::new("has a key that is wrapped onto the next line").hint("join the lines without a space"),
+            Self::Damaged => Explanation::new("has a key that is truncated or damaged").hint("copy the whole line from the .pub file"),
+            Self::TwoKeys => Explanation::new("has two keys").hint("put each on a line of its own"),
+            Self::RsaSize(value) => Explanation::new(format!("has an RSA key of {value} bits, which OpenSSH rejects")).hint("make a new one with `ssh-keygen -t ed25519`"),
+            Self::Options => Explanation::new("has text in front of the key that is not a list of sshd options, such as the host name of a known_hosts line").hint("remove or correct it"),
+            Self::Control => Explanation::new("has control characters").hint("remove them"),
+            Self::Unterminated => Explanation::new("starts an RFC 4716 key without an END line").hint("copy the whole file"),
+            Self::NotAKey => Explanation::new("is not an SSH public key").hint("a key looks like `ssh-ed25519 AAAA... comment`"),
+        }
+    }
 }
 
 /// Reads all keys of a text. Blank lines and comment lines are skipped, so there may be none.

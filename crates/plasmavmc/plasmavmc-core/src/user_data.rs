@@ -16,6 +16,8 @@ use serde::de::{Deserialize, Deserializer, IgnoredAny, MapAccess, SeqAccess, Vis
 
 use hearth_text::{BOM, EncodingError, decode_text};
 
+use crate::explain::{Explain, Explanation};
+
 /// The highest limit on user data that a server can be given.
 pub const MAX_USER_DATA_LIMIT: usize = 256 << 10;
 /// Largest size of user data once it is decompressed.
@@ -39,11 +41,9 @@ const MIME_WINDOW: usize = 4096;
 
 /// Why user data is refused. The text after the semicolon says what to do.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{}", self.explain())]
 pub enum UserDataError {
     /// Over the limit as it is.
-    #[error(
-        "user data of {bytes} bytes is too long; the limit is {max}: compress it with gzip, or let it fetch the rest with `#include`"
-    )]
     TooLong {
         /// Its size.
         bytes: usize,
@@ -51,9 +51,6 @@ pub enum UserDataError {
         max: usize,
     },
     /// Over the limit although it is compressed.
-    #[error(
-        "compressed user data of {bytes} bytes is too long; the limit is {max}: let it fetch the rest with `#include`"
-    )]
     TooLongCompressed {
         /// Its size.
         bytes: usize,
@@ -61,9 +58,6 @@ pub enum UserDataError {
         max: usize,
     },
     /// Over the limit, and for a guest that does not read gzip.
-    #[error(
-        "the configuration has {bytes} bytes, and the limit is {max}; shorten it, or raise `plasmavmc.max_user_data_bytes`"
-    )]
     TooLongPlain {
         /// Its size.
         bytes: usize,
@@ -71,14 +65,38 @@ pub enum UserDataError {
         max: usize,
     },
     /// Over 1 MiB once it is decompressed.
-    #[error("user data is larger than 1 MiB when decompressed; let it fetch the rest with `#include`")]
     TooLongUnpacked,
     /// Not valid gzip.
-    #[error("the gzip data is truncated or damaged; compress the file again")]
     Gzip,
     /// Not text.
-    #[error(transparent)]
     Encoding(#[from] EncodingError),
+}
+
+impl Explain for UserDataError {
+    fn explain(&self) -> Explanation {
+        match self {
+            Self::TooLong { bytes, max } => {
+                Explanation::new(format!("user data of {bytes} bytes is too long")).hint(format!(
+                    "the limit is {max}: compress it with gzip, or let it fetch the rest with `#include`"
+                ))
+            }
+            Self::TooLongCompressed { bytes, max } => {
+                Explanation::new(format!("compressed user data of {bytes} bytes is too long")).hint(format!(
+                    "the limit is {max}: let it fetch the rest with `#include`"
+                ))
+            }
+            Self::TooLongPlain { bytes, max } => Explanation::new(format!(
+                "the configuration has {bytes} bytes, and the limit is {max}"
+            ))
+            .hint("shorten it, or raise `plasmavmc.max_user_data_bytes`"),
+            Self::TooLongUnpacked => Explanation::new("user data is larger than 1 MiB when decompressed")
+                .hint("let it fetch the rest with `#include`"),
+            Self::Gzip => {
+                Explanation::new("the gzip data is truncated or damaged").hint("compress the file again")
+            }
+            Self::Encoding(error) => Explanation::new(error.to_string()),
+        }
+    }
 }
 
 /// Accepted user data.

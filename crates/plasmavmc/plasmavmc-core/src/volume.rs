@@ -17,6 +17,7 @@ use std::str::FromStr;
 use hearth_types::VmId;
 use serde::{Deserialize, Serialize};
 
+use crate::explain::{Explain, Explanation};
 use crate::request::size_text;
 
 /// Volumes that one VM may have.
@@ -155,35 +156,25 @@ pub struct TrashSource {
 
 /// Why something cannot be done with a volume. The text is for people.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{}", self.explain())]
 pub enum VolumeRefused {
     /// No such class.
-    #[error("invalid storage class `{0}`; use `local`, `shared` or `rbd`")]
     Class(String),
     /// A size that is none.
-    #[error("invalid volume size of {0} bytes; use whole MiB from 1 MiB to 2 TiB")]
     Size(u64),
     /// Volumes only grow.
-    #[error("the volume has {} and cannot shrink; create a smaller one and copy the data", size_text(*.0))]
     Shrinks(u64),
     /// Its end has begun.
-    #[error("the volume is being deleted; create another one")]
     Deleting,
     /// Another VM has it.
-    #[error("the volume is already attached to VM {0}; detach it first")]
     InUse(VmId),
     /// This VM has it.
-    #[error("the volume is already attached to this VM")]
     Attached,
     /// Its VM lets go.
-    #[error("the volume is being detached; try again when that has finished")]
     Leaving,
     /// It has not got it.
-    #[error("the volume is not attached to a VM")]
     NotAttached,
     /// A local volume of another node.
-    #[error(
-        "the volume is local to node `{volume}` but the VM is on `{vm}`; move it with `hearth volume move`, or use a volume of class `shared`"
-    )]
     Elsewhere {
         /// The volume's node.
         volume: String,
@@ -191,19 +182,52 @@ pub enum VolumeRefused {
         vm: String,
     },
     /// It would hold the VM to one node.
-    #[error(
-        "a highly available VM cannot use a local volume unless it is replicated; run `hearth vm replication set` first, or use a volume of class `shared`"
-    )]
     HoldsTheVm,
     /// A snapshot stays as it is.
-    #[error("snapshots are read-only; create a volume from it")]
     Frozen,
     /// Its VM cannot do without it.
-    #[error("the volume is the VM's boot volume; delete the VM to release it")]
     Boot,
     /// Too many.
-    #[error("the VM has reached its limit of {MAX_VOLUMES_OF_VM} volumes; detach one first")]
     TooMany,
+}
+
+impl Explain for VolumeRefused {
+    fn explain(&self) -> Explanation {
+        match self {
+            Self::Class(value) => Explanation::new(format!("invalid storage class `{value}`"))
+                .hint("use `local`, `shared` or `rbd`"),
+            Self::Size(value) => Explanation::new(format!("invalid volume size of {value} bytes"))
+                .hint("use whole MiB from 1 MiB to 2 TiB"),
+            Self::Shrinks(value) => {
+                Explanation::new(format!("the volume has {} and cannot shrink", size_text(*value)))
+                    .hint("create a smaller one and copy the data")
+            }
+            Self::Deleting => Explanation::new("the volume is being deleted").hint("create another one"),
+            Self::InUse(value) => Explanation::new(format!("the volume is already attached to VM {value}"))
+                .hint("detach it first"),
+            Self::Attached => Explanation::new("the volume is already attached to this VM"),
+            Self::Leaving => {
+                Explanation::new("the volume is being detached").hint("try again when that has finished")
+            }
+            Self::NotAttached => Explanation::new("the volume is not attached to a VM"),
+            Self::Elsewhere { volume, vm } => Explanation::new(format!(
+                "the volume is local to node `{volume}` but the VM is on `{vm}`"
+            ))
+            .hint("move it with `hearth volume move`, or use a volume of class `shared`"),
+            Self::HoldsTheVm => {
+                Explanation::new("a highly available VM cannot use a local volume unless it is replicated")
+                    .hint("run `hearth vm replication set` first, or use a volume of class `shared`")
+            }
+            Self::Frozen => Explanation::new("snapshots are read-only").hint("create a volume from it"),
+            Self::Boot => {
+                Explanation::new("the volume is the VM's boot volume").hint("delete the VM to release it")
+            }
+            Self::TooMany => Explanation::new(format!(
+                "the VM has reached its limit of {MAX_VOLUMES_OF_VM} volumes"
+            ))
+            .hint("detach one first"),
+        }
+    }
 }
 
 /// Checks a size.

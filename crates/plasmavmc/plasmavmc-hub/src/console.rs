@@ -16,7 +16,6 @@ use hearth_service::tasks::Tasks;
 use hearth_types::Name;
 use plasmavmc_client::agent::open_console::Tunnel;
 use plasmavmc_client::agent::{ConsoleChunk, OpenConsole, hub_message};
-use plasmavmc_store::node::TUNNELS;
 use plasmavmc_store::records::VmRecord;
 use tokio::sync::{mpsc, oneshot};
 use tonic::{Status, Streaming};
@@ -64,18 +63,6 @@ impl Hub {
     /// Has a VM's agent open its serial console, or something else in its place.
     pub async fn open_console(&self, vm: &VmRecord, tunnel: Option<Tunnel>) -> Result<ConsolePeer, ApiError> {
         let node = &vm.placed.node;
-        if tunnel.is_some()
-            && self
-                .0
-                .store
-                .node(node)
-                .await?
-                .is_none_or(|node| !node.info.value.features.contains(TUNNELS))
-        {
-            let message = format!("the agent of node {node} is too old for VNC and backups");
-            return Err(ApiError::new(ErrorKind::FailedPrecondition, message)
-                .hint("upgrade the agent; its guests keep running"));
-        }
         let id = uuid::Uuid::now_v7().to_string();
         let (peer, attached) = oneshot::channel();
         lock(&self.0.consoles).insert(

@@ -19,9 +19,7 @@ use plasmavmc_client::agent::{
     ForwardedGuestCall, GuestCall, GuestFailure, GuestInfoRequest, GuestReply, GuestReplyAck, GuestReport,
     guest_failure, hub_message,
 };
-use plasmavmc_client::guest::{
-    BootState, FEATURE, GuestAgentState, GuestInfo, GuestInterface, MAX_OUTPUT_BYTES,
-};
+use plasmavmc_client::guest::{BootState, GuestAgentState, GuestInfo, GuestInterface, MAX_OUTPUT_BYTES};
 use plasmavmc_store::records::VmRecord;
 use tokio::sync::oneshot;
 use tokio::time::timeout;
@@ -56,11 +54,8 @@ impl Hub {
     /// Finds the way to a node's agent.
     pub async fn calls_to(&self, node: &Name) -> Result<NodeCalls, ApiError> {
         let found = self.0.store.node(node).await?.filter(|found| found.alive);
-        let found = found.ok_or_else(|| unreachable(node, "it is down"))?;
-        if !found.info.value.features.contains(FEATURE) {
-            let message = format!("the agent of node {node} is too old for guest agents and metrics");
-            return Err(ApiError::new(ErrorKind::FailedPrecondition, message)
-                .hint("upgrade the agent; its guests keep running"));
+        if found.is_none() {
+            return Err(unreachable(node, "it is down"));
         }
         let options = ChannelOptions {
             expect: Some("service/plasmavmc"),

@@ -56,10 +56,9 @@ use plasmavmc_client::agent::disk_transfer_server::DiskTransferServer;
 use plasmavmc_client::agent::dns_relay_server::DnsRelayServer;
 use plasmavmc_client::agent::node_disks_server::NodeDisksServer;
 use plasmavmc_client::agent::node_holdings_server::NodeHoldingsServer;
-use plasmavmc_client::agent::{Action, ActionResult, HubMessage, Reset, action, hub_message};
+use plasmavmc_client::agent::{HubMessage, hub_message};
 use plasmavmc_store::Store;
-use plasmavmc_store::records::VmRecord;
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
 
@@ -105,7 +104,6 @@ struct Inner {
     consoles: Mutex<HashMap<String, console::Waiting>>,
     transfers: Mutex<HashMap<String, transfer_streams::Waiting>>,
     guest_calls: Mutex<HashMap<String, guest::Waiting>>,
-    acts: Mutex<HashMap<String, oneshot::Sender<ActionResult>>>,
 }
 
 /// How this server reaches Aegis, and how other machines reach it.
@@ -170,7 +168,6 @@ impl Hub {
             consoles: Mutex::default(),
             transfers: Mutex::default(),
             guest_calls: Mutex::default(),
-            acts: Mutex::default(),
         }))
     }
 
@@ -231,42 +228,6 @@ impl Hub {
             )
             .hint("try again")
         })
-    }
-
-    /// Has an agent reset a guest and waits for its answer. The agent does it once for each key.
-    pub async fn reset(&self, vm: &VmRecord, key: Option<&str>) -> Result<(), ApiError> {
-        let action_id = match key {
-            Some(key) => format!("{}-{key}", vm.id),
-            None => uuid::Uuid::now_v7().to_string(),
-        };
-        let (answer, answered) = oneshot::channel();
-        lock(&self.0.acts).insert(action_id.clone(), answer);
-        let _forget = Forget {
-            table: &self.0.acts,
-            id: action_id.clone(),
-        };
-        let act = Action {
-            action_id,
-            vm_id: vm.id.to_string(),
-            epoch: vm.placed.epoch,
-            kind: Some(action::Kind::Reset(Reset {})),
-        };
-        self.tell(&vm.placed.node, hub_message::Kind::Action(act)).await?;
-        match tokio::time::timeout(ANSWER_TIMEOUT, answered).await {
-            Ok(Ok(ActionResult { ok: true, .. })) => Ok(()),
-            Ok(Ok(result)) => Err(ApiError::new(
-                ErrorKind::FailedPrecondition,
-                format!("the node could not reset VM `{}`: {}", vm.name, result.error),
-            )),
-            Ok(Err(_)) | Err(_) => Err(ApiError::new(
-                ErrorKind::DeadlineExceeded,
-                format!(
-                    "node {} did not confirm the reset of VM `{}` in time",
-                    vm.placed.node, vm.name
-                ),
-            )
-            .hint("check its console before resetting it again")),
-        }
     }
 }
 

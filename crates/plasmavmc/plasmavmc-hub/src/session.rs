@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! agent                               hub
-//!   Hello  ──────────────────────────>  certificate and name agree, protocol fits, node registered
+//!   Hello  ──────────────────────────>  certificate and name agree, protocol and release fit, node registered
 //!   <─────────────────────────  Welcome
 //!   <──────────────────────── Firewall    the security groups that matter to the VMs that follow
 //!   <─────────────────────── FullSync(R)  everything assigned at revision R; what does not fit into
@@ -25,12 +25,12 @@ use plasmavmc_client::agent::{
     hub_message,
 };
 use plasmavmc_client::edge;
+use plasmavmc_store::node::{is_supported_agent, unsupported_agent_message};
 use plasmavmc_store::observe::Observed;
-use plasmavmc_store::records::{AssignRecord, EvictedRecord, VolumeRecord};
+use plasmavmc_store::records::{AssignRecord, VolumeRecord};
 use plasmavmc_store::security::SECURITY_GROUPS;
 use plasmavmc_store::storage::tasks_of;
 use plasmavmc_store::time::now_ms;
-use plasmavmc_store::volume_sweep::VOLUMES;
 use plasmavmc_store::{StoreError, decode, keys};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
@@ -207,6 +207,9 @@ async fn hello(inbound: &mut Streaming<AgentMessage>, node: &Name) -> Result<Hel
         );
         return Err(Ended::Refused(text));
     }
+    if !is_supported_agent(&hello.features) {
+        return Err(Ended::Refused(unsupported_agent_message(node)));
+    }
     Ok(hello)
 }
 
@@ -275,7 +278,6 @@ impl Session {
         all.extend(
             evicted
                 .iter()
-                .filter(|(_, one)| self.may_remove(one))
                 .map(|(vm, one)| convert::removal(*vm, one.epoch, one)),
         );
         if self.keeps_security_groups() {
@@ -301,15 +303,13 @@ impl Session {
         for upserts in parts {
             self.tell_delta(upserts, Vec::new()).await?;
         }
-        if self.keeps_volumes() {
-            let (revision, work) = self.hub.0.store.volume_work(&self.node).await?;
-            self.work_revision = revision;
-            let mut parts = work.chunks(MAX_WORK);
-            let first = parts.next().unwrap_or_default();
-            self.tell_work(first, Vec::new(), true).await?;
-            for part in parts {
-                self.tell_work(part, Vec::new(), false).await?;
-            }
+        let (revision, work) = self.hub.0.store.volume_work(&self.node).await?;
+        self.work_revision = revision;
+        let mut parts = work.chunks(MAX_WORK);
+        let first = parts.next().unwrap_or_default();
+        self.tell_work(first, Vec::new(), true).await?;
+        for part in parts {
+            self.tell_work(part, Vec::new(), false).await?;
         }
         Ok(())
     }
@@ -333,14 +333,6 @@ impl Session {
     }
 
     async fn send_storage_plan(&self) -> Result<(), Ended> {
-        if !self
-            .hello
-            .features
-            .iter()
-            .any(|feature| feature == plasmavmc_client::storage::FEATURE)
-        {
-            return Ok(());
-        }
         let records = self.hub.0.store.list_all(&tasks_of(self.node.as_str())).await?;
         let tasks = records
             .into_iter()
@@ -349,22 +341,6 @@ impl Session {
             .collect();
         self.tell(hub_message::Kind::StoragePlan(agent::StoragePlan { tasks }))
             .await
-    }
-
-    fn has_trash(&self) -> bool {
-        self.hello
-            .features
-            .iter()
-            .any(|feature| feature == plasmavmc_client::trash::FEATURE)
-    }
-
-    /// An older agent would destroy a superseded disk, so that stays in place until the agent is upgraded.
-    fn may_remove(&self, evicted: &EvictedRecord) -> bool {
-        evicted.trash_item.is_none() || self.has_trash()
-    }
-
-    fn keeps_volumes(&self) -> bool {
-        self.hello.features.iter().any(|feature| feature == VOLUMES)
     }
 
     fn keeps_security_groups(&self) -> bool {
@@ -521,12 +497,12 @@ impl Session {
                     WatchUpdate::Progress { .. } => {}
                     WatchUpdate::Compacted { .. } => return Err(Ended::Compacted),
                 },
-                update = work.next(), if self.keeps_volumes() => match update.map_err(Ended::Watch)? {
+                update = work.next() => match update.map_err(Ended::Watch)? {
                     WatchUpdate::Events { events, .. } => self.work_changed(&events).await?,
                     WatchUpdate::Progress { .. } => {}
                     WatchUpdate::Compacted { .. } => return Err(Ended::Compacted),
                 },
-                update = purges.next(), if self.has_trash() => match update.map_err(Ended::Watch)? {
+                update = purges.next() => match update.map_err(Ended::Watch)? {
                     WatchUpdate::Events { .. } => self.tell(hub_message::Kind::SyncTrash(true)).await?,
                     WatchUpdate::Progress { .. } => {}
                     WatchUpdate::Compacted { .. } => return Err(Ended::Compacted),
@@ -592,20 +568,13 @@ impl Session {
                     .record(&self.hub.0.store, &self.node, &network)
                     .await?)
             }
-            Some(agent_message::Kind::ActionResult(result)) => {
-                if let Some(waiter) = lock(&self.hub.0.acts).remove(&result.action_id) {
-                    // Nobody may be waiting any more.
-                    let _ = waiter.send(result);
-                }
-                Ok(())
-            }
             Some(agent_message::Kind::AckRevision(revision)) => {
                 tracing::trace!(node = %self.node, revision, "assignments taken over");
                 Ok(())
             }
             Some(agent_message::Kind::Hello(_)) => Err(Ended::Refused("duplicate hello".to_owned())),
-            // A message of a newer agent; what matters to us it also says in the old way.
-            None => Ok(()),
+            // This server sends no actions. `None` is a message of a newer agent, which also says what matters in the old way.
+            Some(agent_message::Kind::ActionResult(_)) | None => Ok(()),
         }
     }
 
@@ -665,7 +634,6 @@ impl Session {
         let evicted = store.evicted(&self.node, vm).await?;
         let gone = seen.state() == agent::VmState::Gone;
         match evicted {
-            Some(evicted) if !gone && !self.may_remove(&evicted) => Ok(()),
             Some(evicted) if !gone && seen.epoch <= evicted.epoch => {
                 tracing::warn!(%vm, node = %self.node, epoch = seen.epoch, "the VM runs on another node; removing its leftovers");
                 let removal = convert::removal(vm, seen.epoch, &evicted);
@@ -697,7 +665,7 @@ impl Session {
                         upserts.retain(|known| known.vm_id != vm);
                         // What has moved on is removed at once: its disks are elsewhere.
                         let evicted = self.hub.0.store.evicted(&self.node, id).await?;
-                        match evicted.filter(|evicted| self.may_remove(evicted)) {
+                        match evicted {
                             Some(evicted) => upserts.push(convert::removal(id, evicted.epoch, &evicted)),
                             None => removed.push(vm),
                         }

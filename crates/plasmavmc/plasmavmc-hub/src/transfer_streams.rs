@@ -22,7 +22,6 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 
 use crate::service::{Answers, Service, actor_of, node_of};
-use crate::transfer::FEATURE;
 use crate::{ANSWER_TIMEOUT, Forget, Hub, MAX_MESSAGE_BYTES, lock};
 
 /// Frames waiting to be sent; each has up to 4 MiB.
@@ -48,12 +47,6 @@ fn unreachable(node: &Name, why: &str) -> ApiError {
 impl Hub {
     /// Opens a transfer to a node's agent, wherever it is connected.
     pub(crate) async fn open_transfer(&self, node: &Name) -> Result<Pipe, ApiError> {
-        let known = self.0.store.node(node).await?;
-        if known.is_none_or(|known| !known.info.value.features.contains(FEATURE)) {
-            let message = format!("the agent of node {node} is too old to transfer disks");
-            return Err(ApiError::new(ErrorKind::FailedPrecondition, message)
-                .hint("upgrade the agent; its guests keep running"));
-        }
         match self.elsewhere(node).await? {
             Some(server) => self.open_relay(node, server).await,
             None => self.open_direct(node).await,

@@ -9,7 +9,7 @@ use iam_client::OpContext;
 use plasmavmc_client::bridges::{
     BridgedAddresses, BridgedNetwork, BridgedNetworkConfig, BridgedNetworkCreate, BridgedNetworkNode,
 };
-use plasmavmc_core::bridge::{BridgeValueError, LanAddresses, VLAN_RANGE};
+use plasmavmc_core::bridge::{LanAddresses, VLAN_RANGE};
 use plasmavmc_store::bridge::{
     BRIDGES, BridgeRecord, BridgeSettings, BridgesRecord, MAX_NETWORKS, NO_PROJECT, VmBridge, has_no_ports,
 };
@@ -19,6 +19,7 @@ use plasmavmc_store::requests::WriteSet;
 use plasmavmc_store::time::{now_ms, rfc3339};
 use plasmavmc_store::{Store, Stored, encode, keys, unchanged};
 use plasmavmc_vms::App;
+use plasmavmc_vms::create::refused;
 use plasmavmc_vms::idempotency::{IdempotencyKey, Once};
 use plasmavmc_vms::vm::invalid;
 
@@ -30,14 +31,6 @@ const MAX_NAMED: usize = 128;
 fn missing(name: &str) -> ApiError {
     ApiError::new(ErrorKind::NotFound, format!("bridged network `{name}` not found"))
         .hint("list them with `hearth bridge list`")
-}
-
-fn refused(error: BridgeValueError) -> ApiError {
-    let text = error.to_string();
-    match text.rsplit_once("; ") {
-        Some((what, hint)) => invalid(what).hint(hint),
-        None => invalid(text),
-    }
 }
 
 fn name(text: &str) -> Result<Name, ApiError> {
@@ -71,7 +64,10 @@ fn addresses(app: &App, given: &BridgedAddresses) -> Result<LanAddresses, ApiErr
         given.gateway.as_deref(),
         &given.dns_servers,
     );
-    let (parsed, shared) = (parsed.map_err(refused)?, app.config().routed_network);
+    let (parsed, shared) = (
+        parsed.map_err(|error| refused(&error))?,
+        app.config().routed_network,
+    );
     if parsed.subnet.overlaps(shared) {
         return Err(
             invalid(format!("{} overlaps the shared network {shared}", parsed.subnet))
@@ -106,10 +102,10 @@ fn settings(app: &App, config: &BridgedNetworkConfig) -> Result<BridgeSettings, 
     }
     let mut node_interfaces = BTreeMap::new();
     for (node, interface) in &config.node_interfaces {
-        node_interfaces.insert(name(node)?, interface.parse().map_err(refused)?);
+        node_interfaces.insert(name(node)?, interface.parse().map_err(|error| refused(&error))?);
     }
     Ok(BridgeSettings {
-        interface: interface.parse().map_err(refused)?,
+        interface: interface.parse().map_err(|error| refused(&error))?,
         uplink: config.uplink.is_some(),
         node_interfaces,
         vlan: config.vlan,

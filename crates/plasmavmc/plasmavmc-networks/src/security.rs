@@ -74,13 +74,7 @@ fn read(rules: &[Wire]) -> Result<BTreeSet<SecurityRule>, ApiError> {
         Ok(())
     };
     for rule in rules {
-        read(rule).map_err(|error| {
-            let text = error.to_string();
-            match text.split_once("; ") {
-                Some((what, hint)) => invalid(what).hint(hint),
-                None => invalid(text),
-            }
-        })?;
+        read(rule).map_err(|error| plasmavmc_vms::create::refused(&error))?;
     }
     if let Some(rule) = all.iter().find(|rule| rule.mixes_families()) {
         let message = format!("`{}` never matches packets of {}", rule.traffic, rule.peer);

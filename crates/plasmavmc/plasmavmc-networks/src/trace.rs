@@ -14,6 +14,7 @@ use plasmavmc_store::Stored;
 use plasmavmc_store::edge::{EdgeRecord, Target};
 use plasmavmc_store::port::Port;
 use plasmavmc_store::vm::VmView;
+use plasmavmc_vms::create::refused;
 use plasmavmc_vms::vm::invalid;
 use plasmavmc_vms::{App, Scope};
 
@@ -257,15 +258,6 @@ fn wire_step(step: Step) -> TraceStep {
             traffic: rule.traffic.to_string(),
             peer: rule.peer.to_string(),
         }),
-    }
-}
-
-/// An error whose text is `what; what to do`.
-fn refused(error: &impl std::error::Error) -> ApiError {
-    let text = error.to_string();
-    match text.rsplit_once("; ") {
-        Some((what, hint)) => invalid(what).hint(hint),
-        None => invalid(text),
     }
 }
 

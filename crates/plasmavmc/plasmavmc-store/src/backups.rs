@@ -230,23 +230,11 @@ pub struct RestoredVolume {
     pub own: bool,
 }
 
-impl Record for TargetRecord {
-    fn version(&self) -> u32 {
-        self.version
-    }
-}
+impl Record for TargetRecord {}
 
-impl Record for CollectionRecord {
-    fn version(&self) -> u32 {
-        self.version
-    }
-}
+impl Record for CollectionRecord {}
 
-impl Record for ScheduleRecord {
-    fn version(&self) -> u32 {
-        self.version
-    }
-}
+impl Record for ScheduleRecord {}
 
 impl Store {
     pub async fn backup_targets(&self) -> Result<Vec<Stored<TargetRecord>>, StoreError> {

@@ -30,11 +30,7 @@ pub struct BridgesRecord {
     pub networks: BTreeMap<Name, BridgeRecord>,
 }
 
-impl Record for BridgesRecord {
-    fn version(&self) -> u32 {
-        self.version
-    }
-}
+impl Record for BridgesRecord {}
 
 /// One of them.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -22,11 +22,7 @@ pub struct ChangeRecord {
     pub operations: BTreeSet<Uuid>,
 }
 
-impl Record for ChangeRecord {
-    fn version(&self) -> u32 {
-        self.version
-    }
-}
+impl Record for ChangeRecord {}
 
 /// Project and last part of a key below `prefix`.
 fn parts<T: FromStr>(key: &[u8], prefix: &str) -> Option<(ProjectId, T)> {

@@ -23,11 +23,7 @@ pub struct Deferred {
     pub created_at_ms: i64,
 }
 
-impl Record for Deferred {
-    fn version(&self) -> u32 {
-        self.version
-    }
-}
+impl Record for Deferred {}
 
 /// The prefix of a project's markers below that of their `kind`.
 pub fn prefix(kind: &str, project: Option<ProjectId>) -> String {

@@ -22,11 +22,7 @@ struct MappingsRecord {
     mappings: BTreeMap<String, Mapping>,
 }
 
-impl Record for MappingsRecord {
-    fn version(&self) -> u32 {
-        self.version
-    }
-}
+impl Record for MappingsRecord {}
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Mapping {

@@ -52,11 +52,7 @@ impl Default for PoolsRecord {
     }
 }
 
-impl Record for PoolsRecord {
-    fn version(&self) -> u32 {
-        self.version
-    }
-}
+impl Record for PoolsRecord {}
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Pool {
@@ -102,11 +98,7 @@ pub struct EdgeRecord {
     pub load_balancers: BTreeMap<Name, LoadBalancer>,
 }
 
-impl Record for EdgeRecord {
-    fn version(&self) -> u32 {
-        self.version
-    }
-}
+impl Record for EdgeRecord {}
 
 /// An allocated address.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -237,11 +229,7 @@ pub struct StatusRecord {
     pub unreachable: BTreeSet<IpAddr>,
 }
 
-impl Record for StatusRecord {
-    fn version(&self) -> u32 {
-        self.version
-    }
-}
+impl Record for StatusRecord {}
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AddressStatus {

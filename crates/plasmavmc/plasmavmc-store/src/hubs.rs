@@ -15,11 +15,7 @@ struct HubRecord {
     address: SocketAddr,
 }
 
-impl Record for HubRecord {
-    fn version(&self) -> u32 {
-        self.version
-    }
-}
+impl Record for HubRecord {}
 
 impl Store {
     pub async fn note_server(&self, address: SocketAddr, lease: i64) -> Result<(), StoreError> {

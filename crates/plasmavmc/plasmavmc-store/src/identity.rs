@@ -15,9 +15,6 @@ use crate::port::Port;
 use crate::records::{VmRecord, VmVolume};
 use crate::{Store, keys};
 
-/// The agent shows a guest an inherited UUID and inherited serial numbers.
-pub const FEATURE: &str = "guest_identity";
-
 /// A disk's serial number has room for the last 20 characters of an id.
 const SERIAL_SKIPS: usize = 16;
 

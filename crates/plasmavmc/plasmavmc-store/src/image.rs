@@ -15,11 +15,7 @@ struct ImageNameRecord {
     image: ImageId,
 }
 
-impl Record for ImageNameRecord {
-    fn version(&self) -> u32 {
-        self.version
-    }
-}
+impl Record for ImageNameRecord {}
 
 impl ImageRecord {
     pub fn key(&self) -> String {

@@ -44,11 +44,7 @@ pub enum Incident {
     },
 }
 
-impl Record for IncidentRecord {
-    fn version(&self) -> u32 {
-        self.version
-    }
-}
+impl Record for IncidentRecord {}
 
 fn put(project_id: ProjectId, project: &Name, name: &str, incident: Incident) -> Result<Op, StoreError> {
     let project = (project_id != CLUSTER).then(|| project.clone());

@@ -16,7 +16,7 @@ use uuid::Uuid;
 
 use crate::backups::{BackupTask, Purpose, RestoreTask, Stage};
 use crate::operation::{OperationRecord, StepRecord, beginning};
-use crate::records::{Record, VERSION, VERSION_2};
+use crate::records::{NEWEST_VERSION, Record};
 use crate::requests::WriteSet;
 use crate::time::now_ms;
 use crate::{Store, StoreError, Stored, decode, encode, keys, pairs, unchanged};
@@ -125,11 +125,7 @@ impl Task {
     }
 }
 
-impl Record for JobRecord {
-    fn version(&self) -> u32 {
-        self.version
-    }
-}
+impl Record for JobRecord {}
 
 impl JobRecord {
     pub fn key(&self) -> String {
@@ -231,7 +227,7 @@ impl JobRecord {
     pub fn operation(&self, subject: &Name) -> OperationRecord {
         let known = self.task.backup_kind();
         OperationRecord {
-            version: known.map_or(VERSION, |_| VERSION_2),
+            version: NEWEST_VERSION,
             id: self.id,
             kind: known.unwrap_or(OperationKind::Create),
             shown_as: known.is_none().then(|| self.kind_and_permission().0.to_owned()),

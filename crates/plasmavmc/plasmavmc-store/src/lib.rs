@@ -76,7 +76,7 @@ use hearth_service::format::{Format, VersionError};
 use hearth_service::tasks::Tasks;
 use hearth_types::{ProjectId, VmId};
 use iam_client::projects::{closed_key, is_open};
-use records::{NEWEST_VERSION, Record, VERSION};
+use records::{NEWEST_VERSION, Record};
 
 use crate::project_locks::ProjectLocks;
 use crate::requests::WriteSet;
@@ -266,25 +266,11 @@ pub fn decode<T: Record>(kv: &KeyValue) -> Result<Stored<T>, StoreError> {
 
 /// Writes a record.
 pub fn encode<T: Record>(key: &str, value: &T) -> Result<Op, StoreError> {
-    let version = value.version();
-    assert!(version <= NEWEST_VERSION, "a build reads what it writes");
-    let bytes = if version > VERSION {
-        serde_json::to_value(value).map(|fields| with_version(fields, version))
-    } else {
-        serde_json::to_vec(value)
-    };
-    let bytes = bytes.map_err(|error| StoreError::Damaged {
+    let bytes = serde_json::to_vec(value).map_err(|error| StoreError::Damaged {
         key: key.to_owned(),
         why: error.to_string(),
     })?;
     Ok(Op::put(key, bytes))
-}
-
-fn with_version(mut fields: serde_json::Value, version: u32) -> Vec<u8> {
-    if let Some(fields) = fields.as_object_mut() {
-        fields.insert("version".to_owned(), version.into());
-    }
-    fields.to_string().into_bytes()
 }
 
 /// The guard that a key is as it was read; revision 0: it does not exist.

@@ -18,11 +18,7 @@ pub struct MaintenanceRecord {
     pub vms: BTreeMap<VmId, ProjectId>,
 }
 
-impl Record for MaintenanceRecord {
-    fn version(&self) -> u32 {
-        self.version
-    }
-}
+impl Record for MaintenanceRecord {}
 
 /// Replaces or deletes a node's record if it is still at `revision`.
 pub fn replacing(

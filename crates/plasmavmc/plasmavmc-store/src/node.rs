@@ -9,7 +9,6 @@ use plasmavmc_core::{Hypervisor, NodeView, StorageClass};
 use crate::records::{AllocRecord, NodeRecord, VERSION};
 use crate::requests::WriteSet;
 use crate::vm::READ_BATCH;
-use crate::volume_sweep::VOLUMES;
 use crate::{Store, StoreError, Stored, decode, encode, keys, pairs, retry, unchanged};
 
 /// A node at one revision.
@@ -22,11 +21,16 @@ pub struct NodeSnapshot {
 }
 
 impl NodeSnapshot {
+    /// Whether it can be given work. An unsupported agent keeps its lease, but gets no session.
+    pub fn takes_work(&self) -> bool {
+        self.alive && is_supported_agent(&self.info.value.features)
+    }
+
     /// As the scheduler sees it.
     pub fn view(&self) -> NodeView {
         NodeView {
             name: self.name.to_string(),
-            alive: self.alive,
+            alive: self.takes_work(),
             schedulable: self.info.value.schedulable,
             capacity: self.info.value.capacity,
             claimed: self.alloc.value.alloc.total(),
@@ -63,8 +67,7 @@ impl NodeSnapshot {
     /// What it can do beside running guests: its agent's features, its accelerator, `volumes:CLASS` and `bridge:NETWORK`.
     fn features(&self) -> BTreeSet<String> {
         let info = &self.info.value;
-        let keeps = info.features.contains(VOLUMES);
-        let classes = info.storage_classes.iter().filter(|_| keeps);
+        let classes = info.storage_classes.iter();
         let bridges = info.network.iter().flat_map(|network| &network.bridges);
         let bridges = bridges.filter(|bridge| bridge.error.is_none());
         classes
@@ -76,25 +79,27 @@ impl NodeSnapshot {
     }
 }
 
-/// What an agent says that it can do, if it starts VMs from volumes.
-pub const BOOT_VOLUMES: &str = "boot_volumes";
+/// Whether an agent with these features is of release 42771329 or later.
+///
+/// Every agent of that release reports the trash, and no earlier one does. Servers assume all other features that do not
+/// depend on the host.
+pub fn is_supported_agent<'a>(features: impl IntoIterator<Item = &'a String>) -> bool {
+    features
+        .into_iter()
+        .any(|feature| feature == plasmavmc_client::trash::FEATURE)
+}
 
-/// What an agent says that it can do, if running guests go from it to another one and come to it.
-pub const MIGRATION: &str = "migration";
-/// It takes a guest's own disk along.
-pub const DISK_MIRROR: &str = "disk_mirror";
-/// It gives emulated guests a little more memory where QEMU needs that to migrate them, and receives such guests.
-pub const PADDED_MEMORY: &str = "padded_memory";
-/// It starts a VM from another image.
-pub const RESCUE: &str = "rescue";
-/// Without it every guest is restarted on failure.
-pub const RESTART_POLICY: &str = "restart_policy";
-/// It shows screens and makes backups.
-pub const TUNNELS: &str = "tunnels";
+/// Why such an agent gets no work, and what the operator must do.
+pub fn unsupported_agent_message(node: &Name) -> String {
+    format!(
+        "the agent of node `{node}` is older than release 42771329, and cannot run beside this build; run `hearth down` on every \
+         machine, then the new build's `hearth up`"
+    )
+}
 
 /// What a node must be able to do for a VM with volumes of a class.
 pub fn volume_feature(class: StorageClass) -> String {
-    format!("{VOLUMES}:{}", class.as_str())
+    format!("volumes:{}", class.as_str())
 }
 
 impl Store {

@@ -90,11 +90,7 @@ pub struct StepRecord {
     pub at_ms: i64,
 }
 
-impl Record for OperationRecord {
-    fn version(&self) -> u32 {
-        self.version
-    }
-}
+impl Record for OperationRecord {}
 
 impl OperationRecord {
     /// Sets the kind that users see.

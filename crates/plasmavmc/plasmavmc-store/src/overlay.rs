@@ -28,11 +28,7 @@ impl Default for OverlayRecord {
     }
 }
 
-impl Record for OverlayRecord {
-    fn version(&self) -> u32 {
-        self.version
-    }
-}
+impl Record for OverlayRecord {}
 
 /// A node's report of its own network. Agents that predate unicast tunnels send none.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -23,22 +23,23 @@ use crate::port::Nics;
 use crate::snapshot::Snapshots;
 use crate::update::{RunningRecord, UpdateState};
 
-/// The version of a record that every build reads.
+/// The version of a record whose format has never changed.
 pub const VERSION: u32 = 1;
-/// The version of a record that the first release would misread.
-pub(crate) const VERSION_2: u32 = 2;
-/// The version of a record that needs a build with several NICs per VM, and the newest that this build reads.
+/// The version of all other records, and the newest that this build reads.
 pub(crate) const NEWEST_VERSION: u32 = 3;
 
-const fn base_version() -> u32 {
+pub(crate) const fn base_version() -> u32 {
     VERSION
 }
 
-/// A record that knows its version.
-pub trait Record: Serialize + DeserializeOwned {
-    /// The version that it is written with. One above [`VERSION`] replaces its field `version`.
-    fn version(&self) -> u32;
+/// Serializes the field `version` of a record that is always written as [`NEWEST_VERSION`]. Earlier versions only lack
+/// fields, so the field is not read, and is [`VERSION`] in memory.
+pub(crate) fn newest_version<T, S: serde::Serializer>(_: &T, serializer: S) -> Result<S::Ok, S::Error> {
+    serializer.serialize_u32(NEWEST_VERSION)
 }
+
+/// A value that is stored under a key of its own. Its first field is `version`.
+pub trait Record: Serialize + DeserializeOwned {}
 
 /// The image a VM was made from, as it was then.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -85,8 +86,11 @@ pub struct Placed {
 /// What is wanted of a VM. Written by the API only.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct VmRecord {
-    /// Always [`VERSION`]; see [`Self::required_version`].
-    #[serde(skip_deserializing, default = "base_version")]
+    #[serde(
+        skip_deserializing,
+        default = "base_version",
+        serialize_with = "newest_version"
+    )]
     pub version: u32,
     pub id: VmId,
     pub project_id: ProjectId,
@@ -269,6 +273,11 @@ pub struct VmVolume {
 /// A volume.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct VolumeRecord {
+    #[serde(
+        skip_deserializing,
+        default = "base_version",
+        serialize_with = "newest_version"
+    )]
     pub version: u32,
     pub id: VolumeId,
     pub project_id: ProjectId,
@@ -320,14 +329,7 @@ impl VolumeRecord {
     }
 }
 
-impl Record for VolumeRecord {
-    fn version(&self) -> u32 {
-        if self.volume.class == StorageClass::Rbd {
-            return VERSION_2;
-        }
-        self.version
-    }
-}
+impl Record for VolumeRecord {}
 
 /// That a node has to do something about a volume.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -338,11 +340,7 @@ pub struct VolumeWorkRecord {
     pub generation: u64,
 }
 
-impl Record for VolumeWorkRecord {
-    fn version(&self) -> u32 {
-        self.version
-    }
-}
+impl Record for VolumeWorkRecord {}
 
 #[expect(clippy::trivially_copy_pass_by_ref, reason = "the form that serde calls")]
 const fn is_false(value: &bool) -> bool {
@@ -364,11 +362,7 @@ pub struct Wishes {
     pub one_cell: bool,
 }
 
-impl Record for VmRecord {
-    fn version(&self) -> u32 {
-        self.required_version()
-    }
-}
+impl Record for VmRecord {}
 
 /// The last report accepted about a VM.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -411,11 +405,7 @@ pub struct ObservedRecord {
     pub platform: Option<plasmavmc_core::platform::Running>,
 }
 
-impl Record for ObservedRecord {
-    fn version(&self) -> u32 {
-        self.version
-    }
-}
+impl Record for ObservedRecord {}
 
 /// A VM's assignment to a node: enough for the node's session to find the rest.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -432,11 +422,7 @@ pub struct AssignRecord {
     pub nudged_at_ms: i64,
 }
 
-impl Record for AssignRecord {
-    fn version(&self) -> u32 {
-        self.version
-    }
-}
+impl Record for AssignRecord {}
 
 /// An incarnation that was taken away from a node: its agent is to remove it when it is back.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -452,15 +438,16 @@ pub struct EvictedRecord {
     pub trash_item: Option<Uuid>,
 }
 
-impl Record for EvictedRecord {
-    fn version(&self) -> u32 {
-        self.version
-    }
-}
+impl Record for EvictedRecord {}
 
 /// The holder of an address, a name or (on older servers) an idempotency key.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClaimRecord {
+    #[serde(
+        skip_deserializing,
+        default = "base_version",
+        serialize_with = "newest_version"
+    )]
     pub version: u32,
     pub project_id: ProjectId,
     pub vm: VmId,
@@ -478,15 +465,7 @@ pub struct ClaimRecord {
     pub ipv6: Option<std::net::Ipv6Addr>,
 }
 
-impl Record for ClaimRecord {
-    fn version(&self) -> u32 {
-        if self.holders.is_empty() && self.ipv6.is_none() {
-            self.version
-        } else {
-            NEWEST_VERSION
-        }
-    }
-}
+impl Record for ClaimRecord {}
 
 /// What a node is. Written from what its agent says.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -544,11 +523,7 @@ impl NodeRecord {
     }
 }
 
-impl Record for NodeRecord {
-    fn version(&self) -> u32 {
-        self.version
-    }
-}
+impl Record for NodeRecord {}
 
 /// The claims on a node.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -557,11 +532,7 @@ pub struct AllocRecord {
     pub alloc: plasmavmc_core::Alloc,
 }
 
-impl Record for AllocRecord {
-    fn version(&self) -> u32 {
-        self.version
-    }
-}
+impl Record for AllocRecord {}
 
 /// What a project may take, and what its VMs take. Written by everything that makes or frees a VM of the project.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -571,11 +542,7 @@ pub struct QuotaRecord {
     pub used: Usage,
 }
 
-impl Record for QuotaRecord {
-    fn version(&self) -> u32 {
-        self.version
-    }
-}
+impl Record for QuotaRecord {}
 
 /// A group of VMs that are placed with regard to each other.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -605,11 +572,7 @@ impl GroupRecord {
     }
 }
 
-impl Record for GroupRecord {
-    fn version(&self) -> u32 {
-        self.version
-    }
-}
+impl Record for GroupRecord {}
 
 /// The private network of a NIC.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -648,8 +611,11 @@ impl NetworkOptions {
 /// The networks of a project, by name.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NetworksRecord {
-    /// Always [`VERSION`]; the networks' options decide what is written.
-    #[serde(skip_deserializing, default = "base_version")]
+    #[serde(
+        skip_deserializing,
+        default = "base_version",
+        serialize_with = "newest_version"
+    )]
     pub version: u32,
     pub networks: BTreeMap<Name, NetworkRecord>,
 }
@@ -677,15 +643,7 @@ impl NetworkRecord {
     }
 }
 
-impl Record for NetworksRecord {
-    fn version(&self) -> u32 {
-        if self.networks.values().all(|network| network.options.is_default()) {
-            VERSION
-        } else {
-            NEWEST_VERSION
-        }
-    }
-}
+impl Record for NetworksRecord {}
 
 /// That a network's number is taken.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -694,36 +652,32 @@ pub struct NumberRecord {
     pub project_id: ProjectId,
 }
 
-impl Record for NumberRecord {
-    fn version(&self) -> u32 {
-        self.version
-    }
-}
+impl Record for NumberRecord {}
 
 /// A security group. The default group has a record once its rules were changed.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SecurityGroupRecord {
-    /// Always [`VERSION`]; the rules decide what is written.
-    #[serde(skip_deserializing, default = "base_version")]
+    #[serde(
+        skip_deserializing,
+        default = "base_version",
+        serialize_with = "newest_version"
+    )]
     pub version: u32,
     pub name: Name,
     pub rules: BTreeSet<SecurityRule>,
     pub created_at_ms: i64,
 }
 
-impl Record for SecurityGroupRecord {
-    fn version(&self) -> u32 {
-        if self.rules.iter().all(SecurityRule::is_basic) {
-            self.version
-        } else {
-            NEWEST_VERSION
-        }
-    }
-}
+impl Record for SecurityGroupRecord {}
 
 /// An image.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ImageRecord {
+    #[serde(
+        skip_deserializing,
+        default = "base_version",
+        serialize_with = "newest_version"
+    )]
     pub version: u32,
     pub id: ImageId,
     pub name: Name,
@@ -760,13 +714,4 @@ pub struct ImageSourceRecord {
     pub sha256: String,
 }
 
-impl Record for ImageRecord {
-    fn version(&self) -> u32 {
-        // An older server would create VMs that lack these disks. It treats all other images as it always has.
-        if self.defaults.data_disks.is_empty() {
-            self.version
-        } else {
-            VERSION_2
-        }
-    }
-}
+impl Record for ImageRecord {}

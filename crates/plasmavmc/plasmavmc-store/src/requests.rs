@@ -30,11 +30,7 @@ pub struct RequestRecord {
     pub at_ms: i64,
 }
 
-impl Record for RequestRecord {
-    fn version(&self) -> u32 {
-        self.version
-    }
-}
+impl Record for RequestRecord {}
 
 /// What goes into a change's transaction beside the change.
 #[derive(Clone, Debug, Default)]

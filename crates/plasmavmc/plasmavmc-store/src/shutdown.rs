@@ -39,11 +39,7 @@ struct Shutdowns {
     nodes: Marks,
 }
 
-impl Record for Shutdowns {
-    fn version(&self) -> u32 {
-        self.version
-    }
-}
+impl Record for Shutdowns {}
 
 impl Store {
     pub async fn is_shut_down(&self, node: &Name) -> Result<bool, StoreError> {

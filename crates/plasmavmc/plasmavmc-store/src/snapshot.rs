@@ -20,11 +20,11 @@ use uuid::Uuid;
 use crate::operation::replacing;
 use crate::power::DesiredState;
 use crate::quota::quota_op;
-use crate::records::{AssignRecord, Record, VmRecord};
+use crate::records::{AssignRecord, Record, VmRecord, base_version, newest_version};
 use crate::requests::WriteSet;
 use crate::{Store, StoreError, encode, keys, retry, unchanged};
 
-/// The agent can snapshot, roll back and clone.
+/// Marks a VM whose disks may have layers, in its `wishes.features`. Every agent reports this feature.
 pub const SNAPSHOTS: &str = "snapshots";
 pub(crate) const PREFIX: &str = "/plasmavmc/v1/snapshots/";
 /// Longest error text of a node that is kept.
@@ -73,6 +73,11 @@ pub struct CloneSource {
 /// What only the control plane needs of a snapshot. Missing for one that was recovered from its node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SnapshotRecord {
+    #[serde(
+        skip_deserializing,
+        default = "base_version",
+        serialize_with = "newest_version"
+    )]
     pub version: u32,
     pub id: Uuid,
     pub description: String,
@@ -84,15 +89,7 @@ pub struct SnapshotRecord {
     pub created_by: String,
 }
 
-impl Record for SnapshotRecord {
-    fn version(&self) -> u32 {
-        if self.config.nics.is_empty() {
-            self.version
-        } else {
-            crate::records::NEWEST_VERSION
-        }
-    }
-}
+impl Record for SnapshotRecord {}
 
 pub fn keys_of(project: ProjectId, vm: VmId) -> String {
     format!("{PREFIX}{project}/{vm}/")

@@ -16,9 +16,6 @@ use crate::requests::WriteSet;
 use crate::vm::{VmView, alloc_op};
 use crate::{Store, StoreError, Stored, encode, keys, unchanged};
 
-/// The agent applies changes to a VM and reports what the guest runs with.
-pub const VM_UPDATE: &str = "vm_update";
-
 /// What earlier changes have left in a VM's record.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]

@@ -7,13 +7,18 @@ use hearth_types::{Name, ProjectId, VmId};
 use plasmavmc_core::{Account, Phase, Reading, Resources, Taken};
 use serde::{Deserialize, Serialize};
 
-use crate::records::{ObservedRecord, Record, VERSION, VERSION_2, VmRecord};
+use crate::records::{ObservedRecord, Record, VERSION, VmRecord, base_version, newest_version};
 use crate::requests::WriteSet;
 use crate::{Store, StoreError, Stored, encode, keys, unchanged};
 
 /// The account of a VM. It outlives the VM for a while.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct UsageRecord {
+    #[serde(
+        skip_deserializing,
+        default = "base_version",
+        serialize_with = "newest_version"
+    )]
     version: u32,
     pub vm: VmId,
     pub name: Name,
@@ -30,15 +35,7 @@ pub struct UsageRecord {
     next_epoch: Option<u64>,
 }
 
-impl Record for UsageRecord {
-    fn version(&self) -> u32 {
-        if self.earlier.is_empty() {
-            self.version
-        } else {
-            VERSION_2
-        }
-    }
-}
+impl Record for UsageRecord {}
 
 /// Most sizes that a VM's account keeps apart; the oldest is dropped.
 const MAX_SIZES: usize = 100;

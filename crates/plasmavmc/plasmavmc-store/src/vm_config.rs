@@ -1,4 +1,4 @@
-//! What follows from a VM's configuration: the node features and the record version that it needs, and how to recreate it.
+//! What follows from a VM's configuration: the host features that it needs, and how to recreate it.
 
 use std::collections::BTreeSet;
 
@@ -6,34 +6,18 @@ use plasmavmc_client::settings::{VmConfig, VmSettings};
 use plasmavmc_client::types::VmCreate;
 use plasmavmc_core::Desired;
 
-use crate::records::{ImageUse, NEWEST_VERSION, VERSION, VERSION_2, VmRecord};
+use crate::records::{ImageUse, VmRecord};
 
-/// The features that a node's agent must report to run a VM with these settings.
+/// The host features that a node must report to run a VM with these settings.
 pub fn required_features(settings: &VmSettings) -> BTreeSet<String> {
-    let needs = [
-        (
-            settings.max_vcpus.is_some() || settings.max_memory_bytes.is_some(),
-            crate::update::VM_UPDATE,
-        ),
-        (settings.has_startup(), plasmavmc_client::startup::FEATURE),
-    ];
     let hardware = [
-        (settings.has_custom_hardware(), "virtual_hardware"),
         (settings.has_uefi() && !settings.has_secure_boot(), "uefi"),
         (settings.has_secure_boot(), "secure_boot"),
         (settings.tpm == Some(true), "tpm"),
-        (
-            settings.has_extended_hardware(),
-            plasmavmc_client::hardware::EXTENDED_FEATURE,
-        ),
-        (!settings.devices.is_empty(), plasmavmc_client::devices::FEATURE),
     ];
-    let needed = needs.into_iter().chain(hardware).filter(|(needed, _)| *needed);
+    let needed = hardware.into_iter().filter(|(needed, _)| *needed);
     needed.map(|(_, feature)| feature.to_owned()).collect()
 }
-
-/// The agent can make a root disk without an image.
-pub const EMPTY_DISK: &str = "empty_disk";
 
 impl VmRecord {
     /// The name of its image; empty if it has none.
@@ -42,26 +26,6 @@ impl VmRecord {
             .as_ref()
             .map(ImageUse::display_name)
             .unwrap_or_default()
-    }
-
-    /// The version that the record is written with: the newest only if an older server would drop or misread a part of it.
-    pub fn required_version(&self) -> u32 {
-        let network = self.network.as_ref();
-        if !self.nics.is_default() || network.is_some_and(|network| !network.options.is_default()) {
-            return NEWEST_VERSION;
-        }
-        let newer = [
-            !self.updates.is_default(),
-            self.migration.as_ref().is_some_and(|moving| moving.offline),
-            self.hold.is_some(),
-            !self.snapshots.is_empty(),
-            !self.settings.is_default(),
-            self.image.is_none(),
-            self.volumes
-                .iter()
-                .any(|volume| volume.class == plasmavmc_core::StorageClass::Rbd),
-        ];
-        if newer.contains(&true) { VERSION_2 } else { VERSION }
     }
 
     /// The request that creates a VM like this one. A root volume of its own becomes a new one; other volumes are not part

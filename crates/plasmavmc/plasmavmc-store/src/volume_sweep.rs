@@ -18,9 +18,6 @@ use crate::vm::alloc_op;
 use crate::volume::{VolumeChange, work_of};
 use crate::{Store, StoreError, Stored, decode, encode, keys, unchanged, while_doing};
 
-/// What an agent says that it can do, if it keeps volumes.
-pub const VOLUMES: &str = "volumes";
-
 /// Names and work, read before the volumes.
 #[derive(Debug, Default)]
 pub struct VolumeSnapshot {
@@ -30,13 +27,9 @@ pub struct VolumeSnapshot {
     pub volumes: Vec<Stored<VolumeRecord>>,
 }
 
-/// What an agent says that it can do, if it copies volumes.
-pub const COPIES: &str = "volume_copies";
-
 /// True when a node can work on volumes of a class now.
 pub fn can_keep(node: &NodeSnapshot, class: StorageClass) -> bool {
-    let info = &node.info.value;
-    node.alive && info.features.contains(VOLUMES) && info.storage_classes.contains(&class)
+    node.takes_work() && node.info.value.storage_classes.contains(&class)
 }
 
 /// The node that is to work on a volume: its own, or for a shared one any that can, always the same of the same nodes.

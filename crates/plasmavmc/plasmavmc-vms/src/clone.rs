@@ -47,7 +47,7 @@ async fn describe(
         .as_deref()
         .map(|name| snapshot::ready(source, name))
         .transpose()?;
-    snapshot::check_capable(scope, view).await?;
+    snapshot::check_capable(view)?;
     view.check_disks_present()?;
     let record = match entry {
         Some(entry) => scope.store.snapshot(source, entry.id).await?,

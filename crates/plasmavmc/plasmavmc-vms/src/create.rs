@@ -11,8 +11,8 @@ use iam_client::OpContext;
 use plasmavmc_client::settings::{VmConfig, VmDetails};
 use plasmavmc_client::types::RestartPolicy;
 use plasmavmc_core::{
-    Decision, Desired, InvalidRequest, Network, NetworkMode, OperationKind, Pick, Placement, RawRequest,
-    VmRequest, WhyNot, validate,
+    Decision, Desired, Explain, Network, NetworkMode, OperationKind, Pick, Placement, RawRequest, VmRequest,
+    WhyNot, validate,
 };
 use plasmavmc_store::Stored;
 use plasmavmc_store::identity::Identity;
@@ -37,13 +37,15 @@ use crate::{App, Scope, devices, operation, settings, wire};
 /// Most members of a group: its record is written with each of them.
 const MAX_MEMBERS: usize = 1000;
 
-/// The validation's text says what to do after its semicolon.
-pub fn refused(error: &InvalidRequest) -> ApiError {
-    let text = error.to_string();
-    match text.split_once("; ") {
-        Some((what, hint)) => invalid(what).hint(hint),
-        None => invalid(text),
-    }
+/// A refusal of the user's input.
+pub fn refused(error: &impl Explain) -> ApiError {
+    explained(ErrorKind::InvalidArgument, error)
+}
+
+pub(crate) fn explained(kind: ErrorKind, error: &impl Explain) -> ApiError {
+    let explanation = error.explain();
+    let refusal = ApiError::new(kind, explanation.message);
+    explanation.hint.into_iter().fold(refusal, ApiError::hint)
 }
 
 /// Creates a VM: everything it needs is claimed in one transaction, then its node is told.
@@ -367,14 +369,9 @@ pub(crate) fn note_created(app: &App, vm: &VmRecord) {
 pub(crate) fn validated(app: &App, request: &VmConfig, root: &Root) -> Result<VmRequest, ApiError> {
     let restart = request.restart.unwrap_or_default();
     check_restart_policy(request.ha, restart)?;
-    let mut valid = validate(&raw_request(request, root.least_bytes), &app.config().limits())
+    let valid = validate(&raw_request(request, root.least_bytes), &app.config().limits())
         .map_err(|error| refused(&error))?;
     settings::validate(&request.settings, &valid)?;
-    if restart != RestartPolicy::default() {
-        valid
-            .features
-            .insert(plasmavmc_store::node::RESTART_POLICY.to_owned());
-    }
     Ok(valid)
 }
 

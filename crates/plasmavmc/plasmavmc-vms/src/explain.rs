@@ -6,11 +6,10 @@ use iam_client::OpContext;
 use plasmavmc_client::settings::VmConfig;
 use plasmavmc_client::types::{Explanation, NodeExplanation, WeightShown};
 use plasmavmc_core::{NodeVerdict, OverQuota, Placement, Verdict};
-use plasmavmc_store::node::{BOOT_VOLUMES, volume_feature};
+use plasmavmc_store::node::volume_feature;
 use plasmavmc_store::port::Port;
 use plasmavmc_store::records::VmRecord;
-use plasmavmc_store::update::VM_UPDATE;
-use plasmavmc_store::vm_config::{EMPTY_DISK, required_features};
+use plasmavmc_store::vm_config::required_features;
 
 use crate::create::{validated, wishes};
 use crate::media::Media;
@@ -89,22 +88,8 @@ pub(crate) fn placement_of(record: &VmRecord) -> Placement {
             .volumes
             .iter()
             .map(|volume| volume_feature(volume.class))
-            .chain(record.boot_volume().map(|_| BOOT_VOLUMES.to_owned()))
             .chain(record.ports().iter().flat_map(Port::features))
-            .chain(
-                record
-                    .rescue
-                    .as_ref()
-                    .map(|_| plasmavmc_store::node::RESCUE.to_owned()),
-            )
-            .chain((record.image.is_none() && record.boot_volume().is_none()).then(|| EMPTY_DISK.to_owned()))
             .chain(required_features(&record.settings))
-            .chain((record.updates.guest_data_revision > 0).then(|| VM_UPDATE.to_owned()))
-            .chain(
-                record
-                    .has_inherited_identity()
-                    .then(|| plasmavmc_store::identity::FEATURE.to_owned()),
-            )
             .chain(wishes.features.iter().cloned())
             .collect(),
         image: record.image.as_ref().map(|image| image.sha256.clone()),

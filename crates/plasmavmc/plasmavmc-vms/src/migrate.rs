@@ -5,7 +5,6 @@ use std::collections::BTreeSet;
 use chainfire_client::Compare;
 use hearth_service::error::{ApiError, ErrorKind};
 use hearth_types::Name;
-use plasmavmc_client::storage;
 use plasmavmc_client::types::VmMigrate;
 use plasmavmc_core::admission::{Activity, Verdict, admit};
 use plasmavmc_core::storage::Location;
@@ -17,14 +16,13 @@ use plasmavmc_hub::node_cache::NodeCache;
 use plasmavmc_store::Store;
 use plasmavmc_store::activity::Busy;
 use plasmavmc_store::migration::{Departure, FAIL_POINTS};
-use plasmavmc_store::node::{DISK_MIRROR, MIGRATION, NodeSnapshot, PADDED_MEMORY};
+use plasmavmc_store::node::NodeSnapshot;
 use plasmavmc_store::operation::{MigrationGoal, OperationRef};
 use plasmavmc_store::quota::Basis;
 use plasmavmc_store::records::{MigrationRecord, VmRecord};
 use plasmavmc_store::requests::WriteSet;
 use plasmavmc_store::storage::VolumeCopy;
 use plasmavmc_store::time::now_ms;
-use plasmavmc_store::update::VM_UPDATE;
 use plasmavmc_store::vm::VmView;
 use plasmavmc_store::vm_config::required_features;
 use plasmavmc_store::volume::Born;
@@ -35,10 +33,7 @@ use crate::change::admission::Admission;
 use crate::change::{Context, Planned, Subject};
 use crate::explain::placement_of;
 use crate::vm::{invalid, runs};
-use crate::{Scope, operation, pending};
-
-/// The agent sends and receives the files of a stopped VM.
-const OFFLINE_MIGRATION: &str = "offline_migration";
+use crate::{Scope, operation};
 
 /// Moves a VM to another node: live if it runs.
 pub async fn plan(cx: &Context<'_>, before: &VmView, request: &VmMigrate) -> Result<Planned, ApiError> {
@@ -110,7 +105,7 @@ async fn can_go(scope: &Scope<'_>, view: &VmView, vm: &str) -> Result<NodeSnapsh
         return Err(busy.error(ErrorKind::FailedPrecondition));
     }
     let source = scope.store.node(&record.placed.node).await?;
-    if let Some((why, hint)) = source.as_ref().and_then(|source| hindrance(view, source)) {
+    if let Some((why, hint)) = hindrance(view) {
         let how = if offline { "moved" } else { "live-migrated" };
         let message = format!("VM `{vm}` cannot be {how}: {why}");
         return Err(refused(message, hint));
@@ -129,37 +124,17 @@ fn refusal(vm: &VmRecord) -> Option<Busy> {
 }
 
 /// What binds a VM to its node, and what would help.
-fn hindrance(view: &VmView, source: &NodeSnapshot) -> Option<(String, &'static str)> {
+fn hindrance(view: &VmView) -> Option<(String, &'static str)> {
     let vm = &view.record.value;
     if let Some(missing) = view.missing_disks().first() {
         return Some((missing.clone(), "`hearth status` lists all missing disks"));
-    }
-    if let Some(volume) = vm.local_volumes().next()
-        && !source.info.value.features.contains(storage::FEATURE)
-    {
-        let why = format!("its volume `{}` is local to its node", volume.name);
-        return Some((
-            why,
-            "upgrade the node's agent, detach the volume, or use volumes of class `shared`",
-        ));
     }
     if view.is_off() {
         if !matches!(vm.hypervisor.as_str(), "kvm" | "microvm") {
             let why = format!("the disks of {} cannot be moved", vm.hypervisor.as_str());
             return Some((why, "use the hypervisor `kvm`"));
         }
-        let why = format!(
-            "it is stopped, and the agent of node {} is too old to move it",
-            source.name
-        );
-        let too_old = !source.info.value.features.contains(OFFLINE_MIGRATION);
-        return too_old.then_some((why, "upgrade the agent; its guests keep running"));
-    }
-    if vm.boot_volume().is_none() && !source.info.value.features.contains(DISK_MIRROR) {
-        return Some((
-            "its root disk is local to its node".to_owned(),
-            "upgrade the node's agent, which can only migrate VMs created with `--volume-class shared`",
-        ));
+        return None;
     }
     if !vm.settings.devices.is_empty() || !view.effective_settings().devices.is_empty() {
         return Some(("it has passthrough devices".to_owned(), "stop it first"));
@@ -180,12 +155,6 @@ fn hindrance(view: &VmView, source: &NodeSnapshot) -> Option<(String, &'static s
             "run the agents with `network = \"routed\"`",
         ));
     }
-    if !source.info.value.features.contains(MIGRATION) {
-        return Some((
-            format!("the agent of node {} is too old for live migration", source.name),
-            "upgrade the agent; its guests keep running",
-        ));
-    }
     None
 }
 
@@ -197,19 +166,7 @@ fn live_features(view: &VmView, source: &NodeSnapshot) -> BTreeSet<String> {
         .seen()
         .map(|seen| &seen.accelerator)
         .filter(|name| !name.is_empty());
-    features.extend([
-        MIGRATION.to_owned(),
-        reported.unwrap_or(&source.info.value.accelerator).clone(),
-    ]);
-    if features.contains("tcg") && source.info.value.features.contains(PADDED_MEMORY) {
-        features.insert(PADDED_MEMORY.to_owned());
-    }
-    if view.record.value.boot_volume().is_none() {
-        features.insert(DISK_MIRROR.to_owned());
-    }
-    if view.running().is_some_and(|running| running.hotplug) || !pending::changes(view).is_empty() {
-        features.insert(VM_UPDATE.to_owned());
-    }
+    features.insert(reported.unwrap_or(&source.info.value.accelerator).clone());
     features
 }
 
@@ -403,12 +360,9 @@ impl Migrator<'_> {
             ..placement_of(record)
         };
         for volume in record.local_volumes() {
-            wanted.features.insert(storage::FEATURE.to_owned());
             crate::pools::require(&mut wanted, volume.pool.as_deref(), volume.size_bytes);
         }
-        if view.is_off() {
-            wanted.features.insert(OFFLINE_MIGRATION.to_owned());
-        } else {
+        if !view.is_off() {
             wanted.features.extend(live_features(view, source));
             wanted.platform = crate::platform::to_migrate(view, source);
         }
@@ -423,7 +377,7 @@ impl Migrator<'_> {
         source: &NodeSnapshot,
     ) -> Result<Option<String>, ApiError> {
         let record = &view.record.value;
-        if let Some((why, hint)) = hindrance(view, source) {
+        if let Some((why, hint)) = hindrance(view) {
             return Ok(Some(format!("{why}; {hint}")));
         }
         if record.desired == Desired::Deleted || view.phase() == Phase::Gone {

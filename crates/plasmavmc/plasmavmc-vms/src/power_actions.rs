@@ -7,7 +7,6 @@ use plasmavmc_client::types::{VmRescue, VmStop};
 use plasmavmc_client::update::VmReboot;
 use plasmavmc_core::admission::Activity;
 use plasmavmc_core::{Desired, Hypervisor, OperationKind, Phase};
-use plasmavmc_store::node::RESCUE;
 use plasmavmc_store::operation::{OperationRecord, OperationRef};
 use plasmavmc_store::power::{BootFrom, DesiredState};
 use plasmavmc_store::records::{ImageRecord, VmRecord};
@@ -22,12 +21,8 @@ use crate::cdrom::usable_disk;
 use crate::change::{Change, Context, Planned};
 use crate::idempotency::IdempotencyKey;
 use crate::jobs::precondition;
-use crate::vm::{MAX_STOP_TIMEOUT_S, find, invalid, runs};
-use crate::{App, Scope, settings, wire};
-
-/// What an agent says that it can do.
-const PAUSE: &str = "pause";
-const RESETS: &str = "resets";
+use crate::vm::{MAX_STOP_TIMEOUT_S, invalid, runs};
+use crate::{App, settings};
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
@@ -152,9 +147,6 @@ async fn desired_state<'i>(
         }
         PowerAction::Pause => {
             is_on(view, vm)?;
-            if !record.paused {
-                require_feature(cx.scope, view, PAUSE, "pause").await?;
-            }
             (!record.paused).then_some(DesiredState {
                 paused: true,
                 ..present
@@ -175,8 +167,6 @@ async fn desired_state<'i>(
         PowerAction::Reboot(how) => {
             let stop_timeout_s = stop_timeout(how.timeout_s, &record.settings)?;
             is_on(view, vm)?;
-            // Restarting a guest of an earlier generation came with rescue mode.
-            require_feature(cx.scope, view, RESCUE, "reboot").await?;
             Some(DesiredState {
                 boot: Some(BootFrom::Same),
                 stop_timeout_s,
@@ -195,7 +185,6 @@ async fn desired_state<'i>(
                 );
                 return Err(precondition(message).hint("stop the VM and open its disk on its node"));
             }
-            require_feature(cx.scope, view, RESCUE, "rescue").await?;
             Some(DesiredState {
                 boot: Some(image.map_or(BootFrom::OwnDisk, BootFrom::Rescue)),
                 ..running
@@ -279,7 +268,7 @@ async fn plan_unchanged(
     })
 }
 
-/// Presses the reset button. An agent that does not count resets is called directly.
+/// Presses the reset button.
 pub async fn reset(
     app: &App,
     ctx: &OpContext,
@@ -287,40 +276,7 @@ pub async fn reset(
     vm: &str,
     key: &IdempotencyKey,
 ) -> Result<VmDetails, ApiError> {
-    let scope = app.in_project(ctx, "vmc.vm.stop", project)?;
-    let once = scope.once(key, "reset_vm", &vm)?;
-    if let Some(earlier) = once.earlier().await? {
-        return Ok(earlier);
-    }
-    let view = find(&scope, vm).await?;
-    if has_feature(&scope, &view, RESETS).await? {
-        return crate::change::request(app, ctx, (project, vm), Change::Power(PowerAction::Reset), key).await;
-    }
-    runs(&view, vm)?;
-    app.hub().reset(&view.record.value, key.0.as_deref()).await?;
-    let response = wire::vm(&view, &app.config().domain);
-    once.keep(&response, Vec::new()).await.map(|_| response)
-}
-
-async fn has_feature(scope: &Scope<'_>, view: &VmView, feature: &str) -> Result<bool, ApiError> {
-    let node = scope.store.node(&view.record.value.placed.node).await?;
-    Ok(node.is_some_and(|node| node.info.value.features.contains(feature)))
-}
-
-async fn require_feature(
-    scope: &Scope<'_>,
-    view: &VmView,
-    feature: &str,
-    action: &str,
-) -> Result<(), ApiError> {
-    if has_feature(scope, view, feature).await? {
-        return Ok(());
-    }
-    let message = format!(
-        "the agent of node {} is too old to {action} a VM",
-        view.record.value.placed.node
-    );
-    Err(precondition(message).hint("upgrade the agent; its guests keep running"))
+    crate::change::request(app, ctx, (project, vm), Change::Power(PowerAction::Reset), key).await
 }
 
 fn stop_timeout(timeout_s: Option<u32>, of_vm: &VmSettings) -> Result<u32, ApiError> {

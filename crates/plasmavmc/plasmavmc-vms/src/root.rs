@@ -8,12 +8,11 @@ use plasmavmc_core::{
     Hypervisor, OverQuota, Placement, Resources, StorageClass, Usage, VmRequest, Volume, VolumeRefused,
     check_volume_size,
 };
-use plasmavmc_store::node::{BOOT_VOLUMES, volume_feature};
+use plasmavmc_store::node::volume_feature;
 use plasmavmc_store::quota::Basis;
 use plasmavmc_store::records::{ImageUse, VERSION, VmRecord, VolumeRecord};
 use plasmavmc_store::requests::WriteSet;
 use plasmavmc_store::time::now_ms;
-use plasmavmc_store::vm_config::EMPTY_DISK;
 use plasmavmc_store::volume::Born;
 use plasmavmc_store::{Stored, unchanged};
 
@@ -136,12 +135,7 @@ impl Root {
         }
         if let Some(class) = self.class() {
             wanted.resources.disk_bytes = 0;
-            wanted
-                .features
-                .extend([volume_feature(class), BOOT_VOLUMES.to_owned()]);
-        }
-        if self.image.is_none() && self.class().is_none() {
-            wanted.features.insert(EMPTY_DISK.to_owned());
+            wanted.features.insert(volume_feature(class));
         }
         if let Kind::Volume(volume) = &self.kind {
             wanted.node.clone_from(&volume.value.volume.node);

@@ -21,7 +21,7 @@ use serde_json::json;
 
 use crate::change::{Context, Planned};
 use crate::vm::{find, invalid};
-use crate::{App, Scope, identity, update};
+use crate::{App, identity, update};
 
 /// Most snapshots of one VM. Each adds a layer that reads may have to pass.
 pub const MAX_SNAPSHOTS: usize = 32;
@@ -63,7 +63,7 @@ pub fn ready<'a>(vm: &'a VmRecord, name: &str) -> Result<&'a SnapshotEntry, ApiE
 }
 
 /// Refuses a VM whose node cannot work on its disks now.
-pub(crate) async fn check_capable(scope: &Scope<'_>, view: &VmView) -> Result<(), ApiError> {
+pub(crate) fn check_capable(view: &VmView) -> Result<(), ApiError> {
     let vm = &view.record.value;
 
     if vm.hypervisor != Hypervisor::KVM {
@@ -77,11 +77,6 @@ pub(crate) async fn check_capable(scope: &Scope<'_>, view: &VmView) -> Result<()
             format!("node {name} of VM `{}` is unreachable", vm.name),
         )
         .hint("check `hearth node list` and try again when the node is ready"));
-    }
-    let node = scope.store.node(name).await?;
-    if !node.is_some_and(|node| node.info.value.features.contains(SNAPSHOTS)) {
-        let message = format!("the agent of node {name} is too old for snapshots and clones");
-        return Err(refused(message, "upgrade the agent; its guests keep running"));
     }
     Ok(())
 }
@@ -177,7 +172,7 @@ pub(crate) async fn plan_create(
         return Err(ApiError::new(ErrorKind::ResourceExhausted, message)
             .hint("delete one with `hearth vm snapshot delete`"));
     }
-    check_capable(scope, before).await?;
+    check_capable(before)?;
     before.check_disks_present()?;
     let volumes = || old.volumes.iter().filter(|volume| !volume.leaving);
     let size_bytes = old.resources.disk_bytes + volumes().map(|volume| volume.size_bytes).sum::<u64>();
@@ -290,7 +285,7 @@ pub(crate) async fn plan_rollback(
     let old = &before.record.value;
     let entry = ready(old, name)?;
     let snapshot = entry.id;
-    check_capable(scope, before).await?;
+    check_capable(before)?;
     let unprotected = crate::protection::check_volumes_of(scope.store, old, |held| {
         held.boot || entry.volumes.contains(&held.id)
     })

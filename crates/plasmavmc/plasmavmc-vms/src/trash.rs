@@ -5,7 +5,7 @@ use std::time::Duration;
 use hearth_service::error::{ApiError, ErrorKind};
 use hearth_types::Name;
 use iam_client::OpContext;
-use plasmavmc_client::trash::{FEATURE, TrashItem, TrashReason, TrashRestore};
+use plasmavmc_client::trash::{TrashItem, TrashReason, TrashRestore};
 use plasmavmc_client::types::{Adoption, OrphanKind};
 use plasmavmc_core::OperationKind;
 use plasmavmc_core::admission::Activity;
@@ -247,9 +247,6 @@ pub(crate) async fn reachable(store: &Store, item: &TrashRecord) -> Result<Trash
                     "is unreachable",
                     "try again when `hearth node list` shows it as ready",
                 ));
-            }
-            Some(node) if !node.info.value.features.contains(FEATURE) => {
-                return Err(refused("has an older agent", "upgrade it"));
             }
             Some(_) => {}
             None => {

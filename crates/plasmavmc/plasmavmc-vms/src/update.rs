@@ -9,12 +9,11 @@ use plasmavmc_client::types::RestartPolicy;
 use plasmavmc_client::update::VmUpdate;
 use plasmavmc_core::admission::Activity;
 use plasmavmc_core::{Desired, MAX_VOLUME_BYTES, OperationKind, VmRequest, VolumeRefused};
-use plasmavmc_store::node::RESTART_POLICY;
 use plasmavmc_store::power::DesiredState;
 use plasmavmc_store::records::VmRecord;
 use plasmavmc_store::requests::WriteSet;
 use plasmavmc_store::time::now_ms;
-use plasmavmc_store::update::{VM_UPDATE, renaming};
+use plasmavmc_store::update::renaming;
 use plasmavmc_store::vm::VmView;
 use plasmavmc_store::vm_config::required_features;
 
@@ -180,11 +179,6 @@ pub async fn prepare(
     if after.ha != old.ha {
         after.updates.ha_unconfirmed = after.ha && !before.stays_off();
     }
-    if after.restart == RestartPolicy::default() {
-        after.wishes.features.remove(RESTART_POLICY);
-    } else {
-        after.wishes.features.insert(RESTART_POLICY.to_owned());
-    }
     after.keep_charged(if before.stays_off() {
         after.resources
     } else {
@@ -227,12 +221,6 @@ async fn check_node(scope: &Scope<'_>, before: &VmRecord, after: &VmRecord) -> R
     let name = &before.placed.node;
     let node = scope.store.node(name).await?;
     let features = node.as_ref().map(|node| node.view().features).unwrap_or_default();
-    if !features.contains(VM_UPDATE) {
-        return Err(
-            precondition(format!("the agent of node {name} is too old to change a VM"))
-                .hint("upgrade the agent; its guests keep running"),
-        );
-    }
     if let Some(node) = &node {
         crate::platform::check_change(before, after, node)?;
     }

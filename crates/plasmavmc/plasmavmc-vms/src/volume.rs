@@ -43,11 +43,7 @@ pub fn refused(why: &VolumeRefused) -> ApiError {
         | VolumeRefused::Frozen
         | VolumeRefused::HoldsTheVm => ErrorKind::FailedPrecondition,
     };
-    let text = why.to_string();
-    match text.split_once("; ") {
-        Some((what, hint)) => ApiError::new(kind, what).hint(hint),
-        None => ApiError::new(kind, text),
-    }
+    crate::create::explained(kind, why)
 }
 
 fn missing(name: &str, project: &Name) -> ApiError {
@@ -315,14 +311,9 @@ pub async fn takes_volumes(scope: &Scope<'_>, vm: &VmRecord, record: &VolumeReco
         return Err(refused(&VolumeRefused::HoldsTheVm));
     }
     let node = scope.store.node(&vm.placed.node).await?;
-    let Some(node) = node.filter(|node| {
-        node.info
-            .value
-            .features
-            .contains(plasmavmc_store::volume_sweep::VOLUMES)
-    }) else {
-        let text = format!("the agent of node {} is too old for volumes", vm.placed.node);
-        return Err(precondition(text).hint("upgrade the agent; its guests keep running"));
+    let Some(node) = node else {
+        let text = format!("node {} is unknown", vm.placed.node);
+        return Err(precondition(text).hint("check `hearth node list`"));
     };
     let pool = record
         .volume
@@ -349,7 +340,7 @@ pub async fn keeper(scope: &Scope<'_>, record: &VolumeRecord) -> Result<String, 
 pub(crate) fn no_keeper(class: StorageClass) -> ApiError {
     let message = format!("no reachable node has `{}` storage", class.as_str());
     let hint = match class {
-        StorageClass::Local => "check `hearth node list`; older agents do not support volumes",
+        StorageClass::Local => "check `hearth node list`",
         StorageClass::Rbd => "set `ceph` in the agents' configuration; see docs/guides/ceph.md",
         StorageClass::Shared => {
             "set `shared_dir` in the agents' configuration to a directory shared by all nodes; see docs/guides/volumes.md"

@@ -11,7 +11,7 @@ use plasmavmc_store::records::{ImageRecord, ImageUse, VERSION, VolumeRecord, Vol
 use plasmavmc_store::requests::WriteSet;
 use plasmavmc_store::time::now_ms;
 use plasmavmc_store::volume::{FAIL_POINTS, VolumeChange};
-use plasmavmc_store::volume_sweep::{COPIES, can_keep};
+use plasmavmc_store::volume_sweep::can_keep;
 use plasmavmc_store::{Stored, encode, keys, unchanged};
 use serde_json::json;
 
@@ -218,15 +218,13 @@ async fn keeper(app: &App, scope: &Scope<'_>, checked: &Checked) -> Result<NodeS
     let mut nodes = able(app, nodes, checked.class, pool);
     if let Some(source) = &checked.source {
         // Only who has the source open, or would, can copy it.
-        nodes.retain(|node| node.info.value.features.contains(COPIES));
         nodes.retain(|node| can_keep(node, source.value.volume.class));
         if let Some(own) = source.value.volume.holder_node() {
             nodes.retain(|node| node.name.as_str() == own);
             if nodes.is_empty() {
                 let message = format!("the volume's node {own} cannot copy it now");
-                return Err(ApiError::new(ErrorKind::FailedPrecondition, message).hint(
-                    "check in `hearth node list` that the node is ready, up to date and not cordoned",
-                ));
+                return Err(ApiError::new(ErrorKind::FailedPrecondition, message)
+                    .hint("check in `hearth node list` that the node is ready and not cordoned"));
             }
         }
     }

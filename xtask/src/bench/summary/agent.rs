@@ -40,7 +40,7 @@ pub(super) async fn run(hub: Channel, node: String, progress: Arc<Progress>) -> 
         protocol_min: 1,
         protocol_max: 1,
         status: Some(status),
-        features: Vec::new(),
+        features: vec![plasmavmc_client::trash::FEATURE.to_owned()],
     }))
     .await?;
     let session = AgentHubClient::new(hub)

@@ -5,6 +5,7 @@ use std::path::Path;
 use anyhow::Result;
 use plasmavmc_client::backups::BackupSecret;
 use plasmavmc_core::decode_text;
+use plasmavmc_core::{Explain, Explanation};
 
 use crate::commands::guest_data::{read, refused};
 
@@ -18,17 +19,19 @@ pub(crate) fn load_text(what: &str, file: &Path) -> Result<String> {
 
 /// The file's only line. Its encoding and line ending are not part of the secret, so that the same passphrase saved by
 /// another editor opens the same repository.
-fn parse(bytes: &[u8]) -> Result<String, String> {
-    let text = decode_text(bytes).map_err(|error| error.to_string())?;
+fn parse(bytes: &[u8]) -> Result<String, Explanation> {
+    let text = decode_text(bytes).map_err(|error| error.explain())?;
     let mut lines = text
         .split(['\r', '\n'])
         .map(str::trim)
         .filter(|line| !line.is_empty());
     match (lines.next(), lines.next()) {
-        (None, _) => Err("it is empty; write the secret on one line".to_owned()),
-        (Some(_), Some(_)) => Err("it has several lines; write only the secret, on one line".to_owned()),
+        (None, _) => Err(Explanation::new("it is empty").hint("write the secret on one line")),
+        (Some(_), Some(_)) => {
+            Err(Explanation::new("it has several lines").hint("write only the secret, on one line"))
+        }
         (Some(line), None) if line.contains(|c: char| c.is_control() && c != '\t') => {
-            Err("it contains control characters; write the secret as text".to_owned())
+            Err(Explanation::new("it contains control characters").hint("write the secret as text"))
         }
         (Some(line), None) => Ok(line.to_owned()),
     }
@@ -64,7 +67,7 @@ mod tests {
             b"hunter2\xff",
             b"hunter2\0",
         ] {
-            assert!(!parse(bytes).unwrap_err().contains("hunter"));
+            assert!(!parse(bytes).unwrap_err().to_string().contains("hunter"));
         }
     }
 }

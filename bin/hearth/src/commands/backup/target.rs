@@ -9,6 +9,7 @@ use plasmavmc_client::PlasmaClient;
 use plasmavmc_client::backups::{
     BackupS3Bucket, BackupS3Credentials, BackupTarget, BackupTargetCreate, BackupTargetUpdate,
 };
+use plasmavmc_core::Explanation;
 use plasmavmc_core::decode_text;
 
 use super::{pause, secret_file};
@@ -143,7 +144,7 @@ fn certificate(file: &Path) -> Result<String> {
         return Err(refused(
             WHAT,
             file,
-            "it contains a private key; give only the certificate",
+            Explanation::new("it contains a private key").hint("give only the certificate"),
         ));
     }
     Ok(text)

@@ -85,11 +85,7 @@ pub(super) enum Outcome {
     Failed(String),
 }
 
-impl Record for StateRecord {
-    fn version(&self) -> u32 {
-        self.version
-    }
-}
+impl Record for StateRecord {}
 
 impl Run {
     pub(super) fn new(target: Name, task: Task, who: &str) -> Self {

@@ -94,10 +94,6 @@ impl Request<'_> {
     }
 }
 
-pub(super) fn old_agent_warning() -> String {
-    "the node's agent is too old to show the guest its instance id and disk serials; upgrade it before you start the VM".to_owned()
-}
-
 impl Plan {
     /// Its warnings, and one for each address that `vm` could not get back.
     pub(super) fn warnings_for(&self, vm: &VmRecord) -> Vec<String> {

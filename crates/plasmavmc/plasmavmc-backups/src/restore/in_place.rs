@@ -7,7 +7,6 @@ use plasmavmc_core::admission::{Activity, Verdict};
 use plasmavmc_core::{Desired, OperationKind, StorageClass};
 use plasmavmc_store::Store;
 use plasmavmc_store::backups::Purpose;
-use plasmavmc_store::identity::FEATURE;
 use plasmavmc_store::operation::OperationRecord;
 use plasmavmc_store::power::DesiredState;
 use plasmavmc_store::records::VmRecord;
@@ -23,7 +22,6 @@ use plasmavmc_vms::update::reconfigure;
 use plasmavmc_vms::vm::invalid;
 use uuid::Uuid;
 
-use super::identity::old_agent_warning;
 use super::{Plan, Request, volumes};
 use crate::{precondition, size_text};
 
@@ -126,12 +124,6 @@ impl Request<'_> {
         if let Some(identity) = &identity {
             restored.inherit(identity);
             restore_nics(self.app, self.scope, &mut restored, &identity.nics).await?;
-        }
-        let node = self.scope.store.node(&vm.placed.node).await?;
-        if restored.has_inherited_identity()
-            && node.is_some_and(|node| !node.info.value.features.contains(FEATURE))
-        {
-            warnings.push(old_agent_warning());
         }
         let plan = Plan {
             identity,

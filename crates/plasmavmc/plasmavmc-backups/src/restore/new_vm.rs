@@ -9,9 +9,7 @@ use plasmavmc_client::backups::{BackupJob, BackupRestore};
 use plasmavmc_client::settings::VmConfig;
 use plasmavmc_core::nic::MacAddress;
 use plasmavmc_core::{DEFAULT_GROUP, StorageClass};
-use plasmavmc_hub::transfer;
 use plasmavmc_store::backups::Purpose;
-use plasmavmc_store::identity::FEATURE;
 use plasmavmc_store::node::volume_feature;
 use plasmavmc_store::records::VmRecord;
 use plasmavmc_vms::create::{self, Extension};
@@ -19,7 +17,6 @@ use plasmavmc_vms::idempotency::{IdempotencyKey, Once};
 use plasmavmc_vms::nic::lookup;
 use plasmavmc_vms::vm::invalid;
 
-use super::identity::old_agent_warning;
 use super::{Plan, Request, volumes};
 use crate::{contended, precondition};
 
@@ -68,12 +65,6 @@ impl Request<'_> {
         let identity = self
             .choose_identity(None, options, &volumes, &mut warnings)
             .await?;
-        let nodes = self.scope.store.nodes().await?;
-        let is_supported = nodes
-            .iter()
-            .any(|node| node.info.value.features.contains(FEATURE));
-        warnings.extend((identity.is_some() && !is_supported).then(old_agent_warning));
-        let feature = (identity.is_some() && is_supported).then_some(FEATURE);
         let plan = Plan {
             identity,
             purpose: Purpose::NewVm,
@@ -81,7 +72,7 @@ impl Request<'_> {
             volumes,
             warnings,
         };
-        self.create(&config, &plan, feature).await
+        self.create(&config, &plan, None).await
     }
 
     /// The VM of the backup, stopped, with an empty root disk instead of its image.
@@ -206,12 +197,12 @@ impl Request<'_> {
     ) -> Result<BackupJob, ApiError> {
         self.require("vmc.vm.create")?;
         self.check_new_volumes(&plan.volumes).await?;
-        let mut features: BTreeSet<String> = plan
+        let features: BTreeSet<String> = plan
             .volumes
             .iter()
             .map(|volume| volume_feature(volume.class))
+            .chain(feature.map(str::to_owned))
             .collect();
-        features.extend([transfer::FEATURE].into_iter().chain(feature).map(str::to_owned));
         let local = plan
             .volumes
             .iter()

@@ -14,6 +14,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use hearth_types::Name;
 use ipnet::IpNet;
 
+use crate::explain::{Explain, Explanation};
 use crate::protocol::{ICMP, ICMPV6, TCP, UDP};
 use crate::{Direction, Peer, SecurityRule, Subnet6, Traffic};
 pub use external::{External, Forward};
@@ -103,23 +104,33 @@ pub struct Trace {
 
 /// A packet that cannot be traced.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{}", self.explain())]
 pub enum TraceError {
     /// Several protocols or ports.
-    #[error("`{0}` is not a single packet; name one protocol and port, such as `tcp:443`, `icmp` or `gre`")]
     NotOnePacket(Traffic),
     /// IPv4 and IPv6 in one packet.
-    #[error(
-        "the packet mixes IPv4 and IPv6; use addresses of one family, `icmp` with IPv4 and `icmpv6` with IPv6"
-    )]
     MixedFamilies,
     /// No NIC of the project is involved.
-    #[error(
-        "neither end is a VM of this project; name a VM, one of its addresses, or a floating IP as the receiver"
-    )]
     NoVm,
     /// Both ends are the same NIC.
-    #[error("both ends are `{0}`, so the packet never leaves the guest; name two different ends")]
     SameEnd(String),
+}
+
+impl Explain for TraceError {
+    fn explain(&self) -> Explanation {
+        match self {
+            Self::NotOnePacket(value) => Explanation::new(format!("`{value}` is not a single packet"))
+                .hint("name one protocol and port, such as `tcp:443`, `icmp` or `gre`"),
+            Self::MixedFamilies => Explanation::new("the packet mixes IPv4 and IPv6")
+                .hint("use addresses of one family, `icmp` with IPv4 and `icmpv6` with IPv6"),
+            Self::NoVm => Explanation::new("neither end is a VM of this project")
+                .hint("name a VM, one of its addresses, or a floating IP as the receiver"),
+            Self::SameEnd(value) => Explanation::new(format!(
+                "both ends are `{value}`, so the packet never leaves the guest"
+            ))
+            .hint("name two different ends"),
+        }
+    }
 }
 
 impl Verdict {

@@ -22,8 +22,6 @@ use crate::{Hub, Pipe, volume_task};
 pub use export::{Checkpoint, Export, ExportOptions, Extent};
 pub use import::Import;
 
-/// The agent feature that transfers need.
-pub const FEATURE: &str = "disk_transfer";
 /// Exported extents begin at multiples of this, and no extent has more data.
 pub const CHUNK_BYTES: u64 = 4 << 20;
 /// How long an agent may neither send nor read. A busy agent sends heartbeats.

@@ -81,7 +81,7 @@ pub(super) async fn check_node(store: &Store, name: &Name) -> Result<(), ApiErro
             "the agent of node {} cannot forward ports of a node's address",
             node.name
         ))
-        .hint("upgrade it, and run it as root")),
+        .hint("run it as root")),
         None => Ok(()),
     }
 }

@@ -57,7 +57,7 @@ pub(super) async fn check_agents(store: &Store) -> Result<(), ApiError> {
             "the agent of node {} does not support external addresses",
             node.name
         ))
-        .hint("upgrade or remove that node"))
+        .hint("run its agent as root, or remove that node"))
     })
 }
 

@@ -1,7 +1,7 @@
 //! Pause, resume and reset through the interface.
 
 use hearth_types::{ErrorKind, Name};
-use plasmavmc_client::types::{RestartPolicy, Vm, VmCreate, VmRescue, VmState, VmStop};
+use plasmavmc_client::types::{Vm, VmCreate, VmState, VmStop};
 use plasmavmc_client::{ClientError, PlasmaClient};
 
 use crate::agent::{SMALL, SimAgent, Size};
@@ -68,43 +68,45 @@ async fn a_guest_is_paused_resumed_and_reset() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_older_agent_resets_and_cannot_pause() {
+async fn an_agent_of_an_unsupported_release_gets_no_work() {
     let cluster = Cluster::start().await;
     let (server, client, project) = cluster.ready().await;
-    let old = Size {
-        features: &[],
+    let hub = vec![server.endpoint()];
+    let agent = SimAgent::start(&cluster, "node01", hub.clone(), SMALL).await;
+    let web = running(&client, &project).await.name;
+    agent.hang_up().await;
+
+    // A server of the old release has registered the agent.
+    let key = "/plasmavmc/v1/nodes/node01/info";
+    let stored = cluster.store.get(key).await.unwrap().unwrap();
+    let mut info: serde_json::Value = serde_json::from_slice(&stored.value).unwrap();
+    info["features"] = serde_json::json!(["pause", "resets"]);
+    cluster.store.put(key, info.to_string()).await.unwrap();
+    let unsupported = Size {
+        is_supported: false,
         ..SMALL
     };
-    let agent = SimAgent::start(&cluster, "node01", vec![server.endpoint()], old).await;
-    let web = name("web");
-    running(&client, &project).await;
-    let text = refused(client.pause_vm(&project, &web).await);
-    assert!(text.contains("too old"), "{text}");
-    let text = refused(
-        client
-            .rescue_vm(
-                &project,
-                &web,
-                &VmRescue {
-                    image: "tiny".to_owned(),
-                },
-            )
-            .await,
+    let old = SimAgent::start(&cluster, "node01", hub.clone(), unsupported).await;
+    let refusal = until("the hub refuses the agent", async || {
+        old.memory.lock().unwrap().refusal.clone()
+    })
+    .await;
+    assert!(
+        refusal.contains("run `hearth down` on every machine"),
+        "{refusal}"
     );
-    assert!(text.contains("too old"), "{text}");
-    let always = VmCreate {
-        restart: Some(RestartPolicy::Always),
-        ..VmCreate::new("db", "tiny")
-    };
-    let text = client
-        .create_vm(&project, &always, None)
-        .await
-        .unwrap_err()
-        .to_string();
-    assert!(text.contains("restart_policy"), "{text}");
-    client.reset_vm(&project, &web).await.unwrap();
-    assert_eq!(agent.guests()[0].resets, 1);
-    assert!(agent.memory.lock().unwrap().heard.contains(&"action"));
+    assert!(old.memory.lock().unwrap().heard.is_empty());
+    assert!(refused(client.pause_vm(&project, &web).await).contains(&refusal));
+    let db = VmCreate::new("db", "tiny");
+    let error = client.create_vm(&project, &db, None).await.unwrap_err();
+    assert!(error.to_string().contains("no node can take the VM"), "{error}");
+
+    old.hang_up().await;
+    let _upgraded = SimAgent::start(&cluster, "node01", hub, SMALL).await;
+    until("the node takes VMs again", async || {
+        client.create_vm(&project, &db, None).await.ok()
+    })
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

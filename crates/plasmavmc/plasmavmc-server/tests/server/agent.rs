@@ -59,6 +59,8 @@ pub(crate) struct Memory {
     pub(crate) guests: BTreeMap<String, Guest>,
     /// Every message from the hub, by kind.
     pub(crate) heard: Vec<&'static str>,
+    /// Why a hub last refused a session.
+    pub(crate) refusal: Option<String>,
     /// The files of volumes that this node has made, with their sizes.
     pub(crate) files: BTreeMap<String, u64>,
     /// Guests keep volumes that they are asked for.
@@ -118,6 +120,9 @@ impl Drop for SimAgent {
     }
 }
 
+/// The features of every supported agent that the server reads.
+const BASE_FEATURES: [&str; 2] = ["trash", "snapshots"];
+
 /// What a node has.
 #[derive(Clone, Copy)]
 pub(crate) struct Size {
@@ -125,46 +130,39 @@ pub(crate) struct Size {
     pub(crate) memory_mib: u64,
     pub(crate) network: &'static str,
     pub(crate) features: &'static [&'static str],
+    /// False for an agent of a release before 42771329.
+    pub(crate) is_supported: bool,
 }
 
 pub(crate) const SMALL: Size = Size {
     vcpus: 8,
     memory_mib: 4096,
     network: "routed",
-    features: &["pause", "resets"],
+    features: &[],
+    is_supported: true,
 };
 
 /// One that keeps to security groups.
 pub(crate) const GUARDS: Size = Size {
-    features: &["pause", "resets", "security_groups"],
+    features: &["security_groups"],
     ..SMALL
 };
 
 /// One that keeps networks apart, too.
 pub(crate) const NETWORKED: Size = Size {
     vcpus: 16,
-    features: &["pause", "resets", "security_groups", "networks"],
+    features: &["security_groups", "networks"],
     ..SMALL
 };
 
 /// One that keeps volumes.
 pub(crate) const KEEPS: Size = Size {
-    features: &["pause", "resets", "volumes", "boot_volumes", "volume_copies"],
+    features: &["volumes"],
     ..SMALL
 };
 
 /// One whose guests come and go while they run.
-pub(crate) const MOVES: Size = Size {
-    features: &[
-        "pause",
-        "resets",
-        "volumes",
-        "boot_volumes",
-        "volume_copies",
-        "migration",
-    ],
-    ..SMALL
-};
+pub(crate) const MOVES: Size = KEEPS;
 
 /// What every guest uses in its life, but for a second of processor time until it is gone.
 const METER: Meter = Meter {
@@ -236,9 +234,16 @@ impl SimAgent {
                         seq: seq.clone(),
                         tasks: tasks.clone(),
                         to_hub,
-                        features: size.features.iter().map(|f| (*f).to_owned()).collect(),
+                        features: (size.features.iter().copied())
+                            .chain(BASE_FEATURES.into_iter().filter(|_| size.is_supported))
+                            .map(str::to_owned)
+                            .collect(),
                     };
-                    let _ = talk.session(&node, size, messages).await;
+                    if let Err(status) = talk.session(&node, size, messages).await
+                        && status.code() == tonic::Code::InvalidArgument
+                    {
+                        memory.lock().unwrap().refusal = Some(status.message().to_owned());
+                    }
                     tokio::time::sleep(Duration::from_millis(50)).await;
                 }
             };

@@ -46,7 +46,7 @@ async fn simulate(cluster: &Cluster, lease: i64, node: &str) {
     let info = serde_json::json!({
         "version": 1, "network_mode": "routed", "accelerator": "tcg", "accelerator_reason": "simulated",
         "capacity": {"vcpus": 64, "memory_bytes": (256_u64 << 20) * PER_NODE as u64, "disk_bytes": 1_u64 << 40},
-        "labels": {}, "agent_version": "sim", "boot_id": "boot", "schedulable": true,
+        "labels": {}, "agent_version": "sim", "boot_id": "boot", "schedulable": true, "features": ["trash"],
     });
     let info_key = format!("/plasmavmc/v1/nodes/{node}/info");
     cluster.store.put(&info_key, info.to_string()).await.unwrap();

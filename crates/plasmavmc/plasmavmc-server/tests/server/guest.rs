@@ -120,14 +120,3 @@ async fn a_project_is_scraped_without_other_projects() {
     let labels = "hearth_vm_cpu_seconds_total{node=\"node01\",project=\"other\",name=\"shop\",vm=\"";
     assert!(cpu.starts_with(labels) && cpu.ends_with(" 1.5"), "{text}");
 }
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_older_agent_gets_no_calls() {
-    let cluster = Cluster::start().await;
-    let (server, client, project) = cluster.ready().await;
-    let agent = SimAgent::start(&cluster, "node01", vec![server.endpoint()], SMALL).await;
-    run_vm(&client, &project, "web").await;
-    let error = client.guest_info(&project, &name("web")).await.unwrap_err();
-    assert!(error.to_string().contains("too old"), "{error}");
-    assert!(!agent.memory.lock().unwrap().heard.contains(&"guest call"));
-}

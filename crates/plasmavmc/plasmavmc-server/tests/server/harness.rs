@@ -438,7 +438,7 @@ impl Cluster {
     }
 
     /// All keys below `/plasmavmc/` but those of images, nodes' descriptions, sessions, servers, the election,
-    /// remembered requests, audit records and operations.
+    /// remembered requests, audit records, operations and the trash.
     pub(crate) async fn keys_of_vms(&self) -> Vec<String> {
         let listing = self.store.list(PREFIX).await.unwrap();
         let lasting = [
@@ -452,6 +452,8 @@ impl Cluster {
             "/operations/",
             "/changes/",
             "/usage/",
+            "/trash/",
+            "/trashsync",
         ];
         listing
             .kvs

@@ -382,5 +382,8 @@ async fn a_node_full_of_large_vms_can_connect_again() {
     })
     .await;
     let heard = again.memory.lock().unwrap().heard.clone();
-    assert_eq!(heard[..4], ["welcome", "full sync", "delta", "delta"]);
+    assert_eq!(
+        heard[..5],
+        ["welcome", "storage plan", "full sync", "delta", "delta"]
+    );
 }

@@ -9,7 +9,7 @@ use plasmavmc_client::types::{
     NodeUpdate, Operation, OperationState, Vm, VmCreate, VmMigrate, VmState, VolumeState,
 };
 
-use crate::agent::{KEEPS, MOVES, Memory, Mood, SimAgent, Way};
+use crate::agent::{MOVES, Memory, Mood, SimAgent, Way};
 use crate::crash::{ask_and_cut, insist};
 use crate::harness::{Cluster, name, until};
 use crate::lifecycle::{gone, settled};
@@ -111,9 +111,8 @@ async fn a_running_vm_moves_with_its_disk_and_its_address() {
         .migrate_vm(&project, &web.name, &VmMigrate::default())
         .await;
     assert!(alone.unwrap_err().to_string().contains("there is no other node"));
-    let b = SimAgent::start(&cluster, "node2", hub.clone(), MOVES).await;
-    let old = SimAgent::start(&cluster, "old", hub, KEEPS).await;
-    nodes(&client, 3).await;
+    let b = SimAgent::start(&cluster, "node2", hub, MOVES).await;
+    nodes(&client, 2).await;
 
     let keyed = client.with_idempotency_key("away");
     let begun = keyed
@@ -128,7 +127,7 @@ async fn a_running_vm_moves_with_its_disk_and_its_address() {
     );
     let detail = done.detail.unwrap();
     assert_eq!(detail, "migrated from node1 to node2 with 90 ms of downtime");
-    let agents = [&a, &b, &old];
+    let agents = [&a, &b];
     let there = one_copy(&cluster, &client, &agents, &web).await;
     assert_eq!((there.node.as_deref(), there.epoch), (Some("node2"), 2));
     assert_eq!((there.address, there.id), (web.address, web.id));
@@ -160,11 +159,6 @@ async fn a_running_vm_moves_with_its_disk_and_its_address() {
             "is already on node node1",
         ),
         (
-            to("old"),
-            ErrorKind::ResourceExhausted,
-            "it lacks the feature migration",
-        ),
-        (
             to("ghost"),
             ErrorKind::ResourceExhausted,
             "node `ghost` not found",
@@ -178,23 +172,8 @@ async fn a_running_vm_moves_with_its_disk_and_its_address() {
         assert!(refused.to_string().contains(why), "{refused}");
         assert_eq!(refused.kind(), Some(kind), "{refused}");
     }
-    client
-        .create_vm(&project, &VmCreate::new("own", "tiny"), None)
-        .await
-        .unwrap();
-    settled(&client, &project, "own").await;
-    let refused = client
-        .migrate_vm(&project, &name("own"), &VmMigrate::default())
-        .await
-        .unwrap_err();
-    assert!(
-        refused.to_string().contains("its root disk is local to its node"),
-        "{refused}"
-    );
-    for vm in ["own", "web"] {
-        client.delete_vm(&project, &name(vm)).await.unwrap();
-        gone(&client, &project, vm).await;
-    }
+    client.delete_vm(&project, &web.name).await.unwrap();
+    gone(&client, &project, "web").await;
     until("nothing is left", async || {
         cluster.keys_of_vms().await.is_empty().then_some(())
     })
@@ -250,11 +229,6 @@ async fn what_comes_between_leaves_the_vm_where_it_was() {
         (vm.state == VmState::Stopped).then_some(())
     })
     .await;
-    let refused = client
-        .migrate_vm(&project, &web.name, &VmMigrate::default())
-        .await
-        .unwrap_err();
-    assert!(refused.to_string().contains("too old to move it"), "{refused}");
     client.start_vm(&project, &web.name).await.unwrap();
     settled(&client, &project, "web").await;
 
@@ -367,10 +341,11 @@ async fn a_drained_node_keeps_only_what_cannot_leave() {
         client.create_vm(&project, &on_shared(vm), None).await.unwrap();
         settled(&client, &project, vm).await;
     }
-    client
-        .create_vm(&project, &VmCreate::new("own", "tiny"), None)
-        .await
-        .unwrap();
+    let pinned = VmCreate {
+        node_selector: serde_json::from_value(serde_json::json!({ "rack": "node1" })).unwrap(),
+        ..VmCreate::new("own", "tiny")
+    };
+    client.create_vm(&project, &pinned, None).await.unwrap();
     settled(&client, &project, "own").await;
     let drain = NodeUpdate {
         draining: Some(true),
@@ -383,7 +358,7 @@ async fn a_drained_node_keeps_only_what_cannot_leave() {
         let why = vm.stays.as_deref().unwrap_or_default();
         why == "there is no other node"
     });
-    assert_eq!((stay.len(), nowhere.count()), (4, 3), "{stay:?}");
+    assert_eq!((stay.len(), nowhere.count()), (4, 4), "{stay:?}");
 
     // Room that comes later is used.
     let _b = SimAgent::start(&cluster, "node2", hub, MOVES).await;
@@ -394,7 +369,7 @@ async fn a_drained_node_keeps_only_what_cannot_leave() {
     .await;
     assert_eq!(left[0].name, name("own"));
     let why = left[0].stays.as_deref().unwrap();
-    assert!(why.contains("its root disk is local to its node"), "{why}");
+    assert!(why.contains("it lacks the label rack=node1"), "{why}");
     for vm in ["one", "two", "three"] {
         assert_eq!(
             settled(&client, &project, vm).await.node.as_deref(),

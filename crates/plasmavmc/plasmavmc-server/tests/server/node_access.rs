@@ -104,6 +104,7 @@ async fn a_node_speaks_for_itself_only() {
                 network_mode: "user".to_owned(),
                 ..NodeStatus::default()
             }),
+            features: vec![plasmavmc_client::trash::FEATURE.to_owned()],
             ..Hello::default()
         })),
     };

@@ -9,7 +9,7 @@ use plasmavmc_client::types::{Operation, OperationState, QuotaLimits, VmCreate, 
 use plasmavmc_client::update::VmUpdate;
 use plasmavmc_client::{ClientError, PlasmaClient};
 
-use crate::agent::{KEEPS, SMALL, SimAgent, Size};
+use crate::agent::{KEEPS, SimAgent, Size};
 use crate::harness::{Cluster, name, until};
 use crate::lifecycle::{gone, settled};
 use crate::volumes;
@@ -184,7 +184,7 @@ async fn a_snapshot_holds_settings_volumes_and_quota_until_it_is_deleted() {
     assert_refused(f.create("third").await, ErrorKind::ResourceExhausted, "quota");
     f.delete("first").await;
     f.take("third").await;
-    client.delete_vm(project, web).await.unwrap();
+    client.purge_vm(project, web).await.unwrap();
     gone(client, project, "web").await;
     assert_eq!(f.storage_used().await, before);
     let keys = cluster.keys_of_vms().await;
@@ -272,15 +272,4 @@ async fn a_clone_has_its_own_identity_and_protects_its_source_until_it_exists() 
         (quota.vms_used, quota.volumes_used, quota.volume_bytes_used),
         (1, 2, 16 << 20)
     );
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_older_agent_is_given_no_snapshot_or_clone() {
-    let cluster = Cluster::start().await;
-    let (server, client, project) = cluster.ready().await;
-    let _agent = SimAgent::start(&cluster, "node01", vec![server.endpoint()], SMALL).await;
-    let f = Fixture::new(client, project).await;
-    assert_refused(f.create("first").await, ErrorKind::FailedPrecondition, "too old");
-    let cloned = f.client.clone_vm(&f.project, &f.web, &VmClone::new("copy")).await;
-    assert_refused(cloned, ErrorKind::FailedPrecondition, "too old");
 }

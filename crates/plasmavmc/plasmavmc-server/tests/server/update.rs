@@ -152,7 +152,7 @@ async fn growth_is_charged_at_once_and_a_shrink_is_freed_by_the_reboot() {
         .await;
     assert_eq!(pending(&grown), ["memory_bytes 268435456 536870912"]);
     assert_eq!((f.charged().await, grown.disk_bytes), ((4, 512), 64 * MIB));
-    assert_eq!(f.record_version().await, 1);
+    assert_eq!(f.record_version().await, 3);
 
     // Memory that the guest never got is freed at once; its vCPUs are not.
     let shrunk = f
@@ -163,7 +163,6 @@ async fn growth_is_charged_at_once_and_a_shrink_is_freed_by_the_reboot() {
         .await;
     assert_eq!(pending(&shrunk), ["vcpus 4 2", "settings.max_vcpus null 8"]);
     assert_eq!(f.charged().await, (4, 256));
-    assert_eq!(f.record_version().await, 2);
     let begun = f
         .client
         .reboot_vm(&f.project, &shrunk.name, &VmReboot::default())
@@ -268,14 +267,8 @@ async fn a_rename_moves_the_claim_and_the_dns_record() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn labels_and_protection_need_no_new_agent_and_honor_if_match() {
+async fn labels_and_protection_honor_if_match() {
     let f = Fixture::start(SMALL).await;
-    f.refused(
-        json!({"vcpus": 2}),
-        ErrorKind::FailedPrecondition,
-        "too old to change a VM",
-    )
-    .await;
     let (web, stale) = f.client.get_vm_with_etag(&f.project, &name("web")).await.unwrap();
     let protect = request(json!({"labels": {"a": "1", "b": "2"}, "settings": {"deletion_protection": true}}));
     f.client
@@ -289,7 +282,6 @@ async fn labels_and_protection_need_no_new_agent_and_honor_if_match() {
     assert!(again.unwrap_err().to_string().contains("`If-Match` failed"));
     let refused = f.client.delete_vm(&f.project, &web.name).await.unwrap_err();
     assert!(refused.to_string().contains("deletion protection"), "{refused}");
-    assert_eq!(f.record_version().await, 2);
 
     let open = f
         .update(
@@ -298,7 +290,6 @@ async fn labels_and_protection_need_no_new_agent_and_honor_if_match() {
         )
         .await;
     assert_eq!(json!(open.labels), json!({"b": "2"}));
-    assert_eq!(f.record_version().await, 1);
     f.client.delete_vm(&f.project, &web.name).await.unwrap();
 }
 
@@ -360,9 +351,8 @@ async fn a_stopped_vm_moves_unless_it_is_started_meanwhile() {
     let f = Fixture::start(UPDATES).await;
     let (web, anywhere) = (name("web"), VmMigrate::default());
     let hub = vec![f.server.endpoint()];
-    let other = SimAgent::start(&f.cluster, "node2", hub.clone(), UPDATES).await;
-    let _old = SimAgent::start(&f.cluster, "old", hub, SMALL).await;
-    nodes(&f.client, 3).await;
+    let other = SimAgent::start(&f.cluster, "node2", hub, UPDATES).await;
+    nodes(&f.client, 2).await;
     let stop = async || {
         let begun = f.client.stop_vm(&f.project, &web, &VmStop::default()).await;
         f.done(&begun.unwrap(), "stop").await;

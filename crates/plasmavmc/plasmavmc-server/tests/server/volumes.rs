@@ -251,7 +251,7 @@ async fn what_cannot_be_is_refused_and_says_why() {
         client.attach_volume(&project, &name("local"), "ghost").await,
     );
     say(
-        "old agent",
+        "no such storage",
         client.attach_volume(&project, &name("shared"), "old").await,
     );
     say(
@@ -306,7 +306,7 @@ async fn what_cannot_be_is_refused_and_says_why() {
         said = said.replace(&id, &shown);
     }
     expect_test::expect![[r#"
-        no node: FailedPrecondition: no reachable node has `local` storage; check `hearth node list`; older agents do not support volumes
+        no node: FailedPrecondition: no reachable node has `local` storage; check `hearth node list`
         size 0: InvalidArgument: invalid volume size of 0 bytes; use whole MiB from 1 MiB to 2 TiB
         odd size: InvalidArgument: invalid volume size of 1048577 bytes; use whole MiB from 1 MiB to 2 TiB
         3 TiB: InvalidArgument: invalid volume size of 3298534883328 bytes; use whole MiB from 1 MiB to 2 TiB
@@ -318,7 +318,7 @@ async fn what_cannot_be_is_refused_and_says_why() {
         node: FailedPrecondition: node `node9` cannot take a new volume now; check in `hearth node list` that the node exists, is ready and is not cordoned
         shared on a node: InvalidArgument: a shared volume cannot be placed on a node; omit the node, or use the class `local`
         no VM: NotFound: VM `ghost` not found in project `default`; list VMs with `hearth vm list`
-        old agent: FailedPrecondition: the agent of node node3 is too old for volumes; upgrade the agent; its guests keep running
+        no such storage: FailedPrecondition: node node3 has no `shared` storage; set `shared_dir` in that agent's configuration; see docs/guides/volumes.md
         not attached: FailedPrecondition: the volume is not attached to a VM
         twice: FailedPrecondition: the volume is already attached to this VM
         delete attached: FailedPrecondition: the volume is already attached to VM <a>; detach it first

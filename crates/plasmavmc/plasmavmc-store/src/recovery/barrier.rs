@@ -35,11 +35,7 @@ pub struct ClusterRecord {
     unheard: BTreeSet<Name>,
 }
 
-impl Record for ClusterRecord {
-    fn version(&self) -> u32 {
-        self.version
-    }
-}
+impl Record for ClusterRecord {}
 
 impl Store {
     /// The record for the current Chainfire cluster, written if this is the first look since a restore. `heard` has just connected.

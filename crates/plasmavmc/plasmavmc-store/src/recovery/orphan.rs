@@ -13,7 +13,9 @@ use super::spec::created_at_ms;
 use crate::bridge::NO_PROJECT;
 use crate::node::no_claims;
 use crate::port_claims::Claims;
-use crate::records::{AllocRecord, ClaimRecord, NumberRecord, Record, VERSION, VmRecord};
+use crate::records::{
+    AllocRecord, ClaimRecord, NumberRecord, Record, VERSION, VmRecord, base_version, newest_version,
+};
 use crate::requests::WriteSet;
 use crate::security::claim_address;
 use crate::time::rfc3339;
@@ -34,6 +36,11 @@ pub fn volume_key(id: VolumeId) -> String {
 /// A VM that a node has and no project does.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct OrphanVm {
+    #[serde(
+        skip_deserializing,
+        default = "base_version",
+        serialize_with = "newest_version"
+    )]
     pub version: u32,
     /// As far as its node knows it.
     pub vm: VmRecord,
@@ -55,21 +62,9 @@ pub struct OrphanVolume {
     pub epoch: u64,
 }
 
-impl Record for OrphanVm {
-    fn version(&self) -> u32 {
-        if self.vm.nics.is_default() {
-            self.version
-        } else {
-            self.vm.required_version()
-        }
-    }
-}
+impl Record for OrphanVm {}
 
-impl Record for OrphanVolume {
-    fn version(&self) -> u32 {
-        self.version
-    }
-}
+impl Record for OrphanVolume {}
 
 impl OrphanVm {
     pub fn has_volume(&self, id: VolumeId) -> bool {

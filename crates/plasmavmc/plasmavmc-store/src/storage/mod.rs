@@ -67,11 +67,7 @@ pub struct TaskRecord {
     pub task: Task,
 }
 
-impl Record for TaskRecord {
-    fn version(&self) -> u32 {
-        self.version
-    }
-}
+impl Record for TaskRecord {}
 
 fn put(node: &str, id: &str, task: Task) -> Result<Op, StoreError> {
     encode(

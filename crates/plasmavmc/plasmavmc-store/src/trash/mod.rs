@@ -14,7 +14,7 @@ use chainfire_client::{Compare, Op, Txn};
 use hearth_service::error::ApiError;
 use hearth_types::{Name, ProjectId};
 use iam_client::projects::ResourceKind;
-use plasmavmc_client::trash::{EntryName, FEATURE, TrashItem, TrashReason};
+use plasmavmc_client::trash::{EntryName, TrashItem, TrashReason};
 use plasmavmc_client::types::OrphanKind;
 use plasmavmc_core::StorageClass;
 use serde::{Deserialize, Serialize};
@@ -64,11 +64,7 @@ pub struct TrashRecord {
     parts: Vec<Part>,
 }
 
-impl Record for TrashRecord {
-    fn version(&self) -> u32 {
-        self.version
-    }
-}
+impl Record for TrashRecord {}
 
 fn key(project: ProjectId, id: Uuid) -> String {
     format!("{PREFIX}{project}/{id}")
@@ -241,21 +237,11 @@ impl Store {
         .map_err(|error| error.hint("make room with `hearth trash purge`, or delete with `--purge`"))
     }
 
-    async fn has_trash(&self, node: &Name) -> Result<bool, StoreError> {
-        Ok(self
-            .node(node)
-            .await?
-            .is_some_and(|node| node.info.value.features.contains(FEATURE)))
-    }
-
     /// The write that records a deleted VM with its own root volume, unless its data was destroyed.
     pub(crate) async fn trashing_vm(&self, vm: &VmRecord) -> Result<Option<Op>, StoreError> {
         let Some(id) = vm.disks.trash_item else {
             return Ok(None);
         };
-        if !self.has_trash(&vm.placed.node).await? {
-            return Ok(None);
-        }
         let mut item = TrashRecord::new(id, vm.project_id, TrashReason::Deleted);
         item.add_vm(vm, &vm.placed.node);
         for own in vm.volumes.iter().filter(|volume| volume.own) {
@@ -270,12 +256,9 @@ impl Store {
     pub(crate) async fn trashing_volume(&self, record: &VolumeRecord) -> Result<WriteSet, StoreError> {
         let (volume, mut change) = (&record.volume, WriteSet::default());
         let id = volume.trash_item.as_ref().and_then(|id| id.parse().ok());
-        let Some((id, node)) = id.zip(volume.keeper().and_then(|node| node.parse::<Name>().ok())) else {
+        let Some(id) = id.filter(|_| volume.keeper().is_some()) else {
             return Ok(change);
         };
-        if !self.has_trash(&node).await? {
-            return Ok(change);
-        }
         change.writes.push(Op::put(SYNC_SIGNAL, ""));
         // A VM's own root volume is part of that VM's item.
         if volume.made && self.trash_item(record.project_id, id).await?.is_none() {

@@ -244,13 +244,7 @@ impl Plan<'_> {
 
     /// Has a node restore a detached volume.
     async fn give_to_node(&self, record: &mut VolumeRecord) -> Result<(), ApiError> {
-        let mut nodes = self.store.nodes().await?;
-        nodes.retain(|node| {
-            node.info
-                .value
-                .features
-                .contains(plasmavmc_client::trash::FEATURE)
-        });
+        let nodes = self.store.nodes().await?;
         let no_node = || {
             refused(
                 format!("no reachable node has `{}` storage", record.volume.class.as_str()),

@@ -26,6 +26,7 @@ use crate::{App, Scope};
 use hearth_service::error::{ApiError, ErrorKind};
 use iam_client::OpContext;
 use plasmavmc_core::admission::{Activity, Verdict};
+use plasmavmc_store::node::unsupported_agent_message;
 use plasmavmc_store::requests::WriteSet;
 use plasmavmc_store::time::now_ms;
 use serde::de::DeserializeOwned;
@@ -79,6 +80,7 @@ async fn submit(
             let stored = once.keep(&planned.response, present.guards()).await?;
             return Ok(stored.then_some(planned.response));
         };
+        refuse_unsupported_agent(scope, &present).await?;
         let mut admission = Admission::decide(store, &present, &earlier, planned.activity).await?;
         admission.wait_for_move(&present);
         admission.check(Verdict::Refuse, ErrorKind::FailedPrecondition)?;
@@ -115,6 +117,24 @@ async fn submit(
         Ok(committed.then_some(response))
     })
     .await
+}
+
+/// During a live upgrade from an unsupported release, a server of that release would pass the change on, and its agent
+/// would ignore parts of it, or destroy a disk that belongs in the trash.
+async fn refuse_unsupported_agent(scope: &Scope<'_>, subject: &Subject) -> Result<(), ApiError> {
+    let of_vm = subject.vm.as_ref().map(|vm| vm.record.value.placed.node.clone());
+    let of_volume = || subject.volume.as_ref()?.value.volume.holder_node()?.parse().ok();
+    let Some(name) = of_vm.or_else(of_volume) else {
+        return Ok(());
+    };
+    let node = scope.store.node(&name).await?;
+    if node.is_some_and(|node| node.alive && !node.takes_work()) {
+        return Err(ApiError::new(
+            ErrorKind::FailedPrecondition,
+            unsupported_agent_message(&name),
+        ));
+    }
+    Ok(())
 }
 
 /// Commits an admitted change together with `extra`. False: plan again.

@@ -40,13 +40,7 @@ pub struct Draft {
 }
 
 fn value<T: std::str::FromStr<Err = NicValueError>>(text: &str) -> Result<T, ApiError> {
-    text.parse().map_err(|error: NicValueError| {
-        let text = error.to_string();
-        match text.rsplit_once("; ") {
-            Some((what, hint)) => invalid(what).hint(hint),
-            None => invalid(text),
-        }
-    })
+    text.parse().map_err(|error| crate::create::refused(&error))
 }
 
 /// `None` for 0.

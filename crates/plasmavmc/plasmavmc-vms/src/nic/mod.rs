@@ -193,7 +193,7 @@ pub async fn check_node(scope: &Scope<'_>, vm: &VmRecord, port: &Port) -> Result
         let features = node.map(|node| node.view().features).unwrap_or_default();
         if let Some(missing) = needed.iter().find(|feature| !features.contains(*feature)) {
             let hint = if missing == FEATURE {
-                "it needs routed networking and an agent as new as this server; `hearth node list` shows both"
+                "it needs routed networking; `hearth node list` shows each node's mode"
             } else {
                 "move the VM to a node that has it with `hearth vm migrate`"
             };

@@ -16,7 +16,7 @@ use hearth_service::error::{ApiError, ErrorKind};
 use iam_client::OpContext;
 use plasmavmc_client::vm_transfer::{VmImport, VmImportQuery};
 use plasmavmc_core::{Desired, OperationKind, Phase};
-use plasmavmc_hub::transfer::{self, Item};
+use plasmavmc_hub::transfer::Item;
 use plasmavmc_image::vm::Description;
 use plasmavmc_store::activity::Hold;
 use plasmavmc_store::disks::rewriting;
@@ -125,7 +125,6 @@ async fn create_held(job: &Job, ctx: &OpContext, plan: &Plan) -> Result<Job, Api
         })
     };
     let extension = Extension {
-        features: [transfer::FEATURE.to_owned()].into(),
         identity: Some(&plan.identity),
         complete: Some(&complete),
         ..Extension::default()

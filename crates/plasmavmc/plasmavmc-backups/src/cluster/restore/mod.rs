@@ -70,17 +70,9 @@ enum Work {
     },
 }
 
-impl Record for RestoreRecord {
-    fn version(&self) -> u32 {
-        self.version
-    }
-}
+impl Record for RestoreRecord {}
 
-impl Record for ItemRecord {
-    fn version(&self) -> u32 {
-        self.version
-    }
-}
+impl Record for ItemRecord {}
 
 fn item_key(id: Uuid) -> String {
     format!("{ITEMS}{id}")
