@@ -8,10 +8,9 @@ use std::{
 };
 
 use test_env::wait;
-use testkit::process::Process;
 
 use crate::common;
-use crate::common::{Bed, Pki, Proxy, Running, dig_until, installed, skip};
+use crate::common::{Bed, Proxy, Running, dig_until, installed, skip};
 
 /// Time in which a change must be visible, by docs/benchmarks.md.
 const VISIBLE: Duration = Duration::from_millis(100);
@@ -259,42 +258,13 @@ async fn all_servers_come_to_the_same_serial() {
     second.stop().await;
 }
 
-/// Starts Debian's etcd with the cluster's certificates.
-fn start_etcd(pki: &Pki, port: u16) -> Process {
-    let tls = pki.issue("service/chainfire");
-    let client = format!("https://127.0.0.1:{port}");
-    let peer = format!("http://{}", test_cluster::free_address());
-    let mut etcd = Command::new("etcd");
-    etcd.current_dir(pki.folder.path());
-    etcd.args([
-        "--listen-client-urls",
-        &client,
-        "--advertise-client-urls",
-        &client,
-    ]);
-    etcd.args(["--listen-peer-urls", &peer, "--client-cert-auth"]);
-    etcd.arg("--cert-file").arg(tls.cert);
-    etcd.arg("--key-file").arg(tls.key);
-    etcd.arg("--trusted-ca-file").arg(tls.ca);
-    Process::spawn("etcd", etcd, &pki.folder.path().join("etcd.log")).unwrap()
-}
-
-/// Runs on etcd 3.4, because its last step fails on Chainfire: a watch that starts after the newest revision gets no progress
-/// response there, and FlashDNS takes that for an outage.
 #[tokio::test(flavor = "multi_thread")]
 async fn after_an_outage_with_compaction_the_state_is_right_again() {
-    if !installed("etcd") {
-        return skip("etcd is not installed (apt install etcd-server)");
-    }
-    let Some(mut bed) = Bed::new() else { return };
-    bed.chainfire.kill_all();
-    let port = common::free_port();
-    let _etcd = start_etcd(&bed.pki, port);
-    bed.store = bed.pki.client([format!("127.0.0.1:{port}")], "operator/root");
+    let Some(bed) = Bed::new() else { return };
     bed.ready().await;
     let stays = bed.publish("stays", &["10.77.0.1"]).await;
     let goes = bed.publish("goes", &["10.77.0.2"]).await;
-    let proxy = Proxy::start(port).await;
+    let proxy = Proxy::start(bed.chainfire.all[0].client_port()).await;
     let server = bed
         .serve_config(&bed.config_via(bed.data.path().to_owned(), proxy.port), None)
         .await;

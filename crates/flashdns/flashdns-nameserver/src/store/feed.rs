@@ -25,7 +25,7 @@ use crate::config::Zones;
 use crate::store::{
     entries::{Entries, Entry},
     record::{SERIAL_KEY, SERVED_KEY, SETTLE_KEY},
-    replay::{Order, is_listed, rewind},
+    replay::{self, Order, is_listed, rewind},
     state::Source,
     state_task::Event,
 };
@@ -79,6 +79,8 @@ async fn forever(client: &Client, events: &mpsc::Sender<Event>) {
 /// One source as it is watched.
 struct SourceWatch {
     watcher: Watcher,
+    /// Only changes after this revision are passed on.
+    base: i64,
     /// Every change up to this revision was heard.
     known: i64,
     /// When it last said something.
@@ -89,10 +91,12 @@ struct SourceWatch {
 
 impl SourceWatch {
     fn new(client: &Client, source: Source, base: i64) -> Self {
-        let options = WatchOptions::prefix(source.prefix()).from_revision(base + 1);
+        // Not from `base + 1`: a watch of a future revision gets no progress responses, so a quiet store would look lost.
+        let options = WatchOptions::prefix(source.prefix()).from_revision(base);
         let now = Instant::now();
         Self {
             watcher: client.watch_with(options.with_prev()),
+            base,
             known: base,
             heard: now,
             asked: (now, 0),
@@ -143,8 +147,9 @@ async fn hear(
     };
     line.heard = Instant::now();
     match update {
-        WatchUpdate::Events { revision, events } => {
+        WatchUpdate::Events { revision, mut events } => {
             line.known = line.known.max(revision);
+            events.retain(|event| replay::revision(event) > line.base);
             Ok(WatchResult::Events(events))
         }
         WatchUpdate::Progress { revision } => {
