@@ -151,3 +151,15 @@ fn a_write_keeps_the_unknown_parts_of_its_own_resource() {
     read(&json!(read(&later())));
     assert_eq!(decoder.complete("PUT", "/things/a", &bytes(&config)), None);
 }
+
+#[test]
+fn an_object_with_another_protocol_gets_no_unknown_fields_back() {
+    let known = json!({"protocol": "http", "port": 80});
+    let sent = json!({"protocol": "http", "port": 80, "later": 1});
+    let mut changed = json!({"protocol": "http", "port": 81});
+    restore(&mut changed, &known, &sent);
+    assert_eq!(changed["later"], 1);
+    let mut replaced = json!({"protocol": "tcp", "port": 80});
+    restore(&mut replaced, &known, &sent);
+    assert_eq!(replaced, json!({"protocol": "tcp", "port": 80}));
+}

@@ -132,10 +132,14 @@ impl Reads {
 /// A three-way merge: `current` began as `known`, which is what this version understood of `sent`. Wherever `current`
 /// is unchanged, it gets back what was sent.
 ///
-/// Items of arrays have no identity, so a changed item counts as a new one and gets nothing back.
+/// Items of arrays have no identity, so a changed item counts as a new one and gets nothing back. So does an object
+/// with another protocol, such as a replaced health check.
 pub fn restore(current: &mut Value, known: &Value, sent: &Value) {
     match (current, known, sent) {
         (Value::Object(current), Value::Object(known), Value::Object(sent)) => {
+            if current.get("protocol") != known.get("protocol") {
+                return;
+            }
             for (name, sent) in sent {
                 match (current.get_mut(name), known.get(name)) {
                     (Some(current), Some(known)) => restore(current, known, sent),
