@@ -17,6 +17,7 @@ mod bridges;
 mod contents;
 mod conventions;
 mod crash;
+mod data_guards;
 mod devices;
 mod dns_relay;
 mod dry_run;

@@ -1,0 +1,404 @@
+//! A change that was decided on a record fails if that record changes before the commit.
+
+use chainfire_client::Op;
+use plasmavmc_client::guard;
+use plasmavmc_core::StorageClass;
+use plasmavmc_store::disks::rewriting;
+use plasmavmc_store::failover::Move;
+use plasmavmc_store::migration::Departure;
+use plasmavmc_store::records::{ImageRecord, MigrationRecord};
+use plasmavmc_store::recovery::orphan::{creating, forgetting};
+use plasmavmc_store::requests::WriteSet;
+use plasmavmc_store::trash::State;
+use plasmavmc_store::volume::{Born, VolumeChange};
+use plasmavmc_store::{Stored, keys};
+use serde_json::json;
+
+use super::{IMAGE, LEADER, PROJECT, Records, VM, VOLUME, healthy, leader, lost, record, trash_item};
+use crate::harness::name;
+
+/// What another server does between a read and the commit.
+#[derive(Debug)]
+enum Race {
+    /// Writes the key with its value, or creates it.
+    Write(String),
+    Delete(String),
+}
+
+fn vm_changes() -> Race {
+    Race::Write(keys::vm(PROJECT, VM))
+}
+
+fn volume_changes() -> Race {
+    Race::Write(keys::volume(PROJECT, VOLUME))
+}
+
+fn leader_changes() -> Race {
+    Race::Delete(LEADER.to_owned())
+}
+
+fn lost_node_returns() -> Vec<Race> {
+    vec![
+        Race::Write(keys::session(&lost())),
+        Race::Write(guard::lease_key(lost().as_str())),
+    ]
+}
+
+fn target_changes() -> Vec<Race> {
+    vec![
+        Race::Delete(keys::session(&healthy())),
+        Race::Delete(guard::lease_key(healthy().as_str())),
+        Race::Write(keys::node_info(&healthy())),
+        Race::Write(keys::node_alloc(&healthy())),
+    ]
+}
+
+fn image(image_name: &str) -> ImageRecord {
+    let base = json!({
+        "version": 1, "id": IMAGE, "format": "raw", "sha256": "00", "size_bytes": 1, "virtual_size_bytes": 1, "created_at_ms": 0,
+    });
+    record(base, &json!({"name": image_name}))
+}
+
+pub(super) fn migration() -> MigrationRecord {
+    let base = json!({
+        "to": healthy(), "operation": uuid::Uuid::nil(),
+        "way": {"to": healthy(), "epoch": 4, "address": "192.0.2.7:4000", "begun_at_ms": 0},
+    });
+    record(base, &json!({}))
+}
+
+impl Records {
+    /// Checks that `commit` fails after each race, and succeeds without one. `read` starts from a VM with a shared volume.
+    async fn check_races<T>(
+        &self,
+        what: &str,
+        races: &[Race],
+        read: impl AsyncFn() -> T,
+        commit: impl AsyncFn(T) -> bool,
+    ) {
+        for race in races.iter().map(Some).chain([None]) {
+            self.reset().await;
+            self.put_vm_with_volume(StorageClass::Shared, &json!({})).await;
+            let basis = read().await;
+            match race {
+                Some(Race::Write(key)) => {
+                    let found = self.store.client().get(key).await.unwrap();
+                    let value = found.map_or_else(|| b"{}".to_vec(), |found| found.value.to_vec());
+                    self.write(vec![Op::put(key, value)]).await;
+                }
+                Some(Race::Delete(key)) => self.write(vec![Op::delete(key)]).await,
+                None => {}
+            }
+            assert_eq!(commit(basis).await, race.is_none(), "{what}, after {race:?}");
+        }
+    }
+
+    async fn check_write_set(&self, what: &str, races: &[Race], plan: impl AsyncFn() -> WriteSet) {
+        self.check_races(what, races, plan, async |change| self.commit(change).await)
+            .await;
+    }
+
+    async fn guard_revision(&self) -> i64 {
+        self.store.guards().await.unwrap()[&lost()]
+            .record
+            .unwrap()
+            .revision
+    }
+
+    async fn stored_image(&self) -> Stored<ImageRecord> {
+        assert!(
+            self.store
+                .create_image(&image("tiny"), WriteSet::default())
+                .await
+                .unwrap()
+        );
+        self.store.get(&image("tiny").key()).await.unwrap().unwrap()
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_vm_changes_its_node_only_if_nothing_has_changed_since_the_decision() {
+    let records = Records::start().await;
+    let store = &records.store;
+
+    let mut races = lost_node_returns();
+    races.extend([Race::Write(guard::record_key(lost().as_str())), leader_changes()]);
+    let fence = async |revision| store.fence(&lost(), revision, 0, &leader()).await.unwrap();
+    records
+        .check_races("fencing", &races, async || records.guard_revision().await, fence)
+        .await;
+
+    races.extend(target_changes());
+    races.push(vm_changes());
+    let read = async || {
+        (
+            records.vm().await,
+            records.node(&healthy()).await,
+            records.guard_revision().await,
+        )
+    };
+    records
+        .check_races("an HA restart", &races, read, async |(vm, to, fence)| {
+            let restart = Move {
+                vm: &vm,
+                fence,
+                to: &to,
+                alloc: &to.alloc.value,
+                devices: WriteSet::default(),
+                leader: &leader(),
+            };
+            store.move_vm(&restart).await.unwrap()
+        })
+        .await;
+
+    let races = [volume_changes(), Race::Write(keys::node_alloc(&lost()))];
+    records
+        .check_write_set("a failover", &races, async || {
+            let to = records.node(&healthy()).await;
+            let planned = store
+                .failing_over(&records.vm().await, &to, &to.alloc.value, None)
+                .await;
+            planned.unwrap().unwrap().1
+        })
+        .await;
+
+    let mut races = target_changes();
+    races.push(vm_changes());
+    records
+        .check_write_set("a migration", &races, async || {
+            let vm = records.vm().await;
+            let to = records.node(&healthy()).await;
+            let basis = store.basis(PROJECT, []).await.unwrap();
+            let departure = Departure {
+                vm: &vm,
+                after: &vm.value,
+                to: &to,
+                alloc: &to.alloc.value,
+                basis: &basis,
+            };
+            departure.write_set(&migration()).unwrap()
+        })
+        .await;
+
+    let read = async || {
+        records
+            .put_vm(&super::vm(&json!({"migration": migration()})))
+            .await;
+        records.vm().await
+    };
+    let give_up = async |vm| {
+        store
+            .give_up_migration(&vm, "a test", Some(leader()), 0)
+            .await
+            .unwrap()
+    };
+    records
+        .check_races(
+            "aborting a migration",
+            &[vm_changes(), leader_changes()],
+            read,
+            give_up,
+        )
+        .await;
+
+    let races = [
+        keys::session(&lost()),
+        keys::node_info(&lost()),
+        keys::node_alloc(&lost()),
+    ]
+    .map(Race::Write);
+    let delete = async |node| store.delete_node(&node, WriteSet::default()).await.unwrap();
+    records
+        .check_races(
+            "deleting a node",
+            &races,
+            async || records.node(&lost()).await,
+            delete,
+        )
+        .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn no_change_to_a_disk_overwrites_a_concurrent_one() {
+    let records = Records::start().await;
+    let store = &records.store;
+
+    records
+        .check_write_set("changing a VM", &[vm_changes()], async || {
+            let vm = records.vm().await;
+            rewriting(&vm, &vm.value).unwrap()
+        })
+        .await;
+
+    let races = [
+        vm_changes(),
+        volume_changes(),
+        Race::Write(keys::quota(PROJECT)),
+        Race::Write(keys::node_alloc(&lost())),
+    ];
+    records
+        .check_write_set("changing a volume", &races, async || {
+            let vm = records.vm().await;
+            let volume = records.volume().await;
+            let node = records.node(&lost()).await;
+            let quota = store.basis(PROJECT, []).await.unwrap().quota;
+            let change = VolumeChange {
+                before: Some(&volume),
+                after: Some(&volume.value),
+                vm: Some((&vm, &vm.value)),
+                quota: Some((&quota, quota.value.used)),
+                alloc: Some((&node.name, &node.alloc, &node.alloc.value)),
+                write_set: WriteSet::default(),
+            };
+            change.into_write_set().unwrap()
+        })
+        .await;
+
+    records
+        .check_write_set("rewriting a volume", &[volume_changes()], async || {
+            let volume = records.volume().await;
+            Born {
+                before: Some(&volume),
+                after: &volume.value,
+            }
+            .write_set()
+            .unwrap()
+        })
+        .await;
+
+    let races = [
+        volume_changes(),
+        Race::Write(format!("/plasmavmc/v1/volumenames/{PROJECT}/data")),
+    ];
+    for is_with_vm in [true, false] {
+        records
+            .check_write_set("creating a volume", &races, async || {
+                records
+                    .write(vec![Op::delete(keys::volume(PROJECT, VOLUME))])
+                    .await;
+                let after = &super::volume(StorageClass::Shared);
+                if is_with_vm {
+                    return Born { before: None, after }.write_set().unwrap();
+                }
+                let change = VolumeChange {
+                    before: None,
+                    after: Some(after),
+                    vm: None,
+                    quota: None,
+                    alloc: None,
+                    write_set: WriteSet::default(),
+                };
+                change.into_write_set().unwrap()
+            })
+            .await;
+    }
+
+    records
+        .check_write_set(
+            "relying on a volume's lack of protection",
+            &[volume_changes()],
+            async || {
+                let vm = records.vm().await.value;
+                plasmavmc_vms::protection::check_volumes_of(store, &vm, |_| true)
+                    .await
+                    .unwrap()
+            },
+        )
+        .await;
+
+    let item = trash_item(&json!({}));
+    let races = [
+        Race::Write(format!("/plasmavmc/v1/trash/{PROJECT}/{}", item.id)),
+        vm_changes(),
+    ];
+    records
+        .check_write_set("purging a VM with its snapshots' records", &races, async || {
+            records
+                .write(vec![item.put().unwrap(), Op::delete(keys::vm(PROJECT, VM))])
+                .await;
+            let stored = store.trash_item(PROJECT, item.id).await.unwrap().unwrap();
+            store.setting_trash_state(&stored, State::Purging).await.unwrap()
+        })
+        .await;
+
+    records
+        .check_write_set("forgetting a record", &[vm_changes()], async || {
+            forgetting(&keys::vm(PROJECT, VM), records.vm().await.revision)
+        })
+        .await;
+    let key = "/plasmavmc/new";
+    records
+        .check_write_set("creating a record", &[Race::Write(key.to_owned())], async || {
+            creating(key, &item).unwrap()
+        })
+        .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn no_change_to_an_image_overwrites_a_concurrent_one() {
+    let records = Records::start().await;
+    let store = &records.store;
+    let image_changes = || Race::Write(image("tiny").key());
+    let name_is_taken = |project, taken| Race::Write(keys::image_name(project, &name(taken)));
+    let read = async || records.stored_image().await;
+
+    let create = async |()| {
+        store
+            .create_image(&image("tiny"), WriteSet::default())
+            .await
+            .unwrap()
+    };
+    records
+        .check_races(
+            "creating",
+            &[image_changes(), name_is_taken(None, "tiny")],
+            async || (),
+            create,
+        )
+        .await;
+
+    let mark = async |stored| store.mark_image(&stored, true).await.unwrap().is_some();
+    records
+        .check_races("marking", &[image_changes()], read, mark)
+        .await;
+
+    let remove = async |stored| store.remove_image(&stored, WriteSet::default()).await.unwrap();
+    records
+        .check_races("removing", &[image_changes()], read, remove)
+        .await;
+
+    let rename = async |stored| {
+        store
+            .rename_image(&stored, &image("new"), WriteSet::default())
+            .await
+            .unwrap()
+    };
+    records
+        .check_races(
+            "renaming",
+            &[image_changes(), name_is_taken(None, "new")],
+            read,
+            rename,
+        )
+        .await;
+
+    let private = ImageRecord {
+        project: Some(PROJECT),
+        ..image("tiny")
+    };
+    let unpublish = async |stored| {
+        store
+            .move_image(&stored, &private, WriteSet::default())
+            .await
+            .unwrap()
+    };
+    records
+        .check_races(
+            "unpublishing",
+            &[image_changes(), name_is_taken(Some(PROJECT), "tiny")],
+            read,
+            unpublish,
+        )
+        .await;
+}

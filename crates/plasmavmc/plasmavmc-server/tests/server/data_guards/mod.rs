@@ -1,0 +1,180 @@
+//! The checks that keep the store from losing a disk, one at a time. No server runs: the tests write records and call the store.
+
+mod compares;
+mod copies;
+mod trash;
+
+use hearth_service::fail_points::FailPoints;
+use hearth_types::{ImageId, Name, ProjectId, VmId, VolumeId};
+use plasmavmc_client::guard;
+use plasmavmc_core::{StorageClass, Volume};
+use plasmavmc_store::node::{NodeSnapshot, no_claims};
+use plasmavmc_store::records::{Record, VmRecord, VolumeRecord};
+use plasmavmc_store::requests::WriteSet;
+use plasmavmc_store::trash::TrashRecord;
+use plasmavmc_store::{Store, Stored, encode, keys, power};
+use serde::de::DeserializeOwned;
+use serde_json::{Value, json};
+use uuid::Uuid;
+
+use crate::harness::{Cluster, name};
+
+const PROJECT: ProjectId = ProjectId::from_uuid(Uuid::from_u128(1));
+const VM: VmId = VmId::from_uuid(Uuid::from_u128(2));
+const VOLUME: VolumeId = VolumeId::from_uuid(Uuid::from_u128(3));
+const IMAGE: ImageId = ImageId::from_uuid(Uuid::from_u128(4));
+const LEADER: &str = "/plasmavmc/test-leader";
+const MIB: u64 = 1 << 20;
+
+/// The node that has the VM. It has lost its session and its lease.
+fn lost() -> Name {
+    name("lost")
+}
+
+/// A node with a session and a lease.
+fn healthy() -> Name {
+    name("healthy")
+}
+
+fn leader() -> chainfire_client::Compare {
+    chainfire_client::Compare::exists(LEADER)
+}
+
+/// Deserializes `base` with the fields of `changes`.
+fn record<T: DeserializeOwned>(mut base: Value, changes: &Value) -> T {
+    for (field, value) in changes.as_object().unwrap() {
+        base[field] = value.clone();
+    }
+    serde_json::from_value(base).unwrap()
+}
+
+/// A highly available VM on the lost node, with a local root disk.
+fn vm(changes: &Value) -> VmRecord {
+    let base = json!({
+        "id": VM, "project_id": PROJECT, "project": "default", "name": "web", "labels": {}, "ssh_keys": [], "user_data": "",
+        "image": {"id": IMAGE, "name": "tiny", "sha256": "00", "size_bytes": 1, "format": "raw"},
+        "resources": {"vcpus": 1, "memory_bytes": MIB, "disk_bytes": MIB}, "hypervisor": "kvm", "ha": true,
+        "desired": "running", "forced": false, "stop_timeout_s": 1, "generation": 5, "created_at_ms": 0,
+        "placed": {"node": lost(), "epoch": 3, "network_mode": "routed", "address": "10.77.0.2"},
+    });
+    record(base, changes)
+}
+
+/// A finished volume without a holder. A local one is on the lost node.
+fn volume(class: StorageClass) -> VolumeRecord {
+    let mut state = Volume::new(class, lost().as_str(), MIB).freed();
+    state.made = true;
+    state.seen_bytes = MIB;
+    let base = json!({
+        "version": 1, "id": VOLUME, "project_id": PROJECT, "project": "default", "name": "data", "created_at_ms": 0,
+    });
+    record(base, &json!({"volume": state}))
+}
+
+fn attached_volume(class: StorageClass) -> VolumeRecord {
+    let mut record = volume(class);
+    record.volume = record.volume.attach(VM, lost().as_str()).unwrap();
+    record
+}
+
+/// The VM's root disk in the trash of the lost node, since 1970.
+fn trash_item(changes: &Value) -> TrashRecord {
+    let base = json!({
+        "version": 1, "id": Uuid::from_u128(5), "project_id": PROJECT, "reason": "deleted", "state": "kept",
+        "created_at_ms": 0, "vm": vm(&json!({})), "volumes": [],
+        "parts": [{"disk": VM.as_uuid(), "class": "local", "node": lost(), "used_bytes": 0}],
+    });
+    record(base, changes)
+}
+
+struct Records {
+    store: Store,
+    _cluster: Cluster,
+}
+
+impl Records {
+    async fn start() -> Self {
+        let cluster = Cluster::start().await;
+        let store = Store::new(cluster.store.clone(), FailPoints::here(), cluster.tasks.clone());
+        Self {
+            store,
+            _cluster: cluster,
+        }
+    }
+
+    /// Leaves only the two nodes and the leader's key.
+    async fn reset(&self) {
+        self.write(vec![chainfire_client::Op::delete_prefix("/plasmavmc/")])
+            .await;
+        self.store.cluster(None).await.unwrap();
+        let mut keys_and_values = vec![
+            (LEADER.to_owned(), json!({})),
+            (keys::session(&healthy()), json!({})),
+            (guard::lease_key(healthy().as_str()), json!({})),
+        ];
+        for node in [lost(), healthy()] {
+            let info = json!({
+                "version": 1, "capacity": {"vcpus": 8, "memory_bytes": 64 * MIB, "disk_bytes": 64 * MIB}, "labels": {},
+                "network_mode": "routed", "accelerator": "tcg", "accelerator_reason": "", "agent_version": "", "boot_id": "",
+                "schedulable": true, "features": ["trash", "volumes"], "storage_classes": ["local", "shared"],
+            });
+            let guard_record = json!({"version": 1, "node": node, "boot_id": "", "incarnation": ""});
+            keys_and_values.push((keys::node_info(&node), info));
+            keys_and_values.push((keys::node_alloc(&node), json!(no_claims())));
+            keys_and_values.push((guard::record_key(node.as_str()), guard_record));
+        }
+        let puts = keys_and_values
+            .iter()
+            .map(|(key, value)| chainfire_client::Op::put(key, value.to_string()));
+        self.write(puts.collect()).await;
+    }
+
+    async fn write(&self, writes: Vec<chainfire_client::Op>) {
+        assert!(
+            self.commit(WriteSet {
+                guards: Vec::new(),
+                writes
+            })
+            .await
+        );
+    }
+
+    async fn commit(&self, change: WriteSet) -> bool {
+        self.store.commit("a test", change).await.unwrap()
+    }
+
+    async fn put(&self, key: &str, record: &impl Record) {
+        self.write(vec![encode(key, record).unwrap()]).await;
+    }
+
+    async fn put_vm(&self, vm: &VmRecord) {
+        self.put(&keys::vm(PROJECT, VM), vm).await;
+        self.put(&keys::assign(&vm.placed.node, VM), &power::assignment_of(vm))
+            .await;
+    }
+
+    async fn put_volume(&self, volume: &VolumeRecord) {
+        self.put(&keys::volume(PROJECT, VOLUME), volume).await;
+    }
+
+    /// Stores the VM with `changes` and an attached volume.
+    async fn put_vm_with_volume(&self, class: StorageClass, changes: &Value) {
+        let volume = attached_volume(class);
+        let mut vm = vm(changes);
+        vm.volumes.push(volume.of_vm(1, false));
+        self.put_vm(&vm).await;
+        self.put_volume(&volume).await;
+    }
+
+    async fn vm(&self) -> Stored<VmRecord> {
+        self.store.get(&keys::vm(PROJECT, VM)).await.unwrap().unwrap()
+    }
+
+    async fn volume(&self) -> Stored<VolumeRecord> {
+        self.store.volume(PROJECT, VOLUME).await.unwrap().unwrap()
+    }
+
+    async fn node(&self, name: &Name) -> NodeSnapshot {
+        self.store.node(name).await.unwrap().unwrap()
+    }
+}
