@@ -33,6 +33,8 @@ mod app;
 mod bmc;
 mod config;
 mod evacuate;
+#[cfg(test)]
+mod guard_tests;
 mod http;
 mod join;
 mod metal;

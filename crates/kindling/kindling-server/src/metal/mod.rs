@@ -4,6 +4,8 @@
 //! Whom a machine is, is known by its MAC address, which anybody on its link can claim. So the machine makes a secret when
 //! it starts, and what is approved goes to whoever shows the same secret again.
 
+#[cfg(test)]
+mod guard_tests;
 pub(crate) mod http;
 pub(crate) mod netboot;
 mod record;

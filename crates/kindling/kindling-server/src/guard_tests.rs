@@ -1,0 +1,92 @@
+//! Each check that keeps a machine's record or a release from being overwritten by something stale or damaged.
+
+use kindling_client::release::Release;
+use serde_json::json;
+use sha2::{Digest, Sha256};
+
+use crate::record::{MachineRecord, VERSION};
+use crate::release::store_release;
+use crate::restored::remove_lost_machines;
+use crate::store::Store;
+
+fn admitted(machine: &str) -> MachineRecord {
+    let stage = json!({"admitted": {"keys": "", "address": "192.0.2.1"}});
+    serde_json::from_value(json!({"v": VERSION, "machine": machine, "stage": stage})).unwrap()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_machines_record_changes_only_from_what_was_read_and_never_comes_back() {
+    let chainfire = access_test::Chainfire::start().await;
+    let store = Store::new(&chainfire.client("service/kindling"));
+    let node = "node02".parse().unwrap();
+    let record = admitted("node02-1");
+    assert!(store.put(&node, 0, &record).await.unwrap());
+    assert!(!store.put(&node, 0, &record).await.unwrap());
+    let stale = store.machine(&node).await.unwrap().unwrap();
+    assert!(store.put(&node, stale.revision, &record).await.unwrap());
+    assert!(!store.remove(&node, &stale).await.unwrap());
+    assert!(
+        store
+            .remove(&node, &store.machine(&node).await.unwrap().unwrap())
+            .await
+            .unwrap()
+    );
+    assert!(
+        !store.put(&node, 0, &record).await.unwrap(),
+        "the machine was removed"
+    );
+    assert!(store.put(&node, 0, &admitted("node02-2")).await.unwrap());
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_restore_removes_the_other_machines_once() {
+    let Some(scenario) = test_env::power_cut::begin() else {
+        return;
+    };
+    let chainfire = access_test::Chainfire::start().await;
+    let store = Store::new(&chainfire.client("service/kindling"));
+    let marker = scenario.dir().join("restored");
+    std::fs::write(&marker, "").unwrap();
+    scenario.assume_durable();
+    for node in ["own", "lost"] {
+        assert!(
+            store
+                .put(&node.parse().unwrap(), 0, &admitted(node))
+                .await
+                .unwrap()
+        );
+    }
+    remove_lost_machines(&store, Some(marker.clone()), "own").await;
+    scenario.acknowledge("remove the lost machines");
+
+    assert!(
+        store
+            .put(&"new".parse().unwrap(), 0, &admitted("new"))
+            .await
+            .unwrap()
+    );
+    remove_lost_machines(&store, Some(marker), "own").await;
+    let machines = store.machines().await.unwrap();
+    assert_eq!(
+        Vec::from_iter(machines.keys().map(|node| node.as_str())),
+        ["new", "own"]
+    );
+}
+
+#[tokio::test]
+async fn a_release_is_stored_only_with_its_checksum() {
+    let directory = tempfile::tempdir().unwrap();
+    let release = Release::of(Sha256::digest("program").into());
+    for (upload, is_stored) in [("progra", false), ("program", true)] {
+        assert_eq!(
+            store_release(directory.path(), &release, upload.into())
+                .await
+                .is_ok(),
+            is_stored
+        );
+        assert_eq!(
+            std::fs::read_dir(directory.path()).unwrap().count(),
+            usize::from(is_stored)
+        );
+    }
+}
