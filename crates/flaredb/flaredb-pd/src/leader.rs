@@ -575,3 +575,6 @@ fn answer<T>(reply: Reply<T>, done: Result<Result<T, Status>, KeepError>) -> Res
         }
     }
 }
+
+#[cfg(test)]
+mod guard_tests;

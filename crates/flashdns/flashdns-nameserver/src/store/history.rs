@@ -362,3 +362,6 @@ mod tests {
         assert!(error.to_string().contains("has format version 2"), "{error}");
     }
 }
+
+#[cfg(test)]
+mod guard_tests;

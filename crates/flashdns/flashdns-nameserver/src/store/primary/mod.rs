@@ -228,3 +228,6 @@ mod tests {
         assert!(error.to_string().contains("has format version 3"), "{error}");
     }
 }
+
+#[cfg(test)]
+mod guard_tests;

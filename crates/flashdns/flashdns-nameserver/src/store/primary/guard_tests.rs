@@ -1,0 +1,87 @@
+//! Each check that keeps a primary zone's stored records whole.
+
+use chainfire_client::{Client, Compare, Op, Txn};
+
+use super::write::{Commit, remove_orphans};
+use super::*;
+
+const ZONE: &str = "zone";
+const HOUR_MS: u64 = 3_600_000;
+
+/// The zone's head and its revision, or those of a new zone.
+async fn head(client: &Client) -> (Head, i64) {
+    if let Some(kv) = client.get(head_key(ZONE)).await.unwrap() {
+        return (Head::parse(&kv.value).unwrap(), kv.mod_revision);
+    }
+    let project = (
+        "0199c2f2-7d3c-7a53-9b7e-2f6f0a4b1c2d".parse().unwrap(),
+        "default".parse().unwrap(),
+    );
+    (Head::new("example.".parse().unwrap(), project, 1, 1, 1), 0)
+}
+
+/// Adds a row to the zone as it is now.
+async fn adding(client: &Client, name: &'static str) -> Commit {
+    let (head, base) = head(client).await;
+    let rows = [(name.into(), "data".into())].into();
+    Commit {
+        id: ZONE.to_owned(),
+        base,
+        head,
+        rows,
+        known_runs: Vec::new(),
+        compact: false,
+        when: Vec::new(),
+        then: Vec::new(),
+    }
+}
+
+async fn stored_names(client: &Client) -> Vec<bytes::Bytes> {
+    let parts = client.list(runs_prefix(ZONE)).await.unwrap().kvs;
+    parts
+        .into_iter()
+        .flat_map(|part| run::read_part(part.value).unwrap())
+        .map(|(name, _)| name)
+        .collect()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_change_needs_the_head_that_it_has_read_and_all_records_that_it_merges() {
+    let chainfire = access_test::Chainfire::start().await;
+    let client = &chainfire.client("operator/root");
+    let late = adding(client, "late").await;
+    assert!(adding(client, "a").await.run(client).await.unwrap().is_some());
+    assert_eq!(late.run(client).await.unwrap(), None);
+
+    let mut conditional = adding(client, "conditional").await;
+    conditional.when.push(Compare::exists("/absent"));
+    assert_eq!(conditional.run(client).await.unwrap(), None);
+
+    let mut incomplete = adding(client, "incomplete").await;
+    incomplete.head.runs[0].parts += 1;
+    assert_eq!(incomplete.run(client).await.unwrap(), None);
+
+    assert!(adding(client, "b").await.run(client).await.unwrap().is_some());
+    assert_eq!(stored_names(client).await, ["a", "b"]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn only_old_runs_that_no_head_can_name_are_removed() {
+    let chainfire = access_test::Chainfire::start().await;
+    let client = &chainfire.client("operator/root");
+    adding(client, "a").await.run(client).await.unwrap();
+    let orphan = run_prefix(ZONE, &new_id().unwrap()) + "000000";
+    let of_newer_release = run_prefix("newer", &new_id().unwrap()) + "000000";
+    let writes = [
+        Op::put(&orphan, ""),
+        Op::put(&of_newer_release, ""),
+        Op::put(head_key("newer"), r#"{"version":99}"#),
+    ];
+    client.txn(Txn::new().then(writes)).await.unwrap();
+    for (age_ms, is_kept) in [(HOUR_MS / 2, true), (2 * HOUR_MS, false)] {
+        remove_orphans(client, now_ms() + age_ms).await.unwrap();
+        assert_eq!(client.get(&orphan).await.unwrap().is_some(), is_kept);
+        assert!(client.get(&of_newer_release).await.unwrap().is_some());
+        assert_eq!(stored_names(client).await, ["a"]);
+    }
+}
