@@ -2,6 +2,7 @@
 
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "tests")]
 
+mod layer_guards;
 #[path = "support/monitor.rs"]
 mod monitor;
 mod qemu;

@@ -1,0 +1,82 @@
+//! What keeps a layer that a snapshot, a clone or a process needs. No guest runs.
+
+use std::fs;
+use std::io::{BufRead, BufReader, Write};
+use std::path::Path;
+use std::process::{Command, Stdio};
+
+use plasmavmc_hypervisor::kvm::layers::{LayeredDisk, Pin, Step};
+use plasmavmc_hypervisor::kvm::volume_file;
+use plasmavmc_hypervisor::{DiskId, DiskSpec, MachineId};
+
+const MIB: u64 = 1 << 20;
+
+fn layered(dir: &Path, name: &str) -> LayeredDisk {
+    LayeredDisk {
+        volume: None,
+        active: dir.join(name).join("disk.qcow2"),
+    }
+}
+
+#[tokio::test]
+async fn a_layer_is_merged_only_when_no_snapshot_or_clone_can_need_it() {
+    let dir = tempfile::tempdir().unwrap();
+    let disk = layered(dir.path(), "vm");
+    disk.create_root(&DiskSpec::empty(MIB)).await.unwrap();
+    let layer = disk.freeze().await.unwrap();
+    let next_step = || disk.tree().map(|tree| tree.next_step());
+
+    let snapshot = DiskId::try_from("0199c2f2-7d3c-7a53-9b7e-2f6f0a4b1c2d".to_owned()).unwrap();
+    disk.pin(
+        &snapshot,
+        &Pin::new(layer.clone(), MachineId::try_from("vm".to_owned()).unwrap()),
+    )
+    .unwrap();
+    assert_eq!(next_step().unwrap(), None);
+    let pin = disk.snapshot_dir(&snapshot).join("pin.json");
+    let newer = fs::read_to_string(&pin)
+        .unwrap()
+        .replace("\"version\":1", "\"version\":2");
+    for unreadable in [newer.as_str(), "{"] {
+        fs::write(&pin, unreadable).unwrap();
+        next_step().unwrap_err();
+    }
+    disk.unpin(&snapshot).unwrap();
+
+    let clone = layered(dir.path(), "clone");
+    clone.clone_from(&disk, &layer).await.unwrap();
+    assert_eq!(next_step().unwrap(), None);
+    fs::remove_dir_all(clone.dir()).unwrap();
+    assert_eq!(next_step().unwrap(), Some(Step::MergeActive(layer)));
+
+    fs::write(&disk.active, "damaged").unwrap();
+    next_step().unwrap_err();
+}
+
+#[tokio::test]
+async fn a_disk_is_not_replaced_while_it_is_open_or_by_a_second_creation() {
+    let dir = tempfile::tempdir().unwrap();
+    let disk = layered(dir.path(), "vm");
+    disk.create_root(&DiskSpec::empty(MIB)).await.unwrap();
+    let layer = disk.freeze().await.unwrap();
+    let before = fs::read(&disk.active).unwrap();
+    volume_file::make(&disk.active, MIB, None).await.unwrap();
+    disk.create_root(&DiskSpec::empty(MIB)).await.unwrap();
+    assert!(fs::read(&disk.active).unwrap() == before);
+
+    let mut user = Command::new("qemu-io")
+        .arg(&disk.active)
+        .stdin(Stdio::piped())
+        .stdout(Stdio::piped())
+        .spawn()
+        .unwrap();
+    let mut input = user.stdin.take().unwrap();
+    let mut output = BufReader::new(user.stdout.take().unwrap());
+    writeln!(input, "length").unwrap();
+    output.read_line(&mut String::new()).unwrap();
+    disk.freeze().await.unwrap_err();
+    disk.roll_back(&layer).await.unwrap_err();
+    drop(input);
+    user.wait().unwrap();
+    disk.roll_back(&layer).await.unwrap();
+}
