@@ -19,6 +19,8 @@
 mod chunk;
 mod crypto;
 mod error;
+#[cfg(test)]
+mod guard_tests;
 mod key_file;
 mod location;
 mod lock;

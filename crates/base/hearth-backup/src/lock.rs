@@ -183,3 +183,6 @@ mod tests {
         assert!(!record("b", "other", 2 * EXPIRES_MS).is_dead(&own));
     }
 }
+
+#[cfg(test)]
+mod guard_tests;

@@ -2,6 +2,7 @@
 
 #![expect(clippy::unwrap_used, reason = "tests")]
 
+mod guards;
 mod power_cut;
 
 use std::collections::{BTreeMap, BTreeSet};

@@ -1,6 +1,9 @@
 //! The engine's promises, on disk and in memory alike.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "tests")]
 
+#[path = "engine/export_guards.rs"]
+mod export_guards;
+
 use std::collections::BTreeMap;
 use std::ops::Bound;
 

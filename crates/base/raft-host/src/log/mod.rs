@@ -10,6 +10,8 @@
 //! same. So every batch also carries a digest over the records of all groups; it must fit what was found.
 
 mod group;
+#[cfg(test)]
+mod guard_tests;
 mod latency;
 mod mark;
 mod times;

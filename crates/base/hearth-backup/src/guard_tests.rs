@@ -1,0 +1,256 @@
+//! Each check of the repository that another check would hide from a test of the public interface.
+
+use std::fs;
+
+use hearth_service::clock::now_ms;
+use serde_json::{Value, json};
+
+use crate::chunk::{ChunkId, object_name};
+use crate::lock::Lock;
+use crate::{BackupError, Location, Manifest, Repository};
+
+const PASSPHRASE: &str = "correct horse";
+const PROJECT: &str = "project";
+
+async fn repository() -> (tempfile::TempDir, Repository) {
+    let directory = tempfile::tempdir().unwrap();
+    let location = Location::Directory(directory.path().to_owned());
+    let repository = Repository::open_or_create(&location, PASSPHRASE, "test")
+        .await
+        .unwrap();
+    (directory, repository)
+}
+
+async fn back_up(repository: &Repository, id: &str, data: &[u8]) -> Manifest {
+    let mut backup = repository.begin(PROJECT, id).await.unwrap();
+    let mut file = backup.file("disk", data.len() as u64, None).await.unwrap();
+    file.write(0, data).await.unwrap();
+    file.finish().await.unwrap();
+    backup.commit(Value::Null).await.unwrap()
+}
+
+/// The id of the chunk that holds `data`, which is padded to a whole block.
+fn chunk_id(repository: &Repository, data: &[u8]) -> ChunkId {
+    let mut block = data.to_vec();
+    block.resize(4096, 0);
+    repository.key().hash(PROJECT, &block)
+}
+
+/// Stores an object that passes decryption.
+async fn put_sealed(repository: &Repository, object: &str, contents: Vec<u8>) {
+    let sealed = repository.key().seal(object, contents).unwrap();
+    repository.store().put(object, sealed).await.unwrap();
+}
+
+#[tokio::test]
+async fn damage_is_found_and_never_costs_another_backup_its_chunks() {
+    let (directory, repository) = repository().await;
+    let first = back_up(&repository, "first", b"one").await;
+    let second = back_up(&repository, "second", b"two").await;
+    let id = chunk_id(&repository, b"one");
+    let chunk = object_name(PROJECT, &id);
+    assert!(
+        repository
+            .read_chunk(PROJECT, id)
+            .await
+            .unwrap()
+            .starts_with(b"one")
+    );
+
+    // The chunk was damaged in memory, before its encryption.
+    put_sealed(&repository, &chunk, zstd::bulk::compress(b"ono", 1).unwrap()).await;
+    let error = repository.read_chunk(PROJECT, id).await.unwrap_err();
+    assert!(
+        error.to_string().contains("does not match its checksum"),
+        "{error}"
+    );
+
+    // A replacement's chunk is skipped only if every replaced backup has it.
+    let damaged = async |replaced: &[&Manifest]| {
+        repository
+            .verify_replacement(&first, replaced)
+            .await
+            .unwrap()
+            .damaged_chunks
+    };
+    assert_eq!(damaged(&[&first]).await, 0);
+    assert_eq!(damaged(&[&first, &second]).await, 1);
+    assert_eq!(damaged(&[&second, &first]).await, 1);
+    assert_eq!(damaged(&[]).await, 1);
+    assert_eq!(
+        repository.collect_garbage(PROJECT).await.unwrap().objects,
+        0,
+        "the damaged chunk is kept aside"
+    );
+    assert!(
+        directory
+            .path()
+            .join("damaged")
+            .join(PROJECT)
+            .join(hex::encode(id))
+            .exists()
+    );
+
+    let mut newer = second.clone();
+    newer.version += 1;
+    put_sealed(
+        &repository,
+        &second.object_name(),
+        serde_json::to_vec(&newer).unwrap(),
+    )
+    .await;
+    assert!(matches!(
+        repository.manifest(PROJECT, "second").await,
+        Err(BackupError::Version(_))
+    ));
+    assert!(matches!(
+        repository.collect_garbage(PROJECT).await,
+        Err(BackupError::Version(_))
+    ));
+    put_sealed(
+        &repository,
+        &second.object_name(),
+        serde_json::to_vec(&second).unwrap(),
+    )
+    .await;
+
+    let index = directory
+        .path()
+        .join(object_name(PROJECT, &second.files[0].index[0].id));
+    let intact = fs::read(&index).unwrap();
+    fs::write(&index, "damaged").unwrap();
+    assert!(matches!(
+        repository.collect_garbage(PROJECT).await,
+        Err(BackupError::Damaged { .. })
+    ));
+    fs::write(&index, intact).unwrap();
+    assert_eq!(repository.verify(&second).await.unwrap().damaged_chunks, 0);
+}
+
+#[tokio::test]
+async fn a_lock_excludes_others_until_it_has_expired() {
+    let (_directory, repository) = repository().await;
+    back_up(&repository, "first", b"one").await;
+    let object = format!("locks/{PROJECT}/other");
+    for (is_held_exclusively, age_minutes, wants_exclusive, is_granted) in [
+        (false, 0, false, true),
+        (false, 0, true, false),
+        (true, 0, false, false),
+        (true, 0, true, false),
+        (false, 14, true, false),
+        (true, 16, true, true),
+    ] {
+        let refreshed_at_ms = now_ms() - age_minutes * 60_000;
+        let record = json!({"exclusive": is_held_exclusively, "holder": "other", "process": "1", "refreshed_at_ms": refreshed_at_ms});
+        put_sealed(&repository, &object, record.to_string().into_bytes()).await;
+        let outcomes = if wants_exclusive {
+            vec![repository.collect_garbage(PROJECT).await.map(drop)]
+        } else {
+            let begun = match repository.begin(PROJECT, "second").await {
+                Ok(writer) => {
+                    writer.abort().await;
+                    Ok(())
+                }
+                Err(error) => Err(error),
+            };
+            vec![
+                begun,
+                repository
+                    .set_metadata(PROJECT, "first", Value::Null)
+                    .await
+                    .map(drop),
+            ]
+        };
+        assert!(
+            outcomes.iter().all(|outcome| outcome.is_ok() == is_granted),
+            "{record}: {outcomes:?}"
+        );
+    }
+    repository
+        .store()
+        .put(&object, b"unreadable".to_vec())
+        .await
+        .unwrap();
+    assert!(matches!(
+        Lock::acquire(&repository, PROJECT, true).await,
+        Err(BackupError::Damaged { .. })
+    ));
+}
+
+#[tokio::test]
+async fn nothing_is_written_to_a_replaced_unmounted_or_read_only_repository() {
+    let (directory, repository) = repository().await;
+    back_up(&repository, "first", b"one").await;
+    let location = Location::Directory(directory.path().to_owned());
+    let drill = Repository::open_read_only(&location, PASSPHRASE, "a drill".to_owned())
+        .await
+        .unwrap();
+    assert!(matches!(
+        drill.delete(PROJECT, "first").await,
+        Err(BackupError::Refused(_))
+    ));
+    assert!(matches!(
+        drill.begin(PROJECT, "second").await,
+        Err(BackupError::Refused(_))
+    ));
+
+    let key_file = directory.path().join("repository.json");
+    let own = fs::read_to_string(&key_file).unwrap();
+    fs::write(&key_file, own.replace(repository.id(), "another")).unwrap();
+    for outcome in [
+        repository.delete(PROJECT, "first").await,
+        repository.begin(PROJECT, "second").await.map(drop),
+        repository.collect_garbage(PROJECT).await.map(drop),
+        repository.change_passphrase("another one").await,
+        repository.manifest(PROJECT, "absent").await.map(drop),
+        repository.ids(PROJECT).await.map(drop),
+    ] {
+        assert!(
+            matches!(outcome, Err(BackupError::NoRepository(_))),
+            "{outcome:?}"
+        );
+    }
+
+    fs::write(&key_file, &own).unwrap();
+    let backup = repository.begin(PROJECT, "second").await.unwrap();
+    fs::remove_file(&key_file).unwrap();
+    assert!(matches!(
+        backup.commit(Value::Null).await,
+        Err(BackupError::NoRepository(_))
+    ));
+    fs::write(&key_file, &own).unwrap();
+    assert_eq!(repository.ids(PROJECT).await.unwrap(), ["first"]);
+}
+
+#[tokio::test]
+async fn a_backup_with_a_wrong_or_failed_write_is_never_committed() {
+    let (directory, repository) = repository().await;
+    let base = back_up(&repository, "base", b"four").await;
+    let mut backup = repository.begin(PROJECT, "wrong").await.unwrap();
+    assert!(
+        backup.file("disk", 3, base.file("disk")).await.is_err(),
+        "it is smaller than its base"
+    );
+    backup
+        .file("disk", 4, base.file("disk"))
+        .await
+        .unwrap()
+        .finish()
+        .await
+        .unwrap();
+    assert!(backup.file("disk", 4, None).await.is_err(), "its name is taken");
+    let mut file = backup.file("other", 4, None).await.unwrap();
+    file.write(2, b"ab").await.unwrap();
+    file.write(0, b"ab").await.unwrap_err();
+    drop(file);
+    backup.commit(Value::Null).await.unwrap_err();
+
+    let mut backup = repository.begin(PROJECT, "failed").await.unwrap();
+    let chunk = object_name(PROJECT, &chunk_id(&repository, b"data"));
+    fs::create_dir_all(directory.path().join(chunk)).unwrap();
+    let mut file = backup.file("disk", 4, None).await.unwrap();
+    file.write(0, b"data").await.unwrap();
+    file.finish().await.unwrap_err();
+    backup.commit(Value::Null).await.unwrap_err();
+    assert_eq!(repository.ids(PROJECT).await.unwrap(), ["base"]);
+}

@@ -1,0 +1,29 @@
+//! A holder that could not refresh its lock changes nothing, because others may have taken the lock for dead.
+
+use super::*;
+use crate::Location;
+
+#[tokio::test]
+async fn a_lock_that_was_not_refreshed_in_time_commits_no_backup() {
+    let directory = tempfile::tempdir().unwrap();
+    let location = Location::Directory(directory.path().to_owned());
+    let repository = Repository::open_or_create(&location, "correct horse", "test")
+        .await
+        .unwrap();
+    let manifest = repository
+        .begin("project", "first")
+        .await
+        .unwrap()
+        .commit(serde_json::Value::Null)
+        .await
+        .unwrap();
+    let lock = Lock::acquire(&repository, "project", false).await.unwrap();
+    repository.write_manifest(&manifest, &lock).await.unwrap();
+    // Half of the time after which others ignore it.
+    lock.refreshed_at_ms.fetch_sub(EXPIRES_MS / 2, Ordering::Relaxed);
+    assert!(matches!(
+        repository.write_manifest(&manifest, &lock).await,
+        Err(BackupError::LockLost)
+    ));
+    lock.release().await;
+}

@@ -1,0 +1,26 @@
+//! A running process keeps every key that it has seen, and no process guesses at a key file.
+
+use hearth_seal::{Keyring, Sealer};
+
+#[test]
+fn a_key_file_that_has_lost_a_key_is_ignored() {
+    let file = tempfile::NamedTempFile::new().unwrap();
+    let first = Keyring::new([7; 32]);
+    let mut rotated = first.clone();
+    rotated.add([8; 32]);
+    rotated.activate(&[8; 32]);
+    std::fs::write(&file, first.to_bytes()).unwrap();
+    let sealer = Sealer::load(file.path()).unwrap();
+    for contents in [rotated.to_bytes(), first.to_bytes(), vec![9; 32], Vec::new()] {
+        std::fs::write(&file, contents).unwrap();
+        assert_eq!(sealer.keyring(), rotated);
+    }
+
+    let bytes = rotated.to_bytes();
+    assert_eq!(Keyring::parse(&bytes), Some(rotated));
+    for (field, at) in [("magic", 0), ("version", 11), ("index of the current key", 15)] {
+        let mut changed = bytes.clone();
+        changed[at] += 1;
+        assert_eq!(Keyring::parse(&changed), None, "{field}");
+    }
+}

@@ -1,0 +1,43 @@
+//! Damage to an export that the checksums of its frames cannot show.
+
+use kv_engine::{Batch, Engine, EngineError, MemoryDisk};
+
+#[test]
+fn an_import_refuses_a_missing_repeated_or_trailing_frame_and_any_changed_byte() -> Result<(), EngineError> {
+    let source = Engine::memory(&MemoryDisk::new());
+    let keyspaces = [source.keyspace("a")?];
+    let mut batch = Batch::new();
+    for key in ["1", "2"] {
+        batch.put(&keyspaces[0], key, "value");
+    }
+    source.write(batch)?;
+    let mut export = source.snapshot()?.export(&keyspaces);
+    let mut frames = Vec::new();
+    while let Some(frame) = export.next_chunk(1)? {
+        frames.push(frame.to_vec());
+    }
+    let of_frames = |order: &[usize]| {
+        order
+            .iter()
+            .flat_map(|index| frames[*index].clone())
+            .collect::<Vec<u8>>()
+    };
+    let import = |bytes: &[u8]| {
+        let target = Engine::memory(&MemoryDisk::new());
+        let mut import = target.import(&[target.keyspace("a")?])?;
+        import.feed(bytes)?;
+        import.finish()
+    };
+
+    let whole = of_frames(&[0, 1, 2]);
+    import(&whole)?;
+    for order in [&[0, 2][..], &[0, 1, 1, 2], &[0, 1], &[0, 1, 2, 0]] {
+        assert!(import(&of_frames(order)).is_err(), "{order:?}");
+    }
+    for at in 0..whole.len() {
+        let mut changed = whole.clone();
+        changed[at] ^= 1;
+        assert!(import(&changed).is_err(), "byte {at}");
+    }
+    Ok(())
+}

@@ -1,0 +1,118 @@
+//! A log that lacks something it once had is refused, whichever single check would notice.
+
+use std::path::Path;
+use std::sync::Arc;
+
+use raft::eraftpb::{Entry, HardState};
+use raft_engine::env::DefaultFileSystem;
+use raft_engine::{Command, LogBatch};
+
+use super::group::{KEY_GROUP, KEY_HARD_STATE};
+use super::{GroupLog, Log, Mark};
+use crate::config::LogConfig;
+use crate::{Membership, OpenError};
+
+const GROUP: u64 = 1;
+
+struct Opened {
+    log: Log<DefaultFileSystem>,
+    group: GroupLog<DefaultFileSystem>,
+}
+
+fn open(dir: &Path) -> Result<Opened, OpenError> {
+    let config = LogConfig {
+        prefill_bytes: 0,
+        ..LogConfig::default()
+    };
+    let mut log = Log::open(dir, &config, Arc::new(DefaultFileSystem))?;
+    let group = log.group(GROUP, &Membership::default())?;
+    Ok(Opened { log, group })
+}
+
+/// Writes five entries and a vote, lets `harm` change the log, and opens it again. Returns its last index.
+fn reopened_after(harm: impl FnOnce(&mut Opened)) -> Result<u64, OpenError> {
+    let dir = tempfile::tempdir().unwrap();
+    let mut opened = open(dir.path()).unwrap();
+    let entry = |index| Entry {
+        index,
+        term: 2,
+        ..Entry::default()
+    };
+    let hard = HardState {
+        term: 2,
+        vote: 3,
+        commit: 5,
+        ..HardState::default()
+    };
+    let mut batch = opened.log.batch();
+    let entries = (1..=5).map(entry).collect();
+    opened
+        .group
+        .append(&mut batch, entries, Some(&hard), false)
+        .unwrap();
+    opened.log.commit(batch).unwrap();
+    harm(&mut opened);
+    drop(opened);
+    open(dir.path()).map(|opened| opened.group.last())
+}
+
+/// Changes the files without the log's bookkeeping, as the loss of a record does.
+fn behind_its_back(opened: &Opened, change: impl FnOnce(&mut LogBatch)) {
+    let mut records = LogBatch::default();
+    change(&mut records);
+    opened.log.engine.write(&mut records, true).unwrap();
+}
+
+#[track_caller]
+fn assert_damaged(outcome: Result<u64, OpenError>, expected: &str) {
+    let is_refused = matches!(&outcome, Err(OpenError::Damaged { what, .. }) if what.contains(expected));
+    assert!(is_refused, "{outcome:?}");
+}
+
+#[test]
+fn a_log_that_lost_a_vote_or_a_groups_record_is_refused() {
+    assert_eq!(reopened_after(|_| ()).unwrap(), 5);
+    for key in [KEY_HARD_STATE, KEY_GROUP] {
+        let lose = |records: &mut LogBatch| records.delete(GROUP, key.to_vec());
+        let outcome = reopened_after(|opened| behind_its_back(opened, lose));
+        assert_damaged(outcome, "corrupt or missing");
+    }
+}
+
+#[test]
+fn a_log_that_lost_entries_at_either_end_is_refused() {
+    let compacted = reopened_after(|opened| {
+        let mut batch = opened.log.batch();
+        opened.group.compact(&mut batch, 2).unwrap();
+        opened.log.commit(batch).unwrap();
+    });
+    assert_eq!(compacted.unwrap(), 5);
+
+    let lose_first = |records: &mut LogBatch| records.add_command(GROUP, Command::Compact { index: 2 });
+    let outcome = reopened_after(|opened| behind_its_back(opened, lose_first));
+    assert_damaged(outcome, "should have all from 1 to at least 5");
+
+    let outcome = reopened_after(|opened| {
+        let mut batch = opened.log.batch();
+        opened.group.set_committed(&mut batch, 6).unwrap();
+        opened.log.commit(batch).unwrap();
+    });
+    assert_damaged(outcome, "should have all from 1 to at least 6");
+}
+
+#[test]
+fn a_torn_slot_of_the_mark_costs_one_number() {
+    let dir = tempfile::tempdir().unwrap();
+    let open = || Mark::open(dir.path(), &Arc::new(DefaultFileSystem)).unwrap();
+    let (mut mark, _) = open();
+    mark.write(1).unwrap();
+    mark.write(2).unwrap();
+    drop(mark);
+    assert_eq!(open().1, 2);
+
+    let path = dir.path().join("MARK");
+    let mut bytes = std::fs::read(&path).unwrap();
+    bytes[1] ^= 1;
+    std::fs::write(&path, bytes).unwrap();
+    assert_eq!(open().1, 1);
+}
