@@ -19,6 +19,8 @@ mod error;
 mod etcd;
 mod folder;
 mod format;
+#[cfg(test)]
+mod guard_tests;
 mod inspect;
 mod picture;
 mod recover;

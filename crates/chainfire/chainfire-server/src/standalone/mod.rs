@@ -10,6 +10,8 @@ mod data_dir;
 mod error;
 mod etcd_data;
 mod flags;
+#[cfg(test)]
+mod guard_tests;
 mod logging;
 mod options;
 mod serve;

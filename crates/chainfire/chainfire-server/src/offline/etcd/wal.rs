@@ -229,3 +229,6 @@ fn changes_data(entry: &Entry) -> bool {
     }
     entry.kind != 0
 }
+
+#[cfg(test)]
+mod guard_tests;

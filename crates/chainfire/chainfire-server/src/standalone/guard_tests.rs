@@ -1,0 +1,76 @@
+//! A standalone member starts neither empty nor from old data where it once had newer data.
+
+use std::fs;
+use std::path::Path;
+
+use hearth_service::format::Format;
+
+use super::etcd_data::{self, EtcdData};
+use super::{StandaloneError, data_dir, options::Options, settings::Settings};
+
+const FORMAT: Format = Format::new("the data directory", 1);
+
+fn settings(dir: &Path) -> Settings {
+    Settings::new(&Options::read(&["--data-dir", dir.to_str().unwrap()], &[]).unwrap()).unwrap()
+}
+
+fn write(path: &Path, contents: &str) {
+    fs::create_dir_all(path.parent().unwrap()).unwrap();
+    fs::write(path, contents).unwrap();
+}
+
+#[test]
+fn etcds_data_is_imported_once_and_the_markers_of_that_survive_a_power_cut() {
+    let Some(scenario) = test_env::power_cut::begin() else {
+        return;
+    };
+    let settings = settings(&scenario.dir().join("data"));
+    let own = &settings.config.service.data_dir;
+    data_dir::create(own).unwrap();
+    scenario.acknowledge("create the directory");
+
+    let database = settings.data_dir.join("member/snap/db");
+    write(&database, "etcd's data");
+    scenario.assume_durable();
+    assert_eq!(etcd_data::inspect(&settings, false).unwrap(), EtcdData::Used);
+    etcd_data::remember(&settings).unwrap();
+    scenario.acknowledge("remember the import");
+
+    assert_eq!(etcd_data::inspect(&settings, true).unwrap(), EtcdData::Superseded);
+    assert!(matches!(
+        etcd_data::inspect(&settings, false),
+        Err(StandaloneError::Missing(_))
+    ));
+    write(&database, "etcd has run again");
+    assert!(matches!(
+        etcd_data::inspect(&settings, true),
+        Err(StandaloneError::NewerEtcdData(_))
+    ));
+}
+
+#[test]
+fn traces_of_earlier_data_prevent_an_empty_start() {
+    for (files, is_refused) in [
+        (&[][..], false),
+        (&["member/snap/db"], false),
+        (&["OWN/state/file"], true),
+        (&["OWN/raft/1.raftlog"], true),
+        (&["OWN.before-restore/member"], true),
+        (&["OWN.before-restore/member", "member/snap/db"], true),
+        (&["member"], true),
+    ] {
+        let dir = tempfile::tempdir().unwrap();
+        let settings = settings(dir.path());
+        let own = settings.config.service.data_dir.to_str().unwrap();
+        for file in files {
+            write(&dir.path().join(file.replace("OWN", own)), "data");
+        }
+        let refusal = data_dir::member_config(&settings, FORMAT).err();
+        let is_about_data = matches!(
+            refusal,
+            Some(StandaloneError::Missing(_) | StandaloneError::HearthData(_))
+        );
+        assert_eq!(refusal.is_some(), is_refused, "{files:?}: {refusal:?}");
+        assert_eq!(is_about_data, is_refused, "{files:?}: {refusal:?}");
+    }
+}
