@@ -496,6 +496,9 @@ pub fn members(apex: &DnsName, catalog: &Snapshot) -> Result<BTreeMap<DnsName, D
 }
 
 #[cfg(test)]
+mod guard_tests;
+
+#[cfg(test)]
 mod tests {
     use super::*;
 
