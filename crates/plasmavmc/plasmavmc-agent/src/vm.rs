@@ -16,8 +16,12 @@
 //! any point; [`Hypervisor::adopt`] recovers the actual state.
 
 mod cdrom;
+#[cfg(test)]
+mod disk_guard_tests;
 mod disk_loan;
 mod disk_move;
+#[cfg(test)]
+mod guard_tests;
 mod guest;
 mod hotplug;
 mod migration;

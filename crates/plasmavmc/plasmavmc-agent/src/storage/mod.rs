@@ -3,6 +3,8 @@
 //! No task is journaled. The control plane repeats them all on a new session, and each can be interrupted anywhere.
 
 pub(crate) mod copies;
+#[cfg(test)]
+mod guard_tests;
 mod move_volume;
 pub(crate) mod replica;
 pub(crate) mod replica_stream;

@@ -6,6 +6,8 @@
 mod disks;
 mod error;
 mod export;
+#[cfg(test)]
+mod guard_tests;
 mod import;
 mod lease;
 mod replicate;

@@ -9,6 +9,8 @@
 //! settings, and decides when they expire.
 
 mod files;
+#[cfg(test)]
+mod guard_tests;
 mod space;
 mod sync;
 #[cfg(test)]

@@ -1,0 +1,107 @@
+//! An import replaces a disk only when it is committed, and keeps what it replaces.
+
+use std::fs;
+
+use plasmavmc_client::agent::{Assignment, Power, TransferRequest, VmSpec, VmState};
+
+use super::Lease;
+use super::disks::Disk;
+use super::staging::{Staging, discard_volume_imports, staged_path};
+use crate::vm_tests::{World, wanted};
+
+#[tokio::test]
+async fn an_interrupted_import_is_applied_only_if_it_was_committed() {
+    for (field, value, expected) in [
+        ("committed", true.into(), "new"),
+        ("committed", false.into(), "old"),
+        ("format", 2.into(), "old"),
+    ] {
+        let dir = tempfile::tempdir().unwrap();
+        let node = crate::vm_tests::node_with_disks(dir.path()).await;
+        let vm_directory = dir.path().join("vms/vm-1");
+        let disks = [Disk::Root(vm_directory.clone())];
+        fs::create_dir(&vm_directory).unwrap();
+        fs::write(disks[0].path(), "old").unwrap();
+        // The agent dies, so nothing cleans up.
+        std::mem::forget(Staging::create(&node, "vm-1", Some((&vm_directory, true)), &disks).unwrap());
+        fs::write(staged_path(&node, &disks[0]), "new").unwrap();
+        let path = dir.path().join("imports/vm-1/import.json");
+        let mut record: serde_json::Value = serde_json::from_slice(&fs::read(&path).unwrap()).unwrap();
+        record["committed"] = true.into();
+        record[field] = value;
+        fs::write(&path, record.to_string()).unwrap();
+
+        discard_volume_imports(&node);
+        if let Ok(staging) = Staging::find(&node, "vm-1") {
+            staging.unwrap().recover(&node, &VmSpec::default()).await.unwrap();
+        }
+        assert_eq!(fs::read_to_string(disks[0].path()).unwrap(), expected, "{record}");
+    }
+}
+
+#[tokio::test]
+async fn an_import_puts_the_replaced_root_disk_and_volume_into_the_trash() {
+    let dir = tempfile::tempdir().unwrap();
+    let node = crate::vm_tests::node_with_disks(dir.path()).await;
+    let vm_directory = dir.path().join("vms/vm-1");
+    fs::create_dir(&vm_directory).unwrap();
+    let volume = plasmavmc_client::agent::Volume {
+        volume_id: "0199c2f2-7d3c-7a53-9b7e-2f6f0a4b1c2d".to_owned(),
+        class: "local".to_owned(),
+        ..Default::default()
+    };
+    let ready = node.volumes.claim_for_import(&volume).await.unwrap();
+    let disks = [
+        Disk::Root(vm_directory.clone()),
+        Disk::Volume(Box::new(ready), Box::new(volume)),
+    ];
+    let staging = Staging::create(&node, "vm-1", Some((&vm_directory, true)), &disks).unwrap();
+    for disk in &disks {
+        fs::write(disk.path(), "old").unwrap();
+        fs::write(staged_path(&node, disk), "new").unwrap();
+    }
+    staging.commit(&node, &disks).await.unwrap();
+    for (disk, trash) in disks.iter().zip(["vms/.trash", "volumes/.trash"]) {
+        assert_eq!(fs::read_to_string(disk.path()).unwrap(), "new");
+        let entry = fs::read_dir(dir.path().join(trash))
+            .unwrap()
+            .next()
+            .unwrap()
+            .unwrap();
+        assert_eq!(
+            fs::read_to_string(entry.path().join("disk.qcow2")).unwrap(),
+            "old"
+        );
+    }
+}
+
+#[tokio::test]
+async fn disks_are_lent_for_an_import_only_in_the_current_epoch_and_while_the_guest_is_off() {
+    let Some(world) = World::new().await else { return };
+    let refusal = async |epoch| {
+        let request = TransferRequest {
+            vm_id: "vm-1".to_owned(),
+            epoch,
+            ..TransferRequest::default()
+        };
+        Lease::acquire(&world.node, &request, true)
+            .await
+            .err()
+            .unwrap()
+            .to_string()
+    };
+    world.assign(wanted(Power::On)).unwrap();
+    world.observed(VmState::Running).await;
+    assert!(refusal(5).await.contains("not stopped"));
+    world
+        .assign(Assignment {
+            generation: 2,
+            ..wanted(Power::OffForced)
+        })
+        .unwrap();
+    world.observed(VmState::Stopped).await;
+    assert_eq!(refusal(4).await, super::TransferError::Cancelled.to_string());
+    // Nothing but the imitated hypervisor's lack of disks is in the way now.
+    assert!(refusal(5).await.contains("cannot be transferred"));
+    world.stop_agent().await;
+}

@@ -1,0 +1,149 @@
+//! Each check that keeps the trash from destroying a disk.
+
+use std::fs;
+
+use super::*;
+
+const VOLUME: &str = "0199c2f2-7d3c-7a53-9b7e-2f6f0a4b1c2d";
+
+fn directory_with(parent: &Path, file: &str, contents: &str) -> PathBuf {
+    let directory = parent.join("vm-1");
+    let path = directory.join(file);
+    fs::create_dir_all(path.parent().unwrap()).unwrap();
+    fs::write(path, contents).unwrap();
+    directory
+}
+
+/// The contents of `file` in each entry, sorted.
+fn in_trash(parent: &Path, file: &str) -> Vec<String> {
+    let entries = files::list(&parent.join(files::TRASH)).unwrap();
+    let mut contents: Vec<_> = entries
+        .iter()
+        .filter_map(|(_, entry)| fs::read_to_string(entry.join(file)).ok())
+        .collect();
+    contents.sort();
+    contents
+}
+
+#[tokio::test]
+async fn every_kind_of_guest_data_goes_to_the_trash() {
+    for (file, is_kept) in [
+        ("disk.qcow2", true),
+        ("layer-1.qcow2", true),
+        ("disk.raw", true),
+        ("efivars.fd", true),
+        ("tpm/tpm2-00.permall", true),
+        ("intent.json", false),
+    ] {
+        let parent = tempfile::tempdir().unwrap();
+        let item = Uuid::now_v7().to_string();
+        // The second entry has the name of the first.
+        for contents in ["first", "second"] {
+            let directory = directory_with(parent.path(), file, contents);
+            retire(GuestDisk::Directory(&directory), Disposal::of_deletion(&item))
+                .await
+                .unwrap();
+            assert!(!directory.exists());
+        }
+        let expected: &[&str] = if is_kept { &["first", "second"] } else { &[] };
+        assert_eq!(in_trash(parent.path(), file), expected, "{file}");
+    }
+    assert_eq!(Disposal::of_deletion(""), Disposal::Destroy);
+    assert!(matches!(
+        Disposal::of_deletion("a later format"),
+        Disposal::Trash(..)
+    ));
+}
+
+#[tokio::test]
+async fn a_disk_stays_if_the_trash_cannot_take_it() {
+    let parent = tempfile::tempdir().unwrap();
+    let directory = directory_with(parent.path(), "disk.qcow2", "data");
+    fs::write(parent.path().join(files::TRASH), "not a directory").unwrap();
+    for reason in [
+        TrashReason::Deleted,
+        TrashReason::Replaced,
+        TrashReason::Superseded,
+    ] {
+        retire(
+            GuestDisk::Directory(&directory),
+            Disposal::Trash(Uuid::now_v7(), reason),
+        )
+        .await
+        .unwrap_err();
+        assert!(directory.join("disk.qcow2").exists());
+    }
+}
+
+#[tokio::test]
+async fn a_restore_keeps_the_disk_that_it_replaces_and_happens_once() {
+    let parent = tempfile::tempdir().unwrap();
+    let item = Uuid::now_v7();
+    let directory = directory_with(parent.path(), "disk.qcow2", "old");
+    let disk = GuestDisk::Directory(&directory);
+    retire(disk, Disposal::Trash(item, TrashReason::Deleted))
+        .await
+        .unwrap();
+    directory_with(parent.path(), "disk.qcow2", "new");
+    let source = TrashSource {
+        entry: format!("{item}.vm-1.deleted"),
+        replaced_item: String::new(),
+    };
+    for _ in 0..2 {
+        restore(disk, &source, None).await.unwrap();
+        assert_eq!(fs::read_to_string(directory.join("disk.qcow2")).unwrap(), "old");
+        assert_eq!(in_trash(parent.path(), "disk.qcow2"), ["new"]);
+    }
+}
+
+#[tokio::test]
+async fn only_a_disk_that_nothing_has_written_is_blank_and_its_image_stays_in_use() {
+    let dir = tempfile::tempdir().unwrap();
+    let node = crate::vm_tests::node_with_disks(dir.path()).await;
+    let directory = dir.path().join("volumes").join(VOLUME);
+    fs::create_dir_all(&directory).unwrap();
+    let file = directory.join("disk.qcow2");
+    let is_blank = async || is_blank(GuestDisk::Directory(&directory)).await.unwrap();
+    let create = |data: &[u8]| {
+        let mut writer =
+            plasmavmc_image::Qcow2Writer::new(fs::File::create(&file).unwrap(), 1 << 20).unwrap();
+        writer.write(0, data).unwrap();
+        writer.finish().unwrap();
+    };
+    create(&vec![7; 64 << 10]);
+    assert!(!is_blank().await, "it has data");
+    fs::write(&file, "damaged").unwrap();
+    assert!(!is_blank().await, "it is unreadable");
+    plasmavmc_hypervisor::kvm::volume_file::empty(&file, 1 << 20)
+        .await
+        .unwrap();
+    assert!(is_blank().await);
+    plasmavmc_hypervisor::kvm::state_files::write(&directory, "tpm2-00.permall", b"keys").unwrap();
+    assert!(!is_blank().await, "it has TPM state");
+
+    fs::remove_dir_all(&directory).unwrap();
+    let image = dir.path().join("images/base");
+    fs::write(&image, vec![7; 1 << 20]).unwrap();
+    let spec = plasmavmc_hypervisor::DiskSpec {
+        image,
+        format: plasmavmc_hypervisor::ImageFormat::Raw,
+        size_bytes: 1 << 20,
+    };
+    let layers = plasmavmc_hypervisor::kvm::layers::LayeredDisk {
+        volume: None,
+        active: file.clone(),
+    };
+    layers.create_root(&spec).await.unwrap();
+    assert!(!is_blank().await, "it has an image");
+    assert!(images_in_use(&node).is_empty());
+    retire(
+        GuestDisk::Directory(&directory),
+        Disposal::Trash(Uuid::now_v7(), TrashReason::Deleted),
+    )
+    .await
+    .unwrap();
+    assert_eq!(Vec::from_iter(images_in_use(&node)), ["base"]);
+
+    assert!(!make_room(&node, dir.path(), u64::MAX / 2).await);
+    assert_eq!(images_in_use(&node).len(), 1, "the trash is not purged in vain");
+}
