@@ -30,6 +30,8 @@ mod disk_space;
 mod early_commit;
 mod fields;
 mod groups;
+#[cfg(test)]
+mod guard_tests;
 mod handover;
 mod heartbeat;
 mod identity;

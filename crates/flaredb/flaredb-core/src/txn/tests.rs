@@ -10,6 +10,7 @@ use super::*;
 use crate::tso::compose;
 
 mod collect;
+mod guards;
 
 /// What is stored, in memory.
 #[derive(Clone, Default)]

@@ -1,0 +1,371 @@
+//! The checks that a replica makes when it applies an entry or a snapshot. The leader has made most of them before it proposed
+//! the entry, so a client notices the loss of one only in a race with a split, a merge or a garbage collection.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use flaredb_core::merge::Merging;
+use flaredb_core::raw::RawValue;
+use flaredb_core::region::{Epoch, Region};
+use flaredb_core::txn::{PessimisticLock, Prewrite};
+use kv_engine::{Engine, MemoryDisk};
+use prost::Message;
+use raft_host::{Committed, MachineError, Payload, StateMachine};
+
+use crate::machine::Machine;
+use crate::record::{Act, Command, Expire, KeyRange, Outcome, Put, RawCas, RawWrite, Split};
+use crate::tables::Tables;
+use crate::txn_record::{Collect, Commit, Rollback, TxnAct, TxnCommand};
+
+const VERSION: u64 = 5;
+const NOW_S: u64 = 100;
+
+fn region(id: u64, start: &'static str, end: &'static str) -> Region {
+    Region {
+        id,
+        start: start.into(),
+        end: end.into(),
+        epoch: Epoch {
+            conf_ver: 1,
+            version: VERSION,
+        },
+        ..Region::default()
+    }
+}
+
+/// A replica of the first of a store's regions.
+struct Replica {
+    disk: MemoryDisk,
+    tables: Tables,
+    machine: Machine,
+}
+
+impl Replica {
+    fn new(regions: &[Region]) -> Self {
+        let disk = MemoryDisk::new();
+        let tables = Tables::open(Engine::memory(&disk)).unwrap();
+        tables.bootstrap(regions).unwrap();
+        let machine = Machine::open(regions[0].id, tables.clone(), Arc::default()).unwrap();
+        Self {
+            disk,
+            tables,
+            machine,
+        }
+    }
+
+    fn apply_in(&mut self, version: u64, act: Option<Act>) -> Result<Outcome, MachineError> {
+        let command = Command {
+            version,
+            now_s: NOW_S,
+            act,
+        }
+        .encode_to_vec();
+        let entry = Committed {
+            index: self.machine.applied_index() + 1,
+            term: 1,
+            payload: Payload::Command(&command),
+        };
+        Ok(Outcome::decode(self.machine.apply(&[entry])?.remove(0))?)
+    }
+
+    fn apply(&mut self, act: Act) -> Outcome {
+        self.apply_in(VERSION, Some(act)).unwrap()
+    }
+
+    fn has(&self, key: &str) -> bool {
+        self.tables
+            .engine
+            .get(&self.tables.raw, key.as_bytes())
+            .unwrap()
+            .is_some()
+    }
+
+    fn snapshot(&mut self) -> Bytes {
+        self.machine
+            .snapshot()
+            .unwrap()
+            .next_chunk(1 << 20)
+            .unwrap()
+            .unwrap()
+    }
+
+    fn restore(&mut self, snapshot: &[u8]) -> Result<(), MachineError> {
+        let mut sink = self.machine.receive()?;
+        sink.feed(snapshot)?;
+        self.machine.restore(50, sink)
+    }
+
+    /// The regions that are left after a power cut.
+    fn durable_regions(self) -> Vec<u64> {
+        self.disk.crash(0);
+        let regions = Tables::open(Engine::memory(&self.disk))
+            .unwrap()
+            .regions()
+            .unwrap();
+        regions.iter().map(|region| region.id).collect()
+    }
+}
+
+fn put(key: &'static str, ends_at_s: u64) -> Act {
+    let value = RawValue {
+        ends_at_s,
+        value: "value".into(),
+    }
+    .encode();
+    Act::Raw(RawWrite {
+        puts: vec![Put {
+            key: key.into(),
+            value,
+        }],
+        ..RawWrite::default()
+    })
+}
+
+fn txn(act: TxnAct) -> Act {
+    Act::Txn(TxnCommand { act: Some(act) })
+}
+
+/// Each kind of write to `key`. A range goes from `c` to `key`.
+fn writes(key: &'static str) -> Vec<Act> {
+    let keys = || vec![Bytes::from(key)];
+    let range = || KeyRange {
+        start: "c".into(),
+        end: key.into(),
+    };
+    let mut prewrite = Prewrite {
+        start_ts: 10,
+        mutations: vec![Default::default()],
+        ..Prewrite::default()
+    };
+    prewrite.mutations[0].key = key.into();
+    let commit = || Commit {
+        keys: keys(),
+        start_ts: 10,
+        commit_ts: 11,
+    };
+    vec![
+        put(key, 0),
+        Act::Raw(RawWrite {
+            deletes: keys(),
+            ..RawWrite::default()
+        }),
+        Act::Raw(RawWrite {
+            ranges: vec![range()],
+            ..RawWrite::default()
+        }),
+        Act::Cas(RawCas {
+            key: key.into(),
+            expected: None,
+            value: None,
+        }),
+        txn(TxnAct::Prewrite(prewrite)),
+        txn(TxnAct::Claim(PessimisticLock {
+            keys: keys(),
+            start_ts: 10,
+            for_update_ts: 10,
+            ..PessimisticLock::default()
+        })),
+        txn(TxnAct::Commit(commit())),
+        txn(TxnAct::Seal(commit())),
+        txn(TxnAct::Rollback(Rollback {
+            keys: keys(),
+            start_ts: 10,
+        })),
+        txn(TxnAct::Destroy(range())),
+        txn(TxnAct::Collect(Collect {
+            safe_point: 1,
+            keys: keys(),
+            limit: 10,
+        })),
+    ]
+}
+
+#[test]
+fn a_write_needs_the_regions_version_its_range_and_no_pending_merge() {
+    let plain = region(1, "b", "m");
+    let frozen = Region {
+        merging: Some(Merging::default()),
+        ..plain.clone()
+    };
+    for (region, version, key, is_stale) in [
+        (&plain, VERSION, "d", false),
+        (&plain, VERSION - 1, "d", true),
+        (&plain, VERSION + 1, "d", true),
+        (&plain, VERSION, "x", true),
+        (&frozen, VERSION, "d", true),
+    ] {
+        for act in writes(key) {
+            let outcome = Replica::new(std::slice::from_ref(region))
+                .apply_in(version, Some(act.clone()))
+                .unwrap();
+            assert_eq!(
+                outcome.stale, is_stale,
+                "{act:?} in version {version} of {region:?}"
+            );
+        }
+    }
+    for unknown in [None, Some(Act::Txn(TxnCommand { act: None }))] {
+        Replica::new(&[region(1, "b", "m")])
+            .apply_in(VERSION, unknown)
+            .unwrap_err();
+    }
+}
+
+#[test]
+fn no_transaction_begins_at_or_before_what_was_collected() {
+    for (safe_point, is_refused) in [(9, false), (10, true)] {
+        let begins = |act: &Act| {
+            matches!(
+                act,
+                Act::Txn(TxnCommand {
+                    act: Some(TxnAct::Prewrite(_) | TxnAct::Claim(_))
+                })
+            )
+        };
+        for act in writes("d").into_iter().filter(begins) {
+            let mut replica = Replica::new(&[region(1, "b", "m")]);
+            for safe_point in [safe_point, 1] {
+                replica.apply(txn(TxnAct::Collect(Collect {
+                    safe_point,
+                    keys: Vec::new(),
+                    limit: 1,
+                })));
+            }
+            assert_eq!(replica.tables.regions().unwrap()[0].collected, safe_point);
+            let errors = replica.apply(act).txn.unwrap().errors;
+            assert_eq!(
+                errors.iter().any(|error| error.abort.contains("too old")),
+                is_refused,
+                "{errors:?}"
+            );
+        }
+    }
+}
+
+#[test]
+fn an_expiry_spares_a_value_that_was_renewed_or_has_left_the_region() {
+    let mut replica = Replica::new(&[region(1, "b", "m")]);
+    let keys = [("c", NOW_S), ("d", NOW_S + 1), ("e", 0), ("k", NOW_S)];
+    for (key, ends_at_s) in keys {
+        replica.apply(put(key, ends_at_s));
+    }
+    replica.apply(Act::Split(Split {
+        at: "h".into(),
+        id: 2,
+    }));
+    let expire = Expire {
+        keys: keys.iter().map(|(key, _)| Bytes::from(*key)).collect(),
+    };
+    replica.apply_in(VERSION + 1, Some(Act::Expire(expire))).unwrap();
+    assert_eq!(keys.map(|(key, _)| replica.has(key)), [false, true, true, true]);
+
+    replica.machine.remove().unwrap();
+    assert_eq!(keys.map(|(key, _)| replica.has(key)), [false, false, false, true]);
+    assert_eq!(replica.durable_regions(), [2]);
+}
+
+#[test]
+fn a_split_is_durable_before_the_new_region_starts() {
+    let mut replica = Replica::new(&[region(1, "b", "m")]);
+    replica.apply(Act::Split(Split {
+        at: "h".into(),
+        id: 2,
+    }));
+    assert_eq!(replica.durable_regions(), [1, 2]);
+}
+
+#[test]
+fn only_a_whole_snapshot_of_its_own_region_and_range_replaces_a_replica() {
+    let snapshot_of = |region| {
+        let mut sender = Replica::new(&[region]);
+        sender.apply(put("d", 0));
+        sender.snapshot().to_vec()
+    };
+    let whole = snapshot_of(region(1, "b", "m"));
+    let mut refused = vec![
+        snapshot_of(region(3, "b", "c")),
+        snapshot_of(region(1, "b", "z")),
+        [&whole[..], &[0]].concat(),
+        [&whole[..], &whole[whole.len() - 9..]].concat(),
+    ];
+    refused.extend((0..whole.len()).map(|length| whole[..length].to_vec()));
+
+    let mut replica = Replica::new(&[region(1, "c", "m"), region(2, "m", "z")]);
+    replica.apply(put("e", 0));
+    for snapshot in &refused {
+        replica.restore(snapshot).unwrap_err();
+        assert!(replica.has("e") && !replica.has("d"));
+    }
+    replica.restore(&whole).unwrap();
+    assert!(replica.has("d") && !replica.has("e"));
+    assert_eq!(replica.disk.unsynced(), 0);
+}
+
+#[test]
+fn a_region_absorbs_only_a_neighbor_that_is_frozen_on_this_store() {
+    // Regions merge only within a keyspace.
+    let target = region(1, "r\0\0\0b", "r\0\0\0m");
+    let source = region(2, "r\0\0\0m", "r\0\0\0z");
+    let merging = Merging {
+        target: 1,
+        epoch: source.epoch,
+    };
+    let frozen = Region {
+        merging: Some(merging),
+        ..source.clone()
+    };
+    for (local, is_absorbed) in [(&frozen, true), (&source, false)] {
+        let mut replica = Replica::new(&[target.clone(), local.clone()]);
+        let outcome = replica.apply_in(VERSION, Some(Act::Absorb(frozen.clone())));
+        assert_eq!(outcome.is_ok(), is_absorbed, "{outcome:?}");
+        replica.machine.persist().unwrap();
+        assert_eq!(replica.durable_regions() == [1], is_absorbed);
+    }
+}
+
+#[test]
+fn a_store_joins_no_region_by_an_outdated_description() {
+    let store = flaredb_core::region::Replica {
+        store: 7,
+        learner: false,
+    };
+    let removed = Region {
+        replicas: vec![store],
+        ..region(1, "b", "m")
+    };
+    let mut replica = Replica::new(std::slice::from_ref(&removed));
+    replica.machine.remove().unwrap();
+    let shared = crate::machine::Shared::default();
+    shared.set(&region(2, "m", "z"));
+    let added_again = Region {
+        epoch: Epoch {
+            conf_ver: 2,
+            version: VERSION,
+        },
+        ..removed.clone()
+    };
+    for (region, may_join) in [
+        (added_again.clone(), true),
+        (removed, false),
+        (
+            Region {
+                end: "n".into(),
+                ..added_again.clone()
+            },
+            false,
+        ),
+        (
+            Region {
+                replicas: Vec::new(),
+                ..added_again
+            },
+            false,
+        ),
+    ] {
+        assert_eq!(
+            crate::groups::may_join(&replica.tables, &shared, 7, &region).unwrap(),
+            may_join,
+            "{region:?}"
+        );
+    }
+}
