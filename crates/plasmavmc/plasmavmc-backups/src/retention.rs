@@ -164,3 +164,6 @@ mod tests {
         assert_eq!(deleted(&["partial image/deleted", ""]), [0]);
     }
 }
+
+#[cfg(test)]
+mod guard_tests;

@@ -1,6 +1,7 @@
 //! Backups with a simulated agent and a directory target.
 
 mod crash;
+mod guards;
 mod identity;
 mod jobs;
 mod loss;

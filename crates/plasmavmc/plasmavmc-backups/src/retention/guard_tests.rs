@@ -1,0 +1,60 @@
+//! The backups of a VM that retention keeps beyond its count.
+
+use serde_json::json;
+
+use super::*;
+
+/// Words with a slash are files. `boots` and `fails` are results of a boot test.
+fn backup(words: &str, created_at_ms: i64) -> (Manifest, Metadata) {
+    let files = words.split(' ').filter(|word| word.contains('/'));
+    let files = files.map(|name| json!({"name": name, "size_bytes": 0, "stored_bytes": 0, "index": []}));
+    let booted = (words.contains("boots") || words.contains("fails")).then(|| words.contains("boots"));
+    let manifest = json!({
+        "version": 1, "namespace": "project", "id": "id", "files": Vec::from_iter(files), "added_bytes": 0,
+        "metadata": {
+            "version": 1, "project": "default", "vm": "web", "vm_id": uuid::Uuid::nil(), "created_at_ms": created_at_ms,
+            "description": "", "consistency": "", "checkpoint": "", "incremental": false, "read_bytes": 0, "config": null,
+            "volumes": [], "security_rules": {}, "omitted": [],
+            "verification": {"intact": true, "booted": booted, "detail": "", "at_ms": 0},
+        },
+    });
+    let manifest = serde_json::from_value(manifest).unwrap();
+    let metadata = Metadata::of(&manifest).unwrap();
+    (manifest, metadata)
+}
+
+#[test]
+fn the_last_backup_of_each_disk_and_the_last_that_booted_are_kept() {
+    let keep_one = Retention {
+        last: 1,
+        ..Retention::default()
+    };
+    for (oldest_first, now_ms, deleted) in [
+        (&["", "", ""][..], 9, &[1, 0][..]),
+        (&["", "", ""], 1, &[0]),
+        (&["volume/a", "volume/a", "volume/b"], 9, &[0]),
+        (&["state/tpm", "state/tpm", ""], 9, &[0]),
+        (&["boots", "boots", ""], 9, &[1, 0]),
+        (&["boots", "boots", "fails"], 9, &[0]),
+        (&["boots", "fails", ""], 9, &[]),
+    ] {
+        let backups = Vec::from_iter(
+            oldest_first
+                .iter()
+                .zip(0..)
+                .map(|(words, at_ms)| backup(words, at_ms)),
+        );
+        assert_eq!(
+            expired(&Candidate::of_vm(&backups), keep_one, now_ms),
+            deleted,
+            "{oldest_first:?} at {now_ms}"
+        );
+    }
+}
+
+#[test]
+fn a_backup_of_a_newer_release_is_not_read() {
+    let (mut manifest, _) = backup("", 0);
+    manifest.metadata["version"] = (crate::metadata::VERSION + 1).into();
+    Metadata::of(&manifest).unwrap_err();
+}
