@@ -41,20 +41,40 @@ const UNSYNCED_WRITERS: &[&str] = &[
     "kindling-installer/src/",
 ];
 
-pub(super) fn raw_calls(path: &str, source: &str) -> Vec<Finding> {
-    let is_product = (path.starts_with("crates/") || path.starts_with("bin/"))
+/// Where `File::create` is right although nothing in the file syncs: locks, logs, caches and mount points.
+const UNSYNCED_CREATORS: &[&str] = &[
+    "flashdns-nameserver/src/store/parse_cache.rs",
+    "plasmavmc-hypervisor/src/firecracker/jail.rs",
+    "plasmavmc-hypervisor/src/firecracker/mod.rs",
+    "plasmavmc-hypervisor/src/kvm/probe.rs",
+    "plasmavmc-hypervisor/src/kvm/sandbox/",
+];
+
+pub(super) fn is_product(path: &str) -> bool {
+    (path.starts_with("crates/") || path.starts_with("bin/"))
         && path.contains("/src/")
         && !is_test_file(Path::new(path))
-        && !TEST_SUPPORT.iter().any(|part| path.contains(part));
-    if !is_product || path == MODULE {
+        && !TEST_SUPPORT.iter().any(|part| path.contains(part))
+}
+
+pub(super) fn raw_calls(path: &str, source: &str) -> Vec<Finding> {
+    if !is_product(path) || path == MODULE {
         return vec![];
     }
     let may_write = UNSYNCED_WRITERS.iter().any(|writer| path.contains(writer));
+    let may_create = may_write
+        || UNSYNCED_CREATORS.iter().any(|creator| path.contains(creator))
+        || ["durable::commit(", "durable::sync_"]
+            .iter()
+            .any(|call| source.contains(call));
     let mut findings = vec![];
     for (number, line) in without_tests(source) {
         let code = line.split("//").next().unwrap_or_default();
         if code.contains("fs::write(") && !may_write {
             findings.push(format!("{path}:{number}: a power cut may undo `fs::write`; call `durable::write`, or list the file in xtask/src/tidy/durable.rs"));
+        }
+        if code.contains("File::create") && !may_create {
+            findings.push(format!("{path}:{number}: nothing syncs what `File::create` makes; call `durable::commit`, or list the file in xtask/src/tidy/durable.rs"));
         }
         if let Some(call) = RAW_CALLS.iter().find(|call| code.contains(**call)) {
             let call = call.trim_end_matches('(');
@@ -77,12 +97,14 @@ mod tests {
             "file.sync_all()?;",
             "tokio::fs::rename(a, b).await?;",
             "fs::write(a, b)?;",
+            "File::create(a)?;",
         ] {
             assert_eq!(raw_calls(product, line).len(), 1, "{line}");
             assert!(raw_calls(MODULE, line).is_empty());
             assert!(raw_calls("crates/a/b/tests/main.rs", line).is_empty());
         }
         assert!(raw_calls("bin/hearthd/src/source.rs", "fs::write(a, b)?;").is_empty());
+        assert!(raw_calls(product, "durable::commit(&File::create(a)?, a, b)?;").is_empty());
         assert!(raw_calls(product, "durable::rename(a, b)?; // Not fs::rename.").is_empty());
     }
 }

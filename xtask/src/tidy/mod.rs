@@ -14,6 +14,7 @@ use crate::root;
 mod coverage;
 mod durable;
 mod features;
+mod guard_calls;
 mod layers;
 mod manifests;
 mod profiles;
@@ -44,6 +45,7 @@ pub(crate) fn run() -> Result<ExitCode> {
         sources.extend(check_sources(package, &text, &root, &mut findings)?);
     }
     findings.extend(coverage::check(&sources, |path| root.join(path).exists()));
+    findings.extend(guard_calls::check(&root, &sources)?);
     sizes::print(&rust_files(&root)?, &root)?;
     for finding in &findings {
         println!("tidy: {finding}");
