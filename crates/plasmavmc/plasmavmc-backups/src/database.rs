@@ -227,3 +227,6 @@ impl Write for WithinReserve<'_> {
         self.0.flush()
     }
 }
+
+#[cfg(test)]
+mod tests;

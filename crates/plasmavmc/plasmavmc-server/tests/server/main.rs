@@ -43,6 +43,7 @@ mod platform;
 mod project_images;
 mod protection;
 mod races;
+mod refusals;
 mod rest;
 mod restarts;
 mod restore;

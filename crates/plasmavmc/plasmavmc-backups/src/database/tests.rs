@@ -1,0 +1,37 @@
+//! A database's backup holds its keys, so the permissions for backups do not suffice.
+
+use std::time::{Instant, SystemTime};
+
+use iam_client::records::deny_key;
+use iam_client::testing::TestWorld;
+use iam_client::{Node, Role};
+use serde_json::json;
+
+use super::*;
+
+#[test]
+fn a_database_backup_needs_the_permission_to_read_keys_in_its_project() {
+    let world = TestWorld::new().unwrap();
+    let shop = world.project("shop").unwrap();
+    let other = world.project("other").unwrap();
+    let ada = world.user("ada").unwrap();
+    world.bind(ada, Role::Admin, Node::Project(shop));
+    let authorizer = world.authorizer();
+    let token = world.token(ada).unwrap();
+    let actor = authorizer.authenticate(&token, SystemTime::now()).unwrap();
+    let ctx = OpContext::new(actor, "test", Instant::now(), world.authorizer());
+    let database = SavedDatabase {
+        name: "orders".to_owned(),
+        keyspace: 7,
+    };
+    authorize(&ctx, shop, &database).unwrap();
+    let refusal = authorize(&ctx, other, &database).unwrap_err();
+    assert_eq!(refusal.kind, ErrorKind::NotFound);
+
+    let key = deny_key("0199c2f2-7d3c-7a53-9b7e-2f6f0a4b1c2d".parse().unwrap());
+    let deny = json!({"v": 1, "node": {"kind": "root"}, "actions": ["db.key.read"]}).to_string();
+    authorizer.apply(authorizer.revision() + 1, [(key.as_str(), Some(deny.as_bytes()))]);
+    ctx.check("vmc.vm.backup", &ResourceRef::Project(shop)).unwrap();
+    let refusal = authorize(&ctx, shop, &database).unwrap_err();
+    assert_eq!(refusal.kind, ErrorKind::PermissionDenied);
+}

@@ -1,0 +1,222 @@
+//! Calls and reports that fail exactly one check. Each stands beside the same one that passes it.
+
+use futures::stream;
+use hearth_service::client::{ChannelOptions, channel};
+use hearth_service::fail_points::FailPoints;
+use plasmavmc_client::agent::agent_hub_client::AgentHubClient;
+use plasmavmc_client::agent::disk_transfer_client::DiskTransferClient;
+use plasmavmc_client::agent::dns_relay_client::DnsRelayClient;
+use plasmavmc_client::agent::guest_calls_client::GuestCallsClient;
+use plasmavmc_client::agent::node_disks_client::NodeDisksClient;
+use plasmavmc_client::agent::node_holdings_client::NodeHoldingsClient;
+use plasmavmc_client::agent::{
+    DnsQuery, FetchImageRequest, ForwardedGuestCall, GuestReply, Holdings, Shutdown, SnapshotReport,
+    StorageReport, TrashReport, VmTokenRequest,
+};
+use plasmavmc_client::types::VmCreate;
+use plasmavmc_store::records::VmRecord;
+use plasmavmc_store::snapshot::Rollback;
+use plasmavmc_store::storage::replication::Replication;
+use plasmavmc_store::{Store, keys};
+use serde::de::DeserializeOwned;
+use serde_json::{Value, json};
+use tonic::transport::Channel;
+use tonic::{Code, Status};
+use uuid::Uuid;
+
+use crate::agent::{SMALL, SimAgent, Size};
+use crate::harness::{Cluster, name};
+use crate::lifecycle::settled;
+use crate::migration::nodes;
+
+fn body<T: DeserializeOwned>(value: Value) -> T {
+    serde_json::from_value(value).unwrap()
+}
+
+/// Makes every call of the hub with an empty request. Returns the calls that did not refuse the caller.
+async fn admitted_calls(hub: Channel) -> Vec<&'static str> {
+    let mut agents = AgentHubClient::new(hub.clone());
+    let mut disks = NodeDisksClient::new(hub.clone());
+    let mut dns = DnsRelayClient::new(hub.clone());
+    let mut guests = GuestCallsClient::new(hub.clone());
+    let mut holdings = NodeHoldingsClient::new(hub.clone());
+    let mut transfers = DiskTransferClient::new(hub);
+    let mut admitted = Vec::new();
+    let mut note = |call: &'static str, error: Option<Status>| {
+        if error.is_none_or(|status| status.code() != Code::PermissionDenied) {
+            admitted.push(call);
+        }
+    };
+    note("session", agents.session(stream::empty()).await.err());
+    note("console", agents.console_attach(stream::empty()).await.err());
+    note("token", agents.vm_token(VmTokenRequest::default()).await.err());
+    note(
+        "image",
+        agents.fetch_image(FetchImageRequest::default()).await.err(),
+    );
+    note("trash", disks.sync_trash(TrashReport::default()).await.err());
+    note(
+        "shutdown",
+        disks.announce_shutdown(Shutdown::default()).await.err(),
+    );
+    note("dns", dns.resolve(DnsQuery::default()).await.err());
+    note("holdings", holdings.report(Holdings::default()).await.err());
+    note("reply", guests.reply(GuestReply::default()).await.err());
+    note("attach", transfers.attach(stream::empty()).await.err());
+    note(
+        "forward",
+        guests.forward(ForwardedGuestCall::default()).await.err(),
+    );
+    note("relay", transfers.relay(stream::empty()).await.err());
+    admitted
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn each_call_of_the_hub_is_for_nodes_or_for_servers() {
+    let cluster = Cluster::start().await;
+    let server = cluster.server("vmc-1").await;
+    let of_nodes = "session console token image trash shutdown dns holdings reply attach";
+    for (caller, expected) in [
+        ("node/node01", of_nodes),
+        ("node/plasmavmc", of_nodes),
+        ("service/plasmavmc", "image forward relay"),
+        ("service/flashdns", ""),
+        ("operator/plasmavmc", ""),
+    ] {
+        let identity = cluster.identity(caller);
+        let hub = channel(&server.endpoint(), Some(&identity), &ChannelOptions::default()).unwrap();
+        assert_eq!(admitted_calls(hub).await.join(" "), expected, "{caller}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn only_the_operators_certificate_follows_a_cluster_restore_without_a_permission() {
+    let cluster = Cluster::start().await;
+    let server = cluster.server("vmc-1").await;
+    for (caller, is_admitted) in [
+        ("operator/root", true),
+        ("node/root", false),
+        ("service/root", false),
+    ] {
+        let tls = cluster.identity(caller).client_config().as_ref().clone();
+        let http = reqwest::Client::builder()
+            .no_proxy()
+            .tls_backend_preconfigured(tls);
+        let url = format!("https://{}/v1/cluster/restore", server.address);
+        let response = http.build().unwrap().get(url).send().await.unwrap();
+        let text = response.text().await.unwrap();
+        assert_eq!(text.contains("was not restored"), is_admitted, "{caller}: {text}");
+    }
+}
+
+/// The target of a migration has an assignment too, so it passes the first check.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn only_a_vms_own_node_reports_on_its_snapshots_and_its_storage() {
+    let cluster = Cluster::start().await;
+    let (server, client, project) = cluster.ready().await;
+    let _agent = SimAgent::start(&cluster, "node01", vec![server.endpoint()], SMALL).await;
+    nodes(&client, 1).await;
+    client
+        .create_vm(&project, &VmCreate::new("web", "tiny"), None)
+        .await
+        .unwrap();
+    let vm = settled(&client, &project, "web").await.id;
+    server.stop().await;
+
+    let store = Store::new(cluster.store.clone(), FailPoints::here(), cluster.tasks.clone());
+    let key = keys::vm(cluster.world.authorizer().project(&project).unwrap().id, vm);
+    let stored = async || store.get::<VmRecord>(&key).await.unwrap().unwrap().value;
+    let own = name("node01");
+    let target = name("node02");
+    let assignment = cluster
+        .store
+        .list(&keys::assign(&own, vm))
+        .await
+        .unwrap()
+        .kvs
+        .remove(0);
+    cluster
+        .store
+        .put(keys::assign(&target, vm), assignment.value)
+        .await
+        .unwrap();
+
+    let rollback = Rollback {
+        operation: Uuid::now_v7(),
+        snapshot: Uuid::now_v7(),
+    };
+    let rolled_back = SnapshotReport {
+        rollback_id: rollback.operation.to_string(),
+        ..SnapshotReport::default()
+    };
+    let replication = Replication::new(name("node03"), 60);
+    let failed = StorageReport {
+        id: replication.id.clone(),
+        vm_id: vm.to_string(),
+        error: "no space left".to_owned(),
+        ..StorageReport::default()
+    };
+    let mut record = stored().await;
+    let epoch = record.placed.epoch;
+    record.snapshots.rollback = Some(rollback);
+    record.disks.replication = Some(replication.into());
+    cluster
+        .store
+        .put(key.clone(), serde_json::to_vec(&record).unwrap())
+        .await
+        .unwrap();
+
+    for (node, epoch, is_accepted) in [
+        (&target, epoch, false),
+        (&own, epoch + 1, false),
+        (&own, epoch, true),
+    ] {
+        store
+            .snapshots_heard(node, (vm, epoch), &rolled_back, 0)
+            .await
+            .unwrap();
+        let has_ended = stored().await.snapshots.rollback.is_none();
+        assert_eq!(has_ended, is_accepted, "{node} in epoch {epoch}");
+    }
+    for (node, is_accepted) in [(&target, false), (&own, true)] {
+        store.storage_reported(node, &failed).await.unwrap();
+        let has_failed = stored().await.disks.replication.as_ref().unwrap().error.is_some();
+        assert_eq!(has_failed, is_accepted, "{node}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_project_forwards_no_further_port_of_a_node_once_the_offer_is_withdrawn() {
+    let cluster = Cluster::start().await;
+    let (server, client, project) = cluster.ready().await;
+    cluster.world.project("other").unwrap();
+    let size = Size {
+        features: &["edge", "node_addresses"],
+        ..SMALL
+    };
+    let _agent = SimAgent::start(&cluster, "node01", vec![server.endpoint()], size).await;
+    nodes(&client, 1).await;
+    client
+        .create_vm(&project, &VmCreate::new("web", "tiny"), None)
+        .await
+        .unwrap();
+    let host = name("host");
+    let pool = json!({"name": host, "ranges": ["192.0.2.1"], "projects": [project], "node": "node01", "ports": ["80-81"]});
+    client.create_ip_pool(&body(pool)).await.unwrap();
+    client
+        .create_floating_ip(&project, &body(json!({"name": host})))
+        .await
+        .unwrap();
+    let forward = async |port: u16| {
+        let request = body(json!({"protocol": "tcp", "port": port, "vm": "web"}));
+        client.create_port_forward(&project, &host, &request).await
+    };
+    forward(80).await.unwrap();
+
+    client
+        .update_ip_pool(&host, &body(json!({"projects": ["other"]})))
+        .await
+        .unwrap();
+    let refusal = forward(81).await.unwrap_err().to_string();
+    assert!(refusal.contains("does not grant port 81"), "{refusal}");
+}
