@@ -1,5 +1,7 @@
 //! Every way known to us of forging an access token, each refused.
 
+mod other_kinds;
+
 use hearth_types::PrincipalId;
 use iam_authn::federation::{VmClaims, sign_for_vm, verify_of_vm};
 use iam_authn::openid::{AppClaims, ResourceClaims, Signer, sign_access, verify_access};

@@ -1,4 +1,5 @@
 //! The integration tests of iam-client, linked as one binary.
 
 mod authorizer;
+mod credentials;
 mod revocation;

@@ -1,0 +1,215 @@
+//! Tokens and API keys that the authorizer refuses for exactly one reason.
+
+#![allow(clippy::unwrap_used, reason = "tests")]
+
+use std::time::{Duration, SystemTime};
+
+use hearth_types::PrincipalId;
+use iam_authn::token::{AccessClaims, PublicKey, SigningKey, TokenError, sign};
+use iam_client::records::{PUBLIC_PREFIX, SigningKeyRecord, VERSION, principal_key, signing_key_key};
+use iam_client::testing::{DOMAIN, ISSUER, TestWorld};
+use iam_client::{
+    Actor, AuthnError, Authorizer, AuthorizerConfig, CREDENTIALS_AUDIENCE, Cap, DEFAULT_AUDIENCE,
+    DNS_KEYS_AUDIENCE, Node, REVOCATIONS, ResourceRef, RevocationList, Role, Snapshot, TokenSource,
+};
+use rcgen::PublicKeyData as _;
+use serde_json::json;
+use uuid::Uuid;
+
+const NOW_S: u64 = 1_800_000_000;
+
+fn at(time_s: u64) -> SystemTime {
+    SystemTime::UNIX_EPOCH + Duration::from_secs(time_s)
+}
+
+fn put(world: &TestWorld, key: &str, record: &impl serde::Serialize) {
+    let value = serde_json::to_vec(record).unwrap();
+    let authorizer = world.authorizer();
+    authorizer.apply(authorizer.revision() + 1, [(key, Some(value.as_slice()))]);
+}
+
+/// A world with an administrator, and a trusted key that signs any claims.
+struct Fixture {
+    world: TestWorld,
+    ada: PrincipalId,
+    key: SigningKey,
+}
+
+impl Fixture {
+    fn new() -> Self {
+        let world = TestWorld::new().unwrap();
+        let ada = world.user("ada").unwrap();
+        world.bind(ada, Role::Admin, Node::Root);
+        let pair = rcgen::KeyPair::generate().unwrap();
+        let record = SigningKeyRecord {
+            v: VERSION,
+            key: PublicKey::from_point("own", pair.der_bytes()).unwrap(),
+        };
+        put(&world, &signing_key_key("own"), &record);
+        let key = SigningKey::from_pkcs8_der("own", &pair.serialize_der());
+        Self { world, ada, key }
+    }
+
+    fn token(&self, change: impl FnOnce(&mut AccessClaims)) -> String {
+        let mut claims = AccessClaims {
+            iss: ISSUER.to_owned(),
+            sub: self.ada,
+            aud: DEFAULT_AUDIENCE.to_owned(),
+            exp: NOW_S + 300,
+            iat: NOW_S,
+            jti: "1".to_owned(),
+            client_id: "test".to_owned(),
+            epoch: 0,
+            scope: None,
+            mfa_at: None,
+        };
+        change(&mut claims);
+        sign(&claims, &self.key).unwrap()
+    }
+
+    fn token_from(&self, source: TokenSource) -> String {
+        self.token(|claims| claims.jti = TokenSource::token_id(Some(source), Uuid::now_v7()))
+    }
+
+    fn authenticate(&self, token: &str, after_s: u64) -> Result<Actor, AuthnError> {
+        self.world.authorizer().authenticate(token, at(NOW_S + after_s))
+    }
+
+    fn refusal(&self, token: &str, after_s: u64) -> Option<AuthnError> {
+        self.authenticate(token, after_s).err()
+    }
+}
+
+#[test]
+fn each_service_takes_only_its_audiences() {
+    let fixture = Fixture::new();
+    let service = AuthorizerConfig::new(ISSUER, DOMAIN);
+    let aegis = service.clone().of_aegis();
+    let mut application = service.clone();
+    application.audience = "wiki".to_owned();
+    let refused = || Err(AuthnError::Token(TokenError::Audience));
+    for (config, audience, can_make_credentials) in [
+        (&service, DEFAULT_AUDIENCE, Ok(false)),
+        (&service, DNS_KEYS_AUDIENCE, Ok(true)),
+        (&service, CREDENTIALS_AUDIENCE, refused()),
+        (&aegis, DEFAULT_AUDIENCE, Ok(false)),
+        (&aegis, CREDENTIALS_AUDIENCE, Ok(true)),
+        (&aegis, DNS_KEYS_AUDIENCE, refused()),
+        (&application, "wiki", Ok(false)),
+        (&application, DEFAULT_AUDIENCE, refused()),
+        (&application, DNS_KEYS_AUDIENCE, refused()),
+    ] {
+        let snapshot = Snapshot::clone(&fixture.world.authorizer().snapshot());
+        let authorizer = Authorizer::from_snapshot(config.clone(), snapshot, Duration::ZERO);
+        let token = fixture.token(|claims| audience.clone_into(&mut claims.aud));
+        let actor = authorizer.authenticate(&token, at(NOW_S));
+        let outcome = actor.map(|actor| actor.can_make_credentials());
+        assert_eq!(outcome, can_make_credentials, "{audience} at {config:?}");
+    }
+}
+
+#[test]
+fn another_issuer_counts_only_while_it_is_published() {
+    let fixture = Fixture::new();
+    let of_issuer = |url: &str| fixture.token(|claims| url.clone_into(&mut claims.iss));
+    let record = json!({"v": 1, "url": "https://former.test", "expires_s": NOW_S + 100});
+    put(&fixture.world, &format!("{PUBLIC_PREFIX}issuers/former"), &record);
+    let refused = Some(AuthnError::Token(TokenError::Issuer));
+    assert_eq!(fixture.refusal(&of_issuer("https://former.test"), 99), None);
+    assert_eq!(fixture.refusal(&of_issuer("https://former.test"), 100), refused);
+    assert_eq!(fixture.refusal(&of_issuer("https://other.test"), 0), refused);
+}
+
+#[test]
+fn a_token_ends_with_its_session_and_when_the_revocation_list_is_unreadable() {
+    let fixture = Fixture::new();
+    let session = Uuid::now_v7();
+    let ended = fixture.token_from(TokenSource::Session(session));
+    let other = fixture.token_from(TokenSource::Session(Uuid::now_v7()));
+    assert_eq!(fixture.refusal(&ended, 0), None);
+
+    let key = format!("{REVOCATIONS}{}", fixture.ada);
+    let mut list = RevocationList::default();
+    list.add(session, NOW_S);
+    // A later entry must not displace one whose tokens may still be valid.
+    list.add(Uuid::now_v7(), NOW_S + 600);
+    put(&fixture.world, &key, &list);
+    assert_eq!(fixture.refusal(&ended, 0), Some(AuthnError::Revoked));
+    assert_eq!(fixture.refusal(&other, 0), None);
+
+    put(&fixture.world, &key, &json!({"v": 1}));
+    assert_eq!(fixture.refusal(&other, 0), Some(AuthnError::Revoked));
+}
+
+#[test]
+fn a_token_ends_with_the_api_key_that_it_came_from() {
+    let fixture = Fixture::new();
+    let (id, _) = fixture.world.api_key(fixture.ada, None, NOW_S + 100).unwrap();
+    let token = fixture.token_from(TokenSource::ApiKey(id));
+    assert_eq!(fixture.refusal(&token, 99), None);
+    assert_eq!(fixture.refusal(&token, 100), Some(AuthnError::Key));
+    fixture.world.revoke_api_key(id);
+    assert_eq!(fixture.refusal(&token, 0), Some(AuthnError::Key));
+}
+
+#[test]
+fn disabling_and_a_new_epoch_each_end_tokens_and_keys() {
+    let fixture = Fixture::new();
+    let token = fixture.token(|_| {});
+    let (_, key) = fixture.world.api_key(fixture.ada, None, u64::MAX).unwrap();
+    for (disabled, epoch, is_refused) in [(true, 0, true), (false, 1, true), (false, 0, false)] {
+        let record = json!({"v": 1, "kind": "user", "name": "ada", "disabled": disabled, "epoch": epoch});
+        put(&fixture.world, &principal_key(fixture.ada), &record);
+        assert_eq!(
+            fixture.refusal(&token, 0),
+            is_refused.then_some(AuthnError::Revoked),
+            "{record}"
+        );
+        assert_eq!(
+            fixture.refusal(&key, 0),
+            is_refused.then_some(AuthnError::Key),
+            "{record}"
+        );
+    }
+}
+
+#[test]
+fn a_tokens_scope_limits_it_and_an_unreadable_scope_voids_it() {
+    let fixture = Fixture::new();
+    let may_update = |scope: &str| {
+        let token = fixture.token(|claims| claims.scope = Some(scope.to_owned()));
+        let actor = fixture.authenticate(&token, 0)?;
+        let check = fixture
+            .world
+            .authorizer()
+            .check(&actor, "vmc.node.update", &ResourceRef::Root);
+        Ok(check.is_ok())
+    };
+    for (role, expected) in [(Role::Admin, true), (Role::Viewer, false)] {
+        let cap = Cap {
+            role: role.into(),
+            node: Node::Root,
+        };
+        assert_eq!(may_update(&cap.to_string()), Ok(expected));
+    }
+    assert_eq!(
+        may_update("everything"),
+        Err(AuthnError::Token(TokenError::Malformed))
+    );
+}
+
+#[test]
+fn a_signing_key_ends_with_its_record() {
+    let fixture = Fixture::new();
+    let token = fixture.token(|_| {});
+    assert_eq!(fixture.refusal(&token, 0), None);
+    let authorizer = fixture.world.authorizer();
+    authorizer.apply(
+        authorizer.revision() + 1,
+        [(signing_key_key("own").as_str(), None)],
+    );
+    assert_eq!(
+        fixture.refusal(&token, 0),
+        Some(AuthnError::Token(TokenError::UnknownKey))
+    );
+}
