@@ -1,5 +1,7 @@
 //! The limits of the outbox and of idempotency records, and requests that a revocation or a disconnect interrupts.
 
+mod refusals;
+
 use axum::Router;
 use axum::body::{Body, Bytes};
 use axum::extract::Request;
