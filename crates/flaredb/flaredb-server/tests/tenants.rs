@@ -1,5 +1,7 @@
 //! A tenant names its own region, which passes the keyspace check, and then a key or range of its neighbor.
 
+mod metadata;
+
 use bytes::Bytes;
 use flaredb_client::wire::keyspacepb::{GetAllKeyspacesRequest, keyspace_client::KeyspaceClient};
 use flaredb_client::wire::own::{self, content_client::ContentClient, peer_client::PeerClient};
@@ -9,6 +11,8 @@ use flaredb_client::wire::{kvrpcpb as kv, metapb};
 use flaredb_client::{Raw, Route};
 use flaredb_core::keys::{KeyspaceId, Mode, bounds};
 use hearth_service::client::{ChannelOptions, channel};
+use prost::Message as _;
+use raft_host::PeerMessage;
 use tonic::Code;
 use tonic::transport::Channel;
 
@@ -294,6 +298,7 @@ async fn a_tenants_own_region_leads_to_nothing_of_its_neighbor() {
     ranges_end_with_the_region(&tenant, &keyspaces, ts).await;
     keys_must_be_in_the_region(&tenant, &keyspaces, ts).await;
     a_lock_refers_only_to_its_keyspace(&tenant, &keyspaces, ts).await;
+    metadata::a_lock_scan_ends_with_the_region(&cluster, &keyspaces, ts).await;
     deletions_end_with_the_keyspace(&tenant, &keyspaces).await;
     for mode in [Mode::Raw, Mode::Txn] {
         let keys = other_database.kv(mode);
@@ -308,23 +313,56 @@ async fn a_tenants_own_region_leads_to_nothing_of_its_neighbor() {
     )
     .await;
 
-    // A store's certificate does not suffice to speak for another cluster.
-    let frame = own::Frame {
-        sender: Some(own::Sender {
-            cluster: 1,
-            store: u64::MAX,
-        }),
-        ..Default::default()
+    let mut operator = PdClient::new(connect("operator/root", &cluster.pd_address));
+    let stores = operator
+        .get_all_stores(pdpb::GetAllStoresRequest::default())
+        .await
+        .unwrap()
+        .into_inner();
+    let store = own::Sender {
+        cluster: stores.header.unwrap().cluster_id,
+        store: stores.stores[0].id,
     };
-    let mut peer = PeerClient::new(connect("service/flaredb", &cluster.store_addresses[0]));
-    assert_eq!(
-        peer.deliver(tokio_stream::iter([frame]))
-            .await
-            .unwrap_err()
-            .code(),
-        Code::PermissionDenied
-    );
-    peer.deliver(tokio_stream::empty()).await.unwrap();
+    metadata::safe_points_and_sizes_are_not_shown_to_neighbors(&cluster, store.store, ts).await;
+    a_store_speaks_only_for_itself(connect("service/flaredb", &cluster.store_addresses[0]), store).await;
+}
+
+/// A store's certificate does not suffice to speak for another cluster or another store.
+async fn a_store_speaks_only_for_itself(channel: Channel, receiver: own::Sender) {
+    let mut peer = PeerClient::new(channel);
+    let other = receiver.store + 1;
+    for (cluster, store, from, refusal) in [
+        (receiver.cluster, other, other, None),
+        (
+            receiver.cluster ^ 1,
+            other,
+            other,
+            Some("the sender belongs to another cluster"),
+        ),
+        (
+            receiver.cluster,
+            receiver.store,
+            receiver.store,
+            Some("the sender claims to be this store"),
+        ),
+        (
+            receiver.cluster,
+            other,
+            other + 1,
+            Some("a message of another store"),
+        ),
+    ] {
+        let message = PeerMessage {
+            from,
+            ..Default::default()
+        };
+        let frame = own::Frame {
+            messages: vec![message.encode_to_vec().into()],
+            sender: Some(own::Sender { cluster, store }),
+        };
+        let error = peer.deliver(tokio_stream::iter([frame])).await.err();
+        assert_eq!(error.as_ref().map(tonic::Status::message), refusal);
+    }
 }
 
 async fn ranges_end_with_the_region(tenant: &Channel, keyspaces: &Keyspaces, ts: u64) {

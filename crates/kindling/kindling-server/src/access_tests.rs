@@ -34,7 +34,7 @@ const IDENTITY: &str = "service/kindling";
 const AEGIS_KEY: [u8; 32] = [7; 32];
 const DNS_KEY: [u8; 32] = [8; 32];
 
-fn app(chainfire: &Chainfire, world: &TestWorld) -> App {
+pub(crate) fn app(chainfire: &Chainfire, world: &TestWorld) -> App {
     // Nothing listens there.
     let address = SocketAddr::from((Ipv4Addr::LOCALHOST, test_env::keep_port().unwrap()));
     let config = Kindling {

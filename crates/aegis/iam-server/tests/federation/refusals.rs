@@ -63,3 +63,24 @@ async fn an_address_that_is_not_verified_here_links_no_account() {
         assert_eq!(corp.signs_in("corp", &server, claims).await.as_deref(), user);
     }
 }
+
+#[tokio::test]
+async fn an_external_id_that_two_users_have_links_neither() {
+    let (server, root) = bootstrapped().await;
+    let corp = Puppet::known_as("corp", &server, &root).await;
+    for (name, external_id) in [("ada", "shared"), ("bob", "shared"), ("eve", "unique")] {
+        let user = json!({"userName": name, "externalId": external_id});
+        assert_eq!(
+            server.post("/scim/v2/Users", Some(&root), &user).await.status,
+            201
+        );
+    }
+    assert_eq!(
+        configure(&server, &root, json!({"external_id_claim": "oid"})).await,
+        200
+    );
+    for (external_id, user) in [("shared", None), ("unique", Some("eve"))] {
+        let claims = json!({"sub": external_id, "preferred_username": "ada", "oid": external_id});
+        assert_eq!(corp.signs_in("corp", &server, claims).await.as_deref(), user);
+    }
+}

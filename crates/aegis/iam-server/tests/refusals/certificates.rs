@@ -1,8 +1,12 @@
 //! Who gets certificates and the seal keys, and what ends a database certificate.
 
+use std::time::SystemTime;
+
 use axum::Extension;
+use hearth_service::config::TlsConfig;
 use hearth_service::machines::{self, PeerNames};
 use hearth_service::pki::signing_request;
+use hearth_service::tls::Identity;
 use serde_json::{Value, json};
 
 use super::{expect, set_principal_field};
@@ -81,4 +85,54 @@ async fn a_database_certificate_is_revoked_with_what_it_was_created_by() {
     assert_eq!(revoked().await, 1);
     set_principal_field(&server, "ada", "epoch", json!(9)).await;
     assert_eq!(revoked().await, 2);
+}
+
+#[tokio::test]
+async fn a_database_certificate_does_not_outlive_its_api_key() {
+    let (server, root) = bootstrapped().await;
+    let key = expect(
+        &server,
+        &root,
+        201,
+        "POST /v1/keys",
+        json!({"name": "ci", "days": 2}),
+    )
+    .await;
+    let directory = tempfile::tempdir().unwrap();
+    let write = |name: &str, text: &str| {
+        let path = directory.path().join(name);
+        std::fs::write(&path, text).unwrap();
+        path
+    };
+    for (token, expected_days) in [(&root, 30), (&key.str("/secret"), 2)] {
+        let (private_key, csr) = signing_request("client").unwrap();
+        let body = json!({"database": "shop", "project": "default", "generation": 1, "days": 30, "csr": csr});
+        let issued = server.post("/v1/certificates/database", Some(token), &body).await;
+        let files = TlsConfig {
+            ca: write("ca", &issued.str("/ca")),
+            cert: write("cert", &issued.str("/certificate")),
+            key: write("key", &private_key),
+        };
+        let (_, not_after) = Identity::load(&files).unwrap().validity();
+        let left_s = not_after.duration_since(SystemTime::now()).unwrap().as_secs();
+        assert_eq!(left_s.div_ceil(24 * 3600), expected_days);
+    }
+}
+
+/// The caller is an administrator and shows no API key, so only its not being a user refuses.
+#[tokio::test]
+async fn the_operators_certificate_exports_users_but_not_their_credentials() {
+    let (server, _) = bootstrapped().await;
+    let export = async |credentials: bool| {
+        let options = json!({"credentials": credentials}).to_string();
+        let caller = As::Certificate("operator/root");
+        server
+            .send("POST", "/v1/user-exports", &caller, "application/json", options)
+            .await
+    };
+    let plain = export(false).await;
+    assert_eq!(plain.status, 200, "{}", plain.text);
+    let refusal = export(true).await;
+    assert_eq!(refusal.status, 403);
+    assert!(refusal.text.contains("only a signed-in user"), "{}", refusal.text);
 }

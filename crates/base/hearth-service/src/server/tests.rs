@@ -1,5 +1,7 @@
 //! The inline driver and the direct path, seen from a plain HTTP/2 client.
 
+mod plain_text;
+
 use bytes::Bytes;
 use http::request::Parts;
 

@@ -10,12 +10,13 @@ use axum::Router;
 use hearth_service::pki::{Authority, Issued, LeafRequest};
 use hearth_service::server::{Listener, ServeOptions, serve};
 use hearth_service::tasks::{Kind, Tasks};
-use hearth_service::tls::{ClientAuth, roots};
+use hearth_service::tls::{ClientAuth, RECHECK, roots};
 use hearth_service::{grants, machines};
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::net::TcpStream;
+use tokio_rustls::client::TlsStream;
 
 use super::{DOMAIN, write_identity};
 
@@ -69,6 +70,23 @@ impl Server {
     }
 
     async fn serves(&self, client: Option<&Issued>) -> bool {
+        self.handles_request_on(self.connect(client).await).await
+    }
+
+    /// A connection that has had one request served, and stays open.
+    async fn kept_alive(&self, client: &Issued) -> TlsStream<TcpStream> {
+        let mut stream = self.connect(Some(client)).await;
+        stream
+            .write_all(b"GET / HTTP/1.1\r\nhost: a\r\n\r\n")
+            .await
+            .unwrap();
+        let mut status = [0; 12];
+        stream.read_exact(&mut status).await.unwrap();
+        assert_eq!(&status, b"HTTP/1.1 200");
+        stream
+    }
+
+    async fn connect(&self, client: Option<&Issued>) -> TlsStream<TcpStream> {
         let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
         let builder =
             rustls::ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions();
@@ -84,8 +102,7 @@ impl Server {
         let stream = TcpStream::connect(self.address).await.unwrap();
         stream.set_nodelay(true).unwrap();
         let connector = tokio_rustls::TlsConnector::from(Arc::new(config));
-        let stream = connector.connect(self.address.ip().into(), stream).await.unwrap();
-        self.handles_request_on(stream).await
+        connector.connect(self.address.ip().into(), stream).await.unwrap()
     }
 }
 
@@ -133,5 +150,37 @@ async fn a_revoked_grant_and_a_removed_machine_get_no_request_through() {
     // A list that cannot be read may name any grant.
     std::fs::write(grants::revoked_file(&ca), [0xff]).unwrap();
     assert!(!server.serves(Some(&of_grant("held"))).await);
+    tasks.stop("test over");
+}
+
+#[tokio::test]
+async fn an_open_connection_ends_with_its_machine_its_grant_and_its_ca() {
+    let tasks = Tasks::new();
+    let now = SystemTime::now();
+    let authority = Authority::create(DOMAIN, now).unwrap();
+    let directories = [(); 2].map(|()| tempfile::tempdir().unwrap());
+    let server = Server::start(directories[0].path(), &authority, &tasks).await;
+    let rotating = Server::start(directories[1].path(), &authority, &tasks).await;
+    let of_machine = |name| issue(&authority, &machines::dns_name(name, DOMAIN), now);
+    let of_grant = issue(&authority, &grants::dns_name("revoked"), now);
+    let member = server.kept_alive(&of_machine("member")).await;
+    let ending = [
+        ("machine", server.kept_alive(&of_machine("removed")).await),
+        ("grant", server.kept_alive(&of_grant).await),
+        ("CA", rotating.kept_alive(&of_machine("member")).await),
+    ];
+
+    std::fs::write(machines::refused_file(&server.ca), "removed\n").unwrap();
+    std::fs::write(grants::revoked_file(&server.ca), "revoked\n").unwrap();
+    let successor = Authority::create(DOMAIN, now).unwrap();
+    write_identity(directories[1].path(), &successor, "service/server");
+    for (what, mut stream) in ending {
+        let ended = tokio::time::timeout(4 * RECHECK, stream.read_to_end(&mut Vec::new()))
+            .await
+            .is_ok();
+        assert!(ended, "{what}");
+    }
+    // The others did not end for being idle.
+    assert!(server.handles_request_on(member).await);
     tasks.stop("test over");
 }

@@ -10,7 +10,7 @@ use prost::Message as _;
 use raft_host::PeerMessage;
 use tonic::{Code, Status};
 
-use super::{DENIED, QUICK, Tool, heard};
+use super::{DENIED, INVALID, QUICK, Tool, heard, refused};
 use crate::common::Cluster;
 
 /// The names of the calls that were not denied.
@@ -295,4 +295,66 @@ fn only_identity(status: Status) -> Status {
     } else {
         Status::unknown("")
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_peer_port_refuses_a_member_once_it_is_removed() {
+    let cluster = Cluster::start(1).await;
+    let mut members = ClusterClient::new(holder_of(&cluster, "operator/root").channel);
+    let learner = pb::MemberAddRequest {
+        peer_ur_ls: vec![format!("https://127.0.0.1:{}", test_env::keep_port().unwrap())],
+        is_learner: true,
+    };
+    let added = members.member_add(learner).await.unwrap().into_inner();
+    let id = added.member.unwrap().id;
+    let message = PeerMessage {
+        from: id,
+        ..Default::default()
+    };
+    let frame = peer::Frame {
+        messages: vec![message.encode_to_vec().into()],
+        sender: Some(peer::Sender {
+            cluster: added.header.unwrap().cluster_id,
+            member: id,
+            ..Default::default()
+        }),
+    };
+    let mut port = PeerClient::new(cluster.channel_as("service/chainfire", &cluster.members[0].peer));
+    port.deliver(tokio_stream::iter([frame.clone()])).await.unwrap();
+
+    members
+        .member_remove(pb::MemberRemoveRequest { id })
+        .await
+        .unwrap();
+    let refusal = port.deliver(tokio_stream::iter([frame])).await.unwrap_err();
+    assert_eq!(refusal.message(), "this member was removed from the cluster");
+}
+
+/// Two clusters with one secret stand for a cluster before and after a restore.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_signed_token_of_a_future_revision_is_refused() {
+    let directory = tempfile::tempdir().unwrap();
+    let secret = directory.path().join("secret");
+    std::fs::write(&secret, "a secret of the members").unwrap();
+    let settings = format!(
+        "{QUICK}\nauth_token = \"jwt,priv-key={},sign-method=HS256,ttl=10m\"",
+        secret.display()
+    );
+    let clusters = [
+        Cluster::start_with(1, &settings).await,
+        Cluster::start_with(1, &settings).await,
+    ];
+    let [original, restored] = clusters.each_ref().map(|cluster| Tool::of(cluster, 0));
+    original.set_up().await;
+    restored.set_up().await;
+    let current = original.token("alice").await.unwrap();
+    assert_eq!(restored.with(&current).put("a").await, Ok(()));
+
+    let root = original.with(&original.token("root").await.unwrap());
+    root.role("another").await;
+    let future = original.token("alice").await.unwrap();
+    assert_eq!(
+        restored.with(&future).put("a").await,
+        refused(Code::Unauthenticated, INVALID)
+    );
 }

@@ -8,6 +8,7 @@ mod hosting;
 mod key_sources;
 mod keys;
 mod migration;
+mod notify_keys;
 mod permissions;
 mod quota;
 mod refusals;

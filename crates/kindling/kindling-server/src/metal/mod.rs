@@ -10,6 +10,8 @@ mod record;
 mod script;
 mod setup;
 mod store;
+#[cfg(test)]
+mod token_tests;
 
 use std::sync::{Mutex, PoisonError};
 

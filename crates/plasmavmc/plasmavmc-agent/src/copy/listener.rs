@@ -184,6 +184,9 @@ async fn own_address(config: &AgentConfig) -> io::Result<IpAddr> {
 }
 
 #[cfg(test)]
+mod route_tests;
+
+#[cfg(test)]
 mod tests {
     use super::*;
 

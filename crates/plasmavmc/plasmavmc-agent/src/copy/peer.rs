@@ -81,7 +81,7 @@ fn check(
 }
 
 #[cfg(test)]
-mod tests {
+pub(super) mod tests {
     use std::path::Path;
     use std::time::{Duration, SystemTime};
 
@@ -92,7 +92,7 @@ mod tests {
 
     use super::*;
 
-    fn identity(dir: &Path, authority: &Authority, path: &str) -> Identity {
+    pub(crate) fn identity(dir: &Path, authority: &Authority, path: &str) -> Identity {
         let file = |end: &str| dir.join(format!("{}.{end}", path.replace('/', "-")));
         let request = LeafRequest {
             trust_domain: "hearth.internal".to_owned(),

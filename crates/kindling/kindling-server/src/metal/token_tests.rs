@@ -1,0 +1,85 @@
+//! What ends the join token of a machine that is being installed.
+
+use std::time::{Instant, SystemTime};
+
+use access_test::Chainfire;
+use iam_client::testing::TestWorld;
+use iam_client::{Node, Role};
+use kindling_client::Token;
+use kindling_client::metal::{Disk, Facts, Outcome, Step};
+use serde_json::json;
+
+use super::*;
+use crate::access_tests::app;
+
+const SECRET: &str = "the installer's own secret";
+
+/// Stores a machine that was approved and has begun to write its disk.
+async fn begin_installation(app: &App, machine: &Mac) {
+    let facts = Facts {
+        disks: vec![Disk {
+            name: "sda".into(),
+            serial: "A".into(),
+            model: String::new(),
+            size_bytes: 100 << 30,
+            in_use: false,
+        }],
+        ..Facts::default()
+    };
+    let (waiting, _) = MetalRecord::new(facts.clone(), 1).greet(&digest(SECRET), facts, 1);
+    let approval = serde_json::from_value(json!({"node": "node07"})).unwrap();
+    let approved = waiting.approve(machine, &approval, &Roles::default()).unwrap();
+    assert!(app.store.put_metal(machine, 0, &approved, false).await.unwrap());
+    let report = Report {
+        claim: claim(machine, SECRET),
+        step: Step::Partition,
+        outcome: Outcome::Done,
+        log: String::new(),
+    };
+    app.report(&report).await.unwrap();
+}
+
+fn claim(machine: &Mac, secret: &str) -> Claim {
+    Claim {
+        machine: machine.clone(),
+        secret: secret.to_owned(),
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_machines_token_needs_its_secret_and_ends_with_the_next_token_or_a_wipe() {
+    let chainfire = Chainfire::start().await;
+    let world = TestWorld::new().unwrap();
+    let app = app(&chainfire, &world);
+    let machine: Mac = "525400000007".parse().unwrap();
+    begin_installation(&app, &machine).await;
+    let claim_token = async |secret: &str| -> Result<Token, ErrorKind> {
+        let issued = app.claim_token(&claim(&machine, secret)).await;
+        Ok(issued.map_err(|error| error.kind)?.token.parse().unwrap())
+    };
+    let is_valid = async |token: &Token| {
+        let request = json!({"node": token.node, "secret": token.secret});
+        app.join_plan(&serde_json::from_value(request).unwrap())
+            .await
+            .is_ok()
+    };
+    assert_eq!(
+        claim_token("another secret").await.err(),
+        Some(ErrorKind::PermissionDenied)
+    );
+    let first = claim_token(SECRET).await.unwrap();
+    assert!(is_valid(&first).await);
+    let second = claim_token(SECRET).await.unwrap();
+    assert!(!is_valid(&first).await);
+    assert!(is_valid(&second).await);
+
+    let ada = world.user("ada").unwrap();
+    world.bind(ada, Role::Admin, Node::Root);
+    let actor = app
+        .authorizer
+        .authenticate(&world.token(ada).unwrap(), SystemTime::now());
+    let ctx = OpContext::new(actor.unwrap(), "test", Instant::now(), world.authorizer());
+    app.wipe_metal(&ctx, machine.clone()).await.unwrap();
+    assert!(!is_valid(&second).await);
+    assert_eq!(claim_token(SECRET).await.err(), Some(ErrorKind::PermissionDenied));
+}
