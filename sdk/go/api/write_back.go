@@ -83,6 +83,14 @@ func field(object any, name string) any {
 	return fields[name]
 }
 
+// protocol returns an object's protocol. A health check that omits it uses TCP.
+func protocol(object map[string]any) any {
+	if value, isSet := object["protocol"]; isSet {
+		return value
+	}
+	return "tcp"
+}
+
 // restore adds to current the fields that sent has and known lacks. Items of arrays have no identity, so a changed item
 // counts as a new one and gets nothing. So does an object with another protocol, such as a replaced health check.
 func restore(current, known, sent any) {
@@ -90,7 +98,7 @@ func restore(current, known, sent any) {
 	case map[string]any:
 		knownFields, _ := known.(map[string]any)
 		sentFields, _ := sent.(map[string]any)
-		if !reflect.DeepEqual(current["protocol"], knownFields["protocol"]) {
+		if !reflect.DeepEqual(protocol(current), protocol(knownFields)) {
 			return
 		}
 		for name, value := range sentFields {

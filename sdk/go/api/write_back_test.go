@@ -57,6 +57,13 @@ func TestAHealthCheckOfAnotherProtocolGetsNoUnknownFields(t *testing.T) {
 	expect(err, `{"health_check": {"protocol": "tcp"}}`)
 }
 
+func TestAHealthCheckOfTheDefaultProtocolKeepsUnknownFields(t *testing.T) {
+	client, expect := laterServer(t, `{"health_check": {"protocol": "tcp", "jitter_ms": 5}}`)
+	check := LoadBalancerHealthCheck{IntervalS: Ptr[int64](9)}
+	_, err := client.UpdateLoadBalancer(t.Context(), "p", "lb", LoadBalancerUpdate{HealthCheck: &check})
+	expect(err, `{"health_check": {"interval_s": 9, "jitter_ms": 5}}`)
+}
+
 func TestARuleIsRemovedWithItsUnknownFields(t *testing.T) {
 	const rule = `{"direction": "ingress", "traffic": "any", "peer": "anyone", "log": true}`
 	client, expect := laterServer(t, `{"rules": [`+rule+`]}`)

@@ -137,6 +137,7 @@ fn unedited_files_of_the_first_release_have_no_edits_and_gain_later_keys() {
             assert!(keys(&after[name]).is_superset(&keys(text)), "{name}");
         }
         assert!(keys(&after["aegis.toml"]).contains("aegis.console_url"));
+        assert!(!keys(&after["aegis.toml"]).contains("aegis.key_of_a_later_release"));
         assert_eq!(after["processes.toml"], before["processes.toml"]);
         assert_eq!(after["cluster.toml"], before["cluster.toml"]);
         assert!(after["aegis.toml"].contains("public_url = \"https://cloud.example.com:"));

@@ -2,6 +2,9 @@
 
 use std::fmt;
 
+use hearth_text::EncodingError;
+use hearth_types::NameError;
+
 /// What is wrong, and what to do about it. As one text, a semicolon separates the two.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Explanation {
@@ -56,9 +59,31 @@ impl Explain for Explanation {
     }
 }
 
-impl Explain for hearth_text::EncodingError {
+impl Explain for EncodingError {
     fn explain(&self) -> Explanation {
-        Explanation::new(self.to_string())
+        match self {
+            Self::NotUtf8 { line } => {
+                Explanation::new(format!("line {line} is not valid UTF-8")).hint("save the file as UTF-8")
+            }
+            Self::Utf16 { .. } => Explanation::new("it is damaged UTF-16").hint("save the file as UTF-8"),
+            Self::Format(format) => Explanation::new(format!("it is {format}, not plain text"))
+                .hint("save its content as a UTF-8 text file"),
+        }
+    }
+}
+
+impl Explain for NameError {
+    fn explain(&self) -> Explanation {
+        match self {
+            Self::Empty => Explanation::new("a name must not be empty").hint("use 1 to 63 of a-z, 0-9 and -"),
+            Self::TooLong(length) => Explanation::new(format!("the name is {length} characters long"))
+                .hint("use at most 63, because it becomes a DNS label"),
+            Self::Character { name, character } => {
+                Explanation::new(format!("the name `{name}` has the character `{character}`"))
+                    .hint("use a-z, 0-9 and -")
+            }
+            Self::Start(_) | Self::End(_) => Explanation::new(self.to_string()),
+        }
     }
 }
 
@@ -73,5 +98,21 @@ mod tests {
         let expected =
             Explanation::new("unknown network mode `a; b`").hint("use `routed` or `user`, or omit it");
         assert_eq!(error.explain(), expected);
+    }
+
+    fn assert_has_hint(error: &(impl Explain + fmt::Display)) {
+        let explanation = error.explain();
+        assert!(explanation.hint.is_some(), "{error}");
+        assert_eq!(explanation.to_string(), error.to_string());
+    }
+
+    #[test]
+    fn errors_of_other_crates_keep_their_text_and_have_a_hint() {
+        for name in ["", "we_b", &"a".repeat(64)] {
+            assert_has_hint(&name.parse::<hearth_types::Name>().unwrap_err());
+        }
+        assert_has_hint(&EncodingError::NotUtf8 { line: 2 });
+        assert_has_hint(&EncodingError::Utf16 { line: 2 });
+        assert_has_hint(&EncodingError::Format("gzip data"));
     }
 }

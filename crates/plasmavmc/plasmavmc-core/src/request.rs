@@ -240,7 +240,7 @@ pub enum InvalidRequest {
 impl Explain for InvalidRequest {
     fn explain(&self) -> Explanation {
         match self {
-            Self::Name(error) => Explanation::new(error.to_string()),
+            Self::Name(error) => error.explain(),
             Self::Vcpus { asked, max } => {
                 Explanation::new(format!("invalid number of virtual CPUs: {asked}"))
                     .hint(format!("use 1 to {max}"))

@@ -94,7 +94,7 @@ impl Explain for UserDataError {
             Self::Gzip => {
                 Explanation::new("the gzip data is truncated or damaged").hint("compress the file again")
             }
-            Self::Encoding(error) => Explanation::new(error.to_string()),
+            Self::Encoding(error) => error.explain(),
         }
     }
 }

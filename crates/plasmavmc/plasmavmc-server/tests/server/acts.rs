@@ -101,7 +101,10 @@ async fn an_agent_of_an_unsupported_release_gets_no_work() {
     let error = client.create_vm(&project, &db, None).await.unwrap_err();
     assert!(error.to_string().contains("no node can take the VM"), "{error}");
 
-    old.hang_up().await;
+    // A node that is down cannot carry out a change wrongly.
+    old.die().await;
+    client.stop_vm(&project, &web, &VmStop::default()).await.unwrap();
+
     let _upgraded = SimAgent::start(&cluster, "node01", hub, SMALL).await;
     until("the node takes VMs again", async || {
         client.create_vm(&project, &db, None).await.ok()

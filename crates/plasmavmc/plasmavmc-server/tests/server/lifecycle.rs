@@ -187,6 +187,13 @@ async fn refusals_say_what_and_why_and_leave_nothing() {
         refused(|request| request.name = "../../x".to_owned()).await,
         "invalid_argument: the name `../../x` has the character `.`; use a-z, 0-9 and -"
     );
+    let misnamed = VmCreate::new("we_b", "tiny");
+    let Err(plasmavmc_client::ClientError::Api { detail, .. }) =
+        client.create_vm(&project, &misnamed, None).await
+    else {
+        panic!("the name is accepted");
+    };
+    assert_eq!(detail.hint.as_deref(), Some("use a-z, 0-9 and -"));
     assert_eq!(
         refused(|request| request.image = "windows".to_owned()).await,
         "invalid_argument: image `windows` not found; list images with `hearth image list`"
