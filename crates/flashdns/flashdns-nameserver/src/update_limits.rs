@@ -124,4 +124,21 @@ mod tests {
         );
         assert_eq!(busy.recall(&[0; 16], SEEN_S + 1), Memory::New);
     }
+
+    #[test]
+    fn a_new_key_does_not_erase_the_messages_of_others() {
+        let [idle, busy, new] = ["idle", "busy", "new"].map(|name| name.parse::<DnsName>().unwrap());
+        let mac = [1; 16];
+        let mut shares = KeyShares::default();
+        shares.of(&idle, 0).remember(&mac, 0, 6);
+        let in_progress = shares.of(&busy, 0);
+        shares.of(&new, 1);
+        in_progress.remember(&mac, 1, 7);
+
+        assert_eq!(shares.of(&idle, 2).recall(&mac, 2), Memory::Answered(6));
+        assert_eq!(shares.of(&busy, 2).recall(&mac, 2), Memory::Answered(7));
+        assert_eq!(shares.of(&new, 2).recall(&mac, 2), Memory::New);
+        // A signature is valid for 300 seconds before and after its time.
+        assert_eq!(shares.of(&idle, 600).recall(&mac, 600), Memory::Answered(6));
+    }
 }

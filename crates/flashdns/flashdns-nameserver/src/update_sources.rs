@@ -34,3 +34,33 @@ pub fn admits(options: &ZoneOptions, client: IpAddr) -> bool {
             .is_some_and(|(_, is_allowed)| is_allowed)
     })
 }
+
+#[cfg(test)]
+mod guard_tests {
+    use super::*;
+
+    #[test]
+    fn only_a_zone_without_a_list_admits_every_address() {
+        let client: IpAddr = "192.0.2.1".parse().unwrap();
+        assert!(admits(&ZoneOptions::default(), client));
+        for (values, expected) in [
+            (vec![], false),
+            (vec!["the office"], false),
+            (vec!["the office", "192.0.2.1"], true),
+            (vec!["192.0.2.2"], false),
+            (vec!["::/0"], false),
+            (vec![" 192.0.2.9/24 "], true),
+            (vec!["!198.51.100.0/24"], false),
+            (vec!["192.0.2.0/24", "!192.0.2.1"], false),
+            (vec!["!192.0.2.1", "192.0.2.0/24"], false),
+            (vec!["192.0.2.1", "!192.0.2.0/24"], true),
+            (vec!["192.0.2.1", "!192.0.2.1"], false),
+            (vec!["!192.0.2.1", "192.0.2.1"], false),
+        ] {
+            let mut options = ZoneOptions::default();
+            let stored = values.iter().map(|value| (*value).to_owned()).collect();
+            options.metadata.insert(UPDATE_SOURCES.to_owned(), stored);
+            assert_eq!(admits(&options, client), expected, "{values:?}");
+        }
+    }
+}

@@ -26,3 +26,6 @@ pub(crate) mod serde_names;
 pub mod state;
 pub mod state_task;
 mod zone_table;
+
+#[cfg(test)]
+mod guard_tests;

@@ -187,4 +187,29 @@ mod tests {
         files.remove(&zone).unwrap();
         scenario.acknowledge("remove");
     }
+
+    #[test]
+    fn a_copy_outlasts_a_restart_and_new_settings_but_not_its_zone() {
+        let folder = tempfile::tempdir().unwrap();
+        let zone: DnsName = "example.".parse().unwrap();
+        let files = Files::new(folder.path());
+        files.prepare().unwrap();
+        files.write(&transferred(&zone), 1, 100).unwrap();
+        let found = files.prepare().unwrap();
+        for (since, is_inherited) in [(1, false), (2, true), (1, false)] {
+            let saved = files.read(&zone, since).unwrap().unwrap();
+            assert_eq!(saved.is_inherited, is_inherited);
+            assert_eq!(saved.refreshed_s, 100);
+        }
+        assert!(files.read(&"other.".parse().unwrap(), 1).unwrap().is_none());
+
+        fs::write(files.file(&zone, 1), "damaged\n").unwrap();
+        assert!(files.read(&zone, 1).is_err());
+
+        let no_zones = SecondaryZones::default();
+        files.sweep(HashSet::new(), &no_zones).unwrap();
+        assert!(files.file(&zone, 1).exists());
+        files.sweep(found, &no_zones).unwrap();
+        assert!(files.read(&zone, 1).unwrap().is_none());
+    }
 }

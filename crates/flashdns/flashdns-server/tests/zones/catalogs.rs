@@ -26,6 +26,19 @@ fn lists(world: &World, catalog: &str, expected: &[&str]) {
     });
 }
 
+/// Makes a zone unreadable, and returns the transaction that repairs it.
+async fn damage_head(world: &World, zone: &str) -> Txn {
+    let store = &world.bed.store;
+    let heads = store.list(primary::head_key("")).await.unwrap().kvs;
+    let head = heads
+        .iter()
+        .find(|kv| primary::Head::parse(&kv.value).unwrap().name.to_string() == zone)
+        .unwrap();
+    let key = head.key_text().into_owned();
+    store.txn(Txn::new().then([Op::put(&key, "{")])).await.unwrap();
+    Txn::new().then([Op::put(key, &head.value)])
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn a_catalog_lists_and_opens_only_its_own_members() {
     let Some(world) = World::new().await else { return };
@@ -114,6 +127,13 @@ async fn a_catalog_lists_and_opens_only_its_own_members() {
     )
     .await;
     lists(&world, "pdns.invalid", &["c"]);
+
+    // Secondaries would delete an unreadable zone that left the catalog.
+    let repair = damage_head(&world, "c.test.").await;
+    let member = json!({"name": "d.test", "options": {"member_of": "pdns.invalid"}});
+    world.create("p-admin", member).await;
+    lists(&world, "pdns.invalid", &["c", "d"]);
+    world.bed.store.txn(repair).await.unwrap();
     second.stop().await;
     world.server.stop().await;
 }
@@ -153,6 +173,14 @@ async fn the_cluster_catalog_includes_approved_zones() {
     world
         .call("root", "DELETE /v1/zones/a.test", Value::Null, 204)
         .await;
+    lists(&world, "catalog.invalid", &["q"]);
+
+    let repair = damage_head(&world, "q.test.").await;
+    wait::until("the catalog is withheld", PATIENCE, || {
+        let all = records(world.server.dns, "catalog.invalid", &[]);
+        wait::require(all.is_empty(), || format!("{all:#?}"))
+    });
+    world.bed.store.txn(repair).await.unwrap();
     lists(&world, "catalog.invalid", &["q"]);
     world.server.stop().await;
 }

@@ -7,7 +7,7 @@ use iam_client::{Authorizer, AuthorizerConfig, Snapshot};
 use serde_json::{Value, json};
 
 use super::World;
-use crate::common::{Bed, dig_until};
+use crate::common::{Bed, dig_until, nsupdate};
 use crate::secondary::serve_zones;
 
 const REFUSED: &str = "update failed: REFUSED";
@@ -35,6 +35,66 @@ async fn add_secondary(world: &World, name: &str) {
         answer.status == "NOERROR"
     })
     .await;
+}
+
+/// `a.example` is a primary zone of the project `p`.
+async fn check_placement_beside_secondaries(world: &World) {
+    add_secondary(world, "copy.deep.example").await;
+    for (name, status) in [
+        ("copy.deep.example", 409),
+        ("below.copy.deep.example", 403),
+        ("deep.example", 403),
+        ("beside.deep.example", 201),
+    ] {
+        world
+            .call("p-admin", "POST /v1/zones", json!({"name": name}), status)
+            .await;
+    }
+    let primary = serve_zones(7, 3600, &[("a.example", "www A 192.0.2.1")]);
+    for (name, status) in [
+        ("a.example", 409),
+        ("copy.deep.example", 409),
+        ("hearth.internal", 400),
+        ("x.p.hearth.internal", 400),
+    ] {
+        let zone = json!({"name": name, "primaries": [primary]});
+        world.call("root", "POST /v1/zones", zone, status).await;
+    }
+}
+
+/// Each key may update the project `p`'s zone, and sends from 127.0.0.1.
+async fn check_update_sources(world: &World, zone: &str, keys: &[&str]) {
+    let request = format!("PATCH /v1/zones/{zone}");
+    for (index, (sources, response)) in [
+        (json!(["127.0.0.2"]), REFUSED),
+        (json!(["127.0.0.1"]), ""),
+        (json!(["127.0.0.0/8", "!127.0.0.1"]), REFUSED),
+    ]
+    .into_iter()
+    .enumerate()
+    {
+        world
+            .call("p-admin", &request, json!({"allow_update": sources}), 200)
+            .await;
+        for key in keys {
+            for (over_tcp, line) in [
+                (true, format!("update add n{index}.{zone} 60 TXT a")),
+                (false, format!("update delete n{index}.{zone} TXT")),
+                (true, format!("prereq nxrrset n{index}.{zone} A")),
+            ] {
+                let said = nsupdate(
+                    world.server.dns,
+                    Some(*key),
+                    over_tcp,
+                    &format!("zone {zone}\n{line}"),
+                );
+                assert_eq!(said, response, "{key:.20} {sources}: {line}");
+            }
+        }
+    }
+    world
+        .call("p-admin", &request, json!({"allow_update": ["the office"]}), 400)
+        .await;
 }
 
 /// The cluster's administrator owns every key here, so only a key's own limit can refuse.
@@ -232,12 +292,38 @@ async fn an_update_stays_within_its_key_and_its_owners_permissions() {
         );
     }
 
+    check_update_sources(&world, "a.example", &[listed.as_str(), tenant.as_str()]).await;
+    let private = json!({"name": "private.example", "options": {"visibility": "private"}});
+    world.create("p-admin", private).await;
+    check_update_sources(&world, "private.example", &[tenant.as_str()]).await;
+
     let secret = |key: &str| key.rsplit_once(':').unwrap().1.to_owned();
     let again = |secret: String| json!({"name": "listed", "listed_only": true, "secret": secret});
     for (user, key, status) in [
         ("p-admin", again(secret(&listed)), 409),
         ("root", again(secret(&unlisted)), 409),
         ("root", again(secret(&listed)), 201),
+        ("p-admin", json!({"name": "listed"}), 409),
+        (
+            "root",
+            json!({"name": "types", "listed_only": true, "secret": secret(&types)}),
+            409,
+        ),
+        (
+            "root",
+            json!({"name": "listed", "listed_only": true, "secret": secret(&listed), "algorithm": "hmac-sha512"}),
+            409,
+        ),
+        (
+            "root",
+            json!({"name": "k", "listed_only": true, "transfer": true}),
+            400,
+        ),
+        (
+            "root",
+            json!({"name": "k", "listed_only": true, "types": ["A"]}),
+            400,
+        ),
         (
             "root",
             json!({"name": "k", "project": "q", "zones": ["a.example"]}),
@@ -281,6 +367,12 @@ async fn transfers_and_notifies_need_the_very_key_that_the_zone_names() {
         .call("p-admin", "DELETE /v1/keys/listed", Value::Null, 204)
         .await;
     let namesake = world.key("p-operator", json!({"name": "listed"})).await;
+    assert!(!is_transferred(&world, &namesake, "a.example"));
+    // A change of another option does not adopt the namesake.
+    let unrelated = json!({"allow_update": ["127.0.0.1"]});
+    world
+        .call("p-admin", "PATCH /v1/zones/a.example", unrelated, 200)
+        .await;
     assert!(!is_transferred(&world, &namesake, "a.example"));
 
     add_secondary(&world, "copy.example").await;
@@ -329,6 +421,7 @@ async fn transfers_and_notifies_need_the_very_key_that_the_zone_names() {
         ];
         assert_eq!(world.server.dig(&notify).status, status);
     }
+    check_placement_beside_secondaries(&world).await;
     world.server.stop().await;
 }
 

@@ -100,6 +100,48 @@ async fn each_client_sees_only_the_zones_that_are_meant_for_it() {
     world.server.stop().await;
 }
 
+async fn check_options_of_new_and_existing_zones(world: &World) {
+    let socket = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
+    let local = socket.local_addr().unwrap();
+    let mapped = format!("[::ffff:127.0.0.1]:{}", local.port());
+    world.key("p-admin", json!({"name": "own"})).await;
+    world.key("q-admin", json!({"name": "foreign"})).await;
+    let own_keys = json!({"transfer_keys": ["own"], "notify_key": "own"});
+    world
+        .create("p-admin", json!({"name": "old.test", "options": own_keys}))
+        .await;
+    for (options, status) in [
+        (json!({"approved": true}), 403),
+        (json!({"visibility": "shared"}), 403),
+        (json!({"notify": [local]}), 403),
+        (json!({"notify": [mapped]}), 403),
+        (json!({"transfer_keys": ["own", "foreign"]}), 400),
+        (json!({"transfer_keys": ["missing"]}), 400),
+        (json!({"notify_key": "foreign"}), 400),
+        (
+            json!({"visibility": "private", "allow_transfer": ["127.0.0.1"]}),
+            400,
+        ),
+    ] {
+        let zone = json!({"name": "new.test", "options": options});
+        world.call("p-admin", "POST /v1/zones", zone, status).await;
+        world
+            .call("p-admin", "PATCH /v1/zones/old.test", options, status)
+            .await;
+    }
+    world
+        .call(
+            "root",
+            "PATCH /v1/zones/old.test",
+            json!({"notify": [local]}),
+            200,
+        )
+        .await;
+    world
+        .call("p-admin", "DELETE /v1/zones/old.test", Value::Null, 204)
+        .await;
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn a_zone_cannot_be_placed_over_names_of_others() {
     let Some(world) = World::new().await else { return };
@@ -154,5 +196,14 @@ async fn a_zone_cannot_be_placed_over_names_of_others() {
             .ask("77.10.in-addr.arpa SOA")
             .contains("hostmaster.hearth.internal.")
     );
+
+    // A private zone can have any name, so the name is checked when the zone becomes public.
+    let private = json!({"name": "x.a.example.org", "options": {"visibility": "private"}});
+    world.create("q-admin", private).await;
+    let public = json!({"visibility": "public"});
+    world
+        .call("q-admin", "PATCH /v1/zones/x.a.example.org", public, 403)
+        .await;
+    check_options_of_new_and_existing_zones(&world).await;
     world.server.stop().await;
 }

@@ -84,4 +84,26 @@ async fn only_old_runs_that_no_head_can_name_are_removed() {
         assert!(client.get(&of_newer_release).await.unwrap().is_some());
         assert_eq!(stored_names(client).await, ["a"]);
     }
+
+    let mut with_unknown_field = serde_json::to_value(head(client).await.0).unwrap();
+    with_unknown_field["unknown"] = true.into();
+    let with_unknown_field = with_unknown_field.to_string();
+    let part = run_prefix("damaged", &new_id().unwrap()) + "000000";
+    let of_unknown_age = run_prefix("damaged", "not-a-time-at-all") + "000000";
+    let writes = [Op::put(&part, ""), Op::put(&of_unknown_age, "")];
+    client.txn(Txn::new().then(writes)).await.unwrap();
+    for unreadable in ["", "{", r#"{"version":2}"#, with_unknown_field.as_str()] {
+        let write = Op::put(head_key("damaged"), unreadable);
+        client.txn(Txn::new().then([write])).await.unwrap();
+        remove_orphans(client, now_ms() + 2 * HOUR_MS).await.unwrap();
+        assert!(client.get(&part).await.unwrap().is_some(), "{unreadable}");
+    }
+
+    // A zone that is being created has runs before it has a head.
+    client.delete(head_key("damaged")).await.unwrap();
+    for (age_ms, is_kept) in [(HOUR_MS / 2, true), (2 * HOUR_MS, false)] {
+        remove_orphans(client, now_ms() + age_ms).await.unwrap();
+        assert_eq!(client.get(&part).await.unwrap().is_some(), is_kept);
+        assert!(client.get(&of_unknown_age).await.unwrap().is_some());
+    }
 }

@@ -229,3 +229,5 @@ mod tests {
 
 #[cfg(test)]
 mod guard_tests;
+#[cfg(test)]
+mod zone_guards;

@@ -1,0 +1,180 @@
+//! Each check that decides what a stored TSIG key or transfer option grants.
+
+use base64::{Engine as _, engine::general_purpose::STANDARD};
+use bytes::Bytes;
+use flashdns_core::{DnsName, Rtype, tsig::Algorithm};
+use hearth_seal::Sealer;
+use hearth_types::ProjectId;
+use iam_client::{Delegation, Subject};
+
+use super::{
+    key_scope::KeyScope,
+    key_source::{self, KeySource},
+    keys::{self, Keyring, KnownKey},
+    policy::Policy,
+    secondary::{self, Onward, Settings},
+};
+use crate::model::ZoneOptions;
+
+const SECRET: [u8; 32] = [1; 32];
+
+fn name(text: &str) -> DnsName {
+    text.parse().unwrap()
+}
+
+fn subject(owner: &str) -> Subject {
+    Subject::Workload(format!("service/{owner}"))
+}
+
+fn sealer() -> Sealer {
+    Sealer::new([7; 32])
+}
+
+fn stored_key(key: &str, owner: &str) -> Vec<u8> {
+    keys::value(
+        &sealer(),
+        &name(key),
+        Algorithm::Sha256,
+        &SECRET,
+        (&subject(owner), owner),
+        (false, KeyScope::default()),
+    )
+    .unwrap()
+}
+
+fn known_key(key: &str, owner: &str) -> KnownKey {
+    keys::parse(Some(&sealer()), &name(key), &stored_key(key, owner)).unwrap()
+}
+
+#[test]
+fn a_secret_opens_only_under_its_own_name_and_seal_key() {
+    let value = stored_key("a.", "ada");
+    let known = keys::parse(Some(&sealer()), &name("a."), &value).unwrap();
+    assert!(keys::parse(Some(&sealer()), &name("b."), &value).is_err());
+    assert!(keys::parse(Some(&Sealer::new([8; 32])), &name("a."), &value).is_err());
+    assert!(keys::parse(None, &name("a."), &value).is_err());
+
+    assert!(known.is_secret(&STANDARD.encode(SECRET)));
+    assert!(!known.is_secret(&STANDARD.encode([2_u8; 32])));
+    assert!(!known.is_secret("not base64"));
+    assert!(!known.is_secret(""));
+}
+
+#[test]
+fn a_key_with_an_unknown_limit_is_not_used() {
+    let mut key: serde_json::Value = serde_json::from_slice(&stored_key("a.", "ada")).unwrap();
+    key["scope"] = serde_json::to_value(KeyScope::of_listing_zones()).unwrap();
+    let is_used = |key: &serde_json::Value| {
+        keys::parse(Some(&sealer()), &name("a."), key.to_string().as_bytes()).is_ok()
+    };
+    assert!(is_used(&key));
+
+    let mut expiring = key.clone();
+    expiring["expires_s"] = 1.into();
+    assert!(!is_used(&expiring));
+    key["scope"]["expires_s"] = 1.into();
+    assert!(!is_used(&key));
+}
+
+#[test]
+fn a_key_is_stored_under_one_spelling() {
+    let parse = |suffix: &str| keys::parse_key(format!("{}{suffix}", keys::PREFIX).as_bytes()).ok();
+    assert_eq!(parse("a."), Some(name("a.")));
+    assert_eq!(parse("A."), None);
+    assert_eq!(parse("a"), None);
+}
+
+#[test]
+fn a_key_needs_a_readable_source_and_the_very_key_that_created_it() {
+    let child = known_key("child.", "ada");
+    let parent = known_key("parent.", "ada");
+    let earlier_child = known_key("child.", "ada");
+    let earlier_parent = known_key("parent.", "ada");
+    let ring = Keyring::from([(name("child."), child.clone()), (name("parent."), parent.clone())]);
+    let source = |key: &KnownKey, parent: Option<&KnownKey>| {
+        let source = KeySource {
+            key: key.id.clone(),
+            delegation: Delegation::default(),
+            parent: parent.map(|parent| parent.id.clone()),
+        };
+        Bytes::from(serde_json::to_vec(&source).unwrap())
+    };
+    let attach = |value: Bytes| {
+        let child_source = key_source::key(&name("child."));
+        let mut attached = key_source::attach(&ring, |key| (key == child_source).then(|| value.clone()));
+        attached.remove(&name("child.")).unwrap()
+    };
+
+    assert!(!attach(source(&child, None)).is_orphaned);
+    assert!(!attach(source(&child, Some(&parent))).is_orphaned);
+    assert!(attach(source(&child, Some(&earlier_parent))).is_orphaned);
+    assert!(attach(Bytes::from_static(b"{")).is_orphaned);
+
+    assert!(attach(source(&child, None)).delegation.is_some());
+    assert!(attach(source(&earlier_child, None)).delegation.is_none());
+}
+
+#[test]
+fn each_limit_of_a_key_refuses_alone() {
+    let own: ProjectId = "0190d0c0-0000-7000-8000-000000000001".parse().unwrap();
+    let other: ProjectId = "0190d0c0-0000-7000-8000-000000000002".parse().unwrap();
+    let scope = KeyScope {
+        project: Some(own),
+        project_name: None,
+        zones: vec!["a.example.".to_owned()],
+        names: vec![name("_acme-challenge.*.a.example.")],
+        types: vec![Rtype::TXT.0],
+    };
+    assert!(scope.allows_owner(Some(own)));
+    assert!(!scope.allows_owner(Some(other)));
+    assert!(!scope.allows_owner(None));
+    assert!(scope.allows_zone("a.example."));
+    assert!(!scope.allows_zone("a.example.@p"));
+    assert!(!scope.allows_zone("sub.a.example."));
+    assert!(scope.allows_type(Rtype::TXT));
+    assert!(!scope.allows_type(Rtype::A));
+    for (zone, expected) in [
+        ("a.example.", true),
+        ("sub.a.example.", true),
+        ("b.example.", false),
+    ] {
+        assert_eq!(scope.touches(&name(zone)), expected, "{zone}");
+    }
+    assert!(!KeyScope::of_listing_zones().allows_zone("a.example."));
+    assert!(KeyScope::of_listing_zones().limits_records());
+}
+
+#[test]
+fn a_zone_lists_a_key_by_name_and_owner() {
+    let options = ZoneOptions {
+        transfer_keys: vec![name("listed.")],
+        ..ZoneOptions::default()
+    };
+    let policy = Policy {
+        options: &options,
+        key_owners: &[subject("ada")],
+    };
+    assert!(policy.lists_key(&known_key("listed.", "ada")));
+    assert!(!policy.lists_key(&known_key("listed.", "eve")));
+    assert!(!policy.lists_key(&known_key("other.", "ada")));
+    assert!(!policy.lists_address("192.0.2.1".parse().unwrap()));
+
+    let without_owners = Policy {
+        key_owners: &[],
+        ..policy
+    };
+    assert!(!without_owners.lists_key(&known_key("listed.", "ada")));
+}
+
+#[test]
+fn unreadable_transfer_options_do_not_leave_the_earlier_ones_in_force() {
+    let zone = name("example.");
+    let key = secondary::onward_key(&zone);
+    let value = serde_json::to_vec(&Onward::default()).unwrap();
+    let mut settings = Settings::default();
+    settings.set(key.as_bytes(), Some((value.as_slice(), 1))).unwrap();
+    assert!(settings.onward.contains_key(&zone));
+
+    assert!(settings.set(key.as_bytes(), Some(("{".as_bytes(), 2))).is_err());
+    assert!(!settings.onward.contains_key(&zone));
+}

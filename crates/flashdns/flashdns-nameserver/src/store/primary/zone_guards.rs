@@ -1,0 +1,136 @@
+//! Each check that keeps an incomplete zone from being served, or a zone from being listed by the wrong catalog.
+
+use flashdns_client::zones::{CatalogScope, Visibility};
+use flashdns_core::{DnsName, RrSet, Rtype};
+
+use super::{Head, PrimaryError, PrimaryZone, Run, run, run_prefix, tests::head, zone::Builder};
+use crate::{
+    model::NameData,
+    store::{
+        dnssec::Cache,
+        entries::{Entries, Entry},
+    },
+};
+
+const ZONE: &str = "zone";
+
+fn name(text: &str) -> DnsName {
+    text.parse().unwrap()
+}
+
+fn soa() -> NameData {
+    // Two root names, and five numbers of four bytes.
+    let rdata = [&[0_u8, 0][..], &[1; 20]].concat();
+    NameData::from(vec![RrSet::new(Rtype::SOA, 60, vec![rdata.into()]).unwrap()])
+}
+
+fn address() -> NameData {
+    let rdata = vec![192_u8, 0, 2, 1];
+    NameData::from(vec![RrSet::new(Rtype::A, 60, vec![rdata.into()]).unwrap()])
+}
+
+/// Adds a run of one part, which holds one name.
+fn add_run(entries: &mut Entries, head: &mut Head, owner: &str, data: &NameData) {
+    let rows = run::encode(&head.name, std::iter::once((&name(owner), data))).unwrap();
+    let id = head.runs.len().to_string();
+    let bytes = run::size(&rows);
+    entries.insert(Entry {
+        key: (run_prefix(ZONE, &id) + "000000").into(),
+        value: run::parts(rows).remove(0).into(),
+        mod_revision: 1,
+    });
+    head.runs.push(Run { id, parts: 1, bytes });
+}
+
+fn build(entries: &Entries, head: Head) -> Result<PrimaryZone, PrimaryError> {
+    let builder = Builder {
+        entries,
+        domain: &name("hearth.internal."),
+        sealer: None,
+        signatures: &Cache::new(Default::default()),
+        is_in_order: false,
+    };
+    builder.build(ZONE, head, 1, None)
+}
+
+fn zone_with(change: impl FnOnce(&mut Head)) -> PrimaryZone {
+    let mut entries = Entries::default();
+    let mut head = head(1);
+    add_run(&mut entries, &mut head, "z.", &soa());
+    change(&mut head);
+    build(&entries, head).unwrap()
+}
+
+#[test]
+fn a_zone_is_loaded_only_with_all_its_parts() {
+    let mut entries = Entries::default();
+    let mut whole = head(1);
+    add_run(&mut entries, &mut whole, "z.", &soa());
+    let without_last_run = entries.clone();
+    add_run(&mut entries, &mut whole, "www.z.", &address());
+    assert_eq!(build(&entries, whole.clone()).unwrap().name_count(), 2);
+    let outcome = build(&without_last_run, whole.clone());
+    assert!(matches!(outcome, Err(PrimaryError::Missing)));
+
+    let mut with_more_parts = whole.clone();
+    with_more_parts.runs[1].parts += 1;
+    assert!(matches!(
+        build(&entries, with_more_parts),
+        Err(PrimaryError::Missing)
+    ));
+
+    let mut without_soa = whole.clone();
+    without_soa.runs.remove(0);
+    assert!(matches!(build(&entries, without_soa), Err(PrimaryError::NoSoa)));
+
+    entries.insert(Entry {
+        key: (run_prefix(ZONE, "1") + "000000").into(),
+        value: vec![0xff_u8].into(),
+        mod_revision: 2,
+    });
+    assert!(matches!(build(&entries, whole), Err(PrimaryError::Decode(_))));
+}
+
+#[test]
+fn a_catalog_lists_only_public_zones_of_its_project_that_are_not_assigned_elsewhere() {
+    let mut catalog = head(1);
+    catalog.name = name("catalog.");
+    let plain = zone_with(|_| {});
+    assert!(!catalog.lists(&plain));
+    catalog.options.set_producer(CatalogScope::Assigned);
+    assert!(!catalog.lists(&plain));
+    let assigned = zone_with(|head| head.options.set_member_of(Some(&name("catalog."))));
+    assert!(catalog.lists(&assigned));
+
+    catalog.options.set_producer(CatalogScope::Project);
+    assert!(catalog.lists(&plain));
+    let foreign = zone_with(|head| head.project = "0190d0c0-0000-7000-8000-000000000002".parse().unwrap());
+    assert!(!catalog.lists(&foreign));
+    let private = zone_with(|head| head.options.visibility = Visibility::Private);
+    assert!(!catalog.lists(&private));
+    let other_catalog = zone_with(|head| head.options.set_producer(CatalogScope::Project));
+    assert!(!catalog.lists(&other_catalog));
+    let elsewhere = zone_with(|head| head.options.set_member_of(Some(&name("other."))));
+    assert!(!catalog.lists(&elsewhere));
+}
+
+#[test]
+fn the_clusters_secondaries_get_only_approved_zones_that_are_not_private_or_catalogs() {
+    for (visibility, is_approved, expected) in [
+        (Visibility::Public, false, false),
+        (Visibility::Public, true, true),
+        (Visibility::Private, true, false),
+        (Visibility::Shared, false, true),
+    ] {
+        let zone = zone_with(|head| {
+            head.options.visibility = visibility;
+            head.options.approved = is_approved;
+        });
+        assert_eq!(zone.is_for_cluster_secondaries(), expected, "{visibility:?}");
+    }
+    let catalog = zone_with(|head| {
+        head.options.approved = true;
+        head.options.set_producer(CatalogScope::Project);
+    });
+    assert!(!catalog.is_for_cluster_secondaries());
+}
