@@ -98,4 +98,18 @@ mod tests {
             b"secret"
         );
     }
+
+    #[test]
+    fn a_rotated_keyring_opens_old_secrets_and_seals_with_its_current_key() {
+        let mut keyring = Keyring::new([7; 32]);
+        let former = Sealer::new(keyring.clone());
+        keyring.add([8; 32]);
+        keyring.activate(&[8; 32]);
+        let rotated = Sealer::new(keyring);
+        let old = former.seal("a", b"secret").unwrap();
+        let new = rotated.seal("a", b"secret").unwrap();
+        assert_eq!(rotated.open("a", &old).unwrap(), b"secret");
+        assert_eq!(rotated.open("a", &new).unwrap(), b"secret");
+        assert_eq!(former.open("a", &new), None);
+    }
 }

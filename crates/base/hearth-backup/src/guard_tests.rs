@@ -1,5 +1,7 @@
 //! Each check of the repository that another check would hide from a test of the public interface.
 
+mod unknown_data;
+
 use std::fs;
 
 use hearth_service::clock::now_ms;

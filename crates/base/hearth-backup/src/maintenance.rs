@@ -185,7 +185,7 @@ impl Repository {
         Ok(needed)
     }
 
-    async fn sweep(&self, namespace: &str, lock: &Lock) -> Result<Collected> {
+    pub(crate) async fn sweep(&self, namespace: &str, lock: &Lock) -> Result<Collected> {
         let needed = self.needed_chunks(namespace).await?;
         let mut garbage = Vec::new();
         for kind in ["chunks", "damaged"] {

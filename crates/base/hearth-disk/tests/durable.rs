@@ -1,4 +1,4 @@
-//! Each durable operation, checked against a power cut.
+//! Each durable operation, checked against a power cut, and the reserve of free space.
 #![expect(clippy::unwrap_used, reason = "tests")]
 
 use std::fs::{self, File};
@@ -6,7 +6,7 @@ use std::io::Write;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 
-use hearth_disk::durable;
+use hearth_disk::{RESERVE_BYTES, Space, check_room, durable};
 use test_env::power_cut;
 
 fn unsynced_file(path: &Path) -> File {
@@ -97,4 +97,51 @@ fn a_leftover_temporary_file_does_not_lend_its_permissions() {
     assert_eq!(fs::read(&path).unwrap(), b"secret");
     assert_eq!(path.metadata().unwrap().permissions().mode() & 0o777, 0o600);
     assert_eq!(fs::read_dir(directory.path()).unwrap().count(), 1);
+}
+
+#[test]
+fn a_write_that_fails_midway_keeps_the_old_contents() {
+    let directory = tempfile::tempdir().unwrap();
+    let path = directory.path().join("key");
+    let temporary = directory.path().join("key.part");
+    fs::write(&path, "old").unwrap();
+    let written: std::io::Result<()> = durable::write_via(&temporary, &path, 0o600, |file| {
+        file.write_all(b"ne")?;
+        Err(std::io::Error::other("the source broke off"))
+    });
+    assert!(written.is_err());
+    assert_eq!(fs::read(&path).unwrap(), b"old");
+    assert!(!temporary.exists());
+}
+
+#[test]
+fn a_failed_removal_is_not_taken_for_an_absent_file() {
+    let directory = tempfile::tempdir().unwrap();
+    let file = directory.path().join("file");
+    fs::write(&file, "data").unwrap();
+    assert!(durable::remove_file(directory.path()).is_err());
+    assert!(durable::remove_dir_all(&file.join("sub")).is_err());
+    durable::remove_file(&file).unwrap();
+}
+
+#[test]
+fn a_write_has_room_only_above_the_reserve() {
+    for (total_bytes, reserve_bytes) in [(1 << 40, RESERVE_BYTES), (400, 100)] {
+        let space = Space {
+            free_bytes: reserve_bytes + 10,
+            total_bytes,
+        };
+        assert!(space.has_room(10), "{space:?}");
+        assert!(!space.has_room(11), "{space:?}");
+        assert!(!space.has_room(u64::MAX), "{space:?}");
+    }
+}
+
+#[test]
+fn a_file_system_without_a_size_is_not_full() {
+    let sizeless = Path::new("/proc");
+    assert!(Space::of(sizeless).is_none());
+    check_room(sizeless).unwrap();
+    let directory = tempfile::tempdir().unwrap();
+    assert!(Space::of(&directory.path().join("not/yet/created")).is_some());
 }

@@ -24,3 +24,22 @@ fn a_key_file_that_has_lost_a_key_is_ignored() {
         assert_eq!(Keyring::parse(&changed), None, "{field}");
     }
 }
+
+#[test]
+fn only_a_key_that_is_in_the_file_becomes_the_current_one() {
+    let mut keyring = Keyring::new([7; 32]);
+    keyring.activate(&[8; 32]);
+    assert_eq!(keyring.current(), &[7; 32]);
+    for key in [[8; 32], [7; 32], [8; 32]] {
+        keyring.add(key);
+    }
+    assert_eq!(keyring.keys().count(), 2);
+    assert_eq!(keyring.current(), &[7; 32]);
+    keyring.activate(&[8; 32]);
+    assert_eq!(keyring.current(), &[8; 32]);
+    assert_eq!(format!("{keyring:?}"), "Keyring(..)");
+
+    let mut with_partial_key = keyring.to_bytes();
+    with_partial_key.push(9);
+    assert_eq!(Keyring::parse(&with_partial_key), None);
+}

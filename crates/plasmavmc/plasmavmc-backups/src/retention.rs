@@ -135,7 +135,8 @@ mod tests {
             metadata
                 .omitted
                 .extend(words.contains("partial").then(String::new));
-            metadata.verification = (!words.contains("unverified")).then_some((0, true));
+            metadata.verification =
+                (!words.contains("unverified")).then_some((0, !words.contains("corrupt")));
             Candidate::of_cluster(
                 words.split(' ').filter(|word| word.contains('/')).collect(),
                 &metadata,
@@ -162,6 +163,21 @@ mod tests {
         );
         assert_eq!(deleted(&["", "disks partial vm/deleted", "disks"]), [1, 0]);
         assert_eq!(deleted(&["partial image/deleted", ""]), [0]);
+    }
+
+    #[test]
+    fn a_cluster_backup_displaces_only_what_it_holds_intact() {
+        for oldest_first in [
+            ["disks", "disks corrupt"],
+            ["disks", "disks unverified"],
+            ["disks", ""],
+            ["disks partial vm/a", ""],
+            ["disks partial vm/a", "disks partial corrupt vm/a"],
+            ["partial image/a", "partial image/b"],
+        ] {
+            assert!(deleted(&oldest_first).is_empty(), "{oldest_first:?}");
+        }
+        assert_eq!(deleted(&["disks corrupt", "disks"]), [0]);
     }
 }
 

@@ -224,4 +224,47 @@ mod tests {
         }
         assert_eq!(Origin::read(b"\r\n\x01\0\0\x01"), Ok(None));
     }
+
+    #[test]
+    fn a_header_with_one_wrong_field_names_no_guest() {
+        let origin = Origin {
+            project: Some("shop".parse().unwrap()),
+            network: 1,
+            guest: "10.77.0.9:5353".parse().unwrap(),
+            gateway: [10, 77, 0, 1].into(),
+        };
+        let header = origin.header(false);
+        assert_eq!(Origin::read(&header), Ok(Some((origin, header.len()))));
+        for (field, at, value) in [
+            ("command", 12, LOCAL),
+            ("length above the limit", 14, 2),
+            ("type of the value", FIXED + 12, GUEST + 1),
+            ("shorter value", FIXED + 14, 5),
+            ("longer value", FIXED + 14, 7),
+            ("invalid name", FIXED + 17, b'.'),
+            ("name that is not UTF-8", FIXED + 17, 0xff),
+        ] {
+            let mut changed = header.clone();
+            changed[at] = value;
+            assert_eq!(Origin::read(&changed), Err(HeaderError::Foreign), "{field}");
+        }
+    }
+
+    #[test]
+    fn only_a_whole_proxy_header_names_a_client() {
+        let client = |command: u8, family: u8, length: u8| {
+            let mut header = SIGNATURE.to_vec();
+            header.extend([command, family, 0, length]);
+            header.resize(FIXED + usize::from(length), 7);
+            read_proxied(&header).ok().map(|(client, _)| client)
+        };
+        assert_eq!(client(PROXY, UDP_OVER_IPV4, 12), Some(IpAddr::from([7_u8; 4])));
+        assert_eq!(client(PROXY, TCP_OVER_IPV6, 36), Some(IpAddr::from([7_u8; 16])));
+        assert_eq!(client(LOCAL, UDP_OVER_IPV4, 12), Some(IpAddr::from([0_u8; 4])));
+        assert_eq!(client(PROXY, UDP_OVER_IPV4, 11), None);
+        assert_eq!(client(PROXY, TCP_OVER_IPV6, 35), None);
+        assert_eq!(client(PROXY, 0, 36), None);
+        assert_eq!(client(PROXY + 1, UDP_OVER_IPV4, 12), None);
+        assert_eq!(read_proxied(b"a question"), Err(HeaderError::Foreign));
+    }
 }

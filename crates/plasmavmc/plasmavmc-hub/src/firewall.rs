@@ -344,3 +344,6 @@ impl Cache for FirewallCache {
         Ok(())
     }
 }
+
+#[cfg(test)]
+mod tests;

@@ -46,6 +46,12 @@ async fn an_upload_is_kept_and_read_back_from_any_offset() {
     files.remove(ABC).await.unwrap();
     assert!(files.read(ABC, 0).await.unwrap().is_none());
     assert!(files.read("../../etc/passwd", 0).await.unwrap().is_none());
+    // These files exist, so only their names keep them from being read.
+    let as_long_as_a_digest = format!("incoming/{}", &ABC[9..]);
+    for name in [&ABC[1..], as_long_as_a_digest.as_str()] {
+        std::fs::write(files.path(name), b"x").unwrap();
+        assert!(files.read(name, 0).await.unwrap().is_none(), "{name}");
+    }
 }
 
 #[tokio::test]

@@ -4,7 +4,7 @@ use super::*;
 use crate::Location;
 
 #[tokio::test]
-async fn a_lock_that_was_not_refreshed_in_time_commits_no_backup() {
+async fn a_lock_that_was_not_refreshed_in_time_commits_no_backup_and_collects_no_garbage() {
     let directory = tempfile::tempdir().unwrap();
     let location = Location::Directory(directory.path().to_owned());
     let repository = Repository::open_or_create(&location, "correct horse", "test")
@@ -25,5 +25,10 @@ async fn a_lock_that_was_not_refreshed_in_time_commits_no_backup() {
         repository.write_manifest(&manifest, &lock).await,
         Err(BackupError::LockLost)
     ));
+    let garbage = crate::chunk::object_name("project", &[7; 32]);
+    repository.store().put(&garbage, vec![1]).await.unwrap();
+    let swept = repository.sweep("project", &lock).await;
+    assert!(matches!(swept, Err(BackupError::LockLost)));
     lock.release().await;
+    assert_eq!(repository.collect_garbage("project").await.unwrap().objects, 1);
 }

@@ -411,6 +411,24 @@ mod tests {
     }
 
     #[test]
+    fn one_run_is_active_at_a_time_and_only_its_own_job_ends_it() {
+        let mut state = daily(1);
+        state.advance(DAY_MS).unwrap();
+        let run = state.runs[0].clone();
+        state.start(run.clone()).unwrap_err();
+        state.advance(2 * DAY_MS).unwrap();
+        state.finish(Uuid::nil(), Outcome::Succeeded);
+        assert_eq!(state.runs, std::slice::from_ref(&run));
+
+        state.finish(run.id, Outcome::Partial("a disk is missing".to_owned()));
+        state.finish(run.id, Outcome::Succeeded);
+        assert!(state.outcome_of(run.id).unwrap().is_err());
+        assert_eq!(state.last_success_at_ms, None);
+        state.advance(2 * DAY_MS).unwrap();
+        assert_eq!(state.runs.len(), 2);
+    }
+
+    #[test]
     fn a_clock_that_was_ahead_does_not_stop_the_schedule() {
         let mut state = daily(700 * DAY_MS);
         state.advance(DAY_MS + 1).unwrap();

@@ -58,3 +58,14 @@ fn a_backup_of_a_newer_release_is_not_read() {
     manifest.metadata["version"] = (crate::metadata::VERSION + 1).into();
     Metadata::of(&manifest).unwrap_err();
 }
+
+#[test]
+fn a_restore_holds_older_backups_until_that_same_restore_is_confirmed() {
+    for confirmed_restore_ms in [None, Some(50), Some(150)] {
+        let hold = RestoreHold::new(Some(100), confirmed_restore_ms);
+        assert!(hold.keeps(99), "{confirmed_restore_ms:?}");
+        assert!(!hold.keeps(100), "{confirmed_restore_ms:?}");
+    }
+    assert!(!RestoreHold::new(Some(100), Some(100)).keeps(99));
+    assert!(!RestoreHold::new(None, Some(100)).keeps(99));
+}

@@ -170,5 +170,10 @@ mod tests {
         assert_eq!(length(1, 0, Content::ZeroBytes(CHUNK_BYTES)), None);
         assert_eq!(length(1, CHUNK_BYTES, Content::UnchangedBytes(CHUNK_BYTES)), None);
         assert_eq!(length(1, CHUNK_BYTES, Content::Data(vec![1; 512])), None);
+        let chunk = vec![1; usize::try_from(CHUNK_BYTES).unwrap()];
+        let mut rest_of_disk = chunk.clone();
+        rest_of_disk.extend([1; 512]);
+        assert_eq!(length(1, CHUNK_BYTES, Content::Data(chunk)), Some(CHUNK_BYTES));
+        assert_eq!(length(1, CHUNK_BYTES, Content::Data(rest_of_disk)), None);
     }
 }

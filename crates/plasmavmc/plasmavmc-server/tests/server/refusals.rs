@@ -1,6 +1,6 @@
 //! Calls and reports that fail exactly one check. Each stands beside the same one that passes it.
 
-use futures::stream;
+use futures::{StreamExt, stream};
 use hearth_service::client::{ChannelOptions, channel};
 use hearth_service::fail_points::FailPoints;
 use plasmavmc_client::agent::agent_hub_client::AgentHubClient;
@@ -10,8 +10,8 @@ use plasmavmc_client::agent::guest_calls_client::GuestCallsClient;
 use plasmavmc_client::agent::node_disks_client::NodeDisksClient;
 use plasmavmc_client::agent::node_holdings_client::NodeHoldingsClient;
 use plasmavmc_client::agent::{
-    DnsQuery, FetchImageRequest, ForwardedGuestCall, GuestReply, Holdings, Shutdown, SnapshotReport,
-    StorageReport, TrashReport, VmTokenRequest,
+    AgentMessage, DnsQuery, FetchImageRequest, ForwardedGuestCall, GuestReply, Hello, Holdings, NodeStatus,
+    Shutdown, SnapshotReport, StorageReport, TrashReport, VmTokenRequest, agent_message,
 };
 use plasmavmc_client::types::VmCreate;
 use plasmavmc_store::records::VmRecord;
@@ -87,6 +87,47 @@ async fn each_call_of_the_hub_is_for_nodes_or_for_servers() {
         let hub = channel(&server.endpoint(), Some(&identity), &ChannelOptions::default()).unwrap();
         assert_eq!(admitted_calls(hub).await.join(" "), expected, "{caller}");
     }
+
+    let identity = cluster.identity("node/node01");
+    let hub = channel(&server.endpoint(), Some(&identity), &ChannelOptions::default()).unwrap();
+    check_hellos(hub).await;
+}
+
+/// Opens sessions of `node01`, of which only the one with a complete hello is welcomed.
+async fn check_hellos(hub: Channel) {
+    type Change = fn(&mut Hello);
+    let changes: [(Change, &str); 5] = [
+        (|hello| hello.incarnation.clear(), "has no incarnation"),
+        (|hello| hello.protocol_min = 2, "speaks protocol"),
+        (|hello| hello.protocol_max = 0, "speaks protocol"),
+        (|hello| hello.features.clear(), "node01"),
+        (|_| (), "Welcome"),
+    ];
+    for (change, expected) in changes {
+        let mut hello = Hello {
+            node: "node01".to_owned(),
+            incarnation: "one".to_owned(),
+            protocol_min: 1,
+            protocol_max: 2,
+            status: Some(NodeStatus {
+                network_mode: "user".to_owned(),
+                ..NodeStatus::default()
+            }),
+            features: vec![plasmavmc_client::trash::FEATURE.to_owned()],
+            ..Hello::default()
+        };
+        change(&mut hello);
+        let message = AgentMessage {
+            kind: Some(agent_message::Kind::Hello(hello)),
+        };
+        let messages = stream::iter([message]).chain(stream::pending());
+        let session = AgentHubClient::new(hub.clone()).session(messages).await;
+        let response = match session {
+            Ok(responses) => responses.into_inner().message().await,
+            Err(status) => Err(status),
+        };
+        assert!(format!("{response:?}").contains(expected), "{response:?}");
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -111,7 +152,7 @@ async fn only_the_operators_certificate_follows_a_cluster_restore_without_a_perm
 
 /// The target of a migration has an assignment too, so it passes the first check.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn only_a_vms_own_node_reports_on_its_snapshots_and_its_storage() {
+async fn only_a_vms_own_node_reports_on_its_snapshots_and_storage_and_gets_its_token() {
     let cluster = Cluster::start().await;
     let (server, client, project) = cluster.ready().await;
     let _agent = SimAgent::start(&cluster, "node01", vec![server.endpoint()], SMALL).await;
@@ -182,6 +223,28 @@ async fn only_a_vms_own_node_reports_on_its_snapshots_and_its_storage() {
         store.storage_reported(node, &failed).await.unwrap();
         let has_failed = stored().await.disks.replication.as_ref().unwrap().error.is_some();
         assert_eq!(has_failed, is_accepted, "{node}");
+    }
+
+    // An accepted request for a token gets as far as Aegis, whose port is closed.
+    cluster.world.project("other").unwrap();
+    let mut config = Cluster::config();
+    config.aegis_url = format!("https://127.0.0.1:{}", test_env::keep_port().unwrap());
+    let server = cluster.server_with("vmc-2", config).await;
+    for (caller, project, code) in [
+        ("node/node02", "default", Code::NotFound),
+        ("node/node03", "default", Code::NotFound),
+        ("node/node01", "other", Code::NotFound),
+        ("node/node01", "default", Code::Unavailable),
+    ] {
+        let identity = cluster.identity(caller);
+        let hub = channel(&server.endpoint(), Some(&identity), &ChannelOptions::default()).unwrap();
+        let request = VmTokenRequest {
+            vm_id: vm.to_string(),
+            project: project.to_owned(),
+            audience: String::new(),
+        };
+        let status = AgentHubClient::new(hub).vm_token(request).await.unwrap_err();
+        assert_eq!(status.code(), code, "{caller} in {project}");
     }
 }
 

@@ -47,6 +47,22 @@ async fn neither_another_vms_backup_nor_a_corrupt_one_displaces_a_good_one() {
     assert!(it.ended(&verification).await.error.unwrap().contains("corrupt"));
     assert!(run(5).await.contains(&first));
     assert!(!run(6).await.contains(&first));
+
+    // The retention of another schedule counts only that schedule's backups.
+    let before = it.backups().await;
+    let weekly = name("weekly");
+    let schedule = json!({"name": weekly, "schedule": "yearly", "selection": {"vms": ["web"]}, "retention": {"keep_last": 1}});
+    client
+        .create_backup_schedule(&it.project, &body(schedule))
+        .await
+        .unwrap();
+    client.run_backup_schedule(&it.project, &weekly).await.unwrap();
+    until("the run ends", async || {
+        let schedule = client.get_backup_schedule(&it.project, &weekly).await.unwrap();
+        schedule.last_run.filter(|last| last.state != "running")
+    })
+    .await;
+    assert_eq!(it.backups().await.len(), before.len() + 1);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

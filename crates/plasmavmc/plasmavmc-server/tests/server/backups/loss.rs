@@ -26,6 +26,10 @@ async fn a_missing_repository_is_not_silently_created_again() {
             .await
     };
     refused(point_at(it.repository.clone()).await, "no backup repository");
+    let foreign = it.cluster.folder_of("foreign");
+    let second = json!({"name": "second", "directory": foreign, "passphrase": PASSPHRASE});
+    client.create_backup_target(&body(second)).await.unwrap();
+    refused(point_at(foreign).await, "holds another repository");
     point_at(moved.clone()).await.unwrap();
     client.delete_backup_target(&nas).await.unwrap();
     fs::remove_dir_all(&moved).unwrap();
@@ -41,8 +45,16 @@ async fn a_repository_in_memory_is_copied_to_the_data_directory() {
     let it = Fixture::start().await;
     it.vm(json!({"name": "web"}), 7).await;
     let backup = it.back_up("web").await;
-    // As an earlier release would have stored it.
     let memory = tempfile::tempdir_in("/dev/shm").unwrap();
+    let target = body(json!({"name": "ram", "directory": memory.path(), "passphrase": PASSPHRASE}));
+    refused(it.client.create_backup_target(&target).await, "would be lost");
+    let relocation = body(json!({"directory": memory.path()}));
+    refused(
+        it.client.update_backup_target(&name("nas"), &relocation).await,
+        "would be lost",
+    );
+
+    // As an earlier release would have stored it.
     let volatile = memory.path().join("repository");
     assert!(
         std::process::Command::new("mv")

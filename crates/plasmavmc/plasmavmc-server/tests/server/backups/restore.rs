@@ -147,6 +147,17 @@ async fn a_cancelled_restore_leaves_no_vm_and_no_volume() {
         "is using backup",
     );
     refused(
+        client
+            .delete_backup(project, &backup.to_uppercase(), &anywhere())
+            .await,
+        "is using backup",
+    );
+    let relocation = body(json!({"directory": it.repository}));
+    refused(
+        client.update_backup_target(&name("nas"), &relocation).await,
+        "uses target `nas`",
+    );
+    refused(
         client.delete_backup_target(&name("nas")).await,
         "uses target `nas`",
     );

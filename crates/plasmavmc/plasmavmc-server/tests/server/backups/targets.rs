@@ -4,6 +4,7 @@ use iam_client::{Node, Role};
 use plasmavmc_client::backups::BackupFilter;
 use serde_json::json;
 
+use super::schedules::finished_run;
 use super::{Fixture, PASSPHRASE, anywhere, body, refused};
 use crate::harness::{name, until};
 
@@ -38,6 +39,23 @@ async fn a_project_reaches_only_its_own_backups_and_another_cluster_reaches_all(
             .await,
         "permission denied",
     );
+    refused(
+        eve.verify_backup(&other, &backup, &anywhere(), &body(json!({})))
+            .await,
+        "not found",
+    );
+    let of_cluster = body(json!({"from_vm": "default/web"}));
+    refused(
+        eve.get_backup(&other, &backup, &of_cluster).await,
+        "permission denied",
+    );
+    refused(
+        it.client.delete_backup(&it.project, &backup, &of_cluster).await,
+        "cannot delete one VM",
+    );
+    assert_eq!(it.client.list_backups(&other, &all).await.unwrap().items, []);
+    let on_nas: BackupFilter = body(json!({"target": "nas"}));
+    eve.list_backups(&other, &on_nas).await.unwrap();
     assert_eq!(
         eve.list_project_backup_targets(&other).await.unwrap().items[0].location,
         None
@@ -47,6 +65,13 @@ async fn a_project_reaches_only_its_own_backups_and_another_cluster_reaches_all(
         .await
         .unwrap();
     assert_eq!(eve.list_project_backup_targets(&other).await.unwrap().items, []);
+    for update in [json!({"upload_limit": 0}), json!({"all_projects": false})] {
+        it.client
+            .update_backup_target(&name("nas"), &body(update))
+            .await
+            .unwrap();
+        refused(eve.list_backups(&other, &on_nas).await, "target `nas` not found");
+    }
 
     // The new cluster's project has the same name and another id.
     let new = Fixture::with_repository(Some(&it.repository)).await;
@@ -65,6 +90,52 @@ async fn a_project_reaches_only_its_own_backups_and_another_cluster_reaches_all(
     assert_eq!((&listed[0].id, listed[0].foreign), (&backup, true));
     new.done(&new.restore(&backup, json!({})).await.unwrap()).await;
     assert_eq!(new.root_filling("web").await, 7);
+
+    check_withdrawn_target(&it).await;
+}
+
+/// Takes the target from the project of the VM `web`, which then has no way to write to it.
+async fn check_withdrawn_target(it: &Fixture) {
+    let client = &it.client;
+    let nightly = name("nightly");
+    let mut schedule = json!({
+        "name": "nightly", "schedule": "yearly", "selection": {"all": true}, "retention": {"keep_last": 1}, "target": "nas",
+    });
+    client
+        .create_backup_schedule(&it.project, &body(schedule.clone()))
+        .await
+        .unwrap();
+    client
+        .update_backup_target(&name("nas"), &body(json!({"projects": []})))
+        .await
+        .unwrap();
+
+    let withdrawn = "target `nas` not found in project";
+    let to_nas = body(json!({"vm": "web", "target": "nas"}));
+    refused(client.create_backup(&it.project, &to_nas).await, withdrawn);
+    let to_any = body(json!({"vm": "web"}));
+    refused(
+        client.create_backup(&it.project, &to_any).await,
+        "has no backup target",
+    );
+    schedule["name"] = "second".into();
+    refused(
+        client.create_backup_schedule(&it.project, &body(schedule)).await,
+        withdrawn,
+    );
+    let update = body(json!({"target": "nas"}));
+    refused(
+        client
+            .update_backup_schedule(&it.project, &nightly, &update)
+            .await,
+        withdrawn,
+    );
+    client.run_backup_schedule(&it.project, &nightly).await.unwrap();
+    let run = finished_run(it).await;
+    assert!(
+        run.errors.iter().any(|error| error.contains(withdrawn)),
+        "{run:?}"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

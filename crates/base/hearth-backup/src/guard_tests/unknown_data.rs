@@ -1,0 +1,251 @@
+//! What cannot be read, or is not known, is neither deleted nor built on.
+
+use std::fs;
+use std::os::unix::fs::symlink;
+use std::path::Path;
+
+use serde_json::Value;
+
+use super::{PASSPHRASE, PROJECT, back_up, chunk_id, repository};
+use crate::chunk::object_name;
+use crate::{BackupError, CHUNK_BYTES, Location, Manifest, Repository};
+
+type Damage = fn(&Path);
+
+fn remove(path: &Path) {
+    fs::remove_file(path).unwrap();
+}
+
+fn truncate(path: &Path) {
+    fs::write(path, "").unwrap();
+}
+
+fn lengthen(path: &Path) {
+    let mut bytes = fs::read(path).unwrap();
+    bytes.push(0);
+    fs::write(path, bytes).unwrap();
+}
+
+/// A link to itself is listed, and reading it fails as on a failing disk, also for root.
+fn fail_reads(path: &Path) {
+    remove(path);
+    symlink(path, path).unwrap();
+}
+
+fn repair(path: &Path, contents: &[u8]) {
+    hearth_disk::durable::write(path, contents, 0o600).unwrap();
+}
+
+/// A backup of two files with two chunks each: `a` and `b`, then `c` and `d`.
+async fn back_up_four_chunks(repository: &Repository) -> Manifest {
+    let chunk_bytes = CHUNK_BYTES as u64;
+    let mut backup = repository.begin(PROJECT, "four").await.unwrap();
+    for (name, data) in [("root", b"ab"), ("volume", b"cd")] {
+        let mut file = backup.file(name, 2 * chunk_bytes, None).await.unwrap();
+        file.write(0, &data[..1]).await.unwrap();
+        file.write(chunk_bytes, &data[1..]).await.unwrap();
+        file.finish().await.unwrap();
+    }
+    backup.commit(Value::Null).await.unwrap()
+}
+
+#[tokio::test]
+async fn nothing_is_collected_while_any_manifest_or_index_is_unreadable() {
+    let (directory, repository) = repository().await;
+    let backups = [
+        back_up(&repository, "first", b"one").await,
+        back_up_four_chunks(&repository).await,
+        back_up(&repository, "last", b"two").await,
+    ];
+    back_up(&repository, "deleted", b"garbage").await;
+    repository.delete(PROJECT, "deleted").await.unwrap();
+    let chunks = repository.list_chunks(PROJECT).await.unwrap();
+
+    let damages: [Damage; 2] = [truncate, fail_reads];
+    for backup in &backups {
+        let indexes = backup.files.iter().flat_map(|file| &file.index);
+        let mut objects = Vec::from_iter(indexes.map(|chunk| object_name(PROJECT, &chunk.id)));
+        objects.push(backup.object_name());
+        for object in objects {
+            let path = directory.path().join(&object);
+            let intact = fs::read(&path).unwrap();
+            for damage in damages {
+                damage(&path);
+                assert!(repository.collect_garbage(PROJECT).await.is_err(), "{object}");
+                repair(&path, &intact);
+                assert_eq!(repository.list_chunks(PROJECT).await.unwrap(), chunks, "{object}");
+            }
+        }
+    }
+
+    // With no readable backup, the namespace looks empty.
+    let mut only = repository.begin("other", "only").await.unwrap();
+    let mut file = only.file("disk", 3, None).await.unwrap();
+    file.write(0, b"one").await.unwrap();
+    file.finish().await.unwrap();
+    let only = only.commit(Value::Null).await.unwrap();
+    truncate(&directory.path().join(only.object_name()));
+    repository.collect_garbage("other").await.unwrap_err();
+
+    let foreign = directory.path().join("chunks").join(PROJECT).join("notes");
+    fs::write(&foreign, "not a chunk").unwrap();
+    assert_eq!(repository.collect_garbage(PROJECT).await.unwrap().objects, 2);
+    assert!(foreign.exists());
+    assert_eq!(repository.list_chunks("other").await.unwrap().len(), 2);
+    for backup in &backups {
+        assert_eq!(repository.verify(backup).await.unwrap().damaged_chunks, 0);
+    }
+}
+
+#[tokio::test]
+async fn every_chunk_of_a_base_must_have_its_recorded_size() {
+    let (directory, repository) = repository().await;
+    let base = back_up_four_chunks(&repository).await;
+    let size_bytes = base.files[0].size_bytes;
+    let damages: [Damage; 3] = [remove, truncate, lengthen];
+    for (name, data) in [("root", b"a"), ("root", b"b"), ("volume", b"c"), ("volume", b"d")] {
+        let object = object_name(PROJECT, &chunk_id(&repository, data));
+        let path = directory.path().join(&object);
+        let intact = fs::read(&path).unwrap();
+        for damage in damages {
+            damage(&path);
+            let mut next = repository.begin(PROJECT, "next").await.unwrap();
+            let checked = next.check_base(&base).await;
+            assert!(matches!(checked, Err(BackupError::Damaged { .. })), "{checked:?}");
+            let begun = next.file(name, size_bytes, base.file(name)).await.map(drop);
+            assert!(matches!(begun, Err(BackupError::Damaged { .. })), "{begun:?}");
+            next.abort().await;
+            repair(&path, &intact);
+        }
+    }
+
+    let mut next = repository.begin(PROJECT, "next").await.unwrap();
+    next.check_base(&base).await.unwrap();
+    // A partial write needs the rest of the base's chunk.
+    let changed = object_name(PROJECT, &chunk_id(&repository, b"a"));
+    truncate(&directory.path().join(changed));
+    let mut file = next.file("root", size_bytes, base.file("root")).await.unwrap();
+    file.write(1, b"x").await.unwrap_err();
+    file.write(CHUNK_BYTES as u64, b"x").await.unwrap_err();
+    file.finish().await.unwrap_err();
+    assert!(next.file("volume", size_bytes, None).await.is_err());
+    next.commit(Value::Null).await.unwrap_err();
+}
+
+#[tokio::test]
+async fn verification_tells_damage_from_a_failing_store_and_destroys_no_chunk() {
+    let (directory, repository) = repository().await;
+    let old = back_up(&repository, "old", b"one").await;
+    let new = back_up_four_chunks(&repository).await;
+    let path = |object: String| directory.path().join(object);
+    let chunk = path(object_name(PROJECT, &chunk_id(&repository, b"d")));
+    let intact = fs::read(&chunk).unwrap();
+
+    fail_reads(&chunk);
+    let failed = repository.verify(&new).await;
+    assert!(matches!(failed, Err(BackupError::Unavailable(_))), "{failed:?}");
+    repair(&chunk, &intact);
+
+    // A file in place of the directory keeps the chunk from being copied aside.
+    fs::write(directory.path().join("damaged"), "").unwrap();
+    lengthen(&chunk);
+    assert_eq!(repository.verify(&new).await.unwrap().damaged_chunks, 1);
+    assert!(chunk.exists());
+
+    // A backup with a damaged index vouches for no chunk.
+    truncate(&path(object_name(PROJECT, &old.files[0].index[0].id)));
+    let report = repository.verify_replacement(&new, &[&new, &old]).await.unwrap();
+    assert_eq!(report.damaged_chunks, 1);
+    repair(&chunk, &intact);
+    assert_eq!(repository.verify(&new).await.unwrap().damaged_chunks, 0);
+
+    truncate(&path(object_name(PROJECT, &new.files[1].index[0].id)));
+    let report = repository.verify_replacement(&new, &[&new]).await.unwrap();
+    assert_eq!(report.damaged_chunks, 1, "indexes are always read");
+
+    remove(&directory.path().join("repository.json"));
+    let unmounted = repository.verify(&new).await;
+    assert!(matches!(unmounted, Err(BackupError::NoRepository(_))));
+    let namespaces = repository.namespaces().await;
+    assert!(matches!(namespaces, Err(BackupError::NoRepository(_))));
+}
+
+#[tokio::test]
+async fn no_key_file_is_written_over_another_or_beside_its_data() {
+    let (directory, repository) = repository().await;
+    let backup = back_up(&repository, "first", b"one").await;
+    let source = Location::Directory(directory.path().to_owned());
+    let own = fs::read_to_string(directory.path().join("repository.json")).unwrap();
+    let another = own.replace(repository.id(), "another");
+
+    for (object, contents) in [
+        ("repository.json", another.as_str()),
+        ("repository.json", "unreadable"),
+        ("backups/project/first", "a manifest"),
+        ("chunks/project/00/00", "a chunk"),
+    ] {
+        let occupied = tempfile::tempdir().unwrap();
+        let path = occupied.path().join(object);
+        fs::create_dir_all(path.parent().unwrap()).unwrap();
+        fs::write(&path, contents).unwrap();
+        let destination = Location::Directory(occupied.path().to_owned());
+        assert!(source.copy_to(&destination).await.is_err(), "{object}");
+        assert_eq!(fs::read_to_string(&path).unwrap(), contents);
+        assert_eq!(fs::read_dir(occupied.path()).unwrap().count(), 1, "{object}");
+    }
+
+    // An interrupted copy has no manifest without its chunks, and can be continued.
+    let empty = tempfile::tempdir().unwrap();
+    let destination = Location::Directory(empty.path().to_owned());
+    let object = object_name(PROJECT, &chunk_id(&repository, b"one"));
+    let chunk = directory.path().join(object);
+    let intact = fs::read(&chunk).unwrap();
+    fail_reads(&chunk);
+    source.copy_to(&destination).await.unwrap_err();
+    assert!(!empty.path().join(backup.object_name()).exists());
+    repair(&chunk, &intact);
+    source.copy_to(&destination).await.unwrap();
+    let copy = Repository::open(&destination, PASSPHRASE, "test").await.unwrap();
+    assert_eq!(copy.ids(PROJECT).await.unwrap(), ["first"]);
+    assert_eq!(copy.verify(&backup).await.unwrap().damaged_chunks, 0);
+}
+
+#[tokio::test]
+async fn invalid_names_passphrases_and_sizes_are_refused_at_every_entrance() {
+    let (_directory, repository) = repository().await;
+    back_up(&repository, "first", b"one").await;
+    let too_long = "a".repeat(129);
+    for name in ["", ".", "a/b", too_long.as_str()] {
+        for outcome in [
+            repository.begin(name, "second").await.map(drop),
+            repository.begin(PROJECT, name).await.map(drop),
+            repository.manifest(name, "first").await.map(drop),
+            repository.delete(name, "first").await,
+            repository.collect_garbage(name).await.map(drop),
+            repository.stored_bytes(name).await.map(drop),
+        ] {
+            assert!(
+                matches!(outcome, Err(BackupError::Invalid(_))),
+                "{name}: {outcome:?}"
+            );
+        }
+    }
+    repository.stored_bytes(&too_long[1..]).await.unwrap();
+
+    let short = repository.change_passphrase("1234567").await;
+    assert!(matches!(short, Err(BackupError::Invalid(_))));
+    let relative = Location::Directory("backups".into()).repository_id().await;
+    assert!(matches!(relative, Err(BackupError::Invalid(_))));
+    assert_ne!(
+        repository.key().hash(PROJECT, b"one"),
+        repository.key().hash("other", b"one")
+    );
+
+    // An object that is too large to be read again must not replace a readable one.
+    let oversized = repository
+        .store()
+        .put("backups/project/first", vec![0; (16 << 20) + 1])
+        .await;
+    assert!(matches!(oversized, Err(BackupError::Invalid(_))));
+    repository.manifest(PROJECT, "first").await.unwrap();
+}
