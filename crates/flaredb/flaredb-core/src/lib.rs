@@ -26,3 +26,6 @@ pub mod safepoint;
 pub mod schedule;
 pub mod tso;
 pub mod txn;
+
+#[cfg(test)]
+mod guard_tests;

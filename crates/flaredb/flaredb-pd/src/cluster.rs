@@ -321,4 +321,24 @@ mod tests {
         cluster.settle(high.id, high.epoch.version, 7);
         assert_eq!(cluster.collectable(DEFAULT), 7);
     }
+
+    #[test]
+    fn a_region_is_settled_anew_after_its_borders_change() {
+        let mut cluster = Cluster::default();
+        for region in layout(&[DEFAULT], &[1], 1) {
+            cluster.regions.load(region);
+        }
+        let mut region = cluster.regions.find(b"x\0\0\0k").unwrap().region.clone();
+        let id = region.id;
+        cluster.settle(id, 1, 9);
+        assert_eq!(cluster.collectable(DEFAULT), 9);
+
+        region.epoch.version = 2;
+        cluster.regions.load(region);
+        assert_eq!(cluster.collectable(DEFAULT), 0);
+        cluster.settle(id, 2, 5);
+        assert_eq!(cluster.collectable(DEFAULT), 5);
+        cluster.settle(id, 1, 9);
+        assert_eq!(cluster.collectable(DEFAULT), 5);
+    }
 }

@@ -559,7 +559,7 @@ impl Owner {
 
 impl Term {
     /// Whether every store that lives goes by the rules of now.
-    fn all_know(&self) -> bool {
+    pub(crate) fn all_know(&self) -> bool {
         // A new leader has not heard all of them yet.
         if self.began.elapsed() < SILENT {
             return false;

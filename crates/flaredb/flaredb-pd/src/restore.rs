@@ -422,4 +422,92 @@ mod tests {
             "changed since the restore"
         );
     }
+
+    #[test]
+    fn a_store_is_readmitted_only_after_a_restore_and_never_after_its_removal() {
+        for (origin, replicas, store, expected) in [
+            (Origin::Fresh, 1, 1, false),
+            (Origin::Unknown, 0, 1, false),
+            (Origin::Unknown, 1, 1, true),
+            (Origin::Unknown, 1, 2, false),
+            (Origin::Restored, 0, 1, true),
+            (Origin::Restored, 1, 2, false),
+        ] {
+            let mut cluster = Cluster::default();
+            cluster.restore.origin = origin.into();
+            cluster.restore.settled_stores = vec![2];
+            let request = ReconcileRequest {
+                replicas,
+                ..ReconcileRequest::default()
+            };
+            assert_eq!(
+                cluster.may_readmit(&request, store),
+                expected,
+                "{origin:?}, {replicas} replicas, store {store}"
+            );
+        }
+    }
+
+    #[test]
+    fn a_keyspace_number_needs_a_reconciled_leader_and_follows_deleted_databases() {
+        let mut cluster = Cluster::default();
+        cluster.record.bootstrapped = true;
+        cluster.set_database(orphan(9));
+        cluster.first_rules_revision = 10;
+        cluster.rules_revision = 12;
+        for region in layout(&[KeyspaceId(0)], &[1], 1) {
+            cluster.regions.take(Entry {
+                region,
+                leader: 1,
+                ..Entry::default()
+            });
+        }
+        for (is_heard, rules, expected) in [
+            (true, 9, None),
+            (true, 12, Some(10)),
+            (true, 13, None),
+            (false, 12, None),
+        ] {
+            let store = Store {
+                heard: is_heard.then(Instant::now),
+                rules,
+                ..Store::default()
+            };
+            cluster.stores.insert(1, store);
+            assert_eq!(cluster.next_keyspace().ok(), expected, "{is_heard}, {rules}");
+        }
+    }
+
+    #[test]
+    fn a_rule_corrects_only_the_enabled_database_of_its_name() {
+        let record = DatabaseRecord {
+            id: 3,
+            name: "shop".to_owned(),
+            generation: 1,
+            ..DatabaseRecord::default()
+        };
+        for (name, stage, corrections) in [
+            ("shop", Stage::Enabled, 1),
+            ("other", Stage::Enabled, 0),
+            ("shop", Stage::Deleting, 0),
+        ] {
+            let mut later = Cluster::default();
+            later.set_database(DatabaseRecord {
+                name: name.to_owned(),
+                generation: 2,
+                ..record.clone()
+            });
+            let mut cluster = Cluster::default();
+            cluster.restore.chainfire = 8;
+            cluster.set_database(DatabaseRecord {
+                stage: stage.into(),
+                ..record.clone()
+            });
+            assert_eq!(
+                cluster.corrected_by(&later.rules()).len(),
+                corrections,
+                "{name}, {stage:?}"
+            );
+        }
+    }
 }

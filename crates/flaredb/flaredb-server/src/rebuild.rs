@@ -171,7 +171,9 @@ pub(crate) fn finish(directory: &Path, store: u64, tables: &Tables) -> Result<()
 
 #[cfg(test)]
 mod tests {
-    use kv_engine::{Engine, EngineConfig};
+    use flaredb_client::recovery::rebuilt_version;
+    use flaredb_core::region::Epoch;
+    use kv_engine::{Engine, EngineConfig, MemoryDisk};
 
     use super::*;
 
@@ -196,5 +198,68 @@ mod tests {
         finish(scenario.dir(), 1, &tables).unwrap();
         scenario.acknowledge("finish");
         assert_eq!(tables.regions().unwrap().len(), 1);
+    }
+
+    fn region(id: u64, start: &'static str, end: &'static str, epoch: Epoch) -> Region {
+        Region {
+            id,
+            start: start.into(),
+            end: end.into(),
+            epoch,
+            ..Region::default()
+        }
+    }
+
+    #[test]
+    fn only_a_new_replacement_takes_over_and_only_the_replicas_of_its_keys() {
+        let first = Epoch {
+            conf_ver: 1,
+            version: 1,
+        };
+        let rebuilt = Epoch {
+            conf_ver: REBUILT_CONF_VER,
+            version: rebuilt_version(1),
+        };
+        let old = Region {
+            collected: 9,
+            ..region(1, "b", "m", first)
+        };
+        let neighbor = Region {
+            collected: 20,
+            ..region(2, "m", "z", rebuilt)
+        };
+        let tables = Tables::open(Engine::memory(&MemoryDisk::new())).unwrap();
+        tables.bootstrap(&[old.clone(), neighbor.clone()]).unwrap();
+        let offer = |offered: &Region| {
+            let reply = JoinReply {
+                regions: vec![offered.encode_to_vec().into()],
+                ..JoinReply::default()
+            };
+            pending(&tables, &reply).unwrap()
+        };
+
+        let ordinary = region(3, "a", "b", first);
+        let split_off_neighbor = region(4, "t", "z", rebuilt);
+        for ignored in [ordinary, split_off_neighbor] {
+            let (new, replaced) = offer(&ignored);
+            assert!(new.is_empty() && replaced.is_empty(), "{ignored:?}");
+        }
+
+        let replacement = region(5, "b", "m", rebuilt);
+        let (new, replaced) = offer(&replacement);
+        assert_eq!(new, std::slice::from_ref(&replacement));
+        assert_eq!(replaced, [old]);
+        replace(&tables, &new, &replaced).unwrap();
+        let expected = Region {
+            collected: 9,
+            ..replacement.clone()
+        };
+        let mut regions = tables.regions().unwrap();
+        regions.sort_by_key(|region| region.id);
+        assert_eq!(regions, [neighbor, expected]);
+
+        // A replacement that has moved to other stores must not start again, empty.
+        replace(&tables, &[], &new).unwrap();
+        assert!(offer(&replacement).0.is_empty());
     }
 }

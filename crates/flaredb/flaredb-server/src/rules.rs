@@ -264,4 +264,46 @@ mod tests {
             .unwrap();
         scenario.acknowledge("set");
     }
+
+    #[test]
+    fn new_rules_end_earlier_access_also_after_a_restart() {
+        let dir = tempfile::tempdir().unwrap();
+        let rules = Rules::load(dir.path(), &[]).unwrap();
+        let mut caller = Extensions::new();
+        rules.access(&caller).unwrap_err();
+        caller.insert(PeerIdentity {
+            trust_domain: "hearth.internal".to_owned(),
+            path: "tenant/acme".to_owned(),
+        });
+        for (identity, is_reached) in [("tenant/acme", true), ("tenant/other", false)] {
+            let rule = own::Rule {
+                keyspace: 3,
+                identities: vec![identity.to_owned()],
+                ..own::Rule::default()
+            };
+            let next = own::Rules {
+                revision: rules.revision() + 1,
+                databases: vec![rule],
+            };
+            rules.set(next).unwrap();
+            let restarted = Rules::load(dir.path(), &[]).unwrap();
+            for current in [&rules, &restarted] {
+                let access = current.access(&caller).unwrap();
+                assert_eq!(access.reaches(Some(KeyspaceId(3))), is_reached);
+                assert!(!access.reaches(Some(KeyspaceId(4))));
+            }
+        }
+    }
+
+    #[test]
+    fn unreadable_rules_are_not_taken_for_none() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join(FILE);
+        Rules::load(dir.path(), &[]).unwrap();
+        fs::write(&path, [7]).unwrap();
+        Rules::load(dir.path(), &[]).unwrap_err();
+        fs::remove_file(&path).unwrap();
+        fs::create_dir(&path).unwrap();
+        Rules::load(dir.path(), &[]).unwrap_err();
+    }
 }

@@ -6,6 +6,9 @@ use flaredb_client::wire::own::StoreChange;
 use super::*;
 use crate::cluster::{DatabaseRecord, SILENT, Stage, Store};
 
+mod records;
+mod stores;
+
 const KEYSPACE: KeyspaceId = BUILT_IN[0].1;
 
 /// Wins the election. The term began long enough ago for every running store to have reported.
@@ -67,6 +70,11 @@ fn set_stores(owner: &Owner, running: &[u64], draining: &[u64]) {
     for region in layout(&[KEYSPACE], &[1, 2, 3], 100) {
         cluster.regions.load(region);
     }
+}
+
+/// Makes the term so young that stores may not have reported yet, however slowly the test runs.
+fn restart_term(owner: &mut Owner) {
+    Arc::get_mut(&mut owner.term).unwrap().began = Instant::now() + Duration::from_secs(3600);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

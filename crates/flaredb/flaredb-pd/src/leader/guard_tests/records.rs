@@ -1,0 +1,321 @@
+//! The records of databases, barriers and restores: whom they admit, and what they keep.
+
+use chainfire_client::{Op, Txn};
+use flaredb_client::gateway;
+use flaredb_client::wire::own::{Rule, Settled};
+use flaredb_core::access::Access;
+
+use super::*;
+
+const SHOP: KeyspaceId = KeyspaceId(50);
+const TENANT: &str = "tenant/acme";
+const CLUSTER_ID: u64 = 7;
+
+fn shop() -> DatabaseRecord {
+    DatabaseRecord {
+        id: SHOP.0,
+        name: "shop".to_owned(),
+        identities: vec![TENANT.to_owned()],
+        generation: 1,
+        ..DatabaseRecord::default()
+    }
+}
+
+fn certificate(generation: u64) -> String {
+    gateway::client_identity(None, "shop", generation)
+}
+
+/// Whether the identity reaches a database. The placement driver and the stores' rules must agree on that.
+fn is_admitted(owner: &Owner, identity: &str) -> bool {
+    let cluster = owner.term.cluster();
+    let rules = cluster.rules().databases;
+    let is_in_rules = rules
+        .iter()
+        .flat_map(|rule| &rule.identities)
+        .any(|known| known == identity);
+    assert_eq!(cluster.readers.contains_key(identity), is_in_rules, "{identity}");
+    is_in_rules
+}
+
+fn record_of(owner: &Owner, id: KeyspaceId) -> DatabaseRecord {
+    owner.term.cluster().databases[&id].clone()
+}
+
+fn reset(owner: &Owner) {
+    *owner.term.cluster() = Cluster::default();
+    set_stores(owner, &[1, 2, 3, 4], &[]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn no_outdated_or_unreadable_record_grants_access_or_frees_data() {
+    let chainfire = Chainfire::start().await;
+    let client = chainfire.client("operator/root");
+    let mut owner = lead(&chainfire).await;
+    an_unreadable_record_ends_the_term(&owner, &client).await;
+
+    // Records without a restore record may come from a backup.
+    let mut kept = owner.keep.load().await.unwrap();
+    kept.cluster.record.id = CLUSTER_ID;
+    restore::begin_term(&client, &owner.keep, &mut kept, now_ms())
+        .await
+        .unwrap();
+    *owner.term.cluster() = kept.cluster;
+    set_stores(&owner, &[1, 2, 3, 4], &[]);
+    only_a_store_of_this_cluster_is_readmitted(&mut owner).await;
+    only_the_newest_rules_correct_a_database(&mut owner).await;
+
+    revocation_and_deletion_end_all_access(&mut owner).await;
+    an_orphan_is_adopted_without_its_credentials(&mut owner).await;
+    a_tenant_moves_and_sees_only_its_own_safe_point(&owner).await;
+    nothing_is_collected_while_a_store_runs_an_older_release(&owner).await;
+    nothing_is_erased_before_every_store_has_the_rules(&mut owner);
+}
+
+async fn an_unreadable_record_ends_the_term(owner: &Owner, client: &Client) {
+    // This is neither a number nor a protobuf message.
+    let garbage = "\u{7}";
+    for key in [
+        "/flaredb/v1/cluster",
+        "/flaredb/v1/tso",
+        "/flaredb/v1/ids",
+        "/flaredb/v1/gc",
+        "/flaredb/v1/gckeyspaces/0",
+        "/flaredb/v1/barriers/all/00",
+        "/flaredb/v1/databases/00000032",
+        "/flaredb/v1/stores/0000000000000001",
+        "/flaredb/v1/regions/0000000000000001",
+    ] {
+        client.put(key, garbage).await.unwrap();
+        assert!(
+            matches!(owner.keep.load().await, Err(KeepError::Damaged(_))),
+            "{key}"
+        );
+        client.txn(Txn::new().then([Op::delete(key)])).await.unwrap();
+    }
+
+    let version_2 = "\u{8}\u{2}";
+    for value in [garbage, version_2] {
+        client.put(restore::RESTORE_KEY, value).await.unwrap();
+        let mut kept = owner.keep.load().await.unwrap();
+        let begun = restore::begin_term(client, &owner.keep, &mut kept, now_ms()).await;
+        assert!(matches!(begun, Err(KeepError::Damaged(_))), "{value:?}");
+    }
+    let delete = Txn::new().then([Op::delete(restore::RESTORE_KEY)]);
+    client.txn(delete).await.unwrap();
+}
+
+fn report_of(store: u64, disk: u64) -> ReconcileRequest {
+    ReconcileRequest {
+        cluster: CLUSTER_ID,
+        store: Some(JoinRequest {
+            store,
+            disk,
+            ..JoinRequest::default()
+        }),
+        replicas: 1,
+        rules: None,
+    }
+}
+
+async fn only_a_store_of_this_cluster_is_readmitted(owner: &mut Owner) {
+    owner.remove_store(4).await.unwrap();
+    for (cluster, store, disk, is_accepted) in [
+        (CLUSTER_ID, 1, 9, false),
+        (CLUSTER_ID, 1, 1, true),
+        (CLUSTER_ID, 4, 4, false),
+        (CLUSTER_ID, 0, 5, false),
+        (CLUSTER_ID + 1, 5, 5, false),
+        (CLUSTER_ID, 5, 5, true),
+    ] {
+        let request = ReconcileRequest {
+            cluster,
+            ..report_of(store, disk)
+        };
+        let reply = owner.reconcile(request).await.unwrap();
+        assert_eq!(
+            reply.is_ok(),
+            is_accepted,
+            "cluster {cluster}, store {store}, disk {disk}"
+        );
+    }
+}
+
+async fn only_the_newest_rules_correct_a_database(owner: &mut Owner) {
+    let lost_cluster = owner.term.cluster().restore.chainfire ^ 1;
+    let from_backup = DatabaseRecord {
+        changed_in: lost_cluster,
+        ..shop()
+    };
+    owner.write_database(from_backup).await.unwrap();
+    // Store 3 has older rules than store 2, which is believed only in its first report.
+    for (store, revision, generation) in [(2, 200, 2), (3, 150, 3), (2, 300, 4)] {
+        let rule = Rule {
+            keyspace: SHOP.0,
+            name: "shop".to_owned(),
+            identities: vec![certificate(generation), gateway::IDENTITY.to_owned()],
+            ..Rule::default()
+        };
+        let request = ReconcileRequest {
+            rules: Some(Rules {
+                revision,
+                databases: vec![rule],
+            }),
+            ..report_of(store, store)
+        };
+        owner.reconcile(request).await.unwrap().unwrap();
+        assert!(
+            is_admitted(owner, &certificate(2)),
+            "store {store}, revision {revision}"
+        );
+    }
+
+    let unknown = KeyspaceId(60);
+    for (id, is_orphan) in [(SHOP, false), (unknown, true)] {
+        owner.note_keyspace(id).await.unwrap();
+        assert_eq!(record_of(owner, id).orphan, is_orphan);
+    }
+    assert_eq!(record_of(owner, unknown).stage(), Stage::Gone);
+    owner.note_keyspace(KEYSPACE).await.unwrap();
+    assert!(!owner.term.cluster().databases.contains_key(&KEYSPACE));
+}
+
+async fn revocation_and_deletion_end_all_access(owner: &mut Owner) {
+    let change = |revoke_credentials| ChangeRequest {
+        name: "shop".to_owned(),
+        revoke_credentials,
+        ..ChangeRequest::default()
+    };
+    reset(owner);
+    owner.write_database(shop()).await.unwrap();
+    for is_revoked in [false, true] {
+        owner.change_database(change(is_revoked)).await.unwrap().unwrap();
+        assert_eq!(is_admitted(owner, TENANT), !is_revoked);
+        assert_eq!(is_admitted(owner, &certificate(1)), !is_revoked);
+    }
+
+    // Earlier databases of the same name lie on both sides of the live one.
+    for id in [SHOP.0 - 1, SHOP.0 + 1] {
+        let namesake = DatabaseRecord {
+            id,
+            stage: Stage::Deleting.into(),
+            ..shop()
+        };
+        owner.write_database(namesake).await.unwrap();
+    }
+    assert!(!is_admitted(owner, TENANT));
+    assert!(is_admitted(owner, gateway::IDENTITY));
+    assert_eq!(owner.delete_database("shop").await.unwrap().unwrap(), SHOP);
+    assert!(!is_admitted(owner, gateway::IDENTITY));
+    owner.change_database(change(false)).await.unwrap().unwrap_err();
+    assert_eq!(owner.term.cluster().keyspaces().len(), BUILT_IN.len());
+}
+
+async fn an_orphan_is_adopted_without_its_credentials(owner: &mut Owner) {
+    let adoption = |id: KeyspaceId, name: &str| AdoptOrphanRequest {
+        keyspace: id.0,
+        name: name.to_owned(),
+        project: None,
+    };
+    reset(owner);
+    let orphan = DatabaseRecord {
+        stage: Stage::Gone.into(),
+        orphan: true,
+        ..shop()
+    };
+    owner.write_database(orphan).await.unwrap();
+    assert!(!is_admitted(owner, TENANT));
+    owner.delete_database("shop").await.unwrap().unwrap_err();
+    owner
+        .adopt_orphan(adoption(SHOP, "iam"))
+        .await
+        .unwrap()
+        .unwrap_err();
+
+    owner.adopt_orphan(adoption(SHOP, "shop")).await.unwrap().unwrap();
+    assert!(is_admitted(owner, gateway::IDENTITY));
+    assert!(!is_admitted(owner, TENANT));
+    assert!(!is_admitted(owner, &certificate(1)));
+    owner
+        .adopt_orphan(adoption(SHOP, "other"))
+        .await
+        .unwrap()
+        .unwrap_err();
+}
+
+async fn a_tenant_moves_and_sees_only_its_own_safe_point(owner: &Owner) {
+    let wish = |id: KeyspaceId, ts: u64| Wish {
+        of: Some(vec![id]),
+        ts,
+        now: 100,
+    };
+    let service = |name: &'static str, ttl_s: i64| BarrierWish {
+        service: name.into(),
+        ttl_s,
+    };
+    reset(owner);
+    owner
+        .barrier(wish(KEYSPACE, 20), service("backup", 600))
+        .await
+        .unwrap()
+        .unwrap();
+    owner
+        .barrier(wish(KEYSPACE, 30), service("report", 600))
+        .await
+        .unwrap()
+        .unwrap();
+
+    // The neighbor ends a barrier of the same name and moves its own safe point.
+    owner
+        .barrier(wish(SHOP, 20), service("backup", 0))
+        .await
+        .unwrap()
+        .unwrap();
+    assert_eq!(owner.gc(wish(SHOP, 50)).await.unwrap().unwrap(), 50);
+    assert_eq!(owner.term.cluster().safe_point(KEYSPACE), 0);
+    assert_eq!(owner.gc(wish(KEYSPACE, 50)).await.unwrap().unwrap(), 20);
+
+    let cluster = owner.term.cluster();
+    for (access, visible) in [
+        (Access::All, 2),
+        (Access::Some([KEYSPACE].into()), 2),
+        (Access::Some([SHOP].into()), 0),
+    ] {
+        assert_eq!(
+            crate::gc_state::barriers(&cluster, &access).count(),
+            visible,
+            "{access:?}"
+        );
+    }
+}
+
+async fn nothing_is_collected_while_a_store_runs_an_older_release(owner: &Owner) {
+    // Store 4 is silent, but it may come back.
+    set_stores(owner, &[1, 2, 3], &[]);
+    for (oldest_level, expected) in [(0, 0), (1, 5)] {
+        for (id, store) in &mut owner.term.cluster().stores {
+            store.level = if *id == 4 { oldest_level } else { 1 };
+        }
+        let transactional = Settled {
+            region: 103,
+            until: 5,
+            version: 1,
+        };
+        let request = SettleRequest {
+            regions: vec![transactional],
+        };
+        let reply = owner.settle(request, 100).await.unwrap().unwrap();
+        assert_eq!(reply.keyspaces[0].settled, expected);
+    }
+}
+
+fn nothing_is_erased_before_every_store_has_the_rules(owner: &mut Owner) {
+    reset(owner);
+    owner.term.cluster().rules_revision = 1;
+    for id in 1..=4 {
+        assert!(!owner.term.all_know());
+        owner.term.cluster().stores.get_mut(&id).unwrap().rules = 1;
+    }
+    assert!(owner.term.all_know());
+    restart_term(owner);
+    assert!(!owner.term.all_know());
+}

@@ -1,0 +1,286 @@
+//! When a store may leave, and what the leader believes of one that joins or reports.
+
+use flaredb_core::map::RegionMap;
+use flaredb_core::region::Replica;
+
+use super::*;
+
+const ALL: &[u64] = &[1, 2, 3, 4];
+
+/// What a request did to a store.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Outcome {
+    Refused,
+    Unchanged,
+    Draining,
+    Removed,
+}
+
+/// Starts over with the regions 100 to 104 on `voters`. Stores that are not `running` have been silent for a minute.
+fn reset(owner: &mut Owner, voters: &[u64], running: &[u64]) {
+    Arc::get_mut(&mut owner.term).unwrap().began = Instant::now() - Duration::from_secs(60);
+    *owner.term.cluster() = Cluster::default();
+    set_stores(owner, running, &[]);
+    let mut cluster = owner.term.cluster();
+    cluster.record.bootstrapped = true;
+    for region in layout(&[KEYSPACE], voters, 100) {
+        cluster.regions.load(region);
+    }
+}
+
+fn edit_store(owner: &Owner, id: u64, edit: impl FnOnce(&mut Store)) {
+    edit(owner.term.cluster().stores.get_mut(&id).unwrap());
+}
+
+fn edit_region(owner: &Owner, id: u64, edit: impl FnOnce(&mut Region)) {
+    let mut cluster = owner.term.cluster();
+    let mut region = cluster.regions.get(id).unwrap().region.clone();
+    edit(&mut region);
+    cluster.regions.load(region);
+}
+
+fn state_of(owner: &Owner, id: u64) -> Outcome {
+    let cluster = owner.term.cluster();
+    match cluster.stores.get(&id) {
+        None => Outcome::Removed,
+        Some(store) if store.record.draining => Outcome::Draining,
+        Some(_) => Outcome::Unchanged,
+    }
+}
+
+fn removal_of(id: u64) -> RetireRequest {
+    RetireRequest {
+        node: format!("n{id}"),
+        address: String::new(),
+        remove: true,
+    }
+}
+
+async fn retire(owner: &mut Owner, id: u64, request: RetireRequest) -> Outcome {
+    let reply = owner.retire(request).await.unwrap();
+    let state = state_of(owner, id);
+    let is_remembered = !owner.term.cluster().record.retired.is_empty();
+    assert_eq!(is_remembered, state == Outcome::Removed, "{reply:?}");
+    if reply.is_ok() {
+        return state;
+    }
+    assert_eq!(state, Outcome::Unchanged, "{reply:?}");
+    Outcome::Refused
+}
+
+async fn drain(owner: &mut Owner, name: &str) -> Result<ChangeStoreReply, Status> {
+    let request = ChangeStoreRequest {
+        store: name.to_owned(),
+        change: StoreChange::Drain.into(),
+    };
+    owner.change_store(request).await.unwrap()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_store_leaves_only_when_all_of_its_data_is_known_to_be_elsewhere() {
+    let chainfire = Chainfire::start().await;
+    let mut owner = lead(&chainfire).await;
+    unreported_regions_hold_back_a_removal(&mut owner).await;
+    only_the_named_machine_is_removed(&mut owner).await;
+    a_removal_gives_up_no_write(&mut owner).await;
+    a_removal_waits_for_stores_that_may_come_back(&mut owner).await;
+    a_drain_needs_other_stores_and_an_unambiguous_name(&mut owner).await;
+    a_recovery_spares_regions_with_a_quorum(&mut owner).await;
+    a_store_that_joins_again_gets_no_used_region_empty(&mut owner).await;
+    only_current_reports_of_known_stores_are_stored(&mut owner).await;
+}
+
+async fn unreported_regions_hold_back_a_removal(owner: &mut Owner) {
+    for (unreported, expected) in [
+        (Some(100), Outcome::Draining),
+        (Some(102), Outcome::Draining),
+        (Some(104), Outcome::Draining),
+        (None, Outcome::Removed),
+    ] {
+        reset(owner, &[1, 2, 3], ALL);
+        let mut map = RegionMap::default();
+        for region in layout(&[KEYSPACE], &[1, 2, 3], 100) {
+            if Some(region.id) != unreported {
+                map.load(region);
+            }
+        }
+        owner.term.cluster().regions = map;
+        let reply = owner.retire(removal_of(4)).await.unwrap().unwrap();
+        assert_eq!(reply.regions, u32::from(unreported.is_some()));
+        assert_eq!(state_of(owner, 4), expected, "{unreported:?}");
+    }
+
+    reset(owner, &[1, 2, 3], ALL);
+    edit_region(owner, 100, |region| {
+        region.replicas.push(Replica {
+            store: 4,
+            learner: true,
+        });
+    });
+    assert_eq!(retire(owner, 4, removal_of(4)).await, Outcome::Draining);
+}
+
+async fn only_the_named_machine_is_removed(owner: &mut Owner) {
+    for (node, address, remove, expected) in [
+        ("n4", "", false, Outcome::Draining),
+        ("n", "192.0.2.5", true, Outcome::Unchanged),
+        ("4", "", true, Outcome::Unchanged),
+        ("other", "192.0.2.4", true, Outcome::Removed),
+    ] {
+        reset(owner, &[1, 2, 3], ALL);
+        edit_store(owner, 4, |store| store.record.address = "192.0.2.4:1".to_owned());
+        let request = RetireRequest {
+            node: node.to_owned(),
+            address: address.to_owned(),
+            remove,
+        };
+        assert_eq!(retire(owner, 4, request).await, expected, "{node}, {address}");
+    }
+}
+
+async fn a_removal_gives_up_no_write(owner: &mut Owner) {
+    for (voters, running, expected) in [
+        (&[1, 2, 3][..], ALL, Outcome::Draining),
+        (&[1, 2, 3], &[2, 3, 4], Outcome::Draining),
+        (&[1, 2, 3], &[1, 2, 3], Outcome::Refused),
+        // The last of three voters may have missed writes. The last of two has them all.
+        (&[1, 2, 3], &[3, 4], Outcome::Refused),
+        (&[1, 2], &[2, 3, 4], Outcome::Removed),
+        (&[1, 2], &[1, 3, 4], Outcome::Refused),
+        (&[1, 2], &[3, 4], Outcome::Refused),
+        (&[1], &[2, 3, 4], Outcome::Refused),
+    ] {
+        reset(owner, voters, running);
+        let outcome = retire(owner, 1, removal_of(1)).await;
+        assert_eq!(outcome, expected, "voters {voters:?}, running {running:?}");
+    }
+
+    // One region without a full copy is enough to refuse, and a learner is no full copy.
+    reset(owner, &[1, 2], &[2, 3, 4]);
+    edit_region(owner, 102, |region| region.replicas[1].learner = true);
+    assert_eq!(retire(owner, 1, removal_of(1)).await, Outcome::Refused);
+}
+
+async fn a_removal_waits_for_stores_that_may_come_back(owner: &mut Owner) {
+    for (voters, running, restarting) in [
+        (&[1, 2][..], &[2, 3, 4][..], 1),
+        (&[1, 2], &[2, 3], 1),
+        (&[1, 2, 3], &[1, 2, 3], 4),
+    ] {
+        reset(owner, voters, running);
+        edit_store(owner, restarting, |store| {
+            store.heard = Some(Instant::now() - SILENT)
+        });
+        let outcome = retire(owner, 1, removal_of(1)).await;
+        assert_eq!(
+            outcome,
+            Outcome::Unchanged,
+            "voters {voters:?}, running {running:?}"
+        );
+    }
+
+    reset(owner, &[1, 2, 3], &[2, 3, 4]);
+    restart_term(owner);
+    assert_eq!(retire(owner, 1, removal_of(1)).await, Outcome::Unchanged);
+}
+
+async fn a_drain_needs_other_stores_and_an_unambiguous_name(owner: &mut Owner) {
+    reset(owner, &[1, 2, 3], ALL);
+    edit_store(owner, 4, |store| store.record.draining = true);
+    drain(owner, "1").await.unwrap_err();
+
+    reset(owner, &[1, 2, 3], ALL);
+    edit_store(owner, 4, |store| store.stopping = true);
+    drain(owner, "1").await.unwrap_err();
+
+    let name = "flaredb-1-n1";
+    reset(owner, &[1, 2, 3], ALL);
+    edit_store(owner, 4, |store| store.record.name = name.to_owned());
+    drain(owner, name).await.unwrap_err();
+    edit_store(owner, 1, |store| store.heard = None);
+    // A still earlier store of that name does not hide the present ones.
+    owner.term.cluster().record.retired = vec![name.to_owned()];
+    drain(owner, name).await.unwrap();
+    assert_eq!(state_of(owner, 1), Outcome::Draining);
+    assert_eq!(state_of(owner, 4), Outcome::Unchanged);
+}
+
+async fn a_recovery_spares_regions_with_a_quorum(owner: &mut Owner) {
+    reset(owner, &[1, 2, 3], &[2, 3, 4]);
+    restart_term(owner);
+    let request = RecoverRegionsRequest::default();
+    owner.recover_regions(request.clone()).await.unwrap().unwrap_err();
+
+    reset(owner, &[1, 2, 3], &[2, 3, 4]);
+    edit_region(owner, 102, |region| region.replicas.truncate(2));
+    let reply = owner.recover_regions(request).await.unwrap().unwrap();
+    assert_eq!(reply.stores, [1]);
+    assert_eq!(reply.regions.len(), 1);
+    assert_eq!(state_of(owner, 1), Outcome::Draining);
+
+    let cluster = owner.term.cluster();
+    assert!(cluster.regions.get(102).is_none());
+    let replacement = &cluster.regions.find(b"s").unwrap().region;
+    assert_eq!(replacement.replicas[0].store, 2, "the survivor has the data");
+}
+
+async fn a_store_that_joins_again_gets_no_used_region_empty(owner: &mut Owner) {
+    reset(owner, &[1, 2, 3], ALL);
+    edit_store(owner, 1, |store| store.record.draining = true);
+    edit_region(owner, 100, |region| region.epoch.version = 2);
+    edit_region(owner, 101, |region| region.epoch.conf_ver = 2);
+    edit_region(owner, 102, |region| {
+        region.replicas.retain(|replica| replica.store != 1)
+    });
+    let request = JoinRequest {
+        name: "flaredb-1-n1".to_owned(),
+        address: "192.0.2.1:1".to_owned(),
+        disk: 1,
+        store: 1,
+        ..JoinRequest::default()
+    };
+    let reply = owner.join(request.clone()).await.unwrap().unwrap();
+    let ids: Vec<u64> = reply
+        .regions
+        .into_iter()
+        .map(|bytes| Region::decode(bytes).unwrap().id)
+        .collect();
+    assert_eq!(ids, [103, 104]);
+    assert_eq!(state_of(owner, 1), Outcome::Draining);
+
+    // With a new disk it has forgotten its votes, so it must not get its old ID.
+    let replaced = JoinRequest {
+        disk: 9,
+        store: 0,
+        ..request
+    };
+    owner.alloc(4).await.unwrap().unwrap();
+    let reply = owner.join(replaced).await.unwrap().unwrap();
+    assert!(!ALL.contains(&reply.store));
+    assert!(reply.regions.is_empty());
+}
+
+async fn only_current_reports_of_known_stores_are_stored(owner: &mut Owner) {
+    for (store, version, is_stored) in [(9, 3, false), (1, 1, false), (1, 3, true)] {
+        reset(owner, &[1, 2, 3], ALL);
+        edit_region(owner, 103, |region| region.epoch.version = 2);
+        let mut region = owner.term.cluster().regions.get(103).unwrap().region.clone();
+        region.epoch.version = version;
+        let report = RegionReport {
+            region: region.encode_to_vec().into(),
+            ..RegionReport::default()
+        };
+        let request = HeartbeatRequest {
+            store,
+            regions: vec![report],
+            ..HeartbeatRequest::default()
+        };
+        assert_eq!(owner.heartbeat(request).await.unwrap().is_ok(), store == 1);
+        let stored = owner.keep.load().await.unwrap().cluster;
+        assert_eq!(
+            stored.regions.get(103).is_some(),
+            is_stored,
+            "store {store}, version {version}"
+        );
+    }
+}
