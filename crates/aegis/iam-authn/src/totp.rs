@@ -238,4 +238,33 @@ mod tests {
             assert_eq!(normalise_recovery(wrong), None, "{wrong}");
         }
     }
+
+    #[test]
+    fn a_step_must_be_near_and_later_than_the_last_one_used() {
+        let now_s = 100 * STEP_S;
+        for (step, used, is_accepted) in [
+            (98, 0, false),
+            (99, 98, true),
+            (99, 99, false),
+            (99, 100, false),
+            (100, 99, true),
+            (100, 100, false),
+            (100, 101, false),
+            (101, 100, true),
+            (101, 101, false),
+            (101, 500, false),
+            (102, 0, false),
+        ] {
+            let verified = verify(KEY, &code(KEY, step), now_s, used);
+            assert_eq!(verified, is_accepted.then_some(step), "{step} after {used}");
+        }
+    }
+
+    #[test]
+    fn a_part_of_a_code_is_refused() {
+        let typed = code(KEY, 100);
+        for wrong in [&typed[..5], &typed[1..], &format!("{typed}0")] {
+            assert_eq!(verify(KEY, wrong, 100 * STEP_S, 0), None, "{wrong}");
+        }
+    }
 }

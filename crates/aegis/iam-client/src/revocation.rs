@@ -195,4 +195,66 @@ mod tests {
         assert!(!list.covers(session(0), 300));
         assert!(!list.is_expired(300 + MAX_LIFETIME_S) && list.is_expired(300 + RETENTION_S));
     }
+
+    #[test]
+    fn an_overflowed_list_refuses_tokens_up_to_the_end_of_the_dropped_session() {
+        let dropped = Uuid::from_u128(1);
+        let unlisted = Uuid::from_u128(2);
+        let mut list = RevocationList::default();
+        list.add(dropped, 1000);
+        for _ in 1..MAX_ENTRIES {
+            list.add(Uuid::now_v7(), 1010);
+        }
+        assert!(
+            !list.covers(unlisted, 0),
+            "the list is full, and has dropped nothing"
+        );
+
+        list.add(Uuid::now_v7(), 1010);
+        for (issued_s, is_covered) in [(0, true), (999, true), (1000, true), (1001, false)] {
+            assert_eq!(list.covers(dropped, issued_s), is_covered, "{issued_s}");
+            assert_eq!(list.covers(unlisted, issued_s), is_covered, "{issued_s}");
+        }
+    }
+
+    #[test]
+    fn a_clock_that_is_behind_does_not_lower_the_cut_off() {
+        let mut list = RevocationList::default();
+        list.add(Uuid::nil(), 1000);
+        for _ in 0..=MAX_ENTRIES {
+            list.add(Uuid::now_v7(), 900);
+        }
+        assert!(list.covers(Uuid::nil(), 1000));
+        assert!(!list.covers(Uuid::nil(), 1001));
+    }
+
+    #[test]
+    fn an_unreadable_list_covers_every_session_even_after_a_change() {
+        let mut list = RevocationList::unreadable();
+        for issued_s in [0, 1_800_000_000, u64::MAX - 1] {
+            assert!(list.covers(Uuid::nil(), issued_s), "{issued_s}");
+            assert!(!RevocationList::default().covers(Uuid::nil(), issued_s));
+        }
+        list.add(Uuid::now_v7(), 1000);
+        list.remove(Uuid::nil());
+        assert!(list.covers(Uuid::nil(), 1_800_000_000));
+    }
+
+    #[test]
+    fn an_entry_lasts_for_the_retention_unless_it_is_taken_back() {
+        let first = Uuid::from_u128(1);
+        let second = Uuid::from_u128(2);
+        let last_s = 1000 + RETENTION_S - 1;
+        let mut list = RevocationList::default();
+        list.add(first, 1000);
+        assert!(!list.is_expired(last_s));
+        list.add(second, last_s);
+        assert!(list.covers(first, 1000));
+        assert!(list.covers(first, 2000), "the issuer's clock may be ahead");
+        assert!(!list.is_expired(last_s + 1), "only the first entry has expired");
+
+        list.remove(first);
+        assert!(!list.covers(first, 1000));
+        assert!(list.covers(second, 1000));
+    }
 }

@@ -2,4 +2,6 @@
 
 mod authorizer;
 mod credentials;
+mod projects;
 mod revocation;
+mod unreadable;

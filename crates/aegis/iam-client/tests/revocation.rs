@@ -108,3 +108,28 @@ fn a_delegation_keeps_its_limit_and_needs_a_recent_policy() {
         );
     }
 }
+
+#[test]
+fn a_delegation_ends_with_its_owners_epoch_and_record() {
+    let world = TestWorld::new().unwrap();
+    let authorizer = world.authorizer();
+    let ada = world.user("ada").unwrap();
+    let token = world.token(ada).unwrap();
+    let actor = authorizer.authenticate(&token, SystemTime::now()).unwrap();
+    let of_token = authorizer.delegation_of(&actor);
+    let without_epoch = Delegation::default();
+    let refusal = |delegation: &Delegation| authorizer.delegate(&Subject::User(ada), delegation).err();
+    assert_eq!(refusal(&of_token), None);
+
+    world.revoke_credentials(ada, "ada").unwrap();
+    assert_eq!(refusal(&of_token), Some(AuthnError::Revoked));
+    assert_eq!(refusal(&without_epoch), None);
+
+    world.disable(ada, "ada").unwrap();
+    assert_eq!(refusal(&without_epoch), Some(AuthnError::Revoked));
+
+    let record = iam_client::records::principal_key(ada);
+    authorizer.apply(authorizer.revision() + 1, [(record.as_str(), None)]);
+    assert_eq!(refusal(&without_epoch), Some(AuthnError::Revoked));
+    assert_eq!(authorizer.revalidate(&actor), Err(AuthnError::Revoked));
+}

@@ -174,6 +174,14 @@ async fn a_device_code_and_its_user_code_expire() {
                 .status,
             200
         );
+
+        let approved = begin().await;
+        let approval = browser
+            .decide(&server, &approved.str("/user_code"), "approve")
+            .await;
+        assert_eq!(approval.status, 200, "{deadline:?}: {}", approval.text);
+        deadline.pass(&server).await;
+        assert_eq!(poll(&approved).await, "expired_token", "{deadline:?}");
     }
 }
 

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use crate::common;
+use crate::common::program::Program;
 use crate::common::{Server, bootstrapped, memory};
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
@@ -245,5 +246,55 @@ async fn a_restored_backup_revives_nothing() {
         assert_eq!(works(&kept.str("/secret")).await, has_witness);
         // Without a witness nobody knows better than the backup who has which role.
         assert_eq!(works(&server.sign_in("ada").await).await, !has_witness);
+    }
+}
+
+#[tokio::test]
+async fn a_restore_ends_every_sign_in_and_only_a_current_witness_keeps_secrets() {
+    let sign_ins = [
+        "user-links",
+        "sessions",
+        "browsers",
+        "half-browsers",
+        "codes",
+        "chains",
+        "devices",
+        "client-devices",
+        "user-codes",
+    ];
+    let secrets = ["service-accounts", "account-keys"];
+    let key_of_kind = |kind: &str| format!("/aegis/v1/secret/{kind}/sample");
+    for is_current in [true, false] {
+        let (server, root) = bootstrapped().await;
+        let store = memory(&server);
+        let dir = tempfile::tempdir().unwrap();
+        let wiki = Program::new(&server, &root, "wiki", false).await;
+        for kind in sign_ins.into_iter().chain(secrets) {
+            let commit = Commit::default().put(key_of_kind(kind), &json!({"v": 1}));
+            store.commit(commit).await.unwrap();
+        }
+        let mut witness = Witness::new(dir.path(), None);
+        server.aegis.tend_witness(&mut witness).await.unwrap();
+        if !is_current {
+            server.project(&root, "later").await;
+        }
+        let backup = store.list("/aegis/").await.unwrap();
+        restore(&server, &backup).await;
+        server.aegis.tend_witness(&mut witness).await.unwrap();
+
+        for kind in sign_ins {
+            assert!(store.get(&key_of_kind(kind)).await.unwrap().is_none(), "{kind}");
+        }
+        for kind in secrets {
+            assert_eq!(
+                store.get(&key_of_kind(kind)).await.unwrap().is_some(),
+                is_current,
+                "{kind}"
+            );
+        }
+        let introspection = wiki
+            .post(&server, "/oauth2/introspect", &[("token", "unknown")])
+            .await;
+        assert_eq!(introspection.status == 200, is_current, "{}", introspection.text);
     }
 }

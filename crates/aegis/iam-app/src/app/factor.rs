@@ -307,3 +307,35 @@ impl Aegis {
 fn target(person: PrincipalId) -> String {
     format!("user/{person}")
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_used_step_is_refused_for_every_key() {
+        let mut record = FactorRecord {
+            key: b"first".to_vec(),
+            other_keys: vec![b"second".to_vec()],
+            ..FactorRecord::default()
+        };
+        let step = now_ms() / 30_000;
+        assert!(use_up(&mut record, &totp::code(b"second", step)));
+        assert!(!use_up(&mut record, &totp::code(b"second", step)));
+        assert!(!use_up(&mut record, &totp::code(b"first", step)));
+        assert!(use_up(&mut record, &totp::code(b"first", step + 1)));
+    }
+
+    #[test]
+    fn a_recovery_code_uses_up_only_itself() {
+        let code = |byte: u8| totp::recovery_code(&[byte; totp::RECOVERY_BYTES]);
+        let mut record = FactorRecord {
+            key: b"first".to_vec(),
+            recovery: vec![SecretHash::of(&code(1)), SecretHash::of(&code(2))],
+            ..FactorRecord::default()
+        };
+        for (byte, is_accepted) in [(3, false), (1, true), (1, false), (2, true), (2, false)] {
+            assert_eq!(use_up(&mut record, &code(byte)), is_accepted, "{byte}");
+        }
+    }
+}

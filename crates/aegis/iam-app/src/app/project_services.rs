@@ -203,3 +203,18 @@ impl Aegis {
         self.inner.services.out_of_sync.notified().await;
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_inventory_is_incomplete_when_one_service_fails() {
+        let mut responses = Responses::default();
+        responses
+            .errors
+            .push(ApiError::new(ErrorKind::Unavailable, "down"));
+        assert!(responses.complete().is_err());
+        assert!(Responses::default().complete().is_ok());
+    }
+}

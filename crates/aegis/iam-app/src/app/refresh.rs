@@ -84,3 +84,43 @@ impl Family<'_> {
         Secret::new(self.kind, previous.handle(), &bytes)
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_previous_token_is_accepted_again_and_only_within_the_grace() {
+        let token = |byte: u8| Secret::new(SecretKind::Refresh, "family", &[byte; 32]);
+        let previous = token(1);
+        let other = token(2);
+        let current = token(3).hash();
+        for (given, now_ms, late_retries, is_accepted) in [
+            (&other, 0, 0, false),
+            (&other, 10, 0, false),
+            (&previous, 9, MAX_LATE_RETRIES, true),
+            (&previous, 10, MAX_LATE_RETRIES, false),
+            (&previous, 299, MAX_LATE_RETRIES - 1, true),
+            (&previous, 300, 0, false),
+        ] {
+            let rotation = Rotation {
+                previous: previous.hash(),
+                salt: [0; 16],
+                until_ms: 10,
+                retry_until_ms: 300,
+                late_retries,
+            };
+            let family = Family {
+                kind: SecretKind::Refresh,
+                current: &current,
+                rotation: Some(&rotation),
+            };
+            let refreshed = family.refresh(given, now_ms, [1; 16]);
+            assert_eq!(
+                refreshed.is_some(),
+                is_accepted,
+                "at {now_ms} after {late_retries} retries"
+            );
+        }
+    }
+}

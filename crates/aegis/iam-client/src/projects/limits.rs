@@ -193,3 +193,28 @@ impl Limits {
         self.admit(kind, used as u64, 1)
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_closed_project_admits_nothing_even_within_its_quota() {
+        let kind = ResourceKind::ServiceAccounts;
+        let mut limits = Limits::default();
+        limits.set_own(kind, Some(2));
+        assert!(limits.admit_one(kind, 1).is_ok());
+        assert!(limits.admit_one(kind, 2).is_err());
+        assert!(limits.admit(kind, 1, u64::MAX).is_err());
+        limits.is_closed = true;
+        assert!(limits.admit_one(kind, 1).is_err());
+    }
+
+    #[test]
+    fn an_unreadable_quota_is_not_taken_for_the_default() {
+        let parse = |text: &str| QuotaRecord::parse(Some(text.as_bytes()));
+        assert!(parse(r#"{"v":1,"limits":{},"floors":{}}"#).is_ok());
+        assert!(parse(r#"{"v":2,"limits":{},"floors":{}}"#).is_err());
+        assert!(parse(r#"{"v":1,"limits":7,"floors":{}}"#).is_err());
+    }
+}

@@ -4,7 +4,7 @@ use iam_authn::SecretKind;
 use serde_json::{Value, json};
 
 use super::secrets::forged;
-use super::{browser_of, expect};
+use super::{browser_of, expect, set_principal_field};
 use crate::common::browser::{Browser, field};
 use crate::common::program::{Program, edit_records};
 use crate::common::{Answer, Server, bootstrapped};
@@ -115,4 +115,35 @@ async fn a_clients_settings_hold_at_every_step_of_the_device_flow() {
     expect(&server, &root, 204, "DELETE /v1/clients/wiki", Value::Null).await;
     Program::new(&server, &root, "wiki", false).await;
     assert_eq!(decide(&server, &mut browser, &request, "approve").await, 404);
+}
+
+#[tokio::test]
+async fn an_approval_ends_with_the_users_epoch() {
+    let (server, root) = bootstrapped().await;
+    let wiki = Program::new(&server, &root, "wiki", false).await;
+    let mut browser = browser_of(&server, "root").await;
+    let of_cli = begin(&server, &CLI, &[]).await;
+    let of_wiki = begin(&server, &wiki, &[]).await;
+    for request in [&of_cli, &of_wiki] {
+        assert_eq!(decide(&server, &mut browser, request, "approve").await, 200);
+    }
+    set_principal_field(&server, "root", "epoch", json!(9)).await;
+
+    let denied = poll(&server, &wiki, &of_wiki.str("/device_code")).await;
+    assert_eq!(denied.str("/error"), "access_denied");
+    let tokens = poll(&server, &CLI, &of_cli.str("/device_code")).await;
+    assert_eq!(
+        server
+            .get("/v1/whoami", &tokens.str("/access_token"))
+            .await
+            .status,
+        401
+    );
+    assert_eq!(
+        server
+            .token_for_credentials(&tokens.str("/refresh_token"))
+            .await
+            .status,
+        400
+    );
 }

@@ -2,9 +2,11 @@
 
 mod accounts;
 mod certificates;
+mod deletions;
 mod devices;
 mod lists;
 mod secrets;
+mod sweep;
 
 use iam_server::store::Commit;
 use serde_json::Value;

@@ -88,3 +88,25 @@ impl ServerCertVerifier for Pins {
         self.algorithms.supported_schemes()
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_pinned_certificate_is_accepted() {
+        let certificate = CertificateDer::from(b"certificate".to_vec());
+        let name = ServerName::try_from("ldap.test").unwrap();
+        let own = hex::encode(digest(&SHA256, b"certificate"));
+        let other = hex::encode(digest(&SHA256, b"other"));
+        for (pinned, is_accepted) in [
+            (Vec::new(), false),
+            (vec![other.clone()], false),
+            (vec![other, own], true),
+        ] {
+            let verified =
+                Pins::new(&pinned).verify_server_cert(&certificate, &[], &name, &[], UnixTime::now());
+            assert_eq!(verified.is_ok(), is_accepted, "{pinned:?}");
+        }
+    }
+}

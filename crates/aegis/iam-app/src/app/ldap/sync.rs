@@ -588,3 +588,37 @@ impl Aegis {
         Ok(own.len())
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_directory_enables_only_the_users_that_it_disabled() {
+        for is_disabled_locally in [true, false] {
+            let mut spec = UserSpec::of(&Snapshot::empty(), fresh_id());
+            spec.disabled = is_disabled_locally;
+            follow_status(&mut spec, true);
+            assert!(spec.disabled);
+            follow_status(&mut spec, false);
+            assert_eq!(spec.disabled, is_disabled_locally);
+        }
+    }
+
+    #[test]
+    fn an_entry_is_linked_only_in_its_own_directory_and_kind() {
+        let id = fresh_id();
+        let user = br#"{"v":1,"kind":"user","name":"ada","disabled":false,"epoch":1}"#;
+        let profile = br#"{"v":1,"directory":"corp","directory_id":"entry"}"#;
+        let mut snapshot = Snapshot::empty();
+        snapshot.apply(&iam_client::records::principal_key(id), Some(user));
+        assert!(!belongs_to(&snapshot, id, "corp"));
+        snapshot.apply(&iam_client::records::profile_key(id), Some(profile));
+        assert!(belongs_to(&snapshot, id, "corp"));
+        assert!(!belongs_to(&snapshot, id, "lab"));
+        assert_eq!(linked(&snapshot, NameKind::User, "corp", "entry"), Some(id));
+        assert_eq!(linked(&snapshot, NameKind::User, "lab", "entry"), None);
+        assert_eq!(linked(&snapshot, NameKind::User, "corp", "other"), None);
+        assert_eq!(linked(&snapshot, NameKind::Group, "corp", "entry"), None);
+    }
+}

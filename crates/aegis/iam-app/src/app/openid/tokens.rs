@@ -357,3 +357,21 @@ impl Aegis {
         })
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_challenge_and_its_verifier_come_together_or_not_at_all() {
+        // RFC 7636 appendix B.
+        let verifier = "dBjftJeZ4CVP-mB92K27uhbUJU1p1r_wW1gFWFOEjXk";
+        let challenge = "E9Melhoa2OwvFrEMTJguCHaoeK1t8URWbuGJSstw-cM";
+        assert!(check_verifier(challenge, Some(verifier)).is_ok());
+        assert!(check_verifier("", None).is_ok());
+        assert!(check_verifier("", Some(verifier)).is_err());
+        for wrong in [None, Some(""), Some(challenge)] {
+            assert!(check_verifier(challenge, wrong).is_err(), "{wrong:?}");
+        }
+    }
+}

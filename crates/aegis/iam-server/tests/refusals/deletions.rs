@@ -1,0 +1,247 @@
+//! What keeps a scope or a role from being deleted, and a deleted project from being restored or purged.
+
+use hearth_service::clock::now_s;
+use hearth_types::ProjectId;
+use iam_client::projects::{closed_key, placeholder_name};
+use iam_server::store::Commit;
+use iam_server::store::user_records::DELETED_PROJECTS;
+use serde_json::{Value, json};
+
+use super::expect;
+use crate::common::program::edit_records;
+use crate::common::{Answer, Server, bootstrapped, memory};
+
+const WORKLOAD: &str = "workload/service/app";
+
+/// A server and its first administrator.
+struct Admin {
+    server: Server,
+    token: String,
+}
+
+impl Admin {
+    async fn new() -> Self {
+        let (server, token) = bootstrapped().await;
+        Self { server, token }
+    }
+
+    async fn expect(&self, status: u16, request: &str) -> Answer {
+        expect(&self.server, &self.token, status, request, Value::Null).await
+    }
+
+    async fn create(&self, collection: &str, body: Value) -> Answer {
+        expect(
+            &self.server,
+            &self.token,
+            201,
+            &format!("POST {collection}"),
+            body,
+        )
+        .await
+    }
+
+    async fn create_project(&self, name: &str) -> ProjectId {
+        let created = self.create("/v1/projects", json!({"name": name})).await;
+        created.str("/id").parse().unwrap()
+    }
+
+    /// Checks that a new resource blocks the deletion of `target`, and deletes that resource.
+    async fn check_blocks(&self, target: &str, collection: &str, body: Value) {
+        let name = body["name"].as_str().map(str::to_owned);
+        let created = self.create(collection, body).await;
+        let handle = name.unwrap_or_else(|| created.str("/id"));
+        self.expect(412, &format!("DELETE {target}")).await;
+        self.expect(204, &format!("DELETE {collection}/{handle}")).await;
+    }
+
+    fn binding_count(&self) -> usize {
+        let snapshot = self.server.aegis.authorizer().snapshot();
+        snapshot.world().bindings().count()
+    }
+}
+
+fn deny_on(scope: &str) -> Value {
+    json!({"on": scope, "actions": ["vmc.vm.exec"]})
+}
+
+#[tokio::test]
+async fn each_kind_of_content_alone_keeps_a_folder() {
+    let admin = Admin::new().await;
+    let folders = "/v1/organisations/default/folders";
+    let target = format!("{folders}/outer");
+    let scope = "folder/default/outer";
+    admin.create(folders, json!({"name": "outer"})).await;
+    for (collection, body) in [
+        (folders, json!({"name": "inner", "parent": "outer"})),
+        ("/v1/projects", json!({"name": "web", "folder": "outer"})),
+        (
+            "/v1/bindings",
+            json!({"subject": WORKLOAD, "role": "viewer", "on": scope}),
+        ),
+        ("/v1/denies", deny_on(scope)),
+    ] {
+        admin.check_blocks(&target, collection, body).await;
+    }
+    admin.expect(204, &format!("DELETE {target}")).await;
+}
+
+#[tokio::test]
+async fn each_kind_of_content_alone_keeps_an_organisation() {
+    let admin = Admin::new().await;
+    let scope = "organisation/lab";
+    admin.create("/v1/organisations", json!({"name": "lab"})).await;
+    for (collection, body) in [
+        ("/v1/organisations/lab/folders", json!({"name": "outer"})),
+        ("/v1/projects", json!({"name": "web", "organisation": "lab"})),
+        (
+            "/v1/roles",
+            json!({"name": "getter", "on": scope, "actions": ["vmc.vm.get"]}),
+        ),
+        ("/v1/denies", deny_on(scope)),
+    ] {
+        admin
+            .check_blocks("/v1/organisations/lab", collection, body)
+            .await;
+    }
+    let before = admin.binding_count();
+    admin.server.bind(&admin.token, WORKLOAD, "viewer", scope).await;
+    admin.expect(204, "DELETE /v1/organisations/lab").await;
+    assert_eq!(admin.binding_count(), before);
+}
+
+#[tokio::test]
+async fn a_deny_policy_keeps_a_project_and_the_default_organisation_always_stays() {
+    let admin = Admin::new().await;
+    admin
+        .check_blocks("/v1/projects/default", "/v1/denies", deny_on("project/default"))
+        .await;
+    admin.expect(204, "DELETE /v1/projects/default").await;
+    admin.expect(412, "DELETE /v1/organisations/default").await;
+}
+
+#[tokio::test]
+async fn a_binding_and_a_boundary_each_keep_a_role() {
+    let admin = Admin::new().await;
+    admin
+        .create("/v1/roles", json!({"name": "getter", "actions": ["vmc.vm.get"]}))
+        .await;
+    admin.create("/v1/users", json!({"name": "ada"})).await;
+    let binding = json!({"subject": "user/ada", "role": "getter", "on": "root"});
+    admin
+        .check_blocks("/v1/roles/getter", "/v1/bindings", binding)
+        .await;
+    for (role, status) in [("getter", 412), ("viewer", 204)] {
+        let boundary = json!({"subject": "user/ada", "limit": {"role": role, "on": "root"}});
+        expect(&admin.server, &admin.token, 200, "PUT /v1/boundaries", boundary).await;
+        admin.expect(status, "DELETE /v1/roles/getter").await;
+    }
+}
+
+#[tokio::test]
+async fn a_project_is_restored_only_whole_and_under_a_free_name() {
+    let admin = Admin::new().await;
+    let id = admin.create_project("web").await;
+    let undelete = format!("POST /v1/projects/{id}/undelete");
+    admin.expect(204, "DELETE /v1/projects/web").await;
+
+    let reserved = placeholder_name(id);
+    expect(
+        &admin.server,
+        &admin.token,
+        400,
+        "POST /v1/projects",
+        json!({"name": reserved}),
+    )
+    .await;
+    admin.expect(400, &format!("{undelete}?name={reserved}")).await;
+
+    admin.create_project("web").await;
+    admin.expect(409, &undelete).await;
+    for (purging, status) in [(true, 412), (false, 200)] {
+        edit_records(&admin.server, "deleted-projects/", |record| {
+            record["purging"] = json!(purging)
+        })
+        .await;
+        admin.expect(status, &format!("{undelete}?name=former")).await;
+    }
+}
+
+#[tokio::test]
+async fn a_restored_project_gets_no_binding_of_a_deleted_subject_or_role() {
+    let admin = Admin::new().await;
+    admin.create_project("web").await;
+    admin.create("/v1/users", json!({"name": "ada"})).await;
+    admin
+        .create("/v1/roles", json!({"name": "getter", "actions": ["vmc.vm.get"]}))
+        .await;
+    expect(
+        &admin.server,
+        &admin.token,
+        200,
+        "PUT /v1/groups/staff",
+        json!({"members": []}),
+    )
+    .await;
+    let before = admin.binding_count();
+    for (subject, role) in [
+        ("user/ada", "viewer"),
+        ("group/staff", "viewer"),
+        (WORKLOAD, "getter"),
+        (WORKLOAD, "viewer"),
+    ] {
+        admin
+            .server
+            .bind(&admin.token, subject, role, "project/web")
+            .await;
+    }
+    for path in ["projects/web", "users/ada", "groups/staff", "roles/getter"] {
+        admin.expect(204, &format!("DELETE /v1/{path}")).await;
+    }
+    admin.expect(200, "POST /v1/projects/web/undelete").await;
+    assert_eq!(admin.binding_count(), before + 1);
+}
+
+#[tokio::test]
+async fn only_a_deleted_project_is_purged_and_only_by_its_id() {
+    let admin = Admin::new().await;
+    let store = memory(&admin.server);
+    let id = admin.create_project("web").await;
+    let purge = format!("DELETE /v1/deleted-projects/{id}");
+    admin.expect(404, &purge).await;
+    admin.expect(204, "DELETE /v1/projects/web").await;
+    admin.expect(404, "DELETE /v1/deleted-projects/web").await;
+
+    // A purge may have read the tombstone just before the project was restored.
+    let tombstone = store.list(DELETED_PROJECTS).await.unwrap().remove(0);
+    let record: Value = tombstone.read().unwrap();
+    admin.expect(200, "POST /v1/projects/web/undelete").await;
+    store
+        .commit(Commit::default().put(tombstone.key, &record))
+        .await
+        .unwrap();
+    admin.expect(409, &purge).await;
+
+    admin.expect(204, "DELETE /v1/projects/web").await;
+    admin.expect(204, &purge).await;
+    admin.expect(404, "POST /v1/projects/web/undelete").await;
+}
+
+#[tokio::test]
+async fn only_an_interrupted_deletion_reopens_its_project() {
+    let admin = Admin::new().await;
+    let store = memory(&admin.server);
+    let live = admin.create_project("live").await;
+    let deleted = admin.create_project("gone").await;
+    admin.expect(204, "DELETE /v1/projects/gone").await;
+    for (project, age_s, stays_closed) in [(live, 0, true), (live, 60, false), (deleted, 60, true)] {
+        let key = closed_key(project);
+        let record = json!({"v": 1, "closed_ms": (now_s() - age_s) * 1000});
+        store.commit(Commit::default().put(&key, &record)).await.unwrap();
+        admin.server.aegis.reopen_projects().await.unwrap();
+        assert_eq!(
+            store.get(&key).await.unwrap().is_some(),
+            stays_closed,
+            "{project} after {age_s} s"
+        );
+    }
+}

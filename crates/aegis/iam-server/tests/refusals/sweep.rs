@@ -1,0 +1,117 @@
+//! The sweep keeps each record for as long as a decision depends on it.
+
+use hearth_service::clock::now_s;
+use hearth_service::pki::signing_request;
+use iam_client::{REVOCATIONS, RevocationList};
+use iam_server::store::Commit;
+use serde_json::{Value, json};
+use uuid::Uuid;
+
+use crate::common::browser::Browser;
+use crate::common::program::{Program, edit_records};
+use crate::common::{Server, bootstrapped, memory, server};
+
+const SECRETS: &str = "/aegis/v1/secret/";
+const MINUTE_MS: u64 = 60_000;
+
+async fn put(server: &Server, key: &str, record: &Value) {
+    let commit = Commit::default().put(key, record);
+    memory(server).commit(commit).await.unwrap();
+}
+
+/// A server with a live record of every kind that has a deadline.
+async fn with_live_records() -> Server {
+    let (server, root) = bootstrapped().await;
+    let wiki = Program::new(&server, &root, "wiki", false).await;
+    let cli = Program {
+        name: "hearth-cli",
+        secret: None,
+    };
+    wiki.signed_in(&server, &mut Browser::default()).await;
+    for client in [&cli, &wiki] {
+        client.post(&server, "/oauth2/device_authorization", &[]).await;
+    }
+    let (_, csr) = signing_request("client").unwrap();
+    let body = json!({"database": "shop", "project": "default", "generation": 1, "days": 1, "csr": csr});
+    server.post("/v1/certificates/database", Some(&root), &body).await;
+
+    let browsers = memory(&server)
+        .list(&format!("{SECRETS}browsers/"))
+        .await
+        .unwrap();
+    let browser: Value = browsers[0].read().unwrap();
+    put(&server, &format!("{SECRETS}half-browsers/copy"), &browser).await;
+    let assertion = json!({"v": 1, "end_ms": now_s() * 1000});
+    put(&server, &format!("{SECRETS}assertions/used"), &assertion).await;
+    server
+}
+
+#[tokio::test]
+async fn a_record_is_swept_only_after_its_deadline_and_its_grace() {
+    let server = with_live_records().await;
+    let store = memory(&server);
+    for (prefix, field, grace_ms) in [
+        ("sessions/", "end_ms", 0),
+        ("sessions/", "idle_end_ms", 0),
+        ("chains/", "end_ms", 0),
+        ("chains/", "idle_end_ms", 0),
+        ("browsers/", "end_ms", 0),
+        ("half-browsers/", "end_ms", 0),
+        ("devices/", "end_ms", 0),
+        ("client-devices/", "end_ms", 0),
+        ("codes/", "end_ms", 10 * MINUTE_MS),
+        ("assertions/", "end_ms", 10 * MINUTE_MS),
+        ("certificate-grants/", "end_ms", 10 * MINUTE_MS),
+    ] {
+        let live = store.list(&format!("{SECRETS}{prefix}")).await.unwrap();
+        assert!(!live.is_empty(), "{prefix}");
+        let due_ms = now_s() * 1000 - grace_ms;
+        for (end_ms, swept) in [(due_ms + MINUTE_MS, 0), (due_ms - MINUTE_MS, live.len())] {
+            edit_records(&server, prefix, |record| record[field] = json!(end_ms)).await;
+            assert_eq!(server.aegis.sweep().await.unwrap(), swept, "{field} of {prefix}");
+        }
+        for stored in live {
+            let record: Value = stored.read().unwrap();
+            put(&server, &stored.key, &record).await;
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_revocation_list_is_swept_only_after_its_tokens_have_expired() {
+    let server = server().await;
+    let key = format!("{REVOCATIONS}{}", Uuid::now_v7());
+    for (age_s, swept) in [(14 * 60, 0), (16 * 60, 1)] {
+        let mut list = RevocationList::default();
+        list.add(Uuid::now_v7(), now_s() - age_s);
+        put(&server, &key, &json!(list)).await;
+        assert_eq!(server.aegis.sweep().await.unwrap(), swept, "{age_s}");
+    }
+}
+
+#[tokio::test]
+async fn an_unreadable_record_is_not_swept() {
+    let server = server().await;
+    let store = memory(&server);
+    for key in [
+        format!("{SECRETS}assertions/used"),
+        format!("{SECRETS}certificate-grants/root/grant"),
+        format!("{REVOCATIONS}{}", Uuid::now_v7()),
+    ] {
+        put(&server, &key, &json!({"v": 1})).await;
+        let outcome = server.aegis.sweep().await;
+        assert!(store.get(&key).await.unwrap().is_some(), "{key}: {outcome:?}");
+        store.commit(Commit::default().delete(key)).await.unwrap();
+    }
+}
+
+#[tokio::test]
+async fn an_unreadable_certificate_grant_counts_as_revoked() {
+    let server = with_live_records().await;
+    assert!(server.aegis.revoked_grants().await.unwrap().is_empty());
+    edit_records(&server, "certificate-grants/", |record| {
+        record["owner"] = json!(7)
+    })
+    .await;
+    assert_eq!(server.aegis.revoked_grants().await.unwrap().len(), 1);
+}
