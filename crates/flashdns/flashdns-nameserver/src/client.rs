@@ -215,6 +215,20 @@ mod tests {
         let (peer, proxies) = ("10.77.0.5:9".parse().unwrap(), ["10.77.0.0/24".parse().unwrap()]);
         let (client, _) = Client::of_datagram(peer, &datagram, &domain, &proxies).unwrap();
         assert!(client.guest.is_none());
+
+        // A peer outside the proxies' networks keeps its own address.
+        let stranger: SocketAddr = "10.77.1.5:9".parse().unwrap();
+        let (client, _) = Client::of_datagram(stranger, &datagram, &domain, &proxies).unwrap();
+        assert_eq!(client.address, stranger.ip());
+        for (protocol, is_believed) in [
+            (Protocol::Tcp, true),
+            (Protocol::Dot, false),
+            (Protocol::Doh, false),
+        ] {
+            let local = Client::new("127.0.0.1:9".parse().unwrap(), protocol);
+            let named = local.behind_header(&datagram, &domain, &[]);
+            assert_eq!(matches!(named, Ok(Some(_))), is_believed, "{protocol:?}");
+        }
     }
 
     #[test]

@@ -1,5 +1,7 @@
 //! Each check that decides what a stored TSIG key or transfer option grants.
 
+use std::sync::Arc;
+
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use bytes::Bytes;
 use flashdns_core::{DnsName, Rtype, tsig::Algorithm};
@@ -8,13 +10,15 @@ use hearth_types::ProjectId;
 use iam_client::{Delegation, Subject};
 
 use super::{
+    entries::{Entries, Entry},
     key_scope::KeyScope,
     key_source::{self, KeySource},
     keys::{self, Keyring, KnownKey},
     policy::Policy,
     secondary::{self, Onward, Settings},
+    state::{Change, State},
 };
-use crate::model::ZoneOptions;
+use crate::{config::Zones, metrics::Metrics, model::ZoneOptions};
 
 const SECRET: [u8; 32] = [1; 32];
 
@@ -177,4 +181,35 @@ fn unreadable_transfer_options_do_not_leave_the_earlier_ones_in_force() {
 
     assert!(settings.set(key.as_bytes(), Some(("{".as_bytes(), 2))).is_err());
     assert!(!settings.onward.contains_key(&zone));
+}
+
+#[test]
+fn the_keyring_follows_a_key_or_source_that_becomes_unreadable() {
+    let zones = Zones {
+        domain: name("hearth.internal."),
+        reverse: Vec::new(),
+        servers: Vec::new(),
+        catalog: None,
+        includes_primaries: false,
+    };
+    let mut state = State::new(Arc::new(zones), Metrics::default(), Some(Arc::new(sealer()))).unwrap();
+    let listed = state.anew(0, 10, Entries::default());
+    state.replace(listed);
+    let key = name("a.");
+    let mut put = |stored_at: String, value: Vec<u8>, mod_revision: i64| {
+        let entry = Entry {
+            key: stored_at.into(),
+            value: value.into(),
+            mod_revision,
+        };
+        state.changed(mod_revision, vec![Change::Put(entry)]);
+        state.take_keys().unwrap()
+    };
+
+    let ring = put(keys::key(&key), stored_key("a.", "ada"), 11);
+    assert!(!ring[&key].is_orphaned);
+    let ring = put(key_source::key(&key), b"{".to_vec(), 12);
+    assert!(ring[&key].is_orphaned);
+    let ring = put(keys::key(&key), b"{".to_vec(), 13);
+    assert!(ring.is_empty());
 }

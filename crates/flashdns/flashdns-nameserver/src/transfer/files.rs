@@ -157,6 +157,34 @@ mod tests {
     use flashdns_core::{RrSet, Rtype, incoming::ZoneCopy};
 
     use super::*;
+    use crate::{
+        config::Zones,
+        metrics::Metrics,
+        store::{
+            entries::{Entries, Entry},
+            secondary,
+            state::State,
+        },
+    };
+
+    fn configured(zone: &DnsName, since: i64) -> SecondaryZones {
+        let zones = Zones {
+            domain: "hearth.internal".parse().unwrap(),
+            reverse: Vec::new(),
+            servers: Vec::new(),
+            catalog: None,
+            includes_primaries: false,
+        };
+        let settings = Entry {
+            key: secondary::key(zone).into(),
+            value: r#"{"version":1,"primaries":[],"key":null}"#.into(),
+            mod_revision: since,
+        };
+        let mut state = State::new(zones.into(), Metrics::default(), None).unwrap();
+        let listed = state.anew(0, since, Entries::from_iter([settings]));
+        state.replace(listed);
+        state.resolve_zones().clone()
+    }
 
     fn transferred(zone: &DnsName) -> SecondaryTree {
         // Two root names, and five numbers of four bytes.
@@ -205,6 +233,11 @@ mod tests {
 
         fs::write(files.file(&zone, 1), "damaged\n").unwrap();
         assert!(files.read(&zone, 1).is_err());
+
+        // Until its next transfer, a zone with new settings has only the file that its link names.
+        files.sweep(found.clone(), &configured(&zone, 2)).unwrap();
+        assert!(files.file(&zone, 1).exists());
+        assert!(files.linked(&zone).is_some());
 
         let no_zones = SecondaryZones::default();
         files.sweep(HashSet::new(), &no_zones).unwrap();

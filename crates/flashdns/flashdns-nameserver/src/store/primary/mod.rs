@@ -230,4 +230,4 @@ mod tests {
 #[cfg(test)]
 mod guard_tests;
 #[cfg(test)]
-mod zone_guards;
+mod zone_guard_tests;

@@ -1,14 +1,21 @@
-//! Each check that keeps an incomplete zone from being served, or a zone from being listed by the wrong catalog.
+//! Each check that keeps an incomplete zone from being served, and that limits what a catalog lists or brings.
+
+use std::sync::Arc;
 
 use flashdns_client::zones::{CatalogScope, Visibility};
 use flashdns_core::{DnsName, RrSet, Rtype};
 
-use super::{Head, PrimaryError, PrimaryZone, Run, run, run_prefix, tests::head, zone::Builder};
+use super::{
+    Head, PrimaryError, PrimaryZone, PrimaryZones, Run, run, run_prefix, tests::head, zone::Builder,
+};
 use crate::{
+    config::Zones,
     model::NameData,
     store::{
         dnssec::Cache,
         entries::{Entries, Entry},
+        secondary::{self, Exclusion, Members, Refreshed, Settings},
+        zone_table::ZoneTable,
     },
 };
 
@@ -133,4 +140,91 @@ fn the_clusters_secondaries_get_only_approved_zones_that_are_not_private_or_cata
         head.options.set_producer(CatalogScope::Project);
     });
     assert!(!catalog.is_for_cluster_secondaries());
+}
+
+/// A table with the secondary catalog zone `catalog.`, whose members are not known yet.
+fn table_with_catalog(primaries: &PrimaryZones) -> ZoneTable {
+    let mut table = ZoneTable::new(Arc::new(Zones {
+        domain: name("hearth.internal."),
+        reverse: Vec::new(),
+        servers: Vec::new(),
+        catalog: None,
+        includes_primaries: false,
+    }));
+    table.update(primaries, &catalog_settings());
+    table
+}
+
+fn catalog_settings() -> Settings {
+    let key = secondary::key(&name("catalog."));
+    let value = r#"{"version":1,"primaries":[],"key":null,"catalog":true}"#;
+    let mut settings = Settings::default();
+    settings.set(key.as_bytes(), Some((value.as_bytes(), 1))).unwrap();
+    settings
+}
+
+/// A transfer of the catalog that lists one zone. `None`: its list cannot be read.
+fn transfer(table: &ZoneTable, member: Option<&str>) -> Refreshed {
+    let catalog = table.secondaries.get(&name("catalog.")).unwrap();
+    Refreshed {
+        refresh: catalog.refresh.clone(),
+        records: catalog.records.clone(),
+        members: member.map(|member| Members::unit(name(member), name("node."))),
+    }
+}
+
+#[test]
+fn a_foreign_catalog_takes_over_no_built_in_or_approved_zone() {
+    let inside = Exclusion::InsideBuiltIn(name("hearth.internal."));
+    for (member, is_approved, expected) in [
+        ("p.hearth.internal.", false, Some(inside)),
+        ("z.", true, Some(Exclusion::Primary)),
+        ("z.", false, None),
+    ] {
+        let mut primaries = PrimaryZones::default();
+        primaries.insert(Arc::new(zone_with(|head| head.options.approved = is_approved)));
+        let mut table = table_with_catalog(&primaries);
+        let refreshed = transfer(&table, Some(member));
+        table.install(refreshed);
+
+        let reasons = table.secondaries.excluded.get(&name(member));
+        assert_eq!(reasons.map(|reasons| reasons[0].1.clone()), expected, "{member}");
+        assert_eq!(table.secondaries.get(&name(member)).is_some(), expected.is_none());
+    }
+}
+
+#[test]
+fn an_unreadable_list_of_members_removes_no_zone() {
+    let mut table = table_with_catalog(&PrimaryZones::default());
+    // Saved copies are swept once the table is complete.
+    assert!(!table.secondaries.is_complete);
+    let unreadable = transfer(&table, None);
+    table.install(unreadable);
+    assert!(!table.secondaries.is_complete);
+
+    for (member, is_kept) in [(Some("a."), true), (None, true), (Some("b."), false)] {
+        let refreshed = transfer(&table, member);
+        table.install(refreshed);
+        assert!(table.secondaries.is_complete);
+        assert_eq!(
+            table.secondaries.get(&name("a.")).is_some(),
+            is_kept,
+            "{member:?}"
+        );
+    }
+}
+
+#[test]
+fn a_transfer_for_a_deleted_zone_does_not_reach_its_namesake() {
+    let primaries = PrimaryZones::default();
+    let mut table = table_with_catalog(&primaries);
+    let late = transfer(&table, Some("a."));
+    table.update(&primaries, &Settings::default());
+    table.update(&primaries, &catalog_settings());
+    table.install(late);
+    assert!(table.secondaries.get(&name("a.")).is_none());
+
+    let current = transfer(&table, Some("a."));
+    table.install(current);
+    assert!(table.secondaries.get(&name("a.")).is_some());
 }
