@@ -100,7 +100,7 @@ async fn check_hellos(hub: Channel) {
         (|hello| hello.incarnation.clear(), "has no incarnation"),
         (|hello| hello.protocol_min = 2, "speaks protocol"),
         (|hello| hello.protocol_max = 0, "speaks protocol"),
-        (|hello| hello.features.clear(), "node01"),
+        (|hello| hello.features.clear(), "is older than release"),
         (|_| (), "Welcome"),
     ];
     for (change, expected) in changes {
