@@ -132,3 +132,54 @@ pub(super) fn report(layout: &Layout) -> Result<()> {
         "the other services are starting; `hearth status` shows them",
     ))
 }
+
+#[cfg(test)]
+mod tests {
+    use hearth_node::NodeSpec;
+
+    use super::*;
+
+    fn write(path: &Path) {
+        fs::create_dir_all(path.parent().unwrap()).unwrap();
+        fs::write(path, "data").unwrap();
+    }
+
+    fn node(data: &Path) -> Layout {
+        Layout::new(data, NodeSpec::new("node01".parse().unwrap())).unwrap()
+    }
+
+    #[test]
+    fn a_members_data_needs_both_its_spec_and_its_ca() {
+        let data = tempfile::tempdir().unwrap();
+        let layout = node(data.path());
+        write(&data.path().join("chainfire-1.before-restore/raft/DISK"));
+        check_unused(&layout).unwrap();
+
+        write(&data.path().join("chainfire-1/raft/DISK"));
+        let files = [SpecFile::path(data.path()), layout.pki("ca.crt")];
+        for gone in &files {
+            for file in &files {
+                write(file);
+            }
+            check_unused(&layout).unwrap();
+            fs::remove_file(gone).unwrap();
+            assert!(check_unused(&layout).is_err(), "{}", gone.display());
+        }
+    }
+
+    #[test]
+    fn a_founding_member_may_not_start_empty_and_lost_keys_are_not_replaced() {
+        let data = tempfile::tempdir().unwrap();
+        let layout = node(data.path());
+        check_keys(&layout).unwrap();
+        layout.sync().unwrap();
+        assert!(check_keys(&layout).is_err());
+
+        let names = [layout.processes_of("chainfire").remove(0).name];
+        accept(&layout, &names).unwrap();
+        let remains = layout.state(&names[0]).join("state/file");
+        write(&remains);
+        assert!(accept(&layout, &names).is_err());
+        assert!(remains.exists());
+    }
+}

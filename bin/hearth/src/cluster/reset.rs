@@ -152,3 +152,81 @@ fn holds_repository(path: &Path) -> bool {
     !path.is_symlink()
         && (path.join(REPOSITORY_FILE).exists() || entries.any(|entry| holds_repository(&entry.path())))
 }
+
+#[cfg(test)]
+mod tests {
+    use hearth_node::NodeSpec;
+
+    use super::*;
+
+    fn write(path: &Path, text: &str) {
+        fs::create_dir_all(path.parent().unwrap()).unwrap();
+        fs::write(path, text).unwrap();
+    }
+
+    fn node(data: &Path) -> Layout {
+        Layout::new(data, NodeSpec::new("node01".parse().unwrap())).unwrap()
+    }
+
+    #[test]
+    fn backup_repositories_and_the_targets_of_links_are_kept() {
+        let data = tempfile::tempdir().unwrap();
+        let kept = [
+            "own/deep/backups/repository.json",
+            "own/deep/backups/chunks/1",
+            "outside/repository.json",
+            "outside/file",
+        ];
+        let deleted = ["own/file", "own/deep/file", "own/disks/file"];
+        for file in kept.iter().chain(&deleted) {
+            write(&data.path().join(file), "");
+        }
+        let link = data.path().join("own/link");
+        std::os::unix::fs::symlink(data.path().join("outside"), &link).unwrap();
+        remove(&data.path().join("own")).unwrap();
+        assert!(!link.is_symlink());
+        for file in kept {
+            assert!(data.path().join(file).exists(), "{file}");
+        }
+        for file in deleted {
+            assert!(!data.path().join(file).exists(), "{file}");
+        }
+    }
+
+    #[test]
+    fn a_former_process_is_known_by_its_log_and_its_configuration() {
+        let data = tempfile::tempdir().unwrap();
+        let layout = node(data.path());
+        // The last three would name the data directory or its parent.
+        for name in ["former", "", ".", ".."] {
+            write(&layout.log(name), "");
+            write(&layout.conf(name), "");
+        }
+        write(&layout.log("photos"), "");
+        write(&layout.conf("notes"), "");
+        let entries = own_entries(&layout);
+        assert!(entries.contains("former"));
+        for name in ["", ".", "..", "photos", "notes"] {
+            assert!(!entries.contains(name), "`{name}`");
+        }
+    }
+
+    #[test]
+    fn shared_volumes_are_kept_if_they_may_be_another_machines() {
+        let data = tempfile::tempdir().unwrap();
+        let layout = node(data.path());
+        let deletes_shared = |layout: &Layout| own_entries(layout).contains("shared");
+        assert!(!deletes_shared(&layout), "its device is unknown");
+        write(&layout.shared().join("volumes/disk"), "");
+        assert!(deletes_shared(&layout));
+
+        let mut with_peers = layout.clone();
+        with_peers.spec.address = Some([192, 0, 2, 1].into());
+        assert!(!deletes_shared(&with_peers));
+
+        write(&layout.pki("incarnation"), "restore-0000000000000001");
+        assert!(deletes_shared(&layout));
+        write(&layout.pki("incarnation"), "drill-0000000000000001");
+        assert!(!deletes_shared(&layout));
+    }
+}

@@ -128,4 +128,44 @@ mod tests {
         store.select(|selection| selection.is_trying = true).unwrap();
         scenario.acknowledge("select");
     }
+
+    #[test]
+    fn pruning_keeps_the_running_release_and_the_one_before() {
+        let dir = tempfile::tempdir().unwrap();
+        let mut store = ReleaseStore::open(dir.path()).unwrap();
+        let [old, previous, running] = [1, 2, 3].map(|byte| Release::of([byte; 32]));
+        let kept = [
+            store.program(&previous),
+            store.program(&running),
+            store.folder.join(CHOICE),
+            store.folder.join(SOCKET),
+        ];
+        fs::create_dir_all(&store.folder).unwrap();
+        for file in kept.iter().chain([&store.program(&old)]) {
+            fs::write(file, "").unwrap();
+        }
+        store.selection.running = running;
+        store.selection.previous = Some(previous);
+        store.prune();
+        assert!(!store.program(&old).exists());
+        for file in kept {
+            assert!(file.exists(), "{}", file.display());
+        }
+    }
+
+    #[test]
+    fn a_selection_holds_only_for_the_program_that_was_installed_then() {
+        let dir = tempfile::tempdir().unwrap();
+        let reopen = || ReleaseStore::open(dir.path());
+        let mut store = reopen().unwrap();
+        fs::create_dir_all(&store.folder).unwrap();
+        store
+            .select(|selection| selection.running = Release::of([1; 32]))
+            .unwrap();
+        assert_eq!(reopen().unwrap().running(), store.running());
+        store.select(|selection| selection.installed.1 += 1).unwrap();
+        assert_eq!(reopen().unwrap().running(), store.installed);
+        fs::write(store.folder.join(CHOICE), "{}").unwrap();
+        assert!(reopen().is_err());
+    }
 }

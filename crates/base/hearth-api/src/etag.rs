@@ -137,3 +137,42 @@ impl Lock {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn holds(method: Method, if_match: &str, status: StatusCode, etag: Option<&'static str>) -> bool {
+        let request = Request::builder()
+            .method(method)
+            .header(header::IF_MATCH, if_match);
+        let (parts, ()) = request.body(()).unwrap().into_parts();
+        let mut current = status.into_response();
+        if let Some(etag) = etag {
+            current
+                .headers_mut()
+                .insert(header::ETAG, HeaderValue::from_static(etag));
+        }
+        failure(&parts, current).is_none()
+    }
+
+    #[test]
+    fn a_precondition_holds_only_for_the_tag_of_a_readable_resource() {
+        let tag = Some("\"a\"");
+        for if_match in ["\"a\"", "W/\"a\"", "\"b\", \"a\"", "*"] {
+            assert!(holds(Method::PUT, if_match, StatusCode::OK, tag), "{if_match}");
+        }
+        for if_match in ["\"b\"", "\"ab\"", "a", ""] {
+            assert!(!holds(Method::PUT, if_match, StatusCode::OK, tag), "{if_match}");
+        }
+        assert!(!holds(Method::PUT, "\"a\"", StatusCode::OK, None));
+        for status in [
+            StatusCode::NOT_FOUND,
+            StatusCode::FORBIDDEN,
+            StatusCode::SERVICE_UNAVAILABLE,
+        ] {
+            assert!(!holds(Method::PUT, "*", status, tag), "{status}");
+            assert!(!holds(Method::DELETE, "*", status, tag), "{status}");
+        }
+    }
+}

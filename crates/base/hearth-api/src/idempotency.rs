@@ -358,4 +358,22 @@ mod tests {
         assert_eq!(content("abcd").await, "abcd");
         assert_ne!(content("abcdef").await, content("abcdefg").await);
     }
+
+    #[test]
+    fn a_stored_response_opens_only_for_its_cluster_caller_and_key() {
+        let (head, ()) = Response::new(()).into_parts();
+        let own = Secret::new(&[7; 32], "caller", "key");
+        let Some(State::Done(nonce, sealed)) = own.seal(&head, b"secret") else {
+            panic!("the response is not sealed");
+        };
+        assert!(own.open(&nonce, &sealed).is_some());
+        for other in [
+            Secret::new(&[8; 32], "caller", "key"),
+            Secret::new(&[7; 32], "other", "key"),
+            Secret::new(&[7; 32], "caller", "other"),
+            Secret::new(&[7; 32], "callerk", "ey"),
+        ] {
+            assert!(other.open(&nonce, &sealed).is_none());
+        }
+    }
 }

@@ -199,3 +199,6 @@ impl HttpBody for RevocableBody {
         exact.map(SizeHint::with_exact).unwrap_or_default()
     }
 }
+
+#[cfg(test)]
+mod guard_tests;

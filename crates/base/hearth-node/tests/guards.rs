@@ -2,8 +2,12 @@
 
 use std::fs;
 use std::path::Path;
+use std::time::SystemTime;
 
-use hearth_node::Layout;
+use hearth_node::{Layout, pki};
+use hearth_service::incarnation::Incarnation;
+use hearth_service::pki::Authority;
+use hearth_service::tls::Identity;
 
 fn node(dir: &Path) -> Layout {
     let mut spec = crate::load(&crate::unpack(crate::SINGLE)).spec;
@@ -92,4 +96,72 @@ fn each_key_is_missed() {
         fs::remove_file(layout.pki(key)).unwrap();
         assert!(layout.missing_keys().unwrap().cause.ends_with(key));
     }
+}
+
+#[test]
+fn a_store_of_an_earlier_release_is_missed_by_any_trace_of_its_run() {
+    for trace in [
+        "admin-credentials",
+        "aegis",
+        "run/started",
+        "log/supervisor.log",
+        "run/chainfire-1.toml",
+    ] {
+        let data = tempfile::tempdir().unwrap();
+        let layout = node(data.path());
+        let process = layout.process("flaredb-1").unwrap();
+        fs::remove_dir_all(data.path().join("conf/.stores")).unwrap();
+        assert_eq!(layout.missing_store(&process), None);
+        write(&data.path().join(trace));
+        assert!(layout.missing_store(&process).is_some(), "{trace}");
+        layout.record_stores().unwrap();
+        assert!(layout.missing_store(&process).is_some(), "{trace}, once recorded");
+    }
+}
+
+#[test]
+fn only_a_joined_member_without_remains_may_start_empty() {
+    for (fixture, may_join) in [(crate::SINGLE, false), (crate::JOINED, true)] {
+        let data = crate::unpack(fixture);
+        let layout = crate::load(&data);
+        let member = layout.processes_of("chainfire").remove(0);
+        write(&data.path().join("run/started"));
+        assert_eq!(layout.missing_store(&member).unwrap().may_join, may_join);
+        write(&layout.state(&member.name).join("raft/1.raftlog"));
+        assert!(!layout.missing_store(&member).unwrap().may_join);
+    }
+}
+
+#[test]
+fn an_unreadable_directory_is_not_empty() {
+    let data = tempfile::tempdir().unwrap();
+    let path = data.path().join("store");
+    assert!(hearth_node::stored::is_empty(&path));
+    write(&path);
+    assert!(!hearth_node::stored::is_empty(&path));
+}
+
+/// Under a new name, a removed machine would be let in again.
+#[test]
+fn a_renewed_certificate_keeps_its_machine_name() {
+    let data = tempfile::tempdir().unwrap();
+    let mut layout = node(data.path());
+    layout.spec.address = Some([192, 0, 2, 1].into());
+    let authority = Authority::create(&layout.spec.domain, SystemTime::now()).unwrap();
+    fs::create_dir_all(data.path().join("pki")).unwrap();
+    fs::write(layout.pki("ca.crt"), authority.cert_pem()).unwrap();
+    fs::write(layout.pki("ca.key"), authority.key_pem()).unwrap();
+    pki::name_machine(&layout, "removed-1").unwrap();
+    let identity = |layout: &Layout| Identity::load(&layout.tls("root")).unwrap();
+    let renew = |layout: &Layout| {
+        assert!(pki::is_lapsed(layout, &identity(layout)));
+        pki::renew_lapsed(layout).unwrap();
+        assert!(!pki::is_lapsed(layout, &identity(layout)));
+        assert_eq!(identity(layout).names().machine(), Some("removed-1"));
+    };
+
+    layout.spec.address = Some([192, 0, 2, 2].into());
+    renew(&layout);
+    pki::record_incarnation(&layout, &Incarnation::new(1, false)).unwrap();
+    renew(&layout);
 }

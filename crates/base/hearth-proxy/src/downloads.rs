@@ -130,3 +130,25 @@ async fn download(
     )
         .into_response())
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn only_the_files_of_a_release_are_offered() {
+        let directory = tempfile::tempdir().unwrap();
+        for name in ["hearth-cli-1.zip", "ca.key", "old-hearth-cli-1.zip"] {
+            std::fs::write(directory.path().join(name), "data").unwrap();
+        }
+        std::fs::create_dir(directory.path().join("hearth-cli-directory")).unwrap();
+        let downloads = Downloads {
+            directory: Some(directory.path().to_owned()),
+            transfers: Vec::new().into(),
+            hasher: RandomState::new(),
+        };
+        let mut files = downloads.files().await;
+        files.remove(&format!("hearth-{OS}-{ARCH}"));
+        assert_eq!(Vec::from_iter(files.into_keys()), ["hearth-cli-1.zip"]);
+    }
+}

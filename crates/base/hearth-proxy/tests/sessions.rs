@@ -17,11 +17,10 @@ const ORIGIN_CLAIMS: [&str; 5] = [
 
 /// Aegis's exchange. The token names the kind that was requested.
 async fn exchange(uri: Uri, headers: HeaderMap) -> (StatusCode, String) {
-    let is_live = headers["hearth-session"] == "live";
-    let status = if is_live {
-        StatusCode::OK
-    } else {
-        StatusCode::UNAUTHORIZED
+    let status = match headers["hearth-session"].as_bytes() {
+        b"live" => StatusCode::OK,
+        b"ended" => StatusCode::UNAUTHORIZED,
+        _ => StatusCode::TOO_MANY_REQUESTS,
     };
     (status, uri.query().unwrap_or("ordinary").to_owned())
 }
@@ -81,6 +80,7 @@ async fn a_session_becomes_the_weakest_token_that_the_request_needs() {
     }
     for (line, session, origin, status) in [
         ("POST /services/aegis/v1/users", "ended", own.as_str(), 401),
+        ("POST /services/aegis/v1/users", "unchecked", &own, 503),
         (
             "POST /services/aegis/v1/users",
             "live",

@@ -185,3 +185,57 @@ impl<V: ClientCertVerifier + ?Sized> ClientCertVerifier for SameIncarnation<V> {
         self.inner.supported_verify_schemes()
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use std::time::{Duration, SystemTime};
+
+    use rustls::pki_types::pem::PemObject as _;
+
+    use super::*;
+    use crate::pki::{Authority, LeafRequest};
+
+    const DOMAIN: &str = "hearth.test";
+
+    fn certificate(
+        authority: &Authority,
+        path: &str,
+        incarnation: Option<&Incarnation>,
+    ) -> CertificateDer<'static> {
+        let request = LeafRequest {
+            trust_domain: DOMAIN.to_owned(),
+            path: path.to_owned(),
+            dns: Vec::from_iter(incarnation.map(|incarnation| incarnation.dns_name(DOMAIN))),
+            ips: Vec::new(),
+            lifetime: Duration::from_secs(3600),
+        };
+        let issued = authority.issue(&request, SystemTime::now()).unwrap();
+        CertificateDer::from_pem_slice(issued.cert_pem.as_bytes()).unwrap()
+    }
+
+    #[test]
+    fn only_users_pass_between_incarnations() {
+        let authority = Authority::create(DOMAIN, SystemTime::now()).unwrap();
+        let incarnations = [
+            None,
+            Some(Incarnation::new(1, false)),
+            Some(Incarnation::new(2, false)),
+            Some(Incarnation::new(1, true)),
+        ];
+        for own in &incarnations {
+            let names = PeerNames::of(&certificate(&authority, "service/own", own.as_ref()));
+            let verifier = SameIncarnation::new(&names, Arc::new(()));
+            for theirs in &incarnations {
+                let accepts = |path: &str| {
+                    verifier
+                        .check(&certificate(&authority, path, theirs.as_ref()))
+                        .is_ok()
+                };
+                assert!(accepts("user/ada"));
+                for path in ["service/aegis", "node/node01", "operator/root"] {
+                    assert_eq!(accepts(path), own == theirs, "{path} of {theirs:?} at {own:?}");
+                }
+            }
+        }
+    }
+}

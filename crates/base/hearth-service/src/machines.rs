@@ -86,3 +86,19 @@ pub fn refused(ca: &Path) -> std::io::Result<BTreeSet<String>> {
         Err(error) => Err(error),
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_missing_list_refuses_nobody() {
+        let directory = tempfile::tempdir().unwrap();
+        let ca = directory.path().join("ca.crt");
+        assert!(refused(&ca).unwrap().is_empty());
+        std::fs::write(refused_file(&ca), "a \r\nb").unwrap();
+        assert_eq!(Vec::from_iter(refused(&ca).unwrap()), ["a", "b"]);
+        std::fs::write(refused_file(&ca), [0xff]).unwrap();
+        assert!(refused(&ca).is_err());
+    }
+}

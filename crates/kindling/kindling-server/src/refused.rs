@@ -128,4 +128,14 @@ mod tests {
         .unwrap();
         scenario.acknowledge("write");
     }
+
+    #[test]
+    fn an_unreadable_list_is_not_replaced() {
+        let directory = tempfile::tempdir().unwrap();
+        let file = directory.path().join("refused-machines");
+        let damaged = b"node03-b\n\xff";
+        std::fs::write(&file, damaged).unwrap();
+        assert!(extend(&file, ["node02-a".to_owned()]).is_err());
+        assert_eq!(std::fs::read(file).unwrap(), damaged);
+    }
 }

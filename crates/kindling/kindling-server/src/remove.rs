@@ -99,6 +99,9 @@ impl App {
 }
 
 #[cfg(test)]
+mod guard_tests;
+
+#[cfg(test)]
 mod tests {
     use super::*;
 

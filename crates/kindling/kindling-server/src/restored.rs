@@ -41,3 +41,21 @@ async fn remove_all(store: &Store, marker: &Path, own: &str) -> Result<(), ApiEr
     durable::rename(marker, &marker.with_extension("done"))
         .map_err(|error| ApiError::internal("removing the restore marker", error))
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_marker_counts_only_for_its_own_restore_and_never_on_a_joined_node() {
+        let data = Path::new("/data");
+        let restore = |id| Some(Incarnation::new(id, false));
+        assert_eq!(marker(data, None, false), Some(data.join(RESTORED_FILE)));
+        assert_eq!(
+            marker(data, restore(1), false),
+            Some(data.join("restore-0000000000000001"))
+        );
+        assert_eq!(marker(data, None, true), None);
+        assert_eq!(marker(data, restore(1), true), None);
+    }
+}

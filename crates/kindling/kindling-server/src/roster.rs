@@ -149,4 +149,30 @@ mod tests {
             ]
         );
     }
+
+    #[test]
+    fn an_earlier_machine_of_a_name_neither_replaces_nor_removes_its_successor() {
+        let stored = Machines::from([machine("node-2", true)]);
+        let remembered = Machines::from([machine("node-1", true)]);
+        for refused in [BTreeSet::new(), BTreeSet::from(["node-1".to_owned()])] {
+            assert!(repairs(&stored, &remembered, &refused).is_empty());
+        }
+    }
+
+    #[test]
+    fn only_a_missing_file_counts_as_empty() {
+        let directory = tempfile::tempdir().unwrap();
+        let file = directory.path().join(FILE);
+        assert!(read(&file).unwrap().is_empty());
+        assert!(read(directory.path()).is_err());
+        for (text, is_readable) in [
+            (r#"{"v":1,"machines":{}}"#, true),
+            (r#"{"v":2,"machines":{}}"#, false),
+            (r#"{"v":1,"machines":{"node":{}}}"#, false),
+            ("", false),
+        ] {
+            std::fs::write(&file, text).unwrap();
+            assert_eq!(read(&file).is_ok(), is_readable, "{text}");
+        }
+    }
 }

@@ -137,4 +137,55 @@ mod tests {
         world.unbind(binding);
         assert!(!in_outage(6, 1), "lost its role after its last use");
     }
+
+    fn outage() -> Result<Actor, ApiError> {
+        Err(ApiError::new(ErrorKind::Unavailable, ""))
+    }
+
+    /// A user who may read the cluster's health, with an access token.
+    fn viewer(world: &TestWorld, user: hearth_types::PrincipalId) -> Actor {
+        world.bind(user, Role::Viewer, Node::Root);
+        let token = world.token(user).unwrap();
+        world
+            .authorizer()
+            .authenticate(&token, SystemTime::now())
+            .unwrap()
+    }
+
+    #[test]
+    fn a_remembered_token_ends_with_a_revocation_that_leaves_its_role() {
+        let world = TestWorld::new().unwrap();
+        let user = world.user("ada").unwrap();
+        let actor = viewer(&world, user);
+        let accepted = Accepted::default();
+        let decide = |check| accepted.decide(&world.authorizer(), ([1; 32], None), check, now_s());
+        decide(Ok(actor)).unwrap();
+        decide(outage()).unwrap();
+        world.revoke_credentials(user, "ada").unwrap();
+        assert_eq!(decide(outage()).unwrap_err().kind, ErrorKind::Unauthenticated);
+    }
+
+    #[test]
+    fn a_token_is_remembered_for_one_address_until_any_refusal() {
+        let world = TestWorld::new().unwrap();
+        let actor = viewer(&world, world.user("ada").unwrap());
+        let accepted = Accepted::default();
+        let allows = |host: u8, check: Result<Actor, ApiError>| {
+            let credential = ([1; 32], Some(IpAddr::from([192, 0, 2, host])));
+            accepted
+                .decide(&world.authorizer(), credential, check, now_s())
+                .is_ok()
+        };
+        for kind in [
+            ErrorKind::Unauthenticated,
+            ErrorKind::PermissionDenied,
+            ErrorKind::Internal,
+        ] {
+            assert!(allows(1, Ok(actor.clone())));
+            assert!(allows(1, outage()));
+            assert!(!allows(2, outage()));
+            assert!(!allows(1, Err(ApiError::new(kind, ""))), "{kind:?}");
+            assert!(!allows(1, outage()), "{kind:?}");
+        }
+    }
 }

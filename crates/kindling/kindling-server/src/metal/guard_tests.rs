@@ -1,9 +1,10 @@
 //! An order to overwrite a machine's disks is neither lost to nor revived by a stale record.
 
-use kindling_client::metal::{Facts, Mac};
+use kindling_client::metal::{Disk, Facts, LogEntry, Mac, Outcome, Step};
 use serde_json::json;
 
-use super::record::{MetalRecord, Stage};
+use super::record::{MetalRecord, Refusal, Stage};
+use crate::roles::Roles;
 use crate::store::Store;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -30,4 +31,81 @@ async fn an_order_needs_the_current_record_and_holds_only_in_its_own_cluster() {
         revision = stored.revision;
     }
     assert!(store.forget_metal(&machine, revision).await.unwrap());
+}
+
+/// A machine with data on the disks `A` and `B`, whose installation has begun to write `A`.
+fn begun(stage: &str) -> MetalRecord {
+    let disk = |serial: &str| Disk {
+        name: "sda".into(),
+        serial: serial.into(),
+        model: String::new(),
+        size_bytes: 100 << 30,
+        in_use: true,
+    };
+    let facts = Facts {
+        disks: vec![disk("A"), disk("B")],
+        ..Facts::default()
+    };
+    let stage = json!({stage: {"node": "node07", "disk": "A", "wipe": false, "begun": true}});
+    MetalRecord::new(facts, 1).at(serde_json::from_value(stage).unwrap())
+}
+
+#[test]
+fn an_approval_overwrites_only_the_disk_that_its_own_installation_has_written() {
+    let machine: Mac = "525400000007".parse().unwrap();
+    for (stage, disk, refusal) in [
+        ("approved", "A", None),
+        ("approved", "B", Some(Refusal::InUse("B".into()))),
+        ("installing", "A", Some(Refusal::Installing)),
+        ("erasing", "A", Some(Refusal::Erasing)),
+    ] {
+        let approval = serde_json::from_value(json!({"node": "node07", "disk": disk})).unwrap();
+        let approved = begun(stage).approve(&machine, &approval, &Roles::default());
+        assert_eq!(approved.err(), refusal, "{stage} {disk}");
+    }
+}
+
+#[test]
+fn only_an_installing_machine_gets_a_token_and_a_doubted_one_may_have_joined() {
+    for (stage, gets_token, may_have_joined) in [
+        ("approved", false, false),
+        ("installing", true, true),
+        ("doubted", false, true),
+        ("installed", false, true),
+        ("erasing", false, false),
+    ] {
+        let record = begun(stage);
+        assert_eq!(record.claims("key").is_some(), gets_token, "{stage}");
+        assert_eq!(record.may_have_joined().is_some(), may_have_joined, "{stage}");
+    }
+}
+
+#[test]
+fn a_report_ends_a_stage_only_with_its_own_step_done() {
+    let after = |stage: &str, step: Step, outcome: Outcome| {
+        let entry = LogEntry {
+            number: 0,
+            at_s: 5,
+            step,
+            outcome,
+            log: String::new(),
+        };
+        begun(stage).report("key", entry).map(|record| record.stage)
+    };
+    for outcome in [Outcome::Begun, Outcome::Failed] {
+        assert_eq!(
+            after("erasing", Step::Erase, outcome),
+            Some(begun("erasing").stage)
+        );
+        assert_eq!(
+            after("installing", Step::Finish, outcome),
+            Some(begun("installing").stage)
+        );
+    }
+    assert_eq!(after("erasing", Step::Finish, Outcome::Done), None);
+    assert_eq!(after("doubted", Step::Finish, Outcome::Done), None);
+    assert_eq!(
+        after("erasing", Step::Erase, Outcome::Done),
+        Some(Stage::Discovered)
+    );
 }

@@ -83,3 +83,51 @@ async fn a_machines_token_needs_its_secret_and_ends_with_the_next_token_or_a_wip
     assert!(!is_valid(&second).await);
     assert_eq!(claim_token(SECRET).await.err(), Some(ErrorKind::PermissionDenied));
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_disk_of_a_machine_that_has_used_its_token_is_not_touched() {
+    let chainfire = Chainfire::start().await;
+    let world = TestWorld::new().unwrap();
+    let app = app(&chainfire, &world);
+    let ada = world.user("ada").unwrap();
+    world.bind(ada, Role::Admin, Node::Root);
+    let actor = app
+        .authorizer
+        .authenticate(&world.token(ada).unwrap(), SystemTime::now());
+    let ctx = OpContext::new(actor.unwrap(), "test", Instant::now(), world.authorizer());
+    let machine: Mac = "525400000007".parse().unwrap();
+    begin_installation(&app, &machine).await;
+    let other: Mac = "525400000008".parse().unwrap();
+    let discovered = MetalRecord::new(Facts::default(), 1);
+    assert!(app.store.put_metal(&other, 0, &discovered, false).await.unwrap());
+    let approve = async |machine: &Mac, node: &str| {
+        let approval = serde_json::from_value(json!({"node": node, "wipe": true})).unwrap();
+        app.approve_metal(&ctx, machine.clone(), &approval)
+            .await
+            .err()
+            .unwrap()
+            .message
+    };
+    assert!(approve(&other, "node07").await.contains("already approved as"));
+
+    let node = app.claim_token(&claim(&machine, SECRET)).await.unwrap().node;
+    assert!(app.starts_installer(&machine).await.unwrap());
+    let invited = app.store.machine(&node).await.unwrap().unwrap();
+    let admitted = invited.value.at(NodeStage::Admitted {
+        keys: String::new(),
+        address: [192, 0, 2, 7].into(),
+    });
+    assert!(app.store.put(&node, invited.revision, &admitted).await.unwrap());
+
+    // Its last report is lost, so its record still says that it is installing.
+    assert!(!app.starts_installer(&machine).await.unwrap());
+    assert!(approve(&other, "node07").await.contains("in the cluster already"));
+    for message in [
+        approve(&machine, "node08").await,
+        app.wipe_metal(&ctx, machine.clone()).await.err().unwrap().message,
+        app.forget_metal(&ctx, &machine).await.unwrap_err().message,
+    ] {
+        assert!(message.contains("is in the cluster as node"), "{message}");
+    }
+    app.forget_metal(&ctx, &other).await.unwrap();
+}

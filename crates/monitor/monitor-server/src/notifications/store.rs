@@ -162,3 +162,48 @@ impl Store {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use access_test::Chainfire;
+
+    use super::*;
+
+    fn open(chainfire: &Chainfire, key: u8) -> Store {
+        let seal_key = chainfire.directory().join(format!("seal-{key}.key"));
+        std::fs::write(&seal_key, [key; 32]).unwrap();
+        let copy = LocalFile::open(chainfire.directory().join("copy"));
+        Store::new(&chainfire.client("service/monitor"), seal_key, copy)
+    }
+
+    async fn add_silence(store: &Store, id: &str) -> Result<(), ApiError> {
+        let silence = SilenceRecord {
+            ends_ms: u64::MAX,
+            ..SilenceRecord::default()
+        };
+        let update = store.update(|settings| {
+            settings.silences.insert(id.to_owned(), silence.clone());
+            Ok(())
+        });
+        update.await
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn an_update_overwrites_neither_a_concurrent_one_nor_unreadable_settings() {
+        let chainfire = Chainfire::start().await;
+        let store = open(&chainfire, 7);
+        let (first, second) = tokio::join!(add_silence(&store, "a"), add_silence(&store, "b"));
+        first.unwrap();
+        second.unwrap();
+        let with_other_key = open(&chainfire, 8);
+        assert!(add_silence(&with_other_key, "c").await.is_err());
+        let silences = store.read().await.unwrap().silences;
+        assert_eq!(Vec::from_iter(silences.into_keys()), ["a", "b"]);
+
+        for (version, is_readable) in [(VERSION, true), (VERSION + 1, false)] {
+            let plain = serde_json::json!({"version": version, "targets": {}, "silences": {}}).to_string();
+            let sealed = store.sealer().unwrap().seal(KEY.as_bytes(), plain.as_bytes());
+            assert_eq!(store.decode(&sealed.unwrap()).is_ok(), is_readable);
+        }
+    }
+}

@@ -165,3 +165,49 @@ fn check_endpoint(endpoint: &NotificationEndpoint) -> Result<(), ApiError> {
         .transpose()
         .map(drop)
 }
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{Value, json};
+
+    use super::*;
+
+    fn settings(fields: Value) -> NotificationSettings {
+        serde_json::from_value(fields).unwrap()
+    }
+
+    fn assert_secret_is_confined(kind: NotificationKind, initial: Value, other_server: Value) {
+        let has_secret = |target: &Target| serde_json::to_string(target).unwrap().contains("hunter2");
+        let target = Target::new(kind, &settings(initial)).unwrap();
+        let target = target.updated(settings(json!({"enabled": false}))).unwrap();
+        assert!(has_secret(&target));
+        let view = serde_json::to_string(&target.clone().into_view("ops")).unwrap();
+        assert!(!view.contains("hunter2"), "{view}");
+        assert!(!has_secret(&target.updated(settings(other_server)).unwrap()));
+    }
+
+    #[test]
+    fn a_webhooks_secret_is_neither_shown_nor_kept_for_another_server() {
+        for endpoint in [
+            json!({"url": "https://hooks.example/", "token": "hunter2"}),
+            json!({"url": "https://ops:hunter2@hooks.example/"}),
+            json!({"url": "https://hooks.example/hunter2?key=hunter2"}),
+        ] {
+            assert_secret_is_confined(
+                NotificationKind::Webhook,
+                json!({"endpoint": endpoint}),
+                json!({"endpoint": {"url": "https://other.example/"}}),
+            );
+        }
+    }
+
+    #[test]
+    fn a_mail_password_is_neither_shown_nor_kept_for_another_server() {
+        let smtp = json!({"host": "mail.example", "from": "id@example.org", "username": "ops", "password": "hunter2"});
+        assert_secret_is_confined(
+            NotificationKind::Mail,
+            json!({"smtp": smtp, "to": ["ops@example.org"]}),
+            json!({"smtp": {"host": "other.example", "from": "id@example.org"}}),
+        );
+    }
+}

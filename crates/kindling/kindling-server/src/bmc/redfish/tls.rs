@@ -147,3 +147,46 @@ impl ServerCertVerifier for Verifier {
             .supported_schemes()
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use std::time::{Duration, SystemTime};
+
+    use hearth_service::pki::{Authority, LeafRequest};
+
+    use super::*;
+
+    #[test]
+    fn a_certificate_needs_its_pin_or_its_ca_name_and_dates() {
+        let now = SystemTime::now();
+        let authority = Authority::create("example", now).unwrap();
+        let foreign = Authority::create("example", now).unwrap();
+        let request = LeafRequest {
+            trust_domain: "example".into(),
+            path: "bmc".into(),
+            dns: vec!["bmc7.example".into()],
+            ips: Vec::new(),
+            lifetime: Duration::from_secs(3600),
+        };
+        let issued = authority.issue(&request, now).unwrap();
+        let leaf = CertificateDer::from_pem_slice(issued.cert_pem.as_bytes()).unwrap();
+        let accepts = |trust: Option<Trust>, name: &'static str, after_s: u64| {
+            let name = ServerName::try_from(name).unwrap();
+            let time = UnixTime::since_unix_epoch(Duration::from_secs(UnixTime::now().as_secs() + after_s));
+            Verifier::new(trust)
+                .verify_server_cert(&leaf, &[], &name, &[], time)
+                .is_ok()
+        };
+        let ca = |authority: &Authority| Some(Trust::Ca(authority.cert_pem().to_owned()));
+        let pin = |bytes: &[u8]| Some(Trust::Fingerprint(hex::encode(Sha256::digest(bytes))));
+
+        assert!(accepts(ca(&authority), "bmc7.example", 0));
+        assert!(!accepts(ca(&authority), "bmc8.example", 0));
+        assert!(!accepts(ca(&authority), "bmc7.example", 7200));
+        assert!(!accepts(ca(&foreign), "bmc7.example", 0));
+        assert!(!accepts(Some(Trust::Ca(String::new())), "bmc7.example", 0));
+        assert!(accepts(pin(leaf.as_ref()), "bmc8.example", 7200));
+        assert!(!accepts(pin(b"another certificate"), "bmc7.example", 0));
+        assert!(!accepts(None, "bmc7.example", 0));
+    }
+}

@@ -1,0 +1,97 @@
+//! Which responses end at a revocation, and whose streams count towards a project's limit.
+
+use std::time::Duration;
+
+use axum::http::Request;
+use futures::{FutureExt, StreamExt, stream};
+use hearth_types::PrincipalId;
+use iam_client::testing::TestWorld;
+use iam_client::{Node, Role};
+
+use super::*;
+
+async fn access_of(world: &TestWorld, user: PrincipalId) -> RequestAccess {
+    let bearer = format!("Bearer {}", world.token(user).unwrap());
+    let request = Request::builder().header("authorization", bearer).body(());
+    let (parts, ()) = request.unwrap().into_parts();
+    let access = RequestAccess::default();
+    let authentication = access.observe(async { world.authorizer().caller_scope(&parts) });
+    authentication.await.unwrap();
+    access
+}
+
+async fn open(world: &TestWorld, user: PrincipalId) -> OpenStream {
+    let access = access_of(world, user).await;
+    Streams::default().open("watch", &access, None).unwrap()
+}
+
+#[tokio::test]
+async fn a_waiting_response_of_unknown_length_fails_at_a_revocation() {
+    let world = TestWorld::new().unwrap();
+    let tasks = Tasks::new();
+    let user = world.user("ada").unwrap();
+    let events = stream::iter([Ok::<_, std::io::Error>("event")]).chain(stream::pending());
+    let response = Response::new(Body::from_stream(events));
+    let response = open(&world, user).await.guard(response, &tasks);
+    let mut chunks = response.into_body().into_data_stream();
+    tokio::task::yield_now().await;
+    assert_eq!(chunks.next().await.unwrap().unwrap(), "event");
+    assert!(chunks.next().now_or_never().is_none());
+
+    world.disable(user, "ada").unwrap();
+    // The timer comes first, so that its wake-up cannot stand in for that of the revocation.
+    let last = tokio::select! {
+        biased;
+        () = tokio::time::sleep(Duration::from_secs(10)) => None,
+        last = chunks.next() => last,
+    };
+    assert!(matches!(last, Some(Err(_))));
+}
+
+#[tokio::test]
+async fn no_more_than_one_chunk_is_beyond_a_revocation() {
+    let world = TestWorld::new().unwrap();
+    let tasks = Tasks::new();
+    let user = world.user("ada").unwrap();
+    let response = Response::new(Body::from(vec![0_u8; MAX_CHUNK_BYTES + 1]));
+    let response = open(&world, user).await.guard(response, &tasks);
+    let mut chunks = response.into_body().into_data_stream();
+    assert_eq!(chunks.next().await.unwrap().unwrap().len(), MAX_CHUNK_BYTES);
+
+    world.disable(user, "ada").unwrap();
+    for _ in 0..10 {
+        tokio::task::yield_now().await;
+    }
+    assert!(matches!(chunks.next().await, Some(Err(_))));
+}
+
+#[tokio::test]
+async fn a_websocket_is_refused_unless_its_handler_holds_the_stream() {
+    let world = TestWorld::new().unwrap();
+    let tasks = Tasks::new();
+    let held = open(&world, world.user("ada").unwrap()).await;
+    let upgrade = || StatusCode::SWITCHING_PROTOCOLS.into_response();
+    assert_eq!(held.clone().guard(upgrade(), &tasks).status(), 101);
+    assert_eq!(held.guard(upgrade(), &tasks).status(), 500);
+}
+
+#[tokio::test]
+async fn only_a_projects_members_use_up_its_streams() {
+    let world = TestWorld::new().unwrap();
+    let shop = Node::Project(world.project("shop").unwrap());
+    let ada = world.user("ada").unwrap();
+    world.bind(ada, Role::Admin, shop);
+    let member = access_of(&world, ada).await;
+    let outsider = access_of(&world, world.user("bob").unwrap()).await;
+    let project = member.project_named("shop").unwrap();
+    let streams = Streams::default();
+    let watch = |access: &RequestAccess| streams.open("watch", access, Some(&project));
+
+    let _foreign = watch(&outsider).unwrap();
+    let mut held = Vec::from_iter((0..MAX_PER_PROJECT).map(|_| watch(&member).unwrap()));
+    assert_eq!(watch(&member).err().unwrap().kind, ErrorKind::ResourceExhausted);
+    assert!(streams.open("console", &member, Some(&project)).is_ok());
+    held.pop();
+    held.push(watch(&member).unwrap());
+    assert!(watch(&member).is_err());
+}

@@ -1,0 +1,93 @@
+//! Which machines may be removed, and what a removal leaves behind.
+
+use std::time::{Instant, SystemTime};
+
+use access_test::Chainfire;
+use hearth_service::error::ErrorKind;
+use iam_client::testing::TestWorld;
+use iam_client::{Node, OpContext, Role};
+use serde_json::json;
+
+use crate::access_tests::app;
+use crate::app::App;
+use crate::record::{MachineRecord, Stage, VERSION};
+use crate::roles::Roles;
+
+fn admitted() -> Stage {
+    Stage::Admitted {
+        keys: String::new(),
+        address: [192, 0, 2, 1].into(),
+    }
+}
+
+async fn add(app: &App, node: &str, role: &str, stage: Stage) {
+    let record = MachineRecord {
+        v: VERSION,
+        creator: None,
+        machine: format!("{node}-1"),
+        secret: None,
+        roles: Roles::parse(&[role.to_owned()]).unwrap(),
+        stage,
+    };
+    assert!(app.store.put(&node.parse().unwrap(), 0, &record).await.unwrap());
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn only_another_admitted_control_plane_node_can_take_over() {
+    let chainfire = Chainfire::start().await;
+    let app = app(&chainfire, &TestWorld::new().unwrap());
+    let leaving = "leaving".parse().unwrap();
+    for (node, role, stage, can_take_over) in [
+        ("leaving", "control-plane", admitted(), false),
+        ("witness", "witness", admitted(), false),
+        ("compute", "compute", admitted(), false),
+        ("invited", "control-plane", Stage::Invited { expires_s: 1 }, false),
+        ("other", "control-plane", admitted(), true),
+    ] {
+        add(&app, node, role, stage).await;
+        assert_eq!(
+            app.has_servers_besides(&leaving).await.unwrap(),
+            can_take_over,
+            "{node}"
+        );
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_removed_machine_is_revoked_and_its_name_is_not_given_out_again() {
+    let chainfire = Chainfire::start().await;
+    let world = TestWorld::new().unwrap();
+    let app = app(&chainfire, &world);
+    let ada = world.user("ada").unwrap();
+    world.bind(ada, Role::Admin, Node::Root);
+    let actor = app
+        .authorizer
+        .authenticate(&world.token(ada).unwrap(), SystemTime::now());
+    let ctx = OpContext::new(actor.unwrap(), "test", Instant::now(), world.authorizer());
+    add(&app, "node01", "compute", admitted()).await;
+    add(&app, "node02", "compute", admitted()).await;
+
+    let own = app.remove(&ctx, &app.config.node).await;
+    assert_eq!(own.unwrap_err().kind, ErrorKind::FailedPrecondition);
+    app.remove(&ctx, &"node02".parse().unwrap()).await.unwrap();
+    assert_eq!(app.store.revoked().await.unwrap(), ["node02-1"]);
+
+    let invite = async |request: serde_json::Value| {
+        let request = serde_json::from_value(request).unwrap();
+        let token = app.create_token(&ctx, &request).await;
+        token
+            .map(|token| token.node.to_string())
+            .map_err(|error| error.kind)
+    };
+    assert_eq!(invite(json!({})).await.unwrap(), "node03");
+    assert_eq!(
+        invite(json!({"node": "node01"})).await,
+        Err(ErrorKind::AlreadyExists)
+    );
+    let week_s = 7 * 24 * 3600;
+    assert!(invite(json!({"ttl_s": week_s})).await.is_ok());
+    assert_eq!(
+        invite(json!({"ttl_s": week_s + 1})).await,
+        Err(ErrorKind::InvalidArgument)
+    );
+}
