@@ -202,4 +202,37 @@ mod tests {
         };
         assert_eq!(found, [expected]);
     }
+
+    #[tokio::test]
+    async fn a_copy_is_reported_only_once_it_is_the_volume() {
+        let dir = tempfile::tempdir().unwrap();
+        let node = crate::vm_tests::node_with_disks(dir.path()).await;
+        let volume = Volume {
+            volume_id: MADE.to_owned(),
+            class: "local".to_owned(),
+            size_bytes: 1 << 20,
+            ..Volume::default()
+        };
+        let file = node.volumes.ready(&volume, None).await.unwrap().disk.path;
+        assert_eq!(holdings(&node, &[]).await.unwrap().volumes.len(), 1);
+        fs::write(file.with_file_name(crate::volumes::INCOMING), "").unwrap();
+        assert!(holdings(&node, &[]).await.unwrap().volumes.is_empty());
+    }
+
+    #[tokio::test]
+    async fn keys_and_user_data_are_sent_only_for_a_vm_that_is_being_confirmed() {
+        let dir = tempfile::tempdir().unwrap();
+        let node = crate::vm_tests::node_with_disks(dir.path()).await;
+        let mut assignment = crate::vm_tests::wanted(Power::Off);
+        let spec = assignment.spec.as_mut().unwrap();
+        spec.ssh_keys = vec!["key".to_owned()];
+        spec.user_data = "secret".to_owned();
+        node.vms.assign(assignment, &node.observations).unwrap();
+        for (confirmed, is_withheld) in [("vm-1", false), ("vm-2", true)] {
+            let report = holdings(&node, &[confirmed.to_owned()]).await.unwrap();
+            let sent = report.vms[0].spec.as_ref().unwrap();
+            assert_eq!(sent.ssh_keys.is_empty(), is_withheld);
+            assert_eq!(sent.user_data.is_empty(), is_withheld);
+        }
+    }
 }

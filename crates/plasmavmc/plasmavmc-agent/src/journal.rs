@@ -328,4 +328,25 @@ mod tests {
             .unwrap();
         scenario.acknowledge("put an action");
     }
+
+    #[test]
+    fn a_damaged_record_is_not_taken_for_an_absent_one() {
+        let entry = |assignment: &str| {
+            format!(
+                r#"{{"format":1,"highest_epoch":1,"assignment":"{assignment}","guest_off":null,"gone":false}}"#
+            )
+        };
+        for (name, text, is_readable) in [
+            ("vm-1.vm", entry("1001"), true),
+            ("vm-1.vm", entry("not hexadecimal"), false),
+            ("vm-1.vm", entry("10"), false),
+            ("vm-1.vm", "{".to_owned(), false),
+            (ACTIONS, "[]".to_owned(), true),
+            (ACTIONS, "[".to_owned(), false),
+        ] {
+            let dir = tempfile::tempdir().unwrap();
+            fs::write(dir.path().join(name), &text).unwrap();
+            assert_eq!(Journal::open(dir.path()).is_ok(), is_readable, "{text}");
+        }
+    }
 }

@@ -63,6 +63,8 @@ mod usage;
 mod vm;
 mod vm_table;
 #[cfg(test)]
+mod vm_table_tests;
+#[cfg(test)]
 mod vm_tests;
 mod volume_reconciler;
 #[cfg(test)]

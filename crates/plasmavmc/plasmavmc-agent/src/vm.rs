@@ -28,6 +28,8 @@ mod migration;
 mod nics;
 mod power;
 mod presence;
+#[cfg(test)]
+mod presence_tests;
 mod rbd;
 mod replication;
 mod retire;

@@ -534,4 +534,21 @@ mod tests {
             .unwrap();
         scenario.acknowledge("delete");
     }
+
+    #[test]
+    fn nodes_and_pools_that_share_a_path_have_separate_directories() {
+        let dir = tempfile::tempdir().unwrap();
+        fs::write(dir.path().join(pools::MARK), "").unwrap();
+        let mut roots = std::collections::BTreeSet::new();
+        for name in ["a", "b"] {
+            let mut volumes = node(name, dir.path());
+            for pool in ["ssd", "hdd"] {
+                let unknown = volumes.pool_root("local", pool);
+                assert!(matches!(unknown, Err(VolumeError::NoPool(_))), "{unknown:?}");
+                volumes.pools.insert(pool.to_owned(), dir.path().to_owned());
+                roots.insert(volumes.pool_root("local", pool).unwrap());
+            }
+        }
+        assert_eq!(roots.len(), 4);
+    }
 }

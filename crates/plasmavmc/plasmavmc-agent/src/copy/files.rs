@@ -375,4 +375,45 @@ mod tests {
         manifest.copy(&source, &target, None, &|_, _| ()).await.unwrap();
         scenario.acknowledge("receive");
     }
+
+    #[tokio::test]
+    async fn a_received_file_never_replaces_one_that_exists() {
+        let dir = tempfile::tempdir().unwrap();
+        let target = root(dir.path(), "vm");
+        let manifest = Manifest {
+            files: vec![PathBuf::from("disk.qcow2")],
+            ..Manifest::default()
+        };
+        let empty_file = [0_u8; 16];
+        manifest
+            .receive(&target, None, &mut &empty_file[..])
+            .await
+            .unwrap();
+        fs::write(&target.active, "data").unwrap();
+        manifest
+            .receive(&target, None, &mut &empty_file[..])
+            .await
+            .unwrap_err();
+        assert_eq!(fs::read_to_string(&target.active).unwrap(), "data");
+    }
+
+    #[tokio::test]
+    async fn an_extent_above_the_limit_is_refused() {
+        let mut wire = Vec::<u8>::new();
+        write_extent(&mut wire, 0, b"data").await.unwrap();
+        read_extent(&mut &wire[..], 4).await.unwrap();
+        read_extent(&mut &wire[..], 3).await.unwrap_err();
+    }
+
+    #[tokio::test]
+    async fn firmware_state_that_has_vanished_fails_the_copy() {
+        let dir = tempfile::tempdir().unwrap();
+        let source = root(dir.path(), "vm");
+        state_files::write(source.dir(), "tpm2-00.permall", b"sealed").unwrap();
+        let manifest = Manifest::of_stopped(&source).unwrap();
+        let mut wire = Vec::<u8>::new();
+        manifest.send(&source, &mut wire, &|_, _| ()).await.unwrap();
+        state_files::clear(source.dir()).unwrap();
+        manifest.send(&source, &mut wire, &|_, _| ()).await.unwrap_err();
+    }
 }

@@ -86,7 +86,9 @@ pub(super) mod tests {
     use std::time::{Duration, SystemTime};
 
     use hearth_service::config::TlsConfig;
+    use hearth_service::machines;
     use hearth_service::pki::{Authority, LeafRequest};
+    use rustls::pki_types::pem::PemObject;
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
     use tokio::net::TcpListener;
 
@@ -149,5 +151,32 @@ pub(super) mod tests {
         assert!(waited.is_err());
         let refused = came.unwrap_err().to_string();
         assert_eq!(refused, "the peer is `node/b`, not `node/c`");
+    }
+
+    #[test]
+    fn a_removed_machine_and_another_trust_domain_are_refused() {
+        let dir = tempfile::tempdir().unwrap();
+        let authority = Authority::create("hearth.internal", SystemTime::now()).unwrap();
+        std::fs::write(machines::refused_file(&dir.path().join("ca")), "removed\n").unwrap();
+        let ours = identity(dir.path(), &authority, "node/a");
+        let expected = ["node/b".to_owned()];
+        for (machine, trust_domain, is_accepted) in [
+            ("member", "hearth.internal", true),
+            ("removed", "hearth.internal", false),
+            ("member", "other.internal", false),
+        ] {
+            let request = LeafRequest {
+                trust_domain: trust_domain.to_owned(),
+                path: "node/b".to_owned(),
+                dns: vec![machines::dns_name(machine, trust_domain)],
+                ips: Vec::new(),
+                lifetime: Duration::from_secs(3600),
+            };
+            let issued = authority.issue(&request, SystemTime::now()).unwrap();
+            let certificates = [CertificateDer::from_pem_slice(issued.cert_pem.as_bytes()).unwrap()];
+            let checked = check(&ours, Some(certificates.as_slice()), &expected);
+            assert_eq!(checked.is_ok(), is_accepted, "{machine} of {trust_domain}");
+        }
+        check(&ours, None, &expected).unwrap_err();
     }
 }

@@ -3,16 +3,20 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use plasmavmc_client::agent::{DiscardCopy, TrashSource, Volume, VolumeCopy};
+use plasmavmc_client::agent::storage_task::Kind;
+use plasmavmc_client::agent::{DiscardCopy, MoveVolume, TrashSource, Volume, VolumeCopy};
+use plasmavmc_hypervisor::kvm::layers::LayerName;
+use tokio_util::sync::CancellationToken;
 
-use super::copies;
 use super::replica::{NEXT, Record, Replica};
 use super::replica_stream::{Mode, Run, RunDisk};
+use super::{Reporter, copies, move_volume};
 use crate::node::Node;
 use crate::vm_tests::node_with_disks;
 use crate::volumes::{DISK, INCOMING, VolumeError};
 
 const VOLUME: &str = "0199c2f2-7d3c-7a53-9b7e-2f6f0a4b1c2d";
+const OTHER_VOLUME: &str = "0199c2f2-7d3c-7a53-9b7e-2f6f0a4b1c2e";
 
 fn copy(epoch: u64) -> VolumeCopy {
     VolumeCopy {
@@ -246,4 +250,167 @@ async fn the_marker_of_an_unfinished_copy_survives_a_power_cut() {
     scenario.assume_durable();
     copies::begin(&node, &copy(1)).await.unwrap();
     scenario.acknowledge("begin a copy");
+}
+
+/// Makes an order known without starting its task.
+fn add_order(node: &Node, task: &str, copy: VolumeCopy, trash_item: &str) {
+    let order = DiscardCopy {
+        copy: Some(copy),
+        trash_item: trash_item.to_owned(),
+    };
+    let cancel = CancellationToken::new().drop_guard();
+    let mut tasks = node.storage.tasks.lock().unwrap();
+    tasks.insert(task.to_owned(), (Kind::Discard(order), cancel));
+}
+
+#[tokio::test]
+async fn a_finished_copy_that_no_order_names_goes_to_the_trash() {
+    let dir = tempfile::tempdir().unwrap();
+    let node = node_with_disks(dir.path()).await;
+    let file = create(&node, 5).await;
+    fs::write(&file, "data").unwrap();
+    let mut other_volume = copy(5);
+    other_volume.volume_id = OTHER_VOLUME.to_owned();
+    let other_directory = dir.path().join("volumes").join(OTHER_VOLUME);
+    fs::create_dir(&other_directory).unwrap();
+    add_order(&node, "volume", other_volume, "");
+    // This node has neither, so carrying out one of these orders would fail.
+    let mut other_class = copy(5);
+    other_class.class = "shared".to_owned();
+    add_order(&node, "class", other_class, "");
+    let mut other_pool = copy(5);
+    other_pool.pool = "ssd".to_owned();
+    add_order(&node, "pool", other_pool, "");
+    add_order(&node, "earlier copy", copy(4), "");
+
+    copies::clear(&node, &copies::volume(&copy(6))).await.unwrap();
+    assert!(!file.exists());
+    assert!(other_directory.exists());
+    let entry = trash(dir.path()).pop().unwrap();
+    assert!(entry.ends_with(".replaced"), "{entry}");
+    let kept = dir.path().join("volumes/.trash").join(entry).join(DISK);
+    assert_eq!(fs::read_to_string(kept).unwrap(), "data");
+}
+
+#[tokio::test]
+async fn the_order_of_the_lowest_epoch_decides_about_a_copy_in_the_way() {
+    let dir = tempfile::tempdir().unwrap();
+    let node = node_with_disks(dir.path()).await;
+    let new = copies::volume(&copy(8));
+    let file = create(&node, 5).await;
+    add_order(&node, "a", copy(7), "");
+    copies::clear(&node, &new).await.unwrap();
+    assert!(!file.exists());
+    assert!(trash(dir.path()).is_empty());
+
+    create(&node, 5).await;
+    let item = uuid::Uuid::now_v7().to_string();
+    add_order(&node, "b", copy(6), &item);
+    copies::clear(&node, &new).await.unwrap();
+    assert_eq!(trash(dir.path()), [format!("{item}.{VOLUME}.superseded")]);
+}
+
+#[tokio::test]
+async fn a_discard_order_fails_if_the_owner_record_is_unreadable() {
+    let dir = tempfile::tempdir().unwrap();
+    let node = node_with_disks(dir.path()).await;
+    let file = create(&node, 5).await;
+    fs::write(file.with_file_name(crate::volumes::NOTE), "{").unwrap();
+    let order = DiscardCopy {
+        copy: Some(copy(6)),
+        trash_item: String::new(),
+    };
+    copies::discard(&node, &order).await.unwrap_err();
+    assert!(file.exists());
+}
+
+#[tokio::test]
+async fn a_repeated_move_keeps_the_copy_that_it_has_completed() {
+    let dir = tempfile::tempdir().unwrap();
+    let node = node_with_disks(dir.path()).await;
+    let file = create(&node, 5).await;
+    fs::write(file.with_file_name(INCOMING), "completed").unwrap();
+    // The source does not exist, so a second attempt to copy it fails.
+    let mut source = copy(4);
+    source.volume_id = OTHER_VOLUME.to_owned();
+    let task = MoveVolume {
+        from: Some(source),
+        to: Some(copy(5)),
+        ..MoveVolume::default()
+    };
+    let same = Reporter::new(&node, "completed", "");
+    Box::pin(move_volume::run(&node, &task, &same)).await.unwrap();
+    assert!(file.exists());
+    let other = Reporter::new(&node, "other", "");
+    Box::pin(move_volume::run(&node, &task, &other))
+        .await
+        .unwrap_err();
+}
+
+/// The record of a run that has sent the changes of these disks.
+fn record_of(names: &[&str]) -> Record {
+    let disks = names.iter().map(|name| RunDisk {
+        name: (*name).to_owned(),
+        pool: String::new(),
+        size_bytes: 1 << 20,
+        mode: Mode::Dirty,
+    });
+    let run = Run {
+        checkpoint: String::new(),
+        taken_at_ms: 1,
+        generation: 1,
+        request: 1,
+        disks: disks.collect(),
+    };
+    Record {
+        run,
+        sent_bytes: 0,
+        duration_ms: 0,
+        state_files: Default::default(),
+        staged: None,
+    }
+}
+
+#[tokio::test]
+async fn a_run_of_changes_keeps_the_layer_below_it_and_is_applied_once() {
+    let dir = tempfile::tempdir().unwrap();
+    let node = node_with_disks(dir.path()).await;
+    let replica = Replica::new(&node, "vm-1").unwrap();
+    let files = replica.disk(VOLUME, "").unwrap();
+    files.create_dir().unwrap();
+    fs::write(&files.active, "old").unwrap();
+    let mut record = record_of(&[VOLUME]);
+    record.staged = LayerName::parse("layer-0a.qcow2");
+    replica.write(&record).unwrap();
+    for next in ["committed", "not committed"] {
+        fs::write(files.dir().join(NEXT), next).unwrap();
+        replica.settle().await.unwrap();
+        assert_eq!(fs::read_to_string(&files.active).unwrap(), "committed");
+        let below = files.dir().join("layer-0a.qcow2");
+        assert_eq!(fs::read_to_string(below).unwrap(), "old");
+    }
+}
+
+#[tokio::test]
+async fn a_promotion_replaces_no_volume_that_the_replica_lacks() {
+    let dir = tempfile::tempdir().unwrap();
+    let node = node_with_disks(dir.path()).await;
+    let replica = Replica::new(&node, "vm-1").unwrap();
+    let vm_directory = dir.path().join("vms/vm-1");
+    let file = create(&node, 2).await;
+    let root = replica.disk("root", "").unwrap();
+    let empty = plasmavmc_hypervisor::DiskSpec::empty(1 << 20);
+    root.create_root(&empty).await.unwrap();
+    assert!(replica.is_intact(&record_of(&["root"])));
+    assert!(!replica.is_intact(&record_of(&["root", VOLUME])));
+
+    replica.promote(&[copy(2)], &vm_directory).await.unwrap();
+    assert!(!vm_directory.exists(), "no run was committed");
+
+    // As after a crash: the volume has been moved into its place already.
+    root.create_root(&empty).await.unwrap();
+    replica.write(&record_of(&["root", VOLUME])).unwrap();
+    replica.promote(&[copy(2)], &vm_directory).await.unwrap();
+    assert!(vm_directory.join(DISK).exists());
+    assert!(file.exists());
 }

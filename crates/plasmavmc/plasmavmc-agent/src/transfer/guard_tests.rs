@@ -105,3 +105,43 @@ async fn disks_are_lent_for_an_import_only_in_the_current_epoch_and_while_the_gu
     assert!(refusal(5).await.contains("cannot be transferred"));
     world.stop_agent().await;
 }
+
+#[tokio::test]
+async fn an_interrupted_import_spares_a_volume_that_was_detached_since() {
+    for (is_attached, expected) in [(true, "new"), (false, "old")] {
+        let dir = tempfile::tempdir().unwrap();
+        let node = crate::vm_tests::node_with_disks(dir.path()).await;
+        let vm_directory = dir.path().join("vms/vm-1");
+        fs::create_dir(&vm_directory).unwrap();
+        let volume = plasmavmc_client::agent::Volume {
+            volume_id: "0199c2f2-7d3c-7a53-9b7e-2f6f0a4b1c2d".to_owned(),
+            class: "local".to_owned(),
+            exists: true,
+            ..Default::default()
+        };
+        let ready = node.volumes.claim_for_import(&volume).await.unwrap();
+        let file = ready.disk.path.clone();
+        let disks = [Disk::Volume(Box::new(ready), Box::new(volume.clone()))];
+        std::mem::forget(Staging::create(&node, "vm-1", Some((&vm_directory, false)), &disks).unwrap());
+        fs::write(&file, "old").unwrap();
+        fs::write(staged_path(&node, &disks[0]), "new").unwrap();
+        drop(disks);
+        let path = dir.path().join("imports/vm-1/import.json");
+        let mut record: serde_json::Value = serde_json::from_slice(&fs::read(&path).unwrap()).unwrap();
+        record["committed"] = true.into();
+        fs::write(&path, record.to_string()).unwrap();
+        let tpm_state = vm_directory.join("tpm/tpm2-00.permall");
+        fs::create_dir(tpm_state.parent().unwrap()).unwrap();
+        fs::write(&tpm_state, "keys").unwrap();
+
+        let spec = VmSpec {
+            volumes: Vec::from_iter(is_attached.then_some(volume)),
+            ..VmSpec::default()
+        };
+        let staging = Staging::find(&node, "vm-1").unwrap().unwrap();
+        staging.recover(&node, &spec).await.unwrap();
+        assert_eq!(fs::read_to_string(&file).unwrap(), expected);
+        assert!(tpm_state.exists(), "the import does not replace firmware state");
+        assert!(!path.exists(), "a second recovery would undo later writes");
+    }
+}

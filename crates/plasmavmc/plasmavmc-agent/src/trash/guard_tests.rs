@@ -118,6 +118,10 @@ async fn only_a_disk_that_nothing_has_written_is_blank_and_its_image_stays_in_us
         .await
         .unwrap();
     assert!(is_blank().await);
+    let layer = directory.join("layer-1.qcow2");
+    fs::write(&layer, "of a snapshot").unwrap();
+    assert!(!is_blank().await, "it has another layer");
+    fs::remove_file(&layer).unwrap();
     plasmavmc_hypervisor::kvm::state_files::write(&directory, "tpm2-00.permall", b"keys").unwrap();
     assert!(!is_blank().await, "it has TPM state");
 
@@ -146,4 +150,14 @@ async fn only_a_disk_that_nothing_has_written_is_blank_and_its_image_stays_in_us
 
     assert!(!make_room(&node, dir.path(), u64::MAX / 2).await);
     assert_eq!(images_in_use(&node).len(), 1, "the trash is not purged in vain");
+}
+
+#[tokio::test]
+async fn the_image_of_a_stopped_vm_stays_in_use() {
+    let dir = tempfile::tempdir().unwrap();
+    let node = crate::vm_tests::node_with_disks(dir.path()).await;
+    assert!(images_in_use(&node).is_empty());
+    let assignment = crate::vm_tests::wanted(plasmavmc_client::agent::Power::Off);
+    node.vms.assign(assignment, &node.observations).unwrap();
+    assert_eq!(images_in_use(&node).len(), 1);
 }

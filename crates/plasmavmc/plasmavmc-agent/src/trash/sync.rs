@@ -257,3 +257,45 @@ async fn release_snapshots(node: &Node, order: &Purge) -> Result<(), VolumeError
     }
     Ok(())
 }
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+
+    use uuid::Uuid;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_purge_takes_only_the_entry_and_the_snapshots_that_it_names() {
+        let dir = tempfile::tempdir().unwrap();
+        let node = crate::vm_tests::node_with_disks(dir.path()).await;
+        let volumes = dir.path().join("volumes");
+        let volume_id = Uuid::now_v7().to_string();
+        let items = [Uuid::now_v7(), Uuid::now_v7()];
+        let names = items.map(|item| format!("{item}.vm-1.deleted"));
+        let entries = names.each_ref().map(|name| volumes.join(files::TRASH).join(name));
+        let snapshots = items.map(|item| volumes.join(format!("{volume_id}/snapshots/{item}")));
+        for directory in entries.iter().chain(&snapshots) {
+            fs::create_dir_all(directory).unwrap();
+        }
+        let mut order = Purge {
+            entry: format!("../{volume_id}"),
+            snapshot_ids: vec![items[0].to_string()],
+            ..Purge::default()
+        };
+        order.volumes.insert(volume_id, "local".to_owned());
+        purge(&node, "local", &order).await.unwrap();
+        assert!(
+            entries
+                .iter()
+                .chain(&snapshots)
+                .all(|directory| directory.exists())
+        );
+
+        order.entry = names[0].clone();
+        purge(&node, "local", &order).await.unwrap();
+        assert_eq!(entries.map(|entry| entry.exists()), [false, true]);
+        assert_eq!(snapshots.map(|snapshot| snapshot.exists()), [false, true]);
+    }
+}

@@ -94,3 +94,27 @@ async fn every_move_into_and_out_of_the_trash_survives_a_power_cut() {
     files::purge(&name, &entry).unwrap();
     scenario.acknowledge("purge");
 }
+
+#[tokio::test]
+async fn nothing_is_purged_unless_space_is_known_to_be_short() {
+    let parent = tempfile::tempdir().unwrap();
+    let parent = parent.path();
+    let trash = parent.join(files::TRASH);
+    trashed(
+        parent,
+        "one",
+        Disposal::Trash(Uuid::now_v7(), TrashReason::Deleted),
+    )
+    .await;
+    let unknown = trash.join("of-a-later-format");
+    fs::create_dir(&unknown).unwrap();
+    let trashes = [trash.clone()];
+    assert!(space::purge_until(&trashes, parent, &|| Ok(true)).unwrap());
+    space::purge_until(&trashes, parent, &|| Err(std::io::Error::other("unknown"))).unwrap_err();
+    assert!(!space::purge_until(&trashes, &parent.join("absent"), &|| Ok(false)).unwrap());
+    assert_eq!(with_data(&trash), ["one"]);
+
+    assert!(!space::purge_until(&trashes, parent, &|| Ok(false)).unwrap());
+    assert!(with_data(&trash).is_empty());
+    assert!(unknown.exists());
+}
