@@ -160,4 +160,12 @@ mod tests {
         child.kill().unwrap();
         child.wait().unwrap();
     }
+
+    #[test]
+    fn guests_that_cannot_be_listed_count_as_alive() {
+        let dir = tempfile::tempdir().unwrap();
+        assert_eq!(movable_alive(dir.path()), 0);
+        std::fs::write(dir.path().join("vms"), "not a directory").unwrap();
+        assert_eq!(movable_alive(dir.path()), 1);
+    }
 }

@@ -225,3 +225,31 @@ impl Holder {
         RETRY
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_record_that_cannot_be_understood_counts_as_a_fence() {
+        for (version, fenced_at_ms, expected) in [
+            (guard::FORMAT, None, false),
+            (guard::FORMAT, Some(0), true),
+            (guard::FORMAT + 1, None, true),
+        ] {
+            let record = GuardRecord {
+                version,
+                node: "node01".to_owned(),
+                boot_id: "boot".to_owned(),
+                incarnation: "run".to_owned(),
+                fenced_at_ms,
+            };
+            assert_eq!(
+                is_fence(&serde_json::to_vec(&record).unwrap()),
+                expected,
+                "{record:?}"
+            );
+        }
+        assert!(is_fence(b"{"));
+    }
+}

@@ -270,4 +270,31 @@ mod tests {
             assert_eq!(guard::read_state(directory.path()).as_ref(), Some(&state));
         }
     }
+
+    #[test]
+    fn only_a_state_of_this_boot_and_a_known_format_is_resumed() {
+        let directory = tempfile::tempdir().unwrap();
+        for (boot_id, format, is_resumed) in [
+            (host_boot_id(), guard::FORMAT, true),
+            ("an earlier boot".to_owned(), guard::FORMAT, false),
+            (host_boot_id(), guard::FORMAT + 1, false),
+        ] {
+            let earlier = GuardState {
+                format,
+                boot_id,
+                basis_ms: Some(1),
+                stopped: vec![StoppedProcess {
+                    pid: 4711,
+                    start_ticks: 1,
+                }],
+                ..GuardState::default()
+            };
+            replace(directory.path(), &earlier).unwrap();
+            let no_watchdog = Watchdog::open(Path::new(""));
+            let state = Shared::open(directory.path(), plasmavmc_core::fence::TIMES, no_watchdog).state();
+            assert_eq!(state.basis_ms.is_some(), is_resumed, "{earlier:?}");
+            assert_eq!(state.stopped == earlier.stopped, is_resumed, "{earlier:?}");
+            assert_eq!(state.start_until_ms, None, "only a renewal allows a start");
+        }
+    }
 }

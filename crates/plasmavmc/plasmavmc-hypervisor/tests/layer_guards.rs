@@ -80,3 +80,26 @@ async fn a_disk_is_not_replaced_while_it_is_open_or_by_a_second_creation() {
     user.wait().unwrap();
     disk.roll_back(&layer).await.unwrap();
 }
+
+#[tokio::test]
+async fn nothing_is_freed_or_rolled_back_while_a_layer_or_the_list_of_snapshots_is_unreadable() {
+    let dir = tempfile::tempdir().unwrap();
+    let disk = layered(dir.path(), "vm");
+    disk.create_root(&DiskSpec::empty(MIB)).await.unwrap();
+    let lower = disk.freeze().await.unwrap();
+    let upper = disk.freeze().await.unwrap();
+    disk.tree().unwrap();
+
+    let snapshots = disk.dir().join("snapshots");
+    fs::write(&snapshots, "not a directory").unwrap();
+    assert!(disk.tree().is_err());
+    assert!(disk.frozen_files().is_err());
+    fs::remove_file(&snapshots).unwrap();
+
+    let before = fs::read(&disk.active).unwrap();
+    fs::write(disk.dir().join(lower.as_str()), "damaged").unwrap();
+    assert!(disk.tree().is_err());
+    disk.roll_back(&lower).await.unwrap_err();
+    disk.roll_back(&upper).await.unwrap_err();
+    assert!(fs::read(&disk.active).unwrap() == before);
+}

@@ -272,6 +272,59 @@ mod tests {
         rejected(|head| head[SIZE_AT..SIZE_AT + 8].fill(0), "a size of zero");
         rejected(|head| head[L1_SIZE_AT] = 1, "larger than QEMU allows");
         rejected(|head| head[L1_SIZE_AT + 2] = 1, "past its end");
+        rejected(|head| head[INCOMPATIBLE_FEATURES_AT + 7] = 32, "does not know");
+        rejected(|head| head[CLUSTER_BITS_AT + 3] = 8, "its cluster size");
+        rejected(|head| head[CLUSTER_BITS_AT + 3] = 22, "its cluster size");
+        rejected(
+            |head| head[REFCOUNT_TABLE_CLUSTERS_AT + 2] = 1,
+            "larger than QEMU allows",
+        );
+        rejected(
+            |head| head[104..124].copy_from_slice(b"NAME\0\0\0\x01x\0\0\0\0\0\0\0DATA"),
+            "data in another file",
+        );
+    }
+
+    /// Five clusters of 512 bytes: the header, the L1 table, an L2 table, the refcount table, and data.
+    fn small_image() -> Vec<u8> {
+        let mut bytes = header();
+        bytes.resize(2560, 0);
+        bytes[CLUSTER_BITS_AT + 3] = 9;
+        bytes[L1_SIZE_AT + 3] = 1;
+        bytes[L1_OFFSET_AT + 6] = 2;
+        bytes[REFCOUNT_TABLE_OFFSET_AT + 6] = 6;
+        bytes[REFCOUNT_TABLE_CLUSTERS_AT + 3] = 1;
+        bytes[512 + 6] = 4;
+        bytes[1024 + 6] = 8;
+        bytes
+    }
+
+    #[test]
+    fn every_table_and_cluster_must_lie_inside_the_file() {
+        let whole = small_image();
+        check_bytes(&whole).unwrap();
+        check_bytes(&whole[..whole.len() - 1]).unwrap_err();
+        for (case, entry_at) in [("an L2 table", 512), ("data", 1024), ("a refcount block", 1536)] {
+            let mut bytes = small_image();
+            bytes[entry_at + 6] = 10;
+            let message = check_bytes(&bytes).unwrap_err().to_string();
+            assert!(message.contains("past its end"), "{case}: {message}");
+        }
+    }
+
+    #[test]
+    fn a_layer_may_name_a_backing_file_but_must_pass_every_other_check() {
+        for (offset, byte, is_accepted) in [
+            (BACKING_FILE_OFFSET_AT + 6, 1, true),
+            (INCOMPATIBLE_FEATURES_AT + 7, 4, false),
+            (1024 + 6, 10, false),
+        ] {
+            let mut bytes = small_image();
+            bytes[offset] = byte;
+            let mut file = tempfile::tempfile().unwrap();
+            file.write_all(&bytes).unwrap();
+            assert_eq!(check_layer(&file).is_ok(), is_accepted, "byte {offset}");
+        }
     }
 
     proptest! {

@@ -159,4 +159,34 @@ mod tests {
         clear(vm).unwrap();
         assert_eq!(list(vm), []);
     }
+
+    #[test]
+    fn a_link_or_an_oversized_file_is_not_read_as_state() {
+        let directory = tempfile::tempdir().unwrap();
+        let vm = directory.path();
+        let path = vm.join(UEFI_VARS);
+        fs::write(vm.join("other"), "not state").unwrap();
+        std::os::unix::fs::symlink("other", &path).unwrap();
+        assert_eq!(list(vm), []);
+        read_limited(&path).unwrap_err();
+        fs::remove_file(&path).unwrap();
+
+        let oversized = vec![0; MAX_BYTES + 1];
+        write(vm, UEFI_VARS, &oversized[1..]).unwrap();
+        write(vm, UEFI_VARS, &oversized).unwrap_err();
+        assert_eq!(read(vm).unwrap()[0].1.len(), MAX_BYTES);
+        fs::write(&path, oversized).unwrap();
+        assert!(read(vm).is_err());
+    }
+
+    #[test]
+    fn each_device_needs_its_own_state_file() {
+        let names = |uefi, secure_boot, tpm| {
+            let files = needed(Path::new("vm"), uefi, secure_boot, tpm);
+            Vec::from_iter(files.iter().map(|file| file.name))
+        };
+        assert!(names(false, false, false).is_empty());
+        assert_eq!(names(true, false, false), [UEFI_VARS]);
+        assert_eq!(names(true, true, true), [SECURE_BOOT_VARS, TPM_STATE]);
+    }
 }

@@ -133,4 +133,33 @@ mod tests {
         let whole = header("/images/a");
         assert!((0..whole.len()).all(|length| parse(&whole[..length]).is_none()));
     }
+
+    #[test]
+    fn a_foreign_header_is_not_guessed_at() {
+        assert!(parse(&header("/images/a")).is_some());
+        for (case, offset, byte) in [
+            ("another magic number", 0, b'X'),
+            ("a later version", 7, 4),
+            ("an external data file", 79, 4),
+            ("an unknown format of the image", 112, b'x'),
+        ] {
+            let mut bytes = header("/images/a");
+            bytes[offset] = byte;
+            assert!(parse(&bytes).is_none(), "{case}");
+        }
+    }
+
+    #[test]
+    fn a_chain_with_a_gap_or_a_cycle_is_unreadable() {
+        let dir = tempfile::tempdir().unwrap();
+        let top = dir.path().join("disk.qcow2");
+        let layer = dir.path().join("layer-0a.qcow2");
+        let read = || crate::kvm::layers::Chain::read(&top);
+        std::fs::write(&top, header("layer-0a.qcow2")).unwrap();
+        assert!(matches!(read(), Err(HypervisorError::Io { .. })));
+        std::fs::write(&layer, header("layer-0a.qcow2")).unwrap();
+        assert!(matches!(read(), Err(HypervisorError::BadImage { .. })));
+        std::fs::write(&layer, header("/images/a")).unwrap();
+        assert_eq!(read().unwrap().files(), 3);
+    }
 }
