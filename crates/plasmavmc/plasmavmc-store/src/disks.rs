@@ -279,5 +279,14 @@ mod tests {
             [Disk::Volume(volume)]
         );
         assert_eq!(missing("gone".to_owned(), None), [Disk::OwnFile]);
+
+        let invalid = MissingDisks {
+            own_files: false,
+            volume_ids: vec![volume.to_string(), "no id".to_owned()],
+        };
+        assert_eq!(
+            missing("gone".to_owned(), Some(invalid)),
+            [Disk::Volume(volume), Disk::OwnFile]
+        );
     }
 }

@@ -341,3 +341,101 @@ impl Store {
         .await
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const MIB: u64 = 1 << 20;
+
+    /// A detached local volume of node `own`, in epoch 5.
+    fn volume() -> Volume {
+        Volume {
+            epoch: 5,
+            made: true,
+            ..Volume::new(StorageClass::Local, "own", 2 * MIB).freed()
+        }
+    }
+
+    fn file(epoch: u64) -> HeldVolume {
+        HeldVolume {
+            class: "local".to_owned(),
+            size_bytes: 2 * MIB,
+            epoch,
+            opened_by: "own".to_owned(),
+            ..HeldVolume::default()
+        }
+    }
+
+    fn after(volume: &Volume, node: &str, held: &HeldVolume) -> Volume {
+        volume_after(volume, &node.parse().unwrap(), held).unwrap_or_else(|| volume.clone())
+    }
+
+    #[test]
+    fn a_copy_elsewhere_becomes_the_volume_only_if_it_is_newer_than_every_known_copy() {
+        for (copy_epoch, epoch, node) in [
+            (None, 5, "own"),
+            (None, 6, "other"),
+            (Some(6), 6, "own"),
+            (Some(6), 7, "other"),
+        ] {
+            let before = Volume {
+                copy_epoch,
+                ..volume()
+            };
+            let found = after(&before, "other", &file(epoch));
+            assert_eq!(found.node.as_deref(), Some(node), "{copy_epoch:?}, {epoch}");
+        }
+    }
+
+    #[test]
+    fn a_deletion_is_withdrawn_only_for_data_that_was_used_since() {
+        let purged = Volume {
+            deleting: true,
+            ..volume()
+        };
+        let trashed = Volume {
+            trash_item: Some("item".to_owned()),
+            ..purged.clone()
+        };
+        let unfinished_copy = Volume {
+            made: false,
+            copy_epoch: Some(5),
+            ..purged.clone()
+        };
+        for (before, epoch, is_deleting) in [
+            (&purged, 6, true),
+            (&trashed, 5, true),
+            (&trashed, 6, false),
+            (&unfinished_copy, 5, true),
+            (&unfinished_copy, 6, false),
+        ] {
+            let found = after(before, "own", &file(epoch));
+            assert_eq!(found.deleting, is_deleting, "{before:?}, {epoch}");
+        }
+    }
+
+    #[test]
+    fn a_holder_gets_a_later_epoch_than_another_node_that_has_opened_the_file() {
+        let before = volume().keep("own");
+        let mut held = file(before.epoch);
+        assert_eq!(after(&before, "own", &held).epoch, before.epoch);
+        held.opened_by = "other".to_owned();
+        assert_eq!(after(&before, "own", &held).epoch, before.epoch + 1);
+    }
+
+    #[test]
+    fn neither_the_epoch_nor_the_size_of_a_volume_falls() {
+        let mut older = file(4);
+        older.size_bytes = 3 * MIB;
+        let found = after(&volume(), "own", &older);
+        assert_eq!(found.epoch, 5);
+        assert_eq!(found.size_bytes, 3 * MIB);
+
+        let mut smaller = file(6);
+        smaller.size_bytes = MIB;
+        let found = after(&volume(), "own", &smaller);
+        assert_eq!(found.epoch, 6);
+        assert_eq!(found.size_bytes, 2 * MIB);
+    }
+}

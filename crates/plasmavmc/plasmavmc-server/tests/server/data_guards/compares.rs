@@ -6,7 +6,7 @@ use plasmavmc_core::StorageClass;
 use plasmavmc_store::disks::rewriting;
 use plasmavmc_store::failover::Move;
 use plasmavmc_store::migration::Departure;
-use plasmavmc_store::records::{ImageRecord, MigrationRecord};
+use plasmavmc_store::records::{ImageRecord, MigrationRecord, SecurityGroupRecord};
 use plasmavmc_store::recovery::orphan::{creating, forgetting};
 use plasmavmc_store::requests::WriteSet;
 use plasmavmc_store::trash::State;
@@ -401,4 +401,40 @@ async fn no_change_to_an_image_overwrites_a_concurrent_one() {
             unpublish,
         )
         .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_security_group_is_not_deleted_while_a_vm_joins_it() {
+    let records = Records::start().await;
+    let store = &records.store;
+    let web = name("web");
+    let key = keys::security_group(PROJECT, &web);
+    let group: SecurityGroupRecord =
+        record(json!({"name": web, "rules": [], "created_at_ms": 0}), &json!({}));
+
+    let read = async || {
+        records.put(&key, &group).await;
+        store.security_group(PROJECT, &web).await.unwrap().unwrap()
+    };
+    let delete = async |stored| {
+        store
+            .delete_security_group(PROJECT, &stored, 0, WriteSet::default())
+            .await
+            .unwrap()
+    };
+    let races = [Race::Write(key.clone()), Race::Write(keys::quota(PROJECT))];
+    records.check_races("deleting", &races, read, delete).await;
+
+    let member = super::vm(&json!({"security_groups": [web]}));
+    let read = async || {
+        records.put(&key, &group).await;
+        records.vm().await
+    };
+    let join = async |vm| store.regroup_vm(&vm, &member, WriteSet::default()).await.unwrap();
+    let races = [Race::Delete(key.clone()), vm_changes()];
+    records.check_races("joining", &races, read, join).await;
+    assert!(
+        records.has_key(&keys::quota(PROJECT)).await,
+        "a deletion notices the new member by this write"
+    );
 }

@@ -21,7 +21,7 @@ use super::compares::migration;
 use super::{IMAGE, Records, VM, VOLUME, attached_volume, healthy, lost, record, vm, volume};
 
 /// The `disks` of a VM whose last replication, in generation 5, copied `disks` to the healthy node.
-fn replicated(disks: &Value) -> Value {
+pub(super) fn replicated(disks: &Value) -> Value {
     let mut replication = json!(Replication::new(healthy(), 60));
     replication["last"] = json!({
         "taken_at_ms": 1, "generation": 5, "request": 0, "disks": disks, "state_files": [], "sent_bytes": 0, "duration_ms": 0,
@@ -36,12 +36,12 @@ fn with_local_volume(changes: &Value, attached_in_generation: u64) -> VmRecord {
     vm
 }
 
-fn with_snapshot(state: &str) -> Value {
+pub(super) fn with_snapshot(state: &str) -> Value {
     let entry = json!({"id": Uuid::nil(), "name": "s", "state": state, "consistent": true, "volumes": [VOLUME], "size_bytes": 0});
     json!({"snapshots": {"entries": [entry], "clones": []}})
 }
 
-fn observed(changes: &Value) -> ObservedRecord {
+pub(super) fn observed(changes: &Value) -> ObservedRecord {
     let base = json!({
         "version": 1, "epoch": 3, "generation": 5, "phase": "stopped", "reason": "", "reporter": "agent", "seq": 1, "pid": 0,
         "started_at_ms": 0, "accelerator": "tcg", "accepted_at_ms": 0,
@@ -64,6 +64,13 @@ fn ha_restarts_no_vm_whose_data_would_stay_behind() {
             true,
         ),
         ("a snapshot", vm(&with_snapshot("ready")), true, true),
+        (
+            "an unfinished snapshot",
+            vm(&with_snapshot("creating")),
+            true,
+            true,
+        ),
+        ("a deleted snapshot", vm(&with_snapshot("deleting")), false, true),
         ("no image", vm(&json!({"image": null})), true, true),
         (
             "a replica without the root disk",
@@ -92,6 +99,38 @@ fn ha_restarts_no_vm_whose_data_would_stay_behind() {
     ] {
         assert_eq!(vm.waits_for_node(false).is_some(), waits, "{case}");
         assert_eq!(vm.waits_for_node(true).is_some(), waits_after_shutdown, "{case}");
+    }
+}
+
+#[test]
+fn a_vm_boots_only_from_a_replica_of_its_present_boot_disk() {
+    let volume = VOLUME.to_string();
+    for (disks, attached_in_generation, is_bootable) in [
+        (json!({&volume: ""}), 5, true),
+        (json!({&volume: ""}), 6, false),
+        (json!({}), 5, false),
+        // The root disk has moved into the volume since.
+        (json!({"root": "", &volume: ""}), 5, false),
+    ] {
+        let mut vm = with_local_volume(&replicated(&disks), attached_in_generation);
+        vm.volumes[0].boot = true;
+        assert_eq!(
+            vm.bootable_replica().is_some(),
+            is_bootable,
+            "{disks}, {attached_in_generation}"
+        );
+    }
+}
+
+#[test]
+fn a_vm_on_shared_storage_waits_for_its_tpm_state_after_a_planned_shutdown() {
+    for has_tpm in [false, true] {
+        let mut vm = vm(&json!({"settings": {"tpm": has_tpm}}));
+        vm.volumes
+            .push(attached_volume(StorageClass::Shared).of_vm(1, false));
+        vm.volumes[0].boot = true;
+        assert_eq!(vm.waits_for_node(false), None);
+        assert_eq!(vm.waits_for_node(true).is_some(), has_tpm);
     }
 }
 
@@ -141,7 +180,7 @@ impl Records {
         }
     }
 
-    async fn tasks(&self, node: &Name) -> Vec<TaskRecord> {
+    pub(super) async fn tasks(&self, node: &Name) -> Vec<TaskRecord> {
         let tasks = self
             .store
             .list_all::<TaskRecord>(&tasks_of(node.as_str()))

@@ -1,8 +1,13 @@
-//! The checks that keep the store from losing a disk, one at a time. No server runs: the tests write records and call the store.
+//! The checks that keep the store from losing a disk, one at a time. The tests write records and call the store.
+//! Only those in `requests` run a server.
 
 mod compares;
 mod copies;
+mod holdings;
+mod requests;
+mod sweep;
 mod trash;
+mod trash_reports;
 
 use hearth_service::fail_points::FailPoints;
 use hearth_types::{ImageId, Name, ProjectId, VmId, VolumeId};
@@ -10,6 +15,7 @@ use plasmavmc_client::guard;
 use plasmavmc_core::{StorageClass, Volume};
 use plasmavmc_store::node::{NodeSnapshot, no_claims};
 use plasmavmc_store::records::{Record, VmRecord, VolumeRecord};
+use plasmavmc_store::recovery::orphan::{OrphanVm, OrphanVolume, vm_key, volume_key};
 use plasmavmc_store::requests::WriteSet;
 use plasmavmc_store::trash::TrashRecord;
 use plasmavmc_store::{Store, Stored, encode, keys, power};
@@ -20,6 +26,7 @@ use uuid::Uuid;
 use crate::harness::{Cluster, name};
 
 const PROJECT: ProjectId = ProjectId::from_uuid(Uuid::from_u128(1));
+const OTHER_PROJECT: ProjectId = ProjectId::from_uuid(Uuid::from_u128(9));
 const VM: VmId = VmId::from_uuid(Uuid::from_u128(2));
 const VOLUME: VolumeId = VolumeId::from_uuid(Uuid::from_u128(3));
 const IMAGE: ImageId = ImageId::from_uuid(Uuid::from_u128(4));
@@ -89,17 +96,14 @@ fn trash_item(changes: &Value) -> TrashRecord {
 
 struct Records {
     store: Store,
-    _cluster: Cluster,
+    cluster: Cluster,
 }
 
 impl Records {
     async fn start() -> Self {
         let cluster = Cluster::start().await;
         let store = Store::new(cluster.store.clone(), FailPoints::here(), cluster.tasks.clone());
-        Self {
-            store,
-            _cluster: cluster,
-        }
+        Self { store, cluster }
     }
 
     /// Leaves only the two nodes and the leader's key.
@@ -164,6 +168,45 @@ impl Records {
         vm.volumes.push(volume.of_vm(1, false));
         self.put_vm(&vm).await;
         self.put_volume(&volume).await;
+    }
+
+    async fn put_orphan_vm(&self, vm: VmRecord) {
+        let orphan = OrphanVm {
+            version: 1,
+            vm,
+            conflict: false,
+        };
+        self.put(&vm_key(VM), &orphan).await;
+    }
+
+    /// Stores the volume as an orphan that the lost node has reported.
+    async fn put_orphan_volume(&self, class: StorageClass) {
+        let orphan = OrphanVolume {
+            version: 1,
+            id: VOLUME,
+            class,
+            pool: None,
+            node: lost(),
+            size_bytes: MIB,
+            epoch: 1,
+        };
+        self.put(&volume_key(VOLUME), &orphan).await;
+    }
+
+    async fn put_text(&self, key: &str, text: &str) {
+        self.store.client().put(key, text).await.unwrap();
+    }
+
+    async fn has_key(&self, key: &str) -> bool {
+        self.store.client().get(key).await.unwrap().is_some()
+    }
+
+    /// Makes the records look like those of a restored backup. No node has reported since.
+    async fn restore_cluster(&self) {
+        let mut info = json!(self.store.cluster(None).await.unwrap());
+        info["chainfire"] = json!(1);
+        self.put_text("/plasmavmc/v1/cluster/info", &info.to_string())
+            .await;
     }
 
     async fn vm(&self) -> Stored<VmRecord> {

@@ -12,15 +12,15 @@ use uuid::Uuid;
 
 use super::{LEADER, PROJECT, Records, VM, healthy, leader, lost, trash_item, vm};
 
-const RETENTION_MS: i64 = 3_600_000;
+pub(super) const RETENTION_MS: i64 = 3_600_000;
 
 /// An item id that was made at this time.
-fn id_at(time_ms: i64) -> Uuid {
+pub(super) fn id_at(time_ms: i64) -> Uuid {
     uuid::Builder::from_unix_timestamp_millis(time_ms.unsigned_abs(), &[0; 10]).into_uuid()
 }
 
 impl Records {
-    async fn is_purged(&self, node: &Name, class: StorageClass, entries: &[String]) -> bool {
+    pub(super) async fn is_purged(&self, node: &Name, class: StorageClass, entries: &[String]) -> bool {
         let entries = entries.iter().map(|name| TrashEntry {
             name: name.clone(),
             used_bytes: 0,
@@ -37,7 +37,7 @@ impl Records {
             .is_empty()
     }
 
-    async fn trash_states(&self) -> Vec<State> {
+    pub(super) async fn trash_states(&self) -> Vec<State> {
         self.store
             .trash(None)
             .await

@@ -1,0 +1,204 @@
+//! What follows from a node's report of what it holds, and from the lack of one.
+
+use hearth_types::Name;
+use plasmavmc_client::agent::{Assignment, HeldVolume, Holdings, HoldingsReply, MigrateIn};
+use plasmavmc_core::StorageClass;
+use plasmavmc_store::keys;
+use plasmavmc_store::recovery::orphan::{vm_key, volume_key};
+use serde_json::json;
+
+use super::copies::{observed, with_snapshot};
+use super::{MIB, Records, VM, VOLUME, healthy, lost, vm};
+
+fn holding_vm(epoch: u64) -> Holdings {
+    let vm = Assignment {
+        vm_id: VM.to_string(),
+        epoch,
+        ..Assignment::default()
+    };
+    Holdings {
+        vms: vec![vm],
+        ..Holdings::default()
+    }
+}
+
+impl Records {
+    async fn report_holdings(&self, node: &Name, held: &Holdings) -> HoldingsReply {
+        self.store.take_holdings(node, held).await.unwrap()
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_orphan_is_recorded_and_forgotten_only_on_the_word_of_its_node() {
+    let records = Records::start().await;
+    records.reset().await;
+    let nothing = Holdings::default();
+    let mut both = holding_vm(3);
+    both.volumes.push(HeldVolume {
+        volume_id: VOLUME.to_string(),
+        class: "local".to_owned(),
+        size_bytes: MIB,
+        ..HeldVolume::default()
+    });
+
+    // The node may have deleted them since it made the list.
+    let reply = records.report_holdings(&lost(), &both).await;
+    assert_eq!(reply.unconfirmed, [VM.to_string(), VOLUME.to_string()]);
+    assert!(!records.has_key(&volume_key(VOLUME)).await);
+    both.confirmed.push(VOLUME.to_string());
+    records.report_holdings(&lost(), &both).await;
+    assert!(records.has_key(&volume_key(VOLUME)).await);
+    both.confirmed.clear();
+
+    records.put_orphan_vm(vm(&json!({}))).await;
+    for (node, held, is_kept) in [
+        (healthy(), &nothing, true),
+        (lost(), &both, true),
+        (lost(), &nothing, false),
+    ] {
+        records.report_holdings(&node, held).await;
+        assert_eq!(records.has_key(&vm_key(VM)).await, is_kept, "{node}, {held:?}");
+        assert_eq!(
+            records.has_key(&volume_key(VOLUME)).await,
+            is_kept,
+            "{node}, {held:?}"
+        );
+    }
+    records.put_orphan_volume(StorageClass::Shared).await;
+    records.report_holdings(&lost(), &nothing).await;
+    assert!(
+        records.has_key(&volume_key(VOLUME)).await,
+        "it may only be unmounted"
+    );
+
+    assert_eq!(records.store.free_network_number().await.unwrap(), Some(1));
+    let network = json!({"name": "lan", "number": 1, "subnet": "10.77.0.0/24"});
+    records.put_orphan_vm(vm(&json!({"network": network}))).await;
+    assert_eq!(records.store.free_network_number().await.unwrap(), Some(2));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn only_a_replaced_copy_of_a_vm_leaves_its_node_and_it_goes_to_the_trash() {
+    let records = Records::start().await;
+    let mut deleted = holding_vm(2);
+    deleted.vms[0].delete = true;
+    let mut arriving = holding_vm(4);
+    arriving.vms[0].migrate_in = Some(MigrateIn::default());
+    for (case, node, mut held, is_restored, is_trashed) in [
+        ("an earlier epoch", healthy(), holding_vm(2), false, true),
+        ("the same epoch", healthy(), holding_vm(3), false, false),
+        ("an epoch that was reused", healthy(), holding_vm(3), true, true),
+        ("its own node", lost(), holding_vm(2), false, false),
+        ("being deleted", healthy(), deleted, false, false),
+        ("being received", healthy(), arriving, false, false),
+    ] {
+        records.reset().await;
+        if is_restored {
+            records.restore_cluster().await;
+        }
+        let before = vm(&json!({}));
+        records.put_vm(&before).await;
+        // A later generation alone does not make a copy the newer one.
+        held.vms[0].generation = before.generation + 1;
+        records.report_holdings(&node, &held).await;
+        assert_eq!(records.vm().await.value, before, "{case}");
+        let evicted = records.store.evicted(&node, VM).await.unwrap();
+        assert_eq!(evicted.is_some(), is_trashed, "{case}");
+        if let Some(evicted) = evicted {
+            assert!(evicted.trash_item.is_some(), "{case}");
+            assert!(!evicted.migrated, "{case}");
+        }
+    }
+}
+
+/// A node creates a root disk anew unless the record says that it exists.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_root_disk_of_an_older_vm_is_recorded_if_it_has_ever_existed() {
+    let records = Records::start().await;
+    let plain = json!({});
+    let has_run = json!({"pinned_machine_type": "q35"});
+    let has_run_without_ha = json!({"pinned_machine_type": "q35", "ha": false});
+    let failed_over = json!({"pinned_machine_type": "q35", "disks": {"files": []}});
+    let new = json!({"generation": 1});
+    let on_hold = json!({"hold": {"id": VM, "reason": "being restored"}});
+    let without_image = json!({"image": null});
+    let layered = json!({"wishes": {"features": ["snapshots"]}});
+    let snapshotted = with_snapshot("ready");
+    let stopped = Some(json!({"phase": "stopped"}));
+    let starting = Some(json!({"phase": "starting"}));
+    let running = Some(json!({"phase": "running"}));
+    let with_root = Some(json!({"disks": {"files": ["root"], "missing": []}}));
+    let without_root = Some(json!({"disks": {"files": [], "missing": []}}));
+    for (changes, report, is_journaled, has_root) in [
+        (&plain, &None, true, false),
+        (&has_run, &None, true, true),
+        (&failed_over, &None, true, false),
+        (&plain, &with_root, true, true),
+        (&has_run, &without_root, true, false),
+        (&has_run, &running, true, true),
+        (&has_run, &starting, true, false),
+        (&has_run, &starting, false, true),
+        (&has_run_without_ha, &starting, true, true),
+        (&plain, &stopped, true, false),
+        (&plain, &stopped, false, true),
+        (&plain, &starting, false, false),
+        (&new, &stopped, false, false),
+        (&on_hold, &stopped, false, false),
+        (&without_image, &stopped, true, true),
+        (&layered, &stopped, true, true),
+        (&snapshotted, &stopped, true, true),
+    ] {
+        records.reset().await;
+        records.put_vm(&vm(changes)).await;
+        if let Some(report) = report {
+            records.put(&keys::observed(VM), &observed(report)).await;
+        }
+        let held = if is_journaled {
+            holding_vm(3)
+        } else {
+            Holdings::default()
+        };
+        records.report_holdings(&lost(), &held).await;
+        let files = records.vm().await.value.disks.files.unwrap_or_default();
+        assert_eq!(
+            files.contains("root"),
+            has_root,
+            "{changes}, {report:?}, journaled: {is_journaled}"
+        );
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_marks_of_a_restore_and_of_a_shutdown_stay_until_the_node_is_back() {
+    let records = Records::start().await;
+    let store = &records.store;
+    records.reset().await;
+    store.check_all_reported().await.unwrap();
+    records.restore_cluster().await;
+    store.cluster(Some(&healthy())).await.unwrap();
+    assert_eq!(store.awaited_nodes().await.unwrap(), [lost()]);
+    assert!(store.check_all_reported().await.is_err());
+    store.cluster(Some(&lost())).await.unwrap();
+    store.check_all_reported().await.unwrap();
+
+    for is_whole_node in [false, true] {
+        store
+            .announce_shutdown(&lost(), "first", is_whole_node, 0)
+            .await
+            .unwrap();
+        assert_eq!(store.is_shut_down(&healthy()).await.unwrap(), is_whole_node);
+    }
+    for (node, agent, now_ms, is_marked) in [
+        (healthy(), "any", 30_000, true),
+        (healthy(), "any", 30_001, false),
+        (lost(), "first", 60_000, true),
+        (lost(), "second", 60_000, false),
+    ] {
+        store.node_is_up(&node, agent, now_ms).await.unwrap();
+        assert_eq!(
+            store.is_shut_down(&node).await.unwrap(),
+            is_marked,
+            "{node}, {agent}, {now_ms}"
+        );
+    }
+}

@@ -1,0 +1,268 @@
+//! What the background tasks must leave alone.
+
+use chainfire_client::Op;
+use hearth_types::Name;
+use plasmavmc_client::agent::StorageReport;
+use plasmavmc_client::{guard, names};
+use plasmavmc_core::storage::{Location, Move};
+use plasmavmc_core::{StorageClass, default_rules};
+use plasmavmc_networks::security_deferred::delete_unused;
+use plasmavmc_store::deferred::{Deferred, SECURITY_GROUPS};
+use plasmavmc_store::records::SecurityGroupRecord;
+use plasmavmc_store::security::address_claim;
+use plasmavmc_store::storage::replication::Replication;
+use plasmavmc_store::{keys, power};
+use serde_json::json;
+
+use super::compares::migration;
+use super::copies::observed;
+use super::{IMAGE, LEADER, PROJECT, Records, VM, VOLUME, healthy, leader, lost, vm, volume};
+use crate::harness::name;
+
+const STUCK_MS: i64 = 60_000;
+const NEWER_RECORD: &str = r#"{"version": 99}"#;
+
+impl Records {
+    async fn sweep(&self) {
+        self.store.sweep(&leader(), 0, STUCK_MS).await.unwrap();
+    }
+
+    /// Such a claim keeps the node from being removed.
+    async fn has_volume_claim(&self, node: &Name) -> bool {
+        self.store.reconcile_volume_claims(node).await.unwrap();
+        self.node(node).await.alloc.value.alloc.volumes().count() > 0
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_sweep_frees_only_what_certainly_has_no_owner() {
+    let records = Records::start().await;
+    let store = &records.store;
+    let web = vm(&json!({}));
+    let vm_key = keys::vm(PROJECT, VM);
+    let address_key = keys::address(None, web.placed.address);
+    for case in [
+        "no VM",
+        "a VM",
+        "an orphan",
+        "an unreadable VM",
+        "a former leader",
+    ] {
+        records.reset().await;
+        records.put(&address_key, &address_claim(&web)).await;
+        let claim = store
+            .claiming(&lost(), |alloc| alloc.restore(VM, web.resources))
+            .await
+            .unwrap();
+        assert!(records.commit(claim).await);
+        match case {
+            "a VM" => records.put_vm(&web).await,
+            "an orphan" => records.put_orphan_vm(web.clone()).await,
+            "an unreadable VM" => records.put_text(&vm_key, NEWER_RECORD).await,
+            "a former leader" => records.write(vec![Op::delete(LEADER)]).await,
+            _ => {}
+        }
+        let outcome = store.sweep(&leader(), 0, STUCK_MS).await;
+        assert_eq!(outcome.is_err(), case == "an unreadable VM", "{case}");
+        let is_kept = case != "no VM";
+        assert_eq!(records.has_key(&address_key).await, is_kept, "{case}");
+        let claims = records.node(&lost()).await.alloc.value.alloc;
+        assert_eq!(claims.of(VM).is_some(), is_kept, "{case}");
+    }
+
+    records.reset().await;
+    let foreign_name = format!("{}default/web", names::PREFIX);
+    records.put_text(&foreign_name, "unreadable").await;
+    records.sweep().await;
+    assert!(records.has_key(&foreign_name).await);
+
+    records.reset().await;
+    records.put_vm(&vm(&json!({"desired": "deleted"}))).await;
+    for (epoch, is_kept) in [(2, true), (3, false)] {
+        let gone = observed(&json!({"phase": "gone", "epoch": epoch}));
+        records.put(&keys::observed(VM), &gone).await;
+        records.sweep().await;
+        assert_eq!(records.has_key(&vm_key).await, is_kept, "gone in epoch {epoch}");
+    }
+
+    records.reset().await;
+    records.put_text(&keys::session(&lost()), "{}").await;
+    records.put_vm(&vm(&json!({"migration": migration()}))).await;
+    for (node, has_vm) in [(healthy(), true), (name("former"), false)] {
+        let key = keys::assign(&node, VM);
+        records.put(&key, &power::assignment_of(&web)).await;
+        assert_eq!(
+            store.assignments(&node).await.unwrap().vms.len(),
+            usize::from(has_vm),
+            "{node}"
+        );
+        assert_eq!(
+            store.assigned_vm(PROJECT, VM, &node).await.unwrap().is_some(),
+            has_vm,
+            "{node}"
+        );
+        assert!(store.vms_on(&node).await.unwrap().is_empty(), "{node}");
+        records.sweep().await;
+        assert_eq!(records.has_key(&key).await, has_vm, "{node}");
+    }
+
+    records.reset().await;
+    let replica = Replication::new(lost(), 60);
+    let obsolete = Replication::new(lost(), 60);
+    records
+        .write(vec![replica.keep(&web).unwrap(), obsolete.delete().unwrap()])
+        .await;
+    let unfinished = StorageReport {
+        id: obsolete.id.clone(),
+        ..StorageReport::default()
+    };
+    store.storage_reported(&lost(), &unfinished).await.unwrap();
+    records.sweep().await;
+    assert_eq!(records.tasks(&lost()).await.len(), 2);
+    records.write(vec![Op::delete(keys::node_info(&lost()))]).await;
+    records.sweep().await;
+    let tasks = records.tasks(&lost()).await;
+    assert_eq!(tasks.len(), 1);
+    assert_eq!(
+        tasks[0].id, replica.id,
+        "a removed node may join again with its replica"
+    );
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn every_copy_that_may_be_needed_has_a_claim_on_its_node() {
+    let records = Records::start().await;
+    records.reset().await;
+    let mut local = volume(StorageClass::Local);
+    records.put_volume(&local).await;
+    assert!(records.has_volume_claim(&lost()).await);
+    assert!(!records.has_volume_claim(&healthy()).await);
+
+    let to = Location {
+        node: Some(healthy().to_string()),
+        ..local.volume.location()
+    };
+    let mut migrating = migration();
+    migrating.volumes.push(local.copy_at(to.clone(), 2));
+    local.volume.moving = Some(Box::new(Move {
+        id: "move".to_owned(),
+        to,
+        epoch: 2,
+        sender: lost().to_string(),
+    }));
+    records.put_volume(&local).await;
+    assert!(records.has_volume_claim(&healthy()).await, "the target of a move");
+    assert!(records.has_volume_claim(&lost()).await, "the source of a move");
+
+    records.reset().await;
+    records.put_vm(&vm(&json!({"migration": migrating}))).await;
+    assert!(
+        records.has_volume_claim(&healthy()).await,
+        "the target of a migration"
+    );
+
+    for (class, is_claimed) in [(StorageClass::Local, true), (StorageClass::Shared, false)] {
+        records.put_orphan_volume(class).await;
+        assert_eq!(
+            records.has_volume_claim(&lost()).await,
+            is_claimed,
+            "an orphan, {class:?}"
+        );
+    }
+
+    for (source, replica, is_claimed) in [
+        (name("also-healthy"), healthy(), true),
+        (name("also-lost"), lost(), true),
+        (healthy(), lost(), false),
+    ] {
+        records.reset().await;
+        records
+            .put_text(&keys::session(&name("also-healthy")), "{}")
+            .await;
+        let replication = Replication::new(replica.clone(), 60);
+        let mut replicated = vm(&json!({"disks": {"replication": replication}}));
+        replicated.placed.node = source.clone();
+        records.put_vm(&replicated).await;
+        assert_eq!(
+            records.has_volume_claim(&replica).await,
+            is_claimed,
+            "from {source} to {replica}"
+        );
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_unreadable_record_is_not_taken_for_an_absent_one() {
+    let records = Records::start().await;
+    let store = &records.store;
+    records.reset().await;
+    assert!(store.user_of_image(IMAGE).await.unwrap().is_none());
+    assert!(store.volume_of_image(IMAGE).await.unwrap().is_none());
+    assert!(store.owners().await.unwrap().is_empty());
+    for key in [
+        keys::vm(PROJECT, VM),
+        keys::volume(PROJECT, VOLUME),
+        keys::image(Some(PROJECT), IMAGE),
+        keys::networks(PROJECT),
+    ] {
+        records.reset().await;
+        records.put_text(&key, NEWER_RECORD).await;
+        assert!(store.owners().await.unwrap().contains(&PROJECT), "{key}");
+    }
+
+    records.put_text(&keys::vm(PROJECT, VM), NEWER_RECORD).await;
+    assert!(store.user_of_image(IMAGE).await.is_err());
+    assert!(store.vms_of(PROJECT).await.is_err());
+    records
+        .put_text(&keys::volume(PROJECT, VOLUME), NEWER_RECORD)
+        .await;
+    assert!(store.volume_of_image(IMAGE).await.is_err());
+    records.put_text(&keys::image(None, IMAGE), NEWER_RECORD).await;
+    assert!(store.images().await.is_err());
+
+    let key = guard::record_key(lost().as_str());
+    for (version, is_known) in [(99, false), (1, true)] {
+        let record = json!({"version": version, "node": lost(), "boot_id": "", "incarnation": ""});
+        records.put_text(&key, &record.to_string()).await;
+        assert_eq!(store.guards().await.unwrap()[&lost()].record.is_some(), is_known);
+        let revision = store.client().get(&key).await.unwrap().unwrap().mod_revision;
+        let is_fenced = store
+            .fence(&lost(), revision, 0, &leader())
+            .await
+            .unwrap_or(false);
+        assert_eq!(is_fenced, is_known, "version {version}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_deferred_deletion_spares_a_security_group_that_is_used_or_newer() {
+    let records = Records::start().await;
+    let web = name("web");
+    let key = keys::security_group(PROJECT, &web);
+    // Both groups have a rule that names `web`.
+    let group = |group_name: &str| SecurityGroupRecord {
+        version: 1,
+        name: name(group_name),
+        rules: default_rules(&web).into_iter().collect(),
+        created_at_ms: 5,
+    };
+    for case in ["unused", "created again", "has a VM", "named by a rule"] {
+        records.reset().await;
+        let marker = Deferred::new(Some(PROJECT), &web, 5);
+        records.write(vec![marker.write(SECURITY_GROUPS).unwrap()]).await;
+        let mut marked = group("web");
+        match case {
+            "created again" => marked.created_at_ms = 6,
+            "has a VM" => records.put_vm(&vm(&json!({"security_groups": [web]}))).await,
+            "named by a rule" => {
+                records
+                    .put(&keys::security_group(PROJECT, &name("db")), &group("db"))
+                    .await
+            }
+            _ => {}
+        }
+        records.put(&key, &marked).await;
+        delete_unused(&records.store, Some(PROJECT)).await.unwrap();
+        assert_eq!(records.has_key(&key).await, case != "unused", "{case}");
+    }
+}

@@ -1,0 +1,227 @@
+//! What a trash item survives, and what goes with it.
+
+use chainfire_client::Op;
+use hearth_types::Name;
+use plasmavmc_client::agent::{Purge, TrashEntry, TrashReport};
+use plasmavmc_core::{StorageClass, TrashSource};
+use plasmavmc_store::time::now_ms;
+use plasmavmc_store::trash::State;
+use plasmavmc_store::{keys, snapshot};
+use serde_json::json;
+use uuid::Uuid;
+
+use super::copies::with_snapshot;
+use super::trash::{RETENTION_MS, id_at};
+use super::{OTHER_PROJECT, PROJECT, Records, VM, VOLUME, healthy, leader, lost, trash_item, vm, volume};
+
+fn listing(entry: &str) -> TrashReport {
+    let entry = TrashEntry {
+        name: entry.to_owned(),
+        used_bytes: 0,
+    };
+    TrashReport {
+        entries: vec![entry],
+        ..TrashReport::default()
+    }
+}
+
+impl Records {
+    async fn report_trash(&self, node: &Name, report: &TrashReport) -> Vec<Purge> {
+        self.store
+            .sync_trash(node, StorageClass::Local, report, RETENTION_MS)
+            .await
+            .unwrap()
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_item_goes_only_when_its_own_node_has_purged_or_restored_it() {
+    let records = Records::start().await;
+    let store = &records.store;
+    records.reset().await;
+    let mut item = trash_item(&json!({"created_at_ms": now_ms()}));
+    let entry = item.entry(VM.as_uuid());
+    let empty = TrashReport::default();
+    let listed = listing(&entry);
+    let purged = TrashReport {
+        purged: vec![entry],
+        ..TrashReport::default()
+    };
+    let restoring = State::Restoring { at_ms: now_ms() };
+    for (state, node, report, stays) in [
+        (State::Kept, lost(), &empty, true),
+        (State::Kept, lost(), &purged, true),
+        (State::Purging, lost(), &empty, true),
+        (State::Purging, healthy(), &purged, true),
+        (State::Purging, lost(), &purged, false),
+        (restoring, lost(), &listed, true),
+        (restoring, healthy(), &empty, true),
+        (restoring, lost(), &empty, false),
+    ] {
+        item.state = state;
+        records.write(vec![item.put().unwrap()]).await;
+        records.report_trash(&node, report).await;
+        let expected = Vec::from_iter(stays.then_some(state));
+        assert_eq!(
+            records.trash_states().await,
+            expected,
+            "{state:?}, {node}, {report:?}"
+        );
+    }
+
+    // An entry that has vanished must not be restored as an empty disk.
+    item.state = State::Kept;
+    records.write(vec![item.put().unwrap()]).await;
+    for (report, is_missing) in [
+        (&empty, false),
+        (&listed, false),
+        (&empty, true),
+        (&listed, false),
+    ] {
+        records.report_trash(&lost(), report).await;
+        let stored = store.trash_item(PROJECT, item.id).await.unwrap().unwrap();
+        assert_eq!(stored.value.missing_entry().is_some(), is_missing, "{report:?}");
+    }
+    assert!(
+        trash_item(&json!({"reason": "superseded"}))
+            .missing_entry()
+            .is_some()
+    );
+
+    for (state, is_node_removed, stays) in [
+        (State::Purging, false, true),
+        (State::Kept, true, true),
+        (State::Purging, true, false),
+    ] {
+        records.reset().await;
+        item.state = state;
+        let mut writes = vec![item.put().unwrap()];
+        writes.extend(is_node_removed.then(|| Op::delete(keys::node_info(&lost()))));
+        records.write(writes).await;
+        store.expire_trash(RETENTION_MS, &leader()).await.unwrap();
+        let expected = Vec::from_iter(stays.then_some(state));
+        assert_eq!(
+            records.trash_states().await,
+            expected,
+            "{state:?}, removed: {is_node_removed}"
+        );
+    }
+
+    let foreign = trash_item(&json!({"project_id": OTHER_PROJECT, "id": Uuid::max()}));
+    item.state = State::Kept;
+    records
+        .write(vec![item.put().unwrap(), foreign.put().unwrap()])
+        .await;
+    store.purge_project(PROJECT).await.unwrap();
+    assert_eq!(records.trash_states().await, [State::Purging, State::Kept]);
+}
+
+/// What has become of a VM since it was put into the trash.
+#[derive(Clone, Copy, Debug, PartialEq)]
+enum Fate {
+    Ended,
+    Restored,
+    AdoptedByAnotherProject,
+    Orphaned,
+    FailedOver,
+    /// A node that may have it has not reported since a restore of the cluster.
+    Unknown,
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_purge_spares_the_snapshots_of_a_vm_that_may_still_exist() {
+    let records = Records::start().await;
+    let store = &records.store;
+    let vm = vm(&with_snapshot("ready"));
+    let snapshot_key = snapshot::key(&vm, Uuid::nil());
+    for fate in [
+        Fate::Ended,
+        Fate::Restored,
+        Fate::AdoptedByAnotherProject,
+        Fate::Orphaned,
+        Fate::FailedOver,
+        Fate::Unknown,
+    ] {
+        records.reset().await;
+        let mut item = trash_item(&json!({"vm": vm}));
+        match fate {
+            Fate::Ended => {}
+            Fate::Restored => records.put_vm(&vm).await,
+            Fate::AdoptedByAnotherProject => records.put(&keys::vm(OTHER_PROJECT, VM), &vm).await,
+            Fate::Orphaned => records.put_orphan_vm(vm.clone()).await,
+            Fate::FailedOver => item = trash_item(&json!({"vm": vm, "reason": "superseded"})),
+            Fate::Unknown => records.restore_cluster().await,
+        }
+        records.write(vec![item.put().unwrap()]).await;
+        records.put_text(&snapshot_key, "{}").await;
+
+        let stored = store.trash_item(PROJECT, item.id).await.unwrap().unwrap();
+        let purge = store.setting_trash_state(&stored, State::Purging).await.unwrap();
+        assert!(records.commit(purge).await, "{fate:?}");
+        assert_eq!(
+            records.has_key(&snapshot_key).await,
+            fate != Fate::Ended,
+            "{fate:?}"
+        );
+
+        let orders = records
+            .report_trash(&lost(), &listing(&item.entry(VM.as_uuid())))
+            .await;
+        assert_eq!(orders.is_empty(), fate == Fate::Unknown, "{fate:?}");
+        let destroys_snapshots = orders.iter().any(|order| !order.snapshot_ids.is_empty());
+        assert_eq!(destroys_snapshots, fate == Fate::Ended, "{fate:?}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_unrecorded_entry_of_a_known_volume_is_kept_for_its_project() {
+    let records = Records::start().await;
+    let store = &records.store;
+    let old = id_at(now_ms() - RETENTION_MS - 1000);
+    let entry = format!("{old}.{}.replaced", VOLUME.as_uuid());
+    let report = listing(&entry);
+    let known = volume(StorageClass::Local);
+    let mut deleting = known.clone();
+    deleting.volume.trash_item = Some(old.to_string());
+    let mut restoring = known.clone();
+    restoring.volume.restore = Some(Box::new(TrashSource {
+        entry,
+        replaced_item: String::new(),
+    }));
+
+    records.reset().await;
+    assert_eq!(
+        records.report_trash(&lost(), &report).await.len(),
+        1,
+        "it has no owner"
+    );
+    for (owner, items) in [(&known, 1), (&deleting, 0), (&restoring, 0)] {
+        records.reset().await;
+        records.put_volume(owner).await;
+        assert!(
+            records.report_trash(&lost(), &report).await.is_empty(),
+            "{owner:?}"
+        );
+        assert_eq!(
+            store.trash(Some(PROJECT)).await.unwrap().len(),
+            items,
+            "{owner:?}"
+        );
+    }
+
+    for (project, volumes) in [(PROJECT, 1), (OTHER_PROJECT, 0)] {
+        records.reset().await;
+        records.put_volume(&known).await;
+        let item = trash_item(&json!({"id": old, "project_id": project, "created_at_ms": now_ms()}));
+        records.write(vec![item.put().unwrap()]).await;
+        records.report_trash(&lost(), &report).await;
+        let stored = store.trash_item(project, old).await.unwrap().unwrap();
+        assert_eq!(stored.value.volumes.len(), volumes, "{project}");
+    }
+
+    let item = trash_item(&json!({"id": old, "volumes": [known]}));
+    for (present, has_arrived) in [(&known, true), (&deleting, false)] {
+        records.put_volume(present).await;
+        assert_eq!(store.is_in_trash(&item).await.unwrap(), has_arrived);
+    }
+}
