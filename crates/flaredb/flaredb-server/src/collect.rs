@@ -218,24 +218,7 @@ impl Collector {
         running: &BTreeSet<u64>,
     ) -> Result<Option<OldLocks>, StorageError> {
         let (tables, region, running) = (self.store.tables.clone(), region.clone(), running.clone());
-        let look = move || {
-            let picture = tables.engine.snapshot()?;
-            let same = tables.region_in(&picture, region.id)?;
-            if same.is_none_or(|now| now.epoch.version != region.epoch.version) {
-                return Ok(None);
-            }
-            let mut found = OldLocks::default();
-            Mvcc::new(&tables, &picture).locks(&region.start, &region.end, |key, lock| {
-                if lock.start_ts <= safe_point {
-                    found.oldest = Some(found.oldest.unwrap_or(u64::MAX).min(lock.start_ts));
-                    if found.locks.len() < MAX_LOCKS && !running.contains(&lock.start_ts) {
-                        found.locks.push((key, lock.primary, lock.start_ts));
-                    }
-                }
-                true
-            })?;
-            Ok(Some(found))
-        };
+        let look = move || old_locks_in(&tables, &region, safe_point, &running);
         let found = tokio::task::spawn_blocking(look).await;
         found.map_err(|_| StorageError::Damaged("look for old locks"))?
     }
@@ -363,6 +346,31 @@ impl Collector {
     }
 }
 
+/// `None`: the region is gone, or its borders have changed.
+fn old_locks_in(
+    tables: &Tables,
+    region: &Region,
+    safe_point: u64,
+    running: &BTreeSet<u64>,
+) -> Result<Option<OldLocks>, StorageError> {
+    let picture = tables.engine.snapshot()?;
+    let same = tables.region_in(&picture, region.id)?;
+    if same.is_none_or(|now| now.epoch.version != region.epoch.version) {
+        return Ok(None);
+    }
+    let mut found = OldLocks::default();
+    Mvcc::new(tables, &picture).locks(&region.start, &region.end, |key, lock| {
+        if lock.start_ts <= safe_point {
+            found.oldest = Some(found.oldest.unwrap_or(u64::MAX).min(lock.start_ts));
+            if found.locks.len() < MAX_LOCKS && !running.contains(&lock.start_ts) {
+                found.locks.push((key, lock.primary, lock.start_ts));
+            }
+        }
+        true
+    })?;
+    Ok(Some(found))
+}
+
 /// Looks for what can go, from a key on.
 async fn survey(store: &Store, region: &Region, from: Bytes, point: u64) -> Result<Found, StorageError> {
     let (tables, region) = (store.tables.clone(), region.clone());
@@ -476,7 +484,7 @@ fn batches(found: Vec<(Bytes, usize)>) -> Vec<Vec<Bytes>> {
 
 #[cfg(test)]
 mod tests {
-    use flaredb_core::txn::{Change, WriteKind};
+    use flaredb_core::txn::{Change, Lock, WriteKind};
     use kv_engine::{Batch, Engine, MemoryDisk};
 
     use super::*;
@@ -533,5 +541,37 @@ mod tests {
         assert!(!progress.wants_look(199, 1) && progress.wants_look(200, 1));
         progress.due = 101;
         assert!(!progress.wants_look(149, 0) && progress.wants_look(150, 0));
+    }
+
+    #[test]
+    fn every_lock_up_to_the_safe_point_holds_collection_back() {
+        let region = Region {
+            id: 1,
+            ..Region::default()
+        };
+        let tables = Tables::open(Engine::memory(&MemoryDisk::new())).unwrap();
+        tables.bootstrap(std::slice::from_ref(&region)).unwrap();
+        let changes = [("a", 5), ("b", 10), ("c", 11)].map(|(key, start_ts)| {
+            let lock = Lock {
+                start_ts,
+                ..Lock::default()
+            };
+            Change::PutLock(key.into(), lock)
+        });
+        let mut batch = Batch::new();
+        mvcc::stage(&tables, &mut batch, changes.to_vec());
+        tables.engine.write(batch).unwrap();
+
+        let running = BTreeSet::from([5]);
+        let found = old_locks_in(&tables, &region, 10, &running).unwrap().unwrap();
+        assert_eq!(found.oldest, Some(5), "a running transaction counts");
+        assert_eq!(found.locks, [(Bytes::from("b"), Bytes::new(), 10)]);
+
+        let mut other_borders = region.clone();
+        other_borders.epoch.version += 1;
+        let absent = Region { id: 2, ..region };
+        for unknown in [other_borders, absent] {
+            assert!(old_locks_in(&tables, &unknown, 10, &running).unwrap().is_none());
+        }
     }
 }

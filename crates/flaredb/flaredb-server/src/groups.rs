@@ -43,6 +43,14 @@ pub(crate) fn may_join(
     Ok(since && region.replica(own).is_some() && shared.those(overlaps).is_empty())
 }
 
+/// Whether this store's replica of a merge target will take `own` in. It will not if the region has gone on since, perhaps without
+/// this store. `known` is the region as the placement driver has it.
+fn awaits_target(shared: &Shared, own: &Region, known: Option<&Region>) -> bool {
+    let target = own.merging.map(|merging| merging.target);
+    let went_on = known.is_some_and(|known| known.epoch.version > own.epoch.version);
+    !went_on && target.is_some_and(|target| shared.get(target).is_some())
+}
+
 /// What a group is opened with. Its log knows the members already, unless it is new.
 pub(crate) fn config(
     region: &Region,
@@ -205,12 +213,7 @@ impl Groups {
             // It never got its snapshot.
             return Ok(known.is_none_or(|known| known.replica(self.store.id).is_none()));
         };
-        // The replica of the target takes it in, unless the region has gone on since, perhaps without this store.
-        let target = own.merging.map(|merging| merging.target);
-        let went_on = known
-            .as_ref()
-            .is_some_and(|known| known.epoch.version > own.epoch.version);
-        if !went_on && target.is_some_and(|target| self.store.shared.get(target).is_some()) {
+        if awaits_target(&self.store.shared, &own, known.as_ref()) {
             return Ok(false);
         }
         let there: Option<Route> = match known {
@@ -249,5 +252,37 @@ impl Groups {
         self.running.insert(group);
         tracing::info!(region = group, from, "joining a region");
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use flaredb_core::merge::Merging;
+
+    use super::*;
+
+    #[test]
+    fn a_frozen_replica_is_kept_for_a_target_on_this_store() {
+        let target = Region {
+            id: 1,
+            ..Region::default()
+        };
+        let frozen = Region {
+            id: 2,
+            merging: Some(Merging {
+                target: target.id,
+                epoch: target.epoch,
+            }),
+            ..Region::default()
+        };
+        let thawed = frozen.thaw();
+        let shared = Shared::default();
+        assert!(!awaits_target(&shared, &frozen, None));
+
+        shared.set(&target);
+        assert!(awaits_target(&shared, &frozen, None));
+        assert!(awaits_target(&shared, &frozen, Some(&frozen)));
+        assert!(!awaits_target(&shared, &frozen, Some(&thawed)));
+        assert!(!awaits_target(&shared, &thawed, None));
     }
 }

@@ -4,6 +4,8 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use flaredb_core::access::Access;
+use flaredb_core::keys::{DEFAULT, Mode};
 use flaredb_core::merge::Merging;
 use flaredb_core::raw::RawValue;
 use flaredb_core::region::{Epoch, Region};
@@ -367,5 +369,154 @@ fn a_store_joins_no_region_by_an_outdated_description() {
             may_join,
             "{region:?}"
         );
+    }
+}
+
+#[test]
+fn one_foreign_key_refuses_a_whole_batch() {
+    for (second, is_stale) in [("e", false), ("x", true)] {
+        let keys = [Bytes::from("d"), Bytes::from(second)];
+        let puts = keys.clone().map(|key| Put {
+            key,
+            value: Bytes::new(),
+        });
+        let ranges = keys.clone().map(|end| KeyRange {
+            start: "c".into(),
+            end,
+        });
+        for act in [
+            Act::Raw(RawWrite {
+                puts: puts.to_vec(),
+                ..RawWrite::default()
+            }),
+            Act::Raw(RawWrite {
+                deletes: keys.to_vec(),
+                ..RawWrite::default()
+            }),
+            Act::Raw(RawWrite {
+                ranges: ranges.to_vec(),
+                ..RawWrite::default()
+            }),
+            txn(TxnAct::Collect(Collect {
+                safe_point: 1,
+                keys: keys.to_vec(),
+                limit: 10,
+            })),
+        ] {
+            let outcome = Replica::new(&[region(1, "b", "m")]).apply(act.clone());
+            assert_eq!(outcome.stale, is_stale, "{act:?}");
+        }
+    }
+}
+
+/// The commands that remove `d` if it has expired, or if it is absent.
+fn conditional_removals() -> [Act; 2] {
+    [
+        Act::Expire(Expire {
+            keys: vec!["d".into()],
+        }),
+        Act::Cas(RawCas {
+            key: "d".into(),
+            expected: None,
+            value: None,
+        }),
+    ]
+}
+
+#[test]
+fn a_conditional_removal_sees_a_renewal_in_the_same_round() {
+    for removal in conditional_removals() {
+        for (ends_at_s, is_kept) in [(NOW_S + 1, true), (NOW_S, false)] {
+            let mut replica = Replica::new(&[region(1, "b", "m")]);
+            replica.apply(put("d", NOW_S));
+            let commands = [put("d", ends_at_s), removal.clone()].map(|act| {
+                let command = Command {
+                    version: VERSION,
+                    now_s: NOW_S,
+                    act: Some(act),
+                };
+                command.encode_to_vec()
+            });
+            let first = replica.machine.applied_index() + 1;
+            let entries = commands.iter().zip(first..).map(|(command, index)| Committed {
+                index,
+                term: 1,
+                payload: Payload::Command(command),
+            });
+            replica.machine.apply(&Vec::from_iter(entries)).unwrap();
+            assert_eq!(replica.has("d"), is_kept, "{removal:?}");
+        }
+    }
+}
+
+#[test]
+fn an_unreadable_value_is_neither_expired_nor_absent() {
+    for removal in conditional_removals() {
+        let mut replica = Replica::new(&[region(1, "b", "m")]);
+        replica.apply(Act::Raw(RawWrite {
+            puts: vec![Put {
+                key: "d".into(),
+                value: "short".into(),
+            }],
+            ..RawWrite::default()
+        }));
+        replica.apply_in(VERSION, Some(removal)).unwrap_err();
+        assert!(replica.has("d"));
+    }
+}
+
+#[test]
+fn a_region_with_a_learner_does_not_split() {
+    for learner in [false, true] {
+        let mut replica = Replica::new(&[Region {
+            replicas: vec![flaredb_core::region::Replica { store: 7, learner }],
+            ..region(1, "b", "m")
+        }]);
+        let outcome = replica.apply(Act::Split(Split {
+            at: "h".into(),
+            id: 2,
+        }));
+        assert_eq!(outcome.refused.is_empty(), !learner);
+    }
+}
+
+#[test]
+fn removing_an_absorbed_replica_leaves_its_keys_to_the_target() {
+    let target = region(1, "r\0\0\0b", "r\0\0\0m");
+    let frozen = Region {
+        merging: Some(Merging {
+            target: 1,
+            epoch: target.epoch,
+        }),
+        ..region(2, "r\0\0\0m", "r\0\0\0z")
+    };
+    let absorb = Some(Act::Absorb(frozen.clone()));
+    let mut without_source = Replica::new(std::slice::from_ref(&target));
+    without_source.apply_in(VERSION, absorb.clone()).unwrap_err();
+
+    let mut replica = Replica::new(&[target, frozen]);
+    let shared = Arc::new(crate::machine::Shared::default());
+    replica.machine = Machine::open(1, replica.tables.clone(), shared.clone()).unwrap();
+    let mut source = Machine::open(2, replica.tables.clone(), shared).unwrap();
+    replica.apply_in(VERSION, absorb).unwrap();
+    replica.apply_in(VERSION + 1, Some(put("r\0\0\0n", 0))).unwrap();
+    assert!(source.has_ended());
+    source.remove().unwrap();
+    assert!(replica.has("r\0\0\0n"));
+}
+
+#[test]
+fn a_tenant_touches_only_regions_that_lie_wholly_in_its_keyspace() {
+    let tenant = Access::Some([DEFAULT].into());
+    for (start, end, mode, is_permitted) in [
+        ("r\0\0\0", "r\0\0\x01", Mode::Raw, true),
+        ("r\0\0\0", "r\0\0\x01", Mode::Txn, false),
+        ("r\0\0\x01", "r\0\0\x02", Mode::Raw, false),
+        ("r\0\0\0", "r\0\0\x01a", Mode::Raw, false),
+        ("r\0\0\0", "", Mode::Raw, false),
+    ] {
+        let region = region(1, start, end);
+        let permitted = crate::store::permit(&region, &tenant, mode);
+        assert_eq!(permitted.is_ok(), is_permitted, "{region:?}, {mode:?}");
     }
 }

@@ -286,7 +286,7 @@ impl Heart {
             .ok_or("the region does not run here")?;
         let progress = status.progress.iter().find(|p| p.id == store);
         let matched = progress.map_or(0, |p| p.matched);
-        if matched == 0 || matched + CAUGHT_UP_ENTRIES < status.commit {
+        if is_behind(matched, status.commit) {
             return Err(format!("store {store} is still catching up"));
         }
         Ok(())
@@ -324,12 +324,7 @@ impl Heart {
     async fn carry_out(&self, operator: &Operator) -> Result<(), String> {
         let id = operator.region;
         let region = self.store.shared.get(id).ok_or("the region is not here")?;
-        if (region.epoch.conf_ver, region.epoch.version) != (operator.conf_ver, operator.version) {
-            return Err("the region has changed since".to_owned());
-        }
-        if region.merging.is_some() {
-            return Err("the region is being merged".to_owned());
-        }
+        check_current(&region, operator)?;
         let peer = |store: u64| Peer {
             id: store,
             address: operator.address.clone(),
@@ -361,5 +356,61 @@ impl Heart {
         };
         let done = self.store.raft.conf_change(id, change).await;
         done.map(drop).map_err(|e| e.to_string())
+    }
+}
+
+/// Fails unless the region is in the state that the placement driver planned the operator for.
+fn check_current(region: &Region, operator: &Operator) -> Result<(), String> {
+    if (region.epoch.conf_ver, region.epoch.version) != (operator.conf_ver, operator.version) {
+        return Err("the region has changed since".to_owned());
+    }
+    if region.merging.is_some() {
+        return Err("the region is being merged".to_owned());
+    }
+    Ok(())
+}
+
+/// Whether a replica whose log reaches `matched` is still catching up.
+fn is_behind(matched: u64, commit: u64) -> bool {
+    matched == 0 || matched + CAUGHT_UP_ENTRIES < commit
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_operator_applies_only_to_the_state_that_it_was_planned_for() {
+        let operator = Operator {
+            conf_ver: 3,
+            version: 5,
+            ..Operator::default()
+        };
+        for (conf_ver, version, merging, is_current) in [
+            (3, 5, None, true),
+            (4, 5, None, false),
+            (2, 5, None, false),
+            (3, 6, None, false),
+            (3, 4, None, false),
+            (3, 5, Some(Merging::default()), false),
+        ] {
+            let region = Region {
+                epoch: Epoch { conf_ver, version },
+                merging,
+                ..Region::default()
+            };
+            assert_eq!(
+                check_current(&region, &operator).is_ok(),
+                is_current,
+                "{region:?}"
+            );
+        }
+    }
+
+    #[test]
+    fn a_replica_without_a_log_is_behind_even_in_a_new_region() {
+        assert!(is_behind(0, 1));
+        assert!(!is_behind(1, 1 + CAUGHT_UP_ENTRIES));
+        assert!(is_behind(1, 2 + CAUGHT_UP_ENTRIES));
     }
 }

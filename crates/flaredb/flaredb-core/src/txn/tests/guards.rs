@@ -151,3 +151,107 @@ fn a_rollback_and_a_commit_at_the_same_timestamp_both_last() {
         db.claim(KEY, 21, 30).unwrap();
     }
 }
+
+#[test]
+fn an_unsealed_or_pessimistic_secondary_does_not_count_as_committed() {
+    for (kind, asking, counts) in [
+        (LockKind::Put, false, true),
+        (LockKind::Put, true, false),
+        (LockKind::Pessimistic, false, false),
+    ] {
+        let db = with_lock(Lock {
+            kind: kind.into(),
+            start_ts: 10,
+            asking,
+            ..Lock::default()
+        });
+        let found = check_secondaries(&db, &[KEY.into()], 10).unwrap();
+        assert_eq!(found.locks.len(), usize::from(counts), "{kind:?}, {asking}");
+        let is_sealed = seal(&db, &[KEY.into()], 10, 20).unwrap().is_ok();
+        assert_eq!(is_sealed, asking, "{kind:?}, {asking}");
+    }
+}
+
+#[test]
+fn a_secondary_that_was_found_missing_cannot_arrive_later() {
+    let mut db = Memory::default();
+    let found = check_secondaries(&db, &[KEY.into()], 10).unwrap();
+    db.make(found.changes);
+    db.prewrite(KEY, "late", 10).unwrap_err();
+    db.prewrite(KEY, "other", 11).unwrap();
+}
+
+#[test]
+fn a_transaction_without_a_trace_is_rolled_back_only_on_request() {
+    for (roll_back_absent, for_pessimistic, expected) in [
+        (false, false, None),
+        (true, true, Some(Action::AbsentLeft)),
+        (true, false, Some(Action::AbsentRolledBack)),
+    ] {
+        let request = CheckStatus {
+            primary: KEY.into(),
+            start_ts: 10,
+            roll_back_absent,
+            for_pessimistic,
+            ..CheckStatus::default()
+        };
+        let status = check_status(&Memory::default(), &request).unwrap();
+        assert_eq!(status.ok().map(|status| status.action), expected);
+    }
+}
+
+#[test]
+fn an_expired_prewrite_is_rolled_back_whatever_lock_the_caller_met() {
+    for (kind, expected) in [
+        (LockKind::Put, Action::ExpiredRolledBack),
+        (LockKind::Pessimistic, Action::ExpiredClaimGone),
+    ] {
+        let db = with_lock(Lock {
+            kind: kind.into(),
+            start_ts: 10,
+            ..Lock::default()
+        });
+        let request = CheckStatus {
+            primary: KEY.into(),
+            start_ts: 10,
+            now_ts: u64::MAX,
+            for_pessimistic: true,
+            ..CheckStatus::default()
+        };
+        assert_eq!(check_status(&db, &request).unwrap().unwrap().action, expected);
+    }
+}
+
+#[test]
+fn a_transaction_commits_after_every_reader_that_passed_its_lock() {
+    for caller_start_ts in [20, 30] {
+        let mut db = with_lock(Lock {
+            start_ts: 10,
+            min_commit_ts: 20,
+            ..Lock::default()
+        });
+        let request = CheckStatus {
+            primary: KEY.into(),
+            start_ts: 10,
+            caller_start_ts,
+            ..CheckStatus::default()
+        };
+        let status = check_status(&db, &request).unwrap().unwrap();
+        assert_eq!(status.action, Action::Pushed);
+        db.make(status.changes);
+        db.commit(KEY, 10, caller_start_ts).unwrap_err();
+        db.commit(KEY, 10, caller_start_ts + 1).unwrap();
+    }
+}
+
+#[test]
+fn a_newer_rollback_hides_no_conflict() {
+    let mut db = Memory::default();
+    db.prewrite(KEY, "first", 10).unwrap();
+    db.commit(KEY, 10, 20).unwrap();
+    db.rollback(KEY, 50).unwrap();
+    for (ts, may_write, may_lock) in [(19, false, false), (20, false, true), (21, true, true)] {
+        assert_eq!(db.clone().prewrite(KEY, "second", ts).is_ok(), may_write, "{ts}");
+        assert_eq!(db.clone().claim(KEY, 15, ts).is_ok(), may_lock, "{ts}");
+    }
+}
