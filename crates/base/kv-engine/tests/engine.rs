@@ -254,6 +254,21 @@ fn a_database_that_was_never_finished_is_made_anew() {
 }
 
 #[test]
+fn a_database_that_another_process_is_making_is_left_alone() {
+    let folder = tempfile::tempdir().unwrap();
+    let journal = folder.path().join("0.jnl");
+    std::fs::write(&journal, "").unwrap();
+    let lock = std::fs::File::create(folder.path().join("lock")).unwrap();
+    lock.lock().unwrap();
+    let error = Engine::open(folder.path(), &EngineConfig::default()).unwrap_err();
+    assert!(matches!(error, EngineError::Locked { .. }), "{error}");
+    assert!(journal.exists());
+
+    lock.unlock().unwrap();
+    Engine::open(folder.path(), &EngineConfig::default()).unwrap();
+}
+
+#[test]
 fn a_database_without_its_marker_is_left_alone() {
     let folder = tempfile::tempdir().unwrap();
     let config = EngineConfig::default();

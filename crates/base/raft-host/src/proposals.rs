@@ -219,3 +219,79 @@ pub(crate) fn refusal(busy: bool, leader: Option<NodeId>) -> ProposeError {
         ProposeError::NotLeader { leader }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn origin(seq: u64) -> Origin {
+        Origin {
+            node: 2,
+            incarnation: 1,
+            seq,
+        }
+    }
+
+    #[test]
+    fn a_forwarded_proposal_is_taken_once_and_only_by_the_leader_of_its_term() {
+        let mut forwarded = Forwarded::default();
+        assert_eq!(forwarded.judge(origin(1), 0, None), Verdict::Ignore);
+        assert_eq!(forwarded.judge(origin(1), 5, Some(5)), Verdict::Take);
+        assert_eq!(forwarded.judge(origin(1), 5, Some(5)), Verdict::Ignore);
+        for term in [4, 6] {
+            assert_eq!(forwarded.judge(origin(2), term, Some(5)), Verdict::Ignore);
+        }
+        let restarted = Origin {
+            incarnation: 2,
+            ..origin(1)
+        };
+        let other_node = Origin { node: 3, ..origin(1) };
+        assert_eq!(forwarded.judge(restarted, 5, Some(5)), Verdict::Take);
+        assert_eq!(forwarded.judge(other_node, 5, Some(5)), Verdict::Take);
+
+        // A refusal promises that the proposal is never applied, so a deposed leader must not refuse one that it took.
+        assert_eq!(forwarded.judge(origin(1), 5, None), Verdict::Ignore);
+        assert_eq!(forwarded.judge(origin(2), 5, None), Verdict::Refuse);
+        assert_eq!(forwarded.judge(origin(1), 5, Some(6)), Verdict::Ignore);
+    }
+
+    #[test]
+    fn a_proposal_that_the_leader_has_forgotten_is_not_taken_again() {
+        let mut forwarded = Forwarded::default();
+        for seq in 1..=SEEN_PER_ORIGIN as u64 + 1 {
+            assert_eq!(forwarded.judge(origin(seq), 5, Some(5)), Verdict::Take);
+        }
+        for seq in [1, 2] {
+            assert_eq!(forwarded.judge(origin(seq), 5, Some(5)), Verdict::Ignore);
+        }
+    }
+
+    #[test]
+    fn a_proposal_is_resent_only_in_its_term() {
+        let mut proposals = Proposals::default();
+        let seq = proposals.add(7, 5, 100);
+        proposals.resend_after(seq, Bytes::new(), 0, 2);
+        assert!(proposals.due(5, 1).is_empty());
+        assert!(proposals.due(6, 2).is_empty());
+        assert_eq!(proposals.due(5, 2), [(seq, Bytes::new())]);
+    }
+
+    #[test]
+    fn a_proposal_counts_as_dropped_only_after_an_entry_of_a_later_term() {
+        let mut proposals = Proposals::default();
+        proposals.add(7, 5, 100);
+        assert!(proposals.reached(5).is_empty());
+        assert_eq!(proposals.reached(6), [7]);
+    }
+
+    #[test]
+    fn a_proposal_that_a_snapshot_may_hide_never_counts_as_dropped() {
+        let mut proposals = Proposals::default();
+        proposals.add(7, 4, 100);
+        proposals.add(8, 5, 100);
+        assert_eq!(proposals.jumped(5), [7]);
+        assert!(proposals.reached(6).is_empty());
+        assert!(proposals.expired(99).is_empty());
+        assert_eq!(proposals.expired(100), [8]);
+    }
+}

@@ -130,3 +130,47 @@ impl Reads {
         gone
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn issue(reads: &mut Reads) -> u64 {
+        reads.issue(0, Duration::ZERO, false).unwrap()
+    }
+
+    #[test]
+    fn a_read_waits_for_its_own_confirmation_and_for_its_index() {
+        let mut reads = Reads::default();
+        reads.add(1, 100);
+        let first = issue(&mut reads);
+        reads.add(2, 100);
+        let second = issue(&mut reads);
+        assert!(reads.confirmed(first, 10).is_some());
+        assert!(reads.done(9).is_empty());
+        assert_eq!(reads.done(10), [(1, 10)]);
+
+        reads.add(3, 100);
+        reads.certain(11);
+        assert!(reads.done(10).is_empty());
+        assert_eq!(reads.done(11), [(3, 11)]);
+        assert!(reads.confirmed(second, 11).is_some());
+        assert_eq!(reads.done(11), [(2, 11)]);
+    }
+
+    #[test]
+    fn a_late_confirmation_of_a_void_context_answers_no_read() {
+        let causes: [fn(&mut Reads); 2] = [Reads::reset, |reads| reads.retry(1)];
+        for void_contexts in causes {
+            let mut reads = Reads::default();
+            reads.add(1, 100);
+            let old = issue(&mut reads);
+            void_contexts(&mut reads);
+            let new = issue(&mut reads);
+            assert_eq!(reads.confirmed(old, 10), None);
+            assert!(reads.done(20).is_empty());
+            assert!(reads.confirmed(new, 20).is_some());
+            assert_eq!(reads.done(20), [(1, 20)]);
+        }
+    }
+}

@@ -480,4 +480,31 @@ mod tests {
         assert_eq!(to.take(1, &sent[0], false), (Some(1), None));
         assert_eq!(to.take(1, &sent[1], false), (Some(99), None));
     }
+
+    #[test]
+    fn chunks_of_another_sender_or_an_older_transfer_are_not_mixed_in() {
+        let mut to = Receiver::new();
+        let old = chunks(5);
+        let new = chunks(6);
+        assert_eq!(to.take(1, &new[0], false), (Some(1), None));
+        assert_eq!(to.take(2, &new[1], false), (None, None));
+        assert_eq!(to.take(1, &old[1], false), (None, None));
+        assert_eq!(to.take(1, &new[1], false), (Some(2), None));
+        assert!(to.take(1, &new[2], false).1.is_some());
+        assert_eq!(to.take(1, &old[0], false), (None, None));
+        assert_eq!(to.machine.sinks, 1);
+    }
+
+    #[test]
+    fn a_transfer_finishes_only_when_its_own_last_chunk_is_acknowledged() {
+        let source = Box::new(Pieces(vec!["two", "one"]));
+        let mut outgoing = Outgoing::new(5, RaftMessage::default(), source, 10, 0).unwrap();
+        assert_eq!(outgoing.acknowledged(&ack(5, 0), 0), Outcome::Running);
+        assert_eq!(outgoing.fill().unwrap().len(), 2);
+        assert_eq!(outgoing.acknowledged(&ack(4, 2), 0), Outcome::Running);
+        assert_eq!(outgoing.acknowledged(&refusal(4), 0), Outcome::Running);
+        assert_eq!(outgoing.acknowledged(&ack(5, 1), 0), Outcome::Running);
+        assert_eq!(outgoing.acknowledged(&refusal(5), 0), Outcome::Failed);
+        assert_eq!(outgoing.acknowledged(&ack(5, 2), 0), Outcome::Finished);
+    }
 }

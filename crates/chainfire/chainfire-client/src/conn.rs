@@ -353,4 +353,30 @@ mod tests {
             assert_eq!(client.current().0, 1, "{kind:?}");
         }
     }
+
+    #[tokio::test]
+    async fn a_write_is_repeated_only_if_it_was_not_applied_and_a_dry_run_sends_none() {
+        // Never dialled.
+        let config = ClientConfig::new(["127.0.0.1:1", "127.0.0.1:2"]);
+        let client = Client::connect(&config, None).unwrap();
+        let dry_run = client.for_dry_run();
+        for (sender, kind, first_answer, expected_attempts) in [
+            (&client, CallKind::Write, "connection reset", 1),
+            (&client, CallKind::Write, "etcdserver: no leader", 2),
+            (&client, CallKind::Idempotent, "connection reset", 2),
+            (&dry_run, CallKind::Write, "connection reset", 0),
+        ] {
+            let attempts = std::cell::Cell::new(0_u32);
+            let call = sender.call(kind, |_| {
+                attempts.set(attempts.get() + 1);
+                std::future::ready(match attempts.get() {
+                    1 => Err(Status::unavailable(first_answer)),
+                    _ => Ok(()),
+                })
+            });
+            let outcome = call.await;
+            assert_eq!(attempts.get(), expected_attempts, "{kind:?} {first_answer}");
+            assert_eq!(outcome.is_ok(), expected_attempts == 2, "{outcome:?}");
+        }
+    }
 }

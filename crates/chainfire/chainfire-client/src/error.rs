@@ -206,4 +206,23 @@ mod tests {
             Attempt::NotApplied(Error::Unavailable { .. })
         ));
     }
+
+    #[test]
+    fn a_write_that_may_be_in_the_log_is_neither_refused_nor_retryable() {
+        for code in [Code::Cancelled, Code::DeadlineExceeded, Code::Internal] {
+            let attempt = judge(&Status::new(code, "stream closed"));
+            assert!(matches!(attempt, Attempt::Unknown(_)), "{code:?}");
+        }
+        for text in ["etcdserver: leader changed", "etcdserver: server stopped"] {
+            assert!(
+                matches!(judge(&Status::unavailable(text)), Attempt::Unknown(_)),
+                "{text}"
+            );
+        }
+        let unknown = Error::UnknownOutcome {
+            detail: String::new(),
+        };
+        assert!(!unknown.is_retryable());
+        assert!(Error::NoLeader.is_retryable());
+    }
 }

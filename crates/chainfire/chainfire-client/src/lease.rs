@@ -235,3 +235,18 @@ impl Lease {
 fn seconds(ttl_s: i64) -> Duration {
     Duration::from_secs(u64::try_from(ttl_s).unwrap_or(0))
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_lease_past_its_time_is_lost_before_the_renewal_task_notices() {
+        for (ttl_s, is_lost) in [(3600, false), (0, true)] {
+            let sent_at = Instant::now();
+            let (_sender, state) = watch::channel(LeaseState::Held { sent_at, ttl_s });
+            let keep_alive = KeepAlive { state };
+            assert_eq!(keep_alive.state() == LeaseState::Lost, is_lost);
+        }
+    }
+}

@@ -356,3 +356,26 @@ impl Client {
         Ok(reply.into())
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_transaction_that_may_write_is_not_repeated() {
+        for (op, only_reads) in [
+            (Op::get("key"), true),
+            (Op::put("key", "value"), false),
+            (Op::delete("key"), false),
+            (Op::txn(Txn::new().then([Op::delete("key")])), false),
+        ] {
+            let ops = [Op::get("other"), op];
+            assert_eq!(Txn::new().then(ops.clone()).only_reads(), only_reads, "{ops:?}");
+            assert_eq!(
+                Txn::new().otherwise(ops.clone()).only_reads(),
+                only_reads,
+                "{ops:?}"
+            );
+        }
+    }
+}

@@ -332,6 +332,134 @@ fn a_state_comes_back_from_what_is_stored() {
     assert_eq!(again, *auth);
 }
 
+#[test]
+fn every_way_to_take_a_right_away_works_at_once() {
+    let add_role = C::RoleAdd { name: "r".into() };
+    for (commands, keeps_right) in [
+        (vec![], true),
+        (vec![forbid("r", "b", "")], true),
+        (vec![forbid("r", "a", "")], false),
+        (vec![revoke("alice", "r")], false),
+        (vec![delete_role("r")], false),
+        (vec![delete_user("alice")], false),
+        (vec![delete_user("alice"), add_user("alice")], false),
+        (
+            vec![
+                delete_role("r"),
+                add_role,
+                permit("r", Access::ReadWrite, "a", ""),
+            ],
+            false,
+        ),
+    ] {
+        let mut store = with_alice(&[(Access::ReadWrite, "a", ""), (Access::ReadWrite, "b", "")]);
+        for command in &commands {
+            apply(&mut store, command.clone()).unwrap();
+        }
+        let alice = by(&store, "alice");
+        let auth = store.auth();
+        assert_eq!(
+            auth.may_read(&alice, &keys("a", "")).is_ok(),
+            keeps_right,
+            "{commands:?}"
+        );
+        assert_eq!(
+            auth.may_write(&alice, &keys("a", "")).is_ok(),
+            keeps_right,
+            "{commands:?}"
+        );
+    }
+}
+
+#[test]
+fn a_new_password_or_a_new_user_of_the_same_name_voids_tokens() {
+    let since = |store: &Memory| store.auth().user("alice").unwrap().since;
+    let mut store = with_alice(&[]);
+    let first = since(&store);
+    apply(&mut store, revoke("alice", "r")).unwrap();
+    assert_eq!(since(&store), first);
+
+    apply(&mut store, delete_user("alice")).unwrap();
+    apply(&mut store, add_user("alice")).unwrap();
+    let second = since(&store);
+    assert!(second > first);
+
+    let change = C::UserChangePassword {
+        name: "alice".into(),
+        password: bytes("other"),
+    };
+    apply(&mut store, change).unwrap();
+    assert!(since(&store) > second);
+}
+
+#[test]
+fn a_user_without_a_password_gets_neither_a_password_nor_a_token() {
+    for no_password in [false, true] {
+        let mut store = with_alice(&[]);
+        let add = C::UserAdd {
+            name: "bob".into(),
+            password: bytes("hash"),
+            no_password,
+        };
+        let change = C::UserChangePassword {
+            name: "bob".into(),
+            password: bytes("other"),
+        };
+        for command in [add, change] {
+            apply(&mut store, command).unwrap();
+            assert_eq!(store.auth().user("bob").unwrap().password.is_empty(), no_password);
+        }
+        let authenticate = C::Authenticate {
+            name: "bob".into(),
+            token: "t".into(),
+            revision: store.auth().revision(),
+        };
+        let expected = no_password.then_some(OpError::AuthFailed);
+        assert_eq!(apply(&mut store, authenticate).err(), expected);
+    }
+}
+
+#[test]
+fn a_user_sees_only_itself_and_its_roles_and_only_at_the_current_revision() {
+    let store = with_alice(&[]);
+    let auth = store.auth();
+    let alice = by(&store, "alice");
+    assert_eq!(auth.may_see_user(&alice, "alice"), Ok(()));
+    assert_eq!(auth.may_see_role(&alice, "r"), Ok(()));
+    assert_eq!(auth.may_see_user(&alice, "root"), Err(OpError::PermissionDenied));
+    assert_eq!(auth.may_see_role(&alice, "root"), Err(OpError::PermissionDenied));
+
+    let stale = By::User {
+        name: "alice".into(),
+        revision: auth.revision() - 1,
+    };
+    assert_eq!(auth.may_see_user(&stale, "alice"), Err(OpError::AuthOldRevision));
+    assert_eq!(auth.may_see_role(&stale, "r"), Err(OpError::AuthOldRevision));
+    assert_eq!(auth.known(&by(&store, "")), Err(OpError::UserEmpty));
+}
+
+#[test]
+fn ending_a_lease_needs_the_right_to_write_each_of_its_keys() {
+    let mut store = with_alice(&[(Access::ReadWrite, "a", ""), (Access::Read, "b", "")]);
+    let granted = Command::LeaseGrant {
+        id: 1,
+        ttl_s: 60,
+        life: 0,
+    };
+    store.apply(&granted).unwrap();
+    store.apply(&put("a", 1, false)).unwrap();
+    let alice = by(&store, "alice");
+    assert_eq!(store.auth().may_end_lease(&alice, store.leases(), 1), Ok(()));
+
+    store.apply(&put("b", 1, false)).unwrap();
+    let denied = Err(OpError::PermissionDenied);
+    assert_eq!(store.auth().may_end_lease(&alice, store.leases(), 1), denied);
+    assert_eq!(store.auth().may_see_leases(&alice, store.leases()), Ok(()));
+
+    store.apply(&put("c", 1, false)).unwrap();
+    assert_eq!(store.auth().may_see_leases(&alice, store.leases()), denied);
+}
+
 /// Short keys that touch each other often.
 fn some_key() -> impl Strategy<Value = String> {
     proptest::string::string_regex("[abc\\x00]{1,3}").unwrap()

@@ -3,8 +3,8 @@
 use chainfire_core::auth::{Access, Auth, By, Permission, Role, User};
 use chainfire_core::storage::MemoryStore;
 use chainfire_core::{
-    Command, Compare, CompareOp, CompareTarget, DeleteRange, KeyRange, Op, OpError, Put, Range, Reply, Store,
-    Txn,
+    Alarm, AlarmChange, AlarmKind, Command, Compare, CompareOp, CompareTarget, DeleteRange, KeyRange, Op,
+    OpError, Put, Range, Reply, Store, Txn,
 };
 
 /// `alice` may read the key `r`, write `w`, and do both to `rw`.
@@ -119,6 +119,27 @@ fn leases_need_a_user_and_only_root_expires_them() {
         Command::LeaseExpire { leases: Vec::new() },
         Command::LeaseCheckpoint { leases: Vec::new() },
     ] {
+        assert_eq!(refusal(&by("alice"), &command), Some(OpError::PermissionDenied));
+        assert_eq!(refusal(&by("root"), &command), None);
+    }
+}
+
+#[test]
+fn compaction_and_revocation_need_a_user_and_alarms_need_root() {
+    let compact = Command::Compact { revision: 1 };
+    assert_eq!(refusal(&By::NOBODY, &compact), Some(OpError::UserEmpty));
+    assert_eq!(refusal(&by("root"), &compact), None);
+
+    let revoke = Command::LeaseRevoke { id: 1 };
+    assert_eq!(refusal(&By::NOBODY, &revoke), Some(OpError::UserEmpty));
+    assert_eq!(refusal(&by("alice"), &revoke), Some(OpError::LeaseNotFound));
+
+    let alarm = Alarm {
+        kind: AlarmKind::NoSpace,
+        member: 1,
+    };
+    for change in [AlarmChange::Raise(alarm), AlarmChange::Clear(alarm)] {
+        let command = Command::Alarm(change);
         assert_eq!(refusal(&by("alice"), &command), Some(OpError::PermissionDenied));
         assert_eq!(refusal(&by("root"), &command), None);
     }

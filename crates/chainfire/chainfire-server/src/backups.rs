@@ -184,4 +184,27 @@ mod tests {
         expected.sort_unstable();
         assert_eq!(left, expected);
     }
+
+    #[test]
+    fn the_newest_backup_and_files_with_similar_names_always_stay() {
+        let dir = tempfile::tempdir().unwrap();
+        let oldest = dir.path().join("m1-1700000001-r1.chainfire");
+        let kept = [
+            "m1-1700000002-r1.chainfire",
+            "m10-1700000000-r1.chainfire",
+            "m1-1700000000-r1-copy.chainfire",
+            "m1-1700000000-r.chainfire",
+            "m1--r1.chainfire",
+            "m1-1700000000-r1",
+        ];
+        fs::write(&oldest, "").unwrap();
+        for name in kept {
+            fs::write(dir.path().join(name), "").unwrap();
+        }
+        rotate(dir.path(), "m1", 0);
+        assert!(!oldest.exists());
+        for name in kept {
+            assert!(dir.path().join(name).exists(), "{name}");
+        }
+    }
 }

@@ -116,3 +116,19 @@ fn a_torn_slot_of_the_mark_costs_one_number() {
     std::fs::write(&path, bytes).unwrap();
     assert_eq!(open().1, 1);
 }
+
+#[test]
+fn a_log_is_begun_only_where_its_group_has_none() {
+    let dir = tempfile::tempdir().unwrap();
+    let config = LogConfig {
+        prefill_bytes: 0,
+        ..LogConfig::default()
+    };
+    let members = [crate::Peer {
+        id: 1,
+        address: String::new(),
+    }];
+    let begin = || crate::offline::begin(dir.path(), &config, Arc::new(DefaultFileSystem), GROUP, &members);
+    begin().unwrap();
+    assert!(matches!(begin(), Err(OpenError::Config(_))));
+}

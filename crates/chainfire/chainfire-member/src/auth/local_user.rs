@@ -103,3 +103,65 @@ impl Node {
         Ok(())
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use bytes::Bytes;
+    use chainfire_core::Put;
+
+    use super::*;
+
+    fn lease(keys: &[&str]) -> Lease {
+        Lease {
+            life: 1,
+            ttl_s: 60,
+            remaining_s: 0,
+            keys: keys
+                .iter()
+                .map(|key| Bytes::copy_from_slice(key.as_bytes()))
+                .collect(),
+        }
+    }
+
+    #[test]
+    fn one_key_of_any_service_reserves_a_lease() {
+        for prefix in HEARTH_PREFIXES {
+            let key = format!("{prefix}leader");
+            let mixed = lease(&["/a", key.as_str(), "/z"]);
+            assert!(holds_hearth_keys(&mixed), "{prefix}");
+            assert!(!Rights::LocalUser.lists_lease(LOCAL_USER_TAG, &mixed), "{prefix}");
+            assert!(Rights::Tool.lists_lease(1, &mixed), "{prefix}");
+        }
+        assert!(!holds_hearth_keys(&lease(&["/a", "/aegis0", "/z"])));
+    }
+
+    #[test]
+    fn a_local_user_sees_a_lease_without_keys_only_if_a_local_user_got_it() {
+        let local = Rights::LocalUser;
+        let foreign_id = Rights::Unlimited.new_lease_id();
+        assert!(local.lists_lease(local.new_lease_id(), &lease(&[])));
+        assert!(!local.lists_lease(foreign_id, &lease(&[])));
+        assert!(local.lists_lease(foreign_id, &lease(&["/own"])));
+    }
+
+    #[test]
+    fn leases_are_found_on_both_branches_and_in_nested_transactions() {
+        let put = |lease| {
+            Op::Put(Put {
+                lease,
+                ..Put::default()
+            })
+        };
+        let nested = Txn {
+            compare: Vec::new(),
+            success: vec![put(3)],
+            failure: vec![put(4)],
+        };
+        let txn = Txn {
+            compare: Vec::new(),
+            success: vec![put(1)],
+            failure: vec![put(2), Op::Txn(nested)],
+        };
+        assert_eq!(leases_in(&txn), [1, 2, 3, 4]);
+    }
+}

@@ -234,3 +234,51 @@ fn tokens_are_found_where_clients_put_them() {
     assert_eq!(credential("authorization", "abc.1"), Some("abc.1".into()));
     assert_eq!(credential("other", "abc.1"), None);
 }
+
+#[test]
+fn switching_auth_on_stops_readers_and_watchers_that_came_without_a_user() {
+    let state = auth(false);
+    let tool = caller(&Rights::Tool, None, &state);
+    assert!(tool.unchanged());
+    assert_eq!(tool.still_reads(&key("a")), Ok(()));
+    // Switching auth on does not raise its revision.
+    state.publish(&auth(true).current(), 1);
+    assert!(!tool.unchanged());
+    assert_eq!(tool.still_reads(&key("a")), Err(OpError::UserEmpty));
+}
+
+#[test]
+fn switching_auth_off_voids_tokens_and_stops_watchers_without_a_certificate() {
+    let state = auth(true);
+    let watcher = caller(&Rights::Anonymous, Some("alice"), &state);
+    assert_eq!(watcher.still_reads(&key("a")), Ok(()));
+    state.publish(&auth(false).current(), 1);
+    assert_eq!(watcher.still_reads(&key("a")), Err(OpError::PermissionDenied));
+
+    let now = std::time::Instant::now();
+    state.tokens.give("t.1".into(), "alice".into(), 1, now);
+    assert!(state.tokens.find("t.1", now).is_some());
+    state.take(2, &[chainfire_core::auth::AuthChange::Disabled]);
+    assert!(state.tokens.find("t.1", now).is_none());
+}
+
+#[test]
+fn transactions_and_member_changes_need_both_the_way_in_and_the_user() {
+    let state = auth(true);
+    let leases = chainfire_core::Leases::default();
+    let read = Txn {
+        success: vec![chainfire_core::Op::Range(chainfire_core::Range::of(key("z")))],
+        ..Txn::default()
+    };
+    let service = Rights::identity("service/flashdns");
+    for (rights, user, expected) in [
+        (&Rights::Unlimited, "root", Ok(())),
+        (&Rights::Unlimited, "alice", Err(OpError::PermissionDenied)),
+        (&service, "root", Err(OpError::PermissionDenied)),
+    ] {
+        let caller = caller(rights, Some(user), &state);
+        assert_eq!(caller.txn(&leases, &read), expected, "{rights:?} {user}");
+        assert_eq!(caller.change_members(), expected, "{rights:?} {user}");
+        assert_eq!(caller.still_reads(&key("z")), expected, "{rights:?} {user}");
+    }
+}

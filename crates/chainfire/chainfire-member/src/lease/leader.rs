@@ -485,4 +485,58 @@ mod tests {
         assert_eq!(entries, [EXPIRE_LEASES, EXPIRE_LEASES, 200]);
         assert!(world.shared.store().leases().is_empty());
     }
+
+    #[test]
+    fn a_checkpoint_does_not_shorten_the_next_lease_with_the_same_id() {
+        let mut world = World::new().at_level();
+        world.shared.begin_leading(1);
+        world.grant(1, 7, 60);
+        world.grant(1, 8, 60);
+        world.at(30);
+        let LeaseAction::Checkpoint(checkpoint) = world.shared.due() else {
+            panic!("no checkpoint is due")
+        };
+        world.apply_at_once(1, vec![revoke(7), grant(7, 60), checkpoint.into()]);
+        world.shared.begin_leading(2);
+        assert_eq!(world.left(2, 7), 60);
+        assert_eq!(world.left(2, 8), 30);
+    }
+
+    #[test]
+    fn only_a_clear_of_the_current_term_allows_renewals_again() {
+        let mut world = World::new().at_level();
+        world.shared.begin_leading(1);
+        world.grant(1, 7, 60);
+        world.at(30);
+        assert_eq!(world.checkpoint(1), [(7, 30)]);
+        world.shared.begin_leading(2);
+        let earlier_clear = CheckpointLeases {
+            ids: vec![7],
+            remaining_s: vec![0],
+            lives: Vec::new(),
+            term: 1,
+        };
+        world.shared.checkpointed(&earlier_clear);
+        assert_eq!(world.renew(2, 7), None);
+        assert_eq!(world.shared.remaining(7, leader(1)), Err(OpError::NotLeader));
+
+        assert_eq!(world.checkpoint(2), [(7, 0)]);
+        assert_eq!(world.renew(2, 7), Some(60));
+        world.shared.begin_leading(3);
+        assert_eq!(world.left(3, 7), 60);
+    }
+
+    #[test]
+    fn an_ending_lease_is_not_renewed_and_a_former_leader_ends_none() {
+        let mut world = World::new();
+        world.shared.begin_leading(1);
+        world.grant(1, 7, 5);
+        world.grant(1, 8, 6);
+        world.at(5);
+        assert_eq!(world.expired(), [7]);
+        assert_eq!(world.renew(1, 7), Some(0));
+        world.shared.end_leading();
+        world.at(6);
+        assert!(world.expired().is_empty());
+    }
 }

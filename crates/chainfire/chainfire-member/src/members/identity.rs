@@ -141,4 +141,36 @@ mod tests {
         std::fs::write(dir.path().join(DISK_FILE), "0\n").unwrap();
         assert!(disk(dir.path()).unwrap_err().to_string().contains("malformed"));
     }
+
+    #[test]
+    fn a_member_file_needs_every_field_and_remembers_a_removal() {
+        let file = MemberFile {
+            cluster: 1,
+            id: 7,
+            joined: false,
+            removed: true,
+        };
+        let text = file.text();
+        assert_eq!(MemberFile::parse(&text), Some(file));
+        for field in ["cluster =", "id =", "joined =", "removed ="] {
+            assert_eq!(
+                MemberFile::parse(&text.replace(field, "other =")),
+                None,
+                "{field}"
+            );
+            let malformed = text.replace(field, &format!("{field} ?"));
+            assert_eq!(MemberFile::parse(&malformed), None, "{field}");
+        }
+    }
+
+    #[test]
+    fn an_unreadable_file_does_not_count_as_absent() {
+        let dir = tempfile::tempdir().unwrap();
+        for name in [MEMBER_FILE, DISK_FILE, crate::incarnation::FILE] {
+            std::fs::write(dir.path().join(name), b"\xff").unwrap();
+        }
+        MemberFile::read(dir.path()).unwrap_err();
+        disk(dir.path()).unwrap_err();
+        crate::incarnation::read(dir.path()).unwrap_err();
+    }
 }

@@ -217,4 +217,16 @@ mod tests {
         assert!(check_token("not hex", "secret").is_err());
         assert!(check_token("", "").is_err(), "a malformed digest admits nobody");
     }
+
+    #[test]
+    fn a_removed_member_or_a_lost_disk_ends_the_attempt_to_join() {
+        let outcome = |refusal: Refusal| hopeless(&refusal.status(), "own");
+        assert!(matches!(outcome(Refusal::Removed), Some(ServerError::Removed)));
+        assert!(matches!(outcome(Refusal::Disk), Some(ServerError::LostDisk)));
+        assert!(matches!(
+            outcome(Refusal::Cluster),
+            Some(ServerError::Unjoined(_))
+        ));
+        assert!(hopeless(&Status::unavailable("starting"), "own").is_none());
+    }
 }

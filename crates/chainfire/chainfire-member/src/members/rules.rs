@@ -250,4 +250,37 @@ mod tests {
         assert_eq!(view("Lds").successor(), None);
         assert_eq!(view("Ldvl").successor(), Some(3));
     }
+
+    #[test]
+    fn a_learner_votes_only_when_it_is_active_started_and_caught_up() {
+        let promote_after = |change: fn(&mut Seen)| {
+            let mut cluster = view("Ll");
+            change(&mut cluster.members[1]);
+            cluster.may_promote(2)
+        };
+        let not_ready = Err(OpError::LearnerNotReady);
+        assert_eq!(promote_after(|learner| learner.matched = 90), Ok(()));
+        assert_eq!(promote_after(|learner| learner.matched = 89), not_ready);
+        assert_eq!(promote_after(|learner| learner.active = false), not_ready);
+        assert_eq!(promote_after(|learner| learner.started = false), not_ready);
+    }
+
+    #[test]
+    fn learners_do_not_count_towards_a_majority() {
+        assert_eq!(view("Lvdl").may_remove(2), Err(OpError::Unhealthy));
+        assert_eq!(view("Lvdl").may_remove(4), Ok(()));
+        assert_eq!(view("Ll").may_remove(1), Err(OpError::MemberNotEnoughStarted));
+        assert_eq!(
+            view("Lvdl").may_add("https://new:1", false),
+            Err(OpError::Unhealthy)
+        );
+        assert_eq!(
+            view("Lvnl").may_add("https://new:1", false),
+            Err(OpError::MemberNotEnoughStarted)
+        );
+        assert_eq!(
+            view("Lvvl").may_add("https://m4:1", false),
+            Err(OpError::PeerUrlExists)
+        );
+    }
 }

@@ -225,3 +225,32 @@ impl Peer for PeerService {
         }))
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_identity_of_members_may_use_the_peer_port() {
+        for (path, is_admitted) in [
+            (MEMBER_IDENTITY, true),
+            ("service/chainfire2", false),
+            ("service/aegis", false),
+            ("operator/root", false),
+            ("node/n1", false),
+        ] {
+            let mut request = Request::new(());
+            request.extensions_mut().insert(PeerIdentity {
+                trust_domain: "hearth.internal".to_owned(),
+                path: path.to_owned(),
+            });
+            assert_eq!(check_member(&request).is_ok(), is_admitted, "{path}");
+        }
+        let mut request = Request::new(());
+        assert!(check_member(&request).is_err());
+        request
+            .extensions_mut()
+            .insert(ExternalClient { encrypted: true });
+        assert!(check_member(&request).is_ok());
+    }
+}

@@ -4,6 +4,8 @@ pub mod clock;
 pub mod convert;
 pub(crate) mod digests;
 pub mod error;
+#[cfg(test)]
+mod guard_tests;
 pub mod hash;
 pub mod layout;
 pub mod machine;

@@ -237,4 +237,38 @@ mod tests {
             assert_eq!(fs::read_dir(root.path()).unwrap().count(), 1);
         }
     }
+
+    #[test]
+    fn an_incomplete_build_does_not_replace_the_data() {
+        let root = tempfile::tempdir().unwrap();
+        let dir = root.path().join("member");
+        fs::create_dir(&dir).unwrap();
+        fs::write(dir.join("data"), "old").unwrap();
+        let part = begin(&dir).unwrap();
+        fs::write(part.join("data"), "half").unwrap();
+        put_in_place(&dir, "now").unwrap();
+        assert_eq!(text(&dir.join("data")), "old");
+    }
+
+    #[test]
+    fn data_that_is_set_aside_twice_is_kept_twice() {
+        let root = tempfile::tempdir().unwrap();
+        let dir = root.path().join("member");
+        let kept = ["first", "second"].map(|content| {
+            fs::create_dir(&dir).unwrap();
+            fs::write(dir.join("data"), content).unwrap();
+            set_aside(&dir, "now").unwrap()
+        });
+        assert_eq!(kept.map(|path| text(&path.join("data"))), ["first", "second"]);
+    }
+
+    #[test]
+    fn what_cannot_be_read_is_neither_empty_nor_unmarked() {
+        let root = tempfile::tempdir().unwrap();
+        let file = root.path().join(MARK);
+        assert!(is_empty(&file).unwrap());
+        fs::write(&file, b"\xff").unwrap();
+        is_empty(&file).unwrap_err();
+        mark(root.path()).unwrap_err();
+    }
 }

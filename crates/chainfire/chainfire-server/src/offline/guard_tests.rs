@@ -1,4 +1,5 @@
-//! The checks of a backup that its checksum hides from a test with flipped bits, and those of a restore's target.
+//! The checks of a backup that its checksum hides from a test with flipped bits, those of a restore's target,
+//! and the choice of a recovery's survivor.
 
 use std::fs;
 use std::path::Path;
@@ -7,7 +8,11 @@ use kv_engine::{Batch, Engine, MemoryDisk};
 use sha2::{Digest, Sha256};
 
 use super::format::{BackupHeader, DIGEST_BYTES, MAGIC, Picture};
-use super::{BackupError, OfflineError, RestoreOptions, check_backup, folder, restore};
+use super::recover::choose;
+use super::{
+    BackupError, Condition, Inspection, OfflineError, RecoverOptions, RestoreOptions, build, check_backup,
+    folder, inspect, restore,
+};
 use crate::Config;
 
 /// A backup with a valid checksum. Without records, it is right at revision 1 and entry 0.
@@ -135,4 +140,114 @@ fn a_restore_takes_only_a_right_backup_and_an_unused_directory() {
     fs::write(member.join("written-since"), "kept").unwrap();
     assert_eq!(run(backup(1, 0, None)).unwrap().already, ["m1"]);
     assert!(member.join("written-since").exists());
+}
+
+/// The configurations of the members `m1`, `m2` and `m3` of one cluster.
+fn three_members(dir: &Path) -> [Config; 3] {
+    let mut base = config(dir);
+    let first = base.chainfire.members[0].clone();
+    for number in [2, 3] {
+        let mut member = first.clone();
+        member.name = format!("m{number}");
+        member.client = format!("127.0.0.1:{number}1");
+        member.peer = format!("127.0.0.1:{number}2");
+        base.chainfire.members.push(member);
+    }
+    ["m1", "m2", "m3"].map(|name| {
+        let mut own = base.clone();
+        own.chainfire.member = name.to_owned();
+        own.service.data_dir = dir.join(name);
+        own
+    })
+}
+
+#[test]
+fn a_recovery_takes_the_most_advanced_sound_member_of_a_lost_cluster() {
+    use Condition::{Damaged, Empty, Running, Sound};
+    let dir = tempfile::tempdir().unwrap();
+    let configs = three_members(dir.path());
+    // `m1` has the longest log. The logs of `m2` and `m3` end in a later term, and that of `m2` is longer.
+    let inspections = |conditions: [Condition; 3]| -> Vec<Inspection> {
+        let inspection = |place: usize| Inspection {
+            condition: conditions[place],
+            last_term: [1, 2, 2][place],
+            last_index: [9, 6, 5][place],
+            ..inspect(&configs[place])
+        };
+        (0..3).map(inspection).collect()
+    };
+    let chosen = |found: &[Inspection], survivor: Option<&str>, force: bool| {
+        let options = RecoverOptions {
+            bump: 1,
+            survivor: survivor.map(str::to_owned),
+            force,
+            incarnation: "new".to_owned(),
+            stamp: "now".to_owned(),
+        };
+        match choose(&configs, found, &options) {
+            Ok(best) => best.chainfire.member.clone(),
+            Err(OfflineError::Running { .. }) => "running".to_owned(),
+            Err(OfflineError::MajorityLeft { .. }) => "majority left".to_owned(),
+            Err(OfflineError::NoSurvivor { .. }) => "no survivor".to_owned(),
+            Err(error) => panic!("{error}"),
+        }
+    };
+    for (conditions, survivor, force, expected) in [
+        ([Sound, Damaged, Empty], None, false, "m1"),
+        ([Sound, Sound, Empty], None, false, "majority left"),
+        ([Sound, Sound, Sound], None, true, "m2"),
+        ([Sound, Sound, Sound], Some("m3"), true, "m3"),
+        ([Sound, Damaged, Empty], Some("m2"), true, "no survivor"),
+        ([Empty, Damaged, Empty], None, true, "no survivor"),
+        ([Sound, Empty, Running], None, true, "running"),
+    ] {
+        assert_eq!(
+            chosen(&inspections(conditions), survivor, force),
+            expected,
+            "{conditions:?}"
+        );
+    }
+
+    // Two of four are no majority, although the configuration lists only three.
+    let mut grown = inspections([Sound, Sound, Empty]);
+    grown[1].members = vec![String::new(); 4];
+    assert_eq!(chosen(&grown, None, false), "m2");
+}
+
+#[test]
+fn a_new_cluster_is_built_only_from_distinct_members_of_one_cluster() {
+    let dir = tempfile::tempdir().unwrap();
+    let check_after = |change: fn(&mut Config)| {
+        let mut configs = three_members(dir.path());
+        change(&mut configs[1]);
+        build::check(&configs)
+    };
+    check_after(|_| ()).unwrap();
+    let changes: [fn(&mut Config); 3] = [
+        |second| second.chainfire.member = "m1".to_owned(),
+        |second| second.chainfire.cluster = "other".to_owned(),
+        |second| second.chainfire.members[2].name = "m4".to_owned(),
+    ];
+    for change in changes {
+        assert!(matches!(check_after(change), Err(OfflineError::Mixed(_))));
+    }
+}
+
+#[test]
+fn a_restore_with_other_options_does_not_adopt_the_directory_of_an_earlier_one() {
+    let dir = tempfile::tempdir().unwrap();
+    let configs = [config(dir.path())];
+    let path = dir.path().join("backup");
+    fs::write(&path, backup(1, 0, None)).unwrap();
+    let run = |bump: u32, token: Option<&str>| {
+        let token = token.map(str::to_owned);
+        restore(&path, &configs, &RestoreOptions { bump, token })
+    };
+    run(1, None).unwrap();
+    assert!(matches!(run(2, None), Err(OfflineError::NotEmpty { .. })));
+    assert!(matches!(
+        run(1, Some("again")),
+        Err(OfflineError::NotEmpty { .. })
+    ));
+    assert!(matches!(run(1, Some("a#b")), Err(OfflineError::Incarnation(_))));
 }

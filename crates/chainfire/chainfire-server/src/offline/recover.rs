@@ -176,7 +176,7 @@ fn finish(
     })
 }
 
-fn choose<'a>(
+pub(super) fn choose<'a>(
     configs: &'a [Config],
     found: &[Inspection],
     options: &RecoverOptions,

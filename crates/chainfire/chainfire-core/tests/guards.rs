@@ -1,0 +1,291 @@
+//! Checks that keep keys from being deleted or half written, each refusing alone.
+
+use std::convert::Infallible;
+
+use chainfire_core::storage::MemoryStore;
+use chainfire_core::timers::{LeaseTimers, Renewal};
+use chainfire_core::{
+    Alarm, AlarmChange, AlarmKind, Command, DeleteRange, KeyRange, LeaseLife, MAX_LEASE_TTL_S, Op, OpError,
+    Put, Range, Reply, Saved, SavedLease, Store, Txn, check,
+};
+
+type Memory = Store<MemoryStore>;
+
+fn apply(store: &mut Memory, command: Command) -> Reply {
+    store.apply(&command).unwrap().reply
+}
+
+fn refusal(store: &mut Memory, command: Command) -> Option<OpError> {
+    match apply(store, command) {
+        Reply::Refused(error) => Some(error),
+        _ => None,
+    }
+}
+
+fn store_of(commands: impl IntoIterator<Item = Command>) -> Memory {
+    let mut store = Store::new(MemoryStore::default());
+    for command in commands {
+        assert_eq!(refusal(&mut store, command), None);
+    }
+    store
+}
+
+fn grant(id: i64, life: u64) -> Command {
+    Command::LeaseGrant { id, ttl_s: 60, life }
+}
+
+fn put(key: &'static str, lease: i64) -> Put {
+    Put {
+        key: key.into(),
+        lease,
+        ..Put::default()
+    }
+}
+
+fn delete(key: &'static str) -> DeleteRange {
+    DeleteRange {
+        keys: KeyRange::single(key.into()),
+        prev_kv: false,
+    }
+}
+
+fn on_success(success: Vec<Op>) -> Txn {
+    Txn {
+        success,
+        ..Txn::default()
+    }
+}
+
+fn on_failure(failure: Vec<Op>) -> Txn {
+    Txn {
+        failure,
+        ..Txn::default()
+    }
+}
+
+fn has_key(store: &Memory, key: &'static str) -> bool {
+    let range = Range::of(KeyRange::single(key.into()));
+    store.range(&range).unwrap().count == 1
+}
+
+#[test]
+fn an_expiry_deletes_keys_only_of_exactly_the_life_that_it_names() {
+    for (granted, named, ends) in [
+        (9, 9, true),
+        (9, 8, false),
+        (9, 10, false),
+        (9, 0, false),
+        (0, 9, false),
+        (0, 0, true),
+    ] {
+        let mut store = store_of([
+            grant(1, granted),
+            grant(2, 5),
+            Command::Put(put("first", 1)),
+            Command::Put(put("second", 2)),
+        ]);
+        let of = |id, life| LeaseLife { id, life: Some(life) };
+        let checkpoint = Command::LeaseCheckpoint {
+            leases: vec![(of(1, named), 30)],
+        };
+        apply(&mut store, checkpoint);
+        let is_stored = store.leases().get(1).unwrap().remaining_s == 30;
+        assert_eq!(is_stored, ends, "{granted} {named}");
+
+        let leases = vec![of(2, 5), of(1, named)];
+        apply(&mut store, Command::LeaseExpire { leases });
+        assert_eq!(has_key(&store, "first"), !ends, "{granted} {named}");
+        assert!(!has_key(&store, "second"));
+    }
+}
+
+#[test]
+fn a_grant_needs_a_free_id_and_a_ttl_within_the_limit() {
+    let mut store = store_of([grant(1, 7), Command::Put(put("key", 1))]);
+    let before = store.leases().get(1).cloned();
+    assert_eq!(refusal(&mut store, grant(1, 8)), Some(OpError::LeaseExists));
+    assert_eq!(store.leases().get(1).cloned(), before);
+    // Keys without a lease name the ID 0.
+    assert_eq!(refusal(&mut store, grant(0, 8)), Some(OpError::LeaseNotFound));
+
+    let with_ttl = |ttl_s| Command::LeaseGrant {
+        id: 2,
+        ttl_s,
+        life: 8,
+    };
+    assert_eq!(
+        refusal(&mut store, with_ttl(MAX_LEASE_TTL_S + 1)),
+        Some(OpError::LeaseTtlTooLarge)
+    );
+    assert_eq!(refusal(&mut store, with_ttl(MAX_LEASE_TTL_S)), None);
+}
+
+#[test]
+fn a_key_that_left_a_lease_survives_its_end() {
+    let mut store = store_of([grant(1, 1), grant(2, 2)]);
+    for key in ["stays", "detached", "moved", "recreated"] {
+        apply(&mut store, Command::Put(put(key, 1)));
+    }
+    apply(&mut store, Command::Put(put("detached", 0)));
+    apply(&mut store, Command::Put(put("moved", 2)));
+    apply(&mut store, Command::Delete(delete("recreated")));
+    apply(&mut store, Command::Put(put("recreated", 0)));
+    apply(&mut store, Command::LeaseRevoke { id: 1 });
+    assert!(!has_key(&store, "stays"));
+    for key in ["detached", "moved", "recreated"] {
+        assert!(has_key(&store, key), "{key}");
+    }
+}
+
+#[test]
+fn a_reopened_store_remembers_lives_and_alarms() {
+    let alarm = Alarm {
+        kind: AlarmKind::Corrupt,
+        member: 0,
+    };
+    let saved = Saved {
+        revision: 1,
+        compacted: -1,
+        leases: vec![SavedLease {
+            id: 1,
+            life: 9,
+            ttl_s: 60,
+            remaining_s: 0,
+        }],
+        alarms: vec![alarm],
+    };
+    let keys = std::iter::empty::<Result<_, Infallible>>();
+    let mut store = Store::open(MemoryStore::default(), saved, keys).unwrap();
+    assert_eq!(store.leases().get(1).unwrap().life, 9);
+    let write = Command::Put(put("key", 0));
+    assert_eq!(refusal(&mut store, write.clone()), Some(OpError::Corrupt));
+    apply(&mut store, Command::Alarm(AlarmChange::Clear(alarm)));
+    assert_eq!(refusal(&mut store, write), None);
+}
+
+#[test]
+fn a_refused_operation_leaves_no_earlier_write_of_its_transaction() {
+    let keep_value = |key| Put {
+        ignore_value: true,
+        ..put(key, 0)
+    };
+    let keep_lease = |key| Put {
+        ignore_lease: true,
+        ..put(key, 0)
+    };
+    let long_key = |bytes: usize| Put {
+        key: vec![b'k'; bytes].into(),
+        ..Put::default()
+    };
+    let read_at = |revision| {
+        Op::Range(Range {
+            revision,
+            ..Range::of(KeyRange::single("old".into()))
+        })
+    };
+    for (op, expected) in [
+        (Op::Put(put("new", 1)), None),
+        (Op::Put(put("new", 2)), Some(OpError::LeaseNotFound)),
+        (Op::Put(keep_value("old")), None),
+        (Op::Put(keep_value("new")), Some(OpError::KeyNotFound)),
+        (Op::Put(keep_lease("old")), None),
+        (Op::Put(keep_lease("new")), Some(OpError::KeyNotFound)),
+        (Op::Put(long_key(check::MAX_KEY_BYTES)), None),
+        (
+            Op::Put(long_key(check::MAX_KEY_BYTES + 1)),
+            Some(OpError::RequestTooLarge),
+        ),
+        (read_at(2), None),
+        (read_at(1), Some(OpError::Compacted)),
+        (read_at(3), Some(OpError::FutureRevision)),
+        (Op::Nothing, Some(OpError::KeyNotFound)),
+    ] {
+        let mut commands = Vec::new();
+        if let Op::Put(alone) = &op {
+            commands.push(Command::Put(alone.clone()));
+        }
+        for last in [Op::Txn(on_success(vec![op.clone()])), op] {
+            commands.push(Command::Txn(on_success(vec![Op::Put(put("first", 0)), last])));
+        }
+        for command in commands {
+            let mut store = store_of([
+                grant(1, 1),
+                Command::Put(put("old", 0)),
+                Command::Compact { revision: 2 },
+            ]);
+            assert_eq!(refusal(&mut store, command), expected);
+            assert_eq!(store.storage().len() == 1, expected.is_some(), "{expected:?}");
+        }
+    }
+}
+
+#[test]
+fn compaction_only_advances_and_stops_at_the_current_revision() {
+    let mut store = store_of([Command::Put(put("a", 0)), Command::Put(put("b", 0))]);
+    for (revision, expected) in [
+        (4, Some(OpError::FutureRevision)),
+        (3, None),
+        (3, Some(OpError::Compacted)),
+        (2, Some(OpError::Compacted)),
+    ] {
+        assert_eq!(refusal(&mut store, Command::Compact { revision }), expected);
+    }
+    assert_eq!(store.compacted(), 3);
+}
+
+#[test]
+fn a_write_anywhere_in_a_transaction_sends_it_through_the_log() {
+    for (op, is_read_only) in [
+        (Op::Range(Range::of(KeyRange::single("key".into()))), true),
+        (Op::Put(put("key", 0)), false),
+        (Op::Delete(delete("key")), false),
+    ] {
+        for txn in [on_success(vec![op.clone()]), on_failure(vec![op])] {
+            assert_eq!(txn.is_read_only(), is_read_only, "{txn:?}");
+            assert_eq!(on_success(vec![Op::Txn(txn)]).is_read_only(), is_read_only);
+        }
+    }
+}
+
+#[test]
+fn the_failure_branch_is_checked_like_the_success_branch() {
+    let write = |key| Op::Put(put(key, 0));
+    let nested_delete = Op::Txn(on_failure(vec![Op::Delete(delete("a"))]));
+    for (ops, expected) in [
+        (vec![write("a"), write("b")], Ok(())),
+        (vec![write("a"), write("a")], Err(OpError::DuplicateKey)),
+        (vec![write("a"), nested_delete], Err(OpError::DuplicateKey)),
+        (vec![write("")], Err(OpError::EmptyKey)),
+        (vec![Op::Delete(delete(""))], Err(OpError::EmptyKey)),
+    ] {
+        assert_eq!(check::txn(&on_success(ops.clone())), expected);
+        assert_eq!(check::txn(&on_failure(ops)), expected);
+    }
+}
+
+#[test]
+fn zero_bytes_count_twice_against_the_key_limit() {
+    let zeros = |bytes: usize| Put {
+        key: vec![0_u8; bytes].into(),
+        ..Put::default()
+    };
+    let longest = check::MAX_KEY_BYTES / 2;
+    assert_eq!(check::put(&zeros(longest)), Ok(()));
+    assert_eq!(check::put(&zeros(longest + 1)), Err(OpError::RequestTooLarge));
+}
+
+#[test]
+fn a_lease_whose_expiry_may_be_in_the_log_is_not_renewed() {
+    let mut timers = LeaseTimers::default();
+    timers.set(1, 60, 0);
+    assert_eq!(timers.expire(60_000, 1, 1, |_| 1), [1]);
+    timers.not_expired(&[1], 60_000);
+    assert_eq!(timers.renew(1, 60_000), Renewal::Unknown);
+    timers.cleared(1);
+    assert_eq!(timers.renew(1, 60_000), Renewal::Unknown);
+
+    // The next lease with this ID does not inherit the old deadline.
+    timers.set(1, 60, 60_000);
+    assert!(timers.expire(119_999, 1, 1, |_| 1).is_empty());
+    assert_eq!(timers.renew(1, 119_999), Renewal::Renewed);
+}

@@ -1,0 +1,209 @@
+//! Unreadable or stale input stops the state machine, and a restored state forgets the old cluster.
+
+use std::{sync::Arc, time::Instant};
+
+use bytes::Bytes;
+use chainfire_client::wire::etcdserverpb as pb;
+use chainfire_core::Point;
+use kv_engine::{Batch, Engine, MemoryDisk};
+use prost::Message;
+use raft_host::{Committed, MachineError, Payload, StateMachine};
+
+use crate::state::{
+    clock::Clock,
+    error::StorageError,
+    layout::point_key,
+    machine::{Machine, SharedState},
+    members::{LEASE_LIVES, MembersBody, MembersEntry, RaiseLevel},
+    record::{ExpireLeases, LogBody, LogRecord, META_KEY, RECLAIM_KEY},
+    record_check::RecordCheck,
+};
+
+/// An incomplete varint, which no message decodes from.
+const UNREADABLE: &[u8] = b"\xff";
+
+struct Member {
+    disk: MemoryDisk,
+    machine: Machine,
+    shared: Arc<SharedState>,
+}
+
+impl Member {
+    fn open(disk: MemoryDisk) -> Result<Member, StorageError> {
+        let (machine, shared) = Machine::open(Engine::memory(&disk), Clock::start(), 4096)?;
+        Ok(Member {
+            disk,
+            machine,
+            shared,
+        })
+    }
+
+    fn after(bodies: impl IntoIterator<Item = LogBody>) -> Member {
+        let mut member = Member::open(MemoryDisk::new()).unwrap();
+        for body in bodies {
+            member.apply(body);
+        }
+        member
+    }
+
+    fn apply(&mut self, body: LogBody) {
+        let record = LogRecord {
+            body: Some(body),
+            caller: None,
+        };
+        self.apply_bytes(&record.encode_to_vec()).unwrap();
+    }
+
+    fn apply_bytes(&mut self, bytes: &[u8]) -> Result<Vec<Bytes>, MachineError> {
+        let entry = Committed {
+            index: self.machine.applied_index() + 1,
+            term: 1,
+            payload: Payload::Command(bytes),
+        };
+        self.machine.apply(&[entry])
+    }
+
+    fn receive(&mut self, from: &mut Member, index: u64) -> Result<(), MachineError> {
+        let mut source = from.machine.snapshot()?;
+        let mut sink = self.machine.receive()?;
+        while let Some(chunk) = source.next_chunk(4096)? {
+            sink.feed(&chunk)?;
+        }
+        self.machine.restore(index, sink)
+    }
+
+    fn life(&self, id: i64) -> Option<u64> {
+        self.shared.store().leases().get(id).map(|lease| lease.life)
+    }
+}
+
+fn grant(id: i64) -> LogBody {
+    LogBody::Grant(pb::LeaseGrantRequest { id, ttl: 60 })
+}
+
+fn raise_level(level: u32) -> LogBody {
+    let raise = RaiseLevel {
+        level,
+        members: vec![1],
+    };
+    let body = Some(MembersBody::Level(raise));
+    LogBody::Members(MembersEntry { body })
+}
+
+#[test]
+fn an_unreadable_record_prevents_the_start() {
+    let cases: [(&str, &'static [u8]); 11] = [
+        ("meta", META_KEY),
+        ("meta", RECLAIM_KEY),
+        ("keys", b"key"),
+        ("leases", b"12345678"),
+        ("members", b"level"),
+        ("members", b"12345678"),
+        ("members", b"short"),
+        ("auth", b"s"),
+        ("auth", b"u/alice"),
+        ("auth", b"r/role"),
+        ("auth", b"unknown"),
+    ];
+    for (name, key) in cases {
+        let member = Member::after([grant(1)]);
+        Member::open(member.disk.clone()).unwrap();
+
+        let engine = &member.shared.tables.engine;
+        let mut batch = Batch::new();
+        batch.put(&engine.keyspace(name).unwrap(), key, UNREADABLE);
+        engine.write(batch).unwrap();
+        let error = Member::open(member.disk.clone()).err();
+        assert!(
+            matches!(error, Some(StorageError::Record { .. })),
+            "{name} {key:?}: {error:?}"
+        );
+        assert!(
+            RecordCheck::default().pair(name, key, UNREADABLE).is_err(),
+            "{name} {key:?}"
+        );
+    }
+}
+
+#[test]
+fn a_backup_holds_no_unreadable_change_and_none_beyond_its_revision() {
+    let key = |main| point_key(Point { main, sub: 0 });
+    let mut check = RecordCheck::default();
+    check.pair("revisions", &key(1), b"").unwrap();
+    check.agrees_with(1, 0).unwrap();
+    check.pair("revisions", &key(1), UNREADABLE).unwrap_err();
+    check.pair("revisions", &key(2), b"").unwrap();
+    check.agrees_with(1, 0).unwrap_err();
+
+    check.pair("leases", b"12345678", &[0; 8]).unwrap();
+    check.pair("leases", b"1234567", &[0; 8]).unwrap_err();
+}
+
+#[test]
+fn an_unreadable_log_entry_is_not_skipped() {
+    let mut member = Member::after([grant(1)]);
+    member.apply_bytes(UNREADABLE).unwrap_err();
+    let unknown_alarm = LogRecord {
+        body: Some(LogBody::Alarm(pb::AlarmRequest::default())),
+        caller: None,
+    };
+    member.apply_bytes(&unknown_alarm.encode_to_vec()).unwrap_err();
+    assert_eq!(member.machine.applied_index(), 1);
+}
+
+#[test]
+fn leases_get_a_life_once_all_members_can_store_it() {
+    let mut member = Member::after([
+        raise_level(LEASE_LIVES - 1),
+        grant(1),
+        raise_level(LEASE_LIVES),
+        grant(2),
+        grant(3),
+    ]);
+    assert_eq!([1, 2, 3].map(|id| member.life(id)), [Some(0), Some(4), Some(5)]);
+
+    let expire = ExpireLeases {
+        ids: vec![1, 2, 3],
+        term: 1,
+        lives: vec![0, 5, 5],
+    };
+    member.apply(LogBody::Expire(expire));
+    let reopened = Member::open(member.disk.clone()).unwrap();
+    assert_eq!([1, 2, 3].map(|id| reopened.life(id)), [None, Some(4), None]);
+}
+
+#[test]
+fn a_snapshot_must_hold_the_entry_that_it_names() {
+    let mut leader = Member::after([grant(1), grant(2)]);
+    for index in 1..=3 {
+        let outcome = Member::after([]).receive(&mut leader, index);
+        assert_eq!(outcome.is_ok(), index == 2, "{index}");
+    }
+}
+
+#[test]
+fn a_snapshot_replaces_the_members_and_voids_remembered_tokens() {
+    let mut leader = Member::after([raise_level(LEASE_LIVES)]);
+    let mut follower = Member::after([]);
+    let auth = follower.shared.auth.clone();
+    let now = Instant::now();
+    auth.tokens.give("t.1".into(), "alice".into(), 1, now);
+    assert!(auth.tokens.find("t.1", now).is_some());
+
+    follower.receive(&mut leader, 1).unwrap();
+    assert!(auth.tokens.find("t.1", now).is_none());
+    assert_eq!(follower.shared.members().level(), LEASE_LIVES);
+}
+
+#[test]
+fn a_state_that_becomes_another_clusters_forgets_members_and_lives() {
+    let mut member = Member::after([raise_level(LEASE_LIVES), grant(1)]);
+    assert!(member.shared.members().get(1).is_some());
+    assert_eq!(member.life(1), Some(2));
+
+    member.machine.rebase(1, 1000).unwrap();
+    let reopened = Member::open(member.disk.clone()).unwrap();
+    assert!(reopened.shared.members().get(1).is_none());
+    assert_eq!(reopened.life(1), Some(0));
+    assert_eq!(reopened.shared.store().compacted(), 1001);
+}
