@@ -343,4 +343,35 @@ mod tests {
         run(&scenario.dir().join("data"), &options()).unwrap();
         scenario.acknowledge("create");
     }
+
+    #[test]
+    fn only_a_single_machine_outside_a_drill_marks_its_volumes_as_shared() {
+        let is_marked = |address: Option<IpAddr>, incarnation: &str| {
+            let dir = tempfile::tempdir().unwrap();
+            let mut spec = NodeSpec::new(DEFAULT_NAME.parse().unwrap());
+            spec.address = address;
+            let layout = Layout::new(dir.path(), spec).unwrap();
+            fs::create_dir(dir.path().join("pki")).unwrap();
+            fs::write(layout.pki("incarnation"), incarnation).unwrap();
+            directories(&layout).unwrap();
+            layout.shared().join(SHARED_MARK).exists()
+        };
+        assert!(is_marked(None, ""));
+        assert!(!is_marked(None, "drill-0000000000000001"));
+        assert!(!is_marked(Some([192, 0, 2, 1].into()), ""));
+    }
+
+    #[test]
+    fn a_new_node_is_private_and_its_lost_key_is_not_created_again() {
+        let dir = tempfile::tempdir().unwrap();
+        let spec = NodeSpec::new(DEFAULT_NAME.parse().unwrap());
+        let layout = Layout::new(&dir.path().join("data"), spec).unwrap();
+        complete(&layout).unwrap();
+        for private in [layout.data.clone(), layout.data.join("pki")] {
+            assert_eq!(fs::metadata(private).unwrap().permissions().mode() & 0o077, 0);
+        }
+        fs::remove_file(layout.pki("seal.key")).unwrap();
+        assert!(complete(&layout).is_err());
+        assert!(!layout.pki("seal.key").exists());
+    }
 }

@@ -531,4 +531,33 @@ mod tests {
             "{error}"
         );
     }
+
+    #[test]
+    fn a_join_takes_over_no_spec_of_another_node() {
+        let required = NodeSpec {
+            address: Some([192, 0, 2, 1].into()),
+            joined: true,
+            ..NodeSpec::new("node02".parse().unwrap())
+        };
+        let accepts = |change: fn(&mut NodeSpec)| {
+            let mut given = required.clone();
+            change(&mut given);
+            check_spec(&given, &required).is_ok()
+        };
+        assert!(accepts(|spec| spec.roles.reverse()));
+        assert!(!accepts(|spec| spec.name = "node03".parse().unwrap()));
+        assert!(!accepts(|spec| spec.joined = false));
+        assert!(!accepts(|spec| spec.roles = vec![RoleSet::Compute]));
+        assert!(!accepts(|spec| spec.address = None));
+    }
+
+    #[test]
+    fn a_join_does_not_resume_in_the_directory_of_a_first_node() {
+        let data = tempfile::tempdir().unwrap();
+        let token = Token::new("node01".parse().unwrap(), [7; 16], b"authority");
+        let layout = Layout::new(data.path(), NodeSpec::new(token.node.clone())).unwrap();
+        layout.sync().unwrap();
+        let error = known(data.path(), &token).unwrap_err().to_string();
+        assert!(error.contains("already belongs to a cluster"), "{error}");
+    }
 }

@@ -244,3 +244,29 @@ impl DryRunRequest {
         Ok(request)
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A grant or a denial may depend on the caller's address.
+    #[test]
+    fn a_tried_request_has_its_callers_token_and_address() {
+        let source = SocketAddr::from(([192, 0, 2, 1], 1));
+        let caller = Request::builder()
+            .header(header::AUTHORIZATION, "Bearer token")
+            .extension(ConnectInfo(source));
+        let (caller, ()) = caller.body(()).unwrap().into_parts();
+        let tried = DryRunRequest {
+            method: "GET".to_owned(),
+            path: "/v1/things".to_owned(),
+            body: None,
+        };
+        let request = tried.into_http(&caller).unwrap();
+        assert_eq!(request.headers()[header::AUTHORIZATION], "Bearer token");
+        assert_eq!(
+            request.extensions().get::<ConnectInfo<SocketAddr>>().unwrap().0,
+            source
+        );
+    }
+}

@@ -4,7 +4,7 @@ use std::fs;
 use std::path::Path;
 use std::time::SystemTime;
 
-use hearth_node::{Layout, pki};
+use hearth_node::{Layout, NodeError, NodeSpec, pki};
 use hearth_service::incarnation::Incarnation;
 use hearth_service::pki::Authority;
 use hearth_service::tls::Identity;
@@ -164,4 +164,40 @@ fn a_renewed_certificate_keeps_its_machine_name() {
     renew(&layout);
     pki::record_incarnation(&layout, &Incarnation::new(1, false)).unwrap();
     renew(&layout);
+}
+
+#[test]
+fn each_choice_that_stored_data_depends_on_is_fixed() {
+    let data = tempfile::tempdir().unwrap();
+    let layout = node(data.path());
+    layout.check_unchanged().unwrap();
+    let refusal = |change: fn(&mut NodeSpec)| {
+        let mut changed = layout.clone();
+        change(&mut changed.spec);
+        match changed.check_unchanged() {
+            Err(NodeError::Immutable { key, .. }) => key,
+            other => panic!("{other:?}"),
+        }
+    };
+    assert_eq!(refusal(|spec| spec.domain = "other.test".to_owned()), "domain");
+    assert_eq!(
+        refusal(|spec| spec.address = Some([192, 0, 2, 1].into())),
+        "address"
+    );
+    assert_eq!(refusal(|spec| spec.base_port = Some(1)), "base_port");
+    assert_eq!(refusal(|spec| spec.joined = true), "joined");
+    assert_eq!(refusal(|spec| spec.local_nodes = 3), "local_nodes");
+    assert_eq!(refusal(|spec| spec.local_members = 3), "local_members");
+}
+
+#[test]
+fn a_compute_node_gains_no_member_by_losing_its_spec() {
+    let data = crate::unpack(crate::JOINED);
+    assert!(crate::load(&data).spec.runs("chainfire"));
+    crate::replace(
+        &data.path().join("conf/cluster.toml"),
+        "members = 1",
+        "members = 0",
+    );
+    assert!(!crate::load(&data).spec.runs("chainfire"));
 }

@@ -318,4 +318,23 @@ pub(crate) mod tests {
             ("Maker Model", "bios")
         );
     }
+
+    #[test]
+    fn a_second_path_or_a_boot_area_is_not_a_disk() {
+        let dir = tempfile::tempdir().unwrap();
+        let host = machine(
+            dir.path(),
+            &[
+                ("sys/block/mmcblk0/size", b"8"),
+                ("sys/block/mmcblk0/device/serial", b"CARD"),
+                ("sys/block/mmcblk0boot0/size", b"8"),
+                ("sys/block/mmcblk0boot0/device/serial", b"BOOT"),
+                ("sys/block/nvme0c0n1/size", b"8"),
+                ("sys/block/nvme0c0n1/device/serial", b"PATH"),
+                ("sys/block/nvme0c0n1/hidden", b"1"),
+            ],
+        );
+        let names = Vec::from_iter(host.disks().into_iter().map(|found| found.disk.name));
+        assert_eq!(names, ["mmcblk0"]);
+    }
 }

@@ -154,4 +154,22 @@ mod tests {
             assert_eq!(redacted.trim_end().replace(MASK, "#"), expected);
         }
     }
+
+    #[test]
+    fn each_kind_of_secret_is_known_by_its_name() {
+        for name in [
+            "PASSWORD",
+            "passphrase",
+            "client_secret",
+            "token",
+            "credentials",
+            "Authorization",
+            "cookie",
+            "seal_key",
+            "tsig_keys",
+        ] {
+            assert!(is_secret_name(name), "{name}");
+        }
+        assert!(!is_secret_name("keyspace"));
+    }
 }

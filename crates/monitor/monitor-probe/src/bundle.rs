@@ -209,4 +209,28 @@ mod tests {
             "{text}"
         );
     }
+
+    #[test]
+    fn a_nodes_plain_secrets_are_removed_from_nested_documents() {
+        let data = tempfile::tempdir().unwrap();
+        let spec = hearth_node::NodeSpec::new("node01".parse().unwrap());
+        let layout = Layout::new(data.path(), spec).unwrap();
+        fs::create_dir(data.path().join("pki")).unwrap();
+        fs::write(layout.pki("bootstrap.token"), "first\n").unwrap();
+        fs::write(
+            data.path().join("admin-credentials"),
+            "username: admin\npassword: second\n",
+        )
+        .unwrap();
+        let secrets = known_secrets(&layout);
+
+        let mut document = serde_json::json!({"errors": [{"cause": "admin typed first, then second"}]});
+        redact_json(&mut document, &secrets);
+        assert_eq!(
+            document["errors"][0]["cause"],
+            format!("admin typed {MASK}, then {MASK}")
+        );
+        let text = settings(Ok(Value::Table("note = 'second'".parse().unwrap())), &secrets);
+        assert!(text.contains(MASK), "{text}");
+    }
 }

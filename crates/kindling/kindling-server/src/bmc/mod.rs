@@ -3,6 +3,8 @@
 //! A BMC is keyed by its machine's MAC address, but is independent of the machine's provisioning record: it powers the
 //! machine on before the first network boot, and again after `hearth metal forget`.
 
+#[cfg(test)]
+mod guard_tests;
 pub(crate) mod http;
 mod record;
 mod redfish;

@@ -177,4 +177,15 @@ mod tests {
         admit(&signed(1), scenario.dir(), &scenario.dir().join(KEY_FILE)).unwrap();
         scenario.acknowledge("trust the first key");
     }
+
+    #[test]
+    fn an_unreadable_key_is_not_taken_for_a_missing_one() {
+        let dir = tempfile::tempdir().unwrap();
+        let key_file = dir.path().join(KEY_FILE);
+        fs::write(dir.path().join("ab".repeat(8)), "").unwrap();
+        fs::write(&key_file, [0xff]).unwrap();
+        assert!(admit(&signed(1), dir.path(), &key_file).is_err());
+        fs::remove_file(&key_file).unwrap();
+        assert!(admit(&signed(1), dir.path(), &key_file).is_ok());
+    }
 }

@@ -1,0 +1,59 @@
+//! A stored BMC password goes only to the server that it was given for.
+
+use serde_json::{Value, json};
+
+use super::*;
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_stored_password_serves_only_its_machine_address_and_trust() {
+    let chainfire = access_test::Chainfire::start().await;
+    let sealer = hearth_seal::Sealer::new([7; 32]);
+    // In a drill, a request that passes every other check is refused before it connects.
+    let bmcs = Bmcs::new(
+        &chainfire.client("service/kindling"),
+        sealer,
+        &chainfire.tasks,
+        true,
+    );
+    let [address, elsewhere] =
+        [(); 2].map(|()| format!("https://127.0.0.1:{}", test_env::keep_port().unwrap()));
+    let machine: Mac = "525400000007".parse().unwrap();
+    let record = BmcRecord {
+        v: VERSION,
+        address: address.clone(),
+        trust: Trust::Fingerprint("ab".repeat(32)),
+        username: "root".into(),
+        sealed_password: bmcs
+            .sealer
+            .seal(&seal_context(&machine, &address), "secret")
+            .unwrap(),
+        auth: serde_json::from_value(json!("auto")).unwrap(),
+        system: "/redfish/v1/Systems/1".into(),
+        model: String::new(),
+        serial: String::new(),
+    };
+    let put = |_: Option<BmcRecord>| Ok::<_, ApiError>((Update::Put(record.clone()), ()));
+    bmcs.table.update(&machine.to_string(), put).await.unwrap();
+
+    let refusal = async |update: Value| {
+        let update = serde_json::from_value(update).unwrap();
+        bmcs.update(machine.clone(), update).await.err().unwrap().message
+    };
+    for (update, reason) in [
+        (json!({"address": elsewhere}), "requires the password"),
+        (json!({"fingerprint": "cd".repeat(32)}), "requires the password"),
+        (json!({"username": "other"}), "restore drill"),
+        (json!({"address": elsewhere, "password": "new"}), "restore drill"),
+    ] {
+        let message = refusal(update).await;
+        assert!(message.contains(reason), "{message}");
+    }
+
+    assert_eq!(bmcs.password(&machine, &record).unwrap().0, "secret");
+    assert!(bmcs.password(&"525400000008".parse().unwrap(), &record).is_err());
+    let moved = BmcRecord {
+        address: elsewhere,
+        ..record.clone()
+    };
+    assert!(bmcs.password(&machine, &moved).is_err());
+}
