@@ -1,10 +1,12 @@
 //! The checks that keep the store from losing a disk, one at a time. The tests write records and call the store.
 //! Only those in `requests` run a server.
 
+mod admission;
 mod compares;
 mod copies;
 mod holdings;
 mod requests;
+mod restores;
 mod sweep;
 mod trash;
 mod trash_reports;

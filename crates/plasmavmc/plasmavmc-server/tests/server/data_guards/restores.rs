@@ -1,0 +1,267 @@
+//! What a restore from the trash, or an adoption, must neither overwrite nor take from another VM.
+
+use hearth_service::error::ApiError;
+use hearth_types::VmId;
+use plasmavmc_core::storage::Move;
+use plasmavmc_core::{Desired, StorageClass};
+use plasmavmc_store::keys;
+use plasmavmc_store::records::VmRecord;
+use plasmavmc_store::recovery::orphan::{OrphanVm, vm_key};
+use plasmavmc_store::trash::TrashRecord;
+use plasmavmc_vms::adopt::Plan;
+use serde_json::{Value, json};
+use uuid::Uuid;
+
+use super::copies::{observed, replicated, with_snapshot};
+use super::trash::id_at;
+use super::{PROJECT, Records, VM, VOLUME, attached_volume, healthy, lost, trash_item, vm, volume};
+use crate::harness::{Cluster, name};
+
+const TRASHED_AT_MS: i64 = 3000;
+const NOT_STOPPED: Option<&str> = Some("is not stopped");
+const LOSES_SNAPSHOT: Option<&str> = Some("would lose its snapshot");
+
+fn stopped_vm(changes: &Value) -> VmRecord {
+    let mut vm = vm(changes);
+    vm.desired = Desired::Stopped;
+    vm
+}
+
+/// Its snapshot includes the volume.
+fn vm_with_snapshot_at(time_ms: i64) -> VmRecord {
+    let mut vm = stopped_vm(&with_snapshot("ready"));
+    vm.snapshots.entries[0].id = id_at(time_ms);
+    vm
+}
+
+#[track_caller]
+fn assert_outcome<T>(outcome: Result<T, ApiError>, refusal: Option<&str>, case: &str) {
+    let message = outcome.err().map(|error| error.message);
+    let is_expected = match refusal {
+        Some(text) => message.as_ref().is_some_and(|message| message.contains(text)),
+        None => message.is_none(),
+    };
+    assert!(is_expected, "{case}: {message:?}");
+}
+
+impl Records {
+    async fn plan(&self) -> Plan<'_> {
+        Plan::new(&self.store, PROJECT, name("default")).await.unwrap()
+    }
+
+    async fn overwrite(&self, item: &TrashRecord) -> Result<(), ApiError> {
+        let mut plan = self.plan().await;
+        Box::pin(plan.overwrite(item)).await.map(drop)
+    }
+
+    /// Returns the id of the restored VM or volume.
+    async fn restore(&self, item: &TrashRecord, new_name: Option<&str>) -> Result<Uuid, ApiError> {
+        let config = Cluster::config();
+        let mut plan = self.plan().await;
+        let (id, _) = Box::pin(plan.restore(item, new_name.map(name), &config)).await?;
+        Ok(id)
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn only_a_stopped_vm_that_loses_nothing_else_is_overwritten() {
+    let records = Records::start().await;
+    records.reset().await;
+    let item = trash_item(&json!({"id": id_at(TRASHED_AT_MS)}));
+    let plain = stopped_vm(&json!({}));
+    let changed = stopped_vm(&json!({"power_generation": 4}));
+    for (case, vm, report, refusal) in [
+        ("stopped", &plain, json!({}), None),
+        ("about to start", &vm(&json!({})), json!({}), NOT_STOPPED),
+        ("still running", &plain, json!({"phase": "running"}), NOT_STOPPED),
+        (
+            "stopped in an earlier epoch",
+            &plain,
+            json!({"epoch": 2}),
+            NOT_STOPPED,
+        ),
+        (
+            "an unconfirmed change",
+            &changed,
+            json!({"generation": 4}),
+            NOT_STOPPED,
+        ),
+    ] {
+        records.put_vm(vm).await;
+        records.put(&keys::observed(VM), &observed(&report)).await;
+        assert_outcome(records.overwrite(&item).await, refusal, case);
+    }
+
+    records.put(&keys::observed(VM), &observed(&json!({}))).await;
+    let protected = stopped_vm(&json!({"settings": {"deletion_protection": true}}));
+    let only_replica = stopped_vm(&replicated(&json!({"root": ""})));
+    let mut migrated = plain.clone();
+    migrated.placed.node = healthy();
+    let mut converted = plain.clone();
+    converted
+        .volumes
+        .push(attached_volume(StorageClass::Shared).of_vm(1, false));
+    converted.volumes[0].boot = true;
+    for (case, vm, refusal) in [
+        ("protected", protected, Some("has deletion protection")),
+        (
+            "replicated from a lost node",
+            only_replica,
+            Some("may be the only copy"),
+        ),
+        ("on another node", migrated, Some("the data is on node lost")),
+        (
+            "with a boot volume",
+            converted,
+            Some("has moved to other storage"),
+        ),
+        ("an older snapshot", vm_with_snapshot_at(TRASHED_AT_MS - 1), None),
+        (
+            "a newer snapshot",
+            vm_with_snapshot_at(TRASHED_AT_MS + 1),
+            LOSES_SNAPSHOT,
+        ),
+    ] {
+        records.put_vm(&vm).await;
+        assert_outcome(records.overwrite(&item).await, refusal, case);
+    }
+
+    // The superseded disks have the snapshots from before the failover, and all others have the later ones.
+    let failover =
+        json!({"replica": "", "volumes": [], "from": healthy(), "at_ms": 2000, "replica_age_s": 0});
+    for (reason, snapshot_at_ms, refusal) in [
+        ("replaced", 1999, LOSES_SNAPSHOT),
+        ("replaced", 2001, None),
+        ("superseded", 1999, None),
+        ("superseded", 2001, LOSES_SNAPSHOT),
+    ] {
+        let item = trash_item(&json!({"id": id_at(TRASHED_AT_MS), "reason": reason}));
+        let mut vm = vm_with_snapshot_at(snapshot_at_ms);
+        vm.disks.promoted = serde_json::from_value(failover.clone()).unwrap();
+        records.put_vm(&vm).await;
+        assert_outcome(records.overwrite(&item).await, refusal, reason);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn only_an_idle_unprotected_volume_in_its_old_place_is_overwritten() {
+    let records = Records::start().await;
+    records.reset().await;
+    let item_of =
+        |class| trash_item(&json!({"id": id_at(TRASHED_AT_MS), "vm": null, "volumes": [volume(class)]}));
+    let item = item_of(StorageClass::Local);
+    for (case, refusal) in [
+        ("idle", None),
+        ("protected", Some("has deletion protection")),
+        ("deleting", Some("no longer exists")),
+        ("moved", Some("the data is in")),
+        ("with a keeper", Some("is busy")),
+        ("leaving a VM", Some("is busy")),
+    ] {
+        let mut present = volume(StorageClass::Local);
+        match case {
+            "protected" => present.volume.protected = true,
+            "deleting" => present.volume.deleting = true,
+            "moved" => present.volume.pool = Some("ssd".to_owned()),
+            "with a keeper" => present.volume = present.volume.keep(lost().as_str()),
+            "leaving a VM" => present.volume = attached_volume(StorageClass::Local).volume.detach().unwrap(),
+            _ => {}
+        }
+        records.put_volume(&present).await;
+        assert_outcome(records.overwrite(&item).await, refusal, case);
+    }
+
+    records.put(&keys::observed(VM), &observed(&json!({}))).await;
+    let older = vm_with_snapshot_at(TRASHED_AT_MS - 1);
+    let newer = vm_with_snapshot_at(TRASHED_AT_MS + 1);
+    for (case, class, mut holder, refusal) in [
+        (
+            "a VM that is to run",
+            StorageClass::Local,
+            vm(&json!({})),
+            NOT_STOPPED,
+        ),
+        ("an older snapshot", StorageClass::Local, older.clone(), None),
+        ("a newer snapshot", StorageClass::Local, newer, LOSES_SNAPSHOT),
+        ("a snapshot in Ceph", StorageClass::Rbd, older, LOSES_SNAPSHOT),
+    ] {
+        let present = attached_volume(class);
+        holder.volumes.push(present.of_vm(1, false));
+        records.put_vm(&holder).await;
+        records.put_volume(&present).await;
+        assert_outcome(records.overwrite(&item_of(class)).await, refusal, case);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_restore_takes_no_id_volume_or_address_that_is_in_use() {
+    let records = Records::start().await;
+    let of_vm = trash_item(&json!({"parts": []}));
+    let of_volume = trash_item(&json!({"parts": [], "vm": null, "volumes": [volume(StorageClass::Local)]}));
+    for case in ["gone", "orphaned", "existing"] {
+        records.reset().await;
+        if case == "orphaned" {
+            records.put_orphan_vm(vm(&json!({}))).await;
+            records.put_orphan_volume(StorageClass::Local).await;
+        } else if case == "existing" {
+            records.put_vm_with_volume(StorageClass::Local, &json!({})).await;
+            assert_outcome(records.restore(&of_vm, None).await, Some("still exists"), case);
+        }
+        let id = records.restore(&of_vm, Some("copy")).await.unwrap();
+        assert_eq!(id == *VM.as_uuid(), case == "gone", "{case}");
+        let id = records.restore(&of_volume, Some("copy")).await.unwrap();
+        assert_eq!(id == *VOLUME.as_uuid(), case == "gone", "{case}");
+    }
+
+    records.reset().await;
+    let mut old = vm(&json!({}));
+    old.volumes
+        .push(attached_volume(StorageClass::Local).of_vm(1, false));
+    old.volumes[0].boot = true;
+    let item = trash_item(&json!({"parts": [], "vm": old}));
+    let other_vm = VmId::from_uuid(Uuid::max());
+    for case in ["free", "attached", "deleting", "moving", "on another node"] {
+        let mut boot = volume(StorageClass::Local);
+        match case {
+            "attached" => boot.volume = boot.volume.attach(other_vm, lost().as_str()).unwrap(),
+            "deleting" => boot.volume.deleting = true,
+            "moving" => {
+                boot.volume.moving = Some(Box::new(Move {
+                    id: "move".to_owned(),
+                    to: volume(StorageClass::Shared).volume.location(),
+                    epoch: 2,
+                    sender: lost().to_string(),
+                }));
+            }
+            "on another node" => boot.volume.node = Some(healthy().to_string()),
+            _ => {}
+        }
+        records.put_volume(&boot).await;
+        let refusal = (case != "free").then_some("is deleted or in use");
+        assert_outcome(records.restore(&item, None).await, refusal, case);
+
+        // An adoption attaches volumes too.
+        if matches!(case, "free" | "attached" | "deleting") {
+            let mut plan = records.plan().await;
+            let refusal = (case != "free").then_some("is not a free volume");
+            assert_outcome(plan.attach(&old, &old.volumes[0]).await, refusal, case);
+        }
+    }
+
+    // The release of a VM frees the address that its record has.
+    for conflict in [false, true] {
+        records.reset().await;
+        let orphan = OrphanVm {
+            version: 1,
+            vm: vm(&json!({})),
+            conflict,
+        };
+        records.put(&vm_key(VM), &orphan).await;
+        let stored = records.store.orphan_vms().await.unwrap().remove(0);
+        let mut plan = records.plan().await;
+        plan.delete_vm(&stored).await.unwrap();
+        let (change, _) = plan.finish().unwrap();
+        assert!(records.commit(change).await);
+        assert_eq!(records.vm().await.value.placed.address.is_unspecified(), conflict);
+    }
+}
