@@ -75,7 +75,9 @@ pub(super) async fn clear(node: &Node, new: &Volume) -> Result<(), VolumeError> 
             discard_locked(node, &old, &order.trash_item).await?;
         }
     }
-    let is_unfinished = node.volumes.disk(new)?.path.with_file_name(INCOMING).exists();
+    // A marker that names a task belongs to a complete copy, which may be the only one by now.
+    let marker = node.volumes.disk(new)?.path.with_file_name(INCOMING);
+    let is_unfinished = std::fs::read(marker).is_ok_and(|task| task.is_empty());
     let disposal = if is_unfinished {
         Disposal::Destroy
     } else {

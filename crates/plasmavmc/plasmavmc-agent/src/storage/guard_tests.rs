@@ -414,3 +414,16 @@ async fn a_promotion_replaces_no_volume_that_the_replica_lacks() {
     assert!(vm_directory.join(DISK).exists());
     assert!(file.exists());
 }
+
+#[tokio::test]
+async fn a_complete_copy_that_is_not_confirmed_yet_goes_to_the_trash() {
+    let dir = tempfile::tempdir().unwrap();
+    let node = node_with_disks(dir.path()).await;
+    for (completed_by, entries) in [("", 0), ("task", 1)] {
+        let file = create(&node, 5).await;
+        fs::write(file.with_file_name(INCOMING), completed_by).unwrap();
+        copies::clear(&node, &copies::volume(&copy(6))).await.unwrap();
+        assert!(!file.exists());
+        assert_eq!(trash(dir.path()).len(), entries, "completed by `{completed_by}`");
+    }
+}
