@@ -81,11 +81,20 @@ pub(super) fn same_file_system(one: &Path, other: &Path) -> bool {
     matches!((one.metadata(), other.metadata()), (Ok(one), Ok(other)) if one.dev() == other.dev())
 }
 
+fn is_purgeable(name: &EntryName) -> bool {
+    name.reason != Some(TrashReason::Superseded)
+}
+
+fn oldest_purgeable(names: &[String]) -> Option<EntryName> {
+    let entries = names.iter().filter_map(|name| EntryName::parse(name));
+    entries.filter(is_purgeable).min()
+}
+
 /// The entries on the file system of `path` that may yield, oldest first.
 fn purgeable(trashes: &[PathBuf], path: &Path) -> Vec<(EntryName, PathBuf)> {
     let near = trashes.iter().filter(|trash| same_file_system(trash, path));
     let mut entries: Vec<_> = near.flat_map(|trash| files::list(trash)).flatten().collect();
-    entries.retain(|(name, _)| name.reason != Some(TrashReason::Superseded));
+    entries.retain(|(name, _)| is_purgeable(name));
     entries.sort();
     entries
 }
@@ -115,7 +124,7 @@ pub(super) fn purge_until(
 /// figures lag. Returns whether there is such an entry.
 pub(super) async fn relieve_pool(ceph: &Ceph) -> Result<bool, HypervisorError> {
     let names = ceph.pool.trash().await?;
-    let Some(oldest) = names.iter().filter_map(|name| EntryName::parse(name)).min() else {
+    let Some(oldest) = oldest_purgeable(&names) else {
         return Ok(false);
     };
     if oldest.reason.is_some() {
@@ -137,4 +146,24 @@ pub(super) async fn relieve_pool(ceph: &Ceph) -> Result<bool, HypervisorError> {
             .await?;
     }
     Ok(true)
+}
+
+#[cfg(test)]
+mod tests {
+    use uuid::Uuid;
+
+    use super::*;
+
+    #[test]
+    fn a_full_pool_gives_up_its_oldest_entry_that_is_not_superseded() {
+        let entry = |item: u128, reason: &str| format!("{}.disk.{reason}", Uuid::from_u128(item));
+        let names = [
+            entry(1, "superseded"),
+            entry(2, "of-a-later-format"),
+            entry(4, "deleted"),
+            entry(3, "replaced"),
+        ];
+        assert_eq!(oldest_purgeable(&names[..2]), None);
+        assert_eq!(oldest_purgeable(&names).unwrap().to_string(), names[3]);
+    }
 }
