@@ -209,6 +209,9 @@ mod tests {
     fn strangers_and_other_servers_offers_are_left_alone() {
         let guest = guest("vm");
         assert!(answer(&request(MessageType::Discover, &[2, 0, 0, 0, 0, 8], &[]), &guest).is_none());
+        let mut reply = request(MessageType::Discover, &guest.mac, &[]);
+        reply.set_opcode(Opcode::BootReply);
+        assert!(answer(&reply, &guest).is_none());
         let elsewhere = [DhcpOption::ServerIdentifier(Ipv4Addr::new(10, 0, 0, 1))];
         assert!(answer(&request(MessageType::Request, &guest.mac, &elsewhere), &guest).is_none());
         assert!(answer(&request(MessageType::Release, &guest.mac, &[]), &guest).is_none());

@@ -146,6 +146,24 @@ mod tests {
             StatusCode::BAD_REQUEST
         );
 
+        assert_eq!(begin(&[]).await.unwrap_err().0, StatusCode::BAD_REQUEST);
+        assert_eq!(
+            begin(&[(LIFE, "0")]).await.unwrap_err().0,
+            StatusCode::BAD_REQUEST
+        );
+
+        let displaced = begin(&[(LIFE, "21600")]).await.unwrap();
+        for _ in 0..MAX_SESSIONS {
+            begin(&[(LIFE, "60")]).await.unwrap();
+        }
+        assert_eq!(status(&displaced).await, StatusCode::UNAUTHORIZED);
+        assert_eq!(status("").await, StatusCode::UNAUTHORIZED);
+        let query = Query(For {
+            audience: String::new(),
+        });
+        let without_session = token(State(desk.clone()), query, HeaderMap::new()).await;
+        assert_eq!(without_session.unwrap_err().0, StatusCode::UNAUTHORIZED);
+
         let secret = begin(&[(LIFE, "60")]).await.unwrap();
         // Without a hub, an accepted session gets 404.
         assert_eq!(status(&secret).await, StatusCode::NOT_FOUND);

@@ -11,6 +11,7 @@ use plasmavmc_hypervisor::export::{DiskReader, Extent};
 use plasmavmc_hypervisor::kvm::layers::{self, LayerName, LayeredDisk};
 use plasmavmc_hypervisor::space::Reserve;
 use plasmavmc_image::Qcow2Writer;
+use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::time::{Instant, timeout};
 
 use super::Reporter;
@@ -18,7 +19,6 @@ use super::replica::{NEXT, Record, Replica};
 use super::replica_stream::{Greeting, Message, Mode, Reader, RunDisk, Writer, digest, unexpected};
 use crate::copy::HELLO_LIMIT;
 use crate::copy::listener::Listener;
-use crate::copy::peer::PeerStream;
 use crate::error::VmError;
 use crate::node::Node;
 use crate::trash::blocking;
@@ -59,7 +59,7 @@ async fn receive(
     node: &Node,
     replica: &Replica<'_>,
     last: Option<Record>,
-    stream: &mut PeerStream,
+    stream: &mut (impl AsyncRead + AsyncWrite + Send + Unpin),
 ) -> Result<(), VmError> {
     if let Some(last) = &last {
         replica.merge(last).await?;
@@ -264,5 +264,76 @@ mod tests {
             .await
             .unwrap();
         scenario.acknowledge("promote");
+    }
+
+    fn disk(name: &str, mode: Mode) -> RunDisk {
+        RunDisk {
+            name: name.to_owned(),
+            pool: String::new(),
+            size_bytes: 1 << 20,
+            mode,
+        }
+    }
+
+    /// Whether the replica accepts a run of these disks, whose source then sends `messages`.
+    async fn accepts(node: &Node, disks: Vec<RunDisk>, messages: &[Message]) -> bool {
+        let run = Run {
+            checkpoint: String::new(),
+            taken_at_ms: 1,
+            generation: 1,
+            request: 1,
+            disks,
+        };
+        let mut bytes: Vec<u8> = Vec::new();
+        Message::Run(run).send(&mut bytes, &[]).await.unwrap();
+        for message in messages {
+            message.send(&mut bytes, &[]).await.unwrap();
+        }
+        let replica = Replica::new(node, "vm-1").unwrap();
+        let last = replica.settle().await.unwrap();
+        let mut stream = tokio::io::join(&bytes[..], tokio::io::sink());
+        let received = Box::pin(receive(node, &replica, last, &mut stream)).await;
+        received.is_ok()
+    }
+
+    #[tokio::test]
+    async fn a_run_is_recorded_only_if_its_source_commits_it() {
+        let dir = tempfile::tempdir().unwrap();
+        let node = crate::vm_tests::node_with_disks(dir.path()).await;
+        let replica = Replica::new(&node, "vm-1").unwrap();
+        for (messages, is_recorded) in [
+            (vec![Message::End], false),
+            (vec![Message::End, Message::End], false),
+            (vec![Message::Commit, Message::Commit], false),
+            (
+                vec![Message::End, Message::Failed("read error".to_owned())],
+                false,
+            ),
+            (vec![Message::End, Message::Commit], true),
+        ] {
+            let disks = vec![disk(ROOT_FILE, Mode::Full)];
+            assert_eq!(accepts(&node, disks, &messages).await, is_recorded);
+            assert_eq!(replica.settle().await.unwrap().is_some(), is_recorded);
+        }
+    }
+
+    #[tokio::test]
+    async fn changes_are_accepted_only_for_a_disk_of_the_last_run() {
+        let dir = tempfile::tempdir().unwrap();
+        let node = crate::vm_tests::node_with_disks(dir.path()).await;
+        let with_layer = [Message::End, Message::Commit];
+        let without_layer = [Message::Commit];
+        let unchanged = disk(ROOT_FILE, Mode::Unchanged);
+        assert!(!accepts(&node, vec![disk(ROOT_FILE, Mode::Dirty)], &with_layer).await);
+        assert!(!accepts(&node, vec![unchanged.clone()], &without_layer).await);
+        assert!(accepts(&node, vec![disk(ROOT_FILE, Mode::Full)], &with_layer).await);
+
+        let mut in_other_pool = unchanged.clone();
+        in_other_pool.pool = "ssd".to_owned();
+        assert!(!accepts(&node, vec![in_other_pool], &without_layer).await);
+        assert!(!accepts(&node, vec![disk(VOLUME, Mode::Dirty)], &with_layer).await);
+        assert!(!accepts(&node, vec![unchanged.clone(); MAX_FILES + 1], &without_layer).await);
+        assert!(accepts(&node, vec![unchanged], &without_layer).await);
+        assert!(accepts(&node, vec![disk(ROOT_FILE, Mode::Dirty)], &with_layer).await);
     }
 }

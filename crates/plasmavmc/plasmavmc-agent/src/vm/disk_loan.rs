@@ -335,6 +335,15 @@ mod tests {
         assert!(cancels(&|_, spec| spec.disk_bytes += 1));
         assert!(cancels(&|wanted, _| wanted.power_generation = 2));
         assert!(cancels(&|wanted, _| wanted.delete = true));
+        assert!(cancels(&|wanted, _| wanted.epoch += 1));
+        assert!(cancels(&|_, spec| spec.volumes[0].epoch += 1));
+        assert!(cancels(&|_, spec| spec.volumes[0] = volume("b")));
+        assert!(cancels(&|wanted, _| wanted.power += 1));
+        assert!(cancels(&|wanted, _| wanted.migrate_out = Some(Default::default())));
+        assert!(!cancels(&|wanted, _| wanted.disks = Some(Default::default())));
+        assert!(cancels(&|wanted, _| {
+            wanted.disks.get_or_insert_default().moving = Some(Default::default());
+        }));
     }
 
     #[test]
@@ -356,5 +365,38 @@ mod tests {
             ..request(Power::Off, 1)
         };
         assert!(needs_disks(&request(Power::Off, 1), &rollback, false));
+    }
+
+    #[test]
+    fn only_an_export_that_names_no_disk_gets_all_that_are_not_excluded() {
+        let volume = |id: &str| Volume {
+            volume_id: id.to_owned(),
+            ..Volume::default()
+        };
+        let spec = VmSpec {
+            volumes: vec![volume("a"), volume("b")],
+            ..VmSpec::default()
+        };
+        let kinds = |request: &TransferRequest, importing: bool| -> Vec<Kind> {
+            let items = requested_disks(request, &spec, importing);
+            items.into_iter().filter_map(|item| item.kind).collect()
+        };
+        let mut request = TransferRequest {
+            excluded_volume_ids: vec!["a".to_owned()],
+            ..TransferRequest::default()
+        };
+        assert_eq!(
+            kinds(&request, false),
+            [Kind::Root(true), Kind::VolumeId("b".to_owned())]
+        );
+        assert!(kinds(&request, true).is_empty());
+
+        request.items.push(TransferItem {
+            kind: Some(Kind::Root(true)),
+            ..TransferItem::default()
+        });
+        for importing in [false, true] {
+            assert_eq!(kinds(&request, importing), [Kind::Root(true)]);
+        }
     }
 }
