@@ -78,6 +78,8 @@ mod tests {
             grants,
             [grant("/base", Access::Read), grant("/top", Access::Write)]
         );
+        let rbd = json!({ "driver": "rbd", "read-only": true, "conf": "/key" });
+        assert_eq!(Grant::for_blockdev(&rbd), [grant("/key", Access::Write)]);
         let cdrom = json!({ "driver": "raw", "read-only": true, "file": file("/iso") });
         assert_eq!(Grant::for_blockdev(&cdrom), [grant("/iso", Access::Read)]);
     }

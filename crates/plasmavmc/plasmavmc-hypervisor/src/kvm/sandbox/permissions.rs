@@ -118,3 +118,51 @@ fn give(directory: &Path, user: u32) -> io::Result<()> {
     }
     lchown(directory, Some(user), Some(user))
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const VOLUME: &str = "0199c2f2-7d3c-7a53-9b7e-2f6f0a4b1c2d";
+
+    fn mode(path: &Path) -> u32 {
+        fs::metadata(path).unwrap().mode() & 0o777
+    }
+
+    #[test]
+    fn a_process_gets_only_its_grants_and_the_directories_of_volumes_that_it_writes() {
+        for (parent, access, file_mode, is_mounted_whole) in [
+            (VOLUME, Access::Write, 0o660, true),
+            (VOLUME, Access::Read, 0o640, false),
+            ("not a volume", Access::Write, 0o660, false),
+        ] {
+            let dir = tempfile::tempdir().unwrap();
+            // Any user may give a file to the group that it has already.
+            let group = fs::metadata(dir.path()).unwrap().gid();
+            let folder = dir.path().join("vm");
+            let directory = dir.path().join(parent);
+            let file = directory.join("disk.qcow2");
+            fs::create_dir(&folder).unwrap();
+            fs::create_dir(&directory).unwrap();
+            fs::write(&file, "").unwrap();
+            fs::set_permissions(&folder, Permissions::from_mode(0o755)).unwrap();
+            fs::set_permissions(&file, Permissions::from_mode(0o666)).unwrap();
+
+            let mounts = apply(&folder, group, &[Grant::new(&file, access)]).unwrap();
+            assert_eq!(mode(&folder), 0o750);
+            assert_eq!(mode(&file), file_mode, "{parent}, {access:?}");
+            let mounted = if is_mounted_whole { directory } else { file };
+            assert_eq!(mounts, [folder, mounted]);
+        }
+    }
+
+    #[test]
+    fn a_public_file_of_another_group_is_left_as_it_is() {
+        let dir = tempfile::tempdir().unwrap();
+        let firmware = dir.path().join("firmware");
+        fs::write(&firmware, "").unwrap();
+        fs::set_permissions(&firmware, Permissions::from_mode(0o644)).unwrap();
+        allow(&Grant::new(&firmware, Access::Read), FIRST_USER).unwrap();
+        assert_eq!(mode(&firmware), 0o644);
+    }
+}
