@@ -165,13 +165,6 @@ impl Snapshot {
             return;
         };
         let version = value.map_or(Ok(()), |value| FORMAT.check_json(key, "v", value));
-        // Deny policies reach principals through groups and projects through folders: dropping one of those would allow.
-        if let ("groups" | "folders" | "organisations", Some(id)) = (kind, parse_id::<DenyId>(id)) {
-            self.world.remove_deny(id);
-            if version.is_err() {
-                self.deny_everything(id);
-            }
-        }
         let indexed = parse_id(id).filter(|_| matches!(kind, "principals" | "groups" | "profiles"));
         let indexed = indexed.and_then(|id| Some((id, self.index.get()?.hashes(self, id))));
         let known = match kind {
@@ -193,6 +186,13 @@ impl Snapshot {
             "settings" if id == "sign-in" => self.apply_sign_in_settings(value),
             _ => Some(()),
         };
+        // Deny policies reach principals through groups and projects through folders: dropping one of those would allow.
+        if let ("groups" | "folders" | "organisations", Some(id)) = (kind, parse_id::<DenyId>(id)) {
+            self.world.remove_deny(id);
+            if known.is_none() {
+                self.deny_everything(id);
+            }
+        }
         if let Some((id, old)) = indexed
             && let Some(mut index) = self.index.take()
         {
@@ -562,5 +562,21 @@ mod tests {
         );
         snapshot.apply(&key, Some(br#"{"v":1,"name":"staff","members":[]}"#));
         assert_eq!(snapshot.world().denies().count(), 0);
+    }
+
+    #[test]
+    fn a_malformed_group_folder_or_organisation_lifts_no_deny_policy() {
+        let valid = br#"{"v":1,"name":"staff","members":[],"parent":{"kind":"root"}}"#;
+        for kind in ["groups", "folders", "organisations"] {
+            let mut snapshot = Snapshot::empty();
+            let key = format!("{PUBLIC_PREFIX}{kind}/{ID}");
+            for repair in [Some(valid.as_slice()), None] {
+                snapshot.apply(&key, Some(br#"{"v":1,"name":7}"#));
+                let deny = snapshot.world().deny(ID.parse().unwrap()).unwrap();
+                assert!(deny.covers("vmc.vm.get"), "{kind}");
+                snapshot.apply(&key, repair);
+                assert_eq!(snapshot.world().denies().count(), 0, "{kind}");
+            }
+        }
     }
 }
