@@ -1,6 +1,7 @@
 //! Takes away what has ended: sessions, devices, browsers, codes and tokens of programs. Level-triggered and idempotent; every replica does it.
 
 use iam_client::{REVOCATIONS, RevocationList};
+use serde::de::DeserializeOwned;
 
 use super::grants::{GRANTS, GrantRecord};
 use super::{Aegis, now_ms};
@@ -34,41 +35,39 @@ impl Aegis {
             let commit = Commit::default().guard(&stored.key, stored.mod_revision);
             commits.push(commit.delete(&stored.key));
         };
-        for stored in self.store().list(SESSIONS).await? {
-            let record: SessionRecord = stored.read()?;
+        for (stored, record) in self.readable_records::<SessionRecord>(SESSIONS).await? {
             if now >= record.end_ms || now >= record.idle_end_ms {
                 ended(&stored);
             }
         }
-        for stored in self.store().list(CHAINS).await? {
-            let record: ChainRecord = stored.read()?;
+        for (stored, record) in self.readable_records::<ChainRecord>(CHAINS).await? {
             if now >= record.end_ms || now >= record.idle_end_ms {
                 ended(&stored);
             }
         }
-        for stored in self.store().list(BROWSERS).await? {
-            if now >= stored.read::<BrowserRecord>()?.end_ms {
+        for (stored, record) in self.readable_records::<BrowserRecord>(BROWSERS).await? {
+            if now >= record.end_ms {
                 ended(&stored);
             }
         }
-        for stored in self.store().list(HALF_BROWSERS).await? {
-            if now >= stored.read::<BrowserRecord>()?.end_ms {
+        for (stored, record) in self.readable_records::<BrowserRecord>(HALF_BROWSERS).await? {
+            if now >= record.end_ms {
                 ended(&stored);
             }
         }
-        for stored in self.store().list(CODES).await? {
-            if now >= stored.read::<CodeRecord>()?.end_ms + CODE_MEMORY_MS {
+        for (stored, record) in self.readable_records::<CodeRecord>(CODES).await? {
+            if now >= record.end_ms + CODE_MEMORY_MS {
                 ended(&stored);
             }
         }
         // No decision depends on an expired list, so its removal is no policy change.
-        for stored in self.store().list(REVOCATIONS).await? {
-            if stored.read::<RevocationList>()?.is_expired(now / 1000) {
+        for (stored, record) in self.readable_records::<RevocationList>(REVOCATIONS).await? {
+            if record.is_expired(now / 1000) {
                 ended(&stored);
             }
         }
-        for stored in self.store().list(GRANTS).await? {
-            if now >= stored.read::<GrantRecord>()?.end_ms + CLOCKS_MS {
+        for (stored, record) in self.readable_records::<GrantRecord>(GRANTS).await? {
+            if now >= record.end_ms + CLOCKS_MS {
                 ended(&stored);
             }
         }
@@ -78,12 +77,13 @@ impl Aegis {
                 commits.push(commit.delete(&stored.key).delete(user_code_key(user_code)));
             }
         };
-        for stored in self.store().list(DEVICES).await? {
-            let record: DeviceRecord = stored.read()?;
+        for (stored, record) in self.readable_records::<DeviceRecord>(DEVICES).await? {
             device_ended(&stored, &record.user_code, record.end_ms);
         }
-        for stored in self.store().list(CLIENT_DEVICES).await? {
-            let record: ClientDeviceRecord = stored.read()?;
+        for (stored, record) in self
+            .readable_records::<ClientDeviceRecord>(CLIENT_DEVICES)
+            .await?
+        {
             device_ended(&stored, &record.user_code, record.end_ms);
         }
         let mut swept = self.sweep_assertions(now).await?;
@@ -96,6 +96,26 @@ impl Aegis {
             }
         }
         Ok(swept)
+    }
+
+    /// An unreadable record may still be in force, so it is kept. It must not stop the sweep of the others.
+    async fn readable_records<T: DeserializeOwned>(
+        &self,
+        prefix: &str,
+    ) -> Result<Vec<(Stored, T)>, StoreError> {
+        let listed = self.store().list(prefix).await?;
+        let mut records = Vec::new();
+        let mut unreadable = 0_usize;
+        for stored in listed {
+            match stored.read::<T>() {
+                Ok(record) => records.push((stored, record)),
+                Err(_) => unreadable += 1,
+            }
+        }
+        if unreadable > 0 {
+            tracing::warn!(prefix, unreadable, "the sweep keeps records that it cannot read");
+        }
+        Ok(records)
     }
 
     async fn sweep_assertions(&self, now: u64) -> Result<usize, StoreError> {

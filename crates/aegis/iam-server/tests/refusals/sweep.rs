@@ -115,3 +115,34 @@ async fn an_unreadable_certificate_grant_counts_as_revoked() {
     .await;
     assert_eq!(server.aegis.revoked_grants().await.unwrap().len(), 1);
 }
+
+#[tokio::test]
+async fn an_unreadable_record_does_not_stop_the_sweep() {
+    let server = with_live_records().await;
+    let store = memory(&server);
+    let mut keys = vec![format!("{REVOCATIONS}{}", Uuid::now_v7())];
+    for kind in [
+        "sessions",
+        "chains",
+        "browsers",
+        "half-browsers",
+        "codes",
+        "certificate-grants",
+        "devices",
+        "client-devices",
+    ] {
+        keys.push(format!("{SECRETS}{kind}/unreadable"));
+    }
+    for key in &keys {
+        put(&server, key, &json!({"v": 99})).await;
+    }
+    let expired_key = format!("{SECRETS}half-browsers/copy");
+    let mut expired: Value = store.get(&expired_key).await.unwrap().unwrap().read().unwrap();
+    expired["end_ms"] = json!(0);
+    put(&server, &expired_key, &expired).await;
+
+    assert_eq!(server.aegis.sweep().await.unwrap(), 1);
+    for key in &keys {
+        assert!(store.get(key).await.unwrap().is_some(), "{key}");
+    }
+}
