@@ -257,3 +257,24 @@ impl Aegis {
         .await
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_issuer_is_a_plain_https_origin() {
+        assert_eq!(
+            checked_url("https://aegis.test:8443/").ok(),
+            Some("https://aegis.test:8443")
+        );
+        for url in [
+            "http://aegis.test",
+            "https://aegis.test/path",
+            "https://ada@aegis.test",
+            "https://aegis.test:port",
+        ] {
+            assert!(checked_url(url).is_err(), "{url}");
+        }
+    }
+}

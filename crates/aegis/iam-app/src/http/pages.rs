@@ -275,4 +275,22 @@ mod tests {
         assert_eq!(of(&["__Host-hearth=x; __Host-hearth=y"]), None);
         assert_eq!(of(&["__host-hearth=x; hearth=y; __Host-hearth"]), None);
     }
+
+    #[test]
+    fn the_cookie_is_hidden_from_scripts_and_other_sites() {
+        let response = set_cookie(redirect("/account"), "x");
+        assert_eq!(
+            response.headers()[header::SET_COOKIE],
+            "__Host-hearth=x; Path=/; Secure; HttpOnly; SameSite=Lax"
+        );
+    }
+
+    #[test]
+    fn the_target_of_an_onward_page_is_escaped() {
+        let response = onward("/a\"><b>");
+        let content = response.extensions().get::<PageContent>().unwrap();
+        for html in [&content.head, &content.body] {
+            assert!(html.contains("/a&quot;&gt;&lt;b&gt;"), "{html}");
+        }
+    }
 }

@@ -63,6 +63,8 @@ mod tests {
         ] {
             assert_eq!(ReturnTo::parse(path).unwrap().to_path(), path);
         }
+        let too_long = format!("{CONSOLE}{}", "a".repeat(MAX_CONSOLE_PATH));
+        assert_eq!(ReturnTo::parse(&too_long).unwrap().to_path(), CONSOLE);
         assert_eq!(ReturnTo::parse("/console/\r\nx").unwrap().to_path(), CONSOLE);
         assert_eq!(
             ReturnTo::parse("/device//evil.test").unwrap().to_path(),

@@ -92,3 +92,17 @@ async fn a_factor_counts_only_after_its_enrolment() {
     );
     assert!(!is_signed_in(&server, &browser).await);
 }
+
+#[tokio::test]
+async fn a_code_completes_only_one_of_two_concurrent_sign_ins() {
+    let (server, _) = bootstrapped().await;
+    turn_on(&server, "root").await;
+    let mut one = half(&server, "root").await;
+    let mut other = half(&server, "root").await;
+    let code = code(&server).await;
+    let (of_one, of_other) = tokio::join!(
+        second(&server, &mut one, &code),
+        second(&server, &mut other, &code)
+    );
+    assert_ne!(of_one.status == 303, of_other.status == 303);
+}

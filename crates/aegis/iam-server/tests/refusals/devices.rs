@@ -147,3 +147,18 @@ async fn an_approval_ends_with_the_users_epoch() {
         400
     );
 }
+
+#[tokio::test]
+async fn only_one_of_two_concurrent_decisions_counts() {
+    let (server, _) = bootstrapped().await;
+    let mut browser = browser_of(&server, "root").await;
+    let mut copy = browser.clone();
+    let request = begin(&server, &CLI, &[]).await;
+    let (denial, approval) = tokio::join!(
+        decide(&server, &mut browser, &request, "deny"),
+        decide(&server, &mut copy, &request, "approve"),
+    );
+    assert_ne!(denial == 200, approval == 200, "{denial} and {approval}");
+    let tokens = poll(&server, &CLI, &request.str("/device_code")).await;
+    assert_eq!(tokens.status == 200, approval == 200);
+}

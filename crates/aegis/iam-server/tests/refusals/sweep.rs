@@ -1,5 +1,8 @@
 //! The sweep keeps each record for as long as a decision depends on it.
 
+use std::pin::pin;
+use std::task::{Context, Waker};
+
 use hearth_service::clock::now_s;
 use hearth_service::pki::signing_request;
 use iam_client::{REVOCATIONS, RevocationList};
@@ -144,5 +147,29 @@ async fn an_unreadable_record_does_not_stop_the_sweep() {
     assert_eq!(server.aegis.sweep().await.unwrap(), 1);
     for key in &keys {
         assert!(store.get(key).await.unwrap().is_some(), "{key}");
+    }
+}
+
+#[tokio::test]
+async fn a_record_that_is_renewed_during_the_sweep_is_kept() {
+    let server = with_live_records().await;
+    let store = memory(&server);
+    let mut context = Context::from_waker(Waker::noop());
+    for kind in ["sessions", "devices", "assertions"] {
+        let stored = store.list(&format!("{SECRETS}{kind}/")).await.unwrap().remove(0);
+        let mut record: Value = stored.read().unwrap();
+        // The store in memory yields before each request, so the renewal lands before each of them in turn.
+        for polls in 1..100 {
+            record["end_ms"] = json!(0);
+            put(&server, &stored.key, &record).await;
+            let mut sweep = pin!(server.aegis.sweep());
+            if (0..polls).any(|_| sweep.as_mut().poll(&mut context).is_ready()) {
+                break;
+            }
+            record["end_ms"] = json!(now_s() * 1000 + 10 * MINUTE_MS);
+            put(&server, &stored.key, &record).await;
+            assert_eq!(sweep.await.unwrap(), 0, "{kind} after {polls} polls");
+        }
+        assert!(store.get(&stored.key).await.unwrap().is_none(), "{kind}");
     }
 }

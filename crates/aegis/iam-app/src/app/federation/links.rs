@@ -146,3 +146,17 @@ impl Aegis {
         .await
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_subject_is_short_printable_text() {
+        assert!(is_sub("a"));
+        assert!(is_sub(&"a".repeat(255)));
+        assert!(!is_sub(""));
+        assert!(!is_sub(&"a".repeat(256)));
+        assert!(!is_sub("a\nb"));
+    }
+}

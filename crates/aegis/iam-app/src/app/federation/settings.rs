@@ -149,3 +149,20 @@ fn mappings(snapshot: &Snapshot, stored: &[(String, PrincipalId)]) -> Vec<GroupM
     };
     stored.iter().filter_map(named).collect()
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_value_is_one_short_word() {
+        let is_valid =
+            |word: &str, count: usize| checked_words(&vec![word.to_owned(); count], "scopes").is_ok();
+        assert!(is_valid(&"a".repeat(MAX_TEXT), MAX_VALUES));
+        assert!(!is_valid("a", MAX_VALUES + 1));
+        assert!(!is_valid(&"a".repeat(MAX_TEXT + 1), 1));
+        for word in ["", "a b", "a\nb"] {
+            assert!(!is_valid(word, 1), "{word:?}");
+        }
+    }
+}

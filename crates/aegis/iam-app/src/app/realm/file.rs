@@ -368,3 +368,16 @@ pub(super) fn read(text: &str, wanted: Option<&str>) -> Result<Realm, ApiError> 
         ..files.pop().unwrap_or_default()
     })
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_placeholder_is_not_a_secret() {
+        for text in ["", "**********", "a${vault.secret}", "$(env:SECRET)"] {
+            assert!(is_placeholder(text), "{text}");
+        }
+        assert!(!is_placeholder("a*$(b"));
+    }
+}

@@ -408,3 +408,20 @@ impl<'a> DryRun<'a> {
         Ok(())
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_reserved_or_differently_written_id_is_not_kept() {
+        assert!(kept_id(Some("0199c2f2-7d3c-7a53-9b7e-2f6f0a4b1c2d")).is_some());
+        for id in [
+            "00000000-0000-0000-0000-000000000000",
+            "ffffffff-7d3c-7a53-9b7e-2f6f0a4b1c2d",
+            "0199C2F2-7D3C-7A53-9B7E-2F6F0A4B1C2D",
+        ] {
+            assert!(kept_id(Some(id)).is_none(), "{id}");
+        }
+    }
+}

@@ -73,3 +73,25 @@ impl Aegis {
         refusal
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const ID: &str = "0199c2f2-7d3c-7a53-9b7e-2f6f0a4b1c2d";
+
+    #[test]
+    fn a_malformed_group_removes_no_members() {
+        use serde_json::json;
+
+        for (group, expected) in [
+            (json!({"members": [{"value": ID}]}), Some(1)),
+            (json!({"members": []}), Some(0)),
+            (json!({}), None),
+            (json!({"members": [{"value": ID}, {"display": "ada"}]}), None),
+            (json!({"members": [{"value": "ada"}]}), None),
+        ] {
+            assert_eq!(listed_members(&group).map(|ids| ids.len()), expected, "{group}");
+        }
+    }
+}

@@ -108,3 +108,56 @@ pub(super) fn is_user_class(classes: &str) -> bool {
     };
     has_any(&["user", "person", "inetorgperson", "posixaccount"]) && !has_any(&["computer", "contact"])
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_mask_is_not_a_password() {
+        let unusable = format!("!{}", "a".repeat(40));
+        for mask in [
+            "****",
+            "!",
+            "•●",
+            "[REDACTED]",
+            "hidden",
+            "Encrypted",
+            unusable.as_str(),
+        ] {
+            assert!(is_masked(mask), "{mask}");
+        }
+        let with_punctuation = format!("!{}-", "a".repeat(39));
+        for password in ["**a**", "!short", "hidden door", with_punctuation.as_str()] {
+            assert!(!is_masked(password), "{password}");
+        }
+    }
+
+    #[test]
+    fn only_the_dn_of_one_group_names_a_group() {
+        assert_eq!(groups("CN=staff,DC=example").unwrap(), ["staff"]);
+        for dn in [
+            "OU=staff,DC=example",
+            "CN=staff,DC=example,CN=admins,DC=example",
+            r"CN=a\2Cb,DC=example",
+        ] {
+            assert!(groups(dn).is_err(), "{dn}");
+        }
+    }
+
+    #[test]
+    fn groups_of_different_units_are_not_merged() {
+        let check = |other: &'static str| refuse_namesakes(["CN=admins,OU=it", other].into_iter());
+        assert!(check("cn=Admins,ou=IT").is_ok());
+        assert!(check("CN=staff,OU=sales").is_ok());
+        assert!(check("CN=Admins,OU=sales").is_err());
+    }
+
+    #[test]
+    fn computers_and_contacts_are_not_users() {
+        assert!(is_user_class("top;person;User"));
+        for classes in ["top;user;Computer", "top;person;contact", "top;group"] {
+            assert!(!is_user_class(classes), "{classes}");
+        }
+    }
+}

@@ -97,3 +97,55 @@ impl StatusColumn {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_kind_of_column_can_block() {
+        for (column, text, expected) in [
+            (StatusColumn::Enabled, "yes", false),
+            (StatusColumn::Enabled, "no", true),
+            (StatusColumn::Enabled, "Suspended", true),
+            (StatusColumn::Disabled, "yes", true),
+            (StatusColumn::Disabled, "no", false),
+            (StatusColumn::Disabled, "Active", false),
+            (StatusColumn::Flags, "512", false),
+            (StatusColumn::Flags, "514", true),
+            (StatusColumn::Flags, "528", true),
+            (StatusColumn::BlockedAt, "2020-01-01", true),
+        ] {
+            assert_eq!(column.blocks(text), Ok(Some(expected)), "{column:?} {text}");
+        }
+    }
+
+    #[test]
+    fn an_unknown_status_is_an_error() {
+        for column in [
+            StatusColumn::Enabled,
+            StatusColumn::Disabled,
+            StatusColumn::Flags,
+            StatusColumn::Expiry,
+        ] {
+            assert!(column.blocks("perhaps").is_err(), "{column:?}");
+        }
+    }
+
+    #[test]
+    fn an_unknown_column_is_ambiguous_by_its_header_or_its_values() {
+        for (header, value, expected) in [
+            ("employmentstatus", "a", true),
+            ("remark", "Terminated", true),
+            ("remark", "a", false),
+            ("maritalstatus", "a", false),
+            ("mfastatus", "disabled", false),
+        ] {
+            assert_eq!(
+                is_ambiguous(header, std::iter::once(value)),
+                expected,
+                "{header} {value}"
+            );
+        }
+    }
+}
