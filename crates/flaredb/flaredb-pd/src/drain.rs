@@ -63,6 +63,11 @@ fn judge(term: &Term, request: &ChangeStoreRequest) -> Result<(StoreRecord, usiz
             "`{name}` is not drained: {held} regions have a replica there; run `hearth db store drain {} --wait`",
             request.store
         )),
+        // A silent store is exempt: if the unreported regions were lost with it, they are never reported.
+        StoreChange::Remove if term.seen(store).alive && cluster.unreported_regions() > 0 => Err(format!(
+            "cannot remove `{name}` yet: some regions have not reported since a split and may have a replica there; \
+             retry in a few seconds"
+        )),
         _ => Ok((record.clone(), held)),
     }
 }

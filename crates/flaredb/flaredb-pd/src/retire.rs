@@ -29,7 +29,7 @@ impl Cluster {
     }
 
     /// Gaps in the map. They are regions that were split off and not reported yet, which may be on any store.
-    fn unreported_regions(&self) -> usize {
+    pub(crate) fn unreported_regions(&self) -> usize {
         let starts = self
             .regions
             .iter()

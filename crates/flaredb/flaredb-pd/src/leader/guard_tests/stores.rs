@@ -81,6 +81,7 @@ async fn a_store_leaves_only_when_all_of_its_data_is_known_to_be_elsewhere() {
     let chainfire = Chainfire::start().await;
     let mut owner = lead(&chainfire).await;
     unreported_regions_hold_back_a_removal(&mut owner).await;
+    only_a_lost_store_is_removed_despite_unreported_regions(&mut owner).await;
     only_the_named_machine_is_removed(&mut owner).await;
     a_removal_gives_up_no_write(&mut owner).await;
     a_removal_waits_for_stores_that_may_come_back(&mut owner).await;
@@ -118,6 +119,35 @@ async fn unreported_regions_hold_back_a_removal(owner: &mut Owner) {
         });
     });
     assert_eq!(retire(owner, 4, removal_of(4)).await, Outcome::Draining);
+}
+
+async fn only_a_lost_store_is_removed_despite_unreported_regions(owner: &mut Owner) {
+    for (unreported, running, expected) in [
+        (Some(102), ALL, Outcome::Draining),
+        (Some(102), &[1, 2, 3][..], Outcome::Removed),
+        (None, ALL, Outcome::Removed),
+    ] {
+        reset(owner, &[1, 2, 3], running);
+        edit_store(owner, 4, |store| store.record.draining = true);
+        let mut map = RegionMap::default();
+        for region in layout(&[KEYSPACE], &[1, 2, 3], 100) {
+            if Some(region.id) != unreported {
+                map.load(region);
+            }
+        }
+        owner.term.cluster().regions = map;
+        let request = ChangeStoreRequest {
+            store: "4".to_owned(),
+            change: StoreChange::Remove.into(),
+        };
+        let reply = owner.change_store(request).await.unwrap();
+        assert_eq!(reply.is_ok(), expected == Outcome::Removed, "{reply:?}");
+        assert_eq!(
+            state_of(owner, 4),
+            expected,
+            "{unreported:?}, running {running:?}"
+        );
+    }
 }
 
 async fn only_the_named_machine_is_removed(owner: &mut Owner) {
