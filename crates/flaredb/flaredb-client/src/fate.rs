@@ -239,3 +239,56 @@ impl Fates {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use flaredb_core::tso::compose;
+
+    use super::*;
+
+    fn unlocked(commit_version: u64, lock_ttl: u64) -> kv::CheckTxnStatusResponse {
+        kv::CheckTxnStatusResponse {
+            commit_version,
+            lock_ttl,
+            ..Default::default()
+        }
+    }
+
+    fn locked(use_async_commit: bool, lock_ttl: u64) -> kv::CheckTxnStatusResponse {
+        kv::CheckTxnStatusResponse {
+            lock_info: Some(kv::LockInfo {
+                use_async_commit,
+                lock_ttl,
+                min_commit_ts: 9,
+                ..Default::default()
+            }),
+            ..Default::default()
+        }
+    }
+
+    #[tokio::test]
+    async fn a_transaction_is_over_only_when_its_status_proves_it() {
+        // No lock has secondary keys, so nothing connects to this listener.
+        let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        let pd = Pd::connect(&[listener.local_addr().unwrap().to_string()], None).unwrap();
+        let fates = Fates::new(pd, None);
+        let start_ts = compose(1_000, 0);
+        let now = compose(1_100, 0);
+        let failed = kv::CheckTxnStatusResponse {
+            error: Some(kv::KeyError::default()),
+            ..Default::default()
+        };
+        for (status, expected) in [
+            (failed, None),
+            (unlocked(0, 0), Some(Fate::RolledBack)),
+            (unlocked(0, 1), Some(Fate::Running)),
+            (unlocked(7, 0), Some(Fate::Committed(7))),
+            (locked(false, 99), Some(Fate::Running)),
+            (locked(true, 100), Some(Fate::Running)),
+            (locked(true, 99), Some(Fate::Committed(9))),
+        ] {
+            let fate = fates.judge(status.clone(), start_ts, now).await;
+            assert_eq!(fate.ok(), expected, "{status:?}");
+        }
+    }
+}

@@ -297,13 +297,7 @@ impl Heart {
     /// (`groups.rs`).
     async fn check_no_replica(&self, region: u64, store: u64) -> Result<(), String> {
         let mut others = Others::new(self.identity.clone(), self.addresses.clone());
-        match others.has(store, region).await {
-            Some(false) => Ok(()),
-            Some(true) => Err(format!("store {store} still has an old replica")),
-            None => Err(format!(
-                "store {store} does not say whether it has an old replica"
-            )),
-        }
+        check_absent(others.has(store, region).await, store)
     }
 
     /// Begins a merge: when all replicas have what the leader has, the region takes no requests for a moment only.
@@ -375,6 +369,17 @@ fn is_behind(matched: u64, commit: u64) -> bool {
     matched == 0 || matched + CAUGHT_UP_ENTRIES < commit
 }
 
+/// Fails unless the store has said that it has no replica.
+fn check_absent(has_replica: Option<bool>, store: u64) -> Result<(), String> {
+    match has_replica {
+        Some(false) => Ok(()),
+        Some(true) => Err(format!("store {store} still has an old replica")),
+        None => Err(format!(
+            "store {store} does not say whether it has an old replica"
+        )),
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -412,5 +417,12 @@ mod tests {
         assert!(is_behind(0, 1));
         assert!(!is_behind(1, 1 + CAUGHT_UP_ENTRIES));
         assert!(is_behind(1, 2 + CAUGHT_UP_ENTRIES));
+    }
+
+    #[test]
+    fn a_replica_is_added_only_to_a_store_that_is_known_to_have_none() {
+        check_absent(Some(false), 1).unwrap();
+        check_absent(Some(true), 1).unwrap_err();
+        check_absent(None, 1).unwrap_err();
     }
 }

@@ -72,12 +72,8 @@ impl Others {
     pub(crate) async fn has(&mut self, at: u64, region: u64) -> Option<bool> {
         let mut client = self.client(at)?;
         match client.look(LookRequest { region }).await {
-            Ok(reply) => {
-                let found = Region::decode(reply.into_inner().region).ok()?;
-                Some(found.id == region)
-            }
-            // Its release is older than merges.
-            Err(status) => (status.code() == Code::Unimplemented).then_some(false),
+            Ok(reply) => has_replica(Ok(&reply.get_ref().region[..]), region),
+            Err(status) => has_replica(Err(status.code()), region),
         }
     }
 
@@ -102,6 +98,15 @@ impl Others {
         }
         seen.extend(join_all(asked).await.into_iter().flatten());
         seen
+    }
+}
+
+/// Interprets a store's reply to `Look`. `None`: the reply does not tell.
+fn has_replica(reply: Result<&[u8], Code>, region: u64) -> Option<bool> {
+    match reply {
+        Ok(encoded) => Some(Region::decode(encoded).ok()?.id == region),
+        // Its release is older than merges.
+        Err(code) => (code == Code::Unimplemented).then_some(false),
     }
 }
 
@@ -189,5 +194,26 @@ impl Merger {
         let seen = self.others.look(&self.store, &all, target).await;
         let mut seen = seen.into_iter().map(|(_, region)| region);
         seen.find(|seen| merge::fate(source, seen) != Fate::Open)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_failed_or_unreadable_reply_does_not_prove_that_a_replica_is_gone() {
+        let region = Region {
+            id: 7,
+            ..Region::default()
+        };
+        let encoded = region.encode_to_vec();
+        assert_eq!(has_replica(Ok(&encoded[..]), 7), Some(true));
+        assert_eq!(has_replica(Ok(&b""[..]), 7), Some(false));
+        assert_eq!(has_replica(Err(Code::Unimplemented), 7), Some(false));
+        assert_eq!(has_replica(Ok(&b"\x07"[..]), 7), None);
+        for code in [Code::Unavailable, Code::DataLoss, Code::PermissionDenied] {
+            assert_eq!(has_replica(Err(code), 7), None, "{code:?}");
+        }
     }
 }

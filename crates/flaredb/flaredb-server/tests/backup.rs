@@ -151,6 +151,10 @@ async fn a_bank_is_saved_at_one_moment_and_restored() {
     let mine = answered(|| Raw::open(&endpoints, Some(identity.clone()), "other"))
         .await
         .unwrap();
+    let mut empty_file = Vec::new();
+    save(&other, &named("other"), &mut empty_file, |_| {})
+        .await
+        .unwrap();
     answered(|| mine.put(b"raw000x", b"mine", 0)).await.unwrap();
     let refused = backup.restore(&other, |_| {}).await;
     assert!(
@@ -158,6 +162,20 @@ async fn a_bank_is_saved_at_one_moment_and_restored() {
         "{refused:?}"
     );
     assert_eq!(content(&other).await.len(), 1);
+
+    // So does one with a key after the file's last, or with another value for one of the file's keys.
+    let mut empty = Backup::open(Cursor::new(empty_file)).unwrap();
+    let refused = empty.restore(&other, |_| {}).await;
+    assert!(
+        matches!(&refused, Err(BackupError::NotEmpty(key)) if key == "raw000x"),
+        "{refused:?}"
+    );
+    answered(|| mine.put(b"raw000", b"mine", 0)).await.unwrap();
+    let refused = backup.restore(&other, |_| {}).await;
+    assert!(
+        matches!(&refused, Err(BackupError::NotEmpty(key)) if key == "raw000"),
+        "{refused:?}"
+    );
 
     restored(&cluster, &mut backup, totals).await;
     cluster.assert_alive();

@@ -303,6 +303,7 @@ async fn what_is_not_served_is_refused_by_name() {
             .abort
             .contains("pipelined")
     );
+    a_misrouted_request_is_refused(&db).await;
     let (mut stub, mut context) = db.way_to(&key("a")).await.unwrap();
     context.cluster_id = 1;
     let get = kv::GetRequest {
@@ -317,6 +318,43 @@ async fn what_is_not_served_is_refused_by_name() {
             .message()
             .contains("for cluster 1")
     );
+}
+
+async fn a_misrouted_request_is_refused(db: &Txn) {
+    let (stub, route) = db.way_to(&key("a")).await.unwrap();
+    let version = db.now().await;
+    let region_error = async |context: kv::Context| {
+        let request = kv::GetRequest {
+            context: Some(context),
+            key: key("a"),
+            version,
+            ..Default::default()
+        };
+        let mut stub = stub.clone();
+        stub.kv_get(request).await.unwrap().into_inner().region_error
+    };
+
+    let mut context = route.clone();
+    context.peer.get_or_insert_default().store_id = u64::MAX;
+    let mismatch = region_error(context.clone())
+        .await
+        .unwrap()
+        .store_not_match
+        .unwrap();
+    context.peer.get_or_insert_default().store_id = mismatch.actual_store_id;
+    assert_eq!(region_error(context).await, None);
+
+    let current = route.region_epoch.unwrap().version;
+    for other in [current - 1, current + 1] {
+        let mut context = route.clone();
+        context.region_epoch.get_or_insert_default().version = other;
+        let error = region_error(context).await.unwrap();
+        assert!(error.epoch_not_match.is_some(), "{other}: {error:?}");
+    }
+
+    let mut context = route.clone();
+    context.region_epoch = None;
+    assert!(region_error(context).await.unwrap().epoch_not_match.is_some());
 }
 
 #[tokio::test]

@@ -330,9 +330,14 @@ async fn a_tenants_own_region_leads_to_nothing_of_its_neighbor() {
 /// A store's certificate does not suffice to speak for another cluster or another store.
 async fn a_store_speaks_only_for_itself(channel: Channel, receiver: own::Sender) {
     let mut peer = PeerClient::new(channel);
+    let anonymous = tokio_stream::iter([own::Frame::default()]);
+    let error = peer.deliver(anonymous).await.unwrap_err();
+    assert_eq!(error.message(), "the sender did not identify itself");
+
     let other = receiver.store + 1;
     for (cluster, store, from, refusal) in [
         (receiver.cluster, other, other, None),
+        (receiver.cluster, 0, 0, Some("the sender claims to be this store")),
         (
             receiver.cluster ^ 1,
             other,

@@ -341,4 +341,38 @@ mod tests {
         let longer = [file.as_slice(), b"x"].concat();
         assert!(matches!(read(&longer), Err(BackupError::Damaged)));
     }
+
+    #[test]
+    fn a_correct_checksum_does_not_excuse_a_wrong_order_or_count() {
+        for (second_key, extra_raw, extra_transactional, is_valid) in [
+            ("c", 0, 0, true),
+            ("b", 0, 0, false),
+            ("a", 0, 0, false),
+            ("c", 1, 0, false),
+            ("c", 0, 1, false),
+        ] {
+            let mut file = Vec::new();
+            let mut writer = Writer::new(&mut file, &Header::default(), Settings::default()).unwrap();
+            writer.add(&item(Mode::Raw, "b", "", 0)).unwrap();
+            writer.last = None;
+            writer.add(&item(Mode::Raw, second_key, "", 0)).unwrap();
+            writer.totals.raw += extra_raw;
+            writer.totals.transactional += extra_transactional;
+            writer.finish().unwrap();
+            assert_eq!(
+                read(&file).is_ok(),
+                is_valid,
+                "{second_key}, {extra_raw}, {extra_transactional}"
+            );
+        }
+    }
+
+    #[test]
+    fn another_format_is_not_read() {
+        let (_, _, mut file) = sample();
+        file[MAGIC.len()] = 2;
+        assert!(matches!(read(&file), Err(BackupError::Format(2))));
+        file[0] = b'X';
+        assert!(matches!(read(&file), Err(BackupError::Foreign)));
+    }
 }

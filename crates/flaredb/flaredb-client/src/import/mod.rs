@@ -301,3 +301,30 @@ impl Walk<'_> {
         })
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::Step;
+    use crate::{Item, Mode};
+
+    fn item(value: &'static str) -> Item {
+        Item {
+            mode: Mode::Raw,
+            key: "key".into(),
+            value: value.into(),
+            ends_at_s: 0,
+        }
+    }
+
+    #[test]
+    fn a_key_that_would_be_deleted_or_overwritten_is_a_conflict() {
+        let both = |existing| Step::Both {
+            wanted: item("new"),
+            existing: item(existing),
+        };
+        assert!(Step::Missing(item("new")).check().is_ok());
+        assert!(both("new").check().is_ok());
+        assert!(both("old").check().is_err());
+        assert!(Step::Extra(item("old")).check().is_err());
+    }
+}

@@ -2,7 +2,7 @@
 
 use chainfire_client::{Op, Txn};
 use flaredb_client::gateway;
-use flaredb_client::wire::own::{Rule, Settled};
+use flaredb_client::wire::own::{Project, Rule, Settled};
 use flaredb_core::access::Access;
 
 use super::*;
@@ -64,6 +64,7 @@ async fn no_outdated_or_unreadable_record_grants_access_or_frees_data() {
     only_a_store_of_this_cluster_is_readmitted(&mut owner).await;
     only_the_newest_rules_correct_a_database(&mut owner).await;
 
+    a_move_to_another_project_ends_credentials_for_good(&mut owner).await;
     revocation_and_deletion_end_all_access(&mut owner).await;
     an_orphan_is_adopted_without_its_credentials(&mut owner).await;
     a_tenant_moves_and_sees_only_its_own_safe_point(&owner).await;
@@ -177,6 +178,41 @@ async fn only_the_newest_rules_correct_a_database(owner: &mut Owner) {
     assert_eq!(record_of(owner, unknown).stage(), Stage::Gone);
     owner.note_keyspace(KEYSPACE).await.unwrap();
     assert!(!owner.term.cluster().databases.contains_key(&KEYSPACE));
+}
+
+async fn a_move_to_another_project_ends_credentials_for_good(owner: &mut Owner) {
+    let first = "0199c2f2-7d3c-7a53-9b7e-2f6f0a4b1c2d";
+    let second = "0199c2f2-7d3c-7a53-9b7e-2f6f0a4b1c2e";
+    let move_to = |project: Option<&str>| ChangeRequest {
+        name: "shop".to_owned(),
+        project: project.map(|id| Project {
+            id: id.to_owned(),
+            name: "web".to_owned(),
+        }),
+        ..ChangeRequest::default()
+    };
+    reset(owner);
+    owner.write_database(shop()).await.unwrap();
+    owner
+        .change_database(move_to(Some("web")))
+        .await
+        .unwrap()
+        .unwrap_err();
+    owner
+        .change_database(move_to(Some(first)))
+        .await
+        .unwrap()
+        .unwrap();
+    let issued = gateway::client_identity(Some(first), "shop", record_of(owner, SHOP).generation);
+    for (project, is_valid) in [
+        (None, true),
+        (Some(first), true),
+        (Some(second), false),
+        (Some(first), false),
+    ] {
+        owner.change_database(move_to(project)).await.unwrap().unwrap();
+        assert_eq!(is_admitted(owner, &issued), is_valid, "{project:?}");
+    }
 }
 
 async fn revocation_and_deletion_end_all_access(owner: &mut Owner) {

@@ -4,6 +4,8 @@ use flaredb_core::map::RegionMap;
 use flaredb_core::region::Replica;
 
 use super::*;
+use crate::members::Member;
+use crate::placement::PlacementService;
 
 const ALL: &[u64] = &[1, 2, 3, 4];
 
@@ -89,6 +91,7 @@ async fn a_store_leaves_only_when_all_of_its_data_is_known_to_be_elsewhere() {
     a_recovery_spares_regions_with_a_quorum(&mut owner).await;
     a_store_that_joins_again_gets_no_used_region_empty(&mut owner).await;
     only_current_reports_of_known_stores_are_stored(&mut owner).await;
+    a_removed_leader_resigns_if_it_has_a_successor(&owner, chainfire.client("operator/root")).await;
 }
 
 async fn unreported_regions_hold_back_a_removal(owner: &mut Owner) {
@@ -312,5 +315,36 @@ async fn only_current_reports_of_known_stores_are_stored(owner: &mut Owner) {
             is_stored,
             "store {store}, version {version}"
         );
+    }
+}
+
+/// Overwrites the election's key, so the owner can store nothing afterwards.
+async fn a_removed_leader_resigns_if_it_has_a_successor(owner: &Owner, client: Client) {
+    let own = r#"{"name":"flaredb-pd-n1","address":"192.0.2.1:1"}"#;
+    let successor = r#"{"name":"flaredb-pd-n2","address":"192.0.2.2:1"}"#;
+    client.put(LEADER, own).await.unwrap();
+    let (shared, _events) = Shared::new();
+    shared.set(Some(Arc::clone(&owner.term)));
+    let service = PlacementService {
+        shared,
+        client: client.clone(),
+        own: serde_json::from_str::<Member>(own).unwrap(),
+        grants: Arc::default(),
+    };
+    service.hand_over_if_removed(&removal_of(1)).await.unwrap();
+
+    client
+        .put("/flaredb/v1/members/192.0.2.2:1", successor)
+        .await
+        .unwrap();
+    for (machine, remove, resigns) in [(2, true, false), (1, false, false), (1, true, true)] {
+        let request = RetireRequest {
+            remove,
+            ..removal_of(machine)
+        };
+        let reply = service.hand_over_if_removed(&request).await;
+        assert_eq!(reply.is_err(), resigns, "{request:?}");
+        let resignation = tokio::time::timeout(Duration::ZERO, owner.term.resignation.notified()).await;
+        assert_eq!(resignation.is_ok(), resigns, "{request:?}");
     }
 }
