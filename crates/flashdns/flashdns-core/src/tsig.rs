@@ -582,3 +582,6 @@ pub fn may_be_signed(message: &[u8]) -> bool {
         Some(_) => true,
     }
 }
+
+#[cfg(test)]
+mod guard_tests;

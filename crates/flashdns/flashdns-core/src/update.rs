@@ -369,3 +369,6 @@ fn remove(sets: &mut Vec<RrSet>, rtype: Rtype, rdata: &[u8]) -> Result<(), u16> 
     }
     Ok(())
 }
+
+#[cfg(test)]
+mod guard_tests;

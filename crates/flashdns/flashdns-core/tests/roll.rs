@@ -272,3 +272,76 @@ fn an_algorithm_rollover_is_never_bogus() {
         );
     }
 }
+
+/// The active KSK 1 and ZSK 2, and a further key 3.
+fn with_third_key(role: Role, phase: Phase) -> Keys {
+    let mut keys = Keys::first(1, 2, 0);
+    keys.keys[0].phase = Phase::Active;
+    keys.keys.push(Key {
+        tag: 3,
+        role,
+        phase,
+        since_s: 0,
+    });
+    keys
+}
+
+#[test]
+fn no_step_is_due_a_second_early() {
+    let timing = Timing::default();
+    let key_ttl_s = u64::from(KEY_TTL_S);
+    let mut combined = with_third_key(Role::Ksk, Phase::Retired);
+    combined.keys.remove(1);
+    let mut leaving = Keys::first(1, 2, 0);
+    leaving.leaving = Some(Leaving::DsGone { since_s: 0 });
+    for (keys, wait_s, step) in [
+        (Keys::first(1, 2, 0), timing.first_s, Step::Ready(1)),
+        (
+            with_third_key(Role::Zsk, Phase::Published),
+            key_ttl_s,
+            Step::Switch(3),
+        ),
+        (
+            with_third_key(Role::Zsk, Phase::Retired),
+            VALIDITY_S,
+            Step::Remove(3),
+        ),
+        (
+            with_third_key(Role::Ksk, Phase::Published),
+            key_ttl_s,
+            Step::Ready(3),
+        ),
+        (
+            with_third_key(Role::Ksk, Phase::Retired),
+            timing.ds_ttl_s,
+            Step::Remove(3),
+        ),
+        (combined, VALIDITY_S, Step::Remove(3)),
+        (leaving, timing.ds_ttl_s, Step::Unsign),
+    ] {
+        let due_s = wait_s + timing.spread_s;
+        assert_eq!(keys.next(due_s - 1, &timing), None, "{keys:?}");
+        assert_eq!(keys.next(due_s, &timing), Some(step), "{keys:?}");
+    }
+}
+
+#[test]
+fn a_key_that_comes_or_goes_holds_up_a_rollover_of_its_role() {
+    for phase in [Phase::Published, Phase::Ready, Phase::Retired] {
+        let keys = with_third_key(Role::Ksk, phase);
+        assert_eq!(keys.may_roll(Role::Ksk), Err(RollError::Running), "{phase:?}");
+        assert_eq!(keys.may_roll(Role::Zsk), Ok(()), "{phase:?}");
+    }
+}
+
+#[test]
+fn a_sound_zone_has_a_ksk_and_one_signer_of_data() {
+    assert!(with_third_key(Role::Zsk, Phase::Published).is_sound());
+    assert!(!with_third_key(Role::Zsk, Phase::Active).is_sound());
+    assert!(!with_third_key(Role::Zsk, Phase::Ready).is_sound());
+    for removed in [0, 1] {
+        let mut keys = Keys::first(1, 2, 0);
+        keys.keys.remove(removed);
+        assert!(!keys.is_sound(), "{keys:?}");
+    }
+}

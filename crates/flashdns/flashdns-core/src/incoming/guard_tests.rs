@@ -1,6 +1,6 @@
 //! What keeps a transfer that does not fit from changing the copy of a zone.
 
-use super::{Incoming, IncomingError, Query, query};
+use super::{Incoming, IncomingError, Query, query, serial_of};
 use crate::{journal::Rr, name::DnsName, rr::Rtype, secondary::SecondaryTree};
 
 const ID: [u8; 2] = [4, 2];
@@ -77,4 +77,53 @@ fn a_reply_to_another_query_is_not_read() {
     ] {
         assert_eq!(take(&message), Err(IncomingError::Foreign));
     }
+}
+
+#[test]
+fn the_removal_of_an_unknown_record_fails_the_transfer() {
+    assert_eq!(changes_the_copy(&[7, 5, 6, DATA, 6, DATA, 7, 7]), Ok(true));
+    assert_eq!(
+        changes_the_copy(&[6, 5, DATA, 6, 6]),
+        Err(IncomingError::Diverged)
+    );
+}
+
+#[test]
+fn a_transfer_brings_no_names_of_other_zones() {
+    let at = |owner: &str, serial| Rr {
+        owner: owner.parse().unwrap(),
+        ..record(serial)
+    };
+    let mut incoming = Incoming::new(zone(), ID, Query::Whole);
+    assert_eq!(incoming.record(at("other.", 7)), Err(IncomingError::Order));
+    for rr in [
+        record(7),
+        at("www.example.", DATA),
+        at("www.other.", DATA),
+        record(7),
+    ] {
+        incoming.record(rr).unwrap();
+    }
+    let empty = SecondaryTree::empty(&zone());
+    let copy = incoming.changes(empty.tree()).unwrap().unwrap();
+    let names: Vec<String> = copy.names.iter().map(|(name, _)| name.to_string()).collect();
+    assert_eq!(names, ["www.example."]);
+}
+
+#[test]
+fn a_serial_counts_only_from_an_authoritative_answer_for_the_zone() {
+    let serial = |flags: u16, owner: &str, class: u8| {
+        let mut message = query(&zone(), ID, Query::Soa);
+        message[2..4].copy_from_slice(&flags.to_be_bytes());
+        message[7] = 1;
+        message.extend_from_slice(owner.parse::<DnsName>().unwrap().wire());
+        message.extend([0, 6, 0, class, 0, 0, 0, 60, 0, 22]);
+        message.extend_from_slice(&record(7).rdata);
+        serial_of(&zone(), ID, &message)
+    };
+    assert_eq!(serial(0x8400, "example.", 1), Ok(7));
+    assert_eq!(serial(0x8000, "example.", 1), Err(IncomingError::NoZone));
+    assert_eq!(serial(0x8400, "other.", 1), Err(IncomingError::NoZone));
+    assert_eq!(serial(0x8400, "example.", 3), Err(IncomingError::Malformed));
+    assert_eq!(serial(0x8405, "example.", 1), Err(IncomingError::Refused(5)));
 }

@@ -150,3 +150,49 @@ fn shown(change: Change) -> ZoneChange {
         names: change.names,
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use flashdns_core::Rtype;
+
+    use super::*;
+
+    fn address(host: u8, ttl_s: u32) -> NameData {
+        let rdata = vec![192, 0, 2, host];
+        NameData::from(vec![RrSet::new(Rtype::A, ttl_s, vec![rdata.into()]).unwrap()])
+    }
+
+    #[test]
+    fn a_change_is_undone_only_while_its_names_are_as_it_left_them() {
+        let name: DnsName = "www.example.".parse().unwrap();
+        let edits = [Edit {
+            name: name.clone(),
+            before: address(1, 60),
+            after: address(2, 60),
+        }];
+        for (current, is_undone) in [
+            (address(2, 60), true),
+            (address(3, 60), false),
+            (address(2, 61), false),
+            (NameData::default(), false),
+        ] {
+            let mut names = Names::from([(name.clone(), current.clone())]);
+            assert_eq!(back(&mut names, &edits, "id").is_ok(), is_undone);
+            let expected = if is_undone { address(1, 60) } else { current };
+            assert_eq!(names[&name], expected);
+        }
+    }
+
+    #[test]
+    fn a_change_id_is_twenty_hexadecimal_digits() {
+        assert!(check_id("0123456789abcdef0123").is_ok());
+        for id in [
+            "",
+            "0123456789abcdef012",
+            "0123456789abcdef01234",
+            "0123456789/bcdef0123",
+        ] {
+            assert!(check_id(id).is_err(), "{id}");
+        }
+    }
+}

@@ -275,3 +275,24 @@ impl App {
         Ok(stored)
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_promotion_drops_key_records_only_at_the_apex() {
+        for rtype in [
+            Rtype::DNSKEY,
+            Rtype::CDS,
+            Rtype::CDNSKEY,
+            ZONEMD,
+            BIND_SIGNING_STATE,
+        ] {
+            assert!(is_generated(rtype, true), "{}", rtype.0);
+            assert!(!is_generated(rtype, false), "{}", rtype.0);
+        }
+        assert!(is_generated(Rtype::RRSIG, false));
+        assert!(!is_generated(Rtype::NS, true));
+    }
+}

@@ -63,6 +63,32 @@ async fn a_change_needs_the_head_that_it_has_read_and_all_records_that_it_merges
 
     assert!(adding(client, "b").await.run(client).await.unwrap().is_some());
     assert_eq!(stored_names(client).await, ["a", "b"]);
+
+    check_staged_parts(client).await;
+}
+
+/// The zone has the names `a` and `b`.
+async fn check_staged_parts(client: &Client) {
+    // The large row fills a part, which is written before the head.
+    let of_two_parts = async || {
+        let mut commit = adding(client, "small").await;
+        commit.rows.insert("large".into(), vec![1_u8; 256 << 10].into());
+        commit
+    };
+    let mut stale = of_two_parts().await;
+    stale.base -= 1;
+    assert_eq!(stale.run(client).await.unwrap(), None);
+    assert_eq!(stored_names(client).await, ["a", "b"]);
+
+    for is_swept in [true, false] {
+        let mut commit = of_two_parts().await;
+        let prefix = commit.stage(client).await.unwrap().unwrap();
+        if is_swept {
+            let sweep = Txn::new().then([Op::delete_prefix(prefix)]);
+            client.txn(sweep).await.unwrap();
+        }
+        assert_eq!(commit.run(client).await.unwrap().is_none(), is_swept);
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -101,7 +101,7 @@ impl Commit {
     }
 
     /// Writes all parts but the last, which goes with the head. Returns the run's prefix if anything was written.
-    async fn stage(&mut self, client: &Client) -> Result<Option<String>, PrimaryError> {
+    pub(super) async fn stage(&mut self, client: &Client) -> Result<Option<String>, PrimaryError> {
         let bytes = run::size(&self.rows);
         let parts = run::parts(std::mem::take(&mut self.rows));
         let (id, count) = (new_id()?, parts.len());

@@ -1,0 +1,171 @@
+//! Each check that a signed request or reply has to pass.
+
+use std::sync::Arc;
+
+use super::{Algorithm, Key, Malformed, Refusal, Replies, ReplyError, Signer, find};
+use crate::incoming::{Query, query};
+
+const NOW_S: u64 = 1_000_000;
+
+fn key_with(name: &str, algorithm: Algorithm, secret: u8) -> Arc<Key> {
+    Arc::new(Key::new(name.parse().unwrap(), algorithm, &[secret; 32]))
+}
+
+fn key() -> Arc<Key> {
+    key_with("key.", Algorithm::Sha256, 1)
+}
+
+fn unsigned() -> Vec<u8> {
+    query(&"example.".parse().unwrap(), [4, 2], Query::Whole)
+}
+
+fn signed(signer: &mut Signer) -> Vec<u8> {
+    let mut message = unsigned();
+    signer.sign(&mut message, NOW_S);
+    message
+}
+
+fn refusal(message: &[u8], key: Option<&Arc<Key>>, now_s: u64) -> Option<Refusal> {
+    let request = find(message).unwrap().unwrap();
+    request.verify(key, now_s).unwrap().err()
+}
+
+/// Signs a request. Returns the server's signer, and the client's check of the replies.
+fn exchange() -> (Signer, Replies) {
+    let mut client = Signer::request(key());
+    let message = signed(&mut client);
+    let request = find(&message).unwrap().unwrap();
+    let server = request.verify(Some(&key()), NOW_S).unwrap().unwrap();
+    (server, Replies::to(&client))
+}
+
+#[test]
+fn a_signature_is_valid_for_five_minutes_in_both_directions() {
+    let request = signed(&mut Signer::request(key()));
+    for (now_s, is_valid) in [
+        (NOW_S - 301, false),
+        (NOW_S - 300, true),
+        (NOW_S + 300, true),
+        (NOW_S + 301, false),
+    ] {
+        let expected = (!is_valid).then_some(Refusal::BadTime);
+        assert_eq!(refusal(&request, Some(&key()), now_s), expected, "{now_s}");
+
+        let (mut server, mut replies) = exchange();
+        let expected = (!is_valid).then_some(ReplyError::Time);
+        assert_eq!(
+            replies.check(&signed(&mut server), now_s).err(),
+            expected,
+            "{now_s}"
+        );
+        assert_eq!(replies.is_covered(), is_valid);
+    }
+}
+
+#[test]
+fn a_request_needs_the_algorithm_and_secret_of_its_key() {
+    let mut request = signed(&mut Signer::request(key()));
+    for (known, expected) in [
+        (Some(key()), None),
+        (None, Some(Refusal::BadKey)),
+        (
+            Some(key_with("key.", Algorithm::Sha512, 1)),
+            Some(Refusal::BadKey),
+        ),
+        (
+            Some(key_with("key.", Algorithm::Sha256, 2)),
+            Some(Refusal::BadSignature),
+        ),
+    ] {
+        assert_eq!(refusal(&request, known.as_ref(), NOW_S), expected, "{known:?}");
+    }
+    request[13] = b'x';
+    assert_eq!(
+        refusal(&request, Some(&key()), NOW_S),
+        Some(Refusal::BadSignature)
+    );
+}
+
+#[test]
+fn only_a_mac_of_full_length_is_accepted() {
+    for (algorithm, length, expected) in [
+        (Algorithm::Sha256, 0, Err(Malformed)),
+        (Algorithm::Sha256, 15, Err(Malformed)),
+        (Algorithm::Sha256, 16, Ok(Some(Refusal::BadTruncation))),
+        (Algorithm::Sha256, 31, Ok(Some(Refusal::BadTruncation))),
+        (Algorithm::Sha256, 32, Ok(None)),
+        (Algorithm::Sha256, 33, Err(Malformed)),
+        (Algorithm::Md5, 9, Err(Malformed)),
+        (Algorithm::Md5, 10, Ok(Some(Refusal::BadTruncation))),
+    ] {
+        let known = key_with("key.", algorithm, 1);
+        let mut signer = Signer::request(known.clone());
+        let message = signed(&mut signer);
+        let mut mac = signer.last_mac().to_vec();
+        mac.resize(length, 0);
+        let mut request = find(&message).unwrap().unwrap();
+        request.mac = &mac;
+        let outcome = request.verify(Some(&known), NOW_S).map(Result::err);
+        assert_eq!(outcome, expected, "{algorithm:?} with {length} bytes");
+    }
+}
+
+#[test]
+fn a_signature_is_the_only_one_and_ends_the_message() {
+    let message = signed(&mut Signer::request(key()));
+    assert!(find(&message).unwrap().is_some());
+
+    let mut extended = message.clone();
+    extended.push(0);
+    let mut twice = message.clone();
+    Signer::request(key()).sign(&mut twice, NOW_S);
+    let mut in_authority = twice.clone();
+    in_authority[9] = 1;
+    in_authority[11] = 1;
+    let type_at = unsigned().len() + key().name().wire().len();
+    let mut other_class = message.clone();
+    other_class[type_at + 3] = 1;
+    let mut with_ttl = message;
+    with_ttl[type_at + 7] = 1;
+    for malformed in [extended, twice, in_authority, other_class, with_ttl] {
+        assert_eq!(find(&malformed).err(), Some(Malformed), "{malformed:?}");
+    }
+}
+
+#[test]
+fn a_reply_needs_an_unbroken_chain_of_signatures() {
+    let (mut server, mut replies) = exchange();
+    assert!(!replies.is_covered());
+    assert_eq!(replies.check(&unsigned(), NOW_S), Err(ReplyError::Unsigned));
+    let first = signed(&mut server);
+    let second = signed(&mut server);
+    let third = signed(&mut server);
+    assert_eq!(replies.check(&first, NOW_S), Ok(()));
+    assert_eq!(replies.check(&second, NOW_S), Ok(()));
+    assert!(replies.is_covered());
+
+    for _ in 0..99 {
+        assert_eq!(replies.check(&unsigned(), NOW_S), Ok(()));
+        assert!(!replies.is_covered());
+    }
+    assert_eq!(replies.check(&unsigned(), NOW_S), Err(ReplyError::Unsigned));
+    // The server's signature does not cover the messages that were put in between.
+    assert_eq!(replies.check(&third, NOW_S), Err(ReplyError::Signature));
+
+    let (_, mut replies) = exchange();
+    assert_eq!(replies.check(&first, NOW_S), Ok(()));
+    assert_eq!(replies.check(&third, NOW_S), Err(ReplyError::Signature));
+}
+
+#[test]
+fn a_reply_names_our_key_and_reports_no_error() {
+    let (mut server, mut replies) = exchange();
+    let mut renamed = signed(&mut server);
+    renamed[unsigned().len() + 1] = b'x';
+    assert_eq!(replies.check(&renamed, NOW_S), Err(ReplyError::Signature));
+
+    let (mut server, mut replies) = exchange();
+    let mut refused = unsigned();
+    server.sign_with(&mut refused, NOW_S, 18, &[]);
+    assert_eq!(replies.check(&refused, NOW_S), Err(ReplyError::Refused(18)));
+}

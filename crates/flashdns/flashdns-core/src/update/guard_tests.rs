@@ -1,0 +1,167 @@
+//! Each check that keeps an update from changing more than its sender meant.
+
+use std::collections::BTreeMap;
+
+use super::{CLASS_ANY, CLASS_IN, CLASS_NONE, Update, rcode};
+use crate::{
+    name::DnsName,
+    rr::{RrSet, Rtype},
+};
+
+const APEX: &str = "example.";
+const HOST: &str = "www.example.";
+const ABSENT: &str = "absent.example.";
+const ONE: &[u8] = &[192, 0, 2, 1];
+const TWO: &[u8] = &[192, 0, 2, 2];
+const THREE: &[u8] = &[192, 0, 2, 3];
+const FIRST_SERVER: &[u8] = b"\x01a\0";
+const SECOND_SERVER: &[u8] = b"\x01b\0";
+
+fn name(text: &str) -> DnsName {
+    text.parse().unwrap()
+}
+
+fn record(owner: &str, class: u16, rtype: Rtype, rdata: &[u8]) -> Vec<u8> {
+    let mut record = name(owner).wire().to_vec();
+    record.extend(rtype.0.to_be_bytes());
+    record.extend(class.to_be_bytes());
+    record.extend([0; 4]);
+    record.extend(u16::try_from(rdata.len()).unwrap().to_be_bytes());
+    record.extend_from_slice(rdata);
+    record
+}
+
+fn read(prerequisites: &[Vec<u8>], changes: &[Vec<u8>]) -> Result<Update, u16> {
+    let mut message = vec![4_u8, 2, 0x28, 0];
+    for count in [1, prerequisites.len(), changes.len(), 0] {
+        message.extend(u16::try_from(count).unwrap().to_be_bytes());
+    }
+    message.extend_from_slice(name(APEX).wire());
+    message.extend(Rtype::SOA.0.to_be_bytes());
+    message.extend(CLASS_IN.to_be_bytes());
+    message.extend(prerequisites.concat());
+    message.extend(changes.concat());
+    Update::read(&message)
+}
+
+fn set(rtype: Rtype, rdatas: &[&[u8]]) -> RrSet {
+    RrSet::new(rtype, 0, rdatas.iter().map(|rdata| (*rdata).into()).collect()).unwrap()
+}
+
+fn soa(serial: u32) -> Vec<u8> {
+    [&[0_u8, 0][..], &serial.to_be_bytes(), &[0; 16]].concat()
+}
+
+/// The records of `owner` after the changes.
+fn apply(owner: &str, before: &[RrSet], changes: &[Vec<u8>]) -> Vec<RrSet> {
+    let mut held = BTreeMap::from([(name(owner), before.to_vec())]);
+    read(&[], changes).unwrap().apply(&mut held).unwrap();
+    held.remove(&name(owner)).unwrap()
+}
+
+#[test]
+fn each_prerequisite_refuses_alone() {
+    let served = |owner: &DnsName| {
+        if *owner == name(HOST) {
+            vec![set(Rtype::A, &[ONE, TWO])]
+        } else {
+            Vec::new()
+        }
+    };
+    let check = |prerequisites: &[Vec<u8>]| read(prerequisites, &[]).unwrap().check(served).err();
+    for (owner, class, rtype, expected) in [
+        (HOST, CLASS_ANY, Rtype::ANY, None),
+        (ABSENT, CLASS_ANY, Rtype::ANY, Some(rcode::NXDOMAIN)),
+        (ABSENT, CLASS_NONE, Rtype::ANY, None),
+        (HOST, CLASS_NONE, Rtype::ANY, Some(rcode::YXDOMAIN)),
+        (HOST, CLASS_ANY, Rtype::A, None),
+        (HOST, CLASS_ANY, Rtype::TXT, Some(rcode::NXRRSET)),
+        (HOST, CLASS_NONE, Rtype::TXT, None),
+        (HOST, CLASS_NONE, Rtype::A, Some(rcode::YXRRSET)),
+    ] {
+        let prerequisites = [
+            record(HOST, CLASS_ANY, Rtype::ANY, &[]),
+            record(owner, class, rtype, &[]),
+        ];
+        assert_eq!(check(&prerequisites), expected, "{owner} {class} {}", rtype.0);
+        // The server reads, and checks permissions for, only the names that the update reports.
+        assert!(read(&prerequisites, &[]).unwrap().names().contains(&&name(owner)));
+    }
+
+    let one = || record(HOST, CLASS_IN, Rtype::A, ONE);
+    let two = || record(HOST, CLASS_IN, Rtype::A, TWO);
+    assert_eq!(check(&[two(), one()]), None);
+    for prerequisites in [
+        vec![one()],
+        vec![one(), two(), record(HOST, CLASS_IN, Rtype::A, THREE)],
+        vec![one(), two(), record(ABSENT, CLASS_IN, Rtype::A, TWO)],
+        vec![one(), record(HOST, CLASS_IN, Rtype(65_280), TWO)],
+    ] {
+        assert_eq!(check(&prerequisites), Some(rcode::NXRRSET), "{prerequisites:?}");
+    }
+}
+
+#[test]
+fn a_malformed_deletion_is_not_taken_for_a_wider_one() {
+    for rtype in [Rtype::A, Rtype::ANY] {
+        let bare = record(HOST, CLASS_ANY, rtype, &[]);
+        let mut with_ttl = bare.clone();
+        with_ttl[name(HOST).wire().len() + 7] = 1;
+        for (given, expected) in [
+            (bare, None),
+            (with_ttl, Some(rcode::FORMERR)),
+            (record(HOST, CLASS_ANY, rtype, ONE), Some(rcode::FORMERR)),
+            (record("other.", CLASS_ANY, rtype, &[]), Some(rcode::NOTZONE)),
+        ] {
+            let records = [given];
+            assert_eq!(read(&[], &records).err(), expected, "{records:?}");
+            assert_eq!(read(&records, &[]).err(), expected, "{records:?}");
+        }
+    }
+}
+
+#[test]
+fn only_the_apex_keeps_its_soa_and_its_last_name_server() {
+    let apex = [
+        set(Rtype::SOA, &[soa(5).as_slice()]),
+        set(Rtype::NS, &[FIRST_SERVER]),
+    ];
+    let deletions = |owner: &str| {
+        [
+            record(owner, CLASS_ANY, Rtype::ANY, &[]),
+            record(owner, CLASS_ANY, Rtype::NS, &[]),
+            record(owner, CLASS_NONE, Rtype::NS, FIRST_SERVER),
+        ]
+    };
+    assert_eq!(apply(APEX, &apex, &deletions(APEX)), apex);
+    let of_soa = [
+        record(APEX, CLASS_ANY, Rtype::SOA, &[]),
+        record(APEX, CLASS_NONE, Rtype::SOA, &soa(5)),
+    ];
+    assert_eq!(apply(APEX, &apex, &of_soa), apex);
+    for deletion in deletions(HOST) {
+        assert!(apply(HOST, &apex[1..], &[deletion]).is_empty());
+    }
+
+    let both = [set(Rtype::NS, &[FIRST_SERVER, SECOND_SERVER])];
+    let deletion = record(APEX, CLASS_NONE, Rtype::NS, SECOND_SERVER);
+    assert_eq!(apply(APEX, &both, &[deletion]), [set(Rtype::NS, &[FIRST_SERVER])]);
+}
+
+#[test]
+fn an_addition_neither_lowers_the_serial_nor_mixes_an_alias_with_data() {
+    let apex = [set(Rtype::SOA, &[soa(5).as_slice()])];
+    for (given, expected) in [(4, 5), (6, 6)] {
+        let after = apply(APEX, &apex, &[record(APEX, CLASS_IN, Rtype::SOA, &soa(given))]);
+        assert_eq!(after, [set(Rtype::SOA, &[soa(expected).as_slice()])]);
+    }
+    assert!(apply(HOST, &[], &[record(HOST, CLASS_IN, Rtype::SOA, &soa(6))]).is_empty());
+
+    let alias = || record(HOST, CLASS_IN, Rtype::CNAME, FIRST_SERVER);
+    let address = || record(HOST, CLASS_IN, Rtype::A, ONE);
+    assert_eq!(
+        apply(HOST, &[], &[alias(), address()]),
+        [set(Rtype::CNAME, &[FIRST_SERVER])]
+    );
+    assert_eq!(apply(HOST, &[], &[address(), alias()]), [set(Rtype::A, &[ONE])]);
+}
