@@ -132,3 +132,26 @@ pub(crate) fn port_id(primary: &MachineId, index: u8) -> MachineId {
     }
     MachineId::try_from(format!("{:.60}-n{}", primary.as_str(), index % 10)).expect("a valid id")
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_nic_with_an_invalid_source_address_or_index_gets_no_port() {
+        let is_valid = |change: &dyn Fn(&mut Nic)| {
+            let mut nic = Nic::default();
+            nic.allowed_addresses.push(Default::default());
+            nic.allowed_addresses[0].range = "10.77.1.0/24".to_owned();
+            nic.allowed_addresses[0].mac = "02:00:00:00:00:09".to_owned();
+            change(&mut nic);
+            PortOptions::from_nic(&nic).is_ok()
+        };
+        assert!(is_valid(&|nic| nic.index = u32::from(MAX_NICS) - 1));
+        assert!(!is_valid(&|nic| nic.index = u32::from(MAX_NICS)));
+        assert!(!is_valid(&|nic| nic.mtu = 1));
+        assert!(!is_valid(&|nic| nic.allowed_addresses[0].range = "any".to_owned()));
+        assert!(!is_valid(&|nic| nic.allowed_addresses[0].mac = "any".to_owned()));
+        assert!(!is_valid(&|nic| nic.secondary_ranges.push("any".to_owned())));
+    }
+}

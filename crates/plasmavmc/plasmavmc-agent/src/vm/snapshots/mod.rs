@@ -314,3 +314,66 @@ impl VmTask {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use plasmavmc_client::agent::{CloneSource, SnapshotPlan};
+
+    use super::*;
+
+    fn with_plan(plan: SnapshotPlan) -> Assignment {
+        Assignment {
+            snapshots: Some(plan),
+            ..Assignment::default()
+        }
+    }
+
+    #[test]
+    fn the_disks_are_outdated_until_the_assigned_clone_or_rollback_has_ended() {
+        let clone = with_plan(SnapshotPlan {
+            clone_source: Some(CloneSource::default()),
+            ..SnapshotPlan::default()
+        });
+        let rollback = with_plan(SnapshotPlan {
+            rollback: Some(Rollback {
+                id: "second".to_owned(),
+                snapshot_id: String::new(),
+            }),
+            ..SnapshotPlan::default()
+        });
+        let mut snapshots = Snapshots::default();
+        snapshots.rolled_back.0 = "first".to_owned();
+        assert!(!snapshots.replaces_disks(&with_plan(SnapshotPlan::default())));
+        assert!(snapshots.replaces_disks(&clone));
+        assert!(snapshots.replaces_disks(&rollback));
+
+        snapshots.cloned = true;
+        snapshots.rolled_back.0 = "second".to_owned();
+        assert!(!snapshots.replaces_disks(&clone));
+        assert!(!snapshots.replaces_disks(&rollback));
+    }
+
+    #[test]
+    fn results_of_an_earlier_epoch_are_not_reported() {
+        let snapshots = Snapshots {
+            cloned: true,
+            ..Snapshots::default()
+        };
+        let mut wanted = with_plan(SnapshotPlan::default());
+        assert!(snapshots.report(&wanted).unwrap().cloned);
+        wanted.epoch += 1;
+        assert!(!snapshots.report(&wanted).unwrap().cloned);
+    }
+
+    #[test]
+    fn changed_disks_are_searched_again_but_a_failed_snapshot_is_not_taken_later() {
+        let mut snapshots = Snapshots::default();
+        snapshots.note("ready", SnapshotStatus::Ready, String::new(), false);
+        snapshots.note("failed", SnapshotStatus::Failed, String::new(), false);
+        snapshots.note_lost("lost");
+        snapshots.recheck();
+        assert_eq!(snapshots.status("ready"), SnapshotStatus::Pending);
+        assert_eq!(snapshots.status("lost"), SnapshotStatus::Pending);
+        assert_eq!(snapshots.status("failed"), SnapshotStatus::Failed);
+    }
+}
