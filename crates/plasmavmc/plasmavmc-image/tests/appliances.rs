@@ -177,6 +177,20 @@ fn chunks_are_joined_and_the_manifest_is_verified() {
         "`root.vmdk.000000002` is missing",
     );
     fixture.assert_rejected(
+        "md5sum --tag vm.ovf > weak.mf; tar -cf out vm.ovf weak.mf root.vmdk.*",
+        "is not a SHA1, SHA256 or SHA512 digest",
+    );
+    fixture.assert_rejected(
+        "echo 'SHA256(root.vmdk)= 00' > joined.mf; tar -cf out vm.ovf joined.mf root.vmdk.*",
+        "`root.vmdk` does not match its checksum",
+    );
+    // Without a declared size, only the manifest knows of the last chunk.
+    fixture.assert_rejected(
+        "sed \"s/ovf:size='[0-9]*' ovf:chunkSize/ovf:chunkSize/\" vm.ovf > sizeless.ovf; \
+         tar -cf out sizeless.ovf vm.mf root.vmdk.*[01]",
+        "`root.vmdk.000000002` is missing",
+    );
+    fixture.assert_rejected(
         "cp 'my data.vmdk' root.vmdk; tar -cf out vm.ovf root.vmdk vm.mf",
         "`root.vmdk` does not match its checksum",
     );

@@ -174,3 +174,28 @@ fn limits_hold() {
     fixture.cancelled.store(true, Ordering::Relaxed);
     fixture.assert_rejected("qemu-img convert -O vmdk disk.raw out", "cancelled");
 }
+
+#[test]
+fn only_local_files_in_the_disks_own_directory_are_flattened() {
+    let fixture = Fixture::new();
+    fixture.sh("mkdir vm vm-other; cp disk.raw vm; cp disk.raw vm-other; ln -s ../disk.raw vm/link; mkdir vm/directory");
+    let flatten = |backing: &str, format: &str| {
+        fixture.sh(&format!(
+            "rm -f vm/top; qemu-img create -u -f qcow2 -F {format} -b {backing} vm/top 4M"
+        ));
+        plasmavmc_image::flatten(&fixture.path("vm/top"), &fixture.path("flat"))
+    };
+    fixture.sh("qemu-img create -f qcow2 -F raw -b ../disk.raw vm/middle");
+    for (backing, format, expected) in [
+        ("../vm-other/disk.raw", "raw", "outside the source's directory"),
+        ("link", "raw", "outside the source's directory"),
+        ("middle", "qcow2", "outside the source's directory"),
+        ("directory", "raw", "neither a regular file nor a block device"),
+        ("file:disk.raw", "raw", "not a local file"),
+    ] {
+        let error = flatten(backing, format).unwrap_err().to_string();
+        assert!(error.contains(expected), "{backing}: {error}");
+        assert!(!fixture.path("flat").exists(), "{backing}");
+    }
+    flatten("disk.raw", "raw").unwrap();
+}
