@@ -186,3 +186,21 @@ fn is_block(records: &[Stored], first_key: &str) -> bool {
             .iter()
             .all(|record| block_prefix(&record.key) == block_prefix(first_key))
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_complete_block_is_archived() {
+        let record = |number: usize| Stored {
+            key: format!("/audit/{number:04x}"),
+            value: Vec::new(),
+            mod_revision: 1,
+        };
+        let records: Vec<Stored> = (0..=BLOCK).map(record).collect();
+        assert!(is_block(&records[..BLOCK], &records[0].key));
+        assert!(!is_block(&records[..BLOCK - 1], &records[0].key));
+        assert!(!is_block(&records[1..], &records[1].key));
+    }
+}

@@ -109,3 +109,33 @@ impl Aegis {
         Ok(is_complete)
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn is_accepted(v: u32, actions: &[&str]) -> bool {
+        let event = |action: &&str| Event {
+            action: (*action).to_owned(),
+            ..Event::default()
+        };
+        let entry = Entry {
+            v,
+            events: actions.iter().map(event).collect(),
+        };
+        let stored = Stored {
+            key: "/k".to_owned(),
+            value: serde_json::to_vec(&entry).unwrap(),
+            mod_revision: 1,
+        };
+        events(&stored).is_some()
+    }
+
+    #[test]
+    fn an_entry_has_the_known_version_few_events_and_no_audit_action() {
+        assert!(is_accepted(VERSION, &["vmc.vm.start"; MAX_ENTRY_EVENTS]));
+        assert!(!is_accepted(VERSION, &["vmc.vm.start"; MAX_ENTRY_EVENTS + 1]));
+        assert!(!is_accepted(VERSION + 1, &["vmc.vm.start"]));
+        assert!(!is_accepted(VERSION, &["vmc.vm.start", "audit.forget"]));
+    }
+}

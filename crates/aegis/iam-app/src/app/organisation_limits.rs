@@ -65,3 +65,92 @@ pub(super) fn admit(context: &OpContext, snapshot: &Snapshot, change: &Change) -
     )
     .hint("delete some, or ask the cluster's administrator to create it"))
 }
+
+#[cfg(test)]
+mod tests {
+    use std::time::{Instant, SystemTime};
+
+    use hearth_types::{BindingId, DenyId, OrganisationId, PrincipalId, ProjectId};
+    use iam_authz::{Binding, Deny, Organisation, Project, Role, Subject};
+    use iam_client::testing::TestWorld;
+    use uuid::Uuid;
+
+    use super::*;
+
+    fn creation(kind: &str, organisation: OrganisationId, number: usize) -> Change {
+        let id = Uuid::now_v7();
+        let node = Node::Organisation(organisation);
+        match kind {
+            "project" => {
+                let project = Project {
+                    name: format!("p{number}").parse().unwrap(),
+                    organisation,
+                    folder: None,
+                };
+                Change::PutProject(ProjectId::from_uuid(id), project)
+            }
+            "binding" => Change::PutBinding(Binding {
+                id: BindingId::from_uuid(id),
+                subject: Subject::User(PrincipalId::from_uuid(id)),
+                role: Role::Viewer.into(),
+                node,
+                condition: None,
+            }),
+            _ => Change::PutDeny(Deny {
+                id: DenyId::from_uuid(id),
+                node,
+                actions: vec!["vmc.vm.exec".to_owned()],
+                subjects: Vec::new(),
+                except: Vec::new(),
+                unless: None,
+            }),
+        }
+    }
+
+    #[test]
+    fn each_limit_holds_per_organisation_unless_the_caller_sets_quotas() {
+        let world = TestWorld::new().unwrap();
+        let ada = world.user("ada").unwrap();
+        let root = world.user("root").unwrap();
+        world.bind(root, Role::Admin, Node::Root);
+        let context_of = |user: PrincipalId| {
+            let token = world.token(user).unwrap();
+            let actor = world
+                .authorizer()
+                .authenticate(&token, SystemTime::now())
+                .unwrap();
+            OpContext::new(actor, "test", Instant::now(), world.authorizer())
+        };
+        let of_ada = context_of(ada);
+        let of_root = context_of(root);
+        let full = OrganisationId::from_uuid(Uuid::now_v7());
+        let empty = OrganisationId::from_uuid(Uuid::now_v7());
+        for (kind, limit) in [
+            ("project", MAX_PROJECTS),
+            ("binding", MAX_BINDINGS),
+            ("deny", MAX_DENY_POLICIES),
+        ] {
+            let mut snapshot = Snapshot::empty();
+            for (id, name) in [(full, "full"), (empty, "empty")] {
+                let organisation = Organisation {
+                    name: name.parse().unwrap(),
+                };
+                snapshot.world_mut().put_organisation(id, organisation);
+            }
+            for number in 1..limit {
+                snapshot.world_mut().apply(&creation(kind, full, number));
+            }
+            let last = creation(kind, full, limit);
+            assert!(admit(&of_ada, &snapshot, &last).is_ok(), "{kind}");
+            snapshot.world_mut().apply(&last);
+
+            let excess = creation(kind, full, 0);
+            assert!(admit(&of_ada, &snapshot, &excess).is_err(), "{kind}");
+            assert!(admit(&of_root, &snapshot, &excess).is_ok(), "{kind}");
+            assert!(
+                admit(&of_ada, &snapshot, &creation(kind, empty, 0)).is_ok(),
+                "{kind}"
+            );
+        }
+    }
+}

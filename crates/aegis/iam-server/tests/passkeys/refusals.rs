@@ -55,3 +55,28 @@ async fn a_passkey_needs_a_fresh_challenge_and_a_present_enabled_user() {
         );
     }
 }
+
+#[tokio::test]
+async fn a_registration_neither_repeats_its_challenge_nor_replaces_a_passkey() {
+    let (server, _) = bootstrapped().await;
+    let mut browser = signed_in(&server, "root").await;
+    let (mut device, _) = Device::register(&server, &mut browser, "one").await;
+    let (_, namesake) = Device::register(&server, &mut browser, "one").await;
+    assert_eq!(namesake.status, 409);
+
+    let token = field(&browser.get(&server, "/account").await.text, "token").unwrap();
+    let begin = [
+        ("token", token.as_str()),
+        ("act", "begin-passkey"),
+        ("password", PASSWORD),
+    ];
+    let page = browser.submit(&server, "/account", &begin).await;
+    let registration = attribute(&page.text, "data-challenge");
+    for (id, status) in [("two", 200), ("three", 401)] {
+        device.id = id;
+        assert_eq!(
+            device.make(&server, &mut browser, &registration).await.status,
+            status
+        );
+    }
+}
