@@ -364,4 +364,80 @@ mod tests {
             assert_eq!(layout::network(address, prefix).to_string(), expected);
         }
     }
+
+    fn rules(network: u16) -> GuestRules {
+        GuestRules {
+            tap: "hv1".to_owned(),
+            macs: vec![[2, 0, 0, 0, 0, 9]],
+            address: Ipv4Addr::new(10, 77, 0, 9),
+            prefix: 16,
+            gateway: Ipv4Addr::new(10, 77, 0, 1),
+            allowed: Vec::new(),
+            secondary_ranges: Vec::new(),
+            ipv6: None,
+            network,
+            metadata_port: 1001,
+            dns_udp_port: 1002,
+            dns_tcp_port: 1003,
+            resolver_ports: BTreeSet::from([53, 5353]),
+        }
+    }
+
+    #[test]
+    fn a_guest_without_security_groups_is_still_confined() {
+        let shared: [IpNet; 1] = ["10.88.0.0/16".parse().unwrap()];
+        let chains = std::collections::BTreeMap::from_iter(rules(1).chains(None, &shared));
+        let tunnel = format!("udp dport {} counter name hv1_egress drop", layout::TUNNEL_PORT);
+        for (chain, rule) in [
+            (
+                "speaks",
+                "ether saddr != 02:00:00:00:00:09 counter name hv1_mac drop",
+            ),
+            ("speaks", "meta nfproto ipv6 counter name hv1_ipv6 drop"),
+            ("speaks", "ip saddr != 10.77.0.9 counter name hv1_metadata drop"),
+            ("speaks", "ip saddr != 10.77.0.9/32 counter name hv1_source drop"),
+            (
+                "speaks",
+                "ip daddr 169.254.169.254 counter name hv1_metadata drop",
+            ),
+            ("speaks", "udp sport 67 counter name hv1_dhcp_server drop"),
+            ("calls", "counter name hv1_host drop"),
+            ("sends", tunnel.as_str()),
+            (
+                "sends",
+                "ip daddr != 10.77.0.0/16 tcp dport 5353 counter name hv1_egress drop",
+            ),
+            (
+                "sends",
+                "ip daddr != 10.77.0.0/16 udp dport 5353 counter name hv1_egress drop",
+            ),
+            (
+                "sends",
+                "ip daddr 10.88.0.0/16 ct state invalid,untracked counter name hv1_egress drop",
+            ),
+            (
+                "sends",
+                "ip daddr 10.88.0.0/16 ct status & dnat == 0 counter name hv1_egress drop",
+            ),
+        ] {
+            assert!(chains[chain].contains(rule), "{chain} lacks `{rule}`");
+        }
+        assert!(!chains["sends"].contains("dport 53 "));
+    }
+
+    #[test]
+    fn rules_for_the_outside_admit_no_guest_of_this_node_or_of_the_network() {
+        let rules = rules(0);
+        let text = rules.filter(&["web".to_owned()], &rules.families(), Direction::Ingress);
+        assert_eq!(
+            Vec::from_iter(text.lines()),
+            [
+                "jump web_ingress",
+                "iifname \"hv*\" counter name hv1_ingress drop",
+                "ip saddr 10.77.0.0/16 ip saddr != 10.77.0.1 counter name hv1_ingress drop",
+                "jump web_ingress_outside",
+                "counter name hv1_ingress drop",
+            ]
+        );
+    }
 }

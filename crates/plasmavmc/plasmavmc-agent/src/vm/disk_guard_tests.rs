@@ -6,12 +6,14 @@ use std::path::PathBuf;
 
 use plasmavmc_client::agent::{
     Assignment, DiskPlan, MigrateIn, Observed, Power, Rollback, SnapshotGoal, SnapshotPlan, SnapshotSpec,
-    SnapshotStatus, VmState,
+    SnapshotStatus, TransferRequest, VmState,
 };
 use plasmavmc_hypervisor::fake::FakeHost;
 use plasmavmc_hypervisor::kvm::volume_file;
 
+use crate::command::Command;
 use crate::journal::{HeldMove, Progress};
+use crate::transfer::{LeaseCommand, Loan, TransferError};
 use crate::vm_tests::{World, id, node_with_disks, wanted};
 
 const SNAPSHOT: &str = "0199c2f2-7d3c-7a53-9b7e-2f6f0a4b1c2d";
@@ -202,4 +204,41 @@ async fn a_copy_in_the_way_of_a_migration_or_a_promotion_goes_to_the_trash() {
         assert!(entry.join("disk.qcow2").exists() && entry.extension().unwrap() == "superseded");
         world.stop_agent().await;
     }
+}
+
+/// Asks once for the disks, for an export.
+async fn borrow_disks(world: &World, epoch: u64, generation: u64) -> Result<Loan, TransferError> {
+    let (commands, _) = world.node.vms.task(&id()).unwrap();
+    let (done, reply) = tokio::sync::oneshot::channel();
+    let request = TransferRequest {
+        epoch,
+        generation,
+        ..TransferRequest::default()
+    };
+    let acquire = LeaseCommand::Acquire {
+        request: Box::new(request),
+        importing: false,
+        done,
+    };
+    assert!(commands.send(Command::Lease(acquire)).await.is_ok());
+    reply.await.unwrap()
+}
+
+#[tokio::test]
+async fn disks_have_one_borrower_at_a_time_and_only_under_an_applied_assignment() {
+    let (world, _) = with_root_disk().await;
+    apply(&world, stopped(1)).await;
+    for (epoch, generation) in [(6, 1), (5, 2)] {
+        let early = borrow_disks(&world, epoch, generation).await;
+        assert!(matches!(early, Err(TransferError::Busy(_))), "{early:?}");
+    }
+
+    let loan = borrow_disks(&world, 5, 1).await.unwrap();
+    let second = borrow_disks(&world, 5, 1).await;
+    assert!(matches!(second, Err(TransferError::Busy(_))), "{second:?}");
+    assert!(!loan.cancelled.is_cancelled());
+
+    drop(loan);
+    drop(borrow_disks(&world, 5, 1).await.unwrap());
+    world.stop_agent().await;
 }

@@ -333,3 +333,57 @@ async fn plug(
     tracing::info!(volume = volume.volume_id, epoch = volume.epoch, "volume attached");
     Ok(())
 }
+
+#[cfg(test)]
+mod tests {
+    use plasmavmc_client::agent::VmSpec;
+
+    use super::*;
+
+    fn with_volume(epoch: u64) -> Assignment {
+        let volume = Volume {
+            volume_id: "a".to_owned(),
+            class: ceph::CLASS.to_owned(),
+            epoch,
+            size_bytes: 2,
+            ..Volume::default()
+        };
+        Assignment {
+            spec: Some(VmSpec {
+                volumes: vec![volume],
+                ..VmSpec::default()
+            }),
+            ..Assignment::default()
+        }
+    }
+
+    #[test]
+    fn an_observation_counts_only_for_its_epoch_and_generation() {
+        let wanted = with_volume(1);
+        let volume = wanted_volumes(&wanted)[0];
+        let mut hotplug = Hotplug::default();
+        hotplug.record_stopped(volume, Ok(1));
+        assert_eq!(hotplug.possibly_too_small(&wanted).len(), 1);
+        hotplug.record_stopped(volume, Ok(2));
+        hotplug.clear(&wanted);
+        assert!(hotplug.possibly_too_small(&wanted).is_empty());
+        assert!(hotplug.has_seen(volume));
+        assert!(hotplug.report(&wanted).1);
+        assert!(hotplug.is_settled_on_rbd(&wanted));
+
+        let reattached = with_volume(2);
+        assert_eq!(hotplug.possibly_too_small(&reattached).len(), 1);
+        assert!(!hotplug.has_seen(wanted_volumes(&reattached)[0]));
+        assert!(!hotplug.is_settled_on_rbd(&reattached));
+
+        let mut later = wanted.clone();
+        later.generation += 1;
+        assert!(!hotplug.report(&later).1);
+        assert!(!hotplug.is_settled_on_rbd(&later));
+
+        hotplug.invalidate();
+        assert!(!hotplug.report(&wanted).1);
+        hotplug.clear(&reattached);
+        assert!(!hotplug.has_seen(volume));
+    }
+}

@@ -677,3 +677,30 @@ impl Taking<'_> {
         })
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_migration_goes_on_only_in_its_epoch_and_while_the_vm_is_wanted() {
+        let mut wanted = crate::vm_tests::wanted(Power::On);
+        assert!(!goes(&wanted, 6));
+        assert!(!comes(&wanted, 5));
+        wanted.migrate_in = Some(MigrateIn::default());
+        wanted.migrate_out.get_or_insert_default().epoch = 6;
+        for epoch in 4..=7 {
+            assert_eq!(goes(&wanted, epoch), epoch == 6);
+            assert_eq!(comes(&wanted, epoch), epoch == 5);
+        }
+
+        wanted.power = Power::Off.into();
+        assert!(!goes(&wanted, 6), "a stop ends a live migration");
+        wanted.migrate_out.get_or_insert_default().offline = true;
+        assert!(goes(&wanted, 6));
+
+        wanted.delete = true;
+        assert!(!goes(&wanted, 6));
+        assert!(!comes(&wanted, 5));
+    }
+}
