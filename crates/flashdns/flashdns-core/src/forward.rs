@@ -416,3 +416,6 @@ impl Cache {
         self.newer.insert(asked, (answer, since_s));
     }
 }
+
+#[cfg(test)]
+mod guard_tests;

@@ -352,3 +352,70 @@ impl App {
         Ok(())
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use flashdns_core::{RrSet, Rtype};
+
+    use super::*;
+
+    fn project(number: u8) -> ProjectId {
+        let id = format!("0190d0c0-0000-7000-8000-{number:012}");
+        id.parse().unwrap()
+    }
+
+    #[test]
+    fn a_change_sees_what_other_running_changes_of_its_project_hold() {
+        let ledger = Arc::new(Ledger::default());
+        let reservation = || Reservation {
+            ledger: ledger.clone(),
+            held: HashMap::new(),
+        };
+        let amount = Amount { names: 2, bytes: 30 };
+        let mut first = reservation();
+        let mut second = reservation();
+        first.set(project(1), amount);
+        // A second attempt replaces the first.
+        assert_eq!(first.set(project(1), amount).names, 0);
+        let others = second.set(project(1), amount);
+        assert_eq!(others.names, 2);
+        assert_eq!(others.bytes, 30);
+        assert_eq!(second.set(project(2), amount).names, 0);
+
+        drop(first);
+        let others = second.set(project(1), amount);
+        assert_eq!(others.names, 0);
+        assert_eq!(others.bytes, 0);
+    }
+
+    #[test]
+    fn only_added_data_counts_as_growth() {
+        let addresses = |count: u8| {
+            let rdatas = (0..count).map(|host| vec![192, 0, 2, host].into());
+            NameData::from(Vec::from_iter(RrSet::new(Rtype::A, 60, rdatas.collect()).ok()))
+        };
+        for (before, after, names, adds_bytes) in [
+            (0, 1, 1, true),
+            (1, 2, 0, true),
+            (1, 1, 0, false),
+            (1, 0, 0, false),
+        ] {
+            let edit = Edit {
+                name: "www.example.".parse().unwrap(),
+                before: addresses(before),
+                after: addresses(after),
+            };
+            let growth = Growth::of(std::iter::once(&edit), 40).records;
+            assert_eq!(growth.names, names, "{before} to {after}");
+            assert_eq!(growth.bytes > 0, adds_bytes, "{before} to {after}");
+        }
+    }
+
+    #[test]
+    fn history_is_trimmed_at_first_use_and_at_each_threshold() {
+        let ledger = Ledger::default();
+        for (bytes, is_due) in [(1, true), (99, false), (1, true), (99, false)] {
+            assert_eq!(ledger.add_history(project(1), bytes, 100), is_due);
+        }
+    }
+}

@@ -62,6 +62,20 @@ async fn check_placement_beside_secondaries(world: &World) {
     }
 }
 
+/// `copy.deep.example` is a secondary zone with the serial 7.
+async fn check_promotion_options(world: &World) {
+    for (options, status) in [
+        (json!({"serial": 7}), 400),
+        (json!({"producer": "project"}), 400),
+        (json!({"serial": 8}), 200),
+    ] {
+        let body = json!({"project": "p", "options": options});
+        world
+            .call("root", "POST /v1/zones/copy.deep.example/promote", body, status)
+            .await;
+    }
+}
+
 /// Each key may update the project `p`'s zone, and sends from 127.0.0.1.
 async fn check_update_sources(world: &World, zone: &str, keys: &[&str]) {
     let request = format!("PATCH /v1/zones/{zone}");
@@ -422,6 +436,7 @@ async fn transfers_and_notifies_need_the_very_key_that_the_zone_names() {
         assert_eq!(world.server.dig(&notify).status, status);
     }
     check_placement_beside_secondaries(&world).await;
+    check_promotion_options(&world).await;
     world.server.stop().await;
 }
 

@@ -97,3 +97,35 @@ pub(super) fn check_conflicts(apex: &DnsName, name: &DnsName, data: &NameData) -
         "RRset {name} IN {rtype}: Conflicts with pre-existing RRset"
     )))
 }
+
+#[cfg(test)]
+mod tests {
+    use flashdns_core::RrSet;
+
+    use super::*;
+
+    #[test]
+    fn a_replacement_without_records_is_not_a_deletion() {
+        let reader = Reader {
+            is_strict: true,
+            now_s: 0,
+        };
+        let changes = |fields: &str| {
+            let text =
+                format!(r#"{{"rrsets": [{{"name": "www.example.", "type": "A", "ttl": 60{fields}}}]}}"#);
+            read(&reader, &serde_json::from_str(&text).unwrap())
+        };
+        assert!(changes("").is_err());
+        assert!(changes(r#", "changetype": "REPLACE""#).is_err());
+        for (fields, is_kept) in [
+            (r#", "changetype": "REPLACE", "comments": []"#, true),
+            (r#", "changetype": "REPLACE", "records": []"#, false),
+            (r#", "changetype": "DELETE""#, false),
+        ] {
+            let rdata = vec![192_u8, 0, 2, 1];
+            let mut data = NameData::from(vec![RrSet::new(Rtype::A, 60, vec![rdata.into()]).unwrap()]);
+            changes(fields).unwrap()[0].apply(&mut data);
+            assert_eq!(data.set(Rtype::A).is_some(), is_kept, "{fields}");
+        }
+    }
+}
