@@ -413,3 +413,6 @@ pub(crate) fn volumes_seen(seen: &agent::Observed) -> VolumesSeen {
         listed: listed.collect(),
     }
 }
+
+#[cfg(test)]
+mod guard_tests;

@@ -372,3 +372,6 @@ impl S3 {
         }
     }
 }
+
+#[cfg(test)]
+mod guard_tests;

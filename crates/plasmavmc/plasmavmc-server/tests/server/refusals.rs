@@ -1,8 +1,11 @@
 //! Calls and reports that fail exactly one check. Each stands beside the same one that passes it.
 
+use std::collections::BTreeMap;
+
 use futures::{StreamExt, stream};
 use hearth_service::client::{ChannelOptions, channel};
 use hearth_service::fail_points::FailPoints;
+use hearth_types::VmId;
 use plasmavmc_client::agent::agent_hub_client::AgentHubClient;
 use plasmavmc_client::agent::disk_transfer_client::DiskTransferClient;
 use plasmavmc_client::agent::dns_relay_client::DnsRelayClient;
@@ -11,21 +14,26 @@ use plasmavmc_client::agent::node_disks_client::NodeDisksClient;
 use plasmavmc_client::agent::node_holdings_client::NodeHoldingsClient;
 use plasmavmc_client::agent::{
     AgentMessage, DnsQuery, FetchImageRequest, ForwardedGuestCall, GuestReply, Hello, Holdings, NodeStatus,
-    Shutdown, SnapshotReport, StorageReport, TrashReport, VmTokenRequest, agent_message,
+    Observed, Shutdown, SnapshotReport, StorageReport, TrashReport, VmState, VmTokenRequest, agent_message,
+    hub_message,
 };
 use plasmavmc_client::types::VmCreate;
+use plasmavmc_hub::image_replication::drop_bytes;
+use plasmavmc_hub::images::ImageFiles;
+use plasmavmc_store::overlay::{OVERLAY, OverlayRecord};
 use plasmavmc_store::records::VmRecord;
 use plasmavmc_store::snapshot::Rollback;
 use plasmavmc_store::storage::replication::Replication;
 use plasmavmc_store::{Store, keys};
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
+use tokio::time::timeout;
 use tonic::transport::Channel;
 use tonic::{Code, Status};
 use uuid::Uuid;
 
 use crate::agent::{SMALL, SimAgent, Size};
-use crate::harness::{Cluster, name};
+use crate::harness::{Cluster, PATIENCE, name};
 use crate::lifecycle::settled;
 use crate::migration::nodes;
 
@@ -90,32 +98,108 @@ async fn each_call_of_the_hub_is_for_nodes_or_for_servers() {
 
     let identity = cluster.identity("node/node01");
     let hub = channel(&server.endpoint(), Some(&identity), &ChannelOptions::default()).unwrap();
+    let overlay = OverlayRecord {
+        encrypted: true,
+        ..OverlayRecord::default()
+    };
+    let overlay = serde_json::to_vec(&overlay).unwrap();
+    cluster.store.put(OVERLAY, overlay).await.unwrap();
     check_hellos(hub).await;
+
+    let identity = cluster.identity("node/node02");
+    let hub = channel(&server.endpoint(), Some(&identity), &ChannelOptions::default()).unwrap();
+    timeout(PATIENCE, check_leftovers(&cluster, hub)).await.unwrap();
+}
+
+fn hello_of(node: &str) -> Hello {
+    Hello {
+        node: node.to_owned(),
+        incarnation: "one".to_owned(),
+        protocol_min: 1,
+        protocol_max: 2,
+        status: Some(NodeStatus {
+            network_mode: "user".to_owned(),
+            ..NodeStatus::default()
+        }),
+        features: vec![plasmavmc_client::trash::FEATURE.to_owned()],
+        ..Hello::default()
+    }
+}
+
+/// Reports VMs that are not assigned to `node02`. It is told to delete only those that were taken away from it.
+async fn check_leftovers(cluster: &Cluster, hub: Channel) {
+    let mut reports = vec![agent_message::Kind::Hello(hello_of("node02"))];
+    let mut expected = BTreeMap::new();
+    for (evicted_epoch, state, is_deleted) in [
+        (Some(6), VmState::Stopped, true),
+        (Some(5), VmState::Stopped, true),
+        (Some(4), VmState::Stopped, false),
+        (Some(5), VmState::Gone, false),
+        (None, VmState::Stopped, false),
+    ] {
+        let vm = VmId::from_uuid(Uuid::now_v7());
+        if let Some(epoch) = evicted_epoch {
+            let record = json!({"version": 1, "epoch": epoch, "hypervisor": "kvm"});
+            let key = keys::evicted(&name("node02"), vm);
+            cluster.store.put(key, record.to_string()).await.unwrap();
+        }
+        let report = Observed {
+            vm_id: vm.to_string(),
+            epoch: 5,
+            state: state.into(),
+            ..Observed::default()
+        };
+        reports.push(agent_message::Kind::Observed(report));
+        expected.insert(vm.to_string(), is_deleted);
+    }
+    let messages: Vec<AgentMessage> = reports
+        .into_iter()
+        .map(|kind| AgentMessage { kind: Some(kind) })
+        .collect();
+    let messages = stream::iter(messages).chain(stream::pending());
+    let mut agents = AgentHubClient::new(hub);
+    let mut responses = agents.session(messages).await.unwrap().into_inner();
+    let mut orders = BTreeMap::new();
+    while orders.len() < expected.len() {
+        let response = responses.message().await.unwrap().unwrap();
+        if let Some(hub_message::Kind::Delta(delta)) = response.kind {
+            orders.extend(delta.upserts.into_iter().map(|vm| (vm.vm_id, vm.delete)));
+            orders.extend(delta.removed_vm_ids.into_iter().map(|vm| (vm, false)));
+        }
+    }
+    assert_eq!(orders, expected);
+}
+
+/// The store must have an image.
+async fn check_image_bytes_are_kept(cluster: &Cluster, store: &Store) {
+    let limits = Cluster::config().image_limits();
+    let files = ImageFiles::open(&cluster.folder_of("images"), limits)
+        .await
+        .unwrap();
+    let recorded = store.images().await.unwrap().remove(0).value.sha256;
+    for (sha256, is_kept) in [(recorded, true), ("0".repeat(64), false)] {
+        std::fs::write(files.path(&sha256), "bytes").unwrap();
+        drop_bytes(&files, store, &sha256).await.unwrap();
+        assert_eq!(files.path(&sha256).exists(), is_kept);
+    }
 }
 
 /// Opens sessions of `node01`, of which only the one with a complete hello is welcomed.
 async fn check_hellos(hub: Channel) {
     type Change = fn(&mut Hello);
-    let changes: [(Change, &str); 5] = [
+    let changes: [(Change, &str); 6] = [
         (|hello| hello.incarnation.clear(), "has no incarnation"),
         (|hello| hello.protocol_min = 2, "speaks protocol"),
         (|hello| hello.protocol_max = 0, "speaks protocol"),
         (|hello| hello.features.clear(), "is older than release"),
+        (
+            |hello| hello.status.as_mut().unwrap().network_mode = "routed".to_owned(),
+            "overlay is encrypted",
+        ),
         (|_| (), "Welcome"),
     ];
     for (change, expected) in changes {
-        let mut hello = Hello {
-            node: "node01".to_owned(),
-            incarnation: "one".to_owned(),
-            protocol_min: 1,
-            protocol_max: 2,
-            status: Some(NodeStatus {
-                network_mode: "user".to_owned(),
-                ..NodeStatus::default()
-            }),
-            features: vec![plasmavmc_client::trash::FEATURE.to_owned()],
-            ..Hello::default()
-        };
+        let mut hello = hello_of("node01");
         change(&mut hello);
         let message = AgentMessage {
             kind: Some(agent_message::Kind::Hello(hello)),
@@ -165,6 +249,7 @@ async fn only_a_vms_own_node_reports_on_its_snapshots_and_storage_and_gets_its_t
     server.stop().await;
 
     let store = Store::new(cluster.store.clone(), FailPoints::here(), cluster.tasks.clone());
+    check_image_bytes_are_kept(&cluster, &store).await;
     let key = keys::vm(cluster.world.authorizer().project(&project).unwrap().id, vm);
     let stored = async || store.get::<VmRecord>(&key).await.unwrap().unwrap().value;
     let own = name("node01");

@@ -5,6 +5,7 @@ mod guards;
 mod identity;
 mod jobs;
 mod loss;
+mod purge_guards;
 mod queue;
 mod restore;
 mod schedules;

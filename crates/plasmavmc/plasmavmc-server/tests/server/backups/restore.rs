@@ -161,9 +161,21 @@ async fn a_cancelled_restore_leaves_no_vm_and_no_volume() {
         client.delete_backup_target(&name("nas")).await,
         "uses target `nas`",
     );
+    let refusal = it.purge_as("service/aegis", it.project_id()).await.unwrap_err();
+    assert!(refusal.contains("is still running"), "{refusal}");
     client.cancel_backup_job(project, &job.operation).await.unwrap();
     assert_eq!(it.ended(&job).await.error.unwrap(), "cancelled by root");
     assert_eq!(client.get_quota(project).await.unwrap(), used);
+
+    let boot_test = body(json!({"boot": true}));
+    refused(
+        client
+            .verify_backup(project, &backup, &anywhere(), &boot_test)
+            .await,
+        "isolated_guests",
+    );
+    it.check_protected_volume_is_kept(&backup).await;
+    it.check_purges().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

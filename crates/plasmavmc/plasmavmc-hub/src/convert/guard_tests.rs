@@ -1,0 +1,129 @@
+//! An incomplete or unknown report must not count as proof that data is gone or free.
+
+use plasmavmc_client::agent;
+use plasmavmc_core::{Desired, KeeperOutcome, Phase};
+use plasmavmc_store::activity::Hold;
+use plasmavmc_store::records::{EvictedRecord, VmRecord};
+use plasmavmc_store::storage::replication::Replication;
+use serde_json::json;
+use uuid::Uuid;
+
+use super::{MAX_VOLUMES_SEEN, firewall_parts, keeper_report, observed_record, removal, volumes_seen};
+use crate::storage::disk_plan;
+
+#[test]
+fn a_list_of_volumes_is_complete_only_if_the_agent_says_so_and_nothing_is_cut_off() {
+    for (volumes_known, count, is_complete) in [
+        (true, MAX_VOLUMES_SEEN, true),
+        (true, MAX_VOLUMES_SEEN + 1, false),
+        (false, 0, false),
+    ] {
+        let volume = |_| agent::VolumeSeen {
+            volume_id: Uuid::now_v7().to_string(),
+            ..agent::VolumeSeen::default()
+        };
+        let report = agent::Observed {
+            volumes_known,
+            volumes: (0..count).map(volume).collect(),
+            ..agent::Observed::default()
+        };
+        let seen = volumes_seen(&report);
+        assert_eq!(seen.known, is_complete, "{count}");
+        assert_eq!(seen.listed.len(), count.min(MAX_VOLUMES_SEEN));
+    }
+}
+
+#[test]
+fn an_unknown_state_is_not_taken_for_a_known_one() {
+    let phase = |state: i32| {
+        let report = agent::Observed {
+            state,
+            ..agent::Observed::default()
+        };
+        observed_record(&report, "one").ok().map(|record| record.phase)
+    };
+    assert_eq!(phase(agent::VmState::Gone.into()), Some(Phase::Gone));
+    assert_eq!(phase(agent::VmState::Stopping.into()), Some(Phase::Stopping));
+    assert_eq!(phase(agent::VmState::Unspecified.into()), None);
+    assert_eq!(phase(1000), None);
+}
+
+#[test]
+fn a_volume_with_trouble_is_neither_gone_nor_ready() {
+    let outcome = |gone: bool, trouble: &str| {
+        let result = agent::VolumeWorkResult {
+            gone,
+            trouble: trouble.to_owned(),
+            ..agent::VolumeWorkResult::default()
+        };
+        keeper_report(&result).outcome
+    };
+    assert!(matches!(outcome(true, "busy"), KeeperOutcome::Trouble(_)));
+    assert!(matches!(outcome(false, "busy"), KeeperOutcome::Trouble(_)));
+    assert!(matches!(outcome(true, ""), KeeperOutcome::Gone));
+    assert!(matches!(outcome(false, ""), KeeperOutcome::Ready(_)));
+}
+
+#[test]
+fn every_part_of_the_firewall_but_the_last_announces_more() {
+    let mut all = agent::Firewall::default();
+    all.groups.resize_with(3, Default::default);
+    let parts = firewall_parts(all, 200);
+    let announcements: Vec<bool> = parts.iter().map(|part| part.more).collect();
+    let counts: Vec<usize> = parts.iter().map(|part| part.groups.len()).collect();
+    assert_eq!(announcements, [true, false]);
+    assert_eq!(counts, [2, 1]);
+}
+
+fn vm() -> VmRecord {
+    let record = json!({
+        "id": Uuid::from_u128(1), "project_id": Uuid::from_u128(2), "project": "default", "name": "web",
+        "image": {"id": Uuid::from_u128(3), "name": "tiny", "sha256": "00", "size_bytes": 1, "format": "raw"},
+        "labels": {}, "ssh_keys": [], "user_data": "", "hypervisor": "kvm", "ha": true,
+        "resources": {"vcpus": 1, "memory_bytes": 1 << 20, "disk_bytes": 1 << 20},
+        "desired": "running", "forced": false, "stop_timeout_s": 1, "generation": 5, "created_at_ms": 0,
+        "placed": {"node": "node01", "epoch": 3, "network_mode": "routed", "address": "10.77.0.2"},
+    });
+    serde_json::from_value(record).unwrap()
+}
+
+#[test]
+fn disks_that_wait_for_their_data_do_not_replace_a_replica() {
+    for (is_held, desired, address, is_replicated) in [
+        (false, Desired::Stopped, "node02:1", true),
+        (true, Desired::Running, "node02:1", true),
+        (true, Desired::Stopped, "node02:1", false),
+        (false, Desired::Running, "", false),
+    ] {
+        let mut replication = Replication::new("node02".parse().unwrap(), 60);
+        replication.address = address.to_owned();
+        let mut vm = vm();
+        vm.disks.replication = Some(replication.into());
+        vm.desired = desired;
+        vm.hold = is_held.then(|| Hold {
+            id: Uuid::nil(),
+            reason: String::new(),
+            keep_stopped: false,
+        });
+        assert_eq!(disk_plan(&vm).replication.is_some(), is_replicated, "{vm:?}");
+    }
+}
+
+#[test]
+fn a_removal_says_whether_the_disks_are_elsewhere_or_go_into_the_trash() {
+    let vm = vm();
+    for (migrated, trash_item) in [(true, None), (false, Some(Uuid::from_u128(4)))] {
+        let evicted = EvictedRecord {
+            version: 1,
+            epoch: 3,
+            hypervisor: vm.hypervisor.clone(),
+            migrated,
+            trash_item,
+        };
+        let order = removal(vm.id, 2, &evicted);
+        assert_eq!(order.epoch, 2);
+        let disks = order.disks.unwrap();
+        assert_eq!(disks.migrated, migrated);
+        assert_eq!(disks.trash_item.parse::<Uuid>().ok(), trash_item);
+    }
+}

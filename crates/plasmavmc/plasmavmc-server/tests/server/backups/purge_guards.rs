@@ -1,0 +1,98 @@
+//! What the purge of a project and the clean-up after a restore may not destroy.
+
+use hearth_types::ProjectId;
+use iam_client::projects::service::PATH;
+use plasmavmc_store::backups::{TargetLocation, TargetRecord, target_key};
+use plasmavmc_store::keys;
+use serde_json::{Value, json};
+use tokio::time::timeout;
+
+use super::Fixture;
+use crate::harness::{PATIENCE, name, until};
+
+impl Fixture {
+    pub(super) fn project_id(&self) -> ProjectId {
+        self.cluster.world.authorizer().project(&self.project).unwrap().id
+    }
+
+    /// Requests a purge with the certificate of `caller`. The error is the body of the refusal.
+    pub(super) async fn purge_as(&self, caller: &str, project: ProjectId) -> Result<(), String> {
+        let tls = self.cluster.identity(caller).client_config().as_ref().clone();
+        let http = reqwest::Client::builder()
+            .no_proxy()
+            .tls_backend_preconfigured(tls);
+        let url = format!("https://{}{PATH}", self.server.address);
+        let call = json!({"revision": 0, "call": {"purge": project}});
+        let response = http.build().unwrap().post(url).json(&call).send().await.unwrap();
+        if response.status().is_success() {
+            return Ok(());
+        }
+        Err(response.text().await.unwrap())
+    }
+
+    /// Cancels a restore of `backup`, whose new volume has been given deletion protection.
+    pub(super) async fn check_protected_volume_is_kept(&self, backup: &str) {
+        let stuck = self.server.fail_points.arm("restore.copied");
+        let job = self.restore(backup, json!({"name": "kept"})).await.unwrap();
+        timeout(PATIENCE, stuck).await.unwrap().unwrap();
+        let volume = name("kept-data");
+        let id = self.client.get_volume(&self.project, &volume).await.unwrap().id;
+        let key = keys::volume(self.project_id(), id);
+        let stored = self.cluster.store.get(&key).await.unwrap().unwrap().value;
+        let mut record: Value = serde_json::from_slice(&stored).unwrap();
+        record["volume"]["protected"] = true.into();
+        self.cluster.store.put(&key, record.to_string()).await.unwrap();
+
+        self.client
+            .cancel_backup_job(&self.project, &job.operation)
+            .await
+            .unwrap();
+        self.ended(&job).await;
+        self.client.get_volume(&self.project, &volume).await.unwrap();
+    }
+
+    /// Purges another project, and then the fixture's own, which must have one backup and no job.
+    pub(super) async fn check_purges(&self) {
+        let other = self.cluster.world.project("other").unwrap();
+        let store = &self.cluster.store;
+        let key = target_key(&name("nas"));
+        let intact = store.get(&key).await.unwrap().unwrap().value;
+        let put = async |target: &TargetRecord| {
+            store
+                .put(&key, serde_json::to_vec(target).unwrap())
+                .await
+                .unwrap();
+        };
+
+        // The server has the repository open, but must not use it for a changed record.
+        let original: TargetRecord = serde_json::from_slice(&intact).unwrap();
+        let mut changed = [original.clone(), original.clone(), original.clone()];
+        changed[0].secrets.clear();
+        changed[1].repository.push('0');
+        changed[2].location = TargetLocation::Directory(self.cluster.folder_of("unmounted"));
+        for mut target in changed {
+            put(&target).await;
+            let purged = self.purge_as("service/aegis", other).await;
+            assert!(purged.is_err(), "{target:?}");
+            target.projects = Some([self.project_id()].into());
+            put(&target).await;
+            self.purge_as("service/aegis", other).await.unwrap();
+        }
+        put(&original).await;
+
+        self.purge_as("service/aegis", other).await.unwrap();
+        for caller in ["service/flashdns", "node/aegis"] {
+            assert!(
+                self.purge_as(caller, self.project_id()).await.is_err(),
+                "{caller}"
+            );
+        }
+        assert_eq!(self.backups().await.len(), 1);
+        until("the project is purged", async || {
+            self.purge_as("service/aegis", self.project_id()).await.ok()
+        })
+        .await;
+        assert!(self.backups().await.is_empty());
+        self.until_chunks(0).await;
+    }
+}
