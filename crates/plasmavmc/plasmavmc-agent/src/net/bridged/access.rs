@@ -122,3 +122,73 @@ impl Ipv6Access {
 pub(super) const RECEIVES6: &str = "ip6 hoplimit 255 icmpv6 type 134-137 accept\n\
     ip6 saddr fe80::/64 icmpv6 type mld-listener-query accept\n\
     ip6 saddr fe80::/64 udp sport 547 udp dport 546 accept\n";
+
+#[cfg(test)]
+mod tests {
+    use plasmavmc_core::bridged_port::{BridgedOptions, Grants};
+
+    use super::*;
+
+    #[test]
+    fn a_port_gets_only_what_it_asks_for_and_its_network_grants() {
+        let mut port = Port {
+            network: 1,
+            vlan: None,
+            lan_dhcp: true,
+            mac: "02:00:00:00:00:09".parse().unwrap(),
+            address: Ipv4Addr::new(192, 0, 2, 11),
+            lease: None,
+            allowed: vec!["192.0.2.12".parse().unwrap(), "192.0.2.13".parse().unwrap()],
+            allowed_macs: Vec::new(),
+            groups: Vec::new(),
+            options: Some(BridgedOptions {
+                static_ipv4: true,
+                static_ipv6: Some("2001:db8::10".parse().unwrap()),
+                trunk_vlans: BTreeSet::from([10, 20]),
+                unfiltered: true,
+            }),
+        };
+        let mut network = Network {
+            name: "lan".to_owned(),
+            generation: 1,
+            bridge: "br0".to_owned(),
+            uplink: None,
+            vlan: None,
+            dhcp: None,
+            macs: BTreeSet::from([port.mac]),
+            grants: Grants {
+                static_ranges: BTreeSet::from(["192.0.2.11-192.0.2.12".parse().unwrap()]),
+                ipv6_prefixes: BTreeSet::from(["2001:db8::/48".parse().unwrap()]),
+                trunk_vlans: BTreeSet::from([10, 30]),
+            },
+            trusted_macs: BTreeSet::from(["02:00:00:00:00:08".parse().unwrap()]),
+        };
+        let unknown = Access::of(&port, None);
+        assert!(!unknown.is_unfiltered);
+        assert!(unknown.trunk_vlans.is_empty());
+        assert!(unknown.sources.is_empty());
+        assert!(unknown.ipv6.is_none());
+
+        let untrusted = Access::of(&port, Some(&network));
+        assert!(!untrusted.is_unfiltered);
+        assert!(untrusted.trunk_vlans.is_empty());
+        assert_eq!(untrusted.sources, ["192.0.2.12", "192.0.2.11"]);
+        assert!(untrusted.ipv6.unwrap().address.is_none());
+
+        network.trusted_macs.insert(port.mac);
+        network
+            .grants
+            .static_ranges
+            .insert("2001:db8::10".parse().unwrap());
+        let trusted = Access::of(&port, Some(&network));
+        assert!(trusted.is_unfiltered);
+        assert_eq!(trusted.trunk_vlans, BTreeSet::from([10]));
+        assert!(trusted.ipv6.unwrap().address.is_some());
+
+        port.options = None;
+        let plain = Access::of(&port, Some(&network));
+        assert!(!plain.is_unfiltered);
+        assert!(plain.trunk_vlans.is_empty());
+        assert!(plain.ipv6.is_none());
+    }
+}
