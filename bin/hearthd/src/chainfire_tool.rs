@@ -215,6 +215,8 @@ fn civil(days: u64) -> (u64, u64, u64) {
 
 #[cfg(test)]
 mod tests {
+    use hearth_node::{Layout, NodeSpec};
+
     use super::*;
 
     #[test]
@@ -228,5 +230,26 @@ mod tests {
         ] {
             assert_eq!(civil(days), date, "{days}");
         }
+    }
+
+    #[test]
+    fn a_recovery_is_refused_if_the_other_members_cannot_be_asked() {
+        let data = tempfile::tempdir().unwrap();
+        // The node has no certificates.
+        let layout = Layout::new(data.path(), NodeSpec::new("node01".parse().unwrap())).unwrap();
+        let member = layout.processes_of("chainfire").remove(0);
+        let file = data.path().join("member.toml");
+        std::fs::write(&file, layout.config_from_spec(&member).to_string()).unwrap();
+        let recover = Tool::Recover {
+            config: vec![file],
+            bump_revision: DEFAULT_BUMP,
+            survivor: None,
+            force: false,
+        };
+        let error = answer(recover).unwrap_err();
+        assert!(
+            error.to_string().contains("cannot ask the other members"),
+            "{error:#}"
+        );
     }
 }

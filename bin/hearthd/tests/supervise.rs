@@ -308,12 +308,16 @@ fn a_release_brings_its_processes_and_a_rollback_removes_them() {
     };
     let with_added = |run: &str| format!("[ $1 = plan ] || {run}\ncat <<'END'\n{plan}{added}\nEND");
 
+    let refusal = request(r#"{"release":"000000000000000f"}"#);
+    assert!(refusal.contains("has no release"), "{refusal}");
+
     let status = upgrade("000000000000000a", &with_added("exit 1"));
     assert!(
         status.contains("`added`") && status.contains(r#""running":"installed""#),
         "{status}"
     );
     assert_eq!(folder.pid("added"), None);
+    assert!(!releases.join("000000000000000a").exists());
 
     let status = upgrade("000000000000000b", &with_added("exec sleep 1000"));
     assert!(status.contains(r#""running":"000000000000000b""#), "{status}");
@@ -324,6 +328,24 @@ fn a_release_brings_its_processes_and_a_rollback_removes_them() {
     let status = upgrade("000000000000000c", "exit 2");
     assert!(status.contains(r#""running":"000000000000000c""#), "{status}");
     assert!(!alive(pid) && folder.pid("added").is_none());
+    assert!(status.contains(r#""previous":"000000000000000b""#), "{status}");
+    assert!(releases.join("000000000000000b").exists());
+    assert!(!status.contains("interrupted"), "{status}");
+    signal(supervisor, Signal::SIGTERM);
+    assert!(folder.supervisors.remove(0).wait().unwrap().success());
+
+    // What a supervisor leaves behind when it ends during a trial.
+    let choice = releases.join("choice.json");
+    let selection = fs::read_to_string(&choice).unwrap();
+    fs::write(
+        &choice,
+        selection.replace(r#""is_trying":false"#, r#""is_trying":true"#),
+    )
+    .unwrap();
+    let supervisor = folder.supervise();
+    let status = request("null");
+    assert!(status.contains("the upgrade was interrupted"), "{status}");
+    assert!(status.contains(r#""running":"000000000000000c""#), "{status}");
 
     signal(supervisor, Signal::SIGTERM);
     assert!(folder.supervisors.remove(0).wait().unwrap().success());

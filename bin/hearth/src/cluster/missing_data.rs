@@ -26,11 +26,15 @@ fn print_finding(layout: &Layout, missing: &Missing) {
 
 /// Refuses to create a cluster on what looks like an empty mount point, if one of the user's contexts knows a cluster there.
 pub(super) fn check_data_directory(data: &Path, accepted: &[String], context: &Context) -> Result<()> {
+    check_mount_point(data, accepted, |ca| context.has_ca(ca))
+}
+
+fn check_mount_point(data: &Path, accepted: &[String], is_known_ca: impl Fn(&Path) -> bool) -> Result<()> {
     let data = std::path::absolute(data)?;
     let ca = data.join("pki/ca.crt");
     if Layout::exists(&data)
         || ca.exists()
-        || !context.has_ca(&ca)
+        || !is_known_ca(&ca)
         || accepted.iter().any(|name| name == WHOLE_NODE)
     {
         return Ok(());
@@ -181,5 +185,22 @@ mod tests {
         write(&remains);
         assert!(accept(&layout, &names).is_err());
         assert!(remains.exists());
+    }
+
+    #[test]
+    fn an_empty_mount_point_of_a_known_cluster_needs_consent_for_the_whole_node() {
+        let mount = tempfile::tempdir().unwrap();
+        fs::create_dir(mount.path().join("lost+found")).unwrap();
+        let below = mount.path().join("hearth/data");
+        for data in [mount.path(), below.as_path()] {
+            let is_known = |ca: &Path| ca == data.join("pki/ca.crt");
+            assert!(check_mount_point(data, &[], is_known).is_err());
+            assert!(check_mount_point(data, &["chainfire-1".to_owned()], is_known).is_err());
+            check_mount_point(data, &[WHOLE_NODE.to_owned()], is_known).unwrap();
+            check_mount_point(data, &[], |_| false).unwrap();
+        }
+
+        write(&mount.path().join("other"));
+        check_mount_point(&below, &[], |_| true).unwrap();
     }
 }

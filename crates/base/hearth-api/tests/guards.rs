@@ -36,6 +36,11 @@ async fn download(_ctx: OpContext) -> Vec<u8> {
     vec![0; 4 << 20]
 }
 
+#[utoipa::path(get, path = "/v1/late-file", responses((status = 200, content_type = "application/octet-stream", body = String)))]
+async fn stalled_download(_ctx: OpContext) -> Vec<u8> {
+    std::future::pending().await
+}
+
 struct Service {
     chainfire: Chainfire,
     world: TestWorld,
@@ -63,7 +68,8 @@ impl Service {
         });
         let routes = OpenApiRouter::new()
             .routes(routes!(change))
-            .routes(routes!(download));
+            .routes(routes!(download))
+            .routes(routes!(stalled_download));
         let router =
             Api::new("Test", "Things.", routes).into_router(world.authorizer(), requests, Router::new());
         Self {
@@ -173,4 +179,10 @@ async fn interrupted_requests_fail_and_are_recorded() {
         events.map(|event| event.result).collect::<Vec<_>>(),
         [AuditResult::Unknown, AuditResult::Success, AuditResult::Denied]
     );
+
+    let mut stalled = Box::pin(service.send(BOB, "GET /v1/late-file", None, ""));
+    assert!((&mut stalled).now_or_never().is_none());
+    service.world.disable(service.users[BOB].0, "bob").unwrap();
+    let response = tokio::time::timeout(std::time::Duration::from_secs(30), stalled).await;
+    assert_eq!(response.unwrap().status(), 401);
 }

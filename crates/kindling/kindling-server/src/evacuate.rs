@@ -155,6 +155,9 @@ impl Evacuation {
 }
 
 #[cfg(test)]
+mod guard_tests;
+
+#[cfg(test)]
 mod tests {
     use std::time::SystemTime;
 

@@ -265,3 +265,6 @@ impl Outbox {
         self.state().last_failure = None;
     }
 }
+
+#[cfg(test)]
+mod guard_tests;

@@ -34,6 +34,10 @@ fn is_owner(client: SocketAddr, server: SocketAddr, data_dir: &Path) -> io::Resu
     let Some(socket) = socket_owner::find(client, server)? else {
         return Ok(false);
     };
+    is_owners_socket(socket, data_dir)
+}
+
+fn is_owners_socket(socket: SocketOwner, data_dir: &Path) -> io::Result<bool> {
     let is_privileged = socket.uid == 0
         || socket.uid == nix::unistd::geteuid().as_raw()
         || fs::metadata(data_dir).is_ok_and(|dir| dir.uid() == socket.uid);
@@ -142,5 +146,48 @@ mod tests {
         qemu.kill().unwrap();
         qemu.wait().unwrap();
         assert_eq!((from_qemu, from_here), (false, true));
+    }
+
+    #[test]
+    fn another_users_socket_is_not_the_owners() {
+        let directory = tempfile::tempdir().unwrap();
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let address = listener.local_addr().unwrap();
+        let client = TcpStream::connect(address).unwrap();
+        let own = socket_owner::find(client.local_addr().unwrap(), address)
+            .unwrap()
+            .unwrap();
+        let foreign = SocketOwner {
+            uid: own.uid + 1,
+            ..own
+        };
+        for data_dir in [directory.path().to_owned(), directory.path().join("missing")] {
+            assert!(is_owners_socket(own, &data_dir).unwrap());
+            assert!(!is_owners_socket(foreign, &data_dir).unwrap());
+        }
+    }
+
+    #[test]
+    fn a_users_live_qemu_is_a_relay_unless_its_arguments_rule_that_out() {
+        const OPEN: &str = "qemu\0-netdev\0user,id=net0,restrict=off\0";
+        let process = tempfile::tempdir().unwrap();
+        for (name, state, uid, arguments, is_relay) in [
+            ("qemu-system-x86", "S", 1000, OPEN, true),
+            ("qemu-system-x86", "S", 1000, "", true),
+            ("qemu-system-x86", "S", 1000, "user,id=net0,restrict=on", false),
+            ("qemu-system-x86", "S", 1001, OPEN, false),
+            ("qemu-system-x86", "Z", 1000, "", false),
+            ("curl", "S", 1000, OPEN, false),
+        ] {
+            let status = format!("State:\t{state}\nUid:\t{uid}\t{uid}\n");
+            fs::write(process.path().join("comm"), name).unwrap();
+            fs::write(process.path().join("status"), &status).unwrap();
+            fs::write(process.path().join("cmdline"), arguments).unwrap();
+            assert_eq!(
+                relays_for_a_guest(process.path(), 1000),
+                is_relay,
+                "{name} {status:?} {arguments:?}"
+            );
+        }
     }
 }

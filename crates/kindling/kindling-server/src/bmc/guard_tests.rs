@@ -49,6 +49,22 @@ async fn a_stored_password_serves_only_its_machine_address_and_trust() {
         assert!(message.contains(reason), "{message}");
     }
 
+    for (mac, reason) in [
+        ("525400000007", "already has a BMC"),
+        ("525400000008", "restore drill"),
+    ] {
+        let new = json!({
+            "machine": mac.parse::<Mac>().unwrap(), "address": elsewhere,
+            "username": "root", "password": "new", "auth": "auto",
+        });
+        let error = bmcs
+            .create(serde_json::from_value(new).unwrap())
+            .await
+            .err()
+            .unwrap();
+        assert!(error.message.contains(reason), "{}", error.message);
+    }
+
     assert_eq!(bmcs.password(&machine, &record).unwrap().0, "secret");
     assert!(bmcs.password(&"525400000008".parse().unwrap(), &record).is_err());
     let moved = BmcRecord {

@@ -201,3 +201,97 @@ fn another_subject_is_news_but_another_measurement_or_attempt_is_not() {
     }];
     assert_eq!(monitor.run(9, &[]), NOTHING);
 }
+
+#[test]
+fn only_a_deleted_target_is_forgotten() {
+    let mut monitor = Monitor::default();
+    assert_eq!(monitor.run(2, &failed("", 1)), FIRING);
+    monitor.ledger.prune(monitor.now_ms, |target| target == "ops");
+    assert!(monitor.ledger.delivery("ops").delivered_ms.is_some());
+    assert_eq!(monitor.run(1, &failed("", 1)), NOTHING);
+
+    monitor.ledger.prune(monitor.now_ms, |_| false);
+    assert_eq!(monitor.ledger.delivery("ops"), Delivery::default());
+    assert_eq!(monitor.run(1, &failed("", 1)), FIRING);
+}
+
+#[test]
+fn a_full_ledger_admits_only_the_clusters_own_alerts() {
+    let mut ledger = Ledger::default();
+    let mut observe = |now_ms: u64, findings: &[Finding]| {
+        let facts = ClusterFacts {
+            now_ms,
+            ..ClusterFacts::default()
+        };
+        ledger.observe(&facts, findings);
+    };
+    let mut findings = Vec::from_iter((0..5000).flat_map(|number| failed(&format!("p{number}"), 1)));
+    observe(10_000, &findings);
+    findings.extend(failed("late", 1));
+    findings.extend(failed("", 1));
+    observe(20_000, &findings);
+    observe(30_000, &findings);
+
+    let due = ledger.due("ops", 1, 30_000, |_| true);
+    assert_eq!(due.len(), 5001);
+    assert!(due.iter().all(|alert| alert.project != "late"));
+}
+
+#[test]
+fn the_pause_after_a_failure_doubles_up_to_a_limit_and_survives_an_older_ledger() {
+    let mut ledger = Ledger::default();
+    for pause_ms in [5000, 10_000, 20_000, 40_000, 80_000, 160_000, 300_000, 300_000] {
+        let older = ledger.clone();
+        ledger.record("ops", &[], Err("down".to_owned()), 0);
+        ledger.merge(older);
+        assert!(!ledger.may_attempt("ops", pause_ms - 1), "{pause_ms}");
+        assert!(ledger.may_attempt("ops", pause_ms), "{pause_ms}");
+    }
+    ledger.record("ops", &[], Ok(()), 0);
+    assert!(ledger.may_attempt("ops", 0));
+}
+
+#[test]
+fn an_alert_is_hidden_while_its_source_is_unreported() {
+    let is_hidden = |check: &str, quorum: bool, has_compute: bool| {
+        let facts = Box::new(NodeFacts {
+            chainfire: Some(ChainfireFacts {
+                quorum,
+                members: vec![],
+            }),
+            compute: has_compute.then(ComputeFacts::default),
+            ..NodeFacts::default()
+        });
+        let machine = Machine {
+            name: "a".into(),
+            address: String::new(),
+            roles: vec![],
+            contact: Contact::Reported {
+                facts,
+                clock_offset_ms: 0,
+            },
+        };
+        let cluster = ClusterFacts {
+            machines: vec![machine],
+            ..ClusterFacts::default()
+        };
+        let (mut alert, _) = observe::alerts(&cluster, &failed("", 1))
+            .into_values()
+            .next()
+            .unwrap();
+        check.clone_into(&mut alert.check);
+        observe::is_hidden(&alert, &cluster)
+    };
+    assert!(!is_hidden(BACKUP_FAILED.name, true, true));
+    assert!(is_hidden(BACKUP_FAILED.name, false, true));
+    assert!(is_hidden(BACKUP_FAILED.name, true, false));
+    assert!(!is_hidden(NO_QUORUM.name, true, false));
+    assert!(is_hidden(NO_QUORUM.name, false, true));
+    for check in [
+        "dns-any",
+        "flaredb-any",
+        crate::checks::DIRECTORY_UNREACHABLE.name,
+    ] {
+        assert!(is_hidden(check, true, true), "{check}");
+    }
+}

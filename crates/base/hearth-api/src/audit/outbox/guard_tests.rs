@@ -1,0 +1,101 @@
+//! The limits of each kind of caller, and when a request stops waiting for its record.
+
+use std::net::TcpListener;
+
+use axum::http::Request;
+use chainfire_client::ClientConfig;
+use hearth_types::PrincipalId;
+use iam_client::testing::TestWorld;
+use iam_client::{Node, Role};
+
+use super::*;
+
+/// An outbox that never starts its writer.
+fn idle_outbox(store: &TcpListener) -> Outbox {
+    let config = ClientConfig::new([store.local_addr().unwrap().to_string()]);
+    let client = Client::connect(&config, None).unwrap();
+    let outbox = Outbox::new(&client, "/test/", &Tasks::new());
+    outbox.state().is_writing = true;
+    outbox
+}
+
+async fn access_of(world: &TestWorld, user: PrincipalId) -> RequestAccess {
+    let bearer = format!("Bearer {}", world.token(user).unwrap());
+    let request = Request::builder().header("authorization", bearer).body(());
+    let (parts, ()) = request.unwrap().into_parts();
+    let access = RequestAccess::default();
+    let authentication = access.observe(async { world.authorizer().caller_scope(&parts) });
+    authentication.await.unwrap();
+    access
+}
+
+#[tokio::test]
+async fn deletions_and_administrators_have_higher_limits() {
+    let store = TcpListener::bind("127.0.0.1:0").unwrap();
+    let outbox = idle_outbox(&store);
+    let world = TestWorld::new().unwrap();
+    let root = world.user("root").unwrap();
+    world.bind(root, Role::Admin, Node::Root);
+    let administrator = access_of(&world, root).await;
+    let user = access_of(&world, world.user("ada").unwrap()).await;
+    let admits = async |access: &RequestAccess, deletes: bool, bytes: usize| {
+        outbox.usage(&access.tenant().unwrap(), |usage| {
+            usage.bytes = bytes;
+            // A measurement in the future stays fresh however slowly the test runs.
+            usage.measured = Some(Instant::now() + Duration::from_secs(3600));
+        });
+        outbox.admit(access, deletes).await.is_ok()
+    };
+
+    for (access, deletes, limit) in [
+        (&user, false, MAX_TENANT_BYTES),
+        (&user, true, 2 * MAX_TENANT_BYTES),
+        (&administrator, false, MAX_ADMINISTRATOR_BYTES),
+    ] {
+        assert!(admits(access, deletes, limit - 1).await, "{limit}");
+        assert!(!admits(access, deletes, limit).await, "{limit}");
+    }
+    assert!(admits(&administrator, true, 2 * MAX_ADMINISTRATOR_BYTES).await);
+}
+
+#[tokio::test]
+async fn only_an_outage_drops_records_and_only_those_of_a_tenant_at_its_limit() {
+    let store = TcpListener::bind("127.0.0.1:0").unwrap();
+    let outbox = idle_outbox(&store);
+    let enqueue = |tenant: &str| {
+        outbox
+            .enqueue(tenant.to_owned(), Event::default(), false)
+            .unwrap()
+    };
+    let queued = || outbox.state().queue.len();
+    for _ in 1..MAX_QUEUED {
+        enqueue("ada");
+    }
+
+    outbox.state().last_failure = Some(ErrorKind::Unavailable);
+    enqueue("ada");
+    assert!(!enqueue("ada").stored().await);
+    assert_eq!(queued(), MAX_QUEUED);
+    enqueue("bob");
+    assert_eq!(queued(), MAX_QUEUED + 1);
+
+    outbox.state().last_failure = None;
+    enqueue("ada");
+    assert_eq!(queued(), MAX_QUEUED + 2);
+}
+
+#[tokio::test]
+async fn a_request_waits_for_its_record_unless_the_store_is_full() {
+    let store = TcpListener::bind("127.0.0.1:0").unwrap();
+    let outbox = idle_outbox(&store);
+    for (failure, is_released) in [
+        (None, false),
+        (Some(ErrorKind::Unavailable), false),
+        (Some(ErrorKind::ResourceExhausted), true),
+    ] {
+        outbox.state().last_failure = failure;
+        let mut receipt = outbox.enqueue("ada".to_owned(), Event::default(), false).unwrap();
+        assert_eq!(receipt.0.try_recv().is_ok(), is_released, "{failure:?}");
+    }
+    assert_eq!(outbox.state().queue.len(), 3);
+}
