@@ -7,8 +7,10 @@ use std::{
     time::Duration,
 };
 
-use chainfire_client::{Client, ClientConfig, Compare, Error, Op, Txn, WatchEvent, WatchUpdate};
-use hearth_service::tasks::Tasks;
+use chainfire_client::{
+    Client, ClientConfig, Compare, Error, Op, Table, TableError, Txn, Update, WatchEvent, WatchUpdate,
+};
+use hearth_service::{format::Format, tasks::Tasks};
 use tokio::time::timeout;
 
 const PATIENCE: Duration = Duration::from_secs(60);
@@ -209,6 +211,17 @@ async fn leases_end_with_their_keys_and_elections_change_hands() {
     assert_eq!(first.keep_alive_once().await, Err(Error::LeaseNotFound));
     assert_eq!(client.lease_revoke(first.id()).await, Err(Error::LeaseNotFound));
 
+    leader.clone().resign().await.unwrap();
+    let again = timeout(PATIENCE, election.campaign(&second, "second"))
+        .await
+        .unwrap()
+        .unwrap();
+    assert_eq!(
+        again.token(),
+        successor.token(),
+        "a former leader must not depose its successor"
+    );
+
     let mut watcher = client.watch("leader", 0);
     let (update, ()) = tokio::join!(next(&mut watcher), async {
         tokio::time::sleep(Duration::from_millis(300)).await;
@@ -219,6 +232,39 @@ async fn leases_end_with_their_keys_and_elections_change_hands() {
     );
     tasks.stop("end of test");
     assert!(tasks.finished(PATIENCE).await);
+    tables_lose_no_update_and_keep_unreadable_records(&client).await;
+}
+
+async fn tables_lose_no_update_and_keep_unreadable_records(client: &Client) {
+    let counters = Table::<u64>::new(client, "counters/");
+    let increment = |count: Option<u64>| Ok::<_, TableError>((Update::Put(count.unwrap_or(0) + 1), ()));
+    // The first round races to create the record, the second to replace it.
+    for expected in [2, 4] {
+        let (first, second) = tokio::join!(counters.update("a", increment), counters.update("a", increment));
+        first.unwrap();
+        second.unwrap();
+        assert_eq!(counters.get("a").await.unwrap().unwrap().value, expected);
+    }
+
+    client.put("counters/b", "damaged").await.unwrap();
+    assert!(matches!(
+        counters.update("b", increment).await,
+        Err(TableError::Invalid { .. })
+    ));
+    assert!(matches!(counters.list().await, Err(TableError::Invalid { .. })));
+    assert!(matches!(
+        counters.page(None, 10).await,
+        Err(TableError::Invalid { .. })
+    ));
+
+    let records =
+        Table::<serde_json::Value>::new(client, "records/").versioned(Format::new("a record", 1), "v");
+    client.put("records/current", r#"{"v":1}"#).await.unwrap();
+    client.put("records/newer", r#"{"v":2}"#).await.unwrap();
+    for table in [records.clone(), records] {
+        assert!(table.get("current").await.unwrap().is_some());
+        assert!(matches!(table.get("newer").await, Err(TableError::Version(_))));
+    }
 }
 
 #[tokio::test]

@@ -2,6 +2,8 @@
 
 mod batching;
 mod deferred;
+#[cfg(test)]
+mod guard_tests;
 mod lease;
 mod messages;
 mod ready;

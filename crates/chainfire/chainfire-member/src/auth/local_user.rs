@@ -29,6 +29,12 @@ fn holds_hearth_keys(lease: &Lease) -> bool {
     })
 }
 
+/// Whether a write that leaves `after` bytes stored takes space that is reserved for other callers.
+fn intrudes_on_reserve(credential: &Credential, after: u64, quota: u64) -> bool {
+    (credential.rights == Rights::LocalUser || credential.is_outside_reserve)
+        && after > quota - quota / RESERVED_QUOTA_DIVISOR
+}
+
 /// The leases that a transaction attaches keys to, on both branches.
 pub(crate) fn leases_in(txn: &Txn) -> Vec<i64> {
     let ops = txn.success.iter().chain(&txn.failure);
@@ -95,9 +101,7 @@ impl Node {
             .await;
         }
         self.check_space(is_service, bytes)?;
-        if (credential.rights == Rights::LocalUser || credential.is_outside_reserve)
-            && after > quota - quota / RESERVED_QUOTA_DIVISOR
-        {
+        if intrudes_on_reserve(credential, after, quota) {
             return Err(OpError::SpaceReserved);
         }
         Ok(())
@@ -163,5 +167,24 @@ mod tests {
             failure: vec![put(2), Op::Txn(nested)],
         };
         assert_eq!(leases_in(&txn), [1, 2, 3, 4]);
+    }
+
+    #[test]
+    fn local_users_and_tenants_stay_out_of_the_last_fifth_of_the_quota() {
+        let caller = |rights, is_outside_reserve| Credential {
+            rights,
+            token: None,
+            common_name: None,
+            is_outside_reserve,
+        };
+        for limited in [caller(Rights::LocalUser, false), caller(Rights::Unlimited, true)] {
+            assert!(!intrudes_on_reserve(&limited, 800, 1000), "{limited:?}");
+            assert!(intrudes_on_reserve(&limited, 801, 1000), "{limited:?}");
+        }
+        assert!(!intrudes_on_reserve(
+            &caller(Rights::Unlimited, false),
+            1000,
+            1000
+        ));
     }
 }

@@ -77,3 +77,71 @@ impl Policy {
         ]))
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn request(host: Option<&str>, origin: Option<&str>) -> Parts {
+        let mut builder = http::Request::builder();
+        if let Some(host) = host {
+            builder = builder.header(header::HOST, host);
+        }
+        if let Some(origin) = origin {
+            builder = builder.header(header::ORIGIN, origin);
+        }
+        builder.body(()).unwrap().into_parts().0
+    }
+
+    fn strict() -> Policy {
+        Policy {
+            enabled: true,
+            origins: vec!["https://app.test".to_owned()],
+            plaintext_hosts: vec!["db.test".to_owned()],
+        }
+    }
+
+    #[test]
+    fn plain_text_needs_a_listed_host() {
+        for (host, is_listed) in [
+            (Some("db.test"), true),
+            (Some("DB.test:2379"), true),
+            (Some("db.test.other.test"), false),
+            (Some("other-db.test"), false),
+            (Some("not a host"), false),
+            (None, false),
+        ] {
+            let mut parts = request(host, None);
+            assert_eq!(strict().check(&parts).is_ok(), is_listed, "{host:?}");
+            parts.extensions.insert(ExternalClient { encrypted: false });
+            assert_eq!(strict().check(&parts).is_ok(), is_listed, "{host:?}");
+            parts.extensions.insert(ExternalClient { encrypted: true });
+            assert!(strict().check(&parts).is_ok(), "{host:?}");
+        }
+    }
+
+    #[test]
+    fn a_browser_needs_a_listed_origin_even_with_tls() {
+        for (origin, is_listed) in [
+            ("https://app.test", true),
+            ("http://app.test", false),
+            ("https://app.test.other.test", false),
+            ("null", false),
+            (Policy::ANY, false),
+        ] {
+            let mut parts = request(Some("db.test"), Some(origin));
+            parts.extensions.insert(ExternalClient { encrypted: true });
+            let outcome = strict().check(&parts);
+            assert_eq!(outcome.is_ok(), is_listed, "{origin}");
+            if let Ok(headers) = outcome {
+                assert_eq!(headers[header::ACCESS_CONTROL_ALLOW_ORIGIN], origin);
+            }
+            assert!(Policy::no_browsers().check(&parts).is_err(), "{origin}");
+        }
+        assert!(
+            Policy::no_browsers()
+                .check(&request(Some("db.test"), None))
+                .is_ok()
+        );
+    }
+}

@@ -5,7 +5,7 @@
 use std::{path::Path, time::Duration};
 
 use hearth_service::tasks::chain;
-use raft_host::NodeId;
+use raft_host::{Membership, NodeId};
 use sha2::{Digest, Sha256};
 use subtle::ConstantTimeEq;
 use tokio::time::{Instant, sleep, timeout};
@@ -23,7 +23,7 @@ use crate::{
 };
 use crate::{
     members::{adopt, change::addresses, urls},
-    state::members::LEVEL,
+    state::members::{LEVEL, MemberTable},
 };
 
 /// How long a joining member asks before it gives up.
@@ -44,6 +44,12 @@ pub(crate) fn answer(node: &Node, request: &JoinRequest) -> Result<JoinReply, St
         return Err(adopt::refusal(&node.config));
     }
     let table = node.shared.members();
+    let members = node.membership.borrow().clone();
+    admit(request, &table, &members)
+}
+
+/// Finds the member that a request of this cluster stands for.
+fn admit(request: &JoinRequest, table: &MemberTable, members: &Membership) -> Result<JoinReply, Status> {
     if request.level < table.level() {
         return Err(Status::failed_precondition(format!(
             "the cluster is at feature level {}, but the joining member supports only {}; install the newer release there",
@@ -54,7 +60,6 @@ pub(crate) fn answer(node: &Node, request: &JoinRequest) -> Result<JoinReply, St
     if table.is_removed(request.member) {
         return Err(Refusal::Removed.status());
     }
-    let members = node.membership.borrow().clone();
     let found = members.members.iter().find(|member| {
         (request.member == 0 || member.id == request.member)
             && urls::overlap(&member.address, &request.address)
@@ -70,7 +75,7 @@ pub(crate) fn answer(node: &Node, request: &JoinRequest) -> Result<JoinReply, St
     }
     Ok(JoinReply {
         member: found.id,
-        members: addresses(&members),
+        members: addresses(members),
     })
 }
 
@@ -228,5 +233,49 @@ mod tests {
             Some(ServerError::Unjoined(_))
         ));
         assert!(hopeless(&Status::unavailable("starting"), "own").is_none());
+    }
+
+    #[test]
+    fn a_member_joins_only_with_its_own_id_address_and_disk() {
+        let peers = [1, 2].map(|id| raft_host::Peer {
+            id,
+            address: format!("m{id}:1"),
+        });
+        let members = Membership::initial(&peers);
+        let table = MemberTable::example();
+        let request = |member: u64, address: &str, disk: u64| JoinRequest {
+            member,
+            address: address.to_owned(),
+            disk,
+            level: LEVEL,
+            ..JoinRequest::default()
+        };
+        let admitted = |request: JoinRequest| admit(&request, &table, &members).unwrap().member;
+        let refused = |request: JoinRequest| admit(&request, &table, &members).unwrap_err();
+        assert_eq!(admitted(request(1, "m1:1", 7)), 1);
+        assert_eq!(admitted(request(0, "m2:1", 0)), 2);
+        for lost_disk in [
+            request(1, "m1:1", 8),
+            request(1, "m1:1", 0),
+            request(0, "m1:1", 0),
+        ] {
+            assert_eq!(Refusal::of(&refused(lost_disk)), Some(Refusal::Disk));
+        }
+        assert_eq!(
+            Refusal::of(&refused(request(3, "m2:1", 0))),
+            Some(Refusal::Removed)
+        );
+        for not_added in [
+            request(1, "m2:1", 7),
+            request(4, "m2:1", 0),
+            request(0, "m4:1", 0),
+        ] {
+            assert_eq!(refused(not_added).code(), Code::NotFound);
+        }
+        let older_release = JoinRequest {
+            level: LEVEL - 1,
+            ..request(1, "m1:1", 7)
+        };
+        assert_eq!(refused(older_release).code(), Code::FailedPrecondition);
     }
 }

@@ -26,8 +26,23 @@ use crate::{
             peer_server::Peer,
         },
     },
+    state::members::MemberTable,
     status::status,
 };
+
+/// Refuses a sender of another cluster, a removed member, and a member that has lost its disk.
+fn check_identity(sender: &Sender, cluster: u64, table: &MemberTable) -> Result<(), Refusal> {
+    if sender.cluster != 0 && sender.cluster != cluster {
+        return Err(Refusal::Cluster);
+    }
+    if table.is_removed(sender.member) {
+        return Err(Refusal::Removed);
+    }
+    if table.disk(sender.member).is_some_and(|disk| disk != sender.disk) {
+        return Err(Refusal::Disk);
+    }
+    Ok(())
+}
 
 /// Serves the other members.
 pub(crate) struct PeerService {
@@ -48,16 +63,8 @@ impl PeerService {
     /// Whether messages of this sender are heard. It is looked at for every frame: members are removed, and disks
     /// published, while streams last.
     fn check_sender(&self, sender: &Sender) -> Result<(), Status> {
-        if sender.cluster != 0 && sender.cluster != self.node.config.cluster_id() {
-            return Err(Refusal::Cluster.status());
-        }
         let table = self.node.shared.members();
-        if table.is_removed(sender.member) {
-            return Err(Refusal::Removed.status());
-        }
-        if table.disk(sender.member).is_some_and(|disk| disk != sender.disk) {
-            return Err(Refusal::Disk.status());
-        }
+        check_identity(sender, self.node.config.cluster_id(), &table).map_err(Refusal::status)?;
         drop(table);
         if self.node.membership.borrow().get(sender.member).is_some() {
             return Ok(());
@@ -252,5 +259,29 @@ mod tests {
             .extensions_mut()
             .insert(ExternalClient { encrypted: true });
         assert!(check_member(&request).is_ok());
+    }
+
+    #[test]
+    fn a_sender_needs_this_cluster_a_current_id_and_its_published_disk() {
+        const CLUSTER: u64 = 9;
+        let from = |cluster: u64, member: u64, disk: u64| Sender {
+            cluster,
+            member,
+            disk,
+            ..Sender::default()
+        };
+        let table = MemberTable::example();
+        for (sender, expected) in [
+            (from(CLUSTER, 1, 7), Ok(())),
+            (from(CLUSTER, 2, 8), Ok(())),
+            (from(0, 2, 0), Ok(())),
+            (from(CLUSTER + 1, 1, 7), Err(Refusal::Cluster)),
+            (from(CLUSTER, 3, 0), Err(Refusal::Removed)),
+            (from(0, 3, 0), Err(Refusal::Removed)),
+            (from(CLUSTER, 1, 8), Err(Refusal::Disk)),
+            (from(0, 1, 0), Err(Refusal::Disk)),
+        ] {
+            assert_eq!(check_identity(&sender, CLUSTER, &table), expected, "{sender:?}");
+        }
     }
 }

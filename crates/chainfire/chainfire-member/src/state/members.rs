@@ -202,6 +202,25 @@ fn pair(id: NodeId, record: &MemberRecord) -> Write {
 }
 
 #[cfg(test)]
+impl MemberTable {
+    /// Member 1 has published disk 7, member 2 has never started, and member 3 was removed.
+    pub(crate) fn example() -> MemberTable {
+        let published = MemberRecord {
+            disk: 7,
+            ..MemberRecord::default()
+        };
+        let removed = MemberRecord {
+            removed: true,
+            ..MemberRecord::default()
+        };
+        MemberTable {
+            level: LEVEL,
+            records: BTreeMap::from([(1, published), (2, MemberRecord::default()), (3, removed)]),
+        }
+    }
+}
+
+#[cfg(test)]
 mod tests {
     use raft_host::Peer;
 

@@ -1,0 +1,241 @@
+//! The checks of one group, on a state that is set directly instead of being reached through elections.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use raft::StateRole;
+use raft::eraftpb::{Message, MessageType};
+use raft_engine::env::DefaultFileSystem;
+
+use super::{Group, Trust};
+use crate::log::Log;
+use crate::wire::Refuse;
+use crate::{
+    Committed, ConfChange, ConfChangeError, GroupConfig, HostConfig, LogConfig, MachineError, Output, Peer,
+    Reply, SnapshotSink, SnapshotSource, StateMachine,
+};
+
+const INCARNATION: u64 = 5;
+const LEASE_TICKS: u64 = 3;
+const TICK: Duration = Duration::from_secs(1);
+
+struct Unused;
+
+impl StateMachine for Unused {
+    fn applied_index(&self) -> u64 {
+        0
+    }
+
+    fn apply(&mut self, _: &[Committed<'_>]) -> Result<Vec<Bytes>, MachineError> {
+        Err("unused".into())
+    }
+
+    fn persist(&mut self) -> Result<u64, MachineError> {
+        Ok(0)
+    }
+
+    fn snapshot(&mut self) -> Result<Box<dyn SnapshotSource>, MachineError> {
+        Err("unused".into())
+    }
+
+    fn receive(&mut self) -> Result<Box<dyn SnapshotSink>, MachineError> {
+        Err("unused".into())
+    }
+
+    fn restore(&mut self, _: u64, _: Box<dyn SnapshotSink>) -> Result<(), MachineError> {
+        Err("unused".into())
+    }
+}
+
+fn peer(id: u64) -> Peer {
+    Peer {
+        id,
+        address: format!("n{id}"),
+    }
+}
+
+/// Node 1 of the voters 1, 2 and 3.
+struct Fixture {
+    log: Log<DefaultFileSystem>,
+    config: HostConfig,
+    _dir: tempfile::TempDir,
+}
+
+impl Fixture {
+    fn new() -> Fixture {
+        let dir = tempfile::tempdir().unwrap();
+        let config = HostConfig {
+            node: 1,
+            incarnation: INCARNATION,
+            tick: TICK,
+            lease_ticks: LEASE_TICKS,
+            log: LogConfig {
+                prefill_bytes: 0,
+                ..LogConfig::default()
+            },
+            ..HostConfig::default()
+        };
+        let log = Log::open(dir.path(), &config.log, Arc::new(DefaultFileSystem)).unwrap();
+        Fixture {
+            log,
+            config,
+            _dir: dir,
+        }
+    }
+
+    fn follower(&mut self) -> Group<DefaultFileSystem> {
+        let group = GroupConfig {
+            id: 1,
+            initial: vec![peer(1), peer(2), peer(3)],
+            machine: Box::new(Unused),
+        };
+        Group::open(&self.config, &mut self.log, group, Trust::Committed).unwrap()
+    }
+
+    fn leader(&mut self) -> Group<DefaultFileSystem> {
+        let mut group = self.follower();
+        group.node.raft.become_candidate();
+        group.node.raft.become_leader();
+        group
+    }
+}
+
+#[test]
+fn a_lease_ends_on_time_and_needs_a_clock() {
+    let mut fixture = Fixture::new();
+    let mut group = fixture.leader();
+    assert!(
+        !group.holds_lease(Some(TICK)),
+        "no majority has confirmed the leader"
+    );
+    group.renew_lease(TICK);
+    let end = TICK + TICK * u32::try_from(LEASE_TICKS).unwrap();
+    assert!(group.holds_lease(Some(end - Duration::from_nanos(1))));
+    assert!(!group.holds_lease(Some(end)));
+    assert!(!group.holds_lease(None));
+    group.end_lease();
+    assert!(!group.holds_lease(Some(TICK)));
+}
+
+#[test]
+fn a_lease_belongs_to_the_leader_of_one_term() {
+    let mut fixture = Fixture::new();
+    let mut group = fixture.leader();
+    group.renew_lease(TICK);
+    assert!(group.holds_lease(Some(TICK)));
+    group.node.raft.term += 1;
+    assert!(!group.holds_lease(Some(TICK)), "the lease is of an earlier term");
+
+    group.node.raft.state = StateRole::Follower;
+    group.renew_lease(TICK);
+    group.node.raft.state = StateRole::Leader;
+    assert!(!group.holds_lease(Some(TICK)), "a follower gets no lease");
+
+    group.renew_lease(TICK);
+    assert!(group.holds_lease(Some(TICK)));
+    group.node.raft.state = StateRole::Follower;
+    assert!(!group.holds_lease(Some(TICK)), "the leader has stepped down");
+}
+
+#[test]
+fn a_term_with_a_handover_has_no_more_leases() {
+    let mut fixture = Fixture::new();
+    let mut group = fixture.leader();
+    group.renew_lease(TICK);
+    group.node.raft.lead_transferee = Some(2);
+    assert!(!group.holds_lease(Some(TICK)));
+    group.node.raft.lead_transferee = None;
+    group.renew_lease(TICK);
+    assert!(
+        !group.holds_lease(Some(TICK)),
+        "the handover's message may still arrive"
+    );
+    group.node.raft.term += 1;
+    group.renew_lease(TICK);
+    assert!(group.holds_lease(Some(TICK)));
+}
+
+#[test]
+fn a_restarted_member_ignores_elections_for_one_timeout() {
+    let mut fixture = Fixture::new();
+    let timeout = fixture.config.election_ticks as u64;
+    let new = fixture.follower();
+    let restarted = fixture.follower();
+    for kind in [MessageType::MsgRequestVote, MessageType::MsgRequestPreVote] {
+        let mut message = Message::default();
+        message.set_msg_type(kind);
+        assert!(!new.is_too_early(&message, timeout));
+        assert!(restarted.is_too_early(&message, timeout));
+        assert!(!restarted.is_too_early(&message, timeout + 1));
+        message.context = b"handover".to_vec().into();
+        assert!(!restarted.is_too_early(&message, timeout));
+    }
+    let mut append = Message::default();
+    append.set_msg_type(MessageType::MsgAppend);
+    assert!(!restarted.is_too_early(&append, timeout));
+}
+
+#[test]
+fn a_refusal_for_an_earlier_incarnation_fails_no_proposal() {
+    let mut fixture = Fixture::new();
+    let mut group = fixture.follower();
+    let seq = group.proposals.add(7, 1, 100);
+    let refuse = |incarnation| Refuse {
+        incarnation,
+        seq,
+        busy: false,
+    };
+    let mut out = Output::default();
+    group.refused(&refuse(INCARNATION - 1), &mut out);
+    assert!(out.replies.is_empty());
+    group.refused(&refuse(INCARNATION), &mut out);
+    assert!(matches!(out.replies[..], [Reply::Proposed(7, Err(_))]));
+}
+
+fn refusal_of(group: &mut Group<DefaultFileSystem>, change: &ConfChange) -> Option<ConfChangeError> {
+    let mut out = Output::default();
+    group.conf_change(1, change, 0, &mut out);
+    match out.replies.pop() {
+        Some(Reply::ConfChanged(_, outcome)) => outcome.err(),
+        _ => None,
+    }
+}
+
+#[test]
+fn only_one_valid_membership_change_at_a_time_is_proposed() {
+    let mut fixture = Fixture::new();
+    let valid = ConfChange::AddLearner(peer(4));
+    let on_follower = refusal_of(&mut fixture.follower(), &valid);
+    assert!(matches!(on_follower, Some(ConfChangeError::NotLeader { .. })));
+
+    let mut group = fixture.leader();
+    group.node.raft.pending_conf_index = 0;
+    for change in [
+        ConfChange::AddVoter(peer(0)),
+        ConfChange::AddVoter(peer(2)),
+        ConfChange::AddLearner(peer(2)),
+        ConfChange::Update(peer(4)),
+        ConfChange::Promote(2),
+        ConfChange::Promote(4),
+        ConfChange::Remove(4),
+        ConfChange::Joint(Vec::new()),
+        ConfChange::Joint(vec![ConfChange::Joint(vec![valid.clone()])]),
+        ConfChange::Joint(vec![valid.clone(), ConfChange::Remove(5)]),
+    ] {
+        let refusal = refusal_of(&mut group, &change);
+        assert!(
+            matches!(refusal, Some(ConfChangeError::Invalid(_))),
+            "{change:?}: {refusal:?}"
+        );
+    }
+    assert_eq!(
+        refusal_of(&mut group, &ConfChange::Remove(1)),
+        Some(ConfChangeError::IsLeader)
+    );
+    assert_eq!(refusal_of(&mut group, &valid), None);
+    assert_eq!(
+        refusal_of(&mut group, &ConfChange::Remove(2)),
+        Some(ConfChangeError::Pending)
+    );
+}
