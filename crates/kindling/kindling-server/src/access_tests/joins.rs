@@ -120,6 +120,7 @@ async fn only_a_compute_node_moves_and_only_to_a_free_address() {
         };
         let (_, csr) = signing_request(&leaf.path).unwrap();
         let certificate = chainfire
+            .pki
             .authority
             .sign_csr(&csr, &leaf, SystemTime::now())
             .unwrap();

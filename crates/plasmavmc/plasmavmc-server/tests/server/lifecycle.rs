@@ -188,9 +188,7 @@ async fn refusals_say_what_and_why_and_leave_nothing() {
         "invalid_argument: the name `../../x` has the character `.`; use a-z, 0-9 and -"
     );
     let misnamed = VmCreate::new("we_b", "tiny");
-    let Err(plasmavmc_client::ClientError::Api { detail, .. }) =
-        client.create_vm(&project, &misnamed, None).await
-    else {
+    let Err(ClientError::Api { detail, .. }) = client.create_vm(&project, &misnamed, None).await else {
         panic!("the name is accepted");
     };
     assert_eq!(detail.hint.as_deref(), Some("use a-z, 0-9 and -"));
