@@ -11,7 +11,7 @@ use raft_host::PeerMessage;
 use tonic::{Code, Status};
 
 use super::{DENIED, INVALID, QUICK, Tool, heard, refused};
-use crate::common::Cluster;
+use crate::common::{Cluster, eventually};
 
 /// The names of the calls that were not denied.
 macro_rules! admitted {
@@ -243,6 +243,20 @@ async fn the_peer_port_serves_only_members_of_this_cluster() {
         .into_inner()
         .sender
         .unwrap();
+    // The cluster records a member's disk shortly after the member's start.
+    let of_another_disk = peer::Frame {
+        messages: Vec::new(),
+        sender: Some(peer::Sender {
+            disk: own.disk ^ 1,
+            ..own.clone()
+        }),
+    };
+    eventually("another disk is refused", async || {
+        let frames = tokio_stream::iter([of_another_disk.clone()]);
+        member.deliver(frames).await.is_err()
+    })
+    .await;
+
     let other = own.member ^ 1;
     for (what, sender, from, is_accepted) in [
         ("itself", own.clone(), own.member, true),
@@ -250,15 +264,6 @@ async fn the_peer_port_serves_only_members_of_this_cluster() {
             "another cluster",
             peer::Sender {
                 cluster: own.cluster ^ 1,
-                ..own.clone()
-            },
-            own.member,
-            false,
-        ),
-        (
-            "another disk",
-            peer::Sender {
-                disk: own.disk ^ 1,
                 ..own.clone()
             },
             own.member,

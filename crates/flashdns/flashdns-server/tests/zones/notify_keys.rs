@@ -43,12 +43,12 @@ async fn another_owners_key_of_the_same_name_signs_no_notify() {
     world
         .call("root", "PATCH /v1/zones/a.example", options, 200)
         .await;
-    assert!(is_signed(&world, &secondary, "www A 192.0.2.1").await);
+    assert!(is_signed(&world, &secondary, "www.a.example A 192.0.2.1").await);
 
     world
         .call("root", "DELETE /v1/keys/signer", Value::Null, 204)
         .await;
     world.key("q-admin", json!({"name": "signer"})).await;
-    assert!(!is_signed(&world, &secondary, "www A 192.0.2.2").await);
+    assert!(!is_signed(&world, &secondary, "www.a.example A 192.0.2.2").await);
     world.server.stop().await;
 }
