@@ -182,6 +182,9 @@ pub struct Role {
     pub store: StoreAccess,
     /// The contents of its own table; `null` omits a key.
     pub settings: fn(&Layout, &Process) -> Value,
+    /// Derived keys that release 0.1.0 does not know. They take effect but are not written to `conf/NAME.toml`, because
+    /// scripts append lines to that file: a key that it already has, or a new table at its end, would break them.
+    pub newer_keys: &'static [&'static str],
 }
 
 /// The identity of roles that act for their node.
@@ -208,6 +211,7 @@ const SERVICE: Role = Role {
     public: false,
     store: StoreAccess::None,
     settings: |_, _| json!({}),
+    newer_keys: &[],
 };
 
 /// All roles. Append new ones: Kindling's stored join records depend on this order.
@@ -247,6 +251,7 @@ pub static ROLES: &[Role] = &[
             read: &[],
         },
         settings: aegis,
+        newer_keys: &["previous_public_url", "project_services", "console_url"],
         ..SERVICE
     },
     Role {
@@ -274,6 +279,7 @@ pub static ROLES: &[Role] = &[
             read: &[POLICY],
         },
         settings: plasmavmc,
+        newer_keys: &["seal_key_file", "routed_network6"],
         ..SERVICE
     },
     Role {
@@ -289,6 +295,7 @@ pub static ROLES: &[Role] = &[
             read: &[POLICY],
         },
         settings: kindling,
+        newer_keys: &["node_dir"],
         ..SERVICE
     },
     Role {
@@ -304,6 +311,7 @@ pub static ROLES: &[Role] = &[
             read: &[],
         },
         settings: flaredb_pd,
+        newer_keys: &["v1_txn_port", "v1_raw_port"],
         ..SERVICE
     },
     Role {
@@ -358,6 +366,7 @@ pub static ROLES: &[Role] = &[
         exposed: false,
         store: StoreAccess::Node,
         settings: guard,
+        newer_keys: &["watchdog"],
         ..SERVICE
     },
     Role {
@@ -412,6 +421,7 @@ pub static ROLES: &[Role] = &[
             read: &[],
         },
         settings: api,
+        newer_keys: &["downloads_dir"],
         ..SERVICE
     },
     Role {

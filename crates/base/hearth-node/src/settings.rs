@@ -1,6 +1,6 @@
 //! The configuration of one process: derived settings, then the spec's overrides, then edits in its file.
 //!
-//! `conf/NAME.toml` has all derived settings. `conf/.generated/NAME.toml` is what that file
+//! `conf/NAME.toml` is a complete file that release 0.1.0 can read. `conf/.generated/NAME.toml` is what that file
 //! would be without edits, so the difference between the two is what the operator changed.
 
 use std::path::PathBuf;
@@ -142,9 +142,17 @@ impl Layout {
         changes
     }
 
-    /// The contents of `conf/NAME.toml` without edits: the derived keys, with their effective values.
+    /// The contents of `conf/NAME.toml` without edits: the derived keys that release 0.1.0 knows, with their
+    /// effective values.
     pub(crate) fn generated(&self, process: &Process) -> Table {
         let (mut table, effective) = (self.derived(process), self.config_from_spec(process));
+        for key in process.role.newer_keys {
+            merge::put(
+                &mut table,
+                &[process.role.table.to_owned(), (*key).to_owned()],
+                None,
+            );
+        }
         for (key, _) in merge::leaves(&table) {
             merge::put(&mut table, &key, merge::get(&effective, &key));
         }
@@ -172,42 +180,16 @@ impl Layout {
         let Some(current) = document::load::<Table>(&self.conf(&process.name))? else {
             return Ok(vec![]);
         };
-        if let Some(baseline) = document::load(&self.baseline_path(&process.name))? {
-            return Ok(merge::diff(&baseline, &current));
-        }
-        // Release 0.1.0 kept no baseline. Its files lack all later keys, which the operator has not removed.
-        let old = self.first_release()?;
-        let old = old.and_then(|old| Some(old.generated(&old.process(&process.name)?)));
-        let mut edits = merge::diff(&old.unwrap_or_else(|| self.generated(process)), &current);
-        edits.retain(|(key, value)| value.is_some() || !is_later_key(key));
-        Ok(edits)
+        let baseline = match document::load(&self.baseline_path(&process.name))? {
+            Some(baseline) => baseline,
+            None => {
+                let old = self.first_release()?;
+                let old = old.and_then(|old| Some(old.generated(&old.process(&process.name)?)));
+                old.unwrap_or_else(|| self.generated(process))
+            }
+        };
+        Ok(merge::diff(&baseline, &current))
     }
-}
-
-/// Whether release 0.1.0 did not write this key of a role's own table.
-fn is_later_key(key: &[String]) -> bool {
-    let [table, name, ..] = key else {
-        return false;
-    };
-    let written = match table.as_str() {
-        "chainfire" => {
-            "member cluster listen_client listen_peer plaintext_loopback initial_cluster_state members"
-        }
-        "aegis" => "listen public_url domain ca_key bootstrap_token_file seal_key_file audit_pd",
-        "flashdns" => "listen_dns listen_api domain reverse_networks aegis_url seal_key_file forward",
-        "plasmavmc" => "listen domain routed_network user_network aegis_url",
-        "kindling" => "node listen domain aegis_url sign_at seal_key_file dns_seal_key_file",
-        "flaredb_pd" => "name listen replicas first_stores plaintext_loopback",
-        "flaredb" => "store listen pd plaintext_loopback",
-        "flaredb_gateway" => "listen pd aegis_url domain",
-        "metrics" => "listen pd scrape",
-        "guard" => "node agent_data_dir",
-        "agent" => {
-            "node hubs network accelerator resolver vcpus memory_mib probe_image verdict_dir guard_dir shared_dir lan"
-        }
-        table => return !SHARED_TABLES.contains(&table),
-    };
-    !written.split(' ').any(|known| known == name)
 }
 
 /// A key in a process's file, as `hearth config set` takes it.

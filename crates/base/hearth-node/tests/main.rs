@@ -113,9 +113,9 @@ fn keys(text: &str) -> BTreeSet<String> {
     tables.flat_map(inner).collect()
 }
 
-/// Fails when a derived value changes.
+/// Fails when a derived value changes, or a new derived key is missing from `newer_keys`.
 #[test]
-fn unedited_files_of_the_first_release_have_no_edits_and_gain_later_keys() {
+fn unedited_files_of_the_first_release_have_no_edits_and_stay_readable_for_it() {
     for fixture in [SINGLE, FIRST, JOINED] {
         let data = unpack(fixture);
         let (before, layout) = (files(&data), load(&data));
@@ -134,10 +134,8 @@ fn unedited_files_of_the_first_release_have_no_edits_and_gain_later_keys() {
         set(&data, "aegis.key_of_a_later_release", "1");
         let after = files(&data);
         for (name, text) in &before {
-            assert!(keys(&after[name]).is_superset(&keys(text)), "{name}");
+            assert_eq!(keys(&after[name]), keys(text), "{name}");
         }
-        assert!(keys(&after["aegis.toml"]).contains("aegis.console_url"));
-        assert!(!keys(&after["aegis.toml"]).contains("aegis.key_of_a_later_release"));
         assert_eq!(after["processes.toml"], before["processes.toml"]);
         assert_eq!(after["cluster.toml"], before["cluster.toml"]);
         assert!(after["aegis.toml"].contains("public_url = \"https://cloud.example.com:"));
