@@ -244,8 +244,12 @@ async fn the_peer_port_serves_only_members_of_this_cluster() {
         .sender
         .unwrap();
     // The cluster records a member's disk shortly after the member's start.
+    let own_message = PeerMessage {
+        from: own.member,
+        ..Default::default()
+    };
     let of_another_disk = peer::Frame {
-        messages: Vec::new(),
+        messages: vec![own_message.encode_to_vec().into()],
         sender: Some(peer::Sender {
             disk: own.disk ^ 1,
             ..own.clone()

@@ -2,11 +2,11 @@
 
 use chainfire_client::Op;
 use plasmavmc_client::guard;
-use plasmavmc_core::StorageClass;
+use plasmavmc_core::{StorageClass, Usage};
 use plasmavmc_store::disks::rewriting;
 use plasmavmc_store::failover::Move;
 use plasmavmc_store::migration::Departure;
-use plasmavmc_store::records::{ImageRecord, MigrationRecord, SecurityGroupRecord};
+use plasmavmc_store::records::{ImageRecord, MigrationRecord, QuotaRecord, SecurityGroupRecord};
 use plasmavmc_store::recovery::orphan::{creating, forgetting};
 use plasmavmc_store::requests::WriteSet;
 use plasmavmc_store::trash::State;
@@ -426,15 +426,24 @@ async fn a_security_group_is_not_deleted_while_a_vm_joins_it() {
     records.check_races("deleting", &races, read, delete).await;
 
     let member = super::vm(&json!({"security_groups": [web]}));
+    let quota_key = keys::quota(PROJECT);
+    let usage = Usage {
+        vms: 1,
+        ..Usage::default()
+    };
+    let quota: QuotaRecord = record(json!({"version": 1, "limits": {}, "used": usage}), &json!({}));
     let read = async || {
         records.put(&key, &group).await;
+        records.put(&quota_key, &quota).await;
         records.vm().await
     };
     let join = async |vm| store.regroup_vm(&vm, &member, WriteSet::default()).await.unwrap();
     let races = [Race::Delete(key.clone()), vm_changes()];
     records.check_races("joining", &races, read, join).await;
-    assert!(
-        records.has_key(&keys::quota(PROJECT)).await,
+    let stored_quota: Stored<QuotaRecord> = store.get(&quota_key).await.unwrap().unwrap();
+    assert_eq!(
+        stored_quota.revision,
+        records.vm().await.revision,
         "a deletion notices the new member by this write"
     );
 }
