@@ -1,6 +1,6 @@
 //! Each check of the repository that another check would hide from a test of the public interface.
 
-mod unknown_data;
+mod unknown_data_tests;
 
 use std::fs;
 
