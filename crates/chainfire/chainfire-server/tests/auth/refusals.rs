@@ -11,7 +11,7 @@ use raft_host::PeerMessage;
 use tonic::{Code, Status};
 
 use super::{DENIED, INVALID, QUICK, Tool, heard, refused};
-use crate::common::{Cluster, eventually};
+use crate::common::{Cluster, PATIENCE, eventually};
 
 /// The names of the calls that were not denied.
 macro_rules! admitted {
@@ -314,7 +314,10 @@ async fn the_peer_port_refuses_a_member_once_it_is_removed() {
         peer_ur_ls: vec![format!("https://127.0.0.1:{}", test_env::keep_port().unwrap())],
         is_learner: true,
     };
-    let added = members.member_add(learner).await.unwrap().into_inner();
+    // A new cluster changes its members only once it has set its feature level.
+    let add = async || members.member_add(learner.clone()).await;
+    let added = test_env::wait::until_async("the learner is added", PATIENCE, add).await;
+    let added = added.into_inner();
     let id = added.member.unwrap().id;
     let message = PeerMessage {
         from: id,

@@ -82,8 +82,9 @@ async fn a_successor_finds_all_that_was_given_out_and_a_deposed_leader_gives_out
     let chainfire = Chainfire::start().await;
     let mut owner = lead(&chainfire).await;
     let id = owner.alloc(10).await.unwrap().unwrap();
+    let before_ms = now_ms();
     renew_window(&owner.keep, &owner.term).await.unwrap();
-    let grant = lock(&owner.term.oracle).grant(1, now_ms()).unwrap();
+    let grant = lock(&owner.term.oracle).grant(1, before_ms).unwrap();
     let kept = owner.keep.load().await.unwrap();
     assert!(kept.next_id > id);
     assert!(kept.tso_until_ms >= grant.physical_ms);
