@@ -63,11 +63,9 @@ fn addresses(app: &App, given: &BridgedAddresses) -> Result<LanAddresses, ApiErr
         &given.range,
         given.gateway.as_deref(),
         &given.dns_servers,
-    );
-    let (parsed, shared) = (
-        parsed.map_err(|error| refused(&error))?,
-        app.config().routed_network,
-    );
+    )
+    .map_err(|error| refused(&error))?;
+    let shared = app.config().routed_network;
     if parsed.subnet.overlaps(shared) {
         return Err(
             invalid(format!("{} overlaps the shared network {shared}", parsed.subnet))
