@@ -420,15 +420,15 @@ fn each_group_has_its_tests_or_says_what_is_missing() {
 /// Without the hash that is made for nobody, unknown names would be answered a hundred times faster.
 #[tokio::test]
 async fn an_unknown_name_takes_as_long_as_a_known_one() {
+    let (server, _) = bootstrapped().await;
     let time = async |name: &str| {
-        // A new one each time, so that no wait for failures comes between.
-        let (server, _) = bootstrapped().await;
         let body = json!({"username": name, "password": "wrong wrong"});
         let begun = Instant::now();
         assert_eq!(server.post("/v1/sessions", None, &body).await.status, 401);
         begun.elapsed()
     };
     let mut times = [Vec::new(), Vec::new()];
+    // A name may fail six times before it has to wait.
     for _ in 0..5 {
         // By turns: the other tests slow both down.
         times[0].push(time("root").await);

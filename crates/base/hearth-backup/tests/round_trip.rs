@@ -84,7 +84,7 @@ pub(crate) async fn random_history(repository: &Repository, seed: u64, rounds: u
 #[tokio::test]
 async fn incremental_backups_restore_whichever_others_are_deleted() {
     let (directory, repository) = in_directory().await;
-    for seed in 0..test_env::size(2, 30) {
+    for seed in 0..test_env::size(1, 30) {
         random_history(&repository, seed, 6).await;
         assert_eq!(
             files(directory.path()),

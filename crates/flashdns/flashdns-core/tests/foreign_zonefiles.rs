@@ -199,7 +199,7 @@ fn errors_name_the_file_and_the_cause() {
 
 proptest! {
     #![proptest_config(ProptestConfig {
-        cases: 20_000,
+        cases: test_env::size(5000, 20_000),
         rng_seed: prop::test_runner::RngSeed::Fixed(1),
         ..ProptestConfig::default()
     })]

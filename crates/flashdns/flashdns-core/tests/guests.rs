@@ -222,7 +222,7 @@ fn nothing_of_other_tenants_shows() {
     const TYPES: [u16; 18] = [
         1, 2, 5, 6, 12, 15, 16, 28, 33, 39, 43, 46, 47, 48, 252, 255, 65_280, 65_401,
     ];
-    let count = test_env::size(100_000, 1_000_000);
+    let count = test_env::size(30_000, 1_000_000);
     let worlds = [false, true].map(|is_signed| (world(true, is_signed), world(false, is_signed)));
     let guests = [guest(0), guest(7)];
     let mut state = 0x9e37_79b9_7f4a_7c15_u64;

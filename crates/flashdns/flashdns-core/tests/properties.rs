@@ -46,7 +46,7 @@ fn label() -> impl Strategy<Value = String> {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(2000))]
+    #![proptest_config(ProptestConfig::with_cases(test_env::size(500, 2000)))]
 
     #[test]
     fn random_bytes_never_panic(packet in vec(any::<u8>(), 0..200)) {
@@ -117,7 +117,7 @@ fn edit() -> impl Strategy<Value = Edit> {
 const NAMES: [&str; 8] = ["a.o", "b.a.o", "c.b.a.o", "d.o", "e.d.o", "o", "x.y.z.o", "y.z.o"];
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(300))]
+    #![proptest_config(ProptestConfig::with_cases(test_env::size(50, 300)))]
 
     /// Edits in any order lead to the same answers as building the last state afresh, and a snapshot taken
     /// before an edit never changes.

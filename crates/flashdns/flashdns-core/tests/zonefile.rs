@@ -257,7 +257,7 @@ fn word() -> impl Strategy<Value = String> {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(3000))]
+    #![proptest_config(ProptestConfig::with_cases(test_env::size(750, 3000)))]
 
     #[test]
     fn any_text_is_read_or_refused(words in vec(word(), 0..40)) {

@@ -177,11 +177,16 @@ impl Seen {
 pub(super) const QUESTIONS_PER_WORLD: u64 = 40;
 const CHANGES: u64 = 6;
 
+/// Plants a defect in a world. The second argument is that world before its changes.
+type Doctor = fn(&mut World, &World);
+const NO_DEFECT: Doctor = |_, _| {};
+
 /// Asks random questions about random worlds until there were this many, and returns the first disagreement between
-/// `sliced` and Cedar over everything.
+/// `sliced` and Cedar over everything. `sliced` gets the world, and a copy that `doctor` has changed.
 fn compare(
     cases: u64,
     mut seed: u64,
+    doctor: Doctor,
     mut sliced: impl FnMut(&World, &World, &Question<'_>) -> Decision,
 ) -> (Seen, Option<String>) {
     let mut seen = Seen::default();
@@ -196,6 +201,8 @@ fn compare(
             world.apply(&random::change(&mut rng));
         }
         let everything = Everything::of(&world);
+        let mut doctored = world.clone();
+        doctor(&mut doctored, &before);
         for _ in 0..QUESTIONS_PER_WORLD {
             let (subject, resource) = (random::asking(&mut rng), random::target(&mut rng));
             let question = Question {
@@ -206,7 +213,7 @@ fn compare(
                 attributes: random::attributes(&mut rng, &tags),
             };
             let expected = everything.decide(&question);
-            let decided = sliced(&world, &before, &question);
+            let decided = sliced(&world, &doctored, &question);
             seen.count(&world, &question, &decided);
             if decided != expected {
                 return (
@@ -226,7 +233,9 @@ fn a_slice_decides_as_everything_does() {
     let cases = super::cases();
     let seed = super::seed(1) << 32;
     let begun = std::time::Instant::now();
-    let (seen, wrong) = compare(cases, seed, |world, _, question| decide(world, question));
+    let (seen, wrong) = compare(cases, seed, NO_DEFECT, |world, _, question| {
+        decide(world, question)
+    });
     println!("{seen:?} in {:?}", begun.elapsed());
     assert!(wrong.is_none(), "{}", wrong.unwrap());
     // The generator is worth nothing if the interesting cases never happen.
@@ -263,7 +272,6 @@ fn a_slice_decides_as_everything_does() {
 /// What a slicer may get wrong, planted one by one: the comparison finds each.
 #[test]
 fn the_comparison_finds_planted_defects() {
-    type Doctor = fn(&mut World, &World);
     let forget_denies: Doctor = |world, _| {
         let all: Vec<_> = world.denies().map(|deny| deny.id).collect();
         all.into_iter().for_each(|id| world.remove_deny(id));
@@ -317,10 +325,8 @@ fn the_comparison_finds_planted_defects() {
         ("role edits", forget_role_edits),
     ];
     for (name, doctor) in doctors {
-        let (_, wrong) = compare(20_000, 77 << 32, |world, before, question| {
-            let mut doctored = world.clone();
-            doctor(&mut doctored, before);
-            let mut decision = decide(&doctored, question);
+        let (_, wrong) = compare(20_000, 77 << 32, doctor, |world, doctored, question| {
+            let mut decision = decide(doctored, question);
             // Counting looks bindings up in the real world.
             decision.determining.retain(|by| match by {
                 PolicyRef::Binding(id) => world.binding(*id).is_some(),
@@ -330,7 +336,7 @@ fn the_comparison_finds_planted_defects() {
         });
         assert!(wrong.is_some(), "forgotten {name} were not noticed");
     }
-    let (_, wrong) = compare(20_000, 77 << 32, |world, _, question| {
+    let (_, wrong) = compare(20_000, 77 << 32, NO_DEFECT, |world, _, question| {
         let context = Context {
             cap: None,
             ..question.context

@@ -83,9 +83,10 @@ fn taking_away_exactly_what_decided_flips_the_answer() {
     let tags = random::all_tags();
     let (mut to_no, mut to_yes) = (0, 0);
     // Parsing a world's policies costs far more than a decision.
-    let cases_per_world = test_env::size(1, super::oracle::QUESTIONS_PER_WORLD);
+    let cases_per_world = test_env::size(20, super::oracle::QUESTIONS_PER_WORLD);
     let mut world = World::new();
-    for case in 0..super::cases() {
+    // The cases of one world are alike, so both outcomes need more of them to be frequent.
+    for case in 0..super::cases().max(2000) {
         if case.is_multiple_of(cases_per_world) {
             world = random::world(&mut rng);
         }

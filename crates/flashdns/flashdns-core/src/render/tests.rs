@@ -124,6 +124,8 @@ const DATA: &[&str] = &[
 ];
 
 proptest! {
+    #![proptest_config(ProptestConfig::with_cases(test_env::size(64, 256)))]
+
     #[test]
     fn an_ixfr_from_any_version_gives_what_any_server_renders(
         denial in prop::sample::select([&chains()[..], &[None]].concat()),

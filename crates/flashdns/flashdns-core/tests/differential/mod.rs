@@ -84,17 +84,20 @@ fn equal_to_nsd_knot_and_bind() {
         let packets: Vec<Vec<u8>> = asked.iter().map(|(_, _, packet)| packet.clone()).collect();
         let theirs: Vec<Vec<Vec<u8>>> = judges.iter().map(|judge| judge.ask(&packets)).collect();
         for (at, (name, rtype, packet)) in asked.iter().enumerate() {
-            let mut ours = Vec::new();
+            let mut our_bytes = Vec::new();
             assert_ne!(
-                answer(&snapshot, packet, Transport::Udp, &mut ours),
+                answer(&snapshot, packet, Transport::Udp, &mut our_bytes),
                 Outcome::Silence
             );
-            let ours = Reply::read(&ours, packet);
+            let ours = Reply::read(&our_bytes, packet);
             compared += 1;
             *kinds
                 .entry((ours.rcode, ours.tc, ours.answer.is_empty()))
                 .or_default() += 1;
             for (judge, theirs) in judges.iter().zip(&theirs) {
+                if theirs[at] == our_bytes {
+                    continue;
+                }
                 let theirs = Reply::read(&theirs[at], packet);
                 let same = ours.agrees(&theirs);
                 if same && (ours.tc || ours.additional == theirs.additional) {

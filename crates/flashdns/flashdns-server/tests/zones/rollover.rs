@@ -35,7 +35,7 @@ fn settle(world: &World, secondaries: &[Secondary], resolvers: &[Unbound]) -> us
             assert!(matches!(rcode, 0 | 3) && is_validated, "{}", unbound.log());
         }
         rounds += 1;
-        std::thread::sleep(Duration::from_millis(50));
+        std::thread::sleep(Duration::from_millis(test_env::size(200, 50)));
     };
     std::thread::scope(|scope| {
         let wait = scope.spawn(|| {
@@ -97,10 +97,9 @@ async fn unbound_never_fails_under_updates_and_an_algorithm_rollover() {
     let secondaries = start_secondaries(&world).await;
     let (updater, server) = (Updater::new(&world, ZONE).await, world.server.dns);
     let (stop, stopped) = mpsc::channel::<()>();
+    let pause = Duration::from_millis(test_env::size(300, 100));
     let updates = std::thread::spawn(move || {
-        let ids = (0..).take_while(|_| {
-            stopped.recv_timeout(Duration::from_millis(100)) == Err(mpsc::RecvTimeoutError::Timeout)
-        });
+        let ids = (0..).take_while(|_| stopped.recv_timeout(pause) == Err(mpsc::RecvTimeoutError::Timeout));
         ids.inspect(|id| updater.send(server, *id, &format!("u{id}"), false))
             .map(|_| updater.receive())
             .collect::<Vec<u8>>()
