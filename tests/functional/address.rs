@@ -30,7 +30,6 @@ fn clients_outlive_the_first_machine_through_the_cluster_name() -> Result<()> {
         return Ok(());
     }
     Machines::scenario(4, &needs, |machines| {
-        machines.share_kvm_verdict()?;
         let nodes = [machines.get(1)?, machines.get(2)?, machines.get(3)?];
         let laptop = Laptop::new(machines, &nodes)?;
         start_cluster(machines.path(), &nodes).context("a cluster with a public certificate")?;
@@ -84,12 +83,12 @@ fn start_cluster(directory: &Path, nodes: &[&Machine; 3]) -> Result<()> {
     let address = &first.address;
     first
         .hearth(&format!(
-            "up --no-first-vm --address {address} --public-name {NAME}"
+            "up --only control-plane --address {address} --public-name {NAME}"
         ))
         .ok()?;
     for node in others {
-        node.hearth(&format!("join {address} --token {}", token(first, "")?))
-            .ok()?;
+        let token = token(first, "--roles control-plane")?;
+        node.hearth(&format!("join {address} --token {token}")).ok()?;
     }
     let path = directory.display();
     for node in nodes {

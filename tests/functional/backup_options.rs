@@ -1,7 +1,7 @@
-//! Excluded volumes, downloads, one VM of a cluster backup, and schedules of snapshots and databases.
+//! Excluded volumes, downloads, one VM of a cluster backup, schedules of snapshots and databases, and a guest's identity.
 //!
 //! Covers: plasmavmc-backups, hearth-backup, plasmavmc-store::backups, hearth::backup, hearth::vm_backup,
-//! hearth::backup_chain
+//! hearth::backup_chain, plasmavmc-agent::transfer, plasmavmc-hypervisor::export
 
 use std::fs;
 
@@ -277,6 +277,8 @@ fn parts_of_backups_come_back_to_their_owners() -> Result<()> {
         let from_cluster = one_vm_of_a_cluster_backup(platform)?;
         scheduled_snapshots(platform)?;
         let database = scheduled_databases(platform)?;
-        another_tenant(platform, &from_cluster, &database)
+        another_tenant(platform, &from_cluster, &database)?;
+        super::backups::a_guest_keeps_its_identity_through_rollback_and_restore(platform)
+            .context("a guest's identity")
     })
 }

@@ -119,13 +119,13 @@ fn a_guest_comes_back_from_its_backups() -> Result<()> {
     })
 }
 
-/// The UUID, MAC address and disk serials that QEMU shows the one guest, and the instance id on its seed drive.
+/// The UUID, MAC address and disk serials that QEMU shows the guest `app`, and the instance id on its seed drive.
 fn identity(platform: &Platform) -> Result<Vec<String>> {
     let mut processes = platform.sandbox().processes().into_iter();
     let (_, qemu) = processes
-        .find(|(_, line)| line.contains("guest=web"))
+        .find(|(_, line)| line.contains("guest=app"))
         .context("no guest runs")?;
-    let vm = platform.json("vm show web")?;
+    let vm = platform.json("vm show app")?;
     let seed = fs::read(
         platform
             .data()
@@ -134,7 +134,7 @@ fn identity(platform: &Platform) -> Result<Vec<String>> {
     let all = format!("{qemu} {}", String::from_utf8_lossy(&seed));
     let mut found = vec![
         vm["address"].to_string(),
-        platform.json("volume show data")?["serial"].to_string(),
+        platform.json("volume show state")?["serial"].to_string(),
     ];
     for key in ["-uuid ", "52:54:", "\"serial\":\"", "\"instance-id\": \""] {
         ensure!(all.contains(key), "no {key} in {qemu}");
@@ -148,52 +148,48 @@ fn identity(platform: &Platform) -> Result<Vec<String>> {
     Ok(found)
 }
 
-#[test]
-fn a_guest_keeps_its_identity_through_rollback_and_restore() -> Result<()> {
-    Platform::light_scenario(&[], |platform| {
-        let run = |commands: &[&str]| {
-            commands
-                .iter()
-                .try_for_each(|words| platform.hearth(words).arg("--wait").ok().map(drop))
-        };
-        let create = [
-            "vm create web --image tiny --memory 96MiB --volume-class shared",
-            "vm stop web --force",
-            "volume create data --size 1MiB",
-            "volume attach data web",
-            "vm start web",
-        ];
-        let delete = ["vm delete web", "volume delete data"];
-        platform.up("--no-first-vm --nodes 1")?;
-        backup_target::directory(platform, "nas")?;
-        run(&create)?;
-        let (original, backup) = (identity(platform)?, back_up(platform, "web")?);
-        let is_original = |after: &str| {
-            let now = identity(platform)?;
-            ensure!(now == original, "after {after}: {now:?} instead of {original:?}");
-            Ok(())
-        };
+/// Needs a cluster with one backup target, and adds a second.
+pub(super) fn a_guest_keeps_its_identity_through_rollback_and_restore(platform: &Platform) -> Result<()> {
+    let run = |commands: &[&str]| {
+        commands
+            .iter()
+            .try_for_each(|words| platform.hearth(words).arg("--wait").ok().map(drop))
+    };
+    let create = [
+        "vm create app --image tiny --memory 96MiB --volume-class shared",
+        "vm stop app --force",
+        "volume create state --size 1MiB",
+        "volume attach state app",
+        "vm start app",
+    ];
+    let delete = ["vm delete app", "volume delete state"];
+    run(&create)?;
+    let (original, backup) = (identity(platform)?, back_up(platform, "app")?);
+    let is_original = |after: &str| {
+        let now = identity(platform)?;
+        ensure!(now == original, "after {after}: {now:?} instead of {original:?}");
+        Ok(())
+    };
 
-        let user_data = platform.sandbox().path().join("user-data");
-        fs::write(&user_data, "#!/bin/sh\n")?;
-        run(&[
-            "vm snapshot create web before",
-            &format!("vm update web --user-data {}", user_data.display()),
-            "vm snapshot rollback web before",
-        ])?;
-        is_original("a rollback")?;
+    let user_data = platform.sandbox().path().join("user-data");
+    fs::write(&user_data, "#!/bin/sh\n")?;
+    run(&[
+        "vm snapshot create app before",
+        &format!("vm update app --user-data {}", user_data.display()),
+        "vm snapshot rollback app before",
+    ])?;
+    is_original("a rollback")?;
 
-        let restore = format!("vm restore {}", text(&backup["id"])?);
-        run(&delete)?;
-        run(&[&format!("{restore} --volume-class local"), "vm start web"])?;
-        is_original("a restore")?;
+    let restore = format!("vm restore {}", text(&backup["id"])?);
+    run(&delete)?;
+    run(&[&format!("{restore} --volume-class local"), "vm start app"])?;
+    is_original("a restore")?;
 
-        run(&delete)?;
-        run(&create[..4])?;
-        run(&[&format!("{restore} --overwrite"), "vm start web"])?;
-        is_original("a restore into another VM")?;
-        a_backup_stops_at_the_reserve(platform)
-    })
+    run(&delete)?;
+    run(&create[..4])?;
+    run(&[&format!("{restore} --overwrite"), "vm start app"])?;
+    is_original("a restore into another VM")?;
+    a_backup_stops_at_the_reserve(platform)
 }
 
 fn a_backup_stops_at_the_reserve(platform: &Platform) -> Result<()> {
@@ -212,7 +208,7 @@ fn a_backup_stops_at_the_reserve(platform: &Platform) -> Result<()> {
     let result = backup_target::directory(platform, "small").and_then(|_| {
         shell("fallocate -l 11M small/other").ok()?;
         platform
-            .hearth("backup create web --target small --wait")
+            .hearth("backup create app --target small --wait")
             .refused()?
             .says(&["no space left for backups"])
             .map(drop)

@@ -1,6 +1,4 @@
 //! The CLI on a member's laptop and in scripts.
-//!
-//! Covers: hearth, hearth-service, hearth-types, plasmavmc-client, iam-client
 
 use std::fs;
 
@@ -10,35 +8,36 @@ use serde_json::Value;
 
 const PASSWORD: &str = "a quiet harbour at noon";
 
-#[test]
-fn the_cli_suits_a_laptop_and_a_script() -> Result<()> {
-    Platform::light_scenario(&[], |platform| {
-        closed_pipe(platform).context("a closed pipe")?;
-        platform.up("--nodes 1 --no-first-vm")?;
-        platform.hearth("project create team").ok()?;
+/// Needs a cluster without VMs and volumes, and leaves no VM.
+pub(super) fn suits_a_laptop_and_a_script(platform: &Platform) -> Result<()> {
+    platform.hearth("project create team").ok()?;
+    platform
+        .hearth("iam user create ada --password-stdin")
+        .stdin(PASSWORD)
+        .ok()?;
+    platform
+        .hearth("iam binding create user/ada admin --on project/team")
+        .ok()?;
+    for words in [
+        "a --label env=prod",
+        "b --label env=prod --label tier=db",
+        "c --project team --data-disk 8MiB",
+        "d",
+    ] {
         platform
-            .hearth("iam user create ada --password-stdin")
-            .stdin(PASSWORD)
+            .hearth("vm create --image tiny --memory 64MiB --no-start --wait --timeout 2m")
+            .words(words)
             .ok()?;
-        platform
-            .hearth("iam binding create user/ada admin --on project/team")
-            .ok()?;
-        for words in [
-            "a --label env=prod",
-            "b --label env=prod --label tier=db",
-            "c --project team --data-disk 8MiB",
-            "d",
-        ] {
-            platform
-                .hearth("vm create --image tiny --memory 64MiB --no-start --wait --timeout 2m")
-                .words(words)
-                .ok()?;
-        }
-        contexts(platform).context("contexts")?;
-        lists(platform).context("lists")?;
-        several_vms(platform).context("several VMs")?;
-        errors(platform).context("errors")
-    })
+    }
+    contexts(platform).context("contexts")?;
+    lists(platform).context("lists")?;
+    several_vms(platform).context("several VMs")?;
+    errors(platform).context("errors")?;
+    platform.hearth("vm delete d --wait").ok()?;
+    platform
+        .hearth("--project team vm delete c --wait")
+        .ok()
+        .map(drop)
 }
 
 /// Compares a listing's rows, written as `a b; c d`.
@@ -54,7 +53,7 @@ fn has_rows(command: Cmd, expected: &str) -> Result<()> {
     Ok(())
 }
 
-fn closed_pipe(platform: &Platform) -> Result<()> {
+pub(super) fn closed_pipe(platform: &Platform) -> Result<()> {
     for words in ["completion bash", "context list", "--help"] {
         let (_, writer) = std::io::pipe()?;
         let output = platform.hearth(words).into_command().stdout(writer).output()?;

@@ -6,7 +6,7 @@ use std::fs;
 
 use anyhow::{Result, ensure};
 use hearth_tests::machines::{Machine, Machines};
-use hearth_tests::{guest::Console, wait};
+use hearth_tests::{guest::Console, light_image, wait};
 
 /// Everything of the host's network that Hearth may change.
 fn network(machine: &Machine) -> Result<String> {
@@ -17,6 +17,7 @@ fn network(machine: &Machine) -> Result<String> {
 
 #[test]
 fn down_and_reset_leave_the_host_as_it_was_found() -> Result<()> {
+    let image = light_image()?;
     Machines::scenario(2, &[], |machines| {
         let (host, router) = (machines.get(1)?, machines.get(2)?);
         host.run("sh")
@@ -33,7 +34,10 @@ fn down_and_reset_leave_the_host_as_it_was_found() -> Result<()> {
         ])?;
         ensure!(!host.data().exists());
 
-        host.hearth(&format!("{up} --guest-network 10.78.0.0/16")).ok()?;
+        machines.share_kvm_verdict()?;
+        host.hearth(&format!("{up} --guest-network 10.78.0.0/16"))
+            .env("HEARTH_TINY_IMAGE", image)
+            .ok()?;
         host.done("network create back --subnet 10.20.0.0/24")?;
         for vm in ["web", "db --network back"] {
             host.done(&format!("vm create {vm} --image tiny --memory 96MiB --wait"))?;

@@ -1,8 +1,4 @@
 //! `hearth image`: a well-known name from a local mirror, and who can see what was imported.
-//!
-//! Covers: plasmavmc-image, plasmavmc-hub::images, plasmavmc-agent::images, plasmavmc-vms::image,
-//! plasmavmc-vms::image_import, plasmavmc-vms::image_download, plasmavmc-vms::image_job, plasmavmc-store::image,
-//! hearth::image
 
 use std::fs;
 use std::process::{Child, Stdio};
@@ -11,6 +7,7 @@ use anyhow::{Context, Result, ensure};
 use hearth_tests::{Cmd, Need, Platform, wait};
 use serde_json::json;
 
+pub(super) const NEED: Need = Need::Program("busybox", "busybox-static");
 const MIRROR: &str = "http://127.0.0.1:8000";
 const FILE: &str = "ubuntu-24.04-server-cloudimg-amd64.img";
 
@@ -23,14 +20,10 @@ impl Drop for Mirror {
     }
 }
 
-#[test]
-fn images_come_from_a_mirror_and_stay_in_their_project() -> Result<()> {
-    let needs = [Need::Program("busybox", "busybox-static")];
-    Platform::scenario(&needs, |platform| {
-        platform.up("--nodes 1 --no-first-vm")?;
-        from_a_mirror(platform).context("a well-known name")?;
-        visibility(platform).context("visibility")
-    })
+/// Needs a cluster whose only public image is `tiny`.
+pub(super) fn come_from_a_mirror_and_stay_in_their_project(platform: &Platform) -> Result<()> {
+    from_a_mirror(platform).context("a well-known name")?;
+    visibility(platform).context("visibility")
 }
 
 fn from_a_mirror(platform: &Platform) -> Result<()> {

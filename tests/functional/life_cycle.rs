@@ -71,6 +71,9 @@ impl Life<'_> {
     }
 
     fn holds(&self, vm: &str, expected: &[u8]) -> Result<()> {
+        self.platform.settled(vm, "running", self.limit_s)?;
+        // One command that waits for the boot is cheaper than many that fail.
+        self.run(&format!("vm start {vm} --wait-for guest"))?;
         self.eventually(vm, "hostname", vm)?;
         let copy = self.platform.sandbox().path().join("copy");
         self.platform
@@ -106,8 +109,10 @@ fn whole_life(platform: &Platform, guest: &str, directory: &str, limit_s: u64) -
     life.eventually("web", "cat /sys/block/vda/size", &sectors)?;
     ensure!(platform.guest(&id(&web)?)? == qemu, "the guest was restarted");
 
+    // `vm cp` needs more than one chunk of 256 KiB for the file.
+    let word_count: u32 = test_env::size(75_000, 300_000);
     // Not synced: the snapshot's freeze must do that.
-    let precious: Vec<u8> = (0..300_000_u32)
+    let precious: Vec<u8> = (0..word_count)
         .flat_map(|n| n.wrapping_mul(2_654_435_761).to_le_bytes())
         .collect();
     let file = platform.sandbox().path().join("precious");

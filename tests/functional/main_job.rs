@@ -33,10 +33,11 @@ fn three_vms_from_up_to_nothing_left() -> Result<()> {
             login_name_and_network(platform, name).with_context(|| format!("guest `{name}`"))?;
         }
         super::guest_agent::basics(platform, "one").context("the guest agent")?;
-        stop_and_start(platform).context("stop and start")?;
-        metrics(platform).context("metrics")?;
         up_again(platform).context("`hearth up` on a running platform")?;
+        stop(platform).context("stop")?;
         down_and_up(platform).context("`hearth down` and `hearth up`")?;
+        start(platform).context("start")?;
+        metrics(platform).context("metrics")?;
         delete(platform, &clean).context("delete")
     })
 }
@@ -115,7 +116,7 @@ fn names_resolve(name: &str, address: IpAddr) -> Result<()> {
     Ok(())
 }
 
-fn stop_and_start(platform: &Platform) -> Result<()> {
+fn stop(platform: &Platform) -> Result<()> {
     let vm = platform.vm("one")?;
     let id = vm["id"].as_str().context("no id")?;
     let first = platform.guest(id)?;
@@ -126,8 +127,10 @@ fn stop_and_start(platform: &Platform) -> Result<()> {
         platform.vm("one")?
     );
     ensure!(!hearth_tests::is_running(first), "QEMU of a stopped VM runs on");
-    leaks::no_name("one")?;
+    leaks::no_name("one")
+}
 
+fn start(platform: &Platform) -> Result<()> {
     platform.hearth("vm start one --wait").ok()?;
     let mut console = Console::open(platform.hearth("vm console one"))?;
     console.log_in("one")?;
@@ -171,26 +174,26 @@ fn up_again(platform: &Platform) -> Result<()> {
 }
 
 fn down_and_up(platform: &Platform) -> Result<()> {
-    platform.hearth("vm stop two --wait").ok()?;
     let three = platform.vm("three")?;
     platform.hearth("down").ok()?;
     let left = platform.sandbox().processes();
     ensure!(left.is_empty(), "after `hearth down`: {left:?}");
 
     platform.up("--no-first-vm")?;
-    platform.settled("one", "running", 120)?;
+    platform.settled("two", "running", 120)?;
     platform.settled("three", "running", 120)?;
     ensure!(
-        platform.vm("two")?["state"] == "stopped",
+        platform.vm("one")?["state"] == "stopped",
         "{}",
-        platform.vm("two")?
+        platform.vm("one")?
     );
     let again = platform.vm("three")?;
     for field in ["id", "address", "node", "created_at"] {
         ensure!(again[field] == three[field], "{field} changed: {three} {again}");
     }
-    let mut console = Console::open(platform.hearth("vm console one"))?;
-    console.log_in("one")?;
+    for name in linux_guests().iter().filter(|name| **name != "one") {
+        Console::open(platform.hearth(&format!("vm console {name}")))?.log_in(name)?;
+    }
     names_resolve("three", platform.address("three")?)
 }
 

@@ -40,6 +40,7 @@ mod release;
 mod rescue;
 pub(crate) mod restore;
 mod server_hardware;
+mod shared_node;
 pub(crate) mod single_service;
 pub(crate) mod snapshots;
 mod store_reserve;

@@ -140,85 +140,89 @@ fn in_linux_guests(machine: &Booted, script: &str) -> Result<()> {
 }
 
 #[test]
-fn guests_shut_down_without_their_agent() -> Result<()> {
+fn guests_shut_down_without_their_agent_and_start_after_their_delays() -> Result<()> {
     Platform::light_scenario(&[], |platform| {
         let real = platform.data().with_extension("real");
         fs::create_dir_all(platform.data())?;
         fs::rename(platform.data(), &real)?;
         std::os::unix::fs::symlink(real, platform.data())?;
         platform.up("--nodes 1 --no-first-vm")?;
-        platform.hearth(&format!("vm create web {SMALL}")).ok()?;
-        platform.hearth("vm pause web --wait").ok()?;
-        let supervisor = platform.pid("supervisor")?;
-        send(supervisor, Signal::SIGTERM);
-        wait::until("the services have stopped", 120, || {
-            Ok((!is_running(supervisor)).then_some(()))
-        })?;
-        ensure!(platform.guests().len() == 1);
-        platform
-            .hearth("down --guest-timeout 200")
-            .limit_s(300)
-            .ok()?
-            .says(&["1 guests shut down"])?;
-        ensure!(platform.guests().is_empty());
-        platform.up("")?;
-        wait::until("the guest is back", 120, || Ok(platform.guests().pop())).map(drop)
+        guests_shut_down_without_their_agent(platform).context("a shutdown without the agent")?;
+        platform.hearth("vm delete web --wait").ok()?;
+        a_delay_holds_up_only_its_project_and_a_start_request_skips_it(platform).context("start delays")
     })
 }
 
-#[test]
-fn a_delay_holds_up_only_its_project_and_a_start_request_skips_it() -> Result<()> {
-    Platform::light_scenario(&[], |platform| {
-        platform.up("--nodes 1 --no-first-vm")?;
-        let run = |words: &str| platform.hearth(words).ok();
-        let show = |name: &'static str| move || platform.hearth("-o json vm show").words(name);
-        run("iam project create other")?;
-        for vm in [
-            "db",
-            "app --start-order 2 --start-delay 3600",
-            "web",
-            "own --project other",
-        ] {
-            run(&format!("vm create {vm} {SMALL}"))?;
-        }
-        for bad in [
-            "--start-order 10000",
-            "--start-delay 3601",
-            "--shutdown-timeout 0",
-            "--start-order first",
-        ] {
-            platform
-                .hearth("vm update db")
-                .words(bad)
-                .refused()?
-                .says(&["use "])?;
-        }
-        run("vm update db --start-order 1 --start-delay 3600 --wait")?;
-        ensure!(platform.vm("db")?["pending"].is_null());
-        run("down")?;
-        platform.up("")?;
-        wait_for(show("own --project other"), "state", "running")?;
-        wait_for(show("db"), "state", "running")?;
-        wait_for(show("app"), "state_reason", "after `db`")?;
-        platform.restart("agent-node01", Signal::SIGKILL)?;
-        run("vm start web --wait")?;
-        ensure!(
-            platform.guests().len() == 3,
-            "the agent's restart ended the delay"
-        );
-        run("vm update db --start-delay default --wait")?;
-        wait_for(show("app"), "state", "running")
-    })
+fn guests_shut_down_without_their_agent(platform: &Platform) -> Result<()> {
+    platform.hearth(&format!("vm create web {SMALL}")).ok()?;
+    platform.hearth("vm pause web --wait").ok()?;
+    let supervisor = platform.pid("supervisor")?;
+    send(supervisor, Signal::SIGTERM);
+    wait::until("the services have stopped", 120, || {
+        Ok((!is_running(supervisor)).then_some(()))
+    })?;
+    ensure!(platform.guests().len() == 1);
+    platform
+        .hearth("down --guest-timeout 200")
+        .limit_s(300)
+        .ok()?
+        .says(&["1 guests shut down"])?;
+    ensure!(platform.guests().is_empty());
+    platform.up("")?;
+    wait::until("the guest is back", 120, || Ok(platform.guests().pop())).map(drop)
+}
+
+fn a_delay_holds_up_only_its_project_and_a_start_request_skips_it(platform: &Platform) -> Result<()> {
+    let run = |words: &str| platform.hearth(words).ok();
+    let show = |name: &'static str| move || platform.hearth("-o json vm show").words(name);
+    run("iam project create other")?;
+    for vm in [
+        "db",
+        "app --start-order 2 --start-delay 3600",
+        "web",
+        "own --project other",
+    ] {
+        run(&format!("vm create {vm} {SMALL}"))?;
+    }
+    for bad in [
+        "--start-order 10000",
+        "--start-delay 3601",
+        "--shutdown-timeout 0",
+        "--start-order first",
+    ] {
+        platform
+            .hearth("vm update db")
+            .words(bad)
+            .refused()?
+            .says(&["use "])?;
+    }
+    run("vm update db --start-order 1 --start-delay 3600 --wait")?;
+    ensure!(platform.vm("db")?["pending"].is_null());
+    run("down")?;
+    platform.up("")?;
+    wait_for(show("own --project other"), "state", "running")?;
+    wait_for(show("db"), "state", "running")?;
+    wait_for(show("app"), "state_reason", "after `db`")?;
+    platform.restart("agent-node01", Signal::SIGKILL)?;
+    run("vm start web --wait")?;
+    ensure!(
+        platform.guests().len() == 3,
+        "the agent's restart ended the delay"
+    );
+    run("vm update db --start-delay default --wait")?;
+    wait_for(show("app"), "state", "running")
 }
 
 #[test]
 fn the_control_plane_stays_up_while_another_node_stops_an_ha_guest() -> Result<()> {
+    let image = light_image()?;
     Machines::scenario(2, &[], |machines| {
         machines.share_kvm_verdict()?;
         let (control, compute) = (machines.get(1)?, machines.get(2)?);
         control
             .hearth("up --no-first-vm --address")
             .arg(&control.address)
+            .env("HEARTH_TINY_IMAGE", image)
             .ok()?;
         let token = control
             .hearth("node token create --name node02 --roles compute")

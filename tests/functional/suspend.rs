@@ -1,6 +1,4 @@
 //! A guest that suspends itself to RAM, as those that an earlier release started can, does not stay asleep.
-//!
-//! Covers: plasmavmc-hypervisor::kvm, plasmavmc-agent::vm
 
 use std::path::Path;
 
@@ -21,16 +19,16 @@ const BOOT_CODE: &[u8] = &[
     0xf4, 0xeb, 0xfd,                         // hlt forever
 ];
 
-#[test]
-fn a_guest_that_suspends_itself_is_woken() -> Result<()> {
-    Platform::light_scenario(&[], |platform| {
-        platform.up("--no-first-vm --nodes 1")?;
-        sleeper_is_woken(
-            &|words| platform.hearth(words),
-            platform.sandbox().path(),
-            "--memory 64MiB",
-        )
-    })
+/// Leaves no VM.
+pub(super) fn a_guest_that_suspends_itself_is_woken(platform: &Platform) -> Result<()> {
+    sleeper_is_woken(
+        &|words| platform.hearth(words),
+        platform.sandbox().path(),
+        "--memory 64MiB",
+    )?;
+    // The guest ignores the power button.
+    platform.hearth("vm stop sleeper --force --wait").ok()?;
+    platform.hearth("vm delete sleeper --wait").ok().map(drop)
 }
 
 /// Creates the VM `sleeper` with `options`, and waits until it has suspended and woken.

@@ -1,66 +1,54 @@
 //! A volume goes from a real guest to another, grows while it is used, and is deleted; agent and server end themselves
 //! on the way. What cannot be is refused and says why.
-//!
-//! Covers: plasmavmc-agent::volumes, plasmavmc-agent::volume_reconciler, plasmavmc-vms::volume,
-//! plasmavmc-vms::volume_create, plasmavmc-store::volume, hearth::volume
 
 use std::fs;
 use std::path::PathBuf;
 
 use anyhow::{Context, Result, ensure};
 use hearth_tests::guest::Console;
-use hearth_tests::{Platform, leaks, repeat, store, wait};
+use hearth_tests::{Platform, leaks, repeat, wait};
 
 const AGENT: &str = "agent-node01";
 const SERVER: &str = "plasmavmc";
 
-#[test]
-fn a_volume_goes_from_guest_to_guest_through_crashes() -> Result<()> {
-    Platform::scenario(&[store::NEED], |platform| {
-        // A process looks for the folder when it starts.
-        platform.hearth("cluster init --nodes 1").ok()?;
-        for service in [AGENT, SERVER] {
-            fs::create_dir_all(platform.data().join(service).join("fail-points"))?;
-        }
-        platform.up("--no-first-vm --nodes 1")?;
-        let clean = leaks::Traces::of(platform)?;
-        for vm in ["a", "b"] {
-            platform
-                .hearth(&format!(
-                    "vm create {vm} --image tiny --cpus 1 --memory 96MiB --restart never"
-                ))
-                .ok()?;
-        }
-        platform.settled("a", "running", 120)?;
-        platform.settled("b", "running", 120)?;
-        through_crashes(
-            platform,
-            "volume create data --size 16MiB --class shared --wait",
-            &[(AGENT, "agent.volume.made")],
-        )?;
-        refusals(platform)?;
-        first_guest(platform).context("the first guest")?;
-        second_guest(platform).context("the second guest")?;
-        super::rescue::mends_a_guest(platform).context("a rescue")?;
-        through_crashes(
-            platform,
-            "volume delete data --wait",
-            &[(SERVER, "volume.written"), (AGENT, "agent.volume.removing")],
-        )?;
-        for vm in ["a", "b"] {
-            platform.hearth(&format!("vm delete {vm} --wait")).ok()?;
-        }
-        clean.are_all(platform, 30)?;
-        leaks::empty_trash(platform)?;
-        let volumes = platform.data().join("shared/volumes");
-        let left: Vec<_> = fs::read_dir(&volumes)?
-            .chain(fs::read_dir(volumes.join(".trash"))?)
-            .flatten()
-            .filter(|entry| entry.file_name() != ".trash")
-            .collect();
-        ensure!(left.is_empty(), "files of a deleted volume: {left:?}");
-        Ok(())
-    })
+/// A process looks for its directory of fail points when it starts, so this precedes `hearth up`.
+pub(super) fn enable_fail_points(platform: &Platform) -> Result<()> {
+    for service in [AGENT, SERVER] {
+        fs::create_dir_all(platform.data().join(service).join("fail-points"))?;
+    }
+    Ok(())
+}
+
+/// Needs the running Linux guests `a` and `b`.
+pub(super) fn go_from_guest_to_guest_through_crashes(platform: &Platform) -> Result<()> {
+    through_crashes(
+        platform,
+        "volume create data --size 16MiB --class shared --wait",
+        &[(AGENT, "agent.volume.made")],
+    )?;
+    refusals(platform)?;
+    first_guest(platform).context("the first guest")?;
+    second_guest(platform).context("the second guest")
+}
+
+pub(super) fn delete_through_crashes(platform: &Platform) -> Result<()> {
+    through_crashes(
+        platform,
+        "volume delete data --wait",
+        &[(SERVER, "volume.written"), (AGENT, "agent.volume.removing")],
+    )
+}
+
+pub(super) fn no_files_are_left(platform: &Platform) -> Result<()> {
+    leaks::empty_trash(platform)?;
+    let volumes = platform.data().join("shared/volumes");
+    let left: Vec<_> = fs::read_dir(&volumes)?
+        .chain(fs::read_dir(volumes.join(".trash"))?)
+        .flatten()
+        .filter(|entry| entry.file_name() != ".trash")
+        .collect();
+    ensure!(left.is_empty(), "files of a deleted volume: {left:?}");
+    Ok(())
 }
 
 /// Runs a command under a key until it succeeds, while processes end themselves at these points.

@@ -7,7 +7,7 @@ use std::os::unix::fs::PermissionsExt;
 
 use anyhow::{Result, ensure};
 use hearth_tests::machines::{Machine, Machines};
-use hearth_tests::{Cmd, Need, store, wait};
+use hearth_tests::{Cmd, Need, light_image, store, wait};
 
 /// Stand-ins for builds, by how they respond to `hearthd formats`.
 const OLDER: &str = "1111111111111111";
@@ -18,10 +18,12 @@ const LEVEL_KEY: &str = "/aegis/v1/public/settings/feature-level";
 
 #[test]
 fn finalizing_waits_for_every_process_and_ends_rollbacks() -> Result<()> {
+    let image = light_image()?;
     Machines::scenario(1, &[store::NEED, Need::Program("curl", "curl")], |machines| {
         machines.share_kvm_verdict()?;
         let node = machines.get(1)?;
         node.hearth(&format!("up --no-first-vm --address {}", node.address))
+            .env("HEARTH_TINY_IMAGE", image)
             .ok()?;
         for (release, script) in SCRIPTS {
             let path = node.data().join("kindling/releases").join(release);

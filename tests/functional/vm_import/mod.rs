@@ -153,20 +153,16 @@ fn is_exported(test: &Test<'_>) -> Result<()> {
     Ok(())
 }
 
-#[test]
-fn split_and_preallocated_disks_become_images() -> Result<()> {
-    Platform::light_scenario(&[], |platform| {
-        platform.up("--no-first-vm --nodes 1")?;
-        let test = Test(platform);
-        test.sh("qemu-img create -f vmdk -o subformat=twoGbMaxExtentSparse split.vmdk 3G; qemu-io -c 'write 2047M 2M' split.vmdk
-            qemu-img create -f qcow2 -o preallocation=metadata,cluster_size=2M large.qcow2 100G")?;
-        test.hearth("image import split.vmdk").ok()?;
-        test.hearth("image import large.qcow2").ok()?.says(&["100 GiB"])?;
-        test.hearth("volume create data --image split --wait").ok()?;
-        test.hearth("volume download data data.raw").ok()?;
-        test.sh("qemu-img compare split.vmdk data.raw")?;
-        test.hearth("volume upload data split.vmdk").ok().map(drop)
-    })
+pub(super) fn split_and_preallocated_disks_become_images(platform: &Platform) -> Result<()> {
+    let test = Test(platform);
+    test.sh("qemu-img create -f vmdk -o subformat=twoGbMaxExtentSparse split.vmdk 3G; qemu-io -c 'write 2047M 2M' split.vmdk
+        qemu-img create -f qcow2 -o preallocation=metadata,cluster_size=2M large.qcow2 100G")?;
+    test.hearth("image import split.vmdk").ok()?;
+    test.hearth("image import large.qcow2").ok()?.says(&["100 GiB"])?;
+    test.hearth("volume create data --image split --wait").ok()?;
+    test.hearth("volume download data data.raw").ok()?;
+    test.sh("qemu-img compare split.vmdk data.raw")?;
+    test.hearth("volume upload data split.vmdk").ok().map(drop)
 }
 
 #[test]

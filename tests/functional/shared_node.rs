@@ -1,0 +1,26 @@
+//! Small scenarios that look into no guest, one after the other on the same node.
+//!
+//! Covers: hearth, hearth-service, hearth-types, plasmavmc-client, iam-client, plasmavmc-image, plasmavmc-hub::images,
+//! plasmavmc-agent::images, plasmavmc-vms::image, plasmavmc-vms::image_import, plasmavmc-vms::image_download,
+//! plasmavmc-vms::image_job, plasmavmc-store::image, hearth::image, plasmavmc-agent::transfer,
+//! plasmavmc-hypervisor::kvm, plasmavmc-agent::vm, plasmavmc-core::schedule, plasmavmc-agent::capacity,
+//! plasmavmc-store::node
+
+use anyhow::{Context, Result};
+use hearth_tests::Platform;
+
+use super::{command_line, images, overcommit, suspend, vm_import};
+
+#[test]
+fn the_command_line_images_suspension_and_overcommit() -> Result<()> {
+    Platform::light_scenario(&[images::NEED], |platform| {
+        command_line::closed_pipe(platform).context("a closed pipe")?;
+        platform.up("--nodes 1 --no-first-vm")?;
+        command_line::suits_a_laptop_and_a_script(platform).context("the command line")?;
+        images::come_from_a_mirror_and_stay_in_their_project(platform).context("images")?;
+        vm_import::split_and_preallocated_disks_become_images(platform).context("disk formats")?;
+        suspend::a_guest_that_suspends_itself_is_woken(platform).context("suspension")?;
+        overcommit::stopped_vms_release_their_node_and_start_only_where_they_fit(platform)
+            .context("overcommit")
+    })
+}
