@@ -5,15 +5,17 @@ use testkit::sim::registers::{self as sim, Bug};
 
 #[test]
 fn three_members_survive() {
-    let summary = sim::run_many(0, 40, 3, 1, |_| {}).unwrap_or_else(|e| panic!("{e}"));
-    assert_eq!(summary.seeds, 40);
+    let seeds = test_env::size(16, 40);
+    let summary = sim::run_many(0, seeds, 3, 1, |_| {}).unwrap_or_else(|e| panic!("{e}"));
+    assert_eq!(summary.seeds, seeds);
     assert!(summary.operations > 4_000, "{summary:?}");
 }
 
 #[test]
 fn five_members_survive() {
-    let summary = sim::run_many(1_000, 20, 5, 1, |_| {}).unwrap_or_else(|e| panic!("{e}"));
-    assert_eq!(summary.seeds, 20);
+    let seeds = test_env::size(10, 20);
+    let summary = sim::run_many(1_000, seeds, 5, 1, |_| {}).unwrap_or_else(|e| panic!("{e}"));
+    assert_eq!(summary.seeds, seeds);
 }
 
 #[test]

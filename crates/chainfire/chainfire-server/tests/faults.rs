@@ -148,6 +148,7 @@ async fn count_through_faults(island: Option<&Island>) {
     let (stop, floor, done) = (tasks.clone(), acknowledged.clone(), writes.clone());
     tasks.spawn("writer", Kind::Background, async move {
         while !stop.is_stopping() {
+            common::pace().await;
             let Ok(Some(kv)) = root.get("counter").await else {
                 continue;
             };
@@ -173,6 +174,7 @@ async fn count_through_faults(island: Option<&Island>) {
         let (stop, floor, wrong, reads) = (tasks.clone(), acknowledged.clone(), wrong.clone(), reads.clone());
         tasks.spawn("reader", Kind::Background, async move {
             while !stop.is_stopping() {
+                common::pace().await;
                 let least = floor.load(Ordering::SeqCst);
                 if let Ok(Some(kv)) = one.get("counter").await {
                     let value: i64 = String::from_utf8_lossy(&kv.value).parse()?;

@@ -150,6 +150,7 @@ impl Appender {
                     Ok(_) => drop(done.fetch_add(1, Ordering::SeqCst)),
                     Err(_) => sleep(Duration::from_millis(20)).await,
                 }
+                common::pace().await;
             }
             Ok(())
         });

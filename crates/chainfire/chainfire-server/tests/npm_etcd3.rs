@@ -67,7 +67,7 @@ fn install(folder: &Path) -> Result<(), String> {
     let mut npm = Command::new("npm");
     npm.current_dir(folder)
         .args(["ci", "--no-audit", "--no-fund", "--ignore-scripts"])
-        .args(["--fetch-retries=1", "--fetch-timeout=20000"]);
+        .args(["--prefer-offline", "--fetch-retries=1", "--fetch-timeout=20000"]);
     let out = limited(npm, folder, INSTALL_LIMIT)?;
     if out.status.success() {
         return Ok(());

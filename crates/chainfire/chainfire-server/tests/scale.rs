@@ -413,7 +413,7 @@ async fn keep(endpoints: Vec<String>, first: usize, places: Vec<usize>, kept: Ar
 /// The time of a put, after a pause. All figures beside leases are taken at this pace: a member that was idle for a moment answers later
 /// than one in a run of puts, leases or not.
 async fn paced_put(kv: &mut KvClient<Channel>) -> Option<Duration> {
-    sleep(Duration::from_millis(10)).await;
+    sleep(Duration::from_millis(test_env::size(50, 10))).await;
     let put = pb::PutRequest {
         key: "beside".into(),
         value: vec![b'x'; 1024].into(),
@@ -428,7 +428,7 @@ async fn paced_put(kv: &mut KvClient<Channel>) -> Option<Duration> {
 async fn paced_puts(cluster: &Cluster) -> Vec<Duration> {
     let mut kv = KvClient::new(connect(&cluster.members[(cluster.leader().await + 1) % 3].client));
     let mut times = Vec::new();
-    for _ in 0..sized(100, 3_000) {
+    for _ in 0..sized(20, 3_000) {
         times.extend(paced_put(&mut kv).await);
     }
     times
@@ -452,8 +452,9 @@ async fn living(address: &str) -> Option<BTreeSet<i64>> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn leases_survive_their_leaders_and_end_when_nobody_renews_them() {
-    let (leases, ttl_s) = (sized(1_000, 100_000), sized(6, 60));
-    let (kept_count, abandoned) = (leases / 2, leases / 2);
+    let kept_count = sized(120, 50_000);
+    let abandoned = sized(500, 50_000);
+    let ttl_s = sized(6, 60);
     let ttl = Duration::from_secs(ttl_s as u64);
     let mut cluster = Cluster::start(3).await;
     let endpoints = cluster.endpoints();

@@ -106,7 +106,7 @@ impl Audited {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn older_records_move_and_nothing_waits_for_the_database() {
-    let mut cluster = Cluster::start(&Options::default());
+    let mut cluster = Cluster::start(&Options::one_store());
     let iam = cluster.raw("service/aegis", "iam").await;
     let trail = Audited::start(&cluster, iam.clone()).await;
     trail.act(799).await;

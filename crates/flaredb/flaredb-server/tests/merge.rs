@@ -3,7 +3,7 @@
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
-use crate::common::writers::{check_writers, covered, regions, write_until};
+use crate::common::writers::{check_writers, covered, regions, write_paced_until};
 use crate::common::{Cluster, Options, PATIENCE, answered};
 use flaredb_client::Raw;
 use flaredb_core::keys::{DEFAULT, Mode};
@@ -53,6 +53,7 @@ async fn clear(db: &Raw, keys: u32) {
 async fn small_regions_become_one_while_clients_write() {
     const KEYS: u32 = 500;
     let rounds = test_env::size(1, 10);
+    let pause = Duration::from_millis(test_env::size(25, 0));
     let options = Options {
         region_max_keys: 100,
         keep_log_entries: 50,
@@ -63,7 +64,7 @@ async fn small_regions_become_one_while_clients_write() {
     let db = cluster.raw("tenant/a", "DEFAULT").await;
     for round in 0..rounds {
         let (stop, done) = (AtomicBool::new(false), AtomicUsize::new(0));
-        let writer = write_until(&db, &stop, &done, 0, 10);
+        let writer = write_paced_until(&db, &stop, &done, 0, 10, pause);
         let work = async {
             fill(&db, KEYS).await;
             until(&mut cluster, "nothing is split", |found| found >= 6).await;

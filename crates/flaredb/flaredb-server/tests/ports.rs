@@ -21,7 +21,7 @@ use crate::common::{Cluster, Options};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn health_unknown_paths_and_plain_text_administration() {
-    let mut cluster = Cluster::start(&Options::default());
+    let mut cluster = Cluster::start(&Options::one_store());
     drop(cluster.raw("tenant/a", "DEFAULT").await);
     no_administration_in_plain_text(&cluster).await;
     the_gateway_grants_no_identity(&cluster).await;

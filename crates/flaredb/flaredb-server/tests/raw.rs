@@ -95,7 +95,7 @@ async fn strangers(cluster: &mut Cluster, db: &Raw) {
 async fn timestamps(cluster: &mut Cluster) {
     let pd = cluster.pd();
     let mut last = 0;
-    for round in 0..4 {
+    for round in 0..test_env::size(2, 4) {
         for _ in 0..20 {
             let now = pd.timestamp().await.unwrap();
             assert!(now > last, "round {round}: {now} after {last}");
@@ -148,7 +148,8 @@ async fn nothing_acknowledged_is_lost_when_stores_are_killed() {
     let written = futures::future::join_all(writers);
     let killer = async {
         let seed = 7usize;
-        for round in 0..6usize {
+        // Three rounds kill each store, and the placement driver, once.
+        for round in 0..test_env::size(3_usize, 6) {
             tokio::time::sleep(Duration::from_millis(1_500)).await;
             let victim = (seed + round * 5) % cluster.stores.len();
             cluster.stores[victim].kill();

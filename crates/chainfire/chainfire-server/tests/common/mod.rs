@@ -216,6 +216,13 @@ pub fn free_ports(count: usize) -> Vec<u16> {
     (0..count).map(|_| test_env::keep_port().unwrap()).collect()
 }
 
+/// Pauses a background client, which would otherwise use a whole core. `./test --full` keeps the load at its highest.
+pub async fn pace() {
+    if test_env::Level::current() != test_env::Level::Full {
+        tokio::time::sleep(Duration::from_millis(25)).await;
+    }
+}
+
 /// Waits until `check` holds.
 pub async fn eventually(what: &str, check: impl AsyncFnMut() -> bool) {
     wait::until_async(what, PATIENCE, check).await;

@@ -236,11 +236,7 @@ async fn the_same_requests_get_the_same_answers() {
     if test_env::Level::current() == test_env::Level::Full && chosen_seed().is_none() {
         return long_run(1_000_000, steps).await;
     }
-    for seed in chosen_seed().map_or(1..=2, |seed| seed..=seed) {
-        if !run_seed(seed, steps).await {
-            return;
-        }
-    }
+    run_seed(chosen_seed().unwrap_or(1), steps).await;
 }
 
 /// Plays new seeds on several pairs at once until `ops` requests are made.

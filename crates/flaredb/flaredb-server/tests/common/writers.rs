@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::time::Duration;
 
 use flaredb_client::{Error, Raw};
 use flaredb_core::region::{Region, first_flaw};
@@ -34,9 +35,24 @@ pub async fn covered(cluster: &Cluster) {
 
 /// Writes rising numbers to its own keys; returns for each key the last acknowledged and the last tried.
 pub async fn write_until(db: &Raw, stop: &AtomicBool, done: &AtomicUsize, writer: u8, keys: u64) -> Written {
+    write_paced_until(db, stop, done, writer, keys, Duration::ZERO).await
+}
+
+/// Like [`write_until`], with a pause before each write.
+pub async fn write_paced_until(
+    db: &Raw,
+    stop: &AtomicBool,
+    done: &AtomicUsize,
+    writer: u8,
+    keys: u64,
+    pause: Duration,
+) -> Written {
     let mut state = Written::new();
     let mut number = 0u64;
     while !stop.load(Ordering::Relaxed) {
+        if !pause.is_zero() {
+            tokio::time::sleep(pause).await;
+        }
         number += 1;
         let key = vec![b'w', writer, u8::try_from(number % keys).unwrap()];
         match db.put(&key, &number.to_be_bytes(), 0).await {

@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use crate::common;
 use crate::common::txn::Txn;
 use crate::common::{Cluster, Options, answered, until, writers};
-use faults::{FAKETIME, FAULTS, Nemesis, clock};
+use faults::{FAKETIME, FAULTS, Fault, Nemesis, clock};
 use flaredb_client::{Pair, Pd, Raw};
 use flaredb_sim::bank::{Call, Client, Database, History};
 use futures::future::join_all;
@@ -19,6 +19,9 @@ use testkit::island::Island;
 use testkit::sim::SimRng;
 use testkit::sim::registers::history::{self, Op, Record};
 use tokio::time::sleep;
+
+/// Pause between a teller's transactions at the standard level. Without it, the tellers use a whole core.
+const TELLER_PAUSE: Duration = Duration::from_millis(100);
 
 /// Kills the placement driver and starts it again, without the wait for the end of its lease.
 async fn replace_driver(cluster: &mut Cluster) {
@@ -139,10 +142,14 @@ async fn work_through_faults(island: Option<&Island>) {
     let (raw, txn) = (cluster.raw("tenant/a", "DEFAULT").await, Txn::new(&cluster));
     late_seal_fails_for_good(&txn).await;
     let (bank, over, began) = (RefCell::<History>::default(), Cell::new(false), Instant::now());
+    let is_paced = Cell::new(false);
     let tellers = (0..4).map(async |teller| {
         let mut client = Client::new(&txn, &bank, seed ^ teller);
         while !over.get() {
             client.act().await;
+            if is_paced.get() {
+                sleep(TELLER_PAUSE).await;
+            }
         }
     });
     let registers = (0..3).map(|client| use_registers(&raw, client, began, &over));
@@ -151,6 +158,8 @@ async fn work_through_faults(island: Option<&Island>) {
     let faults = async {
         for (_, fault) in (0..test_env::size(FAULTS.len(), 40)).zip(FAULTS.into_iter().cycle()) {
             println!("{:.1?}: {fault:?}", began.elapsed());
+            // A store notices a full disk only after it has used up the space that its files have reserved.
+            is_paced.set(test_env::size(fault != Fault::FullDisks, false));
             nemesis.strike(&mut cluster, fault).await;
             let enough = bank.borrow().ended() + 20;
             until("progress", async || bank.borrow().ended() >= enough).await;

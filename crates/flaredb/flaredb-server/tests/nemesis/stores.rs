@@ -133,7 +133,7 @@ async fn no_write_fails_while_stores_restart_come_and_go() {
             let sent = Instant::now();
             db.put(&written.to_be_bytes(), b"x", 0).await.unwrap();
             (written, longest) = (written + 1, longest.max(sent.elapsed()));
-            tokio::time::sleep(Duration::from_millis(20)).await;
+            tokio::time::sleep(Duration::from_millis(test_env::size(50, 20))).await;
         }
         println!("{written} writes, the slowest took {longest:.1?}");
         written
