@@ -361,7 +361,10 @@ async fn life(
         "the history goes back to before the stop: {}",
         third.seen
     );
-    reset_twice(world, &mut third).await;
+    // A reset costs a boot and does not involve the network, so one mode is enough at the standard level.
+    if test_env::size(world.network == "user", true) {
+        reset_twice(world, &mut third).await;
+    }
     held_and_back(world, again.pid, agent).await;
 }
 

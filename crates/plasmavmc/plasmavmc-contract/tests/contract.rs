@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::Arc;
 
+use crate::boot_sector;
 use crate::suite;
 use crate::suite::{Subject, kill_process};
 use crate::tiny;
@@ -62,7 +63,47 @@ fn raw_image(dir: &Path) -> PathBuf {
 
 #[tokio::test]
 async fn qemu_keeps_the_contract() {
-    qemu("contract-qemu", |_, _| None).await;
+    // The suite boots its guest three times and never looks into it.
+    if test_env::size(false, true) {
+        qemu("contract-qemu", |_, _| None).await;
+    } else {
+        qemu_with_a_boot_sector().await;
+    }
+}
+
+async fn qemu_with_a_boot_sector() {
+    if Command::new("qemu-system-x86_64")
+        .arg("--version")
+        .output()
+        .is_err()
+    {
+        return test_env::skip("needs `qemu-system-x86_64`");
+    }
+    let dir = tempfile::tempdir().unwrap();
+    let image = dir.path().join("image.raw");
+    boot_sector::write_obedient(&image);
+    let root = long_root(dir.path());
+    let at = root.clone();
+    let subject = Subject {
+        open: Box::new(move || Arc::new(KvmBackend::new(&at, emulation()).unwrap())),
+        spec: spec("contract-qemu", &image, ImageFormat::Raw),
+        root: Some(root),
+        up: boot_sector::UP,
+        ready: boot_sector::UP,
+        typed: None,
+        tick: None,
+        // The guest never writes to its overlay, so its next start reads the new sector.
+        deafen: Box::new(move || boot_sector::write_deaf(&image)),
+        vanish: Box::new(kill_process),
+    };
+    suite::run(&subject).await;
+}
+
+fn emulation() -> Accelerator {
+    Accelerator {
+        kind: AcceleratorKind::Tcg,
+        reason: "test".to_owned(),
+    }
 }
 
 #[tokio::test]
@@ -94,13 +135,9 @@ async fn qemu(name: &str, boot: fn(&Path, &Path) -> Option<Boot>) {
     let (at, boot) = (root.clone(), boot(&image, dir.path()));
     let subject = Subject {
         open: Box::new(move || {
-            let accelerator = Accelerator {
-                kind: AcceleratorKind::Tcg,
-                reason: "test".to_owned(),
-            };
             Arc::new(match &boot {
-                Some(boot) => KvmBackend::microvm(&at, accelerator, boot.clone()).unwrap(),
-                None => KvmBackend::new(&at, accelerator).unwrap(),
+                Some(boot) => KvmBackend::microvm(&at, emulation(), boot.clone()).unwrap(),
+                None => KvmBackend::new(&at, emulation()).unwrap(),
             })
         }),
         spec: spec(name, &image, ImageFormat::Qcow2),

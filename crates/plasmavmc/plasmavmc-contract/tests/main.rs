@@ -2,6 +2,8 @@
 
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "tests")]
 
+#[path = "support/boot_sector.rs"]
+mod boot_sector;
 mod contract;
 mod firecracker_api;
 #[path = "support/suite.rs"]

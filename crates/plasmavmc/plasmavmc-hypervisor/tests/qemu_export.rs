@@ -1,15 +1,19 @@
-//! Exports of a real guest's disks: one point in time, incremental across a snapshot, and cleaned up by a later owner.
+//! Exports of a running QEMU's disks: one point in time, incremental across a snapshot, and cleaned up by a later owner. No guest
+//! runs: the test writes through the volume's device from the monitor.
+
+use std::path::Path;
+use std::process::Command;
 
 use plasmavmc_hypervisor::export::{CHUNK_BYTES, Checkpoint, DiskReader, Extent};
 use plasmavmc_hypervisor::kvm::layers::{self, LayeredDisk};
 use plasmavmc_hypervisor::kvm::volume_file;
 use plasmavmc_hypervisor::{
-    Accelerator, AcceleratorKind, Adopted, DiskId, Hypervisor, KvmBackend, Machine, VolumeDisk,
+    Accelerator, AcceleratorKind, Adopted, DiskId, DiskSpec, Hypervisor, KvmBackend, Machine, MachineId,
+    VolumeDisk,
 };
 
 use crate::qemu_volumes::spec;
-use crate::shell::Shell;
-use crate::{sweep, tiny};
+use crate::{monitor, sweep};
 
 const CHUNK: u64 = CHUNK_BYTES as u64;
 
@@ -28,12 +32,22 @@ async fn chunks(reader: &mut DiskReader) -> String {
     chunks
 }
 
-async fn write(shell: &mut Shell, chunk: u64, letter: char) {
-    let line = format!(
-        "printf {letter} | dd of=/dev/vdb bs=4096 seek={} conv=fsync 2>/dev/null && echo ok",
-        chunk * 1024
-    );
-    assert_eq!(shell.run(&line).await, "ok");
+async fn adopt(backend: &KvmBackend, id: &MachineId) -> Box<dyn Machine> {
+    let Adopted::Running(machine) = backend.adopt(id).await.unwrap() else {
+        panic!("the guest is gone");
+    };
+    machine
+}
+
+/// Writes a letter to the start of each chunk. The monitor takes one client, so the owner gives up the machine meanwhile.
+async fn write(backend: &KvmBackend, machine: Box<dyn Machine>, letters: &[(u64, u8)]) -> Box<dyn Machine> {
+    let id = machine.info().id.clone();
+    drop(machine);
+    let writes = letters
+        .iter()
+        .map(|(chunk, letter)| format!("write -q -P {letter} {} 4096", chunk * CHUNK));
+    monitor::volume_io(&backend.folder(&id), writes.chain(["flush".to_owned()]));
+    adopt(backend, &id).await
 }
 
 /// Exports the root disk and the volume, and returns the volume's reader.
@@ -56,10 +70,13 @@ async fn finish(machine: &mut dyn Machine, complete: bool) {
 
 #[tokio::test]
 async fn exports_are_of_one_point_in_time_and_incremental_only_when_that_is_safe() {
-    let image = match tiny::image() {
-        Ok(image) => image,
-        Err(reason) => return println!("SKIPPED: {reason}"),
-    };
+    if Command::new("qemu-system-x86_64")
+        .arg("--version")
+        .output()
+        .is_err()
+    {
+        return test_env::skip("needs `qemu-system-x86_64`");
+    }
     let dir = tempfile::tempdir().unwrap();
     let _sweep = sweep::Sweep(dir.path().to_owned());
     let accelerator = Accelerator {
@@ -78,47 +95,44 @@ async fn exports_are_of_one_point_in_time_and_incremental_only_when_that_is_safe
     volume_file::make(&disk.path, 6 * CHUNK + (1 << 20), None)
         .await
         .unwrap();
-    let spec = spec("export", &image, vec![disk.clone()]);
-    let mut shell = Shell::open(backend.start(&spec).await.unwrap()).await;
-    write(&mut shell, 1, 'a').await;
-    write(&mut shell, 3, 'b').await;
+    let mut spec = spec("export", Path::new(""), vec![disk.clone()]);
+    spec.disk = DiskSpec::empty(CHUNK);
+    let mut machine = backend.start(&spec).await.unwrap();
+    machine = write(&backend, machine, &[(1, b'a'), (3, b'b')]).await;
 
-    let mut reader = export(&mut *shell.machine, &id, "first", "unknown").await;
-    write(&mut shell, 1, 'c').await;
-    write(&mut shell, 6, 'd').await;
+    let mut reader = export(&mut *machine, &id, "first", "unknown").await;
+    machine = write(&backend, machine, &[(1, b'c'), (6, b'd')]).await;
     assert_eq!(chunks(&mut reader).await, "0a0b000");
-    finish(&mut *shell.machine, true).await;
+    finish(&mut *machine, true).await;
 
     // Neither a failed export, nor a snapshot, nor its merge, nor a backup to a file loses a change.
-    let _abandoned = export(&mut *shell.machine, &id, "failed", "first").await;
-    finish(&mut *shell.machine, false).await;
+    let _abandoned = export(&mut *machine, &id, "failed", "first").await;
+    finish(&mut *machine, false).await;
     let layered = [LayeredDisk {
         volume: Some(id.clone()),
         active: disk.path.clone(),
     }];
-    shell.machine.layers().unwrap().freeze(&layered).await.unwrap();
+    machine.layers().unwrap().freeze(&layered).await.unwrap();
     let to_file = Checkpoint {
         series: "file".to_owned(),
         name: "file".to_owned(),
         since: None,
         granularity_bytes: 64 << 10,
     };
-    let (disks, live) = ([Some(id.clone())], shell.machine.export().unwrap());
+    let (disks, live) = ([Some(id.clone())], machine.export().unwrap());
     live.prepare(&disks).await.unwrap();
     live.start(&disks, Some(&to_file)).await.unwrap();
     live.finish(true).await.unwrap();
-    write(&mut shell, 4, 'e').await;
-    crate::qemu_merges::merge_all(&mut *shell.machine, &layered[0]).await;
-    let mut reader = export(&mut *shell.machine, &id, "second", "first").await;
+    machine = write(&backend, machine, &[(4, b'e')]).await;
+    crate::qemu_merges::merge_all(&mut *machine, &layered[0]).await;
+    let mut reader = export(&mut *machine, &id, "second", "first").await;
     assert_eq!(chunks(&mut reader).await, "0c0=e0d");
-    finish(&mut *shell.machine, true).await;
+    finish(&mut *machine, true).await;
 
     // The owner dies. The next one removes the export with its checkpoint.
-    let _abandoned = export(&mut *shell.machine, &id, "orphaned", "second").await;
-    drop(shell);
-    let Adopted::Running(mut machine) = backend.adopt(&spec.id).await.unwrap() else {
-        panic!("the guest is gone");
-    };
+    let _abandoned = export(&mut *machine, &id, "orphaned", "second").await;
+    drop(machine);
+    let mut machine = adopt(&backend, &spec.id).await;
     finish(&mut *machine, false).await;
     let mut reader = export(&mut *machine, &id, "third", "orphaned").await;
     assert_eq!(chunks(&mut reader).await, "0c0be0d");

@@ -104,7 +104,7 @@ async fn writes_not_yet_mirrored_at_the_switch_over_reach_the_target() {
     });
     with_network(&mut network, send).await;
 
-    requests("write").for_each(|request| disk_io(source_disk.dir(), &request));
+    disk_io(source_disk.dir(), requests("write"));
     let job = &qmp(source_disk.dir(), "query-block-jobs", json!({}))[0];
     assert_eq!(job["offset"], 0, "the mirror was not stalled: {job}");
     let Adopted::Running(mut source) = from.adopt(&spec.id).await.unwrap() else {

@@ -46,31 +46,50 @@ struct Fixture {
 }
 
 impl Fixture {
-    async fn start(on_image: bool) -> Self {
+    /// A host without a machine.
+    fn new() -> Self {
         let dir = tempfile::tempdir().unwrap();
-        let (vms, image) = (dir.path().join("vms"), dir.path().join("image"));
+        let vms = dir.path().join("vms");
+        let image = dir.path().join("image");
         let accelerator = Accelerator {
             kind: AcceleratorKind::Tcg,
             reason: "test".to_owned(),
         };
         let backend = KvmBackend::new(&vms, accelerator).unwrap();
         fs::write(&image, vec![1; BLOCKS * BLOCK]).unwrap();
-        let mut spec = crate::qemu_volumes::spec("merges", &image, Vec::new());
-        spec.disk.format = ImageFormat::Raw;
-        if !on_image {
-            spec.disk = DiskSpec::empty((BLOCKS * BLOCK) as u64);
-        }
-        let fixture = Self {
+        let spec = crate::qemu_volumes::spec("merges", &image, Vec::new());
+        Self {
             disk: backend.root_disk(&spec.id).unwrap(),
-            expected: [on_image.into(); BLOCKS],
+            expected: [0; BLOCKS],
             snapshots: Vec::new(),
             _sweep: Sweep(vms),
             backend,
             spec,
             dir,
-        };
-        fixture.boot().await;
+        }
+    }
+
+    async fn start(on_image: bool) -> Self {
+        let mut fixture = Self::new();
+        fixture.replace_machine(on_image).await;
         fixture
+    }
+
+    /// Starts a machine with a fresh disk. The backend stays, because a new one would run QEMU to probe the host.
+    async fn replace_machine(&mut self, on_image: bool) {
+        self.backend.delete(&self.spec.id).await.unwrap();
+        self.spec.disk = if on_image {
+            DiskSpec {
+                image: self.dir.path().join("image"),
+                format: ImageFormat::Raw,
+                size_bytes: 0,
+            }
+        } else {
+            DiskSpec::empty((BLOCKS * BLOCK) as u64)
+        };
+        self.expected = [on_image.into(); BLOCKS];
+        self.snapshots.clear();
+        self.boot().await;
     }
 
     async fn boot(&self) {
@@ -99,12 +118,8 @@ impl Fixture {
         } else {
             format!("-P {byte}")
         };
-        for command in [
-            &format!("write -q {how} {} {}", first * BLOCK, count * BLOCK),
-            "flush",
-        ] {
-            monitor::disk_io(self.disk.dir(), command);
-        }
+        let write = format!("write -q {how} {} {}", first * BLOCK, count * BLOCK);
+        monitor::disk_io(self.disk.dir(), [write, "flush".to_owned()]);
         self.expected[first..first + count].fill(byte);
     }
 
@@ -196,10 +211,11 @@ async fn merge_offline(disk: &LayeredDisk) {
 
 #[tokio::test]
 async fn the_larger_layer_is_never_copied() {
+    let mut vm = Fixture::new();
     for (large_parent, frozen_child) in [(true, false), (true, true), (false, false), (false, true)] {
         for mode in ["live", "restarted", "offline"] {
             println!("{mode}, large parent: {large_parent}, frozen child: {frozen_child}");
-            let mut vm = Fixture::start(frozen_child).await;
+            vm.replace_machine(frozen_child).await;
             vm.write(0, if large_parent { 60 } else { 2 }, 2);
             let parent = inode(&vm.disk.active);
             vm.snapshot(1).await;
@@ -308,7 +324,8 @@ async fn random_merges_keep_every_byte() {
             usize::try_from(state >> 33).unwrap() % below
         };
         let mut vm = Fixture::start(seed % 2 == 0).await;
-        for step in 2..50_u8 {
+        // By step 36, each of the first two seeds has taken every kind of action.
+        for step in 2..=test_env::size(36_u8, 49) {
             let (count, action) = ([1, 1, 4, 40][random(4)], random(8));
             println!("seed {seed}, step {step}, action {action}");
             vm.write(

@@ -174,7 +174,7 @@ async fn snapshots_and_clones_keep_their_bytes_and_deletion_frees_space() {
     guest
         .run("( (i=0; until [ -e /tmp/stop ]; do w; i=$((i+1)); done; echo $i >/tmp/count) & )")
         .await;
-    for _ in 0..10 {
+    for _ in 0..test_env::size(4, 10) {
         guest.snapshot(&disks[1..], 9).await;
         guest.delete(&disks[1..], 9).await;
     }

@@ -63,23 +63,12 @@ impl Shell {
     pub(crate) async fn unplugged(&mut self, id: &DiskId) {
         let begin = Instant::now();
         let mut asked = Instant::now() - LIMIT;
-        while self
-            .machine
-            .disks()
-            .await
-            .unwrap()
-            .iter()
-            .any(|disk| disk.id == *id)
-        {
-            if asked.elapsed() > Duration::from_secs(3)
-                || self
-                    .machine
-                    .disks()
-                    .await
-                    .unwrap()
-                    .iter()
-                    .any(|disk| disk.id == *id && !disk.in_guest)
-            {
+        loop {
+            let disks = self.machine.disks().await.unwrap();
+            let Some(disk) = disks.iter().find(|disk| disk.id == *id) else {
+                break;
+            };
+            if asked.elapsed() > Duration::from_secs(3) || !disk.in_guest {
                 self.machine.unplug(id).await.unwrap();
                 asked = Instant::now();
             }

@@ -67,7 +67,9 @@ fn a_truncated_file_of_any_format_is_rejected() {
         let bytes = fs::read(fixture.path("whole")).unwrap();
         // Some writers pad their files with zeros, whose loss does no harm.
         let size = bytes.iter().rposition(|byte| *byte != 0).unwrap();
-        for length in [600, size / 10, size * 4 / 10, size * 9 / 10, size - 1100] {
+        // In the header, in the data and at the end; then in more places of the data.
+        let lengths = [600, size * 4 / 10, size - 1100, size / 10, size * 9 / 10];
+        for length in lengths.into_iter().take(test_env::size(3, lengths.len())) {
             fixture.assert_rejected(&format!(": {script}; head -c {length} whole > out"), "truncated");
         }
     }

@@ -25,10 +25,28 @@ pub(crate) fn qmp(dir: &Path, command: &str, arguments: Value) -> Value {
     response["return"].clone()
 }
 
-/// Runs a `qemu-io` command through the root disk's device, as the guest would.
-pub(crate) fn disk_io(dir: &Path, command: &str) {
+/// Runs `qemu-io` commands through the root disk's device, as the guest would.
+pub(crate) fn disk_io(dir: &Path, commands: impl IntoIterator<Item = String>) {
     let disks = qmp(dir, "query-block", json!({}));
-    let device = disks[0]["qdev"].as_str().unwrap();
-    let line = json!({ "command-line": format!("qemu-io -d {device} \"{command}\"") });
-    assert_eq!(qmp(dir, "human-monitor-command", line), "");
+    device_io(dir, disks[0]["qdev"].as_str().unwrap(), commands);
+}
+
+/// As [`disk_io`], for the machine's only volume.
+pub(crate) fn volume_io(dir: &Path, commands: impl IntoIterator<Item = String>) {
+    let disks = qmp(dir, "query-block", json!({}));
+    let mut devices = disks
+        .as_array()
+        .unwrap()
+        .iter()
+        .filter_map(|disk| disk["qdev"].as_str());
+    // The root disk's device has no ID, so QEMU puts it below `peripheral-anon`.
+    let volume = devices.find(|device| device.starts_with("/machine/peripheral/"));
+    device_io(dir, volume.unwrap(), commands);
+}
+
+fn device_io(dir: &Path, device: &str, commands: impl IntoIterator<Item = String>) {
+    for command in commands {
+        let line = json!({ "command-line": format!("qemu-io -d {device} \"{command}\"") });
+        assert_eq!(qmp(dir, "human-monitor-command", line), "");
+    }
 }

@@ -51,8 +51,11 @@ async fn each_step_has_its_real_outcome_after_tried_and_after_real_ones() {
     try_all(&rest, &steps).await;
     assert_eq!(rest.cluster.keys_of_vms().await, before);
     assert_eq!(rest.run("200 GET operations").await["items"], json!([]));
+    // Each real step is first tried together with the steps that follow it.
+    let batch_size = test_env::size(4, steps.len());
     for (index, step) in steps.iter().enumerate() {
-        let tried = try_all(&rest, &steps[index..]).await;
+        let end = steps.len().min(index + batch_size);
+        let tried = try_all(&rest, &steps[index..end]).await;
         assert_eq!(
             tried["error"]["message"],
             rest.run(step).await["error"]["message"]

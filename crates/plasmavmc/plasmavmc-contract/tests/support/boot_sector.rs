@@ -1,0 +1,59 @@
+//! Guests of one boot sector, which are up as soon as the BIOS is through and then use no CPU.
+
+use std::fs::File;
+use std::io::Write;
+use std::path::Path;
+
+/// What the guest of [`write_obedient`] prints once per boot, when it hears its power button.
+pub(crate) const UP: &str = "boot sector: up";
+
+const DISK_BYTES: u64 = 16 << 20;
+
+const ENABLE_BUTTON: &[&[u8]] = &[
+    &[0xba, 0x02, 0x06], // mov dx, PM1_EN
+    &[0xb8, 0x00, 0x01], // mov ax, PWRBTN
+    &[0xef],             // out dx, ax
+];
+
+const AWAIT_BUTTON: &[&[u8]] = &[
+    &[0xfb],             // wait: sti
+    &[0xf4],             // hlt
+    &[0xba, 0x00, 0x06], // mov dx, PM1_STS
+    &[0xed],             // in ax, dx
+    &[0xf6, 0xc4, 0x01], // test ah, PWRBTN >> 8
+    &[0x74, 0xf5],       // jz wait
+    &[0xba, 0x04, 0x06], // mov dx, PM1_CNT
+    &[0xb8, 0x00, 0x20], // mov ax, SLP_EN
+    &[0xef],             // out dx, ax
+];
+
+const HALT: &[&[u8]] = &[
+    &[0xfa],       // halt: cli
+    &[0xf4],       // hlt
+    &[0xeb, 0xfc], // jmp halt
+];
+
+/// Writes the raw image of a guest that prints [`UP`] and powers off when asked to.
+pub(crate) fn write_obedient(image: &Path) {
+    let mut code = ENABLE_BUTTON.concat();
+    code.extend([0xba, 0xf8, 0x03]); // mov dx, COM1
+    for byte in UP.bytes() {
+        code.extend([0xb0, byte, 0xee]); // mov al, byte; out dx, al
+    }
+    code.extend(AWAIT_BUTTON.concat());
+    code.extend(HALT.concat());
+    write(image, code);
+}
+
+/// Writes the raw image of a guest that ignores its power button.
+pub(crate) fn write_deaf(image: &Path) {
+    write(image, HALT.concat());
+}
+
+fn write(image: &Path, mut sector: Vec<u8>) {
+    sector.resize(510, 0);
+    sector.extend([0x55, 0xaa]);
+    let mut file = File::create(image).unwrap();
+    file.write_all(&sector).unwrap();
+    file.set_len(DISK_BYTES).unwrap();
+}
