@@ -51,90 +51,94 @@ fn layers(file: &Path) -> Result<usize> {
 }
 
 #[test]
-fn a_restored_disk_keeps_its_zeros_in_a_live_migration() -> Result<()> {
+fn migrations_and_backups_keep_disks_and_guests_intact() -> Result<()> {
     Platform::light_scenario(&[], |platform| {
         platform.up("--no-first-vm --nodes 2")?;
         backup_target::directory(platform, "local")?;
-        let dir = platform.sandbox().path();
-        fs::write(dir.join("image.raw"), vec![b'i'; 4 << 20])?;
-        run(
-            platform,
-            &[
-                "image import image.raw --name filled --format raw",
-                "vm create blank --disk 4MiB --memory 64MiB --wait-for running",
-                "vm create z --image filled --memory 64MiB --wait-for running",
-                "vm stop z --force --wait",
-            ],
-        )?;
-        let backup = id(platform, "backup create blank --wait")?;
-        run(
-            platform,
-            &[
-                "vm stop blank --force --wait",
-                &format!("vm restore {backup} --name z --overwrite --wait"),
-                "vm start z --wait-for running",
-            ],
-        )?;
-        // The disk alone, below a snapshot, and alone again.
-        for (round, change) in [
-            "vm show z",
-            "vm snapshot create z s --wait",
-            "vm snapshot delete z s --wait",
-        ]
-        .iter()
-        .enumerate()
-        {
-            run(platform, &[change, "vm migrate z --wait"])?;
-            let copy = platform
-                .hearth(&format!("vm backup z copy-{round}"))
-                .dir(dir)
-                .ok()?;
-            qemu_io(&dir.join(copy.stdout.trim()), "-r", "read -P 0 0 4M").context(*change)?;
-        }
-        Ok(())
+        a_restored_disk_keeps_its_zeros_in_a_live_migration(platform).context("a restored disk")?;
+        a_paused_guest_survives_migrations_and_changes_of_its_disks(platform).context("a paused guest")?;
+        a_backup_of_many_layers_takes_little_memory(platform).context("many layers")
     })
 }
 
-#[test]
-fn a_paused_guest_survives_migrations_and_changes_of_its_disks() -> Result<()> {
-    Platform::light_scenario(&[], |platform| {
-        platform.up("--no-first-vm --nodes 2")?;
-        backup_target::directory(platform, "local")?;
-        for (vm, class) in [("shared", "--volume-class shared"), ("local", "")] {
-            run(
-                platform,
-                &[
-                    &format!(
-                        "vm create {vm} --image tiny --disk 512MiB --memory 128MiB {class} --wait-for running"
-                    ),
-                    &format!("vm pause {vm} --wait"),
-                ],
-            )?;
-            let vm_id = id(platform, &format!("vm show {vm}"))?;
-            for change in [
-                "vm show VM",
-                "vm update VM --disk 1GiB --wait",
-                "vm snapshot create VM s --wait",
-                "vm snapshot delete VM s --wait",
-                "backup create VM --wait",
-            ] {
-                run(platform, &[&format!("vm migrate {vm} --wait")])?;
-                let pid = wait::until("the source's exit", 60, || Ok(platform.guest(&vm_id).ok()))?;
-                run(platform, &[&change.replace("VM", vm)])?;
-                platform.settled(vm, "running", 60)?;
-                ensure!(platform.vm(vm)?["paused"] == true, "`{change}` resumed the guest");
-                ensure!(platform.guest(&vm_id)? == pid, "`{change}` restarted the guest");
-            }
-            run(
-                platform,
-                &[
-                    &format!("vm resume {vm} --wait"),
-                    &format!("vm stop {vm} --force --wait"),
-                ],
-            )?;
+fn a_restored_disk_keeps_its_zeros_in_a_live_migration(platform: &Platform) -> Result<()> {
+    let dir = platform.sandbox().path();
+    fs::write(dir.join("image.raw"), vec![b'i'; 4 << 20])?;
+    run(
+        platform,
+        &[
+            "image import image.raw --name filled --format raw",
+            "vm create blank --disk 4MiB --memory 64MiB --wait-for running",
+            "vm create z --image filled --memory 64MiB --wait-for running",
+            "vm stop z --force --wait",
+        ],
+    )?;
+    let backup = id(platform, "backup create blank --wait")?;
+    run(
+        platform,
+        &[
+            "vm stop blank --force --wait",
+            &format!("vm restore {backup} --name z --overwrite --wait"),
+            "vm start z --wait-for running",
+        ],
+    )?;
+    // The disk alone, below a snapshot, and alone again.
+    for (round, change) in [
+        "vm show z",
+        "vm snapshot create z s --wait",
+        "vm snapshot delete z s --wait",
+    ]
+    .iter()
+    .enumerate()
+    {
+        run(platform, &[change, "vm migrate z --wait"])?;
+        let copy = platform
+            .hearth(&format!("vm backup z copy-{round}"))
+            .dir(dir)
+            .ok()?;
+        qemu_io(&dir.join(copy.stdout.trim()), "-r", "read -P 0 0 4M").context(*change)?;
+    }
+    run(
+        platform,
+        &["vm delete z --purge --wait", "vm delete blank --purge --wait"],
+    )
+}
+
+fn a_paused_guest_survives_migrations_and_changes_of_its_disks(platform: &Platform) -> Result<()> {
+    for (vm, class) in [("shared", "--volume-class shared"), ("local", "")] {
+        run(
+            platform,
+            &[
+                &format!(
+                    "vm create {vm} --image tiny --disk 512MiB --memory 128MiB {class} --wait-for running"
+                ),
+                &format!("vm pause {vm} --wait"),
+            ],
+        )?;
+        let vm_id = id(platform, &format!("vm show {vm}"))?;
+        for change in [
+            "vm show VM",
+            "vm update VM --disk 1GiB --wait",
+            "vm snapshot create VM s --wait",
+            "vm snapshot delete VM s --wait",
+            "backup create VM --wait",
+        ] {
+            run(platform, &[&format!("vm migrate {vm} --wait")])?;
+            let pid = wait::until("the source's exit", 60, || Ok(platform.guest(&vm_id).ok()))?;
+            run(platform, &[&change.replace("VM", vm)])?;
+            platform.settled(vm, "running", 60)?;
+            ensure!(platform.vm(vm)?["paused"] == true, "`{change}` resumed the guest");
+            ensure!(platform.guest(&vm_id)? == pid, "`{change}` restarted the guest");
         }
-        Ok(())
-    })
+        run(
+            platform,
+            &[
+                &format!("vm resume {vm} --wait"),
+                &format!("vm stop {vm} --force --wait"),
+            ],
+        )?;
+    }
+    Ok(())
 }
 
 #[test]
@@ -197,45 +201,40 @@ fn merges_take_the_cheap_way_and_leave_the_reserve() -> Result<()> {
     })
 }
 
-#[test]
-fn a_backup_of_many_layers_takes_little_memory() -> Result<()> {
-    Platform::light_scenario(&[], |platform| {
-        platform.up("--no-first-vm --nodes 1")?;
-        backup_target::directory(platform, "local")?;
-        run(
-            platform,
-            &[
-                "volume create huge --size 256GiB --class shared --wait",
-                "vm create m --disk 16MiB --memory 64MiB --wait-for running",
-                "volume attach huge m --wait",
-                "vm stop m --force --wait",
-            ],
-        )?;
-        let file = volume_file(platform, "huge")?;
-        for day in 1..=4_u64 {
-            // One cluster in each L2 table, which makes 32 MiB of tables.
-            let writes: Vec<_> = (0..512_u64)
-                .map(|table| format!("write -q -z {} 64k", (table << 29) + (day << 16)))
-                .collect();
-            qemu_io(&file, "-t unsafe", &writes.join("\n"))?;
-            if day == 4 {
-                // The last layer is frozen while QEMU has it open.
-                run(platform, &["vm start m --wait-for running"])?;
-            }
-            run(platform, &[&format!("vm snapshot create m s{day} --wait")])?;
+fn a_backup_of_many_layers_takes_little_memory(platform: &Platform) -> Result<()> {
+    run(
+        platform,
+        &[
+            "volume create huge --size 256GiB --class shared --wait",
+            "vm create m --disk 16MiB --memory 64MiB --wait-for running",
+            "volume attach huge m --wait",
+            "vm stop m --force --wait",
+        ],
+    )?;
+    let file = volume_file(platform, "huge")?;
+    for day in 1..=4_u64 {
+        // One cluster in each L2 table, which makes 32 MiB of tables.
+        let writes: Vec<_> = (0..512_u64)
+            .map(|table| format!("write -q -z {} 64k", (table << 29) + (day << 16)))
+            .collect();
+        qemu_io(&file, "-t unsafe", &writes.join("\n"))?;
+        if day == 4 {
+            // The last layer is frozen while QEMU has it open.
+            run(platform, &["vm start m --wait-for running"])?;
         }
-        let pid = platform.guest(&id(platform, "vm show m")?)?;
-        let resident_mib = || -> Result<u64> {
-            let status = fs::read_to_string(format!("/proc/{pid}/status"))?;
-            let mut words = status.split_whitespace().skip_while(|word| *word != "RssAnon:");
-            Ok(words.nth(1).context("no RssAnon")?.parse::<u64>()? >> 10)
-        };
-        run(platform, &["vm pause m --wait"])?;
-        let before = resident_mib()?;
-        run(platform, &["backup create m --wait"])?;
-        let after = resident_mib()?;
-        println!("QEMU grew from {before} to {after} MiB");
-        ensure!(after < before + 30, "QEMU grew by a whole layer's tables or more");
-        Ok(())
-    })
+        run(platform, &[&format!("vm snapshot create m s{day} --wait")])?;
+    }
+    let pid = platform.guest(&id(platform, "vm show m")?)?;
+    let resident_mib = || -> Result<u64> {
+        let status = fs::read_to_string(format!("/proc/{pid}/status"))?;
+        let mut words = status.split_whitespace().skip_while(|word| *word != "RssAnon:");
+        Ok(words.nth(1).context("no RssAnon")?.parse::<u64>()? >> 10)
+    };
+    run(platform, &["vm pause m --wait"])?;
+    let before = resident_mib()?;
+    run(platform, &["backup create m --wait"])?;
+    let after = resident_mib()?;
+    println!("QEMU grew from {before} to {after} MiB");
+    ensure!(after < before + 30, "QEMU grew by a whole layer's tables or more");
+    Ok(())
 }

@@ -9,13 +9,13 @@
 
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::thread;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use hearth_tests::guest::{Console, answers_echo, dig};
+use hearth_tests::workload::Workload;
 use hearth_tests::{Platform, is_running, leaks, repeat, send, store, wait};
 use nix::sys::signal::Signal;
 use test_env::size;
@@ -84,13 +84,8 @@ fn a_guest_goes_to_and_fro_and_is_on_one_node_whatever_dies() -> Result<()> {
             .join(volume)
             .join("disk.qcow2")
             .canonicalize()?;
-        let observer = Observer::start(disk);
-        rounds(platform, &id, &ROUND)?;
-        ensure!(
-            observer.most() == 1,
-            "the disk was open for writing {} times at once",
-            observer.most()
-        );
+        let most = most_writers(platform, &disk, || rounds(platform, &id, &ROUND))?;
+        ensure!(most == 1, "the disk was open for writing {most} times at once");
         platform
             .hearth("vm migrate web --to ghost")
             .refused()?
@@ -275,43 +270,18 @@ fn with_its_own_disk(platform: &Platform) -> Result<String> {
     Ok(id)
 }
 
-/// Looks from outside, all the time: how many processes have a file open for writing.
-struct Observer {
-    stop: Arc<AtomicBool>,
-    most: Arc<AtomicUsize>,
-}
-
-impl Observer {
-    fn start(file: PathBuf) -> Self {
-        let observer = Self {
-            stop: Arc::default(),
-            most: Arc::default(),
-        };
-        let (stop, most) = (observer.stop.clone(), observer.most.clone());
-        thread::spawn(move || {
-            while !stop.load(Ordering::Relaxed) {
-                most.fetch_max(writers(&file), Ordering::Relaxed);
-                thread::sleep(Duration::from_millis(size(250, 15)));
-            }
-        });
-        observer
-    }
-
-    fn most(&self) -> usize {
-        self.most.load(Ordering::Relaxed)
-    }
-}
-
-impl Drop for Observer {
-    fn drop(&mut self) {
-        self.stop.store(true, Ordering::Relaxed);
-    }
-}
-
-fn writers(file: &Path) -> usize {
-    let processes = fs::read_dir("/proc").into_iter().flatten().flatten();
-    let numbers = processes.filter_map(|entry| entry.file_name().to_str()?.parse::<u32>().ok());
-    numbers.filter(|pid| writes(*pid, file)).count()
+/// The largest number of the platform's processes that had a file open for writing at once, during `work`.
+fn most_writers(platform: &Platform, file: &Path, work: impl FnOnce() -> Result<()>) -> Result<usize> {
+    let most = AtomicUsize::new(0);
+    let observe = |_: usize| -> Result<()> {
+        let processes = platform.sandbox().processes();
+        let writers = processes.iter().filter(|(pid, _)| writes(*pid, file)).count();
+        most.fetch_max(writers, Ordering::Relaxed);
+        thread::sleep(Duration::from_millis(size(250, 15)));
+        Ok(())
+    };
+    Workload::during([&observe], |_| work())?;
+    Ok(most.load(Ordering::Relaxed))
 }
 
 /// Whether a process has a file open for writing, as the kernel says it.

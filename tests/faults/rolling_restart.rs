@@ -5,6 +5,7 @@
 //! kv-engine
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use hearth_tests::workload::Workload;
@@ -17,7 +18,10 @@ fn no_call_fails_and_no_write_is_lost() -> Result<()> {
     Platform::light_scenario(&[], |platform| {
         platform.up("--only database --nodes 3")?;
         wait_for_replicas(platform)?;
-        let run = |words: String| platform.hearth(&words).ok().map(drop);
+        let run = |words: String| {
+            std::thread::sleep(Duration::from_millis(size(100, 0)));
+            platform.hearth(&words).ok().map(drop)
+        };
         let create_project = |n| run(format!("iam project create item-{n}"));
         let put_key = |n| run(format!("db put DEFAULT k{n} item-{n} --mode txn"));
         let [projects, keys] = Workload::during([&create_project, &put_key], |workload| {

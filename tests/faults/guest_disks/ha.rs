@@ -11,6 +11,7 @@ use hearth_tests::{Platform, send, wait};
 use nix::sys::signal::Signal;
 
 use super::{Disks, SMALL};
+use crate::faults::wait_slowly;
 
 const VMS: [(&str, &str); 4] = [
     ("protected", "node01"),
@@ -40,8 +41,9 @@ fn ha_never_destroys_a_local_disk() -> Result<()> {
             })?;
         }
         stalled.iter().for_each(|pid| send(*pid, Signal::SIGSTOP));
-        let away = wait::until("the restart", 120, || {
-            Ok((platform.vm("plain")?["node"] == "node03").then_some(()))
+        let away = wait_slowly("the restart", 120, || {
+            ensure!(platform.vm("plain")?["node"] == "node03");
+            Ok(())
         })
         .and_then(|()| disks.hearth("-o json status").run());
         stalled

@@ -8,6 +8,7 @@ use anyhow::{Context, Result, ensure};
 use hearth_tests::{Cmd, Platform, backup_target};
 
 use super::{Disks, SMALL};
+use crate::faults::wait_slowly;
 
 #[test]
 fn a_missing_disk_is_reported_and_never_recreated() -> Result<()> {
@@ -79,7 +80,7 @@ fn late_mount(disks: &Disks<'_>) -> Result<()> {
     // To a running agent, this looks as a mount does.
     let (here, exchange) = (nix::fcntl::AT_FDCWD, nix::fcntl::RenameFlags::RENAME_EXCHANGE);
     nix::fcntl::renameat2(here, &away, here, &agent, exchange)?;
-    hearth_tests::wait::until_ok("the findings are gone", 90, || disks.run(&["status"]))?;
+    wait_slowly("the findings are gone", 90, || disks.run(&["status"]))?;
     platform.settled("web", "running", 60)?;
     disks.starts_with("web", 1)?;
     disks.volume_has("spare", 2)
@@ -147,5 +148,7 @@ fn lost_firmware_state(disks: &Disks<'_>) -> Result<()> {
     disks.status_says(&["efivars.fd"])?;
     ensure!(!variables.exists());
     fs::write(variables.with_file_name("firmware-reset"), "")?;
-    disks.0.settled("web", "running", 30)
+    disks.0.settled("web", "running", 30)?;
+    // The firmware ignores the power button, and would keep a core busy during the shutdown.
+    disks.run(&["vm stop web --force --wait"])
 }

@@ -18,6 +18,19 @@ struct Nodes<'a>(&'a Platform);
 impl<'a> Nodes<'a> {
     /// Starts them with the VM `vm` on node01. It has the volume `data`, and `log` in the pool.
     fn start(platform: &'a Platform) -> Result<(Self, Writer)> {
+        let nodes = Self::start_without_volumes(platform)?;
+        nodes.run(&[
+            "volume create data --size 8MiB --node node02",
+            "volume attach data vm --wait",
+            "volume create log --size 8MiB --pool fast --wait",
+            "volume attach log vm --wait",
+        ])?;
+        let mut writer = Writer::connect(platform, "vm", &["data", "log"])?;
+        writer.fill(0..512, 7)?;
+        Ok((nodes, writer))
+    }
+
+    fn start_without_volumes(platform: &'a Platform) -> Result<Self> {
         let nodes = Self(platform);
         nodes.run(&["cluster init --nodes 2"])?;
         for service in ["agent-node01", "agent-node02", "plasmavmc"] {
@@ -39,14 +52,8 @@ impl<'a> Nodes<'a> {
             "node cordon node02",
             "vm create vm --image writer --memory 64MiB --wait-for running",
             "node uncordon node02",
-            "volume create data --size 8MiB --node node02",
-            "volume attach data vm --wait",
-            "volume create log --size 8MiB --pool fast --wait",
-            "volume attach log vm --wait",
         ])?;
-        let mut writer = Writer::connect(platform, "vm", &["data", "log"])?;
-        writer.fill(0..512, 7)?;
-        Ok((nodes, writer))
+        Ok(nodes)
     }
 
     fn pool(&self) -> PathBuf {

@@ -11,7 +11,7 @@ use super::api::text;
 use super::check::{Listing, download, read_file};
 use super::cluster::{PLASMAVMC, PROXY, node_name, repository_options};
 use super::runner::Runner;
-use super::script::Step;
+use super::script::{Line, Step};
 use super::{LIMIT_S, poll};
 use crate::machines::{MEMORY_DISK_BYTES, Machine};
 
@@ -62,7 +62,8 @@ impl Event {
 }
 
 impl Runner<'_> {
-    pub(super) fn run_event(&mut self, event: Event, number: usize) -> Result<()> {
+    /// `next` is the script's next line.
+    pub(super) fn run_event(&mut self, event: Event, number: usize, next: Option<&Line>) -> Result<()> {
         let cluster = self.cluster;
         let is_last = event == Event::Remove && cluster.control_plane() == [number];
         if cluster.members().contains(&number) == event.is_join() || is_last {
@@ -131,7 +132,12 @@ impl Runner<'_> {
             Event::Drill => self.drill(number).context("in a restore drill")?,
             Event::Upgrade => self.upgrade(number).context("in the upgrade")?,
             Event::Install => machine.install(crate::program("hearth")?),
-            _ => super::host_events::run(cluster, event, number)?,
+            _ => {
+                let keeps_scene = Event::OF_HOSTS
+                    .iter()
+                    .any(|fault| next == Some(&Line::Event(*fault, number)));
+                self.run_host_event(event, number, keeps_scene)?;
+            }
         }
         cluster.journal.count("events");
         self.check_recovered()

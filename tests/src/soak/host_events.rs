@@ -10,6 +10,7 @@ use super::api::{Api, text};
 use super::cluster::{Cluster, IMAGE, PROXY, node_name};
 use super::events::Event;
 use super::guest::{CONTROL_PORT, Guest, SERVICE_PORT};
+use super::runner::Runner;
 use super::{LIMIT_S, poll, script};
 use crate::Cmd;
 use crate::machines::Machine;
@@ -28,7 +29,8 @@ const FILTER_ARP: &str = "nft 'table arp other { chain c { type filter hook inpu
 /// On the second link, which only `cable-pulled` plugs in.
 const BALANCER: &str = "10.91.0.100";
 
-struct Scene<'a> {
+/// Consecutive events of one machine share a scene, because its guests cost more than most faults.
+pub(super) struct Scene<'a> {
     cluster: &'a Cluster<'a>,
     api: Api,
     number: usize,
@@ -38,28 +40,42 @@ struct Scene<'a> {
     guests: Vec<Guest>,
 }
 
-/// Does nothing in a cluster of one machine.
-pub(super) fn run(cluster: &Cluster<'_>, event: Event, number: usize) -> Result<()> {
-    let Some(other) = cluster.members().into_iter().find(|other| *other != number) else {
-        return Ok(());
-    };
-    let observer = cluster.server_besides(number)?;
-    let mut scene = Scene {
-        cluster,
-        api: cluster.api(observer, PROXY, "/v1/projects/default")?,
-        number,
-        machine: cluster.machines.get(number)?,
-        observer,
-        guests: Vec::new(),
-    };
-    scene.create(other)?;
-    scene
-        .suffer(event)
-        .with_context(|| format!("in `{} {number}`", script::name(&event)))?;
-    scene.delete()
+impl Runner<'_> {
+    /// Does nothing in a cluster of one machine. `keeps_scene` leaves the two guests for the next event.
+    pub(super) fn run_host_event(&mut self, event: Event, number: usize, keeps_scene: bool) -> Result<()> {
+        let Some(other) = self.cluster.members().into_iter().find(|other| *other != number) else {
+            return Ok(());
+        };
+        let mut scene = match self.scene.take() {
+            Some(scene) => scene,
+            None => Scene::new(self.cluster, number, other)?,
+        };
+        scene
+            .suffer(event)
+            .with_context(|| format!("in `{} {number}`", script::name(&event)))?;
+        if !keeps_scene {
+            return scene.delete();
+        }
+        self.scene = Some(scene);
+        Ok(())
+    }
 }
 
-impl Scene<'_> {
+impl<'a> Scene<'a> {
+    fn new(cluster: &'a Cluster<'a>, number: usize, other: usize) -> Result<Scene<'a>> {
+        let observer = cluster.server_besides(number)?;
+        let mut scene = Scene {
+            cluster,
+            api: cluster.api(observer, PROXY, "/v1/projects/default")?,
+            number,
+            machine: cluster.machines.get(number)?,
+            observer,
+            guests: Vec::new(),
+        };
+        scene.create(other)?;
+        Ok(scene)
+    }
+
     fn create(&mut self, other: usize) -> Result<()> {
         for (group, last) in [("closed", CONTROL_PORT), ("open", SERVICE_PORT)] {
             let rules = (CONTROL_PORT..=last).map(

@@ -6,6 +6,7 @@ use std::sync::Mutex;
 use anyhow::Result;
 
 use super::cluster::{Cluster, PROXY};
+use super::host_events::Scene;
 use super::model::Storage;
 use super::project::Project;
 use super::records::Records;
@@ -17,6 +18,8 @@ pub(super) struct Runner<'a> {
     /// By lane.
     pub(super) projects: BTreeMap<String, Project<'a>>,
     pub(super) records: Records,
+    /// Only between two events of one host's network.
+    pub(super) scene: Option<Scene<'a>>,
     workers: usize,
 }
 
@@ -35,6 +38,7 @@ impl<'a> Runner<'a> {
             cluster,
             projects: BTreeMap::new(),
             records,
+            scene: None,
             workers,
         })
     }
@@ -47,7 +51,11 @@ impl<'a> Runner<'a> {
     /// After the last part, the lanes' projects are emptied.
     pub(super) fn run_part(&mut self, script: &[Line], is_last: bool) -> Result<()> {
         let mut steps = BTreeMap::<String, Vec<Step>>::new();
-        for line in script.iter().take_while(|_| !interrupt::is_requested()) {
+        for (index, line) in script
+            .iter()
+            .enumerate()
+            .take_while(|_| !interrupt::is_requested())
+        {
             match line {
                 Line::Lane(lane, step) if step.crashes() => {
                     self.run_lanes(std::mem::take(&mut steps), false);
@@ -58,7 +66,7 @@ impl<'a> Runner<'a> {
                 Line::Event(event, machine) => {
                     self.run_lanes(std::mem::take(&mut steps), false);
                     self.cluster.journal.record(None, line.clone());
-                    self.run_event(*event, *machine)?;
+                    self.run_event(*event, *machine, script.get(index + 1))?;
                 }
             }
         }

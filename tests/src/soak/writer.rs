@@ -109,7 +109,7 @@ impl Writer {
             let writing = scope.spawn(|| {
                 while !is_done.load(Ordering::Relaxed) {
                     self.write()?;
-                    std::thread::sleep(std::time::Duration::from_millis(20));
+                    std::thread::sleep(std::time::Duration::from_millis(test_env::size(80, 20)));
                 }
                 self.write()
             });
