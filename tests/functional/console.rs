@@ -73,7 +73,7 @@ fn the_console_works_in_a_browser() -> Result<()> {
     if !has_playwright() {
         return Ok(());
     }
-    let mirror = super::terraform::tofu::install("console")?;
+    let mirror = super::terraform::tofu::install()?;
     Platform::scenario(NEEDS, |platform| {
         add_lan()?;
         platform.up("--nodes 2 --no-first-vm")?;
@@ -91,7 +91,7 @@ fn each_form_does_what_its_command_and_its_terraform_block_do() -> Result<()> {
     if test_env::requires_full("comparing all of the console's forms") || !has_playwright() {
         return Ok(());
     }
-    let mirror = super::terraform::tofu::install("console-forms")?;
+    let mirror = super::terraform::tofu::install()?;
     let servers = [
         Need::Program("named", "bind9"),
         Need::Program("slapd", "slapd"),

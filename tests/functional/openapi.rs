@@ -137,8 +137,9 @@ impl Run<'_> {
         self.curl(path).arg("--header").arg(header).ok()
     }
 
-    /// The merged document holds every operation of the five committed ones, and all six are valid.
+    /// The merged document holds every operation of the committed ones, and is valid. `--full` also validates each of its parts.
     fn validate(&self) -> Result<()> {
+        let validates_parts = test_env::size(false, true);
         let merged: serde_json::Value = serde_json::from_slice(&fs::read(self.document())?)?;
         let mut validator = self.tool("openapi-spec-validator").arg("openapi.json");
         for service in api_baseline::openapi::services(&root().join("openapi"))? {
@@ -152,7 +153,9 @@ impl Run<'_> {
                     "{service}'s `{path}` is not served"
                 );
             }
-            validator = validator.arg(file);
+            if validates_parts {
+                validator = validator.arg(file);
+            }
         }
         validator.ok().map(drop)
     }

@@ -66,7 +66,7 @@ fn opentofu_waits_for_guests_and_shuts_them_down() -> Result<()> {
         test_env::unsupported("bridged networks need the kernel module br_netfilter");
         return Ok(());
     }
-    let Some(mirror) = tofu::install("guests")? else {
+    let Some(mirror) = tofu::install()? else {
         return Ok(());
     };
     let needs = [

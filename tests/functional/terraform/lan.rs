@@ -34,7 +34,7 @@ fn opentofu_manages_port_forwards_and_bridged_networks() -> Result<()> {
         test_env::unsupported("bridged networks need the kernel module br_netfilter");
         return Ok(());
     }
-    let Some(mirror) = tofu::install("lan")? else {
+    let Some(mirror) = tofu::install()? else {
         return Ok(());
     };
     Platform::scenario(&[], |platform| life_cycle(platform, &mirror))

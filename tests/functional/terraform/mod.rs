@@ -15,6 +15,7 @@ mod storage;
 pub(super) mod tofu;
 
 use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
 use std::fmt::Write as _;
 use std::fs;
 use std::io::{BufRead, BufReader, Write as _};
@@ -80,7 +81,7 @@ fn the_providers_unit_tests_pass() -> Result<()> {
 
 #[test]
 fn opentofu_applies_changes_repairs_imports_and_destroys() -> Result<()> {
-    let Some(mirror) = tofu::install("terraform")? else {
+    let Some(mirror) = tofu::install()? else {
         return Ok(());
     };
     Platform::light_scenario(&[store::NEED], |platform| {
@@ -92,14 +93,15 @@ fn opentofu_applies_changes_repairs_imports_and_destroys() -> Result<()> {
             ("main.tf", main.as_str()),
             ("images.auto.tfvars.json", variables.as_str()),
         ];
-        let first = Tofu::init(platform, &mirror, "first", &files)?;
+        let first = Tofu::prepare(platform, &mirror, "first", &files)?;
+        let schemas = first.json("providers schema -json")?;
         is_documented(
-            &first,
+            &schemas,
             &(configuration("lan/main.tf")? + &configuration("storage/main.tf")? + &main),
         )
         .context("documentation")?;
-        let schemas = api_baseline::terraform::describe(&first.json("providers schema -json")?);
-        api_baseline::assert_compatible(&api_baseline::breaks("terraform", &schemas)?);
+        let facts = api_baseline::terraform::describe(&schemas);
+        api_baseline::assert_compatible(&api_baseline::breaks("terraform", &facts)?);
         create(platform, &first).context("creating")?;
         change(platform, &first).context("changing in place")?;
         ansible::reads_the_inventory(platform).context("Ansible")?;
@@ -148,9 +150,8 @@ fn variables(platform: &Platform) -> Result<String> {
 }
 
 /// The guide has a section for each resource that names all of its attributes, and a configuration uses each resource.
-fn is_documented(tofu: &Tofu<'_>, main: &str) -> Result<()> {
+fn is_documented(schemas: &Value, main: &str) -> Result<()> {
     let guide = fs::read_to_string(root().join("docs/guides/terraform.md"))?;
-    let schemas = tofu.json("providers schema -json")?;
     let resources =
         schemas["provider_schemas"]["hearth.internal/hearth/hearth"]["resource_schemas"].as_object();
     for (name, schema) in resources.context("no resources")? {
@@ -194,8 +195,12 @@ fn shows(platform: &Platform, checks: &[(&str, &str, Value)]) -> Result<()> {
 }
 
 fn shows_in(platform: &Platform, project: &str, checks: &[(&str, &str, Value)]) -> Result<()> {
+    let mut outputs = BTreeMap::new();
     for (command, pointer, expected) in checks {
-        let shown = platform.json(&format!("--project {project} {command}"))?;
+        let shown = match outputs.entry(*command) {
+            Entry::Occupied(entry) => entry.into_mut(),
+            Entry::Vacant(entry) => entry.insert(platform.json(&format!("--project {project} {command}"))?),
+        };
         ensure!(
             shown.pointer(pointer) == Some(expected),
             "`{command}` lacks {expected} at {pointer}: {shown}"

@@ -25,7 +25,7 @@ const CASES: &[Case] = &[
 
 #[test]
 fn valid_plans_apply_and_others_destroy_nothing() -> Result<()> {
-    let Some(mirror) = tofu::install("plan-checks")? else {
+    let Some(mirror) = tofu::install()? else {
         return Ok(());
     };
     Platform::light_scenario(&[], |platform| {
@@ -38,7 +38,7 @@ fn valid_plans_apply_and_others_destroy_nothing() -> Result<()> {
                 "provider": {"hearth": {"project": name}},
                 "locals": {"net": format!("10.{}", 60 + number)},
             });
-            let tofu = Tofu::init(platform, &mirror, name, &[("main.tf.json", &main.to_string())])?;
+            let tofu = Tofu::prepare(platform, &mirror, name, &[("main.tf.json", &main.to_string())])?;
             let project = Project { platform, tofu, name };
             if let Err(error) = case(&project) {
                 failures.push(format!("case {name}: {error:#}"));

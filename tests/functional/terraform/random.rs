@@ -15,7 +15,7 @@ use super::tofu::{self, Tofu, refusal};
 
 #[test]
 fn random_edits_fail_in_the_plan_or_converge() -> Result<()> {
-    let Some(mirror) = tofu::install("random")? else {
+    let Some(mirror) = tofu::install()? else {
         return Ok(());
     };
     Platform::light_scenario(&[], |platform| {
@@ -26,7 +26,7 @@ fn random_edits_fail_in_the_plan_or_converge() -> Result<()> {
                 .ok()?;
         }
         let editor = Editor::new(test_env::seed(1));
-        let tofu = Tofu::init(
+        let tofu = Tofu::prepare(
             platform,
             &mirror,
             "random",

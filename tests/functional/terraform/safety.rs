@@ -13,7 +13,7 @@ use super::{configuration, expect, import_blocks, shows_in};
 
 #[test]
 fn no_mistake_loses_data_or_state() -> Result<()> {
-    let Some(mirror) = tofu::install("safety")? else {
+    let Some(mirror) = tofu::install()? else {
         return Ok(());
     };
     let example = mirror.with_file_name("sdk-example");
@@ -23,7 +23,7 @@ fn no_mistake_loses_data_or_state() -> Result<()> {
         .ok()?;
     Platform::light_scenario(&[], |platform| {
         platform.up("--nodes 1 --no-first-vm")?;
-        let tofu = Tofu::init(
+        let tofu = Tofu::prepare(
             platform,
             &mirror,
             "safety",

@@ -17,7 +17,7 @@ fn the_state_of_a_released_provider_keeps_working() -> Result<()> {
     if test_env::requires_full("the state of a released Terraform provider") {
         return Ok(());
     }
-    let Some(mirror) = tofu::install("saved-state")? else {
+    let Some(mirror) = tofu::install()? else {
         return Ok(());
     };
     let sources = Path::new(env!("CARGO_TARGET_TMPDIR")).join("released-provider");

@@ -14,7 +14,7 @@ fn opentofu_moves_and_replicates_disks() -> Result<()> {
     if test_env::requires_full("moving and replicating disks with OpenTofu") {
         return Ok(());
     }
-    let Some(mirror) = tofu::install("storage")? else {
+    let Some(mirror) = tofu::install()? else {
         return Ok(());
     };
     Platform::scenario(&[], |platform| {

@@ -1,15 +1,19 @@
 //! OpenTofu in a directory of its own, with the provider in a filesystem mirror and no registry.
 
 use std::collections::BTreeMap;
-use std::fs;
+use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, ensure};
 use hearth_tests::{Cmd, Output, Platform, root};
 use serde_json::Value;
 
-/// Builds the provider into a mirror for one test. This needs the machine's network, so it comes before the sandbox.
-pub(crate) fn install(test: &str) -> Result<Option<PathBuf>> {
+const PROVIDER: &str = "hearth.internal/hearth/hearth";
+/// `GOGC` for short-lived Go programs, which by default spend much of their time collecting a small heap.
+const GC_PERCENT: &str = "400";
+
+/// Builds the provider into a mirror that all tests share. This needs the machine's network, so it comes before the sandbox.
+pub(crate) fn install() -> Result<Option<PathBuf>> {
     if Cmd::new("tofu").arg("-version").run().is_err() {
         test_env::skip("`tofu` is not installed");
         return Ok(None);
@@ -17,21 +21,39 @@ pub(crate) fn install(test: &str) -> Result<Option<PathBuf>> {
     if !has_go() {
         return Ok(None);
     }
-    let mirror = Path::new(env!("CARGO_TARGET_TMPDIR")).join(format!("{test}-mirror"));
-    let script = Cmd::new(root().join("terraform/install.sh"));
+    let mirror = Path::new(env!("CARGO_TARGET_TMPDIR")).join("provider-mirror");
+    fs::create_dir_all(&mirror)?;
+    // The first test builds the provider. For the others, Go finds it up to date and does not replace it.
+    let lock = File::create(mirror.with_extension("lock"))?;
+    lock.lock()?;
+    let script = Cmd::new(root().join("terraform/install.sh")).env("GOGC", GC_PERCENT);
     script.arg(&mirror).limit_s(1100).ok()?;
     Ok(Some(mirror))
 }
 
-/// Turns off TLS between OpenTofu and the provider, except in `--full`. Their keys and handshake take two thirds of a command's CPU time.
+/// Makes OpenTofu and the provider cheaper to run, except in `--full`, which has their defaults.
 pub(crate) fn with_plugin_settings(command: Cmd) -> Cmd {
-    command.env("TF_DISABLE_PLUGIN_TLS", test_env::size("1", ""))
+    command
+        // The keys and the handshake between the two take two thirds of a command's CPU time.
+        .env("TF_DISABLE_PLUGIN_TLS", test_env::size("1", ""))
+        // The plugin framework traces every attribute, and OpenTofu parses and discards those lines.
+        .env("TF_LOG_SDK", test_env::size("off", ""))
+        .env("GOGC", test_env::size(GC_PERCENT, "100"))
+}
+
+/// The directory of a mirror that has the provider's program.
+fn provider_directory(mirror: &Path) -> Result<PathBuf> {
+    let version = fs::read_to_string(root().join("bin/VERSION"))?;
+    let release = version.trim().split('-').next().context("no version")?;
+    let mut platforms = fs::read_dir(mirror.join(PROVIDER).join(release))?;
+    Ok(platforms.next().context("the mirror has no provider")??.path())
 }
 
 pub(super) fn go(words: &str) -> Cmd {
     Cmd::new("go")
         .words(words)
         .dir(&root().join("terraform"))
+        .env("GOGC", GC_PERCENT)
         .limit_s(1100)
 }
 
@@ -65,16 +87,39 @@ impl<'a> Tofu<'a> {
         name: &str,
         files: &[(&str, &str)],
     ) -> Result<Self> {
+        let method = format!("filesystem_mirror {{\npath = \"{}\"\n}}", mirror.display());
+        let tofu = Self::create(platform, &method, name, files)?;
+        tofu.command("init").ok()?;
+        Ok(tofu)
+    }
+
+    /// As [`Tofu::init`] in `--full`. Otherwise a development override names the provider, so that there is no `init`, and no
+    /// command computes the provider's checksum.
+    pub(super) fn prepare(
+        platform: &'a Platform,
+        mirror: &Path,
+        name: &str,
+        files: &[(&str, &str)],
+    ) -> Result<Self> {
+        let installs_provider = test_env::size(false, true);
+        if installs_provider {
+            return Self::init(platform, mirror, name, files);
+        }
+        let directory = provider_directory(mirror)?;
+        let method = format!(
+            "dev_overrides {{\n\"{PROVIDER}\" = \"{}\"\n}}",
+            directory.display()
+        );
+        Self::create(platform, &method, name, files)
+    }
+
+    /// `method` is the block that tells OpenTofu where the provider is.
+    fn create(platform: &'a Platform, method: &str, name: &str, files: &[(&str, &str)]) -> Result<Self> {
         let directory = platform.sandbox().path().join(name);
         fs::create_dir(&directory)?;
-        let installation = format!(
-            "provider_installation {{\n  filesystem_mirror {{\n    path = \"{}\"\n  }}\n}}\n",
-            mirror.display()
-        );
         let tofu = Self { platform, directory };
-        tofu.write("tofurc", &installation)?;
+        tofu.write("tofurc", &format!("provider_installation {{\n{method}\n}}\n"))?;
         files.iter().try_for_each(|(name, text)| tofu.write(name, text))?;
-        tofu.command("init").ok()?;
         Ok(tofu)
     }
 
