@@ -9,6 +9,8 @@ use anyhow::{Context, Result, ensure};
 use hearth_tests::machines::{Machine, Machines};
 use hearth_tests::{idle_image, is_running, program, store, wait};
 
+use super::disasters::{poll_slowly, with_light_image};
+
 const CREATE_HA: &str = "vm create ha --image idle --memory 64MiB --ha --wait";
 
 /// Another build: the real program behind a line of the shell, with a mark in its environment.
@@ -29,7 +31,8 @@ fn on_one_machine(scenario: impl FnOnce(&Machines, &Machine) -> Result<()>) -> R
     Machines::scenario(1, &[store::NEED], |machines| {
         let first = machines.get(1)?;
         machines.share_kvm_verdict()?;
-        first.done(&format!("up --no-first-vm --nodes 1 --address {}", first.address))?;
+        let up = format!("up --no-first-vm --nodes 1 --address {}", first.address);
+        with_light_image(first.hearth(&up))?.ok()?;
         first.hearth("image import --name idle").arg(idle_image()?).ok()?;
         scenario(machines, first)
     })
@@ -92,7 +95,7 @@ fn a_rollback_restarts_nothing_while_chainfire_is_full() -> Result<()> {
         first
             .shell("etcdctl del --prefix /fill/; hearth chainfire compact")
             .ok()?;
-        wait::until_ok("the alarm is cleared", 60, || {
+        poll_slowly("the alarm is cleared", 60, || {
             let alarms = first.run("etcdctl").words("alarm list").ok()?;
             ensure!(alarms.stdout.trim().is_empty(), "{alarms}");
             Ok(())

@@ -3,13 +3,15 @@
 //! Covers: iam-app, iam-server, iam-authn, iam-authz, iam-client, flaredb-gateway, flaredb-server, flaredb-pd,
 //! kindling-server, plasmavmc-server::http, hearth::iam, hearth::rights, hearth::databases, hearth::db, hearth::audit
 
-use std::fs;
+use std::time::Duration;
+use std::{fs, thread};
 
 use anyhow::{Context, Result, ensure};
 use hearth_tests::{Cmd, Need, Output, Platform, leaks, store, wait};
 
 pub(super) const VMS: &str = "https://127.0.0.1:8444/v1/projects/default/vms";
 const BODY: &str = r#"{"name":"sneaked","image":"tiny"}"#;
+const PASSWORD: &str = "a quiet harbour at noon\n";
 /// The shortest lifetime that Aegis can be told to give its tokens, in seconds.
 const LIFETIME_S: u64 = 10;
 
@@ -17,9 +19,7 @@ const LIFETIME_S: u64 = 10;
 fn rights_are_those_of_the_role_and_the_project() -> Result<()> {
     let curl = Need::Program("curl", "curl");
     Platform::light_scenario(&[store::NEED, curl], |platform| {
-        platform.hearth("cluster init --nodes 1").ok()?;
-        short_tokens(platform)?;
-        platform.up("--no-first-vm")?;
+        platform.up("--no-first-vm --nodes 1")?;
         people(platform)?;
         platform
             .hearth("vm create web --image tiny --cpus 1 --memory 128MiB --wait")
@@ -37,15 +37,10 @@ fn rights_are_those_of_the_role_and_the_project() -> Result<()> {
         traces.are_all(platform, 5)?;
         super::applications::client_settings(platform).context("an OAuth client")?;
         super::applications::permissions(platform).context("an application's permissions")?;
-        super::people::come_and_go(platform).context("a user's life")
+        super::people::come_and_go(platform).context("a user's life")?;
+        // Last, because with such short tokens every command renews its token before each request.
+        expired_token(platform).context("an expired token")
     })
-}
-
-fn short_tokens(platform: &Platform) -> Result<()> {
-    let file = platform.data().join("conf/aegis.toml");
-    let mut text = fs::read_to_string(&file)?;
-    text.push_str(&format!("access_token_lifetime_s = {LIFETIME_S}\n"));
-    fs::write(&file, text).context("cannot write the configuration of Aegis")
 }
 
 /// `vera` views the project `default`; `olga` operates the project `other`.
@@ -55,24 +50,26 @@ fn people(platform: &Platform) -> Result<()> {
         ("vera", "viewer", "project/default"),
         ("olga", "operator", "project/other"),
     ] {
-        let password = format!("correct horse battery {role}\n");
         platform
             .hearth(&format!("iam user create {name} --password-stdin"))
-            .stdin(password.clone())
+            .stdin(PASSWORD)
             .ok()?;
         platform
             .hearth(&format!("iam binding create user/{name} {role} --on {on}"))
             .ok()?;
-        platform
-            .hearth_as(
-                name,
-                &format!("login --username {name} --password-stdin --url https://127.0.0.1:8443 --ca"),
-            )
-            .arg(platform.data().join("pki/ca.crt"))
-            .stdin(password)
-            .ok()?;
+        sign_in(platform, name)?;
     }
     Ok(())
+}
+
+fn sign_in(platform: &Platform, name: &str) -> Result<()> {
+    let login = format!("login --username {name} --password-stdin --url https://127.0.0.1:8443 --ca");
+    platform
+        .hearth_as(name, &login)
+        .arg(platform.data().join("pki/ca.crt"))
+        .stdin(PASSWORD)
+        .ok()
+        .map(drop)
 }
 
 /// The HTTP status and body of a request, with a token or without.
@@ -136,7 +133,7 @@ pub(super) fn refused(
     Ok(body)
 }
 
-/// The access token that somebody's command line works with, just renewed.
+/// The access token that somebody's command line works with, renewed if it was about to expire.
 fn token_of(platform: &Platform, who: &str) -> Result<String> {
     platform.hearth_as(who, "whoami").ok()?;
     let file = platform.sandbox().path().join(format!("{who}.toml"));
@@ -166,14 +163,26 @@ fn without_a_valid_token(platform: &Platform) -> Result<()> {
     refused(platform, 401, "GET", VMS, Some(&forged))?;
     // Without a signature at all.
     refused(platform, 401, "GET", VMS, Some(&format!("{signed}.")))?;
-
-    wait::until_ok("an expired token is refused", LIFETIME_S + 60, || {
-        refused(platform, 401, "GET", VMS, Some(&token)).map(drop)
-    })?;
-    let (status, body) = https(platform, "GET", VMS, Some(&token_of(platform, "root")?))?;
-    ensure!(status == 200, "a renewed token: {status} {body}");
     let nobody = platform.hearth_as("nobody", "vm list").refused()?;
     ensure!(nobody.code == Some(5), "{nobody}");
+    Ok(())
+}
+
+fn expired_token(platform: &Platform) -> Result<()> {
+    const OLGAS_VMS: &str = "https://127.0.0.1:8444/v1/projects/other/vms";
+    let shorten = format!("config set aegis.access_token_lifetime_s={LIFETIME_S} --restart");
+    platform.hearth(&shorten).ok()?;
+    sign_in(platform, "olga")?;
+    let token = token_of(platform, "olga")?;
+    let (status, body) = https(platform, "GET", OLGAS_VMS, Some(&token))?;
+    ensure!(status == 200, "a new token: {status} {body}");
+
+    thread::sleep(Duration::from_secs(LIFETIME_S));
+    wait::until_ok("an expired token is refused", 60, || {
+        refused(platform, 401, "GET", OLGAS_VMS, Some(&token)).map(drop)
+    })?;
+    let (status, body) = https(platform, "GET", OLGAS_VMS, Some(&token_of(platform, "olga")?))?;
+    ensure!(status == 200, "a renewed token: {status} {body}");
     Ok(())
 }
 

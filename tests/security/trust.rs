@@ -7,7 +7,7 @@
 use std::fs;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, anyhow, ensure};
 use hearth_tests::guest::{Console, answers_echo, dig};
@@ -16,6 +16,8 @@ use nix::sys::signal::Signal;
 
 const WHOAMI: &str = "https://127.0.0.1:8443/v1/whoami";
 const IMAGES: &str = "https://127.0.0.1:8444/v1/images";
+/// Aegis waits only for the processes that have reported their certificates, which they do within this time of their start.
+const FIRST_REPORT: Duration = Duration::from_secs(15);
 
 fn nodes() -> u8 {
     test_env::size(1, 3)
@@ -25,6 +27,7 @@ fn nodes() -> u8 {
 fn what_was_retired_stays_so() -> Result<()> {
     Platform::scenario(&[Need::Program("curl", "curl")], |platform| {
         platform.up(&format!("--no-first-vm --nodes {}", nodes()))?;
+        let started = Instant::now();
         let key = platform.create_key("iam key create ci")?;
         let by_key = || curl(platform, IMAGES).arg("--oauth2-bearer").arg(&key);
         let (pki, stolen) = (platform.data().join("pki"), platform.data().join("stolen.pem"));
@@ -35,13 +38,18 @@ fn what_was_retired_stays_so() -> Result<()> {
         let by_stolen = |url: &str| curl(platform, url).arg("--cert").arg(&stolen);
         by_stolen(IMAGES).ok()?;
         wait::until_ok("the key works", 30, || by_key().ok().map(drop))?;
+        // `idle` runs during the replacement and the backup, so that Linux boots only once, after the restore.
+        platform.import_light_image()?;
         platform
-            .hearth("vm create web --image tiny --memory 96MiB --wait")
+            .hearth("vm create idle --image light --memory 96MiB --wait")
             .ok()?;
-        guest_acts_as_an_account(platform).context("a guest's identity")?;
+        platform
+            .hearth("vm create web --image tiny --memory 96MiB --no-start --wait")
+            .ok()?;
         let backup = platform.data().join("backup");
         platform.hearth("chainfire backup").arg(&backup).ok()?;
 
+        thread::sleep(FIRST_REPORT.saturating_sub(started.elapsed()));
         while_people_work(platform, || {
             for step in ["prepare", "activate", "retire"] {
                 platform
@@ -50,6 +58,8 @@ fn what_was_retired_stays_so() -> Result<()> {
                     .ok()?;
             }
             wait::until_ok("the old certificate is refused", 90, || {
+                // It takes up to 30 s.
+                thread::sleep(Duration::from_secs(1));
                 by_stolen(IMAGES).refused().map(drop)
             })?;
             // The connections that were made with old certificates end.
@@ -72,8 +82,19 @@ fn what_was_retired_stays_so() -> Result<()> {
             trusted == fs::read_to_string(pki.join("ca.crt"))?,
             "the old authority is back"
         );
+        runs_again(platform, "idle")?;
+        platform.hearth("vm start web --wait").ok()?;
+        guest_acts_as_an_account(platform).context("a guest's identity")?;
         without_aegis(platform)
     })
+}
+
+/// The restored record already says `running`, so only a process shows that the guest has started.
+fn runs_again(platform: &Platform, name: &str) -> Result<()> {
+    let vm = platform.vm(name)?;
+    let id = vm["id"].as_str().context("no id")?;
+    wait::until_ok("the guest is back", 120, || platform.guest(id).map(drop))?;
+    platform.settled(name, "running", 120)
 }
 
 fn curl(platform: &Platform, url: &str) -> Cmd {
@@ -140,7 +161,7 @@ fn while_people_work(platform: &Platform, change: impl FnOnce() -> Result<()>) -
             .cycle()
             .take_while(|_| !enough.load(Ordering::SeqCst));
         calls
-            .inspect(|_| thread::sleep(Duration::from_millis(test_env::size(500, 0))))
+            .inspect(|_| thread::sleep(Duration::from_millis(test_env::size(1200, 0))))
             .map(|words| platform.hearth(words).ok().map(|_| 1))
             .sum::<Result<u32>>()
     };
@@ -165,7 +186,7 @@ fn without_aegis(platform: &Platform) -> Result<()> {
         );
         Ok(())
     };
-    wait::until_ok("the guest is back", 120, goes_on)?;
+    wait::until_ok("the guest answers", 120, goes_on)?;
     send(platform.pid("supervisor")?, Signal::SIGSTOP);
     send(platform.pid("aegis")?, Signal::SIGKILL);
     platform.hearth("iam project create late").refused()?;

@@ -8,7 +8,7 @@ use anyhow::{Context, Result, ensure};
 use hearth_tests::machines::Machine;
 use hearth_tests::wait;
 
-use super::{join, scenario};
+use super::{join, scenario, with_light_image};
 
 const LIVE: &str = r#"
 cd "$HOME/.."
@@ -75,7 +75,7 @@ fn are_apart(live: &Machine, spare: &Machine) -> Result<()> {
 fn a_drill_changes_nothing_outside_its_machines() -> Result<()> {
     scenario(3, |machines| {
         let (live, spare) = (machines.get(1)?, machines.get(2)?);
-        live.shell(LIVE).ok()?;
+        with_light_image(live.shell(LIVE))?.ok()?;
         let listed = live.done("-o json cluster backup list")?.json()?;
         let backup = listed[0]["id"].as_str().context("no id")?;
         live.done("cluster backup create --wait")?;
@@ -146,8 +146,8 @@ fn a_restored_cluster_never_contacts_its_original() -> Result<()> {
                 .iter()
                 .any(|word| line.contains(word))
         };
-        live.shell(&Vec::from_iter(LIVE.lines().filter(without)).join("\n"))
-            .ok()?;
+        let setup = Vec::from_iter(LIVE.lines().filter(without)).join("\n");
+        with_light_image(live.shell(&setup))?.ok()?;
         spare.shell(COUNT_PACKETS).ok()?;
         spare.shell(RESTORE).ok()?;
         spare.ask("status")?;

@@ -10,11 +10,12 @@ mod reissue;
 mod replacement;
 mod runbook;
 
-use std::fs;
+use std::time::Duration;
+use std::{fs, thread};
 
 use anyhow::{Result, ensure};
 use hearth_tests::machines::{Machine, Machines};
-use hearth_tests::{Need, store, wait};
+use hearth_tests::{Cmd, Need, light_image, store, wait};
 
 use super::machines::token;
 
@@ -31,6 +32,18 @@ fn scenario(count: u8, run: impl FnOnce(&Machines) -> Result<()>) -> Result<()> 
     Machines::scenario(count, &NEEDS, |machines| {
         machines.share_kvm_verdict()?;
         run(machines)
+    })
+}
+
+/// Has `hearth up` register [`light_image`] as `tiny`. Every cluster backup copies the images, and every restore imports them.
+pub(super) fn with_light_image(command: Cmd) -> Result<Cmd> {
+    Ok(command.env("HEARTH_TINY_IMAGE", light_image()?))
+}
+
+/// As [`wait::until_ok`], with longer pauses: for a check that costs much, and a state that takes many seconds.
+pub(super) fn poll_slowly(what: &str, seconds: u64, mut check: impl FnMut() -> Result<()>) -> Result<()> {
+    wait::until_ok(what, seconds, || {
+        check().inspect_err(|_| thread::sleep(Duration::from_secs(1)))
     })
 }
 

@@ -1,14 +1,10 @@
 //! What Kindling reissues without a valid certificate, and when it changes a node's address.
-//!
-//! Covers: kindling-server, kindling-client, hearth-node
 
 use std::fs;
 
 use anyhow::Result;
 use hearth_tests::machines::Machine;
 use hearth_tests::{Cmd, wait};
-
-use super::{join, scenario};
 
 /// The request that `owner` would send for one of its certificates, sent from `sender`.
 fn request(owner: &Machine, certificate: &str, sender: &Machine, server: &Machine) -> Result<Cmd> {
@@ -33,28 +29,29 @@ fn request(owner: &Machine, certificate: &str, sender: &Machine, server: &Machin
         .stdin(body.to_string()))
 }
 
-#[test]
-fn only_the_node_itself_changes_its_address() -> Result<()> {
-    scenario(3, |machines| {
-        let (control, worker, elsewhere) = (machines.get(1)?, machines.get(2)?, machines.get(3)?);
-        control
-            .hearth(&format!("up --no-first-vm --address {}", control.address))
-            .ok()?;
-        join(worker, control, "--name worker --roles compute")?;
-        request(worker, "relay", elsewhere, control)?
-            .ok()?
-            .says(&["requires the node's client certificate"])?;
-        request(worker, "relay", worker, control)?
-            .ok()?
-            .says(&["BEGIN CERTIFICATE"])?;
-        request(control, "aegis", control, control)?
-            .ok()?
-            .says(&["not this machine's node certificate"])?;
+/// `worker` is a compute-only node, and `elsewhere` is not in the cluster.
+pub(super) fn only_the_node_itself_changes_its_address(
+    control: &Machine,
+    worker: &Machine,
+    elsewhere: &Machine,
+) -> Result<()> {
+    request(worker, "relay", elsewhere, control)?
+        .ok()?
+        .says(&["requires the node's client certificate"])?;
+    request(worker, "relay", worker, control)?
+        .ok()?
+        .says(&["BEGIN CERTIFICATE"])?;
+    request(control, "aegis", control, control)?
+        .ok()?
+        .says(&["not this machine's node certificate"])?;
 
-        let (old, new) = (&worker.address, "10.90.0.102");
-        worker.shell(&format!("ip address del {old}/24 dev eth0; ip address add {new}/24 dev eth0; hearth up --address {new}")).ok()?;
-        wait::until_ok("the cluster knows the address", 60, || {
-            control.done("node machines")?.says(&[new]).map(drop)
-        })
+    let old = &worker.address;
+    let new = "10.90.0.102";
+    let change = format!(
+        "ip address del {old}/24 dev eth0; ip address add {new}/24 dev eth0; hearth up --address {new}"
+    );
+    worker.shell(&change).ok()?;
+    wait::until_ok("the cluster knows the address", 60, || {
+        control.done("node machines")?.says(&[new]).map(drop)
     })
 }

@@ -1,25 +1,25 @@
 //! A machine is lost with VMs on it, and its replacement takes its name. The steps are in `replacement.sh`.
 //!
-//! Covers: kindling-server, plasmavmc-vms::node, plasmavmc-vms::orphan, plasmavmc-vms::adopt, hearth::orphan,
-//! hearth::node_remove
+//! Covers: kindling-server, kindling-client, hearth-node, plasmavmc-vms::node, plasmavmc-vms::orphan, plasmavmc-vms::adopt,
+//! hearth::orphan, hearth::node_remove
 
 use anyhow::{Context, Result};
 use hearth_tests::machines::{Machine, Machines};
 
 use super::runbook::Runbook;
-use super::{destroy, join, scenario, sign_in, wait_for_replicas};
+use super::{destroy, join, reissue, scenario, sign_in, wait_for_replicas, with_light_image};
 use crate::functional::machines::token;
 
 #[test]
 fn the_vms_of_a_lost_compute_node_are_recovered() -> Result<()> {
     scenario(3, |machines| {
         let (survivor, lost) = (machines.get(1)?, machines.get(2)?);
-        survivor.done(&format!(
-            "up --no-first-vm --name survivor --address {}",
-            survivor.address
-        ))?;
+        let up = format!("up --no-first-vm --name survivor --address {}", survivor.address);
+        with_light_image(survivor.hearth(&up))?.ok()?;
         join(lost, survivor, "--name lost --roles compute")?;
-        replace(machines, lost, survivor, "compute")
+        replace(machines, lost, survivor, "compute")?;
+        let replacement = machines.get(3)?;
+        reissue::only_the_node_itself_changes_its_address(survivor, replacement, lost).context("reissuing")
     })
 }
 

@@ -10,7 +10,7 @@ eventually() {
   local deadline=$((SECONDS + 120))
   until (set +x; "$@"); do
     if ((SECONDS > deadline)); then cat output >&2 && return 1; fi
-    sleep 1
+    sleep 2
   done
 }
 
