@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
-use hearth_service::rest::tolerance::Tolerance;
+use hearth_service::rest::tolerance::{TEXT_MAPS, Tolerance};
 use serde_json::Value;
 
 /// Operations that share a type with a GET and still are no read-modify-write of a Rust client.
@@ -111,6 +111,32 @@ fn every_request_that_shares_a_type_with_its_resource_is_written_back() {
         missing.is_empty(),
         "add a `WriteBack` to the client's tolerance.rs: {missing:#?}"
     );
+}
+
+/// Adds the names of the fields below `schema` that map names to text, or to lists of text.
+fn collect_text_maps(schema: &Value, names: &mut BTreeSet<String>) {
+    for item in schema.as_array().into_iter().flatten() {
+        collect_text_maps(item, names);
+    }
+    for (name, field) in schema.as_object().into_iter().flatten() {
+        let entry = &field["additionalProperties"];
+        if entry["type"] == "string" || entry["items"]["type"] == "string" {
+            names.insert(name.clone());
+        }
+        collect_text_maps(field, names);
+    }
+}
+
+#[test]
+fn the_decoder_knows_every_map_of_text() {
+    let directory = root().join("openapi");
+    let mut names = BTreeSet::new();
+    for service in api_baseline::openapi::services(&directory).unwrap() {
+        let text = std::fs::read_to_string(directory.join(format!("{service}.json"))).unwrap();
+        let document: Value = serde_json::from_str(&text).unwrap();
+        collect_text_maps(&document["components"], &mut names);
+    }
+    assert_eq!(Vec::from_iter(names), TEXT_MAPS);
 }
 
 #[test]

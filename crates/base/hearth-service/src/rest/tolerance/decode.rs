@@ -3,8 +3,8 @@
 use serde::de::{DeserializeOwned, Error as _};
 use serde_json::Value;
 
-use super::UnknownValue;
 use super::deserializer::{Error, Node};
+use super::{TEXT_MAPS, UnknownValue};
 
 /// Maximum number of distinct unknown fields and values in one response. Each costs one more pass.
 const MAX_REPAIRS: usize = 1000;
@@ -55,7 +55,8 @@ impl Document {
             expected,
         } = error
         else {
-            return Err(unreadable());
+            let is_repaired = remove_unknown_entries(&mut self.json);
+            return if is_repaired { Ok(()) } else { Err(unreadable()) };
         };
         let location = locate(&self.json, *address).ok_or_else(unreadable)?;
         if location.is_key {
@@ -84,6 +85,33 @@ impl Document {
         });
         Ok(())
     }
+}
+
+/// Removes the entries of [`TEXT_MAPS`] that are neither text nor a list, and returns whether there were any.
+fn remove_unknown_entries(json: &mut Value) -> bool {
+    let mut is_changed = false;
+    match json {
+        Value::Array(items) => {
+            for item in items {
+                is_changed |= remove_unknown_entries(item);
+            }
+        }
+        Value::Object(fields) => {
+            for (name, value) in fields {
+                if let Some(map) = value
+                    .as_object_mut()
+                    .filter(|_| TEXT_MAPS.contains(&name.as_str()))
+                {
+                    let count = map.len();
+                    map.retain(|_, entry| entry.is_string() || entry.is_array());
+                    is_changed |= map.len() < count;
+                }
+                is_changed |= remove_unknown_entries(value);
+            }
+        }
+        _ => {}
+    }
+    is_changed
 }
 
 /// Finds the key or string at `address`.

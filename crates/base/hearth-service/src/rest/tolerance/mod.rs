@@ -21,6 +21,21 @@ use self::decode::Document;
 use self::write_back::{Reads, matches};
 pub use self::write_back::{WriteBack, restore};
 
+/// The JSON fields that map names to text, or to lists of text. Any name is valid in them, so an entry counts as unknown if it has
+/// another type.
+pub const TEXT_MAPS: [&str; 10] = [
+    "attributes",
+    "env",
+    "includes",
+    "labels",
+    "node_interfaces",
+    "node_selector",
+    "not_tags",
+    "packages",
+    "selector",
+    "tags",
+];
+
 /// What the client of one service needs to know to tolerate later releases.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Tolerance {

@@ -109,6 +109,18 @@ fn a_list_needs_no_more_passes_than_its_items_have_unknown_parts() {
 }
 
 #[test]
+fn a_label_that_is_not_text_is_left_out() {
+    #[derive(Serialize, Deserialize)]
+    struct Resource {
+        labels: BTreeMap<String, String>,
+    }
+    let sent = json!([{"labels": {"env": "test", "later": true}}, {"labels": {"later": {"a": 1}}}]);
+    let resources: Vec<Resource> = TOLERANCE.decode(&bytes(&sent)).unwrap();
+    let expected = json!([{"labels": {"env": "test"}}, {"labels": {}}]);
+    assert_eq!(json!(resources), expected);
+}
+
+#[test]
 fn a_response_of_another_shape_is_an_error() {
     for wrong in [
         json!({"protocol": "tcp"}),
