@@ -7,6 +7,11 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 
+/// The JSON Schema keywords that list several schemas for one value.
+const COMBINATIONS: [&str; 3] = ["allOf", "anyOf", "oneOf"];
+/// The JSON Schema keywords for the elements of an array and the values of a map.
+const CONTAINERS: [&str; 2] = ["items", "additionalProperties"];
+
 /// The unit of a numeric time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum TimeUnit {
@@ -79,7 +84,8 @@ fn plan_below(document: &mut Value, at: &str, fields: &[DerivedField], open: &mu
     let mut steps = Vec::new();
     let mut names = Vec::new();
     if let Some(properties) = schema.get_mut("properties").and_then(Value::as_object_mut) {
-        names.extend(properties.keys().cloned());
+        let nested = properties.iter().filter(|(_, property)| has_subschemas(property));
+        names.extend(nested.map(|(name, _)| name.clone()));
         for field in fields {
             if let Some(derived) = properties.get(field.source).map(|source| field.schema(source)) {
                 properties.entry(field.name).or_insert(derived);
@@ -92,10 +98,12 @@ fn plan_below(document: &mut Value, at: &str, fields: &[DerivedField], open: &mu
         .and_then(Value::as_str)
         .and_then(|target| target.strip_prefix('#'));
     let mut alternatives: Vec<String> = reference.map(str::to_owned).into_iter().collect();
-    for keyword in ["allOf", "anyOf", "oneOf"] {
+    for keyword in COMBINATIONS {
         let count = schema.get(keyword).and_then(Value::as_array).map_or(0, Vec::len);
         alternatives.extend((0..count).map(|index| format!("{at}/{keyword}/{index}")));
     }
+    let mut containers = CONTAINERS.to_vec();
+    containers.retain(|keyword| schema.get(keyword).is_some_and(has_subschemas));
     open.push(at.to_owned());
     for alternative in alternatives {
         steps.extend(plan_below(document, &alternative, fields, open));
@@ -109,12 +117,21 @@ fn plan_below(document: &mut Value, at: &str, fields: &[DerivedField], open: &mu
         );
         steps.extend((!inner.is_empty()).then_some(Step::Field(name, inner)));
     }
-    for keyword in ["items", "additionalProperties"] {
+    for keyword in containers {
         let inner = plan_below(document, &format!("{at}/{keyword}"), fields, open);
         steps.extend((!inner.is_empty()).then_some(Step::Each(inner)));
     }
     open.pop();
     steps
+}
+
+/// Most schemas are plain values. The walk skips them, because it runs at every start of a server.
+fn has_subschemas(schema: &Value) -> bool {
+    let mut keywords = ["$ref", "properties"]
+        .iter()
+        .chain(&COMBINATIONS)
+        .chain(&CONTAINERS);
+    keywords.any(|keyword| schema.get(keyword).is_some())
 }
 
 /// One segment of a JSON pointer (RFC 6901).
