@@ -7,7 +7,7 @@
 use std::fs;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, ensure};
 use hearth_tests::guest::{Console, answers_echo, dig};
@@ -16,8 +16,6 @@ use nix::sys::signal::Signal;
 
 const WHOAMI: &str = "https://127.0.0.1:8443/v1/whoami";
 const IMAGES: &str = "https://127.0.0.1:8444/v1/images";
-/// Aegis waits only for the processes that have reported their certificates, which they do within this time of their start.
-const FIRST_REPORT: Duration = Duration::from_secs(15);
 
 fn nodes() -> u8 {
     test_env::size(1, 3)
@@ -27,7 +25,6 @@ fn nodes() -> u8 {
 fn what_was_retired_stays_so() -> Result<()> {
     Platform::scenario(&[Need::Program("curl", "curl")], |platform| {
         platform.up(&format!("--no-first-vm --nodes {}", nodes()))?;
-        let started = Instant::now();
         let key = platform.create_key("iam key create ci")?;
         let by_key = || curl(platform, IMAGES).arg("--oauth2-bearer").arg(&key);
         let (pki, stolen) = (platform.data().join("pki"), platform.data().join("stolen.pem"));
@@ -49,7 +46,6 @@ fn what_was_retired_stays_so() -> Result<()> {
         let backup = platform.data().join("backup");
         platform.hearth("chainfire backup").arg(&backup).ok()?;
 
-        thread::sleep(FIRST_REPORT.saturating_sub(started.elapsed()));
         while_people_work(platform, || {
             for step in ["prepare", "activate", "retire"] {
                 platform
@@ -58,8 +54,6 @@ fn what_was_retired_stays_so() -> Result<()> {
                     .ok()?;
             }
             wait::until_ok("the old certificate is refused", 90, || {
-                // It takes up to 30 s.
-                thread::sleep(Duration::from_secs(1));
                 by_stolen(IMAGES).refused().map(drop)
             })?;
             // The connections that were made with old certificates end.

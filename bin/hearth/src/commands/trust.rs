@@ -14,6 +14,8 @@ use crate::output::{Progress, Row, note, print};
 /// How long a step waits for processes that are behind.
 const CATCH_UP: Duration = Duration::from_secs(120);
 const LOOK: Duration = Duration::from_secs(1);
+/// A process reports its certificate within this time of its first start.
+const FIRST_REPORT: Duration = Duration::from_secs(15);
 
 impl Row for wire::IssuerView {
     const HEADER: &'static [&'static str] = &["url", "current", "expires"];
@@ -71,6 +73,12 @@ pub(super) async fn authority(env: &Env, command: Authority) -> Result<()> {
             "retired the old CA; the cluster stops trusting it within 30 seconds",
         ),
     };
+    if step == AuthorityStep::Activate && !force {
+        // Until its first report, Aegis does not know that a process would be locked out.
+        let mut progress = Progress::new();
+        progress.show("waiting for processes that have just started");
+        tokio::time::sleep(FIRST_REPORT).await;
+    }
     if step != AuthorityStep::Prepare && !force {
         wait_for_all(env).await?;
     }
