@@ -13,15 +13,3 @@ mod soak;
 mod storage;
 pub(crate) mod ticks;
 pub(crate) mod vm_data;
-
-use std::time::Duration;
-
-use anyhow::Result;
-use hearth_tests::wait;
-
-/// [`wait::until_ok`] for a lease's expiry or a periodic report. They take many seconds, and each check starts a program.
-fn wait_slowly(what: &str, seconds: u64, mut check: impl FnMut() -> Result<()>) -> Result<()> {
-    wait::until_ok(what, seconds, || {
-        check().inspect_err(|_| std::thread::sleep(Duration::from_secs(1)))
-    })
-}

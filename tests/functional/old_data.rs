@@ -14,8 +14,6 @@ use hearth_tests::{Cmd, Need, Sandbox, program, store, wait};
 use nix::mount::{MntFlags, umount2};
 use serde_json::{Value, json};
 
-use super::disasters::poll_slowly;
-
 /// Where the archive was written; configuration files and qcow2 headers name this path.
 const ROOT: &str = "/run/hearth";
 const NEEDS: [Need; 7] = [
@@ -121,7 +119,7 @@ fn is_finalized(fixture: &Fixture) -> Result<()> {
     let reminder = "upgrade-not-finalized";
     fixture.shell("hearth status").run()?.says(&[reminder])?;
     fixture.shell("hearth cluster upgrade --finalize").ok()?;
-    poll_slowly("the reminder is gone", 60, || {
+    wait::until_ok("the reminder is gone", 60, || {
         let status = fixture.shell("hearth status").run()?;
         ensure!(!status.stdout.contains(reminder), "{status}");
         Ok(())
@@ -145,14 +143,14 @@ fn starts_without_its_disks(fixture: &Fixture) -> Result<()> {
     let hidden = fixture.shell(hide).ok()?.stdout;
     let ids: Vec<&str> = hidden.lines().collect();
     ensure!(!ids.is_empty(), "the fixture has no root disks");
-    poll_slowly("the missing disks are reported", 60, || {
+    wait::until_ok("the missing disks are reported", 60, || {
         fixture.shell("hearth status").refused()?.says(&ids).map(drop)
     })?;
     // Fails if a directory was created anew.
     let bring_back = "for disk in away/*/disk.qcow2; do mv ${disk%/*} ../data/agent-node01/vms/; done
         [ ! -d away/.trash ] || mv -T away/.trash ../data/agent-node01/vms/.trash";
     fixture.shell(bring_back).ok()?;
-    poll_slowly("the disks are found", 60, || {
+    wait::until_ok("the disks are found", 60, || {
         let status = fixture.shell("hearth status").run()?;
         ensure!(!status.stdout.contains("lacks a disk"), "{status}");
         Ok(())

@@ -9,7 +9,7 @@ use anyhow::{Context, Result, ensure};
 use hearth_tests::machines::{Machine, Machines};
 use hearth_tests::{idle_image, is_running, program, store, wait};
 
-use super::disasters::{poll_slowly, with_light_image};
+use super::disasters::with_light_image;
 
 const CREATE_HA: &str = "vm create ha --image idle --memory 64MiB --ha --wait";
 
@@ -95,7 +95,7 @@ fn a_rollback_restarts_nothing_while_chainfire_is_full() -> Result<()> {
         first
             .shell("etcdctl del --prefix /fill/; hearth chainfire compact")
             .ok()?;
-        poll_slowly("the alarm is cleared", 60, || {
+        wait::until_ok("the alarm is cleared", 60, || {
             let alarms = first.run("etcdctl").words("alarm list").ok()?;
             ensure!(alarms.stdout.trim().is_empty(), "{alarms}");
             Ok(())

@@ -33,8 +33,6 @@ pub(super) fn with_the_cli(platform: &Platform) -> Result<()> {
     operator("db set shop --quota-bytes 1 --gc-life-time 3h").ok()?;
     ensure!(tenant("-o json db show shop").ok()?.json()?["gc_life_time_s"] == 10_800);
     wait::until_ok("the database is full", 60, || {
-        // The stores report sizes only now and then.
-        thread::sleep(Duration::from_secs(1));
         let refused = tenant("db put shop more 1").refused()?;
         ensure!(refused.code == Some(9), "{refused}");
         refused.says(&["is full"]).map(drop)

@@ -39,9 +39,9 @@ pub fn keys(prefix: &str) -> Result<Vec<String>> {
 /// # Errors
 /// When the store does not answer.
 pub fn keys_of_vms() -> Result<Vec<String>> {
-    let mut all = vec![];
-    for part in ["vms", "assign", "addresses", "vmnames", "names", "observed"] {
-        all.extend(keys(&format!("/plasmavmc/v1/{part}/"))?);
-    }
+    let tables = ["vms", "assign", "addresses", "vmnames", "names", "observed"];
+    let prefixes = tables.map(|table| format!("/plasmavmc/v1/{table}/"));
+    let mut all = keys("/plasmavmc/v1/")?;
+    all.retain(|key| prefixes.iter().any(|prefix| key.starts_with(prefix)));
     Ok(all)
 }

@@ -11,7 +11,6 @@ use hearth_tests::{Platform, send, wait};
 use nix::sys::signal::Signal;
 
 use super::{Disks, SMALL};
-use crate::faults::wait_slowly;
 
 const VMS: [(&str, &str); 4] = [
     ("protected", "node01"),
@@ -41,7 +40,7 @@ fn ha_never_destroys_a_local_disk() -> Result<()> {
             })?;
         }
         stalled.iter().for_each(|pid| send(*pid, Signal::SIGSTOP));
-        let away = wait_slowly("the restart", 120, || {
+        let away = wait::until_ok("the restart", 120, || {
             ensure!(platform.vm("plain")?["node"] == "node03");
             Ok(())
         })

@@ -5,10 +5,9 @@
 use std::fs;
 
 use anyhow::{Context, Result, ensure};
-use hearth_tests::{Cmd, Platform, backup_target};
+use hearth_tests::{Cmd, Platform, backup_target, wait};
 
 use super::{Disks, SMALL};
-use crate::faults::wait_slowly;
 
 #[test]
 fn a_missing_disk_is_reported_and_never_recreated() -> Result<()> {
@@ -80,7 +79,7 @@ fn late_mount(disks: &Disks<'_>) -> Result<()> {
     // To a running agent, this looks as a mount does.
     let (here, exchange) = (nix::fcntl::AT_FDCWD, nix::fcntl::RenameFlags::RENAME_EXCHANGE);
     nix::fcntl::renameat2(here, &away, here, &agent, exchange)?;
-    wait_slowly("the findings are gone", 90, || disks.run(&["status"]))?;
+    wait::until_ok("the findings are gone", 90, || disks.run(&["status"]))?;
     platform.settled("web", "running", 60)?;
     disks.starts_with("web", 1)?;
     disks.volume_has("spare", 2)

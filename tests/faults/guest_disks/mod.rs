@@ -9,10 +9,8 @@ use std::fs;
 use std::path::PathBuf;
 
 use anyhow::{Context, Result, ensure};
-use hearth_tests::{Cmd, Platform};
+use hearth_tests::{Cmd, Platform, wait};
 use serde_json::Value;
-
-use super::wait_slowly;
 
 const SMALL: &str = "--image tiny --cpus 1 --memory 128MiB --disk 1GiB --wait";
 /// Where root disks are marked: beyond anything that the guest writes.
@@ -99,7 +97,7 @@ impl Disks<'_> {
 
     /// Waits until `hearth status` says all of this.
     fn status_says(&self, words: &[&str]) -> Result<()> {
-        wait_slowly("the findings", 60, || {
+        wait::until_ok("the findings", 60, || {
             self.hearth("-o json status").run()?.says(words).map(drop)
         })
     }

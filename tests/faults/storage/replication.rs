@@ -6,7 +6,6 @@ use hearth_tests::{Platform, backup_target, send, wait};
 use nix::sys::signal::Signal;
 
 use super::Nodes;
-use crate::faults::wait_slowly;
 
 const MIB: u64 = 1 << 20;
 
@@ -74,7 +73,7 @@ fn after_a_power_cut_a_vm_has_lost_only_what_followed_its_last_replica() -> Resu
             nodes.refuses("vm replication run vm --wait", "space")?;
             nodes.run(&["vm update vm --ha true --wait"])?;
             nodes.without_power("node01", || {
-                wait_slowly("the failover", 120, || {
+                wait::until_ok("the failover", 120, || {
                     ensure!(platform.vm("vm")?["node"] == "node02");
                     Ok(())
                 })?;
@@ -110,7 +109,7 @@ fn after_a_power_cut_a_vm_has_lost_only_what_followed_its_last_replica() -> Resu
             "fast/node01/fast",
             "fast/node01/fast/.trash",
         ])?;
-        wait_slowly("the trash is reported", 60, || {
+        wait::until_ok("the trash is reported", 60, || {
             ensure!(platform.json("trash list")?[0]["used_bytes"].as_u64() > Some(16 * MIB));
             Ok(())
         })?;
@@ -160,7 +159,7 @@ fn no_request_costs_the_replica_of_a_lost_volume() -> Result<()> {
         let away = nodes.pool().join("node01/away");
         let status = || platform.hearth("-o json status").run();
         std::fs::rename(&log, &away)?;
-        wait_slowly("the finding", 60, || {
+        wait::until_ok("the finding", 60, || {
             status()?.says(&["disk-missing", "default/vm lacks"]).map(drop)
         })?;
         for request in [
@@ -175,7 +174,7 @@ fn no_request_costs_the_replica_of_a_lost_volume() -> Result<()> {
         writer.fill(0..32, 9)?;
         nodes.run(&["vm replication run vm --wait", "backup create vm --wait"])?;
         std::fs::rename(&away, &log)?;
-        wait_slowly("the finding is gone", 60, || {
+        wait::until_ok("the finding is gone", 60, || {
             ensure!(!status()?.stdout.contains("disk-missing"));
             Ok(())
         })?;
@@ -192,7 +191,7 @@ fn no_request_costs_the_replica_of_a_lost_volume() -> Result<()> {
             nodes.refuses(request, "only copy")?;
         }
         nodes.without_power("node01", || {
-            wait_slowly("the node's leases have expired", 120, || {
+            wait::until_ok("the node's leases have expired", 120, || {
                 nodes.run(&["vm replication failover vm"])
             })
         })?;
@@ -220,7 +219,7 @@ fn a_replica_keeps_the_uefi_variables_that_a_running_guest_has_lost() -> Result<
         nodes.refuses("vm replication run vm --wait", "efivars.fd` is missing")?;
         nodes.run(&["vm stop vm --force --wait"])?;
         nodes.without_power("node01", || {
-            wait_slowly("the node's leases have expired", 120, || {
+            wait::until_ok("the node's leases have expired", 120, || {
                 nodes.run(&["vm replication failover vm"])
             })
         })?;
@@ -284,7 +283,7 @@ fn replication_survives_crashes_and_follows_its_schedule() -> Result<()> {
             send(platform.pid("agent-node01")?, Signal::SIGSTOP);
             nodes.run(&["volume detach log"])?;
             nodes.without_power("node01", || {
-                wait_slowly("the finding", 300, || {
+                wait::until_ok("the finding", 300, || {
                     platform
                         .hearth("-o json status")
                         .run()?

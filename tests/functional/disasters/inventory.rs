@@ -7,8 +7,6 @@ use hearth_tests::machines::Machine;
 use hearth_tests::{Cmd, wait};
 use serde_json::Value;
 
-use super::poll_slowly;
-
 const BOOT_LIMIT_S: u64 = 300;
 const ZONE: &str = "default.hearth.internal";
 
@@ -64,7 +62,7 @@ fn lists(on: &Machine) -> Result<Vec<Value>> {
 /// Runs a script once, when the guest has mounted its root disk and sees its volume.
 fn in_guest(on: &Machine, script: &str) -> Result<String> {
     let exec = |script| on.hearth("vm exec web -- sh -ec").arg(script).ok();
-    poll_slowly("the guest has its disks", BOOT_LIMIT_S, || {
+    wait::until_ok("the guest has its disks", BOOT_LIMIT_S, || {
         exec("test -e /data/boots -a -b /dev/vdb").map(drop)
     })?;
     Ok(exec(script)?.stdout.trim().to_owned())

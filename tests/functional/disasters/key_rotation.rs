@@ -11,7 +11,7 @@ use hearth_tests::{Cmd, send, wait};
 use nix::sys::signal::Signal;
 
 use super::runbook::Runbook;
-use super::{destroy, join, poll_slowly, scenario, sign_in, with_light_image};
+use super::{destroy, join, scenario, sign_in, with_light_image};
 
 const SETUP: &str = r#"
 cd "$HOME/.."
@@ -109,7 +109,7 @@ fn interrupt_a_rotation(first: &Machine, second: &Machine, api_key: &str) -> Res
         send(server, Signal::SIGKILL);
     }
     [first, second].into_iter().try_for_each(|on| {
-        poll_slowly("the rotation has continued", 120, || {
+        wait::until_ok("the rotation has continued", 120, || {
             rotation(on).ok()?.says(&["replacing_ca"]).map(drop)
         })
     })
@@ -126,7 +126,7 @@ fn a_removed_machines_keys_are_replaced_despite_a_crash() -> Result<()> {
         first.done("node remove node03")?.says(&[WARNING])?;
         let (old_keys, old_sealer) = (keyrings(third)?, Sealer::new(*keyrings(third)?[0].current()));
         destroy(third, machines)?;
-        poll_slowly("status warns", 60, || {
+        wait::until_ok("status warns", 60, || {
             second
                 .hearth("status")
                 .run()?
@@ -171,7 +171,7 @@ fn a_removed_machines_keys_are_replaced_despite_a_crash() -> Result<()> {
                 .zip(&old_keys)
                 .all(|(new, old)| new.current() != old.current() && new.keys().count() == 2)
         );
-        poll_slowly("status no longer warns", 60, || {
+        wait::until_ok("status no longer warns", 60, || {
             let status = second.hearth("status").ok()?;
             ensure!(!status.to_string().contains("rotat"), "{status}");
             Ok(())

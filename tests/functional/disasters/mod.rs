@@ -40,13 +40,6 @@ pub(super) fn with_light_image(command: Cmd) -> Result<Cmd> {
     Ok(command.env("HEARTH_TINY_IMAGE", light_image()?))
 }
 
-/// As [`wait::until_ok`], with longer pauses: for a check that costs much, and a state that takes many seconds.
-pub(super) fn poll_slowly(what: &str, seconds: u64, mut check: impl FnMut() -> Result<()>) -> Result<()> {
-    wait::until_ok(what, seconds, || {
-        check().inspect_err(|_| thread::sleep(Duration::from_secs(1)))
-    })
-}
-
 fn join(machine: &Machine, first: &Machine, options: &str) -> Result<()> {
     let token = token(first, options)?;
     machine

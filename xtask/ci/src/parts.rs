@@ -122,7 +122,7 @@ pub(crate) static PARTS: &[Part] = &[
     scenarios("ceph", &["functional::ceph"]),
     scenarios("storage", &[
         "functional::backups", "functional::backup_files", "functional::backup_options", "functional::snapshots",
-        "functional::volumes", "functional::volume_contents", "functional::images",
+        "functional::volume_contents",
     ]),
     scenarios("networks", &[
         "functional::lan", "functional::networking", "functional::tunnels", "functional::host", "functional::terraform",

@@ -51,6 +51,8 @@ impl Driver {
         };
         let arguments = [
             "--headless=new".to_owned(),
+            // The popups of the address bar take seconds to load.
+            "--disable-features=WebUIOmniboxPopup,WebUIOmniboxAimPopup".to_owned(),
             "--disable-background-networking".to_owned(),
             "--disable-component-update".to_owned(),
             // Chromium has no sandbox for root, who runs the tests.

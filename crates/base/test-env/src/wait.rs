@@ -11,7 +11,7 @@ const FIRST_PAUSE: Duration = Duration::from_millis(2);
 /// Pauses double up to this length.
 const STEADY_PAUSE: Duration = Duration::from_millis(100);
 /// The longest pause after a slow check.
-const MAX_PAUSE: Duration = Duration::from_millis(500);
+const MAX_PAUSE: Duration = Duration::from_secs(1);
 
 /// The result of one check: `true`, `Some` or `Ok` ends the wait.
 pub trait Outcome {
@@ -163,15 +163,17 @@ impl<'a> Schedule<'a> {
         if error.is_some() {
             self.last_error = error;
         }
-        let Some(remaining) = self.limit.checked_sub(self.started.elapsed()) else {
+        let waited = self.started.elapsed();
+        let Some(remaining) = self.limit.checked_sub(waited) else {
             return Err(Timeout {
                 what: self.what.to_owned(),
                 limit: self.limit,
                 last_error: self.last_error.take(),
             });
         };
-        // A check often starts a program: polling must leave the CPUs to what is waited for.
-        let pause = (2 * check_time).clamp(self.backoff, MAX_PAUSE);
+        // A check often starts a program. The longer a wait has lasted, the smaller is its share of a CPU.
+        let factor = u32::try_from(2 + waited.as_secs()).unwrap_or(u32::MAX);
+        let pause = check_time.saturating_mul(factor).clamp(self.backoff, MAX_PAUSE);
         self.backoff = (2 * self.backoff).min(STEADY_PAUSE);
         Ok(pause.min(remaining))
     }
@@ -215,6 +217,10 @@ mod tests {
             let pause = schedule.next_pause(Duration::from_millis(check_ms), None);
             pause.unwrap().as_millis()
         });
-        assert_eq!(pauses_ms, [2, 4, 8, 16, 32, 64, 100, 100, 300, 500, 100]);
+        assert_eq!(pauses_ms, [2, 4, 8, 16, 32, 64, 100, 100, 300, 1000, 100]);
+
+        schedule.started -= Duration::from_secs(8);
+        let late_pause = schedule.next_pause(Duration::from_millis(50), None).unwrap();
+        assert!(late_pause >= Duration::from_millis(500), "{late_pause:?}");
     }
 }
