@@ -73,7 +73,7 @@ pub(super) async fn authority(env: &Env, command: Authority) -> Result<()> {
             "retired the old CA; the cluster stops trusting it within 30 seconds",
         ),
     };
-    if step == AuthorityStep::Activate && !force {
+    if step == AuthorityStep::Activate && !force && aegis.authorities().await?.bundle.next.is_some() {
         // Until its first report, Aegis does not know that a process would be locked out.
         let mut progress = Progress::new();
         progress.show("waiting for processes that have just started");
