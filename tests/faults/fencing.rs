@@ -199,7 +199,7 @@ fn a_cut_off_node_never_runs_a_guest_twice() -> Result<()> {
             );
         }
         // A guard has a few seconds to tell these outages from a partition, which a host shared with other tests may not give it.
-        if size(false, true) {
+        if test_env::is_full() {
             frozen(platform)?;
             let vm = create_on(platform, "web", "node02", "--image light --ha")?;
             without(platform, &vm, &["chainfire-2", "chainfire-3"], OUTAGE_S)?;

@@ -15,11 +15,7 @@ use serde_json::Value;
 #[test]
 fn etcdctl_and_etcd_client_work_unchanged() -> Result<()> {
     // Built before the sandbox is entered: cargo may need the network. That takes minutes, so only `--full` does it.
-    let client = if test_env::size(false, true) {
-        rust_client()?
-    } else {
-        None
-    };
+    let client = if test_env::is_full() { rust_client()? } else { None };
     Platform::scenario(&[store::NEED], |platform| {
         platform.up("--only store --nodes 3")?;
         put_get_delete()?;

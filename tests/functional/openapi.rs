@@ -139,7 +139,7 @@ impl Run<'_> {
 
     /// The merged document holds every operation of the committed ones, and is valid. `--full` also validates each of its parts.
     fn validate(&self) -> Result<()> {
-        let validates_parts = test_env::size(false, true);
+        let validates_parts = test_env::is_full();
         let merged: serde_json::Value = serde_json::from_slice(&fs::read(self.document())?)?;
         let mut validator = self.tool("openapi-spec-validator").arg("openapi.json");
         for service in api_baseline::openapi::services(&root().join("openapi"))? {

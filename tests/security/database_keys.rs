@@ -1,9 +1,6 @@
 //! `hearth db get`, `put`, `scan`, `delete` and `import`: as the operator, who talks to the stores, and as a tenant, who has only
 //! a token.
 
-use std::thread;
-use std::time::Duration;
-
 use anyhow::{Result, ensure};
 use hearth_tests::{Cmd, Platform, wait};
 use serde_json::json;

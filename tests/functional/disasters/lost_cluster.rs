@@ -301,8 +301,10 @@ fn check_restored_retention(new: &Machine) -> Result<()> {
 fn interrupt(on: &Machine, restore: &str) -> Result<()> {
     let mut child = on.hearth(restore).into_command().spawn()?;
     let started = wait::until_ok("FlareDB runs", 300, || on.pid("flaredb-1").map(drop));
+    let early_exit = child.try_wait()?;
     child.kill()?;
     child.wait()?;
+    ensure!(early_exit.is_none(), "the restore ended before it was killed");
     started
 }
 

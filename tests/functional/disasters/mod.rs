@@ -10,8 +10,7 @@ mod reissue;
 mod replacement;
 mod runbook;
 
-use std::time::Duration;
-use std::{fs, thread};
+use std::fs;
 
 use anyhow::{Result, ensure};
 use hearth_tests::machines::{Machine, Machines};

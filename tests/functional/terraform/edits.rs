@@ -193,8 +193,7 @@ impl Editor {
 
     /// At the full level, one guest runs.
     fn add_vm(&mut self) {
-        let running =
-            test_env::size(false, true) && !self.resources.values().any(|other| other["running"] == true);
+        let running = test_env::is_full() && !self.resources.values().any(|other| other["running"] == true);
         let vm = json!({
             "image": "tiny", "memory": "128MiB", "disk_size": "512MiB", "running": running, "wait_for": "guest",
             "network": self.reference("network"), "security_groups": [self.reference("security_group")],

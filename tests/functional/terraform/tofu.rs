@@ -101,7 +101,7 @@ impl<'a> Tofu<'a> {
         name: &str,
         files: &[(&str, &str)],
     ) -> Result<Self> {
-        let installs_provider = test_env::size(false, true);
+        let installs_provider = test_env::is_full();
         if installs_provider {
             return Self::init(platform, mirror, name, files);
         }

@@ -117,7 +117,7 @@ pub(crate) static PARTS: &[Part] = &[
     scenarios("soak-overlap", &["faults::soak::pairs_overlapping"]),
     scenarios("soak-random", &["faults::soak::new_seeds"]),
     scenarios("faults", &["faults"]),
-    scenarios("disasters", &["functional::disasters", "functional::restore", "functional::rescue"]),
+    scenarios("disasters", &["functional::disasters", "functional::restore"]),
     scenarios("machines", &["functional::machines", "functional::stores", "functional::health"]),
     scenarios("ceph", &["functional::ceph"]),
     scenarios("storage", &[

@@ -145,7 +145,7 @@ async fn reuse_of_a_refresh_token_after_its_successor_ends_the_session() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn many_that_use_one_refresh_token_get_one_successor() {
     let (server, _) = bootstrapped().await;
-    for _ in 0..test_env::size(3, 10) {
+    for _ in 0..10 {
         let token = server.tokens("root").await.str("/refresh_token");
         let form = format!("grant_type=refresh_token&refresh_token={token}");
         let racing = (0..64).map(|_| {

@@ -322,7 +322,7 @@ async fn parallel_refreshes_share_one_family_and_a_raced_code_ends_its_own() {
             .filter(|one| one.key.contains("/secret/chains/"))
             .count()
     };
-    for _ in 0..test_env::size(2, 5) {
+    for _ in 0..5 {
         let mut browser = Browser::default();
         let refresh = app.signed_in(&server, &mut browser).await.str("/refresh_token");
         assert_eq!(chains(), 1);

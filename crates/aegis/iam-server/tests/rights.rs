@@ -222,7 +222,7 @@ async fn the_last_administrator_stays() {
 /// Two administrators at once cannot combine two allowed changes into one that leaves nobody.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn two_administrators_cannot_remove_each_other_at_the_same_time() {
-    for _ in 0..test_env::size(3, 10) {
+    for _ in 0..10 {
         let (server, root) = bootstrapped().await;
         let second = server.user(&root, "second").await;
         let own = server.get("/v1/bindings", &root).await.str("/items/0/id");

@@ -42,14 +42,16 @@ impl Level {
     }
 }
 
+/// Whether this is `./test --full`.
+#[must_use]
+pub fn is_full() -> bool {
+    Level::current() == Level::Full
+}
+
 /// `full` under `./test --full`, otherwise `standard`.
 #[must_use]
 pub fn size<T>(standard: T, full: T) -> T {
-    if Level::current() == Level::Full {
-        full
-    } else {
-        standard
-    }
+    if is_full() { full } else { standard }
 }
 
 /// The seed of a randomised test, which it prints: `SEED` if that is set, a new one under `./test --full`, otherwise `fixed`.
@@ -73,7 +75,7 @@ pub fn seed(fixed: u64) -> u64 {
 /// Returns true, and reports the skip, unless this is `./test --full`. The test then returns at once.
 #[must_use]
 pub fn requires_full(what: &str) -> bool {
-    let skipped = Level::current() != Level::Full;
+    let skipped = !is_full();
     if skipped {
         skip(format_args!("{what} runs in ./test --full"));
     }

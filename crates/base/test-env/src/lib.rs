@@ -18,7 +18,7 @@ mod support;
 pub mod wait;
 
 pub use guest::{is_in_guest, run_in_guest};
-pub use level::{Level, requires_full, seed, size, skip, unsupported};
+pub use level::{Level, is_full, requires_full, seed, size, skip, unsupported};
 pub use ports::{PortLease, free_port, keep_port};
 pub use s3::S3Server;
 pub use support::{is_support_crate, is_support_file};

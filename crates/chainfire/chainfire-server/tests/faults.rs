@@ -97,15 +97,31 @@ enum Fault {
     Deaf,
 }
 
+/// The leader wakes up deposed and with a read waiting. It must notice the new term before it responds.
+async fn pause_until_deposed(cluster: &mut Cluster, leader: usize) {
+    let paused = cluster.client_of(leader, "operator/root").with_deadline(PATIENCE);
+    let other = cluster.client_of((leader + 1) % 3, "operator/root");
+    let other = other.with_deadline(Duration::from_secs(2));
+    eventually("a write", async || paused.put("paused", "old").await.is_ok()).await;
+    cluster.members[leader].signal(Signal::SIGSTOP);
+    // Longer than an election takes.
+    sleep(Duration::from_secs(4)).await;
+    eventually("a new leader", async || other.put("paused", "new").await.is_ok()).await;
+    let resume = async {
+        // The read has reached the socket by then.
+        sleep(Duration::from_millis(100)).await;
+        cluster.members[leader].signal(Signal::SIGCONT);
+    };
+    let (read, ()) = tokio::join!(paused.get("paused"), resume);
+    if let Ok(entry) = read {
+        assert_eq!(&entry.unwrap().value[..], b"new", "a stale read");
+    }
+}
+
 async fn strike(cluster: &mut Cluster, island: Option<&Island>, fault: Fault) {
     let leader = cluster.leader().await;
     match (fault, island) {
-        (Fault::Paused, _) => {
-            // Longer than an election takes: it wakes up deposed and must notice before it answers.
-            cluster.members[leader].signal(Signal::SIGSTOP);
-            sleep(Duration::from_secs(4)).await;
-            cluster.members[leader].signal(Signal::SIGCONT);
-        }
+        (Fault::Paused, _) => pause_until_deposed(cluster, leader).await,
         (Fault::Killed, _) | (_, None) => {
             cluster.members[leader].kill();
             sleep(Duration::from_secs(1)).await;

@@ -64,7 +64,7 @@ fn raw_image(dir: &Path) -> PathBuf {
 #[tokio::test]
 async fn qemu_keeps_the_contract() {
     // The suite boots its guest three times and never looks into it.
-    if test_env::size(false, true) {
+    if test_env::is_full() {
         qemu("contract-qemu", |_, _| None).await;
     } else {
         qemu_with_a_boot_sector().await;

@@ -178,15 +178,15 @@ pub(super) const QUESTIONS_PER_WORLD: u64 = 40;
 const CHANGES: u64 = 6;
 
 /// Plants a defect in a world. The second argument is that world before its changes.
-type Doctor = fn(&mut World, &World);
-const NO_DEFECT: Doctor = |_, _| {};
+type PlantDefect = fn(&mut World, &World);
+const NO_DEFECT: PlantDefect = |_, _| {};
 
 /// Asks random questions about random worlds until there were this many, and returns the first disagreement between
-/// `sliced` and Cedar over everything. `sliced` gets the world, and a copy that `doctor` has changed.
+/// `sliced` and Cedar over everything. `sliced` gets the world, and a copy that `plant_defect` has changed.
 fn compare(
     cases: u64,
     mut seed: u64,
-    doctor: Doctor,
+    plant_defect: PlantDefect,
     mut sliced: impl FnMut(&World, &World, &Question<'_>) -> Decision,
 ) -> (Seen, Option<String>) {
     let mut seen = Seen::default();
@@ -201,8 +201,8 @@ fn compare(
             world.apply(&random::change(&mut rng));
         }
         let everything = Everything::of(&world);
-        let mut doctored = world.clone();
-        doctor(&mut doctored, &before);
+        let mut defective = world.clone();
+        plant_defect(&mut defective, &before);
         for _ in 0..QUESTIONS_PER_WORLD {
             let (subject, resource) = (random::asking(&mut rng), random::target(&mut rng));
             let question = Question {
@@ -213,7 +213,7 @@ fn compare(
                 attributes: random::attributes(&mut rng, &tags),
             };
             let expected = everything.decide(&question);
-            let decided = sliced(&world, &doctored, &question);
+            let decided = sliced(&world, &defective, &question);
             seen.count(&world, &question, &decided);
             if decided != expected {
                 return (
@@ -272,11 +272,11 @@ fn a_slice_decides_as_everything_does() {
 /// What a slicer may get wrong, planted one by one: the comparison finds each.
 #[test]
 fn the_comparison_finds_planted_defects() {
-    let forget_denies: Doctor = |world, _| {
+    let forget_denies: PlantDefect = |world, _| {
         let all: Vec<_> = world.denies().map(|deny| deny.id).collect();
         all.into_iter().for_each(|id| world.remove_deny(id));
     };
-    let forget_boundaries: Doctor = |world, _| {
+    let forget_boundaries: PlantDefect = |world, _| {
         let all: Vec<_> = world.principals().map(|(id, one)| (id, one.clone())).collect();
         for (id, principal) in all {
             world.put_principal(
@@ -288,7 +288,7 @@ fn the_comparison_finds_planted_defects() {
             );
         }
     };
-    let forget_nesting: Doctor = |world, _| {
+    let forget_nesting: PlantDefect = |world, _| {
         let all: Vec<_> = world.groups().map(|(id, group)| (id, group.clone())).collect();
         for (id, mut group) in all {
             group
@@ -297,7 +297,7 @@ fn the_comparison_finds_planted_defects() {
             world.put_group(id, group);
         }
     };
-    let forget_conditions: Doctor = |world, _| {
+    let forget_conditions: PlantDefect = |world, _| {
         let all: Vec<_> = world.bindings().cloned().collect();
         for binding in all {
             world.put_binding(Binding {
@@ -306,17 +306,17 @@ fn the_comparison_finds_planted_defects() {
             });
         }
     };
-    let forget_moves: Doctor = |world, before| {
+    let forget_moves: PlantDefect = |world, before| {
         for (id, project) in before.projects() {
             world.put_project(id, project.clone());
         }
     };
-    let forget_role_edits: Doctor = |world, before| {
+    let forget_role_edits: PlantDefect = |world, before| {
         for (id, role) in before.roles() {
             world.put_role(id, role.clone());
         }
     };
-    let doctors = [
+    let defects = [
         ("denies", forget_denies),
         ("boundaries", forget_boundaries),
         ("nesting", forget_nesting),
@@ -324,9 +324,9 @@ fn the_comparison_finds_planted_defects() {
         ("moves", forget_moves),
         ("role edits", forget_role_edits),
     ];
-    for (name, doctor) in doctors {
-        let (_, wrong) = compare(20_000, 77 << 32, doctor, |world, doctored, question| {
-            let mut decision = decide(doctored, question);
+    for (name, plant_defect) in defects {
+        let (_, wrong) = compare(20_000, 77 << 32, plant_defect, |world, defective, question| {
+            let mut decision = decide(defective, question);
             // Counting looks bindings up in the real world.
             decision.determining.retain(|by| match by {
                 PolicyRef::Binding(id) => world.binding(*id).is_some(),

@@ -33,7 +33,7 @@ impl Drop for Etcd {
 
 /// The installed etcd. `--full` builds the release that tests/compat/etcd pins, which takes minutes once.
 fn default_etcd() -> String {
-    if test_env::size(true, false) {
+    if !test_env::is_full() {
         return "etcd".to_owned();
     }
     let module = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../../tests/compat/etcd");
