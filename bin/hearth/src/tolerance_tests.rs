@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
-use hearth_service::rest::tolerance::{TEXT_MAPS, Tolerance};
+use hearth_service::rest::tolerance::{LIST_MAPS, TEXT_MAPS, Tolerance};
 use serde_json::Value;
 
 /// Operations that share a type with a GET and still are no read-modify-write of a Rust client.
@@ -113,30 +113,32 @@ fn every_request_that_shares_a_type_with_its_resource_is_written_back() {
     );
 }
 
-/// Adds the names of the fields below `schema` that map names to text, or to lists of text.
-fn collect_text_maps(schema: &Value, names: &mut BTreeSet<String>) {
+/// Adds the names of the fields below `schema` that are maps with entries of this JSON type.
+fn collect_maps(schema: &Value, entry_type: &str, names: &mut BTreeSet<String>) {
     for item in schema.as_array().into_iter().flatten() {
-        collect_text_maps(item, names);
+        collect_maps(item, entry_type, names);
     }
     for (name, field) in schema.as_object().into_iter().flatten() {
-        let entry = &field["additionalProperties"];
-        if entry["type"] == "string" || entry["items"]["type"] == "string" {
+        if field["additionalProperties"]["type"] == entry_type {
             names.insert(name.clone());
         }
-        collect_text_maps(field, names);
+        collect_maps(field, entry_type, names);
     }
 }
 
 #[test]
-fn the_decoder_knows_every_map_of_text() {
+fn the_decoder_knows_every_map() {
     let directory = root().join("openapi");
-    let mut names = BTreeSet::new();
+    let mut text_maps = BTreeSet::new();
+    let mut list_maps = BTreeSet::new();
     for service in api_baseline::openapi::services(&directory).unwrap() {
         let text = std::fs::read_to_string(directory.join(format!("{service}.json"))).unwrap();
         let document: Value = serde_json::from_str(&text).unwrap();
-        collect_text_maps(&document["components"], &mut names);
+        collect_maps(&document["components"], "string", &mut text_maps);
+        collect_maps(&document["components"], "array", &mut list_maps);
     }
-    assert_eq!(Vec::from_iter(names), TEXT_MAPS);
+    assert_eq!(Vec::from_iter(text_maps), TEXT_MAPS);
+    assert_eq!(Vec::from_iter(list_maps), LIST_MAPS);
 }
 
 #[test]

@@ -4,7 +4,7 @@ use serde::de::{DeserializeOwned, Error as _};
 use serde_json::Value;
 
 use super::deserializer::{Error, Node};
-use super::{TEXT_MAPS, UnknownValue};
+use super::{LIST_MAPS, TEXT_MAPS, UnknownValue};
 
 /// Maximum number of distinct unknown fields and values in one response. Each costs one more pass.
 const MAX_REPAIRS: usize = 1000;
@@ -87,7 +87,7 @@ impl Document {
     }
 }
 
-/// Removes the entries of [`TEXT_MAPS`] that are neither text nor a list, and returns whether there were any.
+/// Removes the entries that have the wrong type from every map, and returns whether there were any.
 fn remove_unknown_entries(json: &mut Value) -> bool {
     let mut is_changed = false;
     match json {
@@ -98,20 +98,28 @@ fn remove_unknown_entries(json: &mut Value) -> bool {
         }
         Value::Object(fields) => {
             for (name, value) in fields {
-                if let Some(map) = value
-                    .as_object_mut()
-                    .filter(|_| TEXT_MAPS.contains(&name.as_str()))
-                {
-                    let count = map.len();
-                    map.retain(|_, entry| entry.is_string() || entry.is_array());
-                    is_changed |= map.len() < count;
+                if TEXT_MAPS.contains(&name.as_str()) {
+                    is_changed |= retain_entries(value, Value::is_string);
+                } else if LIST_MAPS.contains(&name.as_str()) {
+                    is_changed |= retain_entries(value, Value::is_array);
+                } else {
+                    is_changed |= remove_unknown_entries(value);
                 }
-                is_changed |= remove_unknown_entries(value);
             }
         }
         _ => {}
     }
     is_changed
+}
+
+/// Returns whether an entry was removed.
+fn retain_entries(map: &mut Value, is_known: fn(&Value) -> bool) -> bool {
+    let Value::Object(entries) = map else {
+        return false;
+    };
+    let count = entries.len();
+    entries.retain(|_, entry| is_known(entry));
+    entries.len() < count
 }
 
 /// Finds the key or string at `address`.

@@ -21,10 +21,8 @@ use self::decode::Document;
 use self::write_back::{Reads, matches};
 pub use self::write_back::{WriteBack, restore};
 
-/// The JSON fields that map names to text, or to lists of text. Any name is valid in them, so an entry counts as unknown if it has
-/// another type.
-pub const TEXT_MAPS: [&str; 10] = [
-    "attributes",
+/// The JSON fields that map names to text. Any name is valid in a map, so an entry counts as unknown if it has another type.
+pub const TEXT_MAPS: [&str; 9] = [
     "env",
     "includes",
     "labels",
@@ -35,6 +33,8 @@ pub const TEXT_MAPS: [&str; 10] = [
     "selector",
     "tags",
 ];
+/// The JSON fields that map names to lists.
+pub const LIST_MAPS: [&str; 1] = ["attributes"];
 
 /// What the client of one service needs to know to tolerate later releases.
 #[derive(Clone, Copy, Debug, Default)]

@@ -109,14 +109,21 @@ fn a_list_needs_no_more_passes_than_its_items_have_unknown_parts() {
 }
 
 #[test]
-fn a_label_that_is_not_text_is_left_out() {
+fn a_map_entry_of_another_type_is_left_out() {
     #[derive(Serialize, Deserialize)]
     struct Resource {
         labels: BTreeMap<String, String>,
+        attributes: BTreeMap<String, Vec<String>>,
     }
-    let sent = json!([{"labels": {"env": "test", "later": true}}, {"labels": {"later": {"a": 1}}}]);
+    let sent = json!([
+        {"labels": {"env": "test", "later": true}, "attributes": {"team": ["a"], "later": "b"}},
+        {"labels": {"later": ["a"]}, "attributes": {"later": {"a": 1}}},
+    ]);
     let resources: Vec<Resource> = TOLERANCE.decode(&bytes(&sent)).unwrap();
-    let expected = json!([{"labels": {"env": "test"}}, {"labels": {}}]);
+    let expected = json!([
+        {"labels": {"env": "test"}, "attributes": {"team": ["a"]}},
+        {"labels": {}, "attributes": {}},
+    ]);
     assert_eq!(json!(resources), expected);
 }
 
