@@ -4,6 +4,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::Result;
 use iam_client::AegisClient;
+use iam_client::certs::FIRST_REPORT;
 use iam_client::wire::{self, AuthorityChange, AuthorityStep};
 
 use super::Env;
@@ -14,8 +15,6 @@ use crate::output::{Progress, Row, note, print};
 /// How long a step waits for processes that are behind.
 const CATCH_UP: Duration = Duration::from_secs(120);
 const LOOK: Duration = Duration::from_secs(1);
-/// A process reports its certificate within this time of its first start.
-const FIRST_REPORT: Duration = Duration::from_secs(15);
 
 impl Row for wire::IssuerView {
     const HEADER: &'static [&'static str] = &["url", "current", "expires"];

@@ -19,6 +19,8 @@ use crate::{AegisClient, ClientError};
 
 /// Pause between two questions to Aegis while no authority is being replaced.
 const PERIOD: Duration = Duration::from_secs(20);
+/// A process reports its certificate within this time of its first start. Until then, Aegis does not know it.
+pub const FIRST_REPORT: Duration = Duration::from_secs(15);
 
 /// Why a renewal failed.
 #[derive(Debug, thiserror::Error)]

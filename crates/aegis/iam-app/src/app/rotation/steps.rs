@@ -1,8 +1,10 @@
 //! The steps of a key rotation, and whom each waits for.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use hearth_service::error::ApiError;
+use iam_client::certs::FIRST_REPORT;
 use iam_client::wire::rotation::RotationPhase;
 use iam_client::wire::{AuthorityChange, AuthorityStep};
 
@@ -15,8 +17,6 @@ use crate::store::{Commit, MAX_LISTED, SECRET, StoreError};
 
 /// A forced step waits this long, which is ample for every process that runs.
 const FORCE_AFTER_MS: u64 = 120_000;
-/// A process that has just started for the first time is unknown until it has reported its certificate.
-const FIRST_REPORT_MS: u64 = 15_000;
 
 /// A replacement that was begun by hand is finished first; its CA counts as old.
 fn next_ca_step(rotation: &RotationRecord, authorities: &AuthoritiesRecord) -> Option<AuthorityStep> {
@@ -204,7 +204,7 @@ impl Aegis {
             return Ok(());
         }
         match next_ca_step(&rotation, &authorities.0) {
-            Some(AuthorityStep::Activate) if waited_ms < FIRST_REPORT_MS => Ok(()),
+            Some(AuthorityStep::Activate) if Duration::from_millis(waited_ms) < FIRST_REPORT => Ok(()),
             Some(step) => {
                 let commit = self.with_rotation(Commit::default(), &rotation, revision).await?;
                 self.step_authority(
