@@ -180,14 +180,8 @@ fn down_and_up(platform: &Platform) -> Result<()> {
     ensure!(left.is_empty(), "after `hearth down`: {left:?}");
 
     platform.up("--no-first-vm")?;
-    for name in ["two", "three"] {
-        let vm = platform.vm(name)?;
-        let id = vm["id"].as_str().context("no id")?;
-        wait::until_ok("the guest has a process again", 120, || {
-            platform.guest(id).map(drop)
-        })?;
-        platform.settled(name, "running", 120)?;
-    }
+    platform.runs_again("two")?;
+    platform.runs_again("three")?;
     ensure!(
         platform.vm("one")?["state"] == "stopped",
         "{}",

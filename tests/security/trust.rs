@@ -76,19 +76,11 @@ fn what_was_retired_stays_so() -> Result<()> {
             trusted == fs::read_to_string(pki.join("ca.crt"))?,
             "the old authority is back"
         );
-        runs_again(platform, "idle")?;
+        platform.runs_again("idle")?;
         platform.hearth("vm start web --wait").ok()?;
         guest_acts_as_an_account(platform).context("a guest's identity")?;
         without_aegis(platform)
     })
-}
-
-/// The restored record already says `running`, so only a process shows that the guest has started.
-fn runs_again(platform: &Platform, name: &str) -> Result<()> {
-    let vm = platform.vm(name)?;
-    let id = vm["id"].as_str().context("no id")?;
-    wait::until_ok("the guest is back", 120, || platform.guest(id).map(drop))?;
-    platform.settled(name, "running", 120)
 }
 
 fn curl(platform: &Platform, url: &str) -> Cmd {

@@ -218,6 +218,17 @@ impl Platform {
         })
     }
 
+    /// Waits until a VM runs after a restart of the platform. Its record says `running` all along, so it needs a process too.
+    ///
+    /// # Errors
+    /// At the limit.
+    pub fn runs_again(&self, name: &str) -> Result<()> {
+        let vm = self.vm(name)?;
+        let id = vm["id"].as_str().context("no id")?;
+        wait::until_ok("the guest is back", 120, || self.guest(id).map(drop))?;
+        self.settled(name, "running", 120)
+    }
+
     /// The address of a VM.
     ///
     /// # Errors
