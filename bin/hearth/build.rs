@@ -17,7 +17,8 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     files.sort();
     let mut list = String::from("&[\n");
     for file in &files {
-        let (name, path) = (file.strip_prefix(images)?, Path::new("/").join(file));
+        let name = file.strip_prefix(images)?;
+        let path = Path::new("/").join(file);
         writeln!(
             list,
             "({name:?}, include_bytes!(concat!(env!(\"CARGO_MANIFEST_DIR\"), {path:?}))),"

@@ -148,7 +148,8 @@ fn merges_take_the_cheap_way_and_leave_the_reserve() -> Result<()> {
         let volumes = platform.data().join("agent-node01/volumes");
         platform.sandbox().mount_small(&volumes, 600 << 20)?;
         platform.up("--no-first-vm --nodes 1")?;
-        let (stop, start) = ("vm stop m --force --wait", "vm start m --wait-for running");
+        let stop = "vm stop m --force --wait";
+        let start = "vm start m --wait-for running";
         let (snapshot, delete) = ("vm snapshot create m s --wait", "vm snapshot delete m s --wait");
         run(
             platform,

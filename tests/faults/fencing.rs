@@ -243,7 +243,8 @@ fn partition(platform: &Platform, wire: &Wire, run: u32) -> Result<()> {
     };
     let begin = Instant::now();
     wire.cut(true);
-    let (mut ended, mut back) = (None, None);
+    let mut ended = None;
+    let mut back = None;
     while back.is_none() {
         let pids = observer.look();
         if ended.is_none() && !pids.contains(&old) {

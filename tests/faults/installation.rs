@@ -88,7 +88,8 @@ fn wrong_things(first: &Machine, metal: &mut Metal) -> Result<()> {
         .read(true)
         .write(true)
         .open(first.data().join("metal/system.tar.gz"))?;
-    let (mut byte, middle) = ([0], system.metadata()?.len() / 2);
+    let mut byte = [0];
+    let middle = system.metadata()?.len() / 2;
     system.read_exact_at(&mut byte, middle)?;
     system.write_all_at(&[byte[0] ^ 1], middle)?;
     start(first, metal)?;

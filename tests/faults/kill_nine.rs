@@ -122,7 +122,8 @@ fn services(platform: &Platform) -> Result<Vec<String>> {
 
 /// The next supervisor adopts the running services.
 fn kill_supervisor(platform: &Platform) -> Result<()> {
-    let (supervisor, service) = (platform.pid(SUPERVISOR)?, platform.pid("plasmavmc")?);
+    let supervisor = platform.pid(SUPERVISOR)?;
+    let service = platform.pid("plasmavmc")?;
     send(supervisor, Signal::SIGKILL);
     wait::until("the supervisor has ended", 60, || {
         Ok((!is_running(supervisor)).then_some(()))

@@ -74,10 +74,8 @@ fn excluded_volumes(platform: &Platform) -> Result<()> {
 
 fn one_vm_of_a_cluster_backup(platform: &Platform) -> Result<String> {
     run(platform, &["cluster backup create --disks --wait"])?;
-    let (before, backup) = (
-        platform.vm("web")?,
-        platform.json("cluster backup list")?[0].take(),
-    );
+    let before = platform.vm("web")?;
+    let backup = platform.json("cluster backup list")?[0].take();
     ensure!(backup["vms"][0] == "default/web", "{backup}");
     let from = format!("{} --from-vm default/web", id(&backup)?);
     platform

@@ -22,10 +22,8 @@ fn write(platform: &Platform, word: &str) -> Result<()> {
 }
 
 fn expect(platform: &Platform, vm: &str, word: &str) -> Result<()> {
-    let (script, expected) = (
-        "echo $(cat /data/f; head -n 1 /dev/vdb)",
-        format!("{word}-root {word}-volume"),
-    );
+    let script = "echo $(cat /data/f; head -n 1 /dev/vdb)";
+    let expected = format!("{word}-root {word}-volume");
     exec::eventually(platform, vm, script, &expected, BOOT_LIMIT_S)
 }
 
@@ -63,10 +61,8 @@ fn a_guest_comes_back_from_its_backups() -> Result<()> {
     }
     Platform::scenario(&[], |platform| {
         platform.up("--no-first-vm --nodes 1")?;
-        let (repository, passphrase) = (
-            platform.data().with_file_name("repository"),
-            platform.data().with_file_name("passphrase"),
-        );
+        let repository = platform.data().with_file_name("repository");
+        let passphrase = platform.data().with_file_name("passphrase");
         fs::write(&passphrase, "correct horse\n")?;
         let create = platform
             .hearth("backup target create nas --directory")
@@ -84,7 +80,8 @@ fn a_guest_comes_back_from_its_backups() -> Result<()> {
             "{first} {second}"
         );
         ensure!(second["consistency"] == "filesystem", "{second}");
-        let (first, second) = (text(&first["id"])?, text(&second["id"])?);
+        let first = text(&first["id"])?;
+        let second = text(&second["id"])?;
         boot_tests(platform, second)?;
 
         platform
@@ -164,7 +161,8 @@ pub(super) fn a_guest_keeps_its_identity_through_rollback_and_restore(platform: 
     ];
     let delete = ["vm delete app", "volume delete state"];
     run(&create)?;
-    let (original, backup) = (identity(platform)?, back_up(platform, "app")?);
+    let original = identity(platform)?;
+    let backup = back_up(platform, "app")?;
     let is_original = |after: &str| {
         let now = identity(platform)?;
         ensure!(now == original, "after {after}: {now:?} instead of {original:?}");

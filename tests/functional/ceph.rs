@@ -46,10 +46,8 @@ fn scenario(nodes: u32, test: impl FnOnce(&Fixture<'_>) -> Result<()>) -> Result
     Platform::scenario(&NEEDS, |platform| {
         let fixture = Fixture::start(platform)?;
         fixture.hearth(&format!("cluster init --nodes {nodes}"))?;
-        let (spec, ceph) = (
-            platform.data().join("conf/node.toml"),
-            fixture.directory.display(),
-        );
+        let spec = platform.data().join("conf/node.toml");
+        let ceph = fixture.directory.display();
         let settings = format!(
             "\n[overrides.agent.ceph]\nmonitors = [\"127.0.0.1:3300\"]\npool = \"vms\"\nnamespace = \"hearth\"\n\
              user = \"hearth\"\nkeyring = \"{ceph}/hearth.keyring\"\n"
@@ -380,7 +378,8 @@ fn an_outage_has_a_reason_and_holds_up_no_other_vm() -> Result<()> {
 #[test]
 fn volumes_are_found_again_after_a_restore_of_chainfire() -> Result<()> {
     scenario(1, |ceph| {
-        let (platform, data) = (ceph.platform, ceph.platform.data());
+        let platform = ceph.platform;
+        let data = ceph.platform.data();
         ceph.hearth("volume create known --size 4MiB --class rbd --wait")?;
         platform
             .hearth("chainfire backup")

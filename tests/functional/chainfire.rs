@@ -407,7 +407,8 @@ fn two_disks_lost(platform: &Platform) -> Result<()> {
     ])?;
     let after = json(platform, "status")?;
     ensure!(ids(&after).is_disjoint(&old_ids), "old ids: {before} and {after}");
-    let (old, new) = (newest(&before), newest(&after));
+    let old = newest(&before);
+    let new = newest(&after);
     ensure!(new >= old + JUMP, "revision {new} after {old}");
     Ok(())
 }

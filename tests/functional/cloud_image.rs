@@ -77,7 +77,8 @@ fn from_the_web_to_its_second_boot(suite: &str, file: &str, publish: &str) -> Re
             .limit_s(BOOT_S)
             .ok()?;
         import(platform, &published).context("import")?;
-        let (key, data) = (folder.join("key"), folder.join("user-data"));
+        let key = folder.join("key");
+        let data = folder.join("user-data");
         Cmd::new("ssh-keygen")
             .words("-q -t ed25519 -N")
             .arg("")

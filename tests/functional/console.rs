@@ -140,7 +140,8 @@ fn the_console_joins_installs_and_upgrades_machines() -> Result<()> {
         return Ok(());
     }
     Machines::scenario(2, NEEDS, |machines| {
-        let (first, second) = (machines.get(1)?, machines.get(2)?);
+        let first = machines.get(1)?;
+        let second = machines.get(2)?;
         first
             .hearth("up --no-first-vm --address")
             .arg(&first.address)

@@ -19,7 +19,8 @@ fn network(machine: &Machine) -> Result<String> {
 fn down_and_reset_leave_the_host_as_it_was_found() -> Result<()> {
     let image = light_image()?;
     Machines::scenario(2, &[], |machines| {
-        let (host, router) = (machines.get(1)?, machines.get(2)?);
+        let host = machines.get(1)?;
+        let router = machines.get(2)?;
         host.run("sh")
             .arg("-c")
             .arg("echo 0 >/proc/sys/net/ipv4/ip_forward")

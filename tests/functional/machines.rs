@@ -32,7 +32,9 @@ fn three_machines_are_one_cluster_and_any_may_be_lost() -> Result<()> {
         Need::Program("curl", "curl"),
     ];
     Machines::scenario(4, &needs, |machines| {
-        let (first, second, third) = (machines.get(1)?, machines.get(2)?, machines.get(3)?);
+        let first = machines.get(1)?;
+        let second = machines.get(2)?;
+        let third = machines.get(3)?;
         first
             .hearth(&format!("up --no-first-vm --address {}", first.address))
             .ok()?;

@@ -182,11 +182,13 @@ fn a_spec_from_nix_gives_the_same_node_as_the_cli() -> Result<()> {
     let spec = value(
         "let c = import ./cluster.nix; in import ./lib/spec.nix (c // { nodes = { ${c.first} = c.nodes.${c.first}; }; }) c.first",
     )?;
-    let (name, address) = (text(&spec, "name")?, text(&spec, "address")?);
+    let name = text(&spec, "name")?;
+    let address = text(&spec, "address")?;
     Cmd::new("ip")
         .words(&format!("address add {address}/32 dev lo"))
         .ok()?;
-    let (data, linked) = (sandbox.path().join("d"), sandbox.path().join("linked.toml"));
+    let data = sandbox.path().join("d");
+    let linked = sandbox.path().join("linked.toml");
     // As packaging/first-boot does. Returns every setting of every process.
     let create = || -> Result<String> {
         let hearth = |words: &str| -> Result<Output> {

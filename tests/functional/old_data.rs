@@ -183,7 +183,8 @@ fn equals_a_new_node(fixture: &Fixture, overrides: &[&str]) -> Result<()> {
             r#"json --data-dir {ROOT}/{data} config show all | jq -r '.[] | "\(.key) \(.value) \(.source)"' | sed 's|{ROOT}/{data}|DATA|g'"#
         ))
     };
-    let (upgraded, new) = (settings("data")?, settings("new")?);
+    let upgraded = settings("data")?;
+    let new = settings("new")?;
     let different: Vec<_> = upgraded.iter().filter(|setting| !new.contains(setting)).collect();
     let mut edits = vec![
         "agent-node01.accelerator tcg file-edit",
@@ -230,7 +231,8 @@ fn newer_files_are_refused(fixture: &Fixture) -> Result<()> {
         anyhow::Ok(original.map_or_else(|| fs::remove_file(file), |bytes| fs::write(file, bytes))?)
     };
     let newer_toml = |text| [b"version = 99\nadded = true\n".to_vec(), text].concat();
-    let (data, client) = (Path::new(ROOT).join("data"), Path::new(ROOT).join("client"));
+    let data = Path::new(ROOT).join("data");
+    let client = Path::new(ROOT).join("client");
     let plan: toml::Table = fs::read_to_string(data.join("conf/processes.toml"))?.parse()?;
     for process in plan["process"].as_array().context("no processes")? {
         let name = process["name"].as_str().context("no name")?;

@@ -218,7 +218,8 @@ fn the_control_plane_stays_up_while_another_node_stops_an_ha_guest() -> Result<(
     let image = light_image()?;
     Machines::scenario(2, &[], |machines| {
         machines.share_kvm_verdict()?;
-        let (control, compute) = (machines.get(1)?, machines.get(2)?);
+        let control = machines.get(1)?;
+        let compute = machines.get(2)?;
         control
             .hearth("up --no-first-vm --address")
             .arg(&control.address)

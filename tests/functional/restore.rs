@@ -22,7 +22,8 @@ fn what_is_newer_than_the_backup_is_reported_and_adopted() -> Result<()> {
         let backup = platform.data().join("early.backup");
         platform.hearth("image delete tiny").ok()?;
         platform.hearth("chainfire backup").arg(&backup).ok()?;
-        let (blue, red) = (tenant(platform, "blue")?, tenant(platform, "red")?);
+        let blue = tenant(platform, "blue")?;
+        let red = tenant(platform, "red")?;
         let before = create(platform, &blue)?;
 
         platform.hearth("down").ok()?;

@@ -148,7 +148,8 @@ fn a_mirror_of_4kn_nvme_and_megaraid_with_data_disks_on_a_bonded_vlan() -> Resul
         ensure!(holds_a_private_key(&metal.disk("DATA1")?)?, "no key to erase");
         first.done("node remove node07 --force")?;
         first.done(&format!("metal wipe {}", metal.mac))?;
-        (metal.netboot, metal.devices) = (true, String::new());
+        metal.netboot = true;
+        metal.devices = String::new();
         metal.switch_on(&ALL)?;
         metal.until_says("erase done")?;
         metal.cut_power();

@@ -22,7 +22,8 @@ fn an_administrator_signs_in_disables_and_deletes_in_a_full_store() -> Result<()
 
         let key = platform.json("dns key create filler")?;
 
-        let (file, mut zones) = (platform.data().join("filler.zone"), 0..200);
+        let file = platform.data().join("filler.zone");
+        let mut zones = 0..200;
         let mut import = |records: usize| {
             let zone = format!("z{}.test", zones.next().context("the store never fills")?);
             let mut text =

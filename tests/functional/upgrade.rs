@@ -79,7 +79,8 @@ fn a_rollback_restarts_nothing_while_chainfire_is_full() -> Result<()> {
             .ok()?;
         first.done(CREATE_HA)?;
         let guest = guest(machines).context("no guest")?;
-        let (guard, upgraded) = (first.pid("guard-node01")?, running(machines, "next"));
+        let guard = first.pid("guard-node01")?;
+        let upgraded = running(machines, "next");
         first
             .shell("for key in $(seq 17); do head -c 1M /dev/zero | etcdctl put /fill/$key || break; done; etcdctl alarm list")
             .ok()?
@@ -161,10 +162,8 @@ fn check_forwarding(first: &Machine) -> Result<()> {
 }
 
 pub(crate) fn check(machines: &Machines, first: &Machine, second: &Machine) -> Result<()> {
-    let (before, untouched) = (
-        guest(machines).context("no guest")?,
-        second.pid("chainfire-node02")?,
-    );
+    let before = guest(machines).context("no guest")?;
+    let untouched = second.pid("chainfire-node02")?;
     let upgrade = |build: PathBuf| first.hearth("cluster upgrade").arg(build).limit_s(900);
 
     let broken = build(machines, "broken", "[ $1 != flashdns ] || exit 1")?;

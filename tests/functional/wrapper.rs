@@ -102,7 +102,8 @@ fn path_without(directory: &Path, hidden: &[&str]) -> Result<()> {
 #[test]
 fn an_rpm_host_is_told_its_packages_before_anything_is_compiled() -> Result<()> {
     let temporary = tempfile::tempdir()?;
-    let (dir, bin) = (temporary.path(), temporary.path().join("bin"));
+    let dir = temporary.path();
+    let bin = temporary.path().join("bin");
     path_without(&bin, &["apt", "dpkg", "dnf", "cargo", "setpriv", "swtpm"])?;
     script(&bin.join("dnf"), "exit 1")?;
     // BusyBox's exists, but lacks an option.

@@ -49,10 +49,14 @@ fn check(nodes: u32, budget: &Budget) -> Result<()> {
     Platform::scenario(&[], |platform| {
         platform.up(&format!("--no-first-vm --nodes {nodes}"))?;
         std::thread::sleep(SETTLE);
-        let (began, before) = (Instant::now(), of_all(platform)?);
+        let began = Instant::now();
+        let before = of_all(platform)?;
         std::thread::sleep(WATCHED);
-        let (seconds, after) = (began.elapsed().as_secs_f64(), of_all(platform)?);
-        let (mut all_wakeups, mut all_cpu, mut all_kib) = (0.0, 0.0, 0);
+        let seconds = began.elapsed().as_secs_f64();
+        let after = of_all(platform)?;
+        let mut all_wakeups = 0.0;
+        let mut all_cpu = 0.0;
+        let mut all_kib = 0;
         for (pid, process) in &after {
             let role = &process.role;
             let earlier = before

@@ -12,7 +12,8 @@ const GATEWAY: &str = "https://127.0.0.1:8448";
 const REGIONS: &str = "https://127.0.0.1:2389/pd/api/v1/regions";
 
 pub(crate) fn belong_to_their_project(platform: &Platform) -> Result<()> {
-    let (mut ids, mut keys) = (Vec::new(), Vec::new());
+    let mut ids = Vec::new();
+    let mut keys = Vec::new();
     for (role, on) in [("operator", "other"), ("admin", "default")] {
         let made = platform.json(&format!("iam key create {role} --role {role} --on project/{on}"))?;
         ids.push(text(&made["key"]["id"])?.to_owned());

@@ -33,7 +33,8 @@ fn set_password(platform: &Platform, link: &str) -> Cmd {
 }
 
 fn move_in_and_out(platform: &Platform) -> Result<()> {
-    let (directory, file) = (platform.data().join("realm"), platform.data().join("export.json"));
+    let directory = platform.data().join("realm");
+    let file = platform.data().join("export.json");
     fs::create_dir(&directory)?;
     fs::write(
         directory.join("x-realm.json"),
@@ -71,10 +72,8 @@ fn move_in_and_out(platform: &Platform) -> Result<()> {
 
 pub(super) fn come_and_go(platform: &Platform) -> Result<()> {
     move_in_and_out(platform)?;
-    let (csv, key) = (
-        platform.data().join("staff.csv"),
-        platform.data().join("jane.pub"),
-    );
+    let csv = platform.data().join("staff.csv");
+    let key = platform.data().join("jane.pub");
     fs::write(&csv, "Login;Full name;Groups\r\nJane.Doe;Jane Doe;Developers\r\n")?;
     fs::write(&key, KEY)?;
     let imported = platform

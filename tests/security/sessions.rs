@@ -61,11 +61,13 @@ fn stored_sessions() -> Result<String> {
 /// A proxy to Aegis that drops the first response after a session has changed. Returns its address, and whether it has.
 fn lossy_proxy() -> Result<(String, Arc<AtomicBool>)> {
     let listener = TcpListener::bind("127.0.0.1:0")?;
-    let (before, lost) = (stored_sessions()?, Arc::new(AtomicBool::new(false)));
+    let before = stored_sessions()?;
+    let lost = Arc::new(AtomicBool::new(false));
     let handle = (listener.local_addr()?.to_string(), lost.clone());
     thread::spawn(move || {
         for client in listener.incoming().flatten() {
-            let (before, lost) = (before.clone(), lost.clone());
+            let before = before.clone();
+            let lost = lost.clone();
             let loses = move || {
                 !lost.load(SeqCst)
                     && stored_sessions().is_ok_and(|now| now != before)
@@ -79,7 +81,8 @@ fn lossy_proxy() -> Result<(String, Arc<AtomicBool>)> {
 
 fn relay(mut client: TcpStream, loses: impl Fn() -> bool) -> io::Result<()> {
     let mut server = TcpStream::connect(AEGIS)?;
-    let (mut from, mut to) = (client.try_clone()?, server.try_clone()?);
+    let mut from = client.try_clone()?;
+    let mut to = server.try_clone()?;
     thread::spawn(move || io::copy(&mut from, &mut to));
     let mut buffer = vec![0; 16 << 10];
     while let length @ 1.. = server.read(&mut buffer)? {

@@ -27,7 +27,8 @@ fn what_was_retired_stays_so() -> Result<()> {
         platform.up(&format!("--no-first-vm --nodes {}", nodes()))?;
         let key = platform.create_key("iam key create ci")?;
         let by_key = || curl(platform, IMAGES).arg("--oauth2-bearer").arg(&key);
-        let (pki, stolen) = (platform.data().join("pki"), platform.data().join("stolen.pem"));
+        let pki = platform.data().join("pki");
+        let stolen = platform.data().join("stolen.pem");
         fs::write(
             &stolen,
             [fs::read(pki.join("root.crt"))?, fs::read(pki.join("root.key"))?].concat(),

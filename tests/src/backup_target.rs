@@ -38,7 +38,8 @@ pub fn s3_or_directory(platform: &Platform, name: &str) -> Result<Option<S3Serve
     };
     let secret = sandbox.join("s3-secret");
     fs::write(&secret, format!("{}\n", S3Server::SECRET_KEY))?;
-    let (endpoint, key) = (server.endpoint(), S3Server::ACCESS_KEY);
+    let endpoint = server.endpoint();
+    let key = S3Server::ACCESS_KEY;
     let options =
         format!("--s3-endpoint {endpoint} --s3-bucket backups --s3-access-key {key} --s3-secret-key-file");
     create(platform, name)?.words(&options).arg(secret).ok()?;

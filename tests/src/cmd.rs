@@ -97,7 +97,9 @@ impl Cmd {
     /// When it cannot be started, or is still running at the limit (it is killed then).
     pub fn run(mut self) -> Result<Output> {
         let shown = self.shown();
-        let (mut stdin, mut stdout, mut stderr) = (scratch()?, scratch()?, scratch()?);
+        let mut stdin = scratch()?;
+        let mut stdout = scratch()?;
+        let mut stderr = scratch()?;
         stdin.write_all(&self.stdin)?;
         stdin.rewind()?;
         let mut child = self

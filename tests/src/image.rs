@@ -33,7 +33,8 @@ pub fn idle_image() -> Result<PathBuf> {
     let file = directory()?.join("idle.qcow2");
     let _lock = lock(&file)?;
     if !file.is_file() {
-        let (raw, partial) = (file.with_extension("raw"), file.with_extension("part"));
+        let raw = file.with_extension("raw");
+        let partial = file.with_extension("part");
         let mut disk = BOOT_CODE.to_vec();
         disk.resize(510, 0);
         disk.extend([0x55, 0xaa]);
@@ -149,7 +150,8 @@ fn metal_key() -> Result<PathBuf> {
 /// As [`metal_image`].
 pub fn metal_image_with_guests() -> Result<(PathBuf, PathBuf)> {
     let key = metal_key()?;
-    let (public, tiny) = (key.with_extension("pub"), tiny_image()?);
+    let public = key.with_extension("pub");
+    let tiny = tiny_image()?;
     let options = [
         "--ssh-keys".as_ref(),
         public.as_os_str(),

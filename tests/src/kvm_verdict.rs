@@ -12,7 +12,8 @@ const FILE: &str = "kvm-verdict.json";
 
 /// Gives a data directory the outcome of an earlier test's probe, if there is one.
 pub(crate) fn load(data: &Path) -> Result<()> {
-    let (shared, own) = (directory()?.join(FILE), data.join("accelerator"));
+    let shared = directory()?.join(FILE);
+    let own = data.join("accelerator");
     if shared.exists() && !own.join(FILE).exists() {
         fs::DirBuilder::new().recursive(true).mode(0o700).create(&own)?;
         fs::copy(shared, own.join(FILE))?;

@@ -256,7 +256,8 @@ impl Metal {
     /// When it does not; with the end of its console.
     pub fn until(&self, what: &str, is_so: impl Fn() -> Result<bool>) -> Result<()> {
         let begin = Instant::now();
-        let (mut last, mut since) = (self.progress(), begin);
+        let mut last = self.progress();
+        let mut since = begin;
         loop {
             let why = match is_so() {
                 Ok(true) => return Ok(()),
@@ -264,7 +265,8 @@ impl Metal {
                 Err(error) => error,
             };
             if last != self.progress() {
-                (last, since) = (self.progress(), Instant::now());
+                last = self.progress();
+                since = Instant::now();
             }
             if since.elapsed() > SILENCE || begin.elapsed() > LIMIT {
                 let text = self.console();

@@ -60,7 +60,8 @@ impl Defence {
 }
 
 pub(crate) fn run() -> Result<()> {
-    let (folder, defences) = (root().join("target/attacks"), defences()?);
+    let folder = root().join("target/attacks");
+    let defences = defences()?;
     prepare(&folder, &defences)?;
     ensure!(
         cargo(&folder).arg("--no-run").status()?.success(),
@@ -81,7 +82,8 @@ pub(crate) fn run() -> Result<()> {
                 .output()
                 .map(|output| String::from_utf8_lossy(&output.stdout).into_owned())
         };
-        let (with, without) = (said(0)?, said(*group)?);
+        let with = said(0)?;
+        let without = said(*group)?;
         ensure!(
             with.contains("ok. 1 passed"),
             "`{function}` does not pass with its defence:\n{with}"

@@ -194,7 +194,9 @@ pub(crate) fn report_usage(error: &clap::Error) -> ExitCode {
 
 /// Prints the failure to standard error; as JSON, on one line and in the shape of the API's errors.
 pub(crate) fn print(error: &anyhow::Error, format: Format) {
-    let (message, kind, (hint, request_id)) = (format!("{error:#}"), kind(error), details(error));
+    let message = format!("{error:#}");
+    let kind = kind(error);
+    let (hint, request_id) = details(error);
     let hint = hint.as_deref().or_else(|| default_hint(kind, &message));
     if format == Format::Json {
         let kind = kind.unwrap_or(ErrorKind::Internal);

@@ -69,7 +69,8 @@ impl Output {
 
     /// A listing across projects. Each item gets a column and a field `project`.
     pub(crate) fn list_with_projects<T: Serialize + Row>(self, items: &[(Name, T)]) -> Result<()> {
-        let (mut rows, mut values) = (Vec::new(), Vec::new());
+        let mut rows = Vec::new();
+        let mut values = Vec::new();
         for (project, item) in items {
             let mut value = as_sent(item)?;
             value["project"] = project.as_str().into();

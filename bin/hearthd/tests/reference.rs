@@ -40,7 +40,8 @@ struct Sources(Vec<(PathBuf, Vec<Item>)>);
 
 impl Sources {
     fn read() -> Self {
-        let (mut pending, mut files) = (vec![], vec![]);
+        let mut pending = vec![];
+        let mut files = vec![];
         for group in children(&root().join("crates")) {
             pending.extend(children(&group).into_iter().map(|member| member.join("src")));
         }
@@ -66,7 +67,8 @@ impl Sources {
             .iter()
             .filter_map(|(path, items)| Some((path.as_path(), items.iter().find(defines)?)));
         all.max_by_key(|(path, _)| {
-            let (stem, near) = (path.with_extension(""), near.with_extension(""));
+            let stem = path.with_extension("");
+            let near = near.with_extension("");
             (
                 stem.iter().zip(&near).take_while(|(a, b)| a == b).count(),
                 path.ends_with("config.rs"),
@@ -159,7 +161,8 @@ fn describe(
             .split_once("rename = \"")
             .and_then(|(_, rest)| rest.split('"').next());
         let key = renamed.map_or_else(|| field.ident.as_ref().unwrap().to_string(), str::to_owned);
-        let ((name, wrappers), values) = (unwrapped(&field.ty), values.get(&key));
+        let (name, wrappers) = unwrapped(&field.ty);
+        let values = values.get(&key);
         let is_list = wrappers.iter().any(|wrapper| wrapper == "Vec");
         let mut text = description(&field.attrs);
         assert!(
@@ -292,7 +295,9 @@ fn the_reference_is_up_to_date() {
     for role in ROLES {
         let sets: Vec<_> = role.sets.iter().map(|set| format!("`{set}`")).collect();
         let ports: Vec<_> = role.ports.iter().map(|port| port.standard.to_string()).collect();
-        let (name, identity, stage) = (role.name, role.identity, role.stage);
+        let name = role.name;
+        let identity = role.identity;
+        let stage = role.stage;
         writeln!(
             page,
             "| `{name}` | {} | {} | `{identity}` | {stage} |",

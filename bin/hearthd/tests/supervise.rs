@@ -276,7 +276,8 @@ fn an_init_system_may_look_after_a_process() {
 fn a_release_brings_its_processes_and_a_rollback_removes_them() {
     let mut folder = Folder::new();
     let _ready = ["first.sock", "late.sock"].map(|name| UnixListener::bind(folder.path(name)).unwrap());
-    let (list, ready) = (folder.path("conf/processes.toml"), folder.path("late.sock"));
+    let list = folder.path("conf/processes.toml");
+    let ready = folder.path("late.sock");
     let plan = fs::read_to_string(&list)
         .unwrap()
         .replace("name='second'", "name='kindling'");

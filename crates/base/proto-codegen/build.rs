@@ -23,7 +23,8 @@ fn main() -> Result<(), Box<dyn Error>> {
     // Files of an earlier run would count as current.
     fs::remove_dir_all(&root)?;
     for (package, directories, uses_bytes) in CRATES {
-        let (mut files, mut includes) = (vec![], vec![]);
+        let mut files = vec![];
+        let mut includes = vec![];
         for directory in directories {
             let path = Path::new(PROTO).join(directory);
             for entry in fs::read_dir(&path)? {

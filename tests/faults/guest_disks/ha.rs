@@ -31,7 +31,9 @@ fn ha_never_destroys_a_local_disk() -> Result<()> {
                 platform.pid(&format!("guard-{node}"))?,
             ])
         };
-        let (supervisor, stalled, stopped) = (platform.pid("supervisor")?, pids("node01")?, pids("node02")?);
+        let supervisor = platform.pid("supervisor")?;
+        let stalled = pids("node01")?;
+        let stopped = pids("node02")?;
         send(supervisor, Signal::SIGSTOP);
         for pid in stopped {
             send(pid, Signal::SIGTERM);

@@ -33,11 +33,10 @@ fn a_missing_disk_is_reported_and_never_recreated() -> Result<()> {
 }
 
 fn late_mount(disks: &Disks<'_>) -> Result<()> {
-    let (platform, root) = (disks.0, disks.root("web")?);
-    let (agent, away) = (
-        platform.data().join("agent-node01"),
-        platform.sandbox().path().join("away"),
-    );
+    let platform = disks.0;
+    let root = disks.root("web")?;
+    let agent = platform.data().join("agent-node01");
+    let away = platform.sandbox().path().join("away");
     disks.run(&["vm start web --wait"])?;
     disks.run(&["down --guest-timeout 1"])?;
     fs::rename(&agent, &away)?;
@@ -77,7 +76,8 @@ fn late_mount(disks: &Disks<'_>) -> Result<()> {
     );
 
     // To a running agent, this looks as a mount does.
-    let (here, exchange) = (nix::fcntl::AT_FDCWD, nix::fcntl::RenameFlags::RENAME_EXCHANGE);
+    let here = nix::fcntl::AT_FDCWD;
+    let exchange = nix::fcntl::RenameFlags::RENAME_EXCHANGE;
     nix::fcntl::renameat2(here, &away, here, &agent, exchange)?;
     wait::until_ok("the findings are gone", 90, || disks.run(&["status"]))?;
     platform.settled("web", "running", 60)?;

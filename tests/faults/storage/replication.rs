@@ -20,7 +20,8 @@ impl Nodes<'_> {
 
     /// Kills the agent, the guard and the guest of the VM's node, and keeps them down during `work`.
     fn without_power(&self, node: &str, work: impl FnOnce() -> Result<()>) -> Result<()> {
-        let (platform, supervisor) = (self.0, self.0.pid("supervisor")?);
+        let platform = self.0;
+        let supervisor = self.0.pid("supervisor")?;
         let pids = [
             platform.pid(&format!("agent-{node}"))?,
             platform.pid(&format!("guard-{node}"))?,

@@ -131,7 +131,8 @@ impl<'a> External<'a> {
 
     /// Suspends the agents of the HA VM's node, which leaves the soak's guests there running.
     fn fail_over(&self) -> Result<()> {
-        let (node, old) = (self.field("ha", "node")?, self.qemu("ha")?);
+        let node = self.field("ha", "node")?;
+        let old = self.qemu("ha")?;
         let machine = self.machines.get(node.trim_start_matches("node").parse()?)?;
         let pid = |role: &str| machine.pid(&format!("{role}-{node}"));
         let agents = [pid("agent")?, pid("guard")?];

@@ -57,7 +57,8 @@ fn sushy_emulator_is_powered_and_booted() -> Result<()> {
                 .ok()?;
             // The emulator ignores `Once`.
             output.says(&[&format!("{boot}, every boot")])?;
-            let (other, own) = (read_system(SYSTEMS[0])?, read_system(SYSTEMS[1])?);
+            let other = read_system(SYSTEMS[0])?;
+            let own = read_system(SYSTEMS[1])?;
             ensure!(
                 own["PowerState"] == power && own["Boot"]["BootSourceOverrideTarget"] == boot,
                 "after `{words}`: {own}"

@@ -36,7 +36,8 @@ pub(super) fn fill_project(platform: &Platform, count: u32) -> Result<()> {
         .hearth("config set --restart plasmavmc.sweep_s 86400")
         .ok()?;
     platform.is_healthy(120)?;
-    let (name, shard) = (name_of(ORIGINAL), shard_of(ORIGINAL));
+    let name = name_of(ORIGINAL);
+    let shard = shard_of(ORIGINAL);
     let create = format!("vm create {name} --image tiny --label shard={shard} --wait");
     platform.hearth(&create).ok()?;
     platform.hearth("vm stop --force --wait").arg(&name).ok()?;

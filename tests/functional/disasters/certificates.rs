@@ -61,12 +61,10 @@ fn a_majority_starts_after_40_days_and_2_years_and_a_wrong_clock_heals() -> Resu
         return Ok(());
     }
     scenario(4, |machines| {
-        let (first, second, third, worker) = (
-            machines.get(1)?,
-            machines.get(2)?,
-            machines.get(3)?,
-            machines.get(4)?,
-        );
+        let first = machines.get(1)?;
+        let second = machines.get(2)?;
+        let third = machines.get(3)?;
+        let worker = machines.get(4)?;
         first
             .hearth(&format!("up --no-first-vm --address {}", first.address))
             .ok()?;
@@ -74,7 +72,8 @@ fn a_majority_starts_after_40_days_and_2_years_and_a_wrong_clock_heals() -> Resu
         join(third, first, "")?;
         join(worker, first, "--name worker --roles compute")?;
         super::wait_for_replicas(first, 3)?;
-        let (password, clock) = (first.password()?, machines.path().join("clock"));
+        let password = first.password()?;
+        let clock = machines.path().join("clock");
         let runbook = Runbook::open("certificates-and-clock")?;
         for (offset, name) in [("+40d", "after-40-days"), ("+2y", "after-2-years")] {
             power_off(&[first, second, third, worker], machines)?;
@@ -153,7 +152,8 @@ fn one_start_with_the_clock_ahead_does_not_stop_the_next() -> Result<()> {
         return Ok(());
     }
     scenario(1, |machines| {
-        let (machine, clock) = (machines.get(1)?, machines.path().join("clock"));
+        let machine = machines.get(1)?;
+        let clock = machines.path().join("clock");
         machine
             .shell("hearth up --no-first-vm --nodes 1; hearth down")
             .ok()?;

@@ -74,7 +74,8 @@ fn are_apart(live: &Machine, spare: &Machine) -> Result<()> {
 #[test]
 fn a_drill_changes_nothing_outside_its_machines() -> Result<()> {
     scenario(3, |machines| {
-        let (live, spare) = (machines.get(1)?, machines.get(2)?);
+        let live = machines.get(1)?;
+        let spare = machines.get(2)?;
         with_light_image(live.shell(LIVE))?.ok()?;
         let listed = live.done("-o json cluster backup list")?.json()?;
         let backup = listed[0]["id"].as_str().context("no id")?;
@@ -140,7 +141,8 @@ fn a_drill_changes_nothing_outside_its_machines() -> Result<()> {
 #[test]
 fn a_restored_cluster_never_contacts_its_original() -> Result<()> {
     scenario(2, |machines| {
-        let (live, spare) = (machines.get(1)?, machines.get(2)?);
+        let live = machines.get(1)?;
+        let spare = machines.get(2)?;
         let without = |line: &&str| {
             !["config set", "volume", "vm create"]
                 .iter()
@@ -171,7 +173,8 @@ fn a_restored_vm_does_not_rely_on_the_originals_replica() -> Result<()> {
         return Ok(());
     }
     scenario(3, |machines| {
-        let (live, spare) = (machines.get(1)?, machines.get(2)?);
+        let live = machines.get(1)?;
+        let spare = machines.get(2)?;
         let is_needed = |line: &&str| !line.contains("config set") && !line.contains("volume");
         live.shell(&Vec::from_iter(LIVE.lines().filter(is_needed)).join("\n"))
             .ok()?;

@@ -118,13 +118,16 @@ fn interrupt_a_rotation(first: &Machine, second: &Machine, api_key: &str) -> Res
 #[test]
 fn a_removed_machines_keys_are_replaced_despite_a_crash() -> Result<()> {
     scenario(3, |machines| {
-        let (first, second, third) = (machines.get(1)?, machines.get(2)?, machines.get(3)?);
+        let first = machines.get(1)?;
+        let second = machines.get(2)?;
+        let third = machines.get(3)?;
         with_light_image(first.shell(SETUP))?.ok()?;
         let before = key_and_backup(first, "before", "")?;
         join(second, first, "--roles control-plane")?;
         join(third, first, "--roles control-plane")?;
         first.done("node remove node03")?.says(&[WARNING])?;
-        let (old_keys, old_sealer) = (keyrings(third)?, Sealer::new(*keyrings(third)?[0].current()));
+        let old_keys = keyrings(third)?;
+        let old_sealer = Sealer::new(*keyrings(third)?[0].current());
         destroy(third, machines)?;
         wait::until_ok("status warns", 60, || {
             second
@@ -134,7 +137,8 @@ fn a_removed_machines_keys_are_replaced_despite_a_crash() -> Result<()> {
                 .map(drop)
         })?;
 
-        let (pki, certificate) = (first.data().join("pki"), machines.path().join("old.pem"));
+        let pki = first.data().join("pki");
+        let certificate = machines.path().join("old.pem");
         fs::write(
             &certificate,
             [fs::read(pki.join("root.crt"))?, fs::read(pki.join("root.key"))?].concat(),

@@ -51,8 +51,10 @@ impl Offsite {
 #[test]
 fn a_cluster_comes_back_on_another_machine() -> Result<()> {
     scenario(2, |machines| {
-        let (old, new) = (machines.get(1)?, machines.get(2)?);
-        let (runbook, offsite) = (Runbook::open("lost-cluster")?, Offsite::new(machines)?);
+        let old = machines.get(1)?;
+        let new = machines.get(2)?;
+        let runbook = Runbook::open("lost-cluster")?;
+        let offsite = Offsite::new(machines)?;
         old.hearth(&format!("up --no-first-vm --address {}", old.address))
             .ok()?;
         let inventory = Inventory::create(old, "node01")?;
@@ -156,8 +158,10 @@ fn three_machines_come_back_at_other_addresses() -> Result<()> {
         return Ok(());
     }
     scenario(6, |machines| {
-        let (old, new) = (machines.get(1)?, machines.get(4)?);
-        let (runbook, offsite) = (Runbook::open("lost-cluster")?, Offsite::new(machines)?);
+        let old = machines.get(1)?;
+        let new = machines.get(4)?;
+        let runbook = Runbook::open("lost-cluster")?;
+        let offsite = Offsite::new(machines)?;
         // It begins as a single machine.
         old.hearth("up --no-first-vm --nodes 1").ok()?;
         let growth = Runbook::open("address-change")?;
@@ -165,7 +169,8 @@ fn three_machines_come_back_at_other_addresses() -> Result<()> {
         growth.finish()?;
         join(machines.get(2)?, old, "")?;
         join(machines.get(3)?, old, "")?;
-        let (inventory, password) = (Inventory::create(old, "node02")?, old.password()?);
+        let inventory = Inventory::create(old, "node02")?;
+        let password = old.password()?;
         old.done("vm create idle --disk 16MiB --memory 96MiB --node-label place=here --wait")?;
         runbook.run("Before the disaster", old, &offsite.variables(old))?;
         (1..=3).try_for_each(|number| destroy(machines.get(number)?, machines))?;
@@ -225,10 +230,8 @@ fn a_scheduled_backup_without_disks_restores_onto_one_node() -> Result<()> {
             .arg("* * * * *")
             .ok()?;
         wait::until_ok("the second scheduled backup has replaced the first", 300, || {
-            let (runs, listed) = (
-                old.done("-o json cluster backup status")?.json()?["runs"].take(),
-                old.done("-o json cluster backup list")?.json()?,
-            );
+            let runs = old.done("-o json cluster backup status")?.json()?["runs"].take();
+            let listed = old.done("-o json cluster backup list")?.json()?;
             ensure!(
                 runs[0]["state"] == "succeeded" && runs[1]["state"] == "succeeded",
                 "{runs}"
@@ -331,7 +334,9 @@ fn a_backup_outlives_a_crash_of_its_server_and_restores_from_s3() -> Result<()> 
         platform.hearth("down").ok()?;
         fs::remove_dir_all(platform.data())?;
 
-        let (sandbox, endpoint, key) = (platform.sandbox().path(), server.endpoint(), S3Server::ACCESS_KEY);
+        let sandbox = platform.sandbox().path();
+        let endpoint = server.endpoint();
+        let key = S3Server::ACCESS_KEY;
         platform
             .hearth(&format!("cluster restore --revoke-credentials --s3-endpoint {endpoint} --s3-bucket backups --s3-access-key {key}"))
             .words("--s3-secret-key-file s3-secret --passphrase-file passphrase")

@@ -18,12 +18,10 @@ fn machines_move_and_are_lost_until_one_is_left() -> Result<()> {
         return Ok(());
     }
     scenario(5, |machines| {
-        let (first, second, third, worker) = (
-            machines.get(1)?,
-            machines.get(2)?,
-            machines.get(3)?,
-            machines.get(5)?,
-        );
+        let first = machines.get(1)?;
+        let second = machines.get(2)?;
+        let third = machines.get(3)?;
+        let worker = machines.get(5)?;
         first
             .hearth(&format!("up --no-first-vm --address {}", first.address))
             .ok()?;
@@ -32,7 +30,8 @@ fn machines_move_and_are_lost_until_one_is_left() -> Result<()> {
         first
             .shell("hearth iam project create blue; hearth db create shop --project blue")
             .ok()?;
-        let (api_key, password) = (fill_database(first)?, first.password()?);
+        let api_key = fill_database(first)?;
+        let password = first.password()?;
         wait_for_replicas(first, 3)?;
         join(worker, first, "--name worker --roles compute")?;
         for (machine, address) in [(worker, "10.90.0.105"), (first, "10.90.0.101")] {

@@ -13,7 +13,8 @@ use crate::functional::machines::token;
 #[test]
 fn the_vms_of_a_lost_compute_node_are_recovered() -> Result<()> {
     scenario(3, |machines| {
-        let (survivor, lost) = (machines.get(1)?, machines.get(2)?);
+        let survivor = machines.get(1)?;
+        let lost = machines.get(2)?;
         let up = format!("up --no-first-vm --name survivor --address {}", survivor.address);
         with_light_image(survivor.hearth(&up))?.ok()?;
         join(lost, survivor, "--name lost --roles compute")?;
@@ -29,7 +30,8 @@ fn the_vms_of_the_first_machine_are_recovered() -> Result<()> {
         return Ok(());
     }
     scenario(4, |machines| {
-        let (lost, survivor) = (machines.get(1)?, machines.get(2)?);
+        let lost = machines.get(1)?;
+        let survivor = machines.get(2)?;
         lost.done(&format!(
             "up --no-first-vm --name lost --address {}",
             lost.address
@@ -55,7 +57,8 @@ fn step(on: &Machine, name: &str) -> Result<()> {
 
 /// The third machine is the replacement.
 fn replace(machines: &Machines, lost: &Machine, survivor: &Machine, roles: &str) -> Result<()> {
-    let (runbook, replacement) = (Runbook::open("lost-machine")?, machines.get(3)?);
+    let runbook = Runbook::open("lost-machine")?;
+    let replacement = machines.get(3)?;
     step(survivor, "set_storage")?;
     step(lost, "set_storage")?;
     step(survivor, "create_vms")?;

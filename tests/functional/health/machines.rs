@@ -18,7 +18,11 @@ fn faults_of_machines_are_named_from_any_computer() -> Result<()> {
     }
     Machines::scenario(5, &[CURL, FAKETIME], |machines| {
         let [first, second, third, worker, laptop] = [1, 2, 3, 4, 5].map(|number| machines.get(number));
-        let (first, second, third, worker, laptop) = (first?, second?, third?, worker?, laptop?);
+        let first = first?;
+        let second = second?;
+        let third = third?;
+        let worker = worker?;
+        let laptop = laptop?;
         first
             .hearth(&format!("up --no-first-vm --address {}", first.address))
             .ok()?;
@@ -92,7 +96,8 @@ fn faults_of_machines_are_named_from_any_computer() -> Result<()> {
 }
 
 fn reaches_the_worker(machines: &Machines, key: &str) -> Result<()> {
-    let (first, laptop) = (machines.get(1)?, machines.get(5)?);
+    let first = machines.get(1)?;
+    let laptop = machines.get(5)?;
     laptop
         .done("logs agent --node worker --grep starting")?
         .says(&["worker/agent-worker"])?;

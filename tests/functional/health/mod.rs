@@ -27,7 +27,8 @@ fn expect(status: impl Fn() -> Cmd, expected: &[&str]) -> Result<Output> {
     let wanted: BTreeSet<&str> = expected.iter().copied().collect();
     let output = wait::until(&format!("the findings are {expected:?}"), 180, || {
         let output = status().run()?;
-        let (mut found, mut critical) = (BTreeSet::new(), false);
+        let mut found = BTreeSet::new();
+        let mut critical = false;
         for (line, next) in output.stderr.lines().zip(output.stderr.lines().skip(1)) {
             if let Some((severity @ ("critical" | "warning"), rest)) = line.split_once(": ") {
                 ensure!(next.starts_with("  fix: "), "no fix: {output}");

@@ -63,7 +63,8 @@ fn a_failed_backup_and_a_lost_quorum_are_notified() -> Result<()> {
             .arg(silence["id"].as_str().context("no id")?)
             .ok()?;
         receiver.wait("refused", "copy.test. is not served")?;
-        let (member, began) = (platform.pid("chainfire-1")?, Instant::now());
+        let member = platform.pid("chainfire-1")?;
+        let began = Instant::now();
         send(member, Signal::SIGSTOP);
         send(platform.pid("monitor")?, Signal::SIGKILL);
         fs::remove_file(&receiver.outage)?;
@@ -212,7 +213,10 @@ fn three_machines_notify_once_and_the_last_one_still_does() -> Result<()> {
     }
     Machines::scenario(4, &[], |machines| {
         let [first, second, third, spare] = [1, 2, 3, 4].map(|number| machines.get(number));
-        let (first, second, third, spare) = (first?, second?, third?, spare?);
+        let first = first?;
+        let second = second?;
+        let third = third?;
+        let spare = spare?;
         let receiver = Receiver::start(spare.run(PYTHON), &spare.address, machines.path())?;
         first
             .hearth(&format!("up --no-first-vm --address {}", first.address))
@@ -232,10 +236,8 @@ fn three_machines_notify_once_and_the_last_one_still_does() -> Result<()> {
         }
         first.done("cluster rotate-keys --yes")?;
         wait::until_ok("the settings have the new key", 60, || {
-            let (sealer, sealed) = (
-                Sealer::load(&third.data().join("pki/seal.key"))?,
-                fs::read(third.data().join(LOCAL_COPY))?,
-            );
+            let sealer = Sealer::load(&third.data().join("pki/seal.key"))?;
+            let sealed = fs::read(third.data().join(LOCAL_COPY))?;
             sealer
                 .open_current(KEY.as_bytes(), &sealed)
                 .context("the old key")

@@ -164,10 +164,8 @@ fn permissions(platform: &Platform, viewer: &str) -> Result<()> {
 }
 
 fn logs(platform: &Platform) -> Result<()> {
-    let (log, pid) = (
-        platform.data().join("log/flashdns.log"),
-        platform.pid("flashdns")?,
-    );
+    let log = platform.data().join("log/flashdns.log");
+    let pid = platform.pid("flashdns")?;
     let mut file = File::options().append(true).open(&log)?;
     let line = format!("2026-01-01T00:00:00.000000Z  INFO {}\n", "x".repeat(1 << 20));
     file.write_all(
@@ -205,7 +203,9 @@ fn bundle(platform: &Platform, api_key: &str) -> Result<()> {
     let password = credentials
         .lines()
         .find_map(|line| line.strip_prefix("password: "));
-    let (password, api_key, ca_key) = (password.context("no password")?, api_key, read("pki/ca.key")?);
+    let password = password.context("no password")?;
+    let api_key = api_key;
+    let ca_key = read("pki/ca.key")?;
     let mut log = File::options()
         .append(true)
         .open(platform.data().join("log/aegis.log"))?;

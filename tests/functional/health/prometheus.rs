@@ -119,7 +119,8 @@ fn items(list: &Value) -> impl Iterator<Item = &Value> {
 /// The series selectors of an expression, with their label matchers.
 fn selectors(expression: &str) -> Vec<&str> {
     let is_name = |c: char| c.is_ascii_alphanumeric() || c == '_';
-    let (mut found, mut rest) = (vec![], expression);
+    let mut found = vec![];
+    let mut rest = expression;
     while let Some(start) = rest.find(is_name) {
         rest = &rest[start..];
         let (word, after) = rest.split_at(rest.find(|c| !is_name(c)).unwrap_or(rest.len()));

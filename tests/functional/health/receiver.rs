@@ -32,7 +32,8 @@ pub(super) struct Receiver {
 
 impl Receiver {
     pub(super) fn start(python: Cmd, address: &str, directory: &Path) -> Result<Self> {
-        let (log, outage) = (directory.join("received"), directory.join("outage"));
+        let log = directory.join("received");
+        let outage = directory.join("outage");
         let mut command = python
             .arg("-c")
             .arg(include_str!("receiver.py"))

@@ -13,7 +13,8 @@ use crate::functional::machines::token;
 #[test]
 fn status_warns_until_a_new_machine_has_the_regions_and_images() -> Result<()> {
     Machines::scenario(2, &[], |machines| {
-        let (first, second) = (machines.get(1)?, machines.get(2)?);
+        let first = machines.get(1)?;
+        let second = machines.get(2)?;
         let status = || first.hearth(STATUS);
         first
             .hearth(&format!("up --only control-plane --address {}", first.address))

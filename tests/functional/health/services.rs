@@ -158,7 +158,8 @@ fn full_disk(platform: &Platform) -> Result<()> {
 }
 
 fn quota(platform: &Platform) -> Result<()> {
-    let (status, etcdctl) = (|| platform.hearth(STATUS), || store::at(&store::MEMBERS[..1]));
+    let status = || platform.hearth(STATUS);
+    let etcdctl = || store::at(&store::MEMBERS[..1]);
     let put = |number: u64| {
         etcdctl()
             .words(&format!("put /fill/{number}"))

@@ -32,10 +32,8 @@ fn slow_disks_are_named_and_an_ha_restart_is_notified() -> Result<()> {
             .hearth("vm create web --image tiny --memory 96MiB --ha --wait")
             .ok()?;
         let vm = platform.vm("web")?;
-        let (node, guest) = (
-            vm["node"].as_str().context("no node")?,
-            platform.guest(vm["id"].as_str().context("no id")?)?,
-        );
+        let node = vm["node"].as_str().context("no node")?;
+        let guest = platform.guest(vm["id"].as_str().context("no id")?)?;
         platform
             .hearth("config set guard.fence_timeout_s 5")
             .refused()?
@@ -53,10 +51,8 @@ fn slow_disks_are_named_and_an_ha_restart_is_notified() -> Result<()> {
                 .map(drop)
         })?;
         drop(slow);
-        let (slow, began) = (
-            slow_down(platform, &["chainfire-1", "chainfire-2", "chainfire-3"], "2s")?,
-            Instant::now(),
-        );
+        let slow = slow_down(platform, &["chainfire-1", "chainfire-2", "chainfire-3"], "2s")?;
+        let began = Instant::now();
         let mut reports = String::new();
         while began.elapsed() < Duration::from_secs(30) {
             // Writes, so that there are syncs.

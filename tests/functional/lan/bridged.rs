@@ -140,7 +140,8 @@ fn a_killed_agent_leaves_the_host_reachable(lan: &Lan<'_>) -> Result<()> {
     let firewall =
         "table ip host { chain input { type filter hook input priority 0; iifname \"hbr*\" drop; }; }";
     third.run("nft").arg(firewall).ok()?;
-    let (agent, supervisor) = (third.pid("agent-node03")?, third.pid("supervisor")?);
+    let agent = third.pid("agent-node03")?;
+    let supervisor = third.pid("supervisor")?;
     let create = lan
         .control
         .hearth("bridge create cut --uplink eth9 --node-interface node03=eth0");

@@ -38,7 +38,8 @@ fn migrate(lan: &Lan<'_>, vm: &str, node: &str, stream: &TcpStream) -> Result<()
         .into_command()
         .stdout(Stdio::null())
         .spawn()?;
-    let (mut longest, mut outcome) = (Duration::ZERO, Ok(()));
+    let mut longest = Duration::ZERO;
+    let mut outcome = Ok(());
     while outcome.is_ok() && migration.try_wait()?.is_none() {
         let sent = Instant::now();
         outcome = echoes(stream);
@@ -138,7 +139,8 @@ pub(super) fn failover(lan: &Lan<'_>) -> Result<()> {
     lan.create_vm("moving", 3, "--ha --label app=web")?;
     lan.create_vm("staying", 2, "--label app=web")?;
     done("floating-ip create site --vm moving")?;
-    let (floating, balanced) = ("10.90.0.200".parse()?, "10.90.0.202".parse()?);
+    let floating = "10.90.0.200".parse()?;
+    let balanced = "10.90.0.202".parse()?;
     for vm in ["moving", "staying"] {
         lan.console(vm, vm)?;
     }

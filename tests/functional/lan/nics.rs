@@ -13,7 +13,8 @@ pub(super) fn step(lan: &Lan<'_>) -> Result<()> {
     done("network create pods --subnet 10.30.0.0/24 --secondary-range 10.244.0.0/16")?;
     lan.create_vm("one", 1, "--nic pods,address=10.30.0.5,allow-address=10.30.0.100")?;
     lan.create_vm("two", 2, "")?;
-    let (mut one, mut two) = (lan.console("one", "one")?, lan.console("two", "two")?);
+    let mut one = lan.console("one", "one")?;
+    let mut two = lan.console("two", "two")?;
     done(
         "vm nic add two --network pods --address 10.30.0.6 --allow-address 10.30.0.100 --allow-address 10.244.2.0/24 \
          --egress-limit 50Mbit --wait",

@@ -25,7 +25,8 @@ pub(super) fn step(lan: &Lan<'_>) -> Result<()> {
     let words = format!("--nic network=tunneled --user-data {}", user_data.display());
     lan.create_vm("near", 2, &words)?;
     lan.create_vm("far", 3, &words)?;
-    let (far, mut console) = (lan.json("vm show far")?, lan.console("near", "near")?);
+    let far = lan.json("vm show far")?;
+    let mut console = lan.console("near", "near")?;
     let mut reaches_far = || -> Result<()> {
         for nic in far["nics"].as_array().context("no NICs")? {
             let address = nic["address"].as_str().context("no address")?;

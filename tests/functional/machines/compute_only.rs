@@ -25,7 +25,8 @@ const NAME: &str = "rack-b-1";
 fn a_compute_only_node_runs_a_vm_and_is_lost_without_touching_the_quorum() -> Result<()> {
     Machines::scenario(2, &[store::NEED, Need::Program("curl", "curl")], |machines| {
         machines.share_kvm_verdict()?;
-        let (control, compute) = (machines.get(1)?, machines.get(2)?);
+        let control = machines.get(1)?;
+        let compute = machines.get(2)?;
         control
             .hearth(&format!(
                 "up --no-first-vm --name control --address {}",
@@ -113,7 +114,8 @@ fn tls(compute: &Machine) -> TlsConfig {
 /// Replaces the agent's certificate with one that is due for renewal, and returns its expiry.
 fn age_certificate(control: &Machine, compute: &Machine) -> Result<SystemTime> {
     let read = |file: &str| fs::read_to_string(control.data().join("pki").join(file));
-    let (files, authority) = (tls(compute), Authority::load(&read("ca.crt")?, &read("ca.key")?)?);
+    let files = tls(compute);
+    let authority = Authority::load(&read("ca.crt")?, &read("ca.key")?)?;
     let names = Identity::load(&files)?.names();
     let request = LeafRequest {
         trust_domain: "hearth.internal".to_owned(),

@@ -15,7 +15,9 @@ fn two_machines_and_a_witness_survive_the_loss_of_any_one() -> Result<()> {
     }
     Machines::scenario(3, &[store::NEED], |machines| {
         machines.share_kvm_verdict()?;
-        let (first, second, witness) = (machines.get(1)?, machines.get(2)?, machines.get(3)?);
+        let first = machines.get(1)?;
+        let second = machines.get(2)?;
+        let witness = machines.get(3)?;
         first
             .hearth(&format!("up --no-first-vm --address {}", first.address))
             .ok()?;

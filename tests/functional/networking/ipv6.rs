@@ -22,10 +22,8 @@ pub(crate) fn configure(console: &mut Console, vm: &serde_json::Value) -> Result
 
 pub(super) fn step(guests: &mut Guests<'_>) -> Result<()> {
     let Guests { platform, a, b } = guests;
-    let (a6, b6) = (
-        configure(a, &platform.vm("a")?)?,
-        configure(b, &platform.vm("b")?)?,
-    );
+    let a6 = configure(a, &platform.vm("a")?)?;
+    let b6 = configure(b, &platform.vm("b")?)?;
     ensure!(dig("b.default.hearth.internal AAAA")? == [b6.as_str()]);
     ensure!(dig(&format!("-x {a6}"))? == ["a.default.hearth.internal."]);
     prints(a, "nslookup -type=AAAA b.default.hearth.internal fd77::1", &b6)?;

@@ -31,7 +31,8 @@ fn a_node_falls_back_from_a_power_cut_and_a_broken_image_and_keeps_its_vm() -> R
     if test_env::requires_full("updating an emulated machine") {
         return Ok(());
     }
-    let ((files, key), guest) = (metal_image_for_updates()?, idle_image()?);
+    let (files, key) = metal_image_for_updates()?;
+    let guest = idle_image()?;
     let old = std::env::var_os("HEARTH_OLD_METAL_IMAGE").map(PathBuf::from);
     let begin = Instant::now();
     let reached = |what: &str| println!("{what} after {:.0?}", begin.elapsed());
@@ -74,7 +75,8 @@ fn a_node_falls_back_from_a_power_cut_and_a_broken_image_and_keeps_its_vm() -> R
 
         std::thread::scope(|scope| {
             let boots = |metal: &Metal| metal.console().matches("hearth: node07 at").count();
-            let (earlier, command) = (boots(&metal), scope.spawn(|| update(&good).refused()));
+            let earlier = boots(&metal);
+            let command = scope.spawn(|| update(&good).refused());
             metal.until("the trial has booted", || Ok(boots(&metal) > earlier))?;
             metal.switch_on(&["DISK"])?;
             command

@@ -53,7 +53,9 @@ fn build(scratch: &Path) -> Result<PathBuf> {
     if let Some(files) = std::env::var_os("HEARTH_TEST_RELEASE") {
         return Ok(root().join(files));
     }
-    let (files, hearthd, image) = (scratch.join("files"), program("hearthd")?, tiny_image()?);
+    let files = scratch.join("files");
+    let hearthd = program("hearthd")?;
+    let image = tiny_image()?;
     let gnupg = |command: Cmd| command.env("GNUPGHOME", scratch).limit_s(3600).ok();
     gnupg(
         Cmd::new("gpg")

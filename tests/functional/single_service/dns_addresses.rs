@@ -221,7 +221,8 @@ fn signed_changes_pass_through() -> Result<()> {
         )
     };
     let ixfr = format!("IXFR={serial}");
-    let (original, onward) = (transfer(KNOT, SERVICE, &ixfr)?, transfer(SERVICE, BIND, &ixfr)?);
+    let original = transfer(KNOT, SERVICE, &ixfr)?;
+    let onward = transfer(SERVICE, BIND, &ixfr)?;
     ensure!(
         original.len() > 4 && onward == original,
         "{onward:#?} {original:#?}"
@@ -237,10 +238,8 @@ fn name_servers_are_notified(platform: &Platform) -> Result<()> {
         socket.set_read_timeout(Some(Duration::from_secs(60)))?;
         Ok(socket)
     };
-    let (primary, secondaries) = (
-        listen("192.0.2.20")?,
-        [listen("192.0.2.21")?, listen("192.0.2.22")?],
-    );
+    let primary = listen("192.0.2.20")?;
+    let secondaries = [listen("192.0.2.21")?, listen("192.0.2.22")?];
     for words in [
         "zone create ns.test --nameservers a.ns.test,b.ns.test,c.shop.test",
         "record add ns.test a A 192.0.2.20",
@@ -317,7 +316,8 @@ fn wildcard_and_absent_addresses_are_served() -> Result<()> {
 }
 
 fn batches_keep_their_sources() -> Result<()> {
-    let (socket, servers) = (UdpSocket::bind((KNOT, 0))?, [HOST, HOST, SERVICE, SERVICE, BIND]);
+    let socket = UdpSocket::bind((KNOT, 0))?;
+    let servers = [HOST, HOST, SERVICE, SERVICE, BIND];
     socket.set_read_timeout(Some(Duration::from_secs(60)))?;
     let server = |id: u8| servers[usize::from(id) % servers.len()];
     for id in 0..50 {

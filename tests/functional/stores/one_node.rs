@@ -16,7 +16,8 @@ const MIB: u64 = 1 << 20;
 #[test]
 fn missing_data_is_reported_and_never_created_again() -> Result<()> {
     Platform::light_scenario(&[], |platform| {
-        let (data, aside) = (platform.data(), platform.sandbox().path().join("aside"));
+        let data = platform.data();
+        let aside = platform.sandbox().path().join("aside");
         platform.up("--nodes 1 --no-first-vm")?;
         platform.hearth("db put DEFAULT k kept").ok()?;
         platform.hearth("down").ok()?;
@@ -116,10 +117,8 @@ fn an_administrator_deletes_a_vm_while_another_program_takes_all_free_space() ->
                 .stdin(password)
                 .ok()
         };
-        let (member, filler) = (
-            platform.pid("chainfire-1")?,
-            File::create(platform.data().join("filler"))?,
-        );
+        let member = platform.pid("chainfire-1")?;
+        let filler = File::create(platform.data().join("filler"))?;
         let fill = || drop(io::copy(&mut io::repeat(1).take(size), &mut &filler));
         let done = AtomicBool::new(false);
         fill();

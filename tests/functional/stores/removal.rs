@@ -64,7 +64,8 @@ fn is_whole(on: &Machine, stores: usize) -> Result<()> {
 #[test]
 fn the_first_of_two_machines_is_removed_with_no_loss() -> Result<()> {
     Machines::scenario(2, &[], |machines| {
-        let (first, second) = (machines.get(1)?, machines.get(2)?);
+        let first = machines.get(1)?;
+        let second = machines.get(2)?;
         start(first)?;
         join(second, "node02", first)?;
         sign_in(second, &first.password()?)?;
@@ -81,7 +82,8 @@ fn remove_during_a_stall(process: &str, stall: Duration) -> Result<()> {
         return Ok(());
     }
     Machines::scenario(2, &[], |machines| {
-        let (first, second) = (machines.get(1)?, machines.get(2)?);
+        let first = machines.get(1)?;
+        let second = machines.get(2)?;
         start(first)?;
         first.done("config set aegis.access_token_lifetime_s=10 --restart")?;
         join(second, "node02", first)?;
@@ -124,7 +126,9 @@ fn live_and_dead_machines_are_removed_and_one_rejoins() -> Result<()> {
         return Ok(());
     }
     Machines::scenario(3, &[], |machines| {
-        let (first, second, third) = (machines.get(1)?, machines.get(2)?, machines.get(3)?);
+        let first = machines.get(1)?;
+        let second = machines.get(2)?;
+        let third = machines.get(3)?;
         start(first)?;
         join(second, "node02", first)?;
         is_whole(first, 2)?;

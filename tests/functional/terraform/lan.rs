@@ -90,7 +90,8 @@ fn life_cycle(platform: &Platform, mirror: &Path) -> Result<()> {
 }
 
 fn is_changed(platform: &Platform) -> Result<()> {
-    let (bridge, door) = ("bridge show office", "floating-ip show door");
+    let bridge = "bridge show office";
+    let door = "floating-ip show door";
     let checks = [
         (bridge, "/config/custom_macs", json!(true)),
         (

@@ -88,7 +88,8 @@ fn opentofu_applies_changes_repairs_imports_and_destroys() -> Result<()> {
         platform.up("--nodes 1 --no-first-vm")?;
         platform.hearth("iam user create ada --no-password").ok()?;
         let before = Traces::of(platform)?;
-        let (main, variables) = (configuration("main.tf")?, variables(platform)?);
+        let main = configuration("main.tf")?;
+        let variables = variables(platform)?;
         let files = [
             ("main.tf", main.as_str()),
             ("images.auto.tfvars.json", variables.as_str()),
@@ -129,7 +130,8 @@ fn variables(platform: &Platform) -> Result<String> {
         .arg("8M")
         .ok()?;
     let sum = Cmd::new("sha256sum").arg(&disk).ok()?.stdout;
-    let (listener, content) = (TcpListener::bind("127.0.0.1:0")?, fs::read(&disk)?);
+    let listener = TcpListener::bind("127.0.0.1:0")?;
+    let content = fs::read(&disk)?;
     let url = format!("http://{}/blank.qcow2", listener.local_addr()?);
     std::thread::spawn(move || -> std::io::Result<()> {
         let (mut stream, _) = listener.accept()?;

@@ -116,7 +116,8 @@ impl Run<'_> {
         let mut new = self.volumes();
         new.retain(|name| !self.contents.contains_key(name));
         for name in &new {
-            let (file, mut bytes) = (self.tofu.directory.join("upload"), vec![0_u8; 1 << 18]);
+            let file = self.tofu.directory.join("upload");
+            let mut bytes = vec![0_u8; 1 << 18];
             // The first sector stays empty, so that no format is recognized.
             self.editor.rng.fill(&mut bytes[512..]);
             fs::write(&file, &bytes)?;

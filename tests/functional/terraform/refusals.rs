@@ -43,7 +43,8 @@ pub(super) fn are_clear(platform: &Platform, mirror: &Path) -> Result<()> {
 
 /// The saved context is the administrator's.
 fn the_cli_reads_the_same_variables(platform: &Platform, key: &str) -> Result<()> {
-    let (url, raise) = ("https://127.0.0.1:8440", "quota set --project shop --vms 99");
+    let url = "https://127.0.0.1:8440";
+    let raise = "quota set --project shop --vms 99";
     let by_url = |command: hearth_tests::Cmd| {
         command
             .env("HEARTH_URL", url)

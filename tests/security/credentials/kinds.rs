@@ -221,10 +221,8 @@ fn update_key<'a>(user: &'a User<'a>, source: Source) -> Result<Probe<'a>> {
 }
 
 fn powerdns_key<'a>(user: &'a User<'a>, source: Source) -> Result<Probe<'a>> {
-    let (name, parent) = (
-        format!("{}.example.", label(user, source)),
-        tsig_key(user, source, "parent")?,
-    );
+    let name = format!("{}.example.", label(user, source));
+    let parent = tsig_key(user, source, "parent")?;
     let create = |collection: &str, body: Value| {
         curl(
             user.node,

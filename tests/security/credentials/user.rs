@@ -164,7 +164,9 @@ impl<'a> User<'a> {
     }
 
     pub(super) fn revoke(&self, revocation: Revocation) -> Result<()> {
-        let (node, user, none) = (self.node, format!("/v1/users/{}", self.name), Value::Null);
+        let node = self.node;
+        let user = format!("/v1/users/{}", self.name);
+        let none = Value::Null;
         let administer = |route: String, body: &Value| call(node, self.admin, AEGIS, &route, body).map(drop);
         match revocation {
             Revocation::EndSession => {

@@ -132,7 +132,8 @@ fn a_restore_gives_no_records_to_the_next_owner_of_a_name() -> Result<()> {
         }
         let backup = platform.data().join("early.backup");
         platform.hearth("chainfire backup").arg(&backup).ok()?;
-        let (deleted, purged) = (id_of(platform, "deleted")?, id_of(platform, "purged")?);
+        let deleted = id_of(platform, "deleted")?;
+        let purged = id_of(platform, "purged")?;
         run("dns record delete purged.hearth.internal www A")?;
         for name in PROJECTS {
             run(&format!("project delete {name} --force"))?;
@@ -213,7 +214,8 @@ fn released_cli(platform: &Platform, request: &str) -> Result<String> {
 }
 
 fn refuses_deletion(tenant: Tenant<'_>, id: &str) -> Result<()> {
-    let (platform, quotas) = (tenant.platform, tenant.quotas()?);
+    let platform = tenant.platform;
+    let quotas = tenant.quotas()?;
     let refusal = platform.hearth("project delete shop").refused()?;
     refusal.says(&["pass --force"])?;
     // As two `project delete` of release 42771329 at once do.

@@ -21,10 +21,8 @@ fn a_tenant_is_refused_at_every_limit_while_others_work() -> Result<()> {
             .sandbox()
             .mount_small(&platform.data().join("plasmavmc/images"), IMAGE_DISK_BYTES)?;
         start(platform)?;
-        let (greedy, other) = (
-            Tenant::new(platform, "shop", "ada")?,
-            Tenant::new(platform, "blog", "bob")?,
-        );
+        let greedy = Tenant::new(platform, "shop", "ada")?;
+        let other = Tenant::new(platform, "blog", "bob")?;
         let tested = KINDS
             .iter()
             .map(|kind| kind.name)
@@ -144,10 +142,8 @@ fn concurrent_requests(greedy: Tenant<'_>) -> Result<()> {
         "dns_zones",
         "dns_names",
     ] {
-        let (kind, limit) = (
-            kind(name)?,
-            greedy.quotas()?[name]["used"].as_u64().context("no usage")? + 1,
-        );
+        let kind = kind(name)?;
+        let limit = greedy.quotas()?[name]["used"].as_u64().context("no usage")? + 1;
         greedy
             .root()
             .hearth(&format!("quota set --{} {limit}", name.replace('_', "-")))

@@ -47,7 +47,8 @@ impl Listing {
     }
 
     pub(super) fn check(&self, model: &Model) -> Result<()> {
-        let (mut expected, mut seen) = (BTreeSet::new(), BTreeSet::new());
+        let mut expected = BTreeSet::new();
+        let mut seen = BTreeSet::new();
         let vm_line = |name: &str, state: &str, is_rescue: bool, size: Value| {
             format!(
                 "VM {name} {state}{} with {size} bytes",
@@ -283,7 +284,8 @@ impl Project<'_> {
     }
 
     fn read_disk(&self, collection: &str, resource: &Value) -> Result<Disk> {
-        let (storage, node) = (self.cluster.machines.storage(), text(&resource["node"]));
+        let storage = self.cluster.machines.storage();
+        let node = text(&resource["node"]);
         let (machine, parent) = if resource["class"] == "shared" {
             (self.cluster.server(0)?, storage.join("shared"))
         } else {

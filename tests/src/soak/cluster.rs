@@ -51,7 +51,8 @@ fn configure(machine: &Machine, storage: &Path) -> Result<()> {
 impl<'a> Cluster<'a> {
     /// Starts a cluster on the first machine, with the guest's image and a backup target.
     pub(super) fn start(machines: &'a Machines, journal: Journal) -> Result<Cluster<'a>> {
-        let (first, storage) = (machines.get(1)?, machines.storage());
+        let first = machines.get(1)?;
+        let storage = machines.storage();
         fs::create_dir(storage.join("shared"))?;
         fs::write(storage.join("shared/.hearth-shared"), "")?;
         fs::write(storage.join("passphrase"), "a passphrase for tests")?;
@@ -147,7 +148,8 @@ impl<'a> Cluster<'a> {
     }
 
     pub(super) fn join(&self, number: usize, is_control: bool) -> Result<()> {
-        let (machine, server) = (self.machines.get(number)?, self.server(0)?);
+        let machine = self.machines.get(number)?;
+        let server = self.server(0)?;
         let roles = if is_control {
             "control-plane,compute"
         } else {

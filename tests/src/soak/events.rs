@@ -214,7 +214,8 @@ impl Runner<'_> {
 
     /// Backs the cluster up, restores it beside the original, and compares that copy with the models.
     fn drill(&self, number: usize) -> Result<()> {
-        let (cluster, machines) = (self.cluster, self.cluster.machines);
+        let cluster = self.cluster;
+        let machines = self.cluster.machines;
         let spare = machines.get(SPARE.into())?;
         cluster
             .server(number)?

@@ -19,13 +19,15 @@ fn disks(body: &[u8]) -> Result<Vec<Disk>> {
                 .fold(0, |sum, byte| (sum << 8) | usize::from(*byte)),
         )
     };
-    let (mut stream, mut at) = (vec![0; number(8, 8)?], 16);
+    let mut stream = vec![0; number(8, 8)?];
+    let mut at = 16;
     while let (offset, length @ 1..) = (number(at, 8)?, number(at + 8, 4)?) {
         stream[offset..offset + length].copy_from_slice(bytes(at + 12, length)?);
         at += 12 + length;
     }
     let vm: Value = serde_json::from_slice(stream[8..].split(|byte| *byte == 0).next().unwrap_or_default())?;
-    let (mut disks, mut start) = (vec![], ALIGNMENT);
+    let mut disks = vec![];
+    let mut start = ALIGNMENT;
     for disk in vm["disks"].as_array().context("the export has no disks")? {
         let size = disk["size_bytes"].as_u64().context("a disk has no size")? as usize;
         disks.push(Disk::from_bytes(&stream[start..start + size]));

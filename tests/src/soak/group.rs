@@ -84,7 +84,8 @@ impl Project<'_> {
         let mut roots = vec![];
         let mut candidates = vec![self.model.clone()];
         for (index, (request, outcome)) in results.iter().enumerate() {
-            let (action, shown) = (request.action, name(&request.action));
+            let action = request.action;
+            let shown = name(&request.action);
             let must_succeed = !crashed
                 && candidates.iter().all(|model| model.allows(request))
                 && (!matches!(action, Action::Migrate | Action::Replicate)

@@ -283,7 +283,8 @@ impl Args {
                         .then(|| recurs(runner.cluster.journal.take_failures()))
                 };
                 if requests == rest || fails(&requests) == Some(true) {
-                    (rest, needs_events) = (shorten::shorten(requests, fails), false);
+                    rest = shorten::shorten(requests, fails);
+                    needs_events = false;
                 }
                 Ok(())
             })?;

@@ -128,11 +128,13 @@ impl Vm {
     }
 
     fn power_off(&mut self) {
-        (self.power, self.has_booted) = (Power::Stopped, Some(true));
+        self.power = Power::Stopped;
+        self.has_booted = Some(true);
     }
 
     fn boot(&mut self) {
-        (self.power, self.has_booted) = (Power::Running, Some(true));
+        self.power = Power::Running;
+        self.has_booted = Some(true);
     }
 
     pub(super) fn restart_if_on(&mut self) {
@@ -277,7 +279,8 @@ impl Model {
     pub(super) fn apply(&mut self, request: &Request) -> Option<()> {
         use Action::*;
         self.has_moved |= matches!(request.action, MoveVolume | MoveRoot);
-        let (vm, name) = (&mut self.vm, &request.new_name);
+        let vm = &mut self.vm;
+        let name = &request.new_name;
         let volume = vm.volumes.iter().position(|volume| volume.name == request.volume);
         let new_volume = |disk| Volume {
             name: name.clone(),
@@ -320,7 +323,9 @@ impl Model {
             _ if vm.is_deleted => return None,
             Delete => {
                 vm.power_off();
-                (vm.is_deleted, vm.is_rescue, vm.is_replicated) = (true, false, false);
+                vm.is_deleted = true;
+                vm.is_rescue = false;
+                vm.is_replicated = false;
                 vm.former_volumes = vm.attached().map(|volume| volume.name.clone()).collect();
                 vm.volumes
                     .iter_mut()

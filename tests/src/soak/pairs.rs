@@ -43,7 +43,8 @@ pub(super) struct Selection {
 
 fn shard(text: &str) -> Result<(usize, usize)> {
     let (index, count) = text.split_once('/').context("expected K/N")?;
-    let (index, count) = (index.parse()?, count.parse()?);
+    let index = index.parse()?;
+    let count = count.parse()?;
     ensure!((1..=count).contains(&index), "K must be from 1 to N");
     Ok((index, count))
 }
@@ -105,7 +106,8 @@ fn preparation(model: &Model, pair: Pair) -> Option<Vec<Action>> {
     ];
     let moves = [pair.first.prerequisites(), pair.second.prerequisites(), &common].concat();
     let mut queue = VecDeque::from([(model.clone(), vec![], PLANNED + 2)]);
-    let (mut visited, mut best) = (BTreeSet::new(), None);
+    let mut visited = BTreeSet::new();
+    let mut best = None;
     while let Some((model, path, serial)) = queue.pop_front() {
         let vm = &model.vm;
         let volume = vm

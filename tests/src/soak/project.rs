@@ -121,7 +121,8 @@ impl<'a> Project<'a> {
         if self.model.vm.power != Power::Running {
             return Ok(());
         }
-        let (mut guest, mut rng) = (self.guest(&self.model.vm)?, Rng::seed_from_u64(seed.into()));
+        let mut guest = self.guest(&self.model.vm)?;
+        let mut rng = Rng::seed_from_u64(seed.into());
         let vm = &mut self.model.vm;
         let volumes = vm.volumes.iter_mut().filter(|volume| volume.is_attached);
         let volumes = volumes.map(|volume| {

@@ -136,10 +136,8 @@ impl Generator {
         let actions = [Action::value_variants(), Action::MAIN, &recoveries].concat();
         self.serial += 1;
         loop {
-            let (action, choice) = (
-                actions[self.rng.random_range(0..actions.len())],
-                self.rng.random_range(0..4),
-            );
+            let action = actions[self.rng.random_range(0..actions.len())];
+            let choice = self.rng.random_range(0..4);
             let next = model.after(action, choice, self.serial);
             if let Some(next) = next.filter(|next| {
                 next.vm.volumes.len() <= model.vm.volumes.len().max(3) && !except.contains(&action)

@@ -113,7 +113,8 @@ pub(super) fn resolve(machine: &Machine, name: &str) -> Result<Option<Ipv4Addr>>
     socket
         .recv(&mut response)
         .context("the name server does not respond")?;
-    let (code, answers) = (response[3] & 15, response[7]);
+    let code = response[3] & 15;
+    let answers = response[7];
     ensure!(
         code == 0 || code == 3,
         "the name server fails: code {code} for {name}"

@@ -37,11 +37,9 @@ pub(super) enum Outcome {
 impl Project<'_> {
     /// Returns once the request is accepted or refused. `previous` is what `cancel` applies to.
     pub(super) fn submit(&mut self, request: &Request, previous: Option<&Pending>) -> Result<Pending> {
-        let (method, path, body) = (
-            request.action.route().0,
-            self.path(request, previous)?,
-            self.body(request),
-        );
+        let method = request.action.route().0;
+        let path = self.path(request, previous)?;
+        let body = self.body(request);
         let response = match request.action {
             Action::Upload => {
                 let bytes = request.upload.to_bytes();
@@ -78,7 +76,8 @@ impl Project<'_> {
                             .count(),
                     )
                 };
-                let (before, exchange) = (count()?, self.api.begin(method, &path, &body)?);
+                let before = count()?;
+                let exchange = self.api.begin(method, &path, &body)?;
                 let transfer = thread::spawn(|| exchange.finish());
                 while !transfer.is_finished() && count()? == before {
                     thread::sleep(OVERLAP / 4);

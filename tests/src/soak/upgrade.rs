@@ -80,7 +80,8 @@ impl Runner<'_> {
         );
         thread::scope(|scope| {
             let upgrade = scope.spawn(|| command.limit_s(1200).ok());
-            let (mut rounds, mut slowest) = (0, Duration::ZERO);
+            let mut rounds = 0;
+            let mut slowest = Duration::ZERO;
             while !upgrade.is_finished() {
                 for project in &mut writers {
                     let started = Instant::now();

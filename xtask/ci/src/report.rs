@@ -176,7 +176,8 @@ impl Results {
         {
             let _ = if check.ok {
                 let mut unexpected = check.skips().filter(|reason| !expected.contains(reason));
-                let (name, reason) = (&check.name, unexpected.next().unwrap_or_default());
+                let name = &check.name;
+                let reason = unexpected.next().unwrap_or_default();
                 writeln!(
                     text,
                     "   FAILED: {name}: this skip is not in {}: {reason}",

@@ -122,7 +122,8 @@ impl Drop for Cluster {
 
 impl Cluster {
     pub(super) fn start(product: Product, members: usize, programs: &Programs) -> Result<Cluster> {
-        let (hearthd, dir) = (&programs.hearthd, &programs.dir);
+        let hearthd = &programs.hearthd;
+        let dir = &programs.dir;
         let ports = free_ports(2 * members)?;
         let (clients, peers) = ports.split_at(members);
         let dir = tempfile::Builder::new().prefix("bench-").tempdir_in(dir)?;

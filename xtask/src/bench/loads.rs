@@ -207,7 +207,8 @@ async fn watch(channels: &[Channel], watchers: usize, length: Duration) -> Resul
     let total = tokio::sync::watch::Sender::new(usize::MAX);
     let listen = (0..watchers).map(|n| {
         let mut client = WatchClient::new(channels[n % channels.len()].clone());
-        let (created, mut total) = (&created, total.subscribe());
+        let created = &created;
+        let mut total = total.subscribe();
         async move {
             let (requests, stream) = tokio::sync::mpsc::channel(REQUEST_QUEUE);
             let create = WatchCreateRequest {

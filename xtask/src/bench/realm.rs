@@ -41,7 +41,8 @@ fn measure(platform: &Platform, count: usize) -> Result<()> {
         ("second import", "iam user import", &file, Some("unchanged")),
         ("export", "iam user export --credentials", &export, None),
     ] {
-        let (begun, before) = (Instant::now(), cpu_of(aegis)?);
+        let begun = Instant::now();
+        let before = cpu_of(aegis)?;
         let output = platform.hearth(words).arg(path).limit_s(900).ok()?;
         ensure!(
             outcome.is_none_or(|word| output.stdout.matches(word).count() == count)

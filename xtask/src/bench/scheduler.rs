@@ -37,7 +37,8 @@ fn measure(nodes: usize, name: &str, fancy: bool, length: Duration) -> Result<()
         cluster.upsert(node(number, &mut random)?);
     }
     let mut wanted = request(fancy)?;
-    let (mut took_us, mut refused) = (Vec::new(), 0_u64);
+    let mut took_us = Vec::new();
+    let mut refused = 0_u64;
     let begin = Instant::now();
     while begin.elapsed() < length {
         let at = Instant::now();

@@ -51,9 +51,11 @@ pub(super) fn print(figures: &Figures, args: &BenchArgs, etcd: &str) {
         let Some(ours) = figures.get(&(*cell, Product::Chainfire)) else {
             continue;
         };
-        let ((their_rate, their_text), (our_rate, our_text)) = (side(theirs), side(ours));
+        let (their_rate, their_text) = side(theirs);
+        let (our_rate, our_text) = side(ours);
         let loads = || theirs.iter().chain(ours).map(|figure| figure.load_average);
-        let (least, most) = (loads().fold(f64::INFINITY, f64::min), loads().fold(0.0, f64::max));
+        let least = loads().fold(f64::INFINITY, f64::min);
+        let most = loads().fold(0.0, f64::max);
         busiest = busiest.max(least);
         println!(
             "| {} | {:?}, {} | {their_text} | {our_text} | {:.2} | {least:.1} to {most:.1} |",

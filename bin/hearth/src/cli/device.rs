@@ -62,6 +62,7 @@ fn device(text: &str) -> Result<MappedDevice, &'static str> {
         format!("{domain}{}", address.trim().to_ascii_lowercase())
     };
     let mut device = MappedDevice::default();
-    (device.node, device.addresses) = (node.to_owned(), addresses.split(',').map(full).collect());
+    device.node = node.to_owned();
+    device.addresses = addresses.split(',').map(full).collect();
     Ok(device)
 }

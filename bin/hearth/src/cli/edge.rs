@@ -267,7 +267,9 @@ fn listener(text: &str) -> Result<LoadBalancerListener, String> {
     let (protocol, rest) = protocol(text)?;
     let (own, target_port) = with_port(rest, ':')?;
     let mut listener = LoadBalancerListener::default();
-    (listener.protocol, listener.port, listener.target_port) = (protocol, port(own)?, target_port);
+    listener.protocol = protocol;
+    listener.port = port(own)?;
+    listener.target_port = target_port;
     Ok(listener)
 }
 
@@ -281,7 +283,8 @@ fn check(text: &str) -> Result<LoadBalancerHealthCheck, String> {
         "none" => HealthCheckProtocol::None,
         _ => return Err("use tcp, tcp:PORT, http, http:PORT/PATH or none".to_owned()),
     };
-    (check.port, check.path) = (port, (!path.is_empty()).then(|| path.to_owned()));
+    check.port = port;
+    check.path = (!path.is_empty()).then(|| path.to_owned());
     Ok(check)
 }
 

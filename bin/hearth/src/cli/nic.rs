@@ -115,7 +115,9 @@ impl CreateNics {
         let is_open = |nic: &NicCreate| nic.index == Some(0) && nic.address.is_none() && nic.mac.is_none();
         let given = self.nic.iter().position(is_open);
         let mut primary = given.map(|at| self.nic.remove(at)).unwrap_or_default();
-        (primary.index, primary.address, primary.mac) = (Some(0), self.address, self.mac);
+        primary.index = Some(0);
+        primary.address = self.address;
+        primary.mac = self.mac;
         self.nic.insert(0, primary);
         self.nic
     }
@@ -159,7 +161,8 @@ fn nic(text: &str) -> Result<NicCreate, String> {
             Some(_) => Err("it is given twice".to_owned()),
         }
     }
-    let (mut nic, mut unfiltered) = (NicCreate::default(), None);
+    let mut nic = NicCreate::default();
+    let mut unfiltered = None;
     // An empty text is a NIC in the shared network.
     for item in text.split_terminator(',') {
         let (key, value) = item.split_once('=').unwrap_or(("network", item));

@@ -49,10 +49,8 @@ impl FromStr for Requirement {
         if negated_key.is_some() && value == Some("") {
             return Err("`!=` needs a value".to_owned());
         }
-        let (key, value) = (
-            negated_key.unwrap_or(key).trim().to_ascii_lowercase(),
-            value.map(str::to_owned),
-        );
+        let key = negated_key.unwrap_or(key).trim().to_ascii_lowercase();
+        let value = value.map(str::to_owned);
         Labels::try_from(BTreeMap::from([(key.clone(), value.clone().unwrap_or_default())]))
             .map_err(|error| error.to_string())?;
         Ok(Self {

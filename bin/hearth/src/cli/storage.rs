@@ -20,7 +20,9 @@ pub(crate) struct Destination {
 impl Destination {
     pub(crate) fn on(self, node: Option<String>) -> DiskMove {
         let mut request = DiskMove::default();
-        (request.class, request.pool, request.node) = (self.class, self.pool, node);
+        request.class = self.class;
+        request.pool = self.pool;
+        request.node = node;
         request
     }
 }

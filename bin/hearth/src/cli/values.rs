@@ -175,7 +175,9 @@ mod tests {
             (moment("3600"), moment("1970-01-01T02:00:00+01:00")),
             (Ok(3600), Ok(3600))
         );
-        let (before, day_ago, after) = (clock::now_s(), moment("1d").unwrap(), clock::now_s());
+        let before = clock::now_s();
+        let day_ago = moment("1d").unwrap();
+        let after = clock::now_s();
         assert!((before..=after).contains(&(day_ago + 86_400)));
         assert!(moment("2030-01-31").is_err() && moment("yesterday").is_err());
     }

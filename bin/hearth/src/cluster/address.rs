@@ -62,7 +62,8 @@ pub(crate) async fn announce(layout: &Layout) -> Result<()> {
     let Some(address) = layout.spec.address.filter(|_| marker(layout).exists()) else {
         return Ok(());
     };
-    let (begin, mut progress) = (Instant::now(), Progress::new());
+    let begin = Instant::now();
+    let mut progress = Progress::new();
     while let Err(error) = update_member(layout, address).await {
         if begin.elapsed() > ANNOUNCE_LIMIT {
             return Err(fail(

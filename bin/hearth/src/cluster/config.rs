@@ -116,7 +116,8 @@ fn names(processes: &[Process]) -> String {
 }
 
 fn pairs(words: &[String]) -> Result<Vec<(&str, &str)>> {
-    let (mut words, mut pairs) = (words.iter(), vec![]);
+    let mut words = words.iter();
+    let mut pairs = vec![];
     while let Some(word) = words.next() {
         let pair = word.split_once('=').or_else(|| Some((word, words.next()?)));
         pairs.push(pair.ok_or_else(|| {
@@ -286,7 +287,8 @@ async fn change(data: &Path, changes: &[(&str, Option<&str>)], restart: bool) ->
     drop(lock);
 
     for process in &new.processes() {
-        let (was, is) = (old.config_from_spec(process), new.config_from_spec(process));
+        let was = old.config_from_spec(process);
+        let is = new.config_from_spec(process);
         for key in new.hidden_changes(process, &was, &is).unwrap_or_default() {
             note(format!(
                 "warning: an edit in conf/ hides the new value of `{key}`; `hearth config unset {key}` reverts it"

@@ -194,7 +194,8 @@ async fn of_machine(data: &Path, options: &ClusterOptions, context: &Context) ->
 }
 
 async fn packages() -> Vec<Finding> {
-    let (mut findings, mut extras) = (vec![], vec![]);
+    let mut findings = vec![];
+    let mut extras = vec![];
     for program in host_programs::failing().await {
         let verdict = match program.need {
             Need::Required => Verdict::Fault,

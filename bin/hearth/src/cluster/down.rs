@@ -26,7 +26,8 @@ pub(crate) async fn run(data: &Path, options: &Down) -> Result<()> {
     // A mistake in the node spec must not prevent a clean shutdown.
     let layout = Layout::load(data).or_else(|_| Layout::as_created(data))?;
     let mut progress = Progress::new();
-    let (begin, guest_s) = (Instant::now(), options.guest_timeout);
+    let begin = Instant::now();
+    let guest_s = options.guest_timeout;
     let deadline =
         begin + Duration::from_secs(options.timeout.unwrap_or_else(|| guest_s.max(GUESTS_LIMIT_S)));
     progress.show("stopping the guests");

@@ -23,7 +23,8 @@ pub(crate) fn check(spec: &NodeSpec) -> Result<()> {
         return Ok(());
     }
     let table = std::fs::read_to_string("/proc/self/net/route").unwrap_or_default();
-    let (routes, guests) = (parse(&table), spec.networks.routed);
+    let routes = parse(&table);
+    let guests = spec.networks.routed;
     let Some(route) = conflict(&routes, guests, has_address_in) else {
         return Ok(());
     };

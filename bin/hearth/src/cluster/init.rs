@@ -27,7 +27,8 @@ const SHARED_TEXT: &str = "Volumes of the class `shared` are kept here; every no
 
 /// Creates whatever is missing. Returns the node, and whether it is new.
 pub(crate) fn run(data: &Path, options: &ClusterOptions) -> Result<(Layout, bool)> {
-    let (layout, is_new) = (resolve(data, options)?, !Layout::exists(data));
+    let layout = resolve(data, options)?;
+    let is_new = !Layout::exists(data);
     if is_new {
         if layout.spec.joined {
             return Err(fail(
@@ -188,7 +189,8 @@ pub(crate) fn directories(layout: &Layout) -> Result<()> {
 
 /// What the first node creates for the cluster.
 fn secrets(layout: &Layout) -> Result<()> {
-    let (cert, key) = (layout.pki("ca.crt"), layout.pki("ca.key"));
+    let cert = layout.pki("ca.crt");
+    let key = layout.pki("ca.key");
     if !cert.exists() {
         // The certificate comes last: while it is absent, nothing was signed.
         let authority = Authority::create(&layout.spec.domain, SystemTime::now())?;

@@ -116,7 +116,8 @@ pub(crate) async fn start(layout: &Layout, image: Option<&Path>, context: &Conte
 
 /// Exchanges the token for certificates, and writes the node spec.
 async fn admitted(data: &Path, options: &Options) -> Result<Layout> {
-    let (server, token) = (resolved(&options.at).await?, &options.token);
+    let server = resolved(&options.at).await?;
+    let token = &options.token;
     // Such as the one that NixOS links there.
     let given = SpecFile::read(&SpecFile::path(data))?
         .map(|file| file.spec())
@@ -409,7 +410,8 @@ async fn add_learner(layout: &Layout) -> Result<()> {
     if state.join("member").exists() || state.join("raft").exists() {
         return Ok(());
     }
-    let (client, url) = (store(layout)?, peer_url(layout)?);
+    let client = store(layout)?;
+    let url = peer_url(layout)?;
     until_done("Chainfire to add this node as a learner", async || {
         if own(&client.member_list().await?, &url).is_some() {
             return Ok(true);
@@ -422,7 +424,8 @@ async fn add_learner(layout: &Layout) -> Result<()> {
 
 /// A learner has caught up after a while; then it gets its vote.
 async fn promote(layout: &Layout) -> Result<()> {
-    let (client, url) = (store(layout)?, peer_url(layout)?);
+    let client = store(layout)?;
+    let url = peer_url(layout)?;
     until_done("this node's Chainfire member to catch up", async || {
         let members = client.member_list().await?;
         match own(&members, &url) {
@@ -499,7 +502,8 @@ mod tests {
             );
             let mut spec = NodeSpec::new("node02".parse().unwrap());
             spec.roles = roles.to_vec();
-            let (answer, settings) = (serde_json::from_str(answer), serde_json::from_str(&settings));
+            let answer = serde_json::from_str(answer);
+            let settings = serde_json::from_str(&settings);
             inherit(&mut spec, answer.unwrap(), settings.unwrap()).unwrap();
             spec.overrides.get("chainfire").map(ToString::to_string)
         };

@@ -127,10 +127,8 @@ pub(crate) async fn serve_dhcp(data: &Path, wanted: &Dhcp) -> Result<()> {
         ));
     };
     layout.check_config_versions()?;
-    let (conf, list) = (
-        layout.conf("dhcp").with_extension("conf"),
-        layout.conf("processes"),
-    );
+    let conf = layout.conf("dhcp").with_extension("conf");
+    let list = layout.conf("processes");
     let own = format!(
         "keep-in-foreground\npid-file=\nlog-facility=-\ndhcp-leasefile={}\n",
         layout.state("dhcp.leases").display()
@@ -186,8 +184,11 @@ fn address(layout: &Layout) -> Result<IpAddr> {
 fn take_over(from: &Path, folder: &Path, name: &str) -> Result<Artifact> {
     let new = folder.join(format!("{name}.new"));
     let copied = || -> std::io::Result<(u64, String)> {
-        let (mut source, mut target) = (File::open(from)?, File::create(&new)?);
-        let (mut digest, mut size, mut piece) = (Sha256::new(), 0, vec![0; PIECE]);
+        let mut source = File::open(from)?;
+        let mut target = File::create(&new)?;
+        let mut digest = Sha256::new();
+        let mut size = 0;
+        let mut piece = vec![0; PIECE];
         loop {
             let length = source.read(&mut piece)?;
             let Some(read) = piece.get(..length).filter(|read| !read.is_empty()) else {
@@ -339,7 +340,8 @@ mod tests {
         spec.address = Some([192, 0, 2, 1].into());
         let mut layout = Layout::new(dir.path(), spec).unwrap();
         layout.sync().unwrap();
-        let (link, stored) = (hearth_node::SpecFile::path(dir.path()), dir.path().join("stored"));
+        let link = hearth_node::SpecFile::path(dir.path());
+        let stored = dir.path().join("stored");
         fs::rename(&link, &stored).unwrap();
         std::os::unix::fs::symlink(&stored, &link).unwrap();
         for (key, changed) in [("one", true), ("two", true), ("two", false)] {

@@ -74,7 +74,8 @@ pub(crate) async fn renew_lapsed_certificates(layout: &Layout) -> Result<()> {
         return Ok(());
     }
     supervisor::start(layout)?;
-    let (begin, mut progress) = (Instant::now(), Progress::new());
+    let begin = Instant::now();
+    let mut progress = Progress::new();
     while is_lapsed() {
         if begin.elapsed() > REISSUE_LIMIT {
             return Err(fail(

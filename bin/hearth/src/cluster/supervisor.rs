@@ -101,7 +101,8 @@ pub(crate) async fn wait_ready(layout: &Layout) -> Result<()> {
 
 /// Waits until the cluster lists this node with its current settings, so that the next command can use them.
 pub(crate) async fn wait_registered(layout: &Layout) {
-    let (begin, mut progress) = (Instant::now(), Progress::new());
+    let begin = Instant::now();
+    let mut progress = Progress::new();
     for agent in layout.processes_of("agent") {
         while super::control::is_registered(&layout.control_socket(&agent.name)).await == Some(false) {
             if begin.elapsed() > REGISTRATION_LIMIT {

@@ -175,7 +175,8 @@ pub(super) fn reboot_summary(layout: &Layout) -> String {
 
 fn summary(layout: &Layout, vm: Option<&Vm>) -> Result<()> {
     let spec = &layout.spec;
-    let (pd, dns) = (layout.port(roles::FLAREDB_PD), layout.port(roles::DNS));
+    let pd = layout.port(roles::FLAREDB_PD);
+    let dns = layout.port(roles::DNS);
     let host = spec.address.unwrap_or(std::net::Ipv4Addr::LOCALHOST.into());
     let api = layout.public_url().unwrap_or_else(|| {
         format!(

@@ -113,9 +113,13 @@ impl Seen {
 
 pub(crate) async fn list(env: &Env, list: AuditList) -> Result<()> {
     let mut filter = AuditFilter::default();
-    (filter.actor, filter.action, filter.about) = (list.actor, list.action, list.about);
-    (filter.resource, filter.request_id) = (list.resource, list.request);
-    (filter.since_s, filter.until_s) = (list.since, list.until);
+    filter.actor = list.actor;
+    filter.action = list.action;
+    filter.about = list.about;
+    filter.resource = list.resource;
+    filter.request_id = list.request;
+    filter.since_s = list.since;
+    filter.until_s = list.until;
     filter.result = serde_json::from_value(list.result.into())?;
     filter.limit = Some(u32::try_from(list.limit).unwrap_or(u32::MAX).clamp(1, 1000));
     // HEARTH_PROJECT must not silently hide records.
@@ -255,7 +259,8 @@ async fn verify(env: &Env, key: Option<LogKey>, mut earlier: Vec<String>) -> Res
         if outcome.is_ok() || now.start == state.start || tries >= MAX_TRIES {
             break outcome.map_err(damaged)?;
         }
-        (state, tries) = (now, tries + 1);
+        state = now;
+        tries = tries + 1;
     };
     Seen {
         key,
@@ -272,11 +277,13 @@ async fn records(
     size: u64,
     mut take: impl FnMut(&str) -> Result<(), TrailError>,
 ) -> Result<Result<(), TrailError>> {
-    let (mut aegis, mut since) = (env.context.aegis().await?, Instant::now());
+    let mut aegis = env.context.aegis().await?;
+    let mut since = Instant::now();
     let mut next = start.size();
     while next < size {
         if since.elapsed() >= TOKEN_USE {
-            (aegis, since) = (env.context.aegis().await?, Instant::now());
+            aegis = env.context.aegis().await?;
+            since = Instant::now();
         }
         let records = aegis.audit_records(next).await?;
         if records.is_empty() {

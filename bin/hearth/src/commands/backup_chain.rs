@@ -73,11 +73,14 @@ pub(super) fn newest(directory: &Path, disk: &str) -> io::Result<Option<String>>
 
 /// The name of the backing file of a qcow2 file.
 pub(super) fn backing_file(file: &File) -> io::Result<Option<String>> {
-    let (mut magic, mut offset, mut length) = ([0; 4], [0; 8], [0; 4]);
+    let mut magic = [0; 4];
+    let mut offset = [0; 8];
+    let mut length = [0; 4];
     file.read_exact_at(&mut magic, 0)?;
     file.read_exact_at(&mut offset, 8)?;
     file.read_exact_at(&mut length, 16)?;
-    let (offset, length) = (u64::from_be_bytes(offset), u32::from_be_bytes(length));
+    let offset = u64::from_be_bytes(offset);
+    let length = u32::from_be_bytes(length);
     if magic != QCOW2_MAGIC || length > MAX_BACKING_NAME {
         return Err(io::Error::other("it is not a qcow2 file"));
     }
@@ -97,7 +100,8 @@ impl Chain {
         for name in checksums.keys() {
             identity(directory, name)?;
         }
-        let (mut links, mut next) = (Vec::new(), Some(newest.to_owned()));
+        let mut links = Vec::new();
+        let mut next = Some(newest.to_owned());
         while let Some(name) = next {
             // Each entry is used once, so a loop of backing files ends here too.
             let Some(sha256) = checksums.remove(&name) else {
@@ -194,7 +198,8 @@ fn identity(directory: &Path, name: &str) -> Result<[i128; 4], ChainError> {
 }
 
 fn sha256_of(mut file: &File) -> io::Result<String> {
-    let (mut digest, mut buffer) = (Sha256::new(), vec![0; 1 << 20]);
+    let mut digest = Sha256::new();
+    let mut buffer = vec![0; 1 << 20];
     loop {
         match file.read(&mut buffer)? {
             0 => return Ok(hex::encode(digest.finalize())),
@@ -212,7 +217,8 @@ mod tests {
     /// Three backups, oldest first. Only their headers are qcow2.
     fn chain_of_three() -> (tempfile::TempDir, Vec<String>) {
         let dir = tempfile::tempdir().unwrap();
-        let (mut names, mut chain) = (Vec::new(), Chain::default());
+        let mut names = Vec::new();
+        let mut chain = Chain::default();
         for day in 0..3 {
             let name = file_name("web", OffsetDateTime::UNIX_EPOCH + time::Duration::days(day));
             let backing = chain.newest().unwrap_or_default();

@@ -84,7 +84,8 @@ fn failed(error: BackupError) -> anyhow::Error {
 
 /// Says now and then how far it is.
 fn progress() -> impl FnMut(Totals) {
-    let (mut shown, mut bar) = (0, Progress::new());
+    let mut shown = 0;
+    let mut bar = Progress::new();
     move |totals| {
         if totals.bytes >= shown + PROGRESS_BYTES {
             shown = totals.bytes;

@@ -136,7 +136,8 @@ fn replace<T>(list: &mut Vec<T>, given: Vec<T>) {
 /// Replaces the settings that were given.
 fn apply(given: BridgeSettings, config: &mut BridgedNetworkConfig, current: BridgedGrants) -> Result<()> {
     if given.bridge.is_some() || given.uplink.is_some() {
-        (config.bridge, config.uplink) = (given.bridge, given.uplink);
+        config.bridge = given.bridge;
+        config.uplink = given.uplink;
     }
     for pair in &given.node_interface {
         let invalid = || {
@@ -154,7 +155,8 @@ fn apply(given: BridgeSettings, config: &mut BridgedNetworkConfig, current: Brid
         };
     }
     if given.all_projects || !given.allow_project.is_empty() {
-        (config.all_projects, config.projects) = (given.all_projects, given.allow_project);
+        config.all_projects = given.all_projects;
+        config.projects = given.allow_project;
     }
     config.vlan = given.vlan.or(config.vlan);
     let mut grants = config.grants.take().unwrap_or_else(|| current.clone());
@@ -211,7 +213,8 @@ async fn wait(env: &Env, client: &PlasmaClient, name: &Name) -> Result<()> {
 }
 
 fn show(env: &Env, network: &BridgedNetwork) -> Result<()> {
-    let (config, grants) = (&network.config, &network.grants);
+    let config = &network.config;
+    let grants = &network.grants;
     let mut fields = vec![
         ("name", network.name.clone()),
         ("interface", interface(config)),

@@ -154,7 +154,8 @@ async fn change_store(pd: &Pd, command: DbStore) -> Result<()> {
 }
 
 async fn drain(pd: &Pd, store: &str, wait: bool) -> Result<()> {
-    let (mut least, mut since) = (u32::MAX, Instant::now());
+    let mut least = u32::MAX;
+    let mut since = Instant::now();
     while since.elapsed() < DRAIN_PATIENCE {
         let left = pd.change_store(store, StoreChange::Drain).await?;
         if left == 0 {
@@ -165,7 +166,8 @@ async fn drain(pd: &Pd, store: &str, wait: bool) -> Result<()> {
         }
         if left < least {
             note(format!("replicas left on store {store}: {left}"));
-            (least, since) = (left, Instant::now());
+            least = left;
+            since = Instant::now();
         }
         if !wait {
             return Ok(());

@@ -96,10 +96,8 @@ pub(super) async fn run(layout: &Layout, out: Output, stores: Vec<String>, yes: 
             dry_run: !yes,
         })
         .await?;
-    let (outcomes, lost) = (
-        outcomes(&reply),
-        Vec::from_iter(reply.stores.iter().map(u64::to_string)).join(", "),
-    );
+    let outcomes = outcomes(&reply);
+    let lost = Vec::from_iter(reply.stores.iter().map(u64::to_string)).join(", ");
     out.list(&outcomes)?;
     if reply.stores.is_empty() {
         note("all stores are responding; there is nothing to recover");

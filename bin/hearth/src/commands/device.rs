@@ -112,7 +112,8 @@ pub(crate) async fn run(env: &Env, command: Command) -> Result<()> {
 fn apply(given: &DeviceSettings, config: &mut DeviceMappingConfig) {
     config.devices.extend_from_slice(&given.add);
     if given.all_projects || !given.allow_project.is_empty() {
-        (config.all_projects, config.projects) = (given.all_projects, given.allow_project.clone());
+        config.all_projects = given.all_projects;
+        config.projects = given.allow_project.clone();
     }
 }
 

@@ -51,7 +51,8 @@ pub(crate) async fn run(env: &Env, command: Command) -> Result<()> {
                         DenialChoice::Nsec => DenialMode::Nsec,
                         DenialChoice::Nsec3 => DenialMode::Nsec3,
                     });
-                    (denial.iterations, denial.salt) = (iterations.unwrap_or(0), salt.unwrap_or_default());
+                    denial.iterations = iterations.unwrap_or(0);
+                    denial.salt = salt.unwrap_or_default();
                     denial.chain = chain;
                     client.set_denial(&zone, &denial).await?
                 }

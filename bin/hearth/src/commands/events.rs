@@ -51,7 +51,8 @@ fn shown(event: &Event, name: impl Fn(&VmId) -> String) -> String {
     let why = |text: &Option<String>| text.as_ref().map(|text| format!(": {text}")).unwrap_or_default();
     match event {
         Event::Vm(vm) => {
-            let (node, state) = (vm.node.as_deref().unwrap_or("no node"), vm.state);
+            let node = vm.node.as_deref().unwrap_or("no node");
+            let state = vm.state;
             format!("vm {}  {state} on {node}{}", vm.name, why(&vm.state_reason))
         }
         Event::Operation(one) => {

@@ -63,7 +63,9 @@ pub(super) async fn fetch(url: &str, checked: bool) -> Result<Fetched> {
         .with_context(cannot_write)?;
     let fetched = Fetched(path.clone());
     let mut progress = Progress::new();
-    let (mut version, mut attempts, mut have) = (None, 0, 0);
+    let mut version = None;
+    let mut attempts = 0;
+    let mut have = 0;
     loop {
         let mut request = client.get(url);
         if let Some(version) = version.as_ref().filter(|_| have > 0) {

@@ -138,7 +138,8 @@ mod tests {
             vm("web", "my-shop", &json!({"app.io/role": "front end"})),
             vm("web", "blog", &json!({"app.io/role": ""})),
         ]);
-        let (shop, blog) = ("web.my-shop.test", "web.blog.test");
+        let shop = "web.my-shop.test";
+        let blog = "web.blog.test";
         assert_eq!(listed["project_my_shop"]["hosts"], json!([shop]));
         assert_eq!(listed["label_app_io_role"]["hosts"], json!([blog, shop]));
         assert_eq!(listed["label_app_io_role_front_end"]["hosts"], json!([shop]));

@@ -41,7 +41,8 @@ pub(super) async fn flattened(file: &Path, compact: bool) -> Result<Option<(Path
         return Ok(None);
     }
     let directory = work_dir(None)?;
-    let (source, target) = (file.to_owned(), directory.path().join("disk.qcow2"));
+    let source = file.to_owned();
+    let target = directory.path().join("disk.qcow2");
     let written =
         tokio::task::spawn_blocking(move || plasmavmc_image::flatten(&source, &target).map(|()| target));
     Ok(Some((

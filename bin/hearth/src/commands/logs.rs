@@ -27,7 +27,9 @@ const OVERLAP_MS: u64 = 10_000;
 pub(crate) async fn run(env: &Env, data: &Path, args: Logs) -> Result<()> {
     let probe = local_probe(data, &env.context)?;
     let mut query = LogQuery::default();
-    (query.node, query.process, query.contains) = (args.node, args.process, args.grep);
+    query.node = args.node;
+    query.process = args.process;
+    query.contains = args.grep;
     query.lines = Some(args.lines);
     query.since_ms = args
         .since

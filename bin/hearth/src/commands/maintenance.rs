@@ -38,7 +38,8 @@ pub(super) async fn returned(
     mut now: Maintenance,
     wait: &Wait,
 ) -> Result<Maintenance> {
-    let (begin, mut progress) = (Instant::now(), Progress::new());
+    let begin = Instant::now();
+    let mut progress = Progress::new();
     while wait.wait && now.state == MaintenanceState::Returning {
         if begin.elapsed().as_secs() >= wait.timeout {
             return Err(fail(

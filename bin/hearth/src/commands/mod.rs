@@ -259,7 +259,8 @@ async fn join_cluster(data: &Path, options: Join, context: &Context) -> Result<(
 /// again without: the environment is for its user only.
 #[cfg(target_os = "linux")]
 fn hide_token() -> Result<()> {
-    let (mut words, mut token) = (vec![], None);
+    let mut words = vec![];
+    let mut token = None;
     let mut all = std::env::args_os().skip(1);
     while let Some(word) = all.next() {
         match word.to_str().and_then(|word| word.strip_prefix("--token")) {

@@ -35,9 +35,11 @@ pub(crate) async fn run(env: &Env, command: Command) -> Result<()> {
             secondary_range,
         } => {
             let mut network = NetworkConfig::default();
-            (network.name, network.subnet) = (name, subnet);
+            network.name = name;
+            network.subnet = subnet;
             network.ipv6_subnet = ipv6_subnet;
-            (network.mtu, network.secondary_ranges) = (mtu, secondary_range);
+            network.mtu = mtu;
+            network.secondary_ranges = secondary_range;
             show(env, &client.create_network_from(&project, &network).await?)
         }
         Command::Update {

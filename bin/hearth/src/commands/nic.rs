@@ -102,10 +102,14 @@ pub(super) async fn run(env: &Env, client: &PlasmaClient, project: &Name, comman
             wait,
         } => {
             let mut nic = NicCreate::default();
-            (nic.index, nic.network, nic.address, nic.mac) = (index, network, address, mac);
+            nic.index = index;
+            nic.network = network;
+            nic.address = address;
+            nic.mac = mac;
             nic.security_groups = options.security_group;
             nic.allowed_addresses = options.allow_address;
-            (nic.ipv6_address, nic.trunk_vlans) = (ipv6_address, options.trunk_vlan);
+            nic.ipv6_address = ipv6_address;
+            nic.trunk_vlans = options.trunk_vlan;
             nic.unfiltered = options.unfiltered.unwrap_or(false);
             nic.mtu = options.mtu.filter(|mtu| *mtu > 0);
             nic.ingress_bits_per_second = options.ingress_limit;

@@ -206,7 +206,8 @@ pub(super) async fn drain(env: &Env, client: &PlasmaClient, name: &Name, wait: &
         ..NodeUpdate::default()
     };
     client.update_node(name, &change).await?;
-    let (begin, mut progress) = (Instant::now(), Progress::new());
+    let begin = Instant::now();
+    let mut progress = Progress::new();
     let left = loop {
         match client.node_vms(name).await {
             Ok(left) if !wait.wait || left.items.iter().all(|vm| vm.stays.is_some()) => break left.items,

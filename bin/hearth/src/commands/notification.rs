@@ -76,7 +76,8 @@ async fn target(env: &Env, client: &MonitorClient, command: cli::Target) -> Resu
         cli::Target::Show { name } => client.target(&name).await?,
         cli::Target::Create { name, kind, settings } => {
             let mut new = NotificationTargetCreate::default();
-            (new.name, new.settings) = (name.to_string(), read_settings(*settings)?);
+            new.name = name.to_string();
+            new.settings = read_settings(*settings)?;
             new.kind = match kind {
                 cli::Kind::Mail => NotificationKind::Mail,
                 cli::Kind::Webhook => NotificationKind::Webhook,
@@ -139,7 +140,8 @@ async fn target(env: &Env, client: &MonitorClient, command: cli::Target) -> Resu
 }
 
 fn read_settings(args: cli::Settings) -> Result<NotificationSettings> {
-    let (mut settings, ca) = (NotificationSettings::default(), read_ca(args.ca)?);
+    let mut settings = NotificationSettings::default();
+    let ca = read_ca(args.ca)?;
     if let Some(url) = args
         .url_file
         .map(|file| load_text("URL file", &file))
@@ -147,7 +149,8 @@ fn read_settings(args: cli::Settings) -> Result<NotificationSettings> {
         .or(args.url)
     {
         let mut endpoint = NotificationEndpoint::default();
-        (endpoint.url, endpoint.ca) = (url, ca);
+        endpoint.url = url;
+        endpoint.ca = ca;
         endpoint.token = args
             .token_file
             .map(|file| load_text("token file", &file))
@@ -155,17 +158,23 @@ fn read_settings(args: cli::Settings) -> Result<NotificationSettings> {
         settings.endpoint = Some(endpoint);
     } else if let Some((host, from)) = args.smtp_host.zip(args.from) {
         let mut smtp = SmtpSettings::default();
-        (smtp.host, smtp.from, smtp.port, smtp.ca) = (host, from, args.smtp_port, ca);
+        smtp.host = host;
+        smtp.from = from;
+        smtp.port = args.smtp_port;
+        smtp.ca = ca;
         smtp.password = args
             .smtp_username
             .as_ref()
             .map(|_| prompt::password("SMTP password"))
             .transpose()?;
-        (smtp.username, smtp.security) = (args.smtp_username, args.smtp_security.map(Into::into));
+        smtp.username = args.smtp_username;
+        smtp.security = args.smtp_security.map(Into::into);
         settings.smtp = Some(smtp);
     }
-    (settings.to, settings.enabled) = (args.to, args.enabled);
-    (settings.checks, settings.exclude_checks) = (args.check, args.exclude_check);
+    settings.to = args.to;
+    settings.enabled = args.enabled;
+    settings.checks = args.check;
+    settings.exclude_checks = args.exclude_check;
     settings.min_severity = args.min_severity.map(|severity| match severity {
         cli::Severity::Warning => Severity::Warning,
         cli::Severity::Critical => Severity::Critical,
@@ -188,8 +197,11 @@ async fn silence(env: &Env, client: &MonitorClient, command: cli::Silence) -> Re
                 note("this silence covers all projects; --in-project limits it to one");
             }
             let mut new = SilenceCreate::default();
-            (new.duration_s, new.comment) = (duration, comment);
-            (new.check, new.node, new.project) = (check, node, in_project);
+            new.duration_s = duration;
+            new.comment = comment;
+            new.check = check;
+            new.node = node;
+            new.project = in_project;
             client.create_silence(&new).await?
         }
         cli::Silence::Update {
@@ -198,7 +210,8 @@ async fn silence(env: &Env, client: &MonitorClient, command: cli::Silence) -> Re
             comment,
         } => {
             let mut update = SilenceUpdate::default();
-            (update.duration_s, update.comment) = (duration, comment);
+            update.duration_s = duration;
+            update.comment = comment;
             client.update_silence(&id, &update).await?
         }
         cli::Silence::Delete { id } => {

@@ -54,7 +54,8 @@ pub(crate) async fn run(env: &Env, command: Command) -> Result<()> {
         Command::Cancel { id, wait } => {
             let (owner, _) = find(&client, &project, &id).await?;
             let mut operation = client.cancel_operation(owner, &id).await?;
-            let (begin, limit) = (Instant::now(), Duration::from_secs(wait.timeout));
+            let begin = Instant::now();
+            let limit = Duration::from_secs(wait.timeout);
             while wait.wait && operation.ended_at.is_none() {
                 if begin.elapsed() >= limit {
                     return Err(timed_out(&id, limit));
@@ -133,7 +134,8 @@ pub(crate) async fn wait(
         match find(client, project, id).await.map(|(_, operation)| operation) {
             Ok(operation) if operation.state == OperationState::Done => return Ok(operation),
             Ok(operation) => {
-                let (kind, vm) = (&operation.kind, &operation.vm);
+                let kind = &operation.kind;
+                let vm = &operation.vm;
                 let what = match &operation.volume {
                     Some(volume) => format!("volume `{volume}`"),
                     None if kind.ends_with("_image") => format!("image `{vm}`"),

@@ -24,8 +24,10 @@ pub(crate) async fn run(env: &Env, command: Command) -> Result<()> {
         return show(env, &client.get_overlay().await?);
     };
     let mut update = OverlayUpdate::default();
-    (update.encrypted, update.always_tunnel) = (encrypted, always_tunnel);
-    let (mut overlay, started) = (client.update_overlay(&update).await?, Instant::now());
+    update.encrypted = encrypted;
+    update.always_tunnel = always_tunnel;
+    let mut overlay = client.update_overlay(&update).await?;
+    let started = Instant::now();
     let is_late = |overlay: &Overlay| {
         overlay.encrypted && overlay.nodes.iter().any(|node| node.transport != "wireguard")
     };

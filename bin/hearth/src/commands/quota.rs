@@ -126,7 +126,8 @@ async fn in_plasmavmc(env: &Env, project: &Name, settings: &Settings) -> Result<
         Err(error) if error.is_not_found() => NetworkQuota::default(),
         other => other?,
     };
-    let (mut limits, mut addresses) = (quota.limits, network.limits);
+    let mut limits = quota.limits;
+    let mut addresses = network.limits;
     for (kind, setting) in settings {
         let limit = match setting {
             QuotaSetting::Default => None,
@@ -165,7 +166,8 @@ async fn in_plasmavmc(env: &Env, project: &Name, settings: &Settings) -> Result<
 fn own_limits((quota, network): &(Quota, NetworkQuota)) -> [ResourceQuota; 8] {
     let size = |kind, used, limit| {
         let mut resource = ResourceQuota::new(kind, &Limits::default(), Some(used));
-        (resource.limit, resource.is_default) = (limit, false);
+        resource.limit = limit;
+        resource.is_default = false;
         resource
     };
     let count = |kind, used: u32, limit: Option<u32>| size(kind, used.into(), limit.map(u64::from));

@@ -102,8 +102,8 @@ pub(super) async fn run(env: &Env, client: &PlasmaClient, project: &Name, comman
             wait,
         } => {
             let mut settings = ReplicationSettings::default();
-            (settings.node, settings.interval_s) =
-                (to, every.map(|seconds| seconds.try_into().unwrap_or(u32::MAX)));
+            settings.node = to;
+            settings.interval_s = every.map(|seconds| seconds.try_into().unwrap_or(u32::MAX));
             (client.set_replication(project, &name, &settings).await?, wait)
         }
     };
@@ -126,7 +126,8 @@ pub(super) async fn run(env: &Env, client: &PlasmaClient, project: &Name, comman
 }
 
 async fn wait_for_run(client: &PlasmaClient, project: &Name, vm: &Name, wait: &Wait) -> Result<()> {
-    let (started, mut progress) = (Instant::now(), Progress::new());
+    let started = Instant::now();
+    let mut progress = Progress::new();
     let hint = format!("its node keeps trying; `hearth vm replication show {vm}` shows the state");
     while started.elapsed() < Duration::from_secs(wait.timeout) {
         let now = client.get_replication(project, vm).await?;

@@ -91,7 +91,8 @@ fn wrong(message: String, hint: &str) -> anyhow::Error {
 
 fn minutes(text: &str) -> Option<u16> {
     let (hour, minute) = text.split_once(':')?;
-    let (hour, minute): (u16, u16) = (hour.parse().ok()?, minute.parse().ok()?);
+    let hour: u16 = hour.parse().ok()?;
+    let minute: u16 = minute.parse().ok()?;
     (hour <= 24 && minute < 60).then_some(hour * 60 + minute)
 }
 
@@ -201,7 +202,8 @@ pub(crate) async fn run(env: &Env, command: Iam) -> Result<()> {
             place: on,
             given: known,
         } => {
-            let (on, given) = (place(env, on)?, given(&known));
+            let on = place(env, on)?;
+            let given = given(&known);
             found(env, aegis.who_can(&WhoCan { action, on, given }).await?)
         }
         Iam::WhatCan {
@@ -209,7 +211,8 @@ pub(crate) async fn run(env: &Env, command: Iam) -> Result<()> {
             place: on,
             given: known,
         } => {
-            let (on, given) = (place(env, on)?, given(&known));
+            let on = place(env, on)?;
+            let given = given(&known);
             found(env, aegis.what_can(&WhatCan { subject, on, given }).await?)
         }
         Iam::OnWhich {

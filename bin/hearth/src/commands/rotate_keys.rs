@@ -67,13 +67,15 @@ pub(super) async fn run(env: &Env, force: bool, yes: bool) -> Result<()> {
         request.force = force;
         status = env.context.aegis().await?.rotate_keys(&request).await?;
     }
-    let (mut progress, mut changed) = (Progress::new(), Instant::now());
+    let mut progress = Progress::new();
+    let mut changed = Instant::now();
     while status.phase != RotationPhase::Idle {
         tokio::time::sleep(POLL_INTERVAL).await;
         let (state, fix) = match poll(env).await {
             Ok(now) => {
                 if now != status {
-                    (status, changed) = (now, Instant::now());
+                    status = now;
+                    changed = Instant::now();
                 }
                 (
                     describe(&status),

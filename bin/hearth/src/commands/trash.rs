@@ -33,10 +33,8 @@ impl Row for TrashItem {
 }
 
 pub(crate) async fn run(env: &Env, command: Command) -> Result<()> {
-    let (client, project) = (
-        env.plasmavmc().await?,
-        env.context.project(env.global.project.as_ref())?,
-    );
+    let client = env.plasmavmc().await?;
+    let project = env.context.project(env.global.project.as_ref())?;
     let trash = client.list_trash(&project).await?;
     match command {
         Command::List => env.out.list(&trash),
@@ -57,7 +55,8 @@ pub(crate) async fn run(env: &Env, command: Command) -> Result<()> {
             overwrite,
         } => {
             let mut request = TrashRestore::default();
-            (request.name, request.overwrite) = (name.map(|name| name.to_string()), overwrite);
+            request.name = name.map(|name| name.to_string());
+            request.overwrite = overwrite;
             let restored = client
                 .restore_trash_item(&project, &find(&trash, &item)?.id, &request)
                 .await?;

@@ -103,7 +103,8 @@ async fn show(env: &Env, aegis: &AegisClient) -> Result<()> {
 
 /// Whoever is still behind at the limit, Aegis's refusal names.
 async fn wait_for_all(env: &Env) -> Result<()> {
-    let (begin, mut progress) = (Instant::now(), Progress::new());
+    let begin = Instant::now();
+    let mut progress = Progress::new();
     while begin.elapsed() < CATCH_UP {
         match env.context.aegis().await?.authorities().await?.behind.len() {
             0 => break,

@@ -262,7 +262,8 @@ async fn create(env: &Env, client: &PlasmaClient, project: &Name, args: CreateAr
     request.volume_class = args.volume_class;
     request.pool = args.pool;
     request.cdroms = args.cdrom;
-    (request.default_vcpus, request.default_memory) = (args.cpus.is_none(), args.memory.is_none());
+    request.default_vcpus = args.cpus.is_none();
+    request.default_memory = args.memory.is_none();
     request.vcpus = args.cpus.unwrap_or(request.vcpus);
     request.memory_bytes = args.memory.unwrap_or(request.memory_bytes);
     request.disk_bytes = args.disk.unwrap_or(0);
@@ -431,7 +432,8 @@ pub(super) async fn wait_for_operation(
 }
 
 pub(super) async fn wait_for_deletion(client: &PlasmaClient, vm: &VmDetails, wait: &Wait) -> Result<()> {
-    let (project, name) = (&vm.project, &vm.name);
+    let project = &vm.project;
+    let name = &vm.name;
     if !wait.wait {
         note(format!("deleting the VM `{name}`"));
         if let Some(id) = &vm.operation

@@ -34,7 +34,8 @@ pub(super) async fn run(
     let name = backup_chain::file_name(&disk, time::OffsetDateTime::now_utc());
     let since = chain.newest().unwrap_or_default();
     let stream = client.backup(project, vm, volume, &name, since).await?;
-    let (path, part) = (directory.join(&name), directory.join(format!("{name}.part")));
+    let path = directory.join(&name);
+    let part = directory.join(format!("{name}.part"));
     let saved = async {
         let (file, sha256) = receive(stream, &part).await?;
         let summary = seal(&chain, directory, &name, &file, &sha256)?;
@@ -55,7 +56,8 @@ async fn base(directory: &Path, disk: &str) -> Result<Chain> {
     };
     let mut progress = Progress::new();
     progress.show("verifying the earlier backups");
-    let (directory, name) = (directory.to_owned(), newest.clone());
+    let directory = directory.to_owned();
+    let name = newest.clone();
     let verified = tokio::task::spawn_blocking(move || Chain::verify(&directory, &name)).await?;
     drop(progress);
     Ok(verified.unwrap_or_else(|error| {

@@ -73,7 +73,10 @@ pub(super) async fn run(
         };
     }
     let names = select(client, project, &vms).await?;
-    let (mut requested, mut done, mut failed, mut kind) = (Vec::new(), Vec::new(), Vec::new(), None);
+    let mut requested = Vec::new();
+    let mut done = Vec::new();
+    let mut failed = Vec::new();
+    let mut kind = None;
     let mut report = |name: &Name, error: anyhow::Error| {
         kind = kind.or(failure::kind(&error));
         failed.push(name.to_string());

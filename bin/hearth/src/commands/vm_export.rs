@@ -17,11 +17,10 @@ pub(super) async fn run(env: &Env, client: &PlasmaClient, project: &Name, args: 
     let unwritable = || format!("cannot write `{}`", path.display());
     let mut export = client.export_vm(project, &name).await?;
     let vm = Description::from_header(&export.next().await?.unwrap_or_default().1)?;
-    let (mut writer, mut progress) = (
-        OvaWriter::new(partial.file.try_clone()?, vm.clone()),
-        Progress::new(),
-    );
-    let (doing, total) = (format!("exporting `{name}`"), vm.stream_bytes());
+    let mut writer = OvaWriter::new(partial.file.try_clone()?, vm.clone());
+    let mut progress = Progress::new();
+    let doing = format!("exporting `{name}`");
+    let total = vm.stream_bytes();
     while let Some((offset, data)) = export.next().await? {
         show(&mut progress, &doing, offset, total);
         writer.write(offset, &data).with_context(unwritable)?;
@@ -32,7 +31,8 @@ pub(super) async fn run(env: &Env, client: &PlasmaClient, project: &Name, args: 
     vm.warnings
         .iter()
         .for_each(|warning| note(format!("warning: {warning}")));
-    let (size_bytes, file) = (file.metadata()?.len(), path.display().to_string());
+    let size_bytes = file.metadata()?.len();
+    let file = path.display().to_string();
     let exported =
         serde_json::json!({ "vm": name, "file": file, "size_bytes": size_bytes, "warnings": vm.warnings });
     env.out.one(

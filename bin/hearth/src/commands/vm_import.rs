@@ -38,8 +38,10 @@ pub(super) async fn run(env: &Env, project: &Name, args: vm_transfer::VmImport) 
             .collect(),
         skipped: args.skip_disk.iter().cloned().collect(),
     };
-    let ((describe, described), (approve, approved)) = (oneshot::channel(), oneshot::channel());
-    let (file, work_dir) = (args.file.clone(), directory.path().to_owned());
+    let (describe, described) = oneshot::channel();
+    let (approve, approved) = oneshot::channel();
+    let file = args.file.clone();
+    let work_dir = directory.path().to_owned();
     let reader = tokio::task::spawn_blocking(move || read(&file, &work_dir, &lookup, describe, approved));
     if let Ok(vm) = described.await {
         let plan = upload(env, project, &query(&args, true), vm, Stream::default()).await?;
@@ -64,11 +66,16 @@ pub(super) async fn run(env: &Env, project: &Name, args: vm_transfer::VmImport) 
 fn query(args: &vm_transfer::VmImport, dry_run: bool) -> VmImportQuery {
     let mut query = VmImportQuery::default();
     query.pool.clone_from(&args.pool);
-    (query.name, query.volume_class) = (args.name.clone(), args.volume_class.clone());
+    query.name = args.name.clone();
+    query.volume_class = args.volume_class.clone();
     query.networks = (!args.network.is_empty()).then(|| args.network.join(","));
-    (query.vcpus, query.memory_bytes) = (args.cpus, args.memory);
-    (query.disk_bus, query.nic_model) = (args.disk_bus, args.nic_model);
-    (query.new_identity, query.dry_run, query.sparse) = (args.new_identity, dry_run, true);
+    query.vcpus = args.cpus;
+    query.memory_bytes = args.memory;
+    query.disk_bus = args.disk_bus;
+    query.nic_model = args.nic_model;
+    query.new_identity = args.new_identity;
+    query.dry_run = dry_run;
+    query.sparse = true;
     query
 }
 
@@ -122,7 +129,9 @@ async fn upload(
 /// Stops early if the request has ended.
 fn encode(vm: &Description, mut contents: Stream, sender: &mpsc::Sender<Vec<u8>>) -> io::Result<()> {
     let total = vm.stream_bytes();
-    let (mut encoder, mut progress, mut sent_at) = (Encoder::new(total), Progress::new(), Instant::now());
+    let mut encoder = Encoder::new(total);
+    let mut progress = Progress::new();
+    let mut sent_at = Instant::now();
     let send = |bytes: &[u8]| sender.blocking_send(bytes.to_vec()).is_ok();
     let mut is_open = send(&encoder.extent(0, &vm.header()));
     while is_open && let Some((offset, data)) = contents.read()? {
@@ -132,7 +141,8 @@ fn encode(vm: &Description, mut contents: Stream, sender: &mpsc::Sender<Vec<u8>>
             encoded = encoder.keep_alive(offset);
         }
         if !encoded.is_empty() {
-            (is_open, sent_at) = (send(&encoded), Instant::now());
+            is_open = send(&encoded);
+            sent_at = Instant::now();
         }
     }
     send(&encoder.finish());
@@ -155,10 +165,8 @@ fn show(env: &Env, vm: &VmImport) -> Result<()> {
         people.push((&disk.source, format!("{target}, {}", bytes(disk.size_bytes))));
     }
     for nic in &vm.nics {
-        let (network, mac) = (
-            nic.network.as_deref().unwrap_or("shared"),
-            nic.mac.as_deref().unwrap_or("new MAC address"),
-        );
+        let network = nic.network.as_deref().unwrap_or("shared");
+        let mac = nic.mac.as_deref().unwrap_or("new MAC address");
         people.push((&nic.source, format!("{} -> {network}, {mac}", nic.source_network)));
     }
     people.extend(vm.warnings.iter().map(|warning| ("warning", warning.clone())));

@@ -43,7 +43,8 @@ pub(super) async fn upload(
         super::local_disk::flattened(&args.file, false).await?
     };
     let file = flattened.as_ref().map_or(&args.file, |(path, _)| path);
-    let (doing, progress) = (format!("uploading into `{name}`"), Mutex::new(Progress::new()));
+    let doing = format!("uploading into `{name}`");
+    let progress = Mutex::new(Progress::new());
     let sent = move |done, total| {
         if let Ok(mut progress) = progress.lock() {
             show(&mut progress, &doing, done, total);
@@ -125,7 +126,8 @@ pub(super) async fn download(
 ) -> Result<()> {
     let path = &args.file;
     let partial = Partial::create(path, args.force)?;
-    let (doing, mut progress) = (format!("downloading `{name}`"), Progress::new());
+    let doing = format!("downloading `{name}`");
+    let mut progress = Progress::new();
     let mut received = |done, total| show(&mut progress, &doing, done, total);
     let size_bytes = client
         .download_volume(project, name, (&partial.file, path), &mut received)

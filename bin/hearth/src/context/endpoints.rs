@@ -190,7 +190,9 @@ impl Endpoints {
     /// Finds a node that is ready, and updates the cache `file` from its response.
     pub(super) async fn resolve(settings: &Settings, file: &Path) -> Result<Self> {
         let stored = KnownNodes::read(settings, file);
-        let (mut known, mut preferred, api) = (stored.clone(), None, settings.api_url());
+        let mut known = stored.clone();
+        let mut preferred = None;
+        let api = settings.api_url();
         if let Some(api) = api.as_deref().filter(|_| now_s() >= stored.retry_at_s) {
             let nodes = stored
                 .nodes
@@ -297,7 +299,8 @@ mod tests {
     #[test]
     fn the_cluster_ca_is_added_only_where_it_is_missing_and_only_for_its_cluster() {
         let directory = tempfile::tempdir().unwrap();
-        let (ca, file) = (directory.path().join("ca.crt"), directory.path().join("nodes-x"));
+        let ca = directory.path().join("ca.crt");
+        let file = directory.path().join("nodes-x");
         let own = settings("https://a", "https://a", &ca);
         let discovery = |ca: &str| Discovery {
             ready: true,

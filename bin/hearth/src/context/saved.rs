@@ -49,7 +49,8 @@ impl Contexts {
         let host = endpoints::host(url)
             .filter(|host| host != "127.0.0.1")
             .unwrap_or_else(|| FIRST_NAME.to_owned());
-        let (mut name, mut number) = (host.clone(), 1);
+        let mut name = host.clone();
+        let mut number = 1;
         while self.conflict(&name).is_some() {
             number += 1;
             name = format!("{host}-{number}");

@@ -25,7 +25,8 @@ pub(crate) fn spawn_added_roles(data_dir: &Path, tasks: &Tasks) {
             );
         }
     };
-    let (data_dir, group) = (data_dir.to_owned(), tasks.clone());
+    let data_dir = data_dir.to_owned();
+    let group = tasks.clone();
     tasks.spawn("added-roles", Kind::Background, async move {
         // A newer supervisor adopts the processes.
         while !supervisor_follows_spec(&data_dir) {
@@ -42,7 +43,8 @@ pub(crate) fn spawn_added_roles(data_dir: &Path, tasks: &Tasks) {
 }
 
 fn added(data_dir: &Path) -> Result<Vec<Process>> {
-    let (mut entries, known) = (Plan::prepare(data_dir)?.process, Plan::read(data_dir)?);
+    let mut entries = Plan::prepare(data_dir)?.process;
+    let known = Plan::read(data_dir)?;
     entries.retain(|entry| known.entry(&entry.name).is_none());
     let program = std::env::current_exe()?;
     Ok(entries

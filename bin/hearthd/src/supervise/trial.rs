@@ -50,7 +50,8 @@ impl Supervisor {
         stream.write_all(&serde_json::to_vec(&response)?).await?;
         drop(stream);
         if let (Some(Trial { release }), Ok(_)) = (trial, response) {
-            let (before, mut touched) = (self.entries(), Vec::new());
+            let before = self.entries();
+            let mut touched = Vec::new();
             let connected = self.connected().await;
             match self.try_release(&release, &connected, &mut touched).await {
                 Ok(()) => tracing::info!(%release, "upgrade complete"),
@@ -148,7 +149,8 @@ impl Supervisor {
         }
         self.releases.select(|selection| {
             selection.previous = Some(std::mem::replace(&mut selection.running, release.clone()));
-            (selection.failure, selection.is_trying) = (None, false);
+            selection.failure = None;
+            selection.is_trying = false;
         })
     }
 
@@ -174,9 +176,10 @@ impl Supervisor {
                 tracing::error!(%error, "the previous release fails too");
             }
         }
-        let recorded = self
-            .releases
-            .select(|selection| (selection.failure, selection.is_trying) = (Some(reason), false));
+        let recorded = self.releases.select(|selection| {
+            selection.failure = Some(reason);
+            selection.is_trying = false;
+        });
         if let Err(error) = recorded {
             tracing::error!(error = format!("{error:#}"), "cannot record the rollback");
         }
@@ -195,7 +198,8 @@ impl Supervisor {
     }
 
     async fn wait_ready(&mut self, name: &str, since: Instant, connected: &[String]) -> Result<()> {
-        let (begin, entry) = (Instant::now(), self.process(name)?.entry.clone());
+        let begin = Instant::now();
+        let entry = self.process(name)?.entry.clone();
         loop {
             ensure!(
                 self.process(name)?.running_since() == Some(since),

@@ -179,7 +179,8 @@ fn differing(before: Option<Value>, after: Option<Value>) -> (Option<Value>, Opt
     for (name, value) in &mut old {
         if let (Value::Array(was), Some(Value::Array(is))) = (value, new.get_mut(name)) {
             let texts = |list: &[Value]| list.iter().map(Value::to_string).collect::<BTreeSet<_>>();
-            let (in_old, in_new) = (texts(was), texts(is));
+            let in_old = texts(was);
+            let in_new = texts(is);
             was.retain(|one| !in_new.contains(&one.to_string()));
             is.retain(|one| !in_old.contains(&one.to_string()));
         }
@@ -190,7 +191,8 @@ fn differing(before: Option<Value>, after: Option<Value>) -> (Option<Value>, Opt
 impl Head {
     /// The head after the records, and all that is written.
     fn append(&self, audited: &Audited, key: &SigningKey) -> (TrailHeadRecord, Commit) {
-        let (mut tree, mut last) = (self.record.tree.clone(), self.record.last);
+        let mut tree = self.record.tree.clone();
+        let mut last = self.record.last;
         let mut commit = audited.commit.clone();
         for draft in &audited.records {
             let record = AuditRecord {
@@ -274,7 +276,8 @@ impl Trail {
     /// somebody has put there.
     async fn signed_head(&self) -> Result<Head, StoreError> {
         let head = self.read_head().await?;
-        let (size, root) = (head.record.tree.size(), head.record.tree.root());
+        let size = head.record.tree.size();
+        let root = head.record.tree.root();
         let signed = self.key.public().open(&head.record.checkpoint);
         let is_ours = signed.is_ok_and(|signed| (signed.size, signed.root) == (size, root));
         if head.at == 0 || is_ours {
@@ -293,7 +296,8 @@ impl Trail {
     ) -> Result<i64, StoreError> {
         let call = hearth_api::audit::current();
         if let Some(call) = &call {
-            let (event, access) = (call.event(None), call.access());
+            let event = call.event(None);
+            let access = call.access();
             let revokes = call.deletes() || event.operation == "change_password";
             if access
                 .tenant()
@@ -345,7 +349,8 @@ impl Trail {
                 }
                 Err(StoreError::Conflict) => {
                     let now = self.signed_head().await?;
-                    let (had, has) = (head.record.tree.size(), now.record.tree.size());
+                    let had = head.record.tree.size();
+                    let has = now.record.tree.size();
                     if has < had {
                         tracing::error!(had, has, "the audit log was rolled back to an earlier state");
                     }
@@ -432,7 +437,9 @@ impl Trail {
             return Ok(false);
         };
         let mut tree = start.tree;
-        let (mut newest, mut prevs, mut hashes) = (0, Vec::new(), Vec::new());
+        let mut newest = 0;
+        let mut prevs = Vec::new();
+        let mut hashes = Vec::new();
         for stored in &block {
             let record: AuditRecord = stored.read()?;
             newest = newest.max(kept_since(&record));

@@ -217,10 +217,8 @@ mod tests {
 
     #[test]
     fn only_the_clients_own_words_count() {
-        let (pair, other) = (
-            rcgen::KeyPair::generate().unwrap(),
-            rcgen::KeyPair::generate().unwrap(),
-        );
+        let pair = rcgen::KeyPair::generate().unwrap();
+        let other = rcgen::KeyPair::generate().unwrap();
         let keys = [ClientKey::from_pem(&pair.public_key_pem()).unwrap()];
         let good = json!({"iss": "wiki", "sub": "wiki", "aud": URL, "exp": 200, "jti": "1"});
         let with = |name: &str, value: serde_json::Value| {

@@ -130,7 +130,8 @@ mod tests {
 
     #[test]
     fn the_unicode_form_does_not_count() {
-        let (composed, decomposed) = ("grüne Wiese", "gru\u{308}ne Wiese");
+        let composed = "grüne Wiese";
+        let decomposed = "gru\u{308}ne Wiese";
         assert!(verify(
             composed,
             Some(&hash(decomposed, &[7; SALT_LENGTH]).unwrap())

@@ -20,7 +20,8 @@ const BASE32: &[u8; 32] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZ234567";
 #[must_use]
 pub fn base32(bytes: &[u8]) -> String {
     let mut out = String::with_capacity(bytes.len().div_ceil(5) * 8);
-    let (mut bits, mut count) = (0_u32, 0);
+    let mut bits = 0_u32;
+    let mut count = 0;
     for byte in bytes {
         bits = (bits << 8) | u32::from(*byte);
         count += 8;
@@ -43,7 +44,9 @@ fn letter(bits: u32) -> char {
 /// Decodes base32 in either case, with or without padding.
 #[must_use]
 pub fn from_base32(text: &str) -> Option<Vec<u8>> {
-    let (mut out, mut bits, mut count) = (Vec::new(), 0_usize, 0);
+    let mut out = Vec::new();
+    let mut bits = 0_usize;
+    let mut count = 0;
     for letter in text.trim_end_matches('=').bytes() {
         bits = (bits << 5)
             | BASE32

@@ -116,7 +116,8 @@ fn windows_keys_of_rsa_pass_too() {
     let n = &pair.public_key().as_ref()[9..265];
     let named =
         |kind: &str| format!(r#"{{"type":"{kind}","challenge":"AAAA","origin":"https://example.org"}}"#);
-    let (made, shown) = (named("webauthn.create"), named("webauthn.get"));
+    let made = named("webauthn.create");
+    let shown = named("webauthn.get");
     let head = [hex(HOST), hex("4500000007"), vec![0; 16], hex("0001aa")].concat();
     let key = [hex("a401030339010020590100"), n.to_vec(), hex("2143010001")].concat();
     let new = register(&expect("AAAA"), made.as_bytes(), &[head, key].concat()).unwrap();

@@ -331,7 +331,8 @@ mod tests {
     #[test]
     fn roles_contain_each_other() {
         for pair in Role::ALL.windows(2) {
-            let (weak, strong) = (pair[0], pair[1]);
+            let weak = pair[0];
+            let strong = pair[1];
             assert!(weak.actions().all(|a| strong.actions().any(|b| a.name == b.name)));
             assert!(weak.actions().count() < strong.actions().count());
         }

@@ -168,7 +168,8 @@ impl Network {
                 self.last()
             ),
             IpAddr::V6(_) => {
-                let ((high_from, low_from), (high_to, low_to)) = (halves(self.first()), halves(self.last()));
+                let (high_from, low_from) = halves(self.first());
+                let (high_to, low_to) = halves(self.last());
                 if self.0.prefix_len() <= 64 {
                     format!(
                         "(context has ip6h && context.ip6h >= {} && context.ip6h <= {})",

@@ -159,7 +159,8 @@ pub fn difference(
         reach.of_change(before, change);
         reach.of_change(after, change);
     }
-    let (mut found, mut asked) = (Vec::new(), 0);
+    let mut found = Vec::new();
+    let mut asked = 0;
     for (node, who) in &reach.pairs {
         let resource = node.as_resource();
         for subject in who {

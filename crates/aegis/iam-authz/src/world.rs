@@ -380,7 +380,8 @@ impl World {
     #[must_use]
     pub fn members_of(&self, subject: &Subject) -> BTreeSet<Subject> {
         let mut found = BTreeSet::new();
-        let (mut seen, mut open) = (BTreeSet::new(), vec![subject.clone()]);
+        let mut seen = BTreeSet::new();
+        let mut open = vec![subject.clone()];
         while let Some(next) = open.pop() {
             match next {
                 Subject::Group(id) => {

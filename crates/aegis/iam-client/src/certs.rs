@@ -49,7 +49,8 @@ pub enum RenewError {
 /// Looks at the certificate of `process` from time to time, and renews it when two thirds of its life are over or another authority
 /// signs. A failure is logged and tried again: a third of the life is left for that.
 pub fn spawn_renewer(identity: Identity, process: &str, aegis_url: &str, tasks: &Tasks) {
-    let (process, url) = (process.to_owned(), aegis_url.to_owned());
+    let process = process.to_owned();
+    let url = aegis_url.to_owned();
     let stop = tasks.clone();
     tasks.spawn("certificate-renewer", Kind::Background, async move {
         tokio::select! {
@@ -145,7 +146,8 @@ pub async fn renew(identity: &Identity, aegis_url: &str) -> Result<(), RenewErro
 /// # Errors
 /// [`RenewError::Rename`].
 pub fn recover(files: &TlsConfig) -> Result<(), RenewError> {
-    let (cert, key) = (staged(&files.cert), staged(&files.key));
+    let cert = staged(&files.cert);
+    let key = staged(&files.key);
     match (cert.exists(), key.exists()) {
         // The key is in place already, the certificate is not.
         (true, false) => rename(&cert, &files.cert),

@@ -33,7 +33,8 @@ pub(crate) struct Index {
 
 impl Index {
     pub(crate) fn of(snapshot: &Snapshot) -> Self {
-        let (mut index, world) = (Self::default(), snapshot.world());
+        let mut index = Self::default();
+        let world = snapshot.world();
         let groups = world.groups().map(|(id, _)| id);
         for id in world.principals().map(|(id, _)| id).chain(groups) {
             index.update(snapshot, id, &[]);

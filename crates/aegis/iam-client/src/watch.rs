@@ -200,7 +200,8 @@ mod tests {
 
     #[test]
     fn only_a_service_without_requests_and_failures_skips_proofs() {
-        let (start, seconds) = (Instant::now(), Duration::from_secs);
+        let start = Instant::now();
+        let seconds = Duration::from_secs;
         let mut pace = Pace { busy_at: start };
         for (at_s, used, age_s, pause_s) in [
             (8, false, 0, 1),

@@ -28,17 +28,18 @@ struct Cast {
 
 fn cast() -> Cast {
     let world = TestWorld::new().unwrap();
-    let (here, there) = (world.project("here").unwrap(), world.project("there").unwrap());
-    let (viewer, operator, stranger) = (
-        world.user("vera").unwrap(),
-        world.user("otto").unwrap(),
-        world.user("sten").unwrap(),
-    );
+    let here = world.project("here").unwrap();
+    let there = world.project("there").unwrap();
+    let viewer = world.user("vera").unwrap();
+    let operator = world.user("otto").unwrap();
+    let stranger = world.user("sten").unwrap();
     world.bind(viewer, Role::Viewer, Node::Project(here));
     world.bind(operator, Role::Operator, Node::Project(here));
     world.bind(stranger, Role::Operator, Node::Project(there));
     let token = |user| world.token(user).unwrap();
-    let (viewer, operator, stranger) = (token(viewer), token(operator), token(stranger));
+    let viewer = token(viewer);
+    let operator = token(operator);
+    let stranger = token(stranger);
     Cast {
         authorizer: world.authorizer(),
         world,
@@ -102,7 +103,8 @@ fn an_invisible_project_looks_like_one_that_does_not_exist() {
             .check_project(&stranger, "vmc.vm.list", &name(project))
             .unwrap_err()
     };
-    let (invisible, missing) = (ask("here"), ask("nowhere"));
+    let invisible = ask("here");
+    let missing = ask("nowhere");
     assert_eq!(invisible.kind, missing.kind);
     assert_eq!(
         invisible.to_string().replace("`here`", "X"),
@@ -118,7 +120,8 @@ fn an_api_key_is_its_holder_for_as_long_and_as_much_as_it_says() {
     let user = world.user("otto").unwrap();
     world.bind(user, Role::Operator, Node::Project(project));
     let authorizer = world.authorizer();
-    let (start, end) = (SystemTime::UNIX_EPOCH, Duration::from_secs(1000));
+    let start = SystemTime::UNIX_EPOCH;
+    let end = Duration::from_secs(1000);
     let viewer = iam_client::Cap {
         role: Role::Viewer.into(),
         node: Node::Project(project),
@@ -151,7 +154,8 @@ fn disabling_and_unbinding_work_at_once() {
     let project = world.project("here").unwrap();
     let user = world.user("otto").unwrap();
     let binding = world.bind(user, Role::Operator, Node::Project(project));
-    let (authorizer, token) = (world.authorizer(), world.token(user).unwrap());
+    let authorizer = world.authorizer();
+    let token = world.token(user).unwrap();
     let actor = authorizer.authenticate(&token, SystemTime::now()).unwrap();
     let on = ResourceRef::Project(project);
     assert!(authorizer.check(&actor, "vmc.vm.create", &on).is_ok());
@@ -268,10 +272,8 @@ async fn ask(
         });
     }
     let response = app(cast).oneshot(request).await.unwrap();
-    let (status, challenge) = (
-        response.status(),
-        response.headers().contains_key("www-authenticate"),
-    );
+    let status = response.status();
+    let challenge = response.headers().contains_key("www-authenticate");
     let body = to_bytes(response.into_body(), 10_000).await.unwrap();
     (status, String::from_utf8(body.to_vec()).unwrap(), challenge)
 }

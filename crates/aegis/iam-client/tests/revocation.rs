@@ -52,7 +52,8 @@ async fn a_stream_ends_with_its_permission_its_credential_and_its_project() {
     world.bind(ada, Role::Admin, Node::Root);
     assert_eq!(end_of(&of_token).await, None);
 
-    let (authorizer, record) = (world.authorizer(), iam_client::records::project_key(project));
+    let authorizer = world.authorizer();
+    let record = iam_client::records::project_key(project);
     authorizer.apply(authorizer.revision() + 1, [(record.as_str(), None)]);
     assert_eq!(end_of(&of_token).await, Some(ErrorKind::PermissionDenied));
 }

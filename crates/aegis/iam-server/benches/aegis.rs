@@ -99,7 +99,8 @@ fn keystone() {
 
 /// Another program asks over HTTPS.
 async fn remote() {
-    let (dir, tasks) = (tempfile::tempdir().unwrap(), Tasks::new());
+    let dir = tempfile::tempdir().unwrap();
+    let tasks = Tasks::new();
     let (server, url) = tls::serve(dir.path(), "127.0.0.1", &tasks).await;
     let token = server.first_administrator().await;
     let client = AegisClient::new(&url, &dir.path().join("ca.crt"))
@@ -118,7 +119,8 @@ async fn remote() {
         .await;
     for clients in [1, CLIENTS] {
         ask("HTTPS with a token", clients, || {
-            let (client, question) = (client.clone(), Arc::clone(&question));
+            let client = client.clone();
+            let question = Arc::clone(&question);
             async move { client.check(&question).await.unwrap().allowed }
         })
         .await;
@@ -139,10 +141,13 @@ async fn remote() {
 
 /// Keeps so many questions under way.
 async fn ask<F: Future<Output = bool> + Send + 'static>(how: &str, clients: usize, question: impl Fn() -> F) {
-    let (begun, mut asking, mut times) = (Instant::now(), tokio::task::JoinSet::new(), Vec::new());
+    let begun = Instant::now();
+    let mut asking = tokio::task::JoinSet::new();
+    let mut times = Vec::new();
     while begun.elapsed() < ASKING {
         while asking.len() < clients {
-            let (asked, answer) = (Instant::now(), question());
+            let asked = Instant::now();
+            let answer = question();
             asking.spawn(async move { answer.await.then(|| asked.elapsed()) });
         }
         times.push(asking.join_next().await.unwrap().unwrap().expect("it is allowed"));
@@ -171,7 +176,8 @@ async fn spread() {
         let config = AuthorizerConfig::new(URL, DOMAIN).of_aegis();
         servers.push(Authorizer::start(cluster.client(), config, &tasks).await.unwrap());
     }
-    let (mut answered, mut known) = (Vec::new(), Vec::new());
+    let mut answered = Vec::new();
+    let mut known = Vec::new();
     for n in 0..CHANGES {
         let grant = json!({"subject": format!("workload/node/n{n}"), "role": Role::ALL[n % 3].to_string(), "on": "project/default"});
         let begun = Instant::now();
@@ -208,7 +214,8 @@ async fn revocations(server: &common::Server, servers: &[Authorizer]) {
     };
     let mut times = [const { Vec::new() }; 3];
     for n in 0..CHANGES {
-        let (root, name) = (server.sign_in("root").await, format!("u{n}"));
+        let root = server.sign_in("root").await;
+        let name = format!("u{n}");
         let token = server.user(&root, &name).await;
         let binding = server
             .bind(&root, &format!("user/{name}"), "viewer", "root")
@@ -225,7 +232,8 @@ async fn revocations(server: &common::Server, servers: &[Authorizer]) {
             1 => ("DELETE", format!("/v1/bindings/{binding}"), json!(null)),
             _ => ("POST", "/v1/signing-keys".to_owned(), json!({"at_once": true})),
         };
-        let (servers, begun) = (servers.to_vec(), Instant::now());
+        let servers = servers.to_vec();
+        let begun = Instant::now();
         let load = tokio::task::spawn_blocking(move || {
             while servers.iter().any(|one| allows(one, &token)) {
                 assert!(begun.elapsed() < ASKING, "it is still allowed");

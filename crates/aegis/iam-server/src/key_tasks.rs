@@ -39,7 +39,8 @@ fn on_policy_change<F>(
 ) where
     F: Future<Output = Result<bool, ApiError>> + Send + 'static,
 {
-    let (aegis, stop) = (aegis.clone(), tasks.clone());
+    let aegis = aegis.clone();
+    let stop = tasks.clone();
     let work = async move {
         let mut has_failed = false;
         loop {

@@ -19,7 +19,8 @@ pub(crate) fn spawn(
     tasks: &Tasks,
 ) {
     aegis.connect_services(identity.clone(), services.clone());
-    let (aegis, stop) = (aegis.clone(), tasks.clone());
+    let aegis = aegis.clone();
+    let stop = tasks.clone();
     tasks.spawn("aegis-projects", Kind::Background, async move {
         tokio::select! {
             () = sync_forever(&aegis) => {}

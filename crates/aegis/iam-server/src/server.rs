@@ -258,7 +258,9 @@ async fn open(
 }
 
 fn watch_readiness(aegis: &Aegis, health: &Health, tasks: &Tasks) {
-    let (aegis, health, stop) = (aegis.clone(), health.clone(), tasks.clone());
+    let aegis = aegis.clone();
+    let health = health.clone();
+    let stop = tasks.clone();
     tasks.spawn("aegis-readiness", Kind::Background, async move {
         loop {
             let age = aegis.authorizer().staleness();
@@ -304,7 +306,8 @@ async fn tend_first(
     previous_issuer: Option<&str>,
     tasks: &Tasks,
 ) -> Result<(), RunError> {
-    let (begun, mut pause) = (Instant::now(), RETRY);
+    let begun = Instant::now();
+    let mut pause = RETRY;
     loop {
         match tend(aegis, witness, previous_issuer).await {
             Err(error)
@@ -336,7 +339,8 @@ async fn tend_key_file(aegis: &Aegis, file: &Path) -> Result<(), ApiError> {
 }
 
 fn tend_forever(aegis: &Aegis, mut witness: Witness, ca_key: PathBuf, tasks: &Tasks) {
-    let (aegis, stop) = (aegis.clone(), tasks.clone());
+    let aegis = aegis.clone();
+    let stop = tasks.clone();
     tasks.spawn("aegis-tend", Kind::Background, async move {
         loop {
             // Once more at the end: a restore begins with a stop.
@@ -356,7 +360,8 @@ fn tend_forever(aegis: &Aegis, mut witness: Witness, ca_key: PathBuf, tasks: &Ta
 }
 
 fn sweep_forever(aegis: &Aegis, tasks: &Tasks) {
-    let (aegis, stop) = (aegis.clone(), tasks.clone());
+    let aegis = aegis.clone();
+    let stop = tasks.clone();
     tasks.spawn("aegis-sweep", Kind::Background, async move {
         loop {
             tokio::select! {
@@ -375,7 +380,8 @@ fn sweep_forever(aegis: &Aegis, tasks: &Tasks) {
 }
 
 fn send_logout_tokens_forever(aegis: &Aegis, tasks: &Tasks) {
-    let (aegis, stop) = (aegis.clone(), tasks.clone());
+    let aegis = aegis.clone();
+    let stop = tasks.clone();
     tasks.spawn("aegis-logouts", Kind::Background, async move {
         loop {
             tokio::select! {

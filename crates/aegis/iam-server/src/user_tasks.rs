@@ -9,7 +9,8 @@ use iam_app::app::Aegis;
 const DIRECTORY_PERIOD: Duration = Duration::from_secs(30);
 
 pub(crate) fn spawn(aegis: &Aegis, tasks: &Tasks) {
-    let (app, stop) = (aegis.clone(), tasks.clone());
+    let app = aegis.clone();
+    let stop = tasks.clone();
     tasks.spawn("aegis-reset-mail", Kind::Background, async move {
         loop {
             tokio::select! {
@@ -18,7 +19,8 @@ pub(crate) fn spawn(aegis: &Aegis, tasks: &Tasks) {
             }
         }
     });
-    let (app, stop) = (aegis.clone(), tasks.clone());
+    let app = aegis.clone();
+    let stop = tasks.clone();
     tasks.spawn("aegis-directories", Kind::Background, async move {
         loop {
             let round = async {

@@ -99,11 +99,12 @@ fn column(items: &Value, field: &str) -> Value {
 #[tokio::test]
 async fn certification_basic_and_batch() {
     let fixture = Fixture::new().await;
-    let (alice, bob, read, write) = (user("alice"), user("bob"), action("read"), action("write"));
-    let (first, archived) = (
-        record("record-1"),
-        with(record("record-2"), json!({"status": "archived"})),
-    );
+    let alice = user("alice");
+    let bob = user("bob");
+    let read = action("read");
+    let write = action("write");
+    let first = record("record-1");
+    let archived = with(record("record-2"), json!({"status": "archived"}));
     let admin = |user: &Value| with(user.clone(), json!({"role": "admin"}));
     let delete = |soft: bool| with(action("delete"), json!({"soft": soft}));
     let cases = [
@@ -196,12 +197,15 @@ async fn certification_basic_and_batch() {
 #[tokio::test]
 async fn certification_search() {
     let fixture = Fixture::new().await;
-    let (alice, read, write, first) = (user("alice"), action("read"), action("write"), record("record-1"));
-    let (users, records, none) = (json!({"type": "user"}), json!({"type": "record"}), Value::Null);
-    let (bob, archived) = (
-        with(user("bob"), json!({"role": "admin"})),
-        with(record("record-2"), json!({"status": "archived"})),
-    );
+    let alice = user("alice");
+    let read = action("read");
+    let write = action("write");
+    let first = record("record-1");
+    let users = json!({"type": "user"});
+    let records = json!({"type": "record"});
+    let none = Value::Null;
+    let bob = with(user("bob"), json!({"role": "admin"}));
+    let archived = with(record("record-2"), json!({"status": "archived"}));
     for (search, mut body, expected) in [
         (
             "subject",
@@ -263,7 +267,9 @@ async fn certification_search() {
 #[tokio::test]
 async fn an_applications_permissions_are_permissions_like_the_others() {
     let fixture = Fixture::new().await;
-    let (alice, read, first) = (user("alice"), action("read"), record("record-1"));
+    let alice = user("alice");
+    let read = action("read");
+    let first = record("record-1");
     let sub = fixture.expect(200, "GET", "/v1/users/alice", Value::Null).await["id"].clone();
     assert!(
         fixture

@@ -99,7 +99,8 @@ async fn whatever_is_done_to_the_store_is_found_in_two_languages() {
     assert_eq!(check(&trail, &key, Some(&early)), Ok(()));
     let store = memory(&server);
     let record = async |n: usize| store.list(RECORDS).await.unwrap()[n].clone();
-    let (third, fourth) = (record(3).await, record(4).await);
+    let third = record(3).await;
+    let fourth = record(4).await;
     let last = store.list(RECORDS).await.unwrap().pop().unwrap();
     let text = |value: &[u8]| String::from_utf8(value.to_vec()).unwrap();
     let raw = |puts: Vec<(&String, String)>| Commit {
@@ -172,7 +173,8 @@ async fn history_that_was_written_anew_is_never_signed() {
 
     let (server, root) = with_role().await;
     let store = memory(&server);
-    let (mut tree, mut last) = (Tree::default(), Hash::default());
+    let mut tree = Tree::default();
+    let mut last = Hash::default();
     let mut anew = Commit::default();
     for one in store.list(RECORDS).await.unwrap() {
         let mut record: Value = one.read().unwrap();
@@ -273,7 +275,8 @@ async fn servers_that_write_at_the_same_time_make_one_trail() {
     let begun = Instant::now();
     let mut set = tokio::task::JoinSet::new();
     for n in 0..60 {
-        let (router, root) = (routers[n % 2].clone(), root.clone());
+        let router = routers[n % 2].clone();
+        let root = root.clone();
         set.spawn(async move {
             use tower::ServiceExt as _;
             let body = json!({"name": format!("project-{n}")}).to_string();
@@ -300,7 +303,8 @@ async fn a_beginning_that_was_cut_off_is_found() {
     let (server, root) = with_role().await;
     let (_, key, early) = export(&server, &root).await;
     let store = memory(&server);
-    let (mut tree, mut cut) = (Tree::default(), Commit::default());
+    let mut tree = Tree::default();
+    let mut cut = Commit::default();
     for one in store.list(RECORDS).await.unwrap().into_iter().take(2) {
         tree.push(iam_client::trail::Hash::of_record(&one.value));
         cut = cut.delete(one.key);

@@ -123,10 +123,8 @@ async fn an_invisible_resource_answers_as_a_missing_one() {
         "/access/v1/search/subject",
         "/access/v1/search/action",
     ] {
-        let (real, none) = (
-            server.post(path, Some(&ben), &body("alpha")).await,
-            server.post(path, Some(&ben), &body("nope")).await,
-        );
+        let real = server.post(path, Some(&ben), &body("alpha")).await;
+        let none = server.post(path, Some(&ben), &body("nope")).await;
         assert_eq!((real.status, &real.text), (none.status, &none.text), "{path}");
     }
     let places = ask(&server, &ben, "/access/v1/search/resource", body("x")).await;
@@ -215,10 +213,12 @@ async fn searches_and_discovery() {
 #[tokio::test]
 async fn the_same_is_asked_over_grpc() {
     use tonic::Code;
-    let (dir, tasks) = (tempfile::tempdir().unwrap(), hearth_service::tasks::Tasks::new());
+    let dir = tempfile::tempdir().unwrap();
+    let tasks = hearth_service::tasks::Tasks::new();
     let (server, url) = common::tls::serve(dir.path(), "127.0.0.1", &tasks).await;
     let root = server.first_administrator().await;
-    let (ada, stranger) = (server.user(&root, "ada").await, server.user(&root, "sten").await);
+    let ada = server.user(&root, "ada").await;
+    let stranger = server.user(&root, "sten").await;
     server.bind(&root, "user/ada", "viewer", "project/default").await;
     let mut client = common::tls::decisions(dir.path(), &url);
     let now = server.aegis.authorizer().revision();

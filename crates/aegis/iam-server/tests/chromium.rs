@@ -145,7 +145,8 @@ async fn a_passkey_is_made_and_used() {
         println!("SKIPPED: Chromium is not installed (apt install chromium chromium-driver)");
         return;
     }
-    let (dir, tasks) = (tempfile::tempdir().unwrap(), Tasks::new());
+    let dir = tempfile::tempdir().unwrap();
+    let tasks = Tasks::new();
     let (server, url) = tls::serve(dir.path(), "localhost", &tasks).await;
     let root = server.first_administrator().await;
     let key = std::fs::read_to_string(dir.path().join("aegis.key")).unwrap();

@@ -71,7 +71,8 @@ async fn invisible_and_missing_look_the_same() {
             ("application/json", body.to_string())
         };
         let real = server.send(method, url, stranger, content, text.clone()).await;
-        let (url, text) = (url.replace("alpha", "nope"), text.replace("alpha", "nope"));
+        let url = url.replace("alpha", "nope");
+        let text = text.replace("alpha", "nope");
         let none = server.send(method, &url, stranger, content, text).await;
         assert_eq!(real.status, 404, "{method} {url}");
         assert_eq!(real.text.replace("alpha", "nope"), none.text, "{method} {url}");

@@ -131,7 +131,8 @@ async fn an_assertion_counts_once_and_only_while_its_key_does() {
         .unwrap();
     let public = String::from_utf8(public.stdout).unwrap();
     let set = async |keys: serde_json::Value| {
-        let (who, path) = (As::Token(root.clone()), format!("{accounts}/robot/public-keys"));
+        let who = As::Token(root.clone());
+        let path = format!("{accounts}/robot/public-keys");
         let body = json!({ "keys": keys }).to_string();
         server
             .send("PUT", &path, &who, "application/json", body)
@@ -158,7 +159,8 @@ async fn an_assertion_counts_once_and_only_while_its_key_does() {
     };
     let mut set_of_tries = tokio::task::JoinSet::new();
     for _ in 0..16 {
-        let (router, form) = (server.router.clone(), form(&assertion));
+        let router = server.router.clone();
+        let form = form(&assertion);
         set_of_tries.spawn(async move {
             use tower::ServiceExt as _;
             let request = axum::http::Request::post("/oauth2/token")

@@ -175,7 +175,8 @@ async fn codes_are_not_guessed_however_many_try() {
     server.user(&root, "ada").await;
     let (_, recovery) = turn_on(&server, "ada").await;
     let browser = half(&server, "ada").await;
-    let (mut tried, mut refused) = (0, 0);
+    let mut tried = 0;
+    let mut refused = 0;
     for _ in 0..12 {
         let mut same = browser.clone();
         match second(&server, &mut same, "12345").await.status {

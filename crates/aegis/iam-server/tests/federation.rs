@@ -83,7 +83,8 @@ impl Puppet {
             String::new(),
             Value::Null,
         )));
-        let (url, shared) = (format!("https://{address}"), Arc::clone(&state));
+        let url = format!("https://{address}");
+        let shared = Arc::clone(&state);
         let answer = move |uri: axum::http::Uri| async move {
             let ((key, id_token, userinfo), url) = (&*shared.lock().unwrap(), format!("https://{address}"));
             let issuer = match uri.path() {
@@ -98,10 +99,8 @@ impl Puppet {
                 "keys": [jwk, {"kty": "oct", "k": "c2VjcmV0"}], "id_token": id_token,
                 "userinfo_endpoint": format!("{url}/userinfo"), "access_token": userinfo.is_object().then_some("t")})).into_response()
         };
-        let (dir, authority) = (
-            tempfile::tempdir().unwrap(),
-            Authority::create("other.test", SystemTime::now()).unwrap(),
-        );
+        let dir = tempfile::tempdir().unwrap();
+        let authority = Authority::create("other.test", SystemTime::now()).unwrap();
         tls::listen(
             dir.path(),
             &authority,
@@ -181,7 +180,8 @@ async fn a_person_signs_in_at_another_aegis() {
         200
     );
     let journey = async || {
-        let (mut here, mut there) = (Browser::default(), Browser::default());
+        let mut here = Browser::default();
+        let mut there = Browser::default();
         let button = "/federation/corp?then=%2Fdevice";
         assert!(here.get(&ours, "/device").await.text.contains(button));
         let page = there
@@ -212,10 +212,8 @@ async fn a_person_signs_in_at_another_aegis() {
 #[tokio::test]
 async fn nobody_is_linked_by_a_name_or_by_another_issuers_sub() {
     let (server, root) = bootstrapped().await;
-    let (corp, evil) = (
-        Puppet::known_as("corp", &server, &root).await,
-        Puppet::known_as("evil", &server, &root).await,
-    );
+    let corp = Puppet::known_as("corp", &server, &root).await;
+    let evil = Puppet::known_as("evil", &server, &root).await;
     for (puppet, provider, sub, wanted, becomes) in [
         (&corp, "corp", "1", "Ada@corp.example", Some("Ada@corp.example")),
         (&corp, "corp", "1", "root", Some("Ada@corp.example")),
@@ -262,7 +260,8 @@ async fn an_answer_counts_for_the_sign_in_that_asked_for_it() {
     let (server, root) = bootstrapped().await;
     let corp = Puppet::known_as("corp", &server, &root).await;
     assert_eq!(link(&server, &root, "user/root", "corp", JOB).await, 204);
-    let (mut victim, mut attacker) = (Browser::default(), Browser::default());
+    let mut victim = Browser::default();
+    let mut attacker = Browser::default();
     corp.visit("corp", &server, &mut victim, json!({})).await;
     let back = corp.visit("corp", &server, &mut attacker, json!({})).await;
     assert_eq!(victim.get(&server, &back).await.status, 401);
@@ -283,10 +282,8 @@ async fn an_answer_counts_for_the_sign_in_that_asked_for_it() {
 #[tokio::test]
 async fn a_job_acts_as_the_account_that_it_is_linked_to() {
     let (server, root) = with_accounts().await;
-    let (ci, unknown) = (
-        Puppet::known_as("ci", &server, &root).await,
-        Puppet::start().await,
-    );
+    let ci = Puppet::known_as("ci", &server, &root).await;
+    let unknown = Puppet::start().await;
     assert_eq!(link(&server, &root, ROBOT, "ci", "repo:acme/*").await, 400);
     assert_eq!(link(&server, &root, ROBOT, "ci", "x\n999  admin").await, 400);
     assert_eq!(link(&server, &root, ROBOT, "ci", JOB).await, 204);
@@ -353,7 +350,8 @@ async fn a_job_acts_as_the_account_that_it_is_linked_to() {
 
 #[tokio::test]
 async fn an_issuer_leads_the_server_nowhere_else() {
-    let ((server, root), puppet) = (bootstrapped().await, Puppet::start().await);
+    let (server, root) = bootstrapped().await;
+    let puppet = Puppet::start().await;
     for (path, ca, why) in [
         ("/moved", &puppet.ca, "responded with 303"),
         ("/tenant", &puppet.ca, "names the issuer"),

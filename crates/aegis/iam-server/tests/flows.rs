@@ -149,7 +149,8 @@ async fn many_that_use_one_refresh_token_get_one_successor() {
         let token = server.tokens("root").await.str("/refresh_token");
         let form = format!("grant_type=refresh_token&refresh_token={token}");
         let racing = (0..64).map(|_| {
-            let (router, form) = (server.router.clone(), form.clone());
+            let router = server.router.clone();
+            let form = form.clone();
             async move {
                 use tower::ServiceExt as _;
                 let request = axum::http::Request::post("/oauth2/token")
@@ -195,7 +196,8 @@ async fn disabling_a_user_voids_tokens_and_sessions_at_once() {
     let (server, root) = bootstrapped().await;
     server.user(&root, "ada").await;
     let tokens = server.tokens("ada").await;
-    let (access, refresh) = (tokens.str("/access_token"), tokens.str("/refresh_token"));
+    let access = tokens.str("/access_token");
+    let refresh = tokens.str("/refresh_token");
     let set = async |disabled: bool| {
         let body = json!({"disabled": disabled}).to_string();
         let answer = server
@@ -302,7 +304,8 @@ async fn guessing_is_slowed_and_tells_nothing() {
             )
             .await
     };
-    let (known, unknown) = (guess("root").await, guess("nobody-here").await);
+    let known = guess("root").await;
+    let unknown = guess("nobody-here").await;
     assert_eq!((known.status, &known.text), (unknown.status, &unknown.text));
     let mut last = known;
     for _ in 0..6 {
@@ -479,7 +482,8 @@ async fn service_accounts_sign_in_with_their_secret() {
         (secret.status, secret.headers["cache-control"].to_str().unwrap()),
         (StatusCode::CREATED, "no-store")
     );
-    let (id, text) = (secret.str("/client_id"), secret.str("/client_secret"));
+    let id = secret.str("/client_id");
+    let text = secret.str("/client_secret");
     let sign_in = async |id: &str, secret: &str| {
         server
             .form(

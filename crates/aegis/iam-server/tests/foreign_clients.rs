@@ -25,7 +25,8 @@ async fn authlib_signs_people_in() {
         println!("SKIPPED: authlib is not installed (apt install python3-authlib python3-requests)");
         return;
     }
-    let (dir, tasks) = (tempfile::tempdir().unwrap(), Tasks::new());
+    let dir = tempfile::tempdir().unwrap();
+    let tasks = Tasks::new();
     let (server, issuer) = tls::serve(dir.path(), "127.0.0.1", &tasks).await;
     let root = server.first_administrator().await;
     let program = async |name: &str, public: bool| {
@@ -150,7 +151,8 @@ async fn the_openidconnect_crate_signs_people_in() {
         return;
     }
     let program = tokio::task::spawn_blocking(build).await.unwrap();
-    let (dir, tasks) = (tempfile::tempdir().unwrap(), Tasks::new());
+    let dir = tempfile::tempdir().unwrap();
+    let tasks = Tasks::new();
     let (server, issuer) = tls::serve(dir.path(), "127.0.0.1", &tasks).await;
     let root = server.first_administrator().await;
     let wiki = Program::new(&server, &root, "wiki", false).await;

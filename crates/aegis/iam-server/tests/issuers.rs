@@ -195,7 +195,8 @@ async fn forms_are_accepted_on_any_node_but_only_from_their_own_origin() {
         ("10.0.0.2:8440", "http://10.0.0.2:8440", 403),
         ("10.0.0.2:8440", "https://10.0.0.3:8440", 403),
     ] {
-        let (server, mut browser) = (new.at(host), Browser::default());
+        let server = new.at(host);
+        let mut browser = Browser::default();
         let page = browser
             .ask(&server, "POST", "/sign-in", Some(origin), sign_in.clone())
             .await;
@@ -209,10 +210,8 @@ async fn forms_are_accepted_on_any_node_but_only_from_their_own_origin() {
 async fn a_vm_token_of_the_old_issuer_can_still_be_exchanged() {
     let (old, root) = bootstrapped().await;
     let old = started(old).await;
-    let (vm, account) = (
-        "0199c2f2-7d3c-7a53-9b7e-2f6f0a4b1c2d",
-        "service-account/default/robot",
-    );
+    let vm = "0199c2f2-7d3c-7a53-9b7e-2f6f0a4b1c2d";
+    let account = "service-account/default/robot";
     let accounts = "/v1/projects/default/service-accounts";
     old.post(accounts, Some(&root), &json!({"name": "robot"})).await;
     let link = json!({"subject": account, "provider": "vm", "sub": vm});

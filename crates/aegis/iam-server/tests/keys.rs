@@ -14,7 +14,8 @@ async fn make(server: &Server, token: &str, body: Value) -> Answer {
 }
 
 async fn revoke(server: &Server, token: &str, id: &str) -> u16 {
-    let (who, path) = (As::Token(token.to_owned()), format!("/v1/keys/{id}"));
+    let who = As::Token(token.to_owned());
+    let path = format!("/v1/keys/{id}");
     let answer = server.send("DELETE", &path, &who, "", String::new()).await;
     answer.status.as_u16()
 }
@@ -27,7 +28,8 @@ async fn a_key_is_shown_once_works_like_a_token_and_is_void_when_revoked() {
         (made.status.as_u16(), &made.headers["cache-control"]),
         (201, &"no-store".parse().unwrap())
     );
-    let (secret, id) = (made.str("/secret"), made.str("/key/id"));
+    let secret = made.str("/secret");
+    let id = made.str("/key/id");
     assert!(secret.starts_with("hearth-ak."));
     let me = server.get("/v1/whoami", &secret).await;
     assert_eq!(me.str("/subject"), "user/root");
@@ -127,11 +129,13 @@ async fn a_service_accounts_keys_are_made_by_whom_its_secrets_are() {
         .post(accounts, Some(&root), &json!({"name": "robot"}))
         .await;
     let robot = "service-account/alpha/robot";
-    let (anna, sten) = (server.user(&root, "anna").await, server.user(&root, "sten").await);
+    let anna = server.user(&root, "anna").await;
+    let sten = server.user(&root, "sten").await;
     server.bind(&root, "user/anna", "admin", "project/alpha").await;
     let of_robot = |name: &str| json!({"name": name, "subject": robot});
     let made = make(&server, &anna, of_robot("ci")).await;
-    let (secret, id) = (made.str("/secret"), made.str("/key/id"));
+    let secret = made.str("/secret");
+    let id = made.str("/key/id");
     assert_eq!(server.get("/v1/whoami", &secret).await.str("/subject"), robot);
     // A stranger learns nothing, not even whether there is such an account or key.
     let real = make(&server, &sten, of_robot("x")).await;
@@ -155,7 +159,8 @@ async fn a_service_accounts_keys_are_made_by_whom_its_secrets_are() {
     // The account has become stronger than she is.
     let binding = server.bind(&root, robot, "viewer", "root").await;
     assert_eq!(make(&server, &anna, of_robot("more")).await.status, 403);
-    let (who, path) = (As::Token(root.clone()), format!("/v1/bindings/{binding}"));
+    let who = As::Token(root.clone());
+    let path = format!("/v1/bindings/{binding}");
     server.send("DELETE", &path, &who, "", String::new()).await;
     assert_eq!(revoke(&server, &anna, &id).await, 204);
     let made = make(&server, &anna, of_robot("ci")).await.str("/secret");
@@ -201,7 +206,8 @@ async fn an_ordinary_token_makes_no_credential_that_outlives_it() {
         .await;
     server.user(&root, "ada").await;
     let tokens = server.tokens("root").await;
-    let (ordinary, refresh) = (tokens.str("/access_token"), tokens.str("/refresh_token"));
+    let ordinary = tokens.str("/access_token");
+    let refresh = tokens.str("/refresh_token");
     let before = server.store.dump();
     let of_robot = json!({"name": "ci", "subject": "service-account/default/robot"});
     for (method, path, body) in [

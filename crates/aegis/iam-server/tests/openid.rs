@@ -296,7 +296,8 @@ async fn race(server: &Server, body: &str) -> usize {
     use tower::ServiceExt as _;
     let mut set = tokio::task::JoinSet::new();
     for _ in 0..64 {
-        let (router, body) = (server.router.clone(), body.to_owned());
+        let router = server.router.clone();
+        let body = body.to_owned();
         set.spawn(async move {
             let request = axum::http::Request::post("/oauth2/token")
                 .header("content-type", "application/x-www-form-urlencoded")
@@ -365,7 +366,8 @@ async fn refresh_tokens_rotate_and_end_with_what_they_stand_on() {
     );
     let second = wiki.refresh(&server, &refresh).await;
     assert_eq!(second.status, StatusCode::OK, "{}", second.text);
-    let (before, after) = (claims(&first.str("/id_token")), claims(&second.str("/id_token")));
+    let before = claims(&first.str("/id_token"));
+    let after = claims(&second.str("/id_token"));
     assert_eq!(
         (&before["auth_time"], &before["sub"]),
         (&after["auth_time"], &after["sub"])
@@ -399,10 +401,8 @@ async fn refresh_tokens_rotate_and_end_with_what_they_stand_on() {
     let code = wiki.code(&server, &mut browser, &offline).await;
     let away = wiki.redeem(&server, &code).await;
     let page = browser.get(&server, "/oauth2/logout").await;
-    let (request, token) = (
-        field(&page.text, "request").unwrap(),
-        field(&page.text, "token").unwrap(),
-    );
+    let request = field(&page.text, "request").unwrap();
+    let token = field(&page.text, "token").unwrap();
     browser
         .submit(&server, "/sign-out", &[("request", &request), ("token", &token)])
         .await;
@@ -519,7 +519,8 @@ async fn algorithms_and_kinds_of_tokens_cannot_be_confused() {
     let wiki = Program::new(&server, &root, "wiki", false).await;
     let mut browser = Browser::default();
     let tokens = wiki.signed_in(&server, &mut browser).await;
-    let (access, id) = (tokens.str("/access_token"), tokens.str("/id_token"));
+    let access = tokens.str("/access_token");
+    let id = tokens.str("/id_token");
     let keys = server.get("/jwks.json", &root).await.json();
     let key = &keys["keys"][0];
     let b64 = |text: &[u8]| base64::engine::general_purpose::URL_SAFE_NO_PAD.encode(text);
@@ -606,10 +607,8 @@ async fn a_sign_out_leads_only_to_registered_addresses() {
     }
     // Another site's link asks, and its form does nothing.
     let page = browser.get(&server, &to(AFTER, "&client_id=wiki&state=s")).await;
-    let (request, token) = (
-        field(&page.text, "request").unwrap(),
-        field(&page.text, "token").unwrap(),
-    );
+    let request = field(&page.text, "request").unwrap();
+    let token = field(&page.text, "token").unwrap();
     let forged = form(&[("request", &request), ("token", "x")]);
     let refused = browser
         .ask(
@@ -711,10 +710,8 @@ async fn nobody_signs_somebody_in_or_agrees_for_them() {
         );
     }
     // Agreeing in the victim's browser, without what only its own page knows; and with what another page knew.
-    let (request, token) = (
-        field(&page.text, "request").unwrap(),
-        field(&page.text, "token").unwrap(),
-    );
+    let request = field(&page.text, "request").unwrap();
+    let token = field(&page.text, "token").unwrap();
     let agree =
         |request: &str, token: &str| form(&[("request", request), ("token", token), ("decision", "agree")]);
     let foreign = browser
@@ -827,7 +824,8 @@ async fn programs_with_a_secret_ask_what_a_token_is() {
         ];
         server.form("/oauth2/introspect", &form(&fields)).await
     };
-    let (access, refresh) = (tokens.str("/access_token"), tokens.str("/refresh_token"));
+    let access = tokens.str("/access_token");
+    let refresh = tokens.str("/refresh_token");
     let answer = ask(&gateway, &access).await.json();
     assert_eq!(
         (

@@ -89,7 +89,8 @@ impl Device {
             b"\x22\x58\x20",
             y,
         ];
-        let (client, data) = (encode(client_data("create", challenge)), encode(data.concat()));
+        let client = encode(client_data("create", challenge));
+        let data = encode(data.concat());
         let fields = [
             ("token", token.as_str()),
             ("act", "add-passkey"),
@@ -103,7 +104,8 @@ impl Device {
     /// The form that the page's script sends.
     fn sign(&mut self, challenge: &str, flags: u8) -> Vec<(&'static str, String)> {
         self.counter += 1;
-        let (client, data) = (client_data("get", challenge), self.head(flags));
+        let client = client_data("get", challenge);
+        let data = self.head(flags);
         let message = [data.clone(), sha256(client.as_bytes())].concat();
         let signature = self.pair.sign(&SystemRandom::new(), &message).unwrap();
         vec![
@@ -187,7 +189,8 @@ async fn a_passkey_signs_its_person_in_until_it_is_removed() {
 
     // An administrator helps whoever has lost it, or has found one that a thief had added.
     let (mut device, _) = Device::register(&server, &mut browser, "two").await;
-    let (who, path) = (As::Token(root), "/v1/users/ada/factor");
+    let who = As::Token(root);
+    let path = "/v1/users/ada/factor";
     assert_eq!(
         server.send("DELETE", path, &who, "", String::new()).await.status,
         204
@@ -305,7 +308,8 @@ async fn after_a_change_of_issuer_a_passkey_works_at_the_old_address_only() {
             .iter()
             .map(|(name, value)| (*name, value.as_str()))
             .collect();
-        let (origin, body) = (format!("https://{host}"), crate::common::browser::form(&fields));
+        let origin = format!("https://{host}");
+        let body = crate::common::browser::form(&fields);
         let page = Browser::default()
             .ask(&server, "POST", "/passkey", Some(&origin), body)
             .await;

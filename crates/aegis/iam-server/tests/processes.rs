@@ -134,7 +134,8 @@ async fn signed_in(client: &AegisClient, username: &str) -> AegisClient {
 async fn two_replicas_one_world_and_a_server_that_watches_it() {
     let cluster = Cluster::start().await;
     let tasks = Tasks::new();
-    let (one, two) = (free_port(), free_port());
+    let one = free_port();
+    let two = free_port();
     let issuer = format!("https://{one}");
     // Both start at the same time on an empty store: one makes the world, the other finds it.
     let (first, second) = tokio::join!(
@@ -148,7 +149,8 @@ async fn two_replicas_one_world_and_a_server_that_watches_it() {
     let there = AegisClient::new(&format!("https://{two}"), &cluster.ca()).unwrap();
 
     // The bootstrap, raced over both replicas.
-    let (boot_one, boot_two) = (boot("root"), boot("toor"));
+    let boot_one = boot("root");
+    let boot_two = boot("toor");
     let (a, b) = tokio::join!(here.bootstrap(&boot_one), there.bootstrap(&boot_two));
     let admin = match (a, b) {
         (Ok(_), Err(ClientError::Api { .. })) => "root",
@@ -532,11 +534,10 @@ async fn a_keyed_request_runs_once(cluster: &Cluster, [one, two]: [SocketAddr; 2
             .unwrap()
             .with_idempotency_key("once")
     };
-    let (here, there) = (
-        keyed(format!("https://{one}")),
-        keyed(format!("https://{},https://{two}", free_port())),
-    );
-    let (first, second) = (signed_in(&here, admin).await, signed_in(&there, admin).await);
+    let here = keyed(format!("https://{one}"));
+    let there = keyed(format!("https://{},https://{two}", free_port()));
+    let first = signed_in(&here, admin).await;
+    let second = signed_in(&there, admin).await;
     assert_eq!(second.url(), format!("https://{two}"), "the dead node is skipped");
     let check = CheckRequest {
         subject: None,

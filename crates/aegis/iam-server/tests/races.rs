@@ -31,13 +31,12 @@ async fn race(
 ) -> Vec<Value> {
     let leader = test_cluster::leader(client).await.unwrap();
     let (path, kind, body) = request;
-    let (mut tries, begun) = (tokio::task::JoinSet::new(), Instant::now());
+    let mut tries = tokio::task::JoinSet::new();
+    let begun = Instant::now();
     for server in servers.iter().cycle().take(TRIES) {
         let request = Request::post(path).header("content-type", kind);
-        let (router, request) = (
-            server.router.clone(),
-            request.body(Body::from(body.clone())).unwrap(),
-        );
+        let router = server.router.clone();
+        let request = request.body(Body::from(body.clone())).unwrap();
         tries.spawn(async move {
             let answer = router.oneshot(request).await.unwrap();
             let status = answer.status().as_u16();

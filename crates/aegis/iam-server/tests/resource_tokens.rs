@@ -12,10 +12,8 @@ const OWN: (&str, &str) = ("grant_type", "client_credentials");
 #[tokio::test]
 async fn an_api_verifies_tokens_with_its_audience_and_roles() {
     let (server, root) = bootstrapped().await;
-    let (wiki, other) = (
-        Program::new(&server, &root, "wiki", false).await,
-        Program::new(&server, &root, "other", false).await,
-    );
+    let wiki = Program::new(&server, &root, "wiki", false).await;
+    let other = Program::new(&server, &root, "other", false).await;
     for (path, body) in [
         ("/v1/groups/ops", json!({"members": ["user/root"]})),
         ("/v1/groups/jobs", json!({"members": []})),
@@ -113,10 +111,8 @@ async fn no_setting_makes_a_token_of_the_cluster() {
     let settings = json!({"id_token_algorithm": "ES256", "audiences": [URL], "client_credentials": true,
         "claims": [{"name": "resource_access.hearth", "source": "json:1"}]});
     app.configure(&server, &root, settings).await;
-    let (eve, ordinary) = (
-        server.user(&root, "eve").await,
-        server.tokens("root").await.str("/access_token"),
-    );
+    let eve = server.user(&root, "eve").await;
+    let ordinary = server.tokens("root").await.str("/access_token");
     server
         .post(
             "/v1/roles",

@@ -227,8 +227,10 @@ async fn two_administrators_cannot_remove_each_other_at_the_same_time() {
         let second = server.user(&root, "second").await;
         let own = server.get("/v1/bindings", &root).await.str("/items/0/id");
         let other = server.bind(&root, "user/second", "admin", "root").await;
-        let (one, two) = (format!("/v1/bindings/{other}"), format!("/v1/bindings/{own}"));
-        let (root_as, second_as) = (As::Token(root.clone()), As::Token(second));
+        let one = format!("/v1/bindings/{other}");
+        let two = format!("/v1/bindings/{own}");
+        let root_as = As::Token(root.clone());
+        let second_as = As::Token(second);
         let (a, b) = tokio::join!(
             server.send("DELETE", &one, &root_as, "", String::new()),
             server.send("DELETE", &two, &second_as, "", String::new())
@@ -288,7 +290,8 @@ async fn every_change_has_one_record_and_pages_give_all() {
     let after = server.store.dump();
     assert_eq!(changes(&after) - changes(&before), 4);
     assert_eq!(records(&after) - records(&before), 4);
-    let (mut seen, mut page) = (BTreeSet::new(), String::new());
+    let mut seen = BTreeSet::new();
+    let mut page = String::new();
     loop {
         let answer = server
             .get(&format!("/v1/audit?limit=3{page}"), &root)
@@ -403,7 +406,8 @@ async fn a_certificate_is_renewed_for_exactly_who_asks() {
             .unwrap();
         String::from_utf8(shown.stdout).unwrap()
     };
-    let (proxy, shown) = (renewed("service/api").await, renewed("node/node01").await);
+    let proxy = renewed("service/api").await;
+    let shown = renewed("node/node01").await;
     assert!(
         proxy.contains("DNS:aegis.test"),
         "the proxy gets the public name: {proxy}"

@@ -52,7 +52,8 @@ async fn no_valid_token_is_refused_and_no_retired_key_accepted() {
     let (server, root) = bootstrapped().await;
     let server = Arc::new(server);
     // Somebody works all the time, and renews the sign-in.
-    let (works, over) = (Arc::clone(&server), Arc::new(AtomicBool::new(false)));
+    let works = Arc::clone(&server);
+    let over = Arc::new(AtomicBool::new(false));
     let stop = Arc::clone(&over);
     let mut tokens = server.tokens("root").await;
     let mut work = tokio::task::JoinSet::new();
@@ -154,7 +155,8 @@ async fn a_step_with_the_authority_waits_for_every_process() {
     };
     assert_eq!(step("retire", true).await.status, 412);
     let prepared = step("prepare", false).await;
-    let (old, new) = (prepared.str("/signing"), prepared.str("/next"));
+    let old = prepared.str("/signing");
+    let new = prepared.str("/next");
     assert_eq!(step("prepare", false).await.status, 412);
     report(&old, &[&old]).await;
     assert!(
@@ -206,9 +208,11 @@ async fn restore(server: &Server, backup: &[Stored]) {
 #[tokio::test]
 async fn a_restored_backup_revives_nothing() {
     for has_witness in [true, false] {
-        let ((server, root), dir) = (bootstrapped().await, tempfile::tempdir().unwrap());
+        let (server, root) = bootstrapped().await;
+        let dir = tempfile::tempdir().unwrap();
         let key = async |name: &str| server.post("/v1/keys", Some(&root), &json!({"name": name})).await;
-        let (revoked, kept) = (key("revoked").await, key("kept").await);
+        let revoked = key("revoked").await;
+        let kept = key("kept").await;
         server.user(&root, "ada").await;
         let binding = server.bind(&root, "user/ada", "admin", "root").await;
         let refresh = server.tokens("root").await.str("/refresh_token");

@@ -53,7 +53,8 @@ async fn signing_in_again_keeps_the_other_applications_signed_in() {
             session["proof"]["at_s"] = json!(now_s() - 100)
         })
         .await;
-        let (mut before, begun) = (browser.clone(), now_s());
+        let mut before = browser.clone();
+        let begun = now_s();
         let again = chat
             .redeem(&server, &chat.code(&server, &mut browser, &changes).await)
             .await;
@@ -86,10 +87,8 @@ async fn a_client_that_requires_mfa_gets_no_code_without_it() {
     let wiki = Program::new(&server, &root, "wiki", false).await;
     let vault = Program::new(&server, &root, "vault", false).await;
     let mut browser = Browser::default();
-    let (first, earlier) = (
-        wiki.signed_in(&server, &mut browser).await,
-        vault.signed_in(&server, &mut browser).await,
-    );
+    let first = wiki.signed_in(&server, &mut browser).await;
+    let earlier = vault.signed_in(&server, &mut browser).await;
     vault
         .configure(&server, &root, json!({"require_mfa": true}))
         .await;
@@ -173,7 +172,8 @@ async fn an_id_token_ends_its_session_without_a_cookie() {
             let path = format!("/oauth2/logout?{query}");
             Browser::default().ask(&server, method, &path, None, query).await
         };
-        let (hint, other) = (tokens.str("/id_token"), elsewhere.str("/id_token"));
+        let hint = tokens.str("/id_token");
+        let other = elsewhere.str("/id_token");
         let forged = format!(
             "{}.{}",
             hint.rsplit_once('.').unwrap().0,
@@ -210,10 +210,8 @@ async fn revocation_reports_what_stays_valid() {
         name: "hearth-cli",
         secret: None,
     };
-    let (tokens, session) = (
-        wiki.signed_in(&server, &mut Browser::default()).await,
-        server.tokens("root").await,
-    );
+    let tokens = wiki.signed_in(&server, &mut Browser::default()).await;
+    let session = server.tokens("root").await;
     let key = server
         .post("/v1/keys", Some(&root), &json!({"name": "ci"}))
         .await
@@ -297,7 +295,8 @@ async fn clients_are_told_whatever_ends_a_sign_in() {
     edit_records(&server, "logouts/", |record| record["retry_ms"] = json!(0)).await;
     inbox.lock().unwrap().0 = StatusCode::OK;
     let token = send(&server.replica("https://other.test").await).await.remove(0);
-    let (logout, id) = (claims(&token), claims(&id_token));
+    let logout = claims(&token);
+    let id = claims(&id_token);
     assert_eq!(
         [&logout["sid"], &logout["sub"], &logout["aud"], &logout["iss"]],
         [&id["sid"], &id["sub"], &id["aud"], &json!(URL)]

@@ -13,7 +13,8 @@ impl Facts {
     /// Reads what `Display` writes: each item on a line, its facts indented below it.
     #[must_use]
     pub fn parse(text: &str) -> Self {
-        let (mut facts, mut item) = (Self::default(), "");
+        let mut facts = Self::default();
+        let mut item = "";
         for line in text.lines() {
             if let Some(fact) = line.strip_prefix("  ") {
                 facts.add(item, fact);

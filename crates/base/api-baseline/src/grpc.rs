@@ -70,7 +70,9 @@ fn describe_pool(pool: &DescriptorPool, facts: &mut Facts) {
         facts.add_item(message.full_name());
         for field in message.fields() {
             let repeated = if field.is_list() { "repeated " } else { "" };
-            let (kind, name, number) = (field.kind(), field.name(), field.number());
+            let kind = field.kind();
+            let name = field.name();
+            let number = field.number();
             facts.add(
                 message.full_name(),
                 format!("{repeated}{kind:?} {name} = {number}"),

@@ -111,7 +111,8 @@ impl Documents<'_> {
                 breaks.push(format!("{at} parameter {} is now required", parameter["name"]));
             }
         }
-        let (old_body, new_body) = (&old["requestBody"], &new["requestBody"]);
+        let old_body = &old["requestBody"];
+        let new_body = &new["requestBody"];
         if new_body["required"] == true && old_body["required"] != true {
             breaks.push(format!("{at} request is now required"));
         }

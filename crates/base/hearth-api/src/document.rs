@@ -70,7 +70,8 @@ pub(crate) fn finish(document: &mut Value, conventions: &Conventions) -> Routes 
 
 fn finish_operation(document: &mut Value, path: String, method: Method, conventions: &Conventions) -> Route {
     let is_in = |prefixes: &[&str]| prefixes.iter().any(|prefix| path.starts_with(prefix));
-    let (public, foreign) = (is_in(&conventions.public), is_in(&conventions.protocols));
+    let public = is_in(&conventions.public);
+    let foreign = is_in(&conventions.protocols);
     let resource = resource_of(&document["paths"], &path);
     let member = format!("{path}/{{");
     let mut paths = document["paths"].as_object().into_iter().flatten();
@@ -101,7 +102,9 @@ fn finish_operation(document: &mut Value, path: String, method: Method, conventi
     if !foreign {
         let statuses = finish_responses(&mut operation["responses"], &method);
         for status in statuses.iter().filter(|_| !is_in(&conventions.verbatim)) {
-            let (path, method, json) = (escape(&path), key_of(&method), escape(JSON));
+            let path = escape(&path);
+            let method = key_of(&method);
+            let json = escape(JSON);
             let at = format!("/paths/{path}/{method}/responses/{status}/content/{json}/schema");
             derived.extend(derived::plan(document, &at, &conventions.derived));
         }
@@ -126,7 +129,10 @@ fn resource_of(paths: &Value, mut path: &str) -> Precondition {
     let mut trailing = 0;
     while paths[path].get("get").is_none() {
         match path.rsplit_once('/') {
-            Some((parent, last)) if !is_parameter(last) => (path, trailing) = (parent, trailing + 1),
+            Some((parent, last)) if !is_parameter(last) => {
+                path = parent;
+                trailing = trailing + 1;
+            }
             _ => return Precondition::Unsupported,
         }
     }

@@ -148,7 +148,8 @@ impl<S: DryRunState> DryRunner<S> {
             let _slot = self.slots.acquire().await;
             let state = state.for_dry_run().await?;
             let handlers = self.handlers.clone().with_state(state.clone());
-            let (mut responses, mut room) = (Vec::new(), MAX_RESPONSE_BYTES);
+            let mut responses = Vec::new();
+            let mut room = MAX_RESPONSE_BYTES;
             let mut has_changed = false;
             for request in run.requests {
                 if has_changed {
@@ -177,7 +178,8 @@ impl<S: DryRunState> DryRunner<S> {
 }
 
 async fn call(handlers: &Router, routes: &Routes, caller: &Parts, request: Request<String>) -> Response {
-    let (method, path) = (request.method(), request.uri().path());
+    let method = request.method();
+    let path = request.uri().path();
     let Some(route) = routes.find(method, path).filter(|route| route.rules.dry_run) else {
         return ApiError::new(
             ErrorKind::Unimplemented,

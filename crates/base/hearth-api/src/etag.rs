@@ -126,7 +126,8 @@ impl Lock {
     /// A GET of the resource with the credentials of `request`.
     pub(crate) fn read_request(&self, request: &Parts) -> Request {
         let mut parts = request.clone();
-        (parts.method, parts.uri) = (Method::GET, self.resource.clone());
+        parts.method = Method::GET;
+        parts.uri = self.resource.clone();
         parts.headers.remove(header::CONTENT_LENGTH);
         Request::from_parts(parts, Body::empty())
     }

@@ -138,7 +138,8 @@ impl Secret {
     }
 
     fn open(&self, nonce: &str, sealed: &str) -> Option<Response> {
-        let (nonce, sealed) = (BASE64.decode(nonce).ok()?, BASE64.decode(sealed).ok()?);
+        let nonce = BASE64.decode(nonce).ok()?;
+        let sealed = BASE64.decode(sealed).ok()?;
         let plain = self.sealer()?.open_detached(&[], &nonce, sealed)?;
         let stored: StoredResponse = serde_json::from_slice(&plain).ok()?;
         let mut response = Response::new(Body::from(BASE64.decode(stored.body).ok()?));

@@ -84,7 +84,8 @@ impl GuardedBody {
         access: &RequestAccess,
         tasks: &Tasks,
     ) -> (Request, Arc<OnceLock<Cut>>) {
-        let (cut, access) = (Arc::new(OnceLock::new()), access.clone());
+        let cut = Arc::new(OnceLock::new());
+        let access = access.clone();
         let request = request.map(|body| {
             Body::new(Self {
                 body,

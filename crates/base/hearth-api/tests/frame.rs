@@ -115,7 +115,8 @@ const ADD: &str = "PUT /v1/counters/a/add";
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_request_with_an_idempotency_key_runs_at_most_once() {
-    let (chainfire, total) = (Chainfire::start().await, Total::default());
+    let chainfire = Chainfire::start().await;
+    let total = Total::default();
     let [one, other] = &servers(&chainfire, &total);
     let keyed = |user, key| [("user", user), ("idempotency-key", key)];
 
@@ -154,7 +155,8 @@ async fn a_request_with_an_idempotency_key_runs_at_most_once() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn of_concurrent_updates_with_one_etag_one_succeeds() {
-    let (chainfire, total) = (Chainfire::start().await, Total::default());
+    let chainfire = Chainfire::start().await;
+    let total = Total::default();
     let [one, other] = &servers(&chainfire, &total);
     let (.., headers) = call(one, SHOW, &[], "").await;
     let conditional = [("user", "a"), ("if-match", headers["etag"].to_str().unwrap())];

@@ -55,7 +55,8 @@ const PUT: &str = "PUT /v1/projects/shop/things/a";
 
 impl Service {
     async fn start() -> Self {
-        let (chainfire, world) = (Chainfire::start().await, TestWorld::new().unwrap());
+        let chainfire = Chainfire::start().await;
+        let world = TestWorld::new().unwrap();
         let shop = Node::Project(world.project("shop").unwrap());
         let users = [("ada", shop), ("bob", shop), ("root", Node::Root)].map(|(name, on)| {
             let id = world.user(name).unwrap();

@@ -35,7 +35,8 @@ async fn show(ctx: OpContext, Path(project): Path<String>) -> Result<(), ApiErro
 
 async fn forward(mut client: TcpStream, address: &str, gate: &RwLock<()>) -> std::io::Result<()> {
     let mut server = TcpStream::connect(address).await?;
-    let ((mut requests, mut to_client), (mut responses, mut to_server)) = (client.split(), server.split());
+    let (mut requests, mut to_client) = client.split();
+    let (mut responses, mut to_server) = server.split();
     let respond = async {
         let mut bytes = vec![];
         while responses.read_buf(&mut bytes).await? > 0 {
@@ -51,10 +52,12 @@ async fn forward(mut client: TcpStream, address: &str, gate: &RwLock<()>) -> std
 async fn gated_client(chainfire: &Chainfire, gate: Arc<RwLock<()>>) -> Client {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let config = ClientConfig::new([listener.local_addr().unwrap().to_string()]);
-    let (tasks, address) = (chainfire.tasks.clone(), chainfire.address.clone());
+    let tasks = chainfire.tasks.clone();
+    let address = chainfire.address.clone();
     chainfire.tasks.spawn("proxy", Kind::Background, async move {
         while let Ok((client, _)) = listener.accept().await {
-            let (address, gate) = (address.clone(), gate.clone());
+            let address = address.clone();
+            let gate = gate.clone();
             tasks.spawn("connection", Kind::Background, async move {
                 Ok(forward(client, &address, &gate).await?)
             });
@@ -72,7 +75,8 @@ struct Service {
 
 impl Service {
     async fn start() -> Self {
-        let (chainfire, gate) = (Chainfire::start().await, Arc::default());
+        let chainfire = Chainfire::start().await;
+        let gate = Arc::default();
         let client = gated_client(&chainfire, Arc::clone(&gate)).await;
         let config = AuthorizerConfig::new(ISSUER, DOMAIN);
         let authorizer = Authorizer::start(client, config, &chainfire.tasks).await.unwrap();
@@ -117,14 +121,16 @@ fn project(organisation: OrganisationId, name: &str) -> (ProjectId, (String, Val
 }
 
 fn binding(user: PrincipalId, node: Node) -> (String, Value) {
-    let (subject, role) = (Subject::User(user), RoleRef::from(Role::Admin));
+    let subject = Subject::User(user);
+    let role = RoleRef::from(Role::Admin);
     let record = json!({"v": records::VERSION, "subject": subject, "role": role, "node": node});
     (records::binding_key(BindingId::from_uuid(Uuid::now_v7())), record)
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_new_key_project_and_membership_work_at_once() {
-    let (service, world) = (Service::start().await, TestWorld::new().unwrap());
+    let service = Service::start().await;
+    let world = TestWorld::new().unwrap();
     let user = world.user("ada").unwrap();
     let [(key, secret), (_, unknown)] = [(); 2].map(|()| world.api_key(user, None, u64::MAX).unwrap());
     let organisation = OrganisationId::from_uuid(Uuid::now_v7());

@@ -81,7 +81,8 @@ impl Repository {
         if throttled {
             self.store().downloads.admit(sealed.len()).await;
         }
-        let (key, namespace) = (self.key().clone(), namespace.to_owned());
+        let key = self.key().clone();
+        let namespace = namespace.to_owned();
         blocking(move || {
             let compressed = key.open(&object, sealed)?;
             zstd::bulk::decompress(&compressed, CHUNK_BYTES)

@@ -44,7 +44,8 @@ impl Location {
     /// Copies the repository, which nobody may be writing to. Continues an interrupted copy.
     #[hearth_service::boxed]
     pub async fn copy_to(&self, destination: &Self) -> Result<()> {
-        let (from, to) = (Store::new(self)?, Store::new(destination)?);
+        let from = Store::new(self)?;
+        let to = Store::new(destination)?;
         let missing = || BackupError::NoRepository(self.to_string());
         let key_file = from.get(KEY_FILE).await?.ok_or_else(missing)?;
         match destination.repository_id().await? {

@@ -44,7 +44,8 @@ impl BackupWriter {
         let source = Arc::new(source);
         let mut file = self.file(name, size, None).await?;
         for offset in (0..size).step_by(CHUNK_BYTES) {
-            let (source, name) = (source.clone(), name.to_owned());
+            let source = source.clone();
+            let name = name.to_owned();
             let chunk = blocking(move || {
                 let mut chunk = vec![0; chunk_length(size - offset)];
                 let read = source.read_exact_at(&mut chunk, offset);

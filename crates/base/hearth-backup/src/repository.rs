@@ -91,7 +91,8 @@ impl Repository {
             Err(BackupError::NoRepository(_)) => {}
             opened => return opened,
         }
-        let (id, key) = (hex::encode(random::<16>()?), MasterKey(random()?));
+        let id = hex::encode(random::<16>()?);
+        let key = MasterKey(random()?);
         let key_file = encode_key_file(&id, &key, passphrase).await?;
         let store = Store::new(location)?;
         store.create(key_file.clone()).await?;
@@ -264,16 +265,20 @@ impl Repository {
                 backup.id
             )));
         };
-        let (start, end) = (range.start, range.end.min(file.size_bytes));
+        let start = range.start;
+        let end = range.end.min(file.size_bytes);
         let throttled = file.size_bytes > SMALL_FILE_BYTES;
         let offset_of = |number: u32| u64::from(number) * CHUNK_BYTES as u64;
         let mut index = self.read_index(&backup.namespace, file).await?;
         index.retain(|number, _| {
             offset_of(*number).max(start) < end.min(offset_of(*number) + CHUNK_BYTES as u64)
         });
-        let (repository, namespace) = (self.clone(), backup.namespace.clone());
+        let repository = self.clone();
+        let namespace = backup.namespace.clone();
         let chunks = stream::iter(index).map(move |(number, chunk)| {
-            let (repository, namespace, offset) = (repository.clone(), namespace.clone(), offset_of(number));
+            let repository = repository.clone();
+            let namespace = namespace.clone();
+            let offset = offset_of(number);
             // A task reads ahead while the caller is busy, and never holds its turn at the bandwidth limit unpolled.
             let mut task = JoinSet::new();
             task.spawn(async move { repository.fetch_chunk(&namespace, chunk.id, throttled).await });
@@ -302,6 +307,8 @@ pub(crate) fn checked_object_name(namespace: &str, id: &str) -> Result<String> {
 }
 
 async fn encode_key_file(id: &str, key: &MasterKey, passphrase: &str) -> Result<Vec<u8>> {
-    let (id, key, passphrase) = (id.to_owned(), key.clone(), passphrase.to_owned());
+    let id = id.to_owned();
+    let key = key.clone();
+    let passphrase = passphrase.to_owned();
     blocking(move || KeyFile::encode(id, &key, &passphrase)).await
 }

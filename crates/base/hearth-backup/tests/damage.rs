@@ -77,10 +77,8 @@ async fn an_unreadable_manifest_is_listed_and_keeps_all_chunks() {
 async fn a_repository_that_is_gone_or_newer_is_not_taken_for_an_empty_one() {
     let (directory, repository) = in_directory().await;
     back_up(&repository, "a", b"one").await;
-    let (key_file, location) = (
-        directory.path().join("repository.json"),
-        Location::Directory(directory.path().to_owned()),
-    );
+    let key_file = directory.path().join("repository.json");
+    let location = Location::Directory(directory.path().to_owned());
     let text = fs::read_to_string(&key_file).unwrap();
     fs::write(&key_file, text.replace("\"version\": 1", "\"version\": 2")).unwrap();
     let newer = Repository::open_or_create(&location, PASSPHRASE, "test").await;

@@ -15,7 +15,8 @@ impl Counter {
 
 #[test]
 fn the_future_is_lazy_and_owns_unused_arguments() {
-    let (mut counter, guard) = (Counter(1), Arc::new(()));
+    let mut counter = Counter(1);
+    let guard = Arc::new(());
     drop(counter.add("10", guard.clone()));
     let mut future = counter.add("2", guard.clone());
     assert_eq!(Arc::strong_count(&guard), 2);

@@ -157,8 +157,11 @@ impl SmtpServer {
     #[must_use]
     pub fn into_view(self) -> SmtpSettings {
         let mut view = SmtpSettings::default();
-        (view.host, view.port, view.security) = (self.host, Some(self.port), Some(self.security));
-        (view.from, view.ca) = (self.from, self.ca);
+        view.host = self.host;
+        view.port = Some(self.port);
+        view.security = Some(self.security);
+        view.from = self.from;
+        view.ca = self.ca;
         view.username = self.login.map(|(username, _)| username);
         view
     }

@@ -53,7 +53,8 @@ impl Layout {
         let members = before.processes_of("chainfire").into_iter();
         for (old, new) in members.zip(self.processes_of("chainfire")) {
             for path in [Self::state, Self::conf, Self::baseline_path] {
-                let (from, to) = (path(self, &old.name), path(self, &new.name));
+                let from = path(self, &old.name);
+                let to = path(self, &new.name);
                 match durable::rename(&from, &to) {
                     Err(error) if error.kind() == ErrorKind::NotFound => {}
                     renamed => renamed.map_err(NodeError::io("rename", &from))?,

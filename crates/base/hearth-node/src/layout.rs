@@ -113,7 +113,8 @@ impl Layout {
     /// All processes, in the order of the role table.
     #[must_use]
     pub fn processes(&self) -> Vec<Process> {
-        let (spec, nodes) = (&self.spec, self.spec.node_names());
+        let spec = &self.spec;
+        let nodes = self.spec.node_names();
         let mut roles = spec.active_roles();
         roles.retain(|role| !self.first_release_only || role.is_in_first_release());
         let mut all = vec![];

@@ -66,7 +66,8 @@ impl Layout {
     /// # Errors
     /// As [`Layout::config`].
     pub fn settings(&self, process: &Process) -> Result<Vec<Setting>, NodeError> {
-        let (overrides, edits) = (self.overrides(process), self.edits(process)?);
+        let overrides = self.overrides(process);
+        let edits = self.edits(process)?;
         let touches =
             |changes: &[Change], key: &Key| changes.iter().any(|(changed, _)| merge::overlap(changed, key));
         let removed = edits.iter().filter(|(_, value)| value.is_none()).cloned();
@@ -145,7 +146,8 @@ impl Layout {
     /// The contents of `conf/NAME.toml` without edits: the derived keys that release 0.1.0 knows, with their
     /// effective values.
     pub(crate) fn generated(&self, process: &Process) -> Table {
-        let (mut table, effective) = (self.derived(process), self.config_from_spec(process));
+        let mut table = self.derived(process);
+        let effective = self.config_from_spec(process);
         for key in process.role.newer_keys {
             merge::put(
                 &mut table,

@@ -126,7 +126,8 @@ impl SpecFile {
     /// # Errors
     /// When the key is malformed or required.
     pub fn unset(&mut self, key: &str) -> Result<bool, NodeError> {
-        let (mut path, mut was_set) = (full_key(key)?, false);
+        let mut path = full_key(key)?;
+        let mut was_set = false;
         self.change_key(key, |table| {
             was_set = merge::get(table, &path).is_some();
             merge::put(table, &path, None);

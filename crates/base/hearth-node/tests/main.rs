@@ -118,7 +118,8 @@ fn keys(text: &str) -> BTreeSet<String> {
 fn unedited_files_of_the_first_release_have_no_edits_and_stay_readable_for_it() {
     for fixture in [SINGLE, FIRST, JOINED] {
         let data = unpack(fixture);
-        let (before, layout) = (files(&data), load(&data));
+        let before = files(&data);
+        let layout = load(&data);
         layout.spec.validate().unwrap();
         for _ in 0..2 {
             for process in layout.processes() {

@@ -84,7 +84,8 @@ impl CertificateFiles {
         let (_, parsed) = X509Certificate::from_der(leaf).map_err(|cause| format!("is damaged ({cause})"))?;
         let validity = parsed.validity();
         if !validity.is_valid() {
-            let (from, to) = (validity.not_before, validity.not_after);
+            let from = validity.not_before;
+            let to = validity.not_after;
             return Err(format!(
                 "is expired or not yet valid: it is valid from {from} to {to}"
             ));
@@ -162,7 +163,8 @@ pub(crate) mod tests {
     #[test]
     fn a_chain_loads_however_it_was_saved() {
         let (leaf, key) = issue("*.example.com", 3000);
-        let (middle, root) = (issue("middle", 3000).0, issue("root", 3000).0);
+        let middle = issue("middle", 3000).0;
+        let root = issue("root", 3000).0;
         let chain = format!("{leaf}{middle}{root}");
         let expected = load(&chain, &key).unwrap();
         assert_eq!(expected.len(), 3);
@@ -209,7 +211,8 @@ pub(crate) mod tests {
     #[test]
     fn a_bad_pair_is_refused_with_its_cause() {
         let (leaf, key) = issue(NAME, 3000);
-        let (expired, foreign) = (issue(NAME, 2001), issue("other.example.com", 3000));
+        let expired = issue(NAME, 2001);
+        let foreign = issue("other.example.com", 3000);
         let encrypted = key.replace("PRIVATE", "ENCRYPTED PRIVATE");
         for (certificate, key, cause) in [
             (&*leaf, &*foreign.1, "no certificate that matches the key"),

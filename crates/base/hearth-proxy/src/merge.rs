@@ -169,7 +169,8 @@ fn renamed(value: &Value, renames: &Renames) -> Value {
 }
 
 fn unused(wanted: &str, is_taken: &dyn Fn(&str) -> bool) -> String {
-    let (mut name, mut number) = (wanted.to_owned(), 1);
+    let mut name = wanted.to_owned();
+    let mut number = 1;
     while is_taken(&name) {
         number += 1;
         name = format!("{wanted}{number}");

@@ -110,7 +110,8 @@ pub(crate) mod tests {
 
     #[test]
     fn undocumented_paths_go_to_the_nearest_service() {
-        let (routes, documents) = (routes(), documents());
+        let routes = routes();
+        let documents = documents();
         for (path, expected) in [
             ("/", "aegis"),
             ("/pages.css", "aegis"),

@@ -80,7 +80,8 @@ pub fn run(config: Config, tasks: Tasks) -> RoleFuture<ServerError> {
 /// As [`run`].
 pub fn run_with_console(config: Config, tasks: Tasks, console: &'static [Asset]) -> RoleFuture<ServerError> {
     Box::pin(async move {
-        let (identity, api) = (Identity::load(&config.tls)?, config.api);
+        let identity = Identity::load(&config.tls)?;
+        let api = config.api;
         if identity.own().path != PROXY_IDENTITY {
             return Err(ServerError::Identity(identity.own().path));
         }
@@ -120,7 +121,8 @@ pub fn run_with_console(config: Config, tasks: Tasks, console: &'static [Asset])
             .merge(crate::downloads::router(proxy.api.downloads_dir.clone()))
             .fallback(dispatch)
             .with_state(proxy.clone());
-        let (options, stop) = (ServeOptions::tls(identity, ClientAuth::Optional), tasks.clone());
+        let options = ServeOptions::tls(identity, ClientAuth::Optional);
+        let stop = tasks.clone();
         tasks.spawn("port", Kind::Critical, async move {
             serve(listener.with_tls_config(tls), router, options, stop).await?;
             proxy.backends.iter().for_each(Backend::close_pool);
@@ -182,7 +184,8 @@ fn no_metrics() -> ApiError {
 }
 
 async fn discovery(State(proxy): Shared) -> Result<Json<Value>, ApiError> {
-    let (status, port) = (proxy.status().await, proxy.api.listen.port());
+    let status = proxy.status().await;
+    let port = proxy.api.listen.port();
     let ca = tokio::fs::read_to_string(&proxy.identity.files().ca).await;
     let mut body = json!({
         "ready": status.problems.is_empty(),

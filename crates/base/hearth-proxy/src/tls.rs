@@ -56,7 +56,8 @@ impl PublicCertificate {
                 if state.current.as_ref().is_none_or(|old| old.cert != pair.cert) {
                     tracing::info!(file = %self.files.certificate.display(), "loaded the public certificate");
                 }
-                (state.current, state.error) = (Some(Arc::new(pair)), None);
+                state.current = Some(Arc::new(pair));
+                state.error = None;
             }
             Err(error) => {
                 let error = error.to_string();
@@ -115,7 +116,8 @@ mod tests {
     #[test]
     fn a_renewed_pair_replaces_the_old_one_and_a_bad_pair_does_not() {
         let directory = tempfile::tempdir().unwrap();
-        let (first, second) = (issue(NAME, 3000), issue(NAME, 3000));
+        let first = issue(NAME, 3000);
+        let second = issue(NAME, 3000);
         let public = PublicCertificate::new(write(directory.path(), "", &first.1));
         assert!(public.problem().unwrap().contains("no PEM certificate"));
         let served_after = |certificate: &str, key: &str| {

@@ -38,7 +38,8 @@ async fn connect(fixture: &Fixture, protocol: &[u8]) -> TlsStream<TcpStream> {
 #[tokio::test]
 async fn routes_are_learned_from_services_that_start_later() {
     let fixture = Fixture::new();
-    let (aegis, dns) = (free_address(), free_address());
+    let aegis = free_address();
+    let dns = free_address();
     fixture
         .service("aegis", aegis, &["/v1/keys"], named("aegis", "/v1/keys"))
         .await;
@@ -111,7 +112,8 @@ async fn a_service_sees_the_clients_address_and_not_the_proxys_identity() {
         format!("{} {identity:?} {:?}", client.ip(), request.headers()["cookie"])
     };
     for (trusted, client) in [(json!([]), "127.0.0.1"), (json!(["127.0.0.0/8"]), "198.51.100.7")] {
-        let (fixture, aegis) = (Fixture::new(), free_address());
+        let fixture = Fixture::new();
+        let aegis = free_address();
         fixture
             .service(
                 "aegis",
@@ -152,7 +154,8 @@ async fn a_service_sees_the_clients_address_and_not_the_proxys_identity() {
 
 #[tokio::test]
 async fn identities_are_checked_on_both_sides() {
-    let (fixture, aegis) = (Fixture::new(), free_address());
+    let fixture = Fixture::new();
+    let aegis = free_address();
     let borrowed = fixture.config("kindling", &[("aegis", aegis)], json!({}));
     let error = hearth_proxy::run(borrowed, fixture.tasks.clone())
         .await
@@ -179,7 +182,8 @@ async fn identities_are_checked_on_both_sides() {
 /// Each chunk is sent only after the previous one has come back, so buffering in either direction would hang.
 #[tokio::test]
 async fn bodies_are_streamed_in_both_directions() {
-    let (fixture, service) = (Fixture::new(), free_address());
+    let fixture = Fixture::new();
+    let service = free_address();
     let echo = Router::new().route("/echo", put(async |body: Body| body));
     fixture.service("plasmavmc", service, &["/echo"], echo).await;
     fixture.proxy(&[("plasmavmc", service)], json!({})).await;
@@ -203,7 +207,9 @@ async fn bodies_are_streamed_in_both_directions() {
 
 #[tokio::test]
 async fn a_websocket_follows_the_service_to_another_node() {
-    let (fixture, local, remote) = (Fixture::new(), free_address(), free_address());
+    let fixture = Fixture::new();
+    let local = free_address();
+    let remote = free_address();
     let echo = async |upgrade: WebSocketUpgrade| {
         upgrade.on_upgrade(async |mut socket| {
             while let Some(Ok(message)) = socket.recv().await {
@@ -233,7 +239,8 @@ async fn a_websocket_follows_the_service_to_another_node() {
 
 #[tokio::test]
 async fn the_public_name_gets_the_operators_certificate_and_an_address_the_clusters() {
-    let (fixture, aegis) = (Fixture::new(), free_address());
+    let fixture = Fixture::new();
+    let aegis = free_address();
     let issued = rcgen::generate_simple_self_signed(["cloud.example.com".to_owned()]).unwrap();
     let file = fixture.directory.path().join("public.pem");
     std::fs::write(&file, issued.cert.pem() + &issued.signing_key.serialize_pem()).unwrap();

@@ -33,7 +33,9 @@ async fn echo(headers: HeaderMap) -> String {
 
 #[tokio::test]
 async fn a_session_becomes_the_weakest_token_that_the_request_needs() {
-    let (fixture, aegis, dns) = (Fixture::new(), free_address(), free_address());
+    let fixture = Fixture::new();
+    let aegis = free_address();
+    let dns = free_address();
     let router = Router::new()
         .route("/session/token", post(exchange))
         .fallback(any(echo));

@@ -176,7 +176,8 @@ mod tests {
         let before = seal_with(&keyring);
         keyring.activate(&[8; 32]);
         keyring.activate(&[7; 32]);
-        let (after, former) = (seal_with(&keyring), Sealer::new([7; 32]));
+        let after = seal_with(&keyring);
+        let former = Sealer::new([7; 32]);
         assert!(former.open(b"a", &before).is_some() && former.open(b"a", &after).is_none());
         assert!(reader.open(b"a", &after).is_some() && reader.open(b"a", &before).is_some());
         assert_eq!(reader.open_current(b"a", &before), None);

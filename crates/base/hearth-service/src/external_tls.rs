@@ -248,7 +248,8 @@ fn read_key_pair(files: &KeyPairFiles, provider: &CryptoProvider) -> Result<Cert
         return Err(unusable(&files.key, reason));
     }
     if !leaf.validity().is_valid() {
-        let (cert, not_after) = (files.cert.display(), leaf.validity().not_after);
+        let cert = files.cert.display();
+        let not_after = leaf.validity().not_after;
         tracing::warn!(%cert, %not_after, "the certificate has expired or is not valid yet");
     }
     Ok(CertifiedKey::new(certs, key))

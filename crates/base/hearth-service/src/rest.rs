@@ -292,7 +292,9 @@ impl RestClient {
         };
         let repeatable = request.method().is_safe() || request.headers().contains_key(IDEMPOTENCY_KEY);
         let first = self.endpoints.current();
-        let (mut index, mut round, mut backoff) = (first, 1, FIRST_BACKOFF);
+        let mut index = first;
+        let mut round = 1;
+        let mut backoff = FIRST_BACKOFF;
         // A server's own 503 explains more than the refused connection of the next endpoint.
         let mut refusal = None;
         loop {
@@ -319,9 +321,11 @@ impl RestClient {
             refusal = outcome.ok().or(refusal);
             if next == first {
                 tokio::time::sleep(backoff).await;
-                (round, backoff) = (round + 1, backoff * 2);
+                round = round + 1;
+                backoff = backoff * 2;
             }
-            (request, index) = (copy, next);
+            request = copy;
+            index = next;
         }
     }
 

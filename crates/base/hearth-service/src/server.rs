@@ -291,7 +291,9 @@ pub async fn serve(
             },
             () = tasks.stopping() => return Ok(()),
         };
-        let (router, options, stop) = (router.clone(), options.clone(), tasks.clone());
+        let router = router.clone();
+        let options = options.clone();
+        let stop = tasks.clone();
         let port = Port {
             data_dir: listener.data_dir.clone(),
             tls_config: listener.tls_config.clone(),
@@ -358,7 +360,8 @@ async fn accept(
             Some(_) => Some(LoopbackUser::Other),
             None => None,
         };
-        let (peer, ending) = (Peer::Plaintext(user), Box::pin(stop.stopping()));
+        let peer = Peer::Plaintext(user);
+        let ending = Box::pin(stop.stopping());
         return drive(Box::new(stream), remote, peer, router, limits, ending).await;
     }
     let Some((identity, client_auth)) = &options.tls else {
@@ -390,7 +393,8 @@ async fn accept(
             () = retirement(identity, trusted, &chain), if !chain.is_empty() => {}
         }
     };
-    let (stream, ending) = (Box::new(stream), Box::pin(ending));
+    let stream = Box::new(stream);
+    let ending = Box::pin(ending);
     let Peer::Certificate(_, names) = &peer else {
         return drive(stream, remote, peer, router, limits, ending).await;
     };
@@ -615,7 +619,8 @@ async fn route(router: Router, request: Request<Body>, grpc: bool) -> Response {
         let Ok(response) = router.oneshot(request).await;
         return unknown_path::for_grpc(response);
     }
-    let (method, uri) = (request.method().clone(), request.uri().clone());
+    let method = request.method().clone();
+    let uri = request.uri().clone();
     if unknown_path::is_grpc_method(uri.path()) {
         return unknown_path::not_found(&method, &uri);
     }

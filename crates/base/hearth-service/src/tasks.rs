@@ -256,7 +256,8 @@ mod tests {
     async fn a_foundation_stops_when_nothing_stands_on_it_any_more() {
         let tasks = Tasks::new();
         let foundation = tasks.foundation();
-        let (work, base) = (tasks.clone(), foundation.clone());
+        let work = tasks.clone();
+        let base = foundation.clone();
         tasks.spawn("work", Kind::Critical, async move {
             work.stopping().await;
             tokio::task::yield_now().await;

@@ -339,7 +339,8 @@ impl Loaded {
                 .build()
                 .map_err(|error| unusable(rustls::Error::General(error.to_string())))
         });
-        let (anybody, clients) = (anybody?, clients?);
+        let anybody = anybody?;
+        let clients = clients?;
         let servers = WebPkiServerVerifier::builder_with_provider(roots.clone(), provider())
             .build()
             .map_err(|error| unusable(rustls::Error::General(error.to_string())))?;
@@ -362,7 +363,8 @@ impl Loaded {
             .with_client_auth_cert(certs.clone(), key.clone_key())
             .map_err(unusable)?;
         client.alpn_protocols = vec![b"h2".to_vec()];
-        let (server_required, server_optional) = (server(clients.clone())?, server(anybody)?);
+        let server_required = server(clients.clone())?;
+        let server_optional = server(anybody)?;
         let (_, parsed) = X509Certificate::from_der(leaf).map_err(|_| no_identity())?;
         let subjects = roots.subjects();
         let trusted = subjects

@@ -348,7 +348,8 @@ async fn an_unknown_path_is_an_error_in_the_clients_protocol() {
         .fallback(async || ApiError::new(ErrorKind::NotFound, "no such page"));
     for router in [with_grpc, with_rest_fallback, Router::new()] {
         let listener = Listener::bind("127.0.0.1:0".parse().unwrap()).await.unwrap();
-        let (address, group) = (listener.local_addr(), tasks.clone());
+        let address = listener.local_addr();
+        let group = tasks.clone();
         let options = ServeOptions {
             tls: None,
             plaintext_loopback: true,

@@ -131,7 +131,8 @@ impl ExportReader {
             let Some((mut head, _)) = self.rest.split_at_checked(HEAD) else {
                 return Ok(found);
             };
-            let (length, crc) = (head.get_u32_le() as usize, head.get_u32_le());
+            let length = head.get_u32_le() as usize;
+            let crc = head.get_u32_le();
             if length > MAX_FRAME_BYTES {
                 return Err(EngineError::Import("a frame has an impossible length"));
             }

@@ -42,7 +42,8 @@ fn pairs(of: &[(&str, &str)]) -> Vec<(String, String)> {
 #[test]
 fn a_batch_spans_keyspaces_and_the_last_change_of_a_key_wins() {
     both(|engine| {
-        let (a, b) = (engine.keyspace("a").unwrap(), engine.keyspace("b").unwrap());
+        let a = engine.keyspace("a").unwrap();
+        let b = engine.keyspace("b").unwrap();
         put(&engine, &a, &[("k1", "old"), ("k2", "old"), ("k3", "old")]);
         let mut batch = Batch::new();
         batch.put(&a, "k2", "put before the range delete");
@@ -138,12 +139,14 @@ fn export(engine: &Engine, keyspaces: &[Keyspace], chunk: usize) -> Vec<u8> {
 #[test]
 fn an_import_replaces_everything_in_one_step_or_not_at_all() {
     let source = Engine::memory(&MemoryDisk::new());
-    let (a, b) = (source.keyspace("a").unwrap(), source.keyspace("b").unwrap());
+    let a = source.keyspace("a").unwrap();
+    let b = source.keyspace("b").unwrap();
     put(&source, &a, &[("1", "one"), ("2", "two"), ("3", "three")]);
     put(&source, &b, &[("x", "y")]);
     let bytes = export(&source, &[a.clone(), b.clone()], 10);
     both(|engine| {
-        let (a, b) = (engine.keyspace("a").unwrap(), engine.keyspace("b").unwrap());
+        let a = engine.keyspace("a").unwrap();
+        let b = engine.keyspace("b").unwrap();
         let other = engine.keyspace("other").unwrap();
         put(&engine, &a, &[("stale", "1")]);
         put(&engine, &other, &[("kept", "1")]);
@@ -485,7 +488,9 @@ fn a_nearly_full_disk_gets_its_space_back() {
         return;
     }
     let folder = tempfile::tempdir().unwrap();
-    let (disk, none, tmpfs) = (folder.path(), None::<&str>, Some("tmpfs"));
+    let disk = folder.path();
+    let none = None::<&str>;
+    let tmpfs = Some("tmpfs");
     mount(none, "/", none, MsFlags::MS_REC | MsFlags::MS_PRIVATE, none).unwrap();
     mount(tmpfs, disk, tmpfs, MsFlags::empty(), Some("size=80m")).unwrap();
     let free = || {

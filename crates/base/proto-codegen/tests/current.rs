@@ -23,7 +23,8 @@ fn the_committed_code_is_current() {
     assert!(!outputs.is_empty(), "nothing was generated");
     for output in outputs {
         let package = output.strip_prefix(env!("OUT_DIR")).unwrap();
-        let (committed, expected) = (crates.join(package).join("generated"), contents(&output));
+        let committed = crates.join(package).join("generated");
+        let expected = contents(&output);
         if contents(&committed) == expected {
             continue;
         }

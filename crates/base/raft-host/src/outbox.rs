@@ -82,7 +82,8 @@ async fn stream<L: PeerLink>(
 
 fn batch(first: &PeerMessage, queue: &mut mpsc::Receiver<PeerMessage>) -> Vec<Bytes> {
     let first = first.encode_to_vec();
-    let (mut bytes, mut messages) = (first.len(), vec![first.into()]);
+    let mut bytes = first.len();
+    let mut messages = vec![first.into()];
     while bytes < FRAME_BYTES {
         let Ok(message) = queue.try_recv() else { break };
         let encoded = message.encode_to_vec();

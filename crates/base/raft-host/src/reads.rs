@@ -57,7 +57,8 @@ impl Reads {
         let reads = std::mem::take(&mut self.waiting);
         let asked = self.asked.entry(self.next_context).or_default();
         asked.reads.extend(reads);
-        (asked.at, asked.clock) = (now, clock);
+        asked.at = now;
+        asked.clock = clock;
         Some(self.next_context)
     }
 

@@ -462,7 +462,8 @@ impl<F: FileSystem, T: Transport> Owner<F, T> {
     /// Waits for the first input, then takes all that wait.
     fn collect(&mut self, next_tick: &mut Option<Instant>, tick: Duration) -> (Vec<Input>, bool) {
         let mut inputs = Vec::new();
-        let (mut stop, mut added) = (false, false);
+        let mut stop = false;
+        let mut added = false;
         let wait = if self.outside.barriers.any_due() {
             Duration::ZERO
         } else {

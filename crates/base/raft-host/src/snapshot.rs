@@ -446,7 +446,8 @@ mod tests {
     #[test]
     fn a_newer_transfer_replaces_the_older_and_a_stale_one_is_dropped() {
         let mut to = Receiver::new();
-        let (old, new) = (chunks(5), chunks(6));
+        let old = chunks(5);
+        let new = chunks(6);
         assert_eq!(to.take(1, &old[0], false), (Some(1), None));
         assert_eq!(to.take(2, &new[0], false), (Some(1), None));
         assert_eq!(to.take(1, &old[1], false), (None, None));

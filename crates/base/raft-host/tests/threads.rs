@@ -315,7 +315,8 @@ impl Transport for Unreliable {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_lost_forward_is_sent_again_and_applied_once() {
-    let (dir, routes) = (tempfile::tempdir().unwrap(), Routes::default());
+    let dir = tempfile::tempdir().unwrap();
+    let routes = Routes::default();
     let hosts = [1, 2, 3].map(|node| {
         let group = GroupConfig {
             id: 1,
@@ -503,7 +504,8 @@ async fn shared_barriers_see_every_acknowledged_write() {
     for reader in 0..30 {
         let three = three.clone();
         readers.spawn(async move {
-            let (writes_at, reads_at) = (1 + reader % 3, 1 + (reader + 1) % 3);
+            let writes_at = 1 + reader % 3;
+            let reads_at = 1 + (reader + 1) % 3;
             for round in 0..5 {
                 let text = format!("{reader}/{round}");
                 propose(&three.hosts[&writes_at], text.clone()).await;
@@ -517,7 +519,8 @@ async fn shared_barriers_see_every_acknowledged_write() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_only_member_needs_a_majority_for_reads_once_it_has_a_second_voter() {
-    let (dir, routes) = (tempfile::tempdir().unwrap(), Routes::default());
+    let dir = tempfile::tempdir().unwrap();
+    let routes = Routes::default();
     let settings = HostConfig {
         request_timeout_ticks: 60,
         ..config(1, dir.path())
@@ -543,7 +546,8 @@ async fn ticks_stop(host: &HostHandle) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_only_member_stops_ticking_until_it_has_a_peer() {
-    let (dir, routes) = (tempfile::tempdir().unwrap(), Routes::default());
+    let dir = tempfile::tempdir().unwrap();
+    let routes = Routes::default();
     let host = start(1, dir.path(), &[peer(1)], &Lines::default(), &routes);
     ticks_stop(&host).await;
     host.propose(1, "first".into()).await.unwrap();
@@ -566,7 +570,8 @@ async fn an_only_member_stops_ticking_until_it_has_a_peer() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_group_added_to_a_host_without_ticks_elects_its_leader() {
-    let (dir, routes) = (tempfile::tempdir().unwrap(), Routes::default());
+    let dir = tempfile::tempdir().unwrap();
+    let routes = Routes::default();
     let host = start(1, dir.path(), &[peer(1)], &Lines::default(), &routes);
     ticks_stop(&host).await;
     let group = GroupConfig {
@@ -722,7 +727,8 @@ async fn the_log_is_held_for_a_member_that_gets_a_snapshot() {
     for n in 0..200 {
         propose(&host, format!("line {n}")).await;
     }
-    let (lines, heard) = (Lines::default(), Arc::new(AtomicBool::new(false)));
+    let lines = Lines::default();
+    let heard = Arc::new(AtomicBool::new(false));
     let group = GroupConfig {
         id: 1,
         initial: Vec::new(),
@@ -829,7 +835,9 @@ fn appends_leave_before_the_sync_unless_their_term_is_not_on_disk_yet() {
 
 #[tokio::test]
 async fn a_log_of_few_large_entries_is_trimmed() {
-    let (dir, routes, lines) = (tempfile::tempdir().unwrap(), Routes::default(), Lines::default());
+    let dir = tempfile::tempdir().unwrap();
+    let routes = Routes::default();
+    let lines = Lines::default();
     let config = HostConfig {
         keep_entries: 1_000,
         ..config(1, dir.path())

@@ -40,7 +40,8 @@ impl S3Server {
     /// When it does not start.
     pub fn start(directory: &Path) -> io::Result<Option<Self>> {
         fs::create_dir_all(directory)?;
-        let (access_key, secret_key) = (Self::ACCESS_KEY, Self::SECRET_KEY);
+        let access_key = Self::ACCESS_KEY;
+        let secret_key = Self::SECRET_KEY;
         fs::write(
             directory.join("s3.json"),
             format!(

@@ -178,7 +178,8 @@ impl Lease {
         };
         let (say, state) = watch::channel(first);
         let say = Arc::new(say);
-        let (lease, stopping) = (self.clone(), tasks.clone());
+        let lease = self.clone();
+        let stopping = tasks.clone();
         tasks.spawn("lease keep-alive", Kind::Background, async move {
             tokio::select! {
                 () = stopping.stopping() => {}

@@ -82,7 +82,8 @@ impl Overlay {
     #[hearth_service::boxed]
     pub(crate) async fn txn(&self, txn: TxnRequest) -> Result<TxnOutcome> {
         let mut view = self.0.lock().await;
-        let (branch, commit) = (view.choose_branch(txn).await?, view.commits + 1);
+        let branch = view.choose_branch(txn).await?;
+        let commit = view.commits + 1;
         view.apply(branch, commit).await
     }
 
@@ -165,7 +166,8 @@ impl View {
         if (range.sort_order, range.sort_target, filters) != (0, 0, [0; 4]) {
             return Err(unsupported());
         }
-        let (mut wider, mut added) = (range.clone(), 0);
+        let mut wider = range.clone();
+        let mut added = 0;
         for (key, kv) in &written {
             added += i64::from(kv.is_some()) - i64::from(!self.created.contains(key));
             wider.limit += i64::from(range.limit > 0 && kv.is_none());
@@ -212,7 +214,8 @@ impl View {
 
     /// As in the store, nested comparisons too are evaluated before the first write.
     async fn choose_branch(&mut self, txn: TxnRequest) -> Result<Branch> {
-        let (mut succeeded, mut steps) = (true, Vec::new());
+        let mut succeeded = true;
+        let mut steps = Vec::new();
         for compare in &txn.compare {
             succeeded = succeeded && self.holds(compare).await?;
         }
@@ -297,7 +300,8 @@ impl View {
     async fn delete(&mut self, delete: DeleteRangeRequest, commit: i64) -> Result<OpOutcome> {
         let mut deleted = 0;
         for kv in self.pairs(delete.key, delete.range_end, false).await? {
-            (self.commits, deleted) = (commit, deleted + 1);
+            self.commits = commit;
+            deleted = deleted + 1;
             self.changed.insert(kv.key.clone());
             self.writes.insert(kv.key, None);
         }

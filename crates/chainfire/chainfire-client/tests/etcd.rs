@@ -69,7 +69,8 @@ fn start() -> Option<(Etcd, Client)> {
         return None;
     }
     let dir = tempfile::tempdir().unwrap();
-    let (port, peer) = (free_port(), free_port());
+    let port = free_port();
+    let peer = free_port();
     let child = spawn(dir.path(), port, peer);
     let client = Client::connect(&ClientConfig::new([format!("127.0.0.1:{port}")]), None).unwrap();
     Some((

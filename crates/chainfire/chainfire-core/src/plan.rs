@@ -145,7 +145,8 @@ impl Page {
         let (entries, more) = match self.stretch {
             Stretch::Now { entries, more } => (entries, more),
             Stretch::Past { keys, at, limit } => {
-                let (mut entries, mut more) = (Vec::new(), false);
+                let mut entries = Vec::new();
+                let mut more = false;
                 let there = storage.versions_at(&keys, at, &mut |key, version| {
                     more = entries.len() == limit;
                     if more {
@@ -160,7 +161,8 @@ impl Page {
                 (entries, more)
             }
         };
-        let (mut kvs, mut bytes) = (Vec::new(), 0);
+        let mut kvs = Vec::new();
+        let mut bytes = 0;
         for (key, version) in entries {
             if bytes >= max_bytes {
                 return Ok(Some((kvs, true)));

@@ -298,7 +298,8 @@ fn a_lease_with_keys_of_others_is_closed() {
         store.apply(&granted).unwrap();
     }
     store.apply(&put("x", 1, false)).unwrap();
-    let (alice, root) = (by(&store, "alice"), by(&store, "root"));
+    let alice = by(&store, "alice");
+    let root = by(&store, "root");
     let denied = Some(OpError::PermissionDenied);
     assert_eq!(refusal(&mut store, &alice, &put("a", 1, false)), denied);
     assert_eq!(refusal(&mut store, &alice, &put("a", 2, false)), None);

@@ -139,7 +139,8 @@ impl World {
             }
             for (id, keys) in &self.known {
                 if change.events.iter().any(|event| keys.contains(&event.kv.key)) {
-                    let (first, last) = (change.revision, change.revision);
+                    let first = change.revision;
+                    let last = change.revision;
                     self.stream.mark(*id, Mark { first, last });
                 }
             }

@@ -95,22 +95,23 @@ pub(crate) async fn run(node: &Node) {
 /// without growth; attempts that free nothing are spaced out.
 async fn on_demand(node: &Node) {
     let quota = node.config.quota_bytes;
-    let (mut floor, mut pause, mut last) = (0, Duration::ZERO, Instant::now());
+    let mut floor = 0;
+    let mut pause = Duration::ZERO;
+    let mut last = Instant::now();
     loop {
         node.needs_space.notified().await;
         let stored = node.shared.live_bytes();
         if stored + quota / 100 < floor {
-            (floor, pause) = (stored, Duration::ZERO);
+            floor = stored;
+            pause = Duration::ZERO;
         }
         if stored > floor + quota / 20 || (stored > quota / 10 * 7 && last.elapsed() >= pause) {
             let revision = node.shared.store().revision();
             tokio::time::sleep(SHORTEST_RETENTION).await;
             compact(node, revision).await;
-            (floor, pause, last) = (
-                stored,
-                (pause * 2).clamp(SHORTEST_RETENTION, STEP),
-                Instant::now(),
-            );
+            floor = stored;
+            pause = (pause * 2).clamp(SHORTEST_RETENTION, STEP);
+            last = Instant::now();
         }
     }
 }

@@ -46,7 +46,8 @@ pub async fn defragment(node: &Node) -> Result<(), Status> {
         node.raft.trim_log().await;
     }
     let work = tokio::task::spawn_blocking(move || {
-        let (_turn, _timer) = (turn, shared.activity.defragmentation.start());
+        let _turn = turn;
+        let _timer = shared.activity.defragmentation.start();
         shared.tables.engine.reclaim(Reclaim::Now)
     });
     work.await

@@ -158,7 +158,8 @@ impl Service {
                     continue;
                 }
             };
-            let (service, port) = (self.clone(), listener.port.clone());
+            let service = self.clone();
+            let port = listener.port.clone();
             self.tasks.spawn("connection", Kind::Background, async move {
                 let _slot = slot;
                 let handshake =
@@ -168,7 +169,8 @@ impl Service {
                     () = service.tasks.stopping() => None,
                 };
                 if let Some(connection) = connection {
-                    let (router, options) = (service.router.clone(), service.options.clone());
+                    let router = service.router.clone();
+                    let options = service.options.clone();
                     serve_external(connection, router, options, &service.tasks).await;
                 }
                 Ok(())

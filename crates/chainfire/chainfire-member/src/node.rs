@@ -179,10 +179,8 @@ impl Node {
 
     /// The first keys of a range whose revision and count are known.
     async fn read_page(&self, range: &Range, count: i64) -> Result<RangeOutcome, Status> {
-        let (limit, keys_only) = (
-            usize::try_from(range.limit).unwrap_or(usize::MAX),
-            range.keys_only,
-        );
+        let limit = usize::try_from(range.limit).unwrap_or(usize::MAX);
+        let keys_only = range.keys_only;
         let page = self.shared.store().page(&range.keys, range.revision, limit);
         let page = page.map_err(status)?;
         let revision = page.now;

@@ -235,7 +235,8 @@ async fn open(
 }
 
 fn host_config(config: &Config, own: NodeId) -> HostConfig {
-    let (settings, defaults) = (&config.chainfire, HostConfig::default());
+    let settings = &config.chainfire;
+    let defaults = HostConfig::default();
     let ticks = |ms: u64| ms / settings.heartbeat_interval_ms;
     HostConfig {
         node: own,
@@ -255,11 +256,13 @@ fn host_config(config: &Config, own: NodeId) -> HostConfig {
 
 /// The tasks that keep this member in step with the cluster's membership.
 fn supervise_membership(tasks: &Tasks, node: &Node, file: MemberFile) {
-    let (follower, foundation) = (node.clone(), tasks.foundation());
+    let follower = node.clone();
+    let foundation = tasks.foundation();
     let stop = foundation.clone();
     foundation.spawn("peers", Kind::Critical, async move {
         let changes = follower.membership.clone();
-        let (raft, shared) = (&follower.raft, &follower.shared);
+        let raft = &follower.raft;
+        let shared = &follower.shared;
         follower.peers.follow(changes, raft, shared, &stop).await;
         Ok(())
     });
@@ -338,7 +341,8 @@ fn spawn_last_handover(tasks: &Tasks, node: &Node, patience: Duration) {
 
 /// Runs the watch hub until the stop.
 fn spawn_watch_hub(tasks: &Tasks, hub: &Hub) {
-    let (hub, stop) = (hub.clone(), tasks.clone());
+    let hub = hub.clone();
+    let stop = tasks.clone();
     tasks.spawn("watch hub", Kind::Critical, async move {
         tokio::select! {
             () = stop.stopping() => Ok(()),
@@ -363,7 +367,8 @@ fn spawn_lessor(tasks: &Tasks, lessor: &Lessor, renewals: Renewals) {
 
 /// The tasks that are not connections.
 fn supervise(tasks: &Tasks, node: &Node, health: &Health, reporter: &HealthReporter) {
-    let (raft, foundation) = (node.raft.clone(), tasks.foundation());
+    let raft = node.raft.clone();
+    let foundation = tasks.foundation();
     let stop = foundation.clone();
     foundation.spawn("raft host", Kind::Critical, async move {
         let mut failed = raft.failed();
@@ -388,14 +393,16 @@ fn supervise(tasks: &Tasks, node: &Node, health: &Health, reporter: &HealthRepor
         watcher.watch_space().await;
         Ok(())
     });
-    let (comparer, stop) = (node.clone(), tasks.clone());
+    let comparer = node.clone();
+    let stop = tasks.clone();
     tasks.spawn("state hash", Kind::Critical, async move {
         tokio::select! {
             () = stop.stopping() => Ok(()),
             diverged = consistency::run(&comparer) => Err(diverged.into()),
         }
     });
-    let (counter, stop) = (node.clone(), tasks.clone());
+    let counter = node.clone();
+    let stop = tasks.clone();
     tasks.spawn("quota", Kind::Critical, async move {
         tokio::select! {
             () = stop.stopping() => {}
@@ -403,14 +410,16 @@ fn supervise(tasks: &Tasks, node: &Node, health: &Health, reporter: &HealthRepor
         }
         Ok(())
     });
-    let (worker, stop) = (node.clone(), tasks.clone());
+    let worker = node.clone();
+    let stop = tasks.clone();
     tasks.spawn("reclaim", Kind::Critical, async move {
         tokio::select! {
             () = stop.stopping() => Ok(()),
             Err(error) = compaction::reclaim(&worker) => Err(error.into()),
         }
     });
-    let (compactor, stop) = (node.clone(), tasks.clone());
+    let compactor = node.clone();
+    let stop = tasks.clone();
     tasks.spawn("history", Kind::Critical, async move {
         tokio::select! {
             () = stop.stopping() => {}
@@ -419,7 +428,9 @@ fn supervise(tasks: &Tasks, node: &Node, health: &Health, reporter: &HealthRepor
         }
         Ok(())
     });
-    let (node, health, reporter) = (node.clone(), health.clone(), reporter.clone());
+    let node = node.clone();
+    let health = health.clone();
+    let reporter = reporter.clone();
     tasks.spawn("metrics", Kind::Critical, async move {
         metrics::run(&node, &health, &reporter).await;
         Ok(())

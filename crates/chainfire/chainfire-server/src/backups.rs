@@ -90,7 +90,8 @@ async fn one(node: &Node, dir: &Path) -> Result<(PathBuf, BackupInfo), ScheduleE
         term: raft.leader.term,
         members: raft.membership,
     };
-    let (shared, dir) = (node.shared.clone(), dir.to_owned());
+    let shared = node.shared.clone();
+    let dir = dir.to_owned();
     let work = move || {
         let picture = take_picture(&shared, maker)?;
         let seconds = hearth_service::clock::now_s();
@@ -99,7 +100,8 @@ async fn one(node: &Node, dir: &Path) -> Result<(PathBuf, BackupInfo), ScheduleE
             "{}-{seconds}-r{}.{EXTENSION}",
             picture.header.member, picture.header.revision
         );
-        let (path, part) = (dir.join(&name), dir.join(name + ".part"));
+        let path = dir.join(&name);
+        let part = dir.join(name + ".part");
         let cannot = |source| ScheduleError::Write {
             path: part.clone(),
             source,

@@ -178,7 +178,8 @@ async fn one(
 }
 
 async fn report(node: &Node, checks: Vec<Check>, query: Option<&str>) -> Response {
-    let (mut lines, mut failed) = (String::new(), false);
+    let mut lines = String::new();
+    let mut failed = false;
     for check in checks {
         lines += &match check.run(node).await {
             Ok(()) => format!("[+]{} ok\n", check.name()),

@@ -196,10 +196,8 @@ fn add_services(routes: Routes, node: &Node, changer: Changer) -> Routes {
         .add_service(MaintenanceServer::new(MaintenanceService::new(node.clone())));
     // These are made of calls to the others.
     let inner = with_admission(node, routes.clone());
-    let (lock, election) = (
-        LockService::new(&inner, &node.tasks),
-        ElectionService::new(&inner, &node.tasks),
-    );
+    let lock = LockService::new(&inner, &node.tasks);
+    let election = ElectionService::new(&inner, &node.tasks);
     routes
         .add_service(LockServer::new(lock))
         .add_service(ElectionServer::new(election))

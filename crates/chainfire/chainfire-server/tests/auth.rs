@@ -68,10 +68,8 @@ impl<'a> Ctl<'a> {
     /// Runs a command that must succeed; what it printed.
     fn ok(&self, args: &[&str]) -> String {
         let out = self.run(args);
-        let (text, errors) = (
-            String::from_utf8_lossy(&out.stdout),
-            String::from_utf8_lossy(&out.stderr),
-        );
+        let text = String::from_utf8_lossy(&out.stdout);
+        let errors = String::from_utf8_lossy(&out.stderr);
         assert!(
             out.status.success(),
             "etcdctl {args:?}: {text}{errors}\n{}",
@@ -232,7 +230,8 @@ fn with_auth_on(ctl: &Ctl<'_>) {
 
 fn changes(ctl: &Ctl<'_>) {
     let denied = "etcdserver: permission denied";
-    let (root, alice) = (ctl.user("root:r"), ctl.user("alice:a"));
+    let root = ctl.user("root:r");
+    let alice = ctl.user("alice:a");
     root.fails(&["user", "delete", "root"], "etcdserver: invalid auth management");
     root.fails(&["role", "delete", "root"], "etcdserver: invalid auth management");
     root.fails(
@@ -466,7 +465,8 @@ async fn a_watch_ends_with_the_right_to_it() {
     assert_eq!(wrong.cancel_reason, INVALID);
 
     root.permit("r", "x", "").await;
-    let (mut wide, mut single) = (alice.watch("a", "c").await, alice.watch("x", "").await);
+    let mut wide = alice.watch("a", "c").await;
+    let mut single = alice.watch("x", "").await;
     assert!(heard(&mut wide).await.created && heard(&mut single).await.created);
     root.put("b").await.unwrap();
     assert_eq!(heard(&mut wide).await.events.len(), 1);
@@ -538,7 +538,8 @@ async fn simple_tokens_outlive_the_member_that_gave_them_and_users_outlive_all()
 #[tokio::test(flavor = "multi_thread")]
 async fn a_member_that_missed_the_log_gets_users_and_roles_with_the_snapshot() {
     let mut cluster = Cluster::start_with(3, &format!("{QUICK}\nkeep_log_entries = 20")).await;
-    let (tool, late) = (Tool::of(&cluster, 0), Tool::of(&cluster, 2));
+    let tool = Tool::of(&cluster, 0);
+    let late = Tool::of(&cluster, 2);
     // What it knows when it falls behind, and what is no longer so afterwards.
     tool.user("mallory").await;
     tool.role("old").await;
@@ -635,7 +636,8 @@ async fn a_member_that_lags_refuses_nobody_because_rights_changed() {
         let token = tools[0].token(name).await.unwrap();
         tools.iter().map(|tool| tool.with(&token)).collect()
     };
-    let (roots, alices) = (signed_in("root").await, signed_in("alice").await);
+    let roots = signed_in("root").await;
+    let alices = signed_in("alice").await;
     for round in 0..20 {
         let work = alices.iter().map(async |alice| {
             for _ in 0..5 {
@@ -656,7 +658,8 @@ async fn a_member_that_lags_refuses_nobody_because_rights_changed() {
 
 /// Keys made by OpenSSL, as operators make them: the private one as PKCS#8, and the public one.
 fn key_pair(dir: &Path, name: &str, made_by: &[&str]) -> Option<(PathBuf, PathBuf)> {
-    let (private, public) = (dir.join(format!("{name}.key")), dir.join(format!("{name}.pub")));
+    let private = dir.join(format!("{name}.key"));
+    let public = dir.join(format!("{name}.pub"));
     let openssl = |args: &[&str], last: &[&Path]| {
         let out = Command::new("openssl").args(args).args(last).output().ok()?;
         assert!(out.status.success(), "{}", String::from_utf8_lossy(&out.stderr));

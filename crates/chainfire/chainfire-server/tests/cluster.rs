@@ -42,7 +42,8 @@ async fn every_member_serves_and_a_killed_one_comes_back_with_everything() {
         };
         cluster.members[victim].kill();
         for n in 0..20 {
-            let (key, value) = (format!("load/{round}/{n}"), format!("{round}-{n}"));
+            let key = format!("load/{round}/{n}");
+            let value = format!("{round}-{n}");
             loop {
                 match root.put(&key, &value).await {
                     Ok(_) => break,

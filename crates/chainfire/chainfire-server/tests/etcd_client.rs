@@ -93,10 +93,8 @@ async fn the_tests_of_the_crate_itself() {
             out = tests => out,
             () = tunnel(&listener, member, &files) => unreachable!("it has no end"),
         };
-        let (said, errors) = (
-            String::from_utf8_lossy(&out.stdout),
-            String::from_utf8_lossy(&out.stderr),
-        );
+        let said = String::from_utf8_lossy(&out.stdout);
+        let errors = String::from_utf8_lossy(&out.stderr);
         println!("{said}");
         assert!(out.status.success(), "{errors}\n{}", cluster.logs());
     };

@@ -69,10 +69,8 @@ impl<'a> Ctl<'a> {
     /// Runs a command that must succeed; what it printed.
     fn ok(&self, args: &[&str]) -> String {
         let out = self.output(args);
-        let (text, errors) = (
-            String::from_utf8_lossy(&out.stdout),
-            String::from_utf8_lossy(&out.stderr),
-        );
+        let text = String::from_utf8_lossy(&out.stdout);
+        let errors = String::from_utf8_lossy(&out.stderr);
         assert!(
             out.status.success(),
             "etcdctl {args:?}: {text}{errors}\n{}",

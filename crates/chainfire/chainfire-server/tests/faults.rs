@@ -34,7 +34,8 @@ async fn a_member_that_missed_too_much_gets_a_snapshot_and_its_watchers_go_on() 
     let total = 1_000;
     let next = Arc::new(AtomicU64::new(0));
     let workers = (0..PARALLEL).map(|_| {
-        let (root, next) = (living.clone(), next.clone());
+        let root = living.clone();
+        let next = next.clone();
         async move {
             loop {
                 let n = next.fetch_add(1, Ordering::Relaxed);
@@ -140,7 +141,8 @@ async fn strike(cluster: &mut Cluster, island: Option<&Island>, fault: Fault) {
                     .client_of(member % 3, "operator/root")
                     .with_deadline(Duration::from_secs(2))
             };
-            let (alone, others) = (client(leader), client(leader + 1));
+            let alone = client(leader);
+            let others = client(leader + 1);
             eventually("the others go on", async || others.put("cut", "x").await.is_ok()).await;
             assert!(alone.get("cut").await.is_err(), "it answers alone");
             assert!(island.heal().unwrap() > 0, "no packet was dropped");
@@ -154,14 +156,17 @@ async fn count_through_faults(island: Option<&Island>) {
     let mut cluster = Cluster::start(3).await;
     let tasks = Tasks::new();
     let acknowledged = Arc::new(AtomicI64::new(0));
-    let (reads, writes) = (Arc::new(AtomicU64::new(0)), Arc::new(AtomicU64::new(0)));
+    let reads = Arc::new(AtomicU64::new(0));
+    let writes = Arc::new(AtomicU64::new(0));
     let wrong = Arc::new(AtomicBool::new(false));
 
     let root = cluster
         .client("operator/root")
         .with_deadline(Duration::from_secs(4));
     root.put("counter", "0").await.unwrap();
-    let (stop, floor, done) = (tasks.clone(), acknowledged.clone(), writes.clone());
+    let stop = tasks.clone();
+    let floor = acknowledged.clone();
+    let done = writes.clone();
     tasks.spawn("writer", Kind::Background, async move {
         while !stop.is_stopping() {
             common::pace().await;
@@ -187,7 +192,10 @@ async fn count_through_faults(island: Option<&Island>) {
         let one = cluster
             .client_of(member, "operator/root")
             .with_deadline(Duration::from_secs(2));
-        let (stop, floor, wrong, reads) = (tasks.clone(), acknowledged.clone(), wrong.clone(), reads.clone());
+        let stop = tasks.clone();
+        let floor = acknowledged.clone();
+        let wrong = wrong.clone();
+        let reads = reads.clone();
         tasks.spawn("reader", Kind::Background, async move {
             while !stop.is_stopping() {
                 common::pace().await;
@@ -221,7 +229,8 @@ async fn count_through_faults(island: Option<&Island>) {
     }
     tasks.stop("end of test");
     assert!(tasks.finished(PATIENCE).await);
-    let (reads, writes) = (reads.load(Ordering::Relaxed), writes.load(Ordering::Relaxed));
+    let reads = reads.load(Ordering::Relaxed);
+    let writes = writes.load(Ordering::Relaxed);
     println!("{writes} swaps, {reads} reads");
     assert!(!wrong.load(Ordering::SeqCst), "a stale read");
     assert!(

@@ -141,7 +141,8 @@ async fn etcdctl_as_the_owner_and_as_another_user() {
     let Some((cluster, held)) = start("bcrypt_cost = 4").await else {
         return;
     };
-    let (root, other) = (User::new(0, &cluster), User::new(OTHER_UID, &cluster));
+    let root = User::new(0, &cluster);
+    let other = User::new(OTHER_UID, &cluster);
 
     other.ok("put /app/a 1");
     assert_eq!(other.ok("get --prefix /app/"), "/app/a\n1\n");
@@ -211,7 +212,9 @@ async fn etcdctl_as_the_owner_and_as_another_user() {
 
 /// Each method with a request, and the refusal that another user gets for it. Watch is tested with etcdctl.
 fn requests(held: i64) -> Vec<(&'static str, Value, Option<OpError>)> {
-    let (secret, own, name) = (base64(SECRET), base64("/app/a"), base64("/aegis/v1"));
+    let secret = base64(SECRET);
+    let own = base64("/app/a");
+    let name = base64("/aegis/v1");
     let all = json!({"key": base64("\0"), "range_end": base64("\0")});
     let nested = |op: Value| json!({"failure": [{"request_txn": {"success": [op]}}]});
     let leader = json!({"leader": {"name": name, "key": secret, "rev": 2}});

@@ -137,11 +137,13 @@ struct Appender {
 
 impl Appender {
     fn start(endpoints: Vec<String>) -> Appender {
-        let (tasks, acknowledged) = (Tasks::new(), Arc::new(AtomicU64::new(0)));
+        let tasks = Tasks::new();
+        let acknowledged = Arc::new(AtomicU64::new(0));
         let client = Client::connect(&ClientConfig::new(endpoints), None)
             .unwrap()
             .with_deadline(Duration::from_secs(3));
-        let (stop, done) = (tasks.clone(), acknowledged.clone());
+        let stop = tasks.clone();
+        let done = acknowledged.clone();
         tasks.spawn("appender", Kind::Background, async move {
             while !stop.is_stopping() {
                 let n = done.load(Ordering::SeqCst);
@@ -508,7 +510,8 @@ fn peak_mib(pid: u32) -> u64 {
 /// least that was seen.
 async fn arrives(cluster: &Cluster, member: usize, mib: u64) {
     let state = cluster.members[member].dir.join("data/state");
-    let (mut least, mut now) = (u64::MAX, 0);
+    let mut least = u64::MAX;
+    let mut now = 0;
     let end = Instant::now() + PATIENCE * 3;
     while now <= least.saturating_add(mib << 20) {
         assert!(

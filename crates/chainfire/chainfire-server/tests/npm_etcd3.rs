@@ -88,7 +88,8 @@ fn install(folder: &Path) -> Result<(), String> {
 /// Runs a command to its end, or kills it at the limit. Files take its output, so that a full pipe never stops it.
 fn limited(mut command: Command, folder: &Path, limit: Duration) -> Result<Output, String> {
     let name = command.get_program().to_string_lossy().into_owned();
-    let (said, errors) = (folder.join("said"), folder.join("errors"));
+    let said = folder.join("said");
+    let errors = folder.join("errors");
     let mut child = command
         .stdin(Stdio::null())
         .stdout(std::fs::File::create(&said).unwrap())

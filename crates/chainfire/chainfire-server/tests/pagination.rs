@@ -51,7 +51,8 @@ async fn every_page_has_the_keys_and_the_count_of_the_first_revision() {
         revision = put(&mut kv, key(number), "old").await;
     }
 
-    let (mut request, mut now) = (first_page(), revision);
+    let mut request = first_page();
+    let mut now = revision;
     for first in (0..KEYS).step_by(LIMIT) {
         let page = kv.range(request).await.unwrap().into_inner();
         let keys: Vec<_> = page.kvs.iter().map(|kv| kv.key.clone()).collect();

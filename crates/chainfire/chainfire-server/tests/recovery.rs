@@ -103,7 +103,8 @@ async fn transfer(client: Client, seed: usize, stop: Arc<AtomicBool>) {
     let mut step = seed;
     while !stop.load(Ordering::Relaxed) {
         step += 1;
-        let (from, to) = (account(step % ACCOUNTS), account((step * 3 + 1) % ACCOUNTS));
+        let from = account(step % ACCOUNTS);
+        let to = account((step * 3 + 1) % ACCOUNTS);
         if from == to {
             continue;
         }
@@ -181,9 +182,11 @@ async fn backups_under_load_are_consistent_and_restore_one_or_three_members() {
     open_accounts(&root).await;
     let lease = root.lease_grant(600).await.unwrap();
     root.put_with_lease("leased", "x", lease.id()).await.unwrap();
-    let (tasks, stop) = (Tasks::new(), Arc::new(AtomicBool::new(false)));
+    let tasks = Tasks::new();
+    let stop = Arc::new(AtomicBool::new(false));
     for seed in 0..8 {
-        let (client, stop) = (cluster.client("operator/root"), stop.clone());
+        let client = cluster.client("operator/root");
+        let stop = stop.clone();
         tasks.spawn("transfers", Kind::Background, async move {
             transfer(client, seed * 7, stop).await;
             Ok(())
@@ -212,7 +215,8 @@ async fn backups_under_load_are_consistent_and_restore_one_or_three_members() {
         for n in 0..3 {
             let _ = std::fs::remove_dir_all(data_of(&cluster, n));
         }
-        let (all, from) = (configs(&cluster), file.clone());
+        let all = configs(&cluster);
+        let from = file.clone();
         let restored = offline(move || {
             // One by one, as on three machines.
             let mut last = None;
@@ -247,9 +251,11 @@ async fn backups_under_load_are_consistent_and_restore_one_or_three_members() {
     // The same file for a cluster of one.
     let mut single = Cluster::start(1).await;
     kill_all(&mut single);
-    let (one, from) = (configs(&single), infos[5].0.clone());
+    let one = configs(&single);
+    let from = infos[5].0.clone();
     let refused = {
-        let (one, from) = (one.clone(), from.clone());
+        let one = one.clone();
+        let from = from.clone();
         offline(move || offline::restore(&from, &one, &RESTORE)).await
     };
     assert!(
@@ -267,10 +273,12 @@ async fn backups_under_load_are_consistent_and_restore_one_or_three_members() {
 }
 
 async fn a_repeated_restore_changes_nothing(cluster: &Cluster, file: &Path) {
-    let (all, from) = (configs(cluster), file.to_owned());
+    let all = configs(cluster);
+    let from = file.to_owned();
     let again = offline(move || offline::restore(&from, &all, &RESTORE).unwrap()).await;
     assert_eq!((again.members.len(), again.already.len()), (0, 3));
-    let (all, from) = (configs(cluster), file.to_owned());
+    let all = configs(cluster);
+    let from = file.to_owned();
     let other = RestoreOptions {
         token: Some("second".into()),
         ..RESTORE
@@ -337,7 +345,8 @@ async fn two_of_three_disks_lost_under_load_and_one_command_brings_everything_ba
     kill_all(&mut cluster);
     let newest = acked.values().copied().max().unwrap();
     // Two disks are gone: one empty, one with rubbish on it.
-    let (one, two) = ((leader + 1) % 3, (leader + 2) % 3);
+    let one = (leader + 1) % 3;
+    let two = (leader + 2) % 3;
     std::fs::remove_dir_all(data_of(&cluster, one)).unwrap();
     for file in std::fs::read_dir(data_of(&cluster, two).join("raft")).unwrap() {
         std::fs::write(file.unwrap().path(), "rubbish").unwrap();
@@ -396,12 +405,14 @@ async fn two_of_three_disks_lost_under_load_and_one_command_brings_everything_ba
 /// revision.
 async fn load(cluster: &Cluster, leader: usize) -> BTreeMap<String, i64> {
     let acked = Arc::new(Mutex::new(BTreeMap::new()));
-    let (tasks, ended) = (Tasks::new(), Arc::new(AtomicUsize::new(0)));
+    let tasks = Tasks::new();
+    let ended = Arc::new(AtomicUsize::new(0));
     for worker in 0..WORKERS {
         let client = cluster
             .client_of(leader, "operator/root")
             .with_deadline(Duration::from_secs(2));
-        let (acked, ended) = (acked.clone(), ended.clone());
+        let acked = acked.clone();
+        let ended = ended.clone();
         tasks.spawn("load", Kind::Background, async move {
             for n in 0.. {
                 let key = format!("load/{worker}/{n}");

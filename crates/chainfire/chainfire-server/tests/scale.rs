@@ -169,7 +169,8 @@ async fn timed_puts(
     start: Instant,
     key: impl Fn(usize) -> String,
 ) -> (Vec<Duration>, Vec<(String, i64)>) {
-    let (mut times, mut made) = (Vec::new(), Vec::new());
+    let mut times = Vec::new();
+    let mut made = Vec::new();
     for n in 0..count {
         let sent = start.elapsed();
         let mut value = vec![b'x'; 1024];
@@ -195,11 +196,14 @@ const BASE_KIB: usize = 128 << 10;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn stuck_and_lagging_watchers_cost_others_nothing_and_little_memory() {
-    let (watchers, behind, puts) = (sized(500, 10_000), sized(5_000, 500_000), sized(300, 3_000));
+    let watchers = sized(500, 10_000);
+    let behind = sized(5_000, 500_000);
+    let puts = sized(300, 3_000);
     let stuck = watchers / 100 / PER_STREAM;
     let stuck = stuck.max(2);
     let cluster = Cluster::start(1).await;
-    let (address, pid) = (cluster.members[0].client.clone(), cluster.members[0].pid());
+    let address = cluster.members[0].client.clone();
+    let pid = cluster.members[0].pid();
     let tasks = Tasks::new();
     let start = Instant::now();
     history(&address, behind).await;
@@ -479,7 +483,9 @@ async fn leases_survive_their_leaders_and_end_when_nobody_renews_them() {
         places
             .iter()
             .for_each(|place| kept.renewed.lock().unwrap()[*place] = before);
-        let (stop, endpoints, kept) = (tasks.clone(), endpoints.clone(), kept.clone());
+        let stop = tasks.clone();
+        let endpoints = endpoints.clone();
+        let kept = kept.clone();
         tasks.spawn("keeper", Kind::Background, async move {
             tokio::select! {
                 () = stop.stopping() => {}
@@ -494,7 +500,8 @@ async fn leases_survive_their_leaders_and_end_when_nobody_renews_them() {
     let members: Vec<u32> = cluster.members.iter().map(|member| member.pid()).collect();
     let used = |members: &[u32]| members.iter().map(|pid| cpu(*pid)).sum::<Duration>();
     let window = Duration::from_secs(sized(2, 20) as u64);
-    let (from, renewals) = (used(&members), kept.renewals.load(Ordering::Relaxed));
+    let from = used(&members);
+    let renewals = kept.renewals.load(Ordering::Relaxed);
     sleep(window).await;
     let renewals = kept.renewals.load(Ordering::Relaxed) - renewals;
     let percent = (used(&members) - from).as_secs_f64() / window.as_secs_f64() * 100.0;
@@ -521,7 +528,8 @@ async fn leases_survive_their_leaders_and_end_when_nobody_renews_them() {
     let paused = Instant::now();
     let mut gone = None;
     let mut listed = paused;
-    let (mut beside_expiry, mut failed) = (Vec::new(), 0);
+    let mut beside_expiry = Vec::new();
+    let mut failed = 0;
     let mut other_kv = KvClient::new(connect(&other));
     while paused.elapsed() < ttl * 2 || gone.is_none() {
         if gone.is_none() && listed.elapsed() > ttl / 60 {

@@ -71,7 +71,8 @@ async fn locks_are_taken_in_turn_and_given_up_with_the_call() {
         name: "mutex".into(),
         lease,
     };
-    let (first, second) = (lease(&channel).await, lease(&channel).await);
+    let first = lease(&channel).await;
+    let second = lease(&channel).await;
     let held = locks.lock(request(first)).await.unwrap().into_inner();
     assert_eq!(held.key, format!("mutex/{first:x}"));
     // Held already: the same key, at once.
@@ -103,7 +104,8 @@ async fn locks_are_taken_in_turn_and_given_up_with_the_call() {
         .await
         .unwrap();
     let revision = |header: Option<pb::ResponseHeader>| header.unwrap().revision;
-    let (token, before) = (revision(taken.header), revision(held.header));
+    let token = revision(taken.header);
+    let before = revision(held.header);
     assert!(token > before, "the fencing token grows: {before}, {token}");
     assert!(token >= revision(released.into_inner().header));
 
@@ -174,7 +176,8 @@ async fn an_election_has_one_leader_after_another() {
         lease,
         value: value.into(),
     };
-    let (one, two) = (lease(&channel).await, lease(&channel).await);
+    let one = lease(&channel).await;
+    let two = lease(&channel).await;
     let observe = epb::LeaderRequest { name: "e".into() };
     let mut observer = elections.clone();
     let observed = async { observer.observe(observe).await.unwrap().into_inner() };
@@ -378,10 +381,8 @@ impl Drop for Etcd {
 fn start_etcd(dir: &std::path::Path) -> Option<(Etcd, String)> {
     let ports = free_ports(2);
     let address = format!("127.0.0.1:{}", ports[0]);
-    let (client, peer) = (
-        format!("http://{address}"),
-        format!("http://127.0.0.1:{}", ports[1]),
-    );
+    let client = format!("http://{address}");
+    let peer = format!("http://127.0.0.1:{}", ports[1]);
     let child = Command::new("etcd")
         .args([
             "--data-dir",
@@ -549,7 +550,8 @@ async fn the_gateway_speaks_etcds_json() {
             let mut differences = Vec::new();
             for (path, body) in SCRIPT {
                 let path = format!("/v3/{path}");
-                let (mine, mut their) = (curl(ours, &path, body), curl(theirs, &path, body));
+                let mine = curl(ours, &path, body);
+                let mut their = curl(theirs, &path, body);
                 if their.0 == 412 {
                     // "Failed precondition" in etcd 3.4; 3.6 says 400.
                     their.0 = 400;
@@ -634,7 +636,8 @@ async fn a_long_list_is_streamed_and_of_one_revision() {
         let puts = some.iter().map(|key| Op::put(key, "x"));
         client.txn(Txn::new().then(puts)).await.unwrap();
     }
-    let (mut listed, mut longest) = (Vec::new(), 0);
+    let mut listed = Vec::new();
+    let mut longest = 0;
     let listing = client.list_pages("list/", |page| {
         let deleting = client.delete("list/2999");
         tokio::task::block_in_place(|| tokio::runtime::Handle::current().block_on(deleting)).unwrap();

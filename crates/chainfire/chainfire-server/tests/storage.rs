@@ -107,7 +107,8 @@ async fn a_member_killed_while_it_reclaims_comes_back_right_and_reclaims_the_res
         .header
         .unwrap()
         .revision;
-    let (middle, near) = (last - 1500, last - 50);
+    let middle = last - 1500;
+    let near = last - 50;
     let expected: Vec<_> = [
         pairs(&mut kv, middle).await,
         pairs(&mut kv, near).await,

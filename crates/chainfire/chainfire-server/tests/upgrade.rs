@@ -153,7 +153,8 @@ async fn members_restart_one_by_one_and_no_call_fails() {
     }
     let written = || used.written.lock().unwrap().len();
     eventually("every client writes", async || written() > 50).await;
-    let (mut stops, mut given_way) = (0, 0);
+    let mut stops = 0;
+    let mut given_way = 0;
     // Every member once, and until a leader was among them: who leads may change between the question and the stop.
     while stops < 3 || given_way == 0 {
         let n = if stops < 3 { stops } else { cluster.leader().await };
@@ -216,8 +217,10 @@ async fn members_upgrade_from_the_previous_release_and_roll_back_without_a_lost_
     let kept = root.lease_grant(600).await.unwrap();
     root.put_with_lease("kept", "x", kept.id()).await.unwrap();
 
-    let (tasks, written) = (Tasks::new(), Arc::new(Written::default()));
-    let (writer, notes) = (cluster.client("operator/root"), written.clone());
+    let tasks = Tasks::new();
+    let written = Arc::new(Written::default());
+    let writer = cluster.client("operator/root");
+    let notes = written.clone();
     tasks.spawn("writer", Kind::Background, async move {
         while !notes.stop.load(Ordering::SeqCst) {
             let n = notes.acknowledged.load(Ordering::SeqCst);

@@ -146,7 +146,9 @@ async fn play(channel: Channel) -> Vec<String> {
     said.extend(stream.lines(1).await);
     stream
         .create("a", |create| {
-            (create.range_end, create.start_revision, create.prev_kv) = (end.clone(), 2, true)
+            create.range_end = end.clone();
+            create.start_revision = 2;
+            create.prev_kv = true;
         })
         .await;
     said.extend(stream.lines(3).await);
@@ -158,7 +160,9 @@ async fn play(channel: Channel) -> Vec<String> {
     said.extend(stream.lines(1).await);
     stream
         .create("a1", |create| {
-            (create.watch_id, create.start_revision, create.filters) = (9, 2, vec![0])
+            create.watch_id = 9;
+            create.start_revision = 2;
+            create.filters = vec![0];
         })
         .await;
     said.extend(stream.lines(1).await);
@@ -191,7 +195,10 @@ async fn play(channel: Channel) -> Vec<String> {
     .await
     .unwrap();
     stream
-        .create("a", |create| (create.range_end, create.start_revision) = (end, 3))
+        .create("a", |create| {
+            create.range_end = end;
+            create.start_revision = 3;
+        })
         .await;
     said.extend(stream.lines(2).await);
 
@@ -349,13 +356,17 @@ async fn a_large_revision_comes_whole_or_in_fragments() {
     }
     stream
         .create("k", |create| {
-            (create.watch_id, create.range_end, create.prev_kv) = (1, end.clone(), true)
+            create.watch_id = 1;
+            create.range_end = end.clone();
+            create.prev_kv = true;
         })
         .await;
     stream
         .create("k", |create| {
-            (create.watch_id, create.range_end, create.prev_kv, create.fragment) =
-                (2, end.clone(), true, true);
+            create.watch_id = 2;
+            create.range_end = end.clone();
+            create.prev_kv = true;
+            create.fragment = true;
         })
         .await;
     assert!(stream.next().await.created && stream.next().await.created);
@@ -365,7 +376,8 @@ async fn a_large_revision_comes_whole_or_in_fragments() {
         prev_kv: false,
     };
     kv.delete_range(all).await.unwrap();
-    let (mut whole, mut fragments) = (Vec::new(), Vec::new());
+    let mut whole = Vec::new();
+    let mut fragments = Vec::new();
     while whole.iter().sum::<usize>() < 192 || fragments.iter().map(|(count, _)| count).sum::<usize>() < 192 {
         let reply = stream.next().await;
         match reply.watch_id {

@@ -446,7 +446,8 @@ fn pump_at(world: &mut World<'_, Chainfire>, client: usize, at: u64) {
 /// Tells a stream what has been published.
 fn feed(world: &mut World<'_, Chainfire>, client: usize, number: u64) -> Option<u64> {
     let session = world.service.watchers.session(client, number)?;
-    let (node, life) = (session.node, session.life);
+    let node = session.node;
+    let life = session.life;
     let published = world.view(node).map(|view| view.member.published())?;
     if world.life(node) != life {
         return None;

@@ -92,7 +92,8 @@ impl Content {
         end: &[u8],
         ts: u64,
     ) -> Content {
-        let (start, end) = (prefixed(mode, keyspace, start), prefixed_end(mode, keyspace, end));
+        let start = prefixed(mode, keyspace, start);
+        let end = prefixed_end(mode, keyspace, end);
         Content {
             fates: Fates::with_router(router.clone()),
             router,

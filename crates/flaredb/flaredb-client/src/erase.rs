@@ -34,7 +34,8 @@ impl Eraser {
                 let ((), route) = self
                     .0
                     .call_routed(&from, true, |mut stub, context| {
-                        let (start_key, end_key) = (from.clone(), end.clone());
+                        let start_key = from.clone();
+                        let end_key = end.clone();
                         async move {
                             let (region_error, error) = if mode == Mode::Raw {
                                 let request = kv::RawDeleteRangeRequest {

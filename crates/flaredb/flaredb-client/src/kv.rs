@@ -95,7 +95,8 @@ impl Kv {
 
     async fn read(&self, key: &[u8], ts: u64) -> Result<Option<Bytes>> {
         let key = &prefixed(Mode::Txn, self.keyspace(), key);
-        let (deadline, mut passed) = (Instant::now() + DEADLINE, Vec::new());
+        let deadline = Instant::now() + DEADLINE;
+        let mut passed = Vec::new();
         loop {
             let resolved = &passed;
             let reply = self.raw.router.call(key, true, |mut stub, context| async move {
@@ -177,10 +178,8 @@ impl Kv {
             return Err(Error::Unavailable("another transaction holds the key".to_owned()));
         }
         if let Some(lock) = &error.locked {
-            let (fates, now) = (
-                Fates::with_router(self.raw.router.clone()),
-                self.raw.pd().timestamp().await?,
-            );
+            let fates = Fates::with_router(self.raw.router.clone());
+            let now = self.raw.pd().timestamp().await?;
             match Box::pin(fates.resolve(lock, ts, now)).await? {
                 Resolution::Removed => return Ok(None),
                 Resolution::Bypass => return Ok(Some(lock.lock_version)),

@@ -101,7 +101,8 @@ impl Raw {
     /// Sets a key, for `ttl_s` seconds (0: for ever).
     #[hearth_service::boxed]
     pub async fn put(&self, key: &[u8], value: &[u8], ttl_s: u64) -> Result<()> {
-        let (key, value) = (&self.key(key), &Bytes::copy_from_slice(value));
+        let key = &self.key(key);
+        let value = &Bytes::copy_from_slice(value);
         let put = |place: Place| async move {
             let request = kv::RawPutRequest {
                 context: Some(place.context),
@@ -184,12 +185,15 @@ impl Raw {
         value: Option<&[u8]>,
         ttl_s: u64,
     ) -> Result<Swap> {
-        let (key, value) = (self.key(key), value.map(Bytes::copy_from_slice));
+        let key = self.key(key);
+        let value = value.map(Bytes::copy_from_slice);
         let expected = expected.map(Bytes::copy_from_slice);
         let reply = self
             .router
             .call(&key, false, |mut stub, context| {
-                let (key, value, expected) = (key.clone(), value.clone(), expected.clone());
+                let key = key.clone();
+                let value = value.clone();
+                let expected = expected.clone();
                 async move {
                     let request = kv::RawCasRequest {
                         context,
@@ -241,7 +245,8 @@ impl Raw {
             let (reply, route) = self
                 .router
                 .call_routed(&from, true, |mut stub, context| {
-                    let (start_key, end_key) = (from.clone(), to.clone());
+                    let start_key = from.clone();
+                    let end_key = to.clone();
                     async move {
                         let request = kv::RawScanRequest {
                             context,

@@ -30,7 +30,8 @@ impl Splitter {
     #[hearth_service::boxed]
     pub async fn split(&self, mut keys: Vec<Bytes>) -> Result<Vec<u64>> {
         keys.sort();
-        let (mut rest, mut created) = (keys.as_slice(), Vec::new());
+        let mut rest = keys.as_slice();
+        let mut created = Vec::new();
         while let Some(first) = rest.first() {
             let split = |place: Place| {
                 let own = rest

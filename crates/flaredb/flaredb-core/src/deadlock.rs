@@ -75,7 +75,8 @@ impl Waits {
     /// How the holder waits, over others, for the waiter. Only waits in the same keyspace count: clients choose their
     /// timestamps, so those of another keyspace could otherwise abort these transactions and learn their keys.
     fn path(&self, closing: &Wait, now_ms: u64) -> Option<Vec<Wait>> {
-        let (from, to) = (closing.holder, closing.waiter);
+        let from = closing.holder;
+        let to = closing.waiter;
         let keyspace = |key: &[u8]| keys::keyspace_of(key).ok();
         let counts = |fact: &Fact| fact.until_ms > now_ms && keyspace(&fact.key) == keyspace(&closing.key);
         // Each transaction with the one that waits for it.

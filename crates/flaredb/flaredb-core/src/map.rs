@@ -70,7 +70,8 @@ impl RegionMap {
                 entry.since_ms = known.since_ms;
                 // A new leader has yet to look: meanwhile the region has not become empty.
                 if !entry.measured {
-                    (entry.bytes, entry.keys) = (known.bytes, known.keys);
+                    entry.bytes = known.bytes;
+                    entry.keys = known.keys;
                 }
             }
             if known.leader == entry.leader {

@@ -241,7 +241,8 @@ mod tests {
 
     #[test]
     fn a_neighbour_on_either_side_is_absorbed() {
-        let (low, high) = (region(1, "b", "m", 7), region(2, "m", "y", 3));
+        let low = region(1, "b", "m", 7);
+        let high = region(2, "m", "y", 3);
         for (target, source) in [(&low, &high), (&high, &low)] {
             assert_eq!(target.takes(source), Ok(()));
             let frozen = source.freeze(for_target(target)).unwrap();
@@ -259,7 +260,8 @@ mod tests {
 
     #[test]
     fn what_does_not_fit_is_refused() {
-        let (low, far) = (region(1, "b", "m", 1), region(2, "n", "y", 1));
+        let low = region(1, "b", "m", 1);
+        let far = region(2, "n", "y", 1);
         assert_eq!(low.takes(&far), Err(MergeError::Apart));
         let frozen = far.freeze(for_target(&low)).unwrap();
         assert_eq!(low.absorb(&frozen), Err(MergeError::Apart));
@@ -285,7 +287,8 @@ mod tests {
 
     #[test]
     fn whoever_sees_the_target_later_knows_how_it_ended() {
-        let (target, source) = (region(1, "b", "m", 5), region(2, "m", "y", 5));
+        let target = region(1, "b", "m", 5);
+        let source = region(2, "m", "y", 5);
         let frozen = source.freeze(for_target(&target)).unwrap();
         let old = region(1, "a", "m", 4);
         assert_eq!([fate(&frozen, &old), fate(&frozen, &target)], [Fate::Open; 2]);
@@ -309,10 +312,12 @@ mod tests {
 
     #[test]
     fn the_source_is_absorbed_when_all_stores_have_it_frozen() {
-        let (target, source) = (region(1, "b", "m", 5), region(2, "m", "y", 5));
+        let target = region(1, "b", "m", 5);
+        let source = region(2, "m", "y", 5);
         let frozen = source.freeze(for_target(&target)).unwrap();
         let on = |stores: &[u64]| stores.iter().copied().collect::<BTreeSet<_>>();
-        let (all, some) = (on(&[1, 2, 3, 4]), on(&[1, 2]));
+        let all = on(&[1, 2, 3, 4]);
+        let some = on(&[1, 2]);
         let old = region(1, "b", "m", 4);
         for (seen, stores, overdue, wanted) in [
             (Some(&target), &all, false, Next::Absorb),
@@ -349,7 +354,8 @@ mod tests {
             is_leftover(&told, 1, Some(&without), None),
             "it has applied its own removal"
         );
-        let (older, newer) = (region(1, "a", "z", 4), region(1, "a", "z", 6));
+        let older = region(1, "a", "z", 4);
+        let newer = region(1, "a", "z", 6);
         for (known, there, leftover) in [
             (Some(&own), None, false),
             (Some(&with), None, false),

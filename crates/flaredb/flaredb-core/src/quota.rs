@@ -50,7 +50,8 @@ impl Bucket {
 
 /// A store's part of a database's rate: as many of the database's regions as it leads.
 pub fn share(per_s: u64, led: usize, regions: usize) -> u64 {
-    let (led, regions) = (led as u64, (regions as u64).max(1));
+    let led = led as u64;
+    let regions = (regions as u64).max(1);
     per_s.saturating_mul(led.min(regions)).div_ceil(regions).max(1)
 }
 

@@ -78,7 +78,8 @@ mod tests {
 
     #[test]
     fn a_swap_wants_exactly_what_is_there() {
-        let (a, b) = (Bytes::from("a"), Bytes::from("b"));
+        let a = Bytes::from("a");
+        let b = Bytes::from("b");
         for (found, expected, goes) in [
             (None, None, true),
             (Some(&a), None, false),

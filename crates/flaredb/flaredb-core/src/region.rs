@@ -257,7 +257,8 @@ mod tests {
     #[test]
     fn what_lies_between_keyspaces_belongs_to_none() {
         for region in layout(&[keys::IAM], &[1], 1) {
-            let (start, end) = (&region.start[..], &region.end[..]);
+            let start = &region.start[..];
+            let end = &region.end[..];
             let own = start == b"r\0\0\x01" || start == b"x\0\0\x01";
             assert_eq!(region.keyspace().is_some(), own, "{start:?} {end:?}");
         }
@@ -265,7 +266,9 @@ mod tests {
 
     #[test]
     fn flaws_are_found() {
-        let (whole, low, high) = (region("", ""), region("", "m"), region("m", ""));
+        let whole = region("", "");
+        let low = region("", "m");
+        let high = region("m", "");
         assert_eq!(first_flaw([&whole]), None);
         assert_eq!(first_flaw([&low, &high]), None);
         assert_eq!(first_flaw([&low]), Some("m".into()));

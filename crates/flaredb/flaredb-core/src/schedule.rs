@@ -276,7 +276,8 @@ fn votes(region: &Region, store: u64) -> bool {
 
 /// `wanted`: the region that this one is to be merged into, and whose stores it is to be on.
 fn repair(entry: &Entry, wanted: Option<&Region>, replicas: usize, loads: &Loads) -> Option<Step> {
-    let (region, leader) = (&entry.region, entry.leader);
+    let region = &entry.region;
+    let leader = entry.leader;
     if let Some(learner) = region.replicas.iter().find(|r| r.learner) {
         let step = if loads.is_leaving(learner.store) {
             Step::Remove

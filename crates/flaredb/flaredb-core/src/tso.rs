@@ -87,13 +87,15 @@ impl Oracle {
             return Err(TsoError::Count);
         }
         if now_ms > self.physical_ms {
-            (self.physical_ms, self.next) = (now_ms, 0);
+            self.physical_ms = now_ms;
+            self.next = 0;
         }
         if self.next + count > per_ms {
             if self.physical_ms >= now_ms + MAX_AHEAD_MS {
                 return Err(TsoError::Window);
             }
-            (self.physical_ms, self.next) = (self.physical_ms + 1, 0);
+            self.physical_ms = self.physical_ms + 1;
+            self.next = 0;
         }
         if self.physical_ms >= self.kept_until_ms {
             return Err(TsoError::Window);

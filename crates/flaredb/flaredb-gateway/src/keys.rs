@@ -308,9 +308,11 @@ impl Listing {
 
     /// The page by a read of keys and values.
     async fn scan(&self, raw: &Raw) -> Result<KeyPage, ApiError> {
-        let (mut limit, end) = (self.limit()?, prefix_end(&self.encoding.read(&self.prefix)?));
+        let mut limit = self.limit()?;
+        let end = prefix_end(&self.encoding.read(&self.prefix)?);
         let mut content = self.mode.keys(raw).scan(&self.start()?, &end).await?;
-        let (mut pairs, mut bytes) = (Vec::new(), 0);
+        let mut pairs = Vec::new();
+        let mut bytes = 0;
         while pairs.len() <= limit
             && let Some(item) = content.next().await?
         {

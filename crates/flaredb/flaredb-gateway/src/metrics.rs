@@ -18,7 +18,8 @@ pub(crate) fn count_requests(router: Router, health: &Health) -> Router {
         );
     });
     router.layer(from_fn(move |request: Request, next: Next| {
-        let (requests, is_api) = (requests.clone(), request.uri().path().starts_with("/v1/"));
+        let requests = requests.clone();
+        let is_api = request.uri().path().starts_with("/v1/");
         async move {
             let response = next.run(request).await;
             if is_api {

@@ -45,7 +45,8 @@ pub enum ServerError {
 /// [`ServerError`] when it cannot start.
 pub fn run(config: Config, tasks: Tasks) -> RoleFuture<ServerError> {
     Box::pin(async move {
-        let (identity, own) = (Identity::load(&config.tls)?, &config.flaredb_gateway);
+        let identity = Identity::load(&config.tls)?;
+        let own = &config.flaredb_gateway;
         if identity.own().path != IDENTITY {
             return Err(ServerError::Identity(identity.own().path));
         }
@@ -65,7 +66,8 @@ pub fn run(config: Config, tasks: Tasks) -> RoleFuture<ServerError> {
         let others = health::router(health.clone()).merge(iam_client::projects::service::router(app.clone()));
         let router = http::router(app, &chainfire, &tasks, others);
         let router = crate::metrics::count_requests(router, &health);
-        let (options, stop) = (ServeOptions::tls(identity, ClientAuth::Optional), tasks.clone());
+        let options = ServeOptions::tls(identity, ClientAuth::Optional);
+        let stop = tasks.clone();
         tasks.spawn("port", Kind::Critical, async move {
             Ok(serve(port, router, options, stop).await?)
         });

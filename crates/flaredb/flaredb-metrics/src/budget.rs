@@ -68,15 +68,14 @@ mod tests {
 
     #[test]
     fn the_blocks_of_the_retention_period_stay_within_the_limit() {
-        let (max_bytes, keep_s) = (16 << 20, 86_400);
+        let max_bytes = 16 << 20;
+        let keep_s = 86_400;
         let mut budget = Budget::new(max_bytes, keep_s, 30);
         let mut blocks: BTreeMap<String, Block> = BTreeMap::new();
         for at_ms in (0..BLOCK_MS).step_by(30_000) {
             for number in 0..2000 {
-                let (metric, labels) = (
-                    format!("metric_{}", number / 10),
-                    format!("process=\"p\",n=\"{number}\""),
-                );
+                let metric = format!("metric_{}", number / 10);
+                let labels = format!("process=\"p\",n=\"{number}\"");
                 if budget.admit(&metric, &labels) {
                     blocks
                         .entry(metric)

@@ -59,10 +59,8 @@ impl Recorder {
             Ok((scrape.process.clone(), connection))
         };
         let metrics = &config.metrics;
-        let (period_s, ttl_s) = (
-            metrics.period_s.max(1),
-            metrics.keep_days.max(1).saturating_mul(24 * 3_600),
-        );
+        let period_s = metrics.period_s.max(1);
+        let ttl_s = metrics.keep_days.max(1).saturating_mul(24 * 3_600);
         Ok(Recorder {
             machine: config.service.name.clone(),
             processes: metrics.scrape.iter().map(each).collect::<Result<_, _>>()?,
@@ -82,7 +80,8 @@ impl Recorder {
     pub(crate) async fn run(mut self, tasks: &Tasks) {
         let mut ticks = interval(self.period);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let (mut database, mut told) = (None, String::new());
+        let mut database = None;
+        let mut told = String::new();
         loop {
             tokio::select! {
                 () = tasks.stopping() => return,

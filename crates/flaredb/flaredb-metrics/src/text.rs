@@ -41,7 +41,8 @@ fn line(line: &str) -> Option<Line<'_>> {
 
 /// Where the closing brace is: values may have braces, and escaped quotes.
 fn end_of_labels(text: &str) -> Option<usize> {
-    let (mut quoted, mut escaped) = (false, false);
+    let mut quoted = false;
+    let mut escaped = false;
     text.char_indices().find_map(|(at, letter)| {
         match letter {
             _ if escaped => escaped = false,

@@ -106,7 +106,8 @@ pub(crate) fn deleted() -> Status {
 impl Databases for DatabaseService {
     async fn create(&self, request: Request<CreateRequest>) -> Result<Response<Database>, Status> {
         self.check_operator_or_gateway(&request, &request.get_ref().identities)?;
-        let (request, began) = (request.into_inner(), Instant::now());
+        let request = request.into_inner();
+        let began = Instant::now();
         check(&request)?;
         // A new term knows the next number once the stores have reported.
         while self.shared.term()?.cluster().next_keyspace().is_err() && began.elapsed() < MAKING_PATIENCE {
@@ -247,7 +248,8 @@ impl Cluster {
 
     /// Bytes and regions of a keyspace, as reported last.
     pub(crate) fn used(&self, id: KeyspaceId) -> (u64, u32) {
-        let (mut bytes, mut regions) = (0, 0);
+        let mut bytes = 0;
+        let mut regions = 0;
         for mode in [Mode::Raw, Mode::Txn] {
             let (start, end) = bounds(mode, id);
             for entry in self.regions.overlapping(&start, &end) {
@@ -485,7 +487,8 @@ impl Owner {
             .map(ProjectRecord::from)
             .or_else(|| record.project.clone());
         if request.revoke_credentials || project != record.project {
-            (record.project, record.generation) = (project, new_generation());
+            record.project = project;
+            record.generation = new_generation();
         }
         let id = KeyspaceId(record.id);
         self.note_database(record).await?;

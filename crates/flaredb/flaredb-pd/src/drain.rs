@@ -53,7 +53,8 @@ fn judge(term: &Term, request: &ChangeStoreRequest) -> Result<(StoreRecord, usiz
         .filter(|store| !store.record.draining)
         .count();
     let counted = in_use.saturating_sub(usize::from(!term.seen(store).alive));
-    let (name, needed) = (&record.name, term.replicas_on(counted));
+    let name = &record.name;
+    let needed = term.replicas_on(counted);
     match request.change() {
         StoreChange::Drain if !record.draining && others < needed => Err(format!(
             "cannot drain `{name}`: regions need {needed} replicas, but only {others} other stores are available; add \

@@ -70,7 +70,8 @@ impl PdService {
         caller: &Extensions,
         request: &pb::GetGcStateRequest,
     ) -> Result<pb::GcState, Status> {
-        let (access, term) = (self.scoped(caller, request.keyspace_scope)?, self.shared.term()?);
+        let access = self.scoped(caller, request.keyspace_scope)?;
+        let term = self.shared.term()?;
         let cluster = term.cluster();
         let safe_point = gc::safe_point(&cluster, gc::reached(access.clone()).as_deref());
         let keyspace_id = request

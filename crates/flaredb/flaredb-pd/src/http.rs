@@ -124,7 +124,8 @@ async fn in_range(
         let value = pairs.find_map(|pair| pair.strip_prefix(name)?.strip_prefix('='));
         unescape(value.unwrap_or_default(), options.format.as_deref())
     };
-    let (start, end) = (parameter("key")?, parameter("end_key")?);
+    let start = parameter("key")?;
+    let end = parameter("end_key")?;
     let lookup = service.lookup(&caller, &[])?;
     let limit = lookup::limit(options.limit.unwrap_or(DEFAULT_LIMIT));
     let entries = lookup.scan(&start, &end, limit).await?;

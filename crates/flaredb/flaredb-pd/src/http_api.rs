@@ -167,7 +167,8 @@ fn describe_store(term: &Term, cluster: &Cluster, store: &Store, access: &Access
 }
 
 async fn stores(State(service): State<PdService>, caller: Extensions) -> Reply {
-    let (access, term) = (service.access(&caller)?, service.shared.term()?);
+    let access = service.access(&caller)?;
+    let term = service.shared.term()?;
     let cluster = term.cluster();
     let stores = cluster
         .stores
@@ -179,7 +180,8 @@ async fn stores(State(service): State<PdService>, caller: Extensions) -> Reply {
 }
 
 async fn store(State(service): State<PdService>, Path(id): Path<u64>, caller: Extensions) -> Reply {
-    let (access, term) = (service.access(&caller)?, service.shared.term()?);
+    let access = service.access(&caller)?;
+    let term = service.shared.term()?;
     let cluster = term.cluster();
     let store = cluster
         .stores
@@ -224,7 +226,8 @@ async fn config(State(service): State<PdService>) -> Reply {
 }
 
 async fn safe_point(State(service): State<PdService>, caller: Extensions) -> Reply {
-    let (access, term) = (service.access(&caller)?, service.shared.term()?);
+    let access = service.access(&caller)?;
+    let term = service.shared.term()?;
     let keyspaces = gc::reached(access.clone());
     let cluster = term.cluster();
     let services = gc_state::barriers(&cluster, &access).map(|barrier| {

@@ -173,7 +173,8 @@ impl<'a> Lookup<'a> {
             .decode_end(end)
             .map_err(|error| self.wrong_port(&error))?;
         let read = |map: &RegionMap| {
-            let (mut found, mut complete) = (Vec::new(), true);
+            let mut found = Vec::new();
+            let mut complete = true;
             let mut covered = Some(&start);
             for entry in map.overlapping(&start, &end) {
                 complete &= covered.is_some_and(|covered| entry.region.start <= *covered);

@@ -53,7 +53,8 @@ impl Recovery for DatabaseService {
 
     async fn adopt_orphan(&self, request: Request<AdoptOrphanRequest>) -> Result<Response<Database>, Status> {
         self.check_operator(&request)?;
-        let (request, began) = (request.into_inner(), Instant::now());
+        let request = request.into_inner();
+        let began = Instant::now();
         let id = self
             .shared
             .ask(|reply| Event::AdoptOrphan(request, reply))

@@ -333,7 +333,8 @@ impl PdApi for PdService {
         &self,
         request: Request<pb::ScanRegionsRequest>,
     ) -> Answer<pb::ScanRegionsResponse> {
-        let (start, end) = (&request.get_ref().start_key, &request.get_ref().end_key);
+        let start = &request.get_ref().start_key;
+        let end = &request.get_ref().end_key;
         let lookup = self.lookup(request.extensions(), &[start, end])?;
         let entries = lookup
             .scan(start, end, lookup::limit(request.get_ref().limit))
@@ -351,7 +352,8 @@ impl PdApi for PdService {
         &self,
         request: Request<pb::BatchScanRegionsRequest>,
     ) -> Answer<pb::BatchScanRegionsResponse> {
-        let (ranges, limit) = (&request.get_ref().ranges, lookup::limit(request.get_ref().limit));
+        let ranges = &request.get_ref().ranges;
+        let limit = lookup::limit(request.get_ref().limit);
         let keys: Vec<&[u8]> = ranges
             .iter()
             .flat_map(|range| [&*range.start_key, &*range.end_key])

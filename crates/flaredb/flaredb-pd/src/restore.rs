@@ -338,7 +338,8 @@ mod tests {
     fn no_keyspace_number_is_given_out_until_the_last_regions_have_leaders() {
         let mut cluster = Cluster::default();
         cluster.record.bootstrapped = true;
-        (cluster.first_rules_revision, cluster.rules_revision) = (10, 10);
+        cluster.first_rules_revision = 10;
+        cluster.rules_revision = 10;
         for region in layout(&[0, 1, 2].map(KeyspaceId), &[1], 1) {
             cluster.regions.load(region);
         }

@@ -126,10 +126,8 @@ fn decide(term: &Term, leaving: &BTreeSet<u64>) -> Result<(Action, usize), Strin
             .values()
             .filter(|store| !store.record.draining && !leaving.contains(&store.record.id))
     };
-    let (needed, live) = (
-        term.replicas_on(staying().count()),
-        staying().filter(|store| store.lives()).count(),
-    );
+    let needed = term.replicas_on(staying().count());
+    let live = staying().filter(|store| store.lives()).count();
     if live < needed {
         if !are_gone {
             return Ok((Action::Wait, count));

@@ -166,7 +166,8 @@ pub fn run(config: Config, tasks: Tasks) -> RoleFuture<ServerError> {
                 .merge(monitoring.clone())
                 .merge(http::router(service))
                 .merge(health::router(health.clone()));
-            let (options, stop) = (options.clone(), tasks.clone());
+            let options = options.clone();
+            let stop = tasks.clone();
             tasks.spawn("port", Kind::Critical, async move {
                 Ok(serve(port, router, options, stop).await?)
             });

@@ -43,7 +43,9 @@ pub(crate) fn serve(
     });
     let waiting = Arc::new(Semaphore::new(MAX_WAITING));
     let answers = requests.map(move |request| {
-        let (service, caller, waiting) = (service.clone(), caller.clone(), waiting.clone());
+        let service = service.clone();
+        let caller = caller.clone();
+        let waiting = waiting.clone();
         async move {
             let (id, request) = request?;
             // An empty response fails only this request; clients report an unknown command.

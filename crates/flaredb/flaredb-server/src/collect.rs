@@ -217,7 +217,9 @@ impl Collector {
         safe_point: u64,
         running: &BTreeSet<u64>,
     ) -> Result<Option<OldLocks>, StorageError> {
-        let (tables, region, running) = (self.store.tables.clone(), region.clone(), running.clone());
+        let tables = self.store.tables.clone();
+        let region = region.clone();
+        let running = running.clone();
         let look = move || old_locks_in(&tables, &region, safe_point, &running);
         let found = tokio::task::spawn_blocking(look).await;
         found.map_err(|_| StorageError::Damaged("look for old locks"))?
@@ -311,7 +313,9 @@ impl Collector {
         let mut from = match progress.next.take().filter(|next| region.contains(next)) {
             Some(next) => next,
             None => {
-                (progress.point, progress.writes, progress.next_due) = (point, writes, u64::MAX);
+                progress.point = point;
+                progress.writes = writes;
+                progress.next_due = u64::MAX;
                 progress.looked = compose(now_s() * 1_000, 0);
                 region.start.clone()
             }
@@ -333,7 +337,8 @@ impl Collector {
             match found.next {
                 Some(next) => from = next,
                 None => {
-                    (progress.done, progress.due) = (point, progress.next_due);
+                    progress.done = point;
+                    progress.due = progress.next_due;
                     break;
                 }
             }
@@ -373,7 +378,8 @@ fn old_locks_in(
 
 /// Looks for what can go, from a key on.
 async fn survey(store: &Store, region: &Region, from: Bytes, point: u64) -> Result<Found, StorageError> {
-    let (tables, region) = (store.tables.clone(), region.clone());
+    let tables = store.tables.clone();
+    let region = region.clone();
     let look = move || survey_in(&tables, &region, &from, point, STRIDE);
     let found = tokio::task::spawn_blocking(look).await;
     found.map_err(|_| StorageError::Damaged("look for old versions"))?
@@ -466,12 +472,14 @@ async fn remove(
 /// Cuts the work into commands: a key with more records than one removes comes in several.
 fn batches(found: Vec<(Bytes, usize)>) -> Vec<Vec<Bytes>> {
     let mut batches = Vec::new();
-    let (mut batch, mut room) = (Vec::new(), BATCH);
+    let mut batch = Vec::new();
+    let mut room = BATCH;
     for (key, mut count) in found {
         while count > 0 {
             let now = count.min(room);
             batch.push(key.clone());
-            (count, room) = (count - now, room - now);
+            count = count - now;
+            room = room - now;
             if room == 0 {
                 batches.push(std::mem::take(&mut batch));
                 room = BATCH;
@@ -535,7 +543,9 @@ mod tests {
     fn a_region_is_gone_over_when_it_is_worth_it() {
         let mut progress = Progress::default();
         assert!(progress.wants_look(100, 0));
-        (progress.done, progress.looked, progress.due) = (100, 200, u64::MAX);
+        progress.done = 100;
+        progress.looked = 200;
+        progress.due = u64::MAX;
         assert!(!progress.wants_look(1_000, 0));
         // Written since: what was written then comes due as the safe point gets there.
         assert!(!progress.wants_look(199, 1) && progress.wants_look(200, 1));

@@ -109,7 +109,8 @@ impl Page {
 }
 
 fn raw_page(store: &Store, reading: &Reading, start: &Bytes, end: &Bytes) -> Result<ReadReply, Refusal> {
-    let (mut page, now) = (Page::default(), now_s());
+    let mut page = Page::default();
+    let now = now_s();
     let range = borders(start, end);
     for pair in reading.picture.range(&store.tables.raw, borrow(&range))? {
         let (key, stored) = pair?;
@@ -131,7 +132,8 @@ fn versions(
     end: &Bytes,
     request: &ReadRequest,
 ) -> Result<ReadReply, Refusal> {
-    let (ts, collected) = (request.ts, region.collected);
+    let ts = request.ts;
+    let collected = region.collected;
     if ts < collected {
         let why = format!("the timestamp {ts} is too old: versions up to {collected} were garbage-collected");
         return Err(Status::out_of_range(why).into());

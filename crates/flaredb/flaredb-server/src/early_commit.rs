@@ -40,7 +40,8 @@ impl EarlyCommit {
 
     /// What goes through the log. `None`: nothing, and the client commits in two phases.
     pub(crate) fn act(&self, now_ts: u64) -> Option<TxnAct> {
-        let (keys, start_ts) = (self.keys.clone(), self.start_ts);
+        let keys = self.keys.clone();
+        let start_ts = self.start_ts;
         if self.is_late(now_ts) {
             // Whoever finds the primary sealed and these not rolls the transaction back, so its client must not commit it. Asking as
             // such a reader does ends it for good, unless an earlier attempt has sealed them.

@@ -212,12 +212,10 @@ impl Heart {
             if is_limited && let Some((_, keyspace)) = known.region.keyspace() {
                 *by_keyspace.entry(keyspace).or_default() += 1;
             }
-            let (keys, bytes, measured, load) = (
-                known.keys,
-                known.estimate(),
-                known.is_measured(),
-                known.load.rate(),
-            );
+            let keys = known.keys;
+            let bytes = known.estimate();
+            let measured = known.is_measured();
+            let load = known.load.rate();
             let gist = (known.region.epoch, *term, keys, bytes, measured, load);
             if place < REPEATED_REPORTS {
                 heard.repeated = *id;

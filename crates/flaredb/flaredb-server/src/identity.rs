@@ -60,7 +60,8 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let mut file = load(dir.path(), 7).unwrap();
         assert_eq!((file.disk, file.store), (7, 0));
-        (file.store, file.cluster) = (3, 9);
+        file.store = 3;
+        file.cluster = 9;
         save(dir.path(), &file).unwrap();
         assert_eq!(load(dir.path(), 8).unwrap(), file);
         fs::write(path(dir.path()), "nonsense").unwrap();

@@ -49,7 +49,8 @@ impl Load {
         let millis = u64::try_from(lasted.as_millis()).unwrap_or(u64::MAX);
         let rate = (self.requests - self.counted).saturating_mul(1_000) / millis;
         self.rate = u64::midpoint(self.rate, rate);
-        (self.counted, self.since) = (self.requests, Some(now));
+        self.counted = self.requests;
+        self.since = Some(now);
         if rate == 0 {
             self.samples.clear();
         }
@@ -101,7 +102,8 @@ mod tests {
 
     #[test]
     fn the_rate_follows_the_requests() {
-        let (mut load, begin) = (Load::default(), Instant::now());
+        let mut load = Load::default();
+        let begin = Instant::now();
         let mut rates = Vec::new();
         for window in 0..5 {
             load.tick(begin + WINDOW * window);

@@ -89,7 +89,8 @@ impl Reader for Mvcc<'_> {
     }
 
     fn write(&self, key: &[u8], ts: u64) -> Result<Option<(u64, Write)>, StorageError> {
-        let (from, to) = (versioned(key, ts), versioned(key, 0));
+        let from = versioned(key, ts);
+        let to = versioned(key, 0);
         let range = (Bound::Included(from.as_ref()), Bound::Included(to.as_ref()));
         let Some(pair) = self.picture.range(&self.tables.write, range)?.next() else {
             return Ok(None);
@@ -156,7 +157,8 @@ impl Keys {
 
 /// Puts changes into a batch; returns how many bytes and keys they are.
 pub(crate) fn stage(tables: &Tables, batch: &mut Batch, changes: Vec<Change>) -> (u64, u64) {
-    let (mut bytes, mut count) = (0, 0);
+    let mut bytes = 0;
+    let mut count = 0;
     for change in changes {
         match change {
             Change::PutLock(key, lock) => batch.put(&tables.lock, key.to_vec(), lock.encode_to_vec()),

@@ -64,7 +64,8 @@ impl Peer for PeerService {
 
     async fn look(&self, request: Request<LookRequest>) -> Result<Response<LookReply>, Status> {
         check_store(&request)?;
-        let (tables, region) = (self.tables.clone(), request.into_inner().region);
+        let tables = self.tables.clone();
+        let region = request.into_inner().region;
         let found = tokio::task::spawn_blocking(move || tables.look(region)).await;
         let found = found.map_err(|_| Status::internal("the lookup ended early"))?;
         let found = found.map_err(|error| Status::data_loss(error.to_string()))?;

@@ -41,7 +41,8 @@ pub(crate) async fn scan<T: Send + 'static>(
     reading: Reading,
     read: impl FnOnce(&Store, &Reading) -> Result<T, Refusal> + Send + 'static,
 ) -> Result<T, Refusal> {
-    let (own, region) = (store.clone(), reading.region.clone());
+    let own = store.clone();
+    let region = reading.region.clone();
     let result = tokio::task::spawn_blocking(move || read(&own, &reading)).await;
     match result.map_err(|_| Status::internal("the read ended early"))? {
         Ok(found) => Ok(found),

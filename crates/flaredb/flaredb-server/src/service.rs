@@ -65,7 +65,8 @@ fn check_cf(cf: &str) -> Result<(), Status> {
 
 /// Pairs of a batch with their times to live: one for each, one for all, or none.
 fn with_ttls(request: &kv::RawBatchPutRequest) -> Result<Vec<(Bytes, Bytes, u64)>, Status> {
-    let (ttls, pairs) = (&request.ttls, &request.pairs);
+    let ttls = &request.ttls;
+    let pairs = &request.pairs;
     if !(ttls.len() <= 1 || ttls.len() == pairs.len()) {
         return Err(Status::invalid_argument(
             "send one TTL per pair, one for all pairs, or none",

@@ -131,7 +131,8 @@ impl Sink {
     }
 
     fn clear(&self, batch: &mut Batch) {
-        let (from, to) = (piece_key(self.region, 0), piece_key(self.region, u64::MAX));
+        let from = piece_key(self.region, 0);
+        let to = piece_key(self.region, u64::MAX);
         batch.delete_range(
             &self.tables.incoming,
             (Bound::Included(from.as_slice()), Bound::Included(to.as_slice())),
@@ -232,7 +233,9 @@ impl Sink {
 /// One whole frame from the front.
 fn take(rest: &mut BytesMut) -> Option<(u8, Bytes, Bytes)> {
     let mut head = rest.get(..HEAD)?;
-    let (kind, key, value) = (head.get_u8(), head.get_u32() as usize, head.get_u32() as usize);
+    let kind = head.get_u8();
+    let key = head.get_u32() as usize;
+    let value = head.get_u32() as usize;
     if rest.len() < HEAD + key + value {
         return None;
     }

@@ -88,13 +88,17 @@ fn weighed(store: &Store, known: &Known) -> bool {
 
 async fn look(store: &Store, pd: &Pd, region: Region, limits: Limits) -> Result<(), StorageError> {
     if let Some(known) = store.shared.lock().get_mut(&region.id) {
-        (known.written_bytes, known.written_keys, known.deleted_keys) = (0, 0, 0);
+        known.written_bytes = 0;
+        known.written_keys = 0;
+        known.deleted_keys = 0;
         // The placement driver would take it for empty, and merge it.
         known.measured = false;
     }
     let measured = measure_blocking(store, &region, limits).await?;
     if let Some(known) = store.shared.lock().get_mut(&region.id) {
-        (known.bytes, known.keys, known.measured) = (measured.bytes, measured.keys, true);
+        known.bytes = measured.bytes;
+        known.keys = measured.keys;
+        known.measured = true;
     }
     if measured.cuts.is_empty() || region.keyspace().is_none() {
         return Ok(());
@@ -125,7 +129,8 @@ pub(crate) async fn shrink(
 }
 
 async fn measure_blocking(store: &Store, region: &Region, limits: Limits) -> Result<Measured, StorageError> {
-    let (tables, region) = (store.tables.clone(), region.clone());
+    let tables = store.tables.clone();
+    let region = region.clone();
     let measured = tokio::task::spawn_blocking(move || measure(&tables, &region, limits)).await;
     measured.map_err(|_| StorageError::Damaged("measure of a region"))?
 }
@@ -171,7 +176,8 @@ fn measure(tables: &Tables, region: &Region, limits: Limits) -> Result<Measured,
         let are_values = keyspace == &tables.default;
         let range = Tables::range_in(&region.start, &region.end, encoded);
         let mut last = Bytes::new();
-        (part_bytes, part_keys) = (0, 0);
+        part_bytes = 0;
+        part_keys = 0;
         for pair in picture.range(keyspace, borrow(&range))? {
             let (key, value) = pair?;
             let size = (key.len() + value.len()) as u64;
@@ -184,7 +190,8 @@ fn measure(tables: &Tables, region: &Region, limits: Limits) -> Result<Measured,
                 if found.cuts.len() < MAX_CUTS {
                     found.cuts.push(user.clone());
                 }
-                (part_bytes, part_keys) = (0, 0);
+                part_bytes = 0;
+                part_keys = 0;
             }
             last = user;
             part_bytes += size;

@@ -130,7 +130,8 @@ pub fn run(config: Config, tasks: Tasks) -> RoleFuture<ServerError> {
             let Some(reply) = enlist(&pd, &join, &tasks).await? else {
                 return Ok(());
             };
-            (file.store, file.cluster) = (reply.store, reply.cluster);
+            file.store = reply.store;
+            file.cluster = reply.cluster;
             identity::save(&dir, &file).map_err(folder(dir.join("store")))?;
             join.store = file.store;
         }
@@ -202,16 +203,19 @@ pub fn run(config: Config, tasks: Tasks) -> RoleFuture<ServerError> {
             requests: config.flaredb.region_max_rps,
             period: Duration::from_millis(config.flaredb.split_check_ms.max(100)),
         };
-        let (splitter, stop) = (store.clone(), tasks.clone());
+        let splitter = store.clone();
+        let stop = tasks.clone();
         tasks.spawn("split", Kind::Critical, async move {
             Ok(split::run(splitter, pd, limits, stop).await?)
         });
-        let (sweeper, stop) = (store.clone(), tasks.clone());
+        let sweeper = store.clone();
+        let stop = tasks.clone();
         let period = Duration::from_millis(config.flaredb.sweep_ms.max(1_000));
         tasks.spawn("sweep", Kind::Critical, async move {
             Ok(sweep::run(sweeper, period, stop).await?)
         });
-        let (owner, stop) = (store.clone(), tasks.clone());
+        let owner = store.clone();
+        let stop = tasks.clone();
         tasks.spawn("disk space", Kind::Critical, async move {
             tokio::select! {
                 () = stop.stopping() => {}
@@ -332,7 +336,9 @@ async fn open(
 
 /// The host's end is the process's end.
 fn supervise(tasks: &Tasks, store: &Store, health: &Health) {
-    let (stop, raft, health) = (tasks.clone(), store.raft.clone(), health.clone());
+    let stop = tasks.clone();
+    let raft = store.raft.clone();
+    let health = health.clone();
     tasks.spawn("raft", Kind::Critical, async move {
         let mut failed = raft.failed();
         let ended = async {
@@ -411,7 +417,8 @@ async fn serve_in(
         drain: DRAIN,
         ..ServeOptions::tls(identity, ClientAuth::Required)
     };
-    let (port, stop) = (port.with_dispatch(Dispatch::Inline), tasks.clone());
+    let port = port.with_dispatch(Dispatch::Inline);
+    let stop = tasks.clone();
     tasks.spawn("port", Kind::Critical, async move {
         Ok(serve(port, router, options, stop).await?)
     });

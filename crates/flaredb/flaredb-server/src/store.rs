@@ -228,7 +228,8 @@ impl Store {
 
     /// The state as applied here, with the region still in the same borders.
     pub(crate) fn snapshot_of(&self, admitted: &Region) -> Result<Reading, Refusal> {
-        let (id, picture) = (admitted.id, self.tables.engine.snapshot()?);
+        let id = admitted.id;
+        let picture = self.tables.engine.snapshot()?;
         let region = self.tables.region_in(&picture, id)?;
         match region {
             Some(region) if region.epoch.version == admitted.epoch.version => Ok(Reading { picture, region }),

@@ -60,7 +60,8 @@ pub(crate) async fn run(store: Store, period: Duration, tasks: Tasks) -> Result<
 
 /// Removes what has ended; whether the region had any value with a time to live.
 async fn expire(store: &Store, region: &Region) -> Result<bool, StorageError> {
-    let (reader, of) = (store.clone(), region.clone());
+    let reader = store.clone();
+    let of = region.clone();
     let found = tokio::task::spawn_blocking(move || expired(&reader, &of)).await;
     let (found, any_ends) = found.map_err(|_| StorageError::Damaged("look for ended values"))??;
     for keys in found.chunks(BATCH) {
@@ -81,7 +82,8 @@ fn expired(store: &Store, region: &Region) -> Result<(Vec<Bytes>, bool), Storage
     let picture = store.tables.engine.snapshot()?;
     let range = borders(&region.start, &region.end);
     let now = now_s();
-    let (mut found, mut any_ends) = (Vec::new(), false);
+    let mut found = Vec::new();
+    let mut any_ends = false;
     for pair in picture.range(&store.tables.raw, borrow(&range))? {
         let (key, stored) = pair?;
         let value = RawValue::decode(stored).ok_or(StorageError::Damaged("raw value"))?;

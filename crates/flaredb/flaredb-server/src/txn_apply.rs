@@ -96,7 +96,8 @@ pub(crate) fn evaluate(
             Err(errors) => failed_all(&errors),
         },
         TxnAct::Unclaim(request) => {
-            let (start_ts, for_update_ts) = (request.start_ts, request.for_update_ts);
+            let start_ts = request.start_ts;
+            let for_update_ts = request.for_update_ts;
             done(txn::pessimistic_rollback(
                 mvcc,
                 &request.keys,

@@ -62,7 +62,8 @@ pub(crate) async fn claim(
     access: &Access,
     request: kv::PessimisticLockRequest,
 ) -> Answered<kv::PessimisticLockResponse> {
-    let (values, existence) = (request.return_values, request.check_existence);
+    let values = request.return_values;
+    let existence = request.check_existence;
     let done = txn::claim(store, access, &request).await;
     let make = |outcome: TxnOutcome| {
         if request.wake_up_mode() == kv::PessimisticLockWakeUpMode::WakeUpModeForceLock {

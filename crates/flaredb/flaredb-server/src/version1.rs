@@ -250,7 +250,8 @@ impl View {
                 ..Default::default()
             };
             if self.leave_region(&mut region) {
-                (outside.start_key, outside.end_key) = (region.start_key, region.end_key);
+                outside.start_key = region.start_key;
+                outside.end_key = region.end_key;
             }
         }
     }
@@ -438,7 +439,8 @@ mod tests {
 
     #[test]
     fn open_ranges_end_with_the_keyspace() {
-        let (mode, keyspace) = (Mode::Raw, KeyspaceId(7));
+        let mode = Mode::Raw;
+        let keyspace = KeyspaceId(7);
         let (first, last) = keys::bounds(mode, keyspace);
         for (reverse, start, end) in [(false, &first, &last), (true, &last, &first)] {
             let mut scan = kv::RawScanRequest {

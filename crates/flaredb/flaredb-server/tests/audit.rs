@@ -89,7 +89,8 @@ impl Audited {
 
     /// Their numbers, as people page through them.
     async fn paged(&self, limit: usize, pages: usize) -> Vec<u64> {
-        let (mut numbers, mut token) = (Vec::new(), None);
+        let mut numbers = Vec::new();
+        let mut token = None;
         for _ in 0..pages {
             let page = self
                 .aegis

@@ -28,7 +28,8 @@ async fn transfer(db: &Txn, client: usize, stop: &AtomicBool, done: &AtomicU64) 
     let mut balances = [BALANCE; ACCOUNTS];
     let mut round = 0;
     while !stop.load(Ordering::Relaxed) {
-        let (from, to) = (round * 7 % ACCOUNTS, (round * 11 + 13) % ACCOUNTS);
+        let from = round * 7 % ACCOUNTS;
+        let to = (round * 11 + 13) % ACCOUNTS;
         round += 1;
         if from == to {
             continue;
@@ -112,7 +113,8 @@ async fn a_bank_is_saved_at_one_moment_and_restored() {
     let raw = cluster.raw("tenant/a", "DEFAULT").await;
     let db = Txn::new(&cluster);
     for number in 0..150u32 {
-        let (key, value) = (format!("raw{number:03}"), number.to_string());
+        let key = format!("raw{number:03}");
+        let value = number.to_string();
         let ttl_s = if number % 2 == 0 { 0 } else { 100_000 };
         answered(|| raw.put(key.as_bytes(), value.as_bytes(), ttl_s))
             .await
@@ -206,7 +208,8 @@ async fn busy(done: &AtomicU64, more: u64) {
 
 /// Makes the backup while clients write and a store is away.
 async fn saved(cluster: &mut Cluster, db: &Txn) -> (Header, Totals, Vec<u8>) {
-    let (stop, done) = (AtomicBool::new(false), AtomicU64::new(0));
+    let stop = AtomicBool::new(false);
+    let done = AtomicU64::new(0);
     let bank = subject(cluster, DEFAULT);
     let clients = futures::future::join_all((0..CLIENTS).map(|client| transfer(db, client, &stop, &done)));
     let work = async {
@@ -248,7 +251,8 @@ async fn restored(cluster: &Cluster, backup: &mut Backup<Cursor<Vec<u8>>>, total
     assert!(backup.restore(&copy, |_| {}).await.unwrap() >= totals.pairs() - 1);
 
     let all = content(&copy).await;
-    let (raw, accounts) = (by_key(&all, Mode::Raw), by_key(&all, Mode::Txn));
+    let raw = by_key(&all, Mode::Raw);
+    let accounts = by_key(&all, Mode::Txn);
     assert_eq!(raw.len(), 150);
     for item in all.iter().filter(|item| item.mode == Mode::Raw) {
         let number: u32 = String::from_utf8(item.value.to_vec()).unwrap().parse().unwrap();

@@ -144,7 +144,8 @@ async fn a_tenant_has_a_database_of_its_own() {
 async fn full(acme: &Raw, default: &Raw) {
     let value = vec![7; 4 << 10];
     let end = Instant::now() + PATIENCE;
-    let (mut tried, mut written) = (0u32, 0);
+    let mut tried = 0u32;
+    let mut written = 0;
     let refused = loop {
         let done = acme.put(&tried.to_be_bytes(), &value, 0).await;
         tried += 1;
@@ -360,7 +361,8 @@ async fn refused(connection: &Channel, requests: &[Cmd]) -> Option<usize> {
         .batch_commands(tokio_stream::iter([batch]))
         .await;
     let mut answers = stream.ok()?.into_inner();
-    let (mut seen, mut refused) = (0, 0);
+    let mut seen = 0;
+    let mut refused = 0;
     while let Some(reply) = answers.message().await.ok()? {
         for (id, answer) in reply.request_ids.into_iter().zip(reply.responses) {
             seen += 1;

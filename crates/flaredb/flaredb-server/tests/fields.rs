@@ -53,7 +53,8 @@ async fn locks(db: &Txn, start_ts: u64) -> Vec<kv::LockInfo> {
 #[tokio::test]
 async fn a_rollback_without_keys_releases_only_that_transactions_pessimistic_locks() {
     let (_cluster, db) = start().await;
-    let (dead, other) = (db.now().await, db.now().await);
+    let dead = db.now().await;
+    let other = db.now().await;
     // More than one log entry takes.
     for n in 0..12 {
         assert_eq!(db.claim(&format!("{n:030000}"), "a", dead, -1).await, []);
@@ -165,7 +166,8 @@ async fn a_forced_lock_reports_its_conflict() {
             );
         }
         let mut request = prewrite(start, &[put(name, "v")]);
-        (request.for_update_ts, request.pessimistic_actions) = (newer, vec![1]);
+        request.for_update_ts = newer;
+        request.pessimistic_actions = vec![1];
         request.for_update_ts_constraints = vec![kv::prewrite_request::ForUpdateTsConstraint {
             index: 0,
             expected_for_update_ts: if knows_conflict { newer } else { start },
@@ -190,7 +192,8 @@ async fn reads_follow_their_options() {
     let sampled = call!(db.kv_scan(scan)).pairs.into_iter().map(|pair| pair.key);
     assert_eq!(Vec::from_iter(sampled), [key("a"), key("c")]);
 
-    let (start, long) = (db.now().await, "x".repeat(1_000));
+    let start = db.now().await;
+    let long = "x".repeat(1_000);
     assert_eq!(
         call!(db.kv_prewrite(prewrite(start, &[put("a", &long), delete("b")]))).errors,
         []
@@ -363,7 +366,8 @@ async fn a_client_advances_only_its_own_safe_point() {
     let identity = cluster.identity("tenant/a");
     let mut pd =
         PdClient::new(channel(&cluster.pd_address, Some(&identity), &ChannelOptions::default()).unwrap());
-    let (barrier, target) = (db.now().await, db.now().await);
+    let barrier = db.now().await;
+    let target = db.now().await;
     let hold = pdpb::UpdateServiceGcSafePointRequest {
         service_id: "report".into(),
         ttl: 600,

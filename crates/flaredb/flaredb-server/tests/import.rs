@@ -43,7 +43,8 @@ pub(crate) async fn from_every_api(cluster: &Cluster, default: &Raw, keyspace: K
         (Mode::Raw, &cluster.v1_raw_address, 300),
         (Mode::Txn, &cluster.v1_txn_address, 2),
     ] {
-        let (original, copy) = (default.kv(mode), copy.kv(mode));
+        let original = default.kv(mode);
+        let copy = copy.kv(mode);
         let mut source = Source::new(vec![address.clone()], mode);
         let before = pairs(&copy, b"", b"").await;
         let refused = run(&source, &target, OnConflict::Fail).await;

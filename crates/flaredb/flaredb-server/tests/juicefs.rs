@@ -85,10 +85,8 @@ async fn formats_mounts_survives_restarts_and_collects() {
         "vol",
     ]);
 
-    let (path, metrics) = (
-        folder.join("mnt"),
-        format!("127.0.0.1:{}", test_env::keep_port().unwrap()),
-    );
+    let path = folder.join("mnt");
+    let metrics = format!("127.0.0.1:{}", test_env::keep_port().unwrap());
     fs::create_dir(&path).unwrap();
     let log = File::create(folder.join("mount.log")).unwrap();
     let child = juicefs(&[

@@ -63,7 +63,8 @@ async fn small_regions_become_one_while_clients_write() {
     let mut cluster = Cluster::start(&options);
     let db = cluster.raw("tenant/a", "DEFAULT").await;
     for round in 0..rounds {
-        let (stop, done) = (AtomicBool::new(false), AtomicUsize::new(0));
+        let stop = AtomicBool::new(false);
+        let done = AtomicUsize::new(0);
         let writer = write_paced_until(&db, &stop, &done, 0, 10, pause);
         let work = async {
             fill(&db, KEYS).await;

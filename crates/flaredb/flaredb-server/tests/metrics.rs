@@ -16,7 +16,8 @@ async fn metrics_are_kept_where_nobody_else_reaches_them() {
     let mut cluster = Cluster::start(&Options::default());
     drop(cluster.raw("tenant/a", "DEFAULT").await);
     let open = |cluster: &Cluster, who: &str| {
-        let (pd, identity) = (cluster.pd_address.clone(), cluster.identity(who));
+        let pd = cluster.pd_address.clone();
+        let identity = cluster.identity(who);
         async move { Raw::open(&[pd], Some(identity), metrics::KEYSPACE).await }
     };
     for other in ["tenant/a", "service/aegis", "service/plasmavmc"] {

@@ -141,7 +141,9 @@ async fn nothing_acknowledged_is_lost_when_stores_are_killed() {
     let done = Arc::new(AtomicUsize::new(0));
     let writers: Vec<_> = (0..4u8)
         .map(|writer| {
-            let (db, stop, done) = (db.clone(), stop.clone(), done.clone());
+            let db = db.clone();
+            let stop = stop.clone();
+            let done = done.clone();
             async move { write_until(&db, &stop, &done, writer, 100).await }
         })
         .collect();
@@ -183,7 +185,8 @@ async fn nothing_acknowledged_is_lost_when_stores_are_killed() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_write_that_finds_no_majority_in_time_is_not_told_as_refused() {
     let mut cluster = Cluster::start(&Options::default());
-    let (db, pd) = (cluster.raw("tenant/a", "DEFAULT").await, cluster.pd());
+    let db = cluster.raw("tenant/a", "DEFAULT").await;
+    let pd = cluster.pd();
     // Until one reaches a leader that still takes itself for one: on a busy machine it may have stepped down before.
     common::until("a write of unknown fate", async || {
         common::answered(|| db.put(b"k", b"1", 0)).await.unwrap();

@@ -82,7 +82,8 @@ async fn nothing_is_reused_and_newer_databases_become_orphans() {
         ..ChangeRequest::default()
     };
     let renewed = answered(|| pd.change_database(&revoke)).await.unwrap();
-    let (payroll, junk) = (create(&pd, "payroll").await, create(&pd, "junk").await);
+    let payroll = create(&pd, "payroll").await;
+    let junk = create(&pd, "junk").await;
     put(&cluster, &payroll).await;
     cluster.stores[3].start();
     until("the newer store has a replica", async || {

@@ -70,7 +70,8 @@ async fn circle(db: &Txn) {
 async fn lock_waits(db: &Txn) {
     let holder = db.now().await;
     assert_eq!(db.claim("w", "w", holder, -1).await, []);
-    let (waiter, began) = (db.now().await, Instant::now());
+    let waiter = db.now().await;
+    let began = Instant::now();
     assert!(db.claim("w", "w", waiter, 300).await[0].locked.is_some());
     assert!(began.elapsed() >= Duration::from_millis(300));
 
@@ -78,7 +79,9 @@ async fn lock_waits(db: &Txn) {
     let end = Instant::now() + PATIENCE;
     for round in 0.. {
         assert!(Instant::now() < end, "no release ends a wait");
-        let (name, holder, waiter) = (format!("w{round}"), db.now().await, db.now().await);
+        let name = format!("w{round}");
+        let holder = db.now().await;
+        let waiter = db.now().await;
         assert_eq!(db.claim(&name, &name, holder, -1).await, []);
         let key = &common::txn::key(&name);
         let release = async {
@@ -116,7 +119,8 @@ async fn newest_read(db: &Txn) {
         assert_eq!(db.prewrite(&put(key, "new"), "n1", start, 600_000).await, []);
     }
     assert!(db.get("n2", u64::MAX).await.unwrap_err().locked.is_some());
-    let (primary, now) = (&common::txn::key("n1"), db.now().await);
+    let primary = &common::txn::key("n1");
+    let now = db.now().await;
     let status = db.call(primary, |mut stub, context| async move {
         let request = kv::CheckTxnStatusRequest {
             context: Some(context),

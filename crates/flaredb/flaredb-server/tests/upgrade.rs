@@ -33,8 +33,10 @@ async fn stores_upgrade_from_the_previous_release_and_roll_back_without_a_lost_w
         store.release = Some(old.clone());
         store.start();
     }
-    let (raw, txn) = (cluster.raw("tenant/a", "DEFAULT").await, Txn::new(&cluster));
-    let (stop, done) = (AtomicBool::new(false), AtomicUsize::new(0));
+    let raw = cluster.raw("tenant/a", "DEFAULT").await;
+    let txn = Txn::new(&cluster);
+    let stop = AtomicBool::new(false);
+    let done = AtomicUsize::new(0);
     let writers = join_all((0..4).map(|writer| write_until(&raw, &stop, &done, writer, 50)));
     let steps = async {
         let mut versions = Vec::new();

@@ -92,7 +92,9 @@ async fn any_key(client: &V1, stored: &Raw, mode: Mode) {
 /// Splits at the store and at the placement driver; then every call that returns a region.
 async fn regions(client: &V1, mode: Mode) {
     let before = client.all().await;
-    let (low, high, none) = (client.encode(KEYS[2]), client.encode(KEYS[7]), Bytes::new());
+    let low = client.encode(KEYS[2]);
+    let high = client.encode(KEYS[7]);
+    let none = Bytes::new();
     let (store, stale) = retried(|| async {
         let (mut store, context) = client.locate(KEYS[2]).await?;
         let request = kv::SplitRegionRequest {
@@ -309,7 +311,8 @@ async fn quota_and_revocation(cluster: &Cluster, shop: &Database) {
     };
     assert_eq!((shop.gc_life_time_s, format().await), (3_600, Some("2".into())));
 
-    let (pd, tenant) = (cluster.pd(), client_of(shop));
+    let pd = cluster.pd();
+    let tenant = client_of(shop);
     let mut change = ChangeRequest {
         name: shop.name.clone(),
         quota_bytes: Some(1),

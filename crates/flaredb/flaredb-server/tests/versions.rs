@@ -130,7 +130,8 @@ async fn kept_for_a_service(cluster: &Cluster, db: &Txn) {
                 ..Default::default()
             };
             let ask = || {
-                let (mut stub, request) = (PdClient::new(connection.clone()), request.clone());
+                let mut stub = PdClient::new(connection.clone());
+                let request = request.clone();
                 async move {
                     let reply = stub.update_service_gc_safe_point(request).await;
                     reply.map_err(|status| Error::Unavailable(status.to_string()))

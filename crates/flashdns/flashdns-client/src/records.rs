@@ -154,7 +154,8 @@ impl DnsClient {
         rtype: Option<&str>,
     ) -> Result<Vec<Record>, RestError> {
         let path = format!("/v1/zones/{}/records", segment(zone));
-        let (mut records, mut token) = (Vec::new(), None);
+        let mut records = Vec::new();
+        let mut token = None;
         loop {
             let filters = [("name", name), ("type", rtype), ("page_token", token.as_deref())];
             let filters: Vec<_> = filters.into_iter().filter(|(_, value)| value.is_some()).collect();

@@ -83,13 +83,16 @@ impl<'a> Responder<'_, 'a> {
         let alias = node
             .set(Rtype::ALIAS)
             .filter(|_| node.set(self.question.rtype).is_none())?;
-        let (zone, guest, snapshot) = (self.signs(step), self.guest, self.snapshot);
+        let zone = self.signs(step);
+        let guest = self.guest;
+        let snapshot = self.snapshot;
         // What a common name leads to was chosen by who keeps the common names, and is for all.
         let is_common =
             |guest: &Guest| guest.is_common(step.lower()) || snapshot.common.contains_key(step.lower());
         let seen_by = self.viewer.guest.filter(|_| !guest.is_some_and(is_common));
         let found = self.lead(alias, seen_by);
-        (self.guest, self.snapshot) = (guest, snapshot);
+        self.guest = guest;
+        self.snapshot = snapshot;
         let result = match found {
             Ok(Some(set)) => self.put_set(Section::Answer, step.name, set, zone),
             Ok(None) => self.negative(step, Some(node)),
@@ -115,7 +118,8 @@ impl<'a> Responder<'_, 'a> {
     fn lead(&mut self, alias: Set<'a>, guest: Option<&'a Guest>) -> Result<Option<Set<'a>>, Failed> {
         let home = self.snapshot;
         let wanted = self.question.rtype;
-        let (mut at, mut ttl_s) = (alias, alias.ttl_s);
+        let mut at = alias;
+        let mut ttl_s = alias.ttl_s;
         for _ in 0..MAX_CNAME_CHAIN {
             let Some(name) = at.rdatas().next() else { break };
             self.enter(name, home, guest);
@@ -133,7 +137,8 @@ impl<'a> Responder<'_, 'a> {
             let Some(next) = node.set(Rtype::CNAME).or_else(|| node.set(Rtype::ALIAS)) else {
                 break;
             };
-            (at, ttl_s) = (next, ttl_s.min(next.ttl_s));
+            at = next;
+            ttl_s = ttl_s.min(next.ttl_s);
         }
         Ok(None)
     }

@@ -320,7 +320,8 @@ impl<'a> Responder<'_, 'a> {
         }
         let (zone, apex) = walk.zone?;
         if !self.snapshot.presigned.is_empty() && walk.exact.is_some_and(presigned::is_hashed_owner) {
-            (walk.exact, walk.encloser) = (None, apex);
+            walk.exact = None;
+            walk.encloser = apex;
         }
         let above = walk
             .parent

@@ -93,7 +93,8 @@ impl Host {
     /// Its A and AAAA records. None where there is no address, too many, or the TTL is out of range.
     #[must_use]
     pub fn records(&self) -> Vec<RrSet> {
-        let (mut v4, mut v6) = (Vec::new(), Vec::new());
+        let mut v4 = Vec::new();
+        let mut v6 = Vec::new();
         for address in &self.addresses {
             match address {
                 IpAddr::V4(address) => v4.push(Box::from(address.octets())),
@@ -534,7 +535,8 @@ mod tests {
 
     #[test]
     fn a_host_in_two_networks_shows_everybody_only_its_shared_address() {
-        let (mut both, mut shared) = (Catalog::new(), Catalog::new());
+        let mut both = Catalog::new();
+        let mut shared = Catalog::new();
         let private = host(&["10.9.0.5"]).map(|host| Host { network: 7, ..host });
         let web = name("web.p.d");
         both.set_hosts(&web, private.into_iter().chain(host(&["10.0.0.1"])).collect());

@@ -143,7 +143,8 @@ fn siphash_2_4(key: &Secret, data: &[u8]) -> u64 {
         u64::from_le_bytes(word)
     };
     let (low, high) = key.split_at(8);
-    let (k0, k1) = (word(low), word(high));
+    let k0 = word(low);
+    let k1 = word(high);
     let mut v = [
         k0 ^ 0x736f_6d65_7073_6575,
         k1 ^ 0x646f_7261_6e64_6f6d,

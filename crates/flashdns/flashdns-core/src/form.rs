@@ -292,7 +292,8 @@ fn unhex(digits: &[u8]) -> Option<Vec<u8>> {
 }
 
 fn typed(fields: &[Field], hint: &str, mut tokens: &[Token<'_>], names: Names<'_>) -> Result<Vec<u8>, Wrong> {
-    let (mut wire, count) = (Vec::new(), tokens.len());
+    let mut wire = Vec::new();
+    let count = tokens.len();
     for field in fields {
         let token = Some(count - tokens.len());
         if *field == Params {
@@ -402,7 +403,8 @@ fn put_string(bytes: &[u8], wire: &mut Vec<u8>) -> Option<()> {
 
 /// Seconds: a number, or numbers with the units `w d h m s`, as in `1h30m`.
 pub(crate) fn period(text: &str) -> Option<u32> {
-    let (mut total, mut number) = (0_u32, None);
+    let mut total = 0_u32;
+    let mut number = None;
     for byte in text.bytes() {
         let unit = match byte.to_ascii_lowercase() {
             digit @ b'0'..=b'9' => {
@@ -468,7 +470,8 @@ pub(crate) fn show(rtype: Rtype, rdata: &[u8]) -> Option<String> {
         return loc::show(rdata);
     }
     let (fields, _) = form(rtype)?;
-    let (mut shown, mut rest) = (Vec::new(), rdata);
+    let mut shown = Vec::new();
+    let mut rest = rdata;
     for field in fields {
         let used = match field {
             Name => name::wire_len(rest)?,

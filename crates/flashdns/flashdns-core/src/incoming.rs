@@ -171,7 +171,8 @@ impl Timers {
             let number = rdata.and_then(|rdata| number(rdata, place)).unwrap_or(0);
             number.clamp(Self::LEAST_S, Self::MOST_S)
         };
-        let (refresh_s, retry_s) = (at(1), at(2));
+        let refresh_s = at(1);
+        let retry_s = at(2);
         Self {
             refresh_s,
             retry_s,
@@ -359,7 +360,8 @@ impl Incoming {
             return Ok(None);
         }
         let soa = self.soa.ok_or(IncomingError::Order)?;
-        let (mut edits, bytes) = (self.edits, self.bytes);
+        let mut edits = self.edits;
+        let bytes = self.bytes;
         // Stable: the edits of one name stay in their order.
         edits.sort_by_key(|edited| edited.owner(&bytes));
         let mut changed = NameRows::default();
@@ -469,7 +471,8 @@ pub enum CatalogError {
 pub fn members(apex: &DnsName, catalog: &Snapshot) -> Result<BTreeMap<DnsName, DnsName>, CatalogError> {
     const VERSION: &[u8] = b"\x012";
     let below = |label| apex.child(label).map_err(|_| CatalogError::Version);
-    let (version, zones) = (below("version")?, below("zones")?);
+    let version = below("version")?;
+    let zones = below("zones")?;
     let data = |sets: &[RrSet], rtype| {
         let set = sets.iter().find(|set| set.rtype() == rtype);
         set.map(|set| set.rdatas().to_vec())

@@ -46,8 +46,10 @@ impl<'t> Lexer<'t> {
 
     /// The next entry that is not empty.
     pub(crate) fn entry(&mut self) -> Result<Option<Entry<'t>>, Fault> {
-        let (mut start, mut line) = (self.at, self.line);
-        let (mut opened, mut depth) = (0, 0_usize);
+        let mut start = self.at;
+        let mut line = self.line;
+        let mut opened = 0;
+        let mut depth = 0_usize;
         let mut tokens = Vec::new();
         while let Some(byte) = self.peek() {
             match byte {
@@ -58,7 +60,8 @@ impl<'t> Lexer<'t> {
                     self.at += 1;
                     self.line += 1;
                     if depth == 0 {
-                        (start, line) = (self.at, self.line);
+                        start = self.at;
+                        line = self.line;
                     }
                 }
                 b'(' => {
@@ -121,7 +124,8 @@ impl<'t> Lexer<'t> {
     fn quoted(&mut self) -> Result<Token<'t>, Fault> {
         let opened = self.at;
         self.at += 1;
-        let (start, mut bytes) = (self.at, Vec::new());
+        let start = self.at;
+        let mut bytes = Vec::new();
         loop {
             match self.peek() {
                 None | Some(b'\n') => return Err(Fault::new(opened, "this quote is not closed on its line")),
@@ -141,7 +145,9 @@ impl<'t> Lexer<'t> {
     }
 
     fn word(&mut self) -> Result<Token<'t>, Fault> {
-        let (start, mut bytes, mut is_pair) = (self.at, Vec::new(), false);
+        let start = self.at;
+        let mut bytes = Vec::new();
+        let mut is_pair = false;
         if ["“", "”", "„"]
             .iter()
             .any(|quote| self.rest().starts_with(quote.as_bytes()))

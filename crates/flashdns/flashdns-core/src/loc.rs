@@ -130,7 +130,8 @@ pub(crate) fn show(rdata: &[u8]) -> Option<String> {
     let altitude = altitude.unsigned_abs();
     shown += &format!(" {sign}{}.{:02}m", altitude / 100, altitude % 100);
     for extent in [size, horizontal, vertical] {
-        let (mantissa, power) = (u64::from(extent >> 4), u32::from(extent & 0xf));
+        let mantissa = u64::from(extent >> 4);
+        let power = u32::from(extent & 0xf);
         if mantissa > 9 || power > 9 || (mantissa == 0 && power > 0) {
             return None;
         }
@@ -149,7 +150,9 @@ fn show_angle(angle: u32, most: u32, [positive, negative]: [&str; 2]) -> Option<
     if total > most * DEGREE {
         return None;
     }
-    let (degrees, minutes, rest) = (total / DEGREE, total % DEGREE / MINUTE, total % MINUTE);
+    let degrees = total / DEGREE;
+    let minutes = total % DEGREE / MINUTE;
+    let rest = total % MINUTE;
     Some(format!(
         "{degrees} {minutes} {}.{:03} {sign}",
         rest / SECOND,

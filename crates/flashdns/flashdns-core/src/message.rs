@@ -106,7 +106,10 @@ pub(crate) fn header(query: &[u8]) -> Option<([u8; 2], Flags)> {
 /// Reads question and EDNS of a standard query. `Err(Some(question))`: malformed behind the question.
 pub(crate) fn body(query: &[u8]) -> Result<(Question<'_>, Option<Edns<'_>>), Option<Question<'_>>> {
     let count = |at| u16_at(query, at).unwrap_or(0);
-    let (questions, answers, authorities, additional) = (count(4), count(6), count(8), count(10));
+    let questions = count(4);
+    let answers = count(6);
+    let authorities = count(8);
+    let additional = count(10);
     if questions != 1 {
         // RFC 9619: a query has exactly one question.
         return Err(None);
@@ -369,7 +372,8 @@ impl<'o, 'a> Writer<'o, 'a> {
 
     /// Writes a record set whole or not at all.
     pub(crate) fn put_set(&mut self, section: Section, owner: &'a [u8], set: Set<'a>) -> Result<(), Full> {
-        let (start, known) = (self.out.len(), self.known);
+        let start = self.out.len();
+        let known = self.known;
         for (written, rdata) in set.rdatas().enumerate() {
             if self.put(section, owner, set.rtype, set.ttl_s, rdata).is_err() {
                 self.out.truncate(start);
@@ -392,7 +396,8 @@ impl<'o, 'a> Writer<'o, 'a> {
         ttl_s: u32,
         rdata: &'a [u8],
     ) -> Result<(), Full> {
-        let (start, known) = (self.out.len(), self.known);
+        let start = self.out.len();
+        let known = self.known;
         self.put_name(owner);
         self.out.extend(rtype.0.to_be_bytes());
         self.out.extend(CLASS_IN.to_be_bytes());

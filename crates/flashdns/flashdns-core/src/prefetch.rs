@@ -20,7 +20,8 @@ impl Snapshot {
         let Some(first) = queries.next().filter(|_| queries.peek().is_some()) else {
             return;
         };
-        let (mut places, mut buffer) = ([None; PREFETCH], [0; MAX_NAME]);
+        let mut places = [None; PREFETCH];
+        let mut buffer = [0; MAX_NAME];
         for (place, query) in places.iter_mut().zip(std::iter::once(first).chain(queries)) {
             let Some((question, _)) = message::question(query) else {
                 continue;

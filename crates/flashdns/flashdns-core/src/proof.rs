@@ -50,7 +50,8 @@ fn types(step: &Step<'_>, node: Node<'_>, denied: Rtype) -> Vec<u16> {
 
 /// The types of a name's NSEC record; `denied` is not among them.
 pub(crate) fn types_at(node: Node<'_>, side: Side, denied: Rtype) -> Vec<u16> {
-    let (is_cut, is_apex) = (side == Side::Cut, side == Side::Apex);
+    let is_cut = side == Side::Cut;
+    let is_apex = side == Side::Apex;
     let is_here = |rtype: Rtype| match rtype {
         Rtype::NS => true,
         // At the top of a zone it belongs to the zone above.

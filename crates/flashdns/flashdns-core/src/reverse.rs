@@ -86,9 +86,11 @@ pub fn pointer_name(address: IpAddr) -> Result<DnsName, NameError> {
 
 /// Whether a name in wire form is that of a network rather than of an address.
 pub(crate) fn is_part(name: &[u8]) -> bool {
-    let (mut labels, mut at) = (0, name);
+    let mut labels = 0;
+    let mut at = name;
     while let Some(above) = parent(at) {
-        (labels, at) = (labels + 1, above);
+        labels = labels + 1;
+        at = above;
     }
     (name.ends_with(b"\x07in-addr\x04arpa\0") && labels < 6)
         || (name.ends_with(b"\x03ip6\x04arpa\0") && labels < 34)

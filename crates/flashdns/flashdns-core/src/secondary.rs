@@ -81,7 +81,8 @@ impl SecondaryTree {
     /// The zone after a transfer that was compared with this version.
     #[must_use]
     pub fn apply(&self, transfer: &ZoneCopy) -> Self {
-        let (apex, mut tree) = (&self.served.apex, self.tree().clone());
+        let apex = &self.served.apex;
+        let mut tree = self.tree().clone();
         for (name, sets) in transfer.names.iter() {
             tree.put(&name, &combined(Vec::new(), &sets));
         }
@@ -110,7 +111,8 @@ impl SecondaryTree {
 
     /// `None`: the change is too large, the serial has not risen, or more of the SOA has changed, which a step cannot express.
     fn delta(&self, transfer: &ZoneCopy, after: &Snapshot) -> Option<Delta> {
-        let (from, to) = (self.serial()?, serial::of_soa(&transfer.soa)?);
+        let from = self.serial()?;
+        let to = serial::of_soa(&transfer.soa)?;
         if !serial::is_newer(to, from) || serial::with_serial(self.soa()?, to) != transfer.soa {
             return None;
         }

@@ -190,7 +190,8 @@ impl Shard {
                 break;
             }
             let home = index(slot.tag) & mask;
-            let (pushed, gap) = (at.wrapping_sub(home) & mask, at.wrapping_sub(hole) & mask);
+            let pushed = at.wrapping_sub(home) & mask;
+            let gap = at.wrapping_sub(hole) & mask;
             if pushed >= gap {
                 self.put(hole, slot);
                 hole = at;
@@ -254,7 +255,8 @@ mod tests {
     /// Against a map, with tags that collide and cluster at the end of the table.
     #[test]
     fn equal_to_a_map_through_random_edits() {
-        let (mut shard, mut model) = (Shard::default(), BTreeMap::new());
+        let mut shard = Shard::default();
+        let mut model = BTreeMap::new();
         let mut random = 1_u32;
         for _ in 0..20_000 {
             random = random.wrapping_mul(1_664_525).wrapping_add(1_013_904_223);

@@ -185,10 +185,8 @@ pub(crate) fn parse_with(rtype: Rtype, data: &str, names: Names<'_>) -> Result<B
 pub fn parse_canonical_rdata(rtype: Rtype, data: &str) -> Result<Box<[u8]>, TextError> {
     let wire = parse_with(rtype, data, Names::Below(&DnsName::root()))?;
     let shown = show_rdata(rtype, &wire);
-    let (given, expected) = (
-        tokens(data).unwrap_or_default(),
-        tokens(&shown).unwrap_or_default(),
-    );
+    let given = tokens(data).unwrap_or_default();
+    let expected = tokens(&shown).unwrap_or_default();
     let same = |(a, b): (&Token<'_>, &Token<'_>)| {
         a.is_quoted == b.is_quoted && a.bytes.eq_ignore_ascii_case(&b.bytes)
     };
@@ -242,7 +240,8 @@ pub(crate) fn tokens(data: &str) -> Result<Vec<Token<'_>>, &'static str> {
 /// One token's bytes, the length of what it was written as, and whether it is a pair (see [`Token`]).
 fn token(body: &str, quoted: bool) -> Result<(Vec<u8>, usize, bool), &'static str> {
     let text = body.as_bytes();
-    let (mut bytes, mut at) = (Vec::new(), 0);
+    let mut bytes = Vec::new();
+    let mut at = 0;
     let before = |at: usize| at.checked_sub(1).and_then(|before| text.get(before)).copied();
     while let Some(&byte) = text.get(at) {
         match byte {

@@ -251,7 +251,8 @@ impl Transfer {
         };
         let mut writer = Writer::new(out, limit, id, flags, question, None);
         writer.set(Flags::AA);
-        let (mut place, mut written) = (self.place, 0);
+        let mut place = self.place;
+        let mut written = 0;
         let end = match changes {
             Some(changes) => changes.write(&mut writer, &self.soa, &mut place),
             None => match rest {
@@ -364,7 +365,8 @@ impl Transfer {
 
     /// What of a name belongs to the zone.
     fn part(&self, node: Node<'_>) -> Option<Part> {
-        let (name, apex) = (node.name(), self.zone.wire());
+        let name = node.name();
+        let apex = self.zone.wire();
         let start = name.len().checked_sub(apex.len())?;
         if name.get(start..) != Some(apex) || !message::starts_label(name, start) {
             return None;
@@ -432,7 +434,8 @@ impl Changes {
         };
         let current = snapshot.zone_serial(zone);
         let offset = current.wrapping_sub(snapshot.serial());
-        let (mut records, mut old) = (Vec::new(), from);
+        let mut records = Vec::new();
+        let mut old = from;
         for step in steps {
             let removed: Vec<Rr> = step.removed.iter().filter(belongs).cloned().collect();
             let added: Vec<Rr> = step.added.iter().filter(belongs).cloned().collect();

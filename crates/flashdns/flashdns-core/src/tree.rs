@@ -431,7 +431,8 @@ impl Snapshot {
                     .zone
                     .filter(|_| walk.cut.is_none() && walk.redirect.is_none());
                 walk.zone = Some((node, start));
-                (walk.cut, walk.redirect) = (None, None);
+                walk.cut = None;
+                walk.redirect = None;
             } else if walk.zone.is_some()
                 && walk.cut.is_none()
                 && walk.redirect.is_none()
@@ -463,7 +464,9 @@ pub(crate) enum Row<'a> {
 
 /// Where each label of a wire name starts, first label first, the root last; and how many there are.
 fn label_starts(wire: &[u8]) -> ([u8; MAX_LABELS], usize) {
-    let (mut starts, mut count, mut at) = ([0; MAX_LABELS], 0, 0usize);
+    let mut starts = [0; MAX_LABELS];
+    let mut count = 0;
+    let mut at = 0usize;
     for slot in &mut starts {
         let (Some(&length), Ok(start)) = (wire.get(at), u8::try_from(at)) else {
             break;

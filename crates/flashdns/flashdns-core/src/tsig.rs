@@ -379,7 +379,8 @@ impl Replies {
         }
         let mut digest = std::mem::replace(&mut self.digest, follow(&self.key, signature.mac));
         signature.cover(&mut digest).map_err(|_| ReplyError::Malformed)?;
-        let (time_s, fudge_s) = (signature.time_s, signature.fudge_s);
+        let time_s = signature.time_s;
+        let fudge_s = signature.fudge_s;
         if self.is_first {
             digest.update(&variables(&self.key, time_s, fudge_s, 0, signature.other));
         } else {
@@ -391,7 +392,8 @@ impl Replies {
         if now_s.abs_diff(time_s) > u64::from(fudge_s) {
             return Err(ReplyError::Time);
         }
-        (self.is_first, self.unsigned) = (false, 0);
+        self.is_first = false;
+        self.unsigned = 0;
         Ok(())
     }
 

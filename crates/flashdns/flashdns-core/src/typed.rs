@@ -32,7 +32,8 @@ pub(crate) fn to_ascii(text: &str) -> Result<String, String> {
 
 /// The first unescaped character that belongs to a URL, a list or a sentence rather than to a name.
 fn stray_character(text: &str) -> Option<char> {
-    let (mut characters, mut previous) = (text.chars().peekable(), '.');
+    let mut characters = text.chars().peekable();
+    let mut previous = '.';
     while let Some(character) = characters.next() {
         match character {
             '\\' => drop(characters.next()),

@@ -57,7 +57,8 @@ impl<'m> Reader<'m> {
     /// A question: name, type, class.
     pub(crate) fn question(&mut self) -> Option<(DnsName, Rtype, u16)> {
         let (name, at) = name(self.message, self.at)?;
-        let (rtype, class) = (u16_at(self.message, at)?, u16_at(self.message, at + 2)?);
+        let rtype = u16_at(self.message, at)?;
+        let class = u16_at(self.message, at + 2)?;
         self.at = at + 4;
         Some((name, Rtype(rtype), class))
     }
@@ -90,7 +91,9 @@ pub(crate) fn name(message: &[u8], start: usize) -> Option<(DnsName, usize)> {
 /// As [`name()`], with letters as they are. Pointers must point backwards, and there are at most [`MAX_POINTERS`] of
 /// them: the work is bounded whatever they say.
 fn written_name(message: &[u8], start: usize) -> Option<(Vec<u8>, usize)> {
-    let (mut wire, mut at, mut end) = (Vec::with_capacity(64), start, None);
+    let mut wire = Vec::with_capacity(64);
+    let mut at = start;
+    let mut end = None;
     let mut jumps = 0;
     loop {
         match *message.get(at)? {

@@ -150,7 +150,8 @@ impl ZoneFile {
 }
 
 fn write_set(text: &mut String, name: &DnsName, set: &RrSet) {
-    let (name, rtype) = (readable(&name.to_string()), text::show_type(set.rtype()));
+    let name = readable(&name.to_string());
+    let rtype = text::show_type(set.rtype());
     for rdata in set.rdatas() {
         let data = text::show_rdata(set.rtype(), rdata);
         let data = match set.rtype() {
@@ -219,7 +220,8 @@ impl ZoneContents {
 /// The line and file name of each `$INCLUDE` before the first syntax error, which reading the zone reports.
 #[must_use]
 pub fn included_files(text: &str) -> Vec<(usize, String)> {
-    let (mut lexer, mut files) = (Lexer::new(text), Vec::new());
+    let mut lexer = Lexer::new(text);
+    let mut files = Vec::new();
     while let Ok(Some(entry)) = lexer.entry() {
         if let [directive, file, ..] = entry.tokens.as_slice()
             && directive.raw.eq_ignore_ascii_case("$INCLUDE")

@@ -102,7 +102,8 @@ fn files_that_bind_loads_give_the_same_records() {
     let scratch = tempfile::tempdir().unwrap();
     let ours = scratch.path().join("zone");
     for file in files("bind") {
-        let (contents, expected) = (read(&file), compiled(&file));
+        let contents = read(&file);
+        let expected = compiled(&file);
         assert!(expected.len() >= 3, "{file:?}");
         for text in [generic(&contents), written(&contents)] {
             std::fs::write(&ours, &text).unwrap();

@@ -96,7 +96,8 @@ fn search(name: &'static str, random: &mut Random, mut kept: Vec<Vec<u8>>, run: 
     let seconds = test_env::size(SECONDS, 600);
     let end = Instant::now() + Duration::from_secs(seconds) / 6;
     let mut known: HashSet<u64> = kept.iter().map(|input| run(input)).collect();
-    let (before, mut runs) = (resident(), 0);
+    let before = resident();
+    let mut runs = 0;
     while Instant::now() < end {
         for _ in 0..64 {
             let mut input = kept[random.below(kept.len())].clone();

@@ -232,7 +232,8 @@ fn nothing_of_other_tenants_shows() {
         state ^= state << 17;
         usize::try_from(state >> 33).unwrap() % below
     };
-    let (mut answered, mut hidden) = (0, 0);
+    let mut answered = 0;
+    let mut hidden = 0;
     for number in 0..count {
         let mut text = String::new();
         for _ in 0..random(4) {
@@ -250,7 +251,8 @@ fn nothing_of_other_tenants_shows() {
         let at = query.len() - 4;
         query[at] = [0, 0x80, 0xc0][random(3)];
         let transport = [Transport::Udp, Transport::Tcp][random(2)];
-        let ((with, without), guest) = (&worlds[random(2)], &guests[random(2)]);
+        let (with, without) = &worlds[random(2)];
+        let guest = &guests[random(2)];
         let [with, without] = [with, without].map(|world| ask(world, &query, Some(guest), transport));
         assert_eq!(show(&with), show(&without), "question {number}");
         assert_eq!(with, without, "question {number}");

@@ -41,7 +41,8 @@ fn ixfr(serial: u32) -> Vec<u8> {
 
 /// All records of a transfer, in order.
 fn records(transfer: &mut Transfer, changes: &mut Option<transfer::Changes>, limit: usize) -> Vec<String> {
-    let (mut lines, mut message) = (Vec::new(), Vec::new());
+    let mut lines = Vec::new();
+    let mut message = Vec::new();
     while transfer.next(changes, limit, &mut message) {
         assert!(message.len() <= limit);
         let shown = show_in_order(&message);
@@ -478,7 +479,8 @@ fn is_authentic(message: &[u8]) -> bool {
 
 #[test]
 fn a_signature_covers_every_bit_but_the_id_and_the_case_of_its_own_names() {
-    let (key, signed) = (key(Algorithm::Sha256), &sound()[3]);
+    let key = key(Algorithm::Sha256);
+    let signed = &sound()[3];
     for (at, bit) in (0..signed.len()).flat_map(|at| (0..8).map(move |bit| (at, 1 << bit))) {
         let mut message = signed.clone();
         message[at] ^= bit;
@@ -607,7 +609,8 @@ fn replies_are_good_in_their_order_and_covered_at_the_end() {
         replier.sign(&mut message, 1_000);
         message
     };
-    let (first, second) = (sign(&plain), sign(&plain));
+    let first = sign(&plain);
+    let second = sign(&plain);
     let mut replies = Replies::to(&asked);
     assert!(!replies.is_covered());
     assert_eq!(replies.check(&plain, 1_000), Err(ReplyError::Unsigned));
@@ -650,7 +653,8 @@ fn read_back(
     let (mut transfer, mut changes) = Transfer::start(from.clone(), &parsed, steps, &query, 0)
         .unwrap()
         .unwrap();
-    let (mut incoming, mut message) = (Incoming::new(name(ZONE), [7, 7], asked), Vec::new());
+    let mut incoming = Incoming::new(name(ZONE), [7, 7], asked);
+    let mut message = Vec::new();
     let mut is_done = false;
     while transfer.next(&mut changes, limit, &mut message) {
         assert!(!is_done);

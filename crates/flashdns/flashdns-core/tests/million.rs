@@ -25,14 +25,16 @@ fn memory_of_a_large_zone_and_of_its_edits() {
         "example.",
         "@ 60 SOA ns h 1 2 3 4 5\n@ 60 NS ns\nns 60 A 192.0.2.1\n",
     );
-    let (before, start) = (resident(), Instant::now());
+    let before = resident();
+    let start = Instant::now();
     for n in 0..names {
         // The label as it is and not through a parser: what loading costs is to be seen.
         let wire = [&b"\x0chost"[..], format!("{n:08}").as_bytes(), b"\x07example\0"].concat();
         let set = RrSet::new(Rtype::A, 300, vec![n.to_be_bytes().into()]).unwrap();
         catalog.set_records(&DnsName::from_wire(&wire).unwrap(), vec![set]);
     }
-    let (loaded, grown) = (start.elapsed(), resident().saturating_sub(before));
+    let loaded = start.elapsed();
+    let grown = resident().saturating_sub(before);
     let published = catalog.snapshot(serial);
     let counted = published.bytes();
     println!("{names} names: {loaded:?}, {grown} bytes resident, {counted} bytes counted");

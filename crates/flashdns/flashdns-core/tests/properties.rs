@@ -212,7 +212,8 @@ fn names_that_do_not_exist_cost_the_same_in_large_zones() {
         assert_eq!(out[3] & 0xf, 3);
         rounds[0]
     };
-    let (small, large) = (cost(100), cost(100_000));
+    let small = cost(100);
+    let large = cost(100_000);
     println!("2000 queries: {small:?} of 100 names, {large:?} of 100000");
     // A scan would cost a thousand times as much; caches and a busy machine cost some.
     assert!(large < small * 8, "{small:?} against {large:?}");

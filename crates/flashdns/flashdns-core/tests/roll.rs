@@ -236,7 +236,8 @@ fn algorithm_rollover(timing: Timing, is_combined_key: bool) -> World {
         world.seen.clear();
     }
     world.run(86_400);
-    (world.first_new_tag, world.next_tag) = (3, 5);
+    world.first_new_tag = 3;
+    world.next_tag = 5;
     // The look at this moment is over; the next one is the first to see it.
     world.keys.roll_algorithm(3, 4, world.now_s + TICK_S).unwrap();
     assert_eq!(world.keys.may_roll(Role::Zsk), Err(RollError::Algorithm));

@@ -212,7 +212,8 @@ mod tests {
         assert!(read("127.0.0.1:9", &datagram[..length - 1]).is_none());
 
         // A trusted proxy names other clients, but no guest.
-        let (peer, proxies) = ("10.77.0.5:9".parse().unwrap(), ["10.77.0.0/24".parse().unwrap()]);
+        let peer = "10.77.0.5:9".parse().unwrap();
+        let proxies = ["10.77.0.0/24".parse().unwrap()];
         let (client, _) = Client::of_datagram(peer, &datagram, &domain, &proxies).unwrap();
         assert!(client.guest.is_none());
 

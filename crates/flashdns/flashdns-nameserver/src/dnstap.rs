@@ -117,12 +117,15 @@ impl Seen {
             query_port: Some(self.port.into()),
             ..Message::default()
         };
-        let (seconds, rest) = (Some(self.at.as_secs()), Some(self.at.subsec_nanos()));
+        let seconds = Some(self.at.as_secs());
+        let rest = Some(self.at.subsec_nanos());
         if is_reply {
-            (message.reply_time_sec, message.reply_time_nsec) = (seconds, rest);
+            message.reply_time_sec = seconds;
+            message.reply_time_nsec = rest;
             message.reply = Some(self.message);
         } else {
-            (message.query_time_sec, message.query_time_nsec) = (seconds, rest);
+            message.query_time_sec = seconds;
+            message.query_time_nsec = rest;
             message.query = Some(self.message);
         }
         let tap = Dnstap {
@@ -232,7 +235,8 @@ fn length(bytes: &[u8]) -> [u8; 4] {
 async fn begin(socket: &Path) -> io::Result<UnixStream> {
     let mut stream = UnixStream::connect(socket).await?;
     stream.write_all(&control(READY, true)).await?;
-    let (escape, length) = (stream.read_u32().await?, stream.read_u32().await?);
+    let escape = stream.read_u32().await?;
+    let length = stream.read_u32().await?;
     if escape != 0 || !(4..=MAX_CONTROL).contains(&length) {
         return Err(io::Error::other("the receiver does not support Frame Streams"));
     }
@@ -255,7 +259,8 @@ impl Told {
         };
         let mut stream = begun.map_err(|_| io::ErrorKind::TimedOut)??;
         tracing::info!(socket = %self.socket.display(), "connected to the dnstap receiver");
-        let (mut batch, mut out) = (Vec::with_capacity(BATCH), Vec::new());
+        let mut batch = Vec::with_capacity(BATCH);
+        let mut out = Vec::new();
         loop {
             let is_over = tokio::select! {
                 () = tasks.stopping() => true,

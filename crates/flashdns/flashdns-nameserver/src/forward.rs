@@ -168,7 +168,8 @@ impl Forwarder {
         cookies: Arc<ArcSwap<Secrets>>,
         metrics: Metrics,
     ) -> Result<Made, SettingsError> {
-        let (rotates_addresses, config) = (config.rotate_addresses, &config.forward);
+        let rotates_addresses = config.rotate_addresses;
+        let config = &config.forward;
         let networks = config.networks.iter().map(|text| text.parse());
         let networks = networks.collect::<Result<Vec<Network>, _>>()?;
         let mut routes = Vec::with_capacity(config.zones.len() + 1);
@@ -392,7 +393,8 @@ impl Forwarder {
             may_recurse: true,
             elsewhere,
         };
-        let (id, mut reply) = ([0; 2], Vec::new());
+        let id = [0; 2];
+        let mut reply = Vec::new();
         answer_to(&self.published.load(), &asked.query(id), &ask, &mut reply);
         Answer::read(asked, id, &reply).unwrap_or_else(|_| Answer::failure())
     }

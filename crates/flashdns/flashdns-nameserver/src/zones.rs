@@ -123,7 +123,8 @@ impl Zones {
 
     /// The name server's A and AAAA.
     pub fn server_addresses(&self) -> Result<Vec<RrSet>, RrSetError> {
-        let (mut v4, mut v6) = (Vec::new(), Vec::new());
+        let mut v4 = Vec::new();
+        let mut v6 = Vec::new();
         for address in &self.servers {
             match address {
                 std::net::IpAddr::V4(address) => v4.push(Box::from(address.octets())),

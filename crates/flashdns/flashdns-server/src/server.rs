@@ -171,7 +171,9 @@ impl Server {
                 tracing::error!(%folder, error = %chain(&error), "starting without the saved state");
             }
         }
-        let (mut udp, mut tcp, mut addresses) = (Vec::new(), Vec::new(), Vec::new());
+        let mut udp = Vec::new();
+        let mut tcp = Vec::new();
+        let mut addresses = Vec::new();
         let threads = config
             .flashdns
             .udp_threads_on(std::thread::available_parallelism().map_or(1, usize::from));
@@ -357,7 +359,8 @@ impl Server {
         let keep = history::keep(self.client.clone(), tasks.clone());
         tasks.spawn("history", Kind::Critical, keep);
         if let Some(sealer) = self.sealer.clone() {
-            let (clock, timing) = (self.shared.clock.clone(), self.timing);
+            let clock = self.shared.clock.clone();
+            let timing = self.timing;
             let keep = dnssec::rollover::run(self.client.clone(), sealer, clock, timing, tasks.clone());
             tasks.spawn("dnssec", Kind::Critical, keep);
             let run = dnssec::ahead::run(self.shared.clone(), told.clone(), tasks.clone());

@@ -54,7 +54,8 @@ pub(crate) async fn run(
     mut jobs: mpsc::Receiver<UpdateJob>,
     tasks: Tasks,
 ) -> Result<(), TaskError> {
-    let (app, mut shares) = (Arc::new(app), KeyShares::default());
+    let app = Arc::new(app);
+    let mut shares = KeyShares::default();
     let outbox = Outbox::new(&app.store, REQUESTS, &tasks);
     loop {
         let job = tokio::select! {
@@ -67,7 +68,9 @@ pub(crate) async fn run(
         let Ok(place) = share.pending.clone().try_acquire_owned() else {
             continue;
         };
-        let (app, shared, outbox) = (app.clone(), shared.clone(), outbox.clone());
+        let app = app.clone();
+        let shared = shared.clone();
+        let outbox = outbox.clone();
         tasks.spawn("dns-update", Kind::Background, async move {
             finish(&app, &outbox, &shared, &share, job).await;
             drop(place);
@@ -145,7 +148,9 @@ async fn finish(app: &App, outbox: &Outbox, shared: &ServerContext, share: &KeyS
 
 /// Logs why an update fails, and returns its response code.
 fn failure(job: &UpdateJob, error: &ApiError) -> u16 {
-    let (key, actor, why) = (job.known.key.name(), &job.known.owner_name, &error.message);
+    let key = job.known.key.name();
+    let actor = &job.known.owner_name;
+    let why = &error.message;
     match error.kind {
         ErrorKind::InvalidArgument
         | ErrorKind::FailedPrecondition
@@ -269,10 +274,8 @@ impl App {
                 ApiError::new(ErrorKind::FailedPrecondition, "the update does not apply")
             })
         };
-        let (names, only_deletes) = (
-            names.cloned().collect(),
-            !update.changes().iter().any(|change| change.adds()),
-        );
+        let names = names.cloned().collect();
+        let only_deletes = !update.changes().iter().any(|change| change.adds());
         let done =
             chainfire_client::with_reserve(only_deletes, self.change_names(&editor, &zone, &names, &edit))
                 .await;

@@ -177,10 +177,8 @@ async fn retries_preconditions_and_pages_follow_the_shared_conventions() {
     let record = |name: &str, data: &str| json!({"name": name, "type": "A", "data": data}).to_string();
 
     // A retry gets the first response, where a second request would get 409.
-    let (create, www) = (
-        format!("POST {ZONE}/records"),
-        record("www.p.hearth.internal", "192.0.2.1"),
-    );
+    let create = format!("POST {ZONE}/records");
+    let www = record("www.p.hearth.internal", "192.0.2.1");
     let first = send(&create, ("idempotency-key", "one"), &www).await;
     assert_eq!(first.0, 201, "{first:?}");
     assert_eq!(send(&create, ("idempotency-key", "one"), &www).await, first);
@@ -188,7 +186,8 @@ async fn retries_preconditions_and_pages_follow_the_shared_conventions() {
 
     // A record set is deleted only as it was read.
     let set = format!("{ZONE}/records/www.p.hearth.internal/A");
-    let (read, delete) = (format!("GET {set}"), format!("DELETE {set}"));
+    let read = format!("GET {set}");
+    let delete = format!("DELETE {set}");
     let stale = send(&read, PLAIN, "").await.1;
     assert_eq!(
         send(&create, PLAIN, &record("www.p.hearth.internal", "192.0.2.2"))
@@ -229,7 +228,8 @@ async fn retries_preconditions_and_pages_follow_the_shared_conventions() {
         (format!("{ZONE}/records"), "records"),
         (format!("{ZONE}/history"), "changes"),
     ] {
-        let (mut items, mut query) = (Vec::new(), Some(String::new()));
+        let mut items = Vec::new();
+        let mut query = Some(String::new());
         while let Some(next) = query {
             let page = get(&format!("{path}?limit=1{next}")).await;
             assert_eq!(page[field].as_array().unwrap().len(), 1, "{page}");
@@ -431,7 +431,8 @@ async fn changes_are_kept_and_taken_back() {
         return;
     };
     let admin = callers.token("admin");
-    let (zone, www) = ("/v1/zones/p.hearth.internal.", "www.p.hearth.internal");
+    let zone = "/v1/zones/p.hearth.internal.";
+    let www = "www.p.hearth.internal";
     let post = async |data: &str| {
         let record = json!({"name": www, "type": "A", "data": data});
         let path = format!("{zone}/records");

@@ -78,7 +78,9 @@ fn flood(server: &Running, query: &[u8], queries: usize) -> (usize, usize, usize
     let socket = UdpSocket::bind("127.0.0.1:0").unwrap();
     socket.connect(server.dns).unwrap();
     socket.set_read_timeout(Some(QUIET)).unwrap();
-    let (mut whole, mut cut, mut bytes) = (0, 0, 0);
+    let mut whole = 0;
+    let mut cut = 0;
+    let mut bytes = 0;
     let mut reply = [0; 2048];
     let mut note = |length: usize, reply: &[u8]| {
         bytes += length;

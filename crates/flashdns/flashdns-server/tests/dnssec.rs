@@ -565,7 +565,8 @@ async fn keys_roll_and_every_step_validates() {
         .import(ZONE, "$TTL 300\n@ SOA x y 1 2 3 4 5\nwww A 192.0.2.1\n")
         .await;
     let made = world.sign(ZONE).await;
-    let (first, mut now) = (tags(&made, "ksk")[0], 0);
+    let first = tags(&made, "ksk")[0];
+    let mut now = 0;
     let old = ds_of(&made, first);
     assert!(made["ds"].as_array().unwrap().is_empty() && world.cds().is_empty());
     let early = json!({"tag": first});

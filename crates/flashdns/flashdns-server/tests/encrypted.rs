@@ -37,7 +37,8 @@ impl World {
         config.flashdns.transfers.allow_networks = vec!["127.0.0.0/8".to_owned()];
         configure(&bed, &mut config.flashdns);
         let server = Server::bind(&config).await.unwrap();
-        let (dot, doh) = (server.dot_addresses()[0], server.doh_addresses()[0]);
+        let dot = server.dot_addresses()[0];
+        let doh = server.doh_addresses()[0];
         let server = bed.start(server, None);
         dig_until(server.dns, &["hearth.internal", "SOA"], |answer| {
             answer.status == "NOERROR"

@@ -55,10 +55,8 @@ impl World {
             world.bind(user, role, node);
             world.token(user).unwrap()
         };
-        let (operator, root) = (
-            token("operator", Role::Operator, p),
-            token("root", Role::Admin, Node::Root),
-        );
+        let operator = token("operator", Role::Operator, p);
+        let root = token("root", Role::Admin, Node::Root);
         let server = bed
             .serve_with(bed.data.path().to_owned(), Some(world.authorizer()))
             .await;

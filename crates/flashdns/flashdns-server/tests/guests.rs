@@ -95,7 +95,8 @@ fn holds(reply: &[u8], bytes: &[u8]) -> bool {
 
 /// Takes dnstap messages into a file until the server ends; gives what `dnstap-read` makes of it.
 fn listen(folder: &Path) -> (PathBuf, JoinHandle<String>) {
-    let (socket, file) = (folder.join("tap.sock"), folder.join("tap"));
+    let socket = folder.join("tap.sock");
+    let file = folder.join("tap");
     let listener = UnixListener::bind(&socket).unwrap();
     let body = move || {
         let (mut stream, _) = listener.accept().unwrap();
@@ -146,7 +147,8 @@ async fn guests_see_their_own_and_leave_each_other_room() {
             .await
             .unwrap();
     }
-    let (silent, refusing) = (UdpSocket::bind("127.0.0.1:0").unwrap(), "127.0.0.1:1");
+    let silent = UdpSocket::bind("127.0.0.1:0").unwrap();
+    let refusing = "127.0.0.1:1";
     let folder = tempfile::tempdir().unwrap();
     let (socket, tapped) = listen(folder.path());
     let mut config = bed.config(bed.data.path().to_owned());
@@ -167,7 +169,8 @@ async fn guests_see_their_own_and_leave_each_other_room() {
 
     let node = Node::new(&server);
     let mine = guest("default", 0, [10, 77, 0, 5]);
-    let (theirs, inside) = (guest("shop", 0, [10, 77, 0, 6]), guest("shop", 7, [10, 20, 0, 6]));
+    let theirs = guest("shop", 0, [10, 77, 0, 6]);
+    let inside = guest("shop", 7, [10, 20, 0, 6]);
     for (origin, name, rtype, code, data) in [
         (
             &mine,

@@ -92,14 +92,10 @@ impl World {
             world.bind(user, role, node);
             world.dns_keys_token(user).unwrap()
         };
-        let (operator, viewer) = (
-            token("operator", Role::Operator, p),
-            token("viewer", Role::Viewer, p),
-        );
-        let (owner_token, admin) = (
-            token("owner", Role::Admin, p),
-            token("root", Role::Admin, Node::Root),
-        );
+        let operator = token("operator", Role::Operator, p);
+        let viewer = token("viewer", Role::Viewer, p);
+        let owner_token = token("owner", Role::Admin, p);
+        let admin = token("root", Role::Admin, Node::Root);
         let mut config = bed.config(bed.data.path().to_owned());
         let seal = bed.pki.folder.path().join("seal.key");
         std::fs::write(&seal, [7; 32]).unwrap();

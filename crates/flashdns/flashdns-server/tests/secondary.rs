@@ -261,7 +261,8 @@ fn small(zone: &str, serial: u32, address: &str) -> SocketAddr {
 pub(crate) fn serve_zones(serial: u32, refresh_s: u32, zones: &[(&str, &str)]) -> SocketAddr {
     let tree = |(zone, records): &(&str, &str)| {
         let text = format!("$TTL 60\n@ SOA ns h {serial} {refresh_s} 1 600 5\n@ NS ns.invalid.\n{records}\n");
-        let (apex, mut catalog) = (zone.parse().unwrap(), Catalog::small());
+        let apex = zone.parse().unwrap();
+        let mut catalog = Catalog::small();
         ZoneFile::read(&text, &apex)
             .unwrap()
             .add_to(&mut catalog)
@@ -392,7 +393,8 @@ async fn copies_outlast_changed_settings_and_restarts_and_are_promoted() {
     let catalog = "version TXT \"2\"\na.zones PTR a.example.\nb.zones PTR b.example.\nc.zones PTR c.example.";
     let mut served = zones.map(|zone| (zone, "www A 192.0.2.1")).to_vec();
     served.push(("catalog.test", catalog));
-    let (primary, gone) = (serve_zones(7, 1, &served), secondaries::address());
+    let primary = serve_zones(7, 1, &served);
+    let gone = secondaries::address();
     let dns = world.server.dns;
     let all_are_served = async || {
         for zone in zones {

@@ -104,7 +104,8 @@ async fn a_change_is_visible_on_every_server_within_100_ms() {
     let Some(bed) = Bed::with_members(3) else { return };
     bed.ready().await;
     let folders = [(); 3].map(|()| tempfile::tempdir().unwrap());
-    let (mut servers, mut sockets) = (Vec::new(), Vec::new());
+    let mut servers = Vec::new();
+    let mut sockets = Vec::new();
     for folder in &folders {
         let server = bed.serve_from(folder.path().to_owned()).await;
         dig_until(server.dns, &["hearth.internal", "SOA"], |answer| {
@@ -208,10 +209,8 @@ async fn after_a_crash_the_saved_state_is_only_the_fallback() {
     let Some(mut bed) = Bed::new() else { return };
     bed.ready().await;
     bed.publish("web", &["10.77.0.5"]).await;
-    let (words, file) = (
-        ["web.default.hearth.internal", "A"],
-        bed.data.path().join("state"),
-    );
+    let words = ["web.default.hearth.internal", "A"];
+    let file = bed.data.path().join("state");
     // A save that fails is repeated without a further change.
     std::fs::create_dir(&file).unwrap();
     let server = bed.serve().await;

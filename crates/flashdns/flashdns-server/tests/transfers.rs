@@ -507,7 +507,8 @@ async fn other_servers_follow_random_edits_by_changes() {
         servers.push(Secondary::start(*kind, *address, folder.path(), &primary));
     }
     same(&world, &servers);
-    let (edits, mut kept) = (test_env::size(60_usize, 1000), Vec::new());
+    let edits = test_env::size(60_usize, 1000);
+    let mut kept = Vec::new();
     for round in 0..edits {
         if round % KILL_EVERY == KILL_EVERY / 2 {
             world.bed.chainfire.restart_leader(&world.bed.store).await;

@@ -23,7 +23,8 @@ const MAX_BOOT_CODE: usize = 440;
 /// Formats and fills a disk's boot partition. For UEFI: systemd-boot, where every firmware looks. For BIOS: extlinux, and
 /// code in the disk's first sector.
 pub(crate) fn install(found: &Found, files: &Path, image: &str, arguments: &str) -> Result<String> {
-    let (boot, partition) = (Path::new(MOUNT), text(&partition_device(&found.device, 1)));
+    let boot = Path::new(MOUNT);
+    let partition = text(&partition_device(&found.device, 1));
     // With larger clusters, a disk with 4 KiB sectors would have too few for FAT32, and firmware would not read it.
     let mut log = run(
         "mkfs.fat",

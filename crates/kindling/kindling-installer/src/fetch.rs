@@ -130,7 +130,8 @@ mod tests {
         // It ends with the test's process.
         std::thread::spawn(move || {
             for mut stream in listener.incoming().flatten() {
-                let (mut path, mut from) = (String::new(), 0);
+                let mut path = String::new();
+                let mut from = 0;
                 for line in BufReader::new(&stream).lines().map_while(Result::ok) {
                     if let Some(rest) = line.strip_prefix("GET /artifacts/") {
                         path = rest.split(' ').next().unwrap().to_owned();

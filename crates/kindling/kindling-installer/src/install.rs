@@ -87,7 +87,8 @@ impl Installer<'_> {
     pub(crate) async fn erase(&self, serials: &[String]) -> Result<()> {
         self.step(Step::Erase, async {
             system::release()?;
-            let (mut log, mut failed) = (vec![], false);
+            let mut log = vec![];
+            let mut failed = false;
             for serial in serials {
                 let zeroed = with_serial(self.host.disks(), serial).and_then(|found| {
                     disk::zero(&found.device).context("cannot zero the disk")?;

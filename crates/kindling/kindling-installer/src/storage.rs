@@ -205,7 +205,8 @@ impl Volume {
             &["--wipe", "always", "--wipe-partitions", "always", &text(device)],
             &table,
         )?;
-        let (member, begin) = (self.member(device), Instant::now());
+        let member = self.member(device);
+        let begin = Instant::now();
         while !member.exists() {
             ensure!(
                 begin.elapsed() < DEVICE_LIMIT,

@@ -50,7 +50,8 @@ impl System<'_> {
             fs::create_dir_all(SLOTS)?;
             run("mount", &["-t", "ext4", &text(&slots.device), SLOTS], "")?;
         }
-        let (root, archive) = (format!("HEARTH_OS_ROOT={ROOT}"), text(&self.files.join(SYSTEM)));
+        let root = format!("HEARTH_OS_ROOT={ROOT}");
+        let archive = text(&self.files.join(SYSTEM));
         run("env", &[&root, "hearth-os", "unpack", &self.image, &archive], "")
     }
 

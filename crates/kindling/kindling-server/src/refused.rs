@@ -40,10 +40,8 @@ pub(crate) async fn run(store: Store, file: PathBuf, roster: PathBuf, health: He
 
 /// Brings disk and store into agreement at every change. The watches start before the first read, so none is missed.
 async fn follow(store: &Store, file: &Path, roster: &Path, health: &Health) -> Result<Infallible, SyncError> {
-    let (mut refusals, mut machines) = (
-        store.client().list_watch(REFUSED),
-        store.client().list_watch(MACHINES),
-    );
+    let mut refusals = store.client().list_watch(REFUSED);
+    let mut machines = store.client().list_watch(MACHINES);
     tokio::try_join!(changed(&mut refusals), changed(&mut machines))?;
     loop {
         let stored: BTreeSet<String> = store.revoked().await?.into_iter().collect();

@@ -79,10 +79,8 @@ impl App {
         if !keys.is_some_and(|(old, key)| old.subject_public_key_info().ends_with(&key)) {
             return Err(refused("the signing request is for another key"));
         }
-        let (names, path) = (
-            PeerNames::of(&old),
-            peer_identity(&old).map(|identity| identity.path),
-        );
+        let names = PeerNames::of(&old);
+        let path = peer_identity(&old).map(|identity| identity.path);
         let machines = self.store.machines().await?;
         let member = machines
             .iter()

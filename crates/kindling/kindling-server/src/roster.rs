@@ -67,7 +67,8 @@ fn read(file: &Path) -> Result<Machines, ApiError> {
 pub(crate) async fn sync(store: &Store, file: &Path, refused: &BTreeSet<String>) -> Result<bool, ApiError> {
     let kept = store.machines().await?;
     let records = kept.iter().map(|(node, kept)| (node.clone(), kept.value.clone()));
-    let (mut machines, remembered): (Machines, _) = (records.collect(), read(file)?);
+    let mut machines: Machines = records.collect();
+    let remembered = read(file)?;
     let repairs = repairs(&machines, &remembered, refused);
     for repair in &repairs {
         match repair {

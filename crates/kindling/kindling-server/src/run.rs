@@ -96,8 +96,11 @@ pub fn run(config: Config, tasks: Tasks) -> RoleFuture<RunError> {
         let roles = layout.map(|layout| Roles::of(&layout.spec.roles));
         let health = Health::new(&config.service.name);
 
-        let (stop, node) = (tasks.clone(), config.kindling.node.clone());
-        let (own, file, ready) = (store.clone(), refused_file(&config.tls.ca), health.clone());
+        let stop = tasks.clone();
+        let node = config.kindling.node.clone();
+        let own = store.clone();
+        let file = refused_file(&config.tls.ca);
+        let ready = health.clone();
         let roster = config.service.data_dir.join(crate::roster::FILE);
         // Before anybody can list them and connect to their addresses.
         tokio::select! {
@@ -127,7 +130,8 @@ pub fn run(config: Config, tasks: Tasks) -> RoleFuture<RunError> {
             bmcs: crate::bmc::Bmcs::new(&client, sealer, &tasks, identity.is_drill()),
         });
         if let Some(entrance) = netboot {
-            let (app, stop) = (app.clone(), tasks.clone());
+            let app = app.clone();
+            let stop = tasks.clone();
             tasks.spawn("netboot", Kind::Critical, async move {
                 entrance.serve(app, stop).await;
                 Ok(())

@@ -36,7 +36,8 @@ pub(crate) fn check<'a>(
         return Err(ApiError::new(ErrorKind::PermissionDenied, message)
             .hint("join with the same version of `hearth` as the cluster runs; the token is still valid"));
     }
-    let (mut certificates, mut keys) = (vec![], Sha256::new());
+    let mut certificates = vec![];
+    let mut keys = Sha256::new();
     for role in granted {
         let process = role.join_name();
         let Some(request) = requests.iter().find(|request| request.process == process) else {
@@ -98,10 +99,8 @@ mod tests {
 
     #[test]
     fn a_compute_only_token_gets_no_service_certificate() {
-        let (node, roles) = (
-            "gpu".parse().unwrap(),
-            Roles::parse(&["compute".to_owned()]).unwrap(),
-        );
+        let node = "gpu".parse().unwrap();
+        let roles = Roles::parse(&["compute".to_owned()]).unwrap();
         let own = requests(["guard", "agent", "relay"]);
         let granted = check(&node, &roles, &own).unwrap().certificates;
         assert_eq!(

@@ -609,6 +609,7 @@ impl CertificateFacts {
 #[must_use]
 pub fn clock_offset_ms(local: (u64, u64), remote: (u64, u64)) -> i64 {
     let difference = |remote: u64, local: u64| remote.cast_signed().saturating_sub(local.cast_signed());
-    let (most, least) = (difference(remote.0, local.0), difference(remote.1, local.1));
+    let most = difference(remote.0, local.0);
+    let least = difference(remote.1, local.1);
     least.max(most.min(0))
 }

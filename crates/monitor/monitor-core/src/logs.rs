@@ -106,7 +106,9 @@ pub fn select(
     contains: &str,
     limit: usize,
 ) -> (Vec<LogEntry>, bool) {
-    let (mut time, mut chosen, mut passed_since) = ("", vec![], false);
+    let mut time = "";
+    let mut chosen = vec![];
+    let mut passed_since = false;
     for line in text.lines() {
         let (own, message) = split_time(line);
         time = own.unwrap_or(time);

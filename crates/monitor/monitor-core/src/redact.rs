@@ -27,7 +27,8 @@ pub fn is_secret_name(name: &str) -> bool {
 /// The text without private keys, tokens, passwords in URLs, values of fields with secret names, and the `known` secrets.
 #[must_use]
 pub fn redact(text: &str, known: &[String]) -> String {
-    let (mut result, mut in_key) = (String::with_capacity(text.len()), false);
+    let mut result = String::with_capacity(text.len());
+    let mut in_key = false;
     for line in text.lines() {
         let is_marker = line.contains("PRIVATE KEY-----");
         if is_marker || in_key {
@@ -45,7 +46,8 @@ pub fn redact(text: &str, known: &[String]) -> String {
 
 /// `name=value`, `name="a value"` and `"name": "value"`.
 fn fields(line: &str) -> String {
-    let (mut result, mut rest) = (String::new(), line);
+    let mut result = String::new();
+    let mut rest = line;
     while let Some(at) = rest.find(['=', ':']) {
         let (head, tail) = rest.split_at(at + 1);
         result.push_str(head);
@@ -95,7 +97,8 @@ fn url_passwords(line: &str) -> String {
 
 fn words(line: &str) -> String {
     let is_separator = |c: char| !c.is_ascii_alphanumeric() && !"-_.".contains(c);
-    let (mut result, mut after_bearer) = (String::new(), false);
+    let mut result = String::new();
+    let mut after_bearer = false;
     for piece in line.split_inclusive(is_separator) {
         let word = piece.trim_end_matches(is_separator);
         let is_long = word.len() >= MIN_SECRET_BYTES;

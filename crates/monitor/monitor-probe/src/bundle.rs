@@ -68,7 +68,8 @@ impl Probe {
 
     /// This machine's part of a bundle.
     pub async fn bundle_files(&self) -> BTreeMap<String, String> {
-        let (node, processes) = (self.layout.spec.name.as_str(), self.layout.processes());
+        let node = self.layout.spec.name.as_str();
+        let processes = self.layout.processes();
         let scrapes = processes.iter().map(|process| async move {
             let text = self.metrics(node, &process.name).await.ok()?;
             Some((format!("metrics/{}.txt", process.name), text))
@@ -124,7 +125,8 @@ fn texts(layout: &Layout) -> Files {
     let mut files = Files::from([("host.txt".to_owned(), host())]);
     for name in logs::names(layout, &LogQuery::default()) {
         let mut query = LogQuery::default();
-        (query.process, query.lines) = (Some(name.clone()), Some(LOG_LINES));
+        query.process = Some(name.clone());
+        query.lines = Some(LOG_LINES);
         let page = logs::read(layout, &query);
         let lines = page
             .entries

@@ -110,10 +110,8 @@ fn validity(text: &str, kind: CertificateKind) -> Option<(u64, u64)> {
         let (_, pem) = parse_x509_pem(block.as_bytes()).ok()?;
         let certificate = pem.parse_x509().ok()?;
         let seconds = |time: i64| u64::try_from(time).unwrap_or(0);
-        let (from, until) = (
-            certificate.validity().not_before,
-            certificate.validity().not_after,
-        );
+        let from = certificate.validity().not_before;
+        let until = certificate.validity().not_after;
         Some((
             certificate.is_ca(),
             (seconds(from.timestamp()), seconds(until.timestamp())),

@@ -71,10 +71,8 @@ impl Probe {
             }
         }
         let pages: Vec<_> = members.iter().map(|member| self.logs_of(member, query)).collect();
-        let (mut pages, mut all) = (
-            futures::stream::iter(pages).buffered(CONCURRENT_MACHINES),
-            LogPage::default(),
-        );
+        let mut pages = futures::stream::iter(pages).buffered(CONCURRENT_MACHINES);
+        let mut all = LogPage::default();
         while let Some(page) = pages.next().await {
             all.merge(page, query.limit());
         }
@@ -96,7 +94,8 @@ impl Probe {
 
     /// The same of this machine.
     pub async fn own_logs(&self, query: &LogQuery) -> LogPage {
-        let (layout, query) = (self.layout.clone(), query.clone());
+        let layout = self.layout.clone();
+        let query = query.clone();
         let page = tokio::task::spawn_blocking(move || read(&layout, &query));
         page.await.unwrap_or_default()
     }
@@ -187,9 +186,11 @@ fn read_log(layout: &Layout, selection: &Selection<'_>) -> io::Result<Vec<LogEnt
 
 fn read_file(path: &Path, selection: &Selection<'_>, limit: usize) -> io::Result<(Vec<LogEntry>, bool)> {
     let mut file = File::open(path)?;
-    let (length, mut window) = (file.metadata()?.len(), FIRST_WINDOW_BYTES);
+    let length = file.metadata()?.len();
+    let mut window = FIRST_WINDOW_BYTES;
     loop {
-        let (start, mut bytes) = (length.saturating_sub(window), vec![]);
+        let start = length.saturating_sub(window);
+        let mut bytes = vec![];
         file.seek(SeekFrom::Start(start))?;
         (&file).take(length - start).read_to_end(&mut bytes)?;
         let text = String::from_utf8_lossy(&bytes);
@@ -286,7 +287,9 @@ mod tests {
             ["aegis INFO line 7."]
         );
         let since = check(&|query| {
-            (query.since_ms, query.lines, query.process) = (Some(5), Some(9000), Some("aegis".to_owned()));
+            query.since_ms = Some(5);
+            query.lines = Some(9000);
+            query.process = Some("aegis".to_owned());
         });
         assert_eq!((since.len(), since[0].as_str()), (3995, "aegis INFO line 5."));
         assert_eq!(last_error(&layout, "api").unwrap(), "\u{fffd}");

@@ -104,7 +104,8 @@ impl Probe {
 
     async fn listed_members(&self) -> Option<Vec<Member>> {
         let kindling = self.layout.process("kindling")?.listen(0)?;
-        let (mut members, mut query) = (vec![], vec![]);
+        let mut members = vec![];
+        let mut query = vec![];
         loop {
             let body = self
                 .http

@@ -84,7 +84,8 @@ impl Probe {
 }
 
 fn guard_metrics(status: &GuardStatus) -> Exposition {
-    let (mut text, state) = (Exposition::default(), &status.standing);
+    let mut text = Exposition::default();
+    let state = &status.standing;
     text.value(
         "hearth_guard_lease_held",
         "Whether the fencing agent holds its lease",

@@ -108,8 +108,10 @@ impl Probe {
 
     /// Everything that this node observes of itself.
     pub async fn node(&self) -> NodeFacts {
-        let (started_ms, processes) = (now_ms(), self.layout.processes());
-        let (layout, own) = (self.layout.clone(), processes.clone());
+        let started_ms = now_ms();
+        let processes = self.layout.processes();
+        let layout = self.layout.clone();
+        let own = processes.clone();
         let on_disk = tokio::task::spawn_blocking(move || NodeFacts {
             address_missing: host::address_is_missing(&layout),
             drill: hearth_node::pki::is_drill(&layout),
@@ -147,8 +149,11 @@ impl Probe {
             self.optional_report(&ready, "aegis", "/v1/feature-level"),
             self.sync_latencies(&processes),
         );
-        (facts.stranded, facts.failing_targets) = (stranded.unwrap_or_default(), targets.unwrap_or_default());
-        (facts.failing_directories, facts.dns, facts.sync_latencies) = (directories, dns, latencies);
+        facts.stranded = stranded.unwrap_or_default();
+        facts.failing_targets = targets.unwrap_or_default();
+        facts.failing_directories = directories;
+        facts.dns = dns;
+        facts.sync_latencies = latencies;
         facts.chainfire = chainfire;
         facts.feature_level = level;
         for (process, report) in ready.into_iter().zip(reports) {
@@ -156,7 +161,8 @@ impl Probe {
                 facts.failed_probes.push((process.role.name.to_owned(), why));
             }
         }
-        (facts.started_ms, facts.finished_ms) = (started_ms, now_ms());
+        facts.started_ms = started_ms;
+        facts.finished_ms = now_ms();
         facts
     }
 

@@ -50,10 +50,8 @@ const fn device(_: &Path) -> Option<String> {
 fn device(directory: &Path) -> Option<String> {
     let number = std::os::unix::fs::MetadataExt::dev(&std::fs::metadata(directory).ok()?);
     // Linux's encoding of device numbers.
-    let (major, minor) = (
-        (number >> 8) & 0xfff,
-        (number & 0xff) | ((number >> 12) & 0xf_ff00),
-    );
+    let major = (number >> 8) & 0xfff;
+    let minor = (number & 0xff) | ((number >> 12) & 0xf_ff00);
     let link = std::fs::read_link(format!("/sys/dev/block/{major}:{minor}")).ok()?;
     Some(link.file_name()?.to_str()?.to_owned())
 }

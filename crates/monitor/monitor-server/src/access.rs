@@ -103,8 +103,11 @@ mod tests {
 
     #[test]
     fn only_a_recently_accepted_credential_outlives_the_policy() {
-        let (accepted, world, start_s) = (Accepted::default(), TestWorld::new().unwrap(), now_s());
-        let (authorizer, user) = (world.authorizer(), world.user("ada").unwrap());
+        let accepted = Accepted::default();
+        let world = TestWorld::new().unwrap();
+        let start_s = now_s();
+        let authorizer = world.authorizer();
+        let user = world.user("ada").unwrap();
         let binding = world.bind(user, Role::Viewer, Node::Root);
         let decide = |token: u8, check: Result<Actor, ErrorKind>, after_s: u64| {
             let check = check.map_err(|kind| ApiError::new(kind, ""));

@@ -92,7 +92,8 @@ pub(crate) fn spawn_until_stop(
     name: &'static str,
     work: impl Future<Output = ()> + Send + 'static,
 ) {
-    let (stop, work) = (tasks.clone(), Box::pin(work));
+    let stop = tasks.clone();
+    let work = Box::pin(work);
     tasks.spawn(name, Kind::Critical, async move {
         tokio::select! {
             () = work => {}
@@ -104,7 +105,8 @@ pub(crate) fn spawn_until_stop(
 
 pub(crate) fn spawn_server(listener: Listener, router: Router, identity: Identity, tasks: &Tasks) {
     tracing::info!(address = %listener.local_addr(), "listening");
-    let (options, stop) = (ServeOptions::tls(identity, ClientAuth::Optional), tasks.clone());
+    let options = ServeOptions::tls(identity, ClientAuth::Optional);
+    let stop = tasks.clone();
     tasks.spawn("port", Kind::Critical, async move {
         Ok(serve(listener, router, options, stop).await?)
     });

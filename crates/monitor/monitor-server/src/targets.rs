@@ -34,14 +34,12 @@ pub(crate) async fn all(probe: &Probe) -> Vec<ScrapeTargetGroup> {
     };
     let mut groups = vec![];
     for member in &members {
-        let (machine, monitor) = (
-            &member.name,
-            if member.has_control_plane() {
-                member
-            } else {
-                &relay
-            },
-        );
+        let machine = &member.name;
+        let monitor = if member.has_control_plane() {
+            member
+        } else {
+            &relay
+        };
         if member.has_control_plane() {
             let instance = format!("{machine}/health");
             groups.push(group(
@@ -51,7 +49,8 @@ pub(crate) async fn all(probe: &Probe) -> Vec<ScrapeTargetGroup> {
             ));
         }
         for process in probe.processes_on(member) {
-            let (name, role) = (process.name.as_str(), process.role.name);
+            let name = process.name.as_str();
+            let role = process.role.name;
             let path = format!("/v1/monitoring/nodes/{machine}/processes/{name}/metrics");
             let instance = format!("{machine}/{name}");
             let labels = [

@@ -38,7 +38,8 @@ fn cpus_in(list: &str) -> Option<u32> {
     parts
         .map(|part| {
             let (first, last) = part.split_once('-').unwrap_or((part, part));
-            let (first, last): (u32, u32) = (first.parse().ok()?, last.parse().ok()?);
+            let first: u32 = first.parse().ok()?;
+            let last: u32 = last.parse().ok()?;
             last.checked_sub(first)?.checked_add(1)
         })
         .sum()

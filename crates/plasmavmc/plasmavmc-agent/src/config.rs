@@ -120,8 +120,10 @@ pub struct AgentConfig {
 impl AgentConfig {
     /// Takes away the host's network and all storage that other machines use, whatever is configured.
     pub(crate) fn confine_to_drill(&mut self) {
-        (self.network, self.user_outbound) = (NetworkPreference::User, false);
-        (self.shared_dir, self.ceph) = (None, None);
+        self.network = NetworkPreference::User;
+        self.user_outbound = false;
+        self.shared_dir = None;
+        self.ceph = None;
         self.pools.clear();
     }
 

@@ -139,7 +139,8 @@ mod tests {
 
     #[tokio::test]
     async fn viewers_see_history_then_everything_and_all_may_type() {
-        let (tasks, console) = (Tasks::new(), Console::default());
+        let tasks = Tasks::new();
+        let console = Console::default();
         assert_eq!(console.attach().unwrap_err(), NoConsole);
         let (ours, mut guest) = UnixStream::pair().unwrap();
         console.connect(Box::new(ours), b"earlier ".to_vec(), &tasks);
@@ -166,7 +167,8 @@ mod tests {
 
     #[tokio::test]
     async fn nobody_looking_does_not_stop_the_guest_and_history_is_bounded() {
-        let (tasks, console) = (Tasks::new(), Console::default());
+        let tasks = Tasks::new();
+        let console = Console::default();
         let (ours, mut guest) = UnixStream::pair().unwrap();
         console.connect(Box::new(ours), Vec::new(), &tasks);
         let lines = vec![b'a'; 4 * HISTORY_BYTES];

@@ -32,7 +32,8 @@ async fn copy_volume(node: &Node, volume: &Volume) -> Result<(), VmError> {
         None => false,
         Some(commands) => {
             let (done, answer) = oneshot::channel();
-            let (source, to) = (copying.source.clone(), copying.part.clone());
+            let source = copying.source.clone();
+            let to = copying.part.clone();
             let gone = |_| VmError::Spec("the guest stopped during the copy".to_owned());
             let asked = commands.send(Command::Copy { source, to, done }).await;
             asked.map_err(|_| {

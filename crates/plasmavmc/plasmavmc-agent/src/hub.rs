@@ -171,11 +171,13 @@ impl Session<'_> {
         changed.mark_unchanged();
         let mut host_network = self.node.network.host_status();
         host_network.mark_unchanged();
-        let (mut storage, mut sent_reports) = (self.node.storage.subscribe(), BTreeMap::new());
+        let mut storage = self.node.storage.subscribe();
+        let mut sent_reports = BTreeMap::new();
         let mut worked = self.volumes.subscribe();
         let edge = self.node.network.edge().map(Edge::status);
         let mut edge = futures::stream::iter(edge).flat_map(WatchStream::new);
-        let (mut sent, mut sent_results) = (BTreeMap::new(), BTreeMap::new());
+        let mut sent = BTreeMap::new();
+        let mut sent_results = BTreeMap::new();
         self.greet(&out, &mut sent).await?;
         let mut inbound = timeout(HUB_LIMIT, client.session(ReceiverStream::new(queue)))
             .await
@@ -477,7 +479,8 @@ async fn view(side: Side, open: OpenConsole) {
         None => chunk(Bytes::new(), String::new()),
     };
     let attached = attach(&side, |channel| async {
-        let (mut client, (out, queue)) = (AgentHubClient::new(channel), mpsc::channel(CONSOLE_QUEUE));
+        let mut client = AgentHubClient::new(channel);
+        let (out, queue) = mpsc::channel(CONSOLE_QUEUE);
         // The queue is empty: there is room.
         let _ = out.send(first.clone()).await;
         let response = timeout(HUB_LIMIT, client.console_attach(ReceiverStream::new(queue))).await;

@@ -306,7 +306,8 @@ impl Job {
     }
 
     fn io(&self, action: &'static str) -> impl FnOnce(io::Error) -> ImageError {
-        let (sha256, size_bytes) = (self.sha256.clone(), self.size);
+        let sha256 = self.sha256.clone();
+        let size_bytes = self.size;
         move |source| {
             if source.kind() == io::ErrorKind::StorageFull {
                 ImageError::DiskFull { sha256, size_bytes }

@@ -166,7 +166,8 @@ pub fn run(mut config: Config, tasks: Tasks) -> RoleFuture<AgentError> {
         if identity.is_drill() {
             config.agent.confine_to_drill();
         }
-        let (found, node_name) = (identity.own().path, config.agent.node.to_string());
+        let found = identity.own().path;
+        let node_name = config.agent.node.to_string();
         if found != format!("node/{node_name}") {
             return Err(AgentError::WrongIdentity {
                 found,
@@ -198,7 +199,8 @@ pub fn run(mut config: Config, tasks: Tasks) -> RoleFuture<AgentError> {
                 max_connections: MAX_METRICS_CONNECTIONS,
                 drain: DRAIN,
             };
-            let (router, group) = (hearth_service::health::router(health.clone()), tasks.clone());
+            let router = hearth_service::health::router(health.clone());
+            let group = tasks.clone();
             tasks.spawn("metrics", Kind::Background, async move {
                 Ok(serve(listener, router, options, group).await?)
             });

@@ -80,9 +80,10 @@ async fn hold_session(
         && let Ok(client) = chainfire_client::Client::connect(&config.chainfire_client, identity)
     {
         let state = session::State::default();
-        state
-            .published
-            .send_modify(|session| (session.has_ha_guests, session.is_stopping) = (true, true));
+        state.published.send_modify(|session| {
+            session.has_ha_guests = true;
+            session.is_stopping = true;
+        });
         session::hold(
             client,
             config.agent.node.to_string(),
@@ -102,7 +103,8 @@ async fn stop(
     entry: &Entry,
     grace: Duration,
 ) -> Result<StopOutcome, HypervisorError> {
-    let (vm, progress) = (entry.assignment.as_ref(), &entry.progress);
+    let vm = entry.assignment.as_ref();
+    let progress = &entry.progress;
     let hypervisor = vm
         .and_then(|vm| vm.spec.as_ref())
         .map_or("", |spec| &spec.hypervisor);

@@ -38,7 +38,8 @@ pub(crate) async fn in_order<F: Future<Output = Option<StopOutcome>>>(
         .iter()
         .map(|(id, vm)| (id.clone(), Position::of(vm)))
         .collect();
-    let (left, stop) = (&watch::Sender::new(positions.clone()), &stop);
+    let left = &watch::Sender::new(positions.clone());
+    let stop = &stop;
     let stops = positions.into_iter().map(|(id, own)| async move {
         let timeout = own.shutdown_timeout.unwrap_or(limits.guest);
         // Slow guests must not use up the time of those that stop after them, which are often the databases.

@@ -99,7 +99,8 @@ impl StartQueue {
             .get_mut(id)
             .filter(|slot| !matches!(slot.state, State::Started { .. }))
         {
-            (slot.state, slot.had_turn) = (State::Started { at }, true);
+            slot.state = State::Started { at };
+            slot.had_turn = true;
         }
     }
 

@@ -399,7 +399,8 @@ impl VmTask {
 
     /// Cleans up after a guest that has exited or belongs to an older epoch.
     async fn reap_machine(&mut self, wanted: &Assignment) -> Result<(), VmError> {
-        let (port, outdated) = (self.port(), self.is_outdated(wanted));
+        let port = self.port();
+        let outdated = self.is_outdated(wanted);
         let Some(machine) = self.machine.as_mut() else {
             return Ok(());
         };

@@ -136,7 +136,8 @@ impl World {
             println!("SKIPPED: `genisoimage` is not installed (package genisoimage)");
             return None;
         }
-        let (dir, host) = (tempfile::tempdir().unwrap(), FakeHost::new());
+        let dir = tempfile::tempdir().unwrap();
+        let host = FakeHost::new();
         let (node, tasks) = start_node(dir.path(), &host).await;
         Some(Self {
             dir,

@@ -179,7 +179,8 @@ async fn attempt(node: &Node, task: &VolumeTask) -> Result<VolumeWorkResult, ()>
                 "volume reconciled"
             );
             node.fail_points.reach("agent.volume.worked").await;
-            (result.gone, result.size_bytes) = (gone, size_bytes);
+            result.gone = gone;
+            result.size_bytes = size_bytes;
         }
         Err(error) => {
             result.trouble = chain(&error);

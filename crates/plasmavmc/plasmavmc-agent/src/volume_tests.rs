@@ -219,7 +219,8 @@ async fn agent_of_its_own(world: &mut World) -> Runtime {
         .enable_all()
         .build()
         .unwrap();
-    let (dir, host) = (world.dir.path().to_owned(), world.host.clone());
+    let dir = world.dir.path().to_owned();
+    let host = world.host.clone();
     let starting = runtime.spawn(async move { start_node(&dir, &host).await });
     (world.node, world.tasks) = starting.await.unwrap();
     runtime

@@ -427,7 +427,8 @@ mod tests {
     #[tokio::test]
     async fn only_the_holder_of_the_newest_epoch_opens_and_only_one_at_a_time() {
         let dir = tempfile::tempdir().unwrap();
-        let (a, b) = (node("a", dir.path()), node("b", dir.path()));
+        let a = node("a", dir.path());
+        let b = node("b", dir.path());
         assert_eq!(a.classes(), ["local"]);
         let error = a.claim(&volume(1, "shared", 0)).await.unwrap_err().to_string();
         assert!(error.contains("check that it is mounted"), "{error}");

@@ -80,7 +80,8 @@ impl World {
     fn start_agent(&self) -> Tasks {
         hearth_service::telemetry::init(&self.config().service);
         let tasks = Tasks::new();
-        let (config, group) = (self.config(), tasks.clone());
+        let config = self.config();
+        let group = tasks.clone();
         tasks.spawn("agent", Kind::Critical, async move {
             let ended = run(config, group).await;
             if let Err(error) = &ended {
@@ -351,7 +352,8 @@ async fn life(
     assert_eq!((stopped.observed_generation, stopped.reason.as_str()), (2, ""));
     assert!(!alive(running.pid));
     let mut on = wanted.clone();
-    (on.generation, on.power) = (3, Power::On.into());
+    on.generation = 3;
+    on.power = Power::On.into();
     world.hub.assign(&on);
     let again = world.hub.observed(VM, VmState::Running).await;
     assert_eq!((world.hub.fetches(), again.pid == running.pid), (1, false));

@@ -196,19 +196,24 @@ impl<'a> Catalog<'a> {
 
     fn show(&self, target: &TargetRecord, manifest: &Manifest, metadata: Metadata) -> Backup {
         let mut backup = Backup::default();
-        (backup.id, backup.target) = (manifest.id.clone(), target.name.to_string());
-        (backup.project, backup.foreign) = (
-            metadata.project.to_string(),
-            self.is_foreign(&manifest.namespace) && !manifest.namespace.starts_with(NAMESPACE_PREFIX),
-        );
+        backup.id = manifest.id.clone();
+        backup.target = target.name.to_string();
+        backup.project = metadata.project.to_string();
+        backup.foreign =
+            self.is_foreign(&manifest.namespace) && !manifest.namespace.starts_with(NAMESPACE_PREFIX);
         match metadata.database {
             Some(database) => backup.database = Some(database.name),
-            None => (backup.vm, backup.vm_id) = (metadata.vm.to_string(), metadata.vm_id.to_string()),
+            None => {
+                backup.vm = metadata.vm.to_string();
+                backup.vm_id = metadata.vm_id.to_string();
+            }
         }
         backup.omitted = metadata.omitted;
         backup.schedule = metadata.schedule.map(|name| name.to_string());
-        (backup.description, backup.consistency) = (metadata.description, metadata.consistency);
-        (backup.incremental, backup.read_bytes) = (metadata.incremental, metadata.read_bytes);
+        backup.description = metadata.description;
+        backup.consistency = metadata.consistency;
+        backup.incremental = metadata.incremental;
+        backup.read_bytes = metadata.read_bytes;
         backup.vcpus = metadata.config["vcpus"]
             .as_u64()
             .and_then(|vcpus| vcpus.try_into().ok())
@@ -220,13 +225,17 @@ impl<'a> Catalog<'a> {
         backup.disks.extend(manifest.files.iter().map(|file| {
             let (kind, name) = file.name.split_once('/').unwrap_or((ROOT_FILE, &file.name));
             let mut disk = BackupDisk::default();
-            (disk.kind, disk.name, disk.size_bytes) = (kind.to_owned(), name.to_owned(), file.size_bytes);
+            disk.kind = kind.to_owned();
+            disk.name = name.to_owned();
+            disk.size_bytes = file.size_bytes;
             disk
         }));
         backup.verification = metadata.verification.map(|last| {
             let mut shown = BackupVerification::default();
-            (shown.intact, shown.booted) = (last.intact, last.booted);
-            (shown.detail, shown.verified_at) = (last.detail, rfc3339(last.at_ms));
+            shown.intact = last.intact;
+            shown.booted = last.booted;
+            shown.detail = last.detail;
+            shown.verified_at = rfc3339(last.at_ms);
             shown
         });
         backup

@@ -50,7 +50,8 @@ pub async fn download(
 ) -> Result<(u64, Body), ApiError> {
     let scope = app.in_project(ctx, "vmc.backup.restore", project)?;
     let mut at = BackupLocator::default();
-    (at.target, at.from_vm) = (query.target, query.from_vm);
+    at.target = query.target;
+    at.from_vm = query.from_vm;
     let found = Catalog::new(app, ctx, &scope).find(id, &at).await?;
     let (backup, metadata) = found.read()?;
     let name = match (&query.volume, &metadata.database) {

@@ -49,10 +49,8 @@ impl Databases {
         let identity = cluster::take::identity(&layout, layout.database_operator())?;
         let pd = Pd::connect(&layout.placement_drivers(), Some(identity.clone()))
             .map_err(|error| unavailable(&error))?;
-        let (mut all, project) = (
-            pd.databases().await.map_err(|error| unavailable(&error))?,
-            project.to_string(),
-        );
+        let mut all = pd.databases().await.map_err(|error| unavailable(&error))?;
+        let project = project.to_string();
         all.retain(|database| {
             database.state() != DatabaseState::Deleting
                 && database.project.as_ref().is_some_and(|owner| owner.id == project)
@@ -139,7 +137,8 @@ pub(crate) async fn request(
         database: Some(database),
         ..BackupTask::default()
     };
-    let (job, subject) = (new_job(scope, &target, task), subject(name, &scope.project.name));
+    let job = new_job(scope, &target, task);
+    let subject = subject(name, &scope.project.name);
     let mut answer = jobs::accepted(&job, &subject);
     answer.vm.clear();
     let change = once

@@ -35,7 +35,8 @@ pub fn task(app: &Backups) -> BackgroundTask {
 
 /// A collection reads the whole namespace and locks out backups, so it waits for them and for the end of a schedule's run.
 async fn collect_all(app: &Backups) -> PassResult {
-    let (store, mut collections) = (app.store(), Vec::new());
+    let store = app.store();
+    let mut collections = Vec::new();
     for (target, mut marks) in marked(store).await? {
         for Stored { value: schedule, .. } in store.backup_schedules(None).await? {
             if schedule.is_running()
@@ -90,7 +91,8 @@ async fn collect(app: &Backups, name: &Name, marks: Marks) -> Result<(), ApiErro
         freed_bytes: 0,
         error: None,
     };
-    let (mut done, total) = (Vec::new(), marks.len());
+    let mut done = Vec::new();
+    let total = marks.len();
     for (namespace, revision) in marks {
         let collected = async {
             let repository = app

@@ -59,11 +59,10 @@ pub(super) async fn admit(
     others: &[Stored<TargetRecord>],
 ) -> Result<(TargetLocation, Vec<String>), ApiError> {
     let repositories = &app.repositories;
-    let (mut at, mut warnings) = (requested.clone(), Vec::new());
-    let (exists, rescued) = (
-        has_repository(&at, secrets).await?,
-        rescue::directory(repositories),
-    );
+    let mut at = requested.clone();
+    let mut warnings = Vec::new();
+    let exists = has_repository(&at, secrets).await?;
+    let rescued = rescue::directory(repositories);
     if let Some(why) = repositories.volatility(&at).await? {
         let path = canonical(&at).await;
         // Other machines keep /var/tmp, so scripts rely on it.

@@ -42,7 +42,8 @@ impl ProjectResources for Backups {
     }
 
     async fn purge(&self, project: ProjectId) -> Result<(), ApiError> {
-        let (store, namespace) = (self.store(), project.to_string());
+        let store = self.store();
+        let namespace = project.to_string();
         let is_in_use = store
             .backup_jobs(None)
             .await?

@@ -150,7 +150,8 @@ impl Repositories {
         at: &TargetLocation,
         secrets: &Secrets,
     ) -> Result<Repository, ApiError> {
-        let (location, holder) = (location(at, secrets), self.holder().await?);
+        let location = location(at, secrets);
+        let holder = self.holder().await?;
         self.check_no_drill()?;
         let repository = Repository::open_or_create(&location, secrets.passphrase.expose(), &holder)
             .await
@@ -165,7 +166,8 @@ impl Repositories {
         target: &TargetRecord,
         secrets: &Secrets,
     ) -> Result<Repository, ApiError> {
-        let (location, holder) = (location(&target.location, secrets), self.holder().await?);
+        let location = location(&target.location, secrets);
+        let holder = self.holder().await?;
         let volatile = self.volatility(&target.location).await?.map(|why| {
             format!("no backup is written to {location}, because it is {why}; see `hearth status`")
         });

@@ -43,7 +43,8 @@ async fn rescue_all(app: &Backups) -> PassResult {
 }
 
 async fn rescue(app: &Backups, stored: Stored<TargetRecord>) -> Result<(), ApiError> {
-    let (repositories, mut target) = (&app.repositories, stored.value);
+    let repositories = &app.repositories;
+    let mut target = stored.value;
     let TargetLocation::Directory(recorded) = target.location.clone() else {
         return Ok(());
     };
@@ -80,7 +81,8 @@ async fn rescue(app: &Backups, stored: Stored<TargetRecord>) -> Result<(), ApiEr
 
 /// Where the repository `id` is now.
 async fn find(repositories: &Repositories, recorded: &Path, id: &str) -> Result<Option<PathBuf>, ApiError> {
-    let (recorded, rescued) = (recorded.to_owned(), directory(repositories));
+    let recorded = recorded.to_owned();
+    let rescued = directory(repositories);
     for candidate in blocking(move || candidates(&recorded, &rescued)).await? {
         let found = Location::Directory(candidate.clone()).repository_id().await;
         if found.is_ok_and(|found| found.as_deref() == Some(id)) {
@@ -112,10 +114,8 @@ async fn copy(
     target: &TargetRecord,
 ) -> Result<PathBuf, ApiError> {
     let destination = directory(repositories).join(format!("{}-{}", target.name, target.created_at_ms));
-    let (from, to) = (
-        Location::Directory(source),
-        Location::Directory(destination.clone()),
-    );
+    let from = Location::Directory(source);
+    let to = Location::Directory(destination.clone());
     let copied_bytes = to.size_bytes().await.map_err(api_error)?;
     let needed_bytes = from
         .size_bytes()

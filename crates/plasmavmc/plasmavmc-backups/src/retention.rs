@@ -109,7 +109,9 @@ pub(super) fn expired(backups: &[Candidate<'_>], retention: Retention, now_ms: i
     past.sort_by_key(|(_, backup)| Reverse(backup.created_at_ms));
     let times: Vec<i64> = past.iter().map(|(_, backup)| backup.created_at_ms).collect();
     let given_up = BTreeSet::from_iter(retention.expired(&times));
-    let (mut held, mut covered, mut expired) = (BTreeSet::<&str>::new(), BTreeSet::<&str>::new(), Vec::new());
+    let mut held = BTreeSet::<&str>::new();
+    let mut covered = BTreeSet::<&str>::new();
+    let mut expired = Vec::new();
     for (position, (index, backup)) in past.into_iter().enumerate() {
         let is_last_copy =
             |name: &&str| !held.contains(*name) && !covered.iter().any(|prefix| name.starts_with(prefix));

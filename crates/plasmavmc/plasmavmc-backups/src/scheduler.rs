@@ -51,7 +51,8 @@ async fn advance_all(app: &Backups, leader: &Compare) -> PassResult {
     for target in app.store().backup_targets().await? {
         app.repositories.apply_limits(&target.value);
     }
-    let (mut result, schedules) = (Ok(Next::Idle), app.store().backup_schedules(None).await?);
+    let mut result = Ok(Next::Idle);
+    let schedules = app.store().backup_schedules(None).await?;
     if schedules
         .iter()
         .any(|schedule| schedule.value.target.is_none() && schedule.value.is_running())
@@ -70,7 +71,8 @@ async fn advance_all(app: &Backups, leader: &Compare) -> PassResult {
 
 /// Takes the schedule's next step, if one is due.
 async fn advance(app: &Backups, leader: &Compare, stored: &Stored<ScheduleRecord>) -> Result<(), ApiError> {
-    let (store, mut schedule) = (app.store(), stored.value.clone());
+    let store = app.store();
+    let mut schedule = stored.value.clone();
     let mut change = WriteSet {
         guards: vec![leader.clone(), unchanged(&schedule.key(), stored.revision)],
         writes: Vec::new(),
@@ -95,10 +97,8 @@ async fn advance(app: &Backups, leader: &Compare, stored: &Stored<ScheduleRecord
             schedule.handled_at_ms = now_ms()
         }
         None => {
-            let (now, cron) = (
-                now_ms(),
-                schedule.cron.parse::<Cron>().ok().filter(|_| schedule.enabled),
-            );
+            let now = now_ms();
+            let cron = schedule.cron.parse::<Cron>().ok().filter(|_| schedule.enabled);
             let Some(due) = cron.and_then(|cron| cron.due(schedule.handled_at_ms, now)) else {
                 return Ok(());
             };
@@ -164,7 +164,8 @@ async fn queue_next(
     } else {
         return Ok(WriteSet::default());
     };
-    (run.cursor, run.job) = (Some(vm.id), Some(job.id));
+    run.cursor = Some(vm.id);
+    run.job = Some(job.id);
     jobs::queue(&job, &schedule.actor(), &vm.name)
 }
 

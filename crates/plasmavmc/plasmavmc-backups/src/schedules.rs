@@ -162,9 +162,8 @@ fn authorize(ctx: &OpContext, schedule: &ScheduleRecord) -> Result<(), ApiError>
 }
 
 pub(super) fn show_retention(retention: Retention) -> BackupRetention {
-    let (mut keep, set) = (BackupRetention::default(), |count| {
-        Some(count).filter(|count| *count > 0)
-    });
+    let mut keep = BackupRetention::default();
+    let set = |count| Some(count).filter(|count| *count > 0);
     let Retention {
         last,
         hourly,
@@ -173,21 +172,24 @@ pub(super) fn show_retention(retention: Retention) -> BackupRetention {
         monthly,
         yearly,
     } = retention;
-    (keep.keep_last, keep.keep_hourly, keep.keep_daily) = (set(last), set(hourly), set(daily));
-    (keep.keep_weekly, keep.keep_monthly, keep.keep_yearly) = (set(weekly), set(monthly), set(yearly));
+    keep.keep_last = set(last);
+    keep.keep_hourly = set(hourly);
+    keep.keep_daily = set(daily);
+    keep.keep_weekly = set(weekly);
+    keep.keep_monthly = set(monthly);
+    keep.keep_yearly = set(yearly);
     keep
 }
 
 fn show(schedule: &ScheduleRecord, vms: &[VmRecord], restored_at_ms: Option<i64>) -> BackupSchedule {
     let mut shown = BackupSchedule::default();
-    (shown.name, shown.target) = (
-        schedule.name.to_string(),
-        schedule.target.iter().map(Name::to_string).collect(),
-    );
+    shown.name = schedule.name.to_string();
+    shown.target = schedule.target.iter().map(Name::to_string).collect();
     shown.snapshot = schedule.target.is_none();
     shown.exclude_volumes = schedule.excluded_volumes.iter().map(Name::to_string).collect();
-    (shown.schedule, shown.verify, shown.enabled) =
-        (schedule.cron.clone(), schedule.verify, schedule.enabled);
+    shown.schedule = schedule.cron.clone();
+    shown.verify = schedule.verify;
+    shown.enabled = schedule.enabled;
     match &schedule.selection {
         Selection::All => shown.selection.all = true,
         Selection::Labels(labels) => shown.selection.labels = labels.clone(),
@@ -223,8 +225,11 @@ fn show_run(run: &ScheduleRun) -> BackupScheduleRun {
         (true, _) => "failed",
     }
     .to_owned();
-    (shown.succeeded, shown.failed, shown.pending) = (run.succeeded, run.failed, run.pending);
-    (shown.missed_runs, shown.errors) = (run.missed, run.errors.clone());
+    shown.succeeded = run.succeeded;
+    shown.failed = run.failed;
+    shown.pending = run.pending;
+    shown.missed_runs = run.missed;
+    shown.errors = run.errors.clone();
     shown.started_at = rfc3339(run.started_at_ms);
     shown
 }
@@ -270,7 +275,8 @@ pub async fn create(
 ) -> Result<BackupSchedule, ApiError> {
     let scope = app.in_project(ctx, WRITE, project)?;
     let once = scope.once(key, "create_backup_schedule", request)?;
-    let (name, cron) = (parse_name(&request.name)?, cron(&request.schedule)?);
+    let name = parse_name(&request.name)?;
+    let cron = cron(&request.schedule)?;
     once.run(|| async {
         let _counting = scope.store.lock_counts(scope.project.id).await?;
         let others = scope.store.backup_schedules(Some(scope.project.id)).await?;

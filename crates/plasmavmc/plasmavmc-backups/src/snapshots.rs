@@ -123,7 +123,8 @@ pub(crate) async fn settle(
         }
         None => run.fail("the result of a snapshot has expired"),
     }
-    (run.job, run.pending) = (None, run.pending.saturating_sub(1));
+    run.job = None;
+    run.pending = run.pending.saturating_sub(1);
     // Also after a failure, so that a shorter retention frees a VM that has reached a limit.
     if let Some(id) = run.cursor
         && let Some(view) = scope.store.vm(scope.project.id, id).await?
@@ -139,7 +140,8 @@ async fn prune(
     hold: RestoreHold,
     vm: &VmRecord,
 ) -> Result<WriteSet, ApiError> {
-    let (actor, mut own) = (schedule.actor(), Vec::new());
+    let actor = schedule.actor();
+    let mut own = Vec::new();
     for entry in vm.snapshots.entries.iter().rev() {
         if entry.state == VmSnapshotState::Ready
             && created_at_ms(&entry.id) <= now_ms()

@@ -106,8 +106,9 @@ async fn details(app: &Backups, store: &Store, target: &TargetRecord) -> Result<
         .await?;
     shown.last_gc = last.map(|Stored { value, .. }| {
         let mut gc = BackupGarbageCollection::default();
-        (gc.ended_at, gc.freed_bytes, gc.error) =
-            (rfc3339(value.ended_at_ms), value.freed_bytes, value.error);
+        gc.ended_at = rfc3339(value.ended_at_ms);
+        gc.freed_bytes = value.freed_bytes;
+        gc.error = value.error;
         gc
     });
     Ok(shown)
@@ -209,17 +210,16 @@ pub async fn create(
     key: &IdempotencyKey,
 ) -> Result<BackupTarget, ApiError> {
     let store = app.in_cluster(ctx, MANAGE)?;
-    let (name, location) = (parse_name(&request.name)?, requested_location(request)?);
+    let name = parse_name(&request.name)?;
+    let location = requested_location(request)?;
     let secrets = Secrets {
         passphrase: request.passphrase.clone(),
         s3: request.s3_credentials.clone(),
     };
     check_secrets(&location, &secrets)?;
     let projects = Some(project_ids(app, &request.projects)?).filter(|projects| !projects.is_empty());
-    let (upload_limit, download_limit) = (
-        bandwidth(request.upload_limit, 0)?,
-        bandwidth(request.download_limit, 0)?,
-    );
+    let upload_limit = bandwidth(request.upload_limit, 0)?;
+    let download_limit = bandwidth(request.download_limit, 0)?;
     // Without the secrets: the request's digest is stored, and would allow guessing them.
     let once = Once::new(
         store,

@@ -192,7 +192,9 @@ mod tests {
 
     #[test]
     fn every_published_form_gives_the_digest() {
-        let (upper, other, md5) = (ABC.to_uppercase(), "1".repeat(64), "2".repeat(32));
+        let upper = ABC.to_uppercase();
+        let other = "1".repeat(64);
+        let md5 = "2".repeat(32);
         for text in [
             ABC.to_owned(),
             format!(" {upper}\r\n"),

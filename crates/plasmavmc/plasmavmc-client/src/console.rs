@@ -62,7 +62,8 @@ impl PlasmaClient {
         let volume = volume
             .map(|volume| format!("&volume={volume}"))
             .unwrap_or_default();
-        let (name, since) = (segment(name), segment(since));
+        let name = segment(name);
+        let since = segment(since);
         self.socket(&format!(
             "/v1/projects/{project}/vms/{vm}/backup?name={name}&since={since}{volume}"
         ))

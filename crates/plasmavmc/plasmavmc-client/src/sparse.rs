@@ -127,7 +127,8 @@ impl Decoder {
         else {
             return Ok(None);
         };
-        let (offset, length) = (header.get_u64(), header.get_u32() as usize);
+        let offset = header.get_u64();
+        let length = header.get_u32() as usize;
         let end = offset.checked_add(length as u64).filter(|end| *end <= size_bytes);
         let end = end.filter(|_| offset >= self.position && length <= MAX_EXTENT_BYTES);
         let end = end.filter(|end| length > 0 || *end == size_bytes);
@@ -175,7 +176,8 @@ mod tests {
     use super::*;
 
     fn decode(stream: &[u8]) -> Result<(u64, Vec<(u64, Bytes)>), InvalidStream> {
-        let (mut decoder, mut extents) = (Decoder::default(), Vec::new());
+        let mut decoder = Decoder::default();
+        let mut extents = Vec::new();
         for piece in stream.chunks(7) {
             decoder.push(piece);
             while let Some(extent) = decoder.extent()? {

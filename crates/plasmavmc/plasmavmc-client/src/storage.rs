@@ -273,7 +273,8 @@ impl PlasmaClient {
         project: &Name,
         limit: usize,
     ) -> Result<Vec<VolumeDetails>, ClientError> {
-        let (path, mut all) = (format!("/v1/projects/{project}/volumes"), Vec::new());
+        let path = format!("/v1/projects/{project}/volumes");
+        let mut all = Vec::new();
         let mut query = PageQuery {
             page_size: Some(500),
             page_token: None,

@@ -144,7 +144,8 @@ impl Machine {
                     .to_owned(),
             );
         }
-        (self.vcpus, self.memory_mib) = (config.vcpu_count, config.mem_size_mib);
+        self.vcpus = config.vcpu_count;
+        self.memory_mib = config.mem_size_mib;
         Ok(())
     }
 

@@ -48,7 +48,8 @@ struct Options {
 }
 
 fn options() -> Result<Options, String> {
-    let (mut id, mut socket) = ("anonymous-instance".to_owned(), None);
+    let mut id = "anonymous-instance".to_owned();
+    let mut socket = None;
     let mut args = std::env::args().skip(1);
     while let Some(name) = args.next() {
         let mut value = || args.next().ok_or(format!("argument `{name}` needs a value"));

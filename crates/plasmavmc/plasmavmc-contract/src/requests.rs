@@ -82,14 +82,16 @@ fn put(machine: &mut Machine, path: &str, body: &[u8]) -> Result<Answer, String>
         ("metrics", None) => with(read::<Metrics>(body)?, Machine::set_metrics),
         ("entropy", None) => with(read::<Entropy>(body)?, |_, _| Ok(())),
         ("drives", id) => {
-            let (id, drive) = (checked_id(id)?, read::<Drive>(body)?);
+            let id = checked_id(id)?;
+            let drive = read::<Drive>(body)?;
             if id != drive.drive_id {
                 return Err("The id from the path does not match the id from the body!".to_owned());
             }
             with(drive, Machine::set_drive)
         }
         ("network-interfaces", id) => {
-            let (id, nic) = (checked_id(id)?, read::<NetworkInterface>(body)?);
+            let id = checked_id(id)?;
+            let nic = read::<NetworkInterface>(body)?;
             if id != nic.iface_id {
                 return Err(format!(
                     "The id from the path [{id}] does not match the id from the body [{}]!",

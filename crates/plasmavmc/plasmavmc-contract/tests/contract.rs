@@ -132,7 +132,8 @@ async fn qemu(name: &str, boot: fn(&Path, &Path) -> Option<Boot>) {
     };
     let dir = tempfile::tempdir().unwrap();
     let root = long_root(dir.path());
-    let (at, boot) = (root.clone(), boot(&image, dir.path()));
+    let at = root.clone();
+    let boot = boot(&image, dir.path());
     let subject = Subject {
         open: Box::new(move || {
             Arc::new(match &boot {
@@ -158,7 +159,10 @@ async fn a_backend_in_memory_keeps_the_contract() {
     let image = raw_image(dir.path());
     let host = FakeHost::new();
     let spec = spec("contract-memory", &image, ImageFormat::Raw);
-    let (at, deaf, gone, id) = (host.clone(), host.clone(), host, spec.id.clone());
+    let at = host.clone();
+    let deaf = host.clone();
+    let gone = host;
+    let id = spec.id.clone();
     let subject = Subject {
         open: Box::new(move || Arc::new(FakeHypervisor::named("imitation", at.clone()))),
         spec,
@@ -197,7 +201,8 @@ async fn imitation(name: &str, jailer: Option<PathBuf>) {
     }
     let dir = tempfile::tempdir().unwrap();
     std::fs::set_permissions(&dir, PermissionsExt::from_mode(0o700)).unwrap();
-    let (kernel, seed) = (dir.path().join("kernel"), dir.path().join("seed.iso"));
+    let kernel = dir.path().join("kernel");
+    let seed = dir.path().join("seed.iso");
     std::fs::write(&kernel, "kernel").unwrap();
     std::fs::write(&seed, "seed").unwrap();
     let mut spec = spec(name, &raw_image(dir.path()), ImageFormat::Raw);

@@ -33,7 +33,8 @@ impl FromStr for Network {
     fn from_str(text: &str) -> Result<Self, NetworkError> {
         let wrong = || NetworkError(text.to_owned());
         let network = parse_cidr(text).ok_or_else(wrong)?;
-        let (base, prefix) = (network.addr().to_bits(), network.prefix_len());
+        let base = network.addr().to_bits();
+        let prefix = network.prefix_len();
         if !(8..=30).contains(&prefix) {
             return Err(wrong());
         }
@@ -146,7 +147,8 @@ mod tests {
     #[test]
     fn networks_overlap_when_one_holds_the_other() {
         let overlap = |a: &str, b: &str| {
-            let (a, b): (Network, Network) = (a.parse().unwrap(), b.parse().unwrap());
+            let a: Network = a.parse().unwrap();
+            let b: Network = b.parse().unwrap();
             assert_eq!(a.overlaps(b), b.overlaps(a));
             a.overlaps(b)
         };

@@ -272,8 +272,9 @@ impl Alloc {
     /// Changes the amount of a VM's claim, if it has one. [`crate::Policy::shortage`] tells whether that fits.
     pub fn resize(&mut self, vm: VmId, amount: Resources) {
         if let Some(claim) = self.claims.get_mut(&vm) {
-            (claim.vcpus, claim.memory_bytes, claim.disk_bytes) =
-                (amount.vcpus, amount.memory_bytes, amount.disk_bytes);
+            claim.vcpus = amount.vcpus;
+            claim.memory_bytes = amount.memory_bytes;
+            claim.disk_bytes = amount.disk_bytes;
         }
     }
 

@@ -154,7 +154,8 @@ impl LanAddresses {
         };
         let invalid_range = || BridgeValueError::Range(range.to_owned());
         let (first, last) = range.split_once('-').ok_or_else(invalid_range)?;
-        let (first, last) = (host(first)?, host(last)?);
+        let first = host(first)?;
+        let last = host(last)?;
         if first > last || last.to_bits() - first.to_bits() >= MAX_RANGE {
             return Err(invalid_range());
         }

@@ -59,7 +59,8 @@ fn with_bits(like: IpAddr, bits: u128) -> IpAddr {
 impl PoolRange {
     /// The host addresses of a block: without IPv4's network and broadcast addresses, and IPv6's subnet-router address.
     fn of_block(block: IpNet) -> Self {
-        let (first, last) = (block.network(), block.broadcast());
+        let first = block.network();
+        let last = block.broadcast();
         let has_ends = u128::from(block.max_prefix_len() - block.prefix_len() >= 2);
         Self {
             first: with_bits(first, bits(first) + has_ends),
@@ -121,7 +122,8 @@ impl FromStr for PoolRange {
         }
         let (first, last) = text.split_once('-').unwrap_or((text, text));
         let address = |text: &str| text.trim().parse::<IpAddr>().map_err(|_| syntax());
-        let (first, last) = (address(first)?, address(last)?);
+        let first = address(first)?;
+        let last = address(last)?;
         if first.is_ipv4() != last.is_ipv4() {
             return Err(syntax());
         }
@@ -187,7 +189,8 @@ impl HealthTracker {
             unhealthy_threshold
         };
         if self.streak >= threshold {
-            (*healthy, self.streak) = (passed, 0);
+            *healthy = passed;
+            self.streak = 0;
         }
         *healthy
     }
@@ -253,7 +256,8 @@ mod tests {
 
     #[test]
     fn the_lowest_free_address_is_allocated_until_none_is_left() {
-        let (range, mut taken) = (range("192.0.2.255-192.0.3.1"), BTreeSet::new());
+        let range = range("192.0.2.255-192.0.3.1");
+        let mut taken = BTreeSet::new();
         for expected in ["192.0.2.255", "192.0.3.0", "192.0.3.1"] {
             let address = range.first_free(&taken).unwrap();
             assert_eq!(address.to_string(), expected);

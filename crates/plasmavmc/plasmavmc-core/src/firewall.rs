@@ -193,7 +193,8 @@ impl Traffic {
         if !text.trim_start().starts_with(char::is_alphabetic) {
             items.reverse();
         }
-        let (mut list, mut inherited) = (Vec::new(), None);
+        let mut list = Vec::new();
+        let mut inherited = None;
         for (protocol, ports) in items {
             let protocol = protocol.or(inherited);
             inherited = ports.and(protocol);
@@ -213,10 +214,8 @@ impl Traffic {
         };
         let (first, last) = ports.split_once(['-', ':']).unwrap_or((ports, ports));
         // Port 0 is not usable, but ranges are often written from it.
-        let (first, last) = (
-            first.trim().parse::<u16>().ok()?.max(1),
-            last.trim().parse().ok()?,
-        );
+        let first = first.trim().parse::<u16>().ok()?.max(1);
+        let last = last.trim().parse().ok()?;
         match protocol::by_name(name)? {
             _ if first > last => None,
             protocol::TCP => Some(Self::Tcp(first, last)),

@@ -306,7 +306,8 @@ mod tests {
             );
         }
 
-        let (intel, mut amd) = (node("Intel", None), node("AMD", None));
+        let intel = node("Intel", None);
+        let mut amd = node("AMD", None);
         let vendor = || Mismatch::Vendor("Intel".to_owned());
         let unreported = Requirement::default().running_on(Some(&intel));
         assert_eq!(unreported.mismatches(Some(&amd)), [vendor()]);

@@ -178,7 +178,8 @@ fn assemble<'a>(
 
 /// The lines after the BEGIN line (RFC 4716 section 3).
 fn rfc4716<'a>(lines: &mut impl Iterator<Item = &'a str>) -> Result<AuthorizedKey, KeyProblem> {
-    let (mut encoded, mut comment) = (String::new(), String::new());
+    let mut encoded = String::new();
+    let mut comment = String::new();
     loop {
         let mut line = lines.next().ok_or(KeyProblem::Unterminated)?.to_owned();
         if line == RFC4716_END {
@@ -253,7 +254,8 @@ fn rsa_bits(key: &RsaPublicKey) -> u32 {
 
 /// Positions of the separators that are outside double quotes.
 fn unquoted(text: &str, is_separator: fn(char) -> bool) -> impl Iterator<Item = usize> {
-    let (mut quoted, mut previous) = (false, ' ');
+    let mut quoted = false;
+    let mut previous = ' ';
     text.char_indices().filter_map(move |(at, c)| {
         quoted ^= c == '"' && previous != '\\';
         previous = c;

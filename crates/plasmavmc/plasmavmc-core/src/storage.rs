@@ -88,7 +88,8 @@ impl Volume {
     /// The volume once its copy at `to` counts, held on `node`, and the epoch in which to discard the old copy.
     #[must_use]
     pub fn relocated(&self, to: Location, node: &str) -> (Self, u64) {
-        let (node, discard_epoch) = (node.to_owned(), self.highest_epoch() + 1);
+        let node = node.to_owned();
+        let discard_epoch = self.highest_epoch() + 1;
         let holder = match self.holder {
             Holder::Vm {
                 vm, leaving, plugged, ..
@@ -183,7 +184,8 @@ mod tests {
     #[test]
     fn no_discard_order_reaches_a_later_copy() {
         let mut volume = Volume::new(StorageClass::Local, "a", 1 << 20);
-        let (aborted, retried) = (volume.reserve_copy(), volume.reserve_copy());
+        let aborted = volume.reserve_copy();
+        let retried = volume.reserve_copy();
         let (mut moved, discard) = volume.relocated(Volume::new(StorageClass::Local, "b", 0).location(), "b");
         let epochs = [
             volume.epoch,

@@ -165,7 +165,8 @@ fn rfc_4716_keys_are_converted() {
 #[test]
 fn everything_else_is_refused_with_its_cause_and_line() {
     let Some(ssh) = OpenSsh::new() else { return };
-    let (key, rsa) = (ssh.generate("ed25519", "256"), ssh.generate("rsa", "1024"));
+    let key = ssh.generate("ed25519", "256");
+    let rsa = ssh.generate("rsa", "1024");
     let kind = || "ssh-ed25519".to_owned();
     let check = |text: &str, problem| {
         let refused = parse_ssh_keys(&format!("# keys\r\n{key}\r\n{text}\r\n"));

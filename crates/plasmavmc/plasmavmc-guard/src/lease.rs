@@ -193,7 +193,8 @@ impl Holder {
             None => client.lease_grant(ttl_s).await?.id(),
         };
         let value = serde_json::to_vec(&self.record).unwrap_or_default();
-        let (record, held) = (guard::record_key(&self.node), guard::lease_key(&self.node));
+        let record = guard::record_key(&self.node);
+        let held = guard::lease_key(&self.node);
         let txn = Txn::new()
             .when([Compare::mod_revision(&record).equal(self.known)])
             .then([Op::put(&record, &value), Op::put_with_lease(&held, &value, lease)])

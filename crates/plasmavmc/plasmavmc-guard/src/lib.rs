@@ -86,7 +86,8 @@ pub enum GuardError {
 pub fn run(config: Config, tasks: Tasks) -> RoleFuture<GuardError> {
     Box::pin(async move {
         let identity = Identity::load(&config.tls)?;
-        let (found, node) = (identity.own().path, config.guard.node.to_string());
+        let found = identity.own().path;
+        let node = config.guard.node.to_string();
         if found != format!("node/{node}") {
             return Err(GuardError::WrongIdentity { found, node });
         }
@@ -122,17 +123,20 @@ pub fn run(config: Config, tasks: Tasks) -> RoleFuture<GuardError> {
             tokio::select! { () = holder.hold() => {}, () = stopping.stopping() => {} }
             Ok(())
         });
-        let (stopping, following) = (tasks.clone(), rounds::follow_members(chainfire, shared.clone()));
+        let stopping = tasks.clone();
+        let following = rounds::follow_members(chainfire, shared.clone());
         tasks.spawn("members", Kind::Critical, async move {
             tokio::select! { () = following => {}, () = stopping.stopping() => {} }
             Ok(())
         });
-        let (stopping, asking) = (tasks.clone(), rounds::ask(identity, shared.clone()));
+        let stopping = tasks.clone();
+        let asking = rounds::ask(identity, shared.clone());
         tasks.spawn("rounds", Kind::Critical, async move {
             tokio::select! { () = asking => {}, () = stopping.stopping() => {} }
             Ok(())
         });
-        let (stopping, writing) = (tasks.clone(), shared::keep_file(shared.clone(), data_dir.clone()));
+        let stopping = tasks.clone();
+        let writing = shared::keep_file(shared.clone(), data_dir.clone());
         tasks.spawn("state file", Kind::Critical, async move {
             tokio::select! { () = writing => {}, () = stopping.stopping() => {} }
             Ok(())

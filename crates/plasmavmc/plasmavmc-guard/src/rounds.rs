@@ -48,7 +48,8 @@ fn members(listed: &[Member]) -> Members {
 
 /// Asks as long as there is no renewal; never ends. While the members are not known, nothing is proved.
 pub(crate) async fn ask(identity: Identity, shared: Arc<Shared>) {
-    let (mut known, mut chainfire) = (Members::default(), None);
+    let mut known = Members::default();
+    let mut chainfire = None;
     loop {
         let without_renewal_ms = shared.without_renewal_ms();
         if is_round_due(without_renewal_ms, shared.has_guests()) {

@@ -208,10 +208,14 @@ pub(crate) async fn keep_file(shared: Arc<Shared>, data_dir: PathBuf) {
     loop {
         let state = shared.state();
         if state != written {
-            let (folder, wanted) = (data_dir.clone(), state.clone());
+            let folder = data_dir.clone();
+            let wanted = state.clone();
             let outcome = tokio::task::spawn_blocking(move || replace(&folder, &wanted)).await;
             match outcome.map_err(io::Error::other).and_then(|done| done) {
-                Ok(()) => (written, failing) = (state, false),
+                Ok(()) => {
+                    written = state;
+                    failing = false;
+                }
                 Err(error) if !failing => {
                     failing = true;
                     tracing::error!(%error, "cannot write the guard's state; highly available guests cannot start");

@@ -161,7 +161,8 @@ mod tests {
     }
 
     fn fed_disarmed_closed_and_hung() {
-        let (device, past_timeout) = (Path::new("/dev/watchdog"), Duration::from_secs(12));
+        let device = Path::new("/dev/watchdog");
+        let past_timeout = Duration::from_secs(12);
         let watchdog = Watchdog::open(device);
         for (needed, status) in [(true, "armed"), (false, "idle")] {
             for _ in 0..12 {

@@ -223,7 +223,8 @@ pub(crate) fn in_parts(assignments: Vec<Assignment>, max_bytes: usize) -> Vec<Ve
     const SMALL_FIELDS: usize = 4096;
     const SNAPSHOT: usize = 512;
     const NIC: usize = 2048;
-    let (mut parts, mut bytes): (Vec<Vec<Assignment>>, usize) = (Vec::new(), usize::MAX);
+    let mut parts: Vec<Vec<Assignment>> = Vec::new();
+    let mut bytes: usize = usize::MAX;
     for assignment in assignments {
         let variable = assignment.spec.as_ref().map_or(0, |spec| {
             spec.user_data.len() + spec.ssh_keys.iter().map(String::len).sum::<usize>()
@@ -256,13 +257,11 @@ pub(crate) fn firewall_parts(all: agent::Firewall, max_bytes: usize) -> Vec<agen
     const GROUP: usize = 128;
     const MEMBER: usize = 41;
     const RULE: usize = 160;
-    let (mut parts, mut bytes) = (
-        vec![agent::Firewall {
-            groups: Vec::new(),
-            ..all
-        }],
-        0,
-    );
+    let mut parts = vec![agent::Firewall {
+        groups: Vec::new(),
+        ..all
+    }];
+    let mut bytes = 0;
     for group in all.groups {
         bytes += GROUP + group.members.len() * MEMBER + (group.ingress.len() + group.egress.len()) * RULE;
         if let Some(last) = parts.last_mut() {

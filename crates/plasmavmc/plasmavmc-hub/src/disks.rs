@@ -11,7 +11,9 @@ use crate::service::{Service, node_of};
 #[tonic::async_trait]
 impl NodeDisks for Service {
     async fn sync_trash(&self, request: Request<TrashReport>) -> Result<Response<TrashOrders>, Status> {
-        let (node, hub, report) = (node_of(&self.0, &request)?, &self.0.0, request.get_ref());
+        let node = node_of(&self.0, &request)?;
+        let hub = &self.0.0;
+        let report = request.get_ref();
         let class = report
             .class
             .parse()
@@ -29,7 +31,8 @@ impl NodeDisks for Service {
         &self,
         request: Request<Shutdown>,
     ) -> Result<Response<ShutdownRecorded>, Status> {
-        let (node, shutdown) = (node_of(&self.0, &request)?, request.get_ref());
+        let node = node_of(&self.0, &request)?;
+        let shutdown = request.get_ref();
         let recorded =
             self.0
                 .0

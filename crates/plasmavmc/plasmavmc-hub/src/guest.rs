@@ -85,10 +85,8 @@ impl Hub {
             table: &self.0.guest_calls,
             id: call.call_id.clone(),
         };
-        let (session, limit) = (
-            self.connected(node)?,
-            Duration::from_millis(call.timeout_ms.into()),
-        );
+        let session = self.connected(node)?;
+        let limit = Duration::from_millis(call.timeout_ms.into());
         self.tell(node, hub_message::Kind::GuestCall(call)).await?;
         tokio::select! {
             reply = timeout(limit + HOP_MARGIN, reply) => {
@@ -146,7 +144,8 @@ impl NodeCalls {
 #[tonic::async_trait]
 impl GuestCalls for Service {
     async fn reply(&self, request: Request<GuestReply>) -> Result<Response<GuestReplyAck>, Status> {
-        let (node, reply) = (node_of(&self.0, &request)?, request.into_inner());
+        let node = node_of(&self.0, &request)?;
+        let reply = request.into_inner();
         let mut calls = lock(&self.0.0.guest_calls);
         if calls.get(&reply.call_id).is_some_and(|(asked, _)| *asked == node)
             && let Some((_, done)) = calls.remove(&reply.call_id)
@@ -215,12 +214,14 @@ fn guest_info(report: GuestReport) -> GuestInfo {
     info.boot_failure = given(report.boot_failure);
     info.network_active = report.network_active;
     info.hostname = given(report.hostname);
-    (info.os_id, info.os_name, info.kernel) =
-        (given(report.os_id), given(report.os_name), given(report.kernel));
+    info.os_id = given(report.os_id);
+    info.os_name = given(report.os_name);
+    info.kernel = given(report.kernel);
     for reported in report.interfaces {
         let mut interface = GuestInterface::default();
-        (interface.name, interface.mac, interface.addresses) =
-            (reported.name, reported.mac, reported.addresses);
+        interface.name = reported.name;
+        interface.mac = reported.mac;
+        interface.addresses = reported.addresses;
         info.interfaces.push(interface);
     }
     info

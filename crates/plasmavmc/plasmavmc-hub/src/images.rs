@@ -95,7 +95,8 @@ pub struct DiskFile {
 
 impl DiskFile {
     fn of(prepared: &Prepared) -> std::io::Result<Self> {
-        let (mut file, mut hash) = (std::fs::File::open(&prepared.path)?, Sha256::new());
+        let mut file = std::fs::File::open(&prepared.path)?;
+        let mut hash = Sha256::new();
         let size_bytes = std::io::copy(&mut file, &mut hash)?;
         durable::sync_file(&file)?;
         Ok(Self {
@@ -230,7 +231,8 @@ impl ImageFiles {
     ) -> Result<Incoming, ImageError> {
         let (mut incoming, file) = self.begin()?;
         let mut file = File::from_std(file);
-        let (mut hash, mut bytes) = (Sha256::new(), 0_u64);
+        let mut hash = Sha256::new();
+        let mut bytes = 0_u64;
         let mut body = std::pin::pin!(body);
         while let Some(chunk) = next_chunk(&mut body, bytes).await? {
             let chunk = chunk.map_err(|error| ImageError::Broken {
@@ -256,7 +258,8 @@ impl ImageFiles {
     ) -> Result<Inspected, ImageError> {
         let slot = self.conversions.clone().acquire_owned().await;
         let cancel = CancelOnDrop(Arc::default());
-        let (cancelled, limits) = (cancel.0.clone(), self.limits);
+        let cancelled = cancel.0.clone();
+        let limits = self.limits;
         let work = tokio::task::spawn_blocking(move || {
             let _slot = slot;
             prepare(upload, declared, limits, &cancelled)
@@ -339,7 +342,9 @@ fn prepare(
     let prepared = plasmavmc_image::prepare(&file.path, &options)?;
     if prepared.path != file.path {
         let converted = DiskFile::of(&prepared)?;
-        (file.path, file.sha256, file.size_bytes) = (converted.path, converted.sha256, converted.size_bytes);
+        file.path = converted.path;
+        file.sha256 = converted.sha256;
+        file.size_bytes = converted.size_bytes;
     }
     let mut data_disks = Vec::new();
     for disk in &prepared.data_disks {

@@ -60,7 +60,8 @@ impl AgentHub for Service {
                 .map_err(ApiError::from)?;
         }
         let (to_agent, messages) = mpsc::channel(TO_AGENT_QUEUE);
-        let (hub, inbound) = (self.0.clone(), request.into_inner());
+        let hub = self.0.clone();
+        let inbound = request.into_inner();
         // The answer begins at once: the agent may wait for it before it says hello.
         self.0
             .0
@@ -80,7 +81,8 @@ impl AgentHub for Service {
     ) -> Result<Response<Self::ConsoleAttachStream>, Status> {
         let node = node_of(&self.0, &request)?;
         let (to_agent, chunks) = mpsc::channel(console::QUEUE);
-        let (hub, inbound) = (self.0.clone(), request.into_inner());
+        let hub = self.0.clone();
+        let inbound = request.into_inner();
         self.0
             .0
             .tasks
@@ -107,7 +109,8 @@ impl AgentHub for Service {
         if !is_server {
             node_of(&self.0, &request)?;
         }
-        let (images, request) = (&self.0.0.images, request.into_inner());
+        let images = &self.0.0.images;
+        let request = request.into_inner();
         let failed = |error: std::io::Error| Status::from(ApiError::internal("reading the image", error));
         let own = images.files.read(&request.sha256, request.offset).await;
         let Some(bytes) = own.map_err(failed)? else {

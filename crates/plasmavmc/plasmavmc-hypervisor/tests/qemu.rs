@@ -142,7 +142,8 @@ async fn a_guest_lives_is_adopted_and_leaves_nothing() {
     let _sweep = sweep::Sweep(root.clone());
     let low = std::process::id().to_be_bytes();
     let address = Ipv4Addr::new(127, 78, low[2], low[3] | 1);
-    let (before, spec) = (sum(&image), spec(&image, address));
+    let before = sum(&image);
+    let spec = spec(&image, address);
 
     let first = backend(&root);
     let started = Instant::now();

@@ -62,8 +62,11 @@ async fn no_write_is_lost_while_memory_is_copied() {
     }
     let dir = tempfile::tempdir().unwrap();
     let _sweep = sweep::Sweep(dir.path().to_owned());
-    let (mut spec, image) = (spec(dir.path(), 1, &[]), dir.path().join("counter.raw"));
-    (spec.memory_mib, spec.seed, spec.seed_url) = (64, None, None);
+    let mut spec = spec(dir.path(), 1, &[]);
+    let image = dir.path().join("counter.raw");
+    spec.memory_mib = 64;
+    spec.seed = None;
+    spec.seed_url = None;
     let mut sector = COUNTER.concat();
     sector.resize(510, 0);
     sector.extend([0x55, 0xaa]);
@@ -79,7 +82,8 @@ async fn no_write_is_lost_while_memory_is_copied() {
     let portrait = source.portrait().await.unwrap();
     let (mut target, mut into) = second.backend.receive(&spec, &portrait).await.unwrap();
     let mut stream = source.send().await.unwrap();
-    let (mut chunk, mut copied) = (vec![0; 8 << 10], 0);
+    let mut chunk = vec![0; 8 << 10];
+    let mut copied = 0;
     while let length @ 1.. = stream.read(&mut chunk).await.unwrap() {
         into.write_all(&chunk[..length]).await.unwrap();
         copied += length;

@@ -119,7 +119,8 @@ async fn exports_are_of_one_point_in_time_and_incremental_only_when_that_is_safe
         since: None,
         granularity_bytes: 64 << 10,
     };
-    let (disks, live) = ([Some(id.clone())], machine.export().unwrap());
+    let disks = [Some(id.clone())];
+    let live = machine.export().unwrap();
     live.prepare(&disks).await.unwrap();
     live.start(&disks, Some(&to_file)).await.unwrap();
     live.finish(true).await.unwrap();

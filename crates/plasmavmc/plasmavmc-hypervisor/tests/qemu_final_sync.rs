@@ -75,8 +75,11 @@ async fn writes_not_yet_mirrored_at_the_switch_over_reach_the_target() {
     let dir = tempfile::tempdir().unwrap();
     let _sweep = Sweep(dir.path().to_owned());
     let mut spec = spec(dir.path(), 1, &[]);
-    (spec.memory_mib, spec.seed, spec.seed_url) = (64, None, None);
-    (spec.boot_volume, spec.disk) = (None, DiskSpec::empty(WRITES * STRIDE));
+    spec.memory_mib = 64;
+    spec.seed = None;
+    spec.seed_url = None;
+    spec.boot_volume = None;
+    spec.disk = DiskSpec::empty(WRITES * STRIDE);
     let [from, to] = ["a", "b"].map(|name| Host::new(dir.path(), name).backend);
     let [source_disk, target_disk] = [&from, &to].map(|host| host.root_disk(&spec.id).unwrap());
 

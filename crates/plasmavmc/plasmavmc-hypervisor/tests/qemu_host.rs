@@ -132,24 +132,29 @@ async fn the_qemu_user_can_read_no_key_and_no_foreign_disk() {
     fs::write(&key, "a key").unwrap();
     fs::set_permissions(&key, Permissions::from_mode(0o644)).unwrap();
     let backend = node.backend("vms", Settings::default());
-    let (own_volume, other_volume, unattached) =
-        (node.volume(1).await, node.volume(2).await, node.volume(3).await);
-    let (own_spec, mut other_spec) = (node.spec("own"), node.spec("other"));
+    let own_volume = node.volume(1).await;
+    let other_volume = node.volume(2).await;
+    let unattached = node.volume(3).await;
+    let own_spec = node.spec("own");
+    let mut other_spec = node.spec("other");
     other_spec.volumes.push(other_volume.clone());
     // Neither has to boot.
     let mut own = backend.start(&own_spec).await.unwrap();
     own.pause().await.unwrap();
     let mut other = backend.start(&other_spec).await.unwrap();
     other.pause().await.unwrap();
-    let (pid, other_pid) = (own.info().pid, other.info().pid);
+    let pid = own.info().pid;
+    let other_pid = other.info().pid;
 
     assert_ne!(status_field(pid, "Uid"), status_field(other_pid, "Uid"));
     assert!(!status_field(pid, "Uid").split(' ').any(|uid| uid == "0"));
     assert_eq!(status_field(pid, "CapPrm"), "0000000000000000");
     assert_eq!(status_field(pid, "NoNewPrivs"), "1");
 
-    let (own_dir, other_dir) = (backend.folder(&own_spec.id), backend.folder(&other_spec.id));
-    let (own_disk, other_disk) = (own_dir.join("disk.qcow2"), other_dir.join("disk.qcow2"));
+    let own_dir = backend.folder(&own_spec.id);
+    let other_dir = backend.folder(&other_spec.id);
+    let own_disk = own_dir.join("disk.qcow2");
+    let other_disk = other_dir.join("disk.qcow2");
     assert!(can_read(pid, &own_disk) && can_read(pid, &node.image));
     assert!(can_read(other_pid, &other_disk) && can_read(other_pid, &other_volume.path));
     for foreign in [
@@ -255,7 +260,8 @@ async fn migrate(shell: Shell, to: &KvmBackend, spec: &MachineSpec) -> Shell {
 }
 
 async fn with_boot_volume(node: &Node, id: &str) -> MachineSpec {
-    let (mut spec, volume) = (node.spec(id), node.volume(9).await);
+    let mut spec = node.spec(id);
+    let volume = node.volume(9).await;
     fs::copy(&node.image, &volume.path).unwrap();
     spec.boot_volume = Some(volume);
     spec
@@ -319,7 +325,8 @@ async fn use_every_feature(node: &Node, first: &KvmBackend, second: &KvmBackend,
     let extra = node.volume(8).await;
     shell.machine.plug(&extra).await.unwrap();
     shell.run("until [ -b /dev/vdb ]; do sleep 0.1; done").await;
-    let (pid, begin) = (shell.machine.info().pid, Instant::now());
+    let pid = shell.machine.info().pid;
+    let begin = Instant::now();
     assert!(can_read(pid, &extra.path));
     while shell
         .machine
@@ -358,10 +365,8 @@ fn enter_network_namespace() {
 async fn a_guest_has_every_feature_keeps_it_across_a_migration_and_reports_its_panic() {
     let Some(node) = Node::new().await else { return };
     enter_network_namespace();
-    let (first, second) = (
-        node.backend("a", Settings::default()),
-        node.backend("b", Settings::default()),
-    );
+    let first = node.backend("a", Settings::default());
+    let second = node.backend("b", Settings::default());
     use_every_feature(&node, &first, &second, PANIC).await;
 }
 
@@ -385,7 +390,8 @@ async fn qemu_10_takes_every_option_and_a_guest_of_the_installed_qemu() {
         confinement: Confinement::Required,
         ..Settings::default()
     };
-    let (newer, also_newer) = (node.backend("a", settings.clone()), node.backend("b", settings));
+    let newer = node.backend("a", settings.clone());
+    let also_newer = node.backend("b", settings);
     newer.refresh().await;
     assert!(
         newer.host_info().unwrap().qemu_version.starts_with("10."),

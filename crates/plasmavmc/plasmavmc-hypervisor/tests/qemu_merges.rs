@@ -124,7 +124,8 @@ impl Fixture {
     }
 
     async fn snapshot(&mut self, number: usize) {
-        let (mut machine, disks) = (self.adopt().await, [self.disk.clone()]);
+        let mut machine = self.adopt().await;
+        let disks = [self.disk.clone()];
         let layer = machine.layers().unwrap().freeze(&disks).await.unwrap().remove(0);
         self.disk
             .pin(&id(number), &Pin::new(layer.clone(), self.spec.id.clone()))
@@ -187,7 +188,8 @@ impl Fixture {
 
 /// Frees and merges all that can be of a running guest's disk.
 pub(crate) async fn merge_all(machine: &mut dyn Machine, disk: &LayeredDisk) {
-    let (layers, begin) = (machine.layers().unwrap(), Instant::now());
+    let layers = machine.layers().unwrap();
+    let begin = Instant::now();
     while let Some(step) = disk.tree().unwrap().next_step() {
         assert!(begin.elapsed() < LIMIT, "the steps do not end");
         if matches!(step, Step::Remove(_)) {
@@ -220,7 +222,8 @@ async fn the_larger_layer_is_never_copied() {
             let parent = inode(&vm.disk.active);
             vm.snapshot(1).await;
             vm.write(1, if large_parent { 2 } else { 60 }, 3);
-            let (child, mut merged) = (inode(&vm.disk.active), vm.disk.active.clone());
+            let child = inode(&vm.disk.active);
+            let mut merged = vm.disk.active.clone();
             if frozen_child {
                 vm.snapshot(2).await;
                 merged.set_file_name(vm.snapshots[1].1.as_str());
@@ -296,7 +299,8 @@ async fn a_guest_can_be_paused_while_a_commit_ends() {
         vm.write(1, 20, 2 + round);
         vm.snapshot(round.into()).await;
         vm.unpin(0);
-        let (mut machine, step) = (vm.adopt().await, vm.disk.tree().unwrap().next_step().unwrap());
+        let mut machine = vm.adopt().await;
+        let step = vm.disk.tree().unwrap().next_step().unwrap();
         assert!(
             machine
                 .layers()
@@ -326,7 +330,8 @@ async fn random_merges_keep_every_byte() {
         let mut vm = Fixture::start(seed % 2 == 0).await;
         // By step 36, each of the first two seeds has taken every kind of action.
         for step in 2..=test_env::size(36_u8, 49) {
-            let (count, action) = ([1, 1, 4, 40][random(4)], random(8));
+            let count = [1, 1, 4, 40][random(4)];
+            let action = random(8);
             println!("seed {seed}, step {step}, action {action}");
             vm.write(
                 random(BLOCKS - count),

@@ -59,7 +59,8 @@ pub(crate) fn assemble(
             .iter()
             .position(|(name, file)| is_named(name, reference) && !matches!(file.content, Content::Other(_)))
     };
-    let (vm, mut used) = (&definition.vm, Vec::new());
+    let vm = &definition.vm;
+    let mut used = Vec::new();
     if vm.disks.len() > MAX_DISKS {
         return Err(format!("it has more than {MAX_DISKS} disks"));
     }

@@ -59,7 +59,8 @@ pub(crate) fn zip(job: &Job<'_>, source: BufReader<File>, depth: usize) -> Resul
             continue;
         }
         let name = printable(&entry.name().map_err(damaged)?);
-        let (size, mut output) = (entry.size(), job.output("zip", depth)?);
+        let size = entry.size();
+        let mut output = job.output("zip", depth)?;
         output.append_exact(&mut entry, size)?;
         // The CRC is compared when the reader reaches the end.
         if output.append(&mut entry)? > 0 {
@@ -91,7 +92,8 @@ pub(crate) fn tar(job: &Job<'_>, source: BufReader<File>, depth: usize) -> Resul
         }
         let sparse = PaxSparse::of(&mut entry)?;
         let name = printable(&String::from_utf8_lossy(&entry.path_bytes()));
-        let (size, mut output) = (entry.size(), job.output("tar", depth)?);
+        let size = entry.size();
+        let mut output = job.output("tar", depth)?;
         allowance.set(u64::MAX);
         match sparse {
             Some(sparse) => sparse.extract(&mut entry, &mut output)?,
@@ -118,7 +120,9 @@ impl PaxSparse {
         let Some(extensions) = entry.pax_extensions().map_err(bad_tar)? else {
             return Ok(None);
         };
-        let (mut size, mut map, mut map_in_data) = (None, Vec::new(), false);
+        let mut size = None;
+        let mut map = Vec::new();
+        let mut map_in_data = false;
         // The library cannot split records whose binary value (an extended attribute) holds a line break.
         for extension in extensions.flatten() {
             let value = extension.value_bytes();
@@ -152,7 +156,8 @@ impl PaxSparse {
 
 /// Lines of decimal numbers, padded to a whole block: the count of pieces, then offset and length of each.
 fn read_sparse_map(data: &mut dyn Read) -> Result<Vec<u64>, ImportError> {
-    let (mut numbers, mut digits) = (Vec::<u64>::new(), Vec::new());
+    let mut numbers = Vec::<u64>::new();
+    let mut digits = Vec::new();
     for _ in 0..MAX_METADATA_BYTES / SECTOR {
         let mut block = [0; SECTOR as usize];
         data.read_exact(&mut block).map_err(bad_tar)?;

@@ -98,7 +98,8 @@ fn mbr_partitions(head: &[u8]) -> Option<Vec<Partition>> {
 fn gpt_partitions(head: &[u8]) -> Option<Vec<Partition>> {
     let header = head.get(512..).filter(|header| header.starts_with(b"EFI PART"))?;
     let table_at = le64(header, 72)?.checked_mul(SECTOR)?;
-    let (count, entry_bytes) = (le32(header, 80)?, le32(header, 84).filter(|size| *size >= 128)?);
+    let count = le32(header, 80)?;
+    let entry_bytes = le32(header, 84).filter(|size| *size >= 128)?;
     let table = head.get(usize::try_from(table_at).ok()?..).unwrap_or_default();
     let entries = table.chunks_exact(usize::try_from(entry_bytes).ok()?);
     let used = entries

@@ -81,10 +81,8 @@ pub(crate) fn to_qcow2(job: &Job<'_>, image: &Path, format: DiskFormat) -> Resul
 
 /// The first bytes of the disk in a qcow2 file that has been checked.
 pub(crate) fn qcow2_head(job: &Job<'_>, image: &Path) -> Result<Vec<u8>, ImportError> {
-    let (input, output) = (
-        format!("if={}", source(DiskFormat::Qcow2)),
-        format!("of={OUTPUT}"),
-    );
+    let input = format!("if={}", source(DiskFormat::Qcow2));
+    let output = format!("of={OUTPUT}");
     let block = format!("bs={}", contents::HEAD_BYTES);
     let arguments = ["dd", "-O", "raw", &block, "count=1", &input, &output];
     let head = qemu_img(job, image, DiskFormat::Qcow2, &arguments)?;

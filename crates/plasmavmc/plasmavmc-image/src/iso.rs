@@ -30,7 +30,8 @@ pub(crate) fn needs_uefi(file: &File) -> io::Result<bool> {
     let catalog = read_at(file, sector * SECTOR, SECTOR)?;
     let entries = catalog.as_chunks::<ENTRY_BYTES>().0;
     // Some programs leave the platform at its default. A UEFI boot image is a FAT file system, and a BIOS's is code.
-    let (mut platform, mut found) = (0, false);
+    let mut platform = 0;
+    let mut found = false;
     for entry in entries {
         match *entry {
             [header, id, ..] if HEADERS.contains(&header) => platform = id,

@@ -123,7 +123,8 @@ pub(crate) struct Output<'a> {
 impl Output<'_> {
     /// Appends all of `source`, and returns how much that was. A read error is the packed file's fault.
     pub(crate) fn append(&mut self, source: &mut dyn Read) -> Result<u64, ImportError> {
-        let (start, mut block) = (self.length, Vec::new());
+        let start = self.length;
+        let mut block = Vec::new();
         loop {
             self.job.check_running()?;
             block.clear();

@@ -180,7 +180,8 @@ fn prepare_disk(
         ..
     } = disk;
     let format = disk_format(content, declared, &layers)?;
-    let (mut kind, mut uefi) = (Kind::Disk, false);
+    let mut kind = Kind::Disk;
+    let mut uefi = false;
     let file = File::open(&path)?;
     let virtual_size_bytes = match format {
         DiskFormat::Qcow2 => qcow2::check(&file)?,

@@ -133,18 +133,22 @@ impl LocalDisk {
         if self.layers.len() == MAX_LAYERS {
             return Err(damaged("its backing files form a loop"));
         }
-        let (mut size, mut flat) = (None, None);
+        let mut size = None;
+        let mut flat = None;
         match format {
             DiskFormat::Raw => {
                 // The caller may know the size of the top layer.
                 if declared.is_none() || !self.layers.is_empty() {
                     check_raw(path)?;
                 }
-                (size, flat) = (Some(length), Some(vec![Extent::whole(path, length)]));
+                size = Some(length);
+                flat = Some(vec![Extent::whole(path, length)]);
             }
             DiskFormat::Vmdk if content == VMDK_DESCRIPTOR => {
                 let listed = vmdk_extents(path, roots)?;
-                (size, flat, self.is_mappable) = (Some(listed.0), listed.1, false);
+                size = Some(listed.0);
+                flat = listed.1;
+                self.is_mappable = false;
             }
             DiskFormat::Qcow2 if path.is_file() => qcow2::check_layer(&file)?,
             DiskFormat::Qcow2 | DiskFormat::Vmdk => {}
@@ -340,7 +344,9 @@ fn vmdk_extents(descriptor: &Path, roots: Roots<'_>) -> Result<(u64, Option<Vec<
     {
         text.truncate(end);
     }
-    let (mut size, mut flat, mut is_flat) = (0_u64, Vec::new(), true);
+    let mut size = 0_u64;
+    let mut flat = Vec::new();
+    let mut is_flat = true;
     for (number, line) in text::lines(&text) {
         let invalid = || ImportError::damaged("vmdk", format!("line {number} is not a valid extent"));
         let bytes = |sectors: &str| {
@@ -397,7 +403,9 @@ fn check_vmdk_extent(extent: &Value, roots: Roots<'_>) -> Result<(), ImportError
     let (file, length) = open_file(path, roots)?;
     let head = read_at(&file, 0, SECTOR)?;
     let field = |at| crate::bytes::le64(&head, at).unwrap_or(0).saturating_mul(SECTOR);
-    let (capacity, grain, overhead) = (field(12), field(20), field(64));
+    let capacity = field(12);
+    let grain = field(20);
+    let overhead = field(64);
     let has_whole_grains = extent["cluster-size"].is_u64()
         && head.starts_with(b"KDMV")
         && extent["compressed"] != true

@@ -57,7 +57,8 @@ fn checksum(is_crc: bool, data: &[u8]) -> usize {
 fn header(source: &mut dyn BufRead) -> io::Result<usize> {
     let magic = bytes(source, MAGIC.len())?;
     let mut header = bytes(source, 25)?;
-    let (method, flags) = (header[6], big_endian(&header[8..12]));
+    let method = header[6];
+    let flags = big_endian(&header[8..12]);
     if magic != MAGIC || !(1..=3).contains(&method) || flags & UNSUPPORTED != 0 {
         return Err(io::Error::other("its header has an unknown method or option"));
     }
@@ -111,7 +112,8 @@ fn length(input: &mut &[u8], instruction: usize, mask: usize) -> Option<usize> {
 
 fn lzo1x(mut input: &[u8], size: usize) -> Option<Vec<u8>> {
     const FAR: usize = 16 << 10;
-    let (input, mut output) = (&mut input, Vec::with_capacity(size));
+    let input = &mut input;
+    let mut output = Vec::with_capacity(size);
     let mut literals = if *input.first()? > 17 {
         byte(input)? - 17
     } else {

@@ -38,7 +38,8 @@ pub(crate) fn verify_and_join(job: &Job<'_>, members: Vec<Member>) -> Result<Vec
         return Ok(members);
     };
     let manifest = text_of(".mf")?.unwrap_or_default();
-    let (mut whole, mut chunked) = (Vec::new(), BTreeMap::<_, BTreeMap<_, _>>::new());
+    let mut whole = Vec::new();
+    let mut chunked = BTreeMap::<_, BTreeMap<_, _>>::new();
     for member in members {
         verify(job, &manifest, &member)?;
         match chunk_of(&member.name) {
@@ -115,7 +116,8 @@ fn verify(job: &Job<'_>, manifest: &str, member: &Member) -> Result<(), ImportEr
 }
 
 fn digest(job: &Job<'_>, path: &Path, hash: &mut dyn DynDigest) -> Result<String, ImportError> {
-    let (mut file, mut block) = (File::open(path)?, vec![0; 1 << 20]);
+    let mut file = File::open(path)?;
+    let mut block = vec![0; 1 << 20];
     loop {
         job.check_running()?;
         match file.read(&mut block)? {

@@ -78,10 +78,8 @@ pub(crate) fn check_layer(file: &File) -> Result<(), ImportError> {
 
 fn parse_header(head: &[u8]) -> Result<Header, ImportError> {
     let short = || damaged("it ends before the header does");
-    let (u32_at, u64_at) = (
-        |at| be32(head, at).ok_or_else(short),
-        |at| be64(head, at).ok_or_else(short),
-    );
+    let u32_at = |at| be32(head, at).ok_or_else(short);
+    let u64_at = |at| be64(head, at).ok_or_else(short);
     let version = u32_at(VERSION_AT)?;
     if !(2..=3).contains(&version) {
         return Err(damaged("its version is neither 2 nor 3"));

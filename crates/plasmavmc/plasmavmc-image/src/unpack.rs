@@ -216,7 +216,8 @@ fn root_disk(job: &Job<'_>, mut files: Vec<(String, Unpacked)>) -> Result<Unpack
 fn only_disk(job: &Job<'_>, files: &mut Vec<(String, Unpacked)>) -> Result<Unpacked, ImportError> {
     let is_disk = |file: &Unpacked| matches!(file.content, Content::Disk(_));
     let has_disk = files.iter().any(|(_, file)| is_disk(file));
-    let (alone, declared_raw) = (files.len() == 1, job.options.declared == Some(StoredFormat::Raw));
+    let alone = files.len() == 1;
+    let declared_raw = job.options.declared == Some(StoredFormat::Raw);
     let (mut disks, skipped): (Vec<_>, Vec<_>) = files.drain(..).partition(|(_, file)| match file.content {
         // An appliance may carry a CD image beside its disk.
         Content::Iso => !has_disk,

@@ -102,7 +102,8 @@ pub fn map_disk(upload: &Path, options: &Options<'_>) -> Result<MappedDisk, Impo
 }
 
 pub(crate) fn map_unpacked(job: &Job<'_>, unpacked: unpack::Unpacked) -> Result<MappedDisk, ImportError> {
-    let (format, file) = (volume_format(unpacked.content)?, File::open(&unpacked.path)?);
+    let format = volume_format(unpacked.content)?;
+    let file = File::open(&unpacked.path)?;
     let size_bytes = match format {
         DiskFormat::Raw => file.metadata()?.len(),
         DiskFormat::Qcow2 => qcow2::check(&file)?,

@@ -130,7 +130,8 @@ fn cd_images_are_recognised_with_their_firmware() {
     fixture.sh(
         "mkdir cd; cp disk.raw cd/; head -c 2048 disk.raw > cd/bios.img; mformat -C -f 1440 -i cd/efi.img ::",
     );
-    let (bios, efi) = ("-b bios.img -no-emul-boot", "-e efi.img -no-emul-boot");
+    let bios = "-b bios.img -no-emul-boot";
+    let efi = "-e efi.img -no-emul-boot";
     for (options, uefi) in [
         (String::new(), false),
         (bios.to_owned(), false),

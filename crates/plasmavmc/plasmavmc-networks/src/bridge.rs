@@ -140,7 +140,8 @@ fn check_unique(bridges: &BridgesRecord, name: &Name, new: &BridgeSettings) -> R
 
 /// What a project may know about a network.
 fn summary(name: &Name, bridge: &BridgeRecord) -> BridgedNetwork {
-    let (mut shown, ports) = (BridgedNetwork::default(), &bridge.settings.ports);
+    let mut shown = BridgedNetwork::default();
+    let ports = &bridge.settings.ports;
     shown.name = name.to_string();
     shown.created_at = rfc3339(bridge.created_at_ms);
     shown.config.vlan = bridge.settings.vlan;
@@ -186,7 +187,8 @@ fn on_node(name: &Name, bridge: &BridgeRecord, node: &NodeSnapshot) -> BridgedNe
 }
 
 fn details(app: &App, name: &Name, bridge: &BridgeRecord, nodes: &[NodeSnapshot]) -> BridgedNetwork {
-    let (mut shown, settings) = (summary(name, bridge), &bridge.settings);
+    let mut shown = summary(name, bridge);
+    let settings = &bridge.settings;
     let interface = Some(settings.interface.to_string());
     (shown.config.bridge, shown.config.uplink) = if settings.uplink {
         (None, interface)
@@ -260,10 +262,12 @@ pub async fn create(
     key: &IdempotencyKey,
 ) -> Result<BridgedNetwork, ApiError> {
     let store = app.in_cluster(ctx, "vmc.bridge.set")?;
-    let (name, settings) = (name(&request.name)?, settings(app, &request.config)?);
+    let name = name(&request.name)?;
+    let settings = settings(app, &request.config)?;
     let once = Once::new(store, None, key, "create_bridged_network", request)?;
     once.run(|| async {
-        let (mut bridges, nodes) = (store.bridges().await?, store.nodes().await?);
+        let mut bridges = store.bridges().await?;
+        let nodes = store.nodes().await?;
         if let Some(known) = bridges.value.networks.get(&name) {
             if known.settings != settings {
                 let message = format!("bridged network `{name}` already exists with other settings");
@@ -295,7 +299,8 @@ pub async fn create(
         };
         let answer = details(app, &name, &bridge, &nodes);
         bridges.value.networks.insert(name.clone(), bridge);
-        let (mut change, number) = (once.write_set(&answer)?, keys::network_number(number));
+        let mut change = once.write_set(&answer)?;
+        let number = keys::network_number(number);
         let owner = NumberRecord {
             version: VERSION,
             project_id: NO_PROJECT,
@@ -309,7 +314,8 @@ Ok(write(store, &bridges, change).await?.then_some(answer))
 #[hearth_service::boxed]
 pub async fn list(app: &App, ctx: &OpContext) -> Result<Vec<BridgedNetwork>, ApiError> {
     let store = app.in_cluster(ctx, "vmc.bridge.list")?;
-    let (networks, nodes) = (store.bridges().await?.value.networks, store.nodes().await?);
+    let networks = store.bridges().await?.value.networks;
+    let nodes = store.nodes().await?;
     Ok(networks
         .iter()
         .map(|(name, bridge)| details(app, name, bridge, &nodes))

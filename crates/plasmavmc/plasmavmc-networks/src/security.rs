@@ -61,7 +61,8 @@ async fn find(scope: &Scope<'_>, group: &str) -> Result<Stored<SecurityGroupReco
 fn read(rules: &[Wire]) -> Result<BTreeSet<SecurityRule>, ApiError> {
     let mut all = BTreeSet::new();
     let mut read = |rule: &Wire| -> Result<(), InvalidRule> {
-        let (direction, peer): (_, Peer) = (rule.direction.parse()?, rule.peer.parse()?);
+        let direction = rule.direction.parse()?;
+        let peer: Peer = rule.peer.parse()?;
         all.extend(
             Traffic::parse_list(&rule.traffic)?
                 .into_iter()
@@ -143,13 +144,15 @@ pub async fn create(
             .await?
             .admit_one(ResourceKind::SecurityGroups, groups.len().saturating_sub(1))?;
     }
-    let (mut revision, mut created_at_ms) = (0, now_ms());
+    let mut revision = 0;
+    let mut created_at_ms = now_ms();
     if let Some(old) = scope.store.security_group(scope.project.id, &name).await?
         && is_deferred(&scope, &old.value).await?
     {
         // It takes the old group's place and VMs. Another creation time voids the marker.
         app.in_project(ctx, "vmc.securitygroup.update", project)?;
-        (revision, created_at_ms) = (old.revision, created_at_ms.max(old.value.created_at_ms + 1));
+        revision = old.revision;
+        created_at_ms = created_at_ms.max(old.value.created_at_ms + 1);
     }
     let group = Stored {
         value: SecurityGroupRecord {
@@ -254,7 +257,8 @@ pub async fn change_rules(
 ) -> Result<SecurityGroup, ApiError> {
     let scope = app.in_project(ctx, "vmc.securitygroup.update", project)?;
     let once = scope.once(key, "change_security_rules", &(group, change))?;
-    let (add, remove) = (read(&change.add)?, read(&change.remove)?);
+    let add = read(&change.add)?;
+    let remove = read(&change.remove)?;
     let response = once
         .run(|| async {
             let mut found = find(&scope, group).await?;
@@ -289,7 +293,8 @@ pub async fn delete(
     key: &IdempotencyKey,
 ) -> Result<(), ApiError> {
     let scope = app.in_project(ctx, "vmc.securitygroup.delete", project)?;
-    let (store, project) = (scope.store, scope.project.id);
+    let store = scope.store;
+    let project = scope.project.id;
     let once = scope.once(key, "delete_security_group", &group)?;
     once.run(|| async {
         let found = find(&scope, group).await?;

@@ -14,7 +14,9 @@ use plasmavmc_vms::jobs::{Job, Success, precondition};
 use plasmavmc_vms::{drain, failover, image_create, image_download, reconcile};
 
 pub(crate) fn spawn(app: &Backups, images: &ImageReplicator) {
-    let (client, hub, leader) = (app.store().client(), app.hub(), app.clone());
+    let client = app.store().client();
+    let hub = app.hub();
+    let leader = app.clone();
     let mut all = vec![
         BackgroundTask::election(
             client,

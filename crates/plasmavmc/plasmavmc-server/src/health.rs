@@ -81,9 +81,11 @@ async fn unprotected_ms(store: &Store, volumes: &[Stored<VolumeRecord>]) -> Resu
 
 /// The recent failed jobs and HA restarts.
 async fn incidents(store: &Store) -> Result<(Vec<Value>, Vec<Value>), ApiError> {
-    let (mut jobs, mut restarts) = (Vec::new(), Vec::new());
+    let mut jobs = Vec::new();
+    let mut restarts = Vec::new();
     for Stored { value: record, .. } in store.list_all::<IncidentRecord>(INCIDENTS).await? {
-        let (at_ms, project) = (record.at_ms, record.project.map(String::from).unwrap_or_default());
+        let at_ms = record.at_ms;
+        let project = record.project.map(String::from).unwrap_or_default();
         match record.incident {
             _ if now_ms().abs_diff(at_ms) > RETENTION_S * 1000 => {}
             Incident::JobFailed { kind, operation, subject, error } => jobs.push(json!({
@@ -91,7 +93,8 @@ async fn incidents(store: &Store) -> Result<(Vec<Value>, Vec<Value>), ApiError> 
             })),
             Incident::HaRestart { vm, name, from, to, replica_age_s } => {
 let view = store.vm(record.project_id, vm).await?.filter(|view| view.record.value.desired == Desired::Running);
-let (stopped, running) = (view.is_none(), view.is_some_and(|view| view.phase() == Phase::Running));
+let stopped = view.is_none();
+let running = view.is_some_and(|view| view.phase() == Phase::Running);
                 restarts.push(json!({
                     "at_ms": at_ms, "project": project, "vm": name, "from": from, "to": to,
                     "running": running, "stopped": stopped,
@@ -144,7 +147,8 @@ async fn failed_vms(store: &Store) -> Result<(Vec<Value>, Vec<Value>), ApiError>
     let is_healthy = |seen: &ObservedRecord| {
         seen.phase != Phase::Failed && seen.disks.iter().all(|disks| disks.missing.is_empty())
     };
-    let (mut failed, mut missing) = (Vec::new(), Vec::new());
+    let mut failed = Vec::new();
+    let mut missing = Vec::new();
     if store
         .list_all(keys::OBSERVED)
         .await?
@@ -190,7 +194,8 @@ async fn lagging_replicas(store: &Store) -> Result<Vec<Value>, ApiError> {
             .replication
             .as_ref()
             .filter(|replication| replication.lags(now_ms()))?;
-        let (node, minutes) = (&replication.node, replication.age_ms(now_ms()) / 60_000);
+        let node = &replication.node;
+        let minutes = replication.age_ms(now_ms()) / 60_000;
         let state = match replication.last {
             Some(_) => format!("its replica on {node} is {minutes} minutes old"),
             None => format!("it has no replica on {node} after {minutes} minutes"),
@@ -209,10 +214,8 @@ async fn lagging_replicas(store: &Store) -> Result<Vec<Value>, ApiError> {
 async fn superseded_disks(app: &Backups, store: &Store) -> Result<Vec<Value>, ApiError> {
     let items = plasmavmc_vms::trash::superseded(store).await?;
     let facts = items.iter().filter_map(|Stored { value: item, .. }| {
-        let (project, vm) = (
-            app.authorizer().project_by_id(item.project_id)?,
-            item.vm.as_ref()?,
-        );
+        let project = app.authorizer().project_by_id(item.project_id)?;
+        let vm = item.vm.as_ref()?;
         Some(json!({ "id": item.id, "name": format!("{}/{}", project.name, vm.name), "node": item.node() }))
     });
     Ok(facts.collect())

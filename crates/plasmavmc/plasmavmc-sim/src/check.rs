@@ -106,7 +106,8 @@ fn movable(world: &World, node: usize) -> impl Iterator<Item = &Guest> {
 /// The guard stops or kills a guest.
 pub(crate) fn touched(world: &World, at: usize, what: &str) -> Result<(), String> {
     let guest = &world.guests[at];
-    let (node, now) = (guest.node, world.now);
+    let node = guest.node;
+    let now = world.now;
     if !world.store.vms[guest.vm].shared {
         return Err(format!("{guest:?} on a local disk was {what}"));
     }
@@ -213,7 +214,8 @@ pub(crate) fn started(world: &mut World, node: usize, vm: usize, start: Start) -
 
 /// In the scenario of one partition: guests are back in time, and what is on local disks has not noticed.
 fn partition(world: &World) -> Result<(), String> {
-    let (now, victim) = (world.now, world.scenario.victim);
+    let now = world.now;
+    let victim = world.scenario.victim;
     if world.scenario.kind != Kind::Partition || now >= Scenario::partition_ends_ms() {
         return Ok(());
     }

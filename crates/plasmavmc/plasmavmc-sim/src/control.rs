@@ -91,7 +91,8 @@ pub(crate) fn act(world: &mut World, index: usize) {
         life: control.life,
     };
     let clock = control.clock(now);
-    let (campaigns, looks) = (now >= control.next_campaign, now >= control.next_look);
+    let campaigns = now >= control.next_campaign;
+    let looks = now >= control.next_look;
     if campaigns {
         control.next_campaign = now + CAMPAIGN_EVERY_MS;
     }

@@ -267,7 +267,8 @@ fn enforce(world: &mut World, index: usize) -> Result<(), String> {
         if guest.node != index || !movable {
             continue;
         }
-        let (still, dying) = (guest.still, guest.dies_at.is_some());
+        let still = guest.still;
+        let dying = guest.dies_at.is_some();
         match level {
             Level::Run if still && !dying => {
                 world.guests[at].still = false;
@@ -293,7 +294,8 @@ fn enforce(world: &mut World, index: usize) -> Result<(), String> {
 
 /// Rounds of questions, while there is no proof.
 fn ask_members(world: &mut World, index: usize) {
-    let (now, clock) = (world.now, guard_clock(world, index));
+    let now = world.now;
+    let clock = guard_clock(world, index);
     if world.has(Bug::StopsCounting) && !world.store.serves() {
         // As if the first proof had switched the counting off.
         hear(
@@ -345,7 +347,8 @@ fn ask_members(world: &mut World, index: usize) {
 }
 
 fn begin_round(world: &mut World, index: usize) {
-    let (now, clock) = (world.now, guard_clock(world, index));
+    let now = world.now;
+    let clock = guard_clock(world, index);
     let guard = world.nodes[index].guard.as_ref();
     let without = guard.and_then(|guard| guard.without_proof_ms(clock));
     // A proof by rounds alone must not stop the rounds: those who refuse are counted over several.
@@ -533,7 +536,8 @@ fn sync(world: &mut World, index: usize) {
         return;
     }
     for vm in 0..world.store.vms.len() {
-        let (home, epoch) = (world.store.vms[vm].node, world.store.vms[vm].epoch);
+        let home = world.store.vms[vm].node;
+        let epoch = world.store.vms[vm].epoch;
         let node = &mut world.nodes[index];
         if home == index {
             let known = node.journal.entry(vm).or_insert(epoch);

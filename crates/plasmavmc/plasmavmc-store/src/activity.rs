@@ -61,7 +61,8 @@ impl VmRecord {
         if self.desired == Desired::Deleted {
             return vec![busy(Activity::Delete, self.operation.map(|last| last.id))];
         }
-        let (snapshots, mut all) = (&self.snapshots, Vec::new());
+        let snapshots = &self.snapshots;
+        let mut all = Vec::new();
         all.extend(self.hold.iter().map(|hold| Busy {
             message: format!("{subject} is {}", hold.reason),
             ..busy(Activity::Hold, None)

@@ -114,9 +114,10 @@ mod tests {
 
     #[test]
     fn vms_and_operations_that_are_written_are_noted_and_nothing_else() {
-        let (project, one): (ProjectId, Uuid) =
-            (ProjectId::from_uuid(Uuid::from_u128(1)), Uuid::from_u128(2));
-        let (vm, other) = (VmId::from_uuid(one), VmId::from_uuid(Uuid::from_u128(3)));
+        let project: ProjectId = ProjectId::from_uuid(Uuid::from_u128(1));
+        let one: Uuid = Uuid::from_u128(2);
+        let vm = VmId::from_uuid(one);
+        let other = VmId::from_uuid(Uuid::from_u128(3));
         let reads = Txn::new().then([Op::get(keys::vm(project, vm)), Op::put(keys::quota(project), "")]);
         assert_eq!(noted(reads.clone(), None).unwrap(), reads);
         let writes = [

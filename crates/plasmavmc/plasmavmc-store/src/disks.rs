@@ -167,7 +167,8 @@ impl Store {
         else {
             return Ok(false);
         };
-        let (known, mut files) = (&vm.value.disks, seen.files.clone());
+        let known = &vm.value.disks;
+        let mut files = seen.files.clone();
         files.extend(known.has_root().then(|| ROOT_FILE.to_owned()));
         if known.files.as_ref() == Some(&files) {
             return Ok(false);

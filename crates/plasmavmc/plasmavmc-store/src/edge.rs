@@ -268,7 +268,8 @@ pub fn project_write(
     after: &EdgeRecord,
 ) -> Result<WriteSet, StoreError> {
     let key = project_key(project);
-    let (old, new) = (before.value.allocations(), after.allocations());
+    let old = before.value.allocations();
+    let new = after.allocations();
     let mut writes = vec![
         if new.is_empty() && after.limits == NetworkQuotaLimits::default() {
             Op::delete(&key)

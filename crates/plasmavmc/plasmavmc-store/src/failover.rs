@@ -253,7 +253,8 @@ impl Store {
         operation: Option<OperationRef>,
     ) -> Result<Option<(VmRecord, WriteSet)>, StoreError> {
         let before = &vm.value;
-        let (from, to) = (&before.placed.node, &target.name);
+        let from = &before.placed.node;
+        let to = &target.name;
         if self.has_superseded_copy(to, before.id).await? {
             return Ok(None);
         }
@@ -263,7 +264,8 @@ impl Store {
         after.disks = DiskState::new();
         after.operation = operation.or(before.operation);
         let replica = before.bootable_replica().filter(|replica| replica.node == *to);
-        let (mut promotion, mut copies) = (WriteSet::default(), Vec::new());
+        let mut promotion = WriteSet::default();
+        let mut copies = Vec::new();
         if let Some(replica) = replica {
             for volume in before.local_volumes() {
                 if replica.has(volume) {

@@ -32,7 +32,8 @@ impl Store {
         vm: &Stored<VmRecord>,
         seen: Option<&ObservedRecord>,
     ) -> Result<WriteSet, StoreError> {
-        let (record, key) = (&vm.value, keys::node_alloc(&vm.value.placed.node));
+        let record = &vm.value;
+        let key = keys::node_alloc(&vm.value.placed.node);
         if let Some(idle) = self.should_idle(record, seen)
             && let Some(mut claims) = self.get::<AllocRecord>(&key).await?
             && claims.value.alloc.set_idle(record.id, idle)

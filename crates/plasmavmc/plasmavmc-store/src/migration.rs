@@ -36,8 +36,10 @@ pub const FAIL_POINTS: [&str; 2] = ["migrate.decided", "migrate.begun"];
 impl Departure<'_> {
     /// The writes that begin `migration`, which give the target a claim and an assignment.
     pub fn write_set(&self, migration: &MigrationRecord) -> Result<WriteSet, StoreError> {
-        let (vm, to) = (self.after, &self.to.name);
-        let (vm_key, alloc_key) = (keys::vm(vm.project_id, vm.id), keys::node_alloc(to));
+        let vm = self.after;
+        let to = &self.to.name;
+        let vm_key = keys::vm(vm.project_id, vm.id);
+        let alloc_key = keys::node_alloc(to);
         let mut guards = is_there(to, vm);
         guards.extend([
             unchanged(&vm_key, self.vm.revision),
@@ -157,7 +159,8 @@ impl Store {
             return Ok(true);
         }
         let vm = &stored.value;
-        let (sent, left) = (report.sent_bytes >> 20, report.left_bytes >> 20);
+        let sent = report.sent_bytes >> 20;
+        let left = report.left_bytes >> 20;
         let operation = self.operation_of(vm, moving, |operation| {
             operation.step("sending", now_ms);
             operation.detail = Some(format!("{sent} MiB sent, {left} MiB remaining"));
@@ -166,7 +169,8 @@ impl Store {
         if !operation.writes.is_empty()
             && now_ms - moving.progress_at_ms.unwrap_or(moving.way.begun_at_ms) >= PROGRESS_PERIOD_MS
         {
-            let (key, mut after) = (keys::vm(vm.project_id, vm.id), vm.clone());
+            let key = keys::vm(vm.project_id, vm.id);
+            let mut after = vm.clone();
             after.migration.insert(moving.clone()).progress_at_ms = Some(now_ms);
             operation.guards.push(unchanged(&key, stored.revision));
             operation.writes.push(encode(&key, &after)?);
@@ -220,7 +224,8 @@ impl Store {
         let Some(moving) = before.migration.clone() else {
             return Ok(true);
         };
-        let (from, to) = (&before.placed.node, &moving.to);
+        let from = &before.placed.node;
+        let to = &moving.to;
         let able = Txn::new().when(is_there(to, before));
         if !self.txn("looking whether a node is there", able).await?.succeeded {
             let why = format!("node {to} became unreachable");
@@ -310,7 +315,8 @@ impl Store {
         let Some(moving) = before.migration.clone() else {
             return Ok(true);
         };
-        let (from, to) = (&before.placed.node, &moving.to);
+        let from = &before.placed.node;
+        let to = &moving.to;
         let mut after = before.clone();
         after.migration = None;
         after.spent_epoch = moving.way.epoch;

@@ -197,7 +197,8 @@ impl Store {
 
     /// Forgets a node without claims, if it is as it was read and has no session; false when it is not so.
     pub async fn delete_node(&self, node: &NodeSnapshot, write_set: WriteSet) -> Result<bool, StoreError> {
-        let (info, alloc) = (keys::node_info(&node.name), keys::node_alloc(&node.name));
+        let info = keys::node_info(&node.name);
+        let alloc = keys::node_alloc(&node.name);
         let txn = Txn::new()
             .when([
                 unchanged(&info, node.info.revision),

@@ -144,7 +144,8 @@ impl Port {
 
     /// The request that creates a NIC like this one, less its network and security groups. `None` if that is a plain NIC 0.
     pub(crate) fn options_request(&self) -> Option<NicCreate> {
-        let (options, mut request) = (&self.options, NicCreate::default());
+        let options = &self.options;
+        let mut request = NicCreate::default();
         request.address = options.fixed_address.then_some(self.address);
         request.mac = options.mac.map(String::from);
         request.allowed_addresses = (options.allowed.iter())
@@ -233,7 +234,8 @@ impl VmRecord {
         if port.bridge().is_none() {
             port.options.bridged = BridgedOptions::default();
         } else if port.address.is_unspecified() {
-            (port.options.bridged.static_ipv4, port.options.fixed_address) = (false, false);
+            port.options.bridged.static_ipv4 = false;
+            port.options.fixed_address = false;
         }
 
         if port.index == 0 {

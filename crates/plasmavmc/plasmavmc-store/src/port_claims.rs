@@ -188,7 +188,8 @@ impl Store {
         }
         let mut after = before.clone();
         after.nics.retired.clear();
-        let (held, kept) = (before.port_claims(), after.port_claims());
+        let held = before.port_claims();
+        let kept = after.port_claims();
         let write_set = self.claim_updates(before.id, &held, &kept).await?;
         let key = keys::vm(before.project_id, before.id);
         let txn = Txn::new()
@@ -219,7 +220,8 @@ mod tests {
 
     #[test]
     fn only_virtual_ips_of_one_project_are_shared() {
-        let (address, virtual_ip) = (claim(1, 1, None), claim(1, 1, Some("web")));
+        let address = claim(1, 1, None);
+        let virtual_ip = claim(1, 1, Some("web"));
         for (held, wanted) in [
             (&address, claim(1, 2, None)),
             (&address, claim(1, 2, Some("web"))),

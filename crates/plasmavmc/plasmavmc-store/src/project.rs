@@ -89,7 +89,8 @@ impl Store {
     #[hearth_service::boxed]
     pub async fn inventory(&self, project: ProjectId) -> Result<(Limits, BTreeMap<Kind, u64>), ApiError> {
         let mut limits = self.limits(project).await?;
-        let (own, used) = (self.quota(project).await?.limits, self.counted(project).await?);
+        let own = self.quota(project).await?.limits;
+        let used = self.counted(project).await?;
         let edge = self.get::<edge::EdgeRecord>(&edge::project_key(project)).await?;
         let (addresses, ips, balancers) = edge
             .map(|edge| {
@@ -128,10 +129,8 @@ impl Store {
             limits.set_own(kind, limit);
             usage.insert(kind, used);
         }
-        let (groups, trash) = (
-            self.security_groups(project).await?,
-            self.trash(Some(project)).await?,
-        );
+        let groups = self.security_groups(project).await?;
+        let trash = self.trash(Some(project)).await?;
         let counts = [
             (Kind::Images, images.len()),
             (
@@ -200,8 +199,10 @@ impl Store {
                 .as_mut()
                 .is_some_and(|projects| projects.remove(&project))
         };
-        let (mut pools, mut bridges) = (self.edge(Some(project)).await?.pools, self.bridges().await?);
-        let (old_pools, old_bridges) = (pools.value.clone(), bridges.value.clone());
+        let mut pools = self.edge(Some(project)).await?.pools;
+        let mut bridges = self.bridges().await?;
+        let old_pools = pools.value.clone();
+        let old_bridges = bridges.value.clone();
         for pool in pools.value.pools.values_mut() {
             pool.projects.remove(&project);
         }

@@ -64,7 +64,8 @@ impl Store {
         let Some(view) = self.vm(vm.project_id, vm.id).await? else {
             return Ok(Some(()));
         };
-        let (old, (project, guards)) = (&view.record.value, current_name(authorizer, vm.project_id));
+        let old = &view.record.value;
+        let (project, guards) = current_name(authorizer, vm.project_id);
         // A new generation gives the guest its new DNS view. A migration ends with one anyway.
         let mut new = if old.migration.is_some() || old.project == project {
             old.clone()
@@ -118,7 +119,8 @@ impl Store {
         let mut snapshot = self.edge(None).await?;
         let mut changes = Vec::new();
         for (id, old) in &snapshot.projects {
-            let (mut new, key) = (old.value.clone(), edge::project_key(*id));
+            let mut new = old.value.clone();
+            let key = edge::project_key(*id);
             let (project, mut guards) = current_name(authorizer, *id);
             guards.push(unchanged(&key, old.revision));
             new.project = project;

@@ -85,7 +85,8 @@ impl Store {
         ended_at_ms: fn(&T) -> Option<i64>,
         times: &mut EndTimes,
     ) -> Result<(), StoreError> {
-        let (mut start, mut revision) = (prefix.as_bytes().to_vec(), None);
+        let mut start = prefix.as_bytes().to_vec();
+        let mut revision = None;
         loop {
             let range = RangeRequest {
                 key: start.clone().into(),

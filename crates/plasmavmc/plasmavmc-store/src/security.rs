@@ -141,7 +141,8 @@ impl Store {
             .await?
             .unwrap_or_else(no_quota);
         let vm_key = keys::vm(project, after.id);
-        let (held, kept) = (before.value.port_claims(), after.port_claims());
+        let held = before.value.port_claims();
+        let kept = after.port_claims();
         let write_set = write_set.and(self.claim_updates(after.id, &held, &kept).await?);
         let txn = Txn::new()
             .when([

@@ -123,14 +123,21 @@ impl Snapshots {
             match (entry.state, seen.status()) {
                 (State::Creating, SnapshotStatus::Ready) => {
                     end(None);
-                    (entry.state, entry.consistent) = (State::Ready, seen.consistent);
+                    entry.state = State::Ready;
+                    entry.consistent = seen.consistent;
                 }
                 (State::Creating, SnapshotStatus::Failed) => {
                     end(Some(error.unwrap_or_default()));
                     entry.state = State::Deleting;
                 }
-                (State::Ready, SnapshotStatus::Failed) => (entry.state, entry.reason) = (State::Lost, error),
-                (State::Lost, SnapshotStatus::Ready) => (entry.state, entry.reason) = (State::Ready, None),
+                (State::Ready, SnapshotStatus::Failed) => {
+                    entry.state = State::Lost;
+                    entry.reason = error;
+                }
+                (State::Lost, SnapshotStatus::Ready) => {
+                    entry.state = State::Ready;
+                    entry.reason = None;
+                }
                 (State::Deleting, SnapshotStatus::Pending) => entry.reason = error,
                 (State::Deleting, SnapshotStatus::Deleted) => {
                     end(None);
@@ -196,7 +203,8 @@ impl Store {
             let Some(before) = before.filter(|before| current(&before.value)) else {
                 return Ok(Some(()));
             };
-            let (old, mut write_set) = (&before.value, WriteSet::default());
+            let old = &before.value;
+            let mut write_set = WriteSet::default();
             let mut after = DesiredState::now(old).of(old);
             for (id, error) in after.snapshots.hear(report) {
                 if let Some(open) = self

@@ -123,11 +123,13 @@ impl Store {
 
     /// Continues the account of a VM that returns from the trash, and gives the VM an epoch that no node has seen.
     pub async fn metered_again(&self, vm: &mut VmRecord, now_ms: i64) -> Result<WriteSet, StoreError> {
-        let (mut epoch, restored) = (vm.next_epoch(), &*vm);
+        let mut epoch = vm.next_epoch();
+        let restored = &*vm;
         let write_set = self
             .charged(restored, |usage| {
                 epoch = epoch.max(usage.next_epoch.take().unwrap_or(0));
-                (usage.gone_at_ms, usage.name) = (None, restored.name.clone());
+                usage.gone_at_ms = None;
+                usage.name = restored.name.clone();
                 usage.account.reopen(now_ms);
                 if usage.resources != restored.claim() {
                     usage.resize(restored.claim(), now_ms);

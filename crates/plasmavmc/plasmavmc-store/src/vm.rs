@@ -88,7 +88,8 @@ impl Store {
                 if claim(1)?.is_some() {
                     return Ok(Created::AddressTaken);
                 }
-                let (mut node, mut absent) = (Vec::new(), Vec::new());
+                let mut node = Vec::new();
+                let mut absent = Vec::new();
                 for (index, key) in (2..).zip(keys) {
                     match outcome.get(index) {
                         Some(kv) => node.push(kv.clone()),
@@ -419,7 +420,8 @@ pub fn creating(creation: &Creation<'_>) -> Result<WriteSet, StoreError> {
 }
 
 fn creation_txn(creation: &Creation<'_>) -> Result<Txn, StoreError> {
-    let (vm, node) = (creation.vm, &creation.vm.placed.node);
+    let vm = creation.vm;
+    let node = &creation.vm.placed.node;
     let WriteSet { guards, writes } = creating(creation)?;
     let reads = [
         Op::get(keys::vm_name(vm.project_id, &vm.name)),

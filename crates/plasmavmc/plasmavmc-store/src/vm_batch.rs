@@ -83,7 +83,8 @@ impl Store {
             Some(outcome) if outcome.succeeded => return Ok(BatchOutcome::Created(outcome.revision)),
             Some(outcome) => outcome,
         };
-        let (mut present, mut absent) = (Vec::new(), Vec::new());
+        let mut present = Vec::new();
+        let mut absent = Vec::new();
         for (index, key) in reads.into_iter().enumerate() {
             match outcome.get(index) {
                 Some(kv) => present.push(kv.clone()),

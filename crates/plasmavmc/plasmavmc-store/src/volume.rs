@@ -53,7 +53,8 @@ pub struct Born<'a> {
 impl Born<'_> {
     /// What goes into the transaction that creates the VM.
     pub fn write_set(self) -> Result<WriteSet, StoreError> {
-        let (project, id) = (self.after.project_id, self.after.id);
+        let project = self.after.project_id;
+        let id = self.after.id;
         let key = keys::volume(project, id);
         let mut write_set = WriteSet {
             guards: vec![unchanged(&key, self.before.map_or(0, |before| before.revision))],
@@ -77,7 +78,8 @@ impl VolumeChange<'_> {
         let Some(record) = self.after.or_else(|| self.before.map(|before| &before.value)) else {
             return Ok(WriteSet::default());
         };
-        let (project, id) = (record.project_id, record.id);
+        let project = record.project_id;
+        let id = record.id;
         let key = keys::volume(project, id);
         let mut guards = vec![unchanged(&key, self.before.map_or(0, |before| before.revision))];
         let mut writes = Vec::new();
@@ -141,7 +143,8 @@ fn work_writes(before: Option<&VolumeRecord>, after: Option<&VolumeRecord>) -> R
     let keeper = |record: Option<&VolumeRecord>| {
         record.and_then(|record| Some((record.volume.keeper()?.to_owned(), record.id)))
     };
-    let (old, new) = (keeper(before), keeper(after));
+    let old = keeper(before);
+    let new = keeper(after);
     if let Some((node, id)) = old.as_ref().filter(|old| new.as_ref() != Some(old)) {
         writes.push(Op::delete(keys::volume_work(node, *id)));
     }
@@ -253,7 +256,8 @@ impl Store {
         volumes: &VolumesSeen,
     ) -> Result<WriteSet, StoreError> {
         let mut write_set = WriteSet::default();
-        let (mut after, mut again) = (vm.clone(), false);
+        let mut after = vm.clone();
+        let mut again = false;
         for stored in self.volumes_of_vm(vm).await? {
             let record = &stored.value;
             let Some(own) = vm.volumes.iter().find(|own| own.id == record.id) else {
@@ -280,9 +284,11 @@ impl Store {
                         again = true;
                     }
                     for own in after.volumes.iter_mut().filter(|own| own.id == next.id) {
-                        let (boot, goes_along) = (own.boot, own.own);
+                        let boot = own.boot;
+                        let goes_along = own.own;
                         *own = next.of_vm(own.since, *leaving);
-                        (own.boot, own.own) = (boot, goes_along);
+                        own.boot = boot;
+                        own.own = goes_along;
                     }
                 }
                 Holder::Nobody | Holder::Keeper { .. } => {
@@ -350,7 +356,8 @@ impl Store {
     ) -> Result<Option<WriteSet>, StoreError> {
         let mut write_set = WriteSet::default();
         for stored in self.volumes_of_vm(vm).await? {
-            let (before, to) = (&stored.value.volume, vm.placed.node.as_str());
+            let before = &stored.value.volume;
+            let to = vm.placed.node.as_str();
             let volume = match (before.moved(to), &before.node) {
                 (Some(shared), _) => shared,
                 (None, Some(from)) if copies.contains(&stored.value.id) => {

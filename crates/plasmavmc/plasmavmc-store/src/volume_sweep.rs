@@ -79,7 +79,8 @@ impl Store {
         picture: &VolumeSnapshot,
         leader: &Compare,
     ) -> Result<(u64, u64), StoreError> {
-        let (mut leftovers, mut given) = (0, 0);
+        let mut leftovers = 0;
+        let mut given = 0;
         let known: BTreeMap<VolumeId, &VolumeRecord> = picture
             .volumes
             .iter()

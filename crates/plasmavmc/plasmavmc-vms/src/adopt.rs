@@ -172,7 +172,9 @@ impl<'a> Plan<'a> {
         vm.name = name.unwrap_or(vm.name);
         self.admit_vm(&vm).await?;
         if orphan.value.conflict {
-            (vm.desired, vm.forced, vm.power_generation) = (Desired::Stopped, true, vm.generation);
+            vm.desired = Desired::Stopped;
+            vm.forced = true;
+            vm.power_generation = vm.generation;
         }
         self.recover_image(&mut vm, files).await?;
         self.join_network(&mut vm, orphan.value.conflict).await?;
@@ -210,7 +212,9 @@ impl<'a> Plan<'a> {
     /// Its volumes stay, as those of every deleted VM do.
     pub async fn delete_vm(&mut self, orphan: &Stored<OrphanVm>) -> Result<(), ApiError> {
         let mut vm = self.vm_record(&orphan.value);
-        (vm.desired, vm.ha, vm.power_generation) = (Desired::Deleted, false, vm.generation);
+        vm.desired = Desired::Deleted;
+        vm.ha = false;
+        vm.power_generation = vm.generation;
         vm.volumes.clear();
         vm.security_groups.clear();
         if orphan.value.conflict {
@@ -463,11 +467,13 @@ impl<'a> Plan<'a> {
                     "delete a VM in that network",
                 )
             };
-            let (old, new) = (vm.placed.address, free.ok_or_else(full)?);
+            let old = vm.placed.address;
+            let new = free.ok_or_else(full)?;
             self.notes.push(format!(
                 "its address {old} is used by another VM; its new address is {new}"
             ));
-            (vm.placed.address, revision) = (new, 0);
+            vm.placed.address = new;
+            revision = 0;
             self.restart(vm, "its address has changed");
         }
         let mut port = vm.primary_port();

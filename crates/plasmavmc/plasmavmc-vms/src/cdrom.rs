@@ -68,7 +68,8 @@ pub async fn plan(
     drive: u8,
     image: Option<&str>,
 ) -> Result<Planned, ApiError> {
-    let (app, scope) = (cx.app, cx.scope);
+    let app = cx.app;
+    let scope = cx.scope;
     let mut record = before.record.value.clone();
     let mut guard = None;
     if let Some(name) = image {

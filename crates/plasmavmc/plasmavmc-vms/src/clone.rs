@@ -40,7 +40,8 @@ async fn describe(
     view: &VmView,
     request: &VmClone,
 ) -> Result<(VmRecord, Vec<VolumeRecord>), ApiError> {
-    let (app, scope) = (cx.app, cx.scope);
+    let app = cx.app;
+    let scope = cx.scope;
     let source = &view.record.value;
     let entry = request
         .snapshot
@@ -84,12 +85,15 @@ async fn describe(
     let included = |volume: &&VmVolume| {
         volume.boot || entry.map_or(!volume.leaving, |entry| entry.volumes.contains(&volume.id))
     };
-    let (mut volumes, mut sources) = (Vec::new(), BTreeMap::new());
+    let mut volumes = Vec::new();
+    let mut sources = BTreeMap::new();
     for original in source.volumes.iter().filter(included) {
         let volume = cloned_volume(scope, &clone, original).await?;
         let mut attached = volume.of_vm(clone.generation, false);
         // Never made from the image: an empty disk would hide that the clone failed.
-        (attached.boot, attached.own, attached.image) = (original.boot, original.boot, None);
+        attached.boot = original.boot;
+        attached.own = original.boot;
+        attached.image = None;
         clone.volumes.push(attached);
         sources.extend((!original.boot).then_some((volume.id, original.id)));
         volumes.push(volume);
@@ -155,7 +159,8 @@ async fn place(
     source: &Stored<VmRecord>,
     (mut clone, volumes): (VmRecord, Vec<VolumeRecord>),
 ) -> Result<Planned, ApiError> {
-    let (app, scope) = (cx.app, cx.scope);
+    let app = cx.app;
+    let scope = cx.scope;
 
     let store = scope.store;
     store.check_all_reported().await?;

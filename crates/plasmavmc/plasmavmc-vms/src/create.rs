@@ -161,7 +161,9 @@ struct Placing<'a> {
 impl Placing<'_> {
     /// The VM for a batch. `None` if it needs more than a node and an address, or if [`Self::run`] would refuse it.
     async fn prepare(&self, root: &Root) -> Option<Prepared> {
-        let (app, scope, request) = (self.app, self.scope, self.request);
+        let app = self.app;
+        let scope = self.scope;
+        let request = self.request;
         let is_plain = self.extension.is_empty()
             && self.valid.groups.is_empty()
             && request.volume_class.is_none()
@@ -195,7 +197,8 @@ impl Placing<'_> {
 
     /// Decides and writes, again and again while others are faster.
     async fn run(&self, mut root: Root) -> Result<VmDetails, ApiError> {
-        let (app, scope) = (self.app, self.scope);
+        let app = self.app;
+        let scope = self.scope;
         let mut retry = Retry::new();
         for attempt in 0_u32.. {
             if retry.attempt().await.is_err() {

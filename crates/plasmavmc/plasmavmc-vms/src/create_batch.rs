@@ -87,7 +87,9 @@ impl Queues {
             queues.remove(&project);
             return None;
         }
-        let (mut batch, mut keys, mut ops) = (Vec::new(), BTreeSet::new(), 0);
+        let mut batch = Vec::new();
+        let mut keys = BTreeSet::new();
+        let mut ops = 0;
         while let Some(next) = queue.pop_front_if(|next| ops + next.prepared.ops() <= MAX_OPS) {
             let own = next.prepared.exclusive_keys();
             if next.outcome.is_closed() || own.iter().any(|key| keys.contains(key)) {
@@ -119,7 +121,8 @@ pub async fn create(app: &App, store: &Store, prepared: Prepared) -> Outcome {
     };
     if is_first {
         // Not in the request's own task: a client that hangs up must not abandon the others' transaction.
-        let (own, store) = (app.clone(), store.clone());
+        let own = app.clone();
+        let store = store.clone();
         app.tasks().spawn("VM creations", Kind::Background, async move {
             loop {
                 let _turn = own.project_locks().take(project).await?;
@@ -167,7 +170,8 @@ async fn attempt(
     batch: &mut Vec<Queued>,
 ) -> Result<(), ApiError> {
     let basis = store.basis(project, &BTreeSet::new()).await?;
-    let (limits, mut used) = (basis.limits, basis.quota.value.used);
+    let limits = basis.limits;
+    let mut used = basis.quota.value.used;
     let nodes = app.nodes().plan(|plan| {
         hand_back(batch, |Prepared { vm, wanted, .. }| {
             let Ok(with_it) = limits.admit(used, vm.resources) else {
@@ -176,11 +180,13 @@ async fn attempt(
             let Some(node) = plan.claim(vm.id, vm.resources, wanted) else {
                 return true;
             };
-            (vm.placed.node, used) = (node, with_it);
+            vm.placed.node = node;
+            used = with_it;
             false
         });
     });
-    let (mut vms, mut answers) = (Vec::new(), Vec::new());
+    let mut vms = Vec::new();
+    let mut answers = Vec::new();
     for Queued { prepared, .. } in batch.iter() {
         let view = VmView::unseen(Stored {
             value: prepared.vm.clone(),

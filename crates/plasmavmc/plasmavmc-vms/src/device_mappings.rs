@@ -24,9 +24,12 @@ const FREE: &str = "free";
 pub(crate) fn node_device(device: HostDevice) -> NodeDevice {
     let mut shown = NodeDevice::default();
     shown.bus = if device.is_usb() { "usb" } else { "pci" }.to_owned();
-    (shown.address, shown.id, shown.description) = (device.address, device.id, device.description);
-    (shown.driver, shown.iommu_group, shown.unavailable) =
-        (device.driver, device.iommu_group, device.unavailable);
+    shown.address = device.address;
+    shown.id = device.id;
+    shown.description = device.description;
+    shown.driver = device.driver;
+    shown.iommu_group = device.iommu_group;
+    shown.unavailable = device.unavailable;
     shown
 }
 
@@ -58,12 +61,11 @@ fn shown(app: &App, inventory: &Inventory, name: &str, mapping: &Mapping) -> Dev
             Some(vm) => format!("used by {}/{}", vm.project, vm.name),
             None => inventory.verify(device).err().unwrap_or_else(|| FREE.to_owned()),
         };
-        (shown.total, shown.free) = (shown.total + 1, shown.free + u32::from(state == FREE));
+        shown.total = shown.total + 1;
+        shown.free = shown.free + u32::from(state == FREE);
         let mut entry = MappedDevice::default();
-        (entry.node, entry.addresses) = (
-            device.node.to_string(),
-            device.functions.keys().cloned().collect(),
-        );
+        entry.node = device.node.to_string();
+        entry.addresses = device.functions.keys().cloned().collect();
         shown.config.devices.push(entry);
         shown.states.push(state);
     }
@@ -194,7 +196,8 @@ fn validated(
     if config.all_projects && !config.projects.is_empty() {
         return Err(invalid("give either `all_projects` or `projects`"));
     }
-    let (mut projects, mut devices) = (BTreeSet::new(), Vec::new());
+    let mut projects = BTreeSet::new();
+    let mut devices = Vec::new();
     for name in &config.projects {
         let project = app.authorizer().project(&parse_name(name)?);
         projects.insert(

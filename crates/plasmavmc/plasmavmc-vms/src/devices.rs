@@ -16,10 +16,8 @@ pub(crate) async fn admit(
     before: &[String],
     after: &[String],
 ) -> Result<Inventory, ApiError> {
-    let (project, inventory) = (
-        &scope.project,
-        scope.store.devices_for(&[before, after].concat()).await?,
-    );
+    let project = &scope.project;
+    let inventory = scope.store.devices_for(&[before, after].concat()).await?;
     let is_offered = |name: &String| {
         inventory
             .mappings
@@ -86,7 +84,8 @@ pub(crate) async fn update(
     before: &VmRecord,
     after: &mut VmRecord,
 ) -> Result<WriteSet, ApiError> {
-    let (had, wants) = (&before.settings.devices, &after.settings.devices);
+    let had = &before.settings.devices;
+    let wants = &after.settings.devices;
     if had == wants && after.devices_on(&after.placed.node).len() == wants.len() {
         return Ok(WriteSet::default());
     }

@@ -56,8 +56,9 @@ pub async fn plan_volume(
     let mut record = planned.volume.clone().unwrap_or_else(|| stored.value.clone());
     match record.volume.moving.take() {
         Some(moving) => {
-            (record.volume.class, record.volume.node, record.volume.pool) =
-                (moving.to.class, moving.to.node, moving.to.pool)
+            record.volume.class = moving.to.class;
+            record.volume.node = moving.to.node;
+            record.volume.pool = moving.to.pool;
         }
         // It is there already, so there is nothing to wait for.
         None => record.operation = None,
@@ -122,10 +123,8 @@ async fn root_as_volume(cx: &Context<'_>, vm: &VmRecord) -> Result<VolumeRecord,
     if vm.volumes.len() >= MAX_VOLUMES_OF_VM {
         return Err(refused(&VolumeRefused::TooMany));
     }
-    let (node, size_bytes) = (
-        vm.placed.node.as_str(),
-        vm.resources.disk_bytes.next_multiple_of(1 << 20),
-    );
+    let node = vm.placed.node.as_str();
+    let size_bytes = vm.resources.disk_bytes.next_multiple_of(1 << 20);
     check_volume_size(size_bytes).map_err(|why| refused(&why))?;
     let name = match cx.scope.store.volume_by_name(vm.project_id, &vm.name).await? {
         None => vm.name.clone(),
@@ -229,7 +228,8 @@ impl Disk<'_> {
     }
 
     fn check_vm(&self, view: &VmView, to: &Location) -> Result<(), ApiError> {
-        let (vm, from) = (&view.record.value, self.record.volume.class);
+        let vm = &view.record.value;
+        let from = self.record.volume.class;
         view.check_disks_present()?;
         if vm.ha && vm.disks.replication.is_none() && !to.class.is_shared() && from.is_shared() {
             return Err(refused(&VolumeRefused::HoldsTheVm));
@@ -263,7 +263,8 @@ impl Disk<'_> {
     }
 
     async fn plan(self, cx: &Context<'_>, request: &DiskMove) -> Result<Planned, ApiError> {
-        let (nodes, before) = (cx.scope.store.nodes().await?, &self.record.volume);
+        let nodes = cx.scope.store.nodes().await?;
+        let before = &self.record.volume;
         let (to, sender) = self.route(cx, &nodes, request)?;
         if before.deleting {
             return Err(refused(&VolumeRefused::Deleting));
@@ -282,7 +283,9 @@ impl Disk<'_> {
             self.check_vm(view, &to)?;
             crate::replication::check_pool(cx.scope.store, &view.record.value, to.pool.as_deref()).await?;
         }
-        let (mut after, mut claims, mut quota) = (self.record.clone(), receiver.alloc.value.clone(), None);
+        let mut after = self.record.clone();
+        let mut claims = receiver.alloc.value.clone();
+        let mut quota = None;
         if to.node.is_some() {
             pools::claim(
                 cx.app,
@@ -293,12 +296,14 @@ impl Disk<'_> {
         }
         let volume = &mut after.volume;
         if self.stored.is_none() {
-            (volume.class, volume.node, volume.pool) = (to.class, to.node.clone(), to.pool.clone());
+            volume.class = to.class;
+            volume.node = to.node.clone();
+            volume.pool = to.pool.clone();
             quota = Some(admitted(cx.scope, 1, volume.size_bytes).await?);
         } else if self.vm.is_none() {
             // No two nodes open a shared volume in one epoch.
-            (volume.holder, volume.epoch) =
-                (Holder::Nobody, volume.epoch + u64::from(volume.class.is_shared()));
+            volume.holder = Holder::Nobody;
+            volume.epoch = volume.epoch + u64::from(volume.class.is_shared());
         }
         let moving = Move {
             id: cx.id.to_string(),
@@ -350,10 +355,8 @@ impl Disk<'_> {
 
 /// The node of the subject's VM, if its volume is detached and local to another.
 pub(crate) fn needed_on(subject: &Subject) -> Option<&Name> {
-    let (volume, node) = (
-        &subject.volume.as_ref()?.value.volume,
-        &subject.vm.as_ref()?.record.value.placed.node,
-    );
+    let volume = &subject.volume.as_ref()?.value.volume;
+    let node = &subject.vm.as_ref()?.record.value.placed.node;
     (volume.vm().is_none() && volume.node.as_deref()? != node.as_str()).then_some(node)
 }
 
@@ -377,10 +380,8 @@ pub(crate) async fn plan_to_node(
         .as_deref()
         .filter(|pool| pools.contains_key(*pool));
     let mut request = DiskMove::default();
-    (request.node, request.pool) = (
-        Some(node.to_string()),
-        Some(pool.unwrap_or(DEFAULT_POOL).to_owned()),
-    );
+    request.node = Some(node.to_string());
+    request.pool = Some(pool.unwrap_or(DEFAULT_POOL).to_owned());
     Disk {
         stored: Some(stored),
         record: stored.value.clone(),
@@ -393,7 +394,9 @@ pub(crate) async fn plan_to_node(
 /// The first part of a queued attachment: moves the volume to the VM's node.
 #[hearth_service::boxed]
 pub(crate) async fn bring_to_vm(job: &Job, cx: &Context<'_>, ids: SubjectIds) -> Result<(), ApiError> {
-    let (store, project, mut awaited) = (job.store(), job.record.project_id, None);
+    let store = job.store();
+    let project = job.record.project_id;
+    let mut awaited = None;
     loop {
         let subject = Subject::read(store, project, ids, &[]).await?;
         let Some(node) = needed_on(&subject) else {
@@ -417,13 +420,11 @@ pub(crate) async fn bring_to_vm(job: &Job, cx: &Context<'_>, ids: SubjectIds) ->
                 "cannot move the volume to node {node}: {error}"
             )));
         } else {
-            let (id, alone) = (
-                Uuid::now_v7(),
-                Subject {
-                    vm: None,
-                    volume: Some(stored.clone()),
-                },
-            );
+            let id = Uuid::now_v7();
+            let alone = Subject {
+                vm: None,
+                volume: Some(stored.clone()),
+            };
             let admission = Admission::decide(store, &alone, &[], Activity::Move).await?;
             admission.check(Verdict::Refuse, ErrorKind::FailedPrecondition)?;
             if admission.first(Verdict::Queue).is_none() {

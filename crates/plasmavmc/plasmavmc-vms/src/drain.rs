@@ -72,10 +72,8 @@ async fn pass(app: &App, leader: &Compare) -> PassResult {
 
 /// The writes that queue a node's drain, unless it has one.
 pub async fn begin(store: &Store, node: &Name, who: &str) -> Result<WriteSet, ApiError> {
-    let (task, jobs) = (
-        Task::Drain { node: node.clone() },
-        store.jobs(Some(CLUSTER)).await?,
-    );
+    let task = Task::Drain { node: node.clone() };
+    let jobs = store.jobs(Some(CLUSTER)).await?;
     if jobs
         .records()
         .any(|job| job.task == task && job.outcome.is_none())
@@ -89,7 +87,8 @@ pub async fn begin(store: &Store, node: &Name, who: &str) -> Result<WriteSet, Ap
 
 /// The writes that stop draining a node, which stays cordoned.
 pub async fn stop(store: &Store, node: &Name) -> Result<WriteSet, ApiError> {
-    let (key, mut change) = (keys::node_info(node), WriteSet::default());
+    let key = keys::node_info(node);
+    let mut change = WriteSet::default();
     if let Some(NodeSnapshot { mut info, .. }) = store.node(node).await? {
         info.value.draining = false;
         change.guards.push(unchanged(&key, info.revision));
@@ -155,7 +154,8 @@ async fn end_maintenance(
     record: &Stored<MaintenanceRecord>,
     leader: &Compare,
 ) -> Result<(), ApiError> {
-    let (store, mut left) = (mover.store, record.value.clone());
+    let store = mover.store;
+    let mut left = record.value.clone();
     // An uncordon during maintenance cancels the return, and so does a cordon during the return.
     let node = store.node(name).await?;
     match node.filter(|node| node.info.value.schedulable == left.returning) {

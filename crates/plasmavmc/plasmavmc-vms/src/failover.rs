@@ -128,7 +128,8 @@ impl Watch {
             let Some(record) = guard.record else { continue };
             let (revision, since) = self.leases.entry(node.clone()).or_insert((record.revision, None));
             if *revision != record.revision {
-                (*revision, *since) = (record.revision, Some(Instant::now()));
+                *revision = record.revision;
+                *since = Some(Instant::now());
             }
             if guard.lease && !record.fenced && since.is_some_and(|since| since.elapsed() >= LEASE_SETTLE) {
                 for VmView { record: vm, .. } in self.store.movable_on(node).await? {
@@ -188,10 +189,8 @@ impl Watch {
         let mut wanted = wanted(record);
         self.nodes.refresh(&self.store).await?;
         if let Some(replica) = record.complete_replica() {
-            let (mut vm, inventory) = (
-                vm.clone(),
-                self.store.devices_for(&record.settings.devices).await?,
-            );
+            let mut vm = vm.clone();
+            let inventory = self.store.devices_for(&record.settings.devices).await?;
             let target = crate::replication::failover_target(&self.nodes, record, replica);
             match target.and_then(|target| {
                 Ok((

@@ -191,7 +191,9 @@ fn wire(report: ExecReport) -> Exec {
         exec_report::State::TimedOut => ExecState::TimedOut,
         exec_report::State::Killed => ExecState::Killed,
     };
-    (exec.exit_code, exec.signal, exec.truncated) = (report.exit_code, report.signal, report.truncated);
+    exec.exit_code = report.exit_code;
+    exec.signal = report.signal;
+    exec.truncated = report.truncated;
     exec.stdout_base64 = BASE64.encode(report.stdout);
     exec.stderr_base64 = BASE64.encode(report.stderr);
     exec

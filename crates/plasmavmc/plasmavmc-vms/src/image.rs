@@ -296,7 +296,8 @@ pub async fn delete_retired(app: &App, prefix: &str) -> Result<(), ApiError> {
     let vms = store.list_all::<VmRecord>(keys::VMS).await?;
     let used: std::collections::BTreeSet<_> = vms.iter().flat_map(|vm| vm.value.image_ids()).collect();
     for marker in markers {
-        let (project, name) = (marker.value.project, marker.value.name.as_str());
+        let project = marker.value.project;
+        let name = marker.value.name.as_str();
         let found = find(store, project, name).await?;
         if let Some(image) = found.filter(|image| image.value.created_at_ms == marker.value.created_at_ms) {
             if used.contains(&image.value.id) {

@@ -28,8 +28,10 @@ pub async fn create(
     let scope = app.in_project(ctx, "vmc.projectimage.import", project)?;
     // Whoever can use the image can read the disk.
     app.in_project(ctx, "vmc.vm.backup", project)?;
-    let (store, project) = (scope.store, Some(scope.project.id));
-    let (name, key) = (parse_name(&request.name)?, image_job::key(key));
+    let store = scope.store;
+    let project = Some(scope.project.id);
+    let name = parse_name(&request.name)?;
+    let key = image_job::key(key);
     let once = once(&scope, request, &key)?;
     if let Some(earlier) = once.earlier().await? {
         return Ok(earlier);
@@ -60,8 +62,10 @@ fn once<'a>(scope: &Scope<'a>, request: &ImageCreate, key: &str) -> Result<Once<
 /// The job.
 #[hearth_service::boxed]
 pub async fn run(job: &Job, request: &ImageCreate, key: &str) -> Result<String, ApiError> {
-    let (app, project) = (&job.app, Some(job.record.project_id));
-    let (name, once) = (parse_name(&request.name)?, once(&job.scope(), request, key)?);
+    let app = &job.app;
+    let project = Some(job.record.project_id);
+    let name = parse_name(&request.name)?;
+    let once = once(&job.scope(), request, key)?;
     if let Some(earlier) = once.earlier().await? {
         return Ok(image_job::result(&earlier));
     }

@@ -43,7 +43,8 @@ pub async fn download(
     if request.url.is_some() || request.mirror.is_some() || checksum_is_url {
         app.in_cluster(ctx, "vmc.image.import")?;
     }
-    let (name, key) = (parse_name(&request.name)?, image_job::key(key));
+    let name = parse_name(&request.name)?;
+    let key = image_job::key(key);
     locate(request)?;
     let once = once(&scope, request, &key)?;
     if let Some(earlier) = once.earlier().await? {
@@ -77,8 +78,10 @@ fn once<'a>(scope: &Scope<'a>, request: &ImageDownload, key: &str) -> Result<Onc
 /// The job.
 #[hearth_service::boxed]
 pub async fn run(job: &Job, request: &ImageDownload, key: &str) -> Result<String, ApiError> {
-    let (app, project) = (&job.app, Some(job.record.project_id));
-    let (name, once) = (parse_name(&request.name)?, once(&job.scope(), request, key)?);
+    let app = &job.app;
+    let project = Some(job.record.project_id);
+    let name = parse_name(&request.name)?;
+    let once = once(&job.scope(), request, key)?;
     if let Some(earlier) = once.earlier().await? {
         return Ok(image_job::result(&earlier));
     }

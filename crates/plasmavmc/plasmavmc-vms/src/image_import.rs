@@ -126,7 +126,9 @@ impl Upload {
         owner: &ProjectRef,
         view: fn(&ImageRecord) -> T,
     ) -> Result<T, ApiError> {
-        let (name, files, format) = (parse_name(&self.name)?, app.images(), self.query.format);
+        let name = parse_name(&self.name)?;
+        let files = app.images();
+        let format = self.query.format;
         let project = Some(owner.id).filter(|id| *id != CLUSTER);
         let once = |sha256: &str| {
             Once::new(
@@ -162,7 +164,8 @@ impl Upload {
                 Some(sha256) => files.receive(body, sha256).await.map_err(refused)?,
                 None => files.receive_unverified(body).await.map_err(refused)?,
             };
-            let (once, sha256) = (once(&received.sha256)?, received.sha256.clone());
+            let once = once(&received.sha256)?;
+            let sha256 = received.sha256.clone();
             if let Some(earlier) = once.earlier().await? {
                 return Ok(earlier);
             }
@@ -214,8 +217,10 @@ pub async fn register<T: Serialize + DeserializeOwned>(
     inspected: Inspected,
     view: fn(&ImageRecord) -> T,
 ) -> Result<T, ApiError> {
-    let (app, store) = (&job.app, job.store());
-    let (files, project) = (app.images(), record.project);
+    let app = &job.app;
+    let store = job.store();
+    let files = app.images();
+    let project = record.project;
     let data_disks = image_contents::describe(&mut record, &inspected)?;
     job.begin_commit().await?;
     let _changing = files.changing.lock().await;
@@ -321,9 +326,7 @@ async fn check_quota(
     limits.set_fallback(ResourceKind::ImageBytes, app.config().max_project_image_bytes);
     limits.check_open()?;
     limits.admit(ResourceKind::Images, images.len() as u64, sizes.len() as u64)?;
-    let (used, added): (u64, u64) = (
-        images.iter().map(|image| image.size_bytes).sum(),
-        sizes.iter().sum(),
-    );
+    let used: u64 = images.iter().map(|image| image.size_bytes).sum();
+    let added: u64 = sizes.iter().sum();
     limits.admit(ResourceKind::ImageBytes, used, added)
 }

@@ -147,7 +147,8 @@ impl App {
     /// A copy whose writes stay in memory. It shares the hub and the image files, so no request that uses those has a dry run.
     pub async fn for_dry_run(&self) -> Result<Self, ApiError> {
         let store = self.store().for_dry_run(self.tasks().clone());
-        let (mut nodes, mut listings) = (NodeCache::new(self.config().policy()), Vec::new());
+        let mut nodes = NodeCache::new(self.config().policy());
+        let mut listings = Vec::new();
         for prefix in nodes.prefixes() {
             listings.push(
                 store

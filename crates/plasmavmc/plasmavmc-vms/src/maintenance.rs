@@ -57,7 +57,8 @@ pub async fn set(
                         .map(|view| (view.record.value.id, view.record.value.project_id)),
                 );
             }
-            (info.draining, info.schedulable) = (enabled, !enabled);
+            info.draining = enabled;
+            info.schedulable = !enabled;
             Some(MaintenanceRecord {
                 version: VERSION,
                 returning: !enabled,

@@ -122,7 +122,8 @@ impl Media {
             return Err(ApiError::new(ErrorKind::AlreadyExists, message)
                 .hint("choose another name for the VM, or delete that volume first"));
         }
-        let (mut image, mut size_bytes) = (None, disk.size_bytes);
+        let mut image = None;
+        let mut size_bytes = disk.size_bytes;
         if let Some(source) = &disk.image {
             let source = usable_image(scope, source)
                 .await

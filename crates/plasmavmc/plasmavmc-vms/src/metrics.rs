@@ -110,10 +110,8 @@ async fn scrape(app: &App, wanted: BTreeMap<Name, Vec<String>>) -> Result<String
         }
     });
     let mut replies = futures::stream::iter(Vec::from_iter(requests)).buffer_unordered(CONCURRENT_NODES);
-    let (mut exposition, up) = (
-        Exposition::default(),
-        Family::<Vec<(String, String)>, Gauge>::default(),
-    );
+    let mut exposition = Exposition::default();
+    let up = Family::<Vec<(String, String)>, Gauge>::default();
     while let Some((node, reply)) = replies.next().await {
         let labels = vec![("node".to_owned(), node.to_string())];
         up.get_or_create(&labels).set(reply.is_ok().into());

@@ -37,10 +37,8 @@ use crate::{Scope, operation};
 
 /// Moves a VM to another node: live if it runs.
 pub async fn plan(cx: &Context<'_>, before: &VmView, request: &VmMigrate) -> Result<Planned, ApiError> {
-    let (vm, wish) = (
-        &before.record.value,
-        request.to.as_deref().map(node_name).transpose()?,
-    );
+    let vm = &before.record.value;
+    let wish = request.to.as_deref().map(node_name).transpose()?;
     if let Some(migration) = vm
         .migration
         .as_ref()
@@ -187,10 +185,8 @@ impl Migrator<'_> {
         wish: Option<&Name>,
         mut guards: Vec<Compare>,
     ) -> Result<bool, ApiError> {
-        let (jobs, subject) = (
-            self.store.jobs(Some(before.record.value.project_id)).await?,
-            Subject::of_vm(before),
-        );
+        let jobs = self.store.jobs(Some(before.record.value.project_id)).await?;
+        let subject = Subject::of_vm(before);
         let earlier: Vec<_> = jobs.records().collect();
         let admission = Admission::decide(self.store, &subject, &earlier, Activity::Migrate).await?;
         if admission
@@ -221,7 +217,8 @@ impl Migrator<'_> {
         source: &NodeSnapshot,
         wish: Option<&Name>,
     ) -> Result<Planned, ApiError> {
-        let (store, now) = (self.store, now_ms());
+        let store = self.store;
+        let now = now_ms();
         let record = &before.record.value;
         let basis = store.basis(record.project_id, &record.groups).await?;
         self.nodes.refresh(store).await?;
@@ -301,7 +298,8 @@ impl Migrator<'_> {
         to: &Name,
         alloc: &mut Alloc,
     ) -> Result<(Vec<VolumeCopy>, WriteSet), ApiError> {
-        let (mut copies, mut change) = (Vec::new(), WriteSet::default());
+        let mut copies = Vec::new();
+        let mut change = WriteSet::default();
         for before in self.store.volumes_of_vm(vm).await? {
             if vm
                 .local_volumes()

@@ -79,7 +79,8 @@ pub async fn list(
     newest_first: bool,
 ) -> Result<(Vec<ListedOperation>, Option<PageToken>), ApiError> {
     let scope = scope(app, ctx, "vmc.vm.list", project)?;
-    let (after, size) = (page.after(), page.limit.unwrap_or(DEFAULT_PAGE));
+    let after = page.after();
+    let size = page.limit.unwrap_or(DEFAULT_PAGE);
     let prefix = keys::operations_of(scope.project.id);
     let (found, next) = if newest_first {
         scope.store.newest_operations(&prefix, after, size).await?

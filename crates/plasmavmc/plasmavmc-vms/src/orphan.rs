@@ -21,7 +21,8 @@ pub async fn list(app: &App, ctx: &OpContext) -> Result<OrphanList, ApiError> {
     let store = app.in_cluster(ctx, ACTION)?;
     // Read first: a node that is not awaited has its orphans recorded.
     let awaited_nodes = store.awaited_nodes().await?;
-    let (vms, volumes) = (store.orphan_vms().await?, store.orphan_volumes().await?);
+    let vms = store.orphan_vms().await?;
+    let volumes = store.orphan_volumes().await?;
     let superseded = trash::orphaned(app, store).await?;
     let superseded = superseded.iter().filter_map(|item| item.value.as_orphan());
     let volumes = volumes.iter().map(|volume| {

@@ -11,7 +11,8 @@ pub fn changes(view: &VmView) -> Vec<PendingChange> {
         return Vec::new();
     };
     let vm = &view.record.value;
-    let (current, desired) = (running.resources, vm.resources);
+    let current = running.resources;
+    let desired = vm.resources;
     let mut pending = Vec::new();
     let mut compare = |field: &str, current: Value, desired: Value| {
         if current != desired {
@@ -32,7 +33,8 @@ pub fn changes(view: &VmView) -> Vec<PendingChange> {
     let revision = vm.updates.guest_data_revision;
     compare("guest_data", running.guest_data_revision.into(), revision.into());
     compare("ha", vm.is_movable().into(), vm.ha.into());
-    let (mut current, mut desired) = (view.effective_settings().to_map(), vm.settings.to_map());
+    let mut current = view.effective_settings().to_map();
+    let mut desired = vm.settings.to_map();
     for name in LIVE_SETTINGS {
         current.remove(*name);
         desired.remove(*name);

@@ -67,7 +67,8 @@ pub(crate) fn claim(
 /// Real use is measured now, so a node that is down shows only its allocation.
 pub async fn list(app: &App, ctx: &OpContext, name: &str) -> Result<StoragePoolList, ApiError> {
     let node = node::find(app.in_cluster(ctx, "vmc.node.list")?, name).await?;
-    let (info, alloc) = (&node.info.value, &node.alloc.value.alloc);
+    let info = &node.info.value;
+    let alloc = &node.alloc.value.alloc;
     let measured = async {
         app.hub()
             .calls_to(&node.name)
@@ -91,8 +92,10 @@ pub async fn list(app: &App, ctx: &OpContext, name: &str) -> Result<StoragePoolL
     let mut list = StoragePoolList::default();
     for (name, total_bytes) in sizes {
         let mut pool = StoragePool::default();
-        (pool.name, pool.node) = (name.unwrap_or(DEFAULT_POOL).to_owned(), node.name.to_string());
-        (pool.total_bytes, pool.allocated_bytes) = (total_bytes, alloc.pool_bytes(name));
+        pool.name = name.unwrap_or(DEFAULT_POOL).to_owned();
+        pool.node = node.name.to_string();
+        pool.total_bytes = total_bytes;
+        pool.allocated_bytes = alloc.pool_bytes(name);
         let found = usage.iter().find(|found| found.name == pool.name);
         pool.path = found.map(|found| found.path.clone());
         pool.error =

@@ -90,11 +90,9 @@ pub async fn claim_for_start(app: &App, vm: &VmRecord) -> Result<WriteSet, ApiEr
     let Some(node) = app.store().node(&vm.placed.node).await? else {
         return Ok(change);
     };
-    let (key, info, mut claims) = (
-        keys::node_alloc(&node.name),
-        &node.info.value,
-        node.alloc.value.clone(),
-    );
+    let key = keys::node_alloc(&node.name);
+    let info = &node.info.value;
+    let mut claims = node.alloc.value.clone();
     if claims.alloc.set_idle(vm.id, false) {
         claims.alloc.resize(vm.id, vm.claim());
         if let Some(what) = app.config().policy().shortage(
@@ -127,7 +125,8 @@ async fn desired_state<'i>(
     image: Option<&'i Stored<ImageRecord>>,
 ) -> Result<Option<DesiredState<'i>>, ApiError> {
     let record = &view.record.value;
-    let (vm, present) = (record.name.as_str(), DesiredState::now(record));
+    let vm = record.name.as_str();
+    let present = DesiredState::now(record);
     let running = DesiredState::power(record, Desired::Running, false);
     Ok(match action {
         PowerAction::Start => {

@@ -53,9 +53,12 @@ pub async fn get(
 }
 
 pub(crate) fn shown(vm: &VmRecord) -> Option<wire::Replication> {
-    let (record, mut shown) = (vm.disks.replication.as_ref()?, wire::Replication::default());
-    (shown.node, shown.interval_s) = (record.node.to_string(), record.interval_s);
-    (shown.ready, shown.lagging) = (vm.complete_replica().is_some(), record.lags(now_ms()));
+    let record = vm.disks.replication.as_ref()?;
+    let mut shown = wire::Replication::default();
+    shown.node = record.node.to_string();
+    shown.interval_s = record.interval_s;
+    shown.ready = vm.complete_replica().is_some();
+    shown.lagging = record.lags(now_ms());
     shown.pending = record
         .last
         .as_ref()
@@ -63,16 +66,15 @@ pub(crate) fn shown(vm: &VmRecord) -> Option<wire::Replication> {
     shown.error.clone_from(&record.error);
     if let Some(last) = &record.last {
         let run = shown.last_run.get_or_insert_default();
-        (run.taken_at, run.transferred_bytes, run.duration_ms) =
-            (rfc3339(last.taken_at_ms), last.sent_bytes, last.duration_ms);
+        run.taken_at = rfc3339(last.taken_at_ms);
+        run.transferred_bytes = last.sent_bytes;
+        run.duration_ms = last.duration_ms;
     }
     if let Some(promoted) = &vm.disks.promoted {
         let failover = shown.last_failover.get_or_insert_default();
-        (failover.at, failover.from, failover.replica_age_s) = (
-            rfc3339(promoted.at_ms),
-            promoted.from.to_string(),
-            promoted.replica_age_s,
-        );
+        failover.at = rfc3339(promoted.at_ms);
+        failover.from = promoted.from.to_string();
+        failover.replica_age_s = promoted.replica_age_s;
     }
     Some(shown)
 }
@@ -82,7 +84,8 @@ pub async fn plan(
     before: &VmView,
     action: &ReplicationAction,
 ) -> Result<Planned, ApiError> {
-    let (old, mut change) = (&before.record.value, WriteSet::default());
+    let old = &before.record.value;
+    let mut change = WriteSet::default();
     let mut after = old.clone();
     let kind = match (action, &mut after.disks.replication) {
         (ReplicationAction::Set(settings), _) => {
@@ -92,7 +95,8 @@ pub async fn plan(
         (_, None) => return Err(not_replicated(old)),
         (ReplicationAction::Failover, _) => return fail_over(cx, before).await,
         (ReplicationAction::Run, Some(replication)) => {
-            (replication.request, replication.error) = (replication.request + 1, None);
+            replication.request = replication.request + 1;
+            replication.error = None;
             "request_replication"
         }
         (ReplicationAction::Delete, Some(replication)) => {
@@ -101,8 +105,10 @@ pub async fn plan(
             after.disks.replication = None;
             // HA would otherwise restart it from its image.
             if old.ha && old.replica_claims().next().is_some() {
-                after =
-                    crate::volume::vm_with(&after, |vm| (vm.ha, vm.updates.ha_unconfirmed) = (false, false));
+                after = crate::volume::vm_with(&after, |vm| {
+                    vm.ha = false;
+                    vm.updates.ha_unconfirmed = false;
+                });
             }
             "delete_replication"
         }
@@ -132,7 +138,8 @@ pub fn check_dispensable(view: &VmView) -> Result<(), ApiError> {
     if view.node_alive && view.lost_disks().iter().all(is_unreplicated) {
         return Ok(());
     }
-    let (name, node) = (&vm.name, &vm.placed.node);
+    let name = &vm.name;
+    let node = &vm.placed.node;
     Err(precondition(format!(
         "the replica on node {} may be the only copy of the disks of VM `{name}`",
         replica.node
@@ -289,7 +296,8 @@ pub(crate) fn failover_target(
 /// Needs no fence: if the old guest still runs, it shares no disk with the new one.
 #[hearth_service::boxed]
 async fn fail_over(cx: &Context<'_>, before: &VmView) -> Result<Planned, ApiError> {
-    let (store, vm) = (cx.scope.store, &before.record.value);
+    let store = cx.scope.store;
+    let vm = &before.record.value;
     if before.node_alive
         || store
             .guards()
@@ -338,10 +346,8 @@ async fn fail_over(cx: &Context<'_>, before: &VmView) -> Result<Planned, ApiErro
         replica.age_ms(now_ms()) / 1000,
         left.concat()
     ));
-    let (mut record, inventory) = (
-        before.record.clone(),
-        store.devices_for(&vm.settings.devices).await?,
-    );
+    let mut record = before.record.clone();
+    let inventory = store.devices_for(&vm.settings.devices).await?;
     let devices = crate::devices::claim(&inventory, &mut record.value, &node.name)?;
     let (after, write_set) = store
         .failing_over(&record, &node, &claims, last.operation)

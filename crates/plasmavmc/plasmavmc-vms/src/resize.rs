@@ -16,7 +16,8 @@ const MAX_HOTPLUG_MEMORY_BYTES: u64 = 512 << 30;
 
 /// Checks the limits of hot-plug. One that is below the VM's size is valid, and leaves no room.
 pub(crate) fn validate_limits(settings: &VmSettings, vm: &VmRequest) -> Result<(), ApiError> {
-    let (vcpus, memory) = (settings.max_vcpus, settings.max_memory_bytes);
+    let vcpus = settings.max_vcpus;
+    let memory = settings.max_memory_bytes;
     if (vcpus.is_some() || memory.is_some()) && vm.hypervisor != Hypervisor::KVM {
         let message = format!("{} cannot hot-plug CPUs or memory", vm.hypervisor.as_str());
         return Err(invalid(message).hint("omit the limits, or use the hypervisor `kvm`"));
@@ -54,7 +55,8 @@ pub(crate) async fn charge(
     let used = limits.admit_resize(quota.used, before.claim(), after.claim());
     quota.used = used.map_err(|over| over_quota(&over))?;
     for node in &mut charges.nodes {
-        let (info, alloc) = (&node.info.value, &mut node.alloc.value.alloc);
+        let info = &node.info.value;
+        let alloc = &mut node.alloc.value.alloc;
         let earlier = alloc.clone();
         alloc.resize(before.id, after.claim());
         if let Some(what) = app

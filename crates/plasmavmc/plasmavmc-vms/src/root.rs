@@ -207,7 +207,8 @@ impl Root {
             },
         };
         let mut own = after.of_vm(vm.generation, false);
-        (own.boot, own.own) = (true, before.is_none());
+        own.boot = true;
+        own.own = before.is_none();
         vm.volumes.push(own);
         let born = Born {
             before,

@@ -229,7 +229,8 @@ pub(crate) async fn plan_create(
 }
 
 pub(crate) async fn plan_delete(cx: &Context<'_>, before: &VmView, name: &str) -> Result<Planned, ApiError> {
-    let (scope, old) = (cx.scope, &before.record.value);
+    let scope = cx.scope;
+    let old = &before.record.value;
     let mut entry = entry(old, name)?.clone();
 
     if old
@@ -260,7 +261,9 @@ pub(crate) async fn plan_delete(cx: &Context<'_>, before: &VmView, name: &str) -
         let ended = open.value.clone().end(Some(begun.superseding()), now_ms());
         write_set = write_set.and(replacing(&open, &ended)?);
     }
-    (entry.state, entry.reason, entry.operation) = (State::Deleting, None, Some(begun.id));
+    entry.state = State::Deleting;
+    entry.reason = None;
+    entry.operation = Some(begun.id);
     let mut after = DesiredState::now(old).of(old);
     for known in after
         .snapshots
@@ -281,7 +284,8 @@ pub(crate) async fn plan_rollback(
     before: &VmView,
     name: &str,
 ) -> Result<Planned, ApiError> {
-    let (app, scope) = (cx.app, cx.scope);
+    let app = cx.app;
+    let scope = cx.scope;
     let old = &before.record.value;
     let entry = ready(old, name)?;
     let snapshot = entry.id;

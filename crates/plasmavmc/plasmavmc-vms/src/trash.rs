@@ -80,7 +80,8 @@ impl<'a> Access<'a> {
     /// A restore reattaches volumes, and recreates a deleted network or security group.
     async fn check_side_effects(&self, item: &TrashRecord) -> Result<(), ApiError> {
         let Some(vm) = &item.vm else { return Ok(()) };
-        let (store, project) = (self.scope.store, self.scope.project.id);
+        let store = self.scope.store;
+        let project = self.scope.project.id;
         self.require(vm.volumes.iter().any(|volume| !volume.own), "vmc.volume.attach")?;
         if let Some(held) = vm
             .network
@@ -306,7 +307,8 @@ async fn find_kept(scope: &Scope<'_>, id: &str) -> Result<Stored<TrashRecord>, A
 
 #[hearth_service::boxed]
 pub(crate) async fn plan_overwrite(cx: &Context<'_>, id: &str, ids: SubjectIds) -> Result<Planned, ApiError> {
-    let (Scope { store, project }, now) = (cx.scope, now_ms());
+    let Scope { store, project } = cx.scope;
+    let now = now_ms();
     let stored = find_kept(cx.scope, id).await?;
     let mut plan = Plan::new(store, project.id, project.name.clone()).await?;
     let (restored, name) = plan.overwrite(&reachable(store, &stored.value).await?).await?;

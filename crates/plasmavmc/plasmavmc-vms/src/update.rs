@@ -26,7 +26,8 @@ use crate::{App, Scope, resize, settings, volume};
 const MIB: u64 = 1 << 20;
 
 pub async fn plan(cx: &Context<'_>, before: &VmView, request: &VmUpdate) -> Result<Planned, ApiError> {
-    let (app, scope) = (cx.app, cx.scope);
+    let app = cx.app;
+    let scope = cx.scope;
     let old = &before.record.value;
     let mut after = old.clone();
     after.restart = request.restart.unwrap_or(old.restart);
@@ -224,10 +225,8 @@ async fn check_node(scope: &Scope<'_>, before: &VmRecord, after: &VmRecord) -> R
     if let Some(node) = &node {
         crate::platform::check_change(before, after, node)?;
     }
-    let (had, needs) = (
-        required_features(&before.settings),
-        required_features(&after.settings),
-    );
+    let had = required_features(&before.settings);
+    let needs = required_features(&after.settings);
     if let Some(missing) = needs
         .difference(&had)
         .find(|feature| !features.contains(*feature))

@@ -17,7 +17,8 @@ pub async fn list(
     page: &Pagination,
 ) -> Result<VmUsageList, ApiError> {
     let scope = app.in_project(ctx, "vmc.vm.list", project)?;
-    let (after, size) = (page.after(), page.limit.unwrap_or(DEFAULT_PAGE));
+    let after = page.after();
+    let size = page.limit.unwrap_or(DEFAULT_PAGE);
     let (found, next) = scope.store.usage_page(scope.project.id, after, size).await?;
     let now_ms = now_ms();
     Ok(VmUsageList {

@@ -76,7 +76,8 @@ pub async fn list(
     page: &Pagination,
 ) -> Result<(Vec<VmDetails>, Option<PageToken>), ApiError> {
     let scope = app.in_project(ctx, "vmc.vm.list", project)?;
-    let (after, size) = (page.after(), page.limit.unwrap_or(DEFAULT_PAGE));
+    let after = page.after();
+    let size = page.limit.unwrap_or(DEFAULT_PAGE);
     let (views, next) = scope.store.vms_page(scope.project.id, after, size).await?;
     let next_page_token = next.and_then(|last| PageToken::after(&last.to_string()).ok());
     let edge = external_addresses(&scope).await?;

@@ -92,7 +92,8 @@ impl Contents {
         }
         let export = job.app.hub().export_vm(record, ExportOptions::default()).await?;
         let vm = describe(record, &export);
-        let (mut parts, variables) = (vm.parts().into_iter(), uefi_variables(vm.secure_boot));
+        let mut parts = vm.parts().into_iter();
+        let variables = uefi_variables(vm.secure_boot);
         let is_included = |item: &Item| !matches!(item, Item::State(_)) || (vm.uefi && *item == variables);
         let starts = export
             .items

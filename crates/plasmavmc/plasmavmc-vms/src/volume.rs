@@ -81,7 +81,8 @@ pub async fn list(
     page: &Pagination,
 ) -> Result<VolumePage, ApiError> {
     let scope = app.in_project(ctx, "vmc.volume.list", project)?;
-    let (after, size) = (page.after(), page.limit.unwrap_or(DEFAULT_PAGE));
+    let after = page.after();
+    let size = page.limit.unwrap_or(DEFAULT_PAGE);
     let (found, next) = scope.store.volumes_page(scope.project.id, after, size).await?;
     let vms: Vec<VmId> = found.iter().filter_map(|one| one.value.volume.vm()).collect();
     let names: BTreeMap<VmId, Name> = scope.store.vm_names(scope.project.id, &vms).await?;
@@ -104,9 +105,11 @@ pub enum VolumeAction {
 }
 
 pub async fn plan(cx: &Context<'_>, subject: &Subject, action: &VolumeAction) -> Result<Planned, ApiError> {
-    let (scope, before) = (cx.scope, subject.volume()?);
+    let scope = cx.scope;
+    let before = subject.volume()?;
     let holder = subject.vm.as_ref().map(|view| &view.record);
-    let (mut after, mut vm) = (before.value.clone(), holder.map(|vm| vm_with(&vm.value, |_| {})));
+    let mut after = before.value.clone();
+    let mut vm = holder.map(|vm| vm_with(&vm.value, |_| {}));
     let (kind, activity, goal) = match action {
         VolumeAction::Attach(_) => {
             let vm = vm.insert(vm_with(&subject.vm()?.record.value, |_| {}));
@@ -177,7 +180,8 @@ pub async fn plan(cx: &Context<'_>, subject: &Subject, action: &VolumeAction) ->
         after.volume = after.volume.keep(&keeper(scope, &after).await?);
     }
     let begun = operation::begin_on_volume(cx, kind, &mut after, goal, vm.as_ref());
-    let (mut quota, mut alloc) = (None, None);
+    let mut quota = None;
+    let mut alloc = None;
     if let more @ 1.. = after.volume.size_bytes - before.value.volume.size_bytes {
         quota = Some(admitted(scope, 0, more).await?);
         if let Some(node) = &after.volume.node {

@@ -54,7 +54,8 @@ impl Checked {
 }
 
 pub async fn plan(cx: &Context<'_>, subject: &Subject, request: &VolumeConfig) -> Result<Planned, ApiError> {
-    let (app, scope) = (cx.app, cx.scope);
+    let app = cx.app;
+    let scope = cx.scope;
     let checked = checked(scope, subject, request).await?;
     if let Some(holder) = scope
         .store
@@ -214,7 +215,8 @@ fn source(subject: &Subject, request: &VolumeConfig) -> Result<Option<Stored<Vol
 
 /// The node that makes it, and keeps it if it is local.
 async fn keeper(app: &App, scope: &Scope<'_>, checked: &Checked) -> Result<NodeSnapshot, ApiError> {
-    let (nodes, pool) = (scope.store.nodes().await?, checked.pool.as_deref());
+    let nodes = scope.store.nodes().await?;
+    let pool = checked.pool.as_deref();
     let mut nodes = able(app, nodes, checked.class, pool);
     if let Some(source) = &checked.source {
         // Only who has the source open, or would, can copy it.

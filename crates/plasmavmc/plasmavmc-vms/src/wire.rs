@@ -256,7 +256,8 @@ pub fn usage(record: &UsageRecord, now_ms: i64) -> Vec<VmUsage> {
 }
 
 pub fn volume(record: &VolumeRecord, vms: &BTreeMap<VmId, Name>) -> VolumeDetails {
-    let (volume, mut details) = (&record.volume, VolumeDetails::from(basic_volume(record, vms)));
+    let volume = &record.volume;
+    let mut details = VolumeDetails::from(basic_volume(record, vms));
     details.deletion_protection = volume.protected;
     details.pool =
         (!volume.class.is_shared()).then(|| volume.pool.as_deref().unwrap_or(DEFAULT_POOL).to_owned());

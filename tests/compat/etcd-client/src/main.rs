@@ -287,7 +287,9 @@ async fn pieces(client: &mut Client) -> Result<()> {
     }
     let options = GetOptions::new().with_prefix().with_limit(20);
     let mut stream = client.kv_client().get_stream(key("p/"), Some(options)).await?;
-    let (mut got, mut answers, mut last) = (0, 0, None);
+    let mut got = 0;
+    let mut answers = 0;
+    let mut last = None;
     while let Some(answer) = stream.message().await? {
         got += answer.kvs().len();
         answers += 1;

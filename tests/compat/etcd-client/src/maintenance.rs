@@ -43,7 +43,8 @@ pub(crate) async fn hashes(client: &mut Client) -> Result<()> {
 
 pub(crate) async fn snapshot(client: &mut Client) -> Result<()> {
     let mut stream = client.snapshot().await?;
-    let (mut got, mut before) = (0, None);
+    let mut got = 0;
+    let mut before = None;
     while let Some(piece) = stream.message().await? {
         ensure!(!piece.blob().is_empty(), "an empty piece");
         got += piece.blob().len() as u64;

@@ -116,7 +116,8 @@ impl Guest {
             Fill::Zero => (4, 0),
             Fill::Trim => (5, 0),
         };
-        let (first, count) = (write.blocks.start.try_into()?, write.blocks.len().try_into()?);
+        let first = write.blocks.start.try_into()?;
+        let count = write.blocks.len().try_into()?;
         self.call([command, first, count, value], serial).map(drop)
     }
 

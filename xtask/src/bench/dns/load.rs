@@ -234,7 +234,8 @@ impl<'a> Editor<'a> {
         let over = AtomicBool::new(false);
         std::thread::scope(|scope| {
             let edits = scope.spawn(|| -> Result<f64> {
-                let (begin, mut made) = (Instant::now(), 0);
+                let begin = Instant::now();
+                let mut made = 0;
                 while !over.load(Ordering::Relaxed) {
                     self.edit(made)?;
                     made += 1;

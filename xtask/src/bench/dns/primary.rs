@@ -155,7 +155,8 @@ fn measure((port, pid): (u16, u32), (zone, load): (&str, Load), input: &Path, se
     };
     let words =
         format!("-c {client_cores} dnsperf -s 127.0.0.1 -p {port} -Q 10000000 -l {seconds} {options} -d");
-    let (before, begun) = (cpu_of(pid)?, Instant::now());
+    let before = cpu_of(pid)?;
+    let begun = Instant::now();
     let report = Cmd::new("taskset")
         .words(&words)
         .arg(input)
@@ -175,10 +176,8 @@ fn measure((port, pid): (u16, u32), (zone, load): (&str, Load), input: &Path, se
 /// Bytes of the IXFR after one new name.
 fn ixfr_bytes(port: u16) -> Result<f64> {
     let soa = dig(port, &format!("+short {SIGNED} SOA")).ok()?.stdout;
-    let (serial, key) = (
-        soa.split(' ').nth(2).context("no SOA")?,
-        format!("-y hmac-sha256:bench:{SECRET}"),
-    );
+    let serial = soa.split(' ').nth(2).context("no SOA")?;
+    let key = format!("-y hmac-sha256:bench:{SECRET}");
     let script =
         format!("server 127.0.0.1 {port}\nzone {SIGNED}\nupdate add new.{SIGNED} 300 A 192.0.2.1\nsend\n");
     Cmd::new("nsupdate").words(&key).stdin(script).ok()?;
@@ -229,7 +228,8 @@ pub(super) fn run(args: &BenchArgs, programs: &Programs) -> Result<()> {
             if load == Load::CompactDenials {
                 platform.hearth(&format!("dns denial {SIGNED} compact")).ok()?;
             }
-            let (file, mut rates) = (folder.join("input"), Vec::new());
+            let file = folder.join("input");
+            let mut rates = Vec::new();
             for round in 0..args.rounds() {
                 fs::write(&file, input(zone, load, round))?;
                 let [ours, theirs] =
@@ -238,7 +238,8 @@ pub(super) fn run(args: &BenchArgs, programs: &Programs) -> Result<()> {
             }
             print(name, median(&rates, |rate| rate.0), median(&rates, |rate| rate.1));
         }
-        let (rounds, seconds) = (args.rounds(), args.seconds());
+        let rounds = args.rounds();
+        let seconds = args.seconds();
         println!(
             "\nmedian of {rounds} interleaved rounds of {seconds} s; load average {:.1}; {}\n",
             load_average(),

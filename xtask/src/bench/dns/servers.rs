@@ -168,7 +168,8 @@ impl Place {
 
     /// With everything on that can be on; the rate limit is one that is never reached.
     fn flashdns(&self) -> Result<String> {
-        let (folder, api) = (self.folder.display(), test_env::keep_port()?);
+        let folder = self.folder.display();
+        let api = test_env::keep_port()?;
         Ok(format!(
             "[service]\nname = \"flashdns\"\ndata_dir = \"{folder}/flashdns\"\nlog_level = \"warn\"\n\
              [tls]\nca = \"{folder}/ca\"\ncert = \"{folder}/flashdns.crt\"\nkey = \"{folder}/flashdns.key\"\n\

@@ -35,10 +35,8 @@ pub(super) fn run(dir: &Path, rounds: usize) -> Result<()> {
     let rounds: Vec<(Rates, Rates)> = (0..rounds).map(round).collect::<Result<_>>()?;
     println!("\n| load | RocksDB op/s | the engine op/s | ratio |\n|---|---|---|---|");
     for (at, load) in LOADS.iter().enumerate() {
-        let (theirs, ours) = (
-            median(&rounds, |round| round.0[at]),
-            median(&rounds, |round| round.1[at]),
-        );
+        let theirs = median(&rounds, |round| round.0[at]);
+        let ours = median(&rounds, |round| round.1[at]);
         println!("| {load} | {theirs:.0} | {ours:.0} | {:.2} |", ours / theirs);
     }
     Ok(())

@@ -114,10 +114,8 @@ pub(super) fn summarize(
         for workload in std::iter::repeat_n([Workload::A, Workload::F], rounds).flatten() {
             for (is_ours, database, servers) in &both {
                 let figure = ycsb::measure(database, servers.as_ref(), workload, CLIENTS, length).await?;
-                let (title, p99_ms) = (
-                    format!("FlareDB, 3 stores: YCSB {workload:?}"),
-                    f64::from(figure.p99_us) / 1000.0,
-                );
+                let title = format!("FlareDB, 3 stores: YCSB {workload:?}");
+                let p99_ms = f64::from(figure.p99_us) / 1000.0;
                 table.add(&title, *is_ours, Sample::rate(1e6 / figure.cpu_us, Some(p99_ms)));
                 table.add(
                     &format!("{title}, a second"),

@@ -279,11 +279,13 @@ pub(super) async fn measure(
     // The engine has no process of its own: the client counts with it.
     let pids = servers.map_or_else(|| vec![std::process::id()], Servers::pids);
     let before = usage(&pids)?;
-    let (zipfian, value) = (Zipfian::new(), Bytes::from(value()));
+    let zipfian = Zipfian::new();
+    let value = Bytes::from(value());
     let started = Instant::now();
     let mut tasks = tokio::task::JoinSet::new();
     for number in 0..clients {
-        let (client, value) = (database.client(number)?, value.clone());
+        let client = database.client(number)?;
+        let value = value.clone();
         // A task each, so that the load itself uses all cores.
         tasks.spawn(one_client(
             client,
@@ -298,7 +300,8 @@ pub(super) async fn measure(
     while let Some(own) = tasks.join_next().await {
         micros.extend(own??);
     }
-    let (elapsed, after) = (started.elapsed(), usage(&pids)?);
+    let elapsed = started.elapsed();
+    let after = usage(&pids)?;
     let used = Usage {
         cpu: after.cpu.saturating_sub(before.cpu),
         ..after
@@ -351,7 +354,8 @@ mod tests {
 
     #[test]
     fn few_records_are_popular_and_the_mix_is_kept() {
-        let (zipfian, mut random) = (Zipfian::new(), SmallRng::seed_from_u64(7));
+        let zipfian = Zipfian::new();
+        let mut random = SmallRng::seed_from_u64(7);
         let mut counts = std::collections::BTreeMap::<u64, u32>::new();
         for _ in 0..100_000 {
             *counts.entry(zipfian.record(&mut random)).or_default() += 1;

@@ -46,7 +46,8 @@ pub(super) async fn run(hub: Channel, node: String, progress: Arc<Progress>) -> 
     let session = AgentHubClient::new(hub)
         .session(ReceiverStream::new(messages))
         .await?;
-    let (mut from_hub, mut seq) = (session.into_inner(), 0);
+    let mut from_hub = session.into_inner();
+    let mut seq = 0;
     while let Some(message) = from_hub.message().await? {
         let assignments = match message.kind {
             Some(hub_message::Kind::FullSync(_)) => {

@@ -124,7 +124,8 @@ pub(super) fn measure(
 }
 
 async fn fill(channel: Channel, keys: usize) -> Result<()> {
-    let (mut kv, mut random) = (KvClient::new(channel), SmallRng::seed_from_u64(1));
+    let mut kv = KvClient::new(channel);
+    let mut random = SmallRng::seed_from_u64(1);
     for first in (0..keys).step_by(100) {
         let put = |n| Op::put(format!("{PREFIX}{n:07}"), random.random::<[u8; 256]>());
         kv.txn(TxnRequest::from(Txn::new().then((first..first + 100).map(put))))
@@ -135,8 +136,11 @@ async fn fill(channel: Channel, keys: usize) -> Result<()> {
 
 /// Operations for each CPU-second of the servers. The tool counts requests, not time, so it is run until the time is over.
 fn run(benchmark: &Path, cluster: &Cluster, load: &Load, length: Duration) -> Result<Sample> {
-    let (started, before) = (Instant::now(), cluster.usage()?.cpu);
-    let (mut done, mut next, mut largest) = (0, load.first, (0, 0.0));
+    let started = Instant::now();
+    let before = cluster.usage()?.cpu;
+    let mut done = 0;
+    let mut next = load.first;
+    let mut largest = (0, 0.0);
     loop {
         let output = Command::new(benchmark)
             .args([
@@ -193,7 +197,9 @@ async fn list(cluster: &Cluster, channel: Channel, keys: usize, length: Duration
         .txn(TxnRequest::from(Txn::new().then([Op::put("other", "")])))
         .await?;
     let revision = write.into_inner().header.context("no header")?.revision - 1;
-    let (started, before, mut lists) = (Instant::now(), cluster.usage()?.cpu, 0);
+    let started = Instant::now();
+    let before = cluster.usage()?.cpu;
+    let mut lists = 0;
     while started.elapsed() < length {
         let mut request = RangeRequest {
             key: PREFIX.into(),

@@ -119,7 +119,8 @@ async fn creations(table: &mut Table, platform: &Platform, projects: &[Name], ro
 async fn create(client: &PlasmaClient, projects: &[Name], first: usize) -> Result<Sample> {
     let started = Instant::now();
     let requests = futures::stream::iter(first..first + VMS).map(async |number| {
-        let (name, sent) = (format!("vm-{number}"), Instant::now());
+        let name = format!("vm-{number}");
+        let sent = Instant::now();
         let project = &projects[number % projects.len()];
         client
             .create_vm(project, &VmCreate::new(&name, "tiny"), Some(&name))

@@ -117,7 +117,8 @@ pub(super) fn measure(table: &mut Table, rounds: usize) -> Result<()> {
     // Kept, so that the larger policy does not reuse the smaller one's memory.
     let mut loaded = Vec::new();
     for (bindings, rounds) in [(BINDINGS, rounds), (BINDINGS * LARGE, 1)] {
-        let (policy, before) = (Policy { bindings }, resident()?);
+        let policy = Policy { bindings };
+        let before = resident()?;
         let mut snapshot = policy.snapshot()?;
         let memory = resident()? - before;
         snapshot.apply(&signing_key_key("bench"), Some(&serde_json::to_vec(&public)?));
@@ -147,7 +148,8 @@ fn decide(authorizer: &Authorizer, policy: Policy, key: &SigningKey) -> Result<f
     for n in 0..ACTORS {
         actors.push(authorizer.authenticate(&policy.token(n * 13, key)?, SystemTime::now())?);
     }
-    let (mut times, mut allowed) = (Vec::with_capacity(DECISIONS), 0);
+    let mut times = Vec::with_capacity(DECISIONS);
+    let mut allowed = 0;
     for n in 0..DECISIONS {
         // Every other one is about a project on which the user has a binding.
         let binding = n % ACTORS * 13 % (policy.bindings / 4);

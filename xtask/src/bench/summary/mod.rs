@@ -47,7 +47,8 @@ pub(super) fn run(args: &BenchArgs) -> Result<()> {
         programs.etcd = tools.join("server");
     }
 
-    let (rounds, length) = (args.rounds(), Duration::from_secs(args.seconds()));
+    let rounds = args.rounds();
+    let length = Duration::from_secs(args.seconds());
     let flaredb_length = Duration::from_secs(args.seconds.unwrap_or(FLAREDB_SECONDS));
     let mut table = Table::default();
     for part in <Part as clap::ValueEnum>::value_variants() {

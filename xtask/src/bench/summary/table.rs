@@ -115,7 +115,8 @@ impl Table {
     pub(super) fn regressions(&self, document: &str) -> Vec<String> {
         let regression = |row: &Row| {
             let ratios = Some(row.ratios()).filter(|ratios| ratios.len() > 1)?;
-            let (name, ratio) = (&row.name, median(&ratios, |ratio| *ratio));
+            let name = &row.name;
+            let ratio = median(&ratios, |ratio| *ratio);
             let line = document
                 .lines()
                 .find(|line| line.starts_with(&format!("| {name} |")));
@@ -149,7 +150,9 @@ impl fmt::Display for Table {
             } else {
                 (number(median(&ratios, |ratio| *ratio)), spread(&ratios))
             };
-            let (name, ours, peer) = (&row.name, cell(&row.ours), cell(&row.peer));
+            let name = &row.name;
+            let ours = cell(&row.ours);
+            let peer = cell(&row.peer);
             writeln!(out, "| {name} | {ours} | {peer} | {ratio} | {spread} |")?;
         }
         Ok(())

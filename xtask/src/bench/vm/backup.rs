@@ -42,7 +42,9 @@ pub(super) fn run(hearth: Hearth<'_>, parent: &Path, rounds: usize, sizes_gib: &
 }
 
 fn write_data(path: &Path, gib: u32) -> Result<()> {
-    let (mut rng, mut random, mut text) = (SmallRng::seed_from_u64(1), vec![0; 1 << 20], Vec::new());
+    let mut rng = SmallRng::seed_from_u64(1);
+    let mut random = vec![0; 1 << 20];
+    let mut text = Vec::new();
     while text.len() < random.len() {
         writeln!(
             text,
@@ -53,7 +55,8 @@ fn write_data(path: &Path, gib: u32) -> Result<()> {
         )?;
     }
     text.truncate(random.len());
-    let (mut out, mut noise) = (BufWriter::new(File::create(path)?), File::open("/dev/urandom")?);
+    let mut out = BufWriter::new(File::create(path)?);
+    let mut noise = File::open("/dev/urandom")?;
     for _ in 0..gib * 512 {
         std::io::Read::read_exact(&mut noise, &mut random)?;
         for (page, salt) in text.chunks_mut(4096).zip(random.chunks(8)) {
@@ -116,7 +119,8 @@ fn change(hearth: Hearth<'_>, mib: u32) -> Result<()> {
 
 /// The peak memory of PlasmaVMC and of the largest agent since the last call, in MiB.
 fn peak_memory(hearth: Hearth<'_>) -> Result<[f64; 2]> {
-    let (status, [mut server, mut agent]) = (hearth.command("-o json status").run()?.json()?, [0.0_f64; 2]);
+    let status = hearth.command("-o json status").run()?.json()?;
+    let [mut server, mut agent] = [0.0_f64; 2];
     for service in status.as_array().context("no services")? {
         let peak = match service["name"].as_str() {
             Some("plasmavmc") => &mut server,
@@ -138,7 +142,8 @@ fn round(hearth: Hearth<'_>, parent: &Path, gib: u32) -> Result<Figures> {
     let directory = tempfile::Builder::new()
         .prefix("bench-")
         .tempdir_in(parent.canonicalize()?)?;
-    let (directory, mut figures) = (directory.path(), Figures::new());
+    let directory = directory.path();
+    let mut figures = Figures::new();
     let command = |words: String| hearth.command(&words).dir(directory);
     write_data(&directory.join("disk"), gib)?;
     let theirs = restic(directory)?;

@@ -50,7 +50,8 @@ impl Guest<'_> {
 
     /// Writes the given GiB of the volume, and flushes it.
     fn write(&mut self, gib: u32) -> Result<f64> {
-        let (first, last) = (gib * DISK_MIB, (gib + 1) * DISK_MIB - 1);
+        let first = gib * DISK_MIB;
+        let last = (gib + 1) * DISK_MIB - 1;
         let disk = self.disk;
         let dd = format!("dd if=/tmp/block of={disk} bs=1M seek=$i oflag=direct conv=fsync 2>/dev/null");
         let seconds = self.time(&format!(

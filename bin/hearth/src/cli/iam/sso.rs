@@ -267,7 +267,8 @@ fn resource(text: &str) -> Result<ApplicationResource, &'static str> {
         .and_then(|name| name.split_once('/'))
         .ok_or(EXPECTED)?;
     let mut resource = ApplicationResource::default();
-    (resource.kind, resource.id) = (kind.to_owned(), id.to_owned());
+    resource.kind = kind.to_owned();
+    resource.id = id.to_owned();
     for tag in parts {
         let (key, value) = tag.split_once('=').ok_or(EXPECTED)?;
         resource.tags.insert(key.to_owned(), value.to_owned());

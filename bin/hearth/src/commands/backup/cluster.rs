@@ -53,7 +53,9 @@ pub(crate) async fn run(env: &Env, command: Command) -> Result<()> {
             wait,
         } => {
             let mut request = ClusterBackupCreate::default();
-            (request.target, request.disks, request.description) = (target, disks, description);
+            request.target = target;
+            request.disks = disks;
+            request.description = description;
             let run = client.create_cluster_backup(&request).await?;
             if wait {
                 return follow(env, client, &run).await;
@@ -91,8 +93,10 @@ pub(crate) async fn run(env: &Env, command: Command) -> Result<()> {
             keep,
         }) => {
             let mut request = ClusterBackupSchedule::default();
-            (request.schedule, request.target) = (schedule, target);
-            (request.disks, request.retention) = (disks, schedule::retention(&keep));
+            request.schedule = schedule;
+            request.target = target;
+            request.disks = disks;
+            request.retention = schedule::retention(&keep);
             show_status(env, &client.set_cluster_backup_schedule(&request).await?)
         }
         Command::Schedule(ClusterSchedule::Delete) => {
@@ -105,7 +109,8 @@ pub(crate) async fn run(env: &Env, command: Command) -> Result<()> {
 
 /// Waits for the end of a run, and shows its backup.
 async fn follow(env: &Env, client: &PlasmaClient, started: &ClusterBackupRun) -> Result<()> {
-    let (mut progress, mut failures) = (Progress::new(), 0);
+    let mut progress = Progress::new();
+    let mut failures = 0;
     let ended = loop {
         tokio::time::sleep(POLL).await;
         let runs = match client.cluster_backup_status().await.map_err(anyhow::Error::from) {

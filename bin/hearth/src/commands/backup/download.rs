@@ -67,7 +67,8 @@ impl<'a> Source<'a> {
         write: &mut (dyn FnMut(&[u8]) -> std::io::Result<()> + Send),
     ) -> Result<u64> {
         let mut query = BackupDownload::default();
-        (query.target, query.from_vm) = (Some(self.backup.target.clone()), self.from_vm.clone());
+        query.target = Some(self.backup.target.clone());
+        query.from_vm = self.from_vm.clone();
         (query.offset, query.length) = range.unzip();
         query.volume = volume.map(str::to_owned);
         // A new client has a fresh access token.
@@ -127,7 +128,8 @@ impl<'a> Source<'a> {
         } else {
             self.write_sparse(args.volume.as_deref(), &partial.file).await?;
         }
-        let (file, size_bytes) = (args.file.display().to_string(), partial.file.metadata()?.len());
+        let file = args.file.display().to_string();
+        let size_bytes = partial.file.metadata()?.len();
         partial.keep(&args.file, args.force)?;
         let shown = json!({ "backup": self.backup.id, "file": file, "size_bytes": size_bytes });
         self.env
@@ -137,7 +139,8 @@ impl<'a> Source<'a> {
 
     async fn write_sparse(&self, volume: Option<&str>, mut file: &File) -> Result<()> {
         static ZEROS: [u8; 4096] = [0; 4096];
-        let (mut done, mut progress) = (0, Progress::new());
+        let mut done = 0;
+        let mut progress = Progress::new();
         let mut write = |data: &[u8]| {
             if !data.chunks(ZEROS.len()).all(|page| ZEROS.starts_with(page)) {
                 file.seek(SeekFrom::Start(done))?;

@@ -53,7 +53,8 @@ impl Source<'_> {
             .mode(0o700)
             .create(&path)
             .context("cannot create a directory in /tmp")?;
-        let (sockets, mut servers) = (Sockets(path), Vec::new());
+        let sockets = Sockets(path);
+        let mut servers = Vec::new();
         let mut command = Command::new("guestfish");
         // libvirt would run QEMU as a user who cannot reach the sockets.
         command

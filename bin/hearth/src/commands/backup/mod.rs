@@ -80,9 +80,12 @@ pub(crate) async fn run(env: &Env, command: Command) -> Result<()> {
             wait,
         } => {
             let mut request = BackupCreate::default();
-            (request.vm, request.target) = (vm.unwrap_or_default(), target);
-            (request.database, request.exclude_volumes) = (database, exclude_volume);
-            (request.description, request.full) = (description.unwrap_or_default(), full);
+            request.vm = vm.unwrap_or_default();
+            request.target = target;
+            request.database = database;
+            request.exclude_volumes = exclude_volume;
+            request.description = description.unwrap_or_default();
+            request.full = full;
             let job = client.create_backup(project, &request).await?;
             follow(
                 env,
@@ -100,7 +103,9 @@ pub(crate) async fn run(env: &Env, command: Command) -> Result<()> {
             all_projects,
         } => {
             let mut filter = BackupFilter::default();
-            (filter.target, filter.vm, filter.all_projects) = (target, vm, all_projects);
+            filter.target = target;
+            filter.vm = vm;
+            filter.all_projects = all_projects;
             let list = client.list_backups(project, &filter).await?;
             warn(&list.warnings);
             env.out.list(&list.items)
@@ -141,7 +146,8 @@ pub(crate) async fn run(env: &Env, command: Command) -> Result<()> {
             timeout,
         } => {
             let mut options = BackupVerify::default();
-            (options.boot, options.boot_timeout_s) = (boot, boot_timeout);
+            options.boot = boot;
+            options.boot_timeout_s = boot_timeout;
             let job = client
                 .verify_backup(project, &backup.id, &locate(&backup), &options)
                 .await?;
@@ -167,13 +173,16 @@ pub(crate) async fn run(env: &Env, command: Command) -> Result<()> {
 
 pub(super) async fn restore(env: &Env, client: &PlasmaClient, project: &Name, args: Restore) -> Result<()> {
     let mut options = BackupRestore::default();
-    (options.name, options.overwrite) = (args.name, args.overwrite);
+    options.name = args.name;
+    options.overwrite = args.overwrite;
     options.new_identity = args.new_identity;
     options.start = (args.start || args.no_start).then_some(args.start);
-    (options.network, options.shared_network) = (args.network, args.shared_network);
+    options.network = args.network;
+    options.shared_network = args.shared_network;
     options.security_groups = Some(args.security_group).filter(|groups| !groups.is_empty());
     options.pool = args.pool;
-    (options.volume_class, options.any_node) = (args.volume_class, args.any_node);
+    options.volume_class = args.volume_class;
+    options.any_node = args.any_node;
     let job = client
         .restore_backup(project, &args.backup.id, &locate(&args.backup), &options)
         .await?;
@@ -186,7 +195,8 @@ pub(super) async fn restore(env: &Env, client: &PlasmaClient, project: &Name, ar
 
 fn locate(backup: &BackupRef) -> BackupLocator {
     let mut locator = BackupLocator::default();
-    (locator.target, locator.from_vm) = (backup.target.clone(), backup.from_vm.clone());
+    locator.target = backup.target.clone();
+    locator.from_vm = backup.from_vm.clone();
     locator
 }
 
@@ -214,7 +224,8 @@ async fn follow(
     };
     finish(client, project, job, timeout_s).await?;
     let mut at = BackupLocator::default();
-    (at.target, at.from_vm) = (Some(job.target.clone()), from_vm);
+    at.target = Some(job.target.clone());
+    at.from_vm = from_vm;
     show(env, &client.get_backup(project, &job.id, &at).await?)
 }
 

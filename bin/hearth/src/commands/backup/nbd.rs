@@ -49,11 +49,9 @@ async fn negotiate(stream: &mut UnixStream, size_bytes: u64) -> io::Result<()> {
     stream.write_all(b"NBDMAGICIHAVEOPT\0\x01").await?;
     stream.read_u32().await?;
     loop {
-        let (_magic, option, length) = (
-            stream.read_u64().await?,
-            stream.read_u32().await?,
-            stream.read_u32().await?,
-        );
+        let _magic = stream.read_u64().await?;
+        let option = stream.read_u32().await?;
+        let length = stream.read_u32().await?;
         tokio::io::copy(&mut stream.take(length.into()), &mut tokio::io::sink()).await?;
         if option == OPT_EXPORT_NAME {
             return stream
@@ -76,11 +74,9 @@ async fn negotiate(stream: &mut UnixStream, size_bytes: u64) -> io::Result<()> {
 
 /// The cookie, offset and length of the next read. Any other command ends the connection.
 async fn next_read(stream: &mut UnixStream) -> io::Result<Option<(u64, u64, u64)>> {
-    let (magic, _flags, command) = (
-        stream.read_u32().await?,
-        stream.read_u16().await?,
-        stream.read_u16().await?,
-    );
+    let magic = stream.read_u32().await?;
+    let _flags = stream.read_u16().await?;
+    let command = stream.read_u16().await?;
     let read = (
         stream.read_u64().await?,
         stream.read_u64().await?,
@@ -139,7 +135,8 @@ impl Connection<'_> {
     }
 
     async fn download(&self, offset: u64) -> Result<(u64, Vec<u8>)> {
-        let (start, mut data) = (offset - offset % CHUNK_BYTES, Vec::new());
+        let start = offset - offset % CHUNK_BYTES;
+        let mut data = Vec::new();
         let previous = self
             .cache
             .iter()

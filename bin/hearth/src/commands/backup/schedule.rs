@@ -73,11 +73,13 @@ pub(super) async fn run(env: &Env, client: &PlasmaClient, project: &Name, comman
             options,
         } => {
             let mut request = BackupScheduleCreate::default();
-            (request.selection, request.retention) =
-                (selection(&options)?.unwrap_or_default(), retention(&options.keep));
-            (request.name, request.target) = (name, options.target);
+            request.selection = selection(&options)?.unwrap_or_default();
+            request.retention = retention(&options.keep);
+            request.name = name;
+            request.target = options.target;
             request.schedule = options.schedule.unwrap_or_default();
-            (request.snapshot, request.exclude_volumes) = (snapshot, options.exclude_volume);
+            request.snapshot = snapshot;
+            request.exclude_volumes = options.exclude_volume;
             request.verify = options.verify.unwrap_or(false);
             client.create_backup_schedule(project, &request).await?
         }
@@ -95,11 +97,14 @@ pub(super) async fn run(env: &Env, client: &PlasmaClient, project: &Name, comman
             enabled,
         } => {
             let mut update = BackupScheduleUpdate::default();
-            (update.selection, update.retention) = (selection(&options)?, retention(&options.keep));
-            (update.target, update.schedule) = (options.target, options.schedule);
+            update.selection = selection(&options)?;
+            update.retention = retention(&options.keep);
+            update.target = options.target;
+            update.schedule = options.schedule;
             update.exclude_volumes =
                 Some(options.exclude_volume).filter(|names| all_volumes || !names.is_empty());
-            (update.verify, update.enabled) = (options.verify, enabled);
+            update.verify = options.verify;
+            update.enabled = enabled;
             client.update_backup_schedule(project, &name, &update).await?
         }
         Command::Run { name, wait } => run_now(client, project, &name, &wait).await?,
@@ -117,7 +122,8 @@ pub(super) async fn run(env: &Env, client: &PlasmaClient, project: &Name, comman
 fn selection(options: &ScheduleOptions) -> Result<Option<BackupSelection>> {
     let labels = Labels::try_from(BTreeMap::from_iter(options.label.iter().cloned()));
     let mut selection = BackupSelection::default();
-    (selection.all, selection.vms) = (options.all, options.vm.clone());
+    selection.all = options.all;
+    selection.vms = options.vm.clone();
     selection.databases.clone_from(&options.database);
     selection.labels = labels.map_err(|error| fail(ErrorKind::InvalidArgument, error.to_string(), ""))?;
     Ok((selection != BackupSelection::default()).then_some(selection))
@@ -125,14 +131,18 @@ fn selection(options: &ScheduleOptions) -> Result<Option<BackupSelection>> {
 
 pub(super) fn retention(options: &Keep) -> BackupRetention {
     let mut keep = BackupRetention::default();
-    (keep.keep_last, keep.keep_hourly) = (options.keep_last, options.keep_hourly);
-    (keep.keep_daily, keep.keep_weekly) = (options.keep_daily, options.keep_weekly);
-    (keep.keep_monthly, keep.keep_yearly) = (options.keep_monthly, options.keep_yearly);
+    keep.keep_last = options.keep_last;
+    keep.keep_hourly = options.keep_hourly;
+    keep.keep_daily = options.keep_daily;
+    keep.keep_weekly = options.keep_weekly;
+    keep.keep_monthly = options.keep_monthly;
+    keep.keep_yearly = options.keep_yearly;
     keep
 }
 
 async fn run_now(client: &PlasmaClient, project: &Name, name: &Name, wait: &Wait) -> Result<BackupSchedule> {
-    let (start, mut schedule) = (Instant::now(), client.run_backup_schedule(project, name).await?);
+    let start = Instant::now();
+    let mut schedule = client.run_backup_schedule(project, name).await?;
     let show_command = format!("hearth backup schedule show {name}");
     while let Some(run) = schedule
         .last_run

@@ -66,8 +66,8 @@ pub(super) async fn run(env: &Env, client: &PlasmaClient, project: &Name, comman
         }
         Command::Update(args) => {
             let mut update = BackupTargetUpdate::default();
-            (update.upload_limit, update.download_limit) =
-                (args.bandwidth.upload_limit, args.bandwidth.download_limit);
+            update.upload_limit = args.bandwidth.upload_limit;
+            update.download_limit = args.bandwidth.download_limit;
             update.directory = args.directory;
             update.all_projects = args.all_projects.then_some(true);
             update.projects = Some(args.allow_project).filter(|projects| !projects.is_empty());
@@ -111,9 +111,10 @@ async fn visible(client: &PlasmaClient, project: &Name) -> Result<Vec<BackupTarg
 
 fn creation(args: TargetCreate) -> Result<BackupTargetCreate> {
     let mut request = at(&args.location)?;
-    (request.upload_limit, request.download_limit) =
-        (args.bandwidth.upload_limit, args.bandwidth.download_limit);
-    (request.name, request.projects) = (args.name, args.allow_project);
+    request.upload_limit = args.bandwidth.upload_limit;
+    request.download_limit = args.bandwidth.download_limit;
+    request.name = args.name;
+    request.projects = args.allow_project;
     Ok(request)
 }
 
@@ -124,11 +125,10 @@ pub(crate) fn at(args: &TargetLocation) -> Result<BackupTargetCreate> {
     let ca_certificate = args.s3_ca_file.as_deref().map(certificate).transpose()?;
     request.s3 = args.s3_endpoint.clone().map(|endpoint| {
         let mut s3 = BackupS3Bucket::default();
-        (s3.endpoint, s3.bucket) = (endpoint, args.s3_bucket.clone().unwrap_or_default());
-        (s3.prefix, s3.region) = (
-            args.s3_prefix.clone().unwrap_or_default(),
-            args.s3_region.clone().unwrap_or_default(),
-        );
+        s3.endpoint = endpoint;
+        s3.bucket = args.s3_bucket.clone().unwrap_or_default();
+        s3.prefix = args.s3_prefix.clone().unwrap_or_default();
+        s3.region = args.s3_region.clone().unwrap_or_default();
         s3.ca_certificate = ca_certificate;
         s3
     });
@@ -161,7 +161,8 @@ fn credentials(args: S3Credentials) -> Result<Option<BackupS3Credentials>> {
 }
 
 async fn collect(client: &PlasmaClient, name: &Name, wait: &Wait) -> Result<BackupTarget> {
-    let (start, mut target) = (Instant::now(), client.collect_backup_garbage(name).await?);
+    let start = Instant::now();
+    let mut target = client.collect_backup_garbage(name).await?;
     while wait.wait && target.gc_pending {
         pause(start, wait.timeout, &format!("hearth backup target show {name}")).await?;
         target = client.get_backup_target(name).await?;

@@ -112,9 +112,11 @@ pub(super) async fn run(access: &Access, out: Output) -> Result<()> {
     let client = access.all()?;
     let answers = client.status().await;
     let (members, alarms) = tokio::join!(client.member_list(), client.alarms());
-    let (members, alarms) = (members.unwrap_or_default(), alarms.unwrap_or_default());
+    let members = members.unwrap_or_default();
+    let alarms = alarms.unwrap_or_default();
     let metrics = join_all(answers.iter().map(|(endpoint, _)| access.metrics(endpoint))).await;
-    let (mut rows, mut silent) = (Vec::new(), Vec::new());
+    let mut rows = Vec::new();
+    let mut silent = Vec::new();
     for ((endpoint, answer), metrics) in answers.into_iter().zip(metrics) {
         match answer {
             Ok(status) => {

@@ -30,7 +30,8 @@ pub(super) async fn restore(layout: &Layout, source: &Source) -> Result<Vec<Stri
     supervisor::start(layout)?;
     supervisor::wait_for(layout, &processes).await?;
     let pd = database::patient_placement_driver(layout)?;
-    let (begin, mut progress) = (Instant::now(), Progress::new());
+    let begin = Instant::now();
+    let mut progress = Progress::new();
     while let Err(error) = replace_stores(&pd, layout.processes_of("flaredb-server").len()).await {
         if begin.elapsed() > STORES_LIMIT {
             return Err(fail(

@@ -159,7 +159,9 @@ fn hand_over(
     target.name.clone_from(&source.metadata.target);
     let sealer = Sealer::new(Keyring::load(&layout.pki("seal.key"))?);
     let mut handover = Handover::default();
-    (handover.version, handover.id, handover.backup) = (VERSION, choices.id.clone(), choices.backup.clone());
+    handover.version = VERSION;
+    handover.id = choices.id.clone();
+    handover.backup = choices.backup.clone();
     handover.created_at_ms = source.metadata.created_at_ms;
     handover.files = source
         .manifest
@@ -215,7 +217,9 @@ async fn wait_for_data(layout: &Layout) -> Result<(ClusterRestore, bool)> {
         hint: "`hearth status` shows whether it is running",
     };
     let rest = RestClient::new(server, &layout.url(roles::PLASMAVMC), tls, None, CALL_LIMIT)?;
-    let (nodes, mut progress, mut working_at) = (layout.spec.node_names(), Progress::new(), Instant::now());
+    let nodes = layout.spec.node_names();
+    let mut progress = Progress::new();
+    let mut working_at = Instant::now();
     loop {
         tokio::time::sleep(POLL).await;
         let restore: ClusterRestore = match rest

@@ -52,14 +52,16 @@ fn choose_spec(specs: &[NodeSpec], options: &Options) -> Result<NodeSpec> {
 
 /// Makes `spec` that of a first node on this machine. Returns what it had to drop.
 fn adapt(spec: &mut NodeSpec, options: &Options, single_node: bool) -> Result<Vec<String>> {
-    let (mut dropped, old_address) = (Vec::new(), spec.address);
+    let mut dropped = Vec::new();
+    let old_address = spec.address;
     spec.address = options.address.or(spec.address.filter(|_| !options.drill));
     if options.drill && std::mem::take(&mut spec.public) != Default::default() {
         dropped.push("the public name: it leads to the original cluster".to_owned());
     }
     if let Some(address) = spec.address {
         init::is_own(address).context("pass this machine's address with --address")?;
-        (spec.local_members, spec.base_port) = (1, None);
+        spec.local_members = 1;
+        spec.base_port = None;
     }
     if single_node {
         spec.local_nodes = 1;
@@ -67,7 +69,9 @@ fn adapt(spec: &mut NodeSpec, options: &Options, single_node: bool) -> Result<Ve
             spec.roles.push(RoleSet::Compute);
         }
     }
-    (spec.joined, spec.issuer, spec.peers) = (false, None, Vec::new());
+    spec.joined = false;
+    spec.issuer = None;
+    spec.peers = Vec::new();
     if !options.drill
         && spec.address != old_address
         && spec.public.name.is_none()
@@ -203,8 +207,8 @@ async fn write_files(layout: &mut Layout, source: &Source) -> Result<()> {
         .context("the backup has no CA certificate")?;
     let [certificate, key] = PUBLIC_CERTIFICATE_FILES.map(|file| layout.data.join(file));
     let has_own = layout.spec.public.certificate.is_some() && certificate.exists() && key.exists();
-    (layout.spec.public.certificate, layout.spec.public.key) =
-        (has_own.then_some(certificate), has_own.then_some(key));
+    layout.spec.public.certificate = has_own.then_some(certificate);
+    layout.spec.public.key = has_own.then_some(key);
     let directory = layout.data.join(SPECS_DIRECTORY);
     durable::create_dir_all(&directory, durable::DEFAULT_DIR)
         .with_context(|| format!("cannot create `{}`", directory.display()))?;

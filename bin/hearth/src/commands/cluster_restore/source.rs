@@ -62,7 +62,8 @@ pub(super) async fn open(target: &mut BackupTargetCreate) -> Result<Repository> 
 
 /// The readable cluster backups, oldest first, and the number of unreadable ones.
 async fn all(repository: &Repository) -> Result<(Vec<(Manifest, Metadata)>, usize)> {
-    let (mut backups, mut problems) = (Vec::new(), Vec::new());
+    let mut backups = Vec::new();
+    let mut problems = Vec::new();
     for namespace in repository.namespaces().await.map_err(failed)? {
         if !namespace.starts_with(NAMESPACE_PREFIX) {
             continue;
@@ -173,7 +174,8 @@ impl Source {
 
     /// The roles of each node of the lost cluster, as `hearth node token create` takes them.
     pub(super) fn nodes(&self) -> BTreeMap<String, &'static str> {
-        let (control, compute) = (&self.metadata.specs, &self.metadata.compute_nodes);
+        let control = &self.metadata.specs;
+        let compute = &self.metadata.compute_nodes;
         let roles = |node: &String| match (control.contains_key(node), compute.contains(node)) {
             (true, true) => "control-plane,compute",
             (true, false) => "control-plane",

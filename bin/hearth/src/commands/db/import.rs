@@ -91,7 +91,8 @@ fn source(args: &DbImport) -> Result<Source> {
 }
 
 pub(super) async fn run(env: &Env, args: DbImport) -> Result<()> {
-    let (name, source) = (args.name.as_str(), source(&args)?);
+    let name = args.name.as_str();
+    let source = source(&args)?;
     let (pd, identity) = operator(env)?;
     // First, so that a wrong address leaves no empty database behind.
     let import = Import::open(&source).await.map_err(failed)?;

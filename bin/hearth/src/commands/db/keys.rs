@@ -169,7 +169,8 @@ impl Shown {
             Ok(text) if !is_hex => (Some(text.to_owned()), None),
             _ => (None, Some(hex::encode(bytes))),
         };
-        let ((key, key_hex), (value, value_hex)) = (fields(key), value.map(fields).unwrap_or_default());
+        let (key, key_hex) = fields(key);
+        let (value, value_hex) = value.map(fields).unwrap_or_default();
         Shown {
             key,
             key_hex,
@@ -207,7 +208,8 @@ fn other_mode(mode: KeyMode) -> &'static str {
 
 pub(super) async fn get(env: &Env, target: DbKey) -> Result<()> {
     let keys = Keys::open(env, &target.keys).await?;
-    let (key, is_hex) = (keys.key(&target)?, target.keys.hex);
+    let key = keys.key(&target)?;
+    let is_hex = target.keys.hex;
     let missing = || {
         fail(
             ErrorKind::NotFound,
@@ -233,7 +235,8 @@ pub(super) async fn get(env: &Env, target: DbKey) -> Result<()> {
 }
 
 fn read_input() -> Result<Vec<u8>> {
-    let (stdin, mut input) = (std::io::stdin(), Vec::new());
+    let stdin = std::io::stdin();
+    let mut input = Vec::new();
     if stdin.is_terminal() {
         let hint = "give it as an argument, or on standard input";
         return Err(fail(ErrorKind::InvalidArgument, "the value is missing", hint));
@@ -271,12 +274,11 @@ pub(super) async fn delete(env: &Env, target: DbKey) -> Result<()> {
 }
 
 pub(super) async fn scan(env: &Env, scan: DbScan) -> Result<()> {
-    let (is_hex, values) = (scan.keys.hex, !scan.keys_only);
+    let is_hex = scan.keys.hex;
+    let values = !scan.keys_only;
     let optional = |text: &Option<OsString>| text.as_deref().map(|text| argument(text, is_hex)).transpose();
-    let (prefix, after) = (
-        optional(&scan.prefix)?.unwrap_or_default(),
-        optional(&scan.after)?,
-    );
+    let prefix = optional(&scan.prefix)?.unwrap_or_default();
+    let after = optional(&scan.after)?;
     let keys = Keys::open(env, &scan.keys).await?;
     let (pairs, more) = keys
         .list(&prefix, after.as_deref(), scan.limit as usize, values)

@@ -72,8 +72,12 @@ pub(super) async fn run(env: &Env, client: &DnsClient, command: DnsKey) -> Resul
             types,
         } => {
             let mut key = CreateKey::default();
-            (key.name, key.algorithm, key.transfer) = (name, algorithm, transfer);
-            (key.zones, key.names, key.types) = (zones, names, types);
+            key.name = name;
+            key.algorithm = algorithm;
+            key.transfer = transfer;
+            key.zones = zones;
+            key.names = names;
+            key.types = types;
             key.secret = secret_stdin.then(secret_from_stdin).transpose()?;
             key.project = project_only
                 .then(|| env.context.project(env.global.project.as_ref()))

@@ -18,12 +18,14 @@ fn text(path: &Path) -> Result<String> {
 
 /// Reads each key once. BIND keeps a key in `.private`, `.key` and `.state` files of one name; any of them stands for the key.
 pub(super) fn read(paths: &[PathBuf], role: Option<KeyRole>) -> Result<Vec<ImportedKey>> {
-    let (mut keys, mut seen) = (Vec::new(), BTreeSet::new());
+    let mut keys = Vec::new();
+    let mut seen = BTreeSet::new();
     for path in paths {
         let is_binds = path
             .extension()
             .is_some_and(|end| end == "private" || end == "key" || end == "state");
-        let (private, public) = (path.with_extension("private"), path.with_extension("key"));
+        let private = path.with_extension("private");
+        let public = path.with_extension("key");
         let mut key = ImportedKey::default();
         key.role = role;
         let content = text(path)?;

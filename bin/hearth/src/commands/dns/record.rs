@@ -135,7 +135,9 @@ async fn change(
         .iter()
         .map(|data| presentation(&rtype, data, &zone))
         .collect();
-    (change.data, change.ttl_s, change.vm) = (Some(data).filter(|data| !data.is_empty()), ttl_s, vm.clone());
+    change.data = Some(data).filter(|data| !data.is_empty());
+    change.ttl_s = ttl_s;
+    change.vm = vm.clone();
     change.floating_ip.clone_from(&floating_ip);
     let follows = vm.is_some() || floating_ip.is_some();
     if client.change_records(&zone, vec![change]).await?.id.is_none() {

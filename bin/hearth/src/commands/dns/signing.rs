@@ -69,7 +69,8 @@ impl Row for KeyFile {
 
 /// A zone's name as BIND has it in file names: an escape such as `\047` becomes `%2F`, and no path separator remains.
 fn file_stem(zone: &str) -> String {
-    let (mut stem, mut rest) = (String::new(), zone.as_bytes());
+    let mut stem = String::new();
+    let mut rest = zone.as_bytes();
     while let [first, tail @ ..] = rest {
         let digits = tail.get(..3).filter(|_| *first == b'\\');
         let escaped = digits.and_then(|digits| std::str::from_utf8(digits).ok()?.parse::<u8>().ok());
@@ -97,7 +98,8 @@ pub(super) async fn export_keys(env: &Env, client: &DnsClient, zone: &str, direc
     };
     durable::create_dir_all(directory, durable::DEFAULT_DIR)
         .with_context(|| format!("cannot create `{}`", directory.display()))?;
-    let (stem, mut written) = (file_stem(&exported.zone), Vec::new());
+    let stem = file_stem(&exported.zone);
+    let mut written = Vec::new();
     for key in &exported.keys {
         for (ending, text, mode) in [
             ("key", Some(&key.dnskey), 0o644),

@@ -143,7 +143,8 @@ fn update(options: ZoneOptions) -> ZoneUpdate {
         }
     });
     update.member_of = options.member_of;
-    (update.update_keys, update.allow_update) = (list(options.update_keys), list(options.allow_update));
+    update.update_keys = list(options.update_keys);
+    update.allow_update = list(options.allow_update);
     update.serial = options.serial;
     update
 }
@@ -219,8 +220,10 @@ pub(super) async fn run(env: &Env, client: &DnsClient, command: DnsZone) -> Resu
         } => {
             let mut zone = CreateZone::primary(name, None);
             zone.options = Some(update(options)).filter(|options| *options != ZoneUpdate::default());
-            (zone.nameservers, zone.catalog) = (nameservers, catalog);
-            (zone.primaries, zone.key) = (secondary.primaries, secondary.key);
+            zone.nameservers = nameservers;
+            zone.catalog = catalog;
+            zone.primaries = secondary.primaries;
+            zone.key = secondary.key;
             create(env, client, zone).await
         }
         DnsZone::Update {
@@ -229,7 +232,8 @@ pub(super) async fn run(env: &Env, client: &DnsClient, command: DnsZone) -> Resu
             secondary,
         } => {
             let mut update = update(options);
-            (update.primaries, update.key) = (secondary.primaries, secondary.key);
+            update.primaries = secondary.primaries;
+            update.key = secondary.key;
             if update == ZoneUpdate::default() {
                 return Err(fail(
                     ErrorKind::InvalidArgument,
@@ -248,7 +252,8 @@ pub(super) async fn run(env: &Env, client: &DnsClient, command: DnsZone) -> Resu
             let mut promote = PromoteZone::default();
             promote.project = Some(env.context.project(env.global.project.as_ref())?);
             promote.keys = key_files::read(&key_file, None)?;
-            (promote.unsigned, promote.options) = (unsigned, Some(update(options)));
+            promote.unsigned = unsigned;
+            promote.options = Some(update(options));
             let zone = client.promote_zone(&name, &promote).await?;
             note(if zone.primary.is_some() {
                 format!(

@@ -20,7 +20,9 @@ struct ForwardRow<'a> {
 }
 
 fn ports(forward: &PortForward) -> String {
-    let (protocol, first, last) = (forward.protocol, forward.port, forward.last_port);
+    let protocol = forward.protocol;
+    let first = forward.port;
+    let last = forward.last_port;
     if first == last {
         format!("{protocol}:{first}")
     } else {
@@ -97,8 +99,12 @@ pub(crate) async fn run(env: &Env, command: Command) -> Result<()> {
             description,
         } => {
             let mut ip = FloatingIpCreate::default();
-            (ip.name, ip.pool, ip.address) = (name, source.pool, source.address);
-            (ip.vm, ip.nic, ip.description) = (vm, nic.unwrap_or(0), description.unwrap_or_default());
+            ip.name = name;
+            ip.pool = source.pool;
+            ip.address = source.address;
+            ip.vm = vm;
+            ip.nic = nic.unwrap_or(0);
+            ip.description = description.unwrap_or_default();
             show(env, &client.create_floating_ip(&project, &ip).await?)
         }
         Command::Update { name, description } => {
@@ -108,7 +114,8 @@ pub(crate) async fn run(env: &Env, command: Command) -> Result<()> {
         }
         Command::Attach { name, vm, nic } => {
             let mut attach = FloatingIpAttach::default();
-            (attach.vm, attach.nic) = (vm, nic);
+            attach.vm = vm;
+            attach.nic = nic;
             show(env, &client.attach_floating_ip(&project, &name, &attach).await?)
         }
         Command::Detach { name } => show(env, &client.detach_floating_ip(&project, &name).await?),
@@ -145,8 +152,12 @@ pub(crate) async fn run_forward(env: &Env, command: ForwardCommand) -> Result<()
             nic,
         } => {
             let mut forward = PortForwardCreate::default();
-            (forward.protocol, forward.port, forward.last_port) = (range.protocol, range.first, range.last);
-            (forward.vm, forward.nic, forward.target_port) = (vm, nic, target_port);
+            forward.protocol = range.protocol;
+            forward.port = range.first;
+            forward.last_port = range.last;
+            forward.vm = vm;
+            forward.nic = nic;
+            forward.target_port = target_port;
             let created = client
                 .create_port_forward(&project, &floating_ip, &forward)
                 .await?;

@@ -65,9 +65,14 @@ pub(crate) async fn run(env: &Env, command: Command) -> Result<()> {
                 allow_project.push(project()?.into());
             }
             let mut pool = IpPoolCreate::default();
-            (pool.name, pool.ranges, pool.interface) = (name, range, interface);
-            (pool.node, pool.ports) = (node, ports);
-            (pool.projects, pool.all_projects, pool.default) = (allow_project, all_projects, default);
+            pool.name = name;
+            pool.ranges = range;
+            pool.interface = interface;
+            pool.node = node;
+            pool.ports = ports;
+            pool.projects = allow_project;
+            pool.all_projects = all_projects;
+            pool.default = default;
             show(env, &client.create_ip_pool(&pool).await?)
         }
         Command::Update { name, changes } => show(env, &update(&client, &name, changes).await?),
@@ -104,7 +109,8 @@ async fn update(client: &PlasmaClient, name: &Name, changes: IpPoolChanges) -> R
         update.projects = Some(projects);
     }
     update.ranges = Some(changes.range).filter(|ranges| !ranges.is_empty());
-    (update.all_projects, update.default) = (changes.all_projects, changes.default);
+    update.all_projects = changes.all_projects;
+    update.default = changes.default;
     update.interface = changes.interface;
     update.ports = Some(changes.ports).filter(|ports| !ports.is_empty());
     Ok(client.update_ip_pool(name, &update).await?)

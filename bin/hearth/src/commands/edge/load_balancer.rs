@@ -12,7 +12,8 @@ use crate::output::{Row, note};
 
 fn listeners(balancer: &LoadBalancer) -> String {
     let listeners = balancer.listeners.iter().map(|listener| {
-        let (protocol, port) = (listener.protocol, listener.port);
+        let protocol = listener.protocol;
+        let port = listener.port;
         match listener.target_port.filter(|target| *target != port) {
             Some(target) => format!("{protocol}:{port}:{target}"),
             None => format!("{protocol}:{port}"),
@@ -72,10 +73,13 @@ pub(crate) async fn run(env: &Env, command: Command) -> Result<()> {
             settings,
         } => {
             let mut balancer = LoadBalancerCreate::default();
-            (balancer.name, balancer.pool, balancer.address) = (name, source.pool, source.address);
+            balancer.name = name;
+            balancer.pool = source.pool;
+            balancer.address = source.address;
             balancer.health_check = health_check(&settings, &LoadBalancerHealthCheck::default());
             balancer.selector = settings.selector.into_iter().collect();
-            (balancer.listeners, balancer.allowed_sources) = (settings.listen, settings.allow_from);
+            balancer.listeners = settings.listen;
+            balancer.allowed_sources = settings.allow_from;
             show(env, &client.create_load_balancer(&project, &balancer).await?)
         }
         Command::Update { name, settings } => {
@@ -88,7 +92,8 @@ pub(crate) async fn run(env: &Env, command: Command) -> Result<()> {
             let mut update = LoadBalancerUpdate::default();
             update.health_check = Some(health_check(&settings, &current));
             update.selector = given(settings.selector).map(|labels| labels.into_iter().collect());
-            (update.listeners, update.allowed_sources) = (given(settings.listen), given(settings.allow_from));
+            update.listeners = given(settings.listen);
+            update.allowed_sources = given(settings.allow_from);
             show(env, &client.update_load_balancer(&project, &name, &update).await?)
         }
         Command::Delete { name } => {

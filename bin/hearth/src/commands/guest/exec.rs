@@ -28,7 +28,8 @@ pub(super) async fn run(env: &Env, client: &PlasmaClient, project: &Name, args: 
     request.timeout_s = Some(args.timeout);
     if args.stdin {
         // One byte more than the limit, so that the server refuses it.
-        let (mut stdin, mut input) = (tokio::io::stdin().take(MAX_STDIN_BYTES as u64 + 1), Vec::new());
+        let mut stdin = tokio::io::stdin().take(MAX_STDIN_BYTES as u64 + 1);
+        let mut input = Vec::new();
         stdin
             .read_to_end(&mut input)
             .await
@@ -76,7 +77,9 @@ async fn wait(
     pid: u32,
     timeout: Duration,
 ) -> Result<Exec> {
-    let (begin, mut reached, mut overdue) = (Instant::now(), Instant::now(), false);
+    let begin = Instant::now();
+    let mut reached = Instant::now();
+    let mut overdue = false;
     loop {
         match client.get_exec(project, name, pid, WAIT_S).await {
             Ok(mut exec) if exec.state != ExecState::Running => {
@@ -142,7 +145,8 @@ mod tests {
         ];
         for (exit_code, signal, expected) in table {
             let mut exec = Exec::default();
-            (exec.exit_code, exec.signal) = (exit_code, signal);
+            exec.exit_code = exit_code;
+            exec.signal = signal;
             assert_eq!(exit_status(&exec), expected);
         }
     }

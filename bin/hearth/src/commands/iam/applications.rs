@@ -53,7 +53,9 @@ pub(super) async fn run(env: &Env, command: Application) -> Result<()> {
             no_resources,
         } => {
             let mut spec = ApplicationSpec::default();
-            (spec.actions, spec.on, spec.resources) = (actions, on, list_change(resource, no_resources)?);
+            spec.actions = actions;
+            spec.on = on;
+            spec.resources = list_change(resource, no_resources)?;
             show(env, &aegis.set_application(&name, &spec).await?)
         }
         Application::Delete { name } => {

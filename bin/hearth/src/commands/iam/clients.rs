@@ -186,7 +186,9 @@ pub(super) async fn run(env: &Env, command: Client) -> Result<()> {
             let label = client_name(&name).map_err(|why| fail(ErrorKind::InvalidArgument, why, ""))?;
             let mut new = OAuthClientCreate::new(label, redirect_uri);
             new.client_id = Some(name).filter(|id| id != new.name.as_str());
-            (new.public, new.logout_uris, new.settings) = (public, logout_uri, settings(*args, &[])?);
+            new.public = public;
+            new.logout_uris = logout_uri;
+            new.settings = settings(*args, &[])?;
             let made = aegis.create_oauth_client(&new).await?;
             env.out.one(
                 &made,

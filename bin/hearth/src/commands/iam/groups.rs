@@ -71,7 +71,8 @@ async fn set(env: &Env, name: &str, members: Vec<String>) -> Result<wire::Group>
 }
 
 pub(super) async fn run(env: &Env, command: Group) -> Result<()> {
-    let (mut aegis, mut update) = (env.context.aegis().await?, GroupUpdate::default());
+    let mut aegis = env.context.aegis().await?;
+    let mut update = GroupUpdate::default();
     let group = match command {
         Group::List => return env.out.list(&aegis.list_groups().await?),
         Group::Show { name: wanted } => {
@@ -100,7 +101,8 @@ pub(super) async fn run(env: &Env, command: Group) -> Result<()> {
             given.name
         }
         Group::Update { name, rename, mfa } => {
-            (update.display_name, update.require_mfa) = (rename, mfa.require_mfa);
+            update.display_name = rename;
+            update.require_mfa = mfa.require_mfa;
             if update.require_mfa == Some(false) {
                 aegis = aegis_for_credentials(env).await?;
             }

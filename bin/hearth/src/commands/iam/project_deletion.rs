@@ -80,7 +80,8 @@ pub(super) async fn undelete(
         .await?;
     }
     let mut options = UndeleteOptions::default();
-    (options.name, options.without_bindings) = (name, without_bindings);
+    options.name = name;
+    options.without_bindings = without_bindings;
     env.out.list(&[aegis.undelete_project(project, &options).await?])
 }
 

@@ -59,7 +59,8 @@ pub(super) async fn run(env: &Env, command: Settings) -> Result<()> {
             None => {}
         }
         let mut update = SignInSettingsUpdate::default();
-        (update.organisation_name, update.require_mfa) = (organisation_name, mfa.require_mfa);
+        update.organisation_name = organisation_name;
+        update.require_mfa = mfa.require_mfa;
         if update != SignInSettingsUpdate::default() {
             aegis.update_sign_in_settings(&update).await?;
         }
@@ -90,7 +91,10 @@ pub(super) async fn smtp(env: &Env, command: Smtp) -> Result<()> {
             ca,
         } => {
             let mut settings = SmtpSettings::default();
-            (settings.host, settings.from, settings.port, settings.ca) = (host, from, port, read_ca(ca)?);
+            settings.host = host;
+            settings.from = from;
+            settings.port = port;
+            settings.ca = read_ca(ca)?;
             settings.security = security.map(Into::into);
             settings.password = username
                 .as_ref()
@@ -187,18 +191,23 @@ fn show_directory(env: &Env, directory: &wire::Directory) -> Result<()> {
 
 async fn set_directory(env: &Env, given: DirectorySet) -> Result<()> {
     let mut settings = DirectorySettings::default();
-    (settings.url, settings.allow_plaintext, settings.ca) =
-        (given.url, given.allow_plaintext, read_ca(given.ca)?);
+    settings.url = given.url;
+    settings.allow_plaintext = given.allow_plaintext;
+    settings.ca = read_ca(given.ca)?;
     settings.bind_password = given
         .bind_dn
         .as_ref()
         .map(|_| prompt::password("Bind password"))
         .transpose()?;
-    (settings.bind_dn, settings.base_dn, settings.group_base_dn) =
-        (given.bind_dn, given.base_dn, given.group_base_dn);
-    (settings.user_filter, settings.group_filter) = (given.user_filter, given.group_filter);
-    (settings.username_attribute, settings.sync_interval_s) = (given.username_attribute, given.sync_interval);
-    (settings.fallback_urls, settings.pinned_certificates) = (given.fallback_url, given.pin);
+    settings.bind_dn = given.bind_dn;
+    settings.base_dn = given.base_dn;
+    settings.group_base_dn = given.group_base_dn;
+    settings.user_filter = given.user_filter;
+    settings.group_filter = given.group_filter;
+    settings.username_attribute = given.username_attribute;
+    settings.sync_interval_s = given.sync_interval;
+    settings.fallback_urls = given.fallback_url;
+    settings.pinned_certificates = given.pin;
     settings.primary_groups = given.primary_groups;
     settings.kind = given.kind.map(|kind| match kind {
         DirectoryKind::Ldap => wire::DirectoryKind::Ldap,

@@ -178,7 +178,8 @@ async fn attributes(env: &Env, name: &str, set: Vec<(String, String)>, unset: &[
 }
 
 pub(super) async fn run(env: &Env, command: User) -> Result<()> {
-    let (mut change, mut link) = (UserUpdate::default(), NewPasswordLink::default());
+    let mut change = UserUpdate::default();
+    let mut link = NewPasswordLink::default();
     match command {
         User::List => env.out.list(&env.context.aegis().await?.list_users().await?),
         User::Show { name } => show(env, &env.context.aegis().await?.get_user(&name).await?),
@@ -192,7 +193,8 @@ pub(super) async fn run(env: &Env, command: User) -> Result<()> {
             require_mfa,
         } => {
             let mut new = UserCreate::default();
-            (new.name, new.require_mfa) = (name, require_mfa.then_some(true));
+            new.name = name;
+            new.require_mfa = require_mfa.then_some(true);
             ProfileFields {
                 display_name: new.display_name,
                 given_name: new.given_name,
@@ -222,7 +224,8 @@ pub(super) async fn run(env: &Env, command: User) -> Result<()> {
                 family_name: change.family_name,
                 email: change.email,
             } = profile;
-            (change.username, change.require_mfa) = (rename, mfa.require_mfa);
+            change.username = rename;
+            change.require_mfa = mfa.require_mfa;
             update(env, &name, &change).await
         }
         User::Disable { ref name } | User::Enable { ref name } => {
@@ -248,7 +251,8 @@ pub(super) async fn run(env: &Env, command: User) -> Result<()> {
             expires_in,
             ..
         } => {
-            (link.send_email, link.expires_in_s) = (send_email, expires_in);
+            link.send_email = send_email;
+            link.expires_in_s = expires_in;
             show_link(
                 env,
                 &aegis_for_credentials(env)
@@ -272,9 +276,11 @@ pub(super) async fn run(env: &Env, command: User) -> Result<()> {
             ignore_column,
         } => {
             let mut options = ImportOptions::default();
-            (options.dry_run, options.invite, options.send_email) =
-                (Some(dry_run), Some(invite), Some(send_email));
-            (options.encoding, options.realm) = (encoding, realm);
+            options.dry_run = Some(dry_run);
+            options.invite = Some(invite);
+            options.send_email = Some(send_email);
+            options.encoding = encoding;
+            options.realm = realm;
             // Headers are compared without their punctuation.
             let headers: Vec<_> = ignore_column
                 .iter()
@@ -357,7 +363,8 @@ pub(super) async fn ssh_key(env: &Env, command: SshKey) -> Result<()> {
             .out
             .list(&env.context.aegis().await?.ssh_keys(owner.user.as_deref()).await?),
         SshKey::Add { file, owner } => {
-            let (lines, mut added) = (guest_data::ssh_keys(&[file])?, Vec::new());
+            let lines = guest_data::ssh_keys(&[file])?;
+            let mut added = Vec::new();
             let aegis = aegis_for_credentials(env).await?;
             for (index, line) in lines.into_iter().enumerate() {
                 let mut new = NewSshKey::default();

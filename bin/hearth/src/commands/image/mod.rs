@@ -203,9 +203,12 @@ impl Images {
             Some(_) => None,
         };
         if let Some((path, _)) = &flattened {
-            (import.path, import.format, import.sha256) = (path.clone(), None, None);
+            import.path = path.clone();
+            import.format = None;
+            import.sha256 = None;
         }
-        let (name, progress) = (import.name.clone(), Mutex::new(Progress::new()));
+        let name = import.name.clone();
+        let progress = Mutex::new(Progress::new());
         let sent = move |sent: u64, total: u64| {
             let percent = sent.saturating_mul(100).checked_div(total).unwrap_or(100);
             if let Ok(mut progress) = progress.lock() {

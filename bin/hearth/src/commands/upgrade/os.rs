@@ -171,7 +171,8 @@ async fn roll(
     let is_own = |machine: &Machine| own.as_ref() == Some(&machine.node);
     chosen.sort_by_key(|(machine, _)| (machine.compute_only == image.is_some(), is_own(machine)));
     for (machine, _) in chosen {
-        let (node, before) = (&machine.node, idle(env, machine, rollout).await?);
+        let node = &machine.node;
+        let before = idle(env, machine, rollout).await?;
         if before.running != Some(target.to_string()) {
             if before.spare.as_ref() != Some(&target) {
                 let image = image.with_context(|| {
@@ -233,7 +234,8 @@ async fn choose<'a>(
 }
 
 async fn stage(env: &Env, machine: &Machine, image: &Image, rollout: &Rollout) -> Result<()> {
-    let (node, id) = (&machine.node, &image.files[2].release);
+    let node = &machine.node;
+    let id = &image.files[2].release;
     note(format!("staging image {id} on {node}"));
     for file in &image.files {
         let bytes = std::fs::read(image.directory.join(file.name))?;
@@ -331,10 +333,8 @@ async fn reboot(
         return Ok(());
     }
     begun?;
-    let (running, why) = (
-        after.running.unwrap_or_default(),
-        after.failure.unwrap_or_default(),
-    );
+    let running = after.running.unwrap_or_default();
+    let why = after.failure.unwrap_or_default();
     Err(fail(
         ErrorKind::FailedPrecondition,
         format!("{name} fell back to image {running}, and the update has stopped: {why}"),

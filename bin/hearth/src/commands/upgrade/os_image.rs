@@ -39,8 +39,9 @@ impl Image {
             fs::read_to_string(directory.join(name)).map_err(|error| unusable(format!("{name}: {error}")))
         };
         let mut signed = SignedImage::default();
-        (signed.manifest, signed.signature, signed.key) =
-            (read(MANIFEST)?, read(SIGNATURE)?, read(PUBLIC_KEY)?);
+        signed.manifest = read(MANIFEST)?;
+        signed.signature = read(SIGNATURE)?;
+        signed.key = read(PUBLIC_KEY)?;
         let files = signed.files().map_err(|error| unusable(error.to_string()))?;
         let files = files.ok_or_else(|| unusable("its manifest lists no system".to_owned()))?;
         for file in &files {
@@ -57,7 +58,8 @@ impl Image {
 }
 
 fn describe(directory: &Path, name: &str) -> Result<Artifact> {
-    let (path, mut digest) = (directory.join(name), Sha256::new());
+    let path = directory.join(name);
+    let mut digest = Sha256::new();
     let read = File::open(&path).and_then(|mut file| std::io::copy(&mut file, &mut digest));
     let size_bytes = read.with_context(|| format!("cannot read `{}`", path.display()))?;
     Ok(Artifact {

@@ -113,7 +113,8 @@ impl Aegis {
     /// # Errors
     /// When the store is unavailable.
     pub async fn account(&self, browser: &Browser) -> Result<Account, ApiError> {
-        let (id, snapshot) = (browser.principal(), self.authorizer().snapshot());
+        let id = browser.principal();
+        let snapshot = self.authorizer().snapshot();
         Ok(Account {
             user: user_view(&snapshot, id)?,
             has_password: self.signs_in_with_password(id).await?,
@@ -328,7 +329,8 @@ impl Aegis {
         id: &str,
         caller: &Caller,
     ) -> Result<(), ApiError> {
-        let (user, by) = (browser.principal(), browser.acting(caller));
+        let user = browser.principal();
+        let by = browser.acting(caller);
         let missing = || no_such("API key", id);
         let id: Uuid = id.parse().map_err(|_| missing())?;
         let revoked = self.mutate_as(&by, |snapshot| {

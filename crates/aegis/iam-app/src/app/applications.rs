@@ -32,10 +32,8 @@ pub(super) fn verbs<'a>(application: &'a ApplicationRecord, kind: &'a str) -> im
 }
 
 fn view(snapshot: &Snapshot, record: &ApplicationRecord) -> Application {
-    let (on, actions) = (
-        place_path(snapshot, &record.node),
-        record.actions.iter().cloned().collect(),
-    );
+    let on = place_path(snapshot, &record.node);
+    let actions = record.actions.iter().cloned().collect();
     Application::new(record.name.clone(), on, actions, record.resources.clone())
 }
 
@@ -106,7 +104,8 @@ fn refuse_moving_unheld(
     snapshot: &Snapshot,
     old: &ApplicationRecord,
 ) -> Result<(), ApiError> {
-    let (actor, scope) = (context.actor(), old.node.as_resource());
+    let actor = context.actor();
+    let scope = old.node.as_resource();
     // The scope may have been deleted.
     let scope = if snapshot.world().chain(old.node).is_some() {
         scope

@@ -33,11 +33,17 @@ fn result_of(record: &AuditRecord) -> AuditResult {
 }
 
 fn entry(mut record: AuditRecord) -> AuditEntry {
-    let (result, project_id, original_id) = (result_of(&record), record.project_id(), record.original_n);
+    let result = result_of(&record);
+    let project_id = record.project_id();
+    let original_id = record.original_n;
     let request = record.request.take().unwrap_or_default();
     let mut entry = AuditEntry::from(view(record));
-    (entry.result, entry.project_id, entry.original_id) = (result, project_id, original_id);
-    (entry.operation, entry.project, entry.status) = (request.operation, request.project, request.status);
+    entry.result = result;
+    entry.project_id = project_id;
+    entry.original_id = original_id;
+    entry.operation = request.operation;
+    entry.project = request.project;
+    entry.status = request.status;
     entry
 }
 
@@ -154,7 +160,8 @@ impl Aegis {
         } else {
             BATCH
         };
-        let (mut items, mut looked_at) = (Vec::new(), 0);
+        let mut items = Vec::new();
+        let mut looked_at = 0;
         loop {
             let stored = self.inner.archive.before(before, batch).await?;
             looked_at += stored.len();

@@ -68,7 +68,8 @@ impl Aegis {
     }
 
     async fn collect_once(&self) -> Result<bool, StoreError> {
-        let (mut waiting, mut is_complete) = (Vec::new(), true);
+        let mut waiting = Vec::new();
+        let mut is_complete = true;
         for outbox in OUTBOXES {
             match self.store().list(outbox).await {
                 Ok(entries) => waiting.extend(entries),
@@ -82,7 +83,8 @@ impl Aegis {
             }
         }
         waiting.sort_by_key(|stored| stored.mod_revision);
-        let (mut commit, mut records) = (Commit::default(), Vec::new());
+        let mut commit = Commit::default();
+        let mut records = Vec::new();
         for stored in waiting {
             let Some(events) = events(&stored) else {
                 tracing::warn!(key = stored.key, "an audit record cannot be read");

@@ -111,7 +111,8 @@ impl Aegis {
         &self,
         lags: impl Fn(&HolderRecord) -> bool,
     ) -> Result<Vec<String>, ApiError> {
-        let (removed, mut behind) = (self.removed_machines()?, Vec::new());
+        let removed = self.removed_machines()?;
+        let mut behind = Vec::new();
         for stored in self.store().list(HOLDERS).await? {
             let process = stored.key.trim_start_matches(HOLDERS);
             let (machine, _) = process.split_once('/').unwrap_or_default();
@@ -241,7 +242,8 @@ impl Aegis {
             "{HOLDERS}{}/{workload}/",
             names.machine().unwrap_or(LOCAL_MACHINE)
         );
-        let (key, siblings) = (format!("{prefix}{process}"), self.store().list(&prefix).await?);
+        let key = format!("{prefix}{process}");
+        let siblings = self.store().list(&prefix).await?;
         let record = HolderRecord {
             v: VERSION,
             issuer,

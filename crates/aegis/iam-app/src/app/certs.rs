@@ -142,10 +142,8 @@ impl Aegis {
             .transpose()?
             .map(|(project, _)| project.id);
         context.check(ACTION, &project.map_or(ResourceRef::Root, ResourceRef::Project))?;
-        let (snapshot, place) = (
-            self.authorizer().snapshot(),
-            project.map_or(Node::Root, Node::Project),
-        );
+        let snapshot = self.authorizer().snapshot();
+        let place = project.map_or(Node::Root, Node::Project);
         refuse_unless_held(context, &snapshot, &DATABASE_ACTIONS, place)?;
         refuse_ordinary_token(context)?;
         if !(1..=MAX_DAYS).contains(&new.days) {
@@ -158,7 +156,8 @@ impl Aegis {
         if let Some(end_s) = context.actor().api_key().and(context.actor().expires_s()) {
             life_s = life_s.min(end_s.saturating_sub(now_ms() / 1000));
         }
-        let (lifetime, mut names) = (Duration::from_secs(life_s), PeerNames::default());
+        let lifetime = Duration::from_secs(life_s);
+        let mut names = PeerNames::default();
         requested_key(&new.csr).map_err(invalid_csr)?;
         if context.actor().workload().is_none() {
             let grant = self.record_grant(context.actor(), project, lifetime).await?;

@@ -164,7 +164,8 @@ fn deny_record(deny: &Deny) -> DenyRecord {
 }
 
 fn group_record(group: &Group) -> GroupRecord {
-    let (name, members) = (group.name.clone(), group.members.clone());
+    let name = group.name.clone();
+    let members = group.members.clone();
     GroupRecord { v: V, name, members }
 }
 
@@ -174,7 +175,8 @@ fn organisation_record(organisation: &Organisation) -> OrganisationRecord {
 }
 
 fn folder_record(folder: &Folder) -> FolderRecord {
-    let (name, parent) = (folder.name.clone(), folder.parent);
+    let name = folder.name.clone();
+    let parent = folder.parent;
     FolderRecord { v: V, name, parent }
 }
 

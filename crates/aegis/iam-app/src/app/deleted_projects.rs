@@ -265,10 +265,8 @@ impl Aegis {
     ) -> Result<Revised<ProjectView>, ApiError> {
         context.check("iam.project.create", &ResourceRef::Root)?;
         let tombstone = self.tombstone(project).await?;
-        let (record, name) = (
-            &tombstone.record,
-            options.name.as_ref().unwrap_or(&tombstone.name),
-        );
+        let record = &tombstone.record;
+        let name = options.name.as_ref().unwrap_or(&tombstone.name);
         let id = record.id;
         check_not_reserved(name)?;
         if record.purging {
@@ -299,7 +297,8 @@ impl Aegis {
             };
             let change = Change::PutProject(id, project.clone());
             judge(context, snapshot, &change, ApiError::from)?;
-            let (value, mut restored) = (project_view(snapshot, id, &project), snapshot.clone());
+            let value = project_view(snapshot, id, &project);
+            let mut restored = snapshot.clone();
             restored.world_mut().put_project(id, project);
             let bindings = if options.without_bindings {
                 Vec::new()
@@ -377,7 +376,8 @@ impl Aegis {
             .hint("find it with `hearth backup target check`, then repair or delete it"));
         }
         self.remove_dangling_bindings(context, id).await?;
-        let (action, target) = ("iam.project.delete", format!("project/{id}"));
+        let action = "iam.project.delete";
+        let target = format!("project/{id}");
         tombstone.record.purging = true;
         let begun = tombstone.unchanged().put(tombstone.key(), &tombstone.record);
         self.commit(begun.audit(

@@ -315,7 +315,8 @@ impl Aegis {
         typed_code: &str,
         caller: &Caller,
     ) -> Result<(Stored, PendingDevice), ApiError> {
-        let (failures, address) = (&self.inner.failures, caller.origin.address);
+        let failures = &self.inner.failures;
+        let address = caller.origin.address;
         super::signin::refuse_when_limited(failures.wait(address, LIMITED, Instant::now()))?;
         self.find_device(typed_code).await?.ok_or_else(|| {
             failures.failed(address, LIMITED, Instant::now());

@@ -52,7 +52,8 @@ fn wrong_code() -> ApiError {
 
 /// Whether the code fits, and takes it out of what fits next time.
 fn use_up(record: &mut FactorRecord, typed: &str) -> bool {
-    let (parameters, now_s) = (record.parameters.unwrap_or_default(), now_ms() / 1000);
+    let parameters = record.parameters.unwrap_or_default();
+    let now_s = now_ms() / 1000;
     let mut keys = std::iter::once(&record.key).chain(&record.other_keys);
     if let Some(step) = keys.find_map(|key| parameters.verify(key, typed, now_s, record.used_step)) {
         record.used_step = step;

@@ -44,13 +44,15 @@ impl Aegis {
         project: Option<ProjectId>,
         lifetime: Duration,
     ) -> Result<String, ApiError> {
-        let (owner, delegation) = (actor.subject().clone(), self.authorizer().delegation_of(actor));
+        let owner = actor.subject().clone();
+        let delegation = self.authorizer().delegation_of(actor);
         let id = source_id(&serde_json::json!([owner, delegation, project]).to_string()).to_string();
         let prefix = format!(
             "{GRANTS}{}/",
             project.map_or_else(|| "root".to_owned(), |id| id.to_string())
         );
-        let (key, end_ms) = (format!("{prefix}{id}"), now_ms() + ms(lifetime));
+        let key = format!("{prefix}{id}");
+        let end_ms = now_ms() + ms(lifetime);
         let record = GrantRecord {
             v: VERSION,
             owner,
@@ -102,10 +104,8 @@ impl Aegis {
         else {
             return false;
         };
-        let (snapshot, node) = (
-            self.authorizer().snapshot(),
-            grant.project.map_or(Node::Root, Node::Project),
-        );
+        let snapshot = self.authorizer().snapshot();
+        let node = grant.project.map_or(Node::Root, Node::Project);
         let asker = Asker {
             subject: actor.subject(),
             context: actor.context(),

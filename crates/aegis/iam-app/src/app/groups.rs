@@ -41,14 +41,16 @@ fn group_view(snapshot: &Snapshot, id: PrincipalId) -> Result<Group, ApiError> {
         .world()
         .group(id)
         .ok_or_else(|| no_such("group", &id.to_string()))?;
-    let (spec, mut view) = (GroupSpec::of(snapshot, id), Group::new(id, group.name.clone()));
+    let spec = GroupSpec::of(snapshot, id);
+    let mut view = Group::new(id, group.name.clone());
     view.members = spec
         .members
         .iter()
         .map(|member| subject_path(snapshot, member))
         .collect();
     view.display_name = spec.name;
-    (view.require_mfa, view.directory) = (spec.profile.require_mfa, spec.profile.directory);
+    view.require_mfa = spec.profile.require_mfa;
+    view.directory = spec.profile.directory;
     Ok(view)
 }
 
@@ -90,10 +92,8 @@ pub(super) fn plan_group(
     id: PrincipalId,
     spec: &GroupSpec,
 ) -> Result<Plan<()>, ApiError> {
-    let (action, old) = (
-        check_permission(context, snapshot, id)?,
-        GroupSpec::of(snapshot, id),
-    );
+    let action = check_permission(context, snapshot, id)?;
+    let old = GroupSpec::of(snapshot, id);
     let (commit, group) = Commit::default().put_group(snapshot, id, spec)?;
     if (&old.name, &old.members) != (&spec.name, &group.members) {
         refuse_directory_entry(snapshot, id)?;
@@ -221,10 +221,8 @@ impl Aegis {
         update: &GroupUpdate,
     ) -> Result<Revised<Group>, ApiError> {
         let edit: Edit<'_, GroupSpec> = &|snapshot, _, spec| {
-            let (added, removed) = (
-                parse_members(snapshot, &update.add)?,
-                parse_members(snapshot, &update.remove)?,
-            );
+            let added = parse_members(snapshot, &update.add)?;
+            let removed = parse_members(snapshot, &update.remove)?;
             if added.iter().any(|member| removed.contains(member)) {
                 return Err(ApiError::new(
                     ErrorKind::InvalidArgument,

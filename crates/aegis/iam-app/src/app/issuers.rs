@@ -99,7 +99,8 @@ impl Aegis {
 
     /// `public_url`, then the other published issuers.
     pub(super) fn accepted_issuers(&self) -> Vec<String> {
-        let (own, snapshot) = (self.settings().public_url.as_str(), self.authorizer().snapshot());
+        let own = self.settings().public_url.as_str();
+        let snapshot = self.authorizer().snapshot();
         let published = snapshot
             .issuers(now_ms() / 1000)
             .map(|record| record.url.as_str());
@@ -124,7 +125,8 @@ impl Aegis {
         let key = issuer_key(&own.url);
         let (generation, policy_revision) = self.policy().await?;
         let mut commit = Commit::default();
-        let (mut published, mut has_others) = (None, false);
+        let mut published = None;
+        let mut has_others = false;
         let all = self.store().list(ISSUERS).await?;
         // A new cluster is at its first generation, and has never had another issuer.
         let previous = previous.filter(|url| all.is_empty() && generation > 1 && *url != own.url);

@@ -123,7 +123,8 @@ mod tests {
     #[test]
     fn guessing_slows_down_and_the_owner_elsewhere_does_not_notice() {
         let limiter = Limiter::default();
-        let (attacker, owner): (IpAddr, IpAddr) = ([10, 0, 0, 1].into(), [10, 0, 0, 2].into());
+        let attacker: IpAddr = [10, 0, 0, 1].into();
+        let owner: IpAddr = [10, 0, 0, 2].into();
         let now = Instant::now();
         for _ in 0..NAME_BURST {
             assert_eq!(limiter.wait(attacker, "ada", now), Duration::ZERO);

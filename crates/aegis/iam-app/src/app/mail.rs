@@ -118,10 +118,8 @@ impl Aegis {
     ) -> Result<Revised<SmtpSettings>, ApiError> {
         require_administrator(context, &self.authorizer().snapshot())?;
         let record = record(settings)?;
-        let (commit, detail) = (
-            Commit::default().put(SMTP_KEY, &record),
-            format!("{}:{}", record.host, record.port),
-        );
+        let commit = Commit::default().put(SMTP_KEY, &record);
+        let detail = format!("{}:{}", record.host, record.port);
         let changed = self
             .change_settings(context, commit, ("smtp.set", &detail), &|settings| {
                 settings.sends_email = true

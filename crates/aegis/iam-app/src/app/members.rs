@@ -112,7 +112,8 @@ impl Commit {
             name: group.name.clone(),
             members: fill(stored(world, id)),
         };
-        let (mut next, mut shards) = (world.clone(), Vec::new());
+        let mut next = world.clone();
+        let mut shards = Vec::new();
         for shard in shard_ids(id) {
             if world
                 .direct_groups(&Subject::Group(shard))

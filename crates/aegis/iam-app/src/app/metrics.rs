@@ -65,7 +65,8 @@ mod tests {
 
     #[test]
     fn every_counter_is_shown_with_its_help() {
-        let (metrics, mut registry) = (Metrics::default(), Registry::default());
+        let metrics = Metrics::default();
+        let mut registry = Registry::default();
         metrics.register(&mut registry);
         metrics.sign_in(false);
         metrics.changed("iam.user.create");

@@ -224,7 +224,8 @@ pub struct Acting {
 
 impl Acting {
     pub(crate) fn of(context: &OpContext) -> Self {
-        let (actor, passed) = (context.actor(), context.passed());
+        let actor = context.actor();
+        let passed = context.passed();
         let allowed_by: BTreeSet<_> = passed.iter().flat_map(Allowed::by).map(paths::reason).collect();
         Self {
             actor: actor.subject().to_string(),

@@ -113,7 +113,8 @@ impl Aegis {
         by: &Acting,
         audit: (&str, &str, &str),
     ) -> Result<i64, StoreError> {
-        let ((generation, mut at), (action, target, detail)) = (policy, audit);
+        let (generation, mut at) = policy;
+        let (action, target, detail) = audit;
         let mut stages = std::mem::take(&mut commit.staged);
         let last = stages.pop().unwrap_or_default();
         for stage in &mut stages {

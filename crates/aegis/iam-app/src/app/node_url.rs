@@ -19,7 +19,8 @@ fn address_in(url: &Url) -> Option<IpAddr> {
 
 /// This node's URL for a request to `host`, if the issuer is another address.
 pub(super) fn node_url(issuer: &str, own: Option<IpAddr>, host: &str) -> Option<String> {
-    let (own, requested) = (own?, host.parse::<SocketAddr>().ok()?);
+    let own = own?;
+    let requested = host.parse::<SocketAddr>().ok()?;
     let issuer = address_in(&Url::parse(issuer).ok()?)?;
     (issuer != own && (requested.ip() == own || requested.ip().is_loopback()))
         .then(|| format!("https://{}", SocketAddr::new(own, requested.port())))
@@ -50,7 +51,8 @@ mod tests {
 
     #[test]
     fn only_a_node_that_is_not_the_issuer_names_itself() {
-        let (first, own) = ("https://10.0.0.1:8443", "10.0.0.2".parse().ok());
+        let first = "https://10.0.0.1:8443";
+        let own = "10.0.0.2".parse().ok();
         let expected = Some("https://10.0.0.2:8440".to_owned());
         assert_eq!(node_url(first, own, "10.0.0.2:8440"), expected);
         assert_eq!(node_url(first, own, "127.0.0.1:8440"), expected);

@@ -208,7 +208,8 @@ impl Aegis {
                 "a passkey's name must have at most {MAX_NAME} printable characters"
             )));
         }
-        let (client_data, device_data) = (decode(client_data)?, decode(device_data)?);
+        let client_data = decode(client_data)?;
+        let device_data = decode(device_data)?;
         let challenge = claimed(&client_data)?;
         let end_ms = self.opened(&challenge, Purpose::Register(browser))?;
         let rp_id = self.passkey_host().unwrap_or_default();
@@ -302,7 +303,9 @@ impl Aegis {
     async fn checked_passkey(&self, shown: &ShownPasskey<'_>) -> Result<(PrincipalId, Commit), ApiError> {
         let [client_data, device_data, signature, user] =
             [shown.client_data, shown.device_data, shown.signature, shown.user].map(decode);
-        let (client_data, device_data, signature) = (client_data?, device_data?, signature?);
+        let client_data = client_data?;
+        let device_data = device_data?;
+        let signature = signature?;
         let challenge = claimed(&client_data)?;
         let end_ms = self.opened(&challenge, Purpose::SignIn)?;
         let unknown = || {

@@ -214,7 +214,8 @@ impl Aegis {
             let (id, _) = self.seen_folder(context, snapshot, organisation, name)?;
             let change = Change::RemoveFolder(id);
             judge(context, snapshot, &change, ApiError::from)?;
-            let (world, node) = (snapshot.world(), Node::Folder(id));
+            let world = snapshot.world();
+            let node = Node::Folder(id);
             let is_used = world.beneath(node).len() > 1
                 || world.bindings().any(|binding| binding.node == node)
                 || world.denies().any(|deny| deny.node == node);

@@ -191,7 +191,8 @@ impl Aegis {
         guards: Commit,
     ) -> Result<Revised<()>, ApiError> {
         self.mutate(context, |snapshot| {
-            let (world, named) = (snapshot.world(), self.deletable(context, snapshot, name)?);
+            let world = snapshot.world();
+            let named = self.deletable(context, snapshot, name)?;
             let project = world
                 .project(id)
                 .filter(|_| named == id)
@@ -280,11 +281,9 @@ impl Aegis {
         self.mutate(context, |snapshot| {
             context.check("iam.organisation.delete", &ResourceRef::Root)?;
             let id = find_organisation(snapshot, name).ok_or_else(|| no_such("organisation", name))?;
-            let (world, node, change) = (
-                snapshot.world(),
-                Node::Organisation(id),
-                Change::RemoveOrganisation(id),
-            );
+            let world = snapshot.world();
+            let node = Node::Organisation(id);
+            let change = Change::RemoveOrganisation(id);
             judge(context, snapshot, &change, ApiError::from)?;
             if name == "default" {
                 return Err(ApiError::new(

@@ -65,7 +65,8 @@ impl UserSpec {
     /// Sets an address that an administrator vouches for.
     pub(crate) fn set_email(&mut self, email: Option<String>) {
         if self.profile.email != email {
-            (self.profile.email, self.profile.email_verified) = (email, true);
+            self.profile.email = email;
+            self.profile.email_verified = true;
         }
     }
 
@@ -88,7 +89,8 @@ impl UserSpec {
         self.profile.given_name = usable(&user.given_name);
         self.profile.family_name = usable(&user.family_name);
         self.profile.email = clean_email(user.email.as_deref()).unwrap_or_default();
-        (self.profile.email_verified, self.profile.shared_email) = (user.email_verified, None);
+        self.profile.email_verified = user.email_verified;
+        self.profile.shared_email = None;
         self.share_email(snapshot, id);
     }
 }
@@ -252,7 +254,8 @@ impl Commit {
         id: PrincipalId,
         spec: &UserSpec,
     ) -> Result<(Self, Principal), ApiError> {
-        let (old, mut profile) = (snapshot.world().principal(id), spec.profile.clone());
+        let old = snapshot.world().principal(id);
+        let mut profile = spec.profile.clone();
         let name = match old.filter(|_| snapshot.name_of(id) == Some(spec.name.as_str())) {
             Some(old) => old.name.clone(),
             None => {
@@ -295,7 +298,8 @@ impl Commit {
         id: PrincipalId,
         spec: &GroupSpec,
     ) -> Result<(Self, Group), ApiError> {
-        let (old, mut profile) = (snapshot.world().group(id), spec.profile.clone());
+        let old = snapshot.world().group(id);
+        let mut profile = spec.profile.clone();
         let name = match old.filter(|_| snapshot.name_of(id) == Some(spec.name.as_str())) {
             Some(old) => old.name.clone(),
             None => {

@@ -57,7 +57,8 @@ fn validate(update: &ResourceQuotasUpdate, project: Option<&str>) -> Result<Vec<
         if kinds.contains(&kind) {
             return Err(invalid(format!("`{name}` is named twice")).hint("name each kind once"));
         }
-        let (info, limit) = (kind.info(), update.limits.get(name));
+        let info = kind.info();
+        let limit = update.limits.get(name);
         if info.default.is_none() {
             return Err(invalid(format!(
                 "{} are limited per user, not per project",
@@ -123,7 +124,8 @@ impl Aegis {
     ) -> Result<Responses, ApiError> {
         let names = kinds.iter().map(|kind| kind.info().name.to_owned()).collect();
         let mut responses = self.ask_services(Call::Usage(project, names)).await?;
-        let (limits, snapshot) = (self.limits(project).await?, self.authorizer().snapshot());
+        let limits = self.limits(project).await?;
+        let snapshot = self.authorizer().snapshot();
         let resources = responses.inventory.entry(project).or_default();
         for &kind in kinds {
             resources.extend(
@@ -136,7 +138,8 @@ impl Aegis {
     }
 
     async fn show_quotas(&self, project: Option<ProjectId>) -> Result<ResourceQuotas, ApiError> {
-        let (kinds, mut shown) = (self.offered_kinds(), ResourceQuotas::default());
+        let kinds = self.offered_kinds();
+        let mut shown = ResourceQuotas::default();
         if let Some(project) = project {
             let mut responses = self.usage(project, &kinds).await?;
             shown.resources = responses.inventory.remove(&project).unwrap_or_default();
@@ -193,7 +196,8 @@ impl Aegis {
                 .map(|project| project.id)
                 .ok_or_else(|| no_such("project", name))
         };
-        let (id, by) = (project.map(find).transpose()?, Acting::of(context));
+        let id = project.map(find).transpose()?;
+        let by = Acting::of(context);
         let mut kinds = validate(update, project)?;
         if id.is_none() {
             let (mut record, _) = self.quota_record(DEFAULT_QUOTA_KEY).await?;

@@ -142,7 +142,8 @@ impl Aegis {
             witness.end_pause();
             let mut testimony = self.testimony(&witness.file)?;
             if testimony.is_none() && witness.file.with_file_name(KEEP_CREDENTIALS).exists() {
-                let (generation, records) = (self.policy().await?.0, self.lasting().await?);
+                let generation = self.policy().await?.0;
+                let records = self.lasting().await?;
                 testimony = Some(Testimony {
                     cluster_id,
                     generation,
@@ -201,7 +202,8 @@ impl Aegis {
         let (generation, _) = self.policy().await?;
         // A `Testimony`, joined from the stored JSON: parsed, the records of many users take ten times the memory.
         let head = format!(r#"{{"v":{VERSION},"cluster_id":{cluster_id},"generation":{generation}"#);
-        let (mut text, mut separator) = (head.into_bytes(), "");
+        let mut text = head.into_bytes();
+        let mut separator = "";
         text.extend(br#","records":{"#);
         for prefix in LASTING {
             for stored in self.store().list(prefix).await? {

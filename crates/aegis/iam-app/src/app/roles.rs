@@ -42,7 +42,8 @@ pub(super) fn with_actions(
     if names.is_empty() {
         return Err(invalid("a role requires at least one permission"));
     }
-    let (mut actions, mut application_actions) = (BTreeSet::new(), BTreeSet::new());
+    let mut actions = BTreeSet::new();
+    let mut application_actions = BTreeSet::new();
     for name in names {
         match action(name) {
             Some(action) => actions.insert(action.name),

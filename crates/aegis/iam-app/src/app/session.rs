@@ -161,7 +161,8 @@ impl Aegis {
         snapshot: &Snapshot,
         limit: &Limit,
     ) -> Result<Cap, ApiError> {
-        let (actor, world) = (context.actor(), snapshot.world());
+        let actor = context.actor();
+        let world = snapshot.world();
         let role: Role = limit.role.parse().map_err(|error: iam_authz::RoleError| {
             super::invalid(error.to_string())
                 .hint("tokens and API keys can be restricted only to a built-in role")

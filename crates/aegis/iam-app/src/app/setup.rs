@@ -177,10 +177,8 @@ async fn first_commit(store: &Store, secrets: &Secrets) -> Result<Audited, Setup
         next: None,
     };
     let name: Name = "default".parse().map_err(|_| SetupError::SigningKey)?;
-    let (organisation, project) = (
-        OrganisationId::from_uuid(Uuid::now_v7()),
-        ProjectId::from_uuid(Uuid::now_v7()),
-    );
+    let organisation = OrganisationId::from_uuid(Uuid::now_v7());
+    let project = ProjectId::from_uuid(Uuid::now_v7());
     let (_, policy_at) = read_policy(store).await?;
     let v = PUBLIC_VERSION;
     Ok(Commit::default()

@@ -23,7 +23,8 @@ impl Aegis {
     ) {
         let name = user.map(|user| self.username(user));
         tracing::info!(address = %caller.origin.address, user = name, reason, "a sign-in failed");
-        let (budget, now) = (&self.inner.failure_records, Instant::now());
+        let budget = &self.inner.failure_records;
+        let now = Instant::now();
         if !budget.wait_address(ALL_ADDRESSES, now).is_zero() {
             return;
         }

@@ -31,7 +31,8 @@ pub struct Branding {
 /// Refuses everybody but an unrestricted administrator of the root scope. Whoever chooses the SMTP server reads every reset
 /// link, and whoever chooses a directory fills its groups, so no smaller set of permissions is safe.
 pub(super) fn require_administrator(context: &OpContext, snapshot: &Snapshot) -> Result<(), ApiError> {
-    let (actor, world) = (context.actor(), snapshot.world());
+    let actor = context.actor();
+    let world = snapshot.world();
     let allowed = context.check("iam.provider.set", &ResourceRef::Root)?;
     let admin = RoleRef::from(Role::Admin);
     let is_admin = |reason: &PolicyRef| match reason {
@@ -91,12 +92,11 @@ impl Aegis {
     /// Gets the sign-in settings.
     #[must_use]
     pub fn sign_in_settings(&self) -> SignInSettings {
-        let (record, mut view) = (
-            self.authorizer().snapshot().sign_in_settings().clone(),
-            SignInSettings::default(),
-        );
+        let record = self.authorizer().snapshot().sign_in_settings().clone();
+        let mut view = SignInSettings::default();
         view.organisation_name = record.organisation_name;
-        (view.has_logo, view.require_mfa) = (record.logo_hash.is_some(), record.require_mfa);
+        view.has_logo = record.logo_hash.is_some();
+        view.require_mfa = record.require_mfa;
         view
     }
 

@@ -121,7 +121,8 @@ impl Aegis {
         caller: &Caller,
     ) -> Result<(PrincipalId, Principal), ApiError> {
         // Folded, so that another spelling gets no further tries.
-        let (address, typed) = (caller.origin.address, FoldedName::new(username));
+        let address = caller.origin.address;
+        let typed = FoldedName::new(username);
         refuse_when_limited(self.inner.failures.wait(address, typed.as_str(), Instant::now()))?;
         let snapshot = self.inner.authorizer.snapshot();
         let user = find_user(&snapshot, username).or_else(|| find_by_email(&snapshot, username));

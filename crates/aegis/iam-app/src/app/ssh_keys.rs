@@ -68,14 +68,16 @@ fn id_of(fingerprint: &str) -> String {
 
 fn view(record: &SshKeyRecord) -> SshKey {
     let mut view = SshKey::default();
-    (view.id, view.fingerprint) = (id_of(&record.fingerprint), record.fingerprint.clone());
+    view.id = id_of(&record.fingerprint);
+    view.fingerprint = record.fingerprint.clone();
     record
         .line
         .splitn(3, ' ')
         .nth(2)
         .unwrap_or_default()
         .clone_into(&mut view.comment);
-    (view.public_key, view.created_ms) = (record.line.clone(), record.created_ms);
+    view.public_key = record.line.clone();
+    view.created_ms = record.created_ms;
     view
 }
 
@@ -204,7 +206,8 @@ impl Aegis {
         action: &str,
         edit: KeysEdit<'_>,
     ) -> Result<SshKey, ApiError> {
-        let (key, mut retry) = (ssh_keys_key(user), Retry::with_limit(MAX_TRIES));
+        let key = ssh_keys_key(user);
+        let mut retry = Retry::with_limit(MAX_TRIES);
         while retry.attempt().await.is_ok() {
             let (mut record, revision) = self.ssh_keys_record(user).await?;
             let changed = edit(&mut record.keys)?;

@@ -77,10 +77,8 @@ impl NewLink {
         email: Option<&str>,
         lifetime_s: u64,
     ) -> Result<Self, ApiError> {
-        let (token, now) = (
-            Secret::new(SecretKind::UserLink, &purpose.handle(user), &random()?),
-            now_ms(),
-        );
+        let token = Secret::new(SecretKind::UserLink, &purpose.handle(user), &random()?);
+        let now = now_ms();
         let record = UserLinkRecord {
             v: VERSION,
             token: token.hash(),
@@ -316,7 +314,8 @@ impl Aegis {
     /// # Errors
     /// 429 after too many requests from one address.
     pub fn request_password_reset(&self, name: &str, caller: &Caller) -> Result<(), ApiError> {
-        let (address, now) = (caller.origin.address, Instant::now());
+        let address = caller.origin.address;
+        let now = Instant::now();
         refuse_when_limited(self.inner.begun.wait_address(address, now))?;
         self.inner.begun.count(address, now);
         let name = name.chars().take(iam_authn::names::MAX_LENGTH).collect();
@@ -464,7 +463,8 @@ impl Aegis {
         let name = link.holder(&self.authorizer().snapshot())?.name;
         let hash = self.hash_new_password(password, &name).await?;
         self.apply_link(&link, "user.reset-password", caller, &|spec| {
-            (spec.revoke_tokens, spec.profile.directory_id) = (true, None);
+            spec.revoke_tokens = true;
+            spec.profile.directory_id = None;
             link.consume().put_password(link.user, &hash)
         })
         .await
@@ -487,7 +487,8 @@ impl Aegis {
     pub async fn use_email_link(&self, token: &str, caller: &Caller) -> Result<(), ApiError> {
         let link = self.open_link(token, &[Purpose::Email]).await?;
         self.apply_link(&link, "user.verify-email", caller, &|spec| {
-            (spec.profile.email, spec.profile.email_verified) = (link.record.email.clone(), true);
+            spec.profile.email = link.record.email.clone();
+            spec.profile.email_verified = true;
             link.consume()
         })
         .await

@@ -86,12 +86,15 @@ pub(super) fn user_view(snapshot: &Snapshot, id: PrincipalId) -> Result<User, Ap
         profile,
         ..
     } = UserSpec::of(snapshot, id);
-    (view.username, view.disabled) = (name, disabled);
+    view.username = name;
+    view.disabled = disabled;
     view.display_name = profile.display_name;
     view.given_name = profile.given_name;
     view.family_name = profile.family_name;
-    (view.email, view.email_verified) = (profile.email, profile.email_verified);
-    (view.require_mfa, view.directory) = (profile.require_mfa, profile.directory);
+    view.email = profile.email;
+    view.email_verified = profile.email_verified;
+    view.require_mfa = profile.require_mfa;
+    view.directory = profile.directory;
     let groups = groups_of(snapshot, id)
         .into_iter()
         .filter_map(|group| snapshot.name_of(group));
@@ -136,7 +139,8 @@ pub(super) fn plan_user(
     mut spec: UserSpec,
     password_hash: Option<&str>,
 ) -> Result<Plan<()>, ApiError> {
-    let (old, subject) = (UserSpec::of(snapshot, id), Subject::User(id));
+    let old = UserSpec::of(snapshot, id);
+    let subject = Subject::User(id);
     let is_new = snapshot.world().principal(id).is_none();
     let action = if is_new {
         "iam.user.create"
@@ -144,7 +148,8 @@ pub(super) fn plan_user(
         "iam.user.update"
     };
     context.check(action, &ResourceRef::Root)?;
-    let (was, is) = (&old.profile, &spec.profile);
+    let was = &old.profile;
+    let is = &spec.profile;
     // Applications recognise a user by name or address, and the address receives reset links.
     let changes_identity = password_hash.is_some()
         || old.name != spec.name
@@ -170,7 +175,8 @@ pub(super) fn plan_user(
     spec.profile.disabled_by_directory &= !sets_status;
     let mut commit = Commit::default();
     if let Some(hash) = password_hash {
-        (spec.revoke_tokens, spec.profile.directory_id) = (true, None);
+        spec.revoke_tokens = true;
+        spec.profile.directory_id = None;
         commit = commit.put_password(id, hash);
     }
     let (commit, user) = commit.put_user(snapshot, id, &spec)?;
@@ -315,7 +321,8 @@ impl Aegis {
         };
         let edit: Edit<'_, UserSpec> = &|_, _, spec| {
             if let Some(disabled) = update.disabled {
-                (spec.disabled, spec.revoke_tokens) = (disabled, true);
+                spec.disabled = disabled;
+                spec.revoke_tokens = true;
             }
             if let Some(username) = &update.username {
                 spec.name.clone_from(username);
@@ -324,7 +331,8 @@ impl Aegis {
             assign(&mut spec.profile.given_name, update.given_name.as_ref());
             assign(&mut spec.profile.family_name, update.family_name.as_ref());
             if update.email.is_some() {
-                (spec.profile.email, spec.profile.email_verified) = (update.email.clone(), true);
+                spec.profile.email = update.email.clone();
+                spec.profile.email_verified = true;
             }
             spec.profile.email_verified = update.email_verified.unwrap_or(spec.profile.email_verified);
             spec.profile.require_mfa = update.require_mfa.unwrap_or(spec.profile.require_mfa);
@@ -354,7 +362,8 @@ impl Aegis {
         self.mutate(context, |snapshot| {
             context.check("iam.user.delete", &ResourceRef::Root)?;
             let id = target.user(snapshot)?;
-            let (subject, world) = (Subject::User(id), snapshot.world());
+            let subject = Subject::User(id);
+            let world = snapshot.world();
             if context.actor().subject() == &subject {
                 return Err(
                     ApiError::new(ErrorKind::FailedPrecondition, "you cannot delete yourself")
@@ -413,19 +422,20 @@ impl Aegis {
             return Err(ApiError::new(ErrorKind::PermissionDenied, message)
                 .hint("run `hearth iam recover-admin` as root on the cluster's first node"));
         }
-        let (fresh, binding) = (
-            PrincipalId::from_uuid(Uuid::now_v7()),
-            BindingId::from_uuid(Uuid::now_v7()),
-        );
+        let fresh = PrincipalId::from_uuid(Uuid::now_v7());
+        let binding = BindingId::from_uuid(Uuid::now_v7());
         self.mutate(context, |snapshot| {
             let id = find_user(snapshot, name).map_or(fresh, |(id, _)| id);
-            let (subject, world) = (Subject::User(id), snapshot.world());
+            let subject = Subject::User(id);
+            let world = snapshot.world();
             let mut spec = UserSpec::of(snapshot, id);
             if id == fresh {
                 name.clone_into(&mut spec.name);
             }
-            (spec.disabled, spec.revoke_tokens) = (false, true);
-            (spec.profile.directory, spec.profile.directory_id) = (None, None);
+            spec.disabled = false;
+            spec.revoke_tokens = true;
+            spec.profile.directory = None;
+            spec.profile.directory_id = None;
             spec.profile.disabled_by_directory = false;
             // Planned as if the user had no permission boundary, which drops it.
             let mut unbounded = snapshot.clone();

@@ -34,7 +34,8 @@ impl Decisions for Aegis {
     async fn check(&self, request: Request<CheckRequest>) -> Result<Response<CheckResponse>, Status> {
         let (metadata, extensions, asked) = request.into_parts();
         let (mut parts, ()) = axum::http::Request::new(()).into_parts();
-        (parts.headers, parts.extensions) = (metadata.into_headers(), extensions);
+        parts.headers = metadata.into_headers();
+        parts.extensions = extensions;
         let context = OpContext::from_request_parts(&mut parts, self).await?;
         self.authorizer()
             .at_least(asked.at_least_revision, CATCH_UP)

@@ -345,7 +345,8 @@ pub(super) async fn device_authorization(
     let begun = if credentials.id == CLI_CLIENT {
         aegis.device_begin(form.max_age, caller.origin).await?
     } else {
-        let (client, scope) = (credentials.client(&aegis).await?, form.scope.unwrap_or_default());
+        let client = credentials.client(&aegis).await?;
+        let scope = form.scope.unwrap_or_default();
         aegis
             .client_device_begin(&client, &scope, form.max_age, caller.origin)
             .await?

@@ -71,7 +71,8 @@ pub(super) struct PageContent {
 
 impl PageContent {
     pub(super) fn render(&self, branding: &Branding) -> String {
-        let (Self { title, head, body }, name) = (self, escape(&branding.name));
+        let Self { title, head, body } = self;
+        let name = escape(&branding.name);
         let logo = branding
             .logo_hash
             .as_ref()

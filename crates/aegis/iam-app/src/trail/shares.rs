@@ -52,7 +52,8 @@ impl Shares {
 
     pub(super) fn set(&self, max_records: Option<u64>, is_congested: bool) {
         let mut state = self.state();
-        (state.daily_share, state.is_congested) = (max_records.map(|max| max / DAILY_SHARES), is_congested);
+        state.daily_share = max_records.map(|max| max / DAILY_SHARES);
+        state.is_congested = is_congested;
     }
 
     /// Whether the log cannot make room, and this tenant has used its share.
@@ -63,7 +64,8 @@ impl Shares {
 
     /// Marks the records that exceed their tenant's share. Returns what to [`Self::count`] once they are stored.
     pub(super) fn mark(&self, snapshot: &Snapshot, records: &mut [AuditRecord]) -> HashMap<String, u64> {
-        let (state, mut added) = (self.state(), HashMap::new());
+        let state = self.state();
+        let mut added = HashMap::new();
         for record in records {
             let tenant = record
                 .tenant

@@ -76,7 +76,8 @@ impl Trail {
 
     /// Expires some of the oldest blocks if the log is over its limit, and returns how many records they had.
     pub(crate) async fn trim(&self, archive: &Archive, limits: AuditLimits) -> Result<u64, StoreError> {
-        let (total, mut gone) = (limits.total.max(MIN_RECORDS), 0);
+        let total = limits.total.max(MIN_RECORDS);
+        let mut gone = 0;
         while self.measure(total, limits.in_chainfire).await? && gone < MAX_BLOCKS as u64 * BLOCK {
             if !self.forget_block(archive, Expiry::Size(total)).await? {
                 break;
@@ -89,7 +90,9 @@ impl Trail {
     /// Appends again what must outlast this block. Safe to repeat, and on several servers at once.
     pub(super) async fn carry_forward(&self, block: &[Stored], limit: u64) -> Result<(), StoreError> {
         let (mut progress, mut at) = self.progress().await?;
-        let (mut records, mut bytes, now) = (Vec::new(), 0, now_ms());
+        let mut records = Vec::new();
+        let mut bytes = 0;
+        let now = now_ms();
         for stored in self.store.list_back(TRAIL, None, block.len()).await? {
             let record: AuditRecord = stored.read()?;
             if record.excess {
@@ -110,7 +113,8 @@ impl Trail {
                 (false, false) => 0,
             };
             if !record.excess && !record.action.starts_with("audit.") && progress.debt < room {
-                (record.original_n, record.logged_ms) = (record.original_n.or(Some(record.n)), Some(now));
+                record.original_n = record.original_n.or(Some(record.n));
+                record.logged_ms = Some(now);
                 records.push(record);
                 bytes += stored.value.len();
                 progress.debt += 1;

@@ -213,7 +213,8 @@ impl Verifier {
     /// [`TrailError`].
     pub fn finish(self, signed: &Checkpoint) -> Result<Verified, TrailError> {
         self.compare()?;
-        let (found, size) = (self.tree.size(), signed.size);
+        let found = self.tree.size();
+        let size = signed.size;
         if let Some(one) = self.earlier.iter().find(|one| one.size > size) {
             let then = one.size;
             return Err(TrailError::PutBack { then, now: size });
@@ -283,8 +284,10 @@ mod tests {
     /// A trail of so many records, with the checkpoints of all its sizes. Record 6 tells that the first four were forgotten.
     fn trail(count: u64) -> (Vec<String>, Vec<String>, SigningKey) {
         let key = SigningKey::from_seed(NAME, &[1; 32]).unwrap();
-        let (mut tree, mut prev) = (Tree::default(), Hash::default());
-        let (mut records, mut notes) = (Vec::new(), vec![key.sign(&tree)]);
+        let mut tree = Tree::default();
+        let mut prev = Hash::default();
+        let mut records = Vec::new();
+        let mut notes = vec![key.sign(&tree)];
         for n in 0..count {
             let more = match n {
                 6 => r#","action":"audit.forget","detail":"records 0 to 3""#,

@@ -50,7 +50,8 @@ fn policies_validate_strictly_against_the_schema() {
     let text = text.replacen("}\n\nnamespace Iam {\n", "", 1);
     let (schema, _) = Schema::from_cedarschema_str(&text).unwrap();
     let mut policies = ENGINE.base().clone();
-    let (subject, node) = (Subject::Group(group_id(0)), Node::Folder(folder_id(0)));
+    let subject = Subject::Group(group_id(0));
+    let node = Node::Folder(folder_id(0));
     let binding = Binding {
         id: binding_id(0),
         subject: subject.clone(),
@@ -184,7 +185,8 @@ fn what_is_not_known_allows_nothing_and_lifts_nothing() {
             };
             decide(world, &question).allowed
         };
-        let (bare, unknown) = (Context::new(AuthenticatedBy::Token), Attributes::default());
+        let bare = Context::new(AuthenticatedBy::Token);
+        let unknown = Attributes::default();
         let ada = user(&mut world, 1);
         world.put_binding(Binding {
             id: binding_id(1),
@@ -293,10 +295,8 @@ fn folders_lie_in_their_organisation_not_in_themselves_and_not_too_deep() {
         world.put_folder(folder_id(n), next);
     }
     let last = MAX_FOLDER_DEPTH as u64;
-    let (parent, second) = (
-        Node::Folder(folder_id(last - 1)),
-        Node::Organisation(organisation_id(1)),
-    );
+    let parent = Node::Folder(folder_id(last - 1));
+    let second = Node::Organisation(organisation_id(1));
     assert!(world.chain(parent).is_some(), "the deepest one is found");
     for (n, parent) in [
         (last, parent),

@@ -204,7 +204,8 @@ fn compare(
         let mut defective = world.clone();
         plant_defect(&mut defective, &before);
         for _ in 0..QUESTIONS_PER_WORLD {
-            let (subject, resource) = (random::asking(&mut rng), random::target(&mut rng));
+            let subject = random::asking(&mut rng);
+            let resource = random::target(&mut rng);
             let question = Question {
                 subject: &subject,
                 action: rng.pick(ACTIONS).name,

@@ -42,7 +42,8 @@ fn searches_equal_brute_force() {
         let context = random::context(&mut rng);
         let nothing = Attributes::default();
         for _ in 0..3 {
-            let (action, resource) = (rng.pick(ACTIONS).name, random::target(&mut rng));
+            let action = rng.pick(ACTIONS).name;
+            let resource = random::target(&mut rng);
             let brute: BTreeSet<Subject> = everybody(&world)
                 .into_iter()
                 .filter(|subject| may(&world, subject, action, &resource, context))
@@ -53,7 +54,8 @@ fn searches_equal_brute_force() {
                 "{action} {resource}"
             );
         }
-        let (subject, resource) = (random::asking(&mut rng), random::target(&mut rng));
+        let subject = random::asking(&mut rng);
+        let resource = random::target(&mut rng);
         let brute: Vec<&str> = ACTIONS
             .iter()
             .map(|action| action.name)
@@ -81,7 +83,8 @@ fn searches_equal_brute_force() {
 fn taking_away_exactly_what_decided_flips_the_answer() {
     let mut rng = Rng::new(super::seed(5));
     let tags = random::all_tags();
-    let (mut to_no, mut to_yes) = (0, 0);
+    let mut to_no = 0;
+    let mut to_yes = 0;
     // Parsing a world's policies costs far more than a decision.
     let cases_per_world = test_env::size(20, super::oracle::QUESTIONS_PER_WORLD);
     let mut world = World::new();
@@ -90,7 +93,8 @@ fn taking_away_exactly_what_decided_flips_the_answer() {
         if case.is_multiple_of(cases_per_world) {
             world = random::world(&mut rng);
         }
-        let (subject, resource) = (random::asking(&mut rng), random::target(&mut rng));
+        let subject = random::asking(&mut rng);
+        let resource = random::target(&mut rng);
         let question = Question {
             subject: &subject,
             action: rng.pick(ACTIONS).name,
@@ -141,7 +145,8 @@ fn a_dry_run_shows_what_a_replaced_binding_granted() {
     let mut rng = Rng::new(super::seed(7));
     let mut losing = 0;
     for _ in 0..10 {
-        let (before, context) = (random::world(&mut rng), random::context(&mut rng));
+        let before = random::world(&mut rng);
+        let context = random::context(&mut rng);
         let Some(old) = before.bindings().next() else {
             continue;
         };
@@ -184,7 +189,8 @@ fn a_dry_run_shows_every_difference() {
                     let ask = |world| may(world, subject, action.name, &node.as_resource(), context);
                     let allowed = ask(&after);
                     if ask(&before) != allowed {
-                        let (subject, action) = (subject.clone(), action.name.to_owned());
+                        let subject = subject.clone();
+                        let action = action.name.to_owned();
                         brute.push(Access {
                             subject,
                             action,

@@ -67,7 +67,8 @@ impl Walk {
             let name = format!("o{n}").parse().unwrap();
             world.put_organisation(organisation_id(n), Organisation { name });
         }
-        let (organisation, folder) = (Node::Organisation(organisation_id(0)), Node::Folder(folder_id(0)));
+        let organisation = Node::Organisation(organisation_id(0));
+        let folder = Node::Folder(folder_id(0));
         let put_folder = |world: &mut World, n: u64, parent| {
             let name = format!("f{n}").parse().unwrap();
             world.put_folder(folder_id(n), Folder { name, parent });
@@ -352,7 +353,8 @@ impl Walk {
                 let (mut id, mut name) = self.rng.pick(&all).clone();
                 if all.len() < 6 && self.rng.chance(20) {
                     let n = self.fresh();
-                    (id, name) = (folder_id(n), format!("f{n}").parse().unwrap());
+                    id = folder_id(n);
+                    name = format!("f{n}").parse().unwrap();
                 }
                 Change::PutFolder(
                     id,
@@ -371,7 +373,8 @@ impl Walk {
                 let (mut id, mut name) = self.rng.pick(&all).clone();
                 if all.len() < 8 && self.rng.chance(20) {
                     let n = self.fresh();
-                    (id, name) = (project_id(n), format!("p{n}").parse().unwrap());
+                    id = project_id(n);
+                    name = format!("p{n}").parse().unwrap();
                 }
                 let folders: Vec<_> = self.world.folders().map(|(id, _)| id).collect();
                 let folder = self.rng.chance(80).then(|| *self.rng.pick(&folders));
@@ -494,7 +497,8 @@ impl Walk {
         };
         let mut context = *self.rng.pick(&contexts());
         if self.rng.chance(5) {
-            let (role, node) = (self.role(), self.node());
+            let role = self.role();
+            let node = self.node();
             context.cap = Some(Cap { role, node });
         }
         (subject, context)
@@ -577,10 +581,11 @@ impl Walk {
 
     /// Looks at some answers.
     fn gain(&mut self, looks: u64) -> Option<String> {
-        let (team, nodes): (Vec<Subject>, Vec<Node>) =
-            (self.team.iter().cloned().collect(), self.world.nodes().collect());
+        let team: Vec<Subject> = self.team.iter().cloned().collect();
+        let nodes: Vec<Node> = self.world.nodes().collect();
         (0..looks).find_map(|_| {
-            let (subject, node) = (self.rng.pick(&team).clone(), *self.rng.pick(&nodes));
+            let subject = self.rng.pick(&team).clone();
+            let node = *self.rng.pick(&nodes);
             let n = usize::try_from(self.rng.below(3)).unwrap();
             let not_held = |action: &&'static str| !self.held[&(node, n)].contains(action);
             // What was held anyway cannot be a gain and costs nothing to skip.
@@ -609,7 +614,9 @@ fn walk(
     trusting: &impl Fn(&World, &Change) -> bool,
     guarded: bool,
 ) -> (u64, Option<String>) {
-    let (mut taken, mut accepted, mut round) = (0, 0, seed);
+    let mut taken = 0;
+    let mut accepted = 0;
+    let mut round = seed;
     while taken < steps {
         round += 1;
         let mut walk = Walk::new(round);

@@ -169,7 +169,8 @@ impl Limits {
             return Ok(());
         };
         let info = kind.info();
-        let (noun, unit) = (info.noun, if kind.is_size() { "bytes of " } else { "" });
+        let noun = info.noun;
+        let unit = if kind.is_size() { "bytes of " } else { "" };
         let message = match more {
             1 => format!("the project has {used} {unit}{noun}, and its quota is {limit}"),
             _ => format!(

@@ -80,7 +80,8 @@ pub trait ProjectResources: Clone + Send + Sync + 'static {
 /// A project's name, or its placeholder if it is deleted, with the conditions that hold until it is deleted or restored.
 #[must_use]
 pub fn current_name(authorizer: &Authorizer, project: ProjectId) -> (Name, Vec<Compare>) {
-    let (snapshot, key) = (authorizer.snapshot(), project_key(project));
+    let snapshot = authorizer.snapshot();
+    let key = project_key(project);
     match snapshot.world().project(project) {
         Some(found) => (
             found.name.clone(),

@@ -163,7 +163,8 @@ async fn perform(
     given: &AccountForm,
     caller: &Caller,
 ) -> Result<Outcome, ApiError> {
-    let (password, mut update) = (&given.password, ProfileUpdate::default());
+    let password = &given.password;
+    let mut update = ProfileUpdate::default();
     let (result, done) = match given.act.as_str() {
         "profile" => {
             update.display_name = Some(given.display_name.clone());

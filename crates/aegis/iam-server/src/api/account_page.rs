@@ -181,7 +181,8 @@ impl AccountPage<'_> {
     }
 
     fn passkeys(&self) -> String {
-        let (mut items, mut choices) = (Vec::new(), String::new());
+        let mut items = Vec::new();
+        let mut choices = String::new();
         for passkey in &self.account.passkeys {
             let used = passkey
                 .used_ms
@@ -191,7 +192,8 @@ impl AccountPage<'_> {
                 &format!("added {}, {used}", ago(passkey.created_ms)),
                 "",
             ));
-            let (handle, name) = (&passkey.handle, escape(&passkey.name));
+            let handle = &passkey.handle;
+            let name = escape(&passkey.name);
             choices += &format!(
                 "<label><input type=\"radio\" name=\"passkey\" value=\"{handle}\" required>{name}</label>\n"
             );

@@ -104,7 +104,8 @@ impl Browser {
             .oneshot(request.body(Body::from(body)).unwrap())
             .await
             .unwrap();
-        let (status, headers) = (response.status(), response.headers().clone());
+        let status = response.status();
+        let headers = response.headers().clone();
         for set in headers.get_all("set-cookie") {
             let text = set.to_str().unwrap();
             for part in ["; Path=/", "; Secure", "; HttpOnly", "; SameSite=Lax"] {
@@ -165,7 +166,8 @@ impl Browser {
 
     /// Presses a button of the consent page.
     pub(crate) async fn consent(&mut self, server: &Server, page: &Answer, decision: &str) -> Answer {
-        let (request, token) = (field(&page.text, "request"), field(&page.text, "token"));
+        let request = field(&page.text, "request");
+        let token = field(&page.text, "token");
         let request = request.unwrap_or_else(|| panic!("no consent form in {}", page.text));
         let fields = [
             ("request", request.as_str()),

@@ -38,7 +38,8 @@ impl Cluster {
 
     /// An Aegis of its own over this store.
     pub(crate) async fn server(&self, tasks: &Tasks) -> Server {
-        let (client, config) = (self.client(), AuthorizerConfig::new(URL, DOMAIN).of_aegis());
+        let client = self.client();
+        let config = AuthorizerConfig::new(URL, DOMAIN).of_aegis();
         let authorizer = Authorizer::start(client.clone(), config, tasks).await.unwrap();
         let secrets = Secrets {
             ca_cert: self.pki.authority.cert_pem().to_owned(),

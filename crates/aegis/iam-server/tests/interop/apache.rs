@@ -18,7 +18,8 @@ async fn signs_in_with_its_defaults_and_is_signed_out() {
         return;
     };
     let provider = Provider::start().await;
-    let (dir, port) = (provider.dir(), test_env::keep_port().unwrap());
+    let dir = provider.dir();
+    let port = test_env::keep_port().unwrap();
     let url = format!("http://127.0.0.1:{port}");
     let settings = json!({"backchannel_logout_uri": format!("{url}/callback?logout=backchannel")});
     let secret = provider
@@ -55,7 +56,8 @@ async fn signs_in_with_its_defaults_and_is_signed_out() {
     let mut process = Process::spawn(command.args(["-X", "-f", "apache.conf", "-d"]).arg(dir), dir);
     process.wait_for_port(port).await;
 
-    let (mut web, page) = (provider.web(), format!("{url}/page"));
+    let mut web = provider.web();
+    let page = format!("{url}/page");
     assert_eq!(web.sign_in(&page).await.text, "protected");
     let confirm = web.get(&format!("{}/oauth2/logout", provider.issuer)).await;
     web.submit(&confirm, "/sign-out", &[]).await;

@@ -23,7 +23,8 @@ async fn echo(headers: HeaderMap) -> String {
 }
 
 async fn start(proxy: &str, provider: &Provider, port: u16) -> Option<Process> {
-    let (mut command, dir) = (program(proxy)?, provider.dir());
+    let mut command = program(proxy)?;
+    let dir = provider.dir();
     let application = tls::serve_plain(axum::Router::new().fallback(echo)).await;
     let api = format!("127.0.0.1:{}", provider.start_api_proxy(&[]).await);
     let language = if proxy == "traefik" { "yaml" } else { proxy };
@@ -65,7 +66,8 @@ async fn start(proxy: &str, provider: &Provider, port: u16) -> Option<Process> {
     };
     std::fs::write(dir.join("proxy.yml"), config).unwrap();
     let mut process = Process::spawn(command.args(arguments.split(' ')).env("HOME", dir), dir);
-    let (http, url) = (provider.web().http, format!("https://127.0.0.1:{port}/"));
+    let http = provider.web().http;
+    let url = format!("https://127.0.0.1:{port}/");
     let has_routes = async || {
         http.get(&url)
             .send()
@@ -77,7 +79,8 @@ async fn start(proxy: &str, provider: &Provider, port: u16) -> Option<Process> {
 }
 
 async fn protects(proxy: &str) {
-    let (provider, port) = (Provider::start().await, test_env::keep_port().unwrap());
+    let provider = Provider::start().await;
+    let port = test_env::keep_port().unwrap();
     let origin = format!("https://127.0.0.1:{port}");
     let set_members = async |members: Value| {
         let set = call(
@@ -98,7 +101,8 @@ async fn protects(proxy: &str) {
     let Some(_process) = start(proxy, &provider, port).await else {
         return;
     };
-    let (mut web, url) = (provider.web(), format!("{origin}/a%20page?x=1&y=%2F"));
+    let mut web = provider.web();
+    let url = format!("{origin}/a%20page?x=1&y=%2F");
     let forged = [
         ("remote-user", "root"),
         ("remote-groups", "admins"),
@@ -137,7 +141,8 @@ async fn protects(proxy: &str) {
         format!("{}/oauth2/logout", provider.issuer),
     ] {
         assert_eq!(web.sign_in(&url).await.text, identity);
-        let (mut copy, question) = (web.clone(), web.get(&sign_out).await);
+        let mut copy = web.clone();
+        let question = web.get(&sign_out).await;
         web.submit(&question, "/sign-out", &[]).await;
         assert!(copy.get(&url).await.is_sign_in(), "{sign_out}");
     }
@@ -161,7 +166,9 @@ async fn caddy_protects_an_application() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_session_is_for_one_browser_and_one_application() {
     let provider = Provider::start().await;
-    let (server, http, mut browser) = (&provider.server, provider.web().http, Browser::default());
+    let server = &provider.server;
+    let http = provider.web().http;
+    let mut browser = Browser::default();
     for name in ["wiki", "shop"] {
         let settings = json!({"forward_auth_url": format!("https://{name}.example")});
         provider

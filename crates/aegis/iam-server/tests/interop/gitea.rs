@@ -9,7 +9,8 @@ async fn signs_in_with_its_defaults() {
         return;
     }
     let provider = Provider::start().await;
-    let (dir, port) = (provider.dir(), test_env::keep_port().unwrap());
+    let dir = provider.dir();
+    let port = test_env::keep_port().unwrap();
     let url = format!("http://127.0.0.1:{port}");
     let secret = provider
         .register_default("gitea", &format!("{url}/user/oauth2/hearth/callback"))
@@ -45,7 +46,8 @@ async fn signs_in_with_its_defaults() {
     process.wait_for_port(port).await;
 
     // By default, Gitea asks a new user to complete the account.
-    let (mut web, start) = (provider.web(), format!("{url}/user/oauth2/hearth"));
+    let mut web = provider.web();
+    let start = format!("{url}/user/oauth2/hearth");
     let page = web.sign_in(&start).await;
     assert_eq!(page.url.path(), "/user/link_account", "{page:?}");
     web.submit(

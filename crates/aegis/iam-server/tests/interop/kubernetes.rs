@@ -13,7 +13,8 @@ async fn id_token(provider: &Provider, name: &'static str) -> String {
             json!({"name": name, "public": true, "redirect_uris": [], "settings": {"device_flow": true}}),
         )
         .await;
-    let (client, server) = (Program { name, secret: None }, &provider.server);
+    let client = Program { name, secret: None };
+    let server = &provider.server;
     let begun = client
         .post(server, "/oauth2/device_authorization", &[("scope", "openid")])
         .await;
@@ -43,15 +44,11 @@ async fn accepts_an_id_token_with_its_defaults() {
     Process::spawn(openssl.args(["genrsa", "-out", "accounts.key"]), provider.dir())
         .succeeds()
         .await;
-    let (token, of_another_client) = (
-        id_token(&provider, "kubernetes").await,
-        id_token(&provider, "other").await,
-    );
+    let token = id_token(&provider, "kubernetes").await;
+    let of_another_client = id_token(&provider, "other").await;
     let [etcd_port, peer_port, port] = [(); 3].map(|()| test_env::keep_port().unwrap());
-    let (store, peer) = (
-        format!("http://127.0.0.1:{etcd_port}"),
-        format!("http://127.0.0.1:{peer_port}"),
-    );
+    let store = format!("http://127.0.0.1:{etcd_port}");
+    let peer = format!("http://127.0.0.1:{peer_port}");
     etcd.args([
         "--listen-client-urls",
         &store,

@@ -38,7 +38,8 @@ struct Provider {
 
 impl Provider {
     async fn start() -> Self {
-        let (dir, tasks) = (tempfile::tempdir().unwrap(), Tasks::new());
+        let dir = tempfile::tempdir().unwrap();
+        let tasks = Tasks::new();
         let (server, issuer) = tls::serve(dir.path(), "127.0.0.1", &tasks).await;
         let root = server.first_administrator().await;
         create_person(&server, &root, USER, "Jane Doe", EMAIL).await;
@@ -79,7 +80,8 @@ impl Provider {
 
     /// Starts the API proxy in front of Aegis, with the certificate `api.crt`, and returns its port.
     async fn start_api_proxy(&self, trusted: &[&str]) -> u16 {
-        let (dir, api_port) = (self.dir(), test_env::keep_port().unwrap());
+        let dir = self.dir();
+        let api_port = test_env::keep_port().unwrap();
         let authority = Authority::load(&self.server.ca_cert, &self.server.ca_key).unwrap();
         let backend = json!({"name": "aegis", "address": self.issuer.trim_start_matches("https://")});
         let config = json!({

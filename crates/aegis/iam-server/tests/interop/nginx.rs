@@ -27,11 +27,10 @@ pub(super) fn config(port: u16, server: &str) -> String {
 
 /// Returns the URLs of nginx and of the API proxy.
 async fn start(provider: &Provider) -> Option<(Process, String, String)> {
-    let (mut command, dir) = (program("nginx")?, provider.dir());
-    let (api_port, port) = (
-        provider.start_api_proxy(&[PROXY]).await,
-        test_env::keep_port().unwrap(),
-    );
+    let mut command = program("nginx")?;
+    let dir = provider.dir();
+    let api_port = provider.start_api_proxy(&[PROXY]).await;
+    let port = test_env::keep_port().unwrap();
     let location = format!(
         "location / {{
            proxy_pass https://127.0.0.1:{api_port}; proxy_bind {PROXY}; proxy_http_version 1.1;
@@ -59,9 +58,11 @@ async fn aegis_sees_the_real_client() {
     let Some((_process, nginx, api)) = start(&provider).await else {
         return;
     };
-    let (server, root) = (&provider.server, &provider.root);
+    let server = &provider.server;
+    let root = &provider.root;
     let from = |address: &str| Web::new(&provider.ca(), Some(address.parse().unwrap())).http;
-    let (office, outside) = (from(OFFICE), from(OUTSIDE));
+    let office = from(OFFICE);
+    let outside = from(OUTSIDE);
 
     let binding = json!({"subject": format!("user/{USER}"), "role": "viewer", "on": "root", "condition": {"networks": ["127.0.10.0/24"]}});
     assert_eq!(

@@ -25,7 +25,8 @@ pub(super) fn modules() -> Option<PathBuf> {
 
 /// A copy of the script, beside the packages: `import` does not look in `NODE_PATH`.
 fn script(provider: &Provider, name: &str, input: &Value) -> Option<Command> {
-    let (mut command, dir) = (program("node")?, provider.dir());
+    let mut command = program("node")?;
+    let dir = provider.dir();
     std::os::unix::fs::symlink(modules()?, dir.join("node_modules")).unwrap();
     let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../../tests/compat/npm");
     std::fs::copy(source.join(name), dir.join(name)).unwrap();
@@ -52,7 +53,8 @@ async fn run_client(name: &str, expected: impl FnOnce(&str) -> Value) {
         .kill_on_drop(true)
         .spawn()
         .unwrap();
-    let (mut input, mut web) = (child.stdin.take().unwrap(), provider.web());
+    let mut input = child.stdin.take().unwrap();
+    let mut web = provider.web();
     let mut lines = BufReader::new(child.stdout.take().unwrap()).lines();
     loop {
         let line = tokio::time::timeout(PATIENCE, lines.next_line())

@@ -71,7 +71,9 @@ async fn refreshes_in_parallel_and_signs_out_from_its_server() {
     web.sign_in(&format!("{url}/oauth2/start")).await;
     for _ in 0..2 {
         tokio::time::sleep(Duration::from_millis(2100)).await;
-        let (mut a, mut b, mut c) = (web.clone(), web.clone(), web.clone());
+        let mut a = web.clone();
+        let mut b = web.clone();
+        let mut c = web.clone();
         let pages = tokio::join!(a.get(&url), b.get(&url), c.get(&url), web.get(&url));
         assert_eq!(
             [pages.0.text, pages.1.text, pages.2.text, pages.3.text],

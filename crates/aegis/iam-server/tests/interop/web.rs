@@ -74,7 +74,8 @@ impl Web {
                 .headers()
                 .get("location")
                 .map(|to| to.to_str().unwrap().to_owned());
-            let (status, text) = (response.status().as_u16(), response.text().await.unwrap());
+            let status = response.status().as_u16();
+            let text = response.text().await.unwrap();
             let refresh = || {
                 Some(unescape(
                     text.split_once("content=\"0;url=")?.1.split_once('"')?.0,

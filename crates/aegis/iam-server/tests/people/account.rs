@@ -10,7 +10,8 @@ use crate::common::{As, PASSWORD, bootstrapped};
 async fn users_manage_their_own_account_and_no_other() {
     let (server, root) = bootstrapped().await;
     let kim = server.user(&root, "kim").await;
-    let (admin, own) = (Api(&server, &root), Api(&server, &kim));
+    let admin = Api(&server, &root);
+    let own = Api(&server, &kim);
     let (mut browser, _) = open_browser(&server, "kim").await;
     let saved = act(
         &server,

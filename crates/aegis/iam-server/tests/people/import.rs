@@ -6,7 +6,8 @@ use super::{Api, NEW_PASSWORD, sign_in};
 use crate::common::{Answer, As, PASSWORD, bootstrapped};
 
 pub(super) async fn import(api: Api<'_>, query: &str, file: &str) -> Answer {
-    let (path, who) = (format!("/v1/user-imports?{query}"), As::Token(api.1.to_owned()));
+    let path = format!("/v1/user-imports?{query}");
+    let who = As::Token(api.1.to_owned());
     api.0
         .send("POST", &path, &who, "application/octet-stream", file.to_owned())
         .await
@@ -126,7 +127,8 @@ async fn a_large_group_is_one_group_to_users_and_nested_groups_to_services() {
     let rows: Vec<_> = (0..2001).map(|n| format!("u{n},all\n")).collect();
     let file = format!("username,groups\n{}", rows.concat());
     assert_eq!(outcomes(&import(api, "", &file).await), ["created"; 2001]);
-    let (mut page, mut listed) = (api.get("/v1/users").await, 0);
+    let mut page = api.get("/v1/users").await;
+    let mut listed = 0;
     while let Some(next) = page["next_page"].as_str() {
         listed += page["items"].as_array().unwrap().len();
         page = api.get(&format!("/v1/users?page={next}")).await;

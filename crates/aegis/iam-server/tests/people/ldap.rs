@@ -61,10 +61,8 @@ impl Slapd {
         );
         std::fs::write(dir.path().join("slapd.conf"), config).unwrap();
         let ports = [(); 2].map(|()| test_env::keep_port().unwrap());
-        let (url, tls_url) = (
-            format!("ldap://127.0.0.1:{}", ports[0]),
-            format!("ldaps://127.0.0.1:{}", ports[1]),
-        );
+        let url = format!("ldap://127.0.0.1:{}", ports[0]);
+        let tls_url = format!("ldaps://127.0.0.1:{}", ports[1]);
         let mut command = Command::new("/usr/sbin/slapd");
         command
             .args(["-d", "0", "-h", &format!("{url} {tls_url}"), "-f"])
@@ -385,11 +383,10 @@ async fn a_large_group_follows_the_directory() {
         .expect(201, "POST /v1/keys", json!({"name": "k"}))
         .await
         .str("/secret");
-    let (api, count) = (Api(&server, &key), test_env::size(1051, 50_000));
-    let (mut users, mut group) = (
-        String::new(),
-        format!("dn: cn=all,{BASE}\nobjectClass: groupOfNames\n"),
-    );
+    let api = Api(&server, &key);
+    let count = test_env::size(1051, 50_000);
+    let mut users = String::new();
+    let mut group = format!("dn: cn=all,{BASE}\nobjectClass: groupOfNames\n");
     for n in 0..count {
         users += &person(&format!("u{n}"));
         group += &format!("member: uid=u{n},{BASE}\n");

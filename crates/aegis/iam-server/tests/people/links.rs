@@ -27,7 +27,8 @@ impl Mailbox {
             test_env::skip("aiosmtpd is not installed (apt install python3-aiosmtpd)");
             return None;
         }
-        let (dir, port) = (tempfile::tempdir().unwrap(), test_env::keep_port().unwrap());
+        let dir = tempfile::tempdir().unwrap();
+        let port = test_env::keep_port().unwrap();
         let (certificate, key) = localhost_certificate(api.0, dir.path());
         let mut command = Command::new(PYTHON);
         command

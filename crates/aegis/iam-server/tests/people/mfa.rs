@@ -21,10 +21,8 @@ async fn code(server: &Server) -> String {
 }
 
 async fn enrol(server: &Server, browser: &mut Browser, page: &Answer, code: &str) -> Answer {
-    let (token, key) = (
-        field(&page.text, "token").unwrap(),
-        field(&page.text, "key").unwrap(),
-    );
+    let token = field(&page.text, "token").unwrap();
+    let key = field(&page.text, "key").unwrap();
     browser
         .submit(
             server,

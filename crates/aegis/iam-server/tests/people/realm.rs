@@ -29,10 +29,8 @@ async fn assert_moved_in(server: &Server) {
     let tokens = app
         .signed_in(server, &mut open_browser(server, "moved").await.0)
         .await;
-    let (id, access) = (
-        claims(&tokens.str("/id_token")),
-        claims(&tokens.str("/access_token")),
-    );
+    let id = claims(&tokens.str("/id_token"));
+    let access = claims(&tokens.str("/access_token"));
     assert_eq!(
         json!([id["aud"], access["aud"]]),
         json!(["My_App", ["My_App", "api"]])
@@ -89,7 +87,8 @@ async fn assert_moved_in(server: &Server) {
 #[tokio::test]
 async fn a_realm_moves_in_and_out_with_its_credentials() {
     let (server, root) = bootstrapped().await;
-    let (api, empty) = (Api(&server, &root), server.store.dump());
+    let api = Api(&server, &root);
+    let empty = server.store.dump();
     let planned = import(api, "dry_run=true", REALM).await;
     assert_eq!(outcomes(&planned), ["created"; 5]);
     assert!(server.store.dump() == empty);
@@ -144,7 +143,8 @@ async fn a_realm_moves_in_and_out_with_its_credentials() {
 #[tokio::test]
 async fn a_later_export_brings_its_changes_and_undoes_none_of_ours() {
     let (server, root) = bootstrapped().await;
-    let (api, mut realm) = (Api(&server, &root), REALM.parse::<Value>().unwrap());
+    let api = Api(&server, &root);
+    let mut realm = REALM.parse::<Value>().unwrap();
     import(api, "", REALM).await;
     api.expect(200, "PATCH /v1/users/moved", json!({"password": NEW_PASSWORD}))
         .await;

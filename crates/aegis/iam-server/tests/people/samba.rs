@@ -68,10 +68,8 @@ fn provision(dir: &str) {
          --host-ip=127.0.0.1 --dns-backend=NONE --adminpass={SECRET}"
     );
     run(&line, &options.each_ref().map(String::as_str));
-    let (mut users, mut group) = (
-        String::new(),
-        format!("dn: CN=Sales – EMEA,{USERS}\nobjectClass: group\n"),
-    );
+    let mut users = String::new();
+    let mut group = format!("dn: CN=Sales – EMEA,{USERS}\nobjectClass: group\n");
     for n in 0..1051 {
         users += &format!("dn: CN=u{n},{USERS}\nobjectClass: user\nsAMAccountName: u{n}\n\n");
         group += &format!("member: CN=u{n},{USERS}\n");

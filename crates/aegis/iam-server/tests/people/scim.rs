@@ -38,7 +38,8 @@ async fn provisioner(api: Api<'_>) -> String {
 async fn a_provisioning_client_manages_users_and_groups() {
     let (server, root) = bootstrapped().await;
     let key = provisioner(Api(&server, &root)).await;
-    let (admin, scim) = (Api(&server, &root), Api(&server, &key));
+    let admin = Api(&server, &root);
+    let scim = Api(&server, &key);
     let enterprise = "urn:ietf:params:scim:schemas:extension:enterprise:2.0:User";
     let new = json!({"userName": "Jane.Doe@example.org", "externalId": "00u1", "active": true, "password": PASSWORD, "title": "CTO",
         "name": {"givenName": "Jane", "formatted": "Jane Doe"}, enterprise: {"department": "IT"}});
@@ -116,7 +117,8 @@ async fn a_provisioning_client_manages_users_and_groups() {
 #[tokio::test]
 async fn deactivation_and_removal_apply_whatever_else_conflicts() {
     let (server, root) = bootstrapped().await;
-    let (scim, mut ids) = (Api(&server, &root), Vec::new());
+    let scim = Api(&server, &root);
+    let mut ids = Vec::new();
     for name in ["amie@example.org", "arnie@example.org", "front desk"] {
         let new = json!({"userName": name, "emails": [{"value": "team@example.org"}]});
         ids.push(scim.expect(201, "POST /scim/v2/Users", new).await.str("/id"));
@@ -177,22 +179,19 @@ async fn deactivation_and_removal_apply_whatever_else_conflicts() {
 async fn scim_gives_no_more_than_the_rest_api() {
     let (server, root) = bootstrapped().await;
     let admin = Api(&server, &root);
-    let (desk, nobody) = (admin.help_desk().await, server.user(&root, "kim").await);
+    let desk = admin.help_desk().await;
+    let nobody = server.user(&root, "kim").await;
     let group = admin
         .expect(200, "PUT /v1/groups/admins", json!({"members": []}))
         .await
         .str("/id");
     server.bind(&root, "group/admins", "admin", "root").await;
-    let (own, target) = (
-        server.get("/v1/whoami", &desk).await.str("/id"),
-        server.get("/v1/whoami", &root).await.str("/id"),
-    );
+    let own = server.get("/v1/whoami", &desk).await.str("/id");
+    let target = server.get("/v1/whoami", &root).await.str("/id");
     let join = patch(&[json!({"op": "add", "path": "members", "value": [{"value": own}]})]);
     let redirect = json!({"userName": "root", "emails": [{"value": "desk@example.org"}]});
-    let (user, group) = (
-        format!("/scim/v2/Users/{target}"),
-        format!("/scim/v2/Groups/{group}"),
-    );
+    let user = format!("/scim/v2/Users/{target}");
+    let group = format!("/scim/v2/Groups/{group}");
     let writes = [
         (format!("PATCH {group}"), join),
         (format!("PUT {user}"), redirect),
@@ -229,7 +228,8 @@ async fn scim2_tester_finds_one_known_deviation() {
     if test_env::requires_full("scim2-tester") {
         return;
     }
-    let (dir, tasks) = (tempfile::tempdir().unwrap(), Tasks::new());
+    let dir = tempfile::tempdir().unwrap();
+    let tasks = Tasks::new();
     let (server, url) = tls::serve(dir.path(), "127.0.0.1", &tasks).await;
     let root = server.first_administrator().await;
     let key = provisioner(Api(&server, &root)).await;

@@ -267,7 +267,8 @@ async fn a_help_desk_cannot_take_over_an_administrator() {
 async fn only_an_administrator_chooses_where_links_and_passwords_go() {
     let (server, root) = bootstrapped().await;
     let token = Api(&server, &root).help_desk().await;
-    let (desk, port) = (Api(&server, &token), test_env::keep_port().unwrap());
+    let desk = Api(&server, &token);
+    let port = test_env::keep_port().unwrap();
     desk.expect(
         403,
         "PUT /v1/smtp",

@@ -169,7 +169,9 @@ impl AuditedCall {
             created,
             ..
         } = &*self.0;
-        let (actor, granted, denied) = (access.actor(), access.granted(), access.denied());
+        let actor = access.actor();
+        let granted = access.granted();
+        let denied = access.denied();
         let status = status.map(|status| status.as_u16());
         let (result, permission) = match status {
             Some(..400) => (AuditResult::Success, granted),
@@ -206,11 +208,13 @@ impl AuditedCall {
         };
         if let Some(described) = access.description() {
             event.action = described.action.to_owned();
-            (event.target, event.project_id) = (described.target, described.project);
+            event.target = described.target;
+            event.project_id = described.project;
             event.detail = format!("{:.500}", described.detail);
         }
         if let Some(project) = &origin.project {
-            (event.project_id, event.project) = (Some(project.id), project.name.to_string());
+            event.project_id = Some(project.id);
+            event.project = project.name.to_string();
         }
         event
     }

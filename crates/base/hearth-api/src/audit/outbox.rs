@@ -68,7 +68,8 @@ struct Usage {
 impl Usage {
     fn count_refusal(&mut self) -> u32 {
         if self.first_refusal.is_none_or(|at| at.elapsed() > REFUSAL_PERIOD) {
-            (self.refusals, self.first_refusal) = (0, Some(Instant::now()));
+            self.refusals = 0;
+            self.first_refusal = Some(Instant::now());
         }
         self.refusals = self.refusals.saturating_add(1);
         self.refusals
@@ -140,7 +141,8 @@ impl Outbox {
                 .map(|kv| kv.value.len())
                 .sum();
             self.usage(&tenant, |usage| {
-                (usage.bytes, usage.measured) = (bytes, Some(Instant::now()))
+                usage.bytes = bytes;
+                usage.measured = Some(Instant::now());
             });
         }
         if bytes < limit {

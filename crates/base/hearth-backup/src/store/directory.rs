@@ -70,7 +70,8 @@ impl Directory {
         name: &str,
         work: impl FnOnce(&Self, &str) -> Result<T> + Send + 'static,
     ) -> Result<T> {
-        let (directory, name) = (self.clone(), name.to_owned());
+        let directory = self.clone();
+        let name = name.to_owned();
         blocking(move || work(&directory, &name)).await
     }
 

@@ -325,7 +325,9 @@ impl S3 {
     /// The objects below `prefix`; if `shallow`, only those directly below it, and the directories there.
     pub(super) async fn list(&self, prefix: &str, shallow: bool) -> Result<(Vec<Object>, Vec<String>)> {
         let full_prefix = self.key(prefix);
-        let (mut objects, mut directories, mut token) = (Vec::new(), Vec::new(), None::<String>);
+        let mut objects = Vec::new();
+        let mut directories = Vec::new();
+        let mut token = None::<String>;
         loop {
             let mut action = self.bucket.list_objects_v2(Some(&self.credentials));
             action.with_prefix(full_prefix.as_str());

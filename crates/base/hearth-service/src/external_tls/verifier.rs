@@ -78,7 +78,8 @@ impl Verifier {
     }
 
     fn check_allowed(&self, der: &CertificateDer<'_>, leaf: &X509Certificate<'_>) -> Result<(), Error> {
-        let (names, hosts) = (&self.settings.allowed_common_names, &self.settings.allowed_hosts);
+        let names = &self.settings.allowed_common_names;
+        let hosts = &self.settings.allowed_hosts;
         let name = name_of(leaf.subject());
         if !names.is_empty() && !names.contains(&name) {
             return Err(Error::General(format!("the common name {name:?} is not allowed")));
@@ -196,7 +197,8 @@ impl ServerCertVerifier for Verifier {
         let Some(trust) = &self.trust else {
             return Ok(ServerCertVerified::assertion());
         };
-        let (leaf, parsed) = (chain::parse(der)?, ParsedCertificate::try_from(der)?);
+        let leaf = chain::parse(der)?;
+        let parsed = ParsedCertificate::try_from(der)?;
         if chain::is_unusual(&leaf) {
             chain::verify(&leaf, rest, &trust.certs, Usage::Server, now)?;
         } else {

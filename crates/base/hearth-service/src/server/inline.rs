@@ -116,7 +116,8 @@ impl AsyncWrite for Buffered {
         if socket.buffer.len() == MAX_BUFFERED {
             ready!(socket.poll_drain(context))?;
         }
-        let (buffer, mut taken) = (&mut socket.buffer, 0);
+        let buffer = &mut socket.buffer;
+        let mut taken = 0;
         for slice in slices {
             let count = slice.len().min(MAX_BUFFERED - buffer.len());
             if buffer.len() + count > KEPT_CAPACITY {

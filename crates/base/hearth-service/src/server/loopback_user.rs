@@ -14,7 +14,8 @@ use super::socket_owner::{self, SocketOwner};
 /// Identifies the client of a connection that was just accepted.
 pub(super) async fn identify(stream: &TcpStream, data_dir: PathBuf) -> LoopbackUser {
     let lookup = async {
-        let (client, server) = (stream.peer_addr()?, stream.local_addr()?);
+        let client = stream.peer_addr()?;
+        let server = stream.local_addr()?;
         let is_owner = tokio::task::spawn_blocking(move || is_owner(client, server, &data_dir)).await??;
         // After a reset the client's port is free, and the socket that was found may be a newer connection's.
         io::Result::Ok(is_owner && stream.peer_addr().is_ok())

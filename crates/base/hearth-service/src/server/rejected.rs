@@ -19,7 +19,8 @@ pub fn log_rejected(remote: &dyn Display, reason: &dyn Display) {
     let mut not_logged = None;
     if start.elapsed() >= WINDOW {
         not_logged = count.checked_sub(MAX_LINES).filter(|lines| *lines > 0);
-        (*start, *count) = (Instant::now(), 0);
+        *start = Instant::now();
+        *count = 0;
     }
     *count = count.saturating_add(1);
     if *count <= MAX_LINES {

@@ -37,7 +37,8 @@ impl SocketOwner {
 
 /// The owner of the socket that is connected from `client` to `server`; `None` when no process holds one.
 pub(super) fn find(client: SocketAddr, server: SocketAddr) -> io::Result<Option<SocketOwner>> {
-    let (client, server) = (canonical(client), canonical(server));
+    let client = canonical(client);
+    let server = canonical(server);
     // A kernel without TCP's part of sock_diag gives the same error as for a socket that is gone.
     from_sock_diag(client, server).or_else(|_| from_proc(client, server))
 }
@@ -161,9 +162,11 @@ mod tests {
 
     /// Asserts what the lookup and each of its two sources say about the client of `accepted`.
     fn check(accepted: &TcpStream, expected: Option<SocketOwner>) {
-        let (client, server) = (accepted.peer_addr().unwrap(), accepted.local_addr().unwrap());
+        let client = accepted.peer_addr().unwrap();
+        let server = accepted.local_addr().unwrap();
         assert_eq!(find(client, server).unwrap(), expected, "{client} to {server}");
-        let (client, server) = (canonical(client), canonical(server));
+        let client = canonical(client);
+        let server = canonical(server);
         assert_eq!(from_proc(client, server).unwrap(), expected, "/proc: {client}");
         match from_sock_diag(client, server) {
             Ok(found) => assert_eq!(found, expected, "sock_diag: {client}"),
@@ -203,10 +206,8 @@ mod tests {
 
     #[test]
     fn a_listener_on_the_clients_port_is_not_the_client() {
-        let (one, other) = (
-            TcpListener::bind("127.0.0.1:0").unwrap(),
-            TcpListener::bind("127.0.0.1:0").unwrap(),
-        );
+        let one = TcpListener::bind("127.0.0.1:0").unwrap();
+        let other = TcpListener::bind("127.0.0.1:0").unwrap();
         assert_eq!(
             find(one.local_addr().unwrap(), other.local_addr().unwrap()).unwrap(),
             None

@@ -91,7 +91,8 @@ async fn only_one_whole_message_takes_the_direct_path() {
     let failed = (vec![], Some(HeaderValue::from_static("5")));
     assert_eq!(call(&client, &[&framed(b"fail")]).await, failed);
 
-    let (declined, compressed) = (framed(b"decline"), [&[1], &one[1..]].concat());
+    let declined = framed(b"decline");
+    let compressed = [&[1], &one[1..]].concat();
     let routed: [&[&[u8]]; 6] = [
         &[&one[..3], &one[3..]],
         &[&one, &one],

@@ -108,7 +108,9 @@ impl Server {
 
 #[tokio::test]
 async fn a_client_needs_a_current_certificate_of_this_cluster() {
-    let (directory, tasks, now) = (tempfile::tempdir().unwrap(), Tasks::new(), SystemTime::now());
+    let directory = tempfile::tempdir().unwrap();
+    let tasks = Tasks::new();
+    let now = SystemTime::now();
     let authority = Authority::create(DOMAIN, now - 3 * HOUR).unwrap();
     let server = Server::start(directory.path(), &authority, &tasks).await;
     let foreign = Authority::create(DOMAIN, now).unwrap();
@@ -129,7 +131,9 @@ async fn a_client_needs_a_current_certificate_of_this_cluster() {
 
 #[tokio::test]
 async fn a_revoked_grant_and_a_removed_machine_get_no_request_through() {
-    let (directory, tasks, now) = (tempfile::tempdir().unwrap(), Tasks::new(), SystemTime::now());
+    let directory = tempfile::tempdir().unwrap();
+    let tasks = Tasks::new();
+    let now = SystemTime::now();
     let ca = directory.path().join("ca.crt");
     std::fs::write(machines::refused_file(&ca), "removed\n").unwrap();
     std::fs::write(grants::revoked_file(&ca), "revoked\n").unwrap();

@@ -97,7 +97,8 @@ impl Disk {
             Reclaim::Now => 0.0,
         };
         let evicted = self.evict_journals();
-        let (handles, mut outcome) = (self.handles(), Ok(()));
+        let handles = self.handles();
+        let mut outcome = Ok(());
         for (name, (_, keyspace)) in handles.iter() {
             let deletions = self.writer().deletions.get(name).copied().unwrap_or(0);
             if mode == Reclaim::Now
@@ -167,7 +168,8 @@ impl Disk {
     }
 
     fn scan(&self, keyspace: &fjall::Keyspace, mode: Reclaim, deletions: u64) -> Result<Scan, EngineError> {
-        let (started, newest_write) = (Instant::now(), keyspace.tree.get_highest_seqno());
+        let started = Instant::now();
+        let newest_write = keyspace.tree.get_highest_seqno();
         let stored = stored_bytes(keyspace);
         let sparse = match mode {
             Reclaim::Now if stored > 0 => Some(self.live_bytes(keyspace, stored)?.unwrap_or(stored)),

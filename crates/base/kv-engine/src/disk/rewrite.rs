@@ -137,7 +137,9 @@ mod tests {
         let output = keyspace
             .path()
             .join(format!("tables/{}", keyspace.tree.next_table_id()));
-        let (writer, written, partial) = (disk.clone(), keyspace.clone(), output.clone());
+        let writer = disk.clone();
+        let written = keyspace.clone();
+        let partial = output.clone();
         let outcome = disk.rewrite(&keyspace, move || {
             assert!(partial.exists());
             assert!(written.tree.l0_run_count() < 20, "fjall slows writers down");

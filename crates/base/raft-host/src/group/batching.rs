@@ -25,7 +25,8 @@ pub(super) struct Held {
 
 impl<F: FileSystem> Group<F> {
     pub(super) fn hold(&mut self, origin: Origin, data: Bytes, out: &mut Output) {
-        let (term, bytes) = (self.node.raft.term, data.len() as u64);
+        let term = self.node.raft.term;
+        let bytes = data.len() as u64;
         if self.held.term != term || self.held.bytes + bytes > self.config.max_append_bytes {
             self.submit(out);
         }

@@ -332,7 +332,8 @@ impl<F: FileSystem> Group<F> {
                 return false;
             };
             if progress.matched > *matched {
-                (*matched, *since) = (progress.matched, now);
+                *matched = progress.matched;
+                *since = now;
             }
             *matched < enough && now.saturating_sub(*since) < CATCH_UP_TICKS
         });

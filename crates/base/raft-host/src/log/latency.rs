@@ -63,7 +63,8 @@ mod tests {
 
     #[test]
     fn lasting_slowness_and_a_hang_count_but_one_stall_does_not() {
-        let (latency, now) = (SyncLatency::default(), Instant::now());
+        let latency = SyncLatency::default();
+        let now = Instant::now();
         let after = |times_ms: &[u64]| {
             for ms in times_ms {
                 latency.begin(now);

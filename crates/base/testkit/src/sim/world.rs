@@ -266,7 +266,8 @@ impl<'a, S: Service> World<'a, S> {
 
     pub(crate) fn start(&mut self, id: u64) {
         let incarnation = self.rng.next();
-        let (seed, plant) = (self.options.seed, self.options.plant);
+        let seed = self.options.seed;
+        let plant = self.options.plant;
         let journal = self.journal.clone();
         let Some(node) = self.nodes.get_mut(&id) else {
             return;
@@ -274,7 +275,8 @@ impl<'a, S: Service> World<'a, S> {
         node.disk.set_full(false);
         match node.start(incarnation, seed, journal, plant, &mut self.service) {
             Ok(()) => {
-                let (life, every) = (node.life, node.tick_us);
+                let life = node.life;
+                let every = node.tick_us;
                 let first = self.now + self.rng.below(every);
                 self.at(first, Event::Tick { node: id, life });
             }
@@ -305,7 +307,8 @@ impl<'a, S: Service> World<'a, S> {
         let Some(node) = self.nodes.get_mut(&id) else {
             return;
         };
-        let (mut early, now) = (Vec::new(), self.now);
+        let mut early = Vec::new();
+        let now = self.now;
         let after = |waited: std::time::Duration| now + 30 + u64::try_from(waited.as_micros()).unwrap_or(0);
         let outcome = node.round(now, &mut early);
         // They are on their way even if the sync after them failed.

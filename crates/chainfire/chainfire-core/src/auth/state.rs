@@ -201,7 +201,8 @@ impl Auth {
 
     fn refresh(&mut self, name: &str) {
         let Some(user) = self.users.get(name) else { return };
-        let (mut read, mut write) = (Vec::new(), Vec::new());
+        let mut read = Vec::new();
+        let mut write = Vec::new();
         for role in user.roles.iter().filter_map(|role| self.roles.get(role)) {
             for permission in &role.permissions {
                 if permission.access != Access::Write {

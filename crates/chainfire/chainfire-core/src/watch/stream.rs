@@ -532,7 +532,8 @@ impl Stream {
         let told = cut(watcher, page, limit, source)?;
         #[cfg(feature = "planted-bugs")]
         let told = spoil(told, watcher, self.planted);
-        (watcher.next, watcher.told_of_next) = (told.next, told.of_next);
+        watcher.next = told.next;
+        watcher.told_of_next = told.of_next;
         watcher.fresh = false;
         if watcher.is_behind() {
             self.behind.insert((watcher.next, id));
@@ -683,19 +684,22 @@ fn cut<S: Source>(watcher: &Watcher, page: &Page, limit: usize, source: &S) -> R
             if bytes + weight > limit && before > 0 {
                 // The revisions before fill the response: this one comes whole with the next.
                 cut.events.truncate(before);
-                (cut.next, cut.of_next) = (revision, 0);
+                cut.next = revision;
+                cut.of_next = 0;
                 return Ok(cut);
             }
             if bytes + weight > limit && watcher.fragment && !cut.events.is_empty() {
                 cut.fragment = true;
-                (cut.next, cut.of_next) = (revision, place);
+                cut.next = revision;
+                cut.of_next = place;
                 return Ok(cut);
             }
             bytes += weight;
             cut.events.push(event);
         }
         if told > 0 || bytes >= limit {
-            (cut.next, cut.of_next) = (revision + 1, 0);
+            cut.next = revision + 1;
+            cut.of_next = 0;
             return Ok(cut);
         }
     }
@@ -719,7 +723,8 @@ fn spoil(mut told: Cut, watcher: &Watcher, bug: Option<PlantedBug>) -> Cut {
             } else {
                 0
             };
-            (told.next, told.of_next) = (revision, before + half);
+            told.next = revision;
+            told.of_next = before + half;
         }
         (Some(PlantedBug::PrevKvAfter), _) => {
             for event in told.events.iter_mut().filter(|event| event.prev.is_some()) {

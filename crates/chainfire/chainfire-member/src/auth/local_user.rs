@@ -88,7 +88,8 @@ impl Node {
     /// [`Node::check_space`] before a write of `bytes`, with a lower limit for callers outside the reserve.
     pub(crate) async fn check_space_for(&self, credential: &Credential, bytes: usize) -> Result<(), OpError> {
         let is_service = matches!(credential.rights, Rights::Service { .. } | Rights::Node { .. });
-        let (quota, after) = (self.config.quota_bytes, self.shared.live_bytes() + bytes as u64);
+        let quota = self.config.quota_bytes;
+        let after = self.shared.live_bytes() + bytes as u64;
         if is_service && after > quota / 2 {
             self.needs_space.notify_one();
         }

@@ -149,7 +149,8 @@ mod tests {
             }
             best
         };
-        let (real, decoy) = (time(Some(hash)).await, time(None).await);
+        let real = time(Some(hash)).await;
+        let decoy = time(None).await;
         assert!(decoy > real / 4, "{decoy:?} against {real:?}");
     }
 }

@@ -237,7 +237,8 @@ pub fn restore(records: impl IntoIterator<Item = (Bytes, Bytes)>) -> Option<Auth
         enabled: false,
         revision: 1,
     };
-    let (mut users, mut roles) = (Vec::new(), Vec::new());
+    let mut users = Vec::new();
+    let mut roles = Vec::new();
     for (key, value) in records {
         let name = |prefix: &[u8]| String::from_utf8(key.strip_prefix(prefix)?.to_vec()).ok();
         if key == SETTINGS_KEY {

@@ -193,7 +193,8 @@ fn a_watcher_goes_when_its_right_goes() {
     let state = auth(true);
     let mut watching = caller(&Rights::Tool, Some("alice"), &state);
     watching.since = state.current().user("alice").map(|user| user.since);
-    let (ours, others) = (range("a", "c"), range("a", "d"));
+    let ours = range("a", "c");
+    let others = range("a", "d");
     assert_eq!(watching.still_reads(&ours), Ok(()));
     assert_eq!(watching.still_reads(&others), Err(OpError::PermissionDenied));
     let mut store = Store::new(MemoryStore::default());

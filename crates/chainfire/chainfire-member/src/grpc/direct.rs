@@ -36,7 +36,8 @@ impl DirectKv {
         let counted = self.metrics.start(request.uri.path())?;
         let metadata = MetadataMap::from_headers(std::mem::take(&mut request.headers));
         let admitted = self.node.require_leader(&metadata);
-        let (node, credential) = (self.node.clone(), Credential::new(origin, &metadata));
+        let node = self.node.clone();
+        let credential = Credential::new(origin, &metadata);
         Some(Box::pin(async move {
             let reply = match admitted {
                 Ok(()) => handler(node, credential, decoded).await,

@@ -253,7 +253,8 @@ impl Kv for KvService {
             .map_err(status)?;
         caller.administer().map_err(status)?;
         let message = request.into_inner();
-        let (compacted, physical) = (message.revision, message.physical);
+        let compacted = message.revision;
+        let physical = message.physical;
         let command = LogBody::Compact(message);
         let reply = self.node.propose_for(&caller, command).await.map_err(status)?;
         let ReplyBody::Done(revision) = reply else {

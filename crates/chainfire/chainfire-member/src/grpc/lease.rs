@@ -173,7 +173,9 @@ impl Lease for LeaseService {
         let leader_lost = self.node.clone().leader_lost(wants_leader(request.metadata()));
         let asks = request.into_inner();
         let (replies, stream) = mpsc::channel(REPLY_QUEUE);
-        let (node, lessor, stop) = (self.node.clone(), self.lessor.clone(), self.node.tasks.clone());
+        let node = self.node.clone();
+        let lessor = self.lessor.clone();
+        let stop = self.node.tasks.clone();
         self.node
             .tasks
             .spawn("lease keep-alive stream", Kind::Background, async move {

@@ -30,7 +30,8 @@ fn as_etcd_says(text: &str) -> Option<String> {
         .strip_prefix(OURS)?
         .split(|c: char| !c.is_ascii_digit())
         .filter(|number| !number.is_empty());
-    let (found, limit) = (numbers.next()?, numbers.next()?);
+    let found = numbers.next()?;
+    let limit = numbers.next()?;
     Some(format!(
         "grpc: received message larger than max ({found} vs. {limit})"
     ))

@@ -38,7 +38,8 @@ impl<'a> Timed<'a> {
 
 impl Drop for Timed<'_> {
     fn drop(&mut self) {
-        let (node, took) = (self.node, self.started.elapsed());
+        let node = self.node;
+        let took = self.started.elapsed();
         if took > node.tuning.slow_apply {
             node.shared.activity.slow_applies.inc();
         }

@@ -253,7 +253,8 @@ mod tests {
 
     impl World {
         fn new() -> World {
-            let (disk, clock) = (MemoryDisk::new(), Arc::new(AtomicU64::new(0)));
+            let disk = MemoryDisk::new();
+            let clock = Arc::new(AtomicU64::new(0));
             let (machine, shared) = open(&disk, &clock);
             World {
                 disk,

@@ -32,7 +32,8 @@ pub(crate) fn refusal(own: &Chainfire) -> Status {
 
 /// Stores the incarnation of the cluster that a member without any data is about to join.
 pub(crate) async fn learn_incarnation(config: &Config, dialer: &Dialer) -> Result<(), ServerError> {
-    let (directory, own) = (&config.service.data_dir, &config.chainfire);
+    let directory = &config.service.data_dir;
+    let own = &config.chainfire;
     let path = directory.join(incarnation::FILE);
     let has_data = path.exists()
         || MemberFile::read(directory)?.is_some()

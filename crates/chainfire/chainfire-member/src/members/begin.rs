@@ -51,7 +51,8 @@ pub(crate) fn folder(path: &Path) -> Result<(), ServerError> {
 
 /// Finds out who this member is; asks the cluster when it is to join one.
 pub(crate) async fn begin(config: &Config, dialer: &Dialer) -> Result<Begun, ServerError> {
-    let (data_dir, chainfire) = (&config.service.data_dir, &config.chainfire);
+    let data_dir = &config.service.data_dir;
+    let chainfire = &config.chainfire;
     let log_dir = data_dir.join(LOG_DIR);
     folder(data_dir)?;
     let file = match MemberFile::read(data_dir)? {

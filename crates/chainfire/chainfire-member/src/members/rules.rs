@@ -58,7 +58,8 @@ impl View {
 
     /// May a member with this address be added?
     pub(crate) fn may_add(&self, address: &str, learner: bool) -> Result<(), OpError> {
-        let (voters, started) = (self.voters().count(), self.started());
+        let voters = self.voters().count();
+        let started = self.started();
         let alone = voters == 1 && started == 1;
         let is_strict = self.tuning.strict_reconfig_check;
         if is_strict && !learner && !alone && started < majority(voters + 1) {

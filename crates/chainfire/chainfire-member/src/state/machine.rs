@@ -452,7 +452,8 @@ fn apply_entry(
     }
     let body = match body {
         LogBody::RestartDigest(_) => {
-            (stamp.since, stamp.digest) = (entry.index, Digest::default());
+            stamp.since = entry.index;
+            stamp.digest = Digest::default();
             return Ok(Effect::Nothing);
         }
         LogBody::Members(change) => {
@@ -536,7 +537,8 @@ impl StateMachine for Machine {
     fn apply(&mut self, entries: &[Committed<'_>]) -> Result<Vec<Bytes>, MachineError> {
         let _timer = self.shared.activity.apply.start();
         let mut replies = Vec::with_capacity(entries.len());
-        let (mut changes, mut leases) = (Vec::new(), Vec::new());
+        let mut changes = Vec::new();
+        let mut leases = Vec::new();
         let mut compacted = false;
         let mut stamps = Vec::with_capacity(entries.len());
         let mut stamp = self.shared.digests().newest();

@@ -95,7 +95,8 @@ impl Reclaimer {
         if self.walk(&mut record, target, &mut batch)? {
             // The events of the mark itself are walked again next time: a deletion among them is still wanted.
             record.done = target;
-            (record.next_main, record.next_sub) = (target, 0);
+            record.next_main = target;
+            record.next_sub = 0;
         }
         batch.put(&self.tables.meta, RECLAIM_KEY, record.encode_to_vec());
         self.tables.engine.write(batch)?;
@@ -138,7 +139,8 @@ impl Reclaimer {
                 batch.delete(&tables.revisions, point_key(gone).to_vec());
             }
             let next = at.next();
-            (record.next_main, record.next_sub) = (next.main, next.sub);
+            record.next_main = next.main;
+            record.next_sub = next.sub;
         }
         Ok(true)
     }

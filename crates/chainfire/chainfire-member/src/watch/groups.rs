@@ -76,9 +76,11 @@ mod tests {
 
     #[tokio::test]
     async fn a_waiting_session_holds_up_no_other_and_the_last_ends_its_group() {
-        let (groups, tasks) = (Groups::default(), Tasks::new());
+        let groups = Groups::default();
+        let tasks = Tasks::new();
         for _ in 0..2 {
-            let ((release, released), (finish, finished)) = (oneshot::channel::<()>(), oneshot::channel());
+            let (release, released) = oneshot::channel::<()>();
+            let (finish, finished) = oneshot::channel();
             groups.add(&tasks, None, released.map(|_| finish.send(()).unwrap()).boxed());
             tokio::task::yield_now().await;
             groups.add(&tasks, None, async { drop(release) }.boxed());

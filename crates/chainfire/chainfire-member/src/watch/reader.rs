@@ -52,7 +52,8 @@ impl Reader {
     /// Whole revisions from `from` on, as many as fit.
     fn page(&self, from: i64, until: i64) -> Result<Page, StorageError> {
         let first = Point { main: from, sub: 0 };
-        let (mut events, mut bytes) = (self.events, STORED_BYTES);
+        let mut events = self.events;
+        let mut bytes = STORED_BYTES;
         loop {
             let (mut found, more) = self.shared.tables.scan_bounded(first, until, events, bytes)?;
             if !more {
@@ -68,7 +69,8 @@ impl Reader {
             if let Some(through) = changes.last().map(|change| change.revision) {
                 return Ok(Page { changes, through });
             }
-            (events, bytes) = (events * 4, bytes * 4);
+            events = events * 4;
+            bytes = bytes * 4;
         }
     }
 }

@@ -188,7 +188,8 @@ impl Observer {
                     None => continue,
                 },
             };
-            let (key, from) = (kv.key.clone(), revision_of(header.as_ref()) + 1);
+            let key = kv.key.clone();
+            let from = revision_of(header.as_ref()) + 1;
             if !self.tell(header, kv).await {
                 return Ok(());
             }

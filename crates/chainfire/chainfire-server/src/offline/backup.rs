@@ -243,7 +243,8 @@ impl Hashed {
             let bytes = rest.get(at..at + 4).and_then(|bytes| bytes.try_into().ok());
             bytes.map_or(0, u32::from_le_bytes)
         };
-        let (format, length) = (number(0), number(4) as usize);
+        let format = number(0);
+        let length = number(4) as usize;
         if format != FORMAT {
             let path = self.path.clone();
             return Err(BackupError::Newer { path, found: format });

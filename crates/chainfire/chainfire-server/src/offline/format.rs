@@ -107,7 +107,8 @@ impl Picture {
 
     /// Gives all stored records to `each`.
     pub(crate) fn records(&self, each: &mut dyn FnMut(Exported) -> Result<(), String>) -> Result<(), String> {
-        let (mut export, mut reader) = (self.export(), ExportReader::default());
+        let mut export = self.export();
+        let mut reader = ExportReader::default();
         while let Some(frame) = export
             .next_chunk(FRAME_BYTES)
             .map_err(|error| error.to_string())?

@@ -20,7 +20,8 @@ pub(crate) fn take(shared: &SharedState, maker: Maker) -> Result<Picture, Storag
     let store = shared.store();
     // The writer commits under the store's lock: what the store says and what the engine holds is one moment.
     let snapshot = shared.tables.engine.snapshot()?;
-    let (revision, compacted) = (store.revision(), store.compacted());
+    let revision = store.revision();
+    let compacted = store.compacted();
     let keys = store.index().len();
     let leases = store.leases().len();
     drop(store);

@@ -91,7 +91,8 @@ pub fn restore_with(
             });
         }
     }
-    let (mut members, mut already) = (Vec::new(), Vec::new());
+    let mut members = Vec::new();
+    let mut already = Vec::new();
     for config in configs {
         let member = config.chainfire.member.clone();
         if is_ours(config, &incarnation) {
@@ -128,7 +129,8 @@ pub(crate) fn replace_with_etcd_database(
     config: &Config,
     etcd_cluster: u64,
 ) -> Result<Option<PathBuf>, OfflineError> {
-    let (dir, configs) = (&config.service.data_dir, std::slice::from_ref(config));
+    let dir = &config.service.data_dir;
+    let configs = std::slice::from_ref(config);
     build::check(configs)?;
     let info = BackupInfo {
         sha256: etcd::content_digest(database)?,

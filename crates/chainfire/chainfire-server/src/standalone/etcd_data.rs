@@ -66,7 +66,8 @@ fn restored_cluster(
 
 /// Empty if there is no database.
 fn fingerprint(member: &Path) -> Result<String, StandaloneError> {
-    let (path, mut digest) = (member.join(DATABASE), Sha256::new());
+    let path = member.join(DATABASE);
+    let mut digest = Sha256::new();
     match File::open(&path).and_then(|file| io::copy(&mut file.take(FINGERPRINT_BYTES), &mut digest)) {
         Ok(_) => Ok(hex::encode(digest.finalize())),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(String::new()),
@@ -80,11 +81,10 @@ fn modified(path: &Path) -> Option<SystemTime> {
 
 /// Decides without changing anything. `has_data`: Chainfire has data of its own.
 pub(super) fn inspect(settings: &Settings, has_data: bool) -> Result<EtcdData, StandaloneError> {
-    let (member, own) = (settings.data_dir.join(MEMBER), &settings.config.service.data_dir);
-    let (found, is_restored) = (
-        fingerprint(&member)?,
-        restored_cluster(settings, &member)?.is_some(),
-    );
+    let member = settings.data_dir.join(MEMBER);
+    let own = &settings.config.service.data_dir;
+    let found = fingerprint(&member)?;
+    let is_restored = restored_cluster(settings, &member)?.is_some();
     // File times change in a copy, so they never decide for an import.
     let predates_migration = modified(&member.join(DATABASE)) <= modified(&own.join(incarnation::FILE));
     let was_migrated = fs::read_to_string(settings.data_dir.join(MIGRATED)).is_ok_and(|seen| seen == found);
@@ -157,7 +157,8 @@ pub(super) async fn migrate(
 
 /// Replaces Chainfire's data with the restored directory. Both are kept.
 pub(super) fn import(settings: &Settings, config: &Config) -> Result<(), StandaloneError> {
-    let (member, pending) = (settings.data_dir.join(MEMBER), settings.data_dir.join(PENDING));
+    let member = settings.data_dir.join(MEMBER);
+    let pending = settings.data_dir.join(PENDING);
     let retire = || offline::set_aside(&pending, "import").map_err(OfflineError::from);
     if let Some(cluster) = restored_cluster(settings, &member)? {
         // What cannot be imported stays where the user has put it.

@@ -51,7 +51,8 @@ impl Logging {
     /// Opens the outputs. One that cannot be opened is only reported: earlier releases ignored the flag, and their members must
     /// still start. A second call in one process changes nothing.
     pub(super) fn init(&self, filter: &str) {
-        let (mut writers, mut failures) = (Vec::new(), Vec::new());
+        let mut writers = Vec::new();
+        let mut failures = Vec::new();
         for output in &self.outputs {
             match open(output) {
                 Ok(writer) => writers.push(writer),
@@ -95,7 +96,8 @@ impl<S: Subscriber + for<'a> LookupSpan<'a>, N: for<'a> FormatFields<'a> + 'stat
     for Zap
 {
     fn format_event(&self, _: &FmtContext<'_, S, N>, mut out: Writer<'_>, event: &Event<'_>) -> fmt::Result {
-        let (origin, mut fields) = (event.metadata(), Fields::default());
+        let origin = event.metadata();
+        let mut fields = Fields::default();
         event.record(&mut fields);
         let level = origin.level().as_str().to_lowercase();
         let ts = humantime::format_rfc3339_micros(SystemTime::now().max(SystemTime::UNIX_EPOCH));

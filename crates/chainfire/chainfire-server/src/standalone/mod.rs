@@ -108,16 +108,20 @@ fn restore(file: &Path, options: &Options, format: Format) -> Result<String, Sta
     let token = Some(short_digest(&settings.cluster_token));
     data_dir::create(&settings.data_dir)?;
     let restored = offline::restore_with(file, &[config], &RestoreOptions { bump, token }, checksum)?;
-    let (backup, directory) = (&restored.backup, settings.config.service.data_dir.display());
+    let backup = &restored.backup;
+    let directory = settings.config.service.data_dir.display();
     if restored.members.is_empty() {
         return Ok(format!(
             "nothing was changed: {directory} was already restored from this file; move it away to restore again\n"
         ));
     }
-    let (keys, leases, revision) = (backup.keys, backup.leases, restored.revision);
+    let keys = backup.keys;
+    let leases = backup.leases;
+    let revision = restored.revision;
     let mut report =
         format!("restored {keys} keys and {leases} leases at revision {revision} into {directory}\n");
-    let (before, now) = (backup.members.len(), 1 + restored.missing.len());
+    let before = backup.members.len();
+    let now = 1 + restored.missing.len();
     if now < before {
         report += &format!(
             "warning: the snapshot's cluster had {before} members, but --initial-cluster lists {now}\n"

@@ -175,7 +175,8 @@ impl Options {
 
     /// The error for a flag's value.
     pub(super) fn invalid(&self, name: &str, reason: impl std::fmt::Display) -> StandaloneError {
-        let (source, text) = (self.source(name), self.text(name).unwrap_or_default());
+        let source = self.source(name);
+        let text = self.text(name).unwrap_or_default();
         StandaloneError::Invalid(format!("invalid value {text:?} for {source}: {reason}"))
     }
 

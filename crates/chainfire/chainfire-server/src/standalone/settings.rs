@@ -62,7 +62,9 @@ impl Settings {
             let urls = urls::of(options, flag, default)?;
             urls::add_ports(ports, options, flag, &urls).map(|()| urls)
         };
-        let (mut client_ports, mut peer_ports, mut metrics_ports) = (Vec::new(), Vec::new(), Vec::new());
+        let mut client_ports = Vec::new();
+        let mut peer_ports = Vec::new();
+        let mut metrics_ports = Vec::new();
         let client_urls = listen(
             &mut client_ports,
             "listen-client-urls",
@@ -187,7 +189,8 @@ fn advertised(
             .filter(|listen| listen.port == url.port)
             .peekable();
         if same_port.peek().is_some() && same_port.all(|listen| listen.tls != url.tls) {
-            let (source, url) = (options.source(flag), &url.text);
+            let source = options.source(flag);
+            let url = &url.text;
             warnings.push(format!(
                 "{source} has {url}, but that port listens with the other scheme"
             ));

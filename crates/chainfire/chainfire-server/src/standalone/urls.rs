@@ -88,9 +88,13 @@ pub(super) fn add_ports(
 ) -> Result<(), StandaloneError> {
     for url in urls {
         let address = url.address().map_err(|reason| options.invalid(flag, reason))?;
-        let (plaintext, tls) = (!url.tls, url.tls);
+        let plaintext = !url.tls;
+        let tls = url.tls;
         match ports.iter_mut().find(|port| port.address == address) {
-            Some(port) => (port.plaintext, port.tls) = (port.plaintext || plaintext, port.tls || tls),
+            Some(port) => {
+                port.plaintext = port.plaintext || plaintext;
+                port.tls = port.tls || tls;
+            }
             None => ports.push(Port {
                 address,
                 plaintext,

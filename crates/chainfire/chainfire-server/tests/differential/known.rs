@@ -73,7 +73,8 @@ pub fn for_etcd(step: &Step) -> Step {
 pub fn explained(version: Version, step: &Step, ours: &Answer, theirs: &Answer) -> Option<&'static str> {
     let step = &for_etcd(step);
     let equal_without_leases = || {
-        let (mut ours, mut theirs) = (ours.clone(), theirs.clone());
+        let mut ours = ours.clone();
+        let mut theirs = theirs.clone();
         without_leases(&mut ours);
         without_leases(&mut theirs);
         ours == theirs || equal_but_for_ties(step, &ours, &theirs)

@@ -113,7 +113,10 @@ impl Pair {
     async fn play(&mut self, seed: u64, steps: usize) -> Result<Run, String> {
         let mut random = Random::new(seed);
         let mut watching = Watching::open(&self.ours, &self.theirs, self.patience).await;
-        let (mut refused, mut revision, mut next_watcher, mut compacted) = (0, 1, 1, 0);
+        let mut refused = 0;
+        let mut revision = 1;
+        let mut next_watcher = 1;
+        let mut compacted = 0;
         for n in 0..steps {
             let step = Step::random(
                 &mut random,
@@ -241,7 +244,8 @@ async fn the_same_requests_get_the_same_answers() {
 
 /// Plays new seeds on several pairs at once until `ops` requests are made.
 async fn long_run(ops: u64, steps: usize) {
-    let (pairs, first) = (2, 1000);
+    let pairs = 2;
+    let first = 1000;
     let seeds = ops.div_ceil(steps as u64);
     let next = AtomicU64::new(0);
     let worker = || async {

@@ -200,7 +200,9 @@ impl Answer {
 
 pub fn plain(header: &mut Option<pb::ResponseHeader>) {
     if let Some(header) = header {
-        (header.cluster_id, header.member_id, header.raft_term) = (0, 0, 0);
+        header.cluster_id = 0;
+        header.member_id = 0;
+        header.raft_term = 0;
     }
 }
 
@@ -268,7 +270,8 @@ impl Step {
                     let mut txn = random.txn(newest, DEEPEST);
                     for op in txn.success.iter_mut().chain(&mut txn.failure) {
                         if let Some(OpRequest::RequestPut(put)) = &mut op.request {
-                            (put.lease, put.prev_kv) = (0, false);
+                            put.lease = 0;
+                            put.prev_kv = false;
                         }
                     }
                     return Step::Txn(txn);
@@ -338,7 +341,9 @@ async fn stream(server: &mut Server, message: pb::RangeRequest) -> Result<pb::Ra
         let piece = piece.range_response.unwrap();
         assert!(whole.header.is_none(), "a piece after the last one");
         whole.kvs.extend(piece.kvs);
-        (whole.header, whole.more, whole.count) = (piece.header, piece.more, piece.count);
+        whole.header = piece.header;
+        whole.more = piece.more;
+        whole.count = piece.count;
     }
     plain(&mut whole.header);
     Ok(whole)

@@ -75,7 +75,8 @@ fn password(random: &mut Random) -> String {
 /// The same range always gets the same kind of access: etcd keeps the old one beside the new one when a role has other
 /// ranges that begin with the same key.
 fn permission(random: &mut Random) -> authpb::Permission {
-    let (key, range_end) = (random.key(), random.end());
+    let key = random.key();
+    let range_end = random.end();
     let sum: i32 = key.iter().chain(&range_end).map(|byte| i32::from(*byte)).sum();
     authpb::Permission {
         perm_type: sum % 3,
@@ -278,7 +279,9 @@ impl Pair {
         // nothing, and Chainfire lets everybody.
         random.upright = true;
         let mut root = self.restore_root().await;
-        let (mut logins, mut revision, mut seen) = (vec![Login::default()], 1, Seen::default());
+        let mut logins = vec![Login::default()];
+        let mut revision = 1;
+        let mut seen = Seen::default();
         // Some seeds take longer to grant anything.
         for n in 0..4 * steps {
             if n >= steps && seen.is_enough(steps) {

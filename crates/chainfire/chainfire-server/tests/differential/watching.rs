@@ -239,7 +239,8 @@ impl Watching {
 fn difference(ours: &BTreeMap<i64, Told>, theirs: &BTreeMap<i64, Told>) -> String {
     let ids: BTreeSet<_> = ours.keys().chain(theirs.keys()).collect();
     for id in ids {
-        let (ours, theirs) = (ours.get(id), theirs.get(id));
+        let ours = ours.get(id);
+        let theirs = theirs.get(id);
         if ours != theirs {
             return format!("watcher {id}:\n  ours   {ours:?}\n  theirs {theirs:?}");
         }

@@ -15,7 +15,8 @@ fn dump(site: &Site, member: &Member) -> String {
 fn a_directory_is_imported_once_and_only_if_it_is_complete() {
     let Some(site) = Site::new() else { return };
     let a = Member::new("a", "http");
-    let (flags, etcdctl) = (a.flags(), a.etcdctl());
+    let flags = a.flags();
+    let etcdctl = a.etcdctl();
     let mut expected = String::new();
     for value in ["old", "new"] {
         let etcd = site.start(&format!("etcd {flags}"));

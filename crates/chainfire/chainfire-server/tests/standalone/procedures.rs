@@ -59,7 +59,8 @@ fn only_root_compacts_and_hashes() {
 fn a_directory_that_etcds_tools_restored_is_imported_once() {
     let Some(site) = Site::new() else { return };
     let a = Member::new("a", "http");
-    let (start, etcdctl) = (format!("{OURS} {}", a.flags()), a.etcdctl());
+    let start = format!("{OURS} {}", a.flags());
+    let etcdctl = a.etcdctl();
     let mut server = site.start(&start);
     site.run(&format!("{etcdctl} put k good; {etcdctl} snapshot save s.db"));
     for _ in 0..2 {
@@ -145,7 +146,8 @@ fn restored_members_form_a_cluster_and_a_removed_one_is_added_again() {
 fn a_first_member_that_never_started_is_removed() {
     let Some(site) = Site::new() else { return };
     let members = ["a", "b", "c"].map(|name| Member::new(name, "http"));
-    let ([a, b, c], all) = (&members, initial_cluster(&members));
+    let [a, b, c] = &members;
+    let all = initial_cluster(&members);
     let mut servers =
         [a, b].map(|member| site.spawn(&format!("{OURS} {} --initial-cluster {all}", member.flags())));
     servers.iter_mut().for_each(super::Server::ready);

@@ -45,7 +45,8 @@ fn limits_timing_and_compaction_are_settings() {
          --auto-compaction-retention 1s --listen-client-http-urls unix://etcd.sock:0",
         member.flags()
     ));
-    let (etcdctl, url) = (member.etcdctl(), &member.client);
+    let etcdctl = member.etcdctl();
+    let url = &member.client;
     let txn = |count| format!("{{ echo; seq -f 'put k%g v' {count}; echo; echo; }} | {etcdctl} txn");
     site.run(&txn(200));
     site.refuses(&txn(201), "too many operations");

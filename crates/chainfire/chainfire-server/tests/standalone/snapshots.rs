@@ -28,7 +28,8 @@ const DUMP: &str = r#"
 fn data_moves_from_etcd_and_back() {
     let Some(site) = Site::new() else { return };
     let member = Member::new("one", "http");
-    let (flags, etcdctl) = (member.flags(), member.etcdctl());
+    let flags = member.flags();
+    let etcdctl = member.etcdctl();
     let with_client = |script: &str| site.run(&format!("C='{etcdctl}'\n{script}"));
     let etcd = site.start(&format!("etcd {flags}"));
     with_client(FILL);

@@ -112,7 +112,8 @@ fn real_time(records: &[Record]) -> Result<(), String> {
     let mut calls: Vec<&Record> = records.iter().filter(|record| is_linearizable(record)).collect();
     calls.sort_by_key(|record| record.called);
     let mut before = returns.into_iter().peekable();
-    let (mut revision, mut index) = (0, 0);
+    let mut revision = 0;
+    let mut index = 0;
     for record in calls {
         while let Some(earlier) = before.next_if(|earlier| earlier.returned < record.called) {
             // A serializable answer too tells a revision that was committed.

@@ -118,7 +118,8 @@ impl Replay {
                 }
                 _ => return None,
             };
-            let (at, term) = (entry.at, entry.term);
+            let at = entry.at;
+            let term = entry.term;
             Some(format!("{what} at {at} us (entry {index} of term {term})"))
         });
         entries.collect()

@@ -103,7 +103,8 @@ impl Fill {
             let (pairs, ttls): (Vec<_>, Vec<_>) = living
                 .map(|item| (pair(item), item.ends_at_s.saturating_sub(now_s)))
                 .unzip();
-            let (count, empty) = (own.len(), pairs.is_empty());
+            let count = own.len();
+            let empty = pairs.is_empty();
             let mut stub = TikvClient::new(place.connection);
             let request = kv::RawBatchPutRequest {
                 context: Some(place.context),

@@ -240,7 +240,8 @@ impl<R: Read> Reader<R> {
             [2] => Mode::Txn,
             _ => return Err(BackupError::Damaged),
         };
-        let (key, value) = (self.length()?, self.length()?);
+        let key = self.length()?;
+        let value = self.length()?;
         let ends_at_s = u64::from_le_bytes(self.take()?);
         let item = Item {
             mode,

@@ -176,7 +176,9 @@ impl<R: Read + Seek> Backup<R> {
         input.rewind()?;
         let mut reader = Reader::open(&mut input)?;
         while reader.pair()?.is_some() {}
-        let (header, settings, totals) = (reader.header().clone(), reader.settings(), reader.totals());
+        let header = reader.header().clone();
+        let settings = reader.settings();
+        let totals = reader.totals();
         Ok(Backup {
             input,
             header,
@@ -240,7 +242,8 @@ impl<R: Read + Seek> Backup<R> {
     ) -> Result<u64, BackupError> {
         self.input.rewind()?;
         let mut file = Reader::open(&mut self.input)?;
-        let (mut next, mut found) = (first, 0);
+        let mut next = first;
+        let mut found = 0;
         while let Some(item) = file.pair()? {
             progress(file.totals());
             match next.take() {

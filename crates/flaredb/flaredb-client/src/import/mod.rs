@@ -285,7 +285,8 @@ impl Walk<'_> {
             (Some(_), None) => Ordering::Less,
             (None, _) => Ordering::Greater,
         };
-        let (mut wanted, mut existing) = (None, None);
+        let mut wanted = None;
+        let mut existing = None;
         if order.is_le() {
             let next = self.source.next().await.map_err(ImportError::Source)?;
             wanted = std::mem::replace(&mut self.wanted, next);

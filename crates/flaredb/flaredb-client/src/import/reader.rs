@@ -47,7 +47,8 @@ impl Reader {
     /// Connects. It holds nothing before [`Reader::begin`].
     pub(super) async fn open(source: &Source) -> Result<Reader> {
         let remote = Remote::connect(source).await?;
-        let (mode, end) = (source.mode, keys::prefix_end(&source.prefix));
+        let mode = source.mode;
+        let end = keys::prefix_end(&source.prefix);
         let (hidden, start, end) = match source.api {
             ApiVersion::V1 | ApiVersion::V1Ttl => (0, source.prefix.clone(), end),
             ApiVersion::V2 => {
@@ -142,10 +143,8 @@ impl Reader {
 
     /// `false`: the lock's transaction has to be waited for.
     async fn resolve(&mut self, lock: &kv::LockInfo) -> Result<bool> {
-        let (ts, now) = (
-            self.timestamp().unwrap_or_default(),
-            self.remote.timestamp().await?,
-        );
+        let ts = self.timestamp().unwrap_or_default();
+        let now = self.remote.timestamp().await?;
         let resolution = Fates::of_remote(self.remote.clone())
             .resolve(lock, ts, now)
             .await?;

@@ -153,7 +153,8 @@ impl Remote {
             match attempt().await {
                 Err(Error::Unavailable(_)) if Instant::now() < deadline => {
                     let mut state = self.state();
-                    (state.leader, state.region) = (None, None);
+                    state.leader = None;
+                    state.region = None;
                 }
                 result => return result,
             }

@@ -114,7 +114,9 @@ impl Survey {
             first => first,
         };
         self.due = self.due.min(next.map_or(u64::MAX, |(ts, _)| ts));
-        (self.seen, self.garbage, self.later) = (None, 0, [None; 2]);
+        self.seen = None;
+        self.garbage = 0;
+        self.later = [None; 2];
         gone
     }
 

@@ -440,7 +440,8 @@ impl Running {
 
     /// One more step of a transfer; the same order as a client's.
     fn advance(&mut self, db: &mut Memory, clock: &mut u64) {
-        let (from, to) = (account(self.plan.from), account(self.plan.to));
+        let from = account(self.plan.from);
+        let to = account(self.plan.to);
         let keys = [from.as_str(), to.as_str()];
         self.step += 1;
         let done: Result<(), KeyError> = match self.step {

@@ -82,11 +82,9 @@ pub(crate) async fn unclaim(
     access: &Access,
     request: kv::PessimisticRollbackRequest,
 ) -> Result<TxnOutcome, Refusal> {
-    let (context, start_ts, for_update_ts) = (
-        request.context.as_ref(),
-        request.start_version,
-        request.for_update_ts,
-    );
+    let context = request.context.as_ref();
+    let start_ts = request.start_version;
+    let for_update_ts = request.for_update_ts;
     let release = |keys| {
         TxnAct::Unclaim(Unclaim {
             keys,
@@ -101,7 +99,8 @@ pub(crate) async fn unclaim(
     let reading = store.reading(context, access, Mode::Txn).await?;
     let mut from = reading.region.start.to_vec();
     loop {
-        let (mut keys, mut bytes) = (Vec::new(), 0);
+        let mut keys = Vec::new();
+        let mut bytes = 0;
         Mvcc::new(&store.tables, &reading.picture).locks(&from, &reading.region.end, |key, lock| {
             if lock.start_ts == start_ts && lock.kind() == LockKind::Pessimistic {
                 bytes += key.len();

@@ -142,7 +142,9 @@ async fn write_locks(
     } else {
         u64::MAX
     };
-    let (start_ts, mut locked, mut attempts) = (prewrite.start_ts, Vec::new(), 0);
+    let start_ts = prewrite.start_ts;
+    let mut locked = Vec::new();
+    let mut attempts = 0;
     let failure = loop {
         let mut outcome = put_through(store, region, TxnAct::Prewrite(prewrite.clone())).await?;
         attempts += 1;

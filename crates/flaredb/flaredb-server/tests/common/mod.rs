@@ -68,7 +68,8 @@ where
 
 /// The keys and values of a range.
 pub async fn pairs(keys: &Kv, start: &[u8], end: &[u8]) -> Vec<(Bytes, Bytes)> {
-    let (mut content, mut found) = (answered(|| keys.scan(start, end)).await.unwrap(), Vec::new());
+    let mut content = answered(|| keys.scan(start, end)).await.unwrap();
+    let mut found = Vec::new();
     while let Some(item) = content.next().await.unwrap() {
         found.push((item.key, item.value));
     }
@@ -148,7 +149,8 @@ impl Cluster {
         let chainfire = Member::start_alone(&pki);
         let chainfire_address = chainfire.client.clone();
         let pd_address = format!("127.0.0.1:{}", port());
-        let (v1_txn_port, v1_raw_port) = (port(), port());
+        let v1_txn_port = port();
+        let v1_raw_port = port();
         let frame = |name: &str, identity: &str| {
             let data_dir = folder.path().join(name);
             std::fs::create_dir(&data_dir).unwrap();
@@ -214,10 +216,12 @@ impl Cluster {
     pub fn second_pd(&self) -> (Server, String) {
         let mut config: flaredb_pd::Config =
             toml::from_str(&std::fs::read_to_string(&self.pd.config).unwrap()).unwrap();
-        let (own, v1_txn_port) = (&mut config.flaredb_pd, port());
+        let own = &mut config.flaredb_pd;
+        let v1_txn_port = port();
         own.name = "pd-2".to_owned();
         own.listen.set_port(port());
-        (own.v1_txn_port, own.v1_raw_port) = (Some(v1_txn_port), Some(port()));
+        own.v1_txn_port = Some(v1_txn_port);
+        own.v1_raw_port = Some(port());
         let mut second = server(
             self.folder.path(),
             "pd-2",

@@ -161,7 +161,8 @@ impl V1 {
     /// Sets a key, raw or in a transaction. Returns the store's refusal, which is empty if there is none.
     pub async fn put(&self, key: &[u8], value: &[u8]) -> String {
         retried(|| async {
-            let (start_version, bytes) = (self.timestamp().await?, Bytes::copy_from_slice);
+            let start_version = self.timestamp().await?;
+            let bytes = Bytes::copy_from_slice;
             let request = |context| match self.mode {
                 Mode::Raw => Request::RawPut(kv::RawPutRequest {
                     context,
@@ -197,7 +198,9 @@ impl V1 {
 
     /// One scan in the region of `start`, with the highest limit and no end.
     pub async fn scan(&self, start: &[u8]) -> Result<(Option<errorpb::Error>, Vec<kv::KvPair>), Status> {
-        let (version, start_key, limit) = (self.timestamp().await?, Bytes::copy_from_slice(start), u32::MAX);
+        let version = self.timestamp().await?;
+        let start_key = Bytes::copy_from_slice(start);
+        let limit = u32::MAX;
         let request = |context| match self.mode {
             Mode::Raw => Request::RawScan(kv::RawScanRequest {
                 context,
@@ -238,10 +241,8 @@ impl V1 {
                 .into_iter()
                 .map(|region| (region.start_key, region.end_key))
                 .collect();
-            let (starts, ends) = (
-                found.iter().map(|region| &region.0),
-                found.iter().map(|region| &region.1),
-            );
+            let starts = found.iter().map(|region| &region.0);
+            let ends = found.iter().map(|region| &region.1);
             let whole =
                 !found.is_empty() && starts.cycle().skip(1).zip(ends).all(|(start, end)| start == end);
             whole
@@ -254,7 +255,8 @@ impl V1 {
     /// Everything that it sees, region by region.
     pub async fn all(&self) -> Vec<(Bytes, Bytes)> {
         retried(|| async {
-            let (mut all, regions) = (Vec::new(), self.regions().await);
+            let mut all = Vec::new();
+            let regions = self.regions().await;
             for (start, _) in &regions {
                 let start = match self.mode {
                     Mode::Raw => start.clone(),

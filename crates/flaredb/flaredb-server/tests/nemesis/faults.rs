@@ -117,7 +117,8 @@ impl<'a> Nemesis<'a> {
                 cluster.stores[victim].start();
             }
             (Fault::Drain, _) => {
-                let (pd, name) = (cluster.pd(), format!("store-{}", victim + 1));
+                let pd = cluster.pd();
+                let name = format!("store-{}", victim + 1);
                 until("a drain", async || {
                     pd.change_store(&name, StoreChange::Drain).await.is_ok()
                 })

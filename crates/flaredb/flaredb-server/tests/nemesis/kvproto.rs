@@ -68,7 +68,8 @@ fn said(errors: impl IntoIterator<Item = kv::KeyError>) -> Said {
 impl Store {
     #[expect(clippy::needless_update, reason = "some requests have no further fields")]
     async fn ask(mut self, call: Call) -> Option<Said> {
-        let (key, keys) = (self.key.clone(), vec![self.key.clone()]);
+        let key = self.key.clone();
+        let keys = vec![self.key.clone()];
         Some(match call {
             Call::Get(version, passed) => {
                 self.context.as_mut()?.resolved_locks = passed;

@@ -43,7 +43,8 @@ async fn timestamps_rise_whatever_the_next_driver_s_clock_says() {
         stores: 0,
         ..Options::default()
     });
-    let (pd, kills) = (cluster.pd(), test_env::size(10_u64, 100));
+    let pd = cluster.pd();
+    let kills = test_env::size(10_u64, 100);
     let first = answered(|| pd.timestamp()).await.unwrap();
     let mut last = first;
     for (_, offset) in (0..kills).zip([0, 1800, 0, 60].into_iter().cycle()) {
@@ -65,11 +66,16 @@ async fn timestamps_rise_whatever_the_next_driver_s_clock_says() {
 /// Puts, exchanges and reads of one register after the other.
 async fn use_registers(db: &Raw, client: u32, began: Instant, over: &Cell<bool>) -> Vec<Record> {
     let micros = || u64::try_from(began.elapsed().as_micros()).unwrap();
-    let (mut rng, mut records, mut seen) = (SimRng::new(client.into()), Vec::new(), 0_u64);
+    let mut rng = SimRng::new(client.into());
+    let mut records = Vec::new();
+    let mut seen = 0_u64;
     while !over.get() {
         sleep(Duration::from_millis(rng.below(30))).await;
-        let (key, called, new) = (began.elapsed().as_secs() / 2, micros(), rng.below(u64::MAX));
-        let (name, value) = (key.to_be_bytes(), new.to_be_bytes());
+        let key = began.elapsed().as_secs() / 2;
+        let called = micros();
+        let new = rng.below(u64::MAX);
+        let name = key.to_be_bytes();
+        let value = new.to_be_bytes();
         let (op, is_known) = match rng.below(3) {
             0 => (Op::Put(new), db.put(&name, &value, 0).await.is_ok()),
             1 => {
@@ -103,7 +109,8 @@ async fn churn(db: &Raw, pd: Pd, merged: &Cell<usize>, over: &Cell<bool>) {
         key: vec![0, 0, 0, 0, 0, 0, n % 2, n, 0].into(),
         value: "x".into(),
     };
-    let (pairs, mut before): (Vec<Pair>, _) = ((0..250).map(pair).collect(), 0);
+    let pairs: Vec<Pair> = (0..250).map(pair).collect();
+    let mut before = 0;
     for second in (0..).take_while(|_| !over.get()) {
         if second % 12 == 0 {
             // The next round makes up for one that fails.
@@ -139,9 +146,12 @@ async fn work_through_faults(island: Option<&Island>) {
     };
     let mut cluster = Cluster::prepare(&options);
     let mut nemesis = Nemesis::start(&mut cluster, island, seed);
-    let (raw, txn) = (cluster.raw("tenant/a", "DEFAULT").await, Txn::new(&cluster));
+    let raw = cluster.raw("tenant/a", "DEFAULT").await;
+    let txn = Txn::new(&cluster);
     late_seal_fails_for_good(&txn).await;
-    let (bank, over, began) = (RefCell::<History>::default(), Cell::new(false), Instant::now());
+    let bank = RefCell::<History>::default();
+    let over = Cell::new(false);
+    let began = Instant::now();
     let is_paced = Cell::new(false);
     let tellers = (0..4).map(async |teller| {
         let mut client = Client::new(&txn, &bank, seed ^ teller);
@@ -172,7 +182,8 @@ async fn work_through_faults(island: Option<&Island>) {
     let mut auditor = Client::new(&txn, &bank, seed);
     until("the last audit", async || auditor.audit_all().await).await;
     writers::covered(&cluster).await;
-    let (regions, records) = (writers::regions(&cluster).await.len(), records.concat());
+    let regions = writers::regions(&cluster).await.len();
+    let records = records.concat();
     let bank = bank.borrow();
     println!(
         "{regions} regions after {} merges, {} raw operations, {} transactions: {:?}",

@@ -76,7 +76,9 @@ async fn a_store_that_stops_as_leader_leaves_no_write_in_doubt() {
         clients.push(cluster.raw("tenant/a", "DEFAULT").await);
     }
     answered(|| clients[0].put(b"first", b"x", 0)).await.unwrap();
-    let (sent, written, over) = (Cell::new(0_usize), Cell::new(0_usize), Cell::new(false));
+    let sent = Cell::new(0_usize);
+    let written = Cell::new(0_usize);
+    let over = Cell::new(false);
     let writing = join_all(clients.iter().map(async |db| {
         while !over.get() {
             let key = sent.replace(sent.get() + 1).to_be_bytes();
@@ -109,7 +111,8 @@ async fn no_write_fails_while_stores_restart_come_and_go() {
     cluster.stores[..3]
         .iter_mut()
         .for_each(crate::common::Server::start);
-    let (db, pd) = (cluster.raw("tenant/a", "DEFAULT").await, cluster.pd());
+    let db = cluster.raw("tenant/a", "DEFAULT").await;
+    let pd = cluster.pd();
     assert!(
         refusal(&pd, "store-1", StoreChange::Drain)
             .await
@@ -128,11 +131,13 @@ async fn no_write_fails_while_stores_restart_come_and_go() {
 
     let over = Cell::new(false);
     let writing = async {
-        let (mut written, mut longest) = (0_usize, Duration::ZERO);
+        let mut written = 0_usize;
+        let mut longest = Duration::ZERO;
         while !over.get() {
             let sent = Instant::now();
             db.put(&written.to_be_bytes(), b"x", 0).await.unwrap();
-            (written, longest) = (written + 1, longest.max(sent.elapsed()));
+            written = written + 1;
+            longest = longest.max(sent.elapsed());
             tokio::time::sleep(Duration::from_millis(test_env::size(50, 20))).await;
         }
         println!("{written} writes, the slowest took {longest:.1?}");

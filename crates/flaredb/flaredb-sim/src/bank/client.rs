@@ -133,7 +133,8 @@ impl<'a, D: Database> Client<'a, D> {
 
     /// Ends a lock if its transaction is over, else waits a little. `true`: it will be committed behind the reader of `ts`.
     async fn resolve(&mut self, lock: &LockInfo, ts: u64) -> Option<bool> {
-        let (start_ts, now_ts) = (lock.lock_version, self.timestamp().await);
+        let start_ts = lock.lock_version;
+        let now_ts = self.timestamp().await;
         let is_expired = physical_ms(start_ts) + lock.lock_ttl < physical_ms(now_ts);
         let check = CheckStatus {
             primary: lock.primary_lock.clone(),

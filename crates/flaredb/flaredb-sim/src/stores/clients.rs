@@ -167,7 +167,8 @@ pub(super) fn act(world: &mut World<'_, Stores>, client: u32) {
         Asked::Put(value) => Some(Order::Put(bytes, number(value))),
         Asked::Cas(old, new) => Some(Order::Swap(bytes, number(old), number(new))),
     };
-    let (group, version) = (region.id, region.epoch.version);
+    let group = region.id;
+    let version = region.epoch.version;
     world.ask(store, Ask::Client(client, op), |id| match order {
         None => Input::ReadIndex { group, id },
         Some(order) => Input::Propose {

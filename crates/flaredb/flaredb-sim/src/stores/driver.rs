@@ -264,7 +264,8 @@ fn transfer(world: &mut World<'_, Stores>, node: NodeId, group: GroupId, to: Nod
 }
 
 fn propose(world: &mut World<'_, Stores>, node: NodeId, region: &Region, order: Order, what: &'static str) {
-    let (group, data) = (region.id, order.encode(region.epoch.version));
+    let group = region.id;
+    let data = order.encode(region.epoch.version);
     world.ask(node, Ask::Order(what), |id| Input::Propose {
         group,
         id,
@@ -380,7 +381,8 @@ pub(super) fn stir(world: &mut World<'_, Stores>) {
     let Some((region, leader)) = rng.pick(&led).cloned() else {
         return;
     };
-    let (act, store) = (rng.below(10), rng.between(1, stores));
+    let act = rng.below(10);
+    let store = rng.between(1, stores);
     let mut at = prefix(world.service.mode, DEFAULT).to_vec();
     at.push(u8::try_from(rng.below(256)).unwrap_or(0));
     if world.view(leader).is_none() {

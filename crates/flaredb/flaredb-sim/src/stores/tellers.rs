@@ -197,7 +197,8 @@ pub(super) fn resume(world: &mut World<'_, Stores>, client: u32, wish: u64) {
     teller
         .life
         .take_if(|life| life.as_mut().poll(&mut context).is_ready());
-    let (counter, ask) = (teller.counter.clone(), Ask::Teller(client, wish + 1));
+    let counter = teller.counter.clone();
+    let ask = Ask::Teller(client, wish + 1);
     let trip_us = world.service.tellers.rng.between(50, 3_000);
     let wait_us = match counter.wish.take() {
         None => return,

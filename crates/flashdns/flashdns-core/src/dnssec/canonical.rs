@@ -78,7 +78,8 @@ pub(crate) fn set<'d>(
 
 /// Labels of a name without the root and without a leading asterisk (RFC 4034, 3.1.3).
 pub(crate) fn labels(owner: &[u8]) -> u8 {
-    let (mut count, mut rest) = (0, owner);
+    let mut count = 0;
+    let mut rest = owner;
     while let Some(behind) = name::parent(rest) {
         count += 1;
         rest = behind;

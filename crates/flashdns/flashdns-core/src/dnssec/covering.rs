@@ -113,7 +113,8 @@ impl<'a> Responder<'_, 'a> {
         data: &[u8],
         zone: &Zone,
     ) -> Result<(), Failed> {
-        let (suffix, ttl_s) = (step.tail(suffix), self.denial_ttl(step));
+        let suffix = step.tail(suffix);
+        let ttl_s = self.denial_ttl(step);
         let owner = [prefix, suffix].concat();
         let signatures = zone.signatures(&owner, rtype, ttl_s, std::iter::once(data), self.now_s)?;
         let signatures = signatures.iter().map(|data| (Rtype::RRSIG, &data[..]));

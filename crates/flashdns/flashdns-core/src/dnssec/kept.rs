@@ -43,7 +43,8 @@ impl<'a> Responder<'_, 'a> {
     ) -> Option<Node<'a>> {
         let node = self.rendered(zone)?.kept.node(name)?;
         let signature = signatures_of(node, rtype).next()?;
-        let (expiration, inception) = (u32_at(signature, 8)?, u32_at(signature, 12)?);
+        let expiration = u32_at(signature, 8)?;
+        let inception = u32_at(signature, 12)?;
         let is_valid = serial::is_newer(expiration, serial::from_revision(self.now_s + LEFT_S))
             && serial::is_newer(
                 serial::from_revision(self.now_s.saturating_sub(BEHIND_S / 2)),

@@ -309,7 +309,8 @@ mod tests {
             let owner = [1, number, 0];
             for now_s in [0, 1, 86_399, 86_400, 1_800_000_000, 1_800_043_210] {
                 let (inception, expiration) = window(&owner, Rtype::A, now_s);
-                let (inception, expiration) = (u64::from(inception), u64::from(expiration));
+                let inception = u64::from(inception);
+                let expiration = u64::from(expiration);
                 assert!(
                     inception + BEHIND_S <= now_s || inception == 0,
                     "{inception} {now_s}"

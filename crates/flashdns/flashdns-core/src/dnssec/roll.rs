@@ -281,7 +281,8 @@ impl Keys {
         let mut enter = |role: Role, from: Phase, to: Phase, only: Option<u16>| {
             for key in &mut self.keys {
                 if key.role == role && key.phase == from && only.is_none_or(|tag| tag == key.tag) {
-                    (key.phase, key.since_s) = (to, now_s);
+                    key.phase = to;
+                    key.since_s = now_s;
                 }
             }
         };
@@ -351,7 +352,8 @@ impl Keys {
                 (false, phase) => phase,
             };
             if key.phase != phase {
-                (key.phase, key.since_s) = (phase, now_s);
+                key.phase = phase;
+                key.since_s = now_s;
             }
         }
         Ok(())

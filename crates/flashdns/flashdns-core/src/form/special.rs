@@ -296,7 +296,9 @@ fn set_bits(bits: &[u8]) -> impl Iterator<Item = u16> {
 
 /// Regroups digits of `from` bits into digits of `to` bits; the second result holds the remaining bits, padded.
 fn regroup(digits: &[u8], from: u32, to: u32) -> (Vec<u8>, Option<u8>) {
-    let (mut whole, mut pending, mut bits) = (Vec::new(), 0_u32, 0);
+    let mut whole = Vec::new();
+    let mut pending = 0_u32;
+    let mut bits = 0;
     let low = |value: u32| (value & ((1 << to) - 1)).to_le_bytes()[0];
     for digit in digits {
         pending = pending << from | u32::from(*digit);
@@ -383,10 +385,8 @@ fn show_gateway(kind: u8, data: &mut &[u8]) -> Option<String> {
 
 fn parse_hip(words: &mut Words<'_, '_>, names: Names<'_>, wire: &mut Vec<u8>) -> Option<()> {
     let algorithm = decimal(word(words)?)?;
-    let (tag, key) = (
-        unhex(word(words)?.as_bytes())?,
-        unbase64(word(words)?.as_bytes())?,
-    );
+    let tag = unhex(word(words)?.as_bytes())?;
+    let key = unbase64(word(words)?.as_bytes())?;
     wire.extend([u8::try_from(tag.len()).ok()?, algorithm]);
     wire.extend(u16::try_from(key.len()).ok()?.to_be_bytes());
     wire.extend([tag, key].concat());

@@ -114,7 +114,8 @@ impl Rendered {
     fn follow(&mut self, tree: &Snapshot) -> BTreeSet<DnsName> {
         let old = std::mem::replace(&mut self.source, tree.clone());
         // The slot must not hold itself, nor other zones.
-        (self.source.rendered, self.source.primaries) = (None, None);
+        self.source.rendered = None;
+        self.source.primaries = None;
         let mut names = changed_names(&old, tree);
         names.retain(|name| name.is_within(&self.apex));
         names.insert(self.apex.clone());
@@ -128,7 +129,8 @@ impl Rendered {
         }
         let mut moved = Vec::new();
         for name in &names {
-            let (position, is_link) = (self.chain.position(name.wire()), self.is_link(name));
+            let position = self.chain.position(name.wire());
+            let is_link = self.is_link(name);
             if self.chain.set(position.clone(), is_link.then(|| name.wire())) && old.names() > 0 {
                 moved.push(position);
             }

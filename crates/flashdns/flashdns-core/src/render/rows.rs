@@ -100,10 +100,8 @@ impl Rendered {
             .iter()
             .filter(|set| !is_glue(set.rtype()) && (part, set.rtype()) != (Part::Cut, Rtype::NS))
         {
-            let (owner, rdatas) = (
-                self.owner(name, set.rtype())?,
-                set.rdatas().iter().map(|rdata| &**rdata),
-            );
+            let owner = self.owner(name, set.rtype())?;
+            let rdatas = set.rdatas().iter().map(|rdata| &**rdata);
             let made = zone
                 .sign(owner.wire(), set.rtype(), set.ttl_s(), rdatas, terms)
                 .ok()?;

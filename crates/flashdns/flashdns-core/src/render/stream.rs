@@ -54,7 +54,8 @@ fn undo(tree: &Snapshot, steps: &[Arc<Step>]) -> Snapshot {
         sets.map(|set| ((set.rtype(), set.ttl_s()), set.rdatas().iter().cloned().collect()))
             .collect()
     };
-    let (mut old, mut names) = (tree.clone(), BTreeMap::new());
+    let mut old = tree.clone();
+    let mut names = BTreeMap::new();
     for step in steps.iter().rev() {
         for (records, was_there) in [(&step.added, false), (&step.removed, true)] {
             for rr in records {

@@ -9,15 +9,17 @@ const MODIFIER_HINT: &str =
 pub(super) fn range(text: &str) -> Option<impl ExactSizeIterator<Item = u32>> {
     let (bounds, step) = text.split_once('/').unwrap_or((text, "1"));
     let (start, stop) = bounds.split_once('-')?;
-    let (start, stop, step): (u32, u32, usize) =
-        (start.parse().ok()?, stop.parse().ok()?, step.parse().ok()?);
+    let start: u32 = start.parse().ok()?;
+    let stop: u32 = stop.parse().ok()?;
+    let step: usize = step.parse().ok()?;
     let is_valid = start <= stop && i32::try_from(stop).is_ok() && step > 0;
     is_valid.then(|| (start..stop + 1).step_by(step))
 }
 
 /// Replaces each `$` and `${OFFSET,WIDTH,BASE}` by the value. `$$` and `\$` are a dollar sign.
 pub(super) fn expand(template: &str, value: u32) -> Result<String, &'static str> {
-    let (mut text, mut rest) = (String::new(), template.chars());
+    let mut text = String::new();
+    let mut rest = template.chars();
     while let Some(character) = rest.next() {
         match character {
             '\\' => text.extend(['\\'].into_iter().chain(rest.next())),

@@ -120,7 +120,8 @@ impl<'t> Reader<'t, '_> {
         charge(&mut self.used.bytes, source.text.len(), MAX_ZONE_TEXT, "bytes", 0).map_err(locate)?;
         let mut lexer = Lexer::new(source.text);
         while let Some(entry) = lexer.entry().map_err(locate)? {
-            let (line, at) = (entry.line, entry.at);
+            let line = entry.line;
+            let at = entry.at;
             self.position = Position { source, line, at };
             match entry.tokens.as_slice() {
                 [first, arguments @ ..] if is_word(first, &["$INCLUDE"]) => {
@@ -302,7 +303,8 @@ impl<'t> Reader<'t, '_> {
 
     /// Consumes what precedes the type: TTL and class in either order, and the timestamp of Windows's scavenging.
     fn ttl_and_class(&mut self, tokens: &mut &[Token<'_>]) -> Result<Option<u32>, Fault> {
-        let (mut ttl_s, mut has_class) = (None, false);
+        let mut ttl_s = None;
+        let mut has_class = false;
         while let Some((first, rest)) = tokens.split_first() {
             let is_aging = |prefix| first.raw.starts_with(prefix) && first.raw.ends_with(']');
             if first.raw.starts_with(|first: char| first.is_ascii_digit()) && ttl_s.is_none() {

@@ -74,7 +74,8 @@ impl<'t> Collector<'t> {
         });
         let differs = set.ttl_s != ttl_s;
         if set.run != self.run {
-            (set.ttl_s, set.run) = (ttl_s, self.run);
+            set.ttl_s = ttl_s;
+            set.run = self.run;
         }
         set.rdatas.push(rdata.into());
         (set.ttl_s, differs)
@@ -83,7 +84,8 @@ impl<'t> Collector<'t> {
     pub(super) fn finish(self, apex: &DnsName, mut notes: Notes<'t>) -> Result<ZoneContents, ZoneFileError> {
         let dnames = self.sets.keys().filter(|(_, rtype)| *rtype == Rtype::DNAME);
         let dnames: Vec<DnsName> = dnames.map(|(owner, _)| owner.clone()).collect();
-        let (mut soa, mut names) = (None, BTreeMap::<DnsName, Vec<RrSet>>::new());
+        let mut soa = None;
+        let mut names = BTreeMap::<DnsName, Vec<RrSet>>::new();
         let mut previous: Option<(DnsName, Position<'t>)> = None;
         for ((owner, rtype), partial) in self.sets {
             let first = partial.first;

@@ -20,7 +20,8 @@ const LONG_NAME: usize = 200;
 /// Why a server may answer otherwise; `None`: it may not.
 pub fn reason(kind: Kind, rtype: u16, zone: &str, ours: &Reply, theirs: &Reply) -> Option<&'static str> {
     let same = ours.agrees(theirs);
-    let (we, they) = (&ours.additional, &theirs.additional);
+    let we = &ours.additional;
+    let they = &theirs.additional;
     let as_empty = ours.answer.is_empty() == theirs.answer.is_empty();
     if rtype == ANY && ours.rcode == theirs.rcode && (theirs.tc || as_empty) {
         return Some("ANY is answered with one record set (RFC 8482, 4.1), each server by its own choice");

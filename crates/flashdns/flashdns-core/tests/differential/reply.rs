@@ -23,7 +23,9 @@ fn u16_at(message: &[u8], at: usize) -> usize {
 
 /// The name at a place, and what stands behind it. Pointers must point backwards.
 fn name(message: &[u8], mut at: usize) -> (Vec<u8>, usize) {
-    let (mut name, mut behind, mut limit) = (Vec::new(), None, at + 1);
+    let mut name = Vec::new();
+    let mut behind = None;
+    let mut limit = at + 1;
     loop {
         let length = usize::from(message[at]);
         match length {
@@ -146,7 +148,8 @@ impl Reply {
 }
 
 pub fn show_name(wire: &[u8]) -> String {
-    let (mut shown, mut at) = (String::new(), 0);
+    let mut shown = String::new();
+    let mut at = 0;
     while wire.get(at).is_some_and(|length| *length > 0) {
         let length = usize::from(wire[at]);
         shown += &String::from_utf8_lossy(&wire[at + 1..=at + length]);

@@ -64,10 +64,8 @@ pub struct ReplySocket {
 
 impl ReplySocket {
     pub fn send_to(&self, message: &[u8], peer: SocketAddr) -> io::Result<usize> {
-        let (control, peer) = (
-            self.local.as_ref().map(Local::control),
-            SockaddrStorage::from(peer),
-        );
+        let control = self.local.as_ref().map(Local::control);
+        let peer = SockaddrStorage::from(peer);
         let fd = self.socket.as_raw_fd();
         Ok(sendmsg(
             fd,
@@ -171,12 +169,16 @@ impl Outbox {
 
     /// Sends everything; returns the number of failures. A response that cannot be sent does not hold back the others.
     pub(super) fn flush(&mut self, fd: i32) -> u64 {
-        let (mut done, mut failures) = (0, 0);
+        let mut done = 0;
+        let mut failures = 0;
         while done < self.peers.len() {
             match self.send_from(fd, done) {
                 Ok(sent) if sent > 0 => done += sent,
                 Err(Errno::EINTR) => {}
-                _ => (done, failures) = (done + 1, failures + 1),
+                _ => {
+                    done = done + 1;
+                    failures = failures + 1;
+                }
             }
         }
         self.peers.clear();
@@ -191,7 +193,8 @@ impl Outbox {
             .iter()
             .take_while(|other| **other == local)
             .count();
-        let (messages, peers) = (&self.messages[first..], &self.peers[first..][..count]);
+        let messages = &self.messages[first..];
+        let peers = &self.peers[first..][..count];
         if let ([Some(peer)], None) = (peers, local) {
             return sendto(fd, &messages[0], peer, MsgFlags::empty()).map(|_| 1);
         }

@@ -34,7 +34,8 @@ pub async fn run(
         };
         let Some(job) = job else { return Ok(()) };
         let slot = slots.clone().acquire_owned().await?;
-        let (shared, stop) = (shared.clone(), tasks.clone());
+        let shared = shared.clone();
+        let stop = tasks.clone();
         tasks.spawn("dns-forward", Kind::Background, async move {
             let Job {
                 what,
@@ -59,7 +60,8 @@ pub async fn run(
 
 /// Finds out what a query needs, and writes its reply.
 async fn find(shared: &ServerContext, what: What, query: &[u8], client: &Client) -> Vec<u8> {
-    let (forwarder, mut reply) = (&shared.forwarder, Vec::new());
+    let forwarder = &shared.forwarder;
+    let mut reply = Vec::new();
     match what {
         What::Answer(question) => forwarder.reply(question, query, client, &mut reply).await,
         What::Alias(name, rtype) => {

@@ -154,7 +154,8 @@ fn refused(status: StatusCode, why: &'static str) -> Response {
 }
 
 async fn answer(shared: &ServerContext, query: &[u8], remote: SocketAddr) -> Response {
-    let (client, mut reply) = (Client::new(remote, Protocol::Doh), Vec::new());
+    let client = Client::new(remote, Protocol::Doh);
+    let mut reply = Vec::new();
     shared.note(&client, query);
     let outcome = if is_update(query) || transfer::may_ask(query) {
         transfer::refuse(query, REFUSED, &mut reply);

@@ -30,7 +30,8 @@ pub struct RateLimiter {
 impl RateLimiter {
     /// `None`: there is no limit.
     pub fn new(config: &ResponseRateConfig) -> Result<Option<Self>, NetworkTextError> {
-        let (exempt, random) = (config.exempt()?, RandomState::new());
+        let exempt = config.exempt()?;
+        let random = RandomState::new();
         let limits = Limits {
             per_second: config.per_second,
             slip: config.slip,

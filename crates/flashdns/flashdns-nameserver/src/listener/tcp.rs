@@ -74,7 +74,9 @@ pub async fn run(
         let Some(place) = places.take(remote.ip()) else {
             continue;
         };
-        let (shared, stop, tls) = (shared.clone(), tasks.clone(), tls.clone());
+        let shared = shared.clone();
+        let stop = tasks.clone();
+        let tls = tls.clone();
         tasks.spawn("dns-tcp-connection", Kind::Background, async move {
             shared.metrics.connections.inc();
             // How a connection ends is the client's doing and worth no more than a debug line.
@@ -148,7 +150,8 @@ where
     S: AsyncRead + AsyncWrite + Unpin + Send,
 {
     let mut input: Vec<u8> = Vec::with_capacity(MAX_QUERY);
-    let (mut output, mut reply) = (Vec::new(), Vec::new());
+    let mut output = Vec::new();
+    let mut reply = Vec::new();
     let mut deadline = Instant::now() + IDLE;
     let (client, _place) = match origin(&mut stream, &mut input, deadline, shared, &client).await? {
         Some(client) => {
@@ -161,7 +164,8 @@ where
         None => (client, place),
     };
     loop {
-        let (mut used, mut answered_count) = (0, 0_usize);
+        let mut used = 0;
+        let mut answered_count = 0_usize;
         let mut is_over = false;
         // Dropped before anything that waits, so that the next query sees the current zones.
         let mut answerer = None;

@@ -39,7 +39,8 @@ pub async fn run(socket: UdpSocket, shared: SyncArc<ServerContext>, tasks: Tasks
     let stop = Arc::new(AtomicBool::new(false));
     let (ended, end) = oneshot::channel();
     let thread = {
-        let (socket, stop) = (socket.clone(), stop.clone());
+        let socket = socket.clone();
+        let stop = stop.clone();
         let body = move || {
             let result = serve(&socket, &shared, &stop);
             // Nobody listens only when the process ends.
@@ -73,7 +74,8 @@ fn wake(socket: &UdpSocket) {
 fn serve(socket: &Arc<UdpSocket>, shared: &ServerContext, stop: &AtomicBool) -> io::Result<()> {
     let fd = socket.as_raw_fd();
     let address = socket.local_addr()?;
-    let (mut inbox, mut outbox) = (Inbox::new(address), Outbox::new(address));
+    let mut inbox = Inbox::new(address);
+    let mut outbox = Outbox::new(address);
     let mut socket = ReplySocket {
         socket: socket.clone(),
         local: None,

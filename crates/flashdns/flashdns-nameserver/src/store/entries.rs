@@ -58,7 +58,8 @@ fn pack(entries: &[Entry]) -> Bytes {
 fn unpack(page: &[u8], limit: usize) -> Option<Vec<Entry>> {
     let page = Page::decode(page).ok()?;
     let mut text = page.text.as_slice();
-    let (mut whole, mut places) = (Vec::with_capacity(4 * text.len()), Vec::new());
+    let mut whole = Vec::with_capacity(4 * text.len());
+    let mut places = Vec::new();
     let mut before = [0..0, 0..0];
     for row in page.lengths.chunks_exact(4).take(limit) {
         for (before, [shared, own]) in before.iter_mut().zip(row.as_chunks().0) {
@@ -183,7 +184,8 @@ impl Extend<Entry> for Entries {
             .values()
             .next_back()
             .and_then(|page| entries_of(page).pop());
-        let (mut last, mut page) = (last.map(|entry| entry.key), Vec::new());
+        let mut last = last.map(|entry| entry.key);
+        let mut page = Vec::new();
         for entry in entries {
             let is_behind = last.as_ref().is_none_or(|last| *last < entry.key);
             if !is_behind || fill(&page, 1) {

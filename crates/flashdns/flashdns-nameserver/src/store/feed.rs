@@ -166,7 +166,8 @@ async fn hear(
 /// Reads the past and follows the present until something breaks. `Ok`: begin again, or nobody listens any more.
 async fn once(client: &Client, events: &mpsc::Sender<Event>, pause: &mut Duration) -> Result<(), Error> {
     let (cluster, base) = oldest(client).await?;
-    let (mut now, mut listed) = (Entries::default(), [0; 2]);
+    let mut now = Entries::default();
+    let mut listed = [0; 2];
     for source in Source::ALL {
         let take = |page: Vec<_>| now.extend(page.into_iter().map(Entry::from));
         listed[source as usize] = client.list_pages(source.prefix(), take).await?;
@@ -250,7 +251,8 @@ fn size(event: &WatchEvent) -> usize {
 /// too much memory. `None`: begin again.
 async fn catch_up(lines: &mut [SourceWatch; 2], listed: [i64; 2]) -> Result<Option<Vec<WatchEvent>>, Error> {
     let deadline = Instant::now() + MAX_CATCH_UP;
-    let (mut changes, mut bytes) = (Vec::new(), 0);
+    let mut changes = Vec::new();
+    let mut bytes = 0;
     while is_behind(lines, listed) && bytes < MAX_PAST && Instant::now() < deadline {
         match hear(lines, SETTLED, Some(deadline)).await? {
             WatchResult::Events(events) => {
@@ -271,7 +273,9 @@ async fn follow(
     mut order: Order,
     events: &mpsc::Sender<Event>,
 ) -> Result<(), Error> {
-    let (mut told, mut live, mut is_caught_up) = (0, [false; 2], false);
+    let mut told = 0;
+    let mut live = [false; 2];
+    let mut is_caught_up = false;
     loop {
         let known = lines.iter().map(|line| line.known).min().unwrap_or(0);
         let (revision, changes) = order.take(known, Instant::now());

@@ -75,11 +75,13 @@ impl KeyScope {
 
 /// A `*` label stands for any number of labels; at the start of a pattern, for at least one.
 fn matches(pattern: &DnsName, name: &DnsName) -> bool {
-    let (pattern, name): (Vec<&[u8]>, Vec<&[u8]>) = (pattern.labels().collect(), name.labels().collect());
+    let pattern: Vec<&[u8]> = pattern.labels().collect();
+    let name: Vec<&[u8]> = name.labels().collect();
     let Some(star) = pattern.iter().position(|label| *label == b"*") else {
         return pattern == name;
     };
-    let (before, after) = (&pattern[..star], &pattern[star + 1..]);
+    let before = &pattern[..star];
+    let after = &pattern[star + 1..];
     name.len() >= before.len().max(1) + after.len() && name.starts_with(before) && name.ends_with(after)
 }
 

@@ -52,7 +52,8 @@ fn head(piece: &[u8]) -> io::Result<[[u8; 4]; 2]> {
 }
 
 fn read_piece(file: &mut File) -> Option<Vec<u8>> {
-    let (mut told, mut piece) = ([[0; 4]; 2], Vec::new());
+    let mut told = [[0; 4]; 2];
+    let mut piece = Vec::new();
     file.read_exact(told.as_flattened_mut()).ok()?;
     file.take(u32::from_be_bytes(told[0]).into())
         .read_to_end(&mut piece)

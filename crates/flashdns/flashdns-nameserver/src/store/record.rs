@@ -238,7 +238,8 @@ mod tests {
 
     #[test]
     fn keys_round_trip_and_have_one_spelling() {
-        let (zone, name): (DnsName, DnsName) = ("d".parse().unwrap(), "a\\/names\\/b.d".parse().unwrap());
+        let zone: DnsName = "d".parse().unwrap();
+        let name: DnsName = "a\\/names\\/b.d".parse().unwrap();
         let text = key(&zone, &name);
         assert_eq!(text, "/flashdns/v1/zones/d./names/a\\047names\\047b.d.");
         assert_eq!(parse_key(text.as_bytes()).unwrap(), (zone, name));

@@ -152,9 +152,11 @@ mod tests {
     #[test]
     fn what_was_is_what_is_without_the_changes_since() {
         let stays = pair("stays", "1", 3, 3);
-        let (old, new) = (pair("moves", "1", 4, 4), pair("moves", "2", 4, 11));
+        let old = pair("moves", "1", 4, 4);
+        let new = pair("moves", "2", 4, 11);
         let gone = pair("gone", "1", 5, 5);
-        let (brief, made) = (pair("brief", "1", 13, 13), pair("made", "1", 15, 15));
+        let brief = pair("brief", "1", 13, 13);
+        let made = pair("made", "1", 15, 15);
         let events = [
             put(new.clone(), Some(old.clone())),
             delete(gone.clone(), 12),

@@ -418,7 +418,8 @@ impl State {
     /// Takes the `new` entries into a state that has only the catalog of the `old`. Whether both are the same but for the mark.
     fn turn(&mut self, old: &Entries, new: &Entries) -> bool {
         let is_mark = |entry: &Entry| *entry.key == *record::SERIAL_KEY.as_bytes();
-        let (mut old, mut is_same) = (old.iter().peekable(), true);
+        let mut old = old.iter().peekable();
+        let mut is_same = true;
         // Behind the last one, all that is left of the old is gone.
         for entry in new.iter().map(Some).chain([None]) {
             while let Some(gone) = old.next_if(|old| entry.as_ref().is_none_or(|new| old.key < new.key)) {
@@ -474,7 +475,8 @@ impl State {
 
     /// Applies changes in order; the store is known up to `revision` then.
     pub fn changed(&mut self, revision: i64, changes: Vec<Change>) {
-        let (mut before, mut step) = (self.serial_revision, None);
+        let mut before = self.serial_revision;
+        let mut step = None;
         for change in changes {
             let at = change.revision();
             if step.is_some_and(|step| step != at) {
@@ -484,7 +486,8 @@ impl State {
             step = Some(at);
             let (Change::Put(Entry { key, .. }) | Change::Delete { key, .. }) = &change;
             if Source::of(key) == Some(Source::Names) {
-                (self.primaries.hosts_revision, self.primaries_changed) = (at, true);
+                self.primaries.hosts_revision = at;
+                self.primaries_changed = true;
             }
             match change {
                 Change::Put(entry) => {
@@ -512,7 +515,9 @@ impl State {
 
     /// Does what an entry says.
     fn put(&mut self, entry: &Entry) {
-        let (key, value, mod_revision) = (&entry.key, &entry.value, entry.mod_revision);
+        let key = &entry.key;
+        let value = &entry.value;
+        let mod_revision = entry.mod_revision;
         let (outcome, reached) = if *key == *record::SERIAL_KEY.as_bytes() {
             match mark(value) {
                 Ok(mark) => {
@@ -964,7 +969,9 @@ mod tests {
             vm("b", "10.77.0.2", 5),
         ]);
         entries.sort_by_key(|entry| entry.key.clone());
-        let (mut before, mut after, folder) = (state(), state(), tempfile::tempdir().unwrap());
+        let mut before = state();
+        let mut after = state();
+        let folder = tempfile::tempdir().unwrap();
         list(&mut before, 10, entries);
         parse_cache::store(folder.path(), &before.entries, before.parsed()).unwrap();
         let load = |zones: &Zones, state: &State| parse_cache::load(folder.path(), zones, &state.entries);

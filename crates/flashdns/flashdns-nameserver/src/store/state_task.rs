@@ -120,7 +120,8 @@ impl StateTask {
         let grace_ends = Instant::now() + CATCH_UP_GRACE;
         let mut dirty = false;
         let mut saving: Option<JoinHandle<bool>> = None;
-        let (mut begun, mut next_save) = (Instant::now(), Instant::now());
+        let mut begun = Instant::now();
+        let mut next_save = Instant::now();
         loop {
             if dirty && saving.is_none() && next_save <= Instant::now() {
                 dirty = false;
@@ -296,7 +297,9 @@ impl StateTask {
     }
 
     fn save(&self) -> JoinHandle<bool> {
-        let (folder, saved, parsed) = (self.folder.clone(), self.state.saved(), self.state.parsed());
+        let folder = self.folder.clone();
+        let saved = self.state.saved();
+        let parsed = self.state.parsed();
         tokio::task::spawn_blocking(move || {
             let stored = persist::store(&folder, &saved)
                 .and_then(|()| parse_cache::store(&folder, &saved.entries, parsed));

@@ -144,7 +144,8 @@ impl ZoneTable {
             Some(config) => return (Some(config.clone()), Vec::new()),
             None => {}
         }
-        let (mut chosen, mut excluded) = (None::<SecondaryConfig>, Vec::new());
+        let mut chosen = None::<SecondaryConfig>;
+        let mut excluded = Vec::new();
         // A newcomer is ignored (RFC 9432, 5.2). While catalogs load in any order, that is the one with the newer settings.
         let current = self
             .secondaries

@@ -103,7 +103,8 @@ impl Files {
 
     /// Points a zone's link to `file`, and deletes the file that it named before.
     fn point_to(&self, zone: &DnsName, file: &Path) -> io::Result<()> {
-        let (link, name) = (self.link(zone), file.file_name().unwrap_or_default());
+        let link = self.link(zone);
+        let name = file.file_name().unwrap_or_default();
         let previous = self.linked(zone);
         if previous.as_deref() == Some(file) {
             return Ok(());

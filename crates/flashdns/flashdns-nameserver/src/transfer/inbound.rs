@@ -142,7 +142,8 @@ impl Check<'_> {
         let mut waiting = round.candidates.clone().into_iter();
         let mut probes = FuturesUnordered::new();
         let probe = |route| async move { (route, self.probe(route, key).await) };
-        let (mut outstanding, mut repeatable) = (waiting.len(), round.confirmed.clone());
+        let mut outstanding = waiting.len();
+        let mut repeatable = round.confirmed.clone();
         while outstanding > 0 {
             probes.extend(waiting.next().map(|(route, _)| probe(route)));
             let notified = async {
@@ -179,7 +180,8 @@ impl Check<'_> {
         route: Route,
         key: Option<&'a Arc<tsig::Key>>,
     ) -> Result<Option<(Asked<'a>, Session)>, TransferError> {
-        let (remotes, primary) = (&self.shared.remotes, route.primary);
+        let remotes = &self.shared.remotes;
+        let primary = route.primary;
         let remote = remotes.get(route);
         let slot = remote.slots.clone().acquire_owned().await.ok();
         if remotes.is_held_down(route) {

@@ -90,8 +90,9 @@ pub async fn run(
         secondaries: Arc::default(),
         sent: HashMap::new(),
     };
-    let (mut unresolved, mut queued, mut lookups) =
-        (VecDeque::new(), HashSet::new(), FuturesUnordered::new());
+    let mut unresolved = VecDeque::new();
+    let mut queued = HashSet::new();
+    let mut lookups = FuturesUnordered::new();
     loop {
         let changed = tokio::select! {
             () = tasks.stopping() => return Ok(()),
@@ -128,7 +129,8 @@ pub async fn run(
 impl Notifier {
     /// The zones whose serial or targets may have changed since the last call.
     fn take_changes(&mut self) -> BTreeSet<ZoneId> {
-        let (primaries, secondaries) = (self.shared.primaries.load_full(), self.shared.copies.load_full());
+        let primaries = self.shared.primaries.load_full();
+        let secondaries = self.shared.copies.load_full();
         let mut changed: BTreeSet<ZoneId> =
             self.shared.zones.all().into_iter().map(ZoneId::BuiltIn).collect();
         for (old, new) in primaries.changes_since(&self.primaries) {
@@ -147,7 +149,8 @@ impl Notifier {
         for (_, old, new) in maps::changes(&self.secondaries.by_name, &secondaries.by_name) {
             changed.extend(new.or(old).map(|zone| ZoneId::Secondary(zone.name.clone())));
         }
-        (self.primaries, self.secondaries) = (primaries, secondaries);
+        self.primaries = primaries;
+        self.secondaries = secondaries;
         changed
     }
 

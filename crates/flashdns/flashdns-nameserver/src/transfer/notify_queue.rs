@@ -158,7 +158,8 @@ impl NotifyQueues {
             state.queues.remove(&target);
             return None;
         };
-        let (mut batch, now) = (Batch::new(), Instant::now());
+        let mut batch = Batch::new();
+        let now = Instant::now();
         while batch.len() < BATCH && queue.order.first().is_some_and(|(_, due, _)| *due <= now) {
             let pending = queue
                 .order
@@ -199,7 +200,8 @@ impl NotifyQueues {
             }
             Some(rcode) => {
                 pending.rejections = pending.rejections.saturating_add(1);
-                let (zone, rcode) = (&notice.zone, rcode_name(rcode));
+                let zone = &notice.zone;
+                let rcode = rcode_name(rcode);
                 let rejection = Rejection {
                     id: notice.id.clone(),
                     zone: zone.clone(),
@@ -233,7 +235,9 @@ pub(super) fn push(shared: &SyncArc<ServerContext>, tasks: &Tasks, target: Socke
     let mut state = shared.notifies.lock();
     let queue = state.queues.entry(target).or_insert_with(|| {
         let queue = Queue::default();
-        let (shared, wake, stop) = (shared.clone(), queue.wake.clone(), tasks.clone());
+        let shared = shared.clone();
+        let wake = queue.wake.clone();
+        let stop = tasks.clone();
         tasks.spawn("notify-target", Kind::Background, async move {
             tokio::select! {
                 () = stop.stopping() => {}
@@ -265,7 +269,8 @@ async fn deliver(shared: &ServerContext, target: SocketAddr, wake: &Notify) {
         }
         let share = shared.notifies.share_of(batch[0].0.project);
         let _socket = (share.acquire().await, shared.notifies.sockets.acquire().await);
-        let (sent, mut has_lost) = (Instant::now(), false);
+        let sent = Instant::now();
+        let mut has_lost = false;
         for source in shared.local_addresses.sources_for(target) {
             let result = timeout(WAIT, exchange(shared, source, target, &mut batch)).await;
             has_lost |= !matches!(result, Ok(Ok(())));

@@ -58,10 +58,8 @@ async fn find_current(
     let deadline = Instant::now() + INPUTS_DEADLINE;
     loop {
         let (tree, steps) = source::find(shared, asked, key, client)?;
-        let (is_late, is_unresolved) = (
-            Instant::now() >= deadline,
-            inputs::has_new_targets(tree.clone()).await,
-        );
+        let is_late = Instant::now() >= deadline;
+        let is_unresolved = inputs::has_new_targets(tree.clone()).await;
         // The secondary keeps its addresses until the lookup ends. In a built-in zone, one tenant would hold up all.
         if is_late && is_unresolved && asked.from.is_some() && !shared.zones.has_apex(&asked.zone) {
             return Err(SERVFAIL);
@@ -99,7 +97,9 @@ async fn begin(
             return None;
         }
     };
-    let (wanted, request, now_s) = (asked.clone(), query.to_vec(), shared.clock.now_s());
+    let wanted = asked.clone();
+    let request = query.to_vec();
+    let now_s = shared.clock.now_s();
     let started = spawn_blocking(move || Transfer::start(snapshot, &wanted, steps, &request, now_s)).await;
     let begun = match started.unwrap_or(Err(transfer::CannotSign)) {
         Ok(begun) => begun,

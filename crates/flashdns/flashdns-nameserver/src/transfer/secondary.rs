@@ -221,7 +221,8 @@ impl Refresher {
                 }
             }
         }
-        let (_slot, zone) = (self.context.writer().await, self.zone.clone());
+        let _slot = self.context.writer().await;
+        let zone = self.zone.clone();
         if let Err(error) = self.context.on_disk(move |files| files.remove(&zone)).await {
             tracing::warn!(zone = %self.zone, %error, "cannot delete the saved secondary zone");
         }
@@ -265,7 +266,9 @@ impl Refresher {
             } else {
                 Accept::SameOrNewer
             });
-            (self.failures, self.next_check, self.next_save) = (0, None, Instant::now());
+            self.failures = 0;
+            self.next_check = None;
+            self.next_save = Instant::now();
         }
     }
 
@@ -290,7 +293,8 @@ impl Refresher {
                 ("current", self.succeeded())
             }
             Ok(Some(new)) => {
-                (self.records, self.accept) = (Arc::new(new.records), Accept::Newer);
+                self.records = Arc::new(new.records);
+                self.accept = Accept::Newer;
                 self.unsaved = Some(Unsaved::Records(self.config.since));
                 self.publish(self.members().await).await;
                 if self.config.primaries.len() > 1 {
@@ -314,9 +318,12 @@ impl Refresher {
 
     /// Returns the time until the next check.
     fn succeeded(&mut self) -> Duration {
-        (self.failures, self.refreshed_s) = (0, now_s());
-        self.link
-            .set_status(|status| (status.refreshed_s, status.problem) = (Some(self.refreshed_s), None));
+        self.failures = 0;
+        self.refreshed_s = now_s();
+        self.link.set_status(|status| {
+            status.refreshed_s = Some(self.refreshed_s);
+            status.problem = None;
+        });
         self.timer(|timers| timers.refresh_s).unwrap_or(FIRST_RETRY)
     }
 
@@ -348,7 +355,8 @@ impl Refresher {
                 .get_or_insert_with(|| "the zone has expired".to_owned());
         });
         self.records = Arc::new(SecondaryTree::empty(&self.zone));
-        (self.unsaved, self.next_check) = (None, None);
+        self.unsaved = None;
+        self.next_check = None;
         self.publish(None).await;
     }
 
@@ -390,7 +398,8 @@ impl Refresher {
     /// Serves the copy on disk, unless it has expired.
     #[hearth_service::boxed]
     async fn load(&mut self) {
-        let (zone, since) = (self.zone.clone(), self.config.since);
+        let zone = self.zone.clone();
+        let since = self.config.since;
         let slot = self.context.readers.acquire().await;
         let read = self.context.on_disk(move |files| files.read(&zone, since)).await;
         drop(slot);
@@ -398,7 +407,8 @@ impl Refresher {
             tracing::warn!(zone = %self.zone, error = %chain(error), "the saved secondary zone is unusable");
         });
         let Ok(Some(saved)) = read else { return };
-        (self.records, self.refreshed_s) = (Arc::new(saved.records), saved.refreshed_s);
+        self.records = Arc::new(saved.records);
+        self.refreshed_s = saved.refreshed_s;
         if saved.is_inherited {
             self.accept = Accept::SameOrNewer;
         }
@@ -420,7 +430,8 @@ impl Refresher {
         if self.link.status().catalog_problem.is_some() {
             return;
         }
-        let (records, refreshed_s) = (self.records.clone(), self.refreshed_s);
+        let records = self.records.clone();
+        let refreshed_s = self.refreshed_s;
         let saved = self.context.on_disk(move |files| match unsaved {
             Unsaved::Time => files.touch(&records.served().apex, refreshed_s),
             Unsaved::Records(since) => files.write(&records, since, refreshed_s),

@@ -123,7 +123,8 @@ impl App {
         zone: &PrimaryZone,
         change: Change<'_>,
     ) -> Option<Result<Option<Done>, ApiError>> {
-        let (writer, mut retry) = (self.zone_locks.get(&zone.id), Retry::new());
+        let writer = self.zone_locks.get(&zone.id);
+        let mut retry = Retry::new();
         loop {
             let mut open = writer.open.lock().await;
             if open.is_none() {
@@ -186,7 +187,8 @@ impl App {
 
     /// Commits a batch, or else the open one. It has a task of its own, so that a client that disconnects affects no other.
     fn spawn_commit(&self, writer: &Arc<ZoneWriter>, mut batch: Option<Batch>) {
-        let (app, writer) = (self.clone(), writer.clone());
+        let app = self.clone();
+        let writer = writer.clone();
         self.tasks.spawn("zone-commit", Kind::Background, async move {
             if batch.is_none() {
                 batch = writer.open.lock().await.take();
@@ -218,7 +220,8 @@ impl App {
                 Outcome::Stale
             });
         }
-        let (project, mut reserved) = (zone.head.project, Reservation::new(self));
+        let project = zone.head.project;
+        let mut reserved = Reservation::new(self);
         self.admit(project, &self.limits(project).await?, growth, &mut reserved)
             .await?;
         let Some(revision) = commit.run(&self.store).await.map_err(primary_error)? else {

@@ -325,7 +325,8 @@ impl App {
         reading: &Reading,
         plan: &Plan,
     ) -> Result<Vec<Write>, ApiError> {
-        let (mut gate, mut writes) = (Gate::new(self, editor), Vec::new());
+        let mut gate = Gate::new(self, editor);
+        let mut writes = Vec::new();
         for edit in &plan.edits {
             let Some(held) = reading.names.get(&edit.name) else {
                 continue;
@@ -579,11 +580,14 @@ impl App {
 
 /// Cuts writes into transactions that Chainfire takes.
 fn batches(writes: &[Write]) -> Vec<&[Write]> {
-    let (mut batches, mut start, mut bytes) = (Vec::new(), 0, 0);
+    let mut batches = Vec::new();
+    let mut start = 0;
+    let mut bytes = 0;
     for (at, write) in writes.iter().enumerate() {
         if at > start && bytes + write.bytes > MAX_TXN_BYTES {
             batches.push(&writes[start..at]);
-            (start, bytes) = (at, 0);
+            start = at;
+            bytes = 0;
         }
         bytes += write.bytes;
     }

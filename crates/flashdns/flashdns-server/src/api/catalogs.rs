@@ -103,8 +103,10 @@ impl App {
         old: Option<&ZoneOptions>,
         head: &Head,
     ) -> Result<(), ApiError> {
-        let (new, zones) = (&head.options, self.primaries.load());
-        let (is_catalog, member_of) = (new.producer().is_some(), new.member_of());
+        let new = &head.options;
+        let zones = self.primaries.load();
+        let is_catalog = new.producer().is_some();
+        let member_of = new.member_of();
         if is_catalog && old.is_some_and(|old| old.producer().is_none()) {
             return Err(invalid(format!("`{}` cannot become a catalog zone", head.name))
                 .hint("create one with `hearth dns zone create NAME --producer`"));
@@ -155,7 +157,8 @@ impl App {
         catalog: &Arc<PrimaryZone>,
         candidates: &[DnsName],
     ) -> Result<(), ApiError> {
-        let (zones, mut wrong) = (self.primaries.load_full(), BTreeMap::new());
+        let zones = self.primaries.load_full();
+        let mut wrong = BTreeMap::new();
         for member in candidates {
             let (node, record) = catalog_zone::member(&catalog.head.name, member).map_err(too_long)?;
             let is_listed = catalog.get(&node).set(Rtype::PTR).is_some();
@@ -179,10 +182,8 @@ impl App {
             }
             Ok(())
         };
-        let (editor, nodes) = (
-            Editor::system("catalog members changed"),
-            wrong.keys().cloned().collect(),
-        );
+        let editor = Editor::system("catalog members changed");
+        let nodes = wrong.keys().cloned().collect();
         self.change_names(&editor, &ZoneRef::Primary(catalog.clone()), &nodes, &edit)
             .await
             .map(drop)

@@ -133,7 +133,8 @@ impl Plan {
     pub(super) fn add(&mut self, editor: &Editor, name: &DnsName, mut before: NameData, mut after: NameData) {
         if let Some(old) = before.set(Rtype::SOA) {
             let new = after.set(Rtype::SOA).unwrap_or(old);
-            let (current, wanted) = (serial::of_soa(old).unwrap_or(0), serial::of_soa(new).unwrap_or(0));
+            let current = serial::of_soa(old).unwrap_or(0);
+            let wanted = serial::of_soa(new).unwrap_or(0);
             self.serial = Some(wanted).filter(|&wanted| serial::may_follow(wanted, current));
             after.put(serial::with_serial(new, self.serial.unwrap_or(current)));
         }

@@ -145,7 +145,8 @@ fn shown_denial(denial: &signing::Denial) -> Denial {
         signing::Denial::Nsec => Denial::new(DenialMode::Nsec),
         signing::Denial::Nsec3(params) => {
             let mut shown = Denial::new(DenialMode::Nsec3);
-            (shown.iterations, shown.salt) = (params.iterations(), record::hex(params.salt()));
+            shown.iterations = params.iterations();
+            shown.salt = record::hex(params.salt());
             shown
         }
     }
@@ -202,10 +203,8 @@ impl App {
 
     fn shown(&self, zone: &ZoneRef, stored: &StoredZone) -> Result<DnssecStatus, ApiError> {
         let primaries = self.primaries.load();
-        let (current, zone) = (
-            zone.primary().and_then(|zone| primaries.by_id.get(&zone.id)),
-            zone.name(),
-        );
+        let current = zone.primary().and_then(|zone| primaries.by_id.get(&zone.id));
+        let zone = zone.name();
         let state = stored.keys();
         let wanted = state.wanted().unwrap_or_default();
         let mut keys = Vec::with_capacity(state.keys.len());
@@ -228,7 +227,9 @@ impl App {
             });
         }
         let mut status = DnssecStatus::default();
-        (status.zone, status.keys, status.ds) = (zone.to_string(), keys, records);
+        status.zone = zone.to_string();
+        status.keys = keys;
+        status.ds = records;
         status.leaving = state.leaving.is_some();
         status.denial = shown_denial(&stored.denial().map_err(broken)?);
         status.denial.chain =
@@ -317,7 +318,9 @@ impl App {
         if !(1..=MAX_KEYS).contains(&import.keys.len()) {
             return Err(invalid(format!("an import needs 1 to {MAX_KEYS} keys")));
         }
-        let (name, sealer, now_s) = (zone.name(), self.sealer()?, self.clock.now_s());
+        let name = zone.name();
+        let sealer = self.sealer()?;
+        let now_s = self.clock.now_s();
         let keys = import.keys.iter().map(|key| read_key(name, key, now_s));
         let keys = keys.collect::<Result<Vec<_>, _>>()?;
         let add = |found: Option<StoredZone>| {
@@ -349,7 +352,8 @@ impl App {
                 "`chain` applies only to primary zones: that of a built-in zone would list every project's names",
             ));
         }
-        let (chain, denial) = (denial.chain, read_denial(&denial)?);
+        let chain = denial.chain;
+        let denial = read_denial(&denial)?;
         check_denial(zone.name(), &denial)?;
         let change = |found| {
             let mut stored = existing(zone.name(), found)?;
@@ -369,11 +373,9 @@ impl App {
         algorithm: Algorithm,
     ) -> Result<DnssecStatus, ApiError> {
         let zone = self.signable(ctx, SIGN, zone)?;
-        let (before, number, now_s) = (
-            self.read_keys(&zone).await?,
-            algorithm.number(),
-            self.clock.now_s(),
-        );
+        let before = self.read_keys(&zone).await?;
+        let number = algorithm.number();
+        let now_s = self.clock.now_s();
         if before.algorithm() == number {
             return self.shown(&zone, &before);
         }
@@ -389,7 +391,9 @@ impl App {
                 .await;
         }
         before.keys().may_roll_algorithm().map_err(refused)?;
-        let (app, name, mut after) = (self.clone(), zone.name().clone(), before.clone());
+        let app = self.clone();
+        let name = zone.name().clone();
+        let mut after = before.clone();
         // An RSA key takes up to a second to generate.
         let start = move || {
             let mut keys = after.keys();
@@ -447,7 +451,8 @@ impl App {
             KeyRole::Ksk => Role::Ksk,
             KeyRole::Zsk => Role::Zsk,
         };
-        let (sealer, now_s) = (self.sealer()?, self.clock.now_s());
+        let sealer = self.sealer()?;
+        let now_s = self.clock.now_s();
         self.change_keys(ctx, &zone, "rollover started", &|stored| {
             let mut keys = stored.keys();
             keys.may_roll(role).map_err(refused)?;

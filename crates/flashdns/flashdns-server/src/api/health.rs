@@ -78,7 +78,9 @@ async fn report(
             ));
         }
     }
-    let (copies, mut unserved, mut stale) = (app.copies.load(), Vec::new(), Vec::new());
+    let copies = app.copies.load();
+    let mut unserved = Vec::new();
+    let mut stale = Vec::new();
     for (zone, reasons) in &copies.excluded {
         // For the other reasons, the zone is served from another source.
         let reason = reasons

@@ -125,7 +125,8 @@ fn shown(change: Change) -> ZoneChange {
     let records = |sets: &[RrSet]| -> Vec<String> {
         let lines = sets.iter().flat_map(|set| {
             set.rdatas().iter().map(move |rdata| {
-                let (rtype, data) = (text::show_type(set.rtype()), text::show_rdata(set.rtype(), rdata));
+                let rtype = text::show_type(set.rtype());
+                let data = text::show_rdata(set.rtype(), rdata);
                 format!("{} {rtype} {data}", set.ttl_s())
             })
         });

@@ -147,9 +147,12 @@ impl App {
                 MAX_IMPORT_BYTES >> 20
             )));
         }
-        let (app, zone, apex) = (self.clone(), zone.cloned(), apex.clone());
+        let app = self.clone();
+        let zone = zone.cloned();
+        let apex = apex.clone();
         let read = move || {
-            let (mut has_soa, mut has_ns) = (false, false);
+            let mut has_soa = false;
+            let mut has_ns = false;
             let is_project = zone.as_ref().is_some_and(ZoneRef::is_project);
             let mut closer = app.zones_below(&apex, zone.as_ref().and_then(ZoneRef::primary));
             let mut rule = |name: &DnsName, rtype| {
@@ -308,22 +311,28 @@ impl App {
         let mut report = self
             .off_thread(move || report(parsed, &replaced, import.dry_run, import.dry_run))
             .await?;
-        (report.added, report.created) = (added, true);
+        report.added = added;
+        report.created = true;
         Ok(report)
     }
 }
 
 fn report(parsed: Parsed, replaced: &Replaced, dry_run: bool, shows_diff: bool) -> ImportReport {
-    let (mut report, edits) = (ImportReport::default(), &replaced.edits);
+    let mut report = ImportReport::default();
+    let edits = &replaced.edits;
     report.added = edits.iter().filter(|edit| edit.before.is_empty()).count();
     report.removed = edits.iter().filter(|edit| edit.after.is_empty()).count();
     report.changed = edits.len() - report.added - report.removed;
-    (report.unchanged, report.transactions) = (replaced.unchanged, replaced.transactions);
-    (report.passed_over, report.dry_run) = (parsed.passed_over, dry_run);
+    report.unchanged = replaced.unchanged;
+    report.transactions = replaced.transactions;
+    report.passed_over = parsed.passed_over;
+    report.dry_run = dry_run;
     for note in parsed.notes {
         let mut shown = ImportNote::default();
-        (shown.reason, shown.file) = (note.reason.to_owned(), note.file);
-        (shown.lines, shown.count) = (note.lines, note.count);
+        shown.reason = note.reason.to_owned();
+        shown.file = note.file;
+        shown.lines = note.lines;
+        shown.count = note.count;
         match note.kind {
             NoteKind::Skipped => report.skipped.push(shown),
             NoteKind::Warning => report.warnings.push(shown),
@@ -345,7 +354,8 @@ fn report(parsed: Parsed, replaced: &Replaced, dry_run: bool, shows_diff: bool) 
                         report.diff_omitted += 1;
                         continue;
                     }
-                    let (rtype, data) = (text::show_type(set.rtype()), text::show_rdata(set.rtype(), rdata));
+                    let rtype = text::show_type(set.rtype());
+                    let data = text::show_rdata(set.rtype(), rdata);
                     let line = format!("{sign}{} {} IN {rtype} {data}", edit.name, set.ttl_s());
                     bytes += line.len();
                     report.diff.push(line);

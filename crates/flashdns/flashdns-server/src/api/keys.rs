@@ -33,7 +33,8 @@ const MAX_SECRET: usize = 128;
 const MAX_LIMITS: usize = 64;
 
 fn shown(ctx: &OpContext, name: &DnsName, known: &KnownKey) -> KeyDetails {
-    let (mut key, scope) = (KeyDetails::default(), &known.scope);
+    let mut key = KeyDetails::default();
+    let scope = &known.scope;
     key.name = name.to_string();
     key.algorithm = known.algorithm.name().to_owned();
     key.owner.clone_from(&known.owner_name);
@@ -104,7 +105,8 @@ impl App {
                 "dns.zone.list"
             };
             let (project, _) = ctx.authorizer().check_project(ctx.actor(), action, name)?;
-            (scope.project, scope.project_name) = (Some(project.id), Some(project.name));
+            scope.project = Some(project.id);
+            scope.project_name = Some(project.name);
         } else if new.transfer {
             ctx.check("dns.record.list", &ResourceRef::Root)?;
         }
@@ -334,7 +336,8 @@ impl App {
 
     pub(super) async fn delete_key(&self, ctx: &OpContext, name: &str) -> Result<(), ApiError> {
         let name = parse_name(name)?;
-        let (known, actor) = (self.own_key(ctx, &name)?, ctx.actor());
+        let known = self.own_key(ctx, &name)?;
+        let actor = ctx.actor();
         access::describe(
             "dns.key.delete",
             format!("tsig-key/{name}"),

@@ -54,10 +54,8 @@ impl Progress {
     /// The IDs of the zones to look at. A catalog comes with the zones that may have to enter or leave it.
     fn advance(&mut self, zones: Arc<PrimaryZones>, is_full: bool) -> BTreeMap<String, Vec<DnsName>> {
         let before = std::mem::replace(&mut self.zones, zones.clone());
-        let (mut due, mut whole) = (
-            BTreeMap::<String, Vec<DnsName>>::new(),
-            std::mem::take(&mut self.failed),
-        );
+        let mut due = BTreeMap::<String, Vec<DnsName>>::new();
+        let mut whole = std::mem::take(&mut self.failed);
         for (old, new) in zones.changes_since(&before) {
             let Some(zone) = new.or(old) else { continue };
             due.entry(zone.id.clone()).or_default();
@@ -102,7 +100,8 @@ impl Progress {
 pub(crate) async fn run(app: App, mut changes: watch::Receiver<u32>, tasks: Tasks) -> Result<(), TaskError> {
     let mut clock = app.clock.moves();
     let mut next_sweep = Instant::now() + ORPHAN_PERIOD;
-    let (mut progress, mut next_full) = (Progress::default(), Instant::now());
+    let mut progress = Progress::default();
+    let mut next_full = Instant::now();
     loop {
         let is_full = Instant::now() >= next_full;
         if is_full {

@@ -223,7 +223,9 @@ impl App {
         }
         let keys =
             |options: &ZoneOptions| [&options.transfer_keys[..], options.notify_key.as_slice()].concat();
-        let (ring, old_keys, mut owners) = (self.keys.load(), keys(old), Vec::new());
+        let ring = self.keys.load();
+        let old_keys = keys(old);
+        let mut owners = Vec::new();
         for name in keys(new) {
             let kept = ring
                 .get(&name)

@@ -160,7 +160,8 @@ impl App {
         zone: &Arc<PrimaryZone>,
         plan: &Plan,
     ) -> Result<(), ApiError> {
-        let (mut gate, reference) = (Gate::new(self, editor), [zone.reference()]);
+        let mut gate = Gate::new(self, editor);
+        let reference = [zone.reference()];
         let opened = ZoneRef::Primary(zone.clone());
         for edit in &plan.edits {
             gate.check(&opened, &reference, edit, Some(zone.head.project))?;
@@ -190,7 +191,8 @@ impl App {
         edit: EditFn<'_>,
         reserved: &mut Reservation,
     ) -> Result<Option<Done>, ApiError> {
-        let (mut gate, reference) = (Gate::new(self, editor), [zone.reference()]);
+        let mut gate = Gate::new(self, editor);
+        let reference = [zone.reference()];
         for name in names {
             gate.open(&reference, name, Some(zone.head.project))?;
         }
@@ -232,12 +234,10 @@ impl App {
         let mut retry = Retry::with_limit(IMPORT_ATTEMPTS);
         loop {
             retry.attempt().await.map_err(|_| contended(&zone.head.name))?;
-            let (app, zone, author, names) = (
-                self.clone(),
-                self.latest(zone).await?,
-                editor.clone(),
-                wanted.clone(),
-            );
+            let app = self.clone();
+            let zone = self.latest(zone).await?;
+            let author = editor.clone();
+            let names = wanted.clone();
             let compare = move || {
                 let mut plan = Plan::default();
                 for (name, data) in names.iter() {

@@ -176,7 +176,8 @@ impl App {
                 iam_client::MAX_STALE_MUTATION,
             )
             .await?;
-        let (marker, successor) = (found.get(0), self.project_at(zone));
+        let marker = found.get(0);
+        let successor = self.project_at(zone);
         let owner = marker.and_then(owner_in);
         if successor == owner && (successor.is_some() || found.get(2).or_else(|| found.get(3)).is_none()) {
             return Ok(());
@@ -287,7 +288,9 @@ impl App {
         guards: &[Compare],
         moves: Vec<(Op, usize)>,
     ) -> Result<(), ApiError> {
-        let (mut batch, mut batch_bytes, count) = (Vec::new(), 0, moves.len());
+        let mut batch = Vec::new();
+        let mut batch_bytes = 0;
+        let count = moves.len();
         for (index, (op, bytes)) in moves.into_iter().enumerate() {
             batch.push(op);
             batch_bytes += bytes;

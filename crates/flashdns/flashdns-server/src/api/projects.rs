@@ -32,7 +32,9 @@ impl App {
     async fn sync_primary_zones(&self) -> Result<(), ApiError> {
         // This server's copy of a head may predate another server's change of the name.
         for kv in self.list_prefix(&primary::head_key("")).await? {
-            let (key, mut found, mut retry) = (kv.key_text().into_owned(), Some(kv), Retry::new());
+            let key = kv.key_text().into_owned();
+            let mut found = Some(kv);
+            let mut retry = Retry::new();
             while let Some((mut head, revision)) =
                 found.and_then(|kv| Some((primary::Head::parse(&kv.value).ok()?, kv.mod_revision)))
             {
@@ -72,7 +74,8 @@ impl ProjectResources for App {
         let builtin = self
             .builtin_zone_of(project)
             .map_or_else(|| archived_names(project), |zone| record::zone_prefix(&zone));
-        let (names, primary) = (self.list_prefix(&builtin).await?, self.primary_usage(project));
+        let names = self.list_prefix(&builtin).await?;
+        let primary = self.primary_usage(project);
         let bytes: usize = names.iter().map(|kv| kv.key.len() + kv.value.len()).sum();
         let usage = [
             (ResourceKind::DnsZones, self.zones_of(project).len() as u64),

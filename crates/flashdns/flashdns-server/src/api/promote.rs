@@ -74,7 +74,8 @@ fn not_found(name: &DnsName) -> ApiError {
 /// Refreshes secondary zones once more, unless their primaries are gone. A signing primary raises its serial by itself,
 /// and other secondaries that have a newer serial would not follow the promoted zone.
 async fn catch_up(copies: &[&Arc<SecondaryZone>]) {
-    let (started_s, mut pending) = (Some(hearth_service::clock::now_s()), copies.to_vec());
+    let started_s = Some(hearth_service::clock::now_s());
+    let mut pending = copies.to_vec();
     let refreshed = async {
         while !pending.is_empty() {
             pending.iter().for_each(|copy| copy.refresh.wake.notify_one());
@@ -126,13 +127,12 @@ impl App {
         let mut failures = Vec::new();
         for name in members.iter().map(|member| &member.name) {
             // The keys are those of all signed members together.
-            let (mut own, is_signed) = (
-                promote.clone(),
-                self.copies
-                    .load()
-                    .get(name)
-                    .is_some_and(|member| member.records.tree().is_signed(name)),
-            );
+            let mut own = promote.clone();
+            let is_signed = self
+                .copies
+                .load()
+                .get(name)
+                .is_some_and(|member| member.records.tree().is_signed(name));
             own.keys.retain(|key| {
                 is_signed && (key.dnskey.is_none() || read_key(name, key, self.clock.now_s()).is_ok())
             });
@@ -141,7 +141,8 @@ impl App {
             }
         }
         if let Some(first) = failures.first() {
-            let (failed, all) = (failures.len(), members.len());
+            let failed = failures.len();
+            let all = members.len();
             return Err(refused(format!(
                 "{failed} of the catalog's {all} members were not promoted; the first is {first}"
             ))
@@ -162,7 +163,8 @@ impl App {
             .get(&name)
             .cloned()
             .ok_or_else(|| not_found(&name))?;
-        let (config, onward) = (&copy.definition, copy.onward.clone());
+        let config = &copy.definition;
+        let onward = copy.onward.clone();
         // A catalog's member has no stored configuration.
         let since = if config.catalog.is_some() { 0 } else { config.since };
         let snapshot = copy.records.tree().clone();

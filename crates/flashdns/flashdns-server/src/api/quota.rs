@@ -73,7 +73,8 @@ impl Growth {
 
     /// Of edits whose new data takes `written_bytes` in Chainfire.
     pub(super) fn of<'a>(edits: impl Iterator<Item = &'a Edit>, written_bytes: usize) -> Self {
-        let (mut before, mut after) = (Amount::default(), Amount::default());
+        let mut before = Amount::default();
+        let mut after = Amount::default();
         let add = |sum: &mut Amount, name: &DnsName, data: &NameData| {
             if !data.is_empty() {
                 sum.names += 1;
@@ -337,7 +338,8 @@ impl App {
                 listed.await.map_err(store_error)?;
             }
             entries.sort_unstable();
-            let (mut kept_bytes, mut excess) = (0, Vec::new());
+            let mut kept_bytes = 0;
+            let mut excess = Vec::new();
             for (_, key, value_bytes) in entries.into_iter().rev() {
                 kept_bytes += (key.len() + value_bytes) as u64;
                 excess.extend((kept_bytes > budget_bytes).then(|| Op::delete(key)));

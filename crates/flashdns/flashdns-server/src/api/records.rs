@@ -135,7 +135,8 @@ fn records(listed: &Listed, only: Option<Rtype>) -> Vec<Record> {
             let mut record = record(name, rtype, ttl_s, text);
             record.source = if *is_vm { Source::Vm } else { Source::Stored };
             if let Some(follow) = data.follows.as_ref().filter(|_| is_address(rtype)) {
-                (record.vm, record.floating_ip) = (follow.vm.clone(), follow.floating_ip.clone());
+                record.vm = follow.vm.clone();
+                record.floating_ip = follow.floating_ip.clone();
             }
             records.push(record);
         }
@@ -350,7 +351,8 @@ impl App {
         rtype: &str,
     ) -> Result<RecordSet, ApiError> {
         let zone = self.open_records(ctx, zone)?;
-        let (name, rtype) = (self.name_to_read(&zone, name)?, parse_type(rtype)?);
+        let name = self.name_to_read(&zone, name)?;
+        let rtype = parse_type(rtype)?;
         let mut names = match zone {
             Readable::Own(zone) => self.read_names(&zone, &BTreeSet::from([name.clone()])).await?,
             Readable::Secondary(zone) => self.secondary_names(zone, Some(name.clone())).await?,
@@ -379,7 +381,8 @@ impl App {
         new: NewRecord,
     ) -> Result<Record, ApiError> {
         let zone = self.open_zone(ctx, CREATE, zone)?;
-        let (name, rtype) = (self.name_in(&zone, &new.name)?, parse_type(&new.rtype)?);
+        let name = self.name_in(&zone, &new.name)?;
+        let rtype = parse_type(&new.rtype)?;
         self.refuse_record(&zone, &name, rtype).map_err(invalid)?;
         check_owner(&zone, &new.name)?;
         let rdata = parse_rdata(rtype, &new.data)?;
@@ -405,7 +408,8 @@ impl App {
         data: Option<&str>,
     ) -> Result<(), ApiError> {
         let zone = self.open_zone(ctx, DELETE, zone)?;
-        let (name, rtype) = (self.name_in(&zone, name)?, parse_type(rtype)?);
+        let name = self.name_in(&zone, name)?;
+        let rtype = parse_type(rtype)?;
         let rdata = data.map(|data| parse_stored_rdata(rtype, data)).transpose()?;
         let change = SetChange {
             name,
@@ -445,7 +449,8 @@ impl App {
     }
 
     async fn read_change(&self, zone: &ZoneRef, change: &RecordChange) -> Result<SetChange, ApiError> {
-        let (name, rtype) = (self.name_in(zone, &change.name)?, parse_type(&change.rtype)?);
+        let name = self.name_in(zone, &change.name)?;
+        let rtype = parse_type(&change.rtype)?;
         let parse_rdata = if change.action == RecordAction::Delete {
             parse_stored_rdata
         } else {

@@ -55,7 +55,8 @@ fn with_status(mut details: ZoneDetails, zone: &SecondaryZone) -> ZoneDetails {
     details.signed = zone.records.tree().is_signed(&zone.name);
     if let Some(copy) = &mut details.copy {
         let status = zone.refresh.status();
-        (copy.refreshed_s, copy.problem) = (status.refreshed_s, status.problem.or(status.catalog_problem));
+        copy.refreshed_s = status.refreshed_s;
+        copy.problem = status.problem.or(status.catalog_problem);
     }
     details
 }
@@ -285,7 +286,8 @@ impl App {
         mut update: ZoneUpdate,
     ) -> Result<ZoneDetails, ApiError> {
         ctx.check("dns.record.create", &ResourceRef::Root)?;
-        let (primaries, key_name) = (update.primaries.take(), update.key.take());
+        let primaries = update.primaries.take();
+        let key_name = update.key.take();
         let key = secondary::key(zone);
         let stored = self.store.get(&key).await.map_err(store_error)?.ok_or_else(|| {
             ApiError::new(

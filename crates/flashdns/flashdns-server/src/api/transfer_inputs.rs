@@ -79,7 +79,8 @@ fn merge(tree: &Snapshot, mut targets: Targets, found: &Lookups) -> Targets {
     wanted.truncate(MAX_TARGETS);
     let per_family = MAX_ADDRESSES.min(MAX_STORED_ADDRESSES / 2 / wanted.len().max(1));
     let entry = |name: DnsName| {
-        let (old, new) = (targets.remove(&name), found.get(&name));
+        let old = targets.remove(&name);
+        let new = found.get(&name);
         let family = |at: usize| {
             let addresses = new.and_then(|families| families[at].as_ref()).or(old.as_ref());
             addresses
@@ -95,12 +96,16 @@ fn merge(tree: &Snapshot, mut targets: Targets, found: &Lookups) -> Targets {
 
 impl Updater {
     async fn watch(self: Arc<Self>, mut changes: watch::Receiver<u32>) {
-        let (mut clock, mut next_pass) = (self.app.clock.moves(), Instant::now() + PERIOD);
-        let (mut seen, mut keys) = (Arc::<PrimaryZones>::default(), self.app.keys.load_full());
-        let (mut running, (done, mut ended)) = (HashSet::new(), mpsc::channel(MAX_LOOKUPS));
+        let mut clock = self.app.clock.moves();
+        let mut next_pass = Instant::now() + PERIOD;
+        let mut seen = Arc::<PrimaryZones>::default();
+        let mut keys = self.app.keys.load_full();
+        let mut running = HashSet::new();
+        let (done, mut ended) = mpsc::channel(MAX_LOOKUPS);
         changes.mark_changed();
         loop {
-            let (mut scope, mut finished) = (Scope::New, Vec::new());
+            let mut scope = Scope::New;
+            let mut finished = Vec::new();
             tokio::select! {
                 changed = changes.changed() => if changed.is_err() { return },
                 _ = ended.recv_many(&mut finished, MAX_LOOKUPS) => {}
@@ -216,7 +221,8 @@ impl Updater {
                 zone: zone.served.owner.clone(),
                 network: 0,
             });
-        let (known, mut names) = (&tree.inputs()?.targets, tree.external_targets());
+        let known = &tree.inputs()?.targets;
+        let mut names = tree.external_targets();
         if let Some(first) = names.get(MAX_TARGETS) {
             tracing::warn!(?id, %first, "more than {MAX_TARGETS} external ALIAS targets; secondaries get no addresses for the rest");
         }

@@ -121,7 +121,8 @@ pub(super) fn texts<T: ToString>(items: &[T]) -> Vec<String> {
 
 impl App {
     pub(crate) fn details(&self, zone: &ZoneRef) -> ZoneDetails {
-        let (name, snapshot) = (zone.name(), self.published.load());
+        let name = zone.name();
+        let snapshot = self.published.load();
         let kind = match zone {
             ZoneRef::Cluster(name) if *name == self.zones.domain => ZoneKind::Domain,
             ZoneRef::Cluster(_) => ZoneKind::Reverse,
@@ -134,7 +135,8 @@ impl App {
             details.signed = snapshot.is_signed(name);
             return details;
         };
-        let (options, mut shown) = (primary.options(), PrimaryDetails::default());
+        let options = primary.options();
+        let mut shown = PrimaryDetails::default();
         shown.visibility = options.visibility;
         shown.approved = options.approved;
         (shown.update_keys, shown.allow_update) = super::update_access::show(options);
@@ -167,7 +169,8 @@ impl App {
             Err(Denied::Stale) => Err(ApiError::from(Denied::Stale)),
             Err(Denied::Forbidden { .. } | Denied::Invisible) => Ok(false),
         };
-        let (mut zones, mut listed) = (Vec::new(), Vec::new());
+        let mut zones = Vec::new();
+        let mut listed = Vec::new();
         let mut owners = std::collections::HashSet::new();
         if may(&ResourceRef::Root)? {
             let cluster = std::iter::once(&self.zones.domain).chain(&self.zones.reverse);
@@ -228,7 +231,9 @@ impl App {
             if new.project.is_some() || !new.nameservers.is_empty() {
                 return Err(invalid("`project` and `nameservers` apply only to primary zones"));
             }
-            let (name, key, catalog) = (new.name, new.key, new.catalog);
+            let name = new.name;
+            let key = new.key;
+            let catalog = new.catalog;
             return self
                 .create_secondary(
                     ctx,
@@ -247,7 +252,8 @@ impl App {
                 "`key` and `catalog` apply only to secondary zones, which need `primaries`",
             ));
         }
-        let (name, update) = (parse_zone(&new.name)?, new.options.unwrap_or_default());
+        let name = parse_zone(&new.name)?;
+        let update = new.options.unwrap_or_default();
         let mut options = ZoneOptions::default();
         apply_update(&update, &mut options)?;
         let host = |text: &String| {
@@ -482,7 +488,8 @@ impl App {
             opened => opened?,
         };
         let mut options = update.clone();
-        let (wanted, current) = (options.serial.take(), self.details(&zone).serial);
+        let wanted = options.serial.take();
+        let current = self.details(&zone).serial;
         if let Some(wanted) =
             wanted.filter(|&wanted| wanted != current && !serial::may_follow(wanted, current))
         {

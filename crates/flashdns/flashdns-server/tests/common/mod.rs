@@ -224,7 +224,8 @@ impl Bed {
     }
 
     pub fn start(&self, server: Server, authorizer: Option<Authorizer>) -> Running {
-        let (dns, api) = (server.dns_addresses()[0], server.api_address());
+        let dns = server.dns_addresses()[0];
+        let api = server.api_address();
         let tasks = Tasks::new();
         let clock = server.clock();
         server.start(&tasks, authorizer);
@@ -388,7 +389,8 @@ pub fn nsupdate(server: SocketAddr, key: Option<&str>, over_tcp: bool, lines: &s
 
 /// Sends one datagram, and returns the response.
 pub fn exchange(server: SocketAddr, message: &[u8]) -> Vec<u8> {
-    let (socket, mut response) = (std::net::UdpSocket::bind("127.0.0.1:0").unwrap(), [0; 2048]);
+    let socket = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
+    let mut response = [0; 2048];
     socket.set_read_timeout(Some(PATIENCE)).unwrap();
     socket.send_to(message, server).unwrap();
     let length = socket.recv(&mut response).unwrap();

@@ -50,7 +50,8 @@ fn obtain(world: &World, client: &mut Command, certificate: &Path) {
 }
 
 async fn start_pebble(world: &World) -> (Daemon, String) {
-    let (directory, port) = (world.bed.pki.folder.path(), free_port());
+    let directory = world.bed.pki.folder.path();
+    let port = free_port();
     let tls = world.bed.pki.issue("service/pebble");
     let config = json!({"pebble": {"listenAddress": format!("127.0.0.1:{port}"), "certificate": tls.cert, "privateKey": tls.key}});
     std::fs::write(directory.join("pebble.json"), config.to_string()).unwrap();
@@ -87,7 +88,8 @@ async fn lego_and_certbot_get_certificates_with_a_limited_key() {
         .key(json!({"name": "acme", "names": challenges, "types": ["TXT"]}))
         .await;
     let secret = key.strip_prefix("acme:").unwrap();
-    let (directory, dns) = (world.bed.pki.folder.path(), world.server.dns.to_string());
+    let directory = world.bed.pki.folder.path();
+    let dns = world.server.dns.to_string();
     let (_pebble, url) = start_pebble(&world).await;
     let api = format!("https://localhost:{}", world.server.api.port());
     let lego = |provider: &str, names: &[&str]| {

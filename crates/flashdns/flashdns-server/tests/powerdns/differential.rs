@@ -105,7 +105,8 @@ async fn start_powerdns(world: &World) -> (Daemon, Peer) {
         .stdin(File::open(SCHEMA).unwrap())
         .status();
     assert!(created.unwrap().success());
-    let (dns, api) = (free_port(), free_port());
+    let dns = free_port();
+    let api = free_port();
     // The empty suffix keeps it from polling powerdns.com.
     let options = format!(
         "--no-config --launch=gsqlite3 --gsqlite3-dnssec --gsqlite3-pragma-synchronous=0 --local-address=127.0.0.1 \
@@ -163,10 +164,8 @@ async fn responses_are_those_of_powerdns() {
             );
             continue;
         }
-        let (expected, found) = (
-            theirs.send(method, path, body).await,
-            ours.send(method, path, body).await,
-        );
+        let expected = theirs.send(method, path, body).await;
+        let found = ours.send(method, path, body).await;
         assert!(found.0 < 400 || found.1["error"].is_string(), "{line}: {found:?}");
         let shown = |(status, body): &(u16, Value)| format!("{status} {body}");
         match known {
@@ -175,7 +174,8 @@ async fn responses_are_those_of_powerdns() {
             None => differ(shown(&expected), shown(&found)),
         }
         if method != "GET" {
-            let (expected, found) = (theirs.send("GET", "Z", "").await, ours.send("GET", "Z", "").await);
+            let expected = theirs.send("GET", "Z", "").await;
+            let found = ours.send("GET", "Z", "").await;
             if (expected.0, found.0) != (404, 404) {
                 differ(shown(&expected), shown(&found));
             }

@@ -33,7 +33,8 @@ const TIMES: [&str; 2] = ["3600 3600 604800", "1 1 2"];
 impl Primary {
     /// Starts a server with the two [`zones`].
     pub fn start(kind: Kind, folder: &Path, secondary: SocketAddr, key: &str, secret: &str) -> Self {
-        let (folder, address) = (kind.folder(folder), crate::secondaries::address());
+        let folder = kind.folder(folder);
+        let address = crate::secondaries::address();
         let zones = zones(kind);
         let long = format!("\"{}\" ", "x".repeat(250)).repeat(6);
         let records = format!(

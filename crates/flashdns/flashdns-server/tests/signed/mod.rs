@@ -100,7 +100,8 @@ pub fn verify_zone(file: &str, folder: &Path, keys: &[String], now_s: u64) -> Re
         skip("ldns-verify-zone is not installed (apt install ldnsutils)");
         return Ok(());
     }
-    let (zone, anchor) = (folder.join("zone"), folder.join("keys"));
+    let zone = folder.join("zone");
+    let anchor = folder.join("keys");
     std::fs::write(&zone, file).unwrap();
     std::fs::write(&anchor, keys.join("\n") + "\n").unwrap();
     let output = Command::new("ldns-verify-zone")

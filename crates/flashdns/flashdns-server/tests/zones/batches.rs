@@ -42,7 +42,8 @@ impl Updater {
 
     /// Adds an address made of `id` to a name; with `if_unused`, only if that does not exist.
     pub(super) fn send(&self, server: SocketAddr, id: u16, label: &str, if_unused: bool) {
-        let ([high, low], name) = (id.to_be_bytes(), self.zone.child(label).unwrap());
+        let [high, low] = id.to_be_bytes();
+        let name = self.zone.child(label).unwrap();
         let mut message = [
             &[high, low, 5 << 3, 0, 0, 1, 0, if_unused.into(), 0, 1, 0, 0],
             self.zone.wire(),
@@ -79,10 +80,8 @@ async fn concurrent_updates_share_serials_and_lose_nothing() {
     .await;
     let before = world.serial("busy.example");
     for id in 0..100 {
-        let (server, is_claim) = (
-            if id % 3 == 0 { second.dns } else { world.server.dns },
-            id % 5 == 0,
-        );
+        let server = if id % 3 == 0 { second.dns } else { world.server.dns };
+        let is_claim = id % 5 == 0;
         updater.send(server, id, if is_claim { "lock" } else { "pool" }, is_claim);
     }
     let mut codes = Vec::from_iter((0..100).map(|_| updater.receive()));

@@ -151,7 +151,8 @@ async fn the_cluster_catalog_includes_approved_zones() {
     let secondary = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
     secondary.set_read_timeout(Some(PATIENCE)).unwrap();
     let transfers = &mut world.config.flashdns.transfers;
-    (transfers.catalog_zone, transfers.include_primary_zones) = (Some("catalog.invalid".to_owned()), true);
+    transfers.catalog_zone = Some("catalog.invalid".to_owned());
+    transfers.include_primary_zones = true;
     transfers.allow_networks = vec!["127.0.0.1".to_owned()];
     transfers.notify = vec![secondary.local_addr().unwrap()];
     transfers.source_addresses = vec![[127, 0, 0, 7].into()];
@@ -234,7 +235,8 @@ async fn knot_follows_a_project_with_many_zones() {
         return;
     }
     let Some(world) = World::new().await else { return };
-    let (client, address) = (world.bed.pki.browser(), secondaries::address());
+    let client = world.bed.pki.browser();
+    let address = secondaries::address();
     let post = async |path: &str, body: Value| {
         let request = client.post(format!("https://{}/v1/zones{path}", world.server.api));
         let response = request
@@ -262,7 +264,8 @@ async fn knot_follows_a_project_with_many_zones() {
             answer.answer.len() == 1
         })
         .await;
-        let (before, zone) = (cpu_time(), &zones[size - 1]);
+        let before = cpu_time();
+        let zone = &zones[size - 1];
         for n in 0..changes {
             post(
                 &format!("/{zone}/records"),

@@ -11,10 +11,8 @@ fn change(rtype: &str, data: &str, expected: Option<&[&str]>) -> Value {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_dry_run_has_the_outcomes_of_the_real_requests_and_no_effect() {
     let Some(world) = World::new().await else { return };
-    let (zone, changes) = (
-        json!({"name": "p.example", "project": "p"}),
-        "POST /v1/zones/p.example/changes",
-    );
+    let zone = json!({"name": "p.example", "project": "p"});
+    let changes = "POST /v1/zones/p.example/changes";
     let steps = [
         ("POST /v1/zones", zone.clone(), 201),
         (changes, change("A", "192.0.2.1", Some(&[])), 200),

@@ -89,7 +89,8 @@ async fn a_zone_holds_ordinary_records_and_its_serial_never_goes_back() {
         )
         .await;
 
-    let (mut names, mut token) = (Vec::new(), String::new());
+    let mut names = Vec::new();
+    let mut token = String::new();
     loop {
         let page = world
             .call(
@@ -158,10 +159,8 @@ async fn a_name_follows_a_floating_ip() {
         .await;
     // A VM of the same name is not it.
     world.vm("web", Some("10.77.0.5")).await;
-    let (store, key) = (
-        &world.bed.store,
-        format!("{}p/web.ip", plasmavmc_dns::names::PREFIX),
-    );
+    let store = &world.bed.store;
+    let key = format!("{}p/web.ip", plasmavmc_dns::names::PREFIX);
     let value = plasmavmc_dns::addresses::published_value("192.0.2.7".parse().unwrap());
     store.put(&key, value).await.unwrap();
     dig_until(world.server.dns, &[ZONE, "+norecurse"], |answer| {
@@ -248,10 +247,8 @@ async fn knot_follows_a_zone_by_its_own_key_and_notify() {
     let Some(world) = World::new().await.filter(|_| Kind::Knot.is_installed()) else {
         return;
     };
-    let (key, address) = (
-        world.key("p-admin", json!({"name": "knot"})).await,
-        secondaries::address(),
-    );
+    let key = world.key("p-admin", json!({"name": "knot"})).await;
+    let address = secondaries::address();
     let foreign = world.key("q-admin", json!({"name": "foreign"})).await;
     world
         .create(

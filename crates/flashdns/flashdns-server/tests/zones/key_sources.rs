@@ -56,7 +56,8 @@ async fn a_key_inherits_the_limit_of_its_source_and_ends_with_it() {
             )
             .unwrap()
     };
-    let (viewer, operator) = (api_key(Role::Viewer), api_key(Role::Operator));
+    let viewer = api_key(Role::Viewer);
+    let operator = api_key(Role::Operator);
     world.tokens.extend([
         ("viewer", viewer.1),
         ("operator", operator.1),
@@ -128,14 +129,13 @@ async fn a_transfer_key_ends_with_its_owners_access_and_its_project() {
     let Some(mut world) = World::new().await else {
         return;
     };
-    let (project, ada) = (world.iam.project("r").unwrap(), world.iam.user("ada").unwrap());
+    let project = world.iam.project("r").unwrap();
+    let ada = world.iam.user("ada").unwrap();
     let binding = world.iam.bind(ada, Role::Admin, Node::Project(project));
     world.tokens.push(("ada", world.iam.dns_keys_token(ada).unwrap()));
     let request = |name| json!({"name": name, "project": "r", "transfer": true});
-    let (of_ada, of_root) = (
-        world.key("ada", request("a")).await,
-        world.key("root", request("b")).await,
-    );
+    let of_ada = world.key("ada", request("a")).await;
+    let of_root = world.key("root", request("b")).await;
     let listed = world.key("ada", json!({"name": "listed"})).await;
     world
         .create(

@@ -57,8 +57,10 @@ struct Prober {
 impl Prober {
     /// With opt-out, NSEC3 cannot prove that a name is absent; such responses are correct but not validated.
     fn start(resolvers: Vec<Unbound>, has_opt_out: bool) -> Self {
-        let (rounds, is_over) = (Arc::new(AtomicUsize::new(0)), Arc::new(AtomicBool::new(false)));
-        let (count, stop) = (rounds.clone(), is_over.clone());
+        let rounds = Arc::new(AtomicUsize::new(0));
+        let is_over = Arc::new(AtomicBool::new(false));
+        let count = rounds.clone();
+        let stop = is_over.clone();
         let thread = std::thread::spawn(move || {
             while !stop.load(Relaxed) {
                 let round = count.load(Relaxed).to_string();
@@ -126,7 +128,8 @@ fn run(folder: &Path, command: &str) -> String {
 
 /// The zone's keys as the CLI sends them, and the DS of its KSK.
 fn key_files(folder: &Path) -> (Vec<Value>, String) {
-    let (mut keys, mut ds) = (Vec::new(), String::new());
+    let mut keys = Vec::new();
+    let mut ds = String::new();
     for entry in std::fs::read_dir(folder).unwrap() {
         let path = entry.unwrap().path();
         if path.extension().is_some_and(|end| end == "key") {
@@ -169,11 +172,9 @@ async fn bind(folder: &Path, commands: &[&str]) -> Secondary {
 }
 
 fn knot(folder: &Path, address: SocketAddr, primaries: [SocketAddr; 2]) -> Secondary {
-    let ([old, new], port, path) = (
-        primaries.map(|primary| primary.port()),
-        address.port(),
-        folder.display(),
-    );
+    let [old, new] = primaries.map(|primary| primary.port());
+    let port = address.port();
+    let path = folder.display();
     let config = format!(
         "server:\n  listen: 127.0.0.1@{port}\n  rundir: {path}\n  udp-workers: 1\n  tcp-workers: 1\n  background-workers: 1\n\
          database:\n  storage: {path}/db\nlog:\n  - target: stderr\n    any: info\n\
@@ -206,7 +207,8 @@ async fn move_in(commands: &[&str], denials: &[Value]) {
     else {
         return;
     };
-    let (data, flash) = (world.bed.data.path(), world.server.dns);
+    let data = world.bed.data.path();
+    let flash = world.server.dns;
     let bind = bind(&Kind::Bind.folder(data), commands).await;
     let (keys, ds) = key_files(&Kind::Bind.folder(data));
     let knot = knot(

@@ -56,10 +56,8 @@ fn settle(world: &World, secondaries: &[Secondary], resolvers: &[Unbound]) -> us
 
 /// A resolver behind each secondary, and one that mixes both.
 async fn resolvers(world: &World, ds: &str, secondaries: &[Secondary]) -> Vec<Unbound> {
-    let (addresses, mut all) = (
-        Vec::from_iter(secondaries.iter().map(|secondary| secondary.address)),
-        Vec::new(),
-    );
+    let addresses = Vec::from_iter(secondaries.iter().map(|secondary| secondary.address));
+    let mut all = Vec::new();
     for servers in addresses.chunks(1).chain([&addresses[..]]) {
         all.push(Unbound::start(world.bed.data.path(), ZONE, ds, servers, 1).await);
     }
@@ -95,7 +93,8 @@ async fn unbound_never_fails_under_updates_and_an_algorithm_rollover() {
     // The rollover ends at the present, because the resolvers' clock cannot be set.
     let old_ds = world.signed_zone(test_env::size(100, 10_000), -15 * DAY).await;
     let secondaries = start_secondaries(&world).await;
-    let (updater, server) = (Updater::new(&world, ZONE).await, world.server.dns);
+    let updater = Updater::new(&world, ZONE).await;
+    let server = world.server.dns;
     let (stop, stopped) = mpsc::channel::<()>();
     let pause = Duration::from_millis(test_env::size(300, 100));
     let updates = std::thread::spawn(move || {
@@ -199,7 +198,8 @@ async fn tcp_queries_are_answered_while_transfers_sign() {
         assert!(receive(&stream).unwrap() > 1);
         std::thread::spawn(move || std::iter::from_fn(|| receive(&stream)).sum::<usize>())
     });
-    let (client, begun) = (TcpStream::connect(world.server.dns).unwrap(), Instant::now());
+    let client = TcpStream::connect(world.server.dns).unwrap();
+    let begun = Instant::now();
     for _ in 0..50 {
         send(&client, Rtype::SOA);
         assert_eq!(receive(&client), Some(1));

@@ -189,7 +189,8 @@ async fn any_server_sends_a_small_ixfr_of_a_signed_zone() {
         .set("p-admin", ZONE, &["www.signed.example A 192.0.2.2"], 200)
         .await;
     secondary.follow_until(world.server.dns, "signed.example. 300 in a 192.0.2.2");
-    let (yesterday, serial) = (secondary.records.clone(), format!(" {} ", secondary.serial()));
+    let yesterday = secondary.records.clone();
+    let serial = format!(" {} ", secondary.serial());
     world.server.clock.set_ahead(DAY);
     dig_until(world.server.dns, &[ZONE, "SOA", "+norecurse"], |answer| {
         answer.answer.iter().any(|soa| !soa.contains(&serial))

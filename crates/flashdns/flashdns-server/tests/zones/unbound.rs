@@ -49,10 +49,8 @@ impl Unbound {
              local-zone: \".\" refuse\n local-zone: \"{zone}\" transparent\n\
              stub-zone:\n name: \"{zone}\"\n{stubs}"
         );
-        let (file, log) = (
-            folder.join(format!("unbound-{port}.conf")),
-            folder.join(format!("unbound-{port}.log")),
-        );
+        let file = folder.join(format!("unbound-{port}.conf"));
+        let log = folder.join(format!("unbound-{port}.log"));
         std::fs::write(&file, config).unwrap();
         let child = Command::new("/usr/sbin/unbound")
             .args(["-d", "-c"])

@@ -367,10 +367,8 @@ mod tests {
             "disks": [{"name": "b", "wwid": "naa.5b"}, {"name": "c", "path": "pci-0000:00:1f.2-3"}],
             "interfaces": [{"name": "eth0", "mac": "020000000000"}, {"name": "eth1", "mac": "020000000001"}],
         });
-        let (machine, devices) = (
-            "020000000000".parse().unwrap(),
-            serde_json::from_value(devices).unwrap(),
-        );
+        let machine = "020000000000".parse().unwrap();
+        let devices = serde_json::from_value(devices).unwrap();
         serde_json::from_value::<Layout>(layout)
             .unwrap()
             .resolve("A", &machine, &facts, &devices)

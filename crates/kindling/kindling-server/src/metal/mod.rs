@@ -173,7 +173,9 @@ impl App {
         if !SECRET.contains(&hello.secret.len()) {
             return Err(invalid("the secret must be 20 to 100 bytes long"));
         }
-        let (machine, key, facts) = (&hello.machine, digest(&hello.secret), checked(&hello.facts)?);
+        let machine = &hello.machine;
+        let key = digest(&hello.secret);
+        let facts = checked(&hello.facts)?;
         let mut retry = Retry::new();
         loop {
             retry.attempt().await?;
@@ -206,7 +208,8 @@ impl App {
 
     /// A machine says how far it is.
     pub(crate) async fn report(&self, report: &Report) -> Result<(), ApiError> {
-        let (machine, key) = (&report.claim.machine, digest(&report.claim.secret));
+        let machine = &report.claim.machine;
+        let key = digest(&report.claim.secret);
         let entry = LogEntry {
             number: 0,
             at_s: now_s(),

@@ -73,7 +73,8 @@ impl Entrance {
                     continue;
                 }
             };
-            let (router, stop) = (router.clone(), tasks.clone());
+            let router = router.clone();
+            let stop = tasks.clone();
             tasks.spawn("netboot connection", Kind::Background, async move {
                 let _slot = slot;
                 tokio::select! {

@@ -657,8 +657,10 @@ mod tests {
 
     #[test]
     fn the_disk_is_named_where_there_is_a_choice() {
-        let (a, b) = (disk("A", 100, false), disk("B", 100, false));
-        let (small, nameless) = (disk("S", 1, false), disk("", 100, false));
+        let a = disk("A", 100, false);
+        let b = disk("B", 100, false);
+        let small = disk("S", 1, false);
+        let nameless = disk("", 100, false);
         assert_eq!(
             approve(&[a.clone(), small.clone(), nameless.clone()], None),
             Ok("A".into())

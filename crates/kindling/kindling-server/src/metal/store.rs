@@ -72,7 +72,9 @@ impl Store {
         record: &MetalRecord,
         reported: bool,
     ) -> Result<bool, ApiError> {
-        let (table, log, name) = (self.metal_table(), self.log_table(machine), machine.to_string());
+        let table = self.metal_table();
+        let log = self.log_table(machine);
+        let name = machine.to_string();
         let mut changes = vec![table.put_op(&name, record, 0)?];
         if let Some(entry) = record.last().filter(|_| reported) {
             changes.push(log.put_op(&log_name(entry.number), entry, 0)?);
@@ -85,7 +87,8 @@ impl Store {
     }
 
     pub(crate) async fn forget_metal(&self, machine: &Mac, revision: i64) -> Result<bool, ApiError> {
-        let (table, name) = (self.metal_table(), machine.to_string());
+        let table = self.metal_table();
+        let name = machine.to_string();
         let changes = [
             Op::delete(table.key(&name)),
             Op::delete_prefix(self.log_table(machine).key("")),

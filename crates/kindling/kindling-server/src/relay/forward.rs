@@ -100,7 +100,8 @@ mod tests {
     async fn every_connection_reaches_the_one_live_node() {
         let live = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let local = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let (port, entry) = (live.local_addr().unwrap().port(), local.local_addr().unwrap());
+        let port = live.local_addr().unwrap().port();
+        let entry = local.local_addr().unwrap();
         let control_plane = Arc::new(ControlPlane::default());
         assert!(control_plane.connect(port).await.is_err());
         control_plane.set(vec![[127, 0, 0, 2].into(), [127, 0, 0, 1].into()]);

@@ -126,7 +126,8 @@ pub fn run(config: Config, tasks: Tasks) -> RoleFuture<RelayError> {
         spawn(&tasks, "membership", follower.run(health));
 
         tracing::info!(address = %listener.local_addr(), "listening");
-        let (options, stop) = (ServeOptions::tls(identity, ClientAuth::Optional), tasks.clone());
+        let options = ServeOptions::tls(identity, ClientAuth::Optional);
+        let stop = tasks.clone();
         tasks.spawn("relay-http", Kind::Critical, async move {
             Ok(serve(listener, router, options, stop).await?)
         });

@@ -52,7 +52,9 @@ async fn receive(body: axum::body::Body, part: &Path, expected: &Release) -> Res
         .open(part)
         .await
         .map_err(failed)?;
-    let (mut pieces, mut digest, mut size) = (body.into_data_stream(), Sha256::new(), 0);
+    let mut pieces = body.into_data_stream();
+    let mut digest = Sha256::new();
+    let mut size = 0;
     while let Some(piece) = pieces.next().await {
         let piece = piece.map_err(|error| invalid("the upload was interrupted").source(error))?;
         size += piece.len();

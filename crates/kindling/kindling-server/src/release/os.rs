@@ -144,12 +144,11 @@ mod tests {
             size_bytes: 0,
             sha256: "ab".repeat(32),
         });
-        let (key, mut image) = (
-            ManifestKey::from_seed(&[seed; 32]).unwrap(),
-            SignedImage::default(),
-        );
+        let key = ManifestKey::from_seed(&[seed; 32]).unwrap();
+        let mut image = SignedImage::default();
         image.manifest = serde_json::to_string(&Manifest::new(files.into())).unwrap();
-        (image.signature, image.key) = (key.sign(image.manifest.as_bytes()), key.public());
+        image.signature = key.sign(image.manifest.as_bytes());
+        image.key = key.public();
         image
     }
 
@@ -160,7 +159,8 @@ mod tests {
         assert!(!admits(&signed(2)), "nothing was uploaded");
         fs::write(dir.path().join("ab".repeat(8)), "").unwrap();
         assert!(admits(&signed(1)));
-        let (mut changed, mut other) = (signed(1), signed(2));
+        let mut changed = signed(1);
+        let mut other = signed(2);
         changed.manifest.push(' ');
         assert!(!admits(&changed) && !admits(&other));
         other.replace_key = true;

@@ -70,8 +70,10 @@ pub struct Delivery {
 impl Entry {
     fn receipt(&mut self, target: &str, revision: u64) -> &mut Receipt {
         let receipt = self.receipts.entry(target.to_owned()).or_default();
-        (receipt.revision, receipt.status) = (revision, Some(self.alert.status));
-        (receipt.started_ms, receipt.count) = (self.alert.started_ms, self.count);
+        receipt.revision = revision;
+        receipt.status = Some(self.alert.status);
+        receipt.started_ms = self.alert.started_ms;
+        receipt.count = self.count;
         receipt.subjects = self.alert.subjects();
         receipt
     }
@@ -93,13 +95,15 @@ impl Entry {
     fn update(&mut self, mut alert: Alert, count: usize, now_ms: u64) {
         if !alert.is_event() {
             if !self.confirm(Status::Firing, now_ms) {
-                (alert.status, alert.started_ms) = (self.alert.status, self.alert.started_ms);
+                alert.status = self.alert.status;
+                alert.started_ms = self.alert.started_ms;
             }
             // So that a later finding counts as an addition.
             self.receipts
                 .values_mut()
                 .for_each(|receipt| receipt.count = receipt.count.min(count));
-            (self.alert, self.count) = (alert, count);
+            self.alert = alert;
+            self.count = count;
         } else if alert.started_ms != self.alert.started_ms || alert.status == Status::Resolved {
             self.alert = alert;
         }
@@ -132,7 +136,8 @@ impl Ledger {
 
     /// Takes a health check into account.
     pub fn observe(&mut self, facts: &ClusterFacts, findings: &[Finding]) {
-        let (present, now_ms) = (observe::alerts(facts, findings), facts.now_ms);
+        let present = observe::alerts(facts, findings);
+        let now_ms = facts.now_ms;
         for id in self
             .alerts
             .keys()
@@ -180,7 +185,8 @@ impl Ledger {
                 if lasts { Status::Firing } else { Status::Resolved },
                 facts.now_ms,
             );
-            (entry.revision, entry.seen_ms) = (self.next_revision(facts.now_ms), facts.now_ms);
+            entry.revision = self.next_revision(facts.now_ms);
+            entry.seen_ms = facts.now_ms;
         }
         self.alerts.insert(id.to_owned(), entry);
     }
@@ -193,7 +199,8 @@ impl Ledger {
         now_ms: u64,
         is_wanted: impl Fn(&Alert) -> bool,
     ) -> Vec<Alert> {
-        let (mut due, revision) = (Vec::new(), now_ms.max(self.revision + 1));
+        let mut due = Vec::new();
+        let revision = now_ms.max(self.revision + 1);
         for entry in self
             .alerts
             .values_mut()
@@ -236,12 +243,15 @@ impl Ledger {
     pub fn record(&mut self, target: &str, due: &[Alert], result: Result<(), String>, now_ms: u64) {
         let revision = self.next_revision(now_ms);
         let delivery = self.deliveries.entry(target.to_owned()).or_default();
-        (delivery.revision, delivery.attempted_ms, delivery.error) = (revision, now_ms, result.err());
+        delivery.revision = revision;
+        delivery.attempted_ms = now_ms;
+        delivery.error = result.err();
         if delivery.error.is_some() {
             delivery.failures = delivery.failures.saturating_add(1);
             return self.defer(target, due, now_ms);
         }
-        (delivery.failures, delivery.delivered_ms) = (0, Some(now_ms));
+        delivery.failures = 0;
+        delivery.delivered_ms = Some(now_ms);
         for alert in due {
             let receipt = self
                 .alerts

@@ -46,7 +46,8 @@ fn headline(alert: &Alert) -> String {
 }
 
 fn paragraph(alert: &Alert) -> String {
-    let (headline, cause) = (headline(alert), alert.cause.replace('\n', "\n  "));
+    let headline = headline(alert);
+    let cause = alert.cause.replace('\n', "\n  ");
     match alert.status {
         Status::Firing => format!("{headline}\n  {cause}\n  fix: {}\n", alert.fix),
         Status::Resolved if alert.is_event() => format!("{headline}\n  {cause}\n"),

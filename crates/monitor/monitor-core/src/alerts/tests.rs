@@ -20,10 +20,8 @@ impl Monitor {
 
     fn check(&mut self, findings: &[Finding]) -> Option<String> {
         self.now_ms += 10_000;
-        let (now_ms, quorum) = (
-            self.now_ms,
-            findings.iter().all(|finding| finding.check != NO_QUORUM.name),
-        );
+        let now_ms = self.now_ms;
+        let quorum = findings.iter().all(|finding| finding.check != NO_QUORUM.name);
         let facts = Box::new(NodeFacts {
             chainfire: Some(ChainfireFacts {
                 quorum,
@@ -78,7 +76,8 @@ fn failed(project: &str, count: usize) -> Vec<Finding> {
 
 #[test]
 fn a_lasting_finding_is_sent_once_a_day_and_then_its_end() {
-    let (mut monitor, one) = (Monitor::default(), failed("", 1));
+    let mut monitor = Monitor::default();
+    let one = failed("", 1);
     assert_eq!(
         [monitor.run(1, &one), monitor.run(1, &[]), monitor.run(1, &one)].concat(),
         NOTHING
@@ -120,7 +119,8 @@ fn a_target_that_was_down_hears_what_it_missed() {
 
 #[test]
 fn a_tenant_neither_floods_nor_masks_the_cluster() {
-    let (mut monitor, mut sent) = (Monitor::default(), vec![]);
+    let mut monitor = Monitor::default();
+    let mut sent = vec![];
     for count in 1..50 {
         monitor.compute.failed_jobs = vec![FailedJob {
             at_ms: monitor.now_ms + 1,
@@ -138,13 +138,11 @@ fn a_tenant_neither_floods_nor_masks_the_cluster() {
 
 #[test]
 fn another_monitor_continues_whatever_its_clock() {
-    let (mut first, mut second) = (
-        Monitor {
-            now_ms: 900_000,
-            ..Monitor::default()
-        },
-        Monitor::default(),
-    );
+    let mut first = Monitor {
+        now_ms: 900_000,
+        ..Monitor::default()
+    };
+    let mut second = Monitor::default();
     assert_eq!(first.run(2, &failed("", 1)), FIRING);
     second.ledger.merge(first.ledger.clone());
     assert_eq!(second.run(9, &failed("", 1)), NOTHING);
@@ -175,7 +173,8 @@ fn each_ha_restart_is_sent_and_a_silence_drops_only_events() {
         monitor.compute.ha_restarts = restart(at_ms, running);
         assert_eq!(monitor.run(3, &[]).concat(), expected);
     }
-    (monitor.is_silenced, monitor.compute.ha_restarts) = (true, restart(7, true));
+    monitor.is_silenced = true;
+    monitor.compute.ha_restarts = restart(7, true);
     assert_eq!(monitor.run(3, &failed("", 1)), NOTHING);
     monitor.is_silenced = false;
     assert_eq!(monitor.run(3, &failed("", 1)), FIRING);

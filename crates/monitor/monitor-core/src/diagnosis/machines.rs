@@ -15,7 +15,8 @@ pub(super) fn reachability(facts: &ClusterFacts, findings: &mut Vec<Finding>) {
         return;
     }
     for machine in &facts.machines {
-        let (name, address) = (&machine.name, &machine.address);
+        let name = &machine.name;
+        let address = &machine.address;
         findings.push(match &machine.contact {
             Contact::Reported { .. } => continue,
             Contact::Unmonitored(why) if why.to_lowercase().contains("certificate") => NODE_DOWN.finding(

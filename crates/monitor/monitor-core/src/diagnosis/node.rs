@@ -222,7 +222,8 @@ pub(super) fn processes(
         .iter()
         .filter(|process| process.taken_port.is_none())
     {
-        let (health, name) = (&process.health, &process.health.name);
+        let health = &process.health;
+        let name = &process.health.name;
         if facts.missing_data.iter().any(|missing| missing.process == *name) {
             continue;
         }

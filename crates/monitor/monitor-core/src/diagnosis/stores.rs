@@ -101,7 +101,8 @@ fn alarms(members: &BTreeMap<&str, &MemberFacts>, findings: &mut Vec<Finding>) {
     };
     let make_room = "delete keys and run `hearth chainfire compact`, or raise `chainfire.quota_bytes` \
                      (docs/guides/chainfire-storage.md)";
-    let (full, over_quota) = (with("NOSPACE: the disk"), with("alarm:NOSPACE"));
+    let full = with("NOSPACE: the disk");
+    let over_quota = with("alarm:NOSPACE");
     if !full.is_empty() {
         let cause = format!(
             "Chainfire refuses writes (NOSPACE): the disk of {} is full",

@@ -176,7 +176,8 @@ impl Cluster {
 
     fn stop(&mut self, index: usize, process: usize) -> &mut ProcessFacts {
         let process = &mut self.node(index).processes[process];
-        (process.health.ready, process.health.pid) = (false, None);
+        process.health.ready = false;
+        process.health.pid = None;
         process
     }
 
@@ -191,11 +192,9 @@ impl Cluster {
     }
 
     fn network(&mut self, check: &str) {
-        let (check, cause, fix) = (
-            check.to_owned(),
-            "as the agent says".to_owned(),
-            "allow it".to_owned(),
-        );
+        let check = check.to_owned();
+        let cause = "as the agent says".to_owned();
+        let fix = "allow it".to_owned();
         self.node(1).agents[0].network.push(NetworkProblem {
             check,
             cause,
@@ -267,14 +266,15 @@ const FAULTS: &[(&str, &str, Plant)] = &[
                 role: "api".to_owned(),
                 ..ProcessFacts::default()
             };
-            (proxy.health.pid, proxy.health.detail) =
-                (Some(2), "not ready: aegis: cannot connect".to_owned());
+            proxy.health.pid = Some(2);
+            proxy.health.detail = "not ready: aegis: cannot connect".to_owned();
             c.node(1).processes.push(proxy);
         },
     ),
     ("process-not-ready@a", "aegis is not ready: starting", |c| {
         let health = &mut c.node(0).processes[1].health;
-        (health.ready, health.detail) = (false, "not ready: starting".to_owned());
+        health.ready = false;
+        health.detail = "not ready: starting".to_owned();
     }),
     ("port-in-use@a", "port 8443, which aegis", |c| {
         c.stop(0, 1).taken_port = Some(8443)
@@ -404,7 +404,8 @@ const FAULTS: &[(&str, &str, Plant)] = &[
     }),
     ("chainfire-nospace@", "9216 MiB of its quota of 8192 MiB", |c| {
         c.member(1, |member| {
-            (member.errors, member.used_bytes) = (vec!["memberID:2 alarm:NOSPACE".to_owned()], 9 * GIB);
+            member.errors = vec!["memberID:2 alarm:NOSPACE".to_owned()];
+            member.used_bytes = 9 * GIB;
         });
     }),
     ("chainfire-quota@", "soon", |c| {
@@ -453,7 +454,9 @@ const FAULTS: &[(&str, &str, Plant)] = &[
     }),
     ("vm-failed@b", "shop/web has failed: no disk", |c| {
         c.compute(|compute| {
-            let (name, node, reason) = ("shop/web".to_owned(), "b".to_owned(), "no disk".to_owned());
+            let name = "shop/web".to_owned();
+            let node = "b".to_owned();
+            let reason = "no disk".to_owned();
             compute.failed_vms.push(FailedVm { name, node, reason });
         });
     }),
@@ -550,11 +553,13 @@ const FAULTS: &[(&str, &str, Plant)] = &[
     }),
     ("keys-exposed@", "after the removal of d-1", |c| {
         let keys = c.node(1).keys.get_or_insert_default();
-        (keys.phase, keys.exposed_to) = ("idle".to_owned(), vec!["d-1".to_owned()]);
+        keys.phase = "idle".to_owned();
+        keys.exposed_to = vec!["d-1".to_owned()];
     }),
     ("key-rotation@", "waits for b-1", |c| {
         let keys = c.node(0).keys.get_or_insert_default();
-        (keys.phase, keys.waiting_for) = ("replacing_ca".to_owned(), vec!["b-1".to_owned()]);
+        keys.phase = "replacing_ca".to_owned();
+        keys.waiting_for = vec!["b-1".to_owned()];
     }),
     (
         "upgrade-not-finalized@",
@@ -597,7 +602,8 @@ const HARMLESS: &[Plant] = &[
     |c| {
         c.compute(|compute| {
             let late = &mut compute.backups[0];
-            (late.due_ms, late.grace_ms) = (Some(NOW_MS - 7_200_000), Some(7_200_000));
+            late.due_ms = Some(NOW_MS - 7_200_000);
+            late.grace_ms = Some(7_200_000);
         });
     },
     |c| {
@@ -616,7 +622,12 @@ const HARMLESS: &[Plant] = &[
             .missing_images
             .push("being-copied".to_owned())
     },
-    |c| c.member(2, |member| (member.learner, member.responding) = (true, false)),
+    |c| {
+        c.member(2, |member| {
+            member.learner = true;
+            member.responding = false;
+        })
+    },
     |c| c.node(1).agents.clear(),
     |c| {
         c.compute(|compute| {

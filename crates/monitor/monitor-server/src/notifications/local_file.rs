@@ -40,7 +40,8 @@ impl LocalFile {
     pub(super) async fn write_changes(&self) {
         let mut changes = self.initial.clone();
         while changes.changed().await.is_ok() {
-            let (path, bytes) = (self.path.clone(), self.get());
+            let path = self.path.clone();
+            let bytes = self.get();
             let write = move || {
                 if let Some(dir) = path.parent() {
                     durable::create_dir_all(dir, durable::DEFAULT_DIR)?;

@@ -62,7 +62,8 @@ pub(crate) fn spawn(app: &App, tasks: &Tasks) {
     }
     let app = app.clone();
     spawn_until_stop(tasks, "notifications", async move {
-        let (notifier, store) = (&app.notifier, &app.notifier.store);
+        let notifier = &app.notifier;
+        let store = &app.notifier.store;
         tokio::join!(
             store.follow(),
             store.copy.write_changes(),
@@ -195,7 +196,8 @@ impl Notifier {
     }
 
     fn due(&self, target: &Target, settings: &Settings, probe: &Probe) -> Option<Message> {
-        let (cluster, now_ms) = (cluster_name(probe), now_ms());
+        let cluster = cluster_name(probe);
+        let now_ms = now_ms();
         if !target.enabled {
             return None;
         }

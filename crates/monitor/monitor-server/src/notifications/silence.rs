@@ -54,8 +54,13 @@ impl SilenceRecord {
 
     pub(super) fn into_view(self, id: &str) -> Silence {
         let mut view = Silence::default();
-        (view.id, view.check, view.node, view.project) = (id.to_owned(), self.check, self.node, self.project);
-        (view.comment, view.created_by, view.ends_ms) = (self.comment, self.created_by, self.ends_ms);
+        view.id = id.to_owned();
+        view.check = self.check;
+        view.node = self.node;
+        view.project = self.project;
+        view.comment = self.comment;
+        view.created_by = self.created_by;
+        view.ends_ms = self.ends_ms;
         view
     }
 }

@@ -75,7 +75,8 @@ async fn list_silences(
         .map(|(id, silence)| silence.into_view(&id));
     let (silences, next) = query.page.select(all.collect(), |silence| silence.id.clone());
     let mut page = SilencePage::default();
-    (page.silences, page.next_page_token) = (silences, next.map(String::from));
+    page.silences = silences;
+    page.next_page_token = next.map(String::from);
     Ok(Json(page))
 }
 

@@ -127,11 +127,14 @@ impl Target {
         let mut view = NotificationTarget::default();
         let url = self.endpoint.and_then(|endpoint| Url::parse(&endpoint.url).ok());
         view.destination = url.map_or_else(|| self.to.join(", "), |url| url.origin().ascii_serialization());
-        (view.name, view.kind, view.enabled) = (name.to_owned(), self.kind, self.enabled);
-        (view.smtp, view.to) = (self.smtp.map(SmtpServer::into_view), self.to);
+        view.name = name.to_owned();
+        view.kind = self.kind;
+        view.enabled = self.enabled;
+        view.smtp = self.smtp.map(SmtpServer::into_view);
+        view.to = self.to;
         view.min_severity = (self.kind != NotificationKind::Heartbeat).then_some(self.min_severity);
-        (view.checks, view.exclude_checks) =
-            (Vec::from_iter(self.checks), Vec::from_iter(self.exclude_checks));
+        view.checks = Vec::from_iter(self.checks);
+        view.exclude_checks = Vec::from_iter(self.exclude_checks);
         view
     }
 }

@@ -38,7 +38,8 @@ fn not_found(name: &str) -> ApiError {
 fn view(app: &App, name: &str, target: Target) -> NotificationTarget {
     let delivery = app.notifier.delivery(&target);
     let mut view = target.into_view(name);
-    (view.delivered_ms, view.error) = (delivery.delivered_ms, delivery.error);
+    view.delivered_ms = delivery.delivered_ms;
+    view.error = delivery.error;
     view
 }
 
@@ -61,7 +62,8 @@ async fn list_notification_targets(
         .map(|(name, target)| view(&app, &name, target));
     let (targets, next) = query.page.select(all.collect(), |target| target.name.clone());
     let mut page = NotificationTargetPage::default();
-    (page.targets, page.next_page_token) = (targets, next.map(String::from));
+    page.targets = targets;
+    page.next_page_token = next.map(String::from);
     Ok(Json(page))
 }
 

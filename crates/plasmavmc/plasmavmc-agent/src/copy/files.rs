@@ -72,13 +72,11 @@ impl Manifest {
 
     /// The files of a disk that is to be a volume. The active layer of an open one is left to a mirror.
     pub(crate) fn of_volume(disk: &LayeredDisk, is_open: bool) -> Result<Self, HypervisorError> {
-        let (chain, mut manifest) = (
-            Chain::read(&disk.active)?,
-            Self {
-                files: disk.frozen_files()?,
-                ..Self::default()
-            },
-        );
+        let chain = Chain::read(&disk.active)?;
+        let mut manifest = Self {
+            files: disk.frozen_files()?,
+            ..Self::default()
+        };
         match chain.frozen.first() {
             _ if !is_open => manifest.files.extend(disk.active.file_name().map(PathBuf::from)),
             Some(layer) => manifest.parent = Some((layer.to_string(), chain.size_bytes)),
@@ -137,7 +135,8 @@ impl Manifest {
             .filter_map(|path| path.metadata().ok())
             .map(|file| file.len())
             .sum();
-        let (mut done, mut reported) = (0, Instant::now());
+        let mut done = 0;
+        let mut reported = Instant::now();
         let mut buffer = vec![0; EXTENT_BYTES];
         for path in &paths {
             let mut file = File::open(path).await.map_err(failed("open", path))?;

@@ -58,7 +58,8 @@ impl Listener {
         let address = match state.address {
             Some(address) => address,
             None => {
-                let (socket, port) = (bind(&node.config).await?, node.port.clone());
+                let socket = bind(&node.config).await?;
+                let port = node.port.clone();
                 let address = *state.address.insert(socket.local_addr()?);
                 node.tasks.spawn("peer port", Kind::Background, async move {
                     port.serve(socket, &identity).await;

@@ -25,12 +25,11 @@ const REGISTRATION_POLL: Duration = Duration::from_millis(50);
 /// Serves a call in a task of its own. Calls that wait for a guest are limited for each guest, and the others are quick.
 pub(crate) fn serve(node: &Arc<Node>, hub: &CurrentHub, call: GuestCall) {
     let Some(channel) = hub.get() else { return };
-    let (tasks, node) = (&node.tasks, node.clone());
+    let tasks = &node.tasks;
+    let node = node.clone();
     tasks.spawn("guest call", Kind::Background, async move {
-        let (call_id, limit) = (
-            call.call_id.clone(),
-            Duration::from_millis(call.timeout_ms.into()),
-        );
+        let call_id = call.call_id.clone();
+        let limit = Duration::from_millis(call.timeout_ms.into());
         let result = tokio::select! {
             result = timeout(limit, respond(&node, call)) => result,
             () = node.tasks.stopping() => return Ok(()),
@@ -111,7 +110,8 @@ impl Guest {
             Request::ExecStart(start) => reply.exec = Some(self.start_command(start).await?),
             Request::ExecPoll(poll) => reply.exec = Some(self.poll_command(poll).await?),
             Request::FileRead(read) => {
-                let (mut agent, length) = (self.agent().await?, FILE_CHUNK_BYTES.min(read.length as usize));
+                let mut agent = self.agent().await?;
+                let length = FILE_CHUNK_BYTES.min(read.length as usize);
                 reply.data = agent.read_file(&read.path, read.offset, length).await?;
             }
             Request::FileWrite(write) => {
@@ -154,7 +154,9 @@ impl Guest {
         report.set_agent(Agent::Connected);
         report.hostname = agent.hostname().await.unwrap_or_default();
         let os = agent.os().await.unwrap_or_default();
-        (report.os_id, report.os_name, report.kernel) = (os.id, os.pretty_name, os.kernel_release);
+        report.os_id = os.id;
+        report.os_name = os.pretty_name;
+        report.kernel = os.kernel_release;
         for interface in agent.interfaces().await.unwrap_or_default() {
             let addresses = interface.addresses.iter();
             report.interfaces.push(Interface {

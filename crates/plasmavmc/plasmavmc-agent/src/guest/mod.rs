@@ -107,7 +107,8 @@ impl Guests {
             ended: CancellationToken::new(),
         });
         lock(&self.0).insert(id.clone(), guest.clone());
-        let (maintained, stopping) = (guest.clone(), tasks.clone());
+        let maintained = guest.clone();
+        let stopping = tasks.clone();
         tasks.spawn("guest agent", Kind::Background, async move {
             tokio::select! {
                 () = maintained.maintain() => {}

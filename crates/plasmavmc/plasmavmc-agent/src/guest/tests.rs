@@ -26,13 +26,16 @@ struct Fixture {
 
 impl Fixture {
     fn new(state: Simulated) -> Self {
-        let (directory, tasks, guests) = (tempfile::tempdir().unwrap(), Tasks::new(), Guests::default());
+        let directory = tempfile::tempdir().unwrap();
+        let tasks = Tasks::new();
+        let guests = Guests::default();
         let listener = UnixListener::bind(directory.path().join("qga.sock")).unwrap();
         let inside = watch::Sender::new(state);
         let simulated = inside.clone();
         tasks.spawn("simulated guest agent", Kind::Background, async move {
             loop {
-                let (mut stream, mut line) = (BufReader::new(listener.accept().await?.0), Vec::new());
+                let mut stream = BufReader::new(listener.accept().await?.0);
+                let mut line = Vec::new();
                 while let Ok(1..) = stream.read_until(b'\n', &mut line).await {
                     let request = serde_json::from_slice(line.strip_prefix(b"\xff").unwrap_or(&line))?;
                     let mut reply = Vec::new();
@@ -145,7 +148,8 @@ async fn a_paused_guest_is_not_frozen_and_gets_its_clock_set_when_resumed() {
     fixture.guest.update(probe.clone());
     let skipped = fixture.freeze().await.thaw().await;
     assert_eq!(skipped, Consistency::Crash("the VM is paused".to_owned()));
-    (probe.running, probe.resumes) = (true, 1);
+    probe.running = true;
+    probe.resumes = 1;
     fixture.guest.update(probe);
     fixture.until(|state| state.clock_sets == 1).await;
 }

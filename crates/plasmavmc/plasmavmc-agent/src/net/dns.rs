@@ -209,7 +209,8 @@ mod tests {
         let upstream_tcp = TcpListener::bind(resolver).await.unwrap();
         let relay_udp = UdpSocket::bind("127.0.0.1:0").await.unwrap();
         let relay_tcp = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let (udp, tcp) = (relay_udp.local_addr().unwrap(), relay_tcp.local_addr().unwrap());
+        let udp = relay_udp.local_addr().unwrap();
+        let tcp = relay_tcp.local_addr().unwrap();
         let relay = Relay::new(loopback(resolver), &guest("web"));
         // What is said of the guest, and what it said itself.
         let parts = |message: &[u8]| {

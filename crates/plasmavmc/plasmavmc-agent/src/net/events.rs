@@ -62,7 +62,8 @@ fn generation(body: &[u8]) -> Option<[u8; 2]> {
 }
 
 fn current_generation() -> Option<[u8; 2]> {
-    let (mut client, mut found) = (Client::open(libc::NETLINK_NETFILTER).ok()?, None);
+    let mut client = Client::open(libc::NETLINK_NETFILTER).ok()?;
+    let mut found = None;
     client
         .request(NFT_MSG_GETGEN, netlink::ACK, &[0; 4], |body| {
             found = generation(body)
@@ -73,7 +74,8 @@ fn current_generation() -> Option<[u8; 2]> {
 
 /// Reads all queued datagrams. False if some were lost.
 fn drain(mut socket: &Socket, mut each: impl FnMut(&[u8])) -> bool {
-    let (mut buffer, mut is_complete) = (vec![0; netlink::BUFFER_BYTES], true);
+    let mut buffer = vec![0; netlink::BUFFER_BYTES];
+    let mut is_complete = true;
     for _ in 0..MAX_READS {
         match socket.read(&mut buffer) {
             Ok(length) => each(buffer.get(..length).unwrap_or_default()),
@@ -103,7 +105,8 @@ impl Events {
     /// What has happened to the node's tables, up to this moment.
     fn seen(&self) -> MutexGuard<'_, Seen> {
         let mut seen = self.seen.lock().unwrap_or_else(PoisonError::into_inner);
-        let (was_written, was_tampered) = (seen.is_written, seen.is_tampered);
+        let was_written = seen.is_written;
+        let was_tampered = seen.is_tampered;
         let is_complete = drain(self.ruleset.get_ref(), |datagram| {
             for (kind, body) in netlink::messages(datagram) {
                 self.note(&mut seen, kind, body);

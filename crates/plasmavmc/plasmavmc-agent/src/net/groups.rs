@@ -50,7 +50,10 @@ impl Groups {
             Firewall::decode(bytes.as_slice()).map_err(|e| io::Error::new(io::ErrorKind::InvalidData, e))
         });
         match told {
-            Ok(told) => (groups.shared, groups.known) = (ranges(&told.shared_ranges), by_id(told.groups)),
+            Ok(told) => {
+                groups.shared = ranges(&told.shared_ranges);
+                groups.known = by_id(told.groups);
+            }
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
             Err(error) => tracing::warn!(
                 error = %chain(&error),
@@ -101,7 +104,8 @@ impl Groups {
         let mut parts = BTreeMap::new();
         let mut peers = BTreeSet::new();
         for id in used.collect::<BTreeSet<_>>() {
-            let (group, name) = (self.known.get(id), name_of(id));
+            let group = self.known.get(id);
+            let name = name_of(id);
             let ingress = group.map_or(&[][..], |group| &group.ingress);
             let egress = group.map_or(&[][..], |group| &group.egress);
             for (side, peer, all) in [("ingress", "saddr", ingress), ("egress", "daddr", egress)] {
@@ -186,7 +190,8 @@ fn traffic(rule: &FirewallRule) -> Option<(String, Option<u8>)> {
 /// Everything in there came over the network and is checked.
 fn rule_text(rule: &FirewallRule, side: &str) -> Option<String> {
     let (what, protocol) = traffic(rule)?;
-    let (mut ipv4, mut ipv6) = (Vec::new(), Vec::new());
+    let mut ipv4 = Vec::new();
+    let mut ipv6 = Vec::new();
     if !rule.group.is_empty() {
         let members = format!("{side} @{}_members", name_of(&rule.group));
         ipv4.push(format!("ip {members}"));

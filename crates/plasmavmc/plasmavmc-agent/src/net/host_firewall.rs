@@ -107,7 +107,8 @@ impl Probe {
 impl Traffic {
     /// `program` is `iptables` or `ip6tables`.
     fn probes(&self, program: &str) -> Vec<Probe> {
-        let (is_ipv4, mut probes) = (program == "iptables", Vec::new());
+        let is_ipv4 = program == "iptables";
+        let mut probes = Vec::new();
         if is_ipv4 || self.has_ipv6 {
             let routed = [
                 ("forward", "iifname"),
@@ -297,7 +298,8 @@ fn mapped<'a>(statement: &'a Value, probe: &Probe, guest: Option<Ipv4Addr>) -> O
 }
 
 fn always_matches(condition: &Value, probe: &Probe, guest: Option<Ipv4Addr>) -> bool {
-    let (left, right) = (&condition["left"], &condition["right"]);
+    let left = &condition["left"];
+    let right = &condition["right"];
     let mut values = right["set"]
         .as_array()
         .map_or(std::slice::from_ref(right), Vec::as_slice)

@@ -24,10 +24,8 @@ impl Neighbor {
     fn plug(interface: &str, address: &str) -> Self {
         let holder = Command::new("unshare").args(["--net", "sleep", "900"]).spawn();
         let neighbor = Self(holder.unwrap());
-        let (pid, gateway) = (
-            neighbor.0.id(),
-            address.strip_suffix('2').unwrap().to_owned() + "1",
-        );
+        let pid = neighbor.0.id();
+        let gateway = address.strip_suffix('2').unwrap().to_owned() + "1";
         sh(&format!(
             "while [ $(readlink /proc/{pid}/ns/net) = $(readlink /proc/$$/ns/net) ]; do sleep 0.05; done
              ip link add {interface} up type veth peer name eth0 netns {pid}
@@ -77,7 +75,8 @@ async fn inside() {
     let dir = tempfile::tempdir().unwrap();
     let ip_forward = |value| sh(&format!("echo {value} >/proc/sys/net/ipv4/ip_forward"));
     ip_forward(0);
-    let (_lan, guest) = (Neighbor::plug("eth0", LAN), Neighbor::plug("hv0", GUEST));
+    let _lan = Neighbor::plug("eth0", LAN);
+    let guest = Neighbor::plug("hv0", GUEST);
     let mut host = Host::open("node01", dir.path()).unwrap();
     host.forward_for_guests().await.unwrap();
     let second = Neighbor::plug("eth1", SECOND);

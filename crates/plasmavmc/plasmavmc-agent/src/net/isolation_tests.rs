@@ -77,7 +77,8 @@ pub(super) async fn three_guests(node: &Node, adapt: impl Fn(Guest) -> Guest) ->
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "run by `guests_are_kept_apart` in a network namespace of its own"]
 async fn guests_are_kept_apart_inside() {
-    let (variant, dir) = (Variant::current(), tempfile::tempdir().unwrap());
+    let variant = Variant::current();
+    let dir = tempfile::tempdir().unwrap();
     let node = Node::start("node01", dir.path()).await;
     let [ann, bob, eve] = three_guests(&node, |guest| guest).await;
     ann.text_arrives(5000, &bob, 9, "hello bob").await;
@@ -138,7 +139,8 @@ pub(super) async fn nobody_speaks_as_another(node: &Node, ann: &Wire, bob: &Wire
 
 /// Eve asks for the gateway in Ann's name, which makes the node record her MAC address for Ann's address.
 async fn nobody_claims_anothers_address(node: &Node, ann: &Wire, eve: &Wire) {
-    let (mac, gateway) = (eve.guest.mac, Variant::current().gateway(&eve.guest));
+    let mac = eve.guest.mac;
+    let gateway = Variant::current().gateway(&eve.guest);
     let (question, answer, reason) = if ann.address.is_ipv6() {
         let answer = [packets::octets(ann.address), vec![136]].concat();
         (
@@ -147,7 +149,8 @@ async fn nobody_claims_anothers_address(node: &Node, ann: &Wire, eve: &Wire) {
             "ndp",
         )
     } else {
-        let (address, gateway) = (ann.guest.address, eve.guest.gateway);
+        let address = ann.guest.address;
+        let gateway = eve.guest.gateway;
         let question = frame([0xff; 6], mac, &arp(ASK, (mac, address), [0; 6], gateway));
         (
             question,
@@ -199,7 +202,8 @@ async fn ipv6_stays_off(node: &Node, ann: &Wire, bob: &Wire) {
 /// Ann's first NIC is in a private network. Neither NIC may use the other's address.
 async fn each_nic_has_its_own_addresses(node: &Node, ann: &Wire, bob: &Wire) {
     let mut first = Variant::current().member("ann", 3, 11);
-    (first.id, first.options.index) = (first.instance.clone(), 0);
+    first.id = first.instance.clone();
+    first.options.index = 0;
     let first = node.plug(&first, "p1/default").await;
     for (nic, other) in [(ann, &first), (&first, ann)] {
         let sent = nic.text((other.address, 6100), bob, 9, "crossed");
@@ -381,7 +385,8 @@ async fn two_machines_inside() {
             variant.member(&closed, 1, last + 10),
         ]
     };
-    let (here, there) = (guests(5), guests(6));
+    let here = guests(5);
+    let there = guests(6);
     let (born, thread) = mpsc::channel();
     let (plugged, wires) = tokio::sync::oneshot::channel();
     let (end, ending) = tokio::sync::oneshot::channel::<()>();

@@ -249,7 +249,8 @@ fn qdisc(body: &[u8]) -> Option<(u32, String)> {
 impl Snapshot {
     /// Blocks for as long as the routing tables take to list.
     pub(super) fn read() -> io::Result<Self> {
-        let (links, mut client) = (Links::read()?, Client::open(libc::NETLINK_ROUTE)?);
+        let links = Links::read()?;
+        let mut client = Client::open(libc::NETLINK_ROUTE)?;
         let taps = links.0.iter().filter(|(name, _)| name.starts_with("hv"));
         let forwarding_entries = [&[BRIDGE][..], &[0; 11]].concat();
         Ok(Self {

@@ -187,7 +187,8 @@ mod tests {
     #[test]
     fn private_networks_leave_room_for_the_tunnel() {
         let mtu = |address: &str, mtu, network| {
-            let (name, address) = (String::new(), address.parse().unwrap());
+            let name = String::new();
+            let address = address.parse().unwrap();
             guest_mtu(
                 Some(&Link {
                     index: 2,

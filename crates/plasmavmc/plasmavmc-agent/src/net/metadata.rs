@@ -100,7 +100,8 @@ fn nocloud(guest: &Guest) -> Files {
 }
 
 fn ec2(guest: &Guest) -> Files {
-    let (mac, address) = (guest.mac_text(), guest.address.to_string());
+    let mac = guest.mac_text();
+    let address = guest.address.to_string();
     let (network, prefix) = guest.subnet();
     let nic = format!("network/interfaces/macs/{mac}");
     let mut values = vec![
@@ -179,7 +180,8 @@ fn openstack(guest: &Guest) -> Files {
         })
         .unzip();
     for index in guest.nics.iter().filter(|nic| nic.has_ipv6).map(|nic| nic.index) {
-        let (id, link) = (format!("network{index}-ipv6"), format!("net{index}"));
+        let id = format!("network{index}-ipv6");
+        let link = format!("net{index}");
         networks.push(json!({ "id": id, "link": link, "type": "ipv6_dhcpv6-stateful" }));
     }
     let network_data = json!({ "links": links, "networks": networks, "services": [] });
@@ -226,7 +228,8 @@ mod tests {
 
     /// Walks the listings as cloud-init's EC2 client does.
     async fn crawl(guest: &Guest, root: &str) -> String {
-        let (mut pending, mut found) = (vec![String::new()], BTreeSet::new());
+        let mut pending = vec![String::new()];
+        let mut found = BTreeSet::new();
         while let Some(path) = pending.pop() {
             let url = format!("{root}{path}");
             let body = fetch(guest, &url).await.expect(&url);

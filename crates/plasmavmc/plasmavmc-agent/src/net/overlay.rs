@@ -81,7 +81,8 @@ impl Transport {
         let Self {
             device, local, mtu, ..
         } = self;
-        let (name, group) = (tunnel_device(network), self.group(network));
+        let name = tunnel_device(network);
+        let group = self.group(network);
         let is_bound = (group.is_some() || device == WIREGUARD_DEVICE) && ip::exists(device);
         let existing = ip::link(&name).await?;
         let fits = existing.as_ref().is_some_and(|link| {
@@ -129,7 +130,8 @@ impl Transport {
     /// Sends what guests of the shared network send to other nodes through its tunnel too. The underlay may drop their addresses,
     /// and does not encrypt.
     pub(super) async fn route_replies(&self, (first, prefix): Subnet) -> Result<(), NetError> {
-        let (device, table) = (tunnel_device(0), mark(0));
+        let device = tunnel_device(0);
+        let table = mark(0);
         let mut script = String::new();
         for route in ip::list("ip -j -4 route show table all").await? {
             let node = route["dst"].as_str().and_then(|node| node.parse::<IpAddr>().ok());
@@ -174,7 +176,8 @@ impl Transport {
         if self.multicast {
             return removal(table);
         }
-        let (device, family) = (&self.device, if self.local.is_ipv4() { "ip" } else { "ip6" });
+        let device = &self.device;
+        let family = if self.local.is_ipv4() { "ip" } else { "ip6" };
         let remotes: Vec<String> = self.remotes.iter().map(ToString::to_string).collect();
         let [mut input, mut forward, mut output] = [const { String::new() }; 3];
         if !remotes.is_empty() {

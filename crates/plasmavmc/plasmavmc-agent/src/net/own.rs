@@ -135,7 +135,8 @@ impl Rules {
 /// conversations with the same addresses in other networks are not taken for one. Answers from the outside know nothing
 /// of that: they find the conversation by the address that it was given on the way out, and the table by its mark.
 pub(super) fn speaks(network: u16, ip: &str, near: &[String]) -> String {
-    let (mut text, mut far) = (format!("meta mark set {}\n", mark(network)), String::new());
+    let mut text = format!("meta mark set {}\n", mark(network));
+    let mut far = String::new();
     for range in near {
         text.push_str(&format!("{ip} daddr {range} ct zone set {network}\n"));
         far.push_str(&format!("{ip} daddr != {range} "));

@@ -70,8 +70,11 @@ impl Stack {
     async fn start(routed: &Routed, last: u8, allowed: &[&str]) -> Self {
         let mut guest = guest(&format!("vm{last}"));
         guest.id = port_id(&guest.id, 1);
-        (guest.address, guest.gateway) = (Ipv4Addr::new(10, 0, 0, last), Ipv4Addr::new(10, 0, 0, 1));
-        (guest.mac, guest.prefix, guest.network) = ([2, 0, 0, 0, 0, last], 24, 1);
+        guest.address = Ipv4Addr::new(10, 0, 0, last);
+        guest.gateway = Ipv4Addr::new(10, 0, 0, 1);
+        guest.mac = [2, 0, 0, 0, 0, last];
+        guest.prefix = 24;
+        guest.network = 1;
         guest.options.index = 1;
         guest.options.secondary_ranges = vec!["10.244.0.0/16".parse().unwrap()];
         guest.options.allowed = allowed.iter().map(|range| range.parse().unwrap()).collect();
@@ -84,16 +87,15 @@ impl Stack {
                 .spawn()
                 .unwrap(),
         );
-        let (pid, device) = (holder.0.id(), format!("guest{last}"));
+        let pid = holder.0.id();
+        let device = format!("guest{last}");
         let namespace = |of: &str| std::fs::read_link(format!("/proc/{of}/ns/net")).unwrap();
         until("the namespace exists", || {
             namespace(&pid.to_string()) != namespace("self")
         })
         .await;
-        let (inner, outer) = (
-            tap::open(&device).unwrap(),
-            tap::open(&tap_name(&guest.id)).unwrap(),
-        );
+        let inner = tap::open(&device).unwrap();
+        let outer = tap::open(&tap_name(&guest.id)).unwrap();
         host(&format!(
             "ip link set {device} netns {pid} name eth0 address {}",
             guest.mac_text()
@@ -146,7 +148,8 @@ impl Stack {
 
     /// VRRP with a virtual MAC address, by unicast.
     fn keepalived(&self, directory: &Path, peer: &Self, priority: u8) -> Running {
-        let (own, peer) = (self.guest.address, peer.guest.address);
+        let own = self.guest.address;
+        let peer = peer.guest.address;
         let file = |kind: &str| directory.join(format!("{own}.{kind}"));
         let config = format!(
             "global_defs {{\n vrrp_version 3\n}}\nvrrp_instance web {{\n interface eth0\n virtual_router_id 7\n priority {priority}\n \
@@ -202,7 +205,8 @@ fn keepalived_moves_a_virtual_ip() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "run by `ranges_and_rate_limits_are_applied_and_removed` in a network namespace of its own"]
 async fn ranges_and_rate_limits_inside() {
-    let (directory, tasks) = (tempfile::tempdir().unwrap(), Tasks::new());
+    let directory = tempfile::tempdir().unwrap();
+    let tasks = Tasks::new();
     let routed = open(directory.path(), &tasks).await;
     let mut node = Stack::start(&routed, 5, &["10.244.1.0/24"]).await;
     let peer = Stack::start(&routed, 6, &[]).await;
@@ -216,7 +220,8 @@ async fn ranges_and_rate_limits_inside() {
         node.guest.options.ingress_bits_per_second = to_guest;
         node.guest.options.egress_bits_per_second = from_guest;
         routed.attach_port(&node.guest, &[]).await.unwrap();
-        let (mut limited, mut free) = ((&peer, &node), (&node, &peer));
+        let mut limited = (&peer, &node);
+        let mut free = (&node, &peer);
         if from_guest > 0 {
             std::mem::swap(&mut limited, &mut free);
         }
@@ -264,7 +269,8 @@ async fn ranges_and_rate_limits_inside() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "run by `keepalived_moves_a_virtual_ip` in a network namespace of its own"]
 async fn keepalived_inside() {
-    let (directory, tasks) = (tempfile::tempdir().unwrap(), Tasks::new());
+    let directory = tempfile::tempdir().unwrap();
+    let tasks = Tasks::new();
     let routed = open(directory.path(), &tasks).await;
     let first = Stack::start(&routed, 5, &["10.0.0.100/32"]).await;
     let second = Stack::start(&routed, 6, &["10.0.0.100/32"]).await;

@@ -75,7 +75,8 @@ fn secondary_ports(routed: &Routed, primary: &MachineId) -> Vec<MachineId> {
 impl Routed {
     /// Attaches a port and applies its options. Done again, it changes what has changed.
     pub(super) async fn attach_port(&self, guest: &Guest, groups: &[String]) -> Result<Attachment, NetError> {
-        let (tap, existed) = (tap_name(&guest.id), has_tap(&guest.id));
+        let tap = tap_name(&guest.id);
+        let existed = has_tap(&guest.id);
         let attachment = self.attach(guest, groups).await?;
         let before = lock(&self.ports.applied).remove(&guest.id).filter(|_| existed);
         let options = &guest.options;

@@ -178,7 +178,8 @@ pub(super) mod tests {
     /// Two resolvers behind hubs, of which the first is down and the second is an [`Echo`].
     pub(in crate::net) async fn behind_hubs() -> Resolvers {
         let bind = async || TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let (closed, live) = (bind().await, bind().await);
+        let closed = bind().await;
+        let live = bind().await;
         let servers = [&closed, &live].map(|listener| {
             let address = listener.local_addr().unwrap();
             Server {
@@ -212,7 +213,9 @@ pub(super) mod tests {
     #[tokio::test]
     async fn a_query_fails_over_past_closed_and_silent_servers_and_stays_there() {
         let bind = async || UdpSocket::bind("127.0.0.1:0").await.unwrap();
-        let (closed, silent, live) = (bind().await, bind().await, bind().await);
+        let closed = bind().await;
+        let silent = bind().await;
+        let live = bind().await;
         let addresses = [&closed, &silent, &live].map(|socket| socket.local_addr().unwrap());
         drop(closed);
         let resolvers = Resolvers::new(&addresses, &[], None).unwrap();

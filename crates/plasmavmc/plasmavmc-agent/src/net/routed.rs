@@ -355,7 +355,9 @@ impl Routed {
     }
 
     fn keep_looking(&self) {
-        let (state, drops, stopping) = (self.state.clone(), self.drops.clone(), self.tasks.clone());
+        let state = self.state.clone();
+        let drops = self.drops.clone();
+        let stopping = self.tasks.clone();
         self.tasks
             .spawn("counters of dropped packets", Kind::Background, async move {
                 loop {
@@ -689,7 +691,8 @@ impl Routed {
     where
         F: Future<Output = io::Result<()>> + Send + 'static,
     {
-        let (stop, stopping) = (stop.clone(), self.tasks.clone());
+        let stop = stop.clone();
+        let stopping = self.tasks.clone();
         self.tasks.spawn(name, Kind::Background, async move {
             tokio::select! {
                 ended = service => Ok(ended?),

@@ -192,7 +192,8 @@ impl GuestRules {
             ..
         } = self;
         let families = self.families();
-        let (mut marks, mut answers) = (String::new(), String::new());
+        let mut marks = String::new();
+        let mut answers = String::new();
         if *network > 0 {
             marks = format!("ct mark set {}\n", layout::mark(*network));
             answers = format!("ct zone set {network}\n");
@@ -206,10 +207,12 @@ impl GuestRules {
         for Family { ip, ranges, .. } in families.iter().filter(|family| family.masquerade) {
             leaves.push_str(&format!("{ip} daddr != {ranges} oifname != \"hv*\" masquerade\n"));
         }
-        let (mut calls6, mut receives6) = ("", "");
+        let mut calls6 = "";
+        let mut receives6 = "";
         if let Some(ipv6) = &self.ipv6 {
             asks.push_str(&ipv6.asks());
-            (calls6, receives6) = (CALLS, RECEIVES);
+            calls6 = CALLS;
+            receives6 = RECEIVES;
         }
         let calls = format!(
             "ct state established,related accept\n\
@@ -218,7 +221,8 @@ impl GuestRules {
              meta nfproto ipv4 icmp type echo-request accept\n\
              {calls6}counter name {tap}_host drop\n"
         );
-        let (mut sends, mut receives) = (self.confinement(&families, shared), String::new());
+        let mut sends = self.confinement(&families, shared);
+        let mut receives = String::new();
         if let Some(groups) = groups {
             let replies = "ct direction reply accept\nct state related accept\n";
             sends.push_str(replies);
@@ -334,7 +338,8 @@ impl GuestRules {
 
     /// What it may say in ARP: that its addresses have its MAC addresses. Sender 0.0.0.0 asks whether an address is free.
     pub(super) fn arp(&self) -> String {
-        let (tap, macs) = (&self.tap, self.macs());
+        let tap = &self.tap;
+        let macs = self.macs();
         let senders = any_of(self.sources());
         // This machine answers for the neighbours that it has a way to: the one of the guest's network.
         let marked = match self.network {

@@ -118,7 +118,8 @@ fn nic_config(nic: &NicSummary) -> String {
 pub(crate) async fn make(folder: &Path, guest: &Guest, syntax: Syntax) -> Result<PathBuf, SeedError> {
     fs::create_dir_all(folder)?;
     let target = path(folder, &guest.id);
-    let (files, part) = (target.with_extension("files"), target.with_extension("part"));
+    let files = target.with_extension("files");
+    let part = target.with_extension("part");
     fs::create_dir_all(&files)?;
     let made = async {
         let meta_data = match syntax {

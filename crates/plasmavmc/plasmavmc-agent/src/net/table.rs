@@ -82,7 +82,9 @@ pub(super) fn guest_text(
     shared: &[IpNet],
 ) -> String {
     let tap = &guest.tap;
-    let (mut inet, mut arp, mut last) = (String::new(), String::new(), String::new());
+    let mut inet = String::new();
+    let mut arp = String::new();
+    let mut last = String::new();
     for reason in REASONS {
         let counters = if reason == "arp" { &mut arp } else { &mut inet };
         counters.push_str(&format!("counter {tap}_{reason} {{ }}\n"));

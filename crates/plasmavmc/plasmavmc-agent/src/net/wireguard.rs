@@ -88,7 +88,8 @@ pub(super) async fn configure(
     if !ip::exists(DEVICE) {
         ip::batch(&format!("link add name {DEVICE} type wireguard\n")).await?;
     }
-    let (key, own) = (private_key(data_dir)?, address(node));
+    let key = private_key(data_dir)?;
+    let own = address(node);
     let peers: String = peers.iter().filter_map(section).collect();
     let config = format!(
         "[Interface]\nPrivateKey = {}\nListenPort = {WIREGUARD_PORT}\n{peers}",

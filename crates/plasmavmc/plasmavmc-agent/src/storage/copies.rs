@@ -89,7 +89,8 @@ pub(super) async fn clear(node: &Node, new: &Volume) -> Result<(), VolumeError> 
 /// Claims an empty directory for a new copy.
 #[hearth_service::boxed]
 pub(crate) async fn begin(node: &Node, copy: &VolumeCopy) -> Result<Ready, VolumeError> {
-    let (_lock, volume) = (node.storage.lock(&copy.volume_id).await, volume(copy));
+    let _lock = node.storage.lock(&copy.volume_id).await;
+    let volume = volume(copy);
     clear(node, &volume).await?;
     let target = node.volumes.claim_for_import(&volume).await?;
     mark(&target.disk, "").map(|()| target)

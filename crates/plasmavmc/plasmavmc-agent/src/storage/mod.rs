@@ -153,7 +153,8 @@ pub(crate) fn apply(node: &Arc<Node>, plan: StoragePlan) {
         if running.contains_key(&id) {
             continue;
         }
-        let (cancel, shared) = (CancellationToken::new(), node.clone());
+        let cancel = CancellationToken::new();
+        let shared = node.clone();
         running.insert(id.clone(), (kind.clone(), cancel.clone().drop_guard()));
         node.tasks
             .spawn("storage task", tasks::Kind::Background, async move {
@@ -171,7 +172,8 @@ pub(crate) fn apply(node: &Arc<Node>, plan: StoragePlan) {
 /// Never returns, so that the report stays until the task is withdrawn.
 async fn run(node: &Node, id: &str, kind: &Kind) {
     let _lock = node.storage.lock(id).await;
-    let (reporter, mut back_off) = (Reporter::new(node, id, ""), FIRST_BACK_OFF);
+    let reporter = Reporter::new(node, id, "");
+    let mut back_off = FIRST_BACK_OFF;
     loop {
         match (attempt(node, kind, &reporter).await, kind) {
             (Ok(()), _) => {

@@ -64,7 +64,8 @@ async fn receive(
     if let Some(last) = &last {
         replica.merge(last).await?;
     }
-    let (last, (mut from, mut to)) = (last.map(|last| last.run), tokio::io::split(stream));
+    let last = last.map(|last| last.run);
+    let (mut from, mut to) = tokio::io::split(stream);
     Message::Has(last.clone()).send(&mut to, &[]).await?;
     let run = match Message::receive(&mut from).await?.0 {
         Message::Run(run) if run.disks.len() <= MAX_FILES => run,
@@ -72,7 +73,9 @@ async fn receive(
     };
     let below =
         LayerName::parse(&format!("layer-{}.qcow2", uuid::Uuid::now_v7().simple())).ok_or_else(unexpected)?;
-    let (started, mut sent_bytes, mut state_files) = (Instant::now(), 0, BTreeMap::new());
+    let started = Instant::now();
+    let mut sent_bytes = 0;
+    let mut state_files = BTreeMap::new();
     for disk in &run.disks {
         if disk.mode != Mode::Full
             && last
@@ -140,7 +143,8 @@ async fn stage(
     from: Reader<'_>,
 ) -> Result<u64, VmError> {
     files.create_dir()?;
-    let (path, reserve) = (files.dir().join(NEXT), Reserve::new(files.dir()));
+    let path = files.dir().join(NEXT);
+    let reserve = Reserve::new(files.dir());
     let failed = || VolumeError::io("write", &path);
     let file = File::options()
         .write(true)

@@ -133,7 +133,8 @@ impl Disk {
     /// Replaces the contents by a self-contained qcow2 file beside [`Self::path`], which is gone afterwards.
     pub(super) async fn replace(&self, node: &Node, staged: &Path) -> Result<(), TransferError> {
         let Some(rbd) = self.rbd() else {
-            let (volume, active) = (None, self.path());
+            let volume = None;
+            let active = self.path();
             volume_file::put(staged, &active)?;
             return Ok(layers::LayeredDisk { volume, active }.repair_aliases()?);
         };

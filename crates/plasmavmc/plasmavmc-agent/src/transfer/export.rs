@@ -110,7 +110,8 @@ async fn export_vm(
 impl Contents {
     async fn send(mut self, node: &Node, out: &Sender) -> Result<(), TransferError> {
         for (item, reader) in self.items.iter_mut().zip(&self.readers) {
-            (item.size_bytes, item.incremental) = (reader.size_bytes(), reader.is_incremental());
+            item.size_bytes = reader.size_bytes();
+            item.incremental = reader.is_incremental();
         }
         self.items
             .extend(self.state.iter().map(|(name, bytes)| TransferItem {

@@ -60,7 +60,8 @@ async fn import(
     out: &Sender,
     inbound: &mut Streaming<TransferFrame>,
 ) -> Result<(), TransferError> {
-    let (mut remaining, mut targets) = (disks.iter(), Vec::new());
+    let mut remaining = disks.iter();
+    let mut targets = Vec::new();
     for item in items {
         targets.push(match (&item.kind, loan) {
             (Some(Kind::StateFile(name)), Some(_)) => {

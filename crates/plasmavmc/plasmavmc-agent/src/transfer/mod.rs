@@ -124,7 +124,8 @@ pub(crate) async fn serve(node: &Node, channel: Channel, id: String) -> Result<(
     };
     let last = outcome.map_or_else(
         |error| {
-            let (message, temporary) = (chain(&error), error.is_temporary());
+            let message = chain(&error);
+            let temporary = error.is_temporary();
             tracing::warn!(reason = message, "disk transfer failed");
             Frame::Failed(TransferFailure { message, temporary })
         },

@@ -69,10 +69,13 @@ impl From<MigrationError> for TransferError {
 
 /// Runs until the VM leaves this node.
 pub(crate) async fn replicate(node: &Node, mut desired: watch::Receiver<Assignment>) {
-    let (mut reporter, mut failures, mut wasted) = (None::<Reporter>, 0, Duration::ZERO);
+    let mut reporter = None::<Reporter>;
+    let mut failures = 0;
+    let mut wasted = Duration::ZERO;
     loop {
         let wanted = desired.borrow_and_update().clone();
-        let (job, started) = (Job::of(&wanted), Instant::now());
+        let job = Job::of(&wanted);
+        let started = Instant::now();
         reporter.take_if(|reporter| job.as_ref().is_none_or(|job| job.plan.id != reporter.id()));
         let mut pause = Duration::MAX;
         if let Some(job) = &job {
@@ -87,7 +90,8 @@ pub(crate) async fn replicate(node: &Node, mut desired: watch::Receiver<Assignme
             let interval = Duration::from_secs(job.plan.interval_s.into());
             pause = match Box::pin(run(node, &wanted, job, wasted < MAX_WASTED)).await {
                 Ok(()) => {
-                    (failures, wasted) = (0, Duration::ZERO);
+                    failures = 0;
+                    wasted = Duration::ZERO;
                     report(String::new());
                     interval.saturating_sub(started.elapsed())
                 }
@@ -236,8 +240,11 @@ impl Sender<'_> {
     }
 
     async fn export_stopped(&self) -> Result<Export, TransferError> {
-        let (node, loan) = (self.node, &self.lease.loan);
-        let (mut export, mut root, mut fingerprint) = (Export::default(), None, node.config.node.to_string());
+        let node = self.node;
+        let loan = &self.lease.loan;
+        let mut export = Export::default();
+        let mut root = None;
+        let mut fingerprint = node.config.node.to_string();
         for item in &loan.disks {
             let disk = Disk::of_vm(node, item_volume(&loan.spec, item)?, loan.root.dir()).await?;
             if disk.volume_id().is_none() {
@@ -272,10 +279,8 @@ impl Sender<'_> {
     }
 
     async fn send(self, wanted: &Assignment, stream: &mut PeerStream) -> Result<(), TransferError> {
-        let (loan, taken_at_ms) = (
-            &self.lease.loan,
-            i64::try_from(hearth_service::clock::now_s() * 1000).unwrap_or(0),
-        );
+        let loan = &self.lease.loan;
+        let taken_at_ms = i64::try_from(hearth_service::clock::now_s() * 1000).unwrap_or(0);
         let is_live = loan.running && !loan.disks.is_empty();
         let mut export = if is_live {
             self.export_running().await?

@@ -122,7 +122,8 @@ pub(super) fn move_to_trash(directory: &Path, item: Uuid, reason: TrashReason) -
 
 /// Makes an entry of hard links. The disk keeps its snapshots, and its active layer is about to be replaced by a rename.
 pub(super) fn link_into_trash(directory: &Path, item: Uuid) -> io::Result<()> {
-    let (disk, part) = (layered(directory), directory.join(PART));
+    let disk = layered(directory);
+    let part = directory.join(PART);
     remove(&part)?;
     create_parent(&part.join(DISK))?;
     let frozen = disk.frozen_files().map_err(io::Error::other)?;

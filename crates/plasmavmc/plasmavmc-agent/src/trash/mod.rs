@@ -91,7 +91,8 @@ pub(crate) async fn retire(disk: GuestDisk<'_>, disposal: Disposal) -> Result<()
             ceph.fence(volume).await?;
             let image = ceph.image(&volume.volume_id)?;
             let entry = |item, reason| {
-                let (disk, reason) = (volume.volume_id.clone(), Some(reason));
+                let disk = volume.volume_id.clone();
+                let reason = Some(reason);
                 ceph.pool.trashed(&EntryName { item, disk, reason }.to_string())
             };
             match (disposal, image.size().await?) {
@@ -161,7 +162,8 @@ pub(crate) async fn restore(
     let replaced = Disposal::Trash(item_id(&source.replaced_item), TrashReason::Replaced);
     match disk {
         GuestDisk::Directory(directory) => {
-            let (entry, vm) = (files::entry_beside(directory, &name), vm.cloned());
+            let entry = files::entry_beside(directory, &name);
+            let vm = vm.cloned();
             let prepared = blocking(move || files::prepare_restore(&entry, vm.as_ref()).map(|()| entry));
             let entry = prepared.await.map_err(VolumeError::io("restore", directory))?;
             retire(disk, replaced).await?;

@@ -57,7 +57,8 @@ pub(crate) fn start(node: &Arc<Node>, hub: &CurrentHub) {
         (ceph::CLASS, node.volumes.ceph.is_some()),
     ];
     for (class, _) in classes.into_iter().filter(|(_, configured)| *configured) {
-        let (node, hub) = (node.clone(), hub.clone());
+        let node = node.clone();
+        let hub = hub.clone();
         node.tasks.clone().spawn("trash", Kind::Background, async move {
             tokio::select! {
                 () = keep_synced(&node, &hub, class) => {}
@@ -101,7 +102,8 @@ async fn watch_space(node: &Node, class: &str) {
         let retired = super::RETIRED.notified();
         let mut entries = Vec::new();
         for trash in directories(node, class) {
-            let (trashes, data_dir) = (space::trashes_for(node, &trash), node.data_dir.clone());
+            let trashes = space::trashes_for(node, &trash);
+            let data_dir = node.data_dir.clone();
             let checked = blocking(move || {
                 if trash.exists() {
                     space::keep_headroom(&trashes, &trash)?;
@@ -141,10 +143,8 @@ async fn entries(node: &Node, class: &str) -> Result<Option<Vec<(String, u64)>>,
                 .collect(),
         ));
     }
-    let (trashes, shared) = (
-        directories(node, class),
-        node.config.shared_dir.clone().filter(|_| class == "shared"),
-    );
+    let trashes = directories(node, class);
+    let shared = node.config.shared_dir.clone().filter(|_| class == "shared");
     let listed = blocking(move || {
         let mut entries = Vec::new();
         for trash in trashes {
@@ -186,7 +186,8 @@ pub(crate) async fn sync(
 }
 
 async fn sync_and_purge(node: &Node, channel: Channel, class: &str) -> Result<(), TaskError> {
-    let (mut purged, mut outcome) = (Vec::new(), Ok(()));
+    let mut purged = Vec::new();
+    let mut outcome = Ok(());
     for order in sync(node, channel.clone(), class, Vec::new()).await? {
         match purge(node, class, &order).await {
             Ok(()) => purged.push(order.entry),

@@ -37,7 +37,8 @@ async fn the_oldest_entries_yield_and_superseded_ones_never_do() {
 
 #[tokio::test]
 async fn the_entry_of_an_interrupted_overwrite_is_restored_as_a_separate_file() {
-    let (parent, item) = (tempfile::tempdir().unwrap(), Uuid::now_v7());
+    let parent = tempfile::tempdir().unwrap();
+    let item = Uuid::now_v7();
     let original = trashed(parent.path(), "one", Disposal::Overwrite(item)).await;
     let source = TrashSource {
         entry: format!("{item}.one.replaced"),

@@ -70,7 +70,8 @@ impl Slot {
         if !body.starts_with(&time_s.to_le_bytes()) || crc32fast::hash(body).to_le_bytes() != *checksum {
             return None;
         }
-        let (counts, averages) = (body[4..].as_chunks().0, body[AVERAGES_AT..].as_chunks().0);
+        let counts = body[4..].as_chunks().0;
+        let averages = body[AVERAGES_AT..].as_chunks().0;
         Some(Self {
             time_s,
             counts: std::array::from_fn(|index| u16::from_le_bytes(counts[index])),
@@ -137,9 +138,11 @@ impl History {
     }
 
     pub(super) fn add(&self, vm: Option<&MachineId>, now_s: u64, sample: &Values) -> io::Result<()> {
-        let (file, now_s) = (self.open(vm)?, u32::try_from(now_s).map_err(io::Error::other)?);
+        let file = self.open(vm)?;
+        let now_s = u32::try_from(now_s).map_err(io::Error::other)?;
         for tier in TIERS {
-            let (time_s, offset) = (now_s - now_s % tier.step_s, tier.offset(now_s) as u64);
+            let time_s = now_s - now_s % tier.step_s;
+            let offset = tier.offset(now_s) as u64;
             let mut bytes = [0; SLOT_BYTES];
             let stored = file.read_exact_at(&mut bytes, offset).ok();
             let mut slot = stored

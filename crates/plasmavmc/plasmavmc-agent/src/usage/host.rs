@@ -20,7 +20,8 @@ pub(super) fn resident_bytes(pid: u32) -> Option<u64> {
 }
 
 pub(super) fn counters(data_dir: &Path) -> UsageCounters {
-    let (stat, memory) = (read("/proc/stat"), read("/proc/meminfo"));
+    let stat = read("/proc/stat");
+    let memory = read("/proc/meminfo");
     let total = kib_of(&memory, "MemTotal:").map(|kib| kib << 10);
     let available = kib_of(&memory, "MemAvailable:").map(|kib| kib << 10);
     // Partitions, bridges, taps and the like would count the same bytes again.

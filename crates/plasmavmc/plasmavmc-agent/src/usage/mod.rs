@@ -34,7 +34,8 @@ pub(crate) fn counters(node: &Node, vm_ids: &[String]) -> Vec<UsageCounters> {
 }
 
 fn vm_counters(node: &Node, id: &MachineId) -> Option<UsageCounters> {
-    let (guest, spec) = (node.guests.get(id).ok()?, node.vms.spec(id)?);
+    let guest = node.guests.get(id).ok()?;
+    let spec = node.vms.spec(id)?;
     let disks = guest.probe().disks;
     let (vcpus, memory_bytes) = guest.size().unwrap_or((spec.vcpus, spec.memory_bytes));
     // User-mode networking counts nothing.
@@ -84,7 +85,8 @@ struct Sampler {
 
 impl Sampler {
     fn sample(self, node: &Node) -> Self {
-        let (now, now_s) = (Instant::now(), hearth_service::clock::now_s());
+        let now = Instant::now();
+        let now_s = hearth_service::clock::now_s();
         let mut next = Self::default();
         for one in counters(node, &[]) {
             let current = values(&one);

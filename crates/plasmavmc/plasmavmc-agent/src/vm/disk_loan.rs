@@ -113,7 +113,8 @@ fn requested_disks(request: &TransferRequest, spec: &VmSpec, importing: bool) ->
 impl VmTask {
     /// Ends a loan that is over or in the way, and cleans up after any earlier one. Runs before every other step.
     pub(super) async fn settle_loan(&mut self, wanted: &Assignment) -> Result<(), VmError> {
-        let (running, node_stops) = (self.machine.is_some(), self.hold.is_some());
+        let running = self.machine.is_some();
+        let node_stops = self.hold.is_some();
         let must_end = |borrower: &Borrower| {
             let conflicts =
                 node_stops || borrower.running != running || needs_disks(&borrower.wanted, wanted, running);
@@ -246,7 +247,8 @@ impl VmTask {
             machine.export().ok_or_else(unsupported)?.prepare(&disks).await?;
         }
         let (sender, held) = mpsc::channel(1);
-        let (cancelled, running) = (CancellationToken::new(), self.machine.is_some());
+        let cancelled = CancellationToken::new();
+        let running = self.machine.is_some();
         self.lending.borrower = Some(Borrower {
             wanted,
             disks,
@@ -322,7 +324,8 @@ mod tests {
             ..Assignment::default()
         };
         let cancels = |change: &dyn Fn(&mut Assignment, &mut VmSpec)| {
-            let (mut after, mut spec) = (before.clone(), before.spec.clone().unwrap());
+            let mut after = before.clone();
+            let mut spec = before.spec.clone().unwrap();
             after.generation += 1;
             change(&mut after, &mut spec);
             after.spec = Some(spec);

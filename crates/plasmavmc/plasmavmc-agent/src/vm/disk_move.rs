@@ -157,7 +157,8 @@ impl VmTask {
         hypervisor: &dyn Hypervisor,
         reporter: &Reporter,
     ) -> Result<(), VmError> {
-        let (node, port) = (self.node.clone(), self.port());
+        let node = self.node.clone();
+        let port = self.port();
         let (spec, to) = wanted
             .spec
             .as_ref()

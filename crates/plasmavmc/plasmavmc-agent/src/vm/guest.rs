@@ -48,7 +48,8 @@ impl VmTask {
             return wait;
         };
         let probe = machine.probe_guest().await;
-        let (node, link) = (&self.node, &mut self.guest_link);
+        let node = &self.node;
+        let link = &mut self.guest_link;
         let guest = link
             .guest
             .get_or_insert_with(|| node.guests.add(&self.id, machine.info().pid, &node.tasks));

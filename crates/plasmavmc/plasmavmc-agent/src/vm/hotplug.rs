@@ -64,7 +64,8 @@ fn is_about(seen: &VolumeSeen, volume: &Volume) -> bool {
 impl Hotplug {
     /// Resets the state when no guest runs.
     pub(crate) fn clear(&mut self, wanted: &Assignment) {
-        let (volumes, mut stopped) = (wanted_volumes(wanted), std::mem::take(&mut self.stopped));
+        let volumes = wanted_volumes(wanted);
+        let mut stopped = std::mem::take(&mut self.stopped);
         stopped.retain(|seen| volumes.iter().any(|volume| is_about(seen, volume)));
         *self = Self {
             generation: Some(wanted.generation),

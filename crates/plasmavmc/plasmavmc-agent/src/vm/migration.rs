@@ -212,12 +212,10 @@ impl VmTask {
         };
         let mut machine = self.machine.take();
         tracing::info!(vm = %self.id, epoch = out.epoch, to = out.node, "outgoing migration started");
-        let (node, id, resets, port) = (
-            self.node.clone(),
-            self.id.clone(),
-            self.progress.resets,
-            self.port(),
-        );
+        let node = self.node.clone();
+        let id = self.id.clone();
+        let resets = self.progress.resets;
+        let port = self.port();
         let greeting = Handshake {
             vm_id: id.to_string(),
             epoch: out.epoch,
@@ -429,7 +427,8 @@ impl VmTask {
             mut source,
             greeting,
         } = taken;
-        let (epoch, live) = (wanted.epoch, machine.is_some());
+        let epoch = wanted.epoch;
+        let live = machine.is_some();
         if let Some(machine) = &machine {
             self.open_console(&**machine).await;
         } else if greeting.guest_off {

@@ -36,7 +36,8 @@ impl VmTask {
 
     /// Unplugs the NICs that are no longer wanted, updates the ports, and plugs the missing NICs.
     pub(super) async fn reconcile_nics(&mut self, wanted: &Assignment, patient: bool) -> Result<(), VmError> {
-        let (ports, primary) = (self.ports(wanted)?, self.port());
+        let ports = self.ports(wanted)?;
+        let primary = self.port();
         let Some(machine) = self.machine.as_mut() else {
             return Ok(());
         };

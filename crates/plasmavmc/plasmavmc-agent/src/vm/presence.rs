@@ -86,7 +86,8 @@ impl VmTask {
     pub(super) fn inspect_disks(&mut self, wanted: &Assignment, hypervisor: &dyn Hypervisor) {
         let Some(spec) = &wanted.spec else { return };
         let mut files: BTreeSet<String> = wanted.disks.iter().flat_map(|plan| plan.files.clone()).collect();
-        let (mut checks, mut is_incomplete) = (Vec::new(), false);
+        let mut checks = Vec::new();
+        let mut is_incomplete = false;
         if let Some(root) = hypervisor.root_file(&self.id) {
             let was_seen = self
                 .presence
@@ -116,7 +117,8 @@ impl VmTask {
             if let Err(error) = self.node.volumes.check_present(volume) {
                 missing_disks.volume_ids.push(volume.volume_id.clone());
                 // A server of release 42771329 looks for the ID in the message.
-                let (id, message) = (&volume.volume_id, chain(&error));
+                let id = &volume.volume_id;
+                let message = chain(&error);
                 missing.push(if message.contains(id) {
                     message
                 } else {

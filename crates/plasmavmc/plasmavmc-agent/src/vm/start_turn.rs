@@ -30,7 +30,8 @@ impl VmTask {
 
     /// Tells the VMs behind this one what its last step has led to.
     pub(super) fn update_start_queue(&self, wanted: &Assignment, is_queued: bool) {
-        let (queue, now) = (&self.node.start_queue, Instant::now());
+        let queue = &self.node.start_queue;
+        let now = Instant::now();
         if wanted.delete
             || wanted.power() != Power::On
             || self.guest_off == Some((wanted.epoch, power_generation(wanted)))

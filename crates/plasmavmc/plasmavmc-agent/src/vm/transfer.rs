@@ -188,7 +188,8 @@ pub(crate) async fn send(
     let Some(mirrors) = machine.mirrors().filter(|_| !mirrored.is_empty()) else {
         return send_over(node, machine, stream, &report_progress).await;
     };
-    let (outlet, mut connections) = (mirrors.outlet()?, Vec::new());
+    let outlet = mirrors.outlet()?;
+    let mut connections = Vec::new();
     for _ in &mirrored {
         connections.push(greeted().await?);
     }
@@ -402,7 +403,8 @@ mod tests {
         let guest: Vec<u8> = (0..3 * CHUNK + 17).map(|n| n.to_le_bytes()[0]).collect();
         let mut wire = Vec::new();
         pump(&mut &guest[..], &mut wire).await.unwrap();
-        let (mut rest, mut heard) = (&wire[..], Vec::new());
+        let mut rest = &wire[..];
+        let mut heard = Vec::new();
         loop {
             let length = rest.read_u32().await.unwrap() as usize;
             if length == 0 {

@@ -69,7 +69,8 @@ impl Volumes {
         let Some(ceph) = self.ceph_for(&volume.source_class)? else {
             return Ok(exists);
         };
-        let (source, snapshot) = (ceph.image(&volume.source_id)?, copy_snapshot(volume));
+        let source = ceph.image(&volume.source_id)?;
+        let snapshot = copy_snapshot(volume);
         if !exists {
             source.create_snapshot(&snapshot).await?;
             match &target {

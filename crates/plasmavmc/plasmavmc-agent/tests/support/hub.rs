@@ -92,7 +92,8 @@ impl TestHub {
         let listener = Listener::bind("127.0.0.1:0".parse().unwrap()).await.unwrap();
         let address = listener.local_addr();
         let router = tonic::service::Routes::new(AgentHubServer::new(hub.clone())).into_axum_router();
-        let (options, group) = (ServeOptions::tls(identity, ClientAuth::Required), tasks.clone());
+        let options = ServeOptions::tls(identity, ClientAuth::Required);
+        let group = tasks.clone();
         tasks.spawn("test hub", Kind::Background, async move {
             Ok(serve(listener, router, options, group).await?)
         });

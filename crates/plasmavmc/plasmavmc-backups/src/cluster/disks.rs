@@ -80,7 +80,8 @@ pub(super) async fn add_all(
     writer: &mut BackupWriter,
     omitted: &mut Vec<String>,
 ) -> Result<(), ApiError> {
-    let (app, store) = (attempt.app, attempt.app.store());
+    let app = attempt.app;
+    let store = attempt.app.store();
     let mut handled = BTreeSet::new();
     for vm in store
         .list_all::<VmRecord>(keys::VMS)

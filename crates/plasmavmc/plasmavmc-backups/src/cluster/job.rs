@@ -31,7 +31,8 @@ pub fn task(app: &Backups, term: &Term) -> BackgroundTask {
 }
 
 async fn advance(app: &Backups, leader: &Compare) -> PassResult {
-    let (store, is_drill) = (app.store(), app.repositories.is_drill());
+    let store = app.store();
+    let is_drill = app.repositories.is_drill();
     let state = state::update(store, Some(leader), &|state| {
         if is_drill { Ok(()) } else { state.advance(now_ms()) }
     })
@@ -48,7 +49,8 @@ async fn advance(app: &Backups, leader: &Compare) -> PassResult {
 
 #[hearth_service::boxed]
 pub async fn run(app: &Backups, job: &Job) -> Result<String, ApiError> {
-    let (mut state, id) = (state::load(app.store()).await?.value, job.record.id);
+    let mut state = state::load(app.store()).await?.value;
+    let id = job.record.id;
     if let Some(run) = state.active().filter(|run| run.id == id).cloned() {
         let attempt = Attempt { app, job, run };
         let outcome = match attempt.execute().await {
@@ -114,7 +116,8 @@ impl Attempt<'_> {
     pub(super) async fn step(&self, name: &str) -> Result<(), ApiError> {
         state::update(self.app.store(), Some(&self.job.leader), &|state| {
             if let Some(run) = state.active().filter(|run| run.id == self.run.id) {
-                (run.step, run.attempts) = (name.to_owned(), self.job.record.attempts);
+                run.step = name.to_owned();
+                run.attempts = self.job.record.attempts;
             }
             Ok(())
         })
@@ -126,10 +129,8 @@ impl Attempt<'_> {
     async fn execute(&self) -> Result<Vec<String>, ApiError> {
         let repositories = &self.app.repositories;
         let target = targets::find(self.app.store(), self.run.target.as_str()).await?;
-        let (repository, namespace) = (
-            repositories.open(&target.value).await?,
-            repositories.cluster_namespace().await?,
-        );
+        let repository = repositories.open(&target.value).await?;
+        let namespace = repositories.cluster_namespace().await?;
         let id = self.run.backup_id();
         let backup = match (repository.manifest(&namespace, &id).await, &self.run.task) {
             (
@@ -141,7 +142,8 @@ impl Attempt<'_> {
                 },
             ) => {
                 let mut metadata = Metadata::default();
-                (metadata.disks, metadata.scheduled) = (*disks, *scheduled);
+                metadata.disks = *disks;
+                metadata.scheduled = *scheduled;
                 metadata.description.clone_from(description);
                 take::write(
                     self,

@@ -62,10 +62,8 @@ fn spec_text(layout: &Layout) -> Result<String, NodeError> {
 
 async fn publish_spec(app: &Backups) -> Result<(), ApiError> {
     let layout = layout(app)?;
-    let (key, text) = (
-        format!("{SPECS}{}", layout.spec.name),
-        spec_text(&layout).map_err(|error| unreadable(&error))?,
-    );
+    let key = format!("{SPECS}{}", layout.spec.name);
+    let text = spec_text(&layout).map_err(|error| unreadable(&error))?;
     let stored = app
         .store()
         .client()

@@ -68,7 +68,8 @@ pub(crate) async fn select(
     mut backup: Manifest,
     vm: &str,
 ) -> Result<Manifest, ApiError> {
-    let (has_disks, name) = (api::metadata(&backup)?.disks, format!("{PREFIX}{vm}"));
+    let has_disks = api::metadata(&backup)?.disks;
+    let name = format!("{PREFIX}{vm}");
     if backup.file(&name).is_none() {
         let hint = match (has_disks, names(&backup).is_empty()) {
             (false, _) => "it was taken without --disks; use another backup",
@@ -99,7 +100,8 @@ pub(crate) async fn select(
         Some(file)
     });
     backup.files = files.collect::<Option<_>>().ok_or_else(unreadable)?;
-    (backup.metadata, backup.added_bytes) = (entry.metadata, 0);
+    backup.metadata = entry.metadata;
+    backup.added_bytes = 0;
     Ok(backup)
 }
 

@@ -135,9 +135,14 @@ impl Run {
             "backup"
         };
         let mut run = ClusterBackupRun::default();
-        (run.id, run.backup, run.target) = (self.id.to_string(), self.backup_id(), self.target.to_string());
-        (run.kind, run.state, run.error) = (kind.to_owned(), state.to_owned(), error);
-        (run.step, run.started_at) = (self.step.clone(), rfc3339(self.started_at_ms));
+        run.id = self.id.to_string();
+        run.backup = self.backup_id();
+        run.target = self.target.to_string();
+        run.kind = kind.to_owned();
+        run.state = state.to_owned();
+        run.error = error;
+        run.step = self.step.clone();
+        run.started_at = rfc3339(self.started_at_ms);
         run
     }
 }
@@ -316,8 +321,10 @@ pub async fn status(store: &Store) -> Result<ClusterBackupStatus, ApiError> {
     let mut status = ClusterBackupStatus::default();
     if let Some(schedule) = &state.schedule {
         let mut shown = ClusterBackupSchedule::default();
-        (shown.schedule, shown.target) = (schedule.cron.clone(), Some(schedule.target.to_string()));
-        (shown.disks, shown.retention) = (schedule.disks, schedules::show_retention(schedule.retention));
+        shown.schedule = schedule.cron.clone();
+        shown.target = Some(schedule.target.to_string());
+        shown.disks = schedule.disks;
+        shown.retention = schedules::show_retention(schedule.retention);
         status.schedule = Some(shown);
         status.keep_all_before = RestoreHold::load(store, schedule.confirmed_restore_ms)
             .await?

@@ -47,9 +47,11 @@ pub(super) async fn write(
     mut writer: BackupWriter,
     mut metadata: Metadata,
 ) -> Result<Manifest, ApiError> {
-    let (app, store) = (attempt.app, attempt.app.store());
+    let app = attempt.app;
+    let store = attempt.app.store();
     let layout = node::layout(app)?;
-    (metadata.version, metadata.created_at_ms) = (VERSION, now_ms());
+    metadata.version = VERSION;
+    metadata.created_at_ms = now_ms();
     metadata.target = attempt.run.target.to_string();
 
     attempt.step("copying Chainfire").await?;

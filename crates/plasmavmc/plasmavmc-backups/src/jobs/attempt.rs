@@ -119,7 +119,8 @@ impl Job {
             return Ok(WriteSet::default());
         };
         if let Some(run) = &mut schedule.run {
-            (run.job, run.pending) = (None, run.pending.saturating_sub(1));
+            run.job = None;
+            run.pending = run.pending.saturating_sub(1);
             let operation = self
                 .store()
                 .operation(self.record.project_id, self.record.id)

@@ -62,7 +62,8 @@ pub fn queue(job: &JobRecord, who: &str, vm_name: &Name) -> Result<WriteSet, Api
 /// The response to the request that queued a job.
 pub(super) fn accepted(job: &JobRecord, vm_name: &Name) -> BackupJob {
     let mut answer = BackupJob::default();
-    (answer.id, answer.operation) = (job.backup.clone(), job.id.to_string());
+    answer.id = job.backup.clone();
+    answer.operation = job.id.to_string();
     answer.target = job.target.as_ref().map(Name::to_string).unwrap_or_default();
     answer.vm = vm_name.to_string();
     answer
@@ -120,7 +121,8 @@ pub async fn create_backup(
     }
     once.run(|| async {
         let jobs = scope.store.jobs(Some(scope.project.id)).await?;
-        let (view, earlier): (_, Vec<_>) = (vm::find(&scope, &request.vm).await?, jobs.records().collect());
+        let view = vm::find(&scope, &request.vm).await?;
+        let earlier: Vec<_> = jobs.records().collect();
         let admission =
             Admission::decide(scope.store, &Subject::of_vm(&view), &earlier, Activity::Export).await?;
         admission.check(Verdict::Refuse, ErrorKind::FailedPrecondition)?;

@@ -208,7 +208,8 @@ async fn copy(
 ) -> Result<u64, ApiError> {
     let items = export.items.clone();
     let total_bytes = items.iter().map(|item| item.size_bytes).sum();
-    let (mut done_bytes, mut read_bytes) = (0, 0);
+    let mut done_bytes = 0;
+    let mut read_bytes = 0;
     let mut next = export.next().await?;
     for (index, item) in items.iter().enumerate() {
         if matches!(&item.item, Item::Volume(id) if excluded.contains(id)) {

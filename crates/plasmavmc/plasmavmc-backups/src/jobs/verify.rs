@@ -78,7 +78,8 @@ pub(super) async fn run(job: &Job) -> Result<String, ApiError> {
 pub async fn check(job: &Job, repository: &Repository, backup: &Manifest) -> Result<String, ApiError> {
     job.step("verifying", None).await?;
     let report = repository.verify(backup).await.map_err(api_error)?;
-    let (chunks, damaged) = (report.chunks, report.damaged_chunks);
+    let chunks = report.chunks;
+    let damaged = report.damaged_chunks;
     let detail = match report.problems.first() {
         None => format!("all {chunks} chunks are intact"),
         Some(first) => format!("{damaged} of {chunks} chunks are missing or damaged ({first})"),

@@ -46,19 +46,24 @@ fn name_after(id: Uuid) -> Result<Name, ApiError> {
 
 impl Request<'_> {
     pub(crate) async fn boot_test(&self, timeout_s: u32) -> Result<BackupJob, ApiError> {
-        let (name, local) = (name_after(Uuid::now_v7())?, Some(StorageClass::Local));
+        let name = name_after(Uuid::now_v7())?;
+        let local = Some(StorageClass::Local);
         let mut config = self.empty_vm(&name, local)?;
         // Nothing may take the copy for the original: no label selects it, and no group has it as a member.
-        (config.labels, config.network) = (Labels::default(), None);
-        (config.groups, config.security_groups) = (Vec::new(), Vec::new());
+        config.labels = Labels::default();
+        config.network = None;
+        config.groups = Vec::new();
+        config.security_groups = Vec::new();
         config.nics.clear();
-        (config.ha, config.restart) = (false, Some(RestartPolicy::Never));
+        config.ha = false;
+        config.restart = Some(RestartPolicy::Never);
         let mut volumes = self.plan_volumes(&name, &[], local, &mut Vec::new()).await?;
         self.choose_pools(None, (None, Some(&mut config)), &mut volumes, &mut Vec::new())
             .await?;
         // The guest needs its disk serials to boot. It has another MAC address, for which cloud-init needs a new instance id.
         let mut identity = self.saved_identity(&volumes);
-        (identity.uuid, identity.nics) = (VmId::from_uuid(Uuid::now_v7()), Vec::new());
+        identity.uuid = VmId::from_uuid(Uuid::now_v7());
+        identity.nics = Vec::new();
         let plan = Plan {
             purpose: Purpose::BootTest { timeout_s },
             start: true,
@@ -107,8 +112,11 @@ pub(super) async fn run(
 }
 
 async fn isolate(job: &Job) -> Result<(), ApiError> {
-    let (store, view, name) = (job.store(), job.vm().await?, name_after(job.record.id)?);
-    let (before, groups) = (&view.record.value, BTreeSet::from([name.clone()]));
+    let store = job.store();
+    let view = job.vm().await?;
+    let name = name_after(job.record.id)?;
+    let before = &view.record.value;
+    let groups = BTreeSet::from([name.clone()]);
     if before.placed.network_mode == NetworkMode::User || before.security_groups == groups {
         return Ok(());
     }
@@ -144,7 +152,9 @@ async fn isolate(job: &Job) -> Result<(), ApiError> {
 
 /// Returns whether the test's security group is gone, or was taken over by another VM.
 pub(super) async fn remove_security_group(job: &Job) -> Result<bool, ApiError> {
-    let (store, project, name) = (job.store(), job.record.project_id, name_after(job.record.id)?);
+    let store = job.store();
+    let project = job.record.project_id;
+    let name = name_after(job.record.id)?;
     let Some(group) = store.security_group(project, &name).await? else {
         return Ok(true);
     };
@@ -163,7 +173,8 @@ async fn observe(job: &Job, timeout_s: u32) -> Result<Result<&'static str, Strin
     let mut first_packets: Option<Instant> = None;
     loop {
         let view = job.vm().await?;
-        let (vm, seen) = (&view.record.value, view.observed.as_ref().map(|seen| &seen.value));
+        let vm = &view.record.value;
+        let seen = view.observed.as_ref().map(|seen| &seen.value);
         if let Some(seen) = seen.filter(|seen| {
             seen.generation >= vm.generation && matches!(seen.phase, Phase::Stopped | Phase::Failed)
         }) {

@@ -16,10 +16,8 @@ pub async fn run(
     task: &RestoreTask,
     outcome: &mut Result<String, String>,
 ) -> Result<(), ApiError> {
-    let (in_place, boot_test) = (
-        matches!(task.purpose, Purpose::InPlace { .. }),
-        matches!(task.purpose, Purpose::BootTest { .. }),
-    );
+    let in_place = matches!(task.purpose, Purpose::InPlace { .. });
+    let boot_test = matches!(task.purpose, Purpose::BootTest { .. });
     match outcome {
         Ok(_) if !boot_test => return Ok(()),
         Err(error) if in_place => error.push_str(match task.stage {

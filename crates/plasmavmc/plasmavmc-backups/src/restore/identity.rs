@@ -60,7 +60,8 @@ impl Request<'_> {
                 ..vm.identity()
             }));
         }
-        let (saved, is_recorded) = (self.saved_identity(volumes), self.metadata.identity.is_some());
+        let saved = self.saved_identity(volumes);
+        let is_recorded = self.metadata.identity.is_some();
         if let Some(vm) = existing.filter(|vm| vm.guest_uuid() == saved.uuid) {
             return Ok(Some(if is_recorded {
                 saved

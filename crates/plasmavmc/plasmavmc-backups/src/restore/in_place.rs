@@ -181,7 +181,8 @@ impl Request<'_> {
 
     /// What stays as it is, although the backup has it otherwise.
     fn differences(&self, vm: &VmRecord) -> Vec<String> {
-        let (now, then) = (vm.config(), &self.config);
+        let now = vm.config();
+        let then = &self.config;
         let root_bytes = vm
             .boot_volume()
             .map_or(vm.resources.disk_bytes, |volume| volume.size_bytes);

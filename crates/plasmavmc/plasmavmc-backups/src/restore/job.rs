@@ -134,7 +134,8 @@ async fn restored_record(
     view: &VmView,
     backup: &Manifest,
 ) -> Result<(VmRecord, WriteSet), ApiError> {
-    let (config, before) = (Metadata::of(backup)?.config()?, &view.record.value);
+    let config = Metadata::of(backup)?.config()?;
+    let before = &view.record.value;
     if matches!(task.purpose, Purpose::InPlace { .. }) {
         let root_bytes = backup.file(ROOT_FILE).map_or(0, |root| root.size_bytes);
         let (mut vm, mut change) = reconfigure(
@@ -239,7 +240,8 @@ async fn import(
         Ok((item(&file.name).ok_or_else(unknown)?, file.size_bytes))
     });
     let items = items.collect::<Result<Vec<_>, ApiError>>()?;
-    let (mut done_bytes, total_bytes) = (0, items.iter().map(|(_, size)| size).sum());
+    let mut done_bytes = 0;
+    let total_bytes = items.iter().map(|(_, size)| size).sum();
     let vm = job.vm().await?.record.value;
     let mut import = job.app.hub().import_vm(&vm, &items).await?;
     for (index, file) in backup.files.iter().enumerate() {

@@ -119,7 +119,8 @@ impl<'a> Request<'a> {
         let root = backup
             .file(ROOT_FILE)
             .ok_or_else(|| precondition("the backup has no root disk"))?;
-        let (config, root_bytes) = (metadata.config()?, root.size_bytes);
+        let config = metadata.config()?;
+        let root_bytes = root.size_bytes;
         Ok(Self {
             app,
             ctx,

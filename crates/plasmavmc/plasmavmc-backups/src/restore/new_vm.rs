@@ -89,8 +89,10 @@ impl Request<'_> {
             .and_then(|volume| volume.pool.clone())
             .filter(|_| config.volume_class.is_none());
         config.disk_bytes = self.root_bytes.next_multiple_of(1 << 20);
-        (config.name, config.image, config.boot_volume, config.start) =
-            (name.to_string(), String::new(), None, false);
+        config.name = name.to_string();
+        config.image = String::new();
+        config.boot_volume = None;
+        config.start = false;
         // The guest sees the same hardware as before, whichever QEMU the node has.
         if config.settings.machine_type.is_none() {
             config
@@ -246,6 +248,8 @@ impl Request<'_> {
 fn clear_node_constraints(config: &mut VmConfig) {
     config.node_selector = Labels::default();
     config.features.clear();
-    (config.settings.cpu_model, config.settings.machine_type) = (None, None);
-    (config.network_mode, config.one_numa_cell) = (None, false);
+    config.settings.cpu_model = None;
+    config.settings.machine_type = None;
+    config.network_mode = None;
+    config.one_numa_cell = false;
 }

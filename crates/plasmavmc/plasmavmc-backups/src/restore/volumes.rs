@@ -111,7 +111,8 @@ impl Request<'_> {
                         saved.name
                     ));
                 }
-                let (class, size_bytes) = (class_of(saved, class)?, size_bytes.next_multiple_of(1 << 20));
+                let class = class_of(saved, class)?;
+                let size_bytes = size_bytes.next_multiple_of(1 << 20);
                 RestoredVolume {
                     file,
                     id: new_id(),
@@ -177,7 +178,8 @@ impl Request<'_> {
         if disks.is_empty() {
             return Ok(());
         }
-        let (nodes, policy) = (self.scope.store.nodes().await?, self.app.config().policy());
+        let nodes = self.scope.store.nodes().await?;
+        let policy = self.app.config().policy();
         let has_room = nodes.iter().any(|found| {
             let mut alloc = found.alloc.value.alloc.clone();
             node.map_or(found.alive && found.info.value.schedulable, |node| {
@@ -274,8 +276,10 @@ async fn try_create(
     planned: &RestoredVolume,
     serial: Option<String>,
 ) -> Result<Option<()>, ApiError> {
-    let (scope, view) = (job.scope(), job.vm().await?);
-    let (vm, name) = (&view.record.value, &planned.name);
+    let scope = job.scope();
+    let view = job.vm().await?;
+    let vm = &view.record.value;
+    let name = &planned.name;
     if vm
         .volumes
         .iter()
@@ -348,7 +352,8 @@ pub(super) async fn remove(job: &Job, planned: &RestoredVolume) -> Result<bool, 
     let Some(before) = scope.store.volume(scope.project.id, planned.id).await? else {
         return Ok(true);
     };
-    let (mut after, mut vm) = (before.value.clone(), None);
+    let mut after = before.value.clone();
+    let mut vm = None;
     match after.volume.vm() {
         // Somebody has attached it elsewhere, and so taken it over.
         Some(holder) if Some(holder) != job.record.vm => return Ok(true),

@@ -19,7 +19,8 @@ impl PlasmaClient {
     /// [`ClientError`].
     pub async fn list_trash(&self, project: &Name) -> Result<Vec<TrashItem>, ClientError> {
         let path = format!("/v1/projects/{project}/trash");
-        let (mut all, mut page_token) = (Vec::new(), None);
+        let mut all = Vec::new();
+        let mut page_token = None;
         loop {
             let query = PageQuery {
                 page_size: None,

@@ -210,7 +210,8 @@ async fn pause_outlives_the_owner(subject: &Subject) {
 async fn resets(subject: &Subject) {
     let in_place = (subject.open)().capabilities().reset_in_place;
     let mut machine = adopt(subject).await;
-    let (pid, before) = (machine.info().pid, boots(subject, &*machine));
+    let pid = machine.info().pid;
+    let before = boots(subject, &*machine);
     machine.reset().await.unwrap();
     assert_eq!(machine.status().await.unwrap(), RunState::Running);
     wait_for(&*machine, subject.up, before + 1).await;
@@ -305,7 +306,8 @@ async fn stops_in_grace_and_then_refuses_everything(subject: &Subject) {
             "{refused:?}"
         );
     }
-    let (epoch, generation) = (subject.spec.epoch, subject.spec.generation);
+    let epoch = subject.spec.epoch;
+    let generation = subject.spec.generation;
     for _ in 0..2 {
         assert_eq!(adopt_ended(subject).await, (epoch, generation, Ended::PoweredOff));
     }
@@ -314,7 +316,8 @@ async fn stops_in_grace_and_then_refuses_everything(subject: &Subject) {
 async fn stops_by_force_after_grace(subject: &Subject) {
     (subject.deafen)();
     let mut spec = subject.spec.clone();
-    (spec.epoch, spec.generation) = (spec.epoch + 1, spec.generation + 1);
+    spec.epoch = spec.epoch + 1;
+    spec.generation = spec.generation + 1;
     let mut machine = (subject.open)().start(&spec).await.unwrap();
     let pid = machine.info().pid;
     assert_eq!(machine.stop(Duration::ZERO).await.unwrap(), Ended::Forced);

@@ -20,7 +20,8 @@ fn say(code: &mut Vec<u8>, text: u64, length: usize) {
 
 /// The ELF file.
 pub(crate) fn kernel() -> Vec<u8> {
-    let (up, tick) = (format!("{UP}\r\n"), format!("{TICK}\r\n"));
+    let up = format!("{UP}\r\n");
+    let tick = format!("{TICK}\r\n");
     let texts = ADDRESS + 0x200;
     let mut code = Vec::new();
     say(&mut code, texts, up.len());

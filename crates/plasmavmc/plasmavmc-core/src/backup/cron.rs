@@ -319,7 +319,8 @@ mod tests {
 
     #[test]
     fn missed_runs_are_counted_and_run_once() {
-        let (cron, handled): (Cron, _) = ("daily 02:00".parse().unwrap(), at("2026-12-20 02:00"));
+        let cron: Cron = "daily 02:00".parse().unwrap();
+        let handled = at("2026-12-20 02:00");
         assert_eq!(cron.due(handled, at("2026-12-21 01:59")), None);
         assert_eq!(cron.due(handled, at("2026-12-21 02:00")), Some(Due { missed: 0 }));
         assert_eq!(cron.due(handled, at("2026-12-24 12:00")), Some(Due { missed: 3 }));

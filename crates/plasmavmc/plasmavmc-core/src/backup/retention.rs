@@ -60,7 +60,8 @@ impl Retention {
             .filter_map(|(index, ms)| Some((index, utc(*ms)?)));
         let mut backups: Vec<_> = dated.collect();
         backups.sort_by_key(|(index, _)| Reverse((times_ms.get(*index), *index)));
-        let (mut kept, mut superseded) = (BTreeSet::new(), BTreeSet::new());
+        let mut kept = BTreeSet::new();
+        let mut superseded = BTreeSet::new();
         for (count, period_of) in options {
             let earlier = backups.iter().filter(|(index, _)| kept.contains(index));
             let covered: BTreeSet<_> = earlier.map(|(index, time)| period_of(*index, *time)).collect();

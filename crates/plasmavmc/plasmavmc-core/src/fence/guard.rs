@@ -133,7 +133,8 @@ impl Guard {
         self.refuses_since_ms.resize(said.len(), None);
         // In all that time, up to the beginning of this round, nobody of the majority heard a leader.
         let wanted = self.times.leaderless_ms;
-        let (mut spoken, mut refused) = (0, 0);
+        let mut spoken = 0;
+        let mut refused = 0;
         for (said, since) in said.iter().zip(&mut self.refuses_since_ms) {
             match said {
                 Said::Refused => {

@@ -157,7 +157,9 @@ fn judge(slot: &Slot, wanted: &Placement, listener: &mut impl Listener) -> Contr
 }
 
 fn has_room(slot: &Slot, wanted: &Placement, listener: &mut impl Listener) -> ControlFlow<()> {
-    let (free, room, need) = (slot.free, slot.room, wanted.resources);
+    let free = slot.free;
+    let room = slot.room;
+    let need = wanted.resources;
     if need.vcpus > free.vcpus {
         listener.against(|| WhyNot::Vcpus {
             need: need.vcpus,

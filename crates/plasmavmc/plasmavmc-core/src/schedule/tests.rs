@@ -283,7 +283,8 @@ fn oracle(node: &NodeView, wanted: &Placement, policy: &Policy) -> usize {
     let full = |claimed: u64, more: u64, base: u64, percent: u32| {
         (u128::from(claimed) + u128::from(more)) * 100 > u128::from(base) * u128::from(percent) / 100 * 100
     };
-    let (need, has) = (wanted.resources, node.claimed);
+    let need = wanted.resources;
+    let has = node.claimed;
     let cell_fits = |number: usize, cell: &Cell| {
         let has = node.claimed_in_cells.get(&u16::try_from(number).unwrap());
         let has = has.copied().unwrap_or_default();
@@ -660,7 +661,8 @@ fn mutant(why: &WhyNot) -> Scheduler {
 #[test]
 fn every_planted_mistake_is_found() {
     let text = String::new;
-    let (free, room) = (0, 0);
+    let free = 0;
+    let room = 0;
     let reasons = [
         WhyNot::NotAlive,
         WhyNot::NotSchedulable,

@@ -54,7 +54,8 @@ fn fullness(slot: &Slot, wanted: Resources) -> u64 {
         (claimed.saturating_add(more)).saturating_mul(WHOLE) / room.max(1)
     };
     let mib = |bytes: u64| bytes >> 20;
-    let (claimed, room) = (slot.node.claimed, slot.room);
+    let claimed = slot.node.claimed;
+    let room = slot.room;
     share(claimed.vcpus.into(), wanted.vcpus.into(), room.vcpus.into())
         .max(share(
             mib(claimed.memory_bytes),

@@ -386,7 +386,8 @@ impl Flow<'_> {
     }
 
     fn outbound(&self, sender: &Port) -> (Verdict, String) {
-        let (to, segment) = (self.to.address, &sender.segment);
+        let to = self.to.address;
+        let segment = &sender.segment;
         let shared = *segment == Segment::Shared;
         if !is_routable(to) {
             (
@@ -420,7 +421,8 @@ impl Flow<'_> {
     }
 
     fn inbound(&self, receiver: &Port) -> (Verdict, String) {
-        let (from, segment) = (self.from.address, &receiver.segment);
+        let from = self.from.address;
+        let segment = &receiver.segment;
         if !is_routable(from) {
             (
                 Verdict::Dropped,

@@ -69,7 +69,8 @@ fn topology() -> Topology {
 
 /// Traces `FROM TO TRAFFIC`.
 fn run(query: &str) -> Result<Trace, TraceError> {
-    let (topology, words): (_, Vec<&str>) = (topology(), query.split(' ').collect());
+    let topology = topology();
+    let words: Vec<&str> = query.split(' ').collect();
     let end = |word: &str| match topology.ports.iter().find(|port| port.name == word) {
         Some(port) => Endpoint::Port(port),
         None => Endpoint::Address(word.parse().unwrap()),

@@ -283,10 +283,8 @@ impl World {
             vm, node, leaving, ..
         } = &volume.holder
         {
-            let (vm, node) = (
-                u8::try_from(vm.as_uuid().as_u128() & 15).unwrap(),
-                node.parse().unwrap(),
-            );
+            let vm = u8::try_from(vm.as_uuid().as_u128() & 15).unwrap();
+            let node = node.parse().unwrap();
             self.on_the_way.push(if *leaving {
                 Told::Close { vm, node }
             } else {

@@ -36,7 +36,8 @@ impl ImageFiles {
     ) -> Result<(Incoming, T), ImageError> {
         let slot = self.conversions.clone().acquire_owned().await;
         let cancel = CancelOnDrop(Arc::default());
-        let (cancelled, max_file_bytes) = (cancel.0.clone(), self.limits.max_bytes);
+        let cancelled = cancel.0.clone();
+        let max_file_bytes = self.limits.max_bytes;
         let work = tokio::task::spawn_blocking(move || {
             let _slot = slot;
             let options = Options {

@@ -140,7 +140,8 @@ impl DiskReader {
     }
 
     async fn read_extent(&mut self) -> io::Result<Option<(u64, Extent)>> {
-        let (offset, left) = (self.offset, self.size_bytes() - self.offset);
+        let offset = self.offset;
+        let left = self.size_bytes() - self.offset;
         let chunk = u64::from(self.chunk_bytes);
         let at_most = |limit: u32| u32::try_from(left).unwrap_or(limit).min(limit);
         if self.ahead.is_empty() && left > 0 {
@@ -185,9 +186,11 @@ fn covered(
 ) -> Vec<bool> {
     let mut descriptors = descriptors.into_iter().flatten();
     // `failing_end` is the end of the last descriptor that did not pass.
-    let (mut end, mut failing_end) = (0, 0);
+    let mut end = 0;
+    let mut failing_end = 0;
     let is_covered = |index: u64| {
-        let (start, stop) = (index * chunk, window.min((index + 1) * chunk));
+        let start = index * chunk;
+        let stop = window.min((index + 1) * chunk);
         while end < stop {
             let Some((length, flags)) = descriptors.next() else {
                 return false;

@@ -154,7 +154,8 @@ impl Client {
         if self.stream.read_u32().await? != STRUCTURED_REPLY_MAGIC {
             return Err(violation("not a structured reply"));
         }
-        let (flags, kind) = (self.stream.read_u16().await?, self.stream.read_u16().await?);
+        let flags = self.stream.read_u16().await?;
+        let kind = self.stream.read_u16().await?;
         self.stream.read_u64().await?;
         if kind & 1 << 15 != 0 {
             let code = i32::from_be_bytes(take(&mut self.payload().await?.as_slice())?);
@@ -165,7 +166,8 @@ impl Client {
 
     pub(super) async fn read(&mut self, offset: u64, length: u32) -> io::Result<Vec<u8>> {
         self.request(CMD_READ, offset, length).await?;
-        let (mut data, mut covered) = (vec![0; length as usize], 0);
+        let mut data = vec![0; length as usize];
+        let mut covered = 0;
         let misfit = || violation("a reply does not fit the read");
         loop {
             let (kind, done) = self.reply().await?;
@@ -196,7 +198,8 @@ impl Client {
         self.request(CMD_BLOCK_STATUS, offset, length).await?;
         let mut all = vec![Vec::new(); self.contexts.len()];
         loop {
-            let ((kind, done), payload) = (self.reply().await?, self.payload().await?);
+            let (kind, done) = self.reply().await?;
+            let payload = self.payload().await?;
             if kind == REPLY_BLOCK_STATUS {
                 let mut payload = payload.as_slice();
                 let id = u32::from_be_bytes(take(&mut payload)?);

@@ -28,7 +28,8 @@ const QUIET: Duration = Duration::from_millis(250);
 
 /// Makes what Firecracker gets as its standard input and output.
 pub(super) fn make(folder: &Path) -> Result<(File, File), HypervisorError> {
-    let (input, output) = (folder.join(INPUT), folder.join(CONSOLE_LOG));
+    let input = folder.join(INPUT);
+    let output = folder.join(CONSOLE_LOG);
     match nix::unistd::mkfifo(&input, Mode::S_IRUSR | Mode::S_IWUSR) {
         Ok(()) | Err(Errno::EEXIST) => {}
         Err(error) => return Err(HypervisorError::io("make", input)(error.into())),

@@ -149,7 +149,8 @@ impl FirecrackerBackend {
             Found::Absent => return Ok(Adopted::Absent),
             Found::Running(folder, intent) => (folder, intent),
             Found::Ended(intent, ended) => {
-                let (epoch, generation) = (intent.spec.epoch, intent.spec.generation);
+                let epoch = intent.spec.epoch;
+                let generation = intent.spec.generation;
                 // Ended without anybody there: the log knows more than the record.
                 let ended = machine::refine(&self.folders.of(id), &intent, ended);
                 self.folders.note_end(intent, &ended)?;
@@ -203,7 +204,8 @@ async fn launch_machine(
     let errors = folder.join(ERRORS);
     let stderr = File::create(&errors).map_err(HypervisorError::io("make", &errors))?;
     let (stdin, stdout) = console::make(folder)?;
-    let (mut spec, mut boot) = (intent.spec.clone(), settings.boot());
+    let mut spec = intent.spec.clone();
+    let mut boot = settings.boot();
     let mut command = Command::new("setsid");
     command
         .arg(settings.jailer.as_ref().unwrap_or(&settings.program))

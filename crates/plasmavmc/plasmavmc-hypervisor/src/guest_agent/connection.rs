@@ -84,7 +84,8 @@ impl Connection {
     }
 
     async fn read_line(&mut self, max_bytes: usize) -> Result<Vec<u8>, GuestAgentError> {
-        let (mut line, mut permit) = (Vec::new(), None);
+        let mut line = Vec::new();
+        let mut permit = None;
         loop {
             let bytes = self.fill().await?;
             let end = bytes.iter().position(|byte| *byte == b'\n');

@@ -43,7 +43,8 @@ pub(crate) async fn qemu_img_until(
                 "cannot start it ({e}); is the package qemu-utils installed?"
             ))
         })?;
-    let (stdout, stderr) = (read_all(child.stdout.take()), read_all(child.stderr.take()));
+    let stdout = read_all(child.stdout.take());
+    let stderr = read_all(child.stderr.take());
     let error = tokio::select! {
         ended = futures::future::try_join3(child.wait(), stdout, stderr) => match ended {
             Ok((status, stdout, _)) if status.success() => return Ok(stdout),
@@ -159,7 +160,8 @@ mod tests {
             return;
         }
         let dir = tempfile::tempdir().unwrap();
-        let (secret, image) = (dir.path().join("secret"), dir.path().join("evil.qcow2"));
+        let secret = dir.path().join("secret");
+        let image = dir.path().join("evil.qcow2");
         std::fs::write(&secret, vec![7; 65536]).unwrap();
         let args = ["create", "-q", "-f", "qcow2", "-F", "raw", "-b"];
         let mut args: Vec<&std::ffi::OsStr> = args.iter().map(|w| w.as_ref()).collect();

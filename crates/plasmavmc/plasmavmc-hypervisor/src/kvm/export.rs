@@ -124,9 +124,12 @@ impl KvmMachine {
         disks: &[Option<DiskId>],
         checkpoint: Option<&Checkpoint>,
     ) -> Result<Vec<DiskReader>, HypervisorError> {
-        let (mut jobs, mut tracking, mut exports) = (Vec::new(), Vec::new(), Vec::new());
+        let mut jobs = Vec::new();
+        let mut tracking = Vec::new();
+        let mut exports = Vec::new();
         for (index, disk) in disks.iter().enumerate() {
-            let (disk, scratch) = (self.disk_node(disk.as_ref()).await?, format!("{SCRATCH}{index}"));
+            let disk = self.disk_node(disk.as_ref()).await?;
+            let scratch = format!("{SCRATCH}{index}");
             jobs.push(json!({ "type": "blockdev-backup", "data": {
                 "job-id": scratch, "device": node_name(&disk), "target": scratch, "sync": "none", "auto-dismiss": false,
             }}));
@@ -167,7 +170,8 @@ impl KvmMachine {
         actions: &mut Vec<Value>,
     ) -> Result<Option<String>, HypervisorError> {
         checkpoint.validate()?;
-        let (node, new) = (node_name(disk), checkpoint.bitmap(&checkpoint.name, disk));
+        let node = node_name(disk);
+        let new = checkpoint.bitmap(&checkpoint.name, disk);
         let since = checkpoint
             .since
             .as_ref()

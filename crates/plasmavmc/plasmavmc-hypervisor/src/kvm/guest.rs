@@ -45,7 +45,8 @@ impl GuestWatch {
     pub(super) fn begin_boot(&mut self, console_length: u64) {
         self.boot = BootProgress::Firmware;
         self.booting_since = Some(Instant::now());
-        (self.console_start, self.console_read) = (console_length, console_length);
+        self.console_start = console_length;
+        self.console_read = console_length;
     }
 
     /// Adds up increases, so that the totals do not fall when a disk is detached.
@@ -153,7 +154,8 @@ impl KvmMachine {
                     progress = BootProgress::Failed(boot_log::UEFI_ONLY_DISK);
                 }
             }
-            (self.watch.boot, self.watch.is_bios) = (progress, true);
+            self.watch.boot = progress;
+            self.watch.is_bios = true;
         }
         let boot = self.watch.boot;
         if let Some((token, _)) = FAILED_EARLIER

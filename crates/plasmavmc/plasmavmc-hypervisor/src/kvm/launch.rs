@@ -24,7 +24,8 @@ const UNBOUNDED_CACHES_FACTOR: usize = 11;
 
 /// Saves the messages of a process that has crashed, which the next one would overwrite.
 pub(super) fn keep_crash_log(folder: &Path) -> Result<(), HypervisorError> {
-    let (log, kept) = (folder.join(super::ERRORS), folder.join(CRASH_LOG));
+    let log = folder.join(super::ERRORS);
+    let kept = folder.join(CRASH_LOG);
     if log.exists() && Intent::read(folder)?.is_some_and(|last| last.ended == Some(Ended::Crashed)) {
         durable::rename_volatile(&log, &kept).map_err(HypervisorError::io("write", &kept))?;
         tracing::warn!(log = %kept.display(), "restarting a guest that crashed");
@@ -131,7 +132,8 @@ impl KvmMachine {
         }
         let version = self.ask("query-version", json!({})).await?;
         let is_kvm = self.info().accelerator == AcceleratorKind::Kvm.as_str();
-        let (mut cpu_vendor, mut address_bits) = (None, None);
+        let mut cpu_vendor = None;
+        let mut address_bits = None;
         if is_kvm {
             let cpus = self.ask("query-cpus-fast", json!({})).await?;
             let vendor = self.ask("qom-get", query::cpu_property(&cpus, "vendor")).await?;

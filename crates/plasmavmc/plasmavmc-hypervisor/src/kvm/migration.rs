@@ -302,7 +302,8 @@ mod tests {
             }))
             .unwrap()
         };
-        let (with, without) = (spec(Some("/seed.iso")), spec(None));
+        let with = spec(Some("/seed.iso"));
+        let without = spec(None);
         let older = Guise::read(&Portrait(json!({ "board": "q35", "disks": [] }))).unwrap();
         assert_eq!(older.fitted(&with).unwrap(), without);
         let newer = Portrait(json!({ "board": "q35", "disks": [], "seed_cdrom": true }));

@@ -106,7 +106,8 @@ impl Mirrors for KvmMachine {
                 let name = disk
                     .as_ref()
                     .map_or_else(|| MIRROR.to_owned(), |_| format!("{MIRROR}{index}"));
-                let (source, export) = (self.active_name(disk.as_ref()).await?, disk_name(disk.as_ref()));
+                let source = self.active_name(disk.as_ref()).await?;
+                let export = disk_name(disk.as_ref());
                 let target = json!({ "driver": "nbd", "node-name": name, "export": export, "server": { "type": "unix", "path": OUT } });
                 self.ask("blockdev-add", target).await?;
                 let job = json!({ "job-id": name, "device": source, "target": name, "sync": "top", "auto-dismiss": false });

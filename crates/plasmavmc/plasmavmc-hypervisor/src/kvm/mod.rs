@@ -248,7 +248,8 @@ impl KvmBackend {
                 KvmMachine::connect(folder, intent).await?,
             ))),
             Found::Ended(intent, ended) => {
-                let (epoch, generation) = (intent.spec.epoch, intent.spec.generation);
+                let epoch = intent.spec.epoch;
+                let generation = intent.spec.generation;
                 tpm::stop(&self.folder(id)).await?;
                 self.folders.note_end(intent, &ended)?;
                 self.remove_cgroup(&self.folder(id)).await;

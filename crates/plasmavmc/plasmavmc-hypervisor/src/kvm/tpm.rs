@@ -33,12 +33,11 @@ pub(super) async fn start(sandbox: &Sandbox, vm_directory: &Path) -> Result<(), 
             "it cannot use a data directory with a comma in its path".to_owned(),
         ));
     }
-    let (socket, log) = (socket_path(vm_directory, SOCKET), vm_directory.join(LOG));
+    let socket = socket_path(vm_directory, SOCKET);
+    let log = vm_directory.join(LOG);
     remove_file(&socket)?;
-    let (state, control) = (
-        state_argument(vm_directory)?,
-        format!("type=unixio,path={SOCKET}"),
-    );
+    let state = state_argument(vm_directory)?;
+    let control = format!("type=unixio,path={SOCKET}");
     let args = [
         "socket",
         "--tpm2",

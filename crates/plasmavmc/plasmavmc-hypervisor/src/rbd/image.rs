@@ -118,7 +118,8 @@ impl RbdImage {
         let Some(part) = self.begin_creation(epoch).await? else {
             return Ok(());
         };
-        let (spec, size) = (part.spec(), format!("{size_bytes}B"));
+        let spec = part.spec();
+        let size = format!("{size_bytes}B");
         let create = [&["create", &spec, "--size", &size], &FEATURES[..]].concat();
         self.rbd(&create, None).await?;
         if let Some((file, format)) = contents {
@@ -142,7 +143,8 @@ impl RbdImage {
         let Some(part) = self.begin_creation(epoch).await? else {
             return Ok(());
         };
-        let (from, to) = (source.snapshot_spec(snapshot)?, part.spec());
+        let from = source.snapshot_spec(snapshot)?;
+        let to = part.spec();
         // Format 2 needs no protected snapshot.
         let clone = ["clone", &from, &to, "--rbd-default-clone-format", "2"];
         self.rbd(&[&clone[..], &FEATURES].concat(), None).await?;

@@ -136,7 +136,8 @@ impl RbdPool {
     pub(super) fn client_config(&self) -> Result<&Path, HypervisorError> {
         // Concurrent commands share the temporary file.
         static WRITING: Mutex<()> = Mutex::new(());
-        let (path, text) = (&self.client_config, self.config.render()?);
+        let path = &self.client_config;
+        let text = self.config.render()?;
         let _writing = WRITING.lock();
         if fs::read_to_string(path).ok().as_ref() != Some(&text) {
             let part = path.with_extension("part");

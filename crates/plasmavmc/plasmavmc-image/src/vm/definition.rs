@@ -29,7 +29,8 @@ pub(crate) struct Reference {
 
 impl Definition {
     pub(super) fn warn(&mut self, warning: &str) {
-        let (warning, all) = (printable(warning), &mut self.vm.warnings);
+        let warning = printable(warning);
+        let all = &mut self.vm.warnings;
         if all.len() < MAX_WARNINGS && !all.contains(&warning) {
             all.push(warning);
         }

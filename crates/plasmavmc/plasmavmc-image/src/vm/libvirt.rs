@@ -13,7 +13,8 @@ const MAX_DEVICES: usize = 1024;
 
 pub(super) fn parse(text: &str) -> Result<Definition, String> {
     let document = xml::parse(text)?;
-    let (domain, mut it) = (document.root_element(), Definition::default());
+    let domain = document.root_element();
+    let mut it = Definition::default();
     if !domain.has_tag_name("domain") {
         return Err(format!(
             "its root element is <{}>, not <domain>",
@@ -115,10 +116,8 @@ pub(super) fn parse(text: &str) -> Result<Definition, String> {
 
 /// `KB` is 1000 bytes; `k` and `KiB` are 1024.
 fn memory(node: Node<'_, '_>) -> Result<u64, String> {
-    let (number, unit) = (
-        node.text().unwrap_or_default().trim(),
-        attribute(node, "unit").unwrap_or("KiB"),
-    );
+    let number = node.text().unwrap_or_default().trim();
+    let unit = attribute(node, "unit").unwrap_or("KiB");
     let lower = unit.to_ascii_lowercase();
     let factor = match ['k', 'm', 'g', 't']
         .into_iter()
@@ -135,10 +134,8 @@ fn memory(node: Node<'_, '_>) -> Result<u64, String> {
 }
 
 fn firmware(it: &mut Definition, os: Node<'_, '_>) -> Result<(), String> {
-    let (kind, architecture) = (
-        field(os, "type").unwrap_or("hvm"),
-        property(os, "type", "arch").unwrap_or("x86_64"),
-    );
+    let kind = field(os, "type").unwrap_or("hvm");
+    let architecture = property(os, "type", "arch").unwrap_or("x86_64");
     if kind != "hvm" || !["x86_64", "i686"].contains(&architecture) {
         return Err(format!(
             "it is a `{kind}` guest for {architecture}, and only `hvm` on x86 is supported"

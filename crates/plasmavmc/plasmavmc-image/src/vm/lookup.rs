@@ -84,8 +84,9 @@ impl Lookup {
 
     /// The files that belong to a loose OVF descriptor.
     pub(super) fn package(&self, descriptor: &Path, text: &str) -> Result<Vec<Member>, ImportError> {
-        let (references, roots, mut members) =
-            (ovf::references(text), self.roots(descriptor), BTreeMap::new());
+        let references = ovf::references(text);
+        let roots = self.roots(descriptor);
+        let mut members = BTreeMap::new();
         let mut paths: Vec<_> = references
             .iter()
             .filter_map(|(href, _)| self.find(descriptor, href))

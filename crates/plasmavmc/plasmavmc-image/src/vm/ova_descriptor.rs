@@ -59,7 +59,9 @@ pub(super) fn descriptor(vm: &Description, sizes: &[u64]) -> String {
     } else {
         (101, "otherLinux64Guest")
     };
-    let (name, items, secure_boot) = (escape(&vm.name), items(vm).0.concat(), vm.secure_boot);
+    let name = escape(&vm.name);
+    let items = items(vm).0.concat();
+    let secure_boot = vm.secure_boot;
     let firmware = if vm.uefi { "efi" } else { "bios" };
     format!(
         r#"<?xml version="1.0" encoding="UTF-8"?>
@@ -157,10 +159,8 @@ fn items(vm: &Description) -> Items {
     for (index, disk) in vm.disks.iter().enumerate() {
         let attributes =
             extension("bus", Some(disk.bus.name())) + &extension("serial", disk.serial.as_deref());
-        let (unit, resource) = (
-            (index + usize::from(index >= SCSI_INITIATOR)).to_string(),
-            format!("ovf:/disk/disk{index}"),
-        );
+        let unit = (index + usize::from(index >= SCSI_INITIATOR)).to_string();
+        let resource = format!("ovf:/disk/disk{index}");
         items.add(
             &disk.name,
             "17",

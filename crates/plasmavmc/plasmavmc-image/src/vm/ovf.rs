@@ -180,14 +180,13 @@ fn add_disk(
     items: &[Node<'_, '_>],
     item: Node<'_, '_>,
 ) -> Result<(), String> {
-    let (name, reference) = (
-        format!("disk{}", it.vm.disks.len() + 1),
-        field(item, "HostResource").unwrap_or_default(),
-    );
+    let name = format!("disk{}", it.vm.disks.len() + 1);
+    let reference = field(item, "HostResource").unwrap_or_default();
     let unknown = || format!("it refers to an unknown disk `{reference}`");
     let find = |name, key, id| elements(root, name).find(|node| attribute(*node, key) == Some(id));
     let (kind, id) = reference.rsplit_once('/').ok_or_else(unknown)?;
-    let (mut file, mut size_bytes) = (Some(id), 0);
+    let mut file = Some(id);
+    let mut size_bytes = 0;
     if !kind.ends_with("file") {
         let disk = find("Disk", "diskId", id).ok_or_else(unknown)?;
         if attribute(disk, "parentRef").is_some_and(|parent| !parent.is_empty()) {

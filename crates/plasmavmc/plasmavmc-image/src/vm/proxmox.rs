@@ -31,7 +31,9 @@ fn properties<'a>(value: &'a str, default: &'a str) -> BTreeMap<&'a str, &'a str
 }
 
 pub(super) fn parse(text: &str) -> Result<Definition, String> {
-    let (mut it, mut settings, mut is_current) = (Definition::default(), BTreeMap::new(), true);
+    let mut it = Definition::default();
+    let mut settings = BTreeMap::new();
+    let mut is_current = true;
     for (number, line) in text::lines(text) {
         if let Some(section) = line.strip_prefix('[').and_then(|line| line.strip_suffix(']')) {
             is_current = false;

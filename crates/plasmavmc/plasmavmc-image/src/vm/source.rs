@@ -127,7 +127,9 @@ impl<'a> Source<'a> {
             }
             return Ok((definition, Container::Vma(header)));
         }
-        let (job, mut path, mut depth) = (&self.job, self.path.clone(), 0);
+        let job = &self.job;
+        let mut path = self.path.clone();
+        let mut depth = 0;
         let content = loop {
             match detect(&File::open(&path)?)? {
                 Content::Packed(packing @ (Packing::Tar | Packing::Zip)) => {
@@ -368,7 +370,8 @@ impl<'a> Source<'a> {
     }
 
     fn complete(&mut self) -> Result<(), ImportError> {
-        let (it, mut files) = (&mut self.definition, BTreeSet::new());
+        let it = &mut self.definition;
+        let mut files = BTreeSet::new();
         if it.vm.disks.is_empty() {
             return Err(ImportError::unusable(
                 "the VM has no disk",
@@ -460,15 +463,14 @@ impl<'a> Source<'a> {
             None => Ok(Vec::new()),
         };
         let state = |name| read_state(extents(name)?, self.inputs.get(name).map_or(0, |(_, size)| *size));
-        let (variables, tpm) = (
-            firmware::uefi_variables(&state(UEFI_VARIABLES)?)?,
-            firmware::tpm_state(&state(TPM_STATE)?)?,
-        );
+        let variables = firmware::uefi_variables(&state(UEFI_VARIABLES)?)?;
+        let tpm = firmware::tpm_state(&state(TPM_STATE)?)?;
         let mut vm = self.definition.vm.clone();
         if !variables.is_empty() {
             vm.secure_boot = firmware::has_secure_boot(&variables);
         }
-        (vm.uefi_variables_bytes, vm.tpm_state_bytes) = (variables.len() as u64, tpm.len() as u64);
+        vm.uefi_variables_bytes = variables.len() as u64;
+        vm.tpm_state_bytes = tpm.len() as u64;
         let mut contents = vm
             .disks
             .iter()
@@ -514,7 +516,9 @@ fn renamed(mut error: ImportError, scratch: &Path, name: &str) -> ImportError {
 }
 
 fn read_state(extents: Vec<Extent>, size: u64) -> Result<Vec<u8>, ImportError> {
-    let (mut stream, mut bytes, size) = (Stream::default(), Vec::new(), size.min(firmware::MAX_BYTES));
+    let mut stream = Stream::default();
+    let mut bytes = Vec::new();
+    let size = size.min(firmware::MAX_BYTES);
     stream.push(0, extents);
     while let Some((offset, data)) = stream.read()?.filter(|(offset, _)| *offset < size) {
         bytes.resize(offset as usize, 0);

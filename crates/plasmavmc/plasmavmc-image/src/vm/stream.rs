@@ -150,9 +150,11 @@ impl Stream {
             file.seek(SeekFrom::Start(extent.offset + skipped))
                 .and_then(|_| file.read_exact(&mut data))
                 .map_err(named)?;
-            let (start, step) = (extent.start + skipped, skipped + data.len() as u64);
-            (extent.start, extent.offset, extent.length) =
-                (extent.start + step, extent.offset + step, extent.length - step);
+            let start = extent.start + skipped;
+            let step = skipped + data.len() as u64;
+            extent.start = extent.start + step;
+            extent.offset = extent.offset + step;
+            extent.length = extent.length - step;
             if !data.is_empty() {
                 return Ok(Some((start, data)));
             }

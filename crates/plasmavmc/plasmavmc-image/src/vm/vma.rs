@@ -61,10 +61,8 @@ pub(super) fn extract(
         let mut targets = BTreeMap::new();
         for (name, &(id, size)) in header.devices.iter().filter(|(_, (id, _))| wanted.contains(id)) {
             job.check_disk_size(size)?;
-            let (mut output, seen) = (
-                job.output("vma", 0)?,
-                vec![0; size.div_ceil(8 * CLUSTER) as usize],
-            );
+            let mut output = job.output("vma", 0)?;
+            let seen = vec![0; size.div_ceil(8 * CLUSTER) as usize];
             output.skip_to(size)?;
             targets.insert(
                 id,
@@ -197,7 +195,8 @@ fn read_extent(
         .iter()
         .filter(|entry: &&[u8; 8]| entry[3] != 0)
     {
-        let (mask, number) = (u16::from_be_bytes([high, low]), u32::from_be_bytes([a, b, c, d]));
+        let mask = u16::from_be_bytes([high, low]);
+        let number = u32::from_be_bytes([a, b, c, d]);
         for (bit, block) in cluster.chunks_mut(BLOCK).enumerate().filter(|_| mask != 0) {
             match mask >> bit & 1 {
                 0 => block.fill(0),
@@ -209,7 +208,8 @@ fn read_extent(
         let Some(target) = targets.get_mut(&id) else {
             continue;
         };
-        let (offset, bit) = (u64::from(number) * CLUSTER, 1 << (number % 8));
+        let offset = u64::from(number) * CLUSTER;
+        let bit = 1 << (number % 8);
         let seen = target
             .seen
             .get_mut(number as usize / 8)

@@ -83,7 +83,8 @@ impl Settings {
 }
 
 pub(super) fn parse(text: &str) -> Result<Definition, String> {
-    let (vmx, mut it) = (Settings::parse(text)?, Definition::default());
+    let vmx = Settings::parse(text)?;
+    let mut it = Definition::default();
     let guest = vmx.get("guestos").unwrap_or_default().to_ascii_lowercase();
     if vmx.get("encryption.keysafe").is_some() && vmx.get("memsize").is_none() {
         return Err("it is encrypted".to_owned());

@@ -20,7 +20,9 @@ pub(super) fn parse(text: &str) -> Result<Document<'_>, String> {
 
 /// An upper bound of how deeply elements are nested: a tag counts as closed only if that is certain.
 fn depth(text: &str) -> usize {
-    let (mut depth, mut deepest, mut rest) = (0_usize, 0, text);
+    let mut depth = 0_usize;
+    let mut deepest = 0;
+    let mut rest = text;
     while let Some((_, tag)) = rest.split_once('<') {
         let skipped = [("!--", "-->"), ("![CDATA[", "]]>"), ("?", "?>")]
             .into_iter()

@@ -14,10 +14,8 @@ use super::project::{Change, Project, check_agents, precondition};
 /// The last port and the target port.
 fn ports(request: &PortForwardCreate) -> Result<(u16, u16), ApiError> {
     let port = request.port;
-    let (last_port, target_port) = (
-        request.last_port.unwrap_or(port),
-        request.target_port.unwrap_or(port),
-    );
+    let last_port = request.last_port.unwrap_or(port);
+    let target_port = request.target_port.unwrap_or(port);
     if port == 0 || target_port == 0 {
         return Err(invalid("port 0 cannot be forwarded").hint("use ports from 1 to 65535"));
     }
@@ -74,7 +72,8 @@ pub async fn create(
             project.check_node_forward(&ip.allocation, &new)?;
         }
         if let Some(old) = ip.forwards.iter().find(|old| old.overlaps(&new)) {
-            let (port, vm) = (old.port.max(new.port), project.vm_name(old.target));
+            let port = old.port.max(new.port);
+            let vm = project.vm_name(old.target);
             let message = format!(
                 "{}:{port} of floating IP `{name}` is already forwarded to VM `{vm}`",
                 old.protocol

@@ -59,7 +59,8 @@ impl Project {
     }
 
     fn show_load_balancer(&self, app: &App, name: &Name, balancer: &LoadBalancer) -> Wire {
-        let (allocation, settings) = (&balancer.allocation, &balancer.settings);
+        let allocation = &balancer.allocation;
+        let settings = &balancer.settings;
         let mut statuses = self.statuses(allocation.address);
         let status =
             statuses.find_map(|(node, status)| (balancer.node.as_ref() == Some(node)).then_some(status));

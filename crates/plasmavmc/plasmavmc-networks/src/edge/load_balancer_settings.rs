@@ -28,9 +28,11 @@ pub(super) fn listeners(given: &[LoadBalancerListener]) -> Result<Vec<LoadBalanc
             given.len()
         )));
     }
-    let (mut listeners, mut seen) = (given.to_vec(), BTreeSet::new());
+    let mut listeners = given.to_vec();
+    let mut seen = BTreeSet::new();
     for listener in &mut listeners {
-        let (protocol, port) = (listener.protocol, listener.port);
+        let protocol = listener.protocol;
+        let port = listener.port;
         if port == 0 || *listener.target_port.get_or_insert(port) == 0 {
             return Err(invalid("a listener cannot use port 0").hint("use ports from 1 to 65535"));
         }

@@ -126,7 +126,8 @@ pub(super) fn check_pool(snapshot: &EdgeSnapshot, name: &Name, pool: &Pool) -> R
 impl Project {
     /// Checks a new forward of a node's address. Needs the addresses of all projects in the snapshot.
     pub(super) fn check_node_forward(&self, allocation: &Allocation, new: &Forward) -> Result<(), ApiError> {
-        let (name, ports) = (&allocation.pool, text(&(new.port, new.last_port)));
+        let name = &allocation.pool;
+        let ports = text(&(new.port, new.last_port));
         let pool = self.snapshot.pools.value.pools.get(name);
         if !pool.is_some_and(|pool| pool.is_offered_to(self.id) && pool.grants(new)) {
             return Err(invalid(format!(

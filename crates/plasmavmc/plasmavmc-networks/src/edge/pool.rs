@@ -189,7 +189,8 @@ fn put_pool(snapshot: &mut EdgeSnapshot, name: &Name, pool: Pool) -> Result<IpPo
         .into_iter()
         .find(|(_, _, allocation)| !pool.contains(allocation.address))
     {
-        let (address, project) = (allocation.address, holder.project);
+        let address = allocation.address;
+        let project = holder.project;
         return Err(precondition(format!(
             "the ranges omit {address}, which project `{project}` has allocated"
         ))
@@ -270,7 +271,8 @@ pub async fn create(
         node_ports::check_node(store, node).await?;
     }
     let edit = |snapshot: &mut EdgeSnapshot| {
-        let (pools, mut pool) = (&snapshot.pools.value.pools, pool.clone());
+        let pools = &snapshot.pools.value.pools;
+        let mut pool = pool.clone();
         if let Some(known) = pools.get(&name) {
             pool.created_at_ms = known.created_at_ms;
             if *known != pool {

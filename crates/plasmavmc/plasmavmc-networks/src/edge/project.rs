@@ -167,7 +167,8 @@ impl<'a> Change<'a> {
     where
         T: Serialize + DeserializeOwned + Send + Sync,
     {
-        let (store, id) = (self.scope.store, self.scope.project.id);
+        let store = self.scope.store;
+        let id = self.scope.project.id;
         self.once
             .run(|| async {
                 let mut snapshot = store.edge((!self.allocates).then_some(id)).await?;

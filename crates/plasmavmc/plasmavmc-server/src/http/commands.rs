@@ -44,7 +44,8 @@ impl Commands {
         timeout: Duration,
         access: RequestAccess,
     ) {
-        let (vm, (watch, forgotten)) = (guest.vm_id(), oneshot::channel());
+        let vm = guest.vm_id();
+        let (watch, forgotten) = oneshot::channel();
         self.forget(vm, pid);
         self.change(vm, |watches| {
             if watches.len() == MAX_PER_VM {

@@ -135,7 +135,9 @@ pub(super) async fn backup(
 }
 
 async fn send_backup(transfer: Transfer, socket: WebSocket, peer: ConsolePeer, stream: OpenStream) {
-    let (app, mut length, mut sent_bytes) = (&transfer.job.app, None, 0);
+    let app = &transfer.job.app;
+    let mut length = None;
+    let mut sent_bytes = 0;
     // The first message is the file's length.
     let mut count = |data: &[u8]| match length {
         None => length = data.try_into().ok().map(u64::from_be_bytes),
@@ -175,7 +177,8 @@ async fn connect(
         return Ok(redirect);
     }
     let peer = app.hub().open_console(vm, tunnel).await?;
-    let (metrics, tasks) = (app.metrics().clone(), app.tasks().clone());
+    let metrics = app.metrics().clone();
+    let tasks = app.tasks().clone();
     Ok(upgrade.on_upgrade(move |socket| async move {
         let revoked = async { stream.revoked().await.message };
         carry(socket, peer, revoked, metrics, tasks, &mut |_| {}).await;

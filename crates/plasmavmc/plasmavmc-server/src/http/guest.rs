@@ -63,7 +63,8 @@ pub(super) async fn start_exec(
     let guest = Guest::open(&app, &ctx, &project, &vm).await?;
     let timeout = Duration::from_secs(exec.timeout_s.unwrap_or(DEFAULT_EXEC_TIMEOUT_S).into());
     let access = stream.into_access();
-    let (watcher, (started, response)) = (app.clone(), tokio::sync::oneshot::channel());
+    let watcher = app.clone();
+    let (started, response) = tokio::sync::oneshot::channel();
     // In a task, so that a client that disconnects leaves no command unwatched.
     app.tasks().spawn("guest command", Kind::Background, async move {
         let exec = guest.start(&ctx, exec).await;
@@ -213,7 +214,9 @@ pub(super) async fn write_file(
     let parse = |mode: String| u32::from_str_radix(&mode, 8).ok().filter(|mode| *mode <= 0o777);
     let mode = mode.map_or(Some(DEFAULT_MODE), parse);
     let mode = mode.ok_or_else(|| invalid("`mode` must be an octal number from 0000 to 0777"))?;
-    let (mut body, mut pending, mut offset) = (body.into_data_stream(), Vec::new(), 0);
+    let mut body = body.into_data_stream();
+    let mut pending = Vec::new();
+    let mut offset = 0;
     let interrupted =
         || invalid("the upload was interrupted").hint("the file may be incomplete; copy it again");
     while let Some(piece) = tokio::time::timeout(UPLOAD_IDLE_TIMEOUT, body.next())

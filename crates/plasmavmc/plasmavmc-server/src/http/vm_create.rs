@@ -31,7 +31,8 @@ impl FromRequest<plasmavmc_backups::Backups> for VmCreateBody {
             .remove(USER_DATA_BASE64)
             .filter(|value| !value.is_null() && value != "");
         let settings = fields.remove("settings");
-        let (cdroms, data_disks) = (fields.remove("cdroms"), fields.remove("data_disks"));
+        let cdroms = fields.remove("cdroms");
+        let data_disks = fields.remove("data_disks");
         let nics = fields.remove("nics");
         let pool = parse("`pool`", &fields.remove("pool").unwrap_or_default())?;
         let description: Option<String> =

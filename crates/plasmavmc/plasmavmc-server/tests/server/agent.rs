@@ -216,12 +216,10 @@ impl SimAgent {
     }
 
     fn dial(&self, identity: Identity, hubs: Vec<String>, size: Size) {
-        let (memory, seq, tasks, node) = (
-            self.memory.clone(),
-            self.seq.clone(),
-            self.tasks.clone(),
-            self.node.clone(),
-        );
+        let memory = self.memory.clone();
+        let seq = self.seq.clone();
+        let tasks = self.tasks.clone();
+        let node = self.node.clone();
         let stop = self.tasks.clone();
         self.tasks.spawn("simulated agent", Kind::Background, async move {
             let again = async {
@@ -578,7 +576,8 @@ impl Talk {
                 };
             }
             guest.running.vcpus = guest.running.vcpus.max(spec.vcpus);
-            (guest.running.disk_bytes, guest.running.movable) = (spec.disk_bytes, spec.movable);
+            guest.running.disk_bytes = spec.disk_bytes;
+            guest.running.movable = spec.movable;
             guest.state
         };
         let power = Power::try_from(assignment.power).unwrap();

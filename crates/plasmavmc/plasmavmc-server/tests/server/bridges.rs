@@ -290,7 +290,8 @@ async fn the_overlay_follows_the_nodes_and_encrypts_only_if_all_can() {
         "node01 cannot encrypt: the kernel has no WireGuard",
     );
     let with_key = |status: &mut HostNetworkStatus| {
-        (status.public_key, status.wireguard_missing) = ("key".to_owned(), String::new())
+        status.public_key = "key".to_owned();
+        status.wireguard_missing = String::new();
     };
     first.report_network(with_key).await;
     sent(&first, |sent| {
@@ -363,11 +364,9 @@ async fn static_addresses_trunks_and_unfiltered_nics_need_a_grant() {
             reason,
         );
     }
-    let (other, router, untrusted) = (
-        name("other"),
-        name("router"),
-        "may not have unfiltered or trunk NICs",
-    );
+    let other = name("other");
+    let router = name("router");
+    let untrusted = "may not have unfiltered or trunk NICs";
     let nic = json!({"address": "192.0.2.10", "ipv6_address": "2001:db8::10", "trunk_vlans": [10], "unfiltered": true});
     let nic = client
         .create_vm_from(&project, &vm("router", nic))

@@ -51,10 +51,8 @@ async fn contents_travel_through_another_server_and_bad_uploads_change_nothing()
 
     let tls = plasmavmc_client::tls_from_ca(cluster.ca_pem().as_bytes()).unwrap();
     let http = reqwest::Client::builder().tls_backend_preconfigured(rustls::ClientConfig::clone(&tls));
-    let (http, token) = (
-        http.build().unwrap(),
-        cluster.user("olga", Role::Admin, Node::Root),
-    );
+    let http = http.build().unwrap();
+    let token = cluster.user("olga", Role::Admin, Node::Root);
     let url = format!(
         "https://{}/v1/projects/default/volumes/data/contents",
         other.address
@@ -131,7 +129,8 @@ async fn an_image_of_a_vm_is_a_qcow2_file_that_qemu_reads_as_the_disk() {
         .disks
         .insert(format!("{}/root", vm.id), disk());
 
-    let (keyed, golden) = (client.with_idempotency_key("once"), "golden".parse().unwrap());
+    let keyed = client.with_idempotency_key("once");
+    let golden = "golden".parse().unwrap();
     let image = keyed.create_image(&project, &golden, "web").await.unwrap();
     assert!(!image.public && image.size_bytes < MIB as u64, "{image:?}");
     assert!(

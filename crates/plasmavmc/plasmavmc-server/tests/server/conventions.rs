@@ -54,7 +54,8 @@ fn every_list_takes_a_limit_and_a_page_token() {
 async fn lists_are_paged_and_a_stale_if_match_changes_nothing() {
     let cluster = Cluster::start().await;
     let (_server, client, project) = cluster.ready().await;
-    let (http, token) = (http(&cluster), cluster.user("rita", Role::Admin, Node::Root));
+    let http = http(&cluster);
+    let token = cluster.user("rita", Role::Admin, Node::Root);
     let request = |method, path: &str| {
         let url = format!("{}/v1/projects/default/{path}", client.base_url());
         http.request(method, url).bearer_auth(&token)

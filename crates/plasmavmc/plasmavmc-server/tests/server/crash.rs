@@ -132,7 +132,8 @@ async fn one_vm_and_then_none(
     request: &str,
     number: usize,
 ) {
-    let (project, vm) = (name("default"), created.name.clone());
+    let project = name("default");
+    let vm = created.name.clone();
     if request == "create" {
         let running = settled(client, &project, vm.as_str()).await;
         assert_eq!(running.id, created.id);

@@ -138,7 +138,8 @@ async fn a_device_has_one_vm_of_an_allowed_project() {
         .collect();
     placed.sort();
     assert_eq!(Vec::from_iter(placed.iter().map(|(node, _)| node)), ["n1", "n2"]);
-    let (first, last) = (&placed[0].1, &placed[1].1);
+    let first = &placed[0].1;
+    let last = &placed[1].1;
     for vm in [first, last] {
         settled(&client, &project, vm.as_str()).await;
     }

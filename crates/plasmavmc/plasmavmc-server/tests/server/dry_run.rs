@@ -46,7 +46,8 @@ async fn try_all(rest: &Rest, lines: &[&str]) -> Value {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn each_step_has_its_real_outcome_after_tried_and_after_real_ones() {
-    let (mut rest, steps) = (Rest::start().await, STEPS.lines().collect::<Vec<_>>());
+    let mut rest = Rest::start().await;
+    let steps = STEPS.lines().collect::<Vec<_>>();
     let before = rest.cluster.keys_of_vms().await;
     try_all(&rest, &steps).await;
     assert_eq!(rest.cluster.keys_of_vms().await, before);

@@ -80,10 +80,8 @@ async fn pools_and_private_networks_do_not_overlap() {
 
     for round in 10..14 {
         let subnet = format!("10.{round}.0.0/24");
-        let (pool, config) = (
-            pool(&format!("p{round}"), &subnet),
-            body(json!({"name": format!("n{round}"), "subnet": subnet})),
-        );
+        let pool = pool(&format!("p{round}"), &subnet);
+        let config = body(json!({"name": format!("n{round}"), "subnet": subnet}));
         let (pool, network) = tokio::join!(
             client.create_ip_pool(&pool),
             client.create_network_from(&project, &config)
@@ -316,7 +314,8 @@ async fn a_load_balancer_is_validated_and_leaves_a_dead_node() {
     first.die().await;
     until("it fails over", async || is_on("node02").await).await;
 
-    let (front, update) = (name("front"), body(json!({"selector": {"app": "db"}})));
+    let front = name("front");
+    let update = body(json!({"selector": {"app": "db"}}));
     let updated = client
         .update_load_balancer(&project, &front, &update)
         .await
@@ -332,7 +331,8 @@ async fn projects_share_the_granted_ports_of_a_nodes_address() {
     let (server, client, project) = cluster.ready().await;
     let _agent = SimAgent::start(&cluster, "node01", vec![server.endpoint()], EDGE).await;
     cluster.world.project("other").unwrap();
-    let (other, host) = (name("other"), name("host"));
+    let other = name("other");
+    let host = name("host");
     for project in [&project, &other] {
         create_vms(&client, project, &["web"]).await;
     }

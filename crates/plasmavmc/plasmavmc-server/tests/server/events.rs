@@ -53,7 +53,8 @@ async fn who_follows_a_project_misses_nothing_when_its_server_dies() {
         .await
         .unwrap();
     // From the first revision on: the VM that was there before is in it, too.
-    let (mut events, mut seen) = (client.events(&project, Some("1".to_owned())), Vec::new());
+    let mut events = client.events(&project, Some("1".to_owned()));
+    let mut seen = Vec::new();
     follow(&mut events, &mut seen, &["first running"]).await;
     client
         .create_vm(&project, &VmCreate::new("web", "tiny"), None)

@@ -85,7 +85,8 @@ async fn every_slot_is_filled_once_and_quotas_are_exact() {
     clients[0].list_orphans().await.unwrap();
     let lease = cluster.store.lease_grant(3600).await.unwrap();
     let simulated = (0..nodes).map(|number| {
-        let (cluster, lease) = (&cluster, lease.id());
+        let cluster = &cluster;
+        let lease = lease.id();
         async move { simulate(cluster, lease, &format!("node{number:03}")).await }
     });
     futures::stream::iter(simulated)
@@ -96,7 +97,8 @@ async fn every_slot_is_filled_once_and_quotas_are_exact() {
         vms: Some(QUOTA),
         ..QuotaLimits::default()
     };
-    let (open, limited) = (name("default"), name("limited"));
+    let open = name("default");
+    let limited = name("limited");
     clients[0].set_quota(&limited, &limits).await.unwrap();
 
     let begin = Instant::now();

@@ -47,7 +47,8 @@ async fn any_server_reaches_the_guest() {
     let mut exec = ExecCreate::default();
     let error = client.start_exec(&project, &web, &exec).await.unwrap_err();
     assert_eq!(error.kind(), Some(ErrorKind::InvalidArgument));
-    (exec.command, exec.stdin_base64) = (vec!["cat".to_owned()], BASE64.encode(b"\0\xff"));
+    exec.command = vec!["cat".to_owned()];
+    exec.stdin_base64 = BASE64.encode(b"\0\xff");
     let keyed = client.with_idempotency_key("once");
     let pid = keyed.start_exec(&project, &web, &exec).await.unwrap().pid;
     assert_eq!(keyed.start_exec(&project, &web, &exec).await.unwrap().pid, pid);

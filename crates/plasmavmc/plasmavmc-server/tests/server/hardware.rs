@@ -55,7 +55,8 @@ async fn import(client: &PlasmaClient, image: &str, script: &str) -> ProjectImag
 fn config(mut fields: Value) -> VmConfig {
     fields["name"] = "pc".into();
     let mut config: VmConfig = serde_json::from_value(fields).unwrap();
-    (config.default_vcpus, config.default_memory) = (true, true);
+    config.default_vcpus = true;
+    config.default_memory = true;
     config
 }
 

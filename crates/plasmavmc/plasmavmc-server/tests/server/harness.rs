@@ -354,7 +354,8 @@ impl TokenProvider for RenewedToken {
     fn token(&self) -> BoxFuture<'_, Result<String, String>> {
         let (issued, token) = &mut *self.current.lock().unwrap();
         if issued.elapsed() > Duration::from_secs(60) {
-            (*issued, *token) = (Instant::now(), self.world.token(self.user).unwrap());
+            *issued = Instant::now();
+            *token = self.world.token(self.user).unwrap();
         }
         Box::pin(std::future::ready(Ok(token.clone())))
     }

@@ -203,7 +203,8 @@ async fn every_change_is_carried_out_once_under_one_key() {
         token,
     };
     for (number, change) in CHANGES.iter().enumerate() {
-        let (call, path) = (change.call, change.path);
+        let call = change.call;
+        let path = change.path;
         let key = format!("key-{number}");
         let first = caller.send(call, path, change.body, &key).await;
         assert!((200..300).contains(&first.0), "{call} {path}: {first:?}");
@@ -258,7 +259,9 @@ async fn a_late_repetition_undoes_nothing() {
     let how = VmStop::default();
     let web = name("web");
     let stop = |client: &PlasmaClient| {
-        let (client, project, web) = (client.clone(), project.clone(), web.clone());
+        let client = client.clone();
+        let project = project.clone();
+        let web = web.clone();
         async move { client.stop_vm(&project, &web, &how).await.unwrap() }
     };
     let answers = futures::future::join_all((0..12).map(|n| stop(&keyed[n % 3]))).await;

@@ -184,7 +184,8 @@ async fn agents_fetch_images_from_any_offset_and_nobody_else_does() {
 async fn an_image_outlives_the_server_that_it_was_imported_at() {
     let cluster = Cluster::start().await;
     let (first, client, _) = cluster.ready().await;
-    let (node, bytes) = (cluster.identity("node/node01"), "tiny".repeat(1000).into_bytes());
+    let node = cluster.identity("node/node01");
+    let bytes = "tiny".repeat(1000).into_bytes();
     let sha256 = client.get_image(&name("tiny")).await.unwrap().sha256;
     let file = |server: &str| cluster.folder_of(server).join("images").join(&sha256);
     let copied = async |server: &str| until("a copy", async || std::fs::read(file(server)).ok()).await;

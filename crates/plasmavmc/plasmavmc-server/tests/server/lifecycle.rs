@@ -366,7 +366,8 @@ async fn a_node_full_of_large_vms_can_connect_again() {
     .await;
     // Together more than the 4 MiB that one gRPC message may have.
     let creations = (0..VMS).map(|number| {
-        let (client, project) = (&client, &project);
+        let client = &client;
+        let project = &project;
         let request = VmCreate {
             user_data: "#".repeat(32 << 10),
             memory_bytes: 64 << 20,

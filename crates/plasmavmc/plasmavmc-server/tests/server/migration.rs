@@ -390,7 +390,8 @@ async fn vms_leave_for_maintenance_and_return_afterwards() {
 
     let cluster = Cluster::start().await;
     let (server, client, project) = cluster.ready().await;
-    let (hub, node1) = (vec![server.endpoint()], name("node1"));
+    let hub = vec![server.endpoint()];
+    let node1 = name("node1");
     let _a = SimAgent::start(&cluster, "node1", hub.clone(), MOVES).await;
     nodes(&client, 1).await;
     for vm in ["one", "two", "three", "deleted"] {

@@ -134,7 +134,9 @@ async fn nobody_takes_what_another_vm_has() {
     ] {
         refusals.push(it.create(project, "new", nics).await.unwrap_err().to_string());
     }
-    let (client, project, back) = (&it.client, &it.project, name("back"));
+    let client = &it.client;
+    let project = &it.project;
+    let back = name("back");
     let no_ranges = body(json!({"secondary_ranges": []}));
     refusals.push(
         client
@@ -204,7 +206,9 @@ async fn nobody_takes_what_another_vm_has() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_removed_nic_keeps_its_address_until_the_node_has_removed_it() {
     let it = Fixture::start(NODE).await;
-    let (client, project, web) = (&it.client, &it.project, name("web"));
+    let client = &it.client;
+    let project = &it.project;
+    let web = name("web");
     it.create("default", "web", json!([])).await.unwrap();
     let nic = body(json!({"network": "back", "address": "10.0.0.5", "mac": "02:00:00:00:00:05"}));
     let keyed = client.with_idempotency_key("add-1");
@@ -244,7 +248,8 @@ async fn a_removed_nic_keeps_its_address_until_the_node_has_removed_it() {
         .clone_vm(project, &web, &VmClone::new("copy"))
         .await
         .unwrap();
-    let (own, cloned) = (&added.nics[1], &clone.nics[1]);
+    let own = &added.nics[1];
+    let cloned = &clone.nics[1];
     assert!(cloned.network == own.network && cloned.address != own.address && cloned.mac != own.mac);
     settled(client, project, "copy").await;
     it.delete("copy").await;

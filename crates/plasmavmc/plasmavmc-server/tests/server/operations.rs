@@ -33,7 +33,8 @@ async fn every_request_to_a_vm_has_an_operation_that_ends() {
     let cluster = Cluster::start().await;
     let (server, client, project) = cluster.ready().await;
     let _agent = SimAgent::start(&cluster, "node01", vec![server.endpoint()], SMALL).await;
-    let (web, how) = (name("web"), VmStop::default());
+    let web = name("web");
+    let how = VmStop::default();
     let request = VmCreate::new("web", "tiny");
     let created = until("the VM is placed", async || {
         client.create_vm(&project, &request, None).await.ok()

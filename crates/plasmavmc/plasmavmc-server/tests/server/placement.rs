@@ -42,11 +42,13 @@ async fn a_quota_holds_under_parallel_creates_and_what_is_used_is_exact() {
     };
     client.set_quota(&project, &limits).await.unwrap();
     let creations = (0..24).map(|number| {
-        let (client, project) = (&clients[number % 2], &project);
+        let client = &clients[number % 2];
+        let project = &project;
         let request = VmCreate::new(format!("vm-{number}"), "tiny");
         async move { client.create_vm(project, &request, None).await }
     });
-    let (mut placed, mut refused) = (Vec::new(), BTreeSet::new());
+    let mut placed = Vec::new();
+    let mut refused = BTreeSet::new();
     for outcome in futures::future::join_all(creations).await {
         match outcome {
             Ok(vm) => placed.push(vm),
@@ -224,7 +226,8 @@ async fn a_node_that_is_down_and_empty_is_forgotten_with_its_cordon() {
     let cluster = Cluster::start().await;
     let (server, client, project) = cluster.ready().await;
     let agents = nodes(&cluster, &server, &client, 2).await;
-    let (empty, used) = (name("node01"), name("node02"));
+    let empty = name("node01");
+    let used = name("node02");
     let cordon = NodeUpdate {
         schedulable: Some(false),
         ..NodeUpdate::default()

@@ -49,7 +49,8 @@ pub(crate) fn host(features: &[String]) -> Option<HostInfo> {
 }
 
 pub(crate) fn running(features: &[String], spec: &VmSpec) -> Option<RunningPlatform> {
-    let (mut host, settings) = (host(features)?, spec.settings().unwrap());
+    let mut host = host(features)?;
+    let settings = spec.settings().unwrap();
     let machine_type = settings.machine_type.or_else(|| spec.pinned_machine_type.clone());
     Some(RunningPlatform {
         cpu_model: settings.cpu_model.unwrap_or_else(|| "host".to_owned()),
@@ -94,7 +95,8 @@ async fn a_vm_keeps_its_machine_type_and_goes_only_where_it_can_run() {
     );
 
     // The newer node is told the machine type with which the VM first ran.
-    let (web, anywhere) = (name("web"), VmMigrate::default());
+    let web = name("web");
+    let anywhere = VmMigrate::default();
     let begun = client.migrate_vm(&project, &web, &anywhere).await.unwrap();
     assert_eq!(ended(&client, &project, &begun).await.state, OperationState::Done);
     let spec = new.guests()[0].assignment.spec.clone().unwrap();

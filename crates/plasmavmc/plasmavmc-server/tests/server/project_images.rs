@@ -63,7 +63,8 @@ async fn a_private_image_is_out_of_reach_of_other_projects_until_it_is_published
     let cluster = Cluster::start().await;
     let (server, root, default) = cluster.ready().await;
     let (olga, eve) = tenants(&cluster, &server);
-    let (other, secret) = (name("other"), image("web-1.2"));
+    let other = name("other");
+    let secret = image("web-1.2");
     let _agent = SimAgent::start(&cluster, "node01", vec![server.endpoint()], KEEPS).await;
     let upload = disk(&cluster, "web-1.2", "secret");
     let imported = olga
@@ -156,10 +157,12 @@ async fn names_and_bytes_are_shared_without_interference() {
     let cluster = Cluster::start().await;
     let (server, root, default) = cluster.ready().await;
     let (olga, eve) = tenants(&cluster, &server);
-    let (other, tiny) = (name("other"), image("tiny"));
+    let other = name("other");
+    let tiny = image("tiny");
     let upload = disk(&cluster, "tiny", "ours");
     // One idempotency key in two projects is two requests.
-    let (first, second) = (olga.with_idempotency_key("k"), eve.with_idempotency_key("k"));
+    let first = olga.with_idempotency_key("k");
+    let second = eve.with_idempotency_key("k");
     let own = first
         .import_project_image(&default, &upload, |_, _| {})
         .await

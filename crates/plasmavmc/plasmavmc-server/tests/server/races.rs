@@ -37,10 +37,12 @@ pub(crate) async fn three(cluster: &Cluster) -> Three {
 async fn create_all(clients: &[PlasmaClient], names: &[String]) -> (Vec<Vm>, Vec<ErrorKind>) {
     let project = name("default");
     let creations = names.iter().enumerate().map(|(index, vm)| {
-        let (client, project) = (&clients[index % clients.len()], &project);
+        let client = &clients[index % clients.len()];
+        let project = &project;
         async move { client.create_vm(project, &VmCreate::new(vm, "tiny"), None).await }
     });
-    let (mut placed, mut refused) = (Vec::new(), Vec::new());
+    let mut placed = Vec::new();
+    let mut refused = Vec::new();
     for outcome in futures::future::join_all(creations).await {
         match outcome {
             Ok(vm) => placed.push(vm),

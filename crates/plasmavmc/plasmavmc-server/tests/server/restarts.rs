@@ -13,7 +13,8 @@ use crate::lifecycle::settled;
 
 /// Repeats a creation with its idempotency key through whichever server answers.
 async fn create(clients: &[PlasmaClient], vm: &str) -> Vm {
-    let (project, request) = (name("default"), VmCreate::new(vm, "tiny"));
+    let project = name("default");
+    let request = VmCreate::new(vm, "tiny");
     let mut turn = 0;
     until(&format!("{vm} is created"), async || {
         turn += 1;

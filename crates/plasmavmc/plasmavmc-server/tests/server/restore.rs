@@ -89,7 +89,8 @@ impl World {
 
     /// Puts a backup back as one of another Chainfire cluster; or, `old`, as one of a release that did not note its cluster.
     async fn restore(self, backup: &[KeyValue], old: bool) -> World {
-        let (cluster, mut config) = (self.cluster, Cluster::config());
+        let cluster = self.cluster;
+        let mut config = Cluster::config();
         config.listen = self.server.address;
         self.server.stop().await;
         for kv in cluster.store.list("/plasmavmc/").await.unwrap().kvs {
@@ -252,11 +253,10 @@ fn into(project: Option<&str>, name: Option<&str>) -> OrphanAdopt {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn newer_vms_and_volumes_hold_their_claims_until_they_are_adopted_or_deleted() {
     let (world, agent) = World::start().await;
-    let (backup, project) = (world.backup().await, world.project.clone());
-    let (kept, dropped) = (
-        world.vm(&project, "web", None).await,
-        world.vm(&project, "junk", None).await,
-    );
+    let backup = world.backup().await;
+    let project = world.project.clone();
+    let kept = world.vm(&project, "web", None).await;
+    let dropped = world.vm(&project, "junk", None).await;
     let mut volumes = [
         world.volume("data").await,
         world.volume("loose").await,
@@ -331,9 +331,11 @@ async fn newer_vms_and_volumes_hold_their_claims_until_they_are_adopted_or_delet
     assert_eq!((adopted.id, adopted.address), (kept.id, kept.address));
     let find = |all: &[Assignment]| all.iter().find(|vm| vm.vm_id == id).unwrap().clone();
     let now: Vec<_> = agent.guests().into_iter().map(|guest| guest.assignment).collect();
-    let (then, mut now) = (find(&journal), find(&now));
+    let then = find(&journal);
+    let mut now = find(&now);
     let spec = now.spec.as_mut().unwrap();
-    (spec.name, spec.hostname) = ("web".to_owned(), "web".to_owned());
+    spec.name = "web".to_owned();
+    spec.hostname = "web".to_owned();
     now.generation -= 1;
     assert_eq!(now, then, "the node sees nothing change but the name");
 
@@ -361,7 +363,8 @@ async fn newer_vms_and_volumes_hold_their_claims_until_they_are_adopted_or_delet
 async fn no_address_or_network_number_is_given_out_while_a_node_is_unheard() {
     for old_backup in [true, false] {
         let (world, agent) = World::start().await;
-        let (backup, blue) = (world.backup().await, world.project.clone());
+        let backup = world.backup().await;
+        let blue = world.project.clone();
         world.network(&blue, "back").await;
         let kept = world.vm(&blue, "db", Some("back")).await;
         let journal = power_off(agent).await;
@@ -400,7 +403,8 @@ async fn no_address_or_network_number_is_given_out_while_a_node_is_unheard() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_orphan_whose_address_was_given_away_is_stopped_and_gets_another() {
     let (world, agent) = World::start().await;
-    let (backup, project) = (world.backup().await, world.project.clone());
+    let backup = world.backup().await;
+    let project = world.project.clone();
     let late = world.vm(&project, "late", None).await.id.to_string();
     let mut journal = power_off(agent).await;
 
@@ -450,12 +454,14 @@ async fn records_catch_up_with_the_epochs_that_nodes_have_seen() {
     let backup = world.backup().await;
     let mut journal = power_off(agent).await;
     (journal[0].epoch, journal[0].generation, journal[0].resets) = (4, 9, 2);
-    (volume.epoch, volume.size_bytes) = (7, 16 << 20);
+    volume.epoch = 7;
+    volume.size_bytes = 16 << 20;
 
     let world = world.restore(&backup, false).await;
     world.report("n2", &journal, &[]).await;
     world.report("n1", &[], std::slice::from_ref(&volume)).await;
-    let (old, new) = (world.agent("n1").await, world.agent("n2").await);
+    let old = world.agent("n1").await;
+    let new = world.agent("n2").await;
     settled(&world.client, &project, "moved").await;
     let told = &new.guests()[0].assignment;
     assert_eq!((told.epoch, told.generation, told.resets), (4, 10, 2));
@@ -510,7 +516,8 @@ async fn a_late_copy_in_a_reused_epoch_goes_to_the_trash() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_late_copy_joins_no_purged_item_and_no_item_of_another_node() {
     let (world, agent) = World::start().await;
-    let (client, project) = (world.client.clone(), world.project.clone());
+    let client = world.client.clone();
+    let project = world.project.clone();
     let vm = world.vm(&project, "web", None).await;
     // A purged item waits only for a registered node.
     power_off(world.agent("n2").await).await;
@@ -544,7 +551,8 @@ async fn a_late_copy_joins_no_purged_item_and_no_item_of_another_node() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_pending_deletion_spares_what_was_restored_from_the_trash() {
     let (world, agent) = World::start().await;
-    let (client, project) = (world.client.clone(), world.project.clone());
+    let client = world.client.clone();
+    let project = world.project.clone();
     let mut deletions = Vec::new();
     for vm in ["restored", "deleted"] {
         world.vm(&project, vm, None).await;
@@ -587,7 +595,8 @@ async fn a_pending_deletion_spares_what_was_restored_from_the_trash() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn purging_an_old_trash_item_keeps_the_snapshots_of_its_restored_vm() {
     let (world, agent) = World::start().await;
-    let (client, project) = (world.client.clone(), world.project.clone());
+    let client = world.client.clone();
+    let project = world.project.clone();
     let web = world.vm(&project, "web", None).await.name;
     let snapshot = client
         .create_vm_snapshot(&project, &web, &VmSnapshotCreate::new("s"))

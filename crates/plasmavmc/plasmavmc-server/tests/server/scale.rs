@@ -84,7 +84,8 @@ async fn many_agents_converge_while_servers_are_killed() {
     };
     let begin = Instant::now();
     let coming = (0..scale.agents).map(|number| {
-        let (cluster, mut hubs) = (&cluster, hubs.clone());
+        let cluster = &cluster;
+        let mut hubs = hubs.clone();
         hubs.rotate_left(number % SERVERS);
         async move { SimAgent::start(cluster, &format!("node{number:04}"), hubs, size).await }
     });
@@ -102,7 +103,8 @@ async fn many_agents_converge_while_servers_are_killed() {
     let started = Instant::now();
     let running = async {
         let asked = (0..scale.vms).map(|number| {
-            let (client, project) = (&clients[number % SERVERS], &projects[number % PROJECTS]);
+            let client = &clients[number % SERVERS];
+            let project = &projects[number % PROJECTS];
             async move {
                 let begin = Instant::now();
                 create(client, project, format!("vm-{number}")).await.unwrap();
@@ -114,7 +116,8 @@ async fn many_agents_converge_while_servers_are_killed() {
             .collect()
             .await;
         took.sort_unstable();
-        let (placed_in, all) = (started.elapsed(), took.len());
+        let placed_in = started.elapsed();
+        let all = took.len();
         eprintln!(
             "{all} VMs placed in {placed_in:.1?}, {:.0} a second with {AT_ONCE} at once; an answer took p50 {:.0?}, p99 {:.0?}",
             all as f64 / placed_in.as_secs_f64(),

@@ -64,7 +64,8 @@ impl Fixture {
     }
 
     async fn attach(&self, volume: &str) {
-        let (client, project) = (&self.client, &self.project);
+        let client = &self.client;
+        let project = &self.project;
         client
             .create_volume(project, &volumes::wanted(volume, "local", 8))
             .await
@@ -143,7 +144,9 @@ async fn a_snapshot_holds_settings_volumes_and_quota_until_it_is_deleted() {
     let (server, client, project) = cluster.ready().await;
     let _agent = SimAgent::start(&cluster, "node01", vec![server.endpoint()], CAPABLE).await;
     let f = Fixture::new(client, project).await;
-    let (client, project, web) = (&f.client, &f.project, &f.web);
+    let client = &f.client;
+    let project = &f.project;
+    let web = &f.web;
     f.attach("data").await;
     let before = f.storage_used().await;
     assert_eq!(f.take("first").await.kind, "create_snapshot");
@@ -232,7 +235,9 @@ async fn a_clone_has_its_own_identity_and_protects_its_source_until_it_exists() 
     let (server, client, project) = cluster.ready().await;
     let _agent = SimAgent::start(&cluster, "node01", vec![server.endpoint()], CAPABLE).await;
     let f = Fixture::new(client, project).await;
-    let (client, project, web) = (&f.client, &f.project, &f.web);
+    let client = &f.client;
+    let project = &f.project;
+    let web = &f.web;
     f.take("bare").await;
     f.attach("data").await;
     let source = client.get_vm(project, web).await.unwrap();

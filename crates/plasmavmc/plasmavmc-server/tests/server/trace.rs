@@ -19,8 +19,9 @@ const DUAL_STACK: Size = Size {
 
 fn network(name: &str, subnet: &str, ipv6: &str) -> NetworkConfig {
     let mut config = NetworkConfig::default();
-    (config.name, config.subnet, config.ipv6_subnet) =
-        (name.to_owned(), subnet.to_owned(), Some(ipv6.to_owned()));
+    config.name = name.to_owned();
+    config.subnet = subnet.to_owned();
+    config.ipv6_subnet = Some(ipv6.to_owned());
     config
 }
 

@@ -176,7 +176,8 @@ async fn growth_is_charged_at_once_and_a_shrink_is_freed_by_the_reboot() {
         ..QuotaLimits::default()
     };
     f.client.set_quota(&f.project, &limits).await.unwrap();
-    let (exhausted, invalid) = (ErrorKind::ResourceExhausted, ErrorKind::InvalidArgument);
+    let exhausted = ErrorKind::ResourceExhausted;
+    let invalid = ErrorKind::InvalidArgument;
     f.refused(json!({"vcpus": 4}), exhausted, "its quota is 3, and 2 more")
         .await;
     f.refused(
@@ -328,7 +329,8 @@ async fn a_server_that_dies_during_a_change_charges_it_once() {
         .user("other", iam_client::Role::Admin, iam_client::Node::Root);
     for (vcpus, point) in (2..).zip(["change.decided", "change.written"]) {
         let victim = f.cluster.server(&format!("vmc-{vcpus}")).await;
-        let (web, update) = (name("web"), request(json!({"vcpus": vcpus})));
+        let web = name("web");
+        let update = request(json!({"vcpus": vcpus}));
         let dying = f
             .cluster
             .client(&victim, &token)
@@ -349,7 +351,8 @@ async fn a_server_that_dies_during_a_change_charges_it_once() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_stopped_vm_moves_unless_it_is_started_meanwhile() {
     let f = Fixture::start(UPDATES).await;
-    let (web, anywhere) = (name("web"), VmMigrate::default());
+    let web = name("web");
+    let anywhere = VmMigrate::default();
     let hub = vec![f.server.endpoint()];
     let other = SimAgent::start(&f.cluster, "node2", hub, UPDATES).await;
     nodes(&f.client, 2).await;

@@ -67,7 +67,8 @@ const ORDER: [&str; 5] = ["create", "attach", "resize", "detach", "delete"];
 
 /// Asks for one of them.
 async fn ask(client: &PlasmaClient, act: &str, vm: &str) -> Result<Volume, ClientError> {
-    let (project, data) = (name("default"), name("data"));
+    let project = name("default");
+    let data = name("data");
     match act {
         "create" => client.create_volume(&project, &wanted("data", "shared", 2)).await,
         "attach" => client.attach_volume(&project, &data, vm).await,
@@ -115,7 +116,8 @@ async fn servers_die_at_every_point_and_everything_is_done_once() {
         .flat_map(|(act, points)| points.iter().map(|point| (*act, *point)));
     for (number, (cut, point)) in points.enumerate() {
         let victim = cluster.server(&format!("vmc-{number}")).await;
-        let (node, vm) = (format!("node{number}"), format!("vm{number}"));
+        let node = format!("node{number}");
+        let vm = format!("vm{number}");
         let hubs = vec![victim.endpoint(), steady.endpoint()];
         let agent = SimAgent::start(&cluster, &node, hubs, KEEPS).await;
         until("the node registers with the server that will die", async || {

@@ -389,7 +389,8 @@ async fn of_many_that_want_a_volume_at_once_one_gets_it_and_the_quota_is_exact()
     };
     client.set_quota(&project, &limits).await.unwrap();
     let creates = (0..VOLUMES).map(|number| {
-        let (client, project) = (if number % 2 == 0 { &client } else { &other }, &project);
+        let client = if number % 2 == 0 { &client } else { &other };
+        let project = &project;
         async move {
             client
                 .create_volume(project, &wanted(&format!("v{number}"), "shared", 1))
@@ -405,7 +406,9 @@ async fn of_many_that_want_a_volume_at_once_one_gets_it_and_the_quota_is_exact()
     assert_eq!(client.get_quota(&project).await.unwrap().volumes_used, 7);
     let volume = fit[0].name.clone();
     let attaches = (0..VMS).map(|vm| {
-        let (client, project, volume) = (if vm % 2 == 0 { &client } else { &other }, &project, &volume);
+        let client = if vm % 2 == 0 { &client } else { &other };
+        let project = &project;
+        let volume = &volume;
         async move { client.attach_volume(project, volume, &format!("vm{vm}")).await }
     });
     let attached = futures::future::join_all(attaches).await;

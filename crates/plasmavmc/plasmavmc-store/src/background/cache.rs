@@ -25,7 +25,8 @@ impl BackgroundTask {
 }
 
 async fn follow(client: &Client, cache: &mut dyn Cache) -> PassResult {
-    let (mut watches, mut listings) = (Vec::new(), Vec::new());
+    let mut watches = Vec::new();
+    let mut listings = Vec::new();
     for prefix in cache.prefixes() {
         let mut watch = client.list_watch(prefix);
         if let ListWatchUpdate::Snapshot(listing) =

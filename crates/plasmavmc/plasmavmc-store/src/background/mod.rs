@@ -107,7 +107,8 @@ impl BackgroundTask {
 
     /// Runs it until the server stops.
     pub fn spawn(self, client: &Client, tasks: &Tasks) {
-        let (client, server) = (client.clone(), tasks.clone());
+        let client = client.clone();
+        let server = tasks.clone();
         tasks.spawn(self.name, Kind::Background, async move {
             tokio::select! {
                 () = self.drive(&client) => {}

@@ -120,7 +120,8 @@ fn volume_after(volume: &Volume, node: &Name, held: &HeldVolume) -> Option<Volum
         } else {
             volume.freed()
         };
-        (found.epoch, found.size_bytes) = (held.epoch, volume.size_bytes.max(held.size_bytes >> 20 << 20));
+        found.epoch = held.epoch;
+        found.size_bytes = volume.size_bytes.max(held.size_bytes >> 20 << 20);
         let holder = volume
             .holder_node()
             .filter(|_| stays_attached)
@@ -221,7 +222,8 @@ impl Store {
         after: &mut VmRecord,
         held: &Assignment,
     ) -> Result<WriteSet, StoreError> {
-        let (from, to) = (&before.placed.node, after.placed.node.clone());
+        let from = &before.placed.node;
+        let to = after.placed.node.clone();
         let basis = self.basis(before.project_id, &before.groups).await?;
         let mut write_set = regrouped(before, &basis, &to)?;
         write_set = write_set.and(

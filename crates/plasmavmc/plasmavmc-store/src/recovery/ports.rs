@@ -18,7 +18,8 @@ use crate::{Store, StoreError, keys, unchanged};
 
 /// The inverse of `hub::ports::nic`. `groups` are the ids of its security groups.
 pub fn port(nic: &Nic, groups: &[String]) -> Option<Port> {
-    let (address, mac): (Ipv4Addr, MacAddress) = (nic.address.parse().ok()?, nic.mac.parse().ok()?);
+    let address: Ipv4Addr = nic.address.parse().ok()?;
+    let mac: MacAddress = nic.mac.parse().ok()?;
     let names = || groups.iter().filter_map(|group| Some(group.split_once('/')?.1));
     let only_default = names().all(|name| name == DEFAULT_GROUP);
     let named = names().filter(|_| !only_default).map(|name| name.parse().ok());

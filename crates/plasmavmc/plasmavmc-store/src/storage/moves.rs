@@ -287,7 +287,8 @@ impl Store {
             // Deleted in the copy's own epoch, which spares a volume that was committed before a restore of Chainfire.
             let volume = &mut end.volume.volume;
             *volume = volume.freed().keep(moving.receiver());
-            (volume.epoch, volume.deleting) = (moving.epoch, true);
+            volume.epoch = moving.epoch;
+            volume.deleting = true;
         } else {
             change = change.and(
                 self.discarding(record.copy_at(moving.to.clone(), moving.epoch), moving.receiver())

@@ -254,7 +254,8 @@ impl Store {
 
     /// The change that records a deleted volume, unless its data was destroyed.
     pub(crate) async fn trashing_volume(&self, record: &VolumeRecord) -> Result<WriteSet, StoreError> {
-        let (volume, mut change) = (&record.volume, WriteSet::default());
+        let volume = &record.volume;
+        let mut change = WriteSet::default();
         let id = volume.trash_item.as_ref().and_then(|id| id.parse().ok());
         let Some(id) = id.filter(|_| volume.keeper().is_some()) else {
             return Ok(change);

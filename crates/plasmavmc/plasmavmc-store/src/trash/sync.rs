@@ -42,13 +42,15 @@ impl Listing<'_> {
                 (State::Purging, _) => !self.purged.contains(&item.entry(&part.disk)),
                 (State::Restoring { at_ms }, Some((Some(_), _))) => {
                     if now_ms() - at_ms > RESTORE_LIMIT_MS {
-                        (after.state, after.created_at_ms) = (State::Kept, now_ms());
+                        after.state = State::Kept;
+                        after.created_at_ms = now_ms();
                     }
                     true
                 }
                 (State::Restoring { .. }, _) => false,
                 (State::Kept, Some((reason, used_bytes))) => {
-                    (part.used_bytes, part.listed) = (*used_bytes, Some(true));
+                    part.used_bytes = *used_bytes;
+                    part.listed = Some(true);
                     if reason.is_none() {
                         after.state = State::Purging;
                     }
@@ -101,7 +103,8 @@ impl Store {
                 .iter()
                 .map(|(id, item)| (*id, item.value.clone()))
                 .collect();
-            let (mut purges, mut is_written) = (self.add_unknown(&listing, &mut items).await?, true);
+            let mut purges = self.add_unknown(&listing, &mut items).await?;
+            let mut is_written = true;
             for (id, value) in items {
                 let after = listing.applied_to(&value);
                 let before = stored.get(&id).cloned().unwrap_or(Stored { value, revision: 0 });

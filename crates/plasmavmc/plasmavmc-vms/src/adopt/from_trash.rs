@@ -85,10 +85,8 @@ impl Plan<'_> {
             Some(old) => Some(self.stopped_vm(item, old, name.take()).await?),
             None => None,
         };
-        let (mut volumes, mut first) = (
-            BTreeMap::new(),
-            vm.as_ref().map(|vm| (*vm.id.as_uuid(), vm.name.clone())),
-        );
+        let mut volumes = BTreeMap::new();
+        let mut first = vm.as_ref().map(|vm| (*vm.id.as_uuid(), vm.name.clone()));
         for old in &item.volumes {
             let mut record = self.free_volume(item, old).await?;
             record.name = name.take().unwrap_or(record.name);
@@ -158,7 +156,9 @@ impl Plan<'_> {
             || old.project_id != self.project_id
             || self.store.orphan(*old.id.as_uuid()).await?.is_some()
         {
-            (vm.id, vm.inherited.uuid, vm.created_at_ms) = (VmId::from_uuid(Uuid::now_v7()), None, now_ms());
+            vm.id = VmId::from_uuid(Uuid::now_v7());
+            vm.inherited.uuid = None;
+            vm.created_at_ms = now_ms();
             if !std::mem::take(&mut vm.user_data).is_empty() {
                 self.notes.push(
                     "the copy has no user data, which cloud-init would run again on the restored disks"
@@ -170,15 +170,19 @@ impl Plan<'_> {
             self.notes
                 .push("a VM that was restored from its backup has the same UUID and instance id".to_owned());
         }
-        (vm.project_id, vm.project, vm.name) = (
-            self.project_id,
-            self.project.clone(),
-            name.unwrap_or_else(|| old.name.clone()),
-        );
-        (vm.operation, vm.idempotency_key, vm.migration, vm.hold, vm.rescue) = (None, None, None, None, None);
-        (vm.updates.held, vm.disks.trash_item) = (None, None);
+        vm.project_id = self.project_id;
+        vm.project = self.project.clone();
+        vm.name = name.unwrap_or_else(|| old.name.clone());
+        vm.operation = None;
+        vm.idempotency_key = None;
+        vm.migration = None;
+        vm.hold = None;
+        vm.rescue = None;
+        vm.updates.held = None;
+        vm.disks.trash_item = None;
         vm.disks.restore = Some(source(item, old.id.as_uuid(), Uuid::now_v7()));
-        (vm.disks.moving, vm.disks.promoted) = (None, None);
+        vm.disks.moving = None;
+        vm.disks.promoted = None;
         if vm.disks.replication.take().is_some() {
             // HA would otherwise restart it from its image.
             vm.ha = false;
@@ -224,7 +228,9 @@ impl Plan<'_> {
             ..old.clone()
         };
         let volume = &mut record.volume;
-        (volume.deleting, volume.trash_item, volume.moving) = (false, None, None);
+        volume.deleting = false;
+        volume.trash_item = None;
+        volume.moving = None;
         volume.restore = Some(source(item, old.id.as_uuid(), Uuid::now_v7()));
         // A VM's own volume is deleted in a later epoch than the recorded one.
         volume.epoch += 2;
@@ -450,7 +456,8 @@ impl Plan<'_> {
         let Some(found) = self.store.node(node).await? else {
             return Ok(());
         };
-        let (room, mut fits) = (config.policy().room(found.info.value.capacity), false);
+        let room = config.policy().room(found.info.value.capacity);
+        let mut fits = false;
         let claims = self
             .store
             .claiming(node, |alloc| {
@@ -473,11 +480,13 @@ impl Plan<'_> {
 
     /// Swaps an item's disks with the present ones of its VM and volumes, and returns the id and name of the first.
     pub async fn overwrite(&mut self, item: &TrashRecord) -> Result<(Uuid, Name), ApiError> {
-        let (replaced, mut first) = (Uuid::now_v7(), None);
+        let replaced = Uuid::now_v7();
+        let mut first = None;
         let mut vms = BTreeMap::new();
         if let Some(old) = &item.vm {
             let (before, mut vm) = self.overwritable_vm(old.id).await?;
-            let (name, node) = (vm.name.clone(), &old.placed.node);
+            let name = vm.name.clone();
+            let node = &old.placed.node;
             if vm.placed.node != *node {
                 return Err(refused(
                     format!("the data is on node {node}, and VM `{name}` is not"),
@@ -492,8 +501,8 @@ impl Plan<'_> {
             }
             vm.disks.restore = Some(source(item, old.id.as_uuid(), replaced));
             // Another instance id would make cloud-init run again.
-            (vm.inherited, vm.updates.guest_data_revision) =
-                (old.inherited.clone(), old.updates.guest_data_revision);
+            vm.inherited = old.inherited.clone();
+            vm.updates.guest_data_revision = old.updates.guest_data_revision;
             first = Some((*vm.id.as_uuid(), name));
             vms.insert(vm.id, (before, vm));
         }

@@ -148,10 +148,8 @@ impl Admission {
         }
         for stored in store.list_all::<VolumeRecord>(&keys::volumes_of(project)).await? {
             let record = &stored.value;
-            let (name, operation) = (
-                format!("volume `{}`", record.name),
-                record.operation.map(|last| last.id),
-            );
+            let name = format!("volume `{}`", record.name);
+            let operation = record.operation.map(|last| last.id);
             if ids.contains(&record.id) {
                 // The creation of a copy rewrites its source.
                 self.guards.push(volume_guard(&stored));

@@ -56,7 +56,8 @@ async fn submit(
     change: &Change,
     once: &Once<'_>,
 ) -> Result<Value, ApiError> {
-    let (store, project) = (scope.store, scope.project.id);
+    let store = scope.store;
+    let project = scope.project.id;
     let _lock = match change {
         Change::Clone(_) => app.project_locks().take(project).await.ok(),
         _ => None,
@@ -105,10 +106,8 @@ async fn submit(
             };
         }
         write_set.guards.extend(jobs.guards.iter().cloned());
-        let (write_set, response) = (
-            write_set.and(once.write_set(&planned.response)?),
-            planned.response.take(),
-        );
+        let write_set = write_set.and(once.write_set(&planned.response)?);
+        let response = planned.response.take();
         let committed = if is_queued {
             store.commit("queueing a request", write_set).await?
         } else {

@@ -89,7 +89,8 @@ impl Planned {
     /// False: something has changed since it was planned.
     #[hearth_service::boxed]
     pub async fn commit(self, store: &Store, subject: &Subject, extra: WriteSet) -> Result<bool, ApiError> {
-        let (mut write_set, mut operation) = (self.write_set.and(extra), self.operation);
+        let mut write_set = self.write_set.and(extra);
+        let mut operation = self.operation;
         if let Some(operation) = &mut operation {
             let last = Some(OperationRef {
                 id: operation.id,

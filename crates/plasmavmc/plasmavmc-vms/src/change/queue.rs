@@ -46,7 +46,9 @@ pub(super) async fn forecast(
     present: &Subject,
     jobs: &[&JobRecord],
 ) -> Result<Option<Subject>, ApiError> {
-    let (store, project, mut planned) = (cx.scope.store, cx.scope.project.id, Vec::new());
+    let store = cx.scope.store;
+    let project = cx.scope.project.id;
+    let mut planned = Vec::new();
     for job in jobs.iter().filter(|job| present.is_used_by(job)) {
         let Some(request) = QueuedRequest::of(job) else {
             continue;
@@ -227,7 +229,9 @@ pub(crate) async fn obstacle(
 /// Commits a queued request and deletes its job. Its operation then continues as that of any other request.
 #[hearth_service::boxed]
 pub async fn run(job: &Job) -> Result<Option<Success>, ApiError> {
-    let (store, scope, record) = (job.store(), job.scope(), &job.record);
+    let store = job.store();
+    let scope = job.scope();
+    let record = &job.record;
     let request = QueuedRequest::of(record)
         .ok_or_else(|| precondition("a newer release queued this request").hint("repeat it"))?;
     if store.cluster(None).await?.chainfire != request.chainfire {

@@ -57,7 +57,8 @@ impl Cancellation {
         ctx: &OpContext,
         operation: &OperationRecord,
     ) -> Result<Self, ApiError> {
-        let (id, project) = (operation.id, operation.project_id);
+        let id = operation.id;
+        let project = operation.project_id;
         let resource = if project == CLUSTER {
             ResourceRef::Root
         } else {

@@ -84,7 +84,9 @@ impl Job {
     }
 
     async fn records(&self) -> Result<(Stored<JobRecord>, Stored<OperationRecord>), ApiError> {
-        let (store, record, key) = (self.store(), &self.record, self.record.key());
+        let store = self.store();
+        let record = &self.record;
+        let key = self.record.key();
         let (job, operation) =
             tokio::try_join!(store.get(&key), store.operation(record.project_id, record.id))?;
         // An older server may have ended and expired it.
@@ -117,7 +119,8 @@ impl Job {
     #[hearth_service::boxed]
     pub async fn update(&self, extra: WriteSet, change: &Update<'_>) -> Result<JobRecord, ApiError> {
         let (before, operation) = self.records().await?;
-        let (mut job, mut next) = (before.value.clone(), operation.value.clone());
+        let mut job = before.value.clone();
+        let mut next = operation.value.clone();
         if !next.is_open() && matches!(job.task, Task::Request { .. }) {
             // The user was told that it has ended, so it must not run later.
             job.outcome = Some(Err(
@@ -125,7 +128,9 @@ impl Job {
             ));
         } else if !next.is_open() {
             // An older server has given up on an operation that it does not know.
-            (next.state, next.error, next.ended_at_ms) = (OperationState::Pending, None, None);
+            next.state = OperationState::Pending;
+            next.error = None;
+            next.ended_at_ms = None;
         }
         change(&mut job, &mut next);
         let mut all = extra.and(replacing(&operation, &next)?);

@@ -93,7 +93,8 @@ impl Runner {
         self.running.retain(|_, worker| !worker.ended.is_cancelled());
         let jobs = self.app.store().jobs(None).await?;
         let restored_revision = self.app.store().cluster(None).await?.restored_revision;
-        let (mut next, mut failure) = (Next::Idle, None);
+        let mut next = Next::Idle;
+        let mut failure = None;
         for job in &jobs.all {
             match self.advance(&job.value, &jobs, restored_revision).await {
                 Ok(true) => next = Next::OnChange(keys::CHANGES, jobs.revision),
@@ -144,11 +145,9 @@ impl Runner {
     }
 
     fn spawn(&mut self, job: Job) {
-        let (stop, ended, shared) = (
-            CancellationToken::new(),
-            CancellationToken::new(),
-            self.shared.clone(),
-        );
+        let stop = CancellationToken::new();
+        let ended = CancellationToken::new();
+        let shared = self.shared.clone();
         let worker = Worker {
             is_clean_up: job.record.outcome.is_some(),
             stop: Some(stop.clone().drop_guard()),
@@ -184,7 +183,8 @@ impl Shared {
 
     /// Runs the job until it has an outcome.
     async fn run(&self, job: &mut Job) -> Result<(), ApiError> {
-        let (mut errors, mut attempts) = (0, job.record.attempts + 1);
+        let mut errors = 0;
+        let mut attempts = job.record.attempts + 1;
         loop {
             let Err(error) = self.attempt(job, attempts).await else {
                 return Ok(());

@@ -36,7 +36,8 @@ impl Transfer {
     /// Queues the job, and waits for its turn.
     #[hearth_service::boxed]
     pub async fn begin(app: &App, record: JobRecord, subject: &Name) -> Result<Self, ApiError> {
-        let (store, (lease, held)) = (app.store(), hold_lease(app).await?);
+        let store = app.store();
+        let (lease, held) = hold_lease(app).await?;
         let mut change = record.queue(subject)?;
         change
             .writes
@@ -54,7 +55,9 @@ impl Transfer {
             sleep(QUEUE_POLL).await;
         };
         job.update(WriteSet::default(), &|job, operation| {
-            (job.attempts, operation.state, operation.detail) = (1, OperationState::Running, None);
+            job.attempts = 1;
+            operation.state = OperationState::Running;
+            operation.detail = None;
         })
         .await?;
         Ok(Self {

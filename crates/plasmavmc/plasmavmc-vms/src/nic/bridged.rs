@@ -57,12 +57,10 @@ pub(super) async fn check_grants(
     port: &Port,
     before: Option<&Port>,
 ) -> Result<WriteSet, ApiError> {
-    let (wanted, had) = (
-        &port.options.bridged,
-        before
-            .map(|port| port.options.bridged.clone())
-            .unwrap_or_default(),
-    );
+    let wanted = &port.options.bridged;
+    let had = before
+        .map(|port| port.options.bridged.clone())
+        .unwrap_or_default();
     let mut addresses = port.static_addresses();
     addresses.retain(|address| before.is_none_or(|port| !port.static_addresses().contains(address)));
     let vlans = &wanted.trunk_vlans - &had.trunk_vlans;
@@ -80,7 +78,8 @@ pub(super) async fn check_grants(
         )
         .hint("name a network from `hearth bridge list`"));
     };
-    let (grants, project) = (&bridge.settings.grants, &scope.project);
+    let grants = &bridge.settings.grants;
+    let project = &scope.project;
     if !bridge.is_offered_to(project.id) {
         return Err(super::lookup::no_network(name.as_str(), &project.name));
     }

@@ -19,7 +19,9 @@ pub(crate) async fn for_clone(app: &App, scope: &Scope<'_>, source: &VmRecord) -
 
 fn without_identity(nic: &NicCreate) -> NicCreate {
     let mut bare = nic.clone();
-    (bare.address, bare.mac, bare.allowed_addresses) = (None, None, Vec::new());
+    bare.address = None;
+    bare.mac = None;
+    bare.allowed_addresses = Vec::new();
     bare.ipv6_address = None;
     bare
 }
@@ -40,7 +42,8 @@ pub async fn fit_restored(
         };
         let mut kept = without_identity(&saved);
         kept.network.clone_from(network);
-        (kept.trunk_vlans, kept.unfiltered) = (Vec::new(), false);
+        kept.trunk_vlans = Vec::new();
+        kept.unfiltered = false;
         let obstacle = if index > 0 && kept.network == config.vm.network {
             Some("NIC 0 is in its network now".to_owned())
         } else {
@@ -86,7 +89,8 @@ pub async fn fit_restored(
 /// Why a new VM cannot have this NIC.
 async fn obstacle_to(app: &App, scope: &Scope<'_>, nic: &NicCreate) -> Result<Option<String>, ApiError> {
     let checked = async {
-        let (mut draft, vm) = (Draft::default(), VmId::from_uuid(uuid::Uuid::nil()));
+        let mut draft = Draft::default();
+        let vm = VmId::from_uuid(uuid::Uuid::nil());
         draft.add(app, scope, 0, nic).await?;
         draft::check_ranges_free(scope, vm, &draft.ports).await?;
         let claims = claims_of(scope.project.id, vm, &draft.ports);

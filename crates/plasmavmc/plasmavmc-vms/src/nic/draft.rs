@@ -179,7 +179,8 @@ impl Draft {
         index: u8,
         request: &NicCreate,
     ) -> Result<(), ApiError> {
-        let (options, security_groups) = (options(request)?, lookup::group_names(&request.security_groups)?);
+        let options = options(request)?;
+        let security_groups = lookup::group_names(&request.security_groups)?;
         lookup::check_groups(scope, &security_groups).await?;
         let (network, stays) = lookup::network(scope, request.network.as_deref()).await?.unzip();
         self.guards
@@ -253,10 +254,8 @@ async fn free_address(
     port: &Port,
     mode: NetworkMode,
 ) -> Result<Ipv4Addr, ApiError> {
-    let (number, subnet) = (
-        port.network_number(),
-        port.network.as_ref().map(|network| network.subnet),
-    );
+    let number = port.network_number();
+    let subnet = port.network.as_ref().map(|network| network.subnet);
     let mut taken: BTreeSet<Ipv4Addr> = port.virtual_ips().collect();
     for _ in 0..BLIND_ADDRESSES {
         let address = choose_address(app, subnet, mode, &taken)?;

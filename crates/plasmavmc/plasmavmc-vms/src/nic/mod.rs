@@ -44,7 +44,8 @@ fn find_port(vm: &VmRecord, index: &str) -> Result<Port, ApiError> {
         .ok()
         .and_then(|index| vm.port(index))
         .ok_or_else(|| {
-            let (name, index) = (&vm.name, index.escape_debug().to_string());
+            let name = &vm.name;
+            let index = index.escape_debug().to_string();
             ApiError::new(
                 ErrorKind::NotFound,
                 format!("VM `{name}` has no NIC `{index:.20}`"),
@@ -71,7 +72,8 @@ pub async fn get(
 }
 
 pub async fn plan(cx: &Context<'_>, before: &VmView, change: &NicChange) -> Result<Planned, ApiError> {
-    let (app, scope) = (cx.app, cx.scope);
+    let app = cx.app;
+    let scope = cx.scope;
     let old = &before.record.value;
 
     // Whoever checks that a group, network or range is unused guards the quota, so it is read first and written again.
@@ -84,7 +86,8 @@ pub async fn plan(cx: &Context<'_>, before: &VmView, change: &NicChange) -> Resu
     let (index, replaced) = match change {
         NicChange::Add(request) => {
             let used = old.ports().iter().map(|port| port.index).collect();
-            let (index, mut draft) = (draft::free_index(request.index, &used)?, Draft::default());
+            let index = draft::free_index(request.index, &used)?;
+            let mut draft = Draft::default();
             draft.add(app, scope, index, request).await?;
             draft
                 .ports

@@ -103,7 +103,8 @@ pub async fn import(
 
 /// Returns the job with its VM.
 async fn create_held(job: &Job, ctx: &OpContext, plan: &Plan) -> Result<Job, ApiError> {
-    let (scope, guards) = (job.scope(), job.guards().await?);
+    let scope = job.scope();
+    let guards = job.guards().await?;
     let complete = |vm: &mut VmRecord| {
         let uuid = if plan.report.uuid.is_some() {
             plan.identity.uuid
@@ -150,7 +151,8 @@ async fn create_held(job: &Job, ctx: &OpContext, plan: &Plan) -> Result<Job, Api
     let mut job = job.clone();
     job.record = job
         .update(WriteSet::default(), &|job, operation| {
-            (job.vm, operation.vm) = (Some(id), id)
+            job.vm = Some(id);
+            operation.vm = id;
         })
         .await?;
     Ok(job)
@@ -234,7 +236,8 @@ async fn release(job: &Job, plan: &Plan, once: &Once<'_>) -> Result<VmImport, Ap
 
 /// What must be written with the end of a job.
 pub(crate) async fn discard_unfinished(job: &Job) -> Result<WriteSet, ApiError> {
-    let (store, record) = (job.store(), &job.record);
+    let store = job.store();
+    let record = &job.record;
     if record.task != Task::Transfer(TransferKind::ImportVm) {
         return Ok(WriteSet::default());
     }

@@ -85,9 +85,12 @@ impl Plan {
         plan.add_disks(source, query)?;
         let keeps_identity = !query.new_identity && plan.keep_uuid(scope, source).await?;
         plan.add_nics(scope, source, query, keeps_identity).await?;
-        let (report, config) = (&mut plan.report, &plan.config);
-        (report.name, report.settings) = (config.name.clone(), config.settings.clone());
-        (report.vcpus, report.memory_bytes) = (config.vcpus, config.memory_bytes);
+        let report = &mut plan.report;
+        let config = &plan.config;
+        report.name = config.name.clone();
+        report.settings = config.settings.clone();
+        report.vcpus = config.vcpus;
+        report.memory_bytes = config.memory_bytes;
         Ok(plan)
     }
 
@@ -140,7 +143,8 @@ impl Plan {
                 self.warn(format!("not kept: the serial number of disk {}, which is not 1 to {MAX_SERIAL_BYTES} ASCII characters", disk.name));
             }
             let mut shown = ImportedDisk::default();
-            (shown.source, shown.size_bytes) = (disk.name.clone(), disk.size_bytes.next_multiple_of(MIB));
+            shown.source = disk.name.clone();
+            shown.size_bytes = disk.size_bytes.next_multiple_of(MIB);
             shown.volume = index
                 .checked_sub(1)
                 .map(|index| data_disk_name(self.name.as_str(), index));
@@ -159,7 +163,8 @@ impl Plan {
                     ));
                     bus = Some(DiskBus::Sata);
                 }
-                (self.config.disk_bytes, self.config.settings.disk_bus) = (shown.size_bytes, bus);
+                self.config.disk_bytes = shown.size_bytes;
+                self.config.settings.disk_bus = bus;
                 self.identity.root_serial = serial;
             }
             self.report.disks.push(shown);
@@ -178,7 +183,8 @@ impl Plan {
             self.warn("not kept: the UUID and the MAC addresses, because a VM of this cluster has that UUID");
             return Ok(false);
         }
-        (self.identity.uuid, self.report.uuid) = (uuid, Some(uuid.to_string()));
+        self.identity.uuid = uuid;
+        self.report.uuid = Some(uuid.to_string());
         Ok(true)
     }
 
@@ -224,8 +230,10 @@ impl Plan {
                 self.keep_model(nic);
             }
             let mut shown = ImportedNic::default();
-            (shown.source, shown.source_network) = (nic.name.clone(), nic.network.clone());
-            (shown.network, shown.mac) = (request.network.clone(), mac.map(|mac| mac.to_string()));
+            shown.source = nic.name.clone();
+            shown.source_network = nic.network.clone();
+            shown.network = request.network.clone();
+            shown.mac = mac.map(|mac| mac.to_string());
             self.report.nics.push(shown);
             self.config.nics.push(request);
         }

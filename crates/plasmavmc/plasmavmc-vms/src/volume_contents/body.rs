@@ -87,11 +87,13 @@ impl<'a> Blocks<'a> {
     }
 
     async fn next_block(&mut self) -> Result<Option<(u64, Vec<u8>)>, ApiError> {
-        let (mut first, mut block) = (None, Vec::new());
+        let mut first = None;
+        let mut block = Vec::new();
         while let Some((offset, mut data)) = self.next_extent().await? {
             let start = *first.get_or_insert(offset / BLOCK_BYTES * BLOCK_BYTES);
             let within = |bytes: u64| usize::try_from(bytes.min(BLOCK_BYTES)).unwrap_or(usize::MAX);
-            let (at, full) = (within(offset - start), within(BLOCK_BYTES));
+            let at = within(offset - start);
+            let full = within(BLOCK_BYTES);
             let rest = data.split_off(data.len().min(full - at));
             block.resize(at, 0);
             block.extend_from_slice(&data);

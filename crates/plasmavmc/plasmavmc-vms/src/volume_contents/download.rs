@@ -97,7 +97,8 @@ pub(crate) fn respond(
     size_bytes: u64,
     send: impl FnOnce(BodyWriter) -> BoxFuture<'static, Result<BodyWriter, ApiError>>,
 ) -> Body {
-    let ((sender, mut chunks), (end, last)) = (mpsc::channel(1), oneshot::channel());
+    let (sender, mut chunks) = mpsc::channel(1);
+    let (end, last) = oneshot::channel();
     let work = send(BodyWriter { sender, last: None });
     // In a task, so that a cancellation frees the disks even if the client has stopped reading.
     app.tasks().spawn("download", Kind::Background, async move {

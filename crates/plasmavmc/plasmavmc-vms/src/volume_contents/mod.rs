@@ -44,7 +44,8 @@ async fn begin_transfer(
     kind: TransferKind,
 ) -> Result<Transfer, ApiError> {
     let mut job = new_job(&scope.project, ctx.actor().name(), Task::Transfer(kind));
-    (job.vm, job.volumes) = (volume.volume.vm(), vec![volume.id]);
+    job.vm = volume.volume.vm();
+    job.volumes = vec![volume.id];
     Transfer::begin(app, job, &volume.name).await
 }
 

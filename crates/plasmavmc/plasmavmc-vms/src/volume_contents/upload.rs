@@ -176,7 +176,8 @@ impl Upload<'_> {
     }
 
     fn check_fits(&self, bytes: u64) -> Result<(), ApiError> {
-        let (name, size_bytes) = (&self.volume.name, self.volume.volume.size_bytes);
+        let name = &self.volume.name;
+        let size_bytes = self.volume.volume.size_bytes;
         if bytes <= size_bytes {
             return Ok(());
         }

@@ -70,7 +70,8 @@ async fn receive(apex: DnsName, server: &str, key: Option<Key>) -> Result<String
     stream
         .write_all(&[&u16::try_from(query.len())?.to_be_bytes()[..], &query].concat())
         .await?;
-    let (mut incoming, mut is_complete) = (Incoming::new(apex.clone(), id, Query::Whole), false);
+    let mut incoming = Incoming::new(apex.clone(), id, Query::Whole);
+    let mut is_complete = false;
     while !is_complete {
         let message = timeout(TIMEOUT, read_message(&mut stream))
             .await

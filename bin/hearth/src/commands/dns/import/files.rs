@@ -31,7 +31,8 @@ pub(super) fn read_below(
 ) -> Result<(String, BTreeMap<String, String>)> {
     let mut budget = MAX_IMPORT_BYTES;
     let text = read_text(main, &mut budget)?;
-    let (mut paths, mut includes) = (BTreeMap::<String, PathBuf>::new(), BTreeMap::new());
+    let mut paths = BTreeMap::<String, PathBuf>::new();
+    let mut includes = BTreeMap::new();
     let mut pending = vec![(main.to_owned(), included_files(&text))];
     while let Some((parent, directives)) = pending.pop() {
         for (line, name) in directives {

@@ -72,7 +72,8 @@ pub(super) fn check(journal: &Path, apex: &DnsName, zone: &ImportZone) -> Result
 /// The serial that secondaries have of a zone with inline signing, which is ahead of the zone file's.
 pub(super) fn signed_serial(file: &Path) -> Result<Option<u32>> {
     let raw = head(&beside(file, ".signed"))?;
-    let (mut at, mut dumped) = (RAW_HEADER_BYTES, None);
+    let mut at = RAW_HEADER_BYTES;
+    let mut dumped = None;
     // The apex comes first, with the SOA after its signature.
     while let Some(length) =
         number(&raw, at).filter(|length| *length > 0 && number(&raw, 0) == Some(2) && dumped.is_none())

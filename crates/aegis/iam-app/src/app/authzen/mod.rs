@@ -120,10 +120,8 @@ impl Aegis {
             decision: false,
             context: None,
         };
-        let (subject, target) = (
-            find_subject(&snapshot, entity),
-            Target::find(&snapshot, resource, &action.name),
-        );
+        let subject = find_subject(&snapshot, entity);
+        let target = Target::find(&snapshot, resource, &action.name);
         let Some(mut target) = target else { return Ok(no) };
         target.add_properties("subject", &entity.properties);
         target.add_properties("action", &action.properties);
@@ -249,9 +247,11 @@ impl Aegis {
         };
         require_ids(&[entity])?;
         if let Some((application, kind)) = find_type(&snapshot, &resource.kind, &action.name) {
-            let (mut one, mut found) = (asked.clone(), Found::default());
+            let mut one = asked.clone();
+            let mut found = Found::default();
             for listed in application.resources.iter().filter(|listed| listed.kind == kind) {
-                let (kind, id) = (resource.kind.clone(), listed.id.clone());
+                let kind = resource.kind.clone();
+                let id = listed.id.clone();
                 one.resource = Some(Entity {
                     kind: kind.clone(),
                     id: Some(id.clone()),
@@ -293,10 +293,8 @@ impl Aegis {
             return Err(invalid("an action search requires a subject and a resource"));
         };
         require_ids(&[entity, resource])?;
-        let (subject, target) = (
-            find_subject(&snapshot, entity),
-            Target::find(&snapshot, resource, ""),
-        );
+        let subject = find_subject(&snapshot, entity);
+        let target = Target::find(&snapshot, resource, "");
         let Some(mut target) = target else {
             return Ok(Found::default());
         };

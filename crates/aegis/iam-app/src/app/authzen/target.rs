@@ -105,7 +105,8 @@ impl<'a> Target<'a> {
             all.extend(tags.into_iter().flatten());
             // An application may let its users name a resource's properties.
             all.retain(|key, _| !key.starts_with("subject.") && !key.starts_with("action."));
-            (name, tags) = (name.or(Some(id)), Some(all));
+            name = name.or(Some(id));
+            tags = Some(all);
         }
         Some(Self {
             node,

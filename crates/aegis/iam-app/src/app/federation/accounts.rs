@@ -57,15 +57,14 @@ fn changes(
 ) -> Result<Commit, ApiError> {
     let mut commit = Commit::default();
     if provider.creates_users() {
-        let (mut user, old) = (
-            claims.user(&provider.rules),
-            snapshot.profile(id).cloned().unwrap_or_default(),
-        );
+        let mut user = claims.user(&provider.rules);
+        let old = snapshot.profile(id).cloned().unwrap_or_default();
         user.display_name = user.display_name.or(old.display_name);
         user.given_name = user.given_name.or(old.given_name);
         user.family_name = user.family_name.or(old.family_name);
         if user.email.is_none() || user.email == old.email && old.email_verified {
-            (user.email, user.email_verified) = (old.email, old.email_verified);
+            user.email = old.email;
+            user.email_verified = old.email_verified;
         }
         commit = commit.update_external_user(snapshot, id, &user);
     }
@@ -99,7 +98,8 @@ impl Aegis {
         claims: &Claims,
         caller: &Caller,
     ) -> Result<PrincipalId, ApiError> {
-        let (user, snapshot) = (claims.user(&provider.rules), self.authorizer().snapshot());
+        let user = claims.user(&provider.rules);
+        let snapshot = self.authorizer().snapshot();
         let email = user
             .email
             .as_deref()

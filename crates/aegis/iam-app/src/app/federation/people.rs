@@ -175,7 +175,8 @@ impl Aegis {
             let error = brought.error.as_deref().unwrap_or("no code");
             refused(format!("`{}` did not sign you in ({error:.60})", provider.name))
         })?;
-        let (failures, address) = (&self.inner.failures, caller.origin.address);
+        let failures = &self.inner.failures;
+        let address = caller.origin.address;
         refuse_when_limited(failures.wait(address, LIMITED, Instant::now()))?;
         let identity = self.redeem(&provider, code, &journey).await;
         let identity = identity.inspect_err(|_| failures.failed(address, LIMITED, Instant::now()))?;
@@ -199,7 +200,8 @@ impl Aegis {
         self.sync_user(&provider, principal, &claims, caller).await?;
         let how = format!("by the provider {}", provider.name);
         let signed_in = if provider.trust_mfa && claims.is_mfa(&provider.rules) {
-            let (user, how) = ((principal, &person), format!("{how}, with its second factor"));
+            let user = (principal, &person);
+            let how = format!("{how}, with its second factor");
             let started =
                 self.start_session(user, (&["fed", "mfa"], &how), before, Commit::default(), caller);
             SignedIn::Wholly(started.await?)
@@ -277,10 +279,8 @@ impl Aegis {
             .open(&self.inner.sealer, SEALED_FOR)
             .map_err(|error| ApiError::internal("reading the secret", error))?;
         let published = self.inner.upstream.published(provider).await?;
-        let (secret, redirect_uri) = (
-            String::from_utf8_lossy(&secret),
-            Self::redirect_uri(self.issuer(), provider),
-        );
+        let secret = String::from_utf8_lossy(&secret);
+        let redirect_uri = Self::redirect_uri(self.issuer(), provider);
         let mut form = vec![
             ("grant_type", "authorization_code"),
             ("code", code),

@@ -121,7 +121,8 @@ impl ProviderRecord {
     }
 
     pub(super) fn settings(&self, snapshot: &Snapshot) -> ProviderSettings {
-        let (rules, mut settings) = (self.rules.clone(), ProviderSettings::default());
+        let rules = self.rules.clone();
+        let mut settings = ProviderSettings::default();
         settings.trust_mfa = Some(self.trust_mfa);
         settings.mfa_acr_values = Some(rules.mfa_acr_values);
         settings.link_by_email = Some(rules.link_by_email);

@@ -29,7 +29,8 @@ impl Aegis {
             )
             .hint("a guest gets its token from the metadata service"));
         }
-        let (settings, iat) = (self.settings(), now_ms() / 1000);
+        let settings = self.settings();
+        let iat = now_ms() / 1000;
         let aud = new.audience.as_ref().unwrap_or(&settings.public_url);
         // With a colon it is the name of no program that signs people in here, so none takes it for a person's ID token.
         if aud.len() > MAX_AUDIENCE || !aud.contains(':') {
@@ -73,7 +74,8 @@ impl Aegis {
 
     /// The provider and the `sub` that a token proves.
     async fn workload(&self, token: &str) -> Result<Option<(Uuid, String)>, ApiError> {
-        let (own, issuer) = (self.accepted_issuers(), claimed_issuer(token).unwrap_or_default());
+        let own = self.accepted_issuers();
+        let issuer = claimed_issuer(token).unwrap_or_default();
         if own.contains(&issuer) {
             let snapshot = self.authorizer().snapshot();
             let verified = own.iter().find_map(|audience| {

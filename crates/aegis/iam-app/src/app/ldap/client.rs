@@ -79,7 +79,8 @@ pub(super) struct Connection {
 impl Connection {
     /// Connects to the first server that works. A refused password is not tried at the others, which would lock the account.
     pub(super) async fn open(server: &LdapServerRecord) -> Result<Self, ApiError> {
-        let (mut url, mut others) = (&server.url, server.fallback_urls.iter());
+        let mut url = &server.url;
+        let mut others = server.fallback_urls.iter();
         loop {
             let next = others.next();
             let timeout = next.map_or(TIMEOUT, |_| FAILOVER_TIMEOUT);
@@ -273,10 +274,8 @@ impl Connection {
         directory: &DirectoryRecord,
         condition: &str,
     ) -> Result<Vec<LdapUser>, ApiError> {
-        let (filter, username) = (
-            format!("(&{}{condition})", directory.user_filter),
-            &directory.username_attribute,
-        );
+        let filter = format!("(&{}{condition})", directory.user_filter);
+        let username = &directory.username_attribute;
         let entries = self
             .search(&directory.base_dn, &filter, user_attributes(username))
             .await?;
@@ -318,11 +317,9 @@ impl Connection {
             let Some(next) = next.filter(|_| group.member_dns.len() <= 10 * MAX_MEMBERS) else {
                 break;
             };
-            let (mut ldap, dn, range) = (
-                self.ldap.clone(),
-                group.dn.clone(),
-                vec![format!("member;range={next}-*")],
-            );
+            let mut ldap = self.ldap.clone();
+            let dn = group.dn.clone();
+            let range = vec![format!("member;range={next}-*")];
             let search = async move {
                 ldap.search(&dn, Scope::Base, "(objectClass=*)", range)
                     .await?

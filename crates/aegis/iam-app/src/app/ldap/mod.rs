@@ -208,8 +208,12 @@ async fn resolve(
 
 fn sync_view(record: DirectorySyncRecord) -> DirectorySync {
     let mut view = DirectorySync::default();
-    (view.time_ms, view.users, view.groups) = (record.time_ms, record.users, record.groups);
-    (view.changes, view.skipped, view.error) = (record.changes, record.skipped, record.error);
+    view.time_ms = record.time_ms;
+    view.users = record.users;
+    view.groups = record.groups;
+    view.changes = record.changes;
+    view.skipped = record.skipped;
+    view.error = record.error;
     view
 }
 
@@ -262,16 +266,20 @@ impl Aegis {
         let (mut view, (last, _)) = (Directory::default(), self.last_sync(&record.name).await?);
         view.last_sync = (last.time_ms > 0).then(|| sync_view(last));
         view.name = record.name.into();
-        let (settings, server) = (&mut view.settings, record.server);
-        (settings.url, settings.allow_plaintext, settings.ca) =
-            (server.url, server.allow_plaintext, server.ca);
-        (settings.fallback_urls, settings.pinned_certificates) =
-            (server.fallback_urls, server.pinned_certificates);
+        let settings = &mut view.settings;
+        let server = record.server;
+        settings.url = server.url;
+        settings.allow_plaintext = server.allow_plaintext;
+        settings.ca = server.ca;
+        settings.fallback_urls = server.fallback_urls;
+        settings.pinned_certificates = server.pinned_certificates;
         settings.bind_dn = server.login.map(|(dn, _)| dn);
-        (settings.kind, settings.sync_interval_s) = (Some(record.kind), Some(record.sync_interval_s));
-        (settings.base_dn, settings.user_filter) = (Some(record.base_dn), Some(record.user_filter));
-        (settings.group_base_dn, settings.group_filter) =
-            (Some(record.group_base_dn), Some(record.group_filter));
+        settings.kind = Some(record.kind);
+        settings.sync_interval_s = Some(record.sync_interval_s);
+        settings.base_dn = Some(record.base_dn);
+        settings.user_filter = Some(record.user_filter);
+        settings.group_base_dn = Some(record.group_base_dn);
+        settings.group_filter = Some(record.group_filter);
         // Omitted unless used: clients of 2da93797 refuse settings that they do not know.
         settings.primary_groups = record.primary_groups.then_some(true);
         settings.username_attribute = Some(record.username_attribute);
@@ -385,7 +393,8 @@ impl Aegis {
             .find(|old| old.name == name);
         let record = resolve(name.clone(), settings, old).await?;
         let commit = Commit::default().put(format!("{DIRECTORIES}{name}"), &record);
-        let (by, target) = (Acting::of(context), format!("directory/{name}"));
+        let by = Acting::of(context);
+        let target = format!("directory/{name}");
         self.commit(commit.audit(&by, "directory.set", &target, &record.server.url))
             .await?;
         self.directory_view(record).await
@@ -409,7 +418,8 @@ impl Aegis {
     /// 403, 404.
     pub async fn delete_directory(&self, context: &OpContext, name: &str) -> Result<(), ApiError> {
         context.check("iam.provider.delete", &ResourceRef::Root)?;
-        let (by, snapshot) = (Acting::of(context), self.authorizer().snapshot());
+        let by = Acting::of(context);
+        let snapshot = self.authorizer().snapshot();
         let own = context.actor().subject().id().and_then(|id| snapshot.profile(id));
         if own.is_some_and(|profile| profile.directory.as_deref() == Some(name)) {
             let message = "your own account comes from this directory and would be disabled";

@@ -67,7 +67,8 @@ fn former_name(name: &str, id: PrincipalId) -> String {
 /// The directory enables only those whom it has disabled itself.
 fn follow_status(spec: &mut UserSpec, disabled: bool) {
     if disabled && !spec.disabled || !disabled && spec.profile.disabled_by_directory {
-        (spec.disabled, spec.profile.disabled_by_directory) = (disabled, disabled);
+        spec.disabled = disabled;
+        spec.profile.disabled_by_directory = disabled;
     }
 }
 
@@ -75,8 +76,8 @@ fn plan_user(snapshot: &Snapshot, directory: &str, entry: &LdapUser) -> Result<(
     let known = linked(snapshot, NameKind::User, directory, &entry.id);
     let id = known.unwrap_or_else(fresh_id);
     let mut spec = UserSpec::of(snapshot, id);
-    (spec.profile.directory, spec.profile.directory_id) =
-        (Some(directory.to_owned()), Some(entry.id.clone()));
+    spec.profile.directory = Some(directory.to_owned());
+    spec.profile.directory_id = Some(entry.id.clone());
     spec.adopt(snapshot, id, &entry.user);
     follow_status(&mut spec, entry.disabled);
     spec.revoke_tokens = follow_password(
@@ -106,8 +107,8 @@ fn plan_group_name(
         return Ok((Subject::Group(id), Commit::default()));
     }
     let mut spec = GroupSpec::of(snapshot, id);
-    (spec.profile.directory, spec.profile.directory_id) =
-        (Some(directory.to_owned()), Some(entry.id.clone()));
+    spec.profile.directory = Some(directory.to_owned());
+    spec.profile.directory_id = Some(entry.id.clone());
     refuse_reserved_name(&entry.name)?;
     spec.name.clone_from(&entry.name);
     Ok((
@@ -186,7 +187,8 @@ impl<'a> Run<'a> {
     }
 
     async fn users(&mut self, entries: &[LdapUser]) -> Result<(), ApiError> {
-        let (name, snapshot) = (self.name(), self.aegis.authorizer().snapshot());
+        let name = self.name();
+        let snapshot = self.aegis.authorizer().snapshot();
         let present: BTreeSet<&str> = entries.iter().map(|entry| entry.id.as_str()).collect();
         let has_left = |id: &PrincipalId| {
             let entry = snapshot
@@ -195,7 +197,8 @@ impl<'a> Run<'a> {
             belongs_to(&snapshot, *id, name) && entry.is_none_or(|entry| !present.contains(entry))
         };
         let departed: Vec<_> = user_ids(&snapshot).filter(has_left).collect();
-        let (mut name_holders, mut email_holders) = (BTreeSet::new(), BTreeSet::new());
+        let mut name_holders = BTreeSet::new();
+        let mut email_holders = BTreeSet::new();
         for LdapUser { user, .. } in entries.iter().filter(|_| !departed.is_empty()) {
             name_holders.extend(find_user(&snapshot, &user.name).map(|(id, _)| id));
             email_holders.extend(
@@ -250,7 +253,8 @@ impl<'a> Run<'a> {
         &mut self,
         entries: &'e [LdapGroup],
     ) -> Result<BTreeMap<PrincipalId, &'e LdapGroup>, ApiError> {
-        let (name, mut groups) = (self.name(), BTreeMap::new());
+        let name = self.name();
+        let mut groups = BTreeMap::new();
         for entry in entries {
             let applied = self
                 .apply(&entry.dn, &|snapshot| plan_group_name(snapshot, name, entry))
@@ -270,7 +274,8 @@ impl<'a> Run<'a> {
 
     /// Renames the groups whose entry is gone and whose name another entry has.
     async fn free_group_names(&mut self, entries: &[LdapGroup]) -> Result<(), ApiError> {
-        let (name, snapshot) = (self.name(), self.aegis.authorizer().snapshot());
+        let name = self.name();
+        let snapshot = self.aegis.authorizer().snapshot();
         let present: BTreeSet<_> = entries
             .iter()
             .filter_map(|entry| linked(&snapshot, NameKind::Group, name, &entry.id))
@@ -298,7 +303,9 @@ impl<'a> Run<'a> {
 
     /// The members of an entry. A nested group that is among `dissolved` is replaced by its members.
     fn members(&self, entry: &LdapGroup, dissolved: &HashMap<String, &LdapGroup>) -> BTreeSet<Subject> {
-        let (mut members, mut open, mut seen) = (BTreeSet::new(), vec![entry], BTreeSet::new());
+        let mut members = BTreeSet::new();
+        let mut open = vec![entry];
+        let mut seen = BTreeSet::new();
         while let Some(entry) = open.pop() {
             for dn in &entry.member_dns {
                 match dissolved.get(dn) {
@@ -450,10 +457,13 @@ impl Aegis {
         &self,
         directory: &StoredDirectory,
     ) -> Result<DirectorySyncRecord, ApiError> {
-        let (mut run, started_ms, record) = (Run::new(self, directory), now_ms(), &directory.record);
+        let mut run = Run::new(self, directory);
+        let started_ms = now_ms();
+        let record = &directory.record;
         let outcome = async {
             let (users, groups) = Connection::open(&record.server).await?.read_all(record).await?;
-            (run.report.users, run.report.groups) = (users.len(), groups.len());
+            run.report.users = users.len();
+            run.report.groups = groups.len();
             self.catch_up().await?;
             run.users(&users).await?;
             run.groups(&groups).await
@@ -479,20 +489,19 @@ impl Aegis {
     /// When the store is unavailable.
     pub async fn sync_due_directories(&self) -> Result<(), StoreError> {
         for directory in self.stored_directories().await? {
-            let (name, now) = (&directory.record.name, now_ms());
+            let name = &directory.record.name;
+            let now = now_ms();
             let (last, revision) = self.last_sync(name).await?;
             // The difference, so that a claim by a clock that was ahead does not stop synchronization.
             if now.abs_diff(last.claimed_ms) < directory.record.sync_interval_s * 1000 {
                 continue;
             }
-            let (key, claim) = (
-                format!("{DIRECTORY_SYNCS}{name}"),
-                DirectorySyncRecord {
-                    v: VERSION,
-                    claimed_ms: now,
-                    ..last
-                },
-            );
+            let key = format!("{DIRECTORY_SYNCS}{name}");
+            let claim = DirectorySyncRecord {
+                v: VERSION,
+                claimed_ms: now,
+                ..last
+            };
             match self
                 .store()
                 .commit(Commit::default().guard(&key, revision).put(&key, &claim))
@@ -517,7 +526,8 @@ impl Aegis {
         typed: &str,
         password: &str,
     ) -> Result<Option<PrincipalId>, ApiError> {
-        let (snapshot, mut failure) = (self.authorizer().snapshot(), None);
+        let snapshot = self.authorizer().snapshot();
+        let mut failure = None;
         let name = known.and_then(|id| snapshot.name_of(id)).unwrap_or(typed);
         if name.trim().is_empty() || name.len() > iam_authn::names::MAX_LENGTH {
             return Ok(None);

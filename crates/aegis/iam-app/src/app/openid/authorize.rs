@@ -150,7 +150,8 @@ impl Known<'_> {
 
     /// The PKCE challenge; empty if the client may and does omit it (RFC 9700 section 2.1.1).
     fn challenge(&self) -> Result<&str, Refusal> {
-        let (challenge, method) = (&self.request.code_challenge, &self.request.code_challenge_method);
+        let challenge = &self.request.code_challenge;
+        let method = &self.request.code_challenge_method;
         if challenge.is_none() && method.is_none() && !self.client.options.require_pkce {
             return Ok("");
         }
@@ -290,7 +291,8 @@ impl Aegis {
         if step == Step::Refused {
             return Ok(known.refuse(issuer, &Refusal("access_denied", "the user denied the request")));
         }
-        let (client, silent) = (&known.client, known.prompts("none"));
+        let client = &known.client;
+        let silent = known.prompts("none");
         let login_required = |why| known.refuse(issuer, &Refusal("login_required", why));
         let sign_in = |why| {
             let client = client.id().to_owned();
@@ -415,10 +417,8 @@ impl Aegis {
                 return Ok(());
             }
             *given = before.and(scopes).to_string();
-            let (target, detail) = (
-                format!("client/{}", client.id),
-                format!("{}: {given}", client.name),
-            );
+            let target = format!("client/{}", client.id);
+            let detail = format!("{}: {given}", client.name);
             if record.programs.len() > MAX_CONSENTS {
                 record.programs.pop_first();
             }

@@ -92,7 +92,8 @@ impl Aegis {
                 Err(error) => Some(chain(&error.without_url()).to_string()),
             };
             if let Some(error) = &failure {
-                let (client, attempt) = (record.grant.client_name.as_str(), record.attempts);
+                let client = record.grant.client_name.as_str();
+                let attempt = record.attempts;
                 tracing::warn!(
                     client,
                     attempt,
@@ -121,9 +122,11 @@ impl Aegis {
         let clients = self.all_clients().await?;
         let clients: HashMap<Uuid, &Client> =
             clients.iter().map(|client| (client.record.id, client)).collect();
-        let (mut deliveries, now) = (Vec::new(), now_ms());
+        let mut deliveries = Vec::new();
+        let now = now_ms();
         for stored in &records {
-            let (mut record, revision) = (stored.read::<LogoutRecord>()?, stored.mod_revision);
+            let mut record = stored.read::<LogoutRecord>()?;
+            let revision = stored.mod_revision;
             let session = sessions.get(browser_key(&record.grant.browser).as_str());
             let session = session.map(|one| one.read::<BrowserRecord>()).transpose()?;
             let end_ms = session
@@ -149,7 +152,8 @@ impl Aegis {
                 let token = self.logout_token(client, &record).await?;
                 // Written before the request, so that no other replica sends it at the same time.
                 record.retry_ms = now + (ms(FIRST_RETRY) << record.attempts.min(MAX_ATTEMPTS));
-                (record.ended, record.attempts) = (true, record.attempts + 1);
+                record.ended = true;
+                record.attempts = record.attempts + 1;
                 if let Some(revision) = self.replace_logout(&record, revision, Some(&record)).await? {
                     deliveries.push(Delivery {
                         uri,

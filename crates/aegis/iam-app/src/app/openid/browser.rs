@@ -192,7 +192,8 @@ impl Aegis {
         previous: Option<&Browser>,
         mut commit: Commit,
     ) -> Result<Authentication, ApiError> {
-        let (mut handle, mut continued) = (Uuid::now_v7().to_string(), None);
+        let mut handle = Uuid::now_v7().to_string();
+        let mut continued = None;
         if let Some(previous) = previous
             && let Some(stored) = self.store().get(&browser_key(&previous.handle)).await?
         {
@@ -200,7 +201,8 @@ impl Aegis {
             if record.principal == principal && record.epoch == person.epoch && now_ms() < record.end_ms {
                 // The guard keeps a concurrent sign-out from being undone.
                 commit = commit.guard(stored.key, stored.mod_revision);
-                (handle, continued) = (previous.handle.clone(), Some(record));
+                handle = previous.handle.clone();
+                continued = Some(record);
             } else {
                 self.end_browser_session(
                     record.principal,
@@ -297,7 +299,8 @@ impl Aegis {
         before: Option<&Browser>,
         caller: &Caller,
     ) -> Result<SignedIn, ApiError> {
-        let (user, methods) = ((principal, person), [method]);
+        let user = (principal, person);
+        let methods = [method];
         if !self.requires_mfa(principal) && !self.has_factor(principal).await? {
             let started = self.start_session(user, (&methods, how), before, Commit::default(), caller);
             return Ok(SignedIn::Wholly(started.await?));
@@ -344,7 +347,8 @@ impl Aegis {
     ) -> Result<Browser, ApiError> {
         let person = self.current(half.principal, half.epoch)?;
         let person = person.ok_or_else(|| ApiError::new(ErrorKind::FailedPrecondition, "sign in again"))?;
-        let (methods, how) = ([half.first_method(), method, "mfa"], half.and_by("code"));
+        let methods = [half.first_method(), method, "mfa"];
+        let how = half.and_by("code");
         let commit = commit.delete(half_browser_key(&half.handle));
         self.start_session(
             (half.principal, &person),
@@ -398,7 +402,8 @@ impl Aegis {
         let person = self
             .current(principal, epoch.unwrap_or_default())?
             .ok_or_else(|| ApiError::new(ErrorKind::Unauthenticated, "this passkey's account is disabled"))?;
-        let (mut methods, mut how) = (vec!["pop", "mfa"], "by passkey".to_owned());
+        let mut methods = vec!["pop", "mfa"];
+        let mut how = "by passkey".to_owned();
         if let Some(half) = &half {
             commit = commit.delete(half_browser_key(&half.handle));
             if half.principal == principal {

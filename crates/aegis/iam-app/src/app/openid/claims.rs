@@ -40,7 +40,8 @@ pub struct UserInfo {
 impl UserInfo {
     pub(super) fn of(snapshot: &Snapshot, user: PrincipalId, scopes: Scopes) -> Self {
         let profile = |scope| snapshot.profile(user).filter(|_| scopes.has(scope));
-        let (names, contact) = (profile("profile"), profile("email"));
+        let names = profile("profile");
+        let contact = profile("email");
         let username = snapshot
             .name_of(user)
             .filter(|_| scopes.has("profile"))

@@ -129,7 +129,8 @@ impl Client {
         snapshot: &Snapshot,
         settings: &ClientSettings,
     ) -> Result<(), ApiError> {
-        let (record, options) = (&mut self.record, &mut self.options);
+        let record = &mut self.record;
+        let options = &mut self.options;
         options.algorithm = settings.id_token_algorithm.unwrap_or(options.algorithm);
         for (setting, given) in [
             (&mut options.require_pkce, settings.require_pkce),
@@ -188,7 +189,8 @@ impl Client {
     }
 
     pub(in crate::app) fn view(&self, snapshot: &Snapshot) -> OAuthClient {
-        let (record, options) = (self.record.clone(), self.options.clone());
+        let record = self.record.clone();
+        let options = self.options.clone();
         let name = |id: &PrincipalId| {
             snapshot
                 .name_of(*id)

@@ -145,7 +145,8 @@ struct Holder<'a> {
 impl Holder<'_> {
     /// A group as Keycloak lists it. `None` for a role, and for a local group that could pass for the imported `/NAME`.
     fn path_and_name(&self, id: PrincipalId) -> Option<(&str, &str)> {
-        let (snapshot, name) = (self.snapshot, self.snapshot.name_of(id)?);
+        let snapshot = self.snapshot;
+        let name = self.snapshot.name_of(id)?;
         if is_role(name) || find_group(snapshot, &format!("/{name}")).is_some() {
             return None;
         }
@@ -205,7 +206,8 @@ impl Holder<'_> {
         let roles = (!client.tokens.roles.is_empty()).then_some(("roles", Source::Roles));
         for (name, source) in roles.into_iter().chain(all) {
             claims.remove(name);
-            let (keys, value) = (path(name), self.value(client, source));
+            let keys = path(name);
+            let value = self.value(client, source);
             if !value.is_null() && (keys.len() == 1 || value != json!([])) {
                 insert(&mut custom, &keys, value);
             }
@@ -226,7 +228,8 @@ impl Client {
 
     /// The claims of the client's own tokens.
     pub(super) fn service_claims(&self, snapshot: &Snapshot) -> Claims {
-        let (world, mut claims) = (snapshot.world(), Claims::new());
+        let world = snapshot.world();
+        let mut claims = Claims::new();
         let direct: BTreeSet<_> = self
             .tokens
             .service_groups
@@ -257,7 +260,8 @@ impl Aegis {
         user: PrincipalId,
         scopes: Scopes,
     ) -> Result<Claims, ApiError> {
-        let (snapshot, custom) = (self.authorizer().snapshot(), &client.tokens.claims);
+        let snapshot = self.authorizer().snapshot();
+        let custom = &client.tokens.claims;
         let mut claims = json!(UserInfo::of(&snapshot, user, scopes))
             .as_object_mut()
             .map(std::mem::take)
@@ -271,7 +275,8 @@ impl Aegis {
         } else {
             Attributes::new()
         };
-        let (world, subject) = (snapshot.world(), Subject::User(user));
+        let world = snapshot.world();
+        let subject = Subject::User(user);
         let holder = Holder {
             snapshot: &snapshot,
             profile: UserInfo::of(&snapshot, user, Scopes::parse("profile email")),

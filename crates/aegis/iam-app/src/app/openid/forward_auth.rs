@@ -106,10 +106,8 @@ impl ProtectedApplication<'_> {
             Some(kept) => kept.to_owned(),
             None => URL_SAFE_NO_PAD.encode(random::<32>()?),
         };
-        let (callback, challenge) = (
-            self.client.callback().unwrap_or_default(),
-            pkce::challenge_of(&verifier),
-        );
+        let callback = self.client.callback().unwrap_or_default();
+        let challenge = pkce::challenge_of(&verifier);
         let parameters = [
             ("client_id", self.client.id()),
             ("redirect_uri", &callback),

@@ -67,11 +67,9 @@ impl Introspection {
 impl Aegis {
     /// The claims of a program's access token, while all that it stands on is there.
     async fn live_access(&self, token: &str) -> Result<Option<(ResourceClaims, Client)>, ApiError> {
-        let (snapshot, issuer, now_s) = (
-            self.authorizer().snapshot(),
-            self.expected_issuer(token),
-            now_ms() / 1000,
-        );
+        let snapshot = self.authorizer().snapshot();
+        let issuer = self.expected_issuer(token);
+        let now_s = now_ms() / 1000;
         let claims = match verify_access(token, snapshot.keys(), &issuer, now_s) {
             Ok(claims) => Some(claims.into()),
             Err(_) if ResourceClaims::is_claimed_by(token) => {

@@ -81,7 +81,8 @@ impl Aegis {
         self.authorizer()
             .can_decide("iam.client.get")
             .map_err(ApiError::from)?;
-        let (snapshot, sub) = (self.authorizer().snapshot(), client.service_subject());
+        let snapshot = self.authorizer().snapshot();
+        let sub = client.service_subject();
         if !client.tokens.client_credentials || snapshot.name_of(sub).is_some() {
             return Err(GrantError::Unauthorized);
         }

@@ -151,7 +151,8 @@ impl Aegis {
         if !self.is_granted(client, grant)? {
             return Err(GrantError::Invalid);
         }
-        let (refresh, now) = (Secret::new(SecretKind::AppRefresh, handle, &random()?), now_ms());
+        let refresh = Secret::new(SecretKind::AppRefresh, handle, &random()?);
+        let now = now_ms();
         let chain = ChainRecord {
             v: VERSION,
             current: refresh.hash(),
@@ -173,7 +174,8 @@ impl Aegis {
             };
             commit = commit.put(logout_key(grant), &logout);
         }
-        let (target, detail) = (format!("chain/{handle}"), format!("to {}", grant.client_name));
+        let target = format!("chain/{handle}");
+        let detail = format!("to {}", grant.client_name);
         let by = self.person(grant.principal, caller);
         let commit = commit
             .put(chain_key(handle), &chain)

@@ -105,11 +105,10 @@ impl file::Client {
             .chain(&origins)
             .chain(&logout);
         settings.allow_http = Some(all.any(|uri| check_uri(uri, false).is_err()));
-        (settings.allowed_origins, settings.backchannel_logout_uri) = (Some(origins), Some(logout.concat()));
-        let (has_pkce, algorithm) = (
-            !self.attribute("pkce.code.challenge.method").is_empty(),
-            self.attribute("id.token.signed.response.alg"),
-        );
+        settings.allowed_origins = Some(origins);
+        settings.backchannel_logout_uri = Some(logout.concat());
+        let has_pkce = !self.attribute("pkce.code.challenge.method").is_empty();
+        let algorithm = self.attribute("id.token.signed.response.alg");
         settings.require_pkce = Some(self.public_client || has_pkce);
         settings.first_party = Some(!self.consent_required);
         settings.device_flow =
@@ -160,7 +159,8 @@ impl DryRun<'_> {
             .ok()
             .filter(|_| json.len() <= 256 << 10)
             .ok_or_else(|| invalid(format!("the attribute `{NATIVE}` cannot be read")))?;
-        (client.record.secrets, client.record.keys) = (secrets, keys);
+        client.record.secrets = secrets;
+        client.record.keys = keys;
         let of_roles = settings
             .roles
             .iter_mut()
@@ -250,7 +250,8 @@ impl DryRun<'_> {
         existing: &[Client],
         unchanged: &mut Vec<ImportedItem>,
     ) -> Vec<Client> {
-        let (realm, mut created) = (self.realm, Vec::new());
+        let realm = self.realm;
+        let mut created = Vec::new();
         let attribute_keys = realm
             .users
             .iter()
@@ -263,7 +264,8 @@ impl DryRun<'_> {
             .iter()
             .filter(|client| !is_built_in(&client.client_id))
         {
-            let (id, mut notes) = (&given.client_id, Vec::new());
+            let id = &given.client_id;
+            let mut notes = Vec::new();
             let earlier = existing
                 .iter()
                 .find(|client| client.id() == id && client.tokens.realm.as_ref() == Some(&realm.realm));

@@ -78,7 +78,8 @@ impl Export {
         ids: impl IntoIterator<Item = PrincipalId>,
         show: impl Fn(PrincipalId, &str) -> Value,
     ) -> Value {
-        let (mut of_realm, mut of_clients) = (Vec::new(), BTreeMap::<&str, Vec<Value>>::new());
+        let mut of_realm = Vec::new();
+        let mut of_clients = BTreeMap::<&str, Vec<Value>>::new();
         for (id, (client, name)) in ids.into_iter().filter_map(|id| self.roles.get_key_value(&id)) {
             client
                 .as_deref()
@@ -101,7 +102,8 @@ impl Export {
         parent: Option<PrincipalId>,
     ) -> Vec<Value> {
         let group = |&id: &PrincipalId| {
-            let (path, roles) = (self.name(id), self.roles_of_group(id));
+            let path = self.name(id);
+            let roles = self.roles_of_group(id);
             let name = parent.and(path.rsplit('/').next()).unwrap_or(path);
             let mfa = self
                 .snapshot
@@ -132,15 +134,13 @@ impl Export {
     }
 
     fn user(&self, id: PrincipalId, warnings: &mut Skipped) -> Value {
-        let (
-            snapshot,
-            UserSpec {
-                name,
-                disabled,
-                profile,
-                ..
-            },
-        ) = (&self.snapshot, UserSpec::of(&self.snapshot, id));
+        let snapshot = &self.snapshot;
+        let UserSpec {
+            name,
+            disabled,
+            profile,
+            ..
+        } = UserSpec::of(&self.snapshot, id);
         let hash = self
             .passwords
             .get(&id)
@@ -196,7 +196,9 @@ impl Export {
     }
 
     fn client(&self, client: &Client, warnings: &mut Skipped) -> Value {
-        let (record, options, tokens) = (&client.record, &client.options, &client.tokens);
+        let record = &client.record;
+        let options = &client.options;
+        let tokens = &client.tokens;
         // Keycloak would let everybody in.
         let is_restricted = record.require_mfa || !record.allowed_groups.is_empty();
         for (applies, warning) in [
@@ -249,7 +251,8 @@ impl Export {
 
     fn write(mut self) -> UserExport {
         self.classify_groups();
-        let (mut warnings, mut children) = (Skipped::default(), BTreeMap::<_, Vec<_>>::new());
+        let mut warnings = Skipped::default();
+        let mut children = BTreeMap::<_, Vec<_>>::new();
         for (id, parent) in &self.parents {
             children.entry(*parent).or_default().push(*id);
         }
@@ -263,7 +266,8 @@ impl Export {
             .iter()
             .map(|client| self.client(client, &mut warnings))
             .collect();
-        let (ids, mut addresses) = (BTreeSet::from_iter(user_ids(&self.snapshot)), BTreeSet::new());
+        let ids = BTreeSet::from_iter(user_ids(&self.snapshot));
+        let mut addresses = BTreeSet::new();
         let shared = ids
             .iter()
             .filter_map(|id| self.snapshot.profile(*id)?.email.as_ref())
@@ -306,8 +310,9 @@ impl Aegis {
         options: &UserExportOptions,
     ) -> Result<UserExport, ApiError> {
         self.catch_up().await?;
-        let (snapshot, actor, credentials) =
-            (self.authorizer().snapshot(), context.actor(), options.credentials);
+        let snapshot = self.authorizer().snapshot();
+        let actor = context.actor();
+        let credentials = options.credentials;
         require_administrator(context, &snapshot)?;
         for action in [
             "iam.user.list",

@@ -185,7 +185,8 @@ impl Groups {
 
     /// The groups of these keys. One that is not imported is replaced by its parents.
     pub(super) fn resolve(&self, mut keys: Vec<String>) -> BTreeSet<PrincipalId> {
-        let (mut found, mut seen) = (BTreeSet::new(), BTreeSet::new());
+        let mut found = BTreeSet::new();
+        let mut seen = BTreeSet::new();
         while let Some(key) = keys.pop() {
             if let Some(id) = self.id(&key) {
                 found.insert(id);
@@ -211,10 +212,8 @@ impl DryRun<'_> {
 
     /// Finds or creates a group. A local one of the same name is never used: the realm's members would get its role bindings.
     fn place_group(&mut self, key: &str, node: &Node) -> Result<PrincipalId, ApiError> {
-        let (id, short) = (
-            derived_id(&self.realm.realm, "group", key),
-            key.strip_prefix('/').unwrap_or(key),
-        );
+        let id = derived_id(&self.realm.realm, "group", key);
+        let short = key.strip_prefix('/').unwrap_or(key);
         let holder = find_group(&self.snapshot, short).map(|(id, _)| id);
         if self.snapshot.world().group(id).is_some() {
             return Ok(id);
@@ -245,7 +244,8 @@ impl DryRun<'_> {
 
     /// Creates the groups, and makes the memberships of the file's users, groups and roles in them follow the file.
     pub(super) async fn plan_groups(&mut self) -> Vec<ImportedItem> {
-        let (before, nodes) = (self.snapshot.clone(), std::mem::take(&mut self.groups.nodes));
+        let before = self.snapshot.clone();
+        let nodes = std::mem::take(&mut self.groups.nodes);
         for (key, node) in &nodes {
             match self.place_group(key, node) {
                 Ok(id) => self.groups.ids.extend([(key.clone(), id)]),
@@ -307,7 +307,8 @@ impl DryRun<'_> {
 
     /// Removals come first and on their own, so that they apply even if an addition breaks a limit.
     fn membership_changes(&self) -> Vec<GroupChange> {
-        let (groups, realm) = (&self.groups, &self.realm.realm);
+        let groups = &self.groups;
+        let realm = &self.realm.realm;
         let nested = groups.nodes.iter().filter_map(|(key, node)| {
             let id = groups
                 .id(key)
@@ -325,15 +326,11 @@ impl DryRun<'_> {
                 .iter()
                 .any(|key| derived_id(realm, "group", key) == **id)
         };
-        let (known, mut changes) = (
-            HashSet::<&PrincipalId>::from_iter(groups.ids.values()),
-            BTreeMap::new(),
-        );
+        let known = HashSet::<&PrincipalId>::from_iter(groups.ids.values());
+        let mut changes = BTreeMap::new();
         for (member, keys) in nested.chain(users) {
-            let (current, wanted) = (
-                direct_groups(self.snapshot.world(), &member),
-                groups.resolve(keys),
-            );
+            let current = direct_groups(self.snapshot.world(), &member);
+            let wanted = groups.resolve(keys);
             for &id in current
                 .difference(&wanted)
                 .filter(|id| known.contains(*id) || is_of_realm(id))

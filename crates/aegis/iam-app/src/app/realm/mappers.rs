@@ -110,7 +110,8 @@ impl Mapping<'_> {
     /// `None` if the mapper has no counterpart.
     fn add(&mut self, mapper: &Mapper) -> Option<()> {
         let get = |key: &str| text(&mapper.config[key]);
-        let (name, kind) = (get("claim.name"), mapper.protocol_mapper.as_str());
+        let name = get("claim.name");
+        let kind = mapper.protocol_mapper.as_str();
         let is_on = |place: &&str| get(&format!("{place}.token.claim")) == "true";
         if IMPLIED.contains(&kind) || kind.starts_with("saml-") {
             return Some(());
@@ -248,7 +249,8 @@ pub(super) fn settings(
     scopes.retain(|scope| matches!(scope.as_str(), "profile" | "email"));
     notes.extend(mapping.notes);
     let mut settings = ClientSettings::default();
-    (settings.claims, settings.audiences, settings.default_scopes) =
-        (Some(mapping.claims), Some(mapping.audiences), Some(scopes));
+    settings.claims = Some(mapping.claims);
+    settings.audiences = Some(mapping.audiences);
+    settings.default_scopes = Some(scopes);
     settings
 }

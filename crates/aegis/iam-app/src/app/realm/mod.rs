@@ -142,11 +142,10 @@ impl Aegis {
         require_administrator(context, &self.authorizer().snapshot())?;
         let wanted = options.realm.clone();
         let realm = compute(move || file::read(&text, wanted.as_deref())).await?;
-        let (snapshot, existing) = (self.authorizer().snapshot(), self.all_clients().await?);
-        let (earlier, reserved) = (
-            self.records_by_user(USER_DATA, "/import").await?,
-            self.reserved_ids(&snapshot, &existing).await?,
-        );
+        let snapshot = self.authorizer().snapshot();
+        let existing = self.all_clients().await?;
+        let earlier = self.records_by_user(USER_DATA, "/import").await?;
+        let reserved = self.reserved_ids(&snapshot, &existing).await?;
         let mut run = DryRun {
             context,
             realm: &realm,
@@ -220,7 +219,8 @@ impl Aegis {
     }
 
     async fn write_realm(&self, run: &DryRun<'_>, clients: &[Client]) -> Result<(), ApiError> {
-        let (context, mut users) = (run.context, Vec::new());
+        let context = run.context;
+        let mut users = Vec::new();
         for account in run.accounts.iter().filter(|account| account.is_written()) {
             if account.earlier.is_none() {
                 // A deleted user's ID stays in some of its groups until they are written again.

@@ -120,7 +120,9 @@ impl User {
 
     /// The authenticator apps, and whether the user has any second factor.
     fn factor(&self, notes: &mut Vec<String>) -> (Option<FactorRecord>, bool) {
-        let (mut keys, mut shared, mut has_any) = (Vec::new(), None, self.totp);
+        let mut keys = Vec::new();
+        let mut shared = None;
+        let mut has_any = self.totp;
         for credential in self
             .credentials
             .iter()
@@ -271,19 +273,20 @@ impl<'a> Account<'a> {
         snapshot: &Snapshot,
         hash: Option<&str>,
     ) -> Result<Plan<()>, ApiError> {
-        let (id, new, is_new) = (self.id, &self.record, self.earlier.is_none());
+        let id = self.id;
+        let new = &self.record;
+        let is_new = self.earlier.is_none();
         if is_new != snapshot.name_of(id).is_none() {
             return Err(ApiError::new(
                 ErrorKind::Conflict,
                 "a user was created or deleted meanwhile",
             ));
         }
-        let (old, mut spec) = (
-            self.earlier.clone().unwrap_or_default(),
-            UserSpec::of(snapshot, id),
-        );
+        let old = self.earlier.clone().unwrap_or_default();
+        let mut spec = UserSpec::of(snapshot, id);
         if is_new {
-            (spec.has_imported_id, spec.profile.directory_id) = (true, self.directory_id.clone());
+            spec.has_imported_id = true;
+            spec.profile.directory_id = self.directory_id.clone();
         }
         if is_new || old.enabled != new.enabled {
             spec.disabled = !new.enabled || self.was_deleted;
@@ -330,8 +333,9 @@ impl<'a> Account<'a> {
         };
         let spec = UserSpec::of(after, self.id);
         let mut view = ImportedUser::new(self.position, spec.name, outcome);
-        (view.display_name, view.email, view.disabled) =
-            (spec.profile.display_name, spec.profile.email, spec.disabled);
+        view.display_name = spec.profile.display_name;
+        view.email = spec.profile.email;
+        view.disabled = spec.disabled;
         view.groups = new
             .into_iter()
             .filter_map(|id| after.name_of(id))
@@ -344,7 +348,8 @@ impl<'a> Account<'a> {
 
 impl<'a> DryRun<'a> {
     pub(super) fn user(&mut self, position: u64, user: &'a User) -> Result<(), ApiError> {
-        let (realm, name) = (&self.realm.realm, FoldedName::new(&user.username));
+        let realm = &self.realm.realm;
+        let name = FoldedName::new(&user.username);
         let id = kept_id(user.id.as_deref())
             .unwrap_or_else(|| derived_id(realm, "user", user.id.as_deref().unwrap_or(name.as_str())));
         if !self.seen.insert(id) {

@@ -132,10 +132,12 @@ impl KeyFiles {
     /// 503 while the store is unavailable, or a key that is in use cannot be fetched.
     pub async fn sync(&self, store: &Store) -> Result<(), ApiError> {
         let (rotation, _) = RotationRecord::read(store).await?;
-        let (holders, machine) = (KeyHolderRecord::list(store).await?, self.machine());
+        let holders = KeyHolderRecord::list(store).await?;
+        let machine = self.machine();
         let mut report = self.report(None, false);
         if let Some(id) = &rotation.seal_key {
-            let (mut keyring, removed) = (load(&self.seal_key)?, self.removed_machines()?);
+            let mut keyring = load(&self.seal_key)?;
+            let removed = self.removed_machines()?;
             for (other, holder) in &holders {
                 let is_source =
                     *other != machine && !removed.contains(other) && rotation.is_stored_by(holder);

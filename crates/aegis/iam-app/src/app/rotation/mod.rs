@@ -55,13 +55,11 @@ impl Aegis {
 
     /// Records a joining machine before it can fetch the seal key.
     pub(super) async fn note_key_holder(&self, machine: &str) -> Result<(), StoreError> {
-        let (key, record) = (
-            format!("{KEY_HOLDERS}{machine}"),
-            KeyHolderRecord {
-                v: VERSION,
-                ..KeyHolderRecord::default()
-            },
-        );
+        let key = format!("{KEY_HOLDERS}{machine}");
+        let record = KeyHolderRecord {
+            v: VERSION,
+            ..KeyHolderRecord::default()
+        };
         match self
             .store()
             .commit(Commit::default().guard(&key, 0).put(&key, &record))
@@ -167,7 +165,8 @@ impl Aegis {
             if rotation.phase == RotationPhase::Idle {
                 self.refuse_older_servers().await?;
                 rotation.force = false;
-                (rotation.phase, rotation.seal_key) = (RotationPhase::DistributingSealKey, None);
+                rotation.phase = RotationPhase::DistributingSealKey;
+                rotation.seal_key = None;
                 rotation.removed.extend(self.removed_key_holders().await?);
             }
             rotation.force |= request.force;

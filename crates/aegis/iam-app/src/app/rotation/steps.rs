@@ -35,7 +35,8 @@ fn next_ca_step(rotation: &RotationRecord, authorities: &AuthoritiesRecord) -> O
 impl Aegis {
     /// The reports of the current control-plane machines.
     pub(super) async fn member_reports(&self) -> Result<BTreeMap<String, KeyHolderRecord>, ApiError> {
-        let (mut holders, removed) = (self.key_holders().await?, self.removed_machines()?);
+        let mut holders = self.key_holders().await?;
+        let removed = self.removed_machines()?;
         holders.retain(|machine, _| self.is_member(machine, &removed));
         Ok(holders)
     }
@@ -133,7 +134,8 @@ impl Aegis {
     ) -> Result<(), ApiError> {
         files.check_writable()?;
         let key = random()?;
-        (rotation.phase, rotation.seal_key) = (RotationPhase::DistributingSealKey, Some(key_id(&key)));
+        rotation.phase = RotationPhase::DistributingSealKey;
+        rotation.seal_key = Some(key_id(&key));
         let report = files.report(rotation.seal_key.clone(), false);
         let commit = Commit::default().put(format!("{KEY_HOLDERS}{}", files.machine()), &report);
         self.record_step(commit, &rotation, revision, "created a seal key")
@@ -217,7 +219,8 @@ impl Aegis {
                 .map(drop)
             }
             None => {
-                (rotation.phase, rotation.locked_out) = (RotationPhase::Idle, rotation.removed.clone());
+                rotation.phase = RotationPhase::Idle;
+                rotation.locked_out = rotation.removed.clone();
                 self.record_step(Commit::default(), &rotation, revision, "completed")
                     .await
             }

@@ -175,7 +175,8 @@ fn compare(path: &Path, found: &Value, operator: &str, wanted: &Value) -> bool {
         _ if text.is_ascii() => text.to_ascii_lowercase(),
         _ => iam_authn::names::FoldedName::new(text).as_str().to_owned(),
     };
-    let (found, wanted) = (fold(found), fold(wanted));
+    let found = fold(found);
+    let wanted = fold(wanted);
     match operator {
         "co" => found.contains(&wanted),
         "sw" => found.starts_with(&wanted),

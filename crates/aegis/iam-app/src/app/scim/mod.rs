@@ -236,14 +236,14 @@ impl Aegis {
             Value::Null => None,
             filter => Some(Filter::parse(filter.as_str().unwrap_or_default())?),
         };
-        let (start, count) = (
-            number(query, "startIndex")?.unwrap_or(1).max(1),
-            number(query, "count")?.unwrap_or(MAX_RESULTS),
-        );
+        let start = number(query, "startIndex")?.unwrap_or(1).max(1);
+        let count = number(query, "count")?.unwrap_or(MAX_RESULTS);
         let projection = Projection::new(query)?;
         // A client reads what it has just written, perhaps through another replica.
         self.catch_up().await?;
-        let (snapshot, base, mut found) = (self.authorizer().snapshot(), self.scim_base(), Vec::new());
+        let snapshot = self.authorizer().snapshot();
+        let base = self.scim_base();
+        let mut found = Vec::new();
         // Clients look up every user and group before they create it; that need not render all the others.
         let candidates = match filter.as_ref().and_then(Filter::equality) {
             Some(("externalId", Value::String(id))) => Some(snapshot.candidates(IndexKey::ExternalId(id))),
@@ -290,7 +290,8 @@ impl Aegis {
     ) -> Result<Value, ApiError> {
         kind.check_read(context)?;
         self.catch_up().await?;
-        let (snapshot, parsed) = (self.authorizer().snapshot(), kind.parse_id(id)?);
+        let snapshot = self.authorizer().snapshot();
+        let parsed = kind.parse_id(id)?;
         let resource = kind
             .exists(&snapshot, parsed)
             .then(|| kind.render(&snapshot, &self.scim_base(), parsed));
@@ -310,7 +311,8 @@ impl Aegis {
         query: &Value,
     ) -> Result<Value, ApiError> {
         kind.check_read(context)?;
-        let (base, projection) = (self.scim_base(), Projection::new(query)?);
+        let base = self.scim_base();
+        let projection = Projection::new(query)?;
         let (target, missing) = match write {
             Write::Create => (Target::fresh(), ScimType::InvalidValue),
             Write::Replace(id) => (Target::Id(kind.parse_id(id)?), ScimType::InvalidValue),

@@ -85,7 +85,8 @@ fn set(target: &mut Value, sub: Option<&str>, value: &Value) {
 }
 
 fn apply_at(resource: &mut Value, operation: Operation, path: &Path, value: &Value) -> Result<(), ApiError> {
-    let (target, sub) = (&mut resource[&path.attribute], path.sub.as_deref());
+    let target = &mut resource[&path.attribute];
+    let sub = path.sub.as_deref();
     let new = if operation == Operation::Remove {
         &Value::Null
     } else {

@@ -44,10 +44,8 @@ impl Aegis {
             Ok(())
         };
         let group: Edit<'_, GroupSpec> = &|snapshot, _, spec| {
-            let (listed, before) = (
-                listed_members(&wanted(snapshot)).ok_or_else(nothing)?,
-                spec.members.len(),
-            );
+            let listed = listed_members(&wanted(snapshot)).ok_or_else(nothing)?;
+            let before = spec.members.len();
             spec.members.retain(|member| match member {
                 Subject::User(id) | Subject::Group(id) => listed.contains(id),
                 Subject::ServiceAccount(_) | Subject::Workload(_) => true,

@@ -46,7 +46,8 @@ fn common_name(dn: &str) -> Option<String> {
         .split_once('=')
         .filter(|(key, _)| key.eq_ignore_ascii_case("cn"))?;
     let rest = rest.replace("\\\\", "\\");
-    let (mut name, mut chars) = (String::new(), rest.chars());
+    let mut name = String::new();
+    let mut chars = rest.chars();
     loop {
         match chars.next()? {
             ',' => break,

@@ -126,7 +126,8 @@ impl<'a> DryRun<'a> {
         let id = known.unwrap_or_else(|| PrincipalId::from_uuid(Uuid::now_v7()));
         self.lines.insert(id, row.line);
         let spec = wanted(&self.snapshot, id, row);
-        let (disabled, is_written) = (spec.disabled, spec != UserSpec::of(&self.snapshot, id));
+        let disabled = spec.disabled;
+        let is_written = spec != UserSpec::of(&self.snapshot, id);
         if is_written {
             plan_user(context, &self.snapshot, id, spec, None)?
                 .commit
@@ -160,8 +161,10 @@ impl<'a> DryRun<'a> {
             self.snapshot.name_of(id).unwrap_or_default().to_owned(),
             outcome,
         );
-        (view.display_name, view.email) = (row.display_name.clone(), row.email.clone());
-        (view.groups, view.disabled) = (row.groups.clone(), disabled);
+        view.display_name = row.display_name.clone();
+        view.email = row.email.clone();
+        view.groups = row.groups.clone();
+        view.disabled = disabled;
         self.users.push(PlannedUser {
             row,
             id,
@@ -233,7 +236,8 @@ impl Aegis {
         context.check("iam.user.create", &ResourceRef::Root)?;
         context.check("iam.user.list", &ResourceRef::Root)?;
         super::changes::refuse_ordinary_token(context)?;
-        let (encoding, mut report) = (options.encoding.clone(), ImportReport::default());
+        let encoding = options.encoding.clone();
+        let mut report = ImportReport::default();
         let (text, mut report) = compute(move || {
             Ok((
                 decode::decode(&file, encoding.as_deref(), &mut report.warnings)?,
@@ -274,7 +278,8 @@ impl Aegis {
         report: &mut ImportReport,
     ) -> Result<(), ApiError> {
         let ignored = options.ignore_columns.clone().unwrap_or_default();
-        let (mut warnings, mut problems) = (Vec::new(), Vec::new());
+        let mut warnings = Vec::new();
+        let mut problems = Vec::new();
         let read = move || {
             Ok((
                 table::read(&text, &ignored, &mut warnings, &mut problems)?,
@@ -351,7 +356,9 @@ impl Aegis {
                 if let [user] = batch {
                     return plan(snapshot, user);
                 }
-                let (mut next, mut commit, mut targets) = (snapshot.clone(), Commit::default(), Vec::new());
+                let mut next = snapshot.clone();
+                let mut commit = Commit::default();
+                let mut targets = Vec::new();
                 for user in batch {
                     let planned = plan(&next, user)?;
                     planned.commit.apply_to(&mut next);
@@ -431,8 +438,9 @@ impl Aegis {
                 .await
             {
                 Ok(link) => {
-                    (user.invitation_url, user.invitation_sent_to, failures_in_a_row) =
-                        (link.url, link.sent_to, 0)
+                    user.invitation_url = link.url;
+                    user.invitation_sent_to = link.sent_to;
+                    failures_in_a_row = 0;
                 }
                 Err(error)
                     if matches!(

@@ -81,7 +81,8 @@ impl StatusColumn {
     /// Whether the value blocks the user. `None` if it neither blocks nor enables.
     pub(super) fn blocks(self, text: &str) -> Result<Option<bool>, String> {
         let no_number = || format!("`{text:.40}` is not a whole number");
-        let (lower, word) = (text.to_lowercase(), word(text));
+        let lower = text.to_lowercase();
+        let word = word(text);
         match self {
             Self::BlockedAt => Ok(Some(true)),
             // `ACCOUNTDISABLE` and `LOCKOUT`.

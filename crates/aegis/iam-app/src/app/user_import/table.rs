@@ -114,7 +114,10 @@ fn records(text: &str, delimiter: u8, limit: usize) -> Vec<Record> {
         .has_headers(false)
         .flexible(true)
         .from_reader(text.as_bytes());
-    let (mut all, mut record, mut start, mut line) = (Vec::new(), csv::StringRecord::new(), 0, 1);
+    let mut all = Vec::new();
+    let mut record = csv::StringRecord::new();
+    let mut start = 0;
+    let mut line = 1;
     // Reading valid UTF-8 from memory with flexible lengths cannot fail.
     while all.len() < limit && reader.read_record(&mut record).unwrap_or(false) {
         let end = usize::try_from(reader.position().byte()).unwrap_or(text.len());
@@ -127,7 +130,8 @@ fn records(text: &str, delimiter: u8, limit: usize) -> Vec<Record> {
                 has_open_quote: body.trim_end().contains('\n') && body.matches('"').count() % 2 == 1,
             });
         }
-        (start, line) = (end, line + raw.matches('\n').count() as u64);
+        start = end;
+        line = line + raw.matches('\n').count() as u64;
     }
     all
 }
@@ -214,13 +218,15 @@ fn status_columns<'a>(
     used: &BTreeMap<Column, usize>,
     warnings: &mut Vec<String>,
 ) -> Result<Vec<Status<'a>>, ApiError> {
-    let (mut statuses, mut unused) = (Vec::new(), Vec::new());
+    let mut statuses = Vec::new();
+    let mut unused = Vec::new();
     let has_expiry = header
         .cells
         .iter()
         .any(|cell| StatusColumn::of(&header_word(cell)) == Some(StatusColumn::Expiry));
     for (index, cell) in header.cells.iter().enumerate() {
-        let (header, word) = (cell.trim(), header_word(cell));
+        let header = cell.trim();
+        let word = header_word(cell);
         if header.is_empty() || used.values().any(|used| *used == index) {
             continue;
         }
@@ -442,7 +448,8 @@ pub(super) fn read(
     let mut all = records(text, delimiter, index + MAX_USERS + 2)
         .into_iter()
         .skip(index);
-    let (header, mut body) = (all.next(), Vec::from_iter(all));
+    let header = all.next();
+    let mut body = Vec::from_iter(all);
     let Some(mut header) = header.filter(|_| !body.is_empty()) else {
         return Err(invalid("the file has a header but no users"));
     };
@@ -504,7 +511,8 @@ mod tests {
     use super::*;
 
     fn parse(bytes: &[u8]) -> Result<Vec<Row>, String> {
-        let (mut warnings, mut problems) = (Vec::new(), Vec::new());
+        let mut warnings = Vec::new();
+        let mut problems = Vec::new();
         let text = decode(bytes, None, &mut warnings).map_err(|error| error.message)?;
         let rows = read(&text, "", &mut warnings, &mut problems).map_err(|error| error.message)?;
         problems

@@ -103,7 +103,8 @@ impl<'a> Writer<'a> {
     fn end_leaf(&mut self) -> Result<(), String> {
         let elements = std::mem::take(&mut self.leaf);
         self.leaf_bytes = 0;
-        let (mut body, mut data) = (Vec::new(), Vec::new());
+        let mut body = Vec::new();
+        let mut data = Vec::new();
         for (index, (key, value)) in elements.iter().enumerate() {
             body.put_u32_le(self.leaf_flags);
             body.put_u32_le(size((elements.len() - index) * ELEMENT + data.len())?);
@@ -138,7 +139,8 @@ impl<'a> Writer<'a> {
     }
 
     fn branch(&mut self, children: &[(Vec<u8>, u64)]) -> Result<(Vec<u8>, u64), String> {
-        let (mut body, mut keys) = (Vec::new(), Vec::new());
+        let mut body = Vec::new();
+        let mut keys = Vec::new();
         for (index, (key, page)) in children.iter().enumerate() {
             body.put_u32_le(size((children.len() - index) * ELEMENT + keys.len())?);
             body.put_u32_le(size(key.len())?);
@@ -153,7 +155,8 @@ impl<'a> Writer<'a> {
     }
 
     fn page(&mut self, kind: u16, count: usize, body: &[u8]) -> Result<u64, String> {
-        let (id, pages) = (self.next_page, (PAGE_HEADER + body.len()).div_ceil(PAGE_SIZE));
+        let id = self.next_page;
+        let pages = (PAGE_HEADER + body.len()).div_ceil(PAGE_SIZE);
         let mut page = Vec::with_capacity(pages * PAGE_SIZE);
         page.put_u64_le(id);
         page.put_u16_le(kind);
@@ -177,7 +180,8 @@ mod tests {
     type Pairs = Vec<(Vec<u8>, Vec<u8>)>;
 
     fn written(pairs: &Pairs) -> Vec<u8> {
-        let (mut file, mut layout) = (Vec::new(), Layout::default());
+        let mut file = Vec::new();
+        let mut layout = Layout::default();
         for _ in 0..2 {
             file.clear();
             let mut sink = |bytes: &[u8]| file.write_all(bytes).map_err(|error| error.to_string());

@@ -60,7 +60,9 @@ fn event(key: &[u8], value: Bytes) -> Result<(Point, Event), String> {
 impl<'a> Export<'a> {
     /// Reads the records twice, to find the file's layout.
     pub(crate) fn plan(records: Records<'a>, compacted: i64) -> Result<Export<'a>, String> {
-        let (mut compacted_away, mut leases, mut auth) = (BTreeSet::new(), Bucket::new(), Vec::new());
+        let mut compacted_away = BTreeSet::new();
+        let mut leases = Bucket::new();
+        let mut auth = Vec::new();
         records(&mut |Exported { keyspace, pairs }| {
             for (key, value) in pairs {
                 match keyspace.as_str() {
@@ -73,7 +75,8 @@ impl<'a> Export<'a> {
                         let lease = id
                             .and_then(|id| value_lease(id, &value))
                             .ok_or("a lease is malformed")?;
-                        let (id, ttl_s) = (lease.id, lease.ttl_s);
+                        let id = lease.id;
+                        let ttl_s = lease.ttl_s;
                         leases.insert(key.to_vec(), schema::Lease { id, ttl_s }.encode_to_vec());
                     }
                     "auth" => auth.push((key, value)),

@@ -47,6 +47,7 @@ fn fill(path: &Path, tables: &Tables) -> Result<(), ReadError> {
     let roles = auth.roles().map(|role| AuthChange::Role(role.name.clone()));
     let changes: Vec<_> = users.chain(roles).chain([AuthChange::Settings]).collect();
     store.put_auth(&auth, &changes);
-    (meta.revision, meta.stored_bytes) = (revision, store.stored_bytes());
+    meta.revision = revision;
+    meta.stored_bytes = store.stored_bytes();
     store.commit(&meta).map_err(failed)
 }

@@ -83,7 +83,8 @@ pub(super) fn decode_revision(key: &[u8]) -> Option<(Point, bool)> {
 
 /// An event's key and value in [`KEYS`].
 pub(super) fn encode_event(at: Point, event: Event) -> (Vec<u8>, Vec<u8>) {
-    let (mut key, kv) = (encode_revision(at), event.kv);
+    let mut key = encode_revision(at);
+    let kv = event.kv;
     let message = match event.kind {
         EventKind::Delete => {
             key.push(TOMBSTONE);
@@ -117,8 +118,10 @@ pub(super) fn decode_event(key: &[u8], value: Bytes) -> Option<(Point, Event)> {
         if message.version < 1 || message.mod_revision != at.main {
             return None;
         }
-        (kv.create_revision, kv.version) = (message.create_revision, message.version);
-        (kv.value, kv.lease) = (message.value, message.lease);
+        kv.create_revision = message.create_revision;
+        kv.version = message.version;
+        kv.value = message.value;
+        kv.lease = message.lease;
     }
     let kind = if deleted {
         EventKind::Delete

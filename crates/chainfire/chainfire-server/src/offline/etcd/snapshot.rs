@@ -229,7 +229,8 @@ fn describe(path: &Path, checksum: Checksum) -> Result<BackupInfo, ReadError> {
         records += 1;
         Ok(())
     })?;
-    let (leases, auth) = (snapshot.leases()?.len(), snapshot.auth()?);
+    let leases = snapshot.leases()?.len();
+    let auth = snapshot.auth()?;
     let version = text(&snapshot.bucket(schema::CLUSTER)?, schema::CLUSTER_VERSION);
     Ok(BackupInfo {
         cluster: "etcd".to_owned(),
@@ -253,7 +254,8 @@ fn describe(path: &Path, checksum: Checksum) -> Result<BackupInfo, ReadError> {
 /// A digest of the keys, leases, users and roles. Unlike the file's, it is the same for every restore of one snapshot.
 pub(crate) fn content_digest(path: &Path) -> Result<String, BackupError> {
     let compute = || {
-        let (snapshot, mut digest) = (Snapshot::open(path)?, Sha256::new());
+        let snapshot = Snapshot::open(path)?;
+        let mut digest = Sha256::new();
         digest.update(snapshot.compacted()?.to_le_bytes());
         for bucket in [
             schema::KEYS,
@@ -286,7 +288,8 @@ fn digest(path: &Path, checksum: Checksum) -> Result<(u64, String), ReadError> {
         ));
     }
     let end = if has_digest { length - DIGEST_BYTES } else { length };
-    let (mut digest, mut stored) = (Sha256::new(), Vec::new());
+    let mut digest = Sha256::new();
+    let mut stored = Vec::new();
     io::copy(&mut (&mut file).take(end), &mut digest).map_err(ReadError::Io)?;
     file.read_to_end(&mut stored).map_err(ReadError::Io)?;
     let digest = digest.finalize();

@@ -127,13 +127,15 @@ pub(crate) fn restored_cluster(wal_dir: &Path) -> io::Result<Option<RestoredClus
 }
 
 fn parse(mut wal: &[u8]) -> Option<RestoredCluster> {
-    let (mut cluster, mut last_kind) = (RestoredCluster::default(), 0);
+    let mut cluster = RestoredCluster::default();
+    let mut last_kind = 0;
     while let Some(record) = next_record(&mut wal).ok()? {
         last_kind = record.kind;
         match record.kind {
             METADATA => {
                 let metadata = Metadata::decode(record.data).ok()?;
-                (cluster.id, cluster.own_id) = (metadata.cluster, metadata.member);
+                cluster.id = metadata.cluster;
+                cluster.own_id = metadata.member;
             }
             ENTRY => {
                 let entry = Entry::decode(record.data)
@@ -161,10 +163,13 @@ pub(super) fn check_applied(wal_dir: &Path, applied: u64) -> io::Result<Restored
     let start = files
         .iter()
         .rposition(|path| first_index(path).is_some_and(|first| first <= applied));
-    let (mut cluster, mut last, mut unapplied) = (RestoredCluster::default(), 0, None);
+    let mut cluster = RestoredCluster::default();
+    let mut last = 0;
+    let mut unapplied = None;
     for path in files.iter().skip(start.unwrap_or(0)) {
         let corrupt = || io::Error::other(format!("`{}` is corrupt", path.display()));
-        let (castagnoli, mut previous) = (crc::Crc::<u32>::new(&crc::CRC_32_ISCSI), 0u32);
+        let castagnoli = crc::Crc::<u32>::new(&crc::CRC_32_ISCSI);
+        let mut previous = 0u32;
         let mut wal = BufReader::new(File::open(path)?);
         while let Some(record) = next_record(&mut wal)? {
             let mut digest = castagnoli.digest_with_initial((!previous).reverse_bits());
@@ -176,7 +181,8 @@ pub(super) fn check_applied(wal_dir: &Path, applied: u64) -> io::Result<Restored
                 _ if digest.finalize() != record.crc => return Err(corrupt()),
                 METADATA => {
                     let metadata = Metadata::decode(record.data)?;
-                    (cluster.id, cluster.own_id) = (metadata.cluster, metadata.member);
+                    cluster.id = metadata.cluster;
+                    cluster.own_id = metadata.member;
                 }
                 ENTRY => {
                     let entry = Entry::decode(record.data)?;

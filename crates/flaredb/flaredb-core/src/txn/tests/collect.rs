@@ -165,7 +165,8 @@ fn round(db: &mut Memory, running: &[Running], clock: u64, pick: usize, rules: R
 
 /// A client that was silent for long after its prewrites: that of the primary arrives a second time, and it commits.
 fn straggler(db: &mut Memory, txn: &Running, clock: &mut u64) {
-    let (from, to) = (account(txn.plan.from), account(txn.plan.to));
+    let from = account(txn.plan.from);
+    let to = account(txn.plan.to);
     if txn.step != 2 || txn.plan.asynchronous {
         return;
     }

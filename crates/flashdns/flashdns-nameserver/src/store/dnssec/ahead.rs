@@ -115,7 +115,8 @@ pub async fn run(
 }
 
 async fn sign(shared: &ServerContext, mut changes: watch::Receiver<u32>) -> Result<(), TaskError> {
-    let (mut queue, mut seen) = (Queue::default(), Arc::new(PrimaryZones::default()));
+    let mut queue = Queue::default();
+    let mut seen = Arc::new(PrimaryZones::default());
     let mut memory = Memory::default();
     changes.mark_changed();
     loop {

@@ -40,10 +40,13 @@ fn timing(state: &Keys, key: &Key) -> Option<String> {
 
 impl StoredZone {
     pub fn export(&self, zone: &DnsName, sealer: &Sealer) -> Result<Vec<ExportedKey>, DnssecError> {
-        let (state, mut all) = (self.keys(), Vec::new());
+        let state = self.keys();
+        let mut all = Vec::new();
         for (stored, key) in self.keys.iter().zip(&state.keys) {
-            let (dnskey, mut exported) = (stored.dnskey()?, ExportedKey::default());
-            (exported.tag, exported.algorithm) = (key.tag, keys::algorithm(&dnskey));
+            let dnskey = stored.dnskey()?;
+            let mut exported = ExportedKey::default();
+            exported.tag = key.tag;
+            exported.algorithm = keys::algorithm(&dnskey);
             exported.dnskey = format!("{zone} IN DNSKEY {}\n", text::show_rdata(Rtype::DNSKEY, &dnskey));
             if !stored.private.is_empty() {
                 let parts = stored.pair(zone, sealer)?.to_key_file().zip(timing(&state, key));

@@ -71,8 +71,10 @@ impl StoredZone {
             return Err(ImportError::Rolling);
         }
         for key in foreign {
-            let (tag, algorithm) = (keys::tag(&key.dnskey), keys::algorithm(&key.dnskey));
-            let (is_ksk, public) = (keys::is_entry(&key.dnskey), key.dnskey.get(4..).unwrap_or(&[]));
+            let tag = keys::tag(&key.dnskey);
+            let algorithm = keys::algorithm(&key.dnskey);
+            let is_ksk = keys::is_entry(&key.dnskey);
+            let public = key.dnskey.get(4..).unwrap_or(&[]);
             if dnskey_of(is_ksk, algorithm, public) != key.dnskey {
                 return Err(ImportError::Flags(tag));
             }
@@ -100,7 +102,8 @@ impl StoredZone {
                 secret.transpose()?.as_deref(),
                 sealer,
             )?;
-            (stored.phase, stored.since_s) = (self.phase_for(key, role), now_s);
+            stored.phase = self.phase_for(key, role);
+            stored.since_s = now_s;
             self.keys.retain(|known| known.tag != tag);
             self.keys.push(stored);
         }

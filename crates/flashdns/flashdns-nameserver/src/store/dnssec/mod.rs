@@ -410,7 +410,8 @@ impl StoredZone {
     ) -> Result<dnssec::Zone, DnssecError> {
         let sealer = sealer.ok_or(DnssecError::NoSealKey)?;
         let state = self.keys();
-        let (mut keys, mut public) = (Vec::with_capacity(self.keys.len()), Vec::new());
+        let mut keys = Vec::with_capacity(self.keys.len());
+        let mut public = Vec::new();
         for (stored, key) in self.keys.iter().zip(&state.keys) {
             if state.is_published(key) {
                 public.push(stored.dnskey()?);

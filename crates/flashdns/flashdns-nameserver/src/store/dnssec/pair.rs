@@ -267,7 +267,8 @@ fn from_fields(algorithm: u8, fields: &BTreeMap<String, &str>) -> Result<Inner, 
     };
     let inner = match algorithm {
         RSASHA256 | RSASHA512 => {
-            let (n, e) = (field("Modulus")?, field("PublicExponent")?);
+            let n = field("Modulus")?;
+            let e = field("PublicExponent")?;
             if n.len() < 256 {
                 return Err(KeyFileError::ShortRsa);
             }

@@ -61,7 +61,8 @@ pub struct PrimaryZones {
 impl PrimaryZones {
     /// Adds a zone, or replaces its previous version.
     pub(crate) fn insert(&mut self, zone: Arc<PrimaryZone>) {
-        let (id, head) = (&zone.id, &zone.head);
+        let id = &zone.id;
+        let head = &zone.head;
         let is_indexed = self.by_id.get(id).is_some_and(|old| {
             (&old.head.name, old.head.project, old.is_catalog())
                 == (&head.name, head.project, zone.is_catalog())

@@ -134,7 +134,8 @@ impl Head {
         let step = wanted.map_or(1, |wanted| wanted.wrapping_sub(self.soa_serial()));
         let least = if cluster == self.cluster { 1 } else { RESTORE_JUMP };
         self.serial += least.max(step.into());
-        (self.cluster, self.changed_s) = (cluster, now_s);
+        self.cluster = cluster;
+        self.changed_s = now_s;
         self.mark_rendered();
     }
 
@@ -213,7 +214,8 @@ mod tests {
     /// Otherwise each new member would cause a pass over all others.
     #[test]
     fn a_new_serial_does_not_change_a_catalogs_distribution() {
-        let (old, mut new) = (head(1), head(1));
+        let old = head(1);
+        let mut new = head(1);
         new.advance(None, 7, 1);
         assert!(old.options.distribution() == new.options.distribution());
         new.options.set_notify_nameservers(true);

@@ -30,7 +30,8 @@ impl PrimaryZones {
             self.remove(id);
             return Ok(());
         };
-        let (head, old) = (Head::parse(&stored.value)?, self.by_id.get(id).cloned());
+        let head = Head::parse(&stored.value)?;
+        let old = self.by_id.get(id).cloned();
         let mut entries = Entries::default();
         for run in &head.runs {
             if !(is_in_order && old.as_ref().is_some_and(|old| old.head.runs.contains(run))) {

@@ -106,7 +106,8 @@ pub fn size(rows: &Rows) -> usize {
 
 /// Cuts rows into parts.
 pub(super) fn parts(rows: Rows) -> Vec<Vec<u8>> {
-    let (mut parts, mut open) = (Vec::new(), Vec::new());
+    let mut parts = Vec::new();
+    let mut open = Vec::new();
     for (name, data) in rows {
         prost::encoding::message::encode(1, &Row { name, data }, &mut open);
         if open.len() >= PART_BYTES {

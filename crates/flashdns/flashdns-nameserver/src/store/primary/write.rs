@@ -104,7 +104,8 @@ impl Commit {
     pub(super) async fn stage(&mut self, client: &Client) -> Result<Option<String>, PrimaryError> {
         let bytes = run::size(&self.rows);
         let parts = run::parts(std::mem::take(&mut self.rows));
-        let (id, count) = (new_id()?, parts.len());
+        let id = new_id()?;
+        let count = parts.len();
         let prefix = run_prefix(&self.id, &id);
         let key = |index: usize| format!("{prefix}{index:06}");
         for (index, part) in parts.into_iter().enumerate() {
@@ -139,7 +140,8 @@ pub async fn remove_orphans(client: &Client, now_ms: u64) -> Result<(), chainfir
     let reply = client.range(request).await?;
     let runs = reply.kvs.iter().filter_map(|kv| {
         let mut path = std::str::from_utf8(&kv.key).ok()?.strip_prefix(RUNS)?.split('/');
-        let (zone, run) = (path.next()?, path.next()?);
+        let zone = path.next()?;
+        let run = path.next()?;
         let written_ms = u64::from_str_radix(run.get(..12)?, 16).ok()?;
         (written_ms + ORPHAN_AGE_MS < now_ms).then_some((zone, run))
     });
@@ -165,7 +167,8 @@ mod tests {
 
     #[test]
     fn runs_stay_few_and_small_changes_rewrite_little() {
-        let (mut runs, mut written) = (Vec::new(), 0);
+        let mut runs = Vec::new();
+        let mut written = 0;
         for _ in 0..100_000 {
             let bytes = 40
                 + take_absorbed(&mut runs, 40)

@@ -245,7 +245,8 @@ impl Builder<'_> {
             Ok::<(), PrimaryError>(())
         };
         for run in &head.runs[known..] {
-            let (prefix, mut parts) = (run_prefix(id, &run.id), 0);
+            let prefix = run_prefix(id, &run.id);
+            let mut parts = 0;
             for part in self.entries.within(prefix.as_bytes()) {
                 parts += 1;
                 for (name, data) in run::read_part(part.value)? {

@@ -175,8 +175,11 @@ pub(super) async fn list(call: Call) -> PdnsResult<Json<Vec<PowerDnsCryptokey>>>
     responses((status = 201, description = "Created", body = PowerDnsCryptokey))
 )]
 pub(super) async fn create(call: Call, body: Body) -> PdnsResult<(StatusCode, Json<PowerDnsCryptokey>)> {
-    let (app, ctx, target) = (&call.app, &call.ctx, call.managed_target(SIGN)?);
-    let (id, request) = (&target.details.id, json::<PowerDnsCryptokeyRequest>(body).await?);
+    let app = &call.app;
+    let ctx = &call.ctx;
+    let target = call.managed_target(SIGN)?;
+    let id = &target.details.id;
+    let request = json::<PowerDnsCryptokeyRequest>(body).await?;
     let role = match request.keytype.as_deref() {
         Some("ksk" | "csk") => KeyRole::Ksk,
         Some("zsk") => KeyRole::Zsk,

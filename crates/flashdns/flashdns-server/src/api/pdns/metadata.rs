@@ -167,10 +167,8 @@ async fn write(
         return Err(invalid(error.to_string()));
     }
     let Some(zone) = &target.zone else {
-        let (all, mut update) = (
-            merged(secondary_values(call, target, kind)?, values, keep),
-            ZoneUpdate::default(),
-        );
+        let all = merged(secondary_values(call, target, kind)?, values, keep);
+        let mut update = ZoneUpdate::default();
         match kind {
             ALLOW_AXFR_FROM => update.allow_transfer = Some(all),
             ALSO_NOTIFY => update.notify = Some(all),
@@ -246,7 +244,8 @@ pub(super) async fn add(call: Call, body: Body) -> PdnsResult<(StatusCode, Json<
     responses((status = 200, description = "Success", body = PowerDnsMetadata))
 )]
 pub(super) async fn get(call: Call) -> PdnsResult<Json<PowerDnsMetadata>> {
-    let (target, kind) = (call.managed_target("dns.zone.get")?, call.parameter("kind"));
+    let target = call.managed_target("dns.zone.get")?;
+    let kind = call.parameter("kind");
     if !is_writable(kind) && !READ_ONLY.contains(&kind) {
         return Err(unsupported(kind).into());
     }

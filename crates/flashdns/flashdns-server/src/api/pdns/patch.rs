@@ -58,7 +58,8 @@ pub(super) async fn patch(call: Call, body: Body) -> PdnsResult<StatusCode> {
 
 /// The changes, deletions first.
 fn read(reader: &Reader, patch: &Patch) -> Result<Vec<Change>, ApiError> {
-    let (mut changes, mut seen) = (Vec::with_capacity(patch.rrsets.len()), BTreeSet::new());
+    let mut changes = Vec::with_capacity(patch.rrsets.len());
+    let mut seen = BTreeSet::new();
     for rrset in &patch.rrsets {
         let label = || format!("RRset {} IN {}", rrset.name, rrset.rtype);
         let kind = rrset

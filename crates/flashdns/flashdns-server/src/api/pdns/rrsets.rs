@@ -42,7 +42,8 @@ pub(super) fn show(name: &DnsName, data: &NameData, wanted: &dyn Fn(Rtype) -> bo
         .map(RrSet::rtype)
         .chain(data.annotations.iter().map(|note| note.rtype));
     let rrset = |rtype: Rtype| {
-        let (set, note) = (data.set(rtype), data.annotation(rtype));
+        let set = data.set(rtype);
+        let note = data.annotation(rtype);
         let served = set.map_or(&[][..], RrSet::rdatas);
         // Another API may have added a record that is disabled here.
         let disabled = note
@@ -156,7 +157,9 @@ impl Reader {
     }
 
     fn records(&self, rtype: Rtype, ttl_s: Option<u32>, records: &[RecordPatch]) -> Result<Records, String> {
-        let (mut served, mut disabled, mut spellings) = (Vec::new(), Vec::new(), Vec::new());
+        let mut served = Vec::new();
+        let mut disabled = Vec::new();
+        let mut spellings = Vec::new();
         for record in records {
             let rdata =
                 text::parse_canonical_rdata(rtype, &record.content).map_err(|error| error.to_string())?;

@@ -47,19 +47,26 @@ impl Search {
             .to_lowercase()
             .chars()
             .collect();
-        let (mut pattern, mut text) = (self.pattern.as_slice(), text.as_slice());
+        let mut pattern = self.pattern.as_slice();
+        let mut text = text.as_slice();
         // Where to go on if what follows the last `*` does not match.
         let mut retry: Option<(&[char], &[char])> = None;
         loop {
             match (pattern, text) {
                 ([], []) => return true,
-                (['*', rest @ ..], _) => (pattern, retry) = (rest, Some((rest, text))),
+                (['*', rest @ ..], _) => {
+                    pattern = rest;
+                    retry = Some((rest, text));
+                }
                 ([wanted, rest @ ..], [found, behind @ ..]) if *wanted == '?' || wanted == found => {
-                    (pattern, text) = (rest, behind)
+                    pattern = rest;
+                    text = behind;
                 }
                 _ => match retry {
                     Some((rest, [_, behind @ ..])) => {
-                        (pattern, text, retry) = (rest, behind, Some((rest, behind)))
+                        pattern = rest;
+                        text = behind;
+                        retry = Some((rest, behind));
                     }
                     _ => return false,
                 },
@@ -138,7 +145,8 @@ pub(super) async fn search(call: Call) -> PdnsResult<Json<Vec<PowerDnsSearchResu
         .filter(|zone| search.wants("zone") && search.matches(&zone.name));
     let mut results: Vec<_> = matching.take(max).cloned().collect();
     for (target, zone) in targets.iter().zip(found) {
-        let (room, search) = (max - results.len(), search.clone());
+        let room = max - results.len();
+        let search = search.clone();
         if room == 0 || search.object_type == "zone" {
             break;
         }

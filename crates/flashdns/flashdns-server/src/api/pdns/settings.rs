@@ -124,10 +124,12 @@ pub(super) fn apply(request: &PowerDnsZoneRequest, options: &mut ZoneOptions) ->
     responses((status = 204, description = "The settings were changed"))
 )]
 pub(super) async fn update(call: Call, body: Body) -> PdnsResult<StatusCode> {
-    let (app, ctx) = (&call.app, &call.ctx);
+    let app = &call.app;
+    let ctx = &call.ctx;
     let mut target = call.managed_target("dns.zone.update")?;
     let request: PowerDnsZoneRequest = json(body).await?;
-    let (id, kind) = (target.details.id.clone(), check(&request)?);
+    let id = target.details.id.clone();
+    let kind = check(&request)?;
     if target.zone.is_none() && matches!(kind, Some(Kind::Native | Kind::Master)) {
         app.promote_zone(ctx, &id, PromoteZone::default()).await?;
         target = call.target("dns.zone.update")?;

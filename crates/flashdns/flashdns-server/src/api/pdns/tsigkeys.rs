@@ -47,7 +47,8 @@ pub(super) async fn create(call: Call, body: Body) -> PdnsResult<(StatusCode, Js
     call.require_unlimited_key()?;
     let request: PowerDnsTsigKeyRequest = json(body).await?;
     let mut new = CreateKey::default();
-    (new.name, new.algorithm) = (request.name, request.algorithm);
+    new.name = request.name;
+    new.algorithm = request.algorithm;
     new.secret = request.key.filter(|secret| !secret.is_empty());
     let key = call
         .app

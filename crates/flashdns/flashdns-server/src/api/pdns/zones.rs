@@ -37,7 +37,8 @@ const DEFAULT_TTL_S: u32 = 3600;
 
 /// The fields that lists have.
 fn summary(target: &Target) -> PowerDnsZone {
-    let (details, id) = (&target.details, names::to_id(&target.details.id));
+    let details = &target.details;
+    let id = names::to_id(&target.details.id);
     let primaries = details.copy.iter().flat_map(|copy| &copy.primaries);
     let stored = |key| metadata::stored(target, key);
     PowerDnsZone {
@@ -75,7 +76,8 @@ fn summary(target: &Target) -> PowerDnsZone {
 
 /// All names of a zone, or one.
 pub(super) async fn read(call: &Call, target: &Target, only: Option<DnsName>) -> Result<Names, ApiError> {
-    let (app, apex) = (&call.app, names::parse(&target.details.name)?);
+    let app = &call.app;
+    let apex = names::parse(&target.details.name)?;
     let mut all = match (&target.zone, only) {
         (_, Some(name)) if !name.is_within(&apex) => Names::new(),
         (Some(ZoneRef::Primary(zone)), Some(name)) => Names::from([(name.clone(), zone.get(&name))]),
@@ -118,7 +120,8 @@ struct ZoneQuery {
 }
 
 async fn describe(call: &Call, target: &Target, query: ZoneQuery) -> Result<PowerDnsZone, ApiError> {
-    let (details, stored) = (&target.details, |key| metadata::stored(target, key));
+    let details = &target.details;
+    let stored = |key| metadata::stored(target, key);
     let transfer_keys = details.primary.iter().flat_map(|primary| &primary.transfer_keys);
     let transfer_keys = transfer_keys.chain(
         details
@@ -148,7 +151,8 @@ async fn describe(call: &Call, target: &Target, query: ZoneQuery) -> Result<Powe
         let wanted = rtype
             .map_err(|error| invalid(error.to_string()))?
             .filter(|rtype| *rtype != Rtype::ANY);
-        let (all, scope) = (read(call, target, only).await?, call.key.scope.clone());
+        let all = read(call, target, only).await?;
+        let scope = call.key.scope.clone();
         let show = move || {
             let is_wanted = |rtype| scope.allows_type(rtype) && wanted.is_none_or(|wanted| wanted == rtype);
             let visible = all.iter().filter(|(name, _)| scope.allows_name(name));
@@ -209,7 +213,8 @@ pub(super) async fn get(call: Call) -> PdnsResult<Json<PowerDnsZone>> {
 )]
 pub(super) async fn create(call: Call, body: Body) -> PdnsResult<(StatusCode, Json<PowerDnsZone>)> {
     call.require_zone_management()?;
-    let (app, query) = (&call.app, call.query()?);
+    let app = &call.app;
+    let query = call.query()?;
     let mut request: PowerDnsZoneRequest = json(body).await?;
     let name = names::parse_canonical(
         request

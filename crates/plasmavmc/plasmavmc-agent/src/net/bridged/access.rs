@@ -80,7 +80,8 @@ impl Ipv6Access {
         let id = at(64, 64, self.interface_id.into());
         let mut matches = vec![format!("{} {id}", at(0, 64, 0xfe80 << 48))];
         for net in self.prefixes.iter().map(|prefix| prefix.net()) {
-            let (mask, prefix) = (net.netmask().to_bits() >> 64, net.network().to_bits() >> 64);
+            let mask = net.netmask().to_bits() >> 64;
+            let prefix = net.network().to_bits() >> 64;
             matches.push(format!("@{header},{bit},64 & {mask:#x} == {prefix:#x} {id}"));
         }
         matches.extend(self.address.map(|address| at(0, 128, address.to_bits())));

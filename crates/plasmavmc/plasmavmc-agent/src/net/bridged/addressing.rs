@@ -38,7 +38,8 @@ fn options(object: &Value, keys: &[(&str, &str)]) -> String {
 
 /// `None`: the kernel creates it by itself. `Err`: it cannot be moved.
 fn address(info: &Value) -> Result<Option<String>, String> {
-    let (local, is_v6) = (word(&info["local"]), info["family"] == "inet6");
+    let local = word(&info["local"]);
+    let is_v6 = info["family"] == "inet6";
     let is_autoconfigured = is_v6 && info["dynamic"] == true && info["prefixlen"] != 128;
     if is_autoconfigured || (is_v6 && info["scope"] == "link") {
         return Ok(None);
@@ -105,7 +106,8 @@ fn route(route: &Value, everywhere: &str) -> Result<Option<String>, String> {
 impl Addressing {
     /// Reads them. The second value says why some cannot be moved.
     pub(super) async fn of(device: &str) -> Result<(Self, Option<String>), NetError> {
-        let (mut found, mut obstacle) = (Self::default(), None);
+        let mut found = Self::default();
+        let mut obstacle = None;
         let mut movable = |item: Result<Option<String>, String>| {
             item.unwrap_or_else(|reason| {
                 obstacle = Some(reason);

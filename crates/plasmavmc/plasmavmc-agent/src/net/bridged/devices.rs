@@ -123,7 +123,8 @@ impl Devices {
 
     /// What [`Self::connect`] establishes.
     pub(super) fn facts(&self, tap: &str, bridge: &str, vlan: Option<u16>) -> Vec<Fact> {
-        let (filter, port) = (self.filter.as_str(), self.lan_port(vlan));
+        let filter = self.filter.as_str();
+        let port = self.lan_port(vlan);
         let up = [tap, filter, &self.inner, &self.outer, port].map(|device| Fact::Up(device.to_owned()));
         let members = [(tap, filter), (port, filter), (&self.outer, bridge)];
         let members =

@@ -280,12 +280,10 @@ impl Bridged {
             source,
         })?;
         let mtu = guest.options.mtu.unwrap_or(bridge_mtu).min(bridge_mtu);
-        let (settings, served, name, leases) = (
-            network.dhcp.clone(),
-            guest.clone(),
-            tap.to_owned(),
-            self.leases.clone(),
-        );
+        let settings = network.dhcp.clone();
+        let served = guest.clone();
+        let name = tap.to_owned();
+        let leases = self.leases.clone();
         let service = async move {
             match settings {
                 Some(settings) => dhcp::serve(socket, served, settings, mtu).await,
@@ -293,7 +291,8 @@ impl Bridged {
             }
         };
         let stop = CancellationToken::new();
-        let (stopped, tasks) = (stop.clone(), self.tasks.clone());
+        let stopped = stop.clone();
+        let tasks = self.tasks.clone();
         self.tasks.spawn("DHCP (bridged)", Kind::Background, async move {
             tokio::select! {
                 () = service => {}
@@ -408,7 +407,8 @@ impl Bridged {
             .filter_map(|port| port.lease.as_mut());
         let mut has_expired = false;
         for lease in leases.filter(|lease| lease.expires_s < now_s() && !lease.address.is_unspecified()) {
-            (lease.address, has_expired) = (Ipv4Addr::UNSPECIFIED, true);
+            lease.address = Ipv4Addr::UNSPECIFIED;
+            has_expired = true;
         }
         has_expired
     }

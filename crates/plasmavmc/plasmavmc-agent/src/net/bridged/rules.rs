@@ -166,7 +166,8 @@ impl Port {
             ),
             None => Default::default(),
         };
-        let (network, macs) = (self.network, self.macs());
+        let network = self.network;
+        let macs = self.macs();
         let (to_server, from_server) = if self.lan_dhcp {
             // Only for its own hardware address (`chaddr`), and not as a relay (`giaddr`).
             let chaddr = hex::encode(self.mac.octets());

@@ -80,11 +80,10 @@ pub(super) fn bridge_of(interface: &str) -> String {
 impl Uplink {
     /// The commands that undo the move from any of its steps. Some may fail.
     fn rollback(&self, interface: &str) -> String {
-        let (addresses, routes) = (
-            self.addressing.add_addresses(interface),
-            self.addressing.add_routes(interface),
-        );
-        let (bridge, state) = (bridge_of(interface), if self.was_up { "up" } else { "down" });
+        let addresses = self.addressing.add_addresses(interface);
+        let routes = self.addressing.add_routes(interface);
+        let bridge = bridge_of(interface);
+        let state = if self.was_up { "up" } else { "down" };
         format!("link set dev {interface} nomaster {state}\n{addresses}link delete dev {bridge}\n{routes}")
     }
 }
@@ -186,7 +185,8 @@ impl Uplinks {
         if !is_loose(ip::link(interface).await?) {
             return Ok(false);
         }
-        let (bridge, lock) = (bridge_of(interface), Lock::acquire().await?);
+        let bridge = bridge_of(interface);
+        let lock = Lock::acquire().await?;
         // Another agent of this machine may have been first.
         if is_loose(ip::link(interface).await?) {
             if ip::exists(&bridge) {
@@ -207,7 +207,8 @@ impl Uplinks {
 
     /// Puts an interface into its bridge, or leaves it as it was. `peers` are other nodes' addresses.
     pub(super) async fn bridge(&mut self, interface: &str, peers: &[IpAddr]) -> Result<(), NetError> {
-        let (bridge, lock) = (bridge_of(interface), Lock::acquire().await?);
+        let bridge = bridge_of(interface);
+        let lock = Lock::acquire().await?;
         let link = ip::link(interface).await?;
         let link = link.ok_or_else(|| NetError::Host(format!("the node has no interface `{interface}`")))?;
         if link["master"] == bridge.as_str()
@@ -288,7 +289,8 @@ impl Uplinks {
         let Some(mut uplink) = self.record.uplinks.get(interface).cloned() else {
             return Ok(());
         };
-        let (bridge, lock) = (bridge_of(interface), Lock::acquire().await?);
+        let bridge = bridge_of(interface);
+        let lock = Lock::acquire().await?;
         let mut users = Users::of(&bridge, &lock).await?;
         if let Some(users) = &mut users {
             users.nodes.remove(&self.node);
@@ -323,8 +325,10 @@ impl Uplinks {
 
 /// Creates the bridge, and starts moving the interface there.
 async fn start_move(interface: &str, link: &Value, uplink: &Uplink, lock: &Lock) -> Result<Child, NetError> {
-    let (bridge, addressing) = (bridge_of(interface), &uplink.addressing);
-    let (mac, mtu) = (link["address"].as_str().unwrap_or_default(), &link["mtu"]);
+    let bridge = bridge_of(interface);
+    let addressing = &uplink.addressing;
+    let mac = link["address"].as_str().unwrap_or_default();
+    let mtu = &link["mtu"];
     ip::batch(&format!(
         "link add name {bridge} address {mac} mtu {mtu} type bridge mcast_snooping 0\n"
     ))

@@ -54,7 +54,8 @@ impl Connection {
 /// The numbers are those of `ctattr_tuple`, `ctattr_ip` and `ctattr_l4proto` in `nfnetlink_conntrack.h`.
 fn tuple(attributes: &[u8], kind: u16) -> Option<Tuple> {
     let tuple = attribute(attributes, kind)?;
-    let (addresses, transport) = (attribute(tuple, 1)?, attribute(tuple, 2)?);
+    let addresses = attribute(tuple, 1)?;
+    let transport = attribute(tuple, 2)?;
     let socket = |ipv4: u16, ipv6: u16, port: u16| {
         let address = match attribute(addresses, ipv4) {
             Some(bytes) => IpAddr::from(*bytes.first_chunk::<4>()?),
@@ -75,7 +76,8 @@ fn tuple(attributes: &[u8], kind: u16) -> Option<Tuple> {
 
 /// Deletes the connections that `is_stale` selects. Blocks.
 pub(super) fn delete(is_stale: impl Fn(&Connection) -> bool) -> io::Result<()> {
-    let (mut client, mut selected) = (Client::open(libc::NETLINK_NETFILTER)?, Vec::new());
+    let mut client = Client::open(libc::NETLINK_NETFILTER)?;
+    let mut selected = Vec::new();
     client.request(CT_GET, DUMP, &[0; FAMILY_BYTES], |body| {
         let attributes = body.get(FAMILY_BYTES..).unwrap_or_default();
         if Connection::parse(attributes).is_some_and(|connection| is_stale(&connection)) {

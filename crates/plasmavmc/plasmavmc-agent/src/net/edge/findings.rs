@@ -50,7 +50,8 @@ impl Edge {
     pub(in crate::net) async fn report(&self) -> Report {
         let state = self.state.lock().await;
         let blocked = Box::pin(state.blocked_by_bridges()).await;
-        let (given, mut findings) = (&state.given, Vec::new());
+        let given = &state.given;
+        let mut findings = Vec::new();
         for status in &self.status.borrow().addresses {
             let Some(entry) = given
                 .addresses

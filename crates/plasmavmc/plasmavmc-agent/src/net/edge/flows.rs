@@ -280,7 +280,8 @@ mod tests {
     #[test]
     fn a_changed_target_ends_only_the_connections_of_the_old_one() {
         for other in [whole("b", "10.0.0.6"), forward(8080)] {
-            let (own, other) = ([whole("a", "10.0.0.5")], [other]);
+            let own = [whole("a", "10.0.0.5")];
+            let other = [other];
             assert!(is_stale(&own, &other, INBOUND), "{other:?}");
             assert!(!is_stale(&other, &own, INBOUND), "{other:?}");
         }

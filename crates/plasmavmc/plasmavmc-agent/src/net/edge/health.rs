@@ -69,7 +69,8 @@ impl Checker {
             self.running.entry(*id).or_insert_with(|| {
                 let stop = CancellationToken::new();
                 let checks = repeat(*id, probe.clone(), self.results.clone());
-                let (stopped, stopping) = (stop.clone(), tasks.clone());
+                let stopped = stop.clone();
+                let stopping = tasks.clone();
                 tasks.spawn("health check", Kind::Background, async move {
                     tokio::select! {
                         () = checks => {}
@@ -178,10 +179,12 @@ mod tests {
     /// On a virtual clock: how long a backend stays healthy after it has died at `death`. A silent one lets checks time out.
     fn time_to_leave(check: &Check, death: Duration, is_silent: bool) -> Duration {
         let mut now = Instant::now();
-        let (mut schedule, death) = (Schedule::new(check, now), now + death);
+        let mut schedule = Schedule::new(check, now);
+        let death = now + death;
         loop {
             now = now.max(schedule.due);
-            let (deadline, passed) = (schedule.begin(now), now <= death);
+            let deadline = schedule.begin(now);
+            let passed = now <= death;
             if is_silent && !passed {
                 now = deadline;
             }

@@ -21,8 +21,10 @@ impl Listener {
 
 fn parse(line: &str, udp: bool) -> Option<Listener> {
     let mut columns = line.split_whitespace();
-    let ((address, port), state) = (columns.nth(1)?.split_once(':')?, columns.nth(1)?);
-    let (words, port) = (hex::decode(address).ok()?, u16::from_str_radix(port, 16).ok()?);
+    let (address, port) = columns.nth(1)?.split_once(':')?;
+    let state = columns.nth(1)?;
+    let words = hex::decode(address).ok()?;
+    let port = u16::from_str_radix(port, 16).ok()?;
     let bytes = Vec::from_iter(
         words
             .as_chunks::<4>()

@@ -122,7 +122,9 @@ impl Edge {
             }
         }
         self.reconcile(&mut state).await;
-        let (edge, health_changed, tasks) = (self.clone(), state.checker.changed(), state.tasks.clone());
+        let edge = self.clone();
+        let health_changed = state.checker.changed();
+        let tasks = state.tasks.clone();
         state
             .tasks
             .spawn("external addresses", Kind::Background, async move {
@@ -155,14 +157,16 @@ impl Edge {
     /// Writes the tables again, and deletes the connections that were tracked without them.
     pub(super) async fn restore_rules(&self) {
         let mut state = self.state.lock().await;
-        (state.script, state.flows) = (None, Some(Flows::default()));
+        state.script = None;
+        state.flows = Some(Flows::default());
         self.reconcile(&mut state).await;
     }
 
     /// Replaces the plan with the control plane's.
     pub(crate) async fn set_plan(&self, given: EdgePlan) {
         let mut state = self.state.lock().await;
-        (state.plan, state.given) = (Plan::parse(&given), given);
+        state.plan = Plan::parse(&given);
+        state.given = given;
         self.reconcile(&mut state).await;
         self.claims
             .send_if_modified(|claims| !std::mem::replace(&mut claims.is_current, true));
@@ -248,7 +252,9 @@ impl State {
         self.ports
             .retain(|tap, _| nix::net::if_::if_nametoindex(tap.as_str()).is_ok());
         self.plan = Plan::parse(&self.given);
-        (self.stored, self.flows, self.in_use) = (stored, None, true);
+        self.stored = stored;
+        self.flows = None;
+        self.in_use = true;
     }
 
     async fn apply(&mut self) -> Result<Setup, NetError> {

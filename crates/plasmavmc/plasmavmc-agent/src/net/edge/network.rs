@@ -61,7 +61,10 @@ fn ip(address: &RouteAddress) -> Option<IpAddr> {
 
 /// `any` is the unspecified address of the route's family.
 fn route(message: &RouteMessage, any: IpAddr, names: &BTreeMap<usize, &String>) -> Option<Route> {
-    let (mut destination, mut index, mut gateway, mut metric) = (any, None, None, 0);
+    let mut destination = any;
+    let mut index = None;
+    let mut gateway = None;
+    let mut metric = 0;
     for attribute in &message.attributes {
         match attribute {
             RouteAttribute::Destination(address) => destination = ip(address)?,

@@ -100,7 +100,8 @@ fn port(number: u32) -> Option<u16> {
 }
 
 fn ports(udp: bool, first: u32, last: u32) -> Option<Ports> {
-    let (first, last) = (port(first)?, port(last)?);
+    let first = port(first)?;
+    let last = port(last)?;
     (first <= last).then_some(Ports { udp, first, last })
 }
 

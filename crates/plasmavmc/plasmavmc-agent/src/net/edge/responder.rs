@@ -102,10 +102,8 @@ fn parse(frame: &[u8]) -> Option<Message> {
     if bytes::<2>(frame, 12)? != IPV6 || bytes::<2>(frame, 20)? != [ICMPV6, 255] {
         return None;
     }
-    let (source, target) = (
-        IpAddr::from(bytes::<16>(frame, 22)?),
-        IpAddr::from(bytes::<16>(frame, 62)?),
-    );
+    let source = IpAddr::from(bytes::<16>(frame, 22)?);
+    let target = IpAddr::from(bytes::<16>(frame, 62)?);
     match *frame.get(54)? {
         SOLICITATION => Some(Message::Request {
             from: (mac, source),
@@ -244,8 +242,10 @@ pub(super) async fn run(mut claims: watch::Receiver<Claims>) {
 }
 
 async fn serve(claims: &mut watch::Receiver<Claims>) -> io::Result<()> {
-    let (arp, ndp) = (packet_socket(ARP)?, packet_socket(IPV6)?);
-    let (mut held, mut is_confirmed) = (BTreeMap::<IpAddr, Claim>::new(), false);
+    let arp = packet_socket(ARP)?;
+    let ndp = packet_socket(IPV6)?;
+    let mut held = BTreeMap::<IpAddr, Claim>::new();
+    let mut is_confirmed = false;
     claims.mark_changed();
     loop {
         let due = held

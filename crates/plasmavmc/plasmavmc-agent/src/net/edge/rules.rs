@@ -71,12 +71,10 @@ impl Destination {
 
     /// Matches what the guest sends to the outside.
     fn outbound(&self) -> String {
-        let (tap, ip, address, subnet) = (
-            &self.tap,
-            family(self.address.addr()),
-            self.address.addr(),
-            self.address.trunc(),
-        );
+        let tap = &self.tap;
+        let ip = family(self.address.addr());
+        let address = self.address.addr();
+        let subnet = self.address.trunc();
         format!(
             "iifname \"{tap}\" {ip} saddr {address} {ip} daddr != {subnet} oifname != \"hv*\" oifname != \"hx*\""
         )
@@ -111,10 +109,8 @@ impl Chains {
                 to,
                 target_port,
             } => {
-                let (selector, target) = (
-                    ports.matching("dport"),
-                    ports.translated(to.address.addr(), *target_port),
-                );
+                let selector = ports.matching("dport");
+                let target = ports.translated(to.address.addr(), *target_port);
                 self.destinations.push(format!(
                     "ip daddr {address} {selector} {}dnat ip to {target}",
                     to.marking("ct")
@@ -192,10 +188,8 @@ impl Chains {
                     || format!("iifname \"{}*\"", hairpin::PREFIX),
                     |peer| format!("ip saddr {peer}"),
                 );
-                let (selector, target) = (
-                    ports.matching("dport"),
-                    ports.translated(to.address.addr(), *target_port),
-                );
+                let selector = ports.matching("dport");
+                let target = ports.translated(to.address.addr(), *target_port);
                 self.destinations.push(format!(
                     "{from} ip daddr {address} {selector} {}dnat ip to {target}",
                     to.marking("ct")
@@ -205,7 +199,9 @@ impl Chains {
     }
 
     fn whole(&mut self, address: IpAddr, to: &Destination) {
-        let (ip, guest, outbound) = (family(address), to.address.addr(), to.outbound());
+        let ip = family(address);
+        let guest = to.address.addr();
+        let outbound = to.outbound();
         self.destinations.push(format!(
             "{ip} daddr {address} {}dnat {ip} to {guest}",
             to.marking("ct")

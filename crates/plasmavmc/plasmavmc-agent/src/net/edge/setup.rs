@@ -217,7 +217,8 @@ impl Setup {
     }
 
     fn add_forward(&mut self, address: IpAddr, forward: &Forward, inputs: &Inputs<'_>) {
-        let (ports, target_port) = (forward.ports, forward.target_port);
+        let ports = forward.ports;
+        let target_port = forward.target_port;
         if let Some(to) = inputs.destination(forward.nic, address) {
             self.translations.insert(Translation::Forward {
                 address,
@@ -239,7 +240,8 @@ impl Setup {
     fn add_balancer(&mut self, address: IpAddr, balancer: &Balancer, inputs: &Inputs<'_>) {
         let mut healthy = Vec::new();
         for backend in &balancer.backends {
-            let (id, host) = ((address, backend.vm), backend.peer.unwrap_or(address));
+            let id = (address, backend.vm);
+            let host = backend.peer.unwrap_or(address);
             let source = backend.peer.and_then(|peer| inputs.source_for(peer));
             if backend.peer.is_some() && source.is_none() {
                 self.health.insert(id, Err(IPV6_CLUSTER.to_owned()));

@@ -28,7 +28,8 @@ fn message(family: u8, table: u8, action: u8) -> Vec<u8> {
 }
 
 fn blackhole(family: u8) -> Vec<u8> {
-    let (mark, mask) = (GATE_MARK.to_ne_bytes(), 0xffff_0000_u32.to_ne_bytes());
+    let mark = GATE_MARK.to_ne_bytes();
+    let mask = 0xffff_0000_u32.to_ne_bytes();
     [
         message(family, 0, BLACKHOLE),
         encode(FRA_FWMARK, &mark),

@@ -130,7 +130,8 @@ impl Gate {
             .into_iter()
             .find(|generation| written == [*generation]);
         if let Some(generation) = current {
-            (gate.generation, gate.ports) = (generation, None);
+            gate.generation = generation;
+            gate.ports = None;
             gate.open()?;
         }
         Ok((gate, current.is_some()))
@@ -194,7 +195,8 @@ impl Gate {
     }
 
     async fn write(&mut self, mut script: String, ports: Ports, step: u16) -> Result<(), NetError> {
-        let (table, generation) = (&self.table, self.generation.wrapping_add(step));
+        let table = &self.table;
+        let generation = self.generation.wrapping_add(step);
         for family in &self.families {
             script += &format!("add table {family} {table}\ndelete table {family} {table}\n");
         }
@@ -213,7 +215,9 @@ impl Gate {
         if !script.is_empty() {
             table::apply(&script).await?;
         }
-        (self.generation, self.ports, self.families) = (generation, Some(ports), families);
+        self.generation = generation;
+        self.ports = Some(ports);
+        self.families = families;
         if self.is_used() || script.is_empty() {
             self.check_rule()
         } else {

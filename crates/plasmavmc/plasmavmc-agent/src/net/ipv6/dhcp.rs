@@ -124,7 +124,8 @@ fn reply(request: &[u8], settings: &Settings) -> Option<Vec<u8>> {
     // A DUID-UUID that is the same on every node, so that a lease is renewed after a migration.
     let gateway = settings.subnet().gateway().octets();
     let server_id = [&[0, 4][..], &gateway].concat();
-    let (client, server) = (all(CLIENT_ID).next(), all(SERVER_ID).next());
+    let client = all(CLIENT_ID).next();
+    let server = all(SERVER_ID).next();
     let for_us = server == Some(server_id.as_slice());
     let valid = match kind {
         SOLICIT | CONFIRM | REBIND => client.is_some() && server.is_none(),

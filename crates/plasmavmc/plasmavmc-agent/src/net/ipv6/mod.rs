@@ -188,10 +188,8 @@ impl Ipv6 {
         let Some(address) = guest.ipv6 else {
             return Vec::new();
         };
-        let (table, gateway) = (
-            layout::table(guest.network),
-            IpAddr::V6(Subnet6::of(address).gateway()),
-        );
+        let table = layout::table(guest.network);
+        let gateway = IpAddr::V6(Subnet6::of(address).gateway());
         let mut facts = vec![
             Fact::Address(tap.to_owned(), ROUTER.into()),
             Fact::Sysctl(setting(tap, "forwarding"), "1"),
@@ -397,7 +395,8 @@ pub(super) fn services(
         is_default_router: guest.options.index == 0,
         search_domain: wire_name(&guest.search_domain),
     };
-    let (icmp, leases) = (ndp::socket(&settings)?, dhcp::socket(tap, settings.index)?);
+    let icmp = ndp::socket(&settings)?;
+    let leases = dhcp::socket(tap, settings.index)?;
     let udp = UdpSocket::from_std(settings.bind(Type::DGRAM)?.into())?;
     let tcp = settings.bind(Type::STREAM)?;
     tcp.listen(BACKLOG)?;

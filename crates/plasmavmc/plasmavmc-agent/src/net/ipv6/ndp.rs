@@ -68,7 +68,8 @@ pub(super) fn announce(device: &str, index: u32, address: Ipv6Addr) -> io::Resul
 /// Advertises and answers until dropped.
 pub(super) async fn serve(socket: UdpSocket, settings: Settings) -> io::Result<()> {
     let everyone = SocketAddr::V6(SocketAddrV6::new(ALL_NODES, 0, 0, settings.index));
-    let (mut due, mut earliest) = (Instant::now(), Instant::now());
+    let mut due = Instant::now();
+    let mut earliest = Instant::now();
     let mut mac: Option<([u8; 6], Instant)> = None;
     let mut buffer = [0; 128];
     loop {
@@ -78,7 +79,8 @@ pub(super) async fn serve(socket: UdpSocket, settings: Settings) -> io::Result<(
         };
         let served = async {
             let Some((length, from)) = received.transpose()? else {
-                (due, earliest) = (Instant::now() + INTERVAL, Instant::now() + MIN_INTERVAL);
+                due = Instant::now() + INTERVAL;
+                earliest = Instant::now() + MIN_INTERVAL;
                 return socket
                     .send_to(&router_advertisement(&settings), everyone)
                     .await
@@ -137,7 +139,8 @@ fn router_advertisement(settings: &Settings) -> Vec<u8> {
     const MANAGED_AND_OTHER: u8 = 0xc0;
     // Without the autonomous flag: the firewall would drop addresses that the guest made up.
     const ON_LINK: u8 = 0x80;
-    let (subnet, lifetime) = (settings.subnet(), u32::from(LIFETIME_S).to_be_bytes());
+    let subnet = settings.subnet();
+    let lifetime = u32::from(LIFETIME_S).to_be_bytes();
     let router_lifetime = if settings.is_default_router { LIFETIME_S } else { 0 };
     let mut message = vec![ROUTER_ADVERTISEMENT, 0, 0, 0, 64, MANAGED_AND_OTHER];
     message.extend(router_lifetime.to_be_bytes());

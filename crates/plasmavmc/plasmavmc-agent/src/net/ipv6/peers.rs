@@ -29,7 +29,9 @@ pub(super) struct Peers {
 }
 
 fn route_key(route: &RouteMessage) -> (Subnet6, u32, u32) {
-    let (mut network, mut device, mut table) = (Ipv6Addr::UNSPECIFIED, 0, route.header.table.into());
+    let mut network = Ipv6Addr::UNSPECIFIED;
+    let mut device = 0;
+    let mut table = route.header.table.into();
     for attribute in &route.attributes {
         match attribute {
             RouteAttribute::Destination(RouteAddress::Inet6(address)) => network = *address,

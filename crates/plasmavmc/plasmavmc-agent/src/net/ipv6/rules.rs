@@ -42,7 +42,8 @@ impl Rules6 {
     /// Anti-spoofing, for every IPv6 packet of the guest. The kernel has reassembled fragments by then, and nftables finds the
     /// protocol behind any extension headers.
     pub(in crate::net) fn speaks(&self, tap: &str, macs: &[[u8; 6]], network: u16) -> String {
-        let (address, subnet) = (self.address, self.subnet());
+        let address = self.address;
+        let subnet = self.subnet();
         let gateway = subnet.gateway();
         let near = [subnet.to_string(), "fe80::/64".to_owned(), "ff02::/16".to_owned()];
         let marked = if network > 0 {
@@ -51,7 +52,9 @@ impl Rules6 {
             String::new()
         };
         // nft 1.0.6 has no names for the target of neighbor discovery (bits 64 to 191) and its first option.
-        let (own, router, prefix) = (address.to_bits(), ROUTER.to_bits(), address.to_bits() >> 64);
+        let own = address.to_bits();
+        let router = ROUTER.to_bits();
+        let prefix = address.to_bits() >> 64;
         let other_mac: Vec<String> = macs
             .iter()
             .map(|mac| format!("@th,208,48 != 0x{} ", hex::encode(mac)))

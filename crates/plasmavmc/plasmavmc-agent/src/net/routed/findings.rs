@@ -37,7 +37,8 @@ impl State {
 
 impl Routed {
     pub(in crate::net) async fn findings(&self) -> Vec<HostFinding> {
-        let (subnet, edge) = (self.shared_subnet().await, self.edge.report().await);
+        let subnet = self.shared_subnet().await;
+        let edge = self.edge.report().await;
         let state = self.state.lock().await;
         let mut findings = state.findings();
         let traffic = Traffic {
@@ -118,7 +119,8 @@ impl Routed {
                 },
             )
         });
-        let (targets, peers) = (targets.collect(), state.host_networks.peers().len());
+        let targets = targets.collect();
+        let peers = state.host_networks.peers().len();
         drop(state);
         let mut probes = reachability::probe(link.address, targets, peers)
             .await

@@ -59,7 +59,8 @@ impl HostState {
             let message = bytes.and_then(|bytes| HostNetworks::decode(bytes.as_slice()).ok());
             message.ok_or_else(|| NetError::Host(format!("`{}` is corrupt; delete it", path.display())))
         });
-        let (endpoint, mut status) = (Endpoint::new(node, data_dir), HostNetworkStatus::default());
+        let endpoint = Endpoint::new(node, data_dir);
+        let mut status = HostNetworkStatus::default();
         endpoint.report(&mut status);
         Ok(Self {
             wanted: wanted.transpose()?.unwrap_or_default(),
@@ -197,7 +198,8 @@ async fn follow_leases(state: &Mutex<State>, mut leases: Leases) {
 
 impl Routed {
     pub(super) fn follow_host_networks(&self, setup: Setup, leases: Leases) {
-        let (state, tasks) = (self.state.clone(), self.tasks.clone());
+        let state = self.state.clone();
+        let tasks = self.tasks.clone();
         self.tasks
             .spawn("bridged networks", Kind::Background, async move {
                 tokio::select! {

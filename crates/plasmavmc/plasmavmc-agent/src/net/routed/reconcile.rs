@@ -166,7 +166,8 @@ impl State {
             .and_then(|read| read)
             .map_err(NetError::io("read the host's network"))?;
         for guest in self.guests() {
-            let (id, tap) = (&guest.id, tap_name(&guest.id));
+            let id = &guest.id;
+            let tap = tap_name(&guest.id);
             let link = kernel.links.get(&tap);
             if link.is_some_and(|link| self.gate.is_anothers(link.group)) {
                 continue;
@@ -204,7 +205,8 @@ impl State {
         };
         let tap = tap_name(id);
         if !ip::exists(&tap) {
-            let (project, name) = (&guest.project, &guest.hostname);
+            let project = &guest.project;
+            let name = &guest.hostname;
             return Err(NetError::Host(format!(
                 "a tap of the VM {project}/{name} was deleted; stop and start that VM"
             )));
@@ -259,7 +261,8 @@ impl State {
             ))
         };
         self.repairs.problems = left.iter().filter_map(describe).collect();
-        (self.repairs.left, self.repairs.tried) = (left, found);
+        self.repairs.left = left;
+        self.repairs.tried = found;
         Ok(())
     }
 
@@ -340,7 +343,8 @@ async fn run(state: &Mutex<State>) -> std::io::Result<()> {
 
 impl Routed {
     pub(super) fn start_reconciler(&self) {
-        let (state, tasks) = (self.state.clone(), self.tasks.clone());
+        let state = self.state.clone();
+        let tasks = self.tasks.clone();
         self.tasks
             .spawn("host network reconciler", Kind::Background, async move {
                 tokio::select! {

@@ -79,7 +79,8 @@ impl State {
     }
 
     pub(super) fn tap_facts(&self, port: &Attached) -> Vec<Fact> {
-        let (tap, guest) = (&port.rules.tap, &port.guest);
+        let tap = &port.rules.tap;
+        let guest = &port.guest;
         let mut facts = vec![
             Fact::Up(tap.clone()),
             Fact::Master(tap.clone(), None),

@@ -21,7 +21,8 @@ fn run() {
 }
 
 fn guest(number: u16) -> Guest {
-    let ([high, low], subnet) = (number.to_be_bytes(), SHARED6.parse::<Subnet6>().unwrap());
+    let [high, low] = number.to_be_bytes();
+    let subnet = SHARED6.parse::<Subnet6>().unwrap();
     let address = Ipv4Addr::new(10, 77, high + 1, low);
     Guest {
         mac: [2, 0, 0, 0, high, low],
@@ -51,14 +52,16 @@ async fn inside() {
         "{PORTS} dual-stack ports in one group of {RULES} rules, attached in {:.1?}",
         started.elapsed()
     );
-    let (sender, receiver) = (Wire::plug(&guests[0]), Wire::plug(guests.last().unwrap()));
+    let sender = Wire::plug(&guests[0]);
+    let receiver = Wire::plug(guests.last().unwrap());
     sender.text_arrives(5000, &receiver, 1000, "before").await;
 
     let mut times = Vec::new();
     for port in 1001..=1000 + CHANGES {
         // The changes span several of the agent's periodic checks.
         tokio::time::sleep(Duration::from_millis(500)).await;
-        let (text, groups) = (format!("port {port}"), with_port(port));
+        let text = format!("port {port}");
+        let groups = with_port(port);
         let frame = sender.text((sender.address, 5000), &receiver, port, &text);
         sender.send_frame(&frame);
         tokio::time::sleep(Duration::from_millis(50)).await;

@@ -185,7 +185,8 @@ fn default_group(id: &str, members: &[&Guest]) -> SecurityGroup {
 #[ignore = "run by `bridged_guests_are_kept_apart` in a network namespace of its own"]
 async fn kept_apart_inside() {
     set_up("ip link add br0 up type bridge && ip tuntap add lan0 mode tap && ip link set lan0 master br0 up");
-    let (dir, before) = (tempfile::tempdir().unwrap(), host_network());
+    let dir = tempfile::tempdir().unwrap();
+    let before = host_network();
     let node = start(dir.path()).await;
     assert_eq!(offer(&node, network("br0")).await, "");
     // As on a host without Docker: only bridges that ask for it pass their frames to the IP rules.
@@ -257,7 +258,8 @@ async fn only_the_lan_is_outside(node: &Node, [ann, bob, eve]: [&Wire; 3], lan: 
 
 /// Each frame is first shown to reach the LAN without Eve's rules.
 async fn spoofing_is_dropped(node: &Node, ann: &Wire, eve: &Wire, lan: &Wire) {
-    let (a, e) = (&ann.guest, &eve.guest);
+    let a = &ann.guest;
+    let e = &eve.guest;
     let claim = |claim: ([u8; 6], Ipv4Addr)| {
         [
             &frame(BROADCAST, e.mac, &arp(ANSWER, claim, BROADCAST, claim.1))[..],
@@ -321,7 +323,8 @@ async fn spoofing_is_dropped(node: &Node, ann: &Wire, eve: &Wire, lan: &Wire) {
 async fn no_ipv6_passes(node: &Node, ann: &Wire, eve: &Wire, lan: &Wire) {
     let [own, router, anns] =
         ["fe80::13", "fe80::fe", "fd00::11"].map(|text| text.parse::<IpAddr>().unwrap());
-    let (all, mark) = (ALL_NODES.into(), b"over IPv6");
+    let all = ALL_NODES.into();
+    let mark = b"over IPv6";
     let to_all = |from: &Wire, packet: &[u8]| frame([0x33, 0x33, 0, 0, 0, 1], from.guest.mac, packet);
     let message = |kind, body: &[u8]| icmp(kind, own, all, &[body, &mark[..]].concat());
     let advertisement = message(134, &[0; 12]);
@@ -394,7 +397,8 @@ async fn only_the_lan_grants_leases(node: &Node, ann: &Wire, eve: &Wire, lan: &W
         let status = node.routed.host_status.borrow();
         status.leases.iter().map(|lease| lease.address.clone()).collect()
     };
-    let (mac, old) = (eve.guest.mac, eve.guest.address);
+    let mac = eve.guest.mac;
+    let old = eve.guest.address;
     eve.arrives(&dhcp(eve, mac, None), lan, b"DHCP").await;
     let starving = dhcp(eve, ann.guest.mac, None);
     node.is_dropped(eve, &starving, (eve, "dhcp_client"), lan, b"DHCP")
@@ -442,13 +446,16 @@ impl Drop for Server {
 
 /// Asks for a lease through a guest's tap, and returns the address, the router and the DNS servers.
 fn run_client(guest: &Guest, dir: &Path) -> String {
-    let (device, mac, script) = (guest.id.as_str(), guest.mac_text(), dir.join("script"));
+    let device = guest.id.as_str();
+    let mac = guest.mac_text();
+    let script = dir.join("script");
     shell(&format!(
         "ip tuntap add {device} mode tap && ip link set {device} address {mac} up"
     ));
     let ends = [device, &tap_name(&guest.id)].map(|name| plasmavmc_hypervisor::tap::open(name).unwrap());
     for (from, to) in [(0, 1), (1, 0)] {
-        let (mut from, mut to) = (ends[from].try_clone().unwrap(), ends[to].try_clone().unwrap());
+        let mut from = ends[from].try_clone().unwrap();
+        let mut to = ends[to].try_clone().unwrap();
         std::thread::spawn(move || {
             let mut frame = [0; 2048];
             while let Ok(length) = from.read(&mut frame) {

@@ -170,11 +170,10 @@ async fn inside() {
         .await;
     node.tell(vec![group("web", vec![allow("udp", 7, "")], &[])])
         .await;
-    let (mut guest, mut lan) = (
-        node.plug(&port, "web").await,
-        Wire::plug_into("lan0", &bridged("lan", 254)),
-    );
-    (guest.bridged, lan.bridged) = (true, true);
+    let mut guest = node.plug(&port, "web").await;
+    let mut lan = Wire::plug_into("lan0", &bridged("lan", 254));
+    guest.bridged = true;
+    lan.bridged = true;
     // Both taps are ready once one frame has passed in each direction.
     guest.text_arrives(1, &lan, 7, "first").await;
     lan.text_arrives(7, &guest, 1, "first").await;

@@ -38,7 +38,9 @@ async fn forgeries_inside() {
     let node = Node::start("node01", dir.path()).await;
     let [ann, bob, _] = three_guests(&node, |guest| guest).await;
     // Bob accepts everything from Ann, so only anti-spoofing stops these.
-    let (from, to, mac) = (ann.address, bob.address, ann.guest.mac);
+    let from = ann.address;
+    let to = bob.address;
+    let mac = ann.guest.mac;
     let offer = udp((from, 547), (to, 546), "forged");
     let forgeries = [
         (
@@ -67,7 +69,8 @@ async fn forgeries_inside() {
         ann.arrives(&ann.frame(packet), &bob, &packet[40..]).await;
     }
     node.routed.write_anew().await;
-    let (link_local, router) = (address("fe80::11"), address("fe80::1"));
+    let link_local = address("fe80::11");
+    let router = address("fe80::1");
     let on_link = [
         ("router_advert", icmp(134, link_local, ALL_NODES.into(), &[0; 12])),
         ("ndp", ndp(136, (mac, link_local), ALL_NODES.into(), to)),
@@ -144,14 +147,16 @@ impl Stack {
         shell("ip tuntap add eth0 mode tap");
         let [inner, outer] =
             ["eth0", &tap_name(&guest.id)].map(|tap| plasmavmc_hypervisor::tap::open(tap).unwrap());
-        let (pid, mac) = (holder.0.id(), guest.mac_text());
+        let pid = holder.0.id();
+        let mac = guest.mac_text();
         shell(&format!(
             "while [ $(readlink /proc/{pid}/ns/net) = $(readlink /proc/$$/ns/net) ]; do sleep 0.05; done
              ip link set eth0 address {mac} netns {pid}
              nsenter -t {pid} -n sh -ec 'echo 0 > /proc/sys/net/ipv6/conf/eth0/accept_dad; ip link set eth0 up'"
         ));
         let copy = |from: &File, to: &File| {
-            let (mut from, mut to) = (from.try_clone().unwrap(), to.try_clone().unwrap());
+            let mut from = from.try_clone().unwrap();
+            let mut to = to.try_clone().unwrap();
             std::thread::spawn(move || {
                 let mut buffer = [0; 2048];
                 while let Ok(length) = from.read(&mut buffer) {
@@ -229,7 +234,8 @@ fn resolver() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "run by the test above in a network namespace of its own"]
 async fn dhclient_inside() {
-    let (variant, dir) = (Variant::current(), tempfile::tempdir().unwrap());
+    let variant = Variant::current();
+    let dir = tempfile::tempdir().unwrap();
     let node = Node::start("node01", dir.path()).await;
     resolver();
     let mut first = variant.member("first", 1, 5);
@@ -284,7 +290,8 @@ fn the_host_forwards_only_for_guests_and_keeps_its_routes() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "run by the test above in a network namespace of its own"]
 async fn host_inside() {
-    let (variant, dir) = (Variant::current(), tempfile::tempdir().unwrap());
+    let variant = Variant::current();
+    let dir = tempfile::tempdir().unwrap();
     let uplink = Wire::outside();
     shell("ip tuntap add lan1 mode tap; ip addr add 2001:db8:1::1/64 dev lan1 nodad; ip link set lan1 up");
     let mut neighbor = variant.neighbor("lan", 98);

@@ -107,7 +107,8 @@ async fn scenario(mut node: Node, dir: &Path, guest: &Wire, outside: &Wire) {
             shell(fault);
             send_all();
         }
-        let (started, case) = (Instant::now(), format!("{fault}, agent stopped: {is_stopped}"));
+        let started = Instant::now();
+        let case = format!("{fault}, agent stopped: {is_stopped}");
         nothing_has_leaked(outside, guest, &case).await;
         println!("{case}: repaired after {:?}", started.elapsed());
         send_all();
@@ -134,7 +135,8 @@ async fn scenario(mut node: Node, dir: &Path, guest: &Wire, outside: &Wire) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "run by `routed_ports_fail_closed` in a network namespace of its own"]
 async fn routed_inside() {
-    let (outside, dir) = (Wire::outside(), tempfile::tempdir().unwrap());
+    let outside = Wire::outside();
+    let dir = tempfile::tempdir().unwrap();
     let node = Node::start("node01", dir.path()).await;
     let guest = node.plug(&Variant::current().neighbor("web", 11), "web").await;
     scenario(node, dir.path(), &guest, &outside).await;
@@ -151,10 +153,9 @@ async fn bridged_inside() {
     let dir = tempfile::tempdir().unwrap();
     let node = start(dir.path()).await;
     assert_eq!(offer(&node, network("br0")).await, "");
-    let (mut guest, mut lan) = (
-        node.plug(&bridged("web", 11), "web").await,
-        Wire::plug_into("lan0", &bridged("lan", 254)),
-    );
-    (guest.bridged, lan.bridged) = (true, true);
+    let mut guest = node.plug(&bridged("web", 11), "web").await;
+    let mut lan = Wire::plug_into("lan0", &bridged("lan", 254));
+    guest.bridged = true;
+    lan.bridged = true;
     scenario(node, dir.path(), &guest, &lan).await;
 }

@@ -16,10 +16,13 @@ fn a_private_gateway_hides_no_real_host() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "run by the test above in a network namespace of its own"]
 async fn inside() {
-    let (variant, dir, router) = (Variant::current(), tempfile::tempdir().unwrap(), Wire::outside());
+    let variant = Variant::current();
+    let dir = tempfile::tempdir().unwrap();
+    let router = Wire::outside();
     let node = Node::start("node01", dir.path()).await;
     node.tell(vec![open()]).await;
-    let (member, other) = (variant.member("member", 1, 5), variant.member("other", 1, 6));
+    let member = variant.member("member", 1, 5);
+    let other = variant.member("other", 1, 6);
     let real = variant.gateway(&member);
     shell(&format!("ip route add {real} via {}", router.address));
     // As an older agent has left it.

@@ -188,7 +188,8 @@ impl Wire {
         let link = shell(&format!("ip -o link show {name}"));
         let host_mac = super::guest::parse_mac(word_after(&link, "link/ether").unwrap()).unwrap();
         let (say, heard) = mpsc::channel();
-        let (mut reading, own) = (tap.try_clone().unwrap(), guest.clone());
+        let mut reading = tap.try_clone().unwrap();
+        let own = guest.clone();
         std::thread::spawn(move || {
             let mut buffer = [0; 2048];
             // Ends with the device.
@@ -274,7 +275,8 @@ pub(super) struct Node {
 impl Node {
     /// Its resolver is port 9 of the namespace's loopback.
     pub(super) async fn start(name: &str, dir: &Path) -> Self {
-        let (tasks, resolver) = (Tasks::new(), loopback("127.0.0.1:9".parse().unwrap()));
+        let tasks = Tasks::new();
+        let resolver = loopback("127.0.0.1:9".parse().unwrap());
         Self {
             routed: Routed::open(name, dir, resolver, &tasks).await.unwrap(),
             table: format!("hearth_{name}"),

@@ -74,14 +74,16 @@ fn on<T: Send>(node: &str, work: impl FnOnce() -> T + Send) -> T {
 
 impl Machine {
     fn start(number: u8, address: [u8; 4]) -> Self {
-        let (name, address) = (format!("node0{number}"), Ipv4Addr::from(address));
+        let name = format!("node0{number}");
+        let address = Ipv4Addr::from(address);
         on(&name, || {
             let runtime = tokio::runtime::Builder::new_multi_thread()
                 .worker_threads(1)
                 .enable_all()
                 .build()
                 .unwrap();
-            let (dir, untouched) = (tempfile::tempdir().unwrap(), host_network());
+            let dir = tempfile::tempdir().unwrap();
+            let untouched = host_network();
             let guests = [
                 Variant::default().member("private", 1, 10 + number),
                 Variant::default().neighbor("shared", 10 + number),
@@ -126,7 +128,8 @@ impl Machine {
     }
 
     fn set(&self, overlay: &Overlay) {
-        let (runtime, routed) = (&self.runtime, &self.node.routed);
+        let runtime = &self.runtime;
+        let routed = &self.node.routed;
         let networks = HostNetworks {
             overlay: Some(overlay.clone()),
             ..Default::default()
@@ -138,7 +141,8 @@ impl Machine {
 
     /// Its guest in the private network (0) or the shared one (1) talks with that of `other`.
     fn talks_with(&self, other: &Self, network: usize, text: &str) {
-        let (ours, theirs) = (&self.wires[network], &other.wires[network]);
+        let ours = &self.wires[network];
+        let theirs = &other.wires[network];
         self.runtime.block_on(async {
             ours.text_arrives(5000, theirs, 7, text).await;
             theirs.text_arrives(7, ours, 5000, text).await;
@@ -147,10 +151,8 @@ impl Machine {
 
     /// The node itself talks with the shared network's guest of `other`.
     fn talks_to_guest_of(&self, other: &Self) {
-        let (socket, guest) = (
-            on(&self.name, || UdpSocket::bind("0.0.0.0:5001").unwrap()),
-            &other.wires[1],
-        );
+        let socket = on(&self.name, || UdpSocket::bind("0.0.0.0:5001").unwrap());
+        let guest = &other.wires[1];
         socket.set_read_timeout(Some(Duration::from_millis(200))).unwrap();
         let reply = udp((guest.address, 7), (self.address.into(), 5001), "reply");
         let started = Instant::now();
@@ -167,7 +169,8 @@ impl Machine {
 
     /// Allows [`VIRTUAL_IP`] for its guest in the shared network.
     fn allow_virtual_ip(&self) {
-        let (runtime, routed) = (&self.runtime, &self.node.routed);
+        let runtime = &self.runtime;
+        let routed = &self.node.routed;
         let mut guest = self.wires[1].guest.clone();
         guest.options.allowed = vec![VIRTUAL_IP.into()];
         on(&self.name, || {
@@ -179,7 +182,8 @@ impl Machine {
 
     /// That guest takes the address, and `other` hears of it on `device`.
     fn announces_virtual_ip(&self, other: &Self, device: &str) {
-        let (wire, stale) = (&self.wires[1], "02:00:00:00:00:99");
+        let wire = &self.wires[1];
+        let stale = "02:00:00:00:00:99";
         let neighbor = |verb: &str| format!("ip -n {} neighbor {verb} {VIRTUAL_IP} dev {device}", other.name);
         shell(&format!("{} lladdr {stale} nud stale", neighbor("replace")));
         let claim = arp(ANSWER, (wire.guest.mac, VIRTUAL_IP), [0xff; 6], VIRTUAL_IP);
@@ -195,7 +199,9 @@ impl Machine {
     }
 
     fn stop(self) {
-        let (runtime, node, dir) = (&self.runtime, self.node, &self.dir);
+        let runtime = &self.runtime;
+        let node = self.node;
+        let dir = &self.dir;
         let left = on(&self.name, || {
             runtime.block_on(node.stop());
             runtime.block_on(restore_host(dir.path())).unwrap();

@@ -90,7 +90,8 @@ fn port(guest: &Guest, groups: &[&str]) -> Port {
 /// The project's guests with their groups. The last has no IPv6.
 fn project(variant: Variant) -> Vec<(Guest, Vec<&'static str>)> {
     let mut blue = variant.member("blue", 2, 5);
-    (blue.address, blue.gateway) = (Ipv4Addr::new(10, 1, 0, 5), Ipv4Addr::new(10, 1, 0, 1));
+    blue.address = Ipv4Addr::new(10, 1, 0, 5);
+    blue.gateway = Ipv4Addr::new(10, 1, 0, 1);
     blue.ipv6 = Some("fd11::/64".parse::<Subnet6>().unwrap().address_for(blue.address));
     vec![
         (variant.neighbor("ann", 11), vec!["a"]),
@@ -165,7 +166,8 @@ fn probes(topology: &Topology, wires: &[Wire], round: u16) -> BTreeMap<Vec<u8>, 
                 "portless" => Traffic::Protocol(if from < to { 47 } else { 50 }),
                 other => other.parse().unwrap(),
             };
-            let (sender, receiver) = (Endpoint::Address(source), Endpoint::Address(destination));
+            let sender = Endpoint::Address(source);
+            let receiver = Endpoint::Address(destination);
             // It refuses packets that do not involve the project.
             let Ok(trace) = trace(
                 topology,
@@ -205,7 +207,8 @@ fn probes(topology: &Topology, wires: &[Wire], round: u16) -> BTreeMap<Vec<u8>, 
 
 /// Sends the probes until all that should arrive have, and returns the marks of those that reached their receiver.
 async fn send(probes: &BTreeMap<Vec<u8>, Probe>, wires: &[Wire]) -> BTreeSet<Vec<u8>> {
-    let (started, mut arrived) = (Instant::now(), BTreeSet::new());
+    let started = Instant::now();
+    let mut arrived = BTreeSet::new();
     // The second pass finds all neighbors resolved.
     for pass in 0.. {
         let missing = probes.iter().filter(|(mark, _)| !arrived.contains(*mark));
@@ -231,14 +234,16 @@ async fn send(probes: &BTreeMap<Vec<u8>, Probe>, wires: &[Wire]) -> BTreeSet<Vec
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "run by the test above in a network namespace of its own"]
 async fn inside() {
-    let (variant, dir) = (Variant::current(), tempfile::tempdir().unwrap());
+    let variant = Variant::current();
+    let dir = tempfile::tempdir().unwrap();
     let seed = std::env::var("SEED").map_or(21, |seed| seed.parse().unwrap());
     let mut rng = StdRng::seed_from_u64(seed);
     let outside = Wire::outside();
     shell("ip route add default via 192.0.2.2; ip -6 route add default via 2001:db8::2");
     let node = Node::start("node01", dir.path()).await;
     node.tell(vec![open()]).await;
-    let (guests, mut wires) = (project(variant), Vec::new());
+    let guests = project(variant);
+    let mut wires = Vec::new();
     for (guest, groups) in &guests {
         let groups: Vec<String> = groups.iter().map(ToString::to_string).collect();
         node.routed.attach(guest, &groups).await.unwrap();

@@ -58,9 +58,11 @@ fn routes() -> String {
 #[ignore = "run by `an_uplink_is_bridged_without_cutting_off_the_host` in a network namespace of its own"]
 async fn inside() {
     set_up(HOST);
-    let (dir, untouched) = (tempfile::tempdir().unwrap(), host_network());
+    let dir = tempfile::tempdir().unwrap();
+    let untouched = host_network();
     let node = start(dir.path()).await;
-    let (before, routes_before) = (host_network(), routes());
+    let before = host_network();
+    let routes_before = routes();
 
     assert_eq!(offer(&node, uplink(1)).await, "");
     assert_eq!(routes(), routes_before.replace("eth0", "hbr-eth0"));
@@ -151,7 +153,8 @@ async fn shared_inside() {
     let one = Node::start("node01", dirs[0].path()).await;
     let two = Node::start("node02", dirs[1].path()).await;
     let three = Node::start("node03", dirs[2].path()).await;
-    let (before, bridged_routes) = (host_network(), routes().replace("eth0", "hbr-eth0"));
+    let before = host_network();
+    let bridged_routes = routes().replace("eth0", "hbr-eth0");
     let offer_to_all = async |generation| {
         let to = |node| offer(node, uplink(generation));
         let errors: [String; 3] = tokio::join!(to(&one), to(&two), to(&three)).into();

@@ -90,7 +90,8 @@ impl VmTask {
     /// Claims the boot disk and the volumes with these ids.
     pub(super) async fn claim_disks(&self, spec: &VmSpec, volume_ids: &[String]) -> Result<DiskSet, VmError> {
         let root = self.root_disk(spec)?;
-        let (mut disks, mut claims) = (Vec::new(), Vec::new());
+        let mut disks = Vec::new();
+        let mut claims = Vec::new();
         disks.extend(spec.boot_volume.is_none().then(|| Storage::File(root.clone())));
         for volume in select(spec, volume_ids)? {
             claims.push(self.node.volumes.claim(volume).await?);

@@ -172,7 +172,8 @@ impl VmTask {
     }
 
     async fn advance_snapshot(&mut self, spec: &VmSpec, snapshot: &SnapshotSpec) -> Result<(), VmError> {
-        let (id, status) = (snapshot_id(&snapshot.id)?, self.snapshots.status(&snapshot.id));
+        let id = snapshot_id(&snapshot.id)?;
+        let status = self.snapshots.status(&snapshot.id);
         let deleting = snapshot.goal() == SnapshotGoal::Delete;
         let done = match status {
             _ if self.snapshots.unpinned.contains(&snapshot.id) => true,

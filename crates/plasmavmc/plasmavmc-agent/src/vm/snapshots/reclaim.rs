@@ -125,7 +125,8 @@ impl VmTask {
             tracing::warn!(vm = %self.id, error, "cannot merge the disk's layers; retrying later");
             let reclaim = &mut self.snapshots.reclaim;
             reclaim.merge = None;
-            let (disk, mut failed) = (reclaim.disk.take(), std::mem::take(&mut reclaim.failed));
+            let disk = reclaim.disk.take();
+            let mut failed = std::mem::take(&mut reclaim.failed);
             let settled = self.stop_reclaiming(INTERVAL).await.is_ok();
             let Some(disk) = disk.filter(|_| settled) else {
                 return false;
@@ -134,7 +135,8 @@ impl VmTask {
             self.node.blocked_merges.insert(&self.id, &disk, cause);
             failed.push(disk);
             let reclaim = &mut self.snapshots.reclaim;
-            (reclaim.failed, reclaim.not_before) = (failed, None);
+            reclaim.failed = failed;
+            reclaim.not_before = None;
         }
     }
 
@@ -183,7 +185,8 @@ impl VmTask {
 
     /// Returns whether it has started a merge.
     async fn reclaim_disk(&mut self, disk: &LayeredDisk, volume: Option<&Volume>) -> Result<bool, VmError> {
-        let (reclaim, directory) = (&mut self.snapshots.reclaim, disk.dir().to_owned());
+        let reclaim = &mut self.snapshots.reclaim;
+        let directory = disk.dir().to_owned();
         if reclaim.failed.contains(&directory) {
             return Ok(false);
         }
@@ -229,7 +232,8 @@ impl VmTask {
             self.node.fail_points.reach("agent.snapshot.merging").await;
             return Ok(begun);
         }
-        let ((cancel, cancelled), (done, result)) = (oneshot::channel::<()>(), oneshot::channel());
+        let (cancel, cancelled) = oneshot::channel::<()>();
+        let (done, result) = oneshot::channel();
         let disk = disk.clone();
         self.node.tasks.spawn("merge", Kind::Background, async move {
             let merged = disk

@@ -38,7 +38,8 @@ pub fn task(app: &Backups) -> BackgroundTask {
 }
 
 async fn queue_jobs(store: &Store) -> PassResult {
-    let (jobs, cluster) = (store.jobs(Some(CLUSTER)).await?, cluster());
+    let jobs = store.jobs(Some(CLUSTER)).await?;
+    let cluster = cluster();
     for item in items(store).await? {
         let task = Task::ClusterRestore { item: item.id };
         if item.pending.is_some()
@@ -64,10 +65,8 @@ async fn queue_jobs(store: &Store) -> PassResult {
 pub async fn run(app: &Backups, job: &Job, id: Uuid) -> Result<String, ApiError> {
     let store = app.store();
     loop {
-        let (item, restore) = (
-            store.get::<ItemRecord>(&item_key(id)).await?,
-            store.get::<RestoreRecord>(KEY).await?,
-        );
+        let item = store.get::<ItemRecord>(&item_key(id)).await?;
+        let restore = store.get::<RestoreRecord>(KEY).await?;
         let Some((Stored { value: item, .. }, restore)) = item.zip(restore) else {
             return Err(ApiError::new(
                 ErrorKind::DataLoss,
@@ -183,7 +182,8 @@ impl Importer<'_> {
     async fn images(&mut self) -> Result<(), ApiError> {
         let (repository, backup) = self.open().await?;
         self.report(None).await?;
-        let (files, mut lost) = (self.app.images(), Vec::new());
+        let files = self.app.images();
+        let mut lost = Vec::new();
         for image in self
             .app
             .store()
@@ -361,8 +361,10 @@ impl Importer<'_> {
         };
         let lost = self.import_volume(&stored.value).await?;
         let mut now = store.volume(project, id).await?.ok_or_else(contended)?;
-        (now.value.volume.frozen, now.value.volume.trouble) = (read_only, lost.clone());
-        let (key, mut change) = (keys::volume(project, id), self.done(lost)?);
+        now.value.volume.frozen = read_only;
+        now.value.volume.trouble = lost.clone();
+        let key = keys::volume(project, id);
+        let mut change = self.done(lost)?;
         change.guards.push(unchanged(&key, now.revision));
         change.writes.push(encode(&key, &now.value)?);
         self.commit(change).await

@@ -128,12 +128,15 @@ pub async fn get(app: &Backups, ctx: &OpContext) -> Result<ClusterRestore, ApiEr
         .ok_or_else(missing)?
         .value;
     let mut shown = ClusterRestore::default();
-    (shown.backup, shown.not_restored) = (restore.backup, restore.not_restored);
+    shown.backup = restore.backup;
+    shown.not_restored = restore.not_restored;
     for item in items(app.store()).await? {
         shown.not_restored.extend(item.not_restored);
         if item.pending.is_some() {
             let mut pending = PendingRestore::default();
-            (pending.name, pending.node, pending.error) = (item.name, item.node, item.error);
+            pending.name = item.name;
+            pending.node = item.node;
+            pending.error = item.error;
             shown.pending.push(pending);
         }
     }

@@ -189,10 +189,8 @@ impl Restore<'_> {
     }
 
     async fn prepare_volume(&self, mut record: VolumeRecord) -> Result<(), ApiError> {
-        let (file, mut item) = (
-            volume_file(record.id),
-            item(*record.id.as_uuid(), volume_label(&record)),
-        );
+        let file = volume_file(record.id);
+        let mut item = item(*record.id.as_uuid(), volume_label(&record));
         let volume = &mut record.volume;
         if let Some(own) = &self.move_to {
             volume.node = volume.node.as_ref().map(|_| own.to_string());
@@ -226,10 +224,8 @@ impl Restore<'_> {
                     read_only: volume.frozen,
                 });
                 // Nobody may write to it before its data is back.
-                (volume.frozen, volume.trouble) = (
-                    true,
-                    Some("waiting for its data from the cluster backup".to_owned()),
-                );
+                volume.frozen = true;
+                volume.trouble = Some("waiting for its data from the cluster backup".to_owned());
             }
         }
         let mut writes = vec![
@@ -237,7 +233,8 @@ impl Restore<'_> {
             encode(&item_key(item.id), &item)?,
         ];
         if let Some(node) = &record.volume.node {
-            let (id, size_bytes) = (record.id, record.volume.size_bytes);
+            let id = record.id;
+            let size_bytes = record.volume.size_bytes;
             writes.extend(
                 self.store
                     .claiming(&parse_name(node)?, |alloc| {
@@ -378,7 +375,8 @@ impl Restore<'_> {
         }
         if let Some(own) = self.move_to.as_ref().filter(|own| **own != before.placed.node) {
             (vm.placed.node, vm.placed.epoch) = (own.clone(), vm.next_epoch());
-            let (basis, claim) = (self.store.basis(vm.project_id, &vm.groups).await?, vm.claim());
+            let basis = self.store.basis(vm.project_id, &vm.groups).await?;
+            let claim = vm.claim();
             write_set = write_set.and(regrouped(before, &basis, own)?).and(
                 self.store
                     .claiming(own, |alloc| alloc.restore(before.id, claim))
@@ -404,7 +402,8 @@ impl Restore<'_> {
         } in self.store.backup_schedules(Some(project)).await?
         {
             if schedule.enabled {
-                (schedule.enabled, schedule.run) = (false, None);
+                schedule.enabled = false;
+                schedule.run = None;
                 write_set.writes.push(encode(&schedule.key(), &schedule)?);
                 item.not_restored.push(format!(
                     "backup schedule {}: it is disabled because {} has no data; enable it once its project's VMs are restored",

@@ -15,7 +15,8 @@ pub(super) const VOLUME_PORT: usize = 4;
 
 /// The guest's own root disk, and in a rescue the one that takes its place.
 pub(super) fn add_root(launch: &mut Launch<'_>) -> Result<(), HypervisorError> {
-    let (spec, board) = (launch.spec, launch.board);
+    let spec = launch.spec;
+    let board = launch.board;
     let port = board.bus(if spec.rescue.is_some() { ROOT_PORTS } else { 0 });
     let (node, mut device) = match &spec.boot_volume {
         Some(volume) => (

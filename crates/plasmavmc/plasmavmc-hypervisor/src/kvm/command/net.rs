@@ -43,7 +43,8 @@ pub(super) fn add(launch: &mut Launch<'_>) -> Result<(), HypervisorError> {
 
 /// Each takes its preferred port unless a volume has it; those of an incoming guest take the ports that they have.
 pub(super) fn add_secondary(launch: &mut Launch<'_>) -> Result<(), HypervisorError> {
-    let (spec, emulated) = (launch.spec, launch.spec.hardware.emulated_nic());
+    let spec = launch.spec;
+    let emulated = launch.spec.hardware.emulated_nic();
     let preferred: Vec<String> = spec
         .hardware
         .nics

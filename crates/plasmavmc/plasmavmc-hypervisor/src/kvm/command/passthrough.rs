@@ -13,7 +13,8 @@ const FIRST_CHASSIS: usize = 32;
 impl Launch<'_> {
     pub(in crate::kvm) fn add_passthrough(&mut self, devices: &[Prepared]) -> Result<(), HypervisorError> {
         self.locked_bytes = locked_bytes(self.spec, devices);
-        let (mut ports, mut has_usb) = (0, false);
+        let mut ports = 0;
+        let mut has_usb = false;
         for device in devices {
             match device {
                 Prepared::Pci(functions) => {

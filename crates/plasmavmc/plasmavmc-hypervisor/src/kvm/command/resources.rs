@@ -7,7 +7,8 @@ use crate::kvm::resize::MEMORY_SLOTS;
 const PADDING_KIB: u64 = 8;
 
 pub(super) fn add(launch: &mut Launch<'_>) {
-    let (spec, hotplug) = (launch.spec, matches!(launch.board, Board::Q35(_)));
+    let spec = launch.spec;
+    let hotplug = matches!(launch.board, Board::Q35(_));
     let is_padded = launch.profile.guest.padded_memory;
     let size = |mib: u64| {
         if is_padded {
@@ -16,8 +17,10 @@ pub(super) fn add(launch: &mut Launch<'_>) {
             format!("{mib}M")
         }
     };
-    let (mut cpus, mut memory) = (spec.vcpus.to_string(), size(spec.memory_mib));
-    let (max_vcpus, max_memory_mib) = (spec.hotplug.max_vcpus, spec.hotplug.max_memory_mib);
+    let mut cpus = spec.vcpus.to_string();
+    let mut memory = size(spec.memory_mib);
+    let max_vcpus = spec.hotplug.max_vcpus;
+    let max_memory_mib = spec.hotplug.max_memory_mib;
     if hotplug && max_vcpus > spec.vcpus {
         // One socket, because some guests are licensed by the socket.
         cpus += &format!(",maxcpus={max_vcpus},sockets=1,cores={max_vcpus},threads=1");

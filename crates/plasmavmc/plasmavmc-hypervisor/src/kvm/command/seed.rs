@@ -10,7 +10,8 @@ use super::{Board, Launch, utf8};
 use crate::HypervisorError;
 
 pub(super) fn add(launch: &mut Launch<'_>) -> Result<(), HypervisorError> {
-    let (spec, board) = (launch.spec, launch.board);
+    let spec = launch.spec;
+    let board = launch.board;
     let Some(seed) = &spec.seed else { return Ok(()) };
     launch.blockdev(&json!({
         "driver": "raw", "node-name": "seed", "read-only": true,

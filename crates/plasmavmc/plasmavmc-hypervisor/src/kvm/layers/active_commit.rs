@@ -49,7 +49,8 @@ impl KvmMachine {
         parent: &LayerName,
         (top, base): (&BlockNode, &BlockNode),
     ) -> Result<Option<ActiveCommit>, HypervisorError> {
-        let (disk_name, mut base_node) = (disk_name(disk.volume.as_ref()), base.name.clone());
+        let disk_name = disk_name(disk.volume.as_ref());
+        let mut base_node = base.name.clone();
         if !graph::is_node_of(&base_node, &disk_name) {
             let Some(name) = graph::previous_name(&top.name, &disk_name) else {
                 return Ok(None);

@@ -41,8 +41,9 @@ impl Tables {
     fn open(path: &Path) -> io::Result<Self> {
         let file = File::open(path)?;
         let header = read_entries(&file, 0, 6)?;
-        let (cluster_bits, l1_size, l1_offset) =
-            (header[2] & 0xffff_ffff, header[4] & 0xffff_ffff, header[5]);
+        let cluster_bits = header[2] & 0xffff_ffff;
+        let l1_size = header[4] & 0xffff_ffff;
+        let l1_offset = header[5];
         if cluster_bits != u64::from(CLUSTER_BYTES.ilog2()) {
             return Err(io::Error::other("a layer's cluster size is not 64 KiB"));
         }
@@ -60,21 +61,22 @@ impl Tables {
 }
 
 pub(super) fn growth(parent: &Path, child: &Path) -> io::Result<Growth> {
-    let (parent, child, mut growth) = (Tables::open(parent)?, Tables::open(child)?, Growth::default());
+    let parent = Tables::open(parent)?;
+    let child = Tables::open(child)?;
+    let mut growth = Growth::default();
     let has_data = |entry: u64| entry & OFFSET_MASK != 0 && entry & READS_AS_ZEROS == 0;
     let mut count = |in_parent: bool, in_child: bool| {
         growth.parent_bytes += u64::from(in_parent) * CLUSTER_BYTES;
         growth.child_bytes += u64::from(in_child) * CLUSTER_BYTES;
     };
     for index in 0..parent.l1.len().max(child.l1.len()) {
-        let (lower, upper) = (parent.l2(index)?, child.l2(index)?);
+        let lower = parent.l2(index)?;
+        let upper = child.l2(index)?;
         // The table itself.
         count(lower.len() < upper.len(), upper.len() < lower.len());
         for at in 0..lower.len().max(upper.len()) {
-            let (below, above) = (
-                lower.get(at).copied().unwrap_or(0),
-                upper.get(at).copied().unwrap_or(0),
-            );
+            let below = lower.get(at).copied().unwrap_or(0);
+            let above = upper.get(at).copied().unwrap_or(0);
             count(has_data(above) && !has_data(below), has_data(below) && above == 0);
         }
     }

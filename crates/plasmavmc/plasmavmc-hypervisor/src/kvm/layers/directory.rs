@@ -61,7 +61,8 @@ impl LayeredDisk {
     /// # Errors
     /// When a layer or pin is unreadable. Nothing may be freed then.
     pub fn tree(&self) -> Result<Tree, HypervisorError> {
-        let (layers, mut tree) = (self.layers()?, Tree::default());
+        let layers = self.layers()?;
+        let mut tree = Tree::default();
         if layers.is_empty() {
             return Ok(tree);
         }
@@ -165,7 +166,8 @@ impl LayeredDisk {
     /// # Errors
     /// When the file cannot be created.
     pub async fn create_active(&self, parent: &LayerName, size_bytes: u64) -> Result<(), HypervisorError> {
-        let (part, size) = (self.active.with_extension("part"), size_bytes.to_string());
+        let part = self.active.with_extension("part");
+        let size = size_bytes.to_string();
         remove_file(&part)?;
         let words = [
             "create",

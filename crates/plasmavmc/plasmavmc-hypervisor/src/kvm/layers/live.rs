@@ -160,7 +160,8 @@ impl KvmMachine {
         disks: &[LayeredDisk],
         max_depth: usize,
     ) -> Result<Vec<LayerName>, HypervisorError> {
-        let (mut pivots, mut nodes) = (Vec::new(), Vec::new());
+        let mut pivots = Vec::new();
+        let mut nodes = Vec::new();
         for disk in disks {
             let volume = disk.volume.as_ref();
             let node = self.active_node(volume).await?.ok_or_else(no_such_disk)?;
@@ -173,7 +174,8 @@ impl KvmMachine {
             nodes.push(node);
         }
         self.write_record(RECORD, &pivots)?;
-        let (mut actions, mut bitmaps) = (Vec::new(), Vec::new());
+        let mut actions = Vec::new();
+        let mut bitmaps = Vec::new();
         for (pivot, node) in pivots.iter().zip(&nodes) {
             let size_bytes = node["image"]["virtual-size"].as_u64().ok_or_else(no_such_disk)?;
             pivot.disk.rotate(&pivot.layer, size_bytes).await?;
@@ -223,7 +225,8 @@ impl KvmMachine {
     }
 
     pub(super) fn read_record<T: DeserializeOwned>(&self, name: &str) -> Result<Option<T>, HypervisorError> {
-        let (path, info) = (self.folder().join(name), crate::Machine::info(self));
+        let path = self.folder().join(name);
+        let info = crate::Machine::info(self);
         match fs::read(&path).and_then(|bytes| Ok(serde_json::from_slice::<(u32, i64, T)>(&bytes)?)) {
             Ok((pid, started, record)) => {
                 Ok((pid == info.pid && started == info.started_at_unix_ms).then_some(record))

@@ -58,7 +58,8 @@ impl KvmMachine {
                 .await?;
         }
         let active = self.active_name(disk.volume.as_ref()).await?;
-        let (chain, nodes) = (Chain::read(&disk.active)?, self.chain_nodes(&active).await?);
+        let chain = Chain::read(&disk.active)?;
+        let nodes = self.chain_nodes(&active).await?;
         if nodes.len() != chain.files() {
             return Err(differs());
         }

@@ -94,7 +94,8 @@ impl LayeredDisk {
     /// # Errors
     /// When the file system refuses.
     pub fn unpin(&self, snapshot: &DiskId) -> Result<(), HypervisorError> {
-        let (dir, all) = (self.snapshot_dir(snapshot), self.dir().join(SNAPSHOTS));
+        let dir = self.snapshot_dir(snapshot);
+        let all = self.dir().join(SNAPSHOTS);
         if !dir.exists() {
             return Ok(());
         }

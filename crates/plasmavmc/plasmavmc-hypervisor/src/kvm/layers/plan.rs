@@ -82,9 +82,11 @@ impl LayeredDisk {
             Step::Commit { parent, child } => (parent, Some(child.clone())),
             Step::MergeActive(parent) => (parent, None),
         };
-        let (lower, upper) = (self.path(parent), self.path_or_active(child.as_ref()));
+        let lower = self.path(parent);
+        let upper = self.path_or_active(child.as_ref());
         let Header { backing, size_bytes } = Header::read(&lower)?;
-        let (up_bytes, down_bytes) = (allocated_bytes(&lower)?, allocated_bytes(&upper)?);
+        let up_bytes = allocated_bytes(&lower)?;
+        let down_bytes = allocated_bytes(&upper)?;
         let stream_cost = match (live, &backing) {
             (true, _) => up_bytes,
             (false, Backing::None) => up_bytes * REBASE_SLOWDOWN + size_bytes / HOLE_SPEEDUP,

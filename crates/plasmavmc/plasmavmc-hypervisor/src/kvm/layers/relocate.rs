@@ -41,10 +41,8 @@ impl KvmMachine {
         from: &LayeredDisk,
         to: &VolumeDisk,
     ) -> Result<(), HypervisorError> {
-        let (source_node, name) = (
-            self.active_name(from.volume.as_ref()).await?,
-            disk_name(Some(&to.id)),
-        );
+        let source_node = self.active_name(from.volume.as_ref()).await?;
+        let name = disk_name(Some(&to.id));
         let target_node = if from.volume.is_some() {
             graph::next_name(&source_node, &name)?
         } else {

@@ -135,7 +135,8 @@ fn run(seed: u64) -> usize {
     };
     // Every fourth run keeps cloning one disk, which is what deepens a chain.
     let template = seed.is_multiple_of(4);
-    let (mut disks, mut flattened) = (vec![Disk::default()], 0);
+    let mut disks = vec![Disk::default()];
+    let mut flattened = 0;
     for number in 1..250 {
         let index = if template { 0 } else { random(disks.len()) };
         let disk = &mut disks[index];

@@ -26,7 +26,8 @@ const USB_HUB: &str = "09";
 pub(super) fn devices(root: &Path, known: &[HostDevice]) -> Vec<HostDevice> {
     let used = HostUse::read(root);
     let names = LazyCell::new(|| PCI_IDS.map(|path| read(root.join(path))).concat());
-    let (mut all, mut platform) = (Vec::new(), Vec::new());
+    let mut all = Vec::new();
+    let mut platform = Vec::new();
     for address in list(root.join(PCI)) {
         let path = root.join(PCI).join(&address);
         let class = read(path.join("class"));
@@ -109,7 +110,8 @@ fn usb(root: &Path, port: String, used: &HostUse) -> Option<HostDevice> {
 
 fn pci_name(database: &str, vendor: &str, product: &str) -> Option<String> {
     let mut lines = database.split_once(&format!("\n{vendor}  "))?.1.lines();
-    let (vendor, prefix) = (lines.next()?, format!("\t{product}  "));
+    let vendor = lines.next()?;
+    let prefix = format!("\t{product}  ");
     let mut products = lines.take_while(|line| line.starts_with(['\t', '#']));
     Some(format!(
         "{vendor} {}",

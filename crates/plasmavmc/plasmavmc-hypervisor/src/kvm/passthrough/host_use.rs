@@ -17,9 +17,11 @@ pub(super) struct HostUse {
 
 impl HostUse {
     pub(super) fn read(root: &Path) -> Self {
-        let (mut used, mut interfaces) = (Vec::new(), Vec::new());
+        let mut used = Vec::new();
+        let mut interfaces = Vec::new();
         let real = |class, name: &str| root.join(class).join(name).canonicalize().ok();
-        let (mounted, disks) = (mounted(root), list(root.join(BLOCK)));
+        let mounted = mounted(root);
+        let disks = list(root.join(BLOCK));
         for name in disks.iter().filter(|name| is_disk_used(root, name, &mounted)) {
             let paths = disks
                 .iter()

@@ -86,7 +86,8 @@ impl Tree {
                 File::create(&self.path)?;
             }
         }
-        let (from, to) = (self.mount.as_raw_fd(), c_path(&self.path)?);
+        let from = self.mount.as_raw_fd();
+        let to = c_path(&self.path)?;
         let flags = libc::MOVE_MOUNT_F_EMPTY_PATH;
         // SAFETY: the descriptor is open, and both C strings outlive the call.
         let result = unsafe {
@@ -107,7 +108,8 @@ impl Tree {
 pub(super) fn create(paths: &[PathBuf], devices: &BTreeSet<&Path>, user: u32) -> io::Result<File> {
     in_private_namespace(|| {
         let namespace = File::open("/proc/thread-self/ns/mnt")?;
-        let (mut trees, mut links) = (Vec::new(), Vec::new());
+        let mut trees = Vec::new();
+        let mut links = Vec::new();
         for path in SYSTEM.map(Path::new).into_iter().filter(|path| path.exists()) {
             match fs::read_link(path) {
                 // `/lib` leads to `usr/lib`, and programs find their modules by relative paths.
@@ -181,7 +183,8 @@ pub(super) fn of_process(pid: u32) -> io::Result<File> {
 /// Reads a line of `proc_pid_mountinfo(5)`.
 fn source_and_point(line: &str) -> Option<(&str, String)> {
     let mut fields = line.split(' ').skip(3);
-    let (source, point) = (fields.next()?, fields.next()?);
+    let source = fields.next()?;
+    let point = fields.next()?;
     let point = point
         .replace("\\040", " ")
         .replace("\\011", "\t")

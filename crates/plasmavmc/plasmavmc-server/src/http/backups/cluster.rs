@@ -37,7 +37,8 @@ async fn list(
 ) -> Result<Json<ClusterBackupList>, ApiError> {
     let mut list = api::list(&app, &ctx).await?;
     let (items, next) = page.select(std::mem::take(&mut list.items), |backup| backup.id.clone());
-    (list.items, list.next_page_token) = (items, next.map(|token| token.to_string()));
+    list.items = items;
+    list.next_page_token = next.map(|token| token.to_string());
     Ok(Json(list))
 }
 

@@ -167,9 +167,12 @@ async fn retention_spares_a_users_own_snapshots() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_replica_is_neither_started_beside_its_vm_nor_given_up_as_the_last_copy() {
     let it = Fixture::start().await;
-    let (client, project, store) = (&it.client, &it.project, &it.cluster.store);
+    let client = &it.client;
+    let project = &it.project;
+    let store = &it.cluster.store;
     let vm = it.vm(json!({"name": "web", "start": false}), 1).await;
-    let (web, data) = (&vm.name, name("data"));
+    let web = &vm.name;
+    let data = name("data");
     it.volume("web", "data", 2).await;
     let volume = client.get_volume(project, &data).await.unwrap().id.to_string();
     let backup = it.back_up("web").await;

@@ -62,7 +62,8 @@ async fn a_restored_vm_is_the_same_machine_unless_that_exists() {
         .unwrap();
     it.volume("web", "data", 2).await;
     set_user_data(&it, "first").await;
-    let (original, backup) = (identity(&it, "web").await, it.back_up("web").await);
+    let original = identity(&it, "web").await;
+    let backup = it.back_up("web").await;
     let restored = async |vm: &str, mut options: serde_json::Value| {
         options["name"] = vm.into();
         it.done(&it.restore(&backup, options).await.unwrap()).await;
@@ -94,7 +95,8 @@ async fn a_restored_vm_is_the_same_machine_unless_that_exists() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_guest_keeps_its_mac_address_when_its_address_is_taken() {
     let it = Fixture::start().await;
-    let (client, project) = (&it.client, &it.project);
+    let client = &it.client;
+    let project = &it.project;
     it.vm(json!({"name": "web"}), 1).await;
     let original = client.get_nic(project, &name("web"), 0).await.unwrap();
     let backup = it.back_up("web").await;

@@ -173,7 +173,9 @@ impl Jobs {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_job_is_cancelled_only_with_its_permission_and_changes_nothing() {
     let mut jobs = Jobs::start().await;
-    let (cluster, client, project) = (&jobs.it.cluster, jobs.it.client.clone(), jobs.it.project.clone());
+    let cluster = &jobs.it.cluster;
+    let client = jobs.it.client.clone();
+    let project = jobs.it.project.clone();
     cluster.world.project("other").unwrap();
     let other = "other".parse().unwrap();
     let [viewer, stranger] =
@@ -344,7 +346,8 @@ async fn a_job_that_an_older_release_has_stored_is_run() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_unfinished_vm_import_leaves_nothing() {
     let mut jobs = Jobs::start().await;
-    let (client, project) = (jobs.it.client.clone(), jobs.it.project.clone());
+    let client = jobs.it.client.clone();
+    let project = jobs.it.project.clone();
     for failure in ["truncated", "cancelled", "interrupted"] {
         if failure == "truncated" {
             jobs.send("a truncated import");

@@ -11,7 +11,9 @@ use crate::harness::{name, until};
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_missing_repository_is_not_silently_created_again() {
     let it = Fixture::start().await;
-    let (client, nas, moved) = (&it.client, name("nas"), it.repository.with_extension("moved"));
+    let client = &it.client;
+    let nas = name("nas");
+    let moved = it.repository.with_extension("moved");
     fs::rename(&it.repository, &moved).unwrap();
     let again = |directory| body(json!({"name": "again", "directory": directory, "passphrase": PASSPHRASE}));
     refused(
@@ -84,7 +86,8 @@ async fn a_repository_in_memory_is_copied_to_the_data_directory() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn retention_keeps_the_last_good_backup_of_every_disk() {
     let it = Fixture::start().await;
-    let (client, project) = (&it.client, &it.project);
+    let client = &it.client;
+    let project = &it.project;
     let web = it.vm(json!({"name": "web"}), 1).await;
     it.volume("web", "data", 2).await;
     let schedule = json!({"name": "nightly", "schedule": "yearly", "selection": {"vms": ["web"]}, "retention": {"keep_last": 1}});

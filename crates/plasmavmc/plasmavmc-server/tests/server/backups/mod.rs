@@ -145,7 +145,8 @@ impl Fixture {
 
     /// Attaches a new volume that is filled with `fill`.
     async fn volume(&self, vm: &str, volume: &str, fill: u8) {
-        let (client, project) = (&self.client, &self.project);
+        let client = &self.client;
+        let project = &self.project;
         let created = client
             .create_volume(project, &crate::volumes::wanted(volume, "local", 1))
             .await

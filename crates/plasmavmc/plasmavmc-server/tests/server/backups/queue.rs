@@ -65,7 +65,8 @@ async fn ended(it: &Fixture, id: &Option<String>) -> Operation {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn queued_requests_survive_their_server_and_run_in_order() {
-    let ((mut it, backup), web) = (backing_up().await, name("web"));
+    let (mut it, backup) = backing_up().await;
+    let web = name("web");
     let grow = body(json!({"disk_bytes": 3 * MIB}));
     let grown = it.client.update_vm(&it.project, &web, &grow, None).await.unwrap();
     assert!(
@@ -116,7 +117,8 @@ async fn queued_requests_survive_their_server_and_run_in_order() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn no_data_is_discarded_after_a_failed_backup() {
-    let ((it, backup), web) = (backing_up().await, name("web"));
+    let (it, backup) = backing_up().await;
+    let web = name("web");
     let rolled_back = it
         .client
         .roll_back_vm(&it.project, &web, &name("s"))
@@ -194,7 +196,8 @@ async fn a_restore_waits_for_a_copy_that_its_stop_has_interrupted() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_restore_stops_its_vm_only_after_an_export() {
-    let ((mut it, old, export), web) = (backing_up_again().await, name("web"));
+    let (mut it, old, export) = backing_up_again().await;
+    let web = name("web");
     let queue_restore = async || {
         let restore = it.restore(&old, json!({"overwrite": true})).await.unwrap();
         until("the restore waits for the export", async || {
@@ -333,7 +336,8 @@ async fn a_restore_does_not_start_a_vm_that_was_stopped_during_the_import() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_forced_stop_waits_for_the_export_before_a_restore() {
-    let ((mut it, old, export), web) = (backing_up_again().await, name("web"));
+    let (mut it, old, export) = backing_up_again().await;
+    let web = name("web");
     it.agent.memory.lock().unwrap().hung_shutdown = Some(GuestState::Stopping);
     let restore = it.restore(&old, json!({"overwrite": true})).await.unwrap();
     let force = body(json!({"force": true}));

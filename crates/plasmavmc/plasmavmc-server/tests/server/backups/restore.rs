@@ -11,7 +11,8 @@ use crate::lifecycle::{gone, settled};
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_backup_outlives_its_vm_and_never_comes_back_more_open() {
     let it = Fixture::start().await;
-    let (client, project) = (&it.client, &it.project);
+    let client = &it.client;
+    let project = &it.project;
     client
         .create_network(project, &body(json!({"name": "back", "subnet": "10.0.0.0/24"})))
         .await
@@ -82,7 +83,9 @@ async fn a_backup_outlives_its_vm_and_never_comes_back_more_open() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_restore_in_place_replaces_everything_or_nothing() {
     let it = Fixture::start().await;
-    let (client, project, web) = (&it.client, &it.project, name("web"));
+    let client = &it.client;
+    let project = &it.project;
+    let web = name("web");
     let original = it.vm(json!({"name": "web"}), 1).await;
     it.volume("web", "data", 2).await;
     let backup = it.back_up("web").await;
@@ -132,7 +135,8 @@ async fn a_restore_in_place_replaces_everything_or_nothing() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_cancelled_restore_leaves_no_vm_and_no_volume() {
     let it = Fixture::start().await;
-    let (client, project) = (&it.client, &it.project);
+    let client = &it.client;
+    let project = &it.project;
     it.vm(json!({"name": "web"}), 1).await;
     it.volume("web", "data", 2).await;
     let backup = it.back_up("web").await;
@@ -181,7 +185,9 @@ async fn a_cancelled_restore_leaves_no_vm_and_no_volume() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_restored_vm_has_its_nics_and_the_addresses_that_are_free() {
     let it = Fixture::start().await;
-    let (client, project, web) = (&it.client, &it.project, name("web"));
+    let client = &it.client;
+    let project = &it.project;
+    let web = name("web");
     let back = body(json!({"name": "back", "subnet": "10.0.0.0/24"}));
     client.create_network(project, &back).await.unwrap();
     it.vm(json!({"name": "web"}), 1).await;

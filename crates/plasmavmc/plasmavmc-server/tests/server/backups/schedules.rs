@@ -23,7 +23,9 @@ pub(super) async fn finished_run(it: &Fixture) -> BackupScheduleRun {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_schedule_makes_up_for_missed_runs_once_and_prunes_only_its_own_backups() {
     let it = Fixture::start().await;
-    let (client, project, nightly) = (&it.client, &it.project, name("nightly"));
+    let client = &it.client;
+    let project = &it.project;
+    let nightly = name("nightly");
     let web = it
         .vm(json!({"name": "web", "labels": {"backup": "yes"}}), 1)
         .await;
@@ -172,7 +174,8 @@ async fn check_restored_schedule(snapshot: bool) {
     mark_as_restored(&it.cluster).await;
 
     assert!(update(json!({"enabled": true})).await.is_some());
-    let (first, second) = (left_after_run(&it).await, left_after_run(&it).await);
+    let first = left_after_run(&it).await;
+    let second = left_after_run(&it).await;
     assert!(second.starts_with(&old), "{old:?} became {second:?}");
     assert!(second.len() == 3 && second != first, "newer ones rotate");
 

@@ -20,7 +20,8 @@ async fn a_project_reaches_only_its_own_backups_and_another_cluster_reaches_all(
             .any(|kv| String::from_utf8_lossy(&kv.value).contains("horse"))
     );
 
-    let (other, all) = (name("other"), BackupFilter::default());
+    let other = name("other");
+    let all = BackupFilter::default();
     let id = it.cluster.world.project("other").unwrap();
     let eve = it.cluster.client(
         &it.server,
@@ -141,7 +142,8 @@ async fn check_withdrawn_target(it: &Fixture) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_target_is_checked_on_every_server() {
     let it = Fixture::start().await;
-    let (client, nas) = (&it.client, name("nas"));
+    let client = &it.client;
+    let nas = name("nas");
     let again = |passphrase: &str| {
         body(json!({"name": "again", "directory": it.repository, "passphrase": passphrase}))
     };
@@ -178,7 +180,8 @@ async fn a_target_is_checked_on_every_server() {
     );
 
     // A server in this process sees the same files, so the test answers for one that does not.
-    let (store, third) = (&it.cluster.store, "127.0.0.1:1");
+    let store = &it.cluster.store;
+    let third = "127.0.0.1:1";
     store
         .put(format!("/plasmavmc/v1/servers/{third}"), "")
         .await

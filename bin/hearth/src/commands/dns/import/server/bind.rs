@@ -103,7 +103,8 @@ impl Bind {
                     .collect(),
             }
         };
-        let (defaults, definitions) = (with_view(config.get("options")), with_view(Some(&config)));
+        let defaults = with_view(config.get("options"));
+        let definitions = with_view(Some(&config));
         let allows_new = defaults
             .get("allow-new-zones")
             .is_some_and(|allow| allow.word(1) != "no");
@@ -193,8 +194,9 @@ impl Bind {
                 let (primaries, key) =
                     servers(&self.definitions, list).context("cannot import `primaries`")?;
                 let mut new = CreateZone::primary(name.to_string(), None);
-                (new.primaries, new.key, new.catalog) =
-                    (Some(primaries), key, listed_in("catalog-zones").is_some());
+                new.primaries = Some(primaries);
+                new.key = key;
+                new.catalog = listed_in("catalog-zones").is_some();
                 notes.extend(
                     new.catalog
                         .then(|| "its members are transferred from the catalog's own primaries".to_owned()),
@@ -250,7 +252,8 @@ impl Bind {
         };
         let mut options = ZoneUpdate::default();
         if let Some((notify, key)) = list.and_then(read) {
-            (options.notify, options.notify_key) = (Some(notify), key);
+            options.notify = Some(notify);
+            options.notify_key = key;
         }
         (options.allow_transfer, options.transfer_keys) = acl.map(|acl| (acl.networks, acl.keys)).unzip();
         options.notify_nameservers = Some(
@@ -274,7 +277,8 @@ impl Bind {
             }));
             return Ok(acl.keys);
         };
-        let (mut keys, denies) = (Vec::new(), policy.get("deny").is_some());
+        let mut keys = Vec::new();
+        let denies = policy.get("deny").is_some();
         for rule in policy
             .block
             .iter()
@@ -299,10 +303,8 @@ impl Bind {
 
     fn primary(&self, zone: &Statement, name: &DnsName, notes: &mut Vec<String>) -> Result<Contents> {
         let path = |statement: &Statement| self.paths.resolve(statement.word(1));
-        let (file, mut records) = (
-            path(zone.get("file").context("it has no `file`")?),
-            ImportZone::default(),
-        );
+        let file = path(zone.get("file").context("it has no `file`")?);
+        let mut records = ImportZone::default();
         (records.file, records.includes) =
             files::read_below(self.paths.root.as_deref(), &file, Some(&self.paths.directory))?;
         let apex = journal::read_apex(name, &records).with_context(|| format!("`{}`", file.display()))?;

@@ -35,7 +35,8 @@ impl Acl {
     /// Fails for a list that is more than a union of networks and keys.
     pub(super) fn read(config: &Statement, list: &Statement) -> Result<Self> {
         ensure!(list.words.len() == 1, "it is limited to a port or transport");
-        let (mut acl, mut pending) = (Self::default(), elements(list));
+        let mut acl = Self::default();
+        let mut pending = elements(list);
         for _ in 0..MAX_ELEMENTS {
             let Some(element) = pending.pop() else {
                 return Ok(acl);
@@ -67,7 +68,8 @@ impl Acl {
 
 /// The addresses in `primaries` or `also-notify`, and the key that all of them use.
 pub(super) fn servers(config: &Statement, list: &Statement) -> Result<(Vec<String>, Option<String>)> {
-    let (mut found, mut pending) = (Vec::<(String, Option<String>)>::new(), vec![(list, "53", None)]);
+    let mut found = Vec::<(String, Option<String>)>::new();
+    let mut pending = vec![(list, "53", None)];
     for _ in 0..MAX_ELEMENTS {
         let Some((element, port, key)) = pending.pop() else {
             let (addresses, mut keys): (Vec<_>, Vec<_>) = found.into_iter().unzip();
@@ -79,11 +81,9 @@ pub(super) fn servers(config: &Statement, list: &Statement) -> Result<(Vec<Strin
             element.after("tls").is_none(),
             "transfers over TLS are not supported"
         );
-        let (port, key, word) = (
-            element.after("port").unwrap_or(port),
-            element.after("key").or(key),
-            element.word(0),
-        );
+        let port = element.after("port").unwrap_or(port);
+        let key = element.after("key").or(key);
+        let word = element.word(0);
         if let Ok(address) = word.parse::<IpAddr>() {
             let key = key
                 .or_else(|| server_key(config, address))

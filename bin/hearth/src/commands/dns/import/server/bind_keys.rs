@@ -63,10 +63,8 @@ pub(super) fn find(
     dnskeys: Option<&RrSet>,
     is_managed: bool,
 ) -> Result<Vec<ImportedKey>> {
-    let (mut missing, mut paths) = (
-        dnskeys.map_or_else(Vec::new, |set| set.rdatas().to_vec()),
-        Vec::new(),
-    );
+    let mut missing = dnskeys.map_or_else(Vec::new, |set| set.rdatas().to_vec());
+    let mut paths = Vec::new();
     for directory in directories.iter().filter(|directory| directory.exists()) {
         for (tag, path) in key_files_in(directory, zone)? {
             let in_file = missing

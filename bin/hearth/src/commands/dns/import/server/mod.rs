@@ -100,7 +100,9 @@ fn key_name(text: &str) -> Result<String> {
 
 fn tsig_key(name: &str, algorithm: &str, secret: &str) -> CreateKey {
     let mut key = CreateKey::default();
-    (key.name, key.algorithm, key.listed_only) = (name.to_owned(), algorithm.to_lowercase(), true);
+    key.name = name.to_owned();
+    key.algorithm = algorithm.to_lowercase();
+    key.listed_only = true;
     key.secret = Some(secret.split_whitespace().collect());
     key
 }
@@ -139,9 +141,11 @@ pub(crate) async fn run(env: &Env, args: &ImportServerArgs) -> Result<()> {
     names.retain(|name| args.zones.is_empty() || args.zones.contains(name));
     // Parents come before their children.
     names.sort_by_cached_key(|name| (name.labels().count(), name.to_string()));
-    let (mut target, mut reports) = (Target::open(env, args).await?, Vec::new());
+    let mut target = Target::open(env, args).await?;
+    let mut reports = Vec::new();
     for name in &names {
-        let (zone, mut notes) = (typed::readable(&name.to_string()), Vec::new());
+        let zone = typed::readable(&name.to_string());
+        let mut notes = Vec::new();
         let read = match &source {
             Source::Bind(server) => server.zone(name, &mut notes),
             Source::PowerDns(server) => server.zone(name, &mut notes).await,

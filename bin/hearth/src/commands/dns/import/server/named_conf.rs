@@ -193,7 +193,9 @@ impl Reader {
             depth < MAX_DEPTH,
             "blocks and includes are nested more than {MAX_DEPTH} deep"
         );
-        let (mut block, mut open, mut has_block) = (Vec::new(), Statement::default(), false);
+        let mut block = Vec::new();
+        let mut open = Statement::default();
+        let mut has_block = false;
         loop {
             match token(rest)? {
                 // Without this check, a missing semicolon would merge two zones or two access rules.

@@ -154,7 +154,8 @@ impl PowerDns {
             .http
             .get(self.url.join(path)?)
             .header("X-API-Key", &self.api_key);
-        let (mut response, mut body) = (request.send().await.map_err(unreachable)?, Vec::new());
+        let mut response = request.send().await.map_err(unreachable)?;
+        let mut body = Vec::new();
         match response.status() {
             StatusCode::OK => {}
             StatusCode::UNAUTHORIZED => {
@@ -209,10 +210,8 @@ impl PowerDns {
             .into_iter()
             .map(|entry| (entry.kind, entry.metadata))
             .collect();
-        let (kind, catalog) = (
-            details.kind.to_lowercase(),
-            details.catalog.as_ref().filter(|name| !name.is_empty()),
-        );
+        let kind = details.kind.to_lowercase();
+        let catalog = details.catalog.as_ref().filter(|name| !name.is_empty());
         let contents = match (kind.as_str(), catalog) {
             ("producer", _) => {
                 notes.push(
@@ -315,10 +314,8 @@ impl PowerDns {
                 .map(|name| key_name(name))
                 .collect::<Result<Vec<_>>>()
         };
-        let (mut sources, mut transfer_keys) = (
-            take("ALLOW-AXFR-FROM", "allow-axfr-ips"),
-            keys(take("TSIG-ALLOW-AXFR", ""))?,
-        );
+        let mut sources = take("ALLOW-AXFR-FROM", "allow-axfr-ips");
+        let mut transfer_keys = keys(take("TSIG-ALLOW-AXFR", ""))?;
         // PowerDNS's default, which is about its own host.
         sources.retain(|source| !["127.0.0.0/8", "::1"].contains(&source.as_str()));
         if self.is_on("disable-axfr") {
@@ -344,13 +341,12 @@ impl PowerDns {
         options.transfer_keys = Some(transfer_keys);
         options.update_keys = is_primary.then(Vec::new);
         if is_primary && self.is_on("dnsupdate") {
-            let (sources, names) = (
-                take("ALLOW-DNSUPDATE-FROM", "allow-dnsupdate-from"),
-                take("TSIG-ALLOW-DNSUPDATE", ""),
-            );
+            let sources = take("ALLOW-DNSUPDATE-FROM", "allow-dnsupdate-from");
+            let names = take("TSIG-ALLOW-DNSUPDATE", "");
             match (sources.is_empty(), names.is_empty()) {
                 (false, false) => {
-                    (options.allow_update, options.update_keys) = (Some(sources), Some(keys(names)?))
+                    options.allow_update = Some(sources);
+                    options.update_keys = Some(keys(names)?);
                 }
                 (false, true) => notes.push("not imported: dynamic updates without a key".to_owned()),
                 (true, _) => {}
@@ -367,7 +363,9 @@ impl PowerDns {
 }
 
 fn zone_file(rrsets: &[RrSet], notes: &mut Vec<String>) -> Result<ImportZone> {
-    let (mut import, mut disabled, mut comments) = (ImportZone::default(), 0, 0);
+    let mut import = ImportZone::default();
+    let mut disabled = 0;
+    let mut comments = 0;
     let is_served = |set: &RrSet| set.r#type == "SOA" && set.records.iter().any(|record| !record.disabled);
     ensure!(
         rrsets.iter().any(is_served),

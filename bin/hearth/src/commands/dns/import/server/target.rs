@@ -36,7 +36,8 @@ pub(super) struct Target<'a> {
 
 /// Whether a zone has the options. An empty list may be left out of its details.
 fn has_options(zone: &ZoneDetails, options: &ZoneUpdate) -> bool {
-    let (zone, options) = (json!(zone), json!(options));
+    let zone = json!(zone);
+    let options = json!(options);
     options.as_object().into_iter().flatten().all(|(name, wanted)| {
         let found = ["primary", "secondary", "copy"]
             .into_iter()
@@ -86,7 +87,8 @@ impl<'a> Target<'a> {
         notes: &mut Vec<String>,
     ) -> Result<Outcome> {
         if self.renewed.elapsed() > RENEW_CLIENT {
-            (self.client, self.renewed) = (self.env.context.flashdns().await?, Instant::now());
+            self.client = self.env.context.flashdns().await?;
+            self.renewed = Instant::now();
         }
         let existing = self.existing.remove(name);
         if let Some(existing) = &existing {
@@ -126,7 +128,8 @@ impl<'a> Target<'a> {
                     existing.copy.is_some(),
                     "a primary zone has this name; leave it out with --zones"
                 );
-                (zone.options.primaries, zone.options.key) = (new.primaries.clone(), new.key.clone());
+                zone.options.primaries = new.primaries.clone();
+                zone.options.key = new.key.clone();
             }
             Contents::Primary { records, signing, .. } => {
                 let is_ours = existing.primary.is_some() && existing.project.as_ref() == Some(&self.project);
@@ -184,8 +187,9 @@ impl<'a> Target<'a> {
     }
 
     async fn add_records(&self, name: &str, records: &mut ImportZone, notes: &mut Vec<String>) -> Result<()> {
-        (records.dry_run, records.create, records.project) =
-            (self.args.dry_run, true, Some(self.project.clone()));
+        records.dry_run = self.args.dry_run;
+        records.create = true;
+        records.project = Some(self.project.clone());
         let report = self.client.import_zone_with(name, records).await?;
         for each in report.skipped.iter().chain(&report.warnings) {
             notes.push(format!(

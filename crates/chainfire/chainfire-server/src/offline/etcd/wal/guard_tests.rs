@@ -24,7 +24,8 @@ fn entry(index: u64, request: u8) -> Record {
 /// Whether a database that has applied entry 1 is accepted, when these records follow that entry.
 fn is_accepted(later: Vec<Record>) -> bool {
     let castagnoli = crc::Crc::<u32>::new(&crc::CRC_32_ISCSI);
-    let (mut digest, mut wal) = (castagnoli.digest(), Vec::new());
+    let mut digest = castagnoli.digest();
+    let mut wal = Vec::new();
     for mut record in std::iter::once(entry(1, PUT)).chain(later) {
         digest.update(&record.data);
         record.crc = digest.clone().finalize();

@@ -183,7 +183,9 @@ impl Vm {
             accepted: Arc::default(),
             cable: Arc::default(),
         };
-        let (mac, address, gateway) = (vm.guest.mac_text(), vm.guest.address, vm.guest.gateway);
+        let mac = vm.guest.mac_text();
+        let address = vm.guest.address;
+        let gateway = vm.guest.gateway;
         let ipv6 = ipv6.map(|address| format!("ip address add {address}/64 dev eth0 nodad"));
         vm.namespace.sh(&format!(
             "ip link set lo up; ip link set eth0 address {mac} up; ip address add {address}/{prefix} dev eth0
@@ -196,7 +198,8 @@ impl Vm {
                 let _ = tap.write(frame);
             }
         });
-        let (accepted, status) = (vm.accepted.clone(), vm.http_status.clone());
+        let accepted = vm.accepted.clone();
+        let status = vm.http_status.clone();
         vm.namespace.enter(move || start_services(name, accepted, status));
         vm
     }
@@ -288,7 +291,8 @@ fn groups() -> Firewall {
 
 fn start_agent(namespace: &Namespace, number: u8, directory: &TempDir) -> (Routed, Tasks) {
     namespace.block_on(async {
-        let (tasks, resolver) = (Tasks::new(), loopback("127.0.0.1:9".parse().unwrap()));
+        let tasks = Tasks::new();
+        let resolver = loopback("127.0.0.1:9".parse().unwrap());
         let routed = Routed::open(&format!("node{number}"), directory.path(), resolver, &tasks)
             .await
             .unwrap();
@@ -403,6 +407,7 @@ pub(super) fn cluster() -> Option<(Namespace, Node, Node)> {
          ip address add {CLIENT}/24 dev lan; ip address add 2001:db8::254/64 dev lan nodad"
     ));
     lan.enter(|| serve("[::]:80", |stream, peer| greet("client", &stream, peer)));
-    let (one, two) = (Node::new(&lan, 1), Node::new(&lan, 2));
+    let one = Node::new(&lan, 1);
+    let two = Node::new(&lan, 2);
     Some((lan, one, two))
 }

@@ -75,11 +75,10 @@ fn reached(node: &Node) -> Vec<u16> {
 #[test]
 fn kernel_events_repair_the_host_and_the_rest_is_reported() {
     let Some((lan, one, two)) = cluster() else { return };
-    let (mut private, shared) = (
-        Vm::new("private", 1, 5, Some("fd00:1::a00:5")),
-        Vm::new("shared", 0, 5, None),
-    );
-    let (far_private, far_shared) = (Vm::new("far", 1, 6, None), Vm::new("far", 0, 6, None));
+    let mut private = Vm::new("private", 1, 5, Some("fd00:1::a00:5"));
+    let shared = Vm::new("shared", 0, 5, None);
+    let far_private = Vm::new("far", 1, 6, None);
+    let far_shared = Vm::new("far", 0, 6, None);
     private.guest.options.ingress_bits_per_second = 100_000_000;
     set_overlay([&one, &two], false);
     one.namespace.block_on(one.routed.switch_period_off());
@@ -200,11 +199,9 @@ pub(super) fn a_filtering_bridge_is_reported(lan: &Namespace, node: &Node) {
 #[test]
 fn ports_of_a_nodes_own_address_are_forwarded_unless_the_node_listens() {
     let Some((lan, one, two)) = cluster() else { return };
-    let (near, far, closed) = (
-        Vm::new("near", 1, 5, None),
-        Vm::new("far", 0, 6, None),
-        Vm::new("closed", 0, 7, None),
-    );
+    let near = Vm::new("near", 1, 5, None);
+    let far = Vm::new("far", 0, 6, None);
+    let closed = Vm::new("closed", 0, 7, None);
     one.run(&near, "outside");
     one.run(&closed, "client");
     two.run(&far, "outside");

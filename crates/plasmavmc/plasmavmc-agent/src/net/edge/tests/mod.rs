@@ -82,8 +82,10 @@ fn connections_of_a_floating_ip_survive_migrations_and_a_restart_of_the_agent() 
 fn a_floating_ip_obeys_security_groups_and_moves_with_its_flows() {
     let Some((lan, one, two)) = cluster() else { return };
     // The same address in two private networks.
-    let (first, second) = (Vm::new("first", 1, 5, None), Vm::new("second", 2, 5, None));
-    let (shared, far) = (Vm::new("shared", 0, 5, None), Vm::new("far", 0, 6, None));
+    let first = Vm::new("first", 1, 5, None);
+    let second = Vm::new("second", 2, 5, None);
+    let shared = Vm::new("shared", 0, 5, None);
+    let far = Vm::new("far", 0, 6, None);
     one.run(&first, "client");
     one.run(&second, "outside");
     one.run(&shared, "outside");
@@ -148,7 +150,8 @@ fn an_ipv6_floating_ip_is_announced_and_survives_a_migration() {
 #[test]
 fn a_node_without_its_lease_answers_until_another_node_announces_the_address() {
     let Some((lan, one, two)) = cluster() else { return };
-    let (old, new) = (Vm::new("old", 0, 5, None), Vm::new("new", 0, 6, None));
+    let old = Vm::new("old", 0, 5, None);
+    let new = Vm::new("new", 0, 6, None);
     one.run(&old, "outside");
     two.run(&new, "outside");
     one.plan(&[attached(ADDRESS, &old)], &[]);
@@ -168,7 +171,8 @@ fn a_node_without_its_lease_answers_until_another_node_announces_the_address() {
 #[test]
 fn port_forwards_reach_guests_on_both_nodes_with_the_clients_address() {
     let Some((lan, one, two)) = cluster() else { return };
-    let (near, far) = (Vm::new("near", 0, 5, None), Vm::new("far", 1, 5, None));
+    let near = Vm::new("near", 0, 5, None);
+    let far = Vm::new("far", 1, 5, None);
     one.run(&near, "outside");
     two.run(&far, "outside");
     // `nodes` are those of the two guests.
@@ -215,7 +219,8 @@ fn port_forwards_reach_guests_on_both_nodes_with_the_clients_address() {
 #[test]
 fn a_load_balancer_uses_the_healthy_backends_of_both_nodes() {
     let Some((lan, one, two)) = cluster() else { return };
-    let (near, far) = (Vm::new("near", 0, 5, None), Vm::new("far", 1, 5, None));
+    let near = Vm::new("near", 0, 5, None);
+    let far = Vm::new("far", 1, 5, None);
     one.run(&near, "outside");
     two.run(&far, "outside");
     let relays = |vm: &Vm, base: u32, peer: &str| {
