@@ -1,4 +1,4 @@
-//! Who the members are and how they are.
+//! Cluster membership and member status calls.
 
 use crate::{
     Client, Error, Result,
@@ -11,54 +11,53 @@ use crate::{
 /// A member of the cluster.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Member {
-    /// Raft id.
+    /// Raft node ID.
     pub id: u64,
-    /// Name from its configuration.
+    /// Name from the member's configuration.
     pub name: String,
-    /// URLs the other members use.
+    /// URLs at which other members reach this member.
     pub peer_urls: Vec<String>,
-    /// URLs clients use.
+    /// URLs at which clients reach this member.
     pub client_urls: Vec<String>,
-    /// A learner has no vote.
+    /// Whether the member is a non-voting learner.
     pub is_learner: bool,
 }
 
 impl Member {
-    /// `host:port` for clients; none before it has started for the first time.
+    /// Returns the `host:port` for clients, or `None` if the member has never started.
     #[must_use]
     pub fn client_address(&self) -> Option<&str> {
         Some(self.client_urls.first()?.split_once("://")?.1)
     }
 }
 
-/// How one member is.
+/// The status that one member reports about itself.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct MemberStatus {
-    /// The endpoint asked.
+    /// The endpoint that was queried.
     pub endpoint: String,
-    /// Raft id.
+    /// Raft node ID.
     pub id: u64,
-    /// Whom it takes for the leader; 0: nobody.
+    /// ID of the leader as seen by this member, or 0 if it has none.
     pub leader: u64,
-    /// Revision of its own state.
+    /// Revision of the member's local state.
     pub revision: i64,
-    /// Raft term.
     pub raft_term: u64,
-    /// Highest entry it knows to be committed.
+    /// Highest log index that the member knows to be committed.
     pub raft_index: u64,
-    /// Highest entry it has applied.
+    /// Highest log index that the member has applied.
     pub raft_applied_index: u64,
-    /// Bytes on its disk.
+    /// Size of the database on disk, in bytes.
     pub db_size: i64,
-    /// Bytes of them in use.
+    /// The part of `db_size` that is in use, in bytes.
     pub db_size_in_use: i64,
-    /// Most bytes that it lets collect; 0: it does not say.
+    /// Storage quota in bytes, or 0 if the member does not report one.
     pub db_size_quota: i64,
-    /// A learner has no vote.
+    /// Whether the member is a non-voting learner.
     pub is_learner: bool,
-    /// Version it reports to clients.
+    /// Server version reported to clients.
     pub version: String,
-    /// What it complains about.
+    /// Problems that the member reports.
     pub errors: Vec<String>,
 }
 
@@ -73,7 +72,7 @@ fn member(member: pb::Member) -> Member {
 }
 
 impl Client {
-    /// The members of the cluster.
+    /// Lists the members of the cluster.
     #[hearth_service::boxed]
     pub async fn member_list(&self) -> Result<Vec<Member>> {
         let reply = self
@@ -85,7 +84,8 @@ impl Client {
         Ok(reply.members.into_iter().map(member).collect())
     }
 
-    /// Adds a member that will serve the others at `peer_urls`; returns it with its id, and all members.
+    /// Adds a member with the given `peer_urls`. Returns the new member, with its assigned ID, and the full
+    /// member list.
     #[hearth_service::boxed]
     pub async fn member_add(
         &self,
@@ -105,7 +105,7 @@ impl Client {
         Ok((reply.member.map(member), all))
     }
 
-    /// Removes a member, for ever.
+    /// Removes a member permanently. Returns the remaining members.
     #[hearth_service::boxed]
     pub async fn member_remove(&self, id: u64) -> Result<Vec<Member>> {
         let reply = self
@@ -117,7 +117,7 @@ impl Client {
         Ok(reply.members.into_iter().map(member).collect())
     }
 
-    /// Gives a member other peer addresses.
+    /// Replaces a member's peer URLs.
     #[hearth_service::boxed]
     pub async fn member_update(&self, id: u64, peer_urls: &[String]) -> Result<Vec<Member>> {
         let reply = self
@@ -132,7 +132,7 @@ impl Client {
         Ok(reply.members.into_iter().map(member).collect())
     }
 
-    /// Gives a learner a vote.
+    /// Promotes a learner to a voting member.
     #[hearth_service::boxed]
     pub async fn member_promote(&self, id: u64) -> Result<Vec<Member>> {
         let reply = self
@@ -144,11 +144,11 @@ impl Client {
         Ok(reply.members.into_iter().map(member).collect())
     }
 
-    /// Asks every endpoint how it is, all at once; an endpoint that does not answer yields its error.
+    /// Queries the status of all endpoints concurrently. Returns a status or an error for each.
     #[hearth_service::boxed]
     pub async fn status(&self) -> Vec<(String, Result<MemberStatus>)> {
         let asks = self.endpoints().iter().map(|(endpoint, channel)| async move {
-            // Without `hasleader`: a member without a leader shall say how it is.
+            // Omit `hasleader`, so that a member without a leader still reports its status.
             let mut stub = maintenance_stub(link(self.login(), channel.clone()));
             let answer = match tokio::time::timeout(STATUS_DEADLINE, stub.status(StatusRequest {})).await {
                 Err(_) => Err(Error::Timeout),

@@ -1,4 +1,4 @@
-//! Where the Chainfire members are. Other services embed this as their `[chainfire_client]` table.
+//! Client configuration. Other services embed it as their `[chainfire_client]` table.
 
 use serde::{Deserialize, Serialize};
 
@@ -6,12 +6,12 @@ use serde::{Deserialize, Serialize};
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct ClientConfig {
-    /// `host:port` of each member's client port. One is enough to work; all of them survive a lost member.
+    /// `host:port` of each member's client port. One is sufficient, but list all so that the client can fail
+    /// over when a member is down.
     pub endpoints: Vec<String>,
 }
 
 impl ClientConfig {
-    /// A configuration with these endpoints.
     pub fn new<I, S>(endpoints: I) -> ClientConfig
     where
         I: IntoIterator<Item = S>,

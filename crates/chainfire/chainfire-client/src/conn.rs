@@ -1,4 +1,5 @@
-//! The shared connection state: one lazy channel per endpoint, the one in use, and the retry rule.
+//! [`Client`] and its connection state: one lazily connected channel per endpoint, the current endpoint, and
+//! the retry loop.
 
 use std::{
     future::Future,
@@ -29,21 +30,22 @@ use crate::{
     },
 };
 
-/// Time a call may take with all its retries, unless [`Client::with_deadline`] says otherwise.
+/// Time limit for a call, including retries. Overridden by [`Client::with_deadline`].
 pub(crate) const DEFAULT_DEADLINE: Duration = Duration::from_secs(10);
-/// Time one attempt of a read may take before the next endpoint is asked.
+/// Time limit for one read attempt, after which the next endpoint is tried.
 const READ_ATTEMPT: Duration = Duration::from_secs(3);
-/// How often one call signs in anew: users and roles may change while it is repeated.
+/// Maximum number of re-authentications in one call. More than one may be needed, because every change to
+/// users or roles invalidates the token.
 const MAX_SIGN_INS: u32 = 5;
-/// Time a member has to say how it is.
+/// Time limit for a status request to one member.
 pub(crate) const STATUS_DEADLINE: Duration = Duration::from_secs(2);
-/// Pause after every endpoint has failed once; doubles up to [`MAX_PAUSE`].
+/// Backoff after every endpoint has failed once. It doubles each round, up to [`MAX_PAUSE`].
 const FIRST_PAUSE: Duration = Duration::from_millis(50);
-/// Longest pause between rounds over the endpoints.
+/// Maximum backoff between rounds over the endpoints.
 const MAX_PAUSE: Duration = Duration::from_secs(1);
-/// The certificate that a member must show; any other server of our CA is refused.
+/// The identity required in a member's certificate. Other servers signed by the cluster CA are rejected.
 const SERVER_IDENTITY: &str = "service/chainfire";
-/// Replies may be as large as the server makes them (a watch delivers a revision in one piece).
+/// Maximum response size. It is generous because a watch delivers a whole revision in one message.
 const MAX_REPLY_BYTES: usize = 512 * 1024 * 1024;
 
 /// A handle on a Chainfire cluster. Cloning is cheap and shares the connections.
@@ -58,26 +60,26 @@ pub struct Client {
 #[derive(Debug)]
 struct Shared {
     endpoints: Vec<(String, Channel)>,
-    /// Index of the endpoint that calls go to now.
+    /// Index of the endpoint that currently receives calls.
     current: AtomicUsize,
-    /// Who the client is beyond its certificate.
+    /// User name, password and token, if the client authenticates as a user.
     login: Option<Arc<Login>>,
 }
 
-/// What may be done with a call whose fate is unknown.
+/// Determines whether a call may be retried after an attempt with an unknown outcome.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum CallKind {
-    /// Changes nothing (or nothing that a repetition would change): repeat freely.
+    /// A read, or a write that is safe to repeat. It may always be retried.
     Idempotent,
-    /// The same, and it may take long: one attempt gets all the time there is.
+    /// Idempotent but possibly slow, so one attempt may use the whole deadline.
     Slow,
-    /// Repeat only when provably not applied.
+    /// Retried only if it is known not to have been applied.
     Write,
 }
 
 impl Client {
-    /// A client of the members in `config`; connects when first used. Without an identity it speaks plain text
-    /// (loopback tools only).
+    /// Creates a client for the members in `config`. It connects on first use. Without an identity it uses
+    /// plain text, which is meant only for tools on loopback.
     pub fn connect(config: &ClientConfig, identity: Option<Identity>) -> Result<Client> {
         Client::open(
             config,
@@ -86,8 +88,10 @@ impl Client {
         )
     }
 
-    /// The same as the user `name` (etcd's `--user`). It signs in when first used and again whenever its token ends; a
-    /// wrong password is an [`Error::Etcd`] of the call. Where authentication is off, the name does not matter.
+    /// Like [`Self::connect`], but authenticates as the user `name` (etcd's `--user`).
+    ///
+    /// The client signs in on first use and again whenever its token becomes invalid. A wrong password fails
+    /// the call with [`Error::Etcd`]. The name is ignored if authentication is disabled.
     pub fn connect_as(
         config: &ClientConfig,
         identity: Option<Identity>,
@@ -102,8 +106,8 @@ impl Client {
         )
     }
 
-    /// A client of members that run outside a Hearth cluster, with their user's own certificates or in plain text.
-    /// `user` is a name and a password.
+    /// Creates a client for members that run outside a Hearth cluster, using the operator's own certificates
+    /// or plain text. `user` is a name and a password.
     pub fn connect_standalone(
         config: &ClientConfig,
         tls: Option<&ExternalTls>,
@@ -148,7 +152,7 @@ impl Client {
         })
     }
 
-    /// The same client with another deadline for each call (retries included).
+    /// Returns a clone with a different deadline for each call, including its retries.
     #[must_use]
     pub fn with_deadline(&self, deadline: Duration) -> Client {
         Client {
@@ -157,7 +161,8 @@ impl Client {
         }
     }
 
-    /// The same client, which waits this long for one member's response to a read before it asks the next.
+    /// Returns a clone that waits `attempt_timeout` for one member to respond to a read before it tries the
+    /// next.
     #[must_use]
     pub fn with_attempt_timeout(&self, attempt_timeout: Duration) -> Client {
         Client {
@@ -166,8 +171,10 @@ impl Client {
         }
     }
 
-    /// A client that never changes the store. It reads the revision of its first read, with its own puts and transactions
-    /// applied in memory. Its other calls fail, and its watches see the real store. Its clones share the view.
+    /// Returns a client that never modifies Chainfire.
+    ///
+    /// All reads see the revision of the first read, plus the client's own puts and transactions, which are
+    /// applied in memory. Other calls fail, and watches see the real data. Clones share the same view.
     #[must_use]
     pub fn for_dry_run(&self) -> Client {
         Client {
@@ -176,12 +183,12 @@ impl Client {
         }
     }
 
-    /// Whether it comes from [`Self::for_dry_run`].
+    /// Whether this client was created by [`Self::for_dry_run`].
     pub fn is_dry_run(&self) -> bool {
         self.overlay.is_some()
     }
 
-    /// The keys that a dry run has written or deleted since the last call.
+    /// Returns the keys that a dry run has written or deleted since this method was last called.
     pub async fn take_changed_keys(&self) -> std::collections::BTreeSet<bytes::Bytes> {
         match &self.overlay {
             Some(overlay) => overlay.take_changed().await,
@@ -193,7 +200,7 @@ impl Client {
         &self.shared.endpoints
     }
 
-    /// Whether a new token may help against this refusal.
+    /// Discards the auth token if `status` rejects it. Returns whether to retry with a new token.
     pub(crate) fn renews(&self, status: &Status) -> bool {
         login::renews(self.login(), status.message())
     }
@@ -202,15 +209,15 @@ impl Client {
         self.shared.login.as_ref()
     }
 
-    /// The endpoint in use and its channel.
+    /// Returns the index and channel of the current endpoint.
     pub(crate) fn current(&self) -> (usize, Channel) {
         let index = self.shared.current.load(Ordering::Relaxed) % self.shared.endpoints.len();
-        // `connect` refuses an empty list, so the index is in range.
+        // `connect` rejects an empty list, so the index is in range.
         let (_, channel) = &self.shared.endpoints[index];
         (index, channel.clone())
     }
 
-    /// Moves on from a failed endpoint, unless somebody else already has.
+    /// Switches to the endpoint after `failed`, unless a concurrent call has already switched.
     pub(crate) fn rotate(&self, failed: usize) {
         let next = (failed + 1) % self.shared.endpoints.len();
         let _ = self
@@ -219,7 +226,7 @@ impl Client {
             .compare_exchange(failed, next, Ordering::Relaxed, Ordering::Relaxed);
     }
 
-    /// Runs one call under the retry rule.
+    /// Runs `attempt`, retrying on other endpoints with backoff as far as `kind` and the deadline allow.
     pub(crate) async fn call<T, F, Fut>(&self, kind: CallKind, attempt: F) -> Result<T>
     where
         F: Fn(Link) -> Fut,
@@ -232,13 +239,14 @@ impl Client {
         let mut pause = FIRST_PAUSE;
         let mut failures = 0;
         let mut sign_ins = 0;
-        // Why it goes on trying. When the time ends within an attempt, this says more than that.
+        // The error that caused the last backoff. If the deadline expires during an attempt, it is more
+        // informative than a timeout.
         let mut refused = None;
         loop {
             let (index, channel) = self.current();
             let attempt_end = match kind {
                 CallKind::Idempotent => end.min(Instant::now() + self.attempt_timeout),
-                // A write that is given up is lost from sight: it gets all the time there is.
+                // Abandoning a write leaves its outcome unknown, so it gets the whole deadline.
                 CallKind::Write | CallKind::Slow => end,
             };
             let signed_in = timeout_at(attempt_end, login::sign_in(self.login(), channel)).await;
@@ -252,7 +260,7 @@ impl Client {
                     Ok(Err(status)) => judge(&status),
                     Err(_) => Attempt::Unknown("no answer within the deadline".into()),
                 },
-                // Nothing but the sign-in was sent.
+                // Only the sign-in was sent, so the call itself was not applied.
                 Ok(Err(status)) => match judge(&status) {
                     Attempt::Unknown(detail) => Attempt::NotApplied(Error::Unavailable { detail }),
                     judged => judged,
@@ -261,7 +269,8 @@ impl Client {
                     detail: "no answer to the sign-in within the deadline".into(),
                 }),
             };
-            // Also when this call ends here: the next one should not wait for the same silent member.
+            // Rotate even if this call returns now, so that the next call does not wait for the same
+            // unresponsive member.
             if !matches!(failed, Attempt::Final(_)) {
                 self.rotate(index);
             }
@@ -290,7 +299,7 @@ impl Client {
 
 type Opened = std::result::Result<Channel, AddressError>;
 
-/// The seam to the transport: plain text without an identity, mutual TLS with one.
+/// Opens a channel: mutual TLS with an identity, plain text without one.
 fn open_channel(endpoint: &str, identity: Option<&Identity>) -> Opened {
     let options = ChannelOptions {
         expect: Some(SERVER_IDENTITY),
@@ -299,7 +308,8 @@ fn open_channel(endpoint: &str, identity: Option<&Identity>) -> Opened {
     channel(endpoint, identity, &options)
 }
 
-/// Wraps a message; `hasleader` makes a member without a leader say so instead of keeping the caller waiting.
+/// Wraps a message in a request. The `hasleader` metadata makes a member without a leader fail immediately
+/// instead of blocking the caller.
 pub(crate) fn request<T>(message: T) -> Request<T> {
     let mut request = Request::new(message);
     request
@@ -340,7 +350,7 @@ mod tests {
     #[tokio::test]
     async fn the_call_after_a_timeout_goes_to_the_next_member() {
         for kind in [CallKind::Write, CallKind::Slow, CallKind::Idempotent] {
-            // Never dialled.
+            // These endpoints are never dialled.
             let config = ClientConfig::new(["127.0.0.1:1", "127.0.0.1:2"]);
             let client = Client::connect(&config, None)
                 .unwrap()
@@ -356,7 +366,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_write_is_repeated_only_if_it_was_not_applied_and_a_dry_run_sends_none() {
-        // Never dialled.
+        // These endpoints are never dialled.
         let config = ClientConfig::new(["127.0.0.1:1", "127.0.0.1:2"]);
         let client = Client::connect(&config, None).unwrap();
         let dry_run = client.for_dry_run();

@@ -1,8 +1,10 @@
-//! One leader among many: whoever creates the key under a lease leads until the key goes.
+//! Leader election. The candidate that creates the election key under its lease is the leader until the key
+//! is deleted.
 //!
-//! The leader's *fencing token* is the key's create revision. It grows with every change of leader. Holding a lease
-//! proves nothing to a process that was paused: guard every write with [`Leadership::guard`] in its transaction, or
-//! hand the token to whoever executes the act and let it refuse smaller ones.
+//! The leader's *fencing token* is the key's create revision, which increases with every change of leader. A
+//! process that was paused may still believe that it holds the lease. So either add [`Leadership::guard`] to
+//! every write transaction, or pass the token to the component that performs the action and have it reject
+//! smaller tokens.
 
 use std::time::Duration;
 
@@ -10,17 +12,17 @@ use bytes::Bytes;
 
 use crate::{Client, Compare, Error, Lease, Op, Result, Txn, WatchEvent, WatchOptions, WatchUpdate};
 
-/// Pause before a claim whose fate is unknown is looked at again.
+/// Delay before retrying a claim whose outcome is unknown.
 const RETRY_PAUSE: Duration = Duration::from_millis(200);
 
-/// A key whose holder leads.
+/// An election on one key. The holder of the key is the leader.
 #[derive(Debug, Clone)]
 pub struct Election {
     client: Client,
     key: Bytes,
 }
 
-/// A won election.
+/// One term of leadership, returned by [`Election::campaign`].
 #[derive(Debug, Clone)]
 pub struct Leadership {
     client: Client,
@@ -29,7 +31,7 @@ pub struct Leadership {
 }
 
 impl Client {
-    /// The election held on `key`.
+    /// Returns a handle for the election on `key`.
     pub fn election(&self, key: impl AsRef<[u8]>) -> Election {
         Election {
             client: self.clone(),
@@ -39,7 +41,8 @@ impl Client {
 }
 
 impl Election {
-    /// Waits until this candidate leads. `value` says who it is. The lease must be kept alive by the caller.
+    /// Waits until this candidate is the leader. `value` identifies the candidate. The caller must keep the
+    /// lease alive.
     pub async fn campaign(&self, lease: &Lease, value: impl AsRef<[u8]>) -> Result<Leadership> {
         loop {
             let claim = Txn::new()
@@ -47,7 +50,7 @@ impl Election {
                 .then([Op::put_with_lease(&self.key, value.as_ref(), lease.id())])
                 .otherwise([Op::get(&self.key)]);
             let outcome = match self.client.txn(claim).await {
-                // The claim may be in the log: asking again finds it under our own lease.
+                // The claim may have been committed. If so, the retry finds the key under our lease.
                 Err(Error::UnknownOutcome { .. }) => {
                     tokio::time::sleep(RETRY_PAUSE).await;
                     continue;
@@ -90,7 +93,7 @@ impl Election {
                     }
                 }
                 WatchUpdate::Progress { .. } => {}
-                // Too far behind to know: the next claim will tell.
+                // The deletion may have been compacted away. Return so that the caller checks the key again.
                 WatchUpdate::Compacted { .. } => return Ok(()),
             }
         }
@@ -98,17 +101,18 @@ impl Election {
 }
 
 impl Leadership {
-    /// The fencing token: the key's create revision. Grows with every change of leader.
+    /// Returns the fencing token: the key's create revision, which increases with every change of leader.
     pub fn token(&self) -> i64 {
         self.token
     }
 
-    /// The condition that this leadership still holds; put it into every transaction the leader makes.
+    /// Returns a comparison that holds only during this term. Add it to every transaction that the leader
+    /// makes.
     pub fn guard(&self) -> Compare {
         Compare::create_revision(&self.key).equal(self.token)
     }
 
-    /// Resolves when the leadership is over: the key is gone or belongs to another term.
+    /// Resolves when this term ends, that is, when the key is deleted or belongs to another term.
     #[hearth_service::boxed]
     pub async fn lost(&self) -> Result<()> {
         loop {
@@ -124,7 +128,7 @@ impl Leadership {
         }
     }
 
-    /// Steps down at once; does nothing when the leadership is already lost.
+    /// Steps down immediately. Does nothing if leadership was already lost.
     #[hearth_service::boxed]
     pub async fn resign(self) -> Result<()> {
         self.client

@@ -1,54 +1,54 @@
-//! What a caller can branch on, and how a gRPC status becomes it.
+//! The client's error type, and the classification of gRPC statuses for retries.
 
 use hearth_service::client::never_sent;
 use hearth_types::ErrorKind;
 use tonic::{Code, Status};
 
-/// Text that begins every error of an etcd-compatible server.
+/// Prefix of every error message from an etcd-compatible server.
 const ETCD_PREFIX: &str = "etcdserver: ";
 
-/// Why a call to Chainfire failed.
+/// An error from a call to Chainfire.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Error {
-    /// The configuration names no endpoint or an unusable one.
+    /// The endpoint list is empty or contains an invalid endpoint.
     #[error("chainfire endpoint `{endpoint}` cannot be used: {reason}; expected `host:port`")]
     Endpoint {
         /// The endpoint as configured.
         endpoint: String,
-        /// What is wrong with it.
         reason: String,
     },
-    /// The members that answered have no leader (election under way, or no quorum). Nothing was applied.
+    /// The members that responded have no leader (an election is in progress, or quorum is lost). Nothing was
+    /// applied.
     #[error("chainfire has no leader at the moment; it needs a majority of its members")]
     NoLeader,
-    /// No endpoint could be reached, or all refused. Nothing was applied.
+    /// Every endpoint was unreachable or rejected the call. Nothing was applied.
     #[error("no chainfire endpoint responds: {detail}")]
     Unavailable {
-        /// What the last endpoint tried said.
+        /// The error from the last endpoint tried.
         detail: String,
     },
-    /// The revision asked for is no longer stored.
+    /// The requested revision is no longer stored.
     #[error("the requested revision has been compacted")]
     Compacted,
-    /// The identity of this client may not touch one of the keys.
+    /// This client's identity may not access one of the keys.
     #[error("chainfire refuses this identity access to the key: permission denied")]
     PermissionDenied,
-    /// The lease does not exist (any more).
+    /// The lease does not exist or has expired.
     #[error("the lease does not exist or has expired")]
     LeaseNotFound,
-    /// A read got no answer before its deadline.
+    /// A read got no response before its deadline.
     #[error("the request to chainfire timed out")]
     Timeout,
-    /// A write was sent and its answer was lost: it may or may not have been applied. Read before repeating it.
+    /// A write was sent but no response arrived, so it may or may not have been applied. Read the current
+    /// state before retrying.
     #[error("the outcome of the write is unknown: {detail}")]
     UnknownOutcome {
-        /// What broke.
+        /// The underlying failure.
         detail: String,
     },
-    /// Any other refusal, as the server worded it.
+    /// Any other error from the server, with the server's message.
     #[error("{message}")]
     Etcd {
-        /// gRPC code.
         code: Code,
         /// The server's text, such as `etcdserver: duplicate key given in txn request`.
         message: String,
@@ -56,7 +56,7 @@ pub enum Error {
 }
 
 impl Error {
-    /// The closed kind, for HTTP and gRPC replies of the calling service.
+    /// Returns the error kind that the calling service should use in its own HTTP or gRPC response.
     pub fn kind(&self) -> ErrorKind {
         match self {
             Error::Endpoint { .. } => ErrorKind::InvalidArgument,
@@ -82,24 +82,24 @@ impl Error {
         }
     }
 
-    /// Whether the same call may be repeated at once without harm and may succeed then.
+    /// Whether it is safe to retry the call immediately, with a chance of success.
     pub fn is_retryable(&self) -> bool {
         matches!(self, Error::NoLeader | Error::Unavailable { .. } | Error::Timeout)
     }
 }
 
-/// What a failed attempt says about going on.
+/// Classification of a failed attempt, which decides whether the call may be retried.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Attempt {
-    /// Provably not applied: any call may be repeated on another endpoint.
+    /// Known not to have been applied. Any call may be retried on another endpoint.
     NotApplied(Error),
-    /// Perhaps applied: only reads may be repeated.
+    /// May have been applied. Only idempotent calls may be retried.
     Unknown(String),
-    /// The server's last word.
+    /// A definitive error from the server. The call is not retried.
     Final(Error),
 }
 
-/// Judges the status of a failed attempt.
+/// Classifies the status of a failed attempt.
 pub(crate) fn judge(status: &Status) -> Attempt {
     let message = status.message();
     if never_sent(status) {
@@ -109,7 +109,7 @@ pub(crate) fn judge(status: &Status) -> Attempt {
     }
     match message.strip_prefix(ETCD_PREFIX) {
         Some("no leader" | "not leader") => return Attempt::NotApplied(Error::NoLeader),
-        // Refused at the door, before anything was proposed.
+        // The server rejects these before it proposes anything to Raft.
         Some("too many requests" | "not capable" | "rpc not supported for learner") => {
             return Attempt::NotApplied(Error::Unavailable {
                 detail: message.to_owned(),
@@ -121,7 +121,8 @@ pub(crate) fn judge(status: &Status) -> Attempt {
         _ => {}
     }
     if std::error::Error::source(status).is_some() {
-        // The connection broke, and no server has said anything: HTTP/2's "enhance your calm" would pass for a full disk.
+        // The status comes from the transport, not from the server, so its code is misleading: HTTP/2's
+        // ENHANCE_YOUR_CALM maps to `ResourceExhausted`, which would look like a full disk.
         return Attempt::Unknown(message.to_owned());
     }
     match status.code() {

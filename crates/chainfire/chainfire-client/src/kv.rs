@@ -19,31 +19,29 @@ use crate::{
 
 /// Keys fetched per request by [`Client::list`].
 pub const PAGE_KEYS: i64 = 500;
-/// How often [`Client::list`] starts again when its revision is compacted under it.
+/// Maximum number of times that [`Client::list`] restarts because its revision was compacted.
 pub const MAX_LIST_RESTARTS: usize = 5;
 
-/// Longest wait for the next piece of a list that is streamed.
+/// Maximum wait for the next message of a streamed range.
 const PIECE_PATIENCE: Duration = Duration::from_secs(10);
 
-/// A stored pair with its history counters.
+/// A stored key-value pair with its revision metadata.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct KeyValue {
-    /// The key.
     pub key: Bytes,
-    /// The value.
     pub value: Bytes,
-    /// Revision that brought the key into being.
+    /// Revision at which the key was created.
     pub create_revision: i64,
-    /// Revision of the last change; compare on it to guard a change.
+    /// Revision of the last change. Compare against it to guard an update.
     pub mod_revision: i64,
-    /// 1 at creation, one more with every put.
+    /// Starts at 1 and is incremented by every put.
     pub version: i64,
-    /// Lease the key hangs on; 0: none.
+    /// ID of the lease that the key is attached to, or 0 for none.
     pub lease: i64,
 }
 
 impl KeyValue {
-    /// The key as text; bytes that are not UTF-8 are replaced.
+    /// Returns the key as text, replacing invalid UTF-8.
     pub fn key_text(&self) -> std::borrow::Cow<'_, str> {
         String::from_utf8_lossy(&self.key)
     }
@@ -62,10 +60,10 @@ impl From<mvccpb::KeyValue> for KeyValue {
     }
 }
 
-/// Answer to a read of one key.
+/// The result of reading one key.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct GetOutcome {
-    /// Store revision at which this was true.
+    /// Store revision in the response header.
     pub revision: i64,
     /// The pair, if the key exists.
     pub kv: Option<KeyValue>,
@@ -74,30 +72,29 @@ pub struct GetOutcome {
 /// All pairs under a prefix at one revision, in key order.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Listing {
-    /// Revision at which the list is complete; watch from the next one.
+    /// Revision at which the list was read. Start a watch at the next revision.
     pub revision: i64,
-    /// The pairs.
     pub kvs: Vec<KeyValue>,
 }
 
-/// Answer to a put.
+/// The result of a put.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct PutOutcome {
-    /// Revision that the put made.
+    /// Revision created by the put.
     pub revision: i64,
 }
 
-/// Answer to a delete.
+/// The result of a delete.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct DeleteOutcome {
-    /// Store revision afterwards (unchanged when nothing was deleted).
+    /// Store revision after the delete. It is unchanged if nothing was deleted.
     pub revision: i64,
-    /// Keys deleted.
+    /// Number of keys deleted.
     pub deleted: i64,
 }
 
-/// The exclusive end of the range that holds exactly the keys with this prefix; `\0` (all keys from here on) when
-/// there is no such end.
+/// Returns the exclusive end of the range that contains exactly the keys with this prefix. If there is no
+/// such key, returns `\0`, which means an unbounded range.
 pub fn prefix_end(prefix: &[u8]) -> Bytes {
     let mut end = prefix.to_vec();
     while let Some(last) = end.pop() {
@@ -109,7 +106,7 @@ pub fn prefix_end(prefix: &[u8]) -> Bytes {
     Bytes::from_static(b"\0")
 }
 
-/// First key and exclusive end of a prefix range; the empty prefix means all keys.
+/// Returns the first key and exclusive end of a prefix range. The empty prefix means all keys.
 pub(crate) fn prefix_range(prefix: &[u8]) -> (Bytes, Bytes) {
     if prefix.is_empty() {
         return (Bytes::from_static(b"\0"), Bytes::from_static(b"\0"));
@@ -122,12 +119,12 @@ pub(crate) fn revision_of(header: Option<&ResponseHeader>) -> i64 {
 }
 
 impl Client {
-    /// The pair at `key` now (linearizable).
+    /// Reads the current value of `key`. The read is linearizable.
     pub async fn get(&self, key: impl AsRef<[u8]>) -> Result<Option<KeyValue>> {
         Ok(self.get_at(key, 0).await?.kv)
     }
 
-    /// The pair at `key` at `revision` (0: now) and the revision of the answer.
+    /// Reads `key` at `revision` (0 means the current one), and also returns the revision of the response.
     pub async fn get_at(&self, key: impl AsRef<[u8]>, revision: i64) -> Result<GetOutcome> {
         let range = RangeRequest {
             key: Bytes::copy_from_slice(key.as_ref()),
@@ -142,7 +139,7 @@ impl Client {
         })
     }
 
-    /// Any range request, as etcd defines it.
+    /// Sends a raw etcd range request.
     #[hearth_service::boxed]
     pub async fn range(&self, range: RangeRequest) -> Result<RangeResponse> {
         if let Some(overlay) = &self.overlay {
@@ -155,7 +152,7 @@ impl Client {
         .await
     }
 
-    /// All pairs under `prefix`, fetched page by page at one revision.
+    /// Lists all pairs under `prefix`, fetched page by page at one revision.
     pub async fn list(&self, prefix: impl AsRef<[u8]>) -> Result<Listing> {
         self.list_prefix(prefix.as_ref()).await
     }
@@ -166,18 +163,19 @@ impl Client {
         loop {
             let mut kvs = Vec::new();
             match self.list_pages(prefix, |page| kvs.extend(page)).await {
-                // Somebody compacted between two pages: the list starts again at a newer revision.
+                // The revision was compacted between two pages. Restart at a newer revision.
                 Err(Error::Compacted) if restarts < MAX_LIST_RESTARTS => restarts += 1,
                 done => return done.map(|revision| Listing { revision, kvs }),
             }
         }
     }
 
-    /// Hands all pairs under `prefix` to `take`, page by page in key order; returns the revision of them all.
-    /// [`Error::Compacted`] when the store forgets that revision meanwhile.
+    /// Passes all pairs under `prefix` to `on_page`, page by page in key order, and returns the revision at
+    /// which they were read. Fails with [`Error::Compacted`] if that revision is compacted meanwhile.
     ///
-    /// What follows the first page comes as one stream (etcd 3.7's RangeStream): for a page the store counts all keys behind it,
-    /// so that pages alone take the square of the time. Where there is no such stream, or it breaks, the next page is asked for.
+    /// The keys after the first page are fetched as one stream (etcd 3.7's RangeStream), because the server
+    /// counts all remaining keys for every page, which makes plain paging quadratic. If the server does not
+    /// support the stream, or the stream breaks, the client requests the next page.
     pub async fn list_pages(
         &self,
         prefix: impl AsRef<[u8]>,
@@ -191,7 +189,7 @@ impl Client {
         };
         let mut take = |rest: &mut RangeRequest, page: RangeResponse| {
             if let Some(last) = page.kvs.last() {
-                // The smallest key after it.
+                // Continue at the smallest key after `last`.
                 rest.key = [&last.key[..], &[0]].concat().into();
             }
             take(page.kvs.into_iter().map(KeyValue::from).collect());
@@ -214,7 +212,8 @@ impl Client {
             let Ok(mut pieces) = self.range_stream(&rest).await else {
                 continue;
             };
-            // However it ends: the page after it tells whether that was all, or what is wrong.
+            // Stream errors are ignored: the next page request either confirms the end of the range or
+            // returns the error.
             while let Ok(Ok(Some(piece))) = timeout(PIECE_PATIENCE, pieces.message()).await {
                 take(&mut rest, piece.range_response.unwrap_or_default());
             }
@@ -235,7 +234,7 @@ impl Client {
         self.put_with_lease(key, value, 0).await
     }
 
-    /// Stores `value` at `key` for as long as `lease` lives (0: no lease).
+    /// Stores `value` at `key` and attaches the key to `lease` (0 for no lease).
     pub async fn put_with_lease(
         &self,
         key: impl AsRef<[u8]>,
@@ -272,7 +271,7 @@ impl Client {
         })
     }
 
-    /// Deletes one key; deleting what is not there is no error.
+    /// Deletes one key. A missing key is not an error.
     pub async fn delete(&self, key: impl AsRef<[u8]>) -> Result<DeleteOutcome> {
         self.delete_range(Bytes::copy_from_slice(key.as_ref()), Bytes::new())
             .await
@@ -303,7 +302,7 @@ impl Client {
         })
     }
 
-    /// Forgets history before `revision`.
+    /// Discards the history before `revision`.
     #[hearth_service::boxed]
     pub async fn compact(&self, revision: i64) -> Result<()> {
         self.call(CallKind::Write, |channel| {

@@ -1,4 +1,5 @@
-//! Whether the members have a leader, asked of each of them: how a store without quorum is told from a partition.
+//! Queries each member for whether it has a leader, so that the caller can distinguish a cluster without
+//! quorum from its own network partition.
 
 use std::io::ErrorKind;
 use std::time::Duration;
@@ -14,27 +15,27 @@ use crate::{
     wire::etcdserverpb::{StatusRequest, StatusResponse},
 };
 
-/// Where a member without a leader says for how long it has had none.
+/// Response metadata key in which a member reports how long it has been without a leader.
 const LEADERLESS: &str = "hearth-leaderless-ms";
 
-/// What one member said.
+/// The result of querying one member for its leader.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum LeaderAnswer {
-    /// Nothing in time.
+    /// The member did not respond in time.
     Nothing,
-    /// Its machine refused the connection.
+    /// The member's host refused the connection.
     Refused,
-    /// It has one.
+    /// The member has a leader.
     Leader,
-    /// It has had none for so long.
+    /// The member has no leader.
     NoLeader {
-        /// By its own clock.
+        /// Time without a leader, measured on the member's clock.
         for_ms: u64,
     },
 }
 
 impl Client {
-    /// Asks every member whether it has a leader, all at once; in the order of the endpoints.
+    /// Queries all members concurrently for whether they have a leader. The results are in endpoint order.
     #[hearth_service::boxed]
     pub async fn ask_leaders(&self, within: Duration) -> Vec<LeaderAnswer> {
         let end = Instant::now() + within;
@@ -62,7 +63,8 @@ fn judge(reply: &tonic::Response<StatusResponse>) -> LeaderAnswer {
     }
 }
 
-/// A question that got no answer does not say whether anybody was there.
+/// Opens a TCP connection after a failed status request, to distinguish a host that refuses connections from
+/// one that does not respond.
 async fn knock(endpoint: &str, end: Instant) -> LeaderAnswer {
     match timeout_at(end, TcpStream::connect(endpoint)).await {
         Ok(Err(error)) if error.kind() == ErrorKind::ConnectionRefused => LeaderAnswer::Refused,

@@ -1,4 +1,4 @@
-//! Leases: keys that live as long as their owner keeps saying so.
+//! Leases. Keys attached to a lease are deleted when its owner stops renewing it.
 
 use std::{sync::Arc, time::Duration};
 
@@ -18,12 +18,12 @@ use crate::{
     },
 };
 
-/// A lease is renewed this many times within its time to live.
+/// Number of renewals within one time to live.
 const RENEWALS_PER_TTL: u32 = 3;
 /// Pause after a failed renewal.
 const RETRY_PAUSE: Duration = Duration::from_millis(500);
 
-/// A granted lease. Cloning it does not prolong it.
+/// A granted lease. Cloning the handle does not renew the lease.
 #[derive(Debug, Clone)]
 pub struct Lease {
     client: Client,
@@ -35,26 +35,26 @@ pub struct Lease {
 /// Whether a lease is held.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum LeaseState {
-    /// The server confirmed it; it lives at least `ttl_s` seconds from the moment the confirmed request was sent.
+    /// The server confirmed the lease. It is valid for at least `ttl_s` seconds after `sent_at`.
     Held {
         /// When the last confirmed renewal was sent.
         sent_at: Instant,
-        /// Seconds it was renewed for.
+        /// Time to live granted by that renewal, in seconds.
         ttl_s: i64,
     },
-    /// It ended: expired, revoked, or not renewed in time. It never comes back.
+    /// The lease expired, was revoked, or was not renewed in time. This state is final.
     Lost,
 }
 
-/// Watches over a lease that is kept alive in the background. Dropping it does not stop the renewals.
+/// A handle for observing a lease that is renewed in the background. Dropping it does not stop the renewals.
 #[derive(Debug, Clone)]
 pub struct KeepAlive {
     state: watch::Receiver<LeaseState>,
 }
 
 impl KeepAlive {
-    /// The state now. A `Held` lease may be past its time if the process was stopped: compare `sent_at` with the
-    /// clock before an act that must not happen without the lease.
+    /// Returns the current state. If the process is paused after this call, a `Held` lease may expire
+    /// unnoticed, so compare `sent_at` with the clock right before an action that requires the lease.
     pub fn state(&self) -> LeaseState {
         let state = *self.state.borrow();
         match state {
@@ -65,7 +65,7 @@ impl KeepAlive {
         }
     }
 
-    /// Resolves when the lease is lost (or its renewal task has ended with the process).
+    /// Resolves when the lease is lost, or when the renewal task stops at shutdown.
     #[hearth_service::boxed]
     pub async fn lost(&mut self) {
         while *self.state.borrow_and_update() != LeaseState::Lost {
@@ -106,7 +106,7 @@ impl Client {
         Ok(())
     }
 
-    /// Renews a lease once; the seconds it was renewed for.
+    /// Renews a lease once and returns its new time to live in seconds.
     #[hearth_service::boxed]
     pub async fn lease_keep_alive_once(&self, id: i64) -> Result<i64> {
         let ttl = self
@@ -130,7 +130,7 @@ impl Client {
         }
     }
 
-    /// What is left of a lease, and which keys hang on it.
+    /// Returns the remaining time of a lease and the keys attached to it.
     #[hearth_service::boxed]
     pub async fn lease_time_to_live(&self, id: i64) -> Result<LeaseTimeToLiveResponse> {
         let reply = self
@@ -153,24 +153,24 @@ impl Client {
 }
 
 impl Lease {
-    /// The id that puts attach keys to.
+    /// Returns the lease ID, which puts use to attach keys.
     pub fn id(&self) -> i64 {
         self.id
     }
 
-    /// Seconds granted.
+    /// Returns the granted time to live in seconds.
     pub fn ttl_s(&self) -> i64 {
         self.ttl_s
     }
 
-    /// Renews once; the seconds it was renewed for.
+    /// Renews the lease once and returns its new time to live in seconds.
     #[hearth_service::boxed]
     pub async fn keep_alive_once(&self) -> Result<i64> {
         self.client.lease_keep_alive_once(self.id).await
     }
 
-    /// Renews it in the background until it is lost or the process stops. It is not revoked at the end: do that where
-    /// the keys' owner ends in good order.
+    /// Renews the lease in a background task until it is lost or the process stops. The task does not revoke
+    /// the lease; the owner should do that on a clean shutdown.
     pub fn keep_alive_in(&self, tasks: &Tasks) -> KeepAlive {
         let first = LeaseState::Held {
             sent_at: self.granted_at,
@@ -226,7 +226,7 @@ impl Lease {
         }
     }
 
-    /// Revokes it: its keys are deleted at once.
+    /// Revokes the lease, which deletes its keys immediately.
     #[hearth_service::boxed]
     pub async fn revoke(self) -> Result<()> {
         self.client.lease_revoke(self.id).await

@@ -1,17 +1,19 @@
-//! Client of Chainfire, and of any server that speaks etcd's v3 API.
+//! Client for Chainfire, or for any other server that implements etcd's v3 API.
 //!
-//! What it does not know: what the keys mean, who the caller is beyond its certificate, anything of Chainfire's
-//! insides. Other services talk to Chainfire through this crate only.
+//! This crate does not know what the keys mean, who the caller is beyond its certificate, or how Chainfire
+//! works internally. Other services talk to Chainfire only through this crate.
 //!
-//! Entry points: [`Client::connect`], then [`Client::get`], [`Client::list`], [`Client::put`], [`Client::txn`],
-//! [`Client::watch`], [`Client::lease_grant`], [`Client::election`]; the raw messages are in [`wire`]. On top of
-//! these: [`Table`] (typed records), [`Retry`] (compare-and-swap loops), [`ListWatch`] and [`WatchCache`].
+//! Entry points: [`Client::connect`], then [`Client::get`], [`Client::list`], [`Client::put`],
+//! [`Client::txn`], [`Client::watch`], [`Client::lease_grant`] and [`Client::election`]. The raw messages are
+//! in [`wire`]. Built on these are [`Table`] (typed records), [`Retry`] (compare-and-swap loops),
+//! [`ListWatch`] and [`WatchCache`].
 //!
 //! Invariants:
-//! - every call ends by its deadline;
-//! - a read is retried on another endpoint, a write only when it provably was not applied; a write whose fate is not
-//!   known ends in [`Error::UnknownOutcome`];
-//! - a [`Watcher`] yields every event once and in order across broken streams, or says [`WatchUpdate::Compacted`].
+//! - Every call returns by its deadline.
+//! - A failed read is retried on another endpoint. A write is retried only if it is known not to have been
+//!   applied; if it may have been, the call returns [`Error::UnknownOutcome`].
+//! - A [`Watcher`] yields every event exactly once and in order, even across reconnects, or yields
+//!   [`WatchUpdate::Compacted`].
 
 mod cluster;
 mod config;

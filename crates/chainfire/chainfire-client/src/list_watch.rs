@@ -1,4 +1,5 @@
-//! Following a prefix: list it, watch from that revision, and list again when the watch has ended.
+//! The list-and-watch pattern: list a prefix, watch it from that revision, and list again when the watch
+//! ends.
 
 use std::collections::BTreeMap;
 
@@ -7,16 +8,15 @@ use serde::de::DeserializeOwned;
 
 use crate::{Client, Listing, Result, Stored, Table, TableError, WatchEvent, WatchUpdate, Watcher};
 
-/// What a [`ListWatch`] delivers.
+/// An update from a [`ListWatch`].
 #[derive(Debug)]
 pub enum ListWatchUpdate {
-    /// The whole prefix; it replaces everything delivered before.
+    /// All keys under the prefix. This replaces everything delivered before.
     Snapshot(Listing),
-    /// The changes up to and including `revision`, in order; none for a progress notification.
+    /// The changes up to and including `revision`, in order. Empty for a progress notification.
     Events {
-        /// The revision that the receiver is at after applying them.
+        /// The receiver's revision after it has applied `events`.
         revision: i64,
-        /// The changes.
         events: Vec<WatchEvent>,
     },
 }
@@ -41,8 +41,8 @@ impl Client {
 }
 
 impl ListWatch {
-    /// The next update. A snapshot comes first, after a compaction and after an error; pause before calling again
-    /// after an error. Cancel-safe.
+    /// Returns the next update. The first update is a snapshot, as is the one after a compaction or an error.
+    /// Back off before calling again after an error. Cancel-safe.
     #[hearth_service::boxed]
     pub async fn next(&mut self) -> Result<ListWatchUpdate> {
         if let Some(watcher) = &mut self.watcher {

@@ -1,7 +1,8 @@
-//! A user's name and password, and the token that Chainfire gives for them.
+//! Password authentication and the auth token that Chainfire issues.
 //!
-//! The token is asked for before the first call, kept by all clones, sent as `token` metadata, and asked for again when
-//! a server says that it holds no more: tokens end by time, and with every change of users, roles and permissions.
+//! The token is requested before the first call, shared by all clones of the client, and sent as `token`
+//! metadata. It is requested again when a server rejects it: tokens expire, and every change to users, roles
+//! or permissions invalidates them.
 
 use std::sync::{Arc, PoisonError, RwLock};
 
@@ -15,19 +16,19 @@ use tonic::{
 
 use crate::wire::etcdserverpb::{AuthenticateRequest, auth_client::AuthClient};
 
-/// The metadata that carries the token.
+/// Metadata key for the auth token.
 const TOKEN: &str = "token";
-/// What a server says of a token that it does not take (any more). Neither was applied.
+/// Error messages for a rejected token. In both cases the call was not applied.
 const STALE: &[&str] = &[
     "etcdserver: invalid auth token",
     "etcdserver: revision of auth store is old",
 ];
-/// What a server says while nobody needs to sign in.
+/// Error message for a sign-in while authentication is disabled.
 const OFF: &str = "etcdserver: authentication is not enabled";
 
 type Token = MetadataValue<tonic::metadata::Ascii>;
 
-/// A channel that adds the token, where there is one.
+/// A channel that adds the auth token, if there is one, to each request.
 pub(crate) type Link = InterceptedService<Channel, Attach>;
 
 /// Adds the token to a request.
@@ -43,12 +44,12 @@ impl Interceptor for Attach {
     }
 }
 
-/// Who a client is by name, with the token in use.
+/// A user's credentials and current auth token.
 pub(crate) struct Login {
     name: String,
     password: String,
     token: RwLock<Option<Token>>,
-    /// One sign-in at a time, so that a hundred calls with an old token sign in once.
+    /// Serializes sign-ins, so that concurrent calls with a stale token sign in only once.
     turn: Mutex<()>,
 }
 
@@ -78,7 +79,7 @@ impl Login {
         *self.token.write().unwrap_or_else(PoisonError::into_inner) = token;
     }
 
-    /// Signs in unless there is a token. A cluster without users needs none.
+    /// Signs in unless there already is a token. Succeeds without a token if authentication is disabled.
     async fn ensure(&self, channel: Channel) -> Result<(), Status> {
         if self.token().is_some() {
             return Ok(());
@@ -103,7 +104,7 @@ impl Login {
     }
 }
 
-/// A channel as whoever the client is, signed in where it has a name.
+/// Signs in if the client has credentials, and returns a channel that sends the token.
 pub(crate) async fn sign_in(login: Option<&Arc<Login>>, channel: Channel) -> Result<Link, Status> {
     if let Some(login) = login {
         login.ensure(channel.clone()).await?;
@@ -111,13 +112,13 @@ pub(crate) async fn sign_in(login: Option<&Arc<Login>>, channel: Channel) -> Res
     Ok(link(login, channel))
 }
 
-/// The same with the token at hand, if any.
+/// Returns a channel that sends the current token, if any, without signing in.
 pub(crate) fn link(login: Option<&Arc<Login>>, channel: Channel) -> Link {
     InterceptedService::new(channel, Attach(login.cloned()))
 }
 
-/// Whether a call was refused for its token and is to be repeated with a new one; forgets the token then. A client
-/// without a name, and one that held no token, has nothing better to offer.
+/// Discards the token if the error `message` says that it is stale or missing. Returns whether to retry the
+/// call with a new token, which is never the case for a client without credentials.
 pub(crate) fn renews(login: Option<&Arc<Login>>, message: &str) -> bool {
     let Some(login) = login else {
         return false;

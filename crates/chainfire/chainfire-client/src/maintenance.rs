@@ -1,4 +1,5 @@
-//! What an operator asks of members. Most of it concerns the one member that answers: use a client with one endpoint.
+//! Maintenance calls for operators. Most apply only to the member that serves the call, so use a client with
+//! a single endpoint.
 
 use bytes::Bytes;
 use tonic::Streaming;
@@ -13,26 +14,26 @@ use crate::{
 /// A checksum of one member's state.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct StateHash {
-    /// The member.
     pub member_id: u64,
-    /// The checksum; equal on members whose state is equal at the same revision, if they are compacted alike.
+    /// The checksum. Members have equal checksums if they have the same state at the same revision and the
+    /// same compaction revision.
     pub hash: u32,
-    /// Up to which revision.
+    /// Newest revision included in the checksum.
     pub hash_revision: i64,
-    /// Oldest revision that is part of it.
+    /// Oldest revision included in the checksum.
     pub compact_revision: i64,
 }
 
 /// A raised alarm.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Alarm {
-    /// The member that raised it.
+    /// The member that raised the alarm.
     pub member_id: u64,
     /// `NOSPACE` or `CORRUPT`.
     pub kind: String,
 }
 
-/// A backup on its way.
+/// A stream of snapshot chunks, returned by [`Client::snapshot`].
 #[derive(Debug)]
 pub struct SnapshotPieces {
     stream: Streaming<pb::SnapshotResponse>,
@@ -40,7 +41,7 @@ pub struct SnapshotPieces {
 }
 
 impl SnapshotPieces {
-    /// The next piece and how many bytes come after it; `None` after the last.
+    /// Returns the next chunk and the number of bytes that remain after it, or `None` after the last chunk.
     #[hearth_service::boxed]
     pub async fn next(&mut self) -> Result<Option<(Bytes, u64)>> {
         match self.stream.message().await {
@@ -65,13 +66,13 @@ fn final_error(status: &tonic::Status) -> Error {
 }
 
 impl Client {
-    /// Begins a backup of the state of the member that answers. It may take longer than this client's deadline, which
-    /// holds for its beginning only.
+    /// Starts streaming a snapshot of the serving member's state. The client's deadline applies only to
+    /// opening the stream.
     #[hearth_service::boxed]
     pub async fn snapshot(&self) -> Result<SnapshotPieces> {
         let stream = self
             .call(CallKind::Idempotent, |channel| async move {
-                // Without `hasleader`: a member without a leader has a state too.
+                // Omit `hasleader`, so that a member without a leader can still be backed up.
                 let mut stub = maintenance_stub(channel);
                 Ok(stub.snapshot(pb::SnapshotRequest {}).await?.into_inner())
             })
@@ -79,8 +80,8 @@ impl Client {
         Ok(SnapshotPieces { stream, ended: false })
     }
 
-    /// The checksum of the answering member's state up to `revision`; 0: all it has. The member reads all of it: see
-    /// [`Client::with_deadline`].
+    /// Returns a checksum of the serving member's state up to `revision` (0 for the latest). The member reads
+    /// its whole database, which may need a longer [`Client::with_deadline`].
     #[hearth_service::boxed]
     pub async fn state_hash(&self, revision: i64) -> Result<StateHash> {
         let reply = self
@@ -97,7 +98,7 @@ impl Client {
         })
     }
 
-    /// Hands leadership to member `to`; the leader must be the one that answers.
+    /// Transfers leadership to member `to`. The call must be sent to the current leader.
     #[hearth_service::boxed]
     pub async fn move_leader(&self, to: u64) -> Result<()> {
         self.call(CallKind::Idempotent, |channel| async move {
@@ -107,13 +108,13 @@ impl Client {
         .await
     }
 
-    /// The alarms that are raised.
+    /// Lists the active alarms.
     #[hearth_service::boxed]
     pub async fn alarms(&self) -> Result<Vec<Alarm>> {
         self.alarm(AlarmAction::Get, 0, pb::AlarmType::None).await
     }
 
-    /// Takes an alarm back, once its cause is gone; returns those that were taken back.
+    /// Clears an alarm whose cause has been fixed. Returns the alarms that were cleared.
     #[hearth_service::boxed]
     pub async fn disarm(&self, alarm: &Alarm) -> Result<Vec<Alarm>> {
         let kind = pb::AlarmType::from_str_name(&alarm.kind).unwrap_or(pb::AlarmType::None);
@@ -138,8 +139,8 @@ impl Client {
         Ok(reply.alarms.into_iter().map(alarm).collect())
     }
 
-    /// Makes the answering member rewrite its tables, and waits for that: a large store needs [`Client::with_deadline`].
-    /// The member keeps serving.
+    /// Makes the serving member rewrite its tables, and waits until it has finished. A large database needs a
+    /// longer [`Client::with_deadline`]. The member keeps serving requests meanwhile.
     #[hearth_service::boxed]
     pub async fn defragment(&self) -> Result<()> {
         self.call(CallKind::Slow, |channel| async move {

@@ -17,7 +17,7 @@ use crate::wire::etcdserverpb::{
 use crate::wire::mvccpb::KeyValue;
 use crate::{Client, Error, OpOutcome, Result, TxnOutcome};
 
-/// What one view may read and write in all.
+/// Maximum total number of bytes that one view may read and write.
 const MAX_BYTES: usize = 64 << 20;
 
 #[derive(Debug)]
@@ -26,17 +26,19 @@ pub(crate) struct Overlay(Mutex<View>);
 #[derive(Debug)]
 struct View {
     store: Client,
-    /// The header of the first read, whose revision all others use.
+    /// The header of the first read. All later reads use its revision.
     base: Option<ResponseHeader>,
-    /// The number of transactions that have written.
+    /// Number of transactions that have written to the view.
     commits: i64,
-    /// By encoded request.
+    /// Cached responses, keyed by encoded request.
     reads: HashMap<Vec<u8>, RangeResponse>,
-    /// `None` hides a key of the store.
+    /// The view's own writes. `None` marks a deleted key.
     writes: BTreeMap<Bytes, Option<KeyValue>>,
-    /// The written keys that the store does not have.
+    /// The written keys that do not exist in the underlying store.
     created: BTreeSet<Bytes>,
+    /// The keys written or deleted since the last `take_changed`.
     changed: BTreeSet<Bytes>,
+    /// Bytes read and written so far, limited by [`MAX_BYTES`].
     bytes: usize,
 }
 
@@ -152,6 +154,8 @@ impl View {
         Ok(response)
     }
 
+    /// Reads `range` from the underlying store and applies `written`, the view's writes within that range.
+    /// Sorting and revision filters are not supported.
     async fn merge(
         &mut self,
         range: RangeRequest,
@@ -166,6 +170,8 @@ impl View {
         if (range.sort_order, range.sort_target, filters) != (0, 0, [0; 4]) {
             return Err(unsupported());
         }
+        // Raise the limit by one per deleted key so that the page is still full after the merge, and compute
+        // how the writes change the total count.
         let mut wider = range.clone();
         let mut added = 0;
         for (key, kv) in &written {
@@ -212,7 +218,8 @@ impl View {
             .kvs)
     }
 
-    /// As in the store, nested comparisons too are evaluated before the first write.
+    /// Evaluates the comparisons and selects the operations to run. As in Chainfire, nested comparisons are
+    /// also evaluated before the first write.
     async fn choose_branch(&mut self, txn: TxnRequest) -> Result<Branch> {
         let mut succeeded = true;
         let mut steps = Vec::new();

@@ -7,7 +7,8 @@ tokio::task_local! {
     static MAY_USE_RESERVE: bool;
 }
 
-/// Runs `work` with or without access to the reserve. The innermost call decides; without any, as in a spawned task, there is access.
+/// Runs `work` with or without access to the reserve. The innermost call takes precedence. Outside any such
+/// call, for example in a spawned task, access is allowed.
 pub fn with_reserve<F: Future>(is_allowed: bool, work: F) -> impl Future<Output = F::Output> {
     MAY_USE_RESERVE.scope(is_allowed, work)
 }

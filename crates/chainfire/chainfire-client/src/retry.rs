@@ -1,23 +1,24 @@
-//! The bound and the backoff of every compare-and-swap loop.
+//! Attempt limit and backoff for compare-and-swap loops.
 
 use std::hash::{BuildHasher, RandomState};
 use std::time::Duration;
 
 use hearth_service::error::{ApiError, ErrorKind};
 
-/// Attempts before a change is given up.
+/// Default maximum number of attempts.
 const DEFAULT_LIMIT: u32 = 64;
-/// Attempts made without a pause: most conflicts are with one other writer, which has finished.
+/// Number of attempts made without a pause. Most conflicts are with a single other writer, which has already
+/// finished.
 const IMMEDIATE: u32 = 4;
-/// The longest pause grows by this with each further attempt, up to [`MAX_PAUSE`].
+/// The upper bound of the random pause grows by this much per attempt, up to [`MAX_PAUSE`].
 const PAUSE_STEP: Duration = Duration::from_millis(2);
 const MAX_PAUSE: Duration = Duration::from_millis(25);
 
-/// A change lost against concurrent changes in every attempt. Nothing was written.
+/// Every attempt conflicted with a concurrent change. Nothing was written.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("the change conflicted with concurrent changes {attempts} times")]
 pub struct ContendedError {
-    /// The attempts made.
+    /// Number of attempts made.
     pub attempts: u32,
 }
 

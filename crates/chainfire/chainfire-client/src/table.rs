@@ -12,7 +12,7 @@ use serde::de::DeserializeOwned;
 use crate::wire::etcdserverpb::RangeRequest;
 use crate::{Client, Compare, ContendedError, Error, KeyValue, Op, Retry, Txn, prefix_end};
 
-/// Why an operation on a table failed.
+/// An error from a table operation.
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum TableError {
     /// The call to Chainfire failed.
@@ -21,15 +21,13 @@ pub enum TableError {
     /// A record could not be decoded or encoded.
     #[error("the record at `{key}` is invalid")]
     Invalid {
-        /// The record's key.
         key: String,
-        /// The JSON error.
         source: Arc<serde_json::Error>,
     },
-    /// A newer build wrote the record.
+    /// The record was written in a newer format than this build supports.
     #[error(transparent)]
     Version(#[from] VersionError),
-    /// Every attempt lost against a concurrent change.
+    /// Every attempt conflicted with a concurrent change.
     #[error(transparent)]
     Contended(#[from] ContendedError),
 }
@@ -60,23 +58,22 @@ impl From<TableError> for ApiError {
     }
 }
 
-/// A record as it was read.
+/// A decoded record with its name and revision.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Stored<T> {
     /// The key without the table's prefix.
     pub name: String,
-    /// The record.
     pub value: T,
-    /// The revision of its last change.
+    /// The revision of the record's last change.
     pub revision: i64,
 }
 
-/// What [`Table::update`] does with a record.
+/// The action that [`Table::update`] takes on a record.
 #[derive(Debug)]
 pub enum Update<T> {
-    /// Creates or replaces it.
+    /// Creates or replaces the record.
     Put(T),
-    /// Deletes it.
+    /// Deletes the record.
     Delete,
     /// Writes nothing.
     Keep,
@@ -106,7 +103,8 @@ impl<T> fmt::Debug for Table<T> {
 }
 
 impl<T> Table<T> {
-    /// The table whose keys are `prefix` followed by a name. With an empty prefix, names are whole keys.
+    /// Creates a table whose keys are `prefix` followed by a name. With an empty prefix, names are whole
+    /// keys.
     pub fn new(client: &Client, prefix: &str) -> Self {
         Self {
             client: client.clone(),
@@ -116,24 +114,25 @@ impl<T> Table<T> {
         }
     }
 
-    /// Refuses records whose top-level `field` holds a version newer than `format`.
+    /// Makes reads reject records whose top-level `field` holds a version newer than `format`.
     #[must_use]
     pub const fn versioned(mut self, format: Format, field: &'static str) -> Self {
         self.version = Some((format, field));
         self
     }
 
-    /// The connection, for transactions over several records.
+    /// Returns the client, for transactions over several records.
     pub const fn client(&self) -> &Client {
         &self.client
     }
 
-    /// The key of a record.
+    /// Returns the full key of the record `name`.
     pub fn key(&self, name: &str) -> String {
         format!("{}{name}", self.prefix)
     }
 
-    /// The condition that a record still has `revision`; 0 means that it does not exist.
+    /// Returns a condition that holds if the record is still at `revision`. Revision 0 means that the record
+    /// does not exist.
     pub fn unchanged(&self, name: &str, revision: i64) -> Compare {
         Compare::mod_revision(self.key(name)).equal(revision)
     }
@@ -164,7 +163,7 @@ impl<T: Serialize + DeserializeOwned> Table<T> {
         })
     }
 
-    /// The operation that writes a record; `lease` 0 keeps it for good.
+    /// Returns an operation that writes a record and attaches it to `lease` (0 for no lease).
     pub fn put_op(&self, name: &str, value: &T, lease: i64) -> Result<Op, TableError> {
         let bytes = serde_json::to_vec(value).map_err(|source| self.invalid(name, source))?;
         Ok(Op::put_with_lease(self.key(name), bytes, lease))
@@ -182,7 +181,7 @@ impl<T: Serialize + DeserializeOwned> Table<T> {
         listing.kvs.iter().map(|kv| self.decode(kv)).collect()
     }
 
-    /// Reads up to `limit` records whose names follow `after`, and tells whether there are more.
+    /// Reads up to `limit` records whose names sort after `after`. Also returns whether there are more.
     pub async fn page(&self, after: Option<&str>, limit: u32) -> Result<(Vec<Stored<T>>, bool), TableError> {
         // The next key in byte order is the same one with a zero byte appended.
         let start = after.map_or_else(|| self.key(""), |name| self.key(name) + "\0");
@@ -197,8 +196,10 @@ impl<T: Serialize + DeserializeOwned> Table<T> {
         Ok((records.collect::<Result<_, _>>()?, page.more))
     }
 
-    /// Reads a record, applies `change` and writes the result unless the record has changed meanwhile, in which case
-    /// it starts again. Returns the second value of `change` and the revision of the write (0 for [`Update::Keep`]).
+    /// Reads a record, applies `change`, and writes the result with a compare-and-swap. Retries if the record
+    /// changed in between, so `change` may run several times.
+    ///
+    /// Returns the second value of `change` and the revision of the write (0 for [`Update::Keep`]).
     pub async fn update<R, E: From<TableError>>(
         &self,
         name: &str,

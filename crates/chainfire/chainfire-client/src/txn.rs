@@ -1,4 +1,4 @@
-//! Transactions: compare, then one list of operations or the other, all at one revision.
+//! Transactions: evaluate the comparisons, then atomically run either the success or the failure operations.
 
 use bytes::Bytes;
 
@@ -16,7 +16,8 @@ use crate::{
 #[derive(Debug, Clone, PartialEq)]
 pub struct Compare(pb::Compare);
 
-/// A property of a key, waiting for what it is compared with.
+/// The left-hand side of a comparison: one property of a key. Methods such as [`Self::equal`] turn it into a
+/// [`Compare`].
 #[derive(Debug, Clone)]
 pub struct CompareTarget<V> {
     key: Bytes,
@@ -26,7 +27,7 @@ pub struct CompareTarget<V> {
 }
 
 impl Compare {
-    /// Revision of the key's last change; 0 when it does not exist.
+    /// Compares the revision of the key's last change, which is 0 if the key does not exist.
     pub fn mod_revision(key: impl AsRef<[u8]>) -> CompareTarget<i64> {
         target(
             key,
@@ -35,7 +36,7 @@ impl Compare {
         )
     }
 
-    /// Revision that brought the key into being; 0 when it does not exist.
+    /// Compares the revision at which the key was created, which is 0 if the key does not exist.
     pub fn create_revision(key: impl AsRef<[u8]>) -> CompareTarget<i64> {
         target(
             key,
@@ -44,7 +45,7 @@ impl Compare {
         )
     }
 
-    /// Number of puts since creation; 0 when it does not exist.
+    /// Compares the number of puts since the key was created, which is 0 if the key does not exist.
     pub fn version(key: impl AsRef<[u8]>) -> CompareTarget<i64> {
         target(
             key,
@@ -53,24 +54,24 @@ impl Compare {
         )
     }
 
-    /// Lease the key hangs on; 0 for none.
+    /// Compares the ID of the key's lease, which is 0 if it has none.
     pub fn lease(key: impl AsRef<[u8]>) -> CompareTarget<i64> {
         target(key, compare::CompareTarget::Lease, compare::TargetUnion::Lease)
     }
 
-    /// The value; false for every comparison when the key does not exist.
+    /// Compares the key's value. Every such comparison is false if the key does not exist.
     pub fn value(key: impl AsRef<[u8]>) -> CompareTarget<Vec<u8>> {
         target(key, compare::CompareTarget::Value, |value: Vec<u8>| {
             compare::TargetUnion::Value(value.into())
         })
     }
 
-    /// The key exists.
+    /// Holds if the key exists.
     pub fn exists(key: impl AsRef<[u8]>) -> Compare {
         Compare::create_revision(key).greater(0)
     }
 
-    /// The key does not exist.
+    /// Holds if the key does not exist.
     pub fn absent(key: impl AsRef<[u8]>) -> Compare {
         Compare::create_revision(key).equal(0)
     }
@@ -90,8 +91,8 @@ fn target<V>(
 }
 
 impl<V> CompareTarget<V> {
-    /// Takes the key as a prefix: the condition must hold for every key under it. Where there is none, it is compared
-    /// as a key that does not exist.
+    /// Treats the key as a prefix: the condition must hold for every key under it. An empty range is compared
+    /// like a missing key.
     #[must_use]
     pub fn of_prefix(mut self) -> Self {
         (self.key, self.range_end) = prefix_range(&self.key);
@@ -139,7 +140,7 @@ impl Op {
         Op::put_with_lease(key, value, 0)
     }
 
-    /// Stores a value that lives as long as the lease.
+    /// Stores a value and attaches the key to `lease`.
     pub fn put_with_lease(key: impl AsRef<[u8]>, value: impl AsRef<[u8]>, lease: i64) -> Op {
         Op(OpRequest::RequestPut(PutRequest {
             key: Bytes::copy_from_slice(key.as_ref()),
@@ -196,7 +197,7 @@ impl Op {
         }))
     }
 
-    /// A transaction within the transaction.
+    /// Runs a nested transaction.
     pub fn txn(txn: Txn) -> Op {
         Op(OpRequest::RequestTxn(txn.into()))
     }
@@ -211,7 +212,7 @@ pub struct Txn {
 }
 
 impl Txn {
-    /// Without conditions: the `then` branch always runs.
+    /// Creates an empty transaction. Without conditions, the `then` branch always runs.
     pub fn new() -> Txn {
         Txn::default()
     }
@@ -223,22 +224,23 @@ impl Txn {
         self
     }
 
-    /// Adds operations for when all conditions hold. At most 128 in a branch; a key may be written once.
+    /// Adds operations that run if all conditions hold. A branch may have at most 128 operations and may
+    /// write each key only once.
     #[must_use]
     pub fn then(mut self, ops: impl IntoIterator<Item = Op>) -> Txn {
         self.success.extend(ops);
         self
     }
 
-    /// Adds operations for when a condition does not hold.
+    /// Adds operations that run if any condition fails.
     #[must_use]
     pub fn otherwise(mut self, ops: impl IntoIterator<Item = Op>) -> Txn {
         self.failure.extend(ops);
         self
     }
 
-    /// Every key that is written when all conditions hold, and whether it is there afterwards. Without prefixes that are
-    /// deleted, and without transactions within this one.
+    /// Returns each key that the `then` branch writes, and whether it exists afterwards. Prefix deletes and
+    /// nested transactions are not included.
     pub fn written(&self) -> impl Iterator<Item = (&Bytes, bool)> {
         self.success.iter().filter_map(|op| match &op.0 {
             OpRequest::RequestPut(put) => Some((&put.key, true)),
@@ -249,7 +251,7 @@ impl Txn {
         })
     }
 
-    /// Whether no branch can change anything: such a transaction may be repeated freely.
+    /// Whether both branches only read, which makes the transaction safe to retry.
     fn only_reads(&self) -> bool {
         let reads = |op: &Op| matches!(op.0, OpRequest::RequestRange(_));
         self.success.iter().all(reads) && self.failure.iter().all(reads)
@@ -271,38 +273,38 @@ impl From<Txn> for TxnRequest {
     }
 }
 
-/// What a transaction did.
+/// The result of a transaction.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TxnOutcome {
-    /// Whether the conditions held and `then` ran; otherwise `otherwise` ran.
+    /// `true` if the conditions held and the `then` branch ran, `false` if the `otherwise` branch ran.
     pub succeeded: bool,
-    /// Store revision afterwards; the revision of the transaction's writes if it wrote.
+    /// Store revision after the transaction. Its writes, if any, have this revision.
     pub revision: i64,
     /// One entry for each operation of the branch that ran, in order.
     pub responses: Vec<OpOutcome>,
 }
 
-/// What one operation of a transaction did.
+/// The result of one operation in a transaction.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum OpOutcome {
-    /// A put happened.
+    /// The result of a put.
     Put,
-    /// Keys deleted.
+    /// The result of a delete.
     Delete {
-        /// How many.
+        /// Number of keys deleted.
         deleted: i64,
     },
-    /// Pairs read.
+    /// The result of a read.
     Get {
         /// The pairs in key order.
         kvs: Vec<KeyValue>,
     },
-    /// A nested transaction ran.
+    /// The result of a nested transaction.
     Txn(TxnOutcome),
 }
 
 impl TxnOutcome {
-    /// The first pair read by operation number `index` of the branch that ran.
+    /// Returns the first pair read by the operation at `index` in the branch that ran.
     pub fn get(&self, index: usize) -> Option<&KeyValue> {
         match self.responses.get(index) {
             Some(OpOutcome::Get { kvs }) => kvs.first(),

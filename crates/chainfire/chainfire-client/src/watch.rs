@@ -1,12 +1,14 @@
-//! Watching a key or a prefix, across broken streams.
+//! Watches on a key or a prefix that resume automatically when the stream breaks.
 //!
 //! ```text
-//!            open (at `next`)            events: next = last revision + 1
-//!  Closed ───────────────────> Open ────────────────────────────────────┐
-//!    ^  ^                       │  ^────────────────────────────────────┘
-//!    │  └── pause, next endpoint┘ stream broke, no leader
-//!    └── Done: compacted (said once), or permission denied
+//! Waiting --backoff over--> Opening --accepted--> Open
+//!    ^                         |                   |
+//!    +-------------------------+-------------------+  stream broke or no leader: try the next endpoint
+//!
+//! Opening, Open --> Done: revision compacted (reported once), permission denied or request rejected
 //! ```
+//!
+//! Each new stream starts at the revision after the last one delivered, so no event is lost or repeated.
 
 use std::{future::Future, pin::Pin, sync::Arc, time::Duration};
 
@@ -34,16 +36,15 @@ use crate::{
     },
 };
 
-/// Pause before a broken stream is opened again; doubles up to [`MAX_PAUSE`].
+/// Backoff before a broken stream is reopened. It doubles up to [`MAX_PAUSE`].
 const FIRST_PAUSE: Duration = Duration::from_millis(50);
-/// Longest such pause.
 const MAX_PAUSE: Duration = Duration::from_secs(1);
-/// Time a member has to accept a watch.
+/// Time limit for a member to accept a watch.
 const OPEN_DEADLINE: Duration = Duration::from_secs(5);
-/// Requests waiting to be sent on one stream: the creation, and progress requests.
+/// Capacity of a stream's request queue, which carries the create request and progress requests.
 const REQUEST_QUEUE: usize = 4;
 
-/// What to watch and how.
+/// The key range, start revision and options of a watch.
 #[derive(Debug, Clone)]
 pub struct WatchOptions {
     key: Bytes,
@@ -53,7 +54,7 @@ pub struct WatchOptions {
 }
 
 impl WatchOptions {
-    /// All keys under a prefix, from now on.
+    /// Watches all keys under a prefix, starting now.
     pub fn prefix(prefix: impl AsRef<[u8]>) -> WatchOptions {
         let (key, range_end) = prefix_range(prefix.as_ref());
         WatchOptions {
@@ -64,7 +65,7 @@ impl WatchOptions {
         }
     }
 
-    /// One key, from now on.
+    /// Watches one key, starting now.
     pub fn key(key: impl AsRef<[u8]>) -> WatchOptions {
         let key = Bytes::copy_from_slice(key.as_ref());
         WatchOptions {
@@ -75,14 +76,14 @@ impl WatchOptions {
         }
     }
 
-    /// Begin with this revision (inclusive); 0: from now on.
+    /// Starts at `revision` (inclusive). 0 means now.
     #[must_use]
     pub fn from_revision(mut self, revision: i64) -> WatchOptions {
         self.from_revision = revision;
         self
     }
 
-    /// Also deliver the pair before each event, where it is still stored.
+    /// Includes the previous key-value pair in each event, unless it has been compacted.
     #[must_use]
     pub fn with_prev(mut self) -> WatchOptions {
         self.prev_kv = true;
@@ -90,23 +91,22 @@ impl WatchOptions {
     }
 }
 
-/// One change.
+/// A change to one key.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum WatchEvent {
     /// A key was put.
     Put {
-        /// The pair now.
+        /// The new key-value pair.
         kv: KeyValue,
-        /// The pair before, if asked for, existing and still stored.
+        /// The previous pair, if it was requested, existed and has not been compacted.
         prev: Option<KeyValue>,
     },
-    /// A key was deleted, or its lease ended.
+    /// A key was deleted, either explicitly or with its lease.
     Delete {
-        /// The key.
         key: Bytes,
         /// Revision of the deletion.
         mod_revision: i64,
-        /// The pair before, if asked for and still stored.
+        /// The previous pair, if it was requested and has not been compacted.
         prev: Option<KeyValue>,
     },
 }
@@ -121,33 +121,31 @@ impl WatchEvent {
     }
 }
 
-/// What a watcher says next.
+/// An update from a [`Watcher`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum WatchUpdate {
     /// Changes in order. All changes of one revision come in one batch; a batch may span revisions.
     Events {
         /// Revision of the last change in the batch.
         revision: i64,
-        /// The changes.
         events: Vec<WatchEvent>,
     },
     /// Everything up to this revision has been delivered.
-    Progress {
-        /// That revision.
-        revision: i64,
-    },
-    /// The wanted revisions are no longer stored; the watcher has ended. List again and watch from there.
+    Progress { revision: i64 },
+    /// The requested revisions have been compacted and the watcher has ended. List again and watch from the
+    /// revision of that list.
     Compacted {
         /// Oldest revision that can be watched from.
         revision: i64,
     },
 }
 
-/// An endless, ordered, gapless sequence of changes.
+/// An ordered stream of changes without gaps.
 pub struct Watcher {
     client: Client,
     options: WatchOptions,
-    /// First revision not yet delivered; 0 until the server has said what "now" is.
+    /// First revision not yet delivered. For a watch that starts now, it is 0 until the server reports its
+    /// current revision.
     next: i64,
     state: State,
     pause: Duration,
@@ -174,7 +172,7 @@ enum State {
 struct Open {
     requests: mpsc::Sender<WatchRequest>,
     replies: Streaming<WatchResponse>,
-    /// The server's answer to the creation.
+    /// The server's response to the create request, until it has been handled.
     created: Option<WatchResponse>,
 }
 
@@ -184,7 +182,7 @@ impl Client {
         self.watch_with(WatchOptions::prefix(prefix).from_revision(from_revision))
     }
 
-    /// Watches as `options` say. Nothing is sent before the first [`Watcher::next`].
+    /// Creates a watcher from `options`. Nothing is sent before the first [`Watcher::next`].
     pub fn watch_with(&self, options: WatchOptions) -> Watcher {
         let next = options.from_revision;
         let state = State::Waiting {
@@ -201,8 +199,10 @@ impl Client {
 }
 
 impl Watcher {
-    /// The next update. Broken streams are resumed silently; an error ends the watcher (permission denied, or a
-    /// request that no server takes). Cancel-safe: an update is either returned or still to come.
+    /// Returns the next update. Broken streams are resumed transparently. An error (permission denied, or an
+    /// invalid request) ends the watcher.
+    ///
+    /// Cancel-safe: dropping the future loses no update.
     #[hearth_service::boxed]
     pub async fn next(&mut self) -> Result<WatchUpdate> {
         loop {
@@ -245,8 +245,8 @@ impl Watcher {
         }
     }
 
-    /// Asks the server to say [`WatchUpdate::Progress`] once everything up to now has been delivered. Does nothing
-    /// while the stream is being opened or too many requests wait.
+    /// Asks the server to send [`WatchUpdate::Progress`] once all current events have been delivered. Does
+    /// nothing if the stream is not open or the request queue is full.
     pub fn request_progress(&self) {
         if let State::Open { open, .. } = &self.state {
             let ask = WatchRequest {
@@ -256,12 +256,14 @@ impl Watcher {
         }
     }
 
-    /// First revision not yet delivered; 0 before the server has said what "now" is.
+    /// Returns the first revision not yet delivered, or 0 if the watch starts now and the server has not yet
+    /// reported its current revision.
     pub fn next_revision(&self) -> i64 {
         self.next
     }
 
-    /// The stream is gone: wait a little, then go on at the same revision with the next endpoint.
+    /// Schedules a reconnect to the next endpoint at the same revision, or ends the watcher if the error is
+    /// final.
     fn broke(&mut self, endpoint: usize, status: &Status) {
         let renews = login::renews(self.client.login(), status.message());
         self.state = match judge(status) {
@@ -276,7 +278,7 @@ impl Watcher {
         };
     }
 
-    /// Digests one reply; `None` when there is nothing to tell.
+    /// Processes one response. Returns `None` if it contains no update for the caller.
     fn take(&mut self, endpoint: usize, reply: WatchResponse) -> Option<WatchUpdate> {
         let revision = revision_of(reply.header.as_ref());
         if reply.compact_revision > 0 {
@@ -286,7 +288,8 @@ impl Watcher {
             });
         }
         if reply.canceled {
-            // A refusal of the request itself comes as created and canceled; else the server dropped a live watch.
+            // A rejected create request has both `created` and `canceled` set. With only `canceled`, the
+            // server dropped an established watch.
             if login::renews(self.client.login(), &reply.cancel_reason) {
                 self.broke(endpoint, &Status::unavailable(reply.cancel_reason));
                 return None;

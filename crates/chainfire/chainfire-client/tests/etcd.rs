@@ -1,5 +1,5 @@
-//! The client against Debian's etcd, which is the reference for what the wire means. Skipped, with a line that says
-//! so, where etcd is not installed.
+//! Tests the client against Debian's etcd, the reference implementation of the protocol. If etcd is not
+//! installed, the tests print a message and are skipped.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "tests")]
 
 use std::{
@@ -15,7 +15,7 @@ use tokio::time::timeout;
 
 const PATIENCE: Duration = Duration::from_secs(60);
 
-/// One etcd member that dies with the test.
+/// A single-member etcd process that is killed on drop.
 struct Etcd {
     child: Child,
     dir: tempfile::TempDir,
@@ -299,7 +299,7 @@ async fn a_dead_endpoint_is_passed_over_and_all_dead_is_unavailable() {
 async fn a_dry_run_sees_what_etcd_would_and_writes_nothing() {
     let Some((_etcd, client)) = start() else { return };
     ready(&client).await;
-    // More than a page.
+    // Write more keys than fit in one page.
     for batch in 0..11 {
         let puts = (0..100).map(|key| Op::put(format!("/k/{batch:02}/{key:02}"), "old"));
         client.txn(Txn::new().then(puts)).await.unwrap();

@@ -1,7 +1,8 @@
-//! Scheduled backups: every so often, a verified file in a folder of this member, the oldest of them removed.
+//! Scheduled backups. At each interval the member writes a backup to a local directory, verifies it, and
+//! deletes the oldest backups.
 //!
-//! A member does this for itself, leader or not: whoever has the folder in its configuration. A backup that failed is
-//! logged and tried again after the next period; the ones before it stay.
+//! Every member that has `backup_dir` configured does this independently, whether or not it is the leader. A
+//! failed backup is logged and retried at the next interval, and does not cause older backups to be deleted.
 
 use std::{
     fs::{self, File},
@@ -18,12 +19,12 @@ use hearth_disk::durable;
 use hearth_service::volatile::Volatility;
 use tokio::time::sleep;
 
-use crate::offline::{BackupError, BackupInfo, Maker, WriteEnd, check_backup, take_picture};
+use crate::offline::{BackupError, BackupInfo, Maker, WriteEnd, check_backup, take};
 
-/// End of a backup's name.
+/// File name extension of a backup.
 const EXTENSION: &str = "chainfire";
 
-/// Why a backup was not made.
+/// An error from a scheduled backup.
 #[derive(Debug, thiserror::Error)]
 enum ScheduleError {
     #[error("the member is stopping")]
@@ -42,7 +43,7 @@ impl From<StorageError> for ScheduleError {
     }
 }
 
-/// Makes backups as the configuration says, until the stop.
+/// Creates backups at the configured interval until shutdown.
 pub(crate) async fn run(node: &Node) {
     let config = &node.config;
     let Some(dir) = config.backup_dir.clone() else {
@@ -57,7 +58,7 @@ pub(crate) async fn run(node: &Node) {
             () = node.tasks.stopping() => return,
             () = sleep(period) => {}
         }
-        // An empty backup would push a good one out.
+        // An empty backup would cause a good one to be rotated out.
         if !node.has_state() {
             tracing::warn!("backup skipped: this member does not have the cluster's state yet");
             continue;
@@ -80,6 +81,10 @@ pub(crate) async fn run(node: &Node) {
     }
 }
 
+/// Writes and verifies one backup.
+///
+/// The file is written as `NAME.part` and gets its final name only after verification, so a crash never
+/// leaves an incomplete file under a backup's name.
 async fn one(node: &Node, dir: &Path) -> Result<(PathBuf, BackupInfo), ScheduleError> {
     let raft = node.raft.status(GROUP).await.ok_or(ScheduleError::Stopping)?;
     let maker = Maker {
@@ -93,9 +98,9 @@ async fn one(node: &Node, dir: &Path) -> Result<(PathBuf, BackupInfo), ScheduleE
     let shared = node.shared.clone();
     let dir = dir.to_owned();
     let work = move || {
-        let picture = take_picture(&shared, maker)?;
+        let picture = take(&shared, maker)?;
         let seconds = hearth_service::clock::now_s();
-        // Ten digits until the year 2286: names sort by age.
+        // The timestamp has ten digits until the year 2286, so names sort by age.
         let name = format!(
             "{}-{seconds}-r{}.{EXTENSION}",
             picture.header.member, picture.header.revision
@@ -144,7 +149,8 @@ fn rotate(dir: &Path, member: &str, keep: usize) {
     }
 }
 
-/// `MEMBER-SECONDS-rREVISION.chainfire` of exactly this member: `m1-x` is not `m1`.
+/// Whether `path` is named `MEMBER-SECONDS-rREVISION.chainfire` for exactly this member. For example, backups
+/// of `m1-x` do not match `m1`.
 fn is_backup_of(path: &Path, member: &str) -> bool {
     let name = path.file_name().map(|name| name.to_string_lossy().into_owned());
     name.as_deref()

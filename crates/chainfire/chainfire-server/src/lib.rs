@@ -5,8 +5,9 @@
 //!
 //! Entry points: [`Config`], [`run`]; [`standalone`] in place of etcd; [`offline`] for operations on stopped members.
 //!
-//! Invariants: every call checks its caller's permissions first; no read or write of a key runs through this crate,
-//! which `release` leaves unoptimised.
+//! Invariants:
+//! - Every call checks the caller's permissions first.
+//! - Key reads and writes never run through this crate, because the `release` profile leaves it unoptimised.
 
 mod backups;
 mod grpc;

@@ -1,5 +1,5 @@
-//! A member's own files, its backups and the offline tools survive a power cut. `raft-host` and `kv-engine` test the log and
-//! the state.
+//! Tests that a member's own files, its backups and the output of the offline tools survive a power cut. The
+//! Raft log and the key-value state are tested in `raft-host` and `kv-engine`.
 
 use std::fs;
 use std::path::Path;
@@ -15,7 +15,7 @@ use crate::offline::{self, DEFAULT_BUMP, RecoverOptions, RestoreOptions};
 
 const LIMIT: Duration = Duration::from_secs(60);
 
-/// A cluster of one member, which makes a backup every second and keeps one.
+/// Configures a single-member cluster that creates a backup every second and keeps one.
 fn configure(dir: &Path, pki: &Pki) -> Config {
     let header = pki.config_header("m1", "service/chainfire", &dir.join("running"));
     let client = format!("127.0.0.1:{}", test_env::keep_port().unwrap());
@@ -44,7 +44,7 @@ async fn run_until_a_backup_is_replaced(scenario: &Scenario, config: Config) {
     fs::create_dir(scenario.dir().join("backups")).unwrap();
     fs::write(&old_backup, "old").unwrap();
     scenario.assume_durable();
-    // These change in the background.
+    // Ignore the files that change in the background.
     for pattern in [
         "running/raft/*.raftlog*",
         "running/raft/*.rewrite",
@@ -78,7 +78,8 @@ async fn a_member_its_backup_and_what_is_restored_from_it_are_durable() {
     offline::export(&backup, &scenario.dir().join("etcd.db")).unwrap();
     scenario.acknowledge("export");
 
-    // Until its mark says that it is complete, a rebuilt directory counts for nothing.
+    // A rebuilt directory is not used until its marker file says that it is complete, so the order of these
+    // writes does not matter.
     for pattern in ["*.rebuilt/*/*", "*.rebuilt/incarnation"] {
         scenario.allow_any_order(pattern);
     }
@@ -91,7 +92,7 @@ async fn a_member_its_backup_and_what_is_restored_from_it_are_durable() {
     offline::restore(&backup, &configs, &options).unwrap();
     scenario.acknowledge("restore");
 
-    // Opening the old state deletes fjall's outdated version files, which may come back.
+    // Opening the old state deletes fjall's outdated version files. They may reappear after a power cut.
     scenario.ignore("keyspaces/*/v*");
     let options = RecoverOptions {
         bump: DEFAULT_BUMP,

@@ -1,6 +1,7 @@
-//! etcd's probes over HTTP: `/health`, `/livez`, `/readyz` with their single checks, and `/version`.
+//! etcd-compatible HTTP probes: `/health`, `/version`, and `/livez` and `/readyz` with their individual
+//! checks.
 //!
-//! A probe tells nothing of what is stored, so anybody who reaches the port may ask.
+//! Probes reveal no stored data, so they require no authorization.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -18,7 +19,7 @@ use chainfire_member::{
 use http::{StatusCode, header};
 use tokio::time::timeout;
 
-/// How long a read may take before the member counts as unhealthy (etcd's request time-out).
+/// Time limit for a probe's read, after which the member counts as unhealthy. Matches etcd's request timeout.
 const READ: Duration = Duration::from_secs(7);
 
 const NO_STATE: &str = "the member does not have the cluster's state yet";
@@ -26,7 +27,7 @@ const NO_STATE: &str = "the member does not have the cluster's state yet";
 /// One check of a probe.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Check {
-    /// No member's state has been found to differ from the others'.
+    /// Passes unless a member's state has been found to differ from the others'.
     DataCorruption,
     LinearizableRead,
     NonLearner,
@@ -41,7 +42,7 @@ const READY: &[Check] = &[
     Check::SerializableRead,
 ];
 
-/// The probes of a member.
+/// Returns the routes for a member's probes.
 pub(crate) fn router(node: &Node) -> Router {
     Router::new()
         .route("/health", get(health))
@@ -59,7 +60,7 @@ pub(crate) fn router(node: &Node) -> Router {
         .with_state(node.clone())
 }
 
-/// The values of a name in a query; names without a value have an empty one.
+/// Returns all values of the query parameter `param`. A parameter without `=` has an empty value.
 fn values<'a>(query: Option<&'a str>, wanted: &str) -> BTreeSet<&'a str> {
     query
         .unwrap_or_default()
@@ -98,7 +99,7 @@ impl Check {
 
     async fn run(self, node: &Node) -> Result<(), String> {
         match self {
-            // The member concerned stops; the others tell of it until the alarm is disarmed.
+            // The corrupt member stops. The other members report the alarm until it is disarmed.
             Check::DataCorruption => {
                 let corrupt = node.alarms().iter().any(|alarm| alarm.kind == AlarmKind::Corrupt);
                 if corrupt {
@@ -123,8 +124,8 @@ impl Check {
     }
 }
 
-/// `/health` of etcd: alarms, leader, and a read. `serializable=true` leaves out what needs the other members,
-/// `exclude=NOSPACE` that alarm.
+/// etcd's `/health`: checks alarms, the leader and a read. `serializable=true` skips the checks that need
+/// other members, and `exclude=NOSPACE` ignores that alarm.
 async fn health(State(node): State<Node>, RawQuery(query): RawQuery) -> Response {
     let query = query.as_deref();
     let serializable = values(query, "serializable").contains("true");
@@ -201,7 +202,7 @@ async fn report(node: &Node, checks: Vec<Check>, query: Option<&str>) -> Respons
     text_answer(StatusCode::OK, details + "ok\n")
 }
 
-/// What clients of etcd look for, and who this is in truth.
+/// Reports the etcd version that clients check for, along with Chainfire's real name and version.
 async fn version() -> axum::Json<serde_json::Value> {
     axum::Json(serde_json::json!({
         "etcdserver": ETCD_VERSION,

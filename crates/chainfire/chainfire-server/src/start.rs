@@ -1,4 +1,4 @@
-//! Bringing a server up: ports first, then the member, then the services.
+//! Server startup: binds the ports, starts the member, then serves the APIs.
 
 use std::{sync::Arc, time::Duration};
 
@@ -40,21 +40,19 @@ use crate::{
     probes,
 };
 
-/// Connections of members at once.
+/// Maximum number of concurrent connections on the peer port.
 pub(crate) const MAX_PEERS: usize = 64;
 
-/// Starts a member in the task group and returns when it serves; it goes on until the group stops.
+/// Starts a member in the task group and returns once it is serving. The member runs until the group stops.
 ///
 /// # Errors
-/// [`ServerError`] when it cannot start. What goes wrong later is the failure of a critical task of the group.
+/// Returns [`ServerError`] if the member cannot start. Later errors are reported as the failure of a critical
+/// task in the group.
 pub fn run(config: Config, tasks: Tasks) -> RoleFuture<ServerError> {
     run_with(config, tasks, LogStorage::disk())
 }
 
-/// The same, with the Raft log on a file system that is given: tests make it slow, or fail.
-///
-/// # Errors
-/// As [`run`].
+/// Like [`run`], but stores the Raft log on `file_system`, so that tests can inject delays and failures.
 pub async fn run_on<F>(config: Config, tasks: Tasks, file_system: Arc<F>) -> Result<(), ServerError>
 where
     F: FileSystem + 'static,
@@ -65,7 +63,7 @@ where
 #[hearth_service::boxed]
 async fn run_with(config: Config, tasks: Tasks, storage: LogStorage) -> Result<(), ServerError> {
     let identity = load_identity(&config)?;
-    // Ports first: a second process of the same member ends here, before it touches a file.
+    // Bind the ports first, so that a second process for the same member fails before it touches any file.
     let client_port = Listener::bind_with(config.chainfire.listen_client, config.service.address).await?;
     let client_port = client_port
         .identify_users(&config.service.data_dir)
@@ -108,10 +106,8 @@ async fn run_with(config: Config, tasks: Tasks, storage: LogStorage) -> Result<(
     Ok(())
 }
 
-/// Checks the settings, and the certificate unless it is still to be issued.
-///
-/// # Errors
-/// What would keep [`run`] from starting.
+/// Validates the configuration, and the certificate if it has been issued already. Returns the error that
+/// would prevent [`run`] from starting.
 pub fn check(config: &Config) -> Result<(), ServerError> {
     if config.tls.cert.exists() {
         load_identity(config).map(drop)
@@ -120,7 +116,7 @@ pub fn check(config: &Config) -> Result<(), ServerError> {
     }
 }
 
-/// The member's certificate, once the settings are checked.
+/// Validates the configuration and loads the member's certificate.
 fn load_identity(config: &Config) -> Result<Identity, ServerError> {
     config.chainfire.check()?;
     let identity = Identity::load(&config.tls).map_err(|error| match error {
@@ -134,21 +130,21 @@ fn load_identity(config: &Config) -> Result<Identity, ServerError> {
     Ok(identity)
 }
 
-/// A running member whose ports are still to be served.
+/// A running member whose ports are not being served yet.
 pub(crate) struct Started {
     pub(crate) node: Node,
     pub(crate) client_router: Router,
     pub(crate) client_dispatch: Dispatch,
-    /// The probes and metrics alone.
+    /// Serves only the probes and metrics.
     pub(crate) probe_router: Router,
-    /// To be served in the tasks' foundation.
+    /// Must be served in the foundation task group (`Tasks::foundation`).
     pub(crate) peer_router: Router,
     pub(crate) max_clients: usize,
-    /// How long clients' calls get to end at a stop.
+    /// How long in-flight client calls may take to finish at shutdown.
     pub(crate) drain: Duration,
 }
 
-/// Starts everything of a member but its ports.
+/// Starts a member and builds its routers. The caller serves them on the ports.
 pub(crate) async fn member(
     config: Config,
     tuning: Tuning,
@@ -194,7 +190,7 @@ fn add_services(routes: Routes, node: &Node, changer: Changer) -> Routes {
         .add_service(AuthServer::new(AuthService::new(node.clone(), hasher)))
         .add_service(ClusterServer::new(ClusterService::new(node.clone(), changer)))
         .add_service(MaintenanceServer::new(MaintenanceService::new(node.clone())));
-    // These are made of calls to the others.
+    // The lock and election services are implemented as in-process calls to the other services.
     let inner = with_admission(node, routes.clone());
     let lock = LockService::new(&inner, &node.tasks);
     let election = ElectionService::new(&inner, &node.tasks);

@@ -1,5 +1,5 @@
-//! etcd's users and roles, against real members: Debian's etcdctl over TLS, tokens of both kinds, restarts, the loss of
-//! the member that gave a token out, and watches that end when their right does.
+//! Tests of etcd's users and roles against real members: Debian's etcdctl over TLS, simple and JWT tokens,
+//! restarts, loss of the member that issued a token, and cancellation of watches whose permission is revoked.
 
 mod refusals;
 
@@ -25,10 +25,10 @@ use tonic::{
     transport::{Channel, Endpoint},
 };
 
-/// Password hashes as weak as bcrypt has them: these tests make many.
+/// The lowest bcrypt cost, because these tests hash many passwords.
 const QUICK: &str = "bcrypt_cost = 4";
 
-/// etcdctl over TLS, with a certificate that has a common name only, and a user.
+/// Runs etcdctl over TLS with a certificate that has only a common name, and optionally as a user.
 struct Ctl<'a> {
     cluster: &'a Cluster,
     tls: Vec<String>,
@@ -65,7 +65,7 @@ impl<'a> Ctl<'a> {
         self.cluster.etcdctl_tls(&all)
     }
 
-    /// Runs a command that must succeed; what it printed.
+    /// Runs a command that must succeed, and returns its standard output.
     fn ok(&self, args: &[&str]) -> String {
         let out = self.run(args);
         let text = String::from_utf8_lossy(&out.stdout);
@@ -78,7 +78,7 @@ impl<'a> Ctl<'a> {
         text.into_owned()
     }
 
-    /// Runs a command that must fail, and say why.
+    /// Runs a command that must fail with `expected_error` in its standard error.
     fn fails(&self, args: &[&str], why: &str) {
         let out = self.run(args);
         assert!(!out.status.success(), "etcdctl {args:?} must fail");
@@ -87,7 +87,7 @@ impl<'a> Ctl<'a> {
     }
 }
 
-/// etcdctl over TLS that shows no certificate.
+/// Returns an etcdctl that uses TLS without a client certificate.
 fn bare<'a>(cluster: &'a Cluster, user: Option<&'a str>) -> Ctl<'a> {
     let ca = format!("--cacert={}", cluster.named("nobody").ca.display());
     Ctl {
@@ -114,7 +114,7 @@ async fn etcdctls_tour_with_tls_and_auth() {
     let ctl = Ctl::new(&cluster, "nobody-special");
     ctl.fails(&["auth", "enable"], "etcdserver: root user does not exist");
     users_and_roles(&ctl);
-    // etcdctl 3.4 gives the root user its role by itself, and asks for that user.
+    // etcdctl 3.4 grants the root role to the root user by itself, which requires that user's credentials.
     assert_eq!(
         ctl.user("root:r").ok(&["auth", "enable"]),
         "Authentication Enabled\n"
@@ -180,7 +180,7 @@ fn users_and_roles(ctl: &Ctl<'_>) {
 
 fn with_auth_on(ctl: &Ctl<'_>) {
     let denied = "etcdserver: permission denied";
-    // The certificate's name is no user.
+    // The certificate's common name is not a user.
     ctl.fails(&["get", "k"], denied);
     let alice = ctl.user("alice:a");
     assert_eq!(alice.ok(&["get", "k"]), "k\n1\n");
@@ -216,7 +216,7 @@ fn with_auth_on(ctl: &Ctl<'_>) {
     ctl.user("alice:wrong").fails(&["get", "k"], failed);
     ctl.user("nobody:a").fails(&["get", "k"], failed);
     ctl.user("bob:x").fails(&["get", "k"], failed);
-    // Bob comes in by certificate.
+    // Bob authenticates with a certificate.
     let bob = Ctl::new(ctl.cluster, "bob");
     assert_eq!(bob.ok(&["put", "w1", "1"]), "OK\n");
     assert_eq!(bob.ok(&["get", "w", "w5"]), "w1\n1\n");
@@ -224,7 +224,7 @@ fn with_auth_on(ctl: &Ctl<'_>) {
     bob.fails(&["get", "zz"], denied);
     bob.fails(&["put", "zz", "2", "--prev-kv"], denied);
     bob.fails(&["put", "w5", "1"], denied);
-    // A token goes before the certificate.
+    // A token takes precedence over the certificate.
     bob.user("alice:a").fails(&["put", "w1", "2"], denied);
 }
 
@@ -250,7 +250,7 @@ fn changes(ctl: &Ctl<'_>) {
         "etcdserver: role is not granted to the user",
     );
     alice.fails(&["get", "p1"], denied);
-    // Not even root writes what belongs to Hearth's services.
+    // Even root may not write keys that belong to Hearth's services.
     root.fails(&["put", "/aegis/x", "1"], denied);
     root.ok(&["user", "grant-role", "alice", "writer"]);
     assert_eq!(alice.ok(&["put", "w2", "1"]), "OK\n");
@@ -270,7 +270,7 @@ fn changes(ctl: &Ctl<'_>) {
         .fails(&["get", "p1"], "authentication failed");
 }
 
-/// One member in plain text, with a token.
+/// A plain-text gRPC client for one member, with an optional auth token.
 #[derive(Clone)]
 struct Tool {
     channel: Channel,
@@ -355,7 +355,8 @@ impl Tool {
             .unwrap();
     }
 
-    /// `root` and `alice`, who has `a` to `c` by the role `r`; auth is on afterwards.
+    /// Creates the users `root` and `alice`, gives `alice` access to the keys `a..c` through the role `r`,
+    /// and enables auth.
     async fn set_up(&self) {
         for name in ["root", "alice"] {
             self.user(name).await;
@@ -377,7 +378,7 @@ impl Tool {
         Ok(reply.into_inner().token)
     }
 
-    /// Puts a key; the error's code and text.
+    /// Puts a key. Returns an error as its code and message.
     async fn put(&self, key: &'static str) -> Result<(), (Code, String)> {
         let message = pb::PutRequest {
             key: key.into(),
@@ -405,7 +406,7 @@ impl Tool {
             .map_err(|status| status.message().to_owned())
     }
 
-    /// A watcher; what it hears, first of all its creation.
+    /// Opens a watch and returns its response stream, which starts with the response to the create request.
     async fn watch(&self, key: &'static str, end: &'static str) -> tonic::Streaming<pb::WatchResponse> {
         let create = pb::WatchRequest {
             request_union: Some(RequestUnion::CreateRequest(pb::WatchCreateRequest {
@@ -414,7 +415,7 @@ impl Tool {
                 ..Default::default()
             })),
         };
-        // The client says no more, and listens on.
+        // Keep the request stream open without sending anything more.
         let mut request = Request::new(tokio_stream::iter([create]).chain(tokio_stream::pending()));
         if let Some(token) = &self.token {
             request.metadata_mut().insert("token", token.parse().unwrap());
@@ -429,14 +430,16 @@ impl Tool {
 
 async fn heard(stream: &mut tonic::Streaming<pb::WatchResponse>) -> pb::WatchResponse {
     let next = tokio::time::timeout(PATIENCE, stream.message()).await;
-    next.expect("in time").unwrap().expect("the stream goes on")
+    next.expect("no watch response in time")
+        .unwrap()
+        .expect("the watch stream ended")
 }
 
 fn refused(code: Code, text: &str) -> Result<(), (Code, String)> {
     Err((code, text.to_owned()))
 }
 
-/// What a member's log says when it takes a snapshot.
+/// The line that a member logs when it installs a snapshot.
 const INSTALLED: &str = "the state was replaced by a snapshot";
 const DENIED: &str = "etcdserver: permission denied";
 const INVALID: &str = "etcdserver: invalid auth token";
@@ -448,7 +451,7 @@ async fn a_watch_ends_with_the_right_to_it() {
     let mut from_before = tool.watch("a", "").await;
     assert!(heard(&mut from_before).await.created);
     tool.set_up().await;
-    // It belongs to nobody, and that is no longer enough.
+    // The anonymous watch is canceled once auth is enabled.
     let end = heard(&mut from_before).await;
     assert!(end.canceled && end.cancel_reason == DENIED, "{end:?}");
     let root = tool.with(&tool.token("root").await.unwrap());
@@ -475,7 +478,7 @@ async fn a_watch_ends_with_the_right_to_it() {
     let end = heard(&mut wide).await;
     assert!(end.canceled && end.events.is_empty(), "{end:?}");
     assert_eq!(end.cancel_reason, DENIED);
-    // The other one has lost nothing, until its user is gone.
+    // The other watch keeps working until its user is deleted.
     root.put("x").await.unwrap();
     assert_eq!(heard(&mut single).await.events.len(), 1);
     let message = pb::AuthUserDeleteRequest { name: "alice".into() };
@@ -491,7 +494,7 @@ async fn simple_tokens_outlive_the_member_that_gave_them_and_users_outlive_all()
     let tools: Vec<Tool> = (0..3).map(|member| Tool::of(&cluster, member)).collect();
     tools[0].set_up().await;
     let token = tools[0].token("alice").await.unwrap();
-    // At once, also where the entry is not applied yet.
+    // The token works immediately, even on members that have not applied its log entry yet.
     for tool in &tools {
         assert_eq!(tool.with(&token).put("a").await, Ok(()));
         assert_eq!(tool.with(&token).get("a", "c").await, Ok(1));
@@ -502,8 +505,8 @@ async fn simple_tokens_outlive_the_member_that_gave_them_and_users_outlive_all()
     }
     cluster.members[0].kill();
     for tool in &tools[1..] {
-        // What went to a leader that died ends in a time-out, as in etcd.
-        common::eventually("another one leads", async || {
+        // As in etcd, a write that was forwarded to the dead leader times out.
+        common::eventually("a new leader is elected", async || {
             let put = tool.with(&token).put("b").await;
             assert!(matches!(put, Ok(()) | Err((Code::Unavailable, _))), "{put:?}");
             put.is_ok()
@@ -540,12 +543,12 @@ async fn a_member_that_missed_the_log_gets_users_and_roles_with_the_snapshot() {
     let mut cluster = Cluster::start_with(3, &format!("{QUICK}\nkeep_log_entries = 20")).await;
     let tool = Tool::of(&cluster, 0);
     let late = Tool::of(&cluster, 2);
-    // What it knows when it falls behind, and what is no longer so afterwards.
+    // Create state that the member knows before it falls behind. The permission is revoked while it is down.
     tool.user("mallory").await;
     tool.role("old").await;
     tool.permit("old", "a", "z").await;
     tool.grant("mallory", "old").await;
-    common::eventually("the last member has it", async || {
+    common::eventually("the lagging member knows mallory's role", async || {
         let question = late.request(pb::AuthUserGetRequest {
             name: "mallory".into(),
         });
@@ -555,8 +558,11 @@ async fn a_member_that_missed_the_log_gets_users_and_roles_with_the_snapshot() {
     .await;
     cluster.members[2].kill();
     let before = cluster.members[2].log().matches(INSTALLED).count();
-    // Through a leader that both know.
-    common::eventually("the others go on", async || tool.put("a").await.is_ok()).await;
+    // Wait until the two remaining members agree on a leader.
+    common::eventually("the remaining members accept writes", async || {
+        tool.put("a").await.is_ok()
+    })
+    .await;
     tool.set_up().await;
     let root = tool.with(&tool.token("root").await.unwrap());
     root.forbid("old", "a", "z").await;
@@ -566,8 +572,11 @@ async fn a_member_that_missed_the_log_gets_users_and_roles_with_the_snapshot() {
     }
 
     cluster.members[2].start();
-    // Its first answer must come from the new state already.
-    common::eventually("it serves", async || late.token("alice").await.is_ok()).await;
+    // The member's first response must already reflect the new state.
+    common::eventually("the restarted member serves requests", async || {
+        late.token("alice").await.is_ok()
+    })
+    .await;
     let after = cluster.members[2].log().matches(INSTALLED).count();
     assert!(after > before, "no snapshot\n{}", cluster.members[2].log());
     let alice = late.with(&late.token("alice").await.unwrap());
@@ -610,7 +619,8 @@ async fn signed_tokens_hold_at_every_member_and_for_one_revision() {
     root.role("another").await;
     let old = "etcdserver: revision of auth store is old";
     for tool in &tools {
-        // By the time of this answer a lagging member has seen the change: the write's place in the log decides.
+        // A lagging member rejects the write too, because the token is checked at the write's position in the
+        // log.
         assert_eq!(
             tool.with(&token).put("a").await,
             refused(Code::InvalidArgument, old)
@@ -621,12 +631,17 @@ async fn signed_tokens_hold_at_every_member_and_for_one_revision() {
         .auth()
         .user_list(root.request(pb::AuthUserListRequest {}))
         .await;
-    assert_eq!(list.unwrap_err().message(), old, "administrators too");
+    assert_eq!(
+        list.unwrap_err().message(),
+        old,
+        "an administrator's token is stale too"
+    );
     let fresh = tools[2].token("alice").await.unwrap();
     assert_eq!(tools[0].with(&fresh).put("a").await, Ok(()));
 }
 
-/// Rights change while others work through members that have not heard of it: nobody is refused for that.
+/// Permissions change while clients work through members that have not applied the change yet. No request may
+/// fail because of that.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_member_that_lags_refuses_nobody_because_rights_changed() {
     let cluster = Cluster::start_with(3, QUICK).await;
@@ -647,7 +662,7 @@ async fn a_member_that_lags_refuses_nobody_because_rights_changed() {
         });
         let name = format!("r{round}");
         tokio::join!(roots[0].role(&name), futures::future::join_all(work));
-        // Each change through another member, at once.
+        // Send each change through a different member, without waiting in between.
         roots[1].permit(&name, "x", "").await;
         roots[2].grant("alice", &name).await;
         for alice in &alices {
@@ -656,7 +671,8 @@ async fn a_member_that_lags_refuses_nobody_because_rights_changed() {
     }
 }
 
-/// Keys made by OpenSSL, as operators make them: the private one as PKCS#8, and the public one.
+/// Generates a key pair with OpenSSL, as an operator would. Returns the paths of the private key (PKCS#8) and
+/// the public key, or `None` if OpenSSL is not installed.
 fn key_pair(dir: &Path, name: &str, made_by: &[&str]) -> Option<(PathBuf, PathBuf)> {
     let private = dir.join(format!("{name}.key"));
     let public = dir.join(format!("{name}.pub"));
@@ -708,7 +724,8 @@ async fn tokens_are_signed_with_keys_of_every_family() {
             tool.with(&token).put("c").await,
             refused(Code::PermissionDenied, DENIED)
         );
-        // Of another key, and with another signature: the one of its own payload, one character changed.
+        // Reject a token signed with another key, and a valid token with one character of its signature
+        // changed.
         let (signed, signature) = token.rsplit_once('.').unwrap();
         let other = if signature.starts_with('A') { "B" } else { "A" };
         let spoiled = format!("{signed}.{other}{}", &signature[1..]);
@@ -731,7 +748,7 @@ async fn without_a_certificate_a_client_needs_a_token_where_that_is_allowed() {
     }
     assert!(
         !bare(&strict, None).run(&["get", "a"]).status.success(),
-        "TLS asks for a certificate"
+        "TLS must require a client certificate"
     );
 
     let lenient = Cluster::start_with(1, &format!("{QUICK}\nclient_cert_required = false")).await;
@@ -750,7 +767,7 @@ async fn a_client_with_a_name_signs_in_and_signs_in_again() {
     let tools: Vec<Tool> = (0..3).map(|member| Tool::of(&cluster, member)).collect();
     let config = ClientConfig::new(cluster.endpoints());
     let named = |name: &str, password: &str| Client::connect_as(&config, None, name, password).unwrap();
-    // Before there are users, the name does not matter.
+    // While auth is disabled, the credentials are ignored.
     let early = named("alice", "not-hers-yet");
     early.put("free", "1").await.unwrap();
     tools[0].set_up().await;
@@ -760,7 +777,7 @@ async fn a_client_with_a_name_signs_in_and_signs_in_again() {
     let mut watcher = alice.watch_with(WatchOptions::key("a").from_revision(first));
     let mut seen = 0;
     for n in 1..=3 {
-        // The token ends.
+        // Let the token expire.
         tokio::time::sleep(Duration::from_millis(2500)).await;
         alice.put("a", "3").await.unwrap();
         while seen <= n {
@@ -784,7 +801,7 @@ async fn a_client_with_a_name_signs_in_and_signs_in_again() {
         anonymous.to_string().contains("user name is empty"),
         "{anonymous}"
     );
-    // A change of rights ends all tokens: a new one is asked for, also by the watch.
+    // An auth change invalidates all tokens, so the client, including its watch, signs in again.
     let root = tools[0].with(&tools[0].token("root").await.unwrap());
     root.user("bob").await;
     alice.put("a", "4").await.unwrap();

@@ -1,5 +1,6 @@
-//! Clocks of day that jump, member by member (libfaketime): leases neither end early nor live on, and nothing stops. Skipped,
-//! with a line that says so, where libfaketime is not installed.
+//! Tests that wall-clock jumps on individual members, simulated with libfaketime, neither shorten nor extend
+//! leases and do not stall the cluster. If libfaketime is not installed, the test prints a message and is
+//! skipped.
 
 use std::{
     path::{Path, PathBuf},
@@ -12,13 +13,14 @@ use chainfire_client::{Client, WatchUpdate};
 use tokio::time::{Instant, sleep, timeout};
 
 const LIBRARY: &str = "/usr/lib/x86_64-linux-gnu/faketime/libfaketimeMT.so.1";
-/// Offsets in seconds that the members' clocks jump to, in turn. None is before the start, where certificates are not
-/// valid yet.
+/// The clock offsets of the three members in each round, in seconds. None is negative, because the
+/// certificates would not be valid yet.
 const JUMPS: [[i64; 3]; 4] = [[1800, 0, 0], [1800, 1800, 3000], [0, 3000, 60], [0, 0, 0]];
-/// Of a lease that nobody renews, seconds.
+/// Time to live of the lease that is left to expire.
 const SHORT: i64 = 4;
 
-/// What makes a process read its clock of day through a file; the monotonic one stays.
+/// Returns the environment that makes a process offset its wall clock by the value in `file`. The monotonic
+/// clock is unaffected.
 fn environment(file: &Path) -> Vec<(&'static str, String)> {
     let one = || "1".to_owned();
     vec![
@@ -31,13 +33,13 @@ fn environment(file: &Path) -> Vec<(&'static str, String)> {
 }
 
 fn set(file: &Path, offset_s: i64) {
-    // In one step: a member reads it at any moment.
+    // Replace the file atomically, because a member may read it at any time.
     let fresh = file.with_extension("fresh");
     std::fs::write(&fresh, format!("{offset_s:+}\n")).unwrap();
     std::fs::rename(fresh, file).unwrap();
 }
 
-/// The clock of a program in the same environment, seconds after ours.
+/// Measures how many seconds the clock of a process in that environment is ahead of the real clock.
 fn offset(file: &Path) -> i64 {
     let out = Command::new("date")
         .arg("+%s")
@@ -49,7 +51,7 @@ fn offset(file: &Path) -> i64 {
     text.trim().parse::<i64>().unwrap() - i64::try_from(now.as_secs()).unwrap()
 }
 
-/// Grants a lease that nobody renews and waits for its end; it must not come early.
+/// Grants a lease without renewing it, and asserts that it expires neither early nor much too late.
 async fn runs_out(client: &Client) {
     let granted = Instant::now();
     let lease = client.lease_grant(SHORT).await.unwrap().id();
@@ -58,8 +60,11 @@ async fn runs_out(client: &Client) {
     loop {
         let is_there = client.get("short").await.unwrap().is_some();
         let age = granted.elapsed();
-        assert!(is_there || age >= life, "it ended after {age:?}");
-        assert!(!is_there || age < life + PATIENCE, "it still lives after {age:?}");
+        assert!(is_there || age >= life, "the lease expired after only {age:?}");
+        assert!(
+            !is_there || age < life + PATIENCE,
+            "the lease still exists after {age:?}"
+        );
         if !is_there {
             return;
         }
@@ -86,12 +91,16 @@ async fn clocks_of_day_that_jump_change_nothing() {
     cluster.ready().await;
     for member in &cluster.members {
         let maps = std::fs::read_to_string(format!("/proc/{}/maps", member.pid())).unwrap();
-        assert!(maps.contains("libfaketime"), "{} has the true clock", member.name);
+        assert!(
+            maps.contains("libfaketime"),
+            "{} has not loaded libfaketime",
+            member.name
+        );
     }
     let client = cluster.plain();
     let kept = client.lease_grant(6).await.unwrap();
     client.put_with_lease("kept", "x", kept.id()).await.unwrap();
-    // Never renewed while the clocks jump, and far from its end.
+    // This lease is never renewed, but is far from expiring during the test.
     let long = client.lease_grant(600).await.unwrap();
     client.put_with_lease("long", "x", long.id()).await.unwrap();
     let first = client.put("k", "begin").await.unwrap().revision;
@@ -123,17 +132,23 @@ async fn clocks_of_day_that_jump_change_nothing() {
     }
     let mut seen = 0;
     while seen < puts {
-        let update = timeout(PATIENCE, watcher.next()).await.expect("a gap").unwrap();
+        let update = timeout(PATIENCE, watcher.next())
+            .await
+            .expect("the watch missed an event")
+            .unwrap();
         if let WatchUpdate::Events { events, .. } = update {
             seen += events.len();
         }
     }
     assert_eq!(seen, puts);
-    // And a start with a clock that is wrong.
+    // Restart the leader with a wrong clock.
     let leader = cluster.leader().await;
     set(&files[leader], 2400);
     cluster.members[leader].kill();
     cluster.members[leader].start();
     cluster.ready().await;
-    eventually("writes go on", async || client.put("k", "end").await.is_ok()).await;
+    eventually("writes succeed again", async || {
+        client.put("k", "end").await.is_ok()
+    })
+    .await;
 }

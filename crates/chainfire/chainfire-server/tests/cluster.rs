@@ -1,4 +1,5 @@
-//! Three member processes: reads and writes anywhere, kill -9, restarts, rights, leases across a change of leader.
+//! Tests with real member processes: reads and writes through any member, `kill -9`, restarts, permissions,
+//! and leases across a leader change.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -31,7 +32,7 @@ async fn every_member_serves_and_a_killed_one_comes_back_with_everything() {
     assert_eq!(root.member_list().await.unwrap().len(), 3);
 
     let mut watcher = root.watch("load/", 0);
-    // The watch begins before the load.
+    // Poll the watcher so that its stream is open before the writes start.
     assert!(timeout(Duration::from_millis(500), watcher.next()).await.is_err());
     let mut acknowledged = BTreeMap::new();
     for round in 0..6 {
@@ -47,7 +48,7 @@ async fn every_member_serves_and_a_killed_one_comes_back_with_everything() {
             loop {
                 match root.put(&key, &value).await {
                     Ok(_) => break,
-                    // Putting the same again is harmless here.
+                    // Retrying is safe, because the put is idempotent here.
                     Err(Error::UnknownOutcome { .. } | Error::NoLeader | Error::Unavailable { .. }) => {}
                     Err(error) => panic!("{error}\n{}", cluster.logs()),
                 }
@@ -58,7 +59,7 @@ async fn every_member_serves_and_a_killed_one_comes_back_with_everything() {
         cluster.ready().await;
     }
 
-    // Every member has all of it, each on its own.
+    // Every member must return all acknowledged writes.
     for n in 0..3 {
         let one = cluster.client_of(n, "operator/root");
         let listing = one.list("load/").await.unwrap();
@@ -74,7 +75,7 @@ async fn every_member_serves_and_a_killed_one_comes_back_with_everything() {
             .collect();
         assert_eq!(found, acknowledged, "member {n}");
     }
-    // The watcher was moved between members and has seen every key, in order, once.
+    // The watcher failed over between members and must have seen every key once, in order.
     let mut last = 0;
     let mut seen = BTreeMap::new();
     while seen.len() < acknowledged.len() {
@@ -89,7 +90,7 @@ async fn every_member_serves_and_a_killed_one_comes_back_with_everything() {
             let WatchEvent::Put { kv, .. } = event else {
                 panic!("nothing was deleted")
             };
-            assert!(kv.mod_revision > last, "out of order or twice");
+            assert!(kv.mod_revision > last, "an event is out of order or duplicated");
             last = kv.mod_revision;
             seen.insert(
                 kv.key_text().into_owned(),
@@ -101,7 +102,7 @@ async fn every_member_serves_and_a_killed_one_comes_back_with_everything() {
     same_state_everywhere(&cluster).await;
 }
 
-/// The checksum of the whole history is the same on all members.
+/// Waits until all members report the same checksum of the whole history.
 async fn same_state_everywhere(cluster: &Cluster) {
     let Some(_) = cluster.etcdctl(&["version"]) else {
         return;
@@ -150,14 +151,14 @@ async fn a_kept_lease_survives_its_leader_and_a_forgotten_one_ends() {
         .unwrap();
     let leader = cluster.leader().await;
     cluster.members[leader].kill();
-    eventually("the forgotten lease ends", async || {
+    eventually("the abandoned lease expires", async || {
         matches!(root.get("forgotten").await, Ok(None))
     })
     .await;
     sleep(Duration::from_secs(5)).await;
     assert!(
         root.get("kept").await.unwrap().is_some(),
-        "a renewed lease must not end"
+        "a renewed lease must not expire"
     );
     assert!(timeout(Duration::from_millis(10), keeper.lost()).await.is_err());
     assert_eq!(forgotten.keep_alive_once().await, Err(Error::LeaseNotFound));
@@ -202,14 +203,14 @@ async fn rights_hold_on_reads_writes_transactions_and_watches() {
     );
     assert_eq!(plain.delete_prefix("/").await, Err(Error::PermissionDenied));
     plain.put("/other", "1").await.unwrap();
-    // A lease with somebody else's keys cannot be ended to delete them.
+    // A client must not be able to delete another identity's keys by revoking their lease.
     let lease = aegis.lease_grant(60).await.unwrap();
     aegis
         .put_with_lease("/aegis/v1/leased", "1", lease.id())
         .await
         .unwrap();
     assert_eq!(node.lease_revoke(lease.id()).await, Err(Error::PermissionDenied));
-    // A certificate that the table does not know may do nothing.
+    // An identity that is not in the access table has no permissions.
     let stranger = cluster.client("user/somebody");
     assert_eq!(stranger.get("/other").await, Err(Error::PermissionDenied));
 }
@@ -229,5 +230,8 @@ async fn without_a_majority_calls_end_in_no_leader_and_with_one_again_they_work(
     .await;
     assert_eq!(root.put("k", "2").await, Err(Error::NoLeader));
     cluster.members[1].start();
-    eventually("a majority is enough", async || root.put("k", "3").await.is_ok()).await;
+    eventually("writes succeed with two of three members", async || {
+        root.put("k", "3").await.is_ok()
+    })
+    .await;
 }

@@ -1,5 +1,5 @@
-//! etcd's error table, row by row: which call to a real member produces it, which test elsewhere does, or why it cannot
-//! occur. A new row does not compile without an entry here.
+//! Tests every row of etcd's error table. Each row is either produced by a call to a real member, tested
+//! elsewhere, or documented as impossible. A new row does not compile without an entry here.
 
 use crate::common::Cluster;
 use bytes::Bytes;
@@ -14,24 +14,24 @@ use tonic::{
     transport::{Channel, Endpoint},
 };
 
-/// How a row comes about.
+/// How one row of the error table is covered.
 enum Case {
-    /// A call just made produced this.
+    /// A call in this test produced this status.
     Made(Status),
-    /// A test of its own does; where.
+    /// Another test, named here, produces the error.
     Tested(&'static str),
-    /// It cannot occur; why.
+    /// The error cannot occur, for the given reason.
     Never(&'static str),
 }
 use crate::common;
 use Case::{Never, Tested};
 
-/// Needs users and roles, which have tests of their own.
+/// These errors need users and roles, which have their own tests.
 const USERS: Case = Tested("the tests of users and roles");
 const DOWNGRADE: Case = Never("no target is valid, so no downgrade is ever under way");
 
 fn made<T>(reply: Result<T, Status>) -> Case {
-    Case::Made(reply.err().expect("it must be refused"))
+    Case::Made(reply.err().expect("the call must fail"))
 }
 
 fn put(key: &'static str) -> pb::PutRequest {
@@ -57,7 +57,7 @@ fn range(revision: i64, sort_order: i32) -> pb::RangeRequest {
     }
 }
 
-/// One member and the calls to it.
+/// gRPC clients for one member.
 struct Calls {
     kv: KvClient<Channel>,
     lease: LeaseClient<Channel>,
@@ -179,9 +179,9 @@ impl Calls {
                 };
                 made(self.cluster.member_promote(promote).await)
             }
-            E::NoLeader | E::NotLeader => {
-                Tested("without_a_majority, and etcdctl's move-leader at a follower")
-            }
+            E::NoLeader | E::NotLeader => Tested(
+                "a_member_without_a_majority_returns_no_leader, and etcdctl's move-leader at a follower",
+            ),
             E::MemberExists
             | E::PeerUrlExists
             | E::MemberNotEnoughStarted
@@ -194,11 +194,11 @@ impl Calls {
             E::TooManyRequests => Tested("raft-host's bounded queues: a proposal beyond them is Busy"),
             E::Timeout | E::Stopped => Tested("tests/faults.rs: members that are killed and paused"),
             E::TimeoutLeaderFailed => {
-                Never("a transfer of leadership that is not over in time: no test can force one")
+                Never("needs a leadership transfer that times out, which no test can force")
             }
-            E::WatchCanceled => Never("only etcd's client makes it, of an ended stream"),
+            E::WatchCanceled => Never("only etcd's client produces it, when a stream ends"),
             E::RequestCanceled | E::DeadlineExceeded => {
-                Never("an abandoned call has nobody to tell; clients make these errors themselves")
+                Never("an abandoned call gets no response; clients produce these errors themselves")
             }
             E::InvalidClientApiVersion | E::NotCapable => {
                 Never("all members of a cluster serve all calls, whatever version a client names")
@@ -208,7 +208,7 @@ impl Calls {
             }
             E::LeaderChanged => Never("a barrier is repeated under the new leader instead"),
             E::TimeoutConnectionLost | E::TimeoutWaitApplied => {
-                Never("etcd's finer reasons of a time-out; here all of them are `request timed out`")
+                Never("Chainfire reports all of etcd's timeout reasons as `request timed out`")
             }
             E::Corrupt => Never("needs a stored record that cannot be read, which stops the member first"),
             E::RootUserNotExist
@@ -266,7 +266,7 @@ async fn every_row_has_its_call() {
     assert!(produced >= 17, "only {produced} rows were produced");
 }
 
-/// Beyond the connection's limit the refusal is gRPC's own.
+/// A message above the connection's size limit gets gRPC's error instead of etcd's.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_message_beyond_the_limit() {
     let cluster = Cluster::start(1).await;
@@ -291,16 +291,19 @@ async fn without_a_majority() {
     cluster.members[1].kill();
     cluster.members[2].kill();
     let mut calls = calls(&cluster.members[0].client);
-    common::eventually("who requires a leader is told that there is none", async || {
-        let mut request = Request::new(range(0, 0));
-        request.get_mut().serializable = true;
-        request
-            .metadata_mut()
-            .insert("hasleader", "true".parse().unwrap());
-        let refused = calls.kv.range(request).await.err();
-        refused.is_some_and(|status| {
-            status.code() == tonic::Code::Unavailable && status.message() == OpError::NoLeader.text()
-        })
-    })
+    common::eventually(
+        "a request that requires a leader fails with `no leader`",
+        async || {
+            let mut request = Request::new(range(0, 0));
+            request.get_mut().serializable = true;
+            request
+                .metadata_mut()
+                .insert("hasleader", "true".parse().unwrap());
+            let refused = calls.kv.range(request).await.err();
+            refused.is_some_and(|status| {
+                status.code() == tonic::Code::Unavailable && status.message() == OpError::NoLeader.text()
+            })
+        },
+    )
     .await;
 }

@@ -1,4 +1,4 @@
-//! etcd's Auth service. Changes go through the log; questions are answered after a barrier.
+//! etcd's Auth service. Changes go through the Raft log. Reads are served after a read barrier.
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use chainfire_client::wire::etcdserverpb::{self as pb, auth_server::Auth as AuthRpc};
@@ -18,7 +18,8 @@ use chainfire_member::{
 };
 use tonic::{Request, Response, Status};
 
-/// How often a password is checked again because auth changed under it.
+/// Maximum number of password checks in one sign-in. The check is repeated if the auth state changed before
+/// the token was issued.
 const MAX_CHECKS: usize = 8;
 
 /// The Auth service of a member.
@@ -36,7 +37,8 @@ impl AuthService {
         AuthService { node, hasher }
     }
 
-    /// Who asks, if there is nothing against it from the beginning.
+    /// Identifies the caller and rejects identities that may never administer the cluster. This is only the
+    /// static check, which does not depend on the caller's roles.
     async fn administrator(&self, credential: &Credential) -> Result<Caller, Status> {
         let caller = self.node.caller(credential).await.map_err(status)?;
         caller.propose_administration().map_err(status)?;
@@ -51,7 +53,7 @@ impl AuthService {
         }
     }
 
-    /// Puts an administrator's request through the log.
+    /// Checks that the caller may propose an auth change, and proposes it to Raft.
     async fn change<T>(
         &self,
         request: Request<T>,
@@ -62,28 +64,30 @@ impl AuthService {
         self.propose(&caller, body(request.into_inner())).await
     }
 
-    /// Who asks a question, after a barrier: rights and answer are of the same state.
+    /// Identifies the caller after a read barrier, so that the permission check and the response both reflect
+    /// current state.
     async fn asker(&self, credential: &Credential) -> Result<Caller, Status> {
         credential.rights().administer().map_err(status)?;
         self.node.read_barrier().await.map_err(status)?;
         self.node.caller(credential).await.map_err(status)
     }
 
-    /// Hashes a password for an administrator. Only for one: it is work that anybody could ask for.
+    /// Hashes a password after checking that the caller is an administrator. Hashing is expensive, so other
+    /// callers must not be able to trigger it.
     async fn hashed(&self, caller: &Caller, password: String) -> Result<String, Status> {
         let caller = self.asker(caller.credential()).await?;
         caller.administer().map_err(status)?;
         self.hasher.hash(password).await
     }
 
-    /// The revision of auth at which the password fits.
+    /// Verifies a password and returns the auth revision that it was checked against.
     async fn check_password(&self, name: &str, password: &str) -> Result<u64, Status> {
         let auth = self.node.shared.auth.current();
         if !auth.enabled() {
             return Err(status(OpError::AuthNotEnabled));
         }
-        // Whoever has no password is told the same, after the same time, as who has another: it is nobody's business
-        // which names there are.
+        // An unknown user or one without a password gets the same error, after the same delay, as a wrong
+        // password. This prevents user enumeration.
         let user = auth.user(name).filter(|user| !user.no_password);
         let hash = user.map(|user| String::from_utf8_lossy(&user.password).into_owned());
         if self.hasher.fits(password.to_owned(), hash).await? {
@@ -94,7 +98,8 @@ impl AuthService {
         }
     }
 
-    /// A token for a user whose password has been checked; `None` when auth has changed since.
+    /// Issues a token for a user whose password was checked at auth revision `revision`. Returns the store
+    /// revision and the token, or `None` if the auth state has changed since the check.
     async fn token(&self, name: &str, revision: u64) -> Result<Option<(i64, String)>, Status> {
         if let TokenProvider::Jwt(jwt) = &self.node.tokens {
             let token = jwt
@@ -141,7 +146,8 @@ impl AuthRpc for AuthService {
         &self,
         request: Request<pb::AuthStatusRequest>,
     ) -> Result<Response<pb::AuthStatusResponse>, Status> {
-        // Nobody has to say who they are: clients ask this to know whether they must.
+        // No authentication is required: clients make this call to find out whether they need to
+        // authenticate.
         self.node.require_leader(request.metadata())?;
         self.node.read_barrier().await.map_err(status)?;
         let auth = self.node.shared.auth.current();
@@ -239,7 +245,8 @@ impl AuthRpc for AuthService {
         let caller = self.administrator(&Credential::of(&request)).await?;
         let message = request.into_inner();
         let hash = if message.password.is_empty() {
-            // A hash that was made elsewhere; an empty one fits no password. etcd has no code for a malformed one.
+            // The client supplied the hash. An empty hash matches no password. etcd has no specific error for
+            // a malformed hash.
             STANDARD.decode(&message.hashed_password).map_err(|_| {
                 Status::unknown("auth: authentication failed, password was given for no password user")
             })?
@@ -326,7 +333,7 @@ impl AuthRpc for AuthService {
         &self,
         request: Request<pb::AuthRoleGrantPermissionRequest>,
     ) -> Result<Response<pb::AuthRoleGrantPermissionResponse>, Status> {
-        // A kind of access that this release does not know must not come into the log.
+        // Reject permission types that this release does not know before they reach the Raft log.
         let known = request.get_ref().perm.clone().map(permission).transpose();
         known.map_err(status)?;
         let header = self.change(request, AuthBody::RoleGrantPermission).await?;

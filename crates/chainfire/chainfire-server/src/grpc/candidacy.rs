@@ -1,10 +1,12 @@
-//! The queue behind locks and elections: each candidate is a key `NAME/LEASE`, and the oldest key wins.
+//! The candidate queue shared by the lock and election services. Each candidate is a key `NAME/LEASE`, and
+//! the oldest key holds the lock or leadership.
 //!
-//! ```text
-//!   enter: the key is made ──> wait: an older one is there ──its deletion──> wait ... ──none is older──> rules
-//! ```
-//! The key's create revision orders the candidates and grows from one holder to the next: it is the fencing token. A key is
-//! deleted with its lease, so nobody waits for a dead client.
+//! A candidate creates its key ([`Candidate::enter`]) and then waits for the next older key to be deleted,
+//! until no older key is left ([`Candidate::wait`]).
+//!
+//! The key's create revision orders the candidates. It increases from one holder to the next, so it serves as
+//! the fencing token. A key is deleted when its lease expires, so a dead client cannot block the queue
+//! forever.
 
 use std::time::Duration;
 
@@ -23,12 +25,12 @@ use tonic::{Code, Status, Streaming};
 
 use crate::grpc::local::Local;
 
-/// Time to live of the lease that a caller without one gets, seconds (etcd's default).
+/// Time to live of the lease granted to a caller that supplies none, in seconds. Matches etcd's default.
 const SESSION_TTL_S: i64 = 60;
-/// How long the withdrawal of a candidate whose client is gone may take.
+/// Time limit for deleting the key of a candidate whose client has disconnected.
 const WITHDRAWAL: Duration = Duration::from_secs(10);
 
-/// One candidate.
+/// A contender for a lock or an election.
 #[derive(Debug, Clone)]
 pub(crate) struct Candidate {
     pub(crate) local: Local,
@@ -38,22 +40,22 @@ pub(crate) struct Candidate {
     pub(crate) lease: i64,
 }
 
-/// As etcd says it of what its own client inside the server refused: the text, under no particular code.
+/// Builds a status with code `Unknown`, which is how etcd reports errors from its in-process client.
 pub(crate) fn unknown(error: impl Into<String>) -> Status {
     Status::new(Code::Unknown, error)
 }
 
-/// The same for an answer of one of the member's services.
+/// Converts an error from an in-process call to code `Unknown`, as etcd does.
 pub(crate) fn relayed(error: Status) -> Status {
     if error.message() == OpError::Stopped.text() {
-        // The client goes on at another member.
+        // Keep the original code, so that the client retries on another member.
         return error;
     }
     unknown(error.message())
 }
 
-/// The lease that a caller works under: its own, renewed, or a new one that ends by itself when the caller does not
-/// renew it.
+/// Returns the lease to use for a call. Renews the caller's lease, or grants a new one if `lease` is 0. The
+/// new lease expires unless the caller renews it.
 pub(crate) async fn session(local: &Local, lease: i64) -> Result<i64, Status> {
     if lease == 0 {
         let grant = pb::LeaseGrantRequest {
@@ -65,25 +67,26 @@ pub(crate) async fn session(local: &Local, lease: i64) -> Result<i64, Status> {
     }
     let renewal = tokio_stream::once(pb::LeaseKeepAliveRequest { id: lease });
     if let Ok(replies) = local.lease().lease_keep_alive(renewal).await {
-        // Whether there is such a lease is seen when a key is hung on it.
+        // Ignore the result: a missing lease is detected when a key is attached to it.
         let _ = replies.into_inner().message().await;
     }
     Ok(lease)
 }
 
-/// The key of the candidate with this lease.
+/// Returns the key of the candidate with this lease.
 pub(crate) fn candidate_key(name: &[u8], lease: i64) -> Bytes {
     let sign = if lease < 0 { "-" } else { "" };
     let suffix = format!("/{sign}{:x}", lease.unsigned_abs());
     [name, suffix.as_bytes()].concat().into()
 }
 
-/// All candidates of a name: `NAME/` and, as the byte after the slash, the end `NAME0`.
+/// Returns the key range of all candidates for `name`: from `NAME/` to `NAME0`, since `0` is the byte after
+/// `/`.
 pub(crate) fn candidates(name: &[u8]) -> (Bytes, Bytes) {
     ([name, b"/"].concat().into(), [name, b"0"].concat().into())
 }
 
-/// Reads the oldest candidate of a name.
+/// Builds a request that reads the oldest candidate for `name`.
 pub(crate) fn oldest(name: &[u8]) -> pb::RangeRequest {
     let (key, range_end) = candidates(name);
     pb::RangeRequest {
@@ -119,7 +122,7 @@ pub(crate) fn op(request: Op) -> pb::RequestOp {
     }
 }
 
-/// What of an answer is a range.
+/// Returns the pairs in a range response, or an empty slice for any other response.
 pub(crate) fn pairs(reply: Option<&pb::ResponseOp>) -> &[KeyValue] {
     match reply.and_then(|reply| reply.response.as_ref()) {
         Some(OpReply::ResponseRange(range)) => &range.kvs,
@@ -132,8 +135,8 @@ pub(crate) fn revision_of(header: Option<&pb::ResponseHeader>) -> i64 {
 }
 
 impl Candidate {
-    /// Makes the key of this candidate with `value`, or finds it made; `also` is read in the same transaction. What the
-    /// transaction said comes along.
+    /// Creates the candidate's key with `value`, or reads the key if it already exists. `extra_read` runs in
+    /// the same transaction. Returns the candidate and the transaction's response.
     pub(crate) async fn enter(
         local: Local,
         name: &[u8],
@@ -199,7 +202,7 @@ impl Candidate {
         }
     }
 
-    /// Deletes the key, if it is still the one that was made.
+    /// Deletes the candidate's key, unless it has since been deleted and recreated.
     pub(crate) async fn withdraw(&self) -> Result<pb::TxnResponse, Status> {
         let delete = pb::DeleteRangeRequest {
             key: self.key.clone(),
@@ -214,7 +217,7 @@ impl Candidate {
     }
 }
 
-/// Watches some keys from a revision on.
+/// Opens a watch on a key range, starting at `start_revision`.
 pub(crate) async fn watch(
     local: &Local,
     key: Bytes,
@@ -230,12 +233,13 @@ pub(crate) async fn watch(
     let create = pb::WatchRequest {
         request_union: Some(RequestUnion::CreateRequest(create)),
     };
-    // The open end keeps the stream alive.
+    // The request stream must never end, so that the watch stays open.
     let requests = tokio_stream::once(create).chain(tokio_stream::pending());
     Ok(local.watch().watch(requests).await.map_err(relayed)?.into_inner())
 }
 
-/// The next changes; `None` when they have been forgotten and the state has to be read anew.
+/// Returns the next watch response, or `None` if its revision was compacted and the caller must read the
+/// state again.
 pub(crate) async fn changes(
     stream: &mut Streaming<pb::WatchResponse>,
 ) -> Result<Option<pb::WatchResponse>, Status> {
@@ -250,7 +254,8 @@ pub(crate) async fn changes(
     Ok(Some(reply))
 }
 
-/// Waits until a key is deleted, or it is worth looking again.
+/// Waits until `key` is deleted. Also returns if the watch was compacted, so the caller must check the state
+/// again.
 async fn deletion(local: &Local, key: Bytes, from: i64) -> Result<(), Status> {
     let mut stream = watch(local, key, Bytes::new(), from).await?;
     while let Some(reply) = changes(&mut stream).await? {
@@ -262,7 +267,8 @@ async fn deletion(local: &Local, key: Bytes, from: i64) -> Result<(), Status> {
     Ok(())
 }
 
-/// Withdraws a candidate when the call that waits for it is dropped, which is what happens when its client goes away.
+/// Guard that withdraws a candidate if the waiting call is dropped, which happens when the client
+/// disconnects.
 #[derive(Debug)]
 pub(crate) struct WhileWaiting {
     candidate: Option<Candidate>,
@@ -277,7 +283,7 @@ impl WhileWaiting {
         }
     }
 
-    /// The wait is over: the candidate stays.
+    /// Consumes the guard without withdrawing the candidate.
     pub(crate) fn over(mut self) {
         self.candidate = None;
     }
@@ -290,7 +296,7 @@ impl Drop for WhileWaiting {
         };
         self.tasks
             .spawn("withdrawal of a candidate", Kind::Background, async move {
-                // Its lease ends it when this cannot be done.
+                // If this fails, the key is deleted when its lease expires.
                 match tokio::time::timeout(WITHDRAWAL, candidate.withdraw()).await {
                     Ok(Ok(_)) => {}
                     Ok(Err(error)) => tracing::debug!(%error, "a candidate could not be withdrawn"),

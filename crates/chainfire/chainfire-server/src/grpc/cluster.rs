@@ -28,8 +28,9 @@ impl ClusterService {
         let table = self.node.shared.members();
         let config = &self.node.config;
         let member = |member: &raft_host::Member| {
+            // `disk` is 0 until the member has started and published its record.
             let published = table.get(member.id).filter(|record| record.disk != 0);
-            // Members of the configuration are known by name before they have published themselves.
+            // Until a member has published its record, take its name and URLs from the configuration.
             let listed = config
                 .members
                 .iter()
@@ -58,7 +59,6 @@ impl ClusterService {
         self.changer.change(&change).await.map_err(status)
     }
 
-    /// The member that a change was about, in the reply's list.
     fn one(members: &[pb::Member], id: NodeId) -> Option<pb::Member> {
         members.iter().find(|member| member.id == id).cloned()
     }

@@ -24,7 +24,7 @@ use crate::grpc::{
     local::Local,
 };
 
-/// Leaders that wait for a slow observer.
+/// Number of leader updates buffered for a slow observer.
 const OBSERVED: usize = 16;
 
 const NO_LEADER: &str = "election: no leader";
@@ -46,7 +46,8 @@ impl ElectionService {
     }
 }
 
-/// The candidate that a caller says it is.
+/// Builds the candidate that the caller's `LeaderKey` refers to. It does not verify that this candidate is
+/// the leader.
 async fn claimed(local: Local, leader: Option<LeaderKey>) -> Result<Candidate, Status> {
     let leader = leader.ok_or_else(|| unknown(NO_KEY))?;
     let lease = session(&local, leader.lease).await?;
@@ -58,7 +59,7 @@ async fn claimed(local: Local, leader: Option<LeaderKey>) -> Result<Candidate, S
     })
 }
 
-/// Writes a candidate's value, if its key is still the one that was made.
+/// Updates a candidate's value, provided that its key still has the same create revision.
 async fn proclaim(candidate: &Candidate, value: Bytes) -> Result<pb::TxnResponse, Status> {
     let put = pb::PutRequest {
         key: candidate.key.clone(),
@@ -92,7 +93,7 @@ impl Election for ElectionService {
         let waiting = WhileWaiting::new(&candidate, &self.tasks);
         let found = pairs(reply.responses.first()).first();
         if !reply.succeeded && found.is_some_and(|found| found.value != value) {
-            // When it fails, the candidacy is given up.
+            // On failure, dropping the guard withdraws the candidate.
             proclaim(&candidate, value).await?;
         }
         let waited = candidate.wait(&name).await;
@@ -148,7 +149,7 @@ impl Election for ElectionService {
                     name,
                     leaders: leaders.clone(),
                 };
-                // A member that stops ends the watch behind it.
+                // At shutdown the member ends the underlying watch, which ends the observer.
                 let ended = tokio::select! {
                     () = closed.closed() => return Ok(()),
                     ended = observer.run() => ended,
@@ -169,7 +170,7 @@ impl Election for ElectionService {
     }
 }
 
-/// Tells a client who leads, from the leader of now on.
+/// Streams an election's current leader and all later leaders to one client.
 struct Observer {
     local: Local,
     name: Bytes,
@@ -199,7 +200,7 @@ impl Observer {
         }
     }
 
-    /// Waits for a candidate where there is none.
+    /// Waits for the first candidate of an empty election. Returns `None` if the watch was compacted.
     async fn first(&self, from: i64) -> Result<Option<(Option<pb::ResponseHeader>, KeyValue)>, Status> {
         let (key, range_end) = candidates(&self.name);
         let mut stream = watch(&self.local, key, range_end, from).await?;
@@ -220,7 +221,8 @@ impl Observer {
         Ok(None)
     }
 
-    /// Tells what a leader proclaims until its key goes; false when nobody listens any more.
+    /// Sends each value that the leader proclaims until its key is deleted. Returns `false` if the client has
+    /// disconnected.
     async fn follow(&self, key: Bytes, from: i64) -> Result<bool, Status> {
         let mut stream = watch(&self.local, key, Bytes::new(), from).await?;
         while let Some(reply) = changes(&mut stream).await? {
@@ -238,6 +240,7 @@ impl Observer {
         Ok(true)
     }
 
+    /// Sends one update. Returns `false` if the client has disconnected.
     async fn tell(&self, header: Option<pb::ResponseHeader>, kv: KeyValue) -> bool {
         let reply = LeaderResponse { header, kv: Some(kv) };
         self.leaders.send(Ok(reply)).await.is_ok()

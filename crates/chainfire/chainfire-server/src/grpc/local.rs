@@ -13,12 +13,13 @@ use chainfire_client::wire::etcdserverpb::{
 use http::{Extensions, HeaderMap};
 use tonic::{Request, body::Body, codegen::Service, service::Routes};
 
-/// What of a caller's metadata its rights and wishes depend on: tokens, and whether it requires a leader.
+/// The metadata forwarded from the original request: the auth tokens, and whether the caller requires a
+/// leader.
 pub(crate) const CARRIED: [&str; 3] = ["token", "authorization", "hasleader"];
 
 type RoutesFuture = <Routes as Service<http::Request<Body>>>::Future;
 
-/// The services, for one caller.
+/// An in-process transport to the member's services that acts on behalf of one caller.
 #[derive(Debug, Clone)]
 pub(crate) struct Local {
     routes: Routes,
@@ -27,7 +28,7 @@ pub(crate) struct Local {
 }
 
 impl Local {
-    /// The services as the sender of `request` may use them.
+    /// Creates a transport that calls `routes` with the identity of the sender of `request`.
     pub(crate) fn of<T>(routes: &Routes, request: &Request<T>) -> Local {
         let mut headers = HeaderMap::new();
         for name in CARRIED {
@@ -42,7 +43,8 @@ impl Local {
         }
     }
 
-    // What came in over the network was measured there; what the services answer is as large as it is.
+    // These clients have no response size limit. The caller's request was already checked against the size
+    // limit at the network boundary, and in-process responses are trusted.
 
     pub(crate) fn kv(&self) -> KvClient<Local> {
         KvClient::new(self.clone()).max_decoding_message_size(usize::MAX)

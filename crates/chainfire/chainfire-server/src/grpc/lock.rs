@@ -1,5 +1,5 @@
-//! etcd's v3lock service. The reply's revision, or the key's creation revision, is the holder's fencing token
-//! (docs/guides/locks.md).
+//! etcd's v3lock service. The holder can use the response's revision, or the key's create revision, as its
+//! fencing token (see docs/guides/locks.md).
 
 use bytes::Bytes;
 use chainfire_client::wire::{
@@ -46,6 +46,7 @@ impl Lock for LockService {
         }
         let waiting = WhileWaiting::new(&candidate, &self.tasks);
         candidate.wait(&name).await?;
+        // The lease may have expired during the wait, so check that our key still exists.
         let found = candidate.local.kv().range(read_one(&candidate.key)).await;
         let found = found.map_err(relayed)?.into_inner();
         waiting.over();

@@ -28,7 +28,7 @@ use crate::grpc::snapshot;
 /// The Maintenance service of a member.
 pub(crate) struct MaintenanceService {
     node: Node,
-    /// Snapshots that may be streamed at once.
+    /// Limits the number of concurrent snapshot streams.
     snapshots: Arc<Semaphore>,
 }
 
@@ -78,7 +78,7 @@ impl Maintenance for MaintenanceService {
                     }
                 }
             }
-            // As in etcd, no alarm is named, so none changes.
+            // As in etcd, a request without a valid alarm type or action changes nothing.
             (Ok(AlarmAction::Activate | AlarmAction::Deactivate), None) | (Err(_), _) => Vec::new(),
         };
         Ok(Response::new(pb::AlarmResponse {
@@ -109,7 +109,7 @@ impl Maintenance for MaintenanceService {
             errors.push("NOSPACE: the disk is full".to_owned());
         }
         for alarm in self.node.shared.store().alarms().iter().map(convert::alarm) {
-            // As etcd prints it.
+            // Same format as etcd.
             errors.push(format!(
                 "memberID:{} alarm:{} ",
                 alarm.member_id,
@@ -233,8 +233,8 @@ impl Maintenance for MaintenanceService {
     }
 }
 
-/// No release writes an older one's format, so no target is valid and no downgrade is ever under way. The way back is a
-/// backup.
+/// Returns the error for a downgrade request. No release can write an older release's format, so no target
+/// version is valid and no downgrade is ever in progress. To go back to an older release, restore a backup.
 fn downgrade_refusal(wish: &pb::DowngradeRequest) -> OpError {
     if wish.action() == pb::downgrade_request::DowngradeAction::Cancel {
         return OpError::NoInflightDowngrade;

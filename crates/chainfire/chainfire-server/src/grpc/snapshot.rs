@@ -18,20 +18,21 @@ use tokio::sync::{Semaphore, mpsc};
 use tokio_stream::{Stream, wrappers::ReceiverStream};
 use tonic::Status;
 
-use crate::offline::{Export, Maker, Picture, WriteEnd, take_picture};
+use crate::offline::{Export, Maker, Picture, WriteEnd, take};
 
-/// Streams at once on a member: each keeps old versions of what changes meanwhile from being given back.
+/// Maximum number of concurrent snapshot streams per member. Each one pins old versions of the data, so their
+/// space cannot be reclaimed.
 pub(crate) const MAX_STREAMS: usize = 4;
-/// Size of a piece, bytes (etcd's).
+/// Size of one chunk. Matches etcd.
 const PIECE_BYTES: usize = 32 << 10;
-/// The SHA-256 that ends a snapshot in etcd's format.
+/// Length of the SHA-256 at the end of a snapshot in etcd's format.
 const CHECKSUM_BYTES: u64 = 32;
-/// Pieces that wait for the client.
+/// Number of chunks buffered for the client.
 const QUEUE: usize = 8;
 
 type Piece = Result<pb::SnapshotResponse, Status>;
 
-/// Begins a stream; the picture is of a moment after the call.
+/// Starts a snapshot stream. The snapshot is taken after this call begins.
 pub(crate) async fn stream(
     node: &Node,
     streams: &Arc<Semaphore>,
@@ -55,15 +56,15 @@ pub(crate) async fn stream(
     };
     let (sender, receiver) = mpsc::channel(QUEUE);
     let node = node.clone();
-    // Ends with the work, or with the receiver: a client that goes away closes the channel.
+    // The task ends when everything is sent, or when the client disconnects and thereby closes the channel.
     tokio::task::spawn_blocking(move || {
         let _permit = permit;
-        let picture = match take_picture(&node.shared, maker) {
+        let picture = match take(&node.shared, maker) {
             Ok(picture) => picture,
             Err(error) => return drop(sender.blocking_send(Err(storage_status(&error)))),
         };
         if let Err(error) = send(&node, &picture, &sender) {
-            // Nobody to tell when the client is gone.
+            // Sending fails only if the client has disconnected.
             let _ = sender.blocking_send(Err(error));
         }
     });
@@ -94,14 +95,14 @@ fn send(node: &Node, picture: &Picture, sender: &mpsc::Sender<Piece>) -> Result<
     }
 }
 
-/// Cuts a file of known length into responses.
+/// Splits a file of known length into snapshot responses.
 struct Pieces<'a> {
     sender: &'a mpsc::Sender<Piece>,
     header: Option<pb::ResponseHeader>,
     ready: Vec<u8>,
     /// Bytes that have not been pushed yet.
     remaining: u64,
-    /// The last bytes, which etcd sends in a response of their own, without a header.
+    /// Length of the trailing checksum, which etcd sends in a separate response without a header.
     trailer: u64,
 }
 

@@ -1,4 +1,5 @@
-//! Reading a backup file, with every check there is: length, head, every frame and record, count, digest.
+//! Reads and fully verifies a backup file: its length, header, every frame and record, the record count, and
+//! the digest.
 
 use std::{
     fs::File,
@@ -16,103 +17,81 @@ use crate::offline::format::{
     BackupHeader, DIGEST_BYTES, FORMAT, MAGIC, MAX_HEADER_BYTES, PREFIX_BYTES, SECTOR,
 };
 
-/// Read at a time, bytes.
+/// Size of the read buffer.
 const READ_BYTES: usize = 256 << 10;
 
-/// Why a backup is not used.
+/// An error from reading or verifying a backup.
 #[derive(Debug, thiserror::Error)]
 pub enum BackupError {
-    /// It cannot be read.
+    /// The file cannot be read.
     #[error("cannot read the backup `{path}`")]
-    Read {
-        /// The file.
-        path: PathBuf,
-        /// What the system says.
-        source: io::Error,
-    },
-    /// It is something else.
+    Read { path: PathBuf, source: io::Error },
+    /// The file is not a backup.
     #[error("`{path}` is not a Chainfire backup: {what}")]
-    NotOne {
-        /// The file.
-        path: PathBuf,
-        /// What it looks like.
-        what: String,
-    },
-    /// It was written by a release after this one.
+    NotOne { path: PathBuf, what: String },
+    /// The backup was written in the format of a newer release.
     #[error(
         "the backup `{path}` has format {found}, this release reads {FORMAT}: use the release that wrote it"
     )]
-    Newer {
-        /// The file.
-        path: PathBuf,
-        /// Its format.
-        found: u32,
-    },
-    /// It has changed since it was written.
+    Newer { path: PathBuf, found: u32 },
+    /// The backup is corrupt or truncated.
     #[error("the backup `{path}` is damaged at byte {offset}: {what}; use another one")]
     Damaged {
-        /// The file.
         path: PathBuf,
-        /// Where, about.
+        /// Approximate position of the damage.
         offset: u64,
-        /// What is wrong.
         what: String,
     },
-    /// What was done with its content failed.
+    /// Validating or importing one of the backup's records failed.
     #[error("the content of the backup `{path}` cannot be used: {what}")]
-    Content {
-        /// The file.
-        path: PathBuf,
-        /// Why.
-        what: String,
-    },
+    Content { path: PathBuf, what: String },
 }
 
-/// What a sound backup holds.
+/// A summary of a verified backup.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct BackupInfo {
     /// The cluster's name, with its incarnation.
     pub cluster: String,
-    /// The cluster's id on the wire.
+    /// The cluster ID that clients see.
     pub cluster_id: u64,
-    /// The member that made it.
+    /// The member that created the backup.
     pub member: String,
-    /// Revision of the last change in it.
+    /// Revision of the last change in the backup.
     pub revision: i64,
-    /// Oldest readable revision; -1: nothing was compacted.
+    /// Oldest readable revision, or -1 if nothing was compacted.
     pub compacted: i64,
-    /// Raft index of the last entry in it.
+    /// Raft index of the last applied entry.
     pub raft_index: u64,
-    /// Raft term when it was made.
+    /// Raft term when the backup was created.
     pub raft_term: u64,
-    /// Peer addresses of the members of that time.
+    /// Peer addresses of the members when the backup was created.
     pub members: Vec<String>,
-    /// Release that wrote it.
+    /// The release that wrote the backup.
     pub release: String,
-    /// Keys.
+    /// Number of keys.
     pub keys: u64,
-    /// Leases.
+    /// Number of leases.
     pub leases: u64,
-    /// Stored records of all kinds, old revisions included.
+    /// Number of stored records of all kinds, including old revisions.
     pub records: u64,
-    /// Seconds since 1970 by the clock of the member that made it.
+    /// Creation time in Unix seconds, on the creating member's clock.
     pub created_s: u64,
     /// Length of the file.
     pub bytes: u64,
-    /// The digest at its end, in hexadecimal.
+    /// The digest at the end of the file, in hexadecimal.
     pub sha256: String,
 }
 
-/// What to do about the checksum of an etcd snapshot. A database copied from etcd's data directory has none.
+/// Whether to verify the checksum of an etcd snapshot. A database copied from etcd's data directory has none.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Checksum {
-    /// It must be there and match.
+    /// The checksum must be present and correct.
     Verify,
-    /// It is not looked at.
+    /// The checksum is ignored.
     Skip,
 }
 
-/// Checks a backup, or a snapshot of etcd, from end to end.
+/// Verifies an entire Chainfire backup or etcd snapshot.
 pub fn check_backup(path: &Path) -> Result<BackupInfo, BackupError> {
     check_with(path, Checksum::Verify)
 }
@@ -138,8 +117,10 @@ pub(crate) fn check_with(path: &Path, checksum: Checksum) -> Result<BackupInfo, 
     Ok(info)
 }
 
-/// Reads a backup, giving its content to `each`, and checks everything but the records' insides. What `each` got is
-/// good only when this returns well: the digest comes last.
+/// Reads a backup and passes its records to `on_records`. Verifies everything except the contents of the
+/// records.
+///
+/// The digest is at the end of the file, so the caller may trust the records only after this returns `Ok`.
 pub(crate) fn read_backup(
     path: &Path,
     each: impl FnMut(Exported) -> Result<(), String>,
@@ -167,7 +148,7 @@ pub(crate) fn read_backup(
     })
 }
 
-/// The file, hashed as it is read, up to the digest.
+/// A backup file reader that hashes the bytes as it reads them.
 struct Hashed {
     path: PathBuf,
     file: File,
@@ -263,12 +244,12 @@ impl Hashed {
         BackupHeader::decode(header.as_slice()).map_err(|error| self.damaged(format!("its header: {error}")))
     }
 
-    /// Where the digest begins.
+    /// Returns the offset of the digest.
     fn body_end(&self) -> u64 {
         self.length.saturating_sub(DIGEST_BYTES)
     }
 
-    /// Returns how many records there were.
+    /// Reads the records and the zero padding after them. Returns the number of records.
     fn body(&mut self, mut each: impl FnMut(Exported) -> Result<(), String>) -> Result<u64, BackupError> {
         let mut reader = ExportReader::default();
         let mut buffer = vec![0; READ_BYTES];
@@ -307,6 +288,7 @@ impl Hashed {
         Ok(reader.pairs())
     }
 
+    /// Verifies the digest at the end of the file and returns it in hexadecimal.
     fn end(&mut self) -> Result<String, BackupError> {
         let computed = self.digest.clone().finalize();
         let mut told = [0; DIGEST_BYTES as usize];

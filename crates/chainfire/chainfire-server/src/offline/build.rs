@@ -1,4 +1,4 @@
-//! Makes the data folder of a member of a new cluster.
+//! Builds the data directory for a member of a new cluster.
 
 use std::{fs, os::unix::fs::PermissionsExt, path::PathBuf, sync::Arc};
 
@@ -21,12 +21,13 @@ use raft_host::{DefaultFileSystem, LogConfig, Peer};
 
 use crate::offline::{error::OfflineError, folder};
 
-/// The first entry that there can be in a new cluster's log (`raft-host` begins there); all states begin with it.
+/// The first index of a new cluster's Raft log, where `raft-host` starts. Every new state has this as its
+/// applied index.
 pub(super) const FIRST_ENTRY: u64 = 1;
-/// Bytes of one piece when a state is copied.
+/// Chunk size for copying a state.
 const COPY_BYTES: usize = 256 << 10;
 
-/// A folder under construction.
+/// A data directory under construction.
 pub(super) struct Build<'a> {
     pub(super) config: &'a Config,
     pub(super) part: PathBuf,
@@ -34,7 +35,7 @@ pub(super) struct Build<'a> {
 }
 
 impl<'a> Build<'a> {
-    /// Begins one beside the member's data folder, with an empty state.
+    /// Creates a staging directory with an empty state next to the member's data directory.
     pub(super) fn begin(config: &'a Config) -> Result<Build<'a>, OfflineError> {
         let member = &config.chainfire.member;
         let part = folder::begin(&config.service.data_dir)?;
@@ -71,21 +72,21 @@ impl<'a> Build<'a> {
         }
     }
 
-    /// Opens what was put into it as a state machine.
+    /// Opens the staged state as a state machine.
     pub(super) fn machine(&self) -> Result<Machine, OfflineError> {
         let opened = Machine::open(self.tables.engine.clone(), Clock::start(), RING_BYTES);
         let (machine, _) = opened.map_err(|error| OfflineError::storage(self.member(), &error))?;
         Ok(machine)
     }
 
-    /// Makes the state the beginning of a new cluster; returns its revision.
+    /// Turns the staged state into the initial state of a new cluster, and returns its revision.
     pub(super) fn rebase(&self, bump: u32) -> Result<i64, OfflineError> {
         self.machine()?
             .rebase(FIRST_ENTRY, bump)
             .map_err(|error| OfflineError::state(self.member(), &error))
     }
 
-    /// Begins the log and names the incarnation.
+    /// Initializes the Raft log with `members` as its membership, and writes the incarnation file.
     pub(super) fn begin_log(&self, incarnation: &str, members: &[String]) -> Result<(), OfflineError> {
         let cluster = incarnation::applied_to(&self.config.chainfire, incarnation);
         let peers = cluster
@@ -107,7 +108,8 @@ impl<'a> Build<'a> {
         );
         begun.map_err(|error| OfflineError::log(self.member(), &error))?;
         if cluster.is_standalone() {
-            // As in etcd, the data decides who the member is, even if it is started under another name.
+            // As in etcd, the data directory determines the member's identity, even if it is started under
+            // another name.
             let file = MemberFile {
                 cluster: cluster.cluster_id(),
                 id: cluster.node_id(self.member()),
@@ -120,7 +122,7 @@ impl<'a> Build<'a> {
         Ok(folder::write(&self.part.join(incarnation::FILE), incarnation)?)
     }
 
-    /// Closes and syncs it, and marks it complete.
+    /// Closes and syncs the staging directory, then marks it complete.
     pub(super) fn complete(self, incarnation: &str) -> Result<(), OfflineError> {
         let persisted = self.tables.engine.persist();
         persisted.map_err(|error| OfflineError::engine(&self.config.chainfire.member, &error))?;
@@ -129,7 +131,7 @@ impl<'a> Build<'a> {
     }
 }
 
-/// All configurations must be of one cluster, each of another member.
+/// Checks that all configurations are valid, belong to the same cluster, and are for distinct members.
 pub(super) fn check(configs: &[Config]) -> Result<(), OfflineError> {
     let mut seen: Vec<&str> = Vec::new();
     for config in configs {

@@ -8,99 +8,81 @@ use raft_host::OpenError;
 
 use crate::offline::{backup::BackupError, folder::FolderError};
 
-/// Why an operation failed. Nothing has been changed where it says nothing else.
+/// An error from an offline operation. Unless a variant says otherwise, nothing has been changed.
 #[derive(Debug, thiserror::Error)]
 pub enum OfflineError {
-    /// The configuration cannot work.
+    /// The configuration is invalid.
     #[error(transparent)]
     Config(#[from] ConfigProblem),
-    /// The backup is not used.
+    /// The backup is unreadable or invalid.
     #[error(transparent)]
     Backup(#[from] BackupError),
-    /// A file or folder.
+    /// A file system operation failed.
     #[error(transparent)]
     Folder(#[from] FolderError),
-    /// There is something where a new folder should go.
+    /// The target data directory is not empty.
     #[error(
         "the data directory `{path}` of `{member}` is not empty: stop the member, move the directory away, and \
          retry; for a cluster that lost its quorum, `hearth chainfire recover` preserves more than a backup does"
     )]
-    NotEmpty {
-        /// The member.
-        member: String,
-        /// The folder.
-        path: PathBuf,
-    },
-    /// Its process has the data open.
+    NotEmpty { member: String, path: PathBuf },
+    /// The member's process has the data directory open.
     #[error(
         "the member `{member}` is running: stop it first (with `hearth down` if it was started by `hearth up`)"
     )]
-    Running {
-        /// The member.
-        member: String,
-    },
-    /// An earlier recovery was cut off between its last steps.
+    Running { member: String },
+    /// An earlier recovery was interrupted before it had swapped in its directories.
     #[error(
         "an interrupted recovery is pending in `{path}`: run `hearth chainfire recover` again, or move that \
          directory away"
     )]
     Interrupted {
-        /// The rebuilt folder.
+        /// The staging directory.
         path: PathBuf,
     },
-    /// There is nothing to recover from.
+    /// No data directory is usable for recovery.
     #[error(
         "none of the data directories is usable:\n{found}\nrestore a backup with `hearth chainfire restore` instead"
     )]
     NoSurvivor {
-        /// One line for each.
+        /// One line per data directory that says why it is unusable.
         found: String,
     },
-    /// The cluster is not lost.
+    /// A majority of the members has intact data, so recovery is not needed.
     #[error(
         "{sound} of {members} members have intact data, which is a majority: start them instead, and replace the \
          others (use --force to recover anyway and discard what the others hold)"
     )]
     MajorityLeft {
-        /// How many.
+        /// Number of members with intact data.
         sound: usize,
-        /// Of how many.
+        /// Total number of members.
         members: usize,
     },
-    /// The others go on without this member.
+    /// The other members are still running and have a leader.
     #[error(
         "`{member}` is running and has a leader, so the cluster is alive: replace this member with `hearth \
          chainfire member remove` and `add` instead (use --force to create a second cluster anyway)"
     )]
     ClusterLives {
-        /// Who answered.
+        /// The member that reported a leader.
         member: String,
     },
-    /// A name is not a configured member.
+    /// The name is not that of a configured member.
     #[error("`{0}` is not among the members whose configuration was given")]
     UnknownMember(String),
-    /// An incarnation is malformed.
+    /// The incarnation name is malformed.
     #[error("invalid incarnation `{0}`: use 1 to 40 letters, digits, `-` and `_`")]
     Incarnation(String),
-    /// The configurations are not of one cluster.
+    /// The configurations do not belong to the same cluster, or name a member twice.
     #[error("the configuration of `{0}` has a different cluster name or member list than the first one")]
     Mixed(String),
-    /// Stored state.
+    /// The stored key-value state is unusable.
     #[error("the state of `{member}` cannot be used: {what}")]
-    State {
-        /// The member.
-        member: String,
-        /// Why.
-        what: String,
-    },
-    /// The Raft log.
+    State { member: String, what: String },
+    /// The Raft log is unusable.
     #[error("the raft log of `{member}` cannot be used: {what}")]
-    Log {
-        /// The member.
-        member: String,
-        /// Why.
-        what: String,
-    },
+    Log { member: String, what: String },
 }
 
 impl OfflineError {

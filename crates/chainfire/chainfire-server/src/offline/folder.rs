@@ -1,10 +1,11 @@
-//! Data folders that are built beside their place and put there in one step.
+//! Crash-safe replacement of a data directory. The new directory is built next to the old one and then
+//! swapped in.
 //!
 //! ```text
-//!   DIR.rebuilt/REBUILT = "building"         being built: a crash leaves this, the next run begins again
-//!   DIR.rebuilt/REBUILT = "complete TOKEN"   ready: from here on, every run only finishes
-//!   DIR <-> DIR.rebuilt                      exchanged (renamed, when there is no DIR)
-//!   DIR.rebuilt -> DIR.before-STAMP          the old data, never deleted
+//!   DIR.rebuilt/REBUILT = "building"         under construction; after a crash, the next run starts over
+//!   DIR.rebuilt/REBUILT = "complete TOKEN"   synced; after a crash, the next run does only the steps below
+//!   DIR <-> DIR.rebuilt                      atomic exchange (a rename if DIR does not exist)
+//!   DIR.rebuilt -> DIR.before-STAMP          the old data is kept and never deleted
 //!   DIR/REBUILT removed                      done
 //! ```
 
@@ -15,41 +16,40 @@ use std::{
 
 use hearth_disk::durable;
 
-/// Name of the mark in a rebuilt folder.
+/// Name of the marker file in a rebuilt directory.
 const MARK: &str = "REBUILT";
 const BUILDING: &str = "building";
 const COMPLETE: &str = "complete ";
-/// Names tried for the old data's folder.
+/// Maximum number of names tried for the directory that keeps the old data.
 const MAX_NAMES: u32 = 1000;
 
-/// How far a rebuilt folder is.
+/// The progress of a rebuild, as recorded in the marker file.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Mark {
-    /// No mark: not ours, or finished.
+    /// There is no marker: the directory was not rebuilt, or the rebuild has finished.
     None,
     Building,
-    /// With the token of the run that built it.
+    /// Fully built and synced. Holds the token of the run that built it.
     Complete(String),
 }
 
-/// What went wrong with a file or folder.
+/// A failed operation on a file or directory.
 #[derive(Debug, thiserror::Error)]
 #[error("cannot {what} `{path}`")]
 pub struct FolderError {
-    /// What was tried.
+    /// The operation, as a verb phrase.
     what: &'static str,
-    /// On what.
     path: PathBuf,
     source: io::Error,
 }
 
-/// Names an error.
+/// Returns a closure for `map_err` that adds the operation and the path to an I/O error.
 pub(crate) fn failed(what: &'static str, path: &Path) -> impl FnOnce(io::Error) -> FolderError {
     let path = path.to_owned();
     move |source| FolderError { what, path, source }
 }
 
-/// The folder that stands beside `dir` while it is built.
+/// Returns the path of the staging directory in which the replacement for `dir` is built.
 pub(crate) fn beside(dir: &Path) -> PathBuf {
     with_suffix(dir, ".rebuilt")
 }
@@ -72,7 +72,7 @@ pub(crate) fn mark(dir: &Path) -> Result<Mark, FolderError> {
     }
 }
 
-/// Whether there is nothing in `dir`, or no `dir`.
+/// Whether `dir` is empty or does not exist.
 pub(crate) fn is_empty(dir: &Path) -> Result<bool, FolderError> {
     match fs::read_dir(dir) {
         Ok(mut entries) => Ok(entries.next().is_none()),
@@ -81,7 +81,7 @@ pub(crate) fn is_empty(dir: &Path) -> Result<bool, FolderError> {
     }
 }
 
-/// Makes an empty folder beside `dir`, throwing away what an interrupted run left there.
+/// Creates an empty staging directory for `dir`, deleting anything that an interrupted run left there.
 pub(crate) fn begin(dir: &Path) -> Result<PathBuf, FolderError> {
     let part = beside(dir);
     durable::remove_dir_all(&part).map_err(failed("remove", &part))?;
@@ -90,21 +90,23 @@ pub(crate) fn begin(dir: &Path) -> Result<PathBuf, FolderError> {
     Ok(part)
 }
 
-/// Everything in the folder is there: makes it durable and says so.
+/// Syncs a fully built staging directory and then marks it complete. The order ensures that a crash never
+/// leaves a complete marker on incomplete data.
 pub(crate) fn complete(part: &Path, token: &str) -> Result<(), FolderError> {
     durable::sync_tree(part).map_err(failed("sync", part))?;
     write(&part.join(MARK), &format!("{COMPLETE}{token}\n"))
 }
 
-/// Puts the complete folder beside `dir` in its place; what was there goes to a folder with `stamp` in its name, which
-/// is returned. Can be repeated after a crash at any point.
+/// Replaces `dir` with its staging directory if that is complete. The old data moves to a directory with
+/// `stamp` in its name, whose path is returned. Safe to repeat after a crash at any point.
 pub(crate) fn put_in_place(dir: &Path, stamp: &str) -> Result<Option<PathBuf>, FolderError> {
     let part = beside(dir);
     if let Mark::Complete(_) = mark(&part)? {
         if !dir.exists() {
             rename(&part, dir)?;
         } else if !exchange(&part, dir)? {
-            // The file system cannot exchange. A crash between the two leaves no `dir`, and the next run goes on here.
+            // The file system has no atomic exchange. A crash between these two renames leaves no `dir`,
+            // which the next run handles in the branch above.
             let name = set_aside(dir, stamp)?;
             rename(&part, dir)?;
             forget_mark(dir)?;
@@ -127,14 +129,14 @@ pub(crate) fn put_in_place(dir: &Path, stamp: &str) -> Result<Option<PathBuf>, F
     Ok(kept)
 }
 
-/// Renames `dir` to an unused name with `stamp` in it, and returns that.
+/// Renames `dir` to an unused name that contains `stamp`, and returns the new path.
 pub(crate) fn set_aside(dir: &Path, stamp: &str) -> Result<PathBuf, FolderError> {
     let name = free_name(dir, stamp);
     rename(dir, &name)?;
     Ok(name)
 }
 
-/// Removes the mark of a finished run.
+/// Removes the marker file.
 pub(crate) fn forget_mark(dir: &Path) -> Result<(), FolderError> {
     let path = dir.join(MARK);
     durable::remove_file(&path).map_err(failed("remove", &path))
@@ -144,7 +146,7 @@ fn rename(from: &Path, to: &Path) -> Result<(), FolderError> {
     durable::rename(from, to).map_err(failed("rename", from))
 }
 
-/// False when the file system cannot.
+/// Atomically exchanges two directories. Returns `false` if the file system does not support that.
 fn exchange(part: &Path, dir: &Path) -> Result<bool, FolderError> {
     durable::exchange(part, dir).map_err(failed("swap in the rebuilt directory for", dir))
 }
@@ -158,12 +160,12 @@ fn free_name(dir: &Path, stamp: &str) -> PathBuf {
         .unwrap_or(first)
 }
 
-/// Writes a small file, whole or not at all, durably.
+/// Writes a small file atomically and durably.
 pub(crate) fn write(path: &Path, text: &str) -> Result<(), FolderError> {
     durable::write(path, text.as_bytes(), 0o666).map_err(failed("write", path))
 }
 
-/// Copies a folder of plain files.
+/// Copies the regular files in a directory. Subdirectories are skipped.
 pub(crate) fn copy(from: &Path, to: &Path) -> Result<(), FolderError> {
     fs::create_dir_all(to).map_err(failed("create the directory", to))?;
     for entry in fs::read_dir(from).map_err(failed("inspect", from))? {
@@ -183,7 +185,6 @@ mod tests {
         fs::read_to_string(path).unwrap_or_default()
     }
 
-    /// From every point at which a run can have been cut off, a repeated one ends in the same place.
     #[test]
     fn a_run_cut_off_anywhere_is_finished_by_the_next() {
         for cut in ["building", "complete", "exchanged", "renamed", "done"] {

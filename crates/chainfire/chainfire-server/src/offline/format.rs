@@ -1,12 +1,13 @@
-//! The backup's format: what `Maintenance.Snapshot` streams and a backup file holds.
+//! The backup format, used both by `Maintenance.Snapshot` and in backup files.
 //!
 //! ```text
 //!   "CHAINFIRE-BACKUP" | format u32 | header length u32 | header (BackupHeader) | kv-engine's export | zeros | SHA-256
 //! ```
-//! Numbers are little-endian. The zeros fill up to a multiple of 512, and the digest is over everything before it: so
-//! the file passes the one check that etcd's clients make (`length % 512 == 32`). It is not a bbolt file.
+//! Numbers are little-endian. The zeros pad to a multiple of 512 bytes, and the digest covers everything
+//! before it. The file therefore passes the only check that etcd's clients make (`length % 512 == 32`),
+//! although it is not a bbolt file.
 //!
-//! Changing it: fields of the header are only added; another layout is another format number.
+//! Compatibility: header fields may only be added. Any other layout change needs a new format number.
 
 use kv_engine::{EngineError, Export, ExportReader, Exported, Keyspace, Snapshot};
 use prost::Message;
@@ -14,20 +15,20 @@ use sha2::{Digest, Sha256};
 
 /// First bytes of every backup.
 pub(crate) const MAGIC: &[u8; 16] = b"CHAINFIRE-BACKUP";
-/// The layout described above.
+/// Format number of the layout described above.
 pub(crate) const FORMAT: u32 = 1;
 /// Bytes before the header: magic, format, header length.
 pub(crate) const PREFIX_BYTES: usize = 24;
-/// A header longer than this is damage.
+/// A longer header is treated as corruption.
 pub(crate) const MAX_HEADER_BYTES: usize = 1 << 20;
-/// The body is filled up to a multiple of this.
+/// The body is padded to a multiple of this size.
 pub(crate) const SECTOR: u64 = 512;
 /// Length of the digest at the end.
 pub(crate) const DIGEST_BYTES: u64 = 32;
-/// About the size of one frame of the export, bytes.
+/// Approximate size of one export frame.
 const FRAME_BYTES: usize = 256 << 10;
 
-/// What a backup is of.
+/// Metadata about the cluster and the state in a backup.
 #[derive(Clone, PartialEq, prost::Message)]
 pub(crate) struct BackupHeader {
     /// The cluster's name, with its incarnation.
@@ -35,7 +36,7 @@ pub(crate) struct BackupHeader {
     pub(crate) cluster: String,
     #[prost(uint64, tag = "2")]
     pub(crate) cluster_id: u64,
-    /// The member that made it.
+    /// The member that created the backup.
     #[prost(string, tag = "3")]
     pub(crate) member: String,
     #[prost(uint64, tag = "4")]
@@ -44,28 +45,28 @@ pub(crate) struct BackupHeader {
     pub(crate) revision: i64,
     #[prost(int64, tag = "6")]
     pub(crate) compacted: i64,
-    /// Raft index of the last entry in it.
+    /// Raft index of the last applied entry.
     #[prost(uint64, tag = "7")]
     pub(crate) applied: u64,
-    /// Raft term of the member when it was made.
+    /// The member's Raft term when the backup was created.
     #[prost(uint64, tag = "8")]
     pub(crate) term: u64,
     #[prost(message, repeated, tag = "9")]
     pub(crate) members: Vec<BackupMember>,
-    /// Release that wrote it.
+    /// The release that wrote the backup.
     #[prost(string, tag = "10")]
     pub(crate) release: String,
-    /// Keys that exist.
+    /// Number of live keys.
     #[prost(uint64, tag = "11")]
     pub(crate) keys: u64,
     #[prost(uint64, tag = "12")]
     pub(crate) leases: u64,
-    /// Seconds since 1970 by the member's clock.
+    /// Creation time in Unix seconds, on the member's clock.
     #[prost(uint64, tag = "13")]
     pub(crate) created_s: u64,
 }
 
-/// A member of the cluster that a backup is of; for people only.
+/// A member of the backed-up cluster. Informational only.
 #[derive(Clone, PartialEq, prost::Message)]
 pub(crate) struct BackupMember {
     #[prost(uint64, tag = "1")]
@@ -76,18 +77,17 @@ pub(crate) struct BackupMember {
     pub(crate) learner: bool,
 }
 
-/// A consistent picture of a member's state, from which a backup can be written any number of times, equal each time.
+/// A consistent snapshot of a member's state. Every backup written from it has identical bytes.
 pub(crate) struct Picture {
     pub(crate) header: BackupHeader,
     pub(crate) snapshot: Snapshot,
     pub(crate) keyspaces: Vec<Keyspace>,
 }
 
-/// Why writing ended early.
+/// An error from writing a backup.
 #[derive(Debug)]
 pub(crate) enum WriteEnd<E> {
     Engine(EngineError),
-    /// The sink's own error.
     Sink(E),
 }
 
@@ -105,7 +105,7 @@ impl Picture {
         self.snapshot.export(&self.keyspaces)
     }
 
-    /// Gives all stored records to `each`.
+    /// Passes all stored records to `on_records`.
     pub(crate) fn records(&self, each: &mut dyn FnMut(Exported) -> Result<(), String>) -> Result<(), String> {
         let mut export = self.export();
         let mut reader = ExportReader::default();
@@ -119,7 +119,7 @@ impl Picture {
         Ok(())
     }
 
-    /// Length of the whole backup; reads everything once, so that nothing of it has to be kept.
+    /// Computes the length of the backup by reading the whole state once, without buffering it.
     pub(crate) fn length(&self) -> Result<u64, EngineError> {
         let mut length = self.head().len() as u64;
         let mut export = self.export();
@@ -129,7 +129,7 @@ impl Picture {
         Ok(length.next_multiple_of(SECTOR) + DIGEST_BYTES)
     }
 
-    /// Gives the whole backup to `sink`, in pieces of any size.
+    /// Writes the whole backup to `sink`, in chunks of arbitrary size.
     pub(crate) fn write<E>(&self, mut sink: impl FnMut(&[u8]) -> Result<(), E>) -> Result<(), WriteEnd<E>> {
         let mut digest = Sha256::new();
         let mut length = 0;

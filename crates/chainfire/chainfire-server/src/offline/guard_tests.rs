@@ -1,5 +1,5 @@
-//! The checks of a backup that its checksum hides from a test with flipped bits, those of a restore's target,
-//! and the choice of a recovery's survivor.
+//! Tests of the safety checks in the offline tools: backup validation behind the checksum (which bit-flip
+//! tests cannot reach), the checks on a restore's target directory, and the choice of survivor in a recovery.
 
 use std::fs;
 use std::path::Path;
@@ -15,7 +15,8 @@ use super::{
 };
 use crate::Config;
 
-/// A backup with a valid checksum. Without records, it is right at revision 1 and entry 0.
+/// Builds a backup with a valid checksum. Without a record, it is consistent only for revision 1 and applied
+/// index 0.
 fn backup(revision: i64, applied: u64, record: Option<(&str, &'static [u8], &'static [u8])>) -> Vec<u8> {
     let engine = Engine::memory(&MemoryDisk::new());
     let mut keyspaces = Vec::new();
@@ -44,7 +45,7 @@ fn backup(revision: i64, applied: u64, record: Option<(&str, &'static [u8], &'st
     bytes
 }
 
-/// Changes a right backup, and gives it the checksum of the result.
+/// Applies `edit` to a valid backup and recomputes the checksum.
 fn edited(edit: impl FnOnce(&mut [u8])) -> Vec<u8> {
     let mut bytes = backup(1, 0, None);
     bytes.truncate(bytes.len() - DIGEST_BYTES as usize);
@@ -208,7 +209,7 @@ fn a_recovery_takes_the_most_advanced_sound_member_of_a_lost_cluster() {
         );
     }
 
-    // Two of four are no majority, although the configuration lists only three.
+    // Two of four members are not a majority, although the configuration lists only three.
     let mut grown = inspections([Sound, Sound, Empty]);
     grown[1].members = vec![String::new(); 4];
     assert_eq!(chosen(&grown, None, false), "m2");

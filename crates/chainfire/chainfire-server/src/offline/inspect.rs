@@ -1,4 +1,4 @@
-//! What a data folder holds, and whether the rest of its cluster lives.
+//! Inspects a stopped member's data directory, and checks whether the rest of its cluster is still running.
 
 use std::{path::PathBuf, sync::Arc};
 
@@ -23,59 +23,57 @@ use crate::offline::{
     folder::{self, Mark},
 };
 
-/// Whether a folder can be recovered from.
+/// Whether a data directory is usable for recovery.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Condition {
-    /// State and log fit together.
+    /// The state and the log are consistent with each other.
     Sound,
-    /// There is nothing in it.
+    /// The directory contains no state and no log.
     Empty,
-    /// It cannot be used; `problem` says why.
+    /// The data is unusable. [`Inspection::problem`] gives the reason.
     Damaged,
-    /// The member's process has it open.
+    /// The member's process has the directory open.
     Running,
 }
 
-/// What a data folder holds.
+/// A summary of one member's data directory.
 #[derive(Clone, Debug, Serialize)]
 pub struct Inspection {
-    /// The member.
     pub member: String,
-    /// Its data folder.
     pub data_dir: PathBuf,
-    /// Whether it can be used.
     pub condition: Condition,
-    /// Why it cannot.
+    /// The reason why the data is unusable.
     pub problem: Option<String>,
     /// The cluster's name, with its incarnation.
     pub cluster: String,
-    /// Newest term it took part in.
+    /// The latest Raft term that the member took part in.
     pub term: u64,
-    /// Term of the last entry of its log.
+    /// Term of the last log entry.
     pub last_term: u64,
-    /// The last entry of its log.
+    /// Index of the last log entry.
     pub last_index: u64,
-    /// The last entry in its state; the rest is applied by a recovery.
+    /// Index of the last entry applied to the state. A recovery applies the remaining entries.
     pub applied: u64,
-    /// Revision of its state.
+    /// Revision of the state.
     pub revision: i64,
     /// Oldest readable revision.
     pub compacted: i64,
-    /// Peer addresses of the members as it knows them.
+    /// Peer addresses of the members according to this member's log.
     pub members: Vec<String>,
-    /// An interrupted `recover` or `restore` waits beside it.
+    /// Whether an interrupted `recover` or `restore` has left a staging directory.
     pub interrupted: bool,
 }
 
 impl Inspection {
-    /// What the more advanced of two has more of.
+    /// Returns a sort key by Raft's rule: the log with the greater key is more up to date.
     pub(super) fn rank(&self) -> (u64, u64) {
         (self.last_term, self.last_index)
     }
 }
 
-/// Looks at the data folder of a member that does not run. What is wrong with it is in the result, not an error.
+/// Inspects the data directory of a stopped member. Problems are reported in the result instead of as an
+/// error.
 pub fn inspect(config: &Config) -> Inspection {
     let dir = &config.service.data_dir;
     let mut found = Inspection {
@@ -141,7 +139,8 @@ fn look(config: &Config, found: &mut Inspection) -> Result<(), OfflineError> {
         .into_iter()
         .map(|member| member.address)
         .collect();
-    // A state that was never written begins with the log.
+    // The log must continue the state without a gap, and the state must not be ahead of the log. A state that
+    // was never written is valid as long as the log still starts at its beginning.
     if found.applied + 1 < log.first_index && log.first_index > super::build::FIRST_ENTRY + 1
         || found.applied > log.last_index
     {
@@ -156,7 +155,7 @@ fn look(config: &Config, found: &mut Inspection) -> Result<(), OfflineError> {
     Ok(())
 }
 
-/// Opens an existing state, and thereby keeps the member's process from starting.
+/// Opens an existing state. The engine's lock keeps the member's process from starting while it is open.
 pub(super) fn open_state(config: &Config) -> Result<Tables, OfflineError> {
     let member = &config.chainfire.member;
     let path = config.service.data_dir.join(STATE_DIR);
@@ -178,10 +177,11 @@ fn open_log(config: &Config) -> Result<Found, OfflineError> {
     })
 }
 
-/// Names of the other members that answer and know a leader: when there are any, the cluster lives.
+/// Returns the names of the other members that respond and report a leader. If there are any, the cluster is
+/// still alive.
 ///
 /// # Errors
-/// When the member's certificate cannot be used.
+/// Fails if the member's certificate cannot be loaded.
 pub async fn others_with_leader(config: &Config) -> Result<Vec<String>, TlsError> {
     let identity = Identity::load(&config.tls)?;
     let unlisted = unlisted_members(config);
@@ -191,7 +191,7 @@ pub async fn others_with_leader(config: &Config) -> Result<Vec<String>, TlsError
         .collect();
     let endpoints = others.iter().map(|member| member.client.clone());
     let Ok(client) = Client::connect(&ClientConfig::new(endpoints), Some(identity)) else {
-        // Without others, or with addresses that are none, nobody can answer.
+        // There are no other members, or their addresses are invalid, so there is no member to query.
         return Ok(Vec::new());
     };
     let answers = client.status().await;
@@ -203,7 +203,8 @@ pub async fn others_with_leader(config: &Config) -> Result<Vec<String>, TlsError
     Ok(lives.collect())
 }
 
-/// The members that only the log knows, named by their hosts. All machines of a cluster use the same client port.
+/// Returns the members that are in the Raft log but not in the configuration, named after their hosts. All
+/// hosts of a cluster use the same client port.
 fn unlisted_members(config: &Config) -> Vec<Member> {
     let own = &config.chainfire;
     let is_unlisted = |peer: &String| {

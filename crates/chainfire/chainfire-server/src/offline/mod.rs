@@ -1,17 +1,19 @@
-//! What an operator does to members that do not run: check a backup, restore one, look at data folders, recover from
-//! a lost majority. And the picture that a running member gives away as a backup. `etcd` reads and writes etcd's snapshots.
+//! Operations on stopped members: verify a backup, restore it, inspect data directories, and recover from
+//! quorum loss. This module also produces the backup of a running member. The `etcd` submodule reads and
+//! writes etcd's snapshot format.
 //!
 //! ```text
-//!  Maintenance.Snapshot ── picture ──> format ──> FILE ──> backup (checks) ──> restore ──┐
-//!                                                                                        ├─> build ─> folder (in place)
-//!  DATA of a survivor ── inspect ──> recover (applies the rest of its log on a copy) ────┘
+//!  running member --> backup file --> verify --> restore ------------+
+//!                                                                    +--> build new data directory --> swap it in
+//!  surviving data directory --> inspect --> recover (replay its log) +
 //! ```
 //!
 //! Invariants:
-//! 1. what comes of it is another cluster: other ids and, unless the bump is 0, revisions far ahead with all
-//!    history before that forgotten;
-//! 2. old data is never changed nor deleted: folders are built beside their place and exchanged (`folder`);
-//! 3. members of one new cluster begin with equal states and the same first entry.
+//! 1. The result is a new cluster with new IDs. Unless the revision bump is 0, its revision jumps far ahead
+//!    and all earlier history is compacted.
+//! 2. Old data is never modified or deleted. A new data directory is built next to the old one and then
+//!    swapped in (see `folder`). Recovery replays the log on a copy.
+//! 3. All members of the new cluster start with identical state and the same first log entry.
 
 mod backup;
 mod build;
@@ -35,10 +37,11 @@ pub use folder::FolderError;
 pub(crate) use folder::set_aside;
 pub(crate) use format::{Picture, WriteEnd};
 pub use inspect::{Condition, Inspection, inspect, others_with_leader};
-pub(crate) use picture::{Maker, take as take_picture};
+pub(crate) use picture::{Maker, take};
 pub use recover::{RecoverOptions, Recovered, recover};
 pub(crate) use restore::replace_with_etcd_database;
 pub use restore::{RestoreOptions, Restored, default_bump, restore, restore_with};
 
-/// How far revisions jump unless told otherwise: more than any cluster writes between two backups that matter.
+/// Default amount by which a restore or recovery raises the revision. It is meant to exceed the number of
+/// revisions that the old cluster wrote after the backup.
 pub const DEFAULT_BUMP: u32 = 1_000_000;

@@ -1,11 +1,11 @@
-//! A consistent picture of a running member.
+//! Captures a consistent snapshot of a running member's state, for backups.
 
 use chainfire_member::state::{error::StorageError, machine::SharedState};
 use raft_host::Membership;
 
 use crate::offline::format::{BackupHeader, BackupMember, Picture};
 
-/// Who makes a picture.
+/// The member and cluster that a backup comes from.
 pub(crate) struct Maker {
     pub(crate) cluster: String,
     pub(crate) cluster_id: u64,
@@ -15,10 +15,11 @@ pub(crate) struct Maker {
     pub(crate) members: Membership,
 }
 
-/// Takes the picture: state, revision and applied index of one moment.
+/// Captures the state, its revision and its applied index at a single point in time.
 pub(crate) fn take(shared: &SharedState, maker: Maker) -> Result<Picture, StorageError> {
     let store = shared.store();
-    // The writer commits under the store's lock: what the store says and what the engine holds is one moment.
+    // The writer commits while it holds the store's lock. Holding that lock here ensures that the engine
+    // snapshot and the store's counters match.
     let snapshot = shared.tables.engine.snapshot()?;
     let revision = store.revision();
     let compacted = store.compacted();

@@ -1,8 +1,9 @@
-//! From a lost majority back to a cluster, with everything that the most advanced survivor holds.
+//! Recovery from quorum loss: builds a new cluster from the data of the most up-to-date surviving member.
 //!
-//! Whatever was acknowledged was on a majority; what of it the survivor has is in its state or its log, committed as far
-//! as it knows or not. So all of its log is applied. Entries that were never acknowledged may come to life with that:
-//! their callers were told that the outcome is unknown.
+//! Every acknowledged write was stored on a majority. Those that reached the survivor are in its state or in
+//! its log, and it may not know that they were committed. Recovery therefore applies the entire log. This can
+//! also apply entries that were never acknowledged, which is safe because their callers were told that the
+//! outcome is unknown.
 
 use std::{fs, path::PathBuf, sync::Arc};
 
@@ -23,50 +24,54 @@ use crate::offline::{
     inspect::{Condition, Inspection, inspect, open_state},
 };
 
-/// The survivor's log, copied, within the folder under construction.
+/// Temporary subdirectory of the staging directory that holds a copy of the survivor's log.
 const OLD_LOG: &str = "old-log";
 
-/// How to recover.
+/// Options for [`recover`].
 #[derive(Clone, Debug)]
 pub struct RecoverOptions {
-    /// How far the revisions jump.
+    /// Amount by which the revision is raised.
     pub bump: u32,
-    /// Take this member's data, not the most advanced one's.
+    /// Use this member's data instead of the most up-to-date member's.
     pub survivor: Option<String>,
-    /// Also when a majority of the data folders is sound.
+    /// Recover even if a majority of the data directories is intact.
     pub force: bool,
-    /// Name of the new life, never used before.
+    /// Name of the new incarnation. It must not have been used before.
     pub incarnation: String,
-    /// Goes into the names of the folders that the old data moves to.
+    /// Suffix for the names of the directories that keep the old data.
     pub stamp: String,
 }
 
-/// What was recovered.
+/// The result of a recovery.
 #[derive(Clone, Debug, Serialize)]
 pub struct Recovered {
-    /// Whose data it is.
+    /// The member whose data was used. `None` if an interrupted run was finished.
     pub survivor: Option<String>,
-    /// What each data folder held before; empty when an interrupted run was finished.
+    /// The state of each data directory before the recovery. Empty if an interrupted run was finished.
     pub found: Vec<Inspection>,
     /// Members of the new cluster.
     pub members: Vec<String>,
-    /// Configured members that are not in it: wipe their data folders, then `member add` them.
+    /// Configured members that are not in the new cluster. Wipe their data directories, then add them with
+    /// `member add`.
     pub missing: Vec<String>,
     /// The new cluster's incarnation.
     pub incarnation: String,
     /// The new cluster's id.
     pub cluster_id: u64,
-    /// Where its revisions begin; everything before is compacted.
+    /// The new cluster's first revision. Earlier history is compacted.
     pub revision: i64,
-    /// Entries that were in the survivor's log but not yet in its state.
+    /// Number of entries that were in the survivor's log but not yet applied to its state.
     pub replayed: u64,
-    /// Where the old data is.
+    /// The directories that keep the old data.
     pub kept: Vec<PathBuf>,
-    /// An interrupted run was finished.
+    /// Whether this run finished an interrupted one.
     pub resumed: bool,
 }
 
-/// Makes a new cluster of the members whose configuration is given, from the data of the most advanced of them.
+/// Builds a new cluster of the members in `configs` from the data of the most up-to-date one.
+///
+/// All staging directories are complete before the first is swapped in. After a crash, the next run therefore
+/// either starts over from the untouched old data or only finishes the swaps.
 pub fn recover(configs: &[Config], options: &RecoverOptions) -> Result<Recovered, OfflineError> {
     build::check(configs)?;
     if let Some(incarnation) = interrupted(configs)? {
@@ -77,7 +82,8 @@ pub fn recover(configs: &[Config], options: &RecoverOptions) -> Result<Recovered
     }
     let found: Vec<Inspection> = configs.iter().map(inspect).collect();
     let survivor = choose(configs, &found, options)?;
-    // Held until the end: no process may start on a folder that is being exchanged.
+    // Keep the states open, and thereby locked, until the end, so that no member starts on a directory that
+    // is being replaced.
     let old = open_state(survivor)?;
     let others: Vec<&Config> = configs
         .iter()
@@ -114,7 +120,8 @@ pub fn recover(configs: &[Config], options: &RecoverOptions) -> Result<Recovered
     })
 }
 
-/// The incarnation of a run that had everything built and was cut off while it put folders in place.
+/// Returns the incarnation of an earlier run that completed all staging directories but was interrupted while
+/// swapping them in.
 fn interrupted(configs: &[Config]) -> Result<Option<String>, OfflineError> {
     let mut token = None;
     for config in configs {
@@ -136,6 +143,7 @@ fn interrupted(configs: &[Config]) -> Result<Option<String>, OfflineError> {
     Ok(Some(token))
 }
 
+/// Swaps in all staging directories and builds the report.
 fn finish(
     configs: &[Config],
     incarnation: &str,
@@ -176,22 +184,29 @@ fn finish(
     })
 }
 
+/// Chooses the member whose data is recovered. Fails if any member is running, or if a majority is intact and
+/// `force` is not set.
 pub(super) fn choose<'a>(
     configs: &'a [Config],
     found: &[Inspection],
     options: &RecoverOptions,
 ) -> Result<&'a Config, OfflineError> {
-    if let Some(running) = found.iter().find(|found| found.condition == Condition::Running) {
+    if let Some(running) = found
+        .iter()
+        .find(|inspection| inspection.condition == Condition::Running)
+    {
         return Err(OfflineError::Running {
             member: running.member.clone(),
         });
     }
-    let sound = found.iter().filter(|found| found.condition == Condition::Sound);
-    // A configuration does not list the members that joined later.
+    let sound = found
+        .iter()
+        .filter(|inspection| inspection.condition == Condition::Sound);
+    // The configuration does not list members that joined later, so also use the membership in each log.
     let listed = configs.first().map_or(0, |config| config.chainfire.members.len());
     let members = sound
         .clone()
-        .map(|found| found.members.len())
+        .map(|inspection| inspection.members.len())
         .fold(listed, usize::max);
     if sound.clone().count() > members / 2 && !options.force {
         return Err(OfflineError::MajorityLeft {
@@ -200,11 +215,11 @@ pub(super) fn choose<'a>(
         });
     }
     let best = match &options.survivor {
-        Some(name) if !found.iter().any(|found| found.member == *name) => {
+        Some(name) if !found.iter().any(|inspection| inspection.member == *name) => {
             return Err(OfflineError::UnknownMember(name.clone()));
         }
-        Some(name) => sound.clone().find(|found| found.member == *name),
-        None => sound.clone().max_by_key(|found| found.rank()),
+        Some(name) => sound.clone().find(|inspection| inspection.member == *name),
+        None => sound.clone().max_by_key(|inspection| inspection.rank()),
     };
     best.and_then(|best| {
         configs
@@ -214,33 +229,38 @@ pub(super) fn choose<'a>(
     .ok_or_else(|| OfflineError::NoSurvivor {
         found: found
             .iter()
-            .map(|found| {
-                let why = found
+            .map(|inspection| {
+                let why = inspection
                     .problem
                     .clone()
-                    .unwrap_or_else(|| format!("{:?}", found.condition));
-                format!("  {}: {}: {why}", found.member, found.data_dir.display())
+                    .unwrap_or_else(|| format!("{:?}", inspection.condition));
+                format!(
+                    "  {}: {}: {why}",
+                    inspection.member,
+                    inspection.data_dir.display()
+                )
             })
             .collect::<Vec<_>>()
             .join("\n"),
     })
 }
 
-/// Opens the states of members that are about to be replaced, as far as they can be opened.
+/// Opens, and thereby locks, the states of the members that are about to be replaced. Unusable states are
+/// skipped, but a running member is an error.
 fn hold(others: &[&Config]) -> Result<Vec<Tables>, OfflineError> {
     let mut held = Vec::new();
     for other in others {
         match open_state(other) {
             Ok(tables) => held.push(tables),
             Err(error @ OfflineError::Running { .. }) => return Err(error),
-            // Damaged or lost: that is why we are here.
+            // A damaged or missing state is expected during a recovery.
             Err(_) => {}
         }
     }
     Ok(held)
 }
 
-/// Applies everything in the survivor's log to its copied state; returns how many entries that were.
+/// Applies the survivor's entire log to the copy of its state. Returns the number of entries applied.
 fn replay(survivor: &Config, build: &Build<'_>) -> Result<u64, OfflineError> {
     let member = &survivor.chainfire.member;
     let dir = &survivor.service.data_dir;
@@ -249,10 +269,10 @@ fn replay(survivor: &Config, build: &Build<'_>) -> Result<u64, OfflineError> {
     let life = incarnation::read(dir).map_err(|error| OfflineError::state(member, &error))?;
     let machine = build.machine()?;
     let before = raft_host::StateMachine::applied_index(&machine);
-    let own = MemberFile::read(dir).map_err(|error| OfflineError::state(member, &error))?;
-    let own = own.map_or_else(
+    let member_file = MemberFile::read(dir).map_err(|error| OfflineError::state(member, &error))?;
+    let own = member_file.map_or_else(
         || incarnation::applied_to(&survivor.chainfire, &life).node_id(member),
-        |own| own.id,
+        |file| file.id,
     );
     let host = HostConfig {
         node: own,

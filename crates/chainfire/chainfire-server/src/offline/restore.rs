@@ -1,4 +1,4 @@
-//! A new cluster from a backup.
+//! Creates the data directories of a new cluster from a backup.
 
 use std::path::{Path, PathBuf};
 
@@ -14,38 +14,38 @@ use crate::offline::{
     folder::{self, Mark},
 };
 
-/// Longest token that an operator may give.
+/// Maximum length of [`RestoreOptions::token`].
 const MAX_TOKEN_BYTES: usize = 40;
 
-/// How to restore.
+/// Options for [`restore`].
 #[derive(Clone, Debug)]
 pub struct RestoreOptions {
-    /// How far the revisions jump. With 0, the history stays readable.
+    /// Amount by which the revision is raised. With 0, the history stays readable.
     pub bump: u32,
-    /// Makes the new cluster differ from one that was restored from the same file before. The same on all members.
+    /// Distinguishes the new cluster from one restored earlier from the same file. It must be the same on all
+    /// members.
     pub token: Option<String>,
 }
 
-/// What was restored.
+/// The result of a restore.
 #[derive(Clone, Debug, Serialize)]
 pub struct Restored {
-    /// What the backup held.
     pub backup: BackupInfo,
     /// The new cluster's incarnation.
     pub incarnation: String,
     /// The new cluster's id.
     pub cluster_id: u64,
-    /// Its revision; after a jump, everything before is compacted.
+    /// The new cluster's revision. After a bump, earlier history is compacted.
     pub revision: i64,
-    /// The members whose folders were made.
+    /// The members whose data directories this run created.
     pub members: Vec<String>,
-    /// The members that an earlier, equal command had restored; they are left as they are.
+    /// The members that an earlier, identical command restored. They are left unchanged.
     pub already: Vec<String>,
-    /// The members whose folders were not: repeat the same command with their configuration.
+    /// The members that still need a data directory. Repeat the same command with their configuration.
     pub missing: Vec<String>,
 }
 
-/// The bump for a file unless the operator gives one: none for etcd's snapshots, as in `etcdutl`.
+/// Returns the default revision bump for `file`. It is 0 for an etcd snapshot, as in `etcdutl`.
 pub fn default_bump(file: &Path) -> u32 {
     if etcd::is_snapshot(file) {
         0
@@ -54,13 +54,15 @@ pub fn default_bump(file: &Path) -> u32 {
     }
 }
 
-/// Makes a data folder for each of `configs` from the backup `file`. All members in their list form the new cluster;
-/// folders that are not made now are made by the same call elsewhere, from the same file with the same options.
+/// Creates a data directory for each of `configs` from the backup `file`.
+///
+/// The new cluster consists of all members in the configured member list. To restore those that are not in
+/// `configs`, make the same call on their hosts with the same file and options.
 pub fn restore(file: &Path, configs: &[Config], options: &RestoreOptions) -> Result<Restored, OfflineError> {
     restore_with(file, configs, options, Checksum::Verify)
 }
 
-/// [`restore`], with a choice about the checksum of an etcd snapshot.
+/// Like [`restore`], but can skip the checksum of an etcd snapshot.
 pub fn restore_with(
     file: &Path,
     configs: &[Config],
@@ -122,8 +124,8 @@ pub fn restore_with(
     })
 }
 
-/// Replaces a member's data with a database that etcd's tools have restored for the cluster `etcd_cluster`. Returns where the
-/// previous data is kept.
+/// Replaces a member's data with a database that etcd's tools have restored for the cluster `etcd_cluster`.
+/// Returns the directory that keeps the previous data.
 pub(crate) fn replace_with_etcd_database(
     database: &Path,
     config: &Config,
@@ -140,7 +142,8 @@ pub(crate) fn replace_with_etcd_database(
         bump: 0,
         token: Some(format!("{etcd_cluster:x}")),
     };
-    // After an interrupted exchange, the previous data is where the build would start.
+    // After an interrupted exchange, the previous data is in the staging directory, which the build would
+    // delete. Finish that exchange first.
     if folder::mark(dir)? != Mark::None {
         folder::put_in_place(dir, "restore")?;
     }
@@ -173,13 +176,15 @@ fn build_one(
     build.complete(incarnation)
 }
 
-/// Whether the member's folder was made by the same command before.
+/// Whether the member's data directory was created by an earlier run of the same restore.
 fn is_ours(config: &Config, incarnation: &str) -> bool {
     incarnation::read(&config.service.data_dir).is_ok_and(|found| found == incarnation)
 }
 
-/// Members restored with anything different (file, bump, list of members) get different ids and never talk: better no
-/// cluster than one whose members disagree.
+/// Derives the new incarnation from the backup's digest, the bump and the member list.
+///
+/// Members restored with different inputs get different cluster IDs and never communicate. A cluster that
+/// fails to form is safer than one whose members have different data.
 fn incarnation_of(
     info: &BackupInfo,
     options: &RestoreOptions,

@@ -1,7 +1,7 @@
 //! Prepares a standalone member's data directory.
 //!
-//! As in etcd, the `--initial-*` flags matter only until the member has data. They end up in its incarnation, from which the
-//! cluster's id is derived; a joining member gets the incarnation from the cluster.
+//! As in etcd, the `--initial-*` flags matter only until the member has data. They are hashed into its
+//! incarnation, from which the cluster ID is derived. A joining member gets the incarnation from the cluster.
 
 use std::path::Path;
 
@@ -24,7 +24,8 @@ use super::{
 };
 use crate::offline::{self, DEFAULT_BUMP, OfflineError, RecoverOptions};
 
-/// In `--data-dir`, a directory of this name is etcd's data and a file is a Hearth member's.
+/// An entry in `--data-dir`. If it is a directory, it holds etcd's data. If it is a file, the data directory
+/// belongs to a member of a Hearth cluster.
 pub(super) const MEMBER: &str = "member";
 
 /// Creates a directory that only its owner can read, if it is missing.
@@ -33,7 +34,7 @@ pub(super) fn create(path: &Path) -> Result<(), StandaloneError> {
     created.map_err(failed(format!("create the data directory `{}`", path.display())))
 }
 
-/// Refuses the directories of Hearth's own members and of newer builds.
+/// Rejects a data directory that belongs to a member of a Hearth cluster or was written by a newer build.
 pub(super) fn check_owner(settings: &Settings, format: Format) -> Result<(), StandaloneError> {
     if settings.data_dir.join(MEMBER).is_file() {
         return Err(StandaloneError::HearthData(settings.data_dir.clone()));
@@ -45,7 +46,8 @@ fn has_data(config: &Config) -> Result<bool, StandaloneError> {
     Ok(MemberFile::read(&config.service.data_dir)?.is_some())
 }
 
-/// Whether an import, a rejoin or a recovery has left a directory, which shows that the member once had data.
+/// Whether an import, rejoin or recovery has left a `.before-` directory, which proves that the member once
+/// had data.
 fn has_set_data_aside(settings: &Settings) -> bool {
     let mut entries = std::fs::read_dir(&settings.data_dir)
         .into_iter()
@@ -54,7 +56,10 @@ fn has_set_data_aside(settings: &Settings) -> bool {
     entries.any(|entry| entry.file_name().to_string_lossy().contains(".before-"))
 }
 
-/// The configuration to start with, given what the directory holds.
+/// Returns the configuration to start with, adjusted to the contents of the data directory.
+///
+/// Fails if the member once had data that is now missing, so that it does not silently start empty or from
+/// etcd's outdated data.
 pub(super) fn member_config(settings: &Settings, format: Format) -> Result<Config, StandaloneError> {
     check_owner(settings, format)?;
     let mut config = settings.config.clone();
@@ -80,7 +85,8 @@ pub(super) fn member_config(settings: &Settings, format: Format) -> Result<Confi
     Ok(config)
 }
 
-/// Carries out what the user has prepared for this start: a migration, a restore, a rejoin, `--force-new-cluster` or a new cluster.
+/// Prepares the data directory for this start. Depending on its contents and the flags, this migrates from
+/// etcd, imports a restore, rejoins, applies `--force-new-cluster` or initializes a new member.
 pub(super) async fn prepare(
     settings: &Settings,
     config: &mut Config,
@@ -95,7 +101,8 @@ pub(super) async fn prepare(
             let path = settings.data_dir.join(MEMBER);
             tracing::warn!(path = %path.display(), "etcd's old data is not used or updated; remove it once you will not roll back");
         }
-        // etcd's procedure deletes `member` before a member is added again, which leaves no trace here. The cluster knows.
+        // etcd's procedure for re-adding a member deletes the `member` directory, which Chainfire does not
+        // use and so cannot detect. Ask the cluster whether this member was re-added.
         EtcdData::Absent => {
             if !settings.force_new_cluster && adopt::is_added_again(&settings.config, dialer).await? {
                 let previous = offline::set_aside(directory, "rejoin").map_err(OfflineError::from)?;
@@ -115,13 +122,13 @@ pub(super) async fn prepare(
     etcd_data::remember(settings)
 }
 
-/// Creates the directory, and gives a new cluster's member its incarnation.
+/// Creates the data directory and, for a member of a new cluster, writes its incarnation.
 fn initialize(settings: &Settings, config: &Config) -> Result<(), StandaloneError> {
     let directory = &config.service.data_dir;
     create(directory)?;
     let path = directory.join(incarnation::FILE);
     if config.chainfire.initial_cluster_state == InitialState::Existing {
-        // A failed attempt may have left that of another cluster.
+        // A failed attempt may have left the incarnation of another cluster.
         return durable::remove_file(&path).map_err(failed(format!("remove `{}`", path.display())));
     }
     let members = config.chainfire.members.iter();
@@ -132,7 +139,8 @@ fn initialize(settings: &Settings, config: &Config) -> Result<(), StandaloneErro
     durable::write(&path, life.as_bytes(), 0o600).map_err(failed(format!("write `{}`", path.display())))
 }
 
-/// Makes this member a cluster of its own, with everything in its log. It runs before anything is served, so it may block.
+/// Turns this member into a single-member cluster, keeping everything in its log. This runs before anything
+/// is served, so it may block.
 fn force_new_cluster(config: &Config) -> Result<(), StandaloneError> {
     let found = offline::inspect(config);
     if found.members.len() == 1 && !found.interrupted {

@@ -1,12 +1,13 @@
-//! etcd's own directory, `DATA-DIR/member`, at the start of a standalone member.
+//! Handles etcd's own directory, `DATA-DIR/member`, when a standalone member starts.
 //!
-//! ```text
-//!   of a stopped etcd, at the first start ──> imported, and left as it is
-//!   left from before the migration ──> ignored
-//!   written by a restore ──> renamed to `member.restored` ──> imported ──> renamed to `member.restored.before-import`
-//!   anything else ──> the member refuses to start
-//! ```
-//! The first rename records the decision, so an interrupted import is repeated and a finished one never is.
+//! - The data of a stopped etcd is imported at the first start and left unchanged.
+//! - Data left from before the migration is ignored.
+//! - A fresh restore is renamed to `member.restored`, imported, and then renamed to
+//!   `member.restored.before-import`.
+//! - In any other case the member refuses to start.
+//!
+//! The first rename durably records the decision to import. An interrupted import is therefore repeated, and
+//! a finished one never is.
 
 use std::{
     fs::{self, File},
@@ -29,22 +30,24 @@ use crate::offline::{self, Checksum, OfflineError, RestoredCluster};
 
 const PENDING: &str = "member.restored";
 const DATABASE: &str = "snap/db";
-/// In Chainfire's directory: the fingerprint of etcd's database at the last start. Earlier releases wrote none.
+/// File in Chainfire's directory that holds the fingerprint of etcd's database at the last start. Earlier
+/// releases did not write it.
 const LAST_SEEN: &str = "etcd-member";
-/// The same beside Chainfire's directory. If that is lost, etcd's outdated data is not imported in its place.
+/// A copy of the fingerprint outside Chainfire's directory. If that directory is lost, this file prevents
+/// etcd's outdated data from being imported again.
 const MIGRATED: &str = "member.migrated";
 /// Covers bbolt's two meta pages, which every transaction changes.
 const FINGERPRINT_BYTES: u64 = 128 << 10;
 
-/// What a start does about etcd's directory.
+/// The state of etcd's directory, which determines what startup does with it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum EtcdData {
     Absent,
-    /// Chainfire's data has superseded it.
+    /// Chainfire's data is newer, so etcd's is ignored.
     Superseded,
-    /// It is to be imported.
+    /// A fresh restore, which will be imported.
     Restored,
-    /// etcd has run on it, and Chainfire never has. It is to be imported if it is complete.
+    /// etcd has run on the directory and Chainfire has no data yet. It will be imported if it is complete.
     Used,
 }
 
@@ -64,7 +67,7 @@ fn restored_cluster(
     offline::restored_cluster(&wal).map_err(failed(format!("read the WAL in `{}`", wal.display())))
 }
 
-/// Empty if there is no database.
+/// Hashes the start of etcd's database. Returns an empty string if there is no database.
 fn fingerprint(member: &Path) -> Result<String, StandaloneError> {
     let path = member.join(DATABASE);
     let mut digest = Sha256::new();
@@ -79,19 +82,20 @@ fn modified(path: &Path) -> Option<SystemTime> {
     path.metadata().ok()?.modified().ok()
 }
 
-/// Decides without changing anything. `has_data`: Chainfire has data of its own.
+/// Classifies etcd's directory without changing anything. `has_data` says whether Chainfire has data of its
+/// own.
 pub(super) fn inspect(settings: &Settings, has_data: bool) -> Result<EtcdData, StandaloneError> {
     let member = settings.data_dir.join(MEMBER);
     let own = &settings.config.service.data_dir;
     let found = fingerprint(&member)?;
     let is_restored = restored_cluster(settings, &member)?.is_some();
-    // File times change in a copy, so they never decide for an import.
+    // Copying changes file times, so they are never used as the reason for an import.
     let predates_migration = modified(&member.join(DATABASE)) <= modified(&own.join(incarnation::FILE));
     let was_migrated = fs::read_to_string(settings.data_dir.join(MIGRATED)).is_ok_and(|seen| seen == found);
     match fs::read_to_string(own.join(LAST_SEEN)).ok() {
         _ if found.is_empty() && settings.data_dir.join(PENDING).exists() => Ok(EtcdData::Restored),
         _ if found.is_empty() && (has_data || !member.exists()) => Ok(EtcdData::Absent),
-        // A start never leaves a restored directory in place, so this one is new.
+        // Startup always moves a restored directory away, so this one was created since the last start.
         seen if is_restored && (seen.is_some() || !has_data) => Ok(EtcdData::Restored),
         _ if !has_data && was_migrated => Err(StandaloneError::Missing(own.clone())),
         _ if !has_data => Ok(EtcdData::Used),
@@ -101,13 +105,14 @@ pub(super) fn inspect(settings: &Settings, has_data: bool) -> Result<EtcdData, S
     }
 }
 
-/// Makes sure that the next start recognizes a new `member`.
+/// Records the fingerprint of etcd's database, so that the next start can detect a new or changed `member`
+/// directory.
 pub(super) fn remember(settings: &Settings) -> Result<(), StandaloneError> {
     let member = settings.data_dir.join(MEMBER);
     if restored_cluster(settings, &member)?.is_some() {
         let kept = offline::set_aside(&member, "migration").map_err(OfflineError::from)?;
         tracing::warn!(
-            ?kept,
+            "kept" = ?kept,
             "moved aside a restore from before the migration; to import it, rename it to `member` and restart"
         );
     }
@@ -136,7 +141,7 @@ pub(super) async fn migrate(
     let (cluster, _lock) = offline::stopped_cluster(&database, &wal_dir(settings, &member))
         .map_err(|error| StandaloneError::EtcdData(member.clone(), error.to_string()))?;
     let config = with_members(config, &cluster)?;
-    // A rolling replacement stops here, while etcd still has its quorum.
+    // Refuse a rolling replacement at its first member, while etcd still has its quorum.
     for other in &config.chainfire.members {
         if other.name != config.chainfire.member && dialer.finds_other_server(&other.peer).await {
             let reason = format!(
@@ -155,13 +160,15 @@ pub(super) async fn migrate(
     Ok(())
 }
 
-/// Replaces Chainfire's data with the restored directory. Both are kept.
+/// Replaces Chainfire's data with the restored directory. The previous data and the restored directory are
+/// both kept.
 pub(super) fn import(settings: &Settings, config: &Config) -> Result<(), StandaloneError> {
     let member = settings.data_dir.join(MEMBER);
     let pending = settings.data_dir.join(PENDING);
     let retire = || offline::set_aside(&pending, "import").map_err(OfflineError::from);
     if let Some(cluster) = restored_cluster(settings, &member)? {
-        // What cannot be imported stays where the user has put it.
+        // Validate before the rename, so that a directory that cannot be imported stays where the user put
+        // it.
         with_members(config, &cluster)?;
         offline::check_with(&member.join(DATABASE), Checksum::Skip).map_err(OfflineError::from)?;
         if pending.exists() {
@@ -182,8 +189,9 @@ pub(super) fn import(settings: &Settings, config: &Config) -> Result<(), Standal
     Ok(())
 }
 
-/// As in etcd, the restore's flags decide who the members are. An only member takes its name and URL from the start's flags,
-/// because it is often restored without any.
+/// Returns `config` with the members of `cluster`. As in etcd, the flags of the restore determine the
+/// members. A single member takes its name and URL from the startup flags instead, because it is often
+/// restored without any flags.
 fn with_members(config: &Config, cluster: &RestoredCluster) -> Result<Config, StandaloneError> {
     let mut config = config.clone();
     let own = &mut config.chainfire;

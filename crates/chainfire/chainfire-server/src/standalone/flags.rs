@@ -1,20 +1,22 @@
-//! Every flag of etcd 3.4 to 3.7, and what it does here.
+//! The flags of etcd 3.4 to 3.7, and the extent to which Chainfire supports each.
 
-/// What giving a flag does.
+/// How Chainfire handles a flag.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Support {
     Supported,
-    /// Only for `restore`.
+    /// Valid only for the `restore` command.
     Restore,
-    /// Accepted with a warning, for this reason.
+    /// Accepted but ignored. A warning gives this reason.
     NoEffect(&'static str),
-    /// Clients or the cluster would behave differently: an error unless the value turns the feature off.
+    /// Ignoring the flag would change how clients or the cluster behave, so it is an error unless its value
+    /// turns the feature off.
     Refused(&'static str),
 }
 
 use Support::{NoEffect, Refused, Restore, Supported};
 
-/// Names by their support. A name that ends in `?` is boolean: it takes a value only after `=`.
+/// Flag names, grouped by support. A name that ends in `?` is a boolean flag, which takes a value only after
+/// `=`.
 const FLAGS: &[(Support, &str)] = &[
     (
         Supported,
@@ -95,7 +97,6 @@ const FLAGS: &[(Support, &str)] = &[
     ),
 ];
 
-/// One flag.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Flag {
     pub(super) name: &'static str,
@@ -113,10 +114,11 @@ fn all() -> impl Iterator<Item = Flag> {
     })
 }
 
-/// The flag with this name. etcd introduces flags with the prefix `experimental-`, and drops it later.
+/// Looks up a flag by name. The prefix `experimental-` is ignored, because etcd introduces flags with it and
+/// drops it later.
 pub(super) fn find(name: &str) -> Option<Flag> {
     let name = name.strip_prefix("experimental-").unwrap_or(name);
-    // The key in etcd's YAML differs from the flag.
+    // etcd's YAML key is spelled `catch-up`, while the flag is spelled `catchup`.
     let name = name.replace("catch-up", "catchup");
     all().find(|flag| flag.name == name)
 }
@@ -133,7 +135,7 @@ Usage:
 The flags are etcd's. They can also be given as ETCD_* variables, or in etcd's YAML with --config-file.
 ";
 
-/// The text of `--help`.
+/// Returns the text for `--help`.
 pub(super) fn help() -> String {
     const WIDTH: usize = 110;
     let mut text = USAGE.to_owned();

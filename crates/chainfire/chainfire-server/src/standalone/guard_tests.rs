@@ -1,4 +1,4 @@
-//! A standalone member starts neither empty nor from old data where it once had newer data.
+//! Tests that a standalone member that once had data refuses to start empty or from outdated data.
 
 use std::fs;
 use std::path::Path;

@@ -1,4 +1,5 @@
-//! Logs as etcd does: JSON lines with zap's keys, or text, to the outputs of `--log-outputs`.
+//! etcd-compatible logging: JSON lines with zap's keys, or plain text, written to the outputs in
+//! `--log-outputs`.
 
 use std::{fmt, fs::File, io, os::unix::fs::OpenOptionsExt, time::SystemTime};
 
@@ -48,8 +49,10 @@ impl Logging {
         Ok(Logging { is_json, outputs })
     }
 
-    /// Opens the outputs. One that cannot be opened is only reported: earlier releases ignored the flag, and their members must
-    /// still start. A second call in one process changes nothing.
+    /// Opens the outputs and installs the global subscriber. A second call in the same process has no effect.
+    ///
+    /// An output that cannot be opened is logged instead of failing the start, because earlier releases
+    /// ignored the flag and their members must still start.
     pub(super) fn init(&self, filter: &str) {
         let mut writers = Vec::new();
         let mut failures = Vec::new();
@@ -66,7 +69,7 @@ impl Logging {
             .with_env_filter(EnvFilter::new(filter))
             .with_writer(all.unwrap_or_else(|| BoxMakeWriter::new(io::stderr)))
             .with_ansi(false)
-            // Reporting a failed write to the same full disk would panic.
+            // Reporting a failed log write would panic if standard error is on the same full disk.
             .log_internal_errors(false);
         let _installed = if self.is_json {
             subscriber.event_format(Zap).try_init()
@@ -90,6 +93,7 @@ fn open(output: &str) -> io::Result<BoxMakeWriter> {
     })
 }
 
+/// Formats events as JSON lines in the format of zap, etcd's logging library.
 struct Zap;
 
 impl<S: Subscriber + for<'a> LookupSpan<'a>, N: for<'a> FormatFields<'a> + 'static> FormatEvent<S, N>
@@ -109,7 +113,7 @@ impl<S: Subscriber + for<'a> LookupSpan<'a>, N: for<'a> FormatFields<'a> + 'stat
         for (name, value) in fields.0 {
             match name {
                 "message" => write!(out, r#","msg":{value}"#)?,
-                // Where a library logged it.
+                // Omit the source location fields of events from the `log` crate.
                 _ if name.starts_with("log.") => {}
                 "level" | "ts" | "caller" | "msg" => write!(out, r#","fields.{name}":{value}"#)?,
                 _ => write!(out, ",{}:{value}", Value::from(name))?,

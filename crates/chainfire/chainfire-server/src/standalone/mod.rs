@@ -3,8 +3,8 @@
 //! ```text
 //!   flags, ETCD_* variables or YAML ──options──> values by flag name ──settings──> the member's Config, ports and TLS
 //! ```
-//! It differs from Hearth's own members only at the edges: it trusts the user's CA instead of SPIFFE identities, reserves no
-//! keys, and streams snapshots in etcd's format.
+//! A standalone member differs from a member of a Hearth cluster in three ways: it trusts the user's CA
+//! instead of SPIFFE identities, reserves no keys, and streams snapshots in etcd's format.
 
 mod data_dir;
 mod error;
@@ -32,10 +32,11 @@ pub use self::error::StandaloneError;
 use self::{options::Options, settings::Settings};
 use crate::offline::{self, Checksum, RestoreOptions};
 
-/// Runs `hearthd etcd ARGUMENTS` and returns what to print. `format` is that of Chainfire's data directory.
+/// Runs `hearthd etcd ARGUMENTS` and returns the text to print. `format` is the version of Chainfire's data
+/// directory format.
 ///
 /// # Errors
-/// [`StandaloneError`] for unusable settings or files, and when a running member fails.
+/// Fails if the settings or files are unusable, or if the running member fails.
 pub fn main(
     arguments: &[String],
     environment: &[(OsString, OsString)],
@@ -75,7 +76,7 @@ pub fn main(
     }
 }
 
-/// Everything that a start checks, short of binding ports and opening the data.
+/// Runs all startup checks that do not bind ports or open the data.
 fn check(settings: &Settings, format: Format) -> Result<String, StandaloneError> {
     data_dir::member_config(settings, format)?;
     settings.tls.load()?;
@@ -134,7 +135,7 @@ fn restore(file: &Path, options: &Options, format: Format) -> Result<String, Sta
     Ok(report)
 }
 
-/// Any text, as something that an incarnation may contain.
+/// Hashes arbitrary text into a short string that is valid in an incarnation name.
 fn short_digest(text: &str) -> String {
     hex::encode(&Sha256::digest(text)[..8])
 }

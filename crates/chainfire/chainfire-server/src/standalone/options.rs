@@ -18,7 +18,7 @@ struct Value {
     source: String,
 }
 
-/// The given flags, by name.
+/// The flags that the user has set, by name.
 #[derive(Debug, Default)]
 pub(super) struct Options {
     values: BTreeMap<&'static str, Value>,
@@ -31,7 +31,7 @@ fn invalid<T>(message: String) -> Result<T, StandaloneError> {
     Err(StandaloneError::Invalid(message))
 }
 
-/// Go's spellings, and YAML 1.1's.
+/// Parses a boolean in any of the spellings of Go or YAML 1.1.
 fn boolean(text: &str) -> Option<bool> {
     match text.to_ascii_lowercase().as_str() {
         "1" | "t" | "true" | "yes" | "on" => Some(true),
@@ -100,7 +100,8 @@ impl Options {
                 flag.filter(|flag| flag.support != Support::Restore),
                 text.to_str(),
             ) {
-                // Only a warning, as in etcd: Kubernetes sets `ETCD_PORT` and the like for a service named etcd.
+                // As in etcd, this is only a warning, because Kubernetes sets variables such as `ETCD_PORT`
+                // for a service named etcd.
                 (None, _) => self
                     .warnings
                     .push(format!("`{variable}` is not a setting of etcd and is ignored")),
@@ -167,20 +168,20 @@ impl Options {
         }
     }
 
-    /// How to name a flag in a message.
+    /// Returns the flag's name as the user wrote it, for use in messages.
     pub(super) fn source(&self, name: &str) -> String {
         let given = self.values.get(name).map(|value| value.source.clone());
         given.unwrap_or_else(|| format!("`--{name}`"))
     }
 
-    /// The error for a flag's value.
+    /// Builds the error for an invalid value of the flag `name`.
     pub(super) fn invalid(&self, name: &str, reason: impl std::fmt::Display) -> StandaloneError {
         let source = self.source(name);
         let text = self.text(name).unwrap_or_default();
         StandaloneError::Invalid(format!("invalid value {text:?} for {source}: {reason}"))
     }
 
-    /// A flag's value, unless it is empty.
+    /// Returns a flag's value, or `None` if it is unset or empty.
     pub(super) fn text(&self, name: &str) -> Option<&str> {
         debug_assert!(flags::find(name).is_some(), "{name} is not in the table");
         let text = self.values.get(name).map(|value| value.text.as_str());

@@ -1,4 +1,4 @@
-//! Runs a standalone member until a signal.
+//! Runs a standalone member until it receives a shutdown signal.
 
 use std::{
     io,
@@ -30,7 +30,7 @@ use tokio::sync::Semaphore;
 use super::{StandaloneError, data_dir, error::failed, settings::Settings};
 use crate::start::{self, MAX_PEERS};
 
-/// Connections to the metrics ports at once.
+/// Maximum number of concurrent connections to the metrics ports.
 const MAX_SCRAPERS: usize = 64;
 
 pub(super) fn run(settings: Settings, format: Format) -> Result<(), StandaloneError> {
@@ -52,7 +52,7 @@ pub(super) fn run(settings: Settings, format: Format) -> Result<(), StandaloneEr
         start(&settings, config, &tasks).await?;
         Ok(tasks.run_until_signal(grace).await?)
     });
-    // Leftover blocking work, such as a snapshot stream, must not hold the process.
+    // Leftover blocking work, such as a snapshot stream, must not delay the exit.
     runtime.shutdown_timeout(Duration::from_secs(1));
     outcome
 }
@@ -64,7 +64,7 @@ fn bind(ports: &[Port]) -> Result<Vec<Listener>, StandaloneError> {
 
 async fn start(settings: &Settings, mut config: Config, tasks: &Tasks) -> Result<(), StandaloneError> {
     let tls = settings.tls.load()?;
-    // Ports first: a second process of the same member ends here, before it touches a file.
+    // Bind the ports first, so that a second process for the same member fails before it touches any file.
     let peer_ports = bind(&settings.peer_ports)?;
     let client_ports = bind(&settings.client_ports)?;
     let metrics_ports = bind(&settings.metrics_ports)?;
@@ -95,11 +95,11 @@ async fn start(settings: &Settings, mut config: Config, tasks: &Tasks) -> Result
         tasks,
     };
     // Each port holds one permit while it waits for a connection.
-    let clients = member.max_clients + client_ports.len();
+    let max_client_connections = member.max_clients + client_ports.len();
     let clients = service(
         member.client_router,
         tls.client_ports.clone(),
-        clients,
+        max_client_connections,
         options(max_streams, member.client_dispatch),
         tasks.clone(),
     );
@@ -122,7 +122,8 @@ async fn start(settings: &Settings, mut config: Config, tasks: &Tasks) -> Result
     let node = member.node;
     tasks.spawn("readiness", Kind::Background, async move {
         let open = async {
-            // As in etcd, connections wait in the backlog until then, so clients with several endpoints use the others.
+            // As in etcd, connections wait in the listen backlog until the member has state, so clients with
+            // several endpoints use the other members.
             node.until_has_state().await;
             clients.spawn("client port", client_ports);
             announce_readiness(&node).await;
@@ -136,8 +137,8 @@ async fn start(settings: &Settings, mut config: Config, tasks: &Tasks) -> Result
     Ok(())
 }
 
-/// Once the member has a leader and counts as started, logs etcd's well-known line and notifies systemd: etcd's units have
-/// `Type=notify`.
+/// Waits until the member has a leader and has published its record, then logs etcd's well-known readiness
+/// line and notifies systemd. etcd's unit files use `Type=notify`.
 async fn announce_readiness(node: &Node) {
     if node
         .leader
@@ -148,7 +149,8 @@ async fn announce_readiness(node: &Node) {
     {
         return;
     }
-    // No member can publish itself while one of the first members has never started.
+    // The wait is bounded, because no member can publish its record until every initial member has started
+    // once.
     let _ = tokio::time::timeout(node.config.leader_patience(), node.until_published()).await;
     tracing::info!("ready to serve client requests");
     if let Err(error) = notify_systemd() {

@@ -22,18 +22,19 @@ use super::{
     urls::{self, Url},
 };
 
-/// The member's files are in this subdirectory of `--data-dir`. So etcd's own stay untouched for a rollback, and a restore
-/// can swap directories even where `--data-dir` is a mount point.
+/// The subdirectory of `--data-dir` that holds the member's files. This leaves etcd's files untouched for a
+/// rollback, and lets a restore swap directories even if `--data-dir` is a mount point.
 const SUBDIRECTORY: &str = "chainfire";
 const SHUTDOWN_GRACE_S: u64 = 10;
 
-/// Everything that a standalone member is told.
+/// The complete settings of a standalone member.
 #[derive(Debug)]
 pub(super) struct Settings {
-    /// Its `tls` and listen addresses are unused: the fields below replace them.
+    /// The member's configuration. Its `tls` section and listen addresses are unused, because the fields
+    /// below replace them.
     pub(super) config: Config,
     pub(super) data_dir: PathBuf,
-    /// Where etcd's tools may have put the WAL of a restore.
+    /// The value of `--wal-dir`, where etcd or its restore tool may have put the WAL.
     pub(super) wal_dir: Option<PathBuf>,
     pub(super) cluster_token: String,
     pub(super) force_new_cluster: bool,
@@ -140,7 +141,7 @@ fn log_level(options: &Options) -> Result<&str, StandaloneError> {
     }
 }
 
-/// Without the libraries, which log every HTTP/2 frame at this level.
+/// Log filter for debug level. It leaves out third-party crates, which would log every HTTP/2 frame.
 const DEBUG: &str = "info,chainfire=debug,hearth_service=debug,raft_host=debug";
 
 fn tuning(options: &Options) -> Result<Tuning, StandaloneError> {
@@ -175,7 +176,8 @@ fn gateway(options: &Options) -> Result<Policy, StandaloneError> {
     })
 }
 
-/// The URLs of an advertise flag; without it, the listen URLs that others can use.
+/// Returns the URLs of an advertise flag. If it is unset, returns the listen URLs, with wildcard addresses
+/// replaced by `localhost`.
 fn advertised(
     options: &Options,
     flag: &str,
@@ -210,7 +212,8 @@ fn advertised(
     urls.map_err(StandaloneError::Invalid)
 }
 
-/// The members of `--initial-cluster`, sorted by name; without it, this one alone.
+/// Returns the members in `--initial-cluster`, sorted by name. If the flag is unset, returns only this
+/// member.
 fn initial_members(
     options: &Options,
     name: &str,
@@ -284,7 +287,7 @@ fn initial_members(
     Ok(members)
 }
 
-/// Applies the flags that are settings of every Chainfire member.
+/// Applies the flags that map to Chainfire's own configuration keys.
 fn tuned(options: &Options, mut config: Chainfire) -> Result<Chainfire, StandaloneError> {
     fn set<T>(field: &mut T, value: Option<T>) {
         if let Some(value) = value {
@@ -329,7 +332,7 @@ fn tuned(options: &Options, mut config: Chainfire) -> Result<Chainfire, Standalo
     set(&mut config.watch_progress_notify_interval_ms, progress_ms);
     match options.number::<i64>("quota-backend-bytes")? {
         None | Some(0) => {}
-        // A negative quota turns it off.
+        // A negative value disables the quota.
         Some(bytes) => config.quota_bytes = u64::try_from(bytes).unwrap_or(i64::MAX.unsigned_abs()),
     }
     config.auto_compaction_mode = match options.text("auto-compaction-mode") {

@@ -1,11 +1,11 @@
-//! Flags, variables and YAML as users write them.
+//! Tests of parsing flags, environment variables and YAML into settings.
 
 use chainfire_member::listen::{Address, Port};
 
 use super::{options::Options, settings::Settings};
 use crate::CompactionMode;
 
-/// Words with an `ETCD_` prefix are variables.
+/// Parses a command line. Words that start with `ETCD_` are treated as environment variables.
 fn read(line: &str) -> Result<Settings, String> {
     let (variables, arguments): (Vec<_>, Vec<_>) = line
         .split_whitespace()

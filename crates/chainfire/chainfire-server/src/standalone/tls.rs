@@ -1,4 +1,5 @@
-//! The TLS settings of the client ports, the peer ports and the connections to peers, from etcd's flags.
+//! Builds the TLS settings for the client ports, the peer ports and outgoing peer connections from etcd's
+//! flags.
 
 use std::path::PathBuf;
 
@@ -8,7 +9,7 @@ use hearth_service::external_tls::{
 
 use super::{StandaloneError, options::Options};
 
-/// One value for each use of TLS; `None` where nothing uses it.
+/// One value for each kind of TLS connection, or `None` if that kind does not use TLS.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Tls<T> {
     pub(super) client_ports: Option<T>,
@@ -16,7 +17,7 @@ pub(super) struct Tls<T> {
     pub(super) to_peers: Option<T>,
 }
 
-/// The flags of one kind of port.
+/// The names of the TLS flags for one kind of port.
 struct Flags {
     cert: &'static str,
     key: &'static str,
@@ -51,7 +52,6 @@ const PEER: Flags = Flags {
 };
 
 impl Tls<TlsSettings> {
-    /// `clients` and `peers` say whether any of their ports serves TLS.
     pub(super) fn new(
         options: &Options,
         clients: bool,
@@ -68,7 +68,7 @@ impl Tls<TlsSettings> {
             crl: path(options, PEER.crl),
             ..common
         };
-        // Peers go unverified only where the user asked for self-signed certificates.
+        // Skip peer verification only if the user asked for self-signed certificates.
         let can_dial = to_peers.ca.is_some() || options.is_on(PEER.auto)?;
         if peers && !can_dial {
             return Err(needs(
@@ -110,7 +110,8 @@ fn key_pair(options: &Options, cert: &str, key: &str) -> Result<Option<KeyPairFi
     }
 }
 
-/// As in etcd, giving a CA is what makes client certificates mandatory.
+/// Builds the TLS settings for one kind of port. As in etcd, configuring a CA makes client certificates
+/// mandatory.
 fn port(options: &Options, flags: &Flags, common: &TlsSettings) -> Result<TlsSettings, StandaloneError> {
     let settings = TlsSettings {
         key_pair: key_pair(options, flags.cert, flags.key)?,
@@ -145,7 +146,7 @@ fn port(options: &Options, flags: &Flags, common: &TlsSettings) -> Result<TlsSet
     }
 }
 
-/// The protocol versions and cipher suites, which all uses share.
+/// Returns the protocol versions and cipher suites, which apply to all connections.
 fn protocol(options: &Options, warnings: &mut Vec<String>) -> Result<TlsSettings, StandaloneError> {
     let version = |flag| match options.text(flag) {
         None => Ok(None),

@@ -1,4 +1,4 @@
-//! The URLs in etcd's flags.
+//! Parsing of the URLs in etcd's flags.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
@@ -6,7 +6,7 @@ use chainfire_member::listen::{Address, Port};
 
 use super::{StandaloneError, options::Options};
 
-/// A checked URL.
+/// A validated listen or advertise URL.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Url {
     pub(super) text: String,
@@ -44,7 +44,7 @@ impl Url {
         })
     }
 
-    /// Whether it stands for all of the machine's addresses, and so is no use to others.
+    /// Whether the host is a wildcard address, which cannot be advertised to others.
     pub(super) fn is_wildcard(&self) -> bool {
         self.host.is_empty() || self.host.parse().is_ok_and(|ip: IpAddr| ip.is_unspecified())
     }
@@ -69,7 +69,7 @@ impl Url {
     }
 }
 
-/// The URLs of a flag, or `default` if it has none.
+/// Parses the URLs of a flag, or `default` if the flag is unset.
 pub(super) fn of(options: &Options, flag: &str, default: &[&str]) -> Result<Vec<Url>, StandaloneError> {
     let mut texts = options.list(flag);
     if texts.is_empty() {
@@ -105,7 +105,7 @@ pub(super) fn add_ports(
     Ok(())
 }
 
-/// URLs as a member's address: sorted and joined by commas.
+/// Formats URLs as a member address: sorted, deduplicated and joined by commas.
 pub(super) fn join(urls: &[Url]) -> String {
     let mut texts: Vec<&str> = urls.iter().map(|url| url.text.as_str()).collect();
     texts.sort_unstable();

@@ -6,14 +6,14 @@ use serde_json::Value;
 
 use super::{StandaloneError, error::failed};
 
-/// One setting of the file.
+/// One setting in the file.
 #[derive(Debug)]
 pub(super) struct Entry {
-    /// The key, after its section if it has one.
+    /// The key, prefixed with its section if it is nested.
     pub(super) key: String,
-    /// The flag that the key stands for, if it is a known one.
+    /// The flag name that the key maps to. It may be unknown.
     pub(super) flag: String,
-    /// The value as the flag takes it.
+    /// The value, converted to the flag's syntax.
     pub(super) text: String,
 }
 

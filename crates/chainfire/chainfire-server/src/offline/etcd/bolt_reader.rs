@@ -1,4 +1,5 @@
-//! Reads a bbolt file page by page, so that its size does not matter. Every length and page number in it is checked.
+//! Reads a bbolt file page by page, so memory use does not depend on the file's size. Every length and page
+//! number in the file is validated.
 
 use std::{fs::File, os::unix::fs::FileExt};
 
@@ -9,10 +10,10 @@ use super::bolt::{
     BRANCH_PAGE, BUCKET_ELEMENT, BUCKET_HEADER, ELEMENT, LEAF_PAGE, MAGIC, META_BYTES, PAGE_HEADER, VERSION,
 };
 
-/// Deeper trees are damage: they would not fit on any disk.
+/// Maximum tree depth. A deeper tree could not fit on any disk, so it indicates corruption.
 const MAX_DEPTH: usize = 48;
 
-/// Why a walk ended early.
+/// An error from reading a bbolt file.
 #[derive(Debug)]
 pub(super) enum ReadError {
     Io(std::io::Error),
@@ -20,14 +21,14 @@ pub(super) enum ReadError {
         offset: u64,
         what: String,
     },
-    /// The file is intact, but what it holds cannot be used.
+    /// The file structure is intact, but its content is unusable.
     Content(String),
 }
 
-/// Receives a bucket's keys and values.
+/// Callback that receives a bucket's keys and values.
 pub(super) type Visit<'a> = &'a mut dyn FnMut(Bytes, Bytes) -> Result<(), ReadError>;
 
-/// An open file.
+/// An open bbolt file.
 #[derive(Debug)]
 pub(super) struct Reader {
     file: File,
@@ -42,6 +43,7 @@ struct Meta {
     transaction: u64,
 }
 
+/// Reads an `N`-byte little-endian integer at offset `at`.
 fn number<const N: usize>(bytes: &[u8], at: usize) -> Option<u64> {
     let bytes: &[u8; N] = bytes.get(at..)?.first_chunk()?;
     Some(
@@ -57,7 +59,7 @@ fn damaged(offset: u64, what: &str) -> ReadError {
     ReadError::Damaged { offset, what }
 }
 
-/// Whether the file begins as a bbolt file does.
+/// Whether the file starts with bbolt's magic number.
 pub(super) fn has_magic(file: &File) -> bool {
     let mut magic = [0; 4];
     file.read_exact_at(&mut magic, PAGE_HEADER as u64).is_ok() && magic == MAGIC.to_le_bytes()
@@ -95,7 +97,7 @@ impl Reader {
         Ok(Reader { file, meta })
     }
 
-    /// Visits a top-level bucket in key order; false if there is no such bucket.
+    /// Visits a top-level bucket in key order. Returns `false` if there is no such bucket.
     pub(super) fn bucket(&self, name: &str, visit: Visit<'_>) -> Result<bool, ReadError> {
         let mut found = None;
         self.walk().page(self.meta.root, 0, &mut |flags, key, value| {
@@ -107,6 +109,7 @@ impl Reader {
         let Some(bucket) = found else { return Ok(false) };
         let mut visit = |_, key, value| visit(key, value);
         let root_offset = self.meta.root * self.meta.page_size;
+        // A root page of 0 means that the bucket's only page is stored inline, after its header.
         match number::<8>(&bucket, 0).filter(|_| bucket.len() >= BUCKET_HEADER) {
             Some(0) => self
                 .walk()
@@ -127,9 +130,10 @@ impl Reader {
 
 type VisitElement<'a> = &'a mut dyn FnMut(u32, Bytes, Bytes) -> Result<(), ReadError>;
 
+/// One depth-first traversal of a B+tree.
 struct Walk<'a> {
     reader: &'a Reader,
-    /// A tree that has more pages than the file has a cycle.
+    /// Detects cycles: a tree cannot have more pages than the file.
     pages_left: u64,
 }
 

@@ -1,6 +1,8 @@
-//! Writes a bbolt file front to back from sorted keys, holding one leaf page and the first key of every other in memory.
+//! Writes a bbolt file sequentially from sorted keys. Only the current leaf page and the first key of each
+//! earlier leaf are held in memory.
 //!
-//! The meta pages come first but describe the whole file, so a file is written twice: once into nothing, for its [`Layout`].
+//! The meta pages come first but describe the whole file, so writing takes two passes. The first discards its
+//! output and only computes the [`Layout`].
 
 use bytes::BufMut;
 use chainfire_member::config::fnv;
@@ -15,7 +17,7 @@ const FREELIST: u64 = 2;
 /// Receives the file's bytes.
 pub(crate) type Sink<'a> = &'a mut dyn FnMut(&[u8]) -> Result<(), String>;
 
-/// What the meta pages say.
+/// The root page ID and page count, which are stored in the meta pages.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Layout {
     root: u64,
@@ -36,7 +38,7 @@ pub(super) struct Writer<'a> {
     leaf: Vec<(Vec<u8>, Vec<u8>)>,
     leaf_bytes: usize,
     leaf_flags: u32,
-    /// The first key and the id of the current bucket's leaf pages.
+    /// The first key and page ID of each finished leaf of the current bucket.
     leaves: Vec<(Vec<u8>, u64)>,
     buckets: Vec<(&'static str, u64)>,
 }
@@ -71,7 +73,7 @@ impl<'a> Writer<'a> {
         Ok(writer)
     }
 
-    /// Adds a key, greater than the one before, to the current bucket.
+    /// Adds a pair to the current bucket. Keys must be added in ascending order.
     pub(super) fn put(&mut self, key: Vec<u8>, value: Vec<u8>) -> Result<(), String> {
         let bytes = ELEMENT + key.len() + value.len();
         if !self.leaf.is_empty() && PAGE_HEADER + self.leaf_bytes + bytes > PAGE_SIZE {
@@ -88,6 +90,7 @@ impl<'a> Writer<'a> {
         Ok(())
     }
 
+    /// Writes the root bucket, which lists the other buckets, and returns the file's layout.
     pub(super) fn finish(mut self) -> Result<Layout, String> {
         self.leaf_flags = BUCKET_ELEMENT;
         self.buckets.sort_unstable();
@@ -126,7 +129,8 @@ impl<'a> Writer<'a> {
         let mut level = std::mem::take(&mut self.leaves);
         while level.len() > 1 {
             let longest_key = level.iter().map(|(key, _)| key.len()).max().unwrap_or(0);
-            // bbolt needs two children in every branch, which even shares of at least three guarantee.
+            // bbolt requires at least two children per branch. Splitting the level evenly with a fan-out of
+            // at least three guarantees that.
             let fan_out = ((PAGE_SIZE - PAGE_HEADER) / (ELEMENT + longest_key)).max(3);
             let branches = level.len().div_ceil(fan_out);
             let share =
@@ -207,7 +211,7 @@ mod tests {
         Ok(pairs)
     }
 
-    /// Keys so long that few pages make a deep tree.
+    /// Returns `count` pairs with long keys, so that a few pages already form a deep tree.
     fn pairs(count: usize) -> Pairs {
         let pair = |n: usize| (format!("{n:01500}").into_bytes(), vec![7; n % 4 * 2000]);
         (0..count).map(pair).collect()

@@ -1,6 +1,6 @@
-//! Writes a member's state as a snapshot that etcd 3.4 to 3.7 restores.
+//! Writes a member's state as a snapshot that etcd 3.4 to 3.7 can restore.
 //!
-//! The file has the shape of etcd 3.5's: 3.4 ignores its two extra keys, and later releases migrate it.
+//! The file uses etcd 3.5's schema. etcd 3.4 ignores its two extra keys, and later releases migrate it.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -36,7 +36,7 @@ use crate::offline::{
     format::DIGEST_BYTES,
 };
 
-/// Goes through a member's stored records, the same ones in the same order at every call.
+/// Passes a member's stored records to a callback. Every call must yield the same records in the same order.
 pub(crate) type Records<'a> =
     &'a dyn Fn(&mut dyn FnMut(Exported) -> Result<(), String>) -> Result<(), String>;
 
@@ -45,7 +45,8 @@ type Bucket = BTreeMap<Vec<u8>, Vec<u8>>;
 /// A snapshot that is ready to be written.
 pub(crate) struct Export<'a> {
     records: Records<'a>,
-    /// Changes that are compacted but not reclaimed yet. etcd would keep them until its next compaction.
+    /// Events that are compacted but not yet reclaimed. They are left out, because etcd would keep them until
+    /// its next compaction.
     compacted_away: BTreeSet<Point>,
     small_buckets: Vec<(&'static str, Bucket)>,
     layout: Layout,
@@ -58,7 +59,8 @@ fn event(key: &[u8], value: Bytes) -> Result<(Point, Event), String> {
 }
 
 impl<'a> Export<'a> {
-    /// Reads the records twice, to find the file's layout.
+    /// Prepares an export. Reads the records twice: once to collect the small buckets, and once to compute
+    /// the file's layout.
     pub(crate) fn plan(records: Records<'a>, compacted: i64) -> Result<Export<'a>, String> {
         let mut compacted_away = BTreeSet::new();
         let mut leases = Bucket::new();
@@ -105,7 +107,7 @@ impl<'a> Export<'a> {
         Ok(export)
     }
 
-    /// The length of the file.
+    /// Returns the length of the file in bytes.
     pub(crate) fn length(&self) -> u64 {
         self.layout.bytes() + DIGEST_BYTES
     }
@@ -145,7 +147,8 @@ impl<'a> Export<'a> {
     }
 }
 
-/// etcd replaces the Raft keys when it restores the file; 3.6 recognises the storage version by their presence.
+/// Builds the `meta` bucket. The Raft keys are placeholders that etcd replaces on restore. They must be
+/// present, because etcd 3.6 infers the storage version from them.
 fn meta(compacted: i64) -> Bucket {
     let mut meta = Bucket::from([
         (schema::RAFT_INDEX.into(), 1_u64.to_be_bytes().into()),
@@ -199,7 +202,8 @@ fn auth_buckets(auth: &Auth) -> [(&'static str, Bucket); 3] {
     ]
 }
 
-/// Converts a backup into a snapshot that etcd restores, and verifies the result. `target` appears whole or not at all.
+/// Converts a backup into a snapshot that etcd can restore, and verifies the result. `target` is created
+/// atomically.
 pub fn export(backup: &Path, target: &Path) -> Result<BackupInfo, OfflineError> {
     let compacted = check_backup(backup)?.compacted;
     let part = target.with_added_extension("export");

@@ -1,4 +1,5 @@
-//! Fills a member's empty tables from a snapshot of etcd: history, leases, users and roles. Members and alarms stay behind.
+//! Imports an etcd snapshot into a member's empty tables: history, leases, users and roles. Members and
+//! alarms are not imported.
 
 use std::path::Path;
 
@@ -16,7 +17,7 @@ use crate::offline::backup::BackupError;
 /// Logical bytes written in one batch.
 const BATCH_BYTES: u64 = 1 << 20;
 
-/// Imports a snapshot that was verified.
+/// Imports a snapshot, which the caller must have verified.
 pub(crate) fn import(path: &Path, tables: &Tables) -> Result<(), BackupError> {
     fill(path, tables).map_err(|error| explain(path, error))
 }
@@ -25,7 +26,7 @@ fn fill(path: &Path, tables: &Tables) -> Result<(), ReadError> {
     let failed = |error: StorageError| ReadError::Content(format!("storing it failed: {error}"));
     let snapshot = Snapshot::open(path)?;
     let mut store = EngineStore::new(tables.clone(), 0);
-    // No progress of reclaiming is stored, so the member finishes a compaction that etcd had only begun.
+    // No reclaim progress is stored, so the member will finish any compaction that etcd had only started.
     let mut meta = MetaRecord {
         compacted: snapshot.compacted()?,
         layout: LAYOUT,

@@ -1,4 +1,4 @@
-//! etcd's snapshots, in both directions: a bbolt file followed by its SHA-256.
+//! Import and export of etcd snapshots. A snapshot is a bbolt file followed by its SHA-256.
 //!
 //! ```text
 //!   FILE ──bolt_reader──> snapshot (checks) ──> import ──> a member's tables

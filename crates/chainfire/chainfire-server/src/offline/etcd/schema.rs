@@ -1,4 +1,4 @@
-//! etcd's buckets and records, and their counterparts here.
+//! etcd's bbolt buckets and record types, and conversions to and from Chainfire's types.
 
 use bytes::Bytes;
 use chainfire_client::wire::{authpb, mvccpb};
@@ -21,20 +21,21 @@ pub(super) const CLUSTER: &str = "cluster";
 pub(super) const ALARMS: &str = "alarm";
 pub(super) const REMOVED_MEMBERS: &str = "members_removed";
 
-// Keys in `meta`. etcd resumes a scheduled compaction at its next start, so it counts like a finished one.
+// Keys in `meta`. etcd resumes a scheduled compaction at its next start, so it is treated like a finished
+// one.
 pub(super) const FINISHED_COMPACTION: &[u8] = b"finishedCompactRev";
 pub(super) const SCHEDULED_COMPACTION: &[u8] = b"scheduledCompactRev";
 pub(super) const RAFT_INDEX: &[u8] = b"consistent_index";
 pub(super) const RAFT_TERM: &[u8] = b"term";
 pub(super) const RAFT_MEMBERS: &[u8] = b"confState";
-/// Written since 3.6.
+/// Written by etcd 3.6 and later.
 pub(super) const STORAGE_VERSION: &[u8] = b"storageVersion";
 // Keys in `auth` and `cluster`.
 pub(super) const AUTH_ENABLED: &[u8] = b"authEnabled";
 pub(super) const AUTH_REVISION: &[u8] = b"authRevision";
 pub(super) const CLUSTER_VERSION: &[u8] = b"clusterVersion";
 
-/// Follows the revision of a deletion.
+/// Suffix of a revision key that marks a deletion.
 const TOMBSTONE: u8 = b't';
 
 #[derive(Clone, PartialEq, Message)]
@@ -65,12 +66,12 @@ pub(super) struct Role {
     pub(super) permissions: Vec<authpb::Permission>,
 }
 
-/// `main u64 | '_' | sub u64`, big-endian.
+/// Encodes a revision as `main u64 | '_' | sub u64`, big-endian.
 pub(super) fn encode_revision(at: Point) -> Vec<u8> {
     [&at.main.to_be_bytes()[..], b"_", &u64::from(at.sub).to_be_bytes()].concat()
 }
 
-/// A revision, and whether it is a deletion's.
+/// Decodes a revision key. Also returns whether it marks a deletion.
 pub(super) fn decode_revision(key: &[u8]) -> Option<(Point, bool)> {
     let (main, rest) = key.split_first_chunk()?;
     let (sub, mark) = rest.strip_prefix(b"_")?.split_first_chunk()?;
@@ -81,7 +82,7 @@ pub(super) fn decode_revision(key: &[u8]) -> Option<(Point, bool)> {
     (at.main >= 0 && matches!(mark, [] | [TOMBSTONE])).then_some((at, !mark.is_empty()))
 }
 
-/// An event's key and value in [`KEYS`].
+/// Encodes an event as a key and value of the [`KEYS`] bucket.
 pub(super) fn encode_event(at: Point, event: Event) -> (Vec<u8>, Vec<u8>) {
     let mut key = encode_revision(at);
     let kv = event.kv;
@@ -105,7 +106,8 @@ pub(super) fn encode_event(at: Point, event: Event) -> (Vec<u8>, Vec<u8>) {
     (key, message.encode_to_vec())
 }
 
-/// An event without its `prev`. `etcdutl snapshot restore --bump-revision` leaves one with an empty key.
+/// Decodes an event, leaving `prev` unset. The event's key may be empty, because `etcdutl snapshot restore
+/// --bump-revision` writes such an event.
 pub(super) fn decode_event(key: &[u8], value: Bytes) -> Option<(Point, Event)> {
     let (at, deleted) = decode_revision(key)?;
     let message = mvccpb::KeyValue::decode(value).ok()?;

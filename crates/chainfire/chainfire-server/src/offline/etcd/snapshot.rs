@@ -1,4 +1,4 @@
-//! Opens and verifies a snapshot of etcd.
+//! Opens and verifies an etcd snapshot.
 
 use std::{
     collections::{BTreeMap, HashMap},
@@ -32,7 +32,7 @@ const NEWEST_VERSION: (u32, u32) = (3, 7);
 
 type Bucket = BTreeMap<Vec<u8>, Bytes>;
 
-/// A snapshot, with its metadata read.
+/// An open etcd snapshot with its `meta` bucket loaded.
 pub(super) struct Snapshot {
     reader: Reader,
     meta: Bucket,
@@ -87,7 +87,7 @@ impl Snapshot {
         Ok(snapshot)
     }
 
-    /// A bucket that fits into memory; empty if it is missing.
+    /// Loads a small bucket into memory. A missing bucket is returned as empty.
     fn bucket(&self, name: &str) -> Result<Bucket, ReadError> {
         let mut bucket = Bucket::new();
         self.reader.bucket(name, &mut |key, value| {
@@ -97,7 +97,7 @@ impl Snapshot {
         Ok(bucket)
     }
 
-    /// The oldest readable revision; -1 if nothing was compacted.
+    /// Returns the oldest readable revision, or -1 if nothing was compacted.
     pub(super) fn compacted(&self) -> Result<i64, ReadError> {
         let mut compacted = -1;
         for key in [schema::FINISHED_COMPACTION, schema::SCHEDULED_COMPACTION] {
@@ -251,7 +251,8 @@ fn describe(path: &Path, checksum: Checksum) -> Result<BackupInfo, ReadError> {
     })
 }
 
-/// A digest of the keys, leases, users and roles. Unlike the file's, it is the same for every restore of one snapshot.
+/// Returns a digest of the keys, leases, users and roles. Unlike the file's checksum, it is the same for
+/// every restore of one snapshot.
 pub(crate) fn content_digest(path: &Path) -> Result<String, BackupError> {
     let compute = || {
         let snapshot = Snapshot::open(path)?;
@@ -275,7 +276,8 @@ pub(crate) fn content_digest(path: &Path) -> Result<String, BackupError> {
     compute().map_err(|error| explain(path, error))
 }
 
-/// The file's length, and the SHA-256 of its database.
+/// Returns the file's length and the SHA-256 of its database, and verifies the stored checksum unless that is
+/// skipped.
 fn digest(path: &Path, checksum: Checksum) -> Result<(u64, String), ReadError> {
     let mut file = File::open(path).map_err(ReadError::Io)?;
     let length = file.metadata().map_err(ReadError::Io)?.len();

@@ -1,7 +1,8 @@
 //! Checks that the database in a stopped etcd's data directory is complete, so that it can be imported like a snapshot.
 //!
-//! Each member imports its own. Only members with the same content form a cluster, and every acknowledged write is in the WAL of
-//! a majority, so no quorum can lack one.
+//! Each member imports its own database. No acknowledged write is lost: each is in the WAL of a majority, a
+//! member imports only if its database covers its whole WAL, and only members with identical content form a
+//! cluster.
 
 use std::{
     fs::{File, TryLockError},
@@ -14,7 +15,8 @@ use super::{
     wal::{self, RestoredCluster},
 };
 
-/// The cluster of a stopped member, and a lock that keeps etcd from starting on its database.
+/// Returns the cluster of a stopped etcd member, and a file lock that keeps etcd from starting on its
+/// database.
 pub(crate) fn stopped_cluster(database: &Path, wal_dir: &Path) -> io::Result<(RestoredCluster, File)> {
     let lock = File::open(database)?;
     lock.try_lock_shared().map_err(|error| match error {

@@ -1,5 +1,8 @@
-//! Reads etcd's WAL. That of `etcdutl snapshot restore` is one file that adds the members and ends with a snapshot. Once etcd
-//! has run on it, it holds other entries, which `snap/db` may lack.
+//! Reads etcd's write-ahead log (WAL).
+//!
+//! The WAL that `etcdutl snapshot restore` writes is a single file that adds the members and ends with a
+//! snapshot record. Once etcd has run on the directory, the WAL also has other entries, which may be missing
+//! from `snap/db`.
 
 use std::{
     fs::{self, File},
@@ -11,7 +14,8 @@ use bytes::Bytes;
 use prost::Message;
 use serde::Deserialize;
 
-/// A restore writes a few KiB; the rest of the file is preallocated.
+/// Maximum number of bytes read from a freshly restored WAL. A restore writes a few KiB, and the rest of the
+/// file is preallocated.
 const MAX_BYTES: u64 = 1 << 20;
 /// Twice the largest request that Chainfire accepts.
 const MAX_RECORD_BYTES: u64 = 256 << 20;
@@ -77,16 +81,16 @@ pub(crate) struct RestoredMember {
     pub(crate) peer_urls: Vec<String>,
 }
 
-/// The cluster that a directory belongs to.
+/// The etcd cluster that a data directory belongs to.
 #[derive(Debug, Default)]
 pub(crate) struct RestoredCluster {
     pub(crate) id: u64,
-    /// The member whose directory it is.
+    /// ID of the member that owns the directory.
     pub(crate) own_id: u64,
     pub(crate) members: Vec<RestoredMember>,
 }
 
-/// The WAL's files, oldest first.
+/// Lists the WAL's files, oldest first.
 fn files(wal_dir: &Path) -> io::Result<Vec<PathBuf>> {
     let entries = match fs::read_dir(wal_dir) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
@@ -100,7 +104,10 @@ fn files(wal_dir: &Path) -> io::Result<Vec<PathBuf>> {
     Ok(files)
 }
 
-/// A frame starts with the record's length; the highest byte holds the length of its padding. Zeros follow the last frame.
+/// Reads the next record, or returns `None` at the end of the file.
+///
+/// A frame starts with the record's length, whose highest byte holds the length of the padding. The last
+/// frame is followed by zeros.
 fn next_record(wal: &mut impl BufRead) -> io::Result<Option<Record>> {
     let mut header = [0; 8];
     if !wal.fill_buf()?.is_empty() {
@@ -117,7 +124,7 @@ fn next_record(wal: &mut impl BufRead) -> io::Result<Option<Record>> {
     Ok(Some(Record::decode(Bytes::from(frame))?))
 }
 
-/// Reads etcd's WAL directory. `None`: it is not that of a fresh restore.
+/// Reads the cluster from the WAL of a fresh restore. Returns `None` for any other WAL.
 pub(crate) fn restored_cluster(wal_dir: &Path) -> io::Result<Option<RestoredCluster>> {
     let files = files(wal_dir)?;
     let [file] = files.as_slice() else { return Ok(None) };
@@ -153,10 +160,12 @@ fn parse(mut wal: &[u8]) -> Option<RestoredCluster> {
     (last_kind == SNAPSHOT && lists_itself).then_some(cluster)
 }
 
-/// Fails unless a database that has applied the entry `applied` holds every change in the WAL. Returns the cluster, without its
-/// members. Uncommitted entries count, since the commit index in the WAL may be old.
+/// Checks that a database with the applied index `applied` contains every change in the WAL. Returns the
+/// cluster, without its members.
+///
+/// Entries that appear uncommitted count too, because the commit index in the WAL may be stale.
 pub(super) fn check_applied(wal_dir: &Path, applied: u64) -> io::Result<RestoredCluster> {
-    // A file is named SEQUENCE-INDEX.wal, after its first entry.
+    // Files are named SEQUENCE-INDEX.wal, where INDEX is that of their first entry.
     let first_index =
         |path: &Path| u64::from_str_radix(path.file_stem()?.to_str()?.split_once('-')?.1, 16).ok();
     let files = files(wal_dir)?;
@@ -172,11 +181,12 @@ pub(super) fn check_applied(wal_dir: &Path, applied: u64) -> io::Result<Restored
         let mut previous = 0u32;
         let mut wal = BufReader::new(File::open(path)?);
         while let Some(record) = next_record(&mut wal)? {
+            // The CRC is cumulative, so continue from the previous record's value.
             let mut digest = castagnoli.digest_with_initial((!previous).reverse_bits());
             digest.update(&record.data);
             previous = record.crc;
             match record.kind {
-                // A file starts with the checksum of those before it.
+                // Each file starts with a record that carries the cumulative CRC of the earlier files.
                 CHECKSUM if record.data.is_empty() => {}
                 _ if digest.finalize() != record.crc => return Err(corrupt()),
                 METADATA => {
@@ -186,8 +196,9 @@ pub(super) fn check_applied(wal_dir: &Path, applied: u64) -> io::Result<Restored
                 }
                 ENTRY => {
                     let entry = Entry::decode(record.data)?;
-                    // An entry replaces those from its index on.
+                    // An entry overwrites all earlier entries at or after its index.
                     unapplied.take_if(|index| *index >= entry.index);
+                    // An entry beyond the applied index is a problem if it follows a gap or changes data.
                     if entry.index > applied && (entry.index - 1 > last.max(applied) || changes_data(&entry))
                     {
                         unapplied.get_or_insert(entry.index);
@@ -218,17 +229,18 @@ pub(super) fn check_applied(wal_dir: &Path, applied: u64) -> io::Result<Restored
     }
 }
 
-/// Whether an entry may change keys, leases, users or members. Unknown ones may.
+/// Whether an entry may change keys, leases, users or members. Unknown entries are assumed to.
 fn changes_data(entry: &Entry) -> bool {
     use prost::encoding::{DecodeContext, decode_key, skip_field};
     let mut data = entry.data.clone();
     while entry.kind == 0 && !data.is_empty() {
-        // The fields of `InternalRaftRequest`.
+        // Match on the field tags of `InternalRaftRequest`.
         match decode_key(&mut data) {
-            // The ID and the header.
+            // Skip the ID and the header.
             Ok((tag @ (1 | 100), wire))
                 if skip_field(wire, tag, &mut data, DecodeContext::default()).is_ok() => {}
-            // v2 requests, reads, alarms, lease checkpoints, sign-ins, versions and members' attributes.
+            // These change no imported data: v2 requests, reads, alarms, lease checkpoints, sign-ins,
+            // versions and member attributes.
             Ok((2 | 3 | 10 | 11 | 1012 | 1013 | 1102 | 1106 | 1107 | 1202 | 1300..=1302, _)) => return false,
             _ => return true,
         }

@@ -1,10 +1,10 @@
-//! An import of etcd's directory must not leave behind what only its WAL has.
+//! Tests that an import of etcd's data directory is refused if it would lose writes that are only in the WAL.
 
 use prost::Message;
 
 use super::{ENTRY, Entry, Record, SNAPSHOT, SnapshotMark, check_applied};
 
-/// The keys of the fields `range` and `put` of `InternalRaftRequest`.
+/// Protobuf field keys for `range` and `put` in `InternalRaftRequest`.
 const READ: u8 = 3 << 3 | 2;
 const PUT: u8 = 4 << 3 | 2;
 
@@ -21,7 +21,7 @@ fn entry(index: u64, request: u8) -> Record {
     record(ENTRY, &Entry { kind: 0, index, data })
 }
 
-/// Whether a database that has applied entry 1 is accepted, when these records follow that entry.
+/// Whether a database that has applied entry 1 is accepted if the WAL continues with `later_records`.
 fn is_accepted(later: Vec<Record>) -> bool {
     let castagnoli = crc::Crc::<u32>::new(&crc::CRC_32_ISCSI);
     let mut digest = castagnoli.digest();
@@ -52,7 +52,7 @@ fn a_database_is_refused_when_the_wal_may_hold_more() {
         ("a replaced write", vec![entry(2, PUT), entry(2, READ)], true),
         ("a gap", vec![entry(3, READ)], false),
         ("a change of members", vec![record(ENTRY, &member_change)], false),
-        ("a snapshot of what it has", vec![snapshot(1)], true),
+        ("a snapshot at the applied index", vec![snapshot(1)], true),
         ("a snapshot from the leader", vec![snapshot(2)], false),
         ("an unknown record", vec![record(9, &member_change)], false),
     ] {
