@@ -1,5 +1,8 @@
-//! Small requests to one store share a stream (kvproto's `BatchCommands`), as client-go's do: a call of gRPC costs both sides
-//! several times what the read of a key costs. Nothing waits for company: a message takes what has come since the one before.
+//! Multiplexes small requests to one store over a shared stream (kvproto's `BatchCommands`), as client-go
+//! does.
+//!
+//! A separate gRPC call costs both sides several times as much as reading a key. Requests are never delayed
+//! to fill a batch: each message carries whatever was queued since the previous one.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -17,16 +20,18 @@ pub(crate) use crate::wire::tikvpb::batch_commands_request::request::Cmd as Aske
 pub(crate) use crate::wire::tikvpb::batch_commands_response::response::Cmd as Answered;
 use crate::wire::tikvpb::{BatchCommandsRequest, BatchCommandsResponse};
 
-/// Requests without an answer on one stream, and as many that wait for their turn.
+/// Maximum number of requests in flight on one stream. It is also the capacity of the queue in front of the
+/// stream.
 const MAX_OPEN: usize = 256;
-/// A larger request gains nothing, and would hold up the others.
+/// Larger requests are not batched: they gain nothing from it and would delay the others.
 const MAX_REQUEST_BYTES: usize = 16 << 10;
-/// A stream that is not used for so long is ended: a store that stops would cut it, perhaps just as it is used again.
+/// An idle stream is closed after this long. Otherwise a store that shuts down would cut the stream, possibly
+/// just as a new request is sent on it.
 const LINGER: Duration = Duration::from_millis(20);
 
 type Reply = oneshot::Sender<Result<Answered, Status>>;
 
-/// The shared stream to a store; it ends with the last clone.
+/// Handle to the shared stream to one store. The background task is aborted when the last clone is dropped.
 #[derive(Clone)]
 pub(crate) struct Batcher {
     calls: mpsc::Sender<(Asked, Reply)>,
@@ -44,7 +49,10 @@ impl Batcher {
         }
     }
 
-    /// The answer; `None`: the request was not sent, and is to be made as a call of its own. After an error its fate is not known.
+    /// Sends a request and returns its response.
+    ///
+    /// `Ok(None)` means that the request was not sent, and the caller should make a unary call instead. After
+    /// an error, the request may or may not have been applied.
     pub(crate) async fn ask(&self, asked: Asked) -> Result<Option<Answered>, Status> {
         let (reply, answer) = oneshot::channel();
         if asked.encoded_len() > MAX_REQUEST_BYTES || self.calls.send((asked, reply)).await.is_err() {
@@ -54,7 +62,8 @@ impl Batcher {
     }
 }
 
-/// One stream after the other. A request whose reply is dropped was not sent.
+/// Opens a stream whenever requests are queued, and serves it until it ends. Dropping a request's reply
+/// sender tells the caller that the request was not sent.
 async fn carry(connection: Channel, mut queue: mpsc::Receiver<(Asked, Reply)>) {
     let mut calls = Vec::new();
     while queue.recv_many(&mut calls, MAX_OPEN).await > 0 {
@@ -76,7 +85,8 @@ impl Stream {
     async fn open(connection: Channel) -> Option<Stream> {
         let (requests, mut waiting) = mpsc::channel(MAX_OPEN);
         let body = futures::stream::poll_fn(move |context| waiting.poll_recv(context));
-        // The store limits each answer, and how many share a message.
+        // No limit is needed here: the store limits the size of each response and the number of responses per
+        // message.
         let mut stub = stub(connection).max_decoding_message_size(usize::MAX);
         let answers = timeout(ATTEMPT, stub.batch_commands(body)).await.ok()?.ok()?;
         Some(Stream {
@@ -87,7 +97,8 @@ impl Stream {
         })
     }
 
-    /// Until the stream breaks, the store is silent, or nobody wants anything.
+    /// Sends requests and delivers responses until the stream breaks, the store stops responding, or the
+    /// stream is idle.
     async fn serve(&mut self, calls: &mut Vec<(Asked, Reply)>, queue: &mut mpsc::Receiver<(Asked, Reply)>) {
         let mut heard = Instant::now();
         while self.send(calls) {
@@ -106,9 +117,9 @@ impl Stream {
         }
     }
 
-    /// `false`: the stream has ended.
+    /// Sends the queued calls as one message. Returns `false` if the stream has ended.
     fn send(&mut self, calls: &mut Vec<(Asked, Reply)>) -> bool {
-        // There is room: each message that waits holds an open request.
+        // The channel cannot be full, because each message in it holds at least one in-flight request.
         let Ok(room) = self.requests.try_reserve() else {
             return calls.is_empty();
         };
@@ -128,7 +139,7 @@ impl Stream {
     fn deliver(&mut self, message: BatchCommandsResponse) {
         for (id, answer) in message.request_ids.into_iter().zip(message.responses) {
             if let Some(reply) = self.open.remove(&id) {
-                // Its caller may have given up.
+                // The caller may have stopped waiting.
                 let _ = reply.send(
                     answer
                         .cmd

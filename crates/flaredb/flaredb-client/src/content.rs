@@ -1,6 +1,7 @@
-//! Everything that a keyspace holds, in the order of its keys: transactional ones as of one timestamp.
+//! Iterates over the contents of a keyspace in key order.
 //!
-//! Raw keys have no versions: each is as it was when its page was read.
+//! Transactional keys are read as of one timestamp. Raw keys have no versions, so each reflects the moment at
+//! which its page was read.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::time::Duration;
@@ -20,41 +21,40 @@ use crate::wire::own::content_client::ContentClient;
 use crate::wire::own::{Obstacle, ReadReply, ReadRequest};
 use crate::{Error, Fate, Fates, Pd, Result};
 
-/// Largest answer, bytes: a page, and one value that is as large as they get.
+/// Maximum response size: a full page plus one value of the maximum size.
 const MAX_REPLY_BYTES: usize = 32 << 20;
-/// How long stores may be away, and a transaction may stand in the way.
+/// How long to keep retrying while stores are unavailable or a running transaction blocks the read.
 const PATIENCE: Duration = Duration::from_secs(300);
-/// Between two looks at a transaction that runs.
 const PAUSE: Duration = Duration::from_millis(100);
-/// Transactions remembered; of others it is asked again.
+/// Maximum number of bypassed transactions to remember. Above it, the set is cleared and their status is
+/// queried again when needed.
 const MAX_PASSED: usize = 4_096;
 
 /// A key with its value.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Item {
-    /// How its values are kept.
+    /// Whether the key is raw or transactional.
     pub mode: Mode,
     /// The key, without the keyspace's prefix.
     pub key: Bytes,
-    /// Its value.
     pub value: Bytes,
-    /// The second since 1970 at which a raw value ends; 0: never.
+    /// Expiry time of a raw value, in Unix seconds. 0: never expires.
     pub ends_at_s: u64,
 }
 
-/// Reads a keyspace once, from its first key to its last, raw keys first.
+/// A cursor that reads a keyspace from its first key to its last, raw keys first.
 pub struct Content {
     router: Router,
     fates: Fates,
     keyspace: KeyspaceId,
     ts: u64,
-    /// Transactions whose locks do not matter to a reader of `ts`.
+    /// Start timestamps of the transactions whose locks a reader at `ts` can ignore.
     passed: BTreeSet<u64>,
-    /// What was read and not given out yet.
+    /// Items that were fetched but not yet returned.
     page: VecDeque<Item>,
-    /// Where the next page begins; `None`: there is none.
+    /// Start of the next page. `None` after the last page.
     next: Option<(Mode, Bytes)>,
-    /// The end of the range, with its prefix, if only one is read.
+    /// Prefixed end key of a range scan. `None` when reading the whole keyspace.
     end: Option<Bytes>,
 }
 
@@ -68,7 +68,8 @@ impl std::fmt::Debug for Content {
 }
 
 impl Content {
-    /// Reads as the holder of this certificate. `ts`: a timestamp that was given out, and that can still be read.
+    /// Creates a cursor that authenticates with `identity`. `ts` must be a timestamp that the placement
+    /// driver issued and that has not been garbage-collected.
     pub fn new(pd: &Pd, identity: Option<Identity>, keyspace: KeyspaceId, ts: u64) -> Content {
         let (start, _) = bounds(Mode::Raw, keyspace);
         Content {
@@ -83,7 +84,7 @@ impl Content {
         }
     }
 
-    /// Reads the keys of one mode from `start` to before `end` (empty: no end).
+    /// Creates a cursor over the keys of one mode in `start..end`. An empty `end` is unbounded.
     pub(crate) fn range(
         router: Router,
         keyspace: KeyspaceId,
@@ -106,7 +107,8 @@ impl Content {
         }
     }
 
-    /// The next key; `None`: that was the last one. After an error it goes on where it was.
+    /// Returns the next item, or `None` at the end. After an error, the next call resumes at the same
+    /// position.
     #[hearth_service::boxed]
     pub async fn next(&mut self) -> Result<Option<Item>> {
         let mut began = Instant::now();
@@ -192,8 +194,13 @@ impl Content {
         self.clear(reply.obstacles).await
     }
 
-    /// Gets transactions out of the way: what is committed at or before the timestamp is made readable, and others are
-    /// committed behind it, or ended if their time is over.
+    /// Resolves the locks that block the read. Returns the lock of a transaction that is still running, if
+    /// there is one.
+    ///
+    /// A transaction that committed at or before `ts` has its locks resolved, which makes its values
+    /// readable. One that was rolled back, or that commits after `ts`, is bypassed. The status query also
+    /// pushes a running transaction's commit timestamp past `ts` where possible, and rolls back one whose TTL
+    /// has expired.
     async fn clear(&mut self, obstacles: Vec<Obstacle>) -> Result<Option<Met>> {
         if obstacles.is_empty() {
             return Ok(None);
@@ -228,7 +235,7 @@ impl Content {
     }
 }
 
-/// A store that does not know the question says so in fewer words.
+/// Replaces the bare `Unimplemented` status of an older store with a message that says what to do.
 fn known(status: Status) -> Status {
     if status.code() == Code::Unimplemented {
         return Status::unimplemented("a store runs a release without backup support; upgrade all stores");

@@ -1,4 +1,4 @@
-//! Removing a keyspace's whole content.
+//! Deletes the entire contents of a keyspace.
 
 use bytes::Bytes;
 use flaredb_core::keys::{KeyspaceId, Mode, bounds};
@@ -19,18 +19,18 @@ impl std::fmt::Debug for Eraser {
 }
 
 impl Eraser {
-    /// Works as the holder of this certificate.
+    /// Creates an eraser that authenticates with `identity`.
     pub fn new(pd: Pd, identity: Option<Identity>) -> Eraser {
         Eraser(Router::new(pd, identity))
     }
 
-    /// Removes every key of both halves. Whoever writes meanwhile may leave some.
+    /// Deletes every raw and transactional key. Keys that are written concurrently may survive.
     #[hearth_service::boxed]
     pub async fn erase(&self, keyspace: KeyspaceId) -> Result<()> {
         for mode in [Mode::Raw, Mode::Txn] {
             let (mut from, end) = bounds(mode, keyspace);
             while from < end {
-                // Empty again is well: it may be repeated.
+                // Deleting a range is idempotent, so the request may be retried.
                 let ((), route) = self
                     .0
                     .call_routed(&from, true, |mut stub, context| {

@@ -1,33 +1,33 @@
-//! What a caller can branch on.
+//! The client's error types, and their mapping from gRPC statuses and to API errors.
 
 use flaredb_core::quota::FULL;
 use hearth_service::error::{ApiError, ErrorKind};
 use tonic::{Code, Status};
 
-/// Why a call failed.
+/// An error from a call to FlareDB.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Error {
-    /// An address that cannot be used.
+    /// The address is malformed.
     #[error("invalid address `{0}`; expected `host:port`")]
     Address(String),
-    /// Nobody answers; a write was not applied.
+    /// No server could serve the request. If it was a write, it was not applied.
     #[error("FlareDB is unavailable: {0}")]
     Unavailable(String),
-    /// A write may or may not have been applied, or may yet be.
+    /// The outcome of a write is unknown. It may have been applied, or may still be applied later.
     #[error("the outcome of the write is unknown: {0}")]
     Unknown(String),
-    /// There is no such keyspace, or this identity may not know that there is.
+    /// The keyspace does not exist, or this identity is not allowed to see it.
     #[error("there is no keyspace `{0}`")]
     NoKeyspace(String),
-    /// The certificate does not reach this keyspace.
+    /// The certificate does not grant access to this keyspace.
     #[error("FlareDB denied access: {0}")]
     Refused(String),
-    /// The request cannot work.
+    /// The request was rejected, and retrying it will not help.
     #[error("FlareDB rejected the request: {0}")]
     Invalid(String),
 }
 
-/// Why a database did not get a name.
+/// An error from a call that assigns a name to a database.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum NamingError {
@@ -40,7 +40,8 @@ pub enum NamingError {
 }
 
 impl NamingError {
-    /// Separates the refusal of a name from the failures that the client's retry loop handles.
+    /// Moves a name conflict into the inner result, leaving the outer one for the failures that the client's
+    /// retry loop handles.
     pub(crate) fn separate<T>(reply: Result<tonic::Response<T>, Status>) -> Result<Result<T, Self>, Status> {
         match reply {
             Err(status) if status.code() == Code::AlreadyExists => {
@@ -75,7 +76,7 @@ impl From<Error> for ApiError {
 }
 
 impl Error {
-    /// Of which kind it is.
+    /// Returns the API error kind that corresponds to this error.
     pub const fn kind(&self) -> ErrorKind {
         match self {
             Error::Address(_) | Error::Invalid(_) => ErrorKind::InvalidArgument,
@@ -95,7 +96,8 @@ impl Error {
         }
     }
 
-    /// What a status means for a call that changes nothing.
+    /// Classifies a gRPC status. For a write, the caller must still check whether `Unavailable` really means
+    /// that it was not applied.
     pub(crate) fn of(status: &Status) -> Error {
         let message = status.message().to_owned();
         match status.code() {

@@ -1,4 +1,7 @@
-//! What became of transactions: asked at their keys, as every client does that meets a lock.
+//! Transaction status queries and lock resolution.
+//!
+//! As in Percolator, a client that encounters a lock asks the region of the transaction's primary key for the
+//! transaction's status, and then commits or rolls back the lock accordingly.
 
 use bytes::Bytes;
 use flaredb_core::tso::physical_ms;
@@ -11,45 +14,46 @@ use crate::wire::kvrpcpb as kv;
 use crate::wire::tikvpb::tikv_client::TikvClient;
 use crate::{Error, Pd, Result};
 
-/// What became of a transaction.
+/// The status of a transaction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fate {
-    /// Its time is not over: it may yet be committed.
+    /// The transaction may still commit.
     Running,
-    /// It was committed at this timestamp.
+    /// The transaction committed at this timestamp.
     Committed(u64),
-    /// It never will be.
+    /// The transaction was rolled back and can never commit.
     RolledBack,
 }
 
-/// A lock that stands in somebody's way.
+/// A lock that blocks a read or a write.
 #[derive(Clone, Debug)]
 pub(crate) struct Met {
     pub(crate) key: Bytes,
-    /// The key that decides over the transaction.
+    /// The transaction's primary key, whose state determines the transaction's status.
     pub(crate) primary: Bytes,
-    /// The transaction.
+    /// The start timestamp, which identifies the transaction.
     pub(crate) start_ts: u64,
-    /// How long it holds, from `start_ts` on.
+    /// The lock's time to live, counted from `start_ts`.
     pub(crate) ttl_ms: u64,
 }
 
-/// What to do after meeting a lock.
+/// What the caller should do after [`Fates::resolve`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Resolution {
-    /// It is gone: try again.
+    /// The lock was removed. Retry at once.
     Removed,
-    /// Its transaction will commit after the reader's timestamp: read past it.
+    /// The transaction will commit after the reader's timestamp. Read past the lock.
     Bypass,
-    /// Its transaction is running: try again later.
+    /// The transaction is still running. Retry later.
     Wait,
 }
 
-/// Asks for fates. A transaction whose time is over is ended by the question. Clones share connections.
+/// Queries the status of transactions and resolves their locks. A query rolls back a transaction whose TTL
+/// has expired. Clones share connections.
 #[derive(Clone)]
 pub struct Fates(Stores);
 
-/// Whose transactions they are.
+/// The cluster that holds the transactions: this FlareDB, or the source of an import.
 #[derive(Clone)]
 enum Stores {
     Own(Router),
@@ -57,7 +61,7 @@ enum Stores {
 }
 
 impl Stores {
-    /// One call at the region of `key`, repeated until it is answered.
+    /// Sends a request to the region of `key`, with retries.
     async fn call<T, F>(
         &self,
         key: &Bytes,
@@ -84,7 +88,7 @@ fn refused(error: &kv::KeyError) -> String {
 }
 
 impl Fates {
-    /// Asks as the holder of this certificate.
+    /// Creates a resolver that authenticates with `identity`.
     pub fn new(pd: Pd, identity: Option<Identity>) -> Fates {
         Fates::with_router(Router::new(pd, identity))
     }
@@ -97,7 +101,8 @@ impl Fates {
         Fates(Stores::Remote(remote))
     }
 
-    /// Removes a lock whose transaction is over. `ts` is the timestamp of the reader that met it, or 0 for a writer.
+    /// Removes a lock if its transaction has finished. `ts` is the timestamp of the reader that encountered
+    /// the lock, or 0 for a writer.
     pub(crate) async fn resolve(&self, lock: &kv::LockInfo, ts: u64, now: u64) -> Result<Resolution> {
         let lock = Met {
             key: lock.key.clone(),
@@ -115,7 +120,8 @@ impl Fates {
         Ok(Resolution::Removed)
     }
 
-    /// The fate of the transaction `start_ts`, by the key that decides. `now`: a timestamp of now.
+    /// Returns the status of the transaction `start_ts` whose primary key is `primary`. `now` is a current
+    /// timestamp.
     #[hearth_service::boxed]
     pub async fn of(&self, primary: &Bytes, start_ts: u64, now: u64) -> Result<Fate> {
         let request = kv::CheckTxnStatusRequest {
@@ -129,8 +135,11 @@ impl Fates {
         self.judge(status, start_ts, now).await
     }
 
-    /// The same for a reader of the timestamp `ts` who has met the transaction's lock (0: for somebody who wants to write).
-    /// `None`: it runs, and will be committed behind the reader. One whose time is not over is never ended.
+    /// Returns the status of the transaction that holds `lock`. `ts` is the timestamp of the reader that
+    /// encountered the lock, or 0 for a writer.
+    ///
+    /// `None` means that the transaction is running and will commit after `ts`. A transaction whose TTL has
+    /// not expired is never rolled back.
     pub(crate) async fn met(&self, lock: &Met, ts: u64, now: u64) -> Result<Option<Fate>> {
         let end_ms = physical_ms(lock.start_ts).saturating_add(lock.ttl_ms);
         let request = kv::CheckTxnStatusRequest {
@@ -138,7 +147,8 @@ impl Fates {
             lock_ts: lock.start_ts,
             caller_start_ts: ts,
             current_ts: now,
-            // Its other locks may be there before that of the key that decides.
+            // Secondary locks may be written before the primary lock, so a missing primary justifies a
+            // rollback only after the TTL has expired.
             rollback_if_not_exist: end_ms < physical_ms(now),
             ..Default::default()
         };
@@ -156,7 +166,8 @@ impl Fates {
         self.judge(status, lock.start_ts, now).await.map(Some)
     }
 
-    /// Ends what is left of a transaction in the region of `key`, by its fate: `commit_ts`, or 0 when it was rolled back.
+    /// Resolves a transaction's remaining locks in the region of `key`: commits them at `commit_ts`, or rolls
+    /// them back if `commit_ts` is 0.
     pub(crate) async fn end(&self, key: &Bytes, start_ts: u64, commit_ts: u64) -> Result<()> {
         let error = self
             .0
@@ -174,6 +185,8 @@ impl Fates {
         error.map_or(Ok(()), |error| Err(Error::Invalid(refused(&error))))
     }
 
+    /// Derives a transaction's status from the response for its primary key. For an expired async-commit
+    /// transaction, this also checks the secondary keys.
     async fn judge(&self, status: kv::CheckTxnStatusResponse, start_ts: u64, now: u64) -> Result<Fate> {
         if let Some(error) = &status.error {
             return Err(Error::Invalid(refused(error)));
@@ -190,12 +203,14 @@ impl Fates {
         if !lock.use_async_commit || end_ms >= physical_ms(now) {
             return Ok(Fate::Running);
         }
-        // Committed without a commit: when all its keys are sealed, at the latest seal.
+        // An async-commit transaction counts as committed once all its keys are prewritten. Its commit
+        // timestamp is the largest `min_commit_ts` of their locks.
         let mut latest = lock.min_commit_ts;
         for key in &lock.secondaries {
             let found = self.secondary(key, start_ts).await?;
             match (found.locks.first(), found.commit_ts) {
-                // In TiKV such a transaction has fallen back to two phases, and its other keys do not decide it.
+                // In TiKV, this means that the transaction fell back to two-phase commit, so its secondary
+                // keys do not determine its status.
                 (Some(lock), _) if !lock.use_async_commit && matches!(self.0, Stores::Remote(_)) => {
                     return Ok(Fate::Running);
                 }

@@ -1,4 +1,5 @@
-//! Databases as tenants see them, with a token of Aegis: the gateway's REST interface (`openapi/flaredb.json`).
+//! Client of the gateway's REST API (`openapi/flaredb.json`), through which tenants access their databases
+//! with an Aegis token.
 
 mod keys;
 
@@ -14,7 +15,8 @@ use utoipa::ToSchema;
 pub use self::keys::GatewayKeys;
 use crate::wire::own::{Database, DatabaseState};
 
-/// The gateway's certificate. It reaches every tenant's database, within that one's limits, and no built-in keyspace.
+/// The identity in the gateway's certificate. It has access to every tenant database, subject to that
+/// database's quotas, but to no built-in keyspace.
 pub const IDENTITY: &str = "service/flaredb-gateway";
 
 const CALL_TIMEOUT: Duration = Duration::from_secs(30);
@@ -23,8 +25,11 @@ const GATEWAY: Server = Server {
     hint: "`hearth status` shows what runs",
 };
 
-/// The identity in the certificates that Aegis gives to a database's clients. Aegis vouches for the project (its id; `None`: the whole
-/// cluster) and need not know the database: one is reached only if all three parts are its own.
+/// Returns the identity in the certificates that Aegis issues to a database's clients. `project` is a project
+/// ID, or `None` for the whole cluster.
+///
+/// Aegis verifies only the project and need not know the database, because a certificate grants access only
+/// if project, name and generation all match the database's.
 pub fn client_identity(project: Option<&str>, name: &str, generation: u64) -> String {
     format!("database/{}/{name}/{generation:x}", project.unwrap_or("root"))
 }
@@ -114,7 +119,8 @@ pub struct DatabaseDescription {
 }
 
 impl DatabaseDescription {
-    /// A database whose placement drivers are at `pd`, and serve API V1 on these ports of the same hosts (0: not at all).
+    /// Describes a database whose placement drivers are at `pd` and serve API V1 on the given ports of the
+    /// same hosts. A port of 0 means that the API is not served.
     pub fn new(
         database: Database,
         pd: Vec<String>,
@@ -152,11 +158,11 @@ pub struct KeyList {
 pub struct GatewayClient(RestClient);
 
 impl GatewayClient {
-    /// A client of the gateway at `url` (such as `https://127.0.0.1:8448`) that trusts the CA in the file `ca`. `url` may be
-    /// a comma-separated list to fail over between.
+    /// Creates a client of the gateway at `url` (such as `https://127.0.0.1:8448`) that trusts the CA in the
+    /// file `ca`. `url` may be a comma-separated list to fail over between.
     ///
     /// # Errors
-    /// [`RestError`] when that file cannot be used.
+    /// Fails if the CA file cannot be used.
     pub fn new(url: &str, ca: &Path, token: &str) -> Result<Self, RestError> {
         RestClient::new(
             GATEWAY,
@@ -168,33 +174,30 @@ impl GatewayClient {
         .map(Self)
     }
 
-    /// The same client, whose mutations carry this idempotency key.
+    /// Returns a client whose mutations carry this idempotency key.
     #[must_use]
     pub fn with_idempotency_key(self, key: &str) -> Self {
         Self(self.0.with_idempotency_key(key))
     }
 
-    /// The databases that the caller may see.
-    ///
-    /// # Errors
-    /// [`RestError`].
+    /// Lists the databases that the caller may see.
     pub async fn databases(&self) -> Result<DatabaseList, RestError> {
         self.0.json(self.0.request(Method::GET, "/v1/databases")).await
     }
 
-    /// One of them.
+    /// Returns one database.
     ///
     /// # Errors
-    /// [`RestError`]; 404 also for one that the caller may not see.
+    /// Fails with 404 if the database does not exist or the caller may not see it.
     pub async fn database(&self, name: &str) -> Result<DatabaseDetail, RestError> {
         let path = format!("/v1/databases/{}", segment(name));
         self.0.json(self.0.request(Method::GET, &path)).await
     }
 
-    /// The same, with its settings and all endpoints.
+    /// Returns one database with its settings and all endpoints.
     ///
     /// # Errors
-    /// [`RestError`]; 404 also for one that the caller may not see.
+    /// Fails with 404 if the database does not exist or the caller may not see it.
     pub async fn describe(&self, name: &str) -> Result<DatabaseDescription, RestError> {
         let path = format!("/v1/databases/{}", segment(name));
         self.0.json(self.0.request(Method::GET, &path)).await

@@ -1,4 +1,5 @@
-//! Single keys and ranges of either mode, for tools. Each write of a transactional key is a transaction of its own.
+//! A simple key-value interface over raw or transactional keys, for tools. Each write of a transactional key
+//! is a separate transaction.
 
 use std::time::Duration;
 
@@ -12,9 +13,9 @@ use crate::router::DEADLINE;
 use crate::wire::kvrpcpb as kv;
 use crate::{Content, Error, Fates, Raw, Result};
 
-/// How long the lock holds if the store fails between the two steps of a one-phase commit.
+/// TTL of the lock that remains if the store fails between the two steps of a one-phase commit.
 const LOCK_TTL_MS: u64 = 5_000;
-/// Pause while another transaction holds the key.
+/// Delay between attempts while another transaction holds the key.
 const PAUSE: Duration = Duration::from_millis(50);
 
 /// The raw or the transactional keys of a keyspace. Clones share connections.
@@ -25,7 +26,7 @@ pub struct Kv {
 }
 
 impl Raw {
-    /// The keys of one mode in this keyspace, over the same connections.
+    /// Returns a handle to the keys of one mode in this keyspace, sharing this client's connections.
     pub fn kv(&self, mode: Mode) -> Kv {
         let raw = self.clone();
         Kv { raw, mode }
@@ -33,7 +34,6 @@ impl Raw {
 }
 
 impl Kv {
-    /// Its keyspace.
     pub fn keyspace(&self) -> KeyspaceId {
         self.raw.keyspace
     }
@@ -47,7 +47,7 @@ impl Kv {
         }
     }
 
-    /// Sets a key, or with `None` deletes it. Only raw keys can have a TTL; 0 is none.
+    /// Sets a key, or deletes it if `value` is `None`. Only raw keys can have a TTL; 0 means no TTL.
     #[hearth_service::boxed]
     pub async fn set(&self, key: &[u8], value: Option<&[u8]>, ttl_s: u64) -> Result<()> {
         match (self.mode, value) {
@@ -57,7 +57,8 @@ impl Kv {
         }
     }
 
-    /// The same, atomically, if the key's value is `expected`. Returns whether it was.
+    /// Like [`Kv::set`], but atomically and only if the current value is `expected`. Returns whether the
+    /// value matched.
     #[hearth_service::boxed]
     pub async fn compare_and_set(
         &self,
@@ -76,7 +77,8 @@ impl Kv {
         }
     }
 
-    /// The keys from `start` to before `end` (empty: no end), ascending. Transactional keys are read at one timestamp.
+    /// Scans the keys in `start..end` in ascending order. An empty `end` is unbounded. Transactional keys are
+    /// read at one timestamp.
     #[hearth_service::boxed]
     pub async fn scan(&self, start: &[u8], end: &[u8]) -> Result<Content> {
         let ts = match self.mode {
@@ -120,7 +122,8 @@ impl Kv {
         }
     }
 
-    /// A transaction with a one-phase commit, started anew after a conflict. `false`: the value is not the expected one.
+    /// Writes a key in a one-phase-commit transaction, restarting it after a conflict. Returns `false` if
+    /// `expected` is given and the current value differs.
     async fn write(
         &self,
         key: &[u8],
@@ -169,7 +172,10 @@ impl Kv {
         }
     }
 
-    /// Prepares the next attempt after an error, or fails. Returns a transaction whose locks the reader at `ts` may pass.
+    /// Handles a key error before the next attempt, by resolving the lock or waiting. Fails if the error is
+    /// not retryable or the deadline has passed.
+    ///
+    /// Returns the start timestamp of a transaction whose locks the reader at `ts` may bypass.
     async fn back_off(&self, error: &kv::KeyError, ts: u64, deadline: Instant) -> Result<Option<u64>> {
         if error.locked.is_none() && error.conflict.is_none() && error.retryable.is_empty() {
             return Err(Error::Invalid(described(error)));

@@ -1,16 +1,18 @@
-//! Client of FlareDB: kvproto's messages, a placement driver's calls, raw keys and values, what became of transactions, backups,
-//! and the platform's metrics.
+//! Client library for FlareDB. It covers kvproto's messages, placement driver calls, raw key-value access,
+//! transaction status resolution, backups and the platform's metrics.
 //!
-//! What it does not know: what the values mean, how regions are replicated, who may touch which keyspace.
+//! The crate does not know what the values mean, how regions are replicated, or who may access which
+//! keyspace.
 //!
-//! Entry points: [`Pd::connect`], [`Raw::open`], [`Raw::kv`], [`Fates::new`], [`backup::save`], [`backup::Backup`],
-//! [`import::Import`], [`metrics::course`], [`gateway::GatewayClient`]; the raw messages and stubs are in [`wire`].
+//! Entry points: [`Pd::connect`], [`Raw::open`], [`Raw::kv`], [`Fates::new`], [`backup::save`],
+//! [`backup::Backup`], [`import::Import`], [`metrics::course`], [`gateway::GatewayClient`]. The generated
+//! messages and stubs are in [`wire`].
 //!
 //! Invariants:
-//! - every call ends by its deadline;
-//! - a read is repeated, a write only when it certainly was not applied: one whose fate is not known ends in
-//!   [`Error::Unknown`];
-//! - a key outside the keyspace is never sent and never handed out.
+//! - Every call ends by its deadline.
+//! - Reads are retried. A write is retried only if it certainly was not applied; a write with an unknown
+//!   outcome fails with [`Error::Unknown`].
+//! - A key outside the keyspace is never sent or returned.
 
 pub mod backup;
 mod batcher;

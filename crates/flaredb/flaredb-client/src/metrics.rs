@@ -1,9 +1,9 @@
-//! The platform's metrics, as the recorder (`flaredb-metrics`) keeps them in the reserved keyspace `metrics`. Raw keys; each
-//! ends by itself when its time is over.
+//! Storage format of the platform's metrics, which the recorder (`flaredb-metrics`) writes to the reserved
+//! keyspace `metrics`. All keys are raw and expire by TTL.
 //!
 //! ```text
-//!   METRIC 0 BEGIN MACHINE   a block: one metric of one machine for some minutes; BEGIN: ms since 1970, 8 bytes
-//!   0 METRIC                 its meaning
+//!   METRIC 0 BEGIN NODE   a block: a few minutes of one metric on one node (BEGIN: Unix ms, 8 bytes)
+//!   0 METRIC              the metric's type and help text
 //! ```
 
 use std::collections::BTreeMap;
@@ -16,9 +16,9 @@ use crate::{Error, Pair, Raw, Result};
 
 /// The keyspace's name.
 pub const KEYSPACE: &str = "metrics";
-/// A block begins at most so long before its last sample, milliseconds.
+/// Maximum time between the start of a block and its last sample.
 pub const BLOCK_MS: u64 = 300_000;
-/// Blocks of one answer, at most: three machines for a month.
+/// Maximum number of blocks that one query reads: enough for three nodes and one month.
 const MAX_BLOCKS: usize = 30_000;
 
 const FORMAT: Format = Format::new("a stored metric", 1);
@@ -30,21 +30,21 @@ struct Versioned {
     version: u64,
 }
 
-/// What a metric is. Fields are only added, with new numbers.
+/// A metric's type and help text. This is a stored format: only add fields, with new tags.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct Meaning {
     /// `counter`, `gauge`, `histogram` ...
     #[prost(string, tag = "1")]
     pub kind: String,
-    /// In a sentence.
+    /// A one-sentence description.
     #[prost(string, tag = "2")]
     pub help: String,
 }
 
-/// Samples of one metric. Fields are only added, with new numbers.
+/// Samples of one metric. This is a stored format: only add fields, with new tags.
 #[derive(Clone, PartialEq, Message)]
 pub struct Block {
-    /// When they were taken, milliseconds since 1970.
+    /// Sample times, in Unix milliseconds. All series share them.
     #[prost(uint64, repeated, tag = "1")]
     times_ms: Vec<u64>,
     #[prost(message, repeated, tag = "2")]
@@ -55,13 +55,13 @@ pub struct Block {
 struct Series {
     #[prost(string, tag = "1")]
     labels: String,
-    /// One for each time, as far as they go; NaN: there was none.
+    /// One value per entry of `times_ms`. NaN marks a missing sample; trailing missing samples are omitted.
     #[prost(double, repeated, tag = "2")]
     values: Vec<f64>,
 }
 
 impl Block {
-    /// Adds a sample; those of one time follow each other.
+    /// Adds a sample. Samples with the same time must be added consecutively.
     pub fn add(&mut self, at_ms: u64, labels: &str, value: f64) {
         if self.times_ms.last() != Some(&at_ms) {
             self.times_ms.push(at_ms);
@@ -81,7 +81,7 @@ impl Block {
         }
     }
 
-    /// As it is kept.
+    /// Encodes the block as the key-value pair that is stored.
     pub fn pair(&self, metric: &str, begin_ms: u64, machine: &str) -> Pair {
         Pair {
             key: [block_key(metric, begin_ms).as_slice(), machine.as_bytes()]
@@ -93,7 +93,7 @@ impl Block {
 }
 
 impl Meaning {
-    /// As it is kept.
+    /// Encodes the metadata as the key-value pair that is stored.
     pub fn pair(&self, metric: &str) -> Pair {
         Pair {
             key: [[0].as_slice(), metric.as_bytes()].concat().into(),
@@ -114,7 +114,7 @@ fn decode<T: Message + Default>(value: Bytes) -> Result<T> {
     T::decode(value).map_err(|_| Error::Invalid("cannot read a stored metric".to_owned()))
 }
 
-/// Metrics of which there are samples, by name.
+/// Returns the metadata of all recorded metrics, by name.
 #[hearth_service::boxed]
 pub async fn names(raw: &Raw) -> Result<BTreeMap<String, Meaning>> {
     let kept = raw.scan(&[0], &[1], MAX_BLOCKS).await?;
@@ -125,7 +125,8 @@ pub async fn names(raw: &Raw) -> Result<BTreeMap<String, Meaning>> {
     kept.into_iter().map(each).collect()
 }
 
-/// The samples of a metric since a time, by their labels; each is a time (milliseconds since 1970) and a value.
+/// Returns a metric's samples since `since_ms`, grouped by labels. Each sample is a time in Unix milliseconds
+/// and a value.
 #[hearth_service::boxed]
 pub async fn course(raw: &Raw, metric: &str, since_ms: u64) -> Result<BTreeMap<String, Vec<(u64, f64)>>> {
     let begin = block_key(metric, since_ms.saturating_sub(BLOCK_MS));
@@ -159,7 +160,7 @@ mod tests {
         assert_eq!(kept.series[0].values, [1.0, 2.0]);
         assert!(kept.series[1].values[0].is_nan());
         assert_eq!(kept.series[1].values[1..], [5.0, 6.0]);
-        // All blocks of a metric lie together, in the order of time.
+        // The blocks of a metric are adjacent in key order, and sorted by time.
         let key = |metric, at| block.pair(metric, at, "").key;
         assert!(key("m", 1) < key("m", 256) && key("m", u64::MAX) < key("m_total", 0));
     }

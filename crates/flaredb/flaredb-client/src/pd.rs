@@ -1,4 +1,4 @@
-//! Calls to the placement driver that leads.
+//! Client of the placement driver (PD). Finds the leader and retries calls across leader changes.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -24,28 +24,29 @@ use crate::wire::own::{
 use crate::wire::pdpb::{self, pd_client::PdClient};
 use crate::{Error, NamingError, Result, from_wire};
 
-/// The certificate that a placement driver must show.
+/// The identity that a placement driver's certificate must have.
 pub(crate) const PD_IDENTITY: &str = "service/flaredb-pd";
-/// Time for a call with all its repetitions.
+/// Default timeout of a call, including all retries.
 const DEADLINE: Duration = Duration::from_secs(10);
-/// Time one placement driver has before the next one is asked.
+/// Timeout of one attempt, after which the next placement driver is tried.
 const ATTEMPT: Duration = Duration::from_secs(3);
-/// Time for a call that waits for stores.
+/// Timeout of a call in which the placement driver waits for the stores.
 const LONG: Duration = Duration::from_secs(70);
-/// Pause after all have failed.
+/// Delay before the next round, after all placement drivers have failed.
 const PAUSE: Duration = Duration::from_millis(200);
 
-/// The placement drivers. Clones share the connections.
+/// A client of a cluster's placement drivers. Clones share the connections.
 #[derive(Clone, Debug)]
 pub struct Pd(Arc<Inner>);
 
 #[derive(Debug)]
 struct Inner {
-    /// As configured: address and connection.
+    /// The configured addresses and their connections.
     endpoints: Vec<(String, Channel)>,
-    /// Who leads, where that is none of them, as one of them said.
+    /// The leader that a configured placement driver reported, if it is not among `endpoints`.
     leader: Mutex<Option<(String, Channel)>>,
     identity: Option<Identity>,
+    /// Index into `channels()` of the placement driver to try first.
     current: AtomicUsize,
     deadline: Duration,
 }
@@ -58,22 +59,21 @@ fn connection(address: &str, identity: Option<&Identity>) -> Result<Channel> {
     channel(address, identity, &options).map_err(|_| Error::Address(address.to_owned()))
 }
 
-/// A region and who leads it.
+/// A region and its leader.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Route {
-    /// The region.
     pub region: Region,
-    /// The store that leads it, where that is known.
+    /// ID of the store that leads the region, if known.
     pub leader: Option<u64>,
 }
 
 impl Pd {
-    /// Placement drivers at these addresses; connects when first used.
+    /// Creates a client of the placement drivers at these addresses. Connections are opened on first use.
     pub fn connect(endpoints: &[String], identity: Option<Identity>) -> Result<Pd> {
         Pd::with_deadline(endpoints, identity, DEADLINE)
     }
 
-    /// The same, with another time for each call.
+    /// Like [`Pd::connect`], with a custom timeout for each call.
     pub fn with_deadline(endpoints: &[String], identity: Option<Identity>, deadline: Duration) -> Result<Pd> {
         let endpoints = endpoints
             .iter()
@@ -91,14 +91,15 @@ impl Pd {
         })))
     }
 
-    /// Whoever may lead.
+    /// Returns connections to all placement drivers that may be the leader.
     fn channels(&self) -> Vec<Channel> {
         let leader = self.0.leader.lock().unwrap_or_else(PoisonError::into_inner);
         let all = self.0.endpoints.iter().chain(leader.as_ref());
         all.map(|(_, channel)| channel.clone()).collect()
     }
 
-    /// Asks those that are configured for one that is not, and leads. True: it was not known.
+    /// Asks the configured placement drivers for the leader. Returns `true` if it is one that this client did
+    /// not know yet.
     async fn find_leader(&self) -> bool {
         for (_, endpoint) in &self.0.endpoints {
             let mut stub = PdClient::new(endpoint.clone());
@@ -122,7 +123,8 @@ impl Pd {
         false
     }
 
-    /// One call, at whoever leads, until it succeeds or is refused. All of these calls may be repeated.
+    /// Calls the leader, retrying until the call succeeds, is rejected or times out. The call must be safe to
+    /// repeat.
     pub(crate) async fn call<T, F>(&self, attempt: impl Fn(Channel) -> F) -> Result<T>
     where
         F: Future<Output = std::result::Result<T, Status>>,
@@ -159,7 +161,7 @@ impl Pd {
         }
     }
 
-    /// One call that is not repeated once a placement driver may have taken it.
+    /// Calls the leader without retrying once a placement driver may have accepted the request.
     pub(crate) async fn once<T, F>(&self, attempt: impl Fn(Channel) -> F) -> Result<T>
     where
         F: Future<Output = std::result::Result<T, Status>>,
@@ -169,7 +171,7 @@ impl Pd {
             for endpoint in self.channels() {
                 match timeout(LONG, attempt(endpoint)).await {
                     Ok(Ok(answer)) => return Ok(answer),
-                    // It does not lead, or is not there.
+                    // This placement driver is not the leader, or is unreachable.
                     Ok(Err(status)) if status.code() == Code::Unavailable => why = Error::of(&status),
                     Ok(Err(status)) => return Err(Error::Invalid(status.message().to_owned())),
                     Err(_) => return Err(Error::Unknown("timed out".to_owned())),
@@ -181,13 +183,13 @@ impl Pd {
         }
     }
 
-    /// Makes a database; comes back when it can be used.
+    /// Creates a database and returns when it is ready for use.
     #[hearth_service::boxed]
     pub async fn create_database(&self, request: &CreateRequest) -> Result<Database> {
         Ok(self.try_create_database(request).await?)
     }
 
-    /// The same, with an error that tells whether the name is taken.
+    /// Like [`Pd::create_database`], but reports a name conflict as a separate error.
     #[hearth_service::boxed]
     pub async fn try_create_database(
         &self,
@@ -199,7 +201,7 @@ impl Pd {
         .await?
     }
 
-    /// Changes a database's limits, and who reaches it; comes back when the stores go by it.
+    /// Changes a database's quotas and access. Returns when the stores enforce the change.
     #[hearth_service::boxed]
     pub async fn change_database(&self, request: &ChangeRequest) -> Result<Database> {
         let reply = self
@@ -208,7 +210,8 @@ impl Pd {
         Ok(reply.into_inner())
     }
 
-    /// Keeps old versions of a keyspace; the earliest timestamp that can be read for sure. See `proto/flaredb`.
+    /// Protects a keyspace's old versions from garbage collection. Returns the earliest timestamp that is
+    /// guaranteed to be readable. See `proto/flaredb`.
     #[hearth_service::boxed]
     pub async fn hold(&self, request: &HoldRequest) -> Result<u64> {
         let reply = self
@@ -217,13 +220,13 @@ impl Pd {
         Ok(reply.into_inner().readable_from)
     }
 
-    /// Databases that were made, and not deleted.
+    /// Lists the existing databases.
     #[hearth_service::boxed]
     pub async fn databases(&self) -> Result<Vec<Database>> {
         Ok(self.database_list().await?.databases)
     }
 
-    /// The same, with the ports at which API V1 clients reach them.
+    /// Lists the existing databases, and the ports on which API V1 clients reach them.
     #[hearth_service::boxed]
     pub async fn database_list(&self) -> Result<ListReply> {
         let reply = self
@@ -232,7 +235,7 @@ impl Pd {
         Ok(reply.into_inner())
     }
 
-    /// Deletes a database: nobody reaches it any more when this comes back.
+    /// Deletes a database. When this returns, no client can access it any more.
     #[hearth_service::boxed]
     pub async fn delete_database(&self, name: &str) -> Result<Database> {
         let request = DeleteRequest {
@@ -247,7 +250,7 @@ impl Pd {
         Ok(reply.into_inner())
     }
 
-    /// A keyspace's number.
+    /// Looks up a keyspace's ID by name.
     #[hearth_service::boxed]
     pub async fn keyspace(&self, name: &str) -> Result<KeyspaceId> {
         let request = keyspacepb::LoadKeyspaceRequest {
@@ -273,7 +276,7 @@ impl Pd {
         }
     }
 
-    /// The region that a key lies in.
+    /// Looks up the region that contains `key`.
     #[hearth_service::boxed]
     pub async fn region(&self, key: &[u8]) -> Result<Route> {
         let request = pdpb::GetRegionRequest {
@@ -290,7 +293,7 @@ impl Pd {
         route(reply.region.as_ref(), reply.leader.as_ref())
     }
 
-    /// A region by its number; `None`: there is none (any more).
+    /// Looks up a region by ID. Returns `None` if it does not exist.
     #[hearth_service::boxed]
     pub async fn region_by_id(&self, id: u64) -> Result<Option<Route>> {
         let request = pdpb::GetRegionByIdRequest {
@@ -310,7 +313,7 @@ impl Pd {
         }
     }
 
-    /// Where a store serves.
+    /// Looks up a store's address.
     #[hearth_service::boxed]
     pub async fn store_address(&self, id: u64) -> Result<String> {
         let request = pdpb::GetStoreRequest {
@@ -330,7 +333,7 @@ impl Pd {
             .ok_or_else(|| Error::Unavailable(format!("store {id} is not known")))
     }
 
-    /// Numbers that nobody else gets: the first of `count`.
+    /// Allocates `count` consecutive cluster-unique IDs and returns the first.
     #[hearth_service::boxed]
     pub async fn alloc_ids(&self, count: u32) -> Result<u64> {
         let request = pdpb::AllocIdRequest {
@@ -347,7 +350,7 @@ impl Pd {
         Ok((reply.id + 1).saturating_sub(u64::from(count)))
     }
 
-    /// One timestamp.
+    /// Allocates a timestamp.
     #[hearth_service::boxed]
     pub async fn timestamp(&self) -> Result<u64> {
         let request = pdpb::TsoRequest {
@@ -358,7 +361,7 @@ impl Pd {
             .await
     }
 
-    /// A store that starts; see `proto/flaredb`.
+    /// Registers a starting store. See `proto/flaredb`.
     #[hearth_service::boxed]
     pub async fn join(&self, request: &JoinRequest) -> Result<JoinReply> {
         let reply = self
@@ -367,7 +370,7 @@ impl Pd {
         Ok(reply.into_inner())
     }
 
-    /// A store's heart-beat.
+    /// Sends a store's heartbeat.
     #[hearth_service::boxed]
     pub async fn heartbeat(&self, request: &HeartbeatRequest) -> Result<HeartbeatReply> {
         let reply = self
@@ -376,7 +379,8 @@ impl Pd {
         Ok(reply.into_inner())
     }
 
-    /// How far a store's regions are settled, and where versions may be collected; see `proto/flaredb`.
+    /// Reports the timestamps up to which a store's regions are free of locks, and returns the safe points
+    /// for garbage collection. See `proto/flaredb`.
     #[hearth_service::boxed]
     pub async fn settle(&self, request: &SettleRequest) -> Result<SettleReply> {
         let reply = self
@@ -385,7 +389,7 @@ impl Pd {
         Ok(reply.into_inner())
     }
 
-    /// Tells that a transaction waits for another one; see `proto/flaredb`.
+    /// Reports to the deadlock detector that a transaction waits for another one. See `proto/flaredb`.
     #[hearth_service::boxed]
     pub async fn wait(&self, request: &WaitRequest) -> Result<WaitReply> {
         let reply = self
@@ -394,7 +398,7 @@ impl Pd {
         Ok(reply.into_inner())
     }
 
-    /// Has the placement driver leave a region alone for so many seconds.
+    /// Cancels the operations planned for a region, and suspends its scheduling for `hold_s` seconds.
     #[hearth_service::boxed]
     pub async fn cancel(&self, region: u64, hold_s: u32) -> Result<()> {
         let request = CancelRequest { region, hold_s };
@@ -403,8 +407,11 @@ impl Pd {
         Ok(())
     }
 
-    /// Drains a store, ends that, or removes it; `store` is its name or number. Returns how many regions still have a replica there.
-    /// [`Error::Invalid`] when there is no such store, too few others would be left, or it is not empty yet.
+    /// Drains, undrains or removes a store, given by name or ID. Returns how many regions still have a
+    /// replica on it.
+    ///
+    /// Fails with [`Error::Invalid`] if the store does not exist, too few other stores would remain, or a
+    /// store to be removed is not empty yet.
     #[hearth_service::boxed]
     pub async fn change_store(&self, store: &str, change: StoreChange) -> Result<u32> {
         let request = &ChangeStoreRequest {
@@ -417,7 +424,8 @@ impl Pd {
         Ok(reply.into_inner().replicas)
     }
 
-    /// Drains the stores of a machine that leaves the cluster, and returns how many regions still depend on it.
+    /// Drains the stores of a node that leaves the cluster, and returns how many regions still depend on the
+    /// node.
     #[hearth_service::boxed]
     pub async fn retire(&self, request: &RetireRequest) -> Result<u32> {
         let reply = self
@@ -433,7 +441,7 @@ impl Pd {
         Ok(reply.into_inner().regions)
     }
 
-    /// The cluster as the placement driver sees it.
+    /// Returns the placement driver's view of the cluster.
     #[hearth_service::boxed]
     pub async fn status(&self) -> Result<StatusReply> {
         let reply = self
@@ -468,7 +476,7 @@ fn route(
     Ok(Route { region, leader })
 }
 
-/// The first key of a route behind this one; `None` at the end.
+/// Returns the start key of the following region, or `None` if this region is the last.
 pub(crate) fn next_start(route: &Route) -> Option<Bytes> {
     (!route.region.end.is_empty()).then(|| route.region.end.clone())
 }

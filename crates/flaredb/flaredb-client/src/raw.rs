@@ -1,4 +1,4 @@
-//! Raw keys and values of one keyspace: finds the region and its leader, and asks again where that has changed.
+//! Client for the raw (non-transactional) keys of one keyspace.
 
 use bytes::{Bytes, BytesMut};
 use flaredb_core::keys::{self, KeyspaceId, Mode, PREFIX_BYTES};
@@ -11,9 +11,9 @@ use crate::router::{Place, Router, stub};
 use crate::wire::kvrpcpb as kv;
 use crate::{Error, Pd, Result};
 
-/// Pairs of one scan at one region.
+/// Maximum number of pairs per scan request.
 const SCAN_PAGE: u32 = 1024;
-/// Keys of one batch of writes.
+/// Maximum number of pairs per batch put request.
 const PUT_PAGE: usize = 1024;
 
 /// A key and its value.
@@ -21,20 +21,19 @@ const PUT_PAGE: usize = 1024;
 pub struct Pair {
     /// The key, without the keyspace's prefix.
     pub key: Bytes,
-    /// The value.
     pub value: Bytes,
 }
 
-/// What compare-and-swap did.
+/// The result of a compare-and-swap.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Swap {
-    /// Whether the new value is in.
+    /// Whether the new value was written.
     pub swapped: bool,
-    /// What was there.
+    /// The value before the call.
     pub previous: Option<Bytes>,
 }
 
-/// The raw half of a keyspace. Clones share connections and what is known of regions.
+/// A client for the raw keys of a keyspace. Clones share connections and the region cache.
 #[derive(Clone)]
 pub struct Raw {
     pub(crate) router: Router,
@@ -50,7 +49,7 @@ impl std::fmt::Debug for Raw {
 }
 
 impl Raw {
-    /// The keyspace `name`, at these placement drivers.
+    /// Connects to the placement drivers at `endpoints` and opens the keyspace `name`.
     #[hearth_service::boxed]
     pub async fn open(endpoints: &[String], identity: Option<Identity>, name: &str) -> Result<Raw> {
         let pd = Pd::connect(endpoints, identity.clone())?;
@@ -58,19 +57,19 @@ impl Raw {
         Ok(Raw::new(pd, identity, keyspace))
     }
 
-    /// The keyspace of that number. Nothing is asked of the database before the first call.
+    /// Creates a client for the keyspace with this ID. No request is sent until the first call.
     pub fn new(pd: Pd, identity: Option<Identity>, keyspace: KeyspaceId) -> Raw {
         let router = Router::new(pd, identity);
         Raw { router, keyspace }
     }
 
-    /// Another keyspace, over the same connections.
+    /// Returns a client for another keyspace that shares this client's connections.
     pub fn in_keyspace(&self, keyspace: KeyspaceId) -> Raw {
         let router = self.router.clone();
         Raw { router, keyspace }
     }
 
-    /// The placement drivers it uses.
+    /// Returns the placement driver client.
     pub fn pd(&self) -> &Pd {
         self.router.pd()
     }
@@ -87,7 +86,8 @@ impl Raw {
             };
             let mut reply = match place.batcher.ask(Asked::RawGet(request.clone())).await? {
                 Some(Answered::RawGet(reply)) if reply.error.is_empty() => reply,
-                // Also after a refusal: only a call of its own has a status that says of which kind it is.
+                // The request was not batched, or the store rejected it. A rejected request is sent again
+                // because only a unary call has a gRPC status that tells the kind of error.
                 _ => Box::pin(stub(place.connection).raw_get(request))
                     .await?
                     .into_inner(),
@@ -98,7 +98,7 @@ impl Raw {
         Ok((!reply.not_found).then_some(reply.value))
     }
 
-    /// Sets a key, for `ttl_s` seconds (0: for ever).
+    /// Sets a key with a TTL of `ttl_s` seconds. 0 means no TTL.
     #[hearth_service::boxed]
     pub async fn put(&self, key: &[u8], value: &[u8], ttl_s: u64) -> Result<()> {
         let key = &self.key(key);
@@ -122,8 +122,10 @@ impl Raw {
         self.router.call_at(key, false, put).await.map(drop)
     }
 
-    /// Sets keys, for `ttl_s` seconds (0: for ever), faster where they are in order. Those of a batch whose fate is not known are
-    /// set again, so nobody else may write to them; after an error some may be set.
+    /// Sets many keys with a TTL of `ttl_s` seconds (0: no TTL). Sorted input is faster.
+    ///
+    /// A batch with an unknown outcome is sent again, so no other client may write these keys concurrently.
+    /// After an error, some of the keys may be set.
     #[hearth_service::boxed]
     pub async fn put_all(&self, pairs: &[Pair], ttl_s: u64) -> Result<()> {
         let pairs = pairs.iter().map(|pair| kv::KvPair {
@@ -176,7 +178,8 @@ impl Raw {
             .await
     }
 
-    /// If a key's value is `expected`, sets it for `ttl_s` seconds (0: for ever). `None` is no value, on either side.
+    /// If the key's value is `expected`, sets it to `value` with a TTL of `ttl_s` seconds (0: no TTL). For
+    /// both arguments, `None` means that the key is absent.
     #[hearth_service::boxed]
     pub async fn compare_and_swap(
         &self,
@@ -216,13 +219,14 @@ impl Raw {
         })
     }
 
-    /// Up to `limit` pairs from `start` to before `end` (empty: the end of the keyspace), ascending.
+    /// Returns up to `limit` pairs in `start..end`, in ascending order. An empty `end` is the end of the
+    /// keyspace.
     #[hearth_service::boxed]
     pub async fn scan(&self, start: &[u8], end: &[u8], limit: usize) -> Result<Vec<Pair>> {
         self.walk(start, end, limit, false).await
     }
 
-    /// The same without the values.
+    /// Like [`Raw::scan`], but returns only the keys.
     #[hearth_service::boxed]
     pub async fn keys(&self, start: &[u8], end: &[u8], limit: usize) -> Result<Vec<Bytes>> {
         let pairs = self.walk(start, end, limit, true).await?;

@@ -10,25 +10,28 @@ use crate::{NamingError, Pd, Result};
 /// The first `conf_ver` of a region that replaces one without a quorum. All others begin at 1.
 pub const REBUILT_CONF_VER: u64 = 0;
 
-/// How often a region's keys were recovered: the upper half of its version.
+/// Returns how many times a region was rebuilt after losing its quorum. The count is the upper 32 bits of the
+/// region's version.
 #[must_use]
 pub const fn rebuild_count(version: u64) -> u64 {
     version >> 32
 }
 
-/// The version of a region's replacement, beyond any that its lost replicas can have reached.
+/// Returns the version for a region's replacement. It is higher than any that the lost replicas can have
+/// reached.
 #[must_use]
 pub const fn rebuilt_version(version: u64) -> u64 {
     (rebuild_count(version) + 1) << 32
 }
 
-/// True for the answer of a placement driver whose release has no recovery service.
+/// Whether the status comes from a placement driver whose release has no recovery service.
 fn is_unsupported(status: &tonic::Status) -> bool {
     status.code() == tonic::Code::Unimplemented
 }
 
 impl Pd {
-    /// Reports the rules on a store's disk and returns the current ones; `None` from an older placement driver.
+    /// Reports the access rules on a store's disk and returns the current ones. Returns `None` if the
+    /// placement driver is too old to support this.
     #[hearth_service::boxed]
     pub async fn reconcile(&self, request: &ReconcileRequest) -> Result<Option<Rules>> {
         self.call(|channel| async move {
@@ -40,7 +43,8 @@ impl Pd {
         .await
     }
 
-    /// Lists the keyspaces that belong to no database. An older placement driver knows of none.
+    /// Lists the keyspaces that belong to no database. The list is empty if the placement driver is too old
+    /// to support this.
     #[hearth_service::boxed]
     pub async fn orphans(&self) -> Result<ListOrphansReply> {
         self.call(|channel| async move {
@@ -61,7 +65,7 @@ impl Pd {
         Ok(self.try_adopt_orphan(request).await?)
     }
 
-    /// The same, with an error that tells whether the name is taken.
+    /// Like [`Pd::adopt_orphan`], but reports a name conflict as a separate error.
     #[hearth_service::boxed]
     pub async fn try_adopt_orphan(
         &self,
@@ -73,7 +77,7 @@ impl Pd {
         .await?
     }
 
-    /// Gives up lost stores, and replaces the regions that have no quorum without them.
+    /// Permanently abandons lost stores, and replaces the regions that have no quorum without them.
     #[hearth_service::boxed]
     pub async fn recover_regions(&self, request: &RecoverRegionsRequest) -> Result<RecoverRegionsReply> {
         let reply = self

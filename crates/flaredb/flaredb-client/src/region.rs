@@ -1,11 +1,12 @@
-//! Regions as kvproto has them: borders encoded, a peer's number that of its store.
+//! Conversion between FlareDB's regions and kvproto's. In kvproto, boundary keys are encoded, and a peer's ID
+//! equals its store's ID.
 
 use flaredb_core::keys::{KeyError, decode_border, encode_border};
 use flaredb_core::region::{Epoch, Region, Replica};
 
 use crate::wire::metapb;
 
-/// Our region as kvproto's.
+/// Converts a region to its kvproto form.
 pub fn to_wire(region: &Region) -> metapb::Region {
     metapb::Region {
         id: region.id,
@@ -20,7 +21,7 @@ pub fn to_wire(region: &Region) -> metapb::Region {
     }
 }
 
-/// kvproto's region as ours.
+/// Converts a region from its kvproto form.
 pub fn from_wire(region: &metapb::Region) -> Result<Region, KeyError> {
     let epoch = region.region_epoch.unwrap_or_default();
     Ok(Region {
@@ -43,7 +44,7 @@ pub fn from_wire(region: &metapb::Region) -> Result<Region, KeyError> {
     })
 }
 
-/// A replica as kvproto's peer.
+/// Converts a replica to a kvproto peer.
 pub(crate) fn peer(replica: &Replica) -> metapb::Peer {
     let role = if replica.learner {
         metapb::PeerRole::Learner

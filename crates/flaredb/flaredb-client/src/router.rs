@@ -1,4 +1,5 @@
-//! The way to a key: its region, the region's leader, and again where that has changed.
+//! Routes a request to the leader of its key's region. Caches regions and store connections, and retries when
+//! the cache turns out to be stale.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -17,51 +18,53 @@ use crate::batcher::Batcher;
 use crate::wire::{errorpb, kvrpcpb as kv, metapb, tikvpb::tikv_client::TikvClient};
 use crate::{Error, Pd, Result, Route};
 
-/// The certificate that a store must show.
+/// The identity that a store's certificate must have.
 pub(crate) const STORE_IDENTITY: &str = "service/flaredb";
-/// Time for a call with all its repetitions.
+/// Timeout of a call, including all retries.
 pub(crate) const DEADLINE: Duration = Duration::from_secs(15);
-/// Time one attempt has: longer than a store waits for Raft.
+/// Timeout of one attempt. It is longer than a store waits for Raft.
 pub(crate) const ATTEMPT: Duration = Duration::from_secs(8);
-/// Pause before the second attempt; it doubles up to [`MAX_PAUSE`].
+/// Delay before the first retry. It doubles up to [`MAX_PAUSE`].
 const FIRST_PAUSE: Duration = Duration::from_millis(2);
 const MAX_PAUSE: Duration = Duration::from_millis(100);
-/// Regions remembered; beyond that all are forgotten and asked for again.
+/// Maximum number of cached regions. The cache is cleared when it is full.
 const MAX_ROUTES: usize = 16_384;
-/// Largest answer of a store: 64 MiB of pairs, and what is around them.
+/// Maximum size of a store's response: 64 MiB of pairs plus encoding overhead.
 const MAX_ANSWER_BYTES: usize = 66 << 20;
 
-/// Clones share connections and what is known of regions.
+/// Sends requests to region leaders. Clones share connections and the region cache.
 #[derive(Clone)]
 pub(crate) struct Router(SyncArc<Inner>);
 
 struct Inner {
     pd: Pd,
     identity: Option<Identity>,
+    /// Cached regions, by start key.
     routes: Mutex<BTreeMap<Bytes, Route>>,
     stores: Mutex<BTreeMap<u64, (Channel, Batcher)>>,
 }
 
-/// One attempt's failure.
+/// The failure of one attempt, classified by whether the request may be retried.
 enum Failed {
-    /// Certainly not applied: look where the key is now, and ask again.
+    /// The request was certainly not applied, so it is safe to retry.
     Moved(String),
-    /// Perhaps applied.
+    /// The request may have been applied. Only an idempotent request may be retried.
     Lost(String),
     Final(Error),
 }
 
-/// Where an attempt is made.
+/// The store and region to which one attempt is sent.
 pub(crate) struct Place {
-    /// To the store that leads the region, as far as is known.
+    /// Connection to the store that is believed to lead the region.
     pub(crate) connection: Channel,
-    /// The same way, shared with other small requests.
+    /// Batching stream to the same store, shared with other small requests.
     pub(crate) batcher: Batcher,
     pub(crate) context: kv::Context,
     pub(crate) region: Region,
 }
 
-/// An attempt's answer: the error of the region, that of the request, the reply.
+/// The result of one attempt: the region error, the request's error message (empty if none), and the
+/// response.
 pub(crate) type Attempt<T> = std::result::Result<(Option<errorpb::Error>, String, T), Status>;
 
 pub(crate) fn stub(connection: Channel) -> TikvClient<Channel> {
@@ -86,7 +89,8 @@ impl Router {
         &self.0.pd
     }
 
-    /// One call at the region of `key`. `again`: it may be repeated when its fate is not known.
+    /// Sends a request to the region of `key`, with retries. An attempt with an unknown outcome is retried
+    /// only if `is_idempotent` is set.
     pub(crate) async fn call<T, F>(
         &self,
         key: &Bytes,
@@ -101,7 +105,7 @@ impl Router {
             .map(|(reply, _)| reply)
     }
 
-    /// The same, and where it was made.
+    /// Like [`Router::call`], but also returns the route that served the request.
     pub(crate) async fn call_routed<T, F>(
         &self,
         key: &Bytes,
@@ -115,7 +119,8 @@ impl Router {
         self.call_at(key, again, attempt).await
     }
 
-    /// The same for an attempt that depends on the region's borders, or speaks to another service of the store.
+    /// Like [`Router::call_routed`], for a request that depends on the region's boundaries or goes to another
+    /// service of the store.
     pub(crate) async fn call_at<T, F>(
         &self,
         key: &Bytes,
@@ -155,7 +160,7 @@ impl Router {
             other => Failed::Final(other),
         };
         let route = self.route(key).await.map_err(moved)?;
-        // Where the leader is not known, any replica tells who it is.
+        // If the leader is unknown, try any replica. Its error names the leader.
         let first = route.region.replicas.first().map(|r| r.store);
         let Some(store) = route.leader.or(first) else {
             return Err(Failed::Moved("the region has no replicas".to_owned()));
@@ -235,7 +240,8 @@ impl Router {
         lock(&self.0.routes).remove(&route.region.start);
     }
 
-    /// A hint is followed, a busy store is the right one; everything else is asked for anew.
+    /// Updates the cache after a region error. Keeps the route if the store is only busy, follows a leader
+    /// hint, and otherwise evicts the route.
     fn learn(&self, route: &Route, error: &errorpb::Error) {
         if error.server_is_busy.is_some() {
             return;

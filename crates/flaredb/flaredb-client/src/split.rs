@@ -7,7 +7,7 @@ use crate::router::{Place, Router, stub};
 use crate::wire::kvrpcpb as kv;
 use crate::{Pd, Result};
 
-/// Keys of one request: each is a round of the region's log.
+/// Maximum number of split keys per request. Each key costs one Raft round.
 const MAX_KEYS: usize = 32;
 
 /// Splits regions. Clones share connections.
@@ -21,7 +21,7 @@ impl std::fmt::Debug for Splitter {
 }
 
 impl Splitter {
-    /// Works as the holder of this certificate.
+    /// Creates a splitter that authenticates with `identity`.
     pub fn new(pd: Pd, identity: Option<Identity>) -> Splitter {
         Splitter(Router::new(pd, identity))
     }

@@ -1,32 +1,31 @@
-//! A placement driver's answer in words: for people.
+//! Converts the placement driver's status into a form for display to users.
 
 use flaredb_core::region::{Region, first_flaw};
 use prost::Message;
 
 use crate::wire::own::StatusReply;
 
-/// A region as it is shown.
+/// A region, prepared for display.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ShownRegion {
-    /// Its number.
     pub id: u64,
-    /// The keyspace that it lies in.
+    /// ID of the keyspace that contains the region.
     pub keyspace: Option<u32>,
-    /// First key, what is not printable escaped.
+    /// Start key (inclusive), with non-printable bytes escaped.
     pub start: String,
-    /// First key behind it.
+    /// End key (exclusive), escaped in the same way.
     pub end: String,
-    /// The store that leads it; 0: not known.
+    /// ID of the leader's store, or 0 if unknown.
     pub leader: u64,
-    /// Stores with a replica.
+    /// IDs of the stores that have a replica.
     pub stores: Vec<u64>,
-    /// Keys, about.
+    /// Approximate number of keys.
     pub keys: u64,
-    /// Size, about.
+    /// Approximate size.
     pub bytes: u64,
 }
 
-/// All regions, and whether they cover the key space exactly once.
+/// Returns all regions, and whether they cover the key space without gaps or overlaps.
 pub fn regions(reply: &StatusReply) -> (Vec<ShownRegion>, bool) {
     let decoded = reply.regions.iter().filter_map(|told| {
         let region = Region::decode(told.region.clone()).ok()?;

@@ -1,6 +1,6 @@
-//! kvproto's messages and stubs (client and server), generated from `proto/kvproto`, and our own from `proto/flaredb`.
+//! Generated gRPC messages and stubs: kvproto's from `proto/kvproto`, and FlareDB's own from `proto/flaredb`.
 //!
-//! Server stubs live here too so that the servers do not compile the same files again.
+//! The server stubs are here too, so that the server crates do not compile the same files again.
 
 #![allow(
     missing_docs,
@@ -16,7 +16,7 @@ pub mod metapb {
     include!("../generated/metapb.rs");
 }
 
-/// Errors of regions.
+/// Region errors.
 pub mod errorpb {
     include!("../generated/errorpb.rs");
 }
@@ -46,7 +46,7 @@ pub mod keyspacepb {
     include!("../generated/keyspacepb.rs");
 }
 
-/// Between stores and placement drivers.
+/// FlareDB's own protocol between stores, placement drivers and tools.
 pub mod own {
     include!("../generated/hearth.flaredb.v1.rs");
 }

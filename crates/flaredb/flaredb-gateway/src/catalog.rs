@@ -1,4 +1,4 @@
-//! Which databases there are, and who may do what with them.
+//! Cached list of databases, and the authorization checks for accessing them.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -11,9 +11,10 @@ use hearth_service::error::{ApiError, ErrorKind};
 use iam_client::{Attributes, Denied, OpContext, ResourceRef};
 use tokio::sync::{Mutex, OwnedSemaphorePermit, Semaphore};
 
-/// How old what is known of a database may be when its keys are used.
+/// Maximum age of the cached list when it is used for a request on keys.
 const MAX_AGE: Duration = Duration::from_secs(1);
-/// Requests of one database at once: those of one that is at its limit wait, and must not fill the gateway.
+/// Maximum number of concurrent requests per database. Requests to a database at its rate limit wait, and
+/// must not use up the gateway's capacity.
 const MAX_AT_ONCE: usize = 64;
 const SEE: &str = "db.database.get";
 
@@ -31,14 +32,15 @@ struct Listed {
 
 type Entries = Arc<Listed>;
 
-/// The placement driver's list of databases.
+/// A cache of the placement driver's list of databases.
 pub(crate) struct Catalog {
     connections: Raw,
-    /// With the moment at which it was asked for. Callers take turns, so that one question serves all who wait.
+    /// The list, and the time at which it was requested. The lock is held during a refresh, so that waiting
+    /// callers can share one request.
     known: Mutex<(Option<Instant>, Entries)>,
 }
 
-/// The keys of a database, for one request that may use them.
+/// Access to a database's keys for one authorized request. It holds one of the database's concurrency slots.
 pub(crate) struct Opened {
     pub(crate) raw: Raw,
     _slot: OwnedSemaphorePermit,
@@ -60,7 +62,8 @@ fn check(ctx: &OpContext, action: &'static str, database: &Database) -> Result<(
     ctx.check_with(action, &resource, attributes).map(drop)
 }
 
-/// The database, if the caller may do all of this with it.
+/// Returns the database if the caller has all of `actions` on it. A caller who may not even see the database
+/// gets "not found", which hides its existence.
 fn permitted<'a>(
     ctx: &OpContext,
     actions: &[&'static str],
@@ -103,7 +106,7 @@ impl Catalog {
         Ok((entries.v1_txn_port, entries.v1_raw_port))
     }
 
-    /// The list as it was at most `max_age` before the call.
+    /// Returns the list, refreshing it if it was requested more than `max_age` before this call.
     async fn entries(&self, ctx: &OpContext, max_age: Duration) -> Result<Entries, ApiError> {
         let called = Instant::now();
         let turn = tokio::time::timeout_at(ctx.deadline().into(), self.known.lock()).await;
@@ -117,6 +120,7 @@ impl Catalog {
             all.retain(|database| database.state() != DatabaseState::Deleting);
             let entry = |database: Database| {
                 let database = crate::projects::with_current_name(ctx.authorizer(), database);
+                // Keep the semaphore across refreshes, so that requests in progress still count.
                 let before = entries
                     .databases
                     .get(&database.name)
@@ -143,7 +147,7 @@ impl Catalog {
             .collect())
     }
 
-    /// A database whose placement drivers are at `pd`.
+    /// Returns the description of a database, with `pd` as its placement driver addresses.
     pub(crate) async fn describe(
         &self,
         ctx: &OpContext,
@@ -160,7 +164,7 @@ impl Catalog {
         ))
     }
 
-    /// For a caller who may do all of `actions`.
+    /// Opens a database for a caller who has all of `actions` on it.
     pub(crate) async fn open(
         &self,
         ctx: &OpContext,
@@ -169,7 +173,8 @@ impl Catalog {
     ) -> Result<Opened, ApiError> {
         let mut entries = self.entries(ctx, MAX_AGE).await?;
         if permitted(ctx, actions, &entries, name).is_err() {
-            // It may have been created, or given to the caller's project, a moment ago.
+            // The cache may be stale: the database may have just been created or moved to the caller's
+            // project.
             entries = self.entries(ctx, Duration::ZERO).await?;
         }
         let entry = permitted(ctx, actions, &entries, name)?;

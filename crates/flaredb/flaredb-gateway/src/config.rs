@@ -35,7 +35,8 @@ pub struct Gateway {
 }
 
 impl Config {
-    /// The placement drivers as other machines reach them.
+    /// Returns the placement drivers' addresses as other hosts reach them: a loopback address is replaced by
+    /// this node's address.
     pub(crate) fn public_pd(&self) -> Vec<String> {
         let public = |pd: &String| match (pd.parse::<SocketAddr>(), self.service.address) {
             (Ok(own), Some(outside)) if own.ip().is_loopback() => {

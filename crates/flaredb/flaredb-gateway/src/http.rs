@@ -1,4 +1,4 @@
-//! The REST API, and its operations on databases.
+//! The router of the REST API, and the handlers that list and get databases.
 
 use axum::Router;
 use axum::extract::State;
@@ -41,7 +41,7 @@ fn api() -> Api<App> {
         })
 }
 
-/// The REST API, with `others` beside it.
+/// Builds the router of the REST API, merged with `extra_routes`.
 pub(crate) fn router(app: App, chainfire: &Client, tasks: &Tasks, others: Router) -> Router {
     let authorizer = app.authorizer.clone();
     let requests = RequestStore::new(chainfire, REQUESTS, tasks, move |parts| {
@@ -94,7 +94,7 @@ async fn get_database(
 ) -> Result<([(HeaderName, HeaderValue); 1], Json<DatabaseDescription>), ApiError> {
     let found = app.catalog.describe(&ctx, &name, &app.public_pd).await?;
     let view = &found.database;
-    // Its size is left out, so that a write fails no `If-Match`.
+    // The ETag excludes the database's size, so that writing keys does not make an `If-Match` fail.
     let etag = hearth_api::etag_of(&(
         view.keyspace,
         &view.project,
@@ -108,7 +108,7 @@ async fn get_database(
 
 #[cfg(test)]
 mod tests {
-    /// `UPDATE_EXPECT=1` writes it anew.
+    /// Run with `UPDATE_EXPECT=1` to regenerate the file.
     #[test]
     fn the_committed_description_is_current() {
         let text = super::api().into_document_text();

@@ -1,5 +1,5 @@
-//! Keys as resources of HTTP. A value's entity tag is its SHA-256, so that a conditional request (RFC 9110, section 13) is a
-//! compare-and-swap.
+//! HTTP handlers for keys. A value's ETag is its SHA-256, so a conditional request (RFC 9110, section 13)
+//! maps to a compare-and-swap.
 
 use axum::body::{Body, Bytes};
 use axum::extract::{FromRequestParts, State};
@@ -22,7 +22,7 @@ use crate::app::App;
 
 pub(crate) const MAX_VALUE_BYTES: usize = 1 << 20;
 const MAX_LISTED: usize = 1000;
-/// A page with values ends once they have so many bytes.
+/// A page that includes values ends once they reach this total size.
 const MAX_LISTED_BYTES: usize = 4 << 20;
 const READ: &str = "db.key.read";
 const WRITE: &str = "db.key.write";
@@ -173,7 +173,7 @@ struct Options {
     encoding: Encoding,
 }
 
-/// The key that a request is about.
+/// The key that a request addresses, with the options from its query string.
 pub(crate) struct Target {
     database: String,
     key: Vec<u8>,
@@ -206,7 +206,8 @@ fn is_conditional(headers: &HeaderMap) -> bool {
     headers.contains_key(IF_MATCH) || headers.contains_key(IF_NONE_MATCH)
 }
 
-/// Whether a header of entity tags matches the current one. `If-None-Match` ignores the mark of a weak tag.
+/// Whether any entity tag in `header` matches `current`. `If-None-Match` uses weak comparison, so it ignores
+/// the `W/` prefix.
 fn matches(headers: &HeaderMap, header: HeaderName, current: &str) -> bool {
     let weak_mark: &[u8] = if header == IF_NONE_MATCH { b"W/" } else { b"" };
     let lists = headers.get_all(header).into_iter();
@@ -216,14 +217,15 @@ fn matches(headers: &HeaderMap, header: HeaderName, current: &str) -> bool {
         .any(|named| named == b"*" || named.strip_prefix(weak_mark).unwrap_or(named) == current.as_bytes())
 }
 
-/// Whether the conditions hold for the value that is there (RFC 9110, sections 13.1.1 and 13.1.2).
+/// Whether the request's preconditions hold for the current value (RFC 9110, sections 13.1.1 and 13.1.2).
 fn conditions_hold(headers: &HeaderMap, current: Option<&[u8]>) -> bool {
     let current = current.map(tag);
     let names_it = |header| current.as_ref().is_some_and(|tag| matches(headers, header, tag));
     (!headers.contains_key(IF_MATCH) || names_it(IF_MATCH)) && !names_it(IF_NONE_MATCH)
 }
 
-/// A condition tells something about the value that is there.
+/// Returns the permissions that a write needs. A conditional write reveals something about the current value,
+/// so it also needs the read permission.
 fn needs(headers: &HeaderMap) -> &'static [&'static str] {
     if is_conditional(headers) {
         &[READ, WRITE]
@@ -236,7 +238,8 @@ async fn read_value(body: Body) -> Result<Vec<u8>, ApiError> {
     Ok(body.collect().await.map_err(invalid)?.to_bytes().into())
 }
 
-/// Sets a key, or (`None`) removes it.
+/// Sets a key, or deletes it if `value` is `None`. A conditional write uses compare-and-swap, so it fails if
+/// the value changes after the preconditions were checked.
 async fn write(
     raw: &Raw,
     target: &Target,
@@ -306,7 +309,7 @@ impl Listing {
         Ok(self.encoding.read(&self.prefix)?.max(next))
     }
 
-    /// The page by a read of keys and values.
+    /// Builds the page from a scan of keys and values.
     async fn scan(&self, raw: &Raw) -> Result<KeyPage, ApiError> {
         let mut limit = self.limit()?;
         let end = prefix_end(&self.encoding.read(&self.prefix)?);
@@ -333,7 +336,8 @@ impl Listing {
         })
     }
 
-    /// The page, given the keys from [`Self::start`] on: one more than the limit, if there are as many.
+    /// Builds the page from the keys at or after [`Self::start`]. The caller passes up to `limit + 1` keys;
+    /// the extra one shows that more follow.
     fn page(&self, mut found: Vec<Bytes>, limit: usize) -> Result<KeyPage, ApiError> {
         let prefix = self.encoding.read(&self.prefix)?;
         found.retain(|key| key.starts_with(&prefix));

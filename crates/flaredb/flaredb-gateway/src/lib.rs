@@ -1,13 +1,16 @@
-//! The gateway: tenants' databases over HTTPS, for whoever has a token or an API key of Aegis. kvproto has no place for one.
+//! The FlareDB gateway serves tenant databases over HTTPS to callers with an Aegis token or API key, which
+//! kvproto cannot carry.
 //!
-//! What it does not know: regions and stores (`flaredb-client` finds them), transactions of several keys, the built-in keyspaces.
+//! It does not know about regions and stores (`flaredb-client` handles routing), multi-key transactions, or
+//! the built-in keyspaces.
 //!
 //! Entry points: [`Config`], [`run`].
 //!
 //! Invariants:
-//! - no key is touched but through `Catalog::open`, which asks Aegis's policy;
-//! - a database that the caller may not see is answered as one that does not exist;
-//! - it has no local state (idempotency records are in Chainfire): any number of them serve, and TiKV's clients need none.
+//! - Every access to a key goes through `Catalog::open`, which checks Aegis's policy.
+//! - A database that the caller may not see gets the same response as one that does not exist.
+//! - The gateway has no local state (idempotency records are in Chainfire), so any number of gateways can
+//!   run. TiKV clients do not need one.
 
 mod app;
 mod catalog;

@@ -1,6 +1,7 @@
-//! Creating, updating and deleting databases.
+//! Handlers that create, update and delete databases.
 //!
-//! A database's own quotas are set with it, so these permissions are checked on the root, whichever project owns the database.
+//! These requests also set a database's quotas, so their permissions are checked on the root, whichever
+//! project owns the database.
 
 use axum::extract::State;
 use axum::http::StatusCode;
@@ -47,7 +48,7 @@ pub(crate) struct DatabaseUpdate {
     gc_life_time_s: Option<u64>,
 }
 
-/// The placement driver, for a caller who has `action` on the root.
+/// Checks that the caller has `action` on the root, and returns the placement driver client.
 fn authorize<'a>(app: &'a App, ctx: &OpContext, action: &'static str) -> Result<&'a Pd, ApiError> {
     match ctx.check(action, &ResourceRef::Root) {
         Ok(_) => Ok(app.catalog.pd()),
@@ -83,7 +84,8 @@ fn find_project(app: &App, name: Option<&str>) -> Result<Option<Project>, ApiErr
     }))
 }
 
-/// The client reports every refusal of the placement driver as [`Error::Invalid`], with its message.
+/// Converts a client error. The client reports every rejection by the placement driver as [`Error::Invalid`],
+/// with its message.
 fn api_error(error: Error) -> ApiError {
     match error {
         Error::Invalid(why) => ApiError::new(ErrorKind::InvalidArgument, why),
@@ -116,7 +118,7 @@ pub(crate) async fn create_database(
         gc_life_time_s: body.gc_life_time_s.unwrap_or(0),
     };
     audit(&app, "db.database.create", &request.name, body.project.as_deref());
-    // First, so that nothing can fail once the database exists.
+    // Fetch the ports first, so that this step cannot fail after the database has been created.
     let ports = app.catalog.v1_ports(&ctx).await?;
     let _admitted = app.admit(request.project.as_ref(), &request.name).await?;
     let created = pd

@@ -10,7 +10,7 @@ use iam_client::testing::TestWorld;
 use crate::app::App;
 use crate::catalog::Catalog;
 
-/// Returns the placement driver's address.
+/// Starts a placement driver and one store, and returns the placement driver's address.
 async fn start_flaredb(chainfire: &Chainfire) -> String {
     let [pd_port, txn_port, raw_port, store_port] = [(); 4].map(|()| test_env::keep_port().unwrap());
     let pd = format!("127.0.0.1:{pd_port}");

@@ -1,4 +1,4 @@
-//! Databases as resources of projects: their quota, and their part in a project's deletion.
+//! Databases as project resources: the per-project quota, and the hooks for renaming and deleting a project.
 
 use std::collections::BTreeSet;
 
@@ -17,7 +17,8 @@ fn id_of(project: Option<&Project>) -> Option<ProjectId> {
     project?.id.parse().ok()
 }
 
-/// The stored project name may belong to another project by now.
+/// Replaces the stored project name with the current one. After a rename, the stored name may belong to
+/// another project.
 pub(crate) fn with_current_name(authorizer: &Authorizer, mut database: Database) -> Database {
     if let Some((id, project)) = id_of(database.project.as_ref()).zip(database.project.as_mut()) {
         project.name = current_name(authorizer, id).0.into();
@@ -26,7 +27,7 @@ pub(crate) fn with_current_name(authorizer: &Authorizer, mut database: Database)
 }
 
 impl App {
-    /// The owner and name of each database that a project owns.
+    /// Returns the project ID and name of every database that belongs to a project and is not being deleted.
     async fn owned(&self) -> Result<Vec<(ProjectId, String)>, ApiError> {
         let all = self.catalog.pd().database_list().await?.databases.into_iter();
         let live = all.filter(|database| database.state() != DatabaseState::Deleting);
@@ -35,7 +36,8 @@ impl App {
             .collect())
     }
 
-    /// Checks that the project has room for the database `name`. Hold the result until it is added.
+    /// Checks that the project's quota allows the database `name`. The caller must hold the returned guard
+    /// until the database is added.
     pub(crate) async fn admit(
         &self,
         project: Option<&Project>,
@@ -93,12 +95,13 @@ impl ProjectResources for App {
         )])
     }
 
-    /// Access goes by the project's ID, and [`with_current_name`] corrects what is shown.
+    /// Nothing to do: access is decided by the project's ID, and [`with_current_name`] corrects the displayed
+    /// name.
     async fn sync_names(&self, _: &[FormerName]) -> Result<(), ApiError> {
         Ok(())
     }
 
-    /// A project without databases has nothing here.
+    /// Nothing to do: the gateway stores nothing for a project besides its databases.
     async fn purge(&self, _: ProjectId) -> Result<(), ApiError> {
         Ok(())
     }

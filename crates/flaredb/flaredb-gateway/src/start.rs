@@ -1,4 +1,4 @@
-//! Bringing a gateway up.
+//! Gateway startup.
 
 use std::sync::Arc;
 
@@ -16,22 +16,22 @@ use crate::catalog::Catalog;
 use crate::config::Config;
 use crate::http;
 
-/// Why a gateway cannot start.
+/// An error that prevents the gateway from starting.
 #[derive(Debug, thiserror::Error)]
 pub enum ServerError {
     /// The certificate cannot be used.
     #[error(transparent)]
     Tls(#[from] TlsError),
-    /// The certificate is of somebody else.
+    /// The certificate is for another identity.
     #[error("the certificate's identity is `{0}`, but a gateway needs `{IDENTITY}`")]
     Identity(String),
-    /// The port is taken.
+    /// The listen address cannot be bound.
     #[error(transparent)]
     Bind(#[from] BindError),
-    /// An address of Chainfire cannot be used.
+    /// A Chainfire address is invalid.
     #[error(transparent)]
     Chainfire(#[from] chainfire_client::Error),
-    /// An address of a placement driver cannot be used.
+    /// A placement driver address is invalid.
     #[error(transparent)]
     Pd(#[from] flaredb_client::Error),
     /// The issuer or the domain is missing.
@@ -39,10 +39,7 @@ pub enum ServerError {
     Authorizer(#[from] StartError),
 }
 
-/// Starts a gateway in the task group and returns when it serves; it goes on until the group stops.
-///
-/// # Errors
-/// [`ServerError`] when it cannot start.
+/// Starts a gateway in `tasks` and returns once it is serving. It runs until the task group stops.
 pub fn run(config: Config, tasks: Tasks) -> RoleFuture<ServerError> {
     Box::pin(async move {
         let identity = Identity::load(&config.tls)?;

@@ -1,22 +1,22 @@
-//! The size limit of stored metrics: every block gets an equal share, and a series enters a block only if all its samples
-//! will fit.
+//! Enforces the size limit of stored metrics. Every block period gets an equal share of the limit, and a
+//! series is admitted to a block only if all its samples will fit.
 
 use std::collections::HashSet;
 
 use flaredb_client::metrics::BLOCK_MS;
 
-/// A stored sample, or its time.
+/// Size of one stored value or sample time.
 const SAMPLE_BYTES: u64 = 8;
-/// The framing of a series, or of a metric's key.
+/// Encoding overhead of one series, or of one metric's key.
 const OVERHEAD_BYTES: u64 = 32;
 
-/// What is left of one block's share.
+/// Tracks how much of the current block period's share remains.
 #[derive(Debug)]
 pub(crate) struct Budget {
     block_bytes: u64,
     samples_per_block: u64,
     left_bytes: u64,
-    /// Metrics, and series as `METRIC{LABELS`.
+    /// The names of the metrics and series admitted to the current block. A series is named `METRIC{LABELS`.
     admitted: HashSet<String>,
 }
 
@@ -37,7 +37,8 @@ impl Budget {
         self.admitted.clear();
     }
 
-    /// Whether this series is stored in the current block.
+    /// Returns whether this series may be stored in the current block. The first call for a series reserves
+    /// its space.
     pub(crate) fn admit(&mut self, metric: &str, labels: &str) -> bool {
         let series = format!("{metric}{{{labels}");
         if self.admitted.contains(&series) {

@@ -1,13 +1,15 @@
-//! The recorder: asks the processes of its machine for what they show at `/metrics`, and keeps it in FlareDB's reserved keyspace
-//! `metrics` for some days.
+//! The metrics recorder scrapes `/metrics` of the processes on its node, and stores the samples for some days
+//! in FlareDB's reserved keyspace `metrics`.
 //!
-//! What it does not know: what a metric means; how samples are laid out (`flaredb_client::metrics`, which readers share).
+//! It does not know what a metric means or how samples are encoded. The encoding is in
+//! `flaredb_client::metrics`, which readers use too.
 //!
 //! Entry points: [`Config`], [`run`].
 //!
 //! Invariants:
-//! - nobody waits for it: it is ready at once, and what it cannot keep while FlareDB is away is lost;
-//! - each machine's recorder writes keys of its own, and at most `max_size_mib` of them.
+//! - Nothing waits for the recorder. It reports ready at once, and samples that it cannot store while FlareDB
+//!   is unavailable are lost.
+//! - Each node's recorder writes its samples under its own keys, and stores at most `max_size_mib`.
 
 mod budget;
 mod config;

@@ -1,4 +1,4 @@
-//! Asking, and keeping.
+//! The loop that scrapes the node's processes and writes their samples to FlareDB.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -20,16 +20,17 @@ use crate::budget::Budget;
 use crate::config::{Config, Scrape};
 use crate::text::{Line, lines};
 
-/// Time a process has to answer.
 const LIMIT: Duration = Duration::from_secs(5);
-/// Largest answer that is read, bytes.
+/// Maximum size of a scrape response.
 const MAX_ANSWER_BYTES: usize = 4 << 20;
-/// With less free disk space, nothing is stored: the rest is for signing in and deleting.
+/// Below this much free disk space, no samples are stored. The remaining space is needed for signing in and
+/// deleting data.
 const MIN_FREE_BYTES: u64 = 128 << 20;
-/// The connections are used twice a minute: what is broken shows then.
+/// Keep-alive pings can be rare: by default the connections are used twice a minute, which reveals a broken
+/// one.
 const KEEP_ALIVE: Duration = Duration::from_secs(3_600);
 
-/// The connections, and the blocks that are being filled.
+/// Holds the connections to the scrape targets, and the blocks that are being filled.
 pub(crate) struct Recorder {
     machine: String,
     processes: Vec<(String, Channel)>,
@@ -37,12 +38,13 @@ pub(crate) struct Recorder {
     identity: Identity,
     period: Duration,
     ttl_s: u64,
-    /// Since the last start of blocks.
+    /// The current block of each metric, with the samples since `begin_ms`.
     blocks: BTreeMap<String, Block>,
+    /// Type and help text of the metrics, where not yet written in this block period.
     meanings: BTreeMap<String, Meaning>,
     begin_ms: u64,
     budget: Budget,
-    /// Whether the size limit has been logged.
+    /// Whether the warning about the size limit has been logged.
     over_budget: bool,
     data_dir: PathBuf,
 }
@@ -96,15 +98,15 @@ impl Recorder {
                 () = tasks.stopping() => return,
                 kept = self.keep(&mut database) => kept,
             };
-            let why = kept.err().map_or_else(String::new, |error| error.to_string());
-            if !why.is_empty() && told != why {
-                tracing::warn!(why, "cannot store metrics");
+            let error_text = kept.err().map_or_else(String::new, |error| error.to_string());
+            if !error_text.is_empty() && told != error_text {
+                tracing::warn!(why = error_text, "cannot store metrics");
             }
-            told = why;
+            told = error_text;
         }
     }
 
-    /// Takes one sample of everything.
+    /// Scrapes every process once and adds the samples to the current blocks.
     async fn look(&mut self) {
         let texts = join_all(
             self.processes
@@ -141,6 +143,7 @@ impl Recorder {
             }
         }
         let mut metrics: Vec<_> = metrics.into_iter().collect();
+        // Add the smallest metrics first, so that the size limit drops the series of the largest.
         metrics.sort_by_key(|(_, (_, samples))| samples.len());
         for (metric, (meaning, samples)) in metrics {
             for (labels, value) in samples {
@@ -168,7 +171,7 @@ impl Recorder {
             .add(at_ms, labels, value);
     }
 
-    /// Writes the blocks as they are now over what was there of them, and meanings that are new.
+    /// Overwrites the stored copies of the current blocks, and writes the pending metadata.
     async fn keep(&mut self, database: &mut Option<Raw>) -> Result<(), Error> {
         let raw = match database {
             Some(raw) => raw,
@@ -184,7 +187,7 @@ impl Recorder {
     }
 }
 
-/// What a process shows; nothing when it does not answer.
+/// Fetches a process's `/metrics`. Returns `None` if the request fails or times out.
 async fn ask(connection: Channel) -> Option<String> {
     let request = http::Request::get("/metrics")
         .body(tonic::body::Body::empty())

@@ -1,4 +1,4 @@
-//! Bringing a recorder up.
+//! Recorder startup.
 
 use hearth_service::client::AddressError;
 use hearth_service::health::{self, Health};
@@ -9,33 +9,30 @@ use hearth_service::tls::{ClientAuth, Identity, TlsError};
 use crate::config::Config;
 use crate::recorder::Recorder;
 
-/// The certificate that it needs: nobody else reaches the keyspace.
+/// The identity that the recorder's certificate must have in order to access the `metrics` keyspace.
 const IDENTITY: &str = "service/metrics";
 
-/// Why a recorder cannot start.
+/// An error that prevents the recorder from starting.
 #[derive(Debug, thiserror::Error)]
 pub enum ServerError {
     /// The certificate cannot be used.
     #[error(transparent)]
     Tls(#[from] TlsError),
-    /// The certificate is of somebody else.
+    /// The certificate is for another identity.
     #[error("the certificate's identity is `{found}`, but the metrics collector needs `{IDENTITY}`")]
     Identity {
-        /// What it says.
+        /// The identity in the certificate.
         found: String,
     },
-    /// The port is taken.
+    /// The listen address cannot be bound.
     #[error(transparent)]
     Bind(#[from] BindError),
-    /// An address to scrape cannot be used.
+    /// The address of a scrape target is invalid.
     #[error(transparent)]
     Address(#[from] AddressError),
 }
 
-/// Starts a recorder in the task group and returns when it serves; it goes on until the group stops.
-///
-/// # Errors
-/// [`ServerError`] when it cannot start.
+/// Starts a recorder in `tasks` and returns once it is serving. It runs until the task group stops.
 pub fn run(config: Config, tasks: Tasks) -> RoleFuture<ServerError> {
     Box::pin(async move {
         let identity = Identity::load(&config.tls)?;

@@ -1,7 +1,7 @@
-//! What stands at `/metrics`: the OpenMetrics text format (its specification, "Text Format"), as far as services of this house
-//! write it. Exemplars and timestamps are passed over.
+//! Parser for the subset of the OpenMetrics text format (see "Text Format" in its specification) that
+//! Hearth's services emit. Exemplars and timestamps are ignored.
 
-/// A line of it.
+/// A parsed line.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(crate) enum Line<'a> {
     /// `# HELP FAMILY TEXT`.
@@ -12,7 +12,7 @@ pub(crate) enum Line<'a> {
     Sample(&'a str, &'a str, f64),
 }
 
-/// The lines that say something.
+/// Parses `text`, skipping lines that are malformed or of another kind.
 pub(crate) fn lines(text: &str) -> impl Iterator<Item = Line<'_>> {
     text.lines().filter_map(line)
 }
@@ -39,7 +39,8 @@ fn line(line: &str) -> Option<Line<'_>> {
     (!name.is_empty() && !name.starts_with('#')).then_some(Line::Sample(name, labels, value))
 }
 
-/// Where the closing brace is: values may have braces, and escaped quotes.
+/// Returns the offset of the brace that closes the labels. Label values may contain braces and escaped
+/// quotes.
 fn end_of_labels(text: &str) -> Option<usize> {
     let mut quoted = false;
     let mut escaped = false;

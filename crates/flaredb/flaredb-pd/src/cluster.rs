@@ -1,4 +1,4 @@
-//! The state of one leader's term, as requests see it.
+//! The cluster state that the leader holds in memory, and the records from which it is loaded.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -10,16 +10,17 @@ use tokio::time::Instant;
 
 use crate::restore::RestoreRecord;
 
-/// A store that is silent for so long takes no replicas and no leaders.
+/// A store that has sent no heartbeat for this long is not assigned new replicas or leaders.
 pub(crate) const SILENT: Duration = Duration::from_secs(5);
 
-/// A store's record. Fields are only added, with new numbers.
+/// The persistent record of a store. Only add fields, with new tags.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub(crate) struct StoreRecord {
     #[prost(uint64, tag = "1")]
     pub(crate) id: u64,
     #[prost(string, tag = "2")]
     pub(crate) name: String,
+    /// Random ID of the store's data directory. A store that lost its disk counts as a new store.
     #[prost(fixed64, tag = "3")]
     pub(crate) disk: u64,
     #[prost(string, tag = "4")]
@@ -30,29 +31,30 @@ pub(crate) struct StoreRecord {
     pub(crate) draining: bool,
 }
 
-/// The cluster's own record.
+/// The persistent record of the cluster itself.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub(crate) struct ClusterRecord {
     #[prost(uint64, tag = "1")]
     pub(crate) id: u64,
     #[prost(bool, tag = "2")]
     pub(crate) bootstrapped: bool,
-    /// The names of the last stores that left with their machines. Giving one up again succeeds and does nothing.
+    /// Names of the stores that were most recently removed along with their nodes. Removing one of them again
+    /// succeeds and does nothing.
     #[prost(string, repeated, tag = "50")]
     pub(crate) retired: Vec<String>,
 }
 
-/// How far a database is.
+/// The lifecycle stage of a database.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, prost::Enumeration)]
 #[repr(i32)]
 pub(crate) enum Stage {
     Enabled = 0,
-    /// Nobody reaches it; its keys are being removed.
+    /// Access is revoked, and the keys are being erased.
     Deleting = 1,
     Gone = 2,
 }
 
-/// A tenant's database. Fields are only added, with new numbers.
+/// The persistent record of a tenant database. Only add fields, with new tags.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub(crate) struct DatabaseRecord {
     #[prost(uint32, tag = "1")]
@@ -72,25 +74,26 @@ pub(crate) struct DatabaseRecord {
     pub(crate) created_at_ms: u64,
     #[prost(message, optional, tag = "8")]
     pub(crate) project: Option<ProjectRecord>,
-    /// Stands in its clients' certificates.
+    /// Part of the identity in client certificates. Changing it revokes them.
     #[prost(uint64, tag = "9")]
     pub(crate) generation: u64,
-    /// 0: the placement driver's setting. Any other value needs version 2 of the format.
+    /// 0 selects the placement driver's setting. Any other value needs version 2 of the storage format.
     #[prost(uint64, tag = "10")]
     pub(crate) gc_life_time_s: u64,
-    /// Found on the stores without a record; its stage is `Gone` until it is adopted or deleted.
+    /// The keyspace was found on the stores without a record. Its stage is `Gone` until it is adopted or
+    /// deleted.
     #[prost(bool, tag = "20")]
     pub(crate) orphan: bool,
-    /// The Chainfire cluster in which the operator last changed it; 0: not known.
+    /// ID of the Chainfire cluster in which the operator last changed the record, or 0 if unknown.
     #[prost(fixed64, tag = "21")]
     pub(crate) changed_in: u64,
-    /// The first revision of the rules that has that change; 0: not known.
+    /// The first revision of the rules that includes that change, or 0 if unknown.
     #[prost(uint64, tag = "22")]
     pub(crate) changed_at: u64,
 }
 
 impl DatabaseRecord {
-    /// Its own GC life time, while it is in use.
+    /// Returns the database's own GC life time, if it has one and is enabled.
     pub(crate) fn own_gc_life_time_s(&self) -> Option<u64> {
         (self.gc_life_time_s > 0 && self.stage() == Stage::Enabled).then_some(self.gc_life_time_s)
     }
@@ -105,12 +108,13 @@ pub(crate) struct ProjectRecord {
     pub(crate) name: String,
 }
 
-/// What a service keeps from being collected. Fields are only added, with new numbers.
+/// The persistent record of a barrier (a service safe point), which keeps the versions visible at `ts` from
+/// being collected. Only add fields, with new tags.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub(crate) struct BarrierRecord {
     #[prost(string, tag = "1")]
     pub(crate) service: String,
-    /// Of all keyspaces; else of these.
+    /// If set, the barrier applies to all keyspaces. Otherwise it applies to those in `keyspaces`.
     #[prost(bool, tag = "2")]
     pub(crate) everywhere: bool,
     #[prost(uint32, repeated, tag = "3")]
@@ -132,57 +136,60 @@ impl BarrierRecord {
     }
 }
 
-/// A store and what it said last.
+/// A store's record and the contents of its last heartbeat.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Store {
     pub(crate) record: StoreRecord,
     pub(crate) heard: Option<Instant>,
-    /// It said that its process ends.
+    /// The store has announced that it is shutting down.
     pub(crate) stopping: bool,
     pub(crate) replicas: u32,
     pub(crate) used_bytes: u64,
     pub(crate) available_bytes: u64,
-    /// What its release understands; 0 as long as it was not heard.
+    /// The feature level of the store's release. 0 until its first heartbeat.
     pub(crate) level: u32,
-    /// The revision of the rules that it goes by.
+    /// The revision of the rules that the store enforces.
     pub(crate) rules: u64,
-    /// It splits regions that hold more.
+    /// The store splits a region that exceeds this size or `region_max_keys`.
     pub(crate) region_max_bytes: u64,
     pub(crate) region_max_keys: u64,
 }
 
 impl Store {
-    /// Whether it was heard lately.
+    /// Whether the store has sent a heartbeat recently.
     pub(crate) fn lives(&self) -> bool {
         self.heard.is_some_and(|heard| heard.elapsed() < SILENT)
     }
 }
 
-/// Everything that is known.
+/// The leader's view of the cluster.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Cluster {
     pub(crate) record: ClusterRecord,
     pub(crate) stores: BTreeMap<u64, Store>,
     pub(crate) regions: RegionMap,
-    /// Of all keyspaces; none of theirs is earlier.
+    /// The safe point common to all keyspaces. No keyspace's safe point is earlier.
     pub(crate) gc_safe_point: u64,
-    /// Of single keyspaces, as their users wanted it.
+    /// Safe points of individual keyspaces. They apply only where they are later than the common one.
     pub(crate) gc_safe_points: BTreeMap<KeyspaceId, u64>,
-    /// What holds them back, by the key that it is kept under.
+    /// Barriers that hold back the safe points, by their key in Chainfire (without the prefix).
     pub(crate) barriers: BTreeMap<String, BarrierRecord>,
-    /// How far regions are settled, as their leaders said, and in which version.
+    /// For each region, the `(version, timestamp)` up to which its leader reported it as settled: no
+    /// transaction that started at or before the timestamp holds a lock there.
     pub(crate) settled: BTreeMap<u64, (u64, u64)>,
-    /// Regions that are left alone, until when. Not kept: a new leader plans anew.
+    /// Regions whose scheduling is suspended, and until when. This is not persisted, so a new leader resumes
+    /// scheduling them.
     pub(crate) held: BTreeMap<u64, Instant>,
-    /// Tenants' databases; also those that are gone.
+    /// Tenant databases, including deleted ones.
     pub(crate) databases: BTreeMap<KeyspaceId, DatabaseRecord>,
-    /// Which of them certificates reach.
+    /// Index from a certificate identity to the databases that it may access.
     pub(crate) readers: BTreeMap<String, BTreeSet<KeyspaceId>>,
-    /// Which have regions of their own.
+    /// Databases that have their own regions.
     pub(crate) ready: BTreeSet<KeyspaceId>,
-    /// Which have reached their limit of bytes.
+    /// Databases that have reached their size quota.
     pub(crate) full: BTreeSet<KeyspaceId>,
-    /// Grows with everything that stores have to know of databases, also from leader to leader.
+    /// Revision of the rules, which tell the stores the access and quotas of each database. It increases with
+    /// every change, also across leaders.
     pub(crate) rules_revision: u64,
     /// The revision of the rules at the start of this term.
     pub(crate) first_rules_revision: u64,
@@ -190,7 +197,7 @@ pub(crate) struct Cluster {
 }
 
 impl Cluster {
-    /// The stores of the first regions, once there are enough.
+    /// Returns the stores for the initial regions, or `None` if too few have joined.
     pub(crate) fn first_stores(&self, replicas: usize) -> Option<Vec<u64>> {
         let ids: Vec<u64> = self.stores.keys().copied().take(replicas).collect();
         (!ids.is_empty() && ids.len() >= replicas).then_some(ids)
@@ -202,7 +209,8 @@ impl Cluster {
         own.max(self.gc_safe_point)
     }
 
-    /// How long the old versions of a keyspace stay readable. `None`: those of all, so the longest time.
+    /// Returns how long a keyspace's old versions stay readable. For `None` (all keyspaces), returns the
+    /// longest such time.
     pub(crate) fn gc_life_ms(&self, keyspace: Option<KeyspaceId>, default_ms: u64) -> u64 {
         let own = |record: &DatabaseRecord| record.own_gc_life_time_s().map(|s| s.saturating_mul(1_000));
         match keyspace {
@@ -211,7 +219,8 @@ impl Cluster {
         }
     }
 
-    /// What holds the safe point of a keyspace (`None`: the one of all) back most.
+    /// Returns the earliest active barrier on a keyspace's safe point, or on the common safe point for
+    /// `None`.
     pub(crate) fn barrier(&self, keyspace: Option<KeyspaceId>, now_ms: u64) -> Option<&BarrierRecord> {
         let holding = self
             .barriers
@@ -220,7 +229,7 @@ impl Cluster {
         holding.min_by_key(|record| record.ts)
     }
 
-    /// How far the versions of a keyspace may be collected.
+    /// Returns the timestamp up to which a keyspace's versions may be collected.
     pub(crate) fn collectable(&self, keyspace: KeyspaceId) -> u64 {
         let settled = |region: u64| {
             let known = self.regions.get(region).map(|entry| entry.region.epoch.version);
@@ -233,8 +242,10 @@ impl Cluster {
         safepoint::collectable(&self.regions, keyspace, settled)
     }
 
-    /// A leader says how far its region is settled. That holds for its borders of then: whatever was split off or merged since has
-    /// to be looked at again.
+    /// Records that a region is settled up to `until`.
+    ///
+    /// A report is valid only for the boundaries that the region had in `version`. A report for any other
+    /// version is ignored, because a range that was split off or merged in may still hold older locks.
     pub(crate) fn settle(&mut self, region: u64, version: u64, until: u64) {
         let known = self.regions.get(region).map(|entry| entry.region.epoch.version);
         if known == Some(version) {
@@ -246,7 +257,7 @@ impl Cluster {
         }
     }
 
-    /// A keyspace by its name, if it can be used.
+    /// Looks up a keyspace by name. Returns `None` for a database that is not ready yet.
     pub(crate) fn keyspace(&self, name: &str) -> Option<KeyspaceId> {
         let all = self.keyspaces();
         let found = all.into_iter().find(|(known, _)| known == name)?.1;
@@ -254,7 +265,7 @@ impl Cluster {
         (!made || self.ready.contains(&found)).then_some(found)
     }
 
-    /// Requests a second to the regions that a store leads, as reported.
+    /// Returns the reported requests per second to the regions that a store leads.
     pub(crate) fn load(&self, store: u64) -> u64 {
         let led = self.regions.iter().filter(|entry| entry.leader == store);
         led.map(|entry| entry.load).sum()
@@ -307,7 +318,7 @@ mod tests {
         let (low, high) = whole.split(b"x\0\0\0m", 99).unwrap();
         cluster.settle(whole.id, whole.epoch.version, 5);
         assert_eq!(cluster.collectable(DEFAULT), 5);
-        // The lower half has no old locks; the upper one, of which the map does not know, may.
+        // The lower half has no old locks, but the upper half, which is not in the map yet, may have some.
         cluster.settle(low.id, low.epoch.version, 9);
         assert_eq!(cluster.collectable(DEFAULT), 5);
         for region in [&low, &high] {

@@ -1,10 +1,12 @@
-//! Databases of tenants: making, listing and deleting them, and the rules that stores go by.
+//! Creates, lists, changes and deletes tenant databases, and derives the rules (access and quotas) that the
+//! stores enforce.
 //!
 //! ```text
-//!   making --its regions are cut, the stores know who reaches it--> ready
-//!   ready or making --delete--> deleting --no store lets anybody in, its keys are removed--> gone
+//!   making --regions are split off, stores have the new rules--> ready
+//!   ready or making --delete--> deleting --stores deny access, keys are erased--> gone
 //! ```
-//! The record of one that is gone stays: its number is never given again.
+//!
+//! The record of a deleted database is retained, so that its keyspace ID is never reused.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -33,21 +35,21 @@ use crate::leader::{Event, Owner, Shared, Term};
 use crate::members::Member;
 use crate::pd::access;
 
-/// Databases at once.
+/// Maximum number of databases that exist at the same time.
 const MAX_DATABASES: usize = 10_000;
-/// Identities of one of them.
+/// Maximum number of additional identities per database.
 const MAX_IDENTITIES: usize = 64;
 const MAX_IDENTITY_BYTES: usize = 256;
 const MAX_GC_LIFE_TIME_S: u64 = 365 * 24 * 3_600;
-/// How long a client waits for a new database.
+/// Maximum time that a request waits for the stores to apply a change to a database.
 const MAKING_PATIENCE: Duration = Duration::from_secs(60);
 const PAUSE: Duration = Duration::from_millis(200);
-/// Between two looks for databases whose keys are to go.
+/// Interval between checks for deleted databases whose keys must be erased.
 const ERASE_PERIOD: Duration = Duration::from_secs(1);
-/// The safety net while there is nothing to erase.
+/// Fallback interval while there is nothing to erase. A deletion normally wakes the task earlier.
 const IDLE_ERASE_PERIOD: Duration = Duration::from_secs(60);
 
-/// Serves the operator and the gateway.
+/// The gRPC service that manages databases, for the operator and the gateway.
 #[derive(Clone)]
 pub(crate) struct DatabaseService {
     pub(crate) shared: Shared,
@@ -65,7 +67,8 @@ impl DatabaseService {
         }
     }
 
-    /// The gateway acts for callers whom it has authorized. It cannot let other certificate identities in.
+    /// Allows the operator, and the gateway, which acts for callers that it has authorized. The gateway may
+    /// not grant access to additional certificate `identities`.
     fn check_operator_or_gateway<T>(
         &self,
         request: &Request<T>,
@@ -78,7 +81,8 @@ impl DatabaseService {
         self.check_operator(request)
     }
 
-    /// The database as it is once the stores go by its record, or when that takes too long.
+    /// Waits until the database satisfies `is_usable` and all live stores have the current rules, or until
+    /// the timeout. Returns the database's state at that time, or `None` if it is gone.
     pub(crate) async fn known_to_all(
         &self,
         id: KeyspaceId,
@@ -109,7 +113,7 @@ impl Databases for DatabaseService {
         let request = request.into_inner();
         let began = Instant::now();
         check(&request)?;
-        // A new term knows the next number once the stores have reported.
+        // A new leader knows the next keyspace ID only after the stores have reported.
         while self.shared.term()?.cluster().next_keyspace().is_err() && began.elapsed() < MAKING_PATIENCE {
             sleep(PAUSE).await;
         }
@@ -191,7 +195,7 @@ impl Databases for DatabaseService {
 }
 
 impl Cluster {
-    /// Keyspaces that exist, by name.
+    /// Returns the names and IDs of the built-in keyspaces and the enabled databases.
     pub(crate) fn keyspaces(&self) -> Vec<(String, KeyspaceId)> {
         let built_in = BUILT_IN.iter().map(|(name, id)| ((*name).to_owned(), *id));
         let made = self.databases.iter();
@@ -216,14 +220,14 @@ impl Cluster {
         Ok(())
     }
 
-    /// Takes over a record, and what follows from it.
+    /// Inserts or replaces a record, rebuilds the access index and increments the rules revision.
     pub(crate) fn set_database(&mut self, record: DatabaseRecord) {
         self.databases.insert(KeyspaceId(record.id), record);
         self.index_readers();
         self.rules_revision += 1;
     }
 
-    /// Who reaches which databases.
+    /// Rebuilds the index from identities to the databases that they may access.
     pub(crate) fn index_readers(&mut self) {
         let mut readers: BTreeMap<String, BTreeSet<KeyspaceId>> = BTreeMap::new();
         for (id, record) in &self.databases {
@@ -236,7 +240,8 @@ impl Cluster {
         self.readers = readers;
     }
 
-    /// Notes which databases have regions of their own by now; how many they have is news for the stores.
+    /// Marks the databases that now have their own regions as ready. This changes the rules, which include
+    /// each database's region count.
     pub(crate) fn note_ready(&mut self) {
         let made = self.databases.iter();
         let made = made.filter(|(id, record)| record.stage() == Stage::Enabled && !self.ready.contains(id));
@@ -246,7 +251,7 @@ impl Cluster {
         self.ready.extend(ready);
     }
 
-    /// Bytes and regions of a keyspace, as reported last.
+    /// Returns a keyspace's size in bytes and its number of regions, as last reported.
     pub(crate) fn used(&self, id: KeyspaceId) -> (u64, u32) {
         let mut bytes = 0;
         let mut regions = 0;
@@ -289,7 +294,8 @@ impl Cluster {
         })
     }
 
-    /// Notes which databases are full; a change is news for the stores.
+    /// Recomputes which databases have reached their size quota, and increments the rules revision if the set
+    /// changed.
     pub(crate) fn weigh(&mut self) {
         let limited = self.databases.iter();
         let limited =
@@ -302,7 +308,7 @@ impl Cluster {
         }
     }
 
-    /// What the stores go by.
+    /// Returns the rules that the stores must enforce.
     pub(crate) fn rules(&self) -> Rules {
         let enabled = self.databases.iter();
         let enabled = enabled.filter(|(_, record)| record.stage() == Stage::Enabled);
@@ -323,7 +329,7 @@ impl Cluster {
 }
 
 impl DatabaseRecord {
-    /// Paths of all identities that reach it.
+    /// Returns all identities that may access the database. `restore::with_access_of` depends on their order.
     fn readers(&self) -> Vec<String> {
         let project = self.project.as_ref().map(|project| project.id.as_str());
         let clients = gateway::client_identity(project, &self.name, self.generation);
@@ -337,7 +343,8 @@ impl From<Project> for ProjectRecord {
     }
 }
 
-/// Random, so that nobody gets a certificate ahead for the time after a revocation; small enough for any reader of JSON.
+/// Returns a new certificate generation. It is random, so that nobody can obtain a certificate in advance
+/// that is valid after a revocation. It is below 2^53, so that every JSON parser represents it exactly.
 pub(crate) fn new_generation() -> u64 {
     rand::random_range(1..1 << 53)
 }
@@ -418,7 +425,8 @@ impl Owner {
         Ok(Ok(KeyspaceId(next)))
     }
 
-    /// Writes a change that the operator asked for. No store's rules override it.
+    /// Persists a change that the operator requested, stamped with the current Chainfire cluster and rules
+    /// revision. The stamp prevents the rules that a store reports after a restore from overriding it.
     pub(crate) async fn note_database(&self, mut record: DatabaseRecord) -> Result<(), KeepError> {
         {
             let cluster = self.term.cluster();
@@ -442,7 +450,7 @@ impl Owner {
         Ok(())
     }
 
-    /// A tenant's database that is not gone.
+    /// Finds a tenant database by name, unless it is gone.
     fn living(&self, name: &str) -> Result<DatabaseRecord, Status> {
         if BUILT_IN.iter().any(|(built_in, _)| *built_in == name) {
             let why = format!("`{name}` is a built-in database and cannot be changed");
@@ -450,7 +458,7 @@ impl Owner {
         }
         let cluster = self.term.cluster();
         let living = cluster.databases.values().filter(|r| r.stage() != Stage::Gone);
-        // Others of that name are just being deleted.
+        // Prefer the enabled database. Others with the same name are still being deleted.
         let named = living.filter(|record| record.name == name);
         let found = named
             .max_by_key(|record| record.stage() == Stage::Enabled)
@@ -512,7 +520,7 @@ impl Owner {
         Ok(Ok(id))
     }
 
-    /// The keys of a deleted database are removed.
+    /// Marks a deleted database as gone, after its keys were erased.
     pub(crate) async fn erased(&mut self, id: KeyspaceId) -> Result<Result<(), Status>, KeepError> {
         let found = self.term.cluster().databases.get(&id).cloned();
         if let Some(mut record) = found.filter(|record| record.stage() == Stage::Deleting) {
@@ -522,7 +530,8 @@ impl Owner {
         Ok(Ok(()))
     }
 
-    /// Orders for the store's leaders to cut out the regions of new databases.
+    /// Returns up to `limit` split operators for regions that `store` leads, to give new databases their own
+    /// regions.
     pub(crate) async fn cuts(&mut self, store: u64, most: usize) -> Result<Vec<Operator>, KeepError> {
         let wanted = {
             let mut cluster = self.term.cluster();
@@ -538,7 +547,8 @@ impl Owner {
                     }
                 }
             }
-            // Each cut makes the others of its region stale: they come with the next heart-beat.
+            // A split changes the region's epoch, which makes its other splits stale. They are sent with a
+            // later heartbeat.
             wanted.sort_by_key(|(region, _)| region.id);
             wanted.dedup_by_key(|(region, _)| region.id);
             wanted.truncate(most);
@@ -561,9 +571,9 @@ impl Owner {
 }
 
 impl Term {
-    /// Whether every store that lives goes by the rules of now.
+    /// Whether every live store enforces the current rules.
     pub(crate) fn all_know(&self) -> bool {
-        // A new leader has not heard all of them yet.
+        // A new leader may not have received a heartbeat from every live store yet.
         if self.began.elapsed() < SILENT {
             return false;
         }
@@ -573,7 +583,10 @@ impl Term {
     }
 }
 
-/// Removes the keys of deleted databases, as long as the term lasts.
+/// Erases the keys of deleted databases. Runs until the term ends.
+///
+/// A database stays in the stage `Deleting` until it is empty, so after a crash the next leader erases it
+/// again.
 pub(crate) async fn erase(shared: &Shared, own_address: &str, identity: &Identity) {
     let pd = match Pd::connect(&[own_address.to_owned()], Some(identity.clone())) {
         Ok(pd) => pd,
@@ -596,6 +609,7 @@ pub(crate) async fn erase(shared: &Shared, own_address: &str, identity: &Identit
             let _elapsed = tokio::time::timeout(IDLE_ERASE_PERIOD, term.deletions.notified()).await;
             continue;
         }
+        // Wait until the stores deny access. Otherwise a client could write keys behind the eraser.
         if !term.all_know() {
             continue;
         }

@@ -1,10 +1,11 @@
-//! Stores are taken out in good order.
+//! Drains and removes stores.
 //!
 //! ```text
-//!   in use --drain, if enough others live--> draining --remove, once no region has a replica there--> forgotten
-//!      ^----------------undrain-----------------'
+//!   in use --drain, if enough other stores are alive--> draining --remove, once it has no replicas--> removed
+//!      ^--------------------undrain------------------------'
 //! ```
-//! The moving is the plan's (`flaredb_core::schedule`).
+//!
+//! The scheduler (`flaredb_core::schedule`) moves the replicas.
 
 use flaredb_client::wire::own::{ChangeStoreReply, ChangeStoreRequest, StoreChange};
 use tonic::Status;
@@ -13,7 +14,8 @@ use crate::cluster::{Cluster, Store, StoreRecord};
 use crate::keep::KeepError;
 use crate::leader::{Owner, Term};
 
-/// A store by its ID or its name. A replacement has its predecessor's name, which then means the one that does not respond.
+/// Finds a store by ID or name. A replacement store has the same name as its predecessor; the name then
+/// refers to the store that is not responding.
 fn find<'a>(term: &Term, cluster: &'a Cluster, wanted: &str) -> Result<&'a Store, String> {
     let named = cluster
         .stores
@@ -32,7 +34,7 @@ fn find<'a>(term: &Term, cluster: &'a Cluster, wanted: &str) -> Result<&'a Store
     }
 }
 
-/// The store, if the change can be made, and how many replicas it has.
+/// Checks that the change is allowed. Returns the store's record and its number of replicas.
 fn judge(term: &Term, request: &ChangeStoreRequest) -> Result<(StoreRecord, usize), String> {
     let cluster = term.cluster();
     let store = find(term, &cluster, &request.store)?;
@@ -46,7 +48,8 @@ fn judge(term: &Term, request: &ChangeStoreRequest) -> Result<(StoreRecord, usiz
     let others = seen
         .filter(|s| s.id != record.id && s.alive && !s.draining)
         .count();
-    // The replicas of a store that is down protect nothing, so regions may do with as many as the other stores hold.
+    // The replicas on a store that is down add no safety, so that store does not count toward the required
+    // number of replicas.
     let in_use = cluster
         .stores
         .values()
@@ -64,7 +67,8 @@ fn judge(term: &Term, request: &ChangeStoreRequest) -> Result<(StoreRecord, usiz
             "`{name}` is not drained: {held} regions have a replica there; run `hearth db store drain {} --wait`",
             request.store
         )),
-        // A silent store is exempt: if the unreported regions were lost with it, they are never reported.
+        // An unresponsive store is exempt: if the unreported regions were lost with it, they will never be
+        // reported.
         StoreChange::Remove if term.seen(store).alive && cluster.unreported_regions() > 0 => Err(format!(
             "cannot remove `{name}` yet: some regions have not reported since a split and may have a replica there; \
              retry in a few seconds"
@@ -74,6 +78,8 @@ fn judge(term: &Term, request: &ChangeStoreRequest) -> Result<(StoreRecord, usiz
 }
 
 impl Owner {
+    /// Deletes a store's record. The store is first marked as not to be readmitted, so that a crash between
+    /// the two writes cannot let it rejoin.
     pub(crate) async fn remove_store(&self, id: u64) -> Result<(), KeepError> {
         self.settle_store(id, 0).await?;
         self.keep.forget_store(id).await?;

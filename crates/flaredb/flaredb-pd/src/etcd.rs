@@ -1,5 +1,7 @@
-//! What TiKV's transactional client for Go asks of the etcd that it expects on this port: the safe point, under the key where
-//! TiDB keeps it. Without an answer the client refuses to read after two minutes. It also refreshes the member list.
+//! The minimal etcd API that TiKV's transactional Go client expects on the placement driver's port.
+//!
+//! The client polls the GC safe point under the key where TiDB stores it, and refuses to read after two
+//! minutes without a response. It also refreshes the member list.
 
 use std::pin::Pin;
 
@@ -16,10 +18,10 @@ use tonic::{Request, Response, Status};
 use crate::pd::{PdService, scheme};
 use crate::{gc, keep};
 
-/// The safe point as decimal text.
+/// The key of the safe point. Its value is a decimal number.
 const SAFE_POINT: &[u8] = b"/tidb/store/gcworker/saved_safe_point";
 
-/// Serves whoever gets in; each sees the safe point of what it reaches.
+/// Serves any authenticated client. Each client sees the safe point of the keyspaces that it may access.
 #[derive(Clone)]
 pub(crate) struct EtcdService(pub(crate) PdService);
 
@@ -38,7 +40,8 @@ impl Kv for EtcdService {
                 let of = gc::reached(self.0.access(request.extensions())?);
                 gc::safe_point(&term.cluster(), of.as_deref())
             }
-            // etcd clients ask every member in turn. No keyspace's safe point is earlier than the common one.
+            // etcd clients query every member in turn, so a follower must respond too. The common safe point
+            // is a lower bound for every keyspace's.
             Err(_) => {
                 let stored = keep::safe_point(client).await;
                 stored.map_err(|error| Status::unavailable(error.to_string()))?

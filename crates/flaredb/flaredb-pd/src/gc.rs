@@ -1,4 +1,4 @@
-//! Safe points: who moves them, and what holds them back (`flaredb_core::safepoint`).
+//! Advances the GC safe points, and manages the barriers that hold them back. See `flaredb_core::safepoint`.
 
 use bytes::Bytes;
 use flaredb_client::wire::own::{SafePoint, SettleReply, SettleRequest};
@@ -12,33 +12,34 @@ use crate::cluster::{BarrierRecord, Cluster};
 use crate::keep::KeepError;
 use crate::leader::Owner;
 
-/// Barriers at once for one set of keyspaces; each is a record in Chainfire. A limit for all together would let the clients
-/// of one keyspace prevent the backups of the others.
+/// Maximum number of barriers for one set of keyspaces. Each is a record in Chainfire. A global limit would
+/// let the clients of one keyspace block the backups of the others.
 const MAX_BARRIERS: usize = 1_024;
-/// Longest name of a service, bytes.
+/// Maximum length of a service name.
 const MAX_SERVICE_BYTES: usize = 128;
-/// What stores have to understand before versions are collected.
+/// The feature level that all stores must have before old versions are collected.
 const LEVEL: u32 = 1;
 
-/// A caller's wish for safe points.
+/// A request to move safe points to `ts`, or to hold them there.
 #[derive(Clone, Debug)]
 pub(crate) struct Wish {
-    /// Of these keyspaces; `None`: of all.
+    /// The keyspaces concerned. `None` means all.
     pub(crate) of: Option<Vec<KeyspaceId>>,
     pub(crate) ts: u64,
-    /// A timestamp of now.
+    /// A current timestamp.
     pub(crate) now: u64,
 }
 
-/// Who wants to hold the safe point back, and for how long.
+/// The service that requests a barrier, and the barrier's lifetime.
 #[derive(Clone, Debug)]
 pub(crate) struct BarrierWish {
     pub(crate) service: Bytes,
-    /// Not above 0: no longer.
+    /// Zero or a negative value removes the barrier.
     pub(crate) ttl_s: i64,
 }
 
-/// Whoever reaches some keyspaces moves their safe points only: others may still read older versions.
+/// Returns the keyspaces that a caller may access, or `None` for all. A caller may move only these safe
+/// points, because other tenants may still read older versions.
 pub(crate) fn reached(access: Access) -> Option<Vec<KeyspaceId>> {
     match access {
         Access::All => None,
@@ -46,7 +47,7 @@ pub(crate) fn reached(access: Access) -> Option<Vec<KeyspaceId>> {
     }
 }
 
-/// The earliest of these keyspaces' safe points.
+/// Returns the earliest safe point of these keyspaces, or the common one for `None`.
 pub(crate) fn safe_point(cluster: &Cluster, of: Option<&[KeyspaceId]>) -> u64 {
     let own = of.unwrap_or_default().iter().map(|id| cluster.safe_point(*id));
     own.min().unwrap_or(cluster.gc_safe_point)
@@ -60,7 +61,8 @@ fn has_room<'a>(existing: impl Iterator<Item = &'a String>, name: &str) -> bool 
 }
 
 impl Owner {
-    /// Moves a safe point (`None`: the one of all keyspaces) on, never back.
+    /// Advances a keyspace's safe point, or the common one for `None`. A safe point never moves back, and is
+    /// persisted before it becomes visible.
     async fn advance(&self, keyspace: Option<KeyspaceId>, to: u64) -> Result<(), KeepError> {
         let now = match keyspace {
             Some(id) => self.term.cluster().safe_point(id),
@@ -82,7 +84,7 @@ impl Owner {
         Ok(())
     }
 
-    /// A client moves safe points itself: to where it wants, but not beyond a barrier.
+    /// Advances safe points at a client's request, but not past a barrier. Returns the resulting safe point.
     pub(crate) async fn gc(&self, wish: Wish) -> Result<Result<u64, Status>, KeepError> {
         if wish.ts > wish.now {
             let why = "a safe point cannot be in the future; use a timestamp that has been issued";
@@ -100,8 +102,10 @@ impl Owner {
         Ok(Ok(safe_point(&self.term.cluster(), wish.of.as_deref())))
     }
 
-    /// A service wants to read at a timestamp, or later, for a while. The answer is the earliest timestamp that can still be
-    /// read: when it is later than the wish, the wish came too late and holds nothing.
+    /// Sets, renews or removes the barrier with which a service keeps `request.ts` readable.
+    ///
+    /// Returns the earliest timestamp that is still readable. If that is later than the requested one, the
+    /// request came too late and no barrier was set.
     pub(crate) async fn barrier(
         &self,
         wish: Wish,
@@ -166,7 +170,8 @@ impl Owner {
         Ok(())
     }
 
-    /// A store begins a round of collection. Where no client does it, this is what moves the safe points.
+    /// Handles the start of a store's GC round: records how far its regions are settled, advances the safe
+    /// points, and returns them. This is how safe points advance when no client moves them.
     pub(crate) async fn settle(
         &self,
         request: SettleRequest,
@@ -181,7 +186,7 @@ impl Owner {
             let regions = &cluster.regions;
             cluster.settled.retain(|id, _| regions.get(*id).is_some());
         }
-        // All at once where nothing holds one back, else each as far as it can go.
+        // Advance the common safe point first, then each keyspace that can go further.
         let keyspaces: Vec<KeyspaceId> = self
             .term
             .cluster()

@@ -1,7 +1,7 @@
-//! Safe points as clients read and move them.
+//! The calls with which clients read and advance safe points.
 //!
-//! PD has two: the transaction safe point, below which clients resolve locks, and then the GC safe point. Stores resolve locks
-//! themselves before they collect, so here both are one.
+//! TiKV's PD has two: the transaction safe point, below which clients resolve locks, and the GC safe point.
+//! FlareDB's stores resolve locks themselves before they collect, so one safe point serves as both.
 
 use flaredb_client::wire::pdpb as pb;
 use flaredb_core::access::Access;
@@ -15,7 +15,7 @@ use crate::gc::{self, Wish};
 use crate::leader::Event;
 use crate::pd::PdService;
 
-/// kvproto's scope of a client without a keyspace.
+/// The keyspace ID that kvproto uses for a client without a keyspace.
 const NULL_KEYSPACE: u32 = u32::MAX;
 
 /// The barriers that a caller may see, which excludes those of other tenants.
@@ -31,7 +31,7 @@ pub(crate) fn barriers<'a>(
 }
 
 impl PdService {
-    /// The keyspace that a request names, or all that its caller reaches.
+    /// Narrows the caller's access to the keyspace that the request names, if it names one.
     fn scoped(&self, caller: &Extensions, scope: Option<pb::KeyspaceScope>) -> Result<Access, Status> {
         let access = self.access(caller)?;
         let id = match scope.map(|scope| scope.keyspace_id) {
@@ -45,7 +45,7 @@ impl PdService {
         Ok(Access::Some([id].into()))
     }
 
-    /// Moves the safe point towards `target`. Returns the old and the new one.
+    /// Advances the safe point toward `target`. Returns its old and new values.
     pub(crate) async fn advance(
         &self,
         caller: &Extensions,

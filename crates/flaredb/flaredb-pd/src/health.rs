@@ -14,7 +14,7 @@ use serde::Serialize;
 use crate::cluster::Cluster;
 use crate::leader::Shared;
 
-/// What the leader knows. The field names are read by monitors of other releases.
+/// The leader's summary of the cluster's health. Monitors of other releases read these field names.
 #[derive(Serialize)]
 struct Summary {
     stores: usize,
@@ -27,7 +27,8 @@ struct Summary {
     bytes: u64,
 }
 
-/// A learner may not have the data yet. A voter on a store that is down counts: `down_stores` reports that.
+/// Counts the regions with fewer than `replicas` voters. Learners do not count, because they may not have the
+/// data yet. A voter on a store that is down does count, because `down_stores` reports that case.
 fn under_replicated_regions(cluster: &Cluster, replicas: usize) -> usize {
     let is_voter = |replica: &&Replica| !replica.learner && cluster.stores.contains_key(&replica.store);
     cluster

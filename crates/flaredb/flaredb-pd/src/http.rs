@@ -1,4 +1,5 @@
-//! The regions of PD's HTTP API, on the same ports as gRPC. A caller sees those of the keyspaces that it has access to.
+//! The region endpoints of PD's HTTP API, served on the same ports as gRPC. A caller sees only the regions of
+//! the keyspaces that it may access.
 
 use axum::extract::{Path, Query, State};
 use axum::http::Extensions;
@@ -14,7 +15,7 @@ use crate::http_api::{self, Reply};
 use crate::lookup::{self, Lookup};
 use crate::pd::PdService;
 
-/// What PD returns of a key range when no limit is given.
+/// The number of regions that PD returns for a key range when no limit is given.
 const DEFAULT_LIMIT: i32 = 16;
 
 /// All routes below `/pd/api/v1`.
@@ -29,7 +30,7 @@ pub(crate) fn router(service: PdService) -> Router {
     http_api::router(regions, service)
 }
 
-/// `None`: the region is outside the caller's view.
+/// Renders a region as JSON. Returns `None` if the region is outside the caller's view.
 fn describe(codec: Codec, entry: &Entry) -> Option<Value> {
     let region = &entry.region;
     let (start, end) = codec.boundaries(region)?;
@@ -60,7 +61,8 @@ fn one(lookup: &Lookup<'_>, entry: Option<Entry>) -> Reply {
     ))
 }
 
-/// The count is that of the whole cluster, which reveals nothing.
+/// Lists the caller's regions. The count is that of the whole cluster, which reveals nothing about any one
+/// tenant.
 async fn regions(State(service): State<PdService>, caller: Extensions) -> Reply {
     let lookup = service.lookup(&caller, &[])?;
     let count = service.shared.term()?.cluster().regions.len();
@@ -84,7 +86,7 @@ async fn by_id(State(service): State<PdService>, Path(id): Path<u64>, caller: Ex
     one(&lookup, lookup.by_id(id)?)
 }
 
-/// The bytes of a key in a URL. The extractors take only UTF-8, so keys are read from the URL itself.
+/// Decodes a key in a URL. axum's extractors accept only UTF-8, so binary keys are read from the raw URL.
 fn unescape(key: &str, format: Option<&str>) -> Result<Vec<u8>, Status> {
     match format {
         Some("hex") => {

@@ -41,7 +41,7 @@ impl IntoResponse for HttpError {
 
 pub(crate) type Reply = Result<Json<Value>, HttpError>;
 
-/// Adds its routes to `regions`.
+/// Builds the complete HTTP router by adding this module's routes to `regions`.
 pub(crate) fn router(regions: Router<PdService>, service: PdService) -> Router {
     regions
         .route("/pd/api/v1/stores", get(stores))
@@ -69,7 +69,7 @@ pub(crate) fn router(regions: Router<PdService>, service: PdService) -> Router {
         .with_state(service)
 }
 
-/// Only the leader has the state.
+/// Redirects a request to the leader, because only the leader has the cluster state.
 async fn redirect_to_leader(State(service): State<PdService>, request: Request, next: Next) -> Response {
     if service.shared.term().is_ok() {
         return next.run(request).await;
@@ -85,12 +85,12 @@ async fn redirect_to_leader(State(service): State<PdService>, request: Request, 
     }
 }
 
-/// Tools choose features by the version, so it is that of the protocol.
+/// Reports the TiKV protocol version as `version`, because tools select features by it.
 async fn version() -> Json<Value> {
     Json(json!({ "version": format!("v{STORE_VERSION}"), "hearth_version": hearth_service::version() }))
 }
 
-/// What tools read of a TiKV store's settings.
+/// Serves the part of a TiKV store's configuration that tools read.
 async fn store_config(State(service): State<PdService>) -> Json<Value> {
     let version = if matches!(service.api, Api::V1(_)) { 1 } else { 2 };
     Json(json!({ "storage": { "api-version": version, "enable-ttl": true } }))
@@ -121,7 +121,8 @@ async fn leader(State(service): State<PdService>, caller: Extensions) -> Reply {
     )))
 }
 
-/// A placement driver that stops renewing its lease leaves the list. Without a leader the request fails.
+/// Reports every listed member as healthy, because one that stops renewing its lease drops out of the list.
+/// Fails if there is no leader.
 async fn health(State(service): State<PdService>, caller: Extensions) -> Reply {
     let members = service.members().await?;
     let healthy = members.all.iter().map(|member| {
@@ -132,7 +133,8 @@ async fn health(State(service): State<PdService>, caller: Extensions) -> Reply {
     Ok(Json(healthy.collect()))
 }
 
-/// Sizes and counts tell about other tenants, so only the operator gets them.
+/// Renders a store as JSON. Sizes and counts reveal information about other tenants, so only the operator
+/// gets them.
 fn describe_store(term: &Term, cluster: &Cluster, store: &Store, access: &Access) -> Value {
     let record = &store.record;
     let silent = store.heard.unwrap_or(term.began).elapsed();

@@ -1,4 +1,5 @@
-//! What is kept in Chainfire: reading it at the beginning of a term, and guarded writes.
+//! The placement driver's persistent state in Chainfire. It is loaded at the start of a term, and every write
+//! is conditional on leadership.
 
 use bytes::Bytes;
 use chainfire_client::{Client, Compare, Error, Leadership, Op, Txn};
@@ -11,8 +12,8 @@ use crate::cluster::{BarrierRecord, Cluster, ClusterRecord, DatabaseRecord, Stor
 use crate::restore::{RESTORE_KEY, RestoreRecord};
 
 pub(crate) const LEADER: &str = "/flaredb/v1/leader";
-/// The version of all records below, as a decimal number. Version 1 does not write the key. Version 2: a database has its own GC
-/// life time, which an older release would ignore.
+/// The format version of all records below, as a decimal number. The key is absent in version 1. Version 2
+/// means that some database has its own GC life time, which an older release would ignore.
 const FORMAT_KEY: &str = "/flaredb/v1/format";
 const FORMAT: Format = Format::new("the placement driver's state", 2);
 const CLUSTER: &str = "/flaredb/v1/cluster";
@@ -24,10 +25,10 @@ const BARRIERS: &str = "/flaredb/v1/barriers/";
 const DATABASES: &str = "/flaredb/v1/databases/";
 const STORES: &str = "/flaredb/v1/stores/";
 const REGIONS: &str = "/flaredb/v1/regions/";
-/// Operations of one transaction, at most (Chainfire's limit is 128).
+/// Maximum number of operations per transaction. Chainfire's limit is 128.
 const MAX_OPS: usize = 120;
 
-/// Why the term ends.
+/// An error that ends the leader's term.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum KeepError {
     #[error("chainfire: {0}")]
@@ -42,14 +43,14 @@ pub(crate) enum KeepError {
     Version(#[from] VersionError),
 }
 
-/// Writes on behalf of one leadership.
+/// Access to the persistent state for one term. Writes fail once another process is the leader.
 #[derive(Clone, Debug)]
 pub(crate) struct Keep {
     client: Client,
     guard: Compare,
 }
 
-/// What was kept by earlier terms.
+/// The state that earlier terms persisted.
 pub(crate) struct Kept {
     pub(crate) cluster: Cluster,
     pub(crate) tso_until_ms: u64,
@@ -122,8 +123,10 @@ impl Keep {
         })
     }
 
-    /// Writes, if this process still leads. A write whose fate is not known is made again: all of them say what is,
-    /// not what is added.
+    /// Applies `ops` atomically if this process is still the leader.
+    ///
+    /// A write with an unknown outcome is retried once. This is safe because every operation sets or deletes
+    /// a whole value, and is therefore idempotent.
     async fn write(&self, ops: Vec<Op>) -> Result<(), KeepError> {
         let txn = Txn::new().when([self.guard.clone()]).then(ops);
         let outcome = match self.client.txn(txn.clone()).await {
@@ -165,7 +168,8 @@ impl Keep {
         self.write(vec![Op::put(key, safe_point.to_string())]).await
     }
 
-    /// `version_2`: whether the records need that version of the format once this one is written.
+    /// Saves a database's record together with the format version. `needs_format_v2` says whether any record
+    /// needs version 2 after this write.
     pub(crate) async fn database(&self, record: &DatabaseRecord, version_2: bool) -> Result<(), KeepError> {
         let key = format!("{DATABASES}{:08x}", record.id);
         let format = if version_2 {
@@ -177,7 +181,7 @@ impl Keep {
             .await
     }
 
-    /// A barrier, or that there is none any more.
+    /// Saves a barrier, or deletes it if `record` is `None`.
     pub(crate) async fn barrier(&self, name: &str, record: Option<&BarrierRecord>) -> Result<(), KeepError> {
         let key = format!("{BARRIERS}{name}");
         let op = match record {
@@ -196,7 +200,8 @@ impl Keep {
         self.write(vec![Op::delete(store_key(id))]).await
     }
 
-    /// Regions that changed, and those that are no more.
+    /// Saves the `changed` regions and deletes the `removed` ones. More than [`MAX_OPS`] operations take
+    /// several transactions; the saves come first.
     pub(crate) async fn regions(&self, changed: &[Region], gone: &[u64]) -> Result<(), KeepError> {
         let mut ops: Vec<Op> = changed.iter().map(put_region).collect();
         ops.extend(gone.iter().map(|id| Op::delete(region_key(*id))));
@@ -222,14 +227,14 @@ fn put_region(region: &Region) -> Op {
     Op::put(region_key(region.id), region.encode_to_vec())
 }
 
-/// The cluster's number, for a placement driver that does not lead; 0: it has none yet.
+/// Reads the cluster ID, for a placement driver that is not the leader. Returns 0 if none is assigned yet.
 pub(crate) async fn cluster_id(client: &Client) -> Result<u64, Error> {
     let kept = client.get(CLUSTER).await?;
     let record = kept.and_then(|kv| ClusterRecord::decode(kv.value).ok());
     Ok(record.map_or(0, |record| record.id))
 }
 
-/// The safe point of all keyspaces, for a placement driver that does not lead.
+/// Reads the common safe point, for a placement driver that is not the leader.
 pub(crate) async fn safe_point(client: &Client) -> Result<u64, KeepError> {
     let stored = client.get(GC).await?;
     stored.map_or(Ok(0), |kv| number(&kv.value, "safe point"))

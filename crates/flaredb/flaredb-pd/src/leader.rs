@@ -1,4 +1,4 @@
-//! The term of a leader: from the won election to the lost lease. One task owns the state; requests that change it come
+//! Leader election and the leader's term. One task owns the cluster state, and requests that change it arrive
 //! over a bounded queue.
 //!
 //! ```text
@@ -39,41 +39,41 @@ use crate::members;
 use crate::plan::{MAX_ORDERS, Settings};
 use crate::restore;
 
-/// A leader that is gone is replaced after this.
+/// TTL of the leader's lease. A failed leader is replaced after this time.
 const LEASE_TTL_S: i64 = 5;
-/// Pause before the next try after Chainfire failed.
+/// Delay before retrying after a Chainfire error.
 const RETRY_PAUSE: Duration = Duration::from_millis(500);
-/// How often the window of timestamps is looked at.
+/// How often the leader checks whether the timestamp window must be extended.
 const WINDOW_PERIOD: Duration = Duration::from_millis(200);
-/// Requests that wait for the owner of the state.
+/// Maximum number of requests queued for the task that owns the state.
 pub(crate) const QUEUE: usize = 1024;
-/// Numbers that one write to Chainfire pays for.
+/// Number of extra IDs that one write to Chainfire reserves.
 const ID_STEP: u64 = 1_000;
-/// Most numbers of one request.
+/// Maximum number of IDs per request.
 const MAX_IDS: u32 = 10_000;
-/// How long a request for a timestamp waits for a window.
+/// How long a timestamp request waits for the window to be extended.
 const TSO_PATIENCE: Duration = Duration::from_secs(2);
 const TSO_PAUSE: Duration = Duration::from_millis(5);
 
-/// What changes the state.
+/// A request to change the cluster state, with the channel for its reply.
 #[derive(Debug)]
 pub(crate) enum Event {
     Join(JoinRequest, Reply<JoinReply>),
     Heartbeat(Box<HeartbeatRequest>, Reply<HeartbeatReply>),
     ChangeStore(ChangeStoreRequest, Reply<ChangeStoreReply>),
     Retire(RetireRequest, Reply<RetireReply>),
-    /// The last of so many numbers.
+    /// Allocates this many consecutive IDs. Replies with the last.
     Alloc(u32, Reply<u64>),
-    /// The safe point of these keyspaces afterwards; it never goes back.
+    /// Advances safe points. Replies with the resulting safe point, which never moves back.
     GcSafePoint(Wish, Reply<u64>),
-    /// What holds the safe point back most afterwards.
+    /// Sets or removes a barrier. Replies with the earliest timestamp that is still readable.
     Barrier(Wish, BarrierWish, Reply<u64>),
-    /// What regions are settled; the timestamp is one of now.
+    /// Reports how far regions are settled. The `u64` is a current timestamp.
     Settle(SettleRequest, u64, Reply<SettleReply>),
     CreateDatabase(CreateRequest, Reply<KeyspaceId>),
     ChangeDatabase(ChangeRequest, Reply<KeyspaceId>),
     DeleteDatabase(String, Reply<KeyspaceId>),
-    /// The content of a deleted one is removed.
+    /// The keys of a deleted database have been erased.
     Erased(KeyspaceId, Reply<()>),
     Reconcile(Box<ReconcileRequest>, Reply<Rules>),
     AdoptOrphan(AdoptOrphanRequest, Reply<KeyspaceId>),
@@ -83,26 +83,29 @@ pub(crate) enum Event {
 
 pub(crate) type Reply<T> = oneshot::Sender<Result<T, Status>>;
 
-/// A term that lasts.
+/// The state of the current leadership term.
 #[derive(Debug)]
 pub(crate) struct Term {
     pub(crate) cluster: Mutex<Cluster>,
     oracle: Mutex<Oracle>,
-    /// Transactions that wait for locks. A new leader hears of them anew.
+    /// The wait-for graph for deadlock detection. It is not persisted; a new leader rebuilds it from the
+    /// stores' reports.
     waits: Mutex<Waits>,
     pub(crate) began: Instant,
     pub(crate) settings: Settings,
     lease: KeepAlive,
-    /// Somebody has asked for timestamps lately: windows are kept ahead. Nobody: an idle driver writes nothing.
+    /// Set by every timestamp request. The window is extended only while there are requests, so an idle
+    /// leader does not write to Chainfire.
     asked: AtomicBool,
+    /// Wakes the task that extends the window.
     demand: Notify,
-    /// A database may have been marked as deleted.
+    /// Notified when a database may have been marked as deleted.
     pub(crate) deletions: Notify,
-    /// Ends the term.
+    /// Notified to end the term.
     pub(crate) resignation: Notify,
 }
 
-/// What requests see. Clones share it.
+/// The handle through which request handlers reach the current term and the event queue.
 #[derive(Clone, Debug)]
 pub(crate) struct Shared(Arc<Inner>);
 
@@ -138,7 +141,7 @@ impl Shared {
         (Shared(Arc::new(Inner { term, events })), receiver)
     }
 
-    /// The term, if this process leads.
+    /// Returns the current term, or `Unavailable` if this process is not the leader.
     pub(crate) fn term(&self) -> Result<Arc<Term>, Status> {
         let term = self.0.term.read().unwrap_or_else(PoisonError::into_inner).clone();
         term.filter(|term| term.holds()).ok_or_else(|| {
@@ -150,7 +153,7 @@ impl Shared {
         *self.0.term.write().unwrap_or_else(PoisonError::into_inner) = term;
     }
 
-    /// Has the owner of the state do something.
+    /// Sends an event to the task that owns the state, and waits for its reply.
     pub(crate) async fn ask<T>(&self, event: impl FnOnce(Reply<T>) -> Event) -> Result<T, Status> {
         self.term()?;
         let (reply, answer) = oneshot::channel();
@@ -163,13 +166,13 @@ impl Shared {
             .unwrap_or_else(|_| Err(Status::unavailable("the placement driver lost leadership")))
     }
 
-    /// One timestamp, as a number.
+    /// Issues one timestamp.
     pub(crate) async fn timestamp(&self) -> Result<u64, Status> {
         let grant = self.timestamps(1).await?;
         Ok(compose(grant.physical_ms, grant.logical))
     }
 
-    /// Timestamps; waits for a window if there is none.
+    /// Issues `count` timestamps, waiting for the window to be extended if necessary.
     pub(crate) async fn timestamps(&self, count: u32) -> Result<Grant, Status> {
         let end = Instant::now() + TSO_PATIENCE;
         loop {
@@ -178,7 +181,8 @@ impl Shared {
             term.demand.notify_one();
             let granted = lock(&term.oracle).grant(count, now_ms());
             match granted {
-                // Looked at again: between the first look and the grant the process may have been paused.
+                // Check the lease again: the process may have been paused between the first check and the
+                // grant, and a new leader may have issued later timestamps meanwhile.
                 Ok(grant) if term.holds() => return Ok(grant),
                 Ok(_) => {}
                 Err(error @ TsoError::Count) => return Err(Status::invalid_argument(error.to_string())),
@@ -192,16 +196,16 @@ impl Shared {
     }
 }
 
-/// Stands for election, leads, and begins anew, until the stop.
+/// The task that campaigns for leadership, runs a term, and campaigns again until shutdown.
 pub(crate) struct Leader {
     pub(crate) client: Client,
     pub(crate) shared: Shared,
-    /// Name and address, for those who ask who leads.
+    /// This process's name and address, published as its election value and in the member list.
     pub(crate) value: String,
     pub(crate) settings: Settings,
-    /// Versions can be read for so long after they were overwritten.
+    /// Default time for which overwritten versions stay readable.
     pub(crate) gc_life: Duration,
-    /// Where this process serves, and who it is: it empties deleted databases as a client.
+    /// This process's own address and certificate, with which it erases deleted databases as a client.
     pub(crate) address: String,
     pub(crate) identity: Identity,
     pub(crate) tasks: Tasks,
@@ -216,14 +220,14 @@ impl Leader {
                 () = self.tasks.stopping() => return,
                 ended = self.term(&mut events, &mut lease_id) => {
                     self.shared.set(None);
-                    let why = ended.map_or_else(|e| e.to_string(), |()| "the lease is lost".to_owned());
-                    if told != why {
-                        tracing::warn!(why, "this placement driver is not the leader");
+                    let reason = ended.map_or_else(|e| e.to_string(), |()| "the lease is lost".to_owned());
+                    if told != reason {
+                        tracing::warn!(why = reason, "this placement driver is not the leader");
                     }
-                    told = why;
+                    told = reason;
                 }
             }
-            // Requests of the term that has ended are answered by their dropped channels.
+            // Discard the requests of the ended term. Dropping their reply channels fails them.
             while events.try_recv().is_ok() {}
             if let Some(id) = lease_id {
                 tokio::select! {
@@ -235,8 +239,10 @@ impl Leader {
         }
     }
 
-    /// A lease is renewed even after its term, and would block every election. Revoke it only once requests no longer see the
-    /// term, or one could get an earlier timestamp than the successor has issued.
+    /// Revokes the lease of an ended term, which would otherwise keep being renewed and block every election.
+    ///
+    /// Call this only after requests can no longer see the term. Otherwise a request could get an earlier
+    /// timestamp than the next leader has already issued.
     async fn revoke(&self, lease_id: i64) {
         while !matches!(
             self.client.lease_revoke(lease_id).await,
@@ -246,6 +252,8 @@ impl Leader {
         }
     }
 
+    /// Campaigns, loads the state, and serves as leader until the term ends. `Ok` means that the lease was
+    /// lost.
     async fn term(
         &self,
         events: &mut mpsc::Receiver<Event>,
@@ -264,11 +272,12 @@ impl Leader {
         let mut kept = keep.load().await?;
         restore::begin_term(&self.client, &keep, &mut kept, now_ms()).await?;
         let mut cluster = kept.cluster;
+        // The revision is not persisted. Starting from the wall clock makes it increase across terms.
         cluster.rules_revision = now_ms();
         cluster.first_rules_revision = cluster.rules_revision;
         cluster.note_ready();
         if cluster.record.id == 0 {
-            // Small enough for clients that keep it in a signed number.
+            // The ID is non-zero, and small enough for clients that store it in a signed integer.
             cluster.record.id = rand::random::<u64>() >> 2 | 1;
             keep.cluster(&cluster.record, &[]).await?;
         }
@@ -304,7 +313,7 @@ impl Leader {
     }
 }
 
-/// Keeps the window of timestamps ahead, as long as they are asked for.
+/// Keeps extending the timestamp window for as long as timestamps are requested.
 async fn windows(keep: &Keep, term: &Term) -> Result<(), KeepError> {
     loop {
         term.demand.notified().await;
@@ -318,6 +327,8 @@ async fn windows(keep: &Keep, term: &Term) -> Result<(), KeepError> {
     }
 }
 
+/// Extends the timestamp window if needed. The new limit is persisted before the oracle may use it, so the
+/// next leader starts above every issued timestamp.
 async fn renew_window(keep: &Keep, term: &Term) -> Result<(), KeepError> {
     let wanted = lock(&term.oracle).wanted(now_ms());
     if let Some(until) = wanted {
@@ -327,12 +338,12 @@ async fn renew_window(keep: &Keep, term: &Term) -> Result<(), KeepError> {
     Ok(())
 }
 
-/// The one that changes the state.
+/// Processes events one at a time, which serializes the changes to the persistent state.
 pub(crate) struct Owner {
     pub(crate) keep: Keep,
     pub(crate) term: Arc<Term>,
     next_id: u64,
-    /// Numbers below this may be given out.
+    /// IDs below this limit are reserved in Chainfire and may be issued.
     ids_until: u64,
     pub(crate) gc_life_ms: u64,
 }
@@ -369,6 +380,8 @@ impl Owner {
         Ok(())
     }
 
+    /// Allocates `count` consecutive IDs and returns the last. The reservation is persisted first, so a crash
+    /// can skip IDs but never reuse them.
     pub(crate) async fn alloc(&mut self, count: u32) -> Result<Result<u64, Status>, KeepError> {
         if count == 0 || count > MAX_IDS {
             let why = format!("request between 1 and {MAX_IDS} IDs at a time");
@@ -384,6 +397,8 @@ impl Owner {
         Ok(Ok(end - 1))
     }
 
+    /// Registers a store, which is identified by its disk ID, and bootstraps the cluster once enough stores
+    /// have joined.
     async fn join(&mut self, request: JoinRequest) -> Result<Result<JoinReply, Status>, KeepError> {
         if request.name.is_empty() || request.address.is_empty() {
             return Ok(Err(Status::invalid_argument(
@@ -427,7 +442,8 @@ impl Owner {
             cluster: cluster.record.id,
             store: id,
             bootstrapped: cluster.record.bootstrapped,
-            // Only those that nobody has led yet: a store that comes later gets its replicas as snapshots.
+            // Only initial and rebuilt regions, which a store must create itself. It receives all other
+            // replicas as snapshots.
             regions: own
                 .filter(|entry| {
                     let epoch = entry.region.epoch;
@@ -439,6 +455,7 @@ impl Owner {
         }))
     }
 
+    /// Persists a store's record if it has changed, and then updates the in-memory state.
     pub(crate) async fn note_store(&mut self, record: StoreRecord) -> Result<(), KeepError> {
         let same = self
             .term
@@ -454,7 +471,7 @@ impl Owner {
         Ok(())
     }
 
-    /// Lays out the first regions, once there are enough stores.
+    /// Creates the initial regions once enough stores have joined.
     async fn bootstrap(&mut self) -> Result<(), KeepError> {
         let (record, stores) = {
             let cluster = self.term.cluster();
@@ -561,11 +578,12 @@ fn addresses(cluster: &Cluster) -> Vec<StoreAddress> {
     cluster.stores.values().map(each).collect()
 }
 
-/// Answers; an error of Chainfire ends the term, and the caller hears that it may ask again.
+/// Sends a handler's result to the requester. A storage error is also returned, which ends the term; the
+/// requester gets `Unavailable` and may retry.
 fn answer<T>(reply: Reply<T>, done: Result<Result<T, Status>, KeepError>) -> Result<(), KeepError> {
     match done {
         Ok(answer) => {
-            // Whoever is gone has lost interest.
+            // The requester may have stopped waiting.
             let _ = reply.send(answer);
             Ok(())
         }

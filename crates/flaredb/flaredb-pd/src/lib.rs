@@ -1,30 +1,33 @@
-//! FlareDB's placement driver: timestamps, the region map, stores, numbers, keyspaces.
+//! FlareDB's placement driver (PD). It issues timestamps and IDs, and tracks regions, stores and keyspaces.
 //!
-//! What it deliberately does not know: keys' values, Raft (its own state is in Chainfire, and so is its election), how
-//! a store carries out what it is told.
+//! It does not know the values of keys, how a store executes its operators, or Raft: its own state and its
+//! leader election are in Chainfire.
 //!
 //! Entry points: [`Config`], [`run`].
 //!
 //! Invariants:
-//! 1. Every write to Chainfire is guarded by this process's leadership: one that was replaced changes nothing.
-//! 2. A timestamp is given out only within a window that is kept in Chainfire, and only while the lease is certainly
-//!    held: by the monotonic clock, from the sending of its last renewal.
-//! 3. One task owns the state (`leader.rs`); what it tells readers of is kept already.
+//! 1. Every write of cluster state to Chainfire is conditional on this process's leadership, so a deposed
+//!    leader changes nothing.
+//! 2. A timestamp is issued only within a window that is persisted in Chainfire, and only while the lease is
+//!    certainly held. The lease is timed on the monotonic clock, from when its last renewal was sent.
+//! 3. One task owns the state (`leader.rs`). It persists a change before readers can see it.
+//!
+//! Keys in Chainfire:
 //!
 //! ```text
-//!   /flaredb/v1/leader          election, value: name and address
-//!   /flaredb/v1/members/ADDRESS the same for every running placement driver, under its lease
-//!   /flaredb/v1/cluster         number of the cluster, whether the first regions are laid out
-//!   /flaredb/v1/tso             no timestamp at or behind this millisecond was given out
-//!   /flaredb/v1/ids             no number at or above this was given out
-//!   /flaredb/v1/gc              the safe point of all keyspaces
-//!   /flaredb/v1/gckeyspaces/ID  that of one, where it is later
-//!   /flaredb/v1/barriers/...    what services keep from being collected
-//!   /flaredb/v1/databases/ID    a tenant's database: name, who reaches it, what it may use
-//!   /flaredb/v1/restore         the Chainfire cluster that all this was written in (`restore.rs`)
-//!   /flaredb/v1/stores/ID       a store: name, disk, address
-//!   /flaredb/v1/regions/ID      a region, as its leader reported it last
-//!   /flaredb/v1/requests/...    the gateway's idempotency records; the placement driver never reads them
+//!   /flaredb/v1/leader           the election; the value is the leader's name and address
+//!   /flaredb/v1/members/ADDRESS  name and address of each running placement driver, under its lease
+//!   /flaredb/v1/cluster          the cluster ID, and whether the initial regions exist
+//!   /flaredb/v1/tso              all issued timestamps are before this millisecond
+//!   /flaredb/v1/ids              all issued IDs are below this number
+//!   /flaredb/v1/gc               the GC safe point common to all keyspaces
+//!   /flaredb/v1/gckeyspaces/ID   the safe point of one keyspace, if it is later
+//!   /flaredb/v1/barriers/...     service safe points, which hold back garbage collection
+//!   /flaredb/v1/databases/ID     a tenant database: name, access and quotas
+//!   /flaredb/v1/restore          the Chainfire cluster in which these records were written (`restore.rs`)
+//!   /flaredb/v1/stores/ID        a store: name, disk and address
+//!   /flaredb/v1/regions/ID       a region, as its leader last reported it
+//!   /flaredb/v1/requests/...     the gateway's idempotency records; the placement driver never reads them
 //! ```
 
 mod cluster;

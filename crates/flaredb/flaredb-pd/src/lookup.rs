@@ -1,4 +1,5 @@
-//! Region lookups, in the keys of the client that asks.
+//! Region lookups. Keys are translated to and from the encoding of the client's API version, and results are
+//! limited to what the client may access.
 
 use std::time::Duration;
 
@@ -15,9 +16,10 @@ use tonic::Status;
 use crate::leader::Shared;
 use crate::version1::{self, Api};
 
-/// Regions of one response, at most.
+/// Maximum number of regions per response.
 const MAX_REGIONS: usize = 4096;
-/// How long a request waits for a region that was just split off; TiKV's clients give up after two seconds.
+/// How long a lookup waits for a newly split region to appear in the map. TiKV's clients give up after two
+/// seconds.
 const HOLE_PATIENCE: Duration = Duration::from_millis(1_500);
 const HOLE_PAUSE: Duration = Duration::from_millis(20);
 
@@ -28,14 +30,15 @@ pub(crate) struct Lookup<'a> {
     pub(crate) codec: Codec,
 }
 
-/// The number of regions that a request's `limit` stands for.
+/// Converts a request's `limit` to a number of regions. Zero or a negative value means the maximum.
 pub(crate) fn limit(requested: i32) -> usize {
     let limit = usize::try_from(requested).ok().filter(|limit| *limit > 0);
     limit.unwrap_or(MAX_REGIONS).min(MAX_REGIONS)
 }
 
 impl<'a> Lookup<'a> {
-    /// For a request with these keys, on the port of `api`.
+    /// Creates the view for a request that arrived on the port of `api`. With the V1 fallback enabled, the
+    /// request's keys (`lookups`) determine the client's API version.
     pub(crate) fn new(
         shared: &'a Shared,
         api: Api,
@@ -68,7 +71,7 @@ impl<'a> Lookup<'a> {
         })
     }
 
-    /// The stored form of a key in the request.
+    /// Converts a key from the request to its stored form.
     pub(crate) fn key(&self, key: &[u8]) -> Result<Bytes, Status> {
         self.codec
             .decode_key(key)
@@ -105,8 +108,8 @@ impl<'a> Lookup<'a> {
         Ok(entry)
     }
 
-    /// Reads the map until `read` calls its result complete. A region that was just split off is known only once it has a
-    /// leader, and clients take a hole in the map for an error.
+    /// Calls `read` until it reports its result as complete, or until the timeout. A newly split region
+    /// appears in the map only once it has a leader, and clients treat a gap in the map as an error.
     async fn settled<T>(&self, read: impl Fn(&RegionMap) -> (T, bool)) -> Result<T, Status> {
         let deadline = Instant::now() + HOLE_PATIENCE;
         loop {
@@ -122,7 +125,7 @@ impl<'a> Lookup<'a> {
         }
     }
 
-    /// The region that a key lies in.
+    /// Returns the region that contains `key`.
     pub(crate) async fn region(&self, key: &[u8]) -> Result<Option<Entry>, Status> {
         let key = self.key(key)?;
         let read = |map: &RegionMap| {
@@ -133,7 +136,7 @@ impl<'a> Lookup<'a> {
         self.permitted(self.settled(read).await?)
     }
 
-    /// The region before that one.
+    /// Returns the region before the one that contains `key`.
     pub(crate) async fn previous(&self, key: &[u8]) -> Result<Option<Entry>, Status> {
         let key = self.key(key)?;
         let first = match self.codec {
@@ -194,11 +197,12 @@ impl<'a> Lookup<'a> {
         self.settled(read).await
     }
 
-    /// `None`: the region is outside the caller's view.
+    /// Converts a region to its kvproto form. Returns `None` if it is outside the caller's view.
     pub(crate) fn to_wire(&self, entry: &Entry) -> Option<pb::Region> {
         let mut region = to_wire(&entry.region);
         (region.start_key, region.end_key) = self.codec.boundaries(&entry.region)?;
-        // Clients give up where nobody leads. Any replica tells them who does, once somebody does.
+        // Clients give up on a region without a leader, so name any voter. It redirects them once a leader is
+        // elected.
         let first = entry.region.replicas.iter().find(|replica| !replica.learner);
         let store = Some(entry.leader).filter(|leader| *leader != 0);
         let leader = store.or(first.map(|replica| replica.store));

@@ -1,8 +1,9 @@
-//! Replaces the regions that have lost their quorum together with some stores.
+//! Recovers regions that lost their quorum because stores were permanently lost.
 //!
-//! Each is replaced by a new region with the same keys and a single replica: on a store that still has a replica of it, which
-//! keeps that data, or else on any store, empty. Stores learn of these regions when they join (`rebuild.rs` in the store), and
-//! the plan replicates them again. The new region's version makes every later report of the old one stale.
+//! Each such region is replaced by a new region with the same key range and a single replica. That replica is
+//! on a store that still has the old region's data, if there is one; otherwise it starts empty on any store.
+//! Stores learn of these regions when they join (`rebuild.rs` in the store), and the scheduler replicates
+//! them again. The new region's higher version makes every later report of the old region stale.
 
 use std::collections::BTreeSet;
 
@@ -16,7 +17,7 @@ use crate::cluster::{Cluster, SILENT, StoreRecord};
 use crate::keep::KeepError;
 use crate::leader::Owner;
 
-/// The named stores, or all that are not responding.
+/// Resolves the named stores, which must be unresponsive. Without names, returns all unresponsive stores.
 fn lost_stores(cluster: &Cluster, named: &[String]) -> Result<BTreeSet<u64>, Status> {
     let silent = || cluster.stores.values().filter(|store| !store.lives());
     if named.is_empty() {
@@ -43,7 +44,7 @@ pub(crate) fn has_quorum(region: &Region, lost: &BTreeSet<u64>) -> bool {
     2 * voters().filter(|voter| !lost.contains(&voter.store)).count() > voters().count()
 }
 
-/// The remaining replica that is likely to have the most data.
+/// Returns the store of the surviving replica that is likely to have the most data.
 fn survivor(entry: &Entry, lost: &BTreeSet<u64>) -> Option<u64> {
     let replicas = entry.region.replicas.iter();
     replicas
@@ -52,7 +53,8 @@ fn survivor(entry: &Entry, lost: &BTreeSet<u64>) -> Option<u64> {
         .map(|replica| replica.store)
 }
 
-/// The regions to replace, each with its survivor and the store of its replacement.
+/// Returns the regions to replace, each with the store of its surviving replica (if any) and the store for
+/// its replacement.
 fn plan(
     cluster: &Cluster,
     lost: &BTreeSet<u64>,
@@ -62,7 +64,7 @@ fn plan(
     let spare = living
         .min_by_key(|store| store.record.draining)
         .map(|store| store.record.id)
-        // A dry run places nothing.
+        // A dry run creates no replicas, so it needs no running store.
         .or(dry_run.then_some(0));
     let spare =
         spare.ok_or_else(|| Status::invalid_argument("no store is running; start one with `hearth up`"))?;
@@ -114,7 +116,7 @@ impl Owner {
         for store in &reply.stores {
             self.retire_store(*store).await?;
         }
-        // Stores ask for their new regions whenever the rules change.
+        // Stores fetch their new regions whenever the rules revision changes.
         self.term.cluster().rules_revision += 1;
         Ok(Ok(reply))
     }

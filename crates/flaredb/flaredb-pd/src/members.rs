@@ -1,5 +1,7 @@
-//! The running placement drivers. Clients replace the addresses that they were given by this list, so it must name every one that
-//! they could fail over to, at the port of their own API version.
+//! The list of running placement drivers.
+//!
+//! Clients replace their configured addresses with this list, so it must name every placement driver that
+//! they could fail over to, at the port for their API version.
 
 use chainfire_client::{Client, Error, KeyValue, Lease};
 use flaredb_core::keys::Mode;
@@ -11,7 +13,7 @@ use crate::version1::Api;
 
 const MEMBERS: &str = "/flaredb/v1/members/";
 
-/// A placement driver: the value of the election and of its key below [`MEMBERS`].
+/// A placement driver's name and addresses, stored as its election value and under [`MEMBERS`].
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct Member {
     pub(crate) name: String,
@@ -23,7 +25,7 @@ pub(crate) struct Member {
 }
 
 impl Member {
-    /// A hash of its name.
+    /// Returns the member ID, derived from the FNV-1a hash of the name.
     pub(crate) fn id(&self) -> u64 {
         let mut hash = 0xcbf2_9ce4_8422_2325_u64;
         for byte in self.name.bytes() {
@@ -32,12 +34,12 @@ impl Member {
         hash >> 1 | 1
     }
 
-    /// Its URL for the clients of an API, if it serves them.
+    /// Returns the member's URL for clients of `api`, or `None` if it does not serve that API.
     pub(crate) fn url(&self, scheme: &str, api: Api) -> Option<String> {
         Some(format!("{scheme}://{}", self.endpoint(api)?))
     }
 
-    /// The same as `host:port`.
+    /// Like [`Member::url`], but as `host:port`.
     pub(crate) fn endpoint(&self, api: Api) -> Option<String> {
         let port = match api {
             Api::V2 { .. } => return Some(self.address.clone()),
@@ -49,7 +51,7 @@ impl Member {
     }
 }
 
-/// Lists this placement driver for as long as the lease lives.
+/// Adds this placement driver to the member list until the lease expires.
 pub(crate) async fn register(
     client: &Client,
     lease: &Lease,
@@ -60,7 +62,7 @@ pub(crate) async fn register(
     client.put_with_lease(key, value, lease.id()).await.map(drop)
 }
 
-/// Who runs, and who leads.
+/// The running placement drivers and their leader.
 pub(crate) struct Members {
     pub(crate) leader: Member,
     /// The leader is first.
@@ -68,7 +70,7 @@ pub(crate) struct Members {
 }
 
 impl Members {
-    /// Fails while nobody leads.
+    /// Reads the member list from Chainfire. Fails if there is no leader.
     pub(crate) async fn load(client: &Client, own: &Member) -> Result<Members, Status> {
         let unavailable = |error: Error| Status::unavailable(error.to_string());
         let parse = |kv: KeyValue| serde_json::from_slice::<Member>(&kv.value).ok();
@@ -85,7 +87,7 @@ impl Members {
         Ok(Members { leader, all })
     }
 
-    /// Those that serve the clients of an API, with their URLs.
+    /// Returns the members that serve `api`, with their URLs.
     pub(crate) fn serving(&self, scheme: &str, api: Api) -> Vec<(&Member, String)> {
         let urls = self
             .all

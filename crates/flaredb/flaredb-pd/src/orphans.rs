@@ -109,7 +109,8 @@ impl Owner {
             Ok(orphan) => orphan,
             Err(status) => return Ok(Err(status)),
         };
-        // The store that reported it may have missed a revocation, so no earlier credential is trusted.
+        // The store that reported the orphan may have missed a revocation, so no earlier credential is
+        // trusted.
         self.note_database(DatabaseRecord {
             name: wanted.name,
             stage: Stage::Enabled.into(),
@@ -130,7 +131,8 @@ impl Owner {
             Err(status) => return Ok(Err(status)),
         };
         self.note_database(DatabaseRecord {
-            // Its old name may belong to a live database, which lookups by name must keep finding.
+            // The orphan's old name may now belong to a live database, which lookups by name must keep
+            // finding.
             name: format!("orphan.{}", id.0),
             stage: Stage::Deleting.into(),
             orphan: false,

@@ -28,10 +28,10 @@ use crate::lookup::{self, Lookup};
 use crate::members::{Member, Members};
 use crate::version1::Api;
 
-/// The TiKV release whose protocol this speaks: clients switch features on by it.
+/// The TiKV release whose protocol FlareDB implements. Clients enable features based on it.
 pub(crate) const STORE_VERSION: &str = "8.5.0";
 
-/// Serves the clients of one port. Clones share everything.
+/// Serves the clients of one port. Clones share all state.
 #[derive(Clone)]
 pub(crate) struct PdService {
     pub(crate) shared: Shared,
@@ -44,7 +44,8 @@ pub(crate) struct PdService {
 
 type Answer<T> = Result<Response<T>, Status>;
 
-/// What a caller reaches: by the configuration, and by the databases that name it.
+/// Returns the keyspaces that the caller may access, by the configured grants and by the databases that list
+/// its identity.
 pub(crate) fn access<T>(shared: &Shared, grants: &Grants, request: &Request<T>) -> Result<Access, Status> {
     access_of(shared, grants, request.extensions())
 }
@@ -59,7 +60,8 @@ fn access_of(shared: &Shared, grants: &Grants, extensions: &Extensions) -> Resul
     Err(Status::unauthenticated("a client certificate is required"))
 }
 
-/// What the holder of a certificate reaches.
+/// Returns the keyspaces that the certificate identity `path` may access. A follower knows only the
+/// configured grants.
 fn reach(shared: &Shared, grants: &Grants, path: &str) -> Access {
     match (grants.of_identity(path), shared.term()) {
         (Access::Some(mut reached), Ok(term)) => {
@@ -96,7 +98,8 @@ impl PdService {
         }
     }
 
-    /// What a caller reaches through this port: on a V1 port, one keyspace.
+    /// Returns the keyspaces that the caller may access through this port. On a V1 port, that is a single
+    /// keyspace.
     pub(crate) fn access(&self, caller: &Extensions) -> Result<Access, Status> {
         // Only the leader knows the databases.
         self.shared.term()?;
@@ -109,7 +112,7 @@ impl PdService {
         Ok(Access::Some([keyspace].into()))
     }
 
-    /// The region map as the sender of a request with these keys sees it.
+    /// Returns the caller's view of the region map, for a request with these keys.
     pub(crate) fn lookup(&self, caller: &Extensions, keys: &[&[u8]]) -> Result<Lookup<'_>, Status> {
         Lookup::new(&self.shared, self.api, self.access(caller)?, keys)
     }
@@ -129,7 +132,7 @@ impl PdService {
     }
 }
 
-/// The scheme of the URLs for a caller.
+/// Returns the URL scheme that matches the caller's connection.
 pub(crate) fn scheme(caller: &Extensions) -> &'static str {
     if caller.get::<Plaintext>().is_some() {
         "http"
@@ -151,7 +154,8 @@ fn shown_store(service: &PdService, store: &Store) -> metapb::Store {
     metapb::Store {
         id: store.record.id,
         address: store.record.address.clone(),
-        // Tools read the API version from `/config` there, and that depends on the port that they use.
+        // Tools read the API version from `/config` at this address, and the version depends on the port that
+        // they use.
         status_address: service.own.endpoint(service.api).unwrap_or_default(),
         state: metapb::StoreState::Up.into(),
         node_state: metapb::NodeState::Serving.into(),
@@ -188,7 +192,8 @@ impl PdApi for PdService {
     async fn get_members(&self, request: Request<pb::GetMembersRequest>) -> Answer<pb::GetMembersResponse> {
         access(&self.shared, &self.grants, &request)?;
         if self.shared.term().is_ok() {
-            // A V1 client without a database fails when it connects, not after the retries of its first request.
+            // Make a V1 client without a database fail when it connects, not after the retries of its first
+            // request.
             self.access(request.extensions())?;
         }
         let unavailable = |e: chainfire_client::Error| Status::unavailable(e.to_string());
@@ -208,7 +213,7 @@ impl PdApi for PdService {
             .collect();
         let mut header = self.header();
         if let Some(header) = header.as_mut().filter(|header| header.cluster_id == 0) {
-            // A follower knows the number from Chainfire.
+            // A follower reads the cluster ID from Chainfire.
             header.cluster_id = crate::keep::cluster_id(&self.client).await.map_err(unavailable)?;
         }
         Ok(Response::new(pb::GetMembersResponse {
@@ -407,7 +412,8 @@ impl PdApi for PdService {
         }))
     }
 
-    /// The scheduler balances all regions continuously, so there is nothing to start for those that exist.
+    /// Only checks that the regions exist. The scheduler balances all regions continuously, so there is
+    /// nothing to start.
     async fn scatter_region(
         &self,
         request: Request<pb::ScatterRegionRequest>,
@@ -570,7 +576,7 @@ impl Keyspace for PdService {
         let access = self.access(request.extensions())?;
         let name = request.into_inner().name;
         let found = self.shared.term()?.cluster().keyspace(&name);
-        // Whoever does not reach it hears that there is none.
+        // A caller without access gets the same response as for a keyspace that does not exist.
         let Some(id) = found.filter(|id| access.reaches(Some(*id))) else {
             return Ok(Response::new(LoadKeyspaceResponse {
                 header: self.failed(

@@ -1,4 +1,4 @@
-//! What stores and the operator ask (`proto/flaredb`).
+//! The `Placement` gRPC service (`proto/flaredb`), which stores and the operator call.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -23,9 +23,9 @@ use crate::leader::{Event, Shared};
 use crate::members::Member;
 use crate::pd::access;
 
-/// The certificate of stores.
+/// The identity in the stores' certificates.
 const STORE_IDENTITY: &str = "service/flaredb";
-/// The certificate of the service that removes machines.
+/// The identity of the service that removes nodes from the cluster.
 const KINDLING_IDENTITY: &str = "service/kindling";
 
 pub(crate) struct PlacementService {
@@ -87,6 +87,7 @@ impl Placement for PlacementService {
         let told = told.ok_or_else(|| Status::invalid_argument("nobody waits"))?;
         let term = self.shared.term()?;
         let mut waits = term.waits();
+        // A holder of 0 means that the transaction is no longer waiting.
         if told.holder == 0 {
             waits.over(told.waiter);
             return Ok(Response::new(WaitReply::default()));

@@ -1,4 +1,5 @@
-//! What the driver has in mind for the regions: the pure plan of `flaredb_core::schedule`, made from what the term knows.
+//! Feeds the cluster state to the pure scheduler in `flaredb_core::schedule`, and converts its steps into
+//! operators for the stores.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -12,23 +13,25 @@ use tokio::time::Instant;
 use crate::cluster::{Cluster, SILENT, Store};
 use crate::leader::Term;
 
-/// Steps looked for at once, and given to one store with one heart-beat.
+/// Maximum number of steps that one scheduler run produces.
 const MAX_OPERATORS: usize = 64;
+/// Maximum number of scheduled operators in one heartbeat response. The same limit applies separately to
+/// splits.
 pub(crate) const MAX_ORDERS: usize = 4;
-/// Stores of this level know how to merge regions.
+/// The feature level from which stores can merge regions.
 const MERGE_LEVEL: u32 = 2;
-/// Two regions that together hold less than this part of what one may hold become one.
+/// Two regions are merged if together they hold less than the maximum region size divided by this.
 const SMALL: u64 = 4;
 
-/// What the configuration says.
+/// Scheduling settings from the configuration file.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Settings {
     pub(crate) replicas: usize,
-    /// So many have to come before there are regions.
+    /// Number of stores that must join before the initial regions are created.
     pub(crate) first_stores: usize,
-    /// Replicas on a store that is silent for so long are made elsewhere.
+    /// After this long without a heartbeat, a store's replicas are recreated elsewhere.
     pub(crate) dead_after: Duration,
-    /// Regions that have had their borders for so long may be merged. Zero: they never are.
+    /// Regions may be merged once their boundaries have been unchanged for this long. Zero disables merging.
     pub(crate) merge_after: Duration,
 }
 
@@ -42,7 +45,8 @@ impl Term {
         millis(self.began.elapsed())
     }
 
-    /// A store that was never heard of in this term is silent since its beginning.
+    /// Returns the scheduler's view of a store. For a store that has sent no heartbeat in this term, the
+    /// silence is counted from the start of the term.
     pub(crate) fn seen(&self, store: &Store) -> StoreView {
         let silent = store.heard.unwrap_or(self.began).elapsed();
         StoreView {
@@ -54,13 +58,14 @@ impl Term {
         }
     }
 
-    /// What every store that is not dead understands.
+    /// Returns the lowest feature level among the stores that are not dead.
     pub(crate) fn level(&self, cluster: &Cluster) -> u32 {
         let living = cluster.stores.values().filter(|store| !self.seen(store).dead);
         living.map(|store| store.level).min().unwrap_or(0)
     }
 
-    /// When two regions are small enough to be one.
+    /// Returns the thresholds below which two regions are merged, or `None` if merging is disabled or not
+    /// supported by every store.
     fn small(&self, cluster: &Cluster) -> Option<Small> {
         let after_ms = millis(self.settings.merge_after);
         let limits = cluster.stores.values().filter(|store| !self.seen(store).dead);
@@ -75,7 +80,8 @@ impl Term {
         (after_ms > 0 && self.level(cluster) >= MERGE_LEVEL).then_some(small)
     }
 
-    /// Replicas of each region. Dead stores count until they are drained, or losing one would remove replicas.
+    /// Returns the target number of replicas per region. Dead stores count until they are drained; otherwise
+    /// losing a store would lower the target and remove replicas.
     pub(crate) fn replicas(&self, cluster: &Cluster) -> usize {
         self.replicas_on(
             cluster
@@ -86,7 +92,8 @@ impl Term {
         )
     }
 
-    /// The same with so many stores. An even number adds no availability, but a second replica survives the loss of a disk.
+    /// Returns the target number of replicas for a cluster with this many stores. An even number adds no
+    /// availability, but with two stores a second replica survives the loss of a disk.
     pub(crate) fn replicas_on(&self, stores: usize) -> usize {
         let useful = if stores == 2 {
             2
@@ -117,7 +124,7 @@ impl Term {
         schedule(&seen, &entries, &wishes)
     }
 
-    /// The same for people, with the regions that are left alone.
+    /// Returns the planned steps for display, followed by the regions whose scheduling is suspended.
     pub(crate) fn planned(&self, cluster: &Cluster) -> Vec<Planned> {
         let now = Instant::now();
         let held = cluster.held.iter().map(|(region, until)| Planned {
@@ -133,7 +140,8 @@ impl Term {
         steps.chain(held.filter(|planned| planned.held_s > 0)).collect()
     }
 
-    /// What the leader of its regions is to do. Asked again with every heart-beat: an order that was lost is given again.
+    /// Returns the operators for the regions that `store` leads. They are recomputed for every heartbeat, so
+    /// a lost operator is sent again.
     pub(crate) fn orders(&self, cluster: &Cluster, store: u64) -> Vec<Operator> {
         let own = self.plan(cluster).into_iter().filter(|step| step.leader == store);
         let order = |operator: schedule::Operator| {

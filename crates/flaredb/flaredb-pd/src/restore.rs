@@ -1,15 +1,16 @@
-//! Keeps numbers, timestamps and credentials from being reused after Chainfire was restored from a backup.
+//! Prevents IDs, timestamps and credentials from being reused after Chainfire was restored from a backup.
 //!
-//! The driver's records go back to the time of the backup; the stores do not. A restore is recognised by Chainfire's cluster id,
-//! which the driver keeps in [`RestoreRecord`]. State written by a release without that record may or may not have been restored,
-//! so every step here is also harmless after a plain upgrade.
+//! A restore rolls the placement driver's records back to the time of the backup, but not the stores. It is
+//! detected by Chainfire's cluster ID, which is saved in [`RestoreRecord`]. State written by a release
+//! without that record may or may not have been restored, so every step here is also harmless after a plain
+//! upgrade.
 //!
-//! | what | why it is not reused |
+//! | Value | Why it is not reused |
 //! |---|---|
-//! | region and store ids | they continue at the wall clock's milliseconds |
-//! | timestamps | they continue beyond every window that the lost terms can have opened |
-//! | keyspace numbers | they continue behind the last cut that the regions' leaders report |
-//! | certificate generations, owners | the newest rules on a store's disk replace the backup's |
+//! | region and store IDs | They continue from the wall clock, in milliseconds. |
+//! | timestamps | They continue after every window that the lost terms can have opened. |
+//! | keyspace IDs | They continue after the last keyspace split that the regions' leaders report. |
+//! | certificate generations, owners | The newest rules on a store's disk replace those from the backup. |
 
 use chainfire_client::Client;
 use chainfire_client::wire::etcdserverpb::RangeRequest;
@@ -27,9 +28,10 @@ use crate::leader::Owner;
 pub(crate) const RESTORE_KEY: &str = "/flaredb/v1/restore";
 /// The version of [`RestoreRecord`] that this build writes.
 const VERSION: u32 = 1;
-/// A window this far ahead of the clock was opened while the clock was wrong.
+/// A timestamp window that ends this far ahead of the clock was opened while the clock was wrong.
 const CLOCK_ERROR_MS: u64 = 60_000;
-/// How far such a window is moved on. Until the clock catches up, each term moves it by one window only.
+/// How far such a window is advanced after a restore. Until the clock catches up, each lost term can have
+/// advanced it by only one window.
 const CLOCK_ERROR_JUMP_MS: u64 = 24 * 3_600_000;
 
 /// Which Chainfire cluster the driver's records were written in, and how far they are reconciled with the stores.
@@ -37,6 +39,7 @@ const CLOCK_ERROR_JUMP_MS: u64 = 24 * 3_600_000;
 pub(crate) struct RestoreRecord {
     #[prost(uint32, tag = "1")]
     version: u32,
+    /// ID of the Chainfire cluster.
     #[prost(fixed64, tag = "2")]
     pub(crate) chainfire: u64,
     #[prost(enumeration = "Origin", tag = "3")]
@@ -44,7 +47,7 @@ pub(crate) struct RestoreRecord {
     /// Stores that have reported their rules, or were removed, in this Chainfire cluster.
     #[prost(uint64, repeated, tag = "4")]
     settled_stores: Vec<u64>,
-    /// Revision of the newest rules that a store has brought from before the restore.
+    /// The highest revision of the rules that any store has reported from before the restore.
     #[prost(uint64, tag = "5")]
     newest_rules: u64,
 }
@@ -55,12 +58,15 @@ pub(crate) struct RestoreRecord {
 enum Origin {
     /// They were first written in this Chainfire cluster.
     Fresh = 0,
-    /// An older release wrote them, here or in a backup.
+    /// An older release wrote them, so it is unknown whether they were restored.
     Unknown = 1,
     Restored = 2,
 }
 
-/// Recognises a restore at the start of a term and moves the counters past everything that the lost terms gave out.
+/// Detects a restore at the start of a term, and advances the counters past everything that the lost terms
+/// issued.
+///
+/// The restore record is written last, so after a crash the next term repeats these steps.
 pub(crate) async fn begin_term(
     client: &Client,
     keep: &Keep,
@@ -105,8 +111,10 @@ pub(crate) async fn begin_term(
     keep.restore(&kept.cluster.restore).await
 }
 
-/// Ids are given out far more slowly than one a millisecond, so the clock is ahead of all of them, also when the same backup is
-/// restored twice. The fixed jump covers a clock that was set back.
+/// Returns the first ID to issue after a restore.
+///
+/// IDs are issued far more slowly than one per millisecond, so the clock is ahead of all of them, even if the
+/// same backup is restored twice. The fixed jump covers a clock that was set back.
 fn next_id(kept: u64, now_ms: u64) -> u64 {
     const JUMP: u64 = 1_000_000;
     now_ms.max(kept + JUMP)
@@ -121,10 +129,10 @@ fn next_window(kept_until_ms: u64, now_ms: u64) -> u64 {
 }
 
 impl Cluster {
-    /// The lowest keyspace number that was never used, or why it is not known yet.
+    /// Returns the lowest keyspace ID that was never used, or the reason why it is not known yet.
     ///
-    /// Every database is cut off the front of the last region of each mode. Those two regions are replicated, so their leaders
-    /// know the last cut even when some stores are down.
+    /// Every database is split off the front of the last region of each mode. Those two regions are
+    /// replicated, so their leaders know the last split even when some stores are down.
     pub(crate) fn next_keyspace(&self) -> Result<u32, String> {
         if !self.record.bootstrapped {
             return Err("FlareDB is still waiting for its first stores".to_owned());
@@ -141,14 +149,15 @@ impl Cluster {
         Ok(next)
     }
 
-    /// Whether the store has taken rules from this term, which it does only after it has reported its own.
+    /// Whether the store has accepted rules from this term, which it does only after it has reported its own.
     fn is_reconciled(&self, store: u64) -> bool {
         let this_term = self.first_rules_revision..=self.rules_revision;
         let store = self.stores.get(&store);
         store.is_some_and(|store| store.heard.is_some() && this_term.contains(&store.rules))
     }
 
-    /// Whether a store that has no record joined after the backup.
+    /// Whether a store that has no record may be readmitted, because it may have joined after the backup was
+    /// taken.
     fn may_readmit(&self, request: &ReconcileRequest, id: u64) -> bool {
         let plausible = match self.restore.origin() {
             Origin::Fresh => false,
@@ -159,7 +168,7 @@ impl Cluster {
         plausible && !self.restore.settled_stores.contains(&id)
     }
 
-    /// The records that change because a store brings newer rules from before the restore.
+    /// Returns the records that must change because a store reports rules that are newer than the backup.
     fn corrected_by(&self, rules: &Rules) -> Vec<DatabaseRecord> {
         let from_backup = self.databases.values().filter(|record| {
             record.stage() == Stage::Enabled
@@ -169,7 +178,8 @@ impl Cluster {
         let corrected = from_backup.filter_map(|record| {
             let corrected = match rules.databases.iter().find(|rule| rule.keyspace == record.id) {
                 Some(rule) if rule.name == record.name => with_access_of(record, rule),
-                // Deleted after the backup: it comes back empty, but its certificates stay invalid.
+                // The database was deleted after the backup. It comes back empty, but its certificates stay
+                // invalid.
                 None if record.changed_at > 0 || record.created_at_ms < rules.revision => DatabaseRecord {
                     generation: new_generation(),
                     identities: Vec::new(),
@@ -183,7 +193,8 @@ impl Cluster {
     }
 }
 
-/// The record with the owner, certificate generation and identities of a rule. Inverse of `DatabaseRecord::readers`.
+/// Returns the record with the owner, certificate generation and identities taken from `rule`. Inverse of
+/// `DatabaseRecord::readers`.
 fn with_access_of(record: &DatabaseRecord, rule: &Rule) -> DatabaseRecord {
     let [identities @ .., clients, _gateway] = rule.identities.as_slice() else {
         return record.clone();
@@ -212,7 +223,8 @@ fn with_access_of(record: &DatabaseRecord, rule: &Rule) -> DatabaseRecord {
     }
 }
 
-/// An orphan is stored as a database that is gone: a release without orphans then neither serves it, erases it nor reuses its number.
+/// Returns the record of an orphan. It is stored in the stage `Gone`, so that a release without orphan
+/// support does not serve it, erase it or reuse its ID.
 fn orphan(keyspace: u32) -> DatabaseRecord {
     DatabaseRecord {
         id: keyspace,
@@ -223,7 +235,8 @@ fn orphan(keyspace: u32) -> DatabaseRecord {
 }
 
 impl Owner {
-    /// Takes over what a store knows and the records do not; returns the rules that it is to follow.
+    /// Updates the records with what a store knows and they lack. Returns the rules that the store must
+    /// follow.
     pub(crate) async fn reconcile(
         &mut self,
         request: ReconcileRequest,
@@ -287,7 +300,7 @@ impl Owner {
         Ok(Ok(self.term.cluster().rules()))
     }
 
-    /// Notes that nothing more is to be learned from a store, and that it is not to be readmitted.
+    /// Marks a store as reconciled: its rules no longer correct the records, and it is never readmitted.
     pub(crate) async fn settle_store(&self, store: u64, rules_revision: u64) -> Result<(), KeepError> {
         let mut restore = self.term.cluster().restore.clone();
         if !restore.settled_stores.contains(&store) {
@@ -299,7 +312,8 @@ impl Owner {
         Ok(())
     }
 
-    /// Records a keyspace that has regions of its own but no database. Its name follows if a store's rules still have it.
+    /// Records a keyspace that has its own regions but no database as an orphan. Its name is filled in later
+    /// if a store's rules still have it.
     pub(crate) async fn note_keyspace(&self, id: KeyspaceId) -> Result<(), KeepError> {
         let built_in = BUILT_IN.iter().any(|(_, built_in)| *built_in == id);
         if built_in || self.term.cluster().databases.contains_key(&id) {

@@ -1,4 +1,5 @@
-//! Old versions are collected, by nobody's request, and nobody who may still read misses one.
+//! Garbage collection of old MVCC versions: it runs automatically, and never removes a version that a running
+//! transaction or a service may still read.
 
 use std::collections::BTreeMap;
 
@@ -20,13 +21,13 @@ use test_env::wait;
 const KEYS: usize = 12;
 const VERSIONS: usize = 12;
 
-/// What was committed: key, timestamp, value.
+/// Committed values by key and commit timestamp. `None` is a deletion.
 type History = BTreeMap<String, BTreeMap<u64, Option<Bytes>>>;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn old_versions_go_and_readers_do_not_notice() {
     let options = Options {
-        // The versions are spread over regions, which have to agree.
+        // Spread the versions over several regions, which must agree on what may be collected.
         region_max_keys: 60,
         gc_life_time_s: 3,
         sweep_ms: 1_000,
@@ -36,7 +37,7 @@ async fn old_versions_go_and_readers_do_not_notice() {
     drop(cluster.raw("tenant/a", "DEFAULT").await);
     let db = Txn::new(&cluster);
 
-    // It runs on while all the others come and go, and may need what it could see when it began.
+    // A long-running transaction that outlives all the others. It must still be able to read its snapshot.
     let running = db.now().await;
     assert_eq!(db.prewrite(&put("r", "1"), "r", running, 600_000).await, []);
 
@@ -55,7 +56,7 @@ async fn old_versions_go_and_readers_do_not_notice() {
         }
     }
     measured(&cluster, |versions| versions > (KEYS * VERSIONS / 2) as u64).await;
-    // A client that died when half of its transaction was committed.
+    // Simulate a client that crashed after committing only the primary key of its transaction.
     let start = db.now().await;
     for key in ["half-a", "half-b"] {
         assert_eq!(db.prewrite(&put(key, "x"), "half-a", start, 100).await, []);
@@ -63,7 +64,7 @@ async fn old_versions_go_and_readers_do_not_notice() {
     let half = db.now().await;
     assert_eq!(db.commit("half-a", start, half).await, None);
 
-    // The safe point moves on; what is collected stays before the running transaction.
+    // The safe point advances, but collection stops short of the long-running transaction.
     let last = half;
     let keyspace = until(&cluster, |status| status.safe_point > last && status.settled > 0).await;
     assert!(keyspace.settled < running, "{keyspace:?}");
@@ -75,12 +76,13 @@ async fn old_versions_go_and_readers_do_not_notice() {
     assert_eq!(db.commit("r", running, end).await, None);
 
     until(&cluster, |status| status.settled > end).await;
-    // One record of each key is left at most, and those of the other three.
+    // At most one version of each key remains, plus those of `r`, `half-a` and `half-b`.
     measured(&cluster, |versions| versions <= KEYS as u64 + 3).await;
     let now = db.now().await;
     for (key, versions) in &history {
         let newest = versions.values().next_back().unwrap();
-        // Whoever comes from before hears so once the region has collected, and is never told something wrong.
+        // A read at an old timestamp returns the correct result until the region has been collected, and an
+        // error after that.
         let late = wait::until_async(&format!("`{key}` is collected"), PATIENCE, async || {
             let read = db.get(key, running).await;
             read.map(|found| assert_eq!(found, None, "{key}")).err()
@@ -96,7 +98,7 @@ async fn old_versions_go_and_readers_do_not_notice() {
     kept_for_a_service(&cluster, &db).await;
 }
 
-/// The safe point as TiKV's transactional client for Go asks for it.
+/// Reads the GC safe point through the etcd API, as TiKV's transactional Go client does.
 async fn told_to_go(cluster: &Cluster) -> u64 {
     let identity = cluster.identity("tenant/a");
     let connection = channel(&cluster.pd_address, Some(&identity), &ChannelOptions::default()).unwrap();
@@ -116,10 +118,10 @@ async fn told_to_go(cluster: &Cluster) -> u64 {
     text.parse().unwrap()
 }
 
-/// A service that reads an old state keeps it, for as long as it said.
+/// Checks that a service safe point keeps old versions readable until the service releases it.
 async fn kept_for_a_service(cluster: &Cluster, db: &Txn) {
     let old = db.write(put("k00", "old")).await;
-    let stub = |ttl, safe_point| {
+    let update_safe_point = |ttl, safe_point| {
         let identity = cluster.identity("tenant/a");
         let connection = channel(&cluster.pd_address, Some(&identity), &ChannelOptions::default()).unwrap();
         async move {
@@ -140,9 +142,9 @@ async fn kept_for_a_service(cluster: &Cluster, db: &Txn) {
             answered(ask).await.unwrap().into_inner().min_safe_point
         }
     };
-    assert_eq!(stub(600, old).await, old);
+    assert_eq!(update_safe_point(600, old).await, old);
     db.write(put("k00", "new")).await;
-    // The clock goes on, far beyond the life time of a version.
+    // Wait for twice the GC life time.
     wait::until_async("six seconds pass", PATIENCE, async || {
         physical_ms(db.now().await) >= physical_ms(old) + 6_000
     })
@@ -151,13 +153,13 @@ async fn kept_for_a_service(cluster: &Cluster, db: &Txn) {
     assert_eq!(held.held_by, "backup");
     assert!(held.safe_point <= old && held.settled <= old, "{held:?}");
     assert_eq!(db.get("k00", old).await.unwrap().as_deref(), Some(&b"old"[..]));
-    // Too late for what is gone.
-    assert!(stub(600, 1).await > 1);
-    stub(0, 0).await;
+    // A service cannot move the safe point back to versions that are already collected.
+    assert!(update_safe_point(600, 1).await > 1);
+    update_safe_point(0, 0).await;
     until(cluster, |status| status.settled > old).await;
 }
 
-/// Waits until the placement driver says this of the keyspace DEFAULT.
+/// Waits until the status of the keyspace DEFAULT satisfies `reached`, and returns that status.
 async fn until(cluster: &Cluster, reached: impl Fn(&KeyspaceStatus) -> bool) -> KeyspaceStatus {
     let pd = cluster.pd();
     wait::until_async("the keyspace's status", PATIENCE, async || {
@@ -172,7 +174,7 @@ async fn until(cluster: &Cluster, reached: impl Fn(&KeyspaceStatus) -> bool) -> 
     .await
 }
 
-/// Waits until the regions were measured with so many records of transactions.
+/// Waits until the total number of versions that the transactional regions report satisfies `reached`.
 async fn measured(cluster: &Cluster, reached: impl Fn(u64) -> bool) {
     let pd = cluster.pd();
     wait::until_async("the number of versions", PATIENCE, async || {

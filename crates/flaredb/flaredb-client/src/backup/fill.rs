@@ -1,5 +1,5 @@
-//! Putting many keys into a keyspace that nobody else writes to: in order, a region's share at a time. Whatever was put may be
-//! put again.
+//! Bulk loading of sorted keys into a keyspace that no other client writes to. Each request covers keys of
+//! one region, and is safe to repeat.
 
 use std::time::Duration;
 
@@ -15,22 +15,23 @@ use crate::wire::kvrpcpb as kv;
 use crate::wire::tikvpb::tikv_client::TikvClient;
 use crate::{Error, Fates, Item, Pd, Result};
 
-/// Keys of one request.
+/// Maximum number of keys per request.
 const MAX_KEYS: usize = 1_024;
-/// Bytes of one request, but for a single larger value.
+/// Maximum size of a request. A single larger value is sent alone.
 const MAX_BYTES: usize = 1 << 20;
-/// How long the locks hold that an early end leaves: the next restoration waits for it, and nobody else is there to end them.
+/// TTL of the locks that an interrupted load leaves behind. The next attempt has to wait until they expire,
+/// because no other client resolves them.
 const LOCK_TTL_MS: u64 = 5_000;
-/// How long stores may be away, or locks of an earlier attempt stand in the way.
+/// How long to keep retrying while stores are unavailable or the locks of an earlier attempt block the write.
 const PATIENCE: Duration = Duration::from_secs(300);
 const PAUSE: Duration = Duration::from_millis(100);
 
-/// What waits to be written.
+/// Buffers items and writes them in batches.
 pub(crate) struct Fill {
     router: Router,
     fates: Fates,
     keyspace: KeyspaceId,
-    /// All of one mode, with the keyspace's prefix.
+    /// Items not yet written. All have the same mode, and their keys include the keyspace's prefix.
     waiting: Vec<Item>,
     bytes: usize,
 }
@@ -46,7 +47,7 @@ impl Fill {
         }
     }
 
-    /// Puts a key, now or with later ones.
+    /// Buffers an item, first flushing the buffer if it is full or holds the other mode.
     pub(crate) async fn add(&mut self, item: Item) -> Result<()> {
         let size = item.key.len() + item.value.len();
         let another = self.waiting.first().is_some_and(|first| first.mode != item.mode);
@@ -62,7 +63,7 @@ impl Fill {
         Ok(())
     }
 
-    /// Writes what waits.
+    /// Writes all buffered items.
     pub(crate) async fn flush(&mut self) -> Result<()> {
         let items = std::mem::take(&mut self.waiting);
         self.bytes = 0;
@@ -91,12 +92,12 @@ impl Fill {
         Ok(())
     }
 
-    /// Puts those that lie in the region of the first one; how many they are.
+    /// Writes the leading raw items that are in the region of `first`. Returns their number.
     async fn put_raw(&self, first: &Item, items: &[Item], now: u64) -> Result<usize> {
         let now_s = physical_ms(now) / 1_000;
         let put = |place: Place| {
             let own = within(&place.region, items);
-            // What has ended since is left out.
+            // Skip values that have already expired.
             let living = own
                 .iter()
                 .filter(|item| item.ends_at_s == 0 || item.ends_at_s > now_s);
@@ -124,7 +125,9 @@ impl Fill {
         Ok(count)
     }
 
-    /// The same as one transaction that is committed at once. 0: locks of an earlier one stand in the way; try again.
+    /// Writes the leading transactional items that are in the region of `first`, with a one-phase commit.
+    /// Returns their number, or 0 if the locks of an earlier attempt blocked the write and the caller should
+    /// retry.
     async fn put_txn(&self, first: &Item, items: &[Item], start_ts: u64) -> Result<usize> {
         let put = |place: Place| {
             let own = within(&place.region, items);
@@ -159,7 +162,8 @@ impl Fill {
         Ok(0)
     }
 
-    /// Ends transactions whose locks are in the way, if their time is over.
+    /// Resolves the blocking locks whose transactions have finished or expired. Fails on any error other than
+    /// a lock.
     async fn clear(&self, errors: &[kv::KeyError]) -> Result<()> {
         let now = self.router.pd().timestamp().await?;
         for error in errors {
@@ -172,7 +176,7 @@ impl Fill {
     }
 }
 
-/// The first items, as many as lie in the region.
+/// Returns the leading items that are in `region`.
 fn within<'a>(region: &Region, items: &'a [Item]) -> &'a [Item] {
     let own = items.iter().take_while(|item| region.contains(&item.key));
     items.get(..own.count()).unwrap_or_default()

@@ -1,4 +1,4 @@
-//! The file's format.
+//! The backup file format, with its reader and writer.
 //!
 //! ```text
 //!   "FLAREDB-BACKUP" 0 0 | format u32 | header length u32 | header (Header and Settings)
@@ -6,10 +6,12 @@
 //!   0 u8 | raw pairs u64 | transactional pairs u64
 //!   SHA-256 of everything before it
 //! ```
-//! Numbers are little-endian. Kind 1 is a raw pair, 2 a transactional one; `end` is the second since 1970 at which a raw
-//! value ends, 0: never. Keys are without their keyspace's prefix, and rise; raw ones come first.
+//! Numbers are little-endian. `kind` is 1 for a raw pair and 2 for a transactional one. `end` is the expiry
+//! time of a raw value in Unix seconds, or 0 if it never expires. Keys have no keyspace prefix and are in
+//! ascending order, raw keys first.
 //!
-//! Changing it: fields of the header are only added; another layout is another format number.
+//! Header fields may be added without changing the format number. Any other change of layout needs a new
+//! number.
 
 use std::io::{self, Read, Write};
 
@@ -23,26 +25,26 @@ use crate::Item;
 
 const MAGIC: &[u8; 16] = b"FLAREDB-BACKUP\0\0";
 pub(super) const FORMAT: u32 = 1;
-/// A longer header is damage.
+/// A longer header means that the file is corrupt.
 const MAX_HEADER_BYTES: usize = 1 << 20;
-/// A longer value is damage: stores take none.
+/// A longer value means that the file is corrupt, because stores do not accept such values.
 const MAX_VALUE_BYTES: usize = 16 << 20;
 const DIGEST_BYTES: usize = 32;
 const END: u8 = 0;
 
-/// What a backup is of.
+/// Describes the database and the point in time that a backup was taken from.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct Header {
     /// The database's name.
     #[prost(string, tag = "1")]
     pub name: String,
-    /// Transactional keys are as they were at this timestamp.
+    /// The timestamp at which the transactional keys were read.
     #[prost(uint64, tag = "2")]
     pub ts: u64,
-    /// How much the database could hold, bytes; 0: no limit.
+    /// The database's size quota. 0: no limit.
     #[prost(uint64, tag = "3")]
     pub quota_bytes: u64,
-    /// How many requests a second it took; 0: no limit.
+    /// The database's quota in requests per second. 0: no limit.
     #[prost(uint64, tag = "4")]
     pub quota_rps: u64,
     /// The release that wrote the file.
@@ -50,21 +52,22 @@ pub struct Header {
     pub release: String,
 }
 
-/// More fields of the same message. [`Header`] cannot gain any: programs build it with a literal.
+/// Further fields of the header message. They cannot be added to [`Header`], because external code constructs
+/// it with a struct literal.
 #[derive(Clone, Copy, PartialEq, Eq, Message)]
 pub(super) struct Settings {
     #[prost(uint64, tag = "6")]
     pub(super) gc_life_time_s: u64,
 }
 
-/// How much a backup holds.
+/// The number and size of the pairs in a backup.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Totals {
-    /// Raw pairs.
+    /// Number of raw pairs.
     pub raw: u64,
-    /// Transactional pairs.
+    /// Number of transactional pairs.
     pub transactional: u64,
-    /// Keys and values, bytes.
+    /// Total size of all keys and values.
     pub bytes: u64,
 }
 
@@ -77,13 +80,13 @@ impl Totals {
         self.bytes += (item.key.len() + item.value.len()) as u64;
     }
 
-    /// All pairs.
+    /// Returns the number of pairs of both modes.
     pub fn pairs(&self) -> u64 {
         self.raw + self.transactional
     }
 }
 
-/// Writes a file.
+/// Writes a backup file.
 pub(super) struct Writer<W> {
     out: W,
     digest: Sha256,
@@ -117,7 +120,7 @@ impl<W: Write> Writer<W> {
         self.out.write_all(bytes)
     }
 
-    /// The next pair.
+    /// Appends a pair. Fails unless it sorts after the previous one.
     pub(super) fn add(&mut self, item: &Item) -> io::Result<()> {
         let place = (item.mode, item.key.clone());
         if self.last.as_ref().is_some_and(|last| *last >= place) {
@@ -141,7 +144,7 @@ impl<W: Write> Writer<W> {
         self.totals
     }
 
-    /// Ends the file.
+    /// Writes the trailer and the checksum, and flushes the output.
     pub(super) fn finish(mut self) -> io::Result<Totals> {
         self.put(&[END])?;
         self.put(&self.totals.raw.to_le_bytes())?;
@@ -152,7 +155,7 @@ impl<W: Write> Writer<W> {
     }
 }
 
-/// Reads a file from its beginning.
+/// Reads and verifies a backup file sequentially.
 pub(super) struct Reader<R> {
     input: R,
     digest: Sha256,
@@ -232,7 +235,7 @@ impl<R: Read> Reader<R> {
         Ok(buffer.into())
     }
 
-    /// The next pair. `None`: there are no more, and the whole file is as it was written.
+    /// Returns the next pair, or `None` once the end is reached and the whole file is verified.
     pub(super) fn pair(&mut self) -> Result<Option<Item>, BackupError> {
         let mode = match self.take::<1>()? {
             [END] => return self.end().map(|()| None),
@@ -258,6 +261,7 @@ impl<R: Read> Reader<R> {
         Ok(Some(item))
     }
 
+    /// Checks the pair counts and the checksum, and that no data follows them.
     fn end(&mut self) -> Result<(), BackupError> {
         let told = (u64::from_le_bytes(self.take()?), u64::from_le_bytes(self.take()?));
         let digest: [u8; DIGEST_BYTES] = self.digest.clone().finalize().into();

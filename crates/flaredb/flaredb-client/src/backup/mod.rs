@@ -1,10 +1,12 @@
-//! Backups: a keyspace's content in a file, read at one timestamp while it is used, and put into another keyspace.
+//! Online backup of a keyspace to a file, and restore into another keyspace.
 //!
 //! ```text
-//!   save:     take a timestamp --have old versions kept--> read everything as of it --> file
-//!   restore:  check the whole file --> compare with what is there --only parts of the file--> put what is missing
+//!   save:     take a timestamp -> hold back GC -> read everything as of the timestamp -> write the file
+//!   restore:  verify the file -> check that the keyspace holds nothing else -> write the missing pairs
 //! ```
-//! A restoration that ended early is repeated: what it has put is a part of the file, and stays.
+//!
+//! An interrupted restore can be run again: the pairs that it has written are a subset of the file, and are
+//! left in place.
 
 pub(crate) mod fill;
 mod format;
@@ -22,30 +24,30 @@ use self::format::{Reader, Settings, Writer};
 use crate::wire::own::{Database, HoldRequest};
 use crate::{Content, Error, Item, Pd};
 
-/// Old versions are kept for so long after a backup has ended without a word.
+/// TTL of the GC hold. If a backup dies without releasing its hold, old versions are retained this much
+/// longer.
 const HOLD_S: u32 = 300;
-/// How often that is renewed.
 const HOLD_PERIOD: Duration = Duration::from_secs(60);
 
-/// Why there is no backup, or no restoration.
+/// An error from a backup or a restore.
 #[derive(Debug, thiserror::Error)]
 pub enum BackupError {
-    /// The database does not do its part.
+    /// A request to FlareDB failed.
     #[error(transparent)]
     Database(#[from] Error),
     /// The file cannot be read or written.
     #[error("cannot read or write the file")]
     File(#[from] io::Error),
-    /// It is something else.
+    /// The file is not a backup.
     #[error("the file is not a FlareDB backup")]
     Foreign,
-    /// A later release wrote it.
+    /// The file was written by a later release.
     #[error("the backup has format version {0}, but this build of Hearth reads only version {supported}", supported = format::FORMAT)]
     Format(u32),
-    /// A part is missing at the end.
+    /// The file is truncated.
     #[error("the file is truncated")]
     Cut,
-    /// It is not what was written.
+    /// The file's checksum or structure is wrong.
     #[error("the file is damaged: its checksum or its structure is wrong")]
     Damaged,
     /// The database holds something that is not in the backup.
@@ -53,14 +55,12 @@ pub enum BackupError {
     NotEmpty(String),
 }
 
-/// Who asks, and of which keyspace.
+/// The keyspace to back up or fill, and the means to access it.
 #[derive(Clone, Debug)]
 pub struct Subject {
-    /// The placement drivers.
     pub pd: Pd,
-    /// The certificate, which has to reach the keyspace.
+    /// The client certificate, which must grant access to the keyspace.
     pub identity: Option<Identity>,
-    /// The keyspace.
     pub keyspace: KeyspaceId,
 }
 
@@ -69,7 +69,7 @@ impl Subject {
         Content::new(&self.pd, self.identity.clone(), self.keyspace, ts)
     }
 
-    /// Runs `work` while what can be read from now on is kept from garbage collection.
+    /// Runs `work` while protecting all versions that are readable now from garbage collection.
     pub(crate) async fn holding<T, E: From<Error>>(
         &self,
         work: impl Future<Output = Result<T, E>>,
@@ -86,7 +86,8 @@ impl Subject {
         done
     }
 
-    /// Has what can be read at `ts` kept, until it is dropped or for good.
+    /// Protects the versions visible at `ts` from garbage collection for `ttl_s` seconds. A TTL of 0 releases
+    /// the hold. Fails if the versions may already be collected.
     async fn hold(&self, ts: u64, ttl_s: u32) -> Result<(), Error> {
         let request = HoldRequest {
             keyspace: self.keyspace.0,
@@ -103,7 +104,10 @@ impl Subject {
         Ok(())
     }
 
-    /// Renews the hold for ever. Where it cannot be renewed for long, the stores refuse to go on: nothing wrong is read.
+    /// Renews the hold periodically, and returns only when it is lost.
+    ///
+    /// Transient failures are ignored. If the hold expires, the stores reject reads of collected versions, so
+    /// no wrong data is read.
     async fn keep_holding(&self, ts: u64) -> Error {
         loop {
             sleep(HOLD_PERIOD).await;
@@ -116,8 +120,11 @@ impl Subject {
     }
 }
 
-/// Writes a backup. Transactional keys are as of one timestamp; raw keys have no versions, and each is as it was at some moment
-/// meanwhile. `database`: whose name and limits are noted. `progress` hears now and then how much is written.
+/// Writes a backup to `out`.
+///
+/// Transactional keys are read as of one timestamp. Raw keys have no versions, so each reflects some moment
+/// during the backup. The name and limits of `database` are recorded in the header. `progress` is called with
+/// the totals written so far.
 pub async fn save(
     subject: &Subject,
     database: &Database,
@@ -161,7 +168,7 @@ async fn copy(
     Ok(writer.finish()?)
 }
 
-/// A backup's file that was read from end to end, and is whole.
+/// A backup file that has been read completely and verified.
 #[derive(Debug)]
 pub struct Backup<R> {
     input: R,
@@ -171,7 +178,7 @@ pub struct Backup<R> {
 }
 
 impl<R: Read + Seek> Backup<R> {
-    /// Checks the file.
+    /// Reads the whole file and verifies its structure and checksum.
     pub fn open(mut input: R) -> Result<Backup<R>, BackupError> {
         input.rewind()?;
         let mut reader = Reader::open(&mut input)?;
@@ -187,29 +194,31 @@ impl<R: Read + Seek> Backup<R> {
         })
     }
 
-    /// What it is of.
+    /// Returns the header, which describes the source database.
     pub fn header(&self) -> &Header {
         &self.header
     }
 
-    /// The database's own GC life time in seconds; 0: it had none.
+    /// The source database's GC life time in seconds, or 0 if it used the cluster's setting.
     pub fn gc_life_time_s(&self) -> u64 {
         self.settings.gc_life_time_s
     }
 
-    /// What it holds.
+    /// Returns the number and size of the pairs in the backup.
     pub fn totals(&self) -> Totals {
         self.totals
     }
 
-    /// Puts everything into a keyspace that is empty, or holds a part of this backup already; nobody else may write to it
-    /// meanwhile. Raw values whose time has ended are left out. Returns how many pairs were there.
+    /// Restores the backup into a keyspace that is empty or holds only a part of this backup. No other client
+    /// may write to the keyspace meanwhile.
+    ///
+    /// Expired raw values are skipped. Returns the number of pairs that were already present.
     pub async fn restore(
         &mut self,
         subject: &Subject,
         progress: impl FnMut(Totals),
     ) -> Result<u64, BackupError> {
-        // What an earlier restoration has put is read at one timestamp, too, and may be much.
+        // The pairs from an earlier attempt are also read at one timestamp, which can take long.
         subject.holding(self.complete(subject, progress)).await
     }
 
@@ -218,7 +227,7 @@ impl<R: Read + Seek> Backup<R> {
         subject: &Subject,
         mut progress: impl FnMut(Totals),
     ) -> Result<u64, BackupError> {
-        // First a look: a database with something else in it stays as it is.
+        // The first pass only compares, so that a database with other contents is left unchanged.
         let mut there = subject.content(subject.pd.timestamp().await?);
         let mut found = 0;
         if let Some(first) = there.next().await? {
@@ -232,7 +241,9 @@ impl<R: Read + Seek> Backup<R> {
         Ok(found)
     }
 
-    /// Goes over the file and the database side by side, and hands on what only the file has. Fails at what it has not.
+    /// Walks the file and the database in key order, and passes the pairs that are only in the file to
+    /// `missing`. Fails at the first pair of the database that is not in the file. Returns the number of
+    /// pairs that are in both.
     async fn merge(
         &mut self,
         mut there: Content,

@@ -1,4 +1,4 @@
-//! The keys of a database, through the gateway.
+//! Reads and writes a database's keys through the gateway's REST API.
 
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use super::GatewayClient;
 use crate::Pair;
 
-/// The most keys that the gateway lists at once.
+/// Maximum number of keys that the gateway returns per page.
 const MAX_PAGE: usize = 1_000;
 
 /// The raw or the transactional keys of one database.
@@ -31,7 +31,7 @@ struct Page {
 }
 
 impl GatewayClient {
-    /// The keys of one mode in a database.
+    /// Returns a handle to the keys of one mode in a database.
     pub fn keys(&self, database: &str, mode: Mode) -> GatewayKeys {
         GatewayKeys {
             rest: self.0.clone(),
@@ -54,18 +54,15 @@ impl GatewayKeys {
         self.request(method, &format!("{}/{}", self.path, hex::encode(key)))
     }
 
-    /// The value of a key, which must not be empty.
+    /// Returns the value of a key. The key must not be empty.
     ///
     /// # Errors
-    /// [`RestError`]; 404 if the key or the database does not exist.
+    /// Fails with 404 if the key or the database does not exist.
     pub async fn get(&self, key: &[u8]) -> Result<Bytes, RestError> {
         Ok(self.rest.body(self.on_key(Method::GET, key)).await?.into())
     }
 
-    /// Sets a key, or with `None` deletes it. Only raw keys can have a TTL; 0 is none.
-    ///
-    /// # Errors
-    /// [`RestError`].
+    /// Sets a key, or deletes it if `value` is `None`. Only raw keys can have a TTL; 0 means no TTL.
     pub async fn set(&self, key: &[u8], value: Option<&[u8]>, ttl_s: u64) -> Result<(), RestError> {
         let request = match value {
             Some(value) => self
@@ -77,11 +74,11 @@ impl GatewayKeys {
         self.rest.body(request).await.map(drop)
     }
 
-    /// One page of the pairs with a prefix, after a key if one is given, and whether more follow. It may be shorter than
-    /// `limit` even then. Without `values` they are empty.
+    /// Returns one page of the pairs whose keys start with `prefix` and sort after `after`, and whether more
+    /// follow.
     ///
-    /// # Errors
-    /// [`RestError`].
+    /// A page may be shorter than `limit` even if more follow. If `values` is false, the returned values are
+    /// empty.
     pub async fn list(
         &self,
         prefix: &[u8],

@@ -1,7 +1,7 @@
-//! Imports: the keys of any cluster that speaks TiKV's protocol, copied into a keyspace.
+//! Imports keys from any cluster that speaks TiKV's protocol into a keyspace.
 //!
-//! The source and the target are walked side by side in key order, and only differences are written. So an import that ended
-//! early is simply run again.
+//! The source and the target are scanned side by side in key order, and only the differences are written. An
+//! interrupted import can therefore simply be run again.
 
 mod reader;
 
@@ -18,7 +18,8 @@ use crate::backup::fill::Fill;
 pub use crate::remote::tls::SourceTls;
 use crate::{Content, Error, Item, Kv, Raw};
 
-/// A TTL arrives as whole seconds from now, so the same expiry time is not read twice alike.
+/// The source reports a TTL in whole seconds from now, so two reads of the same key give slightly different
+/// expiry times. Times this close count as equal.
 const EXPIRY_TOLERANCE_S: u64 = 5;
 
 /// The source's `storage.api-version`, and for version 1 its `storage.enable-ttl`.
@@ -33,26 +34,25 @@ pub enum ApiVersion {
     V2,
 }
 
-/// What to import.
+/// The cluster and the keys to import.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct Source {
-    /// `host:port` of its placement drivers.
+    /// `host:port` of the source's placement drivers.
     pub endpoints: Vec<String>,
-    /// Which of its keys.
+    /// Whether to import raw or transactional keys.
     pub mode: Mode,
-    /// Its API version.
     pub api: ApiVersion,
-    /// Its keyspace, in version 2.
+    /// The source keyspace. Used only with API version 2.
     pub keyspace: String,
-    /// Only keys with this prefix, which they keep. The target's other keys are left alone.
+    /// Only keys with this prefix are imported, without stripping it. The target's other keys are left alone.
     pub prefix: Bytes,
-    /// `None`: plain text.
+    /// TLS settings. `None` connects in plain text.
     pub tls: Option<SourceTls>,
 }
 
 impl Source {
-    /// All keys of one mode in a cluster of API version 1, in plain text.
+    /// Selects all keys of one mode in an API version 1 cluster, without TLS.
     pub fn new(endpoints: Vec<String>, mode: Mode) -> Source {
         Source {
             endpoints,
@@ -65,23 +65,23 @@ impl Source {
     }
 }
 
-/// What to do where the target has a key that the source has not, or has with another value.
+/// What to do when the target has a key that is missing from the source or has a different value there.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum OnConflict {
     /// Fail before anything is written.
     Fail,
-    /// Overwrite or delete it.
+    /// Overwrite or delete the target's key.
     Sync,
 }
 
-/// What an import has done.
+/// Statistics of an import.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Summary {
     /// Keys that were written.
     pub written: u64,
-    /// Keys that the target had already.
+    /// Keys that were already up to date in the target.
     pub unchanged: u64,
     /// Keys that were deleted from the target.
     pub deleted: u64,
@@ -91,25 +91,20 @@ pub struct Summary {
     pub timestamp: Option<u64>,
 }
 
-/// Why an import failed.
+/// An error from an import.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum ImportError {
     /// A certificate or key file is unusable.
     #[error("cannot use `{path}`: {reason}")]
-    Tls {
-        /// The file.
-        path: PathBuf,
-        /// What is wrong with it.
-        reason: String,
-    },
-    /// The source does not answer, or refuses.
+    Tls { path: PathBuf, reason: String },
+    /// The source is unavailable or rejected a request.
     #[error("cannot read the source: {}", cause(.0))]
     Source(Error),
-    /// The target does not do its part.
+    /// A request to the target failed.
     #[error(transparent)]
     Target(#[from] Error),
-    /// The target has a key that the source has not, or has with another value.
+    /// The target has a key that is missing from the source or has a different value there.
     #[error("the database is not empty: the key `{0}` is not in the source, or has another value there")]
     Conflict(String),
     /// The source has a pair that FlareDB cannot store.
@@ -119,7 +114,8 @@ pub enum ImportError {
     TooLarge(String),
 }
 
-/// The error's own text names FlareDB, which the source need not be.
+/// Returns the error's message without the prefix that names FlareDB, because the source may be another
+/// database.
 fn cause(error: &Error) -> String {
     match error {
         Error::Unavailable(why) | Error::Unknown(why) | Error::Refused(why) | Error::Invalid(why) => {
@@ -129,7 +125,7 @@ fn cause(error: &Error) -> String {
     }
 }
 
-/// The start of a key, for a message.
+/// Returns the first 200 bytes of the key, escaped for an error message.
 fn shown(item: &Item) -> String {
     item.key
         .get(..200)
@@ -138,7 +134,7 @@ fn shown(item: &Item) -> String {
         .to_string()
 }
 
-/// A source that has answered.
+/// An import that is connected to its source and ready to run.
 pub struct Import {
     reader: Reader,
     mode: Mode,
@@ -164,7 +160,8 @@ impl Import {
         })
     }
 
-    /// Makes the target's keys equal the source's. Nobody else may write to them meanwhile.
+    /// Copies the source's keys so that the target matches. No other client may write to these keys
+    /// meanwhile.
     pub async fn run(
         mut self,
         target: &Subject,
@@ -186,6 +183,7 @@ impl Import {
     ) -> Result<Summary, ImportError> {
         self.reader.begin().await.map_err(ImportError::Source)?;
         let keys = Raw::new(target.pd.clone(), target.identity.clone(), target.keyspace).kv(self.mode);
+        // Look for conflicts before writing anything. There can be none after the target's last key.
         if on_conflict == OnConflict::Fail {
             let mut walk = self.walk(&keys).await?;
             while walk.existing.is_some()
@@ -224,7 +222,7 @@ impl Import {
     }
 }
 
-/// One key of the source, the target or both.
+/// A key that is only in the source (`Missing`), only in the target (`Extra`), or in both.
 enum Step {
     Missing(Item),
     Extra(Item),
@@ -270,7 +268,10 @@ async fn apply(step: Step, keys: &Kv, fill: &mut Fill, summary: &mut Summary) ->
     Ok(())
 }
 
-/// Both sides, each with its next key. Writes stay behind the target's next key, so the walk never meets them.
+/// A merge join of the source and the target, with one item of lookahead on each side.
+///
+/// The import writes only keys that sort before the target's next item, so the scan never sees the import's
+/// own writes.
 struct Walk<'a> {
     source: &'a mut Reader,
     wanted: Option<Item>,

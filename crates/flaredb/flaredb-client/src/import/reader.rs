@@ -1,4 +1,5 @@
-//! Reads the keys of another cluster in order: transactional ones at one timestamp, raw ones as they are when their page is read.
+//! Reads the keys of a source cluster in order. Transactional keys are read at one timestamp; raw keys
+//! reflect the moment at which their page was read.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -16,35 +17,37 @@ use crate::remote::Remote;
 use crate::wire::kvrpcpb as kv;
 use crate::{Error, Fates, Item, Result};
 
-/// Pairs of one scan. kvproto has no limit in bytes, and a value may have 8 MiB.
+/// Maximum number of pairs per scan. It is small because kvproto has no limit in bytes, and a value can be 8
+/// MiB.
 const PAGE: u32 = 256;
 const TTLS_AT_ONCE: usize = 32;
-/// How long the service safe point outlives an import that was killed, and how often it is renewed.
+/// TTL of the service safe point, which is how long it outlives an import that was killed.
 const HOLD_S: i64 = 600;
 const HOLD_PERIOD: Duration = Duration::from_secs(60);
 /// How long a running transaction may block the read.
 const LOCK_PATIENCE: Duration = Duration::from_secs(300);
 const PAUSE: Duration = Duration::from_millis(100);
 
+/// A cursor over the keys to import.
 pub(super) struct Reader {
     remote: Remote,
     mode: Mode,
     has_ttls: bool,
-    /// Bytes before the user's key.
+    /// Length of the keyspace prefix that is stripped from each key. 0 for API version 1.
     hidden: usize,
     start: Bytes,
-    /// Empty: no end.
+    /// Exclusive end key. Empty means unbounded.
     end: Bytes,
-    /// The timestamp of the snapshot, and when it was last held. Raw keys have none.
+    /// The snapshot's timestamp, and when its service safe point was last renewed. `None` for raw keys.
     snapshot: Option<(u64, Instant)>,
-    /// Transactions that commit after the snapshot.
+    /// Start timestamps of the transactions that commit after the snapshot, whose locks can be ignored.
     passed: Vec<u64>,
     page: VecDeque<Item>,
     next: Option<Bytes>,
 }
 
 impl Reader {
-    /// Connects. It holds nothing before [`Reader::begin`].
+    /// Connects to the source. No snapshot is taken until [`Reader::begin`].
     pub(super) async fn open(source: &Source) -> Result<Reader> {
         let remote = Remote::connect(source).await?;
         let mode = source.mode;
@@ -60,7 +63,7 @@ impl Reader {
         Ok(Reader {
             remote,
             mode,
-            // Never ask a plain V1 cluster: TiKV panics.
+            // Never query TTLs on a plain V1 cluster: it makes TiKV panic.
             has_ttls: mode == Mode::Raw && source.api != ApiVersion::V1,
             hidden,
             start,
@@ -72,7 +75,7 @@ impl Reader {
         })
     }
 
-    /// Takes the snapshot, and keeps it from garbage collection.
+    /// Takes the snapshot and protects it from garbage collection.
     pub(super) async fn begin(&mut self) -> Result<()> {
         if self.mode == Mode::Txn {
             self.snapshot = Some((self.remote.timestamp().await?, Instant::now()));
@@ -84,8 +87,8 @@ impl Reader {
         self.snapshot.map(|(ts, _)| ts)
     }
 
-    /// Renews the service safe point. TiKV serves a collected snapshot without an error, so this also is the proof that what
-    /// was read so far is complete.
+    /// Renews the service safe point. TiKV serves a garbage-collected snapshot without an error, so a
+    /// successful renewal is also the proof that everything read so far is complete.
     pub(super) async fn hold(&mut self) -> Result<()> {
         let Some(ts) = self.timestamp() else { return Ok(()) };
         if self.remote.hold(ts, HOLD_S).await? > ts {
@@ -97,7 +100,7 @@ impl Reader {
         Ok(())
     }
 
-    /// Removes the service safe point. If that fails, it expires.
+    /// Removes the service safe point. If that fails, the safe point expires by its TTL.
     pub(super) async fn release(&self) {
         if let Some(ts) = self.timestamp() {
             let released = tokio::time::timeout(Duration::from_secs(5), self.remote.hold(ts, 0)).await;
@@ -107,7 +110,7 @@ impl Reader {
         }
     }
 
-    /// Continues from the first key.
+    /// Restarts the scan at the first key.
     pub(super) fn rewind(&mut self) {
         self.page.clear();
         self.next = Some(self.start.clone());
@@ -141,7 +144,7 @@ impl Reader {
         }
     }
 
-    /// `false`: the lock's transaction has to be waited for.
+    /// Tries to resolve or bypass a lock. Returns `false` if the caller must wait for its transaction.
     async fn resolve(&mut self, lock: &kv::LockInfo) -> Result<bool> {
         let ts = self.timestamp().unwrap_or_default();
         let now = self.remote.timestamp().await?;
@@ -154,7 +157,7 @@ impl Reader {
         Ok(resolution != Resolution::Wait)
     }
 
-    /// Reads up to the first lock, and returns that.
+    /// Reads one page, stopping at the first locked key. Returns that key's lock, if there is one.
     async fn read_page(&mut self, from: &Bytes) -> Result<Option<kv::LockInfo>> {
         let (mut pairs, region_end) = match self.timestamp() {
             Some(ts) => self.scan(from, ts).await?,
@@ -225,7 +228,7 @@ impl Reader {
                 ..Default::default()
             };
             let reply = stub.kv_scan(request).await?.into_inner();
-            // With an error of the whole response, its pairs are incomplete.
+            // If the response as a whole has an error, its pairs are incomplete and must not be used.
             let pairs = match reply.error {
                 None => reply.pairs,
                 error => vec![kv::KvPair {
@@ -253,7 +256,8 @@ impl Reader {
         scan.await
     }
 
-    /// The seconds that a key has left; 0: it does not expire. `None`: it is gone.
+    /// Returns a key's remaining TTL in seconds, 0 if it never expires, or `None` if the key no longer
+    /// exists.
     async fn ttl(&self, key: Bytes) -> Result<Option<u64>> {
         if !self.has_ttls {
             return Ok(Some(0));

@@ -1,5 +1,7 @@
-//! A client of another cluster that speaks TiKV's protocol. It uses nothing but kvproto, and assumes nothing that only FlareDB
-//! does: requests carry the cluster ID, peers have their own IDs, and boundaries are arbitrary keys.
+//! Client of another cluster that speaks TiKV's protocol.
+//!
+//! It uses only kvproto and makes no FlareDB-specific assumptions: requests carry the cluster ID, peers have
+//! their own IDs, and region boundaries are arbitrary keys.
 
 pub(crate) mod tls;
 
@@ -23,7 +25,7 @@ use crate::wire::pdpb::{self, pd_client::PdClient};
 use crate::wire::tikvpb::tikv_client::TikvClient;
 use crate::{Error, Result};
 
-/// How long the cluster may be unavailable once it has been reached.
+/// How long to keep retrying if the cluster becomes unavailable after the first connection.
 const PATIENCE: Duration = Duration::from_secs(120);
 const PD_TIMEOUT: Duration = Duration::from_secs(5);
 const STORE_TIMEOUT: Duration = Duration::from_secs(60);
@@ -31,7 +33,7 @@ const PAUSE: Duration = Duration::from_millis(200);
 
 type Header = Option<pdpb::RequestHeader>;
 
-/// Clones share connections.
+/// A client of the remote cluster. Clones share connections.
 #[derive(Clone)]
 pub(crate) struct Remote(Arc<Inner>);
 
@@ -47,7 +49,7 @@ struct Inner {
 struct State {
     channels: BTreeMap<String, Channel>,
     leader: Option<(Channel, Header)>,
-    /// Reads go through the keys in order, so the last region is the one to remember.
+    /// The most recently used region. Keys are read in order, so caching one region is enough.
     region: Option<Location>,
 }
 
@@ -59,7 +61,8 @@ struct Location {
     context: kv::Context,
 }
 
-/// Includes the causes: a failed connection says only "transport error" by itself.
+/// Converts a status to an error that includes its causes, because a failed connection alone says only
+/// "transport error".
 fn failure(status: &Status) -> Error {
     match (Error::of(status), std::error::Error::source(status)) {
         (Error::Unavailable(_), Some(cause)) => Error::Unavailable(hearth_service::tasks::chain(cause)),
@@ -83,7 +86,7 @@ fn check(header: Option<pdpb::ResponseHeader>) -> std::result::Result<(), Status
 }
 
 impl Remote {
-    /// Fails at once if no placement driver answers.
+    /// Connects to the source's placement driver. Fails without retrying if none responds.
     pub(crate) async fn connect(source: &Source) -> Result<Remote> {
         let remote = Remote(Arc::new(Inner {
             endpoints: source.endpoints.clone(),
@@ -146,7 +149,7 @@ impl Remote {
         Err(why)
     }
 
-    /// Repeats an attempt while the cluster is unavailable, each time with new routes.
+    /// Retries `attempt` while the cluster is unavailable, clearing the cached leader and region each time.
     async fn retry<T, F: Future<Output = Result<T>>>(&self, attempt: impl Fn() -> F) -> Result<T> {
         let deadline = Instant::now() + PATIENCE;
         loop {
@@ -193,7 +196,7 @@ impl Remote {
                 ..Default::default()
             };
             let loaded = KeyspaceClient::new(channel).load_keyspace(request).await;
-            // No retry helps on a port for API V1.
+            // The endpoint is a port for API V1, so retrying cannot help.
             loaded.map_err(|status| match status.code() {
                 tonic::Code::FailedPrecondition => Status::invalid_argument(status.message()),
                 _ => status,
@@ -206,7 +209,8 @@ impl Remote {
         }
     }
 
-    /// Sets a service safe point, or with a TTL of 0 removes it. Returns the earliest timestamp that is still readable.
+    /// Sets a service safe point, or removes it if the TTL is 0. Returns the earliest timestamp that is still
+    /// readable.
     pub(crate) async fn hold(&self, ts: u64, ttl_s: i64) -> Result<u64> {
         self.pd(|channel, header| async move {
             let request = pdpb::UpdateServiceGcSafePointRequest {
@@ -283,7 +287,8 @@ impl Remote {
         Ok(location)
     }
 
-    /// One call at the region of `key`; it must be safe to repeat. Also returns the end of that region.
+    /// Sends a request, which must be safe to repeat, to the region of `key`. Also returns that region's end
+    /// key.
     pub(crate) async fn call<T, F>(
         &self,
         key: &Bytes,

@@ -1,4 +1,5 @@
-//! Connections to another cluster, whose certificates are ordinary ones from its own CA.
+//! Connections to a remote cluster, which uses ordinary TLS certificates from its own CA instead of Hearth
+//! identities.
 
 use std::io;
 use std::path::Path;
@@ -20,7 +21,7 @@ use crate::{Error, Result};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// The CA of another cluster, and the client certificate for it.
+/// TLS settings for a source cluster: its CA and an optional client certificate.
 #[derive(Clone, Debug)]
 pub struct SourceTls(Arc<ClientConfig>);
 
@@ -31,6 +32,7 @@ fn unusable(path: &Path, reason: impl ToString) -> ImportError {
     }
 }
 
+/// Reads a file and strips a leading UTF-8 byte order mark.
 fn read(path: &Path) -> std::result::Result<Vec<u8>, ImportError> {
     let bytes = std::fs::read(path).map_err(|error| unusable(path, error))?;
     Ok(bytes.strip_prefix(b"\xef\xbb\xbf").unwrap_or(&bytes).to_vec())
@@ -82,7 +84,7 @@ impl SourceTls {
     }
 }
 
-/// A channel to `host:port`, which may have a scheme. It connects when first used.
+/// Returns a channel to `host:port`, ignoring a URL scheme if there is one. It connects on first use.
 pub(super) fn connect(url: &str, tls: Option<&SourceTls>) -> Result<Channel> {
     let address = url
         .split_once("://")

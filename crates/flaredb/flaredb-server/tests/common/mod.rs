@@ -1,5 +1,7 @@
-//! A whole FlareDB of one test: a Chainfire member, a placement driver and stores, each a process of its own (this test
-//! program again, in another role), so that they can be killed. Everything goes when it is dropped.
+//! Test fixture for a complete FlareDB cluster: a Chainfire member, a placement driver and stores.
+//!
+//! Each server is a separate process (this test binary, re-executed in another role), so that tests can kill
+//! it. Dropping the [`Cluster`] stops the processes and deletes their data.
 #![allow(
     dead_code,
     missing_debug_implementations,
@@ -26,7 +28,7 @@ pub use test_cluster::Server;
 use test_cluster::{Member, Pki, child};
 use test_env::wait;
 
-/// Longest wait for anything that must come; only a failure waits to the end.
+/// Timeout for conditions that must eventually hold. Only a failing test waits this long.
 pub const PATIENCE: Duration = Duration::from_secs(240);
 
 #[test]
@@ -51,14 +53,15 @@ pub async fn until(what: &str, holds: impl AsyncFnMut() -> bool) {
     wait::until_async(what, PATIENCE, holds).await;
 }
 
-/// Asks until there is an answer: an election is nobody's failure. What is refused is returned.
+/// Retries `call` while it fails with a transient error, such as one caused by a leader election. Other
+/// errors are returned at once.
 pub async fn answered<T, F>(mut ask: impl FnMut() -> F) -> Result<T, Error>
 where
     F: Future<Output = Result<T, Error>>,
 {
     let mut last = None;
-    // At the limit, the caller gets the last error.
-    let _ = wait::try_until_async("an answer", PATIENCE, async || {
+    // On timeout, the caller gets the last error.
+    let _ = wait::try_until_async("a definite response", PATIENCE, async || {
         let answer = last.insert(ask().await);
         !matches!(answer, Err(Error::Unavailable(_) | Error::Unknown(_)))
     })
@@ -76,7 +79,7 @@ pub async fn pairs(keys: &Kv, start: &[u8], end: &[u8]) -> Vec<(Bytes, Bytes)> {
     found
 }
 
-/// What differs between tests.
+/// Cluster settings that vary between tests.
 pub struct Options {
     pub stores: usize,
     pub region_max_keys: u64,
@@ -84,11 +87,11 @@ pub struct Options {
     /// How long overwritten versions can be read.
     pub gc_life_time_s: u64,
     pub sweep_ms: u64,
-    /// 0: regions never sleep.
+    /// Idle time after which a region hibernates. 0 disables hibernation.
     pub sleep_after_ms: u64,
-    /// Regions that hold little are merged when they have had their borders for so long.
+    /// Small regions are merged once their boundaries have been unchanged for this long.
     pub merge_after_s: u64,
-    /// Of the first stores.
+    /// Zone of each store, by index. Stores beyond the end of the list have no zone.
     pub zones: &'static [&'static str],
 }
 
@@ -142,7 +145,7 @@ impl Cluster {
         cluster
     }
 
-    /// The same, but its stores do not run yet.
+    /// Like [`Cluster::start`], but does not start the stores.
     pub fn prepare(options: &Options) -> Cluster {
         let folder = tempfile::tempdir().unwrap();
         let pki = Pki::new("hearth.internal");
@@ -212,7 +215,8 @@ impl Cluster {
         cluster
     }
 
-    /// Starts a second placement driver, which nobody is configured with. Returns it with its port for transactional V1 clients.
+    /// Starts a second placement driver that is in no client's or store's configuration. Returns it with its
+    /// address for transactional V1 clients.
     pub fn second_pd(&self) -> (Server, String) {
         let mut config: flaredb_pd::Config =
             toml::from_str(&std::fs::read_to_string(&self.pd.config).unwrap()).unwrap();
@@ -254,7 +258,7 @@ impl Cluster {
         .unwrap()
     }
 
-    /// A client, as the holder of a certificate; waits until the database is up.
+    /// Opens a raw client with a certificate for `identity`, waiting until the database is up.
     pub async fn raw(&mut self, identity: &str, keyspace: &str) -> Raw {
         let identity = self.identity(identity);
         wait::until_async("the database is up", PATIENCE, async || {
@@ -273,7 +277,8 @@ fn server(folder: &Path, name: &str, role: &'static str, text: &str) -> Server {
     Server::new(name, role, &config)
 }
 
-/// A client that knows another keyspace's region and goes straight to the stores: every raw call is refused.
+/// Checks that the stores deny every raw call from a client that bypasses the placement driver and addresses
+/// a region of another keyspace directly.
 pub async fn forged(cluster: &Cluster) {
     use flaredb_client::wire::kvrpcpb as kv;
     use flaredb_client::wire::{metapb, tikvpb::tikv_client::TikvClient};

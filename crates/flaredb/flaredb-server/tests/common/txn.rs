@@ -1,4 +1,5 @@
-//! Transactions step by step, so that a test can stop between any two of them.
+//! A low-level transactional client with one method per protocol step, so that a test can stop between any
+//! two steps.
 
 use std::collections::BTreeMap;
 use std::sync::Mutex;
@@ -55,12 +56,13 @@ impl Txn {
         }
     }
 
-    /// A timestamp.
+    /// Returns a fresh timestamp from the placement driver.
     pub async fn now(&self) -> u64 {
         answered(|| self.pd.timestamp()).await.unwrap()
     }
 
-    /// The leader of the key's region, as the placement driver knows it.
+    /// Returns a stub for the leader of the key's region, as the placement driver knows it, and the request
+    /// context.
     pub async fn way_to(&self, key: &Bytes) -> flaredb_client::Result<(TikvClient<Channel>, kv::Context)> {
         let route = self.pd.region(key).await?;
         let store = route.leader.unwrap_or(route.region.replicas[0].store);
@@ -86,12 +88,12 @@ impl Txn {
         Ok((TikvClient::new(connection), context))
     }
 
-    /// Asks the leader of the key's region until it answers without an error of the region.
+    /// Sends a request to the leader of the key's region, retrying until the response has no region error.
     pub async fn call<T, F>(&self, key: &Bytes, ask: impl Fn(TikvClient<Channel>, kv::Context) -> F) -> T
     where
         F: Future<Output = Result<(Option<errorpb::Error>, T), Status>>,
     {
-        wait::until_async("a store answers", PATIENCE, async || {
+        wait::until_async("a store responds", PATIENCE, async || {
             let (stub, context) = self.way_to(key).await.map_err(|error| error.to_string())?;
             match ask(stub, context).await {
                 Ok((None, reply)) => Ok(reply),
@@ -102,7 +104,7 @@ impl Txn {
         .await
     }
 
-    /// The first phase of one key; the errors.
+    /// Prewrites one key (the first commit phase). Returns the key errors.
     pub async fn prewrite(
         &self,
         mutation: &kv::Mutation,
@@ -125,7 +127,7 @@ impl Txn {
         self.call(&mutation.key, ask).await
     }
 
-    /// Both phases at once, of keys in one region; when it was committed.
+    /// Commits mutations of one region with one-phase commit. Returns the commit timestamp.
     pub async fn at_once(&self, mutations: &[kv::Mutation], start_ts: u64) -> Result<u64, Vec<kv::KeyError>> {
         let primary = mutations[0].key.clone();
         let ask = |mut stub: TikvClient<Channel>, context| {
@@ -153,7 +155,7 @@ impl Txn {
         self.call(&primary, ask).await
     }
 
-    /// A pessimistic lock, for which the store waits up to `wait_ms`; the errors.
+    /// Acquires a pessimistic lock, letting the store wait up to `wait_ms` for it. Returns the key errors.
     pub async fn claim(&self, user: &str, primary: &str, start_ts: u64, wait_ms: i64) -> Vec<kv::KeyError> {
         let key = key(user);
         let ask = |mut stub: TikvClient<Channel>, context| {
@@ -180,7 +182,7 @@ impl Txn {
         self.call(&key, ask).await
     }
 
-    /// The second phase of one key.
+    /// Commits one key (the second commit phase).
     pub async fn commit(&self, user: &str, start_ts: u64, commit_ts: u64) -> Option<kv::KeyError> {
         let key = key(user);
         let ask = |mut stub: TikvClient<Channel>, context| {
@@ -200,7 +202,7 @@ impl Txn {
         self.call(&key, ask).await
     }
 
-    /// A whole transaction of one key; when it was committed.
+    /// Runs a complete single-key transaction. Returns the commit timestamp.
     pub async fn write(&self, mutation: kv::Mutation) -> u64 {
         let user = String::from_utf8(mutation.key[4..].to_vec()).unwrap();
         let start_ts = self.now().await;

@@ -54,7 +54,7 @@ pub async fn batch(
     Ok(responses)
 }
 
-/// Makes a region error a reason to retry.
+/// Converts a region error into a `Status`, so that the call is retried.
 pub fn routed(error: &Option<errorpb::Error>) -> Result<(), Status> {
     error
         .as_ref()
@@ -78,7 +78,7 @@ impl V1 {
         V1 { pd, mode, identity }
     }
 
-    /// A key as this client sends it to the placement driver.
+    /// Encodes a key in the form that this client sends to the placement driver.
     pub fn encode(&self, key: &[u8]) -> Bytes {
         match self.mode {
             Mode::Raw => Bytes::copy_from_slice(key),
@@ -130,7 +130,7 @@ impl V1 {
         ))
     }
 
-    /// One request on a stream to the key's region.
+    /// Sends one request on a new stream to the leader of the key's region.
     pub async fn send(
         &self,
         key: &[u8],
@@ -158,7 +158,7 @@ impl V1 {
         Ok((timestamp.physical << 18 | timestamp.logical).cast_unsigned())
     }
 
-    /// Sets a key, raw or in a transaction. Returns the store's refusal, which is empty if there is none.
+    /// Writes a key, raw or in a transaction. Returns the store's error message, which is empty on success.
     pub async fn put(&self, key: &[u8], value: &[u8]) -> String {
         retried(|| async {
             let start_version = self.timestamp().await?;
@@ -196,7 +196,7 @@ impl V1 {
         .await
     }
 
-    /// One scan in the region of `start`, with the highest limit and no end.
+    /// Sends one scan to the region of `start`, with the maximum limit and no end key.
     pub async fn scan(&self, start: &[u8]) -> Result<(Option<errorpb::Error>, Vec<kv::KvPair>), Status> {
         let version = self.timestamp().await?;
         let start_key = Bytes::copy_from_slice(start);
@@ -223,7 +223,8 @@ impl V1 {
         }
     }
 
-    /// The boundaries of all its regions.
+    /// Returns the start and end keys of all regions that this client sees, retrying until there is no gap
+    /// between them.
     pub async fn regions(&self) -> Vec<(Bytes, Bytes)> {
         let request = pdpb::ScanRegionsRequest {
             start_key: self.encode(b""),
@@ -247,12 +248,12 @@ impl V1 {
                 !found.is_empty() && starts.cycle().skip(1).zip(ends).all(|(start, end)| start == end);
             whole
                 .then_some(found)
-                .ok_or_else(|| Status::unavailable("the map has a hole"))
+                .ok_or_else(|| Status::unavailable("the region map has a gap"))
         })
         .await
     }
 
-    /// Everything that it sees, region by region.
+    /// Returns all pairs that this client sees, scanned region by region.
     pub async fn all(&self) -> Vec<(Bytes, Bytes)> {
         retried(|| async {
             let mut all = Vec::new();

@@ -1,4 +1,4 @@
-//! Clients that write all the time, and what must be true of it afterwards.
+//! Background writers, and checks that none of their acknowledged writes was lost.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -11,10 +11,10 @@ use test_env::wait;
 
 use super::{Cluster, PATIENCE};
 
-/// For each key the last number that was acknowledged, and the last that was tried.
+/// For each key, the last sequence number that was acknowledged and the last that was attempted.
 pub type Written = BTreeMap<Vec<u8>, (u64, u64)>;
 
-/// What a status says of the regions; checked to cover the key space exactly once.
+/// Returns the regions listed in the placement driver's status.
 pub async fn regions(cluster: &Cluster) -> Vec<Region> {
     let status = cluster.pd().status().await.unwrap();
     let regions = status
@@ -24,16 +24,17 @@ pub async fn regions(cluster: &Cluster) -> Vec<Region> {
     regions.collect()
 }
 
-/// The map comes to cover the key space exactly once.
+/// Waits until the regions cover the key space without gaps or overlaps.
 pub async fn covered(cluster: &Cluster) {
     wait::until_async("the regions cover all keys", PATIENCE, async || {
         let flaw = first_flaw(&regions(cluster).await);
-        wait::require(flaw.is_none(), || format!("there is a flaw at {flaw:?}"))
+        wait::require(flaw.is_none(), || format!("gap or overlap at {flaw:?}"))
     })
     .await;
 }
 
-/// Writes rising numbers to its own keys; returns for each key the last acknowledged and the last tried.
+/// Writes increasing sequence numbers to this writer's own keys until `stop` is set. Counts the acknowledged
+/// writes in `done`.
 pub async fn write_until(db: &Raw, stop: &AtomicBool, done: &AtomicUsize, writer: u8, keys: u64) -> Written {
     write_paced_until(db, stop, done, writer, keys, Duration::ZERO).await
 }
@@ -67,19 +68,20 @@ pub async fn write_paced_until(
             }
             Err(error) => panic!("{error}"),
         }
-        // Whoever wrote reads its own write, or a later one.
+        // Read-your-writes: a writer must see its last acknowledged write, or a later one.
         if number.is_multiple_of(16)
             && let Some((key, (least, _))) = state.iter().next_back()
             && let Ok(found) = db.get(key).await
         {
             let found = found.map(|v| u64::from_be_bytes(v.as_ref().try_into().unwrap()));
-            assert!(found >= Some(*least), "a read went back: {found:?} < {least}");
+            assert!(found >= Some(*least), "stale read: {found:?} < {least}");
         }
     }
     state
 }
 
-/// Everything that was acknowledged is there, or something later that was tried. Returns the number of keys.
+/// Checks that each key holds its last acknowledged value, or a later one that was attempted. Returns the
+/// number of keys.
 pub async fn check_writers(db: &Raw, written: impl IntoIterator<Item = Written>) -> usize {
     let mut acknowledged = 0;
     for (key, (least, most)) in written.into_iter().flatten() {

@@ -1,4 +1,4 @@
-//! What is done to the processes.
+//! The faults that the nemesis injects into a cluster.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -19,14 +19,14 @@ const DISK_MIB: u32 = 400;
 pub(crate) enum Fault {
     Kill,
     Pause,
-    /// A store reaches neither the others nor the driver, nor they it; clients still do.
+    /// Partitions a store from the other stores and the placement driver. Clients can still reach it.
     Isolate,
-    /// The driver and a store are killed and come back with other clocks.
+    /// Restarts the placement driver and one store with shifted clocks.
     Clocks,
     Drain,
-    /// A store is heard by the others and does not hear them.
+    /// One-way partition: the store can connect to the other stores, but they cannot connect to it.
     Deafen,
-    /// Of two stores, so that one of them holds a region that is written to.
+    /// Fills the disks of two stores, so that at least one of them holds a region that is being written to.
     FullDisks,
     KillAll,
 }
@@ -36,7 +36,7 @@ pub(crate) const FAULTS: [Fault; 8] = {
     [Kill, Pause, Isolate, Clocks, Drain, Deafen, FullDisks, KillAll]
 };
 
-/// The environment of a process whose clock of day is so many seconds ahead.
+/// Returns the environment variables that set a process's wall clock `ahead_s` seconds ahead.
 pub(crate) fn clock(ahead_s: u64) -> Vec<(&'static str, String)> {
     vec![
         ("LD_PRELOAD", FAKETIME.to_owned()),
@@ -57,7 +57,8 @@ pub(crate) struct Nemesis<'a> {
 }
 
 impl<'a> Nemesis<'a> {
-    /// Starts the stores; on an island each in a group and on a disk of its own.
+    /// Starts the stores. Inside a network namespace, each store gets its own group ID, by which its traffic
+    /// is filtered, and its own disk.
     pub(crate) fn start(cluster: &mut Cluster, island: Option<&'a Island>, seed: u64) -> Nemesis<'a> {
         let mut disks = Vec::new();
         for (store, number) in cluster.stores.iter_mut().zip(1..) {
@@ -79,7 +80,7 @@ impl<'a> Nemesis<'a> {
         }
     }
 
-    /// One fault, and its end.
+    /// Injects one fault, and recovers from it before returning.
     pub(crate) async fn strike(&mut self, cluster: &mut Cluster, fault: Fault) {
         let victim = usize::try_from(self.rng.below(4)).unwrap();
         let lasting = sleep(Duration::from_millis(self.rng.between(2_000, 5_000)));
@@ -108,7 +109,7 @@ impl<'a> Nemesis<'a> {
                 println!("{} packets dropped", island.heal().unwrap());
             }
             (Fault::Clocks, _) => {
-                // Every lock has outlived its time at once.
+                // The jump makes the TTLs of all locks expire at once.
                 self.driver_ahead_s += 30;
                 cluster.pd.environment = clock(self.driver_ahead_s);
                 replace_driver(cluster).await;
@@ -138,7 +139,7 @@ impl<'a> Nemesis<'a> {
 
     async fn fill_disks(&self, cluster: &mut Cluster, victims: [usize; 2]) {
         let ballast = victims.map(|victim| self.disks[victim].fill().unwrap());
-        until("a store that cannot write ends", async || {
+        until("a store that cannot write exits", async || {
             cluster.stores.iter_mut().any(Server::has_ended)
         })
         .await;

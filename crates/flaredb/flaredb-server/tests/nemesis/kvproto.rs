@@ -1,4 +1,4 @@
-//! The bank's calls over gRPC.
+//! Implements the bank workload's `Database` trait with kvproto calls over gRPC.
 
 use std::time::Duration;
 
@@ -11,7 +11,7 @@ use tonic::transport::Channel;
 
 use crate::common::txn::Txn;
 
-/// A store that is paused answers later than this, and still does what it was asked.
+/// Timeout of one attempt. A paused store responds later than this, and still executes the request.
 const ATTEMPT: Duration = Duration::from_secs(2);
 
 impl Database for &Txn {
@@ -49,7 +49,8 @@ struct Store {
     key: Bytes,
 }
 
-/// Makes a call; leaves with `None` unless the region has answered. A macro: kvproto's messages have their fields in common, and no trait.
+/// Sends a request, and returns `None` from the enclosing function on a transport or region error. This is a
+/// macro because kvproto's messages share field names but no trait.
 macro_rules! call {
     ($store:ident.$call:ident($request:ident { $($fields:tt)* })) => {{
         let request = kv::$request { context: $store.context.clone(), $($fields)*, ..Default::default() };

@@ -1,6 +1,7 @@
-//! Real processes that are killed, paused, cut off, added and drained, whose disks fill and whose clocks jump, under
-//! the clients and checks of the simulation.
-//! `SEED` repeats the choice of faults.
+//! Fault injection on real processes, using the workloads and checkers of the simulation.
+//!
+//! Processes are killed, paused, partitioned, added and drained; disks fill up and clocks jump. Set `SEED` to
+//! reproduce a sequence of faults.
 mod faults;
 mod kvproto;
 mod stores;
@@ -20,10 +21,12 @@ use testkit::sim::SimRng;
 use testkit::sim::registers::history::{self, Op, Record};
 use tokio::time::sleep;
 
-/// Pause between a teller's transactions at the standard level. Without it, the tellers use a whole core.
+/// Pause between a bank client's transactions at the standard test level. Without it, the clients use a whole
+/// core.
 const TELLER_PAUSE: Duration = Duration::from_millis(100);
 
-/// Kills the placement driver and starts it again, without the wait for the end of its lease.
+/// Kills and restarts the placement driver. Deletes its election key, so that the new process need not wait
+/// for the old lease to expire.
 async fn replace_driver(cluster: &mut Cluster) {
     cluster.pd.kill();
     let config = chainfire_client::ClientConfig::new([cluster.chainfire_address.clone()]);
@@ -63,7 +66,8 @@ async fn timestamps_rise_whatever_the_next_driver_s_clock_says() {
     println!("{kills} drivers killed");
 }
 
-/// Puts, exchanges and reads of one register after the other.
+/// Runs random puts, compare-and-swaps and reads on a register, moving to a new register every two seconds.
+/// Returns the history for the linearizability check.
 async fn use_registers(db: &Raw, client: u32, began: Instant, over: &Cell<bool>) -> Vec<Record> {
     let micros = || u64::try_from(began.elapsed().as_micros()).unwrap();
     let mut rng = SimRng::new(client.into());
@@ -103,7 +107,8 @@ async fn use_registers(db: &Raw, client: u32, began: Instant, over: &Cell<bool>)
     records
 }
 
-/// Writes keys between and behind the registers that soon run out, so that regions are split and merged all the time; counts the merges seen.
+/// Writes short-lived keys between and after the registers, so that regions keep splitting and merging.
+/// Counts the merges that it observes.
 async fn churn(db: &Raw, pd: Pd, merged: &Cell<usize>, over: &Cell<bool>) {
     let pair = |n: u8| Pair {
         key: vec![0, 0, 0, 0, 0, 0, n % 2, n, 0].into(),
@@ -113,7 +118,7 @@ async fn churn(db: &Raw, pd: Pd, merged: &Cell<usize>, over: &Cell<bool>) {
     let mut before = 0;
     for second in (0..).take_while(|_| !over.get()) {
         if second % 12 == 0 {
-            // The next round makes up for one that fails.
+            // A failed write is harmless: the next round repeats it.
             let _ = db.put_all(&pairs, 3).await;
         }
         if let Ok(status) = pd.status().await {
@@ -196,13 +201,14 @@ async fn work_through_faults(island: Option<&Island>) {
     assert_eq!((history::check(&records), bank.check()), (Ok(()), Ok(())));
 }
 
-/// A reader may roll such a transaction back at any moment, so its client must not be able to commit it.
+/// Checks that an async-commit prewrite that misses its `max_commit_ts` fails permanently. A reader may roll
+/// such a transaction back at any moment, so its client must not be able to commit it.
 async fn late_seal_fails_for_good(db: &Txn) {
     use flaredb_core::txn::{Mutation, Prewrite};
 
     let ask = async |key: &str, call: Call| {
         let mut said = None;
-        until("an answer", async || {
+        until("a response", async || {
             said = db.attempt(&common::txn::key(key), &call).await;
             said.is_some()
         })
@@ -226,7 +232,7 @@ async fn late_seal_fails_for_good(db: &Txn) {
     };
     let seal = ask("early", prewrite("early", 0)).await.min_commit_ts;
     assert!(seal > start_ts);
-    // What was sealed in time stays so, however late it is asked again.
+    // Repeating a prewrite that succeeded in time returns the same result, even past `max_commit_ts`.
     assert_eq!(
         ask("early", prewrite("early", start_ts)).await.min_commit_ts,
         seal

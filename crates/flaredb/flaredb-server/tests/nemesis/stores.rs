@@ -1,4 +1,4 @@
-//! Stores come, restart and go in good order, and clients notice nothing.
+//! Adding, gracefully restarting and removing stores does not affect clients.
 
 use std::cell::Cell;
 use std::time::{Duration, Instant};
@@ -21,14 +21,15 @@ async fn refusal(pd: &Pd, name: &str, change: StoreChange) -> String {
     }
 }
 
-/// The fourth store is in the first one's zone: these two share what that one had.
+/// Starts the fourth store, which is in the same zone as the first, and waits until the two have split that
+/// zone's replicas evenly.
 async fn add(cluster: &mut Cluster, pd: &Pd) {
     let began = Instant::now();
     cluster.stores[3].start();
-    until("it joins", async || store(pd, "store-4").await.is_some()).await;
+    until("the store joins", async || store(pd, "store-4").await.is_some()).await;
     let pair = [store(pd, "store-1").await, store(pd, "store-4").await].map(|store| store.unwrap().store);
     let mut held = [0; 2];
-    until("balance", async || {
+    until("the replicas are balanced", async || {
         let regions = writers::regions(cluster).await;
         held = pair.map(|store| {
             regions
@@ -53,15 +54,15 @@ async fn add(cluster: &mut Cluster, pd: &Pd) {
     );
 }
 
-/// Until it leads again: then it has caught up.
+/// Restarts a store and waits until it leads a region again, which shows that it has caught up.
 async fn restart(cluster: &mut Cluster, pd: &Pd, place: usize) {
     let name = format!("store-{}", place + 1);
     let leads = async || store(pd, &name).await.unwrap().leaders > 0;
-    until("it leads", leads).await;
+    until("the store leads a region", leads).await;
     cluster.stores[place].stop().await;
-    until("others lead", async || !leads().await).await;
+    until("the store leads no region", async || !leads().await).await;
     cluster.stores[place].start();
-    until("it leads again", leads).await;
+    until("the store leads a region again", leads).await;
 }
 
 /// The only store cannot transfer leadership, so it stops in the middle of the writes.
@@ -84,7 +85,7 @@ async fn a_store_that_stops_as_leader_leaves_no_write_in_doubt() {
             let key = sent.replace(sent.get() + 1).to_be_bytes();
             match db.put(&key, b"x", 0).await {
                 Ok(()) => written.set(written.get() + 1),
-                // Certainly not applied, which the count below checks.
+                // The write was certainly not applied. The count at the end of the test checks this.
                 Err(Error::Unavailable(_)) => {}
                 Err(error) => panic!("{error:?}"),
             }
@@ -136,7 +137,7 @@ async fn no_write_fails_while_stores_restart_come_and_go() {
         while !over.get() {
             let sent = Instant::now();
             db.put(&written.to_be_bytes(), b"x", 0).await.unwrap();
-            written = written + 1;
+            written += 1;
             longest = longest.max(sent.elapsed());
             tokio::time::sleep(Duration::from_millis(test_env::size(50, 20))).await;
         }
@@ -148,7 +149,7 @@ async fn no_write_fails_while_stores_restart_come_and_go() {
             restart(&mut cluster, &pd, place).await;
         }
         add(&mut cluster, &pd).await;
-        until("it is empty", async || {
+        until("the store is drained", async || {
             matches!(pd.change_store("store-1", StoreChange::Drain).await, Ok(0))
         })
         .await;
@@ -156,7 +157,7 @@ async fn no_write_fails_while_stores_restart_come_and_go() {
     };
     let (written, ()) = tokio::join!(writing, changing);
 
-    // The drain is remembered by the next driver, and the store's removal too.
+    // Both the drain and the removal of the store survive a restart of the placement driver.
     super::replace_driver(&mut cluster).await;
     assert!(store(&pd, "store-1").await.unwrap().draining);
     pd.change_store("store-1", StoreChange::Remove).await.unwrap();

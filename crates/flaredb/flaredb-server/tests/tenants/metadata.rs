@@ -1,4 +1,4 @@
-//! Locks, service safe points and store sizes tell about other tenants too.
+//! Checks that locks, service safe points and store sizes do not leak information about other tenants.
 
 use bytes::Bytes;
 use flaredb_client::wire::kvrpcpb as kv;
@@ -86,7 +86,7 @@ pub(super) async fn safe_points_and_sizes_are_not_shown_to_neighbors(cluster: &C
         .update_service_gc_safe_point(hold.clone())
         .await
         .unwrap();
-    // The same name is another safe point for another tenant.
+    // Service IDs are scoped per tenant, so this does not release the other tenant's safe point.
     let release = pdpb::UpdateServiceGcSafePointRequest { ttl: 0, ..hold };
     pd_as("tenant/own")
         .update_service_gc_safe_point(release)
