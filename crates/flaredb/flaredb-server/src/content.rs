@@ -1,4 +1,5 @@
-//! What backups read: a region's content, page by page. Pages are limited by bytes, and raw values come with their ends.
+//! The `Content` service, through which backups read a region page by page. Unlike kvproto's scans, it limits
+//! pages by size and returns the expiry time of raw values.
 
 use bytes::Bytes;
 use flaredb_client::wire::own::content_server::Content;
@@ -17,14 +18,14 @@ use crate::mvcc::Mvcc;
 use crate::store::{Reading, Refusal, Store};
 use crate::tables::{StorageError, borders, borrow};
 
-/// A page ends behind so many bytes.
+/// A page is complete once its keys and values reach this size.
 const PAGE_BYTES: usize = 1 << 20;
-/// Keys looked at for one page, also those without a value.
+/// Maximum number of keys scanned for one page, including keys without a visible value.
 const PAGE_KEYS: usize = 8_192;
-/// Locks told of at once.
+/// Maximum number of blocking locks reported in one response.
 const MAX_OBSTACLES: usize = 256;
 
-/// Serves whoever reaches the keyspace.
+/// Serves any caller that has access to the keyspace being read.
 pub(crate) struct ContentService {
     pub(crate) store: Store,
 }
@@ -79,7 +80,7 @@ async fn read(store: &Store, access: &Access, request: ReadRequest) -> Result<Re
         .map_err(|_| Status::internal("the read ended early"))?
 }
 
-/// What fits into one answer.
+/// A response that is being built.
 #[derive(Default)]
 struct Page {
     reply: ReadReply,
@@ -88,7 +89,8 @@ struct Page {
 }
 
 impl Page {
-    /// Whether it takes nothing from this key on; the next page begins there.
+    /// Counts `key` as scanned and returns whether the page is already full. If so, the next page starts at
+    /// `key`.
     fn ends_at(&mut self, key: &Bytes) -> bool {
         let full = self.bytes >= PAGE_BYTES || self.looked >= PAGE_KEYS;
         if full {
@@ -125,6 +127,8 @@ fn raw_page(store: &Store, reading: &Reading, start: &Bytes, end: &Bytes) -> Res
     Ok(page.reply)
 }
 
+/// Reads one page of transactional data as of `request.ts`. The page ends early at a lock that blocks the
+/// read; the response then lists the blocking locks, which the caller must resolve.
 fn versions(
     mvcc: &Mvcc<'_>,
     region: &Region,
@@ -158,7 +162,7 @@ fn versions(
     Ok(page.reply)
 }
 
-/// The locks that stand in the way from a key on.
+/// Returns the locks in `from..end` that block the read.
 fn obstacles(
     mvcc: &Mvcc<'_>,
     from: &Bytes,
@@ -189,7 +193,8 @@ mod tests {
     use crate::mvcc::stage;
     use crate::tables::Tables;
 
-    /// One key is collected already, one locked, and the values are large: each ends a page.
+    /// A page ends after a large value and at a blocking lock. A read below the garbage-collected timestamp
+    /// is rejected.
     #[test]
     fn pages_end_where_they_must() {
         let tables = Tables::open(Engine::memory(&MemoryDisk::new())).unwrap();

@@ -1,4 +1,5 @@
-//! Errors of regions in kvproto's form: clients look for the region or its leader anew by them.
+//! Constructors for kvproto's region errors. Clients react to most of them by looking up the region or its
+//! leader again.
 
 use flaredb_client::to_wire;
 use flaredb_client::wire::{errorpb, metapb};
@@ -87,7 +88,7 @@ pub(crate) fn busy(reason: &str) -> errorpb::Error {
     }
 }
 
-/// The client waits, and asks again.
+/// The error for an exceeded rate limit. The client waits for `wait_ms` and retries.
 pub(crate) fn over_rate(reason: String, wait_ms: u64) -> errorpb::Error {
     errorpb::Error {
         message: reason.clone(),

@@ -1,4 +1,4 @@
-//! Returns the disk space of deleted data, in the Raft log and in the engine.
+//! Reclaims the disk space of deleted data, in the Raft log and in the engine.
 
 use std::time::Duration;
 
@@ -7,10 +7,10 @@ use tokio::time::sleep;
 
 use crate::store::Store;
 
-/// Never returns.
+/// Reclaims space about once every `period`. Never returns.
 pub(crate) async fn run(store: &Store, period: Duration) {
     loop {
-        // Replicas delete at the same moment, but should not all compact at once.
+        // Add jitter: all replicas delete data at the same moment, but they should not all compact at once.
         sleep(period.mul_f64(rand::random_range(0.75..1.25))).await;
         let engine = store.tables.engine.clone();
         if engine.has_headroom() {

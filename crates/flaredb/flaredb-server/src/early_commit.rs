@@ -1,10 +1,15 @@
-//! The second half of a prewrite that also commits: in one phase, or asynchronously. No I/O.
+//! The second step of a prewrite that also commits: one-phase commit (1PC) or async commit. This module does
+//! no I/O.
 //!
-//! ```text
-//!   locks are in the log --> a timestamp of now --> in time:  commit them (one phase), or seal them (asynchronous)
-//!                                               '-> too late: the client commits (one phase), or it fails (asynchronous)
-//! ```
-//! The locks can be seen before the timestamp is taken, so it is later than that of every reader who has not seen them.
+//! After the prewrite's locks are applied, the store fetches a fresh timestamp. What happens next depends on
+//! whether that timestamp exceeds the request's `max_commit_ts`:
+//!
+//! - Within the limit, 1PC commits the locks. Async commit seals them, which fixes their minimum commit
+//!   timestamp.
+//! - Above the limit, 1PC falls back to a two-phase commit by the client. Async commit fails.
+//!
+//! The locks are visible before the timestamp is fetched, so the timestamp is later than that of every reader
+//! that did not see them.
 
 use bytes::Bytes;
 use flaredb_client::wire::kvrpcpb as kv;
@@ -12,18 +17,18 @@ use flaredb_core::txn::{Op, Prewrite};
 
 use crate::txn_record::{Commit, Rollback, TxnAct, TxnOutcome};
 
-/// What is left to do when a prewrite has its locks.
+/// The work that remains after a 1PC or async-commit prewrite has written its locks.
 #[derive(Debug)]
 pub(crate) struct EarlyCommit {
     keys: Vec<Bytes>,
     start_ts: u64,
-    /// 0: any time.
+    /// Upper limit for the commit timestamp, or 0 for no limit.
     max_commit_ts: u64,
     is_async: bool,
 }
 
 impl EarlyCommit {
-    /// `None`: the client commits in two phases.
+    /// Returns `None` for an ordinary two-phase commit.
     pub(crate) fn of(prewrite: &Prewrite, one_phase: bool, max_commit_ts: u64) -> Option<EarlyCommit> {
         let locked = prewrite.mutations.iter().filter(|m| m.op() != Op::CheckAbsent);
         (one_phase || prewrite.async_commit).then(|| EarlyCommit {
@@ -38,13 +43,15 @@ impl EarlyCommit {
         self.max_commit_ts != 0 && now_ts > self.max_commit_ts
     }
 
-    /// What goes through the log. `None`: nothing, and the client commits in two phases.
+    /// Returns the command to propose for the fresh timestamp `now_ts`, or `None` if the client must fall
+    /// back to two-phase commit.
     pub(crate) fn act(&self, now_ts: u64) -> Option<TxnAct> {
         let keys = self.keys.clone();
         let start_ts = self.start_ts;
         if self.is_late(now_ts) {
-            // Whoever finds the primary sealed and these not rolls the transaction back, so its client must not commit it. Asking as
-            // such a reader does ends it for good, unless an earlier attempt has sealed them.
+            // A reader that finds the primary lock sealed and these locks unsealed rolls the transaction
+            // back, so the client must not be allowed to commit it. Checking the secondaries as such a reader
+            // would rolls it back permanently, unless an earlier attempt has already sealed them.
             return self
                 .is_async
                 .then_some(TxnAct::Secondaries(Rollback { keys, start_ts }));
@@ -61,14 +68,15 @@ impl EarlyCommit {
         })
     }
 
-    /// The prewrite's outcome, by that of [`EarlyCommit::act`].
+    /// Derives the prewrite's outcome from `applied`, the outcome of the command from [`EarlyCommit::act`].
     pub(crate) fn outcome(&self, now_ts: u64, applied: TxnOutcome) -> TxnOutcome {
         if applied
             .errors
             .iter()
             .any(|error| error.commit_ts_expired.is_some())
         {
-            // A reader has pushed it behind the timestamp: the client commits in two phases, with a new one.
+            // A reader has pushed the minimum commit timestamp past `now_ts`. The client falls back to
+            // two-phase commit with a new timestamp.
             return TxnOutcome::default();
         }
         if !self.is_late(now_ts) {
@@ -77,7 +85,8 @@ impl EarlyCommit {
         let seals = applied.locks.iter().filter(|lock| lock.use_async_commit);
         let sealed_ts = seals.fold(applied.commit_ts, |latest, lock| latest.max(lock.min_commit_ts));
         let too_late = (sealed_ts == 0).then(|| kv::KeyError {
-            // Its locks are gone, and JuiceFS restarts a transaction only if the message has TiKV's name for that.
+            // The transaction's locks are gone. JuiceFS restarts a transaction only if the message contains
+            // TiKV's name for this error.
             retryable: "the transaction could not be committed before its max_commit_ts; restart it (TxnLockNotFound)"
                 .to_owned(),
             ..Default::default()

@@ -1,15 +1,20 @@
-//! Every field of kvproto's requests, and what a store does with it. A field that is missing here fails the build.
+//! Lists every field of kvproto's requests and how a store handles it. A field that is missing here fails the
+//! build.
 //!
-//! - Fields in braces are served.
-//! - `hints` cannot change a result: they are for scheduling and diagnostics, or permit something that a store need not do.
-//! - `refused` fields fail the request unless they have their default.
-//! - `enums` fail it with a value that this release does not know, which would otherwise be read as the default.
+//! - Fields in braces are supported.
+//! - `parts` are nested messages, which are checked recursively.
+//! - `hints` cannot change a result: they are for scheduling and diagnostics, or permit something that a
+//!   store need not do.
+//! - `refused` fields fail the request unless they have their default value.
+//! - `enums` fail the request if they have a value unknown to this release, which would otherwise be read as
+//!   the default.
+//! - `and` names a function with additional checks.
 
 use flaredb_client::wire::kvrpcpb::{self as kv, prewrite_request::PessimisticAction};
 
-/// A request, or a part of one.
+/// A request, or a message nested in one, whose fields can be checked.
 pub(crate) trait Fields {
-    /// Says what is not supported, if anything.
+    /// Fails with a message for the client if the request uses an unsupported feature.
     fn check(&self) -> Result<(), String>;
 }
 
@@ -47,7 +52,8 @@ macro_rules! fields {
 }
 
 fields! {
-    // Every write is synced, every read is current, and a key's prefix names its keyspace.
+    // Some hints are redundant here: every write is synced, every read is up to date, and a key's prefix
+    // identifies its keyspace.
     Context { region_id region_epoch peer term replica_read stale_read resolved_locks committed_locks is_retry_request cluster_id }
         enums [isolation_level: IsolationLevel api_version: ApiVersion]
         hints [sync_log applied_index keyspace keyspace_name priority not_fill_cache record_time_stat record_scan_stat
@@ -92,11 +98,11 @@ fields! {
     CheckSecondaryLocksRequest { keys start_version } parts [context];
     ResolveLockRequest { start_version commit_version keys } parts [context txn_infos] hints [is_async] refused [is_txn_file];
     ScanLockRequest { max_version start_key end_key limit } parts [context];
-    // Stores collect by the placement driver's safe point.
+    // Stores garbage-collect up to the placement driver's safe point, not the request's.
     GcRequest {} parts [context] hints [safe_point];
     DeleteRangeRequest { start_key end_key notify_only } parts [context];
     UnsafeDestroyRangeRequest { start_key end_key } parts [context];
-    // The region decides the mode.
+    // The key mode follows from the region.
     SplitRegionRequest { split_key split_keys } parts [context] hints [is_raw_kv];
 }
 

@@ -1,5 +1,6 @@
-//! Which Raft groups run: one for each region of the engine, and those that this store was asked to join. Those of regions that
-//! have ended, or that live on without this store, are removed.
+//! Starts and stops this store's Raft groups. There is one group for each region in the engine, and one for
+//! each region that the store is joining. A group is removed when its region has been merged away or no
+//! longer has a replica on this store.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -17,20 +18,25 @@ use crate::outbox::Addresses;
 use crate::store::Store;
 use crate::tables::{StorageError, Tables};
 
-/// Between two looks for replicas that are left over.
+/// Interval between checks for leftover replicas, which the cluster no longer counts as members of a region.
 const LEFTOVER_PERIOD: Duration = Duration::from_secs(10);
-/// Regions without a leader that the placement driver is asked about in one look.
+/// Maximum number of leaderless regions to look up in the placement driver per check.
 const MAX_LOOKS: usize = 64;
-/// The same for regions that may sleep.
+/// Maximum number of additional regions to look up per check because they may be hibernating.
 const MAX_SLEEPER_LOOKS: usize = 16;
-/// Between two requests for votes in a region that was just split off. The first ones come before the other stores have applied the
-/// split, and are lost; the election's own time-out would keep the keys out of service for seconds.
+/// Interval between campaigns in a region that was just split off. The first vote requests arrive before the
+/// other stores have applied the split, and are lost. Waiting for the election timeout would leave the keys
+/// unavailable for seconds.
 const CAMPAIGN_PERIOD: Duration = Duration::from_millis(10);
-/// How often they are repeated at most.
+/// Maximum number of repeated campaigns for one region.
 const MAX_CAMPAIGNS: u32 = 50;
 
-/// Whether a replica of the region may begin here: it is wanted, has not gone from here since, and no other region here holds its
-/// keys (one that does will split it off by its log, or has to hear first that it is no more).
+/// Returns whether this store may create a replica of `region`. All of these must hold:
+///
+/// - The region lists this store as a member.
+/// - The description is newer than the last removal of the region's replica from this store.
+/// - No other local region overlaps it. An overlapping region will either create it by applying a split, or
+///   must be removed first.
 pub(crate) fn may_join(
     tables: &Tables,
     shared: &Shared,
@@ -43,15 +49,17 @@ pub(crate) fn may_join(
     Ok(since && region.replica(own).is_some() && shared.those(overlaps).is_empty())
 }
 
-/// Whether this store's replica of a merge target will take `own` in. It will not if the region has gone on since, perhaps without
-/// this store. `known` is the region as the placement driver has it.
+/// Returns whether the frozen region `own` will be absorbed by this store's replica of its merge target. It
+/// will not be if the region has been thawed since, perhaps without this store. `known` is the placement
+/// driver's record of the region.
 fn awaits_target(shared: &Shared, own: &Region, known: Option<&Region>) -> bool {
     let target = own.merging.map(|merging| merging.target);
     let went_on = known.is_some_and(|known| known.epoch.version > own.epoch.version);
     !went_on && target.is_some_and(|target| shared.get(target).is_some())
 }
 
-/// What a group is opened with. Its log knows the members already, unless it is new.
+/// Returns the configuration for opening a region's group. The initial members matter only for a new group;
+/// an existing group reads them from its log.
 pub(crate) fn config(
     region: &Region,
     tables: &Tables,
@@ -69,7 +77,7 @@ pub(crate) fn config(
     })
 }
 
-/// Why no more groups can be opened: the process ends.
+/// A fatal error: no more groups can be opened, so the process exits.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum GroupsError {
     #[error(transparent)]
@@ -78,7 +86,7 @@ pub(crate) enum GroupsError {
     Open(#[from] OpenError),
 }
 
-/// The next few of the groups that are wanted, behind the last one and round again.
+/// Returns up to `limit` groups that match `wanted`, in round-robin order after `last`, and advances `last`.
 fn in_turn(
     groups: &BTreeSet<GroupId>,
     last: &mut GroupId,
@@ -91,18 +99,18 @@ fn in_turn(
     next
 }
 
-/// Opens groups as regions come into being.
+/// The task that opens a group for each new region and removes obsolete groups.
 pub(crate) struct Groups {
     pub(crate) store: Store,
     pub(crate) addresses: Addresses,
     pub(crate) pd: Pd,
-    /// Those that run.
+    /// The groups that are open.
     pub(crate) running: BTreeSet<GroupId>,
-    /// New ones that this store wants to lead, and how often it has asked again.
+    /// Newly split regions that this store is campaigning to lead, with the number of retries so far.
     pub(crate) standing: BTreeMap<GroupId, u32>,
-    /// The last one that was looked at as a leftover.
+    /// Round-robin position of the leftover check among leaderless regions.
     pub(crate) looked: GroupId,
-    /// The same among those that may sleep.
+    /// Round-robin position of the leftover check among regions that may be hibernating.
     pub(crate) looked_asleep: GroupId,
 }
 
@@ -113,7 +121,8 @@ impl Groups {
         mut unknown: mpsc::Receiver<(GroupId, NodeId)>,
     ) -> Result<(), GroupsError> {
         let shared = self.store.shared.clone();
-        // The process ended before their logs were removed.
+        // Finish removals that a crash interrupted: the region is gone from the engine, but its Raft log may
+        // remain.
         for id in self.store.tables.all_gone()? {
             if !self.running.contains(&id) {
                 self.store.raft.remove_group(id).await;
@@ -137,7 +146,7 @@ impl Groups {
                     next_campaign = Instant::now() + CAMPAIGN_PERIOD;
                 }
                 () = shared.changed.notified() => {}
-                told = unknown.recv() => match told {
+                message = unknown.recv() => match message {
                     Some((group, from)) => self.join(group, from).await?,
                     None => return Ok(()),
                 },
@@ -157,7 +166,8 @@ impl Groups {
             store.raft.add_group(group).await?;
             self.running.insert(region.id);
             tracing::debug!(region = region.id, "a region runs");
-            // Whoever leads the region that it was split off stands for it: the others would wait for the time-out.
+            // The leader of the parent region campaigns at once. Otherwise the new region would have no
+            // leader until the election timeout.
             let mother = store.shared.those(|r| r.end == region.start).pop();
             if mother.is_some_and(|r| store.leads(r.id).is_ok() || self.standing.contains_key(&r.id)) {
                 self.standing.insert(region.id, 0);
@@ -167,7 +177,8 @@ impl Groups {
         Ok(())
     }
 
-    /// Asks again until a term begins: so long it is a pre-vote, which disturbs nobody.
+    /// Repeats the campaigns until a new term starts. Until then they are pre-votes, which cannot disrupt
+    /// another leader.
     fn campaign(&mut self) {
         let raft = &self.store.raft;
         let is_open = |info: LeaderInfo| info.leader.is_none() && info.role != Role::Candidate;
@@ -187,8 +198,11 @@ impl Groups {
         removed
     }
 
-    /// Nobody tells a replica that it was removed: the others do not speak to it any more. So the placement driver is asked about
-    /// regions that nobody leads, and in turn about the others if any sleep: those miss no leader.
+    /// Removes replicas that are no longer members of their region.
+    ///
+    /// A removed replica is not notified; its peers just stop sending to it. So this asks the placement
+    /// driver about leaderless regions. A hibernating replica does not notice that its leader is gone, so
+    /// while any hibernate, the other regions are checked in rotation too.
     async fn look_for_leftovers(&mut self) {
         let is_alone = |id: &GroupId| {
             let leader = self.store.raft.leader(*id);
@@ -201,7 +215,7 @@ impl Groups {
             match self.is_left_over(id).await {
                 Ok(true) => drop(self.remove(id).await),
                 Ok(false) => {}
-                // It asks again in the next look.
+                // The next check retries.
                 Err(error) => return tracing::debug!(%error, "no look for leftovers"),
             }
         }
@@ -210,12 +224,13 @@ impl Groups {
     async fn is_left_over(&self, id: GroupId) -> flaredb_client::Result<bool> {
         let known = self.pd.region_by_id(id).await?.map(|route| route.region);
         let Some(own) = self.store.shared.get(id) else {
-            // It never got its snapshot.
+            // The replica never received its first snapshot.
             return Ok(known.is_none_or(|known| known.replica(self.store.id).is_none()));
         };
         if awaits_target(&self.store.shared, &own, known.as_ref()) {
             return Ok(false);
         }
+        // If the placement driver no longer knows the region, find the region that now covers its start key.
         let there: Option<Route> = match known {
             Some(_) => None,
             None => Some(self.pd.region(&own.start).await?),
@@ -224,8 +239,8 @@ impl Groups {
         Ok(is_leftover(&own, self.store.id, known.as_ref(), there.as_ref()))
     }
 
-    /// A peer speaks of a region that is not here. If the placement driver says that it should be, it begins empty and gets a
-    /// snapshot.
+    /// Handles a Raft message for a region that has no replica here. If the placement driver confirms that
+    /// this store is a member, creates an empty replica, which then receives a snapshot.
     async fn join(&mut self, group: GroupId, from: NodeId) -> Result<(), GroupsError> {
         if self.running.contains(&group) {
             return Ok(());

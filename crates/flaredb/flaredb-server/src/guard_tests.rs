@@ -1,5 +1,6 @@
-//! The checks that a replica makes when it applies an entry or a snapshot. The leader has made most of them before it proposed
-//! the entry, so a client notices the loss of one only in a race with a split, a merge or a garbage collection.
+//! Tests of the checks that a replica makes when it applies an entry or a snapshot. The leader makes most of
+//! them before it proposes the entry, so a client would notice a missing check only in a race with a split, a
+//! merge or a garbage collection.
 
 use std::sync::Arc;
 
@@ -35,7 +36,7 @@ fn region(id: u64, start: &'static str, end: &'static str) -> Region {
     }
 }
 
-/// A replica of the first of a store's regions.
+/// An in-memory store with a state machine for the first of its regions.
 struct Replica {
     disk: MemoryDisk,
     tables: Tables,
@@ -97,7 +98,7 @@ impl Replica {
         self.machine.restore(50, sink)
     }
 
-    /// The regions that are left after a power cut.
+    /// Simulates a power cut and returns the IDs of the regions that survive it.
     fn durable_regions(self) -> Vec<u64> {
         self.disk.crash(0);
         let regions = Tables::open(Engine::memory(&self.disk))
@@ -127,7 +128,7 @@ fn txn(act: TxnAct) -> Act {
     Act::Txn(TxnCommand { act: Some(act) })
 }
 
-/// Each kind of write to `key`. A range goes from `c` to `key`.
+/// Returns one command of each kind that writes to `key`. Range commands cover `c..key`.
 fn writes(key: &'static str) -> Vec<Act> {
     let keys = || vec![Bytes::from(key)];
     let range = || KeyRange {
@@ -409,7 +410,8 @@ fn one_foreign_key_refuses_a_whole_batch() {
     }
 }
 
-/// The commands that remove `d` if it has expired, or if it is absent.
+/// Returns two conditional deletions of the key `d`: one applies if the key has expired, the other if it is
+/// absent.
 fn conditional_removals() -> [Act; 2] {
     [
         Act::Expire(Expire {

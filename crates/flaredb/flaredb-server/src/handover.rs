@@ -1,4 +1,5 @@
-//! A store that is asked to stop lets others lead first: no client waits for an election, and no write is left in doubt.
+//! Graceful shutdown. A store transfers leadership and drains its writes before it stops, so that no client
+//! waits for an election and no write has an unknown outcome.
 
 use std::pin::pin;
 use std::time::Duration;
@@ -10,18 +11,19 @@ use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use crate::store::Store;
 
-/// Regions that are handed over at once.
+/// Maximum number of leadership transfers in progress at once.
 const AT_ONCE: usize = 256;
-/// What is not handed over by then is left to elections.
+/// Time limit for all transfers. Regions that remain elect a new leader after the store has stopped.
 const PATIENCE: Duration = Duration::from_secs(3);
-/// Time for clients to hear who leads now.
+/// Delay after the transfers, during which clients are redirected to the new leaders.
 const LINGER: Duration = Duration::from_millis(300);
-/// How long a slow handover goes on beside new writes. The rest of the time is for the writes in flight.
+/// How long new writes are still accepted during a slow handover. The remaining time is for draining the
+/// writes in flight.
 const WRITES_ACCEPTED: Duration = Duration::from_secs(1);
-/// More than a store ever has in flight.
+/// Number of semaphore permits, chosen to exceed any possible number of writes in flight.
 const MAX_WRITES: u32 = 1 << 28;
 
-/// Counts the writes in flight, so that Raft is not shut down under them.
+/// Tracks the writes in flight, so that Raft is not shut down before they complete.
 #[derive(Debug)]
 pub(crate) struct WriteGate(Semaphore);
 
@@ -30,14 +32,15 @@ impl WriteGate {
         WriteGate(Semaphore::new(MAX_WRITES as usize))
     }
 
-    /// `None` once the store is shutting down.
+    /// Registers a write for as long as the permit is held. Returns `None` once the store is shutting down.
     pub(crate) fn enter(&self) -> Option<SemaphorePermit<'_>> {
         self.0.try_acquire().ok()
     }
 
-    /// Waits for the writes in flight until `deadline`: without a quorum they never end.
+    /// Rejects new writes and waits for those in flight. The wait ends at `deadline`, because writes never
+    /// complete without a quorum.
     async fn close(&self, deadline: Instant) {
-        // While this waits, it holds every free permit.
+        // A pending `acquire_many` takes every free permit, so `enter` already fails during the wait.
         let drained = timeout_at(deadline, self.0.acquire_many(MAX_WRITES)).await;
         self.0.close();
         if drained.is_err() {
@@ -46,12 +49,14 @@ impl WriteGate {
     }
 }
 
+/// Transfers leadership of all regions and drains the writes in flight.
 pub(crate) async fn run(store: &Store) {
     let deadline = Instant::now() + PATIENCE + LINGER;
     let mut handover = pin!(maybe_done(hand_over_all(store)));
     let _ = timeout(WRITES_ACCEPTED, &mut handover).await;
-    // A write from before a transfer may still await its outcome. And this store may still lead: a transfer can fail, and one that
-    // the placement driver ordered earlier can still arrive.
+    // Writes must be drained even after the transfers: one proposed earlier may still await its outcome. This
+    // store may also still lead a region, because a transfer can fail, or one that the placement driver
+    // ordered earlier can still arrive.
     tokio::join!(handover, store.writes.close(deadline));
 }
 
@@ -68,7 +73,8 @@ async fn hand_over_all(store: &Store) {
     }
 }
 
-/// To the voter that has most of the log. `None`: it is not led here, or nobody took it.
+/// Transfers leadership to the voter with the most up-to-date log. Returns `None` if this store is not the
+/// leader or no transfer succeeded.
 async fn hand_over(store: &Store, region: u64) -> Option<()> {
     store.leads(region).ok()?;
     let status = store.raft.status(region).await?;
@@ -78,11 +84,11 @@ async fn hand_over(store: &Store, region: u64) -> Option<()> {
         .iter()
         .filter(|peer| peer.active && voters.contains(&peer.id))
         .collect();
-    // Without a majority after the stop there is nothing to lead.
+    // A transfer is pointless if the region has no quorum once this store stops.
     if fit.len() * 2 <= voters.len() {
         return None;
     }
-    // Among equals it is another one from region to region.
+    // The XOR breaks ties differently for each region, which spreads the leaders over the stores.
     let to = fit
         .into_iter()
         .max_by_key(|peer| (peer.matched, peer.id ^ region))?;

@@ -1,4 +1,5 @@
-//! What the placement driver hears of this store, and what it wants done.
+//! Sends this store's heartbeats to the placement driver and executes the operators (splits, merges, leader
+//! transfers and membership changes) in the responses.
 
 use std::collections::{BTreeMap, HashMap};
 use std::time::{Duration, Instant};
@@ -26,38 +27,39 @@ use crate::record::{self, Split};
 use crate::store::Store;
 use crate::tables::StorageError;
 
-/// Between two heart-beats.
 const PERIOD: Duration = Duration::from_secs(1);
-/// After borders have changed, so many heart-beats follow at this distance: a new region has a leader after a moment. Clients
-/// ask the placement driver for its way about a second and a half, then they give up.
+/// Heartbeat interval just after region boundaries have changed. A new region needs a moment to elect a
+/// leader, and clients retry the route lookup for only about 1.5 seconds.
 const SOON: Duration = Duration::from_millis(100);
+/// Number of heartbeats sent at the fast interval.
 const SOON_BEATS: u32 = 3;
-/// Between two questions for the first regions.
+/// Interval between requests for the initial regions.
 const BOOTSTRAP_PERIOD: Duration = Duration::from_millis(300);
-/// A learner may lack so many entries when it begins to vote.
+/// Maximum number of log entries by which a replica may lag and still count as caught up.
 const CAUGHT_UP_ENTRIES: u64 = 100;
-/// What this release understands (`proto/flaredb`).
+/// The protocol feature level of this release (see `proto/flaredb`).
 const LEVEL: u32 = 2;
-/// Regions told of in one heart-beat; the others follow in the next ones.
+/// Maximum number of region reports in one heartbeat. The rest follow in later heartbeats.
 const MAX_REPORTS: usize = 4096;
 
-/// Regions that are told of in each heart-beat although there is no news of them: the driver may have passed a report over.
+/// Number of regions that each heartbeat reports even if they are unchanged, in case the placement driver
+/// ignored an earlier report.
 const REPEATED_REPORTS: usize = 128;
-/// Longest wait for the placement driver to hear of a stop.
+/// Timeout for the final heartbeat, which announces the shutdown.
 const LAST_WORD: Duration = Duration::from_millis(500);
 
-/// What tells one report of a region from the next: epoch, term, keys, bytes, whether they are measured, load.
+/// The values that determine whether a region's report has changed: epoch, term, key count, size in bytes,
+/// whether the size is measured, and load.
 type Gist = (Epoch, u64, u64, u64, bool, u64);
 
-/// What the placement driver has heard.
+/// The reports already sent to the placement driver, so that unchanged regions can be skipped.
 #[derive(Default)]
 struct Heard {
     regions: HashMap<u64, Gist>,
-    /// The region that was repeated last.
+    /// ID of the last region whose report was repeated. The next heartbeat continues after it.
     repeated: u64,
 }
 
-/// Tells, and does what it is told.
 pub(crate) struct Heart {
     pub(crate) store: Store,
     pub(crate) pd: Pd,
@@ -75,13 +77,13 @@ impl Heart {
     pub(crate) async fn run(self, tasks: Tasks) -> Result<(), StorageError> {
         tokio::select! {
             () = tasks.stopping() => {}
-            failed = self.beat_on() => return failed,
+            result = self.beat_on() => return result,
         }
         let last = HeartbeatRequest {
             stopping: true,
             ..self.request(Vec::new())
         };
-        // A driver that does not hear it finds the store silent a little later.
+        // If this heartbeat is lost, the placement driver notices the missing heartbeats a little later.
         let _ = timeout(LAST_WORD, self.pd.heartbeat(&last)).await;
         handover::run(&self.store).await;
         Ok(())
@@ -98,7 +100,8 @@ impl Heart {
             let pause = if self.store.tables.is_bootstrapped()? {
                 if let Err(error) = self.beat(&mut introduced, &mut heard).await {
                     heard.regions.clear();
-                    // The driver may come back from a backup that does not know this store.
+                    // Register again, because the placement driver may be restored from a backup that does
+                    // not know this store.
                     introduced = false;
                     let error = error.to_string();
                     if told != error {
@@ -128,7 +131,7 @@ impl Heart {
         }
     }
 
-    /// Asks for the first regions, and makes them.
+    /// Requests the initial regions from the placement driver, and creates them once it has assigned them.
     async fn bootstrap(&self) -> Result<(), StorageError> {
         let reply = match self.pd.join(&self.join).await {
             Ok(reply) if reply.bootstrapped => reply,
@@ -157,14 +160,15 @@ impl Heart {
     async fn beat(&self, introduced: &mut bool, heard: &mut Heard) -> flaredb_client::Result<()> {
         if !*introduced {
             self.reconcile(None).await?;
-            // It may have another address than before its last start, and heart-beats do not tell it.
+            // The store's address may have changed across a restart, and heartbeats do not carry it.
             self.pd.join(&self.join).await?;
             *introduced = true;
         }
         let request = self.request(self.reports(heard));
         let reply = self.pd.heartbeat(&request).await?;
         if reply.rules.is_some() {
-            // Every new leader of the drivers has new rules, and knows no region's leader.
+            // A newly elected placement driver always sends new rules. It does not know the regions' leaders
+            // yet, so report all regions again.
             heard.regions.clear();
         }
         for store in &reply.stores {
@@ -177,8 +181,10 @@ impl Heart {
         Ok(())
     }
 
-    /// Replaces the rules on disk, but reports them first: after a restore of Chainfire they are the only record of newer databases
-    /// and revocations. `offered` is used when the driver is too old to take the report.
+    /// Reports the stored rules to the placement driver, then replaces them with the ones it returns. The
+    /// report comes first because, after a restore of Chainfire, the stored rules are the only record of
+    /// newer databases and revocations. `offered` is used if the placement driver is too old to accept the
+    /// report.
     async fn reconcile(&self, offered: Option<Rules>) -> flaredb_client::Result<()> {
         let request = ReconcileRequest {
             cluster: self.cluster,
@@ -194,11 +200,12 @@ impl Heart {
         Ok(())
     }
 
-    /// Of the regions that are led here, those with news, and the next few of the others.
+    /// Builds reports for the regions that this store leads: those that have changed, plus the next
+    /// `REPEATED_REPORTS` in rotation. Also updates this store's share of each keyspace's rate limits.
     fn reports(&self, heard: &mut Heard) -> Vec<RegionReport> {
         let now = Instant::now();
         let led = self.store.raft.led();
-        // They are in the order of their numbers.
+        // `led` is sorted by region ID. Start after the last repeated region and wrap around.
         let (before, behind) = led.split_at(led.partition_point(|(id, _)| *id <= heard.repeated));
         let mut by_keyspace: BTreeMap<KeyspaceId, usize> = BTreeMap::new();
         let is_limited = self.store.rules.limits_rates();
@@ -224,7 +231,7 @@ impl Heart {
             }
             heard.regions.insert(*id, gist);
             let region = Region {
-                // It changes often, and the driver need not keep it.
+                // This field changes often, and the placement driver does not need to store it.
                 collected: 0,
                 ..known.region.clone()
             };
@@ -268,13 +275,18 @@ impl Heart {
 
     async fn act(&self, reply: HeartbeatReply) {
         for operator in reply.operators {
-            if let Err(why) = self.carry_out(&operator).await {
-                tracing::info!(region = operator.region, why, "a placement operation failed");
+            if let Err(reason) = self.carry_out(&operator).await {
+                tracing::info!(
+                    region = operator.region,
+                    why = reason,
+                    "a placement operation failed"
+                );
             }
         }
     }
 
-    /// A learner votes when it has what the others have, or it would only slow them down.
+    /// Fails if the replica on `store` lags behind. Promoting a lagging learner would slow down the region's
+    /// commits.
     async fn check_caught_up(&self, region: u64, store: u64) -> Result<(), String> {
         let status = self
             .store
@@ -290,15 +302,19 @@ impl Heart {
         Ok(())
     }
 
-    /// A replica that was removed while its store was away still has its old log, and would go on with it. By that log a neighbour may
-    /// become a part of the region, which the store was not asked about: it would stop, at each start. So the old one has to go first
-    /// (`groups.rs`).
+    /// Fails unless `store` confirms that it has no replica of the region.
+    ///
+    /// A replica that was removed while its store was offline still has its old log, and would resume from it
+    /// if added again. That log may contain a merge for which the store was never checked to have the frozen
+    /// source. Applying it would stop the store at every start. So the old replica must be removed first (see
+    /// `groups.rs`).
     async fn check_no_replica(&self, region: u64, store: u64) -> Result<(), String> {
         let mut others = Others::new(self.identity.clone(), self.addresses.clone());
         check_absent(others.has(store, region).await, store)
     }
 
-    /// Begins a merge: when all replicas have what the leader has, the region takes no requests for a moment only.
+    /// Starts a merge by freezing the source region. All replicas must be caught up first, so that the region
+    /// is unavailable only briefly.
     async fn freeze(&self, region: &Region, target: u64) -> Result<(), String> {
         let target = self.store.shared.get(target).ok_or("its neighbour is not here")?;
         target.takes(region).map_err(|e| e.to_string())?;
@@ -367,7 +383,7 @@ fn is_behind(matched: u64, commit: u64) -> bool {
     matched == 0 || matched + CAUGHT_UP_ENTRIES < commit
 }
 
-/// Fails unless the store has said that it has no replica.
+/// Fails unless the store has confirmed that it has no replica.
 fn check_absent(has_replica: Option<bool>, store: u64) -> Result<(), String> {
     match has_replica {
         Some(false) => Ok(()),

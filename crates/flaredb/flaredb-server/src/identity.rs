@@ -1,4 +1,4 @@
-//! Who this store is: a file in its data folder.
+//! The store's identity, persisted in a file in its data directory.
 
 use std::fs;
 use std::io;
@@ -9,12 +9,13 @@ use serde::{Deserialize, Serialize};
 
 const FILE: &str = "store";
 
-/// The store's number and what it belongs to.
+/// The IDs of the store, its disk and its cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct StoreFile {
-    /// Drawn when the folder was made: a store that lost its disk comes back as another one.
+    /// Random ID chosen when the data directory is created, so that a store that lost its disk rejoins as a
+    /// new store.
     pub(crate) disk: u64,
-    /// 0: the placement driver has not given one yet.
+    /// The store ID, or 0 until the placement driver has assigned one.
     #[serde(default)]
     pub(crate) store: u64,
     #[serde(default)]
@@ -25,7 +26,7 @@ fn path(dir: &Path) -> PathBuf {
     dir.join(FILE)
 }
 
-/// Reads the file, or makes it.
+/// Reads the identity file, or creates it with the disk ID `fresh` if it does not exist.
 pub(crate) fn load(dir: &Path, fresh: u64) -> io::Result<StoreFile> {
     match fs::read(path(dir)) {
         Ok(bytes) => serde_json::from_slice(&bytes).map_err(io::Error::other),
@@ -42,7 +43,7 @@ pub(crate) fn load(dir: &Path, fresh: u64) -> io::Result<StoreFile> {
     }
 }
 
-/// Writes the file, whole or not at all.
+/// Writes the identity file atomically.
 pub(crate) fn save(dir: &Path, file: &StoreFile) -> io::Result<()> {
     durable::write(
         &path(dir),

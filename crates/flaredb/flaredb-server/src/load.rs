@@ -1,4 +1,4 @@
-//! How many requests a region gets, and which key lies in the middle of them.
+//! Tracks a region's request rate and its median requested key, for load-based splitting.
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
@@ -6,12 +6,12 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use flaredb_core::region::Region;
 
-/// Requests are counted for so long before the figure changes.
+/// Period over which requests are counted before the rate is updated.
 const WINDOW: Duration = Duration::from_secs(5);
-/// Keys remembered of the latest requests; with fewer than half of them nothing is said about the middle.
+/// Number of recently requested keys to keep. A median requires at least half as many.
 const SAMPLES: usize = 64;
 
-/// Of one region, since the start of the process.
+/// Request statistics of one region since the process started.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Load {
     requests: u64,
@@ -30,16 +30,17 @@ impl Load {
         if self.samples.len() >= SAMPLES {
             self.samples.pop_front();
         }
-        // A copy: the key is a slice of a whole request.
+        // Copy the key, because it is a slice that would keep the whole request in memory.
         self.samples.push_back(Bytes::copy_from_slice(key));
     }
 
-    /// Requests a second, half of it from earlier windows.
+    /// Returns the requests per second, as a moving average in which the latest window has a weight of one
+    /// half.
     pub(crate) fn rate(&self) -> u64 {
         self.rate
     }
 
-    /// Time passes.
+    /// Updates the rate if the current window has ended.
     pub(crate) fn tick(&mut self, now: Instant) {
         let since = *self.since.get_or_insert(now);
         let lasted = now.saturating_duration_since(since);
@@ -56,8 +57,8 @@ impl Load {
         }
     }
 
-    /// The key before which about half of the requests go. `None`: too few are known, or they cannot be parted, as most of them
-    /// want the same key.
+    /// Returns a split key that divides the sampled requests roughly in half. Returns `None` if there are too
+    /// few samples, or if most requests are for the same key.
     pub(crate) fn middle(&self, region: &Region) -> Option<Bytes> {
         let inside = self.samples.iter().filter(|key| region.contains(key));
         let mut keys: Vec<&Bytes> = inside.collect();
@@ -88,11 +89,12 @@ mod tests {
         };
         let middle = |keys: Vec<u8>| sampled(keys.into_iter()).middle(&region).map(|key| key[0]);
         assert_eq!(middle((10..74).collect()), Some(42));
-        // Old samples go, those of other regions do not count, and a few say nothing.
+        // Old samples are evicted, samples outside the region are ignored, and too few samples give no
+        // result.
         assert_eq!(middle((20..180).collect()), Some(148));
         assert_eq!(middle((200..=255).collect()), None);
         assert_eq!(middle((10..30).collect()), None);
-        // One key that everybody wants.
+        // A single hot key cannot be split.
         assert_eq!(middle(vec![50; 64]), None);
         assert_eq!(
             middle((0..64).map(|n| if n % 8 == 0 { 20 } else { 50 }).collect()),

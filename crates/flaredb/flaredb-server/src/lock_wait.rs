@@ -17,7 +17,7 @@ use crate::txn_record::TxnAct;
 
 /// Below `flaredb_core::deadlock::REMEMBERED_MS`, so that the deadlock detector does not forget a waiter.
 const MAX_WAIT: Duration = Duration::from_secs(1);
-/// With so many entries, those that nobody waits for any more are removed.
+/// Number of entries at which those without waiters are removed.
 const PRUNE_AT: usize = 1_024;
 
 /// The transactions that requests wait for, by start timestamp. Dropping a sender wakes its waiters.
@@ -48,7 +48,7 @@ impl Releases {
     }
 }
 
-/// The transactions whose locks a command may release.
+/// Returns the start timestamps of the transactions whose locks the command may release.
 pub(crate) fn may_release(act: &TxnAct) -> Vec<u64> {
     match act {
         TxnAct::Commit(request) => vec![request.start_ts],
@@ -66,7 +66,8 @@ pub(crate) fn may_release(act: &TxnAct) -> Vec<u64> {
     }
 }
 
-/// When a request stops waiting. Its `wait_timeout` is in milliseconds; 0 is the default, and a negative one does not wait.
+/// Returns the time at which a request stops waiting. `wait_timeout` is in milliseconds; 0 selects the
+/// default, and a negative value means no waiting.
 pub(crate) fn deadline(wait_timeout: i64) -> Instant {
     let wait = match u64::try_from(wait_timeout) {
         Ok(0) => MAX_WAIT,
@@ -76,7 +77,8 @@ pub(crate) fn deadline(wait_timeout: i64) -> Instant {
     Instant::now() + wait
 }
 
-/// Waits if a request failed only because keys are locked. `true`: the first of those locks is gone, so try again.
+/// Waits if a request failed only because keys are locked. Returns `true` if the first of those locks was
+/// released in time, in which case the caller should retry.
 pub(crate) async fn wait(store: &Store, errors: &[kv::KeyError], deadline: Instant) -> Result<bool, Refusal> {
     let only_locked = errors.iter().all(|error| error.locked.is_some());
     let first = errors.first().and_then(|error| error.locked.as_ref());
@@ -84,7 +86,7 @@ pub(crate) async fn wait(store: &Store, errors: &[kv::KeyError], deadline: Insta
         return Ok(false);
     };
     while Instant::now() < deadline {
-        // Subscribing first leaves no moment in which a release is missed.
+        // Subscribe before checking the lock, so that a release in between is not missed.
         let mut released = store.waiters.releases.subscribe(lock.lock_version);
         if !is_held(store, lock)? {
             return Ok(true);

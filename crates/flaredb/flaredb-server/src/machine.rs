@@ -1,4 +1,8 @@
-//! One region's state machine: commands of the log become changes of the engine.
+//! The Raft state machine of one region, which applies log entries to the engine, and the in-memory registry
+//! of this store's regions.
+//!
+//! A region's data, description and applied index are written in one engine batch, so they agree after a
+//! crash. Entries that were applied but not yet synced are then applied again from the log.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -21,48 +25,53 @@ use crate::tables::{StorageError, Tables, borrow};
 use crate::txn_apply::evaluate;
 use crate::txn_record::{Collect, TxnAct, TxnCommand, TxnOutcome};
 
-/// So much was written to a region that was never measured, or has changed: it is measured soon.
+/// Sentinel for the write counters of a region whose size is unknown. It exceeds every threshold, so the
+/// region is measured soon.
 const UNMEASURED: u64 = u64::MAX / 2;
 
-/// The regions of this store, as applied: what requests look at first.
+/// The applied state of this store's regions, shared by the state machines, request handlers and background
+/// tasks.
 #[derive(Debug, Default)]
 pub(crate) struct Shared {
     regions: Mutex<BTreeMap<u64, Known>>,
-    /// Which machines' state belongs to another region by now.
+    /// A flag for each state machine, set once its region has been merged into another.
     ended: Mutex<BTreeMap<u64, Arc<AtomicBool>>>,
-    /// A region was born or has ended, or its snapshot came.
+    /// Notified when a region is added (including by its first snapshot) or merged away.
     pub(crate) changed: Notify,
-    /// A region was frozen.
+    /// Notified when a region is frozen for a merge.
     pub(crate) frozen: Notify,
-    /// Borders have changed: the placement driver has to know soon, for clients ask it.
+    /// Notified when region boundaries change. The placement driver must learn of that quickly, because
+    /// clients get their routes from it.
     pub(crate) news: Notify,
 }
 
-/// A region and how much was written to it since it was last measured.
+/// A region's description, with its size and write statistics.
 #[derive(Clone, Debug)]
 pub(crate) struct Known {
     pub(crate) region: Region,
+    /// Bytes written since the last measurement.
     pub(crate) written_bytes: u64,
+    /// Keys written since the last measurement.
     pub(crate) written_keys: u64,
-    /// Those of them that were deleted.
+    /// Keys deleted since the last measurement.
     pub(crate) deleted_keys: u64,
-    /// What follows was measured; not while it is being measured anew.
+    /// Whether `bytes` and `keys` come from a measurement. False while the region is being measured again.
     pub(crate) measured: bool,
-    /// As measured last, with what was written since added.
+    /// The size at the last measurement. See [`Known::estimate`] for the current size.
     pub(crate) bytes: u64,
     pub(crate) keys: u64,
-    /// Writes since the start of the process.
+    /// Number of write batches since the process started.
     pub(crate) writes: u64,
     pub(crate) load: Load,
 }
 
 impl Known {
-    /// Whether it was measured since it came into being, or since that was wanted anew.
+    /// Returns whether the region has been measured since it was created or its size was last invalidated.
     pub(crate) fn is_measured(&self) -> bool {
         self.measured && self.written_bytes < UNMEASURED
     }
 
-    /// The region's size: what was measured, and what was written since.
+    /// Returns the last measured size plus the bytes written since.
     pub(crate) fn estimate(&self) -> u64 {
         if !self.is_measured() {
             return self.bytes;
@@ -80,7 +89,7 @@ impl Shared {
         self.lock().get(&id).map(|known| known.region.clone())
     }
 
-    /// The same for a request, which is counted.
+    /// Returns the region and counts one request towards its load.
     pub(crate) fn asked(&self, id: u64) -> Option<Region> {
         let mut regions = self.lock();
         let known = regions.get_mut(&id)?;
@@ -102,7 +111,7 @@ impl Shared {
             .collect()
     }
 
-    /// Takes over a region's description.
+    /// Inserts or updates a region's description.
     pub(crate) fn set(&self, region: &Region) {
         let mut regions = self.lock();
         if region.merging.is_some() {
@@ -112,7 +121,7 @@ impl Shared {
             Some(known) => known.region = region.clone(),
             None => {
                 self.news.notify_one();
-                // Never measured: to be looked at soon.
+                // The size of a new region is unknown, so have it measured soon.
                 let known = Known {
                     region: region.clone(),
                     written_bytes: UNMEASURED,
@@ -144,50 +153,52 @@ impl Shared {
         self.ended.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// A region became a part of another one: its machine does nothing any more.
+    /// Records that a region was merged into another, which stops its state machine.
     fn end(&self, id: u64) {
         self.lock().remove(&id);
         self.flags().entry(id).or_default().store(true, Ordering::Relaxed);
         self.changed.notify_one();
     }
 
-    /// Regions that have ended and whose groups are still there.
+    /// Returns the regions that were merged away but whose Raft groups have not been removed yet.
     pub(crate) fn ended(&self) -> Vec<u64> {
         let flags = self.flags();
         let ended = flags.iter().filter(|(_, ended)| ended.load(Ordering::Relaxed));
         ended.map(|(id, _)| *id).collect()
     }
 
-    /// A region's group is removed.
+    /// Removes all state of a region whose Raft group is being removed.
     fn forget(&self, id: u64) {
         self.lock().remove(&id);
         self.flags().remove(&id);
     }
 
-    /// Regions that wait to become parts of others.
+    /// Returns the regions that are frozen for a merge.
     pub(crate) fn all_frozen(&self) -> Vec<Region> {
         self.those(|region| region.merging.is_some())
     }
 
-    /// Wants the region measured anew: it was cut, came as a snapshot, or has lost much.
+    /// Marks the region for a new measurement, for example after a split, a snapshot or a large deletion.
     pub(crate) fn unmeasured(&self, id: u64) {
         self.written(id, UNMEASURED, UNMEASURED, 0);
     }
 }
 
+/// The state machine of one region's replica.
 pub(crate) struct Machine {
     id: u64,
     tables: Tables,
     shared: Arc<Shared>,
-    /// `None`: a replica that has not got its first snapshot yet.
+    /// `None` until a new replica has received its first snapshot.
     region: Option<Region>,
     applied: u64,
+    /// Set once the region has been merged into another, which then owns its data.
     ended: Arc<AtomicBool>,
     #[cfg(feature = "planted-bugs")]
     planted: Option<crate::planted::Planted>,
 }
 
-/// Changes that are not in the engine yet.
+/// Changes that have not been written to the engine yet.
 #[derive(Default)]
 struct Pending {
     batch: Batch,
@@ -197,13 +208,13 @@ struct Pending {
     news: Option<News>,
 }
 
-/// What others have to hear once it is in the engine.
+/// A change to the region that is published in the registry after it has been written to the engine.
 enum News {
-    /// The region's borders or its state have changed.
+    /// The region's epoch or merge state changed.
     Changed,
-    /// A region was split off.
+    /// This new region was split off.
     Born(Region),
-    /// A region became a part of this one.
+    /// The region with this ID was merged into this one.
     Absorbed(u64),
 }
 
@@ -232,6 +243,8 @@ impl Machine {
         self.planted = planted;
     }
 
+    /// This method and the following ones report whether a test has planted a bug. They do nothing in
+    /// production builds.
     fn swaps_unseen(&self) -> bool {
         #[cfg(feature = "planted-bugs")]
         return self.planted == Some(crate::planted::Planted::SwapUnseen);
@@ -253,7 +266,7 @@ impl Machine {
         false
     }
 
-    /// The region as it is kept; a planted bug forgets whom it has absorbed.
+    /// Returns `region` unchanged, unless a planted bug drops its list of absorbed regions.
     fn remembered(&self, region: Region) -> Region {
         #[cfg(feature = "planted-bugs")]
         if self.planted == Some(crate::planted::Planted::ForgottenMerge) {
@@ -272,7 +285,7 @@ impl Machine {
         false
     }
 
-    /// Writes what is pending together with the applied index.
+    /// Writes the pending changes and the applied index in one atomic batch.
     fn flush(&mut self, pending: &mut Pending, index: u64) -> Result<(), StorageError> {
         let mut done = std::mem::take(pending);
         if self.writes_applied_first() {
@@ -294,6 +307,8 @@ impl Machine {
         let Some(region) = &self.region else {
             return Err(StorageError::Damaged("description of a region"));
         };
+        // A command proposed before a split or merge may name keys that the region no longer owns, so it
+        // applies only at the version it was proposed for. A frozen region accepts nothing but a thaw.
         let waits = region.merging.is_some() && !matches!(command.act, Some(Act::Thaw(_)));
         if command.version != region.epoch.version || waits {
             return Ok(Outcome::stale());
@@ -301,7 +316,8 @@ impl Machine {
         let outcome = match command.act {
             Some(Act::Raw(write)) => self.raw(write, pending),
             Some(Act::Cas(cas)) => {
-                // It reads: what came before it in this round must be there.
+                // This command reads from the engine, so earlier entries of the same batch must be written
+                // first. The same holds for the commands below.
                 if !self.swaps_unseen() {
                     self.flush(pending, index - 1)?;
                 }
@@ -350,7 +366,7 @@ impl Machine {
             let range = Tables::range_in(&range.start, &range.end, false);
             pending.batch.delete_range(&self.tables.raw, borrow(&range));
             pending.keys += 1;
-            // Nobody knows how many.
+            // The number of deleted keys is unknown.
             pending.deleted = UNMEASURED;
         }
         for key in write.deletes {
@@ -361,7 +377,7 @@ impl Machine {
         for put in write.puts {
             pending.bytes += (put.key.len() + put.value.len()) as u64;
             pending.keys += 1;
-            // Copies: the engine may keep what it is given, and these are slices of a whole request.
+            // Copy key and value: the engine may retain them, and they are slices of the whole request.
             pending
                 .batch
                 .put(&self.tables.raw, put.key.to_vec(), put.value.to_vec());
@@ -401,7 +417,7 @@ impl Machine {
         })
     }
 
-    /// Removes what has ended; a key that was written anew since it was looked at stays.
+    /// Deletes the given keys if they have expired. A key that was rewritten after the leader's scan is kept.
     fn expire(&self, expire: Expire, now_s: u64, pending: &mut Pending) -> Result<Outcome, StorageError> {
         for key in expire.keys {
             if !self.holds(&key) {
@@ -435,7 +451,7 @@ impl Machine {
             }
             mvcc::destroy(&self.tables, &mut pending.batch, &range.start, &range.end);
             pending.keys += 1;
-            // Nobody knows how many.
+            // The number of deleted keys is unknown.
             pending.deleted = UNMEASURED;
             return Ok(Outcome {
                 txn: Some(TxnOutcome::default()),
@@ -456,7 +472,8 @@ impl Machine {
         })
     }
 
-    /// Removes old versions. From the same moment on the region refuses whoever would need them.
+    /// Removes old versions and, in the same batch, raises the region's garbage-collected timestamp, so that
+    /// requests which would need those versions are rejected.
     fn collect(&mut self, request: &Collect, pending: &mut Pending) -> Result<Outcome, StorageError> {
         if !request.keys.iter().all(|key| self.holds(key)) {
             return Ok(Outcome::stale());
@@ -487,7 +504,8 @@ impl Machine {
         })
     }
 
-    /// Both halves come into being in the batch that carries the split's own index.
+    /// Stages both halves of a split. They are written in the same batch as the split entry's applied index,
+    /// so a crash leaves either both or the original region.
     fn split(&mut self, split: &Split, pending: &mut Pending) -> Outcome {
         let Some(region) = &self.region else {
             return Outcome::stale();
@@ -507,8 +525,8 @@ impl Machine {
         }
     }
 
-    /// A step of a merge (`flaredb_core::merge`). A region that becomes a part of this one ends in the batch that carries the
-    /// entry's own index.
+    /// Applies one step of a merge (see `flaredb_core::merge`). An absorbed region's description is deleted
+    /// in the same batch as the entry's applied index.
     fn merge(&mut self, act: &Act, pending: &mut Pending) -> Result<Outcome, StorageError> {
         let Some(region) = &self.region else {
             return Ok(Outcome::stale());
@@ -524,6 +542,8 @@ impl Machine {
         };
         pending.news = Some(News::Changed);
         if let Act::Absorb(source) = act {
+            // A merge moves no data, so the source's local replica must have applied its whole log up to the
+            // freeze.
             let here = self
                 .tables
                 .region_in(&self.tables.engine.snapshot()?, source.id)?;
@@ -563,8 +583,9 @@ impl Machine {
                     if let Some(news) = pending.news.take() {
                         self.flush(&mut pending, entry.index)?;
                         if matches!(news, News::Born(_)) {
-                            // The new region's log stands on its keys being here. Were the split lost with the power, and then passed
-                            // over by a snapshot, that log would be applied to nothing.
+                            // Sync before the new region starts, because its log assumes that its keys are
+                            // here. If a power cut lost the split and a snapshot of the parent then skipped
+                            // it, that log would be applied to missing data.
                             self.tables.engine.persist()?;
                         }
                         self.announce(&news);
@@ -588,7 +609,8 @@ impl Machine {
         Ok(responses)
     }
 
-    /// Shows requests what has changed: a key is never in two regions.
+    /// Publishes a region change in the registry. The updates are ordered so that no key is ever in two
+    /// regions.
     fn announce(&self, news: &News) {
         let Some(region) = &self.region else { return };
         if let News::Absorbed(source) = news {
@@ -652,7 +674,7 @@ impl StateMachine for Machine {
     }
 
     fn remove(&mut self) -> Result<(), MachineError> {
-        // The content of one that has ended is another region's.
+        // The data of an absorbed region belongs to the merge target and must not be deleted.
         if let Some(region) = self.region.as_ref().filter(|_| !self.has_ended()) {
             let mut batch = Batch::new();
             self.tables.delete_data(&mut batch, &region.start, &region.end);

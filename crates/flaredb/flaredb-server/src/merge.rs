@@ -1,4 +1,5 @@
-//! Frozen regions that are led here: sees to it that each becomes a part of its target, or goes on (`flaredb_core::merge`).
+//! Drives the merges of the frozen regions that this store leads, until each is absorbed by its target or
+//! thawed. See `flaredb_core::merge` for the protocol.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -22,19 +23,21 @@ use crate::record::{Act, Empty};
 use crate::store::Store;
 use crate::tables::StorageError;
 
-/// Between two looks while a region is frozen.
+/// Interval between checks while any region is frozen.
 const PERIOD: Duration = Duration::from_millis(500);
-/// The same while none is, and nobody says otherwise: a look goes over all regions.
+/// Interval between checks while no region is frozen. It is longer because each check scans all regions, and
+/// a freeze wakes the task anyway.
 const IDLE_PERIOD: Duration = Duration::from_secs(5);
-/// Between two questions for one region, and their number in one look: the other stores hear of the freeze a moment later.
+/// Delay between polls of the other stores, which apply the freeze slightly later than the leader.
 const PAUSE: Duration = Duration::from_millis(20);
+/// Maximum number of polls for one region in one check.
 const QUESTIONS: usize = 10;
-/// A region that is frozen for longer goes on.
+/// A merge is aborted if its source has been frozen for this long.
 const PATIENCE: Duration = Duration::from_secs(3);
-/// Time that another store has to answer.
+/// Timeout for connecting to another store, and for its response.
 const ANSWER: Duration = Duration::from_secs(1);
 
-/// The other stores, for questions about single regions.
+/// Clients for querying other stores about their replicas.
 pub(crate) struct Others {
     identity: Identity,
     addresses: Addresses,
@@ -68,7 +71,8 @@ impl Others {
         Some(client)
     }
 
-    /// Whether a store has a replica of a region, however old. `None`: it does not say.
+    /// Returns whether the store has a replica of the region, however outdated, or `None` if that cannot be
+    /// determined.
     pub(crate) async fn has(&mut self, at: u64, region: u64) -> Option<bool> {
         let mut client = self.client(at)?;
         match client.look(LookRequest { region }).await {
@@ -77,7 +81,8 @@ impl Others {
         }
     }
 
-    /// What each store that answers has of a region on its disk.
+    /// Returns the region's durable state on each of the given stores that responds. A store on which the
+    /// region was merged away returns the absorbing region.
     async fn look(&mut self, store: &Store, at: &BTreeSet<u64>, region: u64) -> Vec<(u64, Region)> {
         let mut seen = Vec::new();
         let mut asked = Vec::new();
@@ -101,19 +106,20 @@ impl Others {
     }
 }
 
-/// Interprets a store's reply to `Look`. `None`: the reply does not tell.
+/// Interprets a store's reply to `Look`. Returns `None` if the reply is inconclusive.
 fn has_replica(reply: Result<&[u8], Code>, region: u64) -> Option<bool> {
     match reply {
         Ok(encoded) => Some(Region::decode(encoded).ok()?.id == region),
-        // Its release is older than merges.
+        // The store runs a release that predates merges.
         Err(code) => (code == Code::Unimplemented).then_some(false),
     }
 }
 
-/// The work of one store.
+/// The task that drives this store's merges.
 pub(crate) struct Merger {
     store: Store,
     others: Others,
+    /// When this store first saw each frozen region as its leader.
     since: BTreeMap<u64, Instant>,
 }
 
@@ -146,7 +152,7 @@ impl Merger {
         }
     }
 
-    /// Brings one region on. What cannot be done now is left to the next look.
+    /// Advances the merge of one frozen region. A step that is not possible yet is left to the next check.
     async fn decide(&mut self, source: &Region) {
         let Some(merging) = source.merging else { return };
         let since = *self.since.entry(source.id).or_insert_with(Instant::now);
@@ -154,11 +160,13 @@ impl Merger {
             let target = self.target(source, merging.target).await;
             let stores = target.iter().flat_map(|target| &target.replicas);
             let stores: BTreeSet<u64> = stores.map(|replica| replica.store).collect();
+            // The target may absorb the source only when each of the target's stores has both the target and
+            // the frozen source on disk.
             let seen = self.others.look(&self.store, &stores, merging.target).await;
-            let with_target = seen.iter().filter(|(_, seen)| seen.id == merging.target);
+            let with_target = seen.iter().filter(|(_, region)| region.id == merging.target);
             let stores = with_target.map(|(store, _)| *store).collect();
             let seen = self.others.look(&self.store, &stores, source.id).await;
-            let frozen = seen.iter().filter(|(_, seen)| seen.merging == source.merging);
+            let frozen = seen.iter().filter(|(_, region)| region.merging == source.merging);
             let frozen = frozen.map(|(store, _)| *store).collect();
             let overdue = since.elapsed() >= PATIENCE;
             let step = merge::next(source, target.as_ref(), &frozen, overdue);
@@ -184,16 +192,17 @@ impl Merger {
         }
     }
 
-    /// The target as this store has it; where it has none, what others have that tells how the merge ended.
+    /// Returns the local state of the merge target. Without a local replica, returns a state from another
+    /// store that shows how the merge ended.
     async fn target(&mut self, source: &Region, target: u64) -> Option<Region> {
         let own = self.store.shared.get(target);
         if own.is_some() {
             return own;
         }
         let all = self.others.addresses.all();
-        let seen = self.others.look(&self.store, &all, target).await;
-        let mut seen = seen.into_iter().map(|(_, region)| region);
-        seen.find(|seen| merge::fate(source, seen) != Fate::Open)
+        let states = self.others.look(&self.store, &all, target).await;
+        let mut regions = states.into_iter().map(|(_, region)| region);
+        regions.find(|region| merge::fate(source, region) != Fate::Open)
     }
 }
 

@@ -1,4 +1,4 @@
-//! What `/metrics` says of a store.
+//! The Prometheus metrics of a store.
 
 use std::sync::atomic::AtomicI64;
 
@@ -6,18 +6,19 @@ use hearth_service::health::Health;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::gauge::Gauge;
 
-/// The figures. Clones share them.
+/// Handles to the store's metrics. Clones update the same values.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Metrics {
-    /// Records of old versions removed.
+    /// Number of old versions removed by garbage collection.
     pub(crate) collected: Counter,
-    /// Locks of transactions ended because they began before the safe point.
+    /// Number of locks resolved because their transactions started before the safe point.
     pub(crate) resolved: Counter,
-    /// The earliest time at which the keyspaces led here can still be read, seconds since 1970.
+    /// The earliest time at which the keyspaces that this store leads can still be read, in Unix seconds.
     pub(crate) safe_point: Gauge<i64, AtomicI64>,
-    /// Up to when old versions may be collected: earlier than the safe point while transactions run.
+    /// The time up to which old versions may be collected, in Unix seconds. It trails the safe point while
+    /// older transactions are running.
     pub(crate) settled: Gauge<i64, AtomicI64>,
-    /// Regions with a replica here that send no messages, as there is no news.
+    /// Number of hibernating regions with a replica on this store. They are idle and send no Raft messages.
     pub(crate) sleeping: Gauge<i64, AtomicI64>,
 }
 

@@ -1,4 +1,5 @@
-//! The transaction tables of one state of the engine, and changes of them.
+//! Reads the transaction tables (`lock`, `write` and `default`) from an engine snapshot, and stages changes
+//! to them.
 
 use std::ops::Bound;
 
@@ -10,10 +11,10 @@ use prost::Message;
 
 use crate::tables::{StorageError, Tables, borders, borrow};
 
-/// Bytes of a timestamp behind an encoded key.
+/// Length of the timestamp that follows an encoded key.
 const TS_BYTES: usize = 8;
 
-/// A key with a timestamp; newer ones sort first.
+/// Encodes a key with a timestamp. The timestamp is inverted so that newer versions sort first.
 fn versioned(key: &[u8], ts: u64) -> Bytes {
     let encoded = keys::encode(key);
     let mut out = BytesMut::with_capacity(encoded.len() + TS_BYTES);
@@ -22,7 +23,7 @@ fn versioned(key: &[u8], ts: u64) -> Bytes {
     out.freeze()
 }
 
-/// The reverse of [`versioned`].
+/// The inverse of [`versioned`].
 pub(crate) fn split(stored: &[u8]) -> Result<(Bytes, u64), StorageError> {
     let damaged = || StorageError::Damaged("key of a version");
     let (key, rest) = keys::decode(stored).map_err(|_| damaged())?;
@@ -34,7 +35,7 @@ fn lock_of(stored: Bytes) -> Result<Lock, StorageError> {
     Lock::decode(stored).map_err(|_| StorageError::Damaged("lock"))
 }
 
-/// Reads one state.
+/// A reader of the transaction tables in one engine snapshot.
 pub(crate) struct Mvcc<'a> {
     tables: &'a Tables,
     picture: &'a Snapshot,
@@ -45,7 +46,7 @@ impl<'a> Mvcc<'a> {
         Mvcc { tables, picture }
     }
 
-    /// Locks from `start` to before `end`, in order, as long as `take` wants more.
+    /// Calls `take` for each lock in `start..end`, in key order, until it returns `false`.
     pub(crate) fn locks(
         &self,
         start: &[u8],
@@ -62,7 +63,8 @@ impl<'a> Mvcc<'a> {
         Ok(())
     }
 
-    /// Keys from `start` to before `end` that have a lock or a record, ascending or descending, each once.
+    /// Returns the distinct keys in `start..end` that have a lock or a write record, in ascending order or,
+    /// with `reverse`, descending.
     pub(crate) fn keys(&self, start: &[u8], end: &[u8], reverse: bool) -> Result<Keys, StorageError> {
         let locks = self
             .picture
@@ -108,7 +110,7 @@ impl Reader for Mvcc<'_> {
     }
 }
 
-/// Keys of a range, see [`Mvcc::keys`].
+/// Merges the keys of the lock and write tables. Created by [`Mvcc::keys`].
 pub(crate) struct Keys {
     locks: Range,
     writes: Range,
@@ -124,7 +126,7 @@ impl Keys {
         Ok(next.transpose()?.map(|(key, _)| key))
     }
 
-    /// The next key.
+    /// Returns the next distinct key, or `None` at the end of the range.
     pub(crate) fn next(&mut self) -> Result<Option<Bytes>, StorageError> {
         loop {
             if self.next_lock.is_none() {
@@ -155,7 +157,7 @@ impl Keys {
     }
 }
 
-/// Puts changes into a batch; returns how many bytes and keys they are.
+/// Adds the changes to a batch. Returns the number of bytes and of write records that they add.
 pub(crate) fn stage(tables: &Tables, batch: &mut Batch, changes: Vec<Change>) -> (u64, u64) {
     let mut bytes = 0;
     let mut count = 0;
@@ -172,7 +174,7 @@ pub(crate) fn stage(tables: &Tables, batch: &mut Batch, changes: Vec<Change>) ->
             Change::DeleteWrite(key, ts) => batch.delete(&tables.write, versioned(&key, ts)),
             Change::PutValue(key, ts, value) => {
                 bytes += (key.len() + value.len()) as u64;
-                // A copy: the engine may keep what it is given, and this is a slice of a whole request.
+                // Copy the value: the engine may retain it, and it is a slice of the whole request.
                 batch.put(&tables.default, versioned(&key, ts), value.to_vec());
             }
             Change::DeleteValue(key, ts) => batch.delete(&tables.default, versioned(&key, ts)),
@@ -240,9 +242,9 @@ mod tests {
         assert_eq!(all("", "", true), ["d", "c", "bb", "b", "a", "B"]);
         assert_eq!(all("b", "c", false), ["b", "bb"]);
         assert_eq!(all("b", "c", true), ["bb", "b"]);
-        let at = |ts| mvcc.write(b"b", ts).unwrap().map(|(at, _)| at);
+        let visible_ts = |ts| mvcc.write(b"b", ts).unwrap().map(|(commit_ts, _)| commit_ts);
         assert_eq!(
-            [at(2), at(3), at(6), at(7), at(u64::MAX)],
+            [2, 3, 6, 7, u64::MAX].map(visible_ts),
             [None, Some(3), Some(3), Some(7), Some(7)]
         );
     }

@@ -1,7 +1,8 @@
-//! The way to the other stores: one channel and one long stream of Raft's messages of all regions for each.
+//! Sends Raft messages to other stores. Each peer has one channel and one long-lived stream, shared by all
+//! regions.
 //!
 //! ```text
-//!   Raft's thread --Outbox::send--> one queue --Router--> queue of the store --deliver--> Deliver stream
+//!   Raft's thread --Outbox::send--> shared queue --Router--> per-store queue --deliver--> Deliver stream
 //! ```
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -21,18 +22,19 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 use tonic::transport::Channel;
 
-/// The identity of stores.
+/// The identity in every store's TLS certificate.
 pub(crate) const STORE_IDENTITY: &str = "service/flaredb";
-/// Messages on their way to the router; more are dropped, as on a lossy network.
+/// Capacity of the queue to the router. Further messages are dropped, as on a lossy network.
 const OUT_QUEUE: usize = 16_384;
-/// Messages that wait for one store.
+/// Capacity of the message queue for each peer store.
 const STORE_QUEUE: usize = 8_192;
-/// Largest frame accepted, bytes: the largest entry and an append around it.
+/// Maximum size of an incoming frame. It must fit the largest log entry and the append message that carries
+/// it.
 pub(crate) const MAX_FRAME_BYTES: usize = 32 << 20;
-/// Reports of unknown regions that wait.
+/// Capacity of the queue of notifications about messages for unknown regions.
 const UNKNOWN_QUEUE: usize = 256;
 
-/// Where stores are reached, as told by the placement driver and by Raft's configurations.
+/// The addresses of stores, learned from the placement driver and from Raft configurations.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Addresses(Arc<Mutex<BTreeMap<u64, String>>>);
 
@@ -45,12 +47,12 @@ impl Addresses {
         self.lock().get(&store).cloned()
     }
 
-    /// The stores that are known.
+    /// Returns the IDs of all stores with a known address.
     pub(crate) fn all(&self) -> BTreeSet<u64> {
         self.lock().keys().copied().collect()
     }
 
-    /// What the placement driver says is newer than anything else.
+    /// Records an address from the placement driver, which overrides any other source.
     pub(crate) fn set(&self, store: u64, address: &str) {
         if !address.is_empty() {
             self.lock().insert(store, address.to_owned());
@@ -64,14 +66,14 @@ impl Addresses {
     }
 }
 
-/// Raft's way out.
+/// The Raft host's transport. It queues messages for the [`Router`].
 pub(crate) struct Outbox {
     queue: mpsc::Sender<PeerMessage>,
     unknown: mpsc::Sender<(GroupId, NodeId)>,
     addresses: Addresses,
 }
 
-/// The other ends of an [`Outbox`].
+/// The receiving ends of an [`Outbox`].
 pub(crate) struct Ends {
     pub(crate) messages: mpsc::Receiver<PeerMessage>,
     pub(crate) unknown: mpsc::Receiver<(GroupId, NodeId)>,
@@ -92,7 +94,7 @@ impl Outbox {
 
 impl Transport for Outbox {
     fn send(&mut self, message: PeerMessage) {
-        // A full queue is a slow network: Raft sends again.
+        // Drop the message if the queue is full. Raft retransmits.
         let _ = self.queue.try_send(message);
     }
 
@@ -103,7 +105,7 @@ impl Transport for Outbox {
     }
 
     fn unknown_group(&mut self, group: GroupId, from: NodeId) {
-        // The peer speaks of it again.
+        // Drop the notification if the queue is full. The peer's next message triggers another.
         let _ = self.unknown.try_send((group, from));
     }
 }
@@ -113,7 +115,7 @@ struct Route {
     queue: mpsc::Sender<PeerMessage>,
 }
 
-/// Sorts messages by store.
+/// Dispatches outgoing messages to the queue of their destination store.
 pub(crate) struct Router {
     pub(crate) own: Sender,
     pub(crate) identity: Identity,
@@ -144,12 +146,13 @@ impl Router {
                 routes.insert(to, route);
             }
             if let Some(route) = routes.get(&to) {
-                // A full queue is a slow store: Raft sends again.
+                // Drop the message if the store is too slow. Raft retransmits.
                 let _ = route.queue.try_send(message);
             }
         }
     }
 
+    /// Creates a channel to the store and spawns the task that delivers its messages.
     fn route(&self, store: u64, address: &str) -> Option<Route> {
         let options = ChannelOptions {
             connect_timeout: Duration::from_secs(1),

@@ -1,4 +1,5 @@
-//! What other stores send: Raft's messages. Stores show the certificate `service/flaredb`.
+//! The `Peer` service, which receives Raft messages and region queries from other stores. Callers must
+//! present a certificate for `service/flaredb`.
 
 use flaredb_client::wire::own::peer_server::Peer;
 use flaredb_client::wire::own::{Delivered, Frame, LookReply, LookRequest, Sender};
@@ -10,8 +11,8 @@ use tonic::{Request, Response, Status, Streaming};
 use crate::outbox::STORE_IDENTITY;
 use crate::tables::Tables;
 
-/// Serves the other stores.
 pub(crate) struct PeerService {
+    /// The IDs of this store and its cluster.
     pub(crate) own: Sender,
     pub(crate) raft: HostHandle,
     pub(crate) tables: Tables,
@@ -55,7 +56,7 @@ impl Peer for PeerService {
                 if message.from != sender.store {
                     return Err(Status::permission_denied("a message of another store"));
                 }
-                // Dropped when the queue is full: Raft sends again.
+                // The message is dropped if the queue is full. Raft retransmits.
                 let _ = self.raft.step(message);
             }
         }

@@ -1,22 +1,23 @@
-//! Bugs that a test plants on purpose; each must be found by the simulator.
+//! Bugs that tests inject on purpose, to prove that the simulator detects them.
 
-/// A bug of the store.
+/// A bug that can be injected into the store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Planted {
-    /// Compare-and-swap does not see what came before it in the same round.
+    /// Compare-and-swap does not see earlier writes of the same apply batch.
     SwapUnseen,
-    /// The applied index is written before what was applied, not with it.
+    /// The applied index is written before the data instead of atomically with it.
     AppliedFirst,
-    /// A snapshot lacks some pairs.
+    /// A snapshot omits some key-value pairs.
     HalfSnapshot,
-    /// A snapshot that came is not synced before the log is told that it is there.
+    /// A received snapshot is not synced before the log records it as installed.
     UnsyncedRestore,
-    /// A region does not remember whom it has absorbed.
+    /// A region does not record the regions that it has absorbed.
     ForgottenMerge,
-    /// A reader does not stop at the lock of an earlier transaction.
+    /// A reader ignores the lock of an earlier transaction.
     ReadPastLocks,
-    /// A commit without the client takes no new timestamp.
+    /// A one-phase or async commit does not fetch a fresh timestamp.
     CommitInThePast,
-    /// An asynchronous commit that comes too late is left to its client, while readers roll it back.
+    /// An async commit that exceeds its `max_commit_ts` is left for the client to commit, while readers roll
+    /// it back.
     LateSealFallsBack,
 }

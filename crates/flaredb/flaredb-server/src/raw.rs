@@ -1,4 +1,4 @@
-//! Raw calls: values without versions.
+//! Handlers for kvproto's raw API, which stores values without versions or transactions.
 
 use bytes::Bytes;
 use flaredb_client::wire::kvrpcpb as kv;
@@ -12,14 +12,14 @@ use crate::response_size::{self, ResponseSize};
 use crate::store::{Reading, Refusal, Store, check_write_size};
 use crate::tables::{StorageError, borders, borrow};
 
-/// Ranges of one batch of scans, at most.
+/// Maximum number of ranges in one request.
 const MAX_RANGES: usize = 1_024;
 
 fn value(stored: Bytes) -> Result<RawValue, Refusal> {
     RawValue::decode(stored).ok_or_else(|| StorageError::Damaged("raw value").into())
 }
 
-/// A value that is still alive.
+/// Returns the value of `key` unless it is absent or has expired.
 fn live(reading: &Reading, store: &Store, key: &Bytes, now_s: u64) -> Result<Option<RawValue>, Refusal> {
     let Some(stored) = reading.picture.get(&store.tables.raw, key)? else {
         return Ok(None);
@@ -67,7 +67,7 @@ fn pair(key: Bytes, value: Bytes) -> kv::KvPair {
     }
 }
 
-/// One write of raw keys, with the region that it is for.
+/// Applies deletes and puts atomically in one region. Each put is a key, a value and a TTL in seconds.
 pub(crate) async fn write(
     store: &Store,
     access: &Access,
@@ -139,7 +139,7 @@ pub(crate) async fn compare_and_swap(
     Ok((outcome.swapped, outcome.previous))
 }
 
-/// What a scan goes over.
+/// The parameters of one range scan.
 struct Scan {
     start: Bytes,
     end: Bytes,
@@ -200,7 +200,7 @@ pub(crate) async fn batch_scan(
     .await
 }
 
-/// One range within the region. Going backwards, the range is from `end` to before `start`, as kvproto has it.
+/// Scans one range within the region. As in kvproto, a reverse scan covers `end..start`.
 fn scan_one(
     store: &Store,
     reading: &Reading,
@@ -224,7 +224,7 @@ fn scan_one(
 
 type Pairs<'a> = Box<dyn Iterator<Item = Result<(Bytes, Bytes), Refusal>> + 'a>;
 
-/// The keys and values of the region from `low` to before `high` that have not expired.
+/// Returns the unexpired pairs of the region in `low..high`.
 pub(crate) fn live_pairs<'a>(
     store: &'a Store,
     reading: &'a Reading,

@@ -28,7 +28,7 @@ use crate::outbox::Addresses;
 use crate::store::{MAX_ENTRY_BYTES, Store};
 use crate::tables::{StorageError, Tables};
 
-/// The placement driver's reply, kept across the restart.
+/// The file that holds the placement driver's reply across the restart.
 const FILE: &str = "rebuild";
 const POLL: Duration = Duration::from_secs(1);
 
@@ -48,13 +48,15 @@ fn overlap(a: &Region, b: &Region) -> bool {
     a.overlaps(&b.start, &b.end)
 }
 
-/// The replacement regions in `reply` that do not exist here yet, and the old replicas of their keys.
+/// Returns the replacement regions in `reply` that do not exist here yet, and the old local replicas that
+/// overlap them.
 fn pending(tables: &Tables, reply: &JoinReply) -> Result<(Vec<Region>, Vec<Region>), StorageError> {
     let mut local = tables.regions()?;
     let mut new = Vec::new();
     for bytes in &reply.regions {
         let region = Region::decode(bytes.clone()).map_err(|_| StorageError::Damaged("recovered region"))?;
-        // A region that was split off a replacement looks like one, and may be known to the driver first.
+        // A region that was split off a replacement looks like a replacement too, and the placement driver
+        // may know of it before this store does.
         let is_here = |own: &Region| {
             overlap(own, &region) && rebuild_count(own.epoch.version) >= rebuild_count(region.epoch.version)
         };
@@ -69,7 +71,8 @@ fn pending(tables: &Tables, reply: &JoinReply) -> Result<(Vec<Region>, Vec<Regio
     Ok((new, local))
 }
 
-/// Replaces the records only: all regions of a store share its tables, so the data stays where it is.
+/// Replaces the descriptions of the `old` regions with the `new` ones, atomically and durably. All regions of
+/// a store share its tables, so the data does not move.
 fn replace(tables: &Tables, new: &[Region], old: &[Region]) -> Result<(), StorageError> {
     let mut batch = Batch::new();
     old.iter()
@@ -97,13 +100,13 @@ fn replace(tables: &Tables, new: &[Region], old: &[Region]) -> Result<(), Storag
     Ok(tables.engine.persist()?)
 }
 
-/// Asks for replacement regions whenever the rules change.
+/// Spawns a task that asks the placement driver for replacement regions whenever the rules change.
 pub(crate) fn spawn(tasks: &Tasks, store: Store, join: JoinRequest, directory: PathBuf) {
     let stop = tasks.clone();
     tasks.spawn("rebuild", Kind::Critical, async move {
         let mut seen = None;
         loop {
-            // Rules arrive with heartbeats, which wake the process on the same ticks.
+            // Rules arrive with heartbeats. Polling on the same ticks avoids extra wakeups.
             tokio::select! {
                 () = next_tick(POLL) => {}
                 () = stop.stopping() => break,
@@ -125,6 +128,8 @@ pub(crate) fn spawn(tasks: &Tasks, store: Store, join: JoinRequest, directory: P
     });
 }
 
+/// Creates the replacement regions. If they overlap old replicas, saves the reply instead and requests a
+/// restart, after which [`finish`] creates them.
 fn begin(store: &Store, reply: &JoinReply, directory: &Path) -> Result<(), RebuildError> {
     if reply.regions.is_empty() {
         return Ok(());
@@ -159,11 +164,11 @@ pub(crate) fn finish(directory: &Path, store: u64, tables: &Tables) -> Result<()
         match offline::settle(&host, Arc::new(DefaultFileSystem), group) {
             Ok(_) | Err(OfflineError::NoGroup(_)) => {}
             Err(error @ OfflineError::Open(_)) => return Err(error.into()),
-            // What was applied until then is still the best copy that there is.
+            // The entries applied so far are still the best available copy.
             Err(error) => tracing::error!(region = region.id, %error, "the last writes to a region are lost"),
         }
     }
-    // Again, because the logs may have split or merged regions.
+    // Compute the replacements again, because the logs may have split or merged regions.
     let (new, old) = pending(tables, &reply)?;
     replace(tables, &new, &old)?;
     Ok(durable::remove_file(&path)?)
@@ -258,7 +263,7 @@ mod tests {
         regions.sort_by_key(|region| region.id);
         assert_eq!(regions, [neighbor, expected]);
 
-        // A replacement that has moved to other stores must not start again, empty.
+        // A replacement that has moved to other stores must not be recreated here as an empty region.
         replace(&tables, &[], &new).unwrap();
         assert!(offer(&replacement).0.is_empty());
     }

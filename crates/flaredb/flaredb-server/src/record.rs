@@ -1,4 +1,5 @@
-//! What stands in the log, and what applying it answers. Fields are only added, with new numbers.
+//! The commands stored in a region's Raft log, and the outcomes of applying them. For compatibility, fields
+//! may only be added, with new tags.
 
 use bytes::Bytes;
 use flaredb_core::merge::Merging;
@@ -9,13 +10,12 @@ use crate::txn_record::{TxnCommand, TxnOutcome};
 /// One entry of a region's log.
 #[derive(Clone, PartialEq, prost::Message)]
 pub(crate) struct Command {
-    /// The version of the region that the command was made for; in another one it does nothing.
+    /// The region version that the command was proposed for. At any other version the command has no effect.
     #[prost(uint64, tag = "1")]
     pub(crate) version: u64,
-    /// The proposer's clock, seconds since 1970: what has ended by then is not there.
+    /// The proposer's clock in Unix seconds. All replicas use this time to decide which values have expired.
     #[prost(uint64, tag = "2")]
     pub(crate) now_s: u64,
-    /// What to do.
     #[prost(oneof = "Act", tags = "3, 4, 5, 6, 7, 8, 9, 10, 11")]
     pub(crate) act: Option<Act>,
 }
@@ -32,16 +32,17 @@ pub(crate) enum Act {
     Txn(TxnCommand),
     #[prost(message, tag = "7")]
     Expire(Expire),
-    /// The region waits to become a part of another one. Stores of level 2 know this and what follows.
+    /// Freezes the region for a merge into another region. This variant and the following ones require
+    /// feature level 2.
     #[prost(message, tag = "8")]
     Freeze(Merging),
-    /// A neighbour that was frozen for this region becomes a part of it.
+    /// Merges a neighbour that was frozen for this region into it.
     #[prost(message, tag = "9")]
     Absorb(Region),
-    /// Ends the region's epoch: who was frozen for it never becomes a part of this region.
+    /// Advances the region's epoch, so that a region frozen for the old epoch can never be merged into it.
     #[prost(message, tag = "10")]
     Fence(Empty),
-    /// A frozen region goes on.
+    /// Unfreezes the region, aborting its merge.
     #[prost(message, tag = "11")]
     Thaw(Empty),
 }
@@ -49,14 +50,14 @@ pub(crate) enum Act {
 #[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
 pub(crate) struct Empty {}
 
-/// Raw keys whose time is over go; the others stay.
+/// Deletes those of the given raw keys that have expired.
 #[derive(Clone, PartialEq, prost::Message)]
 pub(crate) struct Expire {
     #[prost(bytes = "bytes", repeated, tag = "1")]
     pub(crate) keys: Vec<Bytes>,
 }
 
-/// Changes of raw keys: first the ranges, then deletions, then puts.
+/// Changes to raw keys, applied in this order: range deletions, deletions, puts.
 #[derive(Clone, PartialEq, prost::Message)]
 pub(crate) struct RawWrite {
     #[prost(message, repeated, tag = "1")]
@@ -79,7 +80,7 @@ pub(crate) struct KeyRange {
 pub(crate) struct Put {
     #[prost(bytes = "bytes", tag = "1")]
     pub(crate) key: Bytes,
-    /// In its stored form, with its end (`flaredb_core::raw`).
+    /// The encoded value, including its expiry time (see `flaredb_core::raw`).
     #[prost(bytes = "bytes", tag = "2")]
     pub(crate) value: Bytes,
 }
@@ -88,10 +89,10 @@ pub(crate) struct Put {
 pub(crate) struct RawCas {
     #[prost(bytes = "bytes", tag = "1")]
     pub(crate) key: Bytes,
-    /// Absent: the key must not be there.
+    /// The expected current value, or `None` if the key must not exist.
     #[prost(bytes = "bytes", optional, tag = "2")]
     pub(crate) expected: Option<Bytes>,
-    /// In its stored form; absent: the key is deleted.
+    /// The encoded new value, or `None` to delete the key.
     #[prost(bytes = "bytes", optional, tag = "3")]
     pub(crate) value: Option<Bytes>,
 }
@@ -101,26 +102,28 @@ pub(crate) struct Split {
     /// First key of the upper half.
     #[prost(bytes = "bytes", tag = "1")]
     pub(crate) at: Bytes,
-    /// The upper half's number.
+    /// Region ID of the upper half.
     #[prost(uint64, tag = "2")]
     pub(crate) id: u64,
 }
 
-/// The answer of applying one command.
+/// The result of applying one command.
 #[derive(Clone, PartialEq, prost::Message)]
 pub(crate) struct Outcome {
-    /// The command was made for another version of the region, or for keys outside it, and did nothing.
+    /// The command had no effect, because it was proposed for another version of the region or for keys
+    /// outside it.
     #[prost(bool, tag = "1")]
     pub(crate) stale: bool,
-    /// Of compare-and-swap: whether it went on, and what was there.
+    /// Whether a compare-and-swap succeeded.
     #[prost(bool, tag = "2")]
     pub(crate) swapped: bool,
+    /// The value that a compare-and-swap found.
     #[prost(bytes = "bytes", optional, tag = "3")]
     pub(crate) previous: Option<Bytes>,
-    /// The command cannot be carried out at all.
+    /// The reason why the command was rejected, or empty if it was not.
     #[prost(string, tag = "4")]
     pub(crate) refused: String,
-    /// Of a command of a transaction.
+    /// The result of a transaction command.
     #[prost(message, optional, tag = "5")]
     pub(crate) txn: Option<TxnOutcome>,
 }

@@ -1,10 +1,11 @@
-//! Refusals in the words of kvproto: its messages have no common place for them.
+//! Builds kvproto responses that reject a request. Each response type has its own field for such an error.
 
 use flaredb_client::wire::{errorpb, kvrpcpb as kv};
 
-/// An answer that only says why the request was refused: clients hand it on, and do not try again.
+/// A response that can carry just the reason for a rejection, which clients return to the application without
+/// retrying.
 pub(crate) trait Refused {
-    fn refused(why: String) -> Self;
+    fn refused(reason: String) -> Self;
 }
 
 fn aborted(why: String) -> kv::KeyError {
@@ -14,8 +15,8 @@ fn aborted(why: String) -> kv::KeyError {
     }
 }
 
-/// For responses that have no error but the region's. `RaftEntryTooLarge` is the only one of those that clients report with its
-/// message instead of retrying.
+/// Builds the error for responses that only have a region error field. `RaftEntryTooLarge` is the only region
+/// error that clients report with its message instead of retrying.
 fn terminal(why: String) -> errorpb::Error {
     errorpb::Error {
         message: why,
@@ -27,19 +28,19 @@ fn terminal(why: String) -> errorpb::Error {
 macro_rules! refused {
     ($field:ident = $make:expr; $($kind:ident)*) => {
         $(impl Refused for kv::$kind {
-            fn refused(why: String) -> Self {
+            fn refused(reason: String) -> Self {
                 let make: fn(String) -> _ = $make;
-                Self { $field: make(why), ..Default::default() }
+                Self { $field: make(reason), ..Default::default() }
             }
         })*
     };
 }
 
-refused!(error = |why| why; RawGetResponse RawPutResponse RawBatchPutResponse RawDeleteResponse RawBatchDeleteResponse
+refused!(error = |reason| reason; RawGetResponse RawPutResponse RawBatchPutResponse RawDeleteResponse RawBatchDeleteResponse
     RawDeleteRangeResponse RawGetKeyTtlResponse RawCasResponse RawChecksumResponse DeleteRangeResponse UnsafeDestroyRangeResponse);
-refused!(error = |why| Some(aborted(why)); GetResponse ScanResponse CommitResponse CleanupResponse BatchGetResponse
+refused!(error = |reason| Some(aborted(reason)); GetResponse ScanResponse CommitResponse CleanupResponse BatchGetResponse
     BatchRollbackResponse ScanLockResponse ResolveLockResponse GcResponse CheckTxnStatusResponse TxnHeartBeatResponse
     CheckSecondaryLocksResponse BufferBatchGetResponse);
-refused!(errors = |why| vec![aborted(why)]; PrewriteResponse PessimisticLockResponse PessimisticRollbackResponse FlushResponse);
-refused!(region_error = |why| Some(terminal(why)); RawBatchGetResponse RawScanResponse RawBatchScanResponse
+refused!(errors = |reason| vec![aborted(reason)]; PrewriteResponse PessimisticLockResponse PessimisticRollbackResponse FlushResponse);
+refused!(region_error = |reason| Some(terminal(reason)); RawBatchGetResponse RawScanResponse RawBatchScanResponse
     SplitRegionResponse GetHealthFeedbackResponse);

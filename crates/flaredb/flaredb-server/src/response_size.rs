@@ -1,7 +1,8 @@
-//! Bounds the response to a read of many keys without cutting it short.
+//! Limits the size of responses to multi-key reads without truncating them.
 //!
-//! kvproto has no "more follows": a client takes fewer pairs than its limit for the end of the region. But clients do page by
-//! region. So a region that holds more than one response can carry is split, and the client is told to look it up again.
+//! kvproto cannot signal that more results follow: a client that receives fewer pairs than its limit assumes
+//! that it reached the end of the region. Clients do page by region, however. So a region that is too large
+//! for one response is split, and the client is told to look it up again.
 
 use flaredb_core::region::Region;
 use tonic::{Code, Status};
@@ -50,7 +51,8 @@ pub(crate) async fn scan<T: Send + 'static>(
     }
 }
 
-/// Turns the failure of [`ResponseSize::add`] into a split of the region. Other refusals pass.
+/// Splits the region if `refusal` came from [`ResponseSize::add`], and returns the error for the client.
+/// Other refusals are returned unchanged.
 pub(crate) async fn split_if_exceeded(store: &Store, region: &Region, refusal: Refusal) -> Refusal {
     let why = match refusal {
         Refusal::Status(status) if status.code() == Code::ResourceExhausted => status.message().to_owned(),
@@ -58,7 +60,7 @@ pub(crate) async fn split_if_exceeded(store: &Store, region: &Region, refusal: R
     };
     match split::shrink(store, region, MAX_BYTES, MAX_PAIRS).await {
         Err(error) => error.into(),
-        // The request names the same keys many times.
+        // The region is small enough, so the request must name the same keys many times.
         Ok(false) => Refusal::Full(why),
         Ok(true) => match store.shared.get(region.id) {
             Some(now) if now.epoch.version == region.epoch.version => {

@@ -1,5 +1,6 @@
-//! Who reaches which keyspace, and what it may use: the configuration, and the placement driver's rules for the databases of
-//! tenants. The rules are kept on disk, so that a store which starts without the driver goes by those that it had.
+//! Access control and quotas for keyspaces. They come from the configuration and from the placement driver's
+//! rules for tenant databases. The rules are stored on disk, so that a store that starts while the placement
+//! driver is unreachable enforces the last ones it received.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -25,18 +26,20 @@ use crate::store::Refusal;
 
 const FILE: &str = "rules";
 
-/// A tenant's database.
+/// The rule and rate limiter of a tenant's database.
 #[derive(Debug)]
 struct Database {
     rule: own::Rule,
-    /// `None`: as many requests as come.
+    /// `None` if the database has no rate limit.
     bucket: Option<Mutex<Bucket>>,
 }
 
+/// One revision of the placement driver's rules, indexed for lookups.
 #[derive(Debug, Default)]
 struct Current {
     revision: u64,
     databases: BTreeMap<KeyspaceId, Database>,
+    /// The keyspaces that each certificate identity may access.
     readers: BTreeMap<String, BTreeSet<KeyspaceId>>,
 }
 
@@ -59,7 +62,7 @@ impl Current {
     }
 }
 
-/// What this store goes by.
+/// The access rules and quotas that this store enforces.
 #[derive(Debug)]
 pub(crate) struct Rules {
     configured: Grants,
@@ -68,7 +71,7 @@ pub(crate) struct Rules {
 }
 
 impl Rules {
-    /// Those of the configuration, and those that were kept.
+    /// Combines the configured grants with the rules stored in `dir`. An unreadable rules file is an error.
     pub(crate) fn load(dir: &Path, configured: &[Grant]) -> io::Result<Rules> {
         let mut grants = Grants::default();
         for grant in configured {
@@ -99,7 +102,7 @@ impl Rules {
         self.current().revision
     }
 
-    /// The rules as the placement driver sent them last.
+    /// Returns the rules as the placement driver last sent them.
     pub(crate) fn kept(&self) -> own::Rules {
         let current = self.current();
         own::Rules {
@@ -112,14 +115,16 @@ impl Rules {
         }
     }
 
-    /// Goes by other rules from now on.
+    /// Replaces the rules. They are written to disk before they take effect, so a crash cannot restore access
+    /// that was already revoked.
     pub(crate) fn set(&self, rules: own::Rules) -> io::Result<()> {
         durable::write(&self.dir.join(FILE), &rules.encode_to_vec(), 0o666)?;
         *self.current.write().unwrap_or_else(PoisonError::into_inner) = Arc::new(Current::new(rules));
         Ok(())
     }
 
-    /// What the sender of a request reaches, by what the listener put into its extensions.
+    /// Returns the keyspaces that a request's sender may access, based on the identity that the listener put
+    /// into the request's extensions.
     pub(crate) fn access(&self, extensions: &Extensions) -> Result<Access, Status> {
         if let Some(identity) = extensions.get::<PeerIdentity>() {
             let mut access = self.configured.of_identity(&identity.path);
@@ -135,7 +140,7 @@ impl Rules {
         Err(Status::unauthenticated("a client certificate is required"))
     }
 
-    /// Whether any database has a limit of requests.
+    /// Returns whether any database has a rate limit.
     pub(crate) fn limits_rates(&self) -> bool {
         self.current()
             .databases
@@ -143,7 +148,8 @@ impl Rules {
             .any(|database| database.bucket.is_some())
     }
 
-    /// This store lets as much of a database's rate through as it leads of its regions.
+    /// Sets this store's share of each database's rate limit, in proportion to the number of its regions that
+    /// the store leads.
     pub(crate) fn share(&self, led: &BTreeMap<KeyspaceId, usize>) {
         for (id, database) in &self.current().databases {
             if let Some(bucket) = &database.bucket {
@@ -154,7 +160,8 @@ impl Rules {
         }
     }
 
-    /// Counts a request to a region. The platform's own are not a tenant's.
+    /// Charges a request to the rate limit of the region's database. Platform requests, which have full
+    /// access, are exempt.
     pub(crate) fn count(&self, region: &Region, access: &Access) -> Result<(), Refusal> {
         if *access == Access::All {
             return Ok(());
@@ -178,7 +185,8 @@ impl Rules {
         })
     }
 
-    /// Fails when the region's database has no room for more. The operator has: a full database can be restored.
+    /// Fails if the region's database has reached its size quota. Callers with full access are exempt, so
+    /// that a full database can be restored.
     pub(crate) fn check_room(&self, region: &Region, access: &Access) -> Result<(), Refusal> {
         if *access == Access::All {
             return Ok(());
@@ -194,7 +202,8 @@ impl Rules {
         }
     }
 
-    /// The bytes that a region's database may hold, and whether it has reached them.
+    /// Returns the size quota in bytes of the region's database, if it has one, and whether it has been
+    /// reached.
     pub(crate) fn limit(&self, region: &Region) -> Option<(u64, bool)> {
         let (_, id) = region.keyspace()?;
         let current = self.current();
@@ -239,7 +248,7 @@ mod tests {
         };
         let tenant = Access::Some(BTreeSet::from([KeyspaceId(3)]));
         let room = |id, access| rules.check_room(&region(id), access);
-        assert!(matches!(room(3, &tenant), Err(Refusal::Full(why)) if why.contains("`db3`")));
+        assert!(matches!(room(3, &tenant), Err(Refusal::Full(message)) if message.contains("`db3`")));
         assert!(room(4, &tenant).is_ok() && room(0, &tenant).is_ok() && room(3, &Access::All).is_ok());
         let count = |id, access| {
             (0..10)

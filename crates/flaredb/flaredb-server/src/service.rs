@@ -1,5 +1,5 @@
-//! The calls of kvproto's `Tikv` service, with the keys of API V2: each is one function of [`crate::raw`] or [`crate::txn`] and
-//! an answer. Requests arrive through [`crate::version1`].
+//! The RPC handlers of kvproto's `Tikv` service, for API V2 keys. Each handler calls into [`crate::raw`] or
+//! [`crate::txn`] and builds the response. Requests arrive through [`crate::version1`].
 
 use bytes::Bytes;
 use flaredb_client::wire::kvrpcpb as kv;
@@ -12,10 +12,10 @@ use crate::refused::Refused;
 use crate::store::{Refusal, Store};
 use crate::{checksum, split_request, txn, txn_service};
 
-/// Most keys of one batch.
+/// Maximum number of keys in one batch request.
 const MAX_BATCH: usize = 65_536;
 
-/// Serves clients. Clones share the store.
+/// The client-facing service. Clones share the store.
 #[derive(Clone)]
 pub(crate) struct TikvService {
     pub(crate) store: Store,
@@ -29,7 +29,8 @@ impl TikvService {
     }
 }
 
-/// The answer; an error of the region goes into its own field, by which clients find their way.
+/// Builds the response from a handler's result. A region error goes into the `region_error` field, which
+/// tells the client to refresh its routing.
 macro_rules! answer {
     ($outcome:expr, $kind:ident, |$value:pat_param| $reply:expr) => {
         match $outcome {
@@ -38,7 +39,7 @@ macro_rules! answer {
                 region_error: Some(*error),
                 ..Default::default()
             })),
-            Err(Refusal::Full(why)) => Ok(Response::new(kv::$kind::refused(why))),
+            Err(Refusal::Full(reason)) => Ok(Response::new(kv::$kind::refused(reason))),
             Err(Refusal::Status(status)) => Err(status),
         }
     };
@@ -53,7 +54,7 @@ fn check_batch(count: usize) -> Result<(), Status> {
     Ok(())
 }
 
-/// Column families are an old way to keep kinds of values apart; API version 2 has one.
+/// Rejects all column families except the default one, because API V2 has no others.
 fn check_cf(cf: &str) -> Result<(), Status> {
     match cf {
         "" | "default" => Ok(()),
@@ -63,7 +64,7 @@ fn check_cf(cf: &str) -> Result<(), Status> {
     }
 }
 
-/// Pairs of a batch with their times to live: one for each, one for all, or none.
+/// Returns the pairs of a batch with their TTLs. A request has one TTL per pair, one for all pairs, or none.
 fn with_ttls(request: &kv::RawBatchPutRequest) -> Result<Vec<(Bytes, Bytes, u64)>, Status> {
     let ttls = &request.ttls;
     let pairs = &request.pairs;
@@ -206,7 +207,8 @@ impl TikvService {
         let access = self.access(&request)?;
         let request = request.into_inner();
         check_cf(&request.cf)?;
-        // Taken before the read: a later second could leave a live value with 0, which means that it never expires.
+        // Read the clock before the value. With a later time, a live value could get a TTL of 0, which means
+        // that it never expires.
         let now = now_s();
         let found = raw::get(&self.store, &access, request.context.as_ref(), &request.key).await;
         answer!(found, RawGetKeyTtlResponse, |value| kv::RawGetKeyTtlResponse {
@@ -340,7 +342,7 @@ impl TikvService {
     pub(crate) async fn kv_get(&self, request: Request<kv::GetRequest>) -> Answer<kv::GetResponse> {
         let access = self.access(&request)?;
         let found = txn::get(&self.store, &access, &request.into_inner()).await;
-        answer!(found, GetResponse, |found| match found {
+        answer!(found, GetResponse, |lookup| match lookup {
             Ok(value) => kv::GetResponse {
                 not_found: value.is_none(),
                 commit_ts: value.as_ref().map_or(0, |(_, commit_ts)| *commit_ts),
@@ -407,7 +409,8 @@ impl TikvService {
     }
 
     pub(crate) async fn kv_gc(&self, request: Request<kv::GcRequest>) -> Answer<kv::GcResponse> {
-        // Stores collect by the placement driver's safe point; who asks here has an old client, and loses nothing.
+        // Only old clients call this. Ignoring it is safe, because stores garbage-collect up to the placement
+        // driver's safe point.
         self.access(&request)?;
         Ok(Response::new(kv::GcResponse::default()))
     }

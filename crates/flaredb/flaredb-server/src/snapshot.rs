@@ -1,11 +1,15 @@
-//! A region's whole content, as a stream.
+//! Raft snapshots: the complete content of a region as a stream of frames.
 //!
 //! ```text
 //!   kind (1) | key length (4) | value length (4) | key | value
-//!   kind 0: the region's description (first), 1 to 4: a pair of raw, lock, write, default, 255: the end
+//!
+//!   kind 0:      the region's description (first frame)
+//!   kind 1 to 4: a pair of the table raw, lock, write or default
+//!   kind 255:    end of the snapshot
 //! ```
-//! A region is at most a little larger than the size at which it is split, so what is written at once when the snapshot
-//! is installed has a bound.
+//!
+//! A snapshot is installed in a single engine batch. Its size is bounded, because a region grows only
+//! slightly beyond the size at which it is split.
 
 use std::ops::Bound;
 
@@ -29,16 +33,17 @@ fn frame(out: &mut BytesMut, kind: u8, key: &[u8], value: &[u8]) {
     out.put_slice(value);
 }
 
-/// Reads a region out.
+/// Serializes a region from an engine snapshot.
 pub(crate) struct Source {
     tables: Tables,
     picture: Snapshot,
     region: Region,
-    /// The next keyspace to be begun; `None`: the description comes first.
+    /// Index of the next table to read, or `None` until the description has been written.
     next: Option<usize>,
+    /// The frame kind and iterator of the table being read.
     open: Option<(u8, Range)>,
     ended: bool,
-    /// A planted bug: every so many-th pair is left out.
+    /// For a planted bug: omits every n-th pair.
     lose_every: Option<u64>,
     pairs: u64,
 }
@@ -106,7 +111,8 @@ impl SnapshotSource for Source {
     }
 }
 
-/// Takes a region in: pieces wait in the keyspace `incoming`.
+/// Receives a snapshot. Its chunks are staged in the `incoming` table, so the replica is unchanged until
+/// [`Sink::install`].
 pub(crate) struct Sink {
     tables: Tables,
     region: u64,
@@ -139,7 +145,7 @@ impl Sink {
         );
     }
 
-    /// What it is a snapshot of.
+    /// Returns the region description from the first frame of the staged snapshot.
     fn told(&self) -> Result<Region, StorageError> {
         let picture = self.tables.engine.snapshot()?;
         let mut rest = BytesMut::new();
@@ -154,8 +160,8 @@ impl Sink {
         Err(StorageError::Damaged("snapshot"))
     }
 
-    /// The regions here that are a part of the told one by now. `None`: another one holds some of its keys; that one has to hear
-    /// first what became of it.
+    /// Returns the local regions that `told` has absorbed. Returns `None` if any other local region overlaps
+    /// it; that region must be updated or removed before the snapshot can be installed.
     fn merged(&self, told: &Region) -> Result<Option<Vec<Region>>, StorageError> {
         let others = self.tables.regions()?.into_iter();
         let (merged, others): (Vec<Region>, Vec<Region>) =
@@ -167,8 +173,9 @@ impl Sink {
         Ok((!blocked).then_some(merged))
     }
 
-    /// Puts the snapshot in the place of what is here of the region, in one batch, and makes it durable. Returns the region, and those
-    /// that have ended with it.
+    /// Replaces the local replica with the snapshot and syncs it. Everything is written in one batch, so a
+    /// crash leaves either the old replica or the new one. Returns the region and the IDs of the local
+    /// regions that it has absorbed.
     pub(crate) fn install(
         &self,
         before: Option<&Region>,
@@ -205,12 +212,10 @@ impl Sink {
                         region = Some(told);
                     }
                     (END, Some(_)) => ended = true,
-                    (place, Some(_)) => {
+                    (table_number, Some(_)) => {
                         let data = self.tables.data();
-                        let place = usize::from(place)
-                            .checked_sub(1)
-                            .and_then(|place| data.get(place));
-                        let (keyspace, _) = place.ok_or_else(damaged)?;
+                        let table = usize::from(table_number).checked_sub(1).and_then(|i| data.get(i));
+                        let (keyspace, _) = table.ok_or_else(damaged)?;
                         batch.put(keyspace, key, value);
                     }
                     (_, None) => return Err(damaged()),
@@ -230,18 +235,19 @@ impl Sink {
     }
 }
 
-/// One whole frame from the front.
+/// Removes the first frame from the buffer and returns its kind, key and value. Returns `None` if the frame
+/// is incomplete.
 fn take(rest: &mut BytesMut) -> Option<(u8, Bytes, Bytes)> {
     let mut head = rest.get(..HEAD)?;
     let kind = head.get_u8();
-    let key = head.get_u32() as usize;
-    let value = head.get_u32() as usize;
-    if rest.len() < HEAD + key + value {
+    let key_len = head.get_u32() as usize;
+    let value_len = head.get_u32() as usize;
+    if rest.len() < HEAD + key_len + value_len {
         return None;
     }
     rest.advance(HEAD);
-    let key = rest.split_to(key).freeze();
-    let value = rest.split_to(value).freeze();
+    let key = rest.split_to(key_len).freeze();
+    let value = rest.split_to(value_len).freeze();
     Some((kind, key, value))
 }
 

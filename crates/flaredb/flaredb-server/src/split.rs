@@ -1,4 +1,5 @@
-//! Regions that have grown too large are cut in two, by their leaders.
+//! Measures the regions that this store leads, and splits those that are too large or receive too many
+//! requests.
 
 use std::time::Duration;
 
@@ -14,29 +15,29 @@ use crate::record::{Act, Split};
 use crate::store::Store;
 use crate::tables::{StorageError, Tables, borrow};
 
-/// Cuts of one region in one look; the rest at the next one.
+/// Maximum number of splits of one region per check. The rest follow in the next check.
 const MAX_CUTS: usize = 128;
 
-/// When a region is too large.
+/// The thresholds above which a region is split, and the interval between checks.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Limits {
     pub(crate) bytes: u64,
     pub(crate) keys: u64,
-    /// Requests a second; 0: no limit.
+    /// Requests per second, or 0 for no limit.
     pub(crate) requests: u64,
     pub(crate) period: Duration,
 }
 
-/// What a look at a region found.
+/// The result of scanning a region.
 #[derive(Debug, Default, PartialEq, Eq)]
 struct Measured {
     bytes: u64,
     keys: u64,
-    /// First keys of the parts that it is to be cut into, but for the first.
+    /// The keys at which to split the region, in ascending order.
     cuts: Vec<Bytes>,
 }
 
-/// Looks at the regions that this store leads, for ever.
+/// Checks the regions that this store leads periodically, until shutdown.
 pub(crate) async fn run(store: Store, pd: Pd, limits: Limits, tasks: Tasks) -> Result<(), StorageError> {
     loop {
         tokio::select! {
@@ -53,14 +54,14 @@ pub(crate) async fn run(store: Store, pd: Pd, limits: Limits, tasks: Tasks) -> R
     }
 }
 
-/// What `pick` finds in the regions that this store leads.
+/// Applies `pick` to each region that this store leads and collects the results.
 fn of_led<T>(store: &Store, pick: impl Fn(&Known) -> Option<T>) -> Vec<T> {
     let led = store.raft.led();
     let known = store.shared.lock();
     led.iter().filter_map(|(id, _)| pick(known.get(id)?)).collect()
 }
 
-/// Whether a region may have grown too large, or shrunk, since it was measured.
+/// Returns whether a region has changed enough since its last measurement to be measured again.
 fn is_due(store: &Store, known: &Known, limits: Limits) -> bool {
     known.written_bytes.saturating_add(known.bytes) > limits.bytes && known.written_bytes > limits.bytes / 8
         || known.written_keys.saturating_add(known.keys) > limits.keys && known.written_keys > limits.keys / 8
@@ -69,7 +70,7 @@ fn is_due(store: &Store, known: &Known, limits: Limits) -> bool {
         || known.written_keys > 0 && weighed(store, known)
 }
 
-/// A region that gets too many requests, with the key in the middle of them.
+/// Returns the region and its median requested key if it exceeds the request limit.
 fn busy(known: &Known, limits: Limits) -> Option<(Region, Bytes)> {
     if limits.requests == 0 || known.load.rate() <= limits.requests || known.region.keyspace().is_none() {
         return None;
@@ -77,7 +78,8 @@ fn busy(known: &Known, limits: Limits) -> Option<(Region, Bytes)> {
     Some((known.region.clone(), known.load.middle(&known.region)?))
 }
 
-/// Whether a limited database has to know anew what a region holds that was written to: what was overwritten or deleted counts no more.
+/// Returns whether a region that was written to must be measured again for its database's size quota. Only a
+/// measurement discounts overwritten and deleted data.
 fn weighed(store: &Store, known: &Known) -> bool {
     match store.rules.limit(&known.region) {
         Some((_, true)) => true,
@@ -91,7 +93,8 @@ async fn look(store: &Store, pd: &Pd, region: Region, limits: Limits) -> Result<
         known.written_bytes = 0;
         known.written_keys = 0;
         known.deleted_keys = 0;
-        // The placement driver would take it for empty, and merge it.
+        // Report the size as unknown meanwhile. Otherwise the placement driver could take the region for
+        // empty and merge it.
         known.measured = false;
     }
     let measured = measure_blocking(store, &region, limits).await?;
@@ -107,7 +110,7 @@ async fn look(store: &Store, pd: &Pd, region: Region, limits: Limits) -> Result<
     Ok(())
 }
 
-/// Splits a region now if it holds more than this. `false`: it does not.
+/// Splits the region now if it holds more than `bytes` or `keys`. Returns `false` if no split is needed.
 pub(crate) async fn shrink(
     store: &Store,
     region: &Region,
@@ -135,7 +138,7 @@ async fn measure_blocking(store: &Store, region: &Region, limits: Limits) -> Res
     measured.map_err(|_| StorageError::Damaged("measure of a region"))?
 }
 
-/// Splits the region at these keys, in their order.
+/// Splits the region at the given keys, which must be in ascending order.
 async fn cut(store: &Store, pd: &Pd, region: &Region, cuts: Vec<Bytes>) {
     let count = u32::try_from(cuts.len()).unwrap_or(1);
     let first = match pd.alloc_ids(count).await {
@@ -145,7 +148,7 @@ async fn cut(store: &Store, pd: &Pd, region: &Region, cuts: Vec<Bytes>) {
             return;
         }
     };
-    // From the end: the lower part keeps its number, and the next cut lies in it.
+    // Split from the end: the lower part keeps the region's ID and contains the next split key.
     for (at, id) in cuts.into_iter().rev().zip(first..) {
         let Some(current) = store.shared.get(region.id) else {
             return;
@@ -160,14 +163,15 @@ async fn cut(store: &Store, pd: &Pd, region: &Region, cuts: Vec<Bytes>) {
     }
 }
 
-/// Goes over the region and finds where to cut it: into parts of half the limit.
+/// Scans the region. If it exceeds a limit, also finds the keys that split it into parts of half the limit.
 fn measure(tables: &Tables, region: &Region, limits: Limits) -> Result<Measured, StorageError> {
     let picture = tables.engine.snapshot()?;
     let mut found = Measured::default();
-    let (mut part_bytes, mut part_keys);
-    let part = (limits.bytes / 2 + 1, limits.keys / 2 + 1);
-    // Versions of one key stay together: a cut lies before the first of them. A region has raw keys or versions; long values
-    // of versions lie apart from their records.
+    let max_part_bytes = limits.bytes / 2 + 1;
+    let max_part_keys = limits.keys / 2 + 1;
+    // Splits fall only between user keys, so all versions of a key stay together. A region has either raw or
+    // transactional data. Long transactional values are in `default`, separate from their write records, and
+    // count only as bytes.
     for (keyspace, encoded) in [
         (&tables.raw, false),
         (&tables.write, true),
@@ -176,8 +180,8 @@ fn measure(tables: &Tables, region: &Region, limits: Limits) -> Result<Measured,
         let are_values = keyspace == &tables.default;
         let range = Tables::range_in(&region.start, &region.end, encoded);
         let mut last = Bytes::new();
-        part_bytes = 0;
-        part_keys = 0;
+        let mut part_bytes = 0;
+        let mut part_keys = 0;
         for pair in picture.range(keyspace, borrow(&range))? {
             let (key, value) = pair?;
             let size = (key.len() + value.len()) as u64;
@@ -186,7 +190,10 @@ fn measure(tables: &Tables, region: &Region, limits: Limits) -> Result<Measured,
             } else {
                 key
             };
-            if (part_bytes >= part.0 || part_keys >= part.1) && user != last && user > region.start {
+            if (part_bytes >= max_part_bytes || part_keys >= max_part_keys)
+                && user != last
+                && user > region.start
+            {
                 if found.cuts.len() < MAX_CUTS {
                     found.cuts.push(user.clone());
                 }

@@ -11,11 +11,12 @@ use crate::convert;
 use crate::record::{Act, Split};
 use crate::store::{Refusal, Store};
 
-/// Clients cannot split a database into more regions per store than this. Even an idle region costs processor time, and no
-/// quota counts that.
+/// Maximum number of regions per store into which clients can split a database. Even an idle region costs CPU
+/// time, which no quota accounts for.
 const MAX_REGIONS: usize = 1_024;
 
-/// The mode of the request's keys: the region's, because older clients do not set `is_raw_kv`.
+/// Returns the mode of the request's keys. It is taken from the region, because older clients do not set
+/// `is_raw_kv`.
 pub(crate) fn mode(store: &Store, request: &kv::SplitRegionRequest) -> Mode {
     let half = store.keyspace_of(request.context.as_ref());
     half.map_or(Mode::Txn, |(mode, _)| mode)
@@ -39,7 +40,7 @@ pub(crate) async fn split(
         let first_id = store.pd.alloc_ids(count).await;
         let first_id =
             first_id.map_err(|error| convert::busy(&format!("cannot allocate region IDs: {error}")))?;
-        // From the end: the lower part keeps its ID, and the next key lies in it.
+        // Split from the end: the lower part keeps the region's ID and contains the next split key.
         for (at, id) in keys.into_iter().rev().zip(first_id..) {
             let halves = lower.split(&at, id);
             let (left, right) = halves.map_err(|error| Status::invalid_argument(error.to_string()))?;
@@ -62,7 +63,7 @@ pub(crate) async fn split(
     })
 }
 
-/// Returns `count` if the region's database may have so many more regions.
+/// Returns `count` as a `u32` if the region's database may have that many more regions.
 fn check_limit(store: &Store, region: &Region, count: usize) -> Result<u32, Refusal> {
     let database = |region: &Region| region.keyspace().map(|(_, id)| id);
     let Some(id) = database(region) else {

@@ -1,4 +1,5 @@
-//! Bringing a store up: the port first, then its number, its state, Raft, and the services.
+//! Store startup: binds the port, obtains a store ID, opens the engine and the Raft log, and starts the
+//! services and background tasks.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
@@ -39,16 +40,17 @@ use crate::tables::{StorageError, Tables};
 use crate::version1::Version1;
 use crate::waiters::Waiters;
 
-/// Connections at once.
 const MAX_CONNECTIONS: usize = 4096;
-/// Largest gRPC message, bytes. It is far above the largest write, because a message carries many requests, and because one
-/// that is too large ends its stream with all other requests on it.
+/// Maximum size of a gRPC message. It is far above the largest write, because one message carries many
+/// requests, and an oversized message ends its stream along with all other requests on it.
 const MAX_MESSAGE_BYTES: usize = 512 << 20;
-/// Time for the last answers at a stop. It is always used up: the streams of other stores never end.
+/// Time for requests to finish at shutdown. It always runs out, because the streams from other stores never
+/// end.
 const DRAIN: Duration = Duration::from_secs(1);
-/// Pause before the placement driver is asked for a number again.
+/// Delay between attempts to get a store ID from the placement driver.
 const JOIN_PAUSE: Duration = Duration::from_millis(500);
-/// Raft's clock: ten heart-beats of idle regions a second would be most of an idle store's work.
+/// Length of a Raft tick. It is long because ten heartbeats per second for each region would be most of an
+/// idle store's work.
 const TICK: Duration = Duration::from_millis(200);
 const ELECTION_TICKS: usize = 10;
 const HEARTBEAT_TICKS: usize = 4;
@@ -56,36 +58,31 @@ const LEASE_TICKS: u64 = 6;
 const REQUEST_TIMEOUT_TICKS: u64 = 25;
 const MEMTABLE_BYTES: u64 = 8 << 20;
 
-/// Why a store cannot start, or had to stop.
+/// An error that prevents a store from starting.
 #[derive(Debug, thiserror::Error)]
 pub enum ServerError {
-    /// The certificate cannot be used.
+    /// The TLS certificate cannot be loaded.
     #[error(transparent)]
     Tls(#[from] TlsError),
-    /// The certificate is of somebody else.
+    /// The certificate does not have a store's identity.
     #[error("the certificate's identity is `{found}`, but a store needs `{STORE_IDENTITY}`")]
     Identity {
-        /// What it says.
+        /// The identity in the certificate.
         found: String,
     },
-    /// The port is taken.
+    /// The listen address cannot be bound.
     #[error(transparent)]
     Bind(#[from] BindError),
-    /// A folder or file of the data folder cannot be made or read.
+    /// A file in the data directory cannot be created or read.
     #[error("cannot create or read `{path}`; check its permissions and the disk")]
-    Folder {
-        /// The folder or file.
-        path: PathBuf,
-        /// What the system says.
-        source: std::io::Error,
-    },
-    /// The placement driver refuses this store.
+    Folder { path: PathBuf, source: std::io::Error },
+    /// The placement driver rejected this store.
     #[error("the placement driver rejected this store: {0}")]
     Refused(String),
-    /// The data folder belongs to another cluster.
+    /// The data directory belongs to another cluster.
     #[error("the data directory `{0}` belongs to another FlareDB cluster; correct data_dir or pd")]
     OtherCluster(PathBuf),
-    /// An address of a placement driver cannot be used.
+    /// A placement driver's address is unusable.
     #[error(transparent)]
     Pd(#[from] flaredb_client::Error),
     /// The stored state cannot be opened.
@@ -102,10 +99,9 @@ impl From<StorageError> for ServerError {
     }
 }
 
-/// Starts a store in the task group and returns when it serves; it goes on until the group stops.
+/// Starts a store in the task group and returns once it is serving. The store runs until the group stops.
 ///
-/// # Errors
-/// [`ServerError`] when it cannot start. What goes wrong later is the failure of a critical task of the group.
+/// The returned error covers only startup. A later error fails one of the group's critical tasks.
 pub fn run(config: Config, tasks: Tasks) -> RoleFuture<ServerError> {
     Box::pin(async move {
         let identity = Identity::load(&config.tls)?;
@@ -158,7 +154,8 @@ pub fn run(config: Config, tasks: Tasks) -> RoleFuture<ServerError> {
         };
         let health = Health::new(&config.service.name);
         store.metrics.register(&health);
-        // Raft, the way to the others and the port last until leadership is handed over.
+        // Raft, the router and the listener must keep running during shutdown until leadership has been
+        // transferred.
         let foundation = tasks.foundation();
         supervise(&foundation, &store, &health);
         let router = Router {
@@ -233,7 +230,8 @@ pub fn run(config: Config, tasks: Tasks) -> RoleFuture<ServerError> {
     })
 }
 
-/// Asks the placement driver for a number until there is one; `None`: the process stops meanwhile.
+/// Asks the placement driver for a store ID until it assigns one. Returns `None` if the process shuts down
+/// first.
 async fn enlist(pd: &Pd, join: &JoinRequest, tasks: &Tasks) -> Result<Option<JoinReply>, ServerError> {
     let mut told = false;
     loop {
@@ -257,7 +255,7 @@ async fn enlist(pd: &Pd, join: &JoinRequest, tasks: &Tasks) -> Result<Option<Joi
     }
 }
 
-/// A time in ticks of Raft's clock, at least one.
+/// Converts a duration to Raft ticks. The result is at least 1.
 fn ticks(time: Duration) -> u64 {
     let ticks = time.as_millis() / TICK.as_millis();
     u64::try_from(ticks).unwrap_or(u64::MAX).max(1)
@@ -270,7 +268,7 @@ struct Opened {
     running: BTreeSet<u64>,
 }
 
-/// Opens state and log; both may replay for a while, so not on the runtime's threads.
+/// Opens the engine and the Raft log. Both may replay for a long time, so this runs on a blocking thread.
 async fn open(
     config: &Config,
     file: &StoreFile,
@@ -334,7 +332,8 @@ async fn open(
         .unwrap_or_else(|error| Err(ServerError::State(format!("opening it failed: {error}"))))
 }
 
-/// The host's end is the process's end.
+/// Spawns a critical task that fails when the Raft host stops unexpectedly, which ends the process. At
+/// shutdown it stops the host.
 fn supervise(tasks: &Tasks, store: &Store, health: &Health) {
     let stop = tasks.clone();
     let raft = store.raft.clone();
@@ -357,9 +356,9 @@ fn supervise(tasks: &Tasks, store: &Store, health: &Health) {
                 ended.await;
                 Ok(())
             }
-            what = &mut ended => {
-                health.not_ready(what.clone());
-                Err(what.into())
+            reason = &mut ended => {
+            health.not_ready(reason.clone());
+            Err(reason.into())
             }
         }
     });

@@ -1,4 +1,5 @@
-//! The store as its services use it: checks of a request's region, reads behind a barrier, writes through the log.
+//! The store as seen by request handlers: admission checks, linearizable reads, and writes through the Raft
+//! log.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -27,20 +28,20 @@ use crate::rules::Rules;
 use crate::tables::{StorageError, Tables};
 use crate::waiters::Waiters;
 
-/// Largest entry of a log, bytes. Clients cut their batches far below.
+/// Maximum size of a Raft log entry. Clients keep their batches far smaller.
 pub(crate) const MAX_ENTRY_BYTES: usize = flaredb_core::quota::MAX_WRITE_BYTES;
 
-/// Every so many-th key is remembered.
+/// One in this many requested keys is sampled for load-based splitting.
 const SAMPLE_EVERY: u64 = 16;
 
-/// Why a request was not carried out.
+/// The reason why a request failed.
 #[derive(Debug)]
 pub(crate) enum Refusal {
-    /// The client has to look where the region or its leader is; nothing was done.
+    /// The request had no effect. The client should refresh the region's route or back off, and retry.
     Region(Box<errorpb::Error>),
-    /// A limit is reached, such as the keyspace's quota. Clients must not retry.
+    /// A limit was reached, such as the keyspace's quota. Clients must not retry.
     Full(String),
-    /// Everything else.
+    /// Any other error, returned as a gRPC status.
     Status(Status),
 }
 
@@ -69,7 +70,7 @@ impl From<kv_engine::EngineError> for Refusal {
     }
 }
 
-/// A store. Clones share it.
+/// A cloneable handle to the store.
 #[derive(Clone, Debug)]
 pub(crate) struct Store(SyncArc<Inner>);
 
@@ -86,7 +87,7 @@ pub(crate) struct Inner {
     pub(crate) metrics: Metrics,
     pub(crate) waiters: Waiters,
     pub(crate) writes: WriteGate,
-    /// Keys that requests came with.
+    /// Number of keys seen in requests, which drives the sampling.
     pub(crate) checked: AtomicU64,
 }
 
@@ -98,7 +99,7 @@ impl std::ops::Deref for Store {
     }
 }
 
-/// A state to read, and the region in it.
+/// An engine snapshot, and the region's description in that same snapshot.
 pub(crate) struct Reading {
     pub(crate) picture: Snapshot,
     pub(crate) region: Region,
@@ -109,7 +110,8 @@ impl Store {
         Store(SyncArc::new(inner))
     }
 
-    /// Whether this store leads the region, as far as it knows; else who does.
+    /// Returns the current term if this store believes that it leads the region. Otherwise the error holds
+    /// the leader, if known.
     pub(crate) fn leads(&self, region: u64) -> Result<u64, Option<u64>> {
         let Some(watch) = self.raft.leader(region) else {
             return Err(None);
@@ -122,12 +124,13 @@ impl Store {
         }
     }
 
-    /// The half and the keyspace of the region that a request names, if it has a replica here.
+    /// Returns the key mode and keyspace of the region that a request names, if it has a replica here.
     pub(crate) fn keyspace_of(&self, context: Option<&Context>) -> Option<(Mode, KeyspaceId)> {
         self.shared.lock().get(&context?.region_id)?.region.keyspace()
     }
 
-    /// The region that a request is for, if the request may be made here and now.
+    /// Returns the region that a request targets, after checking the cluster and store IDs, authorization,
+    /// the rate limit, the region's version and leadership.
     pub(crate) fn admit(
         &self,
         context: Option<&Context>,
@@ -161,10 +164,13 @@ impl Store {
             return Err(convert::busy("the region is being merged").into());
         }
         match self.leads(id) {
-            // A stale read gets a current state, which has every older version too.
+            // Followers may serve replica reads and stale reads. A stale read gets the current state, which
+            // includes all older versions.
             Err(leader) if !context.replica_read && !context.stale_read => {
                 Err(convert::not_leader(id, leader).into())
             }
+            // Reject a request whose term is more than one behind. A term of 0 means that the client did not
+            // set it.
             Ok(term) if (1..term.saturating_sub(1)).contains(&context.term) => {
                 Err(convert::stale_command().into())
             }
@@ -172,7 +178,8 @@ impl Store {
         }
     }
 
-    /// The region and those that may have been split off it.
+    /// Returns an `EpochNotMatch` error with the current region and its right neighbour, which may have been
+    /// split off it.
     pub(crate) fn stale(&self, region: &Region) -> Refusal {
         let current = self.shared.get(region.id).unwrap_or_else(|| region.clone());
         let mut all = vec![current.clone()];
@@ -181,7 +188,7 @@ impl Store {
         convert::epoch_not_match(&all).into()
     }
 
-    /// Fails unless all keys lie in the region.
+    /// Fails unless all keys are valid and within the region.
     pub(crate) fn check<'a>(
         &self,
         region: &Region,
@@ -192,7 +199,7 @@ impl Store {
                 return Err(convert::key_not_in_region(key, region).into());
             }
             flaredb_core::keys::keyspace_of(key).map_err(|e| Status::invalid_argument(e.to_string()))?;
-            // Some of the keys tell where the middle of the load lies.
+            // Sample keys to find the median for load-based splitting.
             if self
                 .checked
                 .fetch_add(1, Ordering::Relaxed)
@@ -205,7 +212,8 @@ impl Store {
         Ok(())
     }
 
-    /// A state that holds everything acknowledged before the call, with the region still in the same borders.
+    /// Returns a linearizable view of the region: it includes every write acknowledged before the call. Fails
+    /// if the region's version changes in the meantime.
     pub(crate) async fn reading(
         &self,
         context: Option<&Context>,
@@ -226,7 +234,8 @@ impl Store {
         self.snapshot_of(&admitted)
     }
 
-    /// The state as applied here, with the region still in the same borders.
+    /// Returns a view of the locally applied state, without a read barrier. The region's version is checked
+    /// again inside the snapshot, because a split or merge may have been applied since admission.
     pub(crate) fn snapshot_of(&self, admitted: &Region) -> Result<Reading, Refusal> {
         let id = admitted.id;
         let picture = self.tables.engine.snapshot()?;
@@ -238,7 +247,7 @@ impl Store {
         }
     }
 
-    /// Reads the transaction tables as applied here, which may be behind the log.
+    /// Reads the locally applied state of the transaction tables, which may lag behind the log.
     pub(crate) fn applied<T>(
         &self,
         read: impl FnOnce(&Mvcc<'_>) -> Result<T, StorageError>,
@@ -246,7 +255,7 @@ impl Store {
         Ok(read(&Mvcc::new(&self.tables, &self.tables.engine.snapshot()?))?)
     }
 
-    /// Puts a command through the region's log and waits until it is applied here.
+    /// Proposes a command to the region's log and waits until it has been applied on this store.
     pub(crate) async fn write(&self, region: &Region, act: Act) -> Result<Outcome, Refusal> {
         let command = Command {
             version: region.epoch.version,
@@ -269,7 +278,8 @@ impl Store {
                 return Err(convert::too_large(region.id, bytes).into());
             }
             Err(ProposeError::NoGroup(_)) => return Err(convert::region_not_found(region.id).into()),
-            // Not an error of the region: a client would repeat the write, and it may be there already.
+            // The write may have been applied. Do not return a region error, because the client would repeat
+            // the write.
             Err(error @ (ProposeError::Unknown | ProposeError::Stopped)) => {
                 return Err(Status::deadline_exceeded(error.to_string()).into());
             }
@@ -286,7 +296,7 @@ impl Store {
     }
 }
 
-/// Fails when so many bytes do not fit into a log entry. Callers check values first, to avoid copying huge ones.
+/// Fails if `bytes` exceeds the size of a log entry. Callers check values early, to avoid copying huge ones.
 pub(crate) fn check_write_size(region: &Region, bytes: usize) -> Result<(), Refusal> {
     if bytes > MAX_ENTRY_BYTES {
         return Err(convert::too_large(region.id, bytes).into());
@@ -294,7 +304,8 @@ pub(crate) fn check_write_size(region: &Region, bytes: usize) -> Result<(), Refu
     Ok(())
 }
 
-/// Whether the caller may touch the region: it lies in a keyspace that the caller reaches, in the half that is meant.
+/// Fails unless the caller has access to the region's keyspace and the region has the requested key mode (raw
+/// or transactional).
 pub(crate) fn permit(region: &Region, access: &Access, mode: Mode) -> Result<(), Status> {
     let keyspace = region.keyspace();
     if !access.reaches(keyspace.map(|(_, id)| id)) {

@@ -1,5 +1,6 @@
-//! Collects what nobody can read any more: raw values whose time is over, and old versions ([`crate::collect`]). The leader
-//! of a region looks, and what it finds goes through the log: all replicas remove the same.
+//! Periodically removes data that can no longer be read: expired raw values and old versions (see
+//! [`crate::collect`]). The leader of a region scans it and proposes the deletions through the log, so all
+//! replicas remove the same data.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -17,15 +18,16 @@ use crate::record::{Act, Expire};
 use crate::store::Store;
 use crate::tables::{StorageError, borders, borrow};
 
-/// Keys of one command.
+/// Maximum number of keys in one expiry command.
 const BATCH: usize = 1_024;
-/// Commands for one region in one look; the rest at the next one.
+/// Maximum number of commands for one region per sweep. The remaining keys wait for the next sweep.
 const MAX_BATCHES: usize = 256;
 
-/// Regions in which no value ends, with their term, version and number of writes then: until one of these changes they are not read again.
+/// Regions that had no value with a TTL, each with its term, version and write count at the time of the scan.
+/// A region is not scanned again until one of these changes.
 type Lasting = BTreeMap<u64, (u64, u64, u64)>;
 
-/// Looks at the regions that this store leads, for ever.
+/// Sweeps the regions that this store leads once every `period`, until shutdown.
 pub(crate) async fn run(store: Store, period: Duration, tasks: Tasks) -> Result<(), StorageError> {
     let mut collector = Collector::new(store.clone());
     let mut lasting = Lasting::new();
@@ -53,17 +55,17 @@ pub(crate) async fn run(store: Store, period: Duration, tasks: Tasks) -> Result<
         }
         tokio::select! {
             () = tasks.stopping() => return Ok(()),
-            done = collector.round() => done?,
+            result = collector.round() => result?,
         }
     }
 }
 
-/// Removes what has ended; whether the region had any value with a time to live.
+/// Deletes the region's expired values. Returns whether the region had any value with a TTL.
 async fn expire(store: &Store, region: &Region) -> Result<bool, StorageError> {
     let reader = store.clone();
     let of = region.clone();
-    let found = tokio::task::spawn_blocking(move || expired(&reader, &of)).await;
-    let (found, any_ends) = found.map_err(|_| StorageError::Damaged("look for ended values"))??;
+    let scan = tokio::task::spawn_blocking(move || expired(&reader, &of)).await;
+    let (found, any_ends) = scan.map_err(|_| StorageError::Damaged("look for ended values"))??;
     for keys in found.chunks(BATCH) {
         let act = Act::Expire(Expire { keys: keys.to_vec() });
         if let Err(refusal) = store.write(region, act).await {
@@ -78,6 +80,7 @@ async fn expire(store: &Store, region: &Region) -> Result<bool, StorageError> {
     Ok(any_ends)
 }
 
+/// Returns the keys of the region's expired values, and whether any value has a TTL.
 fn expired(store: &Store, region: &Region) -> Result<(Vec<Bytes>, bool), StorageError> {
     let picture = store.tables.engine.snapshot()?;
     let range = borders(&region.start, &region.end);

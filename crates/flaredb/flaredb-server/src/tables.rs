@@ -1,15 +1,19 @@
-//! What lies where in the engine.
+//! The layout of a store's data in the engine.
 //!
 //! ```text
-//!   raw       key                     -> end and value (flaredb_core::raw)
+//!   table     key                        value
+//!   raw       key                     -> expiry time and value (flaredb_core::raw)
 //!   lock      key                     -> lock
-//!   write     encoded key, !commit_ts -> what was committed
+//!   write     encoded key, !commit_ts -> write record
 //!   default   encoded key, !start_ts  -> value
-//!   meta      "r" region              -> Region        "a" region -> applied index        "boot" -> done
-//!             "g" region              -> epoch in which its replica here went
-//!   incoming  region, number          -> a piece of a snapshot that is on its way in
+//!   meta      "r", region ID          -> region description
+//!             "a", region ID          -> applied index
+//!             "g", region ID          -> tombstone: the epoch at which the replica was removed
+//!             "boot"                  -> present once the store is bootstrapped
+//!   incoming  region ID, chunk number -> chunk of a snapshot that is being received
 //! ```
-//! Keys of regions do not overlap, so all regions of a store share the keyspaces, and a split moves nothing.
+//!
+//! Regions do not overlap, so all regions of a store share these tables, and a split moves no data.
 
 use std::ops::Bound;
 
@@ -21,7 +25,7 @@ use prost::Message;
 
 const BOOTSTRAPPED: &[u8] = b"boot";
 
-/// The engine and its keyspaces. Cheap to clone.
+/// The engine and its tables, which the engine calls keyspaces. Cheap to clone.
 #[derive(Clone, Debug)]
 pub(crate) struct Tables {
     pub(crate) engine: Engine,
@@ -33,7 +37,7 @@ pub(crate) struct Tables {
     pub(crate) incoming: Keyspace,
 }
 
-/// Why stored state could not be used.
+/// An error from the engine, or stored state that is corrupt or inconsistent.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum StorageError {
     #[error(transparent)]
@@ -44,7 +48,7 @@ pub(crate) enum StorageError {
     Unfrozen(u64),
 }
 
-/// Borders in a keyspace of the engine.
+/// An owned key range in one table.
 pub(crate) type Borders = (Bound<Bytes>, Bound<Bytes>);
 
 fn numbered(kind: u8, region: u64) -> Vec<u8> {
@@ -60,7 +64,7 @@ pub(crate) fn borrow(borders: &Borders) -> (Bound<&[u8]>, Bound<&[u8]>) {
     )
 }
 
-/// The borders of a range of keys: from `start` to before `end`; empty means no border.
+/// Returns the bounds of `start..end`. An empty key means that the range is unbounded on that side.
 pub(crate) fn borders(start: &[u8], end: &[u8]) -> Borders {
     let start = if start.is_empty() {
         Bound::Unbounded
@@ -86,14 +90,14 @@ impl Tables {
             incoming: engine.keyspace("incoming")?,
             engine,
         };
-        // Snapshots that were on their way in when the process ended begin anew.
+        // Discard partially received snapshots. Their transfers start again from the beginning.
         let mut batch = Batch::new();
         batch.delete_range(&tables.incoming, (Bound::Unbounded, Bound::Unbounded));
         tables.engine.write(batch)?;
         Ok(tables)
     }
 
-    /// The four keyspaces with regions' data, and whether their keys are encoded.
+    /// Returns the four tables that hold region data, each with whether its keys are encoded.
     pub(crate) fn data(&self) -> [(&Keyspace, bool); 4] {
         [
             (&self.raw, false),
@@ -103,7 +107,8 @@ impl Tables {
         ]
     }
 
-    /// A range of keys in one of the four.
+    /// Returns the bounds of a range of user keys in a data table. `encoded` says whether the table's keys
+    /// are encoded.
     pub(crate) fn range_in(start: &[u8], end: &[u8], encoded: bool) -> Borders {
         if encoded {
             borders(&encode_border(start), &encode_border(end))
@@ -127,7 +132,9 @@ impl Tables {
         batch.put(&self.meta, numbered(b'a', region), index.to_be_bytes().to_vec());
     }
 
-    /// Removes the record of a replica that is no more. Its content is another region's, or goes with [`Tables::delete_data`].
+    /// Replaces a replica's metadata with a tombstone, which prevents an outdated description from recreating
+    /// the replica. The data is untouched: it either belongs to another region now, or the caller removes it
+    /// with [`Tables::delete_data`].
     pub(crate) fn delete_region(&self, batch: &mut Batch, region: &Region) {
         batch.delete(&self.meta, numbered(b'r', region.id));
         batch.delete(&self.meta, numbered(b'a', region.id));
@@ -138,12 +145,12 @@ impl Tables {
         );
     }
 
-    /// A replica comes back.
+    /// Removes the tombstone of a region that has a replica here again.
     pub(crate) fn welcome(&self, batch: &mut Batch, region: u64) {
         batch.delete(&self.meta, numbered(b'g', region));
     }
 
-    /// The epoch in which the replica of a region went from here.
+    /// Returns the epoch at which the region's replica was removed from this store, if it was.
     pub(crate) fn gone(&self, region: u64) -> Result<Option<Epoch>, StorageError> {
         let stored = self.engine.get(&self.meta, &numbered(b'g', region))?;
         stored
@@ -151,7 +158,7 @@ impl Tables {
             .transpose()
     }
 
-    /// Regions that had replicas here, and have none.
+    /// Returns the IDs of the regions whose replicas were removed from this store.
     pub(crate) fn all_gone(&self) -> Result<Vec<u64>, StorageError> {
         let snapshot = self.engine.snapshot()?;
         let mut gone = Vec::new();
@@ -165,7 +172,8 @@ impl Tables {
         Ok(gone)
     }
 
-    /// A region as it is here, or the one that has absorbed it. What is told is on the disk.
+    /// Returns the region's description, or that of the region which absorbed it. The engine is synced after
+    /// the read, because other stores decide merges on this result and a crash must not undo it.
     pub(crate) fn look(&self, id: u64) -> Result<Option<Region>, StorageError> {
         let found = match self.region_in(&self.engine.snapshot()?, id)? {
             Some(region) => Some(region),
@@ -210,7 +218,7 @@ impl Tables {
         Ok(self.engine.get(&self.meta, BOOTSTRAPPED)?.is_some())
     }
 
-    /// Makes the first regions, durably and once.
+    /// Creates the initial regions and marks the store as bootstrapped, atomically and durably.
     pub(crate) fn bootstrap(&self, regions: &[Region]) -> Result<(), StorageError> {
         let mut batch = Batch::new();
         for region in regions {

@@ -1,7 +1,8 @@
-//! Transactional calls that go through the log.
+//! Handlers for the transactional RPCs that write through the Raft log.
 //!
-//! Stores of different releases apply the same entries, also after a rollback, so the meaning of an entry never changes. Newer
-//! parts of kvproto are built on the leader from several entries, and from reads of keys that the transaction has locked.
+//! Stores of different releases apply the same entries, even after a downgrade, so the meaning of an entry
+//! must never change. The leader implements newer kvproto features by combining several entries with reads of
+//! keys that the transaction has locked.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -31,13 +32,15 @@ pub(crate) use pessimistic::{claim, unclaim};
 pub(crate) use prewrite::prewrite;
 pub(crate) use read::{batch_get, get, scan, scan_lock};
 
-/// Looks at the regions of a range until all are done, and the pause after one that was not.
+/// Maximum number of passes that [`destroy_range`] makes over the regions of a range.
 const MAX_PASSES: usize = 64;
+/// Delay after a pass in which a region had to be skipped.
 const PASS_PAUSE: Duration = Duration::from_millis(100);
-/// Regions of such a range that are emptied at once.
+/// Maximum number of regions that are emptied concurrently.
 const DESTROYED_AT_ONCE: usize = 256;
 
-/// Puts a command through the log.
+/// Proposes a transaction command and waits until it is applied. Then wakes the requests that wait for locks
+/// it may have released.
 pub(crate) async fn put_through(store: &Store, region: &Region, act: TxnAct) -> Result<TxnOutcome, Refusal> {
     let holders = lock_wait::may_release(&act);
     let command = TxnCommand { act: Some(act) };
@@ -59,8 +62,8 @@ fn admitted(
     Ok(region)
 }
 
-/// The keys that decide over a transaction lie in its keyspace: whoever meets a lock asks there, and so does the store itself
-/// when it ends old transactions.
+/// Fails unless the keys that decide a transaction's outcome are in the region's keyspace. A client that
+/// encounters a lock looks up those keys, and so does the store when it resolves old transactions.
 fn decided_at_home<'a>(region: &Region, deciding: impl IntoIterator<Item = &'a Bytes>) -> Result<(), Status> {
     let home = region.keyspace();
     for key in deciding {
@@ -128,7 +131,8 @@ pub(crate) async fn heart_beat(
     let region = admitted(store, access, request.context.as_ref(), primary)?;
     let lock = store.applied(|mvcc| mvcc.lock(&request.primary_lock))?;
     if lock.is_some_and(|lock| (1..request.min_commit_ts).contains(&lock.min_commit_ts)) {
-        // As a reader just below that timestamp would.
+        // Raise the lock's `min_commit_ts` by checking its status, as a reader just below the requested
+        // timestamp would.
         let push = CheckStatus {
             primary: request.primary_lock.clone(),
             start_ts: request.start_version,
@@ -167,14 +171,15 @@ pub(crate) async fn check_status(
     if !(request.force_sync_commit && is_expired && status.locks.iter().any(|lock| lock.use_async_commit)) {
         return Ok(status);
     }
-    // The caller has seen an ordinary lock of this transaction, so the seals do not commit it and it can expire.
+    // `force_sync_commit` means that the caller has seen an ordinary lock of this transaction. The sealed
+    // locks therefore do not commit it, and it can be rolled back once it has expired.
     let rollback = Rollback {
         keys: vec![request.primary_key],
         start_ts: request.lock_ts,
     };
     let mut outcome = put_through(store, &region, TxnAct::Rollback(rollback)).await?;
     if !outcome.errors.is_empty() {
-        // It was committed meanwhile.
+        // The transaction was committed in the meantime, so return its new status.
         return put_through(store, &region, act).await;
     }
     outcome.set_action(kv::Action::TtlExpireRollback);
@@ -229,8 +234,10 @@ pub(crate) async fn delete_range(
     Ok(())
 }
 
-/// Everything in a range, in every region that has a replica here. The call goes to every store and names no region. Each
-/// store does it for all of its regions, led here or not: a leader that moves meanwhile leaves no gap.
+/// Deletes all data in a range, in every region that has a replica here.
+///
+/// The request goes to every store and names no region. Each store handles all of its regions, whether or not
+/// it leads them, so a region is not missed if its leader moves meanwhile.
 pub(crate) async fn destroy_range(
     store: &Store,
     access: &Access,
@@ -264,7 +271,8 @@ pub(crate) async fn destroy_range(
         if rest.is_empty() {
             return Ok(());
         }
-        // Many at once share the rounds of the log: clients wait two seconds for all of it.
+        // Concurrent proposals share log writes. That matters because clients wait only two seconds for the
+        // whole request.
         let destroy = |region: Region| {
             let (start, end) = region.clip(&request.start_key, &end);
             async move {
@@ -279,7 +287,7 @@ pub(crate) async fn destroy_range(
         while let Some((region, destroyed)) = all.next().await {
             match destroyed {
                 Ok(_) => drop(done.insert((region.id, region.epoch.version))),
-                // Split meanwhile, or between two leaders: seen again in the next pass.
+                // The region was split or has no leader at the moment. The next pass retries it.
                 Err(Refusal::Region(_)) => again = true,
                 Err(other) => return Err(other),
             }

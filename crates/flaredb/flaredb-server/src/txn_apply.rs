@@ -1,5 +1,6 @@
-//! Applying commands of transactions: the rules are the core's, evaluated on the state before the command. Every replica
-//! does it alike, one command after the other, so no latches are needed.
+//! Applies transaction commands by evaluating the rules of `flaredb_core::txn` against the state before the
+//! command. Every replica applies the same commands in the same order, one at a time, so no latches are
+//! needed.
 
 use bytes::Bytes;
 use flaredb_client::wire::kvrpcpb as kv;
@@ -10,10 +11,10 @@ use crate::mvcc::Mvcc;
 use crate::tables::StorageError;
 use crate::txn_record::{OptionalValue, Resolve, TxnAct, TxnOutcome};
 
-/// Locks that one command ends, at most; clients ask again until there are none.
+/// Maximum number of locks that one command resolves. Clients repeat the request until none are left.
 const MAX_RESOLVED: usize = 65_536;
 
-/// What a command comes to; `None`: a key lies outside the region.
+/// Returns the changes and the outcome of a command, or `None` if one of its keys is outside the region.
 pub(crate) fn evaluate(
     mvcc: &Mvcc<'_>,
     region: &Region,
@@ -31,6 +32,8 @@ pub(crate) fn evaluate(
         (Vec::new(), outcome)
     };
     let plain = |result: Result<Vec<Change>, KeyError>| result.map_or_else(failed, done);
+    // Records at or before the garbage-collected timestamp may be gone, so conflicts of a transaction that
+    // old cannot be detected.
     if let Some(start_ts) = begins(act)
         && start_ts <= region.collected
     {
@@ -43,13 +46,14 @@ pub(crate) fn evaluate(
         },
         TxnAct::Commit(request) => {
             let result = txn::commit(mvcc, &request.keys, request.start_ts, request.commit_ts)?;
-            // Perhaps it was committed, and its record is collected.
+            // The transaction may have been committed and its record garbage-collected, so do not report it
+            // as rolled back.
             let result = result.map_err(|error| match error {
                 KeyError::NoLock(_, start_ts) if start_ts <= region.collected => too_old(region, start_ts),
                 other => other,
             });
             let (changes, mut outcome) = plain(result);
-            // Again: it is committed where it was.
+            // A repeated commit changes nothing and reports the original commit timestamp.
             let before = match request.keys.first() {
                 Some(key) if changes.is_empty() => txn::committed_at(mvcc, key, request.start_ts)?,
                 _ => None,
@@ -145,7 +149,8 @@ pub(crate) fn evaluate(
             };
             (found.changes, outcome)
         }
-        // The machine does them: they concern the region, not keys of one transaction.
+        // The state machine applies these itself, because they concern the whole region and not one
+        // transaction's keys.
         TxnAct::Destroy(_) | TxnAct::Collect(_) => done(Vec::new()),
     }))
 }
@@ -165,7 +170,7 @@ fn keys_of(act: &TxnAct) -> Vec<&Bytes> {
     }
 }
 
-/// The transaction whose first locks this may leave.
+/// Returns the transaction's start timestamp if the command can create its first locks.
 fn begins(act: &TxnAct) -> Option<u64> {
     match act {
         TxnAct::Prewrite(request) => Some(request.start_ts),
@@ -174,7 +179,7 @@ fn begins(act: &TxnAct) -> Option<u64> {
     }
 }
 
-/// Whoever comes with this timestamp comes too late.
+/// Returns the error for a timestamp whose versions have already been garbage-collected.
 pub(crate) fn too_old(region: &Region, ts: u64) -> KeyError {
     KeyError::TooOld {
         ts,
@@ -190,15 +195,17 @@ fn failed_all(errors: &[KeyError]) -> (Vec<Change>, TxnOutcome) {
     (Vec::new(), outcome)
 }
 
+/// Commits or rolls back the listed transactions' locks on the given keys, or in the whole region if there
+/// are no keys.
 fn resolve(mvcc: &Mvcc<'_>, region: &Region, request: &Resolve) -> Result<Vec<Change>, StorageError> {
-    let fate = |start_ts: u64| {
-        let found = request.fates.iter().find(|fate| fate.start_ts == start_ts);
-        found.map(|fate| fate.commit_ts)
+    let commit_ts_of = |start_ts: u64| {
+        let decision = request.fates.iter().find(|txn| txn.start_ts == start_ts);
+        decision.map(|txn| txn.commit_ts)
     };
     let mut locked: Vec<(Bytes, Lock)> = Vec::new();
     if request.keys.is_empty() {
         mvcc.locks(&region.start, &region.end, |key, lock| {
-            if fate(lock.start_ts).is_some() {
+            if commit_ts_of(lock.start_ts).is_some() {
                 locked.push((key, lock));
             }
             locked.len() < MAX_RESOLVED
@@ -210,7 +217,7 @@ fn resolve(mvcc: &Mvcc<'_>, region: &Region, request: &Resolve) -> Result<Vec<Ch
             }
         }
     }
-    txn::resolve(mvcc, &locked, fate)
+    txn::resolve(mvcc, &locked, commit_ts_of)
 }
 
 fn action_to_wire(action: Action) -> kv::Action {
@@ -275,7 +282,7 @@ pub(crate) fn error_to_wire(error: &KeyError) -> kv::KeyError {
         }
         KeyError::Exists(key) => wire.already_exist = Some(kv::AlreadyExist { key: key.clone() }),
         KeyError::NoLock(key, _) => {
-            // JuiceFS restarts a transaction only if the message has TiKV's name for this error.
+            // JuiceFS restarts a transaction only if the message contains TiKV's name for this error.
             wire.retryable =
                 "the transaction holds no lock on the key: it was rolled back (TxnLockNotFound)".to_owned();
             wire.txn_lock_not_found = Some(kv::TxnLockNotFound { key: key.clone() });

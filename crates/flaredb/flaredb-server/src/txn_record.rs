@@ -1,4 +1,5 @@
-//! Commands of transactions as they stand in the log. Fields are only added, with new numbers.
+//! The transaction commands stored in a region's Raft log. For compatibility, fields may only be added, with
+//! new tags.
 
 use bytes::Bytes;
 use flaredb_client::wire::kvrpcpb as kv;
@@ -20,35 +21,41 @@ pub(crate) enum TxnAct {
     Rollback(Rollback),
     #[prost(message, tag = "4")]
     Cleanup(Cleanup),
+    /// Acquires pessimistic locks.
     #[prost(message, tag = "5")]
     Claim(PessimisticLock),
+    /// Releases pessimistic locks.
     #[prost(message, tag = "6")]
     Unclaim(Unclaim),
     #[prost(message, tag = "7")]
     Resolve(Resolve),
     #[prost(message, tag = "8")]
     HeartBeat(HeartBeat),
+    /// Checks a transaction's status at its primary key.
     #[prost(message, tag = "9")]
     Check(CheckStatus),
+    /// Checks the secondary locks of an async commit.
     #[prost(message, tag = "10")]
     Secondaries(Rollback),
+    /// Deletes all transactional data in a range.
     #[prost(message, tag = "11")]
     Destroy(super::record::KeyRange),
+    /// Fixes the minimum commit timestamp of an async commit's locks (see [`crate::early_commit`]).
     #[prost(message, tag = "12")]
     Seal(Commit),
-    /// Stores of level 1 know it.
+    /// Garbage-collects old versions. Requires feature level 1.
     #[prost(message, tag = "13")]
     Collect(Collect),
 }
 
-/// Removes records that nobody sees at or after the safe point.
+/// Removes records that are invisible to every read at or after the safe point.
 #[derive(Clone, PartialEq, prost::Message)]
 pub(crate) struct Collect {
     #[prost(uint64, tag = "1")]
     pub(crate) safe_point: u64,
     #[prost(bytes = "bytes", repeated, tag = "2")]
     pub(crate) keys: Vec<Bytes>,
-    /// So many at most.
+    /// Maximum number of records to remove.
     #[prost(uint32, tag = "3")]
     pub(crate) limit: u32,
 }
@@ -91,7 +98,8 @@ pub(crate) struct Unclaim {
     pub(crate) for_update_ts: u64,
 }
 
-/// Ends transactions at these keys, or at all that they hold in the region.
+/// Commits or rolls back the locks of the given transactions on `keys`, or in the whole region if `keys` is
+/// empty.
 #[derive(Clone, PartialEq, prost::Message)]
 pub(crate) struct Resolve {
     #[prost(bytes = "bytes", repeated, tag = "1")]
@@ -100,11 +108,12 @@ pub(crate) struct Resolve {
     pub(crate) fates: Vec<Fate>,
 }
 
+/// Whether a transaction was committed or rolled back.
 #[derive(Clone, PartialEq, prost::Message)]
 pub(crate) struct Fate {
     #[prost(uint64, tag = "1")]
     pub(crate) start_ts: u64,
-    /// 0: rolled back.
+    /// The commit timestamp, or 0 if the transaction was rolled back.
     #[prost(uint64, tag = "2")]
     pub(crate) commit_ts: u64,
 }
@@ -119,12 +128,15 @@ pub(crate) struct HeartBeat {
     pub(crate) ttl_ms: u64,
 }
 
-/// What applying one of them answers. It never leaves this process but in kvproto's messages.
+/// The result of applying a transaction command. It stays within this process; clients see only the kvproto
+/// response built from it.
 #[derive(Clone, PartialEq, prost::Message)]
 pub(crate) struct TxnOutcome {
     #[prost(message, repeated, tag = "1")]
     pub(crate) errors: Vec<kv::KeyError>,
-    /// A time to live, a commit's timestamp, or a lock's `for_update_ts`.
+    /// A command-specific value: the lock's TTL (heartbeat, status check), the minimum commit timestamp
+    /// (seal), the lock's `for_update_ts` (pessimistic lock), or the number of records removed (garbage
+    /// collection).
     #[prost(uint64, tag = "2")]
     pub(crate) number: u64,
     #[prost(message, repeated, tag = "3")]

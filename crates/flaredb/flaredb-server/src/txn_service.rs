@@ -1,4 +1,4 @@
-//! The transactional half of kvproto's `Tikv` service: answers made of [`crate::txn`]'s outcomes.
+//! Builds the responses of kvproto's transactional RPCs from the outcomes of [`crate::txn`].
 
 use flaredb_client::wire::kvrpcpb as kv;
 use flaredb_core::access::Access;
@@ -9,7 +9,8 @@ use crate::store::{Refusal, Store};
 use crate::txn;
 use crate::txn_record::TxnOutcome;
 
-/// An answer of the kind `T`, with an error of the region in its own field.
+/// Converts a handler's result into a response of type `T`. A region error goes into the response's own field
+/// for it.
 fn answer<T: Refused>(
     outcome: Result<TxnOutcome, Refusal>,
     make: impl FnOnce(TxnOutcome) -> T,
@@ -27,6 +28,7 @@ fn first(outcome: &mut TxnOutcome) -> Option<kv::KeyError> {
     (!outcome.errors.is_empty()).then(|| outcome.errors.remove(0))
 }
 
+/// Expands to a closure that builds a response containing only a region error.
 macro_rules! refused {
     ($kind:ident) => {
         |error| kv::$kind {
@@ -89,6 +91,7 @@ pub(crate) async fn claim(
     answer(done, make, refused!(PessimisticLockResponse))
 }
 
+/// Builds the response for `WakeUpModeForceLock`, in which the key is locked even if it has a newer version.
 fn forced_lock(request: &kv::PessimisticLockRequest, outcome: TxnOutcome) -> kv::PessimisticLockResponse {
     let value = outcome.values.into_iter().find_map(|found| found.value);
     let mut result = kv::PessimisticLockKeyResult {

@@ -1,8 +1,9 @@
-//! kvproto's `Tikv` service for both API versions. Requests of V2 pass untouched. A V1 client knows no keyspaces: its keys get
-//! their prefix on the way in and lose it on the way out.
+//! Implements kvproto's `Tikv` service for both API versions. V2 requests pass through unchanged. V1 clients
+//! do not know about keyspaces, so the keyspace prefix is added to the keys of their requests and stripped
+//! from the responses.
 //!
-//! The request's context gives the version, the call gives the mode, and the certificate gives the keyspace. The bytes of a key
-//! decide nothing.
+//! The API version comes from the request's context, the key mode from the RPC, and the keyspace from the
+//! client's certificate. None of them is inferred from the bytes of a key.
 
 use std::pin::Pin;
 
@@ -23,7 +24,7 @@ use crate::refused::Refused;
 use crate::service::TikvService;
 use crate::{batch, split_request};
 
-/// The service for clients of both versions.
+/// Wraps [`TikvService`] to validate requests and translate the keys of V1 clients.
 #[derive(Clone)]
 pub(crate) struct Version1(pub(crate) TikvService);
 
@@ -34,19 +35,19 @@ struct View {
     keyspace: KeyspaceId,
 }
 
-/// Whether a request is of API V1, which is also the default of one without a context.
+/// Returns whether a request uses API V1. A request without a context does.
 pub(crate) fn is_v1(context: Option<&kv::Context>) -> bool {
     context.is_none_or(|context| context.api_version < i32::from(kv::ApiVersion::V2))
 }
 
-/// What is done to each key of a message.
+/// A callback that is applied to the keys of a message.
 type Act<'a> = &'a mut dyn FnMut(&mut Bytes);
 
-/// A message with keys in it.
+/// A message that contains keys.
 trait Keys {
     fn each(&mut self, act: Act<'_>);
 
-    /// Only the ends of ranges, which may be open.
+    /// Visits only the upper bounds of ranges. An empty upper bound means that the range is unbounded.
     fn ends(&mut self, act: Act<'_>) {
         let _ = act;
     }
@@ -101,21 +102,23 @@ impl Keys for kv::RawChecksumRequest {
     }
 }
 
+/// Implements [`Keys`] for each message. The braces list the fields that contain keys, `to` names the upper
+/// bound of the message's range, and `or` names the upper bound of a reverse scan.
 macro_rules! keys {
     ($($kind:ty { $($field:ident)* } $(to $end:ident $(or $start:ident)?)?;)*) => {
         $(impl Keys for $kind {
-            fn each(&mut self, act: Act<'_>) {
-                // Some have no keys.
-                let _ = &act;
-                $(self.$field.each(act);)*
+            fn each(&mut self, visit: Act<'_>) {
+                // Some messages have no keys.
+                let _ = &visit;
+                $(self.$field.each(visit);)*
             }
 
-            $(fn ends(&mut self, act: Act<'_>) {
-                // Going backwards, a range is from its end to before its start.
+            $(fn ends(&mut self, visit: Act<'_>) {
+                // A reverse scan covers `end_key..start_key`.
                 $(if self.reverse {
-                    return self.$start.ends(act);
+                    return self.$start.ends(visit);
                 })?
-                self.$end.ends(act);
+                self.$end.ends(visit);
             })?
         })*
     };
@@ -199,7 +202,7 @@ keys! {
 }
 
 impl View {
-    /// Puts a request's keys where they are stored.
+    /// Adds the keyspace prefix to a request's keys. Unbounded ranges are limited to the end of the keyspace.
     fn enter(self, request: &mut dyn Keys) {
         let View { mode, keyspace } = self;
         let (first, end) = keys::bounds(mode, keyspace);
@@ -211,7 +214,7 @@ impl View {
         });
     }
 
-    /// Shows a response's keys as the client wrote them.
+    /// Strips the keyspace prefix from a response's keys.
     fn leave(self, response: &mut dyn Keys) {
         let prefix = keys::prefix(self.mode, self.keyspace);
         response.each(&mut |key| {
@@ -221,7 +224,7 @@ impl View {
         });
     }
 
-    /// Translates a region's boundaries. `false`: it is outside the view.
+    /// Translates a region's boundaries for the client. Returns `false` if the region is outside the view.
     fn leave_region(self, region: &mut metapb::Region) -> bool {
         let codec = Codec::V1(self.mode, self.keyspace);
         let Some(boundaries) = from_wire(region)
@@ -234,7 +237,7 @@ impl View {
         true
     }
 
-    /// Clients put the regions of an error into their cache, so these need the client's boundaries too.
+    /// Translates the boundaries in a region error, because clients add those regions to their cache.
     fn leave_error(self, error: &mut Option<errorpb::Error>) {
         let Some(error) = error else { return };
         if let Some(stale) = &mut error.epoch_not_match {
@@ -258,7 +261,7 @@ impl View {
 }
 
 impl Version1 {
-    /// The view of a request's sender. `None`: the request is of API V2.
+    /// Returns the view of the request's sender, or `None` for an API V2 request.
     fn view(
         &self,
         mode: Mode,
@@ -272,7 +275,7 @@ impl Version1 {
         let access = store.rules.access(caller)?;
         let keyspace = access.v1_keyspace();
         let keyspace = keyspace.map_err(|error| Status::permission_denied(error.to_string()))?;
-        // A scan of any other region would find nothing and look complete.
+        // Reject regions outside the view: a scan there would return nothing and appear complete.
         if let Some(found) = store.keyspace_of(context)
             && found != (mode, keyspace)
             && access.reaches(Some(found.1))
@@ -298,7 +301,7 @@ impl Version1 {
         let mode = split_request::mode(&self.0.store, request.get_ref());
         let view = self.view(mode, request.get_ref().context.as_ref(), request.extensions())?;
         let body = request.get_mut();
-        // Older clients send one key, in a field of its own.
+        // Older clients send a single key in a separate field.
         if !body.split_key.is_empty() {
             body.split_keys.push(std::mem::take(&mut body.split_key));
         }
@@ -323,20 +326,21 @@ impl Version1 {
 
 type Pending<'a, T> = Pin<Box<dyn Future<Output = Result<Response<T>, Status>> + Send + 'a>>;
 
-/// The service's methods as `async_trait` declares them.
+/// Generates the service's methods, with the signatures that `async_trait` expands to. Each method validates
+/// the request, translates V1 keys and delegates to [`TikvService`].
 macro_rules! calls {
-    ($($mode:ident $call:ident($asked:ident) -> $answer:ident;)*) => {
+    ($($mode:ident $call:ident($request_type:ident) -> $response_type:ident;)*) => {
         $(fn $call<'life0, 'async_trait>(
             &'life0 self,
-            mut request: Request<kv::$asked>,
-        ) -> Pending<'async_trait, kv::$answer>
+            mut request: Request<kv::$request_type>,
+        ) -> Pending<'async_trait, kv::$response_type>
         where
             'life0: 'async_trait,
             Self: 'async_trait,
         {
             Box::pin(async move {
-                if let Err(why) = request.get_ref().check() {
-                    return Ok(Response::new(Refused::refused(why)));
+                if let Err(reason) = request.get_ref().check() {
+                    return Ok(Response::new(Refused::refused(reason)));
                 }
                 let view = self.view(Mode::$mode, request.get_ref().context.as_ref(), request.extensions())?;
                 if let Some(view) = view {
@@ -377,7 +381,7 @@ impl Tikv for Version1 {
         }
     }
 
-    // Clients retry an unimplemented call for minutes.
+    // Reject these explicitly, because clients retry an `Unimplemented` status for minutes.
     async fn kv_flush(&self, _: Request<kv::FlushRequest>) -> Result<Response<kv::FlushResponse>, Status> {
         Ok(Response::new(Refused::refused(unsupported(
             "pipelined transactions",

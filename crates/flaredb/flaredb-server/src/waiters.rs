@@ -1,4 +1,5 @@
-//! Deadlocks: a store tells the placement driver who waits for whom, and hears when a wait closes a circle.
+//! Deadlock detection. A store reports to the placement driver which transaction waits for which, and the
+//! placement driver responds when a wait closes a cycle.
 
 use std::collections::BTreeSet;
 use std::sync::{Mutex, PoisonError};
@@ -11,12 +12,14 @@ use crate::lock_wait::Releases;
 use crate::store::Store;
 use crate::txn_record::TxnOutcome;
 
-/// Transactions remembered; of others the driver forgets by itself.
+/// Maximum number of waiters to track. Beyond it the set is cleared, and the placement driver expires those
+/// waits by itself.
 const MAX_WAITERS: usize = 16_384;
 
-/// Transactions that were told of a lock here: the driver is to hear when they wait no more.
+/// The transactions that wait for locks on this store.
 #[derive(Debug, Default)]
 pub(crate) struct Waiters {
+    /// Waiters that were reported to the placement driver, which must be notified when they stop waiting.
     reported: Mutex<BTreeSet<u64>>,
     pub(crate) releases: Releases,
 }
@@ -38,13 +41,14 @@ impl Waiters {
     }
 }
 
-/// After a request for pessimistic locks: a wait that would never end becomes a deadlock's error, for the one who came last.
-/// Without an answer of the driver clients wait as long as they want to.
+/// Reports the outcome of a pessimistic lock request to the deadlock detector. If the request's wait closes a
+/// cycle, replaces its errors with a deadlock error. While the placement driver is unreachable, clients wait
+/// until their own timeouts.
 pub(crate) async fn judge(store: &Store, request: &kv::PessimisticLockRequest, outcome: &mut TxnOutcome) {
     let waiter = request.start_version;
     let held = outcome.errors.iter().find_map(|error| error.locked.as_ref());
     let wait = match held {
-        // Whoever does not wait closes no circle.
+        // A request that does not wait cannot close a cycle.
         Some(_) if request.wait_timeout < 0 => return,
         Some(lock) => {
             store.waiters.note(waiter);
@@ -71,7 +75,7 @@ pub(crate) async fn judge(store: &Store, request: &kv::PessimisticLockRequest, o
 }
 
 fn deadlock(wait: Waiting, mut circle: Vec<Waiting>) -> kv::KeyError {
-    // The last one waits for a key that the asking transaction holds.
+    // The last transaction in the cycle waits for a key that the requesting transaction holds.
     let own_key = circle.last().map(|last| last.key.clone()).unwrap_or_default();
     // TiKV lists the wait that closes the cycle last.
     circle.rotate_left(1);

@@ -1,4 +1,5 @@
-//! Aegis's audit trail moves into the keyspace `iam`, and reads as before.
+//! Tests that Aegis moves old audit records into the keyspace `iam`, and that reads return the same records
+//! afterwards.
 //!
 //! Covers: iam-app, iam-server
 
@@ -62,6 +63,7 @@ impl Audited {
         }
     }
 
+    /// Appends audit records by renewing a certificate `times` times.
     async fn act(&self, times: usize) {
         let (_, csr) = signing_request("any").unwrap();
         for _ in 0..times {
@@ -72,7 +74,7 @@ impl Audited {
         }
     }
 
-    /// All records from a number on, as verifiers get them.
+    /// Returns all records starting at index `from`, through the API that verifiers use.
     async fn records(&self, from: usize) -> Result<Vec<String>, ApiError> {
         let mut all = Vec::new();
         loop {
@@ -87,7 +89,7 @@ impl Audited {
         }
     }
 
-    /// Their numbers, as people page through them.
+    /// Returns the record IDs from up to `pages` pages of the API that users browse.
     async fn paged(&self, limit: usize, pages: usize) -> Vec<u64> {
         let mut numbers = Vec::new();
         let mut token = None;
@@ -114,7 +116,7 @@ async fn older_records_move_and_nothing_waits_for_the_database() {
     let written = trail.records(0).await.unwrap();
     assert_eq!(written.len(), 800);
 
-    // Two servers at once, and a reader beside them.
+    // Archive from two callers at once, while a third reads.
     let (one, two, read) = tokio::join!(
         trail.aegis.tend_trail(),
         trail.aegis.tend_trail(),
@@ -133,7 +135,7 @@ async fn older_records_move_and_nothing_waits_for_the_database() {
     assert_eq!(trail.paged(256, 1).await, Vec::from_iter((545..801).rev()));
     cluster.stores.iter_mut().for_each(Server::start);
 
-    // What is lost there is not passed over in silence.
+    // A record that is missing from the database is reported as data loss.
     let lost = answered(|| iam.scan(b"trail/", b"", 1)).await.unwrap().remove(0);
     answered(|| iam.delete(&lost.key)).await.unwrap();
     assert_eq!(trail.records(0).await.unwrap_err().kind, ErrorKind::DataLoss);

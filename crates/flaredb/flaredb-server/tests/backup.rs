@@ -1,4 +1,5 @@
-//! A backup holds one moment of a bank whose clients go on, and fills another database, however often it is interrupted.
+//! Tests that a backup taken during concurrent bank transfers is a consistent snapshot, and that an
+//! interrupted restore can be resumed.
 
 use std::collections::BTreeMap;
 use std::io::Cursor;
@@ -14,16 +15,16 @@ use flaredb_core::keys::DEFAULT;
 use test_env::wait;
 
 const CLIENTS: usize = 4;
-/// Accounts of one client; nobody else moves what they hold.
+/// Number of accounts per client. Only that client transfers between them.
 const ACCOUNTS: usize = 30;
 const BALANCE: i64 = 100;
 
-/// Accounts of one client lie far from each other: in different regions.
+/// Returns an account's key. The order of its parts spreads each client's accounts over different regions.
 fn account(client: usize, number: usize) -> String {
     format!("account-{number:02}-{client}")
 }
 
-/// Moves something between two of the client's accounts, again and again.
+/// Transfers money between the client's accounts until `stop` is set.
 async fn transfer(db: &Txn, client: usize, stop: &AtomicBool, done: &AtomicU64) {
     let mut balances = [BALANCE; ACCOUNTS];
     let mut round = 0;
@@ -92,12 +93,12 @@ async fn database(cluster: &Cluster, name: &str, quota_bytes: u64) -> KeyspaceId
         quota_bytes,
         ..CreateRequest::default()
     };
-    wait::until_async(&format!("`{name}` is made"), PATIENCE, async || {
-        // If the answer is lost, the database may exist all the same.
+    wait::until_async(&format!("`{name}` is created"), PATIENCE, async || {
+        // The database may have been created even if the response is lost.
         let _ = pd.create_database(&request).await;
         let all = answered(|| pd.databases()).await.unwrap();
-        let found = all.iter().find(|database| database.name == name)?;
-        (found.state() != DatabaseState::Making).then_some(KeyspaceId(found.keyspace))
+        let database = all.iter().find(|database| database.name == name)?;
+        (database.state() != DatabaseState::Making).then_some(KeyspaceId(database.keyspace))
     })
     .await
 }
@@ -105,7 +106,7 @@ async fn database(cluster: &Cluster, name: &str, quota_bytes: u64) -> KeyspaceId
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_bank_is_saved_at_one_moment_and_restored() {
     let options = Options {
-        // Many regions, that split while they are read and filled.
+        // Use small regions, so that they split during the backup and the restore.
         region_max_keys: 60,
         ..Options::default()
     };
@@ -146,7 +147,7 @@ async fn a_bank_is_saved_at_one_moment_and_restored() {
         );
     }
 
-    // A database with something else in it stays as it is.
+    // A restore refuses a database that holds other data, and leaves it unchanged.
     let other = subject(&cluster, database(&cluster, "other", 0).await);
     let endpoints = [cluster.pd_address.clone()];
     let identity = cluster.identity("operator/root");
@@ -165,7 +166,8 @@ async fn a_bank_is_saved_at_one_moment_and_restored() {
     );
     assert_eq!(content(&other).await.len(), 1);
 
-    // So does one with a key after the file's last, or with another value for one of the file's keys.
+    // It also refuses a database with a key after the backup's last key, or with a different value for one of
+    // the backup's keys.
     let mut empty = Backup::open(Cursor::new(empty_file)).unwrap();
     let refused = empty.restore(&other, |_| {}).await;
     assert!(
@@ -183,7 +185,8 @@ async fn a_bank_is_saved_at_one_moment_and_restored() {
     cluster.assert_alive();
 }
 
-/// Clients that died in their transactions: one when half of it was committed, one before that.
+/// Leaves two transactions as crashed clients would: one with only its primary key committed, and one not
+/// committed at all.
 async fn died(db: &Txn) {
     for (names, committed) in [(["half-1", "half-2"], true), (["none-1", "none-2"], false)] {
         let start_ts = db.now().await;
@@ -197,7 +200,7 @@ async fn died(db: &Txn) {
     }
 }
 
-/// Waits until so many more transfers are made.
+/// Waits until `more` additional transfers have completed.
 async fn busy(done: &AtomicU64, more: u64) {
     let least = done.load(Ordering::Relaxed) + more;
     wait::until_async("the bank makes progress", PATIENCE, async || {
@@ -206,7 +209,7 @@ async fn busy(done: &AtomicU64, more: u64) {
     .await;
 }
 
-/// Makes the backup while clients write and a store is away.
+/// Takes a backup while clients write and one store is down.
 async fn saved(cluster: &mut Cluster, db: &Txn) -> (Header, Totals, Vec<u8>) {
     let stop = AtomicBool::new(false);
     let done = AtomicU64::new(0);
@@ -228,9 +231,10 @@ async fn saved(cluster: &mut Cluster, db: &Txn) -> (Header, Totals, Vec<u8>) {
     (header, totals, file)
 }
 
-/// Fills a new database, with an end in the middle; what is in it then is what the bank held at the moment of the backup.
+/// Restores into a new database, interrupts the restore and resumes it. Then checks that the content is a
+/// consistent snapshot of the bank.
 async fn restored(cluster: &Cluster, backup: &mut Backup<Cursor<Vec<u8>>>, totals: Totals) {
-    // Its limit is reached soon: that is not the operator's.
+    // The restore exceeds this quota, which does not apply to the operator.
     let copy = subject(cluster, database(cluster, "copy", 20_000).await);
     let read = AtomicU64::new(0);
     {
@@ -241,13 +245,13 @@ async fn restored(cluster: &Cluster, backup: &mut Backup<Cursor<Vec<u8>>>, total
             }
         };
         tokio::select! {
-            done = restoring => println!("restored before it was interrupted: {done:?}"),
+            result = restoring => println!("restored before it was interrupted: {result:?}"),
             () = enough => {}
         }
     }
     let there = backup.restore(&copy, |_| {}).await.unwrap();
     assert!(there >= 150, "{there}");
-    // Again changes nothing.
+    // Repeating the restore changes nothing.
     assert!(backup.restore(&copy, |_| {}).await.unwrap() >= totals.pairs() - 1);
 
     let all = content(&copy).await;

@@ -1,5 +1,6 @@
-//! TiKV's client-go, unmodified, in an old and a current release: long-lived clients of both API versions work with random binary
-//! keys through splits, store kills and restarts of the placement driver.
+//! Compatibility tests with an old and a current release of TiKV's unmodified client-go. Long-lived clients
+//! of both API versions use random binary keys during splits, store crashes and restarts of the placement
+//! driver.
 
 use std::fs::File;
 use std::io::{BufRead, BufReader, Write};
@@ -9,7 +10,7 @@ use std::process::{Child, ChildStdout, Command, Stdio};
 use crate::common::{Cluster, Options, until};
 use crate::databases::{client_of, create, wanted};
 
-/// The program in tests/compat/client-go.
+/// A running instance of the Go program in `tests/compat/client-go`.
 struct GoClient {
     child: Child,
     replies: BufReader<ChildStdout>,
@@ -55,7 +56,8 @@ impl Drop for GoClient {
     }
 }
 
-/// Builds the program with one of its two module files.
+/// Builds the Go program; `flags` select one of its two module files. Returns `None` to skip the test if Go
+/// or the modules are unavailable.
 fn build(name: &str, flags: &[&str]) -> Option<PathBuf> {
     let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../../tests/compat/client-go");
     let program = Path::new(env!("CARGO_TARGET_TMPDIR")).join(name);
@@ -91,7 +93,7 @@ fn http(address: &str, path: &str) -> String {
 
 fn begin(clients: &mut [GoClient], step: &str) {
     for client in clients {
-        // If it has ended, `finish` says why.
+        // If the client has exited, `finish` reports the reason.
         let _ = writeln!(client.child.stdin.as_mut().unwrap(), "{step}");
     }
 }
@@ -145,7 +147,7 @@ async fn one_client_outlives_splits_kills_and_restarts() {
         GoClient::start("current-v1", &current, &cluster, Some(&identities[0]), &v1),
         GoClient::start("current-v2", &current, &cluster, Some(&identities[1]), &v2),
         GoClient::start("old-v1", &old, &cluster, Some(&identities[2]), &v1),
-        // In V2 that release has only raw keys, and only those of DEFAULT.
+        // With API V2, the old release supports only raw keys in the keyspace DEFAULT.
         GoClient::start(
             "old-v2",
             &old,
@@ -166,7 +168,7 @@ async fn one_client_outlives_splits_kills_and_restarts() {
     }
     run(clients, "verify");
 
-    // With all stores down, the clients are sure to give up on the leader's store, whichever it is.
+    // Stop all stores, so that every client gives up on its leader's store, whichever that is.
     cluster.stores.iter_mut().for_each(|store| store.kill());
     run(clients, "fail");
     cluster.stores.iter_mut().for_each(|store| store.start());
@@ -178,19 +180,20 @@ async fn one_client_outlives_splits_kills_and_restarts() {
     finish(clients, "write");
     run(clients, "verify");
 
-    // The first one comes back as a follower, and sends each client on to the right port of the leader.
+    // The first placement driver restarts as a follower, and must redirect each client to the matching port
+    // of the leader.
     let (_second, second_address) = cluster.second_pd();
-    until("both are members", async || {
+    until("both placement drivers are members", async || {
         http(&cluster.v1_txn_address, "members").contains(&second_address)
     })
     .await;
     cluster.pd.kill();
-    until("the second leads", async || {
+    until("the second placement driver is the leader", async || {
         http(&second_address, "leader").contains("pd-2")
     })
     .await;
     cluster.pd.start();
-    until("the first redirects", async || {
+    until("the first placement driver redirects", async || {
         http(&cluster.v1_txn_address, "stores").contains("state_name")
     })
     .await;

@@ -1,4 +1,5 @@
-//! Databases of tenants: made, limited, deleted; each reached by its own certificate only, by every kind of request.
+//! Tests of tenant databases: creation, quotas, deletion, and isolation by certificate for every kind of
+//! request.
 
 use std::time::{Duration, Instant};
 
@@ -6,7 +7,7 @@ use crate::common::{Cluster, Options, PATIENCE, answered};
 use bytes::Bytes;
 use flaredb_client::wire::own::{ChangeRequest, CreateRequest, Database, DatabaseState, HoldRequest};
 use flaredb_client::wire::tikvpb::batch_commands_request::{Request, request::Cmd};
-use flaredb_client::wire::tikvpb::batch_commands_response::response::Cmd as Answer;
+use flaredb_client::wire::tikvpb::batch_commands_response::response::Cmd as ResponseCmd;
 use flaredb_client::wire::tikvpb::tikv_client::TikvClient;
 use flaredb_client::wire::tikvpb::{BatchCommandsEmptyRequest, BatchCommandsRequest};
 use flaredb_client::wire::{kvrpcpb as kv, metapb};
@@ -36,7 +37,7 @@ async fn open(cluster: &Cluster, identity: &str, name: &str) -> Result<Raw, Erro
     answered(|| Raw::open(&endpoints, Some(identity.clone()), name)).await
 }
 
-/// Makes a database and waits until it can be used, whatever answer got lost on the way.
+/// Creates a database and waits until it is ready, tolerating lost responses.
 pub(crate) async fn create(pd: &Pd, request: CreateRequest) -> Database {
     let end = Instant::now() + PATIENCE;
     let mut made = pd.create_database(&request).await;
@@ -46,7 +47,7 @@ pub(crate) async fn create(pd: &Pd, request: CreateRequest) -> Database {
             Err(error @ (Error::Invalid(_) | Error::Refused(_))) => panic!("{error}"),
             _ => {}
         }
-        assert!(Instant::now() < end, "`{}` is not made", request.name);
+        assert!(Instant::now() < end, "`{}` was not created in time", request.name);
         tokio::time::sleep(Duration::from_millis(200)).await;
         let all = answered(|| pd.databases()).await.unwrap();
         made = match all.into_iter().find(|database| database.name == request.name) {
@@ -91,7 +92,7 @@ async fn a_tenant_has_a_database_of_its_own() {
         ("tenant/acme", "DEFAULT"),
         (gateway::IDENTITY, "DEFAULT"),
         (gateway::IDENTITY, "iam"),
-        // What the administrator of any project gets from Aegis.
+        // The identity that Aegis issues to the administrator of any other project.
         (
             &gateway::client_identity(Some("another"), "acme", made.generation),
             "acme",
@@ -131,7 +132,7 @@ async fn a_tenant_has_a_database_of_its_own() {
         all.iter().all(|database| database.name != "acme")
     })
     .await;
-    // The same name is another database, with nothing in it.
+    // Reusing the name creates a new, empty database.
     let again = create(&pd, wanted("acme", 0, 0)).await;
     assert!(again.keyspace > slow.keyspace);
     assert!(open(&cluster, &client_of(&made), "acme").await.is_err());
@@ -140,7 +141,8 @@ async fn a_tenant_has_a_database_of_its_own() {
     cluster.assert_alive();
 }
 
-/// Who is full hears it, can delete, and then goes on; nobody else notices.
+/// A full database rejects writes, allows deletions, and then accepts writes again. Other databases are
+/// unaffected.
 async fn full(acme: &Raw, default: &Raw) {
     let value = vec![7; 4 << 10];
     let end = Instant::now() + PATIENCE;
@@ -158,7 +160,7 @@ async fn full(acme: &Raw, default: &Raw) {
         tokio::time::sleep(Duration::from_millis(20)).await;
     };
     assert!(
-        matches!(&refused, Error::Invalid(why) if why.contains("`acme` is full")),
+        matches!(&refused, Error::Invalid(message) if message.contains("`acme` is full")),
         "{refused:?}"
     );
     assert!(written >= 8, "full after {written} values");
@@ -169,7 +171,7 @@ async fn full(acme: &Raw, default: &Raw) {
         answered(|| acme.delete(&key)).await.unwrap();
     }
     let remaining = end.saturating_duration_since(Instant::now());
-    wait::until_async("the emptied database takes writes", remaining, async || {
+    wait::until_async("the emptied database accepts writes", remaining, async || {
         acme.put(b"again", b"v", 0).await
     })
     .await;
@@ -192,19 +194,22 @@ async fn region(cluster: &Cluster, key: &Bytes) -> Route {
     answered(|| pd.region(key)).await.unwrap()
 }
 
-/// More requests than the database may have are told to wait, those of others are served.
+/// Requests above a database's rate limit are told to back off, while other databases are served.
 async fn too_many(cluster: &Cluster, keyspace: KeyspaceId, default: &Raw) {
     let (start, _) = bounds(Mode::Raw, keyspace);
     let identity = cluster.identity("tenant/slow");
     let end = Instant::now() + PATIENCE;
     let told = loop {
-        assert!(Instant::now() < end, "one request a second is not held");
+        assert!(
+            Instant::now() < end,
+            "the limit of one request per second is not enforced"
+        );
         let route = region(cluster, &start).await;
         let store = route.leader.unwrap_or(route.region.replicas[0].store);
         let pd = cluster.pd();
         let address = answered(|| pd.store_address(store)).await.unwrap();
         let connection = channel(&address, Some(&identity), &ChannelOptions::default()).unwrap();
-        // At one in a second, all of them would take twenty.
+        // At one request per second, these would take twenty seconds.
         let asked = (0..20).map(|_| {
             let mut stub = TikvClient::new(connection.clone());
             let request = kv::RawGetRequest {
@@ -224,7 +229,7 @@ async fn too_many(cluster: &Cluster, keyspace: KeyspaceId, default: &Raw) {
     answered(|| default.get(b"k")).await.unwrap();
 }
 
-/// Limits can be changed, and who reaches the database.
+/// A database's limits and permitted identities can be changed.
 async fn changed(cluster: &Cluster, pd: &Pd) {
     let request = ChangeRequest {
         name: "slow".to_owned(),
@@ -258,7 +263,7 @@ async fn changed(cluster: &Cluster, pd: &Pd) {
     assert!(matches!(refused, Err(Error::Invalid(_))), "{refused:?}");
 }
 
-/// Whoever reads a database may keep its old versions, and nobody else's.
+/// A client can hold back garbage collection only in a database that it may access.
 async fn held(cluster: &Cluster, pd: &Pd, keyspace: KeyspaceId) {
     let now = answered(|| pd.timestamp()).await.unwrap();
     let hold = |ttl_s| HoldRequest {
@@ -287,7 +292,7 @@ async fn held(cluster: &Cluster, pd: &Pd, keyspace: KeyspaceId) {
     assert_eq!(held_by().await, [""; 0]);
 }
 
-/// Many requests at once, as client-go sends them: those for another one's keys are refused, the others served.
+/// Sends a batch of requests for another tenant's keys, as client-go would. Every store must reject them all.
 async fn strangers(cluster: &Cluster, keyspace: KeyspaceId) {
     let mut requests = Vec::new();
     for mode in [Mode::Raw, Mode::Txn] {
@@ -340,7 +345,7 @@ async fn strangers(cluster: &Cluster, keyspace: KeyspaceId) {
     for address in &cluster.store_addresses {
         let identity = cluster.identity("tenant/a");
         let connection = channel(address, Some(&identity), &ChannelOptions::default()).unwrap();
-        // A store that lags may not have all of the regions yet.
+        // A lagging store may not have all of the regions yet.
         wait::until_async(&format!("{address} refuses everything"), PATIENCE, async || {
             refused(&connection, &requests).await == Some(requests.len())
         })
@@ -348,7 +353,8 @@ async fn strangers(cluster: &Cluster, keyspace: KeyspaceId) {
     }
 }
 
-/// Sends them all as one batch, with one that asks for nothing; how many were refused for their keyspace. None is ever served.
+/// Sends the requests in one batch, plus an empty request that must succeed. Asserts that none of the others
+/// is served, and returns how many were denied access to their keyspace.
 async fn refused(connection: &Channel, requests: &[Cmd]) -> Option<usize> {
     let empty = Cmd::Empty(BatchCommandsEmptyRequest::default());
     let all = requests.iter().cloned().chain([empty]);
@@ -367,7 +373,7 @@ async fn refused(connection: &Channel, requests: &[Cmd]) -> Option<usize> {
         for (id, answer) in reply.request_ids.into_iter().zip(reply.responses) {
             seen += 1;
             if id == requests.len() as u64 {
-                assert!(matches!(answer.cmd, Some(Answer::Empty(_))));
+                assert!(matches!(answer.cmd, Some(ResponseCmd::Empty(_))));
                 continue;
             }
             let text = format!("{:?}", answer.cmd);

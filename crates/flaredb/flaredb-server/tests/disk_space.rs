@@ -1,4 +1,4 @@
-//! Deleted data frees its disk space without further writes.
+//! Tests that deleting data frees disk space, even without further writes.
 
 use std::process::Command;
 
@@ -36,7 +36,7 @@ async fn stores_shrink_after_a_deletion() {
     for key in &keys[1..] {
         answered(|| db.delete(key)).await.unwrap();
     }
-    until("the space is returned", async || largest_mib() <= 129).await;
+    until("the disk space is reclaimed", async || largest_mib() <= 129).await;
     println!(
         "{full} MiB with the data, {} MiB after its deletion",
         largest_mib()

@@ -1,4 +1,5 @@
-//! The optional fields of kvproto's requests: each has its effect, or is refused by name.
+//! Tests that each optional field of kvproto's requests either has its effect or is rejected with an error
+//! that names it.
 
 use flaredb_client::wire::kvrpcpb as kv;
 use flaredb_client::wire::pdpb::{self, pd_client::PdClient};
@@ -7,14 +8,16 @@ use hearth_service::client::{ChannelOptions, channel};
 use crate::common::txn::{Txn, delete, key, put};
 use crate::common::{Cluster, Options};
 
-/// Sends a request to the one region, with the fields of its context that the test has set. Each call has its own types.
+/// Sends a request to the only region, keeping the context fields that the test has set. It is a macro
+/// because each RPC has its own types.
 macro_rules! call {
     ($db:ident.$method:ident($request:expr)) => {{
         let request = &$request;
         $db.call(&key(""), |mut stub, route| async move {
             let mut request = request.clone();
             let context = request.context.get_or_insert_default();
-            (context.region_id, context.region_epoch) = (route.region_id, route.region_epoch);
+            context.region_id = route.region_id;
+            context.region_epoch = route.region_epoch;
             context.api_version = route.api_version;
             let mut reply = stub.$method(request).await?.into_inner();
             Ok((reply.region_error.take(), reply))
@@ -55,7 +58,7 @@ async fn a_rollback_without_keys_releases_only_that_transactions_pessimistic_loc
     let (_cluster, db) = start().await;
     let dead = db.now().await;
     let other = db.now().await;
-    // More than one log entry takes.
+    // These keys are too large for one log entry together.
     for n in 0..12 {
         assert_eq!(db.claim(&format!("{n:030000}"), "a", dead, -1).await, []);
     }
@@ -102,7 +105,7 @@ async fn a_prewrite_checks_the_keys_that_the_client_asks_for() {
     assert_eq!(
         locks(&db, start).await[1].lock_ttl,
         60_000,
-        "the pessimistic lock's TTL stays"
+        "the pessimistic lock's TTL is preserved"
     );
     assert_eq!(db.commit("index", start, db.now().await).await, None);
     assert_eq!(db.get("index", db.now().await).await, Ok(Some("v".into())));

@@ -1,4 +1,5 @@
-//! Regions that nobody uses sleep, and are there when they are wanted. `./test --full` watches 10 000 of them for a minute.
+//! Tests that idle regions hibernate and wake up on demand. `./test --full` measures 10 000 idle regions for
+//! a minute.
 
 use std::time::{Duration, Instant};
 
@@ -10,7 +11,7 @@ use test_env::wait;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
-/// How many regions sleep on a store, as its metrics say.
+/// Returns the number of hibernating regions from a store's metrics.
 async fn sleeping(address: &str) -> Option<u64> {
     let mut stream = TcpStream::connect(address).await.ok()?;
     let request = format!("GET /metrics HTTP/1.1\r\nHost: {address}\r\nConnection: close\r\n\r\n");
@@ -23,21 +24,21 @@ async fn sleeping(address: &str) -> Option<u64> {
     figure?.trim().parse().ok()
 }
 
-/// Waits until every region sleeps on every store.
+/// Waits until every region hibernates on every store.
 async fn all_asleep(cluster: &mut Cluster) {
     let end = Instant::now() + PATIENCE;
     for address in cluster.store_addresses.clone() {
         let remaining = end.saturating_duration_since(Instant::now());
         let pd = cluster.pd();
         wait::until_async(
-            &format!("the regions of {address} sleep"),
+            &format!("the regions of {address} hibernate"),
             remaining,
             async || {
                 cluster.assert_alive();
                 let regions = answered(|| pd.status()).await.unwrap().regions.len() as u64;
-                let found = sleeping(&address).await;
-                wait::require(regions > 0 && found == Some(regions), || {
-                    format!("{found:?} of {regions} do")
+                let hibernating = sleeping(&address).await;
+                wait::require(regions > 0 && hibernating == Some(regions), || {
+                    format!("{hibernating:?} of {regions} regions hibernate")
                 })
             },
         )
@@ -45,7 +46,7 @@ async fn all_asleep(cluster: &mut Cluster) {
     }
 }
 
-/// Prints what the stores use while nobody asks for anything.
+/// Prints the CPU time and memory that the idle stores use.
 async fn watch(cluster: &Cluster) {
     let seconds = test_env::size(2, 60);
     let used = || cluster.stores.iter().map(common::Server::used).sum::<Duration>();
@@ -59,7 +60,7 @@ async fn watch(cluster: &Cluster) {
     );
 }
 
-/// Makes regions of one key each.
+/// Writes keys and waits until they are split into at least `wanted` regions of one key each.
 async fn grow(cluster: &mut Cluster, db: &Raw, wanted: usize) {
     let key = |number: usize| format!("k{number:08}").into_bytes();
     for number in 0..wanted {
@@ -100,7 +101,7 @@ async fn idle_regions_sleep_until_they_are_wanted() {
     );
     answered(|| db.put(b"k", b"2", 0)).await.unwrap();
     all_asleep(&mut cluster).await;
-    // Nobody hears from the leader of a sleeping region, and yet its end is noticed.
+    // The leader of a hibernating region sends no heartbeats, but its failure must still be detected.
     let pd = cluster.pd();
     let (start, _) = bounds(Mode::Raw, DEFAULT);
     let leader = answered(|| pd.region(&start)).await.unwrap().leader.unwrap();

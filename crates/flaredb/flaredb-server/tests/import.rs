@@ -1,4 +1,4 @@
-//! Imports, with the keyspace DEFAULT of the same cluster as the source: it is read with nothing but kvproto.
+//! Import tests. The source is the keyspace DEFAULT of the same cluster, read only through kvproto.
 
 use flaredb_client::backup::Subject;
 use flaredb_client::import::{ApiVersion, Import, ImportError, OnConflict, Source, SourceTls, Summary};
@@ -11,7 +11,8 @@ async fn run(source: &Source, target: &Subject, on_conflict: OnConflict) -> Resu
     Import::open(source).await?.run(target, on_conflict, |_| {}).await
 }
 
-/// `default` and `keyspace` have the same keys with different values, in several regions.
+/// Imports through API V1 and V2, in raw and transactional mode. Expects `default` and `keyspace` to have the
+/// same keys with different values, in several regions.
 pub(crate) async fn from_every_api(cluster: &Cluster, default: &Raw, keyspace: KeyspaceId) {
     let target = Subject {
         pd: cluster.pd(),
@@ -19,7 +20,7 @@ pub(crate) async fn from_every_api(cluster: &Cluster, default: &Raw, keyspace: K
         keyspace,
     };
     let copy = default.in_keyspace(keyspace);
-    // More than a page.
+    // Write more than one page of pairs.
     let pair = |number| Pair {
         key: format!("i{number:03}").into(),
         value: format!("{number}").into(),
@@ -27,7 +28,7 @@ pub(crate) async fn from_every_api(cluster: &Cluster, default: &Raw, keyspace: K
     let many: Vec<Pair> = (0..300).map(pair).collect();
     answered(|| default.put_all(&many, 0)).await.unwrap();
     answered(|| default.put(b"j", b"brief", 3_600)).await.unwrap();
-    // One client died after its commit, another before it.
+    // Simulate two crashed clients: one after committing its primary key, and one before.
     let db = Txn::new(cluster);
     let start = db.now().await;
     for key in ["i1", "i2"] {

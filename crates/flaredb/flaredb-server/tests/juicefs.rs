@@ -1,4 +1,4 @@
-//! JuiceFS, unmodified, with its metadata in a tenant's database. It needs `juicefs` on PATH, and FUSE.
+//! Runs unmodified JuiceFS with its metadata in a tenant's database. Requires `juicefs` on PATH, and FUSE.
 
 use std::fs::{self, File};
 use std::os::unix::fs::MetadataExt;
@@ -23,7 +23,7 @@ impl Drop for Mount {
 
 fn juicefs(args: &[&str]) -> Command {
     let mut command = Command::new("juicefs");
-    // The variable keeps the mount in this one process.
+    // `JFS_SUPERVISOR` stops JuiceFS from running the mount in a child process.
     command
         .args(["--no-agent", "--verbose"])
         .args(args)
@@ -31,7 +31,7 @@ fn juicefs(args: &[&str]) -> Command {
     command
 }
 
-/// Returns its log.
+/// Runs a JuiceFS command that must succeed, and returns its log.
 fn run(args: &[&str]) -> String {
     let output = juicefs(args).output().unwrap();
     let log = String::from_utf8_lossy(&output.stderr).into_owned();
@@ -104,7 +104,7 @@ async fn formats_mounts_survives_restarts_and_collects() {
     .spawn()
     .unwrap();
     let mut mount = Mount { child, path };
-    until("it is mounted", async || {
+    until("the file system is mounted", async || {
         let ended = mount.child.try_wait().unwrap();
         assert!(
             ended.is_none(),

@@ -1,4 +1,4 @@
-//! How a placement driver gives up its leadership.
+//! Tests of how a placement driver gives up and regains leadership.
 
 use chainfire_client::wire::etcdserverpb::alarm_request::AlarmAction;
 use chainfire_client::wire::etcdserverpb::maintenance_client::MaintenanceClient;
@@ -42,7 +42,7 @@ async fn a_leader_hands_over_before_its_machine_is_removed() {
     let identity = cluster.identity("operator/root");
     let mut first =
         PdClient::new(channel(&cluster.pd_address, Some(&identity), &ChannelOptions::default()).unwrap());
-    until("both are members", async || {
+    until("both placement drivers are members", async || {
         let response = first.get_members(GetMembersRequest::default()).await.unwrap();
         response.into_inner().members.len() == 2
     })
@@ -50,9 +50,13 @@ async fn a_leader_hands_over_before_its_machine_is_removed() {
     assert_eq!(
         leader_after("node03", true).await,
         FIRST,
-        "another machine leaves"
+        "removing another node does not move leadership"
     );
-    assert_eq!(leader_after("node01", false).await, FIRST, "it only drains");
+    assert_eq!(
+        leader_after("node01", false).await,
+        FIRST,
+        "draining does not move leadership"
+    );
 
     let before = pd.timestamp().await.unwrap();
     assert_eq!(leader_after("node01", true).await, "pd-2");

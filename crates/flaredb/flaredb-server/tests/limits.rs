@@ -1,4 +1,4 @@
-//! Requests and responses that are too large fail alone, or are paged.
+//! Tests that an oversized request fails without affecting others, and that an oversized response is paged.
 
 use bytes::Bytes;
 use flaredb_client::wire::kvrpcpb as kv;
@@ -7,7 +7,8 @@ use flaredb_client::{Mode, Pair};
 use crate::common::v1::{Request, Response, V1, batch, retried, routed};
 use crate::common::{Cluster, Options, answered};
 
-/// An oversize value and an unknown command leave the other requests of their stream alone.
+/// An oversized value or an unknown command does not affect other requests on its stream. A request for too
+/// many splits is rejected.
 pub(crate) async fn on_a_stream(cluster: &Cluster) {
     let client = V1::connect(cluster, &cluster.v1_raw_address, Mode::Raw, None).await;
     let (huge, unknown) = retried(|| async {

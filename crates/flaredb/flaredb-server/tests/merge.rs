@@ -1,4 +1,4 @@
-//! Regions that hold little become one again, while clients write and stores are killed.
+//! Tests that small regions are merged while clients write and stores are killed.
 
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
@@ -9,7 +9,7 @@ use flaredb_client::Raw;
 use flaredb_core::keys::{DEFAULT, Mode};
 use test_env::wait;
 
-/// Regions of the raw half of DEFAULT.
+/// Returns the number of raw regions in the keyspace DEFAULT.
 async fn count(cluster: &Cluster) -> usize {
     let all = regions(cluster).await;
     let own = all
@@ -27,7 +27,7 @@ async fn until(cluster: &mut Cluster, what: &str, done: impl Fn(usize) -> bool) 
     .await;
 }
 
-/// Many keys at both ends of those that the writers use, and between them.
+/// Returns a filler key. The keys are spread before, among and after those of the writers.
 fn key(number: u32) -> Vec<u8> {
     let first = [b'a', b'w', b'z'][number as usize % 3];
     [&[first], number.to_be_bytes().as_slice()].concat()
@@ -68,14 +68,14 @@ async fn small_regions_become_one_while_clients_write() {
         let writer = write_paced_until(&db, &stop, &done, 0, 10, pause);
         let work = async {
             fill(&db, KEYS).await;
-            until(&mut cluster, "nothing is split", |found| found >= 6).await;
+            until(&mut cluster, "the region splits", |found| found >= 6).await;
             clear(&db, KEYS).await;
-            // One store misses some of the merges, and learns of them from its logs or by snapshots.
-            until(&mut cluster, "nothing is merged", |found| found <= 4).await;
+            // One store misses some of the merges, and catches up from the logs or from snapshots.
+            until(&mut cluster, "some regions merge", |found| found <= 4).await;
             cluster.stores[round % 3].kill();
             tokio::time::sleep(Duration::from_secs(1)).await;
             cluster.stores[round % 3].start();
-            until(&mut cluster, "not all are merged", |found| found == 1).await;
+            until(&mut cluster, "all regions merge", |found| found == 1).await;
             stop.store(true, Ordering::Relaxed);
         };
         let (written, ()) = tokio::join!(writer, work);
@@ -84,7 +84,7 @@ async fn small_regions_become_one_while_clients_write() {
         covered(&cluster).await;
         println!("round {round}: {} writes", done.load(Ordering::Relaxed));
     }
-    // Every store has the whole region, and nothing else of the keyspace: two of them are enough, whichever they are.
+    // Every store has the fully merged region, so any two stores can serve it.
     for away in 0..3 {
         cluster.stores[away].kill();
         assert_eq!(answered(|| db.scan(b"w", b"x", 100)).await.unwrap().len(), 10);

@@ -1,4 +1,5 @@
-//! The recorder: metrics of processes are kept in the reserved keyspace, which nobody else reaches.
+//! Tests that the metrics recorder stores samples in its reserved keyspace, which other identities cannot
+//! access.
 
 use std::fmt::Write;
 use std::time::Duration;
@@ -8,7 +9,7 @@ use flaredb_client::{Error, Raw, metrics};
 use hearth_service::tasks::Tasks;
 use test_env::wait;
 
-/// Every store shows it.
+/// A metric that every store exports.
 const METRIC: &str = "flaredb_sleeping_regions";
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -38,7 +39,7 @@ async fn metrics_are_kept_where_nobody_else_reaches_them() {
     assert_eq!(names[METRIC].kind, "gauge");
     assert!(names[METRIC].help.starts_with("Hibernating regions"), "{names:?}");
 
-    // Without the driver it goes on, and keeps again when there is one.
+    // The recorder survives an outage of the placement driver and resumes recording afterwards.
     cluster.pd.kill();
     tokio::time::sleep(Duration::from_secs(2)).await;
     cluster.pd.start();
@@ -72,7 +73,7 @@ fn config(cluster: &Cluster) -> flaredb_metrics::Config {
     toml::from_str(&text).unwrap()
 }
 
-/// Waits for two samples of each store.
+/// Waits until each store has two samples since `since_ms`.
 async fn samples(raw: &Raw, since_ms: u64) {
     let found = wait::until_async(
         "each store has samples",

@@ -1,5 +1,5 @@
-//! What the ports of the placement driver and the stores serve beside keys: the health service, 404s, and no administration
-//! in plain text.
+//! Tests of what the ports of the placement driver and the stores serve besides data: the health service and
+//! 404 responses. Also checks that plaintext and tenant clients cannot call administrative RPCs.
 
 use std::process::Command;
 
@@ -37,7 +37,7 @@ async fn health_unknown_paths_and_plain_text_administration() {
         for identity in [None, Some(&tenant)] {
             let mut health =
                 HealthClient::new(channel(address, identity, &ChannelOptions::default()).unwrap());
-            crate::common::until("it serves", async || {
+            crate::common::until("the server reports SERVING", async || {
                 let reply = health.check(HealthCheckRequest::default()).await;
                 reply.is_ok_and(|reply| reply.get_ref().status() == ServingStatus::Serving)
             })
@@ -133,7 +133,7 @@ async fn administration_is_refused(cluster: &Cluster, identity: Option<&Identity
     }
 }
 
-/// The gateway manages databases, but must not open one to a certificate of its choice.
+/// The gateway manages databases, but must not be able to grant access to a certificate of its choice.
 async fn the_gateway_grants_no_identity(cluster: &Cluster) {
     let gateway = cluster.identity(flaredb_client::gateway::IDENTITY);
     let connection = channel(&cluster.pd_address, Some(&gateway), &ChannelOptions::default()).unwrap();
@@ -153,7 +153,7 @@ async fn the_gateway_grants_no_identity(cluster: &Cluster) {
     );
 }
 
-/// Plain text has the same permissions for every user of the machine, so this one stands for all.
+/// Plaintext connections have the same permissions for every local user, so testing one user covers all.
 async fn no_administration_in_plain_text(cluster: &Cluster) {
     administration_is_refused(cluster, None).await;
     let plain = |address: &str| channel(address, None, &ChannelOptions::default()).unwrap();

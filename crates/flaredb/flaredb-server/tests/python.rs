@@ -1,12 +1,12 @@
-//! PyPI's package `tikv-client` 0.0.4, unmodified: raw keys and transactions, of API version 1. Skipped on a Python
-//! newer than 3.11 for which it has no wheel.
+//! Runs the unmodified PyPI package `tikv-client` 0.0.4, which uses API V1, with raw keys and transactions.
+//! Skipped on Python newer than 3.11, for which the package has no wheel.
 
 use std::path::Path;
 use std::process::Command;
 
 use crate::common::{Cluster, Options};
 
-/// Steps of the tour.
+/// Number of steps that `tour.py` reports.
 const STEPS: usize = 7;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -29,7 +29,7 @@ async fn a_raw_and_a_transactional_tour() {
         .unwrap();
     if !pip.status.success() {
         let errors = String::from_utf8_lossy(&pip.stderr);
-        // The system's, so that another Python on PATH cannot cause a skip.
+        // Check the system Python, so that another Python on PATH cannot cause a skip.
         let is_newer = Command::new("/usr/bin/python3")
             .args(["-c", "import sys; sys.exit(sys.version_info < (3, 12))"])
             .status();
@@ -63,6 +63,6 @@ async fn a_raw_and_a_transactional_tour() {
         STEPS,
         "{said}"
     );
-    // What it left is seen by clients of version 2, in the keyspace DEFAULT.
+    // The Python client's writes are visible to V2 clients in the keyspace DEFAULT.
     assert_eq!(raw.get(b"k6").await.unwrap().as_deref(), Some(&b"v6"[..]));
 }

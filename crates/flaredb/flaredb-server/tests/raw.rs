@@ -1,4 +1,4 @@
-//! Raw keys and values over three stores: every call, who reaches what, and what survives SIGKILL.
+//! Tests of the raw API on three stores: basic operations, access control, and durability across SIGKILL.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -29,7 +29,7 @@ async fn raw_keys_and_who_reaches_them() {
     assert!(pairs.windows(2).all(|two| two[0].key < two[1].key));
     assert_eq!(db.scan(&[b'k', 5], &[b'k', 10], 3).await.unwrap().len(), 3);
 
-    // Compare-and-swap: only what is there is replaced.
+    // Compare-and-swap succeeds only if the expected value matches.
     let swap = db.compare_and_swap(b"c", None, Some(b"1"), 0).await.unwrap();
     assert!(swap.swapped && swap.previous.is_none());
     let swap = db.compare_and_swap(b"c", None, Some(b"2"), 0).await.unwrap();
@@ -41,7 +41,7 @@ async fn raw_keys_and_who_reaches_them() {
             .swapped
     );
 
-    // A value with an end is gone after it, for readers and for compare-and-swap.
+    // An expired value is absent, both for reads and for compare-and-swap.
     db.put(b"long", b"x", 3_600).await.unwrap();
     db.put(b"t", b"short", 2).await.unwrap();
     wait::until_async("the value expires", PATIENCE, async || {
@@ -62,7 +62,7 @@ async fn raw_keys_and_who_reaches_them() {
     cluster.assert_alive();
 }
 
-/// Whoever may not reach a keyspace does not see it, and no request touches its keys.
+/// A client without access to a keyspace can neither open it nor touch its keys.
 async fn strangers(cluster: &mut Cluster, db: &Raw) {
     let endpoints = [cluster.pd_address.clone()];
     for (who, keyspace) in [
@@ -76,14 +76,14 @@ async fn strangers(cluster: &mut Cluster, db: &Raw) {
             "{who} {keyspace}: {opened:?}"
         );
     }
-    // Plain text reaches DEFAULT, and nothing else.
+    // Plaintext clients can access only DEFAULT.
     let plain = Raw::open(&endpoints, None, "DEFAULT").await.unwrap();
     assert_eq!(plain.get(b"c").await.unwrap().as_deref(), Some(&b"2"[..]));
     assert!(matches!(
         Raw::open(&endpoints, None, "iam").await,
         Err(Error::NoKeyspace(_))
     ));
-    // Who knows everything about a region still has to show the right certificate at the store.
+    // A client that knows a region's route must still present the right certificate to the store.
     let iam = cluster.raw("service/aegis", "iam").await;
     iam.put(b"secret", b"x", 0).await.unwrap();
     common::forged(cluster).await;
@@ -91,7 +91,7 @@ async fn strangers(cluster: &mut Cluster, db: &Raw) {
     assert_eq!(db.get(b"secret").await, Ok(None));
 }
 
-/// Timestamps rise over restarts of the placement driver.
+/// Timestamps keep increasing across restarts of the placement driver.
 async fn timestamps(cluster: &mut Cluster) {
     let pd = cluster.pd();
     let mut last = 0;
@@ -106,7 +106,7 @@ async fn timestamps(cluster: &mut Cluster) {
     }
 }
 
-/// A store that comes back at another address is found there.
+/// The placement driver learns the new address of a store that restarts on another port.
 async fn moved(cluster: &mut Cluster) {
     let file = cluster.folder.path().join("store-1.toml");
     let text = std::fs::read_to_string(&file).unwrap();
@@ -126,8 +126,8 @@ async fn moved(cluster: &mut Cluster) {
     .await;
 }
 
-/// Writers that never stop, stores that are killed one after another: what was acknowledged is there, and reads never
-/// go back.
+/// Kills the stores one after another during continuous writes. Every acknowledged write must survive, and
+/// reads must never return older values.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn nothing_acknowledged_is_lost_when_stores_are_killed() {
     let options = Options {
@@ -162,7 +162,8 @@ async fn nothing_acknowledged_is_lost_when_stores_are_killed() {
             tokio::time::sleep(Duration::from_millis(1_500)).await;
             cluster.stores[victim].start();
         }
-        // All stores are back: enough is written, however slow the machine is.
+        // All stores are running again. Wait for a fixed number of writes, so that the test also works on
+        // slow machines.
         wait::until_async("400 writes are done", PATIENCE, async || {
             done.load(Ordering::Relaxed) >= 400
         })
@@ -181,14 +182,15 @@ async fn nothing_acknowledged_is_lost_when_stores_are_killed() {
     println!("{acknowledged} keys, {} regions", regions(&cluster).await.len());
 }
 
-/// The client sends it on a stream of `BatchCommands`, whose answers have no place for "not known".
+/// The client sends the write on a `BatchCommands` stream, whose responses cannot express an unknown outcome.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_write_that_finds_no_majority_in_time_is_not_told_as_refused() {
     let mut cluster = Cluster::start(&Options::default());
     let db = cluster.raw("tenant/a", "DEFAULT").await;
     let pd = cluster.pd();
-    // Until one reaches a leader that still takes itself for one: on a busy machine it may have stepped down before.
-    common::until("a write of unknown fate", async || {
+    // Retry until a write reaches a store that still considers itself the leader. On a busy machine it may
+    // have stepped down already.
+    common::until("a write has an unknown outcome", async || {
         common::answered(|| db.put(b"k", b"1", 0)).await.unwrap();
         let leader = pd.region(b"r\0\0\0k").await.unwrap().leader;
         let mut others = pd.status().await.unwrap().stores;
@@ -203,7 +205,7 @@ async fn a_write_that_finds_no_majority_in_time_is_not_told_as_refused() {
         signal(nix::sys::signal::SIGSTOP);
         let told = db.put(b"k", b"2", 0).await;
         signal(nix::sys::signal::SIGCONT);
-        matches!(told, Err(Error::Unknown(why)) if why.contains("ended before the response"))
+        matches!(told, Err(Error::Unknown(message)) if message.contains("ended before the response"))
     })
     .await;
 }

@@ -1,5 +1,5 @@
-//! Four stores: one dies for good, and its replicas are made elsewhere while writes go on; one was away so long that it
-//! needs snapshots.
+//! Tests replica repair with four stores. One fails permanently, and its replicas are recreated elsewhere
+//! while writes continue. Another is offline for so long that it needs snapshots.
 
 use std::time::{Duration, Instant};
 
@@ -9,7 +9,8 @@ use flaredb_core::region::Region;
 use prost::Message;
 use test_env::wait;
 
-/// Waits until every region has exactly three voters, none of them on `without`, and all are led.
+/// Waits until every region has exactly three voters, and neither a voter nor the leader is on the store
+/// `without`.
 async fn repaired(cluster: &mut Cluster, without: u64) -> Vec<Region> {
     let pd = cluster.pd();
     wait::until_async("the regions are repaired", PATIENCE, async || {
@@ -35,7 +36,8 @@ async fn repaired(cluster: &mut Cluster, without: u64) -> Vec<Region> {
     .await
 }
 
-/// Nobody else writes these keys: what may have been done when a store died is done once more.
+/// Writes a range of keys. No other client writes them, so a write with an unknown outcome can safely be
+/// repeated.
 async fn write(db: &Raw, from: u32, to: u32) {
     let end = Instant::now() + PATIENCE;
     for number in from..to {
@@ -79,12 +81,13 @@ async fn replicas_of_a_dead_store_are_made_elsewhere() {
     println!("{} regions repaired", regions.len());
     write(&db, 300, 400).await;
     check(&db, 400).await;
-    // The new replicas are real: with another store gone, they are half of what is left.
+    // With a second store down, every quorum needs the new replicas.
     let other = (place + 1) % 4;
     cluster.stores[other].kill();
     write(&db, 400, 430).await;
     check(&db, 430).await;
-    // Away while its logs were cut off: it comes back by snapshots, and can stand for another one.
+    // The second store is offline while the logs are truncated. It must catch up from snapshots, and then
+    // form a quorum when a third store fails.
     write(&db, 430, 600).await;
     cluster.stores[other].start();
     tokio::time::sleep(Duration::from_secs(5)).await;

@@ -1,4 +1,4 @@
-//! The placement driver's records go back to a backup while the stores keep their data.
+//! Tests restoring the placement driver's records from an older backup while the stores keep their data.
 
 use chainfire_client::{Client, ClientConfig, KeyValue};
 use flaredb_client::wire::own::{AdoptOrphanRequest, ChangeRequest, CreateRequest, Database, DatabaseState};
@@ -36,7 +36,7 @@ async fn get(cluster: &Cluster, database: &Database) -> Option<bytes::Bytes> {
     answered(|| raw.get(b"salary")).await.unwrap()
 }
 
-/// The records as a release without restore detection leaves them in a backup.
+/// Returns the records as they would be in a backup made by a release without restore detection.
 async fn backup(chainfire: &Client) -> Vec<KeyValue> {
     let mut all = chainfire.list("/flaredb/").await.unwrap().kvs;
     all.retain(|kv| !kv.key_text().contains("/leader") && !kv.key_text().ends_with("/restore"));
@@ -104,7 +104,7 @@ async fn nothing_is_reused_and_newer_databases_become_orphans() {
     }
     cluster.pd.start();
 
-    // At once, and with a store down.
+    // Creating a database works immediately after the restore, even with a store down.
     let shop = create(&pd, "payroll").await;
     assert!(shop.keyspace > junk.keyspace);
     assert_eq!(get(&cluster, &shop).await, None);
@@ -117,11 +117,14 @@ async fn nothing_is_reused_and_newer_databases_become_orphans() {
     assert_eq!(get(&cluster, &renewed).await, None);
     assert!(open(&cluster, &junk).await.is_err(), "an orphan is served");
     cluster.stores[0].start();
-    until("all stores are heard, and all regions known", async || {
-        let status = answered(|| pd.status()).await.unwrap();
-        let heard = status.stores.iter().filter(|store| store.silent_s.is_some());
-        heard.count() == 4 && summary::regions(&status).1
-    })
+    until(
+        "all stores have sent heartbeats and all regions are known",
+        async || {
+            let status = answered(|| pd.status()).await.unwrap();
+            let heard = status.stores.iter().filter(|store| store.silent_s.is_some());
+            heard.count() == 4 && summary::regions(&status).1
+        },
+    )
     .await;
 
     let orphans = answered(|| pd.orphans()).await.unwrap().orphans;
@@ -140,14 +143,14 @@ async fn nothing_is_reused_and_newer_databases_become_orphans() {
     };
     let taken = pd.adopt_orphan(&adopt("payroll")).await;
     assert!(
-        matches!(&taken, Err(Error::Invalid(why)) if why.ends_with("already exists")),
+        matches!(&taken, Err(Error::Invalid(message)) if message.ends_with("already exists")),
         "{taken:?}"
     );
     let adopted = pd.adopt_orphan(&adopt("payroll-old")).await.unwrap();
     assert_eq!(get(&cluster, &adopted).await.as_deref(), Some(&b"secret"[..]));
     assert!(
         pd.delete_orphan(adopted.keyspace).await.is_err(),
-        "it is no orphan any more"
+        "an adopted database is no longer an orphan"
     );
     pd.delete_orphan(junk.keyspace).await.unwrap();
     until("the deleted orphan is erased", async || {

@@ -1,4 +1,5 @@
-//! A tenant names its own region, which passes the keyspace check, and then a key or range of its neighbor.
+//! Tests of isolation between tenants. Each request names the tenant's own region, so that it passes the
+//! keyspace check, but refers to a key or range of another tenant.
 
 mod metadata;
 
@@ -21,7 +22,7 @@ use crate::databases::{create, wanted};
 
 const SECRET: &str = "the neighbor's value";
 
-/// One mode of a database, in which the key `k` is set.
+/// The raw or transactional key range of a database, in which the key `k` is set.
 struct Keyspace {
     start: Bytes,
     end: Bytes,
@@ -66,7 +67,7 @@ struct Keyspaces {
     other_txn: Keyspace,
 }
 
-/// Sends a request with a context, and returns its name and the response as text.
+/// Sends a request with the context of `$own`'s region. Returns the RPC's name and the response as text.
 macro_rules! send {
     ($store:expr, $own:expr, $method:ident, $request:ident { $($field:ident: $value:expr),* $(,)? }) => {{
         #[allow(clippy::needless_update, reason = "some calls set every field")]
@@ -327,7 +328,7 @@ async fn a_tenants_own_region_leads_to_nothing_of_its_neighbor() {
     a_store_speaks_only_for_itself(connect("service/flaredb", &cluster.store_addresses[0]), store).await;
 }
 
-/// A store's certificate does not suffice to speak for another cluster or another store.
+/// A store's certificate is not enough to send messages on behalf of another cluster or another store.
 async fn a_store_speaks_only_for_itself(channel: Channel, receiver: own::Sender) {
     let mut peer = PeerClient::new(channel);
     let anonymous = tokio_stream::iter([own::Frame::default()]);

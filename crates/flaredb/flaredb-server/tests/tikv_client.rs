@@ -1,6 +1,7 @@
-//! TiKV's own Rust client (crate `tikv-client` 0.4.0), unmodified, with its own integration tests, against three stores.
+//! Runs the integration tests of TiKV's unmodified Rust client (crate `tikv-client` 0.4.0) against three
+//! stores.
 //!
-//! It pins 240 packages, so it is built only in `./test --full`.
+//! The crate pins 240 packages, so it is built only in `./test --full`.
 
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
@@ -13,18 +14,21 @@ async fn its_own_integration_tests_pass() {
         return;
     }
     let program = build();
-    // Ten keys a region, as in the client's own configuration of TiKV for its tests.
+    // Ten keys per region, as in the TiKV configuration that the client's own tests use.
     run(&program, 10, true, &["--skip", LARGE, "--skip", BACKWARDS], 25).await;
     run(&program, 10_000, false, &[LARGE], 1).await;
     run(&program, 10_000, false, &[BACKWARDS], 1).await;
 }
 
-/// Writes 100 000 keys, which are to be some twenty regions and not thousands.
+/// This test writes 100 000 keys, so it needs larger regions to get about twenty of them instead of
+/// thousands.
 const LARGE: &str = "raw_large_batch_put";
-/// Its keys have to stay in one region: the client takes regions in ascending order also when it scans raw keys backwards.
+/// This test's keys must stay in one region, because the client visits regions in ascending order even in a
+/// reverse raw scan.
 const BACKWARDS: &str = "raw_write_million";
 
-/// `split_first`: the tests make 40 regions before they begin.
+/// Runs the selected upstream tests on a new cluster. With `split_first`, they create 40 regions before they
+/// start.
 async fn run(program: &Path, region_max_keys: u64, split_first: bool, chosen: &[&str], tests: usize) {
     let mut cluster = Cluster::start(&Options {
         region_max_keys,
@@ -56,8 +60,8 @@ fn checked(command: &mut Command) -> String {
     String::from_utf8_lossy(&out.stdout).into_owned()
 }
 
-/// The package as the registry has it, but for two files that concern its own checkout: it asks for another compiler, and
-/// belongs to no workspace here.
+/// Builds the upstream test binary from the registry's package, with two changes: its toolchain file is
+/// removed, and its manifest gets an empty `[workspace]` so that it builds outside this workspace.
 fn build() -> PathBuf {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).ancestors().nth(3).unwrap();
     let own = std::env::current_exe().unwrap();
@@ -97,7 +101,7 @@ fn build() -> PathBuf {
             .env("CARGO_TARGET_DIR", target.join("target"))
             .env("CARGO_PROFILE_DEV_DEBUG", "0")
             .env("CARGO_PROFILE_TEST_DEBUG", "0")
-            // Debian's, if libssl-dev is there, instead of one built from its sources.
+            // Use Debian's OpenSSL if libssl-dev is installed, instead of building it from source.
             .env(
                 "OPENSSL_NO_VENDOR",
                 u8::from(Path::new("/usr/include/openssl/ssl.h").exists()).to_string(),

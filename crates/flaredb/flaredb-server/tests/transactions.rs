@@ -1,4 +1,5 @@
-//! Transactions as clients step through them: commit in one phase, lock waits, deadlocks, and reads of the newest value.
+//! Tests that drive transactions RPC by RPC: one-phase commit, lock waits, deadlocks, and reads of the newest
+//! value.
 
 use std::time::{Duration, Instant};
 
@@ -20,13 +21,15 @@ async fn one_phase_is_enough_and_circles_are_found() {
     assert_eq!(db.get("a", seen_before).await, Ok(None));
     let both = [put("a", "1"), put("b", "1")];
     let at = db.at_once(&both, start).await.unwrap();
-    // Committed behind everybody who has read without it, and there is nothing left to do.
+    // The commit timestamp is later than every read that did not see the write, and no second phase is
+    // needed.
     assert!(at > seen_before);
     assert_eq!(db.get("a", seen_before).await, Ok(None));
     for key in ["a", "b"] {
         assert_eq!(db.get(key, at).await.unwrap().as_deref(), Some(&b"1"[..]));
     }
-    // Again is well, and says the same; another one that began before it fails.
+    // Repeating the request returns the same commit timestamp. A transaction that started before the commit
+    // conflicts.
     assert_eq!(db.at_once(&both, start).await, Ok(at));
     let late = db.at_once(&both, seen_before).await.unwrap_err();
     assert!(late[0].conflict.is_some(), "{late:?}");
@@ -38,7 +41,8 @@ async fn one_phase_is_enough_and_circles_are_found() {
     cluster.assert_alive();
 }
 
-/// Five transactions, each with a lock, each waiting for the next one's: the last to ask hears of the circle.
+/// Five transactions each hold a lock and wait for the next one's. The one that closes the cycle gets a
+/// deadlock error.
 async fn circle(db: &Txn) {
     const MEMBERS: usize = 5;
     let key = |member: usize| format!("ring{}", member % MEMBERS);
@@ -48,10 +52,11 @@ async fn circle(db: &Txn) {
         assert_eq!(db.claim(&key(member), &key(member), start, 1).await, []);
         starts.push(start);
     }
-    // Waits are forgotten unless they are said again, as clients do: on a slow machine some rounds are needed.
+    // The detector expires waits unless they are repeated, as clients do. A slow machine may need several
+    // rounds.
     let end = Instant::now() + PATIENCE;
     let deadlock = 'found: loop {
-        assert!(Instant::now() < end, "nobody hears of the circle");
+        assert!(Instant::now() < end, "no deadlock was reported");
         for (member, start) in starts.iter().enumerate() {
             let errors = db.claim(&key(member + 1), &key(member), *start, 1).await;
             if let Some(deadlock) = &errors[0].deadlock {
@@ -66,7 +71,7 @@ async fn circle(db: &Txn) {
     assert_eq!(told.deadlock_key, common::txn::key(&key(member)));
 }
 
-/// A request for a held lock stays in the store until its time is over, or the holder is done.
+/// A request for a held lock waits in the store until it times out or the holder releases the lock.
 async fn lock_waits(db: &Txn) {
     let holder = db.now().await;
     assert_eq!(db.claim("w", "w", holder, -1).await, []);
@@ -75,10 +80,10 @@ async fn lock_waits(db: &Txn) {
     assert!(db.claim("w", "w", waiter, 300).await[0].locked.is_some());
     assert!(began.elapsed() >= Duration::from_millis(300));
 
-    // On a slow machine the wait ends before the release, which is then tried again.
+    // On a slow machine the wait can time out before the release, so retry.
     let end = Instant::now() + PATIENCE;
     for round in 0.. {
-        assert!(Instant::now() < end, "no release ends a wait");
+        assert!(Instant::now() < end, "releasing a lock never woke the waiter");
         let name = format!("w{round}");
         let holder = db.now().await;
         let waiter = db.now().await;
@@ -112,7 +117,7 @@ async fn lock_waits(db: &Txn) {
     }
 }
 
-/// JuiceFS reads at the highest timestamp. Such a reader may pass the locks of a running transaction.
+/// JuiceFS reads at the maximum timestamp. Such a reader may bypass the locks of a running transaction.
 async fn newest_read(db: &Txn) {
     let start = db.now().await;
     for key in ["n1", "n2"] {
@@ -134,18 +139,19 @@ async fn newest_read(db: &Txn) {
         Ok((reply.region_error.take(), reply))
     });
     assert_eq!(status.await.action(), kv::Action::MinCommitTsPushed);
-    // It was not pushed beyond all timestamps.
+    // The minimum commit timestamp was not pushed to the maximum, so the transaction can still commit.
     assert_eq!(db.commit("n1", start, db.now().await).await, None);
 }
 
-/// What the CLI and the gateway use. `n2` still has the lock of a committed transaction.
+/// Checks the single-key operations that the CLI and the gateway use. `n2` still has the lock of a committed
+/// transaction.
 async fn single_keys(cluster: &Cluster, db: &Txn) {
     let keys = Raw::new(cluster.pd(), Some(cluster.identity("tenant/a")), DEFAULT).kv(Mode::Txn);
     assert_eq!(
         common::answered(|| keys.get(b"n2")).await.unwrap().unwrap(),
         "new"
     );
-    // A client died with this lock.
+    // Leave a lock as a crashed client would.
     assert_eq!(db.prewrite(&put("n3", "lost"), "n3", db.now().await, 1).await, []);
     common::answered(|| keys.set(b"n3", Some(b"1"), 0)).await.unwrap();
     assert_eq!(

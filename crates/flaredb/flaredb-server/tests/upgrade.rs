@@ -1,4 +1,5 @@
-//! Stores of this build and of the previous release in `HEARTH_BASELINE_PROGRAMS` serve the same regions.
+//! Tests that stores of this build and of the previous release, found in `HEARTH_BASELINE_PROGRAMS`, can
+//! serve the same regions.
 
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -40,12 +41,13 @@ async fn stores_upgrade_from_the_previous_release_and_roll_back_without_a_lost_w
     let writers = join_all((0..4).map(|writer| write_until(&raw, &stop, &done, writer, 50)));
     let steps = async {
         let mut versions = Vec::new();
-        // The last round makes the stores that were rolled back last a part of the quorum.
+        // Steps 0 to 2 upgrade the stores and steps 3 to 5 downgrade them. The last step makes the most
+        // recently downgraded stores form the quorum.
         for step in 0..7 {
             let store = &mut cluster.stores[step % 3];
             store.kill();
             let enough = done.load(Ordering::Relaxed) + 4 * KEPT_ENTRIES;
-            until("the other two take writes", async || {
+            until("the other two stores accept writes", async || {
                 done.load(Ordering::Relaxed) > enough
             })
             .await;

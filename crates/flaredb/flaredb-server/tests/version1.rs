@@ -1,4 +1,5 @@
-//! API V1 on the wire: any byte string is a key, regions come in the client's own keys, and the certificate selects the database.
+//! Wire-level tests of API V1: any byte string is a valid key, region boundaries are translated to the
+//! client's keys, and the certificate selects the database.
 
 use std::collections::BTreeMap;
 use std::process::Command;
@@ -18,7 +19,7 @@ use crate::common::{Cluster, Options, answered, pairs, until};
 use crate::databases::{client_of, create, wanted};
 use crate::{import, limits};
 
-/// Keys that look like those of V2, or like encoded ones, and the keys that those would be mistaken for.
+/// Keys that resemble V2 keys or encoded keys, together with the keys that they could be mistaken for.
 const KEYS: [&[u8]; 9] = [
     b"",
     b"*id",
@@ -89,7 +90,8 @@ async fn any_key(client: &V1, stored: &Raw, mode: Mode) {
     assert_eq!(pairs(&stored.kv(mode), b"", b"").await, expected);
 }
 
-/// Splits at the store and at the placement driver; then every call that returns a region.
+/// Splits a region through the store and through the placement driver, then checks the boundaries from each
+/// RPC that returns regions.
 async fn regions(client: &V1, mode: Mode) {
     let before = client.all().await;
     let low = client.encode(KEYS[2]);
@@ -143,7 +145,10 @@ async fn regions(client: &V1, mode: Mode) {
         (low.clone(), high.clone()),
         (high.clone(), none),
     ];
-    until("three regions", async || client.regions().await == expected).await;
+    until("there are three regions", async || {
+        client.regions().await == expected
+    })
+    .await;
     assert_eq!(client.all().await, before);
 
     let mut pd = client.pd.clone();
@@ -184,15 +189,16 @@ async fn regions(client: &V1, mode: Mode) {
         }],
         ..Default::default()
     };
-    let found = pd.batch_scan_regions(request).await.unwrap().into_inner().regions;
-    let starts: Vec<Bytes> = found
+    let entries = pd.batch_scan_regions(request).await.unwrap().into_inner().regions;
+    let starts: Vec<Bytes> = entries
         .into_iter()
-        .map(|found| found.region.unwrap().start_key)
+        .map(|entry| entry.region.unwrap().start_key)
         .collect();
     assert_eq!(starts, [low, high]);
 }
 
-/// A client on the other mode's port is told so, and never gets an empty result.
+/// A client that connects to the other mode's port gets an error that names the right port, never an empty
+/// result.
 async fn wrong_port(cluster: &Cluster) {
     let raw = V1::connect(cluster, &cluster.v1_txn_address, Mode::Raw, None).await;
     assert!(
@@ -323,7 +329,7 @@ async fn quota_and_revocation(cluster: &Cluster, shop: &Database) {
     assert_eq!(format().await, None);
     for mode in [Mode::Raw, Mode::Txn] {
         let client = V1::connect(cluster, address(cluster, mode), mode, Some(&tenant)).await;
-        until("it is full", async || {
+        until("the database is full", async || {
             client.put(b"more", b"1").await.contains("`shop` is full")
         })
         .await;

@@ -1,4 +1,5 @@
-//! What the simulator (flaredb-sim) needs of a store: the machines of its regions on a simulated disk, and their commands.
+//! The parts of a store that the simulator (`flaredb-sim`) uses: region state machines on a simulated disk,
+//! and their commands.
 
 pub mod transactions;
 
@@ -19,23 +20,23 @@ pub use crate::planted::Planted;
 use crate::record::{Act, Command, Empty, Outcome, Put, RawCas, RawWrite, Split};
 use crate::tables::{StorageError, Tables, borrow};
 
-/// The only region: all keys.
+/// ID of the region in single-region simulations. It covers all keys.
 const REGION: u64 = 1;
 const VERSION: u64 = 1;
 
-/// Looks at the region from outside of its host.
+/// Direct read access to a replica's raw data, bypassing the Raft host.
 #[derive(Clone, Debug)]
 pub struct View(Tables);
 
 impl View {
-    /// The value of a raw key.
+    /// Returns the value of a raw key.
     pub fn get(&self, key: &[u8]) -> Result<Option<Bytes>, String> {
         let stored = self.0.engine.get(&self.0.raw, key).map_err(|e| e.to_string())?;
         let value = stored.map(|stored| RawValue::decode(stored).ok_or("a damaged value"));
         Ok(value.transpose()?.map(|value| value.value))
     }
 
-    /// Every raw key with what is stored for it.
+    /// Calls `see` with every raw key and its encoded value.
     pub fn each(&self, mut see: impl FnMut(&[u8], &[u8])) -> Result<(), String> {
         let picture = self.0.engine.snapshot().map_err(|e| e.to_string())?;
         let all = picture.range(&self.0.raw, (Bound::Unbounded, Bound::Unbounded));
@@ -47,7 +48,7 @@ impl View {
     }
 }
 
-/// Opens a replica.
+/// Opens a replica of the single region, creating the region if the disk is empty.
 pub fn open(disk: &MemoryDisk, planted: Option<Planted>) -> Result<(Box<dyn StateMachine>, View), String> {
     let tables = Tables::open(Engine::memory(disk)).map_err(text)?;
     if !tables.is_bootstrapped().map_err(text)? {
@@ -71,7 +72,8 @@ fn text(error: StorageError) -> String {
     error.to_string()
 }
 
-/// A whole store without its tasks: the machines of many regions over one engine. Clones share it.
+/// A store without its background tasks: the state machines of many regions over one engine. Clones share the
+/// state.
 #[derive(Clone, Debug)]
 pub struct Stand {
     store: u64,
@@ -81,7 +83,7 @@ pub struct Stand {
 }
 
 impl Stand {
-    /// Opens a store's state. A new one begins with the `first` regions.
+    /// Opens a store's state. A new store is bootstrapped with the regions in `first`.
     pub fn open(
         store: u64,
         disk: &MemoryDisk,
@@ -106,44 +108,44 @@ impl Stand {
         })
     }
 
-    /// The machine of a region, which may not be here yet.
+    /// Opens the state machine of a region, which need not exist on this store yet.
     pub fn machine(&self, region: u64) -> Result<Box<dyn StateMachine>, String> {
         let mut machine = Machine::open(region, self.tables.clone(), self.shared.clone()).map_err(text)?;
         machine.plant(self.planted);
         Ok(Box::new(machine))
     }
 
-    /// The regions that requests see.
+    /// Returns the regions as request handlers see them.
     pub fn regions(&self) -> Vec<Region> {
         self.shared.all()
     }
 
-    /// One of them.
     pub fn region(&self, id: u64) -> Option<Region> {
         self.shared.get(id)
     }
 
-    /// Regions that became parts of others, and whose groups are to be removed.
+    /// Returns the regions that were merged away and whose Raft groups must be removed.
     pub fn ended(&self) -> Vec<u64> {
         self.shared.ended()
     }
 
-    /// Regions that had replicas here once: what their logs hold is to be removed.
+    /// Returns the regions whose replicas were removed from this store. Their Raft logs must be removed too.
     pub fn gone(&self) -> Result<Vec<u64>, String> {
         self.tables.all_gone().map_err(text)
     }
 
-    /// Whether a replica of the region may begin here.
+    /// Returns whether this store may create a replica of the region.
     pub fn may_join(&self, region: &Region) -> Result<bool, String> {
         may_join(&self.tables, &self.shared, self.store, region).map_err(text)
     }
 
-    /// What this store answers when others ask for a region.
+    /// Returns this store's response to another store's query for a region.
     pub fn look(&self, region: u64) -> Result<Option<Region>, String> {
         self.tables.look(region).map_err(text)
     }
 
-    /// A raw value, as a request reads it once its region has confirmed the read. `None`: the region has other borders by now.
+    /// Reads a raw value as a request does after its read barrier. Returns `None` if the region is no longer
+    /// at `version`.
     pub fn read(&self, region: u64, version: u64, key: &[u8]) -> Result<Option<Option<Bytes>>, String> {
         let picture = self.tables.engine.snapshot().map_err(|e| e.to_string())?;
         let now = self.tables.region_in(&picture, region).map_err(text)?;
@@ -153,7 +155,7 @@ impl Stand {
         Ok(Some(View(self.tables.clone()).get(key)?))
     }
 
-    /// Everything that is stored for a region's keys.
+    /// Calls `see` with every stored pair in the region's range, in all data tables.
     pub fn each(&self, region: &Region, mut see: impl FnMut(&[u8], &[u8])) -> Result<(), String> {
         let picture = self.tables.engine.snapshot().map_err(|e| e.to_string())?;
         for (table, encoded) in self.tables.data() {
@@ -167,27 +169,27 @@ impl Stand {
     }
 }
 
-/// What an entry of a region's log does.
+/// A command that the simulator can propose to a region.
 #[derive(Clone, Debug)]
 pub enum Order {
     /// Sets a key.
     Put(Bytes, Bytes),
-    /// Sets a key that has a certain value: key, old, new.
+    /// Compare-and-swap with a key, the expected value and the new value.
     Swap(Bytes, Bytes, Bytes),
-    /// Cuts the region: first key and number of the upper half.
+    /// Splits the region, given the first key and the ID of the upper half.
     Split(Bytes, u64),
-    /// Freezes it for a merge.
+    /// Freezes the region for a merge.
     Freeze(Merging),
-    /// Takes a frozen neighbour in.
+    /// Merges a frozen neighbour into the region.
     Absorb(Region),
-    /// Ends the epoch.
+    /// Advances the region's epoch, which aborts pending merges into it.
     Fence,
-    /// Lets a frozen region go on.
+    /// Unfreezes the region.
     Thaw,
 }
 
 impl Order {
-    /// The entry, for this version of the region.
+    /// Encodes the command as a log entry for the given region version.
     pub fn encode(self, version: u64) -> Vec<u8> {
         let stored = |value| RawValue { ends_at_s: 0, value }.encode();
         let act = match self {
@@ -218,16 +220,16 @@ impl Order {
     }
 }
 
-/// What a machine answered.
+/// The result of applying a command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Answer {
-    /// Done; of an exchange, whether it was made.
+    /// The command was applied. For a compare-and-swap, the flag says whether it succeeded.
     Done(bool),
-    /// Nothing was done: the region has changed, or cannot do it.
+    /// The command had no effect, because the region has changed or rejected it.
     Refused,
 }
 
-/// Reads a machine's answer.
+/// Decodes a state machine's response.
 pub fn answer(bytes: &Bytes) -> Result<Answer, MachineError> {
     let outcome = Outcome::decode(bytes.clone())?;
     if outcome.stale || !outcome.refused.is_empty() {
@@ -236,19 +238,20 @@ pub fn answer(bytes: &Bytes) -> Result<Answer, MachineError> {
     Ok(Answer::Done(outcome.swapped))
 }
 
-/// The entry that sets a key of the only region.
+/// Returns the log entry that sets a key in the single region.
 pub fn put(key: &[u8], value: &[u8]) -> Vec<u8> {
     let own = Bytes::copy_from_slice;
     Order::Put(own(key), own(value)).encode(VERSION)
 }
 
-/// The entry that sets a key of it which has a certain value.
+/// Returns the log entry for a compare-and-swap in the single region.
 pub fn swap(key: &[u8], old: &[u8], new: &[u8]) -> Vec<u8> {
     let own = Bytes::copy_from_slice;
     Order::Swap(own(key), own(old), own(new)).encode(VERSION)
 }
 
-/// Whether a command was carried out in the only region, by the machine's answer.
+/// Returns whether a command in the single region took effect, given the state machine's response. `swap`
+/// says whether the command was a compare-and-swap.
 pub fn done(bytes: &Bytes, swap: bool) -> Result<bool, MachineError> {
     match answer(bytes)? {
         Answer::Done(swapped) => Ok(!swap || swapped),

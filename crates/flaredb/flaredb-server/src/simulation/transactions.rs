@@ -1,4 +1,4 @@
-//! The transactional calls of a store, over a log and a clock that the simulator supplies.
+//! A store's transactional request handling, on a log and a timestamp source that the simulator supplies.
 
 use bytes::Bytes;
 use flaredb_client::wire::kvrpcpb as kv;
@@ -12,69 +12,70 @@ use crate::record::{Act, Command, Outcome};
 use crate::txn_apply::error_to_wire;
 use crate::txn_record::{Commit, Fate, Resolve, Rollback, TxnAct, TxnCommand, TxnOutcome};
 
-/// A call of kvproto about a key; it may be made again.
+/// A kvproto request for one key. It is safe to repeat.
 #[derive(Clone, Debug)]
 pub enum Call {
-    /// Reads at a timestamp, past the locks of these transactions.
+    /// Reads at a timestamp, ignoring the locks of the listed transactions.
     Get(u64, Vec<u64>),
     /// Takes a pessimistic lock.
     Claim(PessimisticLock),
-    /// Locks and writes; whether it commits at once, and the latest timestamp for a commit without the client.
+    /// Prewrites. The other fields are whether to commit in one phase, and the `max_commit_ts` of a one-phase
+    /// or async commit.
     Prewrite(Prewrite, bool, u64),
-    /// Commits: start and commit timestamp.
+    /// Commits, given the start and commit timestamps.
     Commit(u64, u64),
-    /// Rolls a transaction back.
+    /// Rolls back the transaction with this start timestamp.
     Rollback(u64),
-    /// Asks at the primary.
+    /// Checks a transaction's status at its primary key.
     Check(CheckStatus),
-    /// Asks at a secondary of an asynchronous commit.
+    /// Checks a secondary lock of the async commit with this start timestamp.
     Secondary(u64),
-    /// Ends a lock by its transaction's fate: start and commit timestamp (0: rolled back).
+    /// Resolves a lock, given the start and commit timestamps. A commit timestamp of 0 rolls it back.
     Resolve(u64, u64),
 }
 
-/// What the answers to all of them have.
+/// The response to any [`Call`].
 #[derive(Clone, Debug, Default)]
 pub struct Said {
     /// The first error.
     pub error: Option<kv::KeyError>,
-    /// What was read or claimed; empty: nothing.
+    /// The value that was read or locked, or empty if there is none.
     pub value: Bytes,
-    /// The lock that was asked for.
+    /// The lock that a status check found.
     pub lock: Option<kv::LockInfo>,
-    /// When it was committed; 0: it was not.
+    /// The commit timestamp, or 0 if the transaction is not committed.
     pub commit_ts: u64,
-    /// Of a prewrite: the seal of an asynchronous commit; 0: none.
+    /// The minimum commit timestamp with which an async-commit prewrite was sealed, or 0.
     pub min_commit_ts: u64,
-    /// It will be committed behind who asked.
+    /// Whether the transaction's minimum commit timestamp was pushed past the caller's.
     pub is_pushed: bool,
 }
 
-/// The leader of a region, as one request sees it. `None` is always: no answer.
+/// The leader of a region, as one request sees it. A result of `None` means that there was no response.
 pub trait Leader {
-    /// Puts an entry through the log; the machine's answer.
+    /// Proposes a log entry and returns the state machine's response.
     fn propose(&self, entry: Bytes) -> impl Future<Output = Option<Bytes>>;
-    /// The store, once a read is confirmed.
+    /// Waits for a read barrier and returns the store to read from.
     fn confirm(&self) -> impl Future<Output = Option<Stand>>;
-    /// A timestamp from the placement driver.
+    /// Fetches a timestamp from the placement driver.
     fn timestamp(&self) -> impl Future<Output = u64>;
 }
 
 /// A request that a store has admitted.
 #[derive(Debug)]
 pub struct Request<L> {
-    /// Where.
+    /// The leader that serves the request.
     pub leader: L,
-    /// Its region's number.
+    /// The region's ID.
     pub region: u64,
-    /// And version.
+    /// The region version at which the request was admitted.
     pub version: u64,
-    /// A bug of the store.
+    /// The bug to inject, if any.
     pub planted: Option<Planted>,
 }
 
 impl<L: Leader> Request<L> {
-    /// Answers a call. `None`: no answer, or an error of the region.
+    /// Serves a call. Returns `None` if there is no response or a region error.
     pub async fn serve(&self, key: &Bytes, call: Call) -> Option<Said> {
         let keys = vec![key.clone()];
         let act = match call {

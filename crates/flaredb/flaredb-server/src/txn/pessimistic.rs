@@ -1,4 +1,4 @@
-//! `PessimisticLock` and `PessimisticRollback`.
+//! Handlers for `PessimisticLock` and `PessimisticRollback`.
 
 use bytes::Bytes;
 use flaredb_client::wire::kvrpcpb::{self as kv, write_conflict::Reason};
@@ -13,12 +13,15 @@ use crate::store::{Refusal, Store};
 use crate::txn_record::{TxnAct, TxnOutcome, Unclaim};
 use crate::{lock_wait, waiters};
 
-/// Bytes of keys in one entry of a rollback that names none.
+/// Maximum total key size in one log entry when rolling back all of a transaction's locks.
 const ROLLBACK_BYTES: usize = 256 << 10;
-/// Conflicts that a forced lock passes before it reports one.
+/// Maximum number of write conflicts that a forced lock overrides before it reports one.
 const MAX_CONFLICTS: usize = 8;
 
-/// The outcome's `number` is the lock's `for_update_ts`, which a forced lock raises to that of a conflict.
+/// Acquires pessimistic locks, waiting for other holders until the request's timeout.
+///
+/// The outcome's `number` is the lock's `for_update_ts`, which a forced lock raises to the commit timestamp
+/// of a conflicting write.
 pub(crate) async fn claim(
     store: &Store,
     access: &Access,
@@ -52,7 +55,8 @@ pub(crate) async fn claim(
     }
 }
 
-/// Fair locking: takes the lock of one key in spite of newer versions.
+/// Implements fair locking: locks one key despite newer versions, by retrying with the conflict's commit
+/// timestamp as `for_update_ts`.
 async fn force(
     store: &Store,
     region: &Region,
@@ -66,7 +70,8 @@ async fn force(
         };
         claim.for_update_ts = conflict.conflict_commit_ts;
         let next = put_through(store, region, TxnAct::Claim(claim.clone())).await?;
-        // Whether the key exists is not known as of the client's timestamp, so the conflict stands.
+        // If the retry skipped a missing key or found an existing one, that result may not hold at the
+        // client's timestamp. Report the conflict instead.
         let is_skipped = next.errors.is_empty() && next.number == 0;
         if is_skipped || next.errors.iter().any(|error| error.already_exist.is_some()) {
             break;
@@ -76,7 +81,8 @@ async fn force(
     Ok(outcome)
 }
 
-/// Without keys, releases all pessimistic locks of the transaction in the region.
+/// Releases pessimistic locks. A request without keys releases all of the transaction's pessimistic locks in
+/// the region.
 pub(crate) async fn unclaim(
     store: &Store,
     access: &Access,

@@ -1,4 +1,5 @@
-//! `Prewrite`: writes the locks, checks the client's assertions under them, and perhaps commits.
+//! The handler for `Prewrite`. It writes the locks, checks the client's assertions while they are held, and
+//! completes a one-phase or async commit.
 
 use std::collections::BTreeSet;
 
@@ -20,7 +21,8 @@ use crate::tables::StorageError;
 use crate::txn_apply::error_to_wire;
 use crate::txn_record::{Rollback, TxnAct, TxnOutcome, Unclaim};
 
-/// Prewrites for one request, while others keep writing keys that it does not check.
+/// Maximum number of prewrite attempts for one request, when other transactions keep writing its unchecked
+/// keys.
 const MAX_ATTEMPTS: usize = 4;
 
 fn action(request: &kv::PrewriteRequest, place: usize) -> Option<PessimisticAction> {
@@ -85,7 +87,7 @@ pub(crate) async fn prewrite(
         for_update_ts: request.for_update_ts,
         min_commit_ts: request.min_commit_ts.max(held.min_commit_ts),
         txn_size: request.txn_size,
-        // What is committed at once needs no seals, and what cannot be is committed in two phases.
+        // One-phase commit takes precedence. It needs no sealed locks, and its fallback is two-phase commit.
         async_commit: request.use_async_commit && !request.try_one_pc,
         secondaries: request.secondaries.clone(),
     };
@@ -105,7 +107,8 @@ pub(crate) async fn prewrite(
     }
 }
 
-/// The keys whose newer versions are no conflict. A pessimistic transaction guards them with its locks on other keys.
+/// Returns the keys for which a newer version is not a conflict. A pessimistic transaction protects them with
+/// its locks on other keys.
 fn unchecked_keys(request: &kv::PrewriteRequest) -> BTreeSet<&Bytes> {
     let skips = |place| match request.for_update_ts {
         0 => request.skip_constraint_check,
@@ -116,7 +119,11 @@ fn unchecked_keys(request: &kv::PrewriteRequest) -> BTreeSet<&Bytes> {
     unchecked.map(|(_, mutation)| &mutation.key).collect()
 }
 
-/// The log's prewrite checks every key that the transaction has not locked. So this locks the unchecked keys that conflict.
+/// Proposes the prewrite.
+///
+/// The log's prewrite command checks every key that the transaction has not locked for conflicts. To skip
+/// that check for an unchecked key that conflicts, this takes a pessimistic lock on the key and retries.
+/// Those locks are released if the prewrite fails.
 async fn write_locks(
     store: &Store,
     region: &Region,
@@ -132,7 +139,8 @@ async fn write_locks(
         (conflict.reason() == Reason::Optimistic && unchecked.contains(&conflict.key))
             .then(|| conflict.key.clone())
     };
-    // As in TiKV, a repeated request may be stale, and must not overwrite what came after the transaction's locks.
+    // As in TiKV, a retried request may be stale, so it must not overwrite versions newer than its
+    // `for_update_ts`.
     let is_retry = request
         .context
         .as_ref()
@@ -166,7 +174,7 @@ async fn write_locks(
             for_update_ts,
             ..PessimisticLock::default()
         };
-        // If it fails, the next prewrite says why.
+        // If locking fails, the next prewrite reports the reason.
         put_through(store, region, TxnAct::Claim(claim)).await?;
     };
     if !locked.is_empty() {
@@ -184,7 +192,8 @@ async fn write_locks(
     Ok(failure)
 }
 
-/// The first assertion or `for_update_ts` constraint that does not hold. The keys are locked, so every attempt finds the same.
+/// Returns the first assertion or `for_update_ts` constraint that does not hold. The keys are locked, so
+/// every attempt gets the same result.
 fn violation(mvcc: &Mvcc<'_>, request: &kv::PrewriteRequest) -> Result<Option<kv::KeyError>, StorageError> {
     let start_ts = request.start_version;
     let asserts = request.assertion_level() != kv::AssertionLevel::Off;

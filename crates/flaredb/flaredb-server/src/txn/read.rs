@@ -1,4 +1,4 @@
-//! Reads at a timestamp, from a snapshot of the engine.
+//! Handlers for transactional reads, which read an engine snapshot at a timestamp.
 
 use bytes::Bytes;
 use flaredb_client::wire::kvrpcpb as kv;
@@ -11,13 +11,14 @@ use crate::response_size::{self, ResponseSize};
 use crate::store::{Reading, Refusal, Store};
 use crate::txn_apply::{error_to_wire, lock_to_wire, too_old};
 
-/// Locks of one scan, at most; clients ask for the next ones.
+/// Maximum number of locks that one scan returns. Clients request the rest separately.
 const MAX_LOCKS: u32 = 65_536;
 
-/// A value with its commit timestamp, which is 0 unless it was asked for.
+/// The result of reading one key: its value and commit timestamp. The timestamp is 0 unless the client
+/// requested it.
 type Found = Result<Option<(Bytes, u64)>, kv::KeyError>;
 
-/// What a read at a timestamp goes by.
+/// Reads keys at one timestamp, with the options of one request.
 struct At<'a> {
     options: ReadOptions<'a>,
     need_commit_ts: bool,
@@ -37,7 +38,8 @@ impl<'a> At<'a> {
                 kv::IsolationLevel::RcCheckTs => Isolation::CheckTimestamp,
             };
             options.resolved = &context.resolved_locks;
-            // A lock has no commit timestamp, so such a reader waits until it is resolved.
+            // A lock does not record its commit timestamp, so a reader that needs one must wait until the
+            // lock is resolved.
             if !need_commit_ts {
                 options.committed = &context.committed_locks;
             }
@@ -49,7 +51,7 @@ impl<'a> At<'a> {
         }
     }
 
-    /// Why nothing can be read at this timestamp any more.
+    /// Returns an error if the versions at this timestamp have been garbage-collected.
     fn too_old(&self) -> Option<kv::KeyError> {
         let region = &self.reading.region;
         (self.options.ts < region.collected).then(|| error_to_wire(&too_old(region, self.options.ts)))
@@ -60,10 +62,10 @@ impl<'a> At<'a> {
             return Ok(Err(error));
         }
         let mvcc = Mvcc::new(&store.tables, &self.reading.picture);
-        let found = txn::read(&mvcc, key, &self.options)?;
-        let shown = |(value, commit_ts)| (value, if self.need_commit_ts { commit_ts } else { 0 });
-        Ok(found
-            .map(|found| found.map(shown))
+        let result = txn::read(&mvcc, key, &self.options)?;
+        let mask_commit_ts = |(value, commit_ts)| (value, if self.need_commit_ts { commit_ts } else { 0 });
+        Ok(result
+            .map(|version| version.map(mask_commit_ts))
             .map_err(|error| error_to_wire(&error)))
     }
 }
@@ -119,7 +121,7 @@ pub(crate) async fn batch_get(
     Ok(pairs)
 }
 
-/// Going backwards, the range is from `end_key` to before `start_key`, as kvproto has it.
+/// Scans a range. As in kvproto, a reverse scan covers `end_key..start_key`.
 pub(crate) async fn scan(
     store: &Store,
     access: &Access,
