@@ -1,5 +1,7 @@
-//! A member without its sockets and tasks, for the simulator (`chainfire-sim`): the replicated machine on an engine in
-//! memory, and what the services do with it, each step a call that does not wait. Not for anybody else.
+//! A member without sockets or tasks, for use by the simulator (`chainfire-sim`) only.
+//!
+//! It runs the real state machine on an in-memory engine, and exposes each step that the services would take
+//! as a non-blocking call.
 
 use std::sync::{Arc, atomic::AtomicU64};
 
@@ -28,12 +30,12 @@ use crate::{
     },
 };
 
-/// Memory for recent changes: so little that watchers often have to read storage.
+/// Size of the ring of recent changes. It is small so that watchers often fall back to storage.
 const RING_BYTES: usize = 4 << 10;
-/// Changes read for a watcher at a time.
+/// Maximum number of revisions in one page that is read for a watcher.
 const PAGE: usize = 16;
 
-/// What is proposed.
+/// A command that the simulator proposes to Raft.
 #[derive(Clone, Debug, PartialEq)]
 #[expect(missing_docs, reason = "the names are those of etcd's calls")]
 pub enum Command {
@@ -43,24 +45,23 @@ pub enum Command {
     Compact(pb::CompactionRequest),
     Grant(pb::LeaseGrantRequest),
     Revoke(pb::LeaseRevokeRequest),
-    /// Leases that ran out by the leader's clock.
+    /// Revokes leases that have expired on the leader's clock.
     Expire(Decided),
-    /// Of which leases there is left how much by the leader's clock, in seconds (0 clears).
+    /// Records each lease's remaining TTL on the leader's clock, in seconds. 0 clears the checkpoint.
     Checkpoint(Decided, Vec<i64>),
 }
 
-/// Leases as the leader that decided about them saw them.
+/// The leases that a leader has decided to expire or checkpoint.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Decided {
-    /// Their ids.
     pub ids: Vec<i64>,
-    /// The place in the log of the grant of each.
+    /// Log index of each lease's grant. It distinguishes a lease from a later one with the same id.
     pub lives: Vec<u64>,
-    /// The leader's term.
+    /// Term of the leader that made the decision.
     pub term: u64,
 }
 
-/// What the machine answered.
+/// The state machine's response to a [`Command`].
 #[derive(Clone, Debug, PartialEq)]
 #[expect(missing_docs, reason = "the names are those of etcd's calls")]
 pub enum Answer {
@@ -68,12 +69,12 @@ pub enum Answer {
     Delete(pb::DeleteRangeResponse),
     Txn(pb::TxnResponse),
     Granted(pb::LeaseGrantResponse),
-    /// The revision afterwards.
+    /// Success without a payload. Holds the revision after the command.
     Done(i64),
 }
 
 impl Command {
-    /// What a service checks before it proposes, and the entry.
+    /// Validates the command as the gRPC services do, and encodes it as a log entry.
     pub fn encode(&self) -> Result<Bytes, OpError> {
         let body = match self.clone() {
             Command::Put(message) => {
@@ -105,7 +106,7 @@ impl Command {
         Ok(record.encode_to_vec().into())
     }
 
-    /// The command of an entry; `None` for what the simulator's clients never ask for.
+    /// Decodes a log entry. Returns `None` for commands that the simulator's clients never send.
     pub fn decode(entry: &[u8]) -> Option<Command> {
         Some(match LogRecord::decode(entry).ok()?.body? {
             LogBody::Put(message) => Command::Put(message),
@@ -150,7 +151,7 @@ fn decided(checkpoint: CheckpointLeases) -> Command {
 }
 
 impl Answer {
-    /// What the machine's bytes say.
+    /// Decodes the state machine's reply.
     pub fn decode(bytes: &[u8]) -> Result<Answer, OpError> {
         let reply = ReplyRecord::decode(bytes).map_err(|_| OpError::Corrupt)?;
         Ok(match reply.body.ok_or(OpError::Corrupt)? {
@@ -165,25 +166,25 @@ impl Answer {
     }
 }
 
-/// What is to be done about leases.
+/// The next action that the leader must take on leases.
 #[derive(Clone, Debug)]
 pub enum LeaseStep {
-    /// Propose the end of these.
+    /// Propose this command, which expires the leases with these ids.
     Expire(Command, Vec<i64>),
-    /// Propose this; once it is applied, tell [`Member::checkpointed`] of it.
+    /// Propose this command, and pass it to [`Member::checkpointed`] once it is applied.
     Checkpoint(Command),
-    /// Nothing for so many milliseconds.
+    /// Nothing is due for this many milliseconds.
     Wait(u64),
 }
 
-/// A running member, as its services see it.
+/// The services' handle to a simulated member's state.
 #[derive(Clone, Debug)]
 pub struct Member {
     shared: Arc<SharedState>,
 }
 
 impl Member {
-    /// Opens the state of an engine. `clock` is the member's own, in milliseconds.
+    /// Opens the state stored in `engine`. `clock` is this member's local time in milliseconds.
     pub fn open(
         engine: Engine,
         clock: Arc<AtomicU64>,
@@ -207,12 +208,12 @@ impl Member {
         self.shared.store().compacted()
     }
 
-    /// The newest revision that watchers may be told of.
+    /// The newest revision that may be sent to watchers.
     pub fn published(&self) -> i64 {
         *self.shared.revisions().borrow()
     }
 
-    /// Leases and their granted time, and how many keys each has.
+    /// Returns the id, granted TTL in seconds and number of keys of every lease.
     pub fn leases(&self) -> Vec<(i64, i64, usize)> {
         let store = self.shared.store();
         let leases = store.leases();
@@ -243,18 +244,18 @@ impl Member {
         Ok(digest)
     }
 
-    /// The running hash over everything applied up to a log index, if it is remembered.
+    /// Returns the running hash of all entries up to `index`, if it is still retained.
     pub fn state_hash(&self, index: u64) -> Option<u64> {
         let stamp = self.shared.stamp(index)?;
         (stamp.index == index).then(|| stamp.digest.value())
     }
 
-    /// Takes one step of giving space back after a compaction; false when there is nothing to do.
+    /// Runs one step of reclaiming space after a compaction. Returns false if there was nothing to do.
     pub fn reclaim(&self) -> Result<bool, String> {
         self.shared.reclaimer.step().map_err(|e| e.to_string())
     }
 
-    /// Answers a range from the local state; a linearizable one after a barrier.
+    /// Reads a range from local state. For a linearizable read, the caller must pass a read barrier first.
     pub fn range(&self, message: pb::RangeRequest) -> Result<pb::RangeResponse, OpError> {
         let range = convert::range(message)?;
         check::range(&range)?;
@@ -262,12 +263,12 @@ impl Member {
         Ok(convert::range_reply(outcome))
     }
 
-    /// Whether a transaction only reads, and may be answered with [`Member::read_txn`].
+    /// Whether the transaction is read-only, so that [`Member::read_txn`] can serve it.
     pub fn is_read_only(message: &pb::TxnRequest) -> bool {
         convert::txn(message.clone()).is_ok_and(|txn| txn.is_read_only())
     }
 
-    /// Answers a transaction that only reads, after a barrier.
+    /// Executes a read-only transaction. The caller must pass a read barrier first.
     pub fn read_txn(&self, message: pb::TxnRequest) -> Result<pb::TxnResponse, OpError> {
         let txn = convert::txn(message)?;
         check::txn(&txn)?;
@@ -275,17 +276,17 @@ impl Member {
         Ok(convert::txn_reply(outcome))
     }
 
-    /// This member leads `term`, and a barrier of that term has passed.
+    /// Records that this member leads `term`. Call it after a read barrier in that term.
     pub fn begin_leading(&self, term: u64) {
         self.shared.begin_leading(term);
     }
 
-    /// This member leads no more.
+    /// Records that this member is no longer the leader.
     pub fn end_leading(&self) {
         self.shared.end_leading();
     }
 
-    /// The leader's next step about leases.
+    /// Returns the leader's next action on leases.
     pub fn due(&self) -> LeaseStep {
         match self.shared.due() {
             LeaseAction::Expire(expire) => {
@@ -297,31 +298,34 @@ impl Member {
         }
     }
 
-    /// The proposal of an expiry failed.
+    /// Reports that the proposal to expire these leases failed.
     pub fn not_expired(&self, ids: &[i64]) {
         self.shared.not_expired(ids);
     }
 
-    /// A checkpoint was applied.
+    /// Reports that a checkpoint command was applied.
     pub fn checkpointed(&self, command: &Command) {
         if let Command::Checkpoint(of, remaining_s) = command.clone() {
             self.shared.checkpointed(&checkpoint(of, remaining_s));
         }
     }
 
-    /// Renews a lease after a barrier; [`OpError::NotLeader`] also when the caller is to ask again after the next step.
+    /// Renews a lease. The caller must pass a read barrier first.
+    ///
+    /// [`OpError::NotLeader`] is also returned when the renewal must be retried after the next [`LeaseStep`].
     pub fn renew(&self, id: i64, info: LeaderInfo) -> Result<i64, OpError> {
         let answers = self.shared.renew(&[id], info)?;
         answers.first().copied().flatten().ok_or(OpError::NotLeader)
     }
 
-    /// What is left of a lease, after a barrier.
+    /// Returns a lease's remaining TTL. The caller must pass a read barrier first.
     pub fn remaining(&self, id: i64, info: LeaderInfo) -> Result<i64, OpError> {
         self.shared.remaining(id, info)
     }
 }
 
-/// A cluster whose members all understood this release from its first entry on.
+/// Sets the cluster's feature level to this release's, as if every member had run it from the first log
+/// entry.
 fn begin_at_level(engine: &Engine) -> Result<(), StorageError> {
     let tables = Tables::open(engine.clone())?;
     if tables.members()?.level() >= LEVEL {
@@ -351,7 +355,6 @@ impl From<StorageError> for ReadError {
     }
 }
 
-/// Where watch streams read.
 impl Source for Member {
     type Error = ReadError;
 

@@ -1,4 +1,4 @@
-//! Starts a member: its state, then Raft, then its tasks and the services on the request path.
+//! Member startup: opens the state, starts Raft, spawns the background tasks and builds the gRPC services.
 
 use std::{sync::Arc, time::Duration};
 
@@ -63,7 +63,10 @@ use crate::{
 
 type StartRaft = dyn FnOnce(HostConfig, Outbox, GroupConfig) -> Result<HostHandle, OpenError> + Send;
 
-/// The file system of the Raft log. Raft's thread is compiled in the crate that chooses it.
+/// Selects the file system that holds the Raft log.
+///
+/// The closure erases the file system's type, so the generic Raft thread is instantiated in the crate that
+/// makes the choice.
 pub struct LogStorage(Box<StartRaft>);
 
 impl LogStorage {
@@ -73,7 +76,7 @@ impl LogStorage {
         Self::on(Arc::new(DefaultFileSystem))
     }
 
-    /// Another one: tests make it slow, or fail.
+    /// A custom file system. Tests use it to inject latency and failures.
     pub fn on<F: FileSystem + 'static>(file_system: Arc<F>) -> Self {
         Self(Box::new(|host, outbox, group| {
             raft_host::start(host, file_system, outbox, vec![group])
@@ -89,7 +92,7 @@ pub struct Running {
     /// The KV, Watch and Lease services, before [`with_admission`].
     pub routes: Routes,
     pub peer_router: Router,
-    /// How long clients' calls get to end at a stop.
+    /// Time that in-flight client calls get to finish at shutdown.
     pub drain: Duration,
 }
 
@@ -104,7 +107,7 @@ pub async fn start(
     tasks: &Tasks,
 ) -> Result<Running, ServerError> {
     let health = Health::new(&config.service.name);
-    // Half of the time for a stop is the clients'.
+    // Client calls get half of the shutdown grace period.
     let drain = Duration::from_secs(config.service.shutdown_grace_s) / 2;
     let (node, file) = open_node(config, tuning, dialer, tasks, storage).await?;
     let (lessor, renewals) = Lessor::new(node.clone());
@@ -136,7 +139,7 @@ pub async fn start(
     })
 }
 
-/// Finds out who the member is, opens its state and starts Raft.
+/// Determines the member's identity, opens its state and starts Raft.
 async fn open_node(
     mut config: Config,
     tuning: Tuning,
@@ -147,7 +150,7 @@ async fn open_node(
     let tokens = TokenProvider::new(&TokenConfig::parse(&config.chainfire.auth_token)?)?;
     crate::reserve::release_for_start(&config.service.data_dir);
     adopt::learn_incarnation(&config, &dialer).await?;
-    // All ids from here on are those of the cluster's present life.
+    // From here on, the configuration yields the ids of the cluster's current incarnation.
     let life = incarnation::read(&config.service.data_dir).map_err(|source| ServerError::Incarnation {
         path: config.service.data_dir.join(incarnation::FILE),
         source,
@@ -169,7 +172,7 @@ async fn open_node(
     let membership = raft.membership(GROUP).ok_or_else(no_group)?;
     let joining = membership.borrow().members.is_empty();
     if joining {
-        // Until the first snapshot has come, nothing here says who the members are.
+        // A joining member has no local member list until it receives its first snapshot.
         let members = begin::others(&config, &dialer, &begun).await?;
         peers.set(&members, &raft, &shared, &tasks.foundation());
     }
@@ -206,7 +209,7 @@ async fn open_node(
     Ok((node, begun.file))
 }
 
-/// Opens state and log; both may replay for a while, so not on the runtime's threads.
+/// Opens the state and the Raft log on a blocking thread, because both may take a while to replay.
 async fn open(
     config: &Config,
     begun: &Begun,
@@ -247,14 +250,14 @@ fn host_config(config: &Config, own: NodeId) -> HostConfig {
         compact_entries: settings.keep_log_entries.saturating_mul(2),
         tick: Duration::from_millis(settings.heartbeat_interval_ms),
         election_ticks: usize::try_from(ticks(settings.election_timeout_ms)).unwrap_or(usize::MAX),
-        // Time for the disk, and for the longest election.
+        // Allows 3 s for the disk, plus the longest possible election.
         request_timeout_ticks: ticks(3_000 + 2 * settings.election_timeout_ms),
         max_proposal_bytes: defaults.max_proposal_bytes.max(settings.max_message_bytes()),
         ..defaults
     }
 }
 
-/// The tasks that keep this member in step with the cluster's membership.
+/// Spawns the tasks that track cluster membership, leadership and peer connectivity.
 fn supervise_membership(tasks: &Tasks, node: &Node, file: MemberFile) {
     let follower = node.clone();
     let foundation = tasks.foundation();
@@ -303,7 +306,8 @@ fn supervise_membership(tasks: &Tasks, node: &Node, file: MemberFile) {
     });
 }
 
-/// The services, behind the checks that the member has the cluster's state and that a learner serves the call.
+/// Wraps the services in admission checks: the member must have caught up with the cluster, and a learner
+/// rejects the calls that it does not serve.
 pub fn with_admission(node: &Node, routes: Routes) -> Routes {
     let refuse = middleware::from_fn_with_state(node.clone(), learner::refuse);
     let require_state = middleware::from_fn_with_state(node.clone(), catch_up::require_state);
@@ -317,7 +321,8 @@ pub fn with_admission(node: &Node, routes: Routes) -> Routes {
     )
 }
 
-/// The services with their calls counted, the refused ones too, and the direct path that shares the counters.
+/// Wraps the services in call metrics, which also count rejected calls. Also returns the direct KV dispatch
+/// path, which shares the counters.
 pub fn with_metrics(node: &Node, routes: Routes, health: &Health) -> Result<(Routes, Dispatch), ServerError> {
     let calls = CallMetrics::new()
         .map_err(|error| ServerError::State(format!("cannot create the gRPC metrics: {error}")))?;
@@ -330,7 +335,7 @@ pub fn with_metrics(node: &Node, routes: Routes, health: &Health) -> Result<(Rou
     Ok((Routes::from(routes.into_axum_router().layer(count)), direct))
 }
 
-/// Hands leadership over when the member is asked to stop.
+/// Spawns the task that transfers leadership at shutdown.
 fn spawn_last_handover(tasks: &Tasks, node: &Node, patience: Duration) {
     let leader = node.clone();
     tasks.spawn("last hand-over", Kind::Critical, async move {
@@ -339,7 +344,7 @@ fn spawn_last_handover(tasks: &Tasks, node: &Node, patience: Duration) {
     });
 }
 
-/// Runs the watch hub until the stop.
+/// Runs the watch hub until shutdown.
 fn spawn_watch_hub(tasks: &Tasks, hub: &Hub) {
     let hub = hub.clone();
     let stop = tasks.clone();
@@ -351,7 +356,7 @@ fn spawn_watch_hub(tasks: &Tasks, hub: &Hub) {
     });
 }
 
-/// Runs the lease timers and the renewals until the stop.
+/// Runs the lease timers and batched renewals until shutdown.
 fn spawn_lessor(tasks: &Tasks, lessor: &Lessor, renewals: Renewals) {
     let timers = lessor.clone();
     tasks.spawn("lessor", Kind::Critical, async move {
@@ -365,7 +370,8 @@ fn spawn_lessor(tasks: &Tasks, lessor: &Lessor, renewals: Renewals) {
     });
 }
 
-/// The tasks that are not connections.
+/// Spawns the Raft supervisor and the maintenance tasks: disk space, consistency check, quota, compaction and
+/// metrics.
 fn supervise(tasks: &Tasks, node: &Node, health: &Health, reporter: &HealthReporter) {
     let raft = node.raft.clone();
     let foundation = tasks.foundation();
@@ -374,7 +380,7 @@ fn supervise(tasks: &Tasks, node: &Node, health: &Health, reporter: &HealthRepor
         let mut failed = raft.failed();
         tokio::select! {
             () = stop.stopping() => {}
-            // An error here means that the host's thread ended, with or without telling why.
+            // An error means that the Raft thread exited without reporting a reason.
             ended = failed.wait_for(Option::is_some) => {
                 let why = ended.map(|fatal| fatal.clone());
                 return Err(match why {
@@ -384,7 +390,7 @@ fn supervise(tasks: &Tasks, node: &Node, health: &Health, reporter: &HealthRepor
             }
         }
         raft.shutdown();
-        // The log and the state are closed when the thread is gone.
+        // The channel closes when the Raft thread has exited, and with it closed the log and the state.
         while failed.changed().await.is_ok() {}
         Ok(())
     });

@@ -3,7 +3,7 @@
 use chainfire_core::{Code, OpError};
 use tonic::Status;
 
-/// A refusal as it goes over the wire.
+/// Converts an [`OpError`] to a status with etcd's code and message.
 pub fn status(error: OpError) -> Status {
     let code = match error.code() {
         Code::InvalidArgument => tonic::Code::InvalidArgument,
@@ -21,7 +21,7 @@ pub fn status(error: OpError) -> Status {
     Status::new(code, error.text())
 }
 
-/// Storage failed under a read: the log has the detail, the caller what etcd would say.
+/// Logs a storage failure during a read, and returns etcd's generic corruption error for the client.
 pub fn storage_status<E: std::error::Error>(error: &E) -> Status {
     tracing::error!(%error, "stored state cannot be read");
     status(OpError::Corrupt)

@@ -1,6 +1,6 @@
 //! The etcd version that this server reports.
 
-/// What clients take this server for: they switch features on it.
+/// The server version reported to clients, which use it to decide which features to enable.
 pub const ETCD_VERSION: &str = "3.6.5";
-/// The version of the cluster and of its storage, as etcd writes it.
+/// The cluster and storage version, in etcd's format.
 pub const CLUSTER_VERSION: &str = "3.6.0";

@@ -14,7 +14,7 @@ use crate::auth::{
 use crate::node::Node;
 
 impl Node {
-    /// Judges who is asking, by the state of now.
+    /// Resolves a credential against this member's current auth state.
     pub async fn caller(&self, credential: &Credential) -> Result<Caller, OpError> {
         credential.rights.known()?;
         let (by, since, auth) = self.subject(credential).await?;
@@ -29,15 +29,16 @@ impl Node {
         Ok(caller)
     }
 
-    /// Resolves the caller of a change that the state machine does not authorize again. A lagging member may not know yet
-    /// that authentication is enabled or a role is revoked, so it catches up first.
+    /// Resolves the caller of a change that the state machine does not authorize again. A lagging member may
+    /// not know yet that authentication is enabled or a role is revoked, so it catches up first.
     pub async fn current_caller(&self, credential: &Credential) -> Result<Caller, OpError> {
         credential.rights.known()?;
         self.read_barrier().await?;
         self.caller(credential).await
     }
 
-    /// Which user is asking, since when it is that one, and the state that says so.
+    /// Returns the principal, the user's `since` revision (token callers only), and the auth state that both
+    /// were resolved against.
     async fn subject(&self, credential: &Credential) -> Result<(By, Option<u64>, Arc<Auth>), OpError> {
         let state = &self.shared.auth;
         let Some(token) = &credential.token else {
@@ -52,7 +53,9 @@ impl Node {
             };
             return Ok((by, None, auth));
         };
-        // A token is newer than this member's state? Then that is what it waits for, auth switched on included.
+        // If the token was issued by a log entry that this member has not applied yet, wait for that entry.
+        // This comes before the `enabled` check, because the member may also lag behind the entry that
+        // enabled auth.
         match (&self.tokens, token_index(token)) {
             (TokenProvider::Simple, Some(index)) if index > *state.applied.borrow() => {
                 state.reached(index).await;
@@ -65,23 +68,23 @@ impl Node {
         }
         let (name, revision) = match &self.tokens {
             TokenProvider::Simple => {
-                let held = state.tokens.find(token, Instant::now());
-                let held = held.ok_or(OpError::InvalidAuthToken)?;
-                let user = auth.user(&held.0).filter(|user| user.since == held.1);
+                let owner = state.tokens.find(token, Instant::now());
+                let (owner, owner_since) = owner.ok_or(OpError::InvalidAuthToken)?;
+                let user = auth.user(&owner).filter(|user| user.since == owner_since);
                 let user = user.ok_or(OpError::InvalidAuthToken)?;
                 (user.name.clone(), auth.revision())
             }
             TokenProvider::Jwt(jwt) => {
-                let claims = jwt.verify(token).ok_or(OpError::InvalidAuthToken)?;
-                if claims.1 > auth.revision() {
+                let (username, token_revision) = jwt.verify(token).ok_or(OpError::InvalidAuthToken)?;
+                if token_revision > auth.revision() {
                     self.read_barrier().await?;
                     auth = state.current();
                 }
-                // From a future that did not come: the cluster was restored from before it.
-                if claims.1 > auth.revision() {
+                // Still ahead after the barrier: the cluster was restored from a backup that predates the token.
+                if token_revision > auth.revision() {
                     return Err(OpError::InvalidAuthToken);
                 }
-                claims
+                (username, token_revision)
             }
         };
         let since = auth.user(&name).map(|user| user.since);

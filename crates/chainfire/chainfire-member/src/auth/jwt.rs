@@ -1,6 +1,7 @@
-//! Signed tokens (RFC 7519): every member that has the public key recognises them, whoever signed them.
+//! Signed tokens (RFC 7519). Any member with the public key can verify a token, whichever member signed it.
 //!
-//! They carry the user and the revision of auth that they were made under; under any later one they are refused.
+//! A token carries the user name and the auth revision at which it was issued. It is rejected once that
+//! revision has changed.
 
 use std::{path::PathBuf, time::Duration};
 
@@ -9,41 +10,28 @@ use serde::{Deserialize, Serialize};
 
 use crate::auth::tokens::DEFAULT_TTL_S;
 
-/// Why signed tokens cannot be used.
+/// An error in the JWT options or keys.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum JwtProblem {
-    /// An option that does not exist.
     #[error("unknown option `{0}`; use pub-key, priv-key, sign-method or ttl")]
     Unknown(String),
-    /// The method of signing.
     #[error("unsupported sign-method `{0}`; use HS, RS or PS with 256, 384 or 512, ES256, ES384 or EdDSA")]
     Method(String),
-    /// The time to live.
     #[error("invalid ttl `{0}`; use a duration such as 10m or 90s")]
     Ttl(String),
-    /// A key's file.
     #[error("cannot read the key `{path}`: {why}", path = path.display())]
-    File {
-        /// The file.
-        path: PathBuf,
-        /// What the system said.
-        why: String,
-    },
-    /// A key of another kind.
+    File { path: PathBuf, why: String },
     #[error("the {which} does not fit the sign-method; it has to be PEM (the private one PKCS#8)")]
     Key {
-        /// The option that names it.
+        /// The option that names the key: `pub-key` or `priv-key`.
         which: &'static str,
     },
-    /// A key too few.
     #[error("{0} is needed for this sign-method")]
     Missing(&'static str),
-    /// Keys of two pairs.
     #[error("pub-key and priv-key do not match")]
     Mismatch,
 }
 
-/// What a token says.
 #[derive(Debug, Serialize, Deserialize)]
 struct Claims {
     username: String,
@@ -52,10 +40,10 @@ struct Claims {
     exp: Option<u64>,
 }
 
-/// Makes and recognises signed tokens.
+/// Signs and verifies tokens.
 pub struct Jwt {
     header: Header,
-    /// Absent: this member only recognises them.
+    /// `None` if this member has no private key and can only verify tokens.
     sign: Option<EncodingKey>,
     verify: DecodingKey,
     validation: Validation,
@@ -63,7 +51,7 @@ pub struct Jwt {
 }
 
 impl Jwt {
-    /// Reads the keys that the options name.
+    /// Parses the options of `auth_token` and reads the key files that they name.
     pub fn load(options: &[(String, String)]) -> Result<Jwt, JwtProblem> {
         let mut keys: [Option<Vec<u8>>; 2] = [None, None];
         let mut method = "";
@@ -96,7 +84,7 @@ impl Jwt {
         validation.leeway = 0;
         validation.validate_nbf = true;
         validation.validate_aud = false;
-        // One without an end is made by hand only, with the private key; etcd takes it too.
+        // Accept tokens without `exp`, as etcd does. Only a holder of the private key can create one.
         validation.required_spec_claims.clear();
         let jwt = Jwt {
             header: Header::new(algorithm),
@@ -105,6 +93,7 @@ impl Jwt {
             validation,
             ttl,
         };
+        // Sign and verify a probe token to detect keys that are not a pair.
         if jwt.sign.is_some()
             && jwt
                 .sign("probe", 1)
@@ -116,7 +105,7 @@ impl Jwt {
         Ok(jwt)
     }
 
-    /// A token of a user under a revision of auth; `None` without a private key.
+    /// Issues a token for a user at an auth revision. Returns `None` without a private key.
     pub fn sign(&self, username: &str, revision: u64) -> Option<String> {
         let exp = jsonwebtoken::get_current_timestamp() + self.ttl.as_secs().max(1);
         let claims = Claims {
@@ -127,7 +116,7 @@ impl Jwt {
         jsonwebtoken::encode(&self.header, &claims, self.sign.as_ref()?).ok()
     }
 
-    /// User and revision of a token that is valid now.
+    /// Returns the user name and auth revision of a valid, unexpired token.
     pub(crate) fn verify(&self, token: &str) -> Option<(String, u64)> {
         let data = jsonwebtoken::decode::<Claims>(token, &self.verify, &self.validation).ok()?;
         Some((data.claims.username, data.claims.revision))
@@ -150,7 +139,7 @@ fn keys(
     private: Option<&[u8]>,
 ) -> Result<(Option<EncodingKey>, DecodingKey), JwtProblem> {
     if family == AlgorithmFamily::Hmac {
-        // One key for both.
+        // HMAC uses the same secret to sign and to verify.
         let secret = private.filter(|key| !key.is_empty());
         let secret = secret.ok_or(JwtProblem::Missing("priv-key"))?;
         return Ok((
@@ -180,7 +169,7 @@ fn keys(
     Ok((sign, verify))
 }
 
-/// A duration as Go writes it, in whole units: `1h30m`, `90s`, `500ms`.
+/// Parses a non-zero duration in Go's syntax, with whole numbers only: `1h30m`, `90s`, `500ms`.
 fn go_duration(text: &str) -> Option<Duration> {
     let mut rest = text;
     let mut sum = Duration::ZERO;

@@ -1,19 +1,21 @@
-//! What a [`Rights::LocalUser`] may do with leases and with the quota. Both are shared with Hearth's services, and neither
-//! has a key prefix to go by.
+//! Limits on the leases and quota that a [`Rights::LocalUser`] may use. Both are shared with Hearth's
+//! services, and neither can be restricted by key prefix.
 //!
-//! A service's lease decides who leads and whether a node is alive, so a local user must not revoke or renew it. Such a
-//! lease is known by its keys. Between its grant and its first key it has none; then its random id protects it, because
-//! local users are not shown that id.
+//! A service's lease decides leadership and node liveness, so a local user must not revoke or renew it. Such
+//! a lease is recognised by its keys. Between its grant and its first key, it is protected only by its random
+//! id, which is hidden from local users.
 
 use chainfire_core::{Lease, Op, OpError, Txn};
 
 use crate::auth::{Credential, Rights, table::HEARTH_PREFIXES};
 use crate::node::Node;
 
-/// The lowest 16 bits of the lease ids that the server chooses for local users, and for nobody else.
+/// The lowest 16 bits of every lease id that the server generates for a local user. Ids generated for other
+/// callers never have this tag.
 const LOCAL_USER_TAG: i64 = 0x10ca;
 const TAG_MASK: i64 = 0xffff;
-/// Local users and tenants' requests cannot write into the last fifth of the quota, so they cannot raise the NOSPACE alarm for everybody.
+/// Local users and tenants' requests cannot write into the last fifth of the quota, so they cannot raise the
+/// cluster-wide NOSPACE alarm.
 const RESERVED_QUOTA_DIVISOR: u64 = 5;
 
 fn has_tag(id: i64) -> bool {
@@ -29,7 +31,7 @@ fn holds_hearth_keys(lease: &Lease) -> bool {
     })
 }
 
-/// Whether a write that leaves `after` bytes stored takes space that is reserved for other callers.
+/// Whether a write that leaves `bytes_after` bytes stored uses space that is reserved for other callers.
 fn intrudes_on_reserve(credential: &Credential, after: u64, quota: u64) -> bool {
     (credential.rights == Rights::LocalUser || credential.is_outside_reserve)
         && after > quota - quota / RESERVED_QUOTA_DIVISOR
@@ -47,7 +49,7 @@ pub(crate) fn leases_in(txn: &Txn) -> Vec<i64> {
 }
 
 impl Rights {
-    /// A random id for a new lease of this caller.
+    /// Generates a random lease id, which is tagged if the caller is a local user.
     pub(crate) fn new_lease_id(&self) -> i64 {
         loop {
             let id = (rand::random::<u64>() >> 1).cast_signed();
@@ -60,14 +62,14 @@ impl Rights {
         }
     }
 
-    /// Whether the list of leases shows this one to the caller.
+    /// Whether this lease is visible to the caller in the list of leases.
     pub(crate) fn lists_lease(&self, id: i64, lease: &Lease) -> bool {
         *self != Rights::LocalUser || (!holds_hearth_keys(lease) && (has_tag(id) || !lease.keys.is_empty()))
     }
 }
 
 impl Node {
-    /// Refuses a local user the leases that hold Hearth's keys. 0 stands for no lease.
+    /// Fails if a local user names a lease that holds Hearth's keys. Id 0 means no lease.
     pub(crate) async fn check_leases(&self, credential: &Credential, ids: &[i64]) -> Result<(), OpError> {
         if credential.rights != Rights::LocalUser || ids.iter().all(|id| *id == 0) {
             return Ok(());
@@ -94,7 +96,8 @@ impl Node {
             self.needs_space.notify_one();
         }
         if self.shared.live_bytes() > quota && !self.shared.has_no_space_alarm() {
-            // A client that is refused finds the alarm raised. Boxed, to keep every write's future small.
+            // Raise the alarm first, so that a rejected client can see it. Boxed to keep every write's future
+            // small.
             let _ = Box::pin(tokio::time::timeout(
                 self.config.leader_patience(),
                 crate::quota::update(self),

@@ -1,15 +1,21 @@
-//! Who is asking, and whether they may.
+//! Authentication and authorization of client requests.
 //!
-//! Two things are asked, and both must agree:
-//! ```text
-//!   how did it come in?   certificate, plain text, nothing  -> Rights (a fixed table, table.rs)
-//!   which user is it?     token, common name, nobody        -> By     (replicated, chainfire_core::auth)
-//! ```
-//! The second counts once auth is switched on, and not for Hearth's own identities unless they send a token: then the
-//! call has what both allow. A [`Caller`] is both together, judged by the auth state of one moment; who reads asks
-//! afterwards whether auth is `Caller::unchanged`. A write is judged again by the state machine when it is applied, so
-//! before it is proposed only the fixed table is asked: this member's users may be older than the log
-//! ([`crate::node::Node::propose_for`]).
+//! A request must pass two independent checks:
+//!
+//! 1. The fixed access table (`table.rs`) maps the connection (certificate, plain text or anonymous) to its
+//!    [`Rights`].
+//! 2. etcd's replicated users and roles (`chainfire_core::auth`) apply to the user that a token or a
+//!    certificate's common name identifies ([`By`]).
+//!
+//! The second check applies only while auth is enabled. Hearth's own identities skip it unless they send a
+//! token; such a call may do only what both checks allow.
+//!
+//! A [`Caller`] holds both identities and one snapshot of the auth state. That snapshot may be behind the
+//! log, so:
+//!
+//! - a read is followed by `Caller::unchanged`, and is repeated if auth has changed;
+//! - a write is checked only against the access table before it is proposed. The state machine checks users
+//!   and roles when it applies the write ([`crate::node::Node::propose_for`]).
 
 mod authenticate;
 mod jwt;
@@ -39,18 +45,19 @@ pub(crate) use table::Rights;
 pub use tokens::TokenConfigProblem;
 pub(crate) use tokens::{DEFAULT_TTL_S, TokenConfig, TokenProvider};
 
-/// Metadata that carries a token; the second is what comes through an HTTP gateway.
+/// Metadata keys that may carry a token. HTTP gateways use the second.
 const TOKEN_KEYS: [&str; 2] = ["token", "authorization"];
-/// What may stand before the token there.
+/// Optional prefix of a token in the metadata.
 const BEARER: &str = "Bearer ";
 
-/// What a request shows of its caller. To be judged by [`crate::node::Node::caller`], for a stream again and again.
+/// The unverified credentials of a request. [`crate::node::Node::caller`] resolves them to a [`Caller`];
+/// streams do so repeatedly.
 #[derive(Debug, Clone)]
 pub struct Credential {
     rights: Rights,
     token: Option<String>,
     common_name: Option<String>,
-    /// The caller asks to be kept out of the quota's reserve.
+    /// The caller has opted out of the reserved part of the quota.
     is_outside_reserve: bool,
 }
 
@@ -63,7 +70,7 @@ impl Credential {
         let token = TOKEN_KEYS.iter().find_map(|key| metadata.get(*key));
         Credential {
             rights: Rights::of(extensions),
-            // A token that is no text is none that was given out; it must not count as absent.
+            // A token that is not valid text becomes an empty, invalid token. It must not count as absent.
             token: token.map(|token| {
                 let token = token.to_str().unwrap_or_default();
                 token.strip_prefix(BEARER).unwrap_or(token).to_owned()
@@ -73,124 +80,129 @@ impl Credential {
         }
     }
 
-    /// The fixed part: what can be refused before anything is waited for.
+    /// The entry in the fixed access table, which can reject a request without waiting for anything.
     pub fn rights(&self) -> &Rights {
         &self.rights
     }
 }
 
-/// The rights of a caller.
+/// An authenticated caller, with the auth state that its requests are checked against.
 #[derive(Debug, Clone)]
 pub struct Caller {
     credential: Credential,
     by: By,
-    /// With a token: the user that it was given to is the one that came into being, or got its password, then.
+    /// For token callers: the auth revision at which the user was created or last changed password. If it
+    /// changes, the token is no longer valid.
     since: Option<u64>,
-    /// What it was judged by.
+    /// Snapshot of the auth state at the time of authentication.
     auth: Arc<Auth>,
     state: Arc<AuthState>,
 }
 
 impl Caller {
-    /// On whose behalf a command is proposed.
+    /// The principal on whose behalf commands are proposed.
     pub(crate) fn by(&self) -> &By {
         &self.by
     }
 
-    /// What the request showed.
     pub fn credential(&self) -> &Credential {
         &self.credential
     }
 
-    /// Whether the fixed table has nothing against the way in.
+    /// Checks that the connection is admitted at all, and returns its entry in the access table.
     fn enter(&self, auth: &Auth) -> Result<&Rights, OpError> {
         let rights = &self.credential.rights;
         if *rights == Rights::Anonymous && !auth.enabled() {
-            // While auth is off nobody can say who they are, and this way in is no right by itself.
+            // While auth is disabled no user can be identified, and an anonymous connection has no
+            // permissions of its own.
             return Err(OpError::PermissionDenied);
         }
         rights.known()?;
         Ok(rights)
     }
 
-    /// Whether it may read every key of the range.
+    /// Checks that the caller may read every key in the range.
     pub fn read(&self, keys: &KeyRange) -> Result<(), OpError> {
         self.enter(&self.auth)?.read(keys)?;
         self.auth.may_read(&self.by, keys)
     }
 
-    /// Whether it may do everything that a transaction names; for transactions that are not proposed.
+    /// Checks every key that a transaction names. Used for transactions that are served without a proposal.
     pub fn txn(&self, leases: &chainfire_core::Leases, txn: &Txn) -> Result<(), OpError> {
         self.enter(&self.auth)?.txn(txn)?;
         self.auth.may_txn(&self.by, leases, txn)
     }
 
-    /// Whether it may do what concerns everybody: move the leader, change members, take a snapshot.
+    /// Checks that the caller may run cluster-wide operations, such as moving the leader or taking a
+    /// snapshot.
     pub fn administer(&self) -> Result<(), OpError> {
         self.enter(&self.auth)?.administer()?;
         self.auth.may_administer(&self.by)
     }
 
-    /// Whether it may add and remove members.
+    /// Checks that the caller may add and remove members.
     pub fn change_members(&self) -> Result<(), OpError> {
         self.enter(&self.auth)?.change_members()?;
         self.auth.may_administer(&self.by)
     }
 
-    /// Whether it may ask for what concerns nobody's keys: members, status, leases.
+    /// Checks that the caller may make requests that name no keys: member list, status and leases.
     pub fn known(&self) -> Result<(), OpError> {
         self.enter(&self.auth)?;
         self.auth.known(&self.by)
     }
 
-    /// Whether it may see a user's roles.
+    /// Checks that the caller may view a user's roles.
     pub fn see_user(&self, name: &str) -> Result<(), OpError> {
         self.enter(&self.auth)?.administer()?;
         self.auth.may_see_user(&self.by, name)
     }
 
-    /// Whether it may see a role's permissions.
+    /// Checks that the caller may view a role's permissions.
     pub fn see_role(&self, role: &str) -> Result<(), OpError> {
         self.enter(&self.auth)?.administer()?;
         self.auth.may_see_role(&self.by, role)
     }
 
-    /// Whether it may renew a lease: whoever may write its keys.
+    /// Checks that the caller may renew a lease, which requires write permission on its keys.
     pub(crate) fn renew_lease(&self, leases: &chainfire_core::Leases, id: i64) -> Result<(), OpError> {
         self.known()?;
         self.auth.may_end_lease(&self.by, leases, id)
     }
 
-    /// Whether it may see which leases there are.
+    /// Checks that the caller may list leases.
     pub(crate) fn see_leases(&self, leases: &chainfire_core::Leases) -> Result<(), OpError> {
         self.enter(&self.auth)?;
         self.auth.may_see_leases(&self.by, leases)
     }
 
-    /// The fixed part of the right to propose a write of these keys.
+    /// Checks a write against the access table only. The state machine checks users and roles.
     pub(crate) fn propose_write(&self, keys: &KeyRange) -> Result<(), OpError> {
         self.enter(&self.auth)?.write(keys)
     }
 
-    /// The fixed part of the right to propose a transaction.
+    /// Checks a transaction against the access table only. The state machine checks users and roles.
     pub(crate) fn propose_txn(&self, txn: &Txn) -> Result<(), OpError> {
         self.enter(&self.auth)?.txn(txn)
     }
 
-    /// The fixed part of the right to propose what concerns everybody.
+    /// Checks a cluster-wide operation against the access table only. The state machine checks users and
+    /// roles.
     pub fn propose_administration(&self) -> Result<(), OpError> {
         self.enter(&self.auth)?.administer()
     }
 
-    /// To be asked after a read: what was read may be newer than the rights that it was checked against. If auth has
-    /// changed, judge anew and read again.
+    /// Whether the auth state is still the one that this caller was resolved against.
+    ///
+    /// Call it after a read, because the data may be newer than the permissions that were checked. If it
+    /// returns false, resolve the caller again and repeat the read.
     pub(crate) fn unchanged(&self) -> bool {
         let now = self.state.current();
         (now.enabled(), now.revision()) == (self.auth.enabled(), self.auth.revision())
     }
 
-    /// Whether a watcher of these keys that was let in may go on. The revision that it came in with does not matter:
-    /// the user's rights of now do.
+    /// Checks that an established watcher may still read `keys`. Only the user's current permissions count,
+    /// not the auth revision at which the watch started.
     pub(crate) fn still_reads(&self, keys: &KeyRange) -> Result<(), OpError> {
         let auth = self.state.current();
         self.enter(&auth)?.read(keys)?;

@@ -1,5 +1,7 @@
-//! Password hashes: bcrypt, which is what stands on etcd's wire. Slow by intention, so off the runtime's threads, a few
-//! at a time, and no more than a bounded number may wait.
+//! Password hashing with bcrypt, the format that etcd's API uses.
+//!
+//! bcrypt is deliberately slow, so it runs on blocking threads, with limits on concurrency and on the number
+//! of waiting calls.
 
 use std::sync::{
     Arc,
@@ -12,28 +14,28 @@ use tonic::Status;
 
 use crate::status::status;
 
-/// etcd's default strength; each step more doubles the time.
+/// etcd's default bcrypt cost. Each increment doubles the hashing time.
 pub(crate) const DEFAULT_COST: u32 = 10;
-/// Strengths that bcrypt knows.
+/// The costs that bcrypt supports.
 pub(crate) const COSTS: std::ops::RangeInclusive<u32> = 4..=31;
-/// bcrypt sees no more of a password.
+/// bcrypt ignores the bytes of a password beyond this length.
 const MAX_PASSWORD_BYTES: usize = 72;
-/// Hashes under way at once.
 const AT_ONCE: usize = 2;
-/// Calls that may wait for their turn.
+/// Maximum number of calls that wait for a permit. Further calls are rejected.
 const MAX_WAITING: usize = 256;
 
-/// Makes and checks hashes. Clones share the bounds.
+/// Hashes and verifies passwords. Clones share the concurrency limits.
 #[derive(Debug, Clone)]
 pub struct Hasher {
     cost: u32,
     turns: Arc<Semaphore>,
     waiting: Arc<AtomicUsize>,
-    /// A hash that nothing fits, of the same strength as real ones.
+    /// A hash of the configured cost that matches no password. Verifying against it hides that a user has no
+    /// hash.
     decoy: Arc<str>,
 }
 
-/// Counts a waiting call for as long as it is one.
+/// Decrements the count of waiting calls when dropped.
 struct Waiting(Arc<AtomicUsize>);
 
 impl Drop for Waiting {
@@ -44,7 +46,7 @@ impl Drop for Waiting {
 
 impl Hasher {
     pub fn new(cost: u32) -> Hasher {
-        // Its salt and digest are all zeros: no password is known for it.
+        // The salt and digest are all zeros, for which no password is known.
         let decoy = format!("$2a${cost:02}${}", ".".repeat(53));
         Hasher {
             cost,
@@ -54,6 +56,7 @@ impl Hasher {
         }
     }
 
+    /// Runs `work` on a blocking thread once a permit is available.
     async fn in_turn<T: Send + 'static>(
         &self,
         work: impl FnOnce() -> T + Send + 'static,
@@ -67,17 +70,17 @@ impl Hasher {
         drop(waiting);
         let worked = tokio::task::spawn_blocking(move || {
             let done = work();
-            // Held by the work and not by the caller, who may go away while it is done.
+            // The blocking task holds the permit, because it keeps running if the caller is cancelled.
             drop(turn);
             done
         });
         worked.await.map_err(|_| status(OpError::Stopped))
     }
 
-    /// The hash of a new password.
+    /// Hashes a new password with a random salt.
     pub async fn hash(&self, password: String) -> Result<String, Status> {
         if password.len() > MAX_PASSWORD_BYTES {
-            // etcd's words, and it has no code for them.
+            // etcd returns this message, with no specific status code.
             return Err(Status::unknown("bcrypt: password length exceeds 72 bytes"));
         }
         let cost = self.cost;
@@ -89,7 +92,8 @@ impl Hasher {
         hashed.await?.map_err(|error| Status::unknown(error.to_string()))
     }
 
-    /// Whether a password fits a hash. Without a hash none does, and that takes as long.
+    /// Checks a password against a hash. A missing or malformed hash matches nothing, and takes equally long
+    /// to check.
     pub async fn fits(&self, password: String, hash: Option<String>) -> Result<bool, Status> {
         let decoy = self.decoy.clone();
         self.in_turn(move || {
@@ -121,7 +125,7 @@ mod tests {
         assert!(!fits("secret", None).await);
         assert!(!fits("secret", Some("not a hash")).await);
         assert_ne!(hash, hasher.hash("secret".into()).await.unwrap(), "salted");
-        // Made elsewhere: other variants of the prefix are the same function.
+        // Other implementations write other version prefixes for the same algorithm.
         let other = hash.replace("$2a$", "$2b$");
         assert!(fits("secret", Some(&other)).await);
     }
@@ -134,7 +138,8 @@ mod tests {
         assert_eq!(refused.message(), "bcrypt: password length exceeds 72 bytes");
     }
 
-    /// The decoy must be a real hash: a malformed one would be refused at once, and the time would tell.
+    /// The decoy must be well-formed. A malformed hash would fail at once, which would be a timing side
+    /// channel.
     #[tokio::test]
     async fn the_decoy_costs_what_a_hash_costs() {
         let hasher = Hasher::new(8);

@@ -1,4 +1,6 @@
-//! Auth in the log and in the engine: keyspace `auth` holds one record for each user, each role, and the settings.
+//! Protobuf encodings of auth commands in the Raft log, and of auth state in the engine.
+//!
+//! The `auth` keyspace holds one record per user, one per role, and one for the settings.
 
 use bytes::Bytes;
 use chainfire_client::wire::{authpb, etcdserverpb as pb};
@@ -8,10 +10,11 @@ use chainfire_core::{
 };
 use prost::Message;
 
-/// Who proposed a log entry. Absent: the members themselves, or somebody whom auth does not concern.
+/// The user who proposed a log entry. It is absent for the members' own proposals and for callers that are
+/// exempt from auth.
 #[derive(Clone, PartialEq, Message)]
 pub(crate) struct CallerRecord {
-    /// Empty: nobody.
+    /// Empty for an unauthenticated caller.
     #[prost(string, tag = "1")]
     pub(crate) user: String,
     #[prost(uint64, tag = "2")]
@@ -37,14 +40,14 @@ impl CallerRecord {
     }
 }
 
-/// A command of auth in the log.
+/// An auth command in the Raft log.
 #[derive(Clone, PartialEq, Message)]
 pub struct AuthRecord {
     #[prost(oneof = "AuthBody", tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12")]
     pub body: Option<AuthBody>,
 }
 
-/// Passwords are hashed before they come here.
+/// The payload of an [`AuthRecord`]. Passwords are hashed before they reach the log.
 #[derive(Clone, PartialEq, prost::Oneof)]
 pub enum AuthBody {
     #[prost(message, tag = "1")]
@@ -80,7 +83,7 @@ pub struct AuthenticateRecord {
     /// The random part of the token.
     #[prost(string, tag = "2")]
     pub token: String,
-    /// Revision of auth at which the password was checked.
+    /// The auth revision at which the password was verified.
     #[prost(uint64, tag = "3")]
     pub revision: u64,
 }
@@ -95,7 +98,7 @@ pub struct PasswordRecord {
     pub no_password: bool,
 }
 
-/// The command of a record.
+/// Converts a log record to the command that the state machine applies.
 pub(crate) fn command(record: AuthRecord) -> Result<AuthCommand, OpError> {
     Ok(match record.body.ok_or(OpError::InvalidAuthMgmt)? {
         AuthBody::Enable(_) => AuthCommand::Enable,
@@ -137,7 +140,8 @@ pub(crate) fn command(record: AuthRecord) -> Result<AuthCommand, OpError> {
     })
 }
 
-/// A permission off the wire; the service checks it before it is proposed.
+/// Converts a permission from its wire form. The Auth service also calls this to validate it before
+/// proposing.
 pub fn permission(message: authpb::Permission) -> Result<Permission, OpError> {
     let access = match authpb::permission::Type::try_from(message.perm_type) {
         Ok(authpb::permission::Type::Read) => Access::Read,
@@ -165,7 +169,7 @@ pub fn permission_message(permission: &Permission) -> authpb::Permission {
     }
 }
 
-/// Under [`SETTINGS_KEY`].
+/// Stored at [`SETTINGS_KEY`].
 #[derive(Clone, PartialEq, Message)]
 struct SettingsRecord {
     #[prost(bool, tag = "1")]
@@ -174,7 +178,7 @@ struct SettingsRecord {
     revision: u64,
 }
 
-/// Under [`USER_PREFIX`] and the name.
+/// Stored at [`USER_PREFIX`] followed by the user's name.
 #[derive(Clone, PartialEq, Message)]
 struct UserRecord {
     #[prost(bytes = "bytes", tag = "1")]
@@ -187,7 +191,7 @@ struct UserRecord {
     since: u64,
 }
 
-/// Under [`ROLE_PREFIX`] and the name.
+/// Stored at [`ROLE_PREFIX`] followed by the role's name.
 #[derive(Clone, PartialEq, Message)]
 struct RoleRecord {
     #[prost(message, repeated, tag = "1")]
@@ -198,7 +202,8 @@ const SETTINGS_KEY: &[u8] = b"s";
 const USER_PREFIX: &[u8] = b"u/";
 const ROLE_PREFIX: &[u8] = b"r/";
 
-/// What a change of auth writes: the key, and the record or its end.
+/// Returns the key that an auth change writes and its new value (`None` deletes the key). Returns `None` for
+/// changes that are not persisted.
 pub(crate) fn stored(auth: &Auth, change: &AuthChange) -> Option<(Vec<u8>, Option<Vec<u8>>)> {
     Some(match change {
         AuthChange::Settings => {
@@ -231,7 +236,7 @@ pub(crate) fn stored(auth: &Auth, change: &AuthChange) -> Option<(Vec<u8>, Optio
     })
 }
 
-/// Auth from all records of the keyspace; `None` when one cannot be read.
+/// Rebuilds the auth state from all records in the keyspace. Returns `None` if any record is malformed.
 pub fn restore(records: impl IntoIterator<Item = (Bytes, Bytes)>) -> Option<Auth> {
     let mut settings = SettingsRecord {
         enabled: false,

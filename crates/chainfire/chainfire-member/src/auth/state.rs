@@ -1,4 +1,4 @@
-//! What the services see of auth: the newest state, and the tokens that were given out.
+//! The auth state that the services read: the latest users and roles, and the issued tokens.
 
 use std::{
     sync::Arc,
@@ -10,14 +10,16 @@ use tokio::{sync::watch, time::timeout};
 
 use crate::auth::tokens::Tokens;
 
-/// How long a token waits for the log entry that made it valid, on a member that lags.
+/// How long a lagging member waits to apply the log entry that issued a token.
 const TOKEN_PATIENCE: Duration = Duration::from_secs(5);
 
-/// The auth state of a member. The state machine writes it, before it shows anything that was applied after.
+/// A member's auth state.
+///
+/// The state machine publishes an auth change here before it makes any later entry visible to readers.
 #[derive(Debug)]
 pub struct AuthState {
     current: watch::Sender<Arc<Auth>>,
-    /// The newest log entry whose changes of auth are all in `current` and `tokens`.
+    /// Index of the newest log entry whose auth changes are all reflected in `current` and `tokens`.
     pub(super) applied: watch::Sender<u64>,
     pub tokens: Tokens,
 }
@@ -31,24 +33,24 @@ impl AuthState {
         }
     }
 
-    /// The state of now.
     pub fn current(&self) -> Arc<Auth> {
         self.current.borrow().clone()
     }
 
-    /// To be told of changes.
+    /// Subscribes to changes of the auth state.
     pub(crate) fn changes(&self) -> watch::Receiver<Arc<Auth>> {
         self.current.subscribe()
     }
 
-    /// Takes over what the entry at `index` changed; the token that it gave out, if it did.
+    /// Updates the token table with the changes of the entry at `index`. Returns the token that the entry
+    /// issued, if any.
     pub fn take(&self, index: u64, changes: &[AuthChange]) -> Option<String> {
         let mut given = None;
         for change in changes {
             match change {
                 AuthChange::Disabled => self.tokens.clear(),
                 AuthChange::Token { user, since, token } => {
-                    // The index tells a member that lags how long to wait before it knows the token.
+                    // The index tells a lagging member which entry to wait for before it looks up the token.
                     let token = format!("{token}.{index}");
                     self.tokens
                         .give(token.clone(), user.clone(), *since, Instant::now());
@@ -60,19 +62,19 @@ impl AuthState {
         given
     }
 
-    /// Shows the state after the entry at `index`.
+    /// Publishes the auth state as of the entry at `index`.
     pub(crate) fn publish(&self, auth: &Auth, index: u64) {
         self.current.send_replace(Arc::new(auth.clone()));
         self.applied.send_replace(index);
     }
 
-    /// Another state took the place of everything: tokens of the old one are void.
+    /// Replaces the whole auth state, as after installing a snapshot. All issued tokens become invalid.
     pub fn replace(&self, auth: &Auth, index: u64) {
         self.tokens.clear();
         self.publish(auth, index);
     }
 
-    /// Waits until the entry at `index` is applied; whether it is.
+    /// Waits until the entry at `index` is applied. Returns false on timeout.
     pub(super) async fn reached(&self, index: u64) -> bool {
         let mut applied = self.applied.subscribe();
         let waited = timeout(TOKEN_PATIENCE, applied.wait_for(|applied| *applied >= index)).await;

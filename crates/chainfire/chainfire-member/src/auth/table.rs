@@ -1,7 +1,8 @@
-//! Who may touch which keys by the way they come in: a fixed table. The rows of services come from `hearth_node::roles`.
+//! The fixed access table: which keys a client may use, based on how it connected. The entries for services
+//! come from `hearth_node::roles`.
 //!
-//! It is fixed because everything else (Aegis included) stores its own rules in Chainfire: rights here cannot depend
-//! on anything that starts later.
+//! The table is fixed because every other service, including Aegis, stores its rules in Chainfire.
+//! Permissions here cannot depend on a service that starts later.
 
 use chainfire_core::{KeyRange, Op, OpError, Txn};
 use hearth_node::roles::{ROLES, StoreAccess};
@@ -11,22 +12,24 @@ use hearth_service::{
 };
 use http::Extensions;
 
-/// May access everything.
+/// The operator's identity, which has unrestricted access.
 const OPERATOR: &str = "operator/root";
-/// Who removes the members of machines that leave the cluster.
+/// The service that may change membership, to remove the members on hosts that leave the cluster.
 const CHANGES_MEMBERS: &str = "service/kindling";
-/// The keys of Hearth's services: tools may read them but not write them, local users neither.
+/// Key prefixes of Hearth's services. Tools may only read them; local users may neither read nor write them.
 pub(super) const HEARTH_PREFIXES: &[&str] =
     &["/aegis/", "/plasmavmc/", "/flashdns/", "/flaredb/", "/kindling/"];
-/// A node has the keys with its name: its agent's session, and its guard's record and lease.
+/// Prefix of a node's identity. The node's name follows it.
 const NODE: &str = "node/";
+/// A node may access exactly these keys, each followed by its name: its agent's session, and its fencing
+/// guard's record and lease.
 const NODE_KEYS: [&str; 3] = [
     "/plasmavmc/v1/sessions/",
     "/plasmavmc/v1/guards/",
     "/plasmavmc/v1/guardleases/",
 ];
 
-/// The rights that go with a way in.
+/// A connection's entry in the fixed access table.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Rights {
     Unlimited,
@@ -35,23 +38,27 @@ pub enum Rights {
         read: &'static [&'static str],
         changes_members: bool,
     },
-    /// The keys of a node.
+    /// A node, which may access only its own keys.
     Node {
         keys: [String; NODE_KEYS.len()],
     },
-    /// Plain text from the cluster's owner on loopback, or a certificate with a common name only.
+    /// A plain-text loopback connection from the user who owns the cluster, or a certificate with only a
+    /// common name.
     Tool,
-    /// Plain text from any other user of the machine: keys outside Hearth's prefixes, and no administration.
+    /// A plain-text connection from any other user of the host. It may use keys outside Hearth's prefixes,
+    /// and cannot administer the cluster.
     LocalUser,
-    /// TLS without a certificate: a tool once it says whose it is, nobody until then.
+    /// TLS without a client certificate. It is treated as a tool once it authenticates as a user, and is
+    /// rejected until then.
     Anonymous,
     /// Any client of a standalone member: only etcd's users and roles restrict it.
     Standalone,
+    /// An identity that is not in the table. It has no access.
     Nobody,
 }
 
 impl Rights {
-    /// The rights of a request, by what the listener put into its extensions.
+    /// Classifies a request by the connection details that the listener stored in its extensions.
     pub fn of(extensions: &Extensions) -> Rights {
         if extensions.get::<ExternalClient>().is_some() {
             return Rights::Standalone;
@@ -71,7 +78,7 @@ impl Rights {
         Rights::Anonymous
     }
 
-    /// Whether they are of one of Hearth's own identities, which etcd's users do not concern.
+    /// Whether this is one of Hearth's own identities, which need no etcd user.
     pub(crate) fn is_house(&self) -> bool {
         matches!(
             self,
@@ -106,7 +113,7 @@ impl Rights {
         }
     }
 
-    /// Whether it may read every key of the range.
+    /// Checks that every key in the range may be read.
     pub fn read(&self, keys: &KeyRange) -> Result<(), OpError> {
         allow(match self {
             Rights::Unlimited | Rights::Standalone | Rights::Tool | Rights::Anonymous => true,
@@ -117,7 +124,7 @@ impl Rights {
         })
     }
 
-    /// Whether it may write every key of the range.
+    /// Checks that every key in the range may be written.
     pub fn write(&self, keys: &KeyRange) -> Result<(), OpError> {
         allow(match self {
             Rights::Unlimited | Rights::Standalone => true,
@@ -129,7 +136,7 @@ impl Rights {
         })
     }
 
-    /// Whether it may do everything that a transaction names, on both branches.
+    /// Checks every comparison and operation of a transaction, on both branches.
     pub fn txn(&self, txn: &Txn) -> Result<(), OpError> {
         for compare in &txn.compare {
             self.read(&compare.keys)?;
@@ -146,7 +153,7 @@ impl Rights {
         Ok(())
     }
 
-    /// Whether it may do what concerns everybody: compact, move the leader.
+    /// Checks that cluster-wide operations, such as compaction and moving the leader, are allowed.
     pub fn administer(&self) -> Result<(), OpError> {
         self.not_local_user()?;
         allow(matches!(
@@ -155,7 +162,7 @@ impl Rights {
         ))
     }
 
-    /// Refuses local users, and nobody else.
+    /// Rejects local users and accepts every other class.
     pub(crate) fn not_local_user(&self) -> Result<(), OpError> {
         match self {
             Rights::LocalUser => Err(OpError::OwnerRequired),
@@ -163,7 +170,7 @@ impl Rights {
         }
     }
 
-    /// Whether it may add and remove members.
+    /// Checks that adding and removing members is allowed.
     pub fn change_members(&self) -> Result<(), OpError> {
         match self {
             Rights::Service {
@@ -174,7 +181,7 @@ impl Rights {
         }
     }
 
-    /// Whether it may ask for what concerns nobody's keys: members, status, leases.
+    /// Checks that requests which name no keys are allowed: member list, status and leases.
     pub fn known(&self) -> Result<(), OpError> {
         allow(*self != Rights::Nobody)
     }
@@ -223,7 +230,7 @@ mod tests {
         )
     }
 
-    /// One line for each range: what each identity may do there (r, w, or - for nothing).
+    /// Each row is a key range and each column an identity: `r` for read, `w` for write, `-` for denied.
     #[test]
     fn rights_matrix() {
         let callers = [

@@ -1,4 +1,4 @@
-//! The whole question in one table: the way in, the user, and auth on or off, by operation.
+//! Tests of authorization across connection types, users and operations, with auth enabled and disabled.
 
 use bytes::Bytes;
 use chainfire_core::{
@@ -20,7 +20,8 @@ fn range(from: &'static str, to: &'static str) -> KeyRange {
     )
 }
 
-/// `root` has the root role; `alice` reads `a` to `c`, writes `a`, and reads the whole of `/aegis/`.
+/// Builds an auth state in which `root` has the root role, and `alice` may read `a..c` and `/aegis/` and
+/// write `a`.
 fn auth(enabled: bool) -> Arc<AuthState> {
     let mut store = Store::new(MemoryStore::default());
     let user = |name: &str| AuthCommand::UserAdd {
@@ -90,17 +91,20 @@ fn caller(rights: &Rights, user: Option<&str>, state: &Arc<AuthState>) -> Caller
     }
 }
 
-/// One letter for each answer: y, or why not.
+/// Encodes a result as one character: `y` allowed, `-` denied, `?` no user given, `n` user not found.
 fn letter(answer: Result<(), OpError>) -> char {
     match answer {
         Ok(()) => 'y',
         Err(OpError::PermissionDenied) => '-',
         Err(OpError::UserEmpty) => '?',
+        // etcd returns this when a user who does not exist attempts an administrative call.
+        Err(OpError::UserNotFound) => 'n',
         Err(error) => panic!("{error}"),
     }
 }
 
-/// A write as it goes: the fixed table before the proposal, the users when it is applied.
+/// Authorizes a write in both stages: the access table before the proposal, then users and roles as at apply
+/// time.
 fn write(caller: &Caller, keys: &KeyRange) -> Result<(), OpError> {
     caller.propose_write(keys)?;
     caller.auth.may_write(&caller.by, keys)
@@ -127,7 +131,10 @@ fn every_caller_and_every_operation() {
         ("unknown identity", &Rights::Nobody, None),
         ("unknown identity + root", &Rights::Nobody, Some("root")),
     ];
-    // read: a, b, a..c, a..d, /aegis/x; write: a, b, a..c, /aegis/x, /flashdns/x; known, administer, see alice, see r
+    // One row per caller, with auth disabled and enabled. The three groups of characters are:
+    // - read: a, b, a..c, a..d, /aegis/x
+    // - write: a, b, a..c, /aegis/x, /flashdns/x
+    // - keyless requests, administration, view user alice, view role r
     let off_on = [
         ("yyyyy yyyyy yyyy", "yyyyy yyyyy yyyy"),
         ("yyyyy yyyyy yyyy", "yyy-y y---- y-yy"),
@@ -162,13 +169,8 @@ fn every_caller_and_every_operation() {
                 key("/aegis/x"),
                 key("/flashdns/x"),
             ];
-            let answer = |answer: Result<(), OpError>| match answer {
-                // Only where there is no such user: etcd's answer to an administrator that is gone.
-                Err(OpError::UserNotFound) => 'n',
-                other => letter(other),
-            };
-            let read: String = reads.iter().map(|keys| answer(caller.read(keys))).collect();
-            let write: String = writes.iter().map(|keys| answer(write(&caller, keys))).collect();
+            let read: String = reads.iter().map(|keys| letter(caller.read(keys))).collect();
+            let write: String = writes.iter().map(|keys| letter(write(&caller, keys))).collect();
             let rest: String = [
                 caller.known(),
                 caller.administer(),
@@ -176,7 +178,7 @@ fn every_caller_and_every_operation() {
                 caller.see_role("r"),
             ]
             .into_iter()
-            .map(answer)
+            .map(letter)
             .collect();
             let enabled = state.current().enabled();
             assert_eq!(
@@ -203,17 +205,21 @@ fn a_watcher_goes_when_its_right_goes() {
         store.apply(&chainfire_core::Command::Auth(command)).unwrap();
         state.publish(store.auth(), 1);
     };
-    // Another change does not concern it, though the revision it came in with is old now.
+    // An unrelated change does not affect the watcher, although its auth revision is now stale.
     change(AuthCommand::RoleAdd { name: "x".into() });
     assert_eq!(watching.still_reads(&ours), Ok(()));
-    assert!(!watching.unchanged(), "who reads must be judged anew");
+    assert!(!watching.unchanged(), "a reader must be resolved again");
     change(AuthCommand::UserChangePassword {
         name: "alice".into(),
         password: Bytes::new(),
     });
     assert_eq!(watching.still_reads(&ours), Err(OpError::InvalidAuthToken));
     watching.since = None;
-    assert_eq!(watching.still_reads(&ours), Ok(()), "came in by certificate");
+    assert_eq!(
+        watching.still_reads(&ours),
+        Ok(()),
+        "a certificate is unaffected by a password change"
+    );
     change(AuthCommand::UserRevokeRole {
         user: "alice".into(),
         role: "r".into(),
@@ -242,7 +248,7 @@ fn switching_auth_on_stops_readers_and_watchers_that_came_without_a_user() {
     let tool = caller(&Rights::Tool, None, &state);
     assert!(tool.unchanged());
     assert_eq!(tool.still_reads(&key("a")), Ok(()));
-    // Switching auth on does not raise its revision.
+    // Enabling auth does not increment the auth revision.
     state.publish(&auth(true).current(), 1);
     assert!(!tool.unchanged());
     assert_eq!(tool.still_reads(&key("a")), Err(OpError::UserEmpty));

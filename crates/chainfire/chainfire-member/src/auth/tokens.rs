@@ -1,4 +1,4 @@
-//! Tokens: random ones that every member remembers, or signed ones that nobody has to.
+//! Auth tokens: random ("simple") tokens that every member stores, or signed tokens that need no storage.
 
 use std::{
     collections::HashMap,
@@ -10,36 +10,33 @@ use rand::RngExt;
 
 use crate::auth::jwt::{Jwt, JwtProblem};
 
-/// Tokens remembered; the ones that would end first make room.
+/// Maximum number of stored tokens. Above it, the token closest to expiry is evicted.
 const MAX_TOKENS: usize = 65_536;
-/// Letters of a random token: 22 of 52 are 125 bits.
+/// Length of a random token. 22 letters from an alphabet of 52 give 125 bits.
 const TOKEN_LETTERS: usize = 22;
 const LETTERS: &[u8] = b"abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ";
-/// How long a token lives after its last use, seconds (etcd's default).
+/// Time from a token's last use until it expires, in seconds (etcd's default).
 pub(crate) const DEFAULT_TTL_S: u64 = 300;
-/// How often ended tokens are looked for, at most.
+/// Minimum time between sweeps for expired tokens, unless the table is full.
 const SWEEP: Duration = Duration::from_secs(10);
 
-/// What `auth_token` in the configuration asks for, in etcd's notation.
+/// The parsed `auth_token` setting, which uses etcd's syntax.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum TokenConfig {
     Simple,
-    /// Options by name.
+    /// The options as name and value pairs.
     Jwt(Vec<(String, String)>),
 }
 
-/// Why `auth_token` cannot be used.
+/// An error in the `auth_token` setting.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum TokenConfigProblem {
-    /// Neither `simple` nor `jwt`.
     #[error(
         "[chainfire] auth_token is `{0}`; it is `simple` or `jwt,pub-key=...,priv-key=...,sign-method=...,ttl=...`"
     )]
     Kind(String),
-    /// Not `name=value`, or twice.
     #[error("[chainfire] auth_token: the option `{0}` is not of the form name=value, or appears twice")]
     Option(String),
-    /// The keys or the method of signing.
     #[error("[chainfire] auth_token: {0}")]
     Jwt(#[from] JwtProblem),
 }
@@ -64,15 +61,15 @@ impl TokenConfig {
     }
 }
 
-/// How tokens are made and recognised.
+/// The mechanism that issues and verifies tokens.
 pub enum TokenProvider {
-    /// By the log: see [`Tokens`].
+    /// Random tokens that are replicated through the log; see [`Tokens`].
     Simple,
     Jwt(Box<Jwt>),
 }
 
 impl TokenProvider {
-    /// Reads the keys that the configuration names.
+    /// Creates the provider, reading any key files that the configuration names.
     pub fn new(config: &TokenConfig) -> Result<TokenProvider, TokenConfigProblem> {
         Ok(match config {
             TokenConfig::Simple => TokenProvider::Simple,
@@ -81,7 +78,7 @@ impl TokenProvider {
     }
 }
 
-/// The random part of a new token.
+/// Generates the random part of a new token.
 pub fn random_token() -> String {
     let mut random = rand::rng();
     (0..TOKEN_LETTERS)
@@ -90,15 +87,16 @@ pub fn random_token() -> String {
         .collect()
 }
 
-/// The log entry that a random token says it came from.
+/// Parses the index of the issuing log entry from a simple token (`<random>.<index>`).
 pub(crate) fn token_index(token: &str) -> Option<u64> {
     let (_, index) = token.split_once('.')?;
     index.parse().ok()
 }
 
-/// The tokens that a member knows, each with its user and the user's `since`. They come from the log, so all members
-/// know them, but each counts the time by itself and none of them remembers over a restart: clients then authenticate
-/// again by themselves.
+/// The simple tokens that this member knows, each with its user and that user's `since` revision.
+///
+/// Tokens are issued through the log, so every member learns them. Each member tracks expiry on its own clock
+/// and keeps the tokens only in memory. After a restart, clients authenticate again automatically.
 #[derive(Debug)]
 pub struct Tokens(Mutex<Held>);
 
@@ -131,12 +129,12 @@ impl Tokens {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Changes how long tokens live after their last use.
+    /// Sets the time from a token's last use until it expires.
     pub(crate) fn set_ttl(&self, ttl: Duration) {
         self.held().ttl = ttl;
     }
 
-    /// Remembers a token.
+    /// Stores a token, evicting expired ones and, if the table is full, the one closest to expiry.
     pub(crate) fn give(&self, token: String, user: String, since: u64, now: Instant) {
         let mut held = self.held();
         let due = held.swept.is_none_or(|swept| now.duration_since(swept) > SWEEP);
@@ -154,7 +152,7 @@ impl Tokens {
         held.tokens.insert(token, Token { user, since, ends });
     }
 
-    /// Whose token it is; it lives on from now.
+    /// Returns the user and `since` revision of an unexpired token, and restarts its TTL.
     pub fn find(&self, token: &str, now: Instant) -> Option<(String, u64)> {
         let mut held = self.held();
         let ttl = held.ttl;
@@ -163,7 +161,7 @@ impl Tokens {
         Some((found.user.clone(), found.since))
     }
 
-    /// Forgets all.
+    /// Invalidates all tokens.
     pub fn clear(&self) {
         self.held().tokens.clear();
     }
@@ -202,11 +200,7 @@ mod tests {
         }
         assert_eq!(tokens.find("u.2", now), None);
         tokens.give("v.3".into(), "bob".into(), 4, now);
-        assert_eq!(
-            tokens.held().tokens.len(),
-            2,
-            "ended tokens go when new ones come"
-        );
+        assert_eq!(tokens.held().tokens.len(), 2, "an insert evicts expired tokens");
         tokens.clear();
         assert_eq!(tokens.find("t.1", now), None);
     }

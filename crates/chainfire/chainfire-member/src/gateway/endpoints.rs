@@ -1,9 +1,9 @@
-//! Which path of the gateway is which call: etcd's own list.
+//! The mapping from gateway paths to gRPC methods, identical to etcd's.
 
-/// One path.
+/// A gateway path and the gRPC method that serves it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Endpoint {
-    /// Below `/v3/`.
+    /// Relative to `/v3/`.
     pub(super) path: &'static str,
     pub(super) service: &'static str,
     pub(super) method: &'static str,
@@ -26,7 +26,7 @@ const AUTH: &str = "etcdserverpb.Auth";
 const LOCK: &str = "v3lockpb.Lock";
 const ELECTION: &str = "v3electionpb.Election";
 
-/// All paths. Leases have two each, as in etcd.
+/// All endpoints. As in etcd, some lease methods have two paths.
 pub(super) const ENDPOINTS: &[Endpoint] = &[
     at("kv/range", KV, "Range"),
     at("kv/put", KV, "Put"),
@@ -89,7 +89,7 @@ mod tests {
 
     use super::*;
 
-    /// etcd serves it over gRPC alone.
+    /// Methods that etcd serves only over gRPC.
     const NO_PATH: &[&str] = &["etcdserverpb.KV.RangeStream"];
 
     #[test]
@@ -107,6 +107,6 @@ mod tests {
             .collect();
         assert_eq!(served, calls);
         let paths: BTreeSet<&str> = ENDPOINTS.iter().map(|endpoint| endpoint.path).collect();
-        assert_eq!(paths.len(), ENDPOINTS.len(), "a path stands twice");
+        assert_eq!(paths.len(), ENDPOINTS.len(), "duplicate path");
     }
 }

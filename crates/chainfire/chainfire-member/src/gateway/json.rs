@@ -1,5 +1,7 @@
-//! Messages as JSON, by protobuf's mapping: bytes in base64, 64-bit numbers as text, enums by name, fields by the
-//! names of the .proto (camelCase is understood too), default values left out.
+//! Converts between JSON and gRPC frames, using protobuf's JSON mapping.
+//!
+//! Bytes are base64, 64-bit integers are strings, and enums are names. Fields have their `.proto` names
+//! (camelCase is also accepted as input), and default values are omitted.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use prost::Message;
@@ -8,10 +10,11 @@ use serde::de::IgnoredAny;
 use serde_json::Value;
 use tonic::Status;
 
-/// What stands before each message on a gRPC stream: a flag and the length (gRPC over HTTP/2, "Length-Prefixed-Message").
+/// Size of the compression flag and length that precede each message (gRPC over HTTP/2,
+/// "Length-Prefixed-Message").
 const FRAME_HEADER: usize = 5;
 
-/// A JSON object as a message in its gRPC frame; no text at all is the empty message.
+/// Encodes a JSON object as a gRPC frame. Empty input and `null` yield the default message.
 pub(super) fn to_frame(kind: &MessageDescriptor, text: &[u8]) -> Result<Bytes, Status> {
     let parse = |text: &[u8]| {
         let options = DeserializeOptions::new().deny_unknown_fields(false);
@@ -58,7 +61,7 @@ fn unwrap_base64(kind: &MessageDescriptor, message: &mut Value) {
     }
 }
 
-/// A message as JSON.
+/// Converts an encoded protobuf message to JSON.
 pub(super) fn to_text(kind: &MessageDescriptor, message: Bytes) -> Result<Vec<u8>, Status> {
     let broken =
         |error: &dyn std::fmt::Display| Status::internal(format!("cannot encode the response: {error}"));
@@ -74,14 +77,15 @@ pub(super) fn to_text(kind: &MessageDescriptor, message: Bytes) -> Result<Vec<u8
     Ok(text)
 }
 
-/// Takes the first whole gRPC frame off the front; its message.
+/// Removes the first gRPC frame from the buffer and returns its message, or `None` if the frame is
+/// incomplete.
 pub(super) fn take_message(read: &mut BytesMut) -> Result<Option<Bytes>, Status> {
     let Some((header, _)) = read.split_first_chunk::<FRAME_HEADER>() else {
         return Ok(None);
     };
     let [flag, length @ ..] = *header;
     if flag != 0 {
-        // Nobody offered to accept compression.
+        // The gateway never advertises support for compression.
         return Err(Status::internal("the response is compressed"));
     }
     let length = usize::try_from(u32::from_be_bytes(length)).unwrap_or(usize::MAX);
@@ -92,7 +96,7 @@ pub(super) fn take_message(read: &mut BytesMut) -> Result<Option<Bytes>, Status>
     Ok(Some(read.split_to(length).freeze()))
 }
 
-/// Takes the first whole JSON value off the front; `None` while there is none.
+/// Removes and returns the first JSON value in the buffer, or `None` if it is incomplete.
 pub(super) fn take_value(read: &mut BytesMut) -> Result<Option<Bytes>, Status> {
     let mut values = serde_json::Deserializer::from_slice(read).into_iter::<IgnoredAny>();
     match values.next() {
@@ -117,7 +121,7 @@ mod tests {
         pool.get_message_by_name(name).unwrap()
     }
 
-    /// There and back: what a client may write, and how it is written here.
+    /// Asserts that `input` becomes `expected` when converted to a frame and back.
     fn check(name: &str, given: &str, shown: &str) {
         let kind = kind(name);
         let mut frame = BytesMut::from(to_frame(&kind, given.as_bytes()).unwrap().as_ref());

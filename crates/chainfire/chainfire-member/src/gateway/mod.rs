@@ -1,12 +1,13 @@
 //! etcd's JSON gateway: `POST /v3/...` on the client port.
 //!
-//! A call over JSON is turned into the gRPC call and given to the member's own services, with the caller's identity and
-//! token, so nothing about rights or meaning is decided here. Streams answer with one JSON object a line.
+//! Each JSON request is translated to a gRPC call on the member's own services, with the caller's identity
+//! and token. The gateway itself therefore neither authorizes nor interprets requests. Streaming responses
+//! have one JSON object per line.
 //!
 //! ```text
 //!   HTTP body ──json──> gRPC frames ──> the services ──> gRPC frames ──json──> {...} or {"result":{...}} lines
 //! ```
-//! A [`Policy`] says which web pages may call.
+//! A [`Policy`] decides which browser origins may call the gateway.
 
 mod endpoints;
 mod json;
@@ -38,22 +39,23 @@ use tower::ServiceExt;
 use crate::node::Node;
 pub use policy::Policy;
 
-/// Requests, or lines, that wait on one stream.
+/// Capacity of each stream's queue of request frames or response lines.
 const STREAM_QUEUE: usize = 8;
-/// Headers that clients pass on as metadata begin so.
+/// HTTP headers with this prefix are forwarded as gRPC metadata.
 const METADATA: &str = "grpc-metadata-";
 
-/// What the paths lead to.
+/// State shared by all gateway requests.
 struct Gateway {
     routes: Routes,
+    /// The gRPC method of each path.
     calls: BTreeMap<&'static str, MethodDescriptor>,
     tasks: Tasks,
     policy: Policy,
-    /// Largest JSON text of one message, bytes.
+    /// Maximum size of one message as JSON.
     max_text: usize,
 }
 
-/// The gateway to these services, to be merged into the router of the client port.
+/// Builds the gateway's router, to be merged into the router of the client port.
 pub fn router(routes: &Routes, node: &Node, policy: Policy) -> Result<Router, DescriptorError> {
     let pool = DescriptorPool::decode(chainfire_client::wire::DESCRIPTORS)?;
     let mut calls = BTreeMap::new();
@@ -68,7 +70,7 @@ pub fn router(routes: &Routes, node: &Node, policy: Policy) -> Result<Router, De
         calls,
         tasks: node.tasks.clone(),
         policy,
-        // base64 takes four bytes for three.
+        // base64 encodes three bytes as four.
         max_text: node.config.max_message_bytes() * 4 / 3 + 4096,
     };
     Ok(Router::new()
@@ -89,7 +91,8 @@ async fn answer(State(gateway): State<Arc<Gateway>>, request: Request) -> Respon
         Err(status) => return refusal(&status),
     };
     if !cors.is_empty() {
-        // A browser presents its certificate for any page, so a page must bring a token.
+        // A browser presents its client certificate whichever page makes the request, so a page must
+        // authenticate with a token instead.
         parts.extensions.remove::<CommonName>();
     }
     let mut response = if websocket::is_requested(&parts) {
@@ -111,7 +114,7 @@ async fn answer(State(gateway): State<Arc<Gateway>>, request: Request) -> Respon
     response
 }
 
-/// One call under way.
+/// One gateway request and the gRPC method that it maps to.
 struct Call<'a> {
     gateway: &'a Gateway,
     method: &'a MethodDescriptor,
@@ -150,7 +153,7 @@ impl Call<'_> {
                 .next()
                 .await?
                 .ok_or_else(|| Status::internal("no answer"))?;
-            // The status comes after the message.
+            // Read to the end, because the status follows the message.
             while replies.next().await?.is_some() {}
             Ok(in_json(
                 StatusCode::OK,
@@ -159,7 +162,8 @@ impl Call<'_> {
         }
     }
 
-    /// The objects of a body as a stream of requests. The first is read at once, so that an error in it is seen.
+    /// Converts a body of JSON objects to a stream of gRPC frames. The first object is parsed eagerly, so
+    /// that an error in it becomes the HTTP response.
     async fn feed(&self, body: Body) -> Result<Body, Status> {
         let mut objects = Objects {
             body: body.into_data_stream(),
@@ -199,7 +203,7 @@ impl Call<'_> {
         Ok(Body::from_stream(ReceiverStream::new(stream)))
     }
 
-    /// The answers of a stream, a line each. The HTTP status is that of the first.
+    /// Streams the gRPC responses as one JSON line each. The first response determines the HTTP status.
     async fn stream(&self, mut replies: Replies) -> Result<Response, Status> {
         let kind = self.method.output();
         let first = match replies.next().await {
@@ -227,7 +231,7 @@ impl Call<'_> {
                     if lines.send(Ok(line)).await.is_err() || over {
                         return Ok(());
                     }
-                    // A member that stops ends the stream behind it.
+                    // No shutdown branch is needed: a stopping member ends the underlying gRPC stream.
                     next = tokio::select! {
                         () = lines.closed() => return Ok(()),
                         next = replies.next() => next,
@@ -241,7 +245,7 @@ impl Call<'_> {
     }
 }
 
-/// The JSON objects of a request's body.
+/// Splits a request body into JSON objects.
 struct Objects {
     body: BodyDataStream,
     max_text: usize,
@@ -267,11 +271,11 @@ impl Objects {
     }
 }
 
-/// The messages of a gRPC answer, and its status as the error at the end.
+/// Reads the messages of a gRPC response. A non-OK status is returned as the final error.
 struct Replies {
     body: tonic::body::Body,
     read: BytesMut,
-    /// A status that came with the headers: there is nothing else.
+    /// The final status, from the trailers or from the headers of a response without messages.
     at_once: Option<Status>,
 }
 
@@ -312,7 +316,8 @@ fn over(status: Status) -> Result<Option<Bytes>, Status> {
     }
 }
 
-/// What of HTTP's headers the services see: the token, and what the client marked as metadata.
+/// Builds the gRPC request headers from the HTTP headers. Only the token and `grpc-metadata-*` headers are
+/// forwarded.
 fn metadata(given: &HeaderMap) -> HeaderMap {
     let mut headers = HeaderMap::new();
     for (name, value) in given {
@@ -334,7 +339,7 @@ fn in_json(status: StatusCode, body: Body) -> Response {
     (status, [(header::CONTENT_TYPE, "application/json")], body).into_response()
 }
 
-/// An error as clients of old gateways (`error`) and of new ones (`code`, `message`) read it.
+/// Builds an error response with the fields of both old gateways (`error`) and new ones (`code`, `message`).
 fn refusal(status: &Status) -> Response {
     let message = serde_json::Value::from(status.message());
     let code = i32::from(status.code());
@@ -358,7 +363,7 @@ fn error_line(status: &Status) -> Bytes {
     text.into()
 }
 
-/// The HTTP status of a gRPC code, as grpc-gateway has it.
+/// Maps a gRPC code to an HTTP status, as grpc-gateway does.
 fn http_status(code: Code) -> StatusCode {
     match code {
         Code::Ok => StatusCode::OK,

@@ -1,4 +1,5 @@
-//! Which requests the gateway accepts: any web page that somebody visits can send some to a port on their machine.
+//! Origin and host checks for the gateway. They are needed because any web page can make a browser send
+//! requests to a local port.
 
 use hearth_service::server::ExternalClient;
 use http::{HeaderMap, HeaderValue, header, request::Parts, uri::Authority};
@@ -8,9 +9,9 @@ use tonic::Status;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Policy {
     pub enabled: bool,
-    /// The origins whose pages may call.
+    /// The browser origins that may call the gateway.
     pub origins: Vec<String>,
-    /// The `Host` names accepted in plain text, against DNS rebinding.
+    /// The `Host` names accepted on plain-text connections. This prevents DNS rebinding.
     pub plaintext_hosts: Vec<String>,
 }
 
@@ -27,7 +28,7 @@ impl Policy {
         }
     }
 
-    /// The CORS headers for the response to an accepted request.
+    /// Checks the request's `Host` and `Origin`, and returns the CORS headers for the response.
     pub(super) fn check(&self, request: &Parts) -> Result<HeaderMap, Status> {
         let allows = |list: &[String], value: &[u8]| {
             list.iter()

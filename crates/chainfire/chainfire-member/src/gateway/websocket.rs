@@ -40,6 +40,8 @@ pub(super) async fn accept(gateway: Arc<Gateway>, method: MethodDescriptor, mut 
     upgrade.on_upgrade(move |socket| relay(socket, gateway, method, request))
 }
 
+/// Forwards client messages to the gRPC call and response lines to the client, until either side ends or the
+/// member stops.
 async fn relay(socket: WebSocket, gateway: Arc<Gateway>, method: MethodDescriptor, request: Parts) {
     let (mut outgoing, mut incoming) = socket.split();
     let (requests, queue) = mpsc::channel::<Result<Bytes, Infallible>>(STREAM_QUEUE);

@@ -33,7 +33,7 @@ use prometheus_client::{
 use prost_reflect::{DescriptorError, DescriptorPool, MethodDescriptor};
 use tonic::{Code, Status};
 
-/// gRPC's codes under the names that the metric has for them, by number.
+/// The `grpc_code` label values, indexed by status code.
 const CODES: [&str; 17] = [
     "OK",
     "Canceled",
@@ -54,10 +54,10 @@ const CODES: [&str; 17] = [
     "Unauthenticated",
 ];
 
-/// Prometheus's default buckets, seconds, which etcd uses too.
+/// Prometheus's default buckets in seconds, which etcd also uses.
 const BUCKETS: [f64; 11] = [0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0];
 
-/// One kind of call.
+/// The labels and counters of one gRPC method.
 #[derive(Debug)]
 struct Method {
     service: String,
@@ -68,7 +68,7 @@ struct Method {
     seconds: Histogram,
 }
 
-/// The counts. Clones share them.
+/// Metrics of all gRPC methods. Clones share the counters.
 #[derive(Clone, Debug)]
 pub(crate) struct CallMetrics {
     methods: Arc<HashMap<String, Arc<Method>>>,
@@ -86,7 +86,7 @@ fn kind(method: &MethodDescriptor) -> &'static str {
 }
 
 impl CallMetrics {
-    /// A table of all calls of etcd's API.
+    /// Creates zeroed counters for every method of etcd's API.
     pub(crate) fn new() -> Result<CallMetrics, DescriptorError> {
         let pool = DescriptorPool::decode(chainfire_client::wire::DESCRIPTORS)?;
         let mut table = HashMap::new();
@@ -123,7 +123,7 @@ impl CallMetrics {
     }
 }
 
-/// A call under way. One that is dropped before it said how it ended was given up by its caller.
+/// A call in progress. If it is dropped before its status is recorded, it counts as cancelled.
 pub(super) struct Call {
     calls: CallMetrics,
     method: Arc<Method>,
@@ -143,7 +143,7 @@ impl Call {
         }
     }
 
-    /// Ends a call on the direct path, whose request message had `received` bytes.
+    /// Records the result of a call on the direct path. `request_bytes` is the size of its request message.
     pub(super) fn end_unary(mut self, received: usize, reply: &Result<UnaryReply, Status>) {
         let sent = reply.as_ref().map_or(0, UnaryReply::wire_len);
         self.calls
@@ -153,7 +153,7 @@ impl Call {
         self.end(reply.as_ref().map_or_else(Status::code, |_| Code::Ok));
     }
 
-    /// Ends it if these headers or trailers say how.
+    /// Records the call's result if these headers or trailers contain a gRPC status.
     fn end_by(&mut self, headers: &HeaderMap) {
         if let Some(code) = headers.get("grpc-status") {
             self.end(Code::from_bytes(code.as_bytes()));
@@ -167,7 +167,7 @@ impl Drop for Call {
     }
 }
 
-/// Counts a call.
+/// Middleware that records each call's status, duration and message bytes.
 pub(crate) async fn count(State(calls): State<CallMetrics>, request: Request, next: Next) -> Response {
     let Some(mut call) = calls.start(request.uri().path()) else {
         return next.run(request).await;
@@ -200,7 +200,7 @@ impl Collector for CallMetrics {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> Result<(), fmt::Error> {
         let mut methods: Vec<&Method> = self.methods.values().map(Arc::as_ref).collect();
         methods.sort_by_key(|method| (&method.service, &method.name));
-        // All from the start: a rate needs a zero to begin at.
+        // Export every counter even at zero, because `rate()` needs an initial sample.
         let mut started = encoder.encode_descriptor(
             "grpc_server_started",
             "gRPC calls started",

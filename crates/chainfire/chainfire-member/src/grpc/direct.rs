@@ -1,5 +1,7 @@
-//! Serves `Range`, `Put`, `DeleteRange` and `Txn` on the listener's direct path. Learners, members that are catching up,
-//! and messages that are too large or malformed are left to the router.
+//! Serves `Range`, `Put`, `DeleteRange` and `Txn` on the listener's direct path, which bypasses the router.
+//!
+//! A request falls back to the router if this member is a learner or is still catching up, or if the message
+//! is too large or malformed.
 
 use bytes::Bytes;
 use hearth_service::server::{UnaryFuture, UnaryReply, UnaryService};
@@ -21,6 +23,7 @@ pub(crate) struct DirectKv {
 }
 
 impl DirectKv {
+    /// Decodes the request and starts `handler`. Returns `None` to fall back to the router.
     fn start<Request, Reply, Call>(
         &self,
         (request, origin, message): (&mut Parts, &Extensions, Bytes),

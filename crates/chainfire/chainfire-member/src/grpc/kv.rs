@@ -1,4 +1,5 @@
-//! etcd's KV service. Reads are answered by the asked member after a barrier; writes go through the log.
+//! etcd's KV service. The member that receives a read serves it after a read barrier; writes go through the
+//! Raft log.
 
 use std::pin::Pin;
 
@@ -19,7 +20,6 @@ use crate::{
     status::{status, storage_status},
 };
 
-/// The KV service of a member.
 pub(crate) struct KvService {
     node: Node,
 }
@@ -35,12 +35,12 @@ impl KvService {
     }
 }
 
-/// A reply of another kind than the command's: a defect.
+/// The error for a reply whose type does not match the command, which indicates a bug.
 fn wrong_reply() -> Status {
     Status::internal("the state machine returned an unexpected response")
 }
 
-/// Whether every read of a transaction may be answered from the member's own, perhaps old, state.
+/// Whether the transaction has only serializable reads, which may be served from possibly stale local state.
 fn is_serializable(txn: &pb::TxnRequest) -> bool {
     use pb::request_op::Request as R;
     txn.success
@@ -78,7 +78,8 @@ pub(super) async fn range(
         node.read_barrier().await.map_err(status)?;
     }
     let outcome = loop {
-        // After the barrier: by the rights of the state that is read.
+        // Authorize after the barrier, and repeat the read if auth changes meanwhile, so that the permissions
+        // checked are those of the state that is read.
         let caller = node.caller(&credential).await.map_err(status)?;
         caller.read(&range.keys).map_err(status)?;
         let outcome = node.read(&range).await?;

@@ -17,16 +17,16 @@ use crate::{
     status::status,
 };
 
-/// Answers waiting on one keep-alive stream.
+/// Maximum number of unsent responses on one keep-alive stream.
 const REPLY_QUEUE: usize = 16;
 
-/// Renewals of one stream that are under way at once.
+/// Maximum number of renewals in flight on one stream.
 const MAX_ASKED: usize = 256;
 
-/// A renewal under way: the header of its answer, the lease, and what comes of it.
+/// A renewal in flight: the response header, the lease id and the pending result.
 type Asked = (Option<pb::ResponseHeader>, i64, PendingRenewal);
 
-/// Hands the asks of a keep-alive stream on without waiting for their answers.
+/// Submits each request of a keep-alive stream to the lessor, without waiting for its result.
 async fn ask(
     node: Node,
     lessor: Lessor,
@@ -35,7 +35,7 @@ async fn ask(
     asked: mpsc::Sender<Asked>,
 ) {
     while let Ok(Some(ask)) = asks.message().await {
-        // The revision from before the renewal, as etcd has it.
+        // As in etcd, the header carries the revision from before the renewal.
         let header = node.header_at(node.shared.revision());
         node.shared.activity.leases_renewed.inc();
         let renewing = match may_renew(&node, &credential, ask.id).await {
@@ -48,7 +48,7 @@ async fn ask(
     }
 }
 
-/// Gives the answers in the order of the asks; the first error is the last answer.
+/// Sends the responses in request order. The first error ends the stream.
 async fn answer(
     mut asked: mpsc::Receiver<Asked>,
     replies: &mpsc::Sender<Result<pb::LeaseKeepAliveResponse, Status>>,
@@ -65,7 +65,6 @@ async fn answer(
     }
 }
 
-/// The Lease service of a member.
 pub(crate) struct LeaseService {
     node: Node,
     lessor: Lessor,
@@ -86,7 +85,8 @@ impl LeaseService {
     }
 }
 
-/// Whether whoever opened the stream may renew a lease now: rights and tokens end while streams live on.
+/// Checks that the stream's caller may renew a lease. It runs for every renewal, because a stream can outlive
+/// permissions and tokens.
 async fn may_renew(node: &Node, credential: &Credential, id: i64) -> Result<(), OpError> {
     node.check_leases(credential, &[id]).await?;
     let caller = node.caller(credential).await?;
@@ -124,7 +124,7 @@ impl Lease for LeaseService {
                         "the state machine returned an unexpected response",
                     ));
                 }
-                // The random id was taken, and the caller did not ask for it.
+                // The generated id is already in use; retry with another.
                 Err(OpError::LeaseExists) if chosen_here => {}
                 Err(error) => return Err(status(error)),
             }
@@ -144,7 +144,7 @@ impl Lease for LeaseService {
             .check_leases(&credential, &[message.id])
             .await
             .map_err(status)?;
-        // Ending a lease deletes its keys: only for who may delete them.
+        // Revoking a lease deletes its keys, so the caller needs write permission on all of them.
         for key in self.keys_of(message.id).unwrap_or_default() {
             caller.propose_write(&KeyRange::single(key)).map_err(status)?;
         }
@@ -181,7 +181,7 @@ impl Lease for LeaseService {
             .spawn("lease keep-alive stream", Kind::Background, async move {
                 let (asked, answers) = mpsc::channel(MAX_ASKED);
                 tokio::select! {
-                    // The answers to what was asked are still given when the client has no more to ask.
+                    // Pending responses are still sent after the client closes its side of the stream.
                     () = async { tokio::join!(ask(node, lessor, credential, asks, asked), answer(answers, &replies)); } => {}
                     () = stop.stopping() => drop(replies.try_send(Err(status(OpError::Stopped)))),
                     () = leader_lost => drop(replies.try_send(Err(status(OpError::NoLeader)))),
@@ -206,7 +206,7 @@ impl Lease for LeaseService {
             .await
             .map_err(status)?;
         let ttl = self.lessor.remaining(message.id).await.map_err(status)?;
-        // The leader's answer is newer than this member's state may be.
+        // The leader's response may be newer than this member's state.
         self.node.read_barrier().await.map_err(status)?;
         let granted = self
             .node
@@ -224,7 +224,8 @@ impl Lease for LeaseService {
         };
         if message.keys {
             reply.keys = loop {
-                // By the rights of the state that the keys are of.
+                // Repeat if auth changes, so that the permissions checked are those of the state that the
+                // keys come from.
                 let caller = self.node.caller(&credential).await.map_err(status)?;
                 let keys = self.keys_of(message.id).unwrap_or_default();
                 for key in &keys {
@@ -249,7 +250,7 @@ impl Lease for LeaseService {
         let leases = loop {
             let caller = self.node.caller(&credential).await.map_err(status)?;
             let store = self.node.shared.store();
-            // etcd's rule: who may not read some key of some lease gets no list at all.
+            // As in etcd, the whole request fails if the caller may not read some key of some lease.
             caller.see_leases(store.leases()).map_err(status)?;
             if caller.unchanged() {
                 let all = store.leases().iter();

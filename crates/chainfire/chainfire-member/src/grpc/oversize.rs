@@ -4,12 +4,12 @@ use axum::response::{IntoResponse, Response};
 use http::HeaderValue;
 use tonic::Status;
 
-/// How our library begins the refusal; the size and the limit follow.
+/// The start of tonic's error message. The message size and the limit follow it.
 const OURS: &str = "Error, decoded message length too large";
-/// Its code, out of range, as it stands in the headers.
+/// The `grpc-status` header value of tonic's error.
 const OUT_OF_RANGE: HeaderValue = HeaderValue::from_static("11");
 
-/// Translates the refusal, and leaves every other answer alone.
+/// Rewrites tonic's "message too large" error. Other responses pass through unchanged.
 pub(crate) async fn translate(response: Response) -> Response {
     if response.headers().get(Status::GRPC_STATUS) != Some(&OUT_OF_RANGE) {
         return response;

@@ -1,7 +1,8 @@
 //! `RangeStream` (etcd 3.7): streams a range in chunks, so that only a few chunks are in memory at a time.
 //!
 //! ```text
-//!   first page pins the revision ──> piece: pairs ──> piece: pairs ──> last piece: pairs, header, more, count
+//!   first page pins the revision ──> chunk: pairs ──> chunk: pairs ──> last chunk: pairs, header, more,
+//!   count
 //! ```
 
 use chainfire_client::wire::etcdserverpb as pb;
@@ -13,20 +14,19 @@ use tonic::Status;
 
 use crate::{auth::Caller, config::DEFAULT_REQUEST_BYTES, node::Node, state::convert, status::status};
 
-/// Pieces that wait for a slow client.
+/// Maximum number of chunks buffered for a slow client.
 const PIECE_QUEUE: usize = 2;
-/// Most pairs in a piece.
 const PIECE_PAIRS: usize = 1024;
-/// A piece is full at this size, bytes; its last pair may go beyond.
+/// A chunk ends once it reaches this size, so its last pair may exceed the limit.
 const PIECE_BYTES: usize = DEFAULT_REQUEST_BYTES;
 
 type Piece = Result<pb::RangeStreamResponse, Status>;
 
-/// Checks a request: what cannot be said in order of keys is refused, with etcd's words.
+/// Validates a request. Custom sort orders and revision filters are rejected with etcd's messages.
 pub(crate) fn check(message: pb::RangeRequest) -> Result<Range, Status> {
     let range = convert::range(message).map_err(status)?;
     check::range(&range).map_err(status)?;
-    // As in etcd, only the order that the keys have anyway is served.
+    // As in etcd, only the natural key order is supported.
     let as_they_lie = match range.sort_order {
         SortOrder::None => true,
         SortOrder::Ascend => range.sort_target == SortTarget::Key,
@@ -51,7 +51,8 @@ pub(crate) fn check(message: pb::RangeRequest) -> Result<Range, Status> {
     Ok(range)
 }
 
-/// Starts answering; it ends when the client has everything or is gone, also while the member stops.
+/// Spawns the task that streams the range. It runs until the client has received everything or disconnects,
+/// even during shutdown.
 pub(crate) fn start(node: &Node, caller: Caller, range: Range) -> impl Stream<Item = Piece> + Send + use<> {
     let (pieces, stream) = mpsc::channel(PIECE_QUEUE);
     let node = node.clone();
@@ -77,7 +78,7 @@ async fn answer(node: &Node, caller: &Caller, range: Range, pieces: &mpsc::Sende
         sent: 0,
     };
     loop {
-        // Checked after each read: a right that ended meanwhile ends the answer.
+        // Check after each read, so that a revoked permission ends the stream.
         let piece = answer.next().await.and_then(|piece| {
             caller.still_reads(&answer.range.keys).map_err(status)?;
             Ok(piece)
@@ -92,28 +93,31 @@ async fn answer(node: &Node, caller: &Caller, range: Range, pieces: &mpsc::Sende
     }
 }
 
-/// How far an answer has come.
+/// The progress of one streamed range.
 struct Answer<'a> {
     node: &'a Node,
     range: Range,
+    /// The part of the range that has not been sent yet.
     rest: KeyRange,
-    /// What the whole answer is read at; 0 or less before the first piece of an answer about now.
+    /// The revision at which every chunk is read. For a read of the latest revision, it is 0 or less until
+    /// the first chunk pins it.
     revision: i64,
-    /// The store's revision at the first piece; 0 before it.
+    /// The store's revision when the first chunk was read; 0 until then.
     header: i64,
-    /// Pairs that the limit still allows.
+    /// Number of pairs that the request's limit still allows.
     left: u64,
     sent: i64,
 }
 
 impl Answer<'_> {
+    /// Returns the next chunk, and whether it is the last.
     async fn next(&mut self) -> Result<(pb::RangeStreamResponse, bool), Status> {
         if self.range.count_only {
             let counted = self.count(self.range.keys.clone()).await?;
             self.header = counted.revision;
             return Ok((self.last(Vec::new(), false, counted.count), true));
         }
-        // A target without an order means ascending, which needs all pairs at once.
+        // A sort target without an order implies ascending order, which requires reading all pairs at once.
         if self.range.sort_target != SortTarget::Key {
             let all = self.node.read(&self.range).await?;
             self.header = all.revision;
@@ -141,7 +145,7 @@ impl Answer<'_> {
         Ok((self.last(kvs, more, self.sent + unsent), true))
     }
 
-    /// How many keys of a range there are at the revision of the answer.
+    /// Counts the keys of a range at the stream's revision.
     async fn count(&self, keys: KeyRange) -> Result<RangeOutcome, Status> {
         let range = Range {
             count_only: true,
@@ -151,7 +155,7 @@ impl Answer<'_> {
         self.node.read(&range).await
     }
 
-    /// The next pairs, read on a thread that may block.
+    /// Reads the next pairs on a blocking thread. Also returns whether more follow.
     async fn page(&mut self) -> Result<(Vec<KeyValue>, bool), Status> {
         let limit = usize::try_from(self.left).unwrap_or(usize::MAX).min(PIECE_PAIRS);
         let page = self
@@ -170,7 +174,7 @@ impl Answer<'_> {
         let fetched = self
             .node
             .scan(move |tables| page.fetch(tables, keys_only, PIECE_BYTES));
-        // Nothing that the pinned revision shows goes away but by compaction beyond it.
+        // Data at the pinned revision can only disappear through a compaction past it.
         fetched.await?.ok_or_else(|| status(OpError::Compacted))
     }
 

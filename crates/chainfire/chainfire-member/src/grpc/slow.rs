@@ -17,7 +17,7 @@ pub(crate) struct Warnings {
     request_s: AtomicU64,
 }
 
-/// Times a request until it is dropped, so one that its client gives up counts too.
+/// Times a request until it is dropped, so cancelled requests are measured too.
 pub(super) struct Timed<'a> {
     node: &'a Node,
     request: &'static str,
@@ -55,7 +55,8 @@ impl Drop for Timed<'_> {
                 "request stats",
             ),
         ] {
-            // The keys of Hearth's services name tenants' resources, and its health checks report slow disks.
+            // Only standalone members log these. In Hearth, keys contain the names of tenants' resources, and
+            // health checks already report slow disks.
             if took > expected
                 && node.config.is_standalone()
                 && last_s.swap(now_s(), Ordering::Relaxed) != now_s()

@@ -21,27 +21,27 @@ use crate::state::{
     record::{CheckpointLeases, ExpireLeases, LogBody},
 };
 
-/// Leases whose end is proposed in one entry.
+/// Maximum number of leases that one log entry expires.
 const EXPIRE_LEASES: usize = 500;
-/// Keys of theirs that are deleted in one entry; a lease with more goes alone.
+/// Maximum number of keys that one expiry entry deletes. A lease with more keys gets an entry of its own.
 const EXPIRE_KEYS: usize = 500;
-/// Leases whose remaining time is stored in one entry.
+/// Maximum number of leases whose remaining TTL one log entry stores.
 const CHECKPOINT_LEASES: usize = 5000;
-/// Pause between two such entries.
+/// Minimum time between two checkpoint entries.
 const CHECKPOINT_PAUSE_MS: u64 = 1000;
-/// Leases of one entry that clears what is stored.
+/// Maximum number of leases whose checkpoint one log entry clears.
 const CLEAR_LEASES: usize = 5000;
-/// Longest wait for the next step: a bound on how late a missed wake-up is noticed.
+/// Longest wait before the next step. It bounds the delay that a missed wake-up can cause.
 const MAX_WAIT: Duration = Duration::from_secs(60);
 
-/// What the leader has to do about leases now.
+/// The leader's next action on leases. After performing it, call [`SharedState::due`] again.
 #[derive(Debug)]
 pub(crate) enum LeaseAction {
-    /// Propose the end of these, and look again.
+    /// Propose the expiry of these leases.
     Expire(ExpireLeases),
-    /// Propose to store or clear what is left of these, tell [`SharedState::checkpointed`], and look again.
+    /// Propose to store or clear the remaining TTL of these leases, then call [`SharedState::checkpointed`].
     Checkpoint(CheckpointLeases),
-    /// Nothing will be due for so long, unless a lease is granted or is to be cleared.
+    /// Nothing is due for this long, unless a lease is granted or a checkpoint needs clearing.
     Wait(Duration),
 }
 
@@ -57,7 +57,8 @@ impl From<CheckpointLeases> for LogBody {
     }
 }
 
-/// Which leases these are, so that what is decided about them is not done to later ones with the same ids.
+/// Returns the log index of each lease's grant, so that a decision is not applied to a later lease with the
+/// same id.
 fn lives(leases: &Leases, ids: &[i64]) -> Vec<u64> {
     ids.iter()
         .map(|id| leases.get(*id).map_or(0, |lease| lease.life))
@@ -65,6 +66,7 @@ fn lives(leases: &Leases, ids: &[i64]) -> Vec<u64> {
 }
 
 impl LeaderLeases {
+    /// Builds the entry that clears the checkpoints of leases whose renewal is waiting, if there are any.
     fn clear(&self, leases: &Leases) -> Option<CheckpointLeases> {
         let ids: Vec<i64> = self.to_clear.iter().take(CLEAR_LEASES).copied().collect();
         (!ids.is_empty()).then(|| CheckpointLeases {
@@ -75,6 +77,8 @@ impl LeaderLeases {
         })
     }
 
+    /// Builds the entry that stores the remaining TTL of the leases that are due for a checkpoint, if there
+    /// are any.
     fn checkpoint(&mut self, leases: &Leases, now_ms: u64) -> Option<CheckpointLeases> {
         if now_ms < self.checkpoint_at_ms {
             return None;
@@ -93,6 +97,7 @@ impl LeaderLeases {
         })
     }
 
+    /// The time of the next expiry or checkpoint.
     fn next_ms(&self) -> Option<u64> {
         let checkpoint = self.timers.next_checkpoint_ms();
         let checkpoint = checkpoint.map(|at| at.max(self.checkpoint_at_ms));
@@ -104,10 +109,11 @@ impl LeaderLeases {
 }
 
 impl SharedState {
-    /// This member leads `term`, and everything of earlier terms is applied: every lease gets what is stored for it, or
-    /// its full time.
+    /// Starts the lease timers for `term`. Each lease gets its checkpointed TTL, or else its full TTL.
+    ///
+    /// All entries of earlier terms must already be applied.
     pub(crate) fn begin_leading(&self, term: u64) {
-        // Taken together: a lease granted between the two would have no timer.
+        // Hold the store lock until the timers are installed. A lease granted in between would have no timer.
         let store = self.store();
         let timers = LeaseTimers::start(store.leases(), self.now_ms());
         *self.leading() = Some(LeaderLeases {
@@ -118,15 +124,15 @@ impl SharedState {
         });
     }
 
-    /// This member leads no more.
+    /// Drops the lease timers when this member loses leadership.
     pub(crate) fn end_leading(&self) {
         *self.leading() = None;
     }
 
-    /// Takes what ran out, else what is to be stored or cleared.
+    /// Returns the next action. Expiries come first, then clears, then checkpoints.
     pub(crate) fn due(&self) -> LeaseAction {
         let now_ms = self.now_ms();
-        // In this order everywhere: store, then timers.
+        // Lock order: the store, then the timers.
         let store = self.store();
         let mut leading = self.leading();
         let Some(leading) = leading.as_mut() else {
@@ -151,7 +157,7 @@ impl SharedState {
         LeaseAction::Wait(wait.min(MAX_WAIT))
     }
 
-    /// The end of these could not be proposed: they are due again.
+    /// Makes these leases due for expiry again after the proposal failed.
     pub(crate) fn not_expired(&self, ids: &[i64]) {
         let now_ms = self.now_ms();
         if let Some(leading) = self.leading().as_mut() {
@@ -159,8 +165,10 @@ impl SharedState {
         }
     }
 
-    /// The entry was applied: where it cleared something, the leases can be renewed. (One that was not applied may be in
-    /// the log nevertheless: its leases go on counting as stored, and clears are due again.)
+    /// Records that a checkpoint entry was applied. Leases whose checkpoint it cleared can be renewed again.
+    ///
+    /// A failed proposal needs no report. It may still be in the log, so its leases continue to count as
+    /// checkpointed, and its clears remain due.
     pub(crate) fn checkpointed(&self, checkpoint: &CheckpointLeases) {
         let mut leading = self.leading();
         let Some(leading) = leading.as_mut().filter(|leading| leading.term == checkpoint.term) else {
@@ -174,8 +182,11 @@ impl SharedState {
         }
     }
 
-    /// Renews leases after a barrier: for each the seconds granted, 0 when there is no such lease, and `None` to ask
-    /// again: what is stored for it has to be cleared first, which is due now.
+    /// Renews leases. The caller must pass a read barrier first.
+    ///
+    /// Returns for each lease the granted TTL in seconds, 0 if it does not exist, or `None` if the caller
+    /// must retry. `None` means that the lease has a checkpoint, which this call schedules for clearing.
+    /// Renewing before that would let the next leader expire the lease earlier than promised.
     pub(crate) fn renew(&self, ids: &[i64], info: LeaderInfo) -> Result<Vec<Option<i64>>, OpError> {
         let now_ms = self.now_ms();
         let store = self.store();
@@ -208,7 +219,8 @@ impl SharedState {
         Ok(answers)
     }
 
-    /// Whole seconds that a lease has left, after a barrier; -1 when there is no such lease.
+    /// Returns a lease's remaining TTL in whole seconds, or -1 if it does not exist. The caller must pass a
+    /// read barrier first.
     pub fn remaining(&self, id: i64, info: LeaderInfo) -> Result<i64, OpError> {
         let now_ms = self.now_ms();
         let known = self.store().leases().get(id).is_some();
@@ -242,7 +254,7 @@ mod tests {
         record::LogRecord,
     };
 
-    /// A member whose clock and log the test holds.
+    /// A member whose clock and log the test controls.
     struct World {
         disk: MemoryDisk,
         clock: Arc<AtomicU64>,
@@ -273,7 +285,7 @@ mod tests {
             self.apply_at_once(term, vec![body]);
         }
 
-        /// In one round.
+        /// Applies several entries in one batch.
         fn apply_at_once(&mut self, term: u64, bodies: Vec<LogBody>) {
             let records: Vec<Vec<u8>> = bodies.into_iter().map(record).collect();
             let entries: Vec<Committed<'_>> = records
@@ -289,7 +301,7 @@ mod tests {
             self.index += entries.len() as u64;
         }
 
-        /// All members understand this release.
+        /// Raises the cluster's feature level to this release's.
         fn at_level(mut self) -> World {
             let raise = RaiseLevel {
                 level: LEVEL,
@@ -304,7 +316,7 @@ mod tests {
             self.apply(term, grant(id, ttl));
         }
 
-        /// The next checkpoint that is due, applied in `term`.
+        /// Applies the next due checkpoint in `term`, and returns its lease ids and remaining TTLs.
         fn checkpoint(&mut self, term: u64) -> Vec<(i64, i64)> {
             let LeaseAction::Checkpoint(checkpoint) = self.shared.due() else {
                 panic!("no checkpoint is due")
@@ -368,13 +380,13 @@ mod tests {
         assert_eq!(world.renew(1, 8), Some(60));
         world.at(30);
         assert_eq!(world.checkpoint(1), [(7, 30)]);
-        // The leader dies at 35; the next one leads at 40.
+        // The leader fails at 35 s, and its successor takes over at 40 s.
         world.at(40);
         world.shared.begin_leading(2);
         assert_eq!((world.left(2, 7), world.left(2, 8)), (30, 60));
         world.at(55);
         assert_eq!(world.checkpoint(2), [(7, 15)]);
-        // It restarts, and leads again at once.
+        // The member restarts and immediately leads again.
         world.machine.persist().unwrap();
         (world.machine, world.shared) = open(&world.disk, &world.clock);
         world.shared.begin_leading(3);
@@ -393,10 +405,10 @@ mod tests {
         world.at(45);
         assert_eq!(world.checkpoint(1), [(7, 15)]);
         world.at(50);
-        assert_eq!(world.renew(1, 7), None, "not before it is cleared");
+        assert_eq!(world.renew(1, 7), None, "the checkpoint must be cleared first");
         assert_eq!(world.checkpoint(1), [(7, 0)]);
         assert_eq!(world.renew(1, 7), Some(60));
-        // Promised until 110: no leader ends it earlier.
+        // The renewal promised the lease until 110 s, so no later leader may expire it earlier.
         world.at(52);
         world.shared.begin_leading(2);
         world.at(109);
@@ -411,18 +423,18 @@ mod tests {
         world.grant(1, 7, 10);
         world.at(10);
         let LeaseAction::Expire(expire) = world.shared.due() else {
-            panic!("it ran out")
+            panic!("expected an expiry")
         };
-        // Its owner was faster, and came back under the same id.
+        // Before the expiry is applied, the owner revokes the lease and grants a new one with the same id.
         world.apply_at_once(1, vec![revoke(7), grant(7, 10), expire.into()]);
         assert!(world.shared.store().leases().get(7).is_some());
-        // It has all of its time, also after a restart.
+        // The new lease has its full TTL, even after a restart.
         (world.machine, world.shared) = open(&world.disk, &world.clock);
         world.shared.begin_leading(1);
         assert_eq!(world.left(1, 7), 10);
         world.at(20);
         let LeaseAction::Expire(expire) = world.shared.due() else {
-            panic!("it ran out")
+            panic!("expected an expiry")
         };
         world.apply(1, expire.into());
         assert!(world.shared.store().leases().is_empty());
@@ -447,10 +459,10 @@ mod tests {
         let mut world = World::new();
         world.shared.begin_leading(1);
         world.grant(1, 7, 10);
-        // It was stopped for two of the lease's lives; another one leads term 2.
+        // The leader was paused for twice the lease's TTL, and another member now leads term 2.
         world.at(20);
         let LeaseAction::Expire(expire) = world.shared.due() else {
-            panic!("it ran out by this clock")
+            panic!("expected an expiry on the deposed leader's clock")
         };
         world.apply(2, expire.into());
         let stale = CheckpointLeases {

@@ -20,18 +20,18 @@ use crate::{
     lease::leader::LeaseAction, node::Node, peer::wire::LeaseRemainingRequest, state::members::MEMBER_ENTRIES,
 };
 
-/// Longest pause between two entries that end leases, in which other writes go first.
+/// Longest pause between two expiry entries. The pause lets other writes through.
 const MAX_EXPIRE_PAUSE: Duration = Duration::from_millis(50);
-/// Pause after something could not be proposed.
+/// Delay after a failed proposal.
 const RETRY_PAUSE: Duration = Duration::from_millis(500);
-/// How long a call about a lease looks for the leader.
+/// How long a lease request keeps trying to reach the leader.
 pub(super) const PATIENCE: Duration = Duration::from_secs(5);
-/// Time one attempt at the leader may take.
+/// Timeout of one request to the leader.
 pub(super) const ATTEMPT: Duration = Duration::from_secs(2);
-/// Pause between attempts.
+/// Delay between attempts.
 pub(super) const PAUSE: Duration = Duration::from_millis(100);
 
-/// Leases, as one member serves them.
+/// Serves lease renewals and TTL queries on any member, forwarding them to the leader when necessary.
 #[derive(Clone)]
 pub(crate) struct Lessor {
     pub(super) node: Node,
@@ -39,13 +39,13 @@ pub(crate) struct Lessor {
 }
 
 impl Lessor {
-    /// The lessor, and what [`Lessor::renew_in_batches`] works on.
+    /// Returns the lessor and the queue to pass to [`Lessor::renew_in_batches`].
     pub(crate) fn new(node: Node) -> (Lessor, Renewals) {
         let (renewals, to_renew) = Renewals::channel();
         (Lessor { node, renewals }, to_renew)
     }
 
-    /// Runs the timers whenever this member leads, until the stop.
+    /// Runs the lease timers whenever this member is the leader, until shutdown.
     pub(crate) async fn run(&self) {
         let mut leader = self.node.leader.clone();
         loop {
@@ -57,7 +57,7 @@ impl Lessor {
                     std::future::pending::<()>().await;
                 }
             };
-            // Within one term the timers stay: what is on its way to the log knows of them.
+            // Keep the timers for the whole term, because proposals in flight rely on their state.
             let deposed = leader.wait_for(|now| (now.role, now.term) != (info.role, info.term));
             tokio::select! {
                 () = self.node.tasks.stopping() => return,
@@ -69,7 +69,8 @@ impl Lessor {
     }
 
     async fn lead(&self, term: u64) {
-        // The barrier passes only when this term's first entry is applied, and with it all of the earlier terms.
+        // The barrier passes only once this term's first entry is applied, and with it all entries of earlier
+        // terms.
         while let Err(error) = self.node.read_barrier().await {
             tracing::debug!(%error, "the new leader waits for its barrier");
             sleep(PAUSE).await;
@@ -84,7 +85,7 @@ impl Lessor {
         }
     }
 
-    /// Proposes what is due; how long nothing will be.
+    /// Proposes the next due action, and returns how long to wait before the next step.
     async fn step(&self) -> Duration {
         let shared = &self.node.shared;
         let started = Instant::now();
@@ -96,10 +97,10 @@ impl Lessor {
                     shared.not_expired(&expire.ids);
                     return RETRY_PAUSE;
                 }
-                // As long as it took others go first.
+                // Pause for as long as the proposal took, to let other writes through.
                 started.elapsed().min(MAX_EXPIRE_PAUSE)
             }
-            // A member of an earlier release would stop at such an entry.
+            // A member that runs an earlier release cannot apply checkpoint entries and would stop.
             LeaseAction::Checkpoint(_) if shared.members().level() < MEMBER_ENTRIES => RETRY_PAUSE,
             LeaseAction::Checkpoint(checkpoint) => {
                 if let Err(error) = self.node.propose(checkpoint.clone().into()).await {
@@ -112,7 +113,8 @@ impl Lessor {
         }
     }
 
-    /// Whole seconds left, wherever the leader is; -1 when there is no such lease.
+    /// Returns a lease's remaining TTL in whole seconds as the leader sees it, or -1 if the lease does not
+    /// exist.
     pub(crate) async fn remaining(&self, id: i64) -> Result<i64, OpError> {
         let end = Instant::now() + PATIENCE;
         loop {
@@ -143,8 +145,10 @@ impl Lessor {
         self.node.shared.remaining(id, self.node.leader_info())
     }
 
-    /// Renews leases on the leader itself; see [`crate::state::machine::SharedState::renew`]. One barrier for all proves that this
-    /// member still leads: a deposed leader must not promise time that its successor does not know of.
+    /// Renews leases on the leader; see [`crate::state::machine::SharedState::renew`].
+    ///
+    /// One read barrier for the whole batch proves that this member still leads. A deposed leader must not
+    /// promise time that its successor does not know about.
     pub(crate) async fn renew_here(&self, ids: &[i64]) -> Result<Vec<Option<i64>>, OpError> {
         self.node.read_barrier().await?;
         self.node.shared.renew(ids, self.node.leader_info())

@@ -3,16 +3,16 @@
 use chainfire_core::OpError;
 use tokio::sync::{mpsc, oneshot};
 
-/// Renewals that wait for the next batch; who asks for more waits.
+/// Maximum number of renewals that wait for the next batch. When the queue is full, senders wait.
 const QUEUE: usize = 8192;
 
-/// One renewal.
+/// A request to renew one lease, with the channel for its result.
 pub(super) struct RenewalRequest {
     pub(super) id: i64,
     pub(super) done: oneshot::Sender<Result<i64, OpError>>,
 }
 
-/// Renewals that wait.
+/// The receiving end of the renewal queue.
 pub(crate) struct Renewals(pub(super) mpsc::Receiver<RenewalRequest>);
 
 impl Renewals {
@@ -22,18 +22,18 @@ impl Renewals {
     }
 }
 
-/// The answer to a renewal, when there is one.
+/// The future result of a queued renewal.
 pub(crate) struct PendingRenewal(pub(super) oneshot::Receiver<Result<i64, OpError>>);
 
 impl PendingRenewal {
-    /// An ask that is not handed on.
+    /// A renewal that has already failed, without being queued.
     pub(crate) fn refused(error: OpError) -> PendingRenewal {
         let (done, answer) = oneshot::channel();
         let _ = done.send(Err(error));
         PendingRenewal(answer)
     }
 
-    /// The seconds granted, 0 when there is no such lease.
+    /// Waits for the granted TTL in seconds, which is 0 if the lease does not exist.
     pub(crate) async fn answer(self) -> Result<i64, OpError> {
         self.0.await.unwrap_or(Err(OpError::Stopped))
     }

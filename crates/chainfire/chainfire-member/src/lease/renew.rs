@@ -1,4 +1,5 @@
-//! Batches lease renewals: one read barrier on the leader, or one call to it, serves all that are waiting.
+//! Batches lease renewals, so that one read barrier on the leader, or one call to it, serves all waiting
+//! renewals.
 
 use std::{sync::Arc, time::Duration};
 
@@ -14,25 +15,27 @@ use crate::lease::lessor::{ATTEMPT, Lessor, PATIENCE, PAUSE};
 use crate::lease::queue::{PendingRenewal, RenewalRequest, Renewals};
 use crate::peer::wire::RenewLeasesRequest;
 
-/// Renewals in one batch, and so in one call to the leader.
+/// Maximum number of renewals in one batch, and therefore in one call to the leader.
 pub(crate) const MAX_RENEWALS: usize = 4096;
-/// Shortest time between two batches: a lone renewal goes at once, many go together. A barrier costs all members.
+/// Minimum time between two batches, because every read barrier involves all members. On an idle member, a
+/// renewal is sent immediately.
 const GATHER: Duration = Duration::from_millis(20);
-/// Batches under way at once: one that waits for what is stored to be cleared does not hold up the others.
+/// Several batches run concurrently, so that one waiting for a checkpoint to be cleared does not block the
+/// others.
 const BATCHES: usize = 4;
-/// What a member answers for a lease about which it is to be asked again.
+/// The TTL value in the leader's response that tells the peer to retry the renewal.
 const AGAIN: i64 = -1;
 
 impl Lessor {
-    /// Renews a lease, wherever the leader is, with the next batch.
+    /// Queues the renewal of a lease for the next batch.
     pub(crate) async fn renew(&self, id: i64) -> PendingRenewal {
         let (done, answer) = oneshot::channel();
-        // A queue that is closed drops the ask, and with it the answer.
+        // If the queue is closed, the request is dropped and the renewal resolves to `Stopped`.
         let _ = self.renewals.send(RenewalRequest { id, done }).await;
         PendingRenewal(answer)
     }
 
-    /// Renews what waits, batch after batch, until the stop.
+    /// Processes the queue in batches until shutdown.
     pub(crate) async fn renew_in_batches(&self, mut renewals: Renewals) {
         let slots = Arc::new(Semaphore::new(BATCHES));
         let mut next = Instant::now();
@@ -48,12 +51,13 @@ impl Lessor {
             if taken == 0 {
                 return;
             }
-            // A timer that is already due still waits for the next millisecond.
+            // Skip the timer if the deadline has passed, because it would still wait for the next millisecond
+            // tick.
             if Instant::now() < next {
                 sleep_until(next).await;
             }
             next = Instant::now() + GATHER;
-            // What came meanwhile goes along.
+            // Include the requests that arrived while waiting.
             while batch.len() < MAX_RENEWALS
                 && let Ok(ask) = renewals.0.try_recv()
             {
@@ -70,14 +74,16 @@ impl Lessor {
         }
     }
 
-    /// Asks whoever leads, here or at another member, until everything is answered or the patience is over.
+    /// Sends a batch to the current leader, and retries until every renewal has a result or [`PATIENCE`] has
+    /// elapsed.
     async fn renew_batch(&self, mut batch: Vec<RenewalRequest>) {
         let end = Instant::now() + PATIENCE;
         loop {
             let ids: Vec<i64> = batch.iter().map(|ask| ask.id).collect();
             let answers = match self.node.leader_info().leader {
                 None => Err(OpError::NoLeader),
-                // A leader that is cut off learns of it late: its barrier waits longer than a caller should.
+                // A partitioned leader is slow to notice, so its barrier can block for longer than a caller
+                // should wait.
                 Some(leader) if leader == self.node.id => timeout(PATIENCE, self.renew_here(&ids))
                     .await
                     .unwrap_or(Err(OpError::NotLeader)),
@@ -87,7 +93,7 @@ impl Lessor {
                 let mut open = Vec::new();
                 for (ask, answer) in batch.into_iter().zip(answers) {
                     match answer {
-                        // Who asked may be gone.
+                        // The requester may have gone away.
                         Some(ttl_s) => drop(ask.done.send(Ok(ttl_s))),
                         None => open.push(ask),
                     }
@@ -113,7 +119,7 @@ impl Lessor {
         let mut known = self.node.leader.clone();
         let answer = tokio::select! {
             answer = timeout(ATTEMPT, peer.renew_leases(RenewLeasesRequest { ids })) => answer,
-            // A stopped leader answers nothing; its successor is asked as soon as it is known.
+            // A stopped leader never responds, so switch to its successor as soon as one is known.
             _ = known.wait_for(|info| info.leader != Some(leader)) => return Err(OpError::NotLeader),
         };
         match answer {
@@ -122,14 +128,16 @@ impl Lessor {
                 if answers.len() != asked {
                     return Err(OpError::NotLeader);
                 }
-                let answer = |ttl_s| (ttl_s != AGAIN).then_some(ttl_s);
-                Ok(answers.into_iter().map(answer).collect())
+                Ok(answers
+                    .into_iter()
+                    .map(|ttl_s| (ttl_s != AGAIN).then_some(ttl_s))
+                    .collect())
             }
             Ok(Err(_)) | Err(_) => Err(OpError::NotLeader),
         }
     }
 
-    /// The leader's answer to another member's batch.
+    /// Handles a batch that another member has forwarded to the leader.
     pub(crate) async fn renew_for_peer(&self, ids: &[i64]) -> Result<Vec<i64>, OpError> {
         let answers = self.renew_here(ids).await?;
         Ok(answers

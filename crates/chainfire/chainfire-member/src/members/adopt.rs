@@ -1,6 +1,7 @@
-//! A joining member learns the incarnation of its cluster.
+//! Discovers the incarnation of the cluster that a member is joining.
 //!
-//! The cluster's id is derived from the incarnation, so without it the member would be refused as a stranger.
+//! The cluster id is derived from the incarnation, so a member that does not know it would be rejected as
+//! belonging to another cluster.
 
 use hearth_disk::durable;
 use tonic::Status;
@@ -18,10 +19,10 @@ use crate::{
     state::members::LEVEL,
 };
 
-/// The metadata of a refusal that carries the cluster's name with its incarnation.
+/// Metadata key under which a rejection carries the cluster's name, including its incarnation.
 const CLUSTER_NAME: &str = "chainfire-cluster-name";
 
-/// The response to a member that asks to join under another cluster id.
+/// Builds the rejection of a join request that has the wrong cluster id.
 pub(crate) fn refusal(own: &Chainfire) -> Status {
     let mut status = Refusal::Cluster.status();
     if let Ok(name) = own.cluster.parse() {
@@ -30,7 +31,7 @@ pub(crate) fn refusal(own: &Chainfire) -> Status {
     status
 }
 
-/// Stores the incarnation of the cluster that a member without any data is about to join.
+/// If this member has no data and is about to join a cluster, fetches and stores that cluster's incarnation.
 pub(crate) async fn learn_incarnation(config: &Config, dialer: &Dialer) -> Result<(), ServerError> {
     let directory = &config.service.data_dir;
     let own = &config.chainfire;
@@ -41,7 +42,7 @@ pub(crate) async fn learn_incarnation(config: &Config, dialer: &Dialer) -> Resul
     if own.initial_cluster_state != InitialState::Existing || has_data {
         return Ok(());
     }
-    // Without a cluster id, this request can only be refused.
+    // A request without a cluster id is always rejected, and the rejection names the incarnation.
     let request = JoinRequest {
         token: join::token(own.join_token_file.as_deref())?,
         ..JoinRequest::default()
@@ -70,8 +71,10 @@ pub(crate) async fn learn_incarnation(config: &Config, dialer: &Dialer) -> Resul
     Ok(())
 }
 
-/// Whether the cluster that a member with data is told to join has no use for that data, and waits for a new member at this
-/// address: the member was removed, or the cluster was restored without it, and then it was added again.
+/// Whether this member's data is obsolete and the cluster expects a new member at its address.
+///
+/// That is the case when the member was removed, or the cluster was restored without it, and it was then
+/// added again.
 pub async fn is_added_again(config: &Config, dialer: &Dialer) -> Result<bool, ServerError> {
     let own = &config.chainfire;
     let file = MemberFile::read(&config.service.data_dir)?;

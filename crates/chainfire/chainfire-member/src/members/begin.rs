@@ -1,11 +1,11 @@
-//! How a member's process finds out who it is, before it opens anything, and how it learns that it is out.
+//! Determines a member's identity before any state is opened, and stops the member when it is removed.
 //!
 //! ```text
 //!   DATA/member ── removed ──> refuses to start
 //!        │ none
 //!        ├─ a log, or state `new` ──> id from cluster and name
 //!        └─ state `existing` ──Join──> id from the cluster
-//!   id written to DATA/member, then the log's folder with its disk number, then the log
+//!   write the id to DATA/member, then create the log directory with its disk id, then the log
 //! ```
 
 use std::{path::Path, time::Duration};
@@ -25,23 +25,24 @@ use crate::{
     peer::{dialer::Dialer, outbox::Refusal},
 };
 
-/// Folder of the Raft log within the data folder.
+/// Directory of the Raft log, relative to the data directory.
 pub const LOG_DIR: &str = "raft";
-/// Folder of the state within the data folder.
+/// Directory of the state, relative to the data directory.
 pub const STATE_DIR: &str = "state";
-/// An election starts within two timeouts; this leaves time for a second one.
+/// How many election timeouts a removed member keeps voting. An election starts within two; four leave time
+/// for a second election.
 const CONFIRMATION_ELECTION_TIMEOUTS: u32 = 4;
 const CONFIRMATION_PAUSE: Duration = Duration::from_millis(50);
 
-/// Who a member is.
+/// A member's persistent identity.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Begun {
     pub(crate) file: MemberFile,
-    /// The number of the disk that its log is on.
+    /// The random id that identifies this copy of the Raft log.
     pub(crate) disk: u64,
 }
 
-/// Makes a folder where there is none.
+/// Durably creates a directory if it does not exist.
 pub(crate) fn folder(path: &Path) -> Result<(), ServerError> {
     durable::create_dir_all(path, durable::DEFAULT_DIR).map_err(|source| ServerError::Folder {
         path: path.to_owned(),
@@ -49,7 +50,8 @@ pub(crate) fn folder(path: &Path) -> Result<(), ServerError> {
     })
 }
 
-/// Finds out who this member is; asks the cluster when it is to join one.
+/// Loads this member's identity, creating it on the first start. A joining member gets its id from the
+/// cluster.
 pub(crate) async fn begin(config: &Config, dialer: &Dialer) -> Result<Begun, ServerError> {
     let data_dir = &config.service.data_dir;
     let chainfire = &config.chainfire;
@@ -77,7 +79,8 @@ pub(crate) async fn begin(config: &Config, dialer: &Dialer) -> Result<Begun, Ser
     Ok(Begun { file, disk })
 }
 
-/// The first start; or the first one of a release that writes the file.
+/// Chooses the identity when there is no member file: on the first start, or after an upgrade from a release
+/// that did not write the file.
 async fn first(config: &Chainfire, dialer: &Dialer, has_log: bool) -> Result<MemberFile, ServerError> {
     let joined = config.initial_cluster_state == InitialState::Existing && !has_log;
     let id = if joined {
@@ -93,7 +96,7 @@ async fn first(config: &Chainfire, dialer: &Dialer, has_log: bool) -> Result<Mem
     })
 }
 
-/// The group's first members, for a member that begins a cluster; nobody for one that joins.
+/// Returns the initial Raft voters if this member founds the cluster, and none if it joins one.
 pub(crate) fn initial(config: &Chainfire, begun: &Begun) -> Vec<Peer> {
     if begun.file.joined {
         return Vec::new();
@@ -105,7 +108,7 @@ pub(crate) fn initial(config: &Chainfire, begun: &Begun) -> Vec<Peer> {
     config.members.iter().map(peer).collect()
 }
 
-/// The other members, asked of the cluster.
+/// Fetches the ids and addresses of all members from the cluster.
 pub(crate) async fn others(
     config: &Config,
     dialer: &Dialer,
@@ -122,13 +125,13 @@ pub(crate) async fn others(
     Ok(joined?.members)
 }
 
-/// Ends when this member has to: it was removed, or is on a disk that it must not use. Until the stop otherwise.
+/// Runs until shutdown. Fails if this member is removed, or if the cluster knows it with a different disk id.
 pub(crate) async fn until_out(node: &Node, file: MemberFile) -> Result<(), ServerError> {
     let mut final_refusal = node.peers.final_refusal();
     let mut membership = node.membership.clone();
     let out = async {
         loop {
-            // Nobody is a member before the first snapshot.
+            // The membership is empty until the first snapshot arrives, which does not mean removal.
             let in_it = {
                 let members = membership.borrow_and_update();
                 members.members.is_empty() || members.get(node.id).is_some()
@@ -157,8 +160,10 @@ pub(crate) async fn until_out(node: &Node, file: MemberFile) -> Result<(), Serve
     Err(ServerError::Removed)
 }
 
-/// Keeps a removed member voting until a peer refuses it, which ends this wait. Before that, the leader may have failed with only this
-/// member knowing that the removal is committed, and the others then need its vote.
+/// Keeps a removed member voting until a peer rejects it, at which point the caller cancels this wait.
+///
+/// The leader may fail while only this member knows that the removal is committed. The others then need its
+/// vote to elect a new leader.
 async fn await_confirmation(node: &Node) {
     let end = Instant::now() + node.config.election_timeout() * CONFIRMATION_ELECTION_TIMEOUTS;
     while Instant::now() < end {
@@ -167,7 +172,7 @@ async fn await_confirmation(node: &Node) {
     }
 }
 
-/// Remembers that this member is out: it will not start again with this data.
+/// Persists the removal, so that the member cannot start again with this data.
 fn removed(file: MemberFile, data_dir: &Path) -> Result<(), ServerError> {
     let file = MemberFile {
         removed: true,

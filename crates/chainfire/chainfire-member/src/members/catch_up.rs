@@ -1,8 +1,9 @@
-//! A member serves no client until it has the cluster's state. An empty state has no keys and no users, so it would give
-//! empty reads and backups, and authorize everybody.
+//! Keeps clients out until the member has the cluster's state. An empty state has no keys and no users, so it
+//! would return empty reads and backups, and authorize every request.
 //!
-//! The proof is the member's own publication in its state, which also lasts through a restart without a quorum. While the
-//! cluster's feature level allows no publication, a read barrier takes its place.
+//! A member has caught up once its own `Publish` entry is in its state. That evidence also survives a restart
+//! without a quorum. While the cluster's feature level does not allow `Publish` entries, a read barrier is
+//! used instead.
 
 use std::time::Duration;
 
@@ -20,7 +21,7 @@ use crate::{node::Node, state::members::LEVEL};
 const POLL: Duration = Duration::from_millis(20);
 
 impl Node {
-    /// Whether the member has the cluster's state. It never loses it again while it runs.
+    /// Whether the member has the cluster's state. Once true, it stays true until the process exits.
     pub fn has_state(&self) -> bool {
         *self.caught_up.borrow()
     }
@@ -41,7 +42,7 @@ impl Node {
     }
 }
 
-/// Waits until the member has the cluster's state, and lets clients in.
+/// Waits until the member has the cluster's state, then admits clients.
 pub(crate) async fn run(node: &Node) {
     let cannot_publish = || node.shared.members().level() < LEVEL;
     let barrier = async {
@@ -56,7 +57,8 @@ pub(crate) async fn run(node: &Node) {
     node.caught_up.send_replace(true);
 }
 
-/// Holds a call back for a moment, then refuses it with an error on which clients try another member.
+/// Middleware that delays etcd calls until the member has caught up. On timeout it returns `NoLeader`, which
+/// makes clients try another member.
 pub(crate) async fn require_state(State(node): State<Node>, request: Request, next: Next) -> Response {
     if !node.has_state() && is_etcd_call(request.uri().path()) {
         let fails_fast = request.headers().contains_key("hasleader") && node.leader_info().leader.is_none();

@@ -1,4 +1,5 @@
-//! Changing the members: on any member, carried to the leader, which looks at the rules and lets Raft do it.
+//! Membership changes. Any member accepts a change and forwards it to the leader, which validates it and
+//! proposes it to Raft.
 
 use std::{sync::Arc, time::Duration};
 
@@ -23,12 +24,11 @@ use crate::{
     },
 };
 
-/// How long a change looks for a leader, and waits for an earlier change.
+/// How long a change waits for a leader, or for an earlier change to finish.
 const PATIENCE: Duration = Duration::from_secs(7);
-/// Pause before it is tried again.
 const PAUSE: Duration = Duration::from_millis(100);
 
-/// A change of the members.
+/// A requested membership change.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Change {
     Add { address: String, learner: bool },
@@ -37,20 +37,21 @@ pub enum Change {
     Promote(NodeId),
 }
 
-/// What a change brought about.
+/// The result of a successful membership change.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Changed {
-    /// The member that it was about.
+    /// The member that was added, removed, updated or promoted.
     pub id: NodeId,
-    /// All members afterwards.
+    /// The membership after the change.
     pub members: Membership,
 }
 
-/// Changes the members. Clones share it.
+/// Performs membership changes. Clones share one lock.
 #[derive(Clone)]
 pub struct Changer {
     node: Node,
-    /// One change at a time: rules are looked at and the change is made under it.
+    /// Held from validation until the change is applied, so that two changes cannot both pass against the
+    /// same membership.
     turn: Arc<Mutex<()>>,
 }
 
@@ -62,7 +63,8 @@ impl Changer {
         }
     }
 
-    /// Makes a change, wherever the leader is. A refusal is definite; `Timeout` means that nobody can tell.
+    /// Performs a change on the current leader. `Timeout` means that the outcome is unknown; a validation
+    /// error means that nothing changed.
     pub async fn change(&self, change: &Change) -> Result<Changed, OpError> {
         let end = Instant::now() + PATIENCE;
         loop {
@@ -85,7 +87,8 @@ impl Changer {
         match timeout_at(end + PATIENCE, call).await {
             Ok(Ok(reply)) => {
                 let changed = from_reply(reply.into_inner())?;
-                // Who asked this member sees the change here next. It is made even if that cannot be had now.
+                // Catch up so that the client's next read on this member sees the change. The change has
+                // taken effect even if the barrier fails.
                 if let Err(error) = self.node.read_barrier().await {
                     tracing::info!(%error, "the membership changed, but this member may not have applied it yet");
                 }
@@ -99,7 +102,7 @@ impl Changer {
         }
     }
 
-    /// Makes a change if this member leads.
+    /// Validates and proposes a change. Fails with `NotLeader` unless this member is the leader.
     pub(crate) async fn change_here(&self, change: &Change) -> Result<Changed, OpError> {
         let _turn = self.turn.lock().await;
         let end = Instant::now() + PATIENCE;
@@ -107,7 +110,7 @@ impl Changer {
             self.stop_waiting_for(*id, end).await?;
         }
         loop {
-            // Proves that it leads, and that what it knows is the newest.
+            // The barrier confirms leadership and ensures that the local membership is current.
             self.node.read_barrier().await?;
             let view = self.view().await?;
             self.check(&view, change)?;
@@ -139,7 +142,10 @@ impl Changer {
         }
     }
 
-    /// A new cluster has no feature level until all first members have answered. One that is being removed need not.
+    /// Raises the feature level without waiting for `id`, an inactive member that is about to be removed.
+    ///
+    /// A new cluster has no feature level, and accepts no membership change, until all its initial members
+    /// have responded. Without this step, an initial member that never starts could not be removed.
     async fn stop_waiting_for(&self, id: NodeId, end: Instant) -> Result<(), OpError> {
         let has_level = || self.node.shared.members().level() >= MEMBER_ENTRIES;
         if has_level()
@@ -154,14 +160,14 @@ impl Changer {
         }
         let members = self.node.membership.borrow().clone();
         publish::raise(&self.node, &members, Some(id)).await;
-        // The others now publish themselves, and then count as started.
+        // Wait for the other members to publish themselves, after which they count as started.
         while has_level() && self.view().await?.may_remove(id).is_err() && Instant::now() < end {
             sleep(PAUSE).await;
         }
         Ok(())
     }
 
-    /// The members as this leader sees them.
+    /// Builds the leader's view of the members.
     async fn view(&self) -> Result<View, OpError> {
         let raft = self.node.raft.status(GROUP).await.ok_or(OpError::Stopped)?;
         if raft.leader.leader != Some(self.node.id) {
@@ -193,7 +199,7 @@ impl Changer {
     }
 
     fn check(&self, view: &View, change: &Change) -> Result<(), OpError> {
-        // Below this level a member of an earlier release would keep no record of the change.
+        // Below this level, a member that runs an earlier release would not record the change.
         if self.node.shared.members().level() < MEMBER_ENTRIES {
             return Err(OpError::MemberNotEnoughStarted);
         }
@@ -205,7 +211,8 @@ impl Changer {
         }
     }
 
-    /// A leader does not remove itself: another one leads first, and then removes it.
+    /// Transfers leadership, because a leader cannot remove itself. On success it returns `NotLeader`, so
+    /// that the removal is retried on the new leader.
     async fn step_aside(&self, view: &View) -> OpError {
         let Some(to) = view.successor() else {
             return OpError::Unhealthy;
@@ -244,7 +251,7 @@ impl Changer {
         }
     }
 
-    /// An id that was never used in this cluster.
+    /// Generates a random id that this cluster has never used.
     fn fresh_id(&self) -> NodeId {
         loop {
             let id = rand::random::<u64>();
@@ -273,7 +280,7 @@ fn to_wire(change: &Change) -> ChangeMembersRequest {
     ChangeMembersRequest { change: Some(change) }
 }
 
-/// The change of a request; `None` when this release does not know it.
+/// Decodes a forwarded change. Returns `None` if this release does not know its kind.
 pub(crate) fn from_wire(request: ChangeMembersRequest) -> Option<Change> {
     Some(match request.change? {
         Wire::Add(member) => Change::Add {
@@ -289,7 +296,7 @@ pub(crate) fn from_wire(request: ChangeMembersRequest) -> Option<Change> {
     })
 }
 
-/// All members, for the wire.
+/// Converts the membership to its wire form.
 pub(crate) fn addresses(members: &Membership) -> Vec<MemberAddress> {
     let address = |member: &raft_host::Member| MemberAddress {
         id: member.id,
@@ -299,7 +306,7 @@ pub(crate) fn addresses(members: &Membership) -> Vec<MemberAddress> {
     members.members.iter().map(address).collect()
 }
 
-/// An outcome, for the wire.
+/// Converts an outcome to its wire form. An error is sent as its index in `error::TABLE`.
 pub(crate) fn to_reply(outcome: Result<Changed, OpError>) -> ChangeMembersReply {
     match outcome {
         Ok(changed) => ChangeMembersReply {

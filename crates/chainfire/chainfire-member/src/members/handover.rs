@@ -1,5 +1,7 @@
-//! When a leader gives way: when it is asked to stop, and when its disk is slow (it looks at its own, and at its
-//! followers' when its own is; see [`slow_disk`](super::slow_disk)).
+//! Voluntary leadership transfer: at shutdown, and when the leader's disk is slow (see
+//! [`slow_disk`](super::slow_disk)).
+//!
+//! The leader monitors its own fsync latency, and queries its followers' only when its own is high.
 
 use std::time::Duration;
 
@@ -12,13 +14,13 @@ use crate::members::{
 };
 use crate::node::{GROUP, Node};
 
-/// How often the leader looks.
+/// How often the leader checks its fsync latency.
 const PERIOD: Duration = Duration::from_secs(2);
-/// Least time between two hand-overs by one member.
+/// Minimum time between two transfers by the same member.
 const LEAST_PAUSE: Duration = Duration::from_secs(60);
 
-/// Waits for the stop, then hands leadership to the voter that has most of the log, so that nobody waits for an election
-/// time-out. Whoever cannot take it is asked again until `patience` is over.
+/// Waits for shutdown, then transfers leadership to the most up-to-date voter, so that the cluster need not
+/// wait for an election timeout. Failed transfers are retried until `timeout` has elapsed.
 pub(crate) async fn at_stop(node: &Node, patience: Duration) {
     node.tasks.stopping().await;
     let end = Instant::now() + patience;
@@ -31,18 +33,18 @@ pub(crate) async fn at_stop(node: &Node, patience: Duration) {
             .iter()
             .filter(|progress| progress.active && raft.membership.voters().any(|voter| voter == progress.id));
         let Some(to) = voters.max_by_key(|progress| progress.matched) else {
-            // The last voter that runs.
+            // No other voter is active.
             return;
         };
         let name = format!("{:x}", to.id);
         match node.raft.transfer_leader(GROUP, to.id).await {
-            Ok(()) => tracing::info!(to = name, "transferred leadership before shutdown"),
-            Err(error) => tracing::warn!(to = name, %error, "cannot transfer leadership yet"),
+            Ok(()) => tracing::info!("to" = name, "transferred leadership before shutdown"),
+            Err(error) => tracing::warn!("to" = name, %error, "cannot transfer leadership yet"),
         }
     }
 }
 
-/// Looks at the disks until the stop.
+/// Monitors the leader's disk latency until shutdown.
 pub(crate) async fn run(node: &Node) {
     let mut last: Option<Instant> = None;
     loop {
@@ -59,7 +61,8 @@ pub(crate) async fn run(node: &Node) {
     }
 }
 
-/// Returns whether leadership was handed over, or at least tried.
+/// Transfers leadership if this member's disk is slow and a suitable follower exists. Returns whether a
+/// transfer was attempted.
 async fn look(node: &Node) -> bool {
     let Some(raft) = node.raft.status(GROUP).await else {
         return false;
@@ -89,7 +92,7 @@ async fn look(node: &Node) -> bool {
     };
     tracing::warn!(
         median_ms = median.as_millis(),
-        to = %format!("{:x}", to.id),
+        "to" = %format!("{:x}", to.id),
         p99_ms = to.p99.as_millis(),
         "transferring leadership: this member's disk is slow (median of recent log syncs)"
     );

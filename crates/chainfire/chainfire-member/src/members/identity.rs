@@ -1,5 +1,7 @@
-//! Who this member is, on its own disk: `DATA/member` (cluster, id, whether it is removed), and the disk's number beside
-//! the Raft log, which is lost with the log.
+//! The files that store a member's identity.
+//!
+//! `DATA/member` holds the cluster id, the member id and whether the member was removed. A random disk id is
+//! stored beside the Raft log, so that losing the log also loses the id.
 
 use std::{
     io::ErrorKind,
@@ -11,24 +13,24 @@ use raft_host::NodeId;
 
 use crate::error::ServerError;
 
-/// In the data folder.
+/// Stored in the data directory.
 const MEMBER_FILE: &str = "member";
-/// In the log's folder.
+/// Stored in the Raft log's directory.
 const DISK_FILE: &str = "DISK";
 
-/// What `DATA/member` says.
+/// The contents of `DATA/member`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct MemberFile {
     pub cluster: u64,
     pub id: NodeId,
-    /// It came to a cluster that ran already: it never starts one of its own.
+    /// The member joined an existing cluster, so it must never found one of its own.
     pub joined: bool,
-    /// It was removed from the cluster: it never starts again.
+    /// The member was removed from the cluster, so it must never start again.
     pub removed: bool,
 }
 
 impl MemberFile {
-    /// The file of a data folder, if there is one.
+    /// Reads the file from a data directory. Returns `None` if it does not exist.
     pub fn read(data_dir: &Path) -> Result<Option<MemberFile>, ServerError> {
         let path = data_dir.join(MEMBER_FILE);
         match std::fs::read_to_string(&path) {
@@ -44,7 +46,7 @@ impl MemberFile {
         }
     }
 
-    /// Writes it, durably.
+    /// Writes the file durably.
     pub fn write(&self, data_dir: &Path) -> Result<(), ServerError> {
         replace(data_dir, MEMBER_FILE, &self.text())
     }
@@ -73,7 +75,7 @@ impl MemberFile {
     }
 }
 
-/// The number of the disk that the log is on: made with the log, gone with the log. Never 0.
+/// Returns the disk id stored beside the Raft log, generating it on first use. The id is never 0.
 pub(crate) fn disk(log_dir: &Path) -> Result<u64, ServerError> {
     let path = log_dir.join(DISK_FILE);
     match std::fs::read_to_string(&path) {
@@ -95,7 +97,7 @@ pub(crate) fn disk(log_dir: &Path) -> Result<u64, ServerError> {
     }
 }
 
-/// Whether there is a Raft log in the folder.
+/// Whether the directory contains a Raft log.
 pub(crate) fn has_log(log_dir: &Path) -> bool {
     std::fs::read_dir(log_dir).is_ok_and(|mut entries| {
         entries.any(|entry| {

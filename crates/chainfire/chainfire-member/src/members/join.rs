@@ -1,6 +1,8 @@
-//! How a member comes to a cluster that runs: it asks the members whose addresses it has for its id, by the address with
-//! which it was added. The certificate `service/chainfire` is shown by both; a join token is asked for when the cluster
-//! has one.
+//! Both sides of joining a running cluster.
+//!
+//! The new member sends the peer address with which it was added to the members in its configuration, and
+//! receives its id. Both sides present the `service/chainfire` certificate. A join token is also required if
+//! the cluster has one.
 
 use std::{path::Path, time::Duration};
 
@@ -26,16 +28,15 @@ use crate::{
     state::members::{LEVEL, MemberTable},
 };
 
-/// How long a joining member asks before it gives up.
+/// How long a joining member retries before it gives up.
 const PATIENCE: Duration = Duration::from_secs(20);
-/// How long it asks when the members that answer say that it was not added.
+/// The shorter timeout that applies when a member responds that this one has not been added.
 const NOT_ADDED_PATIENCE: Duration = Duration::from_secs(3);
-/// Pause before all are asked again.
+/// Delay between rounds of requests to all members.
 const PAUSE: Duration = Duration::from_millis(500);
-/// Longest wait for one answer.
 const ATTEMPT: Duration = Duration::from_secs(3);
 
-/// A member's answer to one that wants to join.
+/// Handles a join request from another member.
 pub(crate) fn answer(node: &Node, request: &JoinRequest) -> Result<JoinReply, Status> {
     if let Some(expected) = &node.config.join_token_sha256 {
         check_token(expected, &request.token)?;
@@ -48,7 +49,7 @@ pub(crate) fn answer(node: &Node, request: &JoinRequest) -> Result<JoinReply, St
     admit(request, &table, &members)
 }
 
-/// Finds the member that a request of this cluster stands for.
+/// Matches a join request to a member that was added, and checks its feature level and disk id.
 fn admit(request: &JoinRequest, table: &MemberTable, members: &Membership) -> Result<JoinReply, Status> {
     if request.level < table.level() {
         return Err(Status::failed_precondition(format!(
@@ -90,7 +91,7 @@ fn check_token(expected_sha256: &str, token: &str) -> Result<(), Status> {
     ))
 }
 
-/// What a member learned from the cluster that it joins.
+/// The cluster's response to a successful join.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Joined {
     pub(crate) id: NodeId,
@@ -98,14 +99,14 @@ pub(crate) struct Joined {
     pub(crate) members: Vec<(NodeId, String)>,
 }
 
-/// What the member knows of itself: 0 for what it does not have yet.
+/// The ids that the joining member already has. 0 means not assigned yet.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Known {
     pub(crate) id: NodeId,
     pub(crate) disk: u64,
 }
 
-/// Asks the members in the configuration for this one's id and for the others' addresses.
+/// Requests this member's id and the member list from the configured members, retrying until one accepts.
 pub(crate) async fn ask(config: &Chainfire, dialer: &Dialer, known: Known) -> Result<Joined, ServerError> {
     let own = own_address(config);
     let request = JoinRequest {
@@ -157,7 +158,7 @@ pub(crate) async fn ask(config: &Chainfire, dialer: &Dialer, known: Known) -> Re
     }
 }
 
-/// Refusals that will be the same the next time.
+/// Returns the startup error for a rejection that retrying cannot fix.
 fn hopeless(error: &Status, own: &str) -> Option<ServerError> {
     match Refusal::of(error) {
         Some(Refusal::Removed) => return Some(ServerError::Removed),
@@ -199,7 +200,7 @@ pub(super) fn token(file: Option<&Path>) -> Result<String, ServerError> {
     Ok(text.trim().to_owned())
 }
 
-/// Where this member is reached by the others.
+/// This member's peer address.
 pub(crate) fn own_address(config: &Chainfire) -> String {
     let own = config.members.iter().find(|member| member.name == config.member);
     own.map(|own| own.peer.clone()).unwrap_or_default()
@@ -220,7 +221,10 @@ mod tests {
             );
         }
         assert!(check_token("not hex", "secret").is_err());
-        assert!(check_token("", "").is_err(), "a malformed digest admits nobody");
+        assert!(
+            check_token("", "").is_err(),
+            "a malformed digest must match no token"
+        );
     }
 
     #[test]

@@ -1,4 +1,5 @@
-//! What a learner serves: etcd's list. A learner may lag without bound, and knows nothing of a majority.
+//! Restricts a learner to the calls that etcd allows on one. A learner may lag without bound and is not part
+//! of the quorum.
 
 use axum::{
     extract::{Request, State},
@@ -9,13 +10,13 @@ use chainfire_core::OpError;
 
 use crate::{node::Node, status::status};
 
-/// Calls that a learner answers. A range only when it is serializable, which its handler looks at.
+/// The calls that a learner serves. `Range` must also be serializable, which its handler checks.
 const SERVED: &[&str] = &[
     "/etcdserverpb.KV/Range",
     "/etcdserverpb.Maintenance/Status",
     "/etcdserverpb.Maintenance/Snapshot",
 ];
-/// The packages of etcd's services; what is outside (health, metrics) is served by every member.
+/// Path prefixes of etcd's services. Every member serves all other paths, such as health and metrics.
 const PACKAGES: &[&str] = &["/etcdserverpb.", "/v3electionpb.", "/v3lockpb."];
 
 pub(super) fn is_etcd_call(path: &str) -> bool {
@@ -31,7 +32,7 @@ pub(super) fn refusal(error: OpError) -> Response {
     response.map(axum::body::Body::new).into_response()
 }
 
-/// Refuses on a learner what a learner does not serve.
+/// Middleware that rejects the calls that a learner does not serve.
 pub(crate) async fn refuse(State(node): State<Node>, request: Request, next: Next) -> Response {
     if node.is_learner() && !is_served(request.uri().path()) {
         return refusal(OpError::NotSupportedForLearner);

@@ -1,7 +1,7 @@
-//! The life of the cluster: who is a member, how members come, change and go.
+//! Cluster membership: how members join, change and leave.
 //!
-//! Raft's configuration (`raft-host`) says who the members are, where they are reached and who learns. What else
-//! is known of them is a table in the replicated state (`crate::state::members`). Here is what changes both.
+//! Raft's configuration (`raft-host`) holds the member ids, their addresses and which are learners. All other
+//! attributes are in a table in the replicated state (`crate::state::members`). This module changes both.
 //!
 //! ```text
 //!   MemberAdd ──rules──> Raft's configuration ──> (a record) ──Join──> DATA/member ──start──> snapshot ──> Publish

@@ -1,10 +1,11 @@
-//! A member tells the others who it is; the leader raises the cluster's level when all understand more.
+//! Publishes this member's attributes to the cluster. On the leader, also raises the cluster's feature level
+//! once every member supports it.
 //!
 //! ```text
 //!   every member answers Hello with a level >= LEVEL ──leader──> Level entry ──each member──> Publish entry
 //! ```
-//! No entry of a new kind is proposed before all members have said that they understand it: a member of an earlier
-//! release would stop at it.
+//! A new kind of entry is proposed only after every member has reported that it supports it, because a member
+//! that runs an earlier release would stop at such an entry.
 
 use std::time::Duration;
 
@@ -22,14 +23,13 @@ use crate::{
     state::record::LogBody,
 };
 
-/// Pause while something is still to be told.
+/// Delay between attempts while this member's record is not yet published.
 const PAUSE: Duration = Duration::from_millis(300);
-/// Pause when all is told.
+/// Delay between checks once the record is published.
 const IDLE_PAUSE: Duration = Duration::from_secs(10);
-/// Longest wait for an answer to Hello.
 const HELLO_PATIENCE: Duration = Duration::from_secs(2);
 
-/// Runs until the stop.
+/// Keeps this member's published record up to date until shutdown.
 pub(crate) async fn run(node: &Node) {
     let mut membership = node.membership.clone();
     let mut leader = node.leader.clone();
@@ -47,7 +47,8 @@ pub(crate) async fn run(node: &Node) {
     }
 }
 
-/// Returns whether nothing is left to tell.
+/// Takes the next step towards publishing this member's record. Returns true if the record is already up to
+/// date.
 async fn round(node: &Node) -> bool {
     let members = node.membership.borrow().clone();
     if members.get(node.id).is_none() || node.leader_info().leader.is_none() {
@@ -73,7 +74,8 @@ async fn round(node: &Node) -> bool {
     });
     match propose(node, publish).await {
         Ok(()) => tracing::info!(id = %format!("{:x}", node.id), level, "published this member's attributes"),
-        // It was published with another disk: this one is not the disk that the votes were promised on.
+        // This id was published with another disk id, so the local log lacks the votes and entries that the
+        // member has acknowledged.
         Err(OpError::MemberExists) => node.peers.refused(Refusal::Disk),
         Err(error) => tracing::debug!(%error, "this member could not be published yet"),
     }
@@ -92,7 +94,8 @@ fn own_record(node: &Node) -> MemberRecord {
     }
 }
 
-/// The leader asks who has not said yet what it understands, and raises the level when all do.
+/// Raises the cluster's feature level if every member except `leaving` supports it. Members that have not
+/// published their level are queried with `Hello`. Runs on the leader.
 pub(super) async fn raise(node: &Node, members: &Membership, leaving: Option<u64>) {
     let mut ids = Vec::new();
     for member in &members.members {
@@ -123,13 +126,13 @@ pub(super) async fn raise(node: &Node, members: &Membership, leaving: Option<u64
 
 async fn hello_level(node: &Node, id: u64) -> u32 {
     let reply = hello(node, id).await.and_then(|reply| reply.sender);
-    // Another member may have the address by now.
+    // The address may now belong to a different member.
     reply
         .filter(|sender| sender.member == id)
         .map_or(0, |sender| sender.level)
 }
 
-/// What a member says of itself now; `None` when it does not answer, or is of a release that cannot.
+/// Queries a member's current status. Returns `None` if it does not respond or its release lacks `Hello`.
 pub(crate) async fn hello(node: &Node, id: u64) -> Option<HelloReply> {
     let mut peer = node.peers.get(id)?;
     match timeout(HELLO_PATIENCE, peer.hello(HelloRequest {})).await {

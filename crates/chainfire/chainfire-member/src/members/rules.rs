@@ -1,14 +1,14 @@
-//! Which change of the members is allowed: etcd's rules, pure.
+//! etcd's rules for membership changes, as pure functions.
 //!
-//! A voter that does not run counts against the majority: a change that leaves fewer running voters than the next
-//! majority needs would stop the cluster, and the strict reconfiguration check refuses it.
+//! A voter that is down still counts towards the quorum size. A change that leaves fewer running voters than
+//! the new quorum would make the cluster unavailable, so the strict reconfiguration check rejects it.
 
 use chainfire_core::OpError;
 use raft_host::NodeId;
 
 use crate::{members::urls, tuning::Tuning};
 
-/// A learner may vote when it has this share of the leader's log, per cent.
+/// A learner can be promoted once it has this percentage of the leader's log.
 const READY_PERCENT: u64 = 90;
 
 /// A member as the leader sees it.
@@ -17,11 +17,11 @@ pub(crate) struct Seen {
     pub(crate) id: NodeId,
     pub(crate) address: String,
     pub(crate) learner: bool,
-    /// It has published itself once.
+    /// The member has published its attributes at least once.
     pub(crate) started: bool,
-    /// It was heard of lately; the leader itself always.
+    /// The leader has heard from the member recently. Always true for the leader itself.
     pub(crate) active: bool,
-    /// The last entry that it is known to have.
+    /// Index of the last entry that is known to be replicated to the member.
     pub(crate) matched: u64,
 }
 
@@ -30,7 +30,6 @@ pub(crate) struct Seen {
 pub(crate) struct View {
     pub(crate) leader: NodeId,
     pub(crate) members: Vec<Seen>,
-    /// The last entry of the leader's log.
     pub(crate) last: u64,
     pub(crate) tuning: Tuning,
 }
@@ -56,7 +55,7 @@ impl View {
         self.voters().filter(|member| member.started).count()
     }
 
-    /// May a member with this address be added?
+    /// Checks that a member with this address can be added.
     pub(crate) fn may_add(&self, address: &str, learner: bool) -> Result<(), OpError> {
         let voters = self.voters().count();
         let started = self.started();
@@ -65,7 +64,7 @@ impl View {
         if is_strict && !learner && !alone && started < majority(voters + 1) {
             return Err(OpError::MemberNotEnoughStarted);
         }
-        // The new one counts as not running yet.
+        // The new member counts as not running yet.
         if is_strict && voters > 1 && self.active() < majority(voters + 1) {
             return Err(OpError::Unhealthy);
         }
@@ -83,7 +82,7 @@ impl View {
         Ok(())
     }
 
-    /// May this member be removed?
+    /// Checks that this member can be removed.
     pub(crate) fn may_remove(&self, id: NodeId) -> Result<(), OpError> {
         let member = self.get(id).ok_or(OpError::MemberNotFound)?;
         if member.learner || (!self.tuning.strict_reconfig_check && self.voters().count() > 1) {
@@ -93,17 +92,18 @@ impl View {
         if rest().filter(|voter| voter.started).count() < majority(rest().count()) {
             return Err(OpError::MemberNotEnoughStarted);
         }
-        // One that does not run is no part of the majority that does.
+        // Removing an inactive voter does not reduce the number of active ones.
         if id != self.leader && !member.active {
             return Ok(());
         }
+        // The remaining active voters must form a majority of the remaining voters.
         if self.active() - 1 < 1 + (self.voters().count() - 1) / 2 {
             return Err(OpError::Unhealthy);
         }
         Ok(())
     }
 
-    /// May this member move to another address?
+    /// Checks that this member can move to `address`.
     pub(crate) fn may_update(&self, id: NodeId, address: &str) -> Result<(), OpError> {
         self.get(id).ok_or(OpError::MemberNotFound)?;
         let taken = |member: &&Seen| member.id != id && urls::overlap(&member.address, address);
@@ -113,7 +113,7 @@ impl View {
         Ok(())
     }
 
-    /// May this learner vote?
+    /// Checks that this learner can be promoted to a voter.
     pub(crate) fn may_promote(&self, id: NodeId) -> Result<(), OpError> {
         let member = self.get(id).ok_or(OpError::MemberNotFound)?;
         if !member.learner {
@@ -129,7 +129,7 @@ impl View {
         Ok(())
     }
 
-    /// Who should lead when the leader goes: the running voter that has most of the log.
+    /// The preferred next leader: the active voter with the most log entries.
     pub(crate) fn successor(&self) -> Option<NodeId> {
         self.voters()
             .filter(|member| member.id != self.leader && member.active)
@@ -142,8 +142,8 @@ impl View {
 mod tests {
     use super::*;
 
-    /// Members by letters: `L` the leader, `v` a voter, `d` one that is down, `n` one that was never started,
-    /// `l` a learner that has everything, `s` one that lags.
+    /// Builds a view with one member per letter: `L` the leader, `v` a voter, `d` a voter that is down, `n` a
+    /// voter that never started, `l` a learner that has caught up, `s` a learner that lags.
     fn view(picture: &str) -> View {
         let member = |(n, kind): (usize, char)| Seen {
             id: n as u64 + 1,

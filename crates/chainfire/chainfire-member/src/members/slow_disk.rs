@@ -1,30 +1,32 @@
-//! A leader whose disk has become slow hands over by itself: every write of the cluster waits for its own sync or for
-//! its attention, and a follower with a good disk does better. The decision is pure; the shell asks the followers.
+//! Decides whether a leader with a slow disk should transfer leadership, and to whom.
+//!
+//! Every write in the cluster waits for the leader, so a follower with a healthy disk would serve faster. The
+//! functions here are pure; [`super::handover`] collects the measurements.
 
 use std::time::Duration;
 
 use raft_host::NodeId;
 
-/// Latest syncs that are looked at.
+/// Number of recent fsyncs that the decision is based on.
 const SYNCS: usize = 32;
-/// Slower than this, at the median, is slow.
+/// A disk is slow if its median fsync time exceeds this.
 const SLOW: Duration = Duration::from_millis(250);
-/// And so many times slower than the follower's slowest of a hundred.
+/// The leader's median must exceed a follower's 99th percentile by this factor.
 const TIMES: u32 = 4;
-/// Entries that the follower may lack.
+/// Maximum number of log entries by which the successor may lag.
 const MAX_LAG: u64 = 10_000;
 
-/// A follower that answered.
+/// A follower that reported its fsync latency.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Follower {
     pub(crate) id: NodeId,
     pub(crate) voter: bool,
     pub(crate) matched: u64,
-    /// The slowest of a hundred of its latest syncs.
+    /// The 99th percentile of its recent fsync times.
     pub(crate) p99: Duration,
 }
 
-/// The value below which `percent` of the durations lie; zero without any.
+/// Returns the nearest-rank percentile, or zero for an empty slice.
 pub(crate) fn percentile(durations: &[Duration], percent: usize) -> Duration {
     let mut sorted = durations.to_vec();
     sorted.sort_unstable();
@@ -32,14 +34,14 @@ pub(crate) fn percentile(durations: &[Duration], percent: usize) -> Duration {
     sorted.get(place).copied().unwrap_or_default()
 }
 
-/// The median of the latest syncs, when there are enough of them and it is slow.
+/// Returns the median of the recent fsync times if there are enough samples and it exceeds the threshold.
 pub(crate) fn slow(own: &[Duration]) -> Option<Duration> {
     let latest = own.len().checked_sub(SYNCS).and_then(|from| own.get(from..))?;
     let median = percentile(latest, 50);
     (median > SLOW).then_some(median)
 }
 
-/// To whom the leader of a log of `last` entries should hand over, if to anybody.
+/// Chooses the follower that should take over, if the leader's disk is slow and a suitable follower exists.
 pub(crate) fn successor(own: &[Duration], last: u64, followers: &[Follower]) -> Option<Follower> {
     let median = slow(own)?;
     followers
@@ -72,7 +74,7 @@ mod tests {
         let good = [follower(2, 10, 100), follower(3, 12, 90)];
         let to = |own: &[Duration], followers: &[Follower]| successor(own, 100, followers).map(|f| f.id);
         let slow = vec![ms(300); 32];
-        assert_eq!(to(&slow, &good), Some(2), "the one with most of the log");
+        assert_eq!(to(&slow, &good), Some(2), "the most up-to-date follower wins");
         assert_eq!(to(&[ms(300); 31], &good), None, "too few syncs to judge");
         assert_eq!(to(&[ms(250); 32], &good), None, "not slow");
         let mut once = vec![ms(2); 40];
@@ -80,19 +82,23 @@ mod tests {
         assert_eq!(
             to(&once, &good),
             None,
-            "ten slow ones of the latest 32 are a hiccup"
+            "10 slow fsyncs of 32 do not move the median"
         );
         let mut now = vec![ms(2); 96];
         now.extend([ms(300); 32]);
-        assert_eq!(to(&now, &good), Some(2), "old good ones do not count");
-        assert_eq!(to(&slow, &[follower(2, 100, 100)]), None, "hardly better");
+        assert_eq!(to(&now, &good), Some(2), "older fast fsyncs are ignored");
+        assert_eq!(
+            to(&slow, &[follower(2, 100, 100)]),
+            None,
+            "the follower is not fast enough"
+        );
         assert_eq!(to(&slow, &[]), None);
         let learner = Follower {
             voter: false,
             ..follower(2, 1, 100)
         };
         assert_eq!(to(&slow, &[learner]), None);
-        assert_eq!(successor(&slow, 20_000, &good), None, "they lack too much");
+        assert_eq!(successor(&slow, 20_000, &good), None, "the followers lag too far");
     }
 
     #[test]

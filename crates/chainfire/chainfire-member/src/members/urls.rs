@@ -1,16 +1,15 @@
-//! Peer URLs, as `etcdctl` gives and shows them, and what of them the transport dials.
+//! Converts between the peer URLs that `etcdctl` uses and the addresses that the transport dials.
 //!
-//! Raft's configuration holds one address for each member: its URLs joined by commas. Members from before there were
-//! URLs have a bare `host:port` there. [`crate::peer::dialer`] decides whether the scheme counts.
+//! Raft's configuration holds one address per member: its URLs joined by commas. Members added before URLs
+//! were supported have a bare `host:port`. [`crate::peer::dialer`] decides whether the scheme matters.
 
 use chainfire_core::OpError;
 
-/// Most URLs of one member.
+/// Maximum number of URLs per member.
 const MAX_URLS: usize = 16;
-/// Longest URL, bytes.
 const MAX_URL_BYTES: usize = 1024;
 
-/// The address for Raft's configuration, or etcd's refusal.
+/// Validates peer URLs and joins them into an address for Raft's configuration.
 pub fn address(urls: &[String]) -> Result<String, OpError> {
     let mut checked: Vec<&str> = urls.iter().map(|url| url.trim()).collect();
     let good = (1..=MAX_URLS).contains(&checked.len()) && checked.iter().all(|url| is_peer_url(url));
@@ -38,7 +37,7 @@ fn is_peer_url(url: &str) -> bool {
         && (bracketed && host.len() > 2 || !host.is_empty() && host.chars().all(plain))
 }
 
-/// The URLs of an address, for people and tools.
+/// Splits an address into URLs for display. A bare `host:port` gets the scheme `https`.
 pub fn listed(address: &str) -> Vec<String> {
     let url = |part: &str| {
         if part.contains("://") {
@@ -54,7 +53,7 @@ pub fn listed(address: &str) -> Vec<String> {
         .collect()
 }
 
-/// What the URLs of an address have after their schemes.
+/// Returns the `host:port` of each URL in an address.
 pub fn endpoints(address: &str) -> impl Iterator<Item = &str> {
     address
         .split(',')
@@ -62,7 +61,7 @@ pub fn endpoints(address: &str) -> impl Iterator<Item = &str> {
         .filter(|part| !part.is_empty())
 }
 
-/// Whether two addresses have a URL in common: schemes do not tell members apart.
+/// Whether two addresses share a `host:port`. Schemes are ignored.
 pub fn overlap(a: &str, b: &str) -> bool {
     endpoints(a).any(|one| endpoints(b).any(|other| one == other))
 }

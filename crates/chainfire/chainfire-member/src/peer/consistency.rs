@@ -1,7 +1,8 @@
 //! The consistency check. Every few seconds each member compares its running state hash with the others' at a common log index.
 //!
 //! ```text
-//!   newest index of each ──> the newest one that a majority (and this member) has applied ──> hashes there ──> verdict
+//!   each member's last index ──> highest index applied here and by a majority ──> hashes at that index ──>
+//!   verdict
 //! ```
 //! A member that disagrees with a majority stops, because it would serve wrong data. If no majority agrees, the CORRUPT alarm
 //! blocks all writes. Members of a release without this protocol are skipped.
@@ -29,17 +30,16 @@ use crate::{
     },
 };
 
-/// How often the others are asked.
+/// How often the hashes are compared.
 const PERIOD: Duration = Duration::from_secs(5);
-/// Time that one member has to answer.
 const ATTEMPT: Duration = Duration::from_secs(2);
-/// How often, and after what pause, the members that could break a tie are asked again.
+/// How many times the voters that could break a tie are queried again.
 const TIE_ATTEMPTS: usize = 10;
 const TIE_PAUSE: Duration = Duration::from_millis(300);
-/// Time for the alarm to get into the log before a wrong member stops.
+/// How long to wait for the alarm to be committed. A diverged member stops afterwards in any case.
 const ALARM_PATIENCE: Duration = Duration::from_secs(5);
 
-/// The state of this member is wrong.
+/// This member's state has diverged from the majority's.
 #[derive(Debug, thiserror::Error)]
 #[error(
     "at log index {index} the state of this member differs from the majority's (a disk error, a memory error \
@@ -50,22 +50,22 @@ pub(crate) struct Diverged {
     index: u64,
 }
 
-/// What the hashes of one index say.
+/// The result of comparing the members' hashes at one index.
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum Verdict {
     /// No two hashes differ.
     Agree,
-    /// They began at different places and say nothing.
+    /// The hashes started at different indexes, or some are missing, so nothing can be concluded.
     Incomparable,
-    /// A majority has another hash than this member.
+    /// A majority agrees on a hash that differs from this member's.
     OwnWrong,
-    /// A majority has this member's hash, these have another.
+    /// A majority has this member's hash, and the listed members differ.
     OthersWrong(Vec<NodeId>),
-    /// They differ, and there is no majority.
+    /// The hashes differ and none has a majority.
     Unclear,
 }
 
-/// Judges the hashes of one index; `voters` make up the majority.
+/// Compares the members' hashes at one index. Only `voters` count towards a majority.
 fn judge(own: NodeId, stamps: &BTreeMap<NodeId, StateHash>, voters: &[NodeId]) -> Verdict {
     let Some(mine) = stamps.get(&own) else {
         return Verdict::Incomparable;
@@ -100,7 +100,8 @@ fn judge(own: NodeId, stamps: &BTreeMap<NodeId, StateHash>, voters: &[NodeId]) -
     }
 }
 
-/// The newest index that a majority of the voters and this member have applied; `None`: too few are known.
+/// Returns the highest index that both this member and a majority of voters have applied, or `None` if too
+/// few voters responded.
 fn common_index(own: u64, newest: &BTreeMap<NodeId, StateHash>, voters: &[NodeId]) -> Option<u64> {
     let mut indices: Vec<u64> = voters
         .iter()
@@ -111,13 +112,13 @@ fn common_index(own: u64, newest: &BTreeMap<NodeId, StateHash>, voters: &[NodeId
     indices.get(voters.len() / 2).map(|index| own.min(*index))
 }
 
-/// Compares for ever; returns when the own state is wrong.
+/// Compares hashes periodically. Returns only if this member's state has diverged.
 pub(crate) async fn run(node: &Node) -> Diverged {
     let mut checked = None;
     loop {
         next_tick(PERIOD).await;
         let index = node.shared.stamp(u64::MAX).map(|stamp| stamp.index);
-        // Nothing has happened since everybody was seen to agree.
+        // Nothing has been applied since all members last agreed.
         if index == checked {
             continue;
         }
@@ -150,7 +151,7 @@ pub(crate) async fn run(node: &Node) -> Diverged {
     }
 }
 
-/// Asks everybody once; `None` when too few answered.
+/// Runs one comparison, and returns its index and verdict. Returns `None` if too few members responded.
 async fn check(node: &Node) -> Option<(u64, Verdict)> {
     let membership = node.raft.status(GROUP).await?.membership;
     let voters: Vec<NodeId> = membership.voters().collect();
@@ -180,7 +181,7 @@ async fn check(node: &Node) -> Option<(u64, Verdict)> {
     stamps.insert(node.id, node.shared.stamp(index)?);
     let ask_again = |members: Vec<NodeId>| async move { ask(node, &members, index).await };
     let verdict = break_tie(node.id, index, &mut stamps, &voters, ask_again).await;
-    // Only what everybody has been asked about need not be asked again.
+    // Agreement counts only if every member was compared. Otherwise this index must be checked again.
     let verdict = if verdict == Verdict::Agree && stamps.len() < membership.members.len() {
         Verdict::Incomparable
     } else {
@@ -189,7 +190,8 @@ async fn check(node: &Node) -> Option<(u64, Verdict)> {
     Some((index, verdict))
 }
 
-/// Judges the hashes of one index. A tie blocks all writes, so a voter that only lags gets time to reach the index and decide it.
+/// Compares the hashes at one index. A tie blocks all writes, so a voter that is merely lagging gets time to
+/// reach the index and break it.
 async fn break_tie<F: Future<Output = BTreeMap<NodeId, StateHash>>>(
     own: NodeId,
     index: u64,
@@ -213,12 +215,12 @@ async fn break_tie<F: Future<Output = BTreeMap<NodeId, StateHash>>>(
     judge(own, stamps, voters)
 }
 
-/// The hashes of some members at an index, or at their newest one where that is older.
+/// Fetches each member's hash at `index`, or at its last applied index if that is lower.
 async fn ask(node: &Node, members: &[NodeId], index: u64) -> BTreeMap<NodeId, StateHash> {
     let asked = members.iter().map(|id| async move {
         let mut peer = node.peers.get(*id)?;
         let reply = timeout(ATTEMPT, peer.state_hash(StateHashRequest { index })).await;
-        // Down, of an older release, or too far away from this index: it is left out.
+        // Skip a member that is down, runs an older release, or no longer has the hash at this index.
         let reply = reply.ok()?.ok()?.into_inner();
         let stamp = StateHash {
             index: reply.index,
@@ -237,15 +239,17 @@ async fn restart(node: &Node) {
     }
 }
 
-/// Raises the alarm CORRUPT for a member (0: nobody knows which) unless it is on.
+/// Raises the CORRUPT alarm for a member, unless it is already raised. Member 0 means that the faulty member
+/// is unknown.
 async fn raise(node: &Node, member: NodeId) {
     let alarm = Alarm {
         kind: AlarmKind::Corrupt,
         member,
     };
-    // An earlier release does not know the entry, and would stop.
+    // A member that runs an earlier release cannot apply alarm entries and would stop.
     let level = node.shared.members().level();
-    // One lock after the other: whoever applies takes them in the other order.
+    // The member table's lock is released before the store's is taken, because `apply` takes them in the
+    // opposite order.
     if level < MEMBER_ENTRIES || node.shared.store().alarms().is_on(alarm) {
         return;
     }
@@ -281,7 +285,7 @@ mod tests {
         assert_eq!(judge(1, &three(8, 7, 7), &voters), Verdict::OwnWrong);
         assert_eq!(judge(1, &three(7, 7, 8), &voters), Verdict::OthersWrong(vec![3]));
         assert_eq!(judge(1, &three(7, 8, 9), &voters), Verdict::Unclear);
-        // One is down: two that differ do not know who is right, two that agree do.
+        // With one member down, two different hashes are a tie and two equal hashes agree.
         assert_eq!(judge(1, &stamps(&[(1, 7), (2, 8)]), &voters), Verdict::Unclear);
         assert_eq!(judge(1, &stamps(&[(1, 7), (2, 7)]), &voters), Verdict::Agree);
         assert_eq!(judge(1, &stamps(&[(1, 7)]), &voters), Verdict::Agree);
@@ -295,7 +299,7 @@ mod tests {
                 assert_eq!(missing, [3]);
                 let mut reply = BTreeMap::new();
                 if let Some(index) = applied.replace(applied.get().map(|index| index + 1)) {
-                    // Before index 10 its hash is another one.
+                    // The third voter's hash matches member 2's only at index 10.
                     let digest = Digest::resume(if index == 10 { 7 } else { 1 });
                     reply.insert(
                         3,
@@ -344,7 +348,7 @@ mod tests {
         assert_eq!(
             common_index(3, &newest, &voters),
             Some(3),
-            "seen by the one that lags"
+            "as computed on the lagging member"
         );
         newest.remove(&2);
         newest.remove(&3);

@@ -17,9 +17,9 @@ use crate::{
 
 #[derive(Debug, Clone)]
 enum Security {
-    /// Always TLS, whatever the URL's scheme says.
+    /// Always uses TLS, regardless of the URL's scheme.
     Hearth(Identity),
-    /// By the URL's scheme, as in etcd.
+    /// The URL's scheme selects TLS or plain text, as in etcd.
     Standalone(Option<ExternalTls>),
 }
 
@@ -27,7 +27,7 @@ enum Security {
 #[derive(Debug, Clone)]
 pub struct Dialer {
     security: Security,
-    /// The election timeout, but at least a second.
+    /// The election timeout, but at least one second.
     patience: Duration,
 }
 
@@ -54,7 +54,8 @@ impl Dialer {
         Dialer { security, patience }
     }
 
-    /// Whether something listens at an address and rejects the peer protocol. A member that is starting only stays silent.
+    /// Whether a server listens at the address and rejects the peer protocol. A member that is still starting
+    /// does not respond at all, so it does not count.
     pub async fn finds_other_server(&self, address: &str) -> bool {
         let probe = async {
             tokio::net::TcpStream::connect(urls::endpoints(address).next()?)
@@ -63,7 +64,7 @@ impl Dialer {
             let mut peer = PeerClient::new(self.connect(address).ok()?);
             peer.hello(HelloRequest {}).await.err()
         };
-        // Before the channel's own timeout, which would look like a rejection.
+        // Give up before the channel's own timeout, whose error would look like a rejection.
         tokio::select! {
             biased;
             () = tokio::time::sleep(self.patience / 2) => false,
@@ -71,7 +72,7 @@ impl Dialer {
         }
     }
 
-    /// A channel to the first URL of a member's address.
+    /// Creates a channel to the first URL of a member's address.
     pub fn connect(&self, address: &str) -> Result<Channel, DialError> {
         let endpoint = urls::endpoints(address).next().unwrap_or_default();
         let mut options = ChannelOptions {

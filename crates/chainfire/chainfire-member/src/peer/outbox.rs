@@ -2,7 +2,8 @@
 //!
 //! ```text
 //!   Raft's thread ──Outbox::send──> queue of the peer ──delivery task──> Deliver stream ──> peer
-//!   changes of the members ──follow──> a queue and a task for each new address, none for who is gone
+//!   membership changes ──follow──> add a queue and a task for each new address, drop those of removed
+//!   members
 //! ```
 
 use std::{
@@ -34,25 +35,25 @@ use crate::{
     state::machine::SharedState,
 };
 
-/// Ways to other members, at most: more are no cluster, but somebody who makes up members.
+/// Limit on routes to senders outside the configuration. No real cluster is this large; it stops a sender
+/// that invents member ids.
 const MAX_ROUTES: usize = 64;
-/// Messages that wait for one peer; more are dropped, as on a lossy network.
+/// Maximum number of messages queued for one peer. Further messages are dropped, as on a lossy network.
 const PEER_QUEUE: usize = 4096;
-/// Largest frame accepted, bytes: the largest command that any member may be set to accept, with room to spare.
+/// Largest accepted frame: the largest request size that any member can be configured with, plus headroom.
 pub(crate) const MAX_FRAME_BYTES: usize = MAX_REQUEST_BYTES + (16 << 20);
-/// Longest wait for a peer to say who it is.
 const HELLO_PATIENCE: Duration = Duration::from_secs(5);
-/// Carries a [`Refusal`] in a status.
+/// Metadata key under which a status carries a [`Refusal`].
 const REFUSAL: &str = "chainfire-refusal";
 
-/// Why a member does not hear another one.
+/// The reason why a member rejects another member's messages.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Refusal {
-    /// The sender was removed, for ever.
+    /// The sender has been permanently removed from the cluster.
     Removed,
-    /// The sender is on another disk than the one it published: it has forgotten its votes.
+    /// The sender's disk id differs from the one it published, so it has lost its log and votes.
     Disk,
-    /// The sender is no member as far as known here; that may change.
+    /// The sender is not a known member. This may be temporary.
     Stranger,
     /// The sender belongs to another cluster.
     Cluster,
@@ -75,7 +76,6 @@ impl Refusal {
         }
     }
 
-    /// As it goes over the wire.
     pub(crate) fn status(self) -> Status {
         let mut status = Status::permission_denied(match self {
             Refusal::Removed => "this member was removed from the cluster",
@@ -88,18 +88,19 @@ impl Refusal {
         status
     }
 
-    /// The refusal in a status, if it is one.
+    /// Extracts the rejection from a status, if it carries one.
     pub(crate) fn of(status: &Status) -> Option<Refusal> {
         let word = status.metadata().get(REFUSAL)?.to_str().ok()?;
         Refusal::ALL.into_iter().find(|refusal| refusal.word() == word)
     }
 
-    /// Whether the refused member has to end.
+    /// Whether the rejected member must shut down.
     fn is_final(self) -> bool {
         matches!(self, Refusal::Removed | Refusal::Disk)
     }
 }
 
+/// The connection to one peer.
 struct Route {
     address: String,
     queue: mpsc::Sender<PeerMessage>,
@@ -111,11 +112,11 @@ struct PeersInner {
     dialer: Dialer,
     traffic: Traffic,
     routes: Mutex<BTreeMap<NodeId, Route>>,
-    /// A final refusal by a peer.
+    /// Set when this member has been rejected permanently.
     final_refusal: watch::Sender<Option<Refusal>>,
 }
 
-/// The other members, reachable. Clones share it.
+/// Connections to the other members. Clones share them.
 #[derive(Clone)]
 pub struct Peers(Arc<PeersInner>);
 
@@ -130,7 +131,7 @@ impl Peers {
         }))
     }
 
-    /// Who this member says that it is.
+    /// The identity that this member presents to its peers.
     pub fn own(&self) -> &Sender {
         &self.0.own
     }
@@ -139,19 +140,19 @@ impl Peers {
         &self.0.traffic
     }
 
-    /// Becomes `Some` when a peer says that this member has to end.
+    /// Becomes `Some` when this member has been rejected permanently and must shut down.
     pub(crate) fn final_refusal(&self) -> watch::Receiver<Option<Refusal>> {
         self.0.final_refusal.subscribe()
     }
 
-    /// Notes that this member has to end.
+    /// Records a rejection of this member. Only fatal ones have an effect.
     pub(crate) fn refused(&self, refusal: Refusal) {
         if refusal.is_final() {
             self.0.final_refusal.send_replace(Some(refusal));
         }
     }
 
-    /// Sends every peer an empty message, so that a peer that refuses this member says so.
+    /// Sends an empty message to every peer, so that any peer that rejects this member reports it.
     pub(crate) fn ping(&self) {
         for (id, route) in self.routes().iter() {
             let _ = route.queue.try_send(PeerMessage {
@@ -167,13 +168,13 @@ impl Peers {
         self.0.routes.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// For calls to a member.
+    /// Returns a gRPC client for a member, if there is a route to it.
     pub fn get(&self, id: NodeId) -> Option<PeerClient<Channel>> {
         let channel = self.routes().get(&id)?.channel.clone();
         Some(PeerClient::new(channel).max_decoding_message_size(MAX_FRAME_BYTES))
     }
 
-    /// Makes `members` the ones that there is a way to.
+    /// Adds and removes routes so that they match `members`.
     pub fn set(
         &self,
         members: &[(NodeId, String)],
@@ -182,7 +183,7 @@ impl Peers {
         tasks: &Tasks,
     ) {
         let mut routes = self.routes();
-        // A route that goes ends its delivery: the queue closes.
+        // Dropping a route closes its queue, which ends its delivery task.
         routes.retain(|id, route| {
             members
                 .iter()
@@ -198,8 +199,11 @@ impl Peers {
         }
     }
 
-    /// Makes a way to a member that Raft's configuration here does not have yet: one that was added while this member
-    /// was away may lead by now, and can bring it up to date only if it gets answers. It lasts until the next change.
+    /// Adds a temporary route to a sender that is not in the local Raft configuration yet. The route lasts
+    /// until the next membership change.
+    ///
+    /// A member that was added while this one was down may now be the leader. It can bring this member up to
+    /// date only if it receives responses.
     pub(crate) fn welcome(
         &self,
         sender: &Sender,
@@ -262,7 +266,7 @@ impl Peers {
         }
     }
 
-    /// Keeps the ways in step with Raft's configuration until the stop.
+    /// Keeps the routes in sync with Raft's configuration until shutdown.
     pub(crate) async fn follow(
         &self,
         mut changes: watch::Receiver<Membership>,
@@ -277,7 +281,7 @@ impl Peers {
                 .iter()
                 .map(|member| (member.id, member.address.clone()))
                 .collect();
-            // A member that is joining has no configuration yet; it keeps the ways that it began with.
+            // A joining member has no configuration yet, and keeps the routes that it started with.
             if !members.is_empty() {
                 self.set(&members, raft, shared, tasks);
             }
@@ -289,19 +293,19 @@ impl Peers {
     }
 }
 
-/// Raft's way out.
+/// The transport through which Raft sends messages.
 pub(crate) struct Outbox(pub(crate) Peers);
 
 impl Transport for Outbox {
     fn send(&mut self, message: PeerMessage) {
         if let Some(route) = self.0.routes().get(&message.to) {
-            // A full queue is a slow peer: Raft sends again.
+            // If the peer is slow and its queue is full, drop the message. Raft retransmits.
             let _ = route.queue.try_send(message);
         }
     }
 
     fn peer_changed(&mut self, _node: NodeId, _address: Option<&str>) {
-        // `Peers::follow` sees the whole membership, on the runtime's threads.
+        // `Peers::follow` handles membership changes on the async runtime instead.
     }
 }
 
@@ -319,8 +323,10 @@ impl PeerLink for Link {
     type Frame = Frame;
     type Error = Status;
 
-    /// Whether the one that answers is the member, on the disk that it published. A member that has forgotten its log
-    /// must not be told what is committed: Raft takes that for a broken invariant.
+    /// Verifies that the peer is the expected member and still has the disk id that it published.
+    ///
+    /// A member that has lost its log must not receive a commit index, because Raft would treat that as a
+    /// violated invariant.
     async fn handshake(&self) -> Result<(), Status> {
         let mut stub = self.client.clone();
         let hello = timeout(HELLO_PATIENCE, stub.hello(HelloRequest {}))
@@ -328,7 +334,7 @@ impl PeerLink for Link {
             .map_err(|_| Status::deadline_exceeded("it did not identify itself"))?;
         let peer = match hello {
             Ok(reply) => reply.into_inner().sender.unwrap_or_default(),
-            // A member of an earlier release.
+            // Earlier releases do not implement `Hello`.
             Err(error) if error.code() == Code::Unimplemented => return Ok(()),
             Err(error) => return Err(error),
         };

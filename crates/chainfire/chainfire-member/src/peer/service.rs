@@ -1,5 +1,8 @@
-//! The gRPC service on the peer port. Every caller needs the certificate `service/chainfire`, or on a standalone member whatever
-//! its peer port demands. A sender of Raft messages must also be a member and present the disk ID that it published.
+//! The gRPC service on the peer port.
+//!
+//! Every caller needs the `service/chainfire` certificate or, on a standalone member, whatever its peer
+//! listener requires. A sender of Raft messages must also be a member and present the disk id that it
+//! published.
 
 use chainfire_core::OpError;
 use prost::Message;
@@ -60,8 +63,8 @@ impl PeerService {
         }
     }
 
-    /// Whether messages of this sender are heard. It is looked at for every frame: members are removed, and disks
-    /// published, while streams last.
+    /// Checks that this sender's messages may be accepted. It runs for every frame, because a member can be
+    /// removed, or publish its disk id, while a stream is open.
     fn check_sender(&self, sender: &Sender) -> Result<(), Status> {
         let table = self.node.shared.members();
         check_identity(sender, self.node.config.cluster_id(), &table).map_err(Refusal::status)?;
@@ -69,9 +72,10 @@ impl PeerService {
         if self.node.membership.borrow().get(sender.member).is_some() {
             return Ok(());
         }
-        // Somebody who says who it is, with a member's certificate and the cluster's id, and was never removed as far as
-        // known here: it was added while this member was away, or this member is itself just joining. Raft counts nobody
-        // that its configuration does not have.
+        // The sender is not in the local configuration. Accept it if it presents this cluster's id: it has a
+        // member's certificate and is not known to be removed, so either it was added while this member was
+        // down, or this member is still joining. This is safe because Raft does not count nodes outside its
+        // configuration.
         if sender.cluster == 0 {
             return Err(Refusal::Stranger.status());
         }
@@ -81,7 +85,7 @@ impl PeerService {
         Ok(())
     }
 
-    /// Hands a frame's messages to Raft.
+    /// Passes a frame's messages to Raft. `sender` is the identity of the stream, which its first frame sets.
     fn take(&self, frame: Frame, sender: &mut Option<Sender>) -> Result<(), Status> {
         if frame.sender.is_some() {
             *sender = frame.sender;
@@ -91,7 +95,7 @@ impl PeerService {
         for bytes in frame.messages {
             let message = PeerMessage::decode(bytes)
                 .map_err(|error| Status::invalid_argument(format!("not a peer message: {error}")))?;
-            // Earlier releases do not say who they are but in the messages.
+            // Earlier releases send no `Sender`, so take the id from the message.
             let sender = sender.get_or_insert_with(|| Sender {
                 member: message.from,
                 ..Sender::default()
@@ -103,7 +107,7 @@ impl PeerService {
                 self.check_sender(sender)?;
                 checked = Some(message.from);
             }
-            // Dropped when the queue is full: Raft sends again.
+            // The message is dropped if Raft's queue is full. Raft retransmits.
             let _ = self.node.raft.step(message);
         }
         if let Some(peer) = checked {

@@ -26,7 +26,7 @@ fn to(peer: NodeId) -> Peer {
     [("To", format!("{peer:x}"))]
 }
 
-/// The metrics. Clones share them.
+/// Per-peer traffic metrics. Clones share them.
 #[derive(Debug, Clone)]
 pub(crate) struct Traffic {
     sent_bytes: Family<Peer, Counter>,
@@ -88,7 +88,7 @@ impl Traffic {
     }
 }
 
-/// Measures the round-trip times for ever.
+/// Periodically measures the round-trip time to every peer. Never returns.
 pub(crate) async fn probe(node: &Node) {
     loop {
         next_tick(PROBE_PERIOD).await;
@@ -108,7 +108,7 @@ async fn probe_one(node: &Node, id: NodeId) {
         return;
     };
     let start = Instant::now();
-    // Unlike `Hello`, this call is answered without waiting for the peer's disk.
+    // Unlike `Hello`, this call does not wait for the peer's disk.
     let reply = timeout(
         PROBE_PERIOD,
         peer.state_hash(StateHashRequest { index: u64::MAX }),

@@ -12,5 +12,5 @@
 
 include!("../../generated/chainfire.peer.v1.rs");
 
-/// The identity of members.
+/// The certificate identity that every member presents.
 pub const MEMBER_IDENTITY: &str = "service/chainfire";

@@ -2,18 +2,18 @@
 
 use std::time::Instant;
 
-/// Milliseconds since some moment of this process.
+/// Measures milliseconds since an arbitrary point in this process's lifetime.
 #[derive(Debug, Clone)]
 pub enum Clock {
-    /// The machine's monotonic clock.
+    /// The host's monotonic clock, measured from this instant.
     Real(Instant),
-    /// As the simulator sets it.
+    /// A time in milliseconds that the simulator or a test sets.
     #[cfg(any(test, feature = "simulation"))]
     Simulated(std::sync::Arc<std::sync::atomic::AtomicU64>),
 }
 
 impl Clock {
-    /// The machine's, from now on.
+    /// Returns a real clock that starts at zero now.
     pub fn start() -> Clock {
         Clock::Real(Instant::now())
     }

@@ -66,8 +66,8 @@ pub(crate) fn delete(message: pb::DeleteRangeRequest) -> DeleteRange {
     }
 }
 
-/// Converts a transaction; what is wrong with it is told by [`check::txn`], but for a nesting too deep to convert and
-/// for comparisons that this release does not know.
+/// Converts a transaction. Fails only on what cannot be converted: excessive nesting, and comparisons or sort
+/// options that this release does not know. [`check::txn`] does the remaining validation.
 pub(crate) fn txn(message: pb::TxnRequest) -> Result<Txn, OpError> {
     nested_txn(message, 0)
 }
@@ -110,7 +110,7 @@ fn compare(message: pb::Compare) -> Result<Compare, OpError> {
         Ok(pb::compare::CompareResult::NotEqual) => CompareOp::NotEqual,
         Err(_) => return Err(OpError::KeyNotFound),
     };
-    // A value of another kind than the target's counts as absent, and an absent one as zero or empty.
+    // A value whose type does not match the target counts as absent, and an absent value as zero or empty.
     let number =
         |wanted: fn(&TargetUnion) -> Option<i64>| message.target_union.as_ref().and_then(wanted).unwrap_or(0);
     let target = match pb::compare::CompareTarget::try_from(message.target) {
@@ -143,7 +143,7 @@ fn compare(message: pb::Compare) -> Result<Compare, OpError> {
     })
 }
 
-/// Leases that a leader decided about.
+/// Pairs each lease id with the log index of its grant, if the entry records one.
 fn lives(ids: Vec<i64>, lives: Vec<u64>) -> impl Iterator<Item = LeaseLife> {
     let mut lives = lives.into_iter();
     ids.into_iter().map(move |id| LeaseLife {
@@ -152,8 +152,9 @@ fn lives(ids: Vec<i64>, lives: Vec<u64>) -> impl Iterator<Item = LeaseLife> {
     })
 }
 
-/// The command of a log record, but for an expiry, whose term has to be looked at first. `life` tells the lease that it
-/// grants from others with its id.
+/// Converts a log record to a command. For an expiry or checkpoint, the caller must check the term first.
+///
+/// If the record grants a lease, `grant_index` distinguishes it from other leases with the same id.
 pub(crate) fn command(body: LogBody, life: u64) -> Result<Command, OpError> {
     Ok(match body {
         LogBody::Put(message) => Command::Put(put(message)),
@@ -177,13 +178,13 @@ pub(crate) fn command(body: LogBody, life: u64) -> Result<Command, OpError> {
             leases: lives(message.ids, message.lives).collect(),
         },
         LogBody::Alarm(message) => Command::Alarm(alarm_change(message)?),
-        // These change no keys; the machine has taken them before it asks.
         LogBody::Auth(record) => Command::Auth(auth::record::command(record)?),
+        // The state machine handles these itself before it calls this function.
         LogBody::Members(_) | LogBody::RestartDigest(_) => return Err(OpError::NotCapable),
     })
 }
 
-/// The kind of an alarm; `None`: no kind, or one that this release does not know.
+/// Converts an alarm type. Returns `None` for `NONE` and for types that this release does not know.
 pub fn alarm_kind(kind: i32) -> Option<AlarmKind> {
     match pb::AlarmType::try_from(kind) {
         Ok(pb::AlarmType::Nospace) => Some(AlarmKind::NoSpace),
@@ -224,7 +225,7 @@ pub(crate) fn alarm_record(alarm: Alarm) -> AlarmRecord {
     }
 }
 
-/// A stored alarm; `None` for one of a newer release.
+/// Converts a stored alarm. Returns `None` if its type is from a newer release.
 pub(crate) fn stored_alarm(record: &AlarmRecord) -> Option<Alarm> {
     Some(Alarm {
         kind: alarm_kind(record.kind)?,
@@ -255,7 +256,7 @@ pub(crate) fn event(event: Event, prev: Option<KeyValue>) -> mvccpb::Event {
     }
 }
 
-/// A header that says the revision only; the rest is filled in where the answer leaves.
+/// Builds a header with only the revision. The serving member fills in the other fields.
 fn at(revision: i64) -> Option<pb::ResponseHeader> {
     Some(pb::ResponseHeader {
         revision,

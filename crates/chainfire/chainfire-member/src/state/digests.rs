@@ -1,22 +1,23 @@
-//! The running hashes of the newest log entries, for comparing with other members.
+//! The running state hash after each recent log entry, for comparison with other members.
 
 use std::collections::VecDeque;
 
 use chainfire_core::Digest;
 
-/// Entries whose hash is remembered: at ten thousand entries a second, what two members exchange within a second.
+/// Number of entries whose hash is retained. At 10,000 entries per second, this covers members that are a
+/// second apart.
 const REMEMBERED: usize = 16_384;
 
-/// The hash after one entry.
+/// The running hash after applying the entry at `index`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct StateHash {
     pub index: u64,
-    /// Index after which the hash began.
+    /// The hash covers the entries after this index.
     pub since: u64,
     pub digest: Digest,
 }
 
-/// The newest entries' hashes, without gaps.
+/// The hashes of the most recent entries, with consecutive indexes.
 #[derive(Debug)]
 pub(crate) struct Digests {
     stamps: VecDeque<StateHash>,
@@ -39,7 +40,7 @@ impl Digests {
     pub(crate) fn push(&mut self, stamp: StateHash) {
         assert!(stamp.index > self.newest.index, "entries come in order");
         if stamp.index != self.newest.index + 1 {
-            // A group's log does not begin with entry 1.
+            // Indexes can jump, because a group's log does not begin at entry 1.
             self.stamps.clear();
         }
         if self.stamps.len() == REMEMBERED {
@@ -49,7 +50,7 @@ impl Digests {
         self.newest = stamp;
     }
 
-    /// The hash after an entry, if that is remembered.
+    /// Returns the hash after the entry at `index`, if it is still retained.
     pub(crate) fn at(&self, index: u64) -> Option<StateHash> {
         let first = self.stamps.front()?.index;
         let place = usize::try_from(index.checked_sub(first)?).ok()?;

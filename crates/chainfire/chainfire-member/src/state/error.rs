@@ -1,8 +1,7 @@
-//! Errors of the stored state.
+//! Errors from reading and writing the stored state.
 
 use kv_engine::EngineError;
 
-/// Why storage failed.
 #[derive(Debug, thiserror::Error)]
 pub enum StorageError {
     #[error(transparent)]

@@ -1,4 +1,5 @@
-//! Unreadable or stale input stops the state machine, and a restored state forgets the old cluster.
+//! Tests that corrupt or stale input stops the state machine, and that a restored state drops everything
+//! specific to the old cluster.
 
 use std::{sync::Arc, time::Instant};
 
@@ -19,7 +20,7 @@ use crate::state::{
     record_check::RecordCheck,
 };
 
-/// An incomplete varint, which no message decodes from.
+/// A truncated varint, which is not a valid encoding of any message.
 const UNREADABLE: &[u8] = b"\xff";
 
 struct Member {

@@ -12,7 +12,7 @@ use crate::state::{
     tables::Tables,
 };
 
-/// A checksum and what it is of.
+/// A checksum and the range of revisions that it covers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Hashed {
     pub hash: u32,
@@ -20,14 +20,15 @@ pub struct Hashed {
     pub compacted: i64,
 }
 
-/// Why there is no checksum of a revision.
+/// The reason why a revision cannot be hashed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum NoHash {
     Future,
     Compacted,
 }
 
-/// Of all versions that can be read at the compacted revision or between it and `revision` (0: the newest).
+/// Hashes all key versions that are readable from the compacted revision up to `revision`. A revision of 0
+/// means the latest.
 pub fn hash_kv(tables: &Tables, revision: i64) -> Result<Result<Hashed, NoHash>, StorageError> {
     let snapshot = tables.engine.snapshot()?;
     let meta = meta(tables, &snapshot)?;
@@ -47,7 +48,7 @@ pub fn hash_kv(tables: &Tables, revision: i64) -> Result<Result<Hashed, NoHash>,
     }))
 }
 
-/// Of everything that is replicated.
+/// Hashes the key versions, leases, auth records and alarms.
 pub fn hash_all(tables: &Tables) -> Result<Hashed, StorageError> {
     let snapshot = tables.engine.snapshot()?;
     let meta = meta(tables, &snapshot)?;
@@ -80,8 +81,10 @@ fn meta(tables: &Tables, snapshot: &Snapshot) -> Result<MetaRecord, StorageError
     }))
 }
 
-/// The newest version of a key at the compacted revision counts unless it is a deletion; of those after it, all do.
-/// What lies behind may or may not be reclaimed yet.
+/// Adds key versions to the digest: each key's latest version at the compacted revision, unless it is a
+/// deletion, and all later versions up to `revision`.
+///
+/// Older versions are skipped, because members may or may not have reclaimed them yet.
 fn add_versions(
     tables: &Tables,
     snapshot: &Snapshot,

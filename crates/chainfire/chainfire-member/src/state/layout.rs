@@ -9,17 +9,17 @@
 //!   members     id u64 BE, or "level"                                   -> MemberRecord, level u32 BE
 //!   meta        "state" -> MetaRecord, "reclaim" -> ReclaimRecord
 //! ```
-//! The end mark `00 01` sorts before every byte that may follow in a longer key, so a key's versions stand together and
-//! keys stand in their own order. A key may be [`chainfire_core::check::MAX_KEY_BYTES`] long, zeros counted twice: with
-//! mark and point that fits the engine's limit.
+//! The terminator `00 01` sorts before any continuation of a longer key, so the versions of a key are
+//! contiguous and keys retain their order. A key may be [`chainfire_core::check::MAX_KEY_BYTES`] long,
+//! counting zero bytes twice. With the terminator and the revision, that fits the engine's limit.
 
 use std::ops::Bound;
 
 use chainfire_core::{KeyRange, Point};
 
-/// Bytes of a point in a key.
+/// Size of an encoded revision and sub-revision.
 const POINT: usize = 12;
-/// What ends a key.
+/// Marks the end of an escaped key.
 const END: [u8; 2] = [0, 1];
 
 const _: () = assert!(
@@ -27,7 +27,7 @@ const _: () = assert!(
     "every key that the core accepts can be stored"
 );
 
-/// Key of a change: sorts as the point does.
+/// Encodes a revision and sub-revision so that the bytes sort in revision order.
 pub(crate) fn point_key(at: Point) -> [u8; POINT] {
     let mut key = [0; POINT];
     let (main, sub) = key.split_at_mut(8);
@@ -36,7 +36,7 @@ pub(crate) fn point_key(at: Point) -> [u8; POINT] {
     key
 }
 
-/// The point of a key.
+/// The inverse of [`point_key`].
 pub fn key_point(key: &[u8]) -> Option<Point> {
     let (main, rest) = key.split_first_chunk::<8>()?;
     let sub: [u8; 4] = rest.try_into().ok()?;
@@ -46,7 +46,7 @@ pub fn key_point(key: &[u8]) -> Option<Point> {
     })
 }
 
-/// What all versions of a key begin with, and of no other key.
+/// Returns the prefix that all versions of `key` share. No version of another key has it.
 pub(crate) fn history_prefix(key: &[u8]) -> Vec<u8> {
     let mut escaped = Vec::with_capacity(key.len() + END.len() + POINT);
     for byte in key {
@@ -59,20 +59,20 @@ pub(crate) fn history_prefix(key: &[u8]) -> Vec<u8> {
     escaped
 }
 
-/// Key of a version.
+/// Returns the `history` key of one version of `key`.
 pub(crate) fn history_key(key: &[u8], at: Point) -> Vec<u8> {
     let mut escaped = history_prefix(key);
     escaped.extend(point_key(at));
     escaped
 }
 
-/// Splits a version's key into its prefix and its point.
+/// Splits a `history` key into its prefix and its revision.
 pub(crate) fn split_history_key(key: &[u8]) -> Option<(&[u8], Point)> {
     let (prefix, point) = key.split_at_checked(key.len().checked_sub(POINT)?)?;
     Some((prefix, key_point(point)?))
 }
 
-/// The key that a prefix was made of.
+/// The inverse of [`history_prefix`]. Returns `None` if the prefix is malformed.
 pub(crate) fn unescape(prefix: &[u8]) -> Option<Vec<u8>> {
     let mut rest = prefix.strip_suffix(&END)?;
     let mut key = Vec::with_capacity(rest.len());
@@ -86,10 +86,11 @@ pub(crate) fn unescape(prefix: &[u8]) -> Option<Vec<u8>> {
     Some(key)
 }
 
-/// Start and end in a keyspace.
+/// The start and end of a range in a keyspace.
 pub(crate) type OwnedBounds = (Bound<Vec<u8>>, Bound<Vec<u8>>);
 
-/// Bounds of all versions of a range's keys; `None` when it has no key.
+/// Returns the `history` bounds that cover all versions of the keys in a range, or `None` if the range is
+/// empty.
 pub(crate) fn history_bounds(keys: &KeyRange) -> Option<OwnedBounds> {
     let (start, end) = keys.bounds()?;
     let last_of = |prefix: Vec<u8>| [prefix, vec![0xFF; POINT]].concat();
@@ -121,7 +122,8 @@ mod tests {
         assert_eq!(key_point(b"short"), None);
     }
 
-    /// Few different bytes, the dangerous ones among them, so that keys are often prefixes of each other.
+    /// Draws from a small alphabet that includes the escape bytes, so that keys are often prefixes of each
+    /// other.
     fn key() -> impl Strategy<Value = Vec<u8>> {
         prop::collection::vec(prop::sample::select(vec![0, 1, 2, b'a', 0xFE, 0xFF]), 1..6)
     }

@@ -43,38 +43,42 @@ use crate::{
     },
 };
 
-/// Memory for recent changes that watchers share, unless the configuration says otherwise, bytes.
+/// Default memory for the ring of recent changes that watchers share.
 pub const RING_BYTES: usize = 8 << 20;
-/// Sized for a store of metadata on a machine that runs nine other services.
+/// Sized for a metadata store on a host that runs nine other services.
 pub const ENGINE: EngineConfig = EngineConfig {
     cache_bytes: 8 << 20,
     memtable_bytes: 4 << 20,
     workers: 3,
 };
 
-/// Lease timers run on the leader only.
+/// Lease state that exists only on the leader, for one term.
 #[derive(Debug)]
 pub(crate) struct LeaderLeases {
     pub(crate) term: u64,
     pub(crate) timers: LeaseTimers,
-    /// Leases whose owners are back: what is stored for them is to be cleared.
+    /// Checkpointed leases with a pending renewal. Their checkpoints must be cleared first.
     pub(crate) to_clear: BTreeSet<i64>,
-    /// No remaining times are stored before this.
+    /// The earliest time for the next checkpoint.
     pub(crate) checkpoint_at_ms: u64,
 }
 
-/// What the services see of the state.
+/// The state that the services read.
+///
+/// Code that holds several locks takes `store` first.
 #[derive(Debug)]
 pub struct SharedState {
     store: RwLock<Store<EngineStore>>,
     ring: RwLock<EventRing>,
-    /// No watch stream is open, so the ring stays empty. Whoever misses a change there reads storage.
+    /// Set while no watch stream is open. The ring then stays empty, and a watcher that misses a change in it
+    /// reads storage.
     pub(crate) is_unwatched: AtomicBool,
     /// The newest revision whose changes are in the ring.
     revision: watch::Sender<i64>,
+    /// `Some` while this member is the leader.
     leading: Mutex<Option<LeaderLeases>>,
     members: RwLock<MemberTable>,
-    /// The set of leases changed.
+    /// Wakes the lessor when a lease is granted or revoked, or a checkpoint needs clearing.
     pub(crate) leases_changed: Notify,
     pub auth: Arc<AuthState>,
     pub activity: Activity,
@@ -85,7 +89,7 @@ pub struct SharedState {
     stored_bytes: AtomicU64,
     /// A copy of the store's `NOSPACE` alarm, so that a proposal does not wait for the lock that an apply holds.
     no_space_alarm: AtomicBool,
-    /// Seconds that writes to the engine, and its syncs, took.
+    /// Durations of engine writes and syncs, in seconds.
     pub(crate) commit_times: Histogram,
     clock: Clock,
 }
@@ -107,8 +111,8 @@ impl SharedState {
         self.ring.write().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The newest revision whose changes are in the ring: of the store, but for the moment of an apply. Nobody has been
-    /// told of a newer one.
+    /// The newest revision that has been published to watchers. It equals the store's revision, except during
+    /// an apply. No client has been told of a newer one.
     pub fn revision(&self) -> i64 {
         *self.revision.borrow()
     }
@@ -117,7 +121,7 @@ impl SharedState {
         self.leading.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// What is known of every id that was ever a member's.
+    /// The records of all current and former members.
     pub fn members(&self) -> RwLockReadGuard<'_, MemberTable> {
         self.members.read().unwrap_or_else(PoisonError::into_inner)
     }
@@ -126,7 +130,8 @@ impl SharedState {
         self.members.write().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The hash after an entry, if it is remembered; that of the newest one for an index beyond it.
+    /// Returns the running hash after the entry at `index`, if it is still retained. For an index that is not
+    /// applied yet, returns the latest hash.
     pub fn stamp(&self, index: u64) -> Option<StateHash> {
         let digests = self.digests();
         digests.at(index.min(digests.newest().index))
@@ -136,14 +141,16 @@ impl SharedState {
         self.digests.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Logical bytes that count against the quota: what is stored and not given back yet.
+    /// Logical bytes that count against the quota: stored and not yet reclaimed.
     pub(crate) fn live_bytes(&self) -> u64 {
         let stored = self.stored_bytes.load(Ordering::Relaxed);
         stored.saturating_sub(self.reclaimer.freed_bytes())
     }
 
-    /// etcd's database size and the part of it in use. The engine compresses, so the files may be smaller than what counts
-    /// against the quota; the size is the larger of the two, because alerts compare it with the quota.
+    /// Returns etcd's database size and the part of it that is in use.
+    ///
+    /// The engine compresses, so its files may be smaller than the bytes that count against the quota. The
+    /// size is the larger of the two, because alerts compare it with the quota.
     pub fn sizes(&self) -> (u64, u64) {
         let in_use = self.live_bytes();
         (self.tables.engine.data_bytes().unwrap_or(0).max(in_use), in_use)
@@ -165,12 +172,12 @@ impl SharedState {
         self.revision.subscribe()
     }
 
-    /// Milliseconds on the clock of lease timers.
+    /// The current time on the lease timers' clock.
     pub(crate) fn now_ms(&self) -> u64 {
         self.clock.now_ms()
     }
 
-    /// Takes note of a round that was committed.
+    /// Records the size and hashes of an applied batch, and wakes the reclaimer if the batch compacted.
     fn note(&self, stored_bytes: u64, stamps: Vec<StateHash>, compacted: bool) {
         self.stored_bytes.store(stored_bytes, Ordering::Relaxed);
         let mut digests = self.digests();
@@ -181,6 +188,7 @@ impl SharedState {
         }
     }
 
+    /// Makes a batch's changes visible to watchers. The ring is updated before the revision is announced.
     fn publish(&self, changes: Vec<(i64, Vec<Event>)>, revision: i64) {
         if changes.is_empty() {
             return;
@@ -198,14 +206,14 @@ impl SharedState {
     }
 }
 
-/// The writer of [`SharedState`].
+/// The Raft state machine, and the only writer of [`SharedState`].
 pub struct Machine {
     shared: Arc<SharedState>,
     applied: u64,
 }
 
 impl Machine {
-    /// Opens the state in the folder `dir`.
+    /// Opens the state stored in `dir`.
     pub(crate) fn on_disk(
         dir: &Path,
         ring_bytes: usize,
@@ -259,9 +267,10 @@ impl Machine {
         ))
     }
 
-    /// Makes the state the beginning of another cluster: its log is as good as empty (entry `applied` is the first that
-    /// there could be), its revision `bump` higher, and unless that is 0, all history before is forgotten.
-    /// Returns the revision.
+    /// Turns this state into the initial state of a new cluster, and returns its revision.
+    ///
+    /// The applied index becomes `applied`, where the new cluster's empty log starts. The revision increases
+    /// by `bump`. If `bump` is not 0, all earlier history is compacted.
     pub fn rebase(&mut self, applied: u64, bump: u32) -> Result<i64, MachineError> {
         let mut store = self.shared.store_mut();
         let revision = store
@@ -273,8 +282,8 @@ impl Machine {
         }
         let auth = store.auth().clone();
         store.storage_mut().put_auth(&auth, &[AuthChange::Settings]);
-        // Leases get their full time again; who the members are begins anew, under ids never used before.
-        // The log begins anew as well: lives of the old one mean nothing.
+        // Leases get their full TTL again. Their grant indexes are reset, because they refer to the old log.
+        // The member table is cleared too: the new cluster's members get ids that were never used.
         let leases: Vec<SavedLease> = store
             .leases()
             .iter()
@@ -294,7 +303,7 @@ impl Machine {
             since: applied,
             digest: Digest::default(),
         };
-        // Alarms were about members that are none any more.
+        // The alarms refer to members of the old cluster.
         let meta = MetaRecord {
             alarms: Vec::new(),
             ..meta_of(&store, stamp)
@@ -307,7 +316,8 @@ impl Machine {
         Ok(revision)
     }
 
-    /// Stores what an entry changed of auth; the token that it gave out, if it did.
+    /// Stages an entry's auth changes and updates the token table. Returns the token that the entry issued,
+    /// if any.
     fn take_auth(
         &self,
         store: &mut Store<EngineStore>,
@@ -322,14 +332,14 @@ impl Machine {
         self.shared.auth.take(index, changes)
     }
 
-    /// Plants a bug, for tests of the simulator's checkers.
+    /// Injects a bug, to test the simulator's checkers.
     #[cfg(feature = "planted-bugs")]
     pub(crate) fn plant(&self, bug: Option<chainfire_core::faulty::PlantedBug>) {
         self.shared.store_mut().plant(bug);
     }
 
-    /// Tells the timers what began and what ended, in the order of the log. The caller holds the store: who decides about
-    /// a lease sees it and its timer as of one entry.
+    /// Starts and stops lease timers in log order. The caller must hold the store's write lock, so that the
+    /// lessor always sees a lease and its timer as of the same entry.
     fn note_leases(&self, changes: &[LeaseChange]) {
         if changes.is_empty() {
             return;
@@ -347,7 +357,7 @@ impl Machine {
     }
 }
 
-/// What the tables hold.
+/// The state as loaded from the tables.
 struct Loaded {
     store: Store<EngineStore>,
     stamp: StateHash,
@@ -384,7 +394,7 @@ fn load(tables: &Tables) -> Result<Loaded, StorageError> {
     })
 }
 
-/// What is stored beside the changes of a round.
+/// Builds the metadata record that is committed atomically with a batch's changes.
 fn meta_of(store: &Store<EngineStore>, stamp: StateHash) -> MetaRecord {
     MetaRecord {
         applied: stamp.index,
@@ -398,21 +408,21 @@ fn meta_of(store: &Store<EngineStore>, stamp: StateHash) -> MetaRecord {
     }
 }
 
-/// A lease began or ended.
+/// A lease was granted, or was revoked or expired.
 enum LeaseChange {
     Granted(SavedLease),
     Ended(i64),
 }
 
-/// What one entry does.
+/// The result of applying one log entry.
 enum Effect {
     Nothing,
-    /// Something about members.
+    /// The reply to an entry that updates the member table.
     Members(ReplyBody),
     Command(Applied),
 }
 
-/// Applies one entry. What it changes goes into the hash.
+/// Applies one entry to the store, and adds its effects to the running hash.
 fn apply_entry(
     store: &mut Store<EngineStore>,
     members: &mut MemberTable,
@@ -439,6 +449,8 @@ fn apply_entry(
             entry.index
         )
     })?;
+    // Expiries and checkpoints are based on one leader's clock. If the entry was committed in another term,
+    // that leader had been deposed and may have missed renewals, so the entry is ignored.
     let by_clock_of = match &body {
         LogBody::Expire(expire) => Some(expire.term),
         LogBody::Checkpoint(checkpoint) => Some(checkpoint.term),
@@ -467,7 +479,7 @@ fn apply_entry(
         }
         body => body,
     };
-    // A grant's place in the log tells its lease from the ones that had its id before.
+    // The grant's log index distinguishes this lease from earlier ones with the same id.
     let life = if members.level() >= LEASE_LIVES {
         entry.index
     } else {
@@ -584,7 +596,8 @@ impl StateMachine for Machine {
         store.storage_mut().commit(&meta)?;
         self.shared.commit_times.observe(start.elapsed().as_secs_f64());
         if let Some(index) = auth_changed {
-            // Before the lock goes: whoever sees what was applied after a change of rights sees the change.
+            // Publish while the store is still locked. A reader that sees data applied after an auth change
+            // then also sees that change.
             self.shared.auth.publish(store.auth(), index);
         }
         self.note_leases(&leases);
@@ -620,7 +633,8 @@ impl StateMachine for Machine {
             .downcast::<Sink>()
             .map_err(|_| "the sink is not of this machine")?;
         let tables = &self.shared.tables;
-        // Readers wait: what they fetch must fit the index that they looked at.
+        // Block readers during the swap, so that the values they fetch match the in-memory index that they
+        // used.
         let mut store = self.shared.store_mut();
         let pause = self.shared.reclaimer.pause();
         sink.0.finish()?;
@@ -673,9 +687,10 @@ impl SnapshotSource for Source {
     }
 }
 
-/// The pair that an event replaced: what a watcher calls `prev_kv`. One read of storage, without the store's lock (but to
-/// ask what is compacted). `None` where there was none, and where compaction has forgotten it: as in etcd, the pair before
-/// an event at the compacted revision is gone.
+/// Returns the key-value pair that an event replaced, which watchers receive as `prev_kv`.
+///
+/// The store's lock is taken only to read the compacted revision. Returns `None` if the key did not exist or
+/// the pair has been compacted. As in etcd, that includes the pair before an event at the compacted revision.
 pub(crate) fn previous(
     shared: &SharedState,
     event: &Event,
@@ -685,7 +700,7 @@ pub(crate) fn previous(
         return Ok(None);
     }
     let mut at = event.prev;
-    // A key that changes twice in one revision: what counts is the pair before the revision.
+    // If the key changed several times in one revision, return the pair from before that revision.
     while let Some(same) = at.filter(|at| at.main >= revision) {
         at = shared.tables.get(same)?.and_then(|event| event.prev);
     }
@@ -701,7 +716,7 @@ mod tests {
     fn an_entry_of_an_unknown_kind_stops_the_member() {
         let engine = Engine::memory(&kv_engine::MemoryDisk::new());
         let (mut machine, _) = Machine::open(engine, Clock::start(), RING_BYTES).unwrap();
-        // Field 1000, a message of no bytes: what a later release might write.
+        // An empty message in field 1000, as a later release might write.
         let unknown = [0xc2, 0x3e, 0x00];
         let entry = Committed {
             index: 2,

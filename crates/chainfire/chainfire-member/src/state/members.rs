@@ -2,7 +2,7 @@
 //! `members`, with one record per ID and the cluster's feature level.
 //!
 //! ```text
-//!   (no record) --level entry or added--> known --publish--> published --removed--> removed, for ever
+//!   (no record) --level entry or added--> known --publish--> published --removed--> removed (final)
 //! ```
 
 use std::collections::BTreeMap;
@@ -14,39 +14,39 @@ use raft_host::{Membership, NodeId};
 
 use crate::state::error::StorageError;
 
-/// What this release understands. A release with a new kind of log entry raises it by one; entries of that kind are
-/// proposed only when the cluster's level is as high.
+/// The feature level that this release supports. A release that adds a kind of log entry increments it, and
+/// such entries are proposed only once the cluster's level is that high.
 ///
-/// 1: entries about members (tag 11), checkpoints of leases (tag 10).
-/// 2: leases are told from earlier ones with their id.
+/// - 1: member entries (tag 11) and lease checkpoints (tag 10).
+/// - 2: leases record the log index of their grant, to distinguish leases with the same id.
 pub(crate) const LEVEL: u32 = 2;
-/// The level at which entries about members and checkpoints of leases are understood.
+/// The feature level that allows member entries and lease checkpoints.
 pub(crate) const MEMBER_ENTRIES: u32 = 1;
-/// The level from which on stored leases say which lease of their id they are.
+/// The feature level from which stored leases include the log index of their grant.
 pub(crate) const LEASE_LIVES: u32 = 2;
-/// Key of the cluster's level; ids have eight bytes.
+/// Key of the cluster's feature level. It cannot collide with a member id, which has eight bytes.
 const LEVEL_KEY: &[u8] = b"level";
 
-/// What a member says of itself.
+/// The attributes that a member publishes about itself.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct MemberRecord {
-    /// Its name; empty until it has started.
+    /// Empty until the member has started.
     #[prost(string, tag = "1")]
     pub name: String,
     #[prost(string, repeated, tag = "2")]
     pub client_urls: Vec<String>,
-    /// The random number of its log; 0 until it has started.
+    /// The random id stored with the member's Raft log; 0 until the member has started.
     #[prost(fixed64, tag = "3")]
     pub disk: u64,
-    /// What it understands: see [`LEVEL`].
+    /// The feature level that the member supports; see [`LEVEL`].
     #[prost(uint32, tag = "4")]
     pub(crate) level: u32,
-    /// It is no member any more; its id is never used again.
+    /// The member has been removed. Its id is never reused.
     #[prost(bool, tag = "5")]
     pub removed: bool,
 }
 
-/// An entry about members in the log.
+/// A log entry that updates the member table.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct MembersEntry {
     #[prost(oneof = "MembersBody", tags = "1, 2")]
@@ -61,7 +61,7 @@ pub enum MembersBody {
     Level(RaiseLevel),
 }
 
-/// A member tells of itself.
+/// Publishes a member's attributes.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct Publish {
     #[prost(uint64, tag = "1")]
@@ -70,33 +70,33 @@ pub struct Publish {
     pub record: Option<MemberRecord>,
 }
 
-/// All members understand `level`.
+/// Raises the cluster's feature level, after all members have reported that they support it.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct RaiseLevel {
     #[prost(uint32, tag = "1")]
     pub(crate) level: u32,
-    /// The members at that time: those of the cluster's beginning were not added by an entry.
+    /// The current members. The initial members get their records here, because no log entry added them.
     #[prost(uint64, repeated, tag = "2")]
     pub members: Vec<u64>,
 }
 
-/// A pair for the keyspace.
+/// A key and value to write to the `members` keyspace.
 pub(crate) type Write = (Vec<u8>, Vec<u8>);
 
-/// The whole keyspace, in memory: a record for each id ever used.
+/// An in-memory copy of the `members` keyspace, with a record for every id ever used.
 #[derive(Debug, Default, Clone, PartialEq)]
 pub struct MemberTable {
     level: u32,
     records: BTreeMap<NodeId, MemberRecord>,
 }
 
-/// How the cluster's level is stored.
+/// Encodes the cluster's feature level for storage.
 pub(crate) fn level_pair(level: u32) -> Write {
     (LEVEL_KEY.to_vec(), level.to_be_bytes().to_vec())
 }
 
 impl MemberTable {
-    /// Reads what [`MemberTable::apply`] and [`MemberTable::changed`] gave to write.
+    /// Rebuilds the table from the writes that [`MemberTable::apply`] and [`MemberTable::changed`] returned.
     pub fn load(pairs: impl Iterator<Item = (Bytes, Bytes)>) -> Result<MemberTable, StorageError> {
         let damaged = || StorageError::Record {
             what: "a member".into(),
@@ -115,27 +115,27 @@ impl MemberTable {
         Ok(table)
     }
 
-    /// What every member understands; 0: not all have said so yet.
+    /// The feature level that every member supports. It is 0 until all members have reported theirs.
     pub(crate) fn level(&self) -> u32 {
         self.level
     }
 
-    /// The record of an id ever used.
+    /// Returns the record of a current or former member.
     pub fn get(&self, id: NodeId) -> Option<&MemberRecord> {
         self.records.get(&id)
     }
 
-    /// Whether this id was a member and is none any more.
+    /// Whether this id belongs to a removed member.
     pub(crate) fn is_removed(&self, id: NodeId) -> bool {
         self.get(id).is_some_and(|record| record.removed)
     }
 
-    /// The disk that a member published, if it has.
+    /// Returns the disk id that a member has published, if any.
     pub fn disk(&self, id: NodeId) -> Option<u64> {
         self.get(id).map(|record| record.disk).filter(|disk| *disk != 0)
     }
 
-    /// Applies an entry: what to write, or why it has no effect.
+    /// Applies an entry and returns the writes to persist. On error, nothing needs to be written.
     pub(crate) fn apply(&mut self, entry: MembersEntry) -> Result<Vec<Write>, OpError> {
         match entry.body {
             Some(MembersBody::Publish(publish)) => self.publish(publish),
@@ -145,12 +145,12 @@ impl MemberTable {
     }
 
     fn publish(&mut self, publish: Publish) -> Result<Vec<Write>, OpError> {
-        // A first member of a restored cluster has no record yet, although the level is known.
+        // An initial member of a restored cluster has no record yet, although the level is already set.
         let known = self.records.entry(publish.id).or_default();
         let Some(mut record) = publish.record.filter(|_| !known.removed) else {
             return Err(OpError::MemberNotFound);
         };
-        // A member under its old id on a new disk has forgotten what it promised.
+        // A member that reuses its id with a new disk has lost the votes and entries that it acknowledged.
         if known.disk != 0 && record.disk != known.disk {
             return Err(OpError::MemberExists);
         }
@@ -171,7 +171,8 @@ impl MemberTable {
         writes
     }
 
-    /// Raft's configuration changed: notes new ids, and those that are gone, for ever. What to write.
+    /// Adds records for new members in Raft's configuration, and permanently marks missing ones as removed.
+    /// Returns the writes to persist.
     pub(crate) fn changed(&mut self, membership: &Membership) -> Vec<Write> {
         let mut writes = Vec::new();
         for member in &membership.members {
@@ -286,16 +287,20 @@ mod tests {
         assert!(table.is_removed(3) && !table.is_removed(2) && table.get(4).is_none());
         assert_eq!((table.level(), table.disk(1), table.disk(2)), (1, Some(7), None));
         write(table.changed(&membership(&[1, 2, 3])));
-        assert!(table.is_removed(3), "an id never comes back");
+        assert!(table.is_removed(3), "a removed id stays removed");
         write(table.apply(publish(8, 1)).unwrap());
-        assert_eq!(table.disk(8), Some(1), "of a restored cluster");
+        assert_eq!(
+            table.disk(8),
+            Some(1),
+            "an initial member of a restored cluster needs no prior record"
+        );
         write(table.apply(level(0, &[])).unwrap());
-        assert_eq!(table.level(), 1, "the level never falls");
+        assert_eq!(table.level(), 1, "the level never decreases");
         let pairs = stored.into_iter().map(|(k, v)| (Bytes::from(k), Bytes::from(v)));
         assert_eq!(
             MemberTable::load(pairs).unwrap(),
             table,
-            "what was written is what was known"
+            "the stored table equals the in-memory table"
         );
     }
 }

@@ -14,12 +14,16 @@ use crate::state::{
     tables::Tables,
 };
 
-/// The present layout. 0: `revisions`, `leases` and `meta` only. 1: also `history` and `keys`, and `prev` in events.
+/// The current storage layout.
+///
+/// - 0: only the `revisions`, `leases` and `meta` keyspaces.
+/// - 1: adds `history` and `keys`, and `prev` in events.
 pub const LAYOUT: u32 = 1;
-/// Changes written in one batch.
+/// A batch is written once it holds this many operations.
 const BATCH: usize = 1024;
 
-/// Brings the tables to the present layout. Killed half-way, it begins again.
+/// Migrates the tables to the current layout. The new layout number is written last, so after a crash the
+/// migration starts over.
 pub(crate) fn migrate(tables: &Tables) -> Result<(), StorageError> {
     let Some(meta) = tables.meta()? else {
         return Ok(());
@@ -46,7 +50,8 @@ pub(crate) fn migrate(tables: &Tables) -> Result<(), StorageError> {
     finish(tables, &meta, live, stored_bytes)
 }
 
-/// Writes every change anew, with what it replaced, and its version; the live keys and the logical bytes of all.
+/// Rewrites every event with its `prev` link and its `history` record. Returns the live keys and the total
+/// logical bytes.
 fn rewrite(tables: &Tables) -> Result<(BTreeMap<Bytes, Version>, u64), StorageError> {
     let snapshot = tables.engine.snapshot()?;
     let mut live: BTreeMap<Bytes, Version> = BTreeMap::new();
@@ -72,6 +77,7 @@ fn rewrite(tables: &Tables) -> Result<(BTreeMap<Bytes, Version>, u64), StorageEr
     Ok((live, stored_bytes))
 }
 
+/// Writes the `keys` keyspace, then the metadata that marks the migration as complete.
 fn finish(
     tables: &Tables,
     meta: &MetaRecord,
@@ -93,7 +99,7 @@ fn finish(
         ..meta.clone()
     };
     batch.put(&tables.meta, META_KEY, meta.encode_to_vec());
-    // An earlier release reclaimed in the same step as it compacted.
+    // Earlier releases reclaimed space during the compaction itself, so nothing is pending.
     let reclaimed = ReclaimRecord {
         done: meta.compacted,
         next_main: meta.compacted.max(0),

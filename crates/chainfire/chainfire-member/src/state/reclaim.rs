@@ -1,8 +1,9 @@
 //! Reclaims space after a compaction, in small steps in the background.
 //!
-//! A compaction moves a mark (see [`chainfire_core::reclaim`]). The worker walks the changes up to that mark and deletes the
-//! versions they superseded. Its progress is written in the same batch as the deletions, so it may be killed at any point. It
-//! never holds the store's lock. Progress is local: members may be at different positions.
+//! A compaction only advances the compacted revision (see [`chainfire_core::reclaim`]). The reclaimer scans
+//! the events up to that revision and deletes the versions that they superseded. Its progress is written in
+//! the same batch as the deletions, so a crash at any point is safe. It never holds the store's lock.
+//! Progress is not replicated, so members may be at different positions.
 
 use std::sync::{
     Mutex, MutexGuard, PoisonError,
@@ -22,20 +23,20 @@ use crate::state::{
     tables::{Tables, decode_history},
 };
 
-/// Changes looked at in one step.
+/// Maximum number of events scanned in one step.
 const STEP_EVENTS: usize = 256;
-/// Bytes of changes looked at in one step (the last one may go beyond).
+/// A step ends once it has scanned this many bytes of events, so its last event may exceed the limit.
 const STEP_BYTES: usize = 1 << 20;
 
-/// The worker of one member, and what others may know of it.
+/// Reclaims compacted versions and publishes its progress.
 #[derive(Debug)]
 pub(crate) struct Reclaimer {
     tables: Tables,
     /// Held during a step, and while the tables are replaced.
     gate: Mutex<()>,
-    /// Something was compacted, or the tables were replaced.
+    /// Notified after a compaction, and after the tables are replaced.
     pub(crate) wake: Notify,
-    /// Compacted revision whose space is completely given back.
+    /// The highest compacted revision whose space has been fully reclaimed.
     done: watch::Sender<i64>,
     freed_bytes: AtomicU64,
 }
@@ -52,12 +53,13 @@ impl Reclaimer {
         })
     }
 
-    /// No step runs while this lives: for whoever replaces the tables. Call [`Reclaimer::reload`] afterwards.
+    /// Blocks steps while the guard is held, so that the tables can be replaced. Call [`Reclaimer::reload`]
+    /// after replacing them.
     pub(crate) fn pause(&self) -> MutexGuard<'_, ()> {
         self.gate.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Looks at the tables anew after they were replaced.
+    /// Reloads the progress after the tables were replaced.
     pub(crate) fn reload(&self) -> Result<(), StorageError> {
         self.publish(&self.tables.reclaimed()?);
         self.wake.notify_one();
@@ -69,17 +71,17 @@ impl Reclaimer {
         self.done.send_replace(record.done);
     }
 
-    /// Logical bytes given back ever.
+    /// Total logical bytes reclaimed so far.
     pub(crate) fn freed_bytes(&self) -> u64 {
         self.freed_bytes.load(Ordering::Relaxed)
     }
 
-    /// The compacted revision whose space is completely given back, and its changes.
+    /// Subscribes to the highest compacted revision whose space has been fully reclaimed.
     pub(crate) fn done(&self) -> watch::Receiver<i64> {
         self.done.subscribe()
     }
 
-    /// Takes one step; false when there is nothing to do until the next compaction.
+    /// Runs one step. Returns false if there is nothing more to do until the next compaction.
     pub(crate) fn step(&self) -> Result<bool, StorageError> {
         let _gate = self.pause();
         let compacted = self.tables.meta()?.map_or(-1, |meta| meta.compacted);
@@ -93,7 +95,8 @@ impl Reclaimer {
         let target = record.target;
         let mut batch = Batch::new();
         if self.walk(&mut record, target, &mut batch)? {
-            // The events of the mark itself are walked again next time: a deletion among them is still wanted.
+            // The next pass rescans the events at `target`, because a deletion at the compacted revision must
+            // be kept for now.
             record.done = target;
             record.next_main = target;
             record.next_sub = 0;
@@ -104,7 +107,8 @@ impl Reclaimer {
         Ok(record.done < compacted)
     }
 
-    /// Puts into the batch what some changes made superfluous; whether those were the last ones.
+    /// Scans the next events and adds the deletions of the versions that they superseded to `batch`. Returns
+    /// true if the scan reached the compacted revision.
     fn walk(
         &self,
         record: &mut ReclaimRecord,
@@ -129,7 +133,7 @@ impl Reclaimer {
             bytes += event.weight();
             for gone in superfluous(at, &event, compacted) {
                 let key = history_key(&event.kv.key, gone);
-                // Not there: an earlier walk over the same change took it.
+                // An earlier pass over the same event has already deleted it.
                 let Some(version) = snapshot.get(&tables.history, &key)? else {
                     continue;
                 };

@@ -1,5 +1,7 @@
-//! The records in the Raft log and in the engine. Fields are only added, with new numbers: the next release replays this
-//! release's log, and both run side by side during an upgrade.
+//! Protobuf records stored in the Raft log and in the engine.
+//!
+//! Fields may only be added, with new tags. The next release replays this release's log, and both run side by
+//! side during an upgrade.
 
 use bytes::Bytes;
 use chainfire_client::wire::etcdserverpb as pb;
@@ -10,7 +12,7 @@ use crate::{
     state::members::MembersEntry,
 };
 
-/// A command in the log.
+/// A command in the Raft log.
 #[derive(Clone, PartialEq, prost::Message)]
 pub(crate) struct LogRecord {
     #[prost(oneof = "LogBody", tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12")]
@@ -43,35 +45,40 @@ pub enum LogBody {
     Members(MembersEntry),
     #[prost(message, tag = "9")]
     Auth(AuthRecord),
-    /// The running hash begins anew here on every member (see `crate::peer::consistency`).
+    /// Restarts the running state hash on every member (see `crate::peer::consistency`).
     #[prost(message, tag = "12")]
     RestartDigest(RestartDigest),
 }
 
-/// Nothing but the place of its entry.
+/// Has no fields, because only the entry's log index matters.
 #[derive(Clone, Copy, PartialEq, prost::Message)]
 pub struct RestartDigest {}
 
-/// Leases that ran out by the clock of the leader of `term`. In another term it is void: the next leader has given
-/// every lease its full time again.
+/// Revokes leases that expired on the clock of the leader of `term`.
+///
+/// The entry is ignored if it is committed in another term, because the next leader has restarted every
+/// lease's timer.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct ExpireLeases {
     #[prost(int64, repeated, tag = "1")]
     pub(crate) ids: Vec<i64>,
     #[prost(uint64, tag = "2")]
     pub term: u64,
-    /// Which lease of each id it was, see `chainfire_core::Lease::life`; none: an earlier release's leader.
+    /// Log index of each lease's grant; see `chainfire_core::Lease::life`. Empty if the leader ran an earlier
+    /// release.
     #[prost(uint64, repeated, tag = "3")]
     pub(crate) lives: Vec<u64>,
 }
 
-/// What is left of leases by the clock of the leader of `term`, for the leader after it. In another term it is void:
-/// that leader has counted on from what was stored when its term began.
+/// Stores the remaining TTL of leases, as measured by the leader of `term`, for the next leader.
+///
+/// The entry is ignored if it is committed in another term, because that term's leader started its timers
+/// from the values stored when it took over.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct CheckpointLeases {
     #[prost(int64, repeated, tag = "1")]
     pub(crate) ids: Vec<i64>,
-    /// Seconds, one for each id; 0 clears what is stored.
+    /// Remaining seconds for each id. 0 clears the checkpoint.
     #[prost(int64, repeated, tag = "2")]
     pub remaining_s: Vec<i64>,
     #[prost(uint64, tag = "3")]
@@ -81,9 +88,10 @@ pub struct CheckpointLeases {
     pub(crate) lives: Vec<u64>,
 }
 
-/// A lease in keyspace `leases`: time to live, then what is left of it for the next leader (0: all), then which lease of
-/// its id it is, big endian. The earliest releases wrote the first only; the third stands only where every member
-/// understands it.
+/// Encodes a lease for the `leases` keyspace as big-endian 64-bit words: the TTL, the checkpointed remaining
+/// TTL (0 means the full TTL), and the log index of the grant.
+///
+/// The earliest releases wrote only the first word. The third is written only if every member supports it.
 pub(crate) fn lease_value(lease: &SavedLease) -> Vec<u8> {
     let mut value = [lease.ttl_s.to_be_bytes(), lease.remaining_s.to_be_bytes()].concat();
     if lease.life != 0 {
@@ -92,7 +100,7 @@ pub(crate) fn lease_value(lease: &SavedLease) -> Vec<u8> {
     value
 }
 
-/// A stored lease.
+/// Decodes a lease written by any release. Returns `None` if it is malformed.
 pub fn value_lease(id: i64, value: &[u8]) -> Option<SavedLease> {
     let (words, []) = value.as_chunks::<8>() else {
         return None;
@@ -111,7 +119,8 @@ pub fn value_lease(id: i64, value: &[u8]) -> Option<SavedLease> {
     })
 }
 
-/// The state machine's answer, from the Raft thread to the waiting call of the same process; never stored.
+/// The state machine's reply, passed from the Raft thread to the waiting request in the same process. It is
+/// never stored.
 #[derive(Clone, PartialEq, prost::Message)]
 pub(crate) struct ReplyRecord {
     #[prost(oneof = "ReplyBody", tags = "1, 2, 3, 4, 5, 6, 7, 15")]
@@ -120,7 +129,7 @@ pub(crate) struct ReplyRecord {
 
 #[derive(Clone, PartialEq, prost::Oneof)]
 pub enum ReplyBody {
-    /// Place in [`error::TABLE`].
+    /// The command was rejected. Holds the error's index in [`error::TABLE`].
     #[prost(uint32, tag = "1")]
     Refused(u32),
     #[prost(message, tag = "2")]
@@ -131,7 +140,7 @@ pub enum ReplyBody {
     Txn(pb::TxnResponse),
     #[prost(message, tag = "5")]
     Granted(pb::LeaseGrantResponse),
-    /// Done; the store's revision afterwards.
+    /// Success without a payload. Holds the store's revision after the command.
     #[prost(int64, tag = "6")]
     Done(i64),
     #[prost(message, tag = "7")]
@@ -140,7 +149,7 @@ pub enum ReplyBody {
     Token(TokenReply),
 }
 
-/// A token was given out.
+/// The reply to a successful authentication.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct TokenReply {
     #[prost(string, tag = "1")]
@@ -167,7 +176,7 @@ impl ReplyBody {
     }
 }
 
-/// One change, in keyspace `revisions`, under `point_key`.
+/// One event in the `revisions` keyspace, keyed by `point_key`.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct EventRecord {
     #[prost(bytes = "bytes", tag = "1")]
@@ -176,12 +185,12 @@ pub struct EventRecord {
     pub value: Bytes,
     #[prost(int64, tag = "3")]
     pub create_revision: i64,
-    /// 0: a deletion.
+    /// 0 marks a deletion.
     #[prost(int64, tag = "4")]
     pub version: i64,
     #[prost(int64, tag = "5")]
     pub lease: i64,
-    /// Where the version that it replaced stands; 0: there was none.
+    /// Revision of the version that this event replaced, or 0 if there was none.
     #[prost(int64, tag = "6")]
     pub(crate) prev_main: i64,
     #[prost(uint32, tag = "7")]
@@ -223,7 +232,7 @@ impl EventRecord {
     }
 }
 
-/// The current version of a live key, in keyspace `keys`, under the key itself.
+/// The current version of a live key. Stored in the `keys` keyspace under the key itself.
 #[derive(Clone, Copy, PartialEq, prost::Message)]
 pub(crate) struct KeyRecord {
     #[prost(int64, tag = "1")]
@@ -262,12 +271,12 @@ impl KeyRecord {
     }
 }
 
-/// A version of a key, in keyspace `history`, under [`crate::state::layout::history_key`].
+/// One version of a key. Stored in the `history` keyspace under [`crate::state::layout::history_key`].
 #[derive(Clone, Copy, PartialEq, prost::Message)]
 pub(crate) struct HistoryRecord {
     #[prost(int64, tag = "1")]
     pub(crate) create_revision: i64,
-    /// 0: a deletion.
+    /// 0 marks a deletion.
     #[prost(int64, tag = "2")]
     pub(crate) version: i64,
     #[prost(int64, tag = "3")]
@@ -299,7 +308,7 @@ impl HistoryRecord {
     }
 }
 
-/// Everything that is not a change or a lease, in keyspace `meta` under `META_KEY`, written with every batch.
+/// Store-wide metadata. Stored in the `meta` keyspace under `META_KEY`, and written with every batch.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct MetaRecord {
     #[prost(uint64, tag = "1")]
@@ -308,23 +317,24 @@ pub struct MetaRecord {
     pub revision: i64,
     #[prost(int64, tag = "3")]
     pub compacted: i64,
-    /// Which keyspaces are complete; see [`crate::state::migrate::LAYOUT`].
+    /// The storage layout; see [`crate::state::migrate::LAYOUT`].
     #[prost(uint32, tag = "4")]
     pub layout: u32,
-    /// Logical bytes of all events ever stored; those of `ReclaimRecord::freed_bytes` are gone again.
+    /// Logical bytes of all events ever stored, including the `ReclaimRecord::freed_bytes` that have been
+    /// reclaimed.
     #[prost(uint64, tag = "5")]
     pub stored_bytes: u64,
     /// Running hash after `applied`.
     #[prost(fixed64, tag = "6")]
     pub digest: u64,
-    /// Log index after which the running hash began; hashes are comparable only where this is the same.
+    /// Log index after which the running hash started. Two hashes are comparable only if this is equal.
     #[prost(uint64, tag = "7")]
     pub digest_since: u64,
     #[prost(message, repeated, tag = "8")]
     pub alarms: Vec<AlarmRecord>,
 }
 
-/// An alarm that is on.
+/// An active alarm.
 #[derive(Clone, Copy, PartialEq, prost::Message)]
 pub struct AlarmRecord {
     /// As in etcd's `AlarmType`.
@@ -337,22 +347,24 @@ pub struct AlarmRecord {
 /// Key of a [`MetaRecord`] in keyspace `meta`.
 pub(crate) const META_KEY: &[u8] = b"state";
 
-/// How far the reclaiming of space is, in keyspace `meta` under [`RECLAIM_KEY`], written with every batch of it.
+/// The reclaimer's progress. Stored in the `meta` keyspace under [`RECLAIM_KEY`], and written with every
+/// batch of deletions.
 #[derive(Clone, Copy, PartialEq, prost::Message)]
 pub(crate) struct ReclaimRecord {
-    /// Compacted revision whose space is completely given back.
+    /// The highest compacted revision whose space has been fully reclaimed.
     #[prost(int64, tag = "1")]
     pub(crate) done: i64,
-    /// Where the walk through `revisions` goes on.
+    /// The position in `revisions` at which the scan resumes.
     #[prost(int64, tag = "2")]
     pub(crate) next_main: i64,
     #[prost(uint32, tag = "3")]
     pub(crate) next_sub: u32,
-    /// Logical bytes given back ever.
+    /// Total logical bytes reclaimed so far.
     #[prost(uint64, tag = "4")]
     pub(crate) freed_bytes: u64,
-    /// Compacted revision that the walk under way goes to; not beyond `done`: none is under way. A compaction
-    /// meanwhile waits for the next walk, which begins with the changes of this revision again.
+    /// The compacted revision at which the current pass ends. No pass is in progress if this is at most
+    /// `done`. A compaction during a pass is handled by the next one, which rescans the events of this
+    /// revision.
     #[prost(int64, tag = "5")]
     pub(crate) target: i64,
 }
@@ -386,7 +398,7 @@ mod tests {
     fn every_refusal_comes_back() {
         for (error, _, _) in error::TABLE {
             let ReplyBody::Refused(place) = ReplyBody::refused(*error) else {
-                unreachable!("it is a refusal")
+                unreachable!("expected a `Refused` reply")
             };
             assert_eq!(ReplyBody::error(place), *error);
         }

@@ -15,7 +15,7 @@ use crate::{
     },
 };
 
-/// Checks exported records one by one: that each can be read, and that they fit together.
+/// Checks that each exported record can be decoded, and that the records are consistent with each other.
 #[derive(Debug, Default)]
 pub struct RecordCheck {
     newest: i64,
@@ -67,7 +67,7 @@ impl RecordCheck {
         Ok(())
     }
 
-    /// Whether what was seen is the state at `revision` and `applied`.
+    /// Checks that the records seen so far are the state at `revision` and log index `applied`.
     pub fn agrees_with(&self, revision: i64, applied: u64) -> Result<(), String> {
         let meta = self.meta.clone().unwrap_or(MetaRecord {
             revision: 1,

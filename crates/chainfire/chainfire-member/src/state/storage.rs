@@ -1,5 +1,7 @@
-//! The core's revision store on kv-engine: what a round of commands writes is staged, readable at once, and committed
-//! in one batch together with the applied index.
+//! Implements the core's revision store on kv-engine.
+//!
+//! The writes of a batch of commands are staged, and are readable immediately. They are committed atomically
+//! with the applied index, so after a crash the log is replayed from exactly the right entry.
 
 use std::{
     collections::BTreeMap,
@@ -26,15 +28,15 @@ use crate::{
     },
 };
 
-/// What an event counts beside its key and value, bytes: about what its records take.
+/// Bytes charged per event in addition to its key and value. It approximates the size of the event's records.
 const EVENT_OVERHEAD: u64 = 100;
 
-/// Logical size of an event: what it counts against the quota.
+/// The logical size of an event, which counts against the quota.
 pub(crate) fn logical_bytes(key_bytes: usize, value_bytes: usize) -> u64 {
     EVENT_OVERHEAD + (key_bytes as u64) + (value_bytes as u64)
 }
 
-/// The tables with the changes of the round under way.
+/// The committed tables, overlaid with the staged changes of the batch being applied.
 #[derive(Debug)]
 pub struct EngineStore {
     tables: Tables,
@@ -54,14 +56,14 @@ impl EngineStore {
         }
     }
 
-    /// Notes what changed about members.
+    /// Stages writes to the member table.
     pub(crate) fn put_members(&mut self, writes: Vec<Write>) {
         for (key, value) in writes {
             self.batch.put(&self.tables.members, key, value);
         }
     }
 
-    /// Empties the keyspace of members.
+    /// Stages the deletion of the whole member table.
     pub(crate) fn forget_members(&mut self) {
         let all = (Bound::Unbounded, Bound::Unbounded);
         self.batch.delete_range(&self.tables.members, all);
@@ -79,7 +81,7 @@ impl EngineStore {
         self.batch.delete(&self.tables.leases, id.to_be_bytes().to_vec());
     }
 
-    /// Writes what changed of auth.
+    /// Stages the records of changed users, roles and settings.
     pub fn put_auth(&mut self, auth: &Auth, changes: &[AuthChange]) {
         for (key, record) in changes
             .iter()
@@ -97,7 +99,7 @@ impl EngineStore {
         self.stored_bytes
     }
 
-    /// Makes the round visible, with where it ends.
+    /// Atomically writes the staged changes together with `meta`, which holds the applied index.
     pub fn commit(&mut self, meta: &MetaRecord) -> Result<(), StorageError> {
         self.batch.put(&self.tables.meta, META_KEY, meta.encode_to_vec());
         self.tables.engine.write(std::mem::take(&mut self.batch))?;
@@ -106,7 +108,7 @@ impl EngineStore {
     }
 }
 
-/// Puts an event into a batch as `revisions` and `history` have it.
+/// Adds an event's `revisions` and `history` records to a batch.
 pub(crate) fn stage_event(batch: &mut Batch, tables: &Tables, at: Point, event: &Event) {
     let record = EventRecord::of(event).encode_to_vec();
     batch.put(&tables.revisions, point_key(at).to_vec(), record);
@@ -136,8 +138,8 @@ impl RevisionReader for EngineStore {
         self.tables.scan(from, limit)
     }
 
-    /// The store has looked at the compacted revision already, and space is reclaimed only behind the stored one, which
-    /// is not ahead of it.
+    /// Needs no compaction check. The store has already checked `revision` against its compacted revision,
+    /// and space is reclaimed only up to the committed one, which is never ahead of it.
     fn versions_at(
         &self,
         keys: &KeyRange,
@@ -182,10 +184,10 @@ impl RevisionStore for EngineStore {
 
     fn put(&mut self, at: Point, event: &Event) -> Result<(), StorageError> {
         stage_event(&mut self.batch, &self.tables, at, event);
-        // A copy: the engine may keep what it is given, and this is a slice of a whole request.
+        // Copy the key. It is a slice of the whole request, which the engine would otherwise keep alive.
         let key = event.kv.key.to_vec();
         let version = Version::of(at, event);
-        // Within a round the last change of a key wins, so a key written often costs one record.
+        // Within a batch the last write to a key wins, so a frequently written key costs one record.
         if version.is_deletion() {
             self.batch.delete(&self.tables.keys, key);
         } else {

@@ -22,10 +22,11 @@ use crate::{
     },
 };
 
-/// Versions of one key that a walk through history reads one by one before it leaps to the one that it wants.
+/// A history scan reads this many versions of one key sequentially before it seeks to the version that it
+/// needs.
 const LEAP_AFTER: usize = 32;
 
-/// The keyspaces of a member; [`crate::state::layout`] says what lies in each.
+/// A member's keyspaces. [`crate::state::layout`] describes their contents.
 #[derive(Debug, Clone)]
 pub struct Tables {
     pub engine: Engine,
@@ -73,7 +74,7 @@ impl Tables {
         }
     }
 
-    /// All of them, for snapshots of the state.
+    /// All keyspaces, for exporting and importing snapshots.
     pub fn all(&self) -> &[Keyspace] {
         &self.all
     }
@@ -86,7 +87,7 @@ impl Tables {
         decode_meta(snapshot.get(&self.meta, META_KEY)?)
     }
 
-    /// How far the reclaiming of space is.
+    /// Reads the reclaimer's progress.
     pub(crate) fn reclaimed(&self) -> Result<ReclaimRecord, StorageError> {
         match self.engine.get(&self.meta, RECLAIM_KEY)? {
             None => Ok(ReclaimRecord {
@@ -97,7 +98,7 @@ impl Tables {
         }
     }
 
-    /// Puts exported pairs where they belong; for states that are being built.
+    /// Writes exported pairs to their keyspace. Used to build a state from an export.
     pub fn fill(&self, exported: Exported) -> Result<(), String> {
         let name = exported.keyspace;
         let keyspace = self.all.iter().find(|known| known.name() == name);
@@ -128,7 +129,6 @@ impl Tables {
         auth::record::restore(records).ok_or_else(|| unreadable("a user or a role"))
     }
 
-    /// All leases.
     pub fn leases(&self) -> Result<Vec<SavedLease>, StorageError> {
         self.leases_in(&self.engine.snapshot()?)
     }
@@ -146,7 +146,8 @@ impl Tables {
             .collect()
     }
 
-    /// The live keys in order. Each owns its memory: what the engine gives may be a slice of a whole block.
+    /// Iterates over the live keys in order. Each key is copied, because the engine may return a slice of a
+    /// whole block.
     pub(crate) fn live_keys(
         &self,
     ) -> Result<impl Iterator<Item = Result<(Bytes, Version), StorageError>>, StorageError> {
@@ -159,7 +160,7 @@ impl Tables {
         }))
     }
 
-    /// The changes from a point on, as a snapshot has them.
+    /// Iterates over the events in a snapshot, starting at `from`.
     pub(crate) fn events_in(
         &self,
         snapshot: &Snapshot,
@@ -174,8 +175,8 @@ impl Tables {
         }))
     }
 
-    /// Changes from `from` to the end of revision `until`, as many as fit into the bounds, at least one if there is one;
-    /// and whether there are more.
+    /// Reads events from `from` to the end of revision `until`, up to the given limits, but at least one if
+    /// any exists. Also returns whether more remain.
     pub(crate) fn scan_bounded(
         &self,
         from: Point,
@@ -199,7 +200,7 @@ impl Tables {
         Ok((found, false))
     }
 
-    /// Shows every stored version of a range's keys: by key, then by time.
+    /// Visits every stored version of the keys in a range, ordered by key and then by revision.
     pub(crate) fn versions_in(
         &self,
         snapshot: &Snapshot,
@@ -218,7 +219,7 @@ impl Tables {
         Ok(())
     }
 
-    /// The version of one key at the end of a revision, its deletion included.
+    /// Returns a key's latest version at the end of a revision, which may be a deletion.
     fn last_version(
         &self,
         snapshot: &Snapshot,
@@ -239,7 +240,7 @@ impl Tables {
         Ok(Some(decode_history(record)?.version(at)))
     }
 
-    /// Shows the keys of a range that existed at the end of a revision.
+    /// Visits the keys in a range that existed at the end of a revision.
     pub(crate) fn versions_at_in(
         &self,
         snapshot: &Snapshot,
@@ -257,6 +258,8 @@ impl Tables {
         let Some((mut start, end)) = history_bounds(keys) else {
             return Ok(());
         };
+        // Scan `history` sequentially. When a key has many versions, look up the right one directly and
+        // restart the scan after that key.
         loop {
             let mut walk = Walk::default();
             let mut leap = false;
@@ -289,11 +292,12 @@ impl Tables {
     }
 }
 
-/// One key on the way through history.
+/// The state of a history scan for one key.
 #[derive(Default)]
 struct Walk {
     prefix: Bytes,
     seen: usize,
+    /// The latest version found at or before the requested revision.
     best: Option<Version>,
 }
 
@@ -336,7 +340,7 @@ pub(crate) fn decode_history(bytes: Bytes) -> Result<HistoryRecord, StorageError
     HistoryRecord::decode(bytes).map_err(|_| unreadable("a version"))
 }
 
-/// Committed changes only: what readers use outside the lock.
+/// Reads only committed changes. Readers use it without holding the store's lock.
 impl RevisionReader for Tables {
     type Error = StorageError;
 
@@ -372,7 +376,8 @@ impl RevisionReader for Tables {
         show: &mut dyn FnMut(&Bytes, Version) -> ControlFlow<()>,
     ) -> Result<bool, StorageError> {
         let snapshot = self.engine.snapshot()?;
-        // Space is reclaimed only behind the mark that is stored: what the snapshot says of it, holds for all of it.
+        // Space is reclaimed only up to the stored compacted revision, so the snapshot contains every version
+        // from its own compacted revision on.
         let compacted = self.meta_in(&snapshot)?.map_or(-1, |meta| meta.compacted);
         if revision < compacted {
             return Ok(false);

@@ -1,6 +1,8 @@
-//! The machine on an engine against the core in memory, which `chainfire-core/tests/model.rs` holds against a model:
-//! rounds of several entries, crashes with lost writes, space being reclaimed, snapshots, and states of an earlier
-//! release must not make a difference to anything that can be read.
+//! Compares the state machine on an engine with the in-memory core, which `chainfire-core/tests/model.rs`
+//! checks against a model.
+//!
+//! Batching, crashes that lose writes, reclaiming, snapshots and migration from an earlier release must not
+//! affect any read.
 
 use bytes::Bytes;
 use chainfire_client::wire::etcdserverpb::{self as pb, request_op::Request as OpRequest};
@@ -19,7 +21,7 @@ use crate::state::{
     record::{EventRecord, LogBody, LogRecord, META_KEY, MetaRecord, RECLAIM_KEY},
 };
 
-/// A member without Raft: a disk, a machine on it, and the log.
+/// A member without Raft: a disk, a state machine on it, and the log.
 struct Member {
     disk: MemoryDisk,
     machine: Machine,
@@ -39,7 +41,7 @@ impl Member {
         }
     }
 
-    /// Applies log entries from the applied one on, in one round.
+    /// Applies all unapplied log entries in one batch.
     fn catch_up(&mut self) {
         let from = usize::try_from(self.machine.applied_index()).unwrap();
         let entries: Vec<Committed<'_>> = self
@@ -85,7 +87,7 @@ fn everything() -> KeyRange {
     KeyRange::new(Bytes::from_static(b"\0"), Bytes::from_static(b"\0"))
 }
 
-/// Everything that a client can read must be what the model has.
+/// Asserts that reads at every revision return the same as the model.
 fn compare(member: &Member, model: &Store<MemoryStore>) {
     let store = member.shared.store();
     assert_eq!(
@@ -143,8 +145,8 @@ fn delete() -> impl Strategy<Value = pb::DeleteRangeRequest> {
     })
 }
 
-/// Reads the past and writes: the read must not see what is staged after its revision, and must see what is staged
-/// before.
+/// A transaction that writes and then reads a past revision. The read must see staged writes up to its
+/// revision, and none after it.
 fn txn() -> impl Strategy<Value = pb::TxnRequest> {
     (put(), 0i64..30).prop_map(|(put, revision)| {
         let read = pb::RangeRequest {
@@ -181,12 +183,12 @@ fn body() -> impl Strategy<Value = LogBody> {
 #[derive(Debug, Clone)]
 enum Step {
     Round(Vec<LogBody>),
-    /// Steps of the reclaiming worker.
+    /// Runs this many reclaimer steps.
     Reclaim(usize),
     Persist,
-    /// A crash that keeps so many of the writes that were not synced.
+    /// Crashes, keeping this many of the unsynced writes.
     Crash(usize),
-    /// The state travels to an empty member.
+    /// Moves the state to an empty member through a snapshot.
     Snapshot,
 }
 
@@ -213,7 +215,7 @@ fn transfer(from: &mut Member) -> Member {
     to
 }
 
-/// Makes of a state what an earlier release would have left: no `history`, no `keys`, no `prev`, no hash.
+/// Converts the state to what an earlier release would have written: no `history`, `keys`, `prev` or hash.
 fn age(member: &mut Member) {
     member.reclaim();
     let tables = member.shared.tables.clone();
@@ -282,7 +284,8 @@ proptest! {
             compare(&member, &model);
         }
 
-        // Members at other places of reclaiming, and one that took no detour, agree on every checksum.
+        // Every checksum must match that of a member that only applied the log, however far each has
+        // reclaimed.
         let mut straight = Member::new();
         straight.log = member.log.clone();
         straight.catch_up();
@@ -304,12 +307,12 @@ proptest! {
         compare(&member, &model);
         prop_assert_eq!(hash_all(&straight.shared.tables).unwrap(), hash);
         prop_assert_eq!(hash_all(&member.shared.tables).unwrap(), hash);
-        // What is counted against the quota is what is stored.
+        // The bytes counted against the quota equal the bytes stored.
         let stored = stored_bytes(&member);
         prop_assert_eq!(member.shared.live_bytes(), stored);
         prop_assert_eq!(straight.shared.live_bytes(), stored);
 
-        // A state of an earlier release is brought up to date, also when that is cut short and begun again.
+        // A state from an earlier release is migrated, even if crashes interrupt the migration.
         if member.machine.applied_index() > 0 {
             age(&mut member);
             member.machine.persist().unwrap();
@@ -338,7 +341,7 @@ fn stored_bytes(member: &Member) -> u64 {
         .sum()
 }
 
-/// A key with so many versions that walks through history leap over it, beside others that must not be lost.
+/// Some keys have enough versions to make the history scan seek. Their neighbours must not be skipped.
 #[test]
 fn reads_of_the_past_leap_over_keys_with_many_versions() {
     let mut member = Member::new();
@@ -366,7 +369,7 @@ fn reads_of_the_past_leap_over_keys_with_many_versions() {
     compare(&member, &model);
 }
 
-/// A token of the old cluster must never become valid in the new one, also not one made after the backup.
+/// A token from the old cluster must never be valid in the new one, even if it was issued after the backup.
 #[test]
 fn a_state_that_becomes_another_clusters_voids_older_tokens() {
     let mut member = Member::new();

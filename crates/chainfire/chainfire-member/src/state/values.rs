@@ -1,16 +1,18 @@
-//! The values that were read last, by their place in history. What is stored there never changes, so nothing is invalidated.
+//! Cache of recently read values, keyed by revision. The value at a revision never changes, so writes need
+//! not invalidate entries.
 
 use bytes::Bytes;
 use chainfire_core::Point;
 use quick_cache::{Weighter, sync::Cache};
 
-/// The cache gets this part of the machine's memory, within the bounds below. It grows only by reads.
+/// The cache's capacity is the host's memory divided by this, within the bounds below. Only reads fill the
+/// cache.
 const MEMORY_DIVISOR: u64 = 256;
 const MIN_BYTES: u64 = 8 << 20;
 const MAX_BYTES: u64 = 256 << 20;
-/// What an entry takes besides its value.
+/// Memory that an entry uses in addition to its value.
 const OVERHEAD: u64 = 128;
-/// Sizes the shards and the history of evictions.
+/// Used to estimate the number of entries, which sizes the shards and the eviction history.
 const TYPICAL_ENTRY: u64 = 4096;
 
 #[derive(Clone, Copy, Debug)]
@@ -37,7 +39,7 @@ impl ValueCache {
         self.0.get(&at)
     }
 
-    /// Keeps a copy: the engine's bytes may be a slice of a whole block.
+    /// Stores a copy, because the engine's bytes may be a slice of a whole block.
     pub(crate) fn insert(&self, at: Point, value: &[u8]) {
         self.0.insert(at, Bytes::copy_from_slice(value));
     }

@@ -1,7 +1,9 @@
-//! Runs the sessions of one connection in one task.
+//! Runs all watch sessions of one connection in one task, so that their events are written to the socket in
+//! batches.
 //!
-//! With a task for each session, the connection runs right after each of them, and writes every event to its socket alone. The
-//! connection's own task will not do: it stops polling a stream whose client does not read.
+//! With one task per session, the connection would run right after each session and write every event
+//! separately. The connection's own task cannot be used, because it stops polling a stream whose client does
+//! not read.
 
 use std::{
     collections::HashMap,
@@ -13,17 +15,17 @@ use futures::{StreamExt, future::BoxFuture, stream::FuturesUnordered};
 use hearth_service::tasks::{Kind, Tasks};
 use tokio::sync::Notify;
 
-/// A client's address. Connections without one of their own share a task.
+/// A client's address. All connections without an address share one task.
 type Remote = Option<SocketAddr>;
 
 #[derive(Default)]
 struct Group {
-    /// Sessions that the task has not taken yet. The connection limits its streams.
+    /// Sessions that the task has not picked up yet. The connection's stream limit bounds their number.
     added: Vec<BoxFuture<'static, ()>>,
     wake: Arc<Notify>,
 }
 
-/// A group is listed exactly while its task runs.
+/// The session groups by connection. A group is in the map exactly while its task runs.
 #[derive(Clone, Default)]
 pub(super) struct Groups(Arc<Mutex<HashMap<Remote, Group>>>);
 

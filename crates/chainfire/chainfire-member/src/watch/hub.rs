@@ -1,7 +1,8 @@
-//! The hub: one task for each member that finds out whom each change concerns, and wakes only their streams.
+//! The watch hub: one task per member that matches each change against all watchers, and wakes only the
+//! affected streams. It tells a stream which revisions to read by leaving a [`Mark`] for the watcher.
 //!
-//! It has a cursor of its own on the ring, so the apply path does not wait for it; when it lags behind the ring it
-//! reads storage, and when even that is compacted it marks everybody.
+//! The hub has its own cursor on the ring, so the apply path never waits for it. If it falls behind the ring,
+//! it reads storage. If those revisions are already compacted, it marks every watcher.
 
 use std::{
     collections::{BTreeMap, BTreeSet, HashMap},
@@ -20,26 +21,27 @@ use tokio::{
 use super::reader::Reader;
 use crate::state::{error::StorageError, machine::SharedState};
 
-/// Streams that read a page from storage at once; the others wait in turn.
+/// Maximum number of streams that read a page from storage at once.
 const CATCH_UPS: usize = 2;
 
-/// Bounds of a member's watching.
+/// A member's limits and settings for watches.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct HubLimits {
-    /// Watchers on all streams.
+    /// Maximum number of watchers across all streams.
     pub(crate) watchers: usize,
-    /// How often idle watchers that wish so are told the progress, milliseconds.
+    /// Interval of progress notifications for idle watchers that requested them.
     pub(crate) progress_ms: u64,
 }
 
-/// What happened to the watchers of one stream since it last looked.
+/// The marks that one stream has not collected yet.
 #[derive(Debug, Default)]
 struct Marks {
     of: BTreeMap<i64, Mark>,
+    /// A mark that applies to every watcher of the stream.
     all: Option<Mark>,
 }
 
-/// A stream as the hub sees it.
+/// The mailbox through which the hub passes marks to one stream.
 #[derive(Debug, Default)]
 pub(super) struct Slot {
     marks: Mutex<Marks>,
@@ -67,12 +69,13 @@ impl Slot {
     }
 }
 
+/// All registered streams and watchers. The matcher is keyed by stream id and watch id.
 #[derive(Default)]
 struct Index {
     matcher: Matcher<(u64, i64)>,
     streams: HashMap<u64, (Arc<Slot>, BTreeSet<i64>)>,
     next_stream: u64,
-    /// Everything up to here has been marked.
+    /// All changes up to this revision have been marked.
     matched: i64,
 }
 
@@ -84,7 +87,7 @@ struct NodeInner {
     shared: Arc<SharedState>,
 }
 
-/// The hub of a member. Clones share it.
+/// A handle to a member's watch hub. Clones share it.
 #[derive(Clone)]
 pub(crate) struct Hub(Arc<NodeInner>);
 
@@ -108,6 +111,7 @@ impl Hub {
         self.0.index.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    /// Updates the gauges and the `is_unwatched` flag after the index has changed.
     fn count(&self, index: &Index) {
         self.0
             .shared
@@ -122,7 +126,7 @@ impl Hub {
             .set(index.matcher.len().try_into().unwrap_or(i64::MAX));
     }
 
-    /// Watchers of all streams.
+    /// The number of watchers across all streams.
     pub(crate) fn watchers(&self) -> usize {
         self.index().matcher.len()
     }
@@ -131,12 +135,12 @@ impl Hub {
         self.0.limits.progress_ms
     }
 
-    /// Turns at storage.
+    /// The semaphore that limits concurrent catch-up reads from storage.
     pub(super) fn catch_ups(&self) -> Arc<Semaphore> {
         self.0.catch_ups.clone()
     }
 
-    /// A seat for a new stream.
+    /// Registers a new stream.
     pub(super) fn join(&self) -> Seat {
         let slot = Arc::new(Slot::default());
         let mut index = self.index();
@@ -153,7 +157,8 @@ impl Hub {
         }
     }
 
-    /// Marks whatever happens; returns only when storage fails or the store is gone.
+    /// Marks the affected watchers for every new revision. Returns only if storage fails or the store is
+    /// dropped.
     pub(crate) async fn run(&self) -> Result<(), StorageError> {
         let mut revisions = self.0.shared.revisions();
         let reader = Reader::new(self.0.shared.clone());
@@ -213,7 +218,7 @@ impl Hub {
     }
 }
 
-/// A stream's place at the hub; leaving it forgets its watchers.
+/// A stream's registration with the hub. Dropping it removes the stream's watchers.
 pub(super) struct Seat {
     hub: Hub,
     stream: u64,
@@ -222,7 +227,7 @@ pub(super) struct Seat {
 }
 
 impl Seat {
-    /// Whether the member has room for one more watcher.
+    /// Checks that the member's watcher limit allows one more watcher.
     pub(super) fn room(&self) -> Result<(), OpError> {
         if self.hub.watchers() < self.hub.0.limits.watchers {
             Ok(())
@@ -231,7 +236,7 @@ impl Seat {
         }
     }
 
-    /// Makes a watcher known; everything behind the returned revision will be marked for it.
+    /// Registers a watcher. All changes after the returned revision will be marked for it.
     pub(super) fn enrol(&self, id: i64, keys: &KeyRange) -> i64 {
         let mut index = self.hub.index();
         index.matcher.insert((self.stream, id), keys);
@@ -251,9 +256,10 @@ impl Seat {
         self.hub.count(&index);
     }
 
-    /// Gives a stream what was marked for it, and up to where that is all.
+    /// Passes the pending marks to the stream, along with the revision up to which they are complete.
     pub(super) fn feed(&self, stream: &mut Stream) {
-        // In this order: what is marked up to there was marked before it was said.
+        // Read the revision before taking the marks. The hub adds marks before it publishes their revision,
+        // so none up to `matched` can be missing.
         let matched = *self.matched.borrow();
         let marks = std::mem::take(&mut *self.slot.marks());
         for (id, mark) in marks.of {
@@ -265,12 +271,12 @@ impl Seat {
         stream.published(matched);
     }
 
-    /// Resolves when something was marked.
+    /// Resolves when the hub adds a mark for this stream.
     pub(super) async fn marked(&self) {
         self.slot.wake.notified().await;
     }
 
-    /// Resolves when everything up to `revision` has been marked; never when it was already or no revision is given.
+    /// Resolves once all changes up to `revision` have been marked. Never resolves if `revision` is `None`.
     pub(super) async fn reached(&self, revision: Option<i64>) {
         let Some(revision) = revision else {
             return std::future::pending().await;

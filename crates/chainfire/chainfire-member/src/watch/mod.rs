@@ -1,13 +1,14 @@
 //! etcd's Watch service.
 //!
 //! ```text
-//!   apply ──> ring ──> Hub: whom does a change concern? ──marks──> Session (one for each stream)
+//!   apply ──> ring ──> Hub: finds the affected watchers ──marks──> Session (one for each stream)
 //!                │                                                   │ chainfire_core::watch::Stream
 //!                └──────────── Reader: ring, else storage <──────────┤
 //!                                                                    └── bounded queue ──> client
 //! ```
-//! What a stream says is decided in the pure core; here it is fed, paged and sent. A session whose watchers no change
-//! concerns is not woken. What one stream may hold in memory is bounded: see [`session`].
+//! The pure core decides what each stream sends. This module supplies it with changes and delivers its
+//! responses. A session is woken only by changes that affect its watchers. The memory that one stream may use
+//! is bounded; see [`session`].
 
 mod groups;
 mod hub;
@@ -32,7 +33,6 @@ use crate::{
     status::status,
 };
 
-/// The Watch service of a member.
 pub(crate) struct WatchService {
     node: Node,
     hub: Hub,

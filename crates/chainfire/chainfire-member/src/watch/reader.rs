@@ -1,4 +1,5 @@
-//! Where watchers read: the ring, else storage. The store's lock is held only to look at the index.
+//! Reads changes for watchers from the ring, or from storage if the ring no longer has them. The store's lock
+//! is held only to read the compacted revision.
 
 use std::sync::Arc;
 
@@ -12,21 +13,21 @@ use crate::state::{
     machine::{SharedState, previous},
 };
 
-/// Changes taken from the ring at a time.
+/// Maximum number of revisions read from the ring at a time.
 const RING_PAGE: usize = 256;
-/// Events read from storage at a time.
+/// Maximum number of events read from storage at a time.
 const STORED_EVENTS: usize = 128;
-/// The same while somebody writes now and then: so few that a put that needs the processor hardly waits.
+/// Base page size under a light write load. It is small so that a write rarely waits for a CPU.
 const STORED_EVENTS_BESIDE_WRITES: usize = 16;
-/// Bytes of events read from storage at a time, about. One revision may be larger.
+/// Approximate limit on the bytes of a page from storage. A single revision may exceed it.
 const STORED_BYTES: usize = 64 << 10;
 
 #[derive(Clone)]
 pub(super) struct Reader {
     shared: Arc<SharedState>,
-    /// Events of the next page from storage.
+    /// Number of events in the next page from storage.
     events: usize,
-    /// The store's revision when that was decided.
+    /// The store's revision when the page size was last chosen.
     paced_at: i64,
 }
 
@@ -39,7 +40,8 @@ impl Reader {
         }
     }
 
-    /// Sizes the next page by what was written since the one before: it gives way to writers, and still gains on them.
+    /// Sizes the next page from the number of revisions written since the previous one. The page is small
+    /// enough to leave CPU time for writers, and large enough to catch up with them.
     pub(super) fn pace(&mut self) {
         let now = self.shared.revision();
         let written = now - std::mem::replace(&mut self.paced_at, now);
@@ -49,7 +51,8 @@ impl Reader {
         };
     }
 
-    /// Whole revisions from `from` on, as many as fit.
+    /// Reads a page of complete revisions starting at `from`. The limits grow until at least one revision
+    /// fits.
     fn page(&self, from: i64, until: i64) -> Result<Page, StorageError> {
         let first = Point { main: from, sub: 0 };
         let mut events = self.events;
@@ -62,7 +65,7 @@ impl Reader {
                     through: until,
                 });
             }
-            // The last revision may go on behind the page.
+            // Drop the last revision, because it may continue beyond the page.
             let last = found.last().map(|(at, _)| at.main);
             found.retain(|(at, _)| Some(at.main) != last);
             let changes = group(found);
@@ -88,7 +91,7 @@ impl Source for Reader {
 
     fn stored(&self, from: i64, until: i64) -> Result<Option<Page>, StorageError> {
         let page = self.page(from, until)?;
-        // What was compacted while the page was read may be missing from it.
+        // Check after reading, because a concurrent compaction may have removed events from the page.
         Ok((from >= self.compacted()).then_some(page))
     }
 
@@ -97,7 +100,6 @@ impl Source for Reader {
     }
 }
 
-/// Groups events by revision.
 fn group(page: Vec<(Point, Event)>) -> Vec<Change> {
     let mut changes = Vec::new();
     let mut page = page.into_iter().peekable();

@@ -1,8 +1,9 @@
-//! One watch stream: feeds the pure core, and sends what it yields.
+//! One watch stream: drives the pure core and sends the responses that it produces.
 //!
-//! A client that does not read costs at most: [`QUEUE_BYTES`] in the queue, one response in hand ([`PAGE_BYTES`], or
-//! one revision where that is larger), and what the connection holds (one encoded response and its send buffer). Its
-//! watchers fall behind and are caught up from storage when it reads again: no event waits for it in memory.
+//! A client that does not read uses at most [`QUEUE_BYTES`] in the queue, one pending response
+//! ([`PAGE_BYTES`], or one revision if that is larger), and the connection's buffers (one encoded response
+//! and the send buffer). Further events are not kept in memory for it. Its watchers fall behind, and catch up
+//! from storage when it reads again.
 
 use std::{future::Future, pin::Pin, sync::Arc, time::Duration};
 
@@ -38,30 +39,32 @@ use crate::{
     status::{status, storage_status},
 };
 
-/// Bytes of events in one response, about.
+/// Approximate limit on the bytes of events in one response.
 const PAGE_BYTES: usize = 64 << 10;
-/// Bytes of responses that wait for a client on one stream.
+/// Limit on the bytes of responses queued for one stream.
 const QUEUE_BYTES: usize = 64 << 10;
-/// What a response counts at least; bounds how many may wait.
+/// Minimum cost of a response in the queue. It bounds the number of queued responses.
 const MIN_BYTES: usize = 512;
-/// Announcements that wait on one stream before no more of its requests are read.
+/// The stream's requests are not read while this many control responses, such as create and cancel
+/// acknowledgements, are waiting to be sent.
 const MAX_ANNOUNCEMENTS: usize = 128;
-/// Pause before each page from storage, with a turn in hand: writes go between, and so does what the client makes of the
-/// page before. Without it server and client take all processors for as long as it takes to catch up.
+/// Delay before each page from storage, taken while holding the catch-up permit. It leaves CPU time for
+/// writes and for the client to process the previous page. Without it, server and client would use all CPUs
+/// until the watcher has caught up.
 const PAGE_PAUSE: Duration = Duration::from_millis(1);
 
-/// A response on its way, with its share of the queue.
+/// A queued response, with the permit for the queue space that it occupies.
 type Outgoing = (
     Result<Box<WatchResponse>, Box<Status>>,
     Option<OwnedSemaphorePermit>,
 );
-/// A turn at storage that is waited for.
+/// A future that yields a permit to read a page from storage.
 type Turn = Pin<Box<dyn Future<Output = Option<OwnedSemaphorePermit>> + Send>>;
 
-/// The stream ends: the client is gone, or was told why.
+/// The stream has ended: the client disconnected, or was sent an error.
 pub(super) struct Gone;
 
-/// What happens rarely, compared with events.
+/// Notifications that are rare compared with watch events.
 enum Signal {
     ProgressDue,
     AuthChanged,
@@ -72,7 +75,7 @@ enum Signal {
 pub(super) struct Session {
     node: Node,
     credential: Credential,
-    /// Who asked for the newest watcher.
+    /// The caller as resolved for the most recently created watcher.
     caller: Option<Caller>,
     auth: watch::Receiver<Arc<Auth>>,
     core: Core,
@@ -80,16 +83,17 @@ pub(super) struct Session {
     seat: Seat,
     catch_ups: Arc<Semaphore>,
     progress_ms: u64,
-    /// The core may have something to say.
+    /// The core may have a response ready.
     busy: bool,
-    /// The next response, until the queue has room.
+    /// The next response, held until the queue has space for it.
     hand: Option<Response>,
+    /// Free space in the response queue, one permit per byte.
     queue: Arc<Semaphore>,
     responses: mpsc::Sender<Outgoing>,
 }
 
 impl Session {
-    /// A session and what the client hears.
+    /// Returns a new session and the stream of responses for the client.
     pub(super) fn new(
         node: Node,
         hub: &Hub,
@@ -118,7 +122,7 @@ impl Session {
             queue: Arc::new(Semaphore::new(QUEUE_BYTES)),
             responses,
         };
-        // The share of the queue is given back when the connection takes the response.
+        // The queue space is released when the connection takes the response.
         let heard = ReceiverStream::new(queue).map(|(response, _share)| match response {
             Ok(response) => Ok(*response),
             Err(status) => Err(*status),
@@ -161,7 +165,8 @@ impl Session {
         requests: Streaming<WatchRequest>,
         needs_leader: bool,
     ) -> Result<(), Gone> {
-        // `SelectAll` polls only what has woken it. Polling these at every event takes locks that many streams share.
+        // `SelectAll` polls only the streams that were woken. Polling them all on every event would take
+        // locks that many sessions share.
         let mut signals = self.signals(needs_leader);
         let mut requests = stream::select_all([Box::new(requests)]);
         let mut requests_open = true;
@@ -169,7 +174,8 @@ impl Session {
         loop {
             self.fill().await?;
             if self.hand.is_some() {
-                // A turn that came up while a stuck client's response is in hand would be kept from everybody.
+                // Stop waiting for a permit. A client that does not read would otherwise withhold it from
+                // other streams.
                 turn = None;
             } else if self.core.wants_storage() && turn.is_none() {
                 let catch_ups = self.catch_ups.clone();
@@ -183,13 +189,14 @@ impl Session {
             tokio::select! {
                 request = requests.next(), if listening => match request.transpose() {
                     Ok(Some(request)) => self.take(request).await,
-                    // The client has said all it wants to say, and goes on listening.
+                    // The client has closed its sending side, but still receives responses.
                     Ok(None) => requests_open = false,
                     Err(_) => return Err(Gone),
                 },
                 share = share(&self.queue, self.hand.as_ref()) => self.send(share)?,
                 () = self.seat.marked() => self.busy = true,
-                // With a response in hand the core is not fed, so this would be ready again at once.
+                // While a response is pending the core gets no marks, so this branch would be ready again
+                // immediately.
                 () = self.seat.reached(self.core.awaits()), if self.hand.is_none() => self.busy = true,
                 held = async { turn.as_mut()?.await }, if turn.is_some() && self.hand.is_none() => {
                     turn = None;
@@ -212,7 +219,7 @@ impl Session {
         }
     }
 
-    /// Takes responses from the core and sends them, as long as the queue has room.
+    /// Pulls responses from the core and sends them while the queue has space.
     async fn fill(&mut self) -> Result<(), Gone> {
         while self.busy && self.hand.is_none() {
             self.seat.feed(&mut self.core);
@@ -233,7 +240,8 @@ impl Session {
         Ok(())
     }
 
-    /// One page from storage, on a thread that may block.
+    /// Reads one page from storage on a blocking thread. The core moves to that thread, and a placeholder
+    /// takes its place meanwhile.
     async fn catch_up(&mut self, turn: OwnedSemaphorePermit) -> Result<(), Gone> {
         self.seat.feed(&mut self.core);
         let limits = Limits {
@@ -269,7 +277,8 @@ impl Session {
     }
 
     async fn take(&mut self, request: WatchRequest) {
-        // Published before any reply was sent, so the client never sees an older one than it has heard of.
+        // A revision is published before any reply that mentions it is sent, so this is never older than one
+        // that the client has seen.
         let now = self.node.shared.revision();
         match request.request_union {
             Some(RequestUnion::CreateRequest(create)) => self.create(create, now).await,
@@ -284,7 +293,7 @@ impl Session {
     }
 
     async fn create(&mut self, create: WatchCreateRequest, now: i64) {
-        // No key means the first possible one.
+        // An empty key means the smallest possible key.
         let key = if create.key.is_empty() {
             Bytes::from_static(b"\0")
         } else {
@@ -311,7 +320,7 @@ impl Session {
         }
     }
 
-    /// Whether whoever opened the stream may read the keys now.
+    /// Checks that the stream's credential currently allows reading `keys`.
     async fn admit(&mut self, keys: &KeyRange) -> Result<(), OpError> {
         let caller = self.node.caller(&self.credential).await?;
         caller.read(keys)?;
@@ -319,9 +328,10 @@ impl Session {
         Ok(())
     }
 
-    /// Ends the watchers whose caller has lost the right to their keys, when rights have changed. The state machine
-    /// shows changes of rights before the events after them: asked after a page was read, this keeps back whatever of
-    /// it the caller must not see.
+    /// After an auth change, cancels the watchers whose keys the caller may no longer read.
+    ///
+    /// Call it after reading each page. The state machine publishes an auth change before any later event, so
+    /// this also drops a pending response that the caller must not see.
     fn judge(&mut self) {
         if !self.auth.has_changed().unwrap_or(false) {
             return;
@@ -340,7 +350,7 @@ impl Session {
         }
     }
 
-    /// Sends what is in hand with its share of the queue.
+    /// Queues the pending response, using the queue space that `permit` reserves.
     fn send(&mut self, share: Option<OwnedSemaphorePermit>) -> Result<(), Gone> {
         let (Some(response), Some(share)) = (self.hand.take(), share) else {
             return Err(Gone);
@@ -351,13 +361,13 @@ impl Session {
             .activity
             .events
             .inc_by(response.events.len() as u64);
-        // Whoever holds a share finds a place: there are as many as the smallest shares.
+        // The channel cannot be full, because it has a slot for as many permits as can exist at once.
         self.responses
             .try_send((Ok(response), Some(share)))
             .map_err(|_| Gone)
     }
 
-    /// Storage failed: the log has the detail, the client an error.
+    /// Logs a storage failure and ends the stream with an error.
     fn broken(&self, error: &StorageError) -> Result<(), Gone> {
         self.fail(storage_status(error));
         Err(Gone)
@@ -367,29 +377,30 @@ impl Session {
         self.last_word().say(status);
     }
 
-    /// How the client is told why its stream ends.
+    /// Returns a handle that can end the stream with an error.
     pub(super) fn last_word(&self) -> LastWord {
         LastWord(self.responses.clone())
     }
 }
 
-/// The error that ends a stream. Clients open a new one after it, and end their watchers when a stream ends without.
+/// Sends the error that ends a stream. Clients reconnect after an error, but close their watchers if a stream
+/// ends without one.
 pub(super) struct LastWord(mpsc::Sender<Outgoing>);
 
 impl LastWord {
     pub(super) fn say(&self, status: Status) {
-        // There is one place more than there are shares of the queue.
+        // The channel has one more slot than responses can occupy, so there is always space for the error.
         let _ = self.0.try_send((Err(Box::new(status)), None));
     }
 }
 
-/// What a response takes of the queue.
+/// The queue space that a response occupies.
 fn cost(response: &Response) -> u32 {
     let bytes = response.weight().clamp(MIN_BYTES, QUEUE_BYTES);
     u32::try_from(bytes).unwrap_or(u32::MAX)
 }
 
-/// Room for what is in hand; never when that is nothing.
+/// Waits for queue space for the pending response. Never resolves if there is none.
 async fn share(queue: &Arc<Semaphore>, hand: Option<&Response>) -> Option<OwnedSemaphorePermit> {
     match hand {
         Some(response) => queue.clone().acquire_many_owned(cost(response)).await.ok(),
@@ -397,13 +408,14 @@ async fn share(queue: &Arc<Semaphore>, hand: Option<&Response>) -> Option<OwnedS
     }
 }
 
-/// The period of progress notifications: up to a tenth longer, so that streams do not speak all at once.
+/// The interval of progress notifications, with up to 10 % jitter so that streams do not all send at once.
 fn progress_period(progress_ms: u64) -> Duration {
     let jitter = rand::random::<u64>() % (progress_ms / 10 + 1);
     Duration::from_millis(progress_ms + jitter)
 }
 
-/// etcd gives this reason as Go prints a gRPC error. Hearth's clients compare the other reasons exactly.
+/// etcd formats a permission error as Go prints a gRPC error, and a standalone member does the same. Hearth's
+/// clients compare the other reasons exactly.
 fn cancel_reason(node: &Node, reason: &str) -> String {
     if node.config.is_standalone() && reason == OpError::PermissionDenied.text() {
         format!("rpc error: code = PermissionDenied desc = {reason}")
