@@ -5,19 +5,19 @@ use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
-/// A built-in role. Each contains the ones before it.
+/// A built-in role. Each role includes the permissions of the ones before it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Role {
-    /// Lists and reads.
+    /// Can list and read resources.
     Viewer,
-    /// Viewer, and runs machines: life cycle, console, DNS records, what is in databases.
+    /// Viewer, plus VM lifecycle, consoles, DNS records and database contents.
     Operator,
-    /// Everything at and beneath the place where it is bound.
+    /// Has every permission on the scope where it is bound, and on its descendants.
     Admin,
 }
 
-/// A text that names no built-in role.
+/// The string is not the name of a built-in role.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("unknown role `{0}`; the built-in roles are viewer, operator and admin")]
 pub struct RoleError(String);
@@ -26,7 +26,7 @@ impl Role {
     /// Every role, weakest first.
     pub const ALL: [Self; 3] = [Self::Viewer, Self::Operator, Self::Admin];
 
-    /// The name that people write.
+    /// Returns the role's user-facing name.
     #[must_use]
     pub const fn as_str(self) -> &'static str {
         match self {
@@ -36,7 +36,7 @@ impl Role {
         }
     }
 
-    /// One sentence for lists.
+    /// Returns a one-line description for role listings.
     #[must_use]
     pub const fn description(self) -> &'static str {
         match self {
@@ -46,7 +46,7 @@ impl Role {
         }
     }
 
-    /// The permissions that the role gives.
+    /// Returns the permissions that the role grants.
     pub fn actions(self) -> impl Iterator<Item = &'static Action> {
         ACTIONS.iter().filter(move |action| action.least_role <= self)
     }
@@ -72,13 +72,13 @@ impl FromStr for Role {
 /// One permission.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Action {
-    /// `service.kind.verb`.
+    /// The name, in the form `service.kind.verb`.
     pub name: &'static str,
-    /// The weakest built-in role that has it.
+    /// The weakest built-in role that has this permission.
     pub least_role: Role,
-    /// Whether it changes anything: such a decision needs a fresher snapshot.
+    /// Whether the action changes state. Authorizing such an action requires a fresher snapshot.
     pub mutates: bool,
-    /// Whether every principal that is signed in has it, bound or not.
+    /// Whether every authenticated principal has this permission, even without a binding.
     pub everyone: bool,
 }
 
@@ -118,8 +118,10 @@ const fn rule(name: &'static str) -> Action {
     }
 }
 
-/// Every permission, sorted by name. Public images, nodes, users and groups live on the root; machines, records, other
-/// images and service accounts in a project. Whoever adds one also extends the picture in `tests/roles.rs`.
+/// Every built-in permission, sorted by name. Public images, nodes, users and groups belong to the root
+/// scope. VMs, records, other images and service accounts belong to a project.
+///
+/// When adding a permission, also update the access matrix snapshot of `tests/roles.rs`.
 pub const ACTIONS: &[Action] = &[
     rule("cluster.backup.create"),
     rule("cluster.backup.delete"),
@@ -297,7 +299,7 @@ pub const ACTIONS: &[Action] = &[
     run("vmc.volume.upload"),
 ];
 
-/// The permission of that name, if there is one.
+/// Looks up a built-in permission by name.
 #[must_use]
 pub fn action(name: &str) -> Option<&'static Action> {
     ACTIONS

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use crate::{ACTIONS, World};
 
-/// Whether Hearth's own permissions begin with this word, which no application can then have as its name.
+/// Whether `name` is the service prefix of a built-in permission. An application cannot use such a name.
 #[must_use]
 pub fn is_service_name(name: &str) -> bool {
     ACTIONS
@@ -16,7 +16,8 @@ pub fn is_service_name(name: &str) -> bool {
 }
 
 impl World {
-    /// Defines or replaces an application's permissions, given as `TYPE.VERB`. Without any, it is removed.
+    /// Defines or replaces an application's permissions, given as `TYPE.VERB`. An empty list removes the
+    /// application.
     pub fn put_application<'a>(&mut self, name: &str, actions: impl IntoIterator<Item = &'a String>) {
         let qualified = actions.into_iter().map(|action| format!("{name}.{action}"));
         let actions: BTreeSet<String> = qualified.filter(|full| crate::action(full).is_none()).collect();
@@ -37,7 +38,7 @@ impl World {
         actions.is_some_and(|actions| actions.contains(name))
     }
 
-    /// Hearth's permissions, then those of the applications.
+    /// Returns the names of the built-in permissions, followed by those of the applications.
     pub fn action_names(&self) -> impl Iterator<Item = &str> {
         let defined = self
             .policies

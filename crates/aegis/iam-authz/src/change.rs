@@ -1,48 +1,37 @@
-//! A change of rights as a value: what the administration makes, what `guard.rs` judges, what a dry run applies.
+//! A change to the authorization state, represented as a value so that it can be checked for privilege
+//! escalation and applied in a dry run.
 
 use hearth_types::{BindingId, DenyId, FolderId, OrganisationId, PrincipalId, ProjectId, RoleId};
 
 use crate::{Binding, CustomRole, Deny, Folder, Group, Organisation, Principal, Project, World};
 
-/// One change. A `Put` adds, or replaces what has the same id.
+/// A change to one record. A `Put` creates the record, or replaces the one with the same id.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Change {
-    /// A user or a service account.
+    /// Creates or replaces a user or service account.
     PutPrincipal(PrincipalId, Principal),
-    /// A user or a service account goes.
     RemovePrincipal(PrincipalId),
-    /// A group with its members.
+    /// Creates or replaces a group, including its member list.
     PutGroup(PrincipalId, Group),
-    /// A group goes.
     RemoveGroup(PrincipalId),
-    /// An organisation.
     PutOrganisation(OrganisationId, Organisation),
-    /// An organisation goes.
     RemoveOrganisation(OrganisationId),
-    /// A folder; with another parent, it moves.
+    /// Creates or replaces a folder. A different parent moves it.
     PutFolder(FolderId, Folder),
-    /// A folder goes.
     RemoveFolder(FolderId),
-    /// A project; with another organisation or folder, it moves.
+    /// Creates or replaces a project. A different organisation or folder moves it.
     PutProject(ProjectId, Project),
-    /// A project goes.
     RemoveProject(ProjectId),
-    /// A custom role.
     PutRole(RoleId, CustomRole),
-    /// A custom role goes.
     RemoveRole(RoleId),
-    /// A grant.
     PutBinding(Binding),
-    /// A grant goes.
     RemoveBinding(BindingId),
-    /// A guard-rail.
     PutDeny(Deny),
-    /// A guard-rail goes.
     RemoveDeny(DenyId),
 }
 
 impl World {
-    /// Applies the change, whoever asks for it.
+    /// Applies `change` without any authorization check.
     pub fn apply(&mut self, change: &Change) {
         match change.clone() {
             Change::PutPrincipal(id, principal) => self.put_principal(id, principal),

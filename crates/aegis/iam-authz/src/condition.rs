@@ -1,10 +1,11 @@
-//! When a grant counts: a conjunction of tests on what a server knows of the request.
+//! Conditions on bindings and deny policies. A condition is a conjunction of tests on request attributes that
+//! the server supplies.
 //!
-//! A test whose attribute is not known does not hold, so a condition never turns ignorance into an allow. On a
-//! guard-rail the condition is what lifts the denial, so there ignorance leaves the denial in force.
+//! A test on a missing attribute is false, so missing information never causes an allow. On a deny policy the
+//! condition lifts the denial, so missing information leaves the denial in force.
 //!
-//! Every text that gets into a policy is checked here first: the characters that it may have can neither end a string
-//! nor match more than they say.
+//! Every string that is inserted into a Cedar policy is validated here first. The allowed characters can
+//! neither end a string literal nor act as a wildcard.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -14,79 +15,79 @@ use std::str::FromStr;
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 
-/// Most networks of one condition.
+/// Maximum number of networks in a condition.
 pub const MAX_NETWORKS: usize = 16;
-/// Most tags of one condition.
+/// Maximum number of entries in each of a condition's tag maps.
 pub const MAX_TAGS: usize = 16;
-/// Longest prefix, tag key or tag value, in bytes.
+/// Maximum length of a name prefix, tag key or tag value, in bytes.
 pub const MAX_TEXT: usize = 63;
 const MINUTES_OF_DAY: u16 = 24 * 60;
 
-/// Tests that must all hold. Without any test it always holds, and is then the same as no condition.
+/// Tests that must all hold. An empty condition always holds and is equivalent to no condition.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Condition {
-    /// Not before this time, in seconds since 1970.
+    /// Holds from this Unix time on, in seconds.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub not_before_s: Option<u64>,
-    /// Before this time, in seconds since 1970.
+    /// Holds until this Unix time (exclusive), in seconds.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub not_after_s: Option<u64>,
-    /// Only in these minutes of the day, UTC.
+    /// Holds only during this time of day.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub hours: Option<Hours>,
-    /// Only from one of these networks.
+    /// Holds only for requests from one of these networks.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub networks: Vec<Network>,
-    /// Only when the second factor was shown at most this many seconds ago.
+    /// Holds only if the caller presented a second factor at most this many seconds ago.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub mfa_within_s: Option<u64>,
-    /// Only resources whose name begins so.
+    /// Holds only for resources whose name starts with this prefix.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub name_prefix: Option<String>,
-    /// Only resources with all of these tags.
+    /// Holds only for resources that have all of these tags.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub tags: BTreeMap<String, String>,
-    /// Only resources whose tags are known and that have none of these.
+    /// Holds only for resources whose tags are known and include none of these.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub not_tags: BTreeMap<String, String>,
 }
 
-/// Minutes of the day in UTC, from the first until before the second.
+/// A time of day, as a half-open range of minutes since midnight UTC.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Hours {
-    /// First minute.
+    /// The first minute (inclusive).
     pub from: u16,
-    /// The minute after the last one.
+    /// The end of the range (exclusive).
     pub until: u16,
 }
 
-/// Addresses with a common prefix: `10.0.0.0/8`, `2001:db8::/32`.
+/// An IP network in CIDR notation, such as `10.0.0.0/8` or `2001:db8::/32`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct Network(IpNet);
 
-/// Why a condition is none.
+/// Why a condition is invalid.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ConditionError {
-    /// The text is no network.
+    /// The string is not a valid network.
     #[error(
         "invalid network `{0}`; use CIDR notation without host bits, such as 10.0.0.0/8 or 2001:db8::/32"
     )]
     Network(String),
-    /// Not a span of a day.
+    /// The hours are not a non-empty range within one day.
     #[error("the hours must begin before they end, within one day (0 to 1440 minutes, UTC)")]
     Hours,
-    /// Begins after it ends.
+    /// The validity period is empty.
     #[error("the condition ends before it begins")]
     Times,
-    /// Too large to count with.
+    /// A time or age does not fit in Cedar's 64-bit signed integer.
     #[error("the time or age `{0}` is too large")]
     Number(u64),
-    /// A text with characters that it must not have, or too long.
+    /// A string is empty, too long, or contains a forbidden character.
     #[error("`{0}` must have 1 to {MAX_TEXT} characters of a-z, A-Z, 0-9 and . _ / -")]
     Text(String),
-    /// Too many of something.
+    /// There are too many networks or tags.
     #[error("a condition has at most {MAX_NETWORKS} networks and {MAX_TAGS} tags of each kind")]
     TooMany,
 }
@@ -95,9 +96,11 @@ impl FromStr for Network {
     type Err = ConditionError;
 
     fn from_str(text: &str) -> Result<Self, ConditionError> {
-        // A mapped address would never match: a client's address is taken as the IPv4 address within.
+        // Reject host bits and IPv4-mapped addresses. A mapped network would never match, because client
+        // addresses are converted to IPv4 first.
         let is_plain = |net: &IpNet| net.addr() == net.network() && net.addr().to_canonical() == net.addr();
-        // The standard parser, because ipnet's own accepts leading zeros, which other tools read as octal.
+        // Use the standard library's parser, because ipnet's accepts leading zeros, which other tools read as
+        // octal.
         let parse =
             |(address, length): (&str, &str)| IpNet::new(address.parse().ok()?, length.parse().ok()?).ok();
         let network = text.split_once('/').and_then(parse).filter(is_plain);
@@ -133,7 +136,8 @@ fn bits(address: IpAddr) -> u128 {
     }
 }
 
-/// The halves of an address as Cedar's signed integers, in the order of the addresses.
+/// Splits an address into its high and low halves as Cedar's signed integers. The sign bits are flipped, so
+/// that signed order equals address order.
 pub(crate) fn halves(bits: u128) -> (i64, i64) {
     const SIGN: u64 = 1 << 63;
     let ordered = |half: u64| i64::from_ne_bytes((half ^ SIGN).to_ne_bytes());
@@ -160,6 +164,7 @@ impl Network {
         other.0.contains(&self.0)
     }
 
+    /// Returns a Cedar expression that tests whether the source address is in this network.
     fn cedar(&self) -> String {
         match self.0.addr() {
             IpAddr::V4(_) => format!(
@@ -189,7 +194,8 @@ impl Network {
     }
 }
 
-/// A literal of Cedar; the smallest one needs a form of its own, as in every language.
+/// Formats a Cedar integer literal. `i64::MIN` is written as a subtraction, because its magnitude does not
+/// fit in an `i64`.
 fn number(value: i64) -> String {
     if value == i64::MIN {
         format!("({} - 1)", i64::MIN + 1)
@@ -219,16 +225,13 @@ fn check_number(value: Option<u64>) -> Result<(), ConditionError> {
 }
 
 impl Condition {
-    /// Whether it tests nothing.
+    /// Whether the condition has no tests.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self == &Self::default()
     }
 
-    /// Refuses what could not be put into a policy as it is meant.
-    ///
-    /// # Errors
-    /// [`ConditionError`] names the part.
+    /// Checks that the condition is valid and can be safely translated into a Cedar policy.
     pub fn check(&self) -> Result<(), ConditionError> {
         for value in [self.not_before_s, self.not_after_s, self.mfa_within_s] {
             check_number(value)?;
@@ -257,7 +260,8 @@ impl Condition {
         Ok(())
     }
 
-    /// Whether `wider` holds whenever this one does. It may say no where the answer is yes, never the other way round.
+    /// Whether `wider` holds whenever this condition does. The check is conservative: it may miss an
+    /// implication, but never reports a false one.
     #[must_use]
     pub fn implies(&self, wider: &Self) -> bool {
         let at_least = |narrow: Option<u64>, wide: Option<u64>| {
@@ -288,7 +292,7 @@ impl Condition {
             && has_all(&self.not_tags, &wider.not_tags)
     }
 
-    /// The condition as an expression of Cedar. It has passed [`Self::check`].
+    /// Returns the condition as a Cedar expression. The condition must have passed [`Self::check`].
     pub(crate) fn cedar(&self) -> String {
         let mut tests: Vec<String> = Vec::new();
         let mut test = |text: String| tests.push(text);

@@ -1,4 +1,4 @@
-//! The decision, and its reasons.
+//! Evaluates authorization requests and reports the policies that determined the decision.
 
 use std::collections::BTreeSet;
 
@@ -7,23 +7,20 @@ use crate::{
     Attributes, Context, Node, PolicyRef, ResourceRef, RoleRef, Subject, World, action, unconditional,
 };
 
-/// May `subject` do `action` to `resource`?
+/// A request to decide whether `subject` may perform `action` on `resource`.
 #[derive(Clone, Copy, Debug)]
 pub struct Question<'a> {
-    /// Who asks.
     pub subject: &'a Subject,
     /// A name from [`crate::ACTIONS`], or an application's permission.
     pub action: &'a str,
-    /// To what.
     pub resource: &'a ResourceRef,
-    /// How the caller came in.
     pub context: Context,
-    /// What is known of the resource.
+    /// The known attributes of the resource.
     pub attributes: Attributes<'a>,
 }
 
 impl<'a> Question<'a> {
-    /// About a resource of which nothing but its place is known.
+    /// Creates a request without resource attributes.
     #[must_use]
     pub fn new(subject: &'a Subject, action: &'a str, resource: &'a ResourceRef, context: Context) -> Self {
         Self {
@@ -36,12 +33,12 @@ impl<'a> Question<'a> {
     }
 }
 
-/// The answer.
+/// The result of an authorization request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Decision {
-    /// Whether it may.
     pub allowed: bool,
-    /// What decided: when allowed, the permits; when denied, the forbids that fired, or nothing when nothing permits.
+    /// The policies that determined the result: the matching permits if allowed, or the matching forbids if
+    /// denied. Empty for a denial by default.
     pub determining: Vec<PolicyRef>,
 }
 
@@ -52,25 +49,24 @@ impl Decision {
     };
 }
 
-/// The answer with everything that a person needs to change it.
+/// A decision, with the details that an administrator needs to change it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Explanation {
-    /// The answer.
     pub decision: Decision,
-    /// What would permit if the forbids that decided were not there. Empty when the answer is yes.
+    /// The permits that would apply without the determining forbids. Empty if the request is allowed.
     pub overruled: Vec<PolicyRef>,
 }
 
-/// Decides. Unknown principals, resources and actions are denied.
+/// Decides a request. Unknown principals, resources and actions are denied.
 #[must_use]
 pub fn decide(world: &World, question: &Question<'_>) -> Decision {
     ask(world, question, true)
 }
 
-/// Decides, and says also what the forbids overruled.
+/// Decides a request, and also reports the permits that forbids overruled.
 ///
-/// When allowed by bindings only, taking exactly these away makes the answer no. When denied with something overruled,
-/// taking exactly the forbids away makes it yes.
+/// If the request is allowed by bindings alone, removing exactly the determining bindings denies it. If it is
+/// denied and a permit was overruled, removing exactly the determining forbids allows it.
 #[must_use]
 pub fn explain(world: &World, question: &Question<'_>) -> Explanation {
     let decision = decide(world, question);
@@ -94,11 +90,12 @@ pub fn explain(world: &World, question: &Question<'_>) -> Explanation {
     Explanation { decision, overruled }
 }
 
+/// Evaluates a request. If `forbids` is false, deny policies and the permission boundary are ignored.
 fn ask(world: &World, question: &Question<'_>, forbids: bool) -> Decision {
     if action(question.action).is_none() && !world.is_application_action(question.action) {
         return Decision::NOTHING_PERMITS;
     }
-    // A group is nobody who could ask.
+    // A group cannot be a caller.
     if matches!(question.subject, Subject::Group(_)) {
         return Decision::NOTHING_PERMITS;
     }
@@ -127,6 +124,7 @@ fn ask(world: &World, question: &Question<'_>, forbids: bool) -> Decision {
     verdict.map_or(Decision::NOTHING_PERMITS, |verdict| capped(verdict, outside))
 }
 
+/// Collects the policies that can affect this request.
 fn slice<'a>(
     world: &'a World,
     subjects: &'a [Subject],
@@ -161,7 +159,8 @@ fn slice<'a>(
     }
 }
 
-/// The token's scope is a forbid as every other: it denies, and stands among the reasons with those that fired too.
+/// Applies the token's scope like any other forbid: if the request is outside it, the request is denied and
+/// `TokenScope` is added to the determining forbids.
 fn capped(verdict: Verdict, outside: bool) -> Decision {
     let Verdict {
         allowed,
@@ -189,8 +188,8 @@ fn is_permit(by: &PolicyRef) -> bool {
     }
 }
 
-/// Whether the caller may know that the resource's place exists. Whoever may not gets the same answer as for a place
-/// that does not exist. Whoever may do anything there, or beneath, may know.
+/// Whether the caller may know that the resource's scope exists. That is the case if it has any permission on
+/// the scope or a descendant. Other callers get the same response as for a scope that does not exist.
 #[must_use]
 pub fn visible(world: &World, subject: &Subject, resource: &ResourceRef, context: Context) -> bool {
     let may = |action: &str, resource: &ResourceRef| {
@@ -211,7 +210,8 @@ pub fn visible(world: &World, subject: &Subject, resource: &ResourceRef, context
     let Some(subjects) = world.subjects_of(subject) else {
         return false;
     };
-    // A role without the permission to read the place, or a guard-rail on just that, hides nothing that can be used.
+    // A scope is visible if any permission on it is usable, even if the role lacks the read permission or a
+    // deny policy blocks that.
     let usable =
         |role: RoleRef, at: &ResourceRef| world.role_actions(role).into_iter().any(|one| may(one, at));
     let mut tried = BTreeSet::new();
@@ -229,7 +229,8 @@ pub fn visible(world: &World, subject: &Subject, resource: &ResourceRef, context
         })
 }
 
-/// Whether any project beneath may be read: a guard-rail on the place itself need not hold for what lies in it.
+/// Whether the caller may read any project under `place`. A deny policy that blocks access to the scope
+/// itself need not apply to its contents.
 fn any_project(world: &World, place: Node, may: &impl Fn(&str, &ResourceRef) -> bool) -> bool {
     world
         .beneath(place)

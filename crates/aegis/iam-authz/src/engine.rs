@@ -1,8 +1,9 @@
-//! Cedar behind a seam: one question, the policies of its slice, the entities of its slice.
+//! The Cedar adapter, which evaluates one request against the policies and entities of its slice.
 //!
-//! A built-in role is an action group with a template, and so is a custom role: its group's members are given with the
-//! action of the question, so that a change of a role changes no policy. A binding is a link of its role's template; one
-//! with a condition is a policy of its own with the same scope. Guard-rails and boundaries are `forbid`s.
+//! Every role, built-in or custom, is a Cedar action group with a template. Membership of a custom role's
+//! group is supplied with the request's action, so editing a role changes no policy. A binding is a link of
+//! its role's template, and a binding with a condition is a separate policy with the same scope. Deny
+//! policies and permission boundaries are `forbid` policies.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::net::IpAddr;
@@ -19,13 +20,13 @@ use crate::condition::{address_bits, halves};
 use crate::policies::{BindingEntry, DenyEntry};
 use crate::{ACTIONS, Binding, Cap, Condition, Deny, Node, ResourceRef, Role, RoleRef, Subject, World};
 
-/// The schema that the policies are validated against (a test does, strictly).
+/// The Cedar schema. A test validates the policies against it in strict mode.
 pub const SCHEMA: &str = include_str!("schema.cedarschema");
 
 pub(crate) const EVERYONE_SIGNED_IN: &str = "everyone-signed-in";
 pub(crate) const BREAK_GLASS: &str = "break-glass";
 
-/// Policies that hold everywhere and are in every slice: name and Cedar text.
+/// The name and Cedar text of the policies that are part of every slice.
 pub const PLATFORM_POLICIES: &[(&str, &str)] = &[
     (
         "disabled-principal",
@@ -36,7 +37,8 @@ pub const PLATFORM_POLICIES: &[(&str, &str)] = &[
         "permit(principal, action in Iam::Action::\"everyone\", resource);",
     ),
     (
-        // The root shell of the machine holds the cluster's keys anyway; a token can never claim to be it.
+        // A host's root shell has access to the cluster's keys anyway. It must use a certificate, so a token
+        // can never impersonate it.
         BREAK_GLASS,
         "permit(principal == Iam::Workload::\"operator/root\", action, resource) \
          when { context.authenticated_by == \"certificate\" };",
@@ -47,7 +49,7 @@ pub const PLATFORM_POLICIES: &[(&str, &str)] = &[
 /// policies that cover the permission in question.
 pub(crate) const APPLICATION_ACTION: &str = "application";
 
-/// How the caller proved who it is.
+/// How the caller authenticated.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum AuthenticatedBy {
     /// An access token.
@@ -56,24 +58,23 @@ pub enum AuthenticatedBy {
     Certificate,
 }
 
-/// What a policy may look at besides the entities. A server fills it; nothing of a request body gets in. What is not
-/// known stays absent, and a condition on it then does not hold.
+/// Request attributes that policies can test. The server fills them in, never from the request body. An
+/// unknown attribute is left absent, and conditions on it are false.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Context {
-    /// How the caller proved who it is.
     pub authenticated_by: AuthenticatedBy,
-    /// The server's clock, in seconds since 1970.
+    /// The server's Unix time, in seconds.
     pub time_s: Option<u64>,
-    /// The address that the caller's connection comes from.
+    /// The source address of the caller's connection.
     pub source: Option<IpAddr>,
-    /// Seconds since the caller showed a second factor.
+    /// Seconds since the caller presented a second factor.
     pub mfa_age_s: Option<u64>,
-    /// What the caller's token is narrowed to.
+    /// The role and scope to which the caller's token is limited.
     pub cap: Option<Cap>,
 }
 
 impl Context {
-    /// Of a caller of whom nothing else is known.
+    /// Creates a context with no optional attributes.
     #[must_use]
     pub const fn new(authenticated_by: AuthenticatedBy) -> Self {
         Self {
@@ -86,31 +87,29 @@ impl Context {
     }
 }
 
-/// What a policy may look at of the resource, as its service's store says it; never as the request says it.
+/// Resource attributes that policies can test. They must come from the service's store, never from the
+/// request.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Attributes<'a> {
-    /// Its name.
     pub name: Option<&'a str>,
-    /// Its tags.
     pub tags: Option<&'a BTreeMap<String, String>>,
 }
 
-/// What decided.
+/// Identifies a policy that determined a decision.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum PolicyRef {
-    /// A binding.
     Binding(BindingId),
-    /// A guard-rail.
+    /// A deny policy.
     Deny(DenyId),
     /// The permission boundary of this principal.
     Boundary(PrincipalId),
-    /// What the token is narrowed to.
+    /// The limit in the caller's token ([`Context::cap`]).
     TokenScope,
     /// A platform policy, by its name.
     Platform(&'static str),
 }
 
-/// What Cedar said: allowed or not, and why.
+/// Cedar's decision and the policies that determined it.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Verdict {
     pub(crate) allowed: bool,
@@ -119,33 +118,35 @@ pub(crate) struct Verdict {
 
 /// The caller as Cedar sees it.
 pub(crate) struct Caller<'a> {
-    /// The caller first, then every group above it.
+    /// The caller, followed by all groups that it belongs to directly or indirectly.
     pub(crate) subjects: &'a [Subject],
     pub(crate) disabled: bool,
 }
 
-/// What is asked about, as Cedar sees it.
+/// The action and resource of a request.
 pub(crate) struct Target<'a> {
     pub(crate) action: &'a str,
     pub(crate) resource: &'a ResourceRef,
-    /// The resource's place and everything above it.
+    /// The resource's scope and all its ancestors.
     pub(crate) chain: &'a [Node],
     pub(crate) attributes: Attributes<'a>,
 }
 
-/// What the world adds to the platform policies for one question.
+/// The policies that are evaluated for one request, in addition to the platform policies.
 pub(crate) struct Slice<'a> {
     pub(crate) bindings: Vec<&'a Arc<BindingEntry>>,
     pub(crate) denies: Vec<&'a Arc<DenyEntry>>,
     pub(crate) boundary: Option<&'a Policy>,
-    /// The custom roles that have the action, of those that the policies name.
+    /// The custom roles that these policies refer to and that include the action.
     pub(crate) roles: BTreeSet<RoleId>,
 }
 
 pub(crate) struct Engine {
     authorizer: Authorizer,
-    /// Denies everything: stands in for a forbid that cannot be made.
+    /// Denies everything. It replaces a forbid that fails to compile, so that the failure cannot allow a
+    /// request.
     nothing: Policy,
+    /// The platform policies and the templates of the built-in roles.
     base: PolicySet,
     types: HashMap<&'static str, EntityTypeName>,
     action_type: EntityTypeName,
@@ -180,13 +181,13 @@ fn template_id(role: RoleRef) -> PolicyId {
     PolicyId::new(format!("role/{role}"))
 }
 
-/// The template of a custom role.
+/// Compiles the template of a custom role.
 pub(crate) fn compile_role(id: RoleId) -> Option<Template> {
     let role = RoleRef::Custom(id);
     Template::parse(Some(template_id(role)), template_text(role)).ok()
 }
 
-/// The policy of a binding with a condition; `None` when the condition is none.
+/// Compiles a binding that has a condition. Returns `None` if the condition is invalid.
 pub(crate) fn compile_binding(binding: &Binding, condition: &Condition) -> Option<Policy> {
     condition.check().ok()?;
     let text = format!(
@@ -199,7 +200,7 @@ pub(crate) fn compile_binding(binding: &Binding, condition: &Condition) -> Optio
     Policy::parse(Some(PolicyId::new(format!("binding/{}", binding.id))), text).ok()
 }
 
-/// The policy of a guard-rail. When it cannot be made as it is meant, it denies everything where it stands.
+/// Compiles a deny policy. If that fails, the result denies every request whose slice includes it.
 pub(crate) fn compile_deny(deny: &Deny) -> Policy {
     let id = || PolicyId::new(format!("deny/{}", deny.id));
     deny_text(deny)
@@ -227,7 +228,7 @@ fn deny_text(deny: &Deny) -> Option<String> {
     } else {
         among(&deny.subjects)?
     };
-    // The root shell of a machine gets through: it is how a cluster that has locked itself out is opened again.
+    // A host's root shell is exempt, so that an operator can recover a cluster that has locked itself out.
     let mut unless = vec![
         "(principal == Iam::Workload::\"operator/root\" && context.authenticated_by == \"certificate\")"
             .to_owned(),
@@ -235,7 +236,7 @@ fn deny_text(deny: &Deny) -> Option<String> {
     if !deny.except.is_empty() {
         unless.push(format!("({})", among(&deny.except)?));
     }
-    if let Some(condition) = deny.unless.as_ref().filter(|one| one.check().is_ok()) {
+    if let Some(condition) = deny.unless.as_ref().filter(|condition| condition.check().is_ok()) {
         unless.push(format!("({})", condition.cedar()));
     }
     Some(format!(
@@ -246,7 +247,7 @@ fn deny_text(deny: &Deny) -> Option<String> {
     ))
 }
 
-/// The policy of a permission boundary.
+/// Compiles a permission boundary. If that fails, the result denies everything.
 pub(crate) fn compile_boundary(subject: &Subject, id: PrincipalId, cap: &Cap) -> Policy {
     let name = || PolicyId::new(format!("boundary/{id}"));
     cap_text(subject, cap)
@@ -342,7 +343,8 @@ impl Engine {
         }
     }
 
-    /// Asks Cedar. `None` is a defect (a malformed entity), and a denial to every caller.
+    /// Evaluates a request against its slice. `None` indicates a bug, such as a malformed entity, and callers
+    /// treat it as a denial.
     pub(crate) fn ask(
         &self,
         world: &World,
@@ -382,7 +384,8 @@ impl Engine {
         let resource = self.resource_uid(target.resource)?;
         let request = Request::new(principal, action, resource, context, None).ok()?;
         let response = self.authorizer.is_authorized(&request, policies, entities);
-        // An erring permit is skipped by Cedar, which denies; an erring forbid is skipped too, which would allow.
+        // Cedar skips a policy that fails to evaluate. Skipping a forbid could allow the request, so any
+        // error denies.
         let erred = response.diagnostics().errors().next().is_some();
         let mut determining: Vec<PolicyRef> =
             response.diagnostics().reason().filter_map(policy_ref).collect();
@@ -406,7 +409,8 @@ impl Engine {
         policies.link(template_id(binding.role), id, slots).ok()
     }
 
-    /// The action with the groups that it is in: the built-in roles that have it, and these custom ones.
+    /// Returns the action's entity. Its parents are the built-in roles that include it, and the custom
+    /// `roles`.
     pub(crate) fn action_entity(&self, action: &str, roles: &BTreeSet<RoleId>) -> Option<Entity> {
         let known = self.action(action)?;
         if roles.is_empty() {
@@ -453,7 +457,7 @@ impl Engine {
             .collect::<Option<HashSet<_>>>()?;
         let principal = self.principal_entity(subject, caller.disabled, groups)?;
         let uid = self.resource_uid(target.resource)?;
-        // All ancestors are given as parents, so that Cedar needs no entity in between to find them.
+        // List all ancestors as direct parents, so that Cedar needs no intermediate entities.
         let mut above = target
             .chain
             .iter()

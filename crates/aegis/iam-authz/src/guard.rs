@@ -1,55 +1,51 @@
-//! Nobody grants, or edits into being, what they do not hold.
+//! Prevents privilege escalation: a caller cannot grant, directly or indirectly, a permission that it does
+//! not hold.
 //!
-//! A change passes two gates. [`needs`] says which permissions the act itself takes. [`no_gain`] looks at what the
-//! change gives to anybody, in whatever way: a binding, a member of a group, a permission more in a role, a move to a
-//! place where others hold roles, a boundary taken away, a disabled principal that comes back, a guard-rail left behind.
-//! All of it must be held by whoever asks.
+//! A change must pass two checks. [`needs`] returns the permissions that the operation itself requires.
+//! [`no_gain`] requires the caller to hold everything that the change grants to anyone, whether by a new
+//! binding, a new group member, a permission added to a role, a move into a scope where others hold roles, a
+//! changed boundary, a re-enabled principal, or a move out of a deny policy's reach.
 //!
-//! *Held* is stricter than allowed now: a permit counts only when it has no condition, or one that the new grant's
-//! condition implies; a guard-rail on the asker counts unless it binds whoever is given the permission just as well.
+//! *Holding* a permission is stricter than being allowed right now. A binding counts only if it has no
+//! condition, or one that the new grant's condition implies. A deny policy that applies to the caller counts
+//! against it, unless it applies to the grantees as well.
 //!
-//! A guard-rail is ruled from above the place where it stands, so that whoever rules the place cannot lift it.
+//! A deny policy is managed from the parent of its scope, so that the scope's own administrators cannot lift
+//! it.
 
 use crate::{
     AuthenticatedBy, Change, Condition, Context, CustomRole, Deny, Group, Node, Principal, PrincipalKind,
     Project, Question, RoleRef, Subject, World, decide,
 };
 
-/// Who asks for a change.
+/// The caller that requests a change.
 #[derive(Clone, Copy, Debug)]
 pub struct Asker<'a> {
-    /// Who.
     pub subject: &'a Subject,
-    /// How it came in.
     pub context: Context,
 }
 
-/// Why a change is refused although the act itself is permitted.
+/// Why a change is refused although the caller has the permission for the operation itself.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Refusal {
-    /// It would give somebody what the asker does not hold.
+    /// The change would grant a permission that the caller does not hold.
     #[error("this would grant `{action}` on {node}, which you do not hold yourself")]
-    NotHeld {
-        /// The permission.
-        action: String,
-        /// Where.
-        node: Node,
-    },
-    /// It would take somebody out of a guard-rail's reach, and the asker does not rule the guard-rail.
+    NotHeld { action: String, node: Node },
+    /// The change could exempt a principal from a deny policy that the caller may not delete.
     #[error("this would bypass the deny policy {0}, which you may not delete")]
     GuardRail(hearth_types::DenyId),
-    /// Nobody sets their own boundary.
+    /// A principal cannot change its own permission boundary.
     #[error("you cannot change your own permission boundary")]
     OwnBoundary,
-    /// What a principal is and where it belongs stays.
+    /// The change modifies a principal's kind or project, or a role's owner.
     #[error("the kind and the project of a principal, and the owner of a role, cannot be changed")]
     Fixed,
 }
 
-/// Somebody who is given something: itself first, then the groups above it.
+/// A subject that receives a permission, followed by all groups that it belongs to.
 type Grantee = Vec<Subject>;
 
-/// The permissions that the change takes, each with its place.
+/// Returns the permissions that `change` requires, each with the scope on which it is required.
 #[must_use]
 pub fn needs(world: &World, change: &Change) -> Vec<(&'static str, Node)> {
     match change {
@@ -149,6 +145,8 @@ fn needs_principal(old: Option<&Principal>, new: &Principal) -> Vec<(&'static st
     all
 }
 
+/// Returns the permissions needed to create, update or move a folder or project. A move also needs `create`
+/// on the new parent.
 fn needs_place(
     old_parent: Option<Node>,
     new_parent: Node,
@@ -162,7 +160,7 @@ fn needs_place(
     }
 }
 
-/// Where a principal is administered.
+/// Returns the scope in which a principal is administered.
 fn home(principal: &Principal) -> Node {
     principal.project.map_or(Node::Root, Node::Project)
 }
@@ -173,15 +171,15 @@ fn lies_in(project: &Project) -> Node {
         .map_or(Node::Organisation(project.organisation), Node::Folder)
 }
 
-/// Where somebody must have the right over a guard-rail that stands on `node`: one step above it.
+/// Returns the scope from which a deny policy on `node` is managed, which is its parent.
 fn ruled_from(world: &World, node: Node) -> Node {
     world.parent(node).unwrap_or(Node::Root)
 }
 
-/// Refuses a change that gives anybody what the asker does not hold.
+/// Refuses a change that grants anyone a permission that the caller does not hold.
 ///
 /// # Errors
-/// [`Refusal`] names the first thing that is not held.
+/// The [`Refusal`] describes the first violation.
 pub fn no_gain(world: &World, asker: &Asker<'_>, change: &Change) -> Result<(), Refusal> {
     match change {
         Change::PutBinding(binding) => {
@@ -204,7 +202,8 @@ pub fn no_gain(world: &World, asker: &Asker<'_>, change: &Change) -> Result<(), 
         },
         Change::PutFolder(id, folder) => moved(world, asker, Node::Folder(*id), folder.parent),
         Change::PutProject(id, project) => moved(world, asker, Node::Project(*id), lies_in(project)),
-        // These take away, or make what nobody has anything in yet; over guard-rails rules whoever has the permission.
+        // These only remove access or create an empty scope. Deny policies need only the permission from
+        // `needs`.
         Change::RemovePrincipal(_)
         | Change::PutOrganisation(..)
         | Change::RemoveOrganisation(_)
@@ -217,11 +216,8 @@ pub fn no_gain(world: &World, asker: &Asker<'_>, change: &Change) -> Result<(), 
     }
 }
 
-/// Refuses when `subject` holds anything, directly or through groups, that the asker does not: for acts that let the
-/// asker, or somebody of its choice, act as the subject.
-///
-/// # Errors
-/// [`Refusal::NotHeld`].
+/// Requires the caller to hold every permission that `subject` has, directly or through groups. This protects
+/// operations that let the caller, or someone of its choice, act as `subject`.
 pub fn refuse_stronger(world: &World, asker: &Asker<'_>, subject: &Subject) -> Result<(), Refusal> {
     let subjects = world.subjects_of(subject).unwrap_or_default();
     let grantees = [subjects.clone()];
@@ -232,11 +228,8 @@ pub fn refuse_stronger(world: &World, asker: &Asker<'_>, subject: &Subject) -> R
     Ok(())
 }
 
-/// Refuses unless the asker holds the permission there under no condition and no guard-rail: for credentials whose use no policy
-/// sees.
-///
-/// # Errors
-/// [`Refusal::NotHeld`].
+/// Requires the caller to hold `action` on `node` without a condition and without any deny policy that
+/// applies to it. This protects the creation of credentials whose later use is not checked against policies.
 pub fn holds_outright(
     world: &World,
     asker: &Asker<'_>,
@@ -260,6 +253,8 @@ fn grantees(world: &World, subject: &Subject) -> Vec<Grantee> {
     members.filter_map(|member| world.subjects_of(&member)).collect()
 }
 
+/// Checks a change of a group's members. The caller must hold everything that is bound to the group or to a
+/// group that contains it.
 fn put_group(
     world: &World,
     asker: &Asker<'_>,
@@ -288,7 +283,8 @@ fn put_group(
     Ok(())
 }
 
-/// A change of who is in a group moves people into and out of the guard-rails that name it, or a group above it.
+/// Requires the caller to be able to delete every deny policy that names `group` or a group that contains it,
+/// because a membership change can move principals out of such a policy's reach.
 fn leave_denies(world: &World, asker: &Asker<'_>, group: &Subject) -> Result<(), Refusal> {
     let above = world.subjects_of(group).unwrap_or_default();
     let names_it = |deny: &&Deny| {
@@ -313,6 +309,8 @@ fn rules(world: &World, asker: &Asker<'_>, deny: &Deny) -> Result<(), Refusal> {
     }
 }
 
+/// Checks an update of a principal. Re-enabling it or changing its boundary may restore any of its
+/// permissions, so the caller must hold them all.
 fn put_principal(
     world: &World,
     asker: &Asker<'_>,
@@ -334,6 +332,7 @@ fn put_principal(
     Ok(())
 }
 
+/// Checks an update of a custom role. The caller must hold each added permission wherever the role is bound.
 fn put_role(
     world: &World,
     asker: &Asker<'_>,
@@ -357,7 +356,7 @@ fn put_role(
             holds(world, asker, &grantees, action, binding.node, condition)?;
         }
     }
-    // A boundary that is made of the role gets wider too.
+    // Every permission boundary that uses the role is widened too.
     for (id, principal) in world.principals() {
         if principal.boundary.is_some_and(|cap| cap.role == role) {
             refuse_stronger(world, asker, &crate::world::subject_of(principal, id))?;
@@ -366,7 +365,8 @@ fn put_role(
     Ok(())
 }
 
-/// A move brings the place under other bindings and boundaries, and out of guard-rails.
+/// Checks the move of `node` to `parent`. The move brings the node under the bindings and boundaries of its
+/// new ancestors, and out of the deny policies of its old ones.
 fn moved(world: &World, asker: &Asker<'_>, node: Node, parent: Node) -> Result<(), Refusal> {
     let (Some(old), Some(mut new)) = (world.chain(node), world.chain(parent)) else {
         return Ok(());
@@ -390,6 +390,7 @@ fn moved(world: &World, asker: &Asker<'_>, node: Node, parent: Node) -> Result<(
         .try_for_each(|deny| rules(world, asker, deny))
 }
 
+/// Requires the caller to hold every permission of `role` on `node`.
 fn grant(
     world: &World,
     asker: &Asker<'_>,
@@ -404,8 +405,7 @@ fn grant(
         .try_for_each(|action| holds(world, asker, grantees, action, node, condition))
 }
 
-/// Whether the asker holds the permission on the place and everything beneath it, at every moment that the condition
-/// lets through.
+/// Requires the caller to hold `action` on `node` and all its descendants, whenever `condition` is satisfied.
 fn holds(
     world: &World,
     asker: &Asker<'_>,
@@ -414,7 +414,7 @@ fn holds(
     node: Node,
     condition: Option<&Condition>,
 ) -> Result<(), Refusal> {
-    // A place that is gone never comes back: ids are not used twice.
+    // A grant on a deleted scope has no effect, because ids are never reused.
     let Some(chain) = world.chain(node) else {
         return Ok(());
     };
@@ -451,6 +451,8 @@ fn holds(
     if !permits {
         return missing();
     }
+    // A deny policy that applies to the caller blocks the grant if it unconditionally covers all of `node`,
+    // or if it overlaps `node` and does not apply to every grantee.
     for deny in world.denies() {
         if !deny.covers(action) || !deny.hits(&subjects) {
             continue;

@@ -1,19 +1,27 @@
-//! Who may do what: `decide(world, question) -> decision`, pure.
+//! Authorization as a pure function: `decide(world, request) -> decision`.
 //!
-//! The engine is Cedar, and this is the only crate that names it. Cedar scans every policy for every question, so a
-//! question is answered over a slice: the bindings whose principal is the caller or a group above it, and whose
-//! resource is the target or something above it. A binding outside of the slice has a false scope and cannot decide.
-//! The same holds for entities: Cedar sees the handful of the question, never the whole graph. A slice without
-//! conditions and forbids is decided without Cedar. Tests compare both ways with Cedar over everything.
+//! The policy engine is Cedar, which no other crate uses directly. Cedar scans every policy for every
+//! request, so each request is evaluated over a *slice*: the bindings whose subject is the caller or one of
+//! its groups, and whose scope is the target or one of its ancestors. No other binding can match the request.
+//! Likewise, Cedar sees only the request's few entities and never the whole graph. A slice without conditions
+//! or forbids is decided without Cedar. Tests compare both paths with Cedar over the full policy set.
 //!
-//! What it does not know: tokens, certificates, where the world is stored, time, HTTP.
+//! # What it does not know
+//! Tokens, certificates, storage, clocks and HTTP.
 //!
-//! Entry points: [`World`] (the entity graph, changed record by record), [`decide`] and [`explain`], [`needs`] and
-//! [`no_gain`] (the two gates of a [`Change`]), [`who_can`] and its like, [`ACTIONS`] (every permission there is).
+//! # Entry points
+//! - [`World`]: the entity graph and its policies, updated one record at a time.
+//! - [`decide`] and [`explain`]: evaluate a request.
+//! - [`needs`] and [`no_gain`]: the two checks that a [`Change`] must pass.
+//! - [`who_can`] and the other searches.
+//! - [`ACTIONS`]: every built-in permission.
 //!
-//! Invariants: what is not permitted is denied; a forbid beats every permit; an unknown principal, an unknown resource,
-//! an unknown action or an error inside the engine denies; the context holds only what a server put there; what a
-//! condition does not know makes it false; nobody gives what they do not hold.
+//! # Invariants
+//! - A request is denied unless a policy permits it, and a forbid overrides every permit.
+//! - An unknown principal, resource or action, or an error in the engine, results in a denial.
+//! - The context holds only values that a server put there.
+//! - A condition on a missing attribute is false.
+//! - A caller cannot grant a permission that it does not hold.
 
 mod actions;
 mod applications;

@@ -1,4 +1,4 @@
-//! What the world is made of.
+//! The records of the authorization model: principals, groups, scopes, roles, bindings and deny policies.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -9,85 +9,83 @@ use serde::{Deserialize, Serialize};
 
 use crate::{Condition, Role};
 
-/// What a principal in the world is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum PrincipalKind {
     /// A person.
     User,
-    /// A program that signs in with a secret.
+    /// A non-human principal that signs in with a secret.
     ServiceAccount,
 }
 
 /// A user or a service account.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Principal {
-    /// What it is.
     pub kind: PrincipalKind,
-    /// Its name, unique among its kind (service accounts: in their project).
+    /// Unique among users or, for a service account, within its project.
     pub name: Name,
-    /// Nothing is allowed to it, whatever is bound.
+    /// A disabled principal is denied everything, regardless of its bindings.
     pub disabled: bool,
-    /// Tokens of a smaller epoch are void.
+    /// Tokens issued with a lower epoch are invalid.
     pub epoch: u64,
     /// The project of a service account.
     pub project: Option<ProjectId>,
-    /// Its permission boundary: the most that it may do, whatever is bound to it.
+    /// The permission boundary, which limits what the principal may do regardless of its bindings.
     pub boundary: Option<Cap>,
 }
 
-/// A group: its members have what is bound to it.
+/// A group. Its members inherit its bindings.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Group {
-    /// Its name, unique among groups.
+    /// Unique among groups.
     pub name: Name,
-    /// Users, service accounts, groups.
+    /// The direct members: users, service accounts and other groups.
     pub members: Vec<Subject>,
 }
 
-/// An organisation: owns folders and projects.
+/// An organisation, which owns folders and projects.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Organisation {
-    /// Its name, unique in the cluster.
+    /// Unique in the cluster.
     pub name: Name,
 }
 
-/// A folder: groups projects inside an organisation.
+/// A folder, which groups projects within an organisation.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Folder {
-    /// Its name, unique in its organisation.
+    /// Unique within the organisation.
     pub name: Name,
-    /// The organisation or the folder that it lies in.
+    /// The organisation or folder that contains this folder.
     pub parent: Node,
 }
 
-/// A project: owns resources.
+/// A project, which owns resources.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Project {
-    /// Its name, unique in the cluster, because it is a part of DNS names.
+    /// Unique in the cluster, because it is part of DNS names.
     pub name: Name,
-    /// The organisation that owns it.
+    /// The organisation that owns the project.
     pub organisation: OrganisationId,
-    /// The folder it lies in; `None` when directly under the organisation.
+    /// The folder that contains the project, or `None` if it is directly under the organisation.
     pub folder: Option<FolderId>,
 }
 
-/// Whom a binding is for, and who asks.
+/// The subject of a binding, or the caller of a request.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case", tag = "kind", content = "id")]
 pub enum Subject {
     /// A person.
     User(PrincipalId),
-    /// A program that signs in with a secret.
+    /// A non-human principal that signs in with a secret.
     ServiceAccount(PrincipalId),
-    /// A group; never asks itself.
+    /// A group. It can have bindings but is never a caller.
     Group(PrincipalId),
-    /// A process known by its certificate: `service/NAME`, `node/NAME`, `operator/NAME`.
+    /// A process identified by its certificate: `service/NAME`, `node/NAME` or `operator/NAME`.
     Workload(String),
 }
 
 impl Subject {
-    /// The id, of everything but workloads.
+    /// Returns the principal id, or `None` for a workload.
     #[must_use]
     pub const fn id(&self) -> Option<PrincipalId> {
         match self {
@@ -108,22 +106,22 @@ impl fmt::Display for Subject {
     }
 }
 
-/// A place in the hierarchy where a role can be bound.
+/// A scope: a node of the resource hierarchy on which roles can be bound.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case", tag = "kind", content = "id")]
 pub enum Node {
     /// The whole cluster.
     Root,
-    /// An organisation and what it owns.
+    /// An organisation and everything that it owns.
     Organisation(OrganisationId),
-    /// A folder and what lies in it.
+    /// A folder and its contents.
     Folder(FolderId),
     /// A project and its resources.
     Project(ProjectId),
 }
 
 impl Node {
-    /// The place as the target of a question.
+    /// Returns the scope as the resource of a request.
     #[must_use]
     pub const fn as_resource(&self) -> ResourceRef {
         match self {
@@ -146,7 +144,7 @@ impl fmt::Display for Node {
     }
 }
 
-/// A text that names no place.
+/// The string is not a valid scope.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("invalid scope `{0}`; expected root or project/0199c2f2-7d3c-7a53-9b7e-2f6f0a4b1c2d")]
 pub struct NodeError(String);
@@ -167,10 +165,10 @@ impl FromStr for Node {
     }
 }
 
-/// What a question is about.
+/// The resource of an authorization request.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum ResourceRef {
-    /// The whole cluster; images, nodes, users and groups live here.
+    /// The whole cluster. Images, nodes, users and groups belong to it.
     Root,
     /// An organisation.
     Organisation(OrganisationId),
@@ -178,19 +176,19 @@ pub enum ResourceRef {
     Folder(FolderId),
     /// A project.
     Project(ProjectId),
-    /// A resource in a project. It need not exist: whether it does is the service's business.
+    /// A resource in a project. It need not exist; the owning service checks that.
     Child {
-        /// The project that owns it, as the store says; never as the request says.
+        /// The owning project. It must come from the store, never from the request.
         project: ProjectId,
-        /// `vm`, `zone`, ...
+        /// The resource type, such as `vm` or `zone`.
         kind: &'static str,
-        /// Its id in its service.
+        /// The resource's id within its service.
         id: String,
     },
 }
 
 impl ResourceRef {
-    /// The lowest place of the hierarchy at or above the resource.
+    /// Returns the innermost scope that is or contains the resource.
     #[must_use]
     pub const fn node(&self) -> Node {
         match self {
@@ -211,16 +209,16 @@ impl fmt::Display for ResourceRef {
     }
 }
 
-/// A role as bindings name it.
+/// A reference to a built-in or custom role.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum RoleRef {
     /// One of the roles that every cluster has.
     BuiltIn(Role),
-    /// A role that somebody made.
+    /// A user-defined role.
     Custom(RoleId),
 }
 
-/// A text that is no reference to a role.
+/// The string is not a valid role reference.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("invalid role reference `{0}`; expected viewer or custom/0199c2f2-7d3c-7a53-9b7e-2f6f0a4b1c2d")]
 pub struct RoleRefError(String);
@@ -252,7 +250,7 @@ impl FromStr for RoleRef {
     }
 }
 
-// As one text, so that records from before there were custom roles read the same.
+// Serialized as a plain string, so that records that hold only a built-in role's name remain readable.
 impl Serialize for RoleRef {
     fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         serializer.collect_str(self)
@@ -266,34 +264,36 @@ impl<'de> Deserialize<'de> for RoleRef {
     }
 }
 
-/// A role that somebody made: a set of permissions.
+/// A user-defined set of permissions.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CustomRole {
-    /// Its name, unique in the cluster and not that of a built-in role.
+    /// Unique in the cluster, and distinct from the names of the built-in roles.
     pub name: Name,
-    /// Who may change it: the root or an organisation.
+    /// The scope from which the role is managed: the root or an organisation.
     pub owner: Node,
-    /// What it gives: names from [`crate::ACTIONS`].
+    /// The built-in permissions that the role grants, as names from [`crate::ACTIONS`].
     pub actions: BTreeSet<&'static str>,
-    /// The applications' permissions that it gives, while they are defined.
+    /// The application permissions that the role grants. Each is effective only while its application defines
+    /// it.
     pub application_actions: BTreeSet<String>,
 }
 
-/// The most that somebody may do: what the role has, on the place and beneath it. It gives nothing by itself.
+/// An upper limit on permissions, used for permission boundaries and token scopes. It grants nothing by
+/// itself.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Cap {
-    /// Only what this role has.
+    /// Only the permissions of this role are allowed.
     pub role: RoleRef,
-    /// Only here and beneath.
+    /// Only this scope and its descendants are allowed.
     pub node: Node,
 }
 
-/// A text that is no cap.
+/// The string is not a valid [`Cap`].
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("invalid limit `{0}`; expected ROLE@SCOPE")]
 pub struct CapError(String);
 
-/// `ROLE@PLACE`, as tokens say it.
+/// Formats the limit as `ROLE@SCOPE`, the form used in tokens.
 impl fmt::Display for Cap {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}@{}", self.role, self.node)
@@ -312,41 +312,36 @@ impl FromStr for Cap {
     }
 }
 
-/// A grant: `subject` has `role` on `node` and everything beneath it.
+/// Grants `role` to `subject` on `node` and all its descendants.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Binding {
-    /// Its id.
     pub id: BindingId,
-    /// To whom.
     pub subject: Subject,
-    /// What.
     pub role: RoleRef,
-    /// Where.
     pub node: Node,
-    /// When; always when absent.
+    /// If set, the binding applies only while this condition holds.
     pub condition: Option<Condition>,
 }
 
-/// A guard-rail: the actions are denied on `node` and everything beneath it, whatever is bound.
+/// A deny policy. It denies `actions` on `node` and all its descendants, regardless of any binding.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Deny {
-    /// Its id.
     pub id: DenyId,
-    /// Where.
     pub node: Node,
-    /// What: names from [`crate::ACTIONS`], `service.kind.*`, `service.*` or `*`.
+    /// The denied actions: names from [`crate::ACTIONS`], or the patterns `service.kind.*`, `service.*` and
+    /// `*`.
     pub actions: Vec<String>,
-    /// To whom; to everybody when empty.
+    /// The subjects to which the policy applies. If empty, it applies to everyone.
     pub subjects: Vec<Subject>,
-    /// But not to these.
+    /// Subjects that are exempt.
     pub except: Vec<Subject>,
-    /// The condition that lifts it. One that cannot be judged does not.
+    /// A condition that lifts the denial. If it cannot be evaluated, the denial stays in force.
     pub unless: Option<Condition>,
 }
 
 impl Deny {
-    /// Whether the guard-rail is about this action. It never is about guard-rails themselves: they could not be taken
-    /// away any more.
+    /// Whether the policy covers `action`. It never covers the `iam.deny.*` actions, because it could then
+    /// block its own removal.
     #[must_use]
     pub fn covers(&self, action: &str) -> bool {
         let matches = |pattern: &String| {
@@ -359,7 +354,8 @@ impl Deny {
         !action.starts_with("iam.deny.") && self.actions.iter().any(matches)
     }
 
-    /// Whether it is about a caller that is all of `subjects` (itself and the groups above it), its condition aside.
+    /// Whether the policy applies to a caller, ignoring `unless`. `subjects` is the caller and all groups
+    /// that it belongs to.
     #[must_use]
     pub fn hits(&self, subjects: &[Subject]) -> bool {
         let among = |list: &[Subject]| list.iter().any(|one| subjects.contains(one));

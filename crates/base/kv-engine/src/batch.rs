@@ -1,4 +1,4 @@
-//! Changes that belong together.
+//! Atomic write batches.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -8,7 +8,8 @@ use bytes::Bytes;
 use crate::range::{contains, is_empty};
 use crate::{EngineError, Keyspace, MAX_KEY_BYTES};
 
-/// Changes that become visible together, in any number of keyspaces. Later changes of a key win over earlier ones.
+/// Changes to any number of keyspaces that are applied atomically. A later change to a key overrides an
+/// earlier one.
 #[derive(Clone, Debug, Default)]
 pub struct Batch {
     pub(crate) ops: Vec<Op>,
@@ -23,11 +24,10 @@ pub(crate) enum Op {
     DeleteRange(Keyspace, OwnedBounds),
 }
 
-/// The final state of every key that a batch touches: `None` deletes.
+/// The final value of every key that a batch touches. `None` means that the key is deleted.
 pub(crate) type Resolved = BTreeMap<Keyspace, BTreeMap<Bytes, Option<Bytes>>>;
 
 impl Batch {
-    /// An empty batch.
     pub fn new() -> Batch {
         Batch::default()
     }
@@ -37,12 +37,13 @@ impl Batch {
         self.ops.push(Op::Put(keyspace.clone(), key.into(), value.into()));
     }
 
-    /// Removes `key`; nothing happens when it is not there.
+    /// Removes `key` if it exists.
     pub fn delete(&mut self, keyspace: &Keyspace, key: impl Into<Bytes>) {
         self.ops.push(Op::Delete(keyspace.clone(), key.into()));
     }
 
-    /// Removes all keys in `bounds`, those put earlier in this batch included. It costs a read of the range.
+    /// Removes all keys in `bounds`, including those put earlier in this batch. Applying it requires a scan
+    /// of the range.
     pub fn delete_range(&mut self, keyspace: &Keyspace, bounds: (Bound<&[u8]>, Bound<&[u8]>)) {
         let own = |b: Bound<&[u8]>| b.map(Bytes::copy_from_slice);
         self.ops
@@ -54,7 +55,6 @@ impl Batch {
         self.ops.len()
     }
 
-    /// Whether there are none.
     pub fn is_empty(&self) -> bool {
         self.ops.is_empty()
     }
@@ -70,7 +70,8 @@ impl Batch {
         Ok(())
     }
 
-    /// What the batch comes to; `existing` lists the keys that are there in a range.
+    /// Reduces the batch to one final value per key. `existing` must return the stored keys in a range, so
+    /// that range deletes can be expanded.
     pub(crate) fn resolve(
         self,
         mut existing: impl FnMut(&Keyspace, (Bound<&[u8]>, Bound<&[u8]>)) -> Result<Vec<Bytes>, EngineError>,

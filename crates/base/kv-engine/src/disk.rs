@@ -1,8 +1,8 @@
-//! The engine on disk: fjall behind our surface.
+//! The on-disk backend, built on fjall.
 //!
-//! fjall has no range tombstones (a range delete reads its keys) and no way to swap a keyspace's content: every
-//! keyspace of ours is a fjall keyspace `NAME.GENERATION`, and a small keyspace says which generation is current.
-//! An import fills the next generation and then changes that one record.
+//! fjall has no range tombstones, so a range delete reads its keys. It also cannot swap a keyspace's content.
+//! Each of our keyspaces is therefore a fjall keyspace named `NAME.GENERATION`, and a small extra keyspace
+//! records the current generations. An import fills the next generation and then updates that record.
 
 mod reclaim;
 mod rewrite;
@@ -22,12 +22,14 @@ use crate::range::Range;
 use crate::unfinished;
 use crate::{EngineConfig, EngineError, Keyspace};
 
-/// fjall keyspace: our keyspace's name -> its current generation, u64 little-endian.
+/// Name of the fjall keyspace that maps each keyspace name to its current generation (u64, little-endian).
 const GENERATIONS: &str = "#generations";
 
-/// The size of one journal file, and the least that fjall accepts as their limit.
+/// The size of one journal file, which is also the smallest total journal limit that fjall accepts.
 const JOURNAL_BYTES: u64 = 64 << 20;
 
+/// The current generation and fjall handle of each open keyspace. The map is copied on write, so a snapshot
+/// keeps the handles that it started with.
 type Handles = Arc<BTreeMap<Arc<str>, (u64, fjall::Keyspace)>>;
 
 #[derive(Clone)]
@@ -43,17 +45,18 @@ struct Inner {
     handles: RwLock<Handles>,
     /// Held while a batch is resolved and written, and while generations change.
     writer: Mutex<Writer>,
-    /// The state before the batch that is being written. A flush that ends meanwhile advances fjall's visible sequence number
-    /// past the batch, so a new snapshot would see a part of it.
+    /// The state before the batch that is being written, which new snapshots use in the meantime. A flush
+    /// that finishes during the write advances fjall's visible sequence number past the batch, so a fresh
+    /// fjall snapshot could see part of it.
     before_write: Mutex<Option<Arc<fjall::Snapshot>>>,
-    /// Held during a pass.
+    /// Locked for the duration of a reclaim pass.
     reclaimed: Mutex<reclaim::History>,
 }
 
 #[derive(Default)]
 struct Writer {
     written_bytes: u64,
-    /// By keyspace, since the engine was opened.
+    /// Number of deletions per keyspace since the engine was opened.
     deletions: BTreeMap<Arc<str>, u64>,
     /// `written_bytes` at the last sync.
     synced_bytes: Option<u64>,
@@ -69,7 +72,7 @@ impl std::fmt::Debug for Disk {
 
 impl Disk {
     pub(crate) fn open(path: &Path, config: &EngineConfig) -> Result<Disk, EngineError> {
-        // fjall would not sync the directory above.
+        // fjall would create the directory without syncing its parent.
         durable::create_dir_all(path, durable::DEFAULT_DIR).map_err(|e| io_error(path, &e))?;
         unfinished::clear(path)?;
         let builder = Database::builder(path)
@@ -77,7 +80,7 @@ impl Disk {
             .max_journaling_size(JOURNAL_BYTES)
             .with_compaction_filter_factories(Arc::new(|_| Some(rewrite::filters())))
             .worker_threads(config.workers);
-        // fjall asserts on some kinds of damage; the caller wants a message, not a backtrace.
+        // fjall panics on some kinds of corruption. Turn that into an error for the caller.
         let opened = catch_unwind(AssertUnwindSafe(|| builder.open()));
         let db = match opened {
             Ok(result) => result.map_err(|e| engine_error(path, e))?,
@@ -121,7 +124,8 @@ impl Disk {
         find(&self.handles(), keyspace)
     }
 
-    /// One writer at a time. A writer that panicked left nothing half-done behind: fjall's batch is atomic.
+    /// Takes the writer lock. Poisoning is ignored, because fjall's batches are atomic and a panicked writer
+    /// leaves no partial write.
     fn writer(&self) -> MutexGuard<'_, Writer> {
         self.inner.writer.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -153,6 +157,7 @@ impl Disk {
         open_keyspace(&self.inner.db, &self.inner.path, &name, options)
     }
 
+    /// Opens the current generation of keyspace `name`, creating it if needed.
     pub(crate) fn create(&self, name: &str) -> Result<(), EngineError> {
         let _writer = self.writer();
         if self.handles().contains_key(name) {
@@ -171,7 +176,7 @@ impl Disk {
                     }
                 })?,
         };
-        // What an interrupted import or its clean-up left behind.
+        // Delete other generations, which an interrupted import or its cleanup left behind.
         for other in self.inner.db.list_keyspace_names() {
             let Some((owner, found)) = other.rsplit_once('.') else {
                 continue;
@@ -220,7 +225,7 @@ impl Disk {
     }
 
     pub(crate) fn snapshot(&self) -> Result<DiskSnapshot, EngineError> {
-        // The lock keeps generations from changing between the two.
+        // Hold the lock, so that no generation changes between taking the snapshot and copying the handles.
         let handles = self.inner.handles.read().unwrap_or_else(PoisonError::into_inner);
         let before_write = self.before_write();
         let snapshot = before_write
@@ -233,7 +238,8 @@ impl Disk {
         })
     }
 
-    /// Costs nothing without new writes: many Raft groups share an engine, and each asks.
+    /// Skips the sync if nothing was written since the last one, because many Raft groups share an engine and
+    /// each calls this.
     pub(crate) fn persist(&self) -> Result<(), EngineError> {
         let mut writer = self.writer();
         if writer.synced_bytes != Some(writer.written_bytes) {
@@ -254,6 +260,7 @@ impl Disk {
         self.inner.db.disk_space().map_err(|e| self.error(e))
     }
 
+    /// Starts an import by opening an empty next generation of each keyspace.
     pub(crate) fn begin_replace(&self, keyspaces: &[Keyspace]) -> Result<DiskReplace, EngineError> {
         let _writer = self.writer();
         let handles = self.handles();
@@ -264,8 +271,9 @@ impl Disk {
             };
             let generation = current + 1;
             let handle = self.open_generation(keyspace.name(), generation)?;
-            // An earlier import that was dropped half-way may have left something here. A `clear` is journaled, and makes the
-            // next start replay everything after it into memory, flushed or not.
+            // An abandoned import may have left data here. Clear only if needed, because a `clear` is
+            // journaled and makes the next start replay everything after it into memory, even if it was
+            // flushed.
             if !handle.is_empty().map_err(|e| self.error(e))? {
                 handle.clear().map_err(|e| self.error(e))?;
             }
@@ -278,7 +286,8 @@ impl Disk {
     }
 }
 
-/// Opens or creates a fjall keyspace. fjall does not sync the name of a new keyspace's directory.
+/// Opens or creates a fjall keyspace. Syncs the parent of a new keyspace's directory, which fjall does not
+/// do.
 fn open_keyspace(
     db: &Database,
     path: &Path,
@@ -298,7 +307,7 @@ fn find(handles: &Handles, keyspace: &Keyspace) -> Result<fjall::Keyspace, Engin
     found.ok_or_else(|| EngineError::NoKeyspace(keyspace.name().to_owned()))
 }
 
-/// An import under way.
+/// An import in progress, which writes to the next generation of each keyspace.
 pub(crate) struct DiskReplace {
     disk: Disk,
     next: BTreeMap<Arc<str>, (u64, fjall::Keyspace)>,
@@ -327,6 +336,8 @@ impl DiskReplace {
         batch.commit().map_err(|e| self.disk.error(e))
     }
 
+    /// Switches all keyspaces to their new generations in one batch, and deletes the old generations once
+    /// that is durable.
     pub(crate) fn finish(mut self) -> Result<(), EngineError> {
         let next = std::mem::take(&mut self.next);
         let disk = &self.disk;
@@ -335,7 +346,7 @@ impl DiskReplace {
         for (name, (generation, _)) in &next {
             batch.insert(&disk.inner.generations, name.as_bytes(), generation.to_le_bytes());
         }
-        // One journal holds all keyspaces in order: when the switch is durable, so is everything before it.
+        // All keyspaces share one ordered journal, so once the switch is durable, so is the imported data.
         batch.commit().map_err(|e| disk.error(e))?;
         disk.sync()?;
         for (name, (generation, handle)) in next {
@@ -348,8 +359,7 @@ impl DiskReplace {
 }
 
 impl Drop for DiskReplace {
-    /// Gives back the space of an import that came to nothing. What cannot be cleared now is at the next import, or
-    /// when the engine is opened.
+    /// Frees the space of an unfinished import. If that fails, the next import or the next open clears it.
     fn drop(&mut self) {
         for (_, handle) in self.next.values() {
             let _ = handle.clear();
@@ -459,7 +469,7 @@ fn engine_error(path: &Path, error: fjall::Error) -> EngineError {
     }
 }
 
-/// Errors that the content of files causes, not the system.
+/// Whether an I/O error is caused by the files' content and not by the operating system.
 fn is_structural(error: &std::io::Error) -> bool {
     use std::io::ErrorKind as K;
     matches!(error.kind(), K::UnexpectedEof | K::InvalidData | K::NotFound)

@@ -1,65 +1,55 @@
-//! What can go wrong with an engine.
+//! The engine's error type.
 
 use std::path::PathBuf;
 
-/// An engine's error: what, why, what to do.
+/// An error from the storage engine.
 #[derive(Debug, thiserror::Error)]
 pub enum EngineError {
-    /// Reclaiming space needs some first.
+    /// Compaction needs more free disk space.
     #[error(
         "compacting `{path}` needs {needed} bytes of free disk space; delete other files, or enlarge the disk"
     )]
     NoSpace {
-        /// The engine's directory.
         path: PathBuf,
-        /// What must be free.
+        /// The free space required, in bytes.
         needed: u64,
     },
-    /// A compaction was given up, because it would have stalled writers.
+    /// A compaction was aborted, because it would have stalled writers.
     #[error("compacting `{path}` would stall the present writes; try again when there are fewer")]
-    Busy {
-        /// The engine's directory.
-        path: PathBuf,
-    },
+    Busy { path: PathBuf },
     /// Another process has the database open.
     #[error("the database in `{path}` is in use by another process; stop that process first")]
-    Locked {
-        /// The folder.
-        path: PathBuf,
-    },
-    /// Checksums or structure are wrong.
+    Locked { path: PathBuf },
+    /// A checksum or the structure of the files is invalid.
     #[error(
         "the database in `{path}` is damaged: {what}; delete this directory and let the member be rebuilt by its \
          peers, or restore a backup"
     )]
     Damaged {
-        /// The folder.
         path: PathBuf,
-        /// What was found.
+        /// Description of the damage.
         what: String,
     },
-    /// Another version of the program wrote it.
+    /// The database was written by an incompatible version of the program.
     #[error(
         "the database in `{path}` was written by another version of this program ({what}); use that version"
     )]
     Version {
-        /// The folder.
         path: PathBuf,
-        /// What was found.
+        /// The format version found on disk.
         what: String,
     },
-    /// Reading or writing failed. After an error of a write or sync nothing more can be written until the engine
-    /// is opened anew.
+    /// A read or write failed. After a failed write or sync, no more writes succeed until the engine is
+    /// reopened.
     #[error(
         "the database in `{path}` cannot be read or written: {what}; check the free space, the permissions and the disk"
     )]
     Io {
-        /// The folder.
         path: PathBuf,
-        /// The system's message.
+        /// The operating system's error message.
         what: String,
     },
-    /// A keyspace name that is not allowed.
+    /// The keyspace name is invalid.
     #[error("`{0}` is not a valid keyspace name; use 1 to 64 of a-z, 0-9, _ and -")]
     Name(String),
     /// The keyspace was not opened on this engine.
@@ -68,10 +58,10 @@ pub enum EngineError {
     /// A key is empty or too long.
     #[error("a key has {0} bytes; 1 to {max} are allowed", max = crate::MAX_KEY_BYTES)]
     Key(usize),
-    /// What is imported is not a whole export.
+    /// The imported data is not a complete, valid export.
     #[error("the imported data is not a complete export: {0}; fetch it again")]
     Import(&'static str),
-    /// The simulated disk crashed under this engine.
+    /// The simulated disk crashed after this engine was opened.
     #[error("the simulated disk has crashed; open the engine again")]
     Crashed,
 }

@@ -1,8 +1,11 @@
-//! Keyspaces as a stream of bytes, and back.
+//! Export of keyspaces as a byte stream, and import from one.
 //!
-//! The stream is a sequence of frames `length u32 | crc32 u32 | payload` (little-endian, both over the payload). A
-//! payload begins with its kind: 1, pairs: `name length u8 | name | (key length u32 | value length u32 | key |
-//! value)*`; 2, the end: `number of pairs u64`. The receiver may get the bytes in pieces cut anywhere.
+//! The stream is a sequence of frames, `length u32 | crc32 u32 | payload`. Integers are little-endian, and
+//! the length and checksum cover the payload. A payload starts with its kind:
+//! - 1, pairs: `name length u8 | name | (key length u32 | value length u32 | key | value)*`
+//! - 2, end: `number of pairs u64`
+//!
+//! The receiver may get the stream split at any byte.
 
 use std::ops::Bound;
 
@@ -13,19 +16,20 @@ use crate::memory::MemoryReplace;
 use crate::range::Range;
 use crate::{EngineError, Keyspace, Snapshot};
 
-/// Length and checksum.
+/// Size of a frame's length and checksum.
 const HEAD: usize = 8;
-/// A frame longer than this is damage, not data.
+/// A longer frame is treated as corruption.
 const MAX_FRAME_BYTES: usize = 1 << 30;
 const KIND_PAIRS: u8 = 1;
 const KIND_END: u8 = 2;
 
-/// A running export. See [`Snapshot::export`].
+/// An export in progress. See [`Snapshot::export`].
 #[derive(Debug)]
 pub struct Export {
     snapshot: Snapshot,
-    /// Still to do, the next one last.
+    /// The keyspaces that remain to be exported, in reverse order.
     keyspaces: Vec<Keyspace>,
+    /// The keyspace being exported and its iterator.
     open: Option<(Keyspace, Range)>,
     pairs: u64,
     ended: bool,
@@ -43,7 +47,8 @@ impl Export {
         }
     }
 
-    /// The next piece, one frame of about `max` bytes (a single pair may be larger); `None` after the end.
+    /// Returns the next frame, of about `max` bytes (a single pair may exceed that), or `None` after the end
+    /// frame.
     pub fn next_chunk(&mut self, max: usize) -> Result<Option<Bytes>, EngineError> {
         if self.ended {
             return Ok(None);
@@ -101,7 +106,8 @@ pub(crate) enum Target {
     Memory(MemoryReplace),
 }
 
-/// Takes an export apart and checks it, without an engine: feed it every byte, then ask [`ExportReader::is_complete`].
+/// Parses and verifies an export without an engine. Feed it every byte, then check
+/// [`ExportReader::is_complete`].
 #[derive(Debug, Default)]
 pub struct ExportReader {
     rest: BytesMut,
@@ -112,15 +118,13 @@ pub struct ExportReader {
 /// Pairs of one keyspace, in the order of the export.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Exported {
-    /// The keyspace's name.
     pub keyspace: String,
-    /// Keys and values.
     pub pairs: Vec<(Bytes, Bytes)>,
 }
 
 impl ExportReader {
-    /// Takes the next bytes; returns the pairs that are complete with them. Bytes behind
-    /// the export's end stay in [`ExportReader::rest`].
+    /// Consumes the next bytes and returns the pairs of the frames that they complete. Bytes after the end of
+    /// the export remain in [`ExportReader::rest`].
     pub fn feed(&mut self, bytes: &[u8]) -> Result<Vec<Exported>, EngineError> {
         self.rest.extend_from_slice(bytes);
         let mut found = Vec::new();
@@ -148,17 +152,18 @@ impl ExportReader {
         }
     }
 
-    /// Whether the end has come, with all pairs that it tells of.
+    /// Whether the end frame has been read.
     pub fn is_complete(&self) -> bool {
         self.ended
     }
 
-    /// What has been fed and not taken: a begun frame, or what follows the end.
+    /// Returns the bytes that were fed but not consumed: a partial frame, or data after the end of the
+    /// export.
     pub fn rest(&self) -> &[u8] {
         &self.rest
     }
 
-    /// Pairs so far.
+    /// Returns the number of pairs read so far.
     pub fn pairs(&self) -> u64 {
         self.pairs
     }
@@ -195,9 +200,10 @@ impl ExportReader {
     }
 }
 
-/// A running import: [`Import::feed`] every byte of an export, then [`Import::finish`]. Until then, and when it is
-/// dropped, the keyspaces keep their content. No other import of the same keyspaces may run meanwhile; what is
-/// written to them meanwhile is lost.
+/// An import in progress. Pass every byte of an export to [`Import::feed`], then call [`Import::finish`].
+///
+/// The keyspaces are unchanged until `finish`, and stay so if the import is dropped. No other import of the
+/// same keyspaces may run at the same time. Writes to them during the import are lost when it finishes.
 #[derive(Debug)]
 pub struct Import {
     target: Target,
@@ -212,7 +218,7 @@ impl Import {
         }
     }
 
-    /// Takes the next bytes.
+    /// Consumes the next bytes of the export.
     pub fn feed(&mut self, bytes: &[u8]) -> Result<(), EngineError> {
         for Exported { keyspace, pairs } in self.reader.feed(bytes)? {
             match &mut self.target {
@@ -226,7 +232,7 @@ impl Import {
         Ok(())
     }
 
-    /// Replaces the keyspaces in one step, durably.
+    /// Replaces the keyspaces atomically and durably.
     pub fn finish(self) -> Result<(), EngineError> {
         if !self.reader.is_complete() {
             return Err(EngineError::Import("its end is missing"));
@@ -238,6 +244,7 @@ impl Import {
     }
 }
 
+/// Reads a length with `length`, then splits off that many bytes.
 fn take<E>(payload: &mut Bytes, length: impl FnOnce(&mut Bytes) -> Result<usize, E>) -> Option<Bytes> {
     let length = length(payload).ok()?;
     (payload.len() >= length).then(|| payload.split_to(length))

@@ -1,22 +1,25 @@
-//! Keeps a service's state on this machine: ordered bytes to bytes, in named keyspaces.
+//! Local storage for a service's state: an ordered key-value store with named keyspaces.
 //!
 //! # What it is
-//! A narrow, synchronous surface over an LSM tree (`fjall`; this is the only crate that names it), and over a
-//! memory twin for the simulator ([`MemoryDisk`]) that forgets unsynced writes the way a power cut does.
+//! A small synchronous API over an LSM tree (`fjall`, which no other crate uses directly). The simulator uses
+//! an in-memory implementation ([`MemoryDisk`]) that loses unsynced writes as a power failure would.
 //!
 //! # What it deliberately does not know
-//! Raft, revisions, record formats. It does not sync by itself: a replicated state is replayed from its log.
+//! Raft, revisions and record formats. It does not sync writes automatically, because replicated state is
+//! replayed from its log.
 //!
 //! # Entry points
-//! [`Engine::open`], [`Engine::keyspace`], [`Engine::write`] of a [`Batch`], [`Engine::snapshot`],
-//! [`Engine::persist`], [`Engine::reclaim`], [`Snapshot::export`] and [`Engine::import`] ([`ExportReader`] checks an export by itself).
+//! [`Engine::open`], [`Engine::keyspace`], [`Engine::write`] with a [`Batch`], [`Engine::snapshot`],
+//! [`Engine::persist`], [`Engine::reclaim`], [`Snapshot::export`] and [`Engine::import`]. [`ExportReader`]
+//! verifies an export without an engine.
 //!
 //! # Invariants
-//! 1. A batch is seen whole or not at all, by readers and after a crash, across keyspaces.
-//! 2. After a crash the state is that of some moment at or after the last [`Engine::persist`]: batches are lost
-//!    from the newest backwards, never from the middle.
-//! 3. A [`Snapshot`] does not change, also while an import replaces the keyspaces under it.
-//! 4. An import replaces its keyspaces in one step, or (error, crash, dropped half-way) not at all.
+//! 1. A batch is atomic across keyspaces, both for readers and after a crash.
+//! 2. A crash restores the state of some moment at or after the last [`Engine::persist`]. Only the newest
+//!    batches can be lost, never one in the middle.
+//! 3. A [`Snapshot`] never changes, even while an import replaces its keyspaces.
+//! 4. An import replaces its keyspaces atomically. If it fails, is dropped or is interrupted by a crash, they
+//!    are unchanged.
 
 mod batch;
 mod disk;
@@ -37,18 +40,18 @@ pub use export::{Export, ExportReader, Exported, Import};
 pub use memory::MemoryDisk;
 pub use range::Range;
 
-/// Longest key, bytes.
+/// Maximum length of a key.
 pub const MAX_KEY_BYTES: usize = 65_535;
 
 /// Settings of an engine on disk.
 #[derive(Clone, Debug)]
 pub struct EngineConfig {
-    /// Cache of blocks read, bytes.
+    /// Size of the block cache.
     pub cache_bytes: u64,
-    /// Writes of one keyspace held in memory before they are sorted into a file, bytes.
+    /// Size at which a keyspace's memtable is flushed to a file.
     pub memtable_bytes: u64,
-    /// Threads that flush and compact. The first only flushes, and spins while compaction requests wait for the others: two
-    /// would double the cost of every compaction.
+    /// Number of flush and compaction threads. The first thread only flushes, and spins while compaction
+    /// requests wait for the others, so using only two would double the cost of every compaction.
     pub workers: usize,
 }
 
@@ -62,10 +65,10 @@ impl Default for EngineConfig {
     }
 }
 
-/// How much [`Engine::reclaim`] does.
+/// Selects the keyspaces that [`Engine::reclaim`] compacts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Reclaim {
-    /// Compacts keyspaces of which a third is dead.
+    /// Compacts keyspaces in which a third of the data is deleted or overwritten.
     Background,
     /// Compacts all keyspaces, except those that were written after an open snapshot was taken.
     Now,
@@ -78,13 +81,12 @@ pub struct Keyspace {
 }
 
 impl Keyspace {
-    /// Its name.
     pub fn name(&self) -> &str {
         &self.name
     }
 }
 
-/// An open engine. Cheap to clone; all clones are one engine.
+/// An open engine. Clones are cheap and share the same engine.
 #[derive(Clone, Debug)]
 pub struct Engine {
     kind: Kind,
@@ -97,21 +99,22 @@ enum Kind {
 }
 
 impl Engine {
-    /// Opens or creates an engine in the folder `path`. One process at a time.
+    /// Opens or creates an engine in the directory `path`. Only one process can have it open.
     pub fn open(path: &Path, config: &EngineConfig) -> Result<Engine, EngineError> {
         Ok(Engine {
             kind: Kind::Disk(disk::Disk::open(path, config)?),
         })
     }
 
-    /// Opens an engine on a simulated disk. Engines that were open before its last crash fail from then on.
+    /// Opens an engine on a simulated disk. Engines that were opened before the disk's last crash fail every
+    /// operation.
     pub fn memory(disk: &MemoryDisk) -> Engine {
         Engine {
             kind: Kind::Memory(memory::Memory::open(disk)),
         }
     }
 
-    /// The keyspace `name`, created when it does not exist. Names are 1 to 64 of `[a-z0-9_-]`.
+    /// Opens the keyspace `name`, creating it if needed. A name has 1 to 64 characters from `[a-z0-9_-]`.
     pub fn keyspace(&self, name: &str) -> Result<Keyspace, EngineError> {
         let allowed = |b: u8| b.is_ascii_lowercase() || b.is_ascii_digit() || b == b'_' || b == b'-';
         if name.is_empty() || name.len() > 64 || !name.bytes().all(allowed) {
@@ -124,7 +127,7 @@ impl Engine {
         Ok(Keyspace { name: name.into() })
     }
 
-    /// Makes a batch visible, atomically. It is not durable before [`Engine::persist`].
+    /// Applies a batch atomically. It is not durable until [`Engine::persist`] is called.
     pub fn write(&self, batch: Batch) -> Result<(), EngineError> {
         batch.check()?;
         match &self.kind {
@@ -133,7 +136,7 @@ impl Engine {
         }
     }
 
-    /// The newest value of `key`.
+    /// Returns the current value of `key`.
     pub fn get(&self, keyspace: &Keyspace, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
         match &self.kind {
             Kind::Disk(disk) => disk.get(keyspace, key),
@@ -141,8 +144,8 @@ impl Engine {
         }
     }
 
-    /// A picture of all keyspaces as they are now. It costs little, but the space of what is overwritten meanwhile
-    /// is not given back while it lives.
+    /// Returns a snapshot of all keyspaces. Taking one is cheap, but data that is overwritten later cannot be
+    /// reclaimed until it is dropped.
     pub fn snapshot(&self) -> Result<Snapshot, EngineError> {
         let kind = match &self.kind {
             Kind::Disk(disk) => SnapshotKind::Disk(disk.snapshot()?),
@@ -159,7 +162,7 @@ impl Engine {
         }
     }
 
-    /// Bytes used on disk, about.
+    /// Returns the approximate disk usage.
     pub fn disk_bytes(&self) -> Result<u64, EngineError> {
         match &self.kind {
             Kind::Disk(disk) => disk.disk_bytes(),
@@ -167,7 +170,8 @@ impl Engine {
         }
     }
 
-    /// Bytes of stored keys and values, dead ones included, without the journals.
+    /// Returns the size of the stored keys and values, including deleted and overwritten ones but excluding
+    /// the journals.
     pub fn data_bytes(&self) -> Result<u64, EngineError> {
         match &self.kind {
             Kind::Disk(disk) => Ok(disk.data_bytes()),
@@ -175,7 +179,8 @@ impl Engine {
         }
     }
 
-    /// Whether the disk has room to trim a Raft log, which copies its live entries before it frees the rest.
+    /// Whether the disk has enough free space to trim a Raft log, which copies its live entries before it
+    /// frees the rest.
     pub fn has_headroom(&self) -> bool {
         match &self.kind {
             Kind::Disk(disk) => disk.require_space(64 << 20).is_ok(),
@@ -183,8 +188,11 @@ impl Engine {
         }
     }
 
-    /// Returns the disk space of deleted and overwritten data. It may take minutes; reads and writes continue meanwhile.
-    /// It gives up rather than stall writers or fill the disk, but cannot while it reads a range of only deleted keys.
+    /// Frees the disk space of deleted and overwritten data. This may take minutes, during which reads and
+    /// writes continue.
+    ///
+    /// It aborts instead of stalling writers or filling the disk, except that it cannot abort while it scans
+    /// a range that holds only deleted keys.
     pub fn reclaim(&self, mode: Reclaim) -> Result<(), EngineError> {
         match &self.kind {
             Kind::Disk(disk) => disk.reclaim(mode),
@@ -192,7 +200,8 @@ impl Engine {
         }
     }
 
-    /// Begins to replace the whole content of `keyspaces` by what [`Snapshot::export`] gave; see [`Import`].
+    /// Starts replacing the whole content of `keyspaces` with the output of [`Snapshot::export`]; see
+    /// [`Import`].
     pub fn import(&self, keyspaces: &[Keyspace]) -> Result<Import, EngineError> {
         let target = match &self.kind {
             Kind::Disk(disk) => export::Target::Disk(disk.begin_replace(keyspaces)?),
@@ -202,7 +211,7 @@ impl Engine {
     }
 }
 
-/// A picture of an engine at one moment. Cheap to clone.
+/// A consistent point-in-time view of an engine. Cheap to clone.
 #[derive(Clone, Debug)]
 pub struct Snapshot {
     kind: SnapshotKind,
@@ -215,7 +224,7 @@ enum SnapshotKind {
 }
 
 impl Snapshot {
-    /// The value of `key`.
+    /// Returns the value of `key`.
     pub fn get(&self, keyspace: &Keyspace, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
         match &self.kind {
             SnapshotKind::Disk(snapshot) => snapshot.get(keyspace, key),
@@ -223,8 +232,8 @@ impl Snapshot {
         }
     }
 
-    /// Keys and values in `bounds`, ascending; `.rev()` gives them descending. Empty when the start lies behind the
-    /// end.
+    /// Iterates over the pairs in `bounds` in ascending order; use `.rev()` for descending order. The range
+    /// is empty if its start is after its end.
     pub fn range<'a>(
         &self,
         keyspace: &Keyspace,
@@ -239,14 +248,14 @@ impl Snapshot {
         }
     }
 
-    /// Keys that begin with `prefix`, ascending.
+    /// Iterates over the pairs whose key starts with `prefix`, in ascending order.
     pub fn prefix(&self, keyspace: &Keyspace, prefix: &[u8]) -> Result<Range, EngineError> {
         let end = range::prefix_end(prefix);
         let end = end.as_deref().map_or(Bound::Unbounded, Bound::Excluded);
         self.range(keyspace, (Bound::Included(prefix), end))
     }
 
-    /// All of `keyspaces`, as a stream of bytes with checksums.
+    /// Exports `keyspaces` as a checksummed byte stream.
     pub fn export(&self, keyspaces: &[Keyspace]) -> Export {
         Export::new(self.clone(), keyspaces)
     }

@@ -1,4 +1,5 @@
-//! The engine in memory, for the simulator: deterministic, and it forgets like a disk.
+//! The in-memory backend for the simulator. It is deterministic, and loses unsynced writes in a crash as a
+//! disk does.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -13,7 +14,7 @@ use crate::{EngineError, Keyspace};
 type Map = BTreeMap<Bytes, Bytes>;
 type State = BTreeMap<Arc<str>, Arc<Map>>;
 
-/// A simulated disk: what engines on it have synced survives [`MemoryDisk::crash`], of the rest a prefix does.
+/// A simulated disk. All synced writes and a prefix of the unsynced ones survive [`MemoryDisk::crash`].
 #[derive(Clone, Debug, Default)]
 pub struct MemoryDisk {
     shared: Arc<Mutex<Shared>>,
@@ -21,11 +22,11 @@ pub struct MemoryDisk {
 
 #[derive(Debug, Default)]
 struct Shared {
-    /// Counts crashes; engines of an earlier count are dead.
+    /// Number of crashes so far. Engines opened in an earlier generation fail every operation.
     generation: u64,
     durable: State,
     current: State,
-    /// What was written since the last sync, oldest first.
+    /// The changes since the last sync, oldest first.
     unsynced: Vec<Change>,
 }
 
@@ -36,18 +37,17 @@ enum Change {
 }
 
 impl MemoryDisk {
-    /// An empty disk.
     pub fn new() -> MemoryDisk {
         MemoryDisk::default()
     }
 
-    /// Number of writes since the last sync.
+    /// Returns the number of writes since the last sync.
     pub fn unsynced(&self) -> usize {
         lock(&self.shared).unsynced.len()
     }
 
-    /// Power is cut: of the writes since the last sync the first `keep` are on the disk, the others are gone. Every
-    /// engine that was open fails from now on.
+    /// Simulates a power failure. The first `keep` unsynced writes survive and the rest are lost. Every open
+    /// engine fails from now on.
     pub fn crash(&self, keep: usize) {
         let mut shared = lock(&self.shared);
         let shared = &mut *shared;
@@ -170,7 +170,7 @@ fn find<'a>(state: &'a State, keyspace: &Keyspace) -> Result<&'a Arc<Map>, Engin
         .ok_or_else(|| EngineError::NoKeyspace(keyspace.name().to_owned()))
 }
 
-/// An import under way.
+/// An import in progress.
 #[derive(Debug)]
 pub(crate) struct MemoryReplace {
     memory: Memory,
@@ -225,7 +225,7 @@ impl MemorySnapshot {
     }
 }
 
-/// Remembers where it is by key, so that it can own the map it walks.
+/// A range iterator that tracks its position by key, so that it can own the map instead of borrowing it.
 #[derive(Debug)]
 pub(crate) struct MemoryRange {
     map: Arc<Map>,

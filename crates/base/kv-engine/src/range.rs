@@ -8,7 +8,7 @@ use crate::EngineError;
 use crate::disk::DiskRange;
 use crate::memory::MemoryRange;
 
-/// Keys and values in order; from both ends.
+/// A double-ended iterator over key-value pairs in key order.
 #[derive(Debug)]
 pub struct Range {
     kind: Kind,
@@ -61,7 +61,7 @@ impl DoubleEndedIterator for Range {
     }
 }
 
-/// Whether no key can lie in `bounds`.
+/// Whether `bounds` cannot contain any key.
 pub(crate) fn is_empty(bounds: (Bound<&[u8]>, Bound<&[u8]>)) -> bool {
     match bounds {
         (Bound::Included(a), Bound::Included(b)) => a > b,
@@ -70,7 +70,7 @@ pub(crate) fn is_empty(bounds: (Bound<&[u8]>, Bound<&[u8]>)) -> bool {
     }
 }
 
-/// Whether `key` lies in `bounds`.
+/// Whether `key` is within `bounds`.
 pub(crate) fn contains(bounds: (Bound<&[u8]>, Bound<&[u8]>), key: &[u8]) -> bool {
     let from = match bounds.0 {
         Bound::Included(a) => key >= a,
@@ -85,7 +85,7 @@ pub(crate) fn contains(bounds: (Bound<&[u8]>, Bound<&[u8]>), key: &[u8]) -> bool
     from && to
 }
 
-/// The first key after all keys that begin with `prefix`; `None`: there is none.
+/// Returns the smallest key that is greater than every key with `prefix`, or `None` if there is no such key.
 pub(crate) fn prefix_end(prefix: &[u8]) -> Option<Vec<u8>> {
     let keep = prefix.iter().rposition(|b| *b != 0xFF)?;
     let mut end = prefix.get(..=keep)?.to_vec();

@@ -1,7 +1,8 @@
-//! Databases whose making was cut off.
+//! Cleans up a database whose creation was interrupted.
 //!
-//! fjall makes a lock, an empty folder for keyspaces, a journal, and last its marker; found without the marker, it makes
-//! them again and stumbles over the journal that is there. Nothing was ever written to such a database.
+//! fjall creates a lock file, an empty keyspaces directory, a journal and finally a marker file. If the
+//! marker is missing at the next open, fjall creates the files again and fails on the existing journal. No
+//! data was ever written to such a database.
 
 use std::fs::{self, File, TryLockError};
 use std::io::{self, ErrorKind};
@@ -9,17 +10,18 @@ use std::path::Path;
 
 use crate::EngineError;
 
-/// fjall's names.
+/// The marker file. This name and the three below are defined by fjall.
 const MARKER: &str = "version";
 const LOCK: &str = "lock";
 const KEYSPACES: &str = "keyspaces";
 const FIRST_JOURNAL: &str = "0.jnl";
 
-/// Removes what a process left behind that was killed while it made a new database. Does nothing where a database is,
-/// or none.
+/// Removes the files left by a process that was killed while creating a database. Does nothing if `path`
+/// holds a complete database or none at all.
 ///
 /// # Errors
-/// When another process is at it, and when there are keyspaces and no marker: that is damage, and nothing is touched.
+/// Fails if another process is creating the database, or if there are keyspaces but no marker. The latter is
+/// corruption, so nothing is deleted.
 pub(crate) fn clear(path: &Path) -> Result<(), EngineError> {
     let failed = |error: io::Error| EngineError::Io {
         path: path.to_owned(),
@@ -40,7 +42,7 @@ pub(crate) fn clear(path: &Path) -> Result<(), EngineError> {
         },
         TryLockError::Error(error) => failed(error),
     })?;
-    // Who had the lock until now may have finished.
+    // Check again, because the previous holder of the lock may have finished creating the database.
     if !is_unfinished(path).map_err(failed)? {
         return Ok(());
     }

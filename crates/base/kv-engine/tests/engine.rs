@@ -1,4 +1,4 @@
-//! The engine's promises, on disk and in memory alike.
+//! Tests of the engine's guarantees, on the disk and memory backends.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "tests")]
 
 #[path = "engine/export_guards.rs"]
@@ -228,7 +228,7 @@ fn damage_gives_a_message_with_the_folder_and_the_cure() {
     assert!(error.contains("; "), "{error}");
 }
 
-/// The states in which a process can be killed that makes a new database.
+/// Tests each state that a process can leave behind if it is killed while creating a database.
 #[test]
 fn a_database_that_was_never_finished_is_made_anew() {
     for left in [
@@ -336,13 +336,13 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(24))]
 
     #[test]
-    fn both_engines_do_what_a_map_does(
+    fn both_backends_match_a_model_map(
         batches in prop::collection::vec(prop::collection::vec(step(), 0..12), 1..12)
     ) {
-        let folder = tempfile::tempdir().unwrap();
+        let dir = tempfile::tempdir().unwrap();
         let engines = [
             Engine::memory(&MemoryDisk::new()),
-            Engine::open(folder.path(), &EngineConfig::default()).unwrap(),
+            Engine::open(dir.path(), &EngineConfig::default()).unwrap(),
         ];
         let mut model: BTreeMap<u8, u8> = BTreeMap::new();
         for steps in &batches {
@@ -369,17 +369,17 @@ proptest! {
             }
             for engine in &engines {
                 let keyspace = engine.keyspace("a").unwrap();
-                let range = engine.snapshot().unwrap();
-                let range = range.range(&keyspace, (Bound::Unbounded, Bound::Unbounded)).unwrap();
-                let found: Vec<(u8, u8)> = range.map(|r| r.map(|(k, v)| (k[0], v[0])).unwrap()).collect();
+                let snapshot = engine.snapshot().unwrap();
+                let range = snapshot.range(&keyspace, (Bound::Unbounded, Bound::Unbounded)).unwrap();
+                let actual: Vec<(u8, u8)> = range.map(|r| r.map(|(k, v)| (k[0], v[0])).unwrap()).collect();
                 let expected: Vec<(u8, u8)> = model.iter().map(|(k, v)| (*k, *v)).collect();
-                prop_assert_eq!(found, expected);
+                prop_assert_eq!(actual, expected);
             }
         }
     }
 }
 
-/// The sizes of the tables, and the number of journals.
+/// Returns the total size of the tables and the number of journals.
 fn files(directory: &std::path::Path) -> (u64, usize) {
     let paths = std::fs::read_dir(directory)
         .unwrap()
@@ -404,7 +404,7 @@ fn deleted_data_frees_its_space_and_the_rest_survives() {
         let kept = [("#flush", "1"), ("z", "2")];
         put(&engine, &small, &kept);
         put(&engine, &large, &kept);
-        // Below the size at which the journal compresses.
+        // The value is smaller than the size at which the journal compresses.
         let value = Bytes::from(vec![7; 4000]);
         for first in (0..20_000).step_by(100) {
             let mut batch = Batch::new();
@@ -414,11 +414,11 @@ fn deleted_data_frees_its_space_and_the_rest_survives() {
         let mut batch = Batch::new();
         batch.delete_range(&large, (Bound::Included(b"k"), Bound::Excluded(b"l")));
         engine.write(batch).unwrap();
-        // The deletion is found after a restart too.
+        // Restart, to check that the deleted data is found without the in-memory deletion counts.
         drop(engine);
         let (engine, _) = open();
         engine.reclaim(mode).unwrap();
-        // Of 80 MB, a background pass may leave 4 MiB.
+        // A background pass may leave 4 MiB of the 80 MB.
         assert!(engine.data_bytes().unwrap() < 5 << 20);
         drop(engine);
         let (bytes, journals) = files(folder.path());
@@ -471,7 +471,7 @@ fn an_open_snapshot_puts_compactions_off() {
     put(&engine, &a, &[("k", &"x".repeat(1 << 20))]);
     put(&engine, &a, &[("k", "last")]);
     engine.reclaim(Reclaim::Now).unwrap();
-    // A compaction would have compressed it.
+    // A compaction would have compressed the large value.
     assert!(engine.data_bytes().unwrap() > 1 << 20);
     drop(snapshot);
     engine.reclaim(Reclaim::Now).unwrap();

@@ -1,7 +1,9 @@
-//! Read barriers that all waiting readers of a group share.
+//! Read barriers shared by all waiting readers of a group.
 //!
-//! One read index is in flight at a time. Readers that arrive meanwhile share the next, which is requested when that one is
-//! answered or at the next tick. A reader never joins a request that was made before it arrived.
+//! Normally one read-index request is in flight per group. Readers that arrive in the meantime share the next
+//! request, which is sent when the previous one completes or at the next tick. A reader never joins a request
+//! that was sent before it arrived, because that request's index could miss a write that completed in
+//! between.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -14,32 +16,35 @@ pub(crate) type Reader = oneshot::Sender<Result<(), ReadError>>;
 
 #[derive(Default)]
 struct Group {
-    /// Readers for the next request.
+    /// Readers that will share the next request.
     waiting: Vec<Reader>,
+    /// Number of read-index requests in flight.
     in_flight: usize,
 }
 
 #[derive(Default)]
 struct State {
-    /// Only those with readers, so that a round's cost does not grow with idle groups.
+    /// Holds only groups that have readers, so that idle groups add nothing to the cost of a round.
     groups: BTreeMap<GroupId, Group>,
-    /// Groups of which this node is the only member and has confirmed a read as the leader, so it applies every entry before
-    /// anybody learns of it. Their state machines are always current.
+    /// Groups in which this node is the only member and has confirmed a read as leader. The node applies
+    /// every entry before any client learns of it, so the state machine is always current and reads need no
+    /// barrier.
     alone: BTreeSet<GroupId>,
     stopped: bool,
 }
 
-/// What a reader has to do.
+/// Whether a reader can proceed at once or has to wait.
 pub(crate) enum Admission {
     Done(Result<(), ReadError>),
     Wait {
         outcome: oneshot::Receiver<Result<(), ReadError>>,
-        /// Nothing else will make the host's thread look.
+        /// True if no earlier reader or request will make the host thread check this group, so the caller
+        /// must wake it.
         wake_host: bool,
     },
 }
 
-/// Shared by the host's thread and its handles.
+/// Barrier state shared by the host thread and its handles.
 pub(crate) struct Barriers {
     state: Mutex<State>,
     max_waiting: usize,
@@ -75,14 +80,14 @@ impl Barriers {
         Admission::Wait { outcome, wake_host }
     }
 
-    /// Whether [`Self::take_due`] has readers even without a tick.
+    /// Whether [`Self::take_due`] would return readers even without a tick.
     pub(crate) fn any_due(&self) -> bool {
         let state = self.state();
         let mut groups = state.groups.values();
         groups.any(|group| group.in_flight == 0 && !group.waiting.is_empty())
     }
 
-    /// The readers for which a read index must be requested now.
+    /// Removes and returns the readers for which a read index must be requested now.
     pub(crate) fn take_due(&self, ticked: bool) -> Vec<(GroupId, Vec<Reader>)> {
         let mut due = Vec::new();
         for (id, group) in &mut self.state().groups {
@@ -94,7 +99,8 @@ impl Barriers {
         due
     }
 
-    /// A request was answered. `alone`: successfully, by the group's only member.
+    /// Records that a request has completed. `alone` is true if it succeeded and this node is the group's
+    /// only member.
     pub(crate) fn answered(&self, id: GroupId, alone: bool) {
         let mut state = self.state();
         let Some(group) = state.groups.get_mut(&id) else {
@@ -111,7 +117,8 @@ impl Barriers {
         }
     }
 
-    /// Must precede every message of the group, and every change of its members or leader.
+    /// Makes reads of `groups` wait for a barrier again. Must be called before any message of such a group is
+    /// sent, and before any change of its members or leader is published.
     pub(crate) fn not_alone(&self, groups: impl Iterator<Item = GroupId>) {
         let mut state = self.state();
         for id in groups {
@@ -119,7 +126,7 @@ impl Barriers {
         }
     }
 
-    /// Fails all present and future readers.
+    /// Fails all current and future readers.
     pub(crate) fn stop(&self) {
         let mut state = self.state();
         state.stopped = true;
@@ -134,7 +141,7 @@ mod tests {
     fn wakes(barriers: &Barriers) -> bool {
         match barriers.admit(1) {
             Admission::Wait { wake_host, .. } => wake_host,
-            Admission::Done(outcome) => panic!("it did not wait: {outcome:?}"),
+            Admission::Done(outcome) => panic!("the reader did not wait: {outcome:?}"),
         }
     }
 

@@ -1,20 +1,21 @@
-//! What the host is told at its start.
+//! Configuration of a host, its log and its groups.
 
 use std::path::PathBuf;
 use std::time::Duration;
 
 use crate::{GroupId, NodeId, Peer, StateMachine};
 
-/// Settings of one host. `Default` is fit for production but for `node`, `log_dir`, `incarnation` and `seed`.
+/// Settings of one host. The defaults suit production, except that `node`, `log_dir`, `incarnation` and
+/// `seed` must be set.
 #[derive(Clone, Debug)]
 pub struct HostConfig {
-    /// This node. Not 0, never reused (see the crate's invariants).
+    /// This node's id. It must not be 0 and must never be reused (see the crate's invariants).
     pub node: NodeId,
-    /// Folder of the Raft log. Created when missing (its parent must exist).
+    /// Directory of the Raft log. It is created if missing, but its parent must exist.
     pub log_dir: PathBuf,
-    /// A fresh random number for every start of the process: makes request ids unique across restarts.
+    /// A new random number for every start of the process. It keeps request ids unique across restarts.
     pub incarnation: u64,
-    /// Seeds the election time-outs.
+    /// Seed for the randomised election timeouts.
     pub seed: u64,
     /// Length of one [`crate::Input::Tick`]; only [`crate::start`] uses it.
     pub tick: Duration,
@@ -22,36 +23,42 @@ pub struct HostConfig {
     pub election_ticks: usize,
     /// Ticks between a leader's heartbeats.
     pub heartbeat_ticks: usize,
-    /// A group without news for so many ticks sleeps: its leader sends no heartbeats, its followers wait for none. Nodes
-    /// watch each other instead, once for all groups. `None`: groups never sleep. The same on all nodes.
+    /// A group that has been idle for this many ticks hibernates: its leader sends no heartbeats and its
+    /// followers expect none. Instead, nodes exchange one heartbeat for all groups. `None` disables
+    /// hibernation. Must be the same on all nodes.
     pub sleep_ticks: Option<u64>,
-    /// For so many ticks after a majority has confirmed it, a leader answers reads without asking again. 0: it always asks. At most
-    /// `election_ticks` - 3, and less where clocks differ in speed; the same on all nodes. See `group/lease.rs` for what it rests on.
+    /// Length of the leader lease. For this many ticks after a majority has confirmed its leadership, a
+    /// leader serves reads without another confirmation. 0 disables leases.
+    ///
+    /// Must be the same on all nodes and at most `election_ticks` - 3, or less where clock rates differ.
+    /// `group/lease.rs` explains the assumptions.
     pub lease_ticks: u64,
-    /// Largest command accepted by `propose`, bytes.
+    /// Maximum size of a command passed to `propose`.
     pub max_proposal_bytes: usize,
-    /// Most proposals of this node that wait for an answer in one group; more are `Busy`.
+    /// Maximum number of this node's pending proposals per group. Further proposals fail with `Busy`.
     pub max_pending: usize,
-    /// A request that is not answered after this many ticks ends in `Unknown` / `TimedOut`.
+    /// A request that has no result after this many ticks fails with `Unknown` or `TimedOut`.
     pub request_timeout_ticks: u64,
     /// The log is compacted when it holds this many entries more than `keep_entries`.
     pub compact_entries: u64,
-    /// Entries kept behind the applied one, for members that lag a little (else they need a snapshot).
+    /// Number of applied entries to retain, so that a slightly lagging member can catch up without a
+    /// snapshot.
     pub keep_entries: u64,
-    /// Size of one chunk of a snapshot, bytes.
+    /// Size of one snapshot chunk.
     pub snapshot_chunk_bytes: usize,
-    /// Largest snapshot that this node accepts, bytes; `None`: the disk is the limit (it goes there as it arrives).
+    /// Maximum size of a snapshot that this node accepts. With `None` only disk space limits it, since chunks
+    /// are written to disk as they arrive.
     pub max_snapshot_bytes: Option<u64>,
-    /// While a member catches up (a snapshot on its way, and what came after it), entries that it still lacks are
-    /// kept although `keep_entries` would let them go, as long as the log needs no more than this, bytes.
+    /// While a member is catching up (receiving a snapshot and the entries after it), the leader retains the
+    /// entries that the member lacks, even beyond `keep_entries`, as long as the log is no larger than this.
     pub hold_log_bytes: u64,
-    /// Entries in one append message, bytes.
+    /// Maximum total size of the entries in one append message.
     pub max_append_bytes: u64,
-    /// Requests that may wait for the owner thread; more are `Busy`, messages of peers are dropped.
+    /// Capacity of the host thread's input queue. When it is full, requests fail with `Busy` and peer
+    /// messages are dropped.
     pub queue: usize,
-    /// The log's files.
     pub log: LogConfig,
-    /// A bug to plant, for tests of the checkers.
+    /// A deliberate bug, used to test that the simulator's checkers detect it.
     #[cfg(feature = "planted-bugs")]
     pub planted: Option<PlantedBug>,
 }
@@ -85,15 +92,15 @@ impl Default for HostConfig {
     }
 }
 
-/// The Raft log's files.
+/// Sizes of the Raft log's files.
 #[derive(Clone, Debug)]
 pub struct LogConfig {
-    /// A file is closed and the next one begun at this size, bytes.
+    /// Size at which a log file is closed and the next one is started.
     pub file_bytes: u64,
-    /// Old files are reclaimed when the log is larger than this, bytes.
+    /// Old files are reclaimed when the log is larger than this.
     pub purge_bytes: u64,
-    /// Files filled with zeros ahead of use, bytes in all (0: none). An fsync into a prefilled file is about
-    /// half as long as one that grows its file.
+    /// Total size of the files that are filled with zeros before use; 0 disables prefilling. An fsync into a
+    /// prefilled file takes about half as long as one that grows the file.
     pub prefill_bytes: u64,
 }
 
@@ -109,12 +116,12 @@ impl Default for LogConfig {
 
 /// One group to run on this host.
 pub struct GroupConfig {
-    /// Its identity.
     pub id: GroupId,
-    /// The group's first voters, the same list on each of them, this node included. Used only when the log knows
-    /// nothing of the group. **Empty** for a node that joins a running group: it waits to be contacted.
+    /// The group's initial voters, including this node. The list must be the same on each of them, and is
+    /// used only if the log has no record of the group. Leave it **empty** on a node that joins a running
+    /// group: that node waits to be contacted.
     pub initial: Vec<Peer>,
-    /// Where committed entries go.
+    /// The state machine to which committed entries are applied.
     pub machine: Box<dyn StateMachine>,
 }
 
@@ -135,8 +142,8 @@ pub enum PlantedBug {
     ForgetHardState,
     /// Every read of a node uses the same read-index context (etcd's issue 20418).
     ReuseReadContext,
-    /// A proposal is answered when the leader has appended it, before a majority has.
+    /// A proposal is acknowledged once the leader has appended it, before a majority has.
     AckBeforeCommit,
-    /// A leader's lease never ends by the clock.
+    /// A leader's lease never expires.
     EndlessLease,
 }

@@ -1,12 +1,15 @@
-//! Between our wire messages and the Raft library's, by hand. What comes from the network is checked here: the
-//! library asserts on malformed input, and an assertion must not be within a peer's reach.
+//! Conversions between this crate's wire messages and those of the `raft` crate.
+//!
+//! Messages from the network are validated here. `raft` asserts on malformed input, and a peer must not be
+//! able to trigger a panic.
 
 use raft::eraftpb;
 
 use crate::membership::{Member, Membership};
 use crate::wire;
 
-/// Kinds that may come over the network as they are. Snapshots come in chunks, proposals as `Forward`.
+/// Returns the message type if a peer may send it directly. Snapshots arrive as chunks and proposals as
+/// `Forward`, so neither is listed.
 fn network_kind(kind: i32) -> Option<eraftpb::MessageType> {
     use eraftpb::MessageType as T;
     let known = [
@@ -32,7 +35,7 @@ fn entry_kind(kind: i32) -> Option<eraftpb::EntryType> {
         .find(|t| *t as i32 == kind)
 }
 
-/// The wire form of a message (its snapshot's content travels apart).
+/// Converts a message to its wire form. A snapshot's content is sent separately.
 pub(crate) fn to_wire(message: eraftpb::Message) -> wire::RaftMessage {
     wire::RaftMessage {
         kind: message.msg_type as i32,
@@ -61,7 +64,8 @@ pub(crate) fn to_wire(message: eraftpb::Message) -> wire::RaftMessage {
     }
 }
 
-/// The library's form of a message from the network; `Err` says what is wrong with it.
+/// Validates a message from the network and converts it for the `raft` crate. `Err` describes what is
+/// malformed.
 pub(crate) fn from_wire(
     from: u64,
     to: u64,
@@ -69,6 +73,8 @@ pub(crate) fn from_wire(
 ) -> Result<eraftpb::Message, &'static str> {
     let kind = network_kind(wire.kind).ok_or("a kind that peers do not send")?;
     let mut message = head(kind, from, to, &wire);
+    // Index and term of the previous entry. Appended entries must have consecutive indices, and terms that
+    // neither decrease nor exceed the message's term.
     let mut previous = (wire.index, wire.log_term);
     let mut entries = Vec::with_capacity(wire.entries.len());
     for e in wire.entries {
@@ -105,7 +111,7 @@ pub(crate) fn from_wire(
     Ok(message)
 }
 
-/// The snapshot message that a complete, verified transfer stands for.
+/// Builds the `MsgSnapshot` that represents a complete, verified snapshot transfer.
 pub(crate) fn snapshot_message(
     from: u64,
     to: u64,
@@ -128,6 +134,7 @@ pub(crate) fn snapshot_message(
     Ok((message, membership))
 }
 
+/// Builds a message with all fields except its entries and snapshot.
 fn head(kind: eraftpb::MessageType, from: u64, to: u64, wire: &wire::RaftMessage) -> eraftpb::Message {
     let mut message = eraftpb::Message::default();
     message.set_msg_type(kind);
@@ -146,7 +153,7 @@ fn head(kind: eraftpb::MessageType, from: u64, to: u64, wire: &wire::RaftMessage
     message
 }
 
-/// How a membership is stored and sent.
+/// Converts a membership to the form in which it is stored and sent.
 pub(crate) fn membership_to(membership: &Membership) -> wire::MembershipRecord {
     wire::MembershipRecord {
         members: membership

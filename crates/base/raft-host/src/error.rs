@@ -1,36 +1,32 @@
-//! What can go wrong, for callers that branch on it.
+//! Error types. Their variants tell a caller whether a request may be retried.
 
 use std::path::PathBuf;
 
 use crate::{GroupId, NodeId};
 
-/// Why a proposal has no result.
+/// Why a proposal failed or has an unknown outcome.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ProposeError {
-    /// No leader is known here, or the one asked is not the leader any more. Not applied; may be repeated.
+    /// No leader is known, or the node that received the proposal is no longer the leader. The proposal was
+    /// not applied and may be retried.
     #[error("not the leader of the group; the leader known here is {leader:?}")]
     NotLeader {
-        /// The leader as far as known.
+        /// The leader, if this node knows one.
         leader: Option<NodeId>,
     },
-    /// Certainly not applied, now or later (another entry took its place, or the leader refused it). May be
-    /// repeated.
+    /// The proposal will never be applied, because another entry replaced it or the leader refused it. It may
+    /// be retried.
     #[error("the proposal was dropped and will not be applied; retry it")]
     Dropped,
-    /// Nobody can tell whether it was or will be applied. Look at the state before repeating.
+    /// The proposal may have been applied, or may still be. Check the state before retrying.
     #[error("the outcome of the proposal is unknown: it may have been, or may yet be, applied")]
     Unknown,
-    /// Too many proposals wait. Not applied; repeat later.
+    /// Too many proposals are pending. The proposal was not applied and may be retried later.
     #[error("too many proposals are waiting; retry later")]
     Busy,
-    /// Larger than `HostConfig::max_proposal_bytes`. Not applied.
+    /// The proposal exceeds `HostConfig::max_proposal_bytes` and was not applied.
     #[error("the proposal has {bytes} bytes, the limit is {limit}")]
-    TooBig {
-        /// Its size.
-        bytes: usize,
-        /// The limit.
-        limit: usize,
-    },
+    TooBig { bytes: usize, limit: usize },
     /// This host runs no such group.
     #[error("group {0} does not run here")]
     NoGroup(GroupId),
@@ -39,16 +35,16 @@ pub enum ProposeError {
     Stopped,
 }
 
-/// Why a linearizable read has no index. A read may always be repeated.
+/// Why a linearizable read failed. A read may always be retried.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ReadError {
     /// No leader confirmed the read in time.
     #[error("no leader confirmed the read in time; the leader known here is {leader:?}")]
     TimedOut {
-        /// The leader as far as known.
+        /// The leader, if this node knows one.
         leader: Option<NodeId>,
     },
-    /// Too many requests wait.
+    /// Too many requests are pending.
     #[error("too many requests are waiting; retry later")]
     Busy,
     /// This host runs no such group.
@@ -59,28 +55,28 @@ pub enum ReadError {
     Stopped,
 }
 
-/// Why a membership change was not made.
+/// Why a membership change failed or has an unknown outcome.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ConfChangeError {
-    /// Membership is changed on the leader only.
+    /// Only the leader can change the membership.
     #[error("not the leader of the group; the leader known here is {leader:?}")]
     NotLeader {
-        /// The leader as far as known.
+        /// The leader, if this node knows one.
         leader: Option<NodeId>,
     },
-    /// Another change has not been applied yet. Repeat when it is.
+    /// An earlier change has not been applied yet. Retry once it has.
     #[error("another membership change is in progress; retry when it has finished")]
     Pending,
     /// A leader does not remove itself: transfer leadership first.
     #[error("the leader cannot remove itself; transfer leadership first")]
     IsLeader,
-    /// The change makes no sense for the present members.
+    /// The change is invalid for the current members.
     #[error("the membership change is not possible: {0}")]
     Invalid(String),
-    /// Certainly not made.
+    /// The change will never be applied.
     #[error("the membership change was dropped; retry it")]
     Dropped,
-    /// Nobody can tell; look at the membership before repeating.
+    /// The change may have been applied, or may still be. Check the membership before retrying.
     #[error("the outcome of the membership change is unknown")]
     Unknown,
     /// This host runs no such group.
@@ -94,10 +90,10 @@ pub enum ConfChangeError {
 /// Why leadership was not transferred.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum TransferError {
-    /// Only the leader can hand over.
+    /// Only the leader can transfer leadership.
     #[error("not the leader of the group; the leader known here is {leader:?}")]
     NotLeader {
-        /// The leader as far as known.
+        /// The leader, if this node knows one.
         leader: Option<NodeId>,
     },
     /// The target is not a voter of the group.
@@ -114,43 +110,37 @@ pub enum TransferError {
     Stopped,
 }
 
-/// Why a host could not be opened. Every text says what to do.
+/// Why a host could not be opened. The messages tell the operator what to do.
 #[derive(Debug, thiserror::Error)]
 pub enum OpenError {
-    /// The log's content contradicts its checksums, or durable records are gone.
+    /// The log fails its checksums, or records that were durable are missing.
     #[error(
         "the raft log in `{dir}` is damaged: {what}; this member must not vote with it: remove the member from \
          the cluster, delete `{dir}` and the member's state, and add it again as a new member (with one member \
          only: restore a backup)"
     )]
     Damaged {
-        /// The log's folder.
         dir: PathBuf,
-        /// What was found, with the file where it is known.
+        /// Description of the damage, including the file if it is known.
         what: String,
     },
-    /// The log or its folder could not be read or written.
+    /// The log or its directory could not be read or written.
     #[error(
         "the raft log in `{dir}` cannot be opened: {what}; check the permissions, the free space and the disk"
     )]
     Io {
-        /// The log's folder.
         dir: PathBuf,
-        /// The system's message.
+        /// The operating system's error message.
         what: String,
     },
-    /// Another process uses the folder.
+    /// Another process is using the log directory.
     #[error("the raft log in `{dir}` is in use by another process; stop that process first")]
-    Locked {
-        /// The log's folder.
-        dir: PathBuf,
-    },
-    /// State machine and log do not belong together.
+    Locked { dir: PathBuf },
+    /// The state machine does not match the log.
     #[error("group {group}: {what}; restore both from one backup, or add this node again as a new member")]
     Mismatch {
-        /// The group.
         group: GroupId,
-        /// What does not fit.
+        /// Description of the mismatch.
         what: String,
     },
     /// The configuration is not usable.
@@ -158,10 +148,11 @@ pub enum OpenError {
     Config(String),
 }
 
-/// The host cannot go on; the process must end. The log is as it was at the last successful fsync.
+/// An error that stops the host; the process must exit. The log holds everything up to the last successful
+/// fsync.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("raft host stopped: {what}")]
 pub struct Fatal {
-    /// What happened, with the file or group.
+    /// Description of the failure, including the file or group.
     pub what: String,
 }

@@ -1,4 +1,4 @@
-//! The core: all groups of one node, driven in rounds.
+//! The deterministic core, which drives all groups of one node in rounds.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -15,76 +15,66 @@ use crate::{
     NodeId, OpenError, PeerMessage, ProposeError, ReadError, Status, TransferError,
 };
 
-/// The caller's number for a request; it comes back in the [`Reply`].
+/// A caller-chosen request id, returned in the [`Reply`].
 pub type RequestId = u64;
 
-/// Passes over the groups in one round: work that makes more work (a vote won, an entry committed) is done at
-/// once, but a round ends.
+/// Maximum number of passes over the groups in one round. Follow-up work (after a won vote or a committed
+/// entry) is done in the same round, and this limit ensures that the round ends.
 const MAX_PASSES: usize = 64;
-/// Unknown groups reported in one round; peers speak of the others again.
+/// Maximum number of unknown groups reported per round. The rest are reported when peers send their next
+/// messages.
 const MAX_UNKNOWN: usize = 64;
 
-/// What happens to a host.
+/// An event or request for a host to process.
 #[derive(Clone, Debug)]
 pub enum Input {
     /// [`HostConfig::tick`] has passed.
     Tick,
-    /// What a clock says that only goes forward, also while the process stands still; read after everything else of the round
-    /// arrived. Only leases need it ([`HostConfig::lease_ticks`]); a round without it has none.
+    /// A reading of a monotonic clock that keeps running while the process is suspended. It must be taken
+    /// after all other inputs of the round have arrived. Only leases ([`HostConfig::lease_ticks`]) need it,
+    /// and a round without it does not use them.
     Clock(Duration),
-    /// A message arrived; its sender is authentic.
+    /// A message from a peer, which the transport has authenticated.
     Peer(Box<PeerMessage>),
     /// Replicate a command.
     Propose {
-        /// The group.
         group: GroupId,
-        /// Comes back in [`Reply::Proposed`].
+        /// Returned in [`Reply::Proposed`].
         id: RequestId,
-        /// The command.
         data: Bytes,
     },
-    /// Ask for the point of a linearizable read.
+    /// Request the read index for a linearizable read.
     ReadIndex {
-        /// The group.
         group: GroupId,
-        /// Comes back in [`Reply::Read`].
+        /// Returned in [`Reply::Read`].
         id: RequestId,
     },
-    /// Change the members.
+    /// Change the membership.
     ConfChange {
-        /// The group.
         group: GroupId,
-        /// Comes back in [`Reply::ConfChanged`].
+        /// Returned in [`Reply::ConfChanged`].
         id: RequestId,
-        /// The change.
         change: ConfChange,
     },
-    /// Hand leadership over.
+    /// Transfer leadership.
     Transfer {
-        /// The group.
         group: GroupId,
-        /// Comes back in [`Reply::Transferred`].
+        /// Returned in [`Reply::Transferred`].
         id: RequestId,
         /// The new leader.
         to: NodeId,
     },
-    /// Messages to a node do not arrive.
-    Unreachable {
-        /// The node.
-        node: NodeId,
-    },
+    /// The transport cannot deliver messages to `node`.
+    Unreachable { node: NodeId },
     /// If the log is larger than [`crate::LogConfig::purge_bytes`], drop the entries that were applied before the previous
     /// `TrimLog`, however few they are.
     TrimLog,
-    /// Stand in an election now, without waiting for the time-out: for a group that was just made.
-    Campaign {
-        /// The group.
-        group: GroupId,
-    },
+    /// Start an election now instead of waiting for the timeout. Used for a newly created group.
+    Campaign { group: GroupId },
 }
 
 impl Input {
-    /// The request's number, for inputs that are answered.
+    /// Returns the request id, if this input gets a [`Reply`].
     pub fn request(&self) -> Option<RequestId> {
         match self {
             Input::Propose { id, .. }
@@ -101,21 +91,20 @@ impl Input {
     }
 }
 
-/// The answer to a request.
+/// The result of a request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Reply {
-    /// To [`Input::Propose`].
+    /// Result of [`Input::Propose`].
     Proposed(RequestId, Result<Applied, ProposeError>),
-    /// To [`Input::ReadIndex`].
+    /// Result of [`Input::ReadIndex`].
     Read(RequestId, Result<u64, ReadError>),
-    /// To [`Input::ConfChange`].
+    /// Result of [`Input::ConfChange`].
     ConfChanged(RequestId, Result<Membership, ConfChangeError>),
-    /// To [`Input::Transfer`].
+    /// Result of [`Input::Transfer`].
     Transferred(RequestId, Result<(), TransferError>),
 }
 
 impl Reply {
-    /// The request's number.
     pub fn id(&self) -> RequestId {
         match self {
             Reply::Proposed(id, _)
@@ -126,24 +115,24 @@ impl Reply {
     }
 }
 
-/// What a round brings about.
+/// The effects of a round.
 #[derive(Debug, Default)]
 pub struct Output {
-    /// To send, in this order per receiver.
+    /// Messages to send. Their order must be preserved for each receiver.
     pub messages: Vec<PeerMessage>,
-    /// Answers.
+    /// Results of the requests that completed.
     pub replies: Vec<Reply>,
     /// Groups whose leader or term changed.
     pub leaders: Vec<(GroupId, LeaderInfo)>,
-    /// Members whose address became known (`Some`) or that are gone (`None`).
+    /// Members whose address became known (`Some`) or that were removed (`None`).
     pub addresses: Vec<(NodeId, Option<String>)>,
     /// Groups whose members changed.
     pub memberships: Vec<(GroupId, Membership)>,
-    /// Groups that a peer spoke of and that do not run here, with that peer.
+    /// Groups that do not run on this node but received a message, each with the message's sender.
     pub unknown: Vec<(GroupId, NodeId)>,
 }
 
-/// Does something to those of these groups in which something can happen.
+/// Calls `act` on each group in `ids` that is neither hibernating nor ended.
 fn each_awake<F: FileSystem>(
     groups: &mut BTreeMap<GroupId, Box<Group<F>>>,
     ids: &BTreeSet<GroupId>,
@@ -162,22 +151,23 @@ fn each_awake<F: FileSystem>(
 
 /// All groups of one node. See the crate's documentation.
 ///
-/// One host a thread: raft-engine caches the last block it read per thread, by file and offset but not by engine,
-/// and would hand one host another's entries. (The simulator runs many on one thread, and empties that cache.)
+/// Run at most one host per thread. raft-engine caches the last block that it read per thread, keyed by file
+/// and offset but not by engine, so one host could read another's entries. (The simulator runs many hosts on
+/// one thread and clears that cache.)
 pub struct Host<F: FileSystem> {
     config: HostConfig,
     log: Log<F>,
     groups: BTreeMap<GroupId, Box<Group<F>>>,
-    /// Those that get ticks.
+    /// Groups that are not hibernating and therefore receive ticks.
     awake: BTreeSet<GroupId>,
-    /// Those that the round looks at: its cost does not grow with groups to which nothing has happened.
+    /// Groups that the current round processes. The others add nothing to the cost of a round.
     touched: BTreeSet<GroupId>,
     nodes: Nodes,
     /// Ticks since the start.
     now: u64,
-    /// What the clock said in this round.
+    /// The [`Input::Clock`] reading of the current round.
     clock: Option<Duration>,
-    /// The error that stopped it.
+    /// The error that stopped the host.
     stopped: Option<Fatal>,
 }
 
@@ -231,8 +221,8 @@ impl<F: FileSystem> Host<F> {
         })
     }
 
-    /// Opens one more group, as [`Host::open`] does: one that was split off, or one that this node joins. Between two
-    /// rounds only. The same group again is an error.
+    /// Opens another group as [`Host::open`] does, after a split or when this node joins it. Call this only
+    /// between rounds. Fails if the group is already open.
     pub fn add_group(&mut self, group: GroupConfig) -> Result<(), OpenError> {
         let id = group.id;
         if let Some(fatal) = &self.stopped {
@@ -250,9 +240,14 @@ impl<F: FileSystem> Host<F> {
         Ok(())
     }
 
-    /// Removes a group from this node: its state first ([`crate::StateMachine::remove`]), then its log, but for term and vote: it may
-    /// be added again. Also one that an earlier life of this process had, and that does not run now. `None`: the group has a leader,
-    /// and stays; whoever thought that it is left over was wrong. Between two rounds only.
+    /// Removes a group from this node. Call this only between rounds.
+    ///
+    /// The state machine is removed first ([`crate::StateMachine::remove`]), then the log. The term and vote
+    /// are retained, so that the node cannot vote twice in a term if the group is added again. The group need
+    /// not be running: it may be left over from before a restart.
+    ///
+    /// Returns the replies to the group's pending requests, or `None` if the group has a leader. In that case
+    /// it is still in use and is not removed.
     pub fn remove_group(&mut self, id: GroupId) -> Result<Option<Vec<Reply>>, Fatal> {
         if let Some(fatal) = &self.stopped {
             return Err(fatal.clone());
@@ -277,11 +272,13 @@ impl<F: FileSystem> Host<F> {
         done
     }
 
-    /// Takes everything that happened since the last round. After an error every further round fails alike.
+    /// Processes all inputs since the previous round. After an error, every later round fails with the same
+    /// error.
     ///
-    /// `early` is called before the log is synced, with what need not wait for that: a leader's appends, so that its followers
-    /// write beside it (Ongaro's thesis, 10.2.1), and the answers for what was committed before. What it takes out holds even
-    /// if the round fails; what it leaves comes with the rest.
+    /// `early` is called before the log is synced, with the output that need not wait for the sync: a
+    /// leader's appends, so that its followers write in parallel (Ongaro's thesis, 10.2.1), and the replies
+    /// for entries that were already committed. Output that `early` takes is valid even if the round fails.
+    /// Output that it leaves is returned with the rest.
     pub fn round(&mut self, inputs: Vec<Input>, early: &mut dyn FnMut(&mut Output)) -> Result<Output, Fatal> {
         if let Some(fatal) = &self.stopped {
             return Err(fatal.clone());
@@ -315,6 +312,7 @@ impl<F: FileSystem> Host<F> {
             if !busy {
                 break;
             }
+            // A changed term or vote must be durable before any message that depends on it is sent.
             if batch.has_only_entries() {
                 early(&mut out);
             }
@@ -345,6 +343,7 @@ impl<F: FileSystem> Host<F> {
         Ok(out)
     }
 
+    /// Handles [`Input::TrimLog`].
     fn trim_log(&mut self) -> Result<(), Fatal> {
         // The queue of rewritten records always counts as one file.
         let used = self.log.used_bytes();
@@ -360,7 +359,7 @@ impl<F: FileSystem> Host<F> {
         if is_large { self.log.purge() } else { Ok(()) }
     }
 
-    /// A group that is asked for something.
+    /// Wakes `group` to handle a request. Returns `None` if it does not run here or has ended.
     fn roused(&mut self, group: GroupId) -> Option<&mut Group<F>> {
         self.touched.insert(group);
         let group = self.groups.get_mut(&group).filter(|group| !group.has_ended())?;
@@ -387,7 +386,7 @@ impl<F: FileSystem> Host<F> {
                 self.touched.extend(&self.awake);
                 each_awake(&mut self.groups, &self.touched, |group| group.tick(self.now, out))?;
             }
-            // At the end of the round, when no group has work outstanding.
+            // Handled at the end of the round, when no group has work outstanding.
             Input::TrimLog => {}
             Input::Clock(clock) => self.clock = Some(clock),
             Input::Unreachable { node } => {
@@ -445,13 +444,13 @@ impl<F: FileSystem> Host<F> {
         Ok(())
     }
 
-    /// Whether a tick can have any effect before the next other input. Looks at every group.
+    /// Whether a tick can have any effect before another input arrives. This scans every group.
     pub(crate) fn needs_ticks(&self) -> bool {
-        // Hibernation counts ticks, and replaces the groups' heartbeats by the nodes'.
+        // Hibernation needs ticks to measure idle time and to send node heartbeats.
         self.config.sleep_ticks.is_some() || self.groups.values().any(|group| group.needs_ticks(self.now))
     }
 
-    /// How many groups sleep.
+    /// Returns the number of hibernating groups.
     pub fn sleeping(&self) -> usize {
         self.groups.len() - self.awake.len()
     }
@@ -460,7 +459,7 @@ impl<F: FileSystem> Host<F> {
         self.log.latency.clone()
     }
 
-    /// A group's state.
+    /// Returns the status of a group.
     pub fn status(&self, group: GroupId) -> Option<Status> {
         let status = self.groups.get(&group)?.status(self.now);
         let times = self.log.times();
@@ -474,23 +473,23 @@ impl<F: FileSystem> Host<F> {
         })
     }
 
-    /// Who leads a group, as known here.
+    /// Returns a group's leader as this node knows it.
     pub fn leader(&self, group: GroupId) -> Option<LeaderInfo> {
         self.groups.get(&group).map(|group| group.leader())
     }
 
-    /// The members of a group, as applied here.
+    /// Returns the membership of a group as applied on this node.
     pub fn membership(&self, group: GroupId) -> Option<&Membership> {
         self.groups.get(&group).map(|group| group.membership())
     }
 
-    /// Addresses of all members of all groups, for the transport's start.
+    /// Returns the addresses of all members of all groups, to initialise the transport.
     pub fn addresses(&self) -> Vec<(NodeId, String)> {
         let members = self.groups.values().flat_map(|g| &g.membership().members);
         members.map(|m| (m.id, m.address.clone())).collect()
     }
 
-    /// The state machine of a group, for tests that look inside it.
+    /// Returns a group's state machine, for tests that inspect it.
     pub fn machine(&self, group: GroupId) -> Option<&dyn crate::StateMachine> {
         self.groups.get(&group).map(|group| group.machine())
     }

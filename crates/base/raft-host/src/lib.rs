@@ -1,31 +1,38 @@
-//! Runs 1..N Raft groups on one node: one thread owns their state, one log holds their entries.
+//! Runs one or more Raft groups on a node. One thread owns their state, and one log holds their entries.
 //!
 //! # What it is
-//! The consensus algorithm is the `raft` crate's; this crate is everything around it: the log on disk
-//! (on `raft-engine`), group commit (one append and one fsync a round for all groups), applying to a
-//! [`StateMachine`], snapshots in checked chunks, linearizable reads ([`HostHandle::read_index`]), membership
-//! change, leadership transfer, and forwarding of proposals from followers to the leader.
+//! The `raft` crate provides the consensus algorithm. This crate provides everything around it: the log on
+//! disk (built on `raft-engine`), group commit (one append and one fsync per round for all groups), applying
+//! entries to a [`StateMachine`], snapshots in checksummed chunks, linearizable reads
+//! ([`HostHandle::read_index`]), membership changes, leadership transfer, and forwarding of proposals from
+//! followers to the leader.
 //!
 //! # What it deliberately does not know
-//! Sockets (a [`Transport`] is injected), files (raft-engine's `FileSystem` is injected), clocks (time is
-//! [`Input::Tick`]), randomness ([`HostConfig::seed`] and [`HostConfig::incarnation`] are given), what a command
-//! means, and who may send what: the transport must have made sure that a message's `from` is its sender.
+//! - Sockets and files: the caller injects a [`Transport`] and raft-engine's `FileSystem`.
+//! - Time and randomness: time arrives as [`Input::Tick`], and the caller supplies [`HostConfig::seed`] and
+//!   [`HostConfig::incarnation`].
+//! - What a command means.
+//! - Authentication: the transport must verify that a message's `from` is its real sender.
 //!
 //! # Entry points
-//! - [`Host`]: the core. `Host::round(inputs) -> outputs`, single-threaded and deterministic. The simulator
+//! - [`Host`]: the single-threaded, deterministic core, `Host::round(inputs) -> outputs`. The simulator
 //!   drives it directly.
-//! - [`start`]: the same core on a thread of its own, behind a cloneable [`HostHandle`]. Production uses this.
+//! - [`start`]: the same core on its own thread, behind a cloneable [`HostHandle`]. Production uses this.
 //! - [`outbox`]: batching and reconnection for a transport's queue to one peer.
-//! - [`offline`]: logs of stopped hosts, for backup tools and for the recovery from a lost majority.
+//! - [`offline`]: access to the logs of stopped hosts, for backup tools and for recovery from a lost
+//!   majority.
 //!
 //! # Invariants
-//! 1. Nothing that promises durability (a vote, an append acknowledgement) leaves before its fsync has returned.
-//! 2. An error of the log, of its fsync or of a state machine is fatal: the host stops, it never goes on with
-//!    less. [`HostHandle::failed`] tells; the process is expected to exit.
-//! 3. A read-index context is used once; all pending contexts are void after a change of leader or term.
-//! 4. A proposal is applied at most once: it is forwarded for one term only, and never proposed again here.
-//! 5. **Node ids are never reused** (the caller's rule): a node that lost its disk, or was removed, comes back
-//!    under a fresh id. Under an old id, votes that it gave and forgot could elect two leaders in one term.
+//! 1. A message that promises durability (a vote, an append acknowledgement) is sent only after its fsync has
+//!    returned.
+//! 2. Any error from the log, an fsync or a state machine is fatal: the host stops instead of running
+//!    degraded. [`HostHandle::failed`] reports the error, and the process is expected to exit.
+//! 3. A read-index context is used once. A change of leader or term invalidates all pending contexts.
+//! 4. A proposal is applied at most once: it is forwarded within one term only, and this crate never proposes
+//!    it again.
+//! 5. **Node ids are never reused**, which the caller must ensure. A node that lost its disk or was removed
+//!    rejoins under a new id. Under its old id it could vote twice in a term, and two leaders could be
+//!    elected.
 //!
 //! ```text
 //!   callers --HostHandle--> bounded queue --> owner thread: Host::round
@@ -69,8 +76,8 @@ pub use status::{LeaderInfo, PeerProgress, Role, Status};
 pub use transport::Transport;
 pub use wire::PeerMessage;
 
-/// A member's identity, for ever: unique in the cluster's whole history, never 0, never reused.
+/// Identifies a member. An id is never 0 and is unique over the cluster's whole history.
 pub type NodeId = u64;
-/// A Raft group's identity, the same on all its members. `u64::MAX` is reserved: for the log's own records, and for what
-/// nodes say about themselves.
+/// Identifies a Raft group on all its members. `u64::MAX` is reserved for the log's own records and for node
+/// heartbeats.
 pub type GroupId = u64;

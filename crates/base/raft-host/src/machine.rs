@@ -1,4 +1,4 @@
-//! What is replicated: the trait that a service implements.
+//! The state machine trait that a replicated service implements.
 
 use std::any::Any;
 
@@ -6,47 +6,52 @@ use bytes::Bytes;
 
 use crate::Membership;
 
-/// An error of a state machine. It is fatal for the host: replicas must not drift apart.
+/// An error from a state machine. It is fatal for the host, because replicas must not diverge.
 pub type MachineError = Box<dyn std::error::Error + Send + Sync>;
 
-/// A deterministic state machine: the same entries in the same order give the same state and the same responses
-/// on every member. It is owned by the host's thread; readers share its insides (snapshots), not the trait.
+/// A deterministic state machine: the same entries in the same order produce the same state and responses on
+/// every member. The host thread owns it. Readers share its underlying storage (through snapshots) and do not
+/// call this trait.
 ///
 /// A state machine need not sync what it applies: after a crash, the log replays everything after
 /// [`StateMachine::applied_index`]. Therefore the index must be stored in the same atomic write as the effects.
 pub trait StateMachine: Send {
-    /// Index of the last entry whose effects are in the state, 0 for a new one. Asked once, at open.
+    /// Returns the index of the last applied entry, or 0 for a new state machine. Called once, when the group
+    /// is opened.
     fn applied_index(&self) -> u64;
 
-    /// Applies `entries` (in order, without gaps, never empty) and returns exactly one response for each; that of
-    /// a [`Payload::Command`] goes to its proposer when it waits on this node, the others are ignored. Even an
-    /// entry without effect moves the applied index.
+    /// Applies `entries`, which are consecutive and never empty, and returns exactly one response for each.
+    /// The response to a [`Payload::Command`] goes to its proposer if that is waiting on this node; all
+    /// others are ignored. Every entry advances the applied index, even if it has no effect.
     fn apply(&mut self, entries: &[Committed<'_>]) -> Result<Vec<Bytes>, MachineError>;
 
-    /// Makes the state durable (fsync) and returns the applied index that is durable now. The log is compacted
-    /// only up to there.
+    /// Makes the state durable (fsync) and returns the applied index that is now durable. The log is never
+    /// compacted beyond that index.
     fn persist(&mut self) -> Result<u64, MachineError>;
 
-    /// A consistent picture of the state as applied now. It is read in chunks while further entries are applied.
+    /// Returns a consistent snapshot of the applied state. It is read in chunks while further entries are
+    /// applied.
     fn snapshot(&mut self) -> Result<Box<dyn SnapshotSource>, MachineError>;
 
-    /// Begins to take in a snapshot that another member's `snapshot` gave. The state stays what it is, and goes on
-    /// being applied to, until [`StateMachine::restore`]; a sink that is dropped leaves nothing behind. There is at
-    /// most one sink at a time.
+    /// Starts receiving a snapshot from another member. The current state stays in use, and entries are still
+    /// applied to it, until [`StateMachine::restore`]. A dropped sink must leave nothing behind. At most one
+    /// sink exists at a time.
     fn receive(&mut self) -> Result<Box<dyn SnapshotSink>, MachineError>;
 
-    /// Replaces the whole state by the snapshot that `sink` (one of this machine's own) has taken in to its end,
-    /// whose applied index is `index`, atomically with respect to a crash, and durably: when this returns, the state
-    /// is on disk.
+    /// Replaces the whole state with the complete snapshot in `sink`, whose applied index is `index`. `sink`
+    /// comes from this state machine's `receive`. The replacement must be atomic with respect to a crash, and
+    /// durable when this returns.
     fn restore(&mut self, index: u64, sink: Box<dyn SnapshotSink>) -> Result<(), MachineError>;
 
-    /// Whether the state belongs to another group of this node by now. Then this group does nothing any more, and waits for
-    /// [`crate::Host::remove_group`]; what it has not applied never has an effect on any member.
+    /// Whether another group on this node has taken over the state. An ended group does no more work and
+    /// waits for [`crate::Host::remove_group`]. Entries that it has not applied never take effect on any
+    /// member.
     fn has_ended(&self) -> bool {
         false
     }
 
-    /// The group is removed from this node: nothing of its state is left on the disk when this returns.
+    /// Deletes the state because the group is being removed from this node. None of it may remain on disk
+    /// when this returns.
     fn remove(&mut self) -> Result<(), MachineError> {
         Err("this state machine cannot be removed".into())
     }
@@ -55,40 +60,43 @@ pub trait StateMachine: Send {
 /// A committed entry.
 #[derive(Clone, Copy, Debug)]
 pub struct Committed<'a> {
-    /// Its place in the log, from 1 up; starts of terms and membership changes use up indices too.
+    /// Position in the log, starting at 1. No-op and membership entries have indices too.
     pub index: u64,
     /// The term of the leader that proposed it.
     pub term: u64,
-    /// Its content.
     pub payload: Payload<'a>,
 }
 
 /// What an entry carries.
 #[derive(Clone, Copy, Debug)]
 pub enum Payload<'a> {
-    /// What `propose` was given.
+    /// A command that was passed to `propose`.
     Command(&'a [u8]),
-    /// The start of a leader's term: no content.
+    /// The empty entry that starts a leader's term.
     Noop,
-    /// The group has these members from here on.
+    /// The group's membership from this entry on.
     Membership(&'a Membership),
 }
 
-/// Reads one snapshot from front to back.
+/// Reads a snapshot sequentially.
 pub trait SnapshotSource: Send {
-    /// The next piece, about `max` bytes, or `None` at the end. What a piece means is the state machine's affair;
-    /// the sink gets the same bytes, not necessarily cut at the same places: treat them as one byte stream.
+    /// Returns the next chunk of about `max` bytes, or `None` at the end. The state machine defines the
+    /// format. The sink receives the same bytes but possibly with different chunk boundaries, so treat them
+    /// as one byte stream.
     fn next_chunk(&mut self, max: usize) -> Result<Option<Bytes>, MachineError>;
 }
 
-/// Takes in one snapshot from front to back, on disk: as much as arrives must not be held in memory.
+/// Receives a snapshot sequentially. It must write to disk, because a snapshot may not fit in memory.
 ///
-/// `Any`, so that the state machine gets its own type back: `let sink: Box<dyn Any> = sink; sink.downcast::<Sink>()`.
+/// The `Any` bound lets the state machine recover its own type: `let sink: Box<dyn Any> = sink;
+/// sink.downcast::<Sink>()`.
 pub trait SnapshotSink: Any + Send {
-    /// The next piece, its checksum verified; cut at other places than the source's pieces were, perhaps.
+    /// Writes the next chunk, whose checksum has been verified. Chunk boundaries may differ from those of the
+    /// source.
     fn feed(&mut self, data: &[u8]) -> Result<(), MachineError>;
 
-    /// Asked when all is in: whether it can take the place of the state now. If not, the sender begins anew later.
+    /// Called after the last chunk. Returns whether the snapshot can replace the state now. If not, the
+    /// sender starts again later.
     fn fits(&mut self) -> Result<bool, MachineError> {
         Ok(true)
     }

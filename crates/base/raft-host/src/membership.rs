@@ -1,44 +1,42 @@
-//! Who is in a group.
+//! Group membership and changes to it.
 
 use raft::eraftpb::ConfState;
 
 use crate::NodeId;
 
-/// A node and where it can be reached.
+/// A node and its address.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Peer {
-    /// Its identity, never reused.
     pub id: NodeId,
-    /// Where its transport listens; opaque to this crate.
+    /// The address of the node's transport, opaque to this crate.
     pub address: String,
 }
 
 /// One member of a group.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Member {
-    /// Its identity.
     pub id: NodeId,
-    /// Where it can be reached.
+    /// The address of the member's transport.
     pub address: String,
-    /// Learners receive the log but neither vote nor count.
+    /// A learner receives the log but does not vote or count towards a quorum.
     pub learner: bool,
 }
 
 /// The members of a group at one point of its log.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Membership {
-    /// All members, by id.
+    /// All members, sorted by id.
     pub members: Vec<Member>,
     /// Voters of the outgoing configuration while a joint change is under way, else empty.
     pub outgoing: Vec<NodeId>,
     /// Voters that become learners when the joint change ends.
     pub learners_next: Vec<NodeId>,
-    /// Whether the joint change ends by itself.
+    /// Whether the group leaves the joint configuration automatically.
     pub auto_leave: bool,
 }
 
 impl Membership {
-    /// The group's first members, all voters.
+    /// Returns the initial membership of a group, in which all peers are voters.
     pub fn initial(peers: &[Peer]) -> Membership {
         let mut members: Vec<Member> = peers
             .iter()
@@ -55,20 +53,20 @@ impl Membership {
         }
     }
 
-    /// Ids of the members that vote.
+    /// Returns the ids of the voting members.
     pub fn voters(&self) -> impl Iterator<Item = NodeId> + '_ {
         self.members.iter().filter(|m| !m.learner).map(|m| m.id)
     }
 
-    /// The member `id`.
     pub fn get(&self, id: NodeId) -> Option<&Member> {
         self.members.iter().find(|m| m.id == id)
     }
 
-    /// The Raft library's form.
+    /// Converts to the `raft` crate's representation.
     pub(crate) fn conf_state(&self) -> ConfState {
-        // A voter of the outgoing half only is on its way to learner (`learners_next`) or out of the group; until
-        // the joint change ends it is in neither list of the incoming half.
+        // A node that votes only in the outgoing configuration is about to become a learner (`learners_next`)
+        // or to be removed. Until the joint change ends, it is neither a voter nor a learner of the incoming
+        // configuration.
         let leaving = |id: &NodeId| self.learners_next.contains(id) || self.outgoing.contains(id);
         let learners = self.members.iter().filter(|m| m.learner).map(|m| m.id);
         ConfState {
@@ -81,8 +79,10 @@ impl Membership {
         }
     }
 
-    /// The membership that Raft says holds now; addresses from `self`, then from `added`.
+    /// Returns the membership that `state` describes. Addresses come from `added`, or else from `self`.
     pub(crate) fn updated(&self, state: &ConfState, added: &[Peer]) -> Membership {
+        // Pairs of (id, is learner). Every member that does not vote in the incoming configuration counts as
+        // a learner.
         let mut ids: Vec<(NodeId, bool)> = state.voters.iter().map(|id| (*id, false)).collect();
         for id in state
             .learners
@@ -116,19 +116,19 @@ impl Membership {
     }
 }
 
-/// A change of a group's members. One change at a time; several at once ([`ConfChange::Joint`]) go through joint
-/// consensus and leave it by themselves.
+/// A change to a group's membership. Only one change runs at a time. [`ConfChange::Joint`] combines several
+/// through joint consensus, which the group then leaves automatically.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ConfChange {
-    /// Adds a member that does not vote yet. The way to grow a group: add, wait until it has caught up, promote.
+    /// Adds a non-voting member. To grow a group, add a learner, wait until it has caught up, and promote it.
     AddLearner(Peer),
     /// Makes a learner a voter.
     Promote(NodeId),
-    /// Adds a member that votes at once.
+    /// Adds a member that votes immediately.
     AddVoter(Peer),
-    /// Gives a member another address; nothing else changes.
+    /// Changes only the address of a member.
     Update(Peer),
-    /// Removes a member, for ever: its id is never used again.
+    /// Removes a member permanently. Its id must never be used again.
     Remove(NodeId),
     /// Several simple changes in one step.
     Joint(Vec<ConfChange>),

@@ -1,4 +1,5 @@
-//! Which nodes live. Groups that sleep hear nothing of each other: their nodes say it for all of them.
+//! Node liveness. Hibernating groups send no Raft heartbeats, so each node sends one heartbeat for all its
+//! groups.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -9,26 +10,29 @@ use crate::host::Output;
 use crate::wire::{Alive, Body, PeerMessage};
 use crate::{GroupId, HostConfig, NodeId};
 
-/// The other nodes are looked for anew at each so-many-th sign of life.
+/// The set of peers is rebuilt from the groups' memberships once per this many heartbeats.
 const LOOK_EVERY: u64 = 8;
 
 struct Node {
     heard_at: u64,
     incarnation: u64,
-    /// Told to live.
+    /// Cleared when `Nodes::tick` reports the node as dead, so that it is reported only once.
     alive: bool,
 }
 
-/// The nodes that have groups with this one.
+/// Tracks the liveness of the nodes that share a group with this one.
 pub(crate) struct Nodes {
     own: NodeId,
     incarnation: u64,
-    /// Ticks between signs of life; `None`: no group sleeps here.
+    /// Ticks between node heartbeats, or `None` if hibernation is disabled.
     period: Option<u64>,
     /// Ticks of silence after which a node counts as dead.
     patience: u64,
+    /// The nodes to which heartbeats are sent.
     peers: BTreeSet<NodeId>,
+    /// The nodes from which a heartbeat has been received.
     known: BTreeMap<NodeId, Node>,
+    /// The nodes whose incarnation has changed since the last tick.
     restarted: BTreeSet<NodeId>,
 }
 
@@ -45,7 +49,8 @@ impl Nodes {
         }
     }
 
-    /// Says that this node lives. Returns the nodes that have died since, or began anew.
+    /// Sends this node's heartbeat if it is due. Returns the nodes that have timed out or restarted since the
+    /// last tick.
     pub(crate) fn tick<F: FileSystem>(
         &mut self,
         now: u64,

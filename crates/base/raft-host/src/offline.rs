@@ -1,8 +1,9 @@
-//! Logs of hosts that do not run: looking at them, beginning one, and applying everything that one holds.
+//! Operations on the log of a stopped host: inspecting it, creating it, and applying all its entries.
 //!
-//! [`settle`] breaks Raft's rule on purpose: it takes every entry in a log for committed, also those that a majority
-//! may never have had. It is right only when the majority is gone for good and what comes of it goes on as
-//! **another** group, with new node ids. Run it on a copy: a member that was settled must never rejoin its old group.
+//! [`settle`] deliberately breaks Raft's commit rule: it treats every entry in the log as committed,
+//! including entries that never reached a majority. That is safe only if the majority is permanently lost and
+//! the result continues as a **different** group with new node ids. Run it on a copy, because a member that
+//! was recovered this way must never rejoin its old group.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -14,50 +15,52 @@ use crate::host::Output;
 use crate::log::Log;
 use crate::{Fatal, GroupConfig, GroupId, HostConfig, LogConfig, Membership, OpenError, Peer};
 
-/// Rounds of applying; each takes at least one entry, and up to 16 MiB of them.
+/// Upper bound on the apply loop. Each round applies at least one entry and up to 16 MiB of entries.
 const MAX_ROUNDS: u64 = 1 << 32;
 
-/// What a log holds of a group.
+/// A summary of one group's log.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Found {
-    /// The newest term that the member took part in.
+    /// The latest term that the member has seen.
     pub term: u64,
-    /// Last entry that it had noted as committed: a lower bound, for a changed commit index alone is not written.
+    /// The stored commit index. It is a lower bound, because a change of the commit index alone is not
+    /// written.
     pub committed: u64,
-    /// First entry still there; what is before it is in the state machine.
+    /// Index of the first entry in the log. Earlier entries are in the state machine.
     pub first_index: u64,
-    /// Last entry.
+    /// Index of the last entry.
     pub last_index: u64,
-    /// Its term. Of two logs, the one with the higher last term, then the higher last index, is the more advanced.
+    /// Term of the last entry. Logs are ordered by last term and then by last index; the higher one is more
+    /// up to date.
     pub last_term: u64,
-    /// The newest members that were applied.
+    /// The most recently applied membership.
     pub membership: Membership,
 }
 
-/// Why a log could not be settled.
+/// Why [`settle`] failed.
 #[derive(Debug, thiserror::Error)]
 pub enum OfflineError {
-    /// It cannot be opened.
+    /// The log cannot be opened.
     #[error(transparent)]
     Open(#[from] OpenError),
-    /// Its entries cannot be applied.
+    /// Applying an entry failed.
     #[error(transparent)]
     Apply(#[from] Fatal),
-    /// It has nothing of the group.
+    /// The log has no record of the group.
     #[error("the raft log has no group {0}")]
     NoGroup(GroupId),
-    /// An entry cannot be applied: the library holds it back.
+    /// The `raft` crate does not release an entry for applying.
     #[error("entry {next} of {last} cannot be applied without a majority")]
     Stuck {
-        /// The first that could not.
+        /// Index of the first entry that could not be applied.
         next: u64,
-        /// The last there is.
+        /// Index of the last entry in the log.
         last: u64,
     },
 }
 
-/// What the log in `dir` holds of a group; `None` when it has nothing of it. Opening cuts a torn tail off, as every
-/// start does, and fails while another process has the log open.
+/// Returns a summary of `group` in the log in `dir`, or `None` if the log has no record of it. Like a normal
+/// start, this truncates a torn tail and fails while another process has the log open.
 pub fn inspect<F: FileSystem>(
     dir: &Path,
     config: &LogConfig,
@@ -76,8 +79,8 @@ pub fn inspect<F: FileSystem>(
     })
 }
 
-/// Runs `work` on a thread of its own: raft-engine's cache of the last block read is per thread, and does not tell
-/// one engine's files from another's (see [`crate::Host`]).
+/// Runs `work` on a new thread, because raft-engine's per-thread block cache does not distinguish between the
+/// files of different engines (see [`crate::Host`]).
 fn alone<T: Send>(work: impl FnOnce() -> T + Send) -> T {
     std::thread::scope(|scope| match scope.spawn(work).join() {
         Ok(value) => value,
@@ -85,8 +88,8 @@ fn alone<T: Send>(work: impl FnOnce() -> T + Send) -> T {
     })
 }
 
-/// Begins a log in `dir`, whose group starts with the members `initial`: the same on all of them, whose state
-/// machines must hold the same state, at applied index 1 or 0.
+/// Creates a log in `dir` for a group with the members `initial`. All members must use the same list, and
+/// their state machines must hold the same state at applied index 0 or 1.
 pub fn begin<F: FileSystem>(
     dir: &Path,
     config: &LogConfig,
@@ -106,7 +109,8 @@ pub fn begin<F: FileSystem>(
     })
 }
 
-/// Applies every entry that the log holds, committed or not, and makes the state machine durable. See the module.
+/// Applies every entry in the log, committed or not, and makes the state machine durable. The module
+/// documentation says when this is safe.
 pub fn settle<F: FileSystem>(
     config: &HostConfig,
     file_system: Arc<F>,
@@ -127,7 +131,7 @@ fn apply_everything<F: FileSystem>(
     }
     let mut group = Group::open(config, &mut log, group, Trust::Everything)?;
     for _ in 0..MAX_ROUNDS {
-        // Nobody listens: there are no messages to send and no callers to answer.
+        // The output is discarded: there are no peers to send to and no callers to reply to.
         let mut out = Output::default();
         let mut batch = log.batch();
         if !group.begin_ready(&mut log, &mut batch, 0, &mut out)? {

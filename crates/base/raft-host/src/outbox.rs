@@ -1,4 +1,5 @@
-//! Carries one peer's queue of messages over a long-lived stream: batches them into frames, and reconnects.
+//! Sends one peer's message queue over a long-lived stream, batching messages into frames and reconnecting on
+//! failure.
 
 use std::fmt::Display;
 use std::time::Duration;
@@ -9,9 +10,9 @@ use tokio::sync::mpsc;
 
 use crate::{HostHandle, PeerMessage};
 
-/// Frames on their way to one peer.
+/// Maximum number of frames queued for one peer.
 const FRAME_QUEUE: usize = 16;
-/// A frame takes no further message once it has this many bytes.
+/// No further message is added to a frame once it has reached this size.
 const FRAME_BYTES: usize = 1 << 20;
 const RECONNECT_PAUSE: Duration = Duration::from_millis(200);
 
@@ -37,7 +38,7 @@ pub trait PeerLink {
     fn failed(&self, error: &Self::Error, is_new: bool);
 }
 
-/// Delivers `queue` until it closes. It connects only when there is a message.
+/// Delivers the messages in `queue` until it closes. Connects only when there is a message to send.
 pub async fn deliver(link: impl PeerLink, mut queue: mpsc::Receiver<PeerMessage>, raft: HostHandle) {
     let mut last_error = None;
     while let Some(first) = queue.recv().await {
@@ -49,7 +50,7 @@ pub async fn deliver(link: impl PeerLink, mut queue: mpsc::Receiver<PeerMessage>
         link.failed(&error, previous != last_error);
         raft.unreachable(peer);
         tokio::time::sleep(RECONNECT_PAUSE).await;
-        // These are stale, and Raft sends again.
+        // Drop the messages that queued up in the meantime. They are stale, and Raft retransmits.
         while queue.try_recv().is_ok() {}
     }
 }
@@ -66,7 +67,7 @@ async fn stream<L: PeerLink>(
     let feed = async {
         for count in 0.. {
             let frame = link.frame(batch(&message, queue), count == 0);
-            // More frames than the queue holds prove that the connection works.
+            // Once more frames were accepted than the queue can hold, the connection is known to work.
             if frames.send(frame).await.is_ok() && count >= FRAME_QUEUE {
                 *last_error = None;
             }
@@ -80,6 +81,7 @@ async fn stream<L: PeerLink>(
     }
 }
 
+/// Encodes `first` and the messages already in `queue`, until the batch reaches `FRAME_BYTES`.
 fn batch(first: &PeerMessage, queue: &mut mpsc::Receiver<PeerMessage>) -> Vec<Bytes> {
     let first = first.encode_to_vec();
     let mut bytes = first.len();

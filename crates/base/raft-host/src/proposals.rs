@@ -1,4 +1,4 @@
-//! Proposals that wait for their outcome, and the leader's memory of forwarded ones.
+//! Tracks this node's pending proposals and, on the leader, deduplicates forwarded proposals.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -7,21 +7,21 @@ use bytes::Bytes;
 use crate::host::RequestId;
 use crate::{NodeId, ProposeError};
 
-/// Forwarded proposals that a leader remembers per origin; older ones count as seen.
+/// Maximum number of sequence numbers that a leader retains per origin. Older ones are treated as duplicates.
 const SEEN_PER_ORIGIN: usize = 65_536;
 
-/// An applied proposal.
+/// The result of an applied proposal.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Applied {
-    /// Its place in the log.
+    /// Index of the proposal's log entry.
     pub index: u64,
     /// The term in which it was proposed.
     pub term: u64,
-    /// What this node's state machine answered.
+    /// The response from this node's state machine.
     pub response: Bytes,
 }
 
-/// Identity of a proposal, carried by its entry.
+/// Identifies a proposal. It is stored in the proposal's log entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Origin {
     pub(crate) node: NodeId,
@@ -54,28 +54,31 @@ impl Origin {
 struct Waiting {
     request: RequestId,
     deadline: u64,
-    /// The term in whose leader's log it may stand. `None`: a snapshot may hide it, only its deadline ends it.
+    /// The only term in which the proposal can enter the log. `None` once an installed snapshot may contain
+    /// it; a later term then no longer proves that it was dropped.
     term: Option<u64>,
     resend: Option<Resend>,
 }
 
-/// A forwarded proposal. The transport may lose it, and the leader ignores duplicates.
+/// Retransmission state of a forwarded proposal. The transport may lose the message, and the leader ignores
+/// duplicates.
 struct Resend {
     data: Bytes,
     due: u64,
-    /// Doubles each time, so that a leader that is only slow gets few copies.
+    /// Doubles on each retransmission, so that a slow leader receives few duplicates.
     pause: u64,
 }
 
-/// This node's proposals without an outcome yet.
+/// This node's proposals that have no outcome yet.
 ///
-/// A proposal is made in one term, by that term's leader or not at all. Terms only rise along the log: once an entry of
-/// a later term is applied, what was not applied before it never will be.
+/// A proposal is bound to one term: either that term's leader appends it, or it is never appended. Terms
+/// never decrease along the log, so once an entry of a later term is applied, a proposal that is still
+/// pending will never be applied.
 #[derive(Default)]
 pub(crate) struct Proposals {
     next_seq: u64,
     waiting: BTreeMap<u64, Waiting>,
-    /// The newest term of which an entry was applied.
+    /// The highest term of any applied entry.
     reached: u64,
 }
 
@@ -84,7 +87,7 @@ impl Proposals {
         self.waiting.len()
     }
 
-    /// Notes a proposal that is made now, in `term`.
+    /// Registers a proposal made in `term` and returns its sequence number.
     pub(crate) fn add(&mut self, request: RequestId, term: u64, deadline: u64) -> u64 {
         self.next_seq += 1;
         let waiting = Waiting {
@@ -105,7 +108,8 @@ impl Proposals {
         }
     }
 
-    /// The proposals to send again now. Only those of `term`: a later leader would not recognise a duplicate.
+    /// Returns the proposals to retransmit now. Only proposals of `term` qualify, because the leader of a
+    /// later term could not detect a duplicate.
     pub(crate) fn due(&mut self, term: u64, now: u64) -> Vec<(u64, Bytes)> {
         let mut due = Vec::new();
         for (seq, waiting) in &mut self.waiting {
@@ -125,7 +129,8 @@ impl Proposals {
         self.waiting.remove(&seq).map(|w| w.request)
     }
 
-    /// An entry of `term` is applied; returns the proposals that are dropped for good.
+    /// Records that an entry of `term` was applied. Returns the proposals of earlier terms, which will never
+    /// be applied.
     pub(crate) fn reached(&mut self, term: u64) -> Vec<RequestId> {
         if term <= self.reached {
             return Vec::new();
@@ -134,8 +139,8 @@ impl Proposals {
         self.end(|made| made < term)
     }
 
-    /// A snapshot whose last entry is of `term` took the place of entries; returns the proposals whose outcome cannot be
-    /// known any more.
+    /// Records that a snapshot whose last entry is of `term` was installed. Returns the proposals of earlier
+    /// terms, whose outcome can no longer be determined.
     pub(crate) fn jumped(&mut self, term: u64) -> Vec<RequestId> {
         self.reached = self.reached.max(term);
         let gone = self.end(|made| made < term);
@@ -151,7 +156,7 @@ impl Proposals {
     }
 
     pub(crate) fn expired(&mut self, now: u64) -> Vec<RequestId> {
-        // Sequence numbers and deadlines grow together.
+        // Deadlines increase with sequence numbers, so the expired proposals come first.
         let mut gone = Vec::new();
         while let Some(first) = self.waiting.first_entry() {
             if first.get().deadline > now {
@@ -163,7 +168,7 @@ impl Proposals {
     }
 }
 
-/// Which forwarded proposals a leader took in the term that it led last.
+/// The forwarded proposals that this node has seen in the last term that it led.
 #[derive(Default)]
 pub(crate) struct Forwarded {
     term: u64,
@@ -173,17 +178,17 @@ pub(crate) struct Forwarded {
 /// What to do with a forwarded proposal.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Verdict {
-    /// Propose it: it comes for the first time.
+    /// Propose it, as it has not been seen before.
     Take,
     /// Tell the origin that it was not and will not be proposed.
     Refuse,
-    /// Say nothing: a double, or nobody here can know what became of it.
+    /// Send no response, because it is a duplicate or this node cannot know its outcome.
     Ignore,
 }
 
 impl Forwarded {
-    /// `leading` is the term that this node leads now, if it does. Whatever the verdict, a double of the same
-    /// proposal will be ignored.
+    /// Decides how to handle a proposal that was forwarded for `term`. `leading` is the term that this node
+    /// currently leads, if any. Once a proposal has been accepted or refused, its duplicates are ignored.
     pub(crate) fn judge(&mut self, origin: Origin, term: u64, leading: Option<u64>) -> Verdict {
         if let Some(led) = leading
             && led != self.term
@@ -211,7 +216,7 @@ impl Forwarded {
     }
 }
 
-/// What a waiting proposal hears when the leader refuses it.
+/// Returns the error for a proposal that the leader refused.
 pub(crate) fn refusal(busy: bool, leader: Option<NodeId>) -> ProposeError {
     if busy {
         ProposeError::Busy
@@ -249,7 +254,7 @@ mod tests {
         assert_eq!(forwarded.judge(restarted, 5, Some(5)), Verdict::Take);
         assert_eq!(forwarded.judge(other_node, 5, Some(5)), Verdict::Take);
 
-        // A refusal promises that the proposal is never applied, so a deposed leader must not refuse one that it took.
+        // A refusal promises that the proposal is never applied, so a deposed leader must not refuse one that it accepted.
         assert_eq!(forwarded.judge(origin(1), 5, None), Verdict::Ignore);
         assert_eq!(forwarded.judge(origin(2), 5, None), Verdict::Refuse);
         assert_eq!(forwarded.judge(origin(1), 5, Some(6)), Verdict::Ignore);

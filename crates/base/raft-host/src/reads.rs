@@ -1,10 +1,11 @@
-//! Linearizable reads: which wait, which were asked for under which context, which are confirmed.
+//! Tracks linearizable reads from their arrival until the state machine has applied their read index.
 //!
 //! ```text
-//!   waiting --issue(context)--> asked --confirmed(index)--> known --applied >= index--> done
-//!    | ^                          |                          ^
-//!    | '--- leader or term changed, or no answer in time: a NEW context
-//!    '----------------- the leader's lease holds ------------'
+//!   waiting --issue(context)--> in flight --confirm(index)--> confirmed --applied >= index--> done
+//!    | ^                            |                             ^
+//!    | '----------------------------'                             |
+//!    |   leader or term changed, or timeout: needs a NEW context  |
+//!    '------------------ the leader's lease is valid -------------'
 //! ```
 
 use std::collections::BTreeMap;
@@ -17,22 +18,24 @@ struct Read {
     deadline: u64,
 }
 
-/// Reads that were asked for together.
+/// Reads that share one read-index request.
 #[derive(Default)]
 struct Asked {
     reads: Vec<Read>,
-    /// Tick and clock of that moment.
+    /// The tick at which the request was sent.
     at: u64,
+    /// The clock reading when the request was sent. A leader lease starts from it.
     clock: Duration,
 }
 
 #[derive(Default)]
 pub(crate) struct Reads {
     next_context: u64,
+    /// Reads for which no request has been sent yet.
     waiting: Vec<Read>,
-    /// By context.
+    /// Unconfirmed requests, keyed by context.
     asked: BTreeMap<u64, Asked>,
-    /// Index -> reads.
+    /// Confirmed reads, keyed by the index that must be applied before they complete.
     known: BTreeMap<u64, Vec<Read>>,
 }
 
@@ -41,12 +44,12 @@ impl Reads {
         self.waiting.push(Read { request, deadline });
     }
 
-    /// Whether nobody waits for a read.
     pub(crate) fn is_empty(&self) -> bool {
         self.waiting.is_empty() && self.asked.is_empty() && self.known.is_empty()
     }
 
-    /// A new context for all reads that wait, when any does.
+    /// Moves all waiting reads into a new request and returns its context, or `None` if no read is waiting.
+    /// `reuse_context` is set only for a planted bug.
     pub(crate) fn issue(&mut self, now: u64, clock: Duration, reuse_context: bool) -> Option<u64> {
         if self.waiting.is_empty() {
             return None;
@@ -62,14 +65,16 @@ impl Reads {
         Some(self.next_context)
     }
 
-    /// A leader confirmed `context` at `index`. Returns the clock's time at which it was asked; contexts that are void are ignored.
+    /// Records that the leader confirmed `context` at `index`, and returns the clock reading at which the
+    /// request was sent. Returns `None` for an invalidated context.
     pub(crate) fn confirmed(&mut self, context: u64, index: u64) -> Option<Duration> {
         let asked = self.asked.remove(&context)?;
         self.known.entry(index).or_default().extend(asked.reads);
         Some(asked.clock)
     }
 
-    /// All that wait are answered as of `index`, without a question: this node certainly leads.
+    /// Confirms all waiting reads at `index` without a read-index request. The caller must be certain that
+    /// this node is the leader.
     pub(crate) fn certain(&mut self, index: u64) {
         if !self.waiting.is_empty() {
             let reads = std::mem::take(&mut self.waiting);
@@ -77,14 +82,16 @@ impl Reads {
         }
     }
 
-    /// Leader or term changed: every context is void, its reads ask again under a new one.
+    /// Invalidates every context after a change of leader or term. The reads are requested again under a new
+    /// context.
     pub(crate) fn reset(&mut self) {
         for asked in std::mem::take(&mut self.asked).into_values() {
             self.waiting.extend(asked.reads);
         }
     }
 
-    /// Reads asked before tick `before` without an answer ask again under a new context.
+    /// Invalidates the requests that were sent before tick `before`. Their reads are requested again under a
+    /// new context.
     pub(crate) fn retry(&mut self, before: u64) {
         let stale: Vec<u64> = self
             .asked
@@ -99,7 +106,7 @@ impl Reads {
         }
     }
 
-    /// Reads whose index has been applied.
+    /// Removes and returns the reads whose index has been applied.
     pub(crate) fn done(&mut self, applied: u64) -> Vec<(RequestId, u64)> {
         let mut done = Vec::new();
         while let Some(first) = self.known.first_entry() {

@@ -1,4 +1,4 @@
-//! The threaded shell: [`Host`] on a thread of its own, and the handle to it.
+//! Runs a [`Host`] on a dedicated thread, and provides [`HostHandle`] to communicate with it.
 //!
 //! The thread stops ticking when a tick finds that no group needs the next one. Any input or new group starts the ticks again.
 
@@ -20,11 +20,11 @@ use crate::{
     Transport,
 };
 
-/// Inputs taken into one round at most: bounds the size of one append.
+/// Maximum number of inputs per round, which bounds the size of one append.
 const MAX_INPUTS_PER_ROUND: usize = 4096;
 
-/// Opens the log and starts the owner thread. The host runs until [`HostHandle::shutdown`], until every handle is
-/// gone, or until a fatal error.
+/// Opens the log and starts the host thread. The host runs until [`HostHandle::shutdown`] is called, every
+/// handle is dropped, or a fatal error occurs.
 pub fn start<F, T>(
     config: HostConfig,
     file_system: Arc<F>,
@@ -85,17 +85,19 @@ where
     })
 }
 
+/// A message from a handle to the host thread.
 enum Request {
     Do(Input, Option<Waiter>),
     Status(GroupId, oneshot::Sender<Option<Status>>),
     Add(Box<GroupConfig>, oneshot::Sender<Result<(), OpenError>>),
     Remove(GroupId, oneshot::Sender<bool>),
     TrimLog(oneshot::Sender<()>),
-    /// Readers wait for a barrier.
+    /// Wakes the thread because readers are waiting for a barrier.
     Wake,
     Shutdown,
 }
 
+/// The channel on which a request's result is returned.
 enum Waiter {
     Propose(oneshot::Sender<Result<Applied, ProposeError>>),
     Read(oneshot::Sender<Result<u64, ReadError>>),
@@ -114,10 +116,10 @@ struct Inner {
     failed: watch::Receiver<Option<Fatal>>,
 }
 
-/// What callers see of all groups together.
+/// Host-wide state that the host thread publishes to its handles.
 #[derive(Default)]
 struct Overview {
-    /// Groups that are led here, with their terms.
+    /// The groups that this node leads, with their terms.
     led: RwLock<BTreeMap<GroupId, u64>>,
     sleeping: AtomicUsize,
     ticks_stopped: AtomicBool,
@@ -135,7 +137,8 @@ impl Overview {
     }
 }
 
-/// What callers see of each group. The owner adds groups; nobody holds the lock for longer than a look.
+/// The watch channels of each group. Only the host thread modifies the map, and the lock is held only for a
+/// single map operation.
 type Watches = Arc<RwLock<HashMap<GroupId, GroupWatch>>>;
 
 #[derive(Clone)]
@@ -144,8 +147,8 @@ struct GroupWatch {
     membership: watch::Receiver<Membership>,
 }
 
-/// A host's control: cheap to clone, usable from any thread and any async runtime. Dropping a returned future
-/// abandons the answer, not the request.
+/// A handle to a running host. It is cheap to clone and usable from any thread or async runtime. Dropping a
+/// returned future discards the result but does not cancel the request.
 #[derive(Clone)]
 pub struct HostHandle {
     inner: Arc<Inner>,
@@ -158,13 +161,14 @@ impl std::fmt::Debug for HostHandle {
 }
 
 impl HostHandle {
-    /// The median time of the latest log syncs, or the age of one that hangs. Zero while the log is idle.
+    /// Returns the median duration of recent log syncs, or the age of a sync that is stalled. Zero while the
+    /// log is idle.
     pub fn sync_latency(&self) -> Duration {
         self.inner.sync_latency.at(Instant::now())
     }
 
-    /// Proposes a command and waits until it is applied **on this node**; the response is this node's state
-    /// machine's. On a follower the proposal is forwarded to the leader.
+    /// Proposes a command and waits until it is applied **on this node**. The response comes from this node's
+    /// state machine. A follower forwards the proposal to the leader.
     pub async fn propose(&self, group: GroupId, data: Bytes) -> Result<Applied, ProposeError> {
         let (tx, rx) = oneshot::channel();
         let id = self.id();
@@ -178,8 +182,8 @@ impl HostHandle {
         }
     }
 
-    /// The point of a linearizable read, on any member: once this returns, the local state machine has applied at
-    /// least the returned index, and that includes everything acknowledged before this was called.
+    /// Returns the read index for a linearizable read, on any member. When this returns, the local state
+    /// machine has applied at least that index, which covers every write acknowledged before the call.
     pub async fn read_index(&self, group: GroupId) -> Result<u64, ReadError> {
         let (tx, rx) = oneshot::channel();
         let id = self.id();
@@ -193,14 +197,14 @@ impl HostHandle {
         }
     }
 
-    /// [`HostHandle::read_index`] without the index. Concurrent callers share one request to the leader, and a group's only member
-    /// needs none.
+    /// Like [`HostHandle::read_index`], but does not return the index. Concurrent callers share one request
+    /// to the leader, and a group's sole member needs no request.
     pub async fn read_barrier(&self, group: GroupId) -> Result<(), ReadError> {
         match self.inner.barriers.admit(group) {
             Admission::Done(outcome) => outcome,
             Admission::Wait { outcome, wake_host } => {
                 if wake_host {
-                    // A full queue keeps the thread awake anyway.
+                    // If the queue is full, the thread is awake anyway.
                     let _ = self.send(Request::Wake);
                 }
                 outcome.await.unwrap_or(Err(ReadError::Stopped))
@@ -208,8 +212,8 @@ impl HostHandle {
         }
     }
 
-    /// Changes the members; only on the leader. Returns the members after the change was applied here (a joint
-    /// change may still be on its way out: [`Membership::outgoing`]).
+    /// Changes the membership. Must be called on the leader. Returns the membership after this node has
+    /// applied the change; a joint change may not have finished yet (see [`Membership::outgoing`]).
     pub async fn conf_change(
         &self,
         group: GroupId,
@@ -226,7 +230,7 @@ impl HostHandle {
         }
     }
 
-    /// Hands leadership to voter `to`; only on the leader. Returns when `to` leads.
+    /// Transfers leadership to the voter `to`. Must be called on the leader. Returns once `to` is the leader.
     pub async fn transfer_leader(&self, group: GroupId, to: NodeId) -> Result<(), TransferError> {
         let (tx, rx) = oneshot::channel();
         let id = self.id();
@@ -239,19 +243,21 @@ impl HostHandle {
         }
     }
 
-    /// A group's state now; `None` when the group does not run here or the host has stopped.
+    /// Returns a group's status, or `None` if the group does not run here or the host is stopped or
+    /// overloaded.
     pub async fn status(&self, group: GroupId) -> Option<Status> {
         let (tx, rx) = oneshot::channel();
         self.send(Request::Status(group, tx)).ok()?;
         rx.await.ok().flatten()
     }
 
-    /// Changes of leader and term, as seen here. `None` when the group does not run here.
+    /// Subscribes to changes of a group's leader and term, as this node sees them. `None` if the group does
+    /// not run here.
     pub fn leader(&self, group: GroupId) -> Option<watch::Receiver<LeaderInfo>> {
         self.watched(group).map(|watch| watch.leader)
     }
 
-    /// The groups that this node leads, as far as it knows, in their order and each with its term.
+    /// Returns the groups that this node believes it leads, sorted by id, each with its term.
     pub fn led(&self) -> Vec<(GroupId, u64)> {
         let led = self
             .inner
@@ -262,22 +268,24 @@ impl HostHandle {
         led.iter().map(|(group, term)| (*group, *term)).collect()
     }
 
-    /// How many groups slept after the last round.
+    /// Returns the number of groups that were hibernating after the last round.
     pub fn sleeping(&self) -> usize {
         self.inner.overview.sleeping.load(Ordering::Relaxed)
     }
 
-    /// Ticks that came a whole tick late while this node led a group, usually because of a slow disk.
+    /// Returns the number of ticks that were more than one tick late while this node led a group, usually
+    /// because of a slow disk.
     pub fn late_ticks(&self) -> u64 {
         self.inner.overview.late_ticks.load(Ordering::Relaxed)
     }
 
-    /// Whether the host wakes for ticks. It does not while it is the idle only member of all its groups.
+    /// Whether the host wakes up for ticks. It does not while all its groups are idle and have no other
+    /// member.
     pub fn is_ticking(&self) -> bool {
         !self.inner.overview.ticks_stopped.load(Ordering::Relaxed)
     }
 
-    /// The members, as applied here, and their changes. `None` when the group does not run here.
+    /// Subscribes to a group's membership as applied on this node. `None` if the group does not run here.
     pub fn membership(&self, group: GroupId) -> Option<watch::Receiver<Membership>> {
         self.watched(group).map(|watch| watch.membership)
     }
@@ -287,7 +295,7 @@ impl HostHandle {
         watches.get(&group).cloned()
     }
 
-    /// Opens one more group; see [`Host::add_group`].
+    /// Opens another group; see [`Host::add_group`].
     pub async fn add_group(&self, group: GroupConfig) -> Result<(), OpenError> {
         let stopped = || OpenError::Config("the raft host has stopped".to_owned());
         let (tx, rx) = oneshot::channel();
@@ -301,8 +309,8 @@ impl HostHandle {
         rx.await.unwrap_or_else(|_| Err(stopped()))
     }
 
-    /// Removes a group; see [`Host::remove_group`]. False: it was not, because it has a leader, or because the host is stopped or
-    /// overloaded.
+    /// Removes a group; see [`Host::remove_group`]. Returns false if the group has a leader, or the host is
+    /// stopped or overloaded.
     pub async fn remove_group(&self, group: GroupId) -> bool {
         let (tx, rx) = oneshot::channel();
         match self.send(Request::Remove(group, tx)) {
@@ -311,39 +319,41 @@ impl HostHandle {
         }
     }
 
-    /// Lets this node stand in an election of the group now. Lost when the queue is full: the time-out comes anyway.
+    /// Starts an election in `group` now. The request is dropped if the queue is full; the election timeout
+    /// then starts the election.
     pub fn campaign(&self, group: GroupId) {
         let _ = self.send(Request::Do(Input::Campaign { group }, None));
     }
 
-    /// Frees the disk space of old entries; see [`Input::TrimLog`]. Returns when it is done, or at once if the host is overloaded.
+    /// Frees the disk space of old entries; see [`Input::TrimLog`]. Returns when that is done, or immediately
+    /// if the host is overloaded.
     pub async fn trim_log(&self) {
         let (tx, rx) = oneshot::channel();
         let _ = self.send(Request::TrimLog(tx));
         let _ = rx.await;
     }
 
-    /// Hands a peer's message to the host. Returns false when it was dropped (queue full or host stopped), which
-    /// Raft treats like a message lost on the way.
+    /// Passes a peer's message to the host. Returns false if it was dropped because the queue is full or the
+    /// host has stopped. Raft treats that like any lost message.
     pub fn step(&self, message: PeerMessage) -> bool {
         self.send(Request::Do(Input::Peer(Box::new(message)), None))
             .is_ok()
     }
 
-    /// Tells that messages to `node` do not arrive, so that the leader stops pipelining to it.
+    /// Reports that `node` is unreachable, so that the leader stops pipelining appends to it.
     pub fn unreachable(&self, node: NodeId) {
-        // A lost report costs nothing but bandwidth: the next failed send reports again.
+        // Losing this report only wastes bandwidth, and the next failed send repeats it.
         let _ = self.send(Request::Do(Input::Unreachable { node }, None));
     }
 
-    /// Ends the host after the round under way; waiting requests end in `Stopped`. Wait on [`HostHandle::failed`]
-    /// or drop all handles to know when it is gone.
+    /// Stops the host after the current round. Pending requests fail with `Stopped`. The channel from
+    /// [`HostHandle::failed`] closes once the host has stopped.
     pub fn shutdown(&self) {
-        // Blocks only while the queue is full, and the owner always drains it.
+        // Blocks only while the queue is full, and the host thread always drains it.
         let _ = self.inner.sender.send(Request::Shutdown);
     }
 
-    /// Becomes `Some` when the host met a fatal error; the channel closes when the host ends in any way.
+    /// Returns a channel that becomes `Some` on a fatal error, and closes when the host stops for any reason.
     pub fn failed(&self) -> watch::Receiver<Option<Fatal>> {
         self.inner.failed.clone()
     }
@@ -352,7 +362,7 @@ impl HostHandle {
         self.inner.next.fetch_add(1, Ordering::Relaxed)
     }
 
-    /// `Err(true)`: the queue is full; `Err(false)`: the host has stopped.
+    /// Queues a request. Fails with `true` if the queue is full, and with `false` if the host has stopped.
     fn send(&self, request: Request) -> Result<(), bool> {
         self.inner
             .sender
@@ -361,6 +371,7 @@ impl HostHandle {
     }
 }
 
+/// The state owned by the host thread.
 struct Owner<F: FileSystem, T> {
     host: Host<F>,
     receiver: Receiver<Request>,
@@ -368,9 +379,9 @@ struct Owner<F: FileSystem, T> {
     next: Arc<AtomicU64>,
     watches: Watches,
     failed: watch::Sender<Option<Fatal>>,
-    /// Dropped when the round ends, which wakes their callers.
+    /// Senders that are dropped at the end of the round, which wakes their callers.
     after_round: Vec<oneshot::Sender<()>>,
-    /// Where the clock of leases begins, if there are any.
+    /// The origin of the lease clock, or `None` if leases are disabled.
     clock: Option<Instant>,
 }
 
@@ -384,8 +395,8 @@ impl<F: FileSystem, T: Transport> Owner<F, T> {
             let (inputs, stop) = self.collect(&mut next_tick, tick);
             let ticked = matches!(inputs.last(), Some(Input::Tick));
             let mut early = |output: &mut Output| self.outside.deliver(std::mem::take(output));
-            // The libraries below assert (a failed fsync panics in raft-engine); a panic must stop this host as
-            // any fatal error does, not leave its callers waiting.
+            // The underlying libraries can panic (raft-engine does so on a failed fsync). A panic must stop
+            // the host like any other fatal error, so that callers are not left waiting.
             let result = catch_unwind(AssertUnwindSafe(|| self.host.round(inputs, &mut early)));
             let result = result.unwrap_or_else(|panic| {
                 Err(Fatal {
@@ -415,7 +426,7 @@ impl<F: FileSystem, T: Transport> Owner<F, T> {
         }
     }
 
-    /// Makes a group's state visible to callers.
+    /// Creates the watch channels through which handles observe a group.
     fn watch(&mut self, id: GroupId) {
         let (tx, leader) = watch::channel(self.host.leader(id).unwrap_or_default());
         self.outside.leaders.insert(id, tx);
@@ -439,7 +450,7 @@ impl<F: FileSystem, T: Transport> Owner<F, T> {
         Ok(())
     }
 
-    /// A fatal error shows in the next round.
+    /// Returns whether the group was removed. A fatal error during removal is reported by the next round.
     fn remove(&mut self, id: GroupId) -> bool {
         let Ok(Some(replies)) = self.host.remove_group(id) else {
             return false;
@@ -459,7 +470,8 @@ impl<F: FileSystem, T: Transport> Owner<F, T> {
         true
     }
 
-    /// Waits for the first input, then takes all that wait.
+    /// Waits for a request or the next tick, then drains the queue. Returns the round's inputs and whether
+    /// the host should stop.
     fn collect(&mut self, next_tick: &mut Option<Instant>, tick: Duration) -> (Vec<Input>, bool) {
         let mut inputs = Vec::new();
         let mut stop = false;
@@ -521,15 +533,15 @@ impl<F: FileSystem, T: Transport> Owner<F, T> {
             if now > due + tick && overview.led.read().is_ok_and(|led| !led.is_empty()) {
                 overview.late_ticks.fetch_add(1, Ordering::Relaxed);
             }
-            // After a stall (a slow fsync, SIGSTOP) the lost ticks are not made up for: a burst of ticks would
-            // call elections although every peer is well.
+            // Ticks missed during a stall (a slow fsync, SIGSTOP) are not replayed, because a burst of ticks
+            // would trigger elections although all peers are healthy.
             *next_tick = Some((due + tick).max(now));
         }
         (inputs, stop)
     }
 }
 
-/// Who hears of what a round brings about.
+/// Delivers a round's output to the transport, the watch channels and the waiting callers.
 struct Outside<T> {
     transport: T,
     leaders: BTreeMap<GroupId, watch::Sender<LeaderInfo>>,
@@ -561,6 +573,7 @@ impl<T: Transport> Outside<T> {
         let sending = output.messages.iter().map(|message| message.group);
         let reconfigured = output.memberships.iter().map(|(group, _)| *group);
         let elected = output.leaders.iter().map(|(group, _)| *group);
+        // Disable the single-member read shortcut before any of this output becomes visible.
         self.barriers
             .not_alone(sending.chain(reconfigured).chain(elected));
         for (node, address) in &output.addresses {
@@ -584,7 +597,7 @@ impl<T: Transport> Outside<T> {
             }
         }
         for reply in output.replies {
-            // A waiter that is gone has lost interest.
+            // A send fails only if the caller has stopped waiting.
             match (self.waiting.remove(&reply.id()), reply) {
                 (Some(Waiter::Propose(tx)), Reply::Proposed(_, r)) => drop(tx.send(r)),
                 (Some(Waiter::Read(tx)), Reply::Read(_, r)) => drop(tx.send(r)),

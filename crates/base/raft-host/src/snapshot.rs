@@ -1,9 +1,12 @@
-//! Snapshots on their way: a window of chunks out, checked and handed to the state machine in.
+//! Chunked snapshot transfer: a sliding-window sender, and a receiver that verifies chunks and writes them to
+//! the state machine.
 //!
-//! Chunks carry a checksum each and the last one a checksum over all. The receiver acknowledges how far it has
-//! them without a gap, and keeps those of the window that come before their turn; the sender repeats from there when nothing moves for a while, and gives up after a longer
-//! while. A receiver has one transfer at a time, whose content goes at once into a [`SnapshotSink`]; a newer one (of a
-//! later leader, or begun anew) replaces it, and one that stands still for long is dropped.
+//! Each chunk has a checksum, and the last one also has a checksum over the whole snapshot. The receiver
+//! acknowledges cumulatively and buffers out-of-order chunks within the window. Without progress, the sender
+//! retransmits the window and eventually gives up.
+//!
+//! A receiver runs one transfer at a time and streams its content into a [`SnapshotSink`]. A newer transfer
+//! (from a later leader, or a retry) replaces it, and a stalled transfer is dropped.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -13,39 +16,39 @@ use crate::machine::{MachineError, SnapshotSink, SnapshotSource, StateMachine};
 use crate::wire::{RaftMessage, SnapshotAck, SnapshotChunk};
 use crate::{HostConfig, NodeId};
 
-/// Chunks under way without an acknowledgement.
+/// Maximum number of unacknowledged chunks.
 const WINDOW: u64 = 8;
 /// Ticks without progress before the window is sent again.
 const RESEND_TICKS: u64 = 3;
-/// Ticks without progress before the transfer is given up.
+/// Ticks without progress before the transfer is abandoned.
 const GIVE_UP_TICKS: u64 = 100;
 
 /// A snapshot being sent to one member.
 pub(crate) struct Outgoing {
     transfer: u64,
+    /// The Raft message that describes the snapshot. It is sent with the first chunk.
     head: RaftMessage,
     source: Box<dyn SnapshotSource>,
     chunk_bytes: usize,
-    /// Sent or ready, not acknowledged; the first has number `acked`.
+    /// Unacknowledged chunks. The first has sequence number `acked`.
     window: VecDeque<SnapshotChunk>,
     acked: u64,
     next_seq: u64,
     total: crc32fast::Hasher,
-    /// Read one ahead, so that the last chunk knows that it is the last.
+    /// The next chunk's data, read ahead so that the last chunk can be marked as such.
     ahead: Option<Bytes>,
     finished_reading: bool,
     moved_at: u64,
     sent_at: u64,
 }
 
-/// What became of a transfer.
+/// The state of an outgoing transfer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Outcome {
-    /// It goes on.
     Running,
-    /// The receiver has everything.
+    /// The receiver has acknowledged every chunk.
     Finished,
-    /// It gave up, or the receiver did.
+    /// The transfer timed out, or the receiver rejected it.
     Failed,
 }
 
@@ -74,7 +77,7 @@ impl Outgoing {
         })
     }
 
-    /// Chunks to send now: those that newly fit into the window.
+    /// Reads chunks until the window is full, and returns them for sending.
     pub(crate) fn fill(&mut self) -> Result<Vec<SnapshotChunk>, MachineError> {
         let mut send = Vec::new();
         while !self.finished_reading && (self.window.len() as u64) < WINDOW {
@@ -102,7 +105,7 @@ impl Outgoing {
         Ok(send)
     }
 
-    /// What it is a snapshot of.
+    /// Returns the applied index of the snapshot.
     pub(crate) fn index(&self) -> u64 {
         self.head.snapshot.as_ref().map_or(0, |meta| meta.index)
     }
@@ -126,7 +129,7 @@ impl Outgoing {
         }
     }
 
-    /// Chunks to send again, or that it is over.
+    /// Returns the transfer's state and the chunks to retransmit.
     pub(crate) fn tick(&mut self, now: u64) -> (Outcome, Vec<SnapshotChunk>) {
         if now.saturating_sub(self.moved_at) >= GIVE_UP_TICKS {
             return (Outcome::Failed, Vec::new());
@@ -139,12 +142,12 @@ impl Outgoing {
     }
 }
 
-/// A snapshot arriving.
+/// A snapshot being received.
 struct Incoming {
     from: NodeId,
     transfer: u64,
     next: u64,
-    /// Chunks beyond a gap, of the sender's window.
+    /// Chunks within the sender's window that arrived after a gap.
     early: BTreeMap<u64, SnapshotChunk>,
     head: RaftMessage,
     sink: Box<dyn SnapshotSink>,
@@ -153,7 +156,7 @@ struct Incoming {
     moved_at: u64,
 }
 
-/// What a chunk in its turn came to.
+/// The state of an incoming transfer after an in-order chunk.
 enum Step {
     Goes,
     Whole,
@@ -161,7 +164,7 @@ enum Step {
 }
 
 impl Incoming {
-    /// Takes a chunk whose turn it is, and those that waited for it.
+    /// Writes the next in-order chunk to the sink, followed by any buffered chunks that continue it.
     fn advance(&mut self, chunk: SnapshotChunk, max_bytes: Option<u64>) -> Result<Step, MachineError> {
         let mut turn = Some(chunk);
         while let Some(chunk) = turn {
@@ -192,20 +195,21 @@ impl Incoming {
     }
 }
 
-/// A complete one.
+/// A completely received snapshot.
 pub(crate) struct Received {
     pub(crate) head: RaftMessage,
     pub(crate) sink: Box<dyn SnapshotSink>,
 }
 
-/// What a chunk brings about: the acknowledgement and, with the last one, the snapshot.
+/// The acknowledgement to send for a chunk and, if the chunk completed it, the snapshot.
 type Taken = (Option<SnapshotAck>, Option<Received>);
 
-/// The snapshots that arrive at one group.
+/// Receives the snapshots for one group.
 #[derive(Default)]
 pub(crate) struct Arrivals {
     running: Option<Incoming>,
-    /// The last complete transfer of a sender and its length: doubles of its chunks are acknowledged again.
+    /// The id and chunk count of each sender's last complete transfer, so that duplicates of its chunks can
+    /// be acknowledged again.
     complete: BTreeMap<NodeId, (u64, u64)>,
 }
 
@@ -214,7 +218,8 @@ impl Arrivals {
         self.running.is_some()
     }
 
-    /// Takes a chunk. With `closed` no new transfer begins: the machine's one sink is in use; the sender repeats.
+    /// Handles one chunk. If `closed` is set, the state machine's only sink is in use and no new transfer
+    /// starts; the sender will retransmit.
     pub(crate) fn take(
         &mut self,
         from: NodeId,
@@ -226,7 +231,7 @@ impl Arrivals {
     ) -> Result<Taken, MachineError> {
         let transfer = chunk.transfer;
         if crc32fast::hash(&chunk.data) != chunk.crc {
-            // Damaged on the way; the sender repeats it.
+            // The chunk was corrupted in transit. The sender will retransmit it.
             return Ok((None, None));
         }
         if let Some((done, length)) = self.complete.get(&from)
@@ -240,7 +245,7 @@ impl Arrivals {
             && !closed
             && self.running.as_ref().is_none_or(|i| i.transfer < transfer)
         {
-            // The old sink goes before the machine makes a new one.
+            // Drop the old sink before the state machine creates a new one.
             self.running = None;
             self.running = Some(Incoming {
                 from,
@@ -255,8 +260,9 @@ impl Arrivals {
             });
         }
         let Some(mut incoming) = self.running.take_if(|i| i.transfer == transfer && i.from == from) else {
-            // So late a piece means that the beginning was acknowledged, by an earlier life of this process, or before
-            // the transfer was dropped: it cannot be completed, and the sender should not wait to find out.
+            // A chunk beyond the first window means that the start of the transfer was acknowledged, before a
+            // restart or before the transfer was dropped. The transfer cannot complete, so reject it instead
+            // of letting the sender time out.
             return Ok(((chunk.seq >= WINDOW).then(|| refusal(transfer)), None));
         };
         if chunk.seq != incoming.next {
@@ -320,7 +326,7 @@ mod tests {
     use super::*;
     use crate::{Committed, Membership};
 
-    /// Feeds its sinks' content to nobody, and counts them.
+    /// A state machine that only counts the sinks that it creates.
     #[derive(Default)]
     struct Machine {
         sinks: u64,
@@ -349,7 +355,7 @@ mod tests {
         }
 
         fn snapshot(&mut self) -> Result<Box<dyn SnapshotSource>, MachineError> {
-            Err("not asked".into())
+            Err("not used by these tests".into())
         }
 
         fn receive(&mut self) -> Result<Box<dyn SnapshotSink>, MachineError> {
@@ -362,6 +368,7 @@ mod tests {
         }
     }
 
+    /// Yields its chunks in reverse order.
     struct Pieces(Vec<&'static str>);
 
     impl SnapshotSource for Pieces {
@@ -398,7 +405,8 @@ mod tests {
             }
         }
 
-        /// What is expected next, or what went wrong; and the content when it is whole.
+        /// Delivers a chunk. Returns the acknowledged sequence number (99 for a rejection) and, once it is
+        /// complete, the snapshot's content.
         fn take(
             &mut self,
             from: NodeId,
@@ -422,23 +430,27 @@ mod tests {
     fn pieces_arrive_in_any_order_and_doubled() {
         let mut to = Receiver::new();
         let sent = chunks(5);
-        assert_eq!(to.take(1, &sent[1], false), (None, None), "nothing has begun");
+        assert_eq!(
+            to.take(1, &sent[1], false),
+            (None, None),
+            "no transfer has started"
+        );
         assert_eq!(to.take(1, &sent[0], true), (None, None), "the sink is in use");
         assert_eq!(to.take(1, &sent[0], false), (Some(1), None));
-        assert_eq!(to.take(1, &sent[2], false), (Some(1), None), "a gap");
+        assert_eq!(to.take(1, &sent[2], false), (Some(1), None), "chunk 1 is missing");
         let mut damaged = sent[1].clone();
         damaged.data = Bytes::from("twa");
         assert_eq!(to.take(1, &damaged, false), (None, None));
-        assert_eq!(to.take(1, &sent[0], false), (Some(1), None), "a double");
+        assert_eq!(to.take(1, &sent[0], false), (Some(1), None), "a duplicate chunk");
         assert_eq!(
             to.take(1, &sent[1], false),
             (Some(3), Some("onetwothree".to_owned())),
-            "the last one was kept"
+            "the last chunk was buffered"
         );
         assert_eq!(
             to.take(1, &sent[2], false),
             (Some(3), None),
-            "answered again, not taken"
+            "a duplicate is acknowledged but not written"
         );
         assert_eq!(to.machine.sinks, 1);
     }
@@ -455,7 +467,11 @@ mod tests {
         to.arrivals.tick(2 * GIVE_UP_TICKS - 1);
         assert_eq!(to.take(2, &new[1], false), (Some(2), None));
         to.arrivals.tick(2 * GIVE_UP_TICKS);
-        assert_eq!(to.take(2, &new[2], false), (None, None), "it was dropped");
+        assert_eq!(
+            to.take(2, &new[2], false),
+            (None, None),
+            "the transfer was dropped"
+        );
         let late = SnapshotChunk {
             seq: WINDOW,
             ..new[2].clone()
@@ -463,7 +479,7 @@ mod tests {
         assert_eq!(
             to.take(2, &late, false),
             (Some(99), None),
-            "the sender begins anew"
+            "the sender must restart the transfer"
         );
         assert_eq!(to.machine.sinks, 2);
     }

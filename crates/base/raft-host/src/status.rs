@@ -1,57 +1,53 @@
-//! What a host tells about itself.
+//! Status information that a host reports about its groups.
 
 use std::time::Duration;
 
 use crate::{GroupId, Membership, NodeId};
 
-/// A member's part in its group.
+/// A member's Raft role.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Role {
     /// Follows a leader, or waits for one.
     #[default]
     Follower,
-    /// Asks whether an election could be won.
+    /// Runs a pre-vote to find out whether it could win an election.
     PreCandidate,
-    /// Stands in an election.
     Candidate,
-    /// Leads.
     Leader,
 }
 
-/// Who leads a group.
+/// A group's leader and term, as this node knows them.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct LeaderInfo {
     /// The leader, when known.
     pub leader: Option<NodeId>,
-    /// The term.
     pub term: u64,
-    /// This node's part.
+    /// This node's role.
     pub role: Role,
 }
 
-/// How far another member is, as its leader sees it.
+/// A member's replication progress, as its leader sees it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PeerProgress {
-    /// The member.
     pub id: NodeId,
-    /// The last entry it is known to have on disk.
+    /// Index of the last entry that the member is known to have on disk.
     pub matched: u64,
-    /// Something came from it within the last election time-out.
+    /// Whether a message from the member arrived within the last election timeout. Always true while the
+    /// group hibernates.
     pub active: bool,
-    /// It is being sent a snapshot.
+    /// Whether a snapshot is being sent to the member.
     pub snapshot: bool,
 }
 
 /// One group's state on this node.
 #[derive(Clone, Debug)]
 pub struct Status {
-    /// The group.
     pub group: GroupId,
     /// This node.
     pub node: NodeId,
-    /// Who leads, in which term, and this node's part.
+    /// The leader, the term and this node's role.
     pub leader: LeaderInfo,
-    /// It has no news, and sends nothing ([`crate::HostConfig::sleep_ticks`]).
+    /// Whether the group is hibernating (see [`crate::HostConfig::sleep_ticks`]).
     pub asleep: bool,
     /// Last entry known to be committed.
     pub commit: u64,
@@ -61,18 +57,18 @@ pub struct Status {
     pub first_index: u64,
     /// Last entry in the log.
     pub last_index: u64,
-    /// Bytes of log data of all groups of this host that are still needed.
+    /// Size of the live log data of all groups on this host.
     pub log_bytes: u64,
-    /// Members.
     pub membership: Membership,
-    /// On the leader: the others.
+    /// The progress of the other members. Empty unless this node is the leader.
     pub progress: Vec<PeerProgress>,
-    /// Log syncs of this host since its start.
+    /// Number of log syncs since the host started.
     pub syncs: u64,
-    /// How long the latest log syncs of this host took (write and fsync), the newest last; at most 128.
+    /// Durations (write and fsync) of the host's most recent log syncs, oldest first; at most 128.
     pub fsyncs: Vec<Duration>,
-    /// How many of all log syncs fell into each class of [`crate::SYNC_CLASSES_US`]; the last class has no bound.
+    /// Histogram of all log syncs over the buckets of [`crate::SYNC_CLASSES_US`]. The last bucket has no
+    /// upper bound.
     pub sync_classes: Vec<u64>,
-    /// How long all log syncs took together.
+    /// Total duration of all log syncs.
     pub sync_total: Duration,
 }

@@ -1,19 +1,20 @@
-//! How messages leave: injected.
+//! The trait through which a host sends messages to its peers.
 
 use crate::{GroupId, NodeId, PeerMessage};
 
-/// Sends messages to other members. Called on the owner thread: it must not block. Messages may be lost, delayed,
-/// reordered or sent twice; Raft copes.
+/// Sends messages to other members. Its methods are called on the host thread and must not block. Raft
+/// tolerates messages that are lost, delayed, reordered or duplicated.
 ///
-/// What arrives goes to [`crate::HostHandle::step`], once the receiver has made sure, by the peer's certificate,
-/// that `message.from` is who it says.
+/// The receiving side passes messages to [`crate::HostHandle::step`], after it has verified `message.from`
+/// against the peer's certificate.
 pub trait Transport: Send {
     /// Queues `message` for node `message.to`, or drops it when the queue is full.
     fn send(&mut self, message: PeerMessage);
 
-    /// A member's address became known or changed (`Some`), or the member was removed (`None`).
+    /// Called when a member's address is learned or changes (`Some`), or when the member is removed (`None`).
     fn peer_changed(&mut self, node: NodeId, address: Option<&str>);
 
-    /// A peer spoke of a group that does not run here: it may be one that this node is to join. Nobody need care.
+    /// Called when a peer sends a message for a group that does not run here, which this node may be expected
+    /// to join. Does nothing by default.
     fn unknown_group(&mut self, _group: GroupId, _from: NodeId) {}
 }

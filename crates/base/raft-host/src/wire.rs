@@ -1,23 +1,23 @@
-//! What members say to each other: our own prost messages, never the Raft library's (whose protobuf 2.28 must not
-//! parse network input). [`crate::HostHandle::step`] checks and converts them.
+//! Messages between members. These are our own prost types, because the `raft` crate's protobuf 2.28 must not
+//! parse network input. [`crate::HostHandle::step`] validates and converts them.
 //!
-//! Changing this file: fields are only added, with new numbers; a message must stay readable by the release before.
+//! When changing this file, only add fields, with new tag numbers. The previous release must still be able to
+//! read every message.
 
 use bytes::Bytes;
 
-/// One message from a member to another.
+/// A message from one member to another.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct PeerMessage {
-    /// The group.
     #[prost(uint64, tag = "1")]
     pub group: u64,
     /// The sender's node id; the transport has verified it.
     #[prost(uint64, tag = "2")]
     pub from: u64,
-    /// The receiver's node id. A message for another id is dropped: an address may have a new tenant.
+    /// The receiver's node id. A message for another id is dropped, because a new node may have taken over an
+    /// old address.
     #[prost(uint64, tag = "3")]
     pub to: u64,
-    /// The content.
     #[prost(oneof = "Body", tags = "4, 5, 6, 7, 8, 9, 10, 11")]
     pub body: Option<Body>,
 }
@@ -28,56 +28,58 @@ pub enum Body {
     /// A message of the Raft algorithm.
     #[prost(message, tag = "4")]
     Raft(RaftMessage),
-    /// A piece of a snapshot.
+    /// A chunk of a snapshot.
     #[prost(message, tag = "5")]
     Chunk(SnapshotChunk),
-    /// The answer to pieces of a snapshot.
+    /// An acknowledgement of snapshot chunks.
     #[prost(message, tag = "6")]
     Ack(SnapshotAck),
-    /// A proposal on its way to the leader.
+    /// A proposal forwarded to the leader.
     #[prost(message, tag = "7")]
     Forward(Forward),
     /// A forwarded proposal was refused.
     #[prost(message, tag = "8")]
     Refuse(Refuse),
-    /// The node lives; of no group.
+    /// A node heartbeat, which belongs to no group.
     #[prost(message, tag = "9")]
     Alive(Alive),
-    /// The leader has nothing to say any more: sleep.
+    /// The leader asks a follower to hibernate.
     #[prost(message, tag = "10")]
     Sleep(Sleep),
-    /// The receiver cannot sleep: go on.
+    /// A follower cannot hibernate, so the leader must stay awake.
     #[prost(message, tag = "11")]
     Awake(Awake),
 }
 
-/// A node's sign of life, for all groups that sleep.
+/// A node heartbeat, which replaces the Raft heartbeats of all hibernating groups.
 #[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
 pub struct Alive {
-    /// Start of its process: one that began anew leads nothing.
+    /// Identifies the sender's process. A new value means that the sender has restarted and no longer leads
+    /// any group.
     #[prost(uint64, tag = "1")]
     pub incarnation: u64,
 }
 
-/// Whoever has exactly this log, committed and applied, sleeps until there is news.
+/// A request to hibernate. A follower complies if its log ends exactly at `index` and is fully committed and
+/// applied.
 #[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
 pub struct Sleep {
     /// The leader's term.
     #[prost(uint64, tag = "1")]
     pub term: u64,
-    /// Its last entry.
+    /// Index of the leader's last entry.
     #[prost(uint64, tag = "2")]
     pub index: u64,
 }
 
-/// The answer of a member that has another log.
+/// The response to [`Sleep`] from a member that cannot hibernate, for example because its log differs.
 #[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
 pub struct Awake {}
 
-/// Mirrors the Raft library's message, field by field; `kind` has its numbering.
+/// Mirrors the `raft` crate's message field by field.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct RaftMessage {
-    /// Which message.
+    /// The message type, numbered as in the `raft` crate.
     #[prost(int32, tag = "1")]
     pub kind: i32,
     /// Term of the sender (0 for a forwarded read-index).
@@ -98,22 +100,22 @@ pub struct RaftMessage {
     /// Term of the entry at `commit`.
     #[prost(uint64, tag = "7")]
     pub commit_term: u64,
-    /// A snapshot is wanted from this index on.
+    /// Requests a snapshot at this index or later.
     #[prost(uint64, tag = "8")]
     pub request_snapshot: u64,
     /// The request was refused.
     #[prost(bool, tag = "9")]
     pub reject: bool,
-    /// Where the refused log ends.
+    /// On a rejected append, the index at which the follower's log may still match.
     #[prost(uint64, tag = "10")]
     pub reject_hint: u64,
-    /// Read-index context, or the mark of a leadership transfer.
+    /// A read-index context, or the marker of a leadership transfer.
     #[prost(bytes = "bytes", tag = "11")]
     pub context: Bytes,
     /// Election priority.
     #[prost(int64, tag = "12")]
     pub priority: i64,
-    /// What the snapshot is of; only in the first chunk of one.
+    /// Describes the snapshot. Set only in a snapshot's first chunk.
     #[prost(message, optional, tag = "13")]
     pub snapshot: Option<SnapshotMeta>,
 }
@@ -121,30 +123,27 @@ pub struct RaftMessage {
 /// An entry of the log.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct Entry {
-    /// 0 command, 1 and 2 membership change.
+    /// 0 for a command; 1 or 2 for a membership change.
     #[prost(int32, tag = "1")]
     pub kind: i32,
-    /// Term.
     #[prost(uint64, tag = "2")]
     pub term: u64,
-    /// Index.
     #[prost(uint64, tag = "3")]
     pub index: u64,
-    /// Content.
     #[prost(bytes = "bytes", tag = "4")]
     pub data: Bytes,
-    /// Whose proposal it is: origin, incarnation, sequence.
+    /// Identifies the proposal: its origin node, incarnation and sequence number.
     #[prost(bytes = "bytes", tag = "5")]
     pub context: Bytes,
 }
 
-/// What a snapshot is of.
+/// The log position and membership of a snapshot.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct SnapshotMeta {
     /// Applied index.
     #[prost(uint64, tag = "1")]
     pub index: u64,
-    /// Its term.
+    /// Term of the entry at `index`.
     #[prost(uint64, tag = "2")]
     pub term: u64,
     /// Members at that index.
@@ -152,10 +151,9 @@ pub struct SnapshotMeta {
     pub membership: Option<MembershipRecord>,
 }
 
-/// Members of a group; also how the log stores them.
+/// A group's membership. The log stores it in this form too.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct MembershipRecord {
-    /// All members.
     #[prost(message, repeated, tag = "1")]
     pub members: Vec<MemberRecord>,
     /// Voters of the outgoing configuration.
@@ -164,76 +162,71 @@ pub struct MembershipRecord {
     /// Voters that become learners.
     #[prost(uint64, repeated, tag = "3")]
     pub learners_next: Vec<u64>,
-    /// Whether a joint change ends by itself.
+    /// Whether the group leaves the joint configuration automatically.
     #[prost(bool, tag = "4")]
     pub auto_leave: bool,
 }
 
-/// One member.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct MemberRecord {
-    /// Its id.
     #[prost(uint64, tag = "1")]
     pub id: u64,
-    /// Its address.
     #[prost(string, tag = "2")]
     pub address: String,
-    /// Whether it is a learner.
     #[prost(bool, tag = "3")]
     pub learner: bool,
 }
 
-/// A piece of a snapshot.
+/// A chunk of a snapshot.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct SnapshotChunk {
-    /// Which transfer of this sender.
+    /// Identifies the transfer among those of this sender.
     #[prost(uint64, tag = "1")]
     pub transfer: u64,
-    /// Place of the piece, from 0.
+    /// Sequence number of the chunk, starting at 0.
     #[prost(uint64, tag = "2")]
     pub seq: u64,
-    /// The piece.
     #[prost(bytes = "bytes", tag = "3")]
     pub data: Bytes,
     /// CRC32 of `data`.
     #[prost(fixed32, tag = "4")]
     pub crc: u32,
-    /// No more pieces follow.
+    /// Whether this is the last chunk.
     #[prost(bool, tag = "5")]
     pub last: bool,
-    /// With `last`: CRC32 over all pieces.
+    /// CRC32 of the whole snapshot. Set only on the last chunk.
     #[prost(fixed32, tag = "6")]
     pub total_crc: u32,
-    /// With `seq` 0: the Raft message that the snapshot belongs to.
+    /// The Raft message that describes the snapshot. Set only on the first chunk.
     #[prost(message, optional, tag = "7")]
     pub head: Option<RaftMessage>,
 }
 
-/// Answer to pieces of a snapshot.
+/// A cumulative acknowledgement of snapshot chunks.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct SnapshotAck {
-    /// Which transfer.
+    /// The transfer being acknowledged.
     #[prost(uint64, tag = "1")]
     pub transfer: u64,
-    /// The piece expected next: all before it have arrived.
+    /// Sequence number of the next expected chunk. All earlier chunks have arrived.
     #[prost(uint64, tag = "2")]
     pub next: u64,
-    /// The receiver gave up; the transfer failed.
+    /// Whether the receiver has rejected the transfer.
     #[prost(bool, tag = "3")]
     pub failed: bool,
 }
 
-/// A proposal on its way to the leader of `term`. A leader of any other term refuses it, and the leader of that
-/// term takes each `seq` once: so a message that the network doubles is still proposed at most once.
+/// A proposal forwarded to the leader of `term`. No other leader accepts it, and that leader accepts each
+/// `seq` once, so a duplicated message is proposed at most once.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct Forward {
-    /// The term for which it is meant.
+    /// The only term in which it may be proposed.
     #[prost(uint64, tag = "1")]
     pub term: u64,
-    /// Start of the origin's process.
+    /// The incarnation of the proposing process.
     #[prost(uint64, tag = "2")]
     pub incarnation: u64,
-    /// The origin's number for it.
+    /// The proposer's sequence number for the proposal.
     #[prost(uint64, tag = "3")]
     pub seq: u64,
     /// The command.
@@ -241,7 +234,7 @@ pub struct Forward {
     pub data: Bytes,
 }
 
-/// A forwarded proposal was not proposed.
+/// Tells the proposer that a forwarded proposal was not appended.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct Refuse {
     /// As in the [`Forward`].
@@ -250,7 +243,7 @@ pub struct Refuse {
     /// As in the [`Forward`].
     #[prost(uint64, tag = "2")]
     pub seq: u64,
-    /// Too many proposals wait at the leader (else: it is not the leader of that term).
+    /// True if the leader is overloaded, false if the sender is not the leader of that term.
     #[prost(bool, tag = "3")]
     pub busy: bool,
 }

@@ -1,4 +1,4 @@
-//! The host on its thread, with real files; messages go from queue to queue.
+//! Tests of the threaded host, with real files and an in-process transport.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "tests")]
 
 #[path = "threads/removal.rs"]
@@ -22,9 +22,11 @@ use test_env::wait;
 
 const LONG: Duration = Duration::from_secs(30);
 
-/// Remembers all commands; outlives its host.
+/// A state machine that records every command as a line of text. Clones share the state, so a test can
+/// inspect it and reuse it across restarts.
 #[derive(Clone, Default)]
 struct Lines {
+    /// The applied index and the recorded lines.
     state: Arc<Mutex<(u64, Vec<String>)>>,
 }
 
@@ -99,6 +101,7 @@ impl SnapshotSource for LinesSource {
 
 type Routes = Arc<Mutex<HashMap<NodeId, HostHandle>>>;
 
+/// Delivers messages directly to the receiving host's queue.
 struct Queues(Routes);
 
 impl Transport for Queues {
@@ -118,7 +121,7 @@ fn config(node: NodeId, dir: &Path) -> HostConfig {
         log_dir: dir.join(format!("log-{node}")),
         incarnation: 7 * node,
         seed: 1,
-        // Elections only after half a second: test machines are busy.
+        // This gives an election timeout of at least half a second, because test machines are busy.
         tick: Duration::from_millis(50),
         request_timeout_ticks: 500,
         compact_entries: 50,
@@ -157,13 +160,13 @@ fn start_as(config: HostConfig, initial: &[Peer], lines: &Lines, routes: &Routes
     handle
 }
 
-/// Ends a host and waits until its files are free.
+/// Stops a host and waits until it has released its files.
 async fn stop(handle: HostHandle, routes: &Routes, node: NodeId) {
     routes.lock().unwrap().remove(&node);
     let mut failed = handle.failed();
     handle.shutdown();
     while failed.changed().await.is_ok() {}
-    // The watch closes a moment before the log does.
+    // The watch channel closes slightly before the log does.
     tokio::time::sleep(Duration::from_millis(100)).await;
 }
 
@@ -173,10 +176,11 @@ async fn leader(of: &HostHandle) -> NodeId {
     found.expect("a leader in time").unwrap().leader.unwrap()
 }
 
-/// Proposes until a leader takes it: on a busy machine leadership moves, and a refusal is definite.
+/// Retries a proposal until it is applied. Leadership can move on a busy machine, and the retried errors
+/// guarantee that the proposal was not applied.
 async fn propose(host: &HostHandle, text: String) -> Applied {
     let host = host.clone();
-    wait::until_async("a leader takes the proposal", LONG, async move || {
+    wait::until_async("a leader accepts the proposal", LONG, async move || {
         match host.propose(1, text.clone().into()).await {
             Ok(applied) => Some(applied),
             Err(ProposeError::NotLeader { .. } | ProposeError::Dropped | ProposeError::Busy) => None,
@@ -190,6 +194,7 @@ async fn until(what: &str, done: impl AsyncFnMut() -> bool) {
     wait::until_async(what, LONG, done).await;
 }
 
+/// Three hosts that form one group.
 struct Three {
     dir: tempfile::TempDir,
     routes: Routes,
@@ -275,16 +280,16 @@ async fn idle_groups_sleep_until_there_is_news() {
         }
     }
     all_asleep(&three).await;
-    // A follower's write and read wake the others, and their clocks do not stop for long.
+    // A write and a read on a follower wake the group, which then goes back to sleep.
     let follower = three.hosts.keys().copied().find(|id| *id != first).unwrap();
     let applied = propose(&three.hosts[&follower], "news".to_owned()).await;
     assert!(three.hosts[&follower].read_index(1).await.unwrap() >= applied.index);
     all_asleep(&three).await;
-    // Nobody hears from the leader of a sleeping group, and yet its end is noticed.
+    // A sleeping leader sends no Raft heartbeats, but its failure is still detected.
     let gone = leader(&three.hosts[&follower]).await;
     stop(three.hosts.remove(&gone).unwrap(), &three.routes, gone).await;
     let left = three.hosts.keys().copied().next().unwrap();
-    until("another leader", async || {
+    until("another leader is elected", async || {
         let known = three.hosts[&left].leader(1).unwrap().borrow().leader;
         known.is_some_and(|id| id != gone)
     })
@@ -293,7 +298,7 @@ async fn idle_groups_sleep_until_there_is_news() {
     assert_eq!(three.lines[&left].all(), ["news", "after"]);
 }
 
-/// Loses the first copy of a node's first forwarded proposal, and delivers all others twice.
+/// Drops the first copy of a node's first forwarded proposal, and delivers all later forwards twice.
 struct Unreliable {
     queues: Queues,
     has_lost: bool,
@@ -361,7 +366,7 @@ async fn many_proposals_share_a_sync() {
     let syncs = end.syncs - begin.syncs;
     assert!(syncs < 500, "{syncs} syncs for 2000 proposals");
     let leader_lines = three.lines[&end.node].all();
-    assert_eq!(leader_lines.len(), 2000, "each exactly once");
+    assert_eq!(leader_lines.len(), 2000, "each proposal is applied exactly once");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -378,7 +383,7 @@ async fn leadership_moves_and_members_change_under_snapshots() {
         Err(TransferError::NotVoter(9))
     );
     three.hosts[&first].transfer_leader(1, other).await.unwrap();
-    until("the new leader knows", async || {
+    until("the new leader has taken over", async || {
         three.hosts[&other].leader(1).unwrap().borrow().leader == Some(other)
     })
     .await;
@@ -404,7 +409,7 @@ async fn leadership_moves_and_members_change_under_snapshots() {
         .await
         .unwrap();
     assert!(members.get(4).unwrap().learner);
-    until("the learner has everything", async || lines.all().len() == 200).await;
+    until("the learner has caught up", async || lines.all().len() == 200).await;
     host.conf_change(1, ConfChange::Promote(4)).await.unwrap();
     let gone = (1..=3).find(|id| *id != other).unwrap();
     let members = host.conf_change(1, ConfChange::Remove(gone)).await.unwrap();
@@ -425,7 +430,7 @@ async fn leadership_moves_and_members_change_under_snapshots() {
         host.conf_change(1, nobody).await,
         Err(ConfChangeError::Invalid(_))
     ));
-    until("the new one knows its own address", async || {
+    until("the new member knows its own address", async || {
         joined
             .membership(1)
             .unwrap()
@@ -451,10 +456,16 @@ async fn a_removed_group_is_gone_and_can_come_back() {
     })
     .await;
     propose(host, "one".to_owned()).await;
-    assert!(!host.remove_group(1).await, "a group with a leader stays");
+    assert!(
+        !host.remove_group(1).await,
+        "a group with a leader is not removed"
+    );
     let change = |change| three.hosts[&leader].conf_change(1, change);
     change(ConfChange::Remove(away)).await.unwrap();
-    until("nobody leads it here", async || host.remove_group(1).await).await;
+    until("the leaderless group is removed", async || {
+        host.remove_group(1).await
+    })
+    .await;
     assert!(host.status(1).await.is_none() && three.lines[&away].all().is_empty());
     let back = GroupConfig {
         id: 1,
@@ -463,7 +474,7 @@ async fn a_removed_group_is_gone_and_can_come_back() {
     };
     host.add_group(back).await.unwrap();
     change(ConfChange::AddLearner(peer(away))).await.unwrap();
-    until("it has everything again", async || {
+    until("the re-added member has caught up", async || {
         three.lines[&away].all() == ["one"]
     })
     .await;
@@ -487,7 +498,7 @@ async fn a_restarted_host_has_its_log_and_a_busy_folder_is_refused() {
     );
     assert!(matches!(twice, Err(OpenError::Locked { .. })), "{twice:?}");
     stop(host, &routes, 1).await;
-    // An empty state machine: everything comes back from the log.
+    // Restart with an empty state machine, so that the whole log is replayed.
     let lines = Lines::default();
     let host = start(1, dir.path(), &[peer(1)], &lines, &routes);
     leader(&host).await;
@@ -530,7 +541,7 @@ async fn an_only_member_needs_a_majority_for_reads_once_it_has_a_second_voter() 
     for _ in 0..2 {
         host.read_barrier(1).await.unwrap();
     }
-    // It never starts.
+    // Node 2 is never started.
     host.conf_change(1, ConfChange::AddVoter(peer(2))).await.unwrap();
     let outcome = host.read_barrier(1).await;
     assert!(
@@ -541,7 +552,7 @@ async fn an_only_member_needs_a_majority_for_reads_once_it_has_a_second_voter() 
 }
 
 async fn ticks_stop(host: &HostHandle) {
-    until("the end of ticks", async || !host.is_ticking()).await;
+    until("the host stops ticking", async || !host.is_ticking()).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -556,11 +567,11 @@ async fn an_only_member_stops_ticking_until_it_has_a_peer() {
     host.conf_change(1, ConfChange::AddLearner(peer(2)))
         .await
         .unwrap();
-    // The first append is lost by now, so only a heartbeat finds the learner.
+    // After this call the first append has been dropped, so only a heartbeat can reach the learner.
     host.status(1).await.unwrap();
     let lines = Lines::default();
     let learner = start(2, dir.path(), &[], &lines, &routes);
-    until("the learner's catching up", async || lines.all() == ["first"]).await;
+    until("the learner has caught up", async || lines.all() == ["first"]).await;
     assert!(host.is_ticking() && learner.is_ticking());
     stop(learner, &routes, 2).await;
     host.conf_change(1, ConfChange::Remove(2)).await.unwrap();
@@ -580,12 +591,12 @@ async fn a_group_added_to_a_host_without_ticks_elects_its_leader() {
         machine: Box::new(Lines::default()),
     };
     host.add_group(group).await.unwrap();
-    until("the election", async || host.led().len() == 2).await;
+    until("the host leads both groups", async || host.led().len() == 2).await;
     ticks_stop(&host).await;
     stop(host, &routes, 1).await;
 }
 
-/// A log with 30 commands in it, not in use.
+/// Writes a log with 30 commands and closes it.
 async fn closed_log(dir: &Path) {
     let routes = Routes::default();
     let host = start(1, dir, &[peer(1)], &Lines::default(), &routes);
@@ -705,7 +716,7 @@ async fn malformed_messages_of_a_peer_change_nothing() {
     assert!(host.failed().borrow().is_none());
 }
 
-/// Loses acknowledgements of snapshots until it is told otherwise.
+/// Drops snapshot acknowledgements until its flag is set.
 struct Hoarse(Queues, Arc<AtomicBool>);
 
 impl Transport for Hoarse {
@@ -719,7 +730,7 @@ impl Transport for Hoarse {
     fn peer_changed(&mut self, _node: NodeId, _address: Option<&str>) {}
 }
 
-/// A member that takes long over a snapshot finds in the log what came after it.
+/// The leader retains the entries that follow a snapshot while a slow member receives it.
 #[tokio::test(flavor = "multi_thread")]
 async fn the_log_is_held_for_a_member_that_gets_a_snapshot() {
     let three = three();
@@ -750,7 +761,7 @@ async fn the_log_is_held_for_a_member_that_gets_a_snapshot() {
         let status = host.status(1).await.unwrap();
         status.progress.iter().any(|p| p.id == 4 && p.snapshot)
     };
-    until("the snapshot has begun", begun).await;
+    until("the snapshot transfer has started", begun).await;
     let at = host.status(1).await.unwrap().applied;
     for n in 200..500 {
         propose(&host, format!("line {n}")).await;
@@ -758,11 +769,11 @@ async fn the_log_is_held_for_a_member_that_gets_a_snapshot() {
     let status = host.status(1).await.unwrap();
     assert!(
         status.first_index <= at + 1,
-        "nothing after {at} may go: {}",
+        "entries after {at} must be retained: {}",
         status.first_index
     );
     heard.store(true, Ordering::SeqCst);
-    until("the learner has everything", async || lines.all().len() == 500).await;
+    until("the learner has caught up", async || lines.all().len() == 500).await;
     until("the log is compacted again", async || {
         propose(&host, "more".to_owned()).await;
         host.status(1).await.unwrap().first_index > at + 100
@@ -783,7 +794,7 @@ fn appends_leave_before_the_sync_unless_their_term_is_not_on_disk_yet() {
         };
         Host::open(config(1, dir.path()), Arc::new(DefaultFileSystem), vec![group]).unwrap()
     };
-    // Whether messages left before a sync, and after.
+    // Runs a round, and returns whether it sent messages before the sync and after it.
     let round = |host: &mut Host<_>, inputs| {
         let mut early = Vec::new();
         let late = host
@@ -867,14 +878,14 @@ async fn applied_proposals_survive_a_power_cut() {
     let Some(scenario) = test_env::power_cut::begin() else {
         return;
     };
-    // The mark is a lower bound, and the lock is void after a reboot.
+    // The mark is only a lower bound, and the lock does not survive a reboot.
     scenario.ignore("MARK");
     scenario.ignore("LOCK");
-    // It has only its header here, which raft-engine writes again if it is torn.
+    // In this test the rewrite file holds only its header, which raft-engine rewrites if it is torn.
     scenario.ignore("*.rewrite");
     let routes = Routes::default();
     let host = start(1, scenario.dir(), &[peer(1)], &Lines::default(), &routes);
-    // These fill several log files.
+    // These proposals fill several log files.
     for _ in 0..4 {
         let noise = (0..10_000_u32).map(|n| format!("{:x}", n.wrapping_mul(0x9e37_79b9)));
         propose(&host, noise.collect()).await;

@@ -1,84 +1,98 @@
-//! The store as its clients see it: members that have a leader or not, a leader that can commit or not, leases, and
-//! transactions that compare.
+//! A model of Chainfire as its clients see it: leader election, loss of quorum, leases and compare-and-swap
+//! transactions.
 
 use testkit::sim::{Faults, SimRng};
 
 use crate::world::{NODES, VMS};
 
 pub(crate) const MEMBERS: usize = 3;
-/// A member without a word from the leader for so long has none.
+/// A member that has not heard from the leader for this long considers itself leaderless.
 const ELECTION_MS: u64 = 1000;
-/// A leader that has not heard of a majority for so long resigns.
+/// A leader that has not heard from a majority for this long steps down.
 const RESIGN_MS: u64 = 2 * ELECTION_MS;
+/// Time to live of the lease behind the control planes' leader election.
 const ELECTION_LEASE_MS: u64 = 10_000;
 
+/// One member of the Chainfire cluster.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Member {
     pub(crate) up: bool,
+    /// The member's process is suspended until this time.
     pub(crate) stopped_until: u64,
+    /// When the member last heard from the leader.
     heard_ms: Option<u64>,
-    /// Since when it has had no leader; its start at the earliest.
+    /// When the member last had a leader, or when it started if that is later.
     leaderless_ms: u64,
 }
 
 impl Member {
+    /// Whether the member is up and not suspended.
     pub(crate) fn acts(&self, now: u64) -> bool {
         self.up && now >= self.stopped_until
     }
 }
 
+/// The current Raft leader.
 #[derive(Clone, Copy, Debug)]
 struct Reign {
     member: usize,
     term: u64,
+    /// When the leader last reached a majority.
     quorum_ms: u64,
     serves: bool,
 }
 
+/// A node's fencing record. The node's guard (its fencing agent) writes it when it acquires a lease, and a
+/// control plane marks it as fenced.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Record {
     pub(crate) revision: i64,
     pub(crate) fenced: bool,
 }
 
-/// A VM as the store knows it.
+/// A VM's record in Chainfire.
 #[derive(Clone, Debug)]
 pub(crate) struct Vm {
     pub(crate) node: usize,
     pub(crate) epoch: u64,
     pub(crate) revision: i64,
+    /// Whether the VM's disk is on shared storage.
     pub(crate) shared: bool,
 }
 
-/// Who holds the election.
+/// The control plane that holds the leader election.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Elected {
     pub(crate) control: usize,
     pub(crate) token: i64,
+    /// Time counted against the election lease since its last renewal.
     counted_ms: u64,
 }
 
 #[derive(Debug)]
 pub(crate) struct Store {
     pub(crate) members: [Member; MEMBERS],
+    /// `links[a][b]` is true if members `a` and `b` can communicate.
     pub(crate) links: [[bool; MEMBERS]; MEMBERS],
     reign: Option<Reign>,
+    /// When the pending Raft election completes.
     election_at: Option<u64>,
     term: u64,
     pub(crate) revision: i64,
-    /// Time that leaders have counted since the last renewal.
+    /// For each node that has a lease, the time that leaders have counted against it since its last renewal.
     leases: [Option<u64>; NODES],
     /// The time to live of each lease.
     lease_ms: [u64; NODES],
     pub(crate) records: [Option<Record>; NODES],
     pub(crate) vms: Vec<Vm>,
     pub(crate) elected: Option<Elected>,
-    /// Leaders give the time back that earlier ones have counted.
+    /// Whether a new leader resets every node's lease to its full time to live.
     regrants: bool,
-    /// Parts of a thousand by which the leader's clock is fast.
+    /// How much faster the leader's clock runs, in parts per thousand. Negative for a slow clock.
     drift: i64,
-    /// When each node's lease was last renewed, and when it last ran out: for the judge.
+    /// When each node's lease was last renewed. The invariant checker reads this and `expired_ms`.
     pub(crate) renewed_ms: [u64; NODES],
+    /// When each node's lease last expired.
     pub(crate) expired_ms: [Option<u64>; NODES],
 }
 
@@ -130,7 +144,7 @@ impl Store {
         self.reign.is_some_and(|reign| reign.serves)
     }
 
-    /// Whether a member thinks that it has a leader.
+    /// Whether `member` believes that the cluster has a leader.
     pub(crate) fn has_leader(&self, member: usize, now: u64) -> bool {
         let Some(one) = self.members.get(member) else {
             return false;
@@ -142,14 +156,14 @@ impl Store {
                 .is_some_and(|heard| now.saturating_sub(heard) < ELECTION_MS)
     }
 
-    /// Whether a request to this member is answered now.
+    /// Whether a request to `member` can be served now.
     pub(crate) fn serves_through(&self, member: usize, now: u64) -> bool {
         self.reign.is_some_and(|reign| {
             reign.serves && self.linked(member, reign.member) && self.has_leader(member, now)
         })
     }
 
-    /// For how long a member has had no leader.
+    /// Returns how long `member` has been without a leader, or `None` if it has one.
     pub(crate) fn leaderless_ms(&self, member: usize, now: u64) -> Option<u64> {
         let since = self.members.get(member)?.leaderless_ms;
         (!self.has_leader(member, now)).then(|| now.saturating_sub(since))
@@ -190,6 +204,7 @@ impl Store {
         }
     }
 
+    /// Sends the leader's heartbeats, and makes it step down once it has lacked a quorum for `RESIGN_MS`.
     fn lead(&mut self, now: u64) {
         let Some(mut reign) = self.reign else { return };
         let awake = self.members.get(reign.member).is_some_and(|m| m.acts(now));
@@ -213,12 +228,13 @@ impl Store {
         self.reign = (!resigns).then_some(reign);
     }
 
+    /// Elects a new leader after a random delay, if no leader can commit and a majority is free to vote.
     fn elect(&mut self, now: u64, rng: &mut SimRng, faults: &mut Faults) {
         if self.serves() {
             self.election_at = None;
             return;
         }
-        // Who has no leader and reaches a majority of such members.
+        // A candidate is a running, leaderless member that can reach a majority of such members.
         let free = |member: usize| {
             self.members.get(member).is_some_and(|m| m.acts(now)) && !self.has_leader(member, now)
         };
@@ -251,8 +267,9 @@ impl Store {
         assert!(self.reign.is_none_or(|reign| reign.term == self.term));
     }
 
+    /// Advances all leases by `elapsed` and expires those that reach their time to live.
     fn count(&mut self, now: u64, elapsed: u64, faults: &mut Faults) {
-        // By chance a fast clock gains its parts of a thousand at once.
+        // Scale the elapsed time by the drift of the leader's clock.
         let fast = i64::try_from(elapsed).unwrap_or(0) * (1000 + self.drift) / 1000;
         let elapsed = u64::try_from(fast).unwrap_or(elapsed);
         for (node, lease) in self.leases.iter_mut().enumerate() {
@@ -284,7 +301,7 @@ impl Store {
         self.records.get(node).copied().flatten()
     }
 
-    /// Renews a node's lease, if it is there.
+    /// Renews a node's lease. Returns false if the node has none.
     pub(crate) fn renew(&mut self, node: usize, now: u64) -> bool {
         match self.leases.get_mut(node) {
             Some(Some(counted)) => {
@@ -298,7 +315,8 @@ impl Store {
         }
     }
 
-    /// The guard's transaction: a new lease and a record without a fence, if the record is as the guard knows it.
+    /// The guard's transaction: grants a new lease and writes an unfenced record, if the record's revision is
+    /// still `known`. Returns the new revision, or the current record if the comparison fails.
     pub(crate) fn acquire(
         &mut self,
         node: usize,
@@ -326,7 +344,8 @@ impl Store {
         Ok(revision)
     }
 
-    /// The election: its holder renews it, anybody takes a free one. The token of the holder.
+    /// Renews the election for its holder, or takes it if it is free. Returns the election token if `control`
+    /// holds the election afterwards.
     pub(crate) fn campaign(&mut self, control: usize) -> Option<i64> {
         match &mut self.elected {
             Some(elected) if elected.control == control => {
@@ -351,7 +370,8 @@ impl Store {
         self.elected.is_some_and(|elected| elected.token == token)
     }
 
-    /// Writes the fence, if nothing but the lease's absence was seen since `known`.
+    /// Marks a node as fenced, and returns whether it did. The node must have no lease, its record must be
+    /// unfenced and at revision `known` (if given), and `token` must still hold the election.
     pub(crate) fn fence(&mut self, node: usize, known: Option<i64>, token: i64) -> bool {
         let Some(record) = self.record(node) else {
             return false;

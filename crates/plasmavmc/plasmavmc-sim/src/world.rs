@@ -1,4 +1,5 @@
-//! The world of one run: nodes, guests, messages, and time in small steps.
+//! The state of one simulation run: nodes, guests, messages in flight, and a clock that advances in fixed
+//! steps.
 
 use plasmavmc_core::fence::Owner;
 use testkit::sim::{Faults, SimRng};
@@ -14,38 +15,45 @@ use crate::{check, control, nemesis, node};
 pub(crate) const NODES: usize = 3;
 /// One guest on a shared disk and one on a local disk for each node.
 pub(crate) const VMS: usize = 2 * NODES;
+/// Number of control planes.
 pub(crate) const CONTROLS: usize = 2;
-/// Milliseconds of a step.
+/// Simulated time per step.
 pub(crate) const STEP_MS: u64 = 50;
-/// Longest that a member holds a request for which it has no leader.
+/// Maximum time for which a member holds a request while it cannot reach a leader.
 const HOLD_MS: u64 = 5_000;
-/// How often a member looks at the requests it holds.
+/// How often a member retries the requests that it holds.
 const HELD_LOOK_MS: u64 = 100;
+/// Maximum message delay on a healthy network.
 const DELAY_MS: u64 = 40;
+/// Maximum message delay while the network is slow.
 const SLOW_MS: u64 = 9_000;
-/// Messages under way at once; more would mean that somebody sends without end.
+/// Maximum number of messages in flight. Only a sender in an endless loop would reach it.
 const MAX_MESSAGES: usize = 10_000;
 
-/// A process with a disk open.
+/// A running VM process, which has the VM's disk open.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Guest {
     pub(crate) vm: usize,
     pub(crate) node: usize,
     pub(crate) epoch: u64,
-    /// The guard has stopped it.
+    /// Whether the guard has paused the process.
     pub(crate) still: bool,
+    /// When the process exits, once it has been killed.
     pub(crate) dies_at: Option<u64>,
-    /// Its agent was stopped between its look at the gate and the start.
+    /// Whether the agent was suspended between checking the start gate and starting the process, so that the
+    /// check may have been stale.
     pub(crate) blind: bool,
 }
 
-/// Who sends requests; a later life does not hear the answers to an earlier one.
+/// The sender of a request. `life` counts its restarts: a restarted process does not receive responses to
+/// requests from before the restart.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Party {
     Guard { node: usize, life: u64 },
     Control { control: usize, life: u64 },
 }
 
+/// A request to Chainfire (`Renew` to `Move`) or a response from it (`Renewed` to `Tried`).
 #[derive(Clone, Debug)]
 pub(crate) enum Body {
     Renew,
@@ -71,11 +79,11 @@ pub(crate) enum Body {
     Acquired(Result<i64, Option<Record>>),
     Looked(Box<Seen>),
     Elected(Option<i64>),
-    /// A fence or a move was tried.
+    /// Response to `Fence` or `Move`. It does not say whether the transaction succeeded.
     Tried,
 }
 
-/// What a control plane reads in one look.
+/// The result of one linearizable read by a control plane.
 #[derive(Clone, Debug)]
 pub(crate) struct Seen {
     pub(crate) leases: [bool; NODES],
@@ -88,7 +96,7 @@ pub(crate) struct Message {
     at: u64,
     party: Party,
     member: usize,
-    /// The sender's clock.
+    /// When the request was sent, on the sender's clock.
     sent: u64,
     give_up_at: u64,
     body: Body,
@@ -110,12 +118,14 @@ pub(crate) struct World {
     pub(crate) nodes: Vec<Node>,
     pub(crate) controls: Vec<Control>,
     pub(crate) guests: Vec<Guest>,
-    /// The notes beside the shared disks.
+    /// For each VM, the owner record stored beside its shared disk.
     pub(crate) notes: Vec<Option<Owner>>,
+    /// Messages may be delayed by up to `SLOW_MS` until this time.
     pub(crate) slow_until: u64,
     pub(crate) judge: Judge,
     pub(crate) faults: Faults,
     pub(crate) counts: Counts,
+    /// Checksum of the run's events, used to check that a seed is deterministic.
     pub(crate) trace: u64,
     messages: Vec<Message>,
 }
@@ -150,11 +160,12 @@ impl World {
         self.bug == Some(bug)
     }
 
-    /// Mixes something that happened into the checksum of the run.
+    /// Mixes an event into the run's checksum.
     pub(crate) fn mix(&mut self, what: u64) {
         self.trace = (self.trace ^ what ^ self.now).wrapping_mul(0x100_0000_01b3);
     }
 
+    /// Counts an event and mixes it into the run's checksum.
     pub(crate) fn note(&mut self, kind: &'static str) {
         self.faults.note(kind, 1);
         let sum = kind.bytes().fold(0_u64, |sum, byte| {
@@ -226,6 +237,8 @@ impl World {
         matches!(party, Party::Guard { node, .. } if self.nodes[node].mute)
     }
 
+    /// Delivers the messages that are due. A request that reaches a serving member is executed and requeued
+    /// as its response.
     fn deliver(&mut self) -> Result<(), String> {
         let now = self.now;
         let (mut due, later): (Vec<_>, Vec<_>) = std::mem::take(&mut self.messages)
@@ -285,7 +298,7 @@ impl World {
         Ok(())
     }
 
-    /// A transaction at the leader.
+    /// Executes a request at the leader and returns the response.
     fn execute(&mut self, party: Party, body: Body) -> Result<Body, String> {
         let now = self.now;
         let who = match party {
@@ -341,17 +354,18 @@ impl World {
         })
     }
 
-    /// Whether anybody has the disk of a VM open.
+    /// Whether any guest has the disk of `vm` open.
     pub(crate) fn is_open(&self, vm: usize) -> bool {
         self.guests.iter().any(|guest| guest.vm == vm)
     }
 
-    /// Whether the storage has locks: in one kind of scenario the guards alone must do.
+    /// Whether the storage supports disk locks. `Kind::Bare` scenarios have none, so safety there depends on
+    /// the guards alone.
     pub(crate) fn has_locks(&self) -> bool {
         self.scenario.kind != Kind::Bare && !self.has(Bug::OpensWithoutLock)
     }
 
-    /// A member to ask, by chance.
+    /// Picks a random member to send a request to.
     pub(crate) fn some_member(&mut self) -> usize {
         usize::try_from(self.rng.below(MEMBERS as u64)).unwrap_or(0)
     }

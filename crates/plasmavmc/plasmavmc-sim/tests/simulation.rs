@@ -1,4 +1,5 @@
-//! The quick loop's share of the simulation of fencing; `cargo xtask sim fence` runs the rest.
+//! A short run of the fencing simulation for the regular test suite. `cargo xtask sim fence` runs the full
+//! one.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "tests")]
 
 use plasmavmc_sim::{Bug, find_bug, run_many};

@@ -1,12 +1,12 @@
-//! Returns the disk space of deleted and overwritten data.
+//! Frees the disk space of deleted and overwritten data.
 //!
-//! fjall does so only as a side effect of further writes. Three things hold space until then:
+//! fjall does so only as a side effect of further writes. Until then, three things occupy space:
 //!
 //! | what | is freed by |
 //! |---|---|
-//! | a sealed journal | flushing every keyspace that it has writes of |
+//! | a sealed journal | flushing every keyspace that has writes in it |
 //! | dead values in tables | compacting them together with their tombstones |
-//! | tables that a compaction replaced | the next memtable rotation after their last snapshot has ended |
+//! | tables that a compaction replaced | the next memtable rotation after their last snapshot is dropped |
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, PoisonError};
@@ -17,51 +17,55 @@ use fjall::{AbstractTree, KeyspaceCreateOptions, SeqNo};
 use super::{Disk, JOURNAL_BYTES};
 use crate::{EngineError, Reclaim};
 
-/// Dead bytes of a keyspace that are not worth a compaction.
+/// Amount of dead data in a keyspace that is not worth a compaction.
 const SLACK_BYTES: u64 = 4 << 20;
-/// What an entry takes in a table besides its key and value.
+/// Space that an entry takes in a table in addition to its key and value.
 const ENTRY_BYTES: u64 = 16;
-/// A flush that finds the disk full stops the engine, so this much stays free besides room for the memtables. It is less than
-/// Chainfire's reserve releases on a full disk.
+/// Space to leave free in addition to what the memtables need, because a flush to a full disk stops the
+/// engine. It is less than the reserve that Chainfire releases when its disk is full.
 const HEADROOM_BYTES: u64 = 6 << 20;
-/// With this many flushed tables, fjall merges them into the next level, and stops if that does not fit on the disk.
+/// Number of flushed tables at which fjall merges them into the next level. fjall stops if the result does
+/// not fit on the disk.
 const MERGED_TABLES: usize = 4;
-/// The most that such a merge writes, about.
+/// Approximate upper bound on the output of such a merge.
 const MERGE_BYTES: u64 = 384 << 20;
-/// The pause after a scan, in multiples of its duration.
+/// Minimum interval between scans of a keyspace, as a multiple of the last scan's duration.
 const SCAN_PAUSE_FACTOR: u32 = 100;
-/// The same if the next scan is likely to lead to a compaction.
+/// Replaces `SCAN_PAUSE_FACTOR` if the next scan is likely to lead to a compaction.
 const SHORT_PAUSE_FACTOR: u32 = 5;
-/// That is likely after one deletion for this many stored entries.
+/// A compaction is considered likely after more than one deletion per this many stored entries.
 const ENTRIES_PER_DELETION: u64 = 8;
 /// A compaction takes about this many times as long as a scan.
 const COMPACTION_FACTOR: f64 = 4.0;
-/// Flushed memtables pile up during a full compaction, and fjall slows writes down at 20.
+/// Limit on the flushed memtables that accumulate during a full compaction. fjall throttles writes at 20.
 const MAX_PILED_MEMTABLES: u64 = 16;
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(300);
 const FLUSH_POLL: Duration = Duration::from_millis(10);
-/// Rewritten with the value that it has, usually none.
+/// A key that `flush` rewrites with its current value (usually none), to add a write without changing any
+/// data.
 const TOUCHED_KEY: &[u8] = b"#flush";
 
-/// What earlier passes found.
+/// Results of earlier reclaim passes.
 pub(super) struct History {
-    /// The time of the last pass, and the bytes written until then.
+    /// When the last pass ran, and the total bytes written by then.
     last_pass: (Instant, u64),
     scans: BTreeMap<Arc<str>, Scan>,
 }
 
+/// The result of scanning one keyspace for live data.
 struct Scan {
     newest_write: Option<SeqNo>,
-    /// The keyspace's deletions until it started.
+    /// The keyspace's deletion count when the scan started.
     deletions: u64,
     started: Instant,
     took: Duration,
-    /// The live bytes, if they are few enough for a compaction.
+    /// The size of the live data, if the keyspace is sparse enough to compact.
     sparse: Option<u64>,
 }
 
 impl Scan {
-    /// A sparse keyspace is scanned again, since its compaction may have been put off.
+    /// Whether the keyspace is due for another scan. A sparse keyspace is rescanned after a short pause,
+    /// because its compaction may have been postponed.
     fn is_outdated(&self, keyspace: &fjall::Keyspace, deletions: u64) -> bool {
         let has_shrunk =
             (deletions - self.deletions) * ENTRIES_PER_DELETION > keyspace.approximate_len() as u64;
@@ -83,6 +87,8 @@ impl History {
 }
 
 impl Disk {
+    /// Runs one reclaim pass: frees sealed journals, compacts sparse keyspaces and releases the tables that
+    /// were replaced.
     pub(crate) fn reclaim(&self, mode: Reclaim) -> Result<(), EngineError> {
         let mut history = self
             .inner
@@ -110,9 +116,11 @@ impl Disk {
                 let before = self.writer().written_bytes;
                 let scan = self.scan(keyspace, mode, deletions)?;
                 let during_scan = (self.writer().written_bytes - before) as f64;
+                // Estimate how much would be written during the compaction, and skip it if that backlog would
+                // throttle writers.
                 let piled = during_scan.max(write_rate * scan.took.as_secs_f64()) * COMPACTION_FACTOR;
                 let is_busy = piled > (MAX_PILED_MEMTABLES * self.inner.memtable_bytes) as f64;
-                // After an error, a smaller keyspace may still fit on the disk.
+                // Continue after an error, because a smaller keyspace may still fit on the disk.
                 outcome = outcome.and(match scan.sparse {
                     Some(live) if !is_busy => self.compact(keyspace, live, scan.newest_write),
                     Some(_) if mode == Reclaim::Now => Err(self.busy()),
@@ -121,6 +129,7 @@ impl Disk {
                 history.scans.insert(name.clone(), scan);
             }
         }
+        // Replaced tables are deleted only at a memtable rotation, so force one.
         if handles
             .values()
             .any(|(_, keyspace)| keyspace.tree.version_free_list_len() > 0)
@@ -136,7 +145,7 @@ impl Disk {
         }
     }
 
-    /// Whether a full compaction can go on without harm to writers.
+    /// Fails if continuing a full compaction would stall writers or leave too little space to flush.
     pub(super) fn may_rewrite(&self) -> Result<(), EngineError> {
         let mut unflushed = 0;
         for (_, keyspace) in self.handles().values() {
@@ -150,18 +159,21 @@ impl Disk {
         self.require_space(unflushed)
     }
 
+    /// Frees the sealed journals by flushing every keyspace.
     fn evict_journals(&self) -> Result<(), EngineError> {
         let db = &self.inner.db;
         if db.journal_disk_space().map_err(|e| self.error(e))? <= JOURNAL_BYTES {
             return Ok(());
         }
-        // Those of an import too. Under the lock none is deleted, which opening it would undo.
+        // Include the keyspaces of a running import. The writer lock ensures that none is deleted in the
+        // meantime, since opening a deleted keyspace would recreate it.
         let writer = self.writer();
         let open = |name: &str| db.keyspace(name, KeyspaceCreateOptions::default);
         let all: Result<Vec<_>, _> = db.list_keyspace_names().iter().map(|name| open(name)).collect();
         drop(writer);
         let mut all = all.map_err(|e| self.error(e))?;
-        // The last flush frees the journal only after it is visible; one more rotation does so before this returns.
+        // The last flush becomes visible before it frees the journal. One more rotation ensures that the
+        // journal is freed before this returns.
         all.push(self.inner.generations.clone());
         all.iter()
             .try_for_each(|keyspace| self.flush(keyspace, MERGE_BYTES))
@@ -187,7 +199,7 @@ impl Disk {
         })
     }
 
-    /// `None`: more than `limit`.
+    /// Returns the size of the keyspace's live data, or `None` if it exceeds `limit`.
     fn live_bytes(&self, keyspace: &fjall::Keyspace, limit: u64) -> Result<Option<u64>, EngineError> {
         let mut live = 0;
         for entry in keyspace.iter() {
@@ -209,7 +221,8 @@ impl Disk {
         // A merge above the last level keeps the tombstones of the flushed tables.
         let flushed_bytes = MERGED_TABLES as u64 * self.inner.memtable_bytes;
         self.flush(keyspace, (live_bytes + flushed_bytes).min(MERGE_BYTES))?;
-        // An older snapshot would keep the dead values, and the replaced tables beside the new ones.
+        // Skip the compaction while an older snapshot is open. It would retain the dead values, and the
+        // replaced tables next to the new ones.
         if Some(self.inner.db.supervisor.snapshot_tracker.get_seqno_safe_to_gc()) < scanned {
             return Ok(());
         }
@@ -218,9 +231,11 @@ impl Disk {
         self.rewrite(keyspace, move || disk.may_rewrite())
     }
 
-    /// Writes the memtable to a table, with a new write in it: a journal stays until each of its keyspaces has a later write in
-    /// a table, and a compaction may have dropped the last one.
-    /// `merge_bytes` bounds the output of a merge that the new table may start.
+    /// Flushes the keyspace's memtable to a table and waits for that to finish. `merge_bytes` bounds the
+    /// output of a merge that the new table may trigger.
+    ///
+    /// It first adds a no-op write, because a journal is retained until each of its keyspaces has a later
+    /// write in a table, and a compaction may have dropped the last one.
     fn flush(&self, keyspace: &fjall::Keyspace, merge_bytes: u64) -> Result<(), EngineError> {
         let merges = keyspace.l0_table_count() + 1 >= MERGED_TABLES;
         let merged = if merges {

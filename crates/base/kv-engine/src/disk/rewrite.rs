@@ -1,7 +1,8 @@
 //! A full compaction that can be cancelled.
 //!
-//! While one runs, fjall compacts nothing else, and it halts all writers once enough flushed memtables have piled up. Its only
-//! hook into a running compaction is a filter, which sees each live entry and may fail.
+//! While a full compaction runs, fjall compacts nothing else, and it halts all writers once enough flushed
+//! memtables have accumulated. The only hook into a running compaction is a filter, which sees each live
+//! entry and can return an error.
 
 use std::cell::RefCell;
 use std::collections::BTreeSet;
@@ -16,26 +17,31 @@ use fjall::compaction::filter::{
 use super::Disk;
 use crate::EngineError;
 
-/// What is copied between two checks.
+/// Amount of data copied between two cancellation checks.
 const STEP_BYTES: usize = 256 << 10;
 
 thread_local! {
-    /// For the compaction that this thread is about to run. fjall's own threads never have one.
+    /// The cancellation state for the compaction that this thread is about to run. It is never set on fjall's
+    /// own threads.
     static NEXT: RefCell<Option<Guard>> = const { RefCell::new(None) };
 }
 
+/// The state needed to cancel one compaction and remove its output.
 struct Guard {
     keyspace: fjall::Keyspace,
     check: Box<dyn FnMut() -> Result<(), EngineError> + Send>,
+    /// Passes the reason for the cancellation to `Disk::rewrite`.
     cancelled: mpsc::SyncSender<EngineError>,
-    /// No output table has a lower ID.
+    /// Lower bound on the IDs of the compaction's output tables.
     first_table: u64,
     unchecked_bytes: usize,
 }
 
 impl Guard {
-    /// fjall would keep the output of a failed compaction until the next start. Other new tables can only come from flushes,
-    /// and with the flush lock held, all of those are in the current version.
+    /// Deletes the tables written by the cancelled compaction, which fjall would keep until the next start.
+    ///
+    /// Other new tables can only come from flushes. With the flush lock held, all of those are in the current
+    /// version and so are not deleted.
     fn remove_output(&self) -> io::Result<()> {
         let tree = &self.keyspace.tree;
         let _no_flush = tree.get_flush_lock();
@@ -81,7 +87,8 @@ impl Factory for Filters {
         "cancellation"
     }
 
-    /// Called when the keyspace's other compactions have ended, before the first output table is created.
+    /// Called after the keyspace's other compactions have ended, and before the first output table is
+    /// created.
     fn make_filter(&self, _: &Context) -> Box<dyn CompactionFilter> {
         Box::new(Filter(NEXT.take().map(|guard| Guard {
             first_table: guard.keyspace.tree.next_table_id(),
@@ -95,7 +102,8 @@ pub(super) fn filters() -> Arc<dyn Factory> {
 }
 
 impl Disk {
-    /// Compacts all of a keyspace's tables, or leaves them as they are if `check` fails meanwhile.
+    /// Compacts all of a keyspace's tables. `check` is called periodically; if it fails, the compaction is
+    /// cancelled and the tables are unchanged.
     pub(super) fn rewrite(
         &self,
         keyspace: &fjall::Keyspace,

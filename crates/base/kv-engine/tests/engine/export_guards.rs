@@ -1,4 +1,5 @@
-//! Damage to an export that the checksums of its frames cannot show.
+//! Tests that an import detects a corrupt export, including corruption that per-frame checksums cannot
+//! detect.
 
 use kv_engine::{Batch, Engine, EngineError, MemoryDisk};
 

@@ -1,7 +1,9 @@
-//! Collects proposals while earlier ones are on their way: a sync and a message cost the same for one entry as for fifty.
+//! Batches proposals while earlier ones are in flight, because a sync and a message cost about the same for
+//! one entry as for fifty.
 //!
-//! A leader holds them until its last append is committed, and a follower until it hears from the leader again. A lone writer
-//! never waits, and nothing is held beyond the next tick or [`crate::HostConfig::max_append_bytes`].
+//! A leader holds proposals until its last append is committed, and a follower until it next hears from the
+//! leader. A single writer never waits. A batch is submitted at the next tick at the latest, or when it would
+//! exceed [`crate::HostConfig::max_append_bytes`].
 
 use bytes::Bytes;
 use raft::eraftpb::{Entry, Message, MessageType};
@@ -12,14 +14,14 @@ use crate::host::{Output, Reply};
 use crate::proposals::Origin;
 use crate::{Applied, ProposeError};
 
-/// Proposals that are in no log and no message yet.
+/// Proposals that have not been appended or forwarded yet.
 #[derive(Default)]
 pub(super) struct Held {
     proposals: Vec<(Origin, Bytes)>,
     bytes: u64,
     /// The only term in which they may be appended.
     term: u64,
-    /// This follower has forwarded some, and has not heard from a peer since.
+    /// Whether this follower has forwarded proposals and has received no message since.
     pub(super) awaits_leader: bool,
 }
 
@@ -47,21 +49,22 @@ impl<F: FileSystem> Group<F> {
         }
     }
 
-    /// Appends, forwards or rejects everything that is held.
+    /// Appends, forwards or rejects all batched proposals.
     pub(super) fn submit(&mut self, out: &mut Output) {
         if self.held.proposals.is_empty() {
             return;
         }
         let Held { proposals, term, .. } = std::mem::take(&mut self.held);
         let raft = &self.node.raft;
-        // After a leader transfer, the proposers try the next leader.
+        // Reject the batch if the term has changed or a leadership transfer is in progress. The proposers
+        // then retry with the next leader.
         match self
             .known_leader()
             .filter(|_| raft.term == term && raft.lead_transferee.is_none())
         {
             Some(_) if self.leads() => self.append(&proposals, out),
             Some(leader) => {
-                // A term has one leader, so this node took none from others.
+                // A term has only one leader, so a follower's batch holds only its own proposals.
                 self.held.awaits_leader = true;
                 for (origin, data) in proposals {
                     self.forward(leader, origin.seq, data, out);
@@ -76,7 +79,8 @@ impl<F: FileSystem> Group<F> {
     fn append(&mut self, proposals: &[(Origin, Bytes)], out: &mut Output) {
         let entries = proposals.iter().map(|(origin, data)| Entry {
             context: origin.encode().into(),
-            // A forwarded one is a slice of a whole frame, which the entry cache must not keep alive.
+            // A forwarded proposal is a slice of a whole frame. Copy it, so that the entry cache does not
+            // keep the frame alive.
             data: if self.is_own(*origin) {
                 data.clone()
             } else {

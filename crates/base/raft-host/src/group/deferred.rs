@@ -1,8 +1,9 @@
 //! A leader applies the removal of a voter only once enough of the remaining voters know that it is committed.
 //!
-//! A change takes effect on each member when that member applies it. If only the leader knew of a removal's commit, the removed
-//! member could be stopped while the followers still count it, and the leader's failure would then leave them without a quorum.
-//! The wait costs one round trip, and needs no other members than the commit did.
+//! A change takes effect on each member when that member applies it. If only the leader knew that a removal
+//! was committed, the removed member could be stopped while the followers still count it, and a failure of
+//! the leader would then leave them without a quorum. The wait costs one round trip and needs only the
+//! members that the commit needed.
 
 use raft::eraftpb::Entry;
 use raft_engine::env::FileSystem;
@@ -23,7 +24,8 @@ impl<F: FileSystem> Group<F> {
         let informed = members
             .iter()
             .filter(|(_, progress)| progress.committed_index >= change.index);
-        // Any majority of the remaining voters then has one that knows, and the others learn it from its vote messages.
+        // Once this set is a quorum, every majority of the remaining voters includes one that knows of the
+        // commit, and the others learn of it from that voter's vote messages.
         let counted = informed
             .map(|(id, _)| *id)
             .chain(removed)
@@ -31,7 +33,8 @@ impl<F: FileSystem> Group<F> {
         !members.has_quorum(&counted.collect())
     }
 
-    /// Stores the commit before any member hears of it: the removed member may be gone when this one restarts.
+    /// Defers `change`, and persists the commit index before any member learns of it. After a restart, the
+    /// removed member may no longer be there to help commit it again.
     pub(super) fn defer(&mut self, log: &mut Log<F>, change: Entry) -> Result<(), Fatal> {
         let mut batch = log.batch();
         let stored = self.node.mut_store().set_committed(&mut batch, change.index);
@@ -41,7 +44,8 @@ impl<F: FileSystem> Group<F> {
         Ok(())
     }
 
-    /// Applies the deferred entries if they need wait no longer. The library reports no work when that happens.
+    /// Applies the deferred entries once they no longer have to wait. `raft` does not signal that, so every
+    /// pass checks.
     pub(super) fn apply_deferred(&mut self, log: &mut Log<F>, out: &mut Output) -> Result<(), Fatal> {
         if self.deferred.first().is_none_or(|change| self.must_defer(change)) {
             return Ok(());
@@ -53,7 +57,7 @@ impl<F: FileSystem> Group<F> {
                 .extend(callers.map(|(id, _)| Reply::ConfChanged(id, Err(ConfChangeError::Unknown))));
         }
         let entries = std::mem::take(&mut self.deferred);
-        // A pending snapshot contains them, and the library already uses its membership.
+        // A pending snapshot already contains these entries, and `raft` already uses its membership.
         if self.received.is_none() {
             self.apply(log, entries, out)?;
             self.node.advance_apply_to(self.applied);

@@ -1,4 +1,4 @@
-//! The checks of one group, on a state that is set directly instead of being reached through elections.
+//! Tests of a group's safety checks. They set the Raft state directly instead of running elections.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -149,7 +149,7 @@ fn a_term_with_a_handover_has_no_more_leases() {
     group.renew_lease(TICK);
     assert!(
         !group.holds_lease(Some(TICK)),
-        "the handover's message may still arrive"
+        "the transfer message may still arrive"
     );
     group.node.raft.term += 1;
     group.renew_lease(TICK);

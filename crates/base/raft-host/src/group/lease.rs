@@ -1,15 +1,20 @@
-//! A leader's lease: for a while after a majority has confirmed it, nobody else can lead, and it answers reads by itself.
+//! Leader leases. For a while after a majority has confirmed a leader, no other node can be elected, so the
+//! leader serves reads locally.
 //!
 //! ```text
-//!   t0: the leader asks, for some read  ->  a majority answers, later than t0  ->  the lease holds until t0 + lease_ticks
+//!   t0: the leader sends a read-index request -> a majority responds after t0 -> the lease holds until t0 + lease_ticks
 //! ```
-//! Whoever has answered votes for nobody else, and does not stand itself, for `election_ticks` from then on. What could break that:
-//! - a leader that was paused: its clock goes on ([`crate::Input::Clock`]), ticks would not;
-//! - a handover, which needs no time-out: its term has no leases any more, for its message may come late;
-//! - a change of the members: the lease ends with it;
-//! - a member that answered and began anew: for `election_ticks` it answers no call for an election.
+//! A member that has responded neither votes for another node nor campaigns for the next `election_ticks`.
+//! Four cases need care:
+//! - The leader is paused. Ticks would stop, so the lease uses a clock that keeps running
+//!   ([`crate::Input::Clock`]).
+//! - A leadership transfer bypasses the election timeout, and its message may arrive late. Leases are
+//!   therefore disabled for the rest of that term.
+//! - The membership changes. That ends the lease.
+//! - A member responds and then restarts. After a restart, it ignores vote requests for `election_ticks`.
 //!
-//! It rests on clocks that run at about the same speed. A virtual machine that is stopped and continued may not notice it.
+//! Leases assume that all clocks run at about the same rate. The clock of a virtual machine that is paused
+//! and resumed may miss the pause.
 
 use std::time::Duration;
 
@@ -20,28 +25,29 @@ use super::Group;
 
 #[derive(Debug, Default)]
 pub(super) struct Lease {
-    /// Its term, and when it ends.
+    /// The lease's term and expiry time.
     held: Option<(u64, Duration)>,
-    /// The last term in which a handover was begun.
+    /// The last term in which a leadership transfer was started.
     handed_over: u64,
-    /// Ticks until which no call for an election is answered.
+    /// Vote requests are ignored up to and including this tick.
     quiet_until: u64,
 }
 
 impl<F: FileSystem> Group<F> {
-    /// The group was here before, in another life of this process that may have answered a leader.
+    /// Ignores vote requests for one election timeout. Called when an existing group is reopened, because
+    /// this node may have confirmed a leader's lease before it restarted.
     pub(super) fn keep_quiet(&mut self) {
         if self.config.lease_ticks > 0 {
             self.lease.quiet_until = self.config.election_ticks as u64;
         }
     }
 
-    /// Whether a message must not be answered yet.
+    /// Whether `message` is a vote request that must be ignored after a restart.
     pub(super) fn is_too_early(&self, message: &Message, now: u64) -> bool {
         let kind = message.get_msg_type();
         let call = kind == MessageType::MsgRequestVote || kind == MessageType::MsgRequestPreVote;
-        // With a context it is a handover: its leader has no lease.
-        // Without leases nobody has to keep quiet, not even before the first tick.
+        // A request with a context belongs to a leadership transfer, whose leader has no lease. With leases
+        // disabled, no request is ignored, even before the first tick.
         self.config.lease_ticks > 0 && call && message.context.is_empty() && self.is_quiet(now)
     }
 
@@ -49,7 +55,7 @@ impl<F: FileSystem> Group<F> {
         now <= self.lease.quiet_until
     }
 
-    /// A majority has confirmed this leader, after `asked_at`.
+    /// Renews the lease, because a majority has confirmed a request that this leader sent at `asked_at`.
     pub(super) fn renew_lease(&mut self, asked_at: Duration) {
         let ticks = u32::try_from(self.config.lease_ticks).unwrap_or(0);
         if ticks > 0 && self.leads() {
@@ -62,7 +68,7 @@ impl<F: FileSystem> Group<F> {
         self.lease.held = None;
     }
 
-    /// Whether nobody else can lead at this moment.
+    /// Whether the lease is valid at `clock`, so that no other node can be the leader.
     pub(super) fn holds_lease(&mut self, clock: Option<Duration>) -> bool {
         let raft = &self.node.raft;
         if raft.lead_transferee.is_some() {

@@ -1,4 +1,4 @@
-//! Messages of peers: in, out, and snapshots in both directions.
+//! Receives and sends a group's peer messages, including snapshot transfers.
 
 use raft::eraftpb::{Message, MessageType};
 use raft::{ProgressState, SnapshotStatus, Storage as _};
@@ -31,13 +31,15 @@ impl<F: FileSystem> Group<F> {
             Some(Body::Raft(raft)) => match convert::from_wire(from, self.config.node, raft) {
                 Ok(message) if self.is_too_early(&message, now) => {}
                 Ok(message) => self.step(message),
-                Err(why) => tracing::warn!(group = self.id, from, why, "a peer's message is dropped"),
+                Err(reason) => {
+                    tracing::warn!(group = self.id, from, why = reason, "a peer's message is dropped")
+                }
             },
             Some(Body::Chunk(chunk)) => return self.chunk(from, chunk, now, out),
             Some(Body::Ack(ack)) => return self.ack(from, &ack, now, out),
             Some(Body::Forward(forward)) => self.forwarded(from, forward, out),
             Some(Body::Refuse(refuse)) => self.refused(&refuse, out),
-            // It has woken the group: that is all.
+            // Its only effect is to wake the group, which happened above.
             Some(Body::Awake(_)) => {}
             Some(Body::Alive(_) | Body::Sleep(_)) | None => {
                 tracing::debug!(group = self.id, from, "an unknown kind of message is dropped")
@@ -46,9 +48,11 @@ impl<F: FileSystem> Group<F> {
         Ok(())
     }
 
-    /// A node that was removed from a group and is added again begins with an empty log, while messages of and for its earlier replica
-    /// may still be on their way. They speak of entries that were committed before it was added, so nothing rests on them; but the
-    /// library would stop at such a commit index, and believe such an acknowledgement for the rest of its term.
+    /// Handles a node that was removed from the group and added again with an empty log.
+    ///
+    /// Messages to or from its earlier replica may still be in flight. They refer to entries that were
+    /// committed before the node was added again, so safety does not depend on them. But `raft` would panic
+    /// on such a commit index, and would trust such an acknowledgement for the rest of the term.
     fn forget_earlier_replica(&mut self, message: &mut Message) {
         let raft = &mut self.node.raft;
         match message.get_msg_type() {
@@ -70,14 +74,14 @@ impl<F: FileSystem> Group<F> {
 
     fn step(&mut self, mut message: Message) {
         self.forget_earlier_replica(&mut message);
-        // The library refuses messages of unknown members and of old terms; that is its normal work.
+        // It is normal for `raft` to reject messages from unknown members or old terms.
         if let Err(e) = self.node.step(message) {
             tracing::debug!(group = self.id, error = %e, "a peer's message was not taken");
         }
         self.fix_timeout();
     }
 
-    /// Stands in an election, unless there is a leader or a change of members waits to be applied.
+    /// Starts an election, unless a leader is known or a membership change is waiting to be applied.
     pub(crate) fn campaign(&mut self) {
         if self.known_leader().is_some() {
             return;
@@ -92,7 +96,7 @@ impl<F: FileSystem> Group<F> {
         self.node.report_unreachable(node);
     }
 
-    /// Hands the library's messages out; a snapshot begins its transfer.
+    /// Adds messages from `raft` to the output. A snapshot message starts a chunked transfer instead.
     pub(super) fn send(&mut self, messages: Vec<Message>, now: u64, out: &mut Output) -> Result<(), Fatal> {
         for message in messages {
             let to = message.to;
@@ -113,8 +117,9 @@ impl<F: FileSystem> Group<F> {
             described <= self.applied,
             "a snapshot describes a state that is yet to come"
         );
-        // A membership change may have been applied since the library described it. The picture is of now, so its
-        // description must be too; a later snapshot than announced serves the library as well.
+        // A membership change may have been applied since `raft` described the snapshot. The content is taken
+        // now, so the metadata must be current too. `raft` accepts a snapshot that is newer than the one it
+        // announced.
         let term = self.node.store().term(self.applied);
         let meta = SnapshotMeta {
             index: self.applied,
@@ -129,7 +134,7 @@ impl<F: FileSystem> Group<F> {
             .snapshot()
             .map_err(|e| self.fatal("taking a snapshot", &e))?;
         self.next_transfer += 1;
-        // Grows over restarts too: a node that leads again leads a later term.
+        // Transfer ids increase across restarts too, because a node that leads again does so in a later term.
         let transfer = (head.term << 32) | self.next_transfer;
         let mut outgoing = Outgoing::new(transfer, head, source, self.config.snapshot_chunk_bytes, now)
             .map_err(|e| self.fatal("reading a snapshot", &e))?;
@@ -194,8 +199,8 @@ impl<F: FileSystem> Group<F> {
         Ok(())
     }
 
-    /// A piece of a snapshot arrives and goes into the state machine's sink; the last one announces the whole to the
-    /// library.
+    /// Writes a snapshot chunk to the state machine's sink. After the last chunk, passes the snapshot to
+    /// `raft`.
     fn chunk(&mut self, from: NodeId, chunk: SnapshotChunk, now: u64, out: &mut Output) -> Result<(), Fatal> {
         let closed = self.received.is_some();
         let machine = self.machine.as_mut();
@@ -213,13 +218,14 @@ impl<F: FileSystem> Group<F> {
             Ok((message, membership)) => {
                 let index = message.get_snapshot().get_metadata().index;
                 self.step(message);
-                // One that the library has no use for (its log has gone further meanwhile) is dropped.
+                // Drop the snapshot if `raft` ignored it, as it does when the log has caught up in the
+                // meantime.
                 let pending = self.node.raft.raft_log.unstable_snapshot().as_ref();
                 if pending.is_some_and(|s| s.get_metadata().index == index) {
                     self.received = Some((received, membership));
                 }
             }
-            Err(why) => tracing::warn!(group = self.id, from, why, "a snapshot is dropped"),
+            Err(reason) => tracing::warn!(group = self.id, from, why = reason, "a snapshot is dropped"),
         }
         Ok(())
     }

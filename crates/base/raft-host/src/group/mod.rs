@@ -1,4 +1,5 @@
-//! One Raft group on this node: the library's state machine with everything around it.
+//! One Raft group on this node: a `raft::RawNode` with its log, state machine, pending requests and snapshot
+//! transfers.
 
 mod batching;
 mod deferred;
@@ -26,23 +27,25 @@ use crate::{
     OpenError, PeerProgress, ProposeError, ReadError, Role, StateMachine, Status, TransferError,
 };
 
-/// Append messages to one member that may be under way.
+/// Maximum number of append messages in flight to one member.
 const MAX_INFLIGHT_MESSAGES: usize = 128;
-/// Bytes of entries that a leader holds uncommitted before it drops proposals.
+/// Maximum size of a leader's uncommitted entries. Above it, proposals are dropped.
 const MAX_UNCOMMITTED_BYTES: u64 = 256 << 20;
-/// Ticks without progress after which nothing more is kept for a member that got a snapshot.
+/// Ticks without progress after which the leader stops retaining entries for a member that received a
+/// snapshot.
 const CATCH_UP_TICKS: u64 = 600;
-/// Trims of the log that spare what a silent follower lacks: enough for a reboot.
+/// Number of consecutive log trims that retain the entries which an unresponsive follower lacks. This is long
+/// enough for a reboot.
 const SPARING_TRIMS: u32 = 6;
-/// Bytes of committed entries applied in one pass.
+/// Maximum size of the committed entries applied in one pass.
 const MAX_APPLY_BYTES: u64 = 16 << 20;
 
-/// Which entries of its log a group takes for committed when it is opened.
+/// Which log entries a group treats as committed when it is opened.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Trust {
-    /// Those that a majority was known to have; the others wait for a leader.
+    /// Only entries known to be committed. The others wait for a leader.
     Committed,
-    /// All of them: there is no majority any more that could tell.
+    /// All entries. Used for recovery when the majority is lost.
     Everything,
 }
 
@@ -56,32 +59,35 @@ pub(crate) struct Group<F: FileSystem> {
     deferred: Vec<raft::eraftpb::Entry>,
     /// `applied` at the last [`crate::Input::TrimLog`].
     applied_at_trim: u64,
-    /// Consecutive trims at which a follower lacked old entries.
+    /// Number of consecutive trims at which a follower lacked old entries.
     lagging_trims: u32,
     leader: LeaderInfo,
     proposals: Proposals,
     held: batching::Held,
     forwarded: Forwarded,
     reads: Reads,
+    /// Pending membership changes: sequence number to (request, deadline).
     conf_changes: BTreeMap<u64, (RequestId, u64)>,
+    /// Pending leadership transfers: (request, target, deadline).
     transfers: Vec<(RequestId, NodeId, u64)>,
     outgoing: BTreeMap<NodeId, Outgoing>,
     arrivals: Arrivals,
-    /// When something came last from each member.
+    /// The tick of the last message from each member.
     heard: BTreeMap<NodeId, u64>,
-    /// Members that got a snapshot and now need what came after it: how far they are, and since when.
+    /// Members that received a snapshot and still need the entries after it, each with its matched index and
+    /// the tick at which that last advanced.
     catching_up: BTreeMap<NodeId, (u64, u64)>,
-    /// A snapshot that was handed to the library and waits to be installed.
+    /// A snapshot that was passed to `raft` and is waiting to be installed.
     received: Option<(Received, Membership)>,
     next_transfer: u64,
     lease: lease::Lease,
-    /// Nothing happens until there is news.
+    /// Whether the group is hibernating; see `sleep.rs`.
     asleep: bool,
-    /// When there was news last.
+    /// The tick of the last request or non-heartbeat message.
     news_at: u64,
-    /// The leader sleeps, and wants this member to.
+    /// A leader's request to hibernate, handled at the end of the round.
     told_to_sleep: Option<(NodeId, Sleep)>,
-    /// Between `begin_ready` and `finish_ready`.
+    /// Set only between `begin_ready` and `finish_ready`.
     ready: Option<raft::Ready>,
 }
 
@@ -95,6 +101,8 @@ impl<F: FileSystem> Group<F> {
         let known = log.knows(group.id);
         let mut part = log.group(group.id, &Membership::initial(&group.initial))?;
         let mut machine_index = group.machine.applied_index();
+        // A crash interrupted a snapshot installation. Finish it if the state machine has the snapshot, and
+        // abort it otherwise.
         if let Some(installing) = part.installing() {
             let arrived = machine_index >= installing.index;
             let mut batch = log.batch();
@@ -109,6 +117,7 @@ impl<F: FileSystem> Group<F> {
                     what,
                 })?;
         }
+        // A new group's log starts after index 1, while its empty state machine reports index 0.
         if machine_index < part.truncated() && part.is_beginning() {
             machine_index = part.truncated();
         }
@@ -174,8 +183,8 @@ impl<F: FileSystem> Group<F> {
         Ok(group)
     }
 
-    /// The library draws election time-outs from the thread's random numbers; this replaces the drawn one by a
-    /// function of seed, node, group and term, so that a simulated run can be repeated.
+    /// Replaces the election timeout that `raft` draws from the thread's RNG with a hash of seed, node, group
+    /// and term, so that simulated runs are reproducible.
     fn fix_timeout(&mut self) {
         let mut x = self.config.seed ^ self.config.node.rotate_left(17) ^ self.id.rotate_left(41);
         x = x.wrapping_add(self.node.raft.term.wrapping_mul(0x9E37_79B9_7F4A_7C15));
@@ -190,17 +199,18 @@ impl<F: FileSystem> Group<F> {
     }
 
     pub(crate) fn tick(&mut self, now: u64, out: &mut Output) -> Result<(), Fatal> {
-        // Before any is sent again below: one that is still held must be in no message.
+        // Submit before the retransmission below, so that a proposal is never both batched and in a message.
         self.submit(out);
         self.node.tick();
         self.fix_timeout();
-        // Whoever may not stand for election would believe in its leader for ever: a learner, or a member that was removed.
+        // A node that cannot campaign (a learner or a removed member) would otherwise never forget a dead
+        // leader.
         let raft = &mut self.node.raft;
         if !raft.promotable() && raft.election_elapsed > 2 * self.config.election_ticks {
             raft.leader_id = raft::INVALID_ID;
         }
-        // A leader that just started has not committed in its term and drops reads silently; a message may be
-        // lost: both are asked again.
+        // Retry unconfirmed reads. A new leader silently drops reads until it has committed in its term, and
+        // messages may be lost.
         self.reads
             .retry(now.saturating_sub(self.config.election_ticks as u64 / 2));
         let leader = self.leader.leader;
@@ -230,7 +240,7 @@ impl<F: FileSystem> Group<F> {
         self.tick_snapshots(now, out)
     }
 
-    /// Compares leader and term with what was known; after a change every read context is void.
+    /// Publishes a change of leader, term or role. A new leader or term invalidates every read context.
     fn note_leader(&mut self, out: &mut Output) {
         let raft = &self.node.raft;
         let now = LeaderInfo {
@@ -267,6 +277,8 @@ impl<F: FileSystem> Group<F> {
         }
     }
 
+    /// Completes reads, shrinks the entry cache and compacts the log if that is due. Returns whether the log
+    /// was compacted.
     pub(crate) fn end_round(&mut self, log: &mut Log<F>, now: u64, out: &mut Output) -> Result<bool, Fatal> {
         self.note_leader(out);
         self.answer_reads(out);
@@ -288,7 +300,8 @@ impl<F: FileSystem> Group<F> {
         Ok(compacted)
     }
 
-    /// Drops the entries up to `index`, as far as the state machine makes them durable. Returns whether there were any.
+    /// Drops the entries up to `index`, but none beyond what the state machine has made durable. Returns
+    /// whether any were dropped.
     pub(crate) fn compact(&mut self, batch: &mut Batch, index: u64) -> Result<bool, Fatal> {
         let truncated = self.node.store().truncated();
         if index <= truncated {
@@ -303,7 +316,9 @@ impl<F: FileSystem> Group<F> {
         Ok(true)
     }
 
-    /// The last entry that was applied at the previous call, and that no follower lacks that runs or did lately.
+    /// Returns the index up to which a trim may compact: the applied index at the previous call, lowered to
+    /// retain the entries that a follower lacks. An unresponsive follower counts for at most `SPARING_TRIMS`
+    /// trims.
     pub(crate) fn age_entries(&mut self, log_bytes: u64, now: u64) -> u64 {
         let old = std::mem::replace(&mut self.applied_at_trim, self.applied).min(self.held(log_bytes, now));
         let mut lagging = self.status(now).progress;
@@ -318,8 +333,9 @@ impl<F: FileSystem> Group<F> {
         awaited.fold(old, |old, follower| old.min(follower.matched))
     }
 
-    /// The entry after which everything is kept for members that are catching up. Without it a member to which a large
-    /// snapshot is sent would find the log cut off behind that snapshot, and begin anew, for ever.
+    /// Returns the index after which all entries are retained for members that are catching up, or `u64::MAX`
+    /// if there are none. Otherwise the log could be compacted past a large snapshot while it is being sent,
+    /// and the member would need new snapshots forever.
     fn held(&mut self, log_bytes: u64, now: u64) -> u64 {
         if !self.leads() || log_bytes > self.config.hold_log_bytes {
             self.catching_up.clear();
@@ -342,6 +358,7 @@ impl<F: FileSystem> Group<F> {
         transfers.chain(matched).min().unwrap_or(u64::MAX)
     }
 
+    /// Returns the group's status. The host fills in the host-wide log statistics.
     pub(crate) fn status(&self, now: u64) -> Status {
         let raft = &self.node.raft;
         let leads = raft.state == StateRole::Leader;
@@ -352,7 +369,7 @@ impl<F: FileSystem> Group<F> {
             .map(|(id, p)| PeerProgress {
                 id: *id,
                 matched: p.matched,
-                // Of a sleeping group all nodes live.
+                // A group hibernates only while all its members' nodes are alive.
                 active: self.asleep
                     || self
                         .heard
@@ -381,7 +398,8 @@ impl<F: FileSystem> Group<F> {
         }
     }
 
-    /// Whether it can be removed: nobody leads it here, it follows asleep and so cannot tell, or its state has gone to another group.
+    /// Whether the group may be removed from this node: it has ended, it has no known leader, or it is a
+    /// hibernating follower and so cannot tell whether it still has one.
     pub(crate) fn is_leftover(&self) -> bool {
         self.has_ended() || self.known_leader().is_none() || (self.asleep && !self.leads())
     }
@@ -390,7 +408,7 @@ impl<F: FileSystem> Group<F> {
         self.machine.has_ended()
     }
 
-    /// Removes the state, and answers whoever waits.
+    /// Deletes the state machine's data and fails all pending requests.
     pub(crate) fn remove(mut self) -> Result<Vec<Reply>, Fatal> {
         let lost = if self.has_ended() {
             ProposeError::Dropped
@@ -425,12 +443,11 @@ impl<F: FileSystem> Group<F> {
         self.machine.as_ref()
     }
 
-    /// Last entry applied, and last entry there is.
+    /// Returns the applied index and the last log index.
     pub(crate) fn progress(&self) -> (u64, u64) {
         (self.applied, self.node.store().last())
     }
 
-    /// What its log holds now.
     pub(crate) fn found(&self) -> Found {
         self.node.store().found()
     }

@@ -1,11 +1,13 @@
-//! The library's work list: what to send, to write, to apply, in the one order that is safe.
+//! Processes a `raft::Ready`: sends, writes and applies its contents in the order that Raft's safety
+//! requires.
 //!
 //! ```text
-//!   begin_ready:  leader's messages -> snapshot install -> apply what is committed -> into the batch
+//!   begin_ready:  send leader messages -> install snapshot -> apply committed entries -> add new entries to the batch
 //!   (the host: one append and one fsync for all groups)
-//!   finish_ready: follower's messages -> messages and entries that the fsync allowed -> apply
+//!   finish_ready: send follower messages -> send messages released by the fsync -> apply newly committed entries
 //! ```
-//! A leader's appends go out beside its own fsync; everything a follower says waits for it.
+//! A leader's appends are sent in parallel with its own fsync. All of a follower's messages wait for the
+//! fsync.
 
 use prost::Message as _;
 use raft::StateRole;
@@ -21,7 +23,8 @@ use crate::proposals::Origin;
 use crate::wire::MembershipRecord;
 use crate::{Applied, ConfChangeError, Fatal, GroupId, Membership, NodeId, Peer, ProposeError};
 
-/// The library's membership change, decoded here so that nothing from a peer meets its parser.
+/// Mirrors `ConfChangeV2`. It is decoded with prost, so that data from a peer never reaches the `raft`
+/// crate's parser.
 #[derive(Clone, PartialEq, prost::Message)]
 struct ChangeRecord {
     #[prost(int32, tag = "1")]
@@ -41,7 +44,8 @@ struct SingleRecord {
 }
 
 impl<F: FileSystem> Group<F> {
-    /// Returns whether there was anything to do.
+    /// Does the part of a `Ready` that precedes the fsync, and adds its writes to `batch`. Returns whether
+    /// there was a `Ready`.
     pub(crate) fn begin_ready(
         &mut self,
         log: &mut Log<F>,
@@ -55,7 +59,7 @@ impl<F: FileSystem> Group<F> {
             return Ok(false);
         }
         let mut ready = self.node.ready();
-        // Before read states are looked at: those of another leader or term must not be used.
+        // This must precede the read states, so that those from another leader or term are invalidated.
         self.note_leader(out);
         for state in ready.take_read_states() {
             let origin = Origin::decode(&state.request_ctx);
@@ -85,7 +89,7 @@ impl<F: FileSystem> Group<F> {
         Ok(true)
     }
 
-    /// The batch is on disk.
+    /// Does the rest of the `Ready`. The batch from `begin_ready` must be durable.
     pub(crate) fn finish_ready(&mut self, log: &mut Log<F>, now: u64, out: &mut Output) -> Result<(), Fatal> {
         let Some(mut ready) = self.ready.take() else {
             return Ok(());
@@ -115,7 +119,8 @@ impl<F: FileSystem> Group<F> {
             term: meta.term,
             membership: Some(convert::membership_to(&membership)),
         };
-        // First the intent, then the state, then the log: a crash in between is completed or undone at open.
+        // Persist the intent, restore the state machine, then reset the log. If a crash interrupts this,
+        // `Group::open` finishes or aborts the installation.
         let mut batch = log.batch();
         let begun = self.node.mut_store().begin_install(&mut batch, place);
         begun.map_err(|e| self.fatal("installing a snapshot", &e))?;
@@ -136,8 +141,8 @@ impl<F: FileSystem> Group<F> {
         Ok(())
     }
 
-    /// Applies committed entries in runs; a membership change ends a run, because the library must know it before
-    /// it goes on.
+    /// Applies committed entries in batches. A membership change ends a batch, because `raft` must apply it
+    /// before any later entry.
     pub(super) fn apply(
         &mut self,
         log: &mut Log<F>,
@@ -205,7 +210,7 @@ impl<F: FileSystem> Group<F> {
             .filter(|o| self.is_own(*o))
             .and_then(|o| self.conf_changes.remove(&o.seq));
         let outcome = match self.node.apply_conf_change(&change) {
-            // Every member refuses it alike: the members stay as they are.
+            // Every member rejects the change in the same way, so the membership stays consistent.
             Err(e) => Err(ConfChangeError::Invalid(e.to_string())),
             Ok(state) => {
                 self.end_lease();
@@ -238,14 +243,14 @@ impl<F: FileSystem> Group<F> {
         Ok(())
     }
 
-    /// The voters that a membership change takes away.
+    /// Returns the voters that a membership change removes.
     pub(super) fn removed_voters(&self, entry: &Entry) -> Vec<NodeId> {
         let Ok(record) = ChangeRecord::decode(entry.data.as_ref()) else {
             return Vec::new();
         };
         let voters: Vec<NodeId> = self.membership().voters().collect();
         match &record.changes[..] {
-            // The end of a joint change. Its beginning takes nobody away.
+            // An empty change leaves the joint configuration. Entering it removes no voter.
             [] => {
                 let outgoing = self.membership().outgoing.iter().copied();
                 outgoing.filter(|id| !voters.contains(id)).collect()
@@ -257,14 +262,15 @@ impl<F: FileSystem> Group<F> {
         }
     }
 
-    /// A node can come to lead before it applies its own removal, which an earlier leader proposed. The library lets
-    /// it lead on, without a progress of its own, and asserts at the next acknowledgement.
+    /// Steps down if this leader has just applied its own removal, which an earlier leader proposed. `raft`
+    /// would let it continue without a progress entry of its own, and panic at the next acknowledgement.
     fn step_down_if_removed(&mut self) {
         let raft = &mut self.node.raft;
         if raft.state == StateRole::Leader && raft.prs().get(self.config.node).is_none() {
             let term = raft.term;
             raft.become_follower(term, raft::INVALID_ID);
-            // The library does not expect a follower's messages here; Raft can lose any message.
+            // `raft` does not expect a follower to have messages at this point. Dropping them is safe,
+            // because Raft tolerates lost messages.
             raft.msgs.clear();
         }
     }
@@ -289,7 +295,7 @@ impl<F: FileSystem> Group<F> {
         self.node.mut_store().set_applied(index);
     }
 
-    /// Tells the callers whose proposals an entry of `term` has overtaken that they may repeat them.
+    /// Fails the pending proposals from terms before `term` with `Dropped`, so that their callers can retry.
     fn drop_overtaken(&mut self, term: u64, out: &mut Output) {
         for id in self.proposals.reached(term) {
             out.replies.push(Reply::Proposed(id, Err(ProposeError::Dropped)));
@@ -301,6 +307,7 @@ impl<F: FileSystem> Group<F> {
     }
 }
 
+/// Converts a decoded change to the `raft` crate's type, and extracts the peer addresses from its context.
 fn library_change(record: &ChangeRecord) -> (ConfChangeV2, Vec<Peer>) {
     let mut change = ConfChangeV2::default();
     change.set_transition(match record.transition {
@@ -327,6 +334,7 @@ fn library_change(record: &ChangeRecord) -> (ConfChangeV2, Vec<Peer>) {
     (change, peers.collect())
 }
 
+/// Adds a new membership, and the address changes that it implies, to the output.
 fn announce(group: GroupId, before: &Membership, after: Membership, out: &mut Output) {
     for member in &after.members {
         if before.get(member.id) != Some(member) {

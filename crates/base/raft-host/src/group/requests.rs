@@ -1,4 +1,4 @@
-//! What callers ask of a group.
+//! Handles client requests to a group: proposals, reads, leadership transfers and membership changes.
 
 use std::time::Duration;
 
@@ -59,7 +59,8 @@ impl<F: FileSystem> Group<F> {
         out.messages.push(self.message(to, body));
     }
 
-    /// Sends forwarded proposals again that may have been lost, as when the connection to the leader was being reopened.
+    /// Retransmits forwarded proposals that may have been lost, for example while the connection to the
+    /// leader was being reopened.
     pub(super) fn forward_again(&mut self, now: u64, out: &mut Output) {
         let Some(leader) = self.known_leader().filter(|_| !self.leads()) else {
             return;
@@ -69,7 +70,7 @@ impl<F: FileSystem> Group<F> {
         }
     }
 
-    /// A follower's proposal arrives.
+    /// Handles a proposal forwarded by a follower.
     pub(super) fn forwarded(&mut self, from: NodeId, forward: Forward, out: &mut Output) {
         let origin = Origin {
             node: from,
@@ -103,7 +104,7 @@ impl<F: FileSystem> Group<F> {
         ));
     }
 
-    /// The leader did not take a proposal of this node.
+    /// Handles the leader's refusal of a proposal from this node.
     pub(super) fn refused(&mut self, refuse: &Refuse, out: &mut Output) {
         if refuse.incarnation != self.config.incarnation {
             return;
@@ -118,8 +119,8 @@ impl<F: FileSystem> Group<F> {
         self.reads.add(id, now + self.config.request_timeout_ticks);
     }
 
-    /// Asks the leader for the point of all reads that wait, under one new context; or knows it, while its own lease holds. `clock`:
-    /// read when everything of this round had arrived.
+    /// Requests one read index for all waiting reads under a new context, or confirms them locally if this
+    /// leader holds a lease. `clock` must have been read after all inputs of the round arrived.
     pub(crate) fn issue_reads(&mut self, now: u64, clock: Option<Duration>) {
         if self.known_leader().is_none() || (self.leads() && !self.node.raft.commit_to_current_term()) {
             return;
@@ -156,7 +157,7 @@ impl<F: FileSystem> Group<F> {
         }
         self.submit(out);
         self.node.transfer_leader(to);
-        // The library gives up after one election time-out.
+        // `raft` abandons the transfer after one election timeout.
         self.transfers
             .push((id, to, now + 2 * self.config.election_ticks as u64));
     }
@@ -200,7 +201,8 @@ impl<F: FileSystem> Group<F> {
             ..MembershipRecord::default()
         };
         message.context = record.encode_to_vec().into();
-        // One number for commands and changes: an entry's origin names one request.
+        // Take the sequence number from the same counter as commands, so that an entry's origin identifies
+        // exactly one request.
         let seq = self.proposals.add(id, self.node.raft.term, deadline);
         self.proposals.take(seq);
         let origin = Origin {
@@ -215,6 +217,8 @@ impl<F: FileSystem> Group<F> {
         Ok(())
     }
 
+    /// Validates `change`, and appends its individual changes to `simple` and the addresses that it carries
+    /// to `peers`.
     fn check_change(
         &self,
         change: &ConfChange,
@@ -242,7 +246,8 @@ impl<F: FileSystem> Group<F> {
                     return invalid(format!("node {} is not a member", peer.id));
                 };
                 peers.push(peer.clone());
-                // To make a member what it is changes nothing in the library, and carries the address.
+                // Adding a member again in its current role is a no-op for `raft`, but the entry carries the
+                // new address.
                 let kind = if member.learner {
                     ConfChangeType::AddLearnerNode
                 } else {

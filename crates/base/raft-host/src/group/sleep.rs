@@ -1,12 +1,12 @@
-//! Groups without news sleep: an idle group costs neither messages nor ticks.
+//! Hibernation: an idle group sleeps, and then needs neither messages nor ticks.
 //!
 //! ```text
-//!   leader awake --quiet, all members equal and alive--> tells them, sleeps
-//!   follower     --told, has the same log, waits for nothing--> sleeps;  else it answers `Awake`, and the leader goes on
-//!   asleep       --any request, any message but an old heartbeat's answer, a member's node dead or restarted--> awake
+//!   leader   --idle, all members caught up and alive--> sends `Sleep`, sleeps
+//!   follower --`Sleep` received, same log, nothing pending--> sleeps; otherwise replies `Awake`, which wakes the leader
+//!   asleep   --any request, any message except a heartbeat response, a member's node died or restarted--> awake
 //! ```
-//! Only the clock of a sleeping group stands still. What makes Raft safe does not rest on clocks, and a read asks the members
-//! as ever. A follower that does not learn of the sleep misses the heartbeats, and its call for an election wakes the others.
+//! Sleeping only stops the group's ticks. Raft's safety does not depend on them, and reads are confirmed as
+//! usual. A follower that misses the `Sleep` message times out, and its vote request wakes the others.
 
 use raft::StateRole;
 use raft::eraftpb::MessageType;
@@ -18,12 +18,12 @@ use crate::host::Output;
 use crate::nodes::Nodes;
 use crate::wire::{Body, Sleep};
 
-/// Whether a message of this kind only keeps the group going.
+/// Whether `kind` is a heartbeat or a heartbeat response. Neither counts as activity.
 pub(super) fn is_heartbeat(kind: i32) -> bool {
     kind == MessageType::MsgHeartbeat as i32 || is_heartbeat_answer(kind)
 }
 
-/// Whether it is the answer to one: a sleeping leader has no use for it.
+/// Whether `kind` is a heartbeat response, which a sleeping leader ignores.
 pub(super) fn is_heartbeat_answer(kind: i32) -> bool {
     kind == MessageType::MsgHeartbeatResponse as i32
 }
@@ -40,23 +40,24 @@ impl<F: FileSystem> Group<F> {
         !is_alone || !self.is_settled(self.applied) || self.arrivals.is_receiving() || self.is_quiet(now)
     }
 
-    /// The clock goes on.
+    /// Wakes the group without restarting its idle timer.
     pub(super) fn rouse(&mut self) {
         self.asleep = false;
     }
 
-    /// There is news: the clock goes on for a while.
+    /// Wakes the group and restarts its idle timer.
     pub(crate) fn wake(&mut self, now: u64) {
         self.asleep = false;
         self.news_at = now;
     }
 
-    /// Whether one of the nodes has a replica.
+    /// Whether any of `nodes` is a member of this group.
     pub(crate) fn concerns(&self, nodes: &std::collections::BTreeSet<NodeId>) -> bool {
         nodes.iter().any(|node| self.membership().get(*node).is_some())
     }
 
-    /// At the end of a round, with nothing left to do: whether it can sleep now. `ticked`: time has passed in the round.
+    /// Puts the group to sleep if it is idle. Called at the end of a round; `ticked` says whether the round
+    /// included a tick.
     pub(crate) fn rest(&mut self, nodes: &Nodes, now: u64, ticked: bool, out: &mut Output) {
         let Some(quiet) = self.config.sleep_ticks else {
             return;
@@ -97,7 +98,8 @@ impl<F: FileSystem> Group<F> {
         self.asleep = true;
     }
 
-    /// Whether everything up to `index`, and nothing else, is here and applied, and nobody waits for anything.
+    /// Whether the log ends at `index` and is fully committed and applied, and no request or transfer is
+    /// pending.
     fn is_settled(&self, index: u64) -> bool {
         let raft = &self.node.raft;
         let same = raft.raft_log.last_index() == index
@@ -110,7 +112,7 @@ impl<F: FileSystem> Group<F> {
             || !self.conf_changes.is_empty()
             || !self.transfers.is_empty();
         let waited_for = self.proposals.len() > 0 || !self.reads.is_empty();
-        // A removed member's entry stays until the next compaction.
+        // A removed member stays in `catching_up` until the next compaction, so ignore it here.
         let catching_up = self
             .catching_up
             .keys()

@@ -1,4 +1,4 @@
-//! One group's part of the log, and the Raft library's view of it.
+//! One group's part of the log, and its implementation of `raft::Storage`.
 
 use std::cell::RefCell;
 use std::collections::VecDeque;
@@ -16,16 +16,17 @@ use crate::convert::{membership_from, membership_to};
 use crate::wire::MembershipRecord;
 use crate::{Found, Membership, OpenError};
 
-/// Term, vote, commit.
+/// Key of a group's [`HardStateRecord`].
 pub(super) const KEY_HARD_STATE: &[u8] = b"h";
-/// [`GroupRecord`].
+/// Key of a group's [`GroupRecord`].
 pub(super) const KEY_GROUP: &[u8] = b"g";
-/// Newest entries kept in memory: as many as these bytes hold.
+/// Maximum size of the in-memory cache of the newest entries.
 const CACHE_BYTES: usize = 16 << 20;
-/// The same when all members have them, for one that turns out to lag after an election.
+/// Size to which the cache shrinks once all members have its entries. The remainder serves a member that
+/// turns out to lag after an election.
 const IDLE_CACHE_BYTES: usize = 256 << 10;
-/// Index and term where a new group's log begins. Not 0: a member that joins with an empty log must get a
-/// snapshot (with the members in it), never the bare entries.
+/// Index and term at which a new group's log starts. It is not 0, so that a member that joins with an empty
+/// log always gets a snapshot, which includes the membership.
 const FIRST: u64 = 1;
 
 #[derive(Clone, PartialEq, prost::Message)]
@@ -38,7 +39,7 @@ struct HardStateRecord {
     commit: u64,
 }
 
-/// A place in the log with the members that held there.
+/// A snapshot's log position, with the membership at that position.
 #[derive(Clone, PartialEq, prost::Message)]
 pub(crate) struct Snapshotted {
     #[prost(uint64, tag = "1")]
@@ -64,7 +65,7 @@ struct GroupRecord {
     truncated_index: u64,
     #[prost(uint64, tag = "2")]
     truncated_term: u64,
-    /// Every membership that a replay may begin with, oldest first.
+    /// Every membership that a replay may start from, oldest first.
     #[prost(message, repeated, tag = "3")]
     memberships: Vec<MembershipAt>,
     /// A snapshot whose content is being installed in the state machine.
@@ -77,16 +78,16 @@ pub(crate) struct GroupLog<F: FileSystem> {
     group: u64,
     hard: HardState,
     record: GroupRecord,
-    /// Shares of the two records, as written, in the log's digest.
+    /// The contributions of the stored group record (0) and hard state (1) to the log's digest.
     digests: [u32; 2],
     last: u64,
     last_term: u64,
     cache: VecDeque<Entry>,
     cache_bytes: usize,
-    /// Applied index and membership there, for the snapshots that the library asks for.
+    /// The applied index, which describes snapshots together with `membership`.
     applied: u64,
     membership: Membership,
-    /// The first read error; the library cannot pass it on faithfully.
+    /// The first read error. It is stored here because `raft` does not reliably propagate storage errors.
     damage: RefCell<Option<String>>,
 }
 
@@ -171,7 +172,8 @@ impl<F: FileSystem> GroupLog<F> {
         self.put_hard_state(batch)
     }
 
-    /// Whether the state machine may be older than the log's beginning: only when nothing was ever applied.
+    /// Whether the log has never been compacted. Only then may the state machine be behind the start of the
+    /// log.
     pub(crate) fn is_beginning(&self) -> bool {
         self.record.truncated_index <= FIRST
     }
@@ -192,15 +194,16 @@ impl<F: FileSystem> GroupLog<F> {
         self.record.installing.as_ref()
     }
 
-    /// The first error that reading the log met, if any; then the group cannot go on.
+    /// Returns the first error from reading the log. The group cannot continue after one.
     pub(crate) fn damage(&self) -> Option<String> {
         self.damage.borrow().clone()
     }
 
-    /// Sets where the replay begins: at `applied`, with the members that held there.
+    /// Starts the replay at `applied`, with the membership at that index.
     ///
-    /// A commit index is lost with the power, a membership is not; it was written because its entry was committed. With an
-    /// older one, a member would ask for votes of those that have been removed, and perhaps are no more.
+    /// A power failure can lose the commit index but not a stored membership, which was written only after
+    /// its entry was committed. The commit index is therefore raised to the newest membership's index.
+    /// Otherwise the member could request votes from nodes that were removed and may no longer exist.
     pub(crate) fn begin_at(&mut self, applied: u64) {
         self.applied = applied;
         let changed = self.record.memberships.last().map_or(0, |newest| newest.index);
@@ -210,12 +213,11 @@ impl<F: FileSystem> GroupLog<F> {
         self.membership = record.map(membership_from).unwrap_or_default();
     }
 
-    /// Takes everything for committed (in memory; it is written with the next change of the hard state).
+    /// Treats all entries as committed. This is persisted only with the next write of the hard state.
     pub(crate) fn commit_everything(&mut self) {
         self.hard.commit = self.last;
     }
 
-    /// What is in it.
     pub(crate) fn found(&self) -> Found {
         let newest = self.record.memberships.last().and_then(|m| m.membership.as_ref());
         Found {
@@ -232,8 +234,8 @@ impl<F: FileSystem> GroupLog<F> {
         self.applied = index;
     }
 
-    /// Adds entries and hard state to a batch. A changed commit index alone is not worth a write: it is found
-    /// again by asking the leader.
+    /// Adds entries and the hard state to a batch. A change of the commit index alone is not written, because
+    /// it can be recovered from the leader.
     pub(crate) fn append(
         &mut self,
         batch: &mut Batch,
@@ -273,7 +275,8 @@ impl<F: FileSystem> GroupLog<F> {
         Ok(())
     }
 
-    /// Entries before `index` are needed by nobody that keeps up: only the newest of them stay in memory.
+    /// Shrinks the cache to `IDLE_CACHE_BYTES` by evicting entries before `index`, which no up-to-date member
+    /// needs.
     pub(crate) fn release(&mut self, index: u64) {
         while self.cache_bytes > IDLE_CACHE_BYTES && self.cache.front().is_some_and(|e| e.index < index) {
             self.cache_bytes -= self.cache.pop_front().map_or(0, |e| size(&e));
@@ -286,7 +289,7 @@ impl<F: FileSystem> GroupLog<F> {
         self.put_hard_state(batch)
     }
 
-    /// Notes the members that hold from entry `index` on.
+    /// Stores the membership that takes effect at entry `index`.
     pub(crate) fn set_membership(
         &mut self,
         batch: &mut Batch,
@@ -324,13 +327,13 @@ impl<F: FileSystem> GroupLog<F> {
         Ok(())
     }
 
-    /// Notes that the state machine is about to be replaced by a snapshot.
+    /// Records that the state machine is about to be replaced by a snapshot.
     pub(crate) fn begin_install(&mut self, batch: &mut Batch, snapshot: Snapshotted) -> Result<(), String> {
         self.record.installing = Some(snapshot);
         self.put_record(batch)
     }
 
-    /// The state machine has the snapshot on disk: the log begins anew after it.
+    /// Resets the log to start after the snapshot, which must be durable in the state machine.
     pub(crate) fn finish_install(&mut self, batch: &mut Batch) -> Result<(), String> {
         let Some(snapshot) = self.record.installing.take() else {
             return Ok(());
@@ -358,13 +361,13 @@ impl<F: FileSystem> GroupLog<F> {
         self.put_hard_state(batch)
     }
 
-    /// The state machine does not have the snapshot: forget that it was coming.
+    /// Cancels an installation that did not reach the state machine.
     pub(crate) fn abort_install(&mut self, batch: &mut Batch) -> Result<(), String> {
         self.record.installing = None;
         self.put_record(batch)
     }
 
-    /// Drops everything but term and vote.
+    /// Deletes everything except the term and vote.
     pub(crate) fn forget(&mut self, batch: &mut Batch) -> Result<(), String> {
         if self.last == 0 {
             return Ok(());
@@ -396,6 +399,7 @@ impl<F: FileSystem> GroupLog<F> {
         self.put(batch, 1, KEY_HARD_STATE, record.encode_to_vec())
     }
 
+    /// Adds a record to the batch, and replaces its previous contribution to the log's digest.
     fn put(&mut self, batch: &mut Batch, place: usize, key: &[u8], value: Vec<u8>) -> Result<(), String> {
         if let Some(share) = self.digests.get_mut(place) {
             let new = super::digest(self.group, key, &value);
@@ -420,6 +424,7 @@ impl<F: FileSystem> GroupLog<F> {
     }
 }
 
+/// Returns an entry's approximate size in memory.
 fn size(entry: &Entry) -> usize {
     entry.data.len() + entry.context.len() + 64
 }
@@ -494,8 +499,8 @@ impl<F: FileSystem> Storage for GroupLog<F> {
         Ok(self.last)
     }
 
-    /// Only describes the snapshot: its content is read from the state machine when the message is sent, before
-    /// anything further is applied.
+    /// Returns only the snapshot's metadata. Its content is read from the state machine when the message is
+    /// sent.
     fn snapshot(&self, request_index: u64, _to: u64) -> raft::Result<Snapshot> {
         if self.applied < request_index {
             return Err(raft::Error::Store(StorageError::SnapshotTemporarilyUnavailable));

@@ -1,4 +1,4 @@
-//! A log that lacks something it once had is refused, whichever single check would notice.
+//! Tests that each integrity check, on its own, refuses a log that has lost records.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -29,7 +29,7 @@ fn open(dir: &Path) -> Result<Opened, OpenError> {
     Ok(Opened { log, group })
 }
 
-/// Writes five entries and a vote, lets `harm` change the log, and opens it again. Returns its last index.
+/// Writes five entries and a vote, applies `harm` to the log and reopens it. Returns the last index.
 fn reopened_after(harm: impl FnOnce(&mut Opened)) -> Result<u64, OpenError> {
     let dir = tempfile::tempdir().unwrap();
     let mut opened = open(dir.path()).unwrap();
@@ -56,7 +56,7 @@ fn reopened_after(harm: impl FnOnce(&mut Opened)) -> Result<u64, OpenError> {
     open(dir.path()).map(|opened| opened.group.last())
 }
 
-/// Changes the files without the log's bookkeeping, as the loss of a record does.
+/// Writes to the engine directly, bypassing the log's digest, to simulate a lost record.
 fn behind_its_back(opened: &Opened, change: impl FnOnce(&mut LogBatch)) {
     let mut records = LogBatch::default();
     change(&mut records);

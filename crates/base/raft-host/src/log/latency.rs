@@ -1,14 +1,15 @@
-//! The disk's present latency, readable while the host's thread waits for that disk.
+//! Tracks the log's current sync latency. It can be read while the host thread is blocked on the disk.
 
 use std::collections::VecDeque;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 const SAMPLES: usize = 9;
-/// Fewer samples may be one stall.
+/// With fewer samples, a single stall could determine the median.
 const MIN_SAMPLES: usize = 3;
+/// Samples older than this are ignored.
 const WINDOW: Duration = Duration::from_secs(120);
-/// A sync that has run for this long counts by itself.
+/// A sync that has been running for this long is reported without waiting for it to finish.
 const HUNG: Duration = Duration::from_secs(10);
 
 #[derive(Debug, Default)]
@@ -17,7 +18,7 @@ pub(crate) struct SyncLatency(Mutex<Samples>);
 #[derive(Debug, Default)]
 struct Samples {
     running_since: Option<Instant>,
-    /// The end and duration of the latest syncs.
+    /// End time and duration of the most recent syncs, newest first.
     ended: VecDeque<(Instant, Duration)>,
 }
 
@@ -38,6 +39,8 @@ impl SyncLatency {
         }
     }
 
+    /// Returns the median of the recent samples, or the age of a stalled sync if that is larger. Zero if
+    /// there is neither.
     pub(crate) fn at(&self, now: Instant) -> Duration {
         let samples = self.lock();
         let recent = samples

@@ -1,8 +1,8 @@
-//! The file `MARK`: the number of the last batch that is known to be durable.
+//! The `MARK` file, which holds the sequence number of the last batch known to be durable.
 //!
-//! It is written after every fsync of the log, without an fsync of its own, so it may lag behind after a power
-//! cut, but never runs ahead: a lower bound. Two slots are used in turn, each with a checksum, so a torn write
-//! costs one number at most.
+//! It is written after every fsync of the log but is not synced itself. After a power failure it may lag
+//! behind the log, but it is never ahead. Writes alternate between two checksummed slots, so a torn write
+//! falls back to the previous number.
 
 use std::io::{self, ErrorKind, Read, Seek, SeekFrom, Write};
 use std::path::Path;
@@ -10,9 +10,9 @@ use std::sync::Arc;
 
 use raft_engine::env::{FileSystem, Permission};
 
-/// Distance of the slots: in different sectors, so that one torn sector cannot take both.
+/// Offset between the two slots. They are in different sectors, so that one torn sector cannot destroy both.
 const SLOT: u64 = 4096;
-/// A slot: number (8 bytes), CRC32 of it (4 bytes), little-endian.
+/// A slot holds the number (8 bytes) and its CRC32 (4 bytes), both little-endian.
 const SLOT_BYTES: usize = 12;
 
 pub(super) struct Mark<F: FileSystem> {
@@ -21,7 +21,7 @@ pub(super) struct Mark<F: FileSystem> {
 }
 
 impl<F: FileSystem> Mark<F> {
-    /// Opens or creates the file; also returns the highest intact number in it (0: none).
+    /// Opens or creates the file. Also returns the highest intact number in it, or 0 if there is none.
     pub(super) fn open(dir: &Path, file_system: &Arc<F>) -> io::Result<(Mark<F>, u64)> {
         let path = dir.join("MARK");
         let handle = match file_system.open(&path, Permission::ReadWrite) {

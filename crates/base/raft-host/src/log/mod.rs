@@ -1,13 +1,15 @@
-//! The log on disk: entries and hard states of all groups, in one `raft-engine` log, one append and one fsync a
-//! round.
+//! The log on disk. One `raft-engine` log holds the entries and hard states of all groups, with one append
+//! and one fsync per round.
 //!
-//! raft-engine checks every record's checksum, but it cannot tell a torn last record (normal after a crash: it was
-//! never synced, nobody was promised anything) from a damaged one (which was promised): it cuts both off. The mark file
-//! (`mark.rs`) tells them apart. Every batch carries a number; after each fsync the number is written, without another fsync,
-//! into a small file. A log that ends before its mark has lost durable records, and is refused.
+//! raft-engine verifies every record's checksum, but it truncates a bad last record whether that is torn or
+//! corrupt. A torn record is normal after a crash and was never acknowledged, whereas a corrupt one may have
+//! been. The mark file (`mark.rs`) distinguishes them: every batch has a sequence number, which is written to
+//! that file (without another fsync) after the batch's fsync. A log that ends before its mark has lost
+//! durable records and is refused.
 //!
-//! Old records that are still needed move to a second queue of files, whose tail raft-engine would cut off just the
-//! same. So every batch also carries a digest over the records of all groups; it must fit what was found.
+//! raft-engine moves old records that are still needed to a second queue of files, whose tail it would
+//! truncate in the same way. Every batch therefore also stores a digest over the records of all groups, which
+//! is verified at open.
 
 mod group;
 #[cfg(test)]
@@ -35,7 +37,7 @@ use times::SyncTimes;
 use crate::config::LogConfig;
 use crate::{Fatal, OpenError};
 
-/// The log's own records are kept under this group.
+/// The reserved group id under which the log stores its own record.
 const META_GROUP: u64 = u64::MAX;
 /// Key of the last batch's [`MetaRecord`].
 const KEY_META: &[u8] = b"meta";
@@ -43,7 +45,7 @@ const KEY_META: &[u8] = b"meta";
 /// Written with every batch.
 #[derive(Clone, PartialEq, prost::Message)]
 struct MetaRecord {
-    /// Number of the batch.
+    /// Sequence number of the batch.
     #[prost(uint64, tag = "1")]
     seq: u64,
     /// XOR of [`digest`] over the records of all groups.
@@ -72,24 +74,28 @@ pub(crate) struct Log<F: FileSystem> {
     pub(crate) latency: Arc<SyncLatency>,
 }
 
-/// What one round writes.
+/// The writes of one round.
 pub(crate) struct Batch {
     records: LogBatch,
     /// How the batch changes the digest of all groups' records.
     digest: u32,
-    /// It has a new term or vote.
+    /// Whether the batch contains a new term or vote.
     has_election: bool,
 }
 
 impl Batch {
-    /// Whether there is something to sync that nothing said so far depends on. A lone voter leads a new term at once: if it sent
-    /// a learner entries of that term and then lost the power, it could lead the same term again with other entries.
+    /// Whether the batch has records to sync but no new term or vote, so that earlier output may be sent
+    /// before the sync.
+    ///
+    /// A sole voter becomes the leader of a new term immediately. If it sent entries of that term to a
+    /// learner and lost power before the term was durable, it could lead the same term again with different
+    /// entries.
     pub(crate) fn has_only_entries(&self) -> bool {
         !self.records.is_empty() && !self.has_election
     }
 }
 
-/// A record's share in the digest of all.
+/// Returns one record's contribution to the log's digest.
 fn digest(group: u64, key: &[u8], value: &[u8]) -> u32 {
     let mut hasher = crc32fast::Hasher::new();
     hasher.update(&group.to_le_bytes());
@@ -104,7 +110,7 @@ impl<F: FileSystem> Log<F> {
             dir: dir.to_owned(),
             what: error.to_string(),
         };
-        // raft-engine would not sync the directory above.
+        // raft-engine would create the directory without syncing its parent.
         durable::create_dir_all(dir, durable::DEFAULT_DIR).map_err(io_error)?;
         let engine_config = Config {
             dir: dir.to_string_lossy().into_owned(),
@@ -121,7 +127,8 @@ impl<F: FileSystem> Log<F> {
             dir: dir.to_owned(),
             what,
         };
-        // raft-engine asserts on some kinds of damage; the operator wants a message, not a backtrace.
+        // raft-engine panics on some kinds of corruption. Turn that into an error that the operator can act
+        // on.
         let opening = AssertUnwindSafe(|| Engine::open_with_file_system(engine_config, file_system.clone()));
         let engine = catch_unwind(opening)
             .map_err(|panic| damaged(crate::shell::panic_text(&*panic)))?
@@ -157,7 +164,7 @@ impl<F: FileSystem> Log<F> {
             ));
         }
         if seq == 0 {
-            // raft-engine syncs the name of every file but the first.
+            // raft-engine syncs the directory after creating every file except the first.
             durable::sync_dir(dir).map_err(io_error)?;
         }
         Ok(Log {
@@ -171,7 +178,7 @@ impl<F: FileSystem> Log<F> {
         })
     }
 
-    /// Opens a group's part. `initial` is stored when the log does not know the group.
+    /// Opens a group's log. `initial` is stored as its membership if the group is new.
     pub(crate) fn group(
         &mut self,
         group: u64,
@@ -186,7 +193,8 @@ impl<F: FileSystem> Log<F> {
         Ok(log)
     }
 
-    /// Forgets a group, but for its term and vote: it may be opened again, and must not vote twice.
+    /// Deletes a group's records except for its term and vote, because the group may be opened again and must
+    /// not vote twice in a term.
     pub(crate) fn forget(&mut self, group: u64) -> Result<(), OpenError> {
         if !self.knows(group) {
             return Ok(());
@@ -201,7 +209,7 @@ impl<F: FileSystem> Log<F> {
             })
     }
 
-    /// Whether it has anything of a group.
+    /// Whether the log has a record of `group`.
     pub(crate) fn knows(&self, group: u64) -> bool {
         self.engine.get(group, group::KEY_GROUP).is_some()
     }
@@ -214,8 +222,8 @@ impl<F: FileSystem> Log<F> {
         }
     }
 
-    /// Marks what was found. The mark may be far behind after a power cut; until the next batch a damaged end would
-    /// look like one that was never written.
+    /// Writes an empty batch to bring the mark up to date. After a power failure the mark may be far behind,
+    /// and until the next batch a corrupt tail would look like one that was never written.
     pub(crate) fn confirm(&mut self) -> Result<(), Fatal> {
         if self.seq == 0 {
             return Ok(());
@@ -224,7 +232,8 @@ impl<F: FileSystem> Log<F> {
         self.write(batch)
     }
 
-    /// Makes a batch durable. An error is fatal: what is on disk is not known after a failed fsync.
+    /// Makes a batch durable. An error is fatal, because the contents of the disk are unknown after a failed
+    /// fsync.
     pub(crate) fn commit(&mut self, batch: Batch) -> Result<(), Fatal> {
         if batch.records.is_empty() {
             return Ok(());
@@ -257,7 +266,7 @@ impl<F: FileSystem> Log<F> {
         })
     }
 
-    /// Gives back the space of files that nothing needs any more.
+    /// Reclaims the files that hold no live records.
     pub(crate) fn purge(&self) -> Result<(), Fatal> {
         self.engine.purge_expired_files().map(drop).map_err(|e| Fatal {
             what: format!(

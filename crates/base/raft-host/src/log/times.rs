@@ -1,22 +1,22 @@
-//! How long log syncs take: the latest ones, and all of them in classes.
+//! Statistics of log sync durations: the most recent values, and a histogram of all of them.
 
 use std::collections::VecDeque;
 use std::time::Duration;
 
-/// Sync durations that are remembered one by one.
+/// Number of recent sync durations that are stored individually.
 const KEPT: usize = 128;
-/// Upper bounds of the classes, microseconds; a last class without a bound follows.
+/// Upper bounds of the histogram buckets, in microseconds. A final bucket without a bound follows them.
 pub const SYNC_CLASSES_US: [u64; 17] = [
     125, 250, 500, 1_000, 2_000, 4_000, 8_000, 16_000, 32_000, 64_000, 128_000, 256_000, 512_000, 1_024_000,
     2_048_000, 4_096_000, 8_192_000,
 ];
 
-/// The durations since the start.
+/// Sync durations since the host started.
 #[derive(Debug, Default)]
 pub(crate) struct SyncTimes {
     pub(crate) count: u64,
     pub(crate) total: Duration,
-    /// The newest last.
+    /// The most recent durations, oldest first.
     pub(crate) latest: VecDeque<Duration>,
     classes: [u64; SYNC_CLASSES_US.len() + 1],
 }
@@ -35,7 +35,7 @@ impl SyncTimes {
         }
     }
 
-    /// How many there were in each class.
+    /// Returns the count in each bucket.
     pub(crate) fn classes(&self) -> Vec<u64> {
         self.classes.to_vec()
     }

@@ -1,4 +1,4 @@
-//! The removal of one of four voters, message by message.
+//! Tests the removal of one of four voters, with control over the delivery of each message.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::path::Path;
@@ -13,7 +13,7 @@ use crate::{Lines, config, peer};
 struct Cluster {
     hosts: BTreeMap<NodeId, Host<DefaultFileSystem>>,
     replies: Vec<Reply>,
-    /// Messages that `run` was told not to deliver.
+    /// Messages that `run` withheld from delivery.
     held: Vec<PeerMessage>,
 }
 
@@ -28,7 +28,8 @@ impl Cluster {
         self.hosts.insert(node, host.unwrap());
     }
 
-    /// Runs until no message is in flight.
+    /// Gives `input` to `node` and delivers messages until none is in flight. Messages that match `hold` are
+    /// withheld.
     fn run(&mut self, node: NodeId, input: Input, hold: impl Fn(&PeerMessage) -> bool) {
         let mut inputs = VecDeque::from([(node, input)]);
         while let Some((node, input)) = inputs.pop_front() {
@@ -51,7 +52,8 @@ impl Cluster {
         self.hosts[&node].membership(1).unwrap().voters().collect()
     }
 
-    /// Node 1 has committed the removal of node 4. Nodes 2 and 3 have the entry, but not the news of its commit.
+    /// Returns a cluster in which node 1 has committed the removal of node 4. Nodes 2 and 3 have the entry
+    /// but do not know that it is committed.
     fn during_removal(dir: &Path) -> Cluster {
         let mut cluster = Cluster::default();
         (1..=4).for_each(|node| cluster.start(node, dir));
