@@ -1,61 +1,59 @@
-//! Alarms: conditions of single members that the whole cluster knows of, and what is refused while they last.
+//! Alarms: replicated records of a problem with a member, and the commands that are refused while they are
+//! active.
 
 use std::collections::BTreeSet;
 
 use crate::{Command, Op, OpError, Txn};
 
-/// What is wrong.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum AlarmKind {
-    /// A member stores more than its quota.
+    /// A member's data exceeds its quota.
     NoSpace,
-    /// A member's state is not that of the others.
+    /// A member's state differs from that of the other members.
     Corrupt,
 }
 
-/// One alarm.
+/// A problem with one member.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Alarm {
-    /// What is wrong.
     pub kind: AlarmKind,
-    /// With which member; 0: nobody can tell.
+    /// ID of the affected member, or 0 if it cannot be determined.
     pub member: u64,
 }
 
-/// The alarms that are on.
+/// The set of active alarms.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Alarms(BTreeSet<Alarm>);
 
 impl Alarms {
-    /// Puts alarms back from storage.
     pub(crate) fn restore(alarms: impl IntoIterator<Item = Alarm>) -> Alarms {
         Alarms(alarms.into_iter().collect())
     }
 
-    /// Switches an alarm on; whether it was off.
+    /// Activates an alarm. Returns whether it was inactive.
     pub(crate) fn raise(&mut self, alarm: Alarm) -> bool {
         self.0.insert(alarm)
     }
 
-    /// Switches an alarm off; whether it was on.
+    /// Deactivates an alarm. Returns whether it was active.
     pub(crate) fn clear(&mut self, alarm: Alarm) -> bool {
         self.0.remove(&alarm)
     }
 
-    /// Whether this alarm is on.
     pub fn is_on(&self, alarm: Alarm) -> bool {
         self.0.contains(&alarm)
     }
 
-    /// All that are on, in order.
+    /// Iterates over the active alarms, ordered by kind and member.
     pub fn iter(&self) -> impl Iterator<Item = Alarm> {
         self.0.iter().copied()
     }
 
-    /// Why a command is not applied while these alarms last.
+    /// Returns the error with which the active alarms refuse `command`, if any.
     ///
-    /// A state that is wrong on one known member stops that member, not the cluster; when nobody can tell which member
-    /// is right, nothing more is built on it.
+    /// Corruption of a known member stops only that member. If the corrupt member is unknown, no copy of the
+    /// state can be trusted, so everything except alarm changes and lease expiry is refused. A `NoSpace`
+    /// alarm refuses only puts and lease grants, so that clients can still free space.
     pub(crate) fn refuse(&self, command: &Command) -> Option<OpError> {
         let unknown = Alarm {
             kind: AlarmKind::Corrupt,
@@ -74,7 +72,7 @@ impl Alarms {
     }
 }
 
-/// Whether some branch of a transaction puts something.
+/// Whether any branch of a transaction contains a put.
 fn puts(txn: &Txn) -> bool {
     txn.success.iter().chain(&txn.failure).any(|op| match op {
         Op::Put(_) => true,

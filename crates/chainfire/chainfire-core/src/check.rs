@@ -1,5 +1,5 @@
-//! What is wrong with a request on its face: checked before it is proposed, in etcd's order, so that the same wrong
-//! request gets the same error.
+//! Stateless validation of requests before they are proposed. The checks run in etcd's order, so that an
+//! invalid request gets the same error as from etcd.
 
 use std::collections::BTreeSet;
 
@@ -7,20 +7,21 @@ use bytes::Bytes;
 
 use crate::{DeleteRange, KeyRange, Op, OpError, Put, Range, Txn};
 
-/// Most operations, or conditions, in one list of a transaction, by default.
+/// Default limit on the length of each list in a transaction: its comparisons and its two branches.
 pub const MAX_TXN_OPS: usize = 128;
-/// Deepest nesting of transactions. etcd bounds nothing but the message; the recursion here must end before the stack.
+/// Maximum nesting depth of transactions. etcd limits only the message size, but the recursion here must not
+/// overflow the stack.
 pub const MAX_TXN_DEPTH: usize = 64;
 
-/// Longest key that storage holds, bytes, where each byte 0 counts twice.
+/// Maximum size of a key in storage. Each zero byte counts twice.
 pub const MAX_KEY_BYTES: usize = 65_000;
 
-/// Checks a range.
+/// Validates a range request.
 pub fn range(range: &Range) -> Result<(), OpError> {
     non_empty(range.keys.start())
 }
 
-/// Checks a put.
+/// Validates a put request.
 pub fn put(put: &Put) -> Result<(), OpError> {
     non_empty(&put.key)?;
     storable(&put.key)?;
@@ -33,17 +34,17 @@ pub fn put(put: &Put) -> Result<(), OpError> {
     Ok(())
 }
 
-/// Checks a deletion.
+/// Validates a delete request.
 pub fn delete(delete: &DeleteRange) -> Result<(), OpError> {
     non_empty(delete.keys.start())
 }
 
-/// Checks a transaction: sizes and keys first, then that no key is written twice.
+/// Validates a transaction: first its sizes and keys, then that it writes no key twice.
 pub fn txn(txn: &Txn) -> Result<(), OpError> {
     txn_within(txn, MAX_TXN_OPS)
 }
 
-/// [`txn`] with another limit than [`MAX_TXN_OPS`].
+/// Like [`txn`], but with `max_ops` in place of [`MAX_TXN_OPS`].
 pub fn txn_within(txn: &Txn, max_ops: usize) -> Result<(), OpError> {
     sizes(txn, max_ops, 0)?;
     written(&txn.success)?;
@@ -59,9 +60,9 @@ fn non_empty(key: &Bytes) -> Result<(), OpError> {
     }
 }
 
-/// Refuses a key that is too long to be stored. etcd bounds only the whole request.
+/// Rejects a key that is too long to store. etcd limits only the size of the whole request.
 pub(crate) fn storable(key: &Bytes) -> Result<(), OpError> {
-    // Most keys are short: only long ones are looked through.
+    // Most keys are too short to exceed the limit, and need not be scanned for zero bytes.
     let long = key.len() > MAX_KEY_BYTES / 2
         && key.len() + key.iter().filter(|byte| **byte == 0).count() > MAX_KEY_BYTES;
     if long {
@@ -71,7 +72,8 @@ pub(crate) fn storable(key: &Bytes) -> Result<(), OpError> {
     }
 }
 
-/// A nested transaction may use what its parent's longest list left over.
+/// Checks the list lengths, the nesting depth and each operation. A nested transaction gets the `budget` that
+/// its parent's longest list leaves.
 fn sizes(txn: &Txn, budget: usize, depth: usize) -> Result<(), OpError> {
     let used = txn.compare.len().max(txn.success.len()).max(txn.failure.len());
     if used > budget || depth > MAX_TXN_DEPTH {
@@ -92,7 +94,7 @@ fn sizes(txn: &Txn, budget: usize, depth: usize) -> Result<(), OpError> {
     Ok(())
 }
 
-/// What one list of operations writes.
+/// The keys that one list of operations puts, and the ranges that it deletes.
 #[derive(Default)]
 struct Written<'a> {
     puts: BTreeSet<&'a Bytes>,
@@ -105,8 +107,8 @@ impl Written<'_> {
     }
 }
 
-/// Fails when a key is put twice, or put and deleted. Two deletions may overlap, and so may the two branches of one
-/// nested transaction, of which only one runs.
+/// Collects the writes of `ops`. Fails if a key is put twice, or is both put and deleted. Two deletes may
+/// overlap. So may the two branches of a nested transaction, because only one of them runs.
 fn written(ops: &[Op]) -> Result<Written<'_>, OpError> {
     let mut all = Written::default();
     for op in ops {

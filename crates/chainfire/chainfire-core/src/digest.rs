@@ -1,14 +1,14 @@
-//! A running hash over everything that commands did, the same on every member: a member whose hash differs at the same
-//! log index has another state.
+//! A running hash of the effects of all applied commands. If two members have different hashes at the same
+//! log index, their states have diverged.
 //!
-//! It is not cryptographic: it finds defects and bad memory, not forgery.
+//! The hash is not cryptographic. It detects bugs and memory errors, but not tampering.
 
 use crate::{Applied, Event, EventKind, Version};
 
 const SEED: u64 = 0x9e37_79b9_7f4a_7c15;
 const PRIME: u64 = 0xff51_afd7_ed55_8ccd;
 
-/// The hash so far.
+/// The current state of the running hash.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Digest(u64);
 
@@ -18,7 +18,8 @@ impl Default for Digest {
     }
 }
 
-/// What kind of effect follows, so that no two kinds look alike. New kinds get new numbers.
+/// A tag that is hashed before each effect, so that effects of different kinds hash differently. Existing
+/// numbers must not change.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(u8)]
 #[expect(missing_docs, reason = "the names say it")]
@@ -34,12 +35,12 @@ pub enum Effect {
 }
 
 impl Digest {
-    /// Goes on from a stored value.
+    /// Resumes hashing from a stored value.
     pub fn resume(value: u64) -> Digest {
         Digest(value)
     }
 
-    /// The value to store and to compare.
+    /// Returns the value to store and to compare between members.
     pub fn value(self) -> u64 {
         self.0
     }
@@ -59,12 +60,13 @@ impl Digest {
             *to = *from;
         }
         self.word(u64::from_le_bytes(last));
-        // The length tells zeros at the end from padding, and one part from the next.
+        // Hashing the length distinguishes trailing zeros from padding, and separates consecutive parts.
         self.word(bytes.len() as u64);
     }
 
-    /// Adds an effect: the one function for everything that a command changes. Call it with what really changed, in
-    /// the order of the log, and never with anything that only this member knows.
+    /// Hashes one effect. Every change that a command makes goes through this function.
+    ///
+    /// Callers must pass only actual changes, in log order, and never data that is local to one member.
     pub fn add(&mut self, effect: Effect, numbers: &[i64], parts: &[&[u8]]) {
         self.word(u64::from(effect as u8));
         numbers
@@ -73,7 +75,7 @@ impl Digest {
         parts.iter().for_each(|part| self.bytes(part));
     }
 
-    /// Adds everything that a command of the store did. A refused command did nothing.
+    /// Hashes all effects of an applied command. A refused command has none.
     pub fn add_applied(&mut self, applied: &Applied) {
         for (revision, events) in &applied.changes {
             for event in events {
@@ -111,7 +113,7 @@ impl Digest {
         self.add(Effect::Change, &numbers, &[&kv.key, &kv.value]);
     }
 
-    /// Adds a stored version of a key, for a hash over a whole state.
+    /// Hashes a stored version of a key. Used to hash a whole state.
     pub fn add_version(&mut self, key: &[u8], version: &Version, value_crc: u32) {
         let numbers = [
             version.at.main,
@@ -124,7 +126,7 @@ impl Digest {
         self.add(Effect::Change, &numbers, &[key]);
     }
 
-    /// Half of it, for fields of 32 bits.
+    /// Folds the hash into 32 bits, for protocol fields of that size.
     pub fn folded(self) -> u32 {
         let folded = self.0 ^ (self.0 >> 32);
         u32::try_from(folded & u64::from(u32::MAX)).unwrap_or(u32::MAX)
@@ -159,7 +161,7 @@ mod tests {
         assert_ne!(resumed.value(), base);
     }
 
-    /// Members of two releases compare their hashes: the function must not change.
+    /// Members that run different releases compare their hashes, so the function must not change.
     #[test]
     fn the_function_stays_what_it_is() {
         assert_eq!(of(&[b"key", b"a longer value"]), PINNED);

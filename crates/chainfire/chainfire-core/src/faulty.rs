@@ -1,26 +1,29 @@
-//! Deliberate bugs that prove the simulator's checkers (feature `planted-bugs`, in no shipped binary). Unlike those of
-//! [`crate::planted`], which hold for a process, each is planted into one store or one stream: many clusters are
-//! simulated at once.
+//! Deliberate bugs that verify the simulator's checkers. They need the `planted-bugs` feature, which no
+//! shipped binary has.
+//!
+//! The bugs in [`crate::planted`] apply to a whole process. These are planted in a single store or stream
+//! instead, because the simulator runs many clusters at once.
 
 /// A bug to plant.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum PlantedBug {
-    /// A watcher that is behind misses what happens meanwhile.
+    /// A lagging watcher misses the events that occur while it catches up.
     LostWatchEvent,
-    /// A progress notification tells what is published, not what was told.
+    /// A progress notification reports the published revision, even if earlier events have not been
+    /// delivered.
     ProgressOvertakes,
-    /// A watcher that begins at a revision is told the one before too.
+    /// A watcher that starts at a revision also receives the previous revision.
     DuplicateAfterResume,
-    /// One revision comes in two responses to who takes no fragments.
+    /// One revision is split across two responses for a client that did not enable fragments.
     SplitRevision,
-    /// The pair before an event is the one after it.
+    /// An event's `prev_kv` holds the new value instead of the previous one.
     PrevKvAfter,
-    /// For the server: leases that ran out by an old leader's clock end in a later term too.
+    /// In the server: leases that expired by a former leader's clock are still expired in a later term.
     OldLeadersClock,
-    /// For the server: the applied index is not stored with the effects.
+    /// In the server: the applied index is not stored atomically with the effects.
     AppliedIndexApart,
-    /// A compaction drops the newest version of a key that lives.
+    /// Compaction drops the latest version of a live key.
     CompactionEatsKey,
-    /// Conditions of nested transactions are judged after the first write.
+    /// The comparisons of nested transactions are evaluated after the first write.
     LateCompares,
 }

@@ -1,7 +1,8 @@
-//! The live keys in memory: for each one its current version.
+//! The in-memory index of live keys and their current versions.
 //!
-//! It holds all of a version but its value, so that counts, key lists and most conditions need no storage. Versions of
-//! the past lie in storage only (see [`crate::storage::RevisionReader::versions_at`]).
+//! The index holds everything about a version except its value, so counts, key listings and most comparisons
+//! do not touch storage. Past versions are only in storage (see
+//! [`crate::storage::RevisionReader::versions_at`]).
 
 use std::collections::BTreeMap;
 
@@ -9,21 +10,21 @@ use bytes::Bytes;
 
 use crate::{Event, EventKind, KeyRange, Point};
 
-/// One version of a key.
+/// The metadata of one version of a key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Version {
-    /// When.
+    /// The event that wrote this version.
     pub at: Point,
-    /// Revision of the creation; 0 in a deletion.
+    /// Revision at which the key was created, or 0 for a deletion.
     pub create_revision: i64,
-    /// Puts since creation; 0 in a deletion.
+    /// Number of puts since the key was created, or 0 for a deletion.
     pub version: i64,
-    /// Lease; 0: none.
+    /// ID of the attached lease, or 0 for none.
     pub lease: i64,
 }
 
 impl Version {
-    /// All of an event but its key and value.
+    /// Extracts the version metadata from an event.
     pub fn of(at: Point, event: &Event) -> Version {
         match event.kind {
             EventKind::Delete => Version {
@@ -41,7 +42,7 @@ impl Version {
         }
     }
 
-    /// Whether the key does not exist from here on.
+    /// Whether this version is a tombstone.
     pub fn is_deletion(&self) -> bool {
         self.version == 0
     }
@@ -54,15 +55,15 @@ pub struct KeyIndex {
 }
 
 impl KeyIndex {
-    /// Builds it from live keys; quickest when they come in order. The keys must own their memory, not share a block
-    /// of something larger.
+    /// Builds the index from the live keys. This is fastest if they are sorted. Each key must own its
+    /// allocation, or it would keep a larger buffer alive.
     pub(crate) fn load<E>(keys: impl Iterator<Item = Result<(Bytes, Version), E>>) -> Result<KeyIndex, E> {
         Ok(KeyIndex {
             keys: keys.collect::<Result<_, E>>()?,
         })
     }
 
-    /// Makes a version the newest of its key; the one before, if the key existed.
+    /// Makes `version` the latest version of `key`. Returns the previous version if the key existed.
     pub(crate) fn record(&mut self, key: &Bytes, version: Version) -> Option<Version> {
         if version.is_deletion() {
             return self.keys.remove(key.as_ref());
@@ -72,17 +73,17 @@ impl KeyIndex {
                 assert!(current.at < version.at, "versions are recorded in order");
                 Some(std::mem::replace(current, version))
             }
-            // A copy: `key` is a slice of a whole request, which must not stay in memory for it.
+            // Copy the key: it is a slice of a whole request, and would keep that buffer alive.
             None => self.keys.insert(Bytes::copy_from_slice(key), version),
         }
     }
 
-    /// The current version of `key`, if it exists.
+    /// Returns the current version of `key`, if it exists.
     pub fn get(&self, key: &[u8]) -> Option<Version> {
         self.keys.get(key).copied()
     }
 
-    /// The keys of a range, in order, with their current versions.
+    /// Iterates over the keys of a range in order, with their current versions.
     pub fn range<'a>(&'a self, keys: &'a KeyRange) -> impl Iterator<Item = (&'a Bytes, Version)> + 'a {
         keys.bounds()
             .into_iter()
@@ -90,12 +91,11 @@ impl KeyIndex {
             .map(|(key, version)| (key, *version))
     }
 
-    /// Live keys.
+    /// Returns the number of live keys.
     pub fn len(&self) -> usize {
         self.keys.len()
     }
 
-    /// Whether there is no live key.
     pub fn is_empty(&self) -> bool {
         self.keys.is_empty()
     }

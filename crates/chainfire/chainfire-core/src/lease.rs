@@ -1,5 +1,7 @@
-//! Leases and the keys that hang on them. When they run out is not part of the replicated state, but for what is
-//! left of those whose owners seem gone (see [`crate::timers`]).
+//! Leases and the keys attached to them.
+//!
+//! Deadlines are not part of the replicated state. Only the remaining time of leases that are not being
+//! renewed is checkpointed (see [`crate::timers`]).
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -7,31 +9,33 @@ use bytes::Bytes;
 
 use crate::OpError;
 
-/// Longest time to live, seconds (etcd's limit).
+/// Maximum TTL, the same as etcd's.
 pub const MAX_LEASE_TTL_S: i64 = 9_000_000_000;
-/// Shortest time to live, seconds: one and a half election timeouts, rounded up. Shorter wishes are raised to it.
+/// Minimum TTL: one and a half election timeouts, rounded up. A shorter requested TTL is raised to this.
 pub const MIN_LEASE_TTL_S: i64 = 2;
 
-/// A lease.
+/// The replicated state of a lease.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Lease {
-    /// Which of the leases that had its id this is: rises with each grant. 0: granted by an earlier release.
+    /// Distinguishes leases that have had the same ID, and increases with each grant. It is 0 if an earlier
+    /// release granted the lease.
     pub life: u64,
-    /// Seconds it lives after each renewal.
+    /// Time to live after each renewal.
     pub ttl_s: i64,
-    /// Seconds that the next leader gives it; 0: all of them.
+    /// The checkpointed remaining time, which a new leader starts from. 0 means the full TTL.
     pub remaining_s: i64,
-    /// Its keys.
+    /// The keys that are deleted when the lease ends.
     pub keys: BTreeSet<Bytes>,
 }
 
-/// A lease as the leader that decided about it saw it. Its id may have been revoked and granted again before the decision
-/// is applied; the new lease is not meant.
+/// Identifies the lease that a leader decided to expire or checkpoint.
+///
+/// The ID alone is not enough: it may be revoked and granted again before the decision is applied, and the
+/// new lease must not be affected.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct LeaseLife {
-    /// Id.
     pub id: i64,
-    /// Which of the leases with that id; `None`: any (leaders of earlier releases do not say).
+    /// The lease's generation. `None` matches any, because leaders of earlier releases do not send one.
     pub life: Option<u64>,
 }
 
@@ -41,10 +45,9 @@ impl LeaseLife {
     }
 }
 
-/// What is stored of a lease, without its keys.
+/// The persisted form of a lease, without its keys.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct SavedLease {
-    /// Id.
     pub id: i64,
     /// See [`Lease::life`].
     pub life: u64,
@@ -61,7 +64,7 @@ pub struct Leases {
 }
 
 impl Leases {
-    /// Creates a lease; the time to live it got.
+    /// Creates a lease, and returns the TTL that was granted.
     pub(crate) fn grant(&mut self, id: i64, ttl_s: i64, life: u64) -> Result<i64, OpError> {
         if id == 0 {
             return Err(OpError::LeaseNotFound);
@@ -85,7 +88,7 @@ impl Leases {
         Ok(ttl_s)
     }
 
-    /// Puts back a lease from storage, without its keys (they come with the pairs).
+    /// Restores a lease from storage. Its keys are attached later, when the key index is loaded.
     pub(crate) fn restore(&mut self, saved: SavedLease) {
         self.leases.insert(
             saved.id,
@@ -98,7 +101,8 @@ impl Leases {
         );
     }
 
-    /// Stores how much time is left of a lease, or clears it (0). What is to be stored of it, if there is such a lease.
+    /// Records a lease's remaining time, or clears it if `remaining_s` is 0. Returns the record to persist,
+    /// or `None` if the lease no longer exists.
     pub(crate) fn checkpoint(&mut self, of: LeaseLife, remaining_s: i64) -> Option<SavedLease> {
         let lease = self.leases.get_mut(&of.id).filter(|lease| of.is(lease))?;
         lease.remaining_s = remaining_s.clamp(0, lease.ttl_s);
@@ -110,7 +114,7 @@ impl Leases {
         })
     }
 
-    /// Whether the lease that somebody decided about is still there, and not another one under its id.
+    /// Whether the referenced lease still exists, and has not been replaced by another with the same ID.
     pub(crate) fn lives(&self, of: LeaseLife) -> bool {
         self.leases.get(&of.id).is_some_and(|lease| of.is(lease))
     }
@@ -121,7 +125,7 @@ impl Leases {
 
     pub(crate) fn attach(&mut self, id: i64, key: &Bytes) {
         if let Some(lease) = self.leases.get_mut(&id) {
-            // A copy, for the same reason as in the key index.
+            // Copy the key, so that it does not keep the whole request buffer alive.
             lease.keys.insert(Bytes::copy_from_slice(key));
         }
     }
@@ -132,22 +136,19 @@ impl Leases {
         }
     }
 
-    /// A lease.
     pub fn get(&self, id: i64) -> Option<&Lease> {
         self.leases.get(&id)
     }
 
-    /// All leases by id.
+    /// Iterates over all leases in order of ID.
     pub fn iter(&self) -> impl Iterator<Item = (i64, &Lease)> {
         self.leases.iter().map(|(id, lease)| (*id, lease))
     }
 
-    /// How many.
     pub fn len(&self) -> usize {
         self.leases.len()
     }
 
-    /// Whether there is none.
     pub fn is_empty(&self) -> bool {
         self.leases.is_empty()
     }

@@ -1,18 +1,23 @@
-//! Chainfire's state machine: etcd v3's keys, revisions, transactions, leases and watch matching, as pure functions.
+//! Chainfire's state machine: etcd v3's keys, revisions, transactions, leases and watch matching, as pure
+//! functions.
 //!
-//! What it deliberately does not know: tokio, gRPC, Raft, files, the clock (time is an input), randomness (ids are
-//! inputs), who is asking (it is told, [`auth::By`]). Values of past revisions lie behind [`storage::RevisionStore`].
+//! The crate deliberately does not depend on tokio, gRPC, Raft, files, the clock or randomness. Time, IDs and
+//! the caller's identity ([`auth::By`]) are inputs. The values of past revisions are behind the
+//! [`storage::RevisionStore`] trait.
 //!
-//! Entry points: [`Store::apply`] takes a committed [`Command`] and returns a [`Reply`] and the [`Event`]s it caused;
-//! [`Store::range`] reads; [`check`] validates a request before it is proposed; [`watch::Stream`] serves the watchers
-//! of one client from [`watch::EventRing`] and storage; [`timers::LeaseTimers`] says which leases have run out.
+//! Entry points:
+//! - [`Store::apply`] applies a committed [`Command`], and returns a [`Reply`] and the resulting [`Event`]s.
+//! - [`Store::range`] reads keys.
+//! - [`check`] validates a request before it is proposed.
+//! - [`watch::Stream`] serves one client's watchers from the [`watch::EventRing`] and from storage.
+//! - [`timers::LeaseTimers`] reports which leases have expired.
 //!
 //! Invariants:
-//! 1. the same commands in the same order give the same state, replies and events on every member;
-//! 2. the revision starts at 1 and grows by exactly one with each command that changes a key, and by none otherwise
-//!    (a batch of expired leases counts as one command for each lease that had keys);
-//! 3. a command either has all of its effect or none: whatever can fail is checked before the first change;
-//! 4. no error is an accident: each is a row of [`error::TABLE`], with etcd's code and text where etcd has it.
+//! 1. The same commands in the same order produce the same state, replies and events on every member.
+//! 2. The revision starts at 1, and increases by exactly one for each command that changes a key and at no
+//!    other time. A batch of expired leases counts as one command for each lease that had keys.
+//! 3. Commands are atomic: everything that can fail is checked before the first change.
+//! 4. Every error is a row of [`error::TABLE`], with etcd's code and text where etcd has the same error.
 
 mod alarm;
 pub mod auth;

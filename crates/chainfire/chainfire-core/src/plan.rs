@@ -1,5 +1,5 @@
-//! How a range is answered in two steps: what the index in memory knows is picked under the store's lock, values and
-//! versions of the past are fetched from storage without it.
+//! Executes range reads in two steps. Planning uses the in-memory index under the store's lock. Fetching then
+//! reads values and past versions from storage without the lock.
 
 use std::ops::ControlFlow;
 
@@ -11,10 +11,10 @@ use crate::{
     storage::RevisionReader,
 };
 
-/// A range, resolved as far as the index can.
+/// A range read that has been resolved as far as the index allows.
 #[derive(Debug, Clone)]
 pub struct RangePlan {
-    /// The store's revision when it was made.
+    /// The store's revision when the plan was made.
     now: i64,
     range: Range,
     picked: Picked,
@@ -22,17 +22,17 @@ pub struct RangePlan {
 
 #[derive(Debug, Clone)]
 enum Picked {
-    /// At the newest revision: these versions.
+    /// A read at the current revision, with the versions selected from the index.
     Now {
         count: i64,
         entries: Vec<(Bytes, Version)>,
     },
-    /// At this revision of the past, which only storage knows.
+    /// A read at this past revision, which only storage can resolve.
     Past(i64),
 }
 
 impl RangePlan {
-    /// Resolves a range at the newest revision.
+    /// Plans a read at the current revision.
     pub(crate) fn now<'a>(
         range: &Range,
         now: i64,
@@ -52,7 +52,7 @@ impl RangePlan {
         }
     }
 
-    /// Leaves a range of the past to storage.
+    /// Plans a read at the past revision `at`.
     pub(crate) fn past(range: &Range, now: i64, at: i64) -> RangePlan {
         RangePlan {
             now,
@@ -61,7 +61,7 @@ impl RangePlan {
         }
     }
 
-    /// Pairs that fetching will look at in storage; `usize::MAX` when nobody can tell.
+    /// Returns the number of pairs that fetching will read from storage, or `usize::MAX` if that is unknown.
     pub fn cost(&self) -> usize {
         match &self.picked {
             Picked::Now { entries, .. } => entries.len(),
@@ -70,7 +70,8 @@ impl RangePlan {
         }
     }
 
-    /// Fetches the rest. `None` when compaction has overtaken the plan: plan again.
+    /// Completes the read from storage. Returns `None` if compaction has since removed data that the plan
+    /// needs; the caller must then plan again.
     pub fn fetch<S: RevisionReader>(self, storage: &S) -> Result<Option<RangeOutcome>, S::Error> {
         let (count, entries) = match self.picked {
             Picked::Now { count, entries } => (count, entries),
@@ -90,10 +91,10 @@ impl RangePlan {
     }
 }
 
-/// A stretch of a range in order of keys, resolved without looking at what follows it.
+/// One page of a range in key order. Unlike [`RangePlan`], it does not visit or count the rest of the range.
 #[derive(Debug, Clone)]
 pub struct Page {
-    /// Revision of the store when it was made.
+    /// The store's revision when the page was planned.
     pub now: i64,
     stretch: Stretch,
 }
@@ -104,7 +105,7 @@ enum Stretch {
         entries: Vec<(Bytes, Version)>,
         more: bool,
     },
-    /// So many of these keys, at this revision of the past.
+    /// Up to `limit` keys of the range, at the past revision `at`.
     Past { keys: KeyRange, at: i64, limit: usize },
 }
 
@@ -134,8 +135,8 @@ impl Page {
         }
     }
 
-    /// Fetches pairs until they weigh `max_bytes` (one pair at least), and whether pairs follow. `None` when compaction has
-    /// overtaken it.
+    /// Fetches at least one pair, and stops once the pairs total `max_bytes`. Also returns whether more pairs
+    /// follow. Returns `None` if compaction has since removed data that the page needs.
     pub fn fetch<S: RevisionReader>(
         self,
         storage: &S,
@@ -182,10 +183,10 @@ impl Page {
     }
 }
 
-/// Counts all of a range and keeps what may be part of the answer.
+/// Counts all keys of a range, and collects those that may be in the response.
 struct Picker<'a> {
     range: &'a Range,
-    /// Entries needed at most.
+    /// Maximum number of entries to collect.
     keep: usize,
     count: i64,
     entries: Vec<(Bytes, Version)>,
@@ -193,8 +194,9 @@ struct Picker<'a> {
 
 impl<'a> Picker<'a> {
     fn new(range: &'a Range) -> Picker<'a> {
-        // With an order or a filter everything is looked at; else one pair more than wanted tells `more`. A sort
-        // target without an order sorts what the limit let through: odd, and etcd's way.
+        // Sorting and filtering need every entry. Otherwise one entry beyond the limit is enough to determine
+        // `more`. With a sort target but no sort order, the limit applies before sorting; that is what etcd
+        // does.
         let keep = if range.count_only {
             0
         } else if range.sort_order != SortOrder::None || is_filtered(range) {
@@ -218,6 +220,8 @@ impl<'a> Picker<'a> {
     }
 }
 
+/// Sorts the entries, applies the limit and fetches the values. Returns `None` if a value has been reclaimed
+/// by compaction.
 fn finish<S: RevisionReader>(
     range: &Range,
     now: i64,
@@ -231,6 +235,7 @@ fn finish<S: RevisionReader>(
     } else {
         count
     };
+    // Sorting by value needs every value, so in that case the limit applies only after fetching.
     let by_value = sort(range, &mut entries);
     if by_value.is_none() {
         entries.truncate(limit.saturating_add(1));
@@ -308,7 +313,8 @@ fn passes(range: &Range, version: &Version) -> bool {
         )
 }
 
-/// Sorts by what the index knows; else says in which order the values are to be sorted.
+/// Sorts `entries` if the index has the sort target. If the target is the value, returns the order for the
+/// caller to apply after fetching.
 fn sort(range: &Range, entries: &mut [(Bytes, Version)]) -> Option<SortOrder> {
     let order = match (range.sort_order, range.sort_target) {
         (SortOrder::None, SortTarget::Key) => return None,
@@ -331,7 +337,8 @@ fn sort(range: &Range, entries: &mut [(Bytes, Version)]) -> Option<SortOrder> {
     None
 }
 
-/// The revision that a read asks for (0 or less: the newest), if it can be read.
+/// Resolves a requested revision, where 0 or less means the current one. Fails if it is in the future or has
+/// been compacted.
 pub(crate) fn readable(revision: i64, now: i64, compacted: i64) -> Result<i64, OpError> {
     let at = if revision <= 0 { now } else { revision };
     if at > now {

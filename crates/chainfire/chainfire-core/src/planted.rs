@@ -1,29 +1,28 @@
-//! Bugs on purpose: a test switches one on and must find it. Without the feature `planted-bugs`, which only test builds
-//! have, nothing of this is compiled and `is` is a constant.
+//! Deliberate bugs that verify the tests: a test enables one and must detect it. Only test builds have the
+//! `planted-bugs` feature. Without it, `is` is always false and the bugs are optimized away.
 
-/// A bug.
+/// A deliberate bug that applies to the whole process.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(u8)]
 pub enum Bug {
-    /// A range sorted by another target than the key, without an order, descends.
+    /// A range with a sort target other than the key, but no sort order, is sorted in descending order.
     SortDescends = 1,
-    /// The count of a range ends at its limit.
+    /// A range's count is capped at its limit.
     CountLimited,
-    /// A deletion of nothing takes a revision.
+    /// A delete that matches no key increments the revision.
     EmptyDeleteCounts,
-    /// A value is found equal to that of a missing key.
+    /// A value comparison succeeds for a missing key.
     MissingValueHolds,
-    /// A range in a transaction does not see the writes before it.
+    /// A range in a transaction does not see the transaction's earlier writes.
     ReadsPast,
-    /// A key that is put without its lease stays on it.
+    /// A key stays attached to its old lease when it is put without that lease.
     StaysAttached,
-    /// Compaction takes the version that its revision shows.
+    /// Compaction reclaims the version that is visible at the compacted revision.
     CompactsTooMuch,
-    /// A watcher is not told of deletions.
+    /// Watchers do not receive delete events.
     DeletionUntold,
 }
 
-/// All of them.
 pub const ALL: [Bug; 8] = [
     Bug::SortDescends,
     Bug::CountLimited,
@@ -36,7 +35,7 @@ pub const ALL: [Bug; 8] = [
 ];
 
 impl Bug {
-    /// Its name, as [`plant`] takes it.
+    /// Returns the name that [`plant`] accepts.
     pub const fn name(self) -> &'static str {
         match self {
             Bug::SortDescends => "sort-descends",
@@ -54,7 +53,7 @@ impl Bug {
 #[cfg(feature = "planted-bugs")]
 static PLANTED: std::sync::atomic::AtomicU8 = std::sync::atomic::AtomicU8::new(0);
 
-/// Switches a bug on for the rest of the process; false when there is none of this name.
+/// Enables a bug for the rest of the process. Returns `false` if no bug has this name.
 #[cfg(feature = "planted-bugs")]
 pub fn plant(name: &str) -> bool {
     let bug = ALL.into_iter().find(|bug| bug.name() == name);
@@ -64,13 +63,13 @@ pub fn plant(name: &str) -> bool {
     bug.is_some()
 }
 
-/// Whether this bug is switched on.
+/// Whether this bug is enabled.
 #[cfg(feature = "planted-bugs")]
 pub(crate) fn is(bug: Bug) -> bool {
     PLANTED.load(std::sync::atomic::Ordering::Relaxed) == bug as u8
 }
 
-/// Whether this bug is switched on.
+/// Always false without the `planted-bugs` feature.
 #[cfg(not(feature = "planted-bugs"))]
 pub(crate) const fn is(_bug: Bug) -> bool {
     false

@@ -1,4 +1,4 @@
-//! Ranges of keys as etcd writes them: a key and an end that may be empty, `\0`, or exclusive.
+//! Key ranges in etcd's notation: a start key, and a range end that is empty, `\0` or an exclusive bound.
 
 use std::ops::Bound;
 
@@ -16,7 +16,7 @@ pub struct KeyRange {
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum End {
-    /// Only the start itself.
+    /// The range holds only its start key.
     Single,
     /// Every key from the start on.
     Unbounded,
@@ -25,7 +25,8 @@ enum End {
 }
 
 impl KeyRange {
-    /// From the two fields of a request: no end means one key, the end `\0` means everything from `key` on.
+    /// Creates a range from a request's fields. An empty `range_end` means the single key `key`, and `\0`
+    /// means every key from `key` on.
     pub fn new(key: Bytes, range_end: Bytes) -> KeyRange {
         let end = match range_end.as_ref() {
             [] => End::Single,
@@ -35,7 +36,7 @@ impl KeyRange {
         KeyRange { start: key, end }
     }
 
-    /// One key.
+    /// Creates a range that holds only `key`.
     pub fn single(key: Bytes) -> KeyRange {
         KeyRange {
             start: key,
@@ -43,12 +44,12 @@ impl KeyRange {
         }
     }
 
-    /// Whether it can only hold its first key.
+    /// Whether this is a single-key range.
     pub fn is_single(&self) -> bool {
         self.end == End::Single
     }
 
-    /// The key that ends a range, exclusive; `None` when nothing does, and for a single key.
+    /// Returns the exclusive end, or `None` for an unbounded or single-key range.
     pub(crate) fn end_before(&self) -> Option<&Bytes> {
         match &self.end {
             End::Single | End::Unbounded => None,
@@ -56,7 +57,7 @@ impl KeyRange {
         }
     }
 
-    /// The same range in memory of its own.
+    /// Copies the range into its own allocations, so that it does not keep a larger buffer alive.
     pub fn to_owned_bytes(&self) -> KeyRange {
         let end = match &self.end {
             End::Before(end) => End::Before(Bytes::copy_from_slice(end)),
@@ -68,7 +69,7 @@ impl KeyRange {
         }
     }
 
-    /// What of it lies after `key`, which is in it.
+    /// Returns the part of the range that follows `key`. The range must contain `key`.
     pub fn after(&self, key: &[u8]) -> KeyRange {
         let mut next = Vec::with_capacity(key.len() + 1);
         next.extend_from_slice(key);
@@ -76,19 +77,17 @@ impl KeyRange {
         KeyRange {
             start: next.into(),
             end: match &self.end {
-                // Nothing does: an end that is not after its start.
+                // Nothing follows a single key. An end that is not after the start makes the range empty.
                 End::Single => End::Before(Bytes::new()),
                 end => end.clone(),
             },
         }
     }
 
-    /// Its first key.
     pub fn start(&self) -> &Bytes {
         &self.start
     }
 
-    /// Whether `key` lies in it.
     pub fn contains(&self, key: &[u8]) -> bool {
         key >= self.start.as_ref()
             && match &self.end {
@@ -98,12 +97,12 @@ impl KeyRange {
             }
     }
 
-    /// Whether it holds no key at all (its end is not after its start).
+    /// Whether the range holds no keys, because its end is not after its start.
     pub fn is_empty(&self) -> bool {
         matches!(&self.end, End::Before(end) if *end <= self.start)
     }
 
-    /// Whether every key of it begins with `prefix`.
+    /// Whether every key in the range starts with `prefix`.
     pub fn within_prefix(&self, prefix: &[u8]) -> bool {
         if !self.start.starts_with(prefix) {
             return prefix.is_empty();
@@ -118,7 +117,7 @@ impl KeyRange {
         }
     }
 
-    /// Whether some key of it begins with `prefix`.
+    /// Whether any key in the range starts with `prefix`.
     pub fn touches_prefix(&self, prefix: &[u8]) -> bool {
         if self.is_empty() {
             return false;
@@ -135,7 +134,8 @@ impl KeyRange {
             }
     }
 
-    /// As bounds of an ordered map; `None` for the empty range, whose bounds such maps refuse.
+    /// Returns the bounds for querying an ordered map, or `None` for an empty range, whose bounds could make
+    /// such a query panic.
     pub fn bounds(&self) -> Option<Bounds<'_>> {
         if self.is_empty() {
             return None;
@@ -149,7 +149,8 @@ impl KeyRange {
     }
 }
 
-/// The smallest key after all keys with this prefix; `None` when there is none.
+/// Returns the smallest key that is greater than every key with this prefix, or `None` if there is no such
+/// key.
 fn prefix_end(prefix: &[u8]) -> Option<Vec<u8>> {
     let mut end = prefix.to_vec();
     while let Some(last) = end.pop() {

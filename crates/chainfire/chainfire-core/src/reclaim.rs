@@ -1,9 +1,12 @@
-//! What compaction lets go. It only moves a mark; whoever keeps the events walks those up to the mark in order, and
-//! each one says by itself what it made superfluous: the version that it replaced, and, if it is a deletion, itself.
+//! Decides which events may be deleted after a compaction.
+//!
+//! Compaction itself only advances the compacted revision. The storage layer later scans the events up to
+//! that revision in order. Each event makes the version that it replaced obsolete, and a delete event is also
+//! obsolete itself.
 //!
 //! ```text
 //!   revisions     1 ........ from ........ compacted ........ newest
-//!                 walked before │  walked now  │   kept whole
+//!                 earlier scans │  this scan   │   retained
 //! ```
 
 use crate::{
@@ -11,11 +14,12 @@ use crate::{
     planted::{self, Bug},
 };
 
-/// The points that nobody can see any more because of the event at `at`, once everything before `compacted` is
-/// forgotten. `at` must not lie after `compacted`.
+/// Returns the events that the event at `at` makes obsolete, given that all revisions before `compacted` are
+/// unreadable. `at` must not be after `compacted`.
 ///
-/// Every event made exactly at `compacted` stays, since a watcher may begin there: a deletion, and also a put that the same
-/// revision undid (nested transactions can do that). The next walk begins with the events of `compacted` again.
+/// Every event at exactly `compacted` is retained, because a watcher may start there. That includes deletes,
+/// and a put that the same revision overwrote, which nested transactions can do. The next scan therefore
+/// starts with the events of `compacted` again.
 pub fn superfluous(at: Point, event: &Event, compacted: i64) -> impl Iterator<Item = Point> {
     assert!(at.main <= compacted, "only what is compacted is reclaimed");
     let own = (event.kind == EventKind::Delete && at.main < compacted || planted::is(Bug::CompactsTooMuch))

@@ -1,4 +1,4 @@
-//! What is asked and what is answered. Fields mean what etcd's fields of the same names mean.
+//! Commands, requests and their replies. Fields have the same meaning as etcd's fields of the same name.
 
 use bytes::Bytes;
 
@@ -7,16 +7,14 @@ use crate::{Alarm, KeyRange, KeyValue, LeaseLife, OpError, auth::AuthCommand};
 /// Direction of a sorted range.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum SortOrder {
-    /// As the keys lie; on another target than the key it means ascending.
+    /// Key order. With a sort target other than the key, this means ascending.
     #[default]
     None,
-    /// Smallest first.
     Ascend,
-    /// Largest first.
     Descend,
 }
 
-/// What a range is sorted by.
+/// The field by which a range is sorted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 #[expect(missing_docs, reason = "the names are the fields of a pair")]
 pub enum SortTarget {
@@ -28,7 +26,7 @@ pub enum SortTarget {
     Value,
 }
 
-/// A read.
+/// A read request: etcd's `RangeRequest`. A limit or a revision bound of 0 is disabled.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[expect(
     missing_docs,
@@ -49,7 +47,7 @@ pub struct Range {
 }
 
 impl Range {
-    /// All of `keys` now.
+    /// Creates a request for all of `keys` at the current revision.
     pub fn of(keys: KeyRange) -> Range {
         Range {
             keys,
@@ -67,20 +65,19 @@ impl Range {
     }
 }
 
-/// Answer to a [`Range`].
+/// The result of a [`Range`].
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct RangeOutcome {
-    /// Store revision at which it was answered.
+    /// The store's revision at the time of the read.
     pub revision: i64,
-    /// The pairs.
     pub kvs: Vec<KeyValue>,
-    /// The limit cut the answer short.
+    /// Whether the limit truncated the result.
     pub more: bool,
-    /// Size of the whole range.
+    /// Number of keys in the whole range, regardless of the limit.
     pub count: i64,
 }
 
-/// A write of one key.
+/// A request to write one key: etcd's `PutRequest`.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 #[expect(missing_docs, reason = "etcd's PutRequest, field by field")]
 pub struct Put {
@@ -92,16 +89,16 @@ pub struct Put {
     pub ignore_lease: bool,
 }
 
-/// Answer to a [`Put`].
+/// The result of a [`Put`].
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct PutOutcome {
-    /// Its revision.
+    /// The revision of the write.
     pub revision: i64,
-    /// The pair before, if asked for.
+    /// The previous key-value pair, if it was requested.
     pub prev_kv: Option<KeyValue>,
 }
 
-/// A deletion.
+/// A request to delete keys: etcd's `DeleteRangeRequest`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[expect(missing_docs, reason = "etcd's DeleteRangeRequest, field by field")]
 pub struct DeleteRange {
@@ -109,14 +106,14 @@ pub struct DeleteRange {
     pub prev_kv: bool,
 }
 
-/// Answer to a [`DeleteRange`].
+/// The result of a [`DeleteRange`].
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct DeleteOutcome {
-    /// Store revision afterwards.
+    /// The store's revision after the delete.
     pub revision: i64,
-    /// Keys deleted.
+    /// Number of keys deleted.
     pub deleted: i64,
-    /// The pairs before, if asked for.
+    /// The deleted key-value pairs, if they were requested.
     pub prev_kvs: Vec<KeyValue>,
 }
 
@@ -130,7 +127,7 @@ pub enum CompareOp {
     NotEqual,
 }
 
-/// What of a pair is compared with what.
+/// The field of a key to compare, and the value to compare it with.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[expect(missing_docs, reason = "the names are the fields of a pair")]
 pub enum CompareTarget {
@@ -141,7 +138,7 @@ pub enum CompareTarget {
     Lease(i64),
 }
 
-/// A condition on every pair of a range.
+/// A condition that must hold for every key in a range.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[expect(missing_docs, reason = "the names say it")]
 pub struct Compare {
@@ -158,11 +155,12 @@ pub enum Op {
     Put(Put),
     Delete(DeleteRange),
     Txn(Txn),
-    /// A message that names no operation: refused by [`crate::check`], with etcd's odd error.
+    /// A request message with no operation set. [`crate::check`] rejects it with "key not found", as etcd
+    /// does.
     Nothing,
 }
 
-/// A transaction.
+/// A transaction: etcd's `TxnRequest`.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 #[expect(missing_docs, reason = "etcd's TxnRequest, field by field")]
 pub struct Txn {
@@ -182,18 +180,18 @@ impl Txn {
     }
 }
 
-/// Answer to a [`Txn`].
+/// The result of a [`Txn`].
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct TxnOutcome {
-    /// Store revision afterwards; 0 in a nested transaction, as etcd has it.
+    /// The store's revision after the transaction. As in etcd, it is 0 for a nested transaction.
     pub revision: i64,
     /// Whether the conditions held.
     pub succeeded: bool,
-    /// One for each operation of the branch that ran.
+    /// One reply for each operation of the branch that ran.
     pub replies: Vec<OpReply>,
 }
 
-/// Answer to an [`Op`].
+/// The result of an [`Op`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[expect(missing_docs, reason = "the names say it")]
 pub enum OpReply {
@@ -203,7 +201,7 @@ pub enum OpReply {
     Txn(TxnOutcome),
 }
 
-/// What the log carries.
+/// A command in the Raft log.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Command {
     /// Write a key.
@@ -212,51 +210,41 @@ pub enum Command {
     Delete(DeleteRange),
     /// Run a transaction.
     Txn(Txn),
-    /// Forget history before this revision.
+    /// Discard the history before a revision.
     Compact {
-        /// The revision; itself stays readable.
+        /// The oldest revision that stays readable.
         revision: i64,
     },
     /// Create a lease.
     LeaseGrant {
-        /// Its id, not 0: whoever proposes chooses.
+        /// The ID, which the proposer chooses. It must not be 0.
         id: i64,
-        /// Seconds.
         ttl_s: i64,
-        /// A number that no earlier lease of this id had (see [`crate::Lease::life`]).
+        /// A number that no earlier lease with this ID had (see [`crate::Lease::life`]).
         life: u64,
     },
-    /// End a lease by request.
-    LeaseRevoke {
-        /// Its id.
-        id: i64,
-    },
-    /// Store what is left of leases for the next leader: leases and seconds; 0 clears. Those that are gone are skipped.
+    /// End a lease at a client's request.
+    LeaseRevoke { id: i64 },
+    /// Record the remaining time of leases for the next leader. Leases that no longer exist are skipped.
     LeaseCheckpoint {
-        /// They.
+        /// Each lease with its remaining seconds. 0 clears the checkpoint.
         leases: Vec<(LeaseLife, i64)>,
     },
-    /// End all leases that ran out, in one entry. Those that are gone are skipped.
-    LeaseExpire {
-        /// They.
-        leases: Vec<LeaseLife>,
-    },
-    /// Change users, roles or permissions, or give out a token.
+    /// End a batch of expired leases in one log entry. Leases that no longer exist are skipped.
+    LeaseExpire { leases: Vec<LeaseLife> },
+    /// Change users, roles or permissions, or issue a token.
     Auth(AuthCommand),
-    /// Switch alarms on or off.
+    /// Raise or clear an alarm.
     Alarm(AlarmChange),
 }
 
-/// A change of alarms.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum AlarmChange {
-    /// Switch one on.
     Raise(Alarm),
-    /// Switch one off.
     Clear(Alarm),
 }
 
-/// Answer to a [`Command`].
+/// The result of a [`Command`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[expect(missing_docs, reason = "the names say it")]
 pub enum Reply {

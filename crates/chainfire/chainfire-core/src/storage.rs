@@ -1,4 +1,4 @@
-//! Where the changes of all revisions are kept: behind a trait, with an implementation in memory.
+//! The traits through which the store reads and writes its event history, and an in-memory implementation.
 
 use std::{collections::BTreeMap, ops::ControlFlow};
 
@@ -6,25 +6,27 @@ use bytes::Bytes;
 
 use crate::{Event, KeyRange, Point, Version, reclaim::superfluous};
 
-/// Reads the [`Event`] kept for each [`Point`] that has not been reclaimed.
+/// Reads the [`Event`] stored at each [`Point`] that has not been reclaimed.
 pub trait RevisionReader {
-    /// Why storage failed. Fatal: the member stops.
+    /// A storage failure. It is fatal: the member stops.
     type Error: std::error::Error + Send + Sync + 'static;
 
-    /// The event at a point.
+    /// Returns the event at `at`, if it is still stored.
     fn get(&self, at: Point) -> Result<Option<Event>, Self::Error>;
 
-    /// The value of the event at a point.
+    /// Returns only the value of the event at `at`.
     fn value(&self, at: Point) -> Result<Option<Bytes>, Self::Error> {
         Ok(self.get(at)?.map(|event| event.kv.value))
     }
 
-    /// Up to `limit` events from a point on, in order.
+    /// Returns up to `limit` events in order, starting at `from`.
     fn scan(&self, from: Point, limit: usize) -> Result<Vec<(Point, Event)>, Self::Error>;
 
-    /// Shows the keys of a range that existed at the end of `revision`, in order, with their versions then, until `show`
-    /// has enough. False, and
-    /// nothing or only a part shown, when that revision has been compacted away.
+    /// Calls `visit` with each key of the range that existed at the end of `revision`, and its version at
+    /// that time. Keys are visited in order until `visit` breaks.
+    ///
+    /// Returns `false` if `revision` has been compacted. Some keys may already have been visited in that
+    /// case.
     fn versions_at(
         &self,
         keys: &KeyRange,
@@ -33,38 +35,37 @@ pub trait RevisionReader {
     ) -> Result<bool, Self::Error>;
 }
 
-/// Keeps the events.
+/// Writable event storage.
 ///
-/// Writes made through it must be visible to its own reads at once, and must become durable together with whatever
-/// else the command changed (the server commits them in one batch).
+/// Writes must be visible to its own reads immediately. They must become durable atomically with the
+/// command's other changes; the server commits them in one batch.
 pub trait RevisionStore: RevisionReader {
-    /// Stores an event, the newest of its key.
+    /// Stores an event, which is the latest for its key.
     fn put(&mut self, at: Point, event: &Event) -> Result<(), Self::Error>;
 
-    /// Loses an event, for a bug on purpose (see [`crate::faulty`]).
+    /// Drops an event, to implement a planted bug (see [`crate::faulty`]).
     #[cfg(feature = "planted-bugs")]
     fn eat(&mut self, _at: Point) -> Result<(), Self::Error> {
         Ok(())
     }
 }
 
-/// Everything in memory.
+/// A [`RevisionStore`] that keeps all events in memory.
 #[derive(Debug, Default, Clone)]
 pub struct MemoryStore(BTreeMap<Point, Event>);
 
 impl MemoryStore {
-    /// Events kept.
+    /// Returns the number of stored events.
     pub fn len(&self) -> usize {
         self.0.len()
     }
 
-    /// Whether nothing is kept.
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
-    /// Drops what compaction to `compacted` lets go of the events from `from` on, at most `limit` of them; where to go
-    /// on, or `None` when everything has been walked.
+    /// Scans up to `limit` events starting at `from`, and removes the events that compaction to `compacted`
+    /// has made obsolete. Returns where to resume, or `None` when the scan is complete.
     pub fn reclaim(&mut self, from: Point, compacted: i64, limit: usize) -> Option<Point> {
         let walked: Vec<(Point, Event)> = self
             .0

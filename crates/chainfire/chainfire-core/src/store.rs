@@ -1,4 +1,4 @@
-//! The state: revisions, keys, leases; and how commands change it.
+//! The replicated state (revisions, keys, leases, auth and alarms), and how commands are applied to it.
 
 use bytes::Bytes;
 
@@ -12,7 +12,7 @@ use crate::{
     storage::RevisionStore,
 };
 
-/// The whole replicated state over some storage.
+/// The whole replicated state, with its event history in the storage `S`.
 #[derive(Debug, Clone)]
 pub struct Store<S> {
     storage: S,
@@ -20,49 +20,48 @@ pub struct Store<S> {
     leases: Leases,
     auth: Auth,
     revision: i64,
-    /// Revisions below are forgotten; -1 before the first compaction.
+    /// Oldest readable revision, or -1 before the first compaction.
     compacted: i64,
     alarms: Alarms,
     #[cfg(feature = "planted-bugs")]
     planted: Option<crate::faulty::PlantedBug>,
 }
 
-/// What has to be saved beside the events and the keys.
+/// The state that must be persisted in addition to the events and the keys.
 #[derive(Debug, Clone, Default)]
 pub struct Saved {
     /// Revision of the last change.
     pub revision: i64,
-    /// Oldest readable revision; -1 before the first compaction.
+    /// Oldest readable revision, or -1 before the first compaction.
     pub compacted: i64,
-    /// Leases.
     pub leases: Vec<SavedLease>,
-    /// Alarms that are on.
+    /// The active alarms.
     pub alarms: Vec<Alarm>,
 }
 
-/// What a command did.
+/// The reply to a command, and all of its effects.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Applied {
-    /// The answer for whoever proposed it.
+    /// The reply for the proposer.
     pub reply: Reply,
-    /// The changes, by revision, in order.
+    /// The events of each new revision, in order.
     pub changes: Vec<(i64, Vec<Event>)>,
     /// A lease that was granted.
     pub granted: Option<SavedLease>,
-    /// Leases whose remaining time was stored or cleared.
+    /// Leases whose remaining time was checkpointed or cleared.
     pub checkpoints: Vec<SavedLease>,
-    /// Leases that ended.
+    /// IDs of the leases that were revoked or expired.
     pub ended: Vec<i64>,
-    /// Revisions before this one were forgotten.
+    /// The new compacted revision, if the command was a compaction.
     pub compacted: Option<i64>,
-    /// Alarms that went on (true) or off.
+    /// Alarms that were raised (`true`) or cleared (`false`).
     pub alarms: Vec<(Alarm, bool)>,
     /// What changed in [`Store::auth`].
     pub auth: Vec<AuthChange>,
 }
 
 impl Applied {
-    /// A reply and nothing done yet.
+    /// Creates an outcome that has no effects yet.
     fn new(reply: Reply) -> Applied {
         Applied {
             reply,
@@ -77,10 +76,10 @@ impl Applied {
     }
 }
 
-/// Why a step failed.
+/// The reason why a store operation failed.
 #[derive(Debug)]
 pub enum Failure<E> {
-    /// The request cannot be done; nothing has changed.
+    /// The request was refused, and nothing has changed.
     Refused(OpError),
     /// Storage failed; the state is unusable.
     Storage(E),
@@ -93,7 +92,7 @@ impl<E> From<OpError> for Failure<E> {
 }
 
 impl<S: RevisionStore> Store<S> {
-    /// The state before any command, at revision 1.
+    /// Creates an empty store at revision 1.
     pub fn new(storage: S) -> Store<S> {
         Store {
             storage,
@@ -114,14 +113,14 @@ impl<S: RevisionStore> Store<S> {
         self.planted = bug;
     }
 
-    /// The bug that was planted.
+    /// Returns the planted bug, if any.
     #[cfg(feature = "planted-bugs")]
     pub fn planted(&self) -> Option<crate::faulty::PlantedBug> {
         self.planted
     }
 
-    /// Brings back the state from what was saved beside the events, and from the live keys, which come in order and own
-    /// their memory.
+    /// Rebuilds the store from the saved state and the live keys. The keys must be in order and own their
+    /// allocations. Auth is restored separately, with [`Store::restore_auth`].
     pub fn open(
         storage: S,
         saved: Saved,
@@ -147,7 +146,7 @@ impl<S: RevisionStore> Store<S> {
         })
     }
 
-    /// Makes an event its key's newest.
+    /// Records an event as the latest version of its key, and moves the key to the event's lease.
     fn index_event(&mut self, at: Point, event: &Event) {
         let key = &event.kv.key;
         if let Some(old) = self.index.record(key, Version::of(at, event))
@@ -158,10 +157,12 @@ impl<S: RevisionStore> Store<S> {
         self.leases.attach(event.kv.lease, key);
     }
 
-    /// Goes on at `revision`, far ahead, and forgets all history before it; keys and leases stay as they are. For a
-    /// state that becomes another cluster's first: a watcher with a revision of the old cluster, also one that this
-    /// state never had, is told that it is compacted. Auth's revision goes as far: a token of the old cluster, also one
-    /// made after this state was saved, is void.
+    /// Advances to `revision` and marks all earlier history as compacted. Keys and leases are unchanged.
+    ///
+    /// This is for a saved state that becomes the initial state of a new cluster. With `revision` far enough
+    /// ahead, a watcher that resumes at any revision of the old cluster gets a compaction error, even if this
+    /// state never reached that revision. The auth revision advances by the same amount, which invalidates
+    /// the old cluster's tokens, including those issued after this state was saved.
     pub fn jump(&mut self, revision: i64) {
         assert!(revision > self.revision, "revisions only grow");
         self.auth.revision += revision.abs_diff(self.revision);
@@ -169,57 +170,53 @@ impl<S: RevisionStore> Store<S> {
         self.compacted = revision;
     }
 
-    /// Revision of the last change.
+    /// Returns the revision of the last change.
     pub fn revision(&self) -> i64 {
         self.revision
     }
 
-    /// Oldest readable revision; -1 before the first compaction.
+    /// Returns the oldest readable revision, or -1 before the first compaction.
     pub fn compacted(&self) -> i64 {
         self.compacted
     }
 
-    /// The leases.
     pub fn leases(&self) -> &Leases {
         &self.leases
     }
 
-    /// The alarms.
     pub fn alarms(&self) -> &Alarms {
         &self.alarms
     }
 
-    /// Users, roles and permissions.
+    /// Returns the users, roles and permissions.
     pub fn auth(&self) -> &Auth {
         &self.auth
     }
 
-    /// Puts back what was stored of auth.
+    /// Replaces the auth state with one that was loaded from storage.
     pub fn restore_auth(&mut self, auth: Auth) {
         self.auth = auth;
     }
 
-    /// The storage.
     pub fn storage(&self) -> &S {
         &self.storage
     }
 
-    /// The storage, for whoever commits what has been written to it.
+    /// Gives mutable access to the storage, so that the caller can commit the pending writes.
     pub fn storage_mut(&mut self) -> &mut S {
         &mut self.storage
     }
 
-    /// The keys.
     pub fn index(&self) -> &KeyIndex {
         &self.index
     }
 
-    /// Resolves a range now, without touching storage.
+    /// Plans a range read at the current revision, without touching storage.
     pub fn plan(&self, range: &Range) -> Result<RangePlan, OpError> {
         self.plan_at(range, self.revision)
     }
 
-    /// Answers a range.
+    /// Executes a range read.
     pub fn range(&self, range: &Range) -> Result<RangeOutcome, Failure<S::Error>> {
         self.range_at(range, self.revision)
     }
@@ -232,7 +229,8 @@ impl<S: RevisionStore> Store<S> {
             .ok_or(Failure::Refused(OpError::Compacted))
     }
 
-    /// The first `limit` pairs of a range at a revision (0 or less: now), in order of keys.
+    /// Plans a read of the first `limit` pairs of a range, in key order. A `revision` of 0 or less means the
+    /// current one.
     pub fn page(&self, keys: &KeyRange, revision: i64, limit: usize) -> Result<Page, OpError> {
         let at = plan::readable(revision, self.revision, self.compacted)?;
         Ok(if at == self.revision {
@@ -251,8 +249,8 @@ impl<S: RevisionStore> Store<S> {
         })
     }
 
-    /// Applies a committed command on somebody's behalf: their rights are checked here and now, whatever was checked
-    /// before it was proposed.
+    /// Applies a committed command on behalf of a principal. Permissions are checked again here, at the
+    /// command's position in the log, because they may have changed since it was proposed.
     pub fn apply_by(&mut self, by: &By, command: &Command) -> Result<Applied, S::Error> {
         match self.auth.permit(by, &self.leases, command) {
             Ok(()) => self.apply(command),
@@ -260,10 +258,12 @@ impl<S: RevisionStore> Store<S> {
         }
     }
 
-    /// Applies a committed command of the members themselves. An error is of storage, and fatal; what the command
-    /// asked wrongly is in the reply.
+    /// Applies a committed command without checking permissions, as for the members' own commands.
+    ///
+    /// An `Err` is a fatal storage failure. An invalid command yields `Ok` with [`Reply::Refused`].
     pub fn apply(&mut self, command: &Command) -> Result<Applied, S::Error> {
         let before = self.revision;
+        // The reply is a placeholder, which is replaced below.
         let mut applied = Applied::new(Reply::Revoked);
         if let Some(error) = self.alarms.refuse(command) {
             applied.reply = Reply::Refused(error);
@@ -332,7 +332,7 @@ impl<S: RevisionStore> Store<S> {
         Ok(applied)
     }
 
-    /// Runs one revision's worth of writing.
+    /// Runs `run` with a writer for the next revision. The revision advances only if something was written.
     fn write(
         &mut self,
         applied: &mut Applied,
@@ -351,8 +351,8 @@ impl<S: RevisionStore> Store<S> {
         Ok(reply)
     }
 
-    /// Forgets the revisions before one: from now on they cannot be read. What they held is reclaimed later and apart
-    /// (see [`crate::reclaim`]).
+    /// Makes the revisions before `revision` unreadable. Their storage is reclaimed separately (see
+    /// [`crate::reclaim`]).
     fn compact(&mut self, revision: i64, applied: &mut Applied) -> Result<Reply, Failure<S::Error>> {
         if revision <= self.compacted {
             return Err(OpError::Compacted.into());
@@ -380,7 +380,8 @@ impl<S: RevisionStore> Store<S> {
         })
     }
 
-    /// Switches an alarm on or off; the alarms that the answer names: one switched on, or one that was on.
+    /// Raises or clears an alarm. Returns the alarms to list in the reply: the alarm itself, unless the
+    /// command cleared one that was not active.
     fn change_alarms(&mut self, change: AlarmChange, applied: &mut Applied) -> Vec<Alarm> {
         let (alarm, on, changed) = match change {
             AlarmChange::Raise(alarm) => (alarm, true, self.alarms.raise(alarm)),
@@ -392,7 +393,7 @@ impl<S: RevisionStore> Store<S> {
         (changed || on).then_some(alarm).into_iter().collect()
     }
 
-    /// Ends a lease and deletes its keys in one revision; false when there is no such lease.
+    /// Ends a lease and deletes its keys in one revision. Returns `false` if the lease does not exist.
     fn end_lease(&mut self, id: i64, applied: &mut Applied) -> Result<bool, S::Error> {
         let Some(lease) = self.leases.remove(id) else {
             return Ok(false);
@@ -414,21 +415,22 @@ impl<S: RevisionStore> Store<S> {
         }
     }
 
-    /// Answers a transaction that only reads.
+    /// Executes a read-only transaction.
     pub fn read_txn(&self, txn: &Txn) -> Result<TxnOutcome, Failure<S::Error>> {
         assert!(txn.is_read_only(), "only reading transactions bypass the log");
         crate::txn::read(self, txn)
     }
 }
 
-/// Collects the changes of one revision; they are in the index and in storage at once, so later steps see them.
+/// Collects the changes of one revision. Each change reaches the index and storage immediately, so later
+/// operations see it.
 pub(crate) struct Writer<'a, S> {
     pub(crate) store: &'a mut Store<S>,
     pub(crate) events: Vec<Event>,
 }
 
 impl<S: RevisionStore> Writer<'_, S> {
-    /// The revision that reads see now: the new one as soon as something was written.
+    /// Returns the revision that reads see: the new revision once something has been written.
     pub(crate) fn now(&self) -> i64 {
         self.store.revision + i64::from(!self.events.is_empty())
     }
@@ -449,7 +451,8 @@ impl<S: RevisionStore> Writer<'_, S> {
     }
 
     pub(crate) fn put(&mut self, put: &Put) -> Result<PutOutcome, Failure<S::Error>> {
-        // Checked before it was proposed; refused here too, whoever proposed it: storage cannot hold such a key.
+        // This was checked before the proposal, but storage cannot hold such a key, so do not rely on the
+        // proposer.
         check::storable(&put.key)?;
         let old = self.store.index.get(&put.key);
         if (put.ignore_value || put.ignore_lease) && old.is_none() {

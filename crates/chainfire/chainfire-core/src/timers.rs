@@ -1,46 +1,50 @@
-//! When leases run out, as the leader counts it, and what of it is worth writing down for the next leader.
+//! The leader's lease timers, which decide when leases expire and when to checkpoint their remaining time.
 //!
 //! ```text
-//!   renewed ─────────── half of its time ────── a quarter left ────── out
-//!      │  owners renew in this time  │ remaining time is stored │ again │ end is proposed
+//!   renewed ────────────────── half the TTL left ──────── a quarter left ──────── deadline
+//!      │  owners normally renew here  │ first checkpoint         │ second checkpoint   │ expiry is proposed
 //! ```
-//! Deadlines are not replicated. A new leader gives a lease the remaining time that was stored for it, and its full
-//! time when none is: so a lease never ends early, and one whose owner is gone does not begin anew with each leader.
-//! A lease whose remaining time is stored, or may be, is renewed only after that was cleared through the log.
+//! Deadlines are not replicated. A new leader gives each lease its checkpointed remaining time, or its full
+//! TTL if there is no checkpoint. So a lease never expires early, and an abandoned lease does not restart
+//! with every new leader.
 //!
-//! Time is an input: milliseconds on any clock that never goes back.
+//! A lease that has, or may have, a checkpoint can be renewed only after the checkpoint is cleared through
+//! the log. Otherwise the next leader would start from the stale checkpoint and expire the lease early.
+//!
+//! Time is an input, in milliseconds on any monotonic clock.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::Leases;
 
-/// Leases with less time than this are not worth storing: giving them all of it again is short enough.
+/// Leases with a shorter TTL are not checkpointed, because restarting them adds little delay.
 pub const MIN_CHECKPOINT_TTL_S: i64 = 10;
 
 #[derive(Debug, Clone, Copy)]
 struct Timer {
     ttl_ms: u64,
     deadline_ms: u64,
-    /// When its remaining time is to be stored next.
+    /// When the next checkpoint is due.
     checkpoint_ms: Option<u64>,
-    /// A remaining time is stored, or was proposed to be.
+    /// Whether a checkpoint has been committed or proposed.
     stored: bool,
-    /// An expiry has been proposed: it is too late to renew.
+    /// Whether the expiry has been proposed, which makes it too late to renew.
     ending: bool,
 }
 
-/// What a renewal came to.
+/// The result of an attempt to renew a lease.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Renewal {
-    /// The lease has its full time again.
+    /// The lease has its full TTL again.
     Renewed,
-    /// Not yet: its stored remaining time has to be cleared first ([`LeaseTimers::cleared`]).
+    /// The lease was not renewed, because its checkpoint must be cleared first (see
+    /// [`LeaseTimers::cleared`]).
     Stored,
-    /// There is no such lease, or it is ending.
+    /// The lease does not exist or is expiring.
     Unknown,
 }
 
-/// The leader's timers.
+/// The timers of all leases. Only the leader has them.
 #[derive(Debug, Default, Clone)]
 pub struct LeaseTimers {
     timers: BTreeMap<i64, Timer>,
@@ -52,7 +56,7 @@ fn ms(seconds: i64) -> u64 {
     u64::try_from(seconds).unwrap_or(0).saturating_mul(1000)
 }
 
-/// The next moment at which the remaining time is to be stored: at half of it, and when a quarter is left.
+/// Returns when the next checkpoint is due: first when half of the TTL is left, then when a quarter is left.
 fn next_checkpoint(ttl_ms: u64, deadline_ms: u64, now_ms: u64) -> Option<u64> {
     if ttl_ms < ms(MIN_CHECKPOINT_TTL_S) {
         return None;
@@ -64,7 +68,7 @@ fn next_checkpoint(ttl_ms: u64, deadline_ms: u64, now_ms: u64) -> Option<u64> {
 }
 
 impl LeaseTimers {
-    /// The timers of a new leader: every lease has what was stored for it, or its full time.
+    /// Creates a new leader's timers. Each lease gets its checkpointed remaining time, or else its full TTL.
     pub fn start(leases: &Leases, now_ms: u64) -> LeaseTimers {
         let mut timers = LeaseTimers::default();
         for (id, lease) in leases.iter() {
@@ -98,13 +102,13 @@ impl LeaseTimers {
         }
     }
 
-    /// Starts a lease's time: it was granted.
+    /// Starts the timer of a newly granted lease.
     pub fn set(&mut self, id: i64, ttl_s: i64, now_ms: u64) {
         let ttl_ms = ms(ttl_s);
         self.begin(id, ttl_ms, now_ms.saturating_add(ttl_ms), now_ms, false);
     }
 
-    /// Renews a lease, unless it is ending or something is stored for it.
+    /// Renews a lease, unless it is expiring or has a checkpoint.
     pub fn renew(&mut self, id: i64, now_ms: u64) -> Renewal {
         match self.timers.get(&id) {
             None | Some(Timer { ending: true, .. }) => Renewal::Unknown,
@@ -117,14 +121,15 @@ impl LeaseTimers {
         }
     }
 
-    /// What was stored for a lease is cleared, and nothing was proposed to be since.
+    /// Records that a lease's checkpoint was cleared through the log. The caller must not have proposed
+    /// another checkpoint since.
     pub fn cleared(&mut self, id: i64) {
         if let Some(timer) = self.timers.get_mut(&id) {
             timer.stored = false;
         }
     }
 
-    /// Forgets a lease that has ended.
+    /// Removes the timer of a lease that has ended.
     pub fn remove(&mut self, id: i64) {
         if let Some(timer) = self.timers.remove(&id) {
             self.by_deadline.remove(&(timer.deadline_ms, id));
@@ -134,15 +139,16 @@ impl LeaseTimers {
         }
     }
 
-    /// Whole seconds left, rounded as etcd does (up to the next whole second minus one); -1 when run out.
+    /// Returns the remaining time in whole seconds, rounded down as in etcd, or -1 if the deadline has
+    /// passed.
     pub fn remaining_s(&self, id: i64, now_ms: u64) -> Option<i64> {
         let timer = self.timers.get(&id)?;
         let left_ms = timer.deadline_ms.checked_sub(now_ms);
         Some(left_ms.map_or(-1, |left| i64::try_from(left / 1000).unwrap_or(i64::MAX)))
     }
 
-    /// Takes up to `max` leases whose owners seem gone, with the whole seconds left, rounded up. From now on they count
-    /// as stored. Propose that they are.
+    /// Returns up to `max` leases that are due for a checkpoint, each with its remaining seconds rounded up.
+    /// They count as checkpointed from now on, and the caller must propose the checkpoint.
     pub fn checkpoint(&mut self, now_ms: u64, max: usize) -> Vec<(i64, i64)> {
         let mut taken = Vec::new();
         while taken.len() < max
@@ -168,8 +174,8 @@ impl LeaseTimers {
         taken
     }
 
-    /// Takes leases that have run out, up to `max` and as long as their costs stay within `budget` (one at least); they
-    /// can no longer be renewed. Propose their expiry.
+    /// Returns up to `max` expired leases whose total `cost` is within `budget`, but at least one if any has
+    /// expired. They can no longer be renewed, and the caller must propose their expiry.
     pub fn expire(
         &mut self,
         now_ms: u64,
@@ -196,7 +202,8 @@ impl LeaseTimers {
         taken
     }
 
-    /// The proposal of an expiry failed: the leases are due again at once.
+    /// Makes leases due for expiry again after a failed proposal. They still cannot be renewed, because the
+    /// proposal may yet be committed.
     pub fn not_expired(&mut self, ids: &[i64], now_ms: u64) {
         for id in ids {
             if let Some(timer) = self.timers.get_mut(id) {
@@ -206,12 +213,12 @@ impl LeaseTimers {
         }
     }
 
-    /// When the next lease runs out.
+    /// Returns when the next lease expires.
     pub fn next_deadline_ms(&self) -> Option<u64> {
         self.by_deadline.first().map(|(at, _)| *at)
     }
 
-    /// When the next remaining time is to be stored.
+    /// Returns when the next checkpoint is due.
     pub fn next_checkpoint_ms(&self) -> Option<u64> {
         self.by_checkpoint.first().map(|(at, _)| *at)
     }
@@ -239,9 +246,12 @@ mod tests {
         assert_eq!(
             timers.renew(1, 9999),
             Renewal::Unknown,
-            "an ending lease stays ended"
+            "an expiring lease cannot be renewed"
         );
-        assert!(expire(&mut timers, 9999, 10).is_empty(), "it is proposed once");
+        assert!(
+            expire(&mut timers, 9999, 10).is_empty(),
+            "an expiry is proposed only once"
+        );
         timers.not_expired(&[1], 10_000);
         assert_eq!(
             expire(&mut timers, 10_000, 1),
@@ -262,7 +272,11 @@ mod tests {
         assert_eq!(expire(&mut timers, 2000, 4).len(), 4);
         let keys = |id| if id == 7 { 1000 } else { 3 };
         assert_eq!(timers.expire(2000, 100, 8, keys), [5, 6]);
-        assert_eq!(timers.expire(2000, 100, 8, keys), [7], "a large one goes alone");
+        assert_eq!(
+            timers.expire(2000, 100, 8, keys),
+            [7],
+            "a lease over the budget gets its own batch"
+        );
         assert_eq!(timers.expire(2000, 100, 8, keys), [8, 9]);
         assert_eq!(timers.expire(2000, 100, 8, keys), [10]);
     }
@@ -279,7 +293,7 @@ mod tests {
         assert!(timers.checkpoint(30_500, 9).is_empty());
         assert_eq!(timers.checkpoint(45_001, 9), [(1, 15)], "rounded up");
         assert_eq!(timers.next_checkpoint_ms(), Some(59_999));
-        // The owner is back: not before what is stored is cleared.
+        // The owner resumes renewing, which succeeds only after the checkpoint is cleared.
         assert_eq!(timers.renew(1, 50_000), Renewal::Stored);
         timers.cleared(1);
         assert_eq!(timers.renew(1, 50_000), Renewal::Renewed);

@@ -1,5 +1,10 @@
-//! Transactions. As in etcd, the conditions of nested transactions too are judged on the state *before* the first
-//! write, then everything on the chosen path is checked, and only then is anything changed.
+//! Executes transactions in three steps, as etcd does:
+//!
+//! 1. Evaluate all comparisons, including those of nested transactions, against the state *before* the first
+//!    write.
+//! 2. Validate every operation on the chosen branches.
+//! 3. Run the operations. There is no rollback, so anything that can refuse the transaction must be caught in
+//!    step 2.
 
 use crate::{
     Compare, CompareOp, CompareTarget, Op, OpError, OpReply, Range, Store, Txn, TxnOutcome, Version, check,
@@ -8,7 +13,7 @@ use crate::{
     store::{Failure, Writer},
 };
 
-/// Which branch of a transaction runs, and of those nested in it, in order of appearance.
+/// The branch that a transaction takes, and the branches of its nested transactions in order of appearance.
 struct Path {
     succeeded: bool,
     nested: Vec<Path>,
@@ -43,6 +48,7 @@ fn choose<S: RevisionStore>(store: &Store<S>, txn: &Txn) -> Result<Path, Failure
     Ok(path)
 }
 
+/// Whether the comparison holds for every key in its range.
 fn holds<S: RevisionStore>(store: &Store<S>, compare: &Compare) -> Result<bool, Failure<S::Error>> {
     let mut any = false;
     for (_, version) in store.index().range(&compare.keys) {
@@ -51,7 +57,7 @@ fn holds<S: RevisionStore>(store: &Store<S>, compare: &Compare) -> Result<bool, 
             return Ok(false);
         }
     }
-    // A value cannot be compared with a missing key's; the numbers of a missing key are 0.
+    // If no key exists, a value comparison fails, and the numeric fields compare as 0.
     let missing = Version {
         at: crate::Point { main: 0, sub: 0 },
         create_revision: 0,
@@ -108,7 +114,7 @@ fn on_path<'a>(
     Ok(())
 }
 
-/// Takes the next path only where the operation is a transaction.
+/// Advances an iterator over nested paths only if the operation is a transaction.
 trait NextIfTxn<'p> {
     fn next_if_txn(&mut self, op: &Op) -> Option<&'p Path>;
 }
@@ -135,7 +141,7 @@ fn check_range<S: RevisionStore>(store: &Store<S>, range: &Range) -> Result<(), 
     }
 }
 
-/// Answers a transaction that only reads.
+/// Executes a read-only transaction.
 pub(crate) fn read<S: RevisionStore>(store: &Store<S>, txn: &Txn) -> Result<TxnOutcome, Failure<S::Error>> {
     let path = choose(store, txn)?;
     on_path(txn, &path, &mut |op| match op {
@@ -191,7 +197,7 @@ impl<S: RevisionStore> Writer<'_, S> {
         Ok(outcome)
     }
 
-    /// The revision that a range within a transaction sees.
+    /// Returns the revision that a range in this transaction reads at.
     fn seen(&self) -> i64 {
         if planted::is(Bug::ReadsPast) {
             self.store.revision()
@@ -223,7 +229,7 @@ impl<S: RevisionStore> Writer<'_, S> {
                 }
                 (Op::Txn(txn), Some(path)) => OpReply::Txn(self.run(txn, path)?),
                 (Op::Txn(_), None) => unreachable!("every transaction on the path has a path"),
-                // Checked before it was proposed; refused here too, whoever proposed it.
+                // Validation has already rejected this, both before the proposal and in `Writer::txn`.
                 (Op::Nothing, _) => return Err(OpError::KeyNotFound.into()),
             };
             outcome.replies.push(reply);

@@ -1,35 +1,33 @@
-//! Pairs, events, and where in history they stand.
+//! Key-value pairs, events, and the position of an event in history.
 
 use bytes::Bytes;
 
-/// A stored pair.
+/// A key with its value and metadata.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct KeyValue {
-    /// The key.
     pub key: Bytes,
-    /// Revision that brought it into being.
+    /// Revision at which the key was created.
     pub create_revision: i64,
     /// Revision of the last put.
     pub mod_revision: i64,
-    /// 1 at creation, one more with each put.
+    /// Number of puts since the key was created, starting at 1.
     pub version: i64,
-    /// The value.
     pub value: Bytes,
-    /// Lease it hangs on; 0: none.
+    /// ID of the attached lease, or 0 for none.
     pub lease: i64,
 }
 
-/// A place in history: the revision, and the place of the change within it.
+/// The position of an event in history, like etcd's main and sub revision.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Point {
-    /// The revision.
+    /// The store revision.
     pub main: i64,
-    /// 0 for the first change of the revision, and so on.
+    /// Index of the event within the store revision, starting at 0.
     pub sub: u32,
 }
 
 impl Point {
-    /// The first possible place after this one.
+    /// Returns the next possible position.
     pub fn next(self) -> Point {
         match self.sub.checked_add(1) {
             Some(sub) => Point { sub, ..self },
@@ -41,28 +39,26 @@ impl Point {
     }
 }
 
-/// What an event did.
+/// Whether an event wrote or deleted its key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum EventKind {
-    /// The key was put.
     Put,
-    /// The key was deleted; the event's pair holds its key and the revision only.
+    /// The event's `kv` holds only the key and the revision of the delete.
     Delete,
 }
 
-/// One change of one key. This is also what storage keeps, one for each [`Point`].
+/// A change to one key. Storage holds one event for each [`Point`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Event {
-    /// What happened.
     pub kind: EventKind,
-    /// The pair afterwards.
+    /// The key-value pair after the change.
     pub kv: KeyValue,
-    /// Where the version that it replaced stands, if the key existed before.
+    /// Position of the version that this event replaced, if the key existed.
     pub prev: Option<Point>,
 }
 
 impl Event {
-    /// Bytes it holds, for bounds.
+    /// Returns the approximate memory use in bytes, for enforcing size limits.
     pub fn weight(&self) -> usize {
         size_of::<Event>() + self.kv.key.len() + self.kv.value.len()
     }

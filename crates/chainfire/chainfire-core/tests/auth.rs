@@ -1,5 +1,5 @@
-//! Users, roles and permissions: etcd's answers as a table, the merging of ranges against a naive model, and that
-//! nothing a command was checked against slips between check and application.
+//! Tests of users, roles and permissions: compatibility with etcd's responses, range merging against a naive
+//! model, and changes of permissions between the proposal and the application of a command.
 use bytes::Bytes;
 use chainfire_core::{
     Command, DeleteRange, KeyRange, OpError, Put, Reply, Store,
@@ -90,7 +90,7 @@ fn by(store: &Memory, name: &str) -> By {
     }
 }
 
-/// Commands one after another: the error, and the auth revision afterwards.
+/// Applies the commands in sequence. Each row has the expected error and the auth revision afterwards.
 #[test]
 fn administration_answers_as_etcd_does() {
     use OpError as E;
@@ -275,8 +275,9 @@ fn rights_are_checked_again_when_a_command_is_applied() {
         refusal(&mut store, &mallory, &administration),
         Some(E::UserNotFound)
     );
-    // The proposal was on its way when somebody changed something, whatever it was.
-    let (root, old_root) = (by(&store, "root"), by(&store, "root"));
+    // Any auth change invalidates the proposals that were in flight.
+    let root = by(&store, "root");
+    let old_root = by(&store, "root");
     assert_eq!(refusal(&mut store, &root, &administration), None);
     let old = Some(E::AuthOldRevision);
     assert_eq!(refusal(&mut store, &alice, &put("a", 0, false)), old);
@@ -461,7 +462,7 @@ fn ending_a_lease_needs_the_right_to_write_each_of_its_keys() {
     assert_eq!(store.auth().may_see_leases(&alice, store.leases()), denied);
 }
 
-/// Short keys that touch each other often.
+/// Generates short keys, so that ranges often overlap or are adjacent.
 fn some_key() -> impl Strategy<Value = String> {
     proptest::string::string_regex("[abc\\x00]{1,3}").unwrap()
 }
@@ -475,8 +476,8 @@ fn some_range() -> impl Strategy<Value = (String, String)> {
     (some_key(), end)
 }
 
-/// The naive model: a range is covered when its start is, and every end of a permitted range within it is too (the
-/// first key that is not covered can only be one of these).
+/// The naive model. A range is covered if its start is covered, and so is every end of a permitted range that
+/// falls within it. The first uncovered key can only be one of these.
 fn naive(permitted: &[KeyRange], asked: &KeyRange) -> bool {
     let covered = |key: &[u8]| permitted.iter().any(|keys| keys.contains(key));
     let ends = permitted.iter().filter_map(|keys| match keys.bounds()?.1 {
@@ -501,7 +502,7 @@ proptest! {
         prop_assert_eq!(set.covers(&asked), naive(&permitted, &asked));
     }
 
-    /// No permission on single keys ever gives a range that holds another key.
+    /// Permissions on single keys never cover a range that contains any other key.
     #[test]
     fn single_keys_never_make_a_range(
         permitted in prop::collection::vec(some_key(), 0..6),

@@ -1,4 +1,4 @@
-//! Checks that keep keys from being deleted or half written, each refusing alone.
+//! Tests of the checks that prevent wrongful deletes and partial writes. Each case triggers only one check.
 
 use std::convert::Infallible;
 
@@ -105,7 +105,7 @@ fn a_grant_needs_a_free_id_and_a_ttl_within_the_limit() {
     let before = store.leases().get(1).cloned();
     assert_eq!(refusal(&mut store, grant(1, 8)), Some(OpError::LeaseExists));
     assert_eq!(store.leases().get(1).cloned(), before);
-    // Keys without a lease name the ID 0.
+    // ID 0 is reserved for keys without a lease.
     assert_eq!(refusal(&mut store, grant(0, 8)), Some(OpError::LeaseNotFound));
 
     let with_ttl = |ttl_s| Command::LeaseGrant {

@@ -1,4 +1,4 @@
-//! The store against a model so simple that it is evidently right: one full copy of all pairs for each revision.
+//! Compares the store with a simple reference model that keeps a full copy of all pairs for each revision.
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
@@ -12,7 +12,7 @@ use proptest::prelude::*;
 
 type Pairs = BTreeMap<Bytes, KeyValue>;
 
-/// Every revision's pairs; index 0 is revision 1.
+/// The reference model. `history` has the pairs of each revision, with revision 1 at index 0.
 struct Model {
     history: Vec<Pairs>,
     compacted: i64,
@@ -262,7 +262,7 @@ fn step_txn(model: &Model, pairs: &mut Pairs, txn: &Txn, reply: &Reply) {
     }
 }
 
-/// Every revision that is still readable reads as the model has it, with a limit too.
+/// Checks that a read with `limit` matches the model at every readable revision, and fails at the others.
 fn compare_history(store: &Store<MemoryStore>, model: &Model, keys: &KeyRange, limit: i64) {
     for revision in 1..=model.revision() + 1 {
         let read = store.range(&Range {
@@ -271,11 +271,11 @@ fn compare_history(store: &Store<MemoryStore>, model: &Model, keys: &KeyRange, l
             ..Range::of(keys.clone())
         });
         if revision > model.revision() {
-            assert!(read.is_err(), "the future must not be readable");
+            assert!(read.is_err(), "a future revision must not be readable");
             continue;
         }
         if revision < model.compacted {
-            assert!(read.is_err(), "what is compacted must not be readable");
+            assert!(read.is_err(), "a compacted revision must not be readable");
             continue;
         }
         let pairs = &model.history[revision as usize - 1];
@@ -319,7 +319,8 @@ proptest! {
             let applied = store.apply(command).unwrap();
             step(&mut model, command, &applied.reply);
             prop_assert_eq!(store.revision(), model.revision());
-            // A put that changes nothing but counters is still a change, so revisions and events agree exactly.
+            // Even a put of an unchanged value is an event, so the revision advances exactly when there are
+            // events.
             let events: usize = applied.changes.iter().map(|(_, events)| events.len()).sum();
             prop_assert_eq!(store.revision() > before, events > 0);
             for (revision, events) in &applied.changes {
@@ -330,7 +331,7 @@ proptest! {
                     prop_assert_eq!(event.prev.map(|at| at.main), before.get(&event.kv.key).map(|kv| kv.mod_revision));
                 }
             }
-            // Space is reclaimed behind the commands, at any distance.
+            // Reclamation lags behind the commands by a random amount.
             reclaim(&mut store, &mut mark, walk);
             compare_history(&store, &model, &keys, limit);
         }
@@ -340,12 +341,12 @@ proptest! {
             prop_assert_eq!(lease.keys.iter().collect::<Vec<_>>(), attached);
         }
 
-        // When everything is reclaimed, nothing is kept that no revision can see, but deletions at the mark.
+        // After full reclamation, storage holds only the events that a read or a watcher can still see.
         while reclaim(&mut store, &mut mark, 1) {}
         compare_history(&store, &model, &keys, limit);
         prop_assert_eq!(store.storage().len(), visible(&store, &model));
 
-        // What storage holds beside the live keys is enough to build the same state again.
+        // The storage, the saved state and the live keys are enough to rebuild the same store.
         let saved = Saved {
             revision: store.revision(),
             compacted: store.compacted(),
@@ -361,15 +362,17 @@ proptest! {
     }
 }
 
-/// How far the reclaiming of space is: where the walk goes on, to which compacted revision it goes, and the one that is
-/// done. A compaction during a walk waits for the next one.
+/// The progress of space reclamation. A compaction that happens during a pass is handled by the next pass.
 struct Walk {
+    /// Where the current pass resumes.
     next: Point,
+    /// The compacted revision that the current pass works towards.
     target: i64,
+    /// The compacted revision of the last completed pass.
     done: i64,
 }
 
-/// Walks up to `limit` events towards a compacted revision; false when there is nothing left to walk.
+/// Scans up to `limit` events for reclamation. Returns `false` when there is nothing left to scan.
 fn reclaim(store: &mut Store<MemoryStore>, walk: &mut Walk, limit: usize) -> bool {
     let compacted = store.compacted();
     if limit == 0 || walk.done >= compacted {
@@ -381,7 +384,7 @@ fn reclaim(store: &mut Store<MemoryStore>, walk: &mut Walk, limit: usize) -> boo
     match store.storage_mut().reclaim(walk.next, walk.target, limit) {
         Some(next) => walk.next = next,
         None => {
-            // The next walk begins with the events of the compacted revision again.
+            // The next pass starts with the events of the compacted revision again.
             walk.done = walk.target;
             walk.next = Point {
                 main: walk.target,
@@ -392,7 +395,7 @@ fn reclaim(store: &mut Store<MemoryStore>, walk: &mut Walk, limit: usize) -> boo
     walk.done < compacted
 }
 
-/// Events that some readable revision, or a watcher that begins at one, can see.
+/// Counts the events that a read or a watcher can still see at some readable revision.
 fn visible(store: &Store<MemoryStore>, model: &Model) -> usize {
     let compacted = store.compacted().max(1);
     let current = model.history[compacted as usize - 1]
@@ -444,7 +447,10 @@ fn nested_conditions_see_the_state_before_the_first_write_and_reads_see_the_writ
     let OpReply::Txn(nested) = &outcome.replies[1] else {
         panic!("{outcome:?}")
     };
-    assert!(nested.succeeded, "the condition was judged before the write");
+    assert!(
+        nested.succeeded,
+        "the condition must be evaluated before the write"
+    );
     assert_eq!(nested.revision, 0, "etcd leaves a nested header empty");
     let OpReply::Range(range) = &nested.replies[0] else {
         panic!("{nested:?}")
@@ -543,12 +549,12 @@ fn what_was_decided_about_a_lease_is_not_done_to_the_next_one_with_its_id() {
         store.apply(&expire(Some(7))).unwrap().reply,
         Reply::Expired { ended: 0 }
     );
-    assert!(store.leases().get(1).is_some(), "it is another lease");
+    assert!(store.leases().get(1).is_some(), "the new lease must survive");
     assert_eq!(store.apply(&expire(Some(9))).unwrap().ended, [1]);
     store.apply(&grant(11)).unwrap();
     assert_eq!(
         store.apply(&expire(None)).unwrap().ended,
         [1],
-        "an earlier release's leader does not say"
+        "an expiry from an earlier release has no generation and matches any"
     );
 }

@@ -1,4 +1,4 @@
-//! Every part of a transaction, and every other command, needs its own permission.
+//! Tests that every part of a transaction, and every other command, is authorized separately.
 
 use chainfire_core::auth::{Access, Auth, By, Permission, Role, User};
 use chainfire_core::storage::MemoryStore;
@@ -7,7 +7,7 @@ use chainfire_core::{
     OpError, Put, Range, Reply, Store, Txn,
 };
 
-/// `alice` may read the key `r`, write `w`, and do both to `rw`.
+/// Creates a store in which `alice` may read the key `r`, write `w`, and both read and write `rw`.
 fn store() -> Store<MemoryStore> {
     let permission = |access, key: &'static str| Permission {
         access,

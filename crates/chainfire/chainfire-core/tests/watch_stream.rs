@@ -1,14 +1,18 @@
-//! Watch streams as scripts: what is done on the left, what the client hears below it.
+//! Script-driven tests of watch streams. Each test has a script, followed by the responses that the client
+//! should receive. The script commands are:
 //!
 //! ```text
-//!   put K[=V] .. | del K ..         one revision with these changes
-//!   hub                             what happened is marked and published
-//!   ring R                          memory reaches back to revision R only
-//!   compact R
+//!   put K[=V] .. | del K ..         write these changes as one revision
+//!   hub                             mark and publish all new revisions
+//!   ring R                          keep only revisions from R on in memory
+//!   compact R                       compact the history before R
 //!   watch ID K[..END] [from=R] [prev] [fragment] [notify] [noput] [nodelete] [denied]
-//!   cancel ID | progress | tick | recheck PREFIX      (who may read only PREFIX)
-//!   pull                            all that can be sent without storage
-//!   deep                            one page from storage
+//!   cancel ID                       cancel a watcher
+//!   progress                        request a progress notification
+//!   tick                            end a progress interval
+//!   recheck PREFIX                  restrict the client to reading PREFIX
+//!   pull                            collect all responses that need no storage
+//!   deep                            read one page from storage
 //! ```
 use std::{collections::BTreeMap, convert::Infallible};
 
@@ -20,7 +24,7 @@ use chainfire_core::{
 use expect_test::{Expect, expect};
 use proptest::prelude::*;
 
-/// Changes that one page holds.
+/// Number of changes in a full page.
 const PAGE: usize = 2;
 
 #[derive(Default)]
@@ -117,7 +121,8 @@ impl Source for History {
 struct World {
     history: History,
     stream: Stream,
-    /// The hub: who watches what, and up to where it has told.
+    /// The state of the simulated hub: the keys of each registered watcher, and the last revision that it has
+    /// matched.
     known: BTreeMap<i64, KeyRange>,
     matched: i64,
 }
@@ -444,7 +449,8 @@ fn compacted_history_ends_a_watcher() {
             --
         "#]],
     );
-    // Who was told of everything and lags a little is served from the ring, compacted or not; who lags too far is not.
+    // A watcher that has started and lags slightly is served from the ring, even after compaction. One that
+    // lags beyond the ring is canceled.
     check(
         "watch 1 a
          put a=1
@@ -610,7 +616,7 @@ fn progress_is_complete_up_to_its_revision_although_more_has_happened() {
             --
         "#]],
     );
-    // Nobody watches: nobody's progress.
+    // A stream without watchers ignores a progress request.
     check(
         "progress\npull\nwatch 1 a\npull",
         expect![[r#"
@@ -723,7 +729,7 @@ fn one_that_lags_far_holds_up_nobody_on_its_stream() {
     );
 }
 
-/// What may happen to a stream, for the random test.
+/// One step of the randomized test.
 #[derive(Debug, Clone)]
 enum Act {
     Write(Vec<(u8, bool)>),
@@ -754,16 +760,16 @@ fn acts() -> impl Strategy<Value = Vec<Act>> {
     proptest::collection::vec(act, 1..60)
 }
 
-/// A watcher's keys, its first revision, and what it was told.
+/// A watcher's keys, its start revision, and the revision and key of each event that it received.
 type Watched = (KeyRange, i64, Vec<(i64, Bytes)>);
 
-/// What a client may conclude from what it was told.
+/// A model client that checks the responses against the stream's guarantees.
 #[derive(Default)]
 struct Client {
     watchers: BTreeMap<i64, Watched>,
     created: Vec<i64>,
     canceled: Vec<i64>,
-    /// What each watcher that existed then was promised.
+    /// The revision of the last progress notification that covered each watcher.
     progress: BTreeMap<i64, i64>,
 }
 
@@ -778,7 +784,7 @@ impl Client {
                 assert_eq!(id, -1);
                 for id in self.created.iter().filter(|id| !self.canceled.contains(id)) {
                     let before = self.progress.insert(*id, response.revision);
-                    assert!(before <= Some(response.revision), "progress goes back");
+                    assert!(before <= Some(response.revision), "progress must not decrease");
                     self.complete(*id, response.revision, history);
                 }
             }
@@ -801,7 +807,7 @@ impl Client {
         }
     }
 
-    /// The watcher was told exactly what happened to its keys up to a revision.
+    /// Asserts that the watcher received exactly the events on its keys up to `revision`.
     fn complete(&self, id: i64, revision: i64, history: &History) {
         let (keys, from, told) = &self.watchers[&id];
         let happened: Vec<(i64, Bytes)> = history
@@ -860,7 +866,7 @@ proptest! {
             };
             said.iter().for_each(|response| client.hear(response, &world.history));
         }
-        // At rest, everybody knows everything.
+        // Once the stream is drained, every watcher must have received all of its events.
         loop {
             let mut said = world.pull();
             let deep = world.stream.wants_storage();

@@ -1,4 +1,4 @@
-//! Counts what a member does, under etcd's metric names.
+//! Counters and timings of a member's operations, exported under etcd's metric names.
 
 use std::time::{Duration, Instant};
 
@@ -12,10 +12,11 @@ use prometheus_client::{
     registry::Registry,
 };
 
-/// A read barrier that takes longer is slow: etcd repeats its request by then.
+/// A read barrier that takes longer than this counts as slow. It is the interval after which etcd retries its
+/// request.
 pub(crate) const SLOW_READ_INDEX: Duration = Duration::from_millis(500);
 
-/// How long a kind of work takes, and how much of it is under way.
+/// The duration histogram and the in-flight count of one kind of operation.
 #[derive(Clone, Debug)]
 pub struct Timings {
     seconds: Histogram,
@@ -38,7 +39,7 @@ impl Timings {
     }
 }
 
-/// Measures until it is dropped.
+/// Records the duration of an operation when it is dropped.
 pub struct Timer(Timings, Instant);
 
 impl Drop for Timer {
@@ -48,6 +49,7 @@ impl Drop for Timer {
     }
 }
 
+/// The operation metrics of one member.
 #[derive(Debug, Default)]
 pub struct Activity {
     puts: Counter,
@@ -76,6 +78,7 @@ pub struct Activity {
 }
 
 impl Activity {
+    /// Updates the counters for one applied command.
     pub(crate) fn count(&self, applied: &Applied) {
         for event in applied.changes.iter().flat_map(|(_, events)| events) {
             if event.kind == EventKind::Delete {

@@ -1,7 +1,9 @@
-//! Automatic compaction, and the task that reclaims space afterwards. Without it storage would grow with every write.
+//! Automatic compaction, and the task that reclaims space afterwards. Without them, storage would grow with
+//! every write.
 //!
-//! The leader samples the current revision periodically and compacts what is beyond the [`Retention`]. A new leader starts
-//! sampling again, so history is kept for at least that long, unless Hearth's services need the space.
+//! The leader periodically samples the current revision, and compacts the history that is older than the
+//! [`Retention`]. A new leader starts with no samples, so history is kept for at least the retention period,
+//! unless Hearth's services need the space.
 
 use std::{collections::VecDeque, time::Duration};
 
@@ -16,13 +18,13 @@ use crate::{
     state::record::LogBody,
 };
 
-/// How often the newest revision is noted, unless the retention is short.
+/// How often the current revision is sampled, unless a short retention needs more frequent samples.
 const STEP: Duration = Duration::from_secs(300);
 const MIN_STEP: Duration = Duration::from_millis(100);
-/// The history that an early compaction leaves to paginated lists and lagging watches.
+/// How much history an on-demand compaction leaves for paginated lists and lagging watchers.
 const SHORTEST_RETENTION: Duration = Duration::from_secs(5);
 
-/// How much history stays readable at least.
+/// The minimum amount of history that stays readable.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Retention {
     Time(Duration),
@@ -30,7 +32,7 @@ pub(crate) enum Retention {
 }
 
 impl Retention {
-    /// Reads the settings as etcd does; `None` if automatic compaction is off.
+    /// Parses the settings as etcd does. Returns `None` if automatic compaction is disabled.
     pub(crate) fn of(config: &Chainfire) -> Result<Option<Retention>, &'static str> {
         let text = config.auto_compaction_retention.trim();
         Ok(match (config.auto_compaction_mode, text.parse::<u32>()) {
@@ -58,12 +60,13 @@ impl Retention {
     }
 }
 
-/// What was newest when.
+/// Samples of the store's revision over time, oldest first.
 #[derive(Debug, Default)]
 struct Notes(VecDeque<(Instant, i64)>);
 
 impl Notes {
-    /// Notes the newest revision; the revision before which everything is old enough to forget.
+    /// Records the current revision. Returns the revision to compact to, if any history is older than
+    /// `retention`.
     fn note(&mut self, now: Instant, revision: i64, retention: Retention) -> Option<i64> {
         let retain = match retention {
             Retention::Time(time) => time,
@@ -81,7 +84,7 @@ impl Notes {
     }
 }
 
-/// Never returns.
+/// Runs automatic compaction, if it is enabled. Never returns.
 pub(crate) async fn run(node: &Node) {
     let Ok(Some(retention)) = Retention::of(&node.config) else {
         return std::future::pending().await;
@@ -89,12 +92,15 @@ pub(crate) async fn run(node: &Node) {
     tokio::join!(by_retention(node, retention), on_demand(node));
 }
 
-/// No tenant's quota bounds history: rewriting one record often enough would fill the store.
+/// Compacts early when Hearth's services need space. Tenant quotas do not limit history, so rewriting one
+/// record often enough would otherwise fill the store.
 ///
-/// Each compaction restarts slow listings, so it takes real growth. In a nearly full store, deletions may have left space to reclaim
-/// without growth; attempts that free nothing are spaced out.
+/// Each compaction restarts slow listings, so it runs only after usage has grown by 5 % of the quota. Above
+/// 70 % of the quota it also runs without growth, because deletes may have left space to reclaim. Those
+/// attempts back off exponentially while they free nothing.
 async fn on_demand(node: &Node) {
     let quota = node.config.quota_bytes;
+    // Usage at the last compaction, lowered when space is reclaimed.
     let mut floor = 0;
     let mut pause = Duration::ZERO;
     let mut last = Instant::now();
@@ -116,7 +122,7 @@ async fn on_demand(node: &Node) {
     }
 }
 
-/// Compacts whenever this member leads.
+/// Periodically compacts the history that is older than `retention`, while this member is the leader.
 async fn by_retention(node: &Node, retention: Retention) {
     let mut notes = Notes::default();
     let mut steps = interval(retention.step());
@@ -142,23 +148,23 @@ async fn compact(node: &Node, revision: i64) {
         });
         match node.propose(command).await {
             Ok(_) => tracing::info!(revision, "compacted old history"),
-            // Somebody else compacted further meanwhile.
+            // A concurrent compaction has already gone at least this far.
             Err(OpError::Compacted) => {}
             Err(error) => tracing::warn!(%error, revision, "automatic compaction failed; will retry"),
         }
     }
 }
 
-/// Pause between steps: writers come first.
+/// Pause between reclamation steps, which gives writes priority.
 const RECLAIM_PAUSE: Duration = Duration::from_millis(1);
 
-/// Reclaims whenever there is something to reclaim; returns only with an error.
+/// Reclaims the space of compacted history as it becomes available. Returns only on an error.
 pub(crate) async fn reclaim(node: &Node) -> Result<(), StorageError> {
     loop {
         let shared = node.shared.clone();
-        // A blocking thread: a step reads from the disk.
+        // A step reads from disk, so it runs on a blocking thread.
         let Ok(step) = tokio::task::spawn_blocking(move || shared.reclaimer.step()).await else {
-            // The runtime ends.
+            // The runtime is shutting down.
             return std::future::pending().await;
         };
         if step? {
@@ -212,7 +218,7 @@ mod tests {
         }
         assert_eq!(notes.note(start + STEP * 12, 120, HOUR), Some(0));
         assert_eq!(notes.note(start + STEP * 13, 130, HOUR), Some(10));
-        // After a stall several notes are old at once: the newest of them counts.
+        // After a stall several samples expire at once, and the newest of them is used.
         assert_eq!(notes.note(start + STEP * 20, 200, HOUR), Some(80));
     }
 }

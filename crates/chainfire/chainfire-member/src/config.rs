@@ -1,4 +1,4 @@
-//! The `[chainfire]` table.
+//! The `[chainfire]` table of the configuration file, with its defaults and validation.
 
 use std::{
     collections::BTreeSet,
@@ -16,7 +16,7 @@ use crate::{
     compaction::Retention,
 };
 
-/// The name of every standalone cluster; their incarnations tell them apart.
+/// The name of every standalone cluster. Their incarnations distinguish them.
 pub const STANDALONE_CLUSTER: &str = "(standalone)";
 /// Configuration of one member.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -24,13 +24,13 @@ pub const STANDALONE_CLUSTER: &str = "(standalone)";
 pub struct Config {
     /// Process name, data directory and logging.
     pub service: ServiceConfig,
-    /// Its certificate: identity `service/chainfire`.
+    /// The member's certificate, which must have the identity `service/chainfire`.
     pub tls: TlsConfig,
-    /// The member.
+    /// Settings of the member and its cluster.
     pub chainfire: Chainfire,
 }
 
-/// The member and its cluster.
+/// Settings of the member and its cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Chainfire {
@@ -85,16 +85,17 @@ pub struct Chainfire {
     /// until keys are deleted and history is compacted. The same on all members.
     #[serde(default = "default_quota_bytes")]
     pub quota_bytes: u64,
-    /// Most operations, or comparisons, in one transaction.
+    /// Maximum number of operations, or comparisons, in one transaction.
     #[serde(default = "default_max_txn_ops")]
     pub max_txn_ops: usize,
     /// Size of the largest write request, up to 128 MiB. The same on all members.
     #[serde(default = "default_max_request_bytes")]
     pub max_request_bytes: usize,
-    /// Most client connections at once, as far as the limit on open files allows. Further ones wait.
+    /// Maximum number of concurrent client connections, if the limit on open files allows that many. Further
+    /// connections wait.
     #[serde(default = "default_max_connections")]
     pub max_connections: usize,
-    /// Most concurrent calls and streams on one client connection. Further ones wait.
+    /// Maximum number of concurrent calls and streams on one client connection. Further ones wait.
     #[serde(default = "default_max_concurrent_streams")]
     pub max_concurrent_streams: u32,
     /// Interval of the leader's heartbeats. The same on all members.
@@ -125,29 +126,29 @@ pub struct Chainfire {
     pub members: Vec<Member>,
 }
 
-/// How a member without data begins.
+/// How a member without data starts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum InitialState {
-    /// It is one of the first members of a new cluster.
+    /// The member is one of the initial members of a new cluster.
     #[default]
     New,
-    /// It was added to a cluster that runs, and asks there for its id.
+    /// The member was added to a running cluster, and gets its ID from that cluster.
     Existing,
 }
 
-/// What automatic compaction counts.
+/// The unit of the retention for automatic compaction.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum CompactionMode {
-    /// Time.
+    /// Retain history for a period of time.
     #[default]
     Periodic,
-    /// Revisions.
+    /// Retain a number of revisions.
     Revision,
 }
 
-/// One member.
+/// The name and addresses of a member.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Member {
@@ -209,7 +210,7 @@ fn default_auto_compaction_retention() -> String {
 
 /// etcd's default.
 pub(crate) const DEFAULT_REQUEST_BYTES: usize = 1536 << 10;
-/// The highest `max_request_bytes`: half of what Raft holds uncommitted.
+/// Upper limit of `max_request_bytes`: half of the uncommitted data that Raft accepts.
 pub(crate) const MAX_REQUEST_BYTES: usize = 128 << 20;
 /// etcd's limit.
 const MAX_ELECTION_TIMEOUT_MS: u64 = 50_000;
@@ -219,7 +220,7 @@ fn default_watch_progress_notify_interval_ms() -> u64 {
     600_000
 }
 
-/// The shortest period of progress notifications (etcd's limit).
+/// Minimum interval of progress notifications, the same as etcd's.
 const MIN_PROGRESS_NOTIFY_MS: u64 = 100;
 fn default_client_cert_required() -> bool {
     true
@@ -241,45 +242,45 @@ fn default_quota_bytes() -> u64 {
     8 << 30
 }
 
-/// Why a configuration cannot work.
+/// An invalid Chainfire configuration.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ConfigProblem {
     /// `member` is not in `members`.
     #[error("[chainfire] member `{0}` is not listed in [[chainfire.members]]; add it or correct the name")]
     Unlisted(String),
-    /// Backups would be made without end, or none kept.
+    /// The backup interval or the number of backups to retain is 0.
     #[error("[chainfire] backup_every_s and backup_keep must be at least 1 where backup_dir is given")]
     Backups,
     /// Two members share a name.
     #[error("[[chainfire.members]] lists `{0}` twice; names are unique")]
     Twice(String),
-    /// Nobody to ask.
+    /// A joining member lists no other member to contact.
     #[error(
         "[chainfire] initial_cluster_state is `existing`, but [[chainfire.members]] lists nobody else; list some \
          members that run"
     )]
     Alone,
-    /// The token's digest is no digest.
+    /// `join_token_sha256` is not a SHA-256 digest.
     #[error("[chainfire] join_token_sha256 is not a SHA-256 digest in hex; make it with `sha256sum`")]
     Digest,
-    /// Progress notifications would follow each other too fast.
+    /// The interval of progress notifications is too short.
     #[error(
         "[chainfire] watch_progress_notify_interval_ms is {0}; at least {MIN_PROGRESS_NOTIFY_MS} is needed"
     )]
     ProgressInterval(u64),
-    /// A strength that bcrypt does not know.
+    /// The bcrypt cost is out of range.
     #[error("[chainfire] bcrypt_cost is {0}; it must be from 4 to 31")]
     BcryptCost(u32),
     /// A setting is out of range or malformed.
     #[error("[chainfire] {0} is invalid: {1}")]
     Setting(&'static str, String),
-    /// Tokens cannot be made so.
+    /// `auth_token` is invalid.
     #[error(transparent)]
     Tokens(#[from] TokenConfigProblem),
 }
 
 impl Chainfire {
-    /// The defaults, without listen addresses.
+    /// Creates a configuration with default settings. Both listen addresses are loopback with port 0.
     pub fn new(member: &str, cluster: &str, members: Vec<Member>) -> Chainfire {
         let nowhere = SocketAddr::from(([127, 0, 0, 1], 0));
         Chainfire {
@@ -315,7 +316,7 @@ impl Chainfire {
         }
     }
 
-    /// Checks what the types cannot.
+    /// Validates the constraints that deserialization cannot enforce.
     pub fn check(&self) -> Result<(), ConfigProblem> {
         let mut names = BTreeSet::new();
         for member in &self.members {
@@ -348,7 +349,7 @@ impl Chainfire {
             .map_or(Ok(()), |(key, reason)| Err(ConfigProblem::Setting(key, reason)))
     }
 
-    /// The first limit or timing that cannot work, and why.
+    /// Returns the name of the first invalid limit or timing setting, and the reason.
     pub fn invalid_setting(&self) -> Option<(&'static str, String)> {
         let heartbeat_ms = self.heartbeat_interval_ms;
         let ranges = [
@@ -406,17 +407,19 @@ impl Chainfire {
         Duration::from_millis(self.election_timeout_ms)
     }
 
-    /// How long a request or stream waits for a leader: an election is no reason to fail it.
+    /// How long a request or stream waits for a leader. It is long enough for an election not to fail the
+    /// request.
     pub fn leader_patience(&self) -> Duration {
         (3 * self.election_timeout()).max(Duration::from_secs(3))
     }
 
-    /// The shortest lease, as in etcd: it must outlast an election.
+    /// The minimum lease TTL. As in etcd, it is one and a half election timeouts, so that a lease outlasts an
+    /// election.
     pub(crate) fn min_lease_ttl_s(&self) -> i64 {
         (3 * self.election_timeout_ms).div_ceil(2000).cast_signed()
     }
 
-    /// The largest gRPC message: a request and etcd's allowance.
+    /// The maximum gRPC message size: the largest request plus the overhead that etcd allows.
     pub(crate) fn max_message_bytes(&self) -> usize {
         self.max_request_bytes + (512 << 10)
     }
@@ -438,19 +441,19 @@ impl Chainfire {
         vec![format!("{scheme}://{address}")]
     }
 
-    /// The id of a first member with this name: derived, so that all members agree on it without asking. Members that
-    /// are added later get random ones.
+    /// Returns the ID of the initial member with this name. It is derived from the names, so that all members
+    /// agree on it without communicating. Members that are added later get random IDs.
     pub fn node_id(&self, name: &str) -> NodeId {
         fnv(&[self.cluster.as_bytes(), b"/", name.as_bytes()])
     }
 
-    /// The cluster's id on the wire.
+    /// Returns the cluster ID that is sent to clients and peers.
     pub fn cluster_id(&self) -> u64 {
         fnv(&[self.cluster.as_bytes()])
     }
 }
 
-/// FNV-1a, 64 bits, never 0. The ids on disk depend on it: it must not change.
+/// 64-bit FNV-1a hash, never 0. IDs on disk are derived from it, so it must not change.
 pub fn fnv(parts: &[&[u8]]) -> u64 {
     let hash = parts
         .iter()

@@ -1,7 +1,8 @@
-//! Makes a paginated list linear in its length.
+//! Caches key counts between the pages of a list, so that listing takes linear rather than quadratic time.
 //!
-//! Each page reports how many keys remain, and counting them reads the whole rest of the range. That number is fixed for a
-//! revision, so one page's count gives the next one's: the member remembers it until the client continues after the last key.
+//! Each page reports how many keys remain, and counting them scans the whole rest of the range. The count is
+//! fixed for a given revision, so each page's count follows from the previous one. The member caches it until
+//! the client requests the keys after the previous page.
 
 use std::{
     collections::VecDeque,
@@ -10,10 +11,11 @@ use std::{
 
 use chainfire_core::{KeyRange, Range, RangeOutcome};
 
-/// Lists in progress that are remembered. The oldest is forgotten first, and its next page is counted again.
+/// Maximum number of lists in progress that are cached. The oldest is evicted first, and its next page is
+/// then counted again.
 const MAX_LISTS: usize = 256;
 
-/// The rest of a list.
+/// The remaining range of a list, and the number of keys in it at `revision`.
 #[derive(Debug)]
 struct Continuation {
     keys: KeyRange,
@@ -24,7 +26,7 @@ struct Continuation {
 #[derive(Debug, Default)]
 pub(crate) struct Continuations(Mutex<VecDeque<Continuation>>);
 
-/// Whether the range asks for its first keys, without an order or a filter.
+/// Whether `range` is a plain page request: it has a limit, but no sorting or filter.
 fn is_page(range: &Range) -> bool {
     range.limit > 0
         && *range
@@ -37,7 +39,7 @@ fn is_page(range: &Range) -> bool {
 }
 
 impl Continuations {
-    /// The number of keys in `range`, if it continues a remembered list.
+    /// Removes and returns the cached number of keys in `range`, if it continues a cached list.
     pub(crate) fn take_count(&self, range: &Range) -> Option<i64> {
         if range.revision <= 0 || !is_page(range) {
             return None;
@@ -48,7 +50,7 @@ impl Continuations {
         lists.remove(at).map(|list| list.count)
     }
 
-    /// Remembers what follows a page.
+    /// Caches the count of the keys that follow `page`.
     pub(crate) fn remember(&self, range: &Range, page: &RangeOutcome) {
         let Some(last) = page.kvs.last().filter(|_| page.more && is_page(range)) else {
             return;
@@ -60,7 +62,7 @@ impl Continuations {
             } else {
                 page.revision
             },
-            // A page that more keys follow is full.
+            // More keys follow, so this page has exactly `limit` keys.
             count: page.count - range.limit,
         };
         let mut lists = self.0.lock().unwrap_or_else(PoisonError::into_inner);
@@ -85,7 +87,7 @@ mod tests {
         }
     }
 
-    /// `a`, the first of ten keys.
+    /// Returns a page with only the key `a`, the first of ten.
     fn first_of_ten(revision: i64) -> RangeOutcome {
         RangeOutcome {
             revision,

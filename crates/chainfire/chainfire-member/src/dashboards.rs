@@ -1,4 +1,5 @@
-//! The metrics that dashboards and alerts made for etcd look for, under etcd's names, where they are true here.
+//! The metrics that etcd's dashboards and alerts use, under etcd's names. Only those that apply to Chainfire
+//! are exported.
 
 use std::{
     fmt,
@@ -30,7 +31,7 @@ use crate::{
 
 type Number = Gauge<i64, AtomicI64>;
 
-/// How long log syncs took, as Raft's host counted them.
+/// The histogram of Raft log sync durations from `raft-host`: the count in each bucket, and the total time.
 #[derive(Debug, Default)]
 struct Syncs(Mutex<(Vec<u64>, Duration)>);
 
@@ -90,7 +91,8 @@ pub(crate) struct Proposals {
     failed: Counter,
 }
 
-/// A pending proposal. Dropped before it was applied, it has failed: it was refused, timed out or was abandoned.
+/// Tracks a pending proposal. If it is dropped before the proposal is applied, the proposal counts as failed:
+/// it was refused, timed out or was abandoned.
 pub(crate) struct Proposal<'a> {
     counts: &'a Proposals,
     applied: bool,
@@ -121,7 +123,7 @@ impl Drop for Proposal<'_> {
     }
 }
 
-/// Registers the metrics that are kept elsewhere or never change.
+/// Registers the metrics that other components update, and the constant ones.
 fn register_others(registry: &mut Registry, node: &Node) {
     registry.register_collector(Box::new(ProcessMetrics::new()));
     registry.register_collector(Box::new(Sizes(Arc::downgrade(&node.shared))));
@@ -164,7 +166,7 @@ fn register_others(registry: &mut Registry, node: &Node) {
     }
 }
 
-/// etcd's metrics.
+/// The etcd metrics that are refreshed periodically from Raft and the store.
 #[derive(Debug, Default)]
 pub(crate) struct Dashboards {
     has_leader: Number,
@@ -178,7 +180,7 @@ pub(crate) struct Dashboards {
     revision: Number,
     compacted: Number,
     syncs: Arc<Syncs>,
-    /// The leader that was seen last.
+    /// The last leader that was seen, for counting leader changes.
     leader: Option<NodeId>,
 }
 
@@ -187,7 +189,7 @@ fn number(value: impl TryInto<i64>) -> i64 {
 }
 
 impl Dashboards {
-    /// Registers them.
+    /// Creates and registers all etcd metrics.
     pub(crate) fn new(registry: &mut Registry, node: &Node) -> Dashboards {
         let all = Dashboards::default();
         registry.register_collector(Box::new(all.syncs.clone()));
@@ -197,7 +199,7 @@ impl Dashboards {
         gauge("has_leader", "Whether a leader is known", &all.has_leader);
         gauge("is_leader", "Whether this member is the leader", &all.is_leader);
         gauge("is_learner", "Whether this member is a learner", &all.is_learner);
-        // Gauges with a counter's name, as in etcd.
+        // As in etcd, these are gauges although their names end in `_total`.
         gauge(
             "proposals_committed_total",
             "Last log entry known to be committed",
@@ -230,7 +232,7 @@ impl Dashboards {
         all
     }
 
-    /// Brings them up to date.
+    /// Refreshes the metrics from Raft's status and the store.
     pub(crate) fn update(&mut self, node: &Node, raft: &Status) {
         let leader = raft.leader.leader;
         self.has_leader.set(i64::from(leader.is_some()));

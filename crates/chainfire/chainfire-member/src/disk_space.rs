@@ -1,4 +1,4 @@
-//! Returns the disk space of compacted history, in the Raft log and in the engine.
+//! Frees the disk space that compacted history occupies in the Raft log and in the storage engine.
 
 use std::time::Duration;
 
@@ -14,10 +14,11 @@ use crate::{
 
 const PERIOD: Duration = Duration::from_secs(60);
 
-/// Never returns.
+/// Periodically trims the Raft log and reclaims space in the engine. Never returns.
 pub(crate) async fn run(node: &Node) {
     loop {
-        // Replicas delete at the same moment, but should not all compact at once.
+        // All replicas delete the same data at the same time. The jitter keeps them from all compacting their
+        // files at once.
         sleep(PERIOD.mul_f64(rand::random_range(0.75..1.25))).await;
         let engine = node.shared.tables.engine.clone();
         if engine.has_headroom() {
@@ -32,16 +33,16 @@ pub(crate) async fn run(node: &Node) {
     }
 }
 
-/// Frees all that it can now. The member keeps serving.
+/// Frees as much disk space as possible now. The member keeps serving meanwhile.
 #[hearth_service::boxed]
 pub async fn defragment(node: &Node) -> Result<(), Status> {
     let shared = node.shared.clone();
-    // Held by the blocking thread, which outlives a caller that gives up.
+    // The guard moves to the blocking thread, so the lock stays held even if the caller cancels the request.
     let turn = node.defragmenting.clone().lock_owned().await;
     let compacted = shared.store().compacted();
     node.reclaimed(compacted).await.map_err(status)?;
     if shared.tables.engine.has_headroom() {
-        // The second drops what was applied before the first.
+        // Trim twice: the second trim drops the entries that were applied before the first.
         node.raft.trim_log().await;
         node.raft.trim_log().await;
     }

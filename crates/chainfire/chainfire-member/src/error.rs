@@ -12,16 +12,16 @@ use crate::{
 /// Why a member cannot start, or had to stop.
 #[derive(Debug, thiserror::Error)]
 pub enum ServerError {
-    /// The configuration cannot work.
+    /// The configuration is invalid.
     #[error(transparent)]
     Config(#[from] ConfigProblem),
-    /// The certificate cannot be used.
+    /// The certificate cannot be loaded.
     #[error(transparent)]
     Tls(#[from] TlsError),
-    /// The certificate is of somebody else.
+    /// The certificate has the wrong identity.
     #[error("the certificate's identity is `{found}`, but a Chainfire member needs `{MEMBER_IDENTITY}`")]
     Identity {
-        /// What it says.
+        /// The identity in the certificate.
         found: String,
     },
     /// The certificate is not from a Hearth cluster's CA.
@@ -30,69 +30,53 @@ pub enum ServerError {
          with your own certificates, use `hearthd etcd` (see docs/guides/moving-from-etcd.md)"
     )]
     ForeignCertificate(PathBuf),
-    /// A port is taken.
+    /// A port cannot be bound.
     #[error(transparent)]
     Bind(#[from] BindError),
-    /// Nobody has added this member.
+    /// This member has not been added to the cluster that it tries to join.
     #[error(
         "the cluster has no member with the peer address {peer}: add it first, on a machine that reaches a member, with \
          `etcdctl member add {member} --peer-urls=https://{peer}` or `hearth chainfire member add {member} \
          --peer-urls=https://{peer}`, then start this one again"
     )]
-    NotAdded {
-        /// Its name.
-        member: String,
-        /// Its address.
-        peer: String,
-    },
-    /// The cluster could not be joined.
+    NotAdded { member: String, peer: String },
+    /// Joining the cluster failed.
     #[error("cannot join the cluster: {0}")]
     Unjoined(String),
-    /// The member was removed.
+    /// The member was removed from the cluster.
     #[error(
         "this member was removed from the cluster permanently: delete its data directory, add it again as a new \
          member (`etcdctl member add`), and start it with initial_cluster_state = \"existing\""
     )]
     Removed,
-    /// The log is not the one that the cluster knows.
+    /// The member has lost its Raft log, and with it the record of its votes.
     #[error(
         "the disk of this member is not the one that the cluster knows: its Raft log was lost, and with it its \
          votes. It must not rejoin under its old ID: remove the member (`etcdctl member remove`), delete its data \
          directory, add it again (`etcdctl member add`), and start it with initial_cluster_state = \"existing\""
     )]
     LostDisk,
-    /// The data folder belongs to somebody else.
+    /// The data directory belongs to another cluster.
     #[error(
         "the data directory `{dir}` belongs to another cluster than `{cluster}`; correct data_dir or cluster"
     )]
     OtherCluster {
-        /// The folder.
         dir: PathBuf,
-        /// The cluster of the configuration.
+        /// The cluster name in the configuration.
         cluster: String,
     },
-    /// The keys that tokens are signed with cannot be used.
+    /// The token configuration or its signing keys are invalid.
     #[error(transparent)]
     Tokens(#[from] TokenConfigProblem),
-    /// A folder or file of the data folder cannot be made or read.
+    /// A file or directory in the data directory cannot be created or read.
     #[error("cannot create or read `{path}`; check its permissions and the disk")]
-    Folder {
-        /// The folder or file.
-        path: PathBuf,
-        /// What the system says.
-        source: std::io::Error,
-    },
-    /// The file that says which life of the cluster this is cannot be used.
+    Folder { path: PathBuf, source: std::io::Error },
+    /// The cluster's incarnation file is unreadable or invalid.
     #[error(
         "cannot read `{path}`, which `hearth chainfire restore` or `recover` wrote; without it this member would be \
          taken for one of the old cluster"
     )]
-    Incarnation {
-        /// The file.
-        path: PathBuf,
-        /// What is wrong.
-        source: std::io::Error,
-    },
+    Incarnation { path: PathBuf, source: std::io::Error },
     /// The stored state cannot be opened.
     #[error("the member's state cannot be opened: {0}")]
     State(String),

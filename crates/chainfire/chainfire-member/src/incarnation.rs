@@ -1,19 +1,20 @@
-//! Which life of the cluster a data folder belongs to.
+//! The incarnation of the cluster that a data directory belongs to.
 //!
-//! A cluster that was restored from a backup, or recovered from a lost majority, is another cluster: everything derived
-//! from its name (its id, the ids of its members) must differ from before, so that no message, vote or client of the
-//! old one is taken for its own. The file `DATA/incarnation` says which life it is; the first has none.
+//! A cluster that is restored from a backup, or recovered after losing its majority, is a new cluster. Its ID
+//! and its member IDs, which are derived from its name, must change. Otherwise a message, vote or client of
+//! the old cluster could be accepted by the new one. The file `DATA/incarnation` holds a suffix for the name.
+//! The original cluster has no such file.
 
 use std::{io, path::Path};
 
 use crate::config::Chainfire;
 
-/// The file within the data folder.
+/// Name of the incarnation file in the data directory.
 pub const FILE: &str = "incarnation";
-/// Longest incarnation.
+/// Maximum length of an incarnation.
 pub(crate) const MAX_BYTES: usize = 64;
 
-/// The incarnation of a data folder; empty in the first life.
+/// Reads the incarnation of a data directory. It is empty for the original cluster.
 pub fn read(data_dir: &Path) -> io::Result<String> {
     let text = match std::fs::read_to_string(data_dir.join(FILE)) {
         Ok(text) => text.trim().to_owned(),
@@ -30,14 +31,14 @@ pub fn read(data_dir: &Path) -> io::Result<String> {
     }
 }
 
-/// Whether a text may be one.
+/// Whether `text` is a valid incarnation.
 pub fn is_valid(text: &str) -> bool {
     let allowed = |byte: u8| byte.is_ascii_alphanumeric() || byte == b'-' || byte == b'_';
     !text.is_empty() && text.len() <= MAX_BYTES && text.bytes().all(allowed)
 }
 
-/// The name that ids are derived from. `#` stands in no configured name that anybody has used without it: the names of
-/// two lives differ.
+/// Returns the cluster name from which IDs are derived. An incarnation cannot contain the separator `#`, so
+/// different incarnations of a cluster have different names.
 pub fn full_name(cluster: &str, incarnation: &str) -> String {
     if incarnation.is_empty() {
         cluster.to_owned()
@@ -46,7 +47,7 @@ pub fn full_name(cluster: &str, incarnation: &str) -> String {
     }
 }
 
-/// The configuration with the name that ids are derived from.
+/// Returns a copy of `config` whose cluster name includes the incarnation.
 pub fn applied_to(config: &Chainfire, incarnation: &str) -> Chainfire {
     Chainfire {
         cluster: full_name(&config.cluster, incarnation),

@@ -1,7 +1,8 @@
-//! For how long this member has had no leader, as it tells whoever asks for its status.
+//! Tracks how long this member has been without a leader, and reports it in status responses.
 //!
-//! Who knows that of a majority knows that nobody has had an answer of the store in that time. Each change of what is
-//! known of the leader begins the time anew: a leader that came and went between two looks must not be missed.
+//! If a majority of the members have had no leader for some time, then Chainfire cannot have served any
+//! client during that time. The timer restarts on every change of the leader information, because a leader
+//! may have come and gone between two updates.
 
 use std::sync::{Mutex, PoisonError};
 
@@ -9,15 +10,15 @@ use hearth_service::tasks::Tasks;
 use raft_host::LeaderInfo;
 use tokio::{sync::watch, time::Instant};
 
-/// Name of the time, in milliseconds, in the metadata of a status.
+/// The metadata key in a status response that holds the time without a leader, in milliseconds.
 pub const METADATA: &str = "hearth-leaderless-ms";
 
-/// Since when; none: there is one.
+/// The time since which this member has had no leader, or `None` while it has one.
 #[derive(Debug, Default)]
 pub struct Leaderless(Mutex<Option<Instant>>);
 
 impl Leaderless {
-    /// For how long; 0 as long as there is a leader.
+    /// Returns the time without a leader, or 0 while there is one.
     pub fn for_ms(&self) -> u64 {
         let since = *self.0.lock().unwrap_or_else(PoisonError::into_inner);
         since.map_or(0, |since| {
@@ -31,7 +32,7 @@ impl Leaderless {
     }
 }
 
-/// Follows the leader until the member stops.
+/// Updates `timer` on each change of the leader, until the member stops.
 pub(crate) async fn follow(timer: &Leaderless, mut leader: watch::Receiver<LeaderInfo>, tasks: &Tasks) {
     let follow = async {
         loop {

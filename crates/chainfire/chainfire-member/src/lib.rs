@@ -1,17 +1,22 @@
-//! The optimised part of `chainfire-server`: a member's state, Raft group, and KV, Watch and Lease services.
+//! The part of `chainfire-server` that is compiled with optimizations: a member's state, its Raft group, and
+//! the KV, Watch and Lease services.
 //!
-//! It does not know Aegis or any other service (their permissions are an access table of certificate identities,
-//! `auth/table.rs`), the consensus algorithm (`raft-host`), files (`kv-engine` and `raft-host`), or what keys mean.
-//! `chainfire-core` defines what a command does; this crate replicates, stores and serves it.
+//! `chainfire-core` defines what a command does; this crate replicates, stores and serves it. It does not
+//! implement consensus (`raft-host`) or file formats (`kv-engine` and `raft-host`), and does not interpret
+//! keys. It has no knowledge of Aegis or other services, whose permissions are a table of certificate
+//! identities in `auth/table.rs`.
 //!
 //! Entry points: [`start::start`], [`node::Node`].
 //!
 //! Invariants:
-//! 1. the applied index is stored in the same batch as the effects, so a replay applies every entry exactly once;
-//! 2. a linearizable read waits for a barrier on the member that serves it; lease renewals share one on the leader;
-//! 3. nothing waits for a watcher: the hub wakes the affected streams, and each has its own task and a bounded queue;
-//! 4. every call checks the caller's permissions on every range it names before anything else; permissions from etcd's
-//!    users and roles are checked again by the state machine, at the write's position in the log.
+//! 1. The applied index is stored in the same batch as the effects, so a replay applies every entry exactly
+//!    once.
+//! 2. A linearizable read waits for a read barrier on the member that serves it. Lease renewals share one
+//!    barrier on the leader.
+//! 3. Nothing waits for a watcher. The watch hub wakes the affected streams, and each stream has its own task
+//!    and a bounded queue.
+//! 4. Every call first checks the caller's permissions on every range that it names. The state machine checks
+//!    the permissions of etcd users and roles again, at the write's position in the log.
 //!
 //! ```text
 //!  clients ──> grpc, watch, lease ──> Node ──propose/read_index──> raft-host ──> state::Machine ──> kv-engine

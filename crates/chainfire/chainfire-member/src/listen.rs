@@ -1,4 +1,4 @@
-//! The sockets of a standalone member: TCP or Unix, with TLS, plain text or both.
+//! The listening sockets of a standalone member: TCP or Unix, with TLS, plain text or both.
 
 use std::{
     io,
@@ -28,7 +28,7 @@ use tokio::{
 use tokio_rustls::TlsAcceptor;
 
 const BACKLOG: u32 = 4096;
-/// Pause after a failed accept, so that a lack of file descriptors does not spin.
+/// Delay after a failed accept, so that the loop does not spin when file descriptors run out.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 
 /// A socket to listen on.
@@ -47,7 +47,8 @@ impl std::fmt::Display for Address {
     }
 }
 
-/// A socket and what it accepts: both, if it is listed with both schemes.
+/// An address and the protocols that it accepts. An address that is listed with both URL schemes accepts
+/// both.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Port {
     pub address: Address,
@@ -66,11 +67,13 @@ pub struct Listener {
     socket: Socket,
 }
 
-/// What a group of ports serves.
+/// The router and the settings that a group of ports share.
 pub struct Service {
     pub router: Router,
     pub tls: Option<ExternalTls>,
+    /// Whether the common name of a client certificate identifies an etcd user.
     pub common_name_users: bool,
+    /// Limits the number of concurrent connections across the ports.
     pub connections: Arc<Semaphore>,
     pub options: ConnectionOptions,
     pub tasks: Tasks,
@@ -89,7 +92,7 @@ impl Listener {
     }
 }
 
-/// As in Go, either wildcard address stands for both IP versions.
+/// Binds a TCP socket. As in Go, the wildcard address of either IP version listens on both.
 fn bind_tcp(address: SocketAddr) -> io::Result<TcpListener> {
     let (socket, ip) = match address.ip() {
         ip if ip.is_unspecified() => match TcpSocket::new_v6() {
@@ -178,13 +181,15 @@ impl Service {
         }
     }
 
+    /// Detects TLS from the client's first byte, and completes the handshake. Returns `None` if it fails, or
+    /// if the port does not accept the client's protocol.
     async fn handshake(
         &self,
         port: &Port,
         stream: Box<dyn Stream>,
         remote: SocketAddr,
     ) -> Option<ExternalConnection> {
-        // Holds only the first byte; larger reads bypass it.
+        // A one-byte buffer is enough to peek at the first byte. Later, larger reads bypass it.
         let mut stream = BufReader::with_capacity(1, stream);
         let encrypted = *stream.fill_buf().await.ok()?.first()? == TLS_HANDSHAKE_RECORD;
         let (stream, common_name): (Box<dyn Stream>, _) = match self.tls.as_ref().filter(|_| port.tls) {

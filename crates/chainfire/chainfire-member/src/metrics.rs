@@ -1,4 +1,4 @@
-//! What `/metrics` says of this member, and whether it is ready (over HTTP and over gRPC's own health protocol).
+//! Updates the member's gauges for `/metrics`, and its readiness for the HTTP and gRPC health checks.
 
 use std::{sync::atomic::AtomicI64, time::Duration};
 
@@ -12,7 +12,6 @@ use crate::{
     node::{GROUP, Node},
 };
 
-/// How often the gauges are brought up to date.
 const PERIOD: Duration = Duration::from_secs(5);
 
 #[derive(Default, Clone)]
@@ -35,14 +34,14 @@ fn number(value: impl TryInto<i64>) -> i64 {
     value.try_into().unwrap_or(i64::MAX)
 }
 
-/// What so many of a hundred stay at or below, of sorted times; 0 when there are none.
+/// Returns the nearest-rank percentile of sorted durations in microseconds, or 0 if there are none.
 fn quantile_us(sorted: &[Duration], share: usize) -> i64 {
     let rank = (sorted.len() * share).div_ceil(100);
     let found = sorted.get(rank.saturating_sub(1)).copied();
     number(found.unwrap_or_default().as_micros())
 }
 
-/// Keeps the gauges and the readiness up to date until the stop.
+/// Keeps the gauges and the readiness up to date until the member stops.
 pub(crate) async fn run(node: &Node, health: &Health, reporter: &HealthReporter) {
     let mut dashboards = None;
     let gauges = Gauges::default();

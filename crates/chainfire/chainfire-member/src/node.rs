@@ -1,4 +1,5 @@
-//! One member as its services use it: headers, barriers for reads, proposals, and the way to the leader.
+//! [`Node`], the handle through which the services use a member: response headers, read barriers, reads,
+//! proposals and disk space checks.
 
 use std::{
     path::PathBuf,
@@ -41,20 +42,19 @@ use crate::{
     tuning::Tuning,
 };
 
-/// Chainfire is one Raft group.
+/// The ID of Chainfire's only Raft group.
 pub const GROUP: GroupId = 1;
-/// Pause before a proposal that was certainly not applied is made again.
+/// Delay before retrying a proposal that was definitely not applied.
 const PROPOSE_PAUSE: Duration = Duration::from_millis(50);
-/// Ranges with more pairs are fetched on a thread that may block.
+/// A range with more pairs than this is fetched on a blocking thread.
 const INLINE_PAIRS: usize = 256;
-/// How often a range is planned again when compaction overtakes it.
+/// Maximum number of attempts at a range read that a concurrent compaction keeps invalidating.
 const MAX_REPLANS: usize = 8;
-/// Writes are refused when less is free on the disk, bytes.
+/// The disk counts as full, and writes are refused, when it has less free space than this.
 const RESERVED_BYTES: u64 = 64 << 20;
-/// How often free space is looked at.
 const SPACE_PERIOD: Duration = Duration::from_secs(2);
 
-/// A member. Clones share it.
+/// A handle to this member. Clones share the same state.
 #[derive(Clone)]
 pub struct Node(SyncArc<NodeInner>);
 
@@ -69,17 +69,20 @@ pub struct NodeInner {
     pub raft: HostHandle,
     pub leader: watch::Receiver<LeaderInfo>,
     pub leaderless: Leaderless,
-    /// Raft's configuration, as applied here.
+    /// The Raft membership that this member has applied.
     pub membership: watch::Receiver<Membership>,
     /// Becomes true once the member has the cluster's state.
     pub(crate) caught_up: watch::Sender<bool>,
     pub peers: Peers,
-    /// What serves clients. Raft and the way to the peers are in its foundation: they end when no client is left.
+    /// The tasks that serve clients. Raft and the peer connections run in this group's foundation, so they
+    /// stop only after these tasks have ended.
     pub tasks: Tasks,
     pub(crate) no_space: AtomicBool,
-    /// Asks for an early compaction.
+    /// Requests an on-demand compaction.
     pub(crate) needs_space: tokio::sync::Notify,
+    /// Serializes updates of the quota alarm.
     pub(crate) updating_alarm: tokio::sync::Mutex<()>,
+    /// Serializes defragmentations.
     pub(crate) defragmenting: Arc<tokio::sync::Mutex<()>>,
     pub(crate) proposals: Proposals,
     pub(crate) continuations: Continuations,
@@ -93,7 +96,7 @@ impl std::ops::Deref for Node {
     }
 }
 
-/// Whether the caller wants an error rather than wait for a leader.
+/// Whether the client asked, with etcd's `hasleader` metadata, to fail rather than wait for a leader.
 pub(crate) fn wants_leader(metadata: &MetadataMap) -> bool {
     metadata.get("hasleader").is_some_and(|value| value == "true")
 }
@@ -103,7 +106,7 @@ impl Node {
         Node(SyncArc::new(inner))
     }
 
-    /// The leader as known now.
+    /// Returns this member's current view of the leader.
     pub fn leader_info(&self) -> LeaderInfo {
         *self.leader.borrow()
     }
@@ -112,13 +115,14 @@ impl Node {
         self.leader_info().role == Role::Leader
     }
 
-    /// Whether this member only learns: it may lag, and serves what says so.
+    /// Whether this member is a learner. A learner may lag, so it serves only requests that tolerate stale
+    /// data.
     pub fn is_learner(&self) -> bool {
         let membership = self.membership.borrow();
         membership.get(self.id).is_some_and(|member| member.learner)
     }
 
-    /// Fails at once for callers that said so when there is no leader.
+    /// Fails immediately if there is no leader and the client requires one.
     pub fn require_leader(&self, metadata: &MetadataMap) -> Result<(), Status> {
         if wants_leader(metadata) && self.leader_info().leader.is_none() {
             return Err(status(OpError::NoLeader));
@@ -126,7 +130,7 @@ impl Node {
         Ok(())
     }
 
-    /// A header at a revision.
+    /// Returns a response header for `revision`.
     pub fn header_at(&self, revision: i64) -> Option<pb::ResponseHeader> {
         Some(pb::ResponseHeader {
             cluster_id: self.config.cluster_id(),
@@ -136,18 +140,18 @@ impl Node {
         })
     }
 
-    /// A header now.
+    /// Returns a response header for the current revision.
     pub fn header(&self) -> Option<pb::ResponseHeader> {
         self.header_at(self.shared.store().revision())
     }
 
-    /// Completes a header that says the revision only.
+    /// Completes a header in which only the revision is set.
     pub fn fill(&self, header: &mut Option<pb::ResponseHeader>) {
         let revision = header.as_ref().map_or(0, |header| header.revision);
         *header = self.header_at(revision);
     }
 
-    /// After this, the local state holds everything that was acknowledged before the call.
+    /// Waits until the local state includes every write that was acknowledged before this call.
     pub async fn read_barrier(&self) -> Result<(), OpError> {
         let started = Instant::now();
         let outcome = self.raft.read_barrier(GROUP).await;
@@ -166,7 +170,7 @@ impl Node {
         }
     }
 
-    /// Answers a range from the local state.
+    /// Reads a range from the local state.
     pub async fn read(&self, range: &Range) -> Result<RangeOutcome, Status> {
         self.shared.activity.ranges.inc();
         let outcome = match self.continuations.take_count(range) {
@@ -177,7 +181,7 @@ impl Node {
         Ok(outcome)
     }
 
-    /// The first keys of a range whose revision and count are known.
+    /// Reads the next page of a list, whose revision and key count are already known.
     async fn read_page(&self, range: &Range, count: i64) -> Result<RangeOutcome, Status> {
         let limit = usize::try_from(range.limit).unwrap_or(usize::MAX);
         let keys_only = range.keys_only;
@@ -204,7 +208,7 @@ impl Node {
             } else {
                 self.scan(move |tables| plan.fetch(tables)).await?
             };
-            // Otherwise it was compacted between plan and fetch.
+            // `None` means that a compaction ran between planning and fetching, so plan again.
             if let Some(outcome) = fetched {
                 return Ok(outcome);
             }
@@ -212,11 +216,11 @@ impl Node {
         Err(status(OpError::Compacted))
     }
 
-    /// Puts a caller's command through the log.
+    /// Proposes a command on behalf of a caller, and waits for its reply.
     ///
-    /// This member may have judged the caller by an auth state that was older than the log. Then the state machine
-    /// refuses the command, here too: the caller is judged anew by what was applied since, and the command made again.
-    /// Each turn takes a change of auth.
+    /// This member may have authenticated the caller against an auth state that lags behind the log. The
+    /// state machine then refuses the command. By that time the local auth state has caught up, so the caller
+    /// is authenticated again and the command is retried. Each retry requires another auth change.
     pub async fn propose_for(&self, caller: &Caller, body: LogBody) -> Result<ReplyBody, OpError> {
         let mut record = LogRecord {
             body: Some(body),
@@ -229,14 +233,14 @@ impl Node {
             };
             let now = CallerRecord::of(self.caller(caller.credential()).await?.by());
             if now == record.caller {
-                // A signed token of an old revision, or really nobody.
+                // Nothing changed: the caller has a signed token of an old revision, or is in fact anonymous.
                 return Err(refusal);
             }
             record.caller = now;
         }
     }
 
-    /// Puts a command of the members' own through the log.
+    /// Proposes a command on behalf of the member itself, without permission checks.
     pub async fn propose(&self, body: LogBody) -> Result<ReplyBody, OpError> {
         let record = LogRecord {
             body: Some(body),
@@ -245,7 +249,7 @@ impl Node {
         self.put_through(&record).await
     }
 
-    /// Puts a command through the log. Repeats it by itself as long as it provably was not applied.
+    /// Replicates a record and decodes the state machine's reply.
     async fn put_through(&self, record: &LogRecord) -> Result<ReplyBody, OpError> {
         let data = bytes::Bytes::from(record.encode_to_vec());
         if data.len() > self.config.max_request_bytes {
@@ -260,7 +264,10 @@ impl Node {
         }
     }
 
-    /// The state machine's encoded reply.
+    /// Proposes `data` and returns the state machine's encoded reply.
+    ///
+    /// Retries only while the proposal was definitely not applied. An unknown outcome is reported as a
+    /// timeout, because a retry could apply the command twice.
     async fn replicate(&self, data: bytes::Bytes) -> Result<bytes::Bytes, OpError> {
         let end = Instant::now() + self.config.leader_patience();
         loop {
@@ -280,7 +287,7 @@ impl Node {
         }
     }
 
-    /// Waits until a leader is known here.
+    /// Waits until this member knows a leader.
     pub(crate) async fn await_leader(&self, patience: Duration) -> Result<(), OpError> {
         let mut leader = self.leader.clone();
         let known = leader.wait_for(|info| info.leader.is_some());
@@ -291,7 +298,8 @@ impl Node {
         }
     }
 
-    /// Resolves when a stream that requires a leader has been without one for too long; never if `required` is false.
+    /// Resolves when this member has had no leader for too long, so that a stream that requires one can end.
+    /// Never resolves if `required` is false.
     pub(crate) async fn leader_lost(self, required: bool) {
         if !required {
             return std::future::pending().await;
@@ -304,8 +312,10 @@ impl Node {
         }
     }
 
-    /// Refuses what would fill the last of the disk or go beyond the quota. What the alarm refuses is refused when it is
-    /// applied, too; here it saves the way through the log, and no writer gets far ahead of the alarm.
+    /// Refuses a write if the disk is nearly full or the quota is exceeded.
+    ///
+    /// The state machine enforces the `NoSpace` alarm as well. Checking here avoids a trip through the log,
+    /// and keeps writers from getting far beyond the quota before the alarm is raised.
     pub(crate) fn check_space(&self, may_use_reserve: bool, bytes: usize) -> Result<(), OpError> {
         let full = (self.disk_full()
             && !(may_use_reserve && crate::reserve::make_room(&self.data_dir, bytes)))
@@ -314,7 +324,7 @@ impl Node {
         if full { Err(OpError::NoSpace) } else { Ok(()) }
     }
 
-    /// The alarms that are on. A full disk is known to its own member only, and shown there.
+    /// Returns the active alarms. A full disk is not replicated, so only the affected member reports it.
     pub fn alarms(&self) -> Vec<Alarm> {
         let mut alarms: Vec<Alarm> = self.shared.store().alarms().iter().collect();
         let own = Alarm {
@@ -327,12 +337,12 @@ impl Node {
         alarms
     }
 
-    /// Whether the disk under the data folder is nearly full.
+    /// Whether the disk that holds the data directory is nearly full.
     pub fn disk_full(&self) -> bool {
         self.no_space.load(Ordering::Relaxed)
     }
 
-    /// Looks at free space until the stop.
+    /// Monitors free disk space and maintains the disk reserve, until the member stops.
     pub(crate) async fn watch_space(&self) {
         loop {
             crate::reserve::adjust(&self.data_dir);
@@ -357,7 +367,7 @@ impl Node {
         }
     }
 
-    /// Reads much of the local state, on a thread that may block.
+    /// Runs a large read of the local state on a blocking thread.
     pub async fn scan<T: Send + 'static>(
         &self,
         scan: impl FnOnce(&Tables) -> Result<T, StorageError> + Send + 'static,
@@ -369,7 +379,7 @@ impl Node {
             .map_err(|error| storage_status(&error))
     }
 
-    /// Waits until the space that a compaction frees is given back on this member.
+    /// Waits until this member has reclaimed the space of the history before `compacted`.
     pub(crate) async fn reclaimed(&self, compacted: i64) -> Result<(), OpError> {
         let mut done = self.shared.reclaimer.done();
         tokio::select! {

@@ -12,10 +12,11 @@ use prometheus_client::{
     metrics::MetricType,
 };
 
-/// Descriptors that clients cannot take from the log, the storage engine and the peers.
+/// File descriptors that are reserved for the Raft log, the storage engine and peer connections.
 const RESERVED_FILES: u64 = 512;
 
-/// Raises the soft limit on open files to the hard one, as Go programs do; returns how many of `wanted` connections fit.
+/// Raises the soft limit on open files to the hard limit, as Go programs do. Returns how many of the
+/// requested connections fit within it.
 pub fn allow_connections(wanted: usize) -> usize {
     let Ok((soft, hard)) = getrlimit(Resource::RLIMIT_NOFILE) else {
         return wanted;
@@ -33,7 +34,7 @@ pub fn allow_connections(wanted: usize) -> usize {
     allowed
 }
 
-/// Reads the metrics when they are scraped.
+/// Collects the process metrics at scrape time.
 #[derive(Debug)]
 pub(crate) struct ProcessMetrics {
     started_s: u64,

@@ -1,11 +1,12 @@
-//! The quota on what a member stores: who is over it raises an alarm, and lowers it again by itself.
+//! The storage quota. A member that exceeds it raises a `NOSPACE` alarm, and clears the alarm automatically
+//! once it is below the quota again.
 //!
 //! ```text
-//!            stored > quota                    stored < quota - margin, by deletions and a compaction
-//!   quiet ──────────────────> NOSPACE raised ─────────────────────────────────────────────────────> quiet
+//!             stored > quota                   stored <= quota - margin, after deletes and a compaction
+//!   no alarm ────────────────> NOSPACE raised ─────────────────────────────────────────────────────────> no alarm
 //! ```
-//! The bytes counted are logical: keys and values of changes that are not reclaimed yet. What the engine's files take
-//! on the disk, and when it tidies them, plays no part, so nothing has to be defragmented.
+//! The quota counts logical bytes: the keys and values of the changes that have not been reclaimed. The size
+//! of the engine's files does not matter, so no defragmentation is needed to clear the alarm.
 
 use std::time::Duration;
 
@@ -18,14 +19,14 @@ use crate::{
     state::{convert, members::MEMBER_ENTRIES, record::LogBody},
 };
 
-/// How often the count is checked while keys are written or the alarm is on.
+/// How often usage is checked while keys are being written or the alarm is active.
 const PERIOD: Duration = Duration::from_millis(500);
-/// How often otherwise: an operator can raise the alarm without a write.
+/// How often an idle member checks. It must still check, because an operator can raise the alarm without a
+/// write.
 const IDLE_PERIOD: Duration = Duration::from_secs(2);
-/// How much below the quota the count must be before the alarm goes: this part of the quota.
+/// The alarm is cleared only when usage is below the quota by at least the quota divided by this.
 const MARGIN: u64 = 64;
 
-/// What there is to do.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Change {
     Raise,
@@ -42,7 +43,7 @@ fn change(stored: u64, quota: u64, raised: bool) -> Option<Change> {
     }
 }
 
-/// The request that switches an alarm on or off.
+/// Builds the log entry that raises or clears an alarm.
 pub(crate) fn alarm_request(action: AlarmAction, alarm: Alarm) -> LogBody {
     let member = convert::alarm(alarm);
     LogBody::Alarm(AlarmRequest {
@@ -52,7 +53,8 @@ pub(crate) fn alarm_request(action: AlarmAction, alarm: Alarm) -> LogBody {
     })
 }
 
-/// Raises or lowers the alarm. Returns whether it was off and stays so.
+/// Raises or clears this member's alarm as needed. Returns `true` if the alarm is inactive and needs no
+/// change.
 pub(crate) async fn update(node: &Node) -> bool {
     let _turn = node.updating_alarm.lock().await;
     let quota = node.config.quota_bytes;
@@ -67,7 +69,8 @@ pub(crate) async fn update(node: &Node) -> bool {
         Some(Change::Raise) => Some(AlarmAction::Activate),
         Some(Change::Lower) => Some(AlarmAction::Deactivate),
     };
-    // An earlier release does not know the entry, and would stop.
+    // A member of an earlier release would stop on this log entry, so propose it only if every member
+    // supports it.
     if let Some(action) = action.filter(|_| node.shared.members().level() >= MEMBER_ENTRIES) {
         match node.propose(alarm_request(action, alarm)).await {
             Ok(_) if action == AlarmAction::Activate => {
@@ -84,7 +87,7 @@ pub(crate) async fn update(node: &Node) -> bool {
     !raised && action.is_none()
 }
 
-/// Watches the count for ever.
+/// Keeps the quota alarm up to date. Never returns.
 pub(crate) async fn run(node: &Node) {
     let mut revisions = node.shared.revisions();
     loop {
@@ -109,8 +112,8 @@ mod tests {
         assert_eq!(change(6400, quota, false), None);
         assert_eq!(change(6401, quota, false), Some(Change::Raise));
         assert_eq!(change(6401, quota, true), None);
-        assert_eq!(change(6301, quota, true), None, "not at the first byte");
+        assert_eq!(change(6301, quota, true), None, "still within the margin");
         assert_eq!(change(6300, quota, true), Some(Change::Lower));
-        assert_eq!(change(0, 0, true), Some(Change::Lower), "a quota of nothing");
+        assert_eq!(change(0, 0, true), Some(Change::Lower), "a quota of zero");
     }
 }

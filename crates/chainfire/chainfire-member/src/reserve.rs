@@ -1,7 +1,9 @@
-//! Keeps a member writable on a full disk. Signing in and deleting are writes too, so without this nobody could make room.
+//! Keeps a member writable on a full disk. Signing in and deleting are writes too, so without this an
+//! operator could not free any space.
 //!
-//! Free space goes to whoever writes first, so the member does not rely on it: it allocates blocks ahead in the two files that
-//! it appends to. The file `reserve` pays for more of them, and lends some space to Hearth's other processes:
+//! Any process can take free space, so the member does not rely on it. It preallocates blocks in the two
+//! files that it appends to. It also holds a ballast file, `reserve`, which it shrinks to preallocate more
+//! blocks and to give a little space to Hearth's other processes:
 //!
 //! ```text
 //!   64 MiB ── released when the disk fills up ──> 48 MiB ── in small steps, when a service writes ──> 32 MiB
@@ -23,22 +25,25 @@ use crate::members::begin::{LOG_DIR, STATE_DIR};
 
 const FILE: &str = "reserve";
 const SIZE_BYTES: u64 = 64 << 20;
-/// The reserve grows only from free space above this.
+/// The reserve grows only with free space in excess of this.
 const PLENTY_BYTES: u64 = 2 * SIZE_BYTES;
-/// What a process that keeps failing cannot use up.
+/// The part of the reserve that only a start of the whole node may release, so that a crash-looping process
+/// cannot use it up.
 const LAST_BYTES: u64 = 12 << 20;
-/// Larger writes soon make the engine create files, for which nothing is allocated ahead.
+/// Largest write that may rely on preallocated space. Larger writes soon make the engine create new files,
+/// which have none.
 const SMALL_WRITE_BYTES: usize = 32 << 10;
 /// The Raft log grows in steps of this size.
 const STEP_BYTES: u64 = 2 << 20;
-/// What is allocated ahead in each file, at least.
+/// Minimum preallocated space in each file.
 const AHEAD_BYTES: u64 = 2 * STEP_BYTES;
-/// The directories and extensions of the files that are appended to. The one with the highest number is in use.
+/// The directory and extension of each kind of file that is appended to. The file with the highest number is
+/// the active one.
 const APPENDED: [(&str, &str); 2] = [(LOG_DIR, "raftlog"), (STATE_DIR, "jnl")];
-/// The least time between two releases for services, so that a program that keeps writing gets little.
+/// Minimum interval between two releases for services, which limits how much a runaway writer can consume.
 const SERVICE_PAUSE: Duration = Duration::from_secs(1);
 
-/// An occasion to release space: until `free` bytes are free, or only `keep` bytes are left.
+/// Shrinks the reserve until the disk has `target_free_bytes` free, but not below `min_reserve_bytes`.
 #[derive(Clone, Copy)]
 struct Release {
     free: u64,
@@ -63,13 +68,14 @@ const FOR_START: Release = Release {
 };
 
 impl Release {
-    /// The size that the reserve should have.
+    /// Returns the size that the reserve should have, given its current size and the free space.
     fn wanted(self, size: u64, free: u64) -> u64 {
         let released = self.free.saturating_sub(free).min(size.saturating_sub(self.keep));
         (size - released + free.saturating_sub(PLENTY_BYTES)).min(SIZE_BYTES)
     }
 
-    /// Resizes the reserve in `dir`. Not every file system can set space aside.
+    /// Resizes the reserve in `dir`. Errors are only logged, because not every file system supports
+    /// preallocation.
     fn apply(self, dir: &Path) {
         if let Err(error) = self.resize(dir) {
             tracing::debug!(%error, "cannot adjust the disk reserve");
@@ -100,13 +106,14 @@ impl Release {
     }
 }
 
-/// Serializes changes of the reserve. Holds the time of the last release for services.
+/// Serializes changes to the reserve. The guarded value is the time of the last release for services.
 fn lock() -> MutexGuard<'static, Option<Instant>> {
     static LAST_RELEASE: Mutex<Option<Instant>> = Mutex::new(None);
     LAST_RELEASE.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// The space that this process can write to; root also has the file system's own reserve.
+/// Returns the free space that this process can use. For root, that includes the file system's reserved
+/// blocks.
 fn free_bytes(dir: &Path) -> io::Result<u64> {
     let stat = statvfs(dir)?;
     let blocks = if nix::unistd::geteuid().is_root() {
@@ -132,17 +139,17 @@ fn open_newest(dir: &Path, extension: &str) -> io::Result<File> {
     File::options().write(true).open(path)
 }
 
-/// Allocates blocks behind the data of the files that are appended to. Their lengths and contents stay the same.
+/// Preallocates blocks after the data in each appended file, without changing its length or contents.
 fn allocate_ahead(dir: &Path) -> io::Result<()> {
     for (subdirectory, extension) in APPENDED {
         let file = open_newest(&dir.join(subdirectory), extension)?;
-        // The files are longer than their data. In an empty one, the call fails.
+        // The file is longer than its data, so find the first hole. The call fails for an empty file.
         let end = lseek(&file, 0, Whence::SeekHole).unwrap_or(0);
         let ahead = (file.metadata()?.blocks() * 512).saturating_sub(end.cast_unsigned());
         if ahead >= AHEAD_BYTES {
             continue;
         }
-        // On a full disk the reserve pays, because other processes need what is free.
+        // On a full disk, take the space from the reserve, because other processes need what is still free.
         let wanted = AHEAD_BYTES + STEP_BYTES;
         let free = free_bytes(dir)?.clamp(FOR_SERVICES.free, AHEAD_BYTES) + wanted - ahead;
         Release {
@@ -163,7 +170,7 @@ fn allocate_ahead(dir: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Allocates ahead, and takes or releases the reserve. Called periodically.
+/// Preallocates blocks, and grows or shrinks the reserve to suit the free space. Called periodically.
 pub(crate) fn adjust(dir: &Path) {
     let _lock = lock();
     if let Err(error) = allocate_ahead(dir) {
@@ -172,7 +179,8 @@ pub(crate) fn adjust(dir: &Path) {
     WHEN_FULL.apply(dir);
 }
 
-/// Says whether there is room for a service's write on a full disk, and leaves the service a little for its own files.
+/// Returns whether a service's write of `bytes` fits on a full disk. Also releases a little space for the
+/// service's own files.
 pub(crate) fn make_room(dir: &Path, bytes: usize) -> bool {
     if bytes > SMALL_WRITE_BYTES {
         return free_bytes(dir).is_ok_and(|free| free >= 2 * WHEN_FULL.free);
@@ -186,7 +194,8 @@ pub(crate) fn make_room(dir: &Path, bytes: usize) -> bool {
     is_allocated || free_bytes(dir).is_ok_and(|free| free >= AHEAD_BYTES)
 }
 
-/// Releases what opening the data needs on a full disk. Leaves an empty directory empty.
+/// On a full disk, releases the space that the member needs to open its data. Does not create a reserve, so
+/// an empty directory stays empty.
 pub fn release_for_start(dir: &Path) {
     release_existing(dir, FOR_START);
 }
@@ -196,7 +205,8 @@ pub fn release_for_pid_file(dir: &Path) {
     release_existing(dir, FOR_PID_FILE);
 }
 
-/// On a full disk, releases the last of the reserve of the member in `dir` if the rest is too little for a start.
+/// On a full disk, releases the last-resort part of the reserve in `dir`, if the rest is too small to start
+/// the node.
 pub fn release_for_node_start(dir: &Path) {
     if dir
         .join(FILE)

@@ -1,5 +1,7 @@
-//! The stores of a machine that leaves the cluster: drained, then removed. Unlike `db store drain`, this lowers the number of
-//! replicas when fewer stores remain. It never gives up an acknowledged write.
+//! Drains and then removes the stores of a machine that leaves the cluster.
+//!
+//! Unlike `db store drain`, this lowers the number of replicas when fewer stores remain. It never discards an
+//! acknowledged write.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -16,19 +18,20 @@ use crate::lost_stores::has_quorum;
 use crate::members::{Member, Members};
 use crate::placement::PlacementService;
 
-/// Names of retired stores that are remembered.
+/// Maximum number of retired store names in the cluster record. The oldest are dropped first.
 const MAX_RETIRED: usize = 64;
-/// A store that is silent for less than this may only be restarting.
+/// How long a store must be silent before it counts as lost. Until then it may only be restarting.
 const GONE_AFTER: Duration = Duration::from_secs(20);
 
 impl Cluster {
-    /// Whether the store of this name has left with its machine, and no other has taken the name.
+    /// Whether a store with this name was retired with its machine, and no current store has the name.
     pub(crate) fn is_retired(&self, name: &str) -> bool {
         self.record.retired.iter().any(|retired| retired == name)
             && self.stores.values().all(|store| store.record.name != name)
     }
 
-    /// Gaps in the map. They are regions that were split off and not reported yet, which may be on any store.
+    /// Counts the gaps in the region map. A gap is a region that was split off but not reported yet, so its
+    /// replicas may be on any store.
     pub(crate) fn unreported_regions(&self) -> usize {
         let starts = self
             .regions
@@ -42,6 +45,7 @@ impl Cluster {
     }
 }
 
+/// Whether a process runs on `machine`, judging by its name (`<role>-<node>`) or its IP address.
 fn is_on_machine(role: &str, name: &str, address: &str, machine: &RetireRequest) -> bool {
     let address = address.parse::<SocketAddr>();
     name == format!("{role}-{}", machine.node)
@@ -69,15 +73,23 @@ impl PlacementService {
     }
 }
 
+/// The next step in retiring a machine's stores.
 #[derive(Clone, Copy)]
 enum Action {
+    /// Do nothing yet, because a silent store may come back.
     Wait,
+    /// Move the replicas to other stores. A store that is already empty may be removed.
     Drain,
-    /// Regions with two replicas continue from the other one, which has every write.
+    /// Recover two-voter regions from their surviving voter. Their quorum was both voters, so the survivor
+    /// has every acknowledged write.
     Recover,
 }
 
-/// What to do about the `leaving` stores, and how many regions depend on them.
+/// Chooses the next step for the `leaving` stores, and counts the regions that may still have a replica on
+/// them.
+///
+/// Fails with a message for the operator if the stores cannot leave without losing writes or falling below
+/// the replica count.
 fn decide(term: &Term, leaving: &BTreeSet<u64>) -> Result<(Action, usize), String> {
     let cluster = term.cluster();
     let regions = cluster.regions.iter().map(|entry| &entry.region);
@@ -89,6 +101,7 @@ fn decide(term: &Term, leaving: &BTreeSet<u64>) -> Result<(Action, usize), Strin
         return Ok((Action::Drain, count));
     }
     let down: Vec<&Store> = cluster.stores.values().filter(|store| !store.lives()).collect();
+    // Early in a term, running stores may not have sent their first heartbeat yet.
     if !down.is_empty() && term.began.elapsed() < SILENT {
         return Ok((Action::Wait, count));
     }
@@ -141,6 +154,10 @@ fn decide(term: &Term, leaving: &BTreeSet<u64>) -> Result<(Action, usize), Strin
 }
 
 impl Owner {
+    /// Advances the retirement of a machine's stores by one step, and replies with the number of regions that
+    /// may still depend on them.
+    ///
+    /// The outer error is a failure to persist the change. The inner error is a refusal for the client.
     pub(crate) async fn retire(
         &mut self,
         request: RetireRequest,
@@ -196,6 +213,8 @@ impl Owner {
         }))
     }
 
+    /// Adds the stores' names to the cluster record, so that a later request to drain or remove one of them
+    /// succeeds as a no-op.
     async fn remember_retired(&self, stores: &[StoreRecord]) -> Result<(), KeepError> {
         let mut record = self.term.cluster().record.clone();
         let names = stores.iter().map(|store| store.name.clone());

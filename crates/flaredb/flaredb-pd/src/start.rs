@@ -1,4 +1,4 @@
-//! Bringing a placement driver up: the port, then the election and the services.
+//! Starts a placement driver: binds its ports, joins the leader election and serves its APIs.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -31,43 +31,43 @@ use crate::placement::PlacementService;
 use crate::plan::Settings;
 use crate::version1::Api;
 
-/// Connections at once.
+/// Maximum number of concurrent connections on each port.
 const MAX_CONNECTIONS: usize = 4096;
-/// Largest message, bytes: the heart-beat of a store with many regions.
+/// Maximum size of a gRPC request. The largest is the heartbeat of a store with many regions.
 const MAX_MESSAGE_BYTES: usize = 16 << 20;
-/// The certificate that it needs.
+/// The identity that a placement driver's certificate must have.
 const PD_IDENTITY: &str = "service/flaredb-pd";
 
 /// Why a placement driver cannot start.
 #[derive(Debug, thiserror::Error)]
 pub enum ServerError {
-    /// The certificate cannot be used.
+    /// The certificate cannot be loaded.
     #[error(transparent)]
     Tls(#[from] TlsError),
-    /// The certificate is of somebody else.
+    /// The certificate has the wrong identity.
     #[error("the certificate's identity is `{found}`, but a placement driver needs `{PD_IDENTITY}`")]
     Identity {
-        /// What it says.
+        /// The identity in the certificate.
         found: String,
     },
-    /// The port is taken.
+    /// The main port cannot be bound.
     #[error(transparent)]
     Bind(#[from] BindError),
-    /// The configuration cannot work.
+    /// The configured replica count is even or out of range.
     #[error("`replicas` must be between 1 and 7, and odd; it is {0}")]
     Replicas(usize),
-    /// An address of Chainfire cannot be used.
+    /// The Chainfire client cannot be created from the configuration.
     #[error(transparent)]
     Chainfire(#[from] chainfire_client::Error),
-    /// The name cannot be written down.
+    /// The member name cannot be serialized.
     #[error("invalid name `{0}`")]
     Name(String),
 }
 
-/// Starts a placement driver in the task group and returns when it serves; it goes on until the group stops.
+/// Starts a placement driver in `tasks`, and returns once it is serving. It runs until the task group stops.
 ///
 /// # Errors
-/// [`ServerError`] when it cannot start. What goes wrong later is the failure of a critical task of the group.
+/// Returns [`ServerError`] if startup fails. Later failures are reported through the group's critical tasks.
 pub fn run(config: Config, tasks: Tasks) -> RoleFuture<ServerError> {
     Box::pin(async move {
         let identity = Identity::load(&config.tls)?;
@@ -187,7 +187,8 @@ async fn client_routes(service: &PdService, tasks: &Tasks) -> Routes {
         .add_service(health::grpc("pdpb.PD", tasks).await)
 }
 
-/// Binds a port for API V1 clients. An upgrade adds these ports, and must not take the database down where one is in use.
+/// Binds an optional port for API V1 clients. A failure is only logged: an upgrade adds these ports, and must
+/// not take the database down on a host where one of them is already in use.
 async fn bind_v1(config: &Config, port: Option<u16>) -> Option<Listener> {
     let address = SocketAddr::new(config.flaredb_pd.listen.ip(), port?);
     let bound = Listener::bind_with(address, config.service.address).await;

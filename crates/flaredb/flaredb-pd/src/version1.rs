@@ -1,27 +1,31 @@
-//! Which API version and mode a client uses. Region lookups do not say, so each has its own port.
+//! Determines a client's API version and mode. Region lookups do not carry that information, so API V2, V1
+//! raw and V1 transactional clients each have their own port.
 //!
-//! Release 0.1.0 had one port and told clients apart by the keys that they looked up. [`fallback`] keeps their programs working
-//! there. It only routes: stores go by the version in each request, and refuse one that was routed to the wrong region.
+//! Release 0.1.0 had a single port and distinguished clients by the keys that they looked up. [`fallback`]
+//! keeps programs that rely on this working on the V2 port. It affects only routing: stores use the version
+//! in each request, and reject a request that was routed to the wrong region.
 
 use flaredb_core::access::Access;
 use flaredb_core::keys::{self, KeyspaceId, Mode};
 
-/// What the clients of a port use.
+/// The API version that the clients of a port use.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Api {
     V1(Mode),
     V2 {
-        /// Whether [`fallback`] applies.
+        /// Whether to recognize V1 clients on this port by the keys that they look up.
         fallback: bool,
     },
 }
 
-/// The mode of a V1 client that looks up these keys on the V2 port. `None`: they are keys of V2.
+/// Guesses the mode of a V1 client from the keys that it looks up on the V2 port. Returns `None` if they are
+/// V2 keys.
 ///
 /// `last` is the highest keyspace ID in use.
 pub(crate) fn fallback(lookups: &[&[u8]], access: &Access, last: KeyspaceId) -> Option<Mode> {
     let unlimited = *access == Access::All;
     let given = lookups.iter().filter(|key| !key.is_empty());
+    // Only V1 raw clients look up keys that are not encoded.
     let Ok(decoded) = given
         .map(|key| keys::decode_border(key))
         .collect::<Result<Vec<_>, _>>()
@@ -29,7 +33,8 @@ pub(crate) fn fallback(lookups: &[&[u8]], access: &Access, last: KeyspaceId) -> 
         return Some(Mode::Raw);
     };
     let Some(first) = decoded.first() else {
-        // The start of the whole key space, for whoever may see what lies between keyspaces.
+        // An empty key is the start of the whole key space. It counts as a V2 lookup only for a client that
+        // may see the ranges between keyspaces.
         return (!unlimited).then_some(Mode::Raw);
     };
     let named = first

@@ -1,15 +1,19 @@
-//! FlareDB simulated from one seed: raft-host, the store's own machines and snapshots, a disk that forgets what was not synced;
-//! clients that put, compare-and-swap and read raw keys, and a check that they saw one register each.
+//! Deterministic simulation of FlareDB. It runs raft-host and the store's real state machines and snapshots
+//! on a simulated disk that loses unsynced writes. Clients put, compare-and-swap and read raw keys, and the
+//! history of each key is checked for linearizability.
 //!
-//! Two systems: here the replicas of one region, whose members change; in [`stores`] many regions on whole stores, which a placement
-//! driver splits, merges and moves all the time, under the same clients or under the transactions of [`bank`].
+//! There are two simulations:
+//! - This module simulates the replicas of one region, with membership changes.
+//! - [`stores`] simulates whole stores with many regions, which a placement driver continually splits, merges
+//!   and moves. Its workload is either raw clients or the transactions of [`bank`].
 //!
-//! What it does not know: the collection of old versions, gRPC, tasks. Those are tested on
-//! real processes (flaredb-server/tests).
+//! The crate does not simulate garbage collection of old versions, gRPC or async tasks. Those are tested with
+//! real processes in flaredb-server/tests.
 //!
-//! Entry points: [`run`], [`run_many`], [`find_bug`]; `cargo xtask sim flaredb`, `cargo xtask sim stores`.
+//! Entry points: [`run`], [`run_many`] and [`find_bug`], or `cargo xtask sim flaredb` and `cargo xtask sim
+//! stores`.
 //!
-//! Invariants: a seed gives the same run every time; every planted bug is found within its budget.
+//! Invariants: a seed always produces the same run, and every planted bug is found within its seed budget.
 
 pub mod bank;
 pub mod stores;
@@ -23,14 +27,14 @@ use testkit::sim::{Boot, Report, SharedJournal, Summary};
 /// Bugs that are planted to prove that the simulator finds bugs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Bug {
-    /// In the store's machine.
+    /// A bug in the store's state machine.
     Machine(Planted),
-    /// Below it, or in the clients' reads.
+    /// A bug in the layers below the state machine, or in the clients' reads.
     Below(registers::Bug),
 }
 
 impl Bug {
-    /// All of them, with the number of seeds within which each must be found.
+    /// Every bug, with the number of seeds within which it must be found.
     pub const ALL: [(Bug, u64); 10] = [
         (Bug::Machine(Planted::SwapUnseen), 30),
         (Bug::Machine(Planted::AppliedFirst), 60),
@@ -66,7 +70,8 @@ struct Region {
     planted: Option<Planted>,
 }
 
-/// Simulated clocks may be half as slow, or half as fast again, as others; a lease has to end before anybody's patience does.
+/// Length of a leader's read lease. Simulated clocks run at different rates, so the lease is short enough to
+/// end on a slow leader before the election timeout of a fast follower.
 pub(crate) const LEASE_TICKS: u64 = 3;
 
 impl Backend for Region {
@@ -85,6 +90,7 @@ impl Backend for Region {
     }
 }
 
+/// Reads a replica's raw keys as the simulator's integer registers.
 #[derive(Debug)]
 struct Registers(View);
 
@@ -108,11 +114,13 @@ impl Peek for Registers {
     }
 }
 
+/// Folds `number` into a running hash.
 fn mix(state: u64, number: u64) -> u64 {
     (state ^ number).wrapping_mul(0x0100_0000_01B3).rotate_left(23) ^ 0x9E37
 }
 
-/// The store's machine, with the simulator's commands turned into its own, and what it applies noted.
+/// Wraps the store's state machine. Translates the simulator's commands into the store's, and records each
+/// applied entry in the journal.
 struct Journaled {
     inner: Box<dyn StateMachine>,
     node: u64,
@@ -205,7 +213,7 @@ pub fn run(seed: u64, members: u64, bug: Option<Bug>) -> std::io::Result<Report>
     registers::run_on(seed, members, below, Box::new(Region { planted }))
 }
 
-/// Runs the `seeds` in a row from `first` on; see [`testkit::sim::run_many`].
+/// Runs `seeds` consecutive seeds, starting at `first`. See [`testkit::sim::run_many`].
 pub fn run_many(
     first: u64,
     seeds: u64,

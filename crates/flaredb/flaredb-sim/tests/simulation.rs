@@ -1,4 +1,5 @@
-//! The quick loop's share of the simulation of a region; `cargo xtask sim flaredb` runs the rest, planted bugs included.
+//! A few simulation seeds that are fast enough for the regular test run. `cargo xtask sim flaredb` runs many
+//! more, including all planted bugs.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "tests")]
 
 use flaredb_sim::Bug;
@@ -33,13 +34,13 @@ fn bugs_of_the_machine_are_found() {
 #[test]
 fn seeds_that_once_failed_pass() {
     let found = [
-        // A split was lost with the power, and the log of the new region was not.
+        // A power loss undid a split, but the new region's log survived.
         (99, 3),
-        // A late message for a store's earlier replica reached the next one.
+        // A delayed message for a store's earlier replica reached its new replica.
         (254, 5),
-        // A frozen source was removed as a leftover where its target had not been split off yet.
+        // A frozen merge source was removed as stale on a store where its target had not been split off yet.
         (353, 3),
-        // A replica slept through its removal.
+        // A sleeping replica missed its own removal.
         (1775, 5),
     ];
     for (seed, stores) in found {

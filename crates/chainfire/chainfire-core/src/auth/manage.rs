@@ -1,4 +1,5 @@
-//! Administration: how commands change users, roles and the switch, with etcd's checks in etcd's order.
+//! Applies the commands that manage users and roles, and that enable or disable auth. The checks and their
+//! order are etcd's.
 
 use bytes::Bytes;
 
@@ -7,13 +8,13 @@ use crate::{
     auth::{Auth, Permission, ROOT, Role, User},
 };
 
-/// What is asked of auth, but for what changes nothing.
+/// An auth request that goes through the log. The variants mirror etcd's requests of the same names.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[expect(missing_docs, reason = "etcd's requests of the same names, field by field")]
 pub enum AuthCommand {
     Enable,
     Disable,
-    /// Gives out a token. Whoever proposes it has checked the password, at the revision told here.
+    /// Issues a token. The proposer verified the password at the auth revision `revision`.
     Authenticate {
         name: String,
         token: String,
@@ -56,24 +57,21 @@ pub enum AuthCommand {
     },
 }
 
-/// What a command changed: to be stored, or to be told to the keeper of tokens.
+/// An effect of an auth command, which the caller must persist or pass on to the token store.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum AuthChange {
-    /// The switch or the revision.
+    /// The enabled flag or the auth revision changed.
     Settings,
-    /// A user was made or changed.
+    /// A user was created or changed.
     User(String),
-    /// A user is gone.
     UserGone(String),
-    /// A role was made or changed.
+    /// A role was created or changed.
     Role(String),
-    /// A role is gone.
     RoleGone(String),
-    /// Auth was switched off: every token is void.
+    /// Auth was disabled, which invalidates every token.
     Disabled,
-    /// The token is valid from now on.
+    /// A token was issued, and is valid from now on.
     Token {
-        /// Whose.
         user: String,
         /// The user's [`User::since`].
         since: u64,
@@ -85,7 +83,7 @@ pub enum AuthChange {
 type Changes = Result<Vec<AuthChange>, OpError>;
 
 impl Auth {
-    /// Applies a command; the right to it has been checked.
+    /// Applies a command that has already been authorized.
     pub(crate) fn apply(&mut self, command: &AuthCommand) -> Changes {
         use AuthCommand as C;
         let before = self.revision;
@@ -144,7 +142,7 @@ impl Auth {
         }
         let user = self.user(name).filter(|user| !user.no_password);
         let user = user.ok_or(OpError::AuthFailed)?;
-        // The password may be another one by now: whoever proposed this checks again.
+        // The password may have changed since it was verified, so the proposer has to verify it again.
         if revision != self.revision {
             return Err(OpError::AuthOldRevision);
         }
@@ -155,7 +153,7 @@ impl Auth {
         }])
     }
 
-    /// Stores a user under the next revision.
+    /// Stores a user and advances the auth revision.
     fn commit_user(&mut self, user: User) -> Vec<AuthChange> {
         let name = user.name.clone();
         self.revision += 1;
@@ -214,7 +212,7 @@ impl Auth {
         if role != ROOT && self.role(role).is_none() {
             return Err(OpError::RoleNotFound);
         }
-        // Granted already: nothing changes, not even the revision.
+        // If the user already has the role, nothing changes, not even the revision.
         let Err(place) = user.roles.binary_search_by(|held| held.as_str().cmp(role)) else {
             return Ok(Vec::new());
         };
@@ -270,15 +268,15 @@ impl Auth {
         let mut role = self.role(role).ok_or(OpError::RoleNotFound)?.clone();
         let same =
             |held: &&mut Permission| held.key == permission.key && held.range_end == permission.range_end;
-        // etcd looks at the first permission of this key only, and so keeps an old one beside the new one when the
-        // key has several: an access that was narrowed by granting again would stay as wide as before.
+        // Search all permissions. etcd checks only the first one with this key, so if the key has several, it
+        // adds the new permission beside the old one, and granting a narrower access has no effect.
         match role.permissions.iter_mut().find(same) {
             Some(held) => held.access = permission.access,
             None => {
                 let place = role
                     .permissions
                     .partition_point(|held| held.key <= permission.key);
-                // Copies: the bytes of a request share the memory of the whole message.
+                // Copy the bytes, so that they do not keep the whole request buffer alive.
                 role.permissions.insert(
                     place,
                     Permission {

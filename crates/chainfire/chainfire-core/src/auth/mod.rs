@@ -1,15 +1,20 @@
-//! Users, roles and what they permit, as etcd's auth store has them: replicated state, pure.
+//! Users, roles and permissions, modeled on etcd's auth store. This is replicated state, and does no I/O.
 //!
-//! What it deliberately does not know: passwords (it keeps hashes that somebody else makes and compares), tokens
-//! (whoever applies [`AuthCommand::Authenticate`] hands them out), certificates, and the fixed rights of Hearth's own
-//! services, which do not pass through here ([`By::System`]).
+//! The module deliberately does not handle:
+//! - passwords: it stores hashes, which the server computes and verifies;
+//! - tokens: the code that applies [`AuthCommand::Authenticate`] issues them;
+//! - certificates;
+//! - the fixed permissions of Hearth's own services, which bypass these checks as [`By::System`].
 //!
-//! Entry points: [`Auth`] answers questions; [`crate::Store::apply_by`] changes it and guards every other command.
+//! Entry points: [`Auth`] answers permission queries. [`crate::Store::apply_by`] changes it, and authorizes
+//! every other command.
 //!
 //! Invariants:
-//! 1. the revision is 1 in the beginning and grows by one with each change, but for switching auth on, as in etcd;
-//! 2. a permission is only ever a range of keys: what asks for a range must lie in the permitted ranges as a whole;
-//! 3. what was checked under an older revision is refused when it is applied: nothing slips in between.
+//! 1. The auth revision starts at 1 and increases by one with each change. As in etcd, enabling auth does not
+//!    count as a change.
+//! 2. A permission is always a key range. A requested range must be entirely within the permitted ranges.
+//! 3. A command that was authorized at an older auth revision is refused when it is applied, so it cannot
+//!    race with a change of permissions.
 
 mod manage;
 mod permit;

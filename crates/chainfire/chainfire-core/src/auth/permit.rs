@@ -1,26 +1,25 @@
-//! Who may do what: the same checks before a read and within the application of a write.
+//! Authorization checks. The same checks run before a read and while a write is applied.
 
 use crate::{
     Command, KeyRange, Leases, Op, OpError, Put, Txn,
     auth::{Auth, AuthCommand, ROOT, User},
 };
 
-/// On whose behalf something is asked.
+/// The identity on whose behalf a request is made.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum By {
-    /// The members themselves, or somebody whose rights are fixed outside of auth.
+    /// A member itself, or a service whose permissions are fixed outside of this module.
     System,
-    /// A user, as known at a revision of auth. Without a name and at revision 0: nobody.
+    /// An etcd user. An empty name with revision 0 is anonymous.
     User {
-        /// The name.
         name: String,
-        /// The revision.
+        /// The auth revision at which the user's credentials were checked.
         revision: u64,
     },
 }
 
 impl By {
-    /// Nobody in particular: enough while auth is off.
+    /// An unauthenticated client, which is allowed only while auth is disabled.
     pub const NOBODY: By = By::User {
         name: String::new(),
         revision: 0,
@@ -28,7 +27,8 @@ impl By {
 }
 
 impl Auth {
-    /// The user's name that rights are to be looked up for; `None` when everything is allowed.
+    /// Returns the user whose permissions apply, or `None` if everything is allowed. Fails if the principal
+    /// is anonymous, or was authenticated at an older auth revision.
     fn subject<'a>(&self, by: &'a By) -> Result<Option<&'a str>, OpError> {
         let By::User { name, revision } = by else {
             return Ok(None);
@@ -45,12 +45,12 @@ impl Auth {
         Ok(Some(name))
     }
 
-    /// Whether it may ask for what concerns nobody's keys.
+    /// Checks only that the principal is authenticated, for requests that involve no keys.
     pub fn known(&self, by: &By) -> Result<(), OpError> {
         self.subject(by).map(|_| ())
     }
 
-    /// Whether it may read every key of the range.
+    /// Checks that the principal may read every key in the range.
     pub fn may_read(&self, by: &By, keys: &KeyRange) -> Result<(), OpError> {
         let Some(name) = self.subject(by)? else {
             return Ok(());
@@ -58,7 +58,7 @@ impl Auth {
         allow(self.reads(name, keys))
     }
 
-    /// Whether it may write every key of the range.
+    /// Checks that the principal may write every key in the range.
     pub fn may_write(&self, by: &By, keys: &KeyRange) -> Result<(), OpError> {
         let Some(name) = self.subject(by)? else {
             return Ok(());
@@ -66,7 +66,7 @@ impl Auth {
         allow(self.is_root(name) || self.rights(name).is_some_and(|rights| rights.write.covers(keys)))
     }
 
-    /// Whether it may do what concerns everybody.
+    /// Checks that the principal has the root role, for operations that affect the whole cluster.
     pub fn may_administer(&self, by: &By) -> Result<(), OpError> {
         let Some(name) = self.subject(by)? else {
             return Ok(());
@@ -75,7 +75,7 @@ impl Auth {
         allow(self.is_root(name))
     }
 
-    /// Whether it may see a user: itself, or as an administrator.
+    /// Checks that the principal is the user `name`, or an administrator.
     pub fn may_see_user(&self, by: &By, name: &str) -> Result<(), OpError> {
         match by {
             By::User { name: own, .. } if own == name => self.known(by),
@@ -83,7 +83,7 @@ impl Auth {
         }
     }
 
-    /// Whether it may see a role: one that it has, or as an administrator.
+    /// Checks that the principal has the role, or is an administrator.
     pub fn may_see_role(&self, by: &By, role: &str) -> Result<(), OpError> {
         match by {
             By::User { name, .. } if self.user(name).is_some_and(|user| user.has_role(role)) => {
@@ -93,7 +93,8 @@ impl Auth {
         }
     }
 
-    /// Whether a user reads the range, at whatever revision it came in.
+    /// Whether the user `name` may currently read the range, regardless of the auth revision at which it
+    /// authenticated.
     pub fn reads(&self, name: &str, keys: &KeyRange) -> bool {
         self.is_root(name) || self.rights(name).is_some_and(|rights| rights.read.covers(keys))
     }
@@ -102,7 +103,8 @@ impl Auth {
         self.user(name).is_some_and(|user: &User| user.has_role(ROOT))
     }
 
-    /// Whether it may write every key that hangs on a lease: to end the lease is to delete them.
+    /// Checks that the principal may write every key attached to a lease, because ending the lease deletes
+    /// them.
     pub fn may_end_lease(&self, by: &By, leases: &Leases, id: i64) -> Result<(), OpError> {
         let Some(lease) = leases.get(id).filter(|_| self.enabled) else {
             return Ok(());
@@ -113,7 +115,7 @@ impl Auth {
         Ok(())
     }
 
-    /// Whether it may read every key that hangs on any lease.
+    /// Checks that the principal may read every key attached to any lease.
     pub fn may_see_leases(&self, by: &By, leases: &Leases) -> Result<(), OpError> {
         let Some(name) = self.subject(by)? else {
             return Ok(());
@@ -128,7 +130,7 @@ impl Auth {
         Ok(())
     }
 
-    /// Whether it may do everything that a transaction names, on both branches.
+    /// Checks every comparison and operation of a transaction, on both branches.
     pub fn may_txn(&self, by: &By, leases: &Leases, txn: &Txn) -> Result<(), OpError> {
         for compare in &txn.compare {
             self.may_read(by, &compare.keys)?;
@@ -148,7 +150,7 @@ impl Auth {
     fn may_put(&self, by: &By, leases: &Leases, put: &Put) -> Result<(), OpError> {
         let key = KeyRange::single(put.key.clone());
         self.may_write(by, &key)?;
-        // Its other keys may not be its own: then it could not end the lease, and must not hang a key on it.
+        // Attaching a key to a lease requires permission to end that lease, and so to write its other keys.
         self.may_end_lease(by, leases, put.lease)?;
         if put.prev_kv {
             self.may_read(by, &key)?;
@@ -164,13 +166,14 @@ impl Auth {
         Ok(())
     }
 
-    /// Whether a command may be applied.
+    /// Checks that the principal may apply `command`.
     pub(crate) fn permit(&self, by: &By, leases: &Leases, command: &Command) -> Result<(), OpError> {
         match command {
             Command::Put(put) => self.may_put(by, leases, put),
             Command::Delete(delete) => self.may_delete(by, &delete.keys, delete.prev_kv),
             Command::Txn(txn) => self.may_txn(by, leases, txn),
-            // The member that proposes a compaction requires root. Members of all releases must apply a log alike.
+            // The proposing member requires root for a compaction. The check here cannot be tightened,
+            // because members of all releases must apply the log identically.
             Command::Compact { .. } | Command::LeaseGrant { .. } => self.known(by),
             Command::LeaseRevoke { id } => {
                 self.known(by)?;
@@ -179,7 +182,7 @@ impl Auth {
             Command::LeaseExpire { .. } | Command::LeaseCheckpoint { .. } | Command::Alarm(_) => {
                 self.may_administer(by)
             }
-            // Whoever asks for a token has none yet.
+            // A client that requests a token is not authenticated yet.
             Command::Auth(AuthCommand::Authenticate { .. }) => Ok(()),
             Command::Auth(_) => self.may_administer(by),
         }

@@ -9,25 +9,27 @@ use crate::KeyRange;
 /// A set of keys.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct RangeSet {
-    /// In order, and with keys between each two: what touches is one span.
+    /// Sorted and disjoint. Overlapping or adjacent ranges are merged, so there is a gap between any two
+    /// spans.
     spans: Vec<Span>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct Span {
     start: Bytes,
-    /// Exclusive; `None`: no end.
+    /// Exclusive end, or `None` if unbounded.
     end: Option<Bytes>,
 }
 
 impl Span {
+    /// Whether the span ends at or after `key`.
     fn reaches(&self, key: &[u8]) -> bool {
         self.end.as_ref().is_none_or(|end| key <= end.as_ref())
     }
 }
 
 impl RangeSet {
-    /// The union of some ranges; empty ones add nothing.
+    /// Builds the union of `ranges`. Empty ranges are ignored.
     pub fn union<'a>(ranges: impl IntoIterator<Item = &'a KeyRange>) -> RangeSet {
         let mut spans: Vec<Span> = ranges.into_iter().filter_map(span).collect();
         spans.sort_by(|a, b| a.start.cmp(&b.start));
@@ -45,7 +47,7 @@ impl RangeSet {
         RangeSet { spans: merged }
     }
 
-    /// Whether every key of `keys` is in the set. A range without keys is where its start is.
+    /// Whether every key of `keys` is in the set. An empty range is covered if its start key is.
     pub fn covers(&self, keys: &KeyRange) -> bool {
         let start = keys.start().as_ref();
         let after = self.spans.partition_point(|span| span.start.as_ref() <= start);
@@ -85,7 +87,7 @@ mod tests {
         KeyRange::new(Bytes::from(key.to_owned()), Bytes::from(end.to_owned()))
     }
 
-    /// Permitted ranges; what is asked; whether it is covered.
+    /// Each row has the permitted ranges, the requested range, and whether it is covered.
     #[test]
     fn what_a_set_covers() {
         let table: &[(&[&str], &str, bool)] = &[

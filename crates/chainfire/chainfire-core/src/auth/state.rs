@@ -1,4 +1,4 @@
-//! The state: users, roles, and the ranges that follow from them.
+//! The auth state: users, roles, and the key ranges that each user may access.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -6,10 +6,11 @@ use bytes::Bytes;
 
 use crate::{KeyRange, OpError, auth::RangeSet};
 
-/// Name of the role that may do everything, and of the user that must have it before auth can be switched on.
+/// Name of the role that may do everything, and of the user that must have this role before auth can be
+/// enabled.
 pub const ROOT: &str = "root";
 
-/// What a permission is for.
+/// The kind of access that a permission grants.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[expect(missing_docs, reason = "the names say it")]
 pub enum Access {
@@ -18,10 +19,9 @@ pub enum Access {
     ReadWrite,
 }
 
-/// A range of keys and what may be done with them.
+/// Access to a range of keys.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Permission {
-    /// What for.
     pub access: Access,
     /// First key.
     pub key: Bytes,
@@ -30,7 +30,7 @@ pub struct Permission {
 }
 
 impl Permission {
-    /// Everything: what the root role stands for.
+    /// Returns read and write access to all keys, which is what the root role implies.
     pub fn everything() -> Permission {
         Permission {
             access: Access::ReadWrite,
@@ -52,52 +52,48 @@ impl Permission {
     }
 }
 
-/// A user.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct User {
-    /// The name.
     pub name: String,
-    /// Hash of the password; empty: no password fits.
+    /// The password hash. If it is empty, no password matches.
     pub password: Bytes,
-    /// Comes in by certificate only.
+    /// Whether the user can authenticate only with a certificate.
     pub no_password: bool,
-    /// Names of its roles, in order.
+    /// Names of the user's roles, sorted.
     pub roles: Vec<String>,
-    /// Revision that made the user or last changed the password: tokens and watches from before are not this user's.
+    /// Auth revision at which the user was created or last changed password. Tokens and watches from before
+    /// it are not valid for this user.
     pub since: u64,
 }
 
 impl User {
-    /// Whether it has a role.
     pub fn has_role(&self, role: &str) -> bool {
         self.roles.iter().any(|name| name == role)
     }
 }
 
-/// A role.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Role {
-    /// The name.
     pub name: String,
-    /// By key; those of one key in the order of their granting.
+    /// Sorted by key. Permissions with the same key are in the order in which they were granted.
     pub permissions: Vec<Permission>,
 }
 
-/// What the roles of a user come to.
+/// The union of the permissions of all of a user's roles.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub(crate) struct Rights {
     pub(crate) read: RangeSet,
     pub(crate) write: RangeSet,
 }
 
-/// All of auth. Clones share users and roles.
+/// The complete auth state. Clones share their users and roles.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Auth {
     pub(crate) enabled: bool,
     pub(crate) revision: u64,
     pub(crate) users: BTreeMap<String, Arc<User>>,
     pub(crate) roles: BTreeMap<String, Arc<Role>>,
-    /// By user; follows from the two above.
+    /// The permitted ranges of each user, derived from `users` and `roles`.
     rights: BTreeMap<String, Arc<Rights>>,
 }
 
@@ -114,7 +110,7 @@ impl Default for Auth {
 }
 
 impl Auth {
-    /// From what was stored.
+    /// Rebuilds the state from persisted users and roles.
     pub fn restore(
         enabled: bool,
         revision: u64,
@@ -136,32 +132,30 @@ impl Auth {
         auth
     }
 
-    /// Whether users and their rights count.
+    /// Whether authentication and permissions are enforced.
     pub fn enabled(&self) -> bool {
         self.enabled
     }
 
-    /// Grows with each change.
+    /// Returns the auth revision, which increases with each change.
     pub fn revision(&self) -> u64 {
         self.revision
     }
 
-    /// A user.
     pub fn user(&self, name: &str) -> Option<&User> {
         self.users.get(name).map(Arc::as_ref)
     }
 
-    /// A role.
     pub fn role(&self, name: &str) -> Option<&Role> {
         self.roles.get(name).map(Arc::as_ref)
     }
 
-    /// All users by name.
+    /// Iterates over all users in order of name.
     pub fn users(&self) -> impl Iterator<Item = &User> {
         self.users.values().map(Arc::as_ref)
     }
 
-    /// All roles by name.
+    /// Iterates over all roles in order of name.
     pub fn roles(&self) -> impl Iterator<Item = &Role> {
         self.roles.values().map(Arc::as_ref)
     }
@@ -187,7 +181,7 @@ impl Auth {
         self.refresh_holders(&name);
     }
 
-    /// Works out anew what the holders of a role may do.
+    /// Recomputes the permitted ranges of every user that has `role`.
     pub(crate) fn refresh_holders(&mut self, role: &str) {
         let holders: Vec<String> = self
             .users()

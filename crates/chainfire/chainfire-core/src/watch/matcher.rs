@@ -1,8 +1,10 @@
-//! Finds the watchers that an event concerns: a map for single keys, a tree of intervals for ranges.
+//! Finds the watchers that an event affects, using a hash map for single keys and an interval tree for
+//! ranges.
 //!
-//! Watchers of the same keys form a group, so that a thousand watchers of one prefix cost one look-up. The tree is a
-//! treap in the order of the ranges' starts; each node knows the furthest end below it, so that subtrees which end
-//! before a key are skipped. Its priorities come from a fixed sequence: there is no randomness here.
+//! Watchers of the same keys form a group, so a thousand watchers of one prefix cost one lookup. The tree is
+//! a treap ordered by range start. Each node stores the maximum end in its subtree, so a search skips
+//! subtrees that end before the key. Priorities come from a fixed pseudo-random sequence, which keeps the
+//! tree deterministic.
 
 use std::{
     cmp::Ordering,
@@ -14,19 +16,20 @@ use bytes::Bytes;
 use super::{Change, Mark};
 use crate::KeyRange;
 
-/// Who watches what. `W` names a watcher.
+/// An index from keys to the watchers of those keys. `W` identifies a watcher.
 #[derive(Debug)]
 pub struct Matcher<W> {
     singles: HashMap<Bytes, usize>,
     ranges: Tree,
     groups: Vec<Group<W>>,
-    /// Places in `groups` that are not in use.
+    /// Indices of the unused slots in `groups`.
     free: Vec<usize>,
     group_of: HashMap<W, usize>,
 }
 
 #[derive(Debug)]
 struct Group<W> {
+    /// `None` while the slot is unused.
     keys: Option<KeyRange>,
     members: BTreeSet<W>,
 }
@@ -44,11 +47,11 @@ impl<W> Default for Matcher<W> {
 }
 
 impl<W: Copy + Ord + std::hash::Hash> Matcher<W> {
-    /// Adds a watcher; its keys are not an empty range. One of the same name is replaced.
+    /// Adds a watcher, replacing any with the same ID. `keys` must not be empty.
     pub fn insert(&mut self, who: W, keys: &KeyRange) {
         assert!(!keys.is_empty(), "nobody watches nothing");
         self.remove(who);
-        // A copy: the keys are slices of a whole request, which must not stay in memory for them.
+        // Copy the keys: they are slices of a whole request, and would keep that buffer alive.
         let keys = keys.to_owned_bytes();
         let next = self.free.last().copied().unwrap_or(self.groups.len());
         let group = if keys.is_single() {
@@ -76,7 +79,7 @@ impl<W: Copy + Ord + std::hash::Hash> Matcher<W> {
         self.group_of.insert(who, group);
     }
 
-    /// Forgets a watcher; false when it was not known.
+    /// Removes a watcher. Returns `false` if it was not registered.
     pub fn remove(&mut self, who: W) -> bool {
         let Some(place) = self.group_of.remove(&who) else {
             return false;
@@ -98,17 +101,16 @@ impl<W: Copy + Ord + std::hash::Hash> Matcher<W> {
         true
     }
 
-    /// How many watchers there are.
     pub fn len(&self) -> usize {
         self.group_of.len()
     }
 
-    /// Whether there is none.
     pub fn is_empty(&self) -> bool {
         self.group_of.is_empty()
     }
 
-    /// Calls `found` for every watcher that the changes concern, with the revisions between which they do.
+    /// Calls `on_match` once for each watcher that `changes` affect, with the first and last revision that
+    /// affect it.
     pub fn concerned(&self, changes: &[Change], mut found: impl FnMut(W, Mark)) {
         let mut touched: BTreeMap<usize, Mark> = BTreeMap::new();
         for change in changes {
@@ -133,7 +135,7 @@ impl<W: Copy + Ord + std::hash::Hash> Matcher<W> {
     }
 }
 
-/// The end of a range; `None` is behind every key.
+/// The exclusive end of a range. `None` sorts after every key.
 type End = Option<Bytes>;
 
 fn cmp_end(a: Option<&Bytes>, b: Option<&Bytes>) -> Ordering {
@@ -155,7 +157,7 @@ type Link = Option<Box<Node>>;
 struct Node {
     start: Bytes,
     end: End,
-    /// The furthest end in this subtree.
+    /// The maximum end in this subtree.
     reach: End,
     group: usize,
     priority: u64,
@@ -184,6 +186,7 @@ impl Node {
 #[derive(Debug)]
 struct Tree {
     root: Link,
+    /// State of the generator for node priorities.
     sequence: u64,
 }
 
@@ -197,7 +200,8 @@ impl Default for Tree {
 }
 
 impl Tree {
-    /// Adds a range under `group`, unless it is there already: then the group that it has.
+    /// Inserts a range with `group`, unless the range is already present. Returns the range's group in either
+    /// case.
     fn insert(&mut self, start: &Bytes, end: Option<&Bytes>, group: usize) -> usize {
         if let Some(known) = self.find(start, end) {
             return known;
@@ -236,7 +240,7 @@ impl Tree {
         self.root = without(self.root.take(), start, end);
     }
 
-    /// The groups of the ranges in which a key lies.
+    /// Calls `on_match` with the group of each range that contains `key`.
     fn containing(&self, key: &[u8], found: &mut impl FnMut(usize)) {
         visit(self.root.as_deref(), key, found);
     }
@@ -255,7 +259,7 @@ fn visit(node: Option<&Node>, key: &[u8], found: &mut impl FnMut(usize)) {
     }
 }
 
-/// Nodes before a range, and those from it on.
+/// Splits a tree into the nodes that sort before the given range, and the rest.
 fn split(link: Link, start: &Bytes, end: Option<&Bytes>) -> (Link, Link) {
     let Some(mut node) = link else {
         return (None, None);
@@ -273,7 +277,7 @@ fn split(link: Link, start: &Bytes, end: Option<&Bytes>) -> (Link, Link) {
     }
 }
 
-/// One tree of two; everything in the first lies before everything in the second.
+/// Joins two trees. Every node of the first must sort before every node of the second.
 fn merge(before: Link, behind: Link) -> Link {
     match (before, behind) {
         (None, link) | (link, None) => link,
@@ -348,7 +352,7 @@ mod tests {
             let changes: Vec<Change> = (10..).zip(&written).map(|(revision, keys)| change(revision, keys)).collect();
             let mut found = BTreeMap::new();
             matcher.concerned(&changes, |who, mark| {
-                assert!(found.insert(who, mark).is_none(), "each watcher once");
+                assert!(found.insert(who, mark).is_none(), "each watcher is reported only once");
             });
             let mut expected = BTreeMap::new();
             for (who, keys) in &naive {

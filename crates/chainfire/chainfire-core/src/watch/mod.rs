@@ -1,14 +1,15 @@
-//! Who is told of what.
+//! Delivers events to watchers.
 //!
 //! ```text
 //!   storage (older)        EventRing: shared, bounded        now
 //!  ──────────────────┬───────────────────────────────────────┤
 //!        ^ a watcher that lags reads here │ ^ the others read here
 //!
-//!   ring ──> hub (one for each member): which watchers does a change concern? ── marks ──> Stream ──> responses
+//!   ring ──> hub (one per member), which finds the affected watchers ── marks ──> Stream ──> responses
 //! ```
 //!
-//! A watcher is a cursor; it costs nothing while nothing happens to its keys, and being slow costs only itself.
+//! A watcher is a cursor into the history. It costs nothing while its keys do not change, and a slow watcher
+//! does not delay the others.
 
 mod matcher;
 mod ring;
@@ -25,10 +26,9 @@ use crate::{
     planted::{self, Bug},
 };
 
-/// What a watcher wants to hear of.
+/// Selects the events that a watcher receives.
 #[derive(Debug, Clone)]
 pub struct Interest {
-    /// The keys.
     pub keys: KeyRange,
     /// Leave out puts.
     pub no_put: bool,
@@ -37,7 +37,7 @@ pub struct Interest {
 }
 
 impl Interest {
-    /// Everything that happens to these keys.
+    /// Creates a filter that accepts every event on `keys`.
     pub fn all(keys: KeyRange) -> Interest {
         Interest {
             keys,
@@ -46,7 +46,7 @@ impl Interest {
         }
     }
 
-    /// Whether it wants to hear of this event.
+    /// Whether the event passes the filter.
     pub fn matches(&self, event: &Event) -> bool {
         let unwanted = match event.kind {
             EventKind::Put => self.no_put,

@@ -1,20 +1,18 @@
-//! The ring of recent changes that all watchers share.
+//! A ring buffer of recent changes, shared by all watchers.
 
 use std::{collections::VecDeque, sync::Arc};
 
 use super::Page;
 use crate::Event;
 
-/// The changes of one revision, shared.
+/// The events of one revision. Cloning does not copy the events.
 #[derive(Debug, Clone)]
 pub struct Change {
-    /// The revision.
     pub revision: i64,
-    /// The changes in order.
     pub events: Arc<[Event]>,
 }
 
-/// The newest changes, as many as fit into a bound of bytes.
+/// The most recent changes, limited by their total size in bytes.
 #[derive(Debug)]
 pub struct EventRing {
     changes: VecDeque<Change>,
@@ -25,7 +23,7 @@ pub struct EventRing {
 }
 
 impl EventRing {
-    /// An empty ring for a store at `revision`.
+    /// Creates an empty ring for a store at `revision`.
     pub fn new(revision: i64, max_bytes: usize) -> EventRing {
         EventRing {
             changes: VecDeque::new(),
@@ -35,12 +33,13 @@ impl EventRing {
         }
     }
 
-    /// Forgets everything: the store is at `revision` now.
+    /// Discards all changes, and restarts the ring for a store at `revision`.
     pub fn clear(&mut self, revision: i64) {
         *self = EventRing::new(revision, self.max_bytes);
     }
 
-    /// Adds the newest revision's changes and drops the oldest beyond the bound.
+    /// Appends the events of a new revision, and evicts the oldest changes if the ring exceeds its size
+    /// limit.
     pub fn push(&mut self, revision: i64, events: Vec<Event>) {
         let newest = self
             .changes
@@ -60,8 +59,10 @@ impl EventRing {
         }
     }
 
-    /// Up to `limit` changes from revision `from` to `until`; `None` when the ring no longer reaches back so far: read
-    /// storage. `until` has been pushed.
+    /// Returns up to `limit` changes from revision `from` through `until`. The caller must have pushed
+    /// `until` already.
+    ///
+    /// Returns `None` if `from` is older than the ring; the caller must then read from storage.
     pub fn page(&self, from: i64, until: i64, limit: usize) -> Option<Page> {
         if from < self.start {
             return None;

@@ -1,20 +1,22 @@
-//! One watch stream: takes requests, marks and revisions; yields responses one bounded page at a time.
+//! The state machine of one watch stream. Its inputs are client requests, marks and published revisions. It
+//! produces responses one bounded page at a time.
 //!
 //! ```text
-//!   create ──> Enrolling ──enrolled──> behind (next <= until) ──told all──> clean (next > until)
-//!                                        ^                                    │
-//!                                        └───────────── mark ─────────────────┘
-//!   cancel, recheck, compacted: gone from any state
+//!   create ──> registering ──registered──> behind (next <= until) ──all sent──> caught up (next > until)
+//!                                            ^                                      │
+//!                                            └──────────────── mark ────────────────┘
+//!   cancellation, loss of permission or compaction removes a watcher in any state
 //! ```
-//! It does not know who finds out which watcher a change concerns. Whoever does (the hub) promises: after
-//! `enrolled(id, matched)`, every event behind `matched` that touches the watcher's keys is marked, in the order of
-//! revisions, before [`Stream::published`] names its revision.
+//! The stream does not match events to watchers. The member's hub does that, and reports each match as a
+//! [`Mark`]. After [`Stream::enrolled`] is called with the revision `matched`, the hub must mark every later
+//! event on the watcher's keys, in revision order, before it passes the event's revision to
+//! [`Stream::published`].
 //!
 //! Invariants:
-//! 1. a watcher is told every event that it wants from its start on, once, in order;
-//! 2. its creation is announced before its events, and nothing of it comes after its cancellation;
-//! 3. a progress notification at revision P comes after every event up to P that the notified watchers want;
-//! 4. nothing waits here but announcements: events are read when they can be sent.
+//! 1. A watcher receives every matching event from its start revision on, exactly once and in order.
+//! 2. A watcher's creation response precedes its events, and nothing follows its cancellation.
+//! 3. A progress notification at revision P follows every matching event up to P for the notified watchers.
+//! 4. Only creation and cancellation responses are queued. Events are read only when they can be sent.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -23,28 +25,31 @@ use super::{Change, Interest};
 use crate::faulty::PlantedBug;
 use crate::{Event, EventKind, KeyRange, KeyValue, OpError};
 
-/// The id that no watcher has: of refused creations and of progress notifications for a whole stream.
+/// The watch ID in responses that belong to no watcher: refused creations, and progress notifications for the
+/// whole stream.
 pub const NO_WATCHER: i64 = -1;
-/// Pages without an event of interest that one [`Stream::pull`] reads before it gives way.
+/// Maximum number of pages without a matching event that one [`Stream::pull`] reads before it yields.
 const IDLE_PAGES: usize = 8;
-/// What an event costs beyond its keys and values, bytes.
+/// Estimated size of an event in a response, excluding its keys and values.
 const EVENT_OVERHEAD: usize = 48;
 
-/// Where a stream reads.
+/// The history from which a stream reads changes.
 pub trait Source {
-    /// Why storage failed. Fatal: the stream ends.
+    /// A storage failure. It is fatal: the stream ends.
     type Error: std::error::Error + Send + Sync + 'static;
 
-    /// Oldest revision that can be read; -1 before the first compaction.
+    /// Returns the oldest readable revision, or -1 before the first compaction.
     fn compacted(&self) -> i64;
 
-    /// Changes from `from` to `until`, a bounded number, when they are at hand in memory.
+    /// Returns a bounded page of the changes from `from` through `until`, or `None` if they are not in
+    /// memory.
     fn recent(&self, from: i64, until: i64) -> Option<Page>;
 
-    /// The same from storage; this may block. `None` when `from` has been compacted, also while it was read.
+    /// Like [`Source::recent`], but reads from storage and may block. Returns `None` if `from` was compacted
+    /// before or during the read.
     fn stored(&self, from: i64, until: i64) -> Result<Option<Page>, Self::Error>;
 
-    /// The pair as it was before this event, if it is still stored.
+    /// Returns the key-value pair that `event` replaced, if it is still stored.
     fn before(&self, event: &Event) -> Result<Option<KeyValue>, Self::Error>;
 }
 
@@ -53,47 +58,43 @@ pub trait Source {
 pub struct Page {
     /// Whole revisions, in order.
     pub changes: Vec<Change>,
-    /// Everything from the wanted revision to this one is in the page. Not before the wanted revision.
+    /// The page has every change from the requested revision through this one. It is at least the requested
+    /// revision.
     pub through: i64,
 }
 
-/// A wish to watch, as etcd's WatchCreateRequest says it.
+/// A request to create a watcher: etcd's `WatchCreateRequest`.
 #[derive(Debug, Clone)]
 pub struct Create {
-    /// The id that the client chose; 0: any.
+    /// The ID that the client chose, or 0 to assign one.
     pub watch_id: i64,
-    /// What it wants to hear of.
     pub interest: Interest,
-    /// First revision of interest; 0: from now on.
+    /// The first revision to deliver, or 0 for changes after the current revision.
     pub start_revision: i64,
-    /// Deliver the pair before each event.
+    /// Whether to include the previous key-value pair with each event.
     pub prev_kv: bool,
-    /// Large revisions may come in parts.
+    /// Whether a large revision may be split across responses.
     pub fragment: bool,
-    /// Tell it the progress from time to time while it is idle.
+    /// Whether to send periodic progress notifications while the watcher is idle.
     pub progress_notify: bool,
 }
 
-/// A watcher to make known to the hub, which answers with [`Stream::enrolled`].
+/// A watcher that the caller must register with the hub, and then confirm with [`Stream::enrolled`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Enrol {
-    /// The watcher.
     pub watch_id: i64,
-    /// Its keys.
     pub keys: KeyRange,
 }
 
-/// Revisions between which something happened to a watcher's keys.
+/// An inclusive range of revisions in which a watcher's keys changed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Mark {
-    /// The first of them.
     pub first: i64,
-    /// The last of them.
     pub last: i64,
 }
 
 impl Mark {
-    /// The mark that covers both.
+    /// Returns the smallest mark that covers both.
     #[must_use]
     pub fn join(self, other: Mark) -> Mark {
         Mark {
@@ -103,17 +104,16 @@ impl Mark {
     }
 }
 
-/// An event as a watcher is told it.
+/// An event as it is delivered to a watcher.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct WatchEvent {
-    /// What happened.
     pub event: Event,
-    /// The pair before, where asked for and still stored.
+    /// The previous key-value pair, if it was requested and is still stored.
     pub prev: Option<KeyValue>,
 }
 
 impl WatchEvent {
-    /// Bytes it takes in a response, about.
+    /// Returns the approximate size in a response.
     pub fn weight(&self) -> usize {
         let pair = |kv: &KeyValue| EVENT_OVERHEAD + kv.key.len() + kv.value.len();
         pair(&self.event.kv) + self.prev.as_ref().map_or(0, pair)
@@ -123,44 +123,39 @@ impl WatchEvent {
 /// One message to the client.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Response {
-    /// Whom it concerns.
+    /// The watcher that the response is for, or [`NO_WATCHER`].
     pub watch_id: i64,
-    /// The revision in its header.
+    /// The revision for the response header.
     pub revision: i64,
-    /// What it says.
     pub say: Say,
 }
 
-/// What a [`Response`] says.
+/// The content of a [`Response`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Say {
-    /// The watcher exists.
+    /// The watcher was created.
     Created,
-    /// It was not created (etcd says "created" and "canceled" at once).
-    Refused {
-        /// Why.
-        reason: &'static str,
-    },
-    /// The watcher is gone.
+    /// The watcher was not created. etcd reports this by setting both `created` and `canceled`.
+    Refused { reason: &'static str },
+    /// The watcher was removed.
     Canceled {
-        /// Why, unless the client asked for it.
+        /// Empty if the client requested the cancellation.
         reason: &'static str,
-        /// Oldest revision that can be watched, when history is the reason; else 0.
+        /// The oldest revision that can be watched, if compaction is the reason, and otherwise 0.
         compact_revision: i64,
     },
-    /// Everything up to the header's revision has been told.
+    /// All events up to the header's revision have been delivered.
     Progress,
-    /// Changes.
+    /// A batch of events, in order.
     Events {
-        /// They, in order.
         events: Vec<WatchEvent>,
-        /// More of the same revision follows.
+        /// Whether more events of the same revision follow.
         fragment: bool,
     },
 }
 
 impl Response {
-    /// Bytes it takes, about.
+    /// Returns the approximate size of the response.
     pub fn weight(&self) -> usize {
         EVENT_OVERHEAD
             + match &self.say {
@@ -170,23 +165,24 @@ impl Response {
     }
 }
 
-/// What [`Stream::pull`] came to.
+/// The result of [`Stream::pull`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Pull {
-    /// Send this.
+    /// A response to send.
     Response(Response),
-    /// Nothing to send yet, but there is more to look at.
+    /// There is nothing to send yet, but the caller should pull again.
     Again,
-    /// Nothing to do before the next input; [`Stream::wants_storage`] may still hold.
+    /// There is nothing to do until the next input, unless [`Stream::wants_storage`] is true.
     Idle,
 }
 
-/// Bounds of one stream.
+/// The limits of one stream.
 #[derive(Debug, Clone, Copy)]
 pub struct Limits {
-    /// Watchers.
+    /// Maximum number of watchers.
     pub watchers: usize,
-    /// Bytes of events in one response, about. One revision may be larger for who does not take fragments.
+    /// Approximate maximum size of the events in one response. A single revision may exceed it if the watcher
+    /// has not enabled fragments.
     pub page_bytes: usize,
 }
 
@@ -197,17 +193,17 @@ struct Watcher {
     fragment: bool,
     progress_notify: bool,
     enrolled: bool,
-    /// No page was read for it yet: its start is the client's wish and may lie before what is stored.
+    /// Whether the cursor is still at the requested start, which may have been compacted.
     fresh: bool,
-    /// The start that the client named; 0: none.
+    /// The start revision that the client requested, or 0 for none.
     start: i64,
-    /// First revision that it has not been told of.
+    /// The first revision that has not been fully delivered.
     next: i64,
-    /// Events of `next` that it has been told of, in fragments.
+    /// Number of events of revision `next` that were already delivered in fragments.
     told_of_next: usize,
-    /// Last revision that may hold something for it.
+    /// The last revision that may have an event for this watcher.
     until: i64,
-    /// It was told something since the last progress notification.
+    /// Whether events were sent since the last progress interval ended.
     told: bool,
 }
 
@@ -223,32 +219,35 @@ pub struct Stream {
     limits: Limits,
     watchers: BTreeMap<i64, Watcher>,
     next_id: i64,
-    /// Everything up to here has been marked.
+    /// Every event up to this revision has been marked.
     published: i64,
-    /// The newest revision in any event told.
+    /// The highest revision of any event sent.
     told: i64,
+    /// Creation and cancellation responses that are waiting to be sent.
     announcements: VecDeque<Response>,
-    /// Watchers behind, by the first revision they miss.
+    /// The watchers that are behind, as pairs of first undelivered revision and ID.
     behind: BTreeSet<(i64, i64)>,
-    /// Those of them whose next page may be at hand, in turn.
+    /// Round-robin queue of the lagging watchers whose next page may be in memory.
     turn: VecDeque<i64>,
-    /// Those whose next page lies in storage, in turn.
+    /// Round-robin queue of the lagging watchers whose next page must come from storage.
     deep: VecDeque<i64>,
-    /// Watchers that wait for the hub.
+    /// Number of watchers that the hub has not registered yet.
     enrolling: usize,
-    /// Explicit starts that were not reached when last looked at.
+    /// Pairs of explicit start revision and watcher ID that the stream had not reached at the last progress
+    /// check.
     to_begin: BTreeSet<(i64, i64)>,
-    /// A progress request came at this revision.
+    /// The store's revision at the time of a pending progress request.
     progress_wanted: Option<i64>,
-    /// Watchers to notify of progress.
+    /// The watchers that are due a periodic progress notification.
     notify: VecDeque<i64>,
+    /// Watchers that were removed here, but are still registered with the hub.
     withdrawn: Vec<i64>,
     #[cfg(feature = "planted-bugs")]
     planted: Option<PlantedBug>,
 }
 
 impl Stream {
-    /// A stream without watchers. Every revision up to `published` is complete.
+    /// Creates a stream without watchers. Every revision up to `published` is complete.
     pub fn new(limits: Limits, published: i64) -> Stream {
         Stream {
             limits,
@@ -276,8 +275,10 @@ impl Stream {
         self.planted = Some(bug);
     }
 
-    /// Creates a watcher, or announces why not. `now` is the store's revision; `permitted` is what the caller's rights
-    /// say of the keys, and whether the member has room for one more.
+    /// Creates a watcher, or queues a refusal and returns `None`.
+    ///
+    /// `now` is the store's revision. `permitted` is the result of the caller's checks of permissions and of
+    /// the member's watcher limit.
     pub fn create(&mut self, create: Create, now: i64, permitted: Result<(), OpError>) -> Option<Enrol> {
         if let Some(reason) = self.refusal(&create, permitted) {
             self.announce(NO_WATCHER, now, Say::Refused { reason });
@@ -341,7 +342,8 @@ impl Stream {
         self.next_id - 1
     }
 
-    /// The hub knows the watcher: it will mark what happens behind `matched`; what was before is for it to read.
+    /// Confirms that the hub has registered the watcher and will mark the events after `matched`. The stream
+    /// reads the revisions up to `matched` without a mark.
     pub fn enrolled(&mut self, id: i64, matched: i64) {
         let Some(watcher) = self.watchers.get_mut(&id).filter(|watcher| !watcher.enrolled) else {
             return;
@@ -355,14 +357,14 @@ impl Stream {
         }
     }
 
-    /// Cancels a watcher at the client's wish.
+    /// Cancels a watcher at the client's request.
     pub fn cancel(&mut self, id: i64, now: i64) {
         if self.remove(id) {
             self.announce_canceled(id, now, "", 0);
         }
     }
 
-    /// Cancels every watcher whose keys its owner may no longer read.
+    /// Cancels every watcher whose keys the client may no longer read.
     pub fn recheck(&mut self, now: i64, allowed: impl Fn(&KeyRange) -> bool) {
         let lost: Vec<i64> = self
             .watchers
@@ -376,14 +378,14 @@ impl Stream {
         }
     }
 
-    /// The client asks for the progress of the stream, when the store's revision is `now`. It is told as soon as
-    /// everything up to there has been.
+    /// Handles a progress request that arrived at store revision `now`. The notification is sent once every
+    /// event up to that revision has been delivered.
     pub fn request_progress(&mut self, now: i64) {
-        // Nobody's progress is none, as etcd has it.
+        // As in etcd, a stream without watchers gets no progress notification.
         self.progress_wanted = (!self.watchers.is_empty()).then_some(now);
     }
 
-    /// The period of progress notifications is over: idle watchers that wish so are told.
+    /// Ends a progress interval, and queues a notification for each idle watcher that enabled them.
     pub fn notify_progress(&mut self) {
         self.notify.clear();
         for (id, watcher) in &mut self.watchers {
@@ -393,7 +395,7 @@ impl Stream {
         }
     }
 
-    /// Something happened to a watcher's keys.
+    /// Records that a watcher's keys changed in the revisions of `mark`.
     pub fn mark(&mut self, id: i64, mark: Mark) {
         let Some(watcher) = self.watchers.get_mut(&id) else {
             return;
@@ -409,7 +411,7 @@ impl Stream {
             watcher.until = watcher.until.max(mark.last);
             return;
         }
-        // Nothing of interest lies between.
+        // The watcher was caught up, so it has no events before `mark.first` and can skip ahead.
         watcher.next = watcher.next.max(mark.first);
         watcher.until = mark.last;
         watcher.fresh = false;
@@ -417,43 +419,43 @@ impl Stream {
         self.turn.push_back(id);
     }
 
-    /// Something may have happened to anybody's keys.
+    /// Marks every watcher, for when any key may have changed.
     pub fn mark_all(&mut self, mark: Mark) {
         let ids: Vec<i64> = self.watchers.keys().copied().collect();
         ids.into_iter().for_each(|id| self.mark(id, mark));
     }
 
-    /// Every event up to `revision` has been marked.
+    /// Records that every event up to `revision` has been marked.
     pub fn published(&mut self, revision: i64) {
         self.published = self.published.max(revision);
     }
 
-    /// Watchers that are gone since the last call, for the hub to forget.
+    /// Returns the watchers that were removed since the last call, so that the hub can unregister them.
     pub fn take_withdrawn(&mut self) -> Vec<i64> {
         std::mem::take(&mut self.withdrawn)
     }
 
-    /// The revision that a progress request waits for, while it is not published.
+    /// Returns the revision that a pending progress request needs, if it has not been published yet.
     pub fn awaits(&self) -> Option<i64> {
         self.progress_wanted.filter(|wanted| *wanted > self.published)
     }
 
-    /// Announcements that wait. Take no more requests while there are many.
+    /// Returns the number of queued creation and cancellation responses. The caller should stop reading
+    /// requests while it is high.
     pub fn announcements(&self) -> usize {
         self.announcements.len()
     }
 
-    /// How many watchers there are.
     pub fn watchers(&self) -> usize {
         self.watchers.len()
     }
 
-    /// Whether some watcher can only go on with [`Stream::pull_stored`].
+    /// Whether any watcher needs [`Stream::pull_stored`] to make progress.
     pub fn wants_storage(&self) -> bool {
         !self.deep.is_empty()
     }
 
-    /// The next response, as far as it needs no page from storage.
+    /// Returns the next response that can be built without reading a page from storage.
     pub fn pull<S: Source>(&mut self, source: &S) -> Result<Pull, S::Error> {
         if let Some(response) = self.announcements.pop_front() {
             return Ok(Pull::Response(response));
@@ -468,6 +470,8 @@ impl Stream {
             let Some((from, until, fresh)) = self.wanted(id) else {
                 continue;
             };
+            // A start revision that has been compacted must fail, even if the ring still has it. The storage
+            // path cancels the watcher.
             let compacted = fresh && from < source.compacted();
             match source.recent(from, until).filter(|_| !compacted) {
                 None => self.deep.push_back(id),
@@ -481,7 +485,8 @@ impl Stream {
         Ok(Pull::Again)
     }
 
-    /// One page from storage for the watcher whose turn it is. This may block.
+    /// Reads one page from storage for the next watcher in the queue, or cancels the watcher if its next
+    /// revision has been compacted. This may block.
     pub fn pull_stored<S: Source>(&mut self, source: &S) -> Result<Option<Response>, S::Error> {
         let Some(id) = self.deep.pop_front() else {
             return Ok(None);
@@ -512,13 +517,15 @@ impl Stream {
         }
     }
 
-    /// What a watcher reads next, if there is anything.
+    /// Returns the first and last revision that a watcher still has to read, and whether it is at its start.
+    /// Returns `None` if it has nothing to read.
     fn wanted(&self, id: i64) -> Option<(i64, i64, bool)> {
         let watcher = self.watchers.get(&id)?;
         (watcher.enrolled && watcher.is_behind()).then_some((watcher.next, watcher.until, watcher.fresh))
     }
 
-    /// Tells a watcher of one page, as much as fits into one response; the watcher gets another turn for the rest.
+    /// Builds a response from as much of `page` as fits, and advances the watcher. A watcher that is still
+    /// behind is queued again.
     fn tell<S: Source>(&mut self, id: i64, page: &Page, source: &S) -> Result<Option<Response>, S::Error> {
         let limit = self.limits.page_bytes;
         let Some(watcher) = self.watchers.get_mut(&id) else {
@@ -554,7 +561,7 @@ impl Stream {
         }))
     }
 
-    /// A progress notification that is due and true.
+    /// Returns a progress notification that is due, if sending it now would not overtake an event.
     fn progress(&mut self) -> Option<Response> {
         if let Some(wanted) = self.progress_wanted
             && let Some(revision) = self.complete().filter(|revision| *revision >= wanted)
@@ -567,7 +574,8 @@ impl Stream {
             });
         }
         while let Some(id) = self.notify.pop_front() {
-            // One that is behind is told events instead, and one that begins in the future has no progress before that.
+            // Skip a watcher that is behind, because it gets events instead, and one whose start revision is
+            // still in the future.
             if let Some(watcher) = self.watchers.get(&id)
                 && watcher.enrolled
                 && !watcher.is_behind()
@@ -584,8 +592,10 @@ impl Stream {
         None
     }
 
-    /// The revision up to which every watcher of the stream has been told everything, if that can be said: all have
-    /// begun, and none was told more.
+    /// Returns the revision up to which every watcher has received all of its events.
+    ///
+    /// Returns `None` if that revision cannot be reported: a watcher is not registered or has not reached its
+    /// start, or a later event has already been sent.
     fn complete(&mut self) -> Option<i64> {
         if self.watchers.is_empty() || self.enrolling > 0 {
             return None;
@@ -609,7 +619,7 @@ impl Stream {
         self.enrolling -= usize::from(!watcher.enrolled);
         self.to_begin.remove(&(watcher.start, id));
         if self.behind.remove(&(watcher.next, id)) {
-            // Another watcher may take the id: no turn of this one may be left.
+            // The ID may be reused, so no queue entry of this watcher may remain.
             self.turn.retain(|other| *other != id);
             self.deep.retain(|other| *other != id);
         }
@@ -634,18 +644,20 @@ impl Stream {
     }
 }
 
-/// What of a page goes into one response.
+/// The part of a page that goes into one response.
 struct Cut {
     events: Vec<WatchEvent>,
-    /// More of the last revision follows.
+    /// Whether more events of the last revision follow.
     fragment: bool,
-    /// Where the watcher stands then.
+    /// The watcher's cursor after this batch.
     next: i64,
     of_next: usize,
 }
 
-/// Takes from a page as many revisions as fit, at least one. A revision stays whole, unless the watcher takes
-/// fragments: then one that is too large comes alone and in parts.
+/// Takes as many revisions from a page as fit in `limit` bytes, and at least one.
+///
+/// A revision is not split unless the watcher has enabled fragments. In that case an oversized revision is
+/// sent in several responses, which contain no other revision.
 fn cut<S: Source>(watcher: &Watcher, page: &Page, limit: usize, source: &S) -> Result<Cut, S::Error> {
     let mut cut = Cut {
         events: Vec::new(),
@@ -682,7 +694,7 @@ fn cut<S: Source>(watcher: &Watcher, page: &Page, limit: usize, source: &S) -> R
             };
             let weight = event.weight();
             if bytes + weight > limit && before > 0 {
-                // The revisions before fill the response: this one comes whole with the next.
+                // Earlier revisions fill the response, so this whole revision goes into the next one.
                 cut.events.truncate(before);
                 cut.next = revision;
                 cut.of_next = 0;
@@ -697,6 +709,7 @@ fn cut<S: Source>(watcher: &Watcher, page: &Page, limit: usize, source: &S) -> R
             bytes += weight;
             cut.events.push(event);
         }
+        // Stop after the last fragment of a revision, or when the response is full.
         if told > 0 || bytes >= limit {
             cut.next = revision + 1;
             cut.of_next = 0;
@@ -706,7 +719,7 @@ fn cut<S: Source>(watcher: &Watcher, page: &Page, limit: usize, source: &S) -> R
     Ok(cut)
 }
 
-/// Makes a planted bug of what a response should say.
+/// Corrupts a batch according to the planted bug.
 #[cfg(feature = "planted-bugs")]
 fn spoil(mut told: Cut, watcher: &Watcher, bug: Option<PlantedBug>) -> Cut {
     let first = told.events.first().map(|event| event.event.kv.mod_revision);

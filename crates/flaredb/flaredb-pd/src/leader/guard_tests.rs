@@ -1,4 +1,5 @@
-//! What the leader stores before it responds, and which requests it refuses because they would lose data. No store runs.
+//! Tests that the leader persists state before it responds, and refuses requests that would lose data. They
+//! use a real Chainfire but no running stores.
 
 use access_test::Chainfire;
 use flaredb_client::wire::own::StoreChange;
@@ -11,7 +12,7 @@ mod stores;
 
 const KEYSPACE: KeyspaceId = BUILT_IN[0].1;
 
-/// Wins the election. The term began long enough ago for every running store to have reported.
+/// Wins the election. The term is backdated far enough for every running store to have sent a heartbeat.
 async fn lead(chainfire: &Chainfire) -> Owner {
     let client = chainfire.client("operator/root");
     let lease = client.lease_grant(600).await.unwrap();
@@ -43,7 +44,7 @@ async fn lead(chainfire: &Chainfire) -> Owner {
     }
 }
 
-/// Stores 1 to 3 have a replica of every region. Store 4 is empty.
+/// Registers stores 1 to 4. Stores 1 to 3 have a replica of every region, and store 4 is empty.
 fn set_stores(owner: &Owner, running: &[u64], draining: &[u64]) {
     let mut cluster = owner.term.cluster();
     for id in 1..=4 {
@@ -54,7 +55,7 @@ fn set_stores(owner: &Owner, running: &[u64], draining: &[u64]) {
             draining: draining.contains(&id),
             ..StoreRecord::default()
         };
-        // It stays alive however slowly the test runs.
+        // A heartbeat in the future keeps the store alive however slowly the test runs.
         let heard = running
             .contains(&id)
             .then(|| Instant::now() + Duration::from_secs(3600));
@@ -72,7 +73,8 @@ fn set_stores(owner: &Owner, running: &[u64], draining: &[u64]) {
     }
 }
 
-/// Makes the term so young that stores may not have reported yet, however slowly the test runs.
+/// Moves the start of the term into the future, so that it counts as too recent for all stores to have
+/// reported, however slowly the test runs.
 fn restart_term(owner: &mut Owner) {
     Arc::get_mut(&mut owner.term).unwrap().began = Instant::now() + Duration::from_secs(3600);
 }
@@ -135,7 +137,7 @@ async fn the_safe_point_stops_at_barriers_and_never_goes_back() {
     assert_eq!(
         hold(9, 600).await,
         at(10),
-        "a late barrier learns that versions may be gone"
+        "a barrier below the safe point must get the safe point back"
     );
 
     assert_eq!(hold(20, 600).await, at(20));

@@ -1,4 +1,5 @@
-//! Percolator's client, as TiKV's client-go steps through it; and now and then one that stalls or dies between two steps.
+//! A Percolator client that follows the same steps as TiKV's client-go. At random, it stalls or abandons a
+//! transaction between two steps.
 
 use std::cell::RefCell;
 
@@ -11,10 +12,10 @@ use testkit::sim::SimRng;
 use super::history::{End, History};
 use super::{ACCOUNTS, Call, Database, Said, TRANSACTIONS_PER_BRANCH, appended, elements, key};
 
-/// Attempts at one call, and at getting past the locks of one key.
+/// Maximum number of attempts at one call, and at resolving the locks on one key.
 const ATTEMPTS: usize = 8;
 const PAUSE_MS: u64 = 100;
-/// Locks hold for so long at most: many end while their clients live.
+/// Maximum lock TTL. It is short, so that many locks expire while their clients are still running.
 const MAX_TTL_MS: u64 = 800;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -24,15 +25,16 @@ enum Way {
     OnePhase,
 }
 
-/// A transfer that knows what it writes.
+/// A transfer that has read its accounts and is ready to commit.
 struct Transfer {
-    /// Without mutations.
+    /// Template for the prewrite requests, without mutations.
     prewrite: Prewrite,
-    /// The primary's first.
+    /// The primary key's mutation comes first.
     mutations: Vec<Mutation>,
 }
 
-/// One client. Its methods end with `None` where it gives up or dies: nobody knows what becomes of the transaction then.
+/// A bank client. Its methods return `None` when it gives up or simulates a crash. The outcome of the
+/// transaction is then unknown.
 #[derive(Debug)]
 pub struct Client<'a, D> {
     database: D,
@@ -41,7 +43,7 @@ pub struct Client<'a, D> {
 }
 
 impl<'a, D: Database> Client<'a, D> {
-    /// A client that writes what it does and sees into a history.
+    /// Creates a client that records its operations and their results in `history`.
     pub fn new(database: D, history: &'a RefCell<History>, seed: u64) -> Self {
         let rng = SimRng::new(seed);
         Client {
@@ -51,7 +53,7 @@ impl<'a, D: Database> Client<'a, D> {
         }
     }
 
-    /// One transaction: a transfer, or an audit of a branch.
+    /// Runs one random transaction: a transfer, or an audit of the current branch.
     pub async fn act(&mut self) {
         let branch = self.history.borrow().transactions() / TRANSACTIONS_PER_BRANCH;
         if self.rng.chance(300) {
@@ -67,7 +69,7 @@ impl<'a, D: Database> Client<'a, D> {
         }
     }
 
-    /// Audits every branch that was used; whether all of them could be read.
+    /// Audits every branch that was used. Returns whether all of them could be read.
     pub async fn audit_all(&mut self) -> bool {
         let last = self.history.borrow().transactions() / TRANSACTIONS_PER_BRANCH;
         for branch in 0..=last {
@@ -78,6 +80,7 @@ impl<'a, D: Database> Client<'a, D> {
         true
     }
 
+    /// Reads all accounts of a branch at one timestamp.
     async fn audit(&mut self, branch: u64) -> Option<()> {
         let number = self.history.borrow_mut().begin(None);
         let ts = self.timestamp().await;
@@ -100,6 +103,7 @@ impl<'a, D: Database> Client<'a, D> {
         ts
     }
 
+    /// Sends a call, sometimes after a random stall, and retries it until there is a response.
     async fn call(&mut self, key: &Bytes, call: Call) -> Option<Said> {
         if self.rng.chance(30) {
             self.database.pause(self.rng.below(MAX_TTL_MS)).await;
@@ -131,7 +135,8 @@ impl<'a, D: Database> Client<'a, D> {
         None
     }
 
-    /// Ends a lock if its transaction is over, else waits a little. `true`: it will be committed behind the reader of `ts`.
+    /// Resolves a lock if its transaction has ended, and otherwise waits briefly. Returns `true` if the
+    /// transaction was pushed to commit after `ts`, so that the reader may bypass the lock.
     async fn resolve(&mut self, lock: &LockInfo, ts: u64) -> Option<bool> {
         let start_ts = lock.lock_version;
         let now_ts = self.timestamp().await;
@@ -167,6 +172,11 @@ impl<'a, D: Database> Client<'a, D> {
         Some(false)
     }
 
+    /// Determines the commit timestamp of an async-commit transaction from its secondaries. Returns 0 if it
+    /// was rolled back.
+    ///
+    /// If every key is still locked, the transaction is committed at the highest `min_commit_ts`. Otherwise
+    /// the first unlocked key has the outcome.
     async fn fate_of_sealed(&mut self, primary: &LockInfo) -> Option<u64> {
         let mut latest = primary.min_commit_ts;
         for key in &primary.secondaries {
@@ -214,7 +224,7 @@ impl<'a, D: Database> Client<'a, D> {
         Some(end)
     }
 
-    /// The newest value, which nobody else can change from now on.
+    /// Takes a pessimistic lock on `key` and returns its latest value.
     async fn claim(&mut self, of: &mut Prewrite, key: Bytes) -> Option<Bytes> {
         of.for_update_ts = self.timestamp().await;
         of.min_commit_ts = of.for_update_ts + 1;
@@ -252,7 +262,7 @@ impl<'a, D: Database> Client<'a, D> {
             .mutations
             .chunks(if way == Way::OnePhase { 2 } else { 1 })
             .collect();
-        // Real clients send them all at once.
+        // Real clients send the prewrites concurrently, so the secondary sometimes arrives first.
         batches.rotate_left(self.rng.chance(300).into());
         let mut seals = Vec::new();
         for batch in batches {
@@ -271,10 +281,13 @@ impl<'a, D: Database> Client<'a, D> {
                 return Some(End::Committed(said.commit_ts));
             }
             seals.push(said.min_commit_ts);
+            // Sometimes simulate a client crash after a prewrite.
             if self.rng.chance(30) {
                 return None;
             }
         }
+        // A `min_commit_ts` of 0 means that the prewrite did not use async commit, so the primary needs a
+        // second phase.
         let end = if seals.contains(&0) {
             self.commit_primary(primary, *start_ts).await?
         } else {
@@ -282,7 +295,7 @@ impl<'a, D: Database> Client<'a, D> {
             End::Committed(seals.into_iter().max()?)
         };
         for mutation in &transfer.mutations {
-            // What is left is for whoever comes by.
+            // Skip some commits, so that other clients find the locks and resolve them.
             if let (End::Committed(at), true) = (end, self.rng.chance(850)) {
                 self.call(&mutation.key, Call::Commit(*start_ts, at)).await;
             }
@@ -290,7 +303,8 @@ impl<'a, D: Database> Client<'a, D> {
         Some(end)
     }
 
-    /// Gives up after a prewrite was refused. An earlier attempt at it may have gone through, or may yet: only a rollback tells.
+    /// Aborts after a prewrite was refused. An earlier attempt at the same prewrite may have succeeded, or
+    /// may still be in flight, so the abort is certain only once that key is rolled back.
     async fn abort(&mut self, transfer: &Transfer, refused: &Bytes, met: Option<LockInfo>) -> Option<End> {
         let start_ts = transfer.prewrite.start_ts;
         let asked = self.call(refused, Call::Secondary(start_ts)).await?;
@@ -300,7 +314,7 @@ impl<'a, D: Database> Client<'a, D> {
         for other in transfer.mutations.iter().filter(|other| other.key != refused) {
             self.call(&other.key, Call::Rollback(start_ts)).await;
         }
-        // No reader meets a pessimistic lock.
+        // Readers ignore pessimistic locks, so writers have to resolve them.
         if let Some(lock) = met.filter(|lock| lock.lock_type() == Op::PessimisticLock) {
             self.resolve(&lock, 0).await;
         }

@@ -1,15 +1,20 @@
-//! What clients did and saw, judged four times: by the timestamps alone, by the sums, by what each snapshot must hold, and by `adya`,
-//! which knows no timestamps and looks for the cycles that snapshot isolation forbids (Adya's thesis, 4.3).
+//! The history of a bank run, and four checks of it:
+//!
+//! - Timestamps are unique and increasing.
+//! - The accounts in each audit sum to zero.
+//! - Each read sees exactly the transfers that committed at or before its timestamp.
+//! - The dependency graph has no cycle that snapshot isolation forbids (Adya's thesis, 4.3). The `adya` crate
+//!   checks this without using timestamps.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use serde_json::{Value, json};
 
-/// Longest search for cycles. Past it there is no verdict, which is a failure.
+/// Time limit for the cycle search. A search that times out fails the check.
 const CHECK_TIME: Duration = Duration::from_secs(60);
 
-/// What its client was told of a transaction.
+/// The outcome of a transaction, as its client saw it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum End {
     Committed(u64),
@@ -26,9 +31,9 @@ struct Read {
 #[derive(Debug, Default)]
 struct Transaction {
     reads: Vec<Read>,
-    /// Account and element; none in an audit.
+    /// Pairs of account and appended element. Empty for an audit.
     appends: Vec<(u64, i64)>,
-    /// `None`: nobody knows.
+    /// `None` if the outcome is unknown.
     end: Option<End>,
 }
 
@@ -36,26 +41,29 @@ struct Transaction {
 #[derive(Debug, Default)]
 pub struct History {
     transactions: BTreeMap<i64, Transaction>,
-    /// In the order of time, each transaction's number when it began, and again when it ended.
+    /// Transaction IDs in real-time order. Each appears once when its transaction begins, and again when it
+    /// ends.
     events: Vec<i64>,
     timestamps: BTreeSet<u64>,
+    /// The first timestamp that was issued twice or out of order.
     bad_timestamp: Option<u64>,
     kinds: BTreeMap<&'static str, u64>,
     ended: u64,
 }
 
 impl History {
-    /// Transactions that began.
+    /// Returns the number of transactions that began.
     pub fn transactions(&self) -> u64 {
         self.transactions.len() as u64
     }
 
-    /// Those that are known to be committed or aborted.
+    /// Returns the number of transactions that are known to have committed or aborted.
     pub fn ended(&self) -> u64 {
         self.ended
     }
 
-    /// How often transactions were committed in each way, and locks were ended or passed by who met them.
+    /// Returns how often each kind of event occurred, such as a one-phase commit or the rollback of another
+    /// client's lock.
     pub fn kinds(&self) -> &BTreeMap<&'static str, u64> {
         &self.kinds
     }
@@ -68,14 +76,16 @@ impl History {
         self.timestamps.last().copied().unwrap_or(0)
     }
 
-    /// `ts` was given to somebody who asked when `before` was out already.
+    /// Records that the oracle issued `ts`. It must be unique and greater than `latest_issued`, the latest
+    /// timestamp at the time of the request.
     pub(super) fn stamped(&mut self, before: u64, ts: u64) {
         if ts <= before || !self.timestamps.insert(ts) {
             self.bad_timestamp.get_or_insert(ts);
         }
     }
 
-    /// A transfer between two accounts begins, or an audit; its number.
+    /// Records the start of a transfer between `accounts`, or of an audit if there are none. Returns the
+    /// transaction's ID.
     pub(super) fn begin(&mut self, accounts: Option<[u64; 2]>) -> i64 {
         let number = self.transactions().cast_signed() + 1;
         let appends = accounts.into_iter().flatten().zip([number, -number]);
@@ -98,7 +108,7 @@ impl History {
         self.ended += 1;
     }
 
-    /// The first thing that snapshot isolation forbids.
+    /// Runs all checks, and returns the first violation of snapshot isolation.
     pub fn check(&self) -> Result<(), String> {
         if let Some(ts) = self.bad_timestamp {
             return Err(format!(
@@ -148,7 +158,8 @@ impl History {
         Ok(())
     }
 
-    /// As Jepsen writes histories. Each transaction is a process of its own; their order in time is judged all the same.
+    /// Converts the history to Jepsen's format. Each transaction is a separate process; real-time order is
+    /// still checked.
     fn operations(&self) -> Vec<Value> {
         let open = self.transactions.iter().filter(|(_, txn)| txn.end.is_none());
         let mut begun = BTreeSet::new();
@@ -197,7 +208,8 @@ impl History {
 mod tests {
     use super::*;
 
-    /// A transfer between two accounts, and then an audit at timestamp 10 that finds these lists.
+    /// Builds a history of one transfer between two accounts, followed by an audit at timestamp 10 that reads
+    /// `lists`.
     fn audited(end: Option<End>, lists: [&[i64]; 2]) -> History {
         let mut history = History::default();
         let transfer = history.begin(Some([0, 1]));

@@ -1,8 +1,9 @@
-//! Transfers between accounts, and the check that they had snapshot isolation. The same clients run in the simulator and against
-//! real processes: all they know of either is a [`Database`].
+//! A bank workload: transfers between accounts, and a check that they had snapshot isolation. The clients
+//! depend only on the [`Database`] trait, so they run both in the simulator and against real processes.
 //!
-//! An account is a list. Transfer number `n` appends `n` to one account and `-n` to another one, so every snapshot of all accounts
-//! sums to zero, and every value read says which transfers it has seen, in which order.
+//! An account is a list of numbers. Transfer `n` appends `n` to one account and `-n` to another. Every
+//! snapshot of all accounts therefore sums to zero, and every read shows which transfers it saw and in which
+//! order.
 
 mod client;
 mod history;
@@ -14,26 +15,28 @@ pub use flaredb_server::simulation::transactions::{Call, Said};
 pub use client::Client;
 pub use history::History;
 
-/// Accounts of one branch. Money stays within a branch.
+/// Transfers never cross branches.
 const ACCOUNTS: u64 = 6;
-/// After so many transactions all go on with the next branch: lists stay short.
+/// After this many transactions all clients move on to the next branch, which keeps the lists short.
 const TRANSACTIONS_PER_BRANCH: u64 = 60;
-/// Bytes of an element: from a few of them on, a list is too long to be kept in its lock.
+/// Size of a list element. Elements are padded so that a list of only a few is too long to be stored inline
+/// in its lock.
 const ELEMENT_BYTES: usize = 64;
 
-/// What a client needs of a FlareDB.
+/// The operations that a bank client needs from FlareDB.
 pub trait Database {
-    /// A timestamp of now.
+    /// Returns a new timestamp from the oracle.
     fn timestamp(&self) -> impl Future<Output = u64>;
-    /// Waits.
+    /// Sleeps for `ms` milliseconds.
     fn pause(&self, ms: u64) -> impl Future<Output = ()>;
-    /// Whether two keys seem to lie in one region.
+    /// Whether two keys are in the same region, according to routing information that may be stale.
     fn are_together(&self, a: &Bytes, b: &Bytes) -> impl Future<Output = bool>;
-    /// One attempt at the region of a key. `None`: no answer, or an error of the region; it may have been done, or be done later.
+    /// Sends `call` once to the region of `key`. Returns `None` if there is no response or a region error.
+    /// The call may then have taken effect, or may still do so later.
     fn attempt(&self, key: &Bytes, call: &Call) -> impl Future<Output = Option<Said>>;
 }
 
-/// Accounts in a row lie far apart.
+/// Returns the key of an account. Consecutive accounts are scattered over the key range.
 fn key(account: u64) -> Bytes {
     let place = u8::try_from(account * 97 % 251).unwrap_or(0);
     [&prefix(Mode::Txn, DEFAULT)[..], &[place], &account.to_be_bytes()]

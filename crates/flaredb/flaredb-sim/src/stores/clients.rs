@@ -1,4 +1,5 @@
-//! Clients: one operation at a time each, on single keys, at whatever store they take for the leader of the key's region.
+//! Raw clients. Each runs one single-key operation at a time, and sends it to the store that it believes
+//! leads the key's region.
 
 use bytes::Bytes;
 use flaredb_core::keys::{DEFAULT, Mode, prefix};
@@ -10,9 +11,10 @@ use testkit::sim::{Fault, MS, Options, SimRng, World};
 
 use super::{Ask, Bug, Event, Stores, leads};
 
-/// After this long without an answer a client goes on; the outcome is unknown.
+/// How long a client waits for a reply before it treats the outcome as unknown.
 const PATIENCE_US: u64 = 3_500 * MS;
-/// Keys used at one time. They change every few seconds: operations with unknown outcomes would make later searches long.
+/// Number of keys in use at a time. The keys change every `KEY_EPOCH_US`, because operations with unknown
+/// outcomes would otherwise accumulate on a key and slow down the linearizability check.
 const KEYS: u64 = 4;
 const KEY_EPOCH_US: u64 = 4_000 * MS;
 
@@ -29,16 +31,18 @@ struct Running {
     key: u64,
     asked: Asked,
     called: u64,
-    /// The region that it went to, and its version.
+    /// ID and version of the region that the operation was sent to.
     region: (u64, u64),
 }
 
 #[derive(Debug)]
 pub(crate) struct Clients {
     rng: SimRng,
+    /// The operation in flight for each client.
     running: Vec<Option<Running>>,
     next_op: u64,
-    /// The last value that anybody wrote to each key in use, to make exchanges that succeed.
+    /// The last value that any client tried to write to each active key. Compare-and-swap uses it as the
+    /// expected value, so that some swaps succeed.
     recent: Vec<u64>,
     pub(crate) records: Vec<Record>,
     pub(crate) successes: u64,
@@ -64,7 +68,8 @@ impl Clients {
         self.running.get_mut(client as usize)?.take_if(|r| r.op == op)
     }
 
-    /// Notes an operation that may or may not have happened; a read that nobody answered says nothing.
+    /// Records an operation whose outcome is unknown. Returns `false` for a read, which has no effect and is
+    /// not recorded.
     fn unknown(&mut self, client: u32, running: Running) -> bool {
         let op = match running.asked {
             Asked::Put(value) => Op::Put(value),
@@ -81,7 +86,7 @@ impl Clients {
         true
     }
 
-    /// Operations still under way when the run ends.
+    /// Records the operations that are still in flight at the end of the run as unknown.
     pub(crate) fn finish(&mut self) {
         for client in 0..self.running.len() {
             if let Some(running) = self.running.get_mut(client).and_then(Option::take) {
@@ -91,7 +96,7 @@ impl Clients {
     }
 }
 
-/// Keys in a row lie far apart.
+/// Returns the raw key of a register. Consecutive registers are scattered over the key range.
 fn stored(key: u64) -> Bytes {
     let place = u8::try_from(key * 97 % 251).unwrap_or(0);
     let mut bytes = prefix(Mode::Raw, DEFAULT).to_vec();
@@ -104,7 +109,8 @@ fn number(value: u64) -> Bytes {
     Bytes::copy_from_slice(&value.to_be_bytes())
 }
 
-/// Where the client takes the key to be: by the driver's map, or by what some store believes.
+/// Picks the store and region for a key, from either the driver's map or a random store's view. Both may be
+/// stale.
 fn route(world: &mut World<'_, Stores>, key: &Bytes) -> Option<(NodeId, Region)> {
     let up = world.up();
     let rng = &mut world.service.clients.rng;
@@ -118,7 +124,7 @@ fn route(world: &mut World<'_, Stores>, key: &Bytes) -> Option<(NodeId, Region)>
     Some((store, region))
 }
 
-/// The same, if that store takes the request (`Store::admit`).
+/// Like [`route`], but returns `None` if the store would reject the request (see `Store::admit`).
 pub(super) fn admitted(world: &mut World<'_, Stores>, key: &Bytes) -> Option<(NodeId, Region)> {
     route(world, key).filter(|(store, region)| {
         let here = world.view(*store).and_then(|seen| seen.stand.region(region.id));
@@ -128,6 +134,7 @@ pub(super) fn admitted(world: &mut World<'_, Stores>, key: &Bytes) -> Option<(No
     })
 }
 
+/// Starts a random operation for `client`, unless it already has one in flight.
 pub(super) fn act(world: &mut World<'_, Stores>, client: u32) {
     let slots = &world.service.clients.running;
     if world.service.resting || slots.get(client as usize).is_none_or(Option::is_some) {
@@ -179,6 +186,7 @@ pub(super) fn act(world: &mut World<'_, Stores>, client: u32) {
     });
 }
 
+/// Schedules the client's next operation for a random time shortly after `at`.
 fn think(world: &mut World<'_, Stores>, client: u32, at: u64) {
     let pause = world.service.clients.rng.below(60) * MS;
     world.schedule(at + pause, Event::Client(client));
@@ -197,7 +205,8 @@ fn done(world: &mut World<'_, Stores>, client: u32, running: Running, op: Op, at
     });
 }
 
-/// The value, as the store has it now that the read is confirmed.
+/// Reads the key from the store after the read index is confirmed. The outer `None` means that the store is
+/// down or the region has changed. The inner `None` means that the key does not exist.
 fn read(world: &World<'_, Stores>, node: NodeId, running: &Running) -> Result<Option<Option<u64>>, String> {
     let Some(seen) = world.view(node) else {
         return Ok(None);
@@ -243,7 +252,8 @@ pub(super) fn reply(
             (Ok(_), _) => None,
             (Err(why), _) => return world.fail(format!("an answer cannot be read: {why}")),
         },
-        // Certainly not done, now or later: that it does not show either is checked with everything else.
+        // The operation definitely failed. It is not recorded, so the history check fails if its value is
+        // ever read.
         _ => return think(world, client, at + 50 * MS),
     };
     match seen {
@@ -253,7 +263,8 @@ pub(super) fn reply(
     think(world, client, at);
 }
 
-/// The store that was asked is gone, or does not know.
+/// Ends an operation whose outcome is unknown, because it timed out, the store went down, or the store could
+/// not tell.
 pub(super) fn lost(world: &mut World<'_, Stores>, client: u32, op: u64) {
     let Some(running) = world.service.clients.take(client, op) else {
         return;

@@ -1,4 +1,4 @@
-//! The placement driver, and what stores do by themselves about merges.
+//! The simulated placement driver, and the merge steps that stores take on their own.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,19 +14,20 @@ use testkit::sim::{MS, World};
 
 use super::{Ask, Bug, Event, REPLICAS, Stores, leads, note_running, peer};
 
-/// A store that is silent for so long is not given anything, and then replaced.
+/// A store that is silent for this long gets no new replicas or leaders.
 const SILENT_US: u64 = 1_500 * MS;
+/// A store that is silent for this long has its replicas replaced.
 const DEAD_US: u64 = 6_000 * MS;
-/// Regions are merged when they have had their borders for so long.
+/// How long a region's boundaries must be unchanged before it may be merged.
 const CALM_MS: u64 = 700;
-/// A region that is frozen for longer goes on.
+/// A merge is aborted if its source region stays frozen for longer than this.
 const PATIENCE_US: u64 = 1_000 * MS;
-/// Entries that a learner may lack when it begins to vote.
+/// Maximum number of log entries that a replica may lag behind and still count as caught up.
 const CAUGHT_UP: u64 = 10;
-/// More regions are not made.
+/// No more splits are started at this number of regions.
 const MAX_REGIONS: usize = 12;
 
-/// What the driver knows.
+/// The placement driver's view of the cluster.
 #[derive(Debug)]
 pub(crate) struct Driver {
     pub(crate) map: RegionMap,
@@ -34,10 +35,11 @@ pub(crate) struct Driver {
     heard: BTreeMap<NodeId, u64>,
 }
 
-/// Something that was decided a while ago.
+/// A merge step that a store has chosen and will propose after a delay.
 #[derive(Debug)]
 pub struct Carry {
     node: NodeId,
+    /// The store's incarnation when it chose the step. The step is dropped if the store has restarted since.
     life: u64,
     region: Region,
     order: Order,
@@ -56,7 +58,7 @@ impl Driver {
         }
     }
 
-    /// Where the regions do not cover exactly the keys that the first one had.
+    /// Describes the first place where the regions do not cover the initial region's range exactly.
     pub(crate) fn flaw(&self, first: &Region) -> Option<String> {
         let mut at = first.start.clone();
         for entry in self.map.iter() {
@@ -86,7 +88,8 @@ fn chance(world: &mut World<'_, Stores>, per_mille: u64) -> bool {
     world.service.rng.chance(per_mille)
 }
 
-/// A store tells what it leads, and hears what it is to do.
+/// Reports the regions that `node` leads to the driver, and runs the operators that the driver schedules for
+/// it. Also fails the run if two of the store's regions overlap.
 pub(super) fn beat(world: &mut World<'_, Stores>, node: NodeId) {
     let next = world.service.rng.between(200, 600) * MS;
     world.schedule(world.now + next, Event::Beat(node));
@@ -141,7 +144,8 @@ pub(super) fn beat(world: &mut World<'_, Stores>, node: NodeId) {
     }
 }
 
-/// Removes replicas of regions that live on without this store, as `flaredb-server` does.
+/// Removes stale replicas, whose regions no longer include this store, as `flaredb-server` does. Only
+/// replicas that are asleep or have no leader are considered.
 fn leftovers(world: &mut World<'_, Stores>, node: NodeId) {
     let Some(seen) = world.view(node) else { return };
     let stand = seen.stand.clone();
@@ -170,7 +174,8 @@ fn leftovers(world: &mut World<'_, Stores>, node: NodeId) {
     }
 }
 
-/// A store hears of a region that it does not have.
+/// Handles a Raft message for a region that `node` does not have: starts an empty replica if the store may
+/// join the region.
 pub(super) fn join(world: &mut World<'_, Stores>, node: NodeId, group: GroupId) {
     let known = world.service.driver.map.get(group);
     let (Some(region), Some(seen)) = (known.map(|entry| entry.region.clone()), world.view(node)) else {
@@ -199,7 +204,7 @@ pub(super) fn join(world: &mut World<'_, Stores>, node: NodeId, group: GroupId) 
     }
 }
 
-/// Whether a replica has nearly everything that the leader has.
+/// Whether the replica on `store` is within `MAX_LAG_ENTRIES` of the commit index of the leader on `node`.
 fn caught_up(world: &World<'_, Stores>, node: NodeId, region: GroupId, store: NodeId) -> bool {
     let status = world.status(node, region);
     status.is_some_and(|status| {
@@ -208,12 +213,15 @@ fn caught_up(world: &World<'_, Stores>, node: NodeId, region: GroupId, store: No
     })
 }
 
-/// Whether a store has a replica of the region from earlier, or does not say: then it gets no new one.
+/// Whether `store` still has an earlier replica of the region, or is down and cannot say. Such a store must
+/// not get a new replica.
 fn has_old(world: &World<'_, Stores>, store: NodeId, region: GroupId) -> bool {
     let seen = world.view(store);
     seen.is_none_or(|seen| seen.stand.region(region).is_some())
 }
 
+/// Runs a scheduler operator on the region's leader, unless the region is merging or has changed since the
+/// driver last saw it.
 fn carry_out(world: &mut World<'_, Stores>, node: NodeId, operator: &Operator) {
     let group = operator.region;
     let known = world
@@ -273,6 +281,7 @@ fn propose(world: &mut World<'_, Stores>, node: NodeId, region: &Region, order: 
     });
 }
 
+/// Counts the event if the driver's request succeeded.
 pub(super) fn reply(world: &mut World<'_, Stores>, what: &'static str, reply: &Reply) {
     let done = match reply {
         Reply::Proposed(_, Ok(applied)) => {
@@ -284,7 +293,8 @@ pub(super) fn reply(world: &mut World<'_, Stores>, what: &'static str, reply: &R
     world.faults.note(what, u64::from(done));
 }
 
-/// A region as another store answers; `None`: no answer.
+/// Asks the store `at`, on behalf of `node`, for its copy of a region. Returns `None` if it is unreachable or
+/// has no copy.
 fn look(world: &World<'_, Stores>, node: NodeId, at: NodeId, region: GroupId) -> Option<Region> {
     let reached = world.connected(node, at) && world.connected(at, node) && world.free_at(at) <= world.now;
     let seen = world.view(at).filter(|_| reached || at == node)?;
@@ -294,7 +304,8 @@ fn look(world: &World<'_, Stores>, node: NodeId, at: NodeId, region: GroupId) ->
     seen.stand.look(region).ok()?
 }
 
-/// A store brings its frozen regions on.
+/// Chooses the next merge step for each frozen region that `node` leads, and schedules it after a random
+/// delay.
 pub(super) fn decide(world: &mut World<'_, Stores>, node: NodeId) {
     let next = world.service.rng.between(20, 150) * MS;
     world.schedule(world.now + next, Event::Decide(node));
@@ -319,11 +330,14 @@ pub(super) fn decide(world: &mut World<'_, Stores>, node: NodeId) {
             .map(|(seen, _)| *seen.frozen.entry(source.id).or_insert(now));
         let overdue = since.is_some_and(|since| now - since >= PATIENCE_US);
         let own = stand.region(merging.target);
+        // Without a local replica of the target, use another store's copy, but only one that already decides
+        // the outcome of the merge.
         let target = own.or_else(|| {
             let mut all =
                 (1..=world.options().members).filter_map(|at| look(world, node, at, merging.target));
             all.find(|seen| merge::fate(&source, seen) != Fate::Open)
         });
+        // Find the stores that have both the target and a frozen copy of the source.
         let stores = target.iter().flat_map(|target| &target.replicas).map(|r| r.store);
         let stores = stores.filter(|at| {
             look(world, node, *at, merging.target).is_some_and(|seen| seen.id == merging.target)
@@ -357,13 +371,14 @@ pub(super) fn decide(world: &mut World<'_, Stores>, node: NodeId) {
     }
 }
 
+/// Proposes a delayed merge step, unless the store has stopped or restarted since it chose the step.
 pub(super) fn carry(world: &mut World<'_, Stores>, carry: Carry) {
     if world.life(carry.node) == carry.life && world.view(carry.node).is_some() {
         propose(world, carry.node, &carry.region, carry.order, carry.what);
     }
 }
 
-/// Splits, moves or hands over some region, for no reason.
+/// Starts a split, a leader transfer or a replica move on a random region.
 pub(super) fn stir(world: &mut World<'_, Stores>) {
     if world.healed {
         return;

@@ -1,15 +1,18 @@
-//! Whole stores: many regions that are split, merged and moved while everything fails.
+//! Simulation of whole stores, whose regions are split, merged and moved while faults are injected.
 //!
 //! ```text
-//!   clients --by the driver's map, or by what some store believes--> a region's leader: put, exchange, read
-//!   driver:  heart-beats --> RegionMap --> flaredb_core::schedule --> orders;  and random splits, transfers, moves
-//!   leaders of frozen regions --flaredb_core::merge::next--> absorb, fence, thaw;  late, and perhaps twice
+//!   clients --route by the driver's map or a store's own view--> region leader: put, compare-and-swap, read
+//!   driver:  heartbeats --> RegionMap --> flaredb_core::schedule --> operators;  plus random splits, transfers, moves
+//!   leaders of frozen regions --flaredb_core::merge::next--> absorb, fence, thaw;  delayed, and possibly repeated
 //! ```
-//! With odd seeds the clients make transactions instead ([`crate::bank`]); with every other pair of seeds idle regions sleep.
+//! Odd seeds run transactions ([`crate::bank`]) instead of raw operations. In every other pair of seeds, idle
+//! regions sleep.
 //!
-//! Judged: each raw key is one register, whatever region it lies in, and transactions have snapshot isolation;
-//! no two regions of one store hold the same key; in the end the
-//! regions cover the key space exactly once, are equal on all their stores, and nothing is left over.
+//! A run checks that:
+//! - each raw key is linearizable, whichever region holds it, and transactions have snapshot isolation;
+//! - no two regions on a store overlap;
+//! - at the end, the regions cover the key space exactly once, all replicas of a region are equal, and no
+//!   stale replica remains.
 
 mod clients;
 mod driver;
@@ -33,9 +36,9 @@ use tellers::Tellers;
 
 /// Replicas of each region.
 const REPLICAS: usize = 3;
-/// Regions that sleep do so at the first pause of their clients.
+/// Idle ticks before a region sleeps. It is low enough that any pause of the clients triggers it.
 const SLEEP_TICKS: u64 = 2;
-/// Simulated milliseconds that moves have to end, and stores to become equal.
+/// Simulated time allowed at the end of a run for moves to finish and replicas to converge.
 const AGREE_MS: u64 = 60_000;
 
 /// Kinds of events that a run of many seeds must contain.
@@ -66,15 +69,15 @@ pub const KINDS: &[&str] = &[
 pub enum Bug {
     /// The target absorbs the source before all stores have its last entries.
     AbsorbUnfrozen,
-    /// A frozen region goes on when it has waited for long, without a word to its target.
+    /// A frozen region thaws after a timeout without fencing its merge target first.
     HastyThaw,
-    /// A region does not remember whom it has absorbed.
+    /// A region does not record which regions it has absorbed.
     ForgottenMerge,
-    /// Reads do not look whether the region still has the same borders.
+    /// Reads do not check that the region's boundaries are unchanged.
     StaleBorders,
-    /// A store says that a region is frozen before that is on its disk.
+    /// A store reports a region as frozen before that state is synced to disk.
     UnsyncedAnswer,
-    /// A new placement driver goes by its clock alone.
+    /// A new placement driver ignores the persisted timestamp window and uses only its clock.
     ForgottenWindow,
     /// See [`Planted::ReadPastLocks`].
     ReadPastLocks,
@@ -98,7 +101,7 @@ impl Bug {
         (Bug::LateSealFallsBack, 100),
     ];
 
-    /// The keys with which it shows.
+    /// Returns the workload that exposes this bug.
     fn mode(self) -> Mode {
         match self {
             Bug::ForgottenWindow | Bug::ReadPastLocks | Bug::CommitInThePast | Bug::LateSealFallsBack => {
@@ -108,7 +111,7 @@ impl Bug {
         }
     }
 
-    /// The same, if it is one of the store's own code.
+    /// Returns the corresponding [`Planted`] bug, if this bug is in the store's own code.
     fn planted(self) -> Option<Planted> {
         match self {
             Bug::ForgottenMerge => Some(Planted::ForgottenMerge),
@@ -135,61 +138,63 @@ impl Bug {
     }
 }
 
-/// The stores' users, and the driver.
+/// The simulated service: the clients of the stores, and the placement driver.
 #[derive(Debug)]
 pub struct Stores {
     bug: Option<Bug>,
     rng: SimRng,
-    /// Which half of the keyspace is used: by `clients`, or by `tellers`.
+    /// Selects the workload and its half of the keyspace: `clients` for raw mode, or `tellers` for
+    /// transactions.
     mode: Mode,
     sleeps: bool,
     clients: Clients,
     tellers: Tellers,
     driver: Driver,
     first: Region,
+    /// Set at the end of a run, when no new operations or merges may start.
     resting: bool,
-    /// When the stores are compared again, and what came of it last.
+    /// The time of the next convergence check, and the result of the last one.
     compared: RefCell<(u64, Option<String>)>,
 }
 
-/// A store whose process runs.
+/// The state of a store while its process is running.
 #[derive(Debug)]
 pub struct Seen {
     stand: Stand,
     running: BTreeSet<GroupId>,
-    /// Since when regions that are led here have been frozen.
+    /// When this store, as leader, first saw each region frozen.
     frozen: BTreeMap<GroupId, u64>,
-    /// Logs of regions that went in an earlier life are removed.
+    /// Whether the Raft logs of regions that were removed before the last restart have been deleted.
     clean: bool,
 }
 
-/// What is scheduled.
+/// An event that is scheduled in simulated time.
 #[derive(Debug)]
 pub enum Event {
-    /// A client does something.
+    /// A raw client starts its next operation.
     Client(u32),
-    /// A client has waited long enough.
+    /// A raw client's operation times out.
     GiveUp(u32, u64),
-    /// A client of transactions has what it waited for, or has waited long enough.
+    /// A bank client's pending request completes or times out.
     Teller(u32, u64),
-    /// A store tells the driver what it leads.
+    /// A store sends a heartbeat to the driver.
     Beat(NodeId),
-    /// A store looks after its frozen regions.
+    /// A store chooses the next merge step for each frozen region that it leads.
     Decide(NodeId),
-    /// What was decided is done.
+    /// A store proposes a merge step that it chose earlier.
     Carry(Box<Carry>),
-    /// The driver has an idea.
+    /// The driver starts a random split, leader transfer or replica move.
     Stir,
 }
 
-/// Who waits for a store's answer.
+/// The sender of a request that is waiting for a store's reply.
 #[derive(Debug)]
 pub enum Ask {
-    /// A client, for an operation.
+    /// A raw client and the ID of its operation.
     Client(u32, u64),
-    /// A client of transactions, for a step.
+    /// A bank client and the ID of its request.
     Teller(u32, u64),
-    /// The driver; this has happened when it went well.
+    /// The driver, with the kind of event to count if the request succeeds.
     Order(&'static str),
 }
 
@@ -205,12 +210,13 @@ fn peer(id: NodeId) -> Peer {
     }
 }
 
+/// Returns the region's leader information if `node` considers itself the leader.
 fn leads(world: &World<'_, Stores>, node: NodeId, region: GroupId) -> Option<LeaderInfo> {
     let info = world.leader_in(node, region)?;
     (info.role == Role::Leader).then_some(info)
 }
 
-/// Groups run for all regions of a store, and for no others.
+/// Starts and stops Raft groups so that they match the regions on a store.
 fn follow_regions(world: &mut World<'_, Stores>, node: NodeId) {
     let Some(seen) = world.view(node) else { return };
     let stand = seen.stand.clone();
@@ -237,6 +243,7 @@ fn follow_regions(world: &mut World<'_, Stores>, node: NodeId) {
             return;
         }
         note_running(world, node, region.id, true);
+        // After a split, the leader of the parent region campaigns for the new region at once.
         let mother = stand.regions().into_iter().find(|r| r.end == region.start);
         if mother.is_some_and(|mother| leads(world, node, mother.id).is_some()) {
             world.tell(node, Input::Campaign { group: region.id });
@@ -262,7 +269,7 @@ fn note_running(world: &mut World<'_, Stores>, node: NodeId, region: GroupId, ru
     }
 }
 
-/// Checksum of a region's content on a store.
+/// Returns a checksum of a region's data on a store.
 fn digest(stand: &Stand, region: &Region) -> Result<u64, String> {
     let mut sum = 0;
     stand.each(region, |key, value| {
@@ -272,7 +279,7 @@ fn digest(stand: &Stand, region: &Region) -> Result<u64, String> {
     Ok(sum)
 }
 
-/// Why the stores are not at rest yet.
+/// Returns the reason why the stores have not converged yet, or `None` if they have.
 fn unrest(world: &World<'_, Stores>) -> Option<String> {
     let driver = &world.service.driver;
     if let Some(flaw) = driver.flaw(&world.service.first) {
@@ -452,7 +459,7 @@ impl Service for Stores {
     }
 }
 
-/// The region that everything begins with: one half of the keyspace DEFAULT.
+/// Returns the initial region, which covers the raw or the transactional half of the `DEFAULT` keyspace.
 fn first_region(mode: Mode) -> Region {
     let (start, end) = bounds(mode, DEFAULT);
     let replicas = (1..=REPLICAS as u64).map(|store| Replica {
@@ -472,7 +479,7 @@ fn first_region(mode: Mode) -> Region {
     }
 }
 
-/// Runs one seed, with so many stores.
+/// Runs one seed with the given number of stores.
 pub fn run(seed: u64, stores: u64, bug: Option<Bug>) -> std::io::Result<Report> {
     let options = Options {
         mode: Ending::Safety,
@@ -495,7 +502,7 @@ pub fn run(seed: u64, stores: u64, bug: Option<Bug>) -> std::io::Result<Report> 
     })
 }
 
-/// Runs the `seeds` in a row from `first` on; see [`testkit::sim::run_many`].
+/// Runs `seeds` consecutive seeds, starting at `first`. See [`testkit::sim::run_many`].
 pub fn run_many(
     first: u64,
     seeds: u64,

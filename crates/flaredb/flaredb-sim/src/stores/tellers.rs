@@ -1,5 +1,5 @@
-//! The clients of [`crate::bank`] in the simulated world. Each is a future that wishes for one thing at a time, and is polled again when
-//! the world has brought it about.
+//! Runs the [`crate::bank`] clients in the simulator. Each client is a future with at most one pending
+//! request. The simulator polls it again when that request completes or times out.
 
 use std::cell::{Cell, RefCell};
 use std::pin::Pin;
@@ -17,11 +17,12 @@ use testkit::sim::{MS, SimRng, World};
 use super::{Ask, Bug, Event, Stores, clients};
 use crate::bank::{Call, Client, Database, History, Said};
 
-/// After this long without an answer a client asks again, while the store may still do it.
+/// How long a client waits for a reply before it retries. The store may still execute the first request.
 const PATIENCE_US: u64 = 1_500 * MS;
-/// How far the clock of a placement driver is ahead at most.
+/// Maximum amount by which a placement driver's clock is ahead.
 const MAX_SKEW_MS: u64 = 2_000;
 
+/// What a client asks the simulator to do.
 enum Wish {
     Pause(u64),
     Timestamp,
@@ -30,7 +31,8 @@ enum Wish {
     Confirm(NodeId, GroupId),
 }
 
-/// Where a client puts its wish, and finds what came of it.
+/// Shared between a client and the simulator. The client puts its request here, and the simulator puts the
+/// result here.
 #[derive(Default)]
 struct Counter {
     wish: Cell<Option<Wish>>,
@@ -43,6 +45,7 @@ struct Counter {
 }
 
 impl Counter {
+    /// Posts a request and yields once. The result is in the mailbox when the client is polled again.
     async fn wish(&self, wish: Wish) -> &Counter {
         self.wish.set(Some(wish));
         let mut next = Poll::Pending;
@@ -76,6 +79,7 @@ impl Database for &Counter {
     }
 }
 
+/// A client's handle to the leader of a region: its mailbox, the store and the region ID.
 struct Replica<'a>(&'a Counter, NodeId, GroupId);
 
 impl Leader for Replica<'_> {
@@ -98,25 +102,26 @@ impl Leader for Replica<'_> {
 
 struct Teller {
     counter: Rc<Counter>,
-    /// `None`: it has made its last audit.
+    /// `None` once the client has finished its final audit.
     life: Option<Pin<Box<dyn Future<Output = ()>>>>,
-    /// Number of the wish that it waits for.
+    /// ID of the pending request. Replies and timeouts with any other ID are stale.
     waits: u64,
 }
 
-/// The clients, and the oracle of their timestamps.
+/// The bank clients and their timestamp oracle.
 pub(super) struct Tellers {
     all: Vec<Teller>,
     pub(super) history: Rc<RefCell<History>>,
     rng: SimRng,
     oracle: Oracle,
+    /// The persisted end of the timestamp window, where a new oracle starts.
     kept_until_ms: u64,
     skew_ms: u64,
 }
 
 impl std::fmt::Debug for Tellers {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Tellers").finish_non_exhaustive()
+        f.debug_struct("BankClients").finish_non_exhaustive()
     }
 }
 
@@ -125,7 +130,7 @@ async fn live(counter: Rc<Counter>, history: Rc<RefCell<History>>, seed: u64) {
     while !counter.is_closing.get() {
         client.act().await;
     }
-    // The world ends a run in which this never succeeds.
+    // If the audit never succeeds, the simulator ends the run.
     while !client.audit_all().await {}
 }
 
@@ -168,7 +173,8 @@ impl Tellers {
     }
 }
 
-/// A timestamp; now and then of a new placement driver, whose clock is another.
+/// Issues a timestamp. Occasionally it first simulates a failover to a new placement driver with a different
+/// clock.
 fn timestamp(world: &mut World<'_, Stores>) -> Option<u64> {
     let tellers = &mut world.service.tellers;
     if !world.healed && tellers.rng.chance(3) {
@@ -186,7 +192,8 @@ fn timestamp(world: &mut World<'_, Stores>) -> Option<u64> {
     Some(compose(grant.physical_ms, grant.logical))
 }
 
-/// Lets a client go on, if it still waits for this wish.
+/// Polls a client and starts its next request. Does nothing if the client is no longer waiting for request
+/// `wish`.
 pub(super) fn resume(world: &mut World<'_, Stores>, client: u32, wish: u64) {
     let teller = world.service.tellers.all.get_mut(client as usize);
     let Some(teller) = teller.filter(|teller| teller.waits == wish) else {
@@ -246,7 +253,8 @@ pub(super) fn reply(
                 .counter
                 .stand
                 .set(world.view(node).map(|seen| seen.stand.clone()));
-            // At once: later the store's process may be another.
+            // Resume at once: by a later time the store may have restarted, which would make this handle
+            // stale.
             return resume(world, client, wish);
         }
         _ => {}

@@ -1,4 +1,5 @@
-//! The records of databases, barriers and restores: whom they admit, and what they keep.
+//! Tests that database, barrier and restore records grant only the intended access, and never release data
+//! that is still needed.
 
 use chainfire_client::{Op, Txn};
 use flaredb_client::gateway;
@@ -25,7 +26,8 @@ fn certificate(generation: u64) -> String {
     gateway::client_identity(None, "shop", generation)
 }
 
-/// Whether the identity reaches a database. The placement driver and the stores' rules must agree on that.
+/// Whether the identity may access any database. Also asserts that the placement driver and the rules for the
+/// stores agree on this.
 fn is_admitted(owner: &Owner, identity: &str) -> bool {
     let cluster = owner.term.cluster();
     let rules = cluster.rules().databases;
@@ -53,7 +55,7 @@ async fn no_outdated_or_unreadable_record_grants_access_or_frees_data() {
     let mut owner = lead(&chainfire).await;
     an_unreadable_record_ends_the_term(&owner, &client).await;
 
-    // Records without a restore record may come from a backup.
+    // There is no restore record, so the leader must assume that the other records come from a backup.
     let mut kept = owner.keep.load().await.unwrap();
     kept.cluster.record.id = CLUSTER_ID;
     restore::begin_term(&client, &owner.keep, &mut kept, now_ms())
@@ -148,7 +150,7 @@ async fn only_the_newest_rules_correct_a_database(owner: &mut Owner) {
         ..shop()
     };
     owner.write_database(from_backup).await.unwrap();
-    // Store 3 has older rules than store 2, which is believed only in its first report.
+    // Store 3 has older rules than store 2, and only the first report of each store is used.
     for (store, revision, generation) in [(2, 200, 2), (3, 150, 3), (2, 300, 4)] {
         let rule = Rule {
             keyspace: SHOP.0,
@@ -229,7 +231,7 @@ async fn revocation_and_deletion_end_all_access(owner: &mut Owner) {
         assert_eq!(is_admitted(owner, &certificate(1)), !is_revoked);
     }
 
-    // Earlier databases of the same name lie on both sides of the live one.
+    // Add deleted databases of the same name, with IDs just below and above the live one.
     for id in [SHOP.0 - 1, SHOP.0 + 1] {
         let namesake = DatabaseRecord {
             id,
@@ -300,7 +302,7 @@ async fn a_tenant_moves_and_sees_only_its_own_safe_point(owner: &Owner) {
         .unwrap()
         .unwrap();
 
-    // The neighbor ends a barrier of the same name and moves its own safe point.
+    // Another tenant removes a barrier with the same name and advances its own safe point.
     owner
         .barrier(wish(SHOP, 20), service("backup", 0))
         .await

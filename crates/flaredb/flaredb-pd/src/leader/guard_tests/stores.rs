@@ -1,4 +1,4 @@
-//! When a store may leave, and what the leader believes of one that joins or reports.
+//! Tests of when a store may leave the cluster, and of how the leader validates joins and heartbeats.
 
 use flaredb_core::map::RegionMap;
 use flaredb_core::region::Replica;
@@ -18,7 +18,8 @@ enum Outcome {
     Removed,
 }
 
-/// Starts over with the regions 100 to 104 on `voters`. Stores that are not `running` have been silent for a minute.
+/// Resets the cluster to regions 100 to 104, replicated on `voters`. Stores that are not `running` have been
+/// silent for a minute.
 fn reset(owner: &mut Owner, voters: &[u64], running: &[u64]) {
     Arc::get_mut(&mut owner.term).unwrap().began = Instant::now() - Duration::from_secs(60);
     *owner.term.cluster() = Cluster::default();
@@ -176,7 +177,8 @@ async fn a_removal_gives_up_no_write(owner: &mut Owner) {
         (&[1, 2, 3][..], ALL, Outcome::Draining),
         (&[1, 2, 3], &[2, 3, 4], Outcome::Draining),
         (&[1, 2, 3], &[1, 2, 3], Outcome::Refused),
-        // The last of three voters may have missed writes. The last of two has them all.
+        // The only survivor of three voters may have missed writes. The survivor of two voters has all of
+        // them.
         (&[1, 2, 3], &[3, 4], Outcome::Refused),
         (&[1, 2], &[2, 3, 4], Outcome::Removed),
         (&[1, 2], &[1, 3, 4], Outcome::Refused),
@@ -188,7 +190,8 @@ async fn a_removal_gives_up_no_write(owner: &mut Owner) {
         assert_eq!(outcome, expected, "voters {voters:?}, running {running:?}");
     }
 
-    // One region without a full copy is enough to refuse, and a learner is no full copy.
+    // A single region without a complete copy causes a refusal, and a learner does not count as a complete
+    // copy.
     reset(owner, &[1, 2], &[2, 3, 4]);
     edit_region(owner, 102, |region| region.replicas[1].learner = true);
     assert_eq!(retire(owner, 1, removal_of(1)).await, Outcome::Refused);
@@ -231,7 +234,7 @@ async fn a_drain_needs_other_stores_and_an_unambiguous_name(owner: &mut Owner) {
     edit_store(owner, 4, |store| store.record.name = name.to_owned());
     drain(owner, name).await.unwrap_err();
     edit_store(owner, 1, |store| store.heard = None);
-    // A still earlier store of that name does not hide the present ones.
+    // A retired store with the same name does not hide the current ones.
     owner.term.cluster().record.retired = vec![name.to_owned()];
     drain(owner, name).await.unwrap();
     assert_eq!(state_of(owner, 1), Outcome::Draining);
@@ -281,7 +284,7 @@ async fn a_store_that_joins_again_gets_no_used_region_empty(owner: &mut Owner) {
     assert_eq!(ids, [103, 104]);
     assert_eq!(state_of(owner, 1), Outcome::Draining);
 
-    // With a new disk it has forgotten its votes, so it must not get its old ID.
+    // A store with a new disk has lost its Raft votes, so it must not get its old ID back.
     let replaced = JoinRequest {
         disk: 9,
         store: 0,
@@ -318,7 +321,7 @@ async fn only_current_reports_of_known_stores_are_stored(owner: &mut Owner) {
     }
 }
 
-/// Overwrites the election's key, so the owner can store nothing afterwards.
+/// Must run last: it overwrites the election key, so `owner` cannot persist anything afterwards.
 async fn a_removed_leader_resigns_if_it_has_a_successor(owner: &Owner, client: Client) {
     let own = r#"{"name":"flaredb-pd-n1","address":"192.0.2.1:1"}"#;
     let successor = r#"{"name":"flaredb-pd-n2","address":"192.0.2.2:1"}"#;
