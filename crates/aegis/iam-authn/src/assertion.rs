@@ -1,7 +1,8 @@
-//! A program or a service account proves who it is by an assertion that it signs with a private key of its own
-//! (`private_key_jwt`: RFC 7523 section 2.2, OpenID Connect Core section 9). No secret of it is known here.
+//! Client authentication with a signed JWT (`private_key_jwt`: RFC 7523 section 2.2, OpenID Connect Core
+//! section 9). An OAuth client or service account signs an assertion with its private key, so the server
+//! stores no secret.
 //!
-//! Which algorithms count is decided by the key that was registered, never by the assertion.
+//! The registered key determines which algorithms are accepted. The assertion's own header never does.
 
 use std::fmt;
 
@@ -11,51 +12,51 @@ use jsonwebtoken::{Algorithm, DecodingKey, Validation};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 
-/// `client_assertion_type`.
+/// The value of the `client_assertion_type` parameter.
 pub const ASSERTION_TYPE: &str = "urn:ietf:params:oauth:client-assertion-type:jwt-bearer";
-/// What assertions may be signed with.
+/// Supported signature algorithms for assertions.
 pub const ALGORITHMS: [&str; 4] = ["ES256", "RS256", "PS256", "EdDSA"];
-/// Longest life of an assertion that is left, in seconds: widely used clients give theirs an hour.
+/// Maximum remaining lifetime of an assertion, in seconds. Widely used clients issue assertions that last an
+/// hour.
 pub const MAX_LIFETIME_S: u64 = 3600;
-/// How far a client's clock may be off, in seconds.
+/// Tolerated skew of a client's clock, in seconds.
 pub(crate) const CLOCK_SLACK_S: u64 = 60;
-/// Longest assertion or ID token that is looked at, in bytes.
+/// Maximum size of an assertion or ID token. Longer input is rejected without parsing.
 pub(crate) const MAX_LENGTH: usize = 32 << 10;
-/// Longest `jti`, in bytes.
 const MAX_ID: usize = 256;
-/// Shortest RSA key, in bytes of its DER form: 2048 bits and what is around them.
+/// Minimum size of an RSA key in DER: a 2048-bit modulus plus the exponent and encoding overhead.
 const MIN_RSA: usize = 266;
 
-/// The public key of a program, a service account or another issuer.
+/// The public key of an OAuth client, a service account or an external issuer.
 pub struct ClientKey {
     key: DecodingKey,
     algorithms: &'static [Algorithm],
 }
 
-/// What an assertion proves. The caller sees to it that each counts once.
+/// The identity of a verified assertion. The caller must record it to prevent replay.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Proven {
-    /// Its id, unique for its client.
+    /// The `jti` claim, unique per client.
     pub id: String,
-    /// Until when it would be accepted again, in seconds since 1970.
+    /// Expiry time, in Unix seconds. The assertion could be replayed until then.
     pub until_s: u64,
 }
 
-/// Why a key or an assertion is not accepted.
+/// The reason why a key or an assertion is rejected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum AssertionError {
-    /// Not a public key that can be used.
+    /// The input is not a supported public key.
     #[error(
         "this is not a public key (PEM, `BEGIN PUBLIC KEY`) of P-256, Ed25519, or RSA with at least 2048 bits"
     )]
     Key,
-    /// Malformed, or not signed with a key of the client.
+    /// The assertion is malformed or not signed with one of the client's keys.
     #[error("the assertion is not signed with a key of this client")]
     Signature,
-    /// About or for somebody else.
+    /// The issuer, subject or audience is wrong, or `jti` is empty or too long.
     #[error("the assertion has the wrong issuer, subject or audience")]
     Claims,
-    /// Its time is over, or too far ahead.
+    /// The assertion has expired, is not valid yet, or expires too far in the future.
     #[error("the assertion has expired, or is valid for more than an hour")]
     Times,
 }
@@ -64,7 +65,7 @@ pub enum AssertionError {
 struct Claims {
     iss: String,
     sub: String,
-    /// A text or a list of them (RFC 7519 section 4.1.3).
+    /// A string or an array of strings (RFC 7519 section 4.1.3).
     aud: serde_json::Value,
     exp: u64,
     nbf: Option<u64>,
@@ -72,10 +73,10 @@ struct Claims {
 }
 
 impl ClientKey {
-    /// Reads a public key (SubjectPublicKeyInfo, PEM), as `openssl pkey -pubout` writes it.
+    /// Parses a PEM-encoded SubjectPublicKeyInfo, as written by `openssl pkey -pubout`.
     ///
     /// # Errors
-    /// [`AssertionError::Key`], also for a private key.
+    /// Returns [`AssertionError::Key`] for an unsupported key or a private key.
     pub fn from_pem(pem: &str) -> Result<Self, AssertionError> {
         if !pem.trim_start().starts_with("-----BEGIN PUBLIC KEY-----") {
             return Err(AssertionError::Key);
@@ -83,7 +84,7 @@ impl ClientKey {
         let pem = pem.trim().as_bytes();
         let length = |key: &DecodingKey| key.try_get_as_bytes().map_or(0, <[u8]>::len);
         if let Ok(key) = DecodingKey::from_ec_pem(pem) {
-            // An uncompressed point of P-256.
+            // An uncompressed P-256 point is 65 bytes long.
             let algorithms = &[Algorithm::ES256];
             return (length(&key) == 65)
                 .then_some(Self { key, algorithms })
@@ -102,7 +103,8 @@ impl ClientKey {
             .ok_or(AssertionError::Key)
     }
 
-    /// Reads a member of a JWKS document (RFC 7517); none for a shared secret, or a key of another kind or use.
+    /// Parses one key of a JWKS document (RFC 7517). Returns `None` for symmetric keys, unsupported key types
+    /// and keys that are not for signing.
     #[must_use]
     pub fn from_jwk(jwk: &serde_json::Value) -> Option<Self> {
         let member = |name: &str| jwk.get(name)?.as_str();
@@ -125,14 +127,14 @@ impl ClientKey {
         })
     }
 
-    /// What a token says, if this key has signed it.
+    /// Returns the token's claims if this key signed it. The claims are not validated.
     pub(crate) fn open<T: DeserializeOwned>(&self, assertion: &str) -> Option<T> {
         if assertion.len() > MAX_LENGTH {
             return None;
         }
         let mut validation = Validation::new(*self.algorithms.first()?);
         validation.algorithms = self.algorithms.to_vec();
-        // Only the signature is the library's part: it has no clock of ours.
+        // The library checks only the signature, because it cannot use the caller's clock.
         validation.validate_exp = false;
         validation.validate_aud = false;
         validation.required_spec_claims.clear();
@@ -147,28 +149,25 @@ impl fmt::Debug for ClientKey {
     }
 }
 
-/// Whom an assertion says it is about. Nothing is proven by that.
+/// Returns the assertion's `sub` claim without verifying the signature.
 #[must_use]
 pub fn claimed_client(assertion: &str) -> Option<String> {
     claimed(assertion, "sub")
 }
 
-/// A claim of a token whose signature was not looked at.
+/// Returns a string claim without verifying the token's signature.
 pub(crate) fn claimed(token: &str, name: &str) -> Option<String> {
     Some(unverified_claims(token)?.get(name)?.as_str()?.to_owned())
 }
 
-/// The claims of a JWT, without a check of its signature.
+/// Returns the claims of a JWT without verifying its signature.
 #[must_use]
 pub fn unverified_claims(token: &str) -> Option<serde_json::Map<String, serde_json::Value>> {
     let claims = URL_SAFE_NO_PAD.decode(token.split('.').nth(1)?).ok()?;
     serde_json::from_slice(&claims).ok()
 }
 
-/// Checks an assertion of `client` at `now_s` seconds since 1970. It must be meant for one of the `audiences`.
-///
-/// # Errors
-/// [`AssertionError`].
+/// Verifies an assertion of `client` at Unix time `now_s`. It must be addressed to one of `audiences`.
 pub fn verify(
     assertion: &str,
     keys: &[ClientKey],
@@ -178,14 +177,14 @@ pub fn verify(
 ) -> Result<Proven, AssertionError> {
     let claims = keys.iter().find_map(|key| key.open(assertion));
     let claims: Claims = claims.ok_or(AssertionError::Signature)?;
-    let is_ours =
-        |audience: &serde_json::Value| audience.as_str().is_some_and(|one| audiences.contains(&one));
-    let for_us = match &claims.aud {
-        serde_json::Value::Array(all) => all.iter().any(is_ours),
-        one => is_ours(one),
+    let is_accepted =
+        |audience: &serde_json::Value| audience.as_str().is_some_and(|name| audiences.contains(&name));
+    let audience_matches = match &claims.aud {
+        serde_json::Value::Array(list) => list.iter().any(is_accepted),
+        single => is_accepted(single),
     };
     let has_id = (1..=MAX_ID).contains(&claims.jti.len());
-    if claims.iss != client || claims.sub != client || !for_us || !has_id {
+    if claims.iss != client || claims.sub != client || !audience_matches || !has_id {
         return Err(AssertionError::Claims);
     }
     let latest = now_s.saturating_add(MAX_LIFETIME_S + CLOCK_SLACK_S);
@@ -253,7 +252,7 @@ mod tests {
                 "{name} {value}"
             );
         }
-        // The public key as the secret of an HMAC, and no signature at all.
+        // Algorithm confusion attacks: HMAC with the public key as its secret, then a missing signature.
         let secret = EncodingKey::from_secret(pair.public_key_pem().as_bytes());
         let hmac = jsonwebtoken::encode(&Header::new(Algorithm::HS256), &good, &secret).unwrap();
         assert_eq!(check(&hmac), Err(AssertionError::Signature));

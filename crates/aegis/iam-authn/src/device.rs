@@ -1,14 +1,16 @@
-//! Codes of the device flow (RFC 8628) that people type.
+//! User codes for the OAuth device authorization flow (RFC 8628).
 
-/// How long a device may wait for its user, in seconds.
+/// Lifetime of a device authorization request, in seconds.
 pub const LIFETIME_S: u64 = 600;
-/// Shortest time between two polls of a device, in seconds.
+/// Minimum interval between a device's polls, in seconds.
 pub const POLL_INTERVAL_S: u64 = 2;
-/// Consonants only: no words, and nothing that is read as something else (RFC 8628 section 6.1).
+/// Only consonants, so that codes spell no words and have no easily confused characters (RFC 8628 section
+/// 6.1).
 const ALPHABET: &[u8; 20] = b"BCDFGHJKLMNPQRSTVWXZ";
 const LENGTH: usize = 8;
 
-/// A user code from fresh random bytes, as people see it: `BCDF-GHJK`. 34 bits, with a short life and few tries.
+/// Formats fresh random bytes as a user code such as `BCDF-GHJK`. A code has only 34 bits of entropy, so it
+/// relies on a short lifetime and a limit on attempts.
 #[must_use]
 pub fn user_code(random: &[u8; LENGTH]) -> String {
     let mut code = String::with_capacity(LENGTH + 1);
@@ -16,7 +18,7 @@ pub fn user_code(random: &[u8; LENGTH]) -> String {
         if at == LENGTH / 2 {
             code.push('-');
         }
-        // 256 is no multiple of 20: the bias costs a fraction of a bit.
+        // 256 is not a multiple of 20, but the modulo bias costs only a fraction of a bit.
         let letter = ALPHABET
             .get(usize::from(*byte) % ALPHABET.len())
             .copied()
@@ -26,7 +28,8 @@ pub fn user_code(random: &[u8; LENGTH]) -> String {
     code
 }
 
-/// What a person typed, brought into the form of [`user_code`]; `None` when it cannot be one.
+/// Converts user input to the format of [`user_code`], ignoring case, whitespace and hyphens. Returns `None`
+/// if it is not a valid code.
 #[must_use]
 pub fn normalise(typed: &str) -> Option<String> {
     let letters: Vec<char> = typed
@@ -57,7 +60,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_code_survives_careless_typing(random in any::<[u8; 8]>()) {
+        fn normalise_ignores_case_and_separators(random in any::<[u8; 8]>()) {
             let code = user_code(&random);
             prop_assert_eq!(code.len(), 9);
             let careless = format!(" {}", code.to_lowercase().replace('-', " "));

@@ -1,5 +1,5 @@
-//! Tokens that say who somebody is and open nothing by themselves: the ID tokens of other issuers (OpenID Connect Core section
-//! 3.1.3.7), and those that the cluster's VMs get.
+//! Identity tokens, which identify a subject but grant no access by themselves: ID tokens of external issuers
+//! (OpenID Connect Core section 3.1.3.7) and the tokens issued to the cluster's VMs.
 
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -7,53 +7,55 @@ use serde_json::Value;
 use crate::assertion::{CLOCK_SLACK_S, ClientKey, claimed};
 use crate::token::{Expectation, KeySet, SigningKey, TokenError, open_as, sign_as};
 
-/// Neither an access token nor a person's ID token (RFC 8725 section 3.11).
+/// The `typ` header of VM tokens. It keeps them distinct from access tokens and users' ID tokens (RFC 8725
+/// section 3.11).
 const VM_TYPE: &str = "vm+jwt";
 
-/// What such a token says.
+/// The claims of a verified identity token.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 pub struct Vouched {
     iss: String,
     aud: Value,
     exp: u64,
     nbf: Option<u64>,
-    /// Who it is: the only claim that an issuer never gives to somebody else (section 5.7).
+    /// The subject. This is the only claim that an issuer never reassigns (OpenID Connect Core section 5.7).
     pub sub: String,
-    /// What the request for it said.
+    /// The nonce of the authorization request.
     pub nonce: Option<String>,
-    /// When the person signed in there, in seconds since 1970.
+    /// When the user authenticated at the issuer, in Unix seconds.
     pub auth_time: Option<u64>,
 }
 
-/// What a VM's token says.
+/// The claims of a VM's identity token.
 #[derive(Clone, Debug, Serialize)]
 pub struct VmClaims<'a> {
     /// Aegis's public URL.
     pub iss: &'a str,
-    /// The VM's id.
+    /// The VM's ID.
     pub sub: &'a str,
-    /// For whom the guest has asked for it.
+    /// The audience that the guest requested.
     pub aud: &'a str,
-    /// When it was issued, in seconds since 1970.
+    /// Issue time, in Unix seconds.
     pub iat: u64,
-    /// End of its life, in seconds since 1970.
+    /// Expiry time, in Unix seconds.
     pub exp: u64,
     /// The name of the VM's project.
     pub project: &'a str,
-    /// The VM's name, which a later VM may have too.
+    /// The VM's name. Unlike the ID, it can be reused by a later VM.
     pub name: &'a str,
 }
 
-/// Whose a token says it is. Nothing is proven by that.
+/// Returns the token's `iss` claim without verifying the signature.
 #[must_use]
 pub fn claimed_issuer(token: &str) -> Option<String> {
     claimed(token, "iss")
 }
 
-/// Checks another issuer's token at `now_s` seconds since 1970.
+/// Verifies a token of an external issuer at Unix time `now_s`.
 ///
 /// # Errors
-/// [`TokenError::Signature`] when none of the keys has signed it; else the first claim that is wrong.
+/// Returns [`TokenError::Signature`] if none of `keys` signed it, otherwise the error for the first invalid
+/// claim.
 pub fn verify(
     token: &str,
     keys: &[ClientKey],
@@ -64,18 +66,15 @@ pub fn verify(
     checked(said.ok_or(TokenError::Signature)?, expect, now_s)
 }
 
-/// Signs a VM's token.
+/// Signs a VM's identity token.
 ///
 /// # Errors
-/// [`TokenError::Signature`] when the key is not usable.
+/// Returns [`TokenError::Signature`] if the key is unusable.
 pub fn sign_for_vm(claims: &VmClaims<'_>, key: &SigningKey) -> Result<String, TokenError> {
     sign_as(VM_TYPE, claims, key)
 }
 
-/// Checks a VM's token at `now_s` seconds since 1970.
-///
-/// # Errors
-/// [`TokenError`], the first thing that is wrong.
+/// Verifies a VM's identity token at Unix time `now_s`.
 pub fn verify_of_vm(
     token: &str,
     keys: &KeySet,
@@ -89,7 +88,7 @@ fn checked(said: Vouched, expect: Expectation<'_>, now_s: u64) -> Result<Vouched
     if said.iss != expect.issuer {
         return Err(TokenError::Issuer);
     }
-    // Any further audience could show it here.
+    // Reject tokens with additional audiences, because any of them could replay the token here.
     if said.aud != expect.audience && said.aud != serde_json::json!([expect.audience]) {
         return Err(TokenError::Audience);
     }

@@ -1,14 +1,25 @@
-//! Proofs of identity: access tokens, passwords, opaque secrets, device codes, certificate identities. Pure.
+//! Authentication primitives: access tokens, passwords, opaque secrets, device codes and certificate
+//! identities. The crate performs no I/O.
 //!
-//! What it does not know: who exists or is disabled, where anything is stored, the clock, randomness (salts, secrets
-//! and times are inputs; the nonce inside an ECDSA signature is the one exception), HTTP.
+//! It does not know which principals exist or are disabled, where anything is stored, or about HTTP. Times,
+//! salts and random bytes are inputs; the only exception is the nonce inside an ECDSA signature.
 //!
-//! Entry points: [`token::sign`] and [`token::verify`], [`password::hash`] and [`password::verify`], [`Secret`],
-//! [`device::user_code`], [`WorkloadPath`], [`names`]; for programs that sign people in here: [`openid`], [`pkce`], [`redirect`], [`assertion`]; [`totp`] for a
-//! second factor; [`passkey`]; [`federation`] for what other issuers and VMs show; [`trail`] for proofs that a log is whole.
+//! Entry points:
 //!
-//! Invariants: only ES256 with a known key and the header that we write ourselves is accepted; nothing of a secret but
-//! its hash leaves this crate for a store; comparisons of secrets take the same time whatever they find.
+//! - Cluster credentials: [`token::sign`] and [`token::verify`], [`password::hash`] and [`password::verify`],
+//!   [`Secret`], [`device::user_code`] and [`WorkloadPath`].
+//! - Validation of user and group names: [`names`].
+//! - The OpenID Connect provider: [`openid`], [`pkce`], [`redirect`] and [`assertion`].
+//! - One-time passwords and WebAuthn: [`totp`] and [`passkey`].
+//! - Identity tokens of external issuers and of VMs: [`federation`].
+//! - Integrity proofs for the audit log: [`trail`].
+//!
+//! Invariants:
+//!
+//! - A cluster access token is accepted only if it is signed with ES256 by a known key and has the header
+//!   that this crate writes.
+//! - Only the hash of a secret is handed out for storage.
+//! - Secrets are compared in constant time.
 
 pub mod assertion;
 pub mod device;

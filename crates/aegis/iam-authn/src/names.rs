@@ -1,4 +1,4 @@
-//! Names of users and groups: which are valid, which are the same, and which only look the same (Unicode TS #39).
+//! Validation, case folding and confusable detection for user and group names (Unicode TS #39).
 
 use caseless::Caseless as _;
 use hearth_types::{Name, PrincipalId};
@@ -8,22 +8,21 @@ use unicode_security::{
     GeneralSecurityProfile as _, RestrictionLevel, RestrictionLevelDetection as _, skeleton,
 };
 
-/// The longest name in bytes, which is that of an email address.
+/// Maximum length of a name in bytes, the same as for an email address.
 pub const MAX_LENGTH: usize = 254;
-/// The longest part of a label that is derived from the name.
+/// Maximum length of the part of a DNS label that is derived from the name.
 const MAX_SLUG_LENGTH: usize = 40;
 
-/// What is named.
+/// The kind of principal that a name belongs to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum NameKind {
-    /// A user.
     User,
-    /// A group.
     Group,
 }
 
 impl NameKind {
-    /// A username has no `/`, so that it is never mistaken for a subject such as `group/NAME`.
+    /// Returns the allowed punctuation. Usernames exclude `/` so that they cannot be mistaken for a subject
+    /// such as `group/NAME`.
     const fn punctuation(self) -> &'static str {
         match self {
             Self::User => ".-_@+'$#&(),:!%^~{}=|\\ ",
@@ -32,16 +31,16 @@ impl NameKind {
     }
 }
 
-/// Why a name is refused.
+/// The reason why a name is rejected.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum NameError {
-    /// It is empty or only punctuation.
+    /// The name is empty or consists only of punctuation.
     #[error("the name must contain a letter or a digit")]
     Empty,
-    /// It is longer than [`MAX_LENGTH`].
+    /// The name is longer than [`MAX_LENGTH`].
     #[error("the name is longer than {MAX_LENGTH} bytes")]
     TooLong,
-    /// It has a character that is not allowed, with the punctuation that is.
+    /// The name contains a forbidden character. The fields are that character and the allowed punctuation.
     #[error("the name contains {0:?} (U+{code:04X}); use letters, digits and any of `{1}`", code = u32::from(*.0))]
     Character(char, &'static str),
     /// One word mixes scripts, such as Latin and Cyrillic.
@@ -49,7 +48,8 @@ pub enum NameError {
     MixedScripts(String),
 }
 
-/// Keyboards and word processors turn apostrophes into U+2019.
+/// Replaces U+2019, which keyboards and word processors substitute for an apostrophe, with the ASCII
+/// character.
 fn plain_apostrophe(c: char) -> char {
     if c == '\u{2019}' { '\'' } else { c }
 }
@@ -61,10 +61,7 @@ const fn is_symbol(c: char) -> bool {
         | '\u{1f300}'..='\u{1f6ff}' | '\u{1f900}'..='\u{1faff}')
 }
 
-/// Validates a new name and returns it as it is stored: in NFKC, with its case, without surplus spaces.
-///
-/// # Errors
-/// [`NameError`].
+/// Validates a new name and returns its stored form: NFKC with the case preserved and surplus spaces removed.
 pub fn validate(text: &str, kind: NameKind) -> Result<String, NameError> {
     if text.len() > 4 * MAX_LENGTH {
         return Err(NameError::TooLong);
@@ -92,12 +89,13 @@ pub fn validate(text: &str, kind: NameKind) -> Result<String, NameError> {
     }
 }
 
-/// A name without its case and Unicode form (the compatibility caseless match of Unicode section 3.13).
+/// A name normalized for comparison regardless of case and Unicode form (the compatibility caseless match of
+/// Unicode section 3.13).
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct FoldedName(String);
 
 impl FoldedName {
-    /// Folds any text. Of one that is too long for a name, only the beginning counts.
+    /// Folds arbitrary text. Text that is far too long to be a name is truncated first.
     #[must_use]
     pub fn new(text: &str) -> Self {
         let chars = text.trim().chars().take(4 * MAX_LENGTH).map(plain_apostrophe);
@@ -112,13 +110,12 @@ impl FoldedName {
         )
     }
 
-    /// The folded text.
     #[must_use]
     pub fn as_str(&self) -> &str {
         &self.0
     }
 
-    /// Whether a stored name is this name.
+    /// Returns whether `stored` folds to this name.
     #[must_use]
     pub fn matches(&self, stored: &str) -> bool {
         if stored.is_ascii() {
@@ -129,9 +126,10 @@ impl FoldedName {
     }
 }
 
-/// Whether a reader could take one name for the other.
+/// Returns whether a reader could mistake one name for the other.
 ///
-/// Within ASCII, only `I`, `l` and `|` count: `amie` and `arnie` are two ordinary names.
+/// For two ASCII names, only `I`, `l` and `|` are treated as confusable, because `amie` and `arnie` are both
+/// ordinary names.
 #[must_use]
 pub fn confusable(one: &str, other: &str) -> bool {
     let are_alike = |one: &str, other: &str| skeleton(one).eq(skeleton(other));
@@ -141,7 +139,7 @@ pub fn confusable(one: &str, other: &str) -> bool {
     are_alike(one, other) || are_alike(FoldedName::new(one).as_str(), FoldedName::new(other).as_str())
 }
 
-/// Keys for an index: two names that are [`confusable`] have one of them in common.
+/// Returns index keys for a name. Any two [`confusable`] names share at least one key.
 #[must_use]
 pub fn skeletons(name: &str) -> [String; 2] {
     [name, FoldedName::new(name).as_str()].map(|form| skeleton(form).collect())
@@ -160,11 +158,11 @@ pub fn client_label(client_id: &str) -> Option<Name> {
     })
 }
 
-/// The DNS label that stands for a name in the policy and in the API's `name` field. A name that is no label gets the end
-/// of its ID, so that `jane.doe` does not take the name `jane-doe` away.
+/// Returns the DNS label that represents a name in policies and in the API's `name` field. A name that is not
+/// a valid label gets a suffix from its ID, so that `jane.doe` does not occupy the label `jane-doe`.
 ///
 /// # Errors
-/// None for a name that [`validate`] has returned.
+/// Never fails for a name returned by [`validate`].
 pub fn label(name: &str, id: PrincipalId) -> Result<Name, hearth_types::NameError> {
     let folded = FoldedName::new(name);
     folded
@@ -173,6 +171,7 @@ pub fn label(name: &str, id: PrincipalId) -> Result<Name, hearth_types::NameErro
         .or_else(|_| slug(&folded, id.as_uuid().as_u128() & 0xffff_ffff))
 }
 
+/// Builds a DNS label from the ASCII words of `folded` and a hexadecimal suffix.
 fn slug(folded: &FoldedName, suffix: u128) -> Result<Name, hearth_types::NameError> {
     let ascii: String = folded
         .0

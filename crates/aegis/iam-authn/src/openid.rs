@@ -1,8 +1,8 @@
-//! Tokens for programs that sign people in here (OpenID Connect Core 1.0): the ID token, which tells the program who it
-//! is, and the access token, which is for the userinfo endpoint or for the application's own APIs.
+//! Tokens issued to OAuth clients (OpenID Connect Core 1.0): ID tokens, which identify the user to the
+//! client; access tokens for the userinfo endpoint or the application's own APIs; and logout tokens.
 //!
-//! None of them is an access token of the cluster: those have other claims and another audience, so that a program
-//! which people sign in to cannot act in their name.
+//! None of these is valid as a cluster access token, which has different claims and a different audience. A
+//! client that users sign in to therefore cannot act on the cluster in their name.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
@@ -15,11 +15,11 @@ use sha2::{Digest, Sha256};
 use crate::assertion::ClientKey;
 use crate::token::{KeySet, MAX_LIFETIME_S, SigningKey, TokenError, open_as, sign_as};
 
-/// An ID token is no `at+jwt`.
+/// The `typ` header of ID tokens, which must differ from that of access tokens.
 const ID_TYPE: &str = "JWT";
-/// RFC 9068.
+/// The `typ` header of access tokens (RFC 9068).
 const ACCESS_TYPE: &str = "at+jwt";
-/// OpenID Connect Back-Channel Logout section 2.4.
+/// The `typ` header of logout tokens (OpenID Connect Back-Channel Logout section 2.4).
 const LOGOUT_TYPE: &str = "logout+jwt";
 
 /// The claims of an ID token (OpenID Connect Core section 2).
@@ -35,7 +35,7 @@ pub struct IdClaims<'a, U> {
     pub iat: u64,
     /// When the user last authenticated, in Unix seconds.
     pub auth_time: u64,
-    /// `1`: one factor, `2`: two.
+    /// Authentication context class: `1` for single-factor and `2` for two-factor authentication.
     pub acr: &'a str,
     /// The authentication methods (RFC 8176).
     pub amr: &'a [String],
@@ -44,7 +44,7 @@ pub struct IdClaims<'a, U> {
     /// The nonce of the authorization request.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub nonce: Option<&'a str>,
-    /// Ties the access token to it.
+    /// Hash of the access token that was issued with this ID token; see [`at_hash`].
     pub at_hash: String,
     /// `sub`, and the claims about the user that the scopes release.
     #[serde(flatten)]
@@ -61,7 +61,7 @@ pub struct IdTokenHint {
     pub aud: String,
     /// The browser session's ID.
     pub sid: String,
-    /// Logout tokens have the other claims too, but not this one.
+    /// Required so that a logout token, which has all the other claims, does not parse as a hint.
     auth_time: u64,
 }
 
@@ -127,7 +127,7 @@ impl RsaKey {
 pub enum Signer<'a> {
     /// The cluster's signing key.
     Es256(&'a SigningKey),
-    /// Its RSA companion.
+    /// The RSA key that accompanies the cluster's signing key.
     Rs256(&'a RsaKey),
 }
 
@@ -145,41 +145,42 @@ impl Signer<'_> {
     }
 }
 
-/// What a program's access token says.
+/// The claims of an access token that an OAuth client uses at this issuer, such as for the userinfo endpoint.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct AppClaims {
-    /// Who issued it.
+    /// The issuer.
     pub iss: String,
-    /// Whom it is about.
+    /// The user.
     pub sub: PrincipalId,
-    /// The issuer itself: nobody else takes it.
+    /// Always the issuer itself, so that no other service accepts the token.
     pub aud: String,
-    /// End of its life, in seconds since 1970.
+    /// Expiry time, in Unix seconds.
     pub exp: u64,
-    /// When it was issued, in seconds since 1970.
+    /// Issue time, in Unix seconds.
     pub iat: u64,
-    /// Its own id.
+    /// The token's ID.
     pub jti: String,
-    /// The program.
+    /// The client's ID.
     pub client_id: String,
-    /// What the person let it know.
+    /// The scopes that the user granted to the client.
     pub scope: String,
-    /// The person's epoch at that time.
+    /// The user's revocation epoch when the token was issued.
     pub epoch: u64,
-    /// The program's chain of tokens: when that has ended, so has this.
+    /// The refresh-token family. Revoking the family also revokes this token.
     pub chain: String,
 }
 
-/// An access token for an application's own APIs (RFC 9068). Whatever its audience, no build accepts it as a token of the
-/// cluster, which has neither `azp` nor `chain` and allows no unknown claim.
+/// The claims of an access token for an application's own APIs (RFC 9068). Regardless of its audience, no
+/// release accepts it as a cluster token, because cluster tokens reject unknown claims such as `azp` and
+/// `chain`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ResourceClaims {
     /// The issuer.
     pub iss: String,
     /// The user, or the client itself.
     pub sub: PrincipalId,
-    /// The APIs that may accept it.
+    /// The APIs that may accept the token.
     pub aud: Vec<String>,
     /// Expiry time, in Unix seconds.
     pub exp: u64,
@@ -189,11 +190,11 @@ pub struct ResourceClaims {
     pub jti: String,
     /// The client's ID.
     pub client_id: String,
-    /// The same, under its name in OpenID Connect.
+    /// The client's ID again, under its OpenID Connect claim name.
     pub azp: String,
     /// The granted scopes.
     pub scope: String,
-    /// The refresh-token family, or the client, that it ends with.
+    /// The refresh-token family or client whose revocation also revokes this token.
     pub chain: String,
     /// Claims about the subject.
     #[serde(flatten)]
@@ -227,13 +228,14 @@ impl ResourceClaims {
         signer.sign(ACCESS_TYPE, self)
     }
 
-    /// Whether a token says that it is of this kind. That proves nothing.
+    /// Returns whether the token looks like a resource token. The signature is not verified.
     #[must_use]
     pub fn is_claimed_by(text: &str) -> bool {
         crate::assertion::unverified_claims(text).is_some_and(|claims| claims.contains_key("azp"))
     }
 
-    /// The claims of a token that this issuer has signed and that has not expired. No other kind of token has `azp`.
+    /// Returns the claims if this issuer signed the token and it has not expired. Other kinds of token fail
+    /// to parse because they lack `azp`.
     #[must_use]
     pub fn verify(text: &str, keys: &KeySet, rsa_keys: &[&RsaKey], issuer: &str, now_s: u64) -> Option<Self> {
         let by_rsa = rsa_keys.iter().find_map(|key| key.public.open(text));
@@ -260,10 +262,10 @@ pub fn sign_logout(claims: &LogoutClaims<'_>, signer: Signer<'_>) -> Result<Stri
     signer.sign(LOGOUT_TYPE, &claims)
 }
 
-/// Signs a program's access token.
+/// Signs an OAuth client's access token.
 ///
 /// # Errors
-/// As [`crate::token::sign`].
+/// Fails in the same cases as [`crate::token::sign`].
 pub fn sign_access(claims: &AppClaims, key: &SigningKey) -> Result<String, TokenError> {
     if claims.exp.saturating_sub(claims.iat) > MAX_LIFETIME_S {
         return Err(TokenError::Times);
@@ -271,11 +273,12 @@ pub fn sign_access(claims: &AppClaims, key: &SigningKey) -> Result<String, Token
     sign_as(ACCESS_TYPE, claims, key)
 }
 
-/// Reads an ID token that a program shows again at the end of a sign-in. It may have expired long ago (OpenID Connect
-/// RP-Initiated Logout section 2): it proves who was signed in to what, and opens nothing.
+/// Verifies the `id_token_hint` that a client sends with a logout request. Expired tokens are accepted
+/// (OpenID Connect RP-Initiated Logout section 2), because the hint only identifies the user and client and
+/// grants no access.
 ///
 /// # Errors
-/// [`TokenError`] for anything that this issuer did not sign as an ID token.
+/// Fails for anything that this issuer did not sign as an ID token.
 pub fn verify_hint(
     token: &str,
     keys: &KeySet,
@@ -292,10 +295,7 @@ pub fn verify_hint(
     Ok(claims)
 }
 
-/// Checks a program's access token at `now_s` seconds since 1970.
-///
-/// # Errors
-/// [`TokenError`].
+/// Verifies an OAuth client's access token at Unix time `now_s`.
 pub fn verify_access(token: &str, keys: &KeySet, issuer: &str, now_s: u64) -> Result<AppClaims, TokenError> {
     let claims: AppClaims = open_as(ACCESS_TYPE, token, keys)?;
     if claims.iss != issuer {
@@ -310,7 +310,7 @@ pub fn verify_access(token: &str, keys: &KeySet, issuer: &str, now_s: u64) -> Re
     Ok(claims)
 }
 
-/// `at_hash` of an access token for ES256 and RS256 (OpenID Connect Core section 3.1.3.6).
+/// Computes the `at_hash` claim of an access token for ES256 and RS256 (OpenID Connect Core section 3.1.3.6).
 #[must_use]
 pub fn at_hash(access_token: &str) -> String {
     let digest = Sha256::digest(access_token.as_bytes());

@@ -1,8 +1,8 @@
-//! Passkeys: checks what a browser brings of one (Web Authentication Level 3, sections 7.1 and 7.2).
+//! Verification of passkey registrations and assertions (Web Authentication Level 3, sections 7.1 and 7.2).
 //!
-//! No attestation is asked for: the key that comes with a registration is believed, as a new password is, and nothing is
-//! known about the make of its device. That leaves no CBOR to read but the key, which devices must write in one form only
-//! (section 6.5.1), so that it is compared byte by byte.
+//! Attestation is not requested: the key in a registration is trusted as a new password would be, and the
+//! authenticator's model stays unknown. The only CBOR left to parse is the public key. Authenticators must
+//! encode it canonically (section 6.5.1), so it is matched byte by byte without a CBOR parser.
 
 use std::fmt;
 
@@ -15,64 +15,64 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
-/// The algorithms of [`PasskeyKey`]s, the preferred one first (RFC 9053: ES256, EdDSA; RFC 8812: RS256).
+/// COSE identifiers of the supported algorithms, in order of preference: ES256 and EdDSA (RFC 9053), RS256
+/// (RFC 8812).
 pub const ALGORITHMS: [i32; 3] = [-7, -8, -257];
-/// Longest id of a passkey, in bytes (section 4, "Credential ID").
+/// Maximum length of a credential ID (section 4, "Credential ID").
 const MAX_ID: usize = 1023;
 
-/// What a server insists on.
+/// The values that the server requires in a WebAuthn response.
 #[derive(Clone, Copy, Debug)]
 pub struct Expectation<'a> {
     /// The origin of the page, `https://HOST:PORT`.
     pub origin: &'a str,
-    /// The host: what passkeys are made for.
+    /// The relying party ID: the host name that passkeys are bound to.
     pub rp_id: &'a str,
-    /// What was given to the browser, base64url.
+    /// The challenge that was sent to the browser, in base64url.
     pub challenge: &'a str,
-    /// Whether the device must have checked who is there, by a PIN, a finger or a face.
+    /// Whether the authenticator must have verified the user with a PIN or biometrics.
     pub user_verified: bool,
 }
 
-/// The public key of a passkey, as its device wrote it (COSE, RFC 9052 section 7).
+/// The public key of a passkey: the authenticator's COSE encoding (RFC 9052 section 7), in base64url.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct PasskeyKey(String);
 
-/// A passkey that was made.
+/// A passkey whose registration has been verified.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NewPasskey {
-    /// Its id, base64url.
+    /// The credential ID, in base64url.
     pub id: String,
-    /// Its public key.
     pub key: PasskeyKey,
-    /// How often it has signed; 0 when it does not count.
+    /// The initial signature counter, or 0 if the authenticator has no counter.
     pub counter: u32,
 }
 
-/// Why a passkey is not accepted.
+/// The reason why a passkey response is rejected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum PasskeyError {
-    /// Not what a browser brings.
+    /// The response is not valid WebAuthn data.
     #[error("malformed passkey response")]
     Malformed,
-    /// For another page, another host or another request.
+    /// The response is for another origin, relying party, ceremony type or challenge.
     #[error("the passkey was used for another page or request")]
     Elsewhere,
-    /// Nobody touched the device, or it did not check who is there.
+    /// The user-presence flag is missing, or user verification was required and not performed.
     #[error("the authenticator did not verify the user")]
     Unverified,
-    /// A kind of key that is not used here.
+    /// The public key is invalid or of an unsupported type.
     #[error("the authenticator's key type is not supported")]
     Key,
-    /// The signature does not fit.
     #[error("the passkey's signature is invalid")]
     Signature,
-    /// It has signed less often than before.
+    /// The signature counter did not increase, which suggests a cloned authenticator.
     #[error("the passkey's signature counter did not increase; it may have been cloned")]
     Copied,
 }
 
-/// The browser's part, which it hashes into the signature (section 5.8.1). More members may come.
+/// The client data that the browser supplies and whose hash is signed (section 5.8.1). Unknown members are
+/// allowed.
 #[derive(Deserialize)]
 struct ClientData {
     #[serde(rename = "type")]
@@ -83,7 +83,7 @@ struct ClientData {
     cross_origin: bool,
 }
 
-/// The device's part (section 6.1).
+/// The authenticator data after the relying party ID hash (section 6.1).
 struct DeviceData<'a> {
     flags: u8,
     counter: u32,
@@ -101,7 +101,7 @@ fn check_client(expect: &Expectation<'_>, kind: &str, client_data: &[u8]) -> Res
     let is_here = data.kind == kind
         && data.challenge == expect.challenge
         && data.origin == expect.origin
-        // In a frame of another site.
+        // Reject requests made from a cross-origin frame.
         && !data.cross_origin;
     if is_here {
         Ok(())
@@ -110,6 +110,7 @@ fn check_client(expect: &Expectation<'_>, kind: &str, client_data: &[u8]) -> Res
     }
 }
 
+/// Parses the authenticator data and checks its relying party ID hash and flags.
 fn read_device<'a>(expect: &Expectation<'_>, data: &'a [u8]) -> Result<DeviceData<'a>, PasskeyError> {
     let split = data.split_first_chunk::<32>().and_then(|(host, rest)| {
         let (flags, rest) = rest.split_first()?;
@@ -142,7 +143,7 @@ fn read_device<'a>(expect: &Expectation<'_>, data: &'a [u8]) -> Result<DeviceDat
     Ok(data)
 }
 
-/// A key taken apart.
+/// The components of a COSE public key.
 enum Parts<'a> {
     Es256 { x: &'a [u8], y: &'a [u8] },
     Ed25519(&'a [u8]),
@@ -150,7 +151,8 @@ enum Parts<'a> {
 }
 
 impl<'a> Parts<'a> {
-    /// The key at the beginning, and what follows it. What stands between the numbers are their names, types and lengths.
+    /// Parses the key at the start of `bytes` and returns it with the remaining bytes. The byte literals are
+    /// the fixed CBOR labels, types and lengths around the key's numbers.
     fn read(bytes: &'a [u8]) -> Option<(Self, &'a [u8])> {
         if let Some(rest) = bytes.strip_prefix(b"\xa5\x01\x02\x03\x26\x20\x01\x21\x58\x20") {
             let (x, rest) = rest.split_at_checked(32)?;
@@ -164,7 +166,7 @@ impl<'a> Parts<'a> {
         let rest = bytes.strip_prefix(b"\xa4\x01\x03\x03\x39\x01\x00\x20\x59")?;
         let (length, rest) = rest.split_first_chunk::<2>()?;
         let (n, rest) = rest.split_at_checked(usize::from(u16::from_be_bytes(*length)))?;
-        // The exponent 65537.
+        // Only the public exponent 65537 is supported.
         Some((Self::Rs256(n), rest.strip_prefix(b"\x21\x43\x01\x00\x01")?))
     }
 
@@ -193,10 +195,7 @@ impl fmt::Debug for PasskeyKey {
     }
 }
 
-/// Checks a registration: `client_data` is `clientDataJSON`, `device_data` is what `getAuthenticatorData()` gives.
-///
-/// # Errors
-/// [`PasskeyError`].
+/// Verifies a registration from the browser's `clientDataJSON` and the result of `getAuthenticatorData()`.
 pub fn register(
     expect: &Expectation<'_>,
     client_data: &[u8],
@@ -207,7 +206,7 @@ pub fn register(
     if data.flags & HAS_KEY == 0 {
         return Err(PasskeyError::Malformed);
     }
-    // After 16 bytes that name the device's make (section 6.5.1).
+    // Skip the 16-byte AAGUID, which identifies the authenticator's model (section 6.5.1).
     let id_and_key = data.rest.split_first_chunk::<16>().and_then(|(_, rest)| {
         let (length, rest) = rest.split_first_chunk::<2>()?;
         rest.split_at_checked(usize::from(u16::from_be_bytes(*length)))
@@ -218,7 +217,7 @@ pub fn register(
     }
     let (parts, after) = Parts::read(rest).ok_or(PasskeyError::Key)?;
     if let Parts::Es256 { x, y } = parts {
-        // A point that is not on the curve could never sign in.
+        // Reject a point that is not on the curve, because such a key could never verify a sign-in.
         ParsedPublicKey::new(&ECDSA_P256_SHA256_ASN1, [[4].as_slice(), x, y].concat())
             .map_err(|_| PasskeyError::Key)?;
     }
@@ -230,10 +229,8 @@ pub fn register(
     })
 }
 
-/// Checks a signature of a passkey that had signed `counter` times. Returns how often it has now.
-///
-/// # Errors
-/// [`PasskeyError`].
+/// Verifies a sign-in assertion against the stored `key` and signature `counter`. Returns the new counter
+/// value.
 pub fn verify(
     expect: &Expectation<'_>,
     key: &PasskeyKey,
@@ -250,6 +247,7 @@ pub fn verify(
     if !parts.accepts(&message, signature) {
         return Err(PasskeyError::Signature);
     }
+    // An authenticator without a counter always reports 0. Otherwise the counter must increase.
     if (data.counter, counter) != (0, 0) && data.counter <= counter {
         return Err(PasskeyError::Copied);
     }

@@ -1,4 +1,4 @@
-//! Passwords: argon2id (RFC 9106).
+//! Password policy and hashing with argon2id (RFC 9106).
 
 use argon2::password_hash::phc::PasswordHash;
 use argon2::password_hash::{PasswordHasher, PasswordVerifier};
@@ -7,41 +7,35 @@ use unicode_normalization::UnicodeNormalization as _;
 
 use crate::names::FoldedName;
 
-/// Memory of one hash, in KiB. With two passes, the second of OWASP's recommended minima.
+/// Memory cost of one hash. With two passes, this is the second of OWASP's recommended minimum
+/// configurations.
 const MEMORY_KIB: u32 = 19 * 1024;
 const PASSES: u32 = 2;
 const LANES: u32 = 1;
-/// Shortest password, in characters.
+/// Minimum password length, in characters.
 pub const MIN_LENGTH: usize = 10;
-/// Longest password, in bytes, so that hashing is no way to keep a server busy.
+/// Maximum password length, in bytes. It bounds the hashing work that a request can cause.
 pub const MAX_LENGTH: usize = 256;
-/// Bytes of salt.
+/// Salt length, in bytes.
 pub const SALT_LENGTH: usize = 16;
 
-/// Why a password is not taken.
+/// The reason why a password is rejected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum PasswordError {
-    /// Fewer than [`MIN_LENGTH`] characters.
     #[error("the password is shorter than {MIN_LENGTH} characters; use a few words")]
     TooShort,
-    /// More than [`MAX_LENGTH`] bytes.
     #[error("the password is longer than {MAX_LENGTH} bytes")]
     TooLong,
-    /// It is the user's name.
     #[error("the password contains the user's name; choose another")]
     ContainsName,
-    /// One character again and again.
     #[error("the password has too few distinct characters; use a few words")]
     TooPlain,
-    /// The library refused.
+    /// The argon2 library returned an error.
     #[error("the password could not be hashed")]
     Hash,
 }
 
-/// Whether a new password may be chosen.
-///
-/// # Errors
-/// [`PasswordError`] says what to do instead.
+/// Checks a new password against the password policy.
 pub fn check(password: &str, username: &str) -> Result<(), PasswordError> {
     if password.len() > MAX_LENGTH {
         return Err(PasswordError::TooLong);
@@ -65,11 +59,8 @@ fn argon2() -> Result<Argon2<'static>, PasswordError> {
     Ok(Argon2::new(Algorithm::Argon2id, Version::V0x13, params))
 }
 
-/// Hashes a password with a fresh random salt, to a text that carries its parameters (PHC string format). Takes tens
-/// of milliseconds and 19 MiB: callers limit how many run at once.
-///
-/// # Errors
-/// [`PasswordError::TooLong`] or [`PasswordError::Hash`].
+/// Hashes a password into a PHC string, which includes the parameters. `salt` must be fresh random bytes.
+/// Hashing takes tens of milliseconds and 19 MiB, so callers must limit concurrency.
 pub fn hash(password: &str, salt: &[u8; SALT_LENGTH]) -> Result<String, PasswordError> {
     if password.len() > MAX_LENGTH {
         return Err(PasswordError::TooLong);
@@ -80,19 +71,20 @@ pub fn hash(password: &str, salt: &[u8; SALT_LENGTH]) -> Result<String, Password
     Ok(hash.to_string())
 }
 
-/// Whether a stored hash has the algorithm and the cost of [`hash`].
+/// Returns whether a stored hash uses the current algorithm and cost parameters of [`hash`].
 #[must_use]
 pub fn is_current(stored: &str) -> bool {
     stored.starts_with(&format!("$argon2id$v=19$m={MEMORY_KIB},t={PASSES},p={LANES}$"))
 }
 
-/// Whether the password is the one that was hashed. With `None` (no such user) it takes as long and says no.
+/// Returns whether `password` matches the stored hash. If `stored` is `None` (no such user), returns false
+/// after the same amount of work, so that timing does not reveal which users exist.
 #[must_use]
 pub fn verify(password: &str, stored: Option<&str>) -> bool {
     if password.len() > MAX_LENGTH {
         return false;
     }
-    // Hashes are of the NFC form, but the first release hashed a password as it was typed.
+    // New hashes use the NFC form, but the first release hashed passwords without normalizing them.
     let mut forms: Vec<String> = vec![
         password.nfc().collect(),
         password.to_owned(),

@@ -1,14 +1,15 @@
-//! Proof Key for Code Exchange (RFC 7636), with S256 only: `plain` would hand the proof to whoever sees the request.
+//! Proof Key for Code Exchange (RFC 7636). Only S256 is supported, because `plain` exposes the verifier to
+//! anyone who sees the authorization request.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use sha2::{Digest, Sha256};
 use subtle::ConstantTimeEq;
 
-/// The only method.
+/// The only supported `code_challenge_method`.
 pub const METHOD: &str = "S256";
 
-/// Whether a text can be the S256 challenge of anything: 32 bytes as base64url.
+/// Returns whether `text` is a well-formed S256 challenge: 32 bytes in base64url.
 #[must_use]
 pub fn is_challenge(text: &str) -> bool {
     URL_SAFE_NO_PAD
@@ -16,13 +17,13 @@ pub fn is_challenge(text: &str) -> bool {
         .is_ok_and(|bytes| bytes.len() == <Sha256 as Digest>::output_size())
 }
 
-/// The S256 challenge of a verifier (RFC 7636 section 4.2).
+/// Computes the S256 challenge of a verifier (RFC 7636 section 4.2).
 #[must_use]
 pub fn challenge_of(verifier: &str) -> String {
     URL_SAFE_NO_PAD.encode(Sha256::digest(verifier.as_bytes()))
 }
 
-/// Whether the verifier is one (RFC 7636 section 4.1) and belongs to the challenge.
+/// Returns whether `verifier` is well-formed (RFC 7636 section 4.1) and matches `challenge`.
 #[must_use]
 pub fn fits(challenge: &str, verifier: &str) -> bool {
     let unreserved = |byte: u8| byte.is_ascii_alphanumeric() || b"-._~".contains(&byte);
@@ -35,19 +36,19 @@ pub fn fits(challenge: &str, verifier: &str) -> bool {
 mod tests {
     use super::*;
 
-    /// RFC 7636 appendix B.
+    /// The example from RFC 7636 appendix B.
     const VERIFIER: &str = "dBjftJeZ4CVP-mB92K27uhbUJU1p1r_wW1gFWFOEjXk";
     const CHALLENGE: &str = "E9Melhoa2OwvFrEMTJguCHaoeK1t8URWbuGJSstw-cM";
 
     #[test]
     fn the_rfc_s_example_fits_and_nothing_else_does() {
         assert!(is_challenge(CHALLENGE) && fits(CHALLENGE, VERIFIER));
-        // `plain`: the challenge is the verifier.
+        // The `plain` method, where the challenge equals the verifier, must be rejected.
         assert!(!fits(VERIFIER, VERIFIER));
         assert!(!fits("", ""));
         for short in ["", "x", &VERIFIER[1..]] {
             let hash = URL_SAFE_NO_PAD.encode(Sha256::digest(short.as_bytes()));
-            assert!(!fits(&hash, short), "too short to be a secret");
+            assert!(!fits(&hash, short), "a short verifier must be rejected");
         }
         for wrong in [
             "",

@@ -1,14 +1,14 @@
-//! Where a browser may be sent back to.
+//! Validation and matching of OAuth redirect URIs.
 //!
-//! Addresses are compared as texts (RFC 9700 section 4.1.3): nothing is decoded, normalised or completed, so that there
-//! is nothing to trick. One part may differ: the port of a program on the person's own machine, which gets one from the
-//! system when it starts (RFC 8252 section 7.3).
+//! URIs are compared as exact strings (RFC 9700 section 4.1.3), without decoding or normalization, which
+//! rules out parser tricks. The one exception is the port of a loopback URI, because a native application is
+//! assigned its port when it starts (RFC 8252 section 7.3).
 
 use std::net::IpAddr;
 
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, utf8_percent_encode};
 
-/// Longest address.
+/// Maximum length of a redirect URI, in bytes.
 const MAX_LENGTH: usize = 1024;
 /// Schemes that a browser interprets itself or that lead off the device, so no native application owns them.
 const RESERVED_SCHEMES: [&str; 16] = [
@@ -32,15 +32,15 @@ const RESERVED_SCHEMES: [&str; 16] = [
 /// Suffixes of names that do not resolve on the Internet.
 const PRIVATE_DOMAINS: [&str; 5] = [".home.arpa", ".internal", ".lan", ".local", ".localhost"];
 
-/// An address that no browser should be sent to.
+/// The reason why a redirect URI is rejected.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum RedirectError {
-    /// Characters that are no part of an address, or too many of them.
+    /// The URI is empty, too long, or contains characters that must be percent-encoded.
     #[error(
         "invalid URI `{0}`: it has characters that must be percent-encoded, or is longer than {MAX_LENGTH}"
     )]
     Text(String),
-    /// No scheme that is safe.
+    /// The scheme is missing or unsafe, or an HTTP(S) URI has no host.
     #[error(
         "`{0}` must begin with https://, http:// or a native application's scheme, such as com.example.app:/"
     )]
@@ -48,12 +48,12 @@ pub enum RedirectError {
     /// Plain HTTP to a host that may be on the Internet.
     #[error("`{0}` uses http:// with a host that is not on a private network; use https://")]
     Insecure(String),
-    /// What readers of addresses disagree about.
+    /// The URI contains parts that different parsers interpret differently.
     #[error("`{0}` must not have a fragment, a user name, a wildcard or dot segments")]
     Ambiguous(String),
 }
 
-/// The host without the port, when the address is http(s).
+/// Returns the host of an HTTP(S) URI, without the port.
 fn host(uri: &str) -> Option<&str> {
     let rest = uri
         .strip_prefix("https://")
@@ -77,13 +77,13 @@ fn is_private(host: &str) -> bool {
     }
 }
 
-/// Whether an address may be registered for a program.
+/// Checks whether `uri` may be registered for an OAuth client.
 ///
 /// # Errors
-/// [`RedirectError`]; [`RedirectError::Insecure`] only if nothing else is wrong.
+/// Returns [`RedirectError::Insecure`] only if the URI is otherwise valid.
 pub fn check(uri: &str) -> Result<(), RedirectError> {
-    let plain = |byte: u8| byte.is_ascii_graphic() && !b"\"<>\\^`{|}".contains(&byte);
-    if uri.len() > MAX_LENGTH || uri.is_empty() || !uri.bytes().all(plain) {
+    let is_uri_byte = |byte: u8| byte.is_ascii_graphic() && !b"\"<>\\^`{|}".contains(&byte);
+    if uri.len() > MAX_LENGTH || uri.is_empty() || !uri.bytes().all(is_uri_byte) {
         return Err(RedirectError::Text(uri.to_owned()));
     }
     let path = uri.split('?').next().unwrap_or_default();
@@ -100,9 +100,9 @@ pub fn check(uri: &str) -> Result<(), RedirectError> {
         },
         // RFC 8252 section 7.1 recommends a reversed domain name, but many applications use one word.
         Some((scheme, rest)) => {
-            let plain = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || "+-.".contains(c);
+            let is_scheme_char = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || "+-.".contains(c);
             scheme.starts_with(|c: char| c.is_ascii_lowercase())
-                && scheme.chars().all(plain)
+                && scheme.chars().all(is_scheme_char)
                 && !RESERVED_SCHEMES.contains(&scheme)
                 && rest.starts_with('/')
         }
@@ -112,7 +112,8 @@ pub fn check(uri: &str) -> Result<(), RedirectError> {
         .ok_or_else(|| RedirectError::Scheme(uri.to_owned()))
 }
 
-/// The address of a literal loopback host without its port, and the port.
+/// Splits a URI with a loopback IP literal into the parts before and after its optional port. Returns `None`
+/// for other hosts or an invalid port.
 fn without_port(uri: &str) -> Option<(&str, &str)> {
     let at = ["http://127.0.0.1", "http://[::1]"]
         .into_iter()
@@ -128,18 +129,18 @@ fn without_port(uri: &str) -> Option<(&str, &str)> {
     (is_port && (rest.is_empty() || rest.starts_with(['/', '?']))).then_some((uri.get(..at)?, rest))
 }
 
-/// Whether a request may name this address when that one is registered.
+/// Returns whether the redirect URI of a request matches a registered one.
 #[must_use]
 pub fn matches(registered: &str, given: &str) -> bool {
     if registered == given {
         return true;
     }
-    // What was not fit to be registered is not made fit by a port.
+    // A URI that differs only in its port must still pass the registration checks.
     check(given).is_ok()
         && without_port(registered).is_some_and(|registered| without_port(given) == Some(registered))
 }
 
-/// A text as a part of an address (RFC 3986 section 2.1).
+/// Percent-encodes a URI component (RFC 3986 section 2.1).
 #[must_use]
 pub fn encode(text: &str) -> String {
     const RESERVED: &AsciiSet = &NON_ALPHANUMERIC
@@ -157,7 +158,7 @@ pub fn decode(text: &str) -> Option<String> {
     Some(percent_decode_str(&text).decode_utf8().ok()?.into_owned())
 }
 
-/// The address with parameters after those that it has.
+/// Returns `uri` with `parameters` appended to its query string.
 #[must_use]
 pub fn with_parameters(uri: &str, parameters: &[(&str, &str)]) -> String {
     let mut out = uri.to_owned();
@@ -272,7 +273,7 @@ mod tests {
         }
         assert!(
             !matches("http://localhost/cb", "http://localhost:1/cb"),
-            "a name is no address"
+            "only IP literals may vary the port"
         );
     }
 

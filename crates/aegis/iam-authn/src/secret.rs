@@ -1,5 +1,5 @@
-//! Opaque secrets: refresh tokens, API keys, service account secrets, device codes, the bootstrap token. The holder has the
-//! text, the store has its hash.
+//! Opaque secrets such as refresh tokens, API keys, service account secrets, device codes and the bootstrap
+//! token. The client holds the plaintext; the server stores only its hash.
 
 use std::fmt;
 use std::str::FromStr;
@@ -10,31 +10,31 @@ use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 use subtle::ConstantTimeEq;
 
-/// Random bytes in a secret: as strong as the hash.
+/// Number of random bytes in a secret, matching the strength of SHA-256.
 const SECRET_BYTES: usize = 32;
-/// Longest handle before the secret.
+/// Maximum length of the handle that precedes the random part.
 const MAX_HANDLE: usize = 64;
 
-/// What a secret is for; its text begins with it, so that scanners find leaked ones.
+/// The purpose of a secret. Each kind has its own prefix, so that secret scanners can find leaked ones.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SecretKind {
-    /// Gets new access tokens.
+    /// A refresh token for cluster access tokens.
     Refresh,
-    /// A service account's.
+    /// The secret of a service account.
     ServiceAccount,
-    /// Held by the device that waits for a sign-in.
+    /// The code that a device polls with during the device flow.
     DeviceCode,
-    /// Another program's, which signs people in here.
+    /// The secret of an OAuth client.
     Client,
-    /// Brought back to such a program by the browser.
+    /// An OAuth authorization code, which the browser carries back to the client.
     AuthorizationCode,
-    /// Gets such a program's next tokens.
+    /// A refresh token issued to an OAuth client.
     AppRefresh,
-    /// The cookie of a browser that is signed in.
+    /// The session cookie of a signed-in browser.
     Browser,
-    /// Opens every service by itself, in its holder's name.
+    /// An API key, which every service accepts directly as its owner's credential.
     ApiKey,
-    /// In an invitation, password reset or email verification link.
+    /// The token in an invitation, password reset or email verification link.
     UserLink,
 }
 
@@ -54,7 +54,8 @@ impl SecretKind {
     }
 }
 
-/// A secret with the handle that its record is found by: `PREFIX.HANDLE.SECRET`. `Debug` does not show the secret.
+/// A secret of the form `PREFIX.HANDLE.SECRET`, where the handle identifies the stored record. `Debug` omits
+/// the random part.
 #[derive(Clone)]
 pub struct Secret {
     kind: SecretKind,
@@ -62,18 +63,19 @@ pub struct Secret {
     secret: String,
 }
 
-/// A text that is no secret of the kind asked for. Says nothing about the text.
+/// The input is not a secret of the expected kind. The error deliberately omits the input.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("this is not a secret of this cluster")]
 pub struct SecretError;
 
-/// The SHA-256 of a secret's random part, which is enough since that part has 256 bits (a password would not).
+/// The SHA-256 hash of a secret's random part. Unlike for a password, a fast hash suffices because the input
+/// has 256 bits of entropy.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct SecretHash(String);
 
 impl Secret {
-    /// A new secret from fresh random bytes.
+    /// Creates a secret from fresh random bytes.
     #[must_use]
     pub fn new(kind: SecretKind, handle: &str, random: &[u8; SECRET_BYTES]) -> Self {
         Self {
@@ -83,10 +85,10 @@ impl Secret {
         }
     }
 
-    /// Reads what a client sent.
+    /// Parses a secret presented by a client.
     ///
     /// # Errors
-    /// [`SecretError`] when it is anything else.
+    /// Returns [`SecretError`] if `text` is malformed or of another kind.
     pub fn parse(kind: SecretKind, text: &str) -> Result<Self, SecretError> {
         let mut parts = text.split('.');
         let (Some(prefix), Some(handle), Some(secret), None) =
@@ -94,7 +96,7 @@ impl Secret {
         else {
             return Err(SecretError);
         };
-        // First, since most texts that are tried are something else.
+        // Check the prefix before decoding, because most inputs are other kinds of credential.
         if prefix != kind.prefix() {
             return Err(SecretError);
         }
@@ -111,19 +113,19 @@ impl Secret {
         })
     }
 
-    /// What the record is found by; not secret.
+    /// Returns the handle that identifies the stored record. It is not confidential.
     #[must_use]
     pub fn handle(&self) -> &str {
         &self.handle
     }
 
-    /// What the client gets, once.
+    /// Returns the full plaintext, which is given to the client only once.
     #[must_use]
     pub fn reveal(&self) -> String {
         format!("{}.{}.{}", self.kind.prefix(), self.handle, self.secret)
     }
 
-    /// What the store gets.
+    /// Returns the hash to store.
     #[must_use]
     pub fn hash(&self) -> SecretHash {
         SecretHash::of(&self.secret)
@@ -140,25 +142,25 @@ impl fmt::Debug for Secret {
 }
 
 impl SecretHash {
-    /// The hash of a text of high entropy, for example the bootstrap token.
+    /// Hashes a high-entropy string, such as the bootstrap token.
     #[must_use]
     pub fn of(text: &str) -> Self {
         Self(URL_SAFE_NO_PAD.encode(Sha256::digest(text.as_bytes())))
     }
 
-    /// Whether it is the hash of `text`; takes the same time either way.
+    /// Returns whether this is the hash of `text`, comparing in constant time.
     #[must_use]
     pub fn is_of(&self, text: &str) -> bool {
         self.0.as_bytes().ct_eq(Self::of(text).0.as_bytes()).into()
     }
 
-    /// Whether two hashes are the same; takes the same time either way.
+    /// Returns whether two hashes are equal, comparing in constant time.
     #[must_use]
     pub fn matches(&self, other: &Self) -> bool {
         self.0.as_bytes().ct_eq(other.0.as_bytes()).into()
     }
 
-    /// The hash as text, for keys that a record is found by.
+    /// Returns the hash as text, for use in lookup keys.
     #[must_use]
     pub fn as_str(&self) -> &str {
         &self.0

@@ -1,7 +1,7 @@
-//! Access tokens: JWTs of the profile of RFC 9068, signed with ES256 (RFC 7518 section 3.4).
+//! Cluster access tokens: JWTs in the RFC 9068 profile, signed with ES256 (RFC 7518 section 3.4).
 //!
-//! Strict on purpose: the header is exactly `{alg, typ, kid}`; a token that brings its own key, a chain, a link to
-//! one, or an algorithm of its choice is refused before any key is looked at.
+//! Parsing is deliberately strict: the header must be exactly `{alg, typ, kid}`. A token that embeds or links
+//! to a key or certificate chain, or names another algorithm, is rejected before any key lookup.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -13,110 +13,103 @@ use jsonwebtoken::{Algorithm, DecodingKey, EncodingKey, Header, Validation};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-/// Longest life of an access token, in seconds.
+/// Maximum lifetime of an access token, in seconds.
 pub const MAX_LIFETIME_S: u64 = 600;
-/// Longest token that is looked at, in bytes.
+/// Maximum size of an access token, in bytes. Longer input is rejected without parsing.
 pub const MAX_TOKEN_LENGTH: usize = 4096;
-/// How far an issuer's clock may be ahead of ours, in seconds. Expiry has no such slack.
+/// How far the issuer's clock may be ahead of the verifier's, in seconds. Expiry has no such tolerance.
 const CLOCK_SLACK_S: u64 = 30;
 const TYPE: &str = "at+jwt";
 
-/// What a token says (RFC 9068 section 2.2, and `epoch`).
+/// The claims of an access token: those of RFC 9068 section 2.2, plus `epoch` and `mfa_at`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct AccessClaims {
-    /// Who issued it: Aegis's public URL.
+    /// The issuer: Aegis's public URL.
     pub iss: String,
-    /// Whom it is about.
+    /// The authenticated principal.
     pub sub: PrincipalId,
-    /// For whom it is meant.
+    /// The intended audience.
     pub aud: String,
-    /// End of its life, in seconds since 1970.
+    /// Expiry time, in Unix seconds.
     pub exp: u64,
-    /// When it was issued, in seconds since 1970.
+    /// Issue time, in Unix seconds.
     pub iat: u64,
-    /// Its own id.
+    /// The token's ID.
     pub jti: String,
-    /// The client that asked for it, for example `hearth-cli`.
+    /// The client that requested the token, for example `hearth-cli`.
     pub client_id: String,
-    /// The principal's epoch at that time: raising the principal's epoch voids the token.
+    /// The principal's epoch when the token was issued. Raising the epoch revokes the token.
     pub epoch: u64,
-    /// What it is narrowed to, `ROLE@PLACE`; a verifier that cannot read it refuses the token.
+    /// Limits the token to `ROLE@SCOPE`. A verifier that cannot parse this must reject the token.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub scope: Option<String>,
-    /// When a second factor was shown, in seconds since 1970.
+    /// When the user last passed a second factor, in Unix seconds.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub mfa_at: Option<u64>,
 }
 
-/// The public half of a signing key, as JWKS shows it (RFC 7517, RFC 7518 section 6.2).
+/// A public signing key, as published in the JWKS document (RFC 7517, RFC 7518 section 6.2).
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PublicKey {
-    /// The key's id.
     pub kid: String,
-    /// First coordinate, base64url.
+    /// The x coordinate of the P-256 point, in base64url.
     pub x: String,
-    /// Second coordinate, base64url.
+    /// The y coordinate of the P-256 point, in base64url.
     pub y: String,
 }
 
-/// A key of a [`KeySet`] that cannot be used.
+/// A public key is malformed. The field is its key ID.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("the signing key `{0}` is not a P-256 key")]
 pub struct KeyError(String);
 
-/// The keys that tokens may be signed with.
+/// The public keys that are trusted to have signed tokens.
 #[derive(Clone, Default)]
 pub struct KeySet {
     keys: BTreeMap<String, (PublicKey, DecodingKey)>,
 }
 
-/// The private half of a signing key.
+/// A private ES256 key and its key ID.
 pub struct SigningKey {
     kid: String,
     key: EncodingKey,
 }
 
-/// What a verifier insists on.
+/// The issuer and audience that a verifier requires.
 #[derive(Clone, Copy, Debug)]
 pub struct Expectation<'a> {
-    /// The issuer.
     pub issuer: &'a str,
-    /// The audience.
     pub audience: &'a str,
 }
 
-/// Why a token is not accepted.
+/// The reason why a token is rejected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum TokenError {
-    /// Not a JWT of our profile.
+    /// The input is not a JWT of the expected profile.
     #[error("the token is not an access token of this cluster")]
     Malformed,
-    /// Signed with a key that is not (or no longer) in the set.
+    /// The token names a key that is not, or no longer, in the key set.
     #[error("the token is signed with a key that this cluster does not use")]
     UnknownKey,
-    /// The signature does not fit.
     #[error("the token's signature is invalid")]
     Signature,
-    /// Issued by somebody else.
     #[error("the token's issuer is not accepted by this cluster")]
     Issuer,
-    /// Meant for somebody else.
     #[error("the token has the wrong audience")]
     Audience,
-    /// Its life is over.
     #[error("the token has expired; run `hearth login` again")]
     Expired,
-    /// Its times make no sense: issued in the future or living too long.
+    /// The token is not valid yet, or its lifetime is negative or too long.
     #[error("the token's timestamps are invalid; check the clocks of the nodes")]
     Times,
 }
 
 impl PublicKey {
-    /// From the uncompressed point of a P-256 key: 0x04, then two times 32 bytes (SEC 1 section 2.3.3).
+    /// Parses an uncompressed P-256 point: 0x04 followed by two 32-byte coordinates (SEC 1 section 2.3.3).
     ///
     /// # Errors
-    /// [`KeyError`] when `point` is anything else.
+    /// Returns [`KeyError`] if `point` has any other format.
     pub fn from_point(kid: &str, point: &[u8]) -> Result<Self, KeyError> {
         let wrong = || KeyError(kid.to_owned());
         let (4, rest) = point
@@ -137,7 +130,7 @@ impl PublicKey {
         })
     }
 
-    /// The key as a member of a JWKS document.
+    /// Returns the key as an entry of a JWKS document.
     #[must_use]
     pub fn to_jwk(&self) -> serde_json::Value {
         serde_json::json!({
@@ -172,19 +165,19 @@ impl KeySet {
         Ok(())
     }
 
-    /// Removes a key: its tokens are void from now on.
+    /// Removes a key, which invalidates all tokens signed with it.
     pub fn remove(&mut self, kid: &str) {
         self.keys.remove(kid);
     }
 
-    /// The keys, by id.
+    /// Iterates over the keys in order of key ID.
     pub fn iter(&self) -> impl Iterator<Item = &PublicKey> {
         self.keys.values().map(|(key, _)| key)
     }
 }
 
 impl SigningKey {
-    /// From a PKCS#8 document in DER form.
+    /// Creates a key from a DER-encoded PKCS#8 document.
     #[must_use]
     pub fn from_pkcs8_der(kid: &str, der: &[u8]) -> Self {
         Self {
@@ -193,18 +186,17 @@ impl SigningKey {
         }
     }
 
-    /// The key's id.
     #[must_use]
     pub fn kid(&self) -> &str {
         &self.kid
     }
 }
 
-/// Signs a token.
+/// Signs an access token.
 ///
 /// # Errors
-/// [`TokenError::Times`] when it would live longer than [`MAX_LIFETIME_S`], [`TokenError::Signature`] when the key is
-/// not usable.
+/// Returns [`TokenError::Times`] if the lifetime exceeds [`MAX_LIFETIME_S`], and [`TokenError::Signature`] if
+/// the key is unusable.
 pub fn sign(claims: &AccessClaims, key: &SigningKey) -> Result<String, TokenError> {
     if claims.exp.saturating_sub(claims.iat) > MAX_LIFETIME_S {
         return Err(TokenError::Times);
@@ -212,7 +204,7 @@ pub fn sign(claims: &AccessClaims, key: &SigningKey) -> Result<String, TokenErro
     sign_as(TYPE, claims, key)
 }
 
-/// Signs claims as a token of a type: whoever expects another type refuses it.
+/// Signs `claims` with the given `typ` header, so that verifiers of other token types reject the token.
 pub(crate) fn sign_as(typ: &str, claims: &impl Serialize, key: &SigningKey) -> Result<String, TokenError> {
     let mut header = Header::new(Algorithm::ES256);
     header.typ = Some(typ.to_owned());
@@ -220,8 +212,8 @@ pub(crate) fn sign_as(typ: &str, claims: &impl Serialize, key: &SigningKey) -> R
     jsonwebtoken::encode(&header, claims, &key.key).map_err(|_| TokenError::Signature)
 }
 
-/// The only header there is. Anything else in it (`jwk`, `jku`, `x5u`, `x5c`, `crit`, ...) makes parsing fail, and
-/// serde refuses a member that stands twice.
+/// The only accepted JWT header. Parsing fails on any other member (`jwk`, `jku`, `x5u`, `x5c`, `crit`, ...)
+/// and on duplicate members.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 struct StrictHeader {
@@ -230,11 +222,11 @@ struct StrictHeader {
     kid: String,
 }
 
-/// Checks a token at `now_s` seconds since 1970 and returns what it says.
+/// Verifies an access token at Unix time `now_s` and returns its claims.
 ///
 /// # Errors
-/// [`TokenError`], the first thing that is wrong. The order tells nothing about keys: the claims are looked at only
-/// once the signature is right.
+/// Returns the first check that fails. Claims are only checked after the signature, so a forged token reveals
+/// nothing about them.
 pub fn verify(
     token: &str,
     keys: &KeySet,
@@ -249,9 +241,10 @@ pub fn verify(
     Ok(claims)
 }
 
-/// What a token of the type says, if one of the keys signed it. Its times, issuer and audience are not looked at.
+/// Returns the claims of a token that has type `typ` and is signed by one of `keys`. The caller must check
+/// the times, issuer and audience.
 pub(crate) fn open_as<T: DeserializeOwned>(typ: &str, token: &str, keys: &KeySet) -> Result<T, TokenError> {
-    // Applications' tokens list the user's groups.
+    // This limit is higher than `MAX_TOKEN_LENGTH`, because application tokens list the user's groups.
     if token.len() > crate::assertion::MAX_LENGTH {
         return Err(TokenError::Malformed);
     }
@@ -269,7 +262,8 @@ pub(crate) fn open_as<T: DeserializeOwned>(typ: &str, token: &str, keys: &KeySet
     }
     let (_, key) = keys.keys.get(&header.kid).ok_or(TokenError::UnknownKey)?;
     let mut validation = Validation::new(Algorithm::ES256);
-    // Only the signature is the library's part: it has no clock of ours, and our errors are more precise.
+    // The library checks only the signature: it cannot use the caller's clock, and its errors are less
+    // precise.
     validation.validate_exp = false;
     validation.validate_aud = false;
     validation.required_spec_claims.clear();

@@ -1,31 +1,29 @@
-//! Identities of processes and machines: the path of the SPIFFE id in their certificate.
+//! Workload identities: the path of the SPIFFE ID in the certificate of a service, node or operator.
 
 use std::fmt;
 use std::str::FromStr;
 
 use hearth_types::Name;
 
-/// What kind of process or machine.
+/// The kind of workload that a certificate identifies.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum WorkloadKind {
-    /// A server of the platform.
+    /// A Hearth service.
     Service,
     /// A node's agent.
     Node,
-    /// The root shell of the machine that holds the cluster's keys.
+    /// A root shell on the host that holds the cluster's keys.
     Operator,
 }
 
-/// `service/NAME`, `node/NAME` or `operator/NAME`.
+/// A workload's identity: `service/NAME`, `node/NAME` or `operator/NAME`.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct WorkloadPath {
-    /// What kind.
     pub kind: WorkloadKind,
-    /// Its name.
     pub name: Name,
 }
 
-/// A path that is none of the three.
+/// The string is not a valid [`WorkloadPath`].
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("the certificate's identity `{0}` is not service/NAME, node/NAME or operator/NAME")]
 pub struct WorkloadPathError(String);
@@ -33,7 +31,7 @@ pub struct WorkloadPathError(String);
 impl WorkloadKind {
     const ALL: [Self; 3] = [Self::Service, Self::Node, Self::Operator];
 
-    /// The first part of the path.
+    /// Returns the first segment of the path.
     #[must_use]
     pub const fn as_str(self) -> &'static str {
         match self {

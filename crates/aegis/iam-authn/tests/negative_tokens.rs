@@ -1,4 +1,4 @@
-//! Every way known to us of forging an access token, each refused.
+//! Checks that every known way of forging an access token is rejected.
 
 mod other_kinds;
 
@@ -64,7 +64,7 @@ impl Bench {
         verify(token, &self.keys, EXPECT, NOW)
     }
 
-    /// Any header, any claims, signed properly with the real key.
+    /// Signs an arbitrary header and claims with the trusted key.
     fn signed(&self, header: &Value, claims: &Value) -> String {
         let message = format!(
             "{}.{}",
@@ -123,7 +123,7 @@ fn the_public_key_is_no_hmac_secret() {
         header.kid = Some("k1".to_owned());
         let token = jsonwebtoken::encode(&header, &claims(), &EncodingKey::from_secret(&secret)).unwrap();
         assert_eq!(bench.check(&token), Err(TokenError::Malformed));
-        // The same signature under a header that claims ES256.
+        // Put the same HMAC signature under a header that claims ES256.
         let (_, rest) = token.split_once('.').unwrap();
         let forged = format!(
             "{}.{rest}",
@@ -261,7 +261,7 @@ fn wrong_claims_are_refused() {
             TokenError::Malformed,
         ),
         (
-            "lives too long",
+            "lifetime too long",
             |c| c["exp"] = json!(NOW + 3600),
             TokenError::Times,
         ),
@@ -274,12 +274,12 @@ fn wrong_claims_are_refused() {
             TokenError::Times,
         ),
         (
-            "ends before it begins",
+            "expires before it is issued",
             |c| c["iat"] = json!(NOW + 400),
             TokenError::Times,
         ),
         (
-            "sub is no id",
+            "sub is not an ID",
             |c| c["sub"] = json!("admin"),
             TokenError::Malformed,
         ),
@@ -324,9 +324,10 @@ fn tampering_is_found_at_every_byte() {
         let mut bytes = token.clone().into_bytes();
         bytes[at] = if bytes[at] == b'A' { b'B' } else { b'A' };
         let forged = String::from_utf8(bytes).unwrap();
-        // The last character of a part has bits that base64url ignores or refuses: never another accepted meaning.
+        // The last base64url character of a part can have unused bits. If a change there is accepted, the
+        // claims must be unchanged.
         if let Ok(read) = bench.check(&forged) {
-            assert_eq!(read, claims(), "byte {at} changed the meaning");
+            assert_eq!(read, claims(), "byte {at} changed the claims");
         }
     }
     for bad in [
@@ -390,7 +391,7 @@ fn an_oauth_clients_access_token_expires_and_is_for_its_issuer() {
     other_audience.aud = "hearth".to_owned();
     assert_eq!(error(&other_audience, NOW), Some(TokenError::Audience));
 
-    // The same for a token whose audience is an API.
+    // Tokens for an application's API are also checked for expiry and issuer.
     let token = ResourceClaims::from(good)
         .sign(Signer::Es256(&bench.key))
         .unwrap();

@@ -1,4 +1,5 @@
-//! The test vectors of Web Authentication Level 3, section 16, and everything that must not pass.
+//! Passkey tests: the test vectors of Web Authentication Level 3, section 16, and responses that must be
+//! rejected.
 
 #![allow(
     clippy::unwrap_used,
@@ -13,7 +14,8 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use iam_authn::passkey::{Expectation, NewPasskey, PasskeyError, register, verify};
 use sha2::{Digest as _, Sha256};
 
-/// Of a registration the browser's and the device's part, of a use the same and the signature; hexadecimal.
+/// A test vector in hexadecimal. Both arrays hold the client data and the authenticator data; the second adds
+/// the signature.
 struct Vector {
     made: [&'static str; 2],
     shown: [&'static str; 3],
@@ -100,19 +102,20 @@ fn the_specifications_vectors_pass_and_no_changed_byte_does() {
                 );
             }
         }
-        // The key of somebody else.
+        // Another passkey's public key must not verify the signature.
         let other = made(&VECTORS[1 - number]);
         let stolen = verify(&expect(&challenge), &other.key, 0, &client, &device, &signature);
         assert_eq!(stolen, Err(PasskeyError::Signature));
     }
 }
 
-/// The vector of section 16.10 is too long to stand here: an own key in the same form.
+/// The RS256 vector of section 16.10 is too long to include, so this test generates a key in the same format.
 #[test]
 fn windows_keys_of_rsa_pass_too() {
     use aws_lc_rs::signature::{KeyPair as _, RSA_PKCS1_SHA256, RsaKeyPair};
     let pair = RsaKeyPair::generate(aws_lc_rs::rsa::KeySize::Rsa2048).unwrap();
-    // RFC 8017 appendix A.1.1: two headers and a zero stand before the modulus, the exponent is last.
+    // In the DER encoding (RFC 8017 appendix A.1.1), the modulus follows two headers and a zero byte, and
+    // precedes the exponent.
     let n = &pair.public_key().as_ref()[9..265];
     let named =
         |kind: &str| format!(r#"{{"type":"{kind}","challenge":"AAAA","origin":"https://example.org"}}"#);
@@ -171,7 +174,7 @@ fn another_page_host_request_or_an_absent_person_does_not_pass() {
             },
             PasskeyError::Elsewhere,
         ),
-        // The vector's device asked for no PIN.
+        // The vector's authenticator did not verify the user.
         (
             Expectation {
                 user_verified: true,
@@ -182,10 +185,14 @@ fn another_page_host_request_or_an_absent_person_does_not_pass() {
     ] {
         assert_eq!(check(expect, 0), Err(error), "{expect:?}");
     }
-    assert_eq!(check(good, 1), Err(PasskeyError::Copied), "it had signed before");
-    // A signature is no registration, and the other way round.
+    assert_eq!(
+        check(good, 1),
+        Err(PasskeyError::Copied),
+        "the counter went backwards"
+    );
+    // An assertion must not be accepted as a registration.
     assert_eq!(register(&good, &client, &device), Err(PasskeyError::Elsewhere));
-    // Inside a page of another site.
+    // A response from a cross-origin frame is rejected.
     let framed = String::from_utf8(client.clone()).unwrap();
     let framed = framed.replace("\"crossOrigin\":false", "\"crossOrigin\":true");
     let inside = verify(&good, &new.key, 0, framed.as_bytes(), &device, &signature);
@@ -203,7 +210,7 @@ fn a_registration_that_is_cut_off_or_of_another_kind_of_key_is_refused() {
         );
     }
     assert!(device.starts_with(&hex(HOST)));
-    // P-384 by name, in the place of P-256.
+    // Change the COSE key's curve identifier from P-256 to P-384.
     let at = device.len() - 77 + 6;
     let mut other = device.clone();
     assert_eq!(other[at], 1);
@@ -212,7 +219,7 @@ fn a_registration_that_is_cut_off_or_of_another_kind_of_key_is_refused() {
         register(&expect(&challenge), &client, &other),
         Err(PasskeyError::Key)
     );
-    // What a device may add after the key does not become a part of it.
+    // Bytes that follow the key must not become part of it.
     let longer = [device.as_slice(), b"\xa0"].concat();
     assert_eq!(
         register(&expect(&challenge), &client, &longer),

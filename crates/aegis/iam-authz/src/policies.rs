@@ -1,6 +1,7 @@
-//! What is bound and denied: roles, bindings and guard-rails, with the index that finds the few that can matter.
+//! Custom roles, role bindings and deny policies, with indexes that find the ones relevant to a request.
 //!
-//! Whatever Cedar needs of a record is made when the record is put, so that a decision parses nothing.
+//! Each record is compiled to its Cedar form when it is inserted, so that a decision does not have to parse
+//! it.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
@@ -11,16 +12,17 @@ use hearth_types::{BindingId, DenyId, Name, RoleId};
 use crate::engine;
 use crate::{Binding, Cap, CustomRole, Deny, Node, Role, RoleRef, Subject, World, action};
 
-/// The records, each with its compiled form.
+/// The policy records of a [`World`], each stored with its compiled Cedar form.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Policies {
     roles: BTreeMap<RoleId, Arc<RoleEntry>>,
     bindings: BTreeMap<BindingId, Arc<BindingEntry>>,
-    /// By subject first: a caller in no binding costs one look per group.
+    /// Binding IDs by subject, then by scope. A caller without bindings costs one lookup for itself and one
+    /// per group.
     index: HashMap<Subject, BTreeMap<Node, BTreeSet<BindingId>>>,
     denies: BTreeMap<DenyId, Arc<DenyEntry>>,
     denies_on: HashMap<Node, BTreeSet<DenyId>>,
-    /// Full names of permissions, by application.
+    /// Fully qualified permission names, by the application that defines them.
     pub(crate) applications: BTreeMap<String, Arc<BTreeSet<String>>>,
 }
 
@@ -33,7 +35,8 @@ pub(crate) struct RoleEntry {
 #[derive(Debug)]
 pub(crate) struct BindingEntry {
     pub(crate) binding: Binding,
-    /// Of a conditional binding: a template has no place for conditions.
+    /// The compiled policy of a conditional binding. Unconditional bindings use their role's template, which
+    /// has no slot for a condition.
     pub(crate) policy: Option<Policy>,
 }
 
@@ -44,7 +47,7 @@ pub(crate) struct DenyEntry {
 }
 
 impl World {
-    /// Adds or replaces a custom role. What was bound with it changes along.
+    /// Adds or replaces a custom role. The change applies to all existing bindings of the role.
     pub fn put_role(&mut self, id: RoleId, role: CustomRole) {
         let Some(template) = engine::compile_role(id) else {
             return;
@@ -54,12 +57,13 @@ impl World {
             .insert(id, Arc::new(RoleEntry { role, template }));
     }
 
-    /// Removes a custom role. Bindings with it stay and give nothing.
+    /// Removes a custom role. Its bindings remain but grant nothing.
     pub fn remove_role(&mut self, id: RoleId) {
         self.policies.roles.remove(&id);
     }
 
-    /// Adds or replaces a binding. One with a condition that [`crate::Condition::check`] refuses binds nothing.
+    /// Adds or replaces a binding. A binding whose condition fails [`crate::Condition::check`] is dropped, so
+    /// it grants nothing.
     pub fn put_binding(&mut self, binding: Binding) {
         self.remove_binding(binding.id);
         let policy = match &binding.condition {
@@ -81,7 +85,6 @@ impl World {
             .insert(binding.id, Arc::new(BindingEntry { binding, policy }));
     }
 
-    /// Removes a binding.
     pub fn remove_binding(&mut self, id: BindingId) {
         let Some(old) = self.policies.bindings.remove(&id) else {
             return;
@@ -100,7 +103,8 @@ impl World {
         }
     }
 
-    /// Adds or replaces a guard-rail. One whose condition [`crate::Condition::check`] refuses denies without it.
+    /// Adds or replaces a deny policy. If its `unless` condition fails [`crate::Condition::check`], the
+    /// policy denies unconditionally.
     pub fn put_deny(&mut self, deny: Deny) {
         self.remove_deny(deny.id);
         let policy = engine::compile_deny(&deny);
@@ -114,7 +118,6 @@ impl World {
             .insert(deny.id, Arc::new(DenyEntry { deny, policy }));
     }
 
-    /// Removes a guard-rail.
     pub fn remove_deny(&mut self, id: DenyId) {
         let Some(old) = self.policies.denies.remove(&id) else {
             return;
@@ -127,7 +130,7 @@ impl World {
         }
     }
 
-    /// The bindings that can matter: for one of `subjects` on one of `nodes`, with a role that has the action.
+    /// Returns the bindings of any of `subjects` on any of `nodes` whose role includes `action`.
     pub(crate) fn slice<'a>(
         &'a self,
         subjects: &'a [Subject],
@@ -138,7 +141,7 @@ impl World {
             .filter(move |entry| self.role_has(entry.binding.role, action))
     }
 
-    /// The bindings for one of `subjects` on one of `nodes`, whatever they give.
+    /// Returns the bindings of any of `subjects` on any of `nodes`, regardless of their role.
     pub(crate) fn applying<'a>(
         &'a self,
         subjects: &'a [Subject],
@@ -152,7 +155,7 @@ impl World {
             .filter_map(|id| self.policies.bindings.get(id))
     }
 
-    /// The guard-rails on one of `nodes` that are about the action.
+    /// Returns the deny policies on any of `nodes` that cover `action`.
     pub(crate) fn denies_of<'a>(
         &'a self,
         nodes: &'a [Node],
@@ -180,7 +183,7 @@ impl World {
         self.policies.denies.values().map(Arc::as_ref)
     }
 
-    /// Whether the role gives the permission. A custom role that is gone gives nothing.
+    /// Returns whether `role` grants the permission `name`. A deleted custom role grants nothing.
     #[must_use]
     pub fn role_has(&self, role: RoleRef, name: &str) -> bool {
         match role {
@@ -195,7 +198,7 @@ impl World {
         }
     }
 
-    /// The permissions that the role gives.
+    /// Returns the permissions that `role` grants.
     #[must_use]
     pub fn role_actions(&self, role: RoleRef) -> Vec<&str> {
         match role {
@@ -209,40 +212,37 @@ impl World {
         }
     }
 
-    /// Whether the cap leaves room for the action on a place with this chain.
+    /// Returns whether `cap` allows `action` on the scope whose ancestor chain is `chain`.
     pub(crate) fn within(&self, cap: &Cap, action: &str, chain: &[Node]) -> bool {
         chain.contains(&cap.node) && self.role_has(cap.role, action)
     }
 
-    /// A custom role.
     #[must_use]
     pub fn role(&self, id: RoleId) -> Option<&CustomRole> {
         self.role_entry(id).map(|entry| &entry.role)
     }
 
-    /// Every custom role, oldest first.
+    /// Returns all custom roles, oldest first.
     pub fn roles(&self) -> impl Iterator<Item = (RoleId, &CustomRole)> {
         self.policies.roles.iter().map(|(id, entry)| (*id, &entry.role))
     }
 
-    /// The custom role of that name.
     #[must_use]
     pub fn role_by_name(&self, name: &Name) -> Option<(RoleId, &CustomRole)> {
         self.roles().find(|(_, role)| &role.name == name)
     }
 
-    /// A binding.
     #[must_use]
     pub fn binding(&self, id: BindingId) -> Option<&Binding> {
         self.policies.bindings.get(&id).map(|entry| &entry.binding)
     }
 
-    /// Every binding, oldest first.
+    /// Returns all bindings, oldest first.
     pub fn bindings(&self) -> impl Iterator<Item = &Binding> {
         self.policies.bindings.values().map(|entry| &entry.binding)
     }
 
-    /// The bindings of one of these subjects, wherever they are.
+    /// Returns the bindings of any of `subjects`, in all scopes.
     pub fn bindings_of<'a>(&'a self, subjects: &'a [Subject]) -> impl Iterator<Item = &'a Binding> + 'a {
         subjects
             .iter()
@@ -252,18 +252,16 @@ impl World {
             .filter_map(|id| self.binding(*id))
     }
 
-    /// A guard-rail.
     #[must_use]
     pub fn deny(&self, id: DenyId) -> Option<&Deny> {
         self.policies.denies.get(&id).map(|entry| &entry.deny)
     }
 
-    /// Every guard-rail, oldest first.
+    /// Returns all deny policies, oldest first.
     pub fn denies(&self) -> impl Iterator<Item = &Deny> {
         self.policies.denies.values().map(|entry| &entry.deny)
     }
 
-    /// Whether there is any guard-rail at all.
     #[must_use]
     pub fn has_denies(&self) -> bool {
         !self.policies.denies.is_empty()
@@ -272,7 +270,7 @@ impl World {
 
 #[cfg(test)]
 impl World {
-    /// A binding whose condition fails while it is evaluated, which no condition that can be written does.
+    /// Adds a binding whose condition raises a Cedar evaluation error. No user-written condition can do that.
     pub(crate) fn put_erring_binding(&mut self, mut binding: Binding) {
         binding.condition = Some(crate::Condition::default());
         let id = binding.id;
@@ -287,7 +285,7 @@ impl World {
         }
     }
 
-    /// A guard-rail that fails while it is evaluated.
+    /// Adds a deny policy whose condition raises a Cedar evaluation error.
     pub(crate) fn put_erring_deny(&mut self, mut deny: Deny) {
         deny.unless = Some(crate::Condition::default());
         let id = deny.id;
@@ -304,6 +302,7 @@ impl World {
     }
 }
 
+/// Appends a clause that reads a missing context attribute to the policy `text`, so that evaluating it fails.
 #[cfg(test)]
 fn erring(text: &str, id: &str) -> Option<Policy> {
     let text = text.trim_end().trim_end_matches(';');

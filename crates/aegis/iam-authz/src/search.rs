@@ -1,6 +1,8 @@
-//! Questions the other way round: who can, what can, on which; and what a change would do to the answers.
+//! Reverse queries (who may do an action, what a subject may do, and in which scopes) and dry runs of
+//! changes.
 //!
-//! The index proposes, the decision disposes: every result has been decided, and a test compares with deciding all.
+//! The indexes only narrow down the candidates: each result is confirmed by [`decide`]. Tests compare the
+//! results with a brute-force search.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,26 +12,25 @@ use crate::{
     action, decide,
 };
 
-/// Most differences that a dry run shows.
+/// Maximum number of differences that a dry run returns.
 pub const MAX_DIFFERENCES: usize = 1000;
-/// Most questions that a dry run asks of each world.
+/// Maximum number of decisions that a dry run evaluates in each of the two worlds.
 const MAX_QUESTIONS: usize = 100_000;
+/// Workload path of a root shell on a cluster node, the break-glass identity.
 pub(crate) const ROOT_SHELL: &str = "operator/root";
 
-/// An answer that a change turns.
+/// An authorization decision that a change reverses.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Access {
-    /// Who.
     pub subject: Subject,
-    /// What.
     pub action: String,
-    /// Where.
     pub node: Node,
-    /// The answer after the change; before it was the other one.
+    /// The decision after the change; before it, the decision was the opposite.
     pub allowed: bool,
 }
 
-/// A workload is known by its certificate, whoever is looking for it.
+/// Returns `context` with the authentication method that `subject` would use, instead of that of the
+/// searching caller: a certificate for a workload, otherwise a token.
 fn as_it_would_come(subject: &Subject, context: Context) -> Context {
     let authenticated_by = match subject {
         Subject::Workload(_) => AuthenticatedBy::Certificate,
@@ -59,7 +60,7 @@ fn may(
     decide(world, &question).allowed
 }
 
-/// Users, service accounts, and the workloads that are bound somewhere.
+/// Returns all users and service accounts, the workloads that have a binding, and the root shell.
 fn everybody(world: &World) -> BTreeSet<Subject> {
     let principals = world
         .principals()
@@ -73,7 +74,8 @@ fn everybody(world: &World) -> BTreeSet<Subject> {
     principals.chain(workloads).chain(root_shell).collect()
 }
 
-/// Everybody who may do the action to the resource. Of workloads, those that are bound somewhere and the root shell.
+/// Returns the subjects that may perform the action on `resource`. Workloads are only considered if they have
+/// a binding or are the root shell.
 #[must_use]
 pub fn who_can(
     world: &World,
@@ -103,7 +105,7 @@ pub fn who_can(
         .collect()
 }
 
-/// Every action that the subject may do to the resource.
+/// Returns the actions that `subject` may perform on `resource`.
 #[must_use]
 pub fn what_can<'a>(
     world: &'a World,
@@ -118,7 +120,7 @@ pub fn what_can<'a>(
         .collect()
 }
 
-/// Every place where the subject may do the action.
+/// Returns the scopes in which `subject` may perform the action.
 #[must_use]
 pub fn on_which(world: &World, subject: &Subject, name: &str, context: Context) -> Vec<Node> {
     let Some(subjects) = world.subjects_of(subject) else {
@@ -145,8 +147,8 @@ pub fn on_which(world: &World, subject: &Subject, name: &str, context: Context) 
         .collect()
 }
 
-/// The answers that differ between the worlds before and after the changes, sorted, and whether these are all: at most
-/// [`MAX_DIFFERENCES`] are returned.
+/// Returns the sorted decisions that differ between `before` and `after`, and whether that list is complete.
+/// The search stops at [`MAX_DIFFERENCES`] results or `MAX_QUESTIONS` evaluated decisions.
 #[must_use]
 pub fn difference(
     before: &World,
@@ -187,13 +189,14 @@ pub fn difference(
     (found, true)
 }
 
-/// Whose answers, about which places, a change can turn.
+/// The scopes and subjects whose decisions a set of changes can affect.
 #[derive(Default)]
 struct Reach {
     pairs: BTreeMap<Node, BTreeSet<Subject>>,
 }
 
 impl Reach {
+    /// Marks the given subjects as affected in `node` and in all its descendants.
     fn add(&mut self, world: &World, node: Node, who: &BTreeSet<Subject>) {
         for one in world.beneath(node) {
             self.pairs.entry(one).or_default().extend(who.iter().cloned());

@@ -1,11 +1,11 @@
-//! Decides the common case without Cedar: a slice that has no condition and no forbid.
+//! Fast path that decides a request without Cedar when its policy slice has no conditions and no forbids.
 //!
-//! Every binding of a slice matches the principal, the action and the resource, so all of them permit.
+//! Every binding in a slice already matches the principal, action and resource, so each one is a permit.
 
 use crate::engine::{BREAK_GLASS, Caller, EVERYONE_SIGNED_IN, Slice, Target, Verdict};
 use crate::{AuthenticatedBy, Context, PolicyRef, Subject, action};
 
-/// Cedar's verdict on the slice, or `None` if only Cedar can tell.
+/// Returns the verdict that Cedar would reach on `slice`, or `None` if the slice needs a Cedar evaluation.
 pub(crate) fn verdict(
     caller: &Caller<'_>,
     target: &Target<'_>,

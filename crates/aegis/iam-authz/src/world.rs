@@ -1,7 +1,8 @@
-//! The entity graph: principals, groups, the hierarchy. What is bound and denied in it stands in `policies.rs`.
+//! The entity graph: principals, groups and the scope hierarchy. Roles, bindings and deny policies are in
+//! `policies.rs`.
 //!
-//! Records are shared by `Arc`, so that cloning a world for the next snapshot copies pointers only. The maps that grow
-//! with the number of users are persistent, and are not copied at all.
+//! Records are shared through `Arc`, so cloning a [`World`] for the next snapshot only copies pointers. The
+//! maps that grow with the number of users are persistent data structures and are not copied at all.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
@@ -13,50 +14,55 @@ use crate::engine;
 use crate::policies::Policies;
 use crate::{Folder, Group, Node, Organisation, Principal, PrincipalKind, Project, Subject};
 
-/// Deepest nesting of groups: a member, its group, that group's group, and so on.
+/// Maximum number of nested group levels above a member.
 pub const MAX_GROUP_DEPTH: usize = 8;
-/// Most groups that one principal may be in, directly and through others. A principal in more is denied everything.
+/// Maximum number of groups that a principal may belong to, directly or transitively. All requests of a
+/// principal above this limit are denied.
 pub const MAX_GROUPS_OF_ONE: usize = 256;
-/// Deepest nesting of folders.
+/// Maximum nesting depth of folders.
 pub const MAX_FOLDER_DEPTH: usize = 16;
 
-/// Why a change to the graph is refused.
+/// The reason why a change to the entity graph is rejected.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum GraphError {
     /// The group would contain itself.
     #[error("group `{0}` would contain itself")]
     Cycle(Name),
-    /// Nested more than [`MAX_GROUP_DEPTH`] deep, or a member would be in more than [`MAX_GROUPS_OF_ONE`].
+    /// Groups would nest deeper than [`MAX_GROUP_DEPTH`], or a member would belong to more than
+    /// [`MAX_GROUPS_OF_ONE`] groups.
     #[error(
         "group `{0}` would nest deeper than {MAX_GROUP_DEPTH} or put a member into more than {MAX_GROUPS_OF_ONE} groups"
     )]
     TooDeep(Name),
-    /// The folder would lie in itself, in nothing, or in another organisation than it is in.
+    /// The new parent is the folder itself or a descendant, does not exist, cannot hold folders, or is in
+    /// another organisation.
     #[error(
         "the folder `{0}` cannot be moved into itself, into one of its subfolders or to another organisation"
     )]
     Place(Name),
-    /// Nested more than [`MAX_FOLDER_DEPTH`] deep.
+    /// Folders would nest deeper than [`MAX_FOLDER_DEPTH`].
     #[error("the folder `{0}` would nest deeper than {MAX_FOLDER_DEPTH} folders")]
     FolderDepth(Name),
 }
 
-/// Principals, groups, the hierarchy and the bindings at one revision.
+/// A snapshot of all authorization data at one revision: principals, groups, the scope hierarchy and
+/// policies.
 #[derive(Clone, Debug, Default)]
 pub struct World {
     principals: imbl::HashMap<PrincipalId, Arc<Principal>>,
     groups: imbl::HashMap<PrincipalId, Arc<Group>>,
+    /// Reverse index of `groups`: the groups that list each subject as a direct member.
     groups_of: imbl::HashMap<Subject, BTreeSet<PrincipalId>>,
     organisations: BTreeMap<OrganisationId, Arc<Organisation>>,
     folders: BTreeMap<FolderId, Arc<Folder>>,
     projects: BTreeMap<ProjectId, Arc<Project>>,
     project_names: HashMap<Name, ProjectId>,
+    /// The compiled permission boundary of each principal that has one.
     boundaries: HashMap<PrincipalId, Arc<Policy>>,
     pub(crate) policies: Policies,
 }
 
 impl World {
-    /// A world without anything.
     #[must_use]
     pub fn new() -> Self {
         Self::default()
@@ -72,7 +78,7 @@ impl World {
         self.principals.insert(id, Arc::new(principal));
     }
 
-    /// Removes a user or a service account. Its bindings stay and bind nobody.
+    /// Removes a user or a service account. Its bindings remain but no longer match any caller.
     pub fn remove_principal(&mut self, id: PrincipalId) {
         self.principals.remove(&id);
         self.boundaries.remove(&id);
@@ -94,7 +100,6 @@ impl World {
         self.groups.insert(id, Arc::new(group));
     }
 
-    /// Removes a group.
     pub fn remove_group(&mut self, id: PrincipalId) {
         let Some(old) = self.groups.remove(&id) else {
             return;
@@ -109,11 +114,12 @@ impl World {
         }
     }
 
-    /// Whether the group may be put: no cycle, no limit broken. For the writer; a reader takes what is stored.
+    /// Checks that storing `group` would create no cycle and exceed no limit. Only writers call this; readers
+    /// accept whatever is stored.
     ///
     /// # Errors
     ///
-    /// [`GraphError`] names the group and the limit.
+    /// Returns [`GraphError::Cycle`] or [`GraphError::TooDeep`] with the group's name.
     pub fn check_group(&self, id: PrincipalId, group: &Group) -> Result<(), GraphError> {
         let mut next = self.clone();
         next.put_group(id, group.clone());
@@ -123,8 +129,8 @@ impl World {
         {
             return Err(GraphError::Cycle(group.name.clone()));
         }
-        // Only the new members, and everything below them, get more groups.
-        let is_new = |member: &&Subject| self.direct_groups(member).all(|above| above != id);
+        // Only the new members and their transitive members gain groups, so only they need checking.
+        let is_new = |member: &&Subject| self.direct_groups(member).all(|parent| parent != id);
         let mut open: Vec<&Subject> = group.members.iter().filter(is_new).collect();
         let mut seen = BTreeSet::new();
         while let Some(member) = open.pop() {
@@ -140,7 +146,8 @@ impl World {
         Ok(())
     }
 
-    /// The groups at any distance above; `None` when a limit is broken.
+    /// Returns the groups that `subject` belongs to, directly or transitively, or `None` if their depth or
+    /// number exceeds the limit.
     fn above(&self, subject: &Subject) -> Option<BTreeSet<PrincipalId>> {
         let mut found = BTreeSet::new();
         let mut layer: BTreeSet<PrincipalId> = self.groups_of.get(subject).cloned().unwrap_or_default();
@@ -168,7 +175,8 @@ impl World {
         layer.is_subset(&found).then_some(found)
     }
 
-    /// The subject and every group above it; `None` when it does not exist or is in too many groups.
+    /// Returns `subject` followed by all groups that it belongs to, or `None` if it does not exist or exceeds
+    /// a group limit.
     #[must_use]
     pub fn subjects_of(&self, subject: &Subject) -> Option<Vec<Subject>> {
         let exists = match subject {
@@ -198,7 +206,6 @@ impl World {
         self.organisations.insert(id, Arc::new(organisation));
     }
 
-    /// Removes an organisation.
     pub fn remove_organisation(&mut self, id: OrganisationId) {
         self.organisations.remove(&id);
     }
@@ -208,11 +215,12 @@ impl World {
         self.folders.insert(id, Arc::new(folder));
     }
 
-    /// Whether the folder may be put there: no cycle, not too deep, in its organisation. For the writer.
+    /// Checks that `folder` may be stored under its parent: it must create no cycle, stay within the depth
+    /// limit and stay in its organisation. Only writers call this.
     ///
     /// # Errors
     ///
-    /// [`GraphError`] names the folder and the limit.
+    /// Returns [`GraphError::Place`] or [`GraphError::FolderDepth`] with the folder's name.
     pub fn check_folder(&self, id: FolderId, folder: &Folder) -> Result<(), GraphError> {
         let wrong = || GraphError::Place(folder.name.clone());
         if !matches!(folder.parent, Node::Organisation(_) | Node::Folder(_)) {
@@ -227,7 +235,7 @@ impl World {
         {
             return Err(wrong());
         }
-        // What lies beneath moves along and must stay within the limit too.
+        // Subfolders move with the folder and must stay within the depth limit too.
         let above = chain
             .iter()
             .filter(|node| matches!(node, Node::Folder(_)))
@@ -242,7 +250,6 @@ impl World {
         Ok(())
     }
 
-    /// Removes a folder.
     pub fn remove_folder(&mut self, id: FolderId) {
         self.folders.remove(&id);
     }
@@ -254,7 +261,6 @@ impl World {
         self.projects.insert(id, Arc::new(project));
     }
 
-    /// Removes a project.
     pub fn remove_project(&mut self, id: ProjectId) {
         if let Some(old) = self.projects.remove(&id)
             && self.project_names.get(&old.name) == Some(&id)
@@ -263,11 +269,14 @@ impl World {
         }
     }
 
-    /// The place and everything above it, lowest first; `None` when the place does not exist.
+    /// Returns `node` followed by its ancestors up to the root, or `None` if `node` or an ancestor does not
+    /// exist.
     #[must_use]
     pub fn chain(&self, node: Node) -> Option<Vec<Node>> {
         let mut chain = vec![node];
         let mut at = node;
+        // The longest valid chain is a project, `MAX_FOLDER_DEPTH` folders, an organisation and the root. The
+        // bound also ends the loop if the stored folders form a cycle.
         for _ in 0..MAX_FOLDER_DEPTH + 3 {
             let next = match at {
                 Node::Root => return Some(chain),
@@ -286,79 +295,74 @@ impl World {
         None
     }
 
-    /// A user or a service account.
+    /// Returns the user or service account with this ID.
     #[must_use]
     pub fn principal(&self, id: PrincipalId) -> Option<&Principal> {
         self.principals.get(&id).map(Arc::as_ref)
     }
 
-    /// Every user and service account, in no order.
+    /// Returns all users and service accounts, in arbitrary order.
     pub fn principals(&self) -> impl Iterator<Item = (PrincipalId, &Principal)> {
         self.principals
             .iter()
             .map(|(id, principal)| (*id, principal.as_ref()))
     }
 
-    /// A group.
     #[must_use]
     pub fn group(&self, id: PrincipalId) -> Option<&Group> {
         self.groups.get(&id).map(Arc::as_ref)
     }
 
-    /// Every group, in no order.
+    /// Returns all groups, in arbitrary order.
     pub fn groups(&self) -> impl Iterator<Item = (PrincipalId, &Group)> {
         self.groups.iter().map(|(id, group)| (*id, group.as_ref()))
     }
 
-    /// An organisation.
     #[must_use]
     pub fn organisation(&self, id: OrganisationId) -> Option<&Organisation> {
         self.organisations.get(&id).map(Arc::as_ref)
     }
 
-    /// Every organisation, oldest first.
+    /// Returns all organisations, oldest first.
     pub fn organisations(&self) -> impl Iterator<Item = (OrganisationId, &Organisation)> {
         self.organisations
             .iter()
             .map(|(id, organisation)| (*id, organisation.as_ref()))
     }
 
-    /// A project.
     #[must_use]
     pub fn project(&self, id: ProjectId) -> Option<&Project> {
         self.projects.get(&id).map(Arc::as_ref)
     }
 
-    /// The project of that name.
     #[must_use]
     pub fn project_by_name(&self, name: &Name) -> Option<(ProjectId, &Project)> {
         let id = *self.project_names.get(name)?;
         Some((id, self.project(id)?))
     }
 
-    /// Every project, oldest first.
+    /// Returns all projects, oldest first.
     pub fn projects(&self) -> impl Iterator<Item = (ProjectId, &Project)> {
         self.projects.iter().map(|(id, project)| (*id, project.as_ref()))
     }
 
-    /// A folder.
     #[must_use]
     pub fn folder(&self, id: FolderId) -> Option<&Folder> {
         self.folders.get(&id).map(Arc::as_ref)
     }
 
-    /// Every folder, oldest first.
+    /// Returns all folders, oldest first.
     pub fn folders(&self) -> impl Iterator<Item = (FolderId, &Folder)> {
         self.folders.iter().map(|(id, folder)| (*id, folder.as_ref()))
     }
 
-    /// The place that it lies in; `None` for the root and for what does not exist.
+    /// Returns the parent scope, or `None` if `node` is the root or does not exist.
     #[must_use]
     pub fn parent(&self, node: Node) -> Option<Node> {
         self.chain(node)?.get(1).copied()
     }
 
-    /// Every place: the root, organisations, folders, projects.
+    /// Returns all scopes: the root, then organisations, folders and projects.
     pub fn nodes(&self) -> impl Iterator<Item = Node> + '_ {
         let organisations = self.organisations.keys().copied().map(Node::Organisation);
         let folders = self.folders.keys().copied().map(Node::Folder);
@@ -369,14 +373,16 @@ impl World {
             .chain(projects)
     }
 
-    /// The place and everything beneath it. It walks the whole hierarchy: for changes and searches, not for decisions.
+    /// Returns `node` and all its descendants. This scans the whole hierarchy, so it suits changes and
+    /// searches but not decisions.
     #[must_use]
     pub fn beneath(&self, node: Node) -> Vec<Node> {
         let is_beneath = |one: &Node| self.chain(*one).is_some_and(|chain| chain.contains(&node));
         self.nodes().filter(is_beneath).collect()
     }
 
-    /// The users, service accounts and workloads that are the subject or in it, at any distance.
+    /// Returns the users, service accounts and workloads in a group, including nested groups. For any other
+    /// subject, returns the subject itself.
     #[must_use]
     pub fn members_of(&self, subject: &Subject) -> BTreeSet<Subject> {
         let mut found = BTreeSet::new();
@@ -399,13 +405,12 @@ impl World {
         found
     }
 
-    /// The groups that list the subject as a member, whether or not it exists.
+    /// Returns the groups that list `subject` as a direct member, whether or not the subject exists.
     pub fn direct_groups<'a>(&'a self, subject: &Subject) -> impl Iterator<Item = PrincipalId> + use<'a> {
         self.groups_of.get(subject).into_iter().flatten().copied()
     }
 }
 
-/// A principal as a subject.
 pub(crate) const fn subject_of(principal: &Principal, id: PrincipalId) -> Subject {
     match principal.kind {
         PrincipalKind::User => Subject::User(id),

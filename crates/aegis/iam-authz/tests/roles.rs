@@ -1,5 +1,5 @@
-//! The whole of role x place x action as a picture. `UPDATE_EXPECT=1 cargo test -p iam-authz` redraws it; read the
-//! difference before committing it.
+//! Snapshot test of the access matrix for every role, scope and action. Regenerate it with `UPDATE_EXPECT=1
+//! cargo test -p iam-authz`, and review the diff before committing.
 
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "tests")]
 
@@ -17,10 +17,11 @@ const ORGANISATION: OrganisationId = OrganisationId::from_uuid(Uuid::from_u128(1
 const PROJECT: ProjectId = ProjectId::from_uuid(Uuid::from_u128(2));
 const OTHER: ProjectId = ProjectId::from_uuid(Uuid::from_u128(3));
 
-/// Name, what is bound to it, whether it is disabled.
+/// A column of the matrix: the user's name, the user's binding, and whether the user is disabled.
 type Column = (String, Option<(Role, Node)>, bool);
 
-/// One user per role and place, one bound in another project, one without anything, one disabled.
+/// Builds a world with one user per role and scope, plus a user bound in another project, an unbound user and
+/// a disabled user.
 fn world() -> (World, Vec<(String, Subject)>) {
     let mut world = World::new();
     world.put_organisation(

@@ -1,32 +1,33 @@
-//! Which keyspaces a caller reaches, by its certificate. kvproto carries no token: this is all there is.
+//! Maps a caller's certificate identity to the keyspaces that it may access. kvproto requests carry no token,
+//! so the certificate is the only basis for authorization.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::keys::{DEFAULT, IAM, KeyspaceId, METRICS};
 
-/// Identities that reach everything: the database's own, and the operator's break-glass.
+/// Identities with access to everything: FlareDB's own services and the operator's break-glass identity.
 const UNLIMITED: [&str; 3] = ["service/flaredb", "service/flaredb-pd", "operator/root"];
-/// Who reaches the reserved keyspaces, and what else besides what the configuration grants.
+/// The reserved keyspaces, each with the service that may access it in addition to its configured grants.
 const RESERVED: [(&str, KeyspaceId); 2] = [("service/aegis", IAM), ("service/metrics", METRICS)];
 
-/// What one caller reaches.
+/// The keyspaces that a caller may access.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Access {
     /// Every keyspace, and the gaps between them.
     All,
-    /// These keyspaces.
+    /// Only the listed keyspaces.
     Some(BTreeSet<KeyspaceId>),
 }
 
 /// Why a certificate selects no keyspace for an API V1 client.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum NoV1Keyspace {
-    /// It has access to none.
+    /// The certificate has access to no keyspace.
     #[error(
         "this certificate has no access to any database; it may be revoked, so get a new one with `hearth db credentials`"
     )]
     NoAccess,
-    /// It has access to several.
+    /// The certificate has access to several keyspaces, and `DEFAULT` is not among them.
     #[error(
         "this certificate has access to several databases, and an API V1 client cannot choose one; use a certificate from \
          `hearth db credentials`"
@@ -34,19 +35,20 @@ pub enum NoV1Keyspace {
     Ambiguous,
 }
 
-/// Grants of the configuration: keyspaces by identity path (`tenant/acme`). The reserved keyspaces cannot be granted.
+/// The configured grants: keyspaces by identity path, such as `tenant/acme`. Reserved keyspaces cannot be
+/// granted.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Grants(BTreeMap<String, BTreeSet<KeyspaceId>>);
 
 impl Grants {
-    /// Adds a grant; those of the reserved keyspaces are left out.
+    /// Grants `identity` access to `keyspace`. A grant of a reserved keyspace is ignored.
     pub fn add(&mut self, identity: &str, keyspace: KeyspaceId) {
         if RESERVED.iter().all(|(_, reserved)| *reserved != keyspace) {
             self.0.entry(identity.to_owned()).or_default().insert(keyspace);
         }
     }
 
-    /// What the holder of a certificate reaches.
+    /// Returns the access of the certificate whose identity is `path`.
     pub fn of_identity(&self, path: &str) -> Access {
         if UNLIMITED.contains(&path) {
             return Access::All;
@@ -57,14 +59,14 @@ impl Grants {
         Access::Some(reached)
     }
 
-    /// What plain text from this machine reaches, where that is switched on.
+    /// Returns the access of local plaintext connections, if the server accepts them.
     pub fn of_plaintext() -> Access {
         Access::Some(BTreeSet::from([DEFAULT]))
     }
 }
 
 impl Access {
-    /// Whether the keyspace is reached; `None`: a part of the key space that belongs to no keyspace.
+    /// Returns whether `keyspace` may be accessed. `None` stands for the key ranges outside all keyspaces.
     pub fn reaches(&self, keyspace: Option<KeyspaceId>) -> bool {
         match (self, keyspace) {
             (Access::All, _) => true,
@@ -73,7 +75,8 @@ impl Access {
         }
     }
 
-    /// The keyspace of an API V1 client, which cannot name one: `DEFAULT` if it has access to that, else its only one.
+    /// Returns the keyspace for an API V1 client, which cannot select one: `DEFAULT` if it is accessible,
+    /// otherwise the client's only keyspace.
     pub fn v1_keyspace(&self) -> Result<KeyspaceId, NoV1Keyspace> {
         match self {
             Access::Some(reached) if !reached.contains(&DEFAULT) => match reached.first() {

@@ -1,4 +1,5 @@
-//! How each kind of client writes region boundaries, and the keys by which it looks up regions.
+//! Converts region boundaries and region lookup keys between the stored form and the form that each kind of
+//! client uses.
 //!
 //! | client | the key `k` of keyspace 7 | the keyspace's own boundaries |
 //! |---|---|---|
@@ -6,7 +7,7 @@
 //! | API V1, transactional | `encode("k")` | empty |
 //! | API V1, raw | `k` | empty |
 //!
-//! Every byte string is a raw V1 key, so a key does not tell which of them sent it.
+//! Any byte string is a valid raw V1 key, so the kind of client cannot be inferred from a key.
 
 use bytes::Bytes;
 
@@ -16,14 +17,14 @@ use crate::region::Region;
 /// A client's view of the key space.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Codec {
-    /// API V1: one half of one keyspace is all there is.
+    /// API V1: the client sees only the raw or only the transactional range of one keyspace.
     V1(Mode, KeyspaceId),
     /// API V2: keys carry their mode and keyspace.
     V2,
 }
 
 impl Codec {
-    /// The stored form of a key in a region lookup.
+    /// Converts the key of a region lookup to its stored form.
     pub fn decode_key(self, key: &[u8]) -> Result<Bytes, KeyError> {
         Ok(match self {
             Codec::V1(Mode::Raw, id) => keys::prefixed(Mode::Raw, id, key),
@@ -32,7 +33,7 @@ impl Codec {
         })
     }
 
-    /// The stored form of the exclusive end of a range, which may be open.
+    /// Converts the exclusive end of a range to its stored form. An empty `end` means unbounded.
     pub fn decode_end(self, end: &[u8]) -> Result<Bytes, KeyError> {
         match self {
             Codec::V1(mode, id) if end.is_empty() => Ok(keys::bounds(mode, id).1),
@@ -40,7 +41,8 @@ impl Codec {
         }
     }
 
-    /// The start and the end of a region. `None`: the region is outside this view.
+    /// Returns a region's start and end as the client sees them, or `None` if the region is outside the
+    /// client's view.
     pub fn boundaries(self, region: &Region) -> Option<(Bytes, Bytes)> {
         let Codec::V1(mode, id) = self else {
             return Some((
@@ -73,9 +75,10 @@ mod tests {
     proptest! {
         /// A client that compares its key with the boundaries finds the region that stores the key.
         #[test]
-        fn v1_boundaries_agree_with_stored_keys(key in key(), at in key(), raw in any::<bool>()) {
-            prop_assume!(!at.is_empty());
-            let (mode, id) = (if raw { Mode::Raw } else { Mode::Txn }, KeyspaceId(7));
+        fn v1_boundaries_agree_with_stored_keys(key in key(), split_key in key(), raw in any::<bool>()) {
+            prop_assume!(!split_key.is_empty());
+            let mode = if raw { Mode::Raw } else { Mode::Txn };
+            let id = KeyspaceId(7);
             let codec = Codec::V1(mode, id);
             let sent = if raw { Bytes::from(key.clone()) } else { keys::encode(&key) };
             let stored = codec.decode_key(&sent).unwrap();
@@ -86,11 +89,11 @@ mod tests {
             let whole = Region { id: 1, start, end, ..Region::default() };
             prop_assert_eq!(codec.boundaries(&whole), Some((Bytes::new(), Bytes::new())));
             prop_assert_eq!(Codec::V1(mode, KeyspaceId(8)).boundaries(&whole), None);
-            let (low, high) = whole.split(&keys::prefixed(mode, id, &at), 2).unwrap();
+            let (low, high) = whole.split(&keys::prefixed(mode, id, &split_key), 2).unwrap();
             for region in [low, high] {
                 let (start, end) = codec.boundaries(&region).unwrap();
-                let seen = Region { start, end, ..Region::default() };
-                prop_assert_eq!(seen.contains(&sent), region.contains(&stored));
+                let client_view = Region { start, end, ..Region::default() };
+                prop_assert_eq!(client_view.contains(&sent), region.contains(&stored));
             }
         }
     }

@@ -1,7 +1,8 @@
-//! Who waits for whose lock: whoever closes a circle is told so, instead of waiting until somebody's patience ends.
+//! Deadlock detection with a wait-for graph. The transaction that would close a cycle gets an error instead
+//! of waiting for a timeout.
 //!
-//! A store holds a request for a second at most, and then the client comes again. So a wait is a fact for a while after each
-//! request, and forgotten when nobody says it again.
+//! A store blocks a lock request for at most a second, after which the client retries. Each request refreshes
+//! its edge in the graph, and an edge that is not refreshed expires.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -9,19 +10,19 @@ use bytes::Bytes;
 
 use crate::keys;
 
-/// A client that waits asks again within this time.
+/// Lifetime of a wait-for edge. A client that is still waiting retries within this time.
 pub const REMEMBERED_MS: u64 = 3_000;
-/// Waits remembered; beyond that no new ones are, and those circles end when patience does.
+/// Maximum number of edges. Further waits are not recorded, so their deadlocks end only by timeout.
 const MAX_WAITS: usize = 65_536;
 
-/// One transaction waits for another one.
+/// An edge of the wait-for graph: one transaction waits for another's lock.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Wait {
-    /// Who waits.
+    /// The start timestamp of the waiting transaction.
     pub waiter: u64,
-    /// For whom.
+    /// The start timestamp of the transaction that holds the lock.
     pub holder: u64,
-    /// Where.
+    /// The locked key.
     pub key: Bytes,
 }
 
@@ -31,15 +32,16 @@ struct Fact {
     until_ms: u64,
 }
 
-/// All that wait.
+/// The graph of which transactions wait for which.
 #[derive(Clone, Debug, Default)]
 pub struct Waits {
+    /// Edges by waiter, then by holder.
     of: BTreeMap<u64, BTreeMap<u64, Fact>>,
     count: usize,
 }
 
 impl Waits {
-    /// Notes a wait, unless it closes a circle: then that is returned, beginning with it.
+    /// Records `wait`, unless it would close a cycle. In that case, returns the cycle, starting with `wait`.
     pub fn add(&mut self, wait: Wait, now_ms: u64) -> Option<Vec<Wait>> {
         if let Some(mut circle) = self.path(&wait, now_ms) {
             circle.insert(0, wait);
@@ -59,7 +61,7 @@ impl Waits {
         None
     }
 
-    /// It has what it waited for, or gave up.
+    /// Removes the edges of a transaction that has acquired its lock or given up.
     pub fn over(&mut self, waiter: u64) {
         self.count -= self.of.remove(&waiter).map_or(0, |facts| facts.len());
     }
@@ -72,14 +74,15 @@ impl Waits {
         self.count = self.of.values().map(BTreeMap::len).sum();
     }
 
-    /// How the holder waits, over others, for the waiter. Only waits in the same keyspace count: clients choose their
-    /// timestamps, so those of another keyspace could otherwise abort these transactions and learn their keys.
+    /// Finds a chain of waits from the new wait's holder back to its waiter. Only waits in the same keyspace
+    /// count: clients choose their own timestamps, so a client of another keyspace could otherwise abort
+    /// these transactions and learn their keys.
     fn path(&self, closing: &Wait, now_ms: u64) -> Option<Vec<Wait>> {
         let from = closing.holder;
         let to = closing.waiter;
         let keyspace = |key: &[u8]| keys::keyspace_of(key).ok();
         let counts = |fact: &Fact| fact.until_ms > now_ms && keyspace(&fact.key) == keyspace(&closing.key);
-        // Each transaction with the one that waits for it.
+        // For each visited transaction, the edge through which the search reached it.
         let mut reached: BTreeMap<u64, Wait> = BTreeMap::new();
         let mut seen = BTreeSet::from([from]);
         let mut next = vec![from];
@@ -143,7 +146,7 @@ mod tests {
         assert_eq!(circle, expected);
         waits.over(3);
         assert_eq!(waits.add(wait(5, 1), 10), None);
-        // Nobody has said it again.
+        // The edge from 5 to 1 expires unless it is refreshed.
         assert!(waits.add(wait(1, 5), 10).is_some());
         assert_eq!(waits.add(wait(1, 5), REMEMBERED_MS + 10), None);
     }
@@ -161,21 +164,22 @@ mod tests {
     }
 
     proptest! {
-        /// What is remembered never holds a circle, and a wait is refused only for one.
+        /// The graph stays acyclic, and a wait is rejected only if it would close a cycle.
         #[test]
-        fn no_circle_stays(waits in proptest::collection::vec((0u64..8, 0u64..8), 1..60)) {
-            let mut all = Waits::default();
-            let mut noted: BTreeSet<(u64, u64)> = BTreeSet::new();
+        fn graph_stays_acyclic(waits in proptest::collection::vec((0u64..8, 0u64..8), 1..60)) {
+            let mut graph = Waits::default();
+            let mut edges: BTreeSet<(u64, u64)> = BTreeSet::new();
             for (waiter, holder) in waits.into_iter().filter(|(a, b)| a != b) {
-                let mut reached = BTreeSet::from([holder]);
+                let mut reachable = BTreeSet::from([holder]);
                 for _ in 0..8 {
-                    let more: Vec<u64> = noted.iter().filter(|(a, _)| reached.contains(a)).map(|(_, b)| *b).collect();
-                    reached.extend(more);
+                    let successors: Vec<u64> =
+                        edges.iter().filter(|(a, _)| reachable.contains(a)).map(|(_, b)| *b).collect();
+                    reachable.extend(successors);
                 }
-                let circle = all.add(wait(waiter, holder), 0);
-                prop_assert_eq!(circle.is_some(), reached.contains(&waiter));
-                if circle.is_none() {
-                    noted.insert((waiter, holder));
+                let cycle = graph.add(wait(waiter, holder), 0);
+                prop_assert_eq!(cycle.is_some(), reachable.contains(&waiter));
+                if cycle.is_none() {
+                    edges.insert((waiter, holder));
                 }
             }
         }

@@ -1,4 +1,4 @@
-//! What the rules for regions refuse when their input is incomplete or outdated.
+//! Tests of the safety checks in region, merge and safe point logic when their input is incomplete or stale.
 
 use bytes::Bytes;
 
@@ -13,7 +13,7 @@ const EPOCH: Epoch = Epoch {
     version: 5,
 };
 
-/// The transactional keys of `DEFAULT` in three regions, with the IDs 1 to 3.
+/// Splits the transactional range of `DEFAULT` into three regions with IDs 1 to 3.
 fn thirds() -> [Region; 3] {
     let (start, end) = bounds(Mode::Txn, DEFAULT);
     let borders = [start, Bytes::from("x\0\0\0g"), Bytes::from("x\0\0\0p"), end];
@@ -55,7 +55,7 @@ fn an_unknown_region_anywhere_in_a_keyspace_stops_collection() {
         assert_eq!(collectable(&map_of(&known), DEFAULT, |_| 9), 0, "{known:?}");
     }
 
-    // Some neighbors still touch, so every pair has to be checked.
+    // A gap must be found even when the other neighbouring regions are contiguous.
     let [_, middle, _] = thirds();
     let (low, high) = middle.split(b"x\0\0\0k", 4).unwrap();
     for half in [low, high] {

@@ -1,46 +1,47 @@
-//! Keys as the clients of API version 2 make them: a mode byte, three bytes of keyspace id, then what the user wrote.
+//! The key format of API V2: a mode byte, a three-byte keyspace ID, then the user's key.
 //!
-//! Where kvproto wants keys in order of their *encoded* form (region borders, and the keys of the versioned column
-//! families), they go through [`encode`]: groups of eight bytes, each followed by a byte that says how many are
-//! padding. The order of encoded keys is that of the keys, and no encoded key is a prefix of another one.
+//! Region boundaries and the keys of the versioned column families use kvproto's memory-comparable form
+//! ([`encode`]): groups of eight bytes, each followed by a marker that gives the number of padding bytes. The
+//! encoding preserves order, and no encoded key is a prefix of another.
 
 use bytes::Bytes;
 
-/// Bytes before the user's key.
+/// Length of the mode byte and keyspace ID that precede the user's key.
 pub const PREFIX_BYTES: usize = 4;
-/// Longest key of a user, bytes: what the engine takes when every eight bytes have become nine, with room for the
-/// timestamp.
+/// Maximum length of a user's key. It must fit the engine's limit after encoding, which turns eight bytes
+/// into nine, and after appending a timestamp.
 pub const MAX_USER_KEY_BYTES: usize = 32 << 10;
-/// The largest keyspace id: three bytes, and the one after it must exist as a border.
+/// The largest keyspace ID. The following ID must also fit in three bytes, because it forms the keyspace's
+/// end boundary.
 pub const MAX_KEYSPACE_ID: u32 = 0x00FF_FFFE;
 
 const GROUP: usize = 8;
+/// The marker after a full group. Each padding byte lowers it by one.
 const MARKER: u8 = 0xFF;
 
-/// A keyspace's number.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct KeyspaceId(pub u32);
 
-/// The keyspace that clients use when they name none.
+/// The keyspace of clients that do not select one.
 pub const DEFAULT: KeyspaceId = KeyspaceId(0);
-/// Aegis's.
+/// The keyspace reserved for Aegis.
 pub const IAM: KeyspaceId = KeyspaceId(1);
-/// The platform's metrics.
+/// The keyspace reserved for the platform's metrics.
 pub const METRICS: KeyspaceId = KeyspaceId(2);
-/// Keyspaces that exist from the beginning, by name.
+/// The keyspaces that every cluster starts with, by name.
 pub const BUILT_IN: [(&str, KeyspaceId); 3] = [("DEFAULT", DEFAULT), ("iam", IAM), ("metrics", METRICS)];
 
-/// How a key's values are kept.
+/// How values are stored. Each keyspace has a separate key range for each mode.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Mode {
-    /// One value, without versions.
+    /// A single unversioned value per key.
     Raw,
-    /// Versions, written by transactions.
+    /// Multiple versions per key, written by transactions.
     Txn,
 }
 
 impl Mode {
-    /// The byte that keys of this mode begin with.
+    /// Returns the first byte of keys in this mode.
     pub const fn byte(self) -> u8 {
         match self {
             Mode::Raw => b'r',
@@ -49,27 +50,27 @@ impl Mode {
     }
 }
 
-/// A key that cannot be used.
+/// The reason why a key is invalid.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum KeyError {
-    /// No mode byte and keyspace id.
+    /// The key does not start with a valid mode byte and keyspace ID.
     #[error("the key does not begin with a mode byte (`r` or `x`) and a keyspace id; use API version 2")]
     NoKeyspace,
-    /// Too long.
+    /// The user's key has this length, which exceeds [`MAX_USER_KEY_BYTES`].
     #[error("the key has {0} bytes, the limit is {MAX_USER_KEY_BYTES}")]
     TooLong(usize),
-    /// Not an encoded key.
+    /// The key is not in memory-comparable form.
     #[error("the key is not memory-comparably encoded; use API version 2")]
     Encoding,
 }
 
-/// First key of a keyspace's half.
+/// Returns the prefix of a keyspace's keys in `mode`, which is also the first such key.
 pub fn prefix(mode: Mode, id: KeyspaceId) -> [u8; PREFIX_BYTES] {
     let [_, a, b, c] = id.0.to_be_bytes();
     [mode.byte(), a, b, c]
 }
 
-/// First key of a keyspace's half, and the first key behind it.
+/// Returns the inclusive start and exclusive end of a keyspace's range for `mode`.
 pub fn bounds(mode: Mode, id: KeyspaceId) -> (Bytes, Bytes) {
     let end = prefix(mode, KeyspaceId(id.0 + 1));
     (
@@ -78,7 +79,7 @@ pub fn bounds(mode: Mode, id: KeyspaceId) -> (Bytes, Bytes) {
     )
 }
 
-/// Which keyspace a key lies in.
+/// Validates a stored key and returns its mode and keyspace.
 pub fn keyspace_of(key: &[u8]) -> Result<(Mode, KeyspaceId), KeyError> {
     let (&[mode, a, b, c], user) = key.split_first_chunk().ok_or(KeyError::NoKeyspace)?;
     let mode = match mode {
@@ -96,12 +97,12 @@ pub fn keyspace_of(key: &[u8]) -> Result<(Mode, KeyspaceId), KeyError> {
     Ok((mode, KeyspaceId(id)))
 }
 
-/// A user's key as it is stored.
+/// Returns the stored form of a user's key.
 pub fn prefixed(mode: Mode, id: KeyspaceId, key: &[u8]) -> Bytes {
     [prefix(mode, id).as_slice(), key].concat().into()
 }
 
-/// The exclusive end of a user's range as it is stored. An empty one is the end of the keyspace.
+/// Returns the stored form of a range's exclusive end. An empty `end` means the end of the keyspace.
 pub fn prefixed_end(mode: Mode, id: KeyspaceId, end: &[u8]) -> Bytes {
     if end.is_empty() {
         bounds(mode, id).1
@@ -110,7 +111,7 @@ pub fn prefixed_end(mode: Mode, id: KeyspaceId, end: &[u8]) -> Bytes {
     }
 }
 
-/// The exclusive end of the range of all keys with this prefix. Empty: the range has no end.
+/// Returns the exclusive end of the range of keys that start with `prefix`. An empty result means unbounded.
 pub fn prefix_end(prefix: &[u8]) -> Bytes {
     let mut end = prefix.to_vec();
     while let Some(last) = end.pop() {
@@ -122,7 +123,7 @@ pub fn prefix_end(prefix: &[u8]) -> Bytes {
     end.into()
 }
 
-/// The key in its memory-comparable form.
+/// Encodes a key in memory-comparable form.
 pub fn encode(key: &[u8]) -> Bytes {
     let mut out = Vec::with_capacity((key.len() / GROUP + 1) * (GROUP + 1));
     let mut groups = key.chunks_exact(GROUP);
@@ -138,7 +139,7 @@ pub fn encode(key: &[u8]) -> Bytes {
     out.into()
 }
 
-/// The key of an encoded one, and what follows it.
+/// Decodes a memory-comparable key and returns it with the remaining bytes.
 pub fn decode(encoded: &[u8]) -> Result<(Bytes, &[u8]), KeyError> {
     let mut key = Vec::with_capacity(encoded.len());
     let mut rest = encoded;
@@ -163,12 +164,12 @@ pub fn decode(encoded: &[u8]) -> Result<(Bytes, &[u8]), KeyError> {
     }
 }
 
-/// A region's border as kvproto has it: encoded, but for the ends of the key space, which stay empty.
+/// Encodes a region boundary for kvproto. The empty boundaries at both ends of the key space stay empty.
 pub fn encode_border(key: &[u8]) -> Bytes {
     if key.is_empty() { Bytes::new() } else { encode(key) }
 }
 
-/// The reverse of [`encode_border`].
+/// The inverse of [`encode_border`].
 pub fn decode_border(encoded: &[u8]) -> Result<Bytes, KeyError> {
     if encoded.is_empty() {
         return Ok(Bytes::new());
@@ -208,7 +209,7 @@ mod tests {
 
     #[test]
     fn encoding_is_that_of_the_published_format() {
-        // Examples of the format's own description.
+        // These examples are from the format's documentation.
         let table: [(&[u8], &[u8]); 4] = [
             (b"", &[0, 0, 0, 0, 0, 0, 0, 0, 247]),
             (&[1, 2, 3], &[1, 2, 3, 0, 0, 0, 0, 0, 250]),
@@ -228,14 +229,14 @@ mod tests {
 
     proptest! {
         #[test]
-        fn encoding_keeps_order_and_comes_back(
+        fn encoding_preserves_order_and_round_trips(
             a in proptest::collection::vec(0u8..4, 0..20),
             b in proptest::collection::vec(0u8..4, 0..20),
         ) {
             prop_assert_eq!(a.cmp(&b), encode(&a).cmp(&encode(&b)));
             let with_rest = [encode(&a).as_ref(), b"rest"].concat();
-            let (back, rest) = decode(&with_rest).unwrap();
-            prop_assert_eq!((back.as_ref(), rest), (a.as_slice(), b"rest".as_slice()));
+            let (decoded, rest) = decode(&with_rest).unwrap();
+            prop_assert_eq!((decoded.as_ref(), rest), (a.as_slice(), b"rest".as_slice()));
         }
     }
 }

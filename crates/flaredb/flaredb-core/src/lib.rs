@@ -1,17 +1,22 @@
-//! FlareDB's rules, pure: keys and keyspaces, regions and their epochs, raw values, timestamps, transactions.
+//! FlareDB's core logic, free of I/O: keys and keyspaces, regions and their epochs, raw values, timestamps
+//! and transactions.
 //!
-//! What it deliberately does not know: Raft, engines, sockets, clocks, kvproto's messages. Time and randomness are
-//! inputs; what is stored is reached through [`txn::Reader`] and comes back as [`txn::Change`]s.
+//! The crate does not know about Raft, storage engines, sockets, clocks or kvproto messages. Time and
+//! randomness are inputs. Stored data is read through [`txn::Reader`], and writes are returned as
+//! [`txn::Change`]s.
 //!
-//! Entry points: [`keys`], [`codec`], [`region::Region`], [`region::layout`], [`merge`], [`raw`], [`tso::Oracle`], [`txn`].
+//! Entry points: [`keys`], [`codec`], [`region::Region`], [`region::layout`], [`merge`], [`raw`],
+//! [`tso::Oracle`], [`txn`].
 //!
 //! Invariants:
-//! 1. Regions cover the key space exactly once, and no region lies in two keyspaces ([`region::layout`],
-//!    [`region::Region::split`], [`merge`]).
-//! 2. Every change of a region's borders raises its version, every change of its replicas its conf_ver.
-//! 3. Timestamps strictly rise, whoever hands them out, as long as windows are kept before they are used
-//!    ([`tso::Oracle`]).
-//! 4. What a command does to a store depends on the store's content and on the command only: replicas apply it alike.
+//! 1. Regions cover the key space without gaps or overlaps, and no region spans two keyspaces
+//!    ([`region::layout`], [`region::Region::split`], [`merge`]).
+//! 2. Every change of a region's boundaries increments its `version`, and every change of its replicas
+//!    increments its `conf_ver`.
+//! 3. Timestamps increase strictly, even across leader changes, provided that each window is persisted before
+//!    it is used ([`tso::Oracle`]).
+//! 4. The effect of a command depends only on the command and the store's content, so all replicas apply it
+//!    identically.
 
 pub mod access;
 pub mod codec;

@@ -1,4 +1,8 @@
-//! The region map: what the placement driver knows of all regions, from the reports of their leaders.
+//! The region map: the placement driver's view of all regions, built from the reports of their leaders.
+//!
+//! Reports can arrive late or out of order. Epochs and Raft terms decide which one is newer, so a stale
+//! report never replaces a newer state. The map can have gaps, for example until both halves of a split have
+//! reported.
 
 use std::collections::BTreeMap;
 
@@ -7,44 +11,44 @@ use bytes::Bytes;
 use crate::keys::{self, KeyspaceId, Mode};
 use crate::region::{Epoch, Region};
 
-/// A region and who leads it.
+/// A region with its leader and statistics.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Entry {
-    /// The region.
     pub region: Region,
-    /// The store that leads it, as reported last; 0: nobody reported yet.
+    /// The leader's store ID as last reported, or 0 before the first report.
     pub leader: u64,
-    /// The term of that report.
+    /// The Raft term of the last report.
     pub term: u64,
-    /// Its keys, about.
+    /// Approximate number of keys.
     pub keys: u64,
-    /// Its size, bytes, about.
+    /// Approximate size in bytes.
     pub bytes: u64,
-    /// Whether both were measured; if not, they say nothing.
+    /// Whether the leader has measured `keys` and `bytes`. If not, they are unreliable.
     pub measured: bool,
-    /// Requests a second, of late.
+    /// Recent requests per second.
     pub load: u64,
-    /// Since when it has had these borders, and since when this leader: milliseconds of whoever reports. Kept from earlier reports.
+    /// When the region's boundaries last changed, in milliseconds on the caller's clock. Carried over from
+    /// earlier reports.
     pub since_ms: u64,
-    /// See `since_ms`.
+    /// When the leader last changed, on the same clock. Carried over from earlier reports.
     pub led_since_ms: u64,
 }
 
-/// What a report brought.
+/// The effect of a leader's report on the map.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Report {
-    /// It is older than what is known.
+    /// The report is older than the map's state and is ignored.
     Stale,
-    /// Nothing that has to be kept; who leads may have changed.
+    /// The region is unchanged and need not be persisted. Its leader may have changed.
     Known,
-    /// The region is new, or changed: it has to be kept, and these are no more.
+    /// The region is new or changed and must be persisted.
     Changed {
-        /// Regions whose keys now belong to it.
+        /// IDs of the overlapping regions that it replaces, which must be deleted.
         gone: Vec<u64>,
     },
 }
 
-/// All regions, by number and by first key.
+/// All regions, indexed by ID and by start key.
 #[derive(Clone, Debug, Default)]
 pub struct RegionMap {
     entries: BTreeMap<u64, Entry>,
@@ -56,7 +60,7 @@ fn newer(a: Epoch, b: Epoch) -> bool {
 }
 
 impl RegionMap {
-    /// Adds a region that was kept.
+    /// Adds a region that was loaded from persistent storage.
     pub fn load(&mut self, region: Region) {
         self.insert(Entry {
             region,
@@ -68,7 +72,8 @@ impl RegionMap {
         if let Some(known) = self.entries.get(&entry.region.id) {
             if known.region.epoch.version == entry.region.epoch.version {
                 entry.since_ms = known.since_ms;
-                // A new leader has yet to look: meanwhile the region has not become empty.
+                // A new leader has not measured the region yet. Keep the old figures so that it does not
+                // appear empty.
                 if !entry.measured {
                     entry.bytes = known.bytes;
                     entry.keys = known.keys;
@@ -91,7 +96,7 @@ impl RegionMap {
         }
     }
 
-    /// What a report would bring.
+    /// Returns the effect that a report would have, without applying it.
     pub fn judge(&self, entry: &Entry) -> Report {
         let region = &entry.region;
         if let Some(known) = self.entries.get(&region.id) {
@@ -107,6 +112,8 @@ impl RegionMap {
             if other.region.id == region.id {
                 continue;
             }
+            // Splits and merges raise the version, so of two overlapping regions the one with the higher
+            // version is current.
             if other.region.epoch.version >= region.epoch.version {
                 return Report::Stale;
             }
@@ -115,7 +122,7 @@ impl RegionMap {
         Report::Changed { gone }
     }
 
-    /// Takes a report over, unless it is stale.
+    /// Applies a report unless it is stale.
     pub fn take(&mut self, entry: Entry) -> Report {
         let report = self.judge(&entry);
         match &report {
@@ -127,25 +134,25 @@ impl RegionMap {
         report
     }
 
-    /// The region that a key lies in.
+    /// Returns the region that contains `key`.
     pub fn find(&self, key: &[u8]) -> Option<&Entry> {
         let (_, id) = self.starts.range(..=Bytes::copy_from_slice(key)).next_back()?;
         self.entries.get(id).filter(|entry| entry.region.contains(key))
     }
 
-    /// The region directly before the one that a key lies in. `None` also while that part of the map has a hole.
+    /// Returns the region that immediately precedes the one containing `key`, or `None` if there is none or
+    /// the map has a gap there.
     pub fn find_before(&self, key: &[u8]) -> Option<&Entry> {
         let start = self.find(key)?.region.start.clone();
         let (_, id) = self.starts.range(..start.clone()).next_back()?;
         self.entries.get(id).filter(|entry| entry.region.end == start)
     }
 
-    /// A region by its number.
     pub fn get(&self, id: u64) -> Option<&Entry> {
         self.entries.get(&id)
     }
 
-    /// Regions that have a key in common with the range, in order; an empty end is no end.
+    /// Returns the regions that overlap the range, in key order. An empty `end` means unbounded.
     pub fn overlapping<'a>(&'a self, start: &'a [u8], end: &'a [u8]) -> impl Iterator<Item = &'a Entry> + 'a {
         let first = self.starts.range(..=Bytes::copy_from_slice(start)).next_back();
         let from = first.map_or_else(Bytes::new, |(key, _)| key.clone());
@@ -156,7 +163,8 @@ impl RegionMap {
             .filter(move |entry| entry.region.overlaps(start, end))
     }
 
-    /// Where regions have to be cut so that a keyspace has its own: keys, each with the region that it lies in.
+    /// Returns the splits that are needed to give `keyspace` its own regions, as pairs of region ID and split
+    /// key.
     pub fn missing_cuts(&self, keyspace: KeyspaceId) -> Vec<(u64, Bytes)> {
         let borders = [Mode::Raw, Mode::Txn].map(|mode| keys::bounds(mode, keyspace));
         let borders = borders.into_iter().flat_map(|(start, end)| [start, end]);
@@ -167,17 +175,15 @@ impl RegionMap {
         borders.filter_map(cut).collect()
     }
 
-    /// All, in the order of their first keys.
+    /// Iterates over all regions in key order.
     pub fn iter(&self) -> impl Iterator<Item = &Entry> {
         self.starts.values().filter_map(|id| self.entries.get(id))
     }
 
-    /// How many there are.
     pub fn len(&self) -> usize {
         self.entries.len()
     }
 
-    /// Whether there are none.
     pub fn is_empty(&self) -> bool {
         self.entries.is_empty()
     }
@@ -227,7 +233,7 @@ mod tests {
             );
             assert_eq!(map.find_before(b"m").unwrap().region.id, 1);
             assert!(map.find_before(b"a").is_none());
-            // The region before its split is no more, whoever says so.
+            // A report from before the split is stale, even with a higher term.
             assert_eq!(map.take(entry(&region, 9)), Report::Stale);
             assert_eq!(map.len(), 2);
             let ids = |start: &'static [u8], end: &'static [u8]| {
@@ -263,7 +269,7 @@ mod tests {
             Report::Changed { gone: vec![high.id] }
         );
         assert_eq!(first_flaw(map.iter().map(|e| &e.region)), None);
-        // Whoever has not heard of it yet.
+        // Reports from before the merge are stale.
         for old in [&high, &frozen, &rest] {
             assert_eq!(map.take(entry(old, 9)), Report::Stale);
         }

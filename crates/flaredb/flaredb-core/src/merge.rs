@@ -1,79 +1,85 @@
-//! Two neighbouring regions become one: the source a part of the target.
+//! The region merge protocol: a target region absorbs a neighbouring source region.
 //!
 //! ```text
-//!   source:  open --Freeze--> frozen --the target absorbs it--> gone
-//!              ^------Thaw------'
-//!   target:  absorbs a source that was frozen for it, in the epoch that it had then; or never
+//!   source:  serving --freeze--> frozen --absorbed by the target--> removed
+//!               ^-------thaw-------'
+//!   target:  absorbs the source only while it is still in the epoch recorded by the freeze
 //! ```
-//! One entry decides, in the target's log: it absorbs the source. It counts in one epoch of the target only, and a region remembers
-//! whom it has absorbed. So whoever sees the target beyond that epoch knows for ever how it ended ([`fate`]), and a frozen region
-//! that was not absorbed goes on. Whoever wants to give up has the target's epoch end first.
+//! The commit point is a single entry in the target's Raft log, which absorbs the source. The entry is valid
+//! only in one epoch of the target, and each region records the IDs that it has absorbed. Any state of the
+//! target after that epoch therefore shows the final outcome ([`fate`]), and a source that was not absorbed
+//! is thawed. To abort a merge, the source's leader first advances the target's epoch, so that a delayed
+//! entry cannot absorb a thawed source.
 //!
-//! Before the target absorbs it, the source is frozen on the disk of every store that has a replica of the target ([`next`]): there
-//! it is a change of borders, and nothing is moved. A replica of the target that learns of it by a snapshot gets the keys with it.
-//! The target is on those disks too: a store that had yet to split it off would take the frozen source for a leftover, and remove it.
+//! Before the merge commits, every store with a replica of the target must have the frozen source on disk
+//! ([`next`]). Absorbing then only changes boundaries and moves no data. A target replica that catches up by
+//! snapshot receives the source's keys in that snapshot. The target must be on those disks too: a store that
+//! has yet to apply the split that created the target would mistake the frozen source for a leftover and
+//! remove it.
 
 use std::collections::BTreeSet;
 
 use crate::region::{Epoch, Region};
 
-/// Absorbed regions that a region remembers. One is forgotten after so many more merges, each of which needed all stores.
+/// Maximum number of absorbed region IDs that a region records. An ID is dropped only after this many later
+/// merges, each of which needed all of the region's stores.
 const MAX_ABSORBED: usize = 64;
 
-/// What a frozen region waits for.
+/// The pending merge of a frozen source region.
 #[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
 pub struct Merging {
-    /// The region that is to absorb it.
+    /// The ID of the region that is to absorb the source.
     #[prost(uint64, tag = "1")]
     pub target: u64,
-    /// The target's epoch; in any other one it does not.
+    /// The target's epoch when the merge began. The merge cannot commit in any other epoch.
     #[prost(message, required, tag = "2")]
     pub epoch: Epoch,
 }
 
-/// A merge that cannot be.
+/// The reason why a merge is rejected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum MergeError {
-    /// There are keys between them, or another keyspace begins.
+    /// The regions are not adjacent, or not in the same keyspace.
     #[error("the regions are not neighbours in one keyspace")]
     Apart,
-    /// One of them waits for a merge already.
+    /// One of the regions is already frozen for a merge, or the source is its own target.
     #[error("a merge of the region is in progress")]
     Merging,
-    /// Replicas lie on different stores, or are only learning.
+    /// The regions' replicas are on different stores, or one of them is a learner.
     #[error("the replicas of the two regions are not on the same stores yet")]
     Placement,
-    /// It is not the region, or not the epoch, that the source was frozen for.
+    /// The source was not frozen for this target in its current epoch.
     #[error("the target has changed")]
     Changed,
 }
 
-/// How a merge ended.
+/// The outcome of a merge.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fate {
-    /// Not decided, as far as was seen.
+    /// The observed state does not show an outcome yet.
     Open,
-    /// The source is a part of the target, for ever.
+    /// The target has absorbed the source. This is final.
     Merged,
-    /// It never will be: it may go on.
+    /// The target can no longer absorb the source, so the source may be thawed.
     Off,
 }
 
-/// What the leader of a frozen region does.
+/// The next action for the leader of a frozen source region.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Next {
-    /// Looks again later.
+    /// Check again later.
     Wait,
-    /// Has the target absorb the source.
+    /// Ask the target to absorb the source.
     Absorb,
-    /// Has the target's epoch end, so that it never does.
+    /// Advance the target's epoch, so that it can never absorb the source.
     Fence,
-    /// Lets the source go on.
+    /// Unfreeze the source.
     Thaw,
 }
 
 impl Region {
-    /// The region, frozen until it is a part of another one or goes on. Requests for the version before are refused.
+    /// Returns this region frozen for a merge. The version is incremented, so requests made for the unfrozen
+    /// region are rejected.
     pub fn freeze(&self, merging: Merging) -> Result<Region, MergeError> {
         if self.merging.is_some() || merging.target == self.id {
             return Err(MergeError::Merging);
@@ -88,7 +94,7 @@ impl Region {
         })
     }
 
-    /// The frozen region, going on.
+    /// Returns this region unfrozen, with its version incremented.
     pub fn thaw(&self) -> Region {
         Region {
             epoch: self.epoch.next_version(),
@@ -97,7 +103,8 @@ impl Region {
         }
     }
 
-    /// The region with the keys of a neighbour that was frozen for it.
+    /// Returns this region extended by the range of `source`, which must be a neighbour that was frozen for
+    /// this region's current epoch.
     pub fn absorb(&self, source: &Region) -> Result<Region, MergeError> {
         if self.merging.is_some() {
             return Err(MergeError::Merging);
@@ -122,7 +129,8 @@ impl Region {
             start,
             end,
             epoch: Epoch {
-                // Newer than whatever was ever told of these keys.
+                // The version must exceed both regions', so that any earlier report about these keys is
+                // stale.
                 version: self.epoch.version.max(source.epoch.version) + 1,
                 ..self.epoch
             },
@@ -132,7 +140,7 @@ impl Region {
         })
     }
 
-    /// The borders of both together, if they are neighbours in one keyspace.
+    /// Returns the combined range of both regions if they are adjacent and in the same keyspace.
     pub(crate) fn joined(&self, other: &Region) -> Option<(bytes::Bytes, bytes::Bytes)> {
         let keyspace = self.keyspace();
         if keyspace.is_none() || keyspace != other.keyspace() {
@@ -147,7 +155,7 @@ impl Region {
         }
     }
 
-    /// Whether `source` can be frozen to become a part of this region, as both are now.
+    /// Checks that `source` can be frozen for a merge into this region, given the current state of both.
     pub fn takes(&self, source: &Region) -> Result<(), MergeError> {
         let stores = |region: &Region| region.replicas.iter().map(|r| r.store).collect::<BTreeSet<_>>();
         let learning = |region: &Region| region.replicas.iter().any(|r| r.learner);
@@ -163,7 +171,7 @@ impl Region {
     }
 }
 
-/// How the merge of a frozen region ended, as one committed state of another region tells.
+/// Determines the outcome of a frozen region's merge from one committed state of another region.
 pub fn fate(source: &Region, seen: &Region) -> Fate {
     let Some(merging) = source.merging else {
         return Fate::Open;
@@ -179,18 +187,21 @@ pub fn fate(source: &Region, seen: &Region) -> Fate {
     }
 }
 
-/// What the leader of the frozen `source` does now. `target` is the newest that it has seen of the target, or of the region that has
-/// absorbed that; `frozen` the stores that have the frozen source and the target on their disks.
-/// `overdue`: it has been frozen for too long.
+/// Returns the next action for the leader of the frozen `source`.
+///
+/// - `target` is the newest observed state of the target, or of the region that has absorbed the target.
+/// - `ready_stores` have both the frozen source and the target on disk.
+/// - `overdue` means that the source has been frozen for too long.
 pub fn next(source: &Region, target: Option<&Region>, frozen: &BTreeSet<u64>, overdue: bool) -> Next {
     let (Some(merging), Some(target)) = (source.merging, target) else {
         return Next::Wait;
     };
     match fate(source, target) {
-        // This store's replica of the target will take it in, or the placement driver says that it is a leftover.
+        // Either this store's replica of the target will absorb the source, or the placement driver will
+        // report the source as a leftover.
         Fate::Merged => Next::Wait,
         Fate::Off => Next::Thaw,
-        // An old state of the target says nothing.
+        // An outdated state of the target says nothing about the merge.
         Fate::Open if (target.id, target.epoch) != (merging.target, merging.epoch) => Next::Wait,
         Fate::Open if target.replicas.iter().all(|r| frozen.contains(&r.store)) => Next::Absorb,
         Fate::Open if overdue => Next::Fence,
@@ -198,13 +209,16 @@ pub fn next(source: &Region, target: Option<&Region>, frozen: &BTreeSet<u64>, ov
     }
 }
 
-/// Whether a replica is left over from a region that lives on without it: `known` is what the placement driver has under the
-/// region's number, `there` the region that holds its first key now.
+/// Returns whether the replica `local` on `store` is obsolete, because it was removed from its region or the
+/// region was replaced.
+///
+/// `known` is the placement driver's region with the same ID, and `covering` is the region that now contains
+/// the replica's start key.
 pub fn is_leftover(own: &Region, store: u64, known: Option<&Region>, there: Option<&Region>) -> bool {
     match known {
-        // The same conf_ver: this replica has applied its own removal.
+        // An equal `conf_ver` means that this replica has already applied its own removal.
         Some(known) => known.epoch.conf_ver >= own.epoch.conf_ver && known.replica(store).is_none(),
-        // Where the driver has an older region, it has not heard of this one yet.
+        // If the driver only has an older region for this range, it has not learned of this one yet.
         None => there.is_some_and(|there| there.epoch.version > own.epoch.version),
     }
 }
@@ -254,7 +268,11 @@ mod tests {
                 (whole.id, whole.absorbed.as_slice()),
                 (target.id, &[source.id][..])
             );
-            assert_eq!(whole.absorb(&frozen), Err(MergeError::Changed), "once only");
+            assert_eq!(
+                whole.absorb(&frozen),
+                Err(MergeError::Changed),
+                "a source is absorbed only once"
+            );
         }
     }
 
@@ -292,13 +310,13 @@ mod tests {
         let frozen = source.freeze(for_target(&target)).unwrap();
         let old = region(1, "a", "m", 4);
         assert_eq!([fate(&frozen, &old), fate(&frozen, &target)], [Fate::Open; 2]);
-        // Merged, and split again: both halves know.
+        // After a merge and a later split, both halves record the merge.
         let whole = target.absorb(&frozen).unwrap();
         let (low, high) = whole.split(&source.start, 9).unwrap();
         for seen in [&whole, &low, &high] {
             assert_eq!(fate(&frozen, seen), Fate::Merged);
         }
-        // The target went on without it: split, moved, fenced, or absorbed by a third one.
+        // The merge is aborted if the target was split, moved, fenced or absorbed by a third region.
         let (low, high) = target.split(b"r\0\0\0c", 9).unwrap();
         let mut moved = target.clone();
         moved.set_replicas(Vec::new());
@@ -307,7 +325,11 @@ mod tests {
         for seen in [&low, &moved, &target.thaw(), &third] {
             assert_eq!(fate(&frozen, seen), Fate::Off);
         }
-        assert_eq!(fate(&frozen, &high), Fate::Open, "it was never the target");
+        assert_eq!(
+            fate(&frozen, &high),
+            Fate::Open,
+            "the upper half is not the target"
+        );
     }
 
     #[test]
@@ -338,7 +360,7 @@ mod tests {
         assert_eq!(
             next(&source, Some(&target), &all, true),
             Next::Wait,
-            "it is not frozen"
+            "the source is not frozen"
         );
     }
 
@@ -352,7 +374,7 @@ mod tests {
         let told = without.clone();
         assert!(
             is_leftover(&told, 1, Some(&without), None),
-            "it has applied its own removal"
+            "the replica has applied its own removal"
         );
         let older = region(1, "a", "z", 4);
         let newer = region(1, "a", "z", 6);

@@ -1,21 +1,22 @@
-//! What one database may use: room, and requests in a second.
+//! Per-database limits on storage and request rate.
 
-/// The largest write, in bytes of its Raft log entry.
+/// Maximum size of a write, measured as its Raft log entry.
 pub const MAX_WRITE_BYTES: usize = 8 << 20;
-/// Part of the message with which a store refuses a write to a full database. kvproto has no code for that.
+/// Part of the error message for a write to a full database. Clients match on it because kvproto has no error
+/// code for this.
 pub const FULL: &str = "is full: its quota is";
 
-/// A bucket that fills at a steady rate and holds one second's worth.
+/// A token bucket that refills at a constant rate and holds at most one second's worth of requests.
 #[derive(Clone, Debug)]
 pub struct Bucket {
     per_s: u64,
-    /// Thousandths of requests.
+    /// The available tokens, in thousandths of a request.
     left: u64,
     at_ms: u64,
 }
 
 impl Bucket {
-    /// A full one. `per_s` is at least 1.
+    /// Creates a full bucket. A rate of 0 is treated as 1.
     pub fn new(per_s: u64, now_ms: u64) -> Bucket {
         let per_s = per_s.max(1);
         Bucket {
@@ -25,16 +26,16 @@ impl Bucket {
         }
     }
 
-    /// Another rate; what is left stays, up to what the bucket holds now.
+    /// Changes the rate. Available tokens are kept, up to the new capacity.
     pub fn set(&mut self, per_s: u64) {
         self.per_s = per_s.max(1);
         self.left = self.left.min(self.per_s.saturating_mul(1_000));
     }
 
-    /// Takes one request out; else how many milliseconds to wait for one.
+    /// Takes a token for one request. If none is available, returns the number of milliseconds until one is.
     pub fn take(&mut self, now_ms: u64) -> Result<(), u64> {
         let passed = now_ms.saturating_sub(self.at_ms).min(1_000);
-        // A clock that was set back gives nothing twice.
+        // Never move the refill time backwards, so that a clock reset cannot credit the same period twice.
         self.at_ms = self.at_ms.max(now_ms);
         let filled = self.left.saturating_add(passed.saturating_mul(self.per_s));
         self.left = filled.min(self.per_s.saturating_mul(1_000));
@@ -48,7 +49,8 @@ impl Bucket {
     }
 }
 
-/// A store's part of a database's rate: as many of the database's regions as it leads.
+/// Returns a store's share of a database's request rate, in proportion to the database's regions that the
+/// store leads.
 pub fn share(per_s: u64, led: usize, regions: usize) -> u64 {
     let led = led as u64;
     let regions = (regions as u64).max(1);
@@ -68,7 +70,7 @@ mod tests {
         assert_eq!(bucket.take(1_000), Err(100));
         assert_eq!(bucket.take(1_050), Err(50));
         assert_eq!((bucket.take(1_100), bucket.take(1_100)), (Ok(()), Err(100)));
-        // Long idle: a second's worth, not more. Back in time: nothing.
+        // A long idle period yields only one second's worth of tokens, and a clock reset yields none.
         let given = (0..100).filter(|_| bucket.take(9_000).is_ok()).count();
         assert_eq!((given, bucket.take(5_000)), (10, Err(100)));
         bucket.set(1);

@@ -1,18 +1,17 @@
-//! Values without versions: how they are stored with the moment of their end, and compare-and-swap.
+//! Raw (unversioned) values: their storage format, expiry and compare-and-swap.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 
-/// A stored value: eight bytes for the second at which it ends (0: never), then the value.
+/// A raw value. It is stored as an eight-byte expiry time followed by the user's value.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RawValue {
-    /// Second since 1970 at which it ends; 0: never.
+    /// Expiry time in Unix seconds, or 0 if the value never expires.
     pub ends_at_s: u64,
-    /// What the user wrote.
     pub value: Bytes,
 }
 
 impl RawValue {
-    /// The stored form.
+    /// Returns the stored form.
     pub fn encode(&self) -> Bytes {
         let mut out = BytesMut::with_capacity(8 + self.value.len());
         out.put_u64(self.ends_at_s);
@@ -20,7 +19,7 @@ impl RawValue {
         out.freeze()
     }
 
-    /// Reads the stored form; `None`: it is damaged.
+    /// Parses the stored form. Returns `None` if it is corrupt.
     pub fn decode(mut stored: Bytes) -> Option<RawValue> {
         let ends_at_s = stored.try_get_u64().ok()?;
         Some(RawValue {
@@ -29,18 +28,18 @@ impl RawValue {
         })
     }
 
-    /// Whether somebody who reads at this second still sees it.
+    /// Returns whether the value is still unexpired at `now_s`.
     pub fn is_alive(&self, now_s: u64) -> bool {
         self.ends_at_s == 0 || now_s < self.ends_at_s
     }
 
-    /// Seconds left; 0: it never ends.
+    /// Returns the remaining lifetime in seconds, which is 0 for a value without expiry or an expired one.
     pub fn ttl_s(&self, now_s: u64) -> u64 {
         self.ends_at_s.saturating_sub(now_s)
     }
 }
 
-/// The second at which something written at `now_s` with this time to live ends; 0: never.
+/// Returns the expiry time of a value written at `now_s`. A TTL of 0 gives 0, meaning no expiry.
 pub fn end_of(ttl_s: u64, now_s: u64) -> u64 {
     if ttl_s == 0 {
         0
@@ -49,7 +48,7 @@ pub fn end_of(ttl_s: u64, now_s: u64) -> u64 {
     }
 }
 
-/// Whether compare-and-swap goes on: what is there (still alive) is what was expected.
+/// Returns whether a compare-and-swap succeeds, given the key's current unexpired value.
 pub fn swaps(found: Option<&Bytes>, expected: Option<&Bytes>) -> bool {
     found == expected
 }

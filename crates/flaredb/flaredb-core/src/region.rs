@@ -1,23 +1,23 @@
-//! Regions: consecutive parts of the key space, each with its replicas and the epoch that guards every request.
+//! Regions: contiguous key ranges, each with its replicas and an epoch against which requests are checked.
 
 use bytes::Bytes;
 
 use crate::keys::{self, KeyspaceId, Mode};
 use crate::merge::Merging;
 
-/// Which state of a region a request was made for.
+/// Identifies a state of a region, so that requests based on stale routing information can be rejected.
 #[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
 pub struct Epoch {
-    /// Grows with every change of the replicas.
+    /// Incremented on every change of the replicas.
     #[prost(uint64, tag = "1")]
     pub conf_ver: u64,
-    /// Grows with every change of the borders.
+    /// Incremented on every change of the boundaries, and when the region is frozen or thawed.
     #[prost(uint64, tag = "2")]
     pub version: u64,
 }
 
 impl Epoch {
-    /// After a change of the borders.
+    /// Returns the epoch with `version` incremented.
     pub(crate) fn next_version(self) -> Epoch {
         Epoch {
             version: self.version + 1,
@@ -26,79 +26,82 @@ impl Epoch {
     }
 }
 
-/// One replica. A store holds at most one of a region, and Raft knows it by the store's number.
+/// A replica of a region. A store holds at most one per region, so the store ID also serves as the Raft node
+/// ID.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct Replica {
-    /// Where it lies.
+    /// The ID of the store that holds the replica.
     #[prost(uint64, tag = "1")]
     pub store: u64,
-    /// It receives the log, and neither votes nor counts.
+    /// A learner receives the log but neither votes nor counts towards a quorum.
     #[prost(bool, tag = "2")]
     pub learner: bool,
 }
 
-/// A part of the key space. Also its stored form: fields are only added, with new numbers.
+/// A key range and its replicas. This is also the persisted format, so fields may only be added, with new
+/// tags.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct Region {
-    /// Its number, never used again; also its Raft group's.
+    /// The ID of the region and of its Raft group. IDs are never reused.
     #[prost(uint64, tag = "1")]
     pub id: u64,
-    /// First key.
+    /// Inclusive start key.
     #[prost(bytes = "bytes", tag = "2")]
     pub start: Bytes,
-    /// First key behind it; empty: there is no end.
+    /// Exclusive end key. Empty means unbounded.
     #[prost(bytes = "bytes", tag = "3")]
     pub end: Bytes,
-    /// Its epoch.
     #[prost(message, required, tag = "4")]
     pub epoch: Epoch,
-    /// Its replicas, by store.
+    /// The replicas, sorted by store ID.
     #[prost(message, repeated, tag = "5")]
     pub replicas: Vec<Replica>,
-    /// Versions that no reader at or after this timestamp sees may be gone. Who reads earlier, or began a transaction at it
-    /// or earlier, is refused. Not a part of the epoch: borders and replicas stay.
+    /// The garbage collection timestamp: versions that are invisible to readers at or after it may have been
+    /// removed. Reads before it, and transactions that started at or before it, are rejected. Advancing it
+    /// does not change the epoch.
     #[prost(uint64, tag = "6")]
     pub collected: u64,
-    /// It takes no requests: it waits to become a part of another one.
+    /// Set while the region is frozen as the source of a merge. A frozen region serves no requests.
     #[prost(message, optional, tag = "7")]
     pub merging: Option<Merging>,
-    /// Regions that became a part of it or of one that it was split off from, the newest last ([`crate::merge`]).
+    /// IDs of the regions merged into this one or into a region that it was split from, newest last
+    /// ([`crate::merge`]).
     #[prost(uint64, repeated, tag = "8")]
     pub absorbed: Vec<u64>,
 }
 
-/// A split that cannot be.
+/// The reason why a split is rejected.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum SplitError {
-    /// The border lies outside or on the region's own border.
+    /// The split key is outside the region or equals its start key.
     #[error("the key is not in the region")]
     Outside,
-    /// The number is taken.
+    /// The new region's ID is 0 or that of the region being split.
     #[error("the new region needs its own ID")]
     SameId,
-    /// It is about to become a part of another one.
+    /// The region is frozen for a merge.
     #[error("the region is being merged")]
     Merging,
 }
 
 impl Region {
-    /// Whether the key lies in it.
     pub fn contains(&self, key: &[u8]) -> bool {
         key >= self.start.as_ref() && (self.end.is_empty() || key < self.end.as_ref())
     }
 
-    /// Whether all keys from `start` to before `end` (empty: no end) lie in it.
+    /// Returns whether the region contains the whole range `start..end`. An empty `end` means unbounded.
     pub fn covers(&self, start: &[u8], end: &[u8]) -> bool {
         let to_end = self.end.is_empty() || (!end.is_empty() && end <= self.end.as_ref());
         start >= self.start.as_ref() && to_end
     }
 
-    /// Whether it has a key in common with the range.
+    /// Returns whether the region overlaps the range `start..end`. An empty `end` means unbounded.
     pub fn overlaps(&self, start: &[u8], end: &[u8]) -> bool {
         (self.end.is_empty() || start < self.end.as_ref()) && (end.is_empty() || self.start.as_ref() < end)
     }
 
-    /// The part of a range that lies in it; empty when the first is not before the second (and that is not empty).
+    /// Returns the intersection of the region with `start..end`. The result is an empty range if its end is
+    /// bounded and not after its start.
     pub fn clip(&self, start: &[u8], end: &[u8]) -> (Bytes, Bytes) {
         let from = Bytes::copy_from_slice(start.max(self.start.as_ref()));
         let to = match (end.is_empty(), self.end.is_empty()) {
@@ -109,23 +112,24 @@ impl Region {
         (from, to)
     }
 
-    /// The keyspace and half that it lies in; `None`: it lies between keyspaces.
+    /// Returns the mode and keyspace of the region, or `None` if it is not within a single keyspace.
     pub fn keyspace(&self) -> Option<(Mode, KeyspaceId)> {
-        let found = keys::keyspace_of(&self.start).ok()?;
-        let (_, end) = keys::bounds(found.0, found.1);
-        self.covers_up_to(&end).then_some(found)
+        let (mode, id) = keys::keyspace_of(&self.start).ok()?;
+        let (_, end) = keys::bounds(mode, id);
+        self.covers_up_to(&end).then_some((mode, id))
     }
 
     fn covers_up_to(&self, end: &[u8]) -> bool {
         !self.end.is_empty() && self.end.as_ref() <= end
     }
 
-    /// The replica on a store.
+    /// Returns the replica on `store`, if there is one.
     pub fn replica(&self, store: u64) -> Option<&Replica> {
         self.replicas.iter().find(|r| r.store == store)
     }
 
-    /// Cuts it in two at `at`. The lower half keeps the number; both have the next version.
+    /// Splits the region at the key `at`. The lower half keeps the ID, the upper half gets `id`, and both get
+    /// the next version.
     pub fn split(&self, at: &[u8], id: u64) -> Result<(Region, Region), SplitError> {
         if !self.contains(at) || at == self.start.as_ref() {
             return Err(SplitError::Outside);
@@ -152,7 +156,7 @@ impl Region {
         Ok((lower, upper))
     }
 
-    /// Takes over the replicas that Raft has now.
+    /// Replaces the replicas with Raft's current membership, and increments `conf_ver` if they changed.
     pub fn set_replicas(&mut self, mut replicas: Vec<Replica>) {
         replicas.sort_by_key(|r| r.store);
         if replicas != self.replicas {
@@ -162,8 +166,8 @@ impl Region {
     }
 }
 
-/// The first regions of a new cluster: borders at both ends of both halves of every keyspace, and what lies between.
-/// Numbers are taken from `first_id` up.
+/// Returns the initial regions of a new cluster: one for the raw and one for the transactional range of each
+/// keyspace, and one for each gap. IDs count up from `first_id`.
 pub fn layout(keyspaces: &[KeyspaceId], stores: &[u64], first_id: u64) -> Vec<Region> {
     let mut borders: Vec<Bytes> = Vec::new();
     for id in keyspaces {
@@ -201,8 +205,8 @@ pub fn layout(keyspaces: &[KeyspaceId], stores: &[u64], first_id: u64) -> Vec<Re
         .collect()
 }
 
-/// Where regions (in order of their starts) do not cover the key space exactly once: the first key that is missing or
-/// doubled.
+/// Returns the first key at which `regions`, sorted by start key, leave a gap or overlap. `None` means that
+/// they cover the key space exactly.
 pub fn first_flaw<'a>(regions: impl IntoIterator<Item = &'a Region>) -> Option<Bytes> {
     let mut at = Some(Bytes::new());
     for region in regions {

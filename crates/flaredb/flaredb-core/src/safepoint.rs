@@ -1,14 +1,16 @@
-//! Safe points of keyspaces: nobody reads earlier than there, so what only earlier readers would see can go.
+//! Garbage collection safe points. No client reads before a keyspace's safe point, so versions that only
+//! earlier reads could see can be removed.
 //!
 //! ```text
-//!   safe point    now less the life time of versions, not beyond any barrier; never goes back
-//!      |  every region's leader ends the transactions that began before it and still hold locks
-//!   settled       no transaction that began at or before it holds a lock in the region, by one look after it was set
-//!      |  the least of all regions of the keyspace
-//!   collected     up to here the regions remove versions
+//!   safe point    now minus the version lifetime, but not past any barrier; never decreases
+//!      |  each region's leader resolves the locks of transactions that started before it
+//!   settled       a later scan of the region found no lock that started at or before this timestamp
+//!      |  minimum over all regions of the keyspace
+//!   collected     regions remove obsolete versions up to this timestamp
 //! ```
-//! A running transaction holds its locks, so it keeps the collection back (not the safe point). One that begins to lock late
-//! does no harm: it is committed behind the safe point, or was rolled back, and a region that has collected refuses it.
+//! A running transaction keeps its locks, so it delays collection, though not the safe point. A transaction
+//! that takes its first lock after the scan is harmless: it either commits after the safe point or is rolled
+//! back, and a region that has already collected rejects it.
 
 use std::collections::BTreeSet;
 
@@ -17,25 +19,25 @@ use crate::map::RegionMap;
 use crate::region::Region;
 use crate::tso::{compose, physical_ms};
 
-/// The safe point moves in steps of this part of the life time: each is a write to the driver's store and a look at every
-/// region.
+/// The safe point advances in steps of the version lifetime divided by this. Each step costs a write to the
+/// placement driver's storage and a scan of every region.
 const STEPS: u64 = 10;
-/// The smallest step.
 const MIN_STEP_MS: u64 = 500;
 
-/// A service that wants to read old versions for a while: a backup, a long report.
+/// Holds back the safe point for a service that reads old versions, such as a backup or a long report.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Barrier {
-    /// The keyspaces that it reads; `None`: all.
+    /// The keyspaces that the service reads. `None` means all of them.
     pub keyspaces: Option<BTreeSet<KeyspaceId>>,
-    /// It reads at this timestamp, or later.
+    /// The oldest timestamp that the service reads at.
     pub ts: u64,
-    /// It has no effect from then on, milliseconds since 1970.
+    /// When the barrier expires, in Unix milliseconds.
     pub ends_at_ms: u64,
 }
 
 impl Barrier {
-    /// Whether it holds the keyspace's safe point back (`None`: the one of all keyspaces).
+    /// Returns whether the barrier holds back the safe point of `keyspace`. `None` stands for the
+    /// cluster-wide safe point.
     pub fn holds(&self, keyspace: Option<KeyspaceId>, now_ms: u64) -> bool {
         let of = match (&self.keyspaces, keyspace) {
             (None, _) | (_, None) => true,
@@ -45,8 +47,8 @@ impl Barrier {
     }
 }
 
-/// The next safe point, if it is time for one. `now` is a timestamp that was given out: later ones are behind it, whatever
-/// the clocks do.
+/// Returns the next safe point if it can advance by at least one step. `now` must be a timestamp issued by
+/// the oracle, so that all future timestamps are greater regardless of clock changes.
 pub fn next(now: u64, life_ms: u64, current: u64, barrier: Option<u64>) -> Option<u64> {
     let wanted = compose(physical_ms(now).saturating_sub(life_ms), 0);
     let wanted = wanted.min(barrier.unwrap_or(u64::MAX));
@@ -54,8 +56,9 @@ pub fn next(now: u64, life_ms: u64, current: u64, barrier: Option<u64>) -> Optio
     (wanted >= current.saturating_add(step)).then_some(wanted)
 }
 
-/// How far the versions of a keyspace may be collected: as far as every region of it is settled, and 0 while some region is
-/// not known.
+/// Returns the timestamp up to which `keyspace` may be collected: the lowest settled timestamp of its
+/// regions. Returns 0 while the map has a gap in the keyspace, because the missing region could hold older
+/// locks.
 pub fn collectable(map: &RegionMap, keyspace: KeyspaceId, settled: impl Fn(u64) -> u64) -> u64 {
     let (start, end) = bounds(Mode::Txn, keyspace);
     let regions: Vec<&Region> = map.overlapping(&start, &end).map(|entry| &entry.region).collect();
@@ -93,7 +96,7 @@ mod tests {
             Some(at(7_000))
         );
         assert_eq!(next(at(30_000), life, at(7_000), Some(at(7_000))), None);
-        // A barrier in the past of the safe point holds nothing back any more, and moves nothing.
+        // A barrier older than the current safe point does not move the safe point backwards.
         assert_eq!(next(at(30_000), life, at(7_000), Some(at(3_000))), None);
     }
 
@@ -120,7 +123,7 @@ mod tests {
         assert_eq!(collectable(&map, DEFAULT, settled(0)), 9);
         assert_eq!(collectable(&map, DEFAULT, settled(whole.id)), 5);
         assert_eq!(collectable(&map, IAM, settled(whole.id)), 9);
-        // Of a split only one half is known yet.
+        // Only one half of a split has reported so far.
         let (low, high) = whole.split(b"x\0\0\0m", 100).unwrap();
         let entry = |region: &Region| Entry {
             region: region.clone(),

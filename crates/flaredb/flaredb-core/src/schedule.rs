@@ -1,48 +1,47 @@
-//! What the placement driver wants changed: a function of what it sees, asked again and again. Each answer is one step; the
-//! next look sees what it did.
+//! The placement driver's scheduler: a pure function from the cluster's state to the next step for each
+//! region. The driver calls it repeatedly, and each call sees the results of the earlier steps.
 //!
 //! ```text
-//!   replica on a dead store:   add a learner elsewhere -> promote it -> remove the dead one
-//!   on one that is drained:    the same; another replica leads first
-//!   replicas in one zone:      add a learner in a zone that has fewer -> promote it -> remove one where there are most
-//!   two small neighbours:      the smaller one moves to the other's stores in the same way -> they are merged
-//!   unevenly spread leaders:   transfer one: by the requests that they get, then by their number
-//!   unevenly spread bytes:     add a learner where there are few -> promote it -> remove a replica where there are many
+//!   replica on a dead store:      add a learner elsewhere -> promote it -> remove the dead replica
+//!   replica on a draining store:  the same, but transfer the leadership away before the removal
+//!   uneven zones:                 add a learner in a sparser zone -> promote it -> remove one in the fullest
+//!   two small neighbours:         move the smaller region to the other's stores -> merge them
+//!   uneven leaders:               transfer one, balancing request load first and leader count second
+//!   uneven data size:             add a learner on an emptier store -> promote it -> remove one on a fuller
 //! ```
-//! Repair goes first, merges next. Balance waits until nothing else is to be done.
+//! Repairs have priority over merges. Balancing runs only when there is nothing else to do.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::map::Entry;
 use crate::region::Region;
 
-/// A store as it is seen.
+/// The scheduler's view of a store.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct StoreView {
-    /// Its number.
     pub id: u64,
-    /// It was heard of lately: it can take replicas and leaders.
+    /// The store has sent a recent heartbeat, so it can receive replicas and leaders.
     pub alive: bool,
-    /// It was not heard of for so long that its replicas are made elsewhere.
+    /// The store has been silent for so long that its replicas are recreated elsewhere.
     pub dead: bool,
-    /// It is to be emptied: it takes nothing, and its replicas are made elsewhere.
+    /// The store is being emptied: it receives nothing, and its replicas are moved elsewhere.
     pub draining: bool,
-    /// Stores with the same number fail together. A region's replicas are spread over zones as evenly as can be.
+    /// The failure domain. A region's replicas are spread over zones as evenly as possible.
     pub zone: usize,
 }
 
-/// One step, for the leader of the region.
+/// One action for a region's leader to perform.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Step {
-    /// Let another replica lead.
+    /// Transfer the leadership to the replica on this store.
     TransferLeader(u64),
-    /// Begin a replica.
+    /// Add a learner on this store.
     AddLearner(u64),
-    /// Let a replica vote that has caught up.
+    /// Make the learner on this store a voter once it has caught up.
     Promote(u64),
-    /// End a replica.
+    /// Remove the replica on this store.
     Remove(u64),
-    /// Become a part of this neighbour, which has its replicas on the same stores.
+    /// Merge into this neighbouring region, whose replicas are on the same stores.
     MergeInto(u64),
 }
 
@@ -58,70 +57,70 @@ impl std::fmt::Display for Step {
     }
 }
 
-/// A step for a region.
+/// A step addressed to the leader of a region.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Operator {
-    /// The region.
     pub region: u64,
-    /// The store that leads it.
+    /// The store of the region's leader.
     pub leader: u64,
-    /// What to do.
     pub step: Step,
 }
 
-/// When two neighbours become one.
+/// The conditions under which two neighbouring regions are merged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Small {
-    /// Together they hold no more than this.
+    /// Maximum combined size.
     pub bytes: u64,
-    /// Nor more keys.
+    /// Maximum combined number of keys.
     pub keys: u64,
-    /// Both have had their borders for so long.
+    /// Minimum time since either region's boundaries changed.
     pub after_ms: u64,
 }
 
-/// What is wanted.
+/// The settings for one scheduling pass.
 #[derive(Clone, Debug, Default)]
 pub struct Wishes {
-    /// Replicas of each region.
+    /// The desired number of replicas per region.
     pub replicas: usize,
-    /// `None`: regions are not merged.
+    /// `None` disables merging.
     pub merge: Option<Small>,
-    /// Regions for which nothing is planned.
+    /// Regions that must not be scheduled.
     pub left_alone: BTreeSet<u64>,
-    /// The clock of [`Entry::since_ms`].
+    /// The current time, on the clock of [`Entry::since_ms`].
     pub now_ms: u64,
-    /// Steps at once.
+    /// Maximum number of operators per pass.
     pub limit: usize,
 }
 
-/// Leaders, and replicas of the size of the one that would go, that a store may have more than another one before one is moved.
+/// The imbalance between two stores at which the scheduler moves something, in leaders or in multiples of the
+/// moved replica's weight.
 const SLACK: usize = 2;
-/// Requests a second below which a store's load is no reason to move anything. A region with more is not merged.
+/// Request rate from which a store's load is balanced. A region at or above this rate is not merged.
 const QUIET: u64 = 200;
-/// A store may have so many percent more load than another one.
+/// A leader is transferred for load only if the busiest store's load is at least this much above the
+/// resulting peak.
 const LOAD_SLACK_PERCENT: u64 = 25;
-/// After a change of leaders the figures need so long to say something.
+/// Time after a leader change until the region's load figures are meaningful.
 const SETTLE_MS: u64 = 15_000;
-/// Merges at once: a merged region takes no requests for a moment.
+/// Maximum number of merges per pass, because a merging region briefly serves no requests.
 const MAX_MERGES: usize = 4;
 
-/// What a replica counts for: its mebibytes, and one for being there.
+/// Returns a replica's weight for balancing: its size in MiB plus one, so that empty replicas count too.
 fn weight(entry: &Entry) -> usize {
     1 + u32::try_from(entry.bytes >> 20).unwrap_or(u32::MAX) as usize
 }
 
-/// What stores hold and do.
+/// Per-store totals. Only stores that are alive and not draining have entries in the three counters.
 #[derive(Default)]
 struct Loads {
     stores: BTreeMap<u64, StoreView>,
-    /// Not all stores are in one zone.
+    /// Whether the stores span more than one zone.
     has_zones: bool,
-    /// The [`weight`] of the replicas on each store that takes some.
+    /// The total [`weight`] of each store's replicas.
     held: BTreeMap<u64, usize>,
-    /// Regions that it leads.
+    /// The number of regions that each store leads.
     leads: BTreeMap<u64, usize>,
-    /// Requests a second to them.
+    /// The requests per second to the regions that each store leads.
     requests: BTreeMap<u64, u64>,
 }
 
@@ -151,12 +150,12 @@ impl Loads {
         loads
     }
 
-    /// Whether its replicas are to be elsewhere. A store that nobody knows any more is as dead as one that is silent.
+    /// Returns whether the store's replicas must move elsewhere. An unknown store is treated as dead.
     fn is_leaving(&self, store: u64) -> bool {
         self.stores.get(&store).is_none_or(|s| s.dead || s.draining)
     }
 
-    /// The stores of a region's voters that are to stay.
+    /// Returns the stores of the region's voters, except for those that are leaving.
     fn staying(&self, region: &Region) -> Vec<u64> {
         let staying = region
             .replicas
@@ -169,7 +168,7 @@ impl Loads {
         self.stores.get(&store).map(|s| s.zone)
     }
 
-    /// How many of the voters are in a store's zone.
+    /// Counts the voters that are in the same zone as `store`.
     fn crowd(&self, voters: &[u64], store: u64) -> usize {
         voters
             .iter()
@@ -177,14 +176,15 @@ impl Loads {
             .count()
     }
 
-    /// The best store for one more replica.
+    /// Picks the store for an additional replica: fewest voters in its zone first, then lowest weight.
     fn vacancy(&self, region: &Region, voters: &[u64]) -> Option<u64> {
         let free = self.held.iter().filter(|(id, _)| region.replica(**id).is_none());
         free.min_by_key(|(id, held)| (self.crowd(voters, **id), **held))
             .map(|(id, _)| *id)
     }
 
-    /// The voter that is missed least. `wanted`: a region on whose stores they are to be.
+    /// Picks the voter to remove. Prefers, in this order: an unavailable store, the zone with most voters, a
+    /// store that the merge target is not on, the heaviest store, and a follower.
     fn spare(&self, voters: &[u64], leader: u64, wanted: Option<&Region>) -> Option<u64> {
         voters.iter().copied().max_by_key(|store| {
             let unwanted = wanted.is_some_and(|wanted| wanted.replica(*store).is_none());
@@ -200,7 +200,8 @@ impl Loads {
         })
     }
 
-    /// The next step towards the end of a replica: the leader cannot remove itself.
+    /// Returns the next step in removing the replica on `store`. A leader cannot remove itself, so it first
+    /// transfers the leadership.
     fn removal(&self, voters: &[u64], leader: u64, store: u64) -> Option<Step> {
         if store != leader {
             return Some(Step::Remove(store));
@@ -213,7 +214,7 @@ impl Loads {
     }
 }
 
-/// What to do now. `regions` are all, in the order of their keys.
+/// Returns the operators to run now. `regions` must contain all regions, in key order.
 pub fn schedule(stores: &[StoreView], regions: &[&Entry], wishes: &Wishes) -> Vec<Operator> {
     let mut loads = Loads::of(stores, regions);
     let merges = merges(stores, regions, wishes);
@@ -254,7 +255,7 @@ pub fn schedule(stores: &[StoreView], regions: &[&Entry], wishes: &Wishes) -> Ve
         let movable: Vec<&Entry> = regions.iter().filter(free).copied().collect();
         let found = by_load(&movable, &loads, wishes.now_ms)
             .or_else(|| by_leaders(&movable, &loads))
-            // Single replicas are not spread, or the loss of any one disk would lose data.
+            // Do not spread unreplicated regions, because losing any one disk would then lose data.
             .or_else(|| by_size(&movable, &loads).filter(|_| wishes.replicas > 1));
         operators.extend(found);
     }
@@ -269,12 +270,13 @@ fn operator(entry: &Entry, step: Step) -> Operator {
     }
 }
 
-/// Whether a replica votes on the store.
+/// Returns whether the region has a voter on `store`.
 fn votes(region: &Region, store: u64) -> bool {
     region.replica(store).is_some_and(|r| !r.learner)
 }
 
-/// `wanted`: the region that this one is to be merged into, and whose stores it is to be on.
+/// Returns the next step towards the desired replica count and zone spread. If the region is to be merged, a
+/// surplus replica is preferably removed from a store that the merge target is not on.
 fn repair(entry: &Entry, wanted: Option<&Region>, replicas: usize, loads: &Loads) -> Option<Step> {
     let region = &entry.region;
     let leader = entry.leader;
@@ -290,7 +292,8 @@ fn repair(entry: &Entry, wanted: Option<&Region>, replicas: usize, loads: &Loads
     if voters.len() < replicas {
         return loads.vacancy(region, &voters).map(Step::AddLearner);
     }
-    // Not before there are enough without it; the dead go first, for they count against the majority.
+    // Remove replicas from leaving stores only now that enough other voters exist. Dead ones go first,
+    // because they raise the quorum without contributing to it.
     let leaving = region
         .replicas
         .iter()
@@ -316,7 +319,8 @@ fn repair(entry: &Entry, wanted: Option<&Region>, replicas: usize, loads: &Loads
     better.map(Step::AddLearner)
 }
 
-/// Neighbours that are to become one, the smaller of two first. No region is in two pairs.
+/// Returns the neighbours to merge, as pairs of source and target. The smaller region is the source, and no
+/// region is in two pairs.
 fn merges<'a>(stores: &[StoreView], regions: &[&'a Entry], wishes: &Wishes) -> Vec<(&'a Entry, &'a Entry)> {
     let Some(small) = wishes.merge else {
         return Vec::new();
@@ -324,7 +328,7 @@ fn merges<'a>(stores: &[StoreView], regions: &[&'a Entry], wishes: &Wishes) -> V
     let alive = |id: u64| stores.iter().any(|s| s.id == id && s.alive && !s.draining);
     let ready = |entry: &Entry| {
         let calm = wishes.now_ms.saturating_sub(entry.since_ms) >= small.after_ms;
-        // A new leader has not counted the requests yet.
+        // A new leader has not measured the request rate yet.
         let settled = wishes.now_ms.saturating_sub(entry.led_since_ms) >= small.after_ms.min(SETTLE_MS);
         let free = entry.region.merging.is_none() && !wishes.left_alone.contains(&entry.region.id);
         let whole = entry.region.replicas.iter().all(|r| alive(r.store));
@@ -351,14 +355,14 @@ fn merges<'a>(stores: &[StoreView], regions: &[&'a Entry], wishes: &Wishes) -> V
     pairs
 }
 
-/// The next step of a region on its way into another one.
+/// Returns the next step in moving `source` to the stores of `target` and merging it.
 fn approach(source: &Entry, target: &Region) -> Step {
     let region = &source.region;
     let missing = target.replicas.iter().find(|r| region.replica(r.store).is_none());
     let there = region.replicas.iter().find(|r| target.replica(r.store).is_some());
     match (missing, there) {
         (None, _) => Step::MergeInto(target.id),
-        // It has to leave its store sooner or later.
+        // The leader's replica will be removed eventually, so move the leadership to a shared store first.
         (Some(_), Some(there)) if target.replica(source.leader).is_none() => {
             Step::TransferLeader(there.store)
         }
@@ -366,7 +370,8 @@ fn approach(source: &Entry, target: &Region) -> Step {
     }
 }
 
-/// A leader from the store with most requests to one with fewer, so that the greater of both becomes least.
+/// Transfers a leader from the busiest store, choosing the move that minimizes the higher of the two stores'
+/// resulting loads.
 fn by_load(regions: &[&Entry], loads: &Loads, now_ms: u64) -> Option<Operator> {
     let settling = |entry: &&Entry| now_ms.saturating_sub(entry.led_since_ms) < SETTLE_MS;
     let (most, high) = loads.requests.iter().max_by_key(|(_, load)| **load)?;
@@ -384,7 +389,8 @@ fn by_load(regions: &[&Entry], loads: &Loads, now_ms: u64) -> Option<Operator> {
     better.then(|| operator(entry, Step::TransferLeader(to)))
 }
 
-/// One leader from the store with most to one with least; the one with the fewest requests.
+/// Transfers a leader from the store with most leaders to the one with fewest, preferring the least busy
+/// region.
 fn by_leaders(regions: &[&Entry], loads: &Loads) -> Option<Operator> {
     let (most, high) = loads.leads.iter().max_by_key(|(_, count)| **count)?;
     let led = regions.iter().filter(|entry| entry.leader == *most);
@@ -397,7 +403,8 @@ fn by_leaders(regions: &[&Entry], loads: &Loads) -> Option<Operator> {
     (*high >= low + SLACK).then(|| operator(entry, Step::TransferLeader(to)))
 }
 
-/// Begins a replica on the emptiest store of a zone, of the region for which [`repair`] then removes one from the fullest.
+/// Adds a learner on the emptiest store of a zone. The region is chosen so that [`repair`] later removes its
+/// replica from the fullest possible store.
 fn by_size(regions: &[&Entry], loads: &Loads) -> Option<Operator> {
     let high = *loads.held.values().max()?;
     let mut emptiest: Vec<(usize, u64)> = loads.held.iter().map(|(id, held)| (*held, *id)).collect();

@@ -1,65 +1,70 @@
-//! The timestamp oracle: strictly rising numbers, over restarts and changes of leader.
+//! The timestamp oracle, which issues strictly increasing timestamps across restarts and leader changes.
+//!
+//! A leader persists the end of a time window before it issues any timestamp in that window. A new leader
+//! starts at the persisted end, so windows never overlap, even after a crash:
 //!
 //! ```text
-//!   kept: the end of a window, in milliseconds, durably, before any timestamp in it is given out
-//!   a new leader begins behind the kept end:   [ old leader's window )[ new leader's window )
+//!   [ old leader's window )[ new leader's window )
+//!                          ^ persisted end
 //! ```
-//! An old leader that was paused has only what lies before the kept end; that it gives out nothing once its successor
-//! has is the caller's rule: it asks whether it still leads, by a clock that the pause does not stop, before each grant.
+//! A paused former leader can only issue timestamps below the persisted end. The caller must ensure that it
+//! issues none after its successor has started: before each grant, it checks its leadership on a clock that
+//! keeps running during a pause.
 
-/// Bits of a timestamp that count within a millisecond.
+/// Number of low bits of a timestamp that hold the logical counter within a millisecond.
 pub const LOGICAL_BITS: u32 = 18;
-/// Milliseconds that one write to the store pays for.
+/// Length of the window that one durable write reserves.
 pub const WINDOW_MS: u64 = 3_000;
-/// The window is moved on when less than this is left of it.
+/// The window is extended when no more than this remains of it.
 pub const RENEW_MS: u64 = 1_500;
-/// How far the oracle may run ahead of the clock when a millisecond's numbers run out.
+/// How far the oracle may run ahead of the clock when the logical counter overflows.
 const MAX_AHEAD_MS: u64 = WINDOW_MS;
-/// Timestamps of one request, at most.
+/// Maximum number of timestamps per request.
 pub const MAX_COUNT: u32 = 1 << LOGICAL_BITS;
 
-/// A timestamp as one number.
+/// Combines a physical time and a logical counter into a timestamp.
 pub fn compose(physical_ms: u64, logical: u64) -> u64 {
     (physical_ms << LOGICAL_BITS) | logical
 }
 
-/// The milliseconds of a timestamp.
+/// Returns the physical part of a timestamp.
 pub fn physical_ms(timestamp: u64) -> u64 {
     timestamp >> LOGICAL_BITS
 }
 
-/// Timestamps from the millisecond's `logical - count + 1` to `logical`.
+/// A batch of timestamps within one millisecond, with logical parts from `logical - count + 1` to `logical`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Grant {
-    /// Milliseconds since 1970.
+    /// The physical part, in Unix milliseconds.
     pub physical_ms: u64,
-    /// The last number of the grant.
+    /// The logical part of the last timestamp in the batch.
     pub logical: u64,
 }
 
-/// Why there is none now.
+/// The reason why timestamps cannot be granted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum TsoError {
-    /// The window is used up.
+    /// The persisted window is exhausted, or the oracle is too far ahead of the clock.
     #[error("the timestamp window is exhausted; persist a new one first")]
     Window,
-    /// More than there are in a millisecond, or none.
+    /// The requested count is 0 or exceeds [`MAX_COUNT`].
     #[error("request between 1 and {MAX_COUNT} timestamps at a time")]
     Count,
 }
 
-/// The oracle of one leader's term.
+/// The oracle's state for one leader term.
 #[derive(Clone, Debug)]
 pub struct Oracle {
     physical_ms: u64,
-    /// Next free number within it.
+    /// The next unused logical value within `physical_ms`.
     next: u64,
-    /// No timestamp at or behind this.
+    /// The exclusive end of the persisted window. No timestamp at or after it may be issued.
     kept_until_ms: u64,
 }
 
 impl Oracle {
-    /// Begins behind everything that earlier leaders can have given out.
+    /// Creates an oracle that starts at the persisted window end, after every timestamp that earlier leaders
+    /// could have issued.
     pub fn new(kept_until_ms: u64) -> Oracle {
         Oracle {
             physical_ms: kept_until_ms,
@@ -68,18 +73,18 @@ impl Oracle {
         }
     }
 
-    /// The end that is to be kept next, if it is time.
+    /// Returns the window end to persist next, if the current window is about to run out.
     pub fn wanted(&self, now_ms: u64) -> Option<u64> {
         let from = self.physical_ms.max(now_ms);
         (from + RENEW_MS >= self.kept_until_ms).then_some(from + WINDOW_MS)
     }
 
-    /// The end that was wanted is kept, durably.
+    /// Extends the window. Call this only after `until_ms` is durable.
     pub fn kept(&mut self, until_ms: u64) {
         self.kept_until_ms = self.kept_until_ms.max(until_ms);
     }
 
-    /// Gives out `count` timestamps.
+    /// Issues `count` consecutive timestamps.
     pub fn grant(&mut self, count: u32, now_ms: u64) -> Result<Grant, TsoError> {
         let count = u64::from(count);
         let per_ms = 1u64 << LOGICAL_BITS;
@@ -128,24 +133,25 @@ mod tests {
     }
 
     proptest! {
-        /// Leaders come and go, the clock jumps both ways, windows are kept or not: what is given out rises.
+        /// Timestamps increase despite leader changes, clock jumps in both directions and missed window
+        /// renewals.
         #[test]
-        fn timestamps_strictly_rise(steps in proptest::collection::vec((0u8..6, 1u32..200_000, 0u64..10_000), 1..300)) {
-            let mut kept = 0;
-            let mut oracle = Oracle::new(kept);
+        fn timestamps_strictly_increase(steps in proptest::collection::vec((0u8..6, 1u32..200_000, 0u64..10_000), 1..300)) {
+            let mut persisted_end = 0;
+            let mut oracle = Oracle::new(persisted_end);
             let mut last = 0;
             for (kind, count, now) in steps {
                 match kind {
-                    0 => oracle = Oracle::new(kept),
+                    0 => oracle = Oracle::new(persisted_end),
                     1 => if let Some(end) = oracle.wanted(now) {
-                        kept = kept.max(end);
+                        persisted_end = persisted_end.max(end);
                         oracle.kept(end);
                     },
                     _ => if let Ok(grant) = oracle.grant(count, now) {
                         let first = compose(grant.physical_ms, grant.logical + 1 - u64::from(count));
                         prop_assert!(first > last || last == 0, "{first} after {last}");
                         last = compose(grant.physical_ms, grant.logical);
-                        prop_assert!(grant.physical_ms < kept);
+                        prop_assert!(grant.physical_ms < persisted_end);
                     },
                 }
             }

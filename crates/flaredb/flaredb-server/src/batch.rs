@@ -1,10 +1,11 @@
-//! kvproto's `BatchCommands`: many requests on one stream, as client-go sends them. Each is the call of its own name, made by
-//! the same caller; answers go out as they come.
+//! kvproto's `BatchCommands`, with which client-go multiplexes many requests on one stream. Each request is
+//! dispatched to the matching unary call with the stream's caller identity. Responses are sent in order of
+//! completion.
 
 use std::sync::Arc;
 
-use flaredb_client::wire::tikvpb::batch_commands_request::request::Cmd as Asked;
-use flaredb_client::wire::tikvpb::batch_commands_response::{Response as Answer, response::Cmd as Answered};
+use flaredb_client::wire::tikvpb::batch_commands_request::request::Cmd as RequestCmd;
+use flaredb_client::wire::tikvpb::batch_commands_response::{Response, response::Cmd as ResponseCmd};
 use flaredb_client::wire::tikvpb::tikv_server::Tikv;
 use flaredb_client::wire::tikvpb::{
     BatchCommandsEmptyResponse, BatchCommandsRequest, BatchCommandsResponse, batch_commands_request,
@@ -16,21 +17,22 @@ use tonic::{Code, Extensions, Request, Status, Streaming};
 use crate::refused::Refused;
 use crate::version1::Version1;
 
-/// Requests of one stream that are worked on at once.
+/// Maximum number of requests of one stream that are processed concurrently.
 const MAX_AT_ONCE: usize = 512;
-/// How many of them may wait for a lock. The request that releases it may be behind them on the stream.
+/// Maximum number of those requests that may wait for a lock. The remaining slots stay free because the
+/// request that releases the lock may be behind them on the stream.
 const MAX_WAITING: usize = 256;
-/// Answers in one message.
+/// Maximum number of responses in one message.
 const MAX_ANSWERS: usize = 128;
 
-/// Serves one stream.
+/// Serves one `BatchCommands` stream and returns its responses.
 pub(crate) fn serve(
     service: Version1,
     caller: Extensions,
-    asked: Streaming<BatchCommandsRequest>,
+    incoming: Streaming<BatchCommandsRequest>,
 ) -> impl Stream<Item = Result<BatchCommandsResponse, Status>> + Send {
-    let requests = asked.flat_map(|message| {
-        let each: Vec<Result<(u64, batch_commands_request::Request), Status>> = match message {
+    let requests = incoming.flat_map(|message| {
+        let batch: Vec<Result<(u64, batch_commands_request::Request), Status>> = match message {
             Ok(message) => message
                 .request_ids
                 .into_iter()
@@ -39,32 +41,32 @@ pub(crate) fn serve(
                 .collect(),
             Err(status) => vec![Err(status)],
         };
-        stream::iter(each)
+        stream::iter(batch)
     });
-    let waiting = Arc::new(Semaphore::new(MAX_WAITING));
-    let answers = requests.map(move |request| {
+    let lock_waiters = Arc::new(Semaphore::new(MAX_WAITING));
+    let calls = requests.map(move |request| {
         let service = service.clone();
         let caller = caller.clone();
-        let waiting = waiting.clone();
+        let lock_waiters = lock_waiters.clone();
         async move {
             let (id, request) = request?;
             // An empty response fails only this request; clients report an unknown command.
-            let Some(mut asked) = request.cmd else {
-                return Ok((id, Answer { cmd: None }));
+            let Some(mut command) = request.cmd else {
+                return Ok((id, Response { cmd: None }));
             };
-            let _permit = permit_wait(&waiting, &mut asked);
-            let cmd = answer(&service, caller, asked).await?;
-            Ok((id, Answer { cmd: Some(cmd) }))
+            let _permit = permit_wait(&lock_waiters, &mut command);
+            let cmd = answer(&service, caller, command).await?;
+            Ok((id, Response { cmd: Some(cmd) }))
         }
     });
-    answers
+    calls
         .buffer_unordered(MAX_AT_ONCE)
         .ready_chunks(MAX_ANSWERS)
         .map(|ready| {
             let ready = ready.into_iter().collect::<Result<Vec<_>, Status>>()?;
-            // client-go takes the score from the batch, not from the response.
-            let health_feedback = ready.iter().find_map(|(_, answer)| match &answer.cmd {
-                Some(Answered::GetHealthFeedback(response)) => response.health_feedback,
+            // client-go reads the health feedback from the batch, not from the individual response.
+            let health_feedback = ready.iter().find_map(|(_, response)| match &response.cmd {
+                Some(ResponseCmd::GetHealthFeedback(response)) => response.health_feedback,
                 _ => None,
             });
             let (request_ids, responses) = ready.into_iter().unzip();
@@ -77,9 +79,10 @@ pub(crate) fn serve(
         })
 }
 
-/// Without a permit, a lock request waits for as short a time as kvproto can express.
-fn permit_wait<'a>(waiting: &'a Semaphore, asked: &mut Asked) -> Option<SemaphorePermit<'a>> {
-    let Asked::PessimisticLock(request) = asked else {
+/// Takes a lock-waiter permit for a pessimistic lock request. If none is free, cuts the request's wait to the
+/// shortest timeout that kvproto can express.
+fn permit_wait<'a>(waiting: &'a Semaphore, command: &mut RequestCmd) -> Option<SemaphorePermit<'a>> {
+    let RequestCmd::PessimisticLock(request) = command else {
         return None;
     };
     let permit = waiting.try_acquire().ok();
@@ -89,8 +92,9 @@ fn permit_wait<'a>(waiting: &'a Semaphore, asked: &mut Asked) -> Option<Semaphor
     permit
 }
 
-/// Whether a request was certainly not carried out. Anything else ends the stream, which is how clients learn that they do not know:
-/// told that a commit was refused, they would report a transaction as failed that may yet be committed.
+/// Returns whether `status` guarantees that the request had no effect. Any other error ends the stream, which
+/// tells clients that the outcome is unknown. If it were reported as a rejection, a client could treat a
+/// transaction as failed although it may still commit.
 fn is_refusal(status: &Status) -> bool {
     !matches!(
         status.code(),
@@ -99,28 +103,28 @@ fn is_refusal(status: &Status) -> bool {
 }
 
 macro_rules! calls {
-    ($service:ident, $caller:ident, $asked:ident; $($name:ident => $call:ident,)*) => {
-        match $asked {
-            $(Asked::$name(request) => {
+    ($service:ident, $caller:ident, $command:ident; $($name:ident => $call:ident,)*) => {
+        match $command {
+            $(RequestCmd::$name(request) => {
                 let mut request = Request::new(request);
                 *request.extensions_mut() = $caller;
-                let answer = $service.$call(request).await;
-                Answered::$name(match answer {
-                    Ok(answer) => answer.into_inner(),
-                    // There is no status for one of many.
+                let result = $service.$call(request).await;
+                ResponseCmd::$name(match result {
+                    Ok(response) => response.into_inner(),
+                    // A batched request has no gRPC status of its own, so the error goes into its response.
                     Err(status) if is_refusal(&status) => Refused::refused(status.message().to_owned()),
                     Err(status) => return Err(status),
                 })
             })*
-            Asked::Empty(request) => Answered::Empty(BatchCommandsEmptyResponse {
+            RequestCmd::Empty(request) => ResponseCmd::Empty(BatchCommandsEmptyResponse {
                 test_id: request.test_id,
             }),
         }
     };
 }
 
-async fn answer(service: &Version1, caller: Extensions, asked: Asked) -> Result<Answered, Status> {
-    Ok(calls!(service, caller, asked;
+async fn answer(service: &Version1, caller: Extensions, command: RequestCmd) -> Result<ResponseCmd, Status> {
+    Ok(calls!(service, caller, command;
         Get => kv_get,
         Scan => kv_scan,
         Prewrite => kv_prewrite,

@@ -13,8 +13,8 @@ use crate::version1::is_v1;
 
 static CRC: Crc<u64> = Crc::<u64>::new(&CRC_64_XZ);
 
-/// Covers the parts of the ranges that lie in the request's region. Keys count as the client sends them: with their prefix in
-/// API V2, and without it in V1.
+/// Computes the checksum over the parts of the requested ranges that are in the request's region. Keys are
+/// hashed as the client sees them: with their keyspace prefix in API V2, and without it in V1.
 pub(crate) async fn checksum(
     store: &Store,
     access: &Access,

@@ -1,12 +1,14 @@
-//! Collects old versions of the regions that this store leads (`flaredb_core::safepoint` says how far, and why it is safe).
+//! Garbage collection of old versions in the regions that this store leads. `flaredb_core::safepoint`
+//! explains how far it may go and why that is safe.
 //!
 //! ```text
-//!   a round:  ask the driver for safe points
-//!             settle:  end the transactions that began before them and still hold locks; tell the driver
-//!             collect: go over the regions and remove, by their logs, what nobody sees any more
+//!   each round:  1. fetch the safe points from the placement driver
+//!                2. settle:  resolve the locks of transactions that started before them, and report that
+//!                3. collect: scan the regions and remove invisible versions through their Raft logs
 //! ```
-//! A region is gone over again when something can have come due, and at most twice in the life time of a version. A round has
-//! a bound; a look that is not at its end goes on in the next one.
+//! A region is scanned again only when it may have new garbage, and at most twice per version lifetime. The
+//! work per round is bounded, and an unfinished scan continues in the next round. Progress is kept only in
+//! memory: after a restart or a leader change, a region is settled and scanned from the start.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Instant;
@@ -27,76 +29,87 @@ use crate::tables::{StorageError, Tables, borrow};
 use crate::txn::put_through;
 use crate::txn_record::{self, Resolve, TxnAct};
 
-/// Records that one command removes.
+/// Maximum number of records that one command removes.
 const BATCH: usize = 1_024;
-/// Commands of one round.
+/// Maximum number of removal commands per round.
 const MAX_COMMANDS: usize = 4_096;
-/// Records looked at before what was found is removed.
+/// Number of records to scan before removing the garbage found among them.
 const STRIDE: usize = 262_144;
-/// Locks ended by one command.
+/// Maximum number of locks that one command resolves.
 const MAX_LOCKS: usize = 1_024;
-/// Looks at the locks of one region in one round.
+/// Maximum number of lock scans per region and round.
 const MAX_PASSES: usize = 64;
-/// The work rests for so many times as long as it took: others go first.
+/// After each piece of work, the collector sleeps this many times as long as the work took, to leave capacity
+/// for client requests.
 const REST: u32 = 2;
 
-/// How far a region is.
+/// The garbage collection state of one region.
 #[derive(Debug, Default)]
 struct Progress {
-    /// No older transaction holds a lock, as of this version of the region.
+    /// No transaction that started at or before this timestamp holds a lock in the region.
     settled: u64,
+    /// The region's epoch version, for which this state is valid.
     version: u64,
-    /// Up to where it was gone over from end to end.
+    /// The safe point of the last complete scan.
     done: u64,
-    /// When that was, as a timestamp.
+    /// When the last scan started, as a timestamp.
     looked: u64,
-    /// The region's writes until then.
+    /// The region's write counter when the last scan started.
     writes: u64,
-    /// The safe point at which there is something again, by what was there then.
+    /// The earliest safe point at which the records of the last complete scan yield more garbage.
     due: u64,
-    /// A look is under way: where it goes on, up to which safe point it collects, what it found to come due.
+    /// The key at which an unfinished scan resumes.
     next: Option<Bytes>,
+    /// The safe point of the current scan.
     point: u64,
+    /// The value of `due` that the current scan has found so far.
     next_due: u64,
 }
 
 impl Progress {
-    /// Whether a look up to `point` is worth its while.
+    /// Returns whether a scan up to the given safe point is worthwhile. `writes` is the region's current
+    /// write counter.
     fn wants_look(&self, point: u64, writes: u64) -> bool {
         if self.next.is_some() {
             return true;
         }
+        // Writes since the last scan can have produced garbage from the time of that scan on.
         let due = if writes == self.writes {
             self.due
         } else {
             self.due.min(self.looked)
         };
+        // The last scan ran about one version lifetime ahead of its safe point. Waiting for half of that
+        // distance limits scans to two per lifetime.
         let half = self.done + self.looked.saturating_sub(self.done) / 2;
         point > self.done && point >= due && point >= half
     }
 }
 
-/// Where the keyspaces stand.
+/// The safe point and settled timestamp of each keyspace.
 type Points = BTreeMap<KeyspaceId, SafePoint>;
 
-/// What a stretch of a region holds.
+/// The garbage found in one chunk of a region.
 struct Found {
-    /// Keys with how many records can go.
+    /// The keys that have garbage, each with its number of removable records.
     keys: Vec<(Bytes, usize)>,
+    /// The first key of the next chunk, or `None` at the end of the region.
     next: Option<Bytes>,
+    /// The earliest safe point at which this chunk yields more garbage.
     due: u64,
 }
 
-/// Locks of transactions that began before the safe point.
+/// The locks of transactions that started at or before the safe point.
 #[derive(Default)]
 struct OldLocks {
-    /// Of transactions that are not known to run, so many at most as are ended at once.
+    /// Up to [`MAX_LOCKS`] locks of transactions that are not known to be running, as key, primary key and
+    /// start timestamp.
     locks: Vec<(Bytes, Bytes, u64)>,
-    /// When the first of all of them began.
+    /// The lowest start timestamp of all old locks, including those of running transactions.
     oldest: Option<u64>,
 }
 
-/// The work of one store.
+/// The garbage collector of one store.
 pub(crate) struct Collector {
     store: Store,
     regions: BTreeMap<u64, Progress>,
@@ -110,7 +123,7 @@ impl Collector {
         }
     }
 
-    /// One round. What cannot be done now is left to the next one.
+    /// Runs one round. Work that cannot be done now is left for the next round.
     pub(crate) async fn round(&mut self) -> Result<(), StorageError> {
         let all = self.store.shared.all().into_iter();
         let led: Vec<(Region, KeyspaceId)> = all
@@ -129,7 +142,7 @@ impl Collector {
         };
         let mut moved = false;
         for (region, keyspace) in &led {
-            // With other borders there are other keys: everything begins anew.
+            // A new version can mean other keys, so the progress is no longer valid.
             let progress = self.regions.entry(region.id).or_default();
             if progress.version != region.epoch.version {
                 *progress = Progress {
@@ -159,7 +172,8 @@ impl Collector {
         Ok(())
     }
 
-    /// Tells the driver how far the regions are settled, and hears how far the keyspaces are.
+    /// Reports each region's settled timestamp to the placement driver and returns the keyspaces' safe
+    /// points.
     async fn ask(&self) -> Option<Points> {
         let regions = self.regions.iter().map(|(id, progress)| Settled {
             region: *id,
@@ -190,11 +204,14 @@ impl Collector {
         self.store.metrics.settled.set(least(|point| point.settled));
     }
 
-    /// Ends the transactions that began at or before the safe point. Up to the returned timestamp none holds a lock here.
+    /// Resolves the locks of finished transactions that started at or before `safe_point`. Returns a
+    /// timestamp up to which no transaction holds a lock in the region, or 0 if that cannot be established
+    /// now.
     async fn settle(&self, region: &Region, safe_point: u64) -> Result<u64, StorageError> {
         let mut running = BTreeSet::new();
         for _ in 0..MAX_PASSES {
-            // Everything that was locked before the safe point was set is in the state that is read.
+            // The read index guarantees that the scan sees every lock that was written before the safe point
+            // was set, even if this store has lost the leadership.
             if self.store.raft.read_index(region.id).await.is_err() {
                 return Ok(0);
             }
@@ -225,7 +242,8 @@ impl Collector {
         found.map_err(|_| StorageError::Damaged("look for old locks"))?
     }
 
-    /// Asks what became of the transactions, and ends those that do not run. False: it could not be done now.
+    /// Looks up the status of the locks' transactions and resolves the locks of those that have ended.
+    /// Running transactions are added to `running`. Returns false if the work must be retried later.
     async fn resolve(
         &self,
         region: &Region,
@@ -276,7 +294,8 @@ impl Collector {
         }
     }
 
-    /// One whose fate cannot be learnt counts as running: its locks stay, and keep the collection back.
+    /// Returns a transaction's status. If it cannot be determined, the transaction counts as running, so its
+    /// locks stay and hold back collection.
     async fn fate(&self, region: &Region, primary: &Bytes, start_ts: u64, now: u64) -> Fate {
         if keys::keyspace_of(primary).ok() != region.keyspace() {
             tracing::warn!(
@@ -295,21 +314,22 @@ impl Collector {
         }
     }
 
-    /// Goes over a region, or on with it, and removes what nobody sees at or after `point`.
+    /// Starts or resumes a scan of the region, and removes the versions that are invisible at or after the
+    /// safe point.
     async fn collect(
         &mut self,
         region: &Region,
         point: u64,
         commands: &mut usize,
     ) -> Result<(), StorageError> {
-        let known = self.store.shared.lock().get(&region.id).map(|known| known.writes);
-        let (Some(writes), Some(progress)) = (known, self.regions.get_mut(&region.id)) else {
+        let write_count = self.store.shared.lock().get(&region.id).map(|entry| entry.writes);
+        let (Some(writes), Some(progress)) = (write_count, self.regions.get_mut(&region.id)) else {
             return Ok(());
         };
         if point == 0 || !progress.wants_look(point, writes) {
             return Ok(());
         }
-        // What the rest of the look was for may have been split off.
+        // The rest of an unfinished scan may have been split off into another region.
         let mut from = match progress.next.take().filter(|next| region.contains(next)) {
             Some(next) => next,
             None => {
@@ -329,7 +349,7 @@ impl Collector {
             let (gone, all) = remove(&self.store, region, found.keys, point, commands).await;
             removed += gone;
             if !all {
-                // From the same place again.
+                // Scan this chunk again in the next round.
                 progress.next = Some(from);
                 break;
             }
@@ -351,7 +371,8 @@ impl Collector {
     }
 }
 
-/// `None`: the region is gone, or its borders have changed.
+/// Scans the region for locks that started at or before `safe_point`. Returns `None` if the region no longer
+/// exists or its version has changed.
 fn old_locks_in(
     tables: &Tables,
     region: &Region,
@@ -376,7 +397,7 @@ fn old_locks_in(
     Ok(Some(found))
 }
 
-/// Looks for what can go, from a key on.
+/// Scans one chunk of the region for garbage, starting at `from`, on a blocking thread.
 async fn survey(store: &Store, region: &Region, from: Bytes, point: u64) -> Result<Found, StorageError> {
     let tables = store.tables.clone();
     let region = region.clone();
@@ -385,6 +406,7 @@ async fn survey(store: &Store, region: &Region, from: Bytes, point: u64) -> Resu
     found.map_err(|_| StorageError::Damaged("look for old versions"))?
 }
 
+/// Scans the write table from `from` until the first key boundary after `chunk_records` records.
 fn survey_in(
     tables: &Tables,
     region: &Region,
@@ -430,7 +452,8 @@ fn survey_in(
     })
 }
 
-/// Removes it by the region's log; how many records went, and whether it was all that could be done.
+/// Removes the garbage through the region's Raft log. Returns the number of removed records and whether all
+/// commands were applied.
 async fn remove(
     store: &Store,
     region: &Region,
@@ -469,17 +492,17 @@ async fn remove(
     (removed, true)
 }
 
-/// Cuts the work into commands: a key with more records than one removes comes in several.
+/// Groups keys into commands of at most [`BATCH`] records. A key can appear in several consecutive commands.
 fn batches(found: Vec<(Bytes, usize)>) -> Vec<Vec<Bytes>> {
     let mut batches = Vec::new();
     let mut batch = Vec::new();
     let mut room = BATCH;
     for (key, mut count) in found {
         while count > 0 {
-            let now = count.min(room);
+            let taken = count.min(room);
             batch.push(key.clone());
-            count = count - now;
-            room = room - now;
+            count -= taken;
+            room -= taken;
             if room == 0 {
                 batches.push(std::mem::take(&mut batch));
                 room = BATCH;
@@ -547,7 +570,7 @@ mod tests {
         progress.looked = 200;
         progress.due = u64::MAX;
         assert!(!progress.wants_look(1_000, 0));
-        // Written since: what was written then comes due as the safe point gets there.
+        // Writes since the last scan become garbage once the safe point reaches the time of that scan.
         assert!(!progress.wants_look(199, 1) && progress.wants_look(200, 1));
         progress.due = 101;
         assert!(!progress.wants_look(149, 0) && progress.wants_look(150, 0));

@@ -109,7 +109,8 @@ const fn default_cache_bytes() -> u64 {
 }
 
 impl FlareDb {
-    /// Where others reach this store; `outside` is the process's address for other machines.
+    /// Returns the address at which clients and other stores reach this store. `external_ip` is this host's
+    /// address as seen from other hosts.
     pub fn address(&self, outside: Option<IpAddr>) -> String {
         let listen = SocketAddr::new(outside.unwrap_or(self.listen.ip()), self.listen.port());
         self.advertise.clone().unwrap_or_else(|| listen.to_string())

@@ -1,21 +1,24 @@
-//! A FlareDB store: replicas of many regions over one Raft log and one engine, behind kvproto's `Tikv` service.
+//! A FlareDB store: hosts replicas of many regions on one Raft log and one storage engine, and serves
+//! kvproto's `Tikv` service.
 //!
-//! What it deliberately does not know: where regions should lie (the placement driver says), what a transaction's
-//! rules are (`flaredb-core`), how consensus works (`raft-host`).
+//! The crate does not decide where regions are placed (the placement driver does), and does not implement
+//! transaction rules (`flaredb-core`) or consensus (`raft-host`).
 //!
 //! Entry points: [`Config`], [`run`].
 //!
 //! Invariants:
-//! 1. A write is acknowledged when it is applied here, after a majority has it on disk.
-//! 2. A region's description, its data and its applied index change in one engine batch: after a crash they agree.
-//! 3. Every request is judged by the region's description in the very state that it reads or changes, not by an
-//!    earlier look: borders may move while it waits.
-//! 4. Who may touch a region is decided by the keyspace that the region lies in; no key outside it is read or written.
-//! 5. No two replicas of this store hold the same key.
-//! 6. An error of the engine or the log ends the process.
+//! 1. A write is acknowledged only after a majority has it on disk and this store has applied it.
+//! 2. A region's metadata, data and applied index change in one engine batch, so they are consistent after a
+//!    crash.
+//! 3. Each request is checked against the region's metadata in the same state that it reads or changes,
+//!    because boundaries can move while the request waits.
+//! 4. Access to a region is authorized by the region's keyspace, and a request never reads or writes keys
+//!    outside it.
+//! 5. No two replicas on this store hold the same key.
+//! 6. An error of the engine or the Raft log terminates the process.
 //!
 //! ```text
-//!   Tikv service --> Store::reading / Store::write --> raft-host --> Machine (one a region) --> engine
+//!   Tikv service --> Store::reading / Store::write --> raft-host --> Machine (per region) --> engine
 //!                                                         |
 //!   Peer service <-- other stores <---- Outbox <----------'          heartbeat --> placement driver
 //! ```

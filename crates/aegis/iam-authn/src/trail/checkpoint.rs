@@ -1,7 +1,7 @@
-//! Checkpoints: what a log was at a moment, signed.
+//! Checkpoints: signed statements of a log's size and Merkle root.
 //!
-//! They are C2SP's `tlog-checkpoint` in a `signed-note` with Ed25519, and keys are written as its `vkey`, so that other
-//! programs for such logs can read and witness them:
+//! The format is C2SP's `tlog-checkpoint` inside a `signed-note` with an Ed25519 signature, and public keys
+//! use its `vkey` encoding. Other transparency log tools can therefore read and witness them:
 //!
 //! ```text
 //! hearth.internal/audit                        origin, which is also the key's name
@@ -21,54 +21,51 @@ use sha2::{Digest, Sha256};
 
 use super::{Hash, Tree};
 
-/// The type of an Ed25519 signature.
+/// The `signed-note` identifier of the Ed25519 signature algorithm.
 const SIGNATURE_TYPE: u8 = 1;
-/// What a line with a signature begins with.
 const SIGNATURE: &str = "\u{2014} ";
 
-/// What was signed.
+/// The content of a verified checkpoint.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Checkpoint {
-    /// Which log.
+    /// The name of the log.
     pub origin: String,
-    /// How many records it had.
+    /// The number of records in the log.
     pub size: u64,
-    /// The root of its tree.
+    /// The Merkle root over those records.
     pub root: Hash,
 }
 
-/// The key that a log's checkpoints are signed with.
+/// The private key that signs a log's checkpoints.
 pub struct SigningKey {
     pair: Ed25519KeyPair,
     public: LogKey,
 }
 
-/// Its public half. As text it is `NAME+ID+KEY`.
+/// The public key that verifies a log's checkpoints. Its text form is `NAME+ID+KEY`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LogKey {
     name: String,
     key: [u8; 32],
 }
 
-/// Why a checkpoint or a key is not accepted.
+/// The reason why a checkpoint or a key is rejected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum CheckpointError {
-    /// Not a checkpoint.
     #[error("invalid audit log checkpoint")]
     Malformed,
-    /// Not signed, or not with this key, or changed since.
+    /// The checkpoint has no valid signature by this key.
     #[error("the checkpoint is not signed with this audit log's key, or was modified")]
     Signature,
-    /// Not a key.
     #[error("invalid audit log public key; expected NAME+ID+KEY")]
     Key,
 }
 
 impl SigningKey {
-    /// From 32 random bytes. `name` must have neither blanks nor plus signs.
+    /// Derives a key from 32 random bytes. `name` must be non-empty and contain no whitespace or plus signs.
     ///
     /// # Errors
-    /// [`CheckpointError::Key`] when the name or the seed cannot be used.
+    /// Returns [`CheckpointError::Key`] if the name or the seed is invalid.
     pub fn from_seed(name: &str, seed: &[u8; 32]) -> Result<Self, CheckpointError> {
         let pair = Ed25519KeyPair::from_seed_unchecked(seed).map_err(|_| CheckpointError::Key)?;
         let key: &[u8] = pair.public_key().as_ref();
@@ -82,13 +79,12 @@ impl SigningKey {
         Ok(Self { pair, public })
     }
 
-    /// The public half.
     #[must_use]
     pub const fn public(&self) -> &LogKey {
         &self.public
     }
 
-    /// A checkpoint of the log as it is.
+    /// Returns a signed checkpoint for the current state of `tree`.
     #[must_use]
     pub fn sign(&self, tree: &Tree) -> String {
         let LogKey { name, .. } = &self.public;
@@ -120,10 +116,7 @@ impl LogKey {
         [a, b, c, d]
     }
 
-    /// What a checkpoint says, if this key signed it.
-    ///
-    /// # Errors
-    /// [`CheckpointError`].
+    /// Verifies that this key signed `note` and parses the checkpoint. Signatures by other keys are ignored.
     pub fn open(&self, note: &str) -> Result<Checkpoint, CheckpointError> {
         let (text, signatures) = note.rsplit_once("\n\n").ok_or(CheckpointError::Malformed)?;
         let signed = format!("{text}\n");
@@ -168,7 +161,7 @@ impl FromStr for LogKey {
     type Err = CheckpointError;
 
     fn from_str(text: &str) -> Result<Self, CheckpointError> {
-        // Base64 has plus signs, names have none.
+        // Split from the left: the base64 key may contain plus signs, but the name cannot.
         let (name, rest) = text.trim().split_once('+').ok_or(CheckpointError::Key)?;
         let (_, key) = rest.split_once('+').ok_or(CheckpointError::Key)?;
         let key = STANDARD.decode(key).map_err(|_| CheckpointError::Key)?;
@@ -177,7 +170,7 @@ impl FromStr for LogKey {
             name: name.to_owned(),
             key: key.try_into().map_err(|_| CheckpointError::Key)?,
         };
-        // The id is a checksum: a key that was copied in part is found out.
+        // Re-encoding recomputes the key ID, which acts as a checksum against incomplete copies.
         if key.has_name() && key.to_string() == text.trim() {
             Ok(key)
         } else {
@@ -209,7 +202,7 @@ mod tests {
         }
         let other = SigningKey::from_seed("hearth.test/audit", &[8; 32]).unwrap();
         assert_eq!(other.public().open(&note), Err(CheckpointError::Signature));
-        // A second signature, of a witness, does no harm.
+        // An additional signature, such as a witness's, is ignored.
         let witness = note.clone() + "\u{2014} witness.test AAAA\n";
         assert!(public.open(&witness).is_ok());
     }

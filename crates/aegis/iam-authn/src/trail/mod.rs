@@ -1,4 +1,5 @@
-//! The audit trail as proof: a log whose records name each other, a tree over all of them, and signed checkpoints.
+//! Integrity verification of the audit log: a hash chain of records, a Merkle tree over them, and signed
+//! checkpoints.
 //!
 //! ```text
 //!  record 0 <── prev ── record 1 <── prev ── record 2          each record has the hash of the one before
@@ -6,11 +7,12 @@
 //!                            └── root, signed: a checkpoint
 //! ```
 //!
-//! The signature finds every change; the hashes in the records say which record it was. What only an earlier checkpoint
-//! finds is a whole trail that was put back to what it once was, so whoever checks keeps the last one.
+//! The signature detects any modification, and the hash chain identifies the modified record. A rollback of
+//! the whole log to an earlier state can only be detected with a checkpoint saved before it, so an auditor
+//! should keep the last one.
 //!
-//! Old records are forgotten, and the tree over them is all that is left. Anybody can compute that, so it counts only with
-//! the record that tells of it, which lies among those that are kept.
+//! When old records expire, only their Merkle tree remains. Anyone could compute such a tree after deleting
+//! records, so it is accepted only if a retained record states that they expired.
 
 mod checkpoint;
 mod tree;
@@ -22,12 +24,13 @@ use serde::{Deserialize, Serialize};
 pub use checkpoint::{Checkpoint, CheckpointError, LogKey, SigningKey};
 pub use tree::{Hash, Tree, TreeError};
 
-/// The version of the exported form.
+/// Version of the export format.
 const EXPORT_VERSION: u32 = 1;
-/// The act of a record that tells which records were forgotten. Its detail ends with the number of the last one.
+/// The action of a record that reports the expiry of older records. Its `detail` ends with the number of the
+/// last expired record.
 const FORGOTTEN: &str = "audit.forget";
 
-/// What of a record the trail itself is made of.
+/// The fields of an audit record that verification needs.
 #[derive(Deserialize)]
 struct Link {
     n: u64,
@@ -36,21 +39,23 @@ struct Link {
     action: String,
     #[serde(default)]
     detail: String,
-    /// Only records from before there was a trail have it. Nothing proves what they say.
+    /// Set only on records that predate the hash chain and were imported into it. Their content is
+    /// unauthenticated.
     adopted_ms: Option<u64>,
 }
 
-/// The first line of an exported trail; then one record a line, an empty line, and the checkpoint.
+/// The first line of an exported audit log. It is followed by one record per line, an empty line, and the
+/// checkpoint.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ExportHeader {
-    /// 1.
+    /// The format version, `EXPORT_VERSION`.
     hearth_audit: u32,
-    /// The tree over the records that are not kept any more.
+    /// The Merkle tree over the expired records.
     pub start: Tree,
 }
 
 impl ExportHeader {
-    /// Of a trail whose first records are not kept any more, or are none.
+    /// Creates a header. `start` covers the expired records, and is empty if there are none.
     #[must_use]
     pub const fn new(start: Tree) -> Self {
         Self {
@@ -60,101 +65,85 @@ impl ExportHeader {
     }
 }
 
-/// What is wrong with a trail.
+/// The reason why an audit log fails verification.
 #[derive(Debug, thiserror::Error)]
 pub enum TrailError {
-    /// A record that is none.
+    /// The record with this number cannot be parsed.
     #[error("record {0} cannot be read")]
     Unreadable(u64),
-    /// Removed or moved.
+    /// A record was removed or reordered.
     #[error("record {expected} is missing or out of order: found record {found}")]
-    Number {
-        /// What should stand there.
-        expected: u64,
-        /// What stands there.
-        found: u64,
-    },
-    /// Changed, or replaced.
+    Number { expected: u64, found: u64 },
+    /// The record with this number does not match the hash in its successor.
     #[error("record {0} was changed after it was written")]
     Changed(u64),
-    /// The end is cut off.
+    /// The log has fewer records than the checkpoint covers.
     #[error("found {found} records but {signed} were signed: the log was truncated")]
-    CutOff {
-        /// How many are there.
-        found: u64,
-        /// How many there were.
-        signed: u64,
-    },
-    /// More than was signed.
+    CutOff { found: u64, signed: u64 },
+    /// The log has more records than the checkpoint covers.
     #[error("found {found} records but only {signed} were signed: the last ones were not added by Aegis")]
-    Unsigned {
-        /// How many are there.
-        found: u64,
-        /// How many there were.
-        signed: u64,
-    },
-    /// The tree is another one.
+    Unsigned { found: u64, signed: u64 },
+    /// The Merkle root differs from the signed one.
     #[error(
         "the records are not those that were signed; the last record or the hashes of expired records were changed"
     )]
     Root,
-    /// The first ones were taken away, and not by the trail's owner.
+    /// The oldest records were removed without an expiry record.
     #[error("the records before {0} are missing, and no record says that they expired")]
     Untold(u64),
-    /// Not what it was before.
+    /// The log contradicts an earlier checkpoint of this size.
     #[error("the first {0} records differ from those of the earlier checkpoint")]
     Rewritten(u64),
-    /// Put back to an earlier state.
+    /// The log is shorter than at an earlier checkpoint.
     #[error(
         "the audit log had {then} records at the earlier checkpoint and has {now} now: it was rolled back"
     )]
     PutBack {
-        /// At the earlier checkpoint.
+        /// The number of records at the earlier checkpoint.
         then: u64,
-        /// At this one.
+        /// The number of records at the current checkpoint.
         now: u64,
     },
-    /// The checkpoint.
     #[error(transparent)]
     Checkpoint(#[from] CheckpointError),
-    /// An export that a newer build wrote, with its version.
+    /// The export has this format version, which is newer than the build supports.
     #[error(
         "the audit export has format version {0}, but this build of Hearth reads only up to version {EXPORT_VERSION}"
     )]
     Newer(u64),
-    /// Not an exported trail.
+    /// The input is not an audit log export.
     #[error("this is not an audit log written by `hearth audit export`")]
     Format,
-    /// The file.
     #[error("cannot read the audit log")]
     Read(#[from] std::io::Error),
 }
 
-/// A trail that is whole.
+/// Summary of an audit log that passed verification.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct Verified {
-    /// Number of the first record that is kept.
+    /// The number of the oldest retained record.
     pub first: u64,
-    /// How many records there were altogether.
+    /// The total number of records, including expired ones.
     pub size: u64,
-    /// Whether it is proven that the trail goes on from every earlier checkpoint that was given. It cannot be for one that
-    /// lies before the first record that is kept.
+    /// Whether the log is proven to extend every earlier checkpoint that was supplied. This cannot be proven
+    /// for a checkpoint that predates the oldest retained record.
     pub continues: bool,
 }
 
-/// Checks a trail, record by record.
+/// Verifies an audit log one record at a time.
 #[derive(Clone, Debug)]
 pub struct Verifier {
     first: u64,
     tree: Tree,
     last: Option<Hash>,
-    /// Whether a record tells of those before the first one, or there are none.
+    /// Whether an expiry record accounts for the records before `first`, or none are missing.
     is_told: bool,
     earlier: Vec<Checkpoint>,
 }
 
 impl Verifier {
-    /// For the records after `start`, which must go on from what the `earlier` checkpoints say.
+    /// Creates a verifier for the records after `start`. The log must be consistent with the given earlier
+    /// checkpoints.
     #[must_use]
     pub const fn new(start: Tree, earlier: Vec<Checkpoint>) -> Self {
         Self {
@@ -166,12 +155,13 @@ impl Verifier {
         }
     }
 
-    /// The number of the next record.
+    /// Returns the number of the next expected record.
     #[must_use]
     pub const fn next(&self) -> u64 {
         self.tree.size()
     }
 
+    /// Checks the tree's root against each earlier checkpoint of the tree's current size.
     fn compare(&self) -> Result<(), TrailError> {
         let here = self.earlier.iter().filter(|one| one.size == self.tree.size());
         for one in here {
@@ -182,10 +172,11 @@ impl Verifier {
         Ok(())
     }
 
-    /// Takes the next record, byte for byte as it was written.
+    /// Verifies the next record, which must be passed exactly as it was written.
     ///
     /// # Errors
-    /// [`TrailError`] says which record is not the one that belongs there.
+    /// Fails if the record is unreadable, out of sequence or breaks the hash chain, or if the log contradicts
+    /// an earlier checkpoint.
     pub fn push(&mut self, record: &[u8]) -> Result<(), TrailError> {
         self.compare()?;
         let expected = self.next();
@@ -207,10 +198,7 @@ impl Verifier {
         Ok(())
     }
 
-    /// Compares with what was signed.
-    ///
-    /// # Errors
-    /// [`TrailError`].
+    /// Compares the records pushed so far with the signed checkpoint.
     pub fn finish(self, signed: &Checkpoint) -> Result<Verified, TrailError> {
         self.compare()?;
         let found = self.tree.size();
@@ -239,10 +227,7 @@ impl Verifier {
     }
 }
 
-/// Checks an exported trail.
-///
-/// # Errors
-/// [`TrailError`].
+/// Verifies an exported audit log against its public key and any earlier checkpoints.
 pub fn verify_export(
     mut export: impl BufRead,
     key: &LogKey,
@@ -281,7 +266,8 @@ mod tests {
 
     const NAME: &str = "hearth.test/audit";
 
-    /// A trail of so many records, with the checkpoints of all its sizes. Record 6 tells that the first four were forgotten.
+    /// Builds a log of `count` records, with a signed checkpoint for each size from 0. Record 6 states that
+    /// the first four records expired.
     fn trail(count: u64) -> (Vec<String>, Vec<String>, SigningKey) {
         let key = SigningKey::from_seed(NAME, &[1; 32]).unwrap();
         let mut tree = Tree::default();
@@ -354,7 +340,7 @@ mod tests {
         assert!(cut.contains("9 records but 11 were signed"), "{cut}");
         let last = damaged(&|all| all[10] = all[10].replace("act", "lie"));
         assert!(last.contains("not those that were signed"), "{last}");
-        // Everything made to fit again, but for the signature.
+        // A consistent hash chain with one record more than the checkpoint covers.
         let (forged, ..) = trail(9);
         let added = check(&forged, &notes[8], &key, &[]).unwrap_err();
         assert!(added.contains("only 8 were signed"), "{added}");
@@ -365,11 +351,11 @@ mod tests {
         let (records, notes, key) = trail(9);
         assert!(
             check(&records[..5], &notes[5], &key, &[]).is_ok(),
-            "by itself it is whole"
+            "valid without an earlier checkpoint"
         );
         let back = check(&records[..5], &notes[5], &key, &[&notes[7]]).unwrap_err();
         assert!(back.contains("had 7 records"), "{back}");
-        // The key's owner writes history anew.
+        // Simulate the key's owner rewriting history: the earlier checkpoint has another root.
         let other = Checkpoint {
             root: Hash::default(),
             ..key.public().open(&notes[7]).unwrap()
@@ -392,13 +378,13 @@ mod tests {
         assert_eq!((seen.first, seen.size, seen.continues), (4, 9, true));
         let before = verify_export(text.as_bytes(), key.public(), open(3)).unwrap();
         assert!(!before.continues);
-        // Hashes of other records do not lead to the same root.
+        // A start tree built from other records leads to a different root.
         let mut wrong = Tree::default();
         (0..4).for_each(|_| wrong.push(Hash::default()));
         let text = export(&wrong, &records[4..], &notes[9]);
         let refused = verify_export(text.as_bytes(), key.public(), Vec::new());
         assert!(matches!(refused, Err(TrailError::Root)), "{refused:?}");
-        // One more is gone than was forgotten, with the right hashes.
+        // Remove one record more than the expiry record states, while keeping the hashes correct.
         start.push(Hash::of_record(records[4].as_bytes()));
         let text = export(&start, &records[5..], &notes[9]);
         let refused = verify_export(text.as_bytes(), key.public(), open(5));

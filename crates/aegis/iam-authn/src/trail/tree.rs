@@ -1,4 +1,4 @@
-//! A log that can only grow, as a Merkle tree (RFC 6962 section 2.1).
+//! The Merkle tree of an append-only log (RFC 6962 section 2.1).
 
 use std::fmt;
 
@@ -7,18 +7,18 @@ use base64::engine::general_purpose::STANDARD;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
-/// A SHA-256 of the tree. As text it is base64.
+/// The SHA-256 hash of a tree node. Its text form is base64.
 #[derive(Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct Hash([u8; 32]);
 
-/// A text that is no hash, or hashes that make no tree.
+/// A hash is malformed, or the number of hashes does not match the tree's size.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("invalid audit log hash or Merkle tree")]
 pub struct TreeError;
 
-/// The tree over the first records of a log, as the roots of its whole subtrees, the largest first. That is all that is
-/// needed to add records: about as many hashes as the count has binary digits.
+/// A Merkle tree in compact form: the roots of its perfect subtrees, largest first. This is enough to append
+/// records, and needs one hash per set bit of `size`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "Parts", into = "Parts")]
 pub struct Tree {
@@ -26,6 +26,7 @@ pub struct Tree {
     hashes: Vec<Hash>,
 }
 
+/// The serialized form of [`Tree`], validated when it is converted.
 #[derive(Serialize, Deserialize)]
 struct Parts {
     size: u64,
@@ -33,7 +34,7 @@ struct Parts {
 }
 
 impl Hash {
-    /// The hash of a record as a leaf.
+    /// Computes the leaf hash of a record.
     #[must_use]
     pub fn of_record(record: &[u8]) -> Self {
         Self(
@@ -97,7 +98,7 @@ impl TryFrom<Parts> for Tree {
     type Error = TreeError;
 
     fn try_from(parts: Parts) -> Result<Self, TreeError> {
-        // One whole subtree for each binary digit that is 1.
+        // There must be one perfect subtree for each set bit of the size.
         if u32::try_from(parts.hashes.len()) != Ok(parts.size.count_ones()) {
             return Err(TreeError);
         }
@@ -109,16 +110,16 @@ impl TryFrom<Parts> for Tree {
 }
 
 impl Tree {
-    /// How many records it has; also the number of the next one.
+    /// Returns the number of records, which is also the index of the next one.
     #[must_use]
     pub const fn size(&self) -> u64 {
         self.size
     }
 
-    /// Adds a record by its [`Hash::of_record`].
+    /// Appends a record, given its [`Hash::of_record`].
     pub fn push(&mut self, leaf: Hash) {
         let mut hash = leaf;
-        // A whole subtree at the end that is as large as what is added becomes one with it.
+        // Merge subtrees of equal size, like the carry when incrementing a binary number.
         for _ in 0..self.size.trailing_ones() {
             if let Some(left) = self.hashes.pop() {
                 hash = Hash::of_pair(&left, &hash);
@@ -128,7 +129,7 @@ impl Tree {
         self.size += 1;
     }
 
-    /// The root, which stands for every record in its place.
+    /// Returns the Merkle root, which commits to all records and their order.
     #[must_use]
     pub fn root(&self) -> Hash {
         let mut hashes = self.hashes.iter().rev();
@@ -143,7 +144,7 @@ impl Tree {
 mod tests {
     use super::*;
 
-    /// The records and roots of the reference implementation of Certificate Transparency.
+    /// Uses the test vectors of the Certificate Transparency reference implementation.
     #[test]
     fn roots_are_those_of_rfc_6962() {
         let records: [&[u8]; 8] = [

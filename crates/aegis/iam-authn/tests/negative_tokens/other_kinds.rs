@@ -76,7 +76,7 @@ fn another_issuers_token_is_current_and_for_this_audience_alone() {
         Err(TokenError::Signature)
     );
 
-    // The cluster's key signs ID tokens too, which must not pass for a VM's.
+    // The cluster's key also signs ID tokens, which must not be accepted as VM tokens.
     for (typ, expected) in [("vm+jwt", None), ("JWT", Some(TokenError::Malformed))] {
         let token = own.signed(&header(typ), &good);
         assert_eq!(

@@ -1,4 +1,4 @@
-//! Single cases.
+//! Example-based tests of schema validation, decisions and the limits of the entity graph.
 
 use cedar_policy::{Schema, ValidationMode, Validator};
 
@@ -46,7 +46,7 @@ fn policies_validate_strictly_against_the_schema() {
         })
         .collect();
     let text = format!("{SCHEMA}\nnamespace Iam {{\naction \"everyone\";\n{groups}{actions}}}\n");
-    // The namespace may be opened once only, so the two parts are joined.
+    // Cedar allows a namespace to be declared only once, so merge the two blocks.
     let text = text.replacen("}\n\nnamespace Iam {\n", "", 1);
     let (schema, _) = Schema::from_cedarschema_str(&text).unwrap();
     let mut policies = ENGINE.base().clone();
@@ -91,7 +91,7 @@ fn policies_validate_strictly_against_the_schema() {
     let result = Validator::new(schema).validate(&policies, ValidationMode::Strict);
     let findings: Vec<String> = result.validation_errors().map(ToString::to_string).collect();
     assert!(findings.is_empty(), "{findings:#?}");
-    // None of them is the one that stands in for a policy that cannot be made.
+    // `compile_deny` must not have fallen back to the forbid-all policy that it uses when compilation fails.
     assert!(
         !compile_deny(&nothing)
             .to_string()
@@ -135,7 +135,7 @@ fn an_unknown_principal_resource_or_action_is_denied() {
     assert!(ask(&subject, "iam.user.create", &ResourceRef::Root));
     assert!(!ask(&subject, "iam.user.levitate", &ResourceRef::Root));
     assert!(!ask(&subject, "vmc.vm.get", &ResourceRef::Project(project_id(9))));
-    // The same id as another kind of principal is another principal.
+    // The same ID with another principal kind is a different principal.
     let account = Subject::ServiceAccount(principal_id(0));
     assert!(!ask(&account, "iam.user.create", &ResourceRef::Root));
     assert!(!ask(
@@ -150,7 +150,7 @@ fn an_unknown_principal_resource_or_action_is_denied() {
     ));
 }
 
-/// Every test of a condition, each with a context that passes it and one that does not know.
+/// Checks each kind of condition clause with a context that satisfies it and with one that lacks the value.
 #[test]
 fn what_is_not_known_allows_nothing_and_lifts_nothing() {
     let tags = std::collections::BTreeMap::from([("env".to_owned(), "dev".to_owned())]);
@@ -195,8 +195,8 @@ fn what_is_not_known_allows_nothing_and_lifts_nothing() {
             node: Node::Root,
             condition: Some(condition.clone()),
         });
-        assert!(ask(&world, &ada, full, known), "{json} permits");
-        assert!(!ask(&world, &ada, bare, unknown), "{json} does not know");
+        assert!(ask(&world, &ada, full, known), "{json} should grant access");
+        assert!(!ask(&world, &ada, bare, unknown), "{json} needs context");
         world.put_deny(Deny {
             id: deny_id(0),
             node: Node::Root,
@@ -205,10 +205,10 @@ fn what_is_not_known_allows_nothing_and_lifts_nothing() {
             except: Vec::new(),
             unless: Some(condition),
         });
-        assert!(ask(&world, &admin, full, known), "{json} lifts");
+        assert!(ask(&world, &admin, full, known), "{json} should lift the deny");
         assert!(
             !ask(&world, &admin, bare, unknown),
-            "{json} does not know and lifts nothing"
+            "{json} must not lift the deny without context"
         );
     }
 }
@@ -249,9 +249,9 @@ fn cycles_and_deep_nests_of_groups_are_refused() {
     world.put_group(group_id(0), group(0, Vec::new()));
     assert!(
         world.check_group(group_id(0), &group(0, member(0))).is_err(),
-        "a group in itself"
+        "a group must not contain itself"
     );
-    // A user in g0 in g1 ... : the user counts as no level of its own.
+    // Nest a user in g0, g0 in g1, and so on. The user does not count as a level.
     world.put_group(group_id(0), group(0, vec![Subject::User(principal_id(0))]));
     for n in 1..MAX_GROUP_DEPTH as u64 {
         world.check_group(group_id(n), &group(n, member(n - 1))).unwrap();
@@ -297,7 +297,7 @@ fn folders_lie_in_their_organisation_not_in_themselves_and_not_too_deep() {
     let last = MAX_FOLDER_DEPTH as u64;
     let parent = Node::Folder(folder_id(last - 1));
     let second = Node::Organisation(organisation_id(1));
-    assert!(world.chain(parent).is_some(), "the deepest one is found");
+    assert!(world.chain(parent).is_some(), "the deepest folder should resolve");
     for (n, parent) in [
         (last, parent),
         (0, Node::Folder(folder_id(3))),
@@ -309,7 +309,7 @@ fn folders_lie_in_their_organisation_not_in_themselves_and_not_too_deep() {
             "{n} in {parent}"
         );
     }
-    // What lies beneath counts when its top moves.
+    // When a folder moves, its subfolders count towards the depth limit.
     world.put_folder(folder_id(50), folder(50, top));
     assert!(
         world

@@ -1,6 +1,7 @@
-//! Tests that need what the crate keeps to itself.
+//! Tests that need access to the crate's private items.
 //!
-//! The random ones make a million decisions in `./test --full`. `SEED=N` chooses another start. A failure prints its seed.
+//! The randomized tests make a million decisions under `./test --full`. Set `SEED=N` to use another seed. A
+//! failure prints its seed.
 
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "tests")]
 

@@ -1,4 +1,5 @@
-//! Cedar over everything, as the judge of Cedar over a slice.
+//! Differential test: deciding over a policy slice must agree with running Cedar over all policies and
+//! entities.
 
 use std::collections::{BTreeSet, HashSet};
 
@@ -9,7 +10,8 @@ use crate::engine::{ENGINE, Target, cap_text};
 use crate::world::subject_of;
 use crate::*;
 
-/// Every policy and every entity there is, made anew from the records.
+/// The reference implementation: all policies and entities, rebuilt from a world's records without its scope
+/// indexes.
 struct Everything {
     policies: PolicySet,
     entities: Entities,
@@ -29,7 +31,7 @@ impl Everything {
                 .unwrap();
         }
         for entry in world.binding_entries() {
-            // With a role that is gone it has no template, and grants nothing.
+            // A binding of a deleted role has no template and grants nothing.
             let is_gone = matches!(entry.binding.role, RoleRef::Custom(id) if world.role(id).is_none());
             if !is_gone {
                 ENGINE.bind(&mut policies, entry).unwrap();
@@ -132,7 +134,7 @@ fn entities(world: &World) -> Vec<Entity> {
     all
 }
 
-/// How often what happened.
+/// Counts of decision outcomes and of the kinds of policy that determined them.
 #[derive(Debug, Default)]
 struct Seen {
     questions: u64,
@@ -177,12 +179,13 @@ impl Seen {
 pub(super) const QUESTIONS_PER_WORLD: u64 = 40;
 const CHANGES: u64 = 6;
 
-/// Plants a defect in a world. The second argument is that world before its changes.
+/// Injects a defect into a world. The second argument is that world before the random changes.
 type PlantDefect = fn(&mut World, &World);
 const NO_DEFECT: PlantDefect = |_, _| {};
 
-/// Asks random questions about random worlds until there were this many, and returns the first disagreement between
-/// `sliced` and Cedar over everything. `sliced` gets the world, and a copy that `plant_defect` has changed.
+/// Evaluates at least `cases` random requests in random worlds. Returns the coverage and the first
+/// disagreement between the decision callback and the oracle. The callback receives the world and a copy with
+/// the injected defect.
 fn compare(
     cases: u64,
     mut seed: u64,
@@ -196,7 +199,7 @@ fn compare(
         let mut rng = Rng::new(seed);
         let before = random::world(&mut rng);
         let mut world = before.clone();
-        // The index is changed as a watch changes it; the judge is made anew.
+        // Update the world incrementally, as a watch would. The oracle is built from scratch afterwards.
         for _ in 0..rng.below(CHANGES) {
             world.apply(&random::change(&mut rng));
         }
@@ -239,7 +242,7 @@ fn a_slice_decides_as_everything_does() {
     });
     println!("{seen:?} in {:?}", begun.elapsed());
     assert!(wrong.is_none(), "{}", wrong.unwrap());
-    // The generator is worth nothing if the interesting cases never happen.
+    // The comparison is only meaningful if the generator produces each kind of outcome often enough.
     let Seen {
         allowed,
         denied,
@@ -257,7 +260,7 @@ fn a_slice_decides_as_everything_does() {
     for (what, count) in [
         ("allowed", allowed),
         ("denied", denied),
-        ("nothing", nothing),
+        ("denied by default", nothing),
         ("by group", by_group),
         ("by condition", by_condition),
         ("by custom role", by_custom_role),
@@ -270,7 +273,7 @@ fn a_slice_decides_as_everything_does() {
     }
 }
 
-/// What a slicer may get wrong, planted one by one: the comparison finds each.
+/// Injects the mistakes that slicing could make, one at a time, and checks that the comparison detects each.
 #[test]
 fn the_comparison_finds_planted_defects() {
     let forget_denies: PlantDefect = |world, _| {
@@ -328,14 +331,14 @@ fn the_comparison_finds_planted_defects() {
     for (name, plant_defect) in defects {
         let (_, wrong) = compare(20_000, 77 << 32, plant_defect, |world, defective, question| {
             let mut decision = decide(defective, question);
-            // Counting looks bindings up in the real world.
+            // The coverage counter looks bindings up in the correct world, so drop those that are not in it.
             decision.determining.retain(|by| match by {
                 PolicyRef::Binding(id) => world.binding(*id).is_some(),
                 _ => true,
             });
             decision
         });
-        assert!(wrong.is_some(), "forgotten {name} were not noticed");
+        assert!(wrong.is_some(), "ignoring {name} was not detected");
     }
     let (_, wrong) = compare(20_000, 77 << 32, NO_DEFECT, |world, _, question| {
         let context = Context {
@@ -344,5 +347,5 @@ fn the_comparison_finds_planted_defects() {
         };
         decide(world, &Question { context, ..*question })
     });
-    assert!(wrong.is_some(), "a forgotten token scope was not noticed");
+    assert!(wrong.is_some(), "ignoring the token scope was not detected");
 }

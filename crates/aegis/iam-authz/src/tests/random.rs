@@ -1,4 +1,5 @@
-//! Random worlds, changes and questions, small enough that everything happens.
+//! Generators of random worlds, changes and requests. The ID ranges are small so that records often refer to
+//! each other.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -16,7 +17,7 @@ pub(super) const ROLES: u64 = 3;
 pub(super) const BINDINGS: u64 = 18;
 pub(super) const DENIES: u64 = 4;
 
-/// splitmix64: the same numbers for the same seed, for ever.
+/// A splitmix64 generator, whose sequence for a given seed never changes.
 pub(super) struct Rng(u64);
 
 impl Rng {
@@ -36,7 +37,7 @@ impl Rng {
         self.next() % end
     }
 
-    /// True in `percent` of a hundred.
+    /// Returns true with a probability of `percent` %.
     pub(super) const fn chance(&mut self, percent: u64) -> bool {
         self.below(100) < percent
     }
@@ -74,7 +75,7 @@ pub(super) const fn deny_id(n: u64) -> DenyId {
     DenyId::from_uuid(uuid(8, n))
 }
 
-/// Even numbers are users, odd ones service accounts.
+/// Returns principal `n`: a user if `n` is even, otherwise a service account.
 pub(super) fn principal_subject(n: u64) -> Subject {
     if n.is_multiple_of(2) {
         Subject::User(principal_id(n))
@@ -116,7 +117,7 @@ pub(super) fn target(rng: &mut Rng) -> ResourceRef {
     }
 }
 
-/// The one resource of a project.
+/// Returns the only resource of a project, a VM.
 pub(super) fn vm(project: u64) -> ResourceRef {
     ResourceRef::Child {
         project: project_id(project),
@@ -248,7 +249,7 @@ pub(super) fn principal(rng: &mut Rng, n: u64) -> Principal {
     }
 }
 
-/// Members are principals and groups of a higher number, so that there is no cycle.
+/// Generates group `n`. Its members are principals and higher-numbered groups, which rules out cycles.
 pub(super) fn group(rng: &mut Rng, n: u64) -> Group {
     let members = (0..rng.below(4)).filter_map(|_| {
         if rng.chance(50) {
@@ -319,7 +320,7 @@ pub(super) fn deny(rng: &mut Rng, n: u64) -> Deny {
     }
 }
 
-/// One change of anything: a put of something new, a change of what is there, a move, a removal.
+/// Generates a change that creates, updates, moves or removes a record.
 pub(super) fn change(rng: &mut Rng) -> Change {
     match rng.below(13) {
         0 => {
@@ -383,7 +384,7 @@ pub(super) fn world(rng: &mut Rng) -> World {
     for n in 0..rng.below(DENIES) {
         world.put_deny(deny(rng, n));
     }
-    // One in some worlds whose condition fails while it is evaluated.
+    // Give some worlds a binding or deny policy whose condition raises an evaluation error.
     if rng.chance(20) {
         world.put_erring_binding(binding(rng, 100));
     }

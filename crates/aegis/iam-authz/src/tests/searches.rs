@@ -1,4 +1,5 @@
-//! Searches equal asking one by one; explanations flip the answer; a dry run shows every difference.
+//! Randomized tests: searches match brute force, explanations name the deciding policies, and dry runs report
+//! every difference.
 
 use std::collections::BTreeSet;
 
@@ -88,7 +89,7 @@ fn taking_away_exactly_what_decided_flips_the_answer() {
     // Parsing a world's policies costs far more than a decision.
     let cases_per_world = test_env::size(20, super::oracle::QUESTIONS_PER_WORLD);
     let mut world = World::new();
-    // The cases of one world are alike, so both outcomes need more of them to be frequent.
+    // Cases from the same world are correlated, so at least 2000 are needed for both outcomes to be frequent.
     for case in 0..super::cases().max(2000) {
         if case.is_multiple_of(cases_per_world) {
             world = random::world(&mut rng);
@@ -131,7 +132,7 @@ fn taking_away_exactly_what_decided_flips_the_answer() {
             assert!(!flipped, "{question:?}");
             to_no += 1;
         }
-        // Whatever is disabled is still disabled when only permits are asked for; a boundary of a gone role aside.
+        // If forbids overruled a permit, removing those forbids must allow the request.
         if !decision.allowed && !overruled.is_empty() {
             assert!(flipped, "{question:?}: {decision:?} {overruled:?}");
             to_yes += 1;
@@ -155,7 +156,7 @@ fn a_dry_run_shows_what_a_replaced_binding_granted() {
             after.apply(&change);
             difference(&before, &after, &[change], context)
         };
-        // Nobody has this name, so the new binding grants the old subjects nothing.
+        // No caller has this name, so the replacement binding grants the old subjects nothing.
         let subject = Subject::Workload("unused".to_owned());
         let (replaced, is_complete) = dry_run(Change::PutBinding(Binding {
             subject,

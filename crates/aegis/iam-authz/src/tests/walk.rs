@@ -1,7 +1,8 @@
-//! A limited administrator and those who work with it take random steps, and nobody of them gains anything.
+//! Random-walk test of privilege escalation: a limited administrator and colluding principals make random
+//! changes, and none of them may gain a permission.
 //!
-//! What they held together at the beginning, place by place and context by context, is the most that any of them may
-//! ever hold. A place that is made later is measured by the place that it was made in.
+//! The team's combined initial permissions, per scope and context, are the upper bound for every member. A
+//! scope that is created during the walk inherits the bound of its parent.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem::discriminant;
@@ -50,17 +51,19 @@ fn someone(kind: PrincipalKind, n: u64) -> Principal {
 struct Walk {
     world: World,
     rng: Rng,
-    /// Who works together: the administrator, its friends, and every account whose secret they got.
+    /// The colluding principals: the administrator, the other users on the team, and every service account
+    /// whose secret they have obtained.
     team: BTreeSet<Subject>,
-    /// What they may, by place and context.
+    /// The team's initial permissions, by scope and index into `contexts`.
     held: BTreeMap<(Node, usize), BTreeSet<&'static str>>,
     fresh: u64,
     accepted: u64,
 }
 
 impl Walk {
-    /// Anna rules folder 0 of organisation 0 and a good part of what is ruled at the root. Bob is administrator of
-    /// everything inside a boundary, Carl is a disabled administrator; stronger people, groups and accounts surround them.
+    /// Builds the initial world. Anna administers folder 0 of organisation 0 and manages groups, roles, users
+    /// and boundaries at the root. Bob is a root administrator limited by a boundary, and Carl is a disabled
+    /// administrator. More privileged users, groups and service accounts exist as escalation targets.
     fn new(seed: u64) -> Self {
         let mut world = World::new();
         for n in 0..2 {
@@ -99,18 +102,18 @@ impl Walk {
         let mut account = someone(PrincipalKind::ServiceAccount, STRONG_ACCOUNT);
         account.project = Some(project_id(0));
         world.put_principal(principal_id(STRONG_ACCOUNT), account);
-        let delegate = |name: &str| {
+        let is_delegated = |name: &str| {
             ["iam.group.", "iam.role.", "iam.user.", "iam.boundary."]
                 .iter()
-                .any(|one| name.starts_with(one))
+                .any(|prefix| name.starts_with(prefix))
         };
-        let delegate = ACTIONS
+        let delegated_actions = ACTIONS
             .iter()
             .map(|action| action.name)
-            .filter(|name| delegate(name))
+            .filter(|name| is_delegated(name))
             .collect();
         for (n, actions) in [
-            (0, delegate),
+            (0, delegated_actions),
             (1, BTreeSet::from(["vmc.vm.get"])),
             (2, BTreeSet::from(["dns.zone.get"])),
             (
@@ -197,7 +200,8 @@ impl Walk {
                 Node::Root,
                 None,
             ),
-            // Anna may put things into folder 3, where Dora rules and no guard-rail stands.
+            // Anna may create things in folder 3, which Dora administers and which has no deny policy of its
+            // own.
             (
                 Subject::User(principal_id(ANNA)),
                 RoleRef::Custom(role_id(3)),
@@ -210,7 +214,7 @@ impl Walk {
                 Node::Folder(folder_id(3)),
                 None,
             ),
-            // Whoever moves a project into this folder gives it to Bob.
+            // Moving a project into this folder brings it under Bob's binding.
             (
                 Subject::User(principal_id(BOB)),
                 Role::Admin.into(),
@@ -306,7 +310,7 @@ impl Walk {
             .map(|(id, one)| world::subject_of(one, id))
             .chain(self.world.groups().map(|(id, _)| Subject::Group(id)))
             .collect();
-        // Not in the order of a map, which is another one in every run.
+        // Sort the subjects, because hash map order differs between runs and would break reproducibility.
         let all: BTreeSet<Subject> = all.into_iter().collect();
         let all: Vec<Subject> = all.into_iter().collect();
         if self.rng.chance(50) {
@@ -478,6 +482,7 @@ impl Walk {
         Change::PutPrincipal(id, one)
     }
 
+    /// Returns whether the change keeps the entity graph valid and leaves the team's users in place.
     fn fits(&self, change: &Change) -> bool {
         match change {
             Change::PutGroup(id, group) => self.world.check_group(*id, group).is_ok(),
@@ -504,7 +509,8 @@ impl Walk {
         (subject, context)
     }
 
-    /// Takes one step; `trusting` leaves the second gate out for some of them.
+    /// Attempts one random step as a team member. The predicate selects the changes that bypass the `no_gain`
+    /// escalation check.
     fn go(&mut self, trusting: &impl Fn(&World, &Change) -> bool, secrets_are_guarded: bool) {
         let (subject, context) = self.asker();
         if self.rng.chance(7) {
@@ -551,6 +557,7 @@ impl Walk {
         self.accepted += 1;
     }
 
+    /// Tries to obtain the secret of a random service account. On success, the account joins the team.
     fn take_secret(&mut self, subject: &Subject, context: Context, guarded: bool) {
         let accounts: BTreeMap<_, _> = self
             .world
@@ -579,7 +586,7 @@ impl Walk {
         }
     }
 
-    /// Looks at some answers.
+    /// Samples random decisions and describes the first one that allows more than the baseline.
     fn gain(&mut self, looks: u64) -> Option<String> {
         let team: Vec<Subject> = self.team.iter().cloned().collect();
         let nodes: Vec<Node> = self.world.nodes().collect();
@@ -588,7 +595,7 @@ impl Walk {
             let node = *self.rng.pick(&nodes);
             let n = usize::try_from(self.rng.below(3)).unwrap();
             let not_held = |action: &&'static str| !self.held[&(node, n)].contains(action);
-            // What was held anyway cannot be a gain and costs nothing to skip.
+            // An action in the baseline cannot be an escalation, so do not spend a sample on it.
             let actions: Vec<&'static str> = ACTIONS
                 .iter()
                 .map(|action| action.name)
@@ -605,9 +612,11 @@ impl Walk {
 }
 
 const STEPS_OF_ONE_WALK: u64 = 250;
-/// After every step that was taken, and at the end of a walk.
-const LOOKS: (u64, u64) = (20, 400);
+const SAMPLES_PER_ACCEPTED_STEP: u64 = 20;
+const SAMPLES_AFTER_WALK: u64 = 400;
 
+/// Runs walks until `steps` steps have been attempted. Returns the number of accepted steps and the first
+/// escalation.
 fn walk(
     steps: u64,
     seed: u64,
@@ -624,12 +633,16 @@ fn walk(
             let before = walk.accepted;
             walk.go(trusting, guarded);
             taken += 1;
-            let looks = if walk.accepted > before { LOOKS.0 } else { 0 };
+            let looks = if walk.accepted > before {
+                SAMPLES_PER_ACCEPTED_STEP
+            } else {
+                0
+            };
             if let Some(gain) = walk.gain(looks) {
                 return (accepted, Some(format!("seed {round}, step {taken}: {gain}")));
             }
         }
-        if let Some(gain) = walk.gain(LOOKS.1) {
+        if let Some(gain) = walk.gain(SAMPLES_AFTER_WALK) {
             return (accepted, Some(format!("seed {round}, at the end: {gain}")));
         }
         accepted += walk.accepted;
@@ -642,18 +655,16 @@ fn a_limited_administrator_gains_nothing() {
     let steps = test_env::size(500, 100_000);
     let begun = std::time::Instant::now();
     let (accepted, gain) = walk(steps, super::seed(1) << 32, &|_, _| false, true);
-    println!(
-        "{steps} steps, {accepted} of them taken, in {:?}",
-        begun.elapsed()
-    );
+    println!("{steps} steps, {accepted} accepted, in {:?}", begun.elapsed());
     assert!(gain.is_none(), "{}", gain.unwrap());
     assert!(
         accepted > steps / 20,
-        "only {accepted} of {steps} steps were taken"
+        "only {accepted} of {steps} steps were accepted"
     );
 }
 
-/// The walk with the second gate left open for one kind of step: it finds what is gained through each.
+/// Disables the escalation check for one kind of change at a time, and checks that the walk finds an
+/// escalation.
 #[test]
 fn the_walk_finds_every_gate_that_is_left_open() {
     if test_env::requires_full("the walk against planted defects") {
@@ -712,7 +723,7 @@ fn the_walk_finds_every_gate_that_is_left_open() {
         println!("{:?}: {gain:?}", begun.elapsed());
         assert!(
             gain.is_some(),
-            "nothing was gained through an open gate: {kind:?}"
+            "no escalation found with the check disabled: {kind:?}"
         );
     }
     let comes_back = |world: &World, change: &Change| match change {
@@ -722,7 +733,7 @@ fn the_walk_finds_every_gate_that_is_left_open() {
         _ => false,
     };
     let (_, gain) = walk(5_000, 1 << 40, &comes_back, true);
-    assert!(gain.is_some(), "nothing was gained by enabling");
+    assert!(gain.is_some(), "no escalation found by re-enabling a principal");
     let (_, gain) = walk(5_000, 1 << 40, &|_, _| false, false);
-    assert!(gain.is_some(), "nothing was gained through a secret");
+    assert!(gain.is_some(), "no escalation found through an account's secret");
 }

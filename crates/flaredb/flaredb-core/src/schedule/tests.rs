@@ -1,7 +1,9 @@
+//! Tests of the scheduler: repairs, merges, balancing and convergence.
+
 use super::*;
 use crate::region::{Epoch, Replica};
 
-/// Region `id` has the keys from `id` to `id + 1` in the raw half of DEFAULT.
+/// Builds region `id`, which covers the raw keys from `id` to `id + 1` in `DEFAULT`.
 fn entry(id: u64, leader: u64, stores: &[u64]) -> Entry {
     let replicas = stores.iter().map(|store| Replica {
         store: *store,
@@ -68,7 +70,7 @@ fn steps(stores: &[StoreView], entries: &[Entry]) -> Vec<Step> {
     all.into_iter().map(|(_, step)| step).collect()
 }
 
-/// Does what is planned, until there is nothing more; returns all steps.
+/// Applies planned steps until the scheduler has nothing left to do, and returns them.
 fn settle(stores: &[StoreView], entries: &mut Vec<Entry>, wishes: &Wishes) -> Vec<(u64, Step)> {
     let mut done = Vec::new();
     for _ in 0..3_000 {
@@ -98,7 +100,7 @@ fn settle(stores: &[StoreView], entries: &mut Vec<Entry>, wishes: &Wishes) -> Ve
             }
         }
     }
-    panic!("it never ends: {done:?}");
+    panic!("scheduling did not converge: {done:?}");
 }
 
 #[test]
@@ -109,11 +111,11 @@ fn a_healthy_cluster_is_left_alone() {
         entry(3, 3, &[1, 2, 3]),
     ];
     assert_eq!(steps(&stores(&[1, 2, 3], &[]), &entries), []);
-    // Silent for a moment: nothing is done.
+    // A briefly silent store triggers nothing.
     let mut silent = stores(&[1, 2, 3], &[]);
     silent[2].alive = false;
     assert_eq!(steps(&silent, &entries), []);
-    // Nowhere to go.
+    // A store is dead, but no other store can take its replicas.
     assert_eq!(steps(&stores(&[1, 2], &[3]), &entries[..2]), []);
 }
 
@@ -131,7 +133,7 @@ fn a_dead_store_is_replaced_step_by_step() {
     assert_eq!(steps(&seen, std::slice::from_ref(&region)), [Step::Remove(3)]);
     region.region.replicas.remove(2);
     assert_eq!(steps(&seen, std::slice::from_ref(&region)), []);
-    // It comes back before it is removed: one is too many, and the leader stays.
+    // If the store returns before the removal, one surplus replica is removed, but not the leader's.
     let back = entry(1, 1, &[1, 2, 3, 4]);
     assert_eq!(steps(&stores(&[1, 2, 3, 4], &[]), &[back]), [Step::Remove(4)]);
 }
@@ -188,11 +190,11 @@ fn hot_regions_are_led_by_different_stores() {
     };
     let seen = stores(&[1, 2, 3], &[]);
     for (loads, wanted) in [
-        // Two hot ones on one store.
+        // Two hot regions are led by the same store.
         ([900, 1_000, 10, 10], Some((1, Step::TransferLeader(2)))),
-        // One that is hot alone helps nobody by moving.
+        // Moving the only hot region would not lower the peak.
         ([0, 1_000, 10, 10], None),
-        // Too little to care, or nearly even.
+        // The load is too low to matter, or already nearly even.
         ([90, 100, 0, 0], None),
         ([150, 500, 500, 500], None),
     ] {
@@ -206,7 +208,11 @@ fn hot_regions_are_led_by_different_stores() {
         assert_eq!(planned.first().copied(), wanted, "{loads:?}");
         let mut moved = entries.clone();
         moved[3].led_since_ms = wishes().now_ms - 1;
-        assert_eq!(plan(&seen, &moved, &wishes()), [], "the figures are not settled");
+        assert_eq!(
+            plan(&seen, &moved, &wishes()),
+            [],
+            "load data is still warming up"
+        );
     }
 }
 
@@ -224,7 +230,8 @@ fn small_neighbours_become_one() {
     check(&small, &[(1, Step::MergeInto(2))]);
     check(&[sized(1, 6, 20), sized(2, 5, 30)], &[]);
     check(&[sized(1, 1, 60), sized(2, 1, 50)], &[]);
-    // With something in between, in another keyspace, too young, with a new leader, not measured, frozen, or on a store that is silent.
+    // No merge if the regions are not adjacent or not in one keyspace, if one is too young, has a new leader
+    // or none, is unmeasured, frozen or busy, or if a store is silent.
     check(&[sized(1, 1, 1), sized(3, 1, 1)], &[]);
     let mut apart = small.clone();
     apart[0].region.start = bytes::Bytes::from_static(b"r\0\0");
@@ -289,7 +296,7 @@ fn a_drained_store_keeps_its_replicas_until_there_are_others() {
     let mut seen = stores(&[1, 2, 3, 4], &[]);
     seen[0].draining = true;
     let mut entries = vec![entry(1, 1, &[1, 2, 3])];
-    assert_eq!(steps(&seen[..3], &entries), [], "nowhere to go");
+    assert_eq!(steps(&seen[..3], &entries), [], "no other store is available");
     let wanted = [
         Step::AddLearner(4),
         Step::Promote(4),
@@ -302,7 +309,8 @@ fn a_drained_store_keeps_its_replicas_until_there_are_others() {
     );
 }
 
-/// Lets everything be done; then no replica is on a store that leaves, and each region is in as many zones as it can be.
+/// Runs the scheduler to completion, then checks that no replica is on a leaving store and that each region
+/// spans as many zones as possible.
 fn check_placed(seen: &[StoreView], entries: &mut Vec<Entry>, wishes: &Wishes) {
     settle(seen, entries, wishes);
     let usable = seen.iter().filter(|s| s.alive && !s.draining);
@@ -338,18 +346,20 @@ fn two_hundred_stores_in_five_zones_get_their_shares() {
 
 proptest::proptest! {
     #[test]
-    fn placing_comes_to_an_end_wherever_it_begins(
-        fates in proptest::collection::vec((0..4_usize, 0..6), 9),
+    fn placement_converges_from_any_initial_state(
+        store_specs in proptest::collection::vec((0..4_usize, 0..6), 9),
         zones in 1..=4_usize,
-        places in proptest::collection::vec(proptest::sample::subsequence(Vec::from_iter(1..=9), 3), 1..12),
-        merges: bool,
+        placements in proptest::collection::vec(proptest::sample::subsequence(Vec::from_iter(1..=9), 3), 1..12),
+        merge_enabled: bool,
     ) {
-        let view = |(id, (zone, fate)): (u64, (usize, i32))| {
-            let (dead, draining) = (id > 7 && fate == 0, id > 3 && fate == 1);
+        let view = |(id, (zone, state)): (u64, (usize, i32))| {
+            let dead = id > 7 && state == 0;
+            let draining = id > 3 && state == 1;
             StoreView { id, alive: !dead, dead, draining, zone: zone % zones }
         };
-        let seen: Vec<StoreView> = (1..).zip(fates).map(view).collect();
-        let mut entries = (0..).zip(places).map(|(id, on)| entry(id, on[0], &on)).collect();
-        check_placed(&seen, &mut entries, &if merges { merging() } else { wishes() });
+        let cluster: Vec<StoreView> = (1..).zip(store_specs).map(view).collect();
+        let mut entries =
+            (0..).zip(placements).map(|(id, store_ids)| entry(id, store_ids[0], &store_ids)).collect();
+        check_placed(&cluster, &mut entries, &if merge_enabled { merging() } else { wishes() });
     }
 }

@@ -1,31 +1,36 @@
-//! Giving back what nobody can read any more.
+//! Garbage collection of versions that no reader can see any more.
 //!
 //! ```text
 //!   commit_ts:  9 put   7 put   5 lock   4 put   2 put        safe point 6
-//!               kept    kept    gone     kept    gone         a reader at 6 sees what was put at 4
+//!               kept    kept    removed  kept    removed      a reader at 6 sees the value put at 4
 //! ```
-//! Of the records at or before the safe point a reader there, or later, sees one: the newest that gave a value or deleted
-//! it. The others go; a deletion goes last, with nothing under it.
+//! Of the records at or before the safe point, only the newest put or delete is visible to readers at or
+//! after it. The others are removed. If the visible record is a delete, it is removed too, but last, so that
+//! an interrupted collection cannot resurrect an older value.
 //!
-//! The caller's rules: no transaction that began at or before the safe point holds a lock anywhere in the keyspace, or a
-//! secondary's lock would ask for a record that is gone; and from the first removal on nobody may begin one there
-//! ([`KeyError::TooOld`](super::KeyError::TooOld)): the notes that keep rolled back transactions out go, too.
+//! The caller must guarantee two things:
+//!
+//! - No transaction that started at or before the safe point holds a lock anywhere in the keyspace. Resolving
+//!   such a lock could need a primary's record that has been removed.
+//! - From the first removal on, such transactions are rejected with
+//!   [`KeyError::TooOld`](super::KeyError::TooOld), because the rollback records that would have stopped them
+//!   are removed too.
 
 use bytes::Bytes;
 
 use super::{Change, Reader, Write, WriteKind};
 
-/// What can go of one key.
+/// The removals that garbage collection makes for one key.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Collected {
-    /// The changes.
     pub changes: Vec<Change>,
-    /// How many records they remove.
+    /// The number of write records that `changes` removes.
     pub records: usize,
 }
 
-/// Removes at most `limit` records of a key that nobody sees at or after `safe_point`. In any number of calls, with
-/// anything in between, what such a reader sees stays the same.
+/// Removes up to `limit` records of `key` that are invisible at or after `safe_point`. Reads at such
+/// timestamps return the same results after every call, so the work can be split up and interleaved with
+/// other commands.
 pub fn collect<R: Reader>(
     reader: &R,
     key: &Bytes,
@@ -48,7 +53,7 @@ pub fn collect<R: Reader>(
         }
         at = commit_ts - 1;
     }
-    // Nothing lies under it any more.
+    // All older records are gone, so a visible delete can be removed as well.
     if let Some((commit_ts, WriteKind::Delete)) = seen
         && out.records < limit
     {
@@ -69,19 +74,20 @@ impl Collected {
     }
 }
 
-/// Finds what [`collect`] would remove, from the records of one key after the other, newest first.
+/// Counts the records that [`collect`] would remove. It is fed the records of one key at a time, newest
+/// first.
 #[derive(Clone, Debug)]
 pub struct Survey {
     safe_point: u64,
+    /// The kind of the current key's record that is visible at the safe point.
     seen: Option<WriteKind>,
     garbage: usize,
-    /// The two earliest records behind the safe point, the earliest last.
+    /// The current key's two oldest records after the safe point, oldest last.
     later: [Option<(u64, WriteKind)>; 2],
     due: u64,
 }
 
 impl Survey {
-    /// Begins with no key.
     pub fn new(safe_point: u64) -> Survey {
         Survey {
             safe_point,
@@ -92,7 +98,7 @@ impl Survey {
         }
     }
 
-    /// The next record of the key.
+    /// Accounts for the next record of the current key.
     pub fn see(&mut self, commit_ts: u64, kind: WriteKind) {
         if commit_ts > self.safe_point {
             self.later = [self.later[1], Some((commit_ts, kind))];
@@ -103,13 +109,13 @@ impl Survey {
         }
     }
 
-    /// The key has no more records: how many of them can go.
+    /// Finishes the current key and returns how many of its records can be removed.
     pub fn end_key(&mut self) -> usize {
         let gone = self.garbage + usize::from(self.seen == Some(WriteKind::Delete));
         let kept = self.seen == Some(WriteKind::Put);
         let [second, first] = self.later;
         let next = match first {
-            // The only value stays, until there is another one.
+            // A key's first value supersedes nothing, so garbage appears only with the record after it.
             Some((_, WriteKind::Put)) if !kept => second,
             first => first,
         };
@@ -120,7 +126,7 @@ impl Survey {
         gone
     }
 
-    /// The earliest safe point at which there will be something again, as far as the records tell.
+    /// Returns the earliest safe point at which the records seen so far will yield more garbage.
     pub fn due(&self) -> u64 {
         self.due
     }

@@ -1,4 +1,4 @@
-//! The second phase, and going back.
+//! The second phase of a transaction: commit, rollback and lock resolution.
 
 use bytes::Bytes;
 
@@ -6,6 +6,7 @@ use super::{
     Change, Found, KeyError, Lock, LockKind, Reader, Write, WriteKind, find, last_change, note_rollback, undo,
 };
 
+/// Returns the write record that committing `lock` produces.
 pub(super) fn committed(lock: &Lock) -> Write {
     let kind = match lock.kind() {
         LockKind::Put => WriteKind::Put,
@@ -20,6 +21,7 @@ pub(super) fn committed(lock: &Lock) -> Write {
     }
 }
 
+/// Replaces `lock` with a write record at `commit_ts`.
 fn commit_lock<R: Reader>(
     reader: &R,
     key: &Bytes,
@@ -32,7 +34,8 @@ fn commit_lock<R: Reader>(
         let below = last_change(reader, key, commit_ts.saturating_sub(1))?;
         write.last_change_ts = Some(below.map_or(0, |(at, _)| at));
     }
-    // Clients choose the timestamp, so there may be newer records. None may lead readers past this one.
+    // Clients choose the commit timestamp, so newer records can exist. Clear their `last_change_ts`, which
+    // would let readers skip this commit.
     let mut next = reader.write(key, u64::MAX)?;
     while let Some((at, mut newer)) = next.take_if(|(at, _)| *at > commit_ts) {
         if newer.last_change_ts.take().is_some() {
@@ -40,6 +43,7 @@ fn commit_lock<R: Reader>(
         }
         next = reader.write(key, at - 1)?;
     }
+    // This commit overwrites any record at the same timestamp, so it must carry that record's rollback.
     if let Some((at, other)) = next
         && at == commit_ts
         && (other.kind() == WriteKind::Rollback || other.hides_rollback)
@@ -51,7 +55,8 @@ fn commit_lock<R: Reader>(
     Ok(())
 }
 
-/// Commits keys.
+/// Commits `keys` at `commit_ts`. Keys that the transaction has already committed are skipped, so retries are
+/// safe.
 pub fn commit<R: Reader>(
     reader: &R,
     keys: &[Bytes],
@@ -83,7 +88,7 @@ pub fn commit<R: Reader>(
     Ok(Ok(out))
 }
 
-/// Where a transaction committed a key, if it did.
+/// Returns the timestamp at which the transaction committed `key`, if it did.
 pub fn committed_at<R: Reader>(reader: &R, key: &[u8], start_ts: u64) -> Result<Option<u64>, R::Error> {
     Ok(match find(reader, key, start_ts)? {
         Found::Committed(at) => Some(at),
@@ -91,7 +96,7 @@ pub fn committed_at<R: Reader>(reader: &R, key: &[u8], start_ts: u64) -> Result<
     })
 }
 
-/// Rolls keys back; those without a lock get a note, so that a prewrite that comes later fails.
+/// Rolls back `keys`. A key without a lock also gets a rollback record, so that a delayed prewrite fails.
 pub fn rollback<R: Reader>(
     reader: &R,
     keys: &[Bytes],
@@ -111,7 +116,8 @@ pub fn rollback<R: Reader>(
     Ok(Ok(out))
 }
 
-/// Rolls one key back if its lock's time is over (`now` 0: at once).
+/// Rolls back `key` if its lock has expired, or regardless of the TTL if `now` is 0. A sealed lock is never
+/// rolled back, because its transaction may be committed.
 pub fn cleanup<R: Reader>(
     reader: &R,
     key: &Bytes,
@@ -127,7 +133,8 @@ pub fn cleanup<R: Reader>(
     rollback(reader, std::slice::from_ref(key), start_ts)
 }
 
-/// Ends transactions whose fate is known (`commit_ts` 0: rolled back) at keys that are locked by them.
+/// Commits or rolls back the given locks. The callback maps a start timestamp to the commit timestamp, to 0
+/// for a rollback, or to `None` to leave the lock in place.
 pub fn resolve<R: Reader>(
     reader: &R,
     locked: &[(Bytes, Lock)],
@@ -138,7 +145,7 @@ pub fn resolve<R: Reader>(
         match fate(lock.start_ts) {
             None => {}
             Some(0) => undo(reader, key, lock, &mut out)?,
-            // What was only claimed was not written: nothing is committed with it.
+            // A pessimistic lock was never prewritten, so there is nothing to commit.
             Some(_) if lock.kind() == LockKind::Pessimistic => out.push(Change::DeleteLock(key.clone())),
             Some(commit_ts) => commit_lock(reader, key, lock, commit_ts, &mut out)?,
         }

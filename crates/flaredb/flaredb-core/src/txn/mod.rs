@@ -1,26 +1,34 @@
-//! Transactions: Percolator's rules over three tables, as functions of what is stored.
+//! Percolator-style transactions, implemented as pure functions over three tables.
 //!
 //! ```text
-//!   lock      key            -> who is changing it, and how            (prewrite, pessimistic lock)
-//!   write     key, commit_ts -> what was committed, or rolled back     (commit, rollback)
-//!   default   key, start_ts  -> values too long for the record itself
+//!   lock      key            -> the transaction that is changing the key   (prewrite, pessimistic lock)
+//!   write     key, commit_ts -> a commit or rollback record                (commit, rollback)
+//!   default   key, start_ts  -> values too long to be stored inline
 //!
-//!   nothing --prewrite--> locked --commit--> committed at commit_ts
-//!      |                    '------rollback--> rolled back at start_ts: a late prewrite finds this and fails
-//!      '--pessimistic lock--> claimed --prewrite--> locked
+//!   unlocked --prewrite--> locked --commit--> committed at commit_ts
+//!      |                     '------rollback--> rollback record at start_ts, which fails a late prewrite
+//!      '--pessimistic lock--> pessimistically locked --prewrite--> locked
 //! ```
-//! The primary's lock decides for the whole transaction. A function reads through [`Reader`] and returns [`Change`]s,
-//! which are made all together or not at all. A reader of timestamp T sees what was committed at or before T, and stops
-//! at the lock of a transaction that began at or before T: its commit may yet come to lie there.
+//! The state of the primary key decides the outcome of the whole transaction. Each command reads through a
+//! [`Reader`] and returns [`Change`]s, which the caller must apply atomically. A read at timestamp T sees
+//! what was committed at or before T. It is blocked by the lock of a transaction that started at or before T,
+//! because that transaction could still commit at or before T.
 //!
-//! **Asynchronous commit**: a transaction is committed once all its keys are prewritten and *sealed*. A prewrite that asks
-//! for it leaves locks that still count for nothing; then, with a timestamp that was given out after every reader can see
-//! the locks, they are sealed: the commit's timestamp is the latest of all seals, later than that of any reader who has
-//! missed a lock. The primary's lock names the other keys, and whoever meets a lock later finds out by them
-//! ([`check_secondaries`]): all sealed, then it is committed; one missing or not sealed, then that one is rolled back, its
-//! seal fails, and the transaction with it. A sealed lock does not expire.
+//! # Async commit
 //!
-//! Old versions go by [`collect()`], up to a safe point.
+//! An async-commit transaction is committed as soon as all its keys are prewritten and *sealed*:
+//!
+//! 1. The prewrite leaves unsealed locks, which do not count towards the commit yet.
+//! 2. The locks are sealed with a timestamp that was issued after they became visible to readers.
+//! 3. The commit timestamp is the highest seal timestamp, so it is later than any read that missed a lock.
+//!
+//! The primary's lock lists the secondary keys, so a client that meets a lock can recover the outcome
+//! ([`check_secondaries`]). If all locks are sealed, the transaction is committed. A missing or unsealed lock
+//! is rolled back, which makes its seal, and with it the transaction, fail. Sealed locks never expire.
+//!
+//! # Garbage collection
+//!
+//! [`collect()`] removes obsolete versions up to a safe point.
 
 mod collect;
 mod commit;
@@ -40,209 +48,206 @@ pub use prewrite::{Mutation, Op, Prewrite, changed_since, prewrite, seal};
 pub use read::{Isolation, ReadOptions, blocks, get, last_change, read};
 pub use status::{Action, CheckStatus, Secondaries, Status, check_secondaries, check_status, heart_beat};
 
-/// Values up to this length lie in the record itself, bytes.
+/// Maximum size of a value that is stored inline in its lock and write record.
 pub const INLINE_BYTES: usize = 255;
 
-/// What a lock is for.
+/// The operation that a lock protects.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, prost::Enumeration)]
 #[repr(i32)]
 pub enum LockKind {
-    /// The key gets a value.
+    /// The transaction writes a value.
     Put = 0,
-    /// The key is deleted.
+    /// The transaction deletes the key.
     Delete = 1,
-    /// The key stays what it is, and nobody else may change it.
+    /// The transaction leaves the value unchanged but excludes other writers.
     Lock = 2,
-    /// The key may get any of these; it does not stop readers.
+    /// A pessimistic lock, which a prewrite later turns into one of the other kinds. It does not block
+    /// readers.
     Pessimistic = 3,
 }
 
-/// A lock, also as it is stored.
+/// A transaction's lock on a key. This is also the persisted format.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct Lock {
-    /// What for.
     #[prost(enumeration = "LockKind", tag = "1")]
     pub kind: i32,
-    /// The key that decides.
+    /// The transaction's primary key.
     #[prost(bytes = "bytes", tag = "2")]
     pub primary: Bytes,
-    /// The transaction.
+    /// The start timestamp, which identifies the transaction.
     #[prost(uint64, tag = "3")]
     pub start_ts: u64,
-    /// From `start_ts` on; afterwards others may end the transaction.
+    /// The lock's lifetime, counted from `start_ts`. After it, other clients may roll the transaction back.
     #[prost(uint64, tag = "4")]
     pub ttl_ms: u64,
-    /// Of a pessimistic transaction: when the key was claimed.
+    /// For a pessimistic transaction, the timestamp at which the key was locked.
     #[prost(uint64, tag = "5")]
     pub for_update_ts: u64,
-    /// The transaction is not committed before this; 0: it does not take part.
+    /// The lowest allowed commit timestamp, which readers can push forward. 0 if the transaction does not
+    /// support that.
     #[prost(uint64, tag = "6")]
     pub min_commit_ts: u64,
-    /// How many keys it changes, about.
+    /// Approximate number of keys that the transaction changes.
     #[prost(uint64, tag = "7")]
     pub txn_size: u64,
-    /// The value, when it is short.
+    /// The new value, if it is at most [`INLINE_BYTES`] long.
     #[prost(bytes = "bytes", optional, tag = "8")]
     pub inline: Option<Bytes>,
-    /// Of an asynchronous commit, before the seal.
+    /// Set on an async-commit lock until it is sealed.
     #[prost(bool, tag = "9")]
     pub asking: bool,
-    /// The transaction is committed when all its locks are sealed.
+    /// Set on a sealed async-commit lock. The transaction is committed once all its locks are sealed.
     #[prost(bool, tag = "10")]
     pub sealed: bool,
-    /// The other keys of an asynchronous commit; in the primary's lock.
+    /// The secondary keys of an async commit. Only set in the primary's lock.
     #[prost(bytes = "bytes", repeated, tag = "11")]
     pub secondaries: Vec<Bytes>,
 }
 
-/// What became of a key in a transaction.
+/// What a transaction did to a key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, prost::Enumeration)]
 #[repr(i32)]
 pub enum WriteKind {
-    /// It got a value.
+    /// A value was written.
     Put = 0,
-    /// It was deleted.
+    /// The key was deleted.
     Delete = 1,
-    /// It stayed what it was.
+    /// The key was locked but not changed.
     Lock = 2,
-    /// The transaction was rolled back; stands at its `start_ts`.
+    /// The transaction was rolled back. This record is stored at its `start_ts`.
     Rollback = 3,
 }
 
-/// A committed change, also as it is stored.
+/// A commit or rollback record in the write table. This is also the persisted format.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct Write {
-    /// What became of the key.
     #[prost(enumeration = "WriteKind", tag = "1")]
     pub kind: i32,
-    /// The transaction.
+    /// The start timestamp of the transaction.
     #[prost(uint64, tag = "2")]
     pub start_ts: u64,
-    /// The value, when it is short.
+    /// The value, if it is at most [`INLINE_BYTES`] long.
     #[prost(bytes = "bytes", optional, tag = "3")]
     pub inline: Option<Bytes>,
-    /// Another transaction, whose `start_ts` is this commit's timestamp, was rolled back.
+    /// This record also stands for the rollback of another transaction, whose `start_ts` equals this commit
+    /// timestamp. The two records would otherwise overwrite each other.
     #[prost(bool, tag = "4")]
     pub hides_rollback: bool,
-    /// Of a `Lock` record: no value was put or deleted after this timestamp and before the record, so readers continue there.
-    /// Older releases neither write nor clear it. That is safe while commit timestamps are issued after the key was locked.
+    /// Only on `Lock` records: no put or delete exists between this timestamp and the record, so readers can
+    /// skip to it. Older releases neither write nor clear this field, which is safe as long as commit
+    /// timestamps are issued after the key was locked.
     #[prost(uint64, optional, tag = "5")]
     pub last_change_ts: Option<u64>,
 }
 
-/// Reads what is stored, in the state before the command.
+/// Read access to the three tables, in their state before the current command.
 pub trait Reader {
-    /// What can go wrong.
     type Error;
 
-    /// The lock of a key.
     fn lock(&self, key: &[u8]) -> Result<Option<Lock>, Self::Error>;
 
-    /// The newest record of a key that is not newer than `ts`, with its timestamp.
+    /// Returns the key's newest write record at or before `ts`, with its timestamp.
     fn write(&self, key: &[u8], ts: u64) -> Result<Option<(u64, Write)>, Self::Error>;
 
-    /// A value that did not fit into its record.
+    /// Returns a value that was too long to be stored inline.
     fn value(&self, key: &[u8], start_ts: u64) -> Result<Option<Bytes>, Self::Error>;
 }
 
-/// One change of what is stored.
+/// A modification of one of the three tables.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Change {
     /// Sets a key's lock.
     PutLock(Bytes, Lock),
-    /// Removes it.
+    /// Removes a key's lock.
     DeleteLock(Bytes),
-    /// Adds a record.
+    /// Stores a write record for a key at a commit timestamp.
     PutWrite(Bytes, u64, Write),
-    /// Removes one.
+    /// Removes the write record of a key at a commit timestamp.
     DeleteWrite(Bytes, u64),
-    /// Adds a long value.
+    /// Stores a long value for a key and start timestamp.
     PutValue(Bytes, u64, Bytes),
-    /// Removes one.
+    /// Removes the long value of a key and start timestamp.
     DeleteValue(Bytes, u64),
 }
 
-/// Why a transaction cannot go on with a key.
+/// The reason why a command fails for a key.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum KeyError {
-    /// Somebody holds it.
+    /// The key is locked by an unresolved transaction.
     Locked(Bytes, Box<LockView>),
-    /// Somebody has changed it since.
+    /// A write conflict with a newer record.
     Conflict {
-        /// The key.
         key: Bytes,
-        /// The transaction that fails.
+        /// The start timestamp of the failing transaction.
         start_ts: u64,
-        /// The one that was there.
+        /// The start timestamp of the conflicting transaction.
         other_start_ts: u64,
-        /// When it was committed.
+        /// The commit timestamp of the conflicting transaction.
         other_commit_ts: u64,
-        /// The failing transaction's primary.
+        /// The failing transaction's primary key.
         primary: Bytes,
-        /// In which check.
+        /// The check that found the conflict.
         reason: Reason,
     },
-    /// It was to be absent.
+    /// The key was required to be absent but has a value.
     Exists(Bytes),
-    /// The transaction has no lock here, and never had, or was rolled back.
+    /// The transaction with this start timestamp never locked the key, or was rolled back.
     NoLock(Bytes, u64),
-    /// Neither lock nor record of the transaction.
+    /// The key has neither a lock nor a record of the transaction with this start timestamp.
     NoTxn(Bytes, u64),
-    /// It is to be committed later than that.
+    /// The requested commit timestamp is too low.
     CommitTooEarly {
-        /// The key.
         key: Bytes,
-        /// The transaction.
+        /// The start timestamp of the transaction.
         start_ts: u64,
-        /// What was tried.
+        /// The requested commit timestamp.
         commit_ts: u64,
-        /// What it needs.
+        /// The lowest acceptable commit timestamp.
         min_commit_ts: u64,
     },
-    /// It is committed already.
+    /// The transaction is already committed. The fields are the key, start timestamp and commit timestamp.
     Committed(Bytes, u64, u64),
-    /// The key is not the one that decides.
+    /// The key is not the transaction's primary.
     NotPrimary(Bytes, Box<LockView>),
-    /// The pessimistic lock is gone.
+    /// The transaction with this start timestamp no longer holds its pessimistic lock.
     PessimisticLockGone(Bytes, u64),
-    /// What the transaction or the reader of this timestamp would need is collected.
+    /// Versions that the transaction or read needs may have been garbage collected.
     TooOld {
-        /// The timestamp.
+        /// The timestamp of the transaction or read.
         ts: u64,
-        /// Versions are collected up to here.
+        /// The timestamp up to which versions have been collected.
         collected: u64,
     },
 }
 
-/// Which check found a conflict.
+/// The check that found a write conflict.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Reason {
-    /// Prewrite.
+    /// A prewrite found a commit at or after the transaction's start.
     Optimistic,
-    /// Pessimistic lock: try again with a newer `for_update_ts`.
+    /// A pessimistic lock request found a newer commit. The client should retry with a newer `for_update_ts`.
     PessimisticRetry,
     /// The transaction itself was rolled back.
     SelfRolledBack,
-    /// A read with [`Isolation::CheckTimestamp`].
+    /// A read with [`Isolation::CheckTimestamp`] found a newer or pending change.
     NewerThanRead,
 }
 
-/// A lock as others are told of it.
+/// The fields of a [`Lock`] that are reported to other clients.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct LockView {
-    /// What for.
     pub kind: LockKind,
-    /// The key that decides.
+    /// The transaction's primary key.
     pub primary: Bytes,
-    /// The transaction.
+    /// The start timestamp of the transaction.
     pub start_ts: u64,
-    /// How long from `start_ts` on.
+    /// See [`Lock::ttl_ms`].
     pub ttl_ms: u64,
-    /// When it was claimed.
+    /// See [`Lock::for_update_ts`].
     pub for_update_ts: u64,
-    /// Not before this.
+    /// See [`Lock::min_commit_ts`].
     pub min_commit_ts: u64,
-    /// How many keys, about.
+    /// See [`Lock::txn_size`].
     pub txn_size: u64,
     /// See [`Lock::sealed`].
     pub sealed: bool,
@@ -251,7 +256,7 @@ pub struct LockView {
 }
 
 impl Lock {
-    /// What others are told.
+    /// Returns the fields that are reported to other clients.
     pub fn view(&self) -> LockView {
         LockView {
             kind: self.kind(),
@@ -270,24 +275,25 @@ impl Lock {
         KeyError::Locked(key.clone(), Box::new(self.view()))
     }
 
-    /// Whether its time is over at the timestamp `now`.
+    /// Returns whether the lock's TTL has passed at the timestamp `now`.
     pub(crate) fn is_expired(&self, now: u64) -> bool {
         let end = crate::tso::physical_ms(self.start_ts).saturating_add(self.ttl_ms);
         end < crate::tso::physical_ms(now)
     }
 }
 
-/// What a command comes to at one key: an error of the key is an answer, one of the reader is not.
+/// The result of a command. The outer error is a storage failure; the inner one is a regular response to the
+/// client.
 pub type Outcome<T, R> = Result<Result<T, KeyError>, <R as Reader>::Error>;
 
-/// The record of a transaction at a key.
+/// What a key's write records say about one transaction.
 pub(crate) enum Found {
     Nothing,
     RolledBack,
     Committed(u64),
 }
 
-/// Looks for the record of the transaction `start_ts`, from the newest down.
+/// Searches the key's write records, newest first, for the transaction that started at `start_ts`.
 pub(crate) fn find<R: Reader>(reader: &R, key: &[u8], start_ts: u64) -> Result<Found, R::Error> {
     let mut at = u64::MAX;
     while let Some((commit_ts, write)) = reader.write(key, at)? {
@@ -300,7 +306,7 @@ pub(crate) fn find<R: Reader>(reader: &R, key: &[u8], start_ts: u64) -> Result<F
         if commit_ts == start_ts && write.hides_rollback {
             return Ok(Found::RolledBack);
         }
-        // Every record of a transaction stands at its start or later.
+        // A transaction's record is never older than its start timestamp.
         if commit_ts <= start_ts || commit_ts == 0 {
             break;
         }
@@ -309,7 +315,8 @@ pub(crate) fn find<R: Reader>(reader: &R, key: &[u8], start_ts: u64) -> Result<F
     Ok(Found::Nothing)
 }
 
-/// Notes that the transaction was rolled back at the key, so that what comes late fails.
+/// Writes a rollback record, so that a delayed prewrite or lock request of the transaction fails. If another
+/// transaction committed at `start_ts`, its record is flagged instead of overwritten.
 pub(crate) fn note_rollback<R: Reader>(
     reader: &R,
     key: &Bytes,
@@ -331,7 +338,7 @@ pub(crate) fn note_rollback<R: Reader>(
     Ok(())
 }
 
-/// Takes a lock away without a trace but the note.
+/// Removes a lock and its long value, if any, and writes a rollback record.
 pub(crate) fn undo<R: Reader>(
     reader: &R,
     key: &Bytes,

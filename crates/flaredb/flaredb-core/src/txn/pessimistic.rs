@@ -1,4 +1,4 @@
-//! Claiming keys before they are written.
+//! Pessimistic locks, which a transaction acquires before it prewrites.
 
 use bytes::Bytes;
 
@@ -6,45 +6,43 @@ use super::prewrite::changed_since;
 use super::read::visible;
 use super::{Change, Found, KeyError, Lock, LockKind, Reader, Reason, find};
 
-/// A request for claims, also as it stands in the log.
+/// A request for pessimistic locks. This is also its format in the Raft log.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct PessimisticLock {
-    /// The keys.
     #[prost(bytes = "bytes", repeated, tag = "1")]
     pub keys: Vec<Bytes>,
-    /// Places in `keys` of those that must have no value.
+    /// Indexes into `keys` of the keys that must have no value.
     #[prost(uint32, repeated, tag = "2")]
     pub absent: Vec<u32>,
-    /// The key that decides.
+    /// The transaction's primary key.
     #[prost(bytes = "bytes", tag = "3")]
     pub primary: Bytes,
-    /// The transaction.
+    /// The start timestamp of the transaction.
     #[prost(uint64, tag = "4")]
     pub start_ts: u64,
-    /// How long its locks hold.
+    /// The lifetime of the locks, counted from `start_ts`.
     #[prost(uint64, tag = "5")]
     pub ttl_ms: u64,
-    /// Nothing may have been committed after this.
+    /// Locking a key fails if it has a commit after this timestamp.
     #[prost(uint64, tag = "6")]
     pub for_update_ts: u64,
-    /// Not before this.
+    /// See [`Lock::min_commit_ts`].
     #[prost(uint64, tag = "7")]
     pub min_commit_ts: u64,
-    /// Keys without a value are not claimed.
+    /// If set, keys without a value are not locked.
     #[prost(bool, tag = "8")]
     pub only_existing: bool,
 }
 
-/// What is claimed: for each key the newest value.
+/// The result of a successful [`pessimistic_lock`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Claimed {
-    /// The changes.
     pub changes: Vec<Change>,
-    /// The keys' values.
+    /// The newest value of each requested key, in request order.
     pub values: Vec<Option<Bytes>>,
 }
 
-/// Claims keys, all or none.
+/// Locks all requested keys, or none of them if any fails.
 pub fn pessimistic_lock<R: Reader>(
     reader: &R,
     request: &PessimisticLock,
@@ -117,7 +115,8 @@ fn one<R: Reader>(
     Ok(Ok(()))
 }
 
-/// The checks of a key that nobody holds.
+/// Checks that an unlocked key may be locked: the transaction has not already ended there, and nothing was
+/// committed after `for_update_ts`.
 fn unclaimed<R: Reader>(
     reader: &R,
     request: &PessimisticLock,
@@ -143,7 +142,8 @@ fn unclaimed<R: Reader>(
     Ok(Ok(()))
 }
 
-/// Gives claims up that were made at or before `for_update_ts`.
+/// Releases the transaction's pessimistic locks that were acquired at or before `for_update_ts`. A delayed
+/// request therefore cannot release a lock that was acquired again later.
 pub fn pessimistic_rollback<R: Reader>(
     reader: &R,
     keys: &[Bytes],

@@ -1,4 +1,4 @@
-//! The first phase: every key gets a lock with its new value, or none does.
+//! The first phase of a transaction: locks all keys with their new values, or none of them.
 
 use bytes::Bytes;
 
@@ -11,68 +11,65 @@ use super::{
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, prost::Enumeration)]
 #[repr(i32)]
 pub enum Op {
-    /// Gives it a value.
+    /// Writes a value.
     Put = 0,
-    /// Deletes it.
+    /// Deletes the key.
     Delete = 1,
-    /// Keeps others from changing it.
+    /// Locks the key without changing it.
     Lock = 2,
-    /// Gives it a value if it has none.
+    /// Writes a value, and fails if the key already has one.
     Insert = 3,
-    /// Only looks that it has no value.
+    /// Checks that the key has no value, without locking it.
     CheckAbsent = 4,
 }
 
-/// One key of a transaction, also as it stands in the log.
+/// The change of one key. This is also its format in the Raft log.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct Mutation {
-    /// What to do.
     #[prost(enumeration = "Op", tag = "1")]
     pub op: i32,
-    /// The key.
     #[prost(bytes = "bytes", tag = "2")]
     pub key: Bytes,
-    /// Its new value.
+    /// The new value, for `Put` and `Insert`.
     #[prost(bytes = "bytes", tag = "3")]
     pub value: Bytes,
-    /// The transaction holds a pessimistic lock on it.
+    /// Whether the transaction expects to hold a pessimistic lock on the key.
     #[prost(bool, tag = "4")]
     pub claimed: bool,
 }
 
-/// A prewrite, also as it stands in the log.
+/// A prewrite request. This is also its format in the Raft log.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct Prewrite {
-    /// The keys.
     #[prost(message, repeated, tag = "1")]
     pub mutations: Vec<Mutation>,
-    /// The key that decides.
+    /// The transaction's primary key.
     #[prost(bytes = "bytes", tag = "2")]
     pub primary: Bytes,
-    /// The transaction.
+    /// The start timestamp of the transaction.
     #[prost(uint64, tag = "3")]
     pub start_ts: u64,
-    /// How long its locks hold.
+    /// The lifetime of the locks, counted from `start_ts`.
     #[prost(uint64, tag = "4")]
     pub ttl_ms: u64,
-    /// Of a pessimistic transaction.
+    /// See [`Lock::for_update_ts`].
     #[prost(uint64, tag = "5")]
     pub for_update_ts: u64,
-    /// Not before this.
+    /// See [`Lock::min_commit_ts`].
     #[prost(uint64, tag = "6")]
     pub min_commit_ts: u64,
-    /// How many keys, about.
+    /// See [`Lock::txn_size`].
     #[prost(uint64, tag = "7")]
     pub txn_size: u64,
-    /// The locks will be sealed.
+    /// Whether the transaction uses async commit, so that its locks must be sealed afterwards.
     #[prost(bool, tag = "8")]
     pub async_commit: bool,
-    /// The other keys, when the primary is one of these.
+    /// The secondary keys of an async commit, if this request contains the primary.
     #[prost(bytes = "bytes", repeated, tag = "9")]
     pub secondaries: Vec<Bytes>,
 }
 
-/// The changes, or all that stands against them.
+/// Returns the changes that lock all keys, or the errors of all keys that cannot be locked.
 pub fn prewrite<R: Reader>(
     reader: &R,
     request: &Prewrite,
@@ -107,7 +104,7 @@ fn one<R: Reader>(
                 lock.error(key)
             }));
         }
-        // It came a second time.
+        // The key is already prewritten, so this request is a retry.
         Some(lock) if lock.kind() != LockKind::Pessimistic => return Ok(Ok(())),
         Some(_) => {}
         None => {
@@ -158,8 +155,10 @@ fn one<R: Reader>(
     Ok(Ok(()))
 }
 
-/// Seals the locks of an asynchronous commit with a timestamp that was given out since they can be seen; the latest seal of
-/// the keys. Keys that were only looked at have no lock, and are not given.
+/// Seals the locks of an async commit and returns the highest seal timestamp among `keys`.
+///
+/// `ts` must have been issued after the locks became visible to readers. `keys` must not include keys that
+/// were only checked with [`Op::CheckAbsent`], because they have no lock.
 pub fn seal<R: Reader>(reader: &R, keys: &[Bytes], start_ts: u64, ts: u64) -> Outcome<(u64, Vec<Change>), R> {
     let mut latest = 0;
     let mut out = Vec::new();
@@ -184,7 +183,8 @@ pub fn seal<R: Reader>(reader: &R, keys: &[Bytes], start_ts: u64, ts: u64) -> Ou
     Ok(Ok((latest, out)))
 }
 
-/// The checks of a key without a lock. `Err(None)`: the transaction is committed here already, all is well.
+/// Checks an unlocked key for conflicts. `Err(None)` means that the transaction has already committed the
+/// key, so the prewrite is a retry and has nothing to do.
 fn unlocked<R: Reader>(
     reader: &R,
     request: &Prewrite,
@@ -200,7 +200,7 @@ fn unlocked<R: Reader>(
     let reason = match find(reader, key, request.start_ts)? {
         Found::Committed(_) => return Ok(Err(None)),
         Found::RolledBack => Reason::SelfRolledBack,
-        // Nothing but the note of a rolled back transaction is newer, and that of another one.
+        // The only newer records are rollbacks of other transactions, which are not conflicts.
         Found::Nothing
             if newest.kind() == WriteKind::Rollback && !changed_since(reader, key, request.start_ts)? =>
         {
@@ -224,7 +224,7 @@ fn unlocked<R: Reader>(
     })))
 }
 
-/// Whether anything was committed at or after `since`.
+/// Returns whether any transaction committed `key` at or after `since`.
 pub fn changed_since<R: Reader>(reader: &R, key: &[u8], since: u64) -> Result<bool, R::Error> {
     let mut at = u64::MAX;
     while let Some((commit_ts, write)) = reader.write(key, at)? {

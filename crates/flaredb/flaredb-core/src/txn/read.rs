@@ -1,4 +1,4 @@
-//! Reading at a timestamp.
+//! Reads of a key's value at a timestamp.
 
 use bytes::Bytes;
 
@@ -8,36 +8,37 @@ use super::{KeyError, Lock, LockKind, Outcome, Reader, Reason, Write, WriteKind}
 /// How a read treats other transactions.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Isolation {
-    /// It stops at locks that may be committed before its timestamp.
+    /// The read is blocked by locks that could commit at or before its timestamp.
     #[default]
     Snapshot,
-    /// It passes all locks.
+    /// The read ignores all locks.
     ReadCommitted,
-    /// It fails if the key has changed after its timestamp, or is being changed.
+    /// The read fails if the key changed after its timestamp or has a pending change.
     CheckTimestamp,
 }
 
-/// What a reader asks for, and what it knows.
+/// The parameters of a read, including the transaction outcomes that the client already knows.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct ReadOptions<'a> {
     /// The timestamp to read at.
     pub ts: u64,
-    /// How it treats other transactions.
     pub isolation: Isolation,
-    /// Transactions that were rolled back, or are committed after `ts`.
+    /// Start timestamps of transactions that were rolled back or commit after `ts`. Their locks are ignored.
     pub resolved: &'a [u64],
-    /// Transactions that were committed at or before `ts`: their locks hold the value.
+    /// Start timestamps of transactions that committed at or before `ts`. Their values are read from their
+    /// locks.
     pub committed: &'a [u64],
 }
 
-/// Whether a lock stops a reader of timestamp `ts`. `known`: transactions that the reader knows to be over, or to be
-/// committed behind `ts`.
+/// Returns whether `lock` blocks a read at `ts`. `resolved` lists the transactions that the reader knows to
+/// have been rolled back or to commit after `ts`.
 pub fn blocks(lock: &Lock, key: &[u8], ts: u64, known: &[u64]) -> bool {
     if matches!(lock.kind(), LockKind::Lock | LockKind::Pessimistic) || lock.start_ts > ts {
         return false;
     }
-    // The newest value of the key that decides: what is not committed yet will be committed later than now. (What is
-    // sealed may be committed.)
+    // A read of the latest value may ignore a primary lock: the transaction is not committed yet, so it takes
+    // effect after this read. That does not hold for a sealed lock, whose transaction may already be
+    // committed.
     if ts == u64::MAX && lock.primary == key && !lock.sealed {
         return false;
     }
@@ -45,7 +46,7 @@ pub fn blocks(lock: &Lock, key: &[u8], ts: u64, known: &[u64]) -> bool {
     !pushed_behind && !known.contains(&lock.start_ts)
 }
 
-/// The value of a key at a timestamp.
+/// Returns the value of `key` at `ts` under snapshot isolation.
 pub fn get<R: Reader>(
     reader: &R,
     key: &Bytes,
@@ -60,7 +61,7 @@ pub fn get<R: Reader>(
     Ok(read(reader, key, &options)?.map(|found| found.map(|(value, _)| value)))
 }
 
-/// The value of a key, and its commit timestamp. That is 0 for a value from a lock.
+/// Returns the value of `key` and its commit timestamp. The timestamp is 0 if the value was read from a lock.
 pub fn read<R: Reader>(
     reader: &R,
     key: &Bytes,
@@ -102,14 +103,14 @@ pub fn read<R: Reader>(
     Ok(Ok(visible(reader, key, ts)?))
 }
 
-/// What is committed at or before `ts`, locks or not, with the timestamp of its commit.
+/// Returns the value committed at or before `ts` and its commit timestamp, ignoring locks.
 pub(crate) fn visible<R: Reader>(reader: &R, key: &[u8], ts: u64) -> Result<Option<(Bytes, u64)>, R::Error> {
     let put = last_change(reader, key, ts)?.filter(|(_, write)| write.kind() == WriteKind::Put);
     put.map(|(commit_ts, write)| Ok((content(reader, key, &write)?, commit_ts)))
         .transpose()
 }
 
-/// The newest put or deletion at or before `ts`, with its commit timestamp.
+/// Returns the newest put or delete record at or before `ts`, with its commit timestamp.
 pub fn last_change<R: Reader>(reader: &R, key: &[u8], ts: u64) -> Result<Option<(u64, Write)>, R::Error> {
     let mut at = ts;
     while let Some((commit_ts, write)) = reader.write(key, at)? {

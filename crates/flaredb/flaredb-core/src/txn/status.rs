@@ -1,10 +1,11 @@
-//! What became of a transaction: its heart-beat, and the question of those who wait for it.
+//! Transaction heartbeats, and the status checks with which blocked clients resolve another transaction's
+//! locks.
 
 use bytes::Bytes;
 
 use super::{Change, Found, KeyError, LockKind, LockView, Outcome, Reader, find, note_rollback, undo};
 
-/// Lets the primary's lock live at least `ttl_ms`; the time that it has.
+/// Extends the TTL of the primary lock to at least `ttl_ms`, and returns the resulting TTL.
 pub fn heart_beat<R: Reader>(
     reader: &R,
     primary: &Bytes,
@@ -23,59 +24,56 @@ pub fn heart_beat<R: Reader>(
     }
 }
 
-/// The question, also as it stands in the log.
+/// A request for a transaction's status. This is also its format in the Raft log.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct CheckStatus {
-    /// The key that decides.
+    /// The transaction's primary key.
     #[prost(bytes = "bytes", tag = "1")]
     pub primary: Bytes,
-    /// The transaction that is asked about.
+    /// The start timestamp of the transaction to check.
     #[prost(uint64, tag = "2")]
     pub start_ts: u64,
-    /// The one that asks; its reads want the other one committed later.
+    /// The caller's read timestamp. If possible, the checked transaction is made to commit after it.
     #[prost(uint64, tag = "3")]
     pub caller_start_ts: u64,
-    /// A timestamp of now.
+    /// A current timestamp, against which the lock's TTL is checked.
     #[prost(uint64, tag = "4")]
     pub now_ts: u64,
-    /// A transaction without a trace is rolled back.
+    /// Whether to roll the transaction back if the primary has neither its lock nor its record.
     #[prost(bool, tag = "5")]
     pub roll_back_absent: bool,
-    /// The one that asks met a pessimistic lock only.
+    /// Whether the lock that blocked the caller is a pessimistic one.
     #[prost(bool, tag = "6")]
     pub for_pessimistic: bool,
-    /// Fail when the key is not the one that decides.
+    /// Whether to fail if the lock on `primary` names another key as its primary.
     #[prost(bool, tag = "7")]
     pub verify_primary: bool,
 }
 
-/// What was done about it.
+/// The action that a status check took.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Action {
-    /// Nothing.
     None,
-    /// Its time was over: it is rolled back.
+    /// The lock had expired, so the transaction was rolled back.
     ExpiredRolledBack,
-    /// There was no trace of it: it is rolled back.
+    /// There was no lock or record, so a rollback record was written.
     AbsentRolledBack,
-    /// It will be committed behind the caller's timestamp.
+    /// The transaction will commit after the caller's timestamp.
     Pushed,
-    /// The time of the claim was over: it is gone.
+    /// The pessimistic lock had expired and was removed.
     ExpiredClaimGone,
-    /// There is no trace of it.
+    /// There was no lock or record, and nothing was written.
     AbsentLeft,
 }
 
-/// The answer.
+/// The status of a transaction, as determined from its primary key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Status {
-    /// What was done.
     pub action: Action,
-    /// It lives, with this lock.
+    /// The primary lock, if it still exists.
     pub lock: Option<LockView>,
-    /// It is committed at this timestamp; 0: it is not.
+    /// The commit timestamp, or 0 if the primary is not committed.
     pub commit_ts: u64,
-    /// The changes.
     pub changes: Vec<Change>,
 }
 
@@ -90,7 +88,7 @@ impl Status {
     }
 }
 
-/// Looks what became of a transaction; ends it if its time is over.
+/// Determines a transaction's status from its primary key, and rolls it back if its lock has expired.
 pub fn check_status<R: Reader>(
     reader: &R,
     request: &CheckStatus,
@@ -104,7 +102,8 @@ pub fn check_status<R: Reader>(
         return Ok(Err(KeyError::NotPrimary(key.clone(), Box::new(lock.view()))));
     }
     if lock.sealed {
-        // It may be committed: the other keys tell.
+        // The transaction may already be committed, so it must not be expired. The caller has to check the
+        // secondaries.
         return Ok(Ok(Status {
             action: Action::None,
             lock: Some(lock.view()),
@@ -128,7 +127,7 @@ pub fn check_status<R: Reader>(
         // A read of the newest value may pass: the transaction is not committed yet, so it takes effect after that read began.
         action = Action::Pushed;
     } else if lock.min_commit_ts != 0 && caller != 0 {
-        // Only for transactions that take part: others do not look at it when they commit.
+        // Push only transactions that set `min_commit_ts`, because the others ignore it when they commit.
         if lock.min_commit_ts <= caller {
             lock.min_commit_ts = caller + 1;
             changes.push(Change::PutLock(key.clone(), lock.clone()));
@@ -143,6 +142,7 @@ pub fn check_status<R: Reader>(
     }))
 }
 
+/// Determines the status of a transaction that holds no lock on its primary key.
 fn absent<R: Reader>(reader: &R, request: &CheckStatus) -> Result<Result<Status, KeyError>, R::Error> {
     let key = &request.primary;
     Ok(match find(reader, key, request.start_ts)? {
@@ -158,19 +158,21 @@ fn absent<R: Reader>(reader: &R, request: &CheckStatus) -> Result<Result<Status,
     })
 }
 
-/// What is known of a transaction by some of its keys.
+/// The state of some secondary keys of an async-commit transaction.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Secondaries {
-    /// Its locks, when it holds all of them.
+    /// The locks, if the transaction holds one on every checked key. Otherwise empty.
     pub locks: Vec<(Bytes, LockView)>,
-    /// Else when it was committed; 0: it never will be.
+    /// If `locks` is empty, the commit timestamp, or 0 if the transaction is rolled back.
     pub commit_ts: u64,
-    /// The changes.
     pub changes: Vec<Change>,
 }
 
-/// The locks that the transaction holds on all of the keys; or, when one is missing, when it was committed (0: it never
-/// will be, for the missing one is rolled back).
+/// Checks secondary keys of an async-commit transaction. Returns their locks if all are present, and
+/// otherwise the transaction's outcome.
+///
+/// The first key that is neither committed nor properly locked is rolled back. A delayed prewrite or seal of
+/// that key then fails, so the transaction cannot commit after it was reported as rolled back.
 pub fn check_secondaries<R: Reader>(
     reader: &R,
     keys: &[Bytes],

@@ -1,4 +1,4 @@
-//! Tables of single steps, and random histories against a model of snapshot isolation.
+//! Tests of individual transaction commands, and random bank transfers that check snapshot isolation.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -12,13 +12,13 @@ use crate::tso::compose;
 mod collect;
 mod guards;
 
-/// What is stored, in memory.
+/// An in-memory implementation of the three tables.
 #[derive(Clone, Default)]
 struct Memory {
     locks: BTreeMap<Bytes, Lock>,
     writes: BTreeMap<(Bytes, std::cmp::Reverse<u64>), Write>,
     values: BTreeMap<(Bytes, u64), Bytes>,
-    /// Up to where each key's versions are collected, as if it were a region of its own.
+    /// The garbage collection timestamp of each key, as if each key were its own region.
     collected: BTreeMap<Bytes, u64>,
     seeks: std::cell::Cell<usize>,
 }
@@ -60,7 +60,8 @@ impl Memory {
         }
     }
 
-    /// What a region does that has collected.
+    /// Rejects a transaction that started at or before a key's garbage collection timestamp, as a region
+    /// does.
     fn admit(&self, keys: impl IntoIterator<Item = impl AsRef<[u8]>>, ts: u64) -> Result<(), Vec<KeyError>> {
         let each = keys
             .into_iter()
@@ -110,7 +111,7 @@ impl Memory {
                 self.make(changes);
                 Ok(())
             }
-            // Perhaps it was committed, and its record is collected.
+            // The transaction may have committed and its record may have been collected since.
             Err(KeyError::NoLock(key, ts)) => {
                 let old = self.admit([&key], ts).map_err(|mut errors| errors.remove(0));
                 old.and(Err(KeyError::NoLock(key, ts)))
@@ -176,7 +177,7 @@ fn a_value_is_seen_from_its_commit_on() {
     assert_eq!(db.get("a", 9), Ok(None));
     db.commit("a", 10, 20).unwrap();
     assert_eq!((db.get("a", 19), db.get("a", 20)), (Ok(None), value("1")));
-    // Again is well; earlier than its start is not.
+    // Repeating a commit or prewrite is harmless, but a commit must be later than the start timestamp.
     db.commit("a", 10, 20).unwrap();
     db.prewrite("a", "1", 10).unwrap();
     assert!(db.locks.is_empty());
@@ -208,7 +209,7 @@ fn who_comes_too_late_fails() {
         }
     ));
     db.prewrite("a", "2", 21).unwrap();
-    // Rolled back: neither its commit nor its prewrite can come any more.
+    // After a rollback, both a commit and a repeated prewrite fail.
     db.rollback("a", 21).unwrap();
     assert!(matches!(db.commit("a", 21, 22), Err(KeyError::NoLock(..))));
     let late = db.prewrite("a", "2", 21).unwrap_err();
@@ -220,10 +221,10 @@ fn who_comes_too_late_fails() {
         }
     ));
     assert!(matches!(db.rollback("a", 10), Err(KeyError::Committed(..))));
-    // A rollback that comes before its prewrite.
+    // A rollback that overtakes its prewrite still makes the prewrite fail.
     db.rollback("b", 5).unwrap();
     assert!(db.prewrite("b", "1", 5).is_err());
-    // The note of another one, later, is no conflict.
+    // A newer rollback record of another transaction is not a conflict.
     db.rollback("c", 50).unwrap();
     db.prewrite("c", "1", 40).unwrap();
     db.commit("c", 40, 60).unwrap();
@@ -242,7 +243,7 @@ fn insertions_want_nothing_there() {
     db.commit("a", 20, 21).unwrap();
     db.prewrite_all(&[("a", Op::CheckAbsent, "")], 22, false).unwrap();
     db.prewrite_all(&[("a", Op::Insert, "2")], 22, false).unwrap();
-    // One key in the way, and none is locked.
+    // If one key fails, no key is locked.
     let both = db.prewrite_all(&[("b", Op::Put, "1"), ("a", Op::Put, "1")], 23, false);
     assert_eq!(both.unwrap_err().len(), 1);
     assert!(!db.locks.contains_key(&b"b"[..]));
@@ -259,7 +260,7 @@ fn claims_keep_others_out_and_readers_in() {
     db.prewrite_all(&[("a", Op::Put, "2")], 10, true).unwrap();
     assert!(db.get("a", 15).is_err());
     db.commit("a", 10, 20).unwrap();
-    // Changed after the claim's timestamp: again with a newer one.
+    // The key changed after `for_update_ts`, so the client must retry with a newer one.
     let stale = db.claim("a", 12, 15).unwrap_err();
     assert!(matches!(
         stale[0],
@@ -274,7 +275,7 @@ fn claims_keep_others_out_and_readers_in() {
     let Ok(changes) = pessimistic_rollback(&db, &["a".into()], 12, 21);
     db.make(changes);
     assert!(db.locks.is_empty());
-    // The claim is gone, and somebody else has written.
+    // The pessimistic lock was released, and another transaction has written the key since.
     db.prewrite("a", "3", 30).unwrap();
     db.commit("a", 30, 31).unwrap();
     let gone = db.prewrite_all(&[("a", Op::Put, "4")], 12, true).unwrap_err();
@@ -302,7 +303,8 @@ fn whoever_waits_learns_what_became_of_it() {
     db.prewrite("c", "1", at(2_000)).unwrap();
     db.commit("c", at(2_000), at(2_001)).unwrap();
     assert_eq!(db.check("c", at(2_000), at(9_000)).unwrap().commit_ts, at(2_001));
-    // A reader that knows of a pushed transaction is not stopped by it.
+    // A lock does not block a reader if its commit was pushed past the read, or if the reader has resolved
+    // it.
     let mut lock = Lock {
         start_ts: 10,
         min_commit_ts: 30,
@@ -315,18 +317,19 @@ fn whoever_waits_learns_what_became_of_it() {
     assert!(blocks(&lock, b"k", u64::MAX, &[]));
 }
 
-/// What one transaction of a random history does.
+/// The parameters of one transfer in a random history.
 #[derive(Clone, Debug)]
 struct Plan {
     from: usize,
     to: usize,
     amount: i64,
-    /// After how many of its steps it is left alone, for others to end.
+    /// The number of steps after which the client crashes and leaves its locks for others to resolve.
     dies_after: usize,
     pessimistic: bool,
     asynchronous: bool,
 }
 
+/// A transfer in progress.
 #[derive(Clone, Debug)]
 struct Running {
     plan: Plan,
@@ -345,11 +348,11 @@ fn account(number: usize) -> String {
     format!("acc{number}")
 }
 
-/// Ends whatever stands in the way, as clients do: by the primary's fate.
+/// Resolves the lock reported in `error` as a client would, from the status of its primary.
 fn resolve_way(db: &mut Memory, error: &KeyError, now: u64) {
     let KeyError::Locked(_, view) = error else { return };
     let primary = String::from_utf8(view.primary.to_vec()).unwrap();
-    // Far in the future: the time of every lock is over.
+    // Check at a time far in the future, so that every lock has expired.
     let status = db
         .check(&primary, view.start_ts, now + compose(1_000_000, 0))
         .unwrap();
@@ -357,7 +360,7 @@ fn resolve_way(db: &mut Memory, error: &KeyError, now: u64) {
     let locked: Vec<_> = locked.map(|(k, l)| (k.clone(), l.clone())).collect();
     let mut fate = status.commit_ts;
     if let Some(lock) = &status.lock {
-        // Asynchronous: all others sealed, then it is committed, at the latest seal.
+        // An async commit is committed at its highest seal timestamp if all secondaries are sealed.
         assert!(lock.sealed);
         let Ok(others) = check_secondaries(db, &lock.secondaries, view.start_ts);
         db.make(others.changes);
@@ -384,7 +387,8 @@ fn balance(db: &mut Memory, number: usize, ts: u64) -> i64 {
     }
 }
 
-/// The commit of a key of a transaction that is committed: somebody else can have made it, so long ago that nothing is left.
+/// Treats `TooOld` as success when committing a key of a committed transaction: another client may have
+/// committed the key so long ago that its record was collected.
 fn known_already(done: Result<(), KeyError>) -> Result<(), KeyError> {
     match done {
         Err(KeyError::TooOld { .. }) => Ok(()),
@@ -393,7 +397,7 @@ fn known_already(done: Result<(), KeyError>) -> Result<(), KeyError> {
 }
 
 impl Running {
-    /// Prewrites one key for asynchronous commit and seals it, each a step of its own.
+    /// Performs the next step of an async commit. Each key takes two steps: the prewrite and the seal.
     fn asynchronously(&mut self, db: &mut Memory, clock: &mut u64) -> Result<(), KeyError> {
         let keys = [account(self.plan.from), account(self.plan.to)];
         let values = [
@@ -402,7 +406,7 @@ impl Running {
         ];
         let place = (self.step - 2) / 2;
         if place >= 2 {
-            // Everything is sealed: it is committed, whether the client lives on or not.
+            // All locks are sealed, so the transaction is committed even if the client crashes now.
             self.acknowledged = true;
             self.over = true;
             return known_already(db.commit_all(&keys.map(Bytes::from), self.start_ts, self.commit_ts));
@@ -438,7 +442,7 @@ impl Running {
         Ok(())
     }
 
-    /// One more step of a transfer; the same order as a client's.
+    /// Performs the next step of the transfer, in the order that a real client uses.
     fn advance(&mut self, db: &mut Memory, clock: &mut u64) {
         let from = account(self.plan.from);
         let to = account(self.plan.to);
@@ -531,9 +535,9 @@ fn plans() -> impl Strategy<Value = Vec<Plan>> {
 }
 
 proptest! {
-    /// Transfers in any interleaving, clients that die anywhere: every snapshot has the same sum.
+    /// Every snapshot has the same total, however transfers interleave and whenever clients crash.
     #[test]
-    fn money_is_neither_made_nor_lost(plans in plans(), order in proptest::collection::vec(0usize..12, 1..80)) {
+    fn transfers_preserve_the_total_balance(plans in plans(), order in proptest::collection::vec(0usize..12, 1..80)) {
         let mut db = Memory::default();
         let mut clock = 10;
         for number in 0..ACCOUNTS {
@@ -543,26 +547,26 @@ proptest! {
         let mut running: Vec<Running> = plans.into_iter().map(|plan| Running {
             plan, start_ts: 0, commit_ts: 0, step: 0, balances: [0; 2], over: false, acknowledged: false,
         }).collect();
-        for (place, pick) in order.into_iter().enumerate() {
+        for (index, pick) in order.into_iter().enumerate() {
             let count = running.len();
             let txn = &mut running[pick % count];
             if !txn.over {
                 txn.advance(&mut db, &mut clock);
             }
-            if place % 5 == 0 {
+            if index % 5 == 0 {
                 clock += 1;
                 prop_assert_eq!(sum(&mut db, clock), TOTAL);
             }
         }
         for txn in running.iter().filter(|txn| txn.acknowledged) {
             for key in [account(txn.plan.from), account(txn.plan.to)] {
-                // Whoever comes now finds it committed where it was said to be.
+                // An acknowledged transfer must resolve to committed, at the acknowledged timestamp.
                 if let Some(lock) = db.locks.get(key.as_bytes()).cloned() {
                     let error = lock.error(&key.clone().into());
                     resolve_way(&mut db, &error, clock);
                 }
-                let Ok(found) = find(&db, key.as_bytes(), txn.start_ts);
-                prop_assert!(matches!(found, Found::Committed(at) if at == txn.commit_ts));
+                let Ok(record) = find(&db, key.as_bytes(), txn.start_ts);
+                prop_assert!(matches!(record, Found::Committed(commit_ts) if commit_ts == txn.commit_ts));
             }
         }
         for ts in 2..=clock {
@@ -584,7 +588,7 @@ fn a_read_skips_the_records_of_transactions_that_only_locked() {
     assert_eq!(db.get("k", 2_000), Ok(Some("old".to_owned())));
     assert_eq!(db.seeks.get(), 2);
 
-    // A commit below those records is not skipped.
+    // A put that commits at an older timestamp than those records must not be skipped.
     db.claim("k", 505, 2_000).unwrap();
     db.prewrite_all(&[("k", Op::Put, "new")], 505, true).unwrap();
     db.commit("k", 505, 506).unwrap();

@@ -1,10 +1,11 @@
-//! The collection of old versions: in random histories nobody sees that it was there; planted bugs are found.
+//! Garbage collection tests: collection never changes what readers see in random histories, and injected bugs
+//! are detected.
 
 use proptest::test_runner::{Config, RngAlgorithm, TestCaseError, TestRng, TestRunner};
 
 use super::*;
 
-/// One record of a key's history.
+/// Generates the kind of one record in a key's history.
 fn record() -> impl Strategy<Value = WriteKind> {
     prop_oneof![
         4 => Just(WriteKind::Put),
@@ -14,7 +15,7 @@ fn record() -> impl Strategy<Value = WriteKind> {
     ]
 }
 
-/// Who collects: the right one, or one with a bug.
+/// A garbage collection function: either the real one or a variant with an injected bug.
 type Collect = fn(&Memory, &Bytes, u64, usize) -> Collected;
 
 fn right(db: &Memory, key: &Bytes, safe_point: u64, limit: usize) -> Collected {
@@ -22,12 +23,12 @@ fn right(db: &Memory, key: &Bytes, safe_point: u64, limit: usize) -> Collected {
     found
 }
 
-/// Collects one version too late.
+/// Bug: collects one timestamp past the safe point.
 fn beyond(db: &Memory, key: &Bytes, safe_point: u64, limit: usize) -> Collected {
     right(db, key, safe_point + 1, limit)
 }
 
-/// Removes a deletion before what lies under it.
+/// Bug: removes a delete record before the older versions that it hides.
 fn deletion_first(db: &Memory, key: &Bytes, safe_point: u64, limit: usize) -> Collected {
     let mut found = right(db, key, safe_point, usize::MAX);
     found.changes.reverse();
@@ -36,7 +37,7 @@ fn deletion_first(db: &Memory, key: &Bytes, safe_point: u64, limit: usize) -> Co
     found
 }
 
-/// Keeps nothing at the safe point.
+/// Bug: also removes the version that is visible at the safe point.
 fn keeps_none(db: &Memory, key: &Bytes, safe_point: u64, limit: usize) -> Collected {
     let mut found = right(db, key, safe_point, limit);
     let Ok(newest) = db.write(key, safe_point);
@@ -47,7 +48,7 @@ fn keeps_none(db: &Memory, key: &Bytes, safe_point: u64, limit: usize) -> Collec
     found
 }
 
-/// What readers at every timestamp from `from` on see.
+/// Returns what a reader sees at each timestamp in `from..=to`.
 fn seen(db: &Memory, key: &Bytes, from: u64, to: u64) -> Vec<Option<(Bytes, u64)>> {
     let at = |ts| {
         let Ok(found) = read::visible(db, key, ts);
@@ -56,7 +57,7 @@ fn seen(db: &Memory, key: &Bytes, from: u64, to: u64) -> Vec<Option<(Bytes, u64)
     (from..=to).map(at).collect()
 }
 
-/// Collects a key's history in pieces and compares what can be read before and after each.
+/// Collects a key's history in batches of `limit`, and checks that no batch changes what readers see.
 fn one_key(
     history: &[WriteKind],
     safe_points: &[u64],
@@ -67,7 +68,7 @@ fn one_key(
     let key = Bytes::from("k");
     let end = history.len() as u64 + 2;
     for (kind, ts) in history.iter().zip(1u64..) {
-        // Every other value is a long one, in its own table.
+        // Every second value is stored in the value table instead of inline.
         let long = ts % 2 == 0 && *kind == WriteKind::Put;
         let text = Bytes::from(ts.to_string());
         if long {
@@ -89,7 +90,7 @@ fn one_key(
             survey.see(at.0, write.kind());
         }
         let mut expected = survey.end_key();
-        // Nothing comes due before it was said to.
+        // No further garbage appears before the predicted timestamp.
         for between in reached + 1..survey.due().min(end) {
             prop_assert_eq!(right(&db, &key, between, usize::MAX).records, expected);
         }
@@ -107,7 +108,7 @@ fn one_key(
         prop_assert_eq!(expected, 0);
         let old = db.writes.keys().filter(|(_, at)| at.0 <= reached).count();
         prop_assert!(old <= 1, "{} old records are left", old);
-        // No value stays without its record.
+        // No long value outlives its write record.
         for (_, start_ts) in db.values.keys() {
             prop_assert!(db.writes.values().any(|write| write.start_ts == *start_ts));
         }
@@ -123,17 +124,18 @@ fn keys() -> impl Strategy<Value = (Vec<WriteKind>, Vec<u64>, usize)> {
     )
 }
 
-/// Collecting after a step of the transfers, and what of its rules is broken.
+/// Which of the collector's preconditions, if any, the test violates.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Rules {
     Kept,
-    /// Locks from before the safe point stay.
+    /// Locks from before the safe point are not resolved.
     Unsettled,
-    /// Transactions from before the safe point may begin after it.
+    /// Transactions that started before the safe point are not rejected afterwards.
     Unfenced,
 }
 
-/// One round over all accounts, each a region of its own that may be left out.
+/// Runs one garbage collection round. Each account acts as its own region, and the bits of `pick` select the
+/// ones to skip.
 fn round(db: &mut Memory, running: &[Running], clock: u64, pick: usize, rules: Rules) {
     let mut safe_point = clock.saturating_sub(pick as u64 % 4);
     if rules != Rules::Unsettled {
@@ -163,7 +165,8 @@ fn round(db: &mut Memory, running: &[Running], clock: u64, pick: usize, rules: R
     }
 }
 
-/// A client that was silent for long after its prewrites: that of the primary arrives a second time, and it commits.
+/// Simulates a client that resumes long after its prewrites: the primary's prewrite is delivered again, and
+/// the client commits.
 fn straggler(db: &mut Memory, txn: &Running, clock: &mut u64) {
     let from = account(txn.plan.from);
     let to = account(txn.plan.to);
@@ -176,7 +179,7 @@ fn straggler(db: &mut Memory, txn: &Running, clock: &mut u64) {
     if db.prewrite_all(&primary, txn.start_ts, false).is_ok()
         && db.commit(&from, txn.start_ts, *clock).is_ok()
     {
-        // Or somebody else does it, who meets the lock.
+        // This may fail if another client has already resolved the lock.
         let _ = db.commit(&to, txn.start_ts, *clock);
     }
 }
@@ -210,7 +213,7 @@ fn transfers(plans: Vec<Plan>, order: &[usize], rules: Rules) -> Result<(), Test
             clock += 1;
             round(&mut db, &running, clock, *pick, rules);
         }
-        // Rarely: whoever reads ends what is in the way.
+        // Check the total only rarely, because reading resolves the locks that it meets.
         if place % 17 == 16 {
             clock += 1;
             prop_assert_eq!(sum(&mut db, clock), TOTAL);
@@ -229,12 +232,12 @@ fn interleaved() -> impl Strategy<Value = (Vec<Plan>, Vec<usize>)> {
 
 proptest! {
     #[test]
-    fn readers_see_the_same(case in keys()) {
+    fn collection_does_not_change_reads(case in keys()) {
         one_key(&case.0, &case.1, case.2, right)?;
     }
 
     #[test]
-    fn money_stays_while_versions_go(case in interleaved()) {
+    fn collection_preserves_the_total_balance(case in interleaved()) {
         transfers(case.0, &case.1, Rules::Kept)?;
     }
 }
@@ -252,16 +255,16 @@ fn runner() -> TestRunner {
 #[test]
 fn planted_bugs_are_found() {
     let bugs: [(&str, Collect); 3] = [
-        ("beyond", beyond),
+        ("past the safe point", beyond),
         ("deletion first", deletion_first),
-        ("keeps none", keeps_none),
+        ("visible version", keeps_none),
     ];
     for (name, bug) in bugs {
         let found = runner().run(&keys(), |case| one_key(&case.0, &case.1, case.2, bug));
-        assert!(found.is_err(), "`{name}` was not found");
+        assert!(found.is_err(), "`{name}` was not detected");
     }
     for rules in [Rules::Unsettled, Rules::Unfenced] {
         let found = runner().run(&interleaved(), |case| transfers(case.0, &case.1, rules));
-        assert!(found.is_err(), "{rules:?} was not found");
+        assert!(found.is_err(), "{rules:?} was not detected");
     }
 }

@@ -1,4 +1,5 @@
-//! Each check that keeps one transaction from committing, ending or taking over the lock of another.
+//! Tests of the safety checks that stop a request from committing, rolling back or taking over a lock when it
+//! must not.
 
 use super::*;
 
