@@ -1,57 +1,54 @@
-//! What a VM has taken, month by month: what a bill is made from.
+//! Per-month usage metering of a VM, as input for billing.
 //!
-//! An account is brought up to date when something changes: the guest is switched on or off, or its counters were read. Who looks at
-//! it in between lets a copy catch up. So nothing has to be written while a guest just runs.
+//! An account is updated only when the guest is powered on or off, or when its counters are read. Readers in
+//! between advance a copy ([`Account::months_at`]), so nothing has to be written while a guest simply runs.
 
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 use time::{Date, Month, OffsetDateTime};
 
-/// Months that are kept, the one under way included.
+/// Number of months that are retained, including the current one.
 const MAX_MONTHS: usize = 14;
 
-/// What a VM has taken in a month.
+/// A VM's usage in one month.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Taken {
-    /// How long it was there, running or not, in milliseconds: its disk was taken.
+    /// How long the VM existed and occupied its disk, whether or not it ran.
     pub here_ms: u64,
-    /// How long it ran: its memory was taken.
+    /// How long the VM ran and occupied its memory.
     pub on_ms: u64,
-    /// Processor time that its process has used, the emulation of devices included, in milliseconds.
+    /// CPU time used by the VM's process, including device emulation.
     pub cpu_ms: u64,
-    /// Bytes that the guest has received over the network.
+    /// Network bytes received by the guest.
     pub received_bytes: u64,
-    /// Bytes that it has sent.
+    /// Network bytes sent by the guest.
     pub sent_bytes: u64,
 }
 
-/// Counters of a guest's process. They begin anew with each process.
+/// A sample of the cumulative counters of a guest's process. The counters restart at zero with each process.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Reading {
-    /// Which process: when it was started, in milliseconds since 1970.
+    /// The start time of the process in Unix milliseconds, which identifies it.
     pub run: i64,
-    /// As in [`Taken`].
     pub cpu_ms: u64,
-    /// As in [`Taken`].
     pub received_bytes: u64,
-    /// As in [`Taken`].
     pub sent_bytes: u64,
 }
 
-/// The account of a VM.
+/// The usage history of one VM.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Account {
     on: bool,
-    /// Up to when it is complete, in milliseconds since 1970.
+    /// The Unix time in milliseconds up to which usage has been recorded.
     since_ms: i64,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     last: Option<Reading>,
-    /// By calendar month in UTC, such as `2026-12`.
+    /// Usage by UTC calendar month, with keys such as `2026-12`.
     pub months: BTreeMap<String, Taken>,
 }
 
-/// The month of a moment, and the moment at which the next one begins.
+/// Returns the key of the month that contains `ms`, and the time at which the next month begins.
 fn month_of(ms: i64) -> Option<(String, i64)> {
     let date = OffsetDateTime::from_unix_timestamp(ms.div_euclid(1000))
         .ok()?
@@ -63,7 +60,7 @@ fn month_of(ms: i64) -> Option<(String, i64)> {
 }
 
 impl Account {
-    /// Of a VM that was made at this moment and does not run.
+    /// Creates the account of a stopped VM that was created at `created_ms`.
     #[must_use]
     pub const fn new(created_ms: i64) -> Self {
         Self {
@@ -74,7 +71,8 @@ impl Account {
         }
     }
 
-    /// Adds what has gone on until now; from now on the guest runs or not. A clock that has gone back adds nothing.
+    /// Records the time up to `now_ms` in the previous power state, then sets the new power state. No time is
+    /// added if the clock has gone backwards.
     pub fn advance(&mut self, now_ms: i64, on: bool) {
         while self.since_ms < now_ms {
             let Some((month, next_ms)) = month_of(self.since_ms) else {
@@ -93,25 +91,26 @@ impl Account {
         self.on = on;
     }
 
-    /// Whether the VM has ever had a guest.
+    /// Returns whether the VM has ever been running.
     #[must_use]
     pub fn has_run(&self) -> bool {
         self.on || self.last.is_some() || self.months.values().any(|taken| taken.on_ms > 0)
     }
 
-    /// Continues the account of a VM that did not exist since it was last advanced.
+    /// Resumes the account at `now_ms` without charging for the time since the last update, during which the
+    /// VM did not exist.
     pub fn reopen(&mut self, now_ms: i64) {
         self.since_ms = self.since_ms.max(now_ms);
     }
 
-    /// Brings the account up to date and takes its months out, as when the VM changes its size.
+    /// Updates the account, then removes and returns its months. Used, for example, when the VM is resized.
     pub fn close(&mut self, now_ms: i64) -> BTreeMap<String, Taken> {
         self.advance(now_ms, self.on);
         std::mem::take(&mut self.months)
     }
 
-    /// Adds what the counters show since they were read last, to the month that the account has come to. They are a node's word:
-    /// whatever they say, a sum ends at the highest number.
+    /// Adds the counters' increase since the last reading to the account's current month. The values come
+    /// from a node and are not trusted, so the sums saturate.
     pub fn read(&mut self, reading: Reading) {
         let before = self
             .last
@@ -133,7 +132,7 @@ impl Account {
         self.last = Some(reading);
     }
 
-    /// The months as they stand now.
+    /// Returns the monthly usage as of `now_ms`, without changing the account.
     #[must_use]
     pub fn months_at(&self, now_ms: i64) -> BTreeMap<String, Taken> {
         let mut now = self.clone();
@@ -167,7 +166,7 @@ mod tests {
             ("2027-01".to_owned(), taken(3, 3)),
         ];
         assert_eq!(months, expected.into());
-        assert_eq!(account.months.len(), 1, "a look changes nothing");
+        assert_eq!(account.months.len(), 1, "reading must not change the account");
     }
 
     #[test]
@@ -200,7 +199,10 @@ mod tests {
     proptest! {
         #[test]
         fn no_moment_is_lost_or_counted_twice(steps in prop::collection::vec((0..40 * 24 * HOUR, any::<bool>()), 0..10)) {
-            let (mut account, mut now, mut on_ms, mut on) = (Account::new(LATE), LATE, 0, false);
+            let mut account = Account::new(LATE);
+            let mut now = LATE;
+            let mut on_ms = 0;
+            let mut on = false;
             for (length, next) in steps {
                 now += length;
                 on_ms += if on { length } else { 0 };

@@ -1,4 +1,4 @@
-//! The choice of an address from a network.
+//! IPv4 networks, and the allocation of guest addresses from them.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -7,7 +7,8 @@ use std::str::FromStr;
 
 use ipnet::Ipv4Net;
 
-/// An IPv4 network in CIDR form, from /8 to /30. The first host address is its gateway and never given to a VM.
+/// An IPv4 network in CIDR form, from /8 to /30. The first host address is the gateway and is never assigned
+/// to a VM.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct Network {
@@ -15,7 +16,7 @@ pub struct Network {
     prefix: u8,
 }
 
-/// A text that is no usable network.
+/// The text is not a valid [`Network`].
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("`{0}` is not an IPv4 network from /8 to /30 such as 10.77.0.0/16")]
 pub struct NetworkError(String);
@@ -63,51 +64,51 @@ impl fmt::Display for Network {
 }
 
 impl Network {
-    /// Stands for a subnet that is not known: "this network" (RFC 1122).
+    /// Placeholder for an unknown subnet: `0.0.0.0/8`, "this network" in RFC 1122.
     pub const UNKNOWN: Self = Self { base: 0, prefix: 8 };
 
-    /// Number of addresses, the network's own and the broadcast address included.
+    /// Returns the number of addresses, including the network and broadcast addresses.
     const fn size(self) -> u32 {
         1 << (32 - self.prefix)
     }
 
-    /// Length of the prefix in bits.
     #[must_use]
     pub const fn prefix_length(self) -> u8 {
         self.prefix
     }
 
-    /// The first host address.
+    /// Returns the gateway, which is the first host address.
     #[must_use]
     pub const fn gateway(self) -> Ipv4Addr {
         Ipv4Addr::from_bits(self.base + 1)
     }
 
-    /// True when the address lies in the network.
     #[must_use]
     pub const fn contains(self, address: Ipv4Addr) -> bool {
         address.to_bits() & !(self.size() - 1) == self.base
     }
 
-    /// Whether a guest may have the address: it is in the network, and not its first, its gateway's or its last.
+    /// Returns whether a guest may have `address`: it is in the network and is not the network, gateway or
+    /// broadcast address.
     #[must_use]
     pub const fn is_guest_address(self, address: Ipv4Addr) -> bool {
         let offset = address.to_bits() & (self.size() - 1);
         self.contains(address) && offset >= 2 && offset < self.size() - 1
     }
 
-    /// True when an address lies in both.
+    /// Returns whether the two networks share an address.
     #[must_use]
     pub const fn overlaps(self, other: Self) -> bool {
         self.contains(Ipv4Addr::from_bits(other.base)) || other.contains(Ipv4Addr::from_bits(self.base))
     }
 
-    /// The first free address at or after the place that `random` points to, going round once. Addresses whose last
-    /// byte is 0 or 255 are never given: some guests and tools take them for something else. `None` when all are
-    /// taken.
+    /// Returns the first free address at or after a position derived from `random`, wrapping around once.
+    /// Returns `None` if all are taken.
+    ///
+    /// Addresses that end in 0 or 255 are skipped, because some guests and tools treat them as special.
     #[must_use]
     pub fn choose(self, taken: &BTreeSet<Ipv4Addr>, random: u64) -> Option<Ipv4Addr> {
-        // Offsets 2 to size - 2: without the network's own, the gateway's and the broadcast address.
+        // Use offsets 2 to size - 2, which excludes the network, gateway and broadcast addresses.
         let hosts = self.size() - 3;
         let start = u32::try_from(random % u64::from(hosts)).unwrap_or(0);
         let chosen = (0..hosts)

@@ -1,4 +1,5 @@
-//! The admission table: what happens to a request while a VM or volume is busy. `docs/guides/vm-operations.md` prints it.
+//! The admission table, which decides what happens to a request while a VM or volume is busy. A test keeps
+//! the table in `docs/guides/vm-operations.md` in sync with this file.
 
 use serde::{Deserialize, Serialize};
 
@@ -14,7 +15,7 @@ pub enum Activity {
     Pause,
     /// Deletes the VM.
     Delete,
-    /// Changes what no node uses, such as labels.
+    /// Changes fields that no node acts on, such as labels.
     Metadata,
     /// Changes settings, NICs or CDs.
     Update,
@@ -57,7 +58,7 @@ pub enum Activity {
 }
 
 impl Activity {
-    /// Those that a request can be.
+    /// The activities that can be requested. The others are only states that a VM or volume can be in.
     pub const REQUESTS: [Self; 20] = [
         Self::Start,
         Self::Stop,
@@ -81,7 +82,7 @@ impl Activity {
         Self::DeleteVolume,
     ];
 
-    /// Whether it reads or changes disks. If not, work on a volume's record never holds it up.
+    /// Returns whether the activity reads or changes disks. If it does not, work on a volume never delays it.
     #[must_use]
     pub const fn uses_disks(self) -> bool {
         !matches!(
@@ -90,7 +91,7 @@ impl Activity {
         )
     }
 
-    /// Completes "the VM is ..." and "the volume is ...".
+    /// Returns a phrase that completes "the VM is ..." or "the volume is ...".
     #[must_use]
     pub const fn describe(self) -> &'static str {
         match self {
@@ -118,20 +119,21 @@ impl Activity {
     }
 }
 
-/// What happens to a request. Against several activities, the greatest verdict applies.
+/// What happens to a request. If several activities are in progress, the strictest (greatest) verdict
+/// applies.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Verdict {
-    /// It runs now, and the current activity continues.
+    /// The request runs now, and the current activity continues.
     Run,
-    /// It runs now, and the current activity ends if it contradicts the request.
+    /// The request runs now, and the current activity is cancelled if the two conflict.
     Supersede,
-    /// It is accepted, and runs when the current activity has ended.
+    /// The request is accepted, and runs when the current activity has ended.
     Queue,
-    /// It is refused.
+    /// The request is rejected.
     Refuse,
 }
 
-/// The verdict on `requested` while `current` is unfinished.
+/// Returns the verdict on `requested` while `current` is in progress.
 #[must_use]
 pub const fn admit(current: Activity, requested: Activity) -> Verdict {
     use Activity::*;
@@ -142,7 +144,7 @@ pub const fn admit(current: Activity, requested: Activity) -> Verdict {
             Pause | Metadata => Run,
             _ => Queue,
         },
-        // A move needs the disks to itself, and waits for whatever will end.
+        // A move needs exclusive access to the disks, so it waits for any activity that is certain to end.
         _ if matches!(requested, Move) => match current {
             Metadata | DeleteSnapshot => Run,
             Delete | DeleteVolume | Hold | Stalled | FailingCopy => Refuse,
@@ -183,7 +185,7 @@ pub const fn admit(current: Activity, requested: Activity) -> Verdict {
             Resize | Export | Import => Queue,
             _ => Run,
         },
-        // A backup can take hours, so it does not hold up power requests; it starts over after one.
+        // A backup can take hours, so it does not delay power requests. It restarts after such a request.
         Export => match requested {
             Delete | Resize | Migrate | Rollback | Export | Import | Restore | Detach | DeleteVolume
             | Attach | Copy => Queue,
@@ -202,7 +204,8 @@ pub const fn admit(current: Activity, requested: Activity) -> Verdict {
             Delete | Resize | Migrate | Rollback | Export | Import | Restore | Attach | Detach => Queue,
             _ => Run,
         },
-        // The next attempt must find the same contents. The other requests may be the remedy.
+        // The next attempt must find the same contents. Other requests may run, because they may fix the
+        // failure.
         FailingCopy => match requested {
             DeleteVolume => Refuse,
             Resize | Rollback | Import | Restore | Attach => Queue,
@@ -218,7 +221,7 @@ pub const fn admit(current: Activity, requested: Activity) -> Verdict {
             Export | Import | Resize | Attach | Copy => Queue,
             _ => Run,
         },
-        // These two may never end, so nothing waits for them.
+        // `Hold` and `Stalled` may never end, so no request is queued behind them.
         Hold => match requested {
             Stop | Delete | Metadata | Resize | Export | Copy => Run,
             _ => Refuse,
@@ -231,12 +234,12 @@ pub const fn admit(current: Activity, requested: Activity) -> Verdict {
     }
 }
 
-/// The verdict on `requested` while the request `queued` has not begun.
+/// Returns the verdict on `requested` while the earlier request `queued` is still waiting in the queue.
 #[must_use]
 pub fn admit_behind(queued: Activity, requested: Activity) -> Verdict {
     use Activity::*;
     match (queued, requested) {
-        // These commute, and the queue may not move for hours.
+        // The order of these pairs does not matter, and the queue may be blocked for hours.
         (Delete, Stop) | (Resize, Start | Pause) => Verdict::Run,
         (_, Stop) => admit(queued, Stop),
         _ => admit(queued, requested).max(Verdict::Queue),

@@ -1,4 +1,4 @@
-//! Claims of VMs on a node.
+//! The resources that VMs and volumes have claimed on one node.
 
 use std::collections::BTreeMap;
 
@@ -7,19 +7,16 @@ use serde::{Deserialize, Serialize};
 
 use crate::schedule::in_cell;
 
-/// An amount of what a node has and a VM takes.
+/// An amount of CPU, memory and disk: a node's capacity or a VM's demand.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Resources {
-    /// Virtual CPUs.
     pub vcpus: u32,
-    /// Memory in bytes.
     pub memory_bytes: u64,
-    /// Disk in bytes.
     pub disk_bytes: u64,
 }
 
 impl Resources {
-    /// The sum, or `None` when it does not fit the numbers.
+    /// Returns the sum, or `None` on overflow.
     #[must_use]
     pub fn checked_add(self, other: Self) -> Option<Self> {
         Some(Self {
@@ -29,7 +26,6 @@ impl Resources {
         })
     }
 
-    /// The sum, or as near to it as the numbers go.
     #[must_use]
     pub const fn saturating_add(self, other: Self) -> Self {
         Self {
@@ -39,7 +35,6 @@ impl Resources {
         }
     }
 
-    /// What is left after taking `other` away; never below nothing.
     #[must_use]
     pub const fn saturating_sub(self, other: Self) -> Self {
         Self {
@@ -49,7 +44,7 @@ impl Resources {
         }
     }
 
-    /// True when `self` fits into `room` in every respect.
+    /// Returns whether every resource is within `limit`.
     #[must_use]
     pub const fn fits_in(self, room: Self) -> bool {
         self.vcpus <= room.vcpus
@@ -58,13 +53,13 @@ impl Resources {
     }
 }
 
-/// A claim of one VM.
+/// The resources claimed by one VM.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct Claim {
     vcpus: u32,
     memory_bytes: u64,
     disk_bytes: u64,
-    /// The NUMA cell that it is bound to.
+    /// The NUMA cell that the VM is bound to.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     cell: Option<u16>,
     /// The VM is stopped, and other VMs may use its vCPUs and memory.
@@ -82,49 +77,49 @@ impl Claim {
     }
 }
 
-/// What may be claimed in one NUMA cell.
+/// The limit on claims in one NUMA cell.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct CellRoom {
-    /// The cell's number.
     pub number: u16,
-    /// What VMs bound to it may claim in all; disks are not in cells.
+    /// The total that VMs bound to the cell may claim. Disk space does not belong to a cell.
     pub room: Resources,
 }
 
-/// What may be claimed on a node.
+/// The limits that a new claim on a node must stay within.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Room {
-    /// In all.
+    /// The limit on all claims on the node.
     pub node: Resources,
-    /// In the cell that the VM is bound to, if it is.
+    /// The NUMA cell that the VM is bound to, if any, and its limit.
     pub cell: Option<CellRoom>,
 }
 
-/// All claims on one node. Its stored revision guards every placement there.
+/// All claims on one node.
+///
+/// Every placement on the node compares the revision of this record in its transaction, so two concurrent
+/// placements cannot claim the same free capacity.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Alloc {
     claims: BTreeMap<VmId, Claim>,
-    /// Bytes of the volumes that are on this node alone.
+    /// Bytes claimed by local volumes on the node's disk.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     volumes: BTreeMap<VolumeId, u64>,
-    /// The same for each named pool. They do not count against the node's disk.
+    /// Bytes claimed by volumes in each named pool. These do not count against the node's disk.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pools: BTreeMap<String, BTreeMap<VolumeId, u64>>,
 }
 
-/// Why claims could not be changed.
+/// Why a claim was rejected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum AllocError {
-    /// The VM has a claim already.
     #[error("VM {0} already has a claim on this node")]
     Claimed(VmId),
-    /// The room left is too small.
     #[error("the claim of VM {0} does not fit the node")]
     Full(VmId),
 }
 
 impl Alloc {
-    /// The sum of all claims.
+    /// Returns the sum of all claims, excluding volumes in named pools.
     #[must_use]
     pub fn total(&self) -> Resources {
         let volumes = Resources {
@@ -139,7 +134,7 @@ impl Alloc {
             .fold(volumes, |sum, claim| sum.saturating_add(claim.amount()))
     }
 
-    /// The sums of the claims that are bound to a cell, by the cell's number. Disks are not in cells.
+    /// Returns the claimed CPUs and memory of each NUMA cell, by cell number.
     #[must_use]
     pub fn in_cells(&self) -> BTreeMap<u16, Resources> {
         let mut cells: BTreeMap<u16, Resources> = BTreeMap::new();
@@ -152,25 +147,25 @@ impl Alloc {
         cells
     }
 
-    /// What a VM has claimed.
+    /// Returns the resources that `vm` currently claims.
     #[must_use]
     pub fn of(&self, vm: VmId) -> Option<Resources> {
         self.claims.get(&vm).map(Claim::amount)
     }
 
-    /// Number of VMs with a claim.
+    /// Returns the number of VMs that have a claim.
     #[must_use]
     pub fn len(&self) -> usize {
         self.claims.len()
     }
 
-    /// True when nothing is claimed.
+    /// Returns whether there are no claims, either by VMs or by volumes.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.claims.is_empty() && self.volumes.is_empty() && self.pools.is_empty()
     }
 
-    /// The claims of volumes: the named pool, the volume and its bytes.
+    /// Returns each volume's claim as (named pool, volume, bytes).
     pub fn volumes(&self) -> impl Iterator<Item = (Option<&str>, VolumeId, u64)> {
         let named = self
             .pools
@@ -181,7 +176,7 @@ impl Alloc {
             .flat_map(|(pool, volumes)| volumes.iter().map(move |(id, bytes)| (pool, *id, *bytes)))
     }
 
-    /// What is claimed of a named pool, or of the node's disk.
+    /// Returns the bytes claimed in a named pool, or on the node's disk if `pool` is `None`.
     #[must_use]
     pub fn pool_bytes(&self, pool: Option<&str>) -> u64 {
         pool.map_or_else(
@@ -190,7 +185,7 @@ impl Alloc {
         )
     }
 
-    /// Sets a volume's claim on a pool, whether or not there is room. 0 bytes release it.
+    /// Sets a volume's claim on a pool without checking capacity. A size of 0 releases the claim.
     pub fn set_volume(&mut self, pool: Option<&str>, volume: VolumeId, bytes: u64) {
         let volumes = match pool {
             Some(pool) => self.pools.entry(pool.to_owned()).or_default(),
@@ -204,11 +199,11 @@ impl Alloc {
         self.pools.retain(|_, volumes| !volumes.is_empty());
     }
 
-    /// Gives a volume so many bytes, in the place of what it had, if all claims then fit into `room`. False: they do
-    /// not, and nothing has changed.
+    /// Sets a volume's claim on the node's disk to `bytes`, provided that all claims then fit within `limit`.
+    /// Returns `false` and changes nothing if they do not.
     pub fn claim_volume(&mut self, volume: VolumeId, bytes: u64, room: Resources) -> bool {
         let before = self.volumes.insert(volume, bytes);
-        // Less of something that is overfull already is no harm.
+        // A claim that does not grow is accepted even if the disk is already overcommitted.
         let fits = self.total().disk_bytes <= room.disk_bytes || before.is_some_and(|before| before >= bytes);
         if !fits {
             match before {
@@ -219,7 +214,7 @@ impl Alloc {
         fits
     }
 
-    /// Takes a volume's claim away; true when there was one.
+    /// Releases a volume's claims on all pools. Returns whether it had any.
     pub fn release_volume(&mut self, volume: VolumeId) -> bool {
         let mut found = self.volumes.remove(&volume).is_some();
         self.pools.retain(|_, volumes| {
@@ -229,15 +224,12 @@ impl Alloc {
         found
     }
 
-    /// The VMs that have a claim.
+    /// Returns the VMs that have a claim.
     pub fn vms(&self) -> impl Iterator<Item = VmId> {
         self.claims.keys().copied()
     }
 
-    /// Adds a claim, if all claims then fit into `room`.
-    ///
-    /// # Errors
-    /// [`AllocError`]; nothing has changed then.
+    /// Adds a VM's claim, provided that all claims then fit within `limits`. On error, nothing is changed.
     pub fn claim(&mut self, vm: VmId, amount: Resources, room: Room) -> Result<(), AllocError> {
         if self.claims.contains_key(&vm) {
             return Err(AllocError::Claimed(vm));
@@ -269,7 +261,8 @@ impl Alloc {
         Ok(())
     }
 
-    /// Changes the amount of a VM's claim, if it has one. [`crate::Policy::shortage`] tells whether that fits.
+    /// Changes a VM's claim, if it has one, without checking capacity. Use [`crate::Policy::shortage`] for
+    /// that check.
     pub fn resize(&mut self, vm: VmId, amount: Resources) {
         if let Some(claim) = self.claims.get_mut(&vm) {
             claim.vcpus = amount.vcpus;
@@ -278,7 +271,8 @@ impl Alloc {
         }
     }
 
-    /// Notes what a VM has in fact, whether or not there is room.
+    /// Records resources that a VM already uses, without checking capacity. An existing claim is left
+    /// unchanged.
     pub fn restore(&mut self, vm: VmId, amount: Resources) {
         self.claims.entry(vm).or_insert(Claim {
             vcpus: amount.vcpus,
@@ -296,7 +290,7 @@ impl Alloc {
             .is_some_and(|claim| std::mem::replace(&mut claim.idle, idle) != idle)
     }
 
-    /// Takes a VM's claim away; true when there was one.
+    /// Releases a VM's claim. Returns whether it had one.
     pub fn release(&mut self, vm: VmId) -> bool {
         self.claims.remove(&vm).is_some()
     }
@@ -329,7 +323,10 @@ mod tests {
         let mut alloc = Alloc::default();
         assert!(alloc.claim_volume(id(1), 6, room));
         assert!(!alloc.claim_volume(id(2), 5, room), "6 of 10 are taken");
-        assert!(alloc.claim_volume(id(1), 10, room), "it grows in its own place");
+        assert!(
+            alloc.claim_volume(id(1), 10, room),
+            "the new claim replaces the old one"
+        );
         assert!(!alloc.claim_volume(id(1), 11, room));
         assert_eq!(alloc.total().disk_bytes, 10);
         assert!(alloc.release_volume(id(1)) && alloc.is_empty());

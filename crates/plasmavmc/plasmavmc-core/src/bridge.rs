@@ -1,4 +1,5 @@
-//! The values that describe a bridged network: a host's interface, a VLAN, and the addresses that Hearth assigns.
+//! Validated settings of a bridged network: the host interface, the VLAN and the addresses that Hearth
+//! assigns.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -13,28 +14,28 @@ use crate::explain::{Explain, Explanation};
 
 /// Valid VLAN IDs (IEEE 802.1Q).
 pub const VLAN_RANGE: RangeInclusive<u16> = 1..=4094;
-/// Most DNS servers of a network; glibc uses no more.
+/// Maximum number of DNS servers of a network. glibc ignores any more.
 pub const MAX_DNS_SERVERS: usize = 3;
-/// Most addresses of a range.
+/// Maximum number of addresses in a range.
 const MAX_RANGE: u32 = 1 << 16;
 
-/// A value that does not describe a bridged network. The text after the semicolon says what to do.
+/// An invalid setting of a bridged network.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{}", self.explain())]
 pub enum BridgeValueError {
-    /// Not an interface name, or one with unusual characters.
+    /// The interface name is invalid or contains unusual characters.
     Interface(String),
-    /// Not a subnet.
+    /// The text is not an IPv4 subnet.
     Subnet(String),
-    /// Not an address.
+    /// The text is not a unicast IPv4 address.
     Address(String),
-    /// Not two addresses in order, or too far apart.
+    /// The range is malformed, reversed or too large.
     Range(String),
-    /// An address that no host of the subnet can have.
+    /// The address is not a host address of the subnet.
     Outside(Ipv4Addr, Network),
     /// The range contains the gateway.
     Gateway(Ipv4Addr),
-    /// Too many DNS servers.
+    /// There are more than [`MAX_DNS_SERVERS`] DNS servers.
     DnsServers,
 }
 
@@ -69,7 +70,7 @@ impl Explain for BridgeValueError {
     }
 }
 
-/// The name of a host's network interface. It is safe as a word of a command.
+/// The name of a host's network interface. Validation makes it safe to use as a command argument.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct InterfaceName(String);
@@ -111,11 +112,10 @@ impl fmt::Display for InterfaceName {
 /// The addresses of a LAN that Hearth assigns to VMs.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LanAddresses {
-    /// The LAN's subnet.
     pub subnet: Network,
-    /// The first address for VMs.
+    /// The first address of the range for VMs.
     pub first: Ipv4Addr,
-    /// The last one.
+    /// The last address of the range, inclusive.
     pub last: Ipv4Addr,
     /// The LAN's router.
     pub gateway: Option<Ipv4Addr>,
@@ -130,10 +130,7 @@ fn unicast(text: &str) -> Result<Ipv4Addr, BridgeValueError> {
 }
 
 impl LanAddresses {
-    /// Validates what a user has written.
-    ///
-    /// # Errors
-    /// The first value that is wrong.
+    /// Parses and validates user input. The error describes the first invalid value.
     pub fn parse(
         subnet: &str,
         range: &str,
@@ -146,7 +143,7 @@ impl LanAddresses {
         let host = |text: &str| {
             let address = unicast(text)?;
             let is_inside = |bits: u32| subnet.contains(Ipv4Addr::from_bits(bits));
-            // Neither the subnet's own address nor its broadcast address.
+            // Both neighbours are in the subnet unless this is the network or broadcast address.
             let is_host = is_inside(address.to_bits() - 1) && is_inside(address.to_bits() + 1);
             is_host
                 .then_some(address)
@@ -178,19 +175,19 @@ impl LanAddresses {
         })
     }
 
-    /// Whether an address is in the range.
+    /// Returns whether `address` is in the range.
     #[must_use]
     pub fn contains(&self, address: Ipv4Addr) -> bool {
         (self.first..=self.last).contains(&address)
     }
 
-    /// The range as users write it.
+    /// Formats the range as `FIRST-LAST`.
     #[must_use]
     pub fn range(&self) -> String {
         format!("{}-{}", self.first, self.last)
     }
 
-    /// The first free address from the position that `random` selects, going round once.
+    /// Returns the first free address at or after a position derived from `random`, wrapping around once.
     #[must_use]
     pub fn choose(&self, taken: &BTreeSet<Ipv4Addr>, random: u64) -> Option<Ipv4Addr> {
         let first = self.first.to_bits();

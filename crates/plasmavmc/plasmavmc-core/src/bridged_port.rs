@@ -1,4 +1,5 @@
-//! Static addresses, IPv6, VLAN trunks and unfiltered NICs on a bridged network: what a NIC asks for, and what the network grants.
+//! Options of a NIC on a bridged network (static addresses, IPv6, VLAN trunks, no filtering), and the grants
+//! that limit them.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -11,27 +12,27 @@ use serde::{Deserialize, Serialize};
 use crate::edge::PoolRange;
 use crate::nic::MacAddress;
 
-/// Most static ranges, and most IPv6 prefixes, of a network.
+/// Maximum number of static ranges of a network, and also of its IPv6 prefixes.
 pub const MAX_RANGES: usize = 16;
-/// Most VLANs of a trunk.
+/// Maximum number of VLANs on a trunk.
 pub const MAX_TRUNK_VLANS: usize = 256;
 
-/// What a NIC asks for.
+/// The options that a NIC requests.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct BridgedOptions {
-    /// Its IPv4 address is not a lease, although the LAN has a DHCP server.
+    /// The NIC's IPv4 address is static, although the LAN has a DHCP server.
     pub static_ipv4: bool,
-    /// An IPv6 address besides those of SLAAC.
+    /// An IPv6 address in addition to the SLAAC addresses.
     pub static_ipv6: Option<Ipv6Addr>,
-    /// The VLANs whose tagged frames pass, unfiltered.
+    /// The VLANs whose tagged frames pass without filtering.
     pub trunk_vlans: BTreeSet<u16>,
-    /// Neither anti-spoofing nor security groups apply to its untagged frames.
+    /// Neither anti-spoofing nor security groups apply to the NIC's untagged frames.
     pub unfiltered: bool,
 }
 
 impl BridgedOptions {
-    /// Whether it asks for nothing.
+    /// Returns whether no option is set.
     #[must_use]
     pub fn is_default(&self) -> bool {
         *self == Self::default()
@@ -51,7 +52,8 @@ pub struct Grants {
 }
 
 impl Grants {
-    /// Whether a project may choose this address. One with the form of EUI-64 belongs to whoever has that MAC address.
+    /// Returns whether a project may choose `address` as a static address. Addresses in EUI-64 form are
+    /// excluded, because they belong to the NIC with the matching MAC address.
     #[must_use]
     pub fn is_static(&self, address: IpAddr) -> bool {
         let is_eui64 =
@@ -60,14 +62,14 @@ impl Grants {
     }
 }
 
-/// The modified EUI-64 interface identifier of a MAC address (RFC 4291, appendix A).
+/// Returns the modified EUI-64 interface identifier of a MAC address (RFC 4291, appendix A).
 #[must_use]
 pub const fn interface_id(mac: MacAddress) -> u64 {
     let [a, b, c, d, e, f] = mac.octets();
     u64::from_be_bytes([a ^ 2, b, c, 0xff, 0xfe, d, e, f])
 }
 
-/// Text that is no [`Ipv6Prefix`].
+/// The text is not a valid [`Ipv6Prefix`].
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("`{0:.60}` is not a global or unique local IPv6 prefix of at most 64 bits")]
 pub struct Ipv6PrefixError(String);
@@ -78,7 +80,6 @@ pub struct Ipv6PrefixError(String);
 pub struct Ipv6Prefix(Ipv6Net);
 
 impl Ipv6Prefix {
-    /// The prefix as a network.
     #[must_use]
     pub const fn net(self) -> Ipv6Net {
         self.0

@@ -4,44 +4,43 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-/// Most passthrough devices of a VM, and most PCI functions of one device.
+/// Maximum number of passthrough devices of a VM, and also of PCI functions in one device.
 pub const MAX_DEVICES: usize = 8;
 
 /// A PCI function or USB device, as its node reports it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct HostDevice {
-    /// `0000:01:00.0`, or the USB port `1-2.3`.
+    /// A PCI address such as `0000:01:00.0`, or a USB port such as `1-2.3`.
     pub address: String,
-    /// Vendor and product, such as `10de:2684`.
+    /// Vendor and product id, such as `10de:2684`.
     pub id: String,
-    /// Its name or class.
+    /// The device's name or class.
     pub description: String,
-    /// The host's driver for it.
+    /// The host driver that is bound to the device.
     pub driver: String,
-    /// The IOMMU isolates only whole groups.
+    /// The device's IOMMU group. The IOMMU isolates only whole groups, so a group must be passed through
+    /// together.
     pub iommu_group: Option<u32>,
     /// The PCI address of a USB device's controller.
     pub controller: Option<String>,
-    /// Why it cannot be passed through.
+    /// Why the device cannot be passed through. `None` if it can.
     pub unavailable: Option<String>,
 }
 
 impl HostDevice {
-    /// Whether it is a USB device.
     #[must_use]
     pub fn is_usb(&self) -> bool {
         !self.address.contains(':')
     }
 }
 
-/// What a guest gets as one device: ids by address. Addresses shift when cards are added, so the ids are compared too.
+/// The host functions that a guest gets as one device, as a map from address to vendor and product id.
+/// Addresses can shift when cards are added, so [`verify`] compares the ids too.
 pub type Functions = BTreeMap<String, String>;
 
-/// Checks that these addresses can go to a guest together.
-///
-/// # Errors
-/// The reason why they cannot.
+/// Checks that the devices at `addresses` can be passed through to a guest together. The error is a message
+/// for the user.
 pub fn select(host: &[HostDevice], addresses: &[String]) -> Result<Functions, String> {
     if !(1..=MAX_DEVICES).contains(&addresses.len()) {
         return Err(format!("a device has 1 to {MAX_DEVICES} addresses"));
@@ -78,10 +77,8 @@ pub fn select(host: &[HostDevice], addresses: &[String]) -> Result<Functions, St
     Ok(functions)
 }
 
-/// Checks that a device that was selected earlier is still the same, and available.
-///
-/// # Errors
-/// What has changed.
+/// Checks that previously selected functions are still available and have the same ids. The error says what
+/// has changed.
 pub fn verify(host: &[HostDevice], functions: &Functions) -> Result<(), String> {
     let now = select(host, &Vec::from_iter(functions.keys().cloned()))?;
     match now

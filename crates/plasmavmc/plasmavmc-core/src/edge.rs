@@ -1,4 +1,4 @@
-//! The rules of external addresses: the ranges of IP pools, and when a backend is healthy.
+//! Logic for external addresses: the address ranges of IP pools, and the health of load balancer backends.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -19,21 +19,21 @@ const RESERVED: [&str; 7] = [
     "ff00::-ffff:ffff:ffff:ffff:ffff:ffff:ffff:ffff",
 ];
 
-/// Text that is not a range of addresses.
+/// An error from parsing a [`PoolRange`].
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum PoolRangeError {
-    /// Neither an address, a block nor two addresses of one IP version.
+    /// The text is not an address, a CIDR block, or two addresses of the same IP version.
     #[error("`{0:.100}` is not an address range")]
     Syntax(String),
     /// The first address is above the last.
     #[error("the range `{0}` ends before it starts")]
     Reversed(String),
-    /// A CIDR block with host bits.
+    /// The CIDR block has host bits set.
     #[error("`{0}` is not the first address of its block, which is {1}")]
     HostBits(String, IpNet),
 }
 
-/// Consecutive addresses of one IP version.
+/// An inclusive range of addresses of one IP version.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct PoolRange {
@@ -48,7 +48,7 @@ fn bits(address: IpAddr) -> u128 {
     }
 }
 
-/// The address of the same version as `like` that has these bits.
+/// Converts `bits` to an address of the same IP version as `template`.
 fn with_bits(like: IpAddr, bits: u128) -> IpAddr {
     match (like, u32::try_from(bits)) {
         (IpAddr::V4(_), Ok(bits)) => Ipv4Addr::from_bits(bits).into(),
@@ -57,10 +57,12 @@ fn with_bits(like: IpAddr, bits: u128) -> IpAddr {
 }
 
 impl PoolRange {
-    /// The host addresses of a block: without IPv4's network and broadcast addresses, and IPv6's subnet-router address.
+    /// Returns the host addresses of a CIDR block. This excludes the network and broadcast addresses in IPv4,
+    /// and the subnet-router address in IPv6.
     fn of_block(block: IpNet) -> Self {
         let first = block.network();
         let last = block.broadcast();
+        // 1 if the block has reserved addresses to skip, and 0 if it has only one or two addresses.
         let has_ends = u128::from(block.max_prefix_len() - block.prefix_len() >= 2);
         Self {
             first: with_bits(first, bits(first) + has_ends),
@@ -68,38 +70,36 @@ impl PoolRange {
         }
     }
 
-    /// Whether its addresses are IPv4.
     #[must_use]
     pub const fn is_ipv4(self) -> bool {
         self.first.is_ipv4()
     }
 
-    /// Whether `address` is one of its addresses.
     #[must_use]
     pub fn contains(self, address: IpAddr) -> bool {
         (self.first..=self.last).contains(&address)
     }
 
-    /// Whether an address is in both.
+    /// Returns whether the two ranges share an address.
     #[must_use]
     pub fn overlaps(self, other: Self) -> bool {
         self.first <= other.last && other.first <= self.last
     }
 
-    /// Whether it has an address that no host can use on a link.
+    /// Returns whether the range contains an address that no host can use on a link.
     #[must_use]
     pub fn is_reserved(self) -> bool {
         let mut reserved = RESERVED.iter().filter_map(|text| text.parse().ok());
         reserved.any(|range| self.overlaps(range))
     }
 
-    /// The number of its addresses, capped at `u32::MAX`.
+    /// Returns the number of addresses, capped at `u32::MAX`.
     #[must_use]
     pub fn size(self) -> u32 {
         u32::try_from(bits(self.last) - bits(self.first)).map_or(u32::MAX, |span| span.saturating_add(1))
     }
 
-    /// Its lowest address that is not taken.
+    /// Returns the lowest address that is not in `taken`.
     #[must_use]
     pub fn first_free(self, taken: &BTreeSet<IpAddr>) -> Option<IpAddr> {
         (bits(self.first)..=bits(self.last))
@@ -157,20 +157,21 @@ impl From<PoolRange> for String {
     }
 }
 
-/// Whether text can name an interface, in the kernel and in firewall rules.
+/// Returns whether `text` is valid as an interface name, both in the kernel and in firewall rules.
 #[must_use]
 pub fn is_interface_name(text: &str) -> bool {
     let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte);
     (1..=15).contains(&text.len()) && text.bytes().all(is_plain)
 }
 
-/// Whether text can be the target of a health check's HTTP request.
+/// Returns whether `text` is valid as the path of an HTTP health check.
 #[must_use]
 pub fn is_check_path(text: &str) -> bool {
     text.starts_with('/') && text.len() <= 256 && text.bytes().all(|byte| byte.is_ascii_graphic())
 }
 
-/// The health of a backend, from the results of its checks. The first result decides at once.
+/// Derives a backend's health from its check results. The first result sets the state immediately; later
+/// changes need several consecutive results.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct HealthTracker {
     healthy: Option<bool>,
@@ -179,7 +180,7 @@ pub struct HealthTracker {
 }
 
 impl HealthTracker {
-    /// Counts a result, and returns whether the backend is healthy now.
+    /// Records a check result, and returns whether the backend is now healthy.
     pub fn record(&mut self, passed: bool, healthy_threshold: u32, unhealthy_threshold: u32) -> bool {
         let healthy = self.healthy.get_or_insert(passed);
         self.streak = if passed == *healthy { 0 } else { self.streak + 1 };

@@ -1,21 +1,21 @@
-//! Errors whose message and hint are shown apart.
+//! Errors that provide their message and a hint separately.
 
 use std::fmt;
 
 use hearth_text::EncodingError;
 use hearth_types::NameError;
 
-/// What is wrong, and what to do about it. As one text, a semicolon separates the two.
+/// An error message with an optional hint. `Display` joins the two with a semicolon.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Explanation {
     /// What is wrong. It may quote the user's input.
     pub message: String,
-    /// What to do.
+    /// What the user can do about it.
     pub hint: Option<String>,
 }
 
 impl Explanation {
-    /// An explanation without a hint.
+    /// Creates an explanation without a hint.
     pub fn new(message: impl Into<String>) -> Self {
         Self {
             message: message.into(),
@@ -47,9 +47,8 @@ impl fmt::Display for Explanation {
     }
 }
 
-/// An error that keeps its hint apart from its message.
+/// An error that can provide its message and hint separately.
 pub trait Explain {
-    /// The message and the hint.
     fn explain(&self) -> Explanation;
 }
 

@@ -1,4 +1,4 @@
-//! Security groups: what may begin a conversation with a VM, and what a VM may begin.
+//! Security group rules, which define the connections that may be opened to and from a VM.
 
 use std::fmt;
 use std::net::{Ipv4Addr, Ipv6Addr};
@@ -11,27 +11,27 @@ use serde::{Deserialize, Serialize};
 use crate::explain::{Explain, Explanation};
 use crate::protocol;
 
-/// The group of VMs that were put into no other one.
+/// The security group of VMs that are not assigned to any other.
 pub const DEFAULT_GROUP: &str = "default";
-/// Most rules of a security group.
+/// Maximum number of rules in a security group.
 pub const MAX_RULES: usize = 200;
-/// Most security groups of a VM.
+/// Maximum number of security groups of a VM.
 pub const MAX_SECURITY_GROUPS: usize = 8;
 
 const ANYONE: &str = "anyone";
 const OUTSIDE: &str = "outside";
 
-/// Who begins.
+/// Which side opens the connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Direction {
-    /// The other side.
+    /// The peer connects to the VM.
     Ingress,
-    /// The VM.
+    /// The VM connects to the peer.
     Egress,
 }
 
-/// What passes.
+/// The protocol and destination ports that a rule matches.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Traffic {
@@ -39,52 +39,46 @@ pub enum Traffic {
     Any,
     /// ICMP over IPv4.
     Icmp,
-    /// TCP to ports from the first to the last.
+    /// TCP to an inclusive port range.
     Tcp(u16, u16),
-    /// UDP to ports from the first to the last.
+    /// UDP to an inclusive port range.
     Udp(u16, u16),
-    /// SCTP to ports from the first to the last.
+    /// SCTP to an inclusive port range.
     Sctp(u16, u16),
     /// Any other IP protocol, by its number.
     Protocol(u8),
 }
 
-/// The other side.
+/// The remote end of a connection.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Peer {
-    /// Everybody, VMs of other projects too.
+    /// Any address, including VMs of other projects.
     Anyone,
-    /// Everybody who is no VM: the node itself, and what is behind it.
+    /// Any address that is not a VM: the node itself and the networks behind it.
     Outside,
-    /// An IPv4 network in CIDR form; a single address is one of /32.
+    /// An IPv4 network in CIDR form. A single address is a /32.
     Network(Ipv4Addr, u8),
     /// The members of a security group of the same project.
     Group(Name),
-    /// An IPv6 network in CIDR form; a single address is one of /128.
+    /// An IPv6 network in CIDR form. A single address is a /128.
     Network6(Ipv6Addr, u8),
 }
 
-/// One thing that is allowed. What no rule allows is not.
+/// A rule that allows traffic. Traffic that no rule allows is denied.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct SecurityRule {
-    /// Who begins.
     pub direction: Direction,
-    /// What passes.
     pub traffic: Traffic,
-    /// The other side.
     pub peer: Peer,
 }
 
-/// A text that is no rule.
+/// An error from parsing a part of a rule. Each variant holds the invalid text.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{}", self.explain())]
 pub enum InvalidRule {
-    /// Not a direction.
     Direction(String),
-    /// Not a kind of traffic.
     Traffic(String),
-    /// Not another side.
     Peer(String),
 }
 
@@ -99,7 +93,7 @@ impl Explain for InvalidRule {
 }
 
 impl Direction {
-    /// The text in interfaces.
+    /// Returns the name used in the API and CLI.
     #[must_use]
     pub const fn as_str(self) -> &'static str {
         match self {
@@ -122,7 +116,8 @@ impl FromStr for Direction {
 }
 
 impl SecurityRule {
-    /// Whether the protocol and the peer are of different address families, so that no packet matches.
+    /// Returns whether the protocol and the peer have different address families, in which case no packet can
+    /// match.
     #[must_use]
     pub const fn mixes_families(&self) -> bool {
         matches!(
@@ -136,7 +131,7 @@ impl Traffic {
     /// ICMP over IPv6.
     pub const ICMPV6: Self = Self::Protocol(protocol::ICMPV6);
 
-    /// The IP protocol number; `None` for every protocol.
+    /// Returns the IP protocol number, or `None` for [`Self::Any`].
     #[must_use]
     pub const fn protocol(self) -> Option<u8> {
         match self {
@@ -149,7 +144,7 @@ impl Traffic {
         }
     }
 
-    /// The first and last destination port, for protocols that have ports.
+    /// Returns the first and last destination port, if the protocol has ports.
     #[must_use]
     pub const fn ports(self) -> Option<(u16, u16)> {
         match self {
@@ -158,7 +153,7 @@ impl Traffic {
         }
     }
 
-    /// All traffic of one protocol.
+    /// Returns the value that matches all traffic of one protocol.
     const fn of_protocol(number: u8) -> Self {
         match number {
             protocol::ICMP => Self::Icmp,
@@ -169,12 +164,13 @@ impl Traffic {
         }
     }
 
-    /// Reads a comma-separated list, such as `tcp:80,443`, `80,443/tcp` or `tcp:53,udp:53`.
+    /// Parses a comma-separated list, such as `tcp:80,443`, `80,443/tcp` or `tcp:53,udp:53`.
     ///
     /// # Errors
-    /// When an item is not traffic, or a port has no protocol.
+    /// Fails if an item is invalid or a port has no protocol.
     pub fn parse_list(text: &str) -> Result<Vec<Self>, InvalidRule> {
-        // In a list, a bare number is a port unless no item has ports.
+        // Bare numbers are protocol numbers only if there is a single item or no item is a protocol with
+        // ports (`esp,47`). Otherwise they are ports.
         let protocols = text
             .split(',')
             .map(|item| protocol::by_name(item.trim()).or_else(|| protocol::by_bare_number(item)));
@@ -226,7 +222,7 @@ impl Traffic {
     }
 }
 
-/// Protocol and ports of `tcp:22`, `tcp/22`, `22/tcp`, `tcp` or `22`.
+/// Splits `tcp:22`, `tcp/22`, `22/tcp`, `tcp` or `22` into its protocol and ports.
 fn split_traffic(text: &str) -> (Option<&str>, Option<&str>) {
     let text = text.trim();
     if text.starts_with(char::is_alphabetic) {
@@ -321,13 +317,13 @@ impl fmt::Display for Peer {
     }
 }
 
-/// True for names that mean something else where a group could stand.
+/// Returns whether `name` is a peer keyword, which a security group cannot have as its name.
 #[must_use]
 pub fn is_reserved(name: &Name) -> bool {
     matches!(name.as_str(), ANYONE | OUTSIDE)
 }
 
-/// What a VM may begin where nobody has said anything: everything.
+/// Returns the default egress rule, which allows all outgoing traffic.
 #[must_use]
 pub const fn free_egress() -> SecurityRule {
     SecurityRule {
@@ -337,8 +333,8 @@ pub const fn free_egress() -> SecurityRule {
     }
 }
 
-/// The rules of a project's default group until somebody changes them: its members reach each other, and everybody who is
-/// no VM reaches them.
+/// Returns the initial rules of a project's default group. They allow ingress from the group's members and
+/// from any address that is not a VM, and all egress.
 #[must_use]
 pub fn default_rules(default: &Name) -> Vec<SecurityRule> {
     let ingress = |peer| SecurityRule {

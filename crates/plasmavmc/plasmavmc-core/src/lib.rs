@@ -1,14 +1,26 @@
-//! The rules of PlasmaVMC without any of its machinery: what a valid request is, which node a VM goes to, what a
-//! report from a node means for a VM's life, and the arithmetic of claims and addresses.
+//! PlasmaVMC's domain logic, free of I/O: request validation, scheduling, the VM and volume lifecycles,
+//! fencing, resource claims and address allocation.
 //!
-//! It does not know time, randomness, storage, network or any wire format: all of these are inputs or belong to
-//! the server, which turns the answers into one transaction.
+//! The crate does not know about clocks, randomness, storage, the network or wire formats. Times and random
+//! numbers are inputs, and the server commits each result in one transaction.
 //!
-//! Entry points: [`validate`], [`parse_ssh_keys`], [`UserData`], [`Cluster`] (where a VM goes, and why not), [`Quota`], [`accept`] (a report arrives), [`progress`] (how an operation stands), [`next_step`] (what is left to do),
-//! [`Volume`] (who may open a disk that outlives its VM), [`shown_state`] (what people see), [`Alloc`] (claims on a node), [`Network::choose`] (an address), [`SecurityRule`] (who may speak with whom), [`Account`] (what a VM has taken, for a bill), [`fence`] (that no disk is open twice), [`judge_passage`] (how a VM changes its node while it runs).
+//! Entry points:
+//! * [`validate`], [`parse_ssh_keys`] and [`UserData`] check a request to create a VM.
+//! * [`Cluster`] chooses a node for a VM, or explains why none fits.
+//! * [`Quota`] limits a project's resources, and [`Alloc`] tracks the claims on a node.
+//! * [`accept`] applies a node's report about a VM, and [`next_step`] says what remains to be done.
+//! * [`progress`] derives the state of an operation, and [`shown_state`] the VM state that users see.
+//! * [`Volume`] tracks who may open a disk that outlives its VM.
+//! * [`Network::choose`] allocates an address, and [`SecurityRule`] describes permitted traffic.
+//! * [`Account`] meters a VM's usage for billing.
+//! * [`fence`] ensures that no disk is open on two nodes.
+//! * [`judge_passage`] advances a live migration.
 //!
-//! Invariants: [`Cluster::decide`] never chooses a node whose claims would then exceed its capacity times the overcommit;
-//! the sum of an [`Alloc`] is the sum of its claims; only a report of "gone" in the current epoch frees anything.
+//! Invariants:
+//! * [`Cluster::decide`] never chooses a node whose claims would then exceed its capacity times the
+//!   overcommit.
+//! * The total of an [`Alloc`] is the sum of its claims.
+//! * A VM's resources are released only after its node reports [`Phase::Gone`] in the current epoch.
 
 mod account;
 mod address;

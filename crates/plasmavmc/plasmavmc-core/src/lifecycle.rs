@@ -1,4 +1,4 @@
-//! The life of a VM on its node, as the node's reports tell it.
+//! The lifecycle of a VM on its node, driven by the node's reports.
 //!
 //! ```text
 //!   placement (epoch + 1)
@@ -10,27 +10,28 @@
 //!                    │                   │                      │
 //!                    └───────────────────┴──────────────────────┘ powered on again
 //!
-//!    every phase ───> Gone: nothing of it is left on the node; the epoch has ended
+//!   every phase ───> Gone: the node has removed the VM, and the epoch has ended
 //! ```
 //!
-//! Reports are level-triggered: a node says what is, not what happened, and steps in between may never be seen. So
-//! every phase may follow every other, but for two: nothing follows `Gone` within an epoch, and no node can report
-//! `Scheduled`, which means that no node has reported. Both are [`IllegalTransition`].
+//! Reports are level-triggered: a node reports its current state, so intermediate phases may never be seen.
+//! Any phase may therefore follow any other, with two exceptions that are an [`IllegalTransition`]. No other
+//! phase follows `Gone` within an epoch, and a node cannot report `Scheduled`, which means that there is no
+//! report yet.
 //!
-//! `Gone` frees claims only when deletion is desired. A VM that is gone although it is wanted is shown as failed and
-//! keeps its name and address until somebody deletes it. A node that does not answer frees nothing, ever.
+//! `Gone` releases claims only if deletion was requested. A VM that is gone unexpectedly is shown as failed,
+//! and keeps its name and address until a user deletes it. An unreachable node never causes anything to be
+//! released.
 
 use serde::{Deserialize, Serialize};
 
-/// What a user wants of a VM.
+/// The state that the user has requested for a VM.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Desired {
-    /// It runs.
     Running,
-    /// It is off; its disk is kept.
+    /// The VM is powered off and keeps its disk.
     Stopped,
-    /// Nothing of it is left.
+    /// The VM and its resources are removed.
     Deleted,
 }
 
@@ -38,37 +39,36 @@ pub enum Desired {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Phase {
-    /// Placed; the node has not reported anything yet.
+    /// The VM is placed, but the node has not reported on it yet.
     #[default]
     Scheduled,
-    /// Image, disk and network are being made.
+    /// The node is preparing the image, disk and network.
     Preparing,
     /// The guest is being started.
     Starting,
-    /// The guest runs.
+    /// The guest is running.
     Running,
     /// The guest is being stopped.
     Stopping,
     /// The guest is off.
     Stopped,
-    /// It could not be done; the node tries again.
+    /// The last attempt failed. The node will retry.
     Failed,
-    /// Nothing is left.
+    /// The VM no longer exists on the node.
     Gone,
 }
 
-/// What the control plane holds of a VM when a report arrives.
+/// The control plane's record of a VM, against which a report is checked.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Tracked {
-    /// What is wanted.
     pub desired: Desired,
-    /// The current incarnation.
+    /// The VM's current incarnation. Each placement increments it.
     pub epoch: u64,
-    /// The current version of what is wanted.
+    /// The current version of the VM's spec.
     pub generation: u64,
     /// The last phase accepted in this epoch.
     pub phase: Phase,
-    /// Which run of the agent made the last report accepted in this epoch; empty: none.
+    /// The agent process that sent the last report accepted in this epoch. Empty if there was none.
     pub reporter: String,
     /// The last report's sequence number.
     pub seq: u64,
@@ -77,19 +77,18 @@ pub struct Tracked {
 /// A node's report about one VM.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Report {
-    /// The incarnation it speaks of.
+    /// The incarnation of the VM that the report refers to.
     pub epoch: u64,
-    /// The version of what is wanted that the node acts on.
+    /// The version of the spec that the node is acting on.
     pub generation: u64,
-    /// Which run of the agent says it.
+    /// The agent process that sent the report.
     pub reporter: String,
-    /// Rises with every report of one run.
+    /// Increases with every report from one agent process.
     pub seq: u64,
-    /// What it is doing.
     pub phase: Phase,
 }
 
-/// A phase that cannot follow another.
+/// A reported phase that cannot follow the current one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("a VM that is {from:?} cannot become {to:?} in the same epoch")]
 pub struct IllegalTransition {
@@ -99,34 +98,19 @@ pub struct IllegalTransition {
     pub to: Phase,
 }
 
-/// Why a report changes nothing.
+/// Why a report was rejected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Refused {
-    /// It speaks of another incarnation.
+    /// The report refers to another incarnation of the VM.
     #[error("the report is of epoch {reported}, the VM is in epoch {current}")]
-    Epoch {
-        /// The epoch now.
-        current: u64,
-        /// The epoch in the report.
-        reported: u64,
-    },
-    /// It claims to act on something that was never wanted.
+    Epoch { current: u64, reported: u64 },
+    /// The report refers to a version of the spec that does not exist yet.
     #[error("the report is of generation {reported}, the VM is at {current}")]
-    Generation {
-        /// The generation now.
-        current: u64,
-        /// The generation in the report.
-        reported: u64,
-    },
-    /// A later one of the same run has been accepted.
+    Generation { current: u64, reported: u64 },
+    /// This report, or a later one from the same agent process, has already been accepted. The fields are
+    /// sequence numbers.
     #[error("the report {reported} is older than {accepted}, which was accepted")]
-    Old {
-        /// Number of the last one accepted.
-        accepted: u64,
-        /// Number of this one.
-        reported: u64,
-    },
-    /// It cannot be.
+    Old { accepted: u64, reported: u64 },
     #[error(transparent)]
     Illegal(#[from] IllegalTransition),
 }
@@ -134,52 +118,48 @@ pub enum Refused {
 /// What happens to a VM's published name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Publication {
-    /// It stands.
+    /// The name is published.
     Put,
-    /// It goes.
+    /// The name is withdrawn.
     Delete,
 }
 
-/// What accepting a report means; all of it is one transaction.
+/// The effects of an accepted report. The caller applies them in one transaction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Effects {
-    /// What happens to the published name.
     pub publication: Publication,
-    /// Claim, address, name and all records are freed.
+    /// Whether to release the VM's claim, address and name, and delete all its records.
     pub release: bool,
 }
 
-/// What is left to do for a VM.
+/// What remains to be done for a VM.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Step {
-    /// What is wanted is so.
+    /// The VM is in its desired state.
     Settled,
-    /// The node has to act.
+    /// The node has to bring the VM to its desired state.
     NodeActs,
-    /// The control plane has to free everything.
+    /// The control plane has to release the VM's resources.
     Release,
-    /// It is gone from its node although it is wanted: a person has to decide.
+    /// The VM disappeared from its node without being deleted. A user has to decide what to do.
     Lost,
 }
 
-/// What people see.
+/// The state of a VM as users see it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Shown {
-    /// As the node reports.
+    /// The phase that the node reported.
     Phase(Phase),
-    /// Being deleted.
+    /// Deletion was requested.
     Deleting,
-    /// Gone although wanted.
+    /// The VM disappeared from its node without being deleted.
     Lost,
-    /// The node does not answer.
+    /// The node is unreachable.
     Unknown,
 }
 
 impl Phase {
-    /// Checks that `next` can follow.
-    ///
-    /// # Errors
-    /// [`IllegalTransition`] after `Gone` and to `Scheduled`.
+    /// Returns `next` if it may follow this phase. Leaving `Gone` and entering `Scheduled` are illegal.
     pub const fn follow(self, next: Self) -> Result<Self, IllegalTransition> {
         match (self, next) {
             (Self::Gone, Self::Gone) => Ok(next),
@@ -189,10 +169,13 @@ impl Phase {
     }
 }
 
-/// Judges a report.
+/// Checks a node's report against the VM's record, and returns its effects.
+///
+/// The epoch check stops a late report from a previous node from releasing a VM that has since moved. The
+/// sequence check stops a reordered report from overwriting a newer one.
 ///
 /// # Errors
-/// [`Refused`]: the report must not change anything.
+/// If the report is rejected, the caller must not change anything.
 pub fn accept(vm: &Tracked, report: &Report) -> Result<Effects, Refused> {
     if report.epoch != vm.epoch {
         return Err(Refused::Epoch {
@@ -213,7 +196,7 @@ pub fn accept(vm: &Tracked, report: &Report) -> Result<Effects, Refused> {
         });
     }
     let phase = vm.phase.follow(report.phase)?;
-    // A VM that is being deleted must not be found under its name any more, whatever it still does.
+    // A VM that is being deleted must no longer resolve by name, even if it is still running.
     let answers = phase == Phase::Running && vm.desired != Desired::Deleted;
     let effects = Effects {
         publication: if answers {
@@ -230,7 +213,7 @@ pub fn accept(vm: &Tracked, report: &Report) -> Result<Effects, Refused> {
     Ok(effects)
 }
 
-/// What is left to do.
+/// Returns what remains to be done to bring a VM from `phase` to `desired`.
 #[must_use]
 pub const fn next_step(desired: Desired, phase: Phase) -> Step {
     match (desired, phase) {
@@ -241,7 +224,8 @@ pub const fn next_step(desired: Desired, phase: Phase) -> Step {
     }
 }
 
-/// What people see of a VM. A node that does not answer hides everything but that deletion was asked for.
+/// Returns the state that users see. If the node is unreachable, the state is `Unknown`, unless the VM is
+/// being deleted or is already known to be gone.
 #[must_use]
 pub const fn shown_state(desired: Desired, phase: Phase, node_alive: bool) -> Shown {
     match (desired, phase) {
@@ -290,8 +274,8 @@ mod tests {
         }
     }
 
-    /// One row per phase before, one column per phase reported: what happens to the name (+ stands, - goes), `R` when
-    /// everything is freed, `x` when the report is refused.
+    /// Renders one row per current phase and one column per reported phase. `+`: the name is published, `-`:
+    /// it is withdrawn, `R`: the VM is released, `x`: the report is rejected.
     fn table(desired: Desired) -> String {
         PHASES
             .iter()
@@ -376,8 +360,8 @@ mod tests {
     }
 
     proptest! {
-        /// Nothing is freed unless it is wanted gone and reported gone in this epoch; a lost node shows as unknown and
-        /// frees nothing.
+        /// A VM is released only if deletion was requested and `Gone` was reported in the current epoch. A VM
+        /// on an unreachable node is shown as unknown.
         #[test]
         fn only_gone_in_the_epoch_frees(
             desired in prop::sample::select(vec![Desired::Running, Desired::Stopped, Desired::Deleted]),

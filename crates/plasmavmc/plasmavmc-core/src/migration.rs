@@ -1,75 +1,75 @@
-//! A VM on its way from one node to another, while it runs.
+//! The control plane's state machine for live migration.
 //!
 //! ```text
-//!   asked for ──the target listens──> Reachable ──the source has sent everything──> Moved: the target has the VM
-//!       └───────────────────────────────┴── trouble on either side, another wish, a lost node ──> GivenUp
+//!   requested ──target listens──> Reachable ──source has sent everything──> Moved: the target owns the VM
+//!       └─────────────────────────────┴── error on either side, conflicting request, lost node ──> Aborted
 //! ```
 //!
-//! A migration is known by its epoch, which is the VM's from [`Verdict::Moved`] on. One that is given up has spent its epoch:
-//! the next one gets a higher one ([`next_epoch`]). So a report, an assignment or a claim of one migration can never be taken
-//! for another's. Between the two reports that end it the guest stands still on both nodes; the source takes it up again
-//! only when it is told that the epoch was spent, the target only when it is told that the VM is its own.
+//! A migration is identified by its epoch, which becomes the VM's epoch at [`Verdict::Moved`]. An aborted
+//! migration uses up its epoch, and the next one gets a higher epoch ([`next_epoch`]). A report, assignment
+//! or claim of one migration can therefore never be mistaken for that of another.
+//!
+//! During the handover, the guest is paused on both nodes. The source resumes it only after learning that the
+//! migration was aborted, and the target only after learning that it owns the VM, so the guest never runs on
+//! both.
 
 use serde::{Deserialize, Serialize};
 
-/// One under way.
+/// A migration in progress.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Migration {
-    /// The node it goes to.
+    /// The target node.
     pub to: String,
-    /// The VM's epoch there.
+    /// The epoch that the VM will have on the target.
     pub epoch: u64,
-    /// Where that node listens for the guest.
+    /// The address at which the target listens for the migration stream, once it has reported one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub address: Option<String>,
-    /// When it was asked for.
+    /// When the migration was requested.
     pub begun_at_ms: i64,
 }
 
-/// Who reports.
+/// The role of a node in a migration.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Side {
-    /// The node that has the VM.
+    /// The node that the VM is leaving.
     Source,
-    /// The node that is to have it.
+    /// The node that the VM is moving to.
     Target,
 }
 
-/// What a node says of a migration.
+/// A node's report about a migration.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PassageReport {
-    /// Which.
+    /// The epoch that identifies the migration.
     pub epoch: u64,
-    /// The target listens here.
+    /// The address at which the target listens.
     pub address: String,
-    /// The source has sent everything, and the guest stands still until it is told more.
+    /// The source has sent everything, and keeps the guest paused until it learns the outcome.
     pub handed_over: bool,
-    /// How long the guest has stood still so far, in milliseconds.
+    /// How long the guest has been paused so far.
     pub stood_ms: u64,
-    /// Bytes sent.
     pub sent_bytes: u64,
-    /// Bytes left.
     pub left_bytes: u64,
     /// How many local volumes the source has copied.
     pub copied_volumes: usize,
-    /// Why it has failed.
+    /// Why the migration failed. Empty if it has not.
     pub trouble: String,
 }
 
-/// What follows from a report.
+/// The effect of a report on a migration.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Verdict {
-    /// Nothing.
     Same,
-    /// The source is to send the guest there.
+    /// The target listens at this address, so the source can start sending.
     Reachable(String),
-    /// The target has the VM from now on.
+    /// The target now owns the VM.
     Moved,
-    /// The guest stays; why.
+    /// The migration failed for the given reason, and the guest stays on the source.
     GivenUp(String),
 }
 
-/// Judges a report about the migration that is under way.
+/// Returns the effect of a node's report on `migration`. Reports about other migrations are ignored.
 #[must_use]
 pub fn judge_passage(migration: &Migration, side: Side, report: &PassageReport) -> Verdict {
     if report.epoch != migration.epoch {
@@ -87,7 +87,7 @@ pub fn judge_passage(migration: &Migration, side: Side, report: &PassageReport) 
     }
 }
 
-/// The epoch that a VM gets by its next change of place: `spent` is that of the last migration that was given up.
+/// Returns the epoch for a VM's next placement. `aborted` is the epoch of its last aborted migration.
 #[must_use]
 pub fn next_epoch(current: u64, spent: u64) -> u64 {
     let next = current.max(spent) + 1;
@@ -161,7 +161,9 @@ mod tests {
 
         #[test]
         fn no_epoch_is_given_twice(outcomes in prop::collection::vec(any::<bool>(), 0..50)) {
-            let (mut current, mut spent, mut given) = (1, 0, vec![1]);
+            let mut current = 1;
+            let mut spent = 0;
+            let mut given = vec![1];
             for moved in outcomes {
                 let next = next_epoch(current, spent);
                 prop_assert!(!given.contains(&next));

@@ -12,28 +12,29 @@ use crate::Network;
 use crate::address::parse_cidr;
 use crate::explain::{Explain, Explanation};
 
-/// Most NICs of a VM. They are numbered from 0.
+/// Maximum number of NICs of a VM. They are numbered from 0.
 pub const MAX_NICS: u8 = 8;
-/// Most volumes and secondary NICs of a VM together: each takes one of the machine's free PCIe ports.
+/// Maximum number of volumes and secondary NICs of a VM combined. Each occupies one of the VM's free PCIe
+/// ports.
 pub const MAX_PLUGGED_DEVICES: usize = 12;
-/// Most allowed addresses of all NICs of a VM.
+/// Maximum number of allowed addresses across all NICs of a VM.
 pub const MAX_ALLOWED_ADDRESSES: usize = 16;
-/// Most secondary ranges of a private network.
+/// Maximum number of secondary ranges of a private network.
 pub const MAX_SECONDARY_RANGES: usize = 8;
 /// Valid MTUs. IPv6 needs at least 1280.
 pub const MTU_RANGE: RangeInclusive<u16> = 1280..=9000;
 /// Valid rate limits, in bits per second.
 pub const RATE_RANGE: RangeInclusive<u64> = 64_000..=100_000_000_000;
 
-/// A value that does not describe a NIC. The text after the semicolon says what to do.
+/// An invalid NIC setting.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{}", self.explain())]
 pub enum NicValueError {
-    /// Not six pairs of hexadecimal digits.
+    /// The text is not six pairs of hexadecimal digits.
     Mac(String),
-    /// A multicast or zero MAC address.
+    /// The MAC address is multicast or all zeros.
     NotUnicast(String),
-    /// Neither an address nor a range.
+    /// The text is neither an IPv4 address nor a CIDR range.
     Range(String),
 }
 
@@ -56,32 +57,33 @@ impl Explain for NicValueError {
 pub struct MacAddress([u8; 6]);
 
 impl MacAddress {
-    /// The MAC address of a NIC that has no chosen one: `52:54` (locally administered) and its IPv4 address.
+    /// Returns the default MAC address of a NIC: `52:54` (locally administered) followed by its IPv4 address.
     #[must_use]
     pub const fn derived(address: Ipv4Addr) -> Self {
         let [a, b, c, d] = address.octets();
         Self([0x52, 0x54, a, b, c, d])
     }
 
-    /// Whether [`Self::derived`] may produce it. QEMU's usual prefix `52:54:00` is not among those.
+    /// Returns whether [`Self::derived`] can produce this address. QEMU's usual prefix, `52:54:00`, is not
+    /// reserved.
     #[must_use]
     pub const fn is_reserved(self) -> bool {
         matches!(self.0, [0x52, 0x54, 1..=255, ..])
     }
 
-    /// The generated MAC address of a NIC on a bridged network: `0a:48` (locally administered) and four random bytes.
+    /// Returns a MAC address for a NIC on a bridged network: `0a:48` (locally administered) followed by four
+    /// random bytes.
     #[must_use]
     pub const fn bridged([a, b, c, d]: [u8; 4]) -> Self {
         Self([0x0a, 0x48, a, b, c, d])
     }
 
-    /// Whether [`Self::bridged`] may produce it.
+    /// Returns whether [`Self::bridged`] can produce this address.
     #[must_use]
     pub const fn is_bridged(self) -> bool {
         matches!(self.0, [0x0a, 0x48, ..])
     }
 
-    /// Its bytes.
     #[must_use]
     pub const fn octets(self) -> [u8; 6] {
         self.0
@@ -132,25 +134,24 @@ impl From<MacAddress> for String {
 pub struct AddressRange(Ipv4Net);
 
 impl AddressRange {
-    /// The range as a network.
     #[must_use]
     pub const fn net(self) -> Ipv4Net {
         self.0
     }
 
-    /// The address, if the range has only one.
+    /// Returns the address if the range contains exactly one.
     #[must_use]
     pub fn single(self) -> Option<Ipv4Addr> {
         (self.0.prefix_len() == 32).then(|| self.0.addr())
     }
 
-    /// Whether all of it lies in `network`.
+    /// Returns whether `network` contains the whole range.
     #[must_use]
     pub fn is_within(self, network: Network) -> bool {
         network.contains(self.0.network()) && network.contains(self.0.broadcast())
     }
 
-    /// Whether an address lies in both.
+    /// Returns whether the two ranges share an address.
     #[must_use]
     pub fn overlaps(self, other: Self) -> bool {
         self.0.contains(&other.0) || other.0.contains(&self.0)
@@ -197,7 +198,7 @@ impl From<AddressRange> for String {
 pub struct AllowedAddress {
     /// A virtual IP, which several NICs may share, or a range that is routed to this NIC alone.
     pub range: AddressRange,
-    /// A further source MAC address, such as VRRP's virtual one.
+    /// An additional source MAC address, such as the virtual MAC address of VRRP.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub mac: Option<MacAddress>,
 }

@@ -1,69 +1,55 @@
-//! Operations: what became of something that a user asked of a VM.
+//! Operations, which track the outcome of a user's request.
 //!
 //! ```text
-//!   asked for ──> Pending ──the node reports on it──> Running ──> Done
+//!   requested ──> Pending ──the node reports on it──> Running ──> Done
 //!                    └────────────────┬──────────────────┘
-//!                                     └──> Failed: superseded, lost, switched off, or not done in time
+//!                                     └──> Failed: superseded, VM lost or powered off, or timed out
 //! ```
 //!
-//! An operation is not a task that runs somewhere: it is a goal, compared with what is observed. Whoever sees an
-//! observation can advance it, after any crash, and comes to the same verdict. A node that reports a failure tries
-//! again, so that is trouble and not the end.
+//! An operation is not a running task. It is a stored [`Goal`] that is compared with the VM's observed state,
+//! so any server can advance it, even after a crash, and reach the same result. A node retries after it
+//! reports a failure, so such a report does not end the operation.
 
 use serde::{Deserialize, Serialize};
 
 use crate::lifecycle::{Desired, Phase};
 
-/// What was asked for.
+/// The action that was requested.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum OperationKind {
-    /// A new VM.
     Create,
-    /// To run.
     Start,
-    /// To be off.
     Stop,
-    /// To be gone.
     Delete,
-    /// To stand still.
     Pause,
-    /// To go on.
     Resume,
-    /// To begin anew.
     Reset,
-    /// To run from another image, with its own disk at hand.
+    /// Boots the VM from another image, with its root disk attached.
     Rescue,
-    /// To run from its own disk again.
+    /// Boots the VM from its root disk again.
     Unrescue,
-    /// To go on running on another node.
+    /// Moves the running VM to another node.
     Migrate,
-    /// A new volume.
     CreateVolume,
-    /// A volume to be attached to a VM.
     AttachVolume,
-    /// A volume to be detached.
     DetachVolume,
-    /// A volume to be larger.
     ResizeVolume,
-    /// A volume to be gone.
     DeleteVolume,
-    /// A backup of a VM.
     Backup,
-    /// A verification of a backup.
     VerifyBackup,
-    /// A restore of a backup.
     Restore,
 }
 
 impl OperationKind {
-    /// Whether a backup job advances and ends it, rather than the reports about its VM.
+    /// Returns whether a backup job advances and ends the operation, rather than the node's reports about the
+    /// VM.
     #[must_use]
     pub const fn is_backup_job(self) -> bool {
         matches!(self, Self::Backup | Self::VerifyBackup | Self::Restore)
     }
 
-    /// The word for it.
+    /// Returns the name used in the API and CLI.
     #[must_use]
     pub const fn as_str(self) -> &'static str {
         match self {
@@ -89,70 +75,68 @@ impl OperationKind {
     }
 }
 
-/// How far it is.
+/// The stored state of an operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum OperationState {
-    /// The node has not reported on it yet.
+    /// The node has not reported on the operation yet.
     Pending,
-    /// The node acts.
+    /// The node is working on the operation.
     Running,
-    /// It is so.
+    /// The goal was reached.
     Done,
-    /// It will not be so by this operation.
+    /// The operation ended without reaching its goal.
     Failed,
 }
 
 impl OperationState {
-    /// True when it has ended.
     #[must_use]
     pub const fn is_over(self) -> bool {
         matches!(self, Self::Done | Self::Failed)
     }
 }
 
-/// What has to be observed for it to be done.
+/// The VM state that completes an operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Goal {
-    /// The state of the VM.
     pub desired: Desired,
-    /// Its CPUs stand still.
+    /// Whether the vCPUs must be paused.
     pub paused: bool,
-    /// Resets done.
+    /// The number of resets that the node must have performed.
     pub resets: u64,
-    /// The version of what is wanted that a report has to speak of.
+    /// The lowest version of the spec that a report must refer to.
     pub generation: u64,
 }
 
-/// What was last observed in the VM's current epoch.
+/// The last observed state of a VM in its current epoch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Sight<'a> {
-    /// The version of what is wanted that the node acts on.
+    /// The version of the spec that the node is acting on.
     pub generation: u64,
-    /// What the VM does.
     pub phase: Phase,
-    /// Its CPUs stand still.
+    /// Whether the vCPUs are paused.
     pub paused: bool,
-    /// Resets done.
+    /// The number of resets that the node has performed.
     pub resets: u64,
-    /// Why, in the node's words.
+    /// The node's explanation of the phase. May be empty.
     pub reason: &'a str,
 }
 
-/// How an operation stands.
+/// The progress of an operation towards its goal.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Progress {
-    /// The node has not reported on it yet.
+    /// The node has not reported on the operation yet.
     Pending,
-    /// It acts; what it says that it does, and what is in its way.
+    /// The node is working on the operation. Holds the VM's phase and, if the node is retrying, the last
+    /// error.
     Running(Phase, Option<String>),
-    /// It is so.
+    /// The goal was reached.
     Done,
-    /// It will not be so; why.
+    /// The goal cannot be reached, for the given reason.
     Failed(String),
 }
 
-/// Compares a goal with what is observed.
+/// Compares a goal with the observed state of the VM.
 #[must_use]
 pub fn progress(goal: &Goal, sight: &Sight<'_>) -> Progress {
     if sight.generation < goal.generation {
@@ -194,7 +178,8 @@ mod tests {
         Phase::Gone,
     ];
 
-    /// One letter per phase: waits, acts, has trouble, is done, or has failed.
+    /// Renders one character per phase. `.`: pending, `r`: running, `!`: running with an error, `D`: done,
+    /// `x`: failed.
     fn line(goal: Goal, paused: bool, resets: u64) -> String {
         let verdict = |phase| {
             let sight = Sight {

@@ -1,4 +1,4 @@
-//! CPU models, machine types and QEMU versions: what a node offers, what a guest needs, and what all nodes share.
+//! Compatibility of CPU models, machine types and QEMU versions between guests and nodes.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,58 +14,57 @@ const LEVELS: [&str; 5] = [
     "x86-64-v2",
     "x86-64-v1",
 ];
-/// The feature of a node whose KVM has Hyper-V enlightenments.
+/// The feature that a node reports if its KVM supports Hyper-V enlightenments.
 const HYPER_V: &str = "hyper-v";
-/// Missing CPU flags that a refusal names.
+/// Maximum number of missing CPU flags that an error lists by name.
 const NAMED_FLAGS: usize = 6;
 
-/// What a node's QEMU and CPU offer.
+/// The capabilities of a node's QEMU and CPU.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Host {
-    /// Such as `7.2.22`.
+    /// For example, `7.2.22`.
     pub qemu_version: String,
-    /// Oldest first.
+    /// The supported machine types, oldest first.
     pub machine_types: Vec<String>,
-    /// The models that it runs without leaving out a flag.
+    /// The CPU models that the node can run with all of their flags.
     pub cpu_models: BTreeSet<String>,
-    /// The CPU vendor, which every model has under KVM; empty under emulation.
+    /// The CPU vendor, which guests see under KVM regardless of their CPU model. Empty under emulation.
     pub cpu_vendor: String,
-    /// The flags of [`HOST_CPU`]; none under emulation.
+    /// The flags of [`HOST_CPU`]. Empty under emulation.
     pub cpu_flags: BTreeSet<String>,
-    /// The most physical address bits that a guest can use. Older agents do not report them.
+    /// The maximum number of physical address bits that a guest can use. Older agents do not report it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub address_bits: Option<u32>,
-    /// Optional features, with the reason for each that is missing.
+    /// Optional features by name. The value is `None` if the feature is available, or else the reason why it
+    /// is not.
     pub features: BTreeMap<String, Option<String>>,
-    /// Its PCI and USB devices.
+    /// The node's PCI and USB devices.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub devices: Vec<crate::device::HostDevice>,
 }
 
-/// What a running guest was started with.
+/// The platform that a running guest was started with.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Running {
-    /// Its CPU model.
     pub cpu_model: String,
-    /// Its machine type.
     pub machine_type: String,
-    /// The version of its QEMU process.
+    /// The version of the guest's QEMU process.
     pub qemu_version: String,
-    /// It runs as its own user.
+    /// Whether the QEMU process runs as a dedicated user.
     pub confined: bool,
-    /// The CPU vendor that it sees under KVM.
+    /// The CPU vendor that the guest sees under KVM.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cpu_vendor: Option<String>,
-    /// The physical address bits that it sees under KVM.
+    /// The number of physical address bits that the guest sees under KVM.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub address_bits: Option<u32>,
-    /// It has Hyper-V enlightenments.
+    /// Whether the guest has Hyper-V enlightenments.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub hyper_v: bool,
 }
 
-/// What a VM needs of a node's QEMU and CPU. The default is nothing.
+/// What a VM requires of a node's QEMU and CPU. The default requires nothing.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Requirement {
     cpu_model: Option<String>,
@@ -82,51 +81,30 @@ pub struct Requirement {
 /// Why a node cannot run a VM.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Mismatch {
-    /// It reports no [`Host`].
+    /// The node's agent reports no [`Host`].
     #[error("its agent is too old to report its CPU models and machine types")]
     Unknown,
-    /// It lacks the model.
     #[error("it cannot run the CPU model {0}")]
     CpuModel(String),
-    /// It lacks the machine type.
     #[error("its QEMU {version} does not have the machine type {wanted}")]
-    MachineType {
-        /// The node's QEMU.
-        version: String,
-        /// The VM's machine type.
-        wanted: String,
-    },
-    /// Its QEMU is older than the guest's.
+    MachineType { version: String, wanted: String },
     #[error("its QEMU {version} is older than the guest's QEMU {running}")]
-    OlderQemu {
-        /// The node's QEMU.
-        version: String,
-        /// The guest's.
-        running: String,
-    },
-    /// It has another vendor's CPU.
+    OlderQemu { version: String, running: String },
     #[error("its CPU vendor is not {0}, which the running guest has (stop the VM to move it)")]
     Vendor(String),
-    /// Its CPU lacks flags.
     #[error(
         "its CPU lacks {0}, which the guest's CPU model `host` has (`--cpu-model baseline` runs on every node)"
     )]
     Flags(String),
-    /// Its CPU cannot reach every address that the guest may use.
+    /// The node's CPU cannot reach every physical address that the guest may use.
     #[error("its CPU has {bits} address bits and the running guest has {needed} (stop the VM to move it)")]
-    AddressBits {
-        /// The node's.
-        bits: u32,
-        /// The guest's.
-        needed: u32,
-    },
-    /// Its KVM lacks the guest's enlightenments.
+    AddressBits { bits: u32, needed: u32 },
     #[error("it lacks the Hyper-V enlightenments that the running guest has (stop the VM to move it)")]
     HyperV,
 }
 
 impl Requirement {
-    /// To boot a VM.
+    /// Returns the requirements for booting a VM.
     #[must_use]
     pub fn to_boot(cpu_model: Option<&str>, machine_type: Option<&str>) -> Self {
         Self {
@@ -136,7 +114,7 @@ impl Requirement {
         }
     }
 
-    /// To take over a guest that runs on `source`.
+    /// Returns the requirements for live migration of a guest that runs on `source`.
     #[must_use]
     pub fn to_migrate(guest: &Running, source: Option<&Host>) -> Self {
         let reported = Self {
@@ -149,7 +127,8 @@ impl Requirement {
         reported.running_on(source)
     }
 
-    /// Adds what a guest has from the CPU of `source`, which under emulation is nothing.
+    /// Adds the properties that a running guest inherits from the CPU of `source`. There are none under
+    /// emulation.
     #[must_use]
     pub fn running_on(mut self, source: Option<&Host>) -> Self {
         let Some(source) = source.filter(|source| !source.cpu_vendor.is_empty()) else {
@@ -159,13 +138,14 @@ impl Requirement {
         // Older releases gave named models 40 bits on any node, but no guest uses more than its node has.
         self.address_bits = self.address_bits.into_iter().chain(source.address_bits).min();
         if self.cpu_model.is_none() {
-            // A guest can see the flags of each node that it has come to, so those of its current node count.
+            // A guest can see the flags of each node that it has migrated to, so require those of its current
+            // node.
             self.cpu_flags.clone_from(&source.cpu_flags);
         }
         self
     }
 
-    /// Everything that `host` lacks.
+    /// Returns every requirement that `host` does not meet.
     #[must_use]
     pub fn mismatches(&self, host: Option<&Host>) -> Vec<Mismatch> {
         let Some(host) = host else {
@@ -222,7 +202,8 @@ impl Requirement {
     }
 }
 
-/// Major and minor version. Stable updates of one release migrate in both directions.
+/// Returns the major and minor version. Guests can migrate in both directions between patch versions of one
+/// release.
 fn release(version: &str) -> [u32; 2] {
     let mut numbers = version.split('.').map(|number| number.parse().unwrap_or(0));
     [numbers.next().unwrap_or(0), numbers.next().unwrap_or(0)]
@@ -237,7 +218,7 @@ fn abridged(flags: &[&str]) -> String {
     }
 }
 
-/// The named CPU models that every host runs.
+/// Returns the named CPU models that every host can run.
 #[must_use]
 pub fn common_cpu_models<'a>(hosts: &[&'a Host]) -> Vec<&'a str> {
     let candidates = hosts.first().into_iter().flat_map(|host| &host.cpu_models);
@@ -246,14 +227,14 @@ pub fn common_cpu_models<'a>(hosts: &[&'a Host]) -> Vec<&'a str> {
     common.map(String::as_str).collect()
 }
 
-/// The best x86-64 level that every host runs.
+/// Returns the highest x86-64 level that every host can run.
 #[must_use]
 pub fn cpu_baseline(hosts: &[&Host]) -> Option<&'static str> {
     let common = common_cpu_models(hosts);
     LEVELS.into_iter().find(|level| common.contains(level))
 }
 
-/// The newest machine type that every host has.
+/// Returns the newest machine type that every host supports.
 #[must_use]
 pub fn latest_machine_type<'a>(hosts: &[&'a Host]) -> Option<&'a str> {
     let mut newest_first = hosts.first()?.machine_types.iter().rev();

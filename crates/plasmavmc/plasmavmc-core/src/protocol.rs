@@ -6,7 +6,7 @@ pub(crate) const UDP: u8 = 17;
 pub(crate) const ICMPV6: u8 = 58;
 pub(crate) const SCTP: u8 = 132;
 
-/// The first name of a number is the one that is shown.
+/// Protocol names. If a number has several, the first is used for display.
 const NAMES: [(&str, u8); 23] = [
     ("icmp", ICMP),
     ("igmp", 2),
@@ -36,7 +36,7 @@ const NAMES: [(&str, u8); 23] = [
 /// IPv6 extension headers. Rules match the protocol that follows them.
 const EXTENSION_HEADERS: [u8; 4] = [0, 43, 44, 60];
 
-/// As a bare number, these are far more likely a port whose protocol was forgotten.
+/// Numbers that, on their own, are far more likely to be a port without its protocol than a protocol number.
 const COMMON_PORTS: [u8; 19] = [
     20, 21, 22, 23, 25, 53, 67, 68, 69, 80, 81, 110, 111, 123, 135, 139, 143, 161, 179,
 ];
@@ -51,13 +51,13 @@ pub(crate) fn name_of(number: u8) -> Option<&'static str> {
     found.map(|(name, _)| *name)
 }
 
-/// The protocol of `proto:NUMBER`.
+/// Parses the number in `proto:NUMBER`.
 pub(crate) fn by_number(text: &str) -> Option<u8> {
     let number = text.trim().parse().ok();
     number.filter(|number| !EXTENSION_HEADERS.contains(number))
 }
 
-/// The protocol of a number that stands alone.
+/// Parses a protocol number without the `proto:` prefix, rejecting common port numbers.
 pub(crate) fn by_bare_number(text: &str) -> Option<u8> {
     by_number(text).filter(|number| !COMMON_PORTS.contains(number))
 }

@@ -1,118 +1,61 @@
-//! Quotas: what the VMs of one project may take together.
+//! Project quotas, which limit the total resources of a project's VMs and volumes.
 
 use serde::{Deserialize, Serialize};
 
 use crate::Resources;
 use crate::request::size_text;
 
-/// The limits of a project; `None`: no limit.
+/// The limits of a project. `None` means unlimited.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Quota {
-    /// Number of VMs.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub vms: Option<u32>,
-    /// Virtual CPUs.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub vcpus: Option<u32>,
-    /// Memory in bytes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub memory_bytes: Option<u64>,
-    /// Disk in bytes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub disk_bytes: Option<u64>,
-    /// Number of volumes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub volumes: Option<u32>,
-    /// Bytes of all volumes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub volume_bytes: Option<u64>,
 }
 
-/// What the VMs of a project take. A VM counts from its creation until it is gone, running or not.
+/// The resources that a project uses. A VM counts from its creation until it is gone, whether or not it is
+/// running.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Usage {
-    /// Number of VMs.
     pub vms: u32,
-    /// Virtual CPUs.
     pub vcpus: u32,
-    /// Memory in bytes.
     pub memory_bytes: u64,
-    /// Disk in bytes.
     pub disk_bytes: u64,
-    /// Number of volumes.
     #[serde(default)]
     pub volumes: u32,
-    /// Bytes of all volumes.
     #[serde(default)]
     pub volume_bytes: u64,
 }
 
-/// One more VM would take more than the project may have.
+/// The limit that a request would exceed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum OverQuota {
-    /// Too many VMs.
     #[error("the project has {used} VMs, and its quota is {limit}")]
-    Vms {
-        /// How many there are.
-        used: u32,
-        /// How many there may be.
-        limit: u32,
-    },
-    /// Too many CPUs.
+    Vms { used: u32, limit: u32 },
     #[error("the project uses {used} virtual CPUs, its quota is {limit}, and {asked} more were requested")]
-    Vcpus {
-        /// How many are used.
-        used: u32,
-        /// How many more were asked for.
-        asked: u32,
-        /// How many may be used.
-        limit: u32,
-    },
-    /// Too much memory.
+    Vcpus { used: u32, asked: u32, limit: u32 },
     #[error("the project uses {} of memory, its quota is {}, and {} more were requested", size_text(*.used), size_text(*.limit), size_text(*.asked))]
-    Memory {
-        /// Bytes used.
-        used: u64,
-        /// Bytes asked for.
-        asked: u64,
-        /// Bytes that may be used.
-        limit: u64,
-    },
-    /// Too much disk.
+    Memory { used: u64, asked: u64, limit: u64 },
     #[error("the project uses {} of disk, its quota is {}, and {} more were requested", size_text(*.used), size_text(*.limit), size_text(*.asked))]
-    Disk {
-        /// Bytes used.
-        used: u64,
-        /// Bytes asked for.
-        asked: u64,
-        /// Bytes that may be used.
-        limit: u64,
-    },
-    /// Too many volumes.
+    Disk { used: u64, asked: u64, limit: u64 },
     #[error("the project has {used} volumes, and its quota is {limit}")]
-    Volumes {
-        /// How many there are.
-        used: u32,
-        /// How many there may be.
-        limit: u32,
-    },
-    /// Too large volumes.
+    Volumes { used: u32, limit: u32 },
     #[error("the project's volumes use {}, its quota is {}, and {} more were requested", size_text(*.used), size_text(*.limit), size_text(*.asked))]
-    VolumeBytes {
-        /// Bytes used.
-        used: u64,
-        /// Bytes asked for.
-        asked: u64,
-        /// Bytes that may be used.
-        limit: u64,
-    },
+    VolumeBytes { used: u64, asked: u64, limit: u64 },
 }
 
 impl Quota {
-    /// What would be used with so many more volumes and bytes of them, if the quota allows it.
-    ///
-    /// # Errors
-    /// [`OverQuota`]: the first limit that would be passed.
+    /// Returns the usage after adding `count` volumes and `bytes` of volume space, or the first limit that
+    /// this would exceed.
     pub fn admit_volume(&self, used: Usage, more: u32, bytes: u64) -> Result<Usage, OverQuota> {
         let after = Usage {
             volumes: used.volumes.saturating_add(more),
@@ -135,7 +78,6 @@ impl Quota {
         Ok(after)
     }
 
-    /// True when nothing is limited.
     #[must_use]
     pub const fn is_unlimited(&self) -> bool {
         self.vms.is_none()
@@ -146,10 +88,7 @@ impl Quota {
             && self.volume_bytes.is_none()
     }
 
-    /// What would be used with one more VM, if the quota allows it.
-    ///
-    /// # Errors
-    /// [`OverQuota`]: the first limit that would be passed.
+    /// Returns the usage after adding a VM, or the first limit that this would exceed.
     pub fn admit(&self, used: Usage, vm: Resources) -> Result<Usage, OverQuota> {
         let after = used.with(vm);
         if let Some(limit) = self.vms.filter(|limit| after.vms > *limit) {
@@ -184,7 +123,7 @@ impl Quota {
 }
 
 impl Usage {
-    /// With one more VM.
+    /// Returns the usage with one VM added.
     #[must_use]
     pub const fn with(self, vm: Resources) -> Self {
         Self {
@@ -196,7 +135,7 @@ impl Usage {
         }
     }
 
-    /// With one more volume.
+    /// Returns the usage with one volume added.
     #[must_use]
     pub const fn with_volume(self, bytes: u64) -> Self {
         Self {
@@ -206,7 +145,7 @@ impl Usage {
         }
     }
 
-    /// With one volume less.
+    /// Returns the usage with one volume removed.
     #[must_use]
     pub const fn without_volume(self, bytes: u64) -> Self {
         Self {
@@ -216,8 +155,8 @@ impl Usage {
         }
     }
 
-    /// With one VM less. Below nothing is nothing: what was never counted (VMs older than quotas, until the next
-    /// sweep has counted them) takes nothing away.
+    /// Returns the usage with one VM removed. The subtraction saturates, because a VM that predates quotas is
+    /// not counted until the next sweep.
     #[must_use]
     pub const fn without(self, vm: Resources) -> Self {
         Self {
@@ -295,7 +234,8 @@ mod tests {
     }
 
     proptest! {
-        /// Whatever comes and goes, what is used is the sum of what is there and within the limits.
+        /// After any sequence of creations and deletions, the usage equals the sum of the existing VMs and is
+        /// within the limits.
         #[test]
         fn used_is_the_sum_and_within_the_limits(
             limits in (0_u32..8, 0_u32..20, 0_u64..40),
@@ -304,7 +244,8 @@ mod tests {
             let quota = Quota {
                 vms: Some(limits.0), vcpus: Some(limits.1), memory_bytes: Some(limits.2 << 30), ..Quota::default()
             };
-            let (mut used, mut there) = (Usage::default(), Vec::new());
+            let mut used = Usage::default();
+            let mut there = Vec::new();
             for ((vcpus, memory), goes) in requests {
                 let asked = vm(vcpus, memory, 1);
                 if let Ok(after) = quota.admit(used, asked) {

@@ -1,4 +1,4 @@
-//! What a valid request for a VM is.
+//! Validation of requests to create a VM.
 
 use std::borrow::Cow;
 use std::collections::BTreeSet;
@@ -12,26 +12,20 @@ use crate::{Resources, UserData, UserDataError, parse_ssh_keys};
 const MIB: u64 = 1 << 20;
 const GIB: u64 = 1 << 30;
 
-/// The bounds that requests are held to.
+/// The limits that apply to each VM in a request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Limits {
-    /// Most virtual CPUs of one VM.
     pub max_vcpus: u32,
-    /// Least memory of one VM, in bytes.
     pub min_memory_bytes: u64,
-    /// Most memory of one VM, in bytes.
     pub max_memory_bytes: u64,
-    /// Most disk of one VM, in bytes.
     pub max_disk_bytes: u64,
-    /// Most SSH keys of one VM.
     pub max_ssh_keys: usize,
-    /// Longest SSH key, in bytes.
+    /// Maximum length of one SSH key.
     pub max_ssh_key_bytes: usize,
-    /// Longest user data, in bytes.
     pub max_user_data_bytes: usize,
-    /// Most features that a VM may ask of a node.
+    /// Maximum number of node features that a VM may require.
     pub max_features: usize,
-    /// Most groups that a VM may be in.
+    /// Maximum number of placement groups that a VM may belong to.
     pub max_groups: usize,
 }
 
@@ -51,18 +45,19 @@ impl Default for Limits {
     }
 }
 
-/// How guests are connected.
+/// How guests are connected to the network.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum NetworkMode {
     /// A tap device with routes: the guest has its own address.
     Routed,
-    /// Inside the hypervisor's process: ports are forwarded from a loopback address of the node.
+    /// User-mode networking in the hypervisor process. Ports are forwarded from a loopback address of the
+    /// node.
     User,
 }
 
 impl NetworkMode {
-    /// The text in interfaces.
+    /// Returns the name used in the API and CLI.
     #[must_use]
     pub const fn as_str(self) -> &'static str {
         match self {
@@ -84,7 +79,7 @@ impl std::str::FromStr for NetworkMode {
     }
 }
 
-/// What runs the guest, by its name. Which ones there are is for the nodes to say.
+/// The name of a hypervisor. This is not an enum, because each node reports which hypervisors it has.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct Hypervisor(Cow<'static, str>);
@@ -93,7 +88,6 @@ impl Hypervisor {
     /// QEMU, which every node has.
     pub const KVM: Self = Self(Cow::Borrowed("kvm"));
 
-    /// The text in interfaces.
     #[must_use]
     pub fn as_str(&self) -> &str {
         &self.0
@@ -111,59 +105,53 @@ impl std::str::FromStr for Hypervisor {
     }
 }
 
-/// A request as it came in, unchecked.
+/// A request as received, before validation.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RawRequest {
-    /// Name.
     pub name: String,
-    /// Virtual CPUs.
     pub vcpus: u32,
-    /// Memory in bytes.
     pub memory_bytes: u64,
-    /// Disk in bytes; 0: the image's own size.
+    /// The size of the root disk. 0 selects the size of the image.
     pub disk_bytes: u64,
-    /// Size of the image's disk in bytes.
+    /// The size of the image's disk.
     pub image_disk_bytes: u64,
-    /// SSH keys.
     pub ssh_keys: Vec<String>,
     /// cloud-init user data.
     pub user_data: String,
     /// Labels that a node must have.
     pub node_selector: Labels,
-    /// Network mode that a node must have; `None`: any.
+    /// The network mode that the node must have. `None` accepts any.
     pub network_mode: Option<String>,
-    /// Hypervisor; empty: QEMU.
+    /// The hypervisor's name. Empty selects QEMU.
     pub hypervisor: String,
-    /// Architecture that a node must have; `None`: any.
+    /// The architecture that the node must have. `None` accepts any.
     pub architecture: Option<String>,
-    /// What else a node must be able to do.
+    /// Other features that the node must have.
     pub features: Vec<String>,
     /// CPUs and memory must come from one NUMA cell.
     pub one_cell: bool,
-    /// Names of the groups that it will be a member of.
+    /// The placement groups that the VM will join.
     pub groups: Vec<String>,
 }
 
-/// A valid request.
+/// A validated request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct VmRequest {
-    /// Name.
     pub name: Name,
-    /// What it takes; the disk is the final size.
+    /// The VM's resources, with the disk size resolved.
     pub resources: Resources,
     /// Labels that a node must have.
     pub node_selector: Labels,
-    /// Network mode that a node must have; `None`: any.
+    /// The network mode that the node must have. `None` accepts any.
     pub network_mode: Option<NetworkMode>,
-    /// Hypervisor.
     pub hypervisor: Hypervisor,
-    /// Architecture that a node must have; `None`: any.
+    /// The architecture that the node must have. `None` accepts any.
     pub architecture: Option<String>,
-    /// What else a node must be able to do.
+    /// Other features that the node must have.
     pub features: BTreeSet<String>,
     /// CPUs and memory must come from one NUMA cell.
     pub one_cell: bool,
-    /// Names of the groups that it will be a member of.
+    /// The placement groups that the VM will join.
     pub groups: BTreeSet<Name>,
     /// SSH keys, one `authorized_keys` line each.
     pub ssh_keys: Vec<String>,
@@ -171,68 +159,46 @@ pub struct VmRequest {
     pub user_data: String,
 }
 
-/// What is wrong with a request. The text says what, why and what to do.
+/// Why a request is invalid.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{}", self.explain())]
 pub enum InvalidRequest {
-    /// The name is no DNS label.
+    /// The name is not a valid DNS label.
     Name(#[from] NameError),
-    /// No CPU, or more than a VM may have.
-    Vcpus {
-        /// What was asked for.
-        asked: u32,
-        /// The most.
-        max: u32,
-    },
-    /// Too little or too much memory.
-    Memory {
-        /// What was asked for, in bytes.
-        asked: u64,
-        /// The least, in bytes.
-        min: u64,
-        /// The most, in bytes.
-        max: u64,
-    },
-    /// Memory that is no whole number of MiB.
+    /// The number of vCPUs is zero or above the limit.
+    Vcpus { asked: u32, max: u32 },
+    /// The memory size is out of range. The fields are in bytes.
+    Memory { asked: u64, min: u64, max: u64 },
+    /// The memory size is not a whole number of MiB.
     MemoryGranularity(u64),
-    /// A disk smaller than the image or larger than allowed.
+    /// The disk is smaller than the image or above the limit. The fields are in bytes.
     Disk {
-        /// What was asked for, in bytes.
         asked: u64,
-        /// What the image needs, in bytes.
+        /// The size of the image's disk.
         image: u64,
-        /// The most, in bytes.
         max: u64,
     },
-    /// An entry that is not a public key.
+    /// An entry is not a valid public key.
     SshKey {
-        /// Which, from 1.
+        /// The position of the entry, starting at 1.
         number: usize,
-        /// What is wrong with it.
         why: Explanation,
     },
-    /// Too many keys.
-    SshKeys {
-        /// How many there are.
-        count: usize,
-        /// The most.
-        max: usize,
-    },
-    /// User data that is too long or cannot be read.
+    /// There are too many SSH keys.
+    SshKeys { count: usize, max: usize },
+    /// The user data is too long or cannot be decoded.
     UserData(#[from] UserDataError),
-    /// An unknown network mode.
+    /// The network mode is unknown.
     NetworkMode(String),
-    /// An unknown hypervisor.
+    /// The hypervisor name is malformed.
     Hypervisor(String),
-    /// A text that is no architecture or feature.
+    /// An architecture or feature name is malformed.
     Word(String),
-    /// Too many features or groups.
+    /// There are too many features or groups.
     TooMany {
-        /// How many there are.
         count: usize,
-        /// Of what.
+        /// `"features"` or `"groups"`.
         what: &'static str,
-        /// The most.
         max: usize,
     },
 }
@@ -281,7 +247,7 @@ impl Explain for InvalidRequest {
     }
 }
 
-/// A size for people, in the largest unit that keeps it a whole number.
+/// Formats a size in the largest unit in which it is a whole number.
 pub(crate) fn size_text(bytes: u64) -> String {
     let units = [("TiB", 1024 * GIB), ("GiB", GIB), ("MiB", MIB), ("KiB", 1024)];
     units
@@ -293,10 +259,7 @@ pub(crate) fn size_text(bytes: u64) -> String {
         )
 }
 
-/// Checks a request against the limits.
-///
-/// # Errors
-/// The first thing that is wrong with it.
+/// Validates a request against `limits`. The error describes the first problem found.
 pub fn validate(raw: &RawRequest, limits: &Limits) -> Result<VmRequest, InvalidRequest> {
     let name: Name = raw.name.parse()?;
     if !(1..=limits.max_vcpus).contains(&raw.vcpus) {
@@ -359,7 +322,7 @@ pub fn validate(raw: &RawRequest, limits: &Limits) -> Result<VmRequest, InvalidR
     })
 }
 
-/// What a node must be able to do, and the groups.
+/// Validates the architecture, features and groups, and returns the parsed group names.
 fn check_groups(raw: &RawRequest, limits: &Limits) -> Result<BTreeSet<Name>, InvalidRequest> {
     let too_many = |count, what, max| InvalidRequest::TooMany { count, what, max };
     if raw.features.len() > limits.max_features {
@@ -384,7 +347,10 @@ fn check_groups(raw: &RawRequest, limits: &Limits) -> Result<BTreeSet<Name>, Inv
         .collect::<Result<_, _>>()?)
 }
 
-/// An entry may have several lines, or only a comment: older command lines send each line of a file as an entry.
+/// Validates the SSH key entries, and returns one `authorized_keys` line per key.
+///
+/// An entry may have several lines. It may also be only a comment, because older CLIs send each line of a
+/// file as a separate entry.
 fn check_ssh_keys(entries: &[String], limits: &Limits) -> Result<Vec<String>, InvalidRequest> {
     let bad = |number, why: &str| InvalidRequest::SshKey {
         number,

@@ -1,9 +1,10 @@
-//! Whether a VM may change its size. Only what grows is checked, so a project or node that is over a limit can still shrink.
+//! Quota and capacity checks for resizing a VM. Only resources that grow are checked, so a VM can still
+//! shrink when its project or node is over a limit.
 
 use crate::{Alloc, Cell, OverQuota, Policy, Quota, Resources, Usage};
 
 impl Resources {
-    /// The larger amount of each resource.
+    /// Returns the maximum of each resource.
     #[must_use]
     pub fn each_max(self, other: Self) -> Self {
         self.saturating_add(other.saturating_sub(self))
@@ -11,10 +12,7 @@ impl Resources {
 }
 
 impl Quota {
-    /// What is used after a VM has changed its size, if the quota allows it.
-    ///
-    /// # Errors
-    /// [`OverQuota`]: the first limit that the growth would pass.
+    /// Returns the usage after a VM is resized, or the first limit that the growth would exceed.
     pub fn admit_resize(&self, used: Usage, from: Resources, to: Resources) -> Result<Usage, OverQuota> {
         let more = to.saturating_sub(from);
         let relevant = Self {
@@ -29,7 +27,7 @@ impl Quota {
 }
 
 impl Usage {
-    /// With a VM of another size.
+    /// Returns the usage with one VM resized.
     #[must_use]
     pub const fn resized(self, from: Resources, to: Resources) -> Self {
         self.without(from).with(to)
@@ -37,7 +35,8 @@ impl Usage {
 }
 
 impl Policy {
-    /// The resource that a node lacks to change its claims from `before` to `after`, if any.
+    /// Returns the name of a resource that a node or one of its NUMA cells lacks to change its claims from
+    /// `before` to `after`, if there is one.
     #[must_use]
     pub fn shortage(
         &self,
@@ -61,6 +60,7 @@ impl Policy {
     }
 }
 
+/// Returns the name of the first resource that both grows and ends up above `limit`.
 fn lacking(before: Resources, after: Resources, room: Resources) -> Option<&'static str> {
     let over = after.saturating_sub(room.each_max(before));
     [

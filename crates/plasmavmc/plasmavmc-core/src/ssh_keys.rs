@@ -13,7 +13,7 @@ use crate::explain::{Explain, Explanation};
 
 const RFC4716_BEGIN: &str = "---- BEGIN SSH2 PUBLIC KEY ----";
 const RFC4716_END: &str = "---- END SSH2 PUBLIC KEY ----";
-/// The sizes that OpenSSH accepts.
+/// The RSA key sizes that OpenSSH accepts.
 const RSA_BITS: std::ops::RangeInclusive<u32> = 1024..=16384;
 /// Options of sshd(8) that may also be written with `no-`.
 const SWITCHES: [&str; 7] = [
@@ -41,7 +41,7 @@ const OPTIONS_WITH_VALUE: [&str; 8] = [
 pub struct AuthorizedKey {
     /// One line for `authorized_keys`: options, type, key and comment, separated by single spaces.
     pub line: String,
-    /// Why it will probably let nobody in, although OpenSSH reads it.
+    /// Why the key will probably not allow a login, although OpenSSH can parse it.
     pub warning: Option<&'static str>,
 }
 
@@ -49,9 +49,8 @@ pub struct AuthorizedKey {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{}", self.explain())]
 pub struct SshKeyError {
-    /// The line, from 1.
+    /// The line number, starting at 1.
     pub line: usize,
-    /// What is wrong with it.
     pub problem: KeyProblem,
 }
 
@@ -61,7 +60,7 @@ impl Explain for SshKeyError {
     }
 }
 
-/// What is wrong with a line. The text after the semicolon says what to do.
+/// Why a line is not a valid public key.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[expect(missing_docs, reason = "the messages describe the variants")]
 #[error("{}", self.explain())]
@@ -103,13 +102,13 @@ impl Explain for KeyProblem {
     }
 }
 
-/// Reads all keys of a text. Blank lines and comment lines are skipped, so there may be none.
+/// Parses all keys in `text`. Blank lines and comment lines are skipped, so the result may be empty.
 ///
 /// # Errors
-/// The first line that is something else.
+/// Fails at the first other line that is not a valid public key.
 pub fn parse_ssh_keys(text: &str) -> Result<Vec<AuthorizedKey>, SshKeyError> {
     let text = text.replace("\r\n", "\n");
-    // Files that were concatenated have a byte order mark each.
+    // If several files were concatenated, any line may start with a byte order mark.
     let lines = text
         .split(['\n', '\r'])
         .map(|line| line.trim_start_matches(BOM).trim());
@@ -136,7 +135,7 @@ pub fn parse_ssh_keys(text: &str) -> Result<Vec<AuthorizedKey>, SshKeyError> {
     Ok(keys)
 }
 
-/// `[options] type key [comment]`.
+/// Parses a line of the form `[options] type key [comment]`.
 fn openssh(line: &str) -> Result<AuthorizedKey, KeyProblem> {
     if line.starts_with("PuTTY-User-Key-File") {
         return Err(KeyProblem::Private);
@@ -158,13 +157,14 @@ fn openssh(line: &str) -> Result<AuthorizedKey, KeyProblem> {
     if !options.is_empty() && !are_options(options) {
         return Err(KeyProblem::Options);
     }
-    // OpenSSH would take the second key for a part of the comment.
+    // OpenSSH would treat a second key as part of the comment.
     if words.clone().any(|word| decode(word).is_ok()) {
         return Err(KeyProblem::TwoKeys);
     }
     assemble([options, &kind, encoded].into_iter().chain(words), warning)
 }
 
+/// Joins the non-empty fields into one `authorized_keys` line.
 fn assemble<'a>(
     fields: impl Iterator<Item = &'a str>,
     warning: Option<&'static str>,
@@ -176,7 +176,7 @@ fn assemble<'a>(
     Ok(AuthorizedKey { line, warning })
 }
 
-/// The lines after the BEGIN line (RFC 4716 section 3).
+/// Parses the lines that follow the BEGIN marker (RFC 4716 section 3).
 fn rfc4716<'a>(lines: &mut impl Iterator<Item = &'a str>) -> Result<AuthorizedKey, KeyProblem> {
     let mut encoded = String::new();
     let mut comment = String::new();
@@ -240,7 +240,8 @@ fn decode(encoded: &str) -> Result<(String, Option<&'static str>), KeyProblem> {
     }
 }
 
-/// `key_size` counts whole bytes, and older versions of PuTTY made keys of 1023 bits.
+/// Returns the exact size of the modulus in bits. `key_size` counts whole bytes, which would hide the
+/// 1023-bit keys that older versions of PuTTY generated.
 fn rsa_bits(key: &RsaPublicKey) -> u32 {
     let bytes = key.n().as_bytes().iter().skip_while(|byte| **byte == 0);
     bytes.fold(0, |bits, byte| {
@@ -252,7 +253,7 @@ fn rsa_bits(key: &RsaPublicKey) -> u32 {
     })
 }
 
-/// Positions of the separators that are outside double quotes.
+/// Returns the positions of the separators that are outside double quotes.
 fn unquoted(text: &str, is_separator: fn(char) -> bool) -> impl Iterator<Item = usize> {
     let mut quoted = false;
     let mut previous = ' ';
@@ -263,7 +264,7 @@ fn unquoted(text: &str, is_separator: fn(char) -> bool) -> impl Iterator<Item = 
     })
 }
 
-/// sshd skips a key that has an option it does not know.
+/// Returns whether `list` contains only options that sshd knows. sshd skips a key that has an unknown option.
 fn are_options(list: &str) -> bool {
     let mut start = 0;
     unquoted(list, |c| c == ',').chain([list.len()]).all(|end| {
@@ -281,7 +282,7 @@ fn are_options(list: &str) -> bool {
     })
 }
 
-/// Whether the damaged key of a line is completed by the lines that follow.
+/// Returns whether the truncated key on `line` becomes valid when the following lines are appended.
 fn is_wrapped<'a>(line: &str, following: impl Iterator<Item = &'a str>) -> bool {
     /// An RSA key of 16384 bits has 44 lines of 64 characters.
     const MAX_LINES: usize = 64;
@@ -296,7 +297,7 @@ fn is_wrapped<'a>(line: &str, following: impl Iterator<Item = &'a str>) -> bool 
     })
 }
 
-/// Names what a line without a key type is instead.
+/// Works out what a line without a key type contains, to give a specific error.
 fn diagnose(line: &str) -> KeyProblem {
     let mut words = line.split_whitespace();
     let first = words.next().unwrap_or_default();

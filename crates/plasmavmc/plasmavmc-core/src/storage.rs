@@ -1,11 +1,12 @@
-//! Where a volume is stored, and how it gets to another place.
+//! The location of a volume, and moves between locations.
 //!
 //! ```text
-//!   reserve an epoch ──a node makes a copy in it──> relocate: a later epoch; the old copy is discarded
+//!   reserve an epoch ──a node copies the volume──> relocate: the epoch rises, and the old copy is discarded
 //!                              └──any failure────> the new copy is discarded
 //! ```
 //!
-//! An order to discard a copy names an epoch, and every later copy has a higher one. So a late order never hits the volume.
+//! A request to discard a copy carries an epoch, and every later copy has a higher epoch. A delayed discard
+//! request can therefore never delete the live volume.
 
 use std::fmt;
 
@@ -15,17 +16,16 @@ use crate::{Holder, StorageClass, Volume};
 
 /// A copy that sends nothing for this long has stalled.
 const STALL_MS: u64 = 120_000;
-/// A copy whose remainder has not shrunk for this long will never end.
+/// A copy whose remaining bytes have not decreased over this period is assumed never to finish.
 const DIVERGENCE_MS: u64 = 30 * 60_000;
 
-/// Where a copy of a volume is.
+/// Where a copy of a volume is stored.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Location {
-    /// The storage class.
     pub class: StorageClass,
     /// The node of a local volume.
     pub node: Option<String>,
-    /// Its named pool there.
+    /// The named pool on that node. `None` is the default pool.
     pub pool: Option<String>,
 }
 
@@ -45,9 +45,9 @@ impl fmt::Display for Location {
 /// An unfinished move of one volume.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Move {
-    /// The id of its operation.
+    /// The id of the move's operation.
     pub id: String,
-    /// Where the volume goes.
+    /// The destination.
     pub to: Location,
     /// The epoch of the new copy.
     pub epoch: u64,
@@ -56,7 +56,7 @@ pub struct Move {
 }
 
 impl Move {
-    /// The node that writes the new copy.
+    /// Returns the node that writes the new copy. For shared storage, this is the sender.
     #[must_use]
     pub fn receiver(&self) -> &str {
         self.to.node.as_deref().unwrap_or(&self.sender)
@@ -64,7 +64,6 @@ impl Move {
 }
 
 impl Volume {
-    /// Where it is.
     #[must_use]
     pub fn location(&self) -> Location {
         Location {
@@ -74,18 +73,21 @@ impl Volume {
         }
     }
 
-    /// The highest epoch of any of its copies.
+    /// Returns the highest epoch of the volume and its copies.
     #[must_use]
     pub fn highest_epoch(&self) -> u64 {
         self.epoch.max(self.copy_epoch.unwrap_or(0))
     }
 
-    /// Reserves the epoch of a new copy.
+    /// Reserves and returns the epoch of a new copy.
     pub fn reserve_copy(&mut self) -> u64 {
         *self.copy_epoch.insert(self.highest_epoch() + 1)
     }
 
-    /// The volume once its copy at `to` counts, held on `node`, and the epoch in which to discard the old copy.
+    /// Returns the volume after switching to its copy at `to`, with its holder on `node`, and the epoch for
+    /// discarding the old copy.
+    ///
+    /// The discard epoch is above that of every earlier copy and below the volume's new epoch.
     #[must_use]
     pub fn relocated(&self, to: Location, node: &str) -> (Self, u64) {
         let node = node.to_owned();
@@ -117,38 +119,38 @@ impl Volume {
     }
 }
 
-/// Why a copy is given up.
+/// Why a copy is aborted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum NoProgress {
-    /// Nothing is sent.
+    /// No data is being sent.
     #[error("the copy has made no progress for {} minutes", STALL_MS / 60_000)]
     Stalled,
-    /// The remainder does not shrink.
+    /// The number of remaining bytes is not decreasing.
     #[error("the guest has written faster than the copy for {} minutes; pause or stop it first", DIVERGENCE_MS / 60_000)]
     Diverging,
 }
 
-/// Watches the copy of a running guest's disks or memory, which has no time limit while it makes progress.
+/// Detects when the copy of a running guest's disks or memory stops making progress. The copy has no other
+/// time limit.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Convergence {
-    /// The bytes sent, and since when.
+    /// The number of bytes sent, and the time at which it last changed.
     sent: (u64, u64),
-    /// The remainder at the start of the current period, and when that was.
+    /// The remaining bytes at the start of the current period, and the time of that start.
     period: Option<(u64, u64)>,
 }
 
 impl Convergence {
-    /// Takes a sample, `now_ms` after the start of the copy.
-    ///
-    /// # Errors
-    /// [`NoProgress`].
+    /// Records a sample taken `now_ms` after the start of the copy. Returns an error if the copy should be
+    /// aborted.
     pub fn observe(&mut self, now_ms: u64, sent_bytes: u64, left_bytes: u64) -> Result<(), NoProgress> {
         if sent_bytes != self.sent.0 {
             self.sent = (sent_bytes, now_ms);
         } else if now_ms - self.sent.1 > STALL_MS {
             return Err(NoProgress::Stalled);
         }
-        // QEMU learns the amount only while it starts, so the first period cannot fail.
+        // QEMU does not know the total size at the very start, so the first period has no baseline and cannot
+        // fail.
         let (before, since_ms) = self.period.unwrap_or((u64::MAX, 0));
         if now_ms - since_ms >= DIVERGENCE_MS {
             if left_bytes >= before {

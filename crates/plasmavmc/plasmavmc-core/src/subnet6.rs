@@ -1,6 +1,7 @@
 //! The IPv6 subnet of a dual-stack network.
 //!
-//! A NIC's IPv6 address ends in its IPv4 address. It is therefore unique in its network without an allocation of its own.
+//! A NIC's IPv6 address ends in its IPv4 address, so it is unique in its network without a separate
+//! allocation.
 
 use std::fmt;
 use std::net::{Ipv4Addr, Ipv6Addr};
@@ -13,52 +14,50 @@ use ipnet::Ipv6Net;
 #[serde(try_from = "String", into = "String")]
 pub struct Subnet6(Ipv6Addr);
 
-/// A text that is not a usable IPv6 subnet.
+/// The text is not a valid [`Subnet6`].
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("`{0}` is not a unique local or global IPv6 /64 such as fd77:1:2:3::/64")]
 pub struct Subnet6Error(String);
 
 impl Subnet6 {
-    /// Length of the prefix in bits.
     pub const PREFIX_LENGTH: u8 = 64;
 
-    /// The subnet that contains `address`.
+    /// Returns the subnet that contains `address`.
     #[must_use]
     pub const fn of(address: Ipv6Addr) -> Self {
         Self(Ipv6Addr::from_bits(address.to_bits() >> 64 << 64))
     }
 
-    /// A unique local subnet (RFC 4193) made of 56 bits of `random`.
+    /// Returns a unique local subnet (RFC 4193) built from 56 bits of `random`.
     #[must_use]
     pub const fn unique_local(random: u64) -> Self {
         Self(Ipv6Addr::from_bits(((0xfd << 56 | random >> 8) as u128) << 64))
     }
 
-    /// The first address, without host bits.
+    /// Returns the network address.
     #[must_use]
     pub const fn network(self) -> Ipv6Addr {
         self.0
     }
 
-    /// The address of the gateway and DNS resolver.
+    /// Returns the address of the gateway and DNS resolver.
     #[must_use]
     pub const fn gateway(self) -> Ipv6Addr {
         Ipv6Addr::from_bits(self.0.to_bits() | 1)
     }
 
-    /// The IPv6 address of the NIC that has the IPv4 address `address`.
+    /// Returns the IPv6 address of the NIC that has the IPv4 address `address`.
     #[must_use]
     pub const fn address_for(self, address: Ipv4Addr) -> Ipv6Addr {
         Ipv6Addr::from_bits(self.0.to_bits() | address.to_bits() as u128)
     }
 
-    /// Whether `address` is in the subnet.
     #[must_use]
     pub fn contains(self, address: Ipv6Addr) -> bool {
         Self::of(address) == self
     }
 
-    /// Whether the subnet is in `fd00::/8`, which the internet does not route.
+    /// Returns whether the subnet is in `fd00::/8`, which the internet does not route.
     #[must_use]
     pub const fn is_unique_local(self) -> bool {
         self.0.octets()[0] == 0xfd

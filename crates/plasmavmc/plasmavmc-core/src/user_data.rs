@@ -1,8 +1,9 @@
-//! cloud-init user data: its accepted forms, the form in which it is stored, and the mistakes that are worth a warning.
+//! Parsing and storage of cloud-init user data, and warnings about common mistakes in it.
 //!
-//! User data is stored as text. Compressed data is unpacked if it then fits the limit, so that guests without cloud-init can
-//! read it. Otherwise it is stored as a MIME message with a gzip body: an agent hands the guest the gzip data itself, and an
-//! older agent the message, which cloud-init reads too.
+//! User data is stored as text. Compressed data is decompressed if it then fits the limit, so that guests
+//! without cloud-init can read it. Otherwise it is stored as a MIME message with a gzip body. The agent
+//! passes only the gzip data to the guest. Older agents pass the whole message, which cloud-init can also
+//! read.
 
 use std::fmt;
 use std::io::{Read, Write};
@@ -18,15 +19,16 @@ use hearth_text::{BOM, EncodingError, decode_text};
 
 use crate::explain::{Explain, Explanation};
 
-/// The highest limit on user data that a server can be given.
+/// The highest user data limit that a server can be configured with.
 pub const MAX_USER_DATA_LIMIT: usize = 256 << 10;
 /// Largest size of user data once it is decompressed.
 const MAX_UNPACKED_BYTES: usize = 1 << 20;
 
 const GZIP_MAGIC: &[u8] = b"\x1f\x8b";
+/// The MIME headers that precede user data which is stored compressed.
 const ENVELOPE: &str = "MIME-Version: 1.0\nContent-Type: application/gzip\nContent-Transfer-Encoding: base64\n\
                         Content-Disposition: attachment; filename=\"hearth-user-data\"\n\n";
-/// RFC 2045 section 6.8: 76 characters of Base64.
+/// The bytes that fill one line of 76 Base64 characters (RFC 2045 section 6.8).
 const BYTES_PER_LINE: usize = 57;
 /// Headers whose content is not checked (cloud-init's `INCLUSION_TYPES_MAP`). `#include` covers `#include-once`.
 const OTHER_HEADERS: [&str; 5] = [
@@ -39,36 +41,22 @@ const OTHER_HEADERS: [&str; 5] = [
 /// How far cloud-init looks for `MIME-Version:`.
 const MIME_WINDOW: usize = 4096;
 
-/// Why user data is refused. The text after the semicolon says what to do.
+/// Why user data is rejected.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{}", self.explain())]
 pub enum UserDataError {
-    /// Over the limit as it is.
-    TooLong {
-        /// Its size.
-        bytes: usize,
-        /// The limit.
-        max: usize,
-    },
-    /// Over the limit although it is compressed.
-    TooLongCompressed {
-        /// Its size.
-        bytes: usize,
-        /// The limit.
-        max: usize,
-    },
-    /// Over the limit, and for a guest that does not read gzip.
-    TooLongPlain {
-        /// Its size.
-        bytes: usize,
-        /// The limit.
-        max: usize,
-    },
-    /// Over 1 MiB once it is decompressed.
+    /// The uncompressed data exceeds the limit.
+    TooLong { bytes: usize, max: usize },
+    /// The data exceeds the limit even when compressed.
+    TooLongCompressed { bytes: usize, max: usize },
+    /// An Ignition or Talos configuration exceeds the limit. These guests do not read gzip, so compression
+    /// cannot help.
+    TooLongPlain { bytes: usize, max: usize },
+    /// The data exceeds 1 MiB when decompressed.
     TooLongUnpacked,
-    /// Not valid gzip.
+    /// The gzip data is invalid.
     Gzip,
-    /// Not text.
+    /// The data is not valid text.
     Encoding(#[from] EncodingError),
 }
 
@@ -99,19 +87,19 @@ impl Explain for UserDataError {
     }
 }
 
-/// Accepted user data.
+/// Validated user data.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct UserData {
-    /// As it was given, but decoded.
+    /// The decoded input, before line endings are normalised.
     text: String,
     stored: String,
 }
 
 impl UserData {
-    /// Reads the content of a file: text in UTF-8 or UTF-16, plain or compressed with gzip.
+    /// Parses the contents of a file: UTF-8 or UTF-16 text, optionally compressed with gzip.
     ///
     /// # Errors
-    /// When it is none of these, or longer than `max` bytes.
+    /// Fails if the data has another format, or if the guest would receive more than `max` bytes.
     pub fn from_bytes(bytes: &[u8], max: usize) -> Result<Self, UserDataError> {
         if !bytes.starts_with(GZIP_MAGIC) {
             return Self::from_text(&decode_text(bytes)?, max);
@@ -133,6 +121,7 @@ impl UserData {
             });
         }
         if stored.len() > max {
+            // Reuse the user's gzip data unless decoding or normalising changed the text.
             let packed = if stored.as_bytes() == unpacked {
                 bytes.to_vec()
             } else {
@@ -152,10 +141,10 @@ impl UserData {
         Ok(Self { text, stored })
     }
 
-    /// Reads text, which may be the stored form.
+    /// Parses text, which may already be in the stored form.
     ///
     /// # Errors
-    /// When the guest would get more than `max` bytes.
+    /// Fails if the guest would receive more than `max` bytes.
     pub fn from_text(text: &str, max: usize) -> Result<Self, UserDataError> {
         let text = text.trim_start_matches(BOM).to_owned();
         let stored = normalise(&text);
@@ -169,13 +158,14 @@ impl UserData {
         Ok(Self { text, stored })
     }
 
-    /// The form for requests and records.
+    /// Returns the form that is sent in requests and stored in records.
     #[must_use]
     pub fn into_stored(self) -> String {
         self.stored
     }
 
-    /// Why cloud-init would ignore it or fail on it. The parts of MIME messages and the output of templates are not checked.
+    /// Returns why the guest would ignore this data or fail on it, if it would. MIME parts and the output of
+    /// templates are not checked.
     #[must_use]
     pub fn warning(&self) -> Option<String> {
         let text = self.text.as_str();
@@ -214,7 +204,8 @@ impl UserData {
     }
 }
 
-/// Whether user data is an Ignition configuration, for Fedora CoreOS, Flatcar or openSUSE MicroOS.
+/// Returns whether `text` is an Ignition configuration, as used by Fedora CoreOS, Flatcar and openSUSE
+/// MicroOS.
 #[must_use]
 pub fn is_ignition(text: &str) -> bool {
     text.trim_start().starts_with('{') && text.contains("\"ignition\"")
@@ -228,13 +219,14 @@ fn has_key(yaml: &str, key: &str) -> bool {
     yaml.lines().any(|line| line.starts_with(key))
 }
 
-/// The bytes that a guest gets for stored user data.
+/// Converts stored user data to the bytes that the guest receives.
 #[must_use]
 pub fn for_guest(stored: &str) -> Vec<u8> {
     let unwrap = || {
         let body = stored.strip_prefix(ENVELOPE)?;
         let packed = STANDARD.decode(body.replace('\n', "")).ok()?;
-        // Only the exact layout that `from_bytes` writes, so that the stored size follows from the limit.
+        // Accept only the exact layout that `from_bytes` writes, so that the limit also bounds the stored
+        // size.
         (body.matches('\n').count() == packed.len().div_ceil(BYTES_PER_LINE)).then_some(packed)
     };
     unwrap().unwrap_or_else(|| stored.into())
@@ -251,7 +243,8 @@ fn has_crlf(text: &str) -> bool {
         .is_some_and(|(first, _)| first.ends_with('\r'))
 }
 
-/// cloud-init converts the line endings of scripts and YAML itself; CirrOS, FreeBSD and the tiny image do not.
+/// Converts CRLF to LF in scripts and cloud-config. cloud-init does this itself, but CirrOS, FreeBSD and the
+/// tiny image do not.
 fn normalise(text: &str) -> String {
     if has_crlf(text) && (text.starts_with("#!") || text.starts_with("#cloud-config")) {
         text.replace("\r\n", "\n")
@@ -273,7 +266,7 @@ fn yaml_warning(text: &str, expected: Shape) -> Option<String> {
         )),
         Err(error) => Some(format!(
             "cloud-init will ignore all or part of it: invalid YAML: {}",
-            // The library's advice is for programmers.
+            // Remove the library's hint, which is meant for programmers.
             error
                 .without_snippet()
                 .to_string()

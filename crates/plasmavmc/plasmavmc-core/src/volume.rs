@@ -1,16 +1,17 @@
-//! Volumes: disks that live longer than the VMs they are attached to.
+//! The state machine of a volume, a disk that outlives the VMs it is attached to.
 //!
 //! ```text
-//!   create ──> Keeper ──made──> Nobody ──attach──> Vm ──detach──> Vm, leaving ──the node let go──> Nobody
-//!                ^                │  ^              │  ^                 │
-//!                └─resize, delete─┘  │              │  └─the guest keeps it
-//!                └──gone: released   └──────────────┴─the VM is gone
+//!   create ──> reconciling ──file ready──> unheld ──attach──> attached ──detach──> detaching
+//!               │      ^                    │ ^ ^              │    ^               │     │
+//!               │      └───resize, delete───┘ │ └───VM gone────┘    └─guest refuses─┘     │
+//!               v                             └────────────node has closed it─────────────┘
+//!   file deleted: the record is released
 //! ```
 //!
-//! A volume has at most one [`Holder`]: the only one that may open its file. Each change of holder raises the epoch,
-//! which is the fencing token of the file: whoever opens it leaves a note with his epoch beside it, and who comes later
-//! with a lower one is refused ([`crate::fence::may_open`]). A holder is let go only when its node has said that it has
-//! nothing open any more, or is fenced.
+//! A volume has at most one [`Holder`], and only the holder may open its file. Each new holder raises the
+//! epoch, which is the file's fencing token: a node that opens the file records its epoch beside it, and a
+//! later attempt with a lower epoch is refused ([`crate::fence::may_open`]). A holder is removed only after
+//! its node has reported that the file is closed, or has been fenced.
 
 use std::str::FromStr;
 
@@ -20,29 +21,28 @@ use serde::{Deserialize, Serialize};
 use crate::explain::{Explain, Explanation};
 use crate::request::size_text;
 
-/// Volumes that one VM may have.
+/// Maximum number of volumes attached to one VM.
 pub const MAX_VOLUMES_OF_VM: usize = 8;
-/// Smallest volume.
 pub const MIN_VOLUME_BYTES: u64 = 1 << 20;
-/// Largest volume: 2 TiB.
+/// The maximum size of a volume, 2 TiB.
 pub const MAX_VOLUME_BYTES: u64 = 2 << 40;
-/// Sizes are multiples of this.
+/// Volume sizes are multiples of this.
 const GRAIN_BYTES: u64 = 1 << 20;
 
-/// Where volumes are kept.
+/// Where a volume is stored.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum StorageClass {
-    /// In a folder of one node.
+    /// In a directory on one node.
     Local,
-    /// In a directory that every node sees.
+    /// In a directory that every node can access.
     Shared,
-    /// In a Ceph pool that every node reaches.
+    /// In a Ceph pool that every node can access.
     Rbd,
 }
 
 impl StorageClass {
-    /// The word for it.
+    /// Returns the name used in the API and CLI.
     #[must_use]
     pub const fn as_str(self) -> &'static str {
         match self {
@@ -52,7 +52,7 @@ impl StorageClass {
         }
     }
 
-    /// Whether every node can open its volumes.
+    /// Returns whether every node can open volumes of this class.
     #[must_use]
     pub const fn is_shared(self) -> bool {
         !matches!(self, Self::Local)
@@ -72,122 +72,115 @@ impl FromStr for StorageClass {
     }
 }
 
-/// Who may open a volume's file.
+/// The only party that may open a volume's file.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Holder {
-    /// No one.
+    /// The file is not in use.
     Nobody,
-    /// A node that works on it while no VM has it.
-    Keeper {
-        /// Which.
-        node: String,
-    },
-    /// A VM, on its node.
+    /// The reconciler: a node that creates, resizes or deletes the file while no VM has the volume.
+    Keeper { node: String },
+    /// The VM that the volume is attached to.
     Vm {
-        /// Which.
         vm: VmId,
-        /// Where it is placed.
+        /// The node that the VM is placed on.
         node: String,
-        /// It is to let go.
+        /// A detach was requested and has not completed.
         leaving: bool,
-        /// Its node has said that the VM has it, or will have it at its next start.
+        /// The node has reported that the guest has the volume, or will have it at its next start.
         plugged: bool,
     },
 }
 
-/// A volume.
+/// The desired and observed state of a volume.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Volume {
-    /// Its storage class.
     pub class: StorageClass,
-    /// The node of a local one.
+    /// The node that stores a local volume.
     pub node: Option<String>,
-    /// The named pool of a local one.
+    /// The named pool that stores a local volume.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub pool: Option<String>,
     /// The epoch that was last reserved for a new copy.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub copy_epoch: Option<u64>,
-    /// It is being moved to other storage.
+    /// The move to other storage that is in progress.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub moving: Option<Box<crate::storage::Move>>,
-    /// The size that is wanted.
+    /// The requested size.
     pub size_bytes: u64,
-    /// Raised by every change of its holder.
+    /// The fencing token. It increases whenever the volume gets a new holder.
     pub epoch: u64,
-    /// Raised by every change of what is wanted.
+    /// Increases with every change to the desired state.
     pub generation: u64,
-    /// Who may open it.
     pub holder: Holder,
-    /// Deletion was asked for.
+    /// Deletion was requested.
     pub deleting: bool,
-    /// Its file is there.
+    /// The file has been created.
     pub made: bool,
-    /// The size that the file was last seen with.
+    /// The size of the file as last reported by a node.
     pub seen_bytes: u64,
-    /// What stands in the way, in the node's words.
+    /// The last error reported by the node.
     pub trouble: Option<String>,
-    /// It is a snapshot: nobody writes to it any more.
+    /// The volume is a snapshot and is read-only.
     #[serde(default)]
     pub frozen: bool,
-    /// It may be neither deleted nor overwritten.
+    /// The volume may be neither deleted nor overwritten.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub protected: bool,
-    /// The serial number that it has inherited from the volume that it was restored from.
+    /// The serial number inherited from the volume that this one was restored from.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub serial: Option<String>,
-    /// While it is being deleted: the trash item that gets its data. `None`: the data is destroyed.
+    /// During deletion, the trash item that receives the data. If `None`, the data is destroyed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub trash_item: Option<String>,
-    /// Its last restore from the trash.
+    /// The most recent restore from the trash.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub restore: Option<Box<TrashSource>>,
 }
 
-/// A trash entry that a node moves into a disk's place. It has no effect once the entry is gone.
+/// A trash entry that a node moves into place as a disk. It has no effect once the entry no longer exists.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TrashSource {
-    /// The entry's name.
     pub entry: String,
-    /// The trash item that gets the disk that is there.
+    /// The trash item that receives the replaced disk.
     pub replaced_item: String,
 }
 
-/// Why something cannot be done with a volume. The text is for people.
+/// Why a request on a volume is rejected.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{}", self.explain())]
 pub enum VolumeRefused {
-    /// No such class.
+    /// The storage class is unknown.
     Class(String),
-    /// A size that is none.
+    /// The size is out of range or not a whole number of MiB.
     Size(u64),
-    /// Volumes only grow.
+    /// The new size is below the current size, which this variant holds.
     Shrinks(u64),
-    /// Its end has begun.
+    /// The volume is being deleted.
     Deleting,
-    /// Another VM has it.
+    /// The volume is attached to the given VM.
     InUse(VmId),
-    /// This VM has it.
+    /// The volume is already attached to the requested VM.
     Attached,
-    /// Its VM lets go.
+    /// The volume is being detached.
     Leaving,
-    /// It has not got it.
+    /// The volume is not attached to a VM.
     NotAttached,
-    /// A local volume of another node.
+    /// The volume is local to a node other than the VM's.
     Elsewhere {
         /// The volume's node.
         volume: String,
-        /// The VM's.
+        /// The VM's node.
         vm: String,
     },
-    /// It would hold the VM to one node.
+    /// A local volume would pin a highly available VM to one node.
     HoldsTheVm,
-    /// A snapshot stays as it is.
+    /// The volume is a read-only snapshot.
     Frozen,
-    /// Its VM cannot do without it.
+    /// The volume is the VM's boot volume.
     Boot,
-    /// Too many.
+    /// The VM already has [`MAX_VOLUMES_OF_VM`] volumes.
     TooMany,
 }
 
@@ -230,10 +223,7 @@ impl Explain for VolumeRefused {
     }
 }
 
-/// Checks a size.
-///
-/// # Errors
-/// [`VolumeRefused::Size`].
+/// Checks that `bytes` is a whole number of MiB within the size limits.
 pub const fn check_volume_size(bytes: u64) -> Result<(), VolumeRefused> {
     if bytes < MIN_VOLUME_BYTES || bytes > MAX_VOLUME_BYTES || !bytes.is_multiple_of(GRAIN_BYTES) {
         return Err(VolumeRefused::Size(bytes));
@@ -241,72 +231,70 @@ pub const fn check_volume_size(bytes: u64) -> Result<(), VolumeRefused> {
     Ok(())
 }
 
-/// What a keeper says of its work.
+/// A report from the node that is reconciling a volume.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct KeeperReport {
-    /// The epoch that it was given.
+    /// The epoch in which the node became the holder.
     pub epoch: u64,
-    /// The version of what is wanted that it speaks of.
+    /// The version of the desired state that the report refers to.
     pub generation: u64,
-    /// What it has come to.
     pub outcome: KeeperOutcome,
 }
 
-/// What work on a volume has come to.
+/// The result of a node's attempt to reconcile a volume.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum KeeperOutcome {
-    /// The file is there, with this size.
+    /// The file exists and has this size in bytes.
     Ready(u64),
-    /// Not yet; it is tried again.
+    /// The attempt failed with this error. The node will retry.
     Trouble(String),
-    /// Nothing of it is left.
+    /// The file does not exist.
     Gone,
 }
 
-/// What the node of a VM says of one of the VM's volumes.
+/// What a node's report about a VM says about one of the VM's volumes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct VmSight {
     /// The VM, in its current epoch.
     pub vm: VmId,
-    /// The report is of the change that attached or detached the volume, or of a later one.
+    /// The report reflects the change that attached or detached the volume, or a later change.
     pub up_to_date: bool,
-    /// The report names everything that is open.
+    /// The report lists every volume that the VM has open, so a missing volume is known to be closed.
     pub known: bool,
-    /// The VM does not run.
+    /// The VM is not running.
     pub at_rest: bool,
-    /// What it says of this volume, if it names it.
+    /// The report's entry for this volume, if it has one.
     pub listed: Option<Listed>,
 }
 
-/// A volume in the report of a VM.
+/// A volume's entry in a node's report about a VM.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Listed {
     /// The volume's epoch.
     pub epoch: u64,
-    /// The guest has it.
+    /// The volume is plugged into the guest.
     pub plugged: bool,
-    /// The guest does not let go of it, and it is not asked any more.
+    /// The guest did not release the volume, and the node has stopped asking it to.
     pub kept: bool,
-    /// Its size; 0: not known.
+    /// The size of the volume, or 0 if it is unknown.
     pub size_bytes: u64,
-    /// What stands in the way.
+    /// The node's error for this volume.
     pub trouble: Option<String>,
 }
 
-/// What follows from a report.
+/// The effect of a report on a volume's record.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[expect(clippy::large_enum_variant, reason = "a return value that is never stored")]
 pub enum Outcome {
-    /// Nothing.
     Same,
-    /// The volume is so from now on.
+    /// The record must be replaced with this value.
     Changed(Volume),
-    /// Nothing of it is left: its record goes.
+    /// The file has been deleted, so the record must be deleted too.
     Released,
 }
 
 impl Volume {
-    /// A new one, which `keeper` makes.
+    /// Returns a new volume whose file the node `reconciler` has to create.
     #[must_use]
     pub fn new(class: StorageClass, keeper: &str, size_bytes: u64) -> Self {
         Self {
@@ -333,7 +321,7 @@ impl Volume {
         }
     }
 
-    /// The node that has it open, or would: its holder's, or a local one's own.
+    /// Returns the holder's node. For a local volume without a holder, returns the node that stores it.
     #[must_use]
     pub fn holder_node(&self) -> Option<&str> {
         match &self.holder {
@@ -342,7 +330,7 @@ impl Volume {
         }
     }
 
-    /// A new shared one that a new VM has from the beginning; the VM's node makes it.
+    /// Returns a new shared volume that is attached to a VM from the start. The VM's node creates the file.
     #[must_use]
     pub fn born_with(vm: VmId, node: &str, size_bytes: u64) -> Self {
         let holder = Holder::Vm {
@@ -357,7 +345,7 @@ impl Volume {
         }
     }
 
-    /// The VM that has it.
+    /// Returns the VM that the volume is attached to.
     #[must_use]
     pub const fn vm(&self) -> Option<VmId> {
         match &self.holder {
@@ -366,7 +354,7 @@ impl Volume {
         }
     }
 
-    /// The node that works on it.
+    /// Returns the node that is reconciling the volume.
     #[must_use]
     pub fn keeper(&self) -> Option<&str> {
         match &self.holder {
@@ -375,13 +363,14 @@ impl Volume {
         }
     }
 
-    /// True when a node has to work on it and none does.
+    /// Returns whether the file has to be created, resized or deleted, and the volume has no holder to do it.
     #[must_use]
     pub fn needs_keeper(&self) -> bool {
         let done = self.made && self.seen_bytes >= self.size_bytes && !self.deleting;
         self.holder == Holder::Nobody && !done && self.moving.is_none()
     }
 
+    /// Returns the volume with a new holder in a higher epoch, which fences the previous holder.
     fn held(&self, holder: Holder) -> Self {
         let next = Self {
             holder,
@@ -392,6 +381,7 @@ impl Volume {
         next
     }
 
+    /// Marks a change to the desired state by raising the generation and clearing the last error.
     fn wanted(self) -> Self {
         Self {
             generation: self.generation + 1,
@@ -400,7 +390,10 @@ impl Volume {
         }
     }
 
-    /// A node works on it from now on.
+    /// Makes `node` the volume's reconciler.
+    ///
+    /// # Panics
+    /// Panics if the volume is attached to a VM.
     #[must_use]
     pub fn keep(&self, node: &str) -> Self {
         assert!(self.vm().is_none(), "a volume is taken from a VM that has it");
@@ -409,7 +402,8 @@ impl Volume {
         })
     }
 
-    /// An upload has replaced its contents. A pending restore from the trash is dropped, because it would replace the upload.
+    /// Records that an upload has replaced the contents. A pending restore from the trash is dropped, because
+    /// it would overwrite the upload.
     #[must_use]
     pub fn refilled(self) -> Self {
         Self {
@@ -418,10 +412,7 @@ impl Volume {
         }
     }
 
-    /// A VM gets it.
-    ///
-    /// # Errors
-    /// [`VolumeRefused`].
+    /// Attaches the volume to `vm`, which is placed on `node`.
     pub fn attach(&self, vm: VmId, node: &str) -> Result<Self, VolumeRefused> {
         if self.deleting {
             return Err(VolumeRefused::Deleting);
@@ -450,10 +441,8 @@ impl Volume {
         Ok(self.held(holder).wanted())
     }
 
-    /// Its VM is to let go. Once is enough.
-    ///
-    /// # Errors
-    /// [`VolumeRefused`].
+    /// Requests that the volume be detached. This is idempotent. The VM remains the holder until its node
+    /// confirms the detach.
     pub fn detach(&self) -> Result<Self, VolumeRefused> {
         match &self.holder {
             Holder::Vm { leaving: true, .. } => Ok(self.clone()),
@@ -474,7 +463,7 @@ impl Volume {
         }
     }
 
-    /// Its VM is gone, or has let go.
+    /// Removes the holder. The caller must know that the holder no longer has the file open.
     #[must_use]
     pub fn freed(&self) -> Self {
         Self {
@@ -484,7 +473,8 @@ impl Volume {
         }
     }
 
-    /// Its VM goes to another node, in a higher epoch. `None`: it cannot go along.
+    /// Returns the volume after its VM has moved to node `to`, in a higher epoch. Returns `None` unless the
+    /// volume is attached and on shared storage.
     #[must_use]
     pub fn moved(&self, to: &str) -> Option<Self> {
         match &self.holder {
@@ -501,10 +491,8 @@ impl Volume {
         }
     }
 
-    /// It gets larger. Whoever holds it makes it so; if nobody does, it needs a keeper.
-    ///
-    /// # Errors
-    /// [`VolumeRefused`].
+    /// Requests a larger size. The holder resizes the file; a volume without a holder then needs a
+    /// reconciler.
     pub fn resize(&self, bytes: u64) -> Result<Self, VolumeRefused> {
         check_volume_size(bytes)?;
         if self.deleting {
@@ -526,10 +514,7 @@ impl Volume {
         Ok(larger.wanted())
     }
 
-    /// It is to be gone. Once is enough.
-    ///
-    /// # Errors
-    /// [`VolumeRefused::InUse`].
+    /// Requests deletion. This is idempotent, and fails while the volume is attached.
     pub fn delete(&self) -> Result<Self, VolumeRefused> {
         if let Some(vm) = self.vm() {
             return Err(VolumeRefused::InUse(vm));
@@ -544,7 +529,10 @@ impl Volume {
         Ok(dying.wanted())
     }
 
-    /// What follows from what its keeper says.
+    /// Returns the effect of a report from the reconciler on `node`.
+    ///
+    /// Reports from another node or epoch are ignored. Only a report on the current generation frees the
+    /// volume or releases its record, so a late report cannot complete a newer request.
     #[must_use]
     pub fn heard_from_keeper(&self, node: &str, report: &KeeperReport) -> Outcome {
         if self.keeper() != Some(node) || report.epoch != self.epoch {
@@ -567,7 +555,10 @@ impl Volume {
         Outcome::of(self, next)
     }
 
-    /// What follows from what the node of its VM says.
+    /// Returns the effect of a report from the node of the attached VM.
+    ///
+    /// A detach completes only when a complete, up-to-date report omits the volume. Until then, the VM may
+    /// still have the file open.
     #[must_use]
     pub fn heard_from_vm(&self, sight: &VmSight) -> Outcome {
         let Holder::Vm {
@@ -583,13 +574,15 @@ impl Volume {
             return Outcome::Same;
         }
         let mut next = self.clone();
-        // What is said of an earlier epoch of the volume says nothing of this one.
+        // An entry for another epoch of the volume says nothing about the current attachment, so it is
+        // ignored.
         match sight.listed.as_ref() {
             Some(listed) if listed.epoch == self.epoch => {
                 next.made |= listed.size_bytes > 0;
                 next.seen_bytes = next.seen_bytes.max(listed.size_bytes);
                 next.trouble.clone_from(&listed.trouble);
                 if sight.up_to_date && *leaving && listed.kept {
+                    // The guest did not release the volume: cancel the detach and keep the error.
                     let why = listed.trouble.clone();
                     next = next.with_vm(*vm, node, false, true).wanted();
                     next.trouble = why;
@@ -619,26 +612,27 @@ impl Outcome {
     }
 }
 
-/// What has to be so for an operation on a volume to be done.
+/// The state that completes an operation on a volume.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum VolumeGoal {
-    /// Its file is there.
+    /// The file has been created.
     Made,
-    /// It is at least so large.
+    /// The file has at least this size in bytes.
     Size(u64),
-    /// This VM has it.
+    /// The volume is attached to this VM.
     Attached(VmId),
-    /// This VM does not have it.
+    /// The volume is no longer attached to this VM.
     Detached(VmId),
-    /// Nothing of it is left.
+    /// The volume has been deleted.
     Gone,
 }
 
-/// How an operation on a volume stands: `Ok(None)`: done, `Ok(Some)`: what is in its way, `Err`: it will not be.
+/// Compares the goal of an operation with a volume. Returns `Ok(None)` if the goal is reached, and
+/// `Ok(Some(error))` while the operation is in progress, where `error` is the node's last error or empty.
 ///
 /// # Errors
-/// Why it will not be so.
+/// Returns the reason if the goal can no longer be reached.
 pub fn volume_progress(goal: VolumeGoal, volume: &Volume) -> Result<Option<String>, String> {
     let waits = || Ok(Some(volume.trouble.clone().unwrap_or_default()));
     let failed = |what: &str| match &volume.trouble {

@@ -1,4 +1,5 @@
-//! SSH keys are read as OpenSSH reads them: `ssh-keygen` makes the keys and judges the files.
+//! Checks that SSH keys are parsed as OpenSSH parses them. `ssh-keygen` generates the keys and serves as the
+//! reference.
 
 #![expect(clippy::unwrap_used, clippy::panic, reason = "a test")]
 
@@ -10,6 +11,7 @@ use base64::engine::general_purpose::STANDARD;
 use plasmavmc_core::{KeyProblem, SshKeyError, parse_ssh_keys};
 use tempfile::TempDir;
 
+/// Runs `ssh-keygen` in a temporary directory.
 struct OpenSsh(TempDir);
 
 impl OpenSsh {
@@ -36,7 +38,7 @@ impl OpenSsh {
             .to_owned()
     }
 
-    /// Makes the key pair `KIND-BITS`, and returns its public half.
+    /// Generates the key pair `KIND-BITS`, and returns the public key.
     fn generate(&self, kind: &str, bits: &str) -> String {
         let name = format!("{kind}-{bits}");
         self.run(&[
@@ -55,7 +57,7 @@ impl OpenSsh {
         self.read(&format!("{name}.pub"))
     }
 
-    /// Size and fingerprint of each key that OpenSSH finds in a text.
+    /// Returns the size and fingerprint of each key that OpenSSH finds in `text`.
     fn fingerprints(&self, text: &str) -> Vec<String> {
         fs::write(self.0.path().join("input"), text).unwrap();
         let listed = self.run(&["-l", "-f", "input"]);
@@ -75,7 +77,7 @@ fn blob(key: &str) -> &str {
     key.split(' ').nth(1).unwrap()
 }
 
-/// A key in SSH's wire format, for those that `ssh-keygen` does not make without hardware or at all.
+/// Builds a key from its SSH wire format, for keys that `ssh-keygen` cannot generate or needs hardware for.
 fn wire(kind: &str, fields: &[&[u8]]) -> String {
     let mut bytes = Vec::new();
     for field in [kind.as_bytes()].iter().chain(fields) {
@@ -85,7 +87,7 @@ fn wire(kind: &str, fields: &[&[u8]]) -> String {
     format!("{kind} {} ada@laptop", STANDARD.encode(bytes))
 }
 
-/// The last field of a key.
+/// Returns the last `length` bytes of a key's blob, which hold its last field.
 fn tail(key: &str, length: usize) -> Vec<u8> {
     let bytes = STANDARD.decode(blob(key)).unwrap();
     bytes[bytes.len() - length..].to_vec()
@@ -139,7 +141,7 @@ fn every_key_type_is_read_in_every_layout() {
             assert_eq!(ssh.fingerprints(&text), expected);
             assert_eq!(lines(&text), clean);
         }
-        // Beyond OpenSSH: files with byte order marks, concatenated.
+        // Unlike OpenSSH, the parser also accepts concatenated files with byte order marks.
         assert_eq!(lines(&format!("\u{feff}{}", clean.join("\r\n\u{feff}"))), clean);
     }
 }
@@ -209,7 +211,7 @@ fn everything_else_is_refused_with_its_cause_and_line() {
     for length in "ssh-rsa ".len()..rsa.rfind(' ').unwrap() {
         check(&rsa[..length], KeyProblem::Damaged);
     }
-    // `ssh-keygen -l` lists these, but as lines of authorized_keys they would not let their owners in.
+    // `ssh-keygen -l` accepts these, but in `authorized_keys` they would not let their owners log in.
     check(&ssh.read("ed25519-256"), KeyProblem::Private);
     check(&format!("example.org {key}"), KeyProblem::Options);
     check(&format!("no-ptty {key}"), KeyProblem::Options);

@@ -1,10 +1,12 @@
-//! The guard's clock: it goes on while the guard, or the machine, sleeps.
+//! The guard's clock, `CLOCK_BOOTTIME`, which keeps advancing while the process is stopped or the host is
+//! suspended.
 
 use nix::time::{ClockId, clock_gettime};
 
-/// Milliseconds since the boot of the machine.
+/// Returns the milliseconds since the host booted.
 pub(crate) fn now_ms() -> u64 {
-    // The clock exists in every kernel that this can run on. Without it, time would stand at its end: no guest lives.
+    // Every supported kernel has this clock. If the call fails anyway, fail safe: the maximum time is past
+    // every deadline, so the HA guests are killed.
     let Ok(now) = clock_gettime(ClockId::CLOCK_BOOTTIME) else {
         return u64::MAX;
     };

@@ -10,17 +10,17 @@ use serde::{Deserialize, Deserializer, Serialize};
 
 use crate::GuardError;
 
-/// The whole file.
+/// The guard's configuration file.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Config {
-    /// Process name, data folder, log level.
+    /// Process name, data directory and log level.
     pub service: ServiceConfig,
     /// The node's certificate (`spiffe://DOMAIN/node/NODE`).
     pub tls: TlsConfig,
-    /// Every member of Chainfire: who has a leader is asked of all of them.
+    /// The addresses of all Chainfire members.
     pub chainfire_client: ClientConfig,
-    /// The guard's own table.
+    /// Settings that are specific to the guard.
     pub guard: GuardConfig,
 }
 

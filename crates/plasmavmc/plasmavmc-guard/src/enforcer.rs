@@ -1,4 +1,4 @@
-//! The guard's hands: one thread that makes the level true.
+//! The thread that pauses, resumes or kills HA guests to match the current fencing level.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -11,10 +11,11 @@ use tokio::sync::oneshot;
 use crate::shared::Shared;
 
 const TICK: Duration = Duration::from_millis(100);
-/// As long as all is well, how often it is looked which guests there are.
+/// Interval between scans of the agent's VM records while the level is `Run`. At other levels, every tick
+/// scans.
 const LOOK_EVERY: Duration = Duration::from_millis(500);
 
-/// Starts the thread; the channel ends with it.
+/// Starts the enforcer thread. The returned channel closes when the thread exits.
 pub(crate) fn start(shared: Arc<Shared>, agent_data_dir: PathBuf) -> std::io::Result<oneshot::Receiver<()>> {
     let (alive, ended) = oneshot::channel();
     std::thread::Builder::new()
@@ -26,7 +27,7 @@ pub(crate) fn start(shared: Arc<Shared>, agent_data_dir: PathBuf) -> std::io::Re
                 machines: Vec::new(),
                 looked_at: None,
             };
-            // It ends with the process.
+            // The receiver is dropped only when the guard shuts down.
             while !alive.is_closed() {
                 enforcer.tick();
                 // Without guests, there is nothing to do between two scans.
@@ -47,7 +48,7 @@ struct Enforcer {
 impl Enforcer {
     fn tick(&mut self) {
         let (level, mut still) = self.shared.level();
-        // First those that are known: the look at the records may have to wait for a disk.
+        // Signal the known guests first, because scanning the records can block on a slow disk.
         let mut killed = act(level, &self.machines, &mut still);
         if level != Level::Run || self.looked_at.is_none_or(|at| at.elapsed() >= LOOK_EVERY) {
             self.looked_at = Some(Instant::now());
@@ -64,7 +65,9 @@ impl Enforcer {
     }
 }
 
-/// Makes the level true for these machines; how many were killed.
+/// Signals `machines` as `level` requires, and returns how many were killed.
+///
+/// `paused` tracks the processes that the guard has paused. Only those are resumed.
 fn act(level: Level, machines: &[MovableMachine], still: &mut Vec<ProcessIdentity>) -> u64 {
     let mut killed = 0;
     if level == Level::Run {
@@ -98,7 +101,8 @@ fn act(level: Level, machines: &[MovableMachine], still: &mut Vec<ProcessIdentit
     killed
 }
 
-/// How many movable guests live; an error counts as one.
+/// Returns the number of live movable guests. If they cannot be listed, returns 1, so that a fence is never
+/// cleared while a guest may still be running.
 pub(crate) fn movable_alive(agent_data_dir: &Path) -> usize {
     movable_machines(agent_data_dir).map_or(1, |machines| machines.len())
 }
@@ -127,9 +131,11 @@ mod tests {
     }
 
     fn wait_for(child: &Child, wanted: char) {
-        test_env::wait::until(&format!("its state is {wanted}"), Duration::from_secs(20), || {
-            state(child) == wanted
-        });
+        test_env::wait::until(
+            &format!("the process state is {wanted}"),
+            Duration::from_secs(20),
+            || state(child) == wanted,
+        );
     }
 
     #[test]
@@ -146,7 +152,11 @@ mod tests {
         act(Level::Pause, &machines, &mut still);
         assert_eq!(act(Level::Kill, &machines, &mut still), 1);
         wait_for(&child, 'Z');
-        assert_eq!(act(Level::Kill, &machines, &mut still), 0, "it is dead");
+        assert_eq!(
+            act(Level::Kill, &machines, &mut still),
+            0,
+            "the guest is already dead"
+        );
         child.wait().unwrap();
     }
 

@@ -1,7 +1,8 @@
-//! The guard's lease and record in the store.
+//! Acquires and renews the guard's lease, and writes the guard's record to Chainfire.
 //!
-//! A full Chainfire renews leases, but grants none and accepts no writes. A restarted guard therefore resumes the lease of its
-//! predecessor. That is safe before its own record is written: no fence can be written while the lease's key exists.
+//! When Chainfire is out of space, it still renews leases, but it grants no new ones and accepts no writes. A
+//! restarted guard therefore resumes its predecessor's lease. This is safe even before the guard has written
+//! its own record, because no fence can be written while the lease key exists.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -20,27 +21,31 @@ use crate::config::GuardConfig;
 use crate::enforcer::movable_alive;
 use crate::shared::Shared;
 
-/// Time that a renewal may take before it is tried again, at another member.
+/// Timeout of one renewal attempt. The client then tries another member.
 const RENEW_LIMIT: Duration = Duration::from_millis(2_500);
 const ACQUIRE_LIMIT: Duration = Duration::from_secs(5);
 const RETRY: Duration = Duration::from_millis(300);
 
-/// The lease that the guard holds, as far as it knows.
+/// The lease that the guard believes it holds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Lease {
+    /// This guard has written its record and attached the lease key to the lease with this id.
     Recorded(i64),
-    /// Resumed while Chainfire is full. Each renewal looks it up again, until a write rules out a predecessor's delayed one.
+    /// The lease was resumed while Chainfire was out of space, so the record could not be written. A delayed
+    /// write by the previous guard could still replace the lease, so each renewal looks it up again until a
+    /// write of this guard succeeds.
     Unrecorded,
 }
 
-/// An unreadable record counts as a fence: no HA guest then runs before it is replaced.
+/// Returns whether a serialized guard record marks the node as fenced. A record that cannot be read counts as
+/// a fence, so that no HA guest runs until the record is replaced.
 fn is_fence(record: &[u8]) -> bool {
     serde_json::from_slice::<GuardRecord>(record).map_or(true, |record| {
         record.version > guard::FORMAT || record.fenced_at_ms.is_some()
     })
 }
 
-/// Holds the lease.
+/// The task that acquires the node's lease and keeps it alive.
 #[derive(Debug)]
 pub(crate) struct Holder {
     chainfire: Client,
@@ -49,8 +54,9 @@ pub(crate) struct Holder {
     agent_data_dir: PathBuf,
     record: GuardRecord,
     lease: Option<Lease>,
-    /// Revision of our record; 0: there is none.
+    /// The last known revision of this node's record, or 0 if there is no record.
     known: i64,
+    /// Whether the record contained a fence when it was last read.
     fenced: bool,
 }
 
@@ -76,7 +82,7 @@ impl Holder {
         }
     }
 
-    /// Never ends.
+    /// Acquires and renews the lease in a loop. Never returns.
     pub(crate) async fn hold(mut self) {
         loop {
             let pause = match self.lease {
@@ -87,7 +93,10 @@ impl Holder {
         }
     }
 
-    /// A longer fence timeout allows slower responses: a third of the grace that is left, so that other members get their turn.
+    /// Returns a client whose requests time out after `limit`, plus a share of the grace period.
+    ///
+    /// A longer fence timeout allows slower responses. One attempt gets only a third of the remaining grace,
+    /// which leaves time to try the other members.
     fn client(&self, limit: Duration) -> Client {
         let used_ms = if self.shared.has_guests() {
             self.shared.without_renewal_ms().unwrap_or(u64::MAX)
@@ -101,6 +110,7 @@ impl Holder {
             .with_attempt_timeout(RENEW_LIMIT + extra)
     }
 
+    /// Renews the lease once, and returns the delay until the next request.
     async fn renew(&mut self, lease: i64) -> Duration {
         let sent_ms = now_ms();
         let client = self.client(RENEW_LIMIT);
@@ -108,7 +118,8 @@ impl Holder {
             Ok(_) => {
                 self.shared.hear(GuardInput::Held { sent_ms });
                 let next = sent_ms + TIMES.renew_ms;
-                // Earlier if that shares a wake-up with the list of members; never later.
+                // Renew early if that lets the task wake together with the member list refresh, but never
+                // renew late.
                 let tick = until_tick(since_epoch(), Duration::from_millis(TIMES.renew_ms));
                 Duration::from_millis(next.saturating_sub(now_ms())).min(tick)
             }
@@ -127,7 +138,10 @@ impl Holder {
         }
     }
 
-    /// Asks for a lease, if the record is as we know it: so a fence that somebody has written is never overlooked.
+    /// Tries to acquire the lease, and returns the delay until the next request.
+    ///
+    /// The write succeeds only if the record is unchanged since it was last read, so the guard cannot
+    /// overwrite a fence that it has not seen. It clears a known fence only when no movable guest is alive.
     async fn acquire(&mut self) -> Duration {
         let folder = self.agent_data_dir.clone();
         let alive = tokio::task::spawn_blocking(move || movable_alive(&folder))
@@ -165,13 +179,15 @@ impl Holder {
         }
     }
 
-    /// Renews the lease of this node's key, and returns it if it has the configured TTL.
+    /// Renews the lease that is attached to this node's lease key, and returns its id if it has the
+    /// configured TTL. Otherwise the guard's current lease, if any, counts as lost.
     async fn resume(&mut self, client: &Client, ttl_s: i64) -> Result<Option<i64>, Error> {
         let held = client.get(guard::lease_key(&self.node)).await?;
         if let Some(held) = held.filter(|held| !is_fence(&held.value)) {
             match client.lease_keep_alive_once(held.lease).await {
                 Ok(renewed_s) if renewed_s == ttl_s => {
-                    // The record is written together with this key.
+                    // The record and the lease key are written in one transaction, so they share this
+                    // revision.
                     self.known = self.known.max(held.mod_revision);
                     return Ok(Some(held.lease));
                 }
@@ -183,7 +199,10 @@ impl Holder {
         Ok(None)
     }
 
-    /// `None`: the record has changed, and `known` and `fenced` now describe it.
+    /// Resumes or requests a lease, then writes the record and the lease key in one transaction.
+    ///
+    /// Returns `None` if the record has changed since it was last read. `known` and `fenced` are then updated
+    /// from the current record.
     async fn try_acquire(&mut self) -> Result<Option<Lease>, Error> {
         let client = self.client(ACQUIRE_LIMIT);
         let ttl_s = i64::try_from(self.shared.times.lease_ms / 1000).unwrap_or(i64::MAX);
@@ -213,12 +232,13 @@ impl Holder {
         self.known = found.map_or(0, |kv| kv.mod_revision);
         self.fenced = found.is_some_and(|kv| is_fence(&kv.value));
         if resumed.is_none() {
-            // No key is attached to the lease; if this fails, it expires.
+            // No key is attached to the new lease. If the revocation fails, the lease simply expires.
             let _ = client.lease_revoke(lease).await;
         }
         Ok(None)
     }
 
+    /// Logs a failed request, stores the error for `GET /status`, and returns the retry delay.
     fn trouble(&self, what: &str, error: &Error) -> Duration {
         let why = chain(error);
         tracing::warn!(node = self.node, error = why, "{what}; retrying");

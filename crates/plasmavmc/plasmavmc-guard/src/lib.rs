@@ -1,23 +1,26 @@
-//! A node's guard: a small process beside the agent that stops the guests which could be started elsewhere when the
-//! node loses its lease, so that the control plane may start them elsewhere.
+//! The guard is a node's fencing agent: a small process that runs beside the node agent. When the node loses
+//! its lease in Chainfire, the guard pauses and then kills the highly available (HA) guests, so that the
+//! control plane can safely restart them on other nodes.
 //!
-//! It does not know what VMs are for, who owns them, or where else they could run; it never starts one. The rule
-//! itself is `plasmavmc_core::fence`; this crate gives it a clock, a lease, and hands.
+//! The guard does not know what VMs are for, who owns them or where else they could run, and it never starts
+//! one. The fencing logic is in `plasmavmc_core::fence`. This crate supplies the clock, the lease and the
+//! signals.
 //!
 //! ```text
-//!   lease (task) ──Held, Gone, Fenced──┐
-//!   rounds (task) ──who has a leader──>│ Guard ──level──> enforcer (thread): SIGSTOP, SIGCONT, SIGKILL by
-//!                                      │                  pid + start time + boot id
-//!                                      └──> DATA/guard.json: what the agent may start, what the next guard counts on
+//!   lease task ───Held, Gone, Fenced──┐
+//!   rounds task ──leader status──────>│ Guard ──level──> enforcer thread: sends SIGSTOP, SIGCONT or SIGKILL
+//!                                     │                  to a process identified by pid, start time and boot id
+//!                                     └──> DATA/guard.json: read by the agent and by a restarted guard
 //! ```
 //!
 //! Entry points: [`Config`], [`run`], `GET /status` on `DATA/control.sock`.
 //!
 //! Invariants:
-//! * Only machines whose record says `movable` are ever touched.
-//! * The enforcer waits for nothing: not for the store, not for a disk that it does not need to read.
-//! * Its end, in whatever way, touches no guest; the next one goes on counting where it stopped. If it was killed and no
-//!   other starts within 10 s, a watchdog resets the machine.
+//! * The guard only signals VMs whose record is marked `movable`.
+//! * The enforcer never waits for Chainfire, and it signals the guests it knows of before it reads from disk.
+//! * Guests are not signalled when the guard exits or crashes; the next guard resumes the same countdown. If
+//!   the guard is killed while HA guests run and no other guard starts within 10 s, the watchdog resets the
+//!   host.
 
 mod clock;
 mod config;
@@ -39,50 +42,34 @@ use hearth_service::tls::{Identity, TlsError};
 pub use config::{Config, GuardConfig};
 use shared::Shared;
 
-/// Why the guard cannot start, or go on.
+/// An error that prevents the guard from starting or continuing.
 #[derive(Debug, thiserror::Error)]
 pub enum GuardError {
-    /// The node's certificate.
     #[error(transparent)]
     Tls(#[from] TlsError),
-    /// The certificate is not this node's.
     #[error("the certificate is `{found}`; this is the guard of node `{node}` and needs `node/{node}`")]
-    WrongIdentity {
-        /// Identity of the certificate.
-        found: String,
-        /// Name in the configuration.
-        node: String,
-    },
-    /// The fence timeout is out of range.
+    WrongIdentity { found: String, node: String },
     #[error("`fence_timeout_s` is {0}; it must be between 20 and 600")]
     FenceTimeout(u64),
-    /// The data folder.
     #[error("cannot use the data directory `{path}`")]
-    DataDir {
-        /// The folder.
-        path: PathBuf,
-        /// Why not.
-        source: std::io::Error,
-    },
-    /// Another guard uses the data folder.
+    DataDir { path: PathBuf, source: std::io::Error },
     #[error("another guard uses the data directory `{0}`; stop it first")]
     Locked(PathBuf),
-    /// Chainfire's addresses.
     #[error(transparent)]
     Chainfire(#[from] chainfire_client::Error),
-    /// The thread that stops guests.
     #[error("cannot start the thread that stops guests")]
     Thread(#[source] std::io::Error),
-    /// It ended.
     #[error("the thread that stops guests exited")]
     EnforcerEnded,
 }
 
-/// Runs the guard until `tasks` are asked to stop. Guests run on, and so does the lease until it runs out: a guard
-/// that is only restarted is not seen to be gone.
+/// Runs the guard until `tasks` is stopped.
+///
+/// On shutdown, guests keep running and the lease is left to expire, so the control plane does not notice a
+/// quick restart of the guard.
 ///
 /// # Errors
-/// [`GuardError`] when it cannot start; later failures end the group through `tasks`.
+/// Returns an error if startup fails. Later failures stop the task group through `tasks`.
 pub fn run(config: Config, tasks: Tasks) -> RoleFuture<GuardError> {
     Box::pin(async move {
         let identity = Identity::load(&config.tls)?;
@@ -149,7 +136,7 @@ pub fn run(config: Config, tasks: Tasks) -> RoleFuture<GuardError> {
     })
 }
 
-/// One guard per node: two would each hold the lease for the other.
+/// Takes an exclusive lock on the data directory. Two guards on one node would keep each other's lease alive.
 fn lock(data_dir: &Path) -> Result<nix::fcntl::Flock<fs::File>, GuardError> {
     let path = data_dir.join("guard.lock");
     let file = fs::File::options()

@@ -1,7 +1,10 @@
-//! Rounds of questions to every member of the store: has it no quorum, or are we cut off?
+//! Polls every Chainfire member for its leader when lease renewals fail. The responses tell a cluster without
+//! quorum, in which guests may keep running, from a partition of this node. One poll of all members is a
+//! *round*.
 //!
-//! Who the members are is the store's word, never the configuration's: that of a cluster's first machine names one member, and
-//! this one alone has no leader just when the machine is cut off.
+//! The member list always comes from Chainfire, never from the configuration. The configuration of a
+//! cluster's first host lists only that host's own member, which has no leader when the host is partitioned.
+//! That would look like a loss of quorum.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -17,26 +20,28 @@ use plasmavmc_core::fence::{Said, TIMES};
 use crate::clock::now_ms;
 use crate::shared::Shared;
 
-/// Without a renewal for so long, the members are asked.
+/// Time without a lease renewal after which polling starts.
 const ASK_AFTER_MS: u64 = 2_500;
-/// Longest time of a round.
 const ROUND: Duration = Duration::from_millis(400);
 const PAUSE: Duration = Duration::from_millis(200);
 
-/// Keeps the list of members as fresh as the lease; never ends.
+/// Refreshes the member list as often as the lease is renewed. Never returns.
 pub(crate) async fn follow_members(chainfire: Client, shared: Arc<Shared>) {
     let period = Duration::from_millis(TIMES.renew_ms);
     loop {
         match chainfire.with_deadline(period).member_list().await {
             Ok(listed) => shared.note_members(members(&listed)),
-            // The lease says it louder.
+            // Debug level is enough, because the lease task warns when Chainfire is unreachable.
             Err(error) => tracing::debug!(error = chain(&error), "no list of members"),
         }
         next_tick(period).await;
     }
 }
 
-/// A learner may have a vote by the time of the question, so it is counted; but what it says proves nothing.
+/// Returns the cluster size and the addresses to poll.
+///
+/// A learner counts towards the size, because it may have been promoted by the time of a round. It is not
+/// polled, because its response proves nothing about the quorum.
 fn members(listed: &[Member]) -> Members {
     let voters = listed.iter().filter(|member| !member.is_learner);
     let addresses: BTreeSet<&str> = voters.filter_map(Member::client_address).collect();
@@ -46,7 +51,7 @@ fn members(listed: &[Member]) -> Members {
     }
 }
 
-/// Asks as long as there is no renewal; never ends. While the members are not known, nothing is proved.
+/// Runs rounds while renewals are overdue. Never returns. No round can run until the member list is known.
 pub(crate) async fn ask(identity: Identity, shared: Arc<Shared>) {
     let mut known = Members::default();
     let mut chainfire = None;
@@ -63,19 +68,23 @@ pub(crate) async fn ask(identity: Identity, shared: Arc<Shared>) {
                 let answers = chainfire.ask_leaders(ROUND).await;
                 let mut said: Vec<Said> = answers.into_iter().map(said).collect();
                 said.resize(known.count, Said::Nothing);
-                tracing::debug!(?said, "asked the members for their leaders");
+                tracing::debug!(said = ?said, "asked the members for their leaders");
                 shared.hear_round(began_ms, &said);
             }
         }
         let until_due_ms = without_renewal_ms.map_or(0, |ms| ASK_AFTER_MS.saturating_sub(ms));
-        // A renewal moves the deadline, so it never expires while all is well.
+        // Each renewal ends this wait and moves the deadline, so the timeout never fires while the lease is
+        // healthy.
         let pause = PAUSE.max(Duration::from_millis(until_due_ms));
         let _elapsed = tokio::time::timeout(pause, shared.renewed.notified()).await;
     }
 }
 
-/// Rounds only keep highly available guests running, and they load a store that is already in trouble. So a node without such
-/// guests stops asking, but not before every guest that was started under the last renewal has been seen.
+/// Returns whether a round should run now.
+///
+/// Rounds only serve to keep HA guests running, and they add load to a cluster that is already degraded. A
+/// node without HA guests therefore stops polling, but only once the enforcer has had time to find any guest
+/// that was started under the last renewal.
 fn is_round_due(without_renewal_ms: Option<u64>, has_guests: bool) -> bool {
     match without_renewal_ms {
         Some(ms) => ms > ASK_AFTER_MS && (has_guests || ms <= TIMES.pause_ms),

@@ -1,4 +1,5 @@
-//! What the guard's tasks and its enforcer share, and the file in which it is left for the agent and for the next guard.
+//! State shared by the guard's tasks and the enforcer thread, and the task that writes it to the state file.
+//! The agent reads that file before it starts an HA guest, and a restarted guard resumes from it.
 
 use std::fs::File;
 use std::io::{self, Write};
@@ -15,35 +16,37 @@ use tokio::sync::Notify;
 use crate::clock::now_ms;
 use crate::watchdog::Watchdog;
 
-/// Pause before a failed write of the file is repeated.
+/// Delay before a failed write of the state file is retried.
 const WRITE_RETRY: Duration = Duration::from_millis(100);
 
 #[derive(Debug)]
 struct Inner {
     guard: Guard,
-    /// Guests that stand still because of us.
+    /// Guests that the guard has paused.
     still: Vec<ProcessIdentity>,
     movable: usize,
+    /// The level that the enforcer applied last.
     level: Level,
     killed: u64,
     trouble: String,
     members: Members,
 }
 
-/// The state machine behind a lock that is held for no longer than it takes to look.
+/// The fencing state machine and related state. The lock is never held during I/O, so it cannot block the
+/// enforcer.
 #[derive(Debug)]
 pub(crate) struct Shared {
     inner: Mutex<Inner>,
-    /// What the state file holds may have changed.
+    /// Notified when the contents of the state file may have changed.
     changed: Notify,
-    /// The lease was granted or renewed.
+    /// Notified when the lease is granted or renewed.
     pub(crate) renewed: Notify,
     boot_id: String,
     pub(crate) times: Times,
     pub(crate) watchdog: Watchdog,
 }
 
-/// What people are told.
+/// The fencing status that `GET /status` reports.
 #[derive(Debug, Clone, PartialEq, Eq, serde::Serialize)]
 pub(crate) struct Standing {
     pub(crate) level: &'static str,
@@ -53,13 +56,14 @@ pub(crate) struct Standing {
     pub(crate) movable_guests: usize,
     pub(crate) guests_still: usize,
     pub(crate) guests_killed: u64,
-    /// Why there is no lease; empty when there is one.
+    /// Why the lease is not held. Empty while it is.
     pub(crate) trouble: String,
     pub(crate) watchdog: String,
 }
 
 impl Shared {
-    /// Goes on where an earlier guard of this boot has stopped.
+    /// Resumes from the state file if a previous guard wrote it during this boot, and starts afresh
+    /// otherwise.
     pub(crate) fn open(data_dir: &Path, times: Times, watchdog: Watchdog) -> Self {
         let boot_id = host_boot_id();
         let earlier = guard::read_state(data_dir).filter(|state| state.boot_id == boot_id);
@@ -124,24 +128,25 @@ impl Shared {
         self.lock().guard.may_acquire(fenced, movable_alive)
     }
 
-    /// Time since the last renewal; what rounds have proved does not count.
+    /// Returns the time since the last lease renewal was sent, ignoring proofs from rounds. `None` if this
+    /// process holds no lease.
     pub(crate) fn without_renewal_ms(&self) -> Option<u64> {
         let renewed_ms = self.lock().guard.renewed_ms()?;
         Some(now_ms().saturating_sub(renewed_ms))
     }
 
-    /// Whether the enforcer has seen highly available guests.
+    /// Returns whether the enforcer found any HA guests.
     pub(crate) fn has_guests(&self) -> bool {
         self.lock().movable > 0
     }
 
-    /// What movable guests may do, and which of them stand still because of us.
+    /// Returns the current fencing level and the guests that the guard has paused.
     pub(crate) fn level(&self) -> (Level, Vec<ProcessIdentity>) {
         let inner = self.lock();
         (inner.guard.level(now_ms()), inner.still.clone())
     }
 
-    /// What the enforcer has done.
+    /// Stores the results of one enforcer tick.
     pub(crate) fn note(&self, level: Level, still: Vec<ProcessIdentity>, movable: usize, killed: u64) {
         let mut inner = self.lock();
         if inner.still != still {
@@ -201,7 +206,10 @@ impl Shared {
     }
 }
 
-/// Keeps the file as it should be. A failure is said and tried again: the agent then starts nothing movable.
+/// Rewrites the state file whenever the state changes. Never returns.
+///
+/// A failed write is logged once and retried. Until it succeeds, the agent sees no fresh renewal and starts
+/// no movable guest.
 pub(crate) async fn keep_file(shared: Arc<Shared>, data_dir: PathBuf) {
     let mut written = GuardState::default();
     let mut failing = false;
@@ -231,13 +239,15 @@ pub(crate) async fn keep_file(shared: Arc<Shared>, data_dir: PathBuf) {
     }
 }
 
-/// Atomic unless the disk is full. Not synced, because the state is void after a reboot.
+/// Replaces the state file, atomically unless the disk is full. The file is not synced, because its contents
+/// are invalid after a reboot.
 fn replace(folder: &Path, state: &GuardState) -> io::Result<()> {
     let part = folder.join(format!("{}.part", guard::STATE_FILE));
     let path = folder.join(guard::STATE_FILE);
     let bytes = serde_json::to_vec(state).map_err(io::Error::other)?;
     match std::fs::write(&part, &bytes).and_then(|()| durable::rename_volatile(&part, &path)) {
-        // With an outdated file, the next guard would kill the HA guests at once.
+        // Fall back to an in-place write: a restarted guard that read an outdated file would kill the HA
+        // guests at once.
         Err(error)
             if matches!(
                 error.kind(),
@@ -250,7 +260,7 @@ fn replace(folder: &Path, state: &GuardState) -> io::Result<()> {
     }
 }
 
-/// Replaces a file's JSON with one write into the block that it already has.
+/// Overwrites a JSON file with a single write into its existing block. Shorter JSON is padded with spaces.
 fn overwrite(path: &Path, mut json: Vec<u8>) -> io::Result<()> {
     let mut file = File::options().write(true).open(path)?;
     let length = usize::try_from(file.metadata()?.len()).map_err(io::Error::other)?;

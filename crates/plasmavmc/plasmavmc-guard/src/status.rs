@@ -1,4 +1,4 @@
-//! `DATA/control.sock`: `GET /status`, for the operator of the machine.
+//! Serves `GET /status` on the Unix socket `DATA/control.sock`, for the host's operator.
 
 use std::fs::{self, File};
 use std::io;
@@ -32,14 +32,15 @@ struct Answer {
     standing: Standing,
 }
 
-/// Binds the socket anew; a leftover of an earlier run is replaced.
+/// Binds the control socket, replacing one that a previous run left behind.
 pub(crate) fn bind(data_dir: &Path) -> io::Result<UnixListener> {
     let path = data_dir.join(SOCKET);
     match fs::remove_file(&path) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
         _ => {}
     }
-    // A socket's path has at most 107 bytes; through the folder's handle any folder will do.
+    // A socket path is limited to 107 bytes. Binding through the directory's descriptor works for a path of
+    // any length.
     let folder = File::open(data_dir)?;
     let listener = UnixListener::bind(format!("/proc/self/fd/{}/{SOCKET}", folder.as_raw_fd()))?;
     fs::set_permissions(&path, fs::Permissions::from_mode(0o600))?;

@@ -6,10 +6,11 @@ use std::os::fd::AsRawFd;
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-/// With every fence timeout, guests are paused at least 12 s before they restart elsewhere, so the reset comes first.
+/// The watchdog timeout. For every fence timeout, guests are paused at least 12 s before they restart
+/// elsewhere, so the reset happens first.
 const TIMEOUT_S: i32 = 10;
 
-/// Armed only while there are guests to fence.
+/// The watchdog device. It is armed only while there are guests to fence.
 #[derive(Debug)]
 pub(crate) struct Watchdog(Mutex<State>);
 
@@ -17,11 +18,11 @@ pub(crate) struct Watchdog(Mutex<State>);
 enum State {
     Idle(PathBuf),
     Armed(PathBuf, File),
-    /// With the reason.
+    /// The watchdog is disabled, for the given reason.
     Unused(String),
 }
 
-/// `WDIOC_SETTIMEOUT` of `linux/watchdog.h`. Returns the timeout that the device has chosen.
+/// Calls `WDIOC_SETTIMEOUT` from `linux/watchdog.h`, and returns the timeout that the device actually set.
 #[expect(unsafe_code, reason = "the watchdog interface is an ioctl")]
 fn set_timeout(device: &File, mut seconds: i32) -> io::Result<i32> {
     nix::ioctl_readwrite!(wdioc_settimeout, b'W', 6, i32);
@@ -30,27 +31,30 @@ fn set_timeout(device: &File, mut seconds: i32) -> io::Result<i32> {
     Ok(seconds)
 }
 
+/// Opens the device, which starts its timer, and sets the timeout. Fails if the device needs a longer
+/// timeout.
 fn arm(path: &Path) -> io::Result<File> {
     let device = File::options().write(true).open(path)?;
     let timeout = set_timeout(&device, TIMEOUT_S);
     if timeout.as_ref().is_ok_and(|seconds| *seconds <= TIMEOUT_S) {
         return Ok(device);
     }
-    // Nothing is written to a file that is not a watchdog.
+    // `ENOTTY` means that the file is not a watchdog, so nothing must be written to it.
     if timeout.err().and_then(|error| error.raw_os_error()) != Some(nix::libc::ENOTTY) {
         disarm(device);
     }
     Err(io::Error::other(format!("it has no timeout of {TIMEOUT_S} s")))
 }
 
-/// Closing the device stops it only after this "magic" character.
+/// Stops and closes the device. Without the magic character `V`, it would keep running after the close.
 fn disarm(mut device: File) {
     if let Err(error) = device.write_all(b"V") {
         tracing::error!(%error, "cannot disarm the watchdog; it will reset the machine");
     }
 }
 
-/// Arms and disarms the device. That also stops one that a killed guard has left armed.
+/// Checks that the device is usable by arming and disarming it. This also stops a timer that a killed guard
+/// left running.
 fn probe(path: &Path) -> io::Result<()> {
     let name = path
         .canonicalize()?
@@ -73,7 +77,7 @@ fn unusable(path: &Path, error: &io::Error) -> State {
 }
 
 impl Watchdog {
-    /// Tries the device. An empty path means none.
+    /// Probes the device at `path`. An empty path disables the watchdog.
     pub(crate) fn open(path: &Path) -> Self {
         Self(Mutex::new(if path.as_os_str().is_empty() {
             State::Unused("not configured".to_owned())
@@ -116,7 +120,7 @@ impl Watchdog {
         }
     }
 
-    /// `armed`, `idle`, or why it is not used.
+    /// Returns `armed`, `idle`, or `off` with the reason.
     pub(crate) fn status(&self) -> String {
         match &*self.lock() {
             State::Idle(_) => "idle".to_owned(),
@@ -160,6 +164,7 @@ mod tests {
         assert!(after.contains("softdog: Initiating system reboot"), "{console}");
     }
 
+    /// Runs inside the test VM. Only the last step, which stops feeding an armed watchdog, may cause a reset.
     fn fed_disarmed_closed_and_hung() {
         let device = Path::new("/dev/watchdog");
         let past_timeout = Duration::from_secs(12);
@@ -175,7 +180,7 @@ mod tests {
         watchdog.close();
         watchdog.tick(true);
         sleep(past_timeout);
-        // A guard is killed, and the next one finds no guests.
+        // Simulate a guard that is killed while armed, followed by one that finds no guests.
         Watchdog::open(device).tick(true);
         let watchdog = Watchdog::open(device);
         sleep(past_timeout);

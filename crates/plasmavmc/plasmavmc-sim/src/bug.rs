@@ -1,46 +1,47 @@
-//! Bugs to plant, each in the shell around a state machine: what it is told, or what is made of its answer.
+//! Bugs that can be injected to show that the simulation's checks detect them. Each changes the inputs of a
+//! state machine or the handling of its output, never the state machine itself.
 
-/// A planted bug.
+/// A bug to inject.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Bug {
-    /// The guard counts from the answer to a renewal, not from its sending.
+    /// The guard measures its deadlines from the response to a renewal instead of from the request.
     CountsFromAnswer,
-    /// One member without a leader is taken for a majority.
+    /// A single leaderless member counts as a majority.
     OneMemberIsEnough,
-    /// Members that have only just lost their leader are taken for those that have had none for long.
+    /// A member that has just lost its leader counts as having had none for a long time.
     AnyAbsenceIsEnough,
-    /// A member that does not answer is taken for one whose machine refuses.
+    /// A member that does not respond counts as refusing connections.
     SilenceIsRefusal,
-    /// A store without quorum is taken for a partition.
+    /// The guard never polls the members, so it treats a loss of quorum as a partition.
     QuorumLossIsPartition,
-    /// Once the store has had no leader, the guard does not count any more.
+    /// The guard's countdown stops once Chainfire has had no leader.
     StopsCounting,
-    /// The guard's clock stands while the guard is stopped.
+    /// The guard's clock does not advance while the guard is stopped.
     ClockStands,
-    /// Movable guests are only paused.
+    /// Movable guests are paused but never killed.
     NeverKills,
-    /// A guard that was started again begins to count anew.
+    /// A restarted guard restarts its countdown.
     ForgetsAtRestart,
     /// Guests on local disks are killed too.
     KillsLocal,
-    /// The control plane looks at the margin only, not at how long the store has been steady.
+    /// The control plane waits only for the margin, not for Chainfire to be stable.
     Unsteady,
     /// Guests on local disks are moved.
     MovesLocal,
-    /// The epoch is not raised.
+    /// A move does not raise the epoch.
     SameEpoch,
-    /// The opener does not look at the lock.
+    /// A node opens a disk without checking its lock.
     OpensWithoutLock,
     /// The agent starts movable guests whether or not the lease is held.
     StartsWithoutLease,
-    /// The agent starts what it was told to start before the lease was lost.
+    /// The agent starts a guest on an assignment that it received before the lease was lost.
     StartsUntold,
-    /// A guard with a longer fence timeout asks for the default lease.
+    /// A guard with a longer fence timeout requests a lease with the default TTL.
     KeepsDefaultLease,
 }
 
 impl Bug {
-    /// All of them, each with the number of seeds within which it must be found.
+    /// Every bug, with the number of seeds within which it must be detected.
     pub const ALL: [(Bug, u64); 17] = [
         (Bug::CountsFromAnswer, 400),
         (Bug::OneMemberIsEnough, 400),
@@ -61,7 +62,7 @@ impl Bug {
         (Bug::KeepsDefaultLease, 100),
     ];
 
-    /// Its name on the command line.
+    /// Returns the bug's name on the command line.
     #[must_use]
     pub const fn name(self) -> &'static str {
         match self {

@@ -1,42 +1,47 @@
-//! The judge: looks at the world as it is, not at what anybody believes.
+//! The simulation's safety and liveness checks. They inspect the true state, not what any component believes.
+//!
+//! Checks that depend on timing skip guests whose agent was stopped in the middle of starting them, because
+//! the guard cannot bound that delay.
 
 use crate::nemesis::{Kind, Scenario};
 use crate::node::Start;
 use crate::store::MEMBERS;
 use crate::world::{Guest, NODES, VMS, World};
 
-/// A guard that has run for so long, uninterrupted, answers for what it does.
+/// A guard must have run this long without interruption before pausing or killing a guest counts against it.
 const SOUND_MS: u64 = 7_000;
-/// For so long everything was well between a node and the store, so that a touched guest was touched for nothing.
+/// If a node and Chainfire have been healthy and connected for this long, no guest may be paused or killed.
 const WELL_MS: u64 = 7_000;
-/// The store had no quorum for so long, and the members said so.
+/// If the members have reported a loss of quorum for this long, the guard must have recognised it.
 const QUORUMLESS_MS: u64 = 5_500;
-/// At the beginning of that, the last renewal was at most so old.
+/// That check applies only if the last renewal was at most this old when the quorum was lost.
 const FRESH_MS: u64 = 2_500;
-/// Without a renewal for so long, under a store that serves, no movable guest lives.
+/// After this long without a renewal while Chainfire is serving, all movable guests must be dead.
 const DEAD_BY_MS: u64 = 13_000;
-/// A guard that has run for so long has acted.
+/// A guard that has run for this long has had time to enforce its level.
 const ACTED_MS: u64 = 2_500;
-/// A start that was not interrupted follows a renewal by so much at most.
+/// Maximum time from the last renewal to an uninterrupted start of a guest.
 const START_BY_MS: u64 = 9_000;
-/// A guest is back so long after the end of the lease.
+/// Maximum time from the expiry of a lease until the node's guests run elsewhere.
 const BACK_BY_MS: u64 = 30_000;
 
+/// The history that the checks need in addition to the current state.
 #[derive(Debug, Default)]
 pub(crate) struct Judge {
-    /// Since when a node and the store are well together.
+    /// Since when each node has been connected to a fully healthy Chainfire.
     well: [Option<u64>; NODES],
-    /// Since when nothing stands between a node and any member, and nothing is slow.
+    /// Since when each node has had working links to all members, with no slow messages.
     linked: [Option<u64>; NODES],
-    /// Since when the store has had no leader, and a majority of its members could tell the node.
+    /// Since when Chainfire has had no leader while a majority of members could report that to the node.
     quorumless: [Option<u64>; NODES],
     serving: Option<u64>,
-    /// Which members acted in the last step: refusals and silences are counted from their changes.
+    /// Which members were running in the last step. A change restarts the quorum loss timer.
     acted: [bool; MEMBERS],
-    /// Highest epoch in which each disk was opened, and by whom.
+    /// For each disk, the highest epoch in which it was opened and the node that opened it.
     opened: [Option<(u64, usize)>; VMS],
 }
 
+/// Keeps `slot` at the time since which `condition` has been continuously true.
 fn since(slot: &mut Option<u64>, holds: bool, now: u64) {
     if holds {
         slot.get_or_insert(now);
@@ -45,6 +50,7 @@ fn since(slot: &mut Option<u64>, holds: bool, now: u64) {
     }
 }
 
+/// Updates the history, and runs the checks that apply after every step.
 pub(crate) fn each_step(world: &mut World) -> Result<(), String> {
     let now = world.now;
     let serves = world.store.serves();
@@ -58,7 +64,8 @@ pub(crate) fn each_step(world: &mut World) -> Result<(), String> {
         let linked = links.iter().all(|link| *link) && !slow;
         let acting = (0..MEMBERS).filter(|m| world.store.members[*m].acts(now));
         let all = acting.clone().count() == MEMBERS && leaderless.iter().all(|without| !without);
-        // Who neither acts nor is down keeps silent; who is down refuses.
+        // A running member reports that it has no leader, and a member that is down refuses connections. A
+        // stopped member stays silent, so it does not count.
         let telling = (0..MEMBERS)
             .filter(|m| leaderless[*m] && (world.store.members[*m].acts(now) || !world.store.members[*m].up));
         let told = acting.count() > 0 && telling.count() * 2 > MEMBERS;
@@ -75,11 +82,12 @@ pub(crate) fn each_step(world: &mut World) -> Result<(), String> {
     partition(world)
 }
 
+/// Converts a duration on a clock that is 5 % slow to true time.
 const fn on_slowest_clock(ms: u64) -> u64 {
     ms * 1000 / 950
 }
 
-/// A guard that runs has killed in time.
+/// Checks that a running guard has killed its movable guests by the deadline.
 fn deadline(world: &World, node: usize) -> Result<(), String> {
     let now = world.now;
     let long = |since: Option<u64>, ms| since.is_some_and(|since| now - since >= ms);
@@ -103,7 +111,7 @@ fn movable(world: &World, node: usize) -> impl Iterator<Item = &Guest> {
         .filter(move |guest| guest.node == node && world.store.vms[guest.vm].shared)
 }
 
-/// The guard stops or kills a guest.
+/// Checks that the guard was right to pause or kill a guest. `action` is `"paused"` or `"killed"`.
 pub(crate) fn touched(world: &World, at: usize, what: &str) -> Result<(), String> {
     let guest = &world.guests[at];
     let node = guest.node;
@@ -121,7 +129,7 @@ pub(crate) fn touched(world: &World, at: usize, what: &str) -> Result<(), String
     let judge = &world.judge;
     if judge.well[node].is_some_and(|since| now - since >= WELL_MS) {
         return Err(format!(
-            "{guest:?} was {what} although its node and the store were well together"
+            "{guest:?} was {what} although its node and the store were healthy and connected"
         ));
     }
     if let Some(begin) = judge.quorumless[node]
@@ -132,12 +140,13 @@ pub(crate) fn touched(world: &World, at: usize, what: &str) -> Result<(), String
         return Err(format!("{guest:?} was {what} because the store had no quorum"));
     }
     if world.scenario.kind == Kind::QuorumLoss && what == "killed" {
-        return Err(format!("{guest:?} was killed although only the store was ill"));
+        return Err(format!("{guest:?} was killed although only the store had failed"));
     }
     Ok(())
 }
 
-/// A fence was committed.
+/// Checks that no movable guest is alive when a fence is committed. This is required if the guard has been
+/// running for long enough, and always if the storage has no locks.
 pub(crate) fn fenced(world: &World, node: usize) -> Result<(), String> {
     let now = world.now;
     let bare = world.scenario.kind == Kind::Bare;
@@ -150,7 +159,7 @@ pub(crate) fn fenced(world: &World, node: usize) -> Result<(), String> {
     }
 }
 
-/// A guard has taken the fence away.
+/// Checks that no movable guest is alive when a guard clears its fence.
 pub(crate) fn unfenced(world: &World, node: usize) -> Result<(), String> {
     match movable(world, node).find(|guest| !guest.blind) {
         Some(guest) => Err(format!("node {node} took its fence away while {guest:?} lived")),
@@ -158,7 +167,7 @@ pub(crate) fn unfenced(world: &World, node: usize) -> Result<(), String> {
     }
 }
 
-/// A guest was given to another node.
+/// Checks that a VM that was moved has a shared disk and a higher epoch, and that its old node is fenced.
 pub(crate) fn moved(world: &World, vm: usize, from: usize, epoch_before: u64) -> Result<(), String> {
     let record = &world.store.vms[vm];
     if !record.shared {
@@ -175,7 +184,7 @@ pub(crate) fn moved(world: &World, vm: usize, from: usize, epoch_before: u64) ->
     Ok(())
 }
 
-/// A process opens a disk.
+/// Checks that starting a guest is safe, and adds the guest to the simulation.
 pub(crate) fn started(world: &mut World, node: usize, vm: usize, start: Start) -> Result<(), String> {
     let guest = Guest {
         vm,
@@ -212,7 +221,8 @@ pub(crate) fn started(world: &mut World, node: usize, vm: usize, start: Start) -
     Ok(())
 }
 
-/// In the scenario of one partition: guests are back in time, and what is on local disks has not noticed.
+/// In the partition scenario, checks that movable guests fail over in time and that guests on local disks
+/// keep running.
 fn partition(world: &World) -> Result<(), String> {
     let now = world.now;
     let victim = world.scenario.victim;
@@ -243,7 +253,7 @@ fn partition(world: &World) -> Result<(), String> {
     Ok(())
 }
 
-/// Long after everything was healed: each guest runs once, where it belongs.
+/// Checks, long after all faults have healed, that each VM runs exactly once, on its assigned node.
 pub(crate) fn at_the_end(world: &World) -> Result<(), String> {
     for (vm, record) in world.store.vms.iter().enumerate() {
         let copies: Vec<_> = world.guests.iter().filter(|guest| guest.vm == vm).collect();

@@ -1,4 +1,5 @@
-//! A control plane: campaigns, looks, fences, moves.
+//! A simulated control plane. It campaigns for leadership, observes the guards' leases, fences nodes and
+//! moves their VMs.
 
 use plasmavmc_core::Desired;
 use plasmavmc_core::fence::{
@@ -20,12 +21,14 @@ pub(crate) struct Control {
     pub(crate) restart_at: u64,
     pub(crate) stopped_until: u64,
     pub(crate) links: [bool; MEMBERS],
+    /// Incremented when the process is killed, so that responses to the old process are ignored.
     life: u64,
+    /// The election token, while this control plane believes that it is the leader.
     token: Option<i64>,
     nodes: Vec<TakeOver>,
     next_look: u64,
     next_campaign: u64,
-    /// Parts of a thousand by which its clock is fast.
+    /// The clock runs at `(950 + drift) / 1000` of true time.
     drift: u64,
 }
 
@@ -49,7 +52,7 @@ impl Control {
         self.up && now >= self.stopped_until
     }
 
-    /// Its clock: 5 % slow to 5 % fast.
+    /// Returns the time on this control plane's clock, which is between 5 % slow and 5 % fast.
     const fn clock(&self, now: u64) -> u64 {
         now * (950 + self.drift) / 1000
     }
@@ -72,6 +75,7 @@ fn times(world: &World) -> Times {
     times
 }
 
+/// Runs one simulation step of a control plane.
 pub(crate) fn act(world: &mut World, index: usize) {
     let now = world.now;
     let times = times(world);
@@ -108,6 +112,7 @@ pub(crate) fn act(world: &mut World, index: usize) {
     }
 }
 
+/// Handles a response from Chainfire.
 pub(crate) fn answered(world: &mut World, index: usize, life: u64, sent: u64, body: Body) {
     let times = times(world);
     let control = &mut world.controls[index];
@@ -115,7 +120,7 @@ pub(crate) fn answered(world: &mut World, index: usize, life: u64, sent: u64, bo
         return;
     }
     match body {
-        // What was seen in another term of the election was seen by somebody else.
+        // Observations from another election term must not count, so start afresh.
         Body::Elected(token) if control.token != token => {
             control.nodes = vec![TakeOver::new(times); NODES];
             control.token = token;
@@ -125,6 +130,7 @@ pub(crate) fn answered(world: &mut World, index: usize, life: u64, sent: u64, bo
     }
 }
 
+/// Updates each node's fencing state, then requests the fences and moves that have become possible.
 fn looked(world: &mut World, index: usize, asked_ms: u64, seen: &Seen) {
     let control = &mut world.controls[index];
     let now_ms = control.clock(world.now);
@@ -191,7 +197,8 @@ fn looked(world: &mut World, index: usize, asked_ms: u64, seen: &Seen) {
     }
 }
 
-/// The transaction that gives a guest to another node.
+/// Applies the transaction that moves a VM to another node. It commits only if the VM's record is unchanged,
+/// the old node's fence is still in place, and the sender is still the leader.
 pub(crate) fn moved(
     world: &mut World,
     vm: usize,

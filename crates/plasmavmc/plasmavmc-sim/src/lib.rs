@@ -1,28 +1,30 @@
-//! Simulates the rule of fencing from one seed: for development only, nothing that ships links it.
+//! Deterministic simulation of fencing. It is a development tool, and no shipped binary links it.
 //!
-//! # What it is
-//! The state machines of `plasmavmc_core::fence` on nodes with guards, agents, guests and clocks of their own, under
-//! two control planes and three members of the store, while links break, messages wait, processes are stopped and
-//! killed, nodes freeze and boot again, and the store loses its quorum.
+//! The state machines of `plasmavmc_core::fence` run on simulated nodes, each with a guard, an agent, guests
+//! and a drifting clock. Two control planes and three Chainfire members complete the cluster. The simulation
+//! breaks links, delays messages, stops and kills processes, freezes and reboots nodes, and takes away
+//! Chainfire's quorum.
 //!
-//! # What it deliberately does not know
-//! Raft: the store is a model of what a client sees of one (leaders need a majority, forget their followers after two
-//! election time-outs, may be without contact for one). The real members are simulated in `chainfire-sim`. Leases run
-//! out as early as Chainfire may let them: time counted by one leader is not given back by the next.
+//! # What it does not model
+//! It does not run Raft; `chainfire-sim` simulates real members. Chainfire is modelled as a client sees it: a
+//! leader needs a majority, forgets its followers after two election timeouts, and may be out of contact for
+//! one. Leases expire as early as Chainfire allows, so a new leader does not give back time that the previous
+//! one has counted.
 //!
 //! # Entry points
-//! [`run`], [`run_many`], [`find_bug`]; `cargo xtask sim fence`.
+//! [`run`], [`run_many`] and [`find_bug`], or `cargo xtask sim fence`.
 //!
 //! # Invariants
-//! 1. One seed, one run.
-//! 2. What judges (`check`) looks at the world as it is, never at what a state machine believes.
-//! 3. Every judgement is tested by a planted bug ([`Bug`]).
+//! 1. The same seed always gives the same run.
+//! 2. The checks in `check` inspect the true state of the simulation, never what a state machine believes.
+//! 3. Every check is itself tested by an injected bug ([`Bug`]).
 //!
 //! ```text
-//!   guard ──renew, acquire, rounds──> members, leader <──look, fence, move── control planes
-//!     │ stop, go on, kill                 │ assignments (through a control plane)
+//!   guard ──renew, acquire, poll──> Chainfire members <──observe, fence, move── control planes
+//!     │ pause, resume, kill               │ assignments (through a control plane)
 //!     v                                   v
-//!   guests <──start: gate, lock, note── agent                      check: openers, epochs, causes, deadlines
+//!   guests <──start: check the lease,── agent
+//!             lock and owner record
 //! ```
 
 mod bug;
@@ -38,10 +40,10 @@ use testkit::sim::{self, Options, Report, Summary};
 pub use bug::Bug;
 use world::World;
 
-/// Members, as far as the options of the other simulations want to know.
+/// The number of Chainfire members, for the report format that all simulations share.
 const MEMBERS: u64 = store::MEMBERS as u64;
 
-/// Kinds of events that a whole run must contain.
+/// The kinds of events that a full set of runs must contain.
 pub const KINDS: &[&str] = &[
     "LeaseExpired",
     "LeaseRenewed",
@@ -95,10 +97,10 @@ pub fn run(seed: u64, bug: Option<Bug>) -> Report {
     }
 }
 
-/// Runs the `seeds` in a row from `first` on; see [`sim::run_many`].
+/// Runs `seeds` consecutive seeds, starting at `first`. See [`sim::run_many`].
 ///
 /// # Errors
-/// What was found, and the command that repeats it.
+/// Returns the violation and the command that reproduces it.
 pub fn run_many(
     first: u64,
     seeds: u64,
@@ -110,10 +112,10 @@ pub fn run_many(
     sim::run_many(first, seeds, jobs, &run, &repeat, progress)
 }
 
-/// Looks for a planted bug in at most `seeds` seeds.
+/// Injects `bug`, and returns the first of at most `seeds` runs that detects it.
 ///
 /// # Errors
-/// Never: the other simulations' shape.
+/// Never fails. The signature matches that of the other simulations.
 pub fn find_bug(bug: Bug, first: u64, seeds: u64) -> std::io::Result<Option<Report>> {
     sim::find(first, seeds, |seed| Ok(run(seed, Some(bug))))
 }

@@ -1,4 +1,4 @@
-//! What goes wrong, and when.
+//! Fault injection: chooses which faults occur and when, and heals them again.
 
 use testkit::sim::SimRng;
 
@@ -6,42 +6,46 @@ use crate::node::may_be_stopped;
 use crate::store::MEMBERS;
 use crate::world::{CONTROLS, NODES, World};
 
+/// How long faults are injected.
 const CHAOS_MS: u64 = 150_000;
-/// After everything has been healed: the longest lease, a steady store, a start.
+/// How long the run continues after all faults are healed. This covers the longest lease, the wait for a
+/// stable Chainfire, and a guest's start.
 const HEALED_MS: u64 = 80_000;
 const PARTITION_MS: u64 = 30_000;
 const PARTITION_LASTS_MS: u64 = 70_000;
 const QUORUM_LOST_MS: u64 = 20_000;
-/// Before anything goes wrong, all guests get to run.
+/// Time before the first fault, in which all guests start.
 const CALM_MS: u64 = 8_000;
 
-/// What a run is about.
+/// The class of faults that a run injects.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Kind {
-    /// Everything goes wrong.
+    /// All faults.
     Chaos,
-    /// Everything but that guards are stopped or killed; the storage has no locks, so that the guards alone must do.
+    /// All faults except killing a guard and stopping a guard, an agent or a whole node. The storage has no
+    /// locks, so safety depends on the guards alone.
     Bare,
-    /// One node is cut off from everything, once.
+    /// One node is fully isolated, once.
     Partition,
-    /// The store loses its quorum, again and again; the nodes are well.
+    /// Chainfire repeatedly loses its quorum, while the nodes stay healthy.
     QuorumLoss,
 }
 
-/// The plan of a run.
+/// The fault schedule of one run.
 #[derive(Clone, Debug)]
 pub(crate) struct Scenario {
     pub(crate) kind: Kind,
-    /// The node that [`Kind::Partition`] is about.
+    /// The node that [`Kind::Partition`] isolates.
     pub(crate) victim: usize,
-    /// Whether each start of a guard draws a fence timeout.
+    /// Whether a guard picks a random fence timeout each time it starts.
     pub(crate) varies_timeouts: bool,
     next_ms: u64,
-    /// Things to undo.
+    /// Pending repairs, each with the time at which it is due.
     undo: Vec<(u64, Undo)>,
     flap: Option<Flap>,
 }
 
+/// A repair that ends a fault, by restoring links or restarting a member.
 #[derive(Clone, Copy, Debug)]
 enum Undo {
     Links(usize),
@@ -51,20 +55,21 @@ enum Undo {
     ControlLinks(usize),
 }
 
-/// The members lose each other again and again, and a node reaches them just when they cannot help it.
+/// A fault in which the members repeatedly lose contact with each other, and one node can reach them only
+/// while they cannot serve requests.
 #[derive(Clone, Copy, Debug)]
 struct Flap {
     node: usize,
     until_ms: u64,
     turn_ms: u64,
     apart: bool,
-    /// How long they are apart: from and to.
+    /// The minimum and maximum duration of each partition.
     apart_ms: (u64, u64),
 }
 
-/// Too short for a leader to resign, and for the control plane to notice a gap.
+/// A partition that is too short for the leader to step down, or for the control plane to notice a gap.
 const GLITCH_MS: (u64, u64) = (1_100, 1_250);
-/// Long enough for the members to say that they have no leader.
+/// A partition that is long enough for the members to report that they have no leader.
 const LONG_MS: (u64, u64) = (3_600, 5_000);
 
 impl Scenario {
@@ -93,7 +98,7 @@ impl Scenario {
         CHAOS_MS + HEALED_MS
     }
 
-    /// When the cut of [`Kind::Partition`] ends.
+    /// Returns when the isolation of [`Kind::Partition`] ends.
     pub(crate) const fn partition_ends_ms() -> u64 {
         PARTITION_MS + PARTITION_LASTS_MS
     }
@@ -103,6 +108,7 @@ fn index(rng: &mut SimRng, n: usize) -> usize {
     usize::try_from(rng.below(n as u64)).unwrap_or(0)
 }
 
+/// Runs one simulation step: applies due repairs, and injects the next fault if it is due.
 pub(crate) fn act(world: &mut World) {
     let now = world.now;
     undo(world);
@@ -146,12 +152,12 @@ fn lose_quorum(world: &mut World, lasts: u64) {
     world.note("QuorumLost");
     let until = world.now + lasts;
     match world.rng.below(3) {
-        // Nobody hears anybody.
+        // Cut all links between the members.
         0 => {
             world.store.links = [[false; MEMBERS]; MEMBERS];
             world.scenario.undo.push((until, Undo::MemberLinks));
         }
-        // All but one are gone.
+        // Kill all members but one.
         _ => {
             let left = index(&mut world.rng, MEMBERS);
             for member in (0..MEMBERS).filter(|member| *member != left) {
@@ -261,7 +267,7 @@ fn reboot(world: &mut World, node: usize) {
     world.guests.retain(|guest| guest.node != node);
 }
 
-/// A node reaches one member only, and that one no other.
+/// Puts a node on the minority side of a partition: it reaches only one member, which reaches no other.
 fn wrong_side(world: &mut World, node: usize, member: usize, lasts: u64) {
     world.note("NodeHalfIsolated");
     for other in 0..MEMBERS {
@@ -274,7 +280,8 @@ fn wrong_side(world: &mut World, node: usize, member: usize, lasts: u64) {
     world.scenario.undo.push((until, Undo::MemberLinks));
 }
 
-/// The agent will be stopped between its look at the gate and the opening of the disk, in a node that is cut off then.
+/// Crashes the node's movable guests, and arranges for the agent to be stopped during the restart, between
+/// its lease check and opening the disk. See [`stopped_in_start`].
 fn stop_in_start(world: &mut World, node: usize) {
     world.nodes[node].stop_in_start = true;
     for guest in &mut world.guests {
@@ -284,7 +291,7 @@ fn stop_in_start(world: &mut World, node: usize) {
     }
 }
 
-/// Now.
+/// Stops the agent in the middle of a start and isolates its node, as [`stop_in_start`] has arranged.
 pub(crate) fn stopped_in_start(world: &mut World, node: usize) {
     world.note("AgentStopped");
     world.nodes[node].stop_in_start = false;
@@ -340,7 +347,8 @@ fn undo(world: &mut World) {
         match what {
             Undo::Links(node) => {
                 world.nodes[node].links = [true; MEMBERS];
-                // The guard may be back long before the agent hears of anything.
+                // Sometimes restore the links to the control planes later, so that the guard reconnects long
+                // before the agent.
                 let later = if world.rng.chance(400) {
                     world.rng.between(2_000, 15_000)
                 } else {

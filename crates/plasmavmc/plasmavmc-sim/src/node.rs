@@ -1,4 +1,4 @@
-//! A node: its clock, its guard, its agent.
+//! A simulated node with its clock, guard and agent.
 
 use std::collections::BTreeMap;
 
@@ -11,18 +11,19 @@ use crate::nemesis::{self, Kind};
 use crate::store::MEMBERS;
 use crate::world::{Body, CONTROLS, Party, STEP_MS, World};
 
-/// A guard waits so long for an answer before it asks another member.
+/// How long the guard waits for a response before it tries another member.
 const PATIENCE_MS: u64 = 2_000;
-/// Without a proof for so long, it asks the members for their leaders.
+/// Time without a proof after which the guard polls the members for their leaders.
 const ASK_AFTER_MS: u64 = 2_500;
 const ROUND_MS: u64 = 500;
 const RETRY_MS: u64 = 300;
 const SYNC_MS: u64 = 1_000;
-/// Longest time that a start takes, up to the opening of the disk.
+/// Maximum time from the beginning of a start until the disk is opened.
 const START_MS: u64 = 2_500;
 const KILL_TAKES_MS: u64 = 900;
 const RESTART_PAUSE_MS: u64 = 1_500;
 
+/// One round of polling all members for their leaders.
 #[derive(Debug)]
 struct Round {
     began: u64,
@@ -31,7 +32,7 @@ struct Round {
     ends_at: u64,
 }
 
-/// What survives a guard: the file it keeps in memory of the machine, not of the process.
+/// The guard's state file. It survives a restart of the guard, but not a reboot of the node.
 #[derive(Debug, Default)]
 struct File {
     basis: Option<u64>,
@@ -43,10 +44,11 @@ struct File {
 pub(crate) struct Node {
     pub(crate) up_at: Option<u64>,
     pub(crate) frozen_until: u64,
-    /// Its requests are lost, its questions are not.
+    /// The guard's lease requests are lost, but its leader polls still arrive.
     pub(crate) mute: bool,
     pub(crate) links: [bool; MEMBERS],
     pub(crate) control_links: [bool; CONTROLS],
+    /// The clock runs at `(950 + drift) / 1000` of true time.
     drift: u64,
     booted_at: u64,
     file: File,
@@ -54,26 +56,30 @@ pub(crate) struct Node {
     pub(crate) times: Times,
     guard_restart_at: u64,
     guard_stopped_until: u64,
-    /// Since when the guard runs without having been stopped.
+    /// Since when the guard has run without being stopped.
     pub(crate) sound_since: Option<u64>,
+    /// The time that the guard's clock has missed under [`Bug::ClockStands`].
     stood_ms: u64,
+    /// Incremented when the guard is killed, so that responses to the old process are ignored.
     life: u64,
     known: Option<i64>,
     have: bool,
-    /// When the lease that it has was asked for.
+    /// When the request for the current lease was sent.
     lease_sent: u64,
     fence_seen: bool,
+    /// When the outstanding lease request was sent.
     pending: Option<u64>,
     next_request: u64,
     round: Option<Round>,
-    /// Rounds go on until a renewal.
+    /// Whether the guard is polling the members. Once begun, polling continues until a renewal succeeds.
     asks: bool,
     pub(crate) agent_up: bool,
     pub(crate) agent_restart_at: u64,
     pub(crate) agent_stopped_until: u64,
-    /// The nemesis waits for the next start.
+    /// The nemesis will stop the agent during its next start of a movable guest.
     pub(crate) stop_in_start: bool,
     next_sync: u64,
+    /// The VMs assigned to this node, each with its epoch. This is on disk and survives a reboot.
     journal: BTreeMap<usize, u64>,
     /// When a control plane last assigned each VM.
     assigned: BTreeMap<usize, u64>,
@@ -81,11 +87,12 @@ pub(crate) struct Node {
     tried_at: BTreeMap<usize, u64>,
 }
 
+/// A guest start that is in progress.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Start {
     pub(crate) epoch: u64,
     pub(crate) opens_at: u64,
-    /// The agent was stopped meanwhile: nothing is known about the time between look and act.
+    /// The agent was stopped during the start, so any amount of time may have passed since its lease check.
     pub(crate) interrupted: bool,
 }
 
@@ -131,11 +138,12 @@ impl Node {
         matches!(self.up_at, Some(at) if now >= at)
     }
 
+    /// Returns whether the node is up and not frozen.
     const fn moves(&self, now: u64) -> bool {
         self.is_up(now) && now >= self.frozen_until
     }
 
-    /// The node's own clock: 5 % slow to 5 % fast, from its boot on.
+    /// Returns the time since boot on the node's clock, which is between 5 % slow and 5 % fast.
     pub(crate) const fn clock(&self, now: u64) -> u64 {
         now.saturating_sub(self.booted_at) * (950 + self.drift) / 1000
     }
@@ -176,7 +184,8 @@ impl Node {
         self.assigned.clear();
     }
 
-    /// Power off and on again at `up_at`. The journal is on a disk, the guard's file is not.
+    /// Powers the node off, and on again at `up_at`. The agent's journal survives, but the guard's state file
+    /// does not.
     pub(crate) fn reboot(&mut self, up_at: u64) {
         self.kill_guard(up_at);
         self.kill_agent(up_at);
@@ -188,7 +197,7 @@ impl Node {
         self.tried_at.clear();
     }
 
-    /// Everything runs from now on.
+    /// Ends all faults on this node.
     pub(crate) fn heal(&mut self, now: u64) {
         self.frozen_until = 0;
         self.guard_stopped_until = 0;
@@ -210,6 +219,7 @@ impl Node {
     }
 }
 
+/// Runs one simulation step of a node's guard and agent.
 pub(crate) fn act(world: &mut World, index: usize) -> Result<(), String> {
     let now = world.now;
     let stands = world.has(Bug::ClockStands);
@@ -254,7 +264,7 @@ fn guard_clock(world: &World, index: usize) -> u64 {
     node.clock(world.now).saturating_sub(node.stood_ms)
 }
 
-/// Makes the level true for every movable guest of the node.
+/// Pauses, resumes or kills the node's movable guests to match the fencing level.
 fn enforce(world: &mut World, index: usize) -> Result<(), String> {
     let clock = guard_clock(world, index);
     let mut level = world.nodes[index].level(clock);
@@ -292,12 +302,12 @@ fn enforce(world: &mut World, index: usize) -> Result<(), String> {
     Ok(())
 }
 
-/// Rounds of questions, while there is no proof.
+/// Advances the current round of leader polls, or begins a new one if that is due.
 fn ask_members(world: &mut World, index: usize) {
     let now = world.now;
     let clock = guard_clock(world, index);
     if world.has(Bug::StopsCounting) && !world.store.serves() {
-        // As if the first proof had switched the counting off.
+        // Simulate the bug with a renewal far in the future.
         hear(
             world,
             index,
@@ -311,7 +321,7 @@ fn ask_members(world: &mut World, index: usize) {
         return;
     };
     for member in 0..MEMBERS {
-        // The question arrives in this step, and the answer comes back at once.
+        // The request arrives in this step, and the response returns immediately.
         let due = round.asks_at[member] <= now && round.asks_at[member] + STEP_MS > now;
         if due && world.nodes[index].links[member] {
             round.said[member] = said(world, member);
@@ -351,7 +361,7 @@ fn begin_round(world: &mut World, index: usize) {
     let clock = guard_clock(world, index);
     let guard = world.nodes[index].guard.as_ref();
     let without = guard.and_then(|guard| guard.without_proof_ms(clock));
-    // A proof by rounds alone must not stop the rounds: those who refuse are counted over several.
+    // Keep polling after a proof from a round, because refused connections only count over several rounds.
     let asks = without.is_some_and(|ms| ms > ASK_AFTER_MS) || world.nodes[index].asks;
     let renewed = guard
         .and_then(Guard::renewed_ms)
@@ -396,7 +406,7 @@ fn hear(world: &mut World, index: usize, input: GuardInput) {
     }
 }
 
-/// Renews the lease, or asks for a new one.
+/// Sends a request to renew the lease or to acquire a new one, if one is due.
 fn request(world: &mut World, index: usize) {
     let clock = guard_clock(world, index);
     let alive = movable_alive(world, index);
@@ -442,7 +452,7 @@ fn movable_alive(world: &World, index: usize) -> usize {
     here.filter(|guest| world.store.vms[guest.vm].shared).count()
 }
 
-/// An answer of the store to the guard.
+/// Handles a response from Chainfire to the guard.
 pub(crate) fn answered(world: &mut World, index: usize, life: u64, sent: u64, body: &Body) {
     let clock = guard_clock(world, index);
     let counted_from = if world.has(Bug::CountsFromAnswer) {
@@ -461,7 +471,7 @@ pub(crate) fn answered(world: &mut World, index: usize, life: u64, sent: u64, bo
         Body::Renewed(true) => Some(GuardInput::Held {
             sent_ms: counted_from,
         }),
-        // An old question about a lease that has been replaced since.
+        // Ignore a late response about a lease that has since been lost or replaced.
         Body::Renewed(false) if !node.have || sent <= node.lease_sent => None,
         Body::Renewed(false) => {
             node.have = false;
@@ -523,7 +533,7 @@ fn agent(world: &mut World, index: usize) -> Result<(), String> {
     Ok(())
 }
 
-/// Takes the assignments over from a control plane that reaches the store.
+/// Fetches the node's VM assignments, if the node can reach a control plane that can reach Chainfire.
 fn sync(world: &mut World, index: usize) {
     let now = world.now;
     let reached = (0..CONTROLS).any(|control| {
@@ -547,7 +557,7 @@ fn sync(world: &mut World, index: usize) {
         } else if node.journal.remove(&vm).is_some() {
             node.starting.remove(&vm);
         }
-        // A guest of an earlier incarnation is ended, here and wherever it is.
+        // Stop a guest on this node if its VM has moved away or has a newer epoch.
         for guest in &mut world.guests {
             if guest.vm == vm && guest.node == index && (home != index || guest.epoch < epoch) {
                 guest.dies_at.get_or_insert(now + 100);
@@ -590,17 +600,18 @@ fn begin_starts(world: &mut World, index: usize) {
     }
 }
 
-/// Whether the guard lets movable guests start.
+/// Returns whether the guard's state file allows a movable guest to start. The lease must be fresh, and the
+/// assignment must be newer than the last loss of the lease.
 fn gate(world: &World, index: usize, vm: usize) -> bool {
     let node = &world.nodes[index];
     let clock = node.clock(world.now);
     let held = node.file.start_until.is_some_and(|until| clock < until);
-    let told = node.assigned.get(&vm).copied().zip(node.file.held_since);
-    let told = told.is_some_and(|(assigned, since)| assigned >= since);
+    let assignment_times = node.assigned.get(&vm).copied().zip(node.file.held_since);
+    let told = assignment_times.is_some_and(|(assigned, since)| assigned >= since);
     (held || world.has(Bug::StartsWithoutLease)) && (told || world.has(Bug::StartsUntold))
 }
 
-/// The last step of a start: note, lock, process.
+/// Finishes a start: checks the disk's lock and owner record, and then starts the guest.
 fn open(world: &mut World, index: usize, vm: usize, start: Start) -> Result<(), String> {
     let shared = world.store.vms[vm].shared;
     if shared {
@@ -627,7 +638,7 @@ fn open(world: &mut World, index: usize, vm: usize, start: Start) -> Result<(), 
     check::started(world, index, vm, start)
 }
 
-/// Whether the scenario lets a guard or an agent be stopped.
+/// Returns whether the scenario may stop a guard or an agent.
 pub(crate) fn may_be_stopped(kind: Kind) -> bool {
     kind == Kind::Chaos
 }

@@ -1,3 +1,5 @@
+//! Safety properties of the admission table, and a check that the guide shows the same table.
+
 use super::Activity::*;
 use super::{Activity, Verdict, admit, admit_behind};
 
@@ -33,7 +35,7 @@ fn nothing_reads_disks_that_are_being_replaced() {
 
 #[test]
 fn a_guest_can_always_be_stopped_and_a_stuck_vm_deleted() {
-    // These two stop the guest themselves.
+    // `Delete` and `Restore` stop the guest themselves.
     for current in all().filter(|current| !matches!(current, Delete | Restore)) {
         assert!(admit(current, Stop) < Verdict::Queue, "{current:?}");
     }

@@ -7,12 +7,13 @@ use time::{Date, Time};
 use super::utc;
 
 const MAX_LENGTH: usize = 200;
-/// 29 February can be eight years away.
+/// How far ahead to search for the next run. The next 29 February can be eight years away.
 const SEARCH_DAYS: usize = 8 * 366 + 1;
 /// Missed runs are counted up to this number.
 const MAX_MISSED: u32 = 10_000;
 const MINUTE_MS: i64 = 60_000;
 
+/// Each shorthand with the day, month and weekday fields that it stands for.
 const SHORTHANDS: [(&str, &str); 5] = [
     ("daily", "* * *"),
     ("weekly", "* * 0"),
@@ -21,10 +22,10 @@ const SHORTHANDS: [(&str, &str); 5] = [
     ("annually", "1 1 *"),
 ];
 
-/// Why a text is not a schedule.
+/// An error from parsing a schedule.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum CronError {
-    /// Neither a shorthand nor five fields.
+    /// The text is neither a shorthand nor five fields.
     #[error(
         "invalid schedule `{0:.60}`; use `hourly`, `daily`, `weekly`, `monthly`, `yearly`, `daily 02:30`, or five cron fields such as `30 2 * * mon-fri`"
     )]
@@ -32,16 +33,12 @@ pub enum CronError {
     /// A field is out of range or malformed.
     #[error("invalid {name} `{text}` in the schedule; use {min} to {max}, `*`, lists, ranges and steps")]
     Field {
-        /// Which field.
         name: &'static str,
-        /// The field as given.
         text: String,
-        /// Its smallest value.
         min: u8,
-        /// Its largest value.
         max: u8,
     },
-    /// It names a date that does not exist.
+    /// The schedule names a date that does not exist.
     #[error("the schedule `{0}` never runs; check its day and month")]
     Never(String),
 }
@@ -61,10 +58,11 @@ pub struct Cron {
 /// A run that is due.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Due {
-    /// Earlier runs that were due as well. They are not made up for one by one.
+    /// The number of earlier runs that were missed. They are not run separately.
     pub missed: u32,
 }
 
+/// The syntax of one of the five cron fields.
 struct Field {
     name: &'static str,
     min: u8,
@@ -103,6 +101,7 @@ impl Field {
         }
     }
 
+    /// Parses a comma-separated list into a bit set of values.
     fn parse(&self, text: &str) -> Result<u64, CronError> {
         let set = text
             .split(',')
@@ -115,6 +114,7 @@ impl Field {
         })
     }
 
+    /// Parses one list item, such as `5`, `mon-fri` or `*/20`, into a bit set.
     fn item(&self, item: &str) -> Option<u64> {
         let (range, step) = match item.split_once('/') {
             Some((range, step)) => (
@@ -125,7 +125,7 @@ impl Field {
         };
         let (first, last) = match range.split_once('-') {
             _ if range == "*" => (self.min, self.max),
-            // Sunday is both 0 and 7.
+            // Sunday is both 0 and 7. At the end of a range, it has to be 7.
             Some((first, "sun")) if self.words.contains(&"sun") && first != "sun" => (self.value(first)?, 7),
             Some((first, last)) => (self.value(first)?, self.value(last)?),
             None if step.is_some() => (self.value(range)?, self.max),
@@ -148,7 +148,7 @@ fn number(text: &str) -> Option<u8> {
         .then(|| text.parse().ok())?
 }
 
-/// The five fields that a shorthand stands for.
+/// Expands a shorthand such as `daily 02:30` into five cron fields.
 fn expand(words: &[&str]) -> Option<String> {
     let (word, rest) = words.split_first()?;
     let word = word.strip_prefix('@').unwrap_or(word);
@@ -182,6 +182,7 @@ impl FromStr for Cron {
         };
         let [minute, hour, day, month, weekday] = &FIELDS;
         let weekday_set = weekday.parse(weekdays)?;
+        // In `weekdays`, bit 7 is folded into bit 0, because both mean Sunday.
         let cron = Self {
             minutes: minute.parse(minutes)?,
             hours: hour.parse(hours)?,
@@ -201,7 +202,7 @@ const fn has(set: u64, value: u8) -> bool {
 }
 
 impl Cron {
-    /// The first run later than `unix_ms`.
+    /// Returns the time of the first run after `unix_ms`.
     #[must_use]
     pub fn next_after(&self, unix_ms: i64) -> Option<i64> {
         let start = utc(unix_ms
@@ -223,7 +224,7 @@ impl Cron {
             })
     }
 
-    /// Whether a run is due at `now_ms`, given that every run up to `handled_ms` was started.
+    /// Returns the run that is due at `now_ms`, if any, given that every run up to `handled_ms` was started.
     #[must_use]
     pub fn due(&self, handled_ms: i64, now_ms: i64) -> Option<Due> {
         let runs = std::iter::successors(self.next_after(handled_ms), |run| self.next_after(*run));
@@ -280,7 +281,7 @@ mod tests {
             ("0 0 * * 7", "2026-12-27 00:00", "2027-01-03 00:00"),
             ("0 0 31 * *", "2026-12-31 00:00", "2027-01-31 00:00"),
             ("0 0 29 feb *", "2028-02-29 00:00", "2032-02-29 00:00"),
-            // Both day fields are restricted: either one counts. With a star in front, both must match.
+            // If both day fields are restricted, either may match. If one starts with `*`, both must match.
             ("0 0 1 * tue", "2026-12-29 00:00", "2027-01-01 00:00"),
             ("0 0 */2 * tue", "2026-12-29 00:00", "2027-01-05 00:00"),
         ];

@@ -1,4 +1,4 @@
-//! The rules of scheduled backups: when a schedule is due, and which backups it keeps. All times are UTC.
+//! Backup schedules: when a run is due, and which backups are retained. All times are UTC.
 
 mod cron;
 mod retention;

@@ -1,7 +1,8 @@
-//! Which backups of one VM a schedule keeps. The rules are those of Proxmox Backup Server.
+//! Selects the backups of one VM that a schedule retains, using the rules of Proxmox Backup Server.
 //!
-//! The options apply in order, from `last` to `yearly`. Each keeps the newest backup of its next N periods that have one,
-//! and skips the periods in which an earlier option has already kept a backup.
+//! The options apply in order, from `last` to `yearly`. An option with the value N keeps the newest backup in
+//! each of the next N periods that have a backup. It skips periods in which an earlier option has already
+//! kept one.
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
@@ -17,25 +18,23 @@ pub const MAX_KEEP: u32 = 10_000;
 /// How many backups to keep per kind of period. With all options 0, every backup is kept.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Retention {
-    /// The newest backups.
+    /// The number of most recent backups to keep.
     pub last: u32,
-    /// One per hour.
+    /// The number of hours for which to keep one backup each. The following options work the same way.
     pub hourly: u32,
-    /// One per day.
     pub daily: u32,
-    /// One per ISO week, which starts on Monday.
+    /// Weeks are ISO weeks, which start on Monday.
     pub weekly: u32,
-    /// One per month.
     pub monthly: u32,
-    /// One per year.
     pub yearly: u32,
 }
 
-/// Maps a backup, given by its position and time, to its period.
+/// Maps a backup's index and time to a key that is equal for all backups in the same period.
 type Period = fn(usize, OffsetDateTime) -> (i32, usize);
 
 impl Retention {
-    /// The positions in `times_ms` of the backups to delete, newest first.
+    /// Returns the indices in `times_ms` of the backups to delete, newest first. The newest backup is never
+    /// among them.
     #[must_use]
     pub fn expired(&self, times_ms: &[i64]) -> Vec<usize> {
         if *self == Self::default() {
@@ -53,7 +52,7 @@ impl Retention {
             }),
             (self.yearly, |_, time| (time.year(), 0)),
         ];
-        // A backup whose time is not a date is in no period, and is kept.
+        // A backup whose timestamp is not a valid date belongs to no period, and is kept.
         let dated = times_ms
             .iter()
             .enumerate()
@@ -61,6 +60,7 @@ impl Retention {
         let mut backups: Vec<_> = dated.collect();
         backups.sort_by_key(|(index, _)| Reverse((times_ms.get(*index), *index)));
         let mut kept = BTreeSet::new();
+        // Backups that lost to a newer one in the same period. Later options must not retain them either.
         let mut superseded = BTreeSet::new();
         for (count, period_of) in options {
             let earlier = backups.iter().filter(|(index, _)| kept.contains(index));

@@ -1,4 +1,4 @@
-//! Which guests may be restarted elsewhere, and why not.
+//! Decides whether a guest may be restarted on another node after its own node fails.
 
 use serde::{Deserialize, Serialize};
 
@@ -9,77 +9,65 @@ use crate::Desired;
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Restart {
-    /// It waits for its node.
+    /// The guest stays down until its node returns.
     #[default]
     Never,
-    /// It is restarted elsewhere, once its node is proved to be out of the way.
+    /// The guest is restarted on another node once its node has been fenced.
     Elsewhere,
 }
 
-/// Where a guest's disk is.
+/// Where a guest's root disk is stored.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Storage {
-    /// On its node alone. It survives any partition there, and cannot go elsewhere.
+    /// Only on the guest's node. The guest keeps running through a partition, but cannot fail over.
     #[default]
     Local,
-    /// On its node, and worth nothing: elsewhere it is made again from the image.
+    /// On the guest's node, but disposable: another node recreates the disk from the image.
     Scratch,
-    /// In a folder that several nodes reach, by the name that they give it.
+    /// In the named shared directory, which several nodes can access.
     Shared(String),
-    /// On its node, with a complete replica on another.
+    /// On the guest's node, with a complete replica on another node.
     Replicated,
 }
 
 impl Storage {
-    /// Whether a guest on it could run on another node.
+    /// Returns whether a guest with this storage could run on another node.
     #[must_use]
     pub const fn is_movable(&self) -> bool {
         !matches!(self, Self::Local)
     }
 }
 
-/// A guest on a node that may be lost.
+/// A guest that is being considered for failover.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Candidate {
-    /// What is wanted of it.
     pub desired: Desired,
-    /// Its policy.
     pub restart: Restart,
-    /// Its disk.
     pub storage: Storage,
 }
 
-/// Why a guest is not restarted elsewhere.
+/// Why a guest cannot be restarted on another node.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Hindrance {
-    /// It should not run.
     #[error("it is stopped")]
     NotWanted,
-    /// Nobody asked for it.
     #[error("it is not highly available (`hearth vm create --ha`)")]
     NoPolicy,
-    /// Its data is there.
     #[error("its root disk is local to its node")]
     LocalDisk,
-    /// No proof is possible.
     #[error("no guard has ever run on its node, so the node cannot be fenced")]
     Unguarded,
-    /// The guard is there.
     #[error("its node's guard holds its lease, so the guest is still running there")]
     Held,
-    /// Not yet.
     #[error("its node's lease has expired; fencing completes in {} s", .left_ms.div_ceil(1000))]
-    Waiting {
-        /// What is left to wait.
-        left_ms: u64,
-    },
+    Waiting { left_ms: u64 },
 }
 
-/// Whether a guest may be restarted elsewhere, and over which revision of the fence.
+/// Checks whether a guest may be restarted on another node.
 ///
-/// # Errors
-/// [`Hindrance`], for people.
+/// Returns the revision of the node's fence. The restart is safe only while the guard's record is still at
+/// that revision, so the caller must compare it in the same transaction.
 pub fn may_restart_elsewhere(vm: &Candidate, node: Standing) -> Result<i64, Hindrance> {
     if vm.desired != Desired::Running {
         return Err(Hindrance::NotWanted);

@@ -1,89 +1,95 @@
-//! A node's guard: how long its movable guests may go on.
+//! The state machine of a node's guard, which decides whether the node's movable guests may run.
 //!
 //! ```text
-//!             proof                        proof
-//!   Run <──────────────> Pause ──11 s──> Kill ──proof, and nobody has fenced us──> Run
-//!    │        8 s          │              ^
-//!    └─────────────────────┴── fenced ────┘ leaves `Kill` only by a new lease over the fence, which may be asked for
-//!                                           once no movable guest is left
+//!         8 s without a proof        11 s without a proof
+//!   Run ───────────────────> Pause ──────────────────────> Kill <── fenced (from any level)
+//!    ^                         │                             │
+//!    ├────────── proof ────────┘                             │
+//!    └──────────────────── lease granted or renewed ─────────┘
 //! ```
 //!
-//! It counts on the node's own clock, which must not stop while the process does (CLOCK_BOOTTIME).
+//! The parent module defines a *proof*. A fenced guard may request a new lease only once no movable guest is
+//! left.
+//!
+//! All times are on the node's own clock, which must keep advancing while the process is stopped
+//! (`CLOCK_BOOTTIME`).
 
 use super::Times;
 
-/// What a movable guest may do.
+/// The fencing level, which applies to all movable guests of the node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Level {
-    /// Run.
+    /// Guests may run.
     Run,
-    /// Stand still.
+    /// Guests must be paused.
     Pause,
-    /// Nothing: it must end.
+    /// Guests must be killed.
     Kill,
 }
 
-/// What a guard hears.
+/// An event from the task that holds the lease.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum GuardInput {
-    /// The store confirmed a grant or a renewal.
+    /// Chainfire confirmed a grant or renewal of the lease.
     Held {
-        /// When it was sent.
+        /// When the request was sent. The lease's TTL cannot have started earlier.
         sent_ms: u64,
     },
-    /// The store says that the lease has ended.
+    /// Chainfire reported that the lease has ended.
     Gone,
-    /// The guard's record bears a fence.
+    /// The guard's record contains a fence.
     Fenced,
 }
 
-/// What a member said when it was asked for its leader.
+/// A Chainfire member's response when it is polled for its leader.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Said {
-    /// Nothing, within the time of the round.
+    /// The member did not respond before the round timed out.
     #[default]
     Nothing,
-    /// Its machine refused the connection: it does not run.
+    /// The member's host refused the connection, so the member is not running.
     Refused,
-    /// It has one.
+    /// The member has a leader.
     Leader,
-    /// It has had none for so long.
+    /// The member has no leader.
     NoLeader {
-        /// By its own clock; since its start at most.
+        /// How long it has had none, by its own clock. This is at most its uptime.
         for_ms: u64,
     },
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Lease {
-    /// As far as we know.
+    /// The guard has not learned of any loss of the lease.
     Held,
-    /// The store has said that it ended, at this moment.
+    /// Chainfire reported at `heard_ms` that the lease has ended.
     Gone { heard_ms: u64 },
-    /// Somebody else may have our guests.
+    /// The node was fenced, so its guests may be running on other nodes.
     Fenced,
 }
 
-/// The state machine.
+/// Tracks the lease and the proofs, and derives the [`Level`] from them.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Guard {
     times: Times,
     lease: Lease,
-    /// From when the time is counted. None: there never was a proof.
+    /// The time of the last proof, from which the deadlines are measured. `None` if there has been no proof.
     basis_ms: Option<u64>,
-    /// The last renewal alone, without the proofs of missing leaders.
+    /// When the last confirmed renewal was sent. Unlike `basis_ms`, this ignores proofs from leaderless
+    /// members.
     renewed_ms: Option<u64>,
-    /// Since when the lease is held without a loss.
+    /// Since when the lease has been held without interruption.
     held_since_ms: Option<u64>,
-    /// For each member that refuses: the end of the first round in a row in which it did.
+    /// For each member that refuses connections, the end of the first of the consecutive rounds in which it
+    /// did.
     refuses_since_ms: Vec<Option<u64>>,
-    /// End of the last round.
+    /// When the last round ended.
     round_ms: Option<u64>,
 }
 
 impl Guard {
-    /// A guard that counts from `basis_ms`, which an earlier process of the same boot has left (with `held_since_ms`);
-    /// without it, from nothing, so that no movable guest may live.
+    /// Creates a guard from the times that a previous guard process saved during this boot. Without a saved
+    /// proof, the level is `Kill` until the first renewal.
     #[must_use]
     pub const fn new(times: Times, basis_ms: Option<u64>, held_since_ms: Option<u64>) -> Self {
         Self {
@@ -97,7 +103,7 @@ impl Guard {
         }
     }
 
-    /// Takes note of something.
+    /// Applies a lease event that was received at `now_ms`.
     pub fn hear(&mut self, input: GuardInput, now_ms: u64) {
         match input {
             GuardInput::Held { sent_ms } => {
@@ -120,8 +126,11 @@ impl Guard {
         }
     }
 
-    /// Takes note of a round of questions: when the first was sent, when the last answer was there or given up, and
-    /// what each member said, all of them in the same order each time.
+    /// Records one round of polling all members. If a majority has been leaderless for long enough, the start
+    /// of the round becomes the latest proof.
+    ///
+    /// `began_ms` is when the first request was sent, and `ended_ms` is when the last one completed or timed
+    /// out. `responses` must list the members in the same order in every round.
     pub fn hear_round(&mut self, began_ms: u64, ended_ms: u64, said: &[Said]) {
         let in_a_row = self
             .round_ms
@@ -131,12 +140,14 @@ impl Guard {
             self.refuses_since_ms.clear();
         }
         self.refuses_since_ms.resize(said.len(), None);
-        // In all that time, up to the beginning of this round, nobody of the majority heard a leader.
+        // A member counts only if it had no leader for this long before the round began. A response may date
+        // from the end of the round, so the round's duration is added to the time that the member must
+        // report.
         let wanted = self.times.leaderless_ms;
         let mut spoken = 0;
         let mut refused = 0;
-        for (said, since) in said.iter().zip(&mut self.refuses_since_ms) {
-            match said {
+        for (response, since) in said.iter().zip(&mut self.refuses_since_ms) {
+            match response {
                 Said::Refused => {
                     let since = *since.get_or_insert(ended_ms);
                     refused += usize::from(began_ms.saturating_sub(since) >= wanted);
@@ -149,20 +160,22 @@ impl Guard {
             }
             *since = None;
         }
-        // What has been let go of does not come back by the absence of a leader.
+        // A round can only extend a lease that is still held. After a loss or at `Kill`, only a renewal
+        // helps.
         let holds = self.lease == Lease::Held && self.level(ended_ms) != Level::Kill;
         if holds && spoken > 0 && (spoken + refused) * 2 > said.len() {
             self.basis_ms = self.basis_ms.max(Some(began_ms));
         }
     }
 
-    /// What movable guests may do now.
+    /// Returns the fencing level at `now_ms`.
     #[must_use]
     pub fn level(&self, now_ms: u64) -> Level {
         let Some(basis) = self.basis_ms else {
             return Level::Kill;
         };
-        // Only this process's renewals get the grace: its lease may replace that of an earlier process, and may be shorter.
+        // Only renewals by this process get the grace period. Its lease may replace that of a previous
+        // process, and may be shorter.
         let basis = self.renewed_ms.map_or(basis, |renewed| {
             basis.max(renewed.saturating_add(self.times.grace_ms))
         });
@@ -181,47 +194,49 @@ impl Guard {
         }
     }
 
-    /// Until when a movable guest may be started, if the lease is held: a start takes a while, and must not be caught
-    /// by the end of the lease. There is no grace, because this is also the agent's evidence that a guard runs.
+    /// Returns the deadline for starting a movable guest, or `None` if the lease is not held.
+    ///
+    /// The deadline is early, because a start takes time and must finish before the lease can end. It has no
+    /// grace period, because the agent also uses it as evidence that a guard is running.
     #[must_use]
     pub fn may_start_until_ms(&self) -> Option<u64> {
         Some(self.renewed_ms()?.saturating_add(self.times.start_ms))
     }
 
-    /// When the last confirmed renewal was sent, if the lease is held.
+    /// Returns when the last confirmed renewal was sent, or `None` if the lease is not held.
     #[must_use]
     pub fn renewed_ms(&self) -> Option<u64> {
         self.renewed_ms.filter(|_| self.lease == Lease::Held)
     }
 
-    /// Since when the lease is held without a loss. Whoever was told to start a movable guest before that must be told
-    /// again: it may have been given to another node meanwhile.
+    /// Returns since when the lease has been held without interruption. An instruction to start a movable
+    /// guest that is older than this must be confirmed, because the guest may have moved to another node
+    /// since.
     #[must_use]
     pub const fn held_since_ms(&self) -> Option<u64> {
         self.held_since_ms
     }
 
-    /// What the next process needs to count on: see [`Guard::new`].
+    /// Returns the time of the last proof, to be saved for the next guard process (see [`Guard::new`]).
     #[must_use]
     pub fn basis_ms(&self) -> Option<u64> {
-        // A guard that dies fenced must not be followed by one that is not.
+        // Save no proof once the lease is lost or fenced, so that a restarted guard begins at `Kill`.
         self.basis_ms.filter(|_| self.lease == Lease::Held)
     }
 
-    /// Whether a lease may be asked for over a fence (`fenced`) or over nothing: while a movable guest lives, a fence
-    /// must stand.
+    /// Returns whether the guard may request a lease. Acquiring a lease clears a fence, so a fenced guard
+    /// must wait until no movable guest is alive.
     #[must_use]
     pub const fn may_acquire(&self, fenced: bool, movable_alive: usize) -> bool {
         !fenced || movable_alive == 0
     }
 
-    /// Whether somebody has fenced this node.
     #[must_use]
     pub fn is_fenced(&self) -> bool {
         self.lease == Lease::Fenced
     }
 
-    /// Time since the last proof; none: there was none.
+    /// Returns the time since the last proof, or `None` if there has been none.
     #[must_use]
     pub fn without_proof_ms(&self, now_ms: u64) -> Option<u64> {
         self.basis_ms.map(|basis| now_ms.saturating_sub(basis))
@@ -239,7 +254,7 @@ mod tests {
         guard
     }
 
-    /// The levels at each second.
+    /// Renders the level at each of the first 16 seconds. `r`: run, `p`: pause, `K`: kill.
     fn levels(guard: &Guard) -> String {
         (0..16)
             .map(|second| match guard.level(second * 1000) {
@@ -287,7 +302,7 @@ mod tests {
         assert_eq!(
             levels(&guard),
             "rrrrrrrrrrpppKKK",
-            "a late answer takes nothing back"
+            "a late response must not move the deadlines back"
         );
         assert_eq!(levels(&Guard::new(TIMES, Some(0), None)), "rrrrrrrrpppKKKKK");
     }
@@ -300,7 +315,7 @@ mod tests {
         assert_eq!(guard.level(4000), Level::Kill);
         assert_eq!(guard.may_start_until_ms(), None);
         guard.hear(GuardInput::Held { sent_ms: 3100 }, 3200);
-        assert_eq!(guard.level(4000), Level::Run, "nobody had fenced it");
+        assert_eq!(guard.level(4000), Level::Run, "the node was not fenced");
     }
 
     #[test]
@@ -317,7 +332,11 @@ mod tests {
         assert_eq!(guard.level(320), Level::Run);
         assert_eq!(guard.held_since_ms(), Some(310));
         guard.hear(GuardInput::Held { sent_ms: 9000 }, 9100);
-        assert_eq!(guard.held_since_ms(), Some(310), "late, but not lost");
+        assert_eq!(
+            guard.held_since_ms(),
+            Some(310),
+            "a late renewal is not an interruption"
+        );
     }
 
     const NONE: Said = Said::NoLeader { for_ms: 60_000 };
@@ -339,7 +358,7 @@ mod tests {
         assert_eq!(
             after(&[(4000, [NONE, FRESH, Said::Nothing])]),
             not,
-            "somebody may have had an answer"
+            "Chainfire may have served a request recently"
         );
         assert_eq!(
             after(&[(4000, [NONE, Said::Nothing, Said::Nothing])]),
@@ -352,7 +371,7 @@ mod tests {
         assert_eq!(
             guard.may_start_until_ms(),
             Some(5000),
-            "but nothing is started by it"
+            "a round does not extend the start deadline"
         );
     }
 
@@ -369,11 +388,15 @@ mod tests {
         assert_eq!(
             after(&rounds(&[1000, 4000])),
             "rrrrrrrrpppKKKKK",
-            "it may have run meanwhile"
+            "the members may have run between the rounds"
         );
         let mut wall = rounds(&[1600, 2700, 4000, 5000]);
         wall.iter_mut().for_each(|(_, said)| *said = [Said::Refused; 3]);
-        assert_eq!(after(&wall), "rrrrrrrrpppKKKKK", "nobody has said anything");
+        assert_eq!(
+            after(&wall),
+            "rrrrrrrrpppKKKKK",
+            "at least one member must respond"
+        );
     }
 
     #[test]

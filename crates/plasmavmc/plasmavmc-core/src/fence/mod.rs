@@ -1,33 +1,48 @@
-//! The rule by which no disk is ever open twice, as three state machines that know no clock, no store and no process:
-//! [`Guard`] (a node's guard: what its guests may do), [`TakeOver`] (the control plane: whether a node is proved to be
-//! out of the way) and [`may_open`] (whoever opens a disk that several nodes reach).
+//! Fencing, which ensures that a disk is never open on two nodes. It has three parts, none of which does I/O:
+//!
+//! * [`Guard`] runs in a node's guard (its fencing agent), and decides whether guests may run.
+//! * [`TakeOver`] runs in the control plane, and decides when a node may be fenced.
+//! * [`may_open`] runs on a node that is about to open a shared disk.
 //!
 //! ```text
-//!  seconds since the sending of the guard's last proof
+//!  seconds since the guard sent the request for its last proof
 //!  0        8            11                    15             20
-//!  |  run   |  stand     |  killed             lease ends     fence at the earliest: then, and only then,
-//!  |        |  still     |                     |<-- margin -->|  restart elsewhere in a higher epoch
+//!  |  run   |  paused    |  killed             lease ends     earliest fence; only after the fence are guests
+//!  |        |            |                     |<-- margin -->|  restarted elsewhere, in a higher epoch
 //! ```
 //!
-//! Only guests that could be started elsewhere are *movable*; nothing here ever touches another one.
+//! Fencing applies only to *movable* guests, which are those that could be restarted on another node.
 //!
-//! A proof is one of two. (1) The store confirmed a renewal of the guard's lease: no lease ends earlier than
-//! [`Times::lease_ms`] after the last renewal was sent, whatever its leaders do. (2) A majority of *all* members has
-//! been without a leader for [`Times::leaderless_ms`]: then nobody has had an answer of the store in that time, which
-//! is longer than the gap ([`Times::gap_ms`]) after which the control plane begins to count anew, and a fence needs
-//! [`Times::steady_ms`] from there. Members say so themselves. One whose machine refuses the connection, again and
-//! again for that time, does not run and has no leader either; but somebody must have *said* it, so that a wall of
-//! refusals is no proof. That is how a store without quorum is told from a partition, in which who cannot be reached
-//! does not say anything.
+//! # Proofs
 //!
-//! A fence is a mark in the guard's record, written by a transaction that compares the absence of the lease, the
-//! record's revision (so that it is the same absence as the one that was timed) and the election. It stands until the
-//! guard takes it away, and the guard does that only when no movable guest is left. So everything after the mark needs
-//! no clock: while the record is at the revision of its mark, the node runs nothing that may be taken from it.
+//! Guests run only while the guard has a recent *proof* that its node cannot be fenced soon. There are two
+//! kinds:
 //!
-//! A longer fence timeout ([`Times::with_timeout`]) lengthens one guard's lease and what its renewals prove, and nothing
-//! else. The control plane waits for that lease anyway, so it needs no setting, and nodes and releases may differ. Only a restore
-//! of the store can lose the lease, which the runbooks take into account.
+//! 1. Chainfire confirmed a renewal of the guard's lease. No lease expires earlier than [`Times::lease_ms`]
+//!    after its last renewal was sent, even across leader changes.
+//! 2. A majority of *all* Chainfire members has had no leader for [`Times::leaderless_ms`]. Chainfire then
+//!    served no request during that time. This is longer than [`Times::gap_ms`], so the control plane
+//!    restarts its timers and needs another [`Times::steady_ms`] before it can fence.
+//!
+//! For the second kind, each member reports its own state. A member whose host keeps refusing connections for
+//! that long is not running, so it also counts as leaderless. At least one member must respond, however, so
+//! refusals alone prove nothing. An unreachable member never counts, which distinguishes a loss of quorum
+//! from a partition.
+//!
+//! # The fence
+//!
+//! A fence is a mark in the guard's record. The transaction that writes it checks that the lease is absent,
+//! that the record's revision is unchanged (so the guard has not come back since the timer started), and that
+//! the writer still holds the election. Only the guard removes the mark, and only when no movable guest is
+//! left. No later step therefore depends on a clock: while the record is at the revision of the fence, the
+//! node runs no movable guest.
+//!
+//! # Longer timeouts
+//!
+//! A longer fence timeout ([`Times::with_timeout`]) only extends one guard's lease and the time that its
+//! renewals cover. The control plane waits for that lease anyway, so it needs no setting, and the timeout may
+//! differ between nodes and releases. Only restoring Chainfire from a backup can lose the lease, and the
+//! runbooks take that into account.
 
 mod eligible;
 mod guard;
@@ -39,41 +54,43 @@ pub use guard::{Guard, GuardInput, Level, Said};
 pub use opener::{OpenRefused, Owner, may_open};
 pub use takeover::{GuardSeen, Look, Standing, TakeOver};
 
-/// The times of the rule, in milliseconds. They are one set: [`Times::are_safe`] says whether it holds.
+/// The timing parameters of fencing, in milliseconds. They depend on each other; [`Times::are_safe`] checks
+/// them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Times {
     /// Time to live of a guard's lease.
     pub lease_ms: u64,
-    /// What a renewal adds to `pause_ms` and `kill_ms`, because the lease is longer than the default.
+    /// Extra time that a renewal adds to `pause_ms` and `kill_ms` when the lease is longer than the default.
     pub grace_ms: u64,
-    /// Pause between renewals.
+    /// Interval between lease renewals.
     pub renew_ms: u64,
-    /// Without a proof for so long, movable guests stand still.
+    /// Time without a proof after which movable guests are paused.
     pub pause_ms: u64,
-    /// Without a proof for so long, movable guests are killed.
+    /// Time without a proof after which movable guests are killed.
     pub kill_ms: u64,
-    /// A lease that the store has ended early (somebody revoked it) leaves this much.
+    /// Maximum time until guests are killed once Chainfire reports that the lease has ended, for example by
+    /// revocation.
     pub gone_ms: u64,
-    /// A movable guest is started only when the last proof is younger than this.
+    /// Maximum age of the last renewal at which a movable guest may still be started.
     pub start_ms: u64,
-    /// The lease must have been gone for so long before the fence.
+    /// How long the lease must have been absent before the node is fenced.
     pub margin_ms: u64,
-    /// The store must have been seen without a gap for so long before the fence.
+    /// How long the control plane must have observed Chainfire without a gap before it fences a node.
     pub steady_ms: u64,
-    /// Longest time from the asking of one look at the store to the answer of the next.
+    /// Maximum time from sending one read to receiving the response to the next. Anything longer is a gap.
     pub gap_ms: u64,
-    /// Without a leader for so long, a majority of members proves that nobody had an answer meanwhile.
+    /// How long a majority of members must have had no leader for that to count as a proof.
     pub leaderless_ms: u64,
-    /// Longest time between two rounds of questions for them to be in a row.
+    /// Maximum time between two rounds of polling the members for them to count as consecutive.
     pub rounds_ms: u64,
-    /// Bound on the time between the decision to kill and the last process' end.
+    /// Upper bound on the time from the decision to kill until the last process has exited.
     pub killing_ms: u64,
 }
 
 /// The valid fence timeouts, in seconds. The shortest is the default.
 pub const FENCE_TIMEOUTS_S: std::ops::RangeInclusive<u64> = 20..=600;
 
-/// The default times.
+/// The timings for the default fence timeout.
 pub const TIMES: Times = Times {
     lease_ms: 15_000,
     grace_ms: 0,
@@ -90,11 +107,12 @@ pub const TIMES: Times = Times {
     killing_ms: 1_000,
 };
 
-/// Clocks of two machines may differ in rate by so much, in parts of a thousand.
+/// The maximum error in the rate of a host's clock, in parts per thousand.
 pub const DRIFT_PER_MILLE: u64 = 50;
 
 impl Times {
-    /// The times of a guard whose node is fenced `timeout_s` after its last renewal. `None` outside [`FENCE_TIMEOUTS_S`].
+    /// Returns the timings for a node that is fenced `timeout_s` after its last renewal, or `None` if the
+    /// timeout is outside [`FENCE_TIMEOUTS_S`].
     #[must_use]
     pub fn with_timeout(timeout_s: u64) -> Option<Self> {
         FENCE_TIMEOUTS_S.contains(&timeout_s).then(|| {
@@ -108,8 +126,8 @@ impl Times {
         })
     }
 
-    /// Whether guests are dead before a fence can be, for clocks that differ by at most [`DRIFT_PER_MILLE`] from true
-    /// time: one fast, one slow.
+    /// Returns whether guests are always dead before their node can be fenced. The check assumes the worst
+    /// case: the guard's clock is slow and the other clock is fast, each by [`DRIFT_PER_MILLE`].
     #[must_use]
     pub const fn are_safe(&self) -> bool {
         let dead_at = (self.kill_ms + self.killing_ms) * 1000 / (1000 - DRIFT_PER_MILLE);

@@ -1,46 +1,44 @@
-//! Whoever opens a disk that several nodes reach.
+//! The check that a node makes before it opens a shared disk.
 //!
-//! Beside the disk lie a lock, which the opener holds as long as the disk is open, and a note of who opened it last in
-//! which epoch. The lock keeps two away from each other; the note keeps away who comes late.
+//! Each shared disk has a lock, which is held while the disk is open, and an owner record with the node and
+//! epoch of the last open. The lock prevents two concurrent opens. The record rejects a node that arrives
+//! late with a stale epoch.
 
 use serde::{Deserialize, Serialize};
 
-/// Who opens a disk, or opened it last.
+/// The node that is opening a disk or opened it last, and the epoch in which it did.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Owner {
-    /// Incarnation of the VM.
+    /// The fencing token: a higher epoch supersedes a lower one.
     pub epoch: u64,
-    /// The node.
     pub node: String,
 }
 
 /// Why a disk must not be opened.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum OpenRefused {
-    /// Somebody has it open.
+    /// The disk is locked. Holds its last recorded owner.
     #[error("the volume is locked; last opened by node `{}` in epoch {}", .0.node, .0.epoch)]
     Open(Owner),
-    /// Somebody does who nobody knows.
+    /// The disk is locked, but has no owner record.
     #[error("the volume is locked by an unknown holder")]
     OpenByStranger,
-    /// It was opened in a later epoch.
+    /// The disk has been opened in a later epoch.
     #[error("node `{}` opened the volume in epoch {}, which is later than {ours}", .last.node, .last.epoch)]
     Stale {
-        /// Who.
         last: Owner,
-        /// The epoch that wanted to open it.
+        /// The epoch of the rejected attempt.
         ours: u64,
     },
-    /// Another node opened it in the same epoch.
+    /// Another node opened the disk in the same epoch.
     #[error("node `{}` opened the volume in the same epoch {}", .0.node, .0.epoch)]
     Twin(Owner),
 }
 
-/// Whether `us` may open a disk with the note `last`; `locked`: whether we got its lock. The note must be replaced by
-/// `us`, and be on the disk, before it is opened.
+/// Checks whether `opener` may open a disk whose owner record is `last`. `has_lock` says whether the opener
+/// acquired the disk's lock.
 ///
-/// # Errors
-/// [`OpenRefused`].
+/// On success, the caller must durably write `opener` as the new owner record before it opens the disk.
 pub fn may_open(last: Option<&Owner>, us: &Owner, locked: bool) -> Result<(), OpenRefused> {
     match (last, locked) {
         (Some(last), _) if last.epoch > us.epoch => Err(OpenRefused::Stale {

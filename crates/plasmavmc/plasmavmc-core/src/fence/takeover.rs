@@ -1,76 +1,74 @@
-//! The control plane's look at one node's guard: whether the node is proved to be out of the way.
+//! The control plane's side of fencing: decides from observations of a node's lease when the node may be
+//! fenced.
 //!
 //! ```text
-//!   Held <──lease──> Gone(since) ──margin, and a steady store──> MayFence ──transaction──> Fenced
+//!   Held <──lease──> Gone ──margin elapsed, Chainfire stable──> MayFence ──transaction──> Fenced
 //!     ^                                                                                     │
-//!     └───────────────────────────── the guard has taken the fence away ────────────────────┘
+//!     └───────────────────────────── the guard clears the fence ────────────────────────────┘
 //! ```
 //!
-//! It lives in the holder of the election and starts from nothing with each term of that: whoever has not seen the
-//! absence himself knows nothing about it.
+//! This state is kept in memory by the elected leader and starts afresh in each term, because a leader can
+//! only rely on an absence of the lease that it has timed itself.
 
 use super::Times;
 
-/// A guard's record in the store.
+/// The parts of a guard's record in Chainfire that matter for fencing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct GuardSeen {
     /// Revision of the record's last change.
     pub revision: i64,
-    /// Whether it bears a fence.
+    /// Whether the record contains a fence.
     pub fenced: bool,
 }
 
-/// One linearizable look at the store.
+/// The result of one linearizable read of a node's fencing lease and guard record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Look {
-    /// When the question was sent, on the clock of whoever looks.
+    /// When the read was sent, on the leader's clock. The result may be this old.
     pub asked_ms: u64,
-    /// When the answer was there.
     pub now_ms: u64,
-    /// Whether the guard's lease stands.
     pub lease: bool,
-    /// The guard's record; none: the node never had a guard.
+    /// `None` if no guard has ever run on the node.
     pub record: Option<GuardSeen>,
 }
 
-/// What is known about a node.
+/// The fencing state of a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Standing {
-    /// No guard has ever run there: nothing can be proved.
+    /// No guard has ever run on the node, so it cannot be fenced.
     Unguarded,
-    /// Its guard holds its lease.
+    /// The node's guard holds its lease.
     Held,
-    /// The lease is gone, but not for long enough.
+    /// The lease is absent, but not yet for long enough.
     Gone {
-        /// What is left to wait, if nothing happens.
+        /// The remaining wait, if nothing changes.
         left_ms: u64,
     },
-    /// A fence may be written over this revision of the record.
+    /// The node may be fenced.
     MayFence {
-        /// To be compared.
+        /// The revision of the guard's record, which the fencing transaction must compare.
         revision: i64,
     },
-    /// It is fenced: its guests may be started elsewhere while the record is at this revision.
+    /// The node is fenced, so its guests may be restarted on other nodes.
     Fenced {
-        /// To be compared.
+        /// The revision of the guard's record, which the transaction of each restart must compare.
         revision: i64,
     },
 }
 
-/// What was seen of one node so far.
+/// Derives one node's [`Standing`] from successive observations.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TakeOver {
     times: Times,
-    /// The absence of the lease: since when, and at which revision of the record.
+    /// When the lease was first observed to be absent, and the revision of the record at that time.
     gone: Option<(u64, i64)>,
-    /// Since when the store was seen without a gap.
+    /// Since when Chainfire has been observed without a gap.
     steady_ms: Option<u64>,
-    /// When the last look was asked for.
+    /// When the last read was sent.
     last_ms: Option<u64>,
 }
 
 impl TakeOver {
-    /// Nothing seen.
     #[must_use]
     pub const fn new(times: Times) -> Self {
         Self {
@@ -81,15 +79,17 @@ impl TakeOver {
         }
     }
 
-    /// Takes a look into account.
+    /// Records an observation, and returns the node's state.
     pub fn look(&mut self, look: &Look) -> Standing {
+        // During a gap, Chainfire may have had no leader, which lets the guard keep its guests running
+        // without renewing. Both timers therefore restart.
         let gap = self
             .last_ms
             .is_none_or(|last| look.now_ms.saturating_sub(last) > self.times.gap_ms);
         self.last_ms = Some(look.asked_ms);
         if gap || self.steady_ms.is_none() {
             self.gone = None;
-            // From the answer on: the question may have waited for a leader.
+            // Count from the response, because the request may have been waiting for a leader.
             self.steady_ms = Some(look.now_ms);
         }
         let Some(record) = look.record else {
@@ -105,13 +105,14 @@ impl TakeOver {
                 revision: record.revision,
             };
         }
+        // A new revision means that the guard came back in between, so the margin starts again.
         let since = match self.gone {
             Some((since, revision)) if revision == record.revision => since,
             _ => look.now_ms,
         };
         self.gone = Some((since, record.revision));
         let steady_since = self.steady_ms.unwrap_or(look.now_ms);
-        // Up to the question: the answer may be as old as that.
+        // Count only up to when the request was sent, because the result may be that old.
         let left = |since: u64, wanted: u64| (since + wanted).saturating_sub(look.asked_ms);
         let left_ms = left(since, self.times.margin_ms).max(left(steady_since, self.times.steady_ms));
         if left_ms > 0 {
@@ -122,7 +123,7 @@ impl TakeOver {
         }
     }
 
-    /// The store did not answer: what was seen so far was seen with a gap.
+    /// Records that a read failed. This is a gap, so the timers restart.
     pub fn missed(&mut self) {
         self.gone = None;
         self.steady_ms = None;
@@ -147,7 +148,8 @@ mod tests {
         }
     }
 
-    /// One letter a second: held, gone, may fence.
+    /// Renders the state after each observation. `h`: held, `g`: gone, `F`: may fence, `X`: fenced, `u`:
+    /// unguarded.
     fn run(looks: impl IntoIterator<Item = Look>) -> String {
         let mut seen = TakeOver::new(TIMES);
         let letter = |standing| match standing {
@@ -193,6 +195,10 @@ mod tests {
         });
         assert_eq!(seen.look(&look), Standing::Fenced { revision: 9 });
         look.lease = true;
-        assert_eq!(seen.look(&look), Standing::Held, "never over a lease");
+        assert_eq!(
+            seen.look(&look),
+            Standing::Held,
+            "a live lease takes precedence over a fence"
+        );
     }
 }

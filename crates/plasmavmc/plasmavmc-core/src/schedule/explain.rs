@@ -1,30 +1,28 @@
-//! What the scheduler thinks of every node.
+//! Explains a placement by listing each node's score or rejection reasons.
 
 use super::Cluster;
 use super::filter::{WhyNot, reasons};
 use super::node::Placement;
 use super::weigh::{Weight, weigh};
 
-/// What speaks against a node, or how it weighs.
+/// The result of evaluating one node for a VM.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Verdict {
-    /// It can take the VM.
+    /// The node can run the VM and has this score.
     Fits(Weight),
-    /// Every reason why not; never empty.
+    /// The node cannot run the VM, for these reasons. The list is never empty.
     Rejected(Vec<WhyNot>),
 }
 
-/// One node's verdict.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NodeVerdict {
-    /// Name.
     pub node: String,
-    /// The verdict.
     pub verdict: Verdict,
 }
 
 impl Cluster {
-    /// Every node with every reason why not, or its weight: the best first, then those that do not fit, by name.
+    /// Evaluates every node for a VM. Nodes that fit come first, best score first, followed by rejected nodes
+    /// in name order.
     #[must_use]
     pub fn explain(&self, wanted: &Placement) -> Vec<NodeVerdict> {
         let mut verdicts: Vec<NodeVerdict> = self

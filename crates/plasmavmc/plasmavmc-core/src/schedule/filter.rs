@@ -1,7 +1,7 @@
-//! Filters: why a node cannot take a VM.
+//! The scheduler's filters, which reject nodes that cannot run a VM.
 //!
-//! [`judge`] alone knows the rules. It goes on for as long as its listener wants: the decision stops at the first
-//! reason and builds no text, the explanation hears all.
+//! All filters run in [`judge`], which passes each rejection to a [`Listener`]. Scheduling stops at the first
+//! rejection and builds no text, while an explanation collects all of them.
 
 use std::ops::ControlFlow;
 
@@ -10,87 +10,51 @@ use crate::platform::Mismatch;
 use crate::request::size_text;
 use crate::{Hypervisor, NetworkMode};
 
-/// Why a node was not taken. The text is for people.
+/// Why a node cannot run a VM. The messages are shown to users.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum WhyNot {
-    /// Its session has ended.
     #[error("its agent is unreachable")]
     NotAlive,
-    /// It takes no new VMs.
     #[error("it is cordoned")]
     NotSchedulable,
-    /// It lacks a label.
     #[error("it lacks the label {0}")]
     Label(String),
-    /// It connects guests in another way.
     #[error("its network mode is {}", .0.as_str())]
     NetworkMode(NetworkMode),
-    /// It does not have the hypervisor.
     #[error("it does not have the hypervisor {}", .0.as_str())]
     Hypervisor(Hypervisor),
-    /// It is of another architecture.
     #[error("its architecture is {}", if .0.is_empty() { "unknown" } else { .0 })]
     Architecture(String),
-    /// It cannot do something.
     #[error("it lacks the feature {0}{remedy}", remedy = remedy(.0))]
     Feature(String),
-    /// Its QEMU or CPU does not fit.
+    /// The node's QEMU or CPU is incompatible.
     #[error(transparent)]
     Platform(Mismatch),
-    /// It lacks a passthrough device.
+    /// The node lacks a passthrough device.
     #[error("{0}")]
     Device(String),
-    /// A volume is elsewhere.
     #[error("one of the VM's volumes is local to node {0}")]
     Volume(String),
-    /// It lacks a storage pool.
     #[error("it has no storage pool `{0}`")]
     NoPool(String),
-    /// A storage pool has only so many bytes left.
+    /// The named storage pool has only this many free bytes.
     #[error("its storage pool `{}` has {} free", .0, size_text(*.1))]
     Pool(String, u64),
-    /// Another member of a strict group must be elsewhere.
     #[error("it already runs a VM of anti-affinity group {0}")]
     Apart(String),
-    /// The other members of a strict group are elsewhere.
     #[error("the VMs of affinity group {0} are on another node")]
     Together(String),
-    /// Too few CPUs left.
     #[error("the VM needs {need}, and {free} of {room} virtual CPUs are free")]
-    Vcpus {
-        /// What the VM needs.
-        need: u32,
-        /// What is left.
-        free: u32,
-        /// What may be claimed in all.
-        room: u32,
-    },
-    /// Too little memory left.
+    Vcpus { need: u32, free: u32, room: u32 },
     #[error("the VM needs {}, and {} of {} memory is free", size_text(*.need), size_text(*.free), size_text(*.room))]
-    Memory {
-        /// What the VM needs, in bytes.
-        need: u64,
-        /// What is left, in bytes.
-        free: u64,
-        /// What may be claimed in all, in bytes.
-        room: u64,
-    },
-    /// Too little disk left.
+    Memory { need: u64, free: u64, room: u64 },
     #[error("the VM needs {}, and {} of {} disk space is free", size_text(*.need), size_text(*.free), size_text(*.room))]
-    Disk {
-        /// What the VM needs, in bytes.
-        need: u64,
-        /// What is left, in bytes.
-        free: u64,
-        /// What may be claimed in all, in bytes.
-        room: u64,
-    },
-    /// No NUMA cell has room for all of it.
+    Disk { need: u64, free: u64, room: u64 },
     #[error("no single NUMA cell has enough free CPUs and memory")]
     Cell,
 }
 
-/// How a node gets a feature that depends on a package.
+/// Returns a hint on how to enable a feature that depends on a package, or an empty string.
 fn remedy(feature: &str) -> &'static str {
     match feature {
         "uefi" | "secure_boot" => " (install the package ovmf there and restart its agent)",
@@ -99,7 +63,7 @@ fn remedy(feature: &str) -> &'static str {
     }
 }
 
-/// What hears the reasons against a node.
+/// Receives rejection reasons, and decides whether filtering continues.
 trait Listener {
     fn against(&mut self, why: impl FnOnce() -> WhyNot) -> ControlFlow<()>;
 }
@@ -121,12 +85,12 @@ impl Listener for All {
     }
 }
 
-/// True when nothing speaks against the node.
+/// Returns whether the node passes all filters.
 pub(super) fn fits(slot: &Slot, wanted: &Placement) -> bool {
     judge(slot, wanted, &mut First).is_continue()
 }
 
-/// Everything that speaks against the node.
+/// Returns all reasons why the node cannot run the VM.
 pub(super) fn reasons(slot: &Slot, wanted: &Placement) -> Vec<WhyNot> {
     let mut all = All(Vec::new());
     let _ = judge(slot, wanted, &mut all);
@@ -210,7 +174,7 @@ fn is_suitable(slot: &Slot, wanted: &Placement, listener: &mut impl Listener) ->
     if wanted
         .architecture
         .as_ref()
-        .is_some_and(|wanted| *wanted != node.architecture)
+        .is_some_and(|architecture| *architecture != node.architecture)
     {
         listener.against(|| WhyNot::Architecture(node.architecture.clone()))?;
     }

@@ -1,18 +1,21 @@
-//! Which node a VM goes to: filters, then weights, then a choice at random among the best.
+//! The scheduler. It filters the nodes, scores those that fit, and picks one of the best at random.
 //!
-//! [`Cluster`] is the picture of all nodes. It is kept up to date node by node ([`Cluster::upsert`]), so that a
-//! decision reads nothing but memory. [`Cluster::decide`] finds a node, [`Cluster::explain`] says of every node why
-//! not, or how it weighs. Both judge by the same filters.
+//! [`Cluster`] is an in-memory view of all nodes that is updated one node at a time ([`Cluster::upsert`]), so
+//! a decision does no I/O. [`Cluster::decide`] chooses a node. [`Cluster::explain`] returns each node's score
+//! or the reasons why it was rejected. Both use the same filters.
 //!
-//! The random number is an input. It decides among at most [`BEST`] nodes, and first among those that are about as
-//! good as the best ([`Pick::Near`]): three VMs on three empty nodes go to three nodes, not to three dice. Equals are
-//! shuffled by it too, so that several schedulers with the same picture seldom want the same node. Whoever lost a
-//! race decides again with [`Pick::Best`].
+//! The random number is an input. It selects among at most [`BEST`] nodes, and on the first attempt only
+//! among those that score nearly as well as the best ([`Pick::Near`]), so three VMs on three empty nodes land
+//! on three different nodes. It also breaks ties, so that several schedulers with the same view rarely pick
+//! the same node. A scheduler that loses a race retries with [`Pick::Best`].
 //!
-//! What is decided here becomes real only by a transaction that compares the node's claims' revision.
+//! A decision takes effect only through a transaction that compares the revision of the node's claims.
 //!
-//! Invariants: a chosen node has room for the VM in every respect; a refusal means that every node has a reason; the
-//! same picture, request and number give the same answer, in whatever order the nodes were put in.
+//! Invariants:
+//! * The chosen node has enough of every resource for the VM.
+//! * If no node is chosen, every node has at least one rejection reason.
+//! * The same view, request and random number give the same result, in whatever order the nodes were
+//!   inserted.
 
 mod explain;
 mod filter;
@@ -30,39 +33,39 @@ use crate::{NetworkMode, Resources, Room};
 use node::Slot;
 pub(crate) use node::in_cell;
 
-/// The random choice is among so many nodes.
+/// Maximum number of nodes that the random choice is made among.
 pub const BEST: usize = 3;
-/// Nodes that weigh at most so much more than the best are about as good, in millionths.
+/// Nodes whose score is within this margin of the best count as tied. Equal to 2 % utilisation.
 const NEAR: u64 = 20_000;
 
 /// Whether VMs are spread over nodes or packed onto few.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Weigher {
-    /// The emptiest node first.
+    /// Prefer the emptiest node.
     #[default]
     Spread,
-    /// The fullest node that has room first.
+    /// Prefer the fullest node that still has capacity.
     Pack,
 }
 
-/// How nodes are filled.
+/// The overcommit ratios, reserves and strategy that placement uses.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Policy {
-    /// Virtual CPUs that may be claimed per hundred that the node has; 100: no overcommit.
+    /// The vCPUs that may be claimed, as a percentage of the node's CPUs. 100 means no overcommit.
     pub vcpu_percent: u32,
-    /// Memory that may be claimed per hundred bytes.
+    /// The memory that may be claimed, as a percentage of the node's memory.
     pub memory_percent: u32,
-    /// Disk that may be claimed per hundred bytes.
+    /// The disk space that may be claimed, as a percentage of the node's disk.
     pub disk_percent: u32,
-    /// What is kept free on each node, taken off before the overcommit.
+    /// Resources that are kept free on each node. They are subtracted before the overcommit is applied.
     pub reserve: Resources,
-    /// Spread or pack.
     pub weigher: Weigher,
 }
 
 impl Default for Policy {
-    /// CPUs four times over, memory and disk never, nothing kept free beyond what agents keep.
+    /// Overcommits CPUs fourfold, does not overcommit memory or disk, and reserves nothing beyond what agents
+    /// reserve.
     fn default() -> Self {
         Self {
             vcpu_percent: 400,
@@ -75,13 +78,14 @@ impl Default for Policy {
 }
 
 impl Policy {
-    /// What may be claimed in all on a node with this capacity.
+    /// Returns the total that may be claimed on a node with this capacity.
     #[must_use]
     pub fn room(&self, capacity: Resources) -> Resources {
         self.scaled(capacity.saturating_sub(self.reserve))
     }
 
-    /// What may be claimed in one cell. The reserve is the node's: it is not taken off each cell.
+    /// Returns the total that may be claimed in one NUMA cell. The reserve applies to the node, not to each
+    /// cell.
     pub(crate) fn cell_room(&self, cell: Cell) -> Resources {
         self.scaled(Resources {
             vcpus: cell.vcpus,
@@ -103,34 +107,33 @@ impl Policy {
     }
 }
 
-/// Among which nodes the random number decides.
+/// Which of the best-scoring candidates the random choice is made among.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Pick {
-    /// Of the best, those that are about as good as the very best.
+    /// Only the candidates that score nearly as well as the best.
     Near,
-    /// All of the best: for whoever has just lost a race for the very best.
+    /// All candidates. Used after losing a race for the best node.
     Best,
 }
 
-/// A node was found.
+/// The node that the scheduler chose.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Decision {
-    /// Its name.
     pub node: String,
-    /// How it connects guests, which decides the address pool.
+    /// The node's network mode, which determines the address pool.
     pub network_mode: NetworkMode,
-    /// What may be claimed on it in all, and in the cell that the VM is bound to.
+    /// The limits for the VM's claim on the node and in its NUMA cell.
     pub room: Room,
 }
 
-/// No node was found.
+/// No node can run the VM.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NoPlace {
-    /// Each node and every reason against it, by name; empty when there is no node.
+    /// Every node with all of its rejection reasons, sorted by name. Empty if there are no nodes.
     pub rejected: Vec<(String, Vec<WhyNot>)>,
 }
 
-/// So many nodes are named in a refusal; the rest are counted.
+/// Maximum number of nodes listed in a placement error.
 const NAMED: usize = 8;
 
 impl std::fmt::Display for NoPlace {
@@ -156,17 +159,17 @@ impl std::fmt::Display for NoPlace {
 
 impl std::error::Error for NoPlace {}
 
-/// The picture of all nodes.
+/// The scheduler's view of all nodes.
 #[derive(Clone, Debug, Default)]
 pub struct Cluster {
     policy: Policy,
     slots: Vec<Slot>,
-    /// Where in `slots` a node is.
+    /// Maps a node's name to its position in `slots`.
     index: BTreeMap<String, usize>,
 }
 
 impl Cluster {
-    /// Without nodes.
+    /// Creates a view without nodes.
     #[must_use]
     pub fn new(policy: Policy) -> Self {
         Self {
@@ -175,7 +178,7 @@ impl Cluster {
         }
     }
 
-    /// Puts a node in, or in the place of what was known of it.
+    /// Inserts a node, or replaces the node with the same name.
     pub fn upsert(&mut self, node: NodeView) {
         let slot = Slot::new(node, &self.policy);
         match self
@@ -195,7 +198,7 @@ impl Cluster {
         );
     }
 
-    /// Takes a node out; true when it was there.
+    /// Removes a node. Returns whether it was present.
     pub fn remove(&mut self, name: &str) -> bool {
         let Some(at) = self.index.remove(name) else {
             return false;
@@ -207,29 +210,26 @@ impl Cluster {
         true
     }
 
-    /// A node.
     #[must_use]
     pub fn node(&self, name: &str) -> Option<&NodeView> {
         let at = self.index.get(name)?;
         self.slots.get(*at).map(|slot| &slot.node)
     }
 
-    /// Number of nodes.
     #[must_use]
     pub fn len(&self) -> usize {
         self.slots.len()
     }
 
-    /// True without nodes.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.slots.is_empty()
     }
 
-    /// Chooses a node. `random` should be uniform.
+    /// Chooses a node for a VM. `random` should be uniformly distributed.
     ///
     /// # Errors
-    /// [`NoPlace`] with every reason against every node.
+    /// If no node fits, the error lists every reason for every node.
     pub fn decide(&self, wanted: &Placement, pick: Pick, random: u64) -> Result<Decision, NoPlace> {
         let mut best: [Option<Ranked<'_>>; BEST] = [None; BEST];
         for slot in &self.slots {
@@ -287,7 +287,7 @@ impl Cluster {
     }
 }
 
-/// A node that fits, with what it is ordered by: weight, then chance.
+/// A node that fits, with its sort keys: the score, then a random tie-breaker.
 #[derive(Clone, Copy)]
 struct Ranked<'a> {
     weight: u64,
@@ -298,12 +298,12 @@ struct Ranked<'a> {
 impl Ranked<'_> {
     fn before(&self, other: &Self) -> bool {
         let key = |ranked: &Self| (ranked.weight, ranked.shuffle);
-        // Two names with the same hash: still one order.
+        // Fall back to the name, so that the order is total even if two names have the same hash.
         key(self) < key(other) || key(self) == key(other) && self.slot.node.name < other.slot.node.name
     }
 }
 
-/// Puts a node into the ordered list of the best.
+/// Inserts a node into the sorted list of the best candidates, dropping the worst if the list is full.
 fn insert<'a>(best: &mut [Option<Ranked<'a>>; BEST], ranked: Ranked<'a>) {
     let mut next = Some(ranked);
     for place in best {
@@ -315,10 +315,11 @@ fn insert<'a>(best: &mut [Option<Ranked<'a>>; BEST], ranked: Ranked<'a>) {
     }
 }
 
-/// Stands for the choice itself, as a node's hash stands for the node.
+/// Mixed into the random number for the final choice, to make that independent of the per-node tie-breakers.
 const CHOICE: u64 = 0x243f_6a88_85a3_08d3;
 
-/// SplitMix64's finalizer over two numbers: cheap, and every bit depends on every bit.
+/// Hashes two numbers with the SplitMix64 finalizer, which is cheap and makes every output bit depend on
+/// every input bit.
 const fn mix(random: u64, hash: u64) -> u64 {
     let mut x = random ^ hash.rotate_left(17);
     x = (x ^ (x >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);

@@ -1,4 +1,4 @@
-//! A node as the scheduler sees it, and what it is asked for.
+//! The scheduler's inputs: its view of a node, and the placement requirements of a VM.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -12,67 +12,60 @@ use crate::{CellRoom, Hypervisor, NetworkMode, Resources, VmRequest};
 /// One NUMA cell of a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct Cell {
-    /// CPUs in it.
     pub vcpus: u32,
-    /// Memory in it, in bytes.
     pub memory_bytes: u64,
 }
 
 /// A node as the scheduler sees it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NodeView {
-    /// Name.
     pub name: String,
-    /// Its session lives.
+    /// The agent's session is alive.
     pub alive: bool,
-    /// New VMs may be placed on it: it is not cordoned.
+    /// The node is not cordoned, so new VMs may be placed on it.
     pub schedulable: bool,
-    /// What guests may have.
+    /// The resources available to guests, before reserves and overcommit.
     pub capacity: Resources,
-    /// What is claimed.
+    /// The sum of all claims on the node.
     pub claimed: Resources,
     /// The size and the claimed bytes of each named storage pool.
     pub pools: BTreeMap<String, (u64, u64)>,
-    /// NUMA cells; none: the whole node is one.
+    /// The node's NUMA cells. If empty, the whole node counts as one cell.
     pub cells: Vec<Cell>,
-    /// What VMs that are bound to a cell have claimed there, by the cell's number.
+    /// The resources claimed by VMs that are bound to a cell, by cell number.
     pub claimed_in_cells: BTreeMap<u16, Resources>,
-    /// Labels.
     pub labels: Labels,
-    /// How it connects guests.
     pub network_mode: NetworkMode,
-    /// Architecture, such as `x86_64`; empty: not known.
+    /// For example, `x86_64`. Empty if unknown.
     pub architecture: String,
-    /// What can run guests.
     pub hypervisors: BTreeSet<Hypervisor>,
-    /// What else it can do, such as `kvm`.
+    /// The node's optional features, such as `kvm`.
     pub features: BTreeSet<String>,
-    /// SHA-256 of the images that it holds.
+    /// The SHA-256 digests of the images cached on the node.
     pub images: BTreeSet<String>,
-    /// Its QEMU and CPU; `None` if its agent does not report them.
+    /// The capabilities of the node's QEMU and CPU. `None` if its agent does not report them.
     pub host: Option<Arc<Host>>,
 }
 
-/// How members of a group are placed to each other.
+/// How the members of a placement group are placed relative to each other.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum GroupRule {
-    /// On different nodes.
+    /// Anti-affinity: on different nodes.
     Apart,
-    /// On one node.
+    /// Affinity: on the same node.
     Together,
 }
 
-/// A group that the VM will be a member of.
+/// A placement group that the VM will join.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Group {
-    /// Name, for people.
+    /// The name to show in messages.
     pub name: String,
-    /// The rule.
     pub rule: GroupRule,
-    /// The rule must hold; otherwise it only weighs.
+    /// If set, the rule is a filter. Otherwise it only affects the score.
     pub strict: bool,
-    /// How many members a node has. Nodes without any are not in it.
+    /// The number of members on each node. Nodes without members have no entry.
     pub members: BTreeMap<String, u32>,
 }
 
@@ -82,34 +75,33 @@ impl Group {
     }
 }
 
-/// What a placement is asked for.
+/// A VM's requirements and preferences for its node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Placement {
-    /// What it takes.
     pub resources: Resources,
     /// CPUs and memory must come from one NUMA cell.
     pub one_cell: bool,
     /// Labels that the node must have.
     pub node_selector: Labels,
-    /// Network mode that the node must have; `None`: any.
+    /// The network mode that the node must have. `None` accepts any.
     pub network_mode: Option<NetworkMode>,
     /// Hypervisor that the node must have.
     pub hypervisor: Hypervisor,
-    /// Architecture that the node must have; `None`: any.
+    /// The architecture that the node must have. `None` accepts any.
     pub architecture: Option<String>,
-    /// What else the node must be able to do.
+    /// Other features that the node must have.
     pub features: BTreeSet<String>,
-    /// The node that a volume of it is on; `None`: any.
+    /// The node that the VM must run on because it has a local volume there. `None` accepts any.
     pub node: Option<String>,
-    /// The bytes that it needs in named storage pools.
+    /// The bytes that the VM needs in each named storage pool.
     pub pools: BTreeMap<String, u64>,
-    /// SHA-256 of the image: a node that holds it is better.
+    /// The SHA-256 digest of the VM's image. Nodes that have cached it are preferred.
     pub image: Option<String>,
-    /// Groups that the VM will be a member of.
+    /// The placement groups that the VM will join.
     pub groups: Vec<Group>,
     /// What the node's QEMU and CPU must offer.
     pub platform: Requirement,
-    /// The nodes that lack a passthrough device for it, each with the reason.
+    /// The nodes that lack a passthrough device for the VM, each with the reason.
     pub excluded: BTreeMap<String, String>,
 }
 
@@ -133,23 +125,23 @@ impl From<&VmRequest> for Placement {
     }
 }
 
-/// A node with what is computed once, when it is put into the picture.
+/// A node together with values that are computed once, when it is inserted into the cluster view.
 #[derive(Clone, Debug)]
 pub(super) struct Slot {
     pub(super) node: NodeView,
-    /// What may be claimed in all.
+    /// The total that may be claimed on the node.
     pub(super) room: Resources,
-    /// What is left of it.
+    /// The part of `room` that is not claimed.
     pub(super) free: Resources,
-    /// What is left in each named pool.
+    /// The free bytes in each named pool.
     pub(super) pools: BTreeMap<String, u64>,
-    /// What is left in each cell, and what may be claimed there in all.
+    /// The free and the allocatable resources of each NUMA cell.
     cells: Vec<(Resources, Resources)>,
     pub(super) name_hash: u64,
 }
 
 impl Policy {
-    /// What may be claimed of a storage pool of this size.
+    /// Returns the bytes that may be claimed in a storage pool of this size.
     #[must_use]
     pub fn pool_room(&self, disk_bytes: u64) -> u64 {
         self.room(Resources {
@@ -196,7 +188,8 @@ impl Slot {
         }
     }
 
-    /// The cell that the VM is bound to, if it asks for one: of those that have room, the one that it fills most.
+    /// Chooses the NUMA cell for a VM that requires one: the cell with the least free memory that still fits
+    /// the VM.
     pub(super) fn cell_for(&self, wanted: &Placement) -> Option<CellRoom> {
         if !wanted.one_cell {
             return None;
@@ -210,7 +203,7 @@ impl Slot {
     }
 }
 
-/// What of a VM's resources lies in a cell.
+/// Returns the resources that belong to a NUMA cell, which are CPUs and memory.
 pub(crate) const fn in_cell(resources: Resources) -> Resources {
     Resources {
         disk_bytes: 0,
@@ -218,7 +211,7 @@ pub(crate) const fn in_cell(resources: Resources) -> Resources {
     }
 }
 
-/// FNV-1a, 64 bits.
+/// Computes the 64-bit FNV-1a hash.
 fn fnv(bytes: &[u8]) -> u64 {
     bytes.iter().fold(0xcbf2_9ce4_8422_2325, |hash, byte| {
         (hash ^ u64::from(*byte)).wrapping_mul(0x0100_0000_01b3)

@@ -1,4 +1,5 @@
-//! Placement: examples, properties against an oracle of its own, and planted mistakes that the properties must find.
+//! Scheduler tests: examples, property tests against an independent oracle, and mutants that the properties
+//! must detect.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -83,7 +84,7 @@ fn group(rule: GroupRule, strict: bool, members: &[(&str, u32)]) -> Group {
     }
 }
 
-/// The nodes that 200 random numbers lead to.
+/// Returns the set of nodes that are chosen over 200 different random numbers.
 fn chosen(cluster: &Cluster, wanted: &Placement, pick: Pick) -> BTreeSet<String> {
     (0..200)
         .map(|random| cluster.decide(wanted, pick, random).unwrap().node)
@@ -112,7 +113,7 @@ fn spreads_or_packs_and_chance_decides_among_the_best_only() {
     };
     check(Weigher::Spread, Pick::Near, &["node1", "node2", "node4", "node6"]);
     check(Weigher::Pack, Pick::Near, &["node3", "node5"]);
-    // Whoever lost a race takes the third best too.
+    // After a lost race, the third-best node is a candidate too.
     check(Weigher::Pack, Pick::Best, &["node0", "node3", "node5"]);
 }
 
@@ -183,7 +184,7 @@ fn groups_images_and_cells_weigh_as_they_should() {
         let near = chosen(cluster, request, Pick::Near);
         assert!(
             near.contains(&explained[0].node),
-            "the explanation's best is not chosen"
+            "the best node in the explanation is never chosen"
         );
         explained[0].node.clone()
     };
@@ -212,7 +213,8 @@ fn groups_images_and_cells_weigh_as_they_should() {
         best(&with(group(GroupRule::Together, true, &[("node3", 1)])), &plain),
         "node3"
     );
-    // The first of a group goes where it likes; a soft rule that cannot be kept is not kept.
+    // The first member of a group may go to any node, and a soft rule that cannot be satisfied does not block
+    // placement.
     assert_eq!(
         best(&with(group(GroupRule::Together, true, &[])), &plain),
         "node0"
@@ -266,18 +268,18 @@ fn groups_images_and_cells_weigh_as_they_should() {
     assert_eq!(
         decision.room.cell.unwrap().number,
         1,
-        "the cell that it fills most"
+        "the smallest cell that fits is chosen"
     );
 }
 
-/// A scheduler under test: the real one, or the real one behind a planted mistake.
+/// A scheduler under test: the real one or a mutant.
 type Scheduler = fn(&Cluster, &Placement, u64) -> Result<Decision, NoPlace>;
 
 fn real(cluster: &Cluster, wanted: &Placement, random: u64) -> Result<Decision, NoPlace> {
     cluster.decide(wanted, Pick::Best, random)
 }
 
-/// The rules once more, written in another way: what speaks against a node.
+/// An independent implementation of the filters. Returns the number of reasons to reject `node`.
 fn oracle(node: &NodeView, wanted: &Placement, policy: &Policy) -> usize {
     let base = node.capacity.saturating_sub(policy.reserve);
     let full = |claimed: u64, more: u64, base: u64, percent: u32| {
@@ -367,10 +369,10 @@ fn oracle(node: &NodeView, wanted: &Placement, policy: &Policy) -> usize {
         + wanted.features.difference(&node.features).count()
 }
 
-/// One step of a history: a request, chance, and whether the oldest VM goes afterwards.
+/// One step of a history: a request, a random number, and whether the oldest VM is deleted afterwards.
 type Asked = (Placement, u64, bool);
 
-/// Plays a history of creations and deletions on a scheduler and judges every answer by the oracle.
+/// Runs a history of creations and deletions on a scheduler, and checks every result against the oracle.
 fn play(
     scheduler: Scheduler,
     mut nodes: Vec<NodeView>,
@@ -380,7 +382,8 @@ fn play(
     let mut allocs = vec![Alloc::default(); nodes.len()];
     let mut picture = cluster(nodes.clone(), policy.clone());
     let mut placed: BTreeMap<VmId, usize> = BTreeMap::new();
-    let (mut apart, mut together): (BTreeMap<String, u32>, BTreeMap<String, u32>) = Default::default();
+    let mut apart: BTreeMap<String, u32> = BTreeMap::new();
+    let mut together: BTreeMap<String, u32> = BTreeMap::new();
     for (number, (request, random, goes)) in asked.iter().enumerate() {
         let mut request = request.clone();
         for group in &mut request.groups {
@@ -422,7 +425,7 @@ fn play(
                     return Err("refused although a node fits".to_owned());
                 }
                 if said != by_name.into_values().collect::<Vec<_>>() {
-                    return Err("not every reason was said, or too many".to_owned());
+                    return Err("the number of reported reasons differs from the oracle's".to_owned());
                 }
             }
         }
@@ -548,7 +551,7 @@ fn any_request() -> impl Strategy<Value = Placement> {
     )
 }
 
-/// Runs histories on a scheduler: the first that shows a mistake, made small.
+/// Checks random histories on a scheduler. The error describes the first failing history, after shrinking.
 fn histories(scheduler: Scheduler, cases: u32) -> Result<(), String> {
     let nodes = prop::collection::vec(any_node(), 1..6).prop_map(|nodes| {
         let named = |(i, node)| NodeView {
@@ -590,7 +593,7 @@ fn never_oversubscribes_and_every_filter_holds_and_says_so() {
     assert_eq!(histories(real, 2000), Ok(()));
 }
 
-/// The real scheduler, which sees the nodes through `blind`.
+/// Runs the real scheduler after applying `mutate` to every node.
 fn blinded(
     cluster: &Cluster,
     wanted: &Placement,
@@ -606,7 +609,7 @@ fn blinded(
     seen.decide(wanted, Pick::Best, random)
 }
 
-/// The real scheduler, which hears the request through `deaf`.
+/// Runs the real scheduler after applying `mutate` to the request.
 fn deafened(
     cluster: &Cluster,
     wanted: &Placement,
@@ -618,7 +621,8 @@ fn deafened(
     cluster.decide(&heard, Pick::Best, random)
 }
 
-/// One mistake for each reason there is; a new reason does not compile without one.
+/// Returns a scheduler that ignores one filter. The match is exhaustive, so a new reason needs a mutant to
+/// compile.
 fn mutant(why: &WhyNot) -> Scheduler {
     match why {
         WhyNot::NotAlive => |c, w, r| blinded(c, w, r, |node| node.alive = true),
@@ -686,16 +690,16 @@ fn every_planted_mistake_is_found() {
         WhyNot::Disk { need: 0, free, room },
         WhyNot::Cell,
     ];
-    // A reserve that is not kept, cells counted twice, and reasons that are kept back.
+    // Further mutants: ignoring the reserve, omitting reasons, and rejecting a VM that fits.
     let others: [(&str, Scheduler); 3] = [
-        ("the reserve is not kept", |c, w, r| {
+        ("the reserve is ignored", |c, w, r| {
             let policy = Policy {
                 reserve: Resources::default(),
                 ..c.policy.clone()
             };
             cluster(c.slots.iter().map(|slot| slot.node.clone()), policy).decide(w, Pick::Best, r)
         }),
-        ("only the first reason is said", |c, w, r| {
+        ("only the first reason is reported", |c, w, r| {
             real(c, w, r).map_err(|mut none| {
                 none.rejected
                     .iter_mut()
@@ -703,7 +707,7 @@ fn every_planted_mistake_is_found() {
                 none
             })
         }),
-        ("a busy cluster is called full", |c, w, r| {
+        ("a busy cluster is reported as full", |c, w, r| {
             if c.slots.iter().any(|slot| slot.node.claimed.vcpus > 4) {
                 return Err(c.refusal(w));
             }
@@ -717,12 +721,12 @@ fn every_planted_mistake_is_found() {
         .into_iter()
         .map(|(what, scheduler)| (what.to_owned(), scheduler));
     for (what, scheduler) in mutants.chain(others) {
-        assert!(histories(scheduler, 400).is_err(), "not found: {what}");
+        assert!(histories(scheduler, 400).is_err(), "mutant not detected: {what}");
     }
 }
 
 proptest! {
-    /// The order in which nodes came, and what was known of them before, does not matter.
+    /// The result does not depend on the order in which nodes were inserted, or on their earlier states.
     #[test]
     fn the_same_picture_gives_the_same_answer(
         nodes in prop::collection::vec((any_node(), any::<u32>()), 1..12),

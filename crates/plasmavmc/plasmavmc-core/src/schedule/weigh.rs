@@ -1,29 +1,29 @@
-//! Weights: which of the nodes that fit is best. The lightest is.
+//! Scores the nodes that pass the filters. The lowest score is best.
 
 use super::node::{GroupRule, Placement, Slot};
 use super::{Policy, Weigher};
 use crate::Resources;
 
-/// A whole, in millionths.
+/// The score that corresponds to 100 % utilisation.
 const WHOLE: u64 = 1_000_000;
-/// A rule of a group that only weighs counts more than any share of room.
+/// Penalty for breaking a soft group rule. It outweighs any difference in utilisation.
 const GROUP: u64 = 10 * WHOLE;
-/// A node that has to fetch the image first weighs as if it were so much fuller.
+/// Penalty for a node that has not cached the image; equal to 5 % more utilisation.
 const IMAGE: u64 = 50_000;
 
-/// How a node weighs, in millionths. Lighter is better.
+/// The components of a node's score, in millionths. Lower is better.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Weight {
-    /// How full it would be in its scarcest respect; with [`Weigher::Pack`]: how empty.
+    /// The utilisation of the node's scarcest resource after placement. With [`Weigher::Pack`], the free
+    /// share instead.
     pub room: u64,
-    /// Groups that would rather have the VM elsewhere.
+    /// The penalty for the soft group rules that placement on this node would break.
     pub groups: u64,
-    /// It does not hold the image.
+    /// The penalty for not having cached the image.
     pub image: u64,
 }
 
 impl Weight {
-    /// The sum.
     #[must_use]
     pub const fn total(&self) -> u64 {
         self.room.saturating_add(self.groups).saturating_add(self.image)
@@ -47,9 +47,9 @@ pub(super) fn weigh(slot: &Slot, wanted: &Placement, policy: &Policy) -> Weight 
     }
 }
 
-/// How full the node would be in its scarcest respect.
+/// Returns the utilisation of the node's scarcest resource after adding `demand`.
 fn fullness(slot: &Slot, wanted: Resources) -> u64 {
-    // In MiB, so that the product with a million stays far below 64 bits.
+    // Sizes are converted to MiB, so that multiplying by the scale cannot overflow 64 bits.
     let share = |claimed: u64, more: u64, room: u64| {
         (claimed.saturating_add(more)).saturating_mul(WHOLE) / room.max(1)
     };

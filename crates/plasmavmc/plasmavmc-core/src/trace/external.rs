@@ -1,4 +1,4 @@
-//! Packets for the project's floating IPs and load balancers.
+//! Traces packets that are addressed to the project's floating IPs and load balancers.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
@@ -12,20 +12,19 @@ use crate::{Direction, Peer, Traffic};
 pub struct External {
     /// The name of the floating IP or load balancer.
     pub name: Name,
-    /// The address.
     pub address: IpAddr,
-    /// Where a floating IP leads; `None` for a load balancer.
+    /// The forwarding rules of a floating IP. `None` for a load balancer.
     pub forwards: Option<Vec<Forward>>,
 }
 
-/// Traffic that a floating IP passes to a NIC.
+/// Traffic that a floating IP forwards to a NIC.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Forward {
     /// [`Traffic::Any`] for an attached floating IP.
     pub traffic: Traffic,
     /// The [`Port::name`] of the NIC.
     pub target: String,
-    /// What the first port of `traffic` becomes.
+    /// The port that the first port of `traffic` is translated to. Later ports keep their offset.
     pub target_port: u16,
 }
 
@@ -37,7 +36,8 @@ impl External {
 }
 
 impl Flow<'_> {
-    /// The steps of a packet for `external`. A guest's packet leaves like any other, and comes back from outside.
+    /// Returns the steps of a packet addressed to `external`. A packet from a guest leaves like any other,
+    /// and then re-enters from outside.
     pub(super) fn through(&self, external: &External) -> Vec<Step> {
         let egress = self
             .from
@@ -46,6 +46,7 @@ impl Flow<'_> {
         egress.into_iter().chain(self.translate(external)).collect()
     }
 
+    /// Returns the steps from destination NAT to the receiving NIC.
     fn translate(&self, external: &External) -> Vec<Step> {
         let name = &external.name;
         let Some(forwards) = &external.forwards else {
@@ -95,6 +96,8 @@ impl Flow<'_> {
         steps
     }
 
+    /// Evaluates the receiver's security groups against the source address that it sees. For a guest, that is
+    /// the guest's attached floating IP if it has one, and otherwise an address of its node.
     fn ingress_after_nat(&self, receiver: &Port) -> Step {
         let filter = |address| self.filter(receiver, Direction::Ingress, End { port: None, address });
         let Some(sender) = self.from.port else {
@@ -110,7 +113,8 @@ impl Flow<'_> {
         if let Some(own) = self.topology.external.iter().find(is_senders) {
             return filter(own.address);
         }
-        // It has an address of its node now, which only rules for a network could tell from any other outside address.
+        // The source is now an unknown address of the sender's node. Only rules with a network as their peer
+        // could tell it from any other outside address, so first evaluate a placeholder address.
         let judged = filter(if ipv6 {
             Ipv6Addr::UNSPECIFIED.into()
         } else {

@@ -1,7 +1,7 @@
-//! Predicts what happens to the first packet of a connection, and says which rule or route decides.
+//! Predicts what happens to the first packet of a connection, and reports which rule or route decides it.
 //!
-//! It models the nftables rules of the agent, whose tests compare it with real packets. A [`Topology`] holds one project
-//! only, so a trace cannot reveal anything about another.
+//! The module models the agent's nftables rules, and the agent's tests compare it with real packets. A
+//! [`Topology`] contains only one project, so a trace cannot reveal anything about another.
 
 mod external;
 #[cfg(test)]
@@ -24,7 +24,7 @@ pub use topology::{Port, Segment, Topology};
 pub const TUNNEL_PORT: u16 = 14789;
 /// The address of the metadata service.
 pub const METADATA: Ipv4Addr = Ipv4Addr::new(169, 254, 169, 254);
-/// The IPv6 metadata services of EC2 and GCE, where a node may itself be a guest.
+/// The IPv6 metadata addresses of EC2 and GCE. A node may itself be a VM in one of those clouds.
 pub const FOREIGN_METADATA: [Ipv6Addr; 2] = [
     Ipv6Addr::new(0xfd00, 0xec2, 0, 0, 0, 0, 0, 0x254),
     Ipv6Addr::new(0xfd20, 0xce, 0, 0, 0, 0, 0, 0x254),
@@ -42,13 +42,11 @@ pub enum Endpoint<'a> {
 /// The packet to trace.
 #[derive(Clone, Copy, Debug)]
 pub struct Packet<'a> {
-    /// Its sender.
     pub from: Endpoint<'a>,
-    /// Its receiver.
     pub to: Endpoint<'a>,
-    /// One protocol, with one port if the protocol has ports.
+    /// A single protocol, with a single port if the protocol has ports.
     pub traffic: Traffic,
-    /// Use IPv6 between two NICs. An IPv6 address or `icmpv6` implies it.
+    /// Whether to use IPv6 between two NICs. An IPv6 address or `icmpv6` implies it.
     pub ipv6: bool,
 }
 
@@ -57,18 +55,18 @@ pub struct Packet<'a> {
 pub enum Verdict {
     /// The packet passes.
     Allowed,
-    /// It depends on something outside the project.
+    /// The result depends on something outside the project.
     Unknown,
     /// The packet is dropped.
     Dropped,
 }
 
-/// Where on the packet's way a step is.
+/// The point on the packet's path at which a step is decided.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Stage {
     /// The sender.
     Source,
-    /// The way between sender and receiver.
+    /// The route between sender and receiver.
     Route,
     /// The sender's security groups.
     Egress,
@@ -81,34 +79,31 @@ pub enum Stage {
 /// One decision about the packet.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Step {
-    /// Where it is made.
     pub stage: Stage,
-    /// What it is.
     pub verdict: Verdict,
-    /// Why, for people.
+    /// The reason for the verdict, as shown to users.
     pub detail: String,
     /// The security group and its rule that allow the packet.
     pub rule: Option<(Name, SecurityRule)>,
 }
 
-/// The decisions about a packet, in the order of its way.
+/// The decisions about a packet, in the order in which they are made.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Trace {
-    /// Its source address; `None` if the sender has none of the family.
+    /// The source address. `None` if the sender has no address of the packet's family.
     pub source: Option<IpAddr>,
-    /// Its destination address, likewise.
+    /// The destination address. `None` if the receiver has no address of the packet's family.
     pub destination: Option<IpAddr>,
-    /// The decisions.
     pub steps: Vec<Step>,
 }
 
-/// A packet that cannot be traced.
+/// Why a packet cannot be traced.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{}", self.explain())]
 pub enum TraceError {
-    /// Several protocols or ports.
+    /// The traffic covers several protocols or ports.
     NotOnePacket(Traffic),
-    /// IPv4 and IPv6 in one packet.
+    /// The packet mixes IPv4 and IPv6.
     MixedFamilies,
     /// No NIC of the project is involved.
     NoVm,
@@ -134,7 +129,7 @@ impl Explain for TraceError {
 }
 
 impl Verdict {
-    /// The text in interfaces.
+    /// Returns the name used in the API and CLI.
     #[must_use]
     pub const fn as_str(self) -> &'static str {
         match self {
@@ -146,7 +141,7 @@ impl Verdict {
 }
 
 impl Stage {
-    /// The text in interfaces.
+    /// Returns the name used in the API and CLI.
     #[must_use]
     pub const fn as_str(self) -> &'static str {
         match self {
@@ -169,7 +164,7 @@ impl fmt::Display for Segment {
 }
 
 impl Trace {
-    /// The worst verdict of its steps.
+    /// Returns the worst verdict of all steps.
     #[must_use]
     pub fn verdict(&self) -> Verdict {
         let worst = self.steps.iter().map(|step| step.verdict).max();
@@ -186,7 +181,7 @@ fn step(stage: Stage, verdict: Verdict, detail: impl Into<String>) -> Step {
     }
 }
 
-/// The step that drops a packet because a NIC cannot send or receive it.
+/// Returns a step that drops the packet if the NIC has no address of its family or the VM is not running.
 fn state(stage: Stage, port: Option<&Port>, ipv6: bool) -> Option<Step> {
     let port = port?;
     let problem = match port.address_of(ipv6) {
@@ -201,14 +196,14 @@ fn state(stage: Stage, port: Option<&Port>, ipv6: bool) -> Option<Step> {
     ))
 }
 
-/// An endpoint with its address, and its NIC if it is one of the project.
+/// An endpoint's address, and its NIC if that belongs to the project.
 #[derive(Clone, Copy)]
 struct End<'a> {
     port: Option<&'a Port>,
     address: IpAddr,
 }
 
-/// A packet whose ends are resolved.
+/// A packet whose endpoints have been resolved.
 struct Flow<'a> {
     topology: &'a Topology,
     from: End<'a>,
@@ -218,8 +213,8 @@ struct Flow<'a> {
     port: Option<u16>,
 }
 
-/// Of the NICs that two VMs have, the pair that a packet between them uses: the first in one network, or else the first of
-/// each, which has the default route.
+/// Chooses the NICs that a packet between two VMs uses: the first pair in the same network, or else each VM's
+/// first NIC, which has the default route.
 #[must_use]
 pub fn choose<'a>(
     senders: &[Endpoint<'a>],
@@ -238,7 +233,7 @@ pub fn choose<'a>(
     adjacent.or(first)
 }
 
-/// Whether the packet is IPv6.
+/// Returns whether the packet is IPv6, or an error if its parts imply both families.
 fn family(packet: &Packet<'_>, protocol: u8) -> Result<bool, TraceError> {
     let of = |end| match end {
         Endpoint::Address(address) => Some(address.is_ipv6()),
@@ -252,10 +247,10 @@ fn family(packet: &Packet<'_>, protocol: u8) -> Result<bool, TraceError> {
     }
 }
 
-/// Traces a packet.
+/// Traces a packet through the project's network.
 ///
 /// # Errors
-/// [`TraceError`] if `packet` does not describe one packet from or to a NIC of the project.
+/// Fails unless `packet` describes a single packet from or to a NIC of the project.
 pub fn trace<'a>(topology: &'a Topology, packet: &Packet<'a>) -> Result<Trace, TraceError> {
     let traffic = packet.traffic;
     let single = traffic.ports().is_none_or(|(first, last)| first == last);
@@ -330,7 +325,8 @@ impl Flow<'_> {
         [Some(route), egress, ingress].into_iter().flatten().collect()
     }
 
-    /// The fate of a packet that ends at the sender's node, whatever its security groups say.
+    /// Returns the step for a packet to the metadata service or the gateway. The sender's node handles these
+    /// itself, regardless of security groups.
     fn at_node(&self, sender: &Port) -> Option<Step> {
         let to = self.to.address;
         let is_metadata = to == METADATA || FOREIGN_METADATA.iter().any(|address| to == *address);
@@ -376,6 +372,7 @@ impl Flow<'_> {
         step(Stage::Route, verdict, detail)
     }
 
+    /// Returns whether the packet goes to the cluster's tunnel or resolver port outside the sender's subnet.
     fn is_reserved(&self, sender: &Port) -> bool {
         let reserved = match (self.protocol, self.port) {
             (UDP, Some(TUNNEL_PORT)) => true,
@@ -385,6 +382,7 @@ impl Flow<'_> {
         reserved && !sender.is_neighbor(self.to.address)
     }
 
+    /// Routes a packet from a NIC to an address that is not one of the project's NICs.
     fn outbound(&self, sender: &Port) -> (Verdict, String) {
         let to = self.to.address;
         let segment = &sender.segment;
@@ -420,6 +418,7 @@ impl Flow<'_> {
         }
     }
 
+    /// Routes a packet to a NIC from an address that is not one of the project's NICs.
     fn inbound(&self, receiver: &Port) -> (Verdict, String) {
         let from = self.from.address;
         let segment = &receiver.segment;
@@ -449,7 +448,7 @@ impl Flow<'_> {
         }
     }
 
-    /// The decision of the security groups of `port` about a connection with `peer`.
+    /// Evaluates the security groups of `port` for a connection with `peer`.
     fn filter(&self, port: &Port, direction: Direction, peer: End<'_>) -> Step {
         let (stage, side) = match direction {
             Direction::Ingress => (Stage::Ingress, "from"),
@@ -508,7 +507,8 @@ impl Flow<'_> {
     }
 }
 
-/// The same words whether or not another project has the address.
+/// Describes an address in the shared network that no VM of this project has. The text is the same whether or
+/// not another project uses the address, so that it leaks nothing.
 fn foreign(address: IpAddr) -> String {
     format!(
         "no VM of this project has {address}; if a VM of another project has it, that VM's security groups also apply"

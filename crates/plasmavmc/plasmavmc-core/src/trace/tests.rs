@@ -1,3 +1,5 @@
+//! Traces through a small example project.
+
 use std::fmt::Write;
 
 use super::*;
@@ -67,7 +69,7 @@ fn topology() -> Topology {
     }
 }
 
-/// Traces `FROM TO TRAFFIC`.
+/// Traces a query of the form `FROM TO TRAFFIC [-6]`.
 fn run(query: &str) -> Result<Trace, TraceError> {
     let topology = topology();
     let words: Vec<&str> = query.split(' ').collect();

@@ -1,4 +1,4 @@
-//! What a trace may look at: one project's NICs and security groups, and the cluster's public settings.
+//! The input of a trace: one project's NICs and security groups, and the cluster's public settings.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -21,23 +21,21 @@ pub enum Segment {
 /// One NIC of a VM.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Port {
-    /// What the trace calls it, such as `web` or `web/1`.
+    /// The name shown in the trace, such as `web` or `web/1`.
     pub name: String,
-    /// Its network.
     pub segment: Segment,
-    /// The IPv4 subnet of that network.
+    /// The IPv4 subnet of the NIC's network.
     pub subnet: Network,
-    /// Further ranges of that network.
+    /// Additional IPv4 ranges of the NIC's network.
     pub secondary_ranges: Vec<Network>,
-    /// Its IPv4 address.
     pub address: Ipv4Addr,
-    /// Its IPv6 address, in a dual-stack network.
+    /// The NIC's IPv6 address, if the network is dual-stack.
     pub ipv6: Option<Ipv6Addr>,
-    /// Further addresses that it may use.
+    /// Additional addresses that the NIC may use.
     pub allowed: Vec<IpNet>,
-    /// Its security groups; at least one.
+    /// The NIC's security groups. There is at least one.
     pub groups: Vec<Name>,
-    /// Whether its VM runs.
+    /// Whether the NIC's VM is running.
     pub running: bool,
 }
 
@@ -46,20 +44,21 @@ pub struct Port {
 pub struct Topology {
     /// The IPv4 subnet of the shared network.
     pub shared: Network,
-    /// Its IPv6 subnet.
+    /// The IPv6 subnet of the shared network.
     pub shared6: Option<Subnet6>,
     /// The project's NICs.
     pub ports: Vec<Port>,
-    /// Its floating IPs and load balancers.
+    /// The project's floating IPs and load balancers.
     pub external: Vec<External>,
     /// The rules of the project's security groups.
     pub groups: BTreeMap<Name, Vec<SecurityRule>>,
-    /// The port of the cluster's name servers, which guests cannot use beyond their subnet unless it is 53.
+    /// The port of the cluster's name servers. Unless it is 53, guests cannot send to this port outside their
+    /// subnet.
     pub resolver_port: u16,
 }
 
 impl Port {
-    /// Its own address of one family.
+    /// Returns the NIC's own IPv4 or IPv6 address.
     #[must_use]
     pub fn address_of(&self, ipv6: bool) -> Option<IpAddr> {
         if ipv6 {
@@ -77,6 +76,7 @@ impl Port {
         self.allowed.iter().any(|network| network.contains(&address))
     }
 
+    /// Returns whether `address` is in one of the ranges of the NIC's network.
     pub(super) fn is_neighbor(&self, address: IpAddr) -> bool {
         let mut ranges = self.secondary_ranges.iter().chain([&self.subnet]);
         ranges.any(|range| in_subnet(*range, self.ipv6.map(Subnet6::of), address))
@@ -99,7 +99,8 @@ impl Topology {
         in_subnet(self.shared, self.shared6, address)
     }
 
-    /// The project's NIC that has `address`, as seen from `other`.
+    /// Returns the project's NIC that has `address`. An allowed address counts only if its NIC is in the same
+    /// network as `other`, the NIC at the other end.
     pub(super) fn owner(&self, address: IpAddr, other: Option<&Port>) -> Option<&Port> {
         let mut ports = self.ports.iter();
         let nearby =
@@ -108,7 +109,7 @@ impl Topology {
         owner.or_else(|| ports.find(|port| nearby(port) && port.allows(address)))
     }
 
-    /// Whether `address` is the own address or a virtual IP of a member of `group`.
+    /// Returns whether `address` is the primary address or a virtual IP of a member of `group`.
     pub(super) fn is_member(&self, group: &Name, address: IpAddr) -> bool {
         let mut ports = self.ports.iter();
         let has = |port: &Port| port.owns(address) || port.allowed.contains(&IpNet::from(address));

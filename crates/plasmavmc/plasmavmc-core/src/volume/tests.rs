@@ -1,4 +1,5 @@
-//! Tables of what is refused, and random walks of a small world: volumes, VMs, nodes that hear late.
+//! Tests of the volume state machine: tables of transitions, and a randomized model with delayed, reordered
+//! and duplicated messages.
 
 use std::collections::BTreeMap;
 
@@ -151,14 +152,14 @@ fn a_vm_lets_go_only_by_a_whole_report_of_the_detachment() {
         vm: vm(2),
         ..sight(true, true, None)
     };
-    assert!(!is_free(&other), "another VM says nothing about it");
+    assert!(!is_free(&other), "a report about another VM must be ignored");
     let kept = Listed {
         kept: true,
         trouble: Some("busy".to_owned()),
         ..listed
     };
     let Outcome::Changed(back) = leaving.heard_from_vm(&sight(true, true, Some(kept))) else {
-        panic!("the guest keeps it")
+        panic!("a refused detach must change the volume")
     };
     assert!(matches!(
         back.holder,
@@ -174,10 +175,10 @@ fn a_vm_lets_go_only_by_a_whole_report_of_the_detachment() {
     );
 }
 
-/// What a node was told and has not acted on yet.
+/// A message to a node that has not been delivered yet.
 #[derive(Clone, Debug)]
 enum Told {
-    /// To have these volumes (number, epoch) open for a VM.
+    /// Open the volume for a VM in the given epoch.
     Open {
         vm: u8,
         node: u8,
@@ -203,11 +204,12 @@ enum Act {
     Resize(u64),
     Delete,
     Keep(u8),
-    /// The VM's node is fenced: what it has open is closed, then the VM goes to another.
+    /// The VM's node is fenced, which closes the file there, and the VM moves to the given node.
     Fence(u8),
-    /// A node acts on one of the messages on their way, any of them, also twice.
+    /// Delivers the in-flight message at this index. If the flag is set, the message stays in flight as a
+    /// duplicate.
     Deliver(usize, bool),
-    /// The VM is gone.
+    /// The attached VM is removed from its node.
     Gone,
 }
 
@@ -226,11 +228,11 @@ fn act() -> impl Strategy<Value = Act> {
     ]
 }
 
-/// One volume, three nodes, the file with its note, and messages on their way.
+/// A model of one volume, three nodes, the file's owner record and the messages in flight.
 struct World {
     volume: Option<Volume>,
     note: Option<Owner>,
-    /// Who has the file open: node and epoch.
+    /// The nodes that have the file open, each with its epoch.
     open: BTreeMap<u8, u64>,
     on_the_way: Vec<Told>,
     used: Usage,
@@ -254,6 +256,7 @@ impl World {
         }
     }
 
+    /// Runs the fencing check for `node`, and records it as the owner if the check passes.
     fn may(&mut self, node: u8, epoch: u64) -> bool {
         let us = Owner {
             epoch,
@@ -320,7 +323,7 @@ impl World {
             },
             Act::Gone => match &before.holder {
                 Holder::Vm { node, .. } => {
-                    // Its node has said that nothing is left; then it hears of nothing older any more.
+                    // The node has reported the VM as gone, and processes no older messages after that.
                     let node: u8 = node.parse().unwrap();
                     self.open.remove(&node);
                     self.on_the_way
@@ -361,7 +364,7 @@ impl World {
                 node,
                 epoch,
             } => {
-                // An agent refuses what is older than what it was told last of this VM.
+                // An agent rejects a message that is older than the last one it received for this VM.
                 let current = volume.vm() == Some(vm(number)) && volume.epoch == epoch;
                 if !current && self.open.contains_key(&node) {
                     return;
@@ -370,7 +373,8 @@ impl World {
                     self.open.insert(node, epoch);
                 }
                 if !current {
-                    // It came late and would be told so; until then nobody else may open it.
+                    // The message was stale. The node closes the file once it learns that; until then, its
+                    // lock keeps others out.
                     self.open.remove(&node);
                     return;
                 }
@@ -444,8 +448,8 @@ impl World {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(400))]
 
-    /// Whatever happens, in whatever order nodes hear of it: never two have the file open, an epoch belongs to one
-    /// holder, and the quota is what is there.
+    /// For any actions and any delivery order: at most one node has the file open, each epoch has one holder,
+    /// and the quota usage matches the volume.
     #[test]
     fn never_two_openers_and_the_quota_is_exact(acts in prop::collection::vec(act(), 1..120)) {
         let mut world = World::new();
