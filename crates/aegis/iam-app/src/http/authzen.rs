@@ -64,7 +64,7 @@ struct BatchRequest {
     defaults: Evaluation,
 }
 
-/// A batch whose items are not parsed yet: an invalid one must not fail the others.
+/// A batch request whose items are still unparsed, so that an invalid item does not fail the others.
 #[derive(Deserialize)]
 pub(super) struct Batch {
     #[serde(default)]

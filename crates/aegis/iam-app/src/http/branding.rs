@@ -1,4 +1,4 @@
-//! The organisation's name and logo on every page, and the start page.
+//! Branding (the organisation's name and logo on every page) and the start page.
 
 use axum::extract::State;
 use axum::http::{HeaderMap, header};
@@ -8,7 +8,8 @@ use hearth_service::error::{ApiError, ErrorKind};
 use super::pages::{PageContent, redirect};
 use crate::app::Aegis;
 
-/// Renders a page with the organisation's name and logo, so that the code that makes pages need not know them.
+/// Middleware that renders a page with the organisation's name and logo, so that page handlers need not know
+/// them.
 pub(super) async fn apply(State(aegis): State<Aegis>, mut response: Response) -> Response {
     if let Some(content) = response.extensions_mut().remove::<PageContent>() {
         response.headers_mut().remove(header::CONTENT_LENGTH);
@@ -17,7 +18,7 @@ pub(super) async fn apply(State(aegis): State<Aegis>, mut response: Response) ->
     response
 }
 
-/// The logo. Pages add its hash to the URL, so it can be cached.
+/// Serves the logo. Pages add its hash to the URL, so it can be cached.
 pub async fn logo(aegis: Aegis) -> Result<Response, ApiError> {
     let (content_type, image) = aegis.logo().await?;
     let headers = [
@@ -33,7 +34,7 @@ pub async fn logo(aegis: Aegis) -> Result<Response, ApiError> {
     Ok((headers, image).into_response())
 }
 
-/// Sends a browser to the account page.
+/// Redirects a browser to the account page. Other clients get a 404.
 pub async fn start_page(headers: HeaderMap) -> Result<Response, ApiError> {
     let accept = headers
         .get(header::ACCEPT)

@@ -1,4 +1,5 @@
-//! The endpoints that applications call for every request or token, and what all endpoints and pages share.
+//! The HTTP and gRPC endpoints that applications call on every request or for every token, and the helpers
+//! that all endpoints and pages share.
 
 pub mod authzen;
 pub mod branding;
@@ -18,10 +19,10 @@ use utoipa_axum::router::OpenApiRouter;
 
 use crate::app::Aegis;
 
-/// Longest request body, in bytes.
+/// Maximum size of a request body.
 pub const MAX_BODY: usize = 64 * 1024;
 
-/// Tokens, introspection and authorization checks.
+/// Returns the routes for tokens, introspection and authorization checks.
 pub fn endpoints() -> OpenApiRouter<Aegis> {
     OpenApiRouter::new()
         .routes(routes!(oauth::discovery))
@@ -41,7 +42,7 @@ pub fn endpoints() -> OpenApiRouter<Aegis> {
         .routes(routes!(authzen::search_action))
 }
 
-/// Authorization checks over gRPC.
+/// Returns the gRPC route for authorization checks.
 pub fn grpc(aegis: &Aegis) -> Router {
     Router::new().route_service(
         "/hearth.aegis.v1.Decisions/Check",
@@ -49,7 +50,7 @@ pub fn grpc(aegis: &Aegis) -> Router {
     )
 }
 
-/// Adds the layers that every request passes.
+/// Adds the middleware that applies to every request: branding and CORS.
 pub fn with_layers(router: Router, aegis: Aegis) -> Router {
     router
         .layer(middleware::map_response_with_state(

@@ -1,4 +1,5 @@
-//! The user that a provider's identity signs in as, and the profile and groups that follow the provider.
+//! Maps a provider's identity to a local user, and keeps that user's profile and groups in sync with the
+//! provider's claims.
 
 use hearth_service::error::{ApiError, ErrorKind};
 use hearth_types::PrincipalId;
@@ -24,6 +25,8 @@ fn unlinked(provider: &ProviderRecord, sub: &str, why: &str) -> ApiError {
     ))
 }
 
+/// Builds the commit that links `sub` to a user. The guard makes it fail if `sub` is already linked, for
+/// example by a concurrent sign-in.
 fn link(provider: &ProviderRecord, sub: &str, principal: PrincipalId) -> Commit {
     let record = LinkRecord {
         v: VERSION,
@@ -48,7 +51,8 @@ fn find_by_external_id(snapshot: &Snapshot, value: &str) -> Option<PrincipalId> 
     users.next().filter(|_| users.next().is_none())
 }
 
-/// What has changed at the provider. A part of the profile that it does not send stays as it is.
+/// Builds the commit that applies the provider's claims to the user. Profile fields that the provider does
+/// not send are left unchanged.
 fn changes(
     snapshot: &Snapshot,
     provider: &ProviderRecord,
@@ -90,7 +94,8 @@ impl Aegis {
             .map(|link| link.principal))
     }
 
-    /// Links an identity at its first sign-in, as far as the provider's settings allow.
+    /// Links an identity at its first sign-in, if the provider's settings allow it: to the user with a
+    /// matching external ID or verified email address, or else to a newly created user.
     pub(super) async fn link_identity(
         &self,
         provider: &ProviderRecord,
@@ -113,7 +118,7 @@ impl Aegis {
             external_id.and_then(|value| Some((find_by_external_id(&snapshot, value)?, "external ID")));
         let by_email = || Some((find_by_email(&snapshot, email?)?.0, "email address"));
         if let Some((id, how)) = by_id.or_else(by_email) {
-            // Addresses are given out again; the identity that was linked first keeps the account.
+            // Email addresses get reassigned, so the identity that was linked first keeps the account.
             if self
                 .links_of(id)
                 .await?

@@ -1,4 +1,4 @@
-//! What a provider says about a user, in its ID token and at its userinfo endpoint.
+//! A provider's claims about a user, from its ID token and its userinfo endpoint.
 
 use std::collections::BTreeMap;
 
@@ -26,7 +26,7 @@ fn text<'a>(claims: &'a Map<String, Value>, name: &str) -> Option<&'a str> {
     claims.get(name)?.as_str().filter(|text| !text.trim().is_empty())
 }
 
-/// Some providers send a list of one value as that value.
+/// Returns the strings of a list claim. Some providers send a single-element list as a bare string.
 fn texts(value: Option<&Value>) -> Vec<&str> {
     match value {
         Some(Value::Array(items)) => items.iter().filter_map(Value::as_str).collect(),
@@ -34,7 +34,8 @@ fn texts(value: Option<&Value>) -> Vec<&str> {
     }
 }
 
-/// The claim of this name, which may be a URL with dots, or else the one at this dotted path.
+/// Looks up `path` first as a literal claim name (which may be a URL containing dots), then as a dotted path
+/// into nested objects.
 fn nested<'a>(claims: &'a Map<String, Value>, path: &str) -> Option<&'a Value> {
     claims.get(path).or_else(|| {
         let (first, rest) = path.split_once('.')?;
@@ -54,15 +55,17 @@ impl Claims {
             .filter_map(|name| self.text(name))
     }
 
-    /// The profile, without a name.
+    /// Returns the user's profile, with an empty `name`.
     pub(super) fn user(&self, rules: &ClaimRules) -> ExternalUser {
         let owned = |name| self.text(name).map(str::to_owned);
-        // The address and its flag must come from the same place. Amazon Cognito sends the flag as a string.
+        // The address and `email_verified` must come from the same claim set. Amazon Cognito sends the flag
+        // as a string.
         let contact = [&self.userinfo, &self.id_token]
             .into_iter()
             .find(|claims| text(claims, "email").is_some());
         let verified = contact.and_then(|claims| claims.get("email_verified"));
-        // Entra ID never sends that flag. Its ID token can say whether the tenant owns the address's domain.
+        // Entra ID never sends `email_verified`. Its `xms_edov` claim says whether the tenant owns the
+        // address's domain.
         let by_domain = self.id_token.get("xms_edov").filter(|_| rules.trust_email);
         ExternalUser {
             name: String::new(),
@@ -76,7 +79,8 @@ impl Claims {
         }
     }
 
-    /// Only the ID token describes this authentication.
+    /// Returns whether the user passed multi-factor authentication. Userinfo is ignored, because only the ID
+    /// token describes this authentication.
     pub(super) fn is_mfa(&self, rules: &ClaimRules) -> bool {
         let methods = texts(self.id_token.get("amr"));
         let kinds = FACTORS

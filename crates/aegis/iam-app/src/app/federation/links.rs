@@ -1,4 +1,7 @@
-//! Who at another issuer is who here. A link is a credential of its holder, and is made by whoever may make those.
+//! Links from external identities to local users and service accounts.
+//!
+//! A link is a credential of the linked principal, so creating one requires the same permissions as creating
+//! any other credential for that principal.
 
 use hearth_service::error::{ApiError, ErrorKind};
 use hearth_types::PrincipalId;
@@ -16,11 +19,11 @@ use crate::store::records::VERSION;
 use crate::store::trust_records::{LINKS, LinkRecord, link_key};
 use crate::store::{Commit, StoreError, Stored};
 
-/// Most links of one holder.
+/// Maximum number of links per principal.
 const MAX_LINKS: usize = 100;
-/// Longest `sub` (OpenID Connect Core section 2).
+/// Maximum length of a `sub` claim (OpenID Connect Core section 2).
 const MAX_SUB: usize = 255;
-/// The permissions for users and for service accounts.
+/// The actions required to change the links of a user and of a service account, respectively.
 const CHANGE: [&str; 2] = ["iam.user.update", "iam.serviceaccount.update"];
 
 pub(super) fn is_sub(text: &str) -> bool {
@@ -42,10 +45,7 @@ impl Aegis {
         Ok(links)
     }
 
-    /// The links of a user or a service account.
-    ///
-    /// # Errors
-    /// 400, 403, 404.
+    /// Lists the links of a user or service account.
     pub async fn links(&self, context: &OpContext, subject: &str) -> Result<Vec<Link>, ApiError> {
         let (_, id) =
             self.checked_principal(context, &self.authorizer().snapshot(), subject, READ_PRINCIPAL)?;
@@ -57,10 +57,11 @@ impl Aegis {
         Ok(self.links_of(id).await?.into_iter().map(view).collect())
     }
 
-    /// Makes a link. The caller must hold everything that its holder holds.
+    /// Creates a link. The caller must hold every permission of the linked principal.
     ///
     /// # Errors
-    /// As every change; 400 for a pattern; 409 when it is there, or somebody is another user already.
+    /// Besides the usual errors of a policy change: 400 if `sub` contains a wildcard; 409 if the link exists
+    /// or the identity is already linked to another user.
     pub async fn create_link(&self, context: &OpContext, link: &Link) -> Result<Revised<()>, ApiError> {
         let (holder, id) =
             self.checked_principal(context, &self.authorizer().snapshot(), &link.subject, CHANGE)?;
@@ -112,10 +113,8 @@ impl Aegis {
         .await
     }
 
-    /// Takes a link away. A user's sign-ins and API keys end with it, as with a password.
-    ///
-    /// # Errors
-    /// As every change.
+    /// Deletes a link. For a user this also ends all sessions and API keys, as a password change does. For a
+    /// service account it revokes the tokens that were issued through the link.
     pub async fn delete_link(&self, context: &OpContext, link: &Link) -> Result<Revised<()>, ApiError> {
         let (holder, id) =
             self.checked_principal(context, &self.authorizer().snapshot(), &link.subject, CHANGE)?;

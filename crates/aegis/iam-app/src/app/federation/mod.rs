@@ -1,7 +1,9 @@
-//! Other issuers: people sign in there, and workloads bring tokens from there (decision 0064).
+//! Federation with external OpenID Connect identity providers: users sign in through them, and workloads
+//! exchange their tokens (decision 0064). This file manages the provider records.
 //!
-//! Who somebody is here is decided by a link from the issuer's `sub` alone, never by a name that its tokens carry. A verified
-//! email address creates a link only where an administrator has turned that on.
+//! An external identity maps to a local principal only through a link from the provider's `sub` claim, never
+//! through a name in its tokens. A verified email address creates a link only if an administrator has enabled
+//! that.
 
 mod accounts;
 mod claims;
@@ -30,11 +32,10 @@ pub use people::{Departure, Return};
 pub(super) use upstream::{Upstream, http_client};
 
 const SET: &str = "iam.provider.set";
-/// Most providers.
 const MAX_PROVIDERS: usize = 32;
-/// What their clients' secrets are sealed for.
+/// The purpose under which a provider's client secret is encrypted.
 const SEALED_FOR: &str = "provider's secret";
-/// The id that links to VMs stand under.
+/// The pseudo provider ID under which links to VMs are stored.
 const VMS: Uuid = Uuid::nil();
 
 impl Aegis {
@@ -52,7 +53,8 @@ impl Aegis {
         Ok(stored.ok_or_else(|| no_such("provider", name))?.read()?)
     }
 
-    /// One for each provider, so that none can pass its answer off as another's (RFC 9700 section 4.4.2.2).
+    /// Returns the provider's callback URL. Each provider has its own, to prevent mix-up attacks (RFC 9700
+    /// section 4.4.2.2).
     fn redirect_uri(issuer: &str, provider: &ProviderRecord) -> String {
         format!("{issuer}/federation/{}/callback", provider.name)
     }
@@ -70,21 +72,19 @@ impl Aegis {
         IdentityProvider::new(view, provider.settings(&self.authorizer().snapshot()))
     }
 
-    /// Reads again which providers the sign-in page offers.
+    /// Reloads the list of providers that the sign-in page offers, and drops the cached metadata of deleted
+    /// providers.
     pub async fn tend_providers(&self) -> Result<(), StoreError> {
         self.inner.upstream.keep(&self.provider_records().await?);
         Ok(())
     }
 
-    /// Those that the sign-in page offers.
+    /// Returns the names of the providers that the sign-in page offers.
     pub fn offered_providers(&self) -> Vec<Name> {
         self.inner.upstream.offered()
     }
 
-    /// All providers.
-    ///
-    /// # Errors
-    /// 403.
+    /// Lists the identity providers. Requires `iam.provider.list`.
     pub async fn providers(&self, context: &OpContext) -> Result<Vec<IdentityProvider>, ApiError> {
         context.check("iam.provider.list", &ResourceRef::Root)?;
         Ok(self
@@ -95,20 +95,20 @@ impl Aegis {
             .collect())
     }
 
-    /// One provider.
-    ///
-    /// # Errors
-    /// 403, 404.
+    /// Returns the identity provider called `name`. Requires `iam.provider.list`.
     pub async fn get_provider(&self, context: &OpContext, name: &str) -> Result<IdentityProvider, ApiError> {
         context.check("iam.provider.list", &ResourceRef::Root)?;
         Ok(self.provider_view(&self.provider(name).await?))
     }
 
-    /// Adds a provider, or changes what Aegis is registered as there. Who the provider is cannot change: whoever could say that would
-    /// be everybody who is linked to it.
+    /// Adds a provider, or updates Aegis's client registration with it. The issuer and CA of an existing
+    /// provider are immutable, because changing them would let the caller impersonate every linked principal.
     ///
     /// # Errors
-    /// 403; 401 with an ordinary token; 400; 412 for another issuer or authority, and for an issuer that does not answer as one.
+    /// - 400 for invalid settings
+    /// - 401 if the caller uses an ordinary access token
+    /// - 403 if the caller lacks permission
+    /// - 412 if the issuer or CA differs from the stored one, or if OpenID Connect discovery fails
     pub async fn set_provider(
         &self,
         context: &OpContext,
@@ -175,10 +175,12 @@ impl Aegis {
             .await
     }
 
-    /// Changes a provider's settings.
+    /// Updates a provider's settings.
     ///
     /// # Errors
-    /// 400, 404; 401 with an ordinary token; 403, also for a mapping to a group whose permissions the caller lacks.
+    /// - 400 for invalid settings, 404 for an unknown provider
+    /// - 401 if the caller uses an ordinary access token
+    /// - 403 if the caller lacks permission, or maps to a group whose permissions the caller does not hold
     pub async fn update_provider(
         &self,
         context: &OpContext,
@@ -195,6 +197,7 @@ impl Aegis {
             .await
     }
 
+    /// Writes the record unless it has changed since `read_at` (0 if it must not exist yet).
     async fn save_provider(
         &self,
         context: &OpContext,
@@ -232,10 +235,7 @@ impl Aegis {
         })
     }
 
-    /// Forgets a provider with its links. Who has signed in through it stays so.
-    ///
-    /// # Errors
-    /// 403, 404.
+    /// Deletes a provider and its links. Existing sessions of users who signed in through it stay valid.
     pub async fn delete_provider(&self, context: &OpContext, name: &str) -> Result<Revised<()>, ApiError> {
         const ACTION: &str = "iam.provider.delete";
         context.check(ACTION, &ResourceRef::Root)?;

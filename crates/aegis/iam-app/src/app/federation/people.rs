@@ -1,6 +1,8 @@
-//! A person signs in at another issuer: the code flow with PKCE, Aegis being the client (OpenID Connect Core section 3.1).
+//! User sign-in through an external provider: the authorization code flow with PKCE, with Aegis as the client
+//! (OpenID Connect Core section 3.1).
 //!
-//! Nothing is stored until the person is back: what was asked travels in a sealed cookie, which ties the answer to this browser.
+//! Nothing is stored on the server until the callback. The login state is kept in an encrypted cookie, which
+//! binds the provider's response to the browser that started the sign-in.
 
 use std::time::Instant;
 
@@ -25,24 +27,25 @@ use crate::seal::SealError;
 use crate::store::Commit;
 use crate::store::trust_records::{ProviderRecord, RegistrationRecord};
 
-/// So long may a person be away, in seconds.
+/// How long the user has to complete the sign-in at the provider.
 const AWAY_S: u64 = 600;
-/// A sign-in counts as new here, for making credentials among other things; the one there must not be older, in seconds.
+/// The `max_age` requested from the provider. Aegis treats a federated sign-in as fresh (which allows
+/// creating credentials, for example), so the authentication at the provider must be recent too.
 const MAX_AGE_S: u64 = 300;
 
-/// Where a browser goes, and the cookie that it has to come back with.
+/// The redirect that starts a federated sign-in.
 #[expect(
     missing_debug_implementations,
     reason = "it carries a secret, which no log shall have"
 )]
 pub struct Departure {
-    /// The provider's page.
+    /// The provider's authorization URL.
     pub url: String,
-    /// The cookie's value.
+    /// The encrypted login state, which the browser must present as a cookie at the callback.
     pub cookie: String,
 }
 
-/// What a browser brings back.
+/// The query parameters of the provider's authorization response.
 #[derive(Deserialize)]
 #[expect(
     missing_debug_implementations,
@@ -62,12 +65,14 @@ struct Identity {
     access_token: Option<String>,
 }
 
-/// The cookie, before it is sealed for its provider.
+/// The state of a sign-in in progress. It is stored in a cookie, encrypted and bound to the provider's ID.
 #[derive(Serialize, Deserialize)]
 struct Journey {
     state: String,
     nonce: String,
+    /// The PKCE code verifier.
     verifier: String,
+    /// Where to send the user after the sign-in.
     then: String,
     begun_s: u64,
 }
@@ -83,7 +88,8 @@ fn client_of(provider: &ProviderRecord) -> Result<&RegistrationRecord, ApiError>
         .ok_or_else(|| no_such("provider", provider.name.as_str()))
 }
 
-/// Some providers reject a scope that they do not know.
+/// Returns the `scope` parameter. `email` and `groups` depend on what the provider advertises, because some
+/// providers reject unknown scopes.
 fn scopes(provider: &ProviderRecord, endpoints: &Endpoints) -> String {
     let offers = |scope: &str| {
         endpoints
@@ -104,10 +110,10 @@ fn scopes(provider: &ProviderRecord, endpoints: &Endpoints) -> String {
 }
 
 impl Aegis {
-    /// Begins a sign-in at a provider. `then` comes back with the person.
+    /// Starts a sign-in at a provider. `then` is handed back when the sign-in completes.
     ///
     /// # Errors
-    /// 404, or 503 when the provider does not answer.
+    /// 404 for an unknown provider; 503 if the provider is unreachable.
     pub async fn depart(&self, provider: &str, then: String) -> Result<Departure, ApiError> {
         let provider = self.provider(provider).await?;
         let client = client_of(&provider)?;
@@ -144,10 +150,12 @@ impl Aegis {
         })
     }
 
-    /// Ends it: signs the browser in as whom the person is linked to, and gives `then` back.
+    /// Handles the provider's callback: signs the browser in as the linked user, and returns the session with
+    /// the address that was passed to `depart`.
     ///
     /// # Errors
-    /// 401, or 429 after too many of those from one address; 503 when the provider does not answer or refuses the code.
+    /// - 401 if the response is rejected, or 429 after too many failures from one address
+    /// - 503 if the provider is unreachable or rejects the code
     pub async fn arrive(
         &self,
         provider: &str,
@@ -163,7 +171,7 @@ impl Aegis {
             .filter(|journey| brought.state.as_ref() == Some(&journey.state));
         let journey =
             journey.ok_or_else(|| refused("this sign-in has expired or was not started in this browser"))?;
-        // RFC 9207.
+        // Check the `iss` parameter to prevent mix-up attacks (RFC 9207).
         if brought
             .iss
             .as_ref()
@@ -212,7 +220,9 @@ impl Aegis {
         Ok((signed_in, journey.then))
     }
 
-    /// Adds the provider's userinfo, where OpenID Connect Core section 5.4 puts the profile.
+    /// Combines the ID token with the provider's userinfo, where OpenID Connect Core section 5.4 puts the
+    /// profile. A userinfo failure is fatal only if group mappings or the linking of a new identity depend on
+    /// the claims.
     async fn claims(
         &self,
         provider: &ProviderRecord,
@@ -237,7 +247,7 @@ impl Aegis {
             || is_new
                 && (provider.creates_users() || rules.link_by_email || rules.external_id_claim.is_some());
         match fetch::<Map<String, Value>>(published.http.get(url).bearer_auth(token)).await {
-            // Section 5.3.2.
+            // Section 5.3.2: the userinfo's `sub` must match the ID token's.
             Ok(userinfo) if userinfo.get("sub").is_none_or(|sub| *sub != identity.sub) => {
                 return Err(refused(format!(
                     "the userinfo from `{}` is about another user",
@@ -253,6 +263,7 @@ impl Aegis {
         Ok(claims)
     }
 
+    /// Decrypts the login state. Returns `None` if the cookie is invalid, expired or for another provider.
     fn journey(&self, provider: &ProviderRecord, cookie: &str) -> Option<Journey> {
         let text = self
             .inner
@@ -262,6 +273,7 @@ impl Aegis {
         (now_ms() / 1000 < journey.begun_s + AWAY_S).then_some(journey)
     }
 
+    /// Exchanges the authorization code for tokens, and verifies that the ID token belongs to this sign-in.
     async fn redeem(
         &self,
         provider: &ProviderRecord,
@@ -305,7 +317,7 @@ impl Aegis {
             .upstream
             .verify(provider, &tokens.id_token, &client.id)
             .await?;
-        // Twice the age, for clocks that differ.
+        // Allow twice the maximum age, to tolerate clock skew.
         let is_recent = |at_s: u64| journey.begun_s.saturating_sub(at_s) <= 2 * MAX_AGE_S;
         let said = said.filter(|said| {
             said.nonce.as_ref() == Some(&journey.nonce)

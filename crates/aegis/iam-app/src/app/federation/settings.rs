@@ -14,7 +14,7 @@ use crate::app::paths::{find_group, no_such};
 use crate::store::RESTRICTED_VERSION;
 use crate::store::trust_records::ProviderRecord;
 
-/// All of a user's changes of membership go into one transaction.
+/// Limited because all of a user's membership changes must fit into one transaction.
 const MAX_MAPPINGS: usize = 50;
 const MAX_VALUES: usize = 20;
 const MAX_TEXT: usize = 255;
@@ -38,7 +38,8 @@ fn checked_words(words: &[String], what: &str) -> Result<Vec<String>, ApiError> 
     Ok(words.to_vec())
 }
 
-/// The provider will add anybody to the group, so the caller must be allowed to do that.
+/// Resolves the group of a mapping. The provider can add any user to the group, so the caller must be allowed
+/// to do the same.
 fn mapped_group(context: &OpContext, snapshot: &Snapshot, name: &str) -> Result<PrincipalId, ApiError> {
     context.check("iam.group.update", &Node::Root.as_resource())?;
     let (id, group) = find_group(snapshot, name).ok_or_else(|| no_such("group", name))?;
@@ -48,12 +49,13 @@ fn mapped_group(context: &OpContext, snapshot: &Snapshot, name: &str) -> Result<
     Ok(id)
 }
 
-/// A subject that no deny policy names.
+/// Returns a placeholder subject that no deny policy names.
 fn anybody() -> Subject {
     Subject::Workload("anybody".to_owned())
 }
 
-/// With automatic links, the provider can sign in as any user, so the caller must hold everything that any user can.
+/// Checks that the caller may enable automatic linking. It lets the provider sign in as any user, so the
+/// caller must hold every permission that a user could have.
 fn check_automatic_links(context: &OpContext, snapshot: &Snapshot) -> Result<(), ApiError> {
     let everything = Binding {
         id: BindingId::from_uuid(Uuid::nil()),
@@ -66,7 +68,7 @@ fn check_automatic_links(context: &OpContext, snapshot: &Snapshot) -> Result<(),
 }
 
 impl ProviderRecord {
-    /// Applies the settings that are given.
+    /// Validates and applies the fields that are set in `settings`.
     pub(super) fn apply(
         &mut self,
         context: &OpContext,
@@ -97,7 +99,8 @@ impl ProviderRecord {
             check_text(claim, "the groups claim")?;
             rules.groups_claim = Some(claim.clone()).filter(|claim| claim != DEFAULT_GROUPS_CLAIM);
         }
-        // Another claim can select other members, so the existing mappings are checked again with it.
+        // A different groups claim can select different members, so changing it rechecks the existing
+        // mappings.
         let existing = || {
             settings
                 .groups_claim
@@ -126,7 +129,7 @@ impl ProviderRecord {
         settings.trust_mfa = Some(self.trust_mfa);
         settings.mfa_acr_values = Some(rules.mfa_acr_values);
         settings.link_by_email = Some(rules.link_by_email);
-        // Omitted unless used: clients of 2da93797 refuse settings that they do not know.
+        // Omitted unless enabled, because clients built from commit 2da93797 reject unknown settings.
         settings.trust_email = rules.trust_email.then_some(true);
         settings.external_id_claim = rules.external_id_claim;
         settings.extra_scopes = Some(rules.extra_scopes);
@@ -140,7 +143,7 @@ impl ProviderRecord {
     }
 }
 
-/// Those of the groups that still exist.
+/// Converts stored mappings to their API form, skipping groups that have been deleted.
 fn mappings(snapshot: &Snapshot, stored: &[(String, PrincipalId)]) -> Vec<GroupMapping> {
     let named = |(external, id): &(String, PrincipalId)| {
         Some(GroupMapping::new(

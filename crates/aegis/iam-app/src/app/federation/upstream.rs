@@ -1,7 +1,7 @@
-//! What other issuers publish (OpenID Connect Discovery 1.0), and calls to them.
+//! Fetches and caches the metadata and keys of external providers (OpenID Connect Discovery 1.0).
 //!
-//! Only addresses are fetched that an administrator has named, or that the issuer named there has published: over TLS, without
-//! redirections, up to a size.
+//! Aegis only requests URLs that an administrator configured or that the configured issuer published.
+//! Requests use TLS and do not follow redirects, and the response size is limited.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -20,23 +20,22 @@ use uuid::Uuid;
 use crate::app::now_ms;
 use crate::store::trust_records::ProviderRecord;
 
-/// Longest that a call may take.
 const TIMEOUT: Duration = Duration::from_secs(10);
-/// Largest answer, in bytes.
 const MAX_ANSWER: usize = 256 << 10;
-/// Most keys of one issuer.
+/// Maximum number of signing keys loaded per provider.
 const MAX_KEYS: usize = 32;
-/// So long is a key taken that its issuer may have withdrawn.
+/// How long metadata is cached, and so how long a key is still accepted after the provider withdraws it.
 const KEPT: Duration = Duration::from_secs(300);
-/// An issuer is not asked more often, whatever strangers bring.
+/// Minimum time between two fetches from a provider, so that unauthenticated callers cannot flood it by
+/// sending invalid tokens.
 const PACE: Duration = Duration::from_secs(2);
 
-/// Of the discovery document.
+/// The fields that Aegis uses from a discovery document.
 #[derive(Deserialize)]
 pub(super) struct Endpoints {
     issuer: String,
     jwks_uri: String,
-    /// Issuers for workloads have none of these two.
+    /// Providers that only issue workload tokens have neither an authorization nor a token endpoint.
     #[serde(default)]
     pub(super) authorization_endpoint: String,
     #[serde(default)]
@@ -46,22 +45,24 @@ pub(super) struct Endpoints {
     pub(super) token_endpoint_auth_methods_supported: Option<Vec<String>>,
 }
 
-/// What an issuer has published.
+/// A provider's endpoints and signing keys, with an HTTP client that trusts the provider's CA.
 pub(super) struct Published {
     pub(super) http: reqwest::Client,
     pub(super) endpoints: Endpoints,
     keys: Vec<ClientKey>,
 }
 
-/// When an issuer was asked last, and its answer or why there was none. Locked while it is asked.
+/// The time and result of the last fetch from a provider. The lock is held during a fetch, so concurrent
+/// callers share its result.
 type Asked = tokio::sync::Mutex<Option<(Instant, Result<Arc<Published>, String>)>>;
 
-/// What this server knows of the providers.
+/// This server's cache of provider names and metadata.
 #[derive(Default)]
 pub(in crate::app) struct Upstream(Mutex<Known>);
 
 #[derive(Default)]
 struct Known {
+    /// The providers that the sign-in page offers.
     offered: Vec<Name>,
     asked: HashMap<Uuid, Arc<Asked>>,
 }
@@ -71,7 +72,7 @@ impl Upstream {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// These are all there are.
+    /// Replaces the set of known providers, and evicts the metadata of all others.
     pub(super) fn keep(&self, providers: &[ProviderRecord]) {
         let mut known = self.known();
         let for_people = providers.iter().filter(|one| one.client.is_some());
@@ -89,6 +90,8 @@ impl Upstream {
         self.no_older(provider, KEPT).await
     }
 
+    /// Returns the cached metadata if it is younger than `age`, and fetches it otherwise. A failure is cached
+    /// for `PACE`.
     async fn no_older(&self, provider: &ProviderRecord, age: Duration) -> Result<Arc<Published>, ApiError> {
         let asked = Arc::clone(self.known().asked.entry(provider.id).or_default());
         let mut asked = asked.lock().await;
@@ -105,7 +108,8 @@ impl Upstream {
         answer.map_err(|why| ApiError::new(ErrorKind::Unavailable, why))
     }
 
-    /// What a token says, if it is the provider's, for this audience, and valid now. Why not is logged.
+    /// Returns the token's claims if the provider signed it for `audience` and it is currently valid.
+    /// Otherwise logs the reason and returns `None`.
     pub(super) async fn verify(
         &self,
         provider: &ProviderRecord,
@@ -118,7 +122,7 @@ impl Upstream {
         };
         let check = |published: Arc<Published>| verify(token, &published.keys, expect, now_ms() / 1000);
         let outcome = match check(self.published(provider).await?) {
-            // It may have a new key.
+            // The provider may have rotated its keys.
             Err(TokenError::Signature) => check(self.no_older(provider, PACE).await?),
             outcome => outcome,
         };
@@ -135,7 +139,7 @@ fn unusable(why: impl std::fmt::Display) -> ApiError {
     )
 }
 
-/// Asks the issuer now.
+/// Fetches the provider's discovery document and keys, bypassing the cache.
 pub(super) async fn discover(provider: &ProviderRecord) -> Result<Published, ApiError> {
     #[derive(Deserialize)]
     struct Jwks {
@@ -147,7 +151,7 @@ pub(super) async fn discover(provider: &ProviderRecord) -> Result<Published, Api
         provider.issuer.trim_end_matches('/')
     );
     let endpoints: Endpoints = fetch(http.get(document)).await?;
-    // Section 4.3.
+    // Section 4.3: the document's issuer must match the configured one exactly.
     if endpoints.issuer != provider.issuer {
         return Err(unusable(format!(
             "its discovery document names the issuer `{}`",
@@ -172,9 +176,9 @@ pub(super) async fn discover(provider: &ProviderRecord) -> Result<Published, Api
     })
 }
 
-/// For requests to other servers: direct, and without following redirects.
+/// Returns a builder for outbound HTTP clients that use no proxy and do not follow redirects.
 pub(in crate::app) fn http_client() -> reqwest::ClientBuilder {
-    // Fails when there is one already, which is as good.
+    // This only fails if a crypto provider is already installed, which is fine.
     let _ = rustls::crypto::aws_lc_rs::default_provider().install_default();
     reqwest::Client::builder()
         .redirect(reqwest::redirect::Policy::none())

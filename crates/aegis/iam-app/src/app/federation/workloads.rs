@@ -1,4 +1,5 @@
-//! Jobs and VMs act as service accounts without holding a secret: they exchange a token that says who they are (RFC 8693).
+//! Workload identity: jobs and VMs exchange an identity token for a service account's access token (RFC
+//! 8693), so they need no stored secret.
 
 use hearth_service::error::{ApiError, ErrorKind};
 use iam_authn::federation::{VmClaims, claimed_issuer, sign_for_vm, verify_of_vm};
@@ -13,14 +14,14 @@ use crate::app::paths::parse_subject;
 use crate::app::{Aegis, SessionError, invalid, now_ms};
 use crate::store::trust_records::link_key;
 
-/// Longest audience of a VM's token, in bytes.
+/// Maximum length of the audience of a VM identity token.
 const MAX_AUDIENCE: usize = 255;
 
 impl Aegis {
-    /// A token that says which VM its holder is. PlasmaVMC knows who asks.
+    /// Issues an identity token for a VM. Aegis trusts PlasmaVMC to have identified the requesting VM.
     ///
     /// # Errors
-    /// 403 for everybody but PlasmaVMC, 400 for an audience that is too long.
+    /// 403 unless the caller is PlasmaVMC; 400 if the audience is too long or not a URI.
     pub fn create_vm_token(&self, context: &OpContext, new: &NewVmToken) -> Result<VmToken, ApiError> {
         if !context.actor().is_service("plasmavmc") {
             return Err(ApiError::new(
@@ -32,7 +33,8 @@ impl Aegis {
         let settings = self.settings();
         let iat = now_ms() / 1000;
         let aud = new.audience.as_ref().unwrap_or(&settings.public_url);
-        // With a colon it is the name of no program that signs people in here, so none takes it for a person's ID token.
+        // No OAuth client ID contains a colon, so requiring one ensures that no client mistakes this token
+        // for a user's ID token.
         if aud.len() > MAX_AUDIENCE || !aud.contains(':') {
             return Err(invalid(format!(
                 "the audience must be a URI of at most {MAX_AUDIENCE} bytes"
@@ -52,11 +54,11 @@ impl Aegis {
         })
     }
 
-    /// An ordinary access token of the service account at the path `account`, for a token of somebody who is linked to it. That token
-    /// must have one of the cluster's issuers as its audience.
+    /// Exchanges the token of a linked workload for an ordinary access token of the service account at the
+    /// path `account`. The workload token's audience must be one of the cluster's issuers.
     ///
     /// # Errors
-    /// [`SessionError::Unlinked`], whatever is wrong.
+    /// [`SessionError::Unlinked`] for every kind of rejection.
     pub async fn exchange_foreign(&self, token: &str, account: &str) -> Result<TokenResponse, SessionError> {
         let (provider, sub) = self.workload(token).await?.ok_or(SessionError::Unlinked)?;
         let Ok(Subject::ServiceAccount(id)) = parse_subject(&self.authorizer().snapshot(), account) else {
@@ -72,7 +74,7 @@ impl Aegis {
         })
     }
 
-    /// The provider and the `sub` that a token proves.
+    /// Verifies a workload token and returns its provider ID and `sub`, or `None` if the token is invalid.
     async fn workload(&self, token: &str) -> Result<Option<(Uuid, String)>, ApiError> {
         let own = self.accepted_issuers();
         let issuer = claimed_issuer(token).unwrap_or_default();

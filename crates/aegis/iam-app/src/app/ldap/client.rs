@@ -18,15 +18,15 @@ use super::pin::Pins;
 use crate::app::members::MAX_MEMBERS;
 use crate::store::user_records::{DirectoryRecord, LdapServerRecord};
 
-/// For connecting, and for a bind.
+/// Timeout for connecting, binding and reading a single entry.
 const TIMEOUT: Duration = Duration::from_secs(10);
-/// For connecting while there is another server to try.
+/// Shorter connect timeout, used while a fallback server remains to be tried.
 const FAILOVER_TIMEOUT: Duration = Duration::from_secs(3);
-/// For a search with all its pages.
+/// Timeout for a search, including all its pages.
 const SEARCH_TIMEOUT: Duration = Duration::from_secs(300);
-/// Not above OpenLDAP's default size limit.
+/// Does not exceed OpenLDAP's default size limit.
 const PAGE_SIZE: i32 = 500;
-/// Most users, and most groups, of one directory.
+/// Maximum number of users in one directory; the same limit applies to groups.
 const MAX_ENTRIES: usize = 100_000;
 /// `LDAP_CAP_ACTIVE_DIRECTORY_OID`.
 const ACTIVE_DIRECTORY: &str = "1.2.840.113556.1.4.800";
@@ -61,23 +61,25 @@ fn failed(doing: &str, error: &LdapError) -> ApiError {
     }
 }
 
-/// The server's response to a password.
+/// The result of a bind.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Bind {
     Accepted,
     Refused,
-    /// It is correct, but has expired or was reset.
+    /// The password is correct, but it has expired or was reset.
     MustChange,
 }
 
-/// A connection that is bound as the search account. It is driven only during an operation, so it needs no task.
+/// A connection that is bound as the search account. Its I/O driver is polled only during an operation, so no
+/// background task is needed.
 pub(super) struct Connection {
     ldap: Ldap,
     driver: Pin<Box<dyn Future<Output = ()> + Send>>,
 }
 
 impl Connection {
-    /// Connects to the first server that works. A refused password is not tried at the others, which would lock the account.
+    /// Connects to the first server that works. A rejected password is not retried on the fallback servers,
+    /// because that could lock the account.
     pub(super) async fn open(server: &LdapServerRecord) -> Result<Self, ApiError> {
         let mut url = &server.url;
         let mut others = server.fallback_urls.iter();
@@ -129,7 +131,8 @@ impl Connection {
         Ok((connection, bind))
     }
 
-    /// The fingerprint of the first server's certificate. The handshake is aborted.
+    /// Returns the fingerprint of the primary server's certificate. No certificate is pinned here, so the
+    /// handshake is aborted once the certificate has been seen.
     pub(super) async fn fingerprint(server: &LdapServerRecord) -> Option<String> {
         let pins = Pins::new(&[]);
         Self::connect(server, &server.url, Some(pins.clone().config()), TIMEOUT)
@@ -157,7 +160,7 @@ impl Connection {
                     .hint("check the URL and the CA; ldap:// requires StartTLS unless plaintext is allowed")
             })?;
         let driver = Box::pin(async move {
-            // The operation reports a broken connection.
+            // Ignore the error: the pending operation reports a broken connection.
             let _ = connection.drive().await;
             std::future::pending().await
         });
@@ -176,9 +179,10 @@ impl Connection {
         }
     }
 
-    /// Whether the server accepts the password. The connection is then bound as `dn`.
+    /// Checks a password. On success the connection is bound as `dn`.
     pub(super) async fn bind(&mut self, dn: &str, password: &str) -> Result<Bind, ApiError> {
-        // Many servers take this for an anonymous bind and report success (RFC 4513 section 5.1.2).
+        // Many servers treat an empty password as an anonymous bind and report success (RFC 4513 section
+        // 5.1.2).
         if password.is_empty() {
             return Ok(Bind::Refused);
         }
@@ -200,7 +204,8 @@ impl Connection {
         self.run("bind", TIMEOUT, bind).await
     }
 
-    /// All matching entries or an error: a partial result would disable the users who are missing from it.
+    /// Returns all matching entries or an error, never a partial result, which would disable the users who
+    /// are missing from it.
     async fn search(
         &mut self,
         base: &str,
@@ -227,8 +232,8 @@ impl Connection {
             stream.finish().await.success()?;
             Ok(Some(entries))
         };
-        type Found = Result<Option<Vec<SearchEntry>>, LdapError>;
-        let search: Pin<Box<dyn Future<Output = Found> + Send + '_>> = Box::pin(search);
+        type SearchOutcome = Result<Option<Vec<SearchEntry>>, LdapError>;
+        let search: Pin<Box<dyn Future<Output = SearchOutcome> + Send + '_>> = Box::pin(search);
         let entries = self
             .run(&format!("search `{base}`"), SEARCH_TIMEOUT, search)
             .await?;
@@ -238,7 +243,8 @@ impl Connection {
         })
     }
 
-    /// The schema and the naming context, if there is only one, from the root DSE (RFC 4512 section 5.1).
+    /// Reads the root DSE (RFC 4512 section 5.1). Returns the kind of directory, and its naming context if
+    /// that is unambiguous.
     pub(super) async fn describe(&mut self) -> Result<(DirectoryKind, Option<String>), ApiError> {
         let mut ldap = self.ldap.clone();
         let attributes = ["supportedCapabilities", "defaultNamingContext", "namingContexts"]
@@ -287,11 +293,11 @@ impl Connection {
         Ok(entries.into_iter().map(read).collect())
     }
 
-    /// All groups with their members.
+    /// Returns all groups with their members.
     async fn groups(&mut self, directory: &DirectoryRecord) -> Result<Vec<LdapGroup>, ApiError> {
         let mut attributes = group_attributes();
         match directory.kind {
-            // Windows returns a range in any case, and Samba only if it is asked to.
+            // Windows always returns members in ranges; Samba does so only on request.
             DirectoryKind::ActiveDirectory => {
                 attributes.extend(["member;range=0-999", "uniqueMember", "memberUid"])
             }
@@ -337,7 +343,7 @@ impl Connection {
         directory: &DirectoryRecord,
     ) -> Result<(Vec<LdapUser>, Vec<LdapGroup>), ApiError> {
         let users = self.users(directory, "").await?;
-        // More likely a lost permission than a company without people.
+        // An empty result more likely means a lost read permission than a directory without users.
         if users.iter().all(|entry| entry.user.name.is_empty()) {
             let DirectoryRecord {
                 base_dn,
@@ -354,14 +360,15 @@ impl Connection {
         Ok((users, self.groups(directory).await?))
     }
 
-    /// The one user with this username, else the one with this email address or user principal name.
+    /// Finds a user by username, or else by email address or user principal name. Returns `None` unless
+    /// exactly one entry matches.
     pub(super) async fn find_user(
         &mut self,
         directory: &DirectoryRecord,
         typed: &str,
     ) -> Result<Option<LdapUser>, ApiError> {
         let is_active_directory = directory.kind == DirectoryKind::ActiveDirectory;
-        // `DOMAIN\user`.
+        // Active Directory users may sign in as `DOMAIN\user`.
         let typed = typed
             .split_once('\\')
             .filter(|_| is_active_directory)
@@ -378,7 +385,7 @@ impl Connection {
         Ok(<[LdapUser; 1]>::try_from(found).ok().map(|[user]| user))
     }
 
-    /// The groups that have the user as a direct member.
+    /// Returns the groups of which the user is a direct member.
     pub(super) async fn groups_of(
         &mut self,
         directory: &DirectoryRecord,
@@ -397,7 +404,8 @@ impl Connection {
         self.groups_with(directory, &user.dn, &(by_uid + &primary)).await
     }
 
-    /// The groups that list `dn` or match one of the filters in `others`, without their members.
+    /// Returns the groups that list `dn` or match one of the filters in `extra_filters`. Their members are
+    /// not loaded.
     pub(super) async fn groups_with(
         &mut self,
         directory: &DirectoryRecord,

@@ -11,7 +11,8 @@ const IDS: [&str; 3] = ["objectGUID", "entryUUID", "nsUniqueId"];
 pub(super) const MEMBERS: [&str; 3] = ["member", "uniqueMember", "memberUid"];
 /// `ACCOUNTDISABLE` in Active Directory's `userAccountControl`.
 const ACCOUNT_DISABLED: u32 = 2;
-/// The value of `pwdAccountLockedTime` for a lock by an administrator. Others are lockouts after failed binds.
+/// The value of `pwdAccountLockedTime` when an administrator has locked the account. Other values are
+/// lockouts after failed binds.
 const LOCKED_PERMANENTLY: &str = "000001010000Z";
 
 pub(super) fn user_attributes(username: &str) -> Vec<&str> {
@@ -30,7 +31,7 @@ pub(super) fn group_attributes() -> Vec<&'static str> {
     ["cn", "objectSid", "gidNumber"].into_iter().chain(IDS).collect()
 }
 
-/// The values of an attribute, whose name is case-insensitive.
+/// Returns the values of an attribute. The name is matched case-insensitively.
 pub(super) fn values<'a>(entry: &'a SearchEntry, attribute: &str) -> &'a [String] {
     let found = entry
         .attrs
@@ -43,7 +44,7 @@ fn first(entry: &SearchEntry, attribute: &str) -> Option<String> {
     values(entry, attribute).first().cloned()
 }
 
-/// A DN for comparison: servers differ in case and in spaces around separators.
+/// Normalizes a DN for comparison, because servers differ in case and in spaces around separators.
 pub(super) fn normalize_dn(dn: &str) -> String {
     // `uniqueMember` may end in a bit string (RFC 4517 section 3.3.21).
     let dn = dn
@@ -56,7 +57,8 @@ pub(super) fn normalize_dn(dn: &str) -> String {
     Vec::from_iter(parts).join(",").to_lowercase()
 }
 
-/// A GUID is binary, but arrives as text when its bytes happen to be UTF-8, so every ID is taken as bytes.
+/// Returns an attribute's first value as bytes. A binary value such as a GUID arrives as text when it happens
+/// to be valid UTF-8, so both attribute maps are searched.
 fn bytes(entry: &SearchEntry, attribute: &str) -> Option<Vec<u8>> {
     let binary = entry
         .bin_attrs
@@ -67,7 +69,7 @@ fn bytes(entry: &SearchEntry, attribute: &str) -> Option<Vec<u8>> {
         .or_else(|| first(entry, attribute).map(String::into_bytes))
 }
 
-/// The values of `member;range=FIRST-LAST`, and where the next range begins.
+/// Returns the values of `member;range=FIRST-LAST`, and the start of the next range if there is one.
 pub(super) fn member_range(entry: &SearchEntry) -> Option<(&[String], Option<u32>)> {
     let is_range = |name: &str| name.to_lowercase().starts_with("member;range=");
     let (name, dns) = entry
@@ -78,7 +80,8 @@ pub(super) fn member_range(entry: &SearchEntry) -> Option<(&[String], Option<u32
     Some((dns, last.and_then(|last| last.checked_add(1))))
 }
 
-/// How a user's entry names its primary group, which does not list the user.
+/// Identifies a user's primary group. That membership is recorded only in the user's entry, not in the
+/// group's.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(super) enum PrimaryGroup {
     Sid(Vec<u8>),
@@ -95,7 +98,7 @@ impl PrimaryGroup {
     fn of_user(entry: &SearchEntry) -> Option<Self> {
         let mut group = Self::of_group(entry)?;
         if let Self::Sid(sid) = &mut group {
-            // The SIDs of a domain differ only in their last number.
+            // SIDs in one domain differ only in their last component (the RID).
             *sid.last_chunk_mut()? = first(entry, "primaryGroupID")?.parse::<u32>().ok()?.to_le_bytes();
         }
         Some(group)
@@ -121,12 +124,12 @@ fn stable_id(entry: &SearchEntry) -> String {
 pub(super) struct LdapUser {
     pub(super) dn: String,
     pub(super) id: String,
-    /// What `memberUid` refers to.
+    /// The `uid` attribute, which a group's `memberUid` refers to.
     pub(super) uid: Option<String>,
     pub(super) primary_group: Option<PrimaryGroup>,
     pub(super) disabled: bool,
     pub(super) password_stamp: Option<u64>,
-    /// The name is empty if the entry lacks the attribute.
+    /// The profile. Its name is empty if the entry lacks the username attribute.
     pub(super) user: ExternalUser,
 }
 
@@ -164,6 +167,7 @@ pub(super) struct LdapGroup {
     /// Normalized DNs of users and groups.
     pub(super) member_dns: Vec<String>,
     pub(super) member_uids: Vec<String>,
+    /// The identifier by which users refer to this group as their primary group.
     pub(super) as_primary: Option<PrimaryGroup>,
 }
 

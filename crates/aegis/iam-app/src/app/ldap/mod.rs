@@ -1,6 +1,7 @@
-//! LDAP directories and Active Directory: their settings here, the protocol in `client`, sign-in and synchronization in `sync`.
+//! LDAP and Active Directory integration. This file manages directory settings; `client` speaks the protocol,
+//! and `sync` handles sign-in and synchronization.
 //!
-//! Aegis only reads a directory. Passwords are checked by a bind and never stored.
+//! Aegis never writes to a directory. User passwords are checked with a bind and never stored.
 
 mod client;
 mod entries;
@@ -25,7 +26,7 @@ use crate::store::user_records::{
 };
 use crate::store::{Commit, StoreError};
 
-/// The monitor waits 8 seconds for its report.
+/// Must be shorter than the 8 seconds that the monitor waits for the health report.
 const PROBE_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(5);
 const MAX_DIRECTORIES: usize = 8;
 const MAX_FALLBACK_URLS: usize = 4;
@@ -87,7 +88,7 @@ fn server_record(settings: &DirectorySettings) -> Result<LdapServerRecord, ApiEr
     })
 }
 
-/// Each of the servers on its own.
+/// Splits a record with fallback URLs into one record per server.
 fn each_server(server: &LdapServerRecord) -> Vec<LdapServerRecord> {
     let urls = std::iter::once(&server.url).chain(&server.fallback_urls);
     urls.map(|url| LdapServerRecord {
@@ -113,7 +114,7 @@ async fn try_server(server: &LdapServerRecord) -> Result<(), ApiError> {
     Err(error)
 }
 
-/// Accepts a filter without its outer parentheses, as `ldapsearch` does.
+/// Validates a search filter. Like `ldapsearch`, accepts one without its outer parentheses.
 fn filter(given: Option<&str>, default: &str) -> Result<String, ApiError> {
     let text = given.unwrap_or(default).trim();
     let text = if text.starts_with('(') {
@@ -130,7 +131,8 @@ fn filter(given: Option<&str>, default: &str) -> Result<String, ApiError> {
     }
 }
 
-/// Connects, and fills in what the settings leave open from the server's root DSE.
+/// Builds a directory record from `settings`, filling in defaults from the server's root DSE, and tests it by
+/// reading the directory.
 async fn resolve(
     name: Name,
     settings: &DirectorySettings,
@@ -143,7 +145,8 @@ async fn resolve(
             "the synchronization interval must be between 1 minute and 7 days",
         ));
     }
-    // A known server that is down must not prevent a change of the bind password.
+    // With fallback URLs, only new servers are probed: an existing server that is down must not prevent a
+    // change of the bind password.
     let known = old
         .filter(|_| !server.fallback_urls.is_empty())
         .map(|old| each_server(&old.server))
@@ -201,7 +204,7 @@ async fn resolve(
             .primary_groups
             .unwrap_or_else(|| old.is_some_and(|old| old.primary_groups)),
     };
-    // Settings that cannot be synchronized are not stored.
+    // Do a full read now, so that settings that cannot be synchronized are never stored.
     connection.read_all(&record).await?;
     Ok(record)
 }
@@ -263,7 +266,8 @@ impl Aegis {
     }
 
     async fn directory_view(&self, record: DirectoryRecord) -> Result<Directory, ApiError> {
-        let (mut view, (last, _)) = (Directory::default(), self.last_sync(&record.name).await?);
+        let mut view = Directory::default();
+        let (last, _) = self.last_sync(&record.name).await?;
         view.last_sync = (last.time_ms > 0).then(|| sync_view(last));
         view.name = record.name.into();
         let settings = &mut view.settings;
@@ -280,22 +284,20 @@ impl Aegis {
         settings.user_filter = Some(record.user_filter);
         settings.group_base_dn = Some(record.group_base_dn);
         settings.group_filter = Some(record.group_filter);
-        // Omitted unless used: clients of 2da93797 refuse settings that they do not know.
+        // Omitted unless enabled, because clients built from commit 2da93797 reject unknown settings.
         settings.primary_groups = record.primary_groups.then_some(true);
         settings.username_attribute = Some(record.username_attribute);
         Ok(view)
     }
 
-    /// For the monitor: each directory that this server cannot connect to or whose last synchronization failed, with the reason.
-    ///
-    /// # Errors
-    /// 403, 503.
+    /// Returns each directory that this server cannot connect to or whose last synchronization failed, with
+    /// the reason. The monitor calls this.
     #[hearth_service::boxed]
     pub async fn failing_directories(&self, context: &OpContext) -> Result<Vec<(Name, String)>, ApiError> {
         if !context.actor().is_service("monitor") {
             context.check("iam.provider.set", &ResourceRef::Root)?;
         }
-        // Without a quorum, fail at once.
+        // Fail fast if the cluster has no quorum.
         self.authorizer().can_decide("iam.provider.set")?;
         if self
             .settings()
@@ -320,7 +322,8 @@ impl Aegis {
         &self,
         mut record: DirectoryRecord,
     ) -> Result<Option<(Name, String)>, StoreError> {
-        // Frequent binds with an outdated password would lock the account.
+        // Probe without binding, because frequent binds with an outdated password would lock the service
+        // account.
         record.server.login = None;
         let probes = each_server(&record.server).into_iter().map(|server| async move {
             match tokio::time::timeout(PROBE_TIMEOUT, Connection::open(&server)).await {
@@ -345,10 +348,7 @@ impl Aegis {
         Ok(problem.map(|problem| (record.name, problem)))
     }
 
-    /// Lists the LDAP directories.
-    ///
-    /// # Errors
-    /// 403.
+    /// Lists the LDAP directories. Requires `iam.provider.list`.
     pub async fn directories(&self, context: &OpContext) -> Result<Vec<Directory>, ApiError> {
         context.check("iam.provider.list", &ResourceRef::Root)?;
         let mut views = Vec::new();
@@ -358,20 +358,18 @@ impl Aegis {
         Ok(views)
     }
 
-    /// Gets an LDAP directory.
-    ///
-    /// # Errors
-    /// 403, 404.
+    /// Returns the LDAP directory called `name`. Requires `iam.provider.list`.
     pub async fn directory(&self, context: &OpContext, name: &str) -> Result<Directory, ApiError> {
         context.check("iam.provider.list", &ResourceRef::Root)?;
         self.directory_view(self.stored_directory(name).await?.record)
             .await
     }
 
-    /// Adds an LDAP directory or replaces its settings, after trying them.
+    /// Adds an LDAP directory or replaces its settings, after testing them against the server.
     ///
     /// # Errors
-    /// 400, 403; 412 if the directory cannot be read with them.
+    /// 400 for invalid settings; 403 unless the caller is an administrator; 412 if the directory cannot be
+    /// read with the settings.
     pub async fn set_directory(
         &self,
         context: &OpContext,
@@ -400,10 +398,8 @@ impl Aegis {
         self.directory_view(record).await
     }
 
-    /// Synchronizes users and groups with a directory now.
-    ///
-    /// # Errors
-    /// 403, 404; 412 if the directory cannot be read.
+    /// Synchronizes users and groups with a directory immediately. Fails with 412 if the directory cannot be
+    /// read.
     pub async fn sync_directory(&self, context: &OpContext, name: &str) -> Result<DirectorySync, ApiError> {
         context.check("iam.provider.set", &ResourceRef::Root)?;
         self.synchronize(&self.stored_directory(name).await?)
@@ -411,11 +407,8 @@ impl Aegis {
             .map(sync_view)
     }
 
-    /// Deletes a directory. Its users are disabled; they and its groups keep their IDs and role bindings, and are
-    /// recognised if it is added again.
-    ///
-    /// # Errors
-    /// 403, 404.
+    /// Deletes a directory and disables its users. Its users and groups keep their IDs and role bindings, and
+    /// are recognised if the directory is added again.
     pub async fn delete_directory(&self, context: &OpContext, name: &str) -> Result<(), ApiError> {
         context.check("iam.provider.delete", &ResourceRef::Root)?;
         let by = Acting::of(context);
@@ -434,7 +427,8 @@ impl Aegis {
             self.commit(commit.audit(&by, "directory.delete", &format!("directory/{name}"), ""))
                 .await?;
         }
-        // Also without the record: an earlier deletion may have been interrupted.
+        // Detach users and groups even if the record is gone, because an earlier deletion may have been
+        // interrupted.
         match (found, self.detach_all(name, &by).await?) {
             (Err(error), 0) => Err(error),
             _ => Ok(()),

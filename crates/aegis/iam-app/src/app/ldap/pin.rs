@@ -1,4 +1,5 @@
-//! Pinned server certificates, for directories whose certificate cannot be verified. Samba's own has no subject alternative name.
+//! Certificate pinning, for directories whose certificate cannot be verified against a CA. For example,
+//! Samba's self-generated certificate has no subject alternative name.
 
 use std::sync::{Arc, OnceLock};
 
@@ -11,7 +12,8 @@ use rustls::{ClientConfig, DigitallySignedStruct, Error, SignatureScheme};
 
 use crate::app::invalid;
 
-/// Also reads the output of `openssl x509 -fingerprint -sha256`.
+/// Parses a SHA-256 fingerprint into lower-case hex. Also accepts the output of `openssl x509 -fingerprint
+/// -sha256`.
 pub(super) fn parse_fingerprint(text: &str) -> Result<String, ApiError> {
     let digits = text.rsplit('=').next().unwrap_or_default().trim().to_lowercase();
     let digits = digits.trim_start_matches("sha256:").replace([':', ' '], "");
@@ -22,11 +24,12 @@ pub(super) fn parse_fingerprint(text: &str) -> Result<String, ApiError> {
         .hint("`openssl x509 -in FILE -noout -fingerprint -sha256` prints it"))
 }
 
+/// A TLS verifier that accepts only certificates with one of the given fingerprints.
 #[derive(Debug)]
 pub(super) struct Pins {
     accepted: Vec<String>,
     algorithms: WebPkiSupportedAlgorithms,
-    /// The fingerprint of the server's certificate.
+    /// The fingerprint of the certificate that the server presented.
     pub(super) seen: OnceLock<String>,
 }
 

@@ -1,7 +1,8 @@
-//! Makes users and groups follow a directory: all of them periodically, and one user at each sign-in.
+//! Synchronizes users and groups from a directory: all of them periodically, and a single user at each
+//! sign-in.
 //!
-//! An entry is recognised by its stable ID, never by its name, so it cannot take over a local user or group. Nothing is
-//! deleted: a user who has left the directory is disabled, and a group that is gone is emptied.
+//! An entry is matched by its stable ID, never by its name, so it cannot take over a local user or group.
+//! Nothing is deleted: a user who has left the directory is disabled, and a group that is gone is emptied.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
@@ -31,7 +32,7 @@ use crate::store::{Commit, StoreError};
 
 const MAX_SKIPPED_SHOWN: usize = 100;
 
-/// Plans a change of one user or group, and returns whom it is about.
+/// Plans a change to one user or group, and returns that subject with the commit.
 type Step<'a> = &'a (dyn Fn(&Snapshot) -> Result<(Subject, Commit), ApiError> + Sync);
 
 fn belongs_to(snapshot: &Snapshot, id: PrincipalId, directory: &str) -> bool {
@@ -40,7 +41,8 @@ fn belongs_to(snapshot: &Snapshot, id: PrincipalId, directory: &str) -> bool {
         .is_some_and(|profile| profile.directory.as_deref() == Some(directory))
 }
 
-/// The user or group that stands for an entry. One without a directory stems from a deleted one.
+/// Returns the user or group that is linked to a directory entry. A profile with an entry ID but no directory
+/// was detached from a deleted directory, and matches too.
 fn linked(snapshot: &Snapshot, kind: NameKind, directory: &str, entry: &str) -> Option<PrincipalId> {
     let is_kind = |id: &PrincipalId| snapshot.world().group(*id).is_some() == (kind == NameKind::Group);
     let mut ids = snapshot
@@ -59,12 +61,13 @@ fn fresh_id() -> PrincipalId {
     PrincipalId::from_uuid(Uuid::now_v7())
 }
 
-/// The name of a user or group whose entry is gone, once another entry has taken its name.
+/// Returns the new name for a user or group whose entry is gone and whose name another entry has taken.
 fn former_name(name: &str, id: PrincipalId) -> String {
     format!("{name:.50} (former {:08x})", id.as_uuid().as_u128() & 0xffff_ffff)
 }
 
-/// The directory enables only those whom it has disabled itself.
+/// Applies the directory's disabled state. A user is re-enabled only if the directory disabled them, not if
+/// an administrator did.
 fn follow_status(spec: &mut UserSpec, disabled: bool) {
     if disabled && !spec.disabled || !disabled && spec.profile.disabled_by_directory {
         spec.disabled = disabled;
@@ -90,7 +93,7 @@ fn plan_user(snapshot: &Snapshot, directory: &str, entry: &LdapUser) -> Result<(
         ..spec.clone()
     };
     let (commit, _) = match Commit::default().put_user(snapshot, id, &renamed) {
-        // A new name that cannot be used must not keep a user from being disabled.
+        // Fall back to the old name, so that an unusable new name does not prevent disabling the user.
         Err(_) if known.is_some() => Commit::default().put_user(snapshot, id, &spec)?,
         planned => planned?,
     };
@@ -132,7 +135,7 @@ fn plan_members(
     ))
 }
 
-/// One synchronization, or the part of it for one sign-in.
+/// The state of one synchronization: a full one, or that of a single user at sign-in.
 struct Run<'a> {
     aegis: &'a Aegis,
     directory: &'a StoredDirectory,
@@ -159,7 +162,8 @@ impl<'a> Run<'a> {
         self.directory.record.name.as_str()
     }
 
-    /// Applies a step. If the entry cannot be represented, it is noted and the result is `None`.
+    /// Applies a step. If the entry cannot be represented locally, it is recorded as skipped and `None` is
+    /// returned.
     async fn apply(&mut self, dn: &str, step: Step<'_>) -> Result<Option<Subject>, ApiError> {
         let guard = (format!("{DIRECTORIES}{}", self.name()), self.directory.revision);
         match self
@@ -186,6 +190,7 @@ impl<'a> Run<'a> {
         }
     }
 
+    /// Disables the users who have left the directory, and then creates or updates the others.
     async fn users(&mut self, entries: &[LdapUser]) -> Result<(), ApiError> {
         let name = self.name();
         let snapshot = self.aegis.authorizer().snapshot();
@@ -197,6 +202,7 @@ impl<'a> Run<'a> {
             belongs_to(&snapshot, *id, name) && entry.is_none_or(|entry| !present.contains(entry))
         };
         let departed: Vec<_> = user_ids(&snapshot).filter(has_left).collect();
+        // Users whose name or email address a current entry claims. Those who have left must release it.
         let mut name_holders = BTreeSet::new();
         let mut email_holders = BTreeSet::new();
         for LdapUser { user, .. } in entries.iter().filter(|_| !departed.is_empty()) {
@@ -248,7 +254,7 @@ impl<'a> Run<'a> {
         Ok(())
     }
 
-    /// Creates and renames groups, and returns the IDs of those that exist here with their entries.
+    /// Creates and renames groups, and returns the entry for each local group ID.
     async fn group_names<'e>(
         &mut self,
         entries: &'e [LdapGroup],
@@ -272,7 +278,7 @@ impl<'a> Run<'a> {
         Ok(groups)
     }
 
-    /// Renames the groups whose entry is gone and whose name another entry has.
+    /// Renames each group whose entry is gone and whose name another entry now uses.
     async fn free_group_names(&mut self, entries: &[LdapGroup]) -> Result<(), ApiError> {
         let name = self.name();
         let snapshot = self.aegis.authorizer().snapshot();
@@ -301,7 +307,7 @@ impl<'a> Run<'a> {
         Ok(())
     }
 
-    /// The members of an entry. A nested group that is among `dissolved` is replaced by its members.
+    /// Resolves the members of an entry. A nested group in `dissolved` is replaced by its own members.
     fn members(&self, entry: &LdapGroup, dissolved: &HashMap<String, &LdapGroup>) -> BTreeSet<Subject> {
         let mut members = BTreeSet::new();
         let mut open = vec![entry];
@@ -347,7 +353,8 @@ impl<'a> Run<'a> {
                 .map(|entry| self.members(entry, &skipped))
                 .unwrap_or_default();
             let label = snapshot.name_of(id).unwrap_or_default();
-            // After a cycle or a limit, first without new groups, then without new members: those who have left must lose it.
+            // If the change fails on a cycle or a limit, retry without new nested groups, and then without
+            // any new members, so that removals from the group always take effect.
             for keeps_new_users in [true, false, false] {
                 if self
                     .apply(label, &|snapshot| plan_members(snapshot, id, &members))
@@ -369,7 +376,7 @@ impl<'a> Run<'a> {
         Ok(())
     }
 
-    /// Brings one user and its direct memberships up to date.
+    /// Synchronizes one user and their direct group memberships.
     async fn one_user(
         &mut self,
         entry: &LdapUser,
@@ -425,7 +432,9 @@ impl<'a> Run<'a> {
 }
 
 impl Aegis {
-    /// Commits a step unless it changes nothing, provided that the directory's record is still at the revision.
+    /// Commits a step, unless it changes nothing. The commit is guarded by the revision of the directory's
+    /// record, so a synchronization cannot write after the directory was changed or deleted. Returns the
+    /// subject and whether anything changed.
     async fn apply_step(
         &self,
         directory: &str,
@@ -433,7 +442,7 @@ impl Aegis {
         (key, revision): (String, i64),
         step: Step<'_>,
     ) -> Result<(Subject, bool), ApiError> {
-        // Thousands of unchanged entries must not hold up the thread.
+        // Yield now and then, so that thousands of unchanged entries do not block the executor thread.
         tokio::task::coop::consume_budget().await;
         let (subject, commit) = step(&self.authorizer().snapshot())?;
         if commit.is_empty() {
@@ -452,7 +461,7 @@ impl Aegis {
         Ok((changed.await?.value, true))
     }
 
-    /// Synchronizes everything and stores the result.
+    /// Runs a full synchronization and stores its report.
     pub(super) async fn synchronize(
         &self,
         directory: &StoredDirectory,
@@ -483,16 +492,15 @@ impl Aegis {
         outcome.map(|()| report)
     }
 
-    /// Synchronizes the directories whose interval has passed. Every replica calls this, and one claims each.
-    ///
-    /// # Errors
-    /// When the store is unavailable.
+    /// Synchronizes the directories whose interval has passed. Every replica calls this; a guarded write of
+    /// the claim time selects one replica per directory.
     pub async fn sync_due_directories(&self) -> Result<(), StoreError> {
         for directory in self.stored_directories().await? {
             let name = &directory.record.name;
             let now = now_ms();
             let (last, revision) = self.last_sync(name).await?;
-            // The difference, so that a claim by a clock that was ahead does not stop synchronization.
+            // Use the absolute difference, so that a claim from a clock that was ahead does not stop
+            // synchronization.
             if now.abs_diff(last.claimed_ms) < directory.record.sync_interval_s * 1000 {
                 continue;
             }
@@ -517,8 +525,8 @@ impl Aegis {
         Ok(())
     }
 
-    /// Checks a password at the directory of a known user, or at all of them for an unknown name. Returns the user, who is
-    /// created or updated.
+    /// Checks a password against the directory of an existing user, or against all directories for an unknown
+    /// name. On success, creates or updates the user and returns their ID.
     pub(in crate::app) async fn verify_at_directory(
         &self,
         directories: &[StoredDirectory],
@@ -542,7 +550,7 @@ impl Aegis {
                 let Some(entry) = connection.find_user(record, name).await? else {
                     return Ok(None);
                 };
-                // Before the bind: the user may not be allowed to read groups.
+                // Read the groups before binding as the user, who may not be allowed to read them.
                 let groups = connection.groups_of(record, &entry).await?;
                 let bind = connection.bind(&entry.dn, password).await?;
                 Ok::<_, ApiError>(Some((bind, entry, groups)))
@@ -554,7 +562,7 @@ impl Aegis {
                 }
                 Ok(Some((Bind::Accepted, entry, groups))) => {
                     let user = Run::new(self, directory).one_user(&entry, &groups).await?;
-                    // The name may have passed to another entry.
+                    // Reject the sign-in if the name now belongs to a different entry.
                     return Ok(user.filter(|user| known.is_none_or(|known| known == *user)));
                 }
                 Ok(None | Some((Bind::Refused, ..))) => {}
@@ -570,7 +578,8 @@ impl Aegis {
         failure.map_or(Ok(None), Err)
     }
 
-    /// Disables the users of a deleted directory and makes them and its groups local. Returns how many there were.
+    /// Disables the users of a deleted directory, and makes them and its groups local. Returns the number of
+    /// users and groups.
     pub(super) async fn detach_all(&self, directory: &str, by: &Acting) -> Result<usize, ApiError> {
         self.catch_up().await?;
         let snapshot = self.authorizer().snapshot();

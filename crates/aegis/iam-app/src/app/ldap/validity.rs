@@ -21,14 +21,14 @@ pub(super) const ATTRIBUTES: [&str; 8] = [
 const FILETIME_PER_S: u64 = 10_000_000;
 const FILETIME_UNIX_EPOCH_S: u64 = 11_644_473_600;
 const DAY_S: u64 = 24 * 3600;
-/// The stamp after a reset that requires a new password at the next sign-in.
+/// The password stamp of an account that must set a new password at the next sign-in.
 const MUST_CHANGE: u64 = 0;
 
 fn number(entry: &SearchEntry, attribute: &str) -> Option<u64> {
     values(entry, attribute).first()?.parse().ok()
 }
 
-/// A time in UTC as the number `YYYYMMDDhhmmss`.
+/// Converts a textual UTC time to a stamp: the number `YYYYMMDDhhmmss`.
 fn digits(time: &str) -> Option<u64> {
     let digits: String = time.chars().filter(char::is_ascii_digit).collect();
     format!("{digits:0<14.14}").parse().ok()
@@ -44,7 +44,7 @@ fn time(entry: &SearchEntry, attribute: &str) -> Option<u64> {
     digits(values(entry, attribute).first()?)
 }
 
-/// Zero means never.
+/// Returns whether a Windows FILETIME has passed. Zero means "never".
 pub(in crate::app) fn is_past_filetime(time: u64, now_s: u64) -> bool {
     (1..=(now_s + FILETIME_UNIX_EPOCH_S) * FILETIME_PER_S).contains(&time)
 }
@@ -56,13 +56,13 @@ pub(super) fn is_expired(entry: &SearchEntry, now_s: u64) -> bool {
         (time(entry, "pwdEndTime"), now),
         (time(entry, "krbPrincipalExpiration"), now),
     ];
-    // Zero means never.
+    // An expiry of zero means "never".
     ends.into_iter()
         .any(|(end, now)| end.is_some_and(|end| (1..=now).contains(&end)))
         || number(entry, "accountExpires").is_some_and(|end| is_past_filetime(end, now_s))
 }
 
-/// When the password was set, as [`digits`].
+/// Returns the time at which the password was last set, as `YYYYMMDDhhmmss`.
 pub(super) fn password_stamp(entry: &SearchEntry) -> Option<u64> {
     let from_filetime = |time: u64| {
         (time / FILETIME_PER_S)
@@ -83,8 +83,9 @@ pub(super) fn password_stamp(entry: &SearchEntry) -> Option<u64> {
         .or_else(|| number(entry, "shadowLastChange").map(from_days))
 }
 
-/// Updates the stored stamp, and returns whether the password has changed. An older stamp is a lagging replica's, or was
-/// unreadable before.
+/// Updates the stored password stamp, and returns whether the password has changed. An older stamp is not a
+/// change: it comes from a lagging replica, or the attribute was unreadable at first and the current time was
+/// stored instead.
 pub(super) fn follow_password(stored: &mut Option<u64>, read: Option<u64>, now_s: u64) -> bool {
     let known = *stored.get_or_insert_with(|| read.unwrap_or_else(|| stamp(now_s)));
     let has_changed = read.is_some_and(|read| read > known || read == MUST_CHANGE && known != MUST_CHANGE);

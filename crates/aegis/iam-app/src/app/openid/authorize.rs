@@ -1,5 +1,5 @@
-//! The authorization endpoint (RFC 6749 section 4.1.1, OpenID Connect Core section 3.1.2): from a program's request to
-//! a code, by way of the person.
+//! The authorization endpoint (RFC 6749 section 4.1.1, OpenID Connect Core section 3.1.2). It validates a
+//! client's request, has the user sign in and consent, and issues an authorization code.
 
 use std::time::Duration;
 
@@ -19,13 +19,14 @@ use crate::store::openid_records::{ClientRecord, CodeRecord, ConsentsRecord, cod
 use crate::store::records::VERSION;
 use crate::store::{Commit, StoreError};
 
-/// A code must be used by then (RFC 6749 section 4.1.2 asks for at most ten minutes).
+/// RFC 6749 section 4.1.2 recommends at most ten minutes.
 const CODE_LIFETIME: Duration = Duration::from_secs(60);
-/// Longest `state` and `nonce`.
+/// Maximum length of `state` and `nonce`.
 const MAX_TEXT: usize = 2048;
-/// Tries to remember a consent against others of the same person.
+/// Attempts to store a consent when it conflicts with concurrent consents of the same user.
 const MAX_TRIES: u32 = 4;
-/// Most programs that a person has agreed to; the oldest program is forgotten first, and asks again.
+/// Maximum number of consents stored per user. Above it, the consent for the oldest client is dropped, and
+/// the user is asked again.
 const MAX_CONSENTS: usize = 1000;
 
 /// An authorization request. Unknown parameters are ignored; repeated ones are rejected.
@@ -67,10 +68,10 @@ pub struct AuthorizationRequest {
     pub request_uri: Option<String>,
 }
 
-/// How it goes on.
+/// What the browser must do next in an authorization request.
 #[derive(Clone, Debug)]
 pub enum Next {
-    /// Send the browser there.
+    /// Redirect the browser to this URL.
     Go(String),
     /// Make the browser post the response to the client (OAuth 2.0 Form Post Response Mode).
     Post {
@@ -81,39 +82,39 @@ pub enum Next {
     },
     /// The client requires a second factor, and the user, who has just signed in, has none.
     SetUpFactor,
-    /// The person must sign in first.
+    /// The user must sign in first.
     SignIn {
-        /// The program's name.
+        /// The client's ID.
         client: String,
     },
-    /// The person must agree first.
+    /// The user must consent first.
     Consent {
-        /// The program's name.
+        /// The client's ID.
         client: String,
-        /// Where it goes on, for people to look at.
+        /// The redirect URI, for display on the consent page.
         redirect_uri: String,
-        /// What the program wants to know.
+        /// The scopes that the client requests.
         scopes: Scopes,
     },
 }
 
-/// How far the person has come with this request.
+/// How far the user has progressed with an authorization request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Step {
-    /// The request just came.
+    /// The request has just arrived.
     Begun,
-    /// The person has just signed in for it.
+    /// The user has just signed in for this request.
     SignedIn,
-    /// The person agrees.
+    /// The user has given consent.
     Agreed,
-    /// The person does not agree.
+    /// The user has denied consent.
     Refused,
 }
 
-/// A refusal that the program is told about (RFC 6749 section 4.1.2.1).
+/// The `error` and `error_description` of an error response to the client (RFC 6749 section 4.1.2.1).
 struct Refusal(&'static str, &'static str);
 
-/// A request from a program that exists, to an address of it.
+/// A request whose client and redirect URI are registered, so that it is safe to redirect to that URI.
 struct Known<'a> {
     request: &'a AuthorizationRequest,
     client: Client,
@@ -142,13 +143,16 @@ impl Known<'_> {
         accepts("2") && !accepts("1")
     }
 
-    /// The hint only narrows who can complete the request, so its signature does not matter, and it outlives key rotations.
+    /// Returns whether the signed-in user matches `id_token_hint`, if there is one. The hint only narrows who
+    /// can complete the request, so its signature is not checked, which also keeps it usable after key
+    /// rotations.
     fn is_for(&self, browser: &Browser) -> bool {
         let hint = self.request.id_token_hint.as_deref();
         hint.is_none_or(|hint| claimed_client(hint) == Some(browser.principal.to_string()))
     }
 
-    /// The PKCE challenge; empty if the client may and does omit it (RFC 9700 section 2.1.1).
+    /// Returns the PKCE challenge, or an empty string if the client is allowed to omit it and did (RFC 9700
+    /// section 2.1.1).
     fn challenge(&self) -> Result<&str, Refusal> {
         let challenge = &self.request.code_challenge;
         let method = &self.request.code_challenge_method;
@@ -168,7 +172,7 @@ impl Known<'_> {
         ))
     }
 
-    /// The challenge, when all parameters are as they must be.
+    /// Validates the remaining parameters and returns the PKCE challenge.
     fn check(&self) -> Result<&str, Refusal> {
         let request = self.request;
         if request.request.is_some() {
@@ -220,7 +224,8 @@ impl Known<'_> {
         self.challenge()
     }
 
-    /// Back to the program, which can tell from `iss` who answers (RFC 9207).
+    /// Builds the response to the client. It includes `iss`, so that the client can check which server
+    /// responded (RFC 9207).
     fn back(&self, issuer: &str, answer: &[(&'static str, &str)]) -> Next {
         let mut parameters = answer.to_vec();
         if let Some(state) = &self.request.state {
@@ -246,7 +251,8 @@ impl Known<'_> {
 }
 
 impl Aegis {
-    /// The program and its address. Before both are known to be right, the browser is sent nowhere.
+    /// Looks up the client and checks the redirect URI. Errors here must not redirect the browser, because
+    /// the URI is not trusted yet.
     async fn known<'a>(&self, request: &'a AuthorizationRequest) -> Result<Known<'a>, ApiError> {
         let wrong = |message: &str| {
             ApiError::new(ErrorKind::InvalidArgument, message)
@@ -271,10 +277,10 @@ impl Aegis {
         Ok(Known { request, client })
     }
 
-    /// The next step of a sign-in to a program.
+    /// Advances an authorization request and returns what the browser must do next.
     ///
     /// # Errors
-    /// When the program or the address is not registered: then the browser must be sent nowhere.
+    /// If the client or the redirect URI is not registered. The browser must not be redirected in that case.
     pub async fn authorize(
         &self,
         request: &AuthorizationRequest,

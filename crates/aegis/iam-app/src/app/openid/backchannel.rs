@@ -1,7 +1,8 @@
 //! OpenID Connect Back-Channel Logout 1.0.
 //!
-//! A record is written when a client with a logout URI signs a user in. A periodic scan compares the records with the sessions,
-//! so a client is notified whatever ended its sign-in, and also after a crash. A session that expires notifies nobody.
+//! A logout record is written when a client with a logout URI signs a user in. A periodic scan compares these
+//! records with the sessions, so the client is notified regardless of what ended the sign-in, even after a
+//! crash. A session that merely expires causes no notification.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -19,11 +20,11 @@ use crate::store::{Commit, StoreError, Stored};
 
 const SCAN_PERIOD: Duration = Duration::from_secs(10);
 const TIMEOUT: Duration = Duration::from_secs(5);
-/// The wait after the first attempt. It doubles with each further one.
+/// The delay after the first attempt. It doubles with each further attempt.
 const FIRST_RETRY: Duration = Duration::from_secs(15);
-/// These span about two hours.
+/// With the backoff, these attempts span about two hours.
 const MAX_ATTEMPTS: u32 = 10;
-/// Most deliveries at once; the next scan sends the rest.
+/// Maximum number of deliveries per scan; the next scan sends the rest.
 const MAX_BATCH: usize = 64;
 const TOKEN_LIFETIME_S: u64 = 120;
 
@@ -40,12 +41,12 @@ impl Aegis {
         self.inner.openid.session_ended.notify_one();
     }
 
-    /// Waits until [`Self::send_logout_tokens`] may have something to do.
+    /// Waits until [`Self::send_logout_tokens`] may have work to do.
     pub async fn next_logout_scan(&self) {
         let _ = tokio::time::timeout(SCAN_PERIOD, self.inner.openid.session_ended.notified()).await;
     }
 
-    /// Adds the notification of a client whose tokens `commit` revokes.
+    /// Extends `commit`, which revokes a token chain, so that the chain's client is sent a logout token.
     pub(in crate::app) async fn with_logout_of_chain(
         &self,
         commit: Commit,
@@ -66,10 +67,8 @@ impl Aegis {
         })
     }
 
-    /// Notifies the clients whose sign-ins have ended, and returns how many confirmed that. Every replica does it.
-    ///
-    /// # Errors
-    /// When the store is unavailable.
+    /// Notifies the clients whose sign-ins have ended, and returns how many acknowledged the notification.
+    /// Every replica calls this.
     pub async fn send_logout_tokens(&self) -> Result<usize, ApiError> {
         let deliveries = self.claim_deliveries().await?;
         if deliveries.is_empty() {
@@ -110,6 +109,7 @@ impl Aegis {
         Ok(confirmed)
     }
 
+    /// Scans the logout records, deletes the obsolete ones, and claims those that are due for delivery.
     async fn claim_deliveries(&self) -> Result<Vec<Delivery>, ApiError> {
         let records = self.store().list(LOGOUTS).await?;
         if records.is_empty() {
@@ -136,7 +136,7 @@ impl Aegis {
                 .get(&record.grant.client)
                 .filter(|_| record.ended || now < end_ms);
             let Some((client, uri)) =
-                client.and_then(|one| Some((*one, one.options.backchannel_logout_uri.clone()?)))
+                client.and_then(|client| Some((*client, client.options.backchannel_logout_uri.clone()?)))
             else {
                 self.replace_logout(&record, revision, None).await?;
                 continue;
@@ -150,7 +150,7 @@ impl Aegis {
                 break;
             } else if now >= record.retry_ms {
                 let token = self.logout_token(client, &record).await?;
-                // Written before the request, so that no other replica sends it at the same time.
+                // Claim the delivery before sending it, so that no other replica sends it at the same time.
                 record.retry_ms = now + (ms(FIRST_RETRY) << record.attempts.min(MAX_ATTEMPTS));
                 record.ended = true;
                 record.attempts = record.attempts + 1;
@@ -182,7 +182,8 @@ impl Aegis {
             .await
     }
 
-    /// Replaces or deletes a record. Returns the new revision, or `None` if it was changed meanwhile.
+    /// Replaces or deletes a record. Returns the new revision, or `None` if the record has changed since
+    /// `revision`.
     async fn replace_logout(
         &self,
         record: &LogoutRecord,

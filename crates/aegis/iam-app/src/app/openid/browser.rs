@@ -1,4 +1,7 @@
-//! Browsers that are signed in.
+//! Browser sessions: sign-in with one or two factors, session cookies, CSRF tokens and sign-out.
+//!
+//! Between the first and the second factor, a browser has a short-lived pending session. It is stored under a
+//! separate key, so its cookie is not accepted as a full session.
 
 use std::time::Duration;
 
@@ -16,13 +19,12 @@ use crate::store::openid_records::{BrowserRecord, Grant, Proof, browser_key, hal
 use crate::store::records::VERSION;
 use crate::store::{Commit, StoreError, Stored};
 
-/// A browser stays signed in for so long.
 pub(super) const LIFETIME: Duration = Duration::from_secs(12 * 3600);
 
-/// So long may the second factor take after the password.
+/// How long the user has to present the second factor after the first.
 const HALF_LIFETIME: Duration = Duration::from_secs(5 * 60);
 
-/// A browser whose cookie was checked.
+/// A browser session whose cookie has been verified.
 #[derive(Clone, Debug)]
 pub struct Browser {
     pub(super) handle: String,
@@ -35,46 +37,46 @@ pub struct Browser {
 }
 
 impl Browser {
-    /// Its record's key ends with it; not secret.
+    /// Returns the session ID, which is the suffix of the record's key. It is not secret.
     pub(in crate::app) fn handle(&self) -> &str {
         &self.handle
     }
 
-    /// Who is signed in.
+    /// Returns the principal name of the signed-in user.
     #[must_use]
     pub const fn name(&self) -> &Name {
         &self.name
     }
 
-    /// The user's name as people write it.
+    /// Returns the username for display.
     #[must_use]
     pub fn username(&self) -> &str {
         &self.username
     }
 
-    /// The value of its cookie.
+    /// Returns the value of the session cookie.
     #[must_use]
     pub fn cookie(&self) -> String {
         self.cookie.reveal()
     }
 
-    /// Whose it is.
+    /// Returns the ID of the signed-in user.
     #[must_use]
     pub const fn principal(&self) -> PrincipalId {
         self.principal
     }
 
-    /// When its person showed a second factor, in seconds since 1970.
+    /// Returns when the user presented a second factor, in Unix seconds.
     pub(in crate::app) fn mfa_at(&self) -> Option<u64> {
         self.proof.is_mfa().then_some(self.proof.at_s)
     }
 
-    /// When its person signed in, in seconds since 1970.
+    /// Returns when the user signed in, in Unix seconds.
     pub(in crate::app) const fn auth_at(&self) -> u64 {
         self.proof.at_s
     }
 
-    /// Its person, for the audit trail.
+    /// Returns the user as the actor of an audit event.
     pub(in crate::app) fn acting(&self, caller: &Caller) -> Acting {
         Acting {
             credential: "browser".to_owned(),
@@ -82,7 +84,7 @@ impl Browser {
         }
     }
 
-    /// What its user grants to a client.
+    /// Builds the grant that this session's user gives to `client`.
     pub(super) fn grant(&self, client: &super::Client, scope: String) -> Grant {
         Grant {
             client: client.record.id,
@@ -99,7 +101,7 @@ impl Browser {
         self.proof.methods.first().map_or("pwd", String::as_str)
     }
 
-    /// How its person has signed in after a second factor, for the audit trail.
+    /// Describes a two-factor sign-in for the audit log.
     fn and_by(&self, second: &str) -> String {
         let first = if self.first_method() == "pwd" {
             "password"
@@ -125,15 +127,15 @@ impl Browser {
         hmac::Key::new(hmac::HMAC_SHA256, self.cookie.reveal().as_bytes())
     }
 
-    /// Proves that a form was made for this browser and for exactly this content: no other site can know it, and no
-    /// other request can be slipped under it.
+    /// Returns the CSRF token for a form. It is an HMAC of the page and content under the session cookie, so
+    /// another site cannot compute it and it is not valid for any other request.
     #[must_use]
     pub fn form_token(&self, page: &str, content: &str) -> String {
         let tag = hmac::sign(&self.key(), format!("{page}\n{content}").as_bytes());
         URL_SAFE_NO_PAD.encode(tag)
     }
 
-    /// Whether it is that proof.
+    /// Returns whether `token` is the [`Self::form_token`] for this page and content.
     #[must_use]
     pub fn made_form(&self, page: &str, content: &str, token: &str) -> bool {
         let tag = URL_SAFE_NO_PAD.decode(token).unwrap_or_default();
@@ -141,50 +143,55 @@ impl Browser {
     }
 }
 
-/// How far a person has come with the password.
+/// The state of a sign-in after the first factor.
 #[derive(Clone, Debug)]
 pub enum SignedIn {
-    /// All the way.
+    /// The user is signed in.
     Wholly(Browser),
-    /// A second factor is missing. The cookie is good for showing it, and for a session that the user already had.
+    /// A second factor is still required. The cookie is valid only for presenting it, and for a session that
+    /// the user already had.
     Half(Browser),
 }
 
 /// A user who has just authenticated, and the session that the browser had before.
 struct Authentication {
-    /// With a new cookie.
+    /// The session, with a new cookie.
     browser: Browser,
-    /// Ends another user's session, or guards the one that continues.
+    /// The caller's commit, with a guard on the continued session if there is one.
     commit: Commit,
-    /// The same user's session. It keeps its ID, so the applications that were signed in to from it stay so.
+    /// The previous session, if it belongs to the same user. It keeps its ID, so the user stays signed in to
+    /// the applications that were opened from it.
     continued: Option<BrowserRecord>,
 }
 
 impl Aegis {
-    /// The browser that holds this cookie, if it is signed in.
+    /// Returns the session for a cookie. A single-factor session is rejected if the user is now required to
+    /// use MFA.
     ///
     /// # Errors
-    /// When the store does not answer, or the rights are too old to say.
+    /// If the store is unavailable, or the policy snapshot is too stale to decide.
     pub async fn browser(&self, cookie: &str) -> Result<Option<Browser>, ApiError> {
         let browser = self.browser_at(cookie, browser_key).await?;
         Ok(browser.filter(|browser| browser.proof.is_mfa() || !self.requires_mfa(browser.principal)))
     }
 
-    /// The browser that holds this cookie, if its user still has to show a second factor.
+    /// Returns the pending session for a cookie, whose user still has to present a second factor.
     ///
     /// # Errors
-    /// As [`Self::browser`].
+    /// Same as [`Self::browser`].
     pub async fn half_browser(&self, cookie: &str) -> Result<Option<Browser>, ApiError> {
         self.browser_at(cookie, half_browser_key).await
     }
 
-    /// The browser session with this ID, unless it has ended or expired.
+    /// Returns the browser session with this ID, unless it has ended or expired.
     pub(super) async fn browser_session(&self, handle: &str) -> Result<Option<BrowserRecord>, StoreError> {
         let stored = self.store().get(&browser_key(handle)).await?;
         let record = stored.as_ref().map(Stored::read::<BrowserRecord>).transpose()?;
         Ok(record.filter(|record| now_ms() < record.end_ms))
     }
 
+    /// Prepares the session of a user who has just authenticated. A live previous session of the same user
+    /// continues; any other previous session is ended.
     async fn authenticated(
         &self,
         (principal, person): (PrincipalId, &Principal),
@@ -232,7 +239,7 @@ impl Aegis {
         })
     }
 
-    /// Signs a browser in whose user has shown all the factors that are required. `how` is for the audit log.
+    /// Starts a session for a user who has presented all required factors.
     pub(in crate::app) async fn start_session(
         &self,
         user: (PrincipalId, &Principal),
@@ -273,11 +280,11 @@ impl Aegis {
         }))
     }
 
-    /// Signs a browser in. It always gets a new cookie, so nobody can prepare one for somebody else. Another user's
-    /// session in it ends.
+    /// Signs a browser in with a password. The cookie is always replaced, which prevents session fixation.
+    /// Another user's session in that browser is ended.
     ///
     /// # Errors
-    /// 401, or 429 after too many failures from the same address.
+    /// 401 for wrong credentials, or 429 after too many failures from the same address.
     pub async fn sign_in_browser(
         &self,
         username: &str,
@@ -290,7 +297,8 @@ impl Aegis {
             .await
     }
 
-    /// Goes on with a person who has shown one factor: as `amr` names it, and as the audit trail does.
+    /// Continues a sign-in after the first factor: starts a session, or a pending session if a second factor
+    /// is needed. `method` is the factor's `amr` value.
     pub(in crate::app) async fn after_first_factor(
         &self,
         principal: PrincipalId,
@@ -313,7 +321,8 @@ impl Aegis {
             .authenticated(user, &methods, before, Commit::default())
             .await?;
         if let Some(mut session) = continued {
-            // The session follows the cookie, and keeps its earlier authentication until the second factor is shown.
+            // The existing session moves to the new cookie, and keeps its earlier authentication until the
+            // second factor is presented.
             session.cookie = half.cookie.hash();
             commit = commit.put(browser_key(&half.handle), &session);
         }
@@ -325,10 +334,8 @@ impl Aegis {
         Ok(SignedIn::Half(half))
     }
 
-    /// Lets a browser whose user has just shown one factor add a second one. Its cookie stays the same.
-    ///
-    /// # Errors
-    /// When the store is unavailable.
+    /// Creates a pending session for a single-factor session, so that its user can add a second factor. The
+    /// cookie stays the same.
     pub async fn step_up(&self, browser: &Browser, caller: &Caller) -> Result<(), ApiError> {
         let record = browser.record(HALF_LIFETIME, caller);
         self.store()
@@ -337,7 +344,7 @@ impl Aegis {
         Ok(())
     }
 
-    /// Completes the sign-in of a browser whose user has shown the second factor `method`, together with `commit`.
+    /// Turns a pending session into a full one after the second factor `method`, atomically with `commit`.
     pub(in crate::app) async fn complete_sign_in(
         &self,
         half: &Browser,
@@ -360,10 +367,10 @@ impl Aegis {
         .await
     }
 
-    /// Signs a browser in whose person has shown the password before, and shows a second factor now.
+    /// Completes a pending sign-in with a one-time code.
     ///
     /// # Errors
-    /// 401 for a wrong code or when the password was shown too long ago, 429 after too many wrong codes.
+    /// 401 for a wrong code, 412 if the pending session has expired, 429 after too many wrong codes.
     pub async fn show_factor(&self, cookie: &str, code: &str, caller: &Caller) -> Result<Browser, ApiError> {
         let half = self.browser_at(cookie, half_browser_key).await?.ok_or_else(|| {
             ApiError::new(
@@ -376,11 +383,11 @@ impl Aegis {
             .await
     }
 
-    /// Signs a browser in with a passkey: alone, or after the password when `half` is the cookie of that. The device has
-    /// checked who is there, so it is two factors either way.
+    /// Signs a browser in with a passkey, either alone or as the second factor of the pending session whose
+    /// cookie is given. The authenticator has verified the user, so both cases count as two factors.
     ///
     /// # Errors
-    /// 401 for a passkey that is not accepted, 429 after too many of them from the same address.
+    /// 401 if the passkey is rejected, or 429 after too many failures from the same address.
     pub async fn show_passkey(
         &self,
         shown: &ShownPasskey<'_>,
@@ -417,10 +424,8 @@ impl Aegis {
         Ok(browser)
     }
 
-    /// Signs a browser out. Programs' chains of tokens that were begun in it end too, but for the offline ones.
-    ///
-    /// # Errors
-    /// When the store does not answer.
+    /// Signs a browser out. This also ends the token chains that were started from its session, except
+    /// offline ones.
     pub async fn sign_out_browser(&self, browser: &Browser, caller: &Caller) -> Result<(), ApiError> {
         self.end_browser_session(browser.principal, &browser.handle, &browser.acting(caller), "")
             .await

@@ -15,7 +15,7 @@ use crate::app::provision::clean_text;
 use crate::store::RESTRICTED_VERSION;
 use crate::store::openid_records::Proof;
 
-/// Most URIs or origins of one kind.
+/// Maximum length of each list of URIs, origins or audiences.
 pub(in crate::app) const MAX_URIS: usize = 20;
 const MAX_GROUPS: usize = 100;
 /// `openid` and `offline_access` change what is issued, so a client must request them itself.
@@ -45,7 +45,8 @@ fn checked_origin(text: &str) -> Result<String, ApiError> {
     })
 }
 
-/// A deleted group is shown by its ID, and may be sent back if it is among the `current` ones.
+/// Resolves a group name. A deleted group is displayed as its ID, so an ID is accepted too if it is among the
+/// `current` ones.
 fn group_id(snapshot: &Snapshot, name: &str, current: &[PrincipalId]) -> Result<PrincipalId, ApiError> {
     let kept = || name.parse().ok().filter(|id| current.contains(id));
     find_group(snapshot, name)
@@ -123,7 +124,7 @@ impl Client {
         Ok(())
     }
 
-    /// Applies the settings that are given, then validates the whole client.
+    /// Applies the fields that are set in `settings`, then validates the whole client.
     pub(in crate::app) fn apply(
         &mut self,
         snapshot: &Snapshot,
@@ -213,7 +214,8 @@ impl Client {
         );
         settings.backchannel_logout_uri = Some(options.backchannel_logout_uri.unwrap_or_default());
         let tokens = self.tokens.clone();
-        // Clients of 2da93797 refuse settings that they do not know, so these are omitted unless they are used.
+        // Clients built from commit 2da93797 reject unknown settings, so these are omitted unless they are
+        // used.
         settings.audiences = non_empty(tokens.audiences);
         settings.client_credentials = tokens.client_credentials.then_some(true);
         settings.service_groups = non_empty(tokens.service_groups.iter().map(name).collect());
@@ -241,7 +243,8 @@ impl Client {
         view
     }
 
-    /// The scopes that a request gets. One without a known scope gets a predefined set (RFC 6749 section 3.3).
+    /// Returns the scopes to grant for a request. A request without any known scope gets a default set (RFC
+    /// 6749 section 3.3).
     pub(super) fn scopes(&self, requested: &str) -> Scopes {
         let requested = if Scopes::parse(requested) == Scopes::default() {
             "profile email"
@@ -251,7 +254,7 @@ impl Client {
         Scopes::parse(requested).and(Scopes::parse(&self.options.default_scopes))
     }
 
-    /// Whether a user who authenticated in this way may use the client now.
+    /// Checks that the user, authenticated as `proof` describes, may currently use the client.
     pub(super) fn admits(
         &self,
         snapshot: &Snapshot,

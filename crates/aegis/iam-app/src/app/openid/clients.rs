@@ -1,4 +1,4 @@
-//! The programs that sign people in here: who they are, and how they prove it.
+//! OAuth clients: storage, management and client authentication.
 
 use std::collections::HashMap;
 
@@ -24,28 +24,27 @@ use crate::store::openid_records::{
 use crate::store::records::VERSION;
 use crate::store::{Commit, StoreError, Stored};
 
-/// Most programs.
 pub(in crate::app) const MAX_CLIENTS: usize = 1000;
-/// A secret and the one before it.
+/// The current secret, and the previous one during a rotation.
 const MAX_SECRETS: usize = 2;
 
-/// A program that exists.
+/// An OAuth client, assembled from its three stored records.
 #[derive(Clone, Debug)]
 pub struct Client {
     pub(in crate::app) record: ClientRecord,
     pub(in crate::app) options: ClientOptionsRecord,
     pub(in crate::app) tokens: ClientTokensRecord,
-    /// When the record was last written; 0 for a new client.
+    /// The store revision at which `record` was last written; 0 for a new client.
     revision: i64,
 }
 
-/// The hash of a secret that another provider has issued.
+/// Hashes a client secret that was imported from another provider.
 pub(in crate::app) fn imported_secret(text: &str) -> SecretHash {
     SecretHash::of(&format!("imported:{text}"))
 }
 
 impl Client {
-    /// A client with the default settings and no secret.
+    /// Creates a client with the default settings and no secret.
     pub(in crate::app) fn new(client_id: &str, public: bool) -> Result<Self, ApiError> {
         let name = client_label(client_id)
             .ok_or_else(|| invalid("a client ID has 1 to 255 printable ASCII characters"))?;
@@ -76,7 +75,8 @@ impl Client {
         })
     }
 
-    /// `find` looks up a key below [`CLIENT_OPTIONS`].
+    /// Assembles a client from its main record. `find` looks up the other records, which are below
+    /// [`CLIENT_OPTIONS`].
     fn read<'a>(
         record: ClientRecord,
         revision: i64,
@@ -92,7 +92,8 @@ impl Client {
         })
     }
 
-    /// Whoever chooses these can be anybody in any application.
+    /// Returns the settings that determine what tokens contain. They allow impersonating any user in any
+    /// application, so only an administrator may change them.
     fn token_contents(&self) -> ClientTokensRecord {
         ClientTokensRecord {
             v: 0,
@@ -103,7 +104,7 @@ impl Client {
         }
     }
 
-    /// Its `client_id`.
+    /// Returns the OAuth `client_id`.
     pub(in crate::app) fn id(&self) -> &str {
         self.tokens
             .client_id
@@ -111,7 +112,8 @@ impl Client {
             .unwrap_or(self.record.name.as_str())
     }
 
-    /// Whether nothing but the device flow could use it. An imported client may only verify tokens.
+    /// Returns whether the client has no usable flow apart from the device flow. Imported clients are exempt,
+    /// because they may exist only to verify tokens.
     fn lacks_redirect_uri(&self) -> bool {
         let tokens = &self.tokens;
         self.record.redirect_uris.is_empty()
@@ -120,7 +122,8 @@ impl Client {
             && tokens.realm.is_none()
     }
 
-    /// Writes its records, unless the client was changed since it was read.
+    /// Builds the commit that writes the client's records. It fails if the client has changed since it was
+    /// read.
     fn save(&self) -> Commit {
         let key = client_key(self.record.name.as_str());
         let commit = Commit::default()
@@ -142,14 +145,14 @@ impl Client {
     }
 }
 
-/// What a program shows to prove that it is one.
+/// The credential that a client presents to authenticate.
 #[derive(Clone, Copy)]
 pub enum ClientProof<'a> {
-    /// Nothing: it has no secret.
+    /// No credential, as sent by a public client.
     Nothing,
-    /// Its secret.
+    /// A client secret.
     Secret(&'a str),
-    /// An assertion that it signed.
+    /// A signed JWT assertion.
     Assertion(&'a str),
 }
 
@@ -169,7 +172,7 @@ impl Aegis {
         &self,
         name: &str,
     ) -> Result<Option<(Stored, ClientRecord)>, StoreError> {
-        // Only a name is a part of a key.
+        // Map the client ID to a valid name first, because only names may appear in store keys.
         let Some(name) = client_label(name) else {
             return Ok(None);
         };
@@ -180,7 +183,7 @@ impl Aegis {
         Ok(Some((stored, record)))
     }
 
-    /// A client with its options.
+    /// Loads a client with all its records, by client ID or by name.
     pub(super) async fn load_client(&self, name: &str) -> Result<Option<Client>, StoreError> {
         let Some((stored, record)) = self.find_client(name).await? else {
             return Ok(None);
@@ -198,7 +201,8 @@ impl Aegis {
             .ok_or_else(|| no_such("client", name))
     }
 
-    /// A client that is to get a secret or keys. With client credentials, these are enough to get its roles.
+    /// Loads a client that is about to get a new secret or keys. If it uses the client credentials grant,
+    /// these give access to its roles, so the caller must be an administrator.
     pub(in crate::app) async fn client_for_credentials(
         &self,
         context: &OpContext,
@@ -223,10 +227,7 @@ impl Aegis {
         records.iter().map(read).collect()
     }
 
-    /// The OAuth clients.
-    ///
-    /// # Errors
-    /// 403.
+    /// Lists the OAuth clients. Requires `iam.client.list`.
     pub async fn clients(&self, context: &OpContext) -> Result<Vec<OAuthClient>, ApiError> {
         context.check("iam.client.list", &ResourceRef::Root)?;
         let clients = self.all_clients().await?;
@@ -234,10 +235,7 @@ impl Aegis {
         Ok(clients.iter().map(|client| client.view(&snapshot)).collect())
     }
 
-    /// One OAuth client.
-    ///
-    /// # Errors
-    /// 403, 404.
+    /// Returns one OAuth client. Requires `iam.client.get`.
     pub async fn client(&self, context: &OpContext, name: &str) -> Result<OAuthClient, ApiError> {
         context.check("iam.client.get", &ResourceRef::Root)?;
         let client = self.existing_client(name).await?;
@@ -276,10 +274,10 @@ impl Aegis {
         }
     }
 
-    /// Creates an OAuth client. The result has its secret, unless it is public.
+    /// Creates an OAuth client. The result includes its secret, unless it is public.
     ///
     /// # Errors
-    /// As every change; 400 for an unsafe URI or an invalid setting.
+    /// Besides the usual errors of a policy change: 400 for an unsafe URI or an invalid setting.
     pub async fn create_client(
         &self,
         context: &OpContext,
@@ -327,7 +325,7 @@ impl Aegis {
             .await
         {
             Ok(saved) => Ok(self.with_secret(saved, &secret)),
-            // Somebody made it at the same moment.
+            // A concurrent request may have created the same client.
             Err(error) if error.kind == ErrorKind::Conflict => {
                 let is_there = self.find_client(name.as_str()).await?.is_some();
                 Err(if is_there { taken() } else { error })
@@ -336,10 +334,10 @@ impl Aegis {
         }
     }
 
-    /// Changes an OAuth client. Tighter access rules apply to its existing tokens too.
+    /// Updates an OAuth client. Stricter access rules also apply to its existing tokens.
     ///
     /// # Errors
-    /// As every change; 400 for an unsafe URI or an invalid setting.
+    /// Besides the usual errors of a policy change: 400 for an unsafe URI or an invalid setting.
     pub async fn update_client(
         &self,
         context: &OpContext,
@@ -372,10 +370,10 @@ impl Aegis {
             .await
     }
 
-    /// Rotates a client's secret. The previous one stays valid only if asked, until the next rotation.
+    /// Rotates a client's secret. With `keep_old`, the previous secret stays valid until the next rotation.
     ///
     /// # Errors
-    /// As every change; 412 for a public client.
+    /// Besides the usual errors of a policy change: 412 for a public client.
     pub async fn create_client_secret(
         &self,
         context: &OpContext,
@@ -400,10 +398,7 @@ impl Aegis {
         Ok(self.with_secret(saved, &secret))
     }
 
-    /// Removes a program. Its tokens are void at once.
-    ///
-    /// # Errors
-    /// As every change.
+    /// Deletes an OAuth client. Its tokens become invalid immediately.
     pub async fn delete_client(&self, context: &OpContext, name: &str) -> Result<Revised<()>, ApiError> {
         context.check("iam.client.delete", &ResourceRef::Root)?;
         let found = self.find_client(name).await?;
@@ -425,10 +420,10 @@ impl Aegis {
         .await
     }
 
-    /// The program that this is, if it proves it: by a secret when it has one, and by nothing only when it has none.
+    /// Authenticates a client. Only a public client may omit its credential.
     ///
     /// # Errors
-    /// [`GrantError::Client`].
+    /// [`GrantError::Client`] if the client is unknown or the credential is wrong.
     pub async fn authenticate_client(
         &self,
         name: &str,

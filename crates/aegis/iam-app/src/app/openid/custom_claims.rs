@@ -18,14 +18,16 @@ use crate::store::user_records::Attributes;
 pub(in crate::app) const MAX_CLAIMS: usize = 100;
 const MAX_TEXT: usize = 1024;
 const MAX_DEPTH: usize = 8;
-/// The names of groups that stand for a realm's and a client's roles begin with these.
+/// Name prefixes of the groups that represent realm roles and client roles, respectively.
 pub(in crate::app) const ROLE_PREFIXES: [&str; 2] = ["role:", "role@"];
-/// Claims that Aegis vouches for, or by which it tells its kinds of token apart.
+/// Claims that cannot be customized, because Aegis guarantees their value or uses them to distinguish its
+/// token types.
 const RESERVED: &str = "iss sub aud exp iat nbf jti auth_time nonce acr amr sid at_hash c_hash azp client_id scope epoch chain \
     mfa_at events cnf email email_verified";
 
 pub(super) type Claims = Map<String, Value>;
 
+/// Where the value of a custom claim comes from.
 enum Source<'a> {
     Id,
     Username,
@@ -34,7 +36,7 @@ enum Source<'a> {
     GivenName,
     FamilyName,
     Roles,
-    /// All groups whose name has this prefix, without it.
+    /// The names of all groups that start with this prefix, with the prefix removed.
     Groups(&'a str),
     GroupPaths,
     GroupNames,
@@ -70,7 +72,8 @@ pub(in crate::app) fn is_role(name: &str) -> bool {
     ROLE_PREFIXES.iter().any(|prefix| name.starts_with(prefix))
 }
 
-/// Whoever can create a group in a directory must not get an application's role by its name.
+/// Rejects group names that are reserved for roles and group paths. Otherwise anyone who can create a group
+/// in a directory could obtain an application role by choosing its name.
 pub(in crate::app) fn refuse_reserved_name(name: &str) -> Result<(), ApiError> {
     let folded = FoldedName::new(name);
     if is_role(folded.as_str()) || folded.as_str().starts_with('/') {
@@ -81,7 +84,7 @@ pub(in crate::app) fn refuse_reserved_name(name: &str) -> Result<(), ApiError> {
     Ok(())
 }
 
-/// The keys that lead to a claim.
+/// Splits a claim name into the keys of nested objects. `\.` is a literal dot, and a URL is a single key.
 fn path(name: &str) -> Vec<String> {
     if name
         .split_once("://")
@@ -118,6 +121,8 @@ pub(in crate::app) fn check_claim(name: &str, source: &str) -> Result<(), ApiErr
     Ok(())
 }
 
+/// Sets the claim at the path `keys`. If the old and new values are both arrays, they are merged without
+/// duplicates.
 fn insert(claims: &mut Claims, keys: &[String], value: Value) {
     let Some((key, rest)) = keys.split_first() else {
         return;
@@ -133,7 +138,7 @@ fn insert(claims: &mut Claims, keys: &[String], value: Value) {
     }
 }
 
-/// Whom the claims describe.
+/// The user or client that the claims describe.
 struct Holder<'a> {
     snapshot: &'a Snapshot,
     profile: UserInfo,
@@ -143,7 +148,8 @@ struct Holder<'a> {
 }
 
 impl Holder<'_> {
-    /// A group as Keycloak lists it. `None` for a role, and for a local group that could pass for the imported `/NAME`.
+    /// Returns a group's path and leaf name in Keycloak's format. Returns `None` for a role, and for a local
+    /// group that could be mistaken for the imported group `/NAME`.
     fn path_and_name(&self, id: PrincipalId) -> Option<(&str, &str)> {
         let snapshot = self.snapshot;
         let name = self.snapshot.name_of(id)?;
@@ -177,7 +183,7 @@ impl Holder<'_> {
         match source {
             Source::Id => json!(profile.sub),
             Source::Username => json!(profile.preferred_username),
-            // No `email_verified` accompanies this claim.
+            // A custom claim has no accompanying `email_verified`, so an unverified address is withheld.
             Source::Email if profile.email_verified != Some(true) => Value::Null,
             Source::Email => json!(profile.email),
             Source::Name => json!(profile.name),
@@ -195,7 +201,8 @@ impl Holder<'_> {
         }
     }
 
-    /// A custom claim replaces the standard one of its name, even if it has no value.
+    /// Adds the client's roles and custom claims. A custom claim replaces the standard claim of the same
+    /// name, even if it has no value.
     fn add_claims(&self, client: &Client, claims: &mut Claims) {
         let mut custom = Claims::new();
         let all = client
@@ -226,7 +233,7 @@ impl Client {
         held.map(|(role, _)| role.as_str()).collect()
     }
 
-    /// The claims of the client's own tokens.
+    /// Returns the claims for tokens that the client obtains for itself.
     pub(super) fn service_claims(&self, snapshot: &Snapshot) -> Claims {
         let world = snapshot.world();
         let mut claims = Claims::new();
@@ -253,7 +260,7 @@ impl Client {
 }
 
 impl Aegis {
-    /// `sub`, the claims that the scopes release, and the client's roles and custom claims.
+    /// Returns `sub`, the claims that the scopes release, and the client's roles and custom claims.
     pub(super) async fn user_claims(
         &self,
         client: &Client,

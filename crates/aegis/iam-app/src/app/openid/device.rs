@@ -1,4 +1,5 @@
-//! The device flow (RFC 8628) of OAuth clients. It yields the same tokens as a code does, never a session of the cluster.
+//! The device flow (RFC 8628) for OAuth clients. It issues the same tokens as the code flow, never a cluster
+//! session.
 
 use hearth_service::error::{ApiError, ErrorKind};
 use iam_authn::{Secret, SecretKind};
@@ -14,10 +15,11 @@ use crate::store::records::{VERSION, user_code_key};
 use crate::store::{Commit, StoreError, Stored};
 
 impl Aegis {
-    /// Starts a client's device request.
+    /// Starts a device authorization request for a client.
     ///
     /// # Errors
-    /// [`DeviceError::Disabled`]; 429 when the address starts too many.
+    /// [`DeviceError::Disabled`] if the client may not use the device flow; 429 after too many requests from
+    /// the same address.
     pub async fn client_device_begin(
         &self,
         client: &Client,
@@ -57,10 +59,7 @@ impl Aegis {
         Ok((now_ms() < record.end_ms).then_some((stored, record)))
     }
 
-    /// One poll of a client's device.
-    ///
-    /// # Errors
-    /// [`DeviceError`].
+    /// Handles one poll from a device, and issues tokens once the user has approved the request.
     pub async fn client_device_poll(
         &self,
         client: &Client,

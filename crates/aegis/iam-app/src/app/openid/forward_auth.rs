@@ -1,8 +1,9 @@
-//! Forward auth: Aegis as the OAuth client of an application that has none.
+//! Forward auth: Aegis acts as the OAuth client for an application that has no sign-in of its own.
 //!
-//! It runs the code flow with PKCE, and keeps the refresh token in a cookie of the application's own host. The token is never
-//! rotated, and is useless at the token endpoint without the client's secret. So an application that reads its users' cookies
-//! gets into no application on another host. Browsers return only to the client's registered origin, whatever a request says.
+//! Aegis runs the code flow with PKCE and stores the refresh token in a cookie on the application's host. The
+//! token is never rotated, and the token endpoint does not accept it without the client's secret, so an
+//! application that reads its users' cookies gains no access to applications on other hosts. Browsers are
+//! only redirected to the client's registered origin, regardless of the request.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
@@ -18,10 +19,11 @@ use crate::store::openid_records::Grant;
 /// The path of the redirect URI.
 pub const CALLBACK_PATH: &str = "/.hearth/callback";
 const SCOPE: &str = "profile email groups";
-/// A longer one would not fit into nginx's default buffer for the redirect.
+/// A longer path would make the redirect exceed nginx's default buffer size.
 const MAX_ENCODED_PATH: usize = 2048;
 
 impl Client {
+    /// Returns the redirect URI for forward auth, if that is enabled.
     pub(super) fn callback(&self) -> Option<String> {
         Some(format!(
             "{}{CALLBACK_PATH}",
@@ -30,14 +32,14 @@ impl Client {
     }
 }
 
-/// A client with forward auth.
+/// An OAuth client that has forward auth enabled.
 pub struct ProtectedApplication<'a> {
     aegis: &'a Aegis,
     client: Client,
     origin: String,
 }
 
-/// A path that stays on an origin when appended to it.
+/// Returns `path` if it can safely be appended to an origin, and `/` otherwise.
 fn local_path(path: &str) -> &str {
     let is_plain =
         path.bytes().all(|byte| byte.is_ascii_graphic()) && redirect::encode(path).len() <= MAX_ENCODED_PATH;
@@ -49,7 +51,8 @@ fn local_path(path: &str) -> &str {
 }
 
 impl Aegis {
-    /// Cookies do not tell ports apart, so such an application would receive its users' sessions of the cluster.
+    /// Rejects forward auth for an application on Aegis's own host. Cookies are not isolated by port, so the
+    /// application would receive its users' cluster session cookies.
     pub(super) fn refuse_own_host(&self, client: &Client) -> Result<(), ApiError> {
         let host = |url: &str| {
             Some(
@@ -69,10 +72,8 @@ impl Aegis {
         }
     }
 
-    /// The application of a client.
-    ///
-    /// # Errors
-    /// 404 unless the client has forward auth.
+    /// Returns the protected application of the client `name`. Fails with 404 unless the client has forward
+    /// auth enabled.
     pub async fn protected_application(&self, name: &str) -> Result<ProtectedApplication<'_>, ApiError> {
         let found = self
             .load_client(name)
@@ -100,7 +101,8 @@ impl ProtectedApplication<'_> {
         format!("{}{}", self.origin, local_path(path))
     }
 
-    /// The URL that signs a browser in and returns it to `path`, and the PKCE verifier that the browser must keep. Its tabs share one.
+    /// Starts a sign-in that returns to `path`. Returns the authorization URL and the PKCE verifier that the
+    /// browser must store. An existing verifier is reused, because all tabs of a browser share it.
     pub(crate) fn begin(&self, path: &str, verifier: Option<&str>) -> Result<(String, String), ApiError> {
         let verifier = match verifier.filter(|text| pkce::is_challenge(text)) {
             Some(kept) => kept.to_owned(),
@@ -128,7 +130,8 @@ impl ProtectedApplication<'_> {
         verifier: Option<&str>,
         caller: &Caller,
     ) -> Result<String, GrantError> {
-        // Without one, a code that was requested without PKCE would sign this browser in as somebody else.
+        // Require a verifier. Otherwise a code that an attacker requested without PKCE could sign this
+        // browser in as the attacker.
         let verifier = verifier
             .filter(|text| !text.is_empty())
             .ok_or(GrantError::Invalid)?;
@@ -147,14 +150,15 @@ impl ProtectedApplication<'_> {
         let Some((_, mut chain)) = self.aegis.chain(secret.handle()).await? else {
             return Ok(None);
         };
-        // A user can add `offline_access` to the request; the session ends with the sign-in all the same.
+        // A user can add `offline_access` to the request, but this session must still end with the browser
+        // session.
         chain.offline = false;
         let is_live =
             chain.current.matches(&secret.hash()) && self.aegis.is_live(&self.client, &chain).await?;
         Ok(is_live.then_some((secret, chain.grant)))
     }
 
-    /// The user who may use the application with this cookie, and the user's roles.
+    /// Returns the user and their roles if the cookie grants access to the application.
     pub(crate) async fn user(&self, cookie: &str) -> Result<Option<(UserInfo, Vec<String>)>, ApiError> {
         Ok(self.session(cookie).await?.map(|(_, grant)| {
             let snapshot = self.aegis.authorizer().snapshot();
@@ -168,7 +172,8 @@ impl ProtectedApplication<'_> {
         }))
     }
 
-    /// Ends the application's session, and the whole sign-in if the user `is_asking`. Otherwise the returned page asks first.
+    /// Ends the application's session and returns the URL of the logout page. If the user initiated the
+    /// request, the Aegis browser session is ended too; otherwise the logout page asks for confirmation.
     pub(crate) async fn sign_out(
         &self,
         cookie: &str,
@@ -177,10 +182,8 @@ impl ProtectedApplication<'_> {
     ) -> Result<String, ApiError> {
         if let Some((secret, grant)) = self.session(cookie).await? {
             if is_asking {
-                let (by, detail) = (
-                    self.aegis.person(grant.principal, caller),
-                    format!("requested by {}", self.name()),
-                );
+                let by = self.aegis.person(grant.principal, caller);
+                let detail = format!("requested by {}", self.name());
                 self.aegis
                     .end_browser_session(grant.principal, &grant.browser, &by, &detail)
                     .await?;

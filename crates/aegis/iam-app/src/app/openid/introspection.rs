@@ -1,4 +1,4 @@
-//! What can be done with an issued token: userinfo, introspection (RFC 7662) and revocation (RFC 7009).
+//! Endpoints that operate on an issued token: userinfo, introspection (RFC 7662) and revocation (RFC 7009).
 
 use std::time::SystemTime;
 
@@ -54,7 +54,7 @@ pub struct Introspection {
 }
 
 impl Introspection {
-    /// The response, with the subject's claims beside the standard fields.
+    /// Returns the JSON response, with the subject's claims merged into the standard fields.
     #[must_use]
     pub fn into_json(mut self) -> Claims {
         if let serde_json::Value::Object(fields) = serde_json::json!(self) {
@@ -65,7 +65,8 @@ impl Introspection {
 }
 
 impl Aegis {
-    /// The claims of a program's access token, while all that it stands on is there.
+    /// Verifies an OAuth client's access token. Returns its claims and client only if the client still exists
+    /// and the token's chain is live (or, for a client credentials token, that grant is still enabled).
     async fn live_access(&self, token: &str) -> Result<Option<(ResourceClaims, Client)>, ApiError> {
         let snapshot = self.authorizer().snapshot();
         let issuer = self.expected_issuer(token);
@@ -92,10 +93,10 @@ impl Aegis {
         Ok(is_live.then_some((claims, client)))
     }
 
-    /// What the holder of a program's access token may know of the person.
+    /// Returns the claims about the user that an access token may read.
     ///
     /// # Errors
-    /// [`GrantError::Invalid`].
+    /// [`GrantError::Invalid`] if the token is invalid or does not represent a user.
     pub async fn user_info(&self, token: &str) -> Result<Claims, GrantError> {
         let live = self.live_access(token).await?;
         let (claims, client) = live
@@ -106,10 +107,8 @@ impl Aegis {
             .await?)
     }
 
-    /// What a token is, for a program that was shown one.
-    ///
-    /// # Errors
-    /// When the store does not answer.
+    /// Introspects a token on behalf of `client`. The subject's claims are included only if the token was
+    /// issued to that client or has it as an audience.
     pub async fn introspect(&self, client: &Client, text: &str) -> Result<Introspection, GrantError> {
         let issuer = self.expected_issuer(text);
         let name = |id| self.authorizer().snapshot().name_of(id).map(str::to_owned);
@@ -139,7 +138,7 @@ impl Aegis {
         if let Ok(secret) = Secret::parse(SecretKind::AppRefresh, text) {
             return self.introspect_refresh(client, &secret).await;
         }
-        // An access token of the cluster. The authorizer knows whether it opens anything.
+        // Otherwise it may be a cluster access token. The authorizer decides whether it is still valid.
         if self.authorizer().authenticate(text, SystemTime::now()).is_err() {
             return Ok(Introspection::default());
         }
@@ -166,7 +165,7 @@ impl Aegis {
         })
     }
 
-    /// Of refresh tokens, a program learns about its own.
+    /// Introspects a refresh token. It is reported as active only to the client that owns it.
     async fn introspect_refresh(
         &self,
         client: &Client,
@@ -192,11 +191,13 @@ impl Aegis {
         })
     }
 
-    /// Revokes a refresh token, or a client's access token, with the rest of its family. `client` is `None` for the CLI.
-    /// An invalid token is no error (RFC 7009 section 2.2); a token that stays valid is.
+    /// Revokes a refresh token or a client's access token, together with its whole token family. `client` is
+    /// `None` for the CLI. An invalid token is not an error (RFC 7009 section 2.2), but a token that would
+    /// stay valid is.
     ///
     /// # Errors
-    /// [`GrantError::OtherClient`], [`GrantError::NotRevocable`].
+    /// [`GrantError::OtherClient`] if the token belongs to another client; [`GrantError::NotRevocable`] if
+    /// this kind of token cannot be revoked here.
     pub async fn revoke_token(
         &self,
         client: Option<&Client>,
@@ -209,7 +210,8 @@ impl Aegis {
             }
             return Ok(self.revoke(text, caller).await?);
         }
-        // As in a refresh, a superseded token counts: a thief may hold the current one.
+        // As in a refresh, a superseded token also ends the chain, because an attacker may hold the current
+        // one.
         let handle = if let Ok(secret) = Secret::parse(SecretKind::AppRefresh, text) {
             secret.handle().to_owned()
         } else if let Some((claims, owner)) = self.live_access(text).await? {
@@ -233,7 +235,8 @@ impl Aegis {
             .await?)
     }
 
-    /// Secrets are told by their form alone, so that this endpoint cannot be used to test them.
+    /// Returns whether `text` is a credential that this endpoint cannot revoke. Secrets are recognised by
+    /// their format only, so that the endpoint cannot be used to test whether they are valid.
     async fn is_irrevocable(&self, text: &str) -> bool {
         let kinds = [SecretKind::ApiKey, SecretKind::ServiceAccount, SecretKind::Client];
         kinds.iter().any(|kind| Secret::parse(*kind, text).is_ok())

@@ -1,4 +1,4 @@
-//! The end of a sign-in, asked for by a program (OpenID Connect RP-Initiated Logout 1.0).
+//! Logout at the request of a client (OpenID Connect RP-Initiated Logout 1.0).
 
 use hearth_service::error::{ApiError, ErrorKind};
 use iam_authn::openid::{IdTokenHint, verify_hint};
@@ -9,7 +9,6 @@ use utoipa::IntoParams;
 use super::Browser;
 use crate::app::{Aegis, Caller};
 
-/// Longest `state`.
 const MAX_STATE: usize = 2048;
 
 /// An RP-initiated logout request.
@@ -27,13 +26,13 @@ pub struct LogoutRequest {
     pub state: Option<String>,
 }
 
-/// How it goes on.
+/// A validated logout request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SignOut {
-    /// Where the person goes on afterwards, if anywhere.
+    /// Where to redirect the user afterwards, if anywhere.
     pub then: Option<String>,
-    /// Whether the program has shown that the person is signed in to it here. Otherwise the person is asked: any site
-    /// can send a browser here.
+    /// Whether the ID token hint names this browser's session. If not, the user must confirm the logout,
+    /// because any site can send a browser here.
     pub is_proven: bool,
     /// The session that a valid `id_token_hint` names.
     pub hint: Option<IdTokenHint>,
@@ -52,10 +51,8 @@ impl Aegis {
         .ok()
     }
 
-    /// Ends the session that an ID token names. The request needs no cookie, so an application's server can send it.
-    ///
-    /// # Errors
-    /// When the store is unavailable.
+    /// Ends the session that an ID token names. The request needs no cookie, so an application's server can
+    /// send it.
     pub async fn sign_out_by_hint(&self, hint: &IdTokenHint, caller: &Caller) -> Result<(), ApiError> {
         if self
             .browser_session(&hint.sid)
@@ -69,17 +66,18 @@ impl Aegis {
         Ok(())
     }
 
-    /// Checks a request to sign out. Nothing has happened yet.
+    /// Validates a logout request without ending any session.
     ///
     /// # Errors
-    /// 400 for an address that is not registered for the program: the browser must not be sent there.
+    /// 400 if the redirect URI is not registered for the client. The browser must not be redirected to it.
     pub async fn check_sign_out(
         &self,
         request: &LogoutRequest,
         browser: Option<&Browser>,
     ) -> Result<SignOut, ApiError> {
         let refused = |message: &str| ApiError::new(ErrorKind::InvalidArgument, message);
-        // A hint signed with a retired key proves nothing; the user is asked then.
+        // A hint that cannot be verified, such as one signed with a retired key, is ignored, and the user is
+        // asked to confirm.
         let hint = match &request.id_token_hint {
             Some(text) => self.verified_hint(text).await,
             None => None,

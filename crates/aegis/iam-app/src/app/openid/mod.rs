@@ -1,13 +1,14 @@
-//! Signs people in to other programs (OpenID Connect Core 1.0 with the code flow of OAuth 2.1).
+//! The OpenID Connect provider (OpenID Connect Core 1.0, with the authorization code flow of OAuth 2.1).
 //!
 //! ```text
-//!  program ──browser──> authorize ──not signed in──> sign-in page ──> consent page
-//!                           │ <───────────────────────────────────────────┘
-//!                           └──browser, with a code──> program ──code, verifier, secret──> chain of tokens
+//!  client ──browser──> authorize ──not signed in──> sign-in page ──> consent page
+//!                          │ <───────────────────────────────────────────┘
+//!                          └──browser, with a code──> client ──code, verifier, secret──> token chain
 //! ```
 //!
-//! A code and a refresh token work once. What decides is one guarded transaction of the store; a second use proves that
-//! somebody else has them too, and ends the whole chain. Only parallel refreshes get a few seconds of grace.
+//! Authorization codes and refresh tokens are single-use, which one guarded store transaction enforces. A
+//! second use shows that the code or token has leaked, and revokes the whole token chain. Only concurrent
+//! refreshes get a grace period of a few seconds.
 
 mod authorize;
 mod backchannel;
@@ -39,10 +40,10 @@ pub use introspection::Introspection;
 pub use logout::{LogoutRequest, SignOut};
 pub use tokens::GrantError;
 
-/// What programs can ask for.
+/// The scopes that clients can request.
 pub const SCOPES: [&str; 5] = ["openid", "profile", "email", "groups", "offline_access"];
 
-/// What one server keeps in memory for OAuth clients.
+/// The OpenID Connect provider's in-memory state on one server.
 #[derive(Default)]
 pub(super) struct State {
     rsa_keys: rsa_keys::Cache,
@@ -51,12 +52,12 @@ pub(super) struct State {
     session_ended: tokio::sync::Notify,
 }
 
-/// A set of [`SCOPES`]. Others are left out, as OpenID Connect Core section 3.1.2.1 has it.
+/// A subset of [`SCOPES`]. Unknown scopes are ignored, as OpenID Connect Core section 3.1.2.1 specifies.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Scopes(u8);
 
 impl Scopes {
-    /// Reads scopes separated by spaces.
+    /// Parses a space-separated list of scopes.
     #[must_use]
     pub fn parse(text: &str) -> Self {
         let bits = SCOPES.iter().enumerate().map(|(at, scope)| {
@@ -66,25 +67,22 @@ impl Scopes {
         Self(bits.fold(0, |all, bit| all | bit))
     }
 
-    /// Whether the scope is in it.
     #[must_use]
     pub fn has(self, scope: &str) -> bool {
         self.iter().any(|one| one == scope)
     }
 
-    /// Whether all of the other are in it.
+    /// Returns whether this set is a superset of `other`.
     #[must_use]
     pub const fn covers(self, other: Self) -> bool {
         other.0 & !self.0 == 0
     }
 
-    /// Those of both.
     #[must_use]
     pub const fn and(self, other: Self) -> Self {
         Self(self.0 | other.0)
     }
 
-    /// One after the other.
     pub fn iter(self) -> impl Iterator<Item = &'static str> {
         let scopes = SCOPES.iter().enumerate();
         scopes

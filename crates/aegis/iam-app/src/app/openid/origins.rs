@@ -1,4 +1,4 @@
-//! The web origins that may call the OAuth endpoints from a script.
+//! The web origins that may make cross-origin (CORS) requests to the OAuth endpoints.
 
 use std::collections::HashSet;
 
@@ -7,21 +7,19 @@ use url::Url;
 use crate::app::Aegis;
 use crate::store::StoreError;
 
-/// The origins, and the policy revision at which they were read. Every change of a client moves that revision.
+/// The allowed origins, with the policy revision at which they were read. Every change to a client advances
+/// that revision, which invalidates the cache.
 #[derive(Default)]
 pub(super) struct Cache(tokio::sync::Mutex<Option<(i64, HashSet<String>)>>);
 
-/// The origin of an http(s) URL, as a browser sends it.
+/// Returns the origin of an http(s) URL, serialized as in a browser's `Origin` header.
 pub(super) fn origin_of(url: &str) -> Option<String> {
     let url = Url::parse(url).ok()?;
     matches!(url.scheme(), "http" | "https").then(|| url.origin().ascii_serialization())
 }
 
 impl Aegis {
-    /// Whether an OAuth client has registered this origin.
-    ///
-    /// # Errors
-    /// When the store is unavailable.
+    /// Returns whether any OAuth client has registered this origin.
     pub async fn is_client_origin(&self, origin: &str) -> Result<bool, StoreError> {
         let revision = self.authorizer().snapshot().revision();
         let mut cached = self.inner.openid.origins.0.lock().await;

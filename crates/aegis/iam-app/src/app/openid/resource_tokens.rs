@@ -13,18 +13,20 @@ use super::{Client, GrantError};
 use crate::app::Aegis;
 
 impl Client {
+    /// Returns the `sub` of the tokens that the client obtains for itself.
     pub(in crate::app) fn service_subject(&self) -> PrincipalId {
         self.tokens
             .service_subject
             .unwrap_or(PrincipalId::from_uuid(self.record.id))
     }
 
-    /// What the client's own tokens have in place of a refresh-token family.
+    /// Returns the placeholder `chain` claim of client credentials tokens, which have no refresh token
+    /// family.
     pub(super) fn service_chain(&self) -> String {
         format!("client:{}", self.record.id)
     }
 
-    /// As in Keycloak, a token is also for every client whose roles it has.
+    /// Returns a token's audiences. As in Keycloak, they include every client whose roles the token carries.
     fn audiences(&self, claims: &Claims) -> Vec<String> {
         let mut all = self.tokens.audiences.clone();
         if all.is_empty() {
@@ -69,10 +71,12 @@ impl Aegis {
         }
     }
 
-    /// The `client_credentials` grant of an authenticated OAuth client. `audience` narrows the token to one of its audiences.
+    /// Handles the `client_credentials` grant for an authenticated OAuth client. `audience` restricts the
+    /// token to one of the client's audiences.
     ///
     /// # Errors
-    /// [`GrantError::Unauthorized`], [`GrantError::Target`].
+    /// [`GrantError::Unauthorized`] if the grant is not enabled or the client's subject ID belongs to a
+    /// principal; [`GrantError::Target`] for an audience that the client does not have.
     pub async fn client_token(
         &self,
         client: &Client,

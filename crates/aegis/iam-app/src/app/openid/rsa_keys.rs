@@ -1,7 +1,8 @@
 //! RSA keys for clients that expect RS256.
 //!
-//! Each one accompanies a signing key: it is published, signs and is withdrawn exactly when that key is, so rotation and
-//! restore need no steps of their own. A cluster has none until its first RS256 client.
+//! Each RSA key is paired with one of the cluster's signing keys. It is published, used and withdrawn exactly
+//! when that key is, so rotation and restore need no extra steps. A cluster has no RSA keys until its first
+//! RS256 client is created.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -22,10 +23,10 @@ use crate::store::records::VERSION;
 use crate::store::{Commit, StoreError};
 
 const SEALED_FOR: &str = "RSA signing key";
-/// The key set is served from memory after this long without a response from the store.
+/// If the store does not respond within this time, the key set is served with only the cached keys.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// By the ID of the signing key.
+/// Decrypted RSA keys, indexed by the ID of the paired signing key.
 #[derive(Default)]
 pub(super) struct Cache(Mutex<HashMap<String, Arc<RsaKey>>>);
 
@@ -36,7 +37,7 @@ impl Cache {
 }
 
 impl Aegis {
-    /// The public keys that verify tokens, as a JWKS document.
+    /// Returns the public keys that verify tokens, as a JWKS document.
     pub async fn jwks(&self) -> serde_json::Value {
         let snapshot = self.authorizer().snapshot();
         let mut keys: Vec<_> = snapshot.keys().iter().map(PublicKey::to_jwk).collect();
@@ -49,7 +50,7 @@ impl Aegis {
         snapshot.keys().iter().map(|key| key.kid.clone()).collect()
     }
 
-    /// The companions of the published signing keys.
+    /// Returns the RSA keys that are paired with the published signing keys.
     pub(super) async fn rsa_keys(&self) -> Vec<Arc<RsaKey>> {
         let mut keys = Vec::new();
         for kid in self.published_kids() {
@@ -95,13 +96,13 @@ impl Aegis {
             .commit(Commit::default().guard(&key, 0).put(&key, &record))
             .await
         {
-            // After a conflict, another server's key is the one.
+            // A conflict means that another server created the key first. Use whichever key is stored.
             Ok(_) | Err(StoreError::Conflict) => self.find_rsa_key(signing_kid).await?.ok_or_else(failed),
             Err(other) => Err(other.into()),
         }
     }
 
-    /// Gives every published signing key its companion, so that clients can fetch it before it signs.
+    /// Creates an RSA key for every published signing key, so that clients can fetch it before it is used.
     pub(super) async fn publish_rsa_keys(&self) -> Result<(), ApiError> {
         for kid in self.published_kids() {
             self.find_or_create_rsa_key(&kid).await?;
@@ -109,13 +110,15 @@ impl Aegis {
         Ok(())
     }
 
-    /// Follows a rotation of the signing key.
+    /// Follows signing key rotation: creates RSA keys for the current and next signing keys, and deletes all
+    /// others.
     pub(in crate::app) async fn tend_rsa_keys(&self) -> Result<(), ApiError> {
         let stored = self.store().list(RSA_KEYS).await?;
         if stored.is_empty() {
             return Ok(());
         }
-        // Read after the list, so that it knows the signing key of every listed companion.
+        // Read the root record after the list. Otherwise an RSA key for a signing key added in between would
+        // look obsolete and be deleted.
         let (_, root) = self.root_record().await?;
         let live: Vec<String> = root
             .next

@@ -1,4 +1,7 @@
-//! The tokens that OAuth clients get for codes and refresh tokens.
+//! Issues tokens to OAuth clients in exchange for authorization codes and refresh tokens.
+//!
+//! A token chain is the family of refresh and access tokens that descend from one sign-in. It is stored as
+//! one [`ChainRecord`], and deleting that record revokes the chain.
 
 use std::time::Duration;
 
@@ -20,20 +23,21 @@ use crate::store::records::VERSION;
 use crate::store::{Commit, StoreError, Stored};
 use crate::trail::Audited;
 
-/// A chain that is not used for this long ends.
+/// A token chain expires if it is not refreshed for this long.
 const IDLE: Duration = Duration::from_secs(14 * 24 * 3600);
-/// A chain ends after this in any case.
+/// The absolute lifetime of a token chain.
 const LIFETIME: Duration = Duration::from_secs(90 * 24 * 3600);
-/// Tries against others that use the same code or token at the same moment.
+/// Attempts to commit when concurrent requests use the same code or token.
 const MAX_TRIES: u32 = 4;
 
-/// Why a program gets no tokens.
+/// Why a token request or a revocation was rejected.
 #[derive(Debug, thiserror::Error)]
 pub enum GrantError {
-    /// It does not prove who it is.
+    /// Client authentication failed.
     #[error("unknown client or invalid client credentials")]
     Client,
-    /// The code or token is unknown, was used before, has ended, or belongs to somebody else. One answer for all.
+    /// The code or token is unknown, already used, expired, or another client's. These cases are deliberately
+    /// indistinguishable.
     #[error("the code or token is invalid or expired; the user must sign in again")]
     Invalid,
     /// The grant type is not enabled for the client.
@@ -42,15 +46,15 @@ pub enum GrantError {
     /// The audience is not one of the client's.
     #[error("this client gets no tokens for that audience")]
     Target,
-    /// A revocation of another client's token.
+    /// The token to revoke belongs to another client.
     #[error("the token was issued to another client, and was not revoked")]
     OtherClient,
-    /// A revocation of something that stays valid.
+    /// The token to revoke is of a kind that this endpoint cannot revoke.
     #[error(
         "only refresh tokens and OAuth clients' access tokens can be revoked here; for an API key, use `hearth iam key revoke`"
     )]
     NotRevocable,
-    /// Something else.
+    /// Any other failure.
     #[error(transparent)]
     Api(#[from] ApiError),
 }
@@ -71,7 +75,8 @@ impl ChainRecord {
     }
 }
 
-/// A verifier for a request without a challenge means that somebody removed the challenge (RFC 9700 section 4.8.2).
+/// Checks the PKCE verifier. A verifier for a code that has no challenge is rejected, because it indicates a
+/// PKCE downgrade attack (RFC 9700 section 4.8.2).
 fn check_verifier(challenge: &str, verifier: Option<&str>) -> Result<(), GrantError> {
     match (challenge, verifier) {
         ("", None | Some("")) => Ok(()),
@@ -82,11 +87,11 @@ fn check_verifier(challenge: &str, verifier: Option<&str>) -> Result<(), GrantEr
 }
 
 impl Aegis {
-    /// Tokens for the code that a browser brought. Of any number that try, one gets them; that the others tried ends
-    /// what the one got (RFC 6749 section 4.1.2).
+    /// Exchanges an authorization code for tokens.
     ///
-    /// # Errors
-    /// [`GrantError`].
+    /// The code is marked as used in the same guarded commit that creates the token chain, so only one of
+    /// several concurrent requests succeeds. Any further use of the code revokes that chain (RFC 6749 section
+    /// 4.1.2).
     pub async fn redeem_code(
         &self,
         client: &Client,
@@ -126,7 +131,7 @@ impl Aegis {
             let (tokens, commit) = started.await?;
             match self.commit(commit).await {
                 Ok(_) => return Ok(tokens),
-                // Somebody used the same code at the same moment: the next round sees it.
+                // A concurrent request used the same code. The next attempt detects the reuse.
                 Err(StoreError::Conflict) => {}
                 Err(other) => return Err(other.into()),
             }
@@ -134,8 +139,8 @@ impl Aegis {
         Err(GrantError::Invalid)
     }
 
-    /// The first tokens of a grant, and the commit that makes them valid. Signing comes first, so that the code is not used
-    /// up if that fails.
+    /// Returns the first tokens of a grant, and the commit that makes them valid. The tokens are signed
+    /// before the commit, so that a signing failure does not consume the code.
     pub(super) async fn start_chain(
         &self,
         client: &Client,
@@ -183,10 +188,7 @@ impl Aegis {
         Ok((self.app_tokens(client, grant, &refresh, nonce).await?, commit))
     }
 
-    /// The next tokens of a chain. A token that is used again after the grace period ends the chain.
-    ///
-    /// # Errors
-    /// [`GrantError`].
+    /// Exchanges a refresh token for new tokens. Reusing a token after the grace period revokes the chain.
     pub async fn refresh_app(
         &self,
         client: &Client,
@@ -197,7 +199,8 @@ impl Aegis {
         let mut retry = Retry::with_limit(MAX_TRIES);
         while retry.attempt().await.is_ok() {
             let (stored, record) = self.chain(given.handle()).await?.ok_or(GrantError::Invalid)?;
-            // Another program's: it does not learn more, and cannot end what is not its own.
+            // Check ownership first, so that a client can neither learn about nor revoke another client's
+            // chain.
             if record.grant.client != client.record.id {
                 return Err(GrantError::Invalid);
             }
@@ -245,7 +248,7 @@ impl Aegis {
         Ok(Some((stored, record)))
     }
 
-    /// Whether the grant is this client's, and its user may still sign in to it.
+    /// Returns whether the grant belongs to this client and its user may still sign in to the client.
     pub(super) fn is_granted(&self, client: &Client, grant: &Grant) -> Result<bool, ApiError> {
         let snapshot = self.authorizer().snapshot();
         Ok(self.current(grant.principal, grant.epoch)?.is_some()
@@ -254,7 +257,8 @@ impl Aegis {
             && client.admits(&snapshot, grant.principal, &grant.proof).is_ok())
     }
 
-    /// Whether a chain still gives tokens: it has not expired, its grant holds, and the user has not signed out.
+    /// Returns whether a chain can still issue tokens: it has not expired, its grant is valid, and it is
+    /// offline or its browser session still exists.
     pub(super) async fn is_live(&self, client: &Client, chain: &ChainRecord) -> Result<bool, ApiError> {
         if now_ms() >= chain.end_ms.min(chain.idle_end_ms) || !self.is_granted(client, &chain.grant)? {
             return Ok(false);
@@ -262,6 +266,7 @@ impl Aegis {
         Ok(chain.offline || self.browser_session(&chain.grant.browser).await?.is_some())
     }
 
+    /// Returns the user as the actor of an audit event.
     pub(super) fn person(&self, user: hearth_types::PrincipalId, caller: &Caller) -> Acting {
         let snapshot = self.authorizer().snapshot();
         Acting::principal(
@@ -280,7 +285,7 @@ impl Aegis {
     ) -> Result<(), StoreError> {
         let by = self.person(grant.principal, caller);
         let detail = format!("to {}", grant.client_name);
-        // Not guarded by the revision: whatever it has become, it ends.
+        // No revision guard: the chain must be deleted even if a concurrent refresh has just changed it.
         let commit =
             Commit::default()
                 .delete(chain_key(handle))

@@ -1,4 +1,4 @@
-//! The clients of a realm. One that exists is left as it is.
+//! Imports the OAuth clients of a realm. Existing clients are never modified.
 
 use std::collections::{BTreeSet, HashSet};
 
@@ -15,10 +15,10 @@ use super::{DryRun, mappers};
 use crate::app::invalid;
 use crate::app::openid::{Client, MAX_CLIENTS, MAX_URIS, check_uri, imported_secret};
 
-/// The attribute in which an export keeps a [`NativeClient`].
+/// The client attribute in which an export stores a [`NativeClient`].
 pub(super) const NATIVE: &str = "hearth.client";
 
-/// What Keycloak has no fields for.
+/// The parts of a Hearth client that Keycloak has no fields for.
 #[derive(Serialize, Deserialize)]
 pub(super) struct NativeClient {
     pub(super) settings: ClientSettings,
@@ -45,7 +45,8 @@ impl file::Client {
         text(&self.attributes[key])
     }
 
-    /// The usable ones of these URIs. Of `https://app/*`, only `https://app/` is.
+    /// Returns the URIs that can be imported, and adds a note for each of the others. Wildcards are not
+    /// supported: `https://app/*` becomes `https://app/`.
     fn uris(&self, what: &str, given: &[String], notes: &mut Vec<String>) -> Vec<String> {
         let mut kept = Vec::new();
         for uri in given.iter().filter(|uri| !matches!(uri.as_str(), "" | "+" | "-")) {
@@ -80,7 +81,8 @@ impl file::Client {
             .as_deref()
             .filter(|secret| has_secret && !self.public_client && !is_placeholder(secret));
         client.record.secrets.extend(secret.map(imported_secret));
-        // Such a flow usually limits who may sign in.
+        // A custom browser flow usually restricts who may sign in, so the client is imported without redirect
+        // URIs.
         let has_flow = self
             .authentication_flow_binding_overrides
             .get("browser")
@@ -166,7 +168,7 @@ impl DryRun<'_> {
             .iter_mut()
             .flatten()
             .map(|mapping| &mut mapping.group);
-        // They mean the file's groups, not local ones of the same name.
+        // These names refer to the file's groups, not to local groups of the same name.
         for name in settings
             .allowed_groups
             .iter_mut()
@@ -199,7 +201,8 @@ impl DryRun<'_> {
         {
             return Err(invalid("only OpenID Connect is supported"));
         }
-        // An export disables a client whose restrictions only Hearth enforces.
+        // Hearth's own export marks clients with Hearth-only restrictions as disabled, so the flag is ignored
+        // in such files.
         if given.enabled == Some(false) && !self.realm.is_native() || self.realm.enabled == Some(false) {
             return Err(invalid("it is disabled"));
         }
@@ -244,7 +247,7 @@ impl DryRun<'_> {
         Ok(client)
     }
 
-    /// The clients to create. Those of an earlier import are added to `unchanged`.
+    /// Returns the clients to create. Clients from an earlier import are added to `unchanged`.
     pub(super) fn plan_clients(
         &mut self,
         existing: &[Client],

@@ -1,4 +1,4 @@
-//! Passwords and authenticator apps, from and to Keycloak's `CredentialRepresentation`.
+//! Converts passwords and TOTP keys to and from Keycloak's `CredentialRepresentation`.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -10,7 +10,8 @@ use crate::app::password_hash::{HashError, PasswordHash, looks_like_hash};
 use crate::app::user_import::Password;
 
 impl Credential {
-    /// `secretData` and `credentialData`.
+    /// Returns the parsed `secretData` and `credentialData`, or builds them from the flat fields if they are
+    /// absent.
     fn data(&self) -> [Value; 2] {
         if let (Some(secret), Some(data)) = (&self.secret_data, &self.credential_data) {
             return [secret, data].map(|json| json.parse().unwrap_or_default());
@@ -61,7 +62,8 @@ impl Credential {
         }
     }
 
-    /// Unless an encoding is named, the key is the secret's text itself, although that may look like base32.
+    /// Returns the TOTP key and parameters. Unless `secretEncoding` is set, the key is the bytes of the
+    /// secret's text, even if that looks like base32.
     pub(super) fn totp(&self) -> Option<(Vec<u8>, totp::Parameters)> {
         let [secret, data] = self.data();
         let secret = secret["value"]

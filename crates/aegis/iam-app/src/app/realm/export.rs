@@ -1,7 +1,8 @@
 //! Writes the users, groups and clients as a realm file.
 //!
-//! Keycloak's groups form a tree, and Hearth's may have several parents. So only `a/b` stays below `a`; for any other nesting, the
-//! members are listed in the outer group too.
+//! Keycloak's groups form a tree, while a Hearth group may have several parents. Only a group named `a/b` is
+//! exported as a child of `a`. For any other nesting, the inner group's members are also listed in the outer
+//! group.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
@@ -38,7 +39,7 @@ struct Export {
     attributes: HashMap<PrincipalId, AttributesRecord>,
     passwords: HashMap<PrincipalId, PasswordRecord>,
     factors: HashMap<PrincipalId, FactorRecord>,
-    /// The groups that stand for roles, each with its client, if any, and the role's name.
+    /// The groups that represent roles, each with its client ID (`None` for a realm role) and role name.
     roles: BTreeMap<PrincipalId, (Option<String>, String)>,
     /// The other groups, each with its parent in the tree.
     parents: BTreeMap<PrincipalId, Option<PrincipalId>>,
@@ -72,7 +73,7 @@ impl Export {
         }
     }
 
-    /// The realm's and the clients' roles among these groups.
+    /// Renders the roles among these groups, split into realm roles and client roles.
     fn roles_in(
         &self,
         ids: impl IntoIterator<Item = PrincipalId>,
@@ -130,7 +131,8 @@ impl Export {
             .filter(|id| direct.contains(id) || !implied.contains(id));
         user["groups"] = listed.map(|id| format!("/{}", self.name(*id))).collect();
         let mut roles = self.roles_in(direct.iter().copied(), |_, name| name.into());
-        (user["realmRoles"], user["clientRoles"]) = (roles["realm"].take(), roles["client"].take());
+        user["realmRoles"] = roles["realm"].take();
+        user["clientRoles"] = roles["client"].take();
     }
 
     fn user(&self, id: PrincipalId, warnings: &mut Skipped) -> Value {
@@ -199,7 +201,7 @@ impl Export {
         let record = &client.record;
         let options = &client.options;
         let tokens = &client.tokens;
-        // Keycloak would let everybody in.
+        // Keycloak would ignore these restrictions and admit every user.
         let is_restricted = record.require_mfa || !record.allowed_groups.is_empty();
         for (applies, warning) in [
             (
@@ -277,7 +279,7 @@ impl Export {
             .iter()
             .filter(|client| client.tokens.client_credentials)
             .map(|client| self.service_account(client));
-        // One at a time: as a tree, all of them take ten times the memory.
+        // Serialize one user at a time, because a JSON tree of all users takes ten times the memory.
         let users = ids
             .into_iter()
             .map(|id| self.user(id, &mut warnings))
@@ -302,7 +304,8 @@ impl Aegis {
     /// Exports the users, groups and OAuth clients.
     ///
     /// # Errors
-    /// 403 for everybody but an unrestricted administrator; with credentials, also for API keys and service accounts.
+    /// 403 unless the caller is an unrestricted administrator. API keys and service accounts cannot export
+    /// credentials.
     #[hearth_service::boxed]
     pub async fn export_users(
         &self,
@@ -324,7 +327,8 @@ impl Aegis {
         }
         let mut passwords = HashMap::new();
         if credentials {
-            // A provisioning client's key often has the role `admin`, and is stored at a third party.
+            // Reject API keys and service accounts: a provisioning client's key often has the role `admin`
+            // and is stored by a third party.
             if actor.api_key().is_some() || !matches!(actor.subject(), Subject::User(_)) {
                 return Err(ApiError::new(
                     ErrorKind::PermissionDenied,

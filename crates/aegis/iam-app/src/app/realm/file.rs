@@ -1,4 +1,4 @@
-//! The JSON of `kc.sh export`: the parts of Keycloak's `RealmRepresentation` that an import reads.
+//! The file format of `kc.sh export`: the parts of Keycloak's `RealmRepresentation` that an import reads.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,14 +10,16 @@ use serde_json::Value;
 use crate::app::invalid;
 use crate::app::user_import::MAX_USERS;
 
-/// Lists by client ID.
+/// A map from client ID to a list of items.
 pub(super) type ByClient<T> = BTreeMap<String, Vec<T>>;
 
+/// Deserializes `null` as the default value.
 fn or_default<'de, D: Deserializer<'de>, T: Default + Deserialize<'de>>(from: D) -> Result<T, D::Error> {
     Option::deserialize(from).map(Option::unwrap_or_default)
 }
 
-/// The values of a setting. Keycloak writes strings or lists of them, and also reads numbers and booleans.
+/// Returns the values of a setting as strings. Keycloak writes strings or lists of strings, and also accepts
+/// numbers and booleans.
 pub(super) fn texts(value: &Value) -> Vec<String> {
     match value {
         Value::Null => Vec::new(),
@@ -27,17 +29,18 @@ pub(super) fn texts(value: &Value) -> Vec<String> {
     }
 }
 
-/// The first of [`texts`], or an empty string.
+/// Returns the first of [`texts`], or an empty string.
 pub(super) fn text(value: &Value) -> String {
     texts(value).into_iter().next().unwrap_or_default()
 }
 
-/// What the admin console writes for a secret, and what Keycloak would fill in from its environment or vault.
+/// Returns whether `secret` is only a placeholder: the asterisks that the admin console exports, or a
+/// reference to Keycloak's environment or vault.
 pub(super) fn is_placeholder(secret: &str) -> bool {
     secret.chars().all(|c| c == '*') || secret.contains("${") || secret.starts_with("$(")
 }
 
-/// A realm file, or a file with some of its users.
+/// A realm file. An export may also split the users across further files of this shape.
 #[derive(Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub(super) struct Realm {
@@ -105,7 +108,8 @@ pub(super) struct User {
     pub(super) service_account_client_id: Option<String>,
 }
 
-/// Before version 8, Keycloak wrote the fields after `temporary` in place of the two JSON strings.
+/// A user's credential. Before version 8, Keycloak wrote the fields after `temporary` instead of `secretData`
+/// and `credentialData`.
 #[derive(Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub(super) struct Credential {
@@ -224,7 +228,8 @@ pub(super) struct Mapper {
 }
 
 impl Realm {
-    /// Whether Hearth has written the file. In Keycloak, users may be able to set any attribute.
+    /// Returns whether Hearth exported the file. Hearth's client settings and directory IDs are read from
+    /// attributes only then, because Keycloak may let users set any attribute.
     pub(super) fn is_native(&self) -> bool {
         self.attributes["hearth.export"] == "1" && self.components.is_null()
     }
@@ -236,7 +241,8 @@ impl Realm {
             .flatten()
     }
 
-    /// Whether a sign-in flow always asks for a second factor.
+    /// Returns whether the authentication flow `alias` always requires a second factor. `seen` guards against
+    /// cycles.
     pub(super) fn flow_requires_mfa(&self, alias: &str, seen: &mut BTreeSet<String>) -> bool {
         let flow = self
             .authentication_flows
@@ -258,7 +264,7 @@ impl Realm {
         })
     }
 
-    /// What the realm has besides users, groups, roles and clients.
+    /// Returns a warning for each feature of the realm that the import does not carry over.
     pub(super) fn unsupported(&self) -> Vec<String> {
         let mappers = self
             .user_federations()
@@ -352,6 +358,7 @@ pub(super) fn read(text: &str, wanted: Option<&str>) -> Result<Realm, ApiError> 
     if users.len() > MAX_USERS {
         return Err(invalid(format!("the realm has more than {MAX_USERS} users")));
     }
+    // Drop the files that held only users.
     let count = files.len();
     files.retain(|file| {
         count == 1

@@ -1,4 +1,5 @@
-//! The groups and roles of a realm. Each is known by a key: a group's path, or the name of the group that stands for a role.
+//! Imports the groups and roles of a realm. Each is identified by a key: a group's path, or the name of the
+//! group that represents a role.
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 
@@ -19,7 +20,7 @@ use crate::app::openid::{ROLE_PREFIXES, is_role};
 use crate::app::paths::{find_group, subject_path};
 use crate::app::provision::GroupSpec;
 
-/// What the names of a client's roles begin with; `None` is the realm.
+/// Returns the name prefix of the groups that represent a client's roles, or the realm's roles for `None`.
 pub(super) fn role_prefix(client_id: Option<&str>) -> String {
     let [of_realm, of_client] = ROLE_PREFIXES;
     client_id.map_or_else(
@@ -33,7 +34,7 @@ pub(super) fn role_prefix(client_id: Option<&str>) -> String {
     )
 }
 
-/// `None` for Keycloak's own roles.
+/// Returns a role's key, or `None` for Keycloak's built-in roles.
 fn role_key(client_id: Option<&str>, role: &str) -> Option<String> {
     let is_own = client_id.map_or(
         matches!(role, "offline_access" | "uma_authorization"),
@@ -66,17 +67,19 @@ impl User {
     }
 }
 
+/// A group or role of the realm file.
 #[derive(Default)]
 struct Node {
     /// The ID in the file.
     given_id: Option<PrincipalId>,
-    /// The keys of the groups that it is a member of. `None` if the file only mentions it.
+    /// The keys of the groups that this one is a member of. `None` if the file refers to it without defining
+    /// it.
     parents: Option<Vec<String>>,
     has_attributes: bool,
     require_mfa: bool,
 }
 
-/// A change of one group. Concurrent changes of other members stay.
+/// A change to one group, as a delta, so that concurrent changes to other members are preserved.
 pub(super) struct GroupChange {
     pub(super) id: PrincipalId,
     /// For a new group: its name, and whether it requires a second factor.
@@ -108,10 +111,10 @@ impl GroupChange {
 #[derive(Default)]
 pub(super) struct Groups {
     nodes: BTreeMap<String, Node>,
-    /// Those that exist after the import.
+    /// The local IDs of the groups that exist after the import, by key.
     ids: BTreeMap<String, PrincipalId>,
     pub(super) changes: Vec<GroupChange>,
-    /// The names of roles that are not this realm's.
+    /// The names of existing role groups that do not belong to this realm.
     pub(super) foreign_roles: Vec<String>,
 }
 
@@ -149,7 +152,8 @@ impl Groups {
 
     fn add_tree(&mut self, parent: Option<&str>, groups: &[Group]) {
         for group in groups {
-            // Newer versions can escape a slash in a name, and then do so in the users' paths too.
+            // Newer Keycloak versions can escape a slash in a group name as `~/`, and then use that form in
+            // the users' group paths too.
             let escaped = group
                 .path
                 .clone()
@@ -178,12 +182,12 @@ impl Groups {
             .is_some_and(|(key, _)| key.starts_with(&prefix))
     }
 
-    /// The group of a key.
+    /// Returns the local group ID for a key.
     pub(super) fn id(&self, key: &str) -> Option<PrincipalId> {
         self.ids.get(key).copied()
     }
 
-    /// The groups of these keys. One that is not imported is replaced by its parents.
+    /// Resolves keys to local group IDs. A group that was not imported is replaced by its parents.
     pub(super) fn resolve(&self, mut keys: Vec<String>) -> BTreeSet<PrincipalId> {
         let mut found = BTreeSet::new();
         let mut seen = BTreeSet::new();
@@ -210,7 +214,8 @@ impl DryRun<'_> {
         Ok(())
     }
 
-    /// Finds or creates a group. A local one of the same name is never used: the realm's members would get its role bindings.
+    /// Finds or creates the local group for a key. An unrelated local group of the same name is never reused,
+    /// because the realm's members would gain its role bindings.
     fn place_group(&mut self, key: &str, node: &Node) -> Result<PrincipalId, ApiError> {
         let id = derived_id(&self.realm.realm, "group", key);
         let short = key.strip_prefix('/').unwrap_or(key);
@@ -218,7 +223,7 @@ impl DryRun<'_> {
         if self.snapshot.world().group(id).is_some() {
             return Ok(id);
         }
-        // The file is this cluster's own export.
+        // The ID matches too, so the file was exported from this cluster.
         if let Some(same) = holder.filter(|_| holder == node.given_id) {
             return Ok(same);
         }
@@ -227,7 +232,8 @@ impl DryRun<'_> {
         }
         let is_taken = holder.is_some() || is_role(short);
         let name = if is_taken { key } else { short };
-        // A deleted group's ID stays in its parents until they are written again.
+        // A deleted group's ID stays in its parents until they are next written. Rewrite them now, so that
+        // the new group does not inherit those memberships.
         for parent in direct_groups(self.snapshot.world(), &Subject::Group(id)) {
             self.change_group(GroupChange::of(parent))?;
         }
@@ -242,7 +248,8 @@ impl DryRun<'_> {
         Ok(id)
     }
 
-    /// Creates the groups, and makes the memberships of the file's users, groups and roles in them follow the file.
+    /// Creates the groups, and updates the memberships of the file's users, groups and roles to match the
+    /// file.
     pub(super) async fn plan_groups(&mut self) -> Vec<ImportedItem> {
         let before = self.snapshot.clone();
         let nodes = std::mem::take(&mut self.groups.nodes);
@@ -305,7 +312,8 @@ impl DryRun<'_> {
         self.groups.ids.values().map(item).collect()
     }
 
-    /// Removals come first and on their own, so that they apply even if an addition breaks a limit.
+    /// Computes the membership changes in order: removals, added groups, added users. Removals are separate
+    /// changes, so that they apply even if an addition exceeds a limit.
     fn membership_changes(&self) -> Vec<GroupChange> {
         let groups = &self.groups;
         let realm = &self.realm.realm;
@@ -319,7 +327,7 @@ impl DryRun<'_> {
             .accounts
             .iter()
             .map(|account| (Subject::User(account.id), account.user.group_keys()));
-        // Also the groups that an earlier import has created, and that the realm no longer has.
+        // Also matches groups that an earlier import created and that the realm no longer has.
         let is_of_realm = |id: &&PrincipalId| {
             let name = self.snapshot.name_of(**id).unwrap_or_default();
             [name, &format!("/{name}")]

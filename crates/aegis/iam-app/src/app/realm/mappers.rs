@@ -1,4 +1,4 @@
-//! A client's protocol mappers and client scopes, as custom claims and audiences.
+//! Translates a Keycloak client's protocol mappers and client scopes into custom claims and audiences.
 
 use std::collections::BTreeSet;
 
@@ -8,7 +8,7 @@ use super::file::{Client, Mapper, Realm, text};
 use super::groups::{Groups, role_prefix};
 use crate::app::openid::{MAX_CLAIMS, check_claim};
 
-/// Claims that Aegis issues by itself, with their sources in Keycloak.
+/// Claims that Aegis issues anyway, each with its source property in Keycloak.
 const STANDARD: [(&str, &str); 5] = [
     ("preferred_username", "username"),
     ("given_name", "firstName"),
@@ -21,7 +21,7 @@ const PROFILE_CLAIMS: &str =
     "middle_name nickname profile picture website gender birthdate zoneinfo locale updated_at";
 const DEFAULT_SCOPES: &str =
     "openid profile email groups roles web-origins acr basic role_list service_account";
-/// Keycloak's own mappers that need no counterpart.
+/// Built-in Keycloak mappers that need no translation.
 const IMPLIED: [&str; 7] = [
     "oidc-full-name-mapper",
     "oidc-sub-mapper",
@@ -31,7 +31,7 @@ const IMPLIED: [&str; 7] = [
     "oidc-audience-resolve-mapper",
     "oidc-usersessionmodel-note-mapper",
 ];
-/// Every client has these, whether or not it uses them.
+/// Optional scopes that Keycloak gives every client, whether or not the client uses them.
 const OPTIONAL_SCOPES: [&str; 7] = [
     "address",
     "phone",
@@ -42,6 +42,7 @@ const OPTIONAL_SCOPES: [&str; 7] = [
     "email",
 ];
 
+/// Collects the claims, audiences and warnings for one client.
 struct Mapping<'a> {
     realm: &'a Realm,
     groups: &'a Groups,
@@ -53,13 +54,14 @@ struct Mapping<'a> {
 }
 
 impl Mapping<'_> {
-    /// Keycloak's default.
+    /// Returns `fullScopeAllowed`, with Keycloak's default if it is unset.
     fn has_full_scope(&self) -> bool {
         self.client
             .full_scope_allowed
             .unwrap_or(!self.client.consent_required)
     }
 
+    /// Adds a custom claim. Returns `None` if it is invalid or the claim limit is reached.
     fn claim(&mut self, name: &str, source: &str) -> Option<()> {
         check_claim(name, source)
             .ok()
@@ -107,7 +109,7 @@ impl Mapping<'_> {
         Some(())
     }
 
-    /// `None` if the mapper has no counterpart.
+    /// Translates one mapper. Returns `None` if Aegis has no equivalent.
     fn add(&mut self, mapper: &Mapper) -> Option<()> {
         let get = |key: &str| text(&mapper.config[key]);
         let name = get("claim.name");
@@ -176,7 +178,8 @@ impl Mapping<'_> {
     }
 }
 
-/// The settings that follow from a client's mappers and scopes. `attribute_keys` are those that any user has.
+/// Derives client settings from a client's mappers and scopes. `attribute_keys` are the attributes that at
+/// least one user has.
 pub(super) fn settings(
     realm: &Realm,
     groups: &Groups,

@@ -1,14 +1,14 @@
-//! Keycloak realm files: the way in, and the way out.
+//! Import and export of Keycloak realm files.
 //!
-//! | in a realm | here |
+//! | Keycloak | Aegis |
 //! |---|---|
 //! | a user's `id` | the user's ID, so every build issues the same `sub` |
 //! | the group `/staff/dev` | the group `staff/dev`, a member of `staff` |
 //! | a role | the group `role:NAME` or `role@CLIENT:NAME`, whose members are the users, groups and composite roles that have it |
 //! | a protocol mapper | a custom claim or an audience |
 //!
-//! An import changes only what an import of the same realm has created, and grants no role of the cluster. It is tried on a copy
-//! of the policy first. What cannot be imported is left out and reported.
+//! An import only changes what an earlier import of the same realm created, and never grants a cluster role.
+//! It is first run against a copy of the policy. Anything that cannot be imported is skipped and reported.
 
 mod clients;
 mod credentials;
@@ -39,7 +39,7 @@ use super::user_import::{compute, limit_invitations, limit_plain_passwords};
 use super::users::Target;
 use crate::store::user_records::{DELETED_PROJECTS, DeletedProjectRecord, ImportRecord, USER_DATA};
 
-/// What is left out: the names of users, groups or clients, by their kind and the reason.
+/// The names of skipped users, groups and clients, grouped by kind and reason.
 #[derive(Default)]
 struct Skipped(BTreeMap<(&'static str, String), Vec<String>>);
 
@@ -65,7 +65,7 @@ impl Skipped {
     }
 }
 
-/// The import, tried on a copy of the policy.
+/// The state of an import's dry run against a copy of the policy. It is also the plan for the real import.
 struct DryRun<'a> {
     context: &'a OpContext,
     realm: &'a Realm,
@@ -82,7 +82,8 @@ struct DryRun<'a> {
 }
 
 impl Aegis {
-    /// The IDs to which something other than a user refers, and whose meaning a new user would inherit.
+    /// Returns the IDs that role bindings, deny policies, clients and deleted projects refer to. A new user
+    /// with such an ID would inherit those references.
     async fn reserved_ids(
         &self,
         snapshot: &Snapshot,
@@ -111,7 +112,7 @@ impl Aegis {
         Ok(ids)
     }
 
-    /// The records at `PREFIX` `USER` `SUFFIX`.
+    /// Reads all records with the key `{prefix}{user ID}{suffix}`.
     async fn records_by_user<T: serde::de::DeserializeOwned>(
         &self,
         prefix: &str,
@@ -138,7 +139,7 @@ impl Aegis {
         options: &ImportOptions,
         report: &mut ImportReport,
     ) -> Result<(), ApiError> {
-        // Whoever chooses a user's ID becomes, to every application, whoever has had it.
+        // Choosing a user's ID allows impersonating its previous owner in every application.
         require_administrator(context, &self.authorizer().snapshot())?;
         let wanted = options.realm.clone();
         let realm = compute(move || file::read(&text, wanted.as_deref())).await?;
@@ -172,7 +173,7 @@ impl Aegis {
         let absent = run
             .earlier
             .iter()
-            .filter(|(_, earlier)| !run.seen.is_empty() && earlier.realm == realm.realm);
+            .filter(|(_, record)| !run.seen.is_empty() && record.realm == realm.realm);
         for name in BTreeSet::from_iter(absent.filter_map(|(id, _)| snapshot.name_of(*id))) {
             run.skipped.add(
                 "user",
@@ -218,12 +219,15 @@ impl Aegis {
         Ok(())
     }
 
+    /// Writes the planned users, groups and clients in several commits. After a failure, repeating the import
+    /// completes it.
     async fn write_realm(&self, run: &DryRun<'_>, clients: &[Client]) -> Result<(), ApiError> {
         let context = run.context;
         let mut users = Vec::new();
         for account in run.accounts.iter().filter(|account| account.is_written()) {
             if account.earlier.is_none() {
-                // A deleted user's ID stays in some of its groups until they are written again.
+                // A deleted user's ID stays in some groups until they are next written. Rewrite them now, so
+                // that a new user with that ID does not inherit the memberships.
                 let stale = direct_groups(self.authorizer().snapshot().world(), &Subject::User(account.id));
                 for group in stale {
                     self.write_group(context, Target::Id(group), &|_, _, _| Ok(()))

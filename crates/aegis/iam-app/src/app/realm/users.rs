@@ -1,4 +1,7 @@
-//! The users of a realm.
+//! Imports the users of a realm.
+//!
+//! Each import stores digests of what it wrote in an [`ImportRecord`]. A repeated import rewrites only the
+//! parts that have changed in the file, so local changes to the other parts are preserved.
 
 use std::collections::BTreeSet;
 
@@ -25,20 +28,21 @@ use crate::store::Commit;
 use crate::store::records::{FactorRecord, VERSION, factor_key, password_key};
 use crate::store::user_records::{Attributes, ImportRecord, import_key};
 
-/// Most authenticator apps of one user.
+/// Maximum number of authenticator apps per user.
 const MAX_APPS: usize = 5;
-/// The attributes in which an export keeps what Keycloak has no field for.
+/// The attributes in which an export stores values that Keycloak has no field for.
 pub(super) const DISPLAY_NAME: &str = "hearth.displayName";
 pub(super) const DIRECTORY_ID: &str = "hearth.directoryId";
 pub(super) const REQUIRE_MFA: &str = "hearth.requireMfa";
 
-/// An ID that is written as Aegis writes it, so that `sub` stays the same text.
+/// Parses an ID from the file if it can be preserved. It must be a non-reserved UUID in Aegis's canonical
+/// form, so that the `sub` claim stays the same string.
 pub(super) fn kept_id(id: Option<&str>) -> Option<PrincipalId> {
     let uuid = Uuid::parse_str(id?).ok().filter(|uuid| !uuid.is_nil())?;
     Some(PrincipalId::from_uuid(uuid)).filter(|kept| id == Some(&kept.to_string()) && !is_shard(*kept))
 }
 
-/// An ID that every import of the realm derives again.
+/// Derives a deterministic ID, which is the same in every import of the realm.
 pub(super) fn derived_id(realm: &str, kind: &str, name: &str) -> PrincipalId {
     let bytes = (digest(&[realm, kind, name]) >> 8).to_be_bytes();
     PrincipalId::from_uuid(uuid::Builder::from_custom_bytes(bytes).into_uuid())
@@ -74,7 +78,7 @@ impl User {
         }
     }
 
-    /// The ID of the user's LDAP entry, by which a directory that is added later adopts the user.
+    /// Returns the ID of the user's LDAP entry, so that a directory that is added later adopts the user.
     fn directory_id(&self, realm: &Realm) -> Option<String> {
         let Some(link) = &self.federation_link else {
             return self
@@ -105,7 +109,7 @@ impl User {
             .iter()
             .find(|one| one.kind == "password")
             .ok_or("the file has none")?;
-        // With these, Keycloak does not complete a sign-in either.
+        // Keycloak would not complete a sign-in with the password in these cases either.
         if credential.temporary || self.must("UPDATE_PASSWORD") {
             return Err("it had to be changed".to_owned());
         }
@@ -118,7 +122,8 @@ impl User {
         credential.password()
     }
 
-    /// The authenticator apps, and whether the user has any second factor.
+    /// Returns the user's TOTP keys, and whether the user has any second factor in Keycloak, importable or
+    /// not.
     fn factor(&self, notes: &mut Vec<String>) -> (Option<FactorRecord>, bool) {
         let mut keys = Vec::new();
         let mut shared = None;
@@ -126,7 +131,7 @@ impl User {
         for credential in self
             .credentials
             .iter()
-            .filter(|one| !matches!(one.kind.as_str(), "password" | "password-history"))
+            .filter(|credential| !matches!(credential.kind.as_str(), "password" | "password-history"))
         {
             has_any |= !matches!(credential.kind.as_str(), "webauthn-passwordless" | "kerberos");
             match credential.totp() {
@@ -145,7 +150,7 @@ impl User {
             v: VERSION,
             key,
             other_keys: keys,
-            parameters: shared.filter(|one| *one != Default::default()),
+            parameters: shared.filter(|parameters| *parameters != Default::default()),
             confirmed: true,
             ..FactorRecord::default()
         });
@@ -153,12 +158,12 @@ impl User {
     }
 }
 
-/// A user to import. Its credentials are only those that differ from the last import's.
+/// A user to import. `password` and `factor` are set only if they differ from the previous import.
 pub(super) struct Account<'a> {
     pub(super) user: &'a User,
     position: u64,
     pub(super) id: PrincipalId,
-    /// `None` for a new user.
+    /// The record of the previous import; `None` for a new user.
     pub(super) earlier: Option<ImportRecord>,
     record: ImportRecord,
     was_deleted: bool,
@@ -234,15 +239,21 @@ impl<'a> Account<'a> {
             attributes: short_digest(&attributes),
             password: match &password {
                 Some(Password::Hash(hash)) => short_digest(hash),
-                // A fast digest of a password could be cracked.
+                // Store a constant instead, because a fast digest of a plaintext password could be cracked.
                 Some(Password::Plain(_)) => Some(0),
-                // It was reset in the realm, so the one from an earlier import must go.
-                None if user.credentials.iter().any(|one| one.kind == "password") => None,
+                // The password was reset in the realm, so the previously imported one must be removed.
+                None if user
+                    .credentials
+                    .iter()
+                    .any(|credential| credential.kind == "password") =>
+                {
+                    None
+                }
                 None => old.password,
             },
             factor: factor
                 .as_ref()
-                .and_then(|one| short_digest(&(&one.key, &one.other_keys)))
+                .and_then(|factor| short_digest(&(&factor.key, &factor.other_keys)))
                 .or(old.factor.filter(|_| user.credentials.is_empty())),
         };
         Self {
@@ -298,7 +309,7 @@ impl<'a> Account<'a> {
         }
         if old.profile != new.profile && spec.profile.directory.is_none() {
             spec.adopt(snapshot, id, &self.user.profile());
-            // A new name that cannot be used must not keep a user from being disabled.
+            // Keep the old name if the new one is unusable, so that the user can still be disabled.
             let renamed = UserSpec {
                 name: self.user.username.clone(),
                 ..spec.clone()
@@ -347,6 +358,7 @@ impl<'a> Account<'a> {
 }
 
 impl<'a> DryRun<'a> {
+    /// Plans the import of one user and applies it to the dry run's snapshot.
     pub(super) fn user(&mut self, position: u64, user: &'a User) -> Result<(), ApiError> {
         let realm = &self.realm.realm;
         let name = FoldedName::new(&user.username);
@@ -381,7 +393,7 @@ impl<'a> DryRun<'a> {
                 .into_iter()
                 .filter(|_| account.earlier.is_none())
             {
-                // As the import will: this drops the ID of a deleted user.
+                // Rewrite the group as the real import will, which drops the ID of a deleted user.
                 let spec = GroupSpec::of(&self.snapshot, group);
                 Commit::default()
                     .put_group(&self.snapshot, group, &spec)?

@@ -1,5 +1,7 @@
-//! Keeps a node's seal key files in step with the rotation. Keys travel between Aegis servers over mutual TLS, and never
-//! through Chainfire, where the old key would open them.
+//! Updates a node's seal key files as a rotation progresses.
+//!
+//! Keys are transferred between Aegis servers over mutual TLS. They never pass through Chainfire, where the
+//! old key could decrypt them.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -21,18 +23,18 @@ use crate::app::authorities::LOCAL_MACHINE;
 use crate::store::records::VERSION;
 use crate::store::{Commit, Store};
 
-/// FlashDNS's keys, beside Aegis's. Its new keys are derived from Aegis's.
+/// FlashDNS's seal key file, in the same directory as Aegis's. Its new keys are derived from Aegis's keys.
 const DNS_FILE: &str = "dns-seal.key";
 const FETCH_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The seal key files of this server's node.
 #[derive(Clone, Debug)]
 pub struct KeyFiles {
-    /// Aegis's file.
+    /// The path of Aegis's seal key file.
     pub seal_key: PathBuf,
     /// This server's certificate.
     pub identity: Identity,
-    /// Where the other servers reach this one; `None` in a single-machine cluster.
+    /// The URL at which other servers reach this one; `None` in a single-machine cluster.
     pub url: Option<String>,
 }
 
@@ -48,7 +50,7 @@ fn load(file: &Path) -> Result<Keyring, ApiError> {
     Keyring::load(file).map_err(|error| ApiError::internal("reading the seal key", error))
 }
 
-/// Adds keys to a file, and makes `current` seal unless a newer one does.
+/// Adds keys to a keyring file, and makes `current` the sealing key unless a newer one is already active.
 fn extend(file: &Path, keys: impl Iterator<Item = Key>, current: &Key) -> Result<(), ApiError> {
     let before = load(file)?;
     let mut keyring = before.clone();
@@ -79,7 +81,7 @@ impl KeyFiles {
             .map_err(|error| ApiError::internal("reading the removed machines", error))
     }
 
-    /// Rewrites the files unchanged.
+    /// Checks that the files are writable by rewriting them unchanged.
     pub(super) fn check_writable(&self) -> Result<(), ApiError> {
         let files = [self.seal_key.clone(), self.seal_key.with_file_name(DNS_FILE)];
         files
@@ -126,10 +128,11 @@ impl KeyFiles {
         Keyring::parse(&STANDARD.decode(response.ok()?.keyring).ok()?)
     }
 
-    /// Fetches, stores and activates the newest seal key as far as the rotation has come, and reports that.
+    /// Fetches, stores and activates the newest seal key, as far as the rotation's phase allows. The
+    /// machine's state is reported to the store only after the key files have been written.
     ///
     /// # Errors
-    /// 503 while the store is unavailable, or a key that is in use cannot be fetched.
+    /// 503 if the store is unavailable, or if a key that is already in use cannot be fetched.
     pub async fn sync(&self, store: &Store) -> Result<(), ApiError> {
         let (rotation, _) = RotationRecord::read(store).await?;
         let holders = KeyHolderRecord::list(store).await?;

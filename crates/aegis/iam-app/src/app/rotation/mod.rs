@@ -1,4 +1,5 @@
-//! Replaces the keys that a control-plane machine takes along when it leaves.
+//! Key rotation: replaces the seal key, token signing key and CA, which a removed control-plane machine may
+//! still hold.
 //!
 //! ```text
 //!  idle ──> distributing the seal key ──all have it──> activating it ──all seal with it──> resealing
@@ -6,8 +7,9 @@
 //!    └──no process trusts an old CA── replacing the CA (prepare, activate, retire) <──────────┘
 //! ```
 //!
-//! The seal key comes first, so that the other new keys are never stored under the old one. Every server takes the next step
-//! when it is due, guarded by the record's revision, so a rotation continues after any crash.
+//! The seal key is replaced first, so that the other new keys are never stored under the old one. Any server
+//! may take the next step when it is due. Each step is guarded by the revision of the rotation record, so
+//! only one server takes it, and a rotation continues after any crash.
 
 mod key_files;
 mod records;
@@ -31,11 +33,11 @@ use crate::store::records::VERSION;
 use crate::store::trust_records::HOLDERS;
 use crate::store::{Commit, StoreError};
 
-/// The identity of the servers that hold the keys.
+/// The service identity of the Aegis servers, which hold the keys.
 pub(super) const AEGIS: &str = "service/aegis";
 
 impl Aegis {
-    /// Tells the server where its node's keys are.
+    /// Sets the location of this node's key files.
     pub fn set_key_files(&self, files: KeyFiles) {
         self.inner.key_files.get_or_init(|| files);
     }
@@ -47,13 +49,15 @@ impl Aegis {
             .map_or_else(|| Ok(BTreeSet::new()), KeyFiles::removed_machines)
     }
 
-    /// Whether a machine name is still in use. A cluster that has gained or lost its address has renamed its machines.
+    /// Returns whether a machine name is still in use. When a cluster gains or loses its address, its
+    /// machines are renamed from or to `LOCAL_MACHINE`, so names of the other kind than this server's are
+    /// obsolete.
     pub(super) fn is_member(&self, machine: &str, removed: &BTreeSet<String>) -> bool {
         let is_renamed = |own: &KeyFiles| (own.machine() == LOCAL_MACHINE) != (machine == LOCAL_MACHINE);
         !removed.contains(machine) && !self.inner.key_files.get().is_some_and(is_renamed)
     }
 
-    /// Records a joining machine before it can fetch the seal key.
+    /// Records a joining machine as a key holder. This must happen before the machine can fetch the seal key.
     pub(super) async fn note_key_holder(&self, machine: &str) -> Result<(), StoreError> {
         let key = format!("{KEY_HOLDERS}{machine}");
         let record = KeyHolderRecord {
@@ -70,7 +74,8 @@ impl Aegis {
         }
     }
 
-    /// Every machine that has ever had the keys. Those of older builds are known by their certificates.
+    /// Returns every machine that has ever held the keys. Machines that ran older builds have no record, and
+    /// are identified by their certificate reports.
     async fn key_holders(&self) -> Result<BTreeMap<String, KeyHolderRecord>, StoreError> {
         let mut holders = KeyHolderRecord::list(self.store()).await?;
         for stored in self.store().list(HOLDERS).await? {
@@ -94,7 +99,8 @@ impl Aegis {
         Ok(removed)
     }
 
-    /// Adds the next state of a rotation that was read at `revision`.
+    /// Adds the next rotation state to `commit`, guarded by the `revision` at which the current state was
+    /// read.
     async fn with_rotation(
         &self,
         commit: Commit,
@@ -123,17 +129,16 @@ impl Aegis {
         Ok(status)
     }
 
-    /// The state of the key rotation. Services may read it for health checks.
-    ///
-    /// # Errors
-    /// 403.
+    /// Returns the state of the key rotation. Requires `iam.authority.get`, except for services, which read
+    /// it for health checks.
     pub async fn key_rotation(&self, context: &OpContext) -> Result<RotationStatus, ApiError> {
         super::check_unless_service(context, "iam.authority.get")?;
         self.rotation_status(&RotationRecord::read(self.store()).await?.0)
             .await
     }
 
-    /// A rotation could not finish without them, and would already prevent a rollback.
+    /// Fails if a control-plane machine has not run this release yet. The rotation could not finish without
+    /// that machine, and starting it would already prevent a rollback.
     async fn refuse_older_servers(&self) -> Result<(), ApiError> {
         let mut silent = self.member_reports().await?;
         silent.retain(|machine, holder| machine != LOCAL_MACHINE && holder.url.is_none());
@@ -147,10 +152,10 @@ impl Aegis {
         Err(ApiError::new(ErrorKind::FailedPrecondition, message).hint("upgrade, start or remove them first"))
     }
 
-    /// Starts a key rotation. One that is in progress continues.
+    /// Starts a key rotation. If one is already in progress, it continues.
     ///
     /// # Errors
-    /// 403; 412 during a rolling upgrade.
+    /// 403 if the caller lacks permission; 412 during a rolling upgrade.
     pub async fn rotate_keys(
         &self,
         context: &OpContext,
@@ -182,10 +187,7 @@ impl Aegis {
         }
     }
 
-    /// This node's seal keys, for another Aegis server.
-    ///
-    /// # Errors
-    /// 403.
+    /// Returns this node's seal keys. Only the Aegis server of a current control-plane machine may call this.
     pub async fn seal_keyring(
         &self,
         context: &OpContext,

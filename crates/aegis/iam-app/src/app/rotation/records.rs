@@ -1,4 +1,5 @@
-//! The stored state of a key rotation. It holds no secret and is not sealed: a server reads it to learn which key it lacks.
+//! The stored state of a key rotation. It contains no secrets and is not sealed, because a server must be
+//! able to read it to learn which key it lacks.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -7,9 +8,9 @@ use serde::{Deserialize, Serialize};
 
 use crate::store::{Store, StoreError};
 
-/// Part of the policy, so that a change wakes every server and survives a restore of Chainfire.
+/// The key is part of the policy, so a change wakes every server and survives a restore of Chainfire.
 pub(super) const ROTATION_KEY: &str = "/aegis/v1/public/key-rotation";
-/// The machines that have or had the seal key.
+/// Key prefix of the records of machines that hold or once held the seal key.
 pub(super) const KEY_HOLDERS: &str = "/aegis/v1/key-holders/";
 
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -18,6 +19,7 @@ pub(super) struct RotationRecord {
     pub(super) phase: RotationPhase,
     /// When the record was last written.
     pub(super) since_ms: u64,
+    /// Whether each CA step stops waiting for lagging processes after a timeout.
     pub(super) force: bool,
     /// The ID of the newest seal key.
     pub(super) seal_key: Option<String>,
@@ -25,24 +27,24 @@ pub(super) struct RotationRecord {
     pub(super) old_authorities: Vec<String>,
     /// The control-plane machines that had been removed when this rotation began.
     pub(super) removed: BTreeSet<String>,
-    /// The same for the last completed one.
+    /// The value of `removed` for the last completed rotation. These machines hold no valid keys.
     pub(super) locked_out: BTreeSet<String>,
 }
 
-/// What a machine reports of its seal key files.
+/// A machine's report on its seal key files.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct KeyHolderRecord {
     pub(super) v: u32,
-    /// Where the other servers reach its Aegis.
+    /// The URL at which other servers reach the machine's Aegis.
     pub(super) url: Option<String>,
-    /// The rotation's key, once the machine has stored it.
+    /// The ID of the rotation's key, once the machine has stored it.
     pub(super) seal_key: Option<String>,
-    /// Whether it no longer seals with an earlier key.
+    /// Whether the machine has stopped sealing with earlier keys.
     pub(super) is_active: bool,
 }
 
 impl RotationRecord {
-    /// The record and its revision.
+    /// Reads the record and its revision, which is 0 if there has been no rotation.
     pub(super) async fn read(store: &Store) -> Result<(Self, i64), StoreError> {
         match store.get(ROTATION_KEY).await? {
             Some(stored) => Ok((stored.read()?, stored.mod_revision)),
@@ -56,7 +58,7 @@ impl RotationRecord {
 }
 
 impl KeyHolderRecord {
-    /// All reports by machine.
+    /// Returns all reports, by machine name.
     pub(super) async fn list(store: &Store) -> Result<BTreeMap<String, Self>, StoreError> {
         let all = store.list(KEY_HOLDERS).await?.into_iter();
         all.map(|stored| {

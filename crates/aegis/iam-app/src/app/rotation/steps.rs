@@ -1,4 +1,4 @@
-//! The steps of a key rotation, and whom each waits for.
+//! The steps of a key rotation, and the machines or processes that each step waits for.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -15,10 +15,11 @@ use crate::app::{Acting, Aegis, now_ms, random};
 use crate::store::trust_records::AuthoritiesRecord;
 use crate::store::{Commit, MAX_LISTED, SECRET, StoreError};
 
-/// A forced step waits this long, which is ample for every process that runs.
+/// How long a forced step still waits. This is ample time for every running process to catch up.
 const FORCE_AFTER_MS: u64 = 120_000;
 
-/// A replacement that was begun by hand is finished first; its CA counts as old.
+/// Returns the next step of the CA replacement, or `None` if it is complete. A replacement that was started
+/// manually is finished first, and its CA counts as old.
 fn next_ca_step(rotation: &RotationRecord, authorities: &AuthoritiesRecord) -> Option<AuthorityStep> {
     if authorities.next.is_some() {
         Some(AuthorityStep::Activate)
@@ -33,7 +34,7 @@ fn next_ca_step(rotation: &RotationRecord, authorities: &AuthoritiesRecord) -> O
 }
 
 impl Aegis {
-    /// The reports of the current control-plane machines.
+    /// Returns the reports of the current control-plane machines.
     pub(super) async fn member_reports(&self) -> Result<BTreeMap<String, KeyHolderRecord>, ApiError> {
         let mut holders = self.key_holders().await?;
         let removed = self.removed_machines()?;
@@ -41,7 +42,7 @@ impl Aegis {
         Ok(holders)
     }
 
-    /// The machines or processes that the next step waits for.
+    /// Returns the machines or processes that the next step waits for.
     pub(super) async fn awaited(&self, rotation: &RotationRecord) -> Result<Vec<String>, ApiError> {
         match rotation.phase {
             RotationPhase::DistributingSealKey | RotationPhase::ActivatingSealKey => {
@@ -77,10 +78,11 @@ impl Aegis {
         .await
     }
 
-    /// Does this server's part of a key rotation, and takes the next step if it is due. Returns whether one is in progress.
+    /// Updates this server's key files, and takes the next rotation step if it is due. Returns whether a
+    /// rotation is in progress.
     ///
     /// # Errors
-    /// 409 if another server was faster; when the store or the key files are unusable.
+    /// 409 if another server took the step first. Also fails if the store or the key files are unusable.
     pub async fn advance_key_rotation(&self) -> Result<bool, ApiError> {
         let (mut rotation, revision) = RotationRecord::read(self.store()).await?;
         let Some(files) = self.inner.key_files.get() else {
@@ -97,7 +99,8 @@ impl Aegis {
                 .await?
                 .values()
                 .any(|holder| rotation.is_stored_by(holder));
-        // A machine that leaves during the rotation may have the new keys, so it begins again.
+        // A machine that is removed during the rotation may already have the new keys, so the rotation
+        // restarts.
         if is_key_missing || !removed.is_subset(&rotation.removed) {
             rotation.removed.extend(removed);
             self.create_seal_key(files, rotation, revision).await?;
@@ -124,8 +127,10 @@ impl Aegis {
         Ok(())
     }
 
-    /// The record decides whose key it is. If a crash loses the key before it is stored, the next report says so, and another
-    /// is created; nothing is sealed with it until every machine has it on disk.
+    /// Creates a new seal key. Its ID is committed before the key is written to disk, so that only one
+    /// server's key wins. If a crash loses the key in between, the machine's next report shows that and
+    /// another key is created. This is safe because nothing is sealed with a key until every machine has it
+    /// on disk.
     async fn create_seal_key(
         &self,
         files: &KeyFiles,
@@ -174,7 +179,9 @@ impl Aegis {
         self.record_step(commit, &rotation, revision, done).await
     }
 
-    /// Rewrites the sealed records from before `revision`, since when every server seals with the new key.
+    /// Rewrites the sealed records that are older than `revision`, the point from which every server seals
+    /// with the new key. A conflict means that the record has been written or deleted since, so it is
+    /// ignored.
     async fn reseal(&self, revision: i64) -> Result<(), StoreError> {
         let mut from = SECRET.to_owned();
         loop {
@@ -206,6 +213,8 @@ impl Aegis {
             return Ok(());
         }
         match next_ca_step(&rotation, &authorities.0) {
+            // Wait for newly started processes to send their first report; until then Aegis does not know of
+            // them.
             Some(AuthorityStep::Activate) if Duration::from_millis(waited_ms) < FIRST_REPORT => Ok(()),
             Some(step) => {
                 let commit = self.with_rotation(Commit::default(), &rotation, revision).await?;

@@ -10,7 +10,7 @@ const MAX_LENGTH: usize = 4096;
 const MAX_DEPTH: usize = 16;
 const OPERATORS: [&str; 9] = ["eq", "ne", "co", "sw", "ew", "gt", "ge", "lt", "le"];
 
-/// `attribute[filter].sub`, with canonical names.
+/// An attribute path of the form `attribute[filter].sub`, with canonical names.
 #[derive(Debug)]
 pub(super) struct Path {
     pub(super) attribute: String,
@@ -27,7 +27,8 @@ pub(super) enum Filter {
     Compare(Path, &'static str, Value),
 }
 
-/// A multi-valued attribute's values, or a single one as a list.
+/// Returns the values of a multi-valued attribute. A single value becomes a list of one, and null an empty
+/// list.
 pub(super) fn items(value: &Value) -> &[Value] {
     match value {
         Value::Null => &[],
@@ -36,6 +37,7 @@ pub(super) fn items(value: &Value) -> &[Value] {
     }
 }
 
+/// A recursive-descent parser for filters and attribute paths.
 struct Parser<'a> {
     rest: &'a str,
     depth: usize,
@@ -65,6 +67,7 @@ impl<'a> Parser<'a> {
         self.peek().0.eq_ignore_ascii_case(keyword) && !self.word().is_empty()
     }
 
+    /// Parses terms joined by `and` and `or`; `and` binds more tightly.
     fn any(&mut self) -> Option<Filter> {
         let mut alternatives = Vec::new();
         loop {
@@ -120,7 +123,7 @@ impl<'a> Parser<'a> {
             .filter(|word| word.starts_with(|c: char| c.is_ascii_alphabetic() || c == '$'))?;
         let is_core = |urn: &str| [USER, GROUP].iter().any(|core| core.eq_ignore_ascii_case(urn));
         let (attribute, mut sub) = match word.rsplit_once(':') {
-            // An extension's attribute, which no resource has.
+            // An attribute of a schema extension. Keep the full name, which matches nothing in any resource.
             Some((urn, _)) if !is_core(urn) => (word, None),
             found => {
                 let name = found.map_or(word, |(_, name)| name);
@@ -215,7 +218,7 @@ impl Filter {
         }
     }
 
-    /// The attribute and the value, if the filter is one `eq`.
+    /// Returns the attribute and value if the filter is a single `eq` comparison.
     pub(super) fn equality(&self) -> Option<(&str, &Value)> {
         match self {
             Self::Any(filters) | Self::All(filters) if filters.len() == 1 => filters.first()?.equality(),

@@ -22,7 +22,8 @@ use super::paths::no_such;
 use super::provision::{GroupSpec, UserSpec};
 use super::users::{Edit, Target, user_by_id, user_ids};
 
-/// The `scimType` of a 400 (RFC 7644 section 3.12). It travels as the error's source.
+/// The `scimType` of a 400 response (RFC 7644 section 3.12). It is attached to the [`ApiError`] as its
+/// source.
 #[derive(Clone, Copy, Debug, thiserror::Error)]
 #[expect(missing_docs, reason = "the RFC defines them")]
 pub enum ScimType {
@@ -46,7 +47,7 @@ impl ScimType {
     }
 }
 
-/// A resource type.
+/// A SCIM resource type.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
     /// `/Users`.
@@ -92,7 +93,7 @@ impl Kind {
     }
 }
 
-/// A change of a resource.
+/// The kind of write request.
 #[derive(Clone, Copy, Debug)]
 pub enum Write<'a> {
     /// POST.
@@ -103,17 +104,14 @@ pub enum Write<'a> {
     Patch(&'a str),
 }
 
-/// Parses a request body.
-///
-/// # Errors
-/// 400 unless it is a JSON object.
+/// Parses a request body and canonicalizes its attribute names. Fails with 400 unless it is a JSON object.
 pub fn parse_body(bytes: &[u8]) -> Result<Value, ApiError> {
     let body = serde_json::from_slice(bytes).ok().filter(Value::is_object);
     body.map(canonicalize)
         .ok_or_else(|| ScimType::InvalidSyntax.error("the request body is not a JSON object"))
 }
 
-/// A query string in the form of a search request.
+/// Converts a query string to the JSON form of a search request.
 #[must_use]
 pub fn parse_query(query: &str) -> Value {
     let pairs = url::form_urlencoded::parse(query.as_bytes());
@@ -129,7 +127,7 @@ fn list_response(total: usize, start: usize, resources: &[Value]) -> Value {
         "itemsPerPage": resources.len(), "Resources": resources})
 }
 
-/// A negative number counts as 0 (RFC 7644 section 3.4.2.4).
+/// Reads an integer parameter. A negative number counts as 0 (RFC 7644 section 3.4.2.4).
 fn number(query: &Value, name: &str) -> Result<Option<usize>, ApiError> {
     let value = &query[name];
     match value.as_i64().or_else(|| value.as_str()?.parse().ok()) {
@@ -138,7 +136,7 @@ fn number(query: &Value, name: &str) -> Result<Option<usize>, ApiError> {
     }
 }
 
-/// `attributes` or `excludedAttributes` (RFC 7644 section 3.9).
+/// The attributes to return, from `attributes` or `excludedAttributes` (RFC 7644 section 3.9).
 struct Projection {
     paths: Vec<Path>,
     excludes: bool,
@@ -199,13 +197,13 @@ impl Projection {
 }
 
 impl Aegis {
-    /// The URL under which the SCIM endpoints are.
+    /// Returns the base URL of the SCIM endpoints.
     #[must_use]
     pub fn scim_base(&self) -> String {
         format!("{}/scim/v2", self.issuer())
     }
 
-    /// A discovery document, or one item of it.
+    /// Returns a discovery document, or its item with the given `id`.
     #[must_use]
     pub fn scim_discovery(&self, endpoint: &str, id: Option<&str>) -> Option<Value> {
         let base = self.scim_base();
@@ -222,9 +220,6 @@ impl Aegis {
     }
 
     /// Lists the resources that match a search request, oldest first.
-    ///
-    /// # Errors
-    /// 400, 403.
     pub async fn scim_search(
         &self,
         context: &OpContext,
@@ -239,12 +234,14 @@ impl Aegis {
         let start = number(query, "startIndex")?.unwrap_or(1).max(1);
         let count = number(query, "count")?.unwrap_or(MAX_RESULTS);
         let projection = Projection::new(query)?;
-        // A client reads what it has just written, perhaps through another replica.
+        // Catch up first: a client expects to read what it has just written, possibly through another
+        // replica.
         self.catch_up().await?;
         let snapshot = self.authorizer().snapshot();
         let base = self.scim_base();
         let mut found = Vec::new();
-        // Clients look up every user and group before they create it; that need not render all the others.
+        // Clients look up every user and group before creating it, so use an index for these filters instead
+        // of rendering every resource.
         let candidates = match filter.as_ref().and_then(Filter::equality) {
             Some(("externalId", Value::String(id))) => Some(snapshot.candidates(IndexKey::ExternalId(id))),
             Some((attribute, Value::String(name)))
@@ -277,10 +274,7 @@ impl Aegis {
         Ok(list_response(found.len(), start, &page))
     }
 
-    /// Gets a resource.
-    ///
-    /// # Errors
-    /// 403, 404.
+    /// Returns one resource.
     pub async fn scim_get(
         &self,
         context: &OpContext,
@@ -301,7 +295,8 @@ impl Aegis {
     /// Creates, replaces or patches a resource and returns it.
     ///
     /// # Errors
-    /// As the REST API's changes of users and groups.
+    /// The same as for changing users and groups through the REST API. If an update is rejected, any part of
+    /// it that revokes access is still applied.
     pub async fn scim_write(
         &self,
         context: &OpContext,
@@ -318,7 +313,8 @@ impl Aegis {
             Write::Replace(id) => (Target::Id(kind.parse_id(id)?), ScimType::InvalidValue),
             Write::Patch(id) => (Target::Id(kind.parse_id(id)?), ScimType::Mutability),
         };
-        // A patch applies to the resource as it is in the transaction, so concurrent ones do not undo each other.
+        // A patch is applied to the resource as it is inside the transaction, so that concurrent patches do
+        // not undo each other.
         let wanted = |snapshot: &Snapshot, id| match write {
             Write::Patch(_) => {
                 let mut resource = kind.render(snapshot, &base, id);
@@ -359,7 +355,8 @@ impl Aegis {
     /// Deletes a resource.
     ///
     /// # Errors
-    /// As the REST API's deletion of users and groups.
+    /// The same as for deleting users and groups through the REST API. If a precondition prevents the
+    /// deletion, the user is deactivated or the group is emptied instead.
     pub async fn scim_delete(&self, context: &OpContext, kind: Kind, id: &str) -> Result<(), ApiError> {
         let id = kind.parse_id(id)?;
         let removed = match kind {

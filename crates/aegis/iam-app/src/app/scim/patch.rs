@@ -19,7 +19,7 @@ enum Operation {
     Remove,
 }
 
-/// Applies a request whose keys are canonical.
+/// Applies a PATCH request whose attribute names have been canonicalized.
 pub(super) fn apply(resource: &mut Value, request: &Value) -> Result<(), ApiError> {
     let operations = request["Operations"]
         .as_array()
@@ -59,7 +59,7 @@ pub(super) fn apply(resource: &mut Value, request: &Value) -> Result<(), ApiErro
     Ok(())
 }
 
-/// Applies those operations of a request that are valid.
+/// Applies the valid operations of a request and skips the others.
 pub(super) fn apply_valid(resource: &mut Value, request: &Value) {
     for one in items(&request["Operations"]).iter().take(MAX_OPERATIONS) {
         let singles = match one["value"].as_object().filter(|_| one["path"].is_null()) {
@@ -75,7 +75,7 @@ pub(super) fn apply_valid(resource: &mut Value, request: &Value) {
     }
 }
 
-/// Sets a value or one of its sub-attributes; the sub-attributes of a complex value are merged.
+/// Sets a value or one of its sub-attributes. The sub-attributes of a complex value are merged.
 fn set(target: &mut Value, sub: Option<&str>, value: &Value) {
     let value = sub.map_or_else(|| value.clone(), |sub| json!({ sub: value }));
     match (target, value) {

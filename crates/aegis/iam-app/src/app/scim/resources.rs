@@ -1,5 +1,7 @@
-//! Users and groups as SCIM resources, and back. Attributes that Aegis does not store are ignored, because provisioning
-//! clients send them by default. So is `password`, for which Okta sends a placeholder.
+//! Converts users and groups to and from SCIM resources.
+//!
+//! Attributes that Aegis does not store are ignored, because provisioning clients send them by default.
+//! `password` is ignored too, because Okta sends a placeholder for it.
 
 use std::time::Duration;
 
@@ -20,7 +22,7 @@ use crate::app::users::{groups_of, user_by_id};
 
 const MAX_EMAILS: usize = 10;
 
-/// Drops nulls and what is empty without them: SCIM leaves unassigned attributes out.
+/// Recursively removes null and empty attributes, because SCIM omits unassigned attributes.
 fn compact(value: Value) -> Value {
     let is_assigned = |value: &Value| !value.is_null() && *value != json!([]) && *value != json!({});
     match value {
@@ -42,7 +44,7 @@ fn meta(base: &str, kind: &str, id: PrincipalId, modified_ms: Option<u64>) -> Va
     json!({"resourceType": kind, "location": format!("{base}/{kind}s/{id}"), "lastModified": modified})
 }
 
-/// The address that Aegis uses: the primary one, else the one for work, else the first.
+/// Returns the address that Aegis uses: the primary one, else the work address, else the first.
 fn main_address(emails: &[Value]) -> Option<&str> {
     let preferred = emails
         .iter()
@@ -62,7 +64,7 @@ pub(super) fn user(snapshot: &Snapshot, base: &str, id: PrincipalId) -> Value {
         profile,
         ..
     } = UserSpec::of(snapshot, id);
-    // The provisioned list holds until the address is changed in another way.
+    // Return the provisioned list unless the address has since been changed outside SCIM.
     let is_current = main_address(&profile.scim_emails) == profile.email.as_deref();
     let emails = if is_current {
         profile.scim_emails
@@ -110,7 +112,7 @@ fn required(resource: &Value, name: &str, missing: ScimType) -> Result<String, A
     text(resource, name)?.ok_or_else(|| missing.error(format!("`{name}` is required")))
 }
 
-/// Entra ID sends booleans as `"True"` and `"False"`.
+/// Reads a boolean attribute. Entra ID sends booleans as the strings `"True"` and `"False"`.
 pub(super) fn boolean(parent: &Value, name: &str) -> Result<Option<bool>, ApiError> {
     let value = &parent[name];
     match value
@@ -124,7 +126,8 @@ pub(super) fn boolean(parent: &Value, name: &str) -> Result<Option<bool>, ApiErr
     }
 }
 
-/// Replaces what SCIM knows of a user. `missing` is the error for a required attribute that is absent.
+/// Replaces the SCIM-managed fields of a user. `missing` is the error type to report if a required attribute
+/// is absent.
 pub(super) fn read_user(resource: &Value, missing: ScimType, spec: &mut UserSpec) -> Result<(), ApiError> {
     spec.name = required(resource, "userName", missing)?;
     spec.profile.display_name = text(resource, "displayName")?;
@@ -132,7 +135,7 @@ pub(super) fn read_user(resource: &Value, missing: ScimType, spec: &mut UserSpec
     spec.profile.family_name = text(&resource["name"], "familyName")?;
     spec.profile.external_id = clean_text("external ID", text(resource, "externalId")?.as_deref())?;
     spec.profile.modified_ms.get_or_insert(0);
-    // Leaving it out must not enable anybody.
+    // Omitting `active` must not re-enable a disabled user.
     spec.disabled = boolean(resource, "active")?.map_or(spec.disabled, |active| !active);
     let mut emails = Vec::new();
     for email in items(&resource["emails"]) {
@@ -156,7 +159,7 @@ pub(super) fn read_user(resource: &Value, missing: ScimType, spec: &mut UserSpec
     Ok(())
 }
 
-/// Replaces what SCIM knows of a group. Service accounts stay members.
+/// Replaces the SCIM-managed fields of a group. Service accounts remain members.
 pub(super) fn read_group(
     snapshot: &Snapshot,
     resource: &Value,
@@ -177,7 +180,7 @@ pub(super) fn read_group(
         spec.members.push(match value.parse() {
             Ok(id) if user_by_id(snapshot, id).is_ok() => Subject::User(id),
             Ok(id) if snapshot.world().group(id).is_some() && !is_shard(id) => Subject::Group(id),
-            // A provider goes on listing a member that was deleted here.
+            // Skip unknown IDs, because a provider keeps listing a member that was deleted in Aegis.
             Ok(_) => continue,
             _ => return Err(ScimType::InvalidValue.error(format!("no user or group has the ID `{value:.60}`"))),
         });

@@ -1,5 +1,7 @@
-//! The part of a refused request that takes access away. It is applied on its own, with the usual permission checks: a provider
-//! repeats a failing request for days, and somebody who has left must not keep access meanwhile.
+//! Applies the part of a rejected SCIM request that revokes access, with the usual permission checks.
+//!
+//! A provider may retry a failing request for days, and a user who has left must not keep access in the
+//! meantime.
 
 use std::collections::HashSet;
 
@@ -15,7 +17,7 @@ use crate::app::Aegis;
 use crate::app::provision::{GroupSpec, UserSpec};
 use crate::app::users::{Edit, Target};
 
-/// The members that a group should have, unless the resource is too malformed to tell.
+/// Returns the member IDs that a group resource lists, or `None` if it is too malformed to tell.
 fn listed_members(group: &Value) -> Option<HashSet<PrincipalId>> {
     group.get("members").or_else(|| group.get("displayName"))?;
     let values = items(&group["members"])
@@ -27,7 +29,8 @@ fn listed_members(group: &Value) -> Option<HashSet<PrincipalId>> {
 }
 
 impl Aegis {
-    /// Deactivates the user or removes members as `wanted` says, and returns the error to respond with.
+    /// Deactivates the user, or removes the group's members, as far as the desired resource asks for that.
+    /// Returns the error to respond with.
     pub(super) async fn revoke_despite(
         &self,
         mut refusal: ApiError,
@@ -64,7 +67,7 @@ impl Aegis {
         };
         match written {
             Ok(_) => refusal.message.push_str(done),
-            // The provider must retry.
+            // Return the transient error instead, so that the provider retries.
             Err(error) if error.kind == ErrorKind::Unavailable => return error,
             Err(_) => {}
         }

@@ -1,13 +1,14 @@
-//! What this server supports of SCIM's core schema, as its discovery endpoints describe it (RFC 7643 sections 5 to 7).
+//! The discovery documents that describe the supported subset of SCIM's core schema (RFC 7643 sections 5 to
+//! 7).
 
 use serde_json::{Value, json};
 
 pub(super) const USER: &str = "urn:ietf:params:scim:schemas:core:2.0:User";
 pub(super) const GROUP: &str = "urn:ietf:params:scim:schemas:core:2.0:Group";
-/// Most resources in one response.
+/// Maximum number of resources in one response.
 pub(super) const MAX_RESULTS: usize = 1000;
 
-/// The names that are not all lower case.
+/// The attribute names whose canonical spelling is not all lower case.
 const MIXED_CASE: [&str; 10] = [
     "lastModified",
     "userName",
@@ -21,7 +22,7 @@ const MIXED_CASE: [&str; 10] = [
     "excludedAttributes",
 ];
 
-/// Attribute names are case-insensitive (RFC 7643 section 2.1).
+/// Returns the canonical spelling of an attribute name. Names are case-insensitive (RFC 7643 section 2.1).
 pub(super) fn canonical(name: &str) -> String {
     let known = MIXED_CASE
         .into_iter()
@@ -41,7 +42,8 @@ pub(super) fn canonicalize(value: Value) -> Value {
     }
 }
 
-/// An optional, writable, single-valued attribute, unless `characteristics` say otherwise.
+/// Describes an attribute that is optional, writable and single-valued, unless `characteristics` override
+/// that.
 fn attribute(name: &str, kind: &str, characteristics: Value) -> Value {
     let mut attribute = json!({"name": name, "type": kind, "multiValued": false, "required": false, "caseExact": false,
         "mutability": "readWrite", "returned": "default", "uniqueness": "none"});

@@ -1,16 +1,18 @@
-//! The values that providers' exports put into a cell.
+//! Parses the cell values in other identity providers' CSV exports: passwords, group lists and object
+//! classes.
 
 use crate::app::password_hash::{PasswordHash, looks_like_hash};
 
-/// A password in a file.
+/// A password from an import file.
 #[derive(Clone, PartialEq, Eq)]
 pub(in crate::app) enum Password {
     Plain(String),
-    /// In its stored form.
+    /// A hash, in the format that Aegis stores.
     Hash(String),
 }
 
-/// Google writes asterisks, and Django `!` with 40 random characters for a user without a password.
+/// Returns whether a password cell holds only a mask. Google writes asterisks, and Django writes `!` followed
+/// by 40 random characters for a user without a password.
 pub(super) fn is_masked(text: &str) -> bool {
     let is_random = |rest: &str| rest.len() == 40 && rest.chars().all(|c| c.is_ascii_alphanumeric());
     text.chars().all(|c| "*!•●".contains(c))
@@ -18,7 +20,7 @@ pub(super) fn is_masked(text: &str) -> bool {
         || ["redacted", "hidden", "encrypted"].contains(&super::status::word(text).as_str())
 }
 
-/// A locked account's hash begins with `!`.
+/// Returns whether a cell looks like a password hash. A locked account's hash has a leading `!`.
 pub(super) fn is_hash(text: &str) -> bool {
     !is_masked(text) && looks_like_hash(text.trim_start_matches('!'))
 }
@@ -32,7 +34,7 @@ pub(super) fn hash(text: &str) -> Result<Password, String> {
     }
 }
 
-/// csvde writes text that is not ASCII as `X'4ac3b6'`.
+/// Decodes the form `X'4ac3b6'`, in which Microsoft's `csvde` tool writes non-ASCII text.
 pub(super) fn unhex(text: &str) -> String {
     let digits = text.strip_prefix("X'").and_then(|rest| rest.strip_suffix('\''));
     digits
@@ -40,7 +42,7 @@ pub(super) fn unhex(text: &str) -> String {
         .unwrap_or_else(|| text.to_owned())
 }
 
-/// The `CN` of a group's DN (RFC 4514). csvde doubles the backslashes.
+/// Returns the `CN` of a group's DN (RFC 4514). `csvde` doubles the backslashes.
 fn common_name(dn: &str) -> Option<String> {
     let (_, rest) = dn
         .split_once('=')
@@ -55,14 +57,15 @@ fn common_name(dn: &str) -> Option<String> {
             c => name.push(c),
         }
     }
-    // DNs that are joined by commas or spaces.
+    // Reject several DNs that are joined by commas or spaces: they have a `cn=` after a `dc=`.
     let tail = chars.as_str().to_lowercase();
     tail.split_once("dc=")
         .is_none_or(|(_, domain)| !domain.contains("cn="))
         .then_some(name)
 }
 
-/// Groups of one name in different organizational units would be merged.
+/// Fails if two different DNs have the same `CN`, because groups from different organizational units would
+/// then be merged.
 pub(super) fn refuse_namesakes<'a>(cells: impl Iterator<Item = &'a str>) -> Result<(), String> {
     let mut dns = std::collections::HashMap::new();
     for dn in cells.flat_map(items).map(|dn| dn.to_lowercase()) {
@@ -81,7 +84,7 @@ fn items(text: &str) -> impl Iterator<Item = String> {
     text.split([';', '|', '\n']).map(|item| unhex(item.trim()))
 }
 
-/// A list of names or DNs.
+/// Parses a list of group names or DNs into names.
 pub(super) fn groups(text: &str) -> Result<Vec<String>, String> {
     let mut names = Vec::new();
     for item in items(text) {
@@ -99,7 +102,8 @@ pub(super) fn groups(text: &str) -> Result<Vec<String>, String> {
     Ok(names)
 }
 
-/// In Active Directory, computers and contacts are persons too.
+/// Returns whether the object classes describe a user. In Active Directory, computers and contacts also have
+/// the class `person`.
 pub(super) fn is_user_class(classes: &str) -> bool {
     let classes = classes.to_lowercase();
     let has_any = |names: &[&str]| {

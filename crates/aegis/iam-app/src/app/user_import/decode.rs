@@ -1,4 +1,4 @@
-//! From the bytes of a file, as spreadsheets save it, to text with Unix line ends.
+//! Decodes a file, in any encoding that spreadsheets save, to text with Unix line endings.
 
 use encoding_rs::{Encoding, WINDOWS_1252};
 use hearth_service::error::ApiError;
@@ -7,7 +7,8 @@ use crate::app::invalid;
 
 const SAVE_AS: &str = "save it as \"CSV UTF-8\"";
 
-/// Western European text has few accented letters in a row; other code pages, read as Windows-1252, give long runs or symbols.
+/// Returns whether text decoded as Windows-1252 looks Western European. Such text has few accented letters in
+/// a row, whereas other code pages decode to long non-ASCII runs or to symbols.
 fn is_western(text: &str) -> bool {
     let is_usual = |c: char| c.is_alphabetic() || "\u{a0}‘’“”–—…€°§£´".contains(c);
     let mut runs = text.split(|c: char| c.is_ascii());
@@ -35,7 +36,7 @@ pub(super) fn decode(
         };
         Encoding::for_label(label.as_bytes()).ok_or_else(unknown)
     });
-    // Only spreadsheets still save in code pages.
+    // Fall back to Windows-1252, because spreadsheets still save in legacy code pages.
     let (text, is_malformed, is_guess) = match (named.transpose()?, hearth_text::decode_text(bytes)) {
         (None, Ok(text)) => (text.into(), false, false),
         (named, _) => {
@@ -43,7 +44,7 @@ pub(super) fn decode(
             (text, is_malformed, named.is_none() && used == WINDOWS_1252)
         }
     };
-    // Some lines in UTF-8 mean a file that was put together from two.
+    // If some lines are valid UTF-8, the file was concatenated from files in different encodings.
     let is_mixed = || {
         bytes
             .split(|byte| *byte == b'\n')

@@ -1,5 +1,7 @@
-//! Imports users from a CSV file. The whole file is first tried on a copy of the policy, so a file with a mistake changes
-//! nothing. An interrupted import is finished by repeating it.
+//! Imports users from a CSV file.
+//!
+//! The whole import is first run against a copy of the policy, so a file with an error changes nothing. An
+//! interrupted import can be completed by repeating it.
 
 mod cells;
 mod decode;
@@ -30,17 +32,17 @@ use super::users::{Edit, assign, plan_user, user_by_id};
 use super::{Aegis, invalid};
 use crate::store::Commit;
 
-/// Most users in one file.
 pub(super) const MAX_USERS: usize = 100_000;
-/// Each is hashed, or sent an invitation, while the request waits.
+/// Maximum number of plaintext passwords, and of invitations, in one import. Each needs a slow hash or an
+/// invitation while the request waits.
 const MAX_SLOW_USERS: usize = 2000;
-/// Up to this many users, each has a transaction and an audit record of its own.
+/// An import of up to this many users gives each user its own transaction and audit record.
 const MAX_UNBATCHED: usize = 100;
-/// A user takes up to 6 of a transaction's 128 operations.
+/// Users per transaction. A user takes up to 6 of a transaction's 128 operations.
 const BATCH: usize = 20;
 const MAX_PROBLEMS_SHOWN: usize = 10;
 
-/// Empty cells leave a field as it is.
+/// Returns the user's spec with the row applied. An empty cell leaves its field unchanged.
 fn wanted(snapshot: &Snapshot, id: PrincipalId, row: &Row) -> UserSpec {
     let mut spec = UserSpec::of(snapshot, id);
     if spec.name.is_empty() {
@@ -79,7 +81,7 @@ pub(super) fn limit_invitations(options: &ImportOptions, count: usize) -> Result
     Ok(())
 }
 
-/// Runs seconds of computation beside the event loop.
+/// Runs CPU-heavy work, which may take seconds, on a blocking thread.
 pub(super) async fn compute<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, ApiError> + Send + 'static,
 ) -> Result<T, ApiError> {
@@ -88,10 +90,10 @@ pub(super) async fn compute<T: Send + 'static>(
         .map_err(|error| ApiError::internal("processing the file", error))?
 }
 
-/// Plans the change of one user. It is called again after a concurrent change.
+/// Plans the change to one user. It is called again if the commit conflicts with a concurrent change.
 type PlanOne<'a, T> = &'a (dyn Fn(&Snapshot, &T) -> Result<Plan<()>, ApiError> + Sync);
 
-/// What the file does to one user.
+/// The planned change to one user.
 struct PlannedUser<'a> {
     row: &'a Row,
     id: PrincipalId,
@@ -99,14 +101,14 @@ struct PlannedUser<'a> {
     view: ImportedUser,
 }
 
-/// The members that the file adds to a group, and the first line that does so.
+/// The members that the file adds to a group, and the first line that adds one.
 struct PlannedGroup<'a> {
     name: &'a str,
     line: u64,
     members: Vec<Subject>,
 }
 
-/// The import, tried on a copy of the policy.
+/// The state of an import's dry run against a copy of the policy. It is also the plan for the real import.
 struct DryRun<'a> {
     snapshot: Snapshot,
     users: Vec<PlannedUser<'a>>,
@@ -206,6 +208,7 @@ impl<'a> DryRun<'a> {
     }
 }
 
+/// Fails with the first few problems, in line order, if there are any.
 fn refuse(mut problems: Vec<(u64, String)>) -> Result<(), ApiError> {
     if problems.is_empty() {
         return Ok(());
@@ -223,10 +226,11 @@ fn refuse(mut problems: Vec<(u64, String)>) -> Result<(), ApiError> {
 }
 
 impl Aegis {
-    /// Creates and updates the users of a CSV file or a Keycloak realm, and adds them to groups.
+    /// Creates and updates the users in a CSV file or a Keycloak realm export, and adds them to groups.
     ///
     /// # Errors
-    /// 400 with the lines at fault, 401 with an ordinary token, 403.
+    /// 400, naming the faulty lines; 401 if the caller uses an ordinary access token; 403 if the caller lacks
+    /// permission.
     pub async fn import_users(
         &self,
         context: &OpContext,
@@ -344,7 +348,8 @@ impl Aegis {
         })
     }
 
-    /// Writes distinct users. Each is written whole, with its status and credentials, or not at all.
+    /// Writes users, which must be distinct. Each user is written atomically with their status and
+    /// credentials.
     pub(super) async fn write_users<T: Sync>(
         &self,
         context: &OpContext,
@@ -412,7 +417,7 @@ impl Aegis {
         Ok(())
     }
 
-    /// Invites the enabled users who have no password. A failure for one is a warning.
+    /// Invites the enabled users who have no password. A failure for one user only adds a warning.
     async fn invite_all(
         &self,
         context: &OpContext,
@@ -426,7 +431,7 @@ impl Aegis {
             let Some((id, _)) = find_user(&snapshot, &user.username) else {
                 continue;
             };
-            // A password would keep the user's directory from adopting the account.
+            // Skip directory users, because a password would prevent the directory from adopting the account.
             let is_from_directory = snapshot
                 .profile(id)
                 .is_some_and(|profile| profile.directory_id.is_some());
@@ -453,7 +458,7 @@ impl Aegis {
                 }
                 Err(error) => return Err(error),
             }
-            // An SMTP server that is down would cost its timeout for every user.
+            // Give up early, because an unreachable SMTP server would cost a timeout for every user.
             if failures_in_a_row == 3 {
                 warnings.push(format!(
                     "nobody after line {} was invited; repeat the import",

@@ -1,19 +1,20 @@
-//! Whether a user in a CSV file is blocked. Every column that says so counts, and one that may say so stops the import.
+//! Determines whether a user in a CSV file is blocked. Any status column can block the user, and an
+//! unrecognised column that might be a status fails the import.
 
 use hearth_service::clock::now_s;
 
 use crate::app::ldap::is_past_filetime;
 
-/// How a column says it.
+/// How a column encodes the account status.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum StatusColumn {
     Enabled,
     Disabled,
     /// Active Directory's `userAccountControl`.
     Flags,
-    /// Its `accountExpires`.
+    /// Active Directory's `accountExpires`.
     Expiry,
-    /// Any value is the time at which the user was blocked.
+    /// The time at which the user was blocked, so any value means blocked.
     BlockedAt,
 }
 
@@ -36,17 +37,18 @@ const HEADERS: [(StatusColumn, &str); 5] = [
 ];
 const YES: &str = "true t yes y 1 x wahr ja vrai oui";
 const NO: &str = "false f no n 0 falsch nein faux non";
-/// These mean the same under any header. Okta's `staged` users have never been activated.
+/// Values that mean "blocked" in any status column. Okta's `staged` users have never been activated.
 const BLOCKED: &str = "disabled suspended inactive blocked locked lockedout deactivated deprovisioned archived deleted terminated staged banned expired ldapblocked gesperrt";
 const ACTIVE: &str =
     "active enabled allowed provisioned pendinguseraction recovery passwordreset passwordexpired aktiv";
-/// Parts of unknown headers that suggest a status, and parts that show it to be that of something else.
+/// Substrings that suggest that an unknown header is a status column.
 const SUSPECT: &str = "lock disab enabl suspen active deactiv status expir delet archiv terminat banned prohibit cansign canlog inallowed allowlog allowsign sperr aktiv actif";
+/// Substrings that show that a header describes the status of something other than the account.
 const UNRELATED: &str = "password pwd sync mail changed last lockouttime marital directory msexch msrtc";
-/// Features that have a status of their own.
+/// Substrings that name a feature with a status of its own, such as MFA or licensing.
 const FEATURES: &str = "mfa 2sv 2fa factor licen protect gemini";
 
-/// Text without its case and punctuation.
+/// Lower-cases text and removes everything but letters and digits.
 pub(super) fn word(text: &str) -> String {
     text.chars()
         .filter(|c| c.is_alphanumeric())
@@ -58,14 +60,14 @@ fn has(list: &str, word: &str) -> bool {
     list.split(' ').any(|one| one == word)
 }
 
-/// Whether an unknown column with these values may say who is blocked.
+/// Returns whether an unknown column might be a status column, judging by its header and values.
 pub(super) fn is_ambiguous<'a>(header: &str, mut values: impl Iterator<Item = &'a str>) -> bool {
     let has_part = |list: &str| list.split(' ').any(|part| header.contains(part));
     let is_suspect = has_part(SUSPECT) && !has_part(UNRELATED);
     !has_part(FEATURES) && values.any(|value| is_suspect || value.len() < 20 && has(BLOCKED, &word(value)))
 }
 
-/// Whether a remark in a header defines the values, as in `Status (1=disabled)`.
+/// Returns whether a header defines the meaning of its values, as in `Status (1=disabled)`.
 pub(super) fn has_legend(header: &str) -> bool {
     header.contains('=') || header.contains(':') && header.contains(['(', '['])
 }
@@ -78,7 +80,7 @@ impl StatusColumn {
             .map(|(column, _)| *column)
     }
 
-    /// Whether the value blocks the user. `None` if it neither blocks nor enables.
+    /// Returns whether the value blocks the user, or `None` if it neither blocks nor enables them.
     pub(super) fn blocks(self, text: &str) -> Result<Option<bool>, String> {
         let no_number = || format!("`{text:.40}` is not a whole number");
         let lower = text.to_lowercase();

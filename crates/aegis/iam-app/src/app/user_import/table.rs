@@ -9,11 +9,10 @@ use super::cells::{self, Password};
 use super::status::{self, StatusColumn, has_legend, is_ambiguous, word};
 use crate::app::invalid;
 
-/// Most cells of one file.
 const MAX_CELLS: usize = 8_000_000;
-/// The header is among the first rows; a title may stand above it.
+/// Number of rows searched for the header, which may be preceded by a title.
 const MAX_TITLE_ROWS: usize = 20;
-/// What exports write for a missing value.
+/// Values that exports write for a missing value.
 const PLACEHOLDERS: [&str; 10] = [
     "System.Object[]",
     "Microsoft.ActiveDirectory.Management.ADPropertyValueCollection",
@@ -41,13 +40,14 @@ enum Column {
     Password,
     PlainPassword,
     PasswordHash,
-    /// Google's: if it has a value, the password is a hash.
+    /// From Google's export. If it has a value, the password column holds a hash.
     HashFunction,
-    /// csvde also exports computers, groups and containers.
+    /// Used to skip the computers, groups and containers that `csvde` also exports.
     ObjectClass,
 }
 
-/// Headers without case and punctuation. Of two for one column, the earlier one counts.
+/// The known headers of each column, in normalized form. If a file has two headers for one column, the one
+/// listed first here wins.
 const HEADERS: [(Column, &[&str]); 12] = [
     (
         Column::Username,
@@ -107,7 +107,7 @@ struct Record {
     has_open_quote: bool,
 }
 
-/// The records that are not blank.
+/// Reads up to `limit` non-blank records.
 fn records(text: &str, delimiter: u8, limit: usize) -> Vec<Record> {
     let mut reader = csv::ReaderBuilder::new()
         .delimiter(delimiter)
@@ -136,7 +136,8 @@ fn records(text: &str, delimiter: u8, limit: usize) -> Vec<Record> {
     all
 }
 
-/// Templates add remarks in brackets, and Okta a prefix.
+/// Normalizes a header, dropping the bracketed remarks that templates add and Okta's `user.` and `profile.`
+/// prefixes.
 fn header_word(header: &str) -> String {
     let name = header
         .split(['[', '('])
@@ -148,7 +149,7 @@ fn header_word(header: &str) -> String {
     word(if field == "name" { &name } else { field })
 }
 
-/// The column of a header and the rank of its spelling.
+/// Returns the column that a header names, and the position of its spelling in [`HEADERS`].
 fn recognize(header: &str) -> Option<(Column, usize)> {
     let word = header_word(header);
     HEADERS
@@ -156,7 +157,7 @@ fn recognize(header: &str) -> Option<(Column, usize)> {
         .find_map(|(column, names)| Some((*column, names.iter().position(|name| *name == word)?)))
 }
 
-/// The delimiter and the index of the record with the most known headers.
+/// Returns the delimiter and the index of the record that has the most known headers.
 fn find_header(text: &str) -> Option<(u8, usize)> {
     let mut best: Option<(usize, u8, usize)> = None;
     for delimiter in *b",;\t|" {
@@ -173,7 +174,8 @@ fn find_header(text: &str) -> Option<(u8, usize)> {
     best.map(|(_, delimiter, index)| (delimiter, index))
 }
 
-/// Without spaces, and without what keeps a spreadsheet from taking text for a number: `'0042` or `="0042"`.
+/// Trims a cell, and removes the quoting that stops a spreadsheet from treating text as a number: `'0042` or
+/// `="0042"`.
 fn cell_text(cell: &str) -> &str {
     let text = cell.trim_matches(|c: char| c.is_whitespace() || c == '\u{200b}');
     let quoted = text
@@ -191,7 +193,7 @@ fn cell_text(cell: &str) -> &str {
 }
 
 impl Record {
-    /// A cell that has a value.
+    /// Returns a cell's text, or `None` if it is empty or a placeholder.
     fn text(&self, index: usize) -> Option<&str> {
         Some(cell_text(self.cells.get(index)?))
             .filter(|text| !text.is_empty() && !PLACEHOLDERS.contains(text))
@@ -207,11 +209,12 @@ struct Status<'a> {
     index: usize,
     header: &'a str,
     column: StatusColumn,
-    /// It marks with `x`, so an empty cell means no.
+    /// Whether the column marks enabled users with `x`, so that an empty cell means disabled.
     has_marks: bool,
 }
 
-/// Finds the status columns, and reports the remaining ones.
+/// Finds the status columns, and adds a warning that lists the ignored columns. Fails on a column that might
+/// be a status.
 fn status_columns<'a>(
     header: &'a Record,
     rows: &[Record],
@@ -264,7 +267,7 @@ fn status_columns<'a>(
     Ok(statuses)
 }
 
-/// Which cell holds which column.
+/// Maps each recognised column to its cell index.
 fn map_columns(
     header: &Record,
     rows: &[Record],
@@ -324,7 +327,8 @@ fn map_columns(
                 .to_owned(),
         );
     }
-    // One hash makes all values suspect: those of some schemes look like passwords.
+    // If any value is a hash, treat all of them as hashes, because hashes of some schemes look like
+    // passwords.
     if let Some(index) = columns.remove(&Column::Password) {
         let column = if values(rows, index).any(cells::is_hash) {
             Column::PasswordHash
@@ -431,7 +435,7 @@ fn row(
     })
 }
 
-/// Reads the rows. Those that cannot be read are added to `problems`.
+/// Reads the rows of a CSV file. Rows that cannot be parsed are added to `problems`.
 pub(super) fn read(
     text: &str,
     ignored: &str,
