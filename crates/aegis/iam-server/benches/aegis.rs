@@ -1,7 +1,8 @@
-//! How fast Aegis decides for other programs, and how soon a change is known to every server. `cargo xtask bench aegis` runs it.
+//! Measures how fast Aegis answers authorization checks, and how soon a policy change reaches every server.
+//! Run it with `cargo xtask bench aegis`.
 //!
-//! Everything is in one process: three members of Chainfire, Aegis, the servers that decide for themselves, the clients. So
-//! rates are for all of them together, and say what one machine of this kind does at least.
+//! Everything runs in one process: three Chainfire members, Aegis, the servers' local authorizers and the
+//! clients. They share the CPUs, so the rates are a lower bound for this kind of host.
 
 #![allow(
     clippy::unwrap_used,
@@ -24,12 +25,13 @@ use iam_client::wire::CheckRequest;
 use iam_client::{AegisClient, Authorizer, AuthorizerConfig};
 use serde_json::json;
 
-/// Servers that decide for themselves.
+/// Number of simulated servers, each with a local authorizer.
 const SERVERS: usize = 5;
-/// Changes of rights that are timed.
+/// Number of policy changes that are timed.
 const CHANGES: usize = 300;
-/// Clients that ask over HTTPS.
+/// Number of concurrent clients.
 const CLIENTS: usize = 32;
+/// Duration of each load run. It is also the timeout for a change to reach the servers.
 const ASKING: Duration = Duration::from_secs(5);
 
 fn show(what: &str, mut times: Vec<Duration>) {
@@ -50,7 +52,7 @@ fn main() {
     );
 }
 
-/// Cedar as it is usually used: all bindings in one policy set.
+/// Baseline: Cedar as it is usually used, with all bindings in one policy set.
 fn whole_cedar(bindings: usize) {
     use cedar_policy as cedar;
     let uids = |n: usize| {
@@ -97,7 +99,7 @@ fn keystone() {
     );
 }
 
-/// Another program asks over HTTPS.
+/// Measures authorization checks that clients send over HTTPS and gRPC.
 async fn remote() {
     let dir = tempfile::tempdir().unwrap();
     let tasks = Tasks::new();
@@ -113,7 +115,7 @@ async fn remote() {
         given: None,
     });
     let decisions = tls::decisions(dir.path(), &url);
-    // A service asks about a user, and is known by the certificate of its connection.
+    // In the gRPC case a service checks a user's access, and authenticates with its client certificate.
     server
         .bind(&token, "workload/service/aegis", "viewer", "root")
         .await;
@@ -136,10 +138,10 @@ async fn remote() {
         })
         .await;
     }
-    tasks.stop("it is over");
+    tasks.stop("benchmark finished");
 }
 
-/// Keeps so many questions under way.
+/// Keeps `clients` checks in flight for `ASKING`, then prints their rate and latency.
 async fn ask<F: Future<Output = bool> + Send + 'static>(how: &str, clients: usize, question: impl Fn() -> F) {
     let begun = Instant::now();
     let mut asking = tokio::task::JoinSet::new();
@@ -150,7 +152,14 @@ async fn ask<F: Future<Output = bool> + Send + 'static>(how: &str, clients: usiz
             let answer = question();
             asking.spawn(async move { answer.await.then(|| asked.elapsed()) });
         }
-        times.push(asking.join_next().await.unwrap().unwrap().expect("it is allowed"));
+        times.push(
+            asking
+                .join_next()
+                .await
+                .unwrap()
+                .unwrap()
+                .expect("the check should be allowed"),
+        );
     }
     let rate = times.len() as f64 / begun.elapsed().as_secs_f64();
     show(
@@ -159,7 +168,7 @@ async fn ask<F: Future<Output = bool> + Send + 'static>(how: &str, clients: usiz
     );
 }
 
-/// From the request to change a right until every server decides by it.
+/// Measures the time from a request that changes the policy until every server has applied the change.
 async fn spread() {
     let cluster = Cluster::new();
     let tasks = Tasks::new();
@@ -172,7 +181,7 @@ async fn spread() {
     let root = server.first_administrator().await;
     let mut servers = Vec::new();
     for _ in 0..SERVERS {
-        // `sign_in` gives tokens that only Aegis takes.
+        // `sign_in` returns tokens whose audience is Aegis, so these authorizers must accept that audience.
         let config = AuthorizerConfig::new(URL, DOMAIN).of_aegis();
         servers.push(Authorizer::start(cluster.client(), config, &tasks).await.unwrap());
     }
@@ -203,10 +212,11 @@ async fn spread() {
         known,
     );
     revocations(&server, &servers).await;
-    tasks.stop("it is over");
+    tasks.stop("benchmark finished");
 }
 
-/// From the request to take something away until no server allows any more, while one thread asks them all without a pause.
+/// Measures the time from a revocation request until every server denies access, while one thread polls all
+/// of them continuously.
 async fn revocations(server: &common::Server, servers: &[Authorizer]) {
     let allows = |server: &Authorizer, token: &str| {
         let actor = server.authenticate(token, SystemTime::now());
@@ -236,7 +246,7 @@ async fn revocations(server: &common::Server, servers: &[Authorizer]) {
         let begun = Instant::now();
         let load = tokio::task::spawn_blocking(move || {
             while servers.iter().any(|one| allows(one, &token)) {
-                assert!(begun.elapsed() < ASKING, "it is still allowed");
+                assert!(begun.elapsed() < ASKING, "access was not revoked in time");
             }
             begun.elapsed()
         });

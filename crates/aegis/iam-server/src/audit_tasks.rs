@@ -16,7 +16,7 @@ const RETRY: Duration = Duration::from_secs(5);
 const MAINTENANCE_PERIOD: Duration = Duration::from_secs(60);
 const DEFAULT_MAX_ARCHIVED: u64 = 2_000_000;
 const DEFAULT_MAX_IN_CHAINFIRE: u64 = 200_000;
-/// A record has less than 1 KiB, so the log takes at most a sixteenth of Chainfire's quota.
+/// A record is smaller than 1 KiB, so the audit log uses at most a sixteenth of Chainfire's quota.
 const QUOTA_BYTES_PER_RECORD: u64 = 16 << 10;
 
 pub(crate) fn spawn(aegis: &Aegis, client: &Client, max_records: Option<u64>, tasks: &Tasks) {
@@ -47,6 +47,7 @@ fn until_stop(tasks: &Tasks, name: &'static str, work: impl Future<Output = ()> 
     });
 }
 
+/// Notifies the collector whenever `outbox` has audit records.
 async fn watch(client: Client, outbox: &'static str, arrived: Arc<Notify>) {
     let mut updates = client.list_watch(outbox);
     loop {
@@ -77,10 +78,11 @@ async fn collect(aegis: Aegis, arrived: Arc<Notify>) {
     }
 }
 
+/// Computes the audit log's size limits from the configuration and Chainfire's quota.
 async fn limits(aegis: &Aegis, client: &Client, max_records: Option<u64>) -> AuditLimits {
     let members = client.status().await.into_iter();
     let quotas = members.filter_map(|(_, status)| u64::try_from(status.ok()?.db_size_quota).ok());
-    // The largest, so that one member's wrong setting deletes nothing.
+    // Use the largest quota, so that one misconfigured member does not cause records to be deleted.
     let quota = quotas.max().filter(|bytes| *bytes > 0).unwrap_or(u64::MAX);
     let in_chainfire = DEFAULT_MAX_IN_CHAINFIRE.min(quota / QUOTA_BYTES_PER_RECORD);
     if aegis.settings().audit_database.is_some() {
@@ -97,6 +99,7 @@ async fn limits(aegis: &Aegis, client: &Client, max_records: Option<u64>) -> Aud
 }
 
 async fn maintain(aegis: Aegis, client: Client, max_records: Option<u64>) {
+    // Logs the outcome of a step and returns whether it processed any records.
     let report = |outcome| match outcome {
         Ok(0) => false,
         Ok(records) => {

@@ -8,17 +8,17 @@ use chainfire_client::ClientConfig;
 use hearth_service::config::{ServiceConfig, TlsConfig};
 use serde::{Deserialize, Serialize};
 
-/// The whole file.
+/// The configuration of Aegis.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Config {
-    /// What every server has.
+    /// Settings that all servers share.
     pub service: ServiceConfig,
     /// Certificate files.
     pub tls: TlsConfig,
-    /// Where Chainfire is.
+    /// The connection to Chainfire.
     pub chainfire_client: ClientConfig,
-    /// Aegis itself.
+    /// Settings specific to Aegis.
     pub aegis: AegisConfig,
 }
 
@@ -34,7 +34,7 @@ pub struct AegisConfig {
     /// published an issuer: that is, if it was upgraded and renamed in one restart.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub previous_public_url: Option<String>,
-    /// The origin of the web console, to which invitations and the account page lead.
+    /// The origin of the web console. Invitations and the account page link to it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub console_url: Option<String>,
     /// The cluster's domain: the trust domain of certificates.
@@ -43,7 +43,8 @@ pub struct AegisConfig {
     pub ca_key: PathBuf,
     /// The token for creating the first administrator, read at the first start.
     pub bootstrap_token_file: PathBuf,
-    /// `host:port` addresses of the services that store resources of projects, by role. Deleting a project asks each.
+    /// `host:port` addresses of the services that store resources of projects, by role. Aegis queries each of
+    /// them before it deletes a project.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub project_services: BTreeMap<String, Vec<String>>,
     /// 32 random bytes that encrypt secrets at rest.
@@ -54,7 +55,8 @@ pub struct AegisConfig {
     /// Retention of audit records in days; 0 keeps them forever.
     #[serde(default = "default_keep_days")]
     pub audit_keep_days: u32,
-    /// Size limit of the audit log in records, at least 1024; 0 sets none. Default: 2000000, or without `audit_pd` up to 200000.
+    /// Maximum number of records in the audit log, at least 1024; 0 means unlimited. Default: 2000000, or up
+    /// to 200000 without `audit_pd`.
     #[serde(default)]
     pub audit_max_records: Option<u64>,
     /// `host:port` of FlareDB's placement drivers: older audit records are archived there. If empty, they stay in Chainfire.

@@ -1,4 +1,5 @@
-//! The background tasks that keep the node's key material in step with the policy.
+//! Background tasks that advance key rotations and update the node's file of revoked grants when the policy
+//! changes.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;

@@ -1,15 +1,16 @@
-//! Aegis: users, organisations, projects, roles; sign-in and tokens; the cluster's certificate authority; the trail of
-//! who did what.
+//! The Aegis server: users, organisations, projects and roles; sign-in and tokens; the cluster's certificate
+//! authority; and the audit log.
 //!
-//! What it does not know: any other service's resources. It publishes records (`iam_client::records`) that every
-//! server decides over by itself; nobody asks Aegis at run time, so nothing stops when Aegis does but sign-ins and
-//! changes of rights.
+//! Aegis does not know the resources of other services. It publishes policy records (`iam_client::records`),
+//! from which every server makes its own authorization decisions. No server calls Aegis to authorize a
+//! request, so an outage of Aegis only stops sign-ins and changes to permissions.
 //!
-//! Entry points: [`run`] with a [`Config`]; [`app::Aegis`] is the application (no HTTP), [`api`] the HTTP around it,
-//! [`store::Store`] its storage. The application and its storage are in `iam-app`.
+//! Entry points: [`run`] starts the server from a [`Config`]. [`app::Aegis`] is the application logic,
+//! [`api`] is its HTTP layer and [`store::Store`] is its storage. The application logic and the storage are
+//! in `iam-app`.
 //!
-//! Invariants: handlers decide nothing; token requests and authorization checks do not run through this crate, which
-//! `release` leaves unoptimised.
+//! Invariants: handlers leave all decisions to the application logic. Token requests and authorization checks
+//! do not run through this crate, because the `release` profile compiles it with little optimisation.
 
 pub mod api;
 mod audit_tasks;

@@ -1,4 +1,5 @@
-//! Finishes what interrupted requests and older releases have left undone of projects' life cycle.
+//! Background task that synchronizes project names with the other services, migrates the quotas of older
+//! releases, and reopens projects whose deletion was interrupted.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

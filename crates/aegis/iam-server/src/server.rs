@@ -1,4 +1,5 @@
-//! The process: ports first, then the store, then requests.
+//! Startup of the Aegis process: binds the port, opens the store, spawns the background tasks and then serves
+//! requests.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
@@ -25,60 +26,46 @@ use iam_client::{Authorizer, AuthorizerConfig, StartError, certs};
 use crate::Config;
 use crate::api;
 
-/// Where the frame keeps idempotency records and locks.
+/// Chainfire prefix under which `hearth-api` stores idempotency records and locks.
 const REQUESTS: &str = "/aegis/v1/requests/";
-/// How often what has ended is taken away.
+/// How often expired records, such as sessions and device codes, are deleted.
 const SWEEP_PERIOD: Duration = Duration::from_secs(60);
-/// How often keys and providers are read again, and the witness is written.
+/// How often signing keys and identity providers are reloaded and the revocation snapshot is written.
 const TEND_PERIOD: Duration = Duration::from_secs(10);
-/// Pause after a failed look at the store at start.
+/// Delay before a failed store access at startup, or a failed readiness check, is retried.
 const RETRY: Duration = Duration::from_millis(500);
 /// How long a starting process waits for the store.
 const OPEN_DEADLINE: Duration = Duration::from_secs(120);
 
-/// Why Aegis did not start.
+/// An error that prevents Aegis from starting.
 #[derive(Debug, thiserror::Error)]
 pub enum RunError {
-    /// The port.
     #[error(transparent)]
     Bind(#[from] BindError),
-    /// The certificates.
     #[error(transparent)]
     Tls(#[from] TlsError),
-    /// The seal key.
     #[error(transparent)]
     Seal(#[from] KeyFileError),
-    /// The authority's certificate.
+    /// The CA certificate cannot be read.
     #[error("cannot read `{path}`")]
-    Read {
-        /// The file.
-        path: PathBuf,
-        /// What the system said.
-        source: std::io::Error,
-    },
-    /// An address of Chainfire.
+    Read { path: PathBuf, source: std::io::Error },
     #[error("invalid Chainfire endpoints")]
     Chainfire(#[from] chainfire_client::Error),
-    /// An address of FlareDB.
     #[error("invalid `aegis.audit_pd`")]
     FlareDb(#[from] flaredb_client::Error),
-    /// The authorizer.
     #[error(transparent)]
     Authorizer(#[from] StartError),
-    /// The first start, or reading what it left.
+    /// Initializing a new cluster, or loading the state of an existing one, failed.
     #[error(transparent)]
     Setup(#[from] SetupError),
-    /// It cannot be told whether the store was restored, or that cannot be mended.
+    /// Detecting or repairing a store that was restored from a backup failed.
     #[error("cannot check whether Chainfire was restored from a backup")]
     Witness(#[source] ApiError),
-    /// A value that makes no sense.
+    /// A configuration value is invalid.
     #[error("`{key}` is {value}; it must be {expected}")]
     Config {
-        /// The key.
         key: &'static str,
-        /// As given.
         value: String,
-        /// What would be right.
         expected: &'static str,
     },
 }
@@ -130,10 +117,8 @@ fn settings(config: &Config, identity: &Identity) -> Result<Settings, RunError> 
     })
 }
 
-/// Serves until `tasks` stop. Returns when the port is bound, the store is open and the service answers.
-///
-/// # Errors
-/// [`RunError`] names the file, the port or the part that is missing.
+/// Starts Aegis, which runs until `tasks` stop. Returns once the port is bound, the store is open and
+/// requests are being served.
 pub fn run(config: Config, tasks: Tasks) -> RoleFuture<RunError> {
     Box::pin(async move {
         let identity = Identity::load(&config.tls)?;
@@ -142,7 +127,8 @@ pub fn run(config: Config, tasks: Tasks) -> RoleFuture<RunError> {
         let secrets = Secrets {
             sealer: Arc::new(Sealer::load(&config.aegis.seal_key_file)?),
             ca_cert: read(&config.tls.ca)?,
-            // Needed at the very first start only: the setup says so if they are missing then.
+            // Only the cluster's first start needs these two files. Setup reports an error if they are
+            // missing then.
             ca_key: std::fs::read_to_string(&config.aegis.ca_key).ok(),
             bootstrap_token: std::fs::read_to_string(&config.aegis.bootstrap_token_file).ok(),
         };
@@ -187,12 +173,13 @@ pub fn run(config: Config, tasks: Tasks) -> RoleFuture<RunError> {
         crate::project_tasks::spawn(&aegis, &identity, &config.aegis.project_services, &tasks);
         sweep_forever(&aegis, &tasks);
         crate::audit_tasks::spawn(&aegis, &client, config.aegis.audit_max_records, &tasks);
-        // The applications' sessions belong to the original cluster.
+        // A restore drill sends no logout tokens, because the applications' sessions belong to the original
+        // cluster.
         if !identity.is_drill() {
             send_logout_tokens_forever(&aegis, &tasks);
         }
         tend_forever(&aegis, witness, config.aegis.ca_key.clone(), &tasks);
-        // Aegis renews its own certificate as every service does, at itself.
+        // Aegis renews its certificate like any other service, by calling its own endpoint.
         let url = itself(config.aegis.listen);
         certs::spawn_renewer(identity.clone(), &config.service.name, &url, &tasks);
         if let Some(operator) = operator(&config) {
@@ -209,7 +196,7 @@ pub fn run(config: Config, tasks: Tasks) -> RoleFuture<RunError> {
     })
 }
 
-/// This server's own address: the public one may be another replica's, which need not live.
+/// Returns this server's own URL. The public URL may lead to another replica, which may be down.
 fn itself(listen: SocketAddr) -> String {
     let ip = match listen.ip() {
         ip if ip.is_unspecified() => IpAddr::V4(Ipv4Addr::LOCALHOST),
@@ -277,7 +264,8 @@ fn watch_readiness(aegis: &Aegis, health: &Health, tasks: &Tasks) {
     });
 }
 
-/// The certificate of the first machine's root shell, which lies beside the authority's key and has no process of its own.
+/// Loads the identity of the first node's root shell. Its certificate is stored next to the CA key, and Aegis
+/// renews it because it belongs to no process.
 fn operator(config: &Config) -> Option<Identity> {
     let beside = |name| config.aegis.ca_key.with_file_name(name);
     let files = TlsConfig {
@@ -289,17 +277,20 @@ fn operator(config: &Config) -> Option<Identity> {
     Identity::load(&files).ok()
 }
 
+/// Reloads the signing keys and identity providers, repairs a restored store, updates the revocation snapshot
+/// and publishes the issuer.
 async fn tend(aegis: &Aegis, witness: &mut Witness, previous_issuer: Option<&str>) -> Result<(), ApiError> {
     aegis.tend_signing_key().await?;
     aegis.tend_providers().await?;
     aegis.tend_witness(witness).await?;
-    // Only now: repairing a restored store would delete the record again.
+    // This must come last: repairing a restored store would delete the issuer record again.
     aegis
         .publish_issuer(previous_issuer, hearth_service::clock::now_s())
         .await
 }
 
-/// Nobody is served from a store that was restored and is not mended yet.
+/// Runs the first refresh, with retries. It must succeed before requests are served, because a restored store
+/// may contain revoked credentials and permissions until it is repaired.
 async fn tend_first(
     aegis: &Aegis,
     witness: &mut Witness,
@@ -315,7 +306,7 @@ async fn tend_first(
                     && begun.elapsed() < OPEN_DEADLINE
                     && !tasks.is_stopping() =>
             {
-                // Longer each time, so that one of the replicas gets through.
+                // Back off, so that one of several competing replicas can finish.
                 tokio::time::sleep(pause).await;
                 pause *= 2;
             }
@@ -324,12 +315,14 @@ async fn tend_first(
     }
 }
 
-/// Every control-plane node signs with this file the certificates that have expired while everything was off. It is no more
-/// secret than the seal key beside it, which opens the same key in Chainfire.
+/// Writes the private key of the signing CA to `file`.
+///
+/// Every control-plane node uses this file to renew certificates that expired while the whole cluster was
+/// off. It exposes nothing new: the seal key next to it decrypts the same key in Chainfire.
 async fn tend_key_file(aegis: &Aegis, file: &Path) -> Result<(), ApiError> {
     let known = std::fs::read_to_string(file).unwrap_or_default();
     let (authority, _) = aegis.signing_authority().await?;
-    // Never a key that the machine does not trust for one that it does.
+    // Keep the current key until this node trusts the new CA.
     let trusted = std::fs::read_to_string(file.with_extension("crt")).unwrap_or_default();
     if known == authority.key_pem() || !trusted.contains(authority.cert_pem()) {
         return Ok(());
@@ -343,7 +336,8 @@ fn tend_forever(aegis: &Aegis, mut witness: Witness, ca_key: PathBuf, tasks: &Ta
     let stop = tasks.clone();
     tasks.spawn("aegis-tend", Kind::Background, async move {
         loop {
-            // Once more at the end: a restore begins with a stop.
+            // Refresh once more at shutdown. A restore starts by stopping the servers, and needs a current
+            // revocation snapshot.
             let is_last = tokio::time::timeout(TEND_PERIOD, stop.stopping()).await.is_ok();
             if is_last {
                 witness.end_pause();

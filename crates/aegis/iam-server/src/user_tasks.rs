@@ -5,7 +5,7 @@ use std::time::Duration;
 use hearth_service::tasks::{Kind, Tasks, chain};
 use iam_app::app::Aegis;
 
-/// How often directories are checked for being due.
+/// How often to check whether a directory is due for synchronization.
 const DIRECTORY_PERIOD: Duration = Duration::from_secs(30);
 
 pub(crate) fn spawn(aegis: &Aegis, tasks: &Tasks) {
@@ -29,7 +29,7 @@ pub(crate) fn spawn(aegis: &Aegis, tasks: &Tasks) {
                     tracing::warn!(error = %chain(&error), "cannot synchronize directories; retrying later");
                 }
             };
-            // A synchronization that is cut short is completed by the next.
+            // Cancelling is safe: the next synchronization completes an interrupted one.
             tokio::select! {
                 () = round => {}
                 () = stop.stopping() => return Ok(()),

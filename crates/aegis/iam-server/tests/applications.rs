@@ -1,4 +1,4 @@
-//! Applications' own permissions, and the AuthZEN 1.0 certification scenario, whose fixture is built from them.
+//! Permissions that applications define, and the AuthZEN 1.0 certification scenario, whose fixture uses them.
 
 use serde_json::{Value, json};
 

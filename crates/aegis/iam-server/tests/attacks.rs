@@ -1,5 +1,6 @@
-//! The groups of attacks that Aegis is built against, each with the tests that deny it, and the tests that have no better
-//! place. `cargo xtask attacks` shows that each group succeeds where its defence is taken out.
+//! Lists the classes of attack that Aegis defends against, each with the tests that cover it, and holds the
+//! attack tests that fit no other file. `cargo xtask attacks` removes one defence per class and checks that
+//! its test then fails.
 
 use std::path::Path;
 use std::sync::{Arc, Mutex};
@@ -14,9 +15,9 @@ use tower::ServiceExt as _;
 
 struct Group {
     name: &'static str,
-    /// `FILE FUNCTION`, below `crates/aegis`.
+    /// Each entry is `FILE FUNCTION`, with the file relative to `crates/aegis`.
     tests: &'static [&'static str],
-    /// What of it no test tries.
+    /// The part of the attack that no test covers, or an empty string.
     missing: &'static str,
 }
 
@@ -26,12 +27,12 @@ const fn group(name: &'static str, tests: &'static [&'static str], missing: &'st
 
 const GROUPS: [Group; 55] = [
     group(
-        "1 no algorithm, or the caller's own",
+        "1 tokens with no algorithm or an attacker-chosen one",
         &["iam-authn/tests/negative_tokens.rs algorithms_of_the_callers_choice_are_refused"],
         "",
     ),
     group(
-        "2 the public key as a secret; keys that a token brings along",
+        "2 the public key used as an HMAC secret; keys embedded in a token",
         &[
             "iam-authn/tests/negative_tokens.rs the_public_key_is_no_hmac_secret",
             "iam-authn/tests/negative_tokens.rs a_token_cannot_bring_or_point_to_its_key",
@@ -39,7 +40,7 @@ const GROUPS: [Group; 55] = [
         "",
     ),
     group(
-        "3 one kind of token for another",
+        "3 token type confusion",
         &[
             "iam-authn/tests/negative_tokens.rs other_types_of_token_are_refused",
             "iam-server/tests/openid.rs algorithms_and_kinds_of_tokens_cannot_be_confused",
@@ -47,7 +48,7 @@ const GROUPS: [Group; 55] = [
         "",
     ),
     group(
-        "4 other audiences and issuers, claims that stand twice or are of another type",
+        "4 wrong audiences and issuers; duplicate or mistyped claims",
         &[
             "iam-authn/tests/negative_tokens.rs wrong_claims_are_refused",
             "iam-authn/tests/negative_tokens.rs duplicate_members_are_refused",
@@ -55,7 +56,7 @@ const GROUPS: [Group; 55] = [
         "",
     ),
     group(
-        "5 redirect addresses that nearly fit",
+        "5 redirect URIs that almost match a registered one",
         &[
             "iam-authn/src/redirect.rs the_same_text_or_the_same_loopback_address_with_another_port",
             "iam-server/tests/openid.rs browsers_are_sent_nowhere_but_to_registered_addresses",
@@ -63,17 +64,17 @@ const GROUPS: [Group; 55] = [
         "",
     ),
     group(
-        "6 codes without their proof, of another program, used twice",
+        "6 authorization codes without a PKCE verifier, of another client, or replayed",
         &["iam-server/tests/openid.rs a_code_is_good_for_one_program_with_its_proof_once"],
         "",
     ),
     group(
-        "7 what is switched off comes back by a parameter",
+        "7 re-enabling unsupported OAuth features with a parameter",
         &["iam-server/tests/openid.rs what_is_not_offered_is_refused_to_the_program"],
         "",
     ),
     group(
-        "8 races for what works once",
+        "8 races on single-use credentials",
         &[
             "iam-server/tests/races.rs what_works_once_does_so_while_the_leader_dies",
             "iam-server/tests/flows.rs many_that_use_one_refresh_token_get_one_successor",
@@ -91,7 +92,7 @@ const GROUPS: [Group; 55] = [
         "",
     ),
     group(
-        "10 an exchange that makes a token live longer",
+        "10 extending a token's lifetime by token exchange",
         &[
             "iam-server/tests/exchange.rs an_exchanged_token_is_never_more_nor_longer",
             "iam-server/tests/gains.rs a_narrowed_token_is_less_for_ever",
@@ -99,7 +100,7 @@ const GROUPS: [Group; 55] = [
         "",
     ),
     group(
-        "11 a body that says what the server should know",
+        "11 request bodies that assert facts which the server must determine",
         &[
             "iam-server/tests/attacks.rs a_condition_is_met_by_no_body_and_passed_over_by_no_search",
             "iam-server/tests/endpoints.rs addresses_and_methods_that_are_not_there_are_our_errors",
@@ -107,7 +108,7 @@ const GROUPS: [Group; 55] = [
         "",
     ),
     group(
-        "12 a credential for another project, a wider or a longer one",
+        "12 creating a credential for another project, with more permissions or a longer lifetime",
         &[
             "iam-server/tests/keys.rs an_ordinary_token_makes_no_credential_that_outlives_it",
             "iam-server/tests/keys.rs a_service_accounts_keys_are_made_by_whom_its_secrets_are",
@@ -116,7 +117,7 @@ const GROUPS: [Group; 55] = [
         "",
     ),
     group(
-        "13 ids of other tenants",
+        "13 using the IDs of other tenants",
         &[
             "iam-server/tests/permissions.rs every_request_needs_exactly_its_permissions",
             "iam-server/tests/endpoints.rs invisible_and_missing_look_the_same",
@@ -124,7 +125,7 @@ const GROUPS: [Group; 55] = [
         "",
     ),
     group(
-        "14 rights that are edited into being",
+        "14 privilege escalation by editing the policy",
         &[
             "iam-server/tests/gains.rs every_way_to_more_is_refused_to_her_and_open_to_root",
             "iam-authz/src/tests/walk.rs a_limited_administrator_gains_nothing",
@@ -132,17 +133,17 @@ const GROUPS: [Group; 55] = [
         "",
     ),
     group(
-        "15 headers that say who it is; broken credentials that count as none",
+        "15 identity headers; invalid credentials treated as anonymous",
         &["iam-client/tests/authorizer.rs a_credential_that_is_wrong_is_never_anonymous"],
         "",
     ),
     group(
-        "16 authorization headers that are read too kindly",
+        "16 lenient parsing of authorization headers",
         &["iam-client/tests/authorizer.rs a_credential_that_is_wrong_is_never_anonymous"],
         "",
     ),
     group(
-        "17 known and unknown names told apart",
+        "17 username enumeration",
         &[
             "iam-server/tests/flows.rs guessing_is_slowed_and_tells_nothing",
             "iam-server/tests/attacks.rs an_unknown_name_takes_as_long_as_a_known_one",
@@ -158,7 +159,7 @@ const GROUPS: [Group; 55] = [
         "",
     ),
     group(
-        "19 passkeys of another page, person or time",
+        "19 passkey assertions for another origin, user or challenge",
         &[
             "iam-authn/tests/passkeys.rs another_page_host_request_or_an_absent_person_does_not_pass",
             "iam-server/tests/passkeys.rs what_a_thief_has_of_a_passkey_opens_nothing",
@@ -167,16 +168,16 @@ const GROUPS: [Group; 55] = [
         "",
     ),
     group(
-        "20 guessing, and locking the victim out by it",
+        "20 brute force, and locking the victim out with it",
         &[
             "iam-server/tests/factor.rs codes_are_not_guessed_however_many_try",
             "iam-server/tests/flows.rs guessing_is_slowed_and_tells_nothing",
             "iam-server/tests/flows.rs guessing_user_codes_is_slowed_down",
         ],
-        "wrong passwords are counted by each server for itself",
+        "each server counts wrong passwords separately",
     ),
     group(
-        "21 remembered decisions, searches that say something else than checks",
+        "21 stale cached decisions; searches that disagree with checks",
         &[
             "iam-server/tests/attacks.rs a_condition_is_met_by_no_body_and_passed_over_by_no_search",
             "iam-authz/src/tests/searches.rs searches_equal_brute_force",
@@ -184,7 +185,7 @@ const GROUPS: [Group; 55] = [
         "",
     ),
     group(
-        "22 requests and policies that are bombs",
+        "22 resource exhaustion by requests and policies",
         &[
             "iam-server/tests/attacks.rs huge_and_deep_requests_are_refused",
             "iam-authz/src/condition.rs what_could_break_a_policy_is_refused",
@@ -193,7 +194,7 @@ const GROUPS: [Group; 55] = [
         "",
     ),
     group(
-        "23 certificates: expired, of another authority or domain, made by their holder",
+        "23 certificates that are expired, self-issued, or of another CA or domain",
         &[
             "iam-server/tests/processes.rs trust_is_checked",
             "iam-client/tests/authorizer.rs certificates_are_known_by_trust_domain_and_kind",
@@ -201,7 +202,7 @@ const GROUPS: [Group; 55] = [
         "",
     ),
     group(
-        "24 addresses that the server is made to fetch",
+        "24 server-side request forgery",
         &[
             "iam-server/tests/federation.rs an_issuer_leads_the_server_nowhere_else",
             "iam-server/tests/openid.rs what_is_not_offered_is_refused_to_the_program",
@@ -209,7 +210,7 @@ const GROUPS: [Group; 55] = [
         "",
     ),
     group(
-        "25 forms of other sites, prepared sessions, sign-outs that lead elsewhere",
+        "25 CSRF, session fixation and open redirects at sign-out",
         &[
             "iam-server/tests/endpoints.rs every_form_of_a_page_refuses_other_sites",
             "iam-server/tests/openid.rs nobody_signs_somebody_in_or_agrees_for_them",
@@ -218,7 +219,7 @@ const GROUPS: [Group; 55] = [
         "",
     ),
     group(
-        "26 the first administrator made twice; old backups",
+        "26 bootstrapping twice; restoring old backups",
         &[
             "iam-server/tests/flows.rs the_bootstrap_happens_once_whoever_races",
             "iam-server/tests/races.rs what_works_once_does_so_while_the_leader_dies",
@@ -227,7 +228,7 @@ const GROUPS: [Group; 55] = [
         "",
     ),
     group(
-        "27 secrets in the store, the log and answers",
+        "27 secrets in the store, the log and responses",
         &[
             "iam-server/tests/rights.rs no_secret_is_in_the_store",
             "iam-server/tests/attacks.rs no_secret_is_in_the_log",
@@ -235,7 +236,7 @@ const GROUPS: [Group; 55] = [
         "",
     ),
     group(
-        "28 a service that lends its own rights",
+        "28 a service as a confused deputy",
         &[
             "iam-server/tests/attacks.rs a_service_that_forwards_a_request_acts_as_its_user",
             "iam-server/tests/permissions.rs every_request_needs_exactly_its_permissions",
@@ -243,7 +244,7 @@ const GROUPS: [Group; 55] = [
         "",
     ),
     group(
-        "29 PKCE that is stripped on the way",
+        "29 PKCE downgrade",
         &["iam-server/tests/oauth_clients.rs pkce_is_optional_with_a_secret_and_cannot_be_stripped"],
         "",
     ),
@@ -289,7 +290,7 @@ const GROUPS: [Group; 55] = [
         "",
     ),
     group(
-        "35 a provider's userinfo, email addresses and groups that give too much",
+        "35 a provider's userinfo, email addresses and groups that grant too much",
         &["iam-server/tests/federation.rs a_providers_claims_give_no_more_than_was_configured"],
         "",
     ),
@@ -299,12 +300,12 @@ const GROUPS: [Group; 55] = [
         "",
     ),
     group(
-        "37 names that look like another's",
+        "37 look-alike usernames",
         &["iam-server/tests/people/users.rs look_alikes_and_forged_text_are_refused"],
         "",
     ),
     group(
-        "38 taking over a stronger user by a link, an address or a key",
+        "38 taking over a more privileged user with a link, an email address or a key",
         &["iam-server/tests/people/users.rs a_help_desk_cannot_take_over_an_administrator"],
         "",
     ),
@@ -329,7 +330,7 @@ const GROUPS: [Group; 55] = [
         "",
     ),
     group(
-        "43 expired and void links",
+        "43 expired and invalidated links",
         &["iam-server/tests/people/links.rs forged_expired_and_void_links_all_look_the_same"],
         "",
     ),
@@ -344,7 +345,7 @@ const GROUPS: [Group; 55] = [
         "",
     ),
     group(
-        "46 changing the email address in somebody's open browser",
+        "46 changing the email address in an unattended browser session",
         &["iam-server/tests/people/links.rs invitations_and_new_addresses_go_by_email"],
         "",
     ),
@@ -417,7 +418,7 @@ fn each_group_has_its_tests_or_says_what_is_missing() {
     }
 }
 
-/// Without the hash that is made for nobody, unknown names would be answered a hundred times faster.
+/// Without the dummy password hash, unknown usernames would be rejected a hundred times faster.
 #[tokio::test]
 async fn an_unknown_name_takes_as_long_as_a_known_one() {
     let (server, _) = bootstrapped().await;
@@ -428,9 +429,9 @@ async fn an_unknown_name_takes_as_long_as_a_known_one() {
         begun.elapsed()
     };
     let mut times = [Vec::new(), Vec::new()];
-    // A name may fail six times before it has to wait.
+    // A username is throttled after six failures.
     for _ in 0..5 {
-        // By turns: the other tests slow both down.
+        // Alternate, so that load from other tests affects both measurements equally.
         times[0].push(time("root").await);
         times[1].push(time("nobody-here").await);
     }
@@ -510,7 +511,7 @@ async fn a_condition_is_met_by_no_body_and_passed_over_by_no_search() {
     );
 }
 
-/// What is logged, in memory.
+/// An in-memory log writer.
 #[derive(Clone, Default)]
 struct Log(Arc<Mutex<Vec<u8>>>);
 
@@ -533,7 +534,7 @@ async fn no_secret_is_in_the_log() {
         .with_max_level(tracing::Level::TRACE)
         .with_writer(move || writer.clone())
         .finish();
-    // For all threads, also those of the other tests: what they log is looked at too.
+    // The subscriber is global, so the output of concurrently running tests is checked too.
     tracing::subscriber::set_global_default(subscriber).unwrap();
     let server = server().await;
     let root = server.first_administrator().await;
@@ -556,7 +557,7 @@ async fn no_secret_is_in_the_log() {
         .await;
     let text = String::from_utf8(log.0.lock().unwrap().clone()).unwrap();
     for word in ["a sign-in failed", "a session was revoked", "the policy changed"] {
-        assert!(text.contains(word), "nothing was logged about it: {text}");
+        assert!(text.contains(word), "an expected log message is missing: {text}");
     }
     let last = |text: String| text.rsplit('.').next().unwrap().to_owned();
     for secret in [
@@ -575,7 +576,7 @@ async fn no_secret_is_in_the_log() {
     }
 }
 
-/// With a user's token and its own certificate on one request, a service is the user.
+/// A request with both a user's token and a service's certificate is authorized as the user.
 #[tokio::test]
 async fn a_service_that_forwards_a_request_acts_as_its_user() {
     let (server, root) = bootstrapped().await;
@@ -585,7 +586,7 @@ async fn a_service_that_forwards_a_request_acts_as_its_user() {
             .header("authorization", format!("Bearer {token}"))
             .body(Body::empty())
             .unwrap();
-        // The strongest certificate there is.
+        // This is the most privileged certificate identity.
         request.extensions_mut().insert(PeerIdentity {
             trust_domain: DOMAIN.to_owned(),
             path: "operator/root".to_owned(),
@@ -600,6 +601,6 @@ async fn a_service_that_forwards_a_request_acts_as_its_user() {
     assert_eq!(
         ask("/v1/users", "nonsense").await.0,
         401,
-        "it does not fall back to its own"
+        "an invalid token must not fall back to the certificate"
     );
 }

@@ -1,5 +1,5 @@
-//! The audit trail: one record for each act, whoever writes at the same time; whatever is done to it in the store is found,
-//! by our own check and by one in another language.
+//! The audit log: each action gets one record, even with concurrent writers, and tampering in the store is
+//! detected by both the Rust verifier and the independent Python one.
 
 use std::path::Path;
 use std::process::Command;
@@ -13,10 +13,10 @@ use iam_server::store::{Commit, Store};
 use serde_json::{Value, json};
 
 const RECORDS: &str = "/aegis/v1/trail/records/";
-/// Debian's own interpreter: it has Debian's modules.
+/// Debian's interpreter, which can import the modules installed with apt.
 const PYTHON: &str = "/usr/bin/python3";
 
-/// The trail as `hearth audit export` writes it, its key, and its checkpoint.
+/// Returns the audit log in the format of `hearth audit export`, its public key and its checkpoint.
 async fn export(server: &Server, root: &str) -> (String, String, String) {
     let state = server.get("/v1/audit/checkpoint", root).await;
     let start: Tree = serde_json::from_value(state.json()["start"].clone()).unwrap();
@@ -39,7 +39,8 @@ async fn export(server: &Server, root: &str) -> (String, String, String) {
     (text + "\n" + &checkpoint, state.str("/key"), checkpoint)
 }
 
-/// What both checks say: that it is whole, or what is wrong with it.
+/// Runs the Rust and Python verifiers and asserts that they agree. Returns their error messages if the log is
+/// invalid.
 fn check(trail: &str, key: &str, since: Option<&str>) -> Result<(), String> {
     let public: LogKey = key.parse().unwrap();
     let earlier = since.iter().map(|note| public.open(note).unwrap()).collect();
@@ -61,11 +62,12 @@ fn check(trail: &str, key: &str, since: Option<&str>) -> Result<(), String> {
     assert_eq!(
         ours.is_ok(),
         theirs.status.success(),
-        "{ours:?}, and they: {said}"
+        "{ours:?}; Python verifier: {said}"
     );
     ours.map(|_| ()).map_err(|error| format!("{error}; {said}"))
 }
 
+/// Performs one audited action.
 async fn act(server: &Server, root: &str, n: usize) {
     let body =
         json!({"actions": ["vmc.vm.get", if n.is_multiple_of(2) { "vmc.vm.start" } else { "vmc.vm.stop" }]});
@@ -140,7 +142,8 @@ async fn whatever_is_done_to_the_store_is_found_in_two_languages() {
     }
     let (restored, ..) = export(&server, &root).await;
     assert_eq!(check(&restored, &key, Some(&late)), Ok(()));
-    // A record behind the last that was signed: it is neither signed nor lost, and nothing is changed before it is gone.
+    // A record planted after the last signed one is neither signed nor overwritten: changes fail until it is
+    // removed.
     let size: usize = late.lines().nth(1).unwrap().parse().unwrap();
     let planted = format!("{RECORDS}{size:016x}");
     store
@@ -157,7 +160,7 @@ async fn whatever_is_done_to_the_store_is_found_in_two_languages() {
     );
     store.commit(Commit::default().delete(&planted)).await.unwrap();
     act(&server, &root, 0).await;
-    // A whole trail of an earlier day, with its true signature: only who has seen a later one finds out.
+    // An older, correctly signed copy of the log is detected only by a verifier that has a later checkpoint.
     let lines: Vec<_> = trail.lines().collect();
     let size: usize = early.lines().nth(1).unwrap().parse().unwrap();
     let back = lines[..=size].join("\n") + "\n\n" + &early;
@@ -166,7 +169,8 @@ async fn whatever_is_done_to_the_store_is_found_in_two_languages() {
     assert!(found.contains("it was rolled back"), "{found}");
 }
 
-/// Who can write to the store but has no key writes history anew, with all hashes right, and waits for the next signature.
+/// An attacker with write access to the store, but no signing key, rewrites the log with consistent hashes
+/// and waits for the next signature.
 #[tokio::test]
 async fn history_that_was_written_anew_is_never_signed() {
     use iam_client::trail::Hash;
@@ -226,7 +230,7 @@ async fn a_record_says_who_from_where_what_and_on_what_grounds() {
         seen["changes"],
         json!([{"what": zoe, "before": {"disabled": false, "epoch": 1}, "after": {"disabled": true, "epoch": 2}}])
     );
-    // Each of the ways to look for it.
+    // Each filter finds a matching record.
     for query in [
         "&actor=root&action=iam.user.*",
         "&action=iam.user.create",
@@ -250,7 +254,8 @@ async fn a_record_says_who_from_where_what_and_on_what_grounds() {
     let sign_in = newest("&actor=zoe&action=session.open").await;
     assert_eq!(sign_in["detail"], "by password");
     assert!(sign_in["address"].is_string());
-    // Of what is refused, Aegis itself records only a sign-in; the frame records the rest.
+    // Of the rejected requests, Aegis itself records only sign-ins. The `hearth-api` middleware records the
+    // rest.
     let wrong = json!({"username": "root", "password": "wrong wrong wrong"});
     assert_eq!(server.post("/v1/sessions", None, &wrong).await.status, 401);
     assert_eq!(newest("").await["action"], "user.sign-in-failed");
@@ -260,7 +265,8 @@ async fn a_record_says_who_from_where_what_and_on_what_grounds() {
     assert_eq!(newest("").await["id"], before);
 }
 
-/// Two servers and many callers at the same moment: every act that succeeded has its record, in one trail without a gap.
+/// With two servers and many concurrent callers, every successful action has a record and the log has no
+/// gaps.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn servers_that_write_at_the_same_time_make_one_trail() {
     let (server, root) = with_role().await;
@@ -289,7 +295,10 @@ async fn servers_that_write_at_the_same_time_make_one_trail() {
         });
     }
     let made = set.join_all().await.into_iter().filter(|made| *made).count();
-    println!("{made} of 60 acts at the same time in {:?}", begun.elapsed());
+    println!(
+        "{made} of 60 concurrent actions succeeded in {:?}",
+        begun.elapsed()
+    );
     assert!(made > 0);
     let after = server.store.list_numbers().await;
     assert_eq!(after - before, made);
@@ -297,7 +306,8 @@ async fn servers_that_write_at_the_same_time_make_one_trail() {
     assert_eq!(check(&trail, &key, None), Ok(()));
 }
 
-/// Who writes to the store takes the oldest records away, and leaves the right hashes of them.
+/// An attacker with write access to the store deletes the oldest records and stores their correct hashes as
+/// the log's start.
 #[tokio::test]
 async fn a_beginning_that_was_cut_off_is_found() {
     let (server, root) = with_role().await;
@@ -335,14 +345,14 @@ async fn old_records_are_forgotten_and_the_rest_is_checked_as_before() {
     for n in 0..256 {
         act(&server, &root, n).await;
     }
-    println!("an act with its record takes {:?}", begun.elapsed() / 256);
+    println!("an audited action takes {:?}", begun.elapsed() / 256);
     let (_, key, early) = export(&server, &root).await;
     assert_eq!(
         server.aegis.tend_trail().await.unwrap(),
         0,
         "nothing is old enough"
     );
-    // What was changed is not forgotten, however old it says it is.
+    // A tampered record does not expire, however old its timestamp is.
     let records = memory(&server);
     let third = records.list(RECORDS).await.unwrap().swap_remove(3);
     let mut changed: Value = third.read().unwrap();
@@ -360,7 +370,7 @@ async fn old_records_are_forgotten_and_the_rest_is_checked_as_before() {
     assert_eq!(check(&trail, &key, Some(&early)), Ok(()));
     let told = server.get("/v1/audit?action=audit.forget", &root).await;
     assert_eq!(told.str("/items/0/detail"), "records 0 to 255");
-    // One that a server of before left is taken in, once.
+    // A record that an older release left outside the log is imported exactly once.
     let loose = json!({"v": 1, "time_ms": 5, "actor": "user/x", "actor_name": "old", "action": "iam.user.create",
         "target": "user/y", "request_id": "", "detail": "before"});
     let store = memory(&server);
@@ -378,12 +388,15 @@ async fn old_records_are_forgotten_and_the_rest_is_checked_as_before() {
         ),
         ("before", Some(5))
     );
-    assert!(adopted.json()["items"][0]["adopted_ms"].is_u64(), "no proof");
+    assert!(
+        adopted.json()["items"][0]["adopted_ms"].is_u64(),
+        "the record is not marked as imported"
+    );
     let (trail, ..) = export(&server, &root).await;
     assert_eq!(check(&trail, &key, Some(&early)), Ok(()));
 }
 
-/// Puts records into a service's outbox, and says whether Aegis has taken all of them.
+/// Puts `count` records into a service's outbox and returns whether Aegis collected all of them.
 async fn report(server: &Server, user: &str, count: usize) -> bool {
     let age_ms = if user == "ada" { 30 * 24 * 3600 * 1000 } else { 0 };
     let event = json!({"time_ms": iam_server::app::now_ms() - age_ms, "actor": format!("user/{user}"), "actor_name": user, "action": "vmc.vm.stop"});

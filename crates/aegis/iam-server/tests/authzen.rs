@@ -48,7 +48,7 @@ async fn one_decision_and_its_reason() {
             false,
         ),
         (tuple("user", "ada"), "vmc.vm.start", tuple("root", "root"), false),
-        // What is not known is denied and no error.
+        // Unknown subjects, actions and resources are denied instead of causing an error.
         (
             tuple("user", "nobody"),
             "vmc.vm.start",
@@ -112,7 +112,7 @@ async fn one_decision_and_its_reason() {
     );
 }
 
-/// A caller that may not see the project gets the answer of one that is not there, whatever it asks.
+/// A caller that may not see a project gets the same response as for a missing project, on every endpoint.
 #[tokio::test]
 async fn an_invisible_resource_answers_as_a_missing_one() {
     let (server, _) = cast().await;

@@ -1,6 +1,4 @@
-//! Passkeys in a real browser: Debian's Chromium with the virtual authenticator of Web Authentication Level 3, section 11.
-//!
-//! The browser is 300 MB large, so `./test` does not install it.
+//! `./test` does not install the browser, because it takes 300 MB.
 
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
@@ -13,10 +11,10 @@ use hearth_service::tasks::Tasks;
 use serde_json::{Value, json};
 use test_env::wait;
 
-/// Every page has come by then.
+/// How long to wait for the driver to start or a page to load.
 const PATIENCE: Duration = Duration::from_secs(60);
 
-/// A browser, remote-controlled (W3C WebDriver).
+/// A browser that is controlled through W3C WebDriver.
 pub(crate) struct Driver {
     process: Child,
     http: reqwest::Client,
@@ -55,10 +53,10 @@ impl Driver {
             "--disable-features=WebUIOmniboxPopup,WebUIOmniboxAimPopup".to_owned(),
             "--disable-background-networking".to_owned(),
             "--disable-component-update".to_owned(),
-            // Chromium has no sandbox for root, who runs the tests.
+            // Chromium's sandbox does not work for root, which runs the tests.
             "--no-sandbox".to_owned(),
             format!("--user-data-dir={}", dir.join("profile").display()),
-            // Passkeys need a certificate without errors, and the browser does not know the cluster's authority.
+            // Passkeys need a certificate without errors, and the browser does not trust the cluster's CA.
             format!("--ignore-certificate-errors-spki-list={certificate}"),
         ];
         let wanted = json!({"capabilities": {"alwaysMatch": {"goog:chromeOptions": {"args": arguments}}}});
@@ -109,12 +107,12 @@ impl Driver {
             .await;
     }
 
-    /// Ends the browser, which would outlive its driver.
+    /// Quits the browser, which would otherwise outlive its driver.
     pub(crate) async fn quit(self) {
         self.http.delete(&self.session).send().await.unwrap();
     }
 
-    /// Waits for a page with this text.
+    /// Waits until the page contains `text`.
     pub(crate) async fn sees(&self, text: &str) {
         wait::until_async(&format!("the page shows `{text}`"), PATIENCE, async || {
             let script = json!({"script": "return document.body?.innerText ?? ''", "args": []});
@@ -127,7 +125,7 @@ impl Driver {
     }
 }
 
-/// What the browser compares a certificate's key with.
+/// Returns the base64 SHA-256 hash of the key's SPKI, as `--ignore-certificate-errors-spki-list` expects it.
 pub(crate) fn fingerprint(key_pem: &str) -> String {
     let public = rcgen::KeyPair::from_pem(key_pem).unwrap().public_key_pem();
     let lines = public.lines().filter(|line| !line.starts_with("-----"));
@@ -169,7 +167,7 @@ async fn a_passkey_is_made_and_used() {
     browser.click("[data-passkey] button").await;
     browser.sees("telephone").await;
 
-    // Another day: no name and no password.
+    // Without the session cookie, the passkey signs in with no username or password.
     let forget = browser.http.delete(format!("{}/cookie", browser.session));
     forget.send().await.unwrap();
     browser.open(&format!("{url}/account")).await;
@@ -179,7 +177,7 @@ async fn a_passkey_is_made_and_used() {
     let trail = server.get("/v1/audit?limit=1", &root).await;
     assert!(trail.text.contains("by passkey"), "{}", trail.text);
 
-    // The device asks for a finger, and it is another one's.
+    // The sign-in fails if the authenticator cannot verify the user.
     let device = device.as_str().unwrap();
     browser
         .post(

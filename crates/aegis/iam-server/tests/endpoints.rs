@@ -1,4 +1,4 @@
-//! What all endpoints share: the protection of forms, hidden scopes, errors and paging.
+//! Behaviour that all endpoints share: CSRF protection, hidden scopes, errors and pagination.
 
 use std::time::Duration;
 
@@ -14,13 +14,13 @@ async fn every_form_of_a_page_refuses_other_sites() {
     forms.retain(|_, methods| methods["post"]["tags"] == json!(["pages"]));
     assert!(forms.len() >= 6, "{}", forms.len());
     for path in forms.keys() {
-        // The request names no origin.
+        // The request has no `Origin` header.
         let response = server.form(path, "token=x").await;
         assert_eq!(response.status, 403, "{path}: {}", response.text);
     }
 }
 
-/// What a stranger sees of a place is what it sees of a place that does not exist.
+/// A user without access to a project gets the same responses as for a project that does not exist.
 #[tokio::test]
 async fn invisible_and_missing_look_the_same() {
     let (server, root) = bootstrapped().await;

@@ -1,4 +1,4 @@
-//! Token exchange, and service accounts that sign in with a key of their own.
+//! Token exchange, and service accounts that authenticate with a private key.
 
 use std::process::{Command, Stdio};
 
@@ -28,7 +28,8 @@ async fn an_exchanged_token_is_never_more_nor_longer() {
     assert!(left_s <= 100, "a token with 100 s left became one of {left_s} s");
     let body = json!({"name": "ci", "limit": {"role": "operator", "on": "project/default"}});
     let key = server.post("/v1/keys", Some(&root), &body).await.str("/secret");
-    // As much as the key may, but short-lived: the program never sees the key.
+    // Exchanging an API key gives a short-lived token with the key's permissions, so an application need not
+    // see the key.
     let same = exchange(&server, &key, "").await;
     assert_eq!(same.status, 200, "{}", same.text);
     assert_eq!(same.headers["cache-control"], "no-store");
@@ -42,7 +43,7 @@ async fn an_exchanged_token_is_never_more_nor_longer() {
     assert_eq!(
         server.get("/v1/users", &token).await.status,
         403,
-        "as narrow as the key"
+        "the token must have the key's limit"
     );
     let less = exchange(&server, &token, "&scope=viewer%40project%2Fdefault").await;
     assert_eq!(less.str("/scope"), "viewer@project/default");
@@ -69,7 +70,7 @@ async fn an_exchanged_token_is_never_more_nor_longer() {
             "{more}"
         );
     }
-    // A key that is not narrowed gives a token that makes no new keys either.
+    // Even the token for an unrestricted key cannot create new keys.
     let key = server
         .post("/v1/keys", Some(&root), &json!({"name": "all"}))
         .await;
@@ -90,7 +91,7 @@ async fn an_exchanged_token_is_never_more_nor_longer() {
     assert_eq!(untyped.str("/error"), "invalid_request");
 }
 
-/// An assertion that Debian's authlib signs. `None` where it is not installed.
+/// Signs a client assertion with Debian's authlib. Returns `None` if authlib is not installed.
 fn sign(key: &str, client: &str, audience: &str) -> Option<String> {
     let script = "import sys; from authlib.oauth2.rfc7523 import private_key_jwt_sign as sign; \
                   print(sign(sys.argv[1], sys.argv[2], sys.argv[3], alg='ES256').decode())";
@@ -140,11 +141,7 @@ async fn an_assertion_counts_once_and_only_while_its_key_does() {
             .status
             .as_u16()
     };
-    assert_eq!(
-        set(json!([private])).await,
-        400,
-        "a private key does not belong here"
-    );
+    assert_eq!(set(json!([private])).await, 400, "a private key must be rejected");
     assert_eq!(set(json!([public])).await, 204);
     let endpoint = format!("{}/oauth2/token", common::URL);
     let Some(assertion) = sign(&private, &id, &endpoint) else {

@@ -1,4 +1,5 @@
-//! Each stored credential ends with its time. A test moves one stored deadline back, so that nothing else can refuse.
+//! Every stored credential expires. Each test moves a single stored deadline into the past, so that nothing
+//! else can cause the rejection.
 
 use iam_client::{CREDENTIALS_AUDIENCE, DEFAULT_AUDIENCE};
 use serde_json::{Value, json};
@@ -12,7 +13,7 @@ const HOUR_MS: u64 = 60 * MINUTE_MS;
 const DAY_MS: u64 = 24 * HOUR_MS;
 const DEVICE_GRANT: &str = "urn:ietf:params:oauth:grant-type:device_code";
 
-/// A deadline in the records below a prefix, and the longest time that it may allow.
+/// A deadline field of the records under a prefix, and the maximum lifetime that it may allow.
 #[derive(Clone, Copy, Debug)]
 struct Deadline {
     prefix: &'static str,
@@ -29,7 +30,7 @@ impl Deadline {
         }
     }
 
-    /// Lets the lifetime pass for all records that exist.
+    /// Moves the deadline of all existing records back by the whole lifetime.
     async fn pass(self, server: &Server) {
         edit_records(server, self.prefix, |record| {
             record[self.field] = json!(record[self.field].as_u64().unwrap() - self.lifetime_ms);

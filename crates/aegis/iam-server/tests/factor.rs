@@ -1,4 +1,4 @@
-//! The second factor: what it proves, and that it cannot be left out, used twice or guessed.
+//! TOTP as a second factor: it satisfies MFA conditions, and cannot be skipped, replayed or brute-forced.
 
 mod refusals;
 
@@ -12,18 +12,19 @@ use iam_authn::totp;
 use iam_server::store::Commit;
 use serde_json::{Value, json};
 
-/// What the server keeps of the one factor there is.
+/// Returns the key and value of the only stored factor record.
 async fn record(server: &Server) -> (String, Value) {
     let mut all = common::memory(server)
         .list("/aegis/v1/secret/factors/")
         .await
         .unwrap();
-    let one = all.pop().expect("nobody has a second factor");
+    let one = all.pop().expect("no second factor is stored");
     (one.key.clone(), one.read().unwrap())
 }
 
-/// The code that the app shows now. It is made good again, as if the last one had been used long ago: the tests would
-/// otherwise wait half a minute for each. The next time step at most begins meanwhile, which the server allows.
+/// Returns the current TOTP code. It also resets the replay protection, because the tests would otherwise
+/// wait 30 seconds for each code. At most one time step passes before the code is used, which the server
+/// tolerates.
 async fn code(server: &Server) -> String {
     let (key, mut factor) = record(server).await;
     factor["used_step"] = json!(0);
@@ -77,7 +78,7 @@ async fn second(server: &Server, browser: &mut Browser, code: &str) -> Answer {
         .await
 }
 
-/// Shows the password in a fresh browser.
+/// Signs in with the password in a new browser, and stops at the second-factor prompt.
 async fn half(server: &Server, name: &str) -> Browser {
     let mut browser = Browser::default();
     let page = browser.get(server, "/account").await;
@@ -106,7 +107,7 @@ async fn the_password_alone_opens_nothing_any_more() {
         let question = json!({"action": "vmc.vm.list", "on": "project/default"});
         server.post("/v1/check", Some(token), &question).await.json()["allowed"] == true
     };
-    assert!(!may(&before).await, "no factor was shown");
+    assert!(!may(&before).await, "the token has no second factor");
     let (_, recovery) = turn_on(&server, "ada").await;
 
     let mut browser = half(&server, "ada").await;
@@ -114,7 +115,7 @@ async fn the_password_alone_opens_nothing_any_more() {
         let mut same = browser.clone();
         assert!(
             field(&same.get(&server, page).await.text, "then").is_some(),
-            "half is not signed in"
+            "the first factor alone must not sign in"
         );
     }
     assert_eq!(
@@ -133,7 +134,7 @@ async fn the_password_alone_opens_nothing_any_more() {
             .text
             .contains("<strong>ada</strong>")
     );
-    // The same code again, in another browser or on the command line.
+    // The same code is rejected in another browser and on the command line.
     let mut other = half(&server, "ada").await;
     assert_eq!(
         second(&server, &mut other, &now).await.status,
@@ -146,13 +147,13 @@ async fn the_password_alone_opens_nothing_any_more() {
     let without = by_password(&server, None).await;
     assert_eq!(without.status, StatusCode::UNAUTHORIZED);
     assert!(without.text.contains("--code"), "{}", without.text);
-    // A recovery code, once, however it is typed.
+    // A recovery code works once, regardless of case and separators.
     let typed = recovery[0].to_lowercase().replace('-', " ");
     let tokens = by_password(&server, Some(&typed)).await;
     assert_eq!(tokens.status, StatusCode::OK, "{}", tokens.text);
     assert!(
         may(&tokens.str("/access_token")).await,
-        "the grant that needs a factor counts"
+        "the binding that requires MFA must apply"
     );
     let refresh = format!(
         "grant_type=refresh_token&refresh_token={}",
@@ -161,7 +162,7 @@ async fn the_password_alone_opens_nothing_any_more() {
     let next = server.form("/oauth2/token", &refresh).await;
     assert!(
         may(&next.str("/access_token")).await,
-        "it is remembered with the session"
+        "a refreshed token must keep the MFA status"
     );
     assert_eq!(
         by_password(&server, Some(&recovery[0])).await.status,
@@ -186,7 +187,8 @@ async fn codes_are_not_guessed_however_many_try() {
         }
     }
     assert_eq!((tried, refused), (5, 7));
-    // The count lies in the store: another way in, and another server, wait too. Also the right code does.
+    // The failure count is in the store, so it also throttles other endpoints and servers, even for a correct
+    // code.
     let waits = by_password(&server, Some(&recovery[1])).await;
     assert_eq!(waits.status, StatusCode::TOO_MANY_REQUESTS, "{}", waits.text);
     let (key, mut factor) = record(&server).await;
@@ -211,7 +213,7 @@ async fn a_factor_is_turned_off_by_its_person_or_an_administrator() {
         act(&server, &mut browser, "begin", "").await.status,
         StatusCode::PRECONDITION_FAILED
     );
-    // It signed in before there was one.
+    // This session started before the factor existed, so it may not add a passkey.
     assert_eq!(
         act(&server, &mut browser, "begin-passkey", "").await.status,
         StatusCode::PRECONDITION_FAILED

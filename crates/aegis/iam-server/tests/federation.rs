@@ -1,4 +1,5 @@
-//! Other issuers, over real TLS: a second Aegis where people sign in, and one that signs whatever a test wants.
+//! Federation with external issuers over real TLS: a second Aegis at which users sign in, and a fake provider
+//! that signs any claims.
 
 mod refusals;
 
@@ -50,7 +51,7 @@ async fn with_accounts() -> (Server, String) {
     (server, root)
 }
 
-/// Who is signed in.
+/// Returns the username of the browser's session, or `None` if it is not signed in.
 async fn name(server: &Server, browser: &Browser) -> Option<String> {
     let user = server
         .aegis
@@ -66,11 +67,11 @@ async fn name(server: &Server, browser: &Browser) -> Option<String> {
         .map(str::to_owned)
 }
 
-/// An issuer in the hands of the test.
+/// An OpenID Connect provider that the test controls.
 struct Puppet {
     url: String,
     ca: String,
-    /// Its key, the ID token that it gives for any code, and its userinfo.
+    /// The signing key, the ID token that is returned for any code, and the userinfo response.
     state: Arc<Mutex<(KeyPair, String, Value)>>,
     _dir: tempfile::TempDir,
 }
@@ -86,7 +87,9 @@ impl Puppet {
         let url = format!("https://{address}");
         let shared = Arc::clone(&state);
         let answer = move |uri: axum::http::Uri| async move {
-            let ((key, id_token, userinfo), url) = (&*shared.lock().unwrap(), format!("https://{address}"));
+            let guard = shared.lock().unwrap();
+            let (key, id_token, userinfo) = &*guard;
+            let url = format!("https://{address}");
             let issuer = match uri.path() {
                 "/moved/.well-known/openid-configuration" => return Redirect::to("/inside").into_response(),
                 "/userinfo" => return axum::Json(userinfo.clone()).into_response(),
@@ -94,7 +97,7 @@ impl Puppet {
                 _ => url.clone(),
             };
             let jwk = PublicKey::from_point("k", key.der_bytes()).unwrap().to_jwk();
-            // All of its documents in one.
+            // One JSON object serves as the discovery document, the key set and the token response.
             axum::Json(json!({"issuer": issuer, "jwks_uri": url, "authorization_endpoint": url, "token_endpoint": url,
                 "keys": [jwk, {"kty": "oct", "k": "c2VjcmV0"}], "id_token": id_token,
                 "userinfo_endpoint": format!("{url}/userinfo"), "access_token": userinfo.is_object().then_some("t")})).into_response()
@@ -117,6 +120,7 @@ impl Puppet {
         }
     }
 
+    /// Starts a provider and registers it with `server` under `name`.
     async fn known_as(name: &str, server: &Server, root: &str) -> Self {
         let puppet = Self::start().await;
         let new = json!({"issuer": puppet.url, "ca": puppet.ca, "client": {"id": "hearth", "secret": "s", "creates_users": true}});
@@ -138,7 +142,8 @@ impl Puppet {
         jsonwebtoken::encode(&Header::new(Algorithm::ES256), &self.claims(changes), &key).unwrap()
     }
 
-    /// Sends a browser there; gives the address that it comes back to.
+    /// Starts a federated sign-in in `browser`, prepares an ID token with `claims` and returns the callback
+    /// URL.
     async fn visit(&self, provider: &str, server: &Server, browser: &mut Browser, claims: Value) -> String {
         let to = onward(&browser.get(server, &format!("/federation/{provider}")).await).unwrap();
         let token = self.token(&[json!({"aud": "hearth", "nonce": parameter(&to, "nonce")}), claims]);
@@ -156,6 +161,7 @@ impl Puppet {
         (browser, answer)
     }
 
+    /// Signs in with `claims` and returns the resulting username, or `None` if the sign-in is rejected.
     async fn signs_in(&self, provider: &str, server: &Server, claims: Value) -> Option<String> {
         let (browser, answer) = self.arrives(provider, server, claims).await;
         assert!(answer.status == 303 || answer.status == 401, "{}", answer.text);
@@ -228,7 +234,7 @@ async fn nobody_is_linked_by_a_name_or_by_another_issuers_sub() {
             "{sub} of {provider}"
         );
     }
-    // Nor by giving the name of a provider to another issuer.
+    // Reusing a provider's name for another issuer does not carry over its links either.
     let other = json!({"issuer": corp.url, "ca": evil.ca});
     assert_eq!(
         ask(&server, &root, "PUT", "/v1/providers/corp", other)
@@ -336,12 +342,12 @@ async fn a_job_acts_as_the_account_that_it_is_linked_to() {
         );
     }
 
-    // Its next key is found.
+    // Aegis picks up the provider's new key after a rotation.
     ci.state.lock().unwrap().0 = KeyPair::generate().unwrap();
     tokio::time::sleep(Duration::from_secs(2)).await;
     assert_eq!(exchange(&server, &ci.token(&[]), ROBOT).await.status, 200);
 
-    // Nobody links a job to more than they hold.
+    // A user cannot link a job to an account that has more permissions than the user.
     let anna = server.user(&root, "anna").await;
     server.bind(&root, "user/anna", "admin", "project/default").await;
     server.bind(&root, ROBOT, "admin", "root").await;
@@ -530,7 +536,7 @@ async fn a_providers_claims_give_no_more_than_was_configured() {
     assert_eq!(
         arrives("2", true).await,
         None,
-        "the address was given to somebody else"
+        "the provider has reassigned the address"
     );
     corp.state.lock().unwrap().2 = json!({"sub": "2"});
     assert_eq!(arrives("1", true).await, None, "the userinfo is another user's");
@@ -569,7 +575,7 @@ async fn a_providers_claims_give_no_more_than_was_configured() {
 async fn an_exchanged_token_ends_with_its_federated_identity() {
     let (server, root) = with_accounts().await;
     let ci = Puppet::known_as("ci", &server, &root).await;
-    // Twice: an identity that is linked again works at once.
+    // The second round checks that a relinked identity works immediately.
     for _ in 0..2 {
         assert_eq!(link(&server, &root, ROBOT, "ci", JOB).await, 204);
         let token = exchange(&server, &ci.token(&[]), ROBOT)
@@ -629,7 +635,8 @@ async fn entra_id_links_by_its_object_id_or_a_trusted_address() {
         ),
     ] {
         let arrives = async |mut claims: Value| {
-            (claims["sub"], claims["preferred_username"]) = (json!(name), json!(name));
+            claims["sub"] = json!(name);
+            claims["preferred_username"] = json!(name);
             corp.signs_in("corp", &server, claims).await
         };
         assert_eq!(arrives(right.clone()).await, None);

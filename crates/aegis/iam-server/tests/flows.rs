@@ -1,4 +1,4 @@
-//! Sign-in, tokens, the device flow, the bootstrap; races and thefts.
+//! Bootstrap, sign-in, tokens and the device flow, including races and stolen tokens.
 
 use std::time::Duration;
 
@@ -30,7 +30,7 @@ async fn the_bootstrap_happens_once_whoever_races() {
         }
     }
     assert_eq!(won, 1);
-    // A restart does not reopen it, and does not make a second world.
+    // A restart neither allows another bootstrap nor initializes the cluster again.
     let again = iam_server::app::Aegis::open(
         server.store.clone().into_store(),
         server.aegis.authorizer().clone(),
@@ -64,7 +64,7 @@ async fn the_bootstrap_happens_once_whoever_races() {
     assert_eq!(users, 1);
 }
 
-/// The certificate that belongs to the imported key; the rest as at the first start.
+/// Returns the secrets of a first start, with the CA certificate that matches the server's imported key.
 fn first_secrets(server: &Server) -> iam_server::app::Secrets {
     iam_server::app::Secrets {
         ca_cert: server.ca_cert.clone(),
@@ -72,6 +72,7 @@ fn first_secrets(server: &Server) -> iam_server::app::Secrets {
     }
 }
 
+/// Polls the futures concurrently and returns their outputs in order.
 async fn join<T>(futures: impl Iterator<Item = impl Future<Output = T>>) -> Vec<T> {
     let mut pending: Vec<_> = futures.map(|future| (Box::pin(future), None)).collect();
     std::future::poll_fn(|context| {
@@ -118,7 +119,7 @@ async fn reuse_of_a_refresh_token_after_its_successor_ends_the_session() {
         StatusCode::OK
     );
     let third = refresh(&second).await.str("/refresh_token");
-    // A thief uses the first one again: both lose.
+    // A thief replays the first token, which ends the session for both the thief and the user.
     let stolen = refresh(&first).await;
     assert_eq!(
         (stolen.status, stolen.str("/error")),
@@ -231,7 +232,7 @@ async fn disabling_a_user_voids_tokens_and_sessions_at_once() {
     assert_eq!(
         server.get("/v1/whoami", &access).await.status,
         StatusCode::UNAUTHORIZED,
-        "old tokens stay void"
+        "old tokens stay invalid"
     );
     let answer = server
         .form(
@@ -247,7 +248,7 @@ async fn disabling_a_user_voids_tokens_and_sessions_at_once() {
             .status,
         StatusCode::OK
     );
-    // Nobody locks themselves out.
+    // Users cannot disable themselves.
     let body = json!({"disabled": true}).to_string();
     let own = server
         .send(
@@ -313,7 +314,7 @@ async fn guessing_is_slowed_and_tells_nothing() {
     }
     assert_eq!(last.status, StatusCode::TOO_MANY_REQUESTS, "{}", last.text);
     assert!(last.text.contains("wait"), "{}", last.text);
-    // Even the right password must wait now: the answer is no oracle.
+    // The correct password is throttled too, so the response does not reveal whether a guess was right.
     let right = json!({"username": "root", "password": PASSWORD});
     assert_eq!(
         server.post("/v1/sessions", None, &right).await.status,
@@ -321,6 +322,7 @@ async fn guessing_is_slowed_and_tells_nothing() {
     );
 }
 
+/// Starts a device flow and returns its device code and user code.
 async fn begin(server: &Server) -> (String, String) {
     let answer = server
         .form("/oauth2/device_authorization", "client_id=hearth-cli")
@@ -371,7 +373,7 @@ async fn a_device_is_let_in_by_its_person() {
     assert_eq!(
         browser.decide(&server, &user, "approve").await.status,
         StatusCode::NOT_FOUND,
-        "decided once"
+        "a code can be approved only once"
     );
     tokio::time::sleep(Duration::from_millis(2100)).await;
     let tokens = poll(&server, &device).await;
@@ -445,7 +447,7 @@ async fn guessing_user_codes_is_slowed_down() {
         Some(&StatusCode::TOO_MANY_REQUESTS),
         "{statuses:?}"
     );
-    // Also the right one must wait now: the answer is no oracle.
+    // The correct code is throttled too, so the response does not reveal whether a guess was right.
     assert_eq!(
         browser.decide(&server, &user, "approve").await.status,
         StatusCode::TOO_MANY_REQUESTS
@@ -553,7 +555,7 @@ async fn ended_sessions_and_devices_are_swept_and_live_ones_stay() {
                 .unwrap();
         }
     }
-    // More assertions than the other records that one sweep takes.
+    // Store more expired assertions than a sweep's limit for other kinds of record.
     let old = json!({"v": 1, "end_ms": 1});
     let used = (0..600).fold(iam_server::store::Commit::default(), |commit, n| {
         commit.put(format!("/aegis/v1/secret/assertions/{n}"), &old)

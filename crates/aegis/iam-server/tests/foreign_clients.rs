@@ -1,4 +1,4 @@
-//! Foreign programs sign people in with Aegis, unmodified, over TLS.
+//! Unmodified third-party OpenID Connect clients sign users in with Aegis over TLS.
 
 use std::io::Write as _;
 use std::path::Path;
@@ -12,7 +12,7 @@ use hearth_service::tasks::Tasks;
 use serde_json::{Value, json};
 use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader};
 
-/// Debian's own interpreter: it has Debian's modules.
+/// Debian's interpreter, which can import the modules installed with apt.
 const PYTHON: &str = "/usr/bin/python3";
 
 #[tokio::test(flavor = "multi_thread")]
@@ -109,7 +109,7 @@ fn openssl(arguments: &[&str], input: &str) -> String {
         .stderr(Stdio::null())
         .spawn()
         .unwrap();
-    // One that makes a key does not read, and may be gone already.
+    // `openssl genpkey` does not read its input and may have exited already.
     let _ = child.stdin.take().unwrap().write_all(input.as_bytes());
     let output = child.wait_with_output().unwrap();
     assert!(output.status.success(), "{arguments:?}");
@@ -123,7 +123,7 @@ fn run(script: &str, given: &Value) -> Value {
     let mut child = Command::new("timeout")
         .args(["120", PYTHON])
         .arg(script)
-        // They would win over the authority that the program names.
+        // These variables would override the CA that the script specifies.
         .env_remove("REQUESTS_CA_BUNDLE")
         .env_remove("CURL_CA_BUNDLE")
         .env("NO_PROXY", "*")
@@ -144,7 +144,8 @@ fn run(script: &str, given: &Value) -> Value {
     serde_json::from_slice(&output.stdout).unwrap()
 }
 
-/// The Rust crate `openidconnect`: the workspace `tests/compat/openidconnect`. It has no call for token exchange.
+/// Runs the client in `tests/compat/openidconnect`, which uses the `openidconnect` crate. That crate does not
+/// support token exchange.
 #[tokio::test(flavor = "multi_thread")]
 async fn the_openidconnect_crate_signs_people_in() {
     if test_env::requires_full("the openidconnect crate, which builds 200 packages,") {
@@ -184,7 +185,7 @@ async fn the_openidconnect_crate_signs_people_in() {
         let line = tokio::time::timeout(patience, lines.next_line()).await.unwrap();
         let line = line
             .unwrap()
-            .expect("the program ended early; its error stands above");
+            .expect("the program ended early; see its error above");
         if line == "done" {
             break;
         }
@@ -194,7 +195,7 @@ async fn the_openidconnect_crate_signs_people_in() {
     tasks.stop("the test is over");
 }
 
-/// What root does at an address that a program prints. Returns where that leads.
+/// Acts as the user `root` at a URL that the client printed. Returns the URL at which the browser ends up.
 async fn visit(server: &Server, browser: &mut Browser, path: &str) -> String {
     if let Some(code) = parameter(path, "user_code") {
         let decided = browser.decide(server, &code, "approve").await;

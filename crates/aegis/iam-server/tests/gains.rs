@@ -1,5 +1,5 @@
-//! Ways to get, or to edit into being, what one does not hold: over HTTP, each refused, and each let through for whoever
-//! does hold it, so that the refusal is not that of a request which nobody could make.
+//! Privilege escalation over HTTP. Each attempt is refused, and then succeeds for a caller who holds the
+//! permissions, which shows that the request itself is valid.
 
 use crate::common;
 use crate::common::{Answer, As, Server, bootstrapped};
@@ -24,8 +24,11 @@ async fn done(server: &Server, token: &str, method: &str, path: &str, body: Valu
 
 const FOLDERS: &str = "/v1/organisations/default/folders";
 
-/// Anna rules the folder `hers`, and at the root groups, roles and boundaries. Around her: the folder `theirs`, a
-/// stronger group, a stronger account in her project, a role that is bound where she holds little.
+/// Sets up Anna as a limited administrator, and returns the server, root's token and her token.
+///
+/// Anna is an admin of the folder `hers`, and manages groups, roles and boundaries on the root scope. Her
+/// targets for escalation are the folder `theirs`, a more privileged group, a more privileged service account
+/// in her project, and a role that is bound where she has few permissions.
 async fn cast() -> (Server, String, String) {
     let (server, root) = bootstrapped().await;
     for name in ["hers", "theirs"] {
@@ -101,7 +104,7 @@ async fn every_way_to_more_is_refused_to_her_and_open_to_root() {
         ("POST", "/v1/bindings".to_owned(), body)
     };
     let hers = "folder/default/hers";
-    // What is hers to give she gives, with and without a condition.
+    // Anna can grant the permissions that she holds, with or without a condition.
     for (role, on, condition) in [
         ("admin", hers, Value::Null),
         ("operator", "project/alpha", json!({"mfa_within_s": 60})),
@@ -121,15 +124,15 @@ async fn every_way_to_more_is_refused_to_her_and_open_to_root() {
     let role = |actions: &[&str]| json!({ "actions": actions });
     let ways = [
         (
-            "a binding above",
+            "bind on a parent scope",
             bind("user/bob", "viewer", "organisation/default", Value::Null),
         ),
         (
-            "a binding beside",
+            "bind on a sibling scope",
             bind("user/bob", "viewer", "folder/default/theirs", Value::Null),
         ),
         (
-            "a condition does not make it less",
+            "bind on the root scope with a condition",
             bind(
                 "user/bob",
                 "viewer",
@@ -138,7 +141,7 @@ async fn every_way_to_more_is_refused_to_her_and_open_to_root() {
             ),
         ),
         (
-            "a member of a stronger group",
+            "add a member to a more privileged group",
             (
                 "PUT",
                 "/v1/groups/ops".to_owned(),
@@ -146,7 +149,7 @@ async fn every_way_to_more_is_refused_to_her_and_open_to_root() {
             ),
         ),
         (
-            "a role that is bound to her grows",
+            "extend a role that is bound to Anna",
             (
                 "PUT",
                 "/v1/roles/small".to_owned(),
@@ -154,7 +157,7 @@ async fn every_way_to_more_is_refused_to_her_and_open_to_root() {
             ),
         ),
         (
-            "the key of a stronger account",
+            "create a secret for a more privileged account",
             (
                 "POST",
                 "/v1/projects/alpha/service-accounts/robot/secrets".to_owned(),
@@ -162,11 +165,11 @@ async fn every_way_to_more_is_refused_to_her_and_open_to_root() {
             ),
         ),
         (
-            "a stronger user comes back",
+            "re-enable a more privileged user",
             ("PATCH", "/v1/users/strong".to_owned(), json!({"disabled": false})),
         ),
         (
-            "a boundary of somebody stronger",
+            "set the boundary of a more privileged user",
             (
                 "PUT",
                 "/v1/boundaries".to_owned(),
@@ -174,7 +177,7 @@ async fn every_way_to_more_is_refused_to_her_and_open_to_root() {
             ),
         ),
         (
-            "her own role grows",
+            "extend Anna's own delegate role",
             ("PUT", "/v1/roles/delegate".to_owned(), role(&["iam.user.create"])),
         ),
     ];
@@ -193,7 +196,7 @@ async fn every_way_to_more_is_refused_to_her_and_open_to_root() {
 #[tokio::test]
 async fn a_move_gives_nothing_and_leaves_no_guard_rail_behind() {
     let (server, root, anna) = cast().await;
-    // She may put projects into `theirs`, where Bob rules and she holds next to nothing.
+    // Anna may move projects into `theirs`, where Bob is an admin and she has almost no permissions.
     let actions = ["iam.project.create", "iam.organisation.get"];
     done(
         &server,
@@ -213,14 +216,14 @@ async fn a_move_gives_nothing_and_leaves_no_guard_rail_behind() {
             .status
             .as_u16()
     };
-    // All that Bob gets by it she holds on the project herself.
+    // The move is allowed, because Anna holds every permission on the project that Bob gains by it.
     assert_eq!(moved(&anna, "theirs").await, 200);
     assert_eq!(moved(&root, "hers").await, 200);
     let rail = json!({"on": "folder/default/hers", "actions": ["vmc.vm.delete"]});
     let refused = send(&server, &anna, "POST", "/v1/denies", rail.clone()).await;
     assert_eq!(
         refused.status, 403,
-        "a guard-rail is ruled from above: {}",
+        "a deny policy needs permission on the parent scope: {}",
         refused.text
     );
     let rail = done(&server, &root, "POST", "/v1/denies", rail).await.str("/id");
@@ -230,7 +233,11 @@ async fn a_move_gives_nothing_and_leaves_no_guard_rail_behind() {
         .json();
     assert_eq!(answer["because"], json!([format!("deny/{rail}")]));
     assert_eq!(answer["overruled"].as_array().unwrap().len(), 1, "{answer}");
-    assert_eq!(moved(&anna, "theirs").await, 403, "out of the guard-rail's reach");
+    assert_eq!(
+        moved(&anna, "theirs").await,
+        403,
+        "the move would escape the deny policy"
+    );
     let gone = send(
         &server,
         &anna,
@@ -252,7 +259,7 @@ async fn a_move_gives_nothing_and_leaves_no_guard_rail_behind() {
         done(&server, &root, "POST", "/v1/check", check).await.json()["allowed"],
         json!(true)
     );
-    // Access follows the project.
+    // A moved project inherits the bindings of its new folder.
     let may = async |on: &str| {
         let body = json!({"subject": "user/bob", "action": "vmc.vm.start", "on": on});
         done(&server, &root, "POST", "/v1/check", body).await.json()["allowed"] == json!(true)
@@ -318,13 +325,13 @@ async fn a_boundary_caps_and_is_not_changed_by_whom_it_binds() {
         .await
         .status,
         200,
-        "nothing changes"
+        "a request that changes nothing is allowed"
     );
     let limit = json!({"subject": "user/anna", "limit": {"role": "admin", "on": "root"}});
     assert_eq!(
         send(&server, &anna, "PUT", "/v1/boundaries", limit).await.status,
         403,
-        "her own"
+        "Anna cannot set her own boundary"
     );
     done(&server, &anna, "POST", "/v1/bindings", grant).await;
 }
@@ -374,13 +381,13 @@ async fn a_narrowed_token_is_less_for_ever() {
             .status,
         403
     );
-    // It can be narrowed further and never widened, neither in role nor in place nor in time.
+    // The token can be restricted further, but never widened in role, scope or lifetime.
     assert_eq!(narrow(&less, "viewer", "project/alpha").await.status, 200);
     assert_eq!(narrow(&less, "operator", "project/alpha").await.status, 403);
     assert!([403, 404].contains(&narrow(&less, "viewer", "root").await.status.as_u16()));
-    // A role that somebody made could grow later.
+    // Custom roles are refused, because they could gain permissions later.
     assert_eq!(narrow(&anna, "small", "project/alpha").await.status, 400);
-    // What its principal does not have it does not have either.
+    // A restricted token never has more permissions than its principal.
     let anna_less = narrow(&anna, "admin", "root").await.str("/access_token");
     assert_eq!(
         send(&server, &anna_less, "GET", "/v1/users", Value::Null)
@@ -410,7 +417,7 @@ async fn searches_and_dry_runs_answer_what_checks_say_and_change_nothing() {
     )
     .await;
     assert_eq!(places, json!(["folder/default/theirs"]));
-    // Of others' places she sees those whose bindings she may see.
+    // When searching for another user, Anna sees only the scopes whose bindings she may list.
     let places = items(
         &anna,
         "/v1/search/where",
@@ -470,7 +477,7 @@ async fn a_database_s_certificate_frees_nobody_of_a_condition() {
         401
     );
 
-    // It ends with the API key that asked for it, and passes for no server.
+    // The certificate expires with the API key that requested it, and cannot be used as a server certificate.
     let api_key = done(
         &server,
         &anna,
@@ -493,7 +500,7 @@ async fn a_database_s_certificate_frees_nobody_of_a_condition() {
     let identity =
         hearth_service::tls::Identity::load(&hearth_service::config::TlsConfig { ca, cert, key }).unwrap();
     assert!(identity.own().path.ends_with("/shop/ff"));
-    // Its one name is that of its grant, which no server has.
+    // Its only name is that of its grant, which matches no server.
     let names = identity.names();
     assert!(
         names.dns.len() == 1

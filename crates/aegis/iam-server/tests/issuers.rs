@@ -24,7 +24,7 @@ fn issuer_of(token: &str) -> String {
     claims["iss"].as_str().unwrap().to_owned()
 }
 
-/// What another service, configured with `issuer`, says of a token.
+/// Authenticates `token` as another service that is configured with `issuer` would.
 fn verify(cluster: &Server, issuer: &str, token: &str) -> Result<String, AuthnError> {
     let snapshot = Snapshot::clone(&cluster.aegis.authorizer().snapshot());
     let service = Authorizer::from_snapshot(AuthorizerConfig::new(issuer, DOMAIN), snapshot, Duration::ZERO);

@@ -1,4 +1,4 @@
-//! API keys over HTTP: made, used, listed, revoked; and what a found one cannot do.
+//! API keys over HTTP: creating, using, listing and revoking them, and what a leaked key cannot do.
 
 use std::time::{Duration, SystemTime};
 
@@ -38,7 +38,7 @@ async fn a_key_is_shown_once_works_like_a_token_and_is_void_when_revoked() {
     let listed = server.get("/v1/keys", &root).await;
     assert_eq!(listed.json()["items"][0]["name"], "laptop");
     assert!(!listed.text.contains(&secret), "{}", listed.text);
-    // Neither the store nor the trail has it, and the trail names the key behind an act.
+    // Neither the store nor the audit log contains the secret. The audit log names the key that was used.
     let random = secret.rsplit('.').next().unwrap();
     let dump = server.store.dump();
     assert!(
@@ -49,7 +49,7 @@ async fn a_key_is_shown_once_works_like_a_token_and_is_void_when_revoked() {
     let trail = server.get("/v1/audit?limit=2", &root).await;
     assert_eq!(trail.json()["items"][0]["credential"], format!("key/{id}"));
     assert!(!trail.text.contains("digest"), "{}", trail.text);
-    // Whoever finds one cannot make it live on.
+    // A leaked key cannot be used to obtain a credential that outlives it.
     for (path, body) in [
         ("/v1/keys", json!({"name": "second"})),
         (
@@ -117,7 +117,7 @@ async fn keys_are_narrowed_few_and_end_with_their_holders_sign_ins() {
     );
     assert_eq!(server.get(project, &less).await.status, 401);
     let listed = server.get("/v1/keys?subject=user/ada", &root).await.json();
-    assert_eq!(listed["items"], json!([]), "those that do not work are not shown");
+    assert_eq!(listed["items"], json!([]), "revoked keys must not be listed");
 }
 
 #[tokio::test]
@@ -137,7 +137,7 @@ async fn a_service_accounts_keys_are_made_by_whom_its_secrets_are() {
     let secret = made.str("/secret");
     let id = made.str("/key/id");
     assert_eq!(server.get("/v1/whoami", &secret).await.str("/subject"), robot);
-    // A stranger learns nothing, not even whether there is such an account or key.
+    // A user without access cannot even tell whether the account or the key exists.
     let real = make(&server, &sten, of_robot("x")).await;
     let none = make(
         &server,
@@ -156,7 +156,7 @@ async fn a_service_accounts_keys_are_made_by_whom_its_secrets_are() {
             .status,
         403
     );
-    // The account has become stronger than she is.
+    // Anna cannot create a key once the account has more permissions than she does.
     let binding = server.bind(&root, robot, "viewer", "root").await;
     assert_eq!(make(&server, &anna, of_robot("more")).await.status, 403);
     let who = As::Token(root.clone());
@@ -164,7 +164,8 @@ async fn a_service_accounts_keys_are_made_by_whom_its_secrets_are() {
     server.send("DELETE", &path, &who, "", String::new()).await;
     assert_eq!(revoke(&server, &anna, &id).await, 204);
     let made = make(&server, &anna, of_robot("ci")).await.str("/secret");
-    // It rules its project, and with a found key makes secrets there, but none of its own, which would outlive the key.
+    // As a project admin, the account can use its key to create secrets for other accounts, but not for
+    // itself: those would outlive a leaked key.
     server.bind(&anna, robot, "admin", "project/alpha").await;
     let other = json!({"name": "other"});
     assert_eq!(server.post(accounts, Some(&made), &other).await.status, 201);
@@ -183,7 +184,7 @@ async fn a_service_accounts_keys_are_made_by_whom_its_secrets_are() {
     assert!(left.iter().all(|one| !one.key.contains("/api-keys/")));
 }
 
-/// Lets what a record says have happened long ago.
+/// Moves the timestamp at the given JSON pointer far into the past, in every record under a key prefix.
 async fn long_ago(server: &Server, records: &str, time: &str) {
     let store = memory(server);
     for one in store.list(records).await.unwrap() {
@@ -196,7 +197,7 @@ async fn long_ago(server: &Server, records: &str, time: &str) {
     }
 }
 
-/// What another server is shown, for ten minutes, must not become a key for a year.
+/// A server that receives a ten-minute access token must not be able to turn it into a key that lasts a year.
 #[tokio::test]
 async fn an_ordinary_token_makes_no_credential_that_outlives_it() {
     let (server, root) = bootstrapped().await;
@@ -234,7 +235,7 @@ async fn an_ordinary_token_makes_no_credential_that_outlives_it() {
         assert!(refused.text.contains("hearth-credentials"), "{}", refused.text);
     }
     assert_eq!(server.store.dump(), before);
-    // The token that does is taken by no other server, so none can be shown one.
+    // Other servers reject the token that can create credentials, so clients never send it to them.
     let special = server.token_for_credentials(&refresh).await;
     let snapshot = Snapshot::clone(&server.aegis.authorizer().snapshot());
     let other = Authorizer::from_snapshot(AuthorizerConfig::new(URL, DOMAIN), snapshot, Duration::ZERO);
@@ -244,7 +245,7 @@ async fn an_ordinary_token_makes_no_credential_that_outlives_it() {
         take(&special.str("/access_token")),
         Err(AuthnError::Token(TokenError::Audience))
     );
-    // There is none for an old sign-in, which goes on otherwise.
+    // A session with an old sign-in gets no such token, but can still be refreshed.
     long_ago(&server, "/aegis/v1/secret/sessions/", "/auth_at").await;
     let refresh = special.str("/refresh_token");
     let refused = server.token_for_credentials(&refresh).await;

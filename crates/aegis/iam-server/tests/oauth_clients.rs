@@ -1,4 +1,4 @@
-//! What OAuth clients send by default, their settings, and the attacks that those could open.
+//! The default behaviour of OAuth clients, their settings, and the attacks that those settings could enable.
 
 use axum::body::Body;
 use axum::http::{HeaderMap, Request};
@@ -48,7 +48,7 @@ async fn raw(
     (response.status().as_u16(), response.headers().clone())
 }
 
-/// Whether a key of the published set verifies the ID token.
+/// Returns whether a key of the published JWKS verifies the ID token.
 async fn verifies(server: &Server, token: &str) -> bool {
     let set = server.get("/jwks.json", "").await.json();
     let keys: Vec<_> = set["keys"]
@@ -83,7 +83,8 @@ async fn new_clients_get_rs256_and_older_ones_keep_es256_and_pkce() {
     assert!(verifies(&server, &first).await);
     assert_eq!(version(&server), 2);
 
-    // The RSA key follows the signing key: published ahead of its use, and withdrawn with it.
+    // The RSA key rotates with the signing key: it is published before it is used, and withdrawn with that
+    // key.
     let rotate = async |token: &str, at_once: bool| {
         let rotated = server
             .post("/v1/signing-keys", Some(token), &json!({"at_once": at_once}))
@@ -103,6 +104,7 @@ async fn new_clients_get_rs256_and_older_ones_keep_es256_and_pkce() {
         .await
     );
 
+    // Without its options record, the client looks like one that an older release created.
     let older = Commit {
         delete_prefixes: vec!["/aegis/v1/secret/client-options/".to_owned()],
         ..Commit::default()
@@ -124,7 +126,7 @@ async fn pkce_is_optional_with_a_secret_and_cannot_be_stripped() {
     let wiki = Program::new(&server, &root, "wiki", false).await;
     let mut browser = Browser::default();
     let code = wiki.code(&server, &mut browser, &NO_PKCE).await;
-    // The client sent a challenge, and somebody removed it on the way.
+    // The client sent a PKCE challenge, which an attacker stripped from the request.
     assert_eq!(wiki.redeem(&server, &code).await.str("/error"), "invalid_grant");
     let fields = [
         ("grant_type", "authorization_code"),
@@ -358,7 +360,7 @@ pub(crate) async fn approve_device(
         )
         .await;
     let code = begun.str("/user_code");
-    // Not even a form that says `approve` skips the page that names the client.
+    // Even a form that submits `approve` leads to the review page, which names the client.
     let review = browser.decide(server, &code, "approve").await;
     let named = format!("<strong>{}</strong> at <code>0.0.0.0</code>", client.name);
     assert!(
@@ -478,7 +480,7 @@ async fn allowed_groups_hold_for_every_grant() {
     );
     assert_eq!(approve_device(&server, &wiki, &mut browser).await.1.status, 403);
 
-    // Neither deleting the group nor creating another of its name opens the client.
+    // Neither deleting the group nor creating another with the same name gives access to the client.
     assert_eq!(
         call(&server, &root, "DELETE", "/v1/groups/staff", Value::Null)
             .await

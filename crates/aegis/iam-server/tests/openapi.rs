@@ -1,4 +1,5 @@
-//! The committed OpenAPI document is the one that the router serves. `UPDATE_EXPECT=1` writes it anew.
+//! Checks that the committed OpenAPI document matches the router. Run with `UPDATE_EXPECT=1` to regenerate
+//! it.
 
 use expect_test::expect_file;
 

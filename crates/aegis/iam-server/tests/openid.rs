@@ -1,4 +1,4 @@
-//! Other programs sign people in here: the flow, and the attacks on it, each denied.
+//! OpenID Connect sign-in for OAuth clients: the authorization code flow, and the attacks on it.
 
 use crate::common;
 use crate::common::browser::{Browser, encode, field, form, onward, parameter};
@@ -57,14 +57,14 @@ async fn a_program_learns_who_signed_in_and_nothing_else_opens_for_it() {
         (&known.json()["sub"], known.str("/preferred_username")),
         (&id["sub"], "root".to_owned())
     );
-    // The program cannot act for the person, and the cluster's own tokens tell programs nothing.
+    // The client cannot act as the user, and the userinfo endpoint rejects the cluster's own tokens.
     assert_eq!(
         server.get("/v1/whoami", &access).await.status,
         StatusCode::UNAUTHORIZED
     );
     assert_eq!(user_info(&server, &root).await.status, StatusCode::UNAUTHORIZED);
 
-    // The next time nobody is asked anything, and less is told when less is asked for.
+    // A second request needs no prompt, and a smaller scope releases fewer claims.
     let code = wiki
         .code(
             &server,
@@ -121,7 +121,7 @@ async fn browsers_are_sent_nowhere_but_to_registered_addresses() {
             "{address}"
         );
     }
-    // The address twice, and a program that is not there.
+    // A repeated redirect URI, an unknown client and an empty request are rejected too.
     let twice = format!(
         "{}&redirect_uri={}",
         wiki.request(&[]),
@@ -136,13 +136,14 @@ async fn browsers_are_sent_nowhere_but_to_registered_addresses() {
             "{request}"
         );
     }
-    // A program on the person's machine gets its port from the system.
+    // A native application on the user's computer gets its port from the OS, so any loopback port is
+    // accepted.
     let local = wiki.request(&[("redirect_uri", Some("http://127.0.0.1:51004/cb"))]);
     let to = onward(&browser.get(&server, &local).await).unwrap();
     assert!(to.starts_with("http://127.0.0.1:51004/cb?code="), "{to}");
 }
 
-/// Every refusal goes back to the program with the issuer, so that it cannot be mixed up with another's (RFC 9207).
+/// Every error is returned to the client with the issuer, to prevent mix-up attacks (RFC 9207).
 #[tokio::test]
 async fn what_is_not_offered_is_refused_to_the_program() {
     let (server, root) = bootstrapped().await;
@@ -198,7 +199,7 @@ async fn what_is_not_offered_is_refused_to_the_program() {
             .await;
         assert_eq!(answer.str("/error"), "unsupported_grant_type", "{grant}");
     }
-    // The person says no.
+    // The user denies consent.
     let page = browser.get(&server, &wiki.request(&[])).await;
     let page = browser.sign_in(&server, &page, "root").await;
     let to = onward(&browser.consent(&server, &page, "refuse").await).unwrap();
@@ -212,7 +213,7 @@ async fn what_is_not_offered_is_refused_to_the_program() {
     assert_eq!(
         parameter(&to, "error").unwrap(),
         "consent_required",
-        "a refusal is not remembered as a yes"
+        "a refusal must not be stored as consent"
     );
 }
 
@@ -229,7 +230,7 @@ async fn a_code_is_good_for_one_program_with_its_proof_once() {
     assert_eq!(
         other.redeem(&server, &code).await.str("/error"),
         "invalid_grant",
-        "another program's code"
+        "another client's code"
     );
     for (fields, error) in [
         (with(&[("redirect_uri", CALLBACK)]), "invalid_request"),
@@ -267,7 +268,8 @@ async fn a_code_is_good_for_one_program_with_its_proof_once() {
 
     let tokens = wiki.redeem(&server, &code).await;
     assert_eq!(tokens.status, StatusCode::OK, "{}", tokens.text);
-    // The code again: one of the two is a thief, so what the first one got ends too.
+    // A replayed code means that one of the two requests is an attacker's, so the first one's tokens are
+    // revoked too.
     assert_eq!(wiki.redeem(&server, &code).await.str("/error"), "invalid_grant");
     assert_eq!(
         user_info(&server, &tokens.str("/access_token")).await.status,
@@ -291,7 +293,7 @@ async fn end_grace(server: &Server) {
     .await;
 }
 
-/// Runs one request 64 times at the same moment and counts those that succeed.
+/// Sends the same token request 64 times concurrently and returns how many succeed.
 async fn race(server: &Server, body: &str) -> usize {
     use tower::ServiceExt as _;
     let mut set = tokio::task::JoinSet::new();
@@ -346,7 +348,7 @@ async fn parallel_refreshes_share_one_family_and_a_raced_code_ends_its_own() {
             ("code_verifier", VERIFIER),
         ];
         assert_eq!(race(&server, &form(&fields)).await, 1);
-        assert_eq!(chains(), 0, "what the raced code gave has ended");
+        assert_eq!(chains(), 0, "reusing the code must end its chain");
     }
 }
 
@@ -362,7 +364,7 @@ async fn refresh_tokens_rotate_and_end_with_what_they_stand_on() {
     assert_eq!(
         other.refresh(&server, &refresh).await.str("/error"),
         "invalid_grant",
-        "another program's token"
+        "another client's token"
     );
     let second = wiki.refresh(&server, &refresh).await;
     assert_eq!(second.status, StatusCode::OK, "{}", second.text);
@@ -373,7 +375,7 @@ async fn refresh_tokens_rotate_and_end_with_what_they_stand_on() {
         (&after["auth_time"], &after["sub"])
     );
     assert!(after.get("nonce").is_none());
-    // Within the grace period the old one gives the same next token, so the chain never forks.
+    // Within the grace period the old token returns the same successor, so the chain never forks.
     edit_records(&server, "chains/", |chain| {
         chain["rotation"]["until_ms"] = json!(u64::MAX)
     })
@@ -382,7 +384,7 @@ async fn refresh_tokens_rotate_and_end_with_what_they_stand_on() {
         wiki.refresh(&server, &refresh).await.str("/refresh_token"),
         second.str("/refresh_token")
     );
-    // Later, it ends the whole chain.
+    // After the grace period, reusing the old token ends the whole chain.
     end_grace(&server).await;
     assert_eq!(
         wiki.refresh(&server, &refresh).await.str("/error"),
@@ -395,7 +397,7 @@ async fn refresh_tokens_rotate_and_end_with_what_they_stand_on() {
         "invalid_grant"
     );
 
-    // The browser signs out: only the offline chain goes on.
+    // After the browser signs out, only the chain with `offline_access` stays valid.
     let here = wiki.signed_in(&server, &mut browser).await;
     let offline = [("scope", Some("openid offline_access"))];
     let code = wiki.code(&server, &mut browser, &offline).await;
@@ -420,7 +422,7 @@ async fn refresh_tokens_rotate_and_end_with_what_they_stand_on() {
     let away = wiki.refresh(&server, &away.str("/refresh_token")).await;
     assert_eq!(away.status, StatusCode::OK, "{}", away.text);
 
-    // The program revokes, or is removed.
+    // Tokens also end when their client revokes them or is deleted.
     let revoke = async |program: &Program, token: &str| {
         let secret = program.secret.as_deref().unwrap_or_default();
         let fields = [
@@ -437,7 +439,7 @@ async fn refresh_tokens_rotate_and_end_with_what_they_stand_on() {
     assert_eq!(
         user_info(&server, &away.str("/access_token")).await.status,
         StatusCode::OK,
-        "not its own"
+        "a client cannot revoke another client's token"
     );
     assert_eq!(revoke(&wiki, &away.str("/refresh_token")).await, StatusCode::OK);
     assert_eq!(
@@ -460,7 +462,7 @@ async fn refresh_tokens_rotate_and_end_with_what_they_stand_on() {
             .str("/error"),
         "invalid_client"
     );
-    // A new program of the same name has to ask the person again.
+    // A new client with the same name needs the user's consent again.
     let again = Program::new(&server, &root, "wiki", false).await;
     let page = browser.get(&server, &again.request(&[])).await;
     assert!(field(&page.text, "request").is_some(), "{}", page.text);
@@ -511,7 +513,7 @@ async fn a_disabled_person_is_signed_out_of_everything_at_once() {
     );
 }
 
-/// Tokens of one kind are not taken as another, and a public key is no secret to sign with.
+/// A token of one type is not accepted as another, and the public key cannot be used as an HMAC secret.
 #[tokio::test]
 async fn algorithms_and_kinds_of_tokens_cannot_be_confused() {
     use base64::Engine as _;
@@ -558,7 +560,7 @@ async fn algorithms_and_kinds_of_tokens_cannot_be_confused() {
             StatusCode::UNAUTHORIZED
         );
     }
-    // As a proof at the sign-out they count as nothing: the person is asked.
+    // Invalid tokens are ignored as `id_token_hint`, so the user is asked to confirm the sign-out.
     for wrong in [
         forge(&id, "HS256"),
         forge(&id, "none"),
@@ -603,9 +605,9 @@ async fn a_sign_out_leads_only_to_registered_addresses() {
             (StatusCode::BAD_REQUEST, None),
             "{request}"
         );
-        assert!(browser.cookie.is_some(), "nobody was signed out");
+        assert!(browser.cookie.is_some(), "the user must stay signed in");
     }
-    // Another site's link asks, and its form does nothing.
+    // A link from another site only shows the confirmation page, and a cross-site form is rejected.
     let page = browser.get(&server, &to(AFTER, "&client_id=wiki&state=s")).await;
     let request = field(&page.text, "request").unwrap();
     let token = field(&page.text, "token").unwrap();
@@ -640,7 +642,7 @@ async fn a_sign_out_leads_only_to_registered_addresses() {
         .await;
     assert_eq!(onward(&answer).unwrap(), format!("{AFTER}?state=s"));
     assert!(browser.cookie.is_none());
-    // A program may also send a form; it comes without the cookie and goes on as an address.
+    // A client may also POST a form. It arrives without the cookie, so it is redirected to the GET endpoint.
     let body = form(&[("client_id", "wiki"), ("post_logout_redirect_uri", AFTER)]);
     let answer = Browser::default()
         .ask(
@@ -668,7 +670,7 @@ async fn nobody_signs_somebody_in_or_agrees_for_them() {
     let mut browser = Browser::default();
     let page = browser.get(&server, &wiki.request(&[])).await;
     let then = field(&page.text, "then").unwrap();
-    // Signing the victim in as the attacker.
+    // Login CSRF: the attacker tries to sign the victim in to the attacker's account.
     let sign_in = form(&[
         ("then", &then),
         ("username", "eve"),
@@ -684,7 +686,7 @@ async fn nobody_signs_somebody_in_or_agrees_for_them() {
             "{origin:?}"
         );
     }
-    // A cookie that somebody else prepared is not the one that is signed in afterwards.
+    // Session fixation: signing in replaces a cookie that the attacker has planted.
     let mut eve = Browser::default();
     let page = eve.get(&server, "/device").await;
     eve.sign_in(&server, &page, "eve").await;
@@ -697,7 +699,7 @@ async fn nobody_signs_somebody_in_or_agrees_for_them() {
     assert_ne!(browser.cookie.as_ref(), Some(&prepared));
     assert!(
         field(&eve.get(&server, "/device").await.text, "then").is_some(),
-        "the prepared one has ended"
+        "the planted session must have ended"
     );
     for made_up in ["x", "hearth-bs.a.b", &prepared.replace("hearth-bs", "hearth-ar")] {
         let mut other = Browser {
@@ -709,7 +711,7 @@ async fn nobody_signs_somebody_in_or_agrees_for_them() {
             "{made_up}"
         );
     }
-    // Agreeing in the victim's browser, without what only its own page knows; and with what another page knew.
+    // Forged consent: from another origin, without the CSRF token, or with the token of a different request.
     let request = field(&page.text, "request").unwrap();
     let token = field(&page.text, "token").unwrap();
     let agree =
@@ -730,7 +732,11 @@ async fn nobody_signs_somebody_in_or_agrees_for_them() {
         let answer = browser
             .ask(&server, "POST", "/consent", Some(URL), agree(request, token))
             .await;
-        assert!(onward(&answer).is_none(), "asked again: {}", answer.text);
+        assert!(
+            onward(&answer).is_none(),
+            "consent must be requested again: {}",
+            answer.text
+        );
     }
     let answer = browser
         .ask(&server, "POST", "/consent", Some(URL), agree(&request, &token))
@@ -753,7 +759,7 @@ async fn a_program_can_insist_on_a_fresh_sign_in() {
             answer.text
         );
     }
-    // An hour ago is too long.
+    // A sign-in from an hour ago satisfies `max_age=7200`, but not `max_age=600`.
     let earlier = |record: &mut Value| {
         record["proof"]["at_s"] = json!(record["proof"]["at_s"].as_u64().unwrap() - 3600)
     };
@@ -795,7 +801,7 @@ async fn people_see_where_they_are_signed_in_and_end_it() {
     assert_eq!(
         end(own.clone(), &ada).await,
         StatusCode::NOT_FOUND,
-        "somebody else's"
+        "the session belongs to another user"
     );
     assert_eq!(end(own, &root).await, StatusCode::NO_CONTENT);
     let refused = user_info(&server, &tokens.str("/access_token")).await;
@@ -846,7 +852,7 @@ async fn programs_with_a_secret_ask_what_a_token_is() {
     assert_eq!(
         ask(&gateway, &root).await.json()["active"],
         false,
-        "for Aegis only"
+        "the token's audience is Aegis only"
     );
     assert_eq!(ask(&wiki, &refresh).await.json()["active"], true);
     for (program, token) in [
@@ -863,7 +869,7 @@ async fn programs_with_a_secret_ask_what_a_token_is() {
             "{name}"
         );
     }
-    // A new secret: the old one ends at once, or goes on when asked to.
+    // A new secret invalidates the old one immediately, unless `keep_old` is set.
     let new = async |keep_old: bool| {
         let made = server
             .post(

@@ -38,7 +38,7 @@ pub(super) struct AccountForm {
     repeated: String,
     #[serde(default)]
     code: String,
-    /// The TOTP key that the page has shown.
+    /// The TOTP key that the page displayed.
     #[serde(default)]
     key: String,
     /// The passkey to remove.
@@ -68,11 +68,11 @@ pub(super) struct AccountForm {
     id: String,
 }
 
-/// What follows a successful action.
+/// The result of a successful action.
 enum Outcome {
-    /// The account page with this confirmation.
+    /// Show the account page with this confirmation message.
     Done(&'static str),
-    /// Another page.
+    /// Show a different page.
     Page(Response),
 }
 
@@ -240,7 +240,7 @@ async fn perform(
     result.map(|()| Outcome::Done(done))
 }
 
-/// The actions that lead to a page on which a second factor is set up.
+/// Handles the actions that set up a second factor, each of which responds with a separate page.
 async fn setup_step(
     aegis: &Aegis,
     browser: &Browser,

@@ -9,12 +9,12 @@ use iam_client::wire::{SignInKind, SignInView};
 use super::link_pages::NEW_PASSWORD;
 use super::sign_in::sign_out_form;
 
-/// The page that the CSRF token is made for.
+/// The form name that the account page's CSRF tokens are bound to.
 pub(super) const ACCOUNT: &str = "account";
 const CODE: &str = "<label>Code from the app, or a recovery code\n<input class=\"code\" name=\"code\" autocomplete=\"one-time-code\" required></label>\n";
 const DAY_MS: u64 = 86_400_000;
 
-/// Opens a form of the account page.
+/// Returns the opening tag of a form on the account page, with its CSRF token.
 pub(super) fn form_start(browser: &Browser) -> String {
     let token = browser.form_token(ACCOUNT, "");
     format!(
@@ -57,7 +57,7 @@ pub(super) struct AccountPage<'a> {
     pub(super) aegis: &'a Aegis,
     pub(super) browser: &'a Browser,
     pub(super) account: &'a Account,
-    /// The action that has failed, whose form stays open.
+    /// The action that just failed, or an empty string. Its form is rendered expanded.
     pub(super) failed: &'a str,
 }
 
@@ -69,7 +69,7 @@ impl AccountPage<'_> {
         )
     }
 
-    /// A form that opens on a click and asks for the password.
+    /// Renders a collapsed form that also asks for the current password, if the user has one.
     fn confirmed_form(&self, summary: &str, fields: &str, act: &str, button: &str) -> String {
         let password = match self.account.has_password {
             true => {

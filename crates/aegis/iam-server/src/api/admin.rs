@@ -1,4 +1,4 @@
-//! Organisations, projects, roles, bindings, explanations, certificates.
+//! Endpoints for organisations, projects, roles, role bindings, signing keys and certificates.
 
 use axum::Extension;
 use hearth_api::{Json, ListQuery, PageAlias, Pagination, Path};

@@ -1,4 +1,4 @@
-//! The audit trail.
+//! Endpoints for the audit log.
 
 use hearth_api::{Json, ListQuery, Query};
 use hearth_service::error::ApiError;
@@ -7,7 +7,6 @@ use iam_client::OpContext;
 use iam_client::wire::{AuditEntry, AuditFilter, AuditRecords, AuditState, Page};
 use serde::Deserialize;
 
-/// Records on one page unless asked otherwise.
 const PAGE: u32 = 100;
 
 /// List audit records
@@ -39,8 +38,7 @@ pub(super) async fn checkpoint(aegis: Aegis, context: OpContext) -> Result<Json<
     Ok(Json(aegis.audit_state(&context).await?))
 }
 
-/// Which records.
-/// Sequence number of the first record.
+/// Selects the records to export. `from` is the sequence number of the first record.
 #[derive(Debug, Deserialize, utoipa::IntoParams)]
 #[into_params(parameter_in = Query)]
 #[serde(deny_unknown_fields)]
@@ -63,7 +61,8 @@ pub(super) async fn records(
     Ok(Json(aegis.audit_records(&context, from).await?))
 }
 
-/// Generated clients know a record as `AuditView`, so that schema gets the fields of [`AuditEntry`].
+/// Renames the schema of [`AuditEntry`] to `AuditView`, the name that generated clients already use, by
+/// merging its fields into that schema.
 pub(super) fn keep_schema_names(document: &mut serde_json::Value) {
     let schemas = &mut document["components"]["schemas"];
     let [entry, mut page] = ["AuditEntry", "Page_AuditEntry"].map(|name| {

@@ -1,4 +1,4 @@
-//! Other programs that sign people in here: who they are.
+//! Endpoints that manage OAuth clients, and the public keys of clients and service accounts.
 
 use axum::response::{IntoResponse as _, Response};
 use hearth_api::{Json, ListQuery, PageAlias, Pagination, Path};

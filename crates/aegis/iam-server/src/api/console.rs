@@ -19,7 +19,8 @@ use serde::Deserialize;
 
 use super::sign_in;
 
-/// The value of the session cookie. The cookie itself is not accepted: a script could send that, but cannot read it.
+/// Header that carries the value of the session cookie. The cookie itself is not accepted: a script can make
+/// the browser send it, but cannot read its value.
 const SESSION_HEADER: &str = "hearth-session";
 
 pub(super) fn router() -> Router<Aegis> {
@@ -44,7 +45,8 @@ struct SignInQuery {
     then: String,
 }
 
-/// Also shown to a browser that is signed in, which needs a recent sign-in to create credentials.
+/// Shows the sign-in page even if the browser is signed in, because creating credentials requires a recent
+/// sign-in.
 async fn sign_in_page(aegis: Aegis, Query(query): Query<SignInQuery>) -> Response {
     let then = ReturnTo::parse(&query.then).unwrap_or_else(|| ReturnTo::Console(CONSOLE.to_owned()));
     sign_in::form(&aegis, StatusCode::OK, &then, None, "", "")

@@ -1,4 +1,4 @@
-//! The page on which a person who is signed in lets a device in (RFC 8628 section 3.3).
+//! The page on which a signed-in user approves a device (RFC 8628 section 3.3).
 
 use axum::http::{HeaderMap, StatusCode};
 use axum::response::Response;
@@ -18,7 +18,7 @@ use utoipa::ToSchema;
 use super::openid::scope_items;
 use super::sign_in::{self, browser};
 
-/// The code, when the person followed the complete address.
+/// Query of the device page. It has the code if the user opened `verification_uri_complete`.
 #[derive(Debug, Deserialize)]
 pub(super) struct CodeQuery {
     user_code: Option<String>,
@@ -36,7 +36,8 @@ pub(super) struct DecisionForm {
 
 const DEVICE: &str = "device";
 
-/// Asks for the code. What was typed is shown again, so the form's token does not cover it.
+/// Renders the form that asks for the user code. The user can edit the code, so the CSRF token is not bound
+/// to it.
 fn form(status: StatusCode, browser: &Browser, code: &str, problem: &str) -> Response {
     let body = format!(
         "<p>You are signed in as <strong>{}</strong>. Enter the code that your device shows.</p>\n{}\
@@ -53,7 +54,8 @@ fn form(status: StatusCode, browser: &Browser, code: &str, problem: &str) -> Res
     page(status, "Sign in a device", &body)
 }
 
-/// Says who asks for what, and from where (RFC 8628 section 5.4). The form's token covers the code.
+/// Shows which client requests which access, and from which address (RFC 8628 section 5.4). The CSRF token is
+/// bound to the code.
 fn review(browser: &Browser, code: &str, device: &DeviceSummary) -> Response {
     let from = device
         .address
@@ -178,7 +180,8 @@ async fn submit(
     caller: &Caller,
 ) -> Result<Response, ApiError> {
     let device = aegis.device_summary(code, caller).await?;
-    // Scripts written for the first release approve the CLI in one step. An OAuth client is always named first.
+    // Scripts written for the first release approve the CLI in one step. An OAuth client always needs the
+    // review page first.
     let Some(decision) = decision.filter(|_| is_reviewed || device.scopes.is_none()) else {
         return Ok(review(browser, code, &device));
     };

@@ -1,20 +1,21 @@
-//! The routes that follow a foreign protocol, and the parts of the OpenAPI document that the frame leaves to them.
+//! Lists the routes that follow an external protocol, and completes the OpenAPI document where `hearth-api`
+//! does not describe them.
 
 use iam_app::http::{authzen, oauth};
 use serde_json::{Map, Value, json};
 
-/// How a foreign protocol reports errors.
+/// How the routes of an external protocol report errors.
 #[derive(Clone, Copy)]
 pub(super) enum Errors {
     /// RFC 6749 section 5.2.
     OAuth,
-    /// A page; a malformed URL or an internal failure gets the common error body.
+    /// An HTML page. A malformed URL or an internal failure gets the common error body instead.
     Page,
     /// The common error body.
     Common,
 }
 
-/// Path prefixes; the first match counts.
+/// Path prefixes of external protocols, with their error formats. The first match applies.
 pub(super) const PROTOCOLS: [(&str, Errors); 15] = [
     ("/oauth2/authorize", Errors::Page),
     ("/oauth2/logout", Errors::Page),
@@ -33,6 +34,8 @@ pub(super) const PROTOCOLS: [(&str, Errors); 15] = [
     ("/sign-out", Errors::Page),
 ];
 
+/// Adds what cannot be derived from the handlers: the mutual TLS scheme, the `Condition` schema, the schemas
+/// of the discovery documents and the error responses of protocol routes.
 pub(super) fn complete(document: &mut Value) {
     document["components"]["securitySchemes"]["certificate"] = json!({
         "type": "mutualTLS",
@@ -110,7 +113,7 @@ fn add_errors(responses: &mut Value, errors: Errors) {
     }
 }
 
-/// The schema of a fixed document of objects, arrays, booleans and strings.
+/// Infers a JSON schema from a sample that consists of objects, arrays, booleans and strings.
 fn schema_of(sample: &Value) -> Value {
     match sample {
         Value::Object(fields) => {

@@ -1,4 +1,4 @@
-//! The filters and pages of lists.
+//! Filters and pagination for list endpoints.
 
 use hearth_api::{Json, Pagination};
 use hearth_types::MAX_PAGE_SIZE;
@@ -6,7 +6,7 @@ use iam_client::wire::Page;
 use serde::Deserialize;
 use utoipa::IntoParams;
 
-/// The filter of a list that has none, and rejects unknown parameters.
+/// The filter type of a list without filters. It rejects unknown query parameters.
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct Unfiltered {}
@@ -27,7 +27,7 @@ impl ScopeFilter {
     }
 }
 
-/// One page of `items`, sorted by `key`.
+/// Sorts `items` by `key` and returns the requested page.
 pub(super) fn page_of<T>(page: Pagination, items: Vec<T>, key: impl Fn(&T) -> String) -> Json<Page<T>> {
     let (items, next) = page.default_limit(MAX_PAGE_SIZE).select(items, key);
     let next_page = next.map(|token| token.to_string());

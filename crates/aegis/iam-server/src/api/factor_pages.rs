@@ -18,7 +18,7 @@ use super::sign_in;
 
 const ENROL: &str = "enrol";
 
-/// The address as a QR code. `None` if it is too long for one.
+/// Renders `address` as an SVG QR code. Returns `None` if it is too long to encode.
 fn qr_code(address: &str) -> Option<String> {
     let code = QrCode::encode_text(address, QrCodeEcc::Medium).ok()?;
     let size = code.size();
@@ -33,8 +33,10 @@ fn qr_code(address: &str) -> Option<String> {
     ))
 }
 
-/// The page with the key. `form` opens the form and holds its hidden fields. The key comes back with the code, so that the
-/// page can be shown again after a typo to whoever has seen it, and to nobody else.
+/// Renders the page that shows a new TOTP key. `form` is the form's opening tag with its hidden fields.
+///
+/// The form submits the key along with the code. After a mistyped code the page can then be shown again, but
+/// only to a client that already knows the key.
 pub(super) fn setup(new: &NewFactor, intro: &str, form: &str, problem: &str) -> Response {
     let key = escape(&new.key);
     let body = format!(
@@ -79,7 +81,8 @@ fn enrolment(half: &Browser, new: &NewFactor, then: &ReturnTo, problem: &str) ->
     setup(new, "This sign-in requires a second factor. ", &form, problem)
 }
 
-/// Asks a browser that has shown one factor for the second. A user who has none sets one up.
+/// Asks a browser that has passed the first factor for the second. A user without a second factor gets the
+/// setup page.
 pub(super) async fn ask_second_factor(aegis: &Aegis, then: &ReturnTo, half: &Browser) -> Response {
     match aegis.begin_enrolment(half).await {
         Ok(Some(new)) => enrolment(half, &new, then, ""),
@@ -95,7 +98,7 @@ pub(super) struct EnrolmentForm {
     token: String,
     /// Path of the page to continue to.
     then: String,
-    /// The key that the page has shown.
+    /// The TOTP key that the page displayed.
     #[serde(default)]
     key: String,
     code: String,

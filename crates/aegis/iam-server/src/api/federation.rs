@@ -1,4 +1,5 @@
-//! Other issuers: the way there and back for browsers, and their administration.
+//! Federated sign-in: the redirect to an identity provider and its callback, and the endpoints that manage
+//! providers and linked identities.
 
 use axum::http::HeaderMap;
 use axum::response::{IntoResponse as _, Response};
@@ -23,7 +24,7 @@ use super::Gone;
 use super::extract::page_of;
 use super::sign_in::{after_first_factor, browser};
 
-/// Of a browser that is away at a provider.
+/// Cookie that holds the login state while the browser signs in at the identity provider.
 const COOKIE: &str = "__Host-hearth-away";
 
 #[derive(Deserialize)]
@@ -32,7 +33,7 @@ pub(super) struct ThenQuery {
     then: String,
 }
 
-/// For the sign-in page: one for each provider.
+/// Renders one button per identity provider for the sign-in page.
 pub(super) fn buttons(aegis: &Aegis, then: &ReturnTo) -> String {
     let then = encode(&then.to_path());
     let button = |name| {

@@ -23,7 +23,8 @@ pub(super) fn respond(action: &str, fields: &[(&str, String)]) -> Response {
         fields.iter().map(input).collect::<String>(),
     );
     let mut response = page(StatusCode::OK, "Returning to the application", &body);
-    // Without `form-action`: browsers would also apply it to wherever the application redirects next.
+    // The policy omits `form-action`, because browsers would also apply it to the application's subsequent
+    // redirects.
     let policy = format!(
         "default-src 'none'; style-src 'self'; img-src 'self'; script-src 'sha256-{}'; frame-ancestors 'none'; base-uri 'none'",
         STANDARD.encode(digest(&SHA256, SCRIPT.as_bytes()))
@@ -32,7 +33,7 @@ pub(super) fn respond(action: &str, fields: &[(&str, String)]) -> Response {
     if let Ok(policy) = HeaderValue::try_from(policy) {
         headers.insert(header::CONTENT_SECURITY_POLICY, policy);
     }
-    // The application then sees our origin on the request, not `null`.
+    // With this policy the application sees Aegis's origin in the `Origin` header instead of `null`.
     headers.insert(header::REFERRER_POLICY, HeaderValue::from_static("origin"));
     response
 }

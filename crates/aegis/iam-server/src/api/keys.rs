@@ -1,4 +1,4 @@
-//! API keys.
+//! Endpoints for API keys.
 
 use axum::response::{IntoResponse as _, Response};
 use hearth_api::{Json, ListQuery, PageAlias, Pagination, Path};
@@ -10,7 +10,7 @@ use iam_client::wire::{ApiKeyView, NewApiKey, NewApiKeySecret, Page};
 use super::extract::page_of;
 use super::{Created, Gone};
 
-/// The filter of the list.
+/// Filters API keys by owner.
 #[derive(Debug, serde::Deserialize, utoipa::IntoParams)]
 #[into_params(parameter_in = Query)]
 #[serde(deny_unknown_fields)]

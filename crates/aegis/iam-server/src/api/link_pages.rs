@@ -1,4 +1,5 @@
-//! The pages of a forgotten password, and those that invitation, reset and email verification links open.
+//! The forgotten-password page, and the pages that invitation, password reset and email verification links
+//! open.
 
 use axum::http::StatusCode;
 use axum::response::Response;
@@ -62,7 +63,7 @@ pub(super) struct ForgotPasswordForm {
     username: String,
 }
 
-/// A new password and the link that permits it.
+/// A new password, and the token of the link that authorizes the change.
 #[derive(Deserialize, Serialize, ToSchema)]
 pub(super) struct SetPasswordForm {
     token: String,

@@ -1,7 +1,8 @@
-//! HTTP around the application. Handlers parse, call, answer; they decide nothing.
+//! The HTTP layer. Handlers parse the request, call the application and build the response; the application
+//! makes all decisions.
 //!
-//! The router and the OpenAPI document come from the same list, so that neither can have an endpoint that the other
-//! lacks; each endpoint needs a row in `tests/permissions.txt`.
+//! The router and the OpenAPI document are generated from the same list of endpoints, so they cannot diverge.
+//! Each endpoint needs a row in `tests/permissions.txt`.
 
 mod account;
 mod account_page;
@@ -45,7 +46,7 @@ use iam_app::{
 };
 use utoipa_axum::router::OpenApiRouter;
 
-/// The answer 201 to a change that made something.
+/// A `201 Created` response with the new resource and the revision of the change.
 struct Created<T>(Revised<T>);
 
 impl<T: serde::Serialize> IntoResponse for Created<T> {
@@ -54,7 +55,7 @@ impl<T: serde::Serialize> IntoResponse for Created<T> {
     }
 }
 
-/// The answer 204 to a change that leaves nothing to show.
+/// A `204 No Content` response with the revision of the change.
 struct Gone(Revised<()>);
 
 impl IntoResponse for Gone {
@@ -187,7 +188,8 @@ fn api() -> Api<Aegis> {
         `folder/ORGANISATION/NAME` or `project/NAME`.";
     let api = Api::new("Aegis", description, endpoints())
         .essential(&["/"])
-        // What a tenant can add, and nobody needs in order to end an outage.
+        // These operations may not use Chainfire's reserve: tenants can add data with them, and recovering
+        // from an outage does not need them.
         .inessential(&[
             "create_folder",
             "create_project",
@@ -240,18 +242,18 @@ fn api() -> Api<Aegis> {
         .timestamp("adopted_ms", TimeUnit::Milliseconds, "adopted_at")
         .edit_document(audit::keep_schema_names)
         .edit_document(document::complete);
-    // Those that take a token say so themselves.
+    // Protocol routes are public by default. Those that need a token declare it themselves.
     let protocols = document::PROTOCOLS.into_iter();
     protocols.fold(api, |api, (prefix, _)| api.protocol(prefix).public(prefix))
 }
 
-/// The OpenAPI document as it is committed.
+/// Returns the OpenAPI document in the form that is committed to the repository.
 #[must_use]
 pub fn openapi() -> String {
     api().into_document_text()
 }
 
-/// The router, with `health` beside the API.
+/// Builds the router for the API and merges the `health` routes into it.
 pub fn router(aegis: Aegis, requests: RequestStore, health: Router) -> Router {
     let with_state = scim::router()
         .merge(console::router())

@@ -1,4 +1,4 @@
-//! The endpoints for other programs that sign people in here.
+//! The OpenID Connect authorization, consent and logout endpoints.
 
 use axum::extract::rejection::StringRejection;
 use axum::http::{HeaderMap, StatusCode, Uri};
@@ -21,11 +21,11 @@ use utoipa::ToSchema;
 use super::factor_pages::ask_second_factor;
 use super::sign_in::{self, ask_sign_out, browser, raw_query, signed_out};
 
-/// Longest query that is taken from a form into an address.
+/// Maximum size of a form body that is redirected as a query string.
 const MAX_QUERY: usize = 32 * 1024;
 const CONSENT: &str = "consent";
 
-/// Reads a query that a form carried. `None` when a parameter stands twice or is not what it must be.
+/// Parses a query string. Returns `None` if a parameter is repeated or malformed.
 pub(super) fn query<T: DeserializeOwned>(text: &str) -> Option<T> {
     // RFC 6749 section 3.1: a parameter without a value counts as omitted.
     let has_value = |pair: &&str| pair.split_once('=').is_some_and(|(_, value)| !value.is_empty());
@@ -34,12 +34,13 @@ pub(super) fn query<T: DeserializeOwned>(text: &str) -> Option<T> {
     axum::extract::Query::try_from_uri(&uri).ok().map(|query| query.0)
 }
 
-/// The name of the program in a request, for people to read.
+/// Returns the client ID of an authorization request, for display.
 pub(super) fn program(text: &str) -> Option<String> {
     query::<AuthorizationRequest>(text).map(|request| request.client_id)
 }
 
-/// The next page of a program's request. A browser that has just sent a form goes on by a page.
+/// Advances an authorization request and returns the next page or redirect. With `after_form`, the browser is
+/// forwarded by a page instead of an HTTP redirect, which the form's `form-action` policy would block.
 pub(super) async fn proceed(
     aegis: &Aegis,
     text: &str,
@@ -88,7 +89,7 @@ pub(super) async fn proceed(
     }
 }
 
-/// What the scopes release, as list items.
+/// Describes the data that `scopes` give access to, as HTML list items.
 pub(super) fn scope_items(scopes: Scopes) -> String {
     let items = scopes.iter().filter_map(|scope| match scope {
         "profile" => Some("<li>your username and full name</li>\n"),
@@ -102,7 +103,7 @@ pub(super) fn scope_items(scopes: Scopes) -> String {
 
 fn ask_consent(browser: &Browser, text: &str, client: &str, redirect_uri: &str, scopes: Scopes) -> Response {
     let items = scope_items(scopes);
-    // Of the address, people judge the part before the path.
+    // Show only the URI's scheme and authority, which is the part that users can judge.
     let host = redirect_uri.splitn(4, '/').take(3).collect::<Vec<_>>().join("/");
     let body = format!(
         "<p>You are signed in as <strong>{}</strong>. <strong>{}</strong> is requesting access to:</p>\n<ul>\n{items}</ul>\n\
@@ -141,7 +142,8 @@ pub(super) async fn authorize(aegis: Aegis, caller: Caller, headers: HeaderMap, 
     }
 }
 
-/// Cross-site forms come without our cookie. What they ask is no secret, so it can go into an address.
+/// Redirects a form POST to a GET of `path`, because browsers omit the session cookie from cross-site POSTs.
+/// The parameters are not secret, so they can go into a URL.
 fn as_get(path: &str, body: Result<String, StringRejection>) -> Response {
     let is_query =
         |body: &String| body.len() <= MAX_QUERY && body.bytes().all(|byte| byte.is_ascii_graphic());
@@ -167,7 +169,7 @@ pub(super) async fn authorize_form(body: Result<String, StringRejection>) -> Res
     as_get("/oauth2/authorize", body)
 }
 
-/// The query string of the authorization request.
+/// The form of the consent page. `request` is the query string of the authorization request.
 #[derive(Deserialize, Serialize, ToSchema)]
 pub(super) struct ConsentForm {
     request: String,
@@ -200,7 +202,7 @@ pub(super) async fn consent(
         .as_ref()
         .is_some_and(|browser| browser.made_form(CONSENT, &given.request, &given.token));
     let step = match given.decision.as_str() {
-        // Signed out meanwhile, or signed in as somebody else: begin anew.
+        // The user has signed out or switched accounts since the form was rendered, so start again.
         _ if !asked => Step::Begun,
         "agree" => Step::Agreed,
         _ => Step::Refused,
@@ -269,7 +271,7 @@ pub(super) async fn logout_form(
     caller: Caller,
     body: Result<String, StringRejection>,
 ) -> Response {
-    // An application's server may not follow the redirect.
+    // End the session now, because an application's server may not follow the redirect.
     if let Some(request) = body.as_deref().ok().and_then(query::<LogoutRequest>)
         && let Ok(SignOut { hint: Some(hint), .. }) = aegis.check_sign_out(&request, None).await
         && let Err(error) = aegis.sign_out_by_hint(&hint, &caller).await

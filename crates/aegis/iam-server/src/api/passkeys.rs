@@ -1,4 +1,5 @@
-//! Passkeys on the pages. This is the one place with a script: browsers hand passkeys to nothing else.
+//! Passkey forms and passkey sign-in. These pages need a script, because WebAuthn is only available to
+//! JavaScript.
 
 use axum::http::{HeaderMap, header};
 use axum::response::{IntoResponse as _, Response};
@@ -19,10 +20,10 @@ use utoipa::ToSchema;
 use super::sign_in::{self, browser, go_on};
 
 const SCRIPT: &str = include_str!("passkeys.js");
-/// Where the script says what went wrong.
+/// The element in which the script displays errors.
 const OUTPUT: &str = "<output role=\"alert\"></output>\n";
 
-/// The script of all pages.
+/// Serves `passkeys.js`.
 pub(super) async fn script() -> Response {
     let headers = [
         (header::CONTENT_TYPE, "text/javascript; charset=utf-8"),
@@ -39,7 +40,8 @@ fn hidden(names: &[&str]) -> String {
         .collect()
 }
 
-/// The button that signs in with a passkey; nothing where there are none.
+/// Renders the button that signs in with a passkey, or an empty string if the cluster does not support
+/// passkeys.
 pub(super) fn button(aegis: &Aegis, then: &ReturnTo) -> String {
     let Some(challenge) = aegis.sign_in_challenge() else {
         return String::new();
@@ -53,9 +55,9 @@ pub(super) fn button(aegis: &Aegis, then: &ReturnTo) -> String {
     )
 }
 
-/// The form that has the device make a passkey.
+/// Renders the form that asks the authenticator to create a passkey.
 pub(super) fn maker(browser: &Browser, token: &str, challenge: &str, known: &[Passkey]) -> String {
-    let known: Vec<_> = known.iter().map(|one| one.id.as_str()).collect();
+    let known: Vec<_> = known.iter().map(|passkey| passkey.id.as_str()).collect();
     format!(
         "<form method=\"post\" action=\"/account\" data-passkey=\"make\" data-challenge=\"{challenge}\" \
          data-user=\"{}\" data-name=\"{}\" data-known=\"{}\" data-algorithms=\"{}\" hidden>\n\
@@ -66,12 +68,12 @@ pub(super) fn maker(browser: &Browser, token: &str, challenge: &str, known: &[Pa
         URL_SAFE_NO_PAD.encode(browser.principal().as_uuid().as_bytes()),
         escape(browser.username()),
         known.join(" "),
-        ALGORITHMS.map(|one| one.to_string()).join(" "),
+        ALGORITHMS.map(|algorithm| algorithm.to_string()).join(" "),
         hidden(&["client_data", "device_data"]),
     )
 }
 
-/// Path of the page to continue to.
+/// A WebAuthn assertion. `then` is the path of the page to continue to.
 #[derive(Deserialize, Serialize, ToSchema)]
 pub(super) struct PasskeyForm {
     then: String,

@@ -1,4 +1,4 @@
-//! Sign-in and service accounts.
+//! Endpoints for bootstrap, password sign-in, the caller's own identity and service accounts.
 
 use hearth_api::{Json, ListQuery, PageAlias, Pagination, Path};
 use hearth_service::error::ApiError;

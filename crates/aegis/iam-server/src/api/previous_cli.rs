@@ -1,11 +1,13 @@
-//! Recognises `hearth project delete` of release 42771329, which leaves the check for resources to the server.
+//! Recognises `hearth project delete` of release 42771329, which relies on the server to check that the
+//! project has no resources.
 //!
-//! That command sends the same `DELETE` as `hearth project delete --force` of release 2da93797, and the two expect opposite
-//! results. Only the former reads the default quotas just before, to find out whether the server checks. Neither sends a
-//! `User-Agent`, which tells them from browsers, curl and the Terraform provider.
+//! That command sends the same `DELETE` as `hearth project delete --force` of release 2da93797, but the two
+//! expect opposite results. Only the former reads the default quotas just before, to find out whether the
+//! server does the check. Neither sends a `User-Agent`, which distinguishes them from browsers, curl and the
+//! Terraform provider.
 //!
-//! A wrong guess refuses a deletion once. A restart or a long delay between the two requests lets one through,
-//! which can be undone.
+//! A false positive rejects a forced deletion once. A restart or a long delay between the two requests lets
+//! an unchecked deletion through, which can be undone.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -17,8 +19,8 @@ use iam_client::{OpContext, Subject};
 /// The longest time between the command's two requests.
 const MAX_DELAY: Duration = Duration::from_secs(10);
 
-/// When each caller without a `User-Agent` has read the default quotas. Each read stands for one command, because a script
-/// may run several at once.
+/// The times at which each caller without a `User-Agent` read the default quotas. Each read counts as one
+/// command, because a script may run several at once.
 static QUOTA_READS: Mutex<BTreeMap<Subject, VecDeque<Instant>>> = Mutex::new(BTreeMap::new());
 
 fn recent_reads() -> MutexGuard<'static, BTreeMap<Subject, VecDeque<Instant>>> {
@@ -43,7 +45,8 @@ pub(super) fn record_quota_read(context: &OpContext, headers: &HeaderMap) {
     }
 }
 
-/// Whether a deletion without the parameter `force` comes from that command.
+/// Returns whether a deletion without the `force` parameter comes from the CLI of release 42771329. Consumes
+/// one recorded quota read.
 pub(super) fn expects_check(context: &OpContext, headers: &HeaderMap) -> bool {
     if headers.contains_key(header::USER_AGENT) {
         return false;

@@ -28,8 +28,8 @@ pub(super) fn endpoints() -> OpenApiRouter<Aegis> {
 #[derive(Deserialize, utoipa::IntoParams)]
 #[into_params(parameter_in = Query)]
 pub(super) struct DeleteOptions {
-    /// With `false`, the request fails with 412 while the project has resources in other services, and with 503 while a service
-    /// cannot tell. Default: `true`.
+    /// With `false`, the request fails with 412 if the project has resources in other services, and with 503
+    /// if a service cannot be checked. Default: `true`.
     force: Option<bool>,
 }
 
@@ -161,7 +161,8 @@ async fn update_default_quotas(
     aegis.update_quotas(&context, None, &body).await.map(Json)
 }
 
-/// The report to the monitor. Monitors of other releases read its field names.
+/// Tells the monitor which deleted projects still have resources. The field names must not change, because
+/// monitors of other releases read them.
 pub(super) async fn stranded(aegis: Aegis, context: OpContext) -> Result<Json<Value>, ApiError> {
     let projects = aegis.stranded_projects(&context).await?.into_iter();
     Ok(Json(projects.map(|one| json!({ "id": one.id, "name": one.name, "resources": ResourceQuota::summary(&one.resources) })).collect()))

@@ -1,4 +1,5 @@
-//! Folders, custom roles, guard-rails, boundaries; questions about rights.
+//! Endpoints for folders, custom roles, deny policies and permission boundaries, and for permission searches
+//! and simulations.
 
 use axum::http::{HeaderMap, header};
 use axum::response::{IntoResponse as _, Response};
@@ -208,7 +209,7 @@ pub(super) async fn delete_deny(
     Ok(Gone(aegis.delete_deny(&context, &deny).await?))
 }
 
-/// Whose boundary.
+/// Selects the subject whose boundary is returned.
 #[derive(Debug, Deserialize, utoipa::IntoParams)]
 #[into_params(parameter_in = Query)]
 #[serde(deny_unknown_fields)]
@@ -232,7 +233,8 @@ pub(super) async fn get_boundary(
     Ok(([(header::ETAG, etag_of(&boundary))], Json(boundary)).into_response())
 }
 
-/// Whether `If-Match` is absent or holds. The frame cannot tell, because the path does not name the subject.
+/// Returns whether `If-Match` is absent or matches `current`. The generic check in `hearth-api` cannot be
+/// used, because the path does not identify the subject.
 fn if_match_holds(headers: &HeaderMap, current: &Boundary) -> bool {
     let tag = etag_of(current);
     let lists = headers

@@ -38,7 +38,7 @@ fn error_body(status: StatusCode, scim_type: Option<String>, detail: &str) -> Va
     body
 }
 
-/// The common response's status and headers, and SCIM's body (section 3.12).
+/// Builds an error response with the common status and headers, and a SCIM error body (section 3.12).
 fn failure(mut error: ApiError) -> Response {
     let named = error
         .source
@@ -57,7 +57,8 @@ fn failure(mut error: ApiError) -> Response {
     };
     let detail = error.to_string();
     let (mut parts, _) = error.into_response().into_parts();
-    // The listener would log this error and replace the body by the common one.
+    // Remove the error from the extensions. Otherwise the listener would log it and replace the SCIM body
+    // with the common one.
     if let Some(error) = parts.extensions.remove::<ApiError>()
         && parts.status.is_server_error()
     {

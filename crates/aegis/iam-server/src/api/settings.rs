@@ -221,7 +221,7 @@ async fn sync_directory(
     aegis.sync_directory(&context, &directory).await.map(Json)
 }
 
-/// For the monitor.
+/// Tells the monitor which directories fail to synchronize.
 pub(super) async fn failing_directories(
     aegis: Aegis,
     context: OpContext,

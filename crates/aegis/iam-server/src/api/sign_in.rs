@@ -1,4 +1,4 @@
-//! Signing a browser in and out, and what people go on to from there.
+//! The browser sign-in and sign-out pages, and the redirects that follow them.
 
 use axum::http::{HeaderMap, StatusCode, Uri};
 use axum::response::Response;
@@ -27,7 +27,7 @@ pub(super) struct SignInForm {
     then: String,
 }
 
-/// The sign-in page.
+/// Renders the sign-in page.
 pub(super) fn form(
     aegis: &Aegis,
     status: StatusCode,
@@ -44,7 +44,7 @@ pub(super) fn form(
         (ReturnTo::Console(_), _) => "<p>to continue to the console</p>\n".to_owned(),
         _ => "<p>to approve a device</p>\n".to_owned(),
     };
-    // After a wrong password the name stands there already.
+    // Focus the password field if the username is already filled in, as it is after a wrong password.
     let (on_name, on_password) = if name.is_empty() {
         (" autofocus", "")
     } else {
@@ -68,7 +68,7 @@ pub(super) fn form(
     page(status, "Sign in", &body)
 }
 
-/// The browser that a request comes from, if it is signed in.
+/// Returns the request's browser session, or `None` if it is not signed in.
 pub(super) async fn browser(aegis: &Aegis, headers: &HeaderMap) -> Result<Option<Browser>, Box<Response>> {
     match cookie(headers) {
         None => Ok(None),
@@ -145,6 +145,7 @@ pub(super) async fn after_first_factor(
     }
 }
 
+/// Sets the session cookie and continues to the page that required the sign-in.
 pub(super) async fn go_on(aegis: &Aegis, then: &ReturnTo, browser: &Browser, caller: &Caller) -> Response {
     let response = match then {
         ReturnTo::Authorize(query) => {
@@ -198,7 +199,7 @@ pub(super) async fn second_factor(
     let cookie = cookie(&headers).unwrap_or_default();
     match aegis.show_factor(cookie, &given.code, &caller).await {
         Ok(browser) => go_on(&aegis, &then, &browser, &caller).await,
-        // The password was shown too long ago.
+        // Too much time has passed since the password was entered.
         Err(error) if error.kind == ErrorKind::FailedPrecondition => form(
             &aegis,
             http_status(ErrorKind::Unauthenticated),
@@ -212,7 +213,7 @@ pub(super) async fn second_factor(
     }
 }
 
-/// The query string of the logout request.
+/// The form of the sign-out page. `request` is the query string of the logout request.
 #[derive(Deserialize, Serialize, ToSchema)]
 pub(super) struct SignOutForm {
     request: String,
@@ -233,7 +234,7 @@ pub(super) fn sign_out_form(browser: &Browser, request: &str, content: &str) -> 
     )
 }
 
-/// Asks whether to sign out.
+/// Renders the page that asks the user to confirm the sign-out.
 pub(super) fn ask_sign_out(browser: &Browser, request: &str) -> Response {
     let body = format!(
         "<p>You are signed in as <strong>{}</strong>. Applications that you signed in to from this browser will ask you \
@@ -248,7 +249,8 @@ pub(super) fn ask_sign_out(browser: &Browser, request: &str) -> Response {
     page(StatusCode::OK, "Sign out?", &body)
 }
 
-/// What is shown, or where it goes on, when nobody is signed in (any more).
+/// Clears the session cookie, and either forwards the browser to the given URL or shows the "Signed out"
+/// page.
 pub(super) fn signed_out(then: Option<&str>, after_form: bool) -> Response {
     let response = match then {
         Some(to) if after_form => onward(to),
@@ -298,7 +300,7 @@ pub(super) async fn sign_out(
     signed_out(checked.then.as_deref(), true)
 }
 
-/// The query as it came, for a form that brings it again.
+/// Returns the unparsed query string, so that a form can submit it again.
 pub(super) fn raw_query(uri: &Uri) -> &str {
     uri.query().unwrap_or_default()
 }

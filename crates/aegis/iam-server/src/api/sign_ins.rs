@@ -1,4 +1,4 @@
-//! Where people are signed in, and the end of it.
+//! Endpoints that list and end the sessions of the caller or of another user.
 
 use axum::http::StatusCode;
 use hearth_api::{Json, ListQuery, PageAlias, Pagination, Path};

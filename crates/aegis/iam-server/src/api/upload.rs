@@ -1,4 +1,4 @@
-//! Request bodies that are files.
+//! File uploads in request bodies.
 
 use axum::body::{Body, Bytes};
 use hearth_service::error::{ApiError, ErrorKind};
@@ -9,7 +9,8 @@ use utoipa::ToSchema;
 #[schema(value_type = String, format = Binary, as = UploadedFile)]
 pub(super) struct File(#[expect(dead_code, reason = "it only describes the body")] Vec<u8>);
 
-/// Reads a body that may be larger than the API's usual limit. Call it after a permission check, whose loss then ends the upload.
+/// Reads a body that may exceed the API's usual size limit. Check a permission first: the upload is then
+/// aborted if the caller loses that permission.
 pub(super) async fn read(body: Body, limit: usize) -> Result<Bytes, ApiError> {
     let too_large = |_| {
         ApiError::new(

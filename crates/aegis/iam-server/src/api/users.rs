@@ -1,4 +1,4 @@
-//! Users, their links and SSH keys, and groups.
+//! Endpoints for users, their password links and SSH keys, and groups.
 
 use axum::body::Body;
 use axum::http::StatusCode;
@@ -54,7 +54,7 @@ async fn list_users(
     context: OpContext,
     query: ListQuery<Unfiltered>,
 ) -> Result<Json<Page<User>>, ApiError> {
-    // One more than the largest page shows whether there is another.
+    // Fetch one user more than the largest page holds, to detect whether there is a next page.
     let count = hearth_types::MAX_PAGE_SIZE as usize + 1;
     let users = aegis.users(&context, query.page.after().unwrap_or_default(), count)?;
     Ok(page_of(query.page, users, |user| user.name.to_string()))
