@@ -1,5 +1,5 @@
-//! Who made a request, and which permission checks it passed. The REST frame writes its audit record from this, and repeats
-//! the checks while it is open.
+//! Tracks the caller of the current request and the permission checks that it passed. The REST middleware
+//! builds the request's audit record from this, and repeats the checks for as long as the request is open.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -11,10 +11,12 @@ use iam_authz::{Question, decide, visible};
 
 use crate::{Actor, Attributes, AuthnError, Authorizer, Node, ProjectRef, ResourceRef, Snapshot};
 
+/// Maximum number of passed checks recorded per request. Beyond it, each new check replaces the last one.
 const MAX_CHECKS: usize = 64;
-/// Keys and conditional bindings expire without a change of the policy.
+/// How often an open request is checked again without a policy change. API keys and conditional bindings
+/// expire by time alone.
 const RECHECK_PERIOD: Duration = Duration::from_secs(2);
-/// How long the frame's authentication also serves the handler.
+/// How long a handler may reuse the authentication that the middleware performed.
 const AUTHENTICATION_REUSE: Duration = Duration::from_millis(100);
 
 tokio::task_local! {
@@ -28,7 +30,8 @@ pub struct RequestAccess(Arc<Mutex<State>>);
 #[derive(Debug, Default)]
 struct State {
     caller: Option<(Actor, Authorizer, Instant)>,
-    /// The authorizer that rejected the credential as unknown or revoked, which must look alike.
+    /// The authorizer that rejected the credential as unknown or revoked. The two cases must be
+    /// indistinguishable to the caller.
     rejected_by: Option<Authorizer>,
     passed: Vec<Check>,
     last_denied: Option<Check>,
@@ -43,17 +46,17 @@ struct Check {
     tags: Option<BTreeMap<String, String>>,
 }
 
-/// What a handler says of its request, where the route and the checks do not tell.
+/// Audit information that a handler supplies when it cannot be derived from the route and the checks.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct Description {
-    /// Such as `dns.key.create`.
+    /// The action, such as `dns.key.create`.
     pub action: &'static str,
-    /// Such as `tsig-key/acme`.
+    /// The affected resource, such as `tsig-key/acme`.
     pub target: String,
     /// The project that owns the target.
     pub project: Option<ProjectId>,
-    /// For people; never a secret.
+    /// Additional text for readers. It must not contain a secret.
     pub detail: String,
 }
 
@@ -98,6 +101,7 @@ pub(crate) fn note_rejection(error: &AuthnError, authorizer: &Authorizer) {
     }
 }
 
+/// Returns the current request's caller if it was authenticated less than `AUTHENTICATION_REUSE` ago.
 pub(crate) fn just_authenticated() -> Option<Actor> {
     with_current(|state| {
         let (actor, _, at) = state.caller.as_ref()?;
@@ -105,6 +109,8 @@ pub(crate) fn just_authenticated() -> Option<Actor> {
     })?
 }
 
+/// Records the result of a permission check for the current request. Checks for other subjects are ignored,
+/// as are repeats among the latest checks on the same project.
 pub(crate) fn note_check(
     actor: &Actor,
     action: &'static str,
@@ -141,7 +147,7 @@ pub(crate) fn note_check(
     });
 }
 
-/// Sets what the current request's audit record says.
+/// Sets the action, target, project and detail of the current request's audit record.
 pub fn describe(action: &'static str, target: String, project: Option<ProjectId>, detail: String) {
     with_current(|state| {
         state.description = Some(Description {
@@ -153,7 +159,8 @@ pub fn describe(action: &'static str, target: String, project: Option<ProjectId>
     });
 }
 
-/// Whose limits a subject, such as `user/ID`, uses. A project's service accounts share theirs, because it can create more.
+/// Returns the tenant whose limits apply to a subject such as `user/ID`. A project's service accounts count
+/// as one tenant, because the project could otherwise evade the limits by creating more.
 #[must_use]
 pub fn tenant_of(snapshot: &Snapshot, subject: &str) -> String {
     let id = subject
@@ -178,7 +185,8 @@ impl RequestAccess {
             .map(|(actor, authorizer, _)| (actor, authorizer))
     }
 
-    /// Collects the authentication and the checks that `work` makes in its own task.
+    /// Runs `work` and records its authentication and permission checks. Tasks that `work` spawns are not
+    /// covered.
     pub fn observe<F: Future>(&self, work: F) -> impl Future<Output = F::Output> + use<F> {
         CURRENT.scope(self.clone(), work)
     }
@@ -189,7 +197,7 @@ impl RequestAccess {
         self.caller().map(|(actor, _)| actor)
     }
 
-    /// [`tenant_of`] the caller.
+    /// Returns the caller's tenant; see [`tenant_of`].
     #[must_use]
     pub fn tenant(&self) -> Option<String> {
         let (actor, authorizer) = self.caller()?;
@@ -210,7 +218,7 @@ impl RequestAccess {
         })
     }
 
-    /// The project of this name, once the caller is authenticated.
+    /// Looks up a project by name. Returns `None` until the caller is authenticated.
     #[must_use]
     pub fn project_named(&self, name: &str) -> Option<ProjectRef> {
         self.caller()?.1.project(&name.parse().ok()?)
@@ -229,8 +237,9 @@ impl RequestAccess {
         })
     }
 
-    /// Refreshes the policy snapshot if it lacks the credential or the caller's access to `project`, because either may be newer
-    /// than the snapshot. A hidden project takes as long as a missing one. Returns whether the snapshot was refreshed.
+    /// Refreshes the policy snapshot if it lacks the credential or the caller's access to `project`, because
+    /// either may be newer than the snapshot. A hidden project also triggers a refresh, so that timing does
+    /// not distinguish it from a missing one. Returns whether the snapshot was refreshed.
     pub async fn refresh_if_unknown(&self, project: Option<&str>) -> bool {
         let is_unknown = |name: &&str| self.project_named(name).is_none_or(|found| !self.sees(found.id));
         let rejected_by = self.state().rejected_by.take();
@@ -240,14 +249,14 @@ impl RequestAccess {
         }
     }
 
-    /// What [`describe`] was given.
+    /// Returns the description that the handler set with [`describe`].
     #[must_use]
     pub fn description(&self) -> Option<Description> {
         self.state().description.clone()
     }
 
-    /// The permission for a change that the request used, with its project. Handlers probe other projects first and the root at
-    /// any time, so the last project counts.
+    /// Returns the write permission that the request used, with its project. A handler may first probe other
+    /// projects, and may check the root at any time, so the first write check on the last project is chosen.
     #[must_use]
     pub fn granted(&self) -> Option<(&'static str, Option<ProjectId>)> {
         let state = self.state();
@@ -267,9 +276,10 @@ impl RequestAccess {
             .map(|check| (check.action, check.project()))
     }
 
-    /// Completes when the credential is revoked, or a check that was passed no longer holds.
+    /// Completes when the credential is revoked, or when a check that passed earlier would now fail.
     ///
-    /// An access token's expiry ends nothing. Nor does a stale policy: a console is needed most while the cluster is in trouble.
+    /// It does not complete when an access token expires. Nor does it complete when the policy is stale,
+    /// because an open console is needed most during an outage.
     #[hearth_service::boxed]
     pub async fn revoked(&self) -> ApiError {
         loop {

@@ -1,4 +1,4 @@
-//! Who asks.
+//! The authenticated caller of a request, and authentication errors.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -12,24 +12,24 @@ use uuid::Uuid;
 
 use crate::Credential;
 
-/// An authenticated caller. Only [`crate::Authorizer`] makes one.
+/// An authenticated caller. Only [`crate::Authorizer`] can construct one.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Actor {
     pub(crate) subject: Subject,
     pub(crate) name: Arc<str>,
     pub(crate) authenticated_by: AuthenticatedBy,
     pub(crate) workload: Option<WorkloadPath>,
-    /// What its token is narrowed to.
+    /// The restriction of the caller's token or API key, if it has one.
     pub(crate) cap: Option<Cap>,
-    /// The API key that it came with.
+    /// The API key that the caller authenticated with.
     pub(crate) api_key: Option<Uuid>,
-    /// Its token is one for making credentials.
+    /// Whether the token's audience allows it to create long-lived credentials.
     pub(crate) for_credentials: bool,
-    /// When it showed a second factor, in seconds since 1970.
+    /// When the caller presented a second factor, in Unix seconds.
     pub(crate) mfa_at: Option<u64>,
-    /// When its token expires, in seconds since 1970.
+    /// When the token expires, in Unix seconds.
     pub(crate) expires_s: Option<u64>,
-    /// Where its connection comes from.
+    /// The peer address of the connection.
     pub(crate) source: Option<IpAddr>,
     pub(crate) credential: Credential,
 }
@@ -41,31 +41,32 @@ impl Actor {
         &self.subject
     }
 
-    /// Its name for people: `ada`, `service/flashdns`.
+    /// The display name, such as `ada` or `service/flashdns`.
     #[must_use]
     pub fn name(&self) -> &str {
         &self.name
     }
 
-    /// What [`crate::Authorizer::check_credential`] needs to find out later whether it was revoked.
+    /// Identifies the credential, so that [`crate::Authorizer::check_credential`] can check it for revocation
+    /// later.
     #[must_use]
     pub const fn credential(&self) -> Credential {
         self.credential
     }
 
-    /// Token or certificate.
+    /// Whether the caller authenticated with a token or a certificate.
     #[must_use]
     pub const fn authenticated_by(&self) -> AuthenticatedBy {
         self.authenticated_by
     }
 
-    /// The process or machine, when it came with a certificate.
+    /// The workload identity, if the caller authenticated with a certificate.
     #[must_use]
     pub const fn workload(&self) -> Option<&WorkloadPath> {
         self.workload.as_ref()
     }
 
-    /// Whether it is the server of that name, known by its certificate.
+    /// Returns whether the caller's certificate identifies it as the service `name`.
     #[must_use]
     pub fn is_service(&self, name: &str) -> bool {
         self.workload
@@ -73,7 +74,7 @@ impl Actor {
             .is_some_and(|path| path.kind == WorkloadKind::Service && path.name.as_str() == name)
     }
 
-    /// The node whose agent this is, known by its certificate.
+    /// Returns the node's name, if the caller's certificate identifies it as a node agent.
     #[must_use]
     pub fn node(&self) -> Option<&hearth_types::Name> {
         self.workload
@@ -82,57 +83,58 @@ impl Actor {
             .map(|path| &path.name)
     }
 
-    /// The same caller, whose connection comes from this address: for conditions on networks. The server knows it from
-    /// the connection, never from a header.
+    /// Sets the source address, which network conditions are evaluated against. It must come from the
+    /// connection, never from a header.
     #[must_use]
     pub const fn from_address(mut self, source: IpAddr) -> Self {
         self.source = Some(source);
         self
     }
 
-    /// What its token is narrowed to, if it is.
+    /// The restriction of the caller's token or API key, if it has one.
     #[must_use]
     pub const fn cap(&self) -> Option<Cap> {
         self.cap
     }
 
-    /// When its token expires, in seconds since 1970; `None` without a token.
+    /// When the token expires, in Unix seconds; `None` without a token.
     #[must_use]
     pub const fn expires_s(&self) -> Option<u64> {
         self.expires_s
     }
 
-    /// The API key that it came with, if it did.
+    /// The API key that the caller authenticated with, if any.
     #[must_use]
     pub const fn api_key(&self) -> Option<Uuid> {
         self.api_key
     }
 
-    /// Whether it may make credentials that outlive its token: it came with a token that no other server sees, with an API
-    /// key, which is lasting itself, or with a certificate.
+    /// Returns whether the caller may create credentials that outlive its token. This requires a token with a
+    /// dedicated audience, which other servers never see, or a credential that is itself long-lived: an API
+    /// key or a certificate.
     #[must_use]
     pub const fn can_make_credentials(&self) -> bool {
         self.for_credentials || self.api_key.is_some() || self.workload.is_some()
     }
 
-    /// Where its connection comes from.
+    /// The peer address of the connection.
     #[must_use]
     pub const fn source(&self) -> Option<IpAddr> {
         self.source
     }
 
-    /// When it showed a second factor, in seconds since 1970.
+    /// When the caller presented a second factor, in Unix seconds.
     #[must_use]
     pub const fn mfa_at(&self) -> Option<u64> {
         self.mfa_at
     }
 
-    /// What is known of the caller at this moment, for decisions.
+    /// Returns the caller's current attributes for evaluating policy conditions.
     #[must_use]
     pub fn context(&self) -> Context {
         let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH);
         let time_s = now.ok().map(|now| now.as_secs());
-        // A time in the future says nothing about an age.
+        // A timestamp in the future gives no age, so it cannot satisfy an MFA condition.
         let mfa_age_s = self
             .mfa_at
             .zip(time_s)
@@ -147,28 +149,29 @@ impl Actor {
     }
 }
 
-/// Why a caller is not known.
+/// An authentication failure.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum AuthnError {
-    /// Neither token nor certificate.
+    /// The request has neither a token nor a certificate.
     #[error("authentication is required")]
     Missing,
     /// The `Authorization` header is not exactly one `Bearer` token.
     #[error("the Authorization header must contain exactly one bearer token")]
     Malformed,
-    /// The token is not accepted.
+    /// The token failed verification.
     #[error(transparent)]
     Token(#[from] TokenError),
-    /// The principal is gone or disabled, or its session has ended. One answer for all three.
+    /// The principal is deleted or disabled, or its session has ended. The cases are deliberately
+    /// indistinguishable.
     #[error("the account is disabled or its sessions were revoked")]
     Revoked,
-    /// An API key that was revoked, has expired, or never was. One answer for all three.
+    /// The API key is revoked, expired or unknown. The cases are deliberately indistinguishable.
     #[error("the API key is invalid, expired or revoked")]
     Key,
-    /// A certificate of another trust domain, or whose identity is none that is known here.
+    /// The certificate belongs to another trust domain, or its identity is not a known kind of workload.
     #[error("the certificate's identity is not one of this cluster's services, nodes or operators")]
     Peer,
-    /// The snapshot is missing or too old to say.
+    /// The policy snapshot is missing or too old.
     #[error("cannot authenticate the request (authz-stale): the policy snapshot is too old")]
     Stale,
 }

@@ -1,4 +1,4 @@
-//! The decision in process.
+//! In-process authentication and authorization against the policy snapshot.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -21,32 +21,32 @@ use iam_authz::{
 
 use crate::{Actor, AuthnError, Credential, DNS_KEYS_AUDIENCE, Delegation, Snapshot, TokenSource};
 
-/// The audience of access tokens unless configured otherwise: the whole cluster.
+/// The default audience of access tokens, which all of the cluster's services accept.
 pub const DEFAULT_AUDIENCE: &str = "hearth";
-/// The audience of tokens that make credentials which outlive them. Only Aegis takes these, so that no other server sees
-/// one and could make a lasting credential out of what it was shown.
+/// The audience of tokens that can create long-lived credentials. Only Aegis accepts them. Other servers
+/// therefore never receive such a token, and cannot turn a caller's token into a lasting credential.
 pub const CREDENTIALS_AUDIENCE: &str = "hearth-credentials";
-/// How old the snapshot may be for a decision about a change.
+/// Maximum age of the snapshot for authorizing a write.
 pub const MAX_STALE_MUTATION: Duration = Duration::from_secs(5);
-/// How old it may be for a decision about a read, and for knowing who asks.
+/// Maximum age of the snapshot for authorizing a read, and for authentication.
 pub const MAX_STALE_READ: Duration = Duration::from_secs(60);
 
-/// What tokens and certificates must say.
+/// The expected issuer, audience and trust domain of tokens and certificates.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct AuthorizerConfig {
-    /// Aegis's public URL, as `iss` says it. It is only compared, never resolved; the issuers that the cluster has
-    /// published are accepted too.
+    /// Aegis's public URL, which is the expected `iss` claim. It is only compared, never resolved. The
+    /// issuers that the cluster has published are also accepted.
     pub issuer: String,
-    /// As `aud` says it.
+    /// The expected `aud` claim.
     pub audience: String,
-    /// The cluster's domain, as certificates say it.
+    /// The trust domain in the cluster's certificates.
     pub trust_domain: String,
-    /// Whether tokens for [`CREDENTIALS_AUDIENCE`] are taken as well: by Aegis alone.
+    /// Whether tokens for [`CREDENTIALS_AUDIENCE`] are also accepted. Only Aegis sets this.
     pub takes_credentials_tokens: bool,
 }
 
 impl AuthorizerConfig {
-    /// With the default audience.
+    /// Creates a configuration with the default audience.
     #[must_use]
     pub fn new(issuer: &str, trust_domain: &str) -> Self {
         Self {
@@ -57,7 +57,7 @@ impl AuthorizerConfig {
         }
     }
 
-    /// The same for Aegis itself.
+    /// Adapts the configuration for Aegis itself, which also accepts [`CREDENTIALS_AUDIENCE`].
     #[must_use]
     pub fn of_aegis(self) -> Self {
         Self {
@@ -67,7 +67,7 @@ impl AuthorizerConfig {
     }
 }
 
-/// Why the authorizer cannot start.
+/// An error from [`Authorizer::start`].
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
     /// The issuer or the domain is empty.
@@ -75,16 +75,16 @@ pub enum StartError {
     Missing(&'static str),
 }
 
-/// How far the snapshot is known to reach.
+/// How up to date the snapshot is, in Chainfire revisions.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Reach {
     /// Revision of the last change applied.
     pub(crate) applied: i64,
-    /// Revision of the store up to which nothing is known to be missing.
+    /// The snapshot is confirmed to contain every policy change up to this revision.
     pub(crate) verified: i64,
 }
 
-/// Knows who asks and what they may. Clones share the snapshot.
+/// Authenticates callers and checks their permissions. Clones share the snapshot.
 #[derive(Clone, Debug)]
 pub struct Authorizer {
     pub(crate) inner: SyncArc<Inner>,
@@ -96,13 +96,13 @@ pub(crate) struct Inner {
     snapshot: ArcSwap<Snapshot>,
     pub(crate) reach: tokio::sync::watch::Sender<Reach>,
     age: Mutex<Age>,
-    /// Asks for a proof of freshness now.
+    /// Requests an immediate freshness check.
     pub(crate) poke: tokio::sync::Notify,
-    /// The same at a limited rate, for requests that anybody can send.
+    /// Requests a rate-limited freshness check. Used for requests that unauthenticated clients can trigger.
     pub(crate) refresh: tokio::sync::Notify,
-    /// A request has relied on the snapshot since the last proof.
+    /// Whether a request has used the snapshot since the last freshness check.
     pub(crate) used: AtomicBool,
-    /// Asks for a reload: the watch misses something.
+    /// Requests a full reload, because the watch has missed changes.
     pub(crate) reload: tokio::sync::Notify,
 }
 
@@ -110,24 +110,23 @@ pub(crate) struct Inner {
 enum Age {
     /// No snapshot yet.
     Never,
-    /// Complete as of this instant.
+    /// The snapshot was complete at this instant.
     Since(Instant),
-    /// For tests and for stores in memory.
+    /// A constant age, for tests and the in-memory store.
     Fixed(Duration),
 }
 
-/// A project as other services name it.
+/// The identity of a project, as other services refer to it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ProjectRef {
-    /// Its id.
     pub id: ProjectId,
-    /// Its name, a label of DNS names.
+    /// The project's name, which is a valid DNS label.
     pub name: Name,
-    /// Who owns it.
+    /// The organisation that owns the project.
     pub organisation: OrganisationId,
 }
 
-/// Proof that a check was passed.
+/// Evidence that a permission check passed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Allowed {
     action: &'static str,
@@ -136,38 +135,38 @@ pub struct Allowed {
 }
 
 impl Allowed {
-    /// What was allowed.
+    /// The permission that was checked.
     #[must_use]
     pub const fn action(&self) -> &'static str {
         self.action
     }
 
-    /// The revision of the policy that allowed it.
+    /// The policy revision at which the action was allowed.
     #[must_use]
     pub const fn revision(&self) -> i64 {
         self.revision
     }
 
-    /// The bindings and platform policies that allowed it.
+    /// The bindings and platform policies that allowed the action.
     #[must_use]
     pub fn by(&self) -> &[PolicyRef] {
         &self.by
     }
 }
 
-/// Why not.
+/// The reason that a permission check failed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Denied {
-    /// The caller may know the place but not do this.
+    /// The caller may see the resource, but lacks the permission.
     #[error("permission denied: you may not do `{action}` here")]
     Forbidden {
-        /// What was asked.
+        /// The permission that was checked.
         action: String,
     },
-    /// The caller may not know the place: the same answer as for one that does not exist.
+    /// The caller may not see the resource. The error is the same as for a resource that does not exist.
     #[error("the resource does not exist, or you do not have access to it")]
     Invisible,
-    /// The snapshot is too old to say.
+    /// The policy snapshot is too old to decide.
     #[error("cannot check permissions (authz-stale): the policy snapshot is too old")]
     Stale,
 }
@@ -190,22 +189,22 @@ impl From<Denied> for ApiError {
 /// A decision with its reasons.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Explanation {
-    /// The decision.
     pub decision: Decision,
-    /// What would permit if the forbids that decided were not there.
+    /// The policies that would allow the action if the deciding deny policies did not exist.
     pub overruled: Vec<PolicyRef>,
-    /// The revision of the policy that decided.
+    /// The policy revision at which the decision was made.
     pub revision: i64,
-    /// How old the snapshot may be.
+    /// An upper bound on the age of the snapshot.
     pub staleness: Duration,
 }
 
 impl Authorizer {
-    /// Loads the snapshot and keeps it fresh until `tasks` stop. Waits a few seconds for the first load; when
-    /// Chainfire does not answer by then, it goes on trying while every check says [`Denied::Stale`].
+    /// Loads the snapshot and keeps it current until `tasks` stop. Waits a few seconds for the first load. If
+    /// Chainfire has not responded by then, loading continues in the background, and every check fails with
+    /// [`Denied::Stale`] in the meantime.
     ///
     /// # Errors
-    /// [`StartError`] when the configuration is incomplete.
+    /// [`StartError`] if the configuration is incomplete.
     #[hearth_service::boxed]
     pub async fn start(
         chainfire: Client,
@@ -233,7 +232,8 @@ impl Authorizer {
         Ok(authorizer)
     }
 
-    /// Over a world in memory that is forever `staleness` old: for tests, and for Aegis on its store in memory.
+    /// Creates an authorizer without a watch, whose snapshot always counts as `staleness` old. For tests, and
+    /// for Aegis on its in-memory store.
     #[must_use]
     pub fn from_snapshot(config: AuthorizerConfig, snapshot: Snapshot, staleness: Duration) -> Self {
         Self::with(config, snapshot, Age::Fixed(staleness))
@@ -258,8 +258,9 @@ impl Authorizer {
         }
     }
 
-    /// Applies changes that one transaction made at `revision`. For whoever feeds an authorizer made by
-    /// [`Self::from_snapshot`]; one feeder at a time.
+    /// Applies the changes of one transaction at `revision`; a value of `None` is a deletion. This is how an
+    /// authorizer from [`Self::from_snapshot`] is updated. Calls must not overlap, or one would overwrite the
+    /// other's changes.
     pub fn apply<'a>(&self, revision: i64, changes: impl IntoIterator<Item = (&'a str, Option<&'a [u8]>)>) {
         let mut next = Snapshot::clone(&self.inner.snapshot.load());
         for (key, value) in changes {
@@ -269,7 +270,7 @@ impl Authorizer {
         self.replace(next);
     }
 
-    /// Swaps the whole snapshot.
+    /// Replaces the snapshot atomically.
     pub(crate) fn replace(&self, snapshot: Snapshot) {
         let revision = snapshot.revision();
         self.inner.snapshot.store(Arc::new(snapshot));
@@ -278,7 +279,7 @@ impl Authorizer {
             .send_modify(|reach| reach.applied = reach.applied.max(revision));
     }
 
-    /// Nothing was missing at `at`, when the store stood at `revision`.
+    /// Records that the snapshot was complete at the instant `at`, when Chainfire was at `revision`.
     pub(crate) fn proven(&self, at: Instant, revision: i64) {
         let mut age = self.inner.age.lock().unwrap_or_else(PoisonError::into_inner);
         *age = match *age {
@@ -291,7 +292,7 @@ impl Authorizer {
             .send_modify(|reach| reach.verified = reach.verified.max(revision));
     }
 
-    /// How old the snapshot may be; `None` before there is one.
+    /// Returns an upper bound on the snapshot's age, or `None` before the first load.
     #[must_use]
     pub fn staleness(&self) -> Option<Duration> {
         match *self.inner.age.lock().unwrap_or_else(PoisonError::into_inner) {
@@ -301,7 +302,7 @@ impl Authorizer {
         }
     }
 
-    /// When the last successful proof was sent; `None` without a watch or a snapshot.
+    /// Returns when the last successful freshness check was sent; `None` without a watch or a snapshot.
     pub(crate) fn proven_at(&self) -> Option<Instant> {
         match *self.inner.age.lock().unwrap_or_else(PoisonError::into_inner) {
             Age::Since(at) => Some(at),
@@ -310,35 +311,35 @@ impl Authorizer {
     }
 
     fn is_fresh(&self, limit: Duration) -> bool {
-        // Read first: a write by every request would make the cores contend.
+        // Load before storing: a write by every request would make the cores contend for the cache line.
         if !self.inner.used.load(Ordering::Relaxed) {
             self.inner.used.store(true, Ordering::Relaxed);
         }
         self.staleness().is_some_and(|age| age <= limit)
     }
 
-    /// The snapshot at this moment.
+    /// Returns the current snapshot.
     #[must_use]
     pub fn snapshot(&self) -> Arc<Snapshot> {
         self.inner.snapshot.load_full()
     }
 
-    /// The revision of the store that decisions are made at.
+    /// Returns the Chainfire revision that decisions currently reflect.
     #[must_use]
     pub fn revision(&self) -> i64 {
         let reach = *self.inner.reach.borrow();
         reach.applied.max(reach.verified)
     }
 
-    /// Waits until decisions are made at `revision` or a later one, for example the `hearth-revision` of an answer of
-    /// Aegis.
+    /// Waits until decisions reflect at least `revision`, such as the `hearth-revision` header of a response
+    /// from Aegis.
     ///
     /// # Errors
-    /// [`Denied::Stale`] when that takes longer than `timeout`.
+    /// [`Denied::Stale`] if that takes longer than `timeout`.
     #[hearth_service::boxed]
     pub async fn at_least(&self, revision: i64, timeout: Duration) -> Result<(), Denied> {
         let mut reach = self.inner.reach.subscribe();
-        // One borrow only: a second one would deadlock behind a writer that waits for the first.
+        // Borrow only once: a second borrow would deadlock behind a writer that is waiting for the first.
         let now = *reach.borrow();
         if now.applied.max(now.verified) >= revision {
             return Ok(());
@@ -351,10 +352,7 @@ impl Authorizer {
         }
     }
 
-    /// Who holds this bearer token or API key?
-    ///
-    /// # Errors
-    /// [`AuthnError`].
+    /// Authenticates a bearer token or an API key.
     pub fn authenticate(&self, bearer: &str, now: SystemTime) -> Result<Actor, AuthnError> {
         if !self.is_fresh(MAX_STALE_READ) {
             return Err(AuthnError::Stale);
@@ -388,7 +386,7 @@ impl Authorizer {
         };
         let principal = credential.owner(&snapshot, now_s)?;
         let subject = subject(principal.kind, claims.sub);
-        // A scope that cannot be read would be no scope.
+        // Reject a scope that cannot be parsed. Ignoring it would leave the token unrestricted.
         let cap = claims.scope.as_deref().map(str::parse).transpose();
         let cap = cap.map_err(|_| token::TokenError::Malformed)?;
         let name = principal.name.as_str().into();
@@ -407,16 +405,17 @@ impl Authorizer {
         })
     }
 
-    /// A principal as a caller, known by a credential of its own that a server keeps for it, such as a TSIG key. The
-    /// server has checked the credential.
+    /// Returns an actor for a principal that the calling server has authenticated itself, with a credential
+    /// that it stores, such as a TSIG key.
     ///
     /// # Errors
-    /// [`AuthnError`]: it is gone or disabled, or the snapshot is too old to say.
+    /// [`AuthnError`] if the principal is deleted or disabled, or the snapshot is too old.
     pub fn vouch(&self, subject: &Subject) -> Result<Actor, AuthnError> {
         self.delegate(subject, &Delegation::default())
     }
 
-    /// Which service, node or operator holds this certificate? The listener has verified it.
+    /// Authenticates a service, node or operator by a client certificate that the listener has already
+    /// verified.
     ///
     /// # Errors
     /// [`AuthnError::Peer`] for any other identity.
@@ -440,7 +439,7 @@ impl Authorizer {
         })
     }
 
-    /// The project of that name, whoever asks.
+    /// Looks up a project by name, without a permission check.
     #[must_use]
     pub fn project(&self, name: &Name) -> Option<ProjectRef> {
         let snapshot = self.inner.snapshot.load();
@@ -452,7 +451,7 @@ impl Authorizer {
         })
     }
 
-    /// The project of that id, whoever asks.
+    /// Looks up a project by ID, without a permission check.
     #[must_use]
     pub fn project_by_id(&self, id: ProjectId) -> Option<ProjectRef> {
         let snapshot = self.inner.snapshot.load();
@@ -481,7 +480,7 @@ impl Authorizer {
             .collect()
     }
 
-    /// May the actor do `action` to `resource`?
+    /// Checks whether the actor may perform `action` on `resource`.
     ///
     /// # Errors
     /// [`Denied`]: forbidden (403), invisible (404) or stale (503).
@@ -494,11 +493,7 @@ impl Authorizer {
         self.check_with(actor, action, resource, Attributes::default())
     }
 
-    /// [`Self::check`] with what the service's store says of the resource: its name and its tags, which conditions of
-    /// grants may look at.
-    ///
-    /// # Errors
-    /// [`Denied`].
+    /// Like [`Self::check`], with the resource's name and tags, which the conditions of bindings may test.
     pub fn check_with(
         &self,
         actor: &Actor,
@@ -541,10 +536,11 @@ impl Authorizer {
         }
     }
 
-    /// Whether the snapshot is fresh enough for a decision about `action`.
+    /// Checks that the snapshot is fresh enough to decide on `action`. An unknown action is treated as a
+    /// write.
     ///
     /// # Errors
-    /// [`Denied::Stale`].
+    /// [`Denied::Stale`] if the snapshot is too old.
     pub fn can_decide(&self, action: &str) -> Result<(), Denied> {
         let mutates = iam_authz::action(action).is_none_or(|known| known.mutates);
         let limit = if mutates {
@@ -555,11 +551,11 @@ impl Authorizer {
         self.is_fresh(limit).then_some(()).ok_or(Denied::Stale)
     }
 
-    /// Finds the project by name and checks `action` on it, or on a resource of it. A project that is not there and
-    /// one that the actor may not see give the same error.
+    /// Looks up a project by name and checks `action` on it, or on one of its resources.
     ///
     /// # Errors
-    /// 404, 403 or 503.
+    /// 404 if the project does not exist or the actor may not see it, 403 if the actor lacks the permission,
+    /// and 503 if the snapshot is too old.
     pub fn check_project(
         &self,
         actor: &Actor,
@@ -584,7 +580,8 @@ impl Authorizer {
         }
     }
 
-    /// Decides and says why, for any principal. Whoever offers this to callers checks first whether they may know.
+    /// Evaluates a decision for any principal and returns its reasons. An API that exposes this must first
+    /// check that its own caller may see the result.
     #[must_use]
     pub fn explain(
         &self,
@@ -604,7 +601,8 @@ impl Authorizer {
         }
     }
 
-    /// The names of the actions that the actor may do to `resource`, for interfaces that hide what is not possible.
+    /// Returns the actions that the actor may perform on `resource`, so that user interfaces can hide the
+    /// others.
     #[must_use]
     pub fn allowed_actions(&self, actor: &Actor, resource: &ResourceRef) -> BTreeSet<&'static str> {
         let snapshot = self.inner.snapshot.load();
@@ -628,7 +626,7 @@ const fn subject(kind: PrincipalKind, id: PrincipalId) -> Subject {
     }
 }
 
-/// Who holds the API key. It takes the same time however much of the secret is right.
+/// Authenticates an API key. The secret is compared in constant time.
 fn key_holder(snapshot: &Snapshot, given: &Secret, now_s: u64) -> Result<Actor, AuthnError> {
     let id = given.handle().parse().map_err(|_| AuthnError::Key)?;
     let key = snapshot
@@ -656,7 +654,7 @@ fn key_holder(snapshot: &Snapshot, given: &Secret, now_s: u64) -> Result<Actor, 
     })
 }
 
-/// A clock before 1970.
+/// The system clock is set to before the Unix epoch.
 struct TokenTimes;
 
 impl From<TokenTimes> for AuthnError {

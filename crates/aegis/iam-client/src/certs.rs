@@ -1,7 +1,9 @@
-//! Renews a server's certificate at Aegis, through its current one, and keeps its file of authorities as Aegis has them.
+//! Renews a server's certificate with Aegis, authenticating with the current certificate, and keeps the
+//! server's CA file in sync with Aegis.
 //!
-//! The private key is made here and never leaves the machine. Both files are written beside the old ones first, then
-//! the key is renamed into place, then the certificate; [`recover`] finishes what a crash between the two left.
+//! The private key is generated locally and never leaves the host. A renewal stages the new key and
+//! certificate next to the old files, renames the key into place, and then renames the certificate.
+//! [`recover`] completes a renewal that crashed between the two renames.
 
 use std::fs::File;
 use std::io::Write;
@@ -17,37 +19,33 @@ use hearth_service::tls::{Identity, RECHECK};
 use crate::wire::{RenewRequest, Standing};
 use crate::{AegisClient, ClientError};
 
-/// Pause between two questions to Aegis while no authority is being replaced.
+/// The pause between polls of Aegis while no CA rotation is in progress.
 const PERIOD: Duration = Duration::from_secs(20);
 /// A process reports its certificate within this time of its first start. Until then, Aegis does not know it.
 pub const FIRST_REPORT: Duration = Duration::from_secs(15);
 
-/// Why a renewal failed.
+/// A failed certificate renewal.
 #[derive(Debug, thiserror::Error)]
 pub enum RenewError {
-    /// Aegis did not give a certificate.
+    /// Aegis did not issue a certificate.
     #[error("Aegis did not renew the certificate")]
     Client(#[from] ClientError),
-    /// The key or the files could not be made.
+    /// The key could not be generated, or a file could not be written.
     #[error("cannot install the renewed certificate")]
     Pki(#[from] PkiError),
-    /// Following Aegis would cut this process off.
+    /// Aegis does not know this process's CA. Adopting Aegis's CAs would cut the process off from the
+    /// cluster.
     #[error(
         "Aegis does not know `{0}`, the CA that signed this certificate; was an old Chainfire backup restored?"
     )]
     UnknownIssuer(String),
     /// A file could not be renamed.
     #[error("cannot rename `{path}`")]
-    Rename {
-        /// The file.
-        path: PathBuf,
-        /// What the system said.
-        source: std::io::Error,
-    },
+    Rename { path: PathBuf, source: std::io::Error },
 }
 
-/// Looks at the certificate of `process` from time to time, and renews it when two thirds of its life are over or another authority
-/// signs. A failure is logged and tried again: a third of the life is left for that.
+/// Spawns a task that renews the certificate of `process` when two thirds of its lifetime have passed, or
+/// when the signing CA has changed. Failures are logged and retried during the remaining third.
 pub fn spawn_renewer(identity: Identity, process: &str, aegis_url: &str, tasks: &Tasks) {
     let process = process.to_owned();
     let url = aegis_url.to_owned();
@@ -71,7 +69,8 @@ async fn renew_forever(identity: &Identity, process: &str, url: &str) {
             issuer: identity.issuer(),
             trusted,
         };
-        // Aegis acts on what it is told. By then every other reader of these files in this process has seen them too.
+        // Aegis advances a CA rotation based on this report, so wait until every other user of the TLS files
+        // in this process has reloaded them too.
         tokio::time::sleep(RECHECK).await;
         let outcome = follow(identity, &standing, url).await;
         match &outcome {
@@ -85,7 +84,8 @@ async fn renew_forever(identity: &Identity, process: &str, url: &str) {
     }
 }
 
-/// Does what Aegis's answer asks for; true when no authority is being replaced.
+/// Reports the certificate status to Aegis, then updates the trusted CAs and renews the certificate as
+/// needed. Returns `true` if no CA rotation is in progress.
 async fn follow(identity: &Identity, standing: &Standing, url: &str) -> Result<bool, RenewError> {
     let bundle = AegisClient::with_identity(url, identity)?
         .report_standing(standing)
@@ -102,7 +102,8 @@ async fn follow(identity: &Identity, standing: &Standing, url: &str) -> Result<b
     Ok(bundle.next.is_none() && bundle.previous.is_none())
 }
 
-/// Puts the authorities into their file, which all processes of a machine share.
+/// Atomically replaces the CA file if it differs. All processes on a host share the file, so the temporary
+/// name is unique.
 fn trust(files: &TlsConfig, certificates: &str) -> Result<(), RenewError> {
     if std::fs::read_to_string(&files.ca).is_ok_and(|known| known == certificates) {
         return Ok(());
@@ -117,43 +118,46 @@ fn trust(files: &TlsConfig, certificates: &str) -> Result<(), RenewError> {
     Ok(())
 }
 
-/// Whether two thirds of the life are over.
+/// Returns whether two thirds of the certificate's lifetime have passed.
 #[must_use]
 pub fn is_due((not_before, not_after): (SystemTime, SystemTime), now: SystemTime) -> bool {
     let life = not_after.duration_since(not_before).unwrap_or_default();
     now >= not_before + life * 2 / 3
 }
 
-/// Renews now.
+/// Renews the certificate immediately.
 ///
 /// # Errors
-/// [`RenewError`]; the old files are as they were.
+/// [`RenewError`]. If only the last rename failed, [`recover`] completes the renewal; otherwise the old files
+/// are unchanged.
 #[hearth_service::boxed]
 pub async fn renew(identity: &Identity, aegis_url: &str) -> Result<(), RenewError> {
     let client = AegisClient::with_identity(aegis_url, identity)?;
     let (key, csr) = signing_request(&identity.own().path)?;
     let answer = client.renew_certificate(&RenewRequest { csr }).await?;
     let files = identity.files();
-    // The order lets `recover` tell by the names alone how far this came.
+    // With this order, `recover` can tell how far a renewal got from which staged files exist.
     write_private(&staged(&files.key), key.as_bytes())?;
     write_private(&staged(&files.cert), answer.certificate.as_bytes())?;
     rename(&staged(&files.key), &files.key)?;
     rename(&staged(&files.cert), &files.cert)
 }
 
-/// Finishes a renewal that a crash interrupted between its two renames. Call it before the identity is loaded.
+/// Completes a renewal that a crash interrupted between its two renames, or discards one that had not reached
+/// them. Call this before loading the identity.
 ///
 /// # Errors
-/// [`RenewError::Rename`].
+/// [`RenewError::Rename`] if the staged certificate cannot be moved into place.
 pub fn recover(files: &TlsConfig) -> Result<(), RenewError> {
     let cert = staged(&files.cert);
     let key = staged(&files.key);
     match (cert.exists(), key.exists()) {
-        // The key is in place already, the certificate is not.
+        // The new key is in place, but its certificate is still staged.
         (true, false) => rename(&cert, &files.cert),
-        // Nothing was put in place yet: the old pair is whole.
+        // Neither file was renamed, so the old pair is intact.
         (_, true) => {
-            // The certificate goes first: left alone, it would be put in place without its key.
+            // Remove the staged certificate first. If it remained alone, the next recovery would install it
+            // without its key.
             let _unused = durable::remove_file(&cert).and_then(|()| durable::remove_file(&key));
             Ok(())
         }
@@ -181,7 +185,10 @@ mod tests {
         let at = |s| SystemTime::UNIX_EPOCH + Duration::from_secs(s);
         assert!(!is_due((at(0), at(300)), at(199)));
         assert!(is_due((at(0), at(300)), at(200)));
-        assert!(is_due((at(300), at(0)), at(300)), "nonsense is renewed");
+        assert!(
+            is_due((at(300), at(0)), at(300)),
+            "an inverted validity period is renewed"
+        );
     }
 
     #[test]
@@ -195,7 +202,7 @@ mod tests {
         };
         let write = |name: &str, text: &str| std::fs::write(path(name), text).unwrap();
         let read = |name: &str| std::fs::read_to_string(path(name)).unwrap();
-        // Staged in part or completely, nothing renamed: the old pair stays.
+        // Crash while staging, before any rename: the old pair stays.
         for staged in [&["key.next"][..], &["key.next", "cert.next"]] {
             write("cert", "old");
             write("key", "old");
@@ -204,7 +211,7 @@ mod tests {
             assert_eq!((read("cert"), read("key")), ("old".to_owned(), "old".to_owned()));
             assert!(!path("key.next").exists() && !path("cert.next").exists());
         }
-        // The key was renamed.
+        // Crash after the key was renamed: the renewal is completed.
         write("key", "new");
         write("cert.next", "new");
         recover(&files).unwrap();
@@ -242,7 +249,7 @@ mod tests {
             key: path("key"),
         };
         std::fs::write(path("key.next"), "new").unwrap();
-        // Its removal fails, which leaves what a crash at that point would.
+        // Removing a directory as a file fails, which simulates a crash at that step.
         std::fs::create_dir(path("cert.next")).unwrap();
         recover(&files).unwrap();
         assert!(path("key.next").exists());

@@ -1,5 +1,5 @@
-//! Credentials that another service issues in a principal's name, such as TSIG keys. Like API keys, they are no wider than the
-//! credential that created them, and end with it.
+//! Credentials that another service issues on behalf of a principal, such as TSIG keys. Like API keys, they
+//! never have more permissions than the credential that created them, and are revoked with it.
 
 use std::net::IpAddr;
 
@@ -16,21 +16,21 @@ pub const DNS_KEYS_AUDIENCE: &str = "hearth-dns-keys";
 /// What a credential inherits from its creator. The default sets no limit.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Delegation {
-    /// The owner's epoch, which rises when its credentials are revoked.
+    /// The owner's credential epoch, which is incremented when its credentials are revoked.
     pub epoch: Option<u64>,
-    /// The API key that created it.
+    /// The API key that created the credential.
     pub api_key: Option<Uuid>,
-    /// The limit of the token or API key that created it.
+    /// The restriction of the token or API key that created the credential.
     pub cap: Option<Cap>,
 }
 
-/// The creator of a one-time credential, such as a join token or an invitation, which works only while its creator could
-/// still create it.
+/// The creator of a one-time credential, such as a join token or an invitation. The credential is valid only
+/// while its creator would still be allowed to create it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Creator {
     subject: Subject,
     delegation: Delegation,
-    /// Conditions on the network and on a second factor are evaluated as at the creation.
+    /// Network and MFA conditions are evaluated with the values from the time of creation.
     address: Option<IpAddr>,
     mfa_age_s: Option<u64>,
 }
@@ -42,7 +42,7 @@ impl Creator {
         &self.subject
     }
 
-    /// The context for decisions about it.
+    /// Returns the context for evaluating the creator's permissions.
     #[must_use]
     pub fn context(&self) -> Context {
         Context {
@@ -56,7 +56,7 @@ impl Creator {
 }
 
 impl Authorizer {
-    /// The caller as a creator; `None` for a workload, which the policy does not revoke.
+    /// Captures the caller as a creator. Returns `None` for a workload, which the policy cannot revoke.
     #[must_use]
     pub fn creator_of(&self, actor: &Actor) -> Option<Creator> {
         actor.workload.is_none().then(|| Creator {
@@ -67,10 +67,10 @@ impl Authorizer {
         })
     }
 
-    /// Whether the creator's credential is unrevoked and still allows `action` on the root.
+    /// Returns whether the creator's credential is still valid and allows `action` on the root.
     ///
     /// # Errors
-    /// [`Denied::Stale`].
+    /// [`Denied::Stale`] if the snapshot is too old.
     pub fn creator_may(&self, creator: &Creator, action: &str) -> Result<bool, Denied> {
         self.can_decide(action)?;
         let decision = self
@@ -96,10 +96,10 @@ impl Authorizer {
         }
     }
 
-    /// The caller who holds such a credential. The server has checked its secret.
+    /// Returns the actor for a delegated credential. The calling server must have verified its secret.
     ///
     /// # Errors
-    /// [`AuthnError`]: it has ended, or the snapshot is too old to say.
+    /// [`AuthnError`] if the credential is revoked or the snapshot is too old.
     pub fn delegate(&self, owner: &Subject, delegation: &Delegation) -> Result<Actor, AuthnError> {
         if self.staleness().is_none_or(|age| age > MAX_STALE_READ) {
             return Err(AuthnError::Stale);
@@ -107,10 +107,11 @@ impl Authorizer {
         self.last_known_delegate(owner, delegation)
     }
 
-    /// [`Self::delegate`] on a snapshot of any age, for reads that must outlast an outage of Chainfire.
+    /// Like [`Self::delegate`], but accepts a snapshot of any age, for reads that must work during a
+    /// Chainfire outage.
     ///
     /// # Errors
-    /// [`AuthnError`]: it has ended, or there is no snapshot.
+    /// [`AuthnError`] if the credential is revoked or no snapshot has been loaded.
     pub fn last_known_delegate(&self, owner: &Subject, delegation: &Delegation) -> Result<Actor, AuthnError> {
         self.staleness().ok_or(AuthnError::Stale)?;
         let snapshot = self.snapshot();

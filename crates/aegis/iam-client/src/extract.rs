@@ -13,17 +13,17 @@ use hearth_service::tls::PeerIdentity;
 
 use crate::{Actor, Allowed, Attributes, AuthnError, Authorizer, Denied, ResourceRef, access};
 
-/// Most checks of one request that are remembered.
+/// Maximum number of passed checks recorded per request.
 const MAX_PASSED: usize = 32;
-/// Longest a request may take, unless its handler says otherwise.
+/// The time limit of a request, unless its handler sets another.
 const DEADLINE: Duration = Duration::from_secs(30);
 
 /// The caller, from the `Authorization` header or else from the client certificate. Rejects with 401 (or 503).
 #[derive(Clone, Debug)]
 pub struct Authenticated(pub Actor);
 
-/// What a handler hands to everything beneath it: who asks, under which request id, until when. A store or a core
-/// that takes one cannot be reached by a request that was not authenticated.
+/// The context of an authenticated request: its caller, request ID and deadline. Handlers pass it down, so a
+/// function that takes an `OpContext` cannot be reached by an unauthenticated request.
 #[derive(Clone, Debug)]
 pub struct OpContext {
     actor: Actor,
@@ -34,7 +34,7 @@ pub struct OpContext {
 }
 
 impl OpContext {
-    /// For a caller that was authenticated in another way than by the extractor, for example over gRPC.
+    /// Creates a context for a caller that was authenticated without the extractor, for example over gRPC.
     #[must_use]
     pub fn new(actor: Actor, request_id: &str, deadline: Instant, authorizer: Authorizer) -> Self {
         access::note_caller(&actor, &authorizer);
@@ -47,13 +47,13 @@ impl OpContext {
         }
     }
 
-    /// Who asks.
+    /// The authenticated caller.
     #[must_use]
     pub const fn actor(&self) -> &Actor {
         &self.actor
     }
 
-    /// The request, as it stands in the log.
+    /// The request ID that appears in the log.
     #[must_use]
     pub fn request_id(&self) -> &str {
         &self.request_id
@@ -65,16 +65,12 @@ impl OpContext {
         self.deadline
     }
 
-    /// Who decides.
     #[must_use]
     pub const fn authorizer(&self) -> &Authorizer {
         &self.authorizer
     }
 
     /// [`Authorizer::check_with`] for this caller.
-    ///
-    /// # Errors
-    /// [`Denied`].
     pub fn check_with(
         &self,
         action: &'static str,
@@ -89,14 +85,12 @@ impl OpContext {
     }
 
     /// [`Authorizer::check`] for this caller.
-    ///
-    /// # Errors
-    /// [`Denied`].
     pub fn check(&self, action: &'static str, resource: &ResourceRef) -> Result<Allowed, Denied> {
         self.check_with(action, resource, Attributes::default())
     }
 
-    /// Remembers a check that the caller has passed, for [`Self::passed`]. Those made through this context are already.
+    /// Records a passed check for [`Self::passed`]. Checks made through this context are recorded
+    /// automatically.
     pub fn note(&self, allowed: &Allowed) {
         let mut passed = self.passed.lock().unwrap_or_else(PoisonError::into_inner);
         if passed.len() < MAX_PASSED && !passed.contains(allowed) {
@@ -104,7 +98,8 @@ impl OpContext {
         }
     }
 
-    /// The checks that the caller has passed in this request: on what grounds it may do what it does, for an audit trail.
+    /// Returns the checks that the caller has passed in this request, so that the audit log can show what
+    /// allowed it.
     #[must_use]
     pub fn passed(&self) -> Vec<Allowed> {
         self.passed.lock().unwrap_or_else(PoisonError::into_inner).clone()
@@ -112,14 +107,16 @@ impl OpContext {
 }
 
 impl Authorizer {
-    /// Authenticates a request and returns a stable name of its caller, which scopes idempotency keys. A narrowed token
-    /// or an API key gets a scope of its own, so it cannot replay a response to its owner.
+    /// Authenticates a request and returns a stable identifier of its caller, which scopes idempotency keys.
+    /// A restricted token or an API key gets its own scope, so it cannot replay a response that was sent to
+    /// its owner.
     ///
     /// # Errors
-    /// 401, or 503 while the policy is stale.
+    /// 401 if authentication fails, or 503 while the policy is stale.
     pub fn caller_scope(&self, parts: &Parts) -> Result<String, ApiError> {
         let actor = authenticate(parts, self)?;
-        // Nor can a weaker token replay a response that holds a new credential.
+        // Include the token's strength, so that a weaker token cannot replay a response that contains a new
+        // credential.
         let strength = (actor.for_credentials, actor.mfa_at().is_some());
         let scope = (actor.subject(), actor.api_key(), actor.cap(), strength);
         serde_json::to_string(&scope).map_err(|error| ApiError::internal("identifying the caller", error))
@@ -131,7 +128,7 @@ fn authenticate(parts: &Parts, authorizer: &Authorizer) -> Result<Actor, AuthnEr
         return Ok(actor);
     }
     let actor = identify(parts, authorizer).inspect_err(|error| access::note_rejection(error, authorizer))?;
-    // The peer of the connection; what a header says about it is not asked.
+    // Use the connection's peer address. Forwarding headers are not trusted.
     let actor = match parts.extensions.get::<ConnectInfo<SocketAddr>>() {
         Some(peer) => actor.from_address(peer.0.ip()),
         None => actor,

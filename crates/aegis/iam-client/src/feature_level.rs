@@ -26,7 +26,7 @@ impl FeatureLevelRecord {
         level: FeatureLevel::NEWEST.0,
     };
 
-    /// The level of a cluster that has this record, or none.
+    /// Returns the level in `record`, or the previous release's level if there is no record.
     #[must_use]
     pub fn level_of(record: Option<Self>) -> FeatureLevel {
         record.map_or(FeatureLevel::PREVIOUS, |record| FeatureLevel(record.level))
@@ -78,7 +78,7 @@ impl AegisClient {
     /// Gets the cluster's feature level.
     ///
     /// # Errors
-    /// Not found, if the server is of a release without feature levels.
+    /// Not found, if the server's release predates feature levels.
     pub async fn feature_level(&self) -> Result<FeatureLevelStatus, ClientError> {
         self.get("/v1/feature-level").await
     }

@@ -1,4 +1,5 @@
-//! The typed client's calls for the settings of OAuth clients and identity providers, and for applications' permissions.
+//! [`AegisClient`] methods for the settings of OAuth clients and identity providers, and for applications'
+//! permissions.
 
 use hearth_types::Name;
 use reqwest::Method;
@@ -12,50 +13,32 @@ use crate::wire::{
 
 impl AegisClient {
     /// Lists the OAuth clients with their settings.
-    ///
-    /// # Errors
-    /// [`crate::ClientError`].
     pub async fn oauth_clients(&self) -> Result<Vec<OAuthClient>> {
         self.list("/v1/clients").await
     }
 
     /// Gets an OAuth client with its settings.
-    ///
-    /// # Errors
-    /// [`crate::ClientError`].
     pub async fn oauth_client(&self, name: &Name) -> Result<OAuthClient> {
         self.get(&format!("/v1/clients/{name}")).await
     }
 
     /// Creates an OAuth client. Its secret is returned only once.
-    ///
-    /// # Errors
-    /// [`crate::ClientError`].
     pub async fn create_oauth_client(&self, new: &OAuthClientCreate) -> Result<OAuthClientCredentials> {
         self.post("/v1/clients", new).await
     }
 
     /// Changes an OAuth client.
-    ///
-    /// # Errors
-    /// [`crate::ClientError`].
     pub async fn update_oauth_client(&self, name: &Name, update: &OAuthClientUpdate) -> Result<OAuthClient> {
         let request = self.request(Method::PATCH, &format!("/v1/clients/{name}"));
         self.json(request.json(update)).await
     }
 
     /// Gets an identity provider with its settings.
-    ///
-    /// # Errors
-    /// [`crate::ClientError`].
     pub async fn identity_provider(&self, name: &Name) -> Result<IdentityProvider> {
         self.get(&format!("/v1/providers/{name}")).await
     }
 
     /// Creates or updates an identity provider.
-    ///
-    /// # Errors
-    /// [`crate::ClientError`].
     pub async fn set_identity_provider(
         &self,
         name: &Name,
@@ -66,9 +49,6 @@ impl AegisClient {
     }
 
     /// Changes an identity provider's settings.
-    ///
-    /// # Errors
-    /// [`crate::ClientError`].
     pub async fn update_identity_provider(
         &self,
         name: &Name,
@@ -79,34 +59,22 @@ impl AegisClient {
     }
 
     /// Lists the applications that define permissions.
-    ///
-    /// # Errors
-    /// [`crate::ClientError`].
     pub async fn applications(&self) -> Result<Vec<Application>> {
         self.list("/v1/applications").await
     }
 
     /// Gets an application.
-    ///
-    /// # Errors
-    /// [`crate::ClientError`].
     pub async fn application(&self, name: &Name) -> Result<Application> {
         self.get(&format!("/v1/applications/{name}")).await
     }
 
     /// Creates or updates an application.
-    ///
-    /// # Errors
-    /// [`crate::ClientError`].
     pub async fn set_application(&self, name: &Name, spec: &ApplicationSpec) -> Result<Application> {
         let request = self.request(Method::PUT, &format!("/v1/applications/{name}"));
         self.json(request.json(spec)).await
     }
 
-    /// Deletes an application whose permissions no role has.
-    ///
-    /// # Errors
-    /// [`crate::ClientError`].
+    /// Deletes an application. No role may still use its permissions.
     pub async fn delete_application(&self, name: &Name) -> Result<()> {
         self.delete(&format!("/v1/applications/{name}")).await
     }

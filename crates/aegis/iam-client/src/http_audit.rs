@@ -1,4 +1,4 @@
-//! The typed client's part about the audit trail.
+//! [`AegisClient`] methods for the audit log.
 
 use reqwest::Method;
 
@@ -6,23 +6,17 @@ use crate::AegisClient;
 use crate::http_client::Result;
 use crate::wire::{AuditEntry, AuditFilter, AuditQuery, AuditRecords, AuditState, AuditView, Page};
 
-/// Most pages that one question reads.
+/// Maximum number of pages that one query reads.
 const MAX_PAGES: usize = 10_000;
 
 impl AegisClient {
-    /// One page of the changes, newest first.
-    ///
-    /// # Errors
-    /// [`crate::ClientError`].
+    /// Gets one page of audit records, newest first.
     pub async fn audit_page(&self, query: &AuditQuery) -> Result<Page<AuditView>> {
         self.json(self.request(Method::GET, "/v1/audit").query(query))
             .await
     }
 
-    /// The last `most` changes that fit, newest first.
-    ///
-    /// # Errors
-    /// [`crate::ClientError`].
+    /// Lists up to `max_records` matching audit records, newest first.
     pub async fn audit(&self, query: AuditQuery, most: usize) -> Result<Vec<AuditView>> {
         let AuditQuery {
             actor,
@@ -49,10 +43,7 @@ impl AegisClient {
         Ok(entries.into_iter().map(|entry| entry.record).collect())
     }
 
-    /// [`Self::audit`] with all filters and fields.
-    ///
-    /// # Errors
-    /// [`crate::ClientError`].
+    /// Like [`Self::audit`], with all filters and fields.
     pub async fn audit_entries(&self, mut filter: AuditFilter, most: usize) -> Result<Vec<AuditEntry>> {
         let mut items = Vec::new();
         for _ in 0..MAX_PAGES {
@@ -69,18 +60,12 @@ impl AegisClient {
         Ok(items)
     }
 
-    /// What the trail is now.
-    ///
-    /// # Errors
-    /// [`crate::ClientError`].
+    /// Gets the audit log's current signed checkpoint.
     pub async fn audit_state(&self) -> Result<AuditState> {
         self.get("/v1/audit/checkpoint").await
     }
 
-    /// Records from this number on, as they were written.
-    ///
-    /// # Errors
-    /// [`crate::ClientError`].
+    /// Gets raw audit records for verification, starting at sequence number `from`.
     pub async fn audit_records(&self, from: u64) -> Result<Vec<String>> {
         let answer: AuditRecords = self.get(&format!("/v1/audit/records?from={from}")).await?;
         Ok(answer.records)

@@ -1,4 +1,4 @@
-//! The typed client of Aegis's REST interface: for the command line and for servers that renew certificates.
+//! The typed client for Aegis's REST API, used by the CLI and by servers that renew their certificates.
 
 use std::path::Path;
 use std::time::{Duration, SystemTime};
@@ -19,17 +19,18 @@ use crate::wire::{
 };
 use crate::{CREDENTIALS_AUDIENCE, DEFAULT_AUDIENCE};
 
-/// The public client that the command line is.
+/// The OAuth `client_id` of the CLI, which is a public client.
 pub const CLI_CLIENT: &str = "hearth-cli";
-/// Longest one call may take.
 const TIMEOUT: Duration = Duration::from_secs(30);
 const SERVER: Server = Server {
     name: "Aegis",
     hint: "`hearth status` shows what runs",
 };
-/// Prefixes of the POST requests that never carry the idempotency key. Aegis keeps no record of the first three, so the key
-/// would make the client repeat what must not be repeated: a one-time code, for example, works only once. The others
-/// change nothing, and would use the key up.
+/// Path prefixes of POST requests that never carry an idempotency key.
+///
+/// Aegis does not deduplicate OAuth requests, sign-ins or the bootstrap. A key would make the client retry
+/// them, although a one-time code, for example, works only once. The other requests change nothing, and would
+/// only use up the key.
 const UNKEYED: [&str; 8] = [
     "/v1/user-exports",
     "/oauth2/",
@@ -40,73 +41,67 @@ const UNKEYED: [&str; 8] = [
     "/v1/simulate",
     "/v1/whoami/tokens",
 ];
-/// A token is renewed when it has less than this left.
+/// A token is refreshed when its remaining lifetime is below this.
 const RENEW_BEFORE: Duration = Duration::from_secs(30);
-/// Most pages of one listing, so that a defective server cannot keep a client busy for ever.
+/// Maximum number of pages in one listing, so that a faulty server cannot make the client loop forever.
 const MAX_PAGES: usize = 1000;
 
-/// Why a call failed.
+/// An error from a call to Aegis.
 #[derive(Debug, thiserror::Error)]
 pub enum ClientError {
     /// The CA file or the certificate cannot be used.
     #[error(transparent)]
     Tls(#[from] TlsError),
-    /// No answer.
+    /// The server did not respond.
     #[error("cannot reach Aegis at {url}; `hearth status` shows what runs")]
-    Unreachable {
-        /// Where.
-        url: String,
-        /// What the connection said.
-        source: reqwest::Error,
-    },
-    /// An answer that this client does not understand.
+    Unreachable { url: String, source: reqwest::Error },
+    /// The response could not be parsed.
     #[error("unexpected response from Aegis (HTTP {status})")]
     Unexpected {
         /// The HTTP status.
         status: u16,
     },
-    /// A refusal.
+    /// The server rejected the request.
     #[error("{message}")]
     Api {
-        /// What kind.
         kind: ErrorKind,
         /// What happened and why.
         message: String,
         /// What to do next.
         hint: Option<String>,
-        /// The request, as it stands in the server's log.
+        /// The request ID in the server's log.
         request_id: Option<String>,
     },
-    /// A refusal of an OAuth endpoint.
+    /// An OAuth endpoint rejected the request.
     #[error("{description}")]
     OAuth {
-        /// `invalid_grant`, `access_denied`, ...
+        /// The OAuth error code, such as `invalid_grant` or `access_denied`.
         error: String,
-        /// For people.
+        /// A human-readable description.
         description: String,
     },
-    /// The person did not approve in time.
+    /// The user did not approve the device code in time.
     #[error("the code expired before it was approved; try again")]
     DeviceExpired,
 }
 
-/// What a poll of the device flow says.
+/// The result of one poll in the device flow.
 #[derive(Debug)]
 pub enum DeviceWait {
     /// Not approved yet; poll again after this time.
     Pending(Duration),
-    /// Approved.
+    /// The user has approved, and these are the tokens.
     Done(TokenResponse),
 }
 
-/// Tokens that a tool keeps between calls.
+/// The tokens that a tool stores between invocations.
 #[derive(Clone, Serialize, Deserialize)]
 pub struct Session {
-    /// The access token.
     pub access_token: String,
-    /// When it expires, in seconds since 1970.
+    /// When the access token expires, in Unix seconds.
     pub expires_at: u64,
-    /// Gets the next pair, once: store the new session before using it.
+    /// A single-use token for getting the next token pair. After a refresh, store the new session before
+    /// using it.
     pub refresh_token: Option<String>,
 }
 
@@ -119,7 +114,7 @@ impl std::fmt::Debug for Session {
 }
 
 impl Session {
-    /// From an answer that came at `now`.
+    /// Creates a session from a token response that was received at `now`.
     #[must_use]
     pub fn new(tokens: TokenResponse, now: SystemTime) -> Self {
         let now_s = now
@@ -133,12 +128,13 @@ impl Session {
         }
     }
 
-    /// With an API key in the place of a token. When that is over, the servers say so.
+    /// Creates a session that uses an API key as its bearer token. It is never refreshed; servers reject the
+    /// key once it expires.
     #[must_use]
     pub const fn of_api_key(key: String) -> Self {
         Self {
             access_token: key,
-            // The year 9999: it fits into every format that this is stored in.
+            // The end of the year 9999, which every storage format can represent.
             expires_at: 253_402_300_799,
             refresh_token: None,
         }
@@ -153,9 +149,10 @@ impl Session {
 }
 
 impl ClientError {
-    /// The `reason` code of the server's refusal, such as `etag_mismatch`. Earlier releases send none.
+    /// Returns the `reason` code of the server's error, such as `etag_mismatch`. Earlier releases send none.
     ///
-    /// This type cannot gain a field, so the code is looked up among the last 1024 refusals that the process received.
+    /// Adding a field to this type would break its public API, so the code is looked up among the last 1024
+    /// errors that the process received.
     #[must_use]
     pub fn reason(&self) -> Option<String> {
         match self {
@@ -187,7 +184,8 @@ impl From<RestError> for ClientError {
     }
 }
 
-/// Calls Aegis at a base URL, or at the first that responds of a comma-separated list. Clones share the connections.
+/// A client for Aegis at a base URL. With a comma-separated list of URLs, it uses the first that responds.
+/// Clones share the connections.
 #[derive(Clone, Debug)]
 pub struct AegisClient {
     rest: RestClient,
@@ -197,18 +195,19 @@ pub struct AegisClient {
 pub(crate) type Result<T> = std::result::Result<T, ClientError>;
 
 impl AegisClient {
-    /// For people's tools: trusts the authorities in `ca`, shows no certificate.
+    /// Creates a client for user-facing tools. It trusts the CAs in the file `ca` and presents no client
+    /// certificate.
     ///
     /// # Errors
-    /// [`ClientError::Tls`] when `ca` cannot be used.
+    /// [`ClientError::Tls`] if `ca` cannot be used.
     pub fn new(url: &str, ca: &Path) -> Result<Self> {
         Self::with(url, anonymous_client_config(ca)?)
     }
 
-    /// For servers and the root shell: shows the identity's certificate.
+    /// Creates a client that presents the identity's certificate, for servers and for root on a node.
     ///
     /// # Errors
-    /// [`ClientError::Unreachable`] when no client can be made of it.
+    /// [`ClientError::Unreachable`] if the HTTP client cannot be built.
     pub fn with_identity(url: &str, identity: &Identity) -> Result<Self> {
         Self::with(url, rustls::ClientConfig::clone(&identity.client_config()))
     }
@@ -220,7 +219,7 @@ impl AegisClient {
         })
     }
 
-    /// The same client, with an access token on every call.
+    /// Returns a copy of the client that sends this access token with every request.
     #[must_use]
     pub fn with_token(&self, access_token: &str) -> Self {
         Self {
@@ -229,7 +228,8 @@ impl AegisClient {
         }
     }
 
-    /// The same client, whose mutations carry this idempotency key. Sign-ins and authorization checks do not.
+    /// Returns a copy of the client that sends this idempotency key with its mutations. Sign-ins and
+    /// authorization checks do not carry it.
     #[must_use]
     pub fn with_idempotency_key(&self, key: &str) -> Self {
         Self {
@@ -301,10 +301,10 @@ impl AegisClient {
         self.json(self.request(Method::DELETE, path)).await
     }
 
-    /// Makes the first administrator, once in the cluster's life.
+    /// Creates the first administrator. This works only once per cluster.
     ///
     /// # Errors
-    /// [`ClientError::Api`] when it was done before or the token is wrong.
+    /// [`ClientError::Api`] if the cluster is already bootstrapped or the token is wrong.
     pub async fn bootstrap(&self, request: &BootstrapRequest) -> Result<UserView> {
         self.post("/v1/bootstrap", request).await
     }
@@ -312,15 +312,13 @@ impl AegisClient {
     /// Signs in with a password.
     ///
     /// # Errors
-    /// [`ClientError::Api`] when name or password is wrong.
+    /// [`ClientError::Api`] if the name or the password is wrong.
     pub async fn sign_in(&self, request: &SessionRequest) -> Result<TokenResponse> {
         self.post("/v1/sessions", request).await
     }
 
-    /// Begins the device flow. With `max_age`, the person must have signed in within so many seconds, or does it again.
-    ///
-    /// # Errors
-    /// [`ClientError`].
+    /// Starts the device flow. With `max_age`, a user whose last sign-in is more than that many seconds old
+    /// must sign in again.
     pub async fn device_begin(&self, max_age: Option<u64>) -> Result<DeviceAuthorization> {
         let form = DeviceRequest {
             client_id: CLI_CLIENT.to_owned(),
@@ -334,10 +332,11 @@ impl AegisClient {
         .await
     }
 
-    /// Asks once whether the person has approved. `interval` is the pause used so far.
+    /// Polls once for the user's approval. `interval` is the current polling interval.
     ///
     /// # Errors
-    /// [`ClientError::DeviceExpired`], or [`ClientError::OAuth`] when it was refused.
+    /// [`ClientError::DeviceExpired`] if the code has expired, or [`ClientError::OAuth`] if the user denied
+    /// the request.
     pub async fn device_poll(&self, device_code: &str, interval: Duration) -> Result<DeviceWait> {
         let form = TokenRequest {
             grant_type: DEVICE_GRANT.to_owned(),
@@ -350,7 +349,7 @@ impl AegisClient {
             Err(ClientError::OAuth { error, .. }) if error == "authorization_pending" => {
                 Ok(DeviceWait::Pending(interval))
             }
-            // RFC 8628 section 3.5: five seconds more from now on.
+            // RFC 8628 section 3.5: increase the interval by five seconds for all further polls.
             Err(ClientError::OAuth { error, .. }) if error == "slow_down" => {
                 Ok(DeviceWait::Pending(interval + Duration::from_secs(5)))
             }
@@ -361,8 +360,8 @@ impl AegisClient {
         }
     }
 
-    /// The next pair of tokens. If the response is lost, repeat the call within five minutes; any other reuse of a
-    /// refresh token ends the session.
+    /// Exchanges a refresh token for a new token pair. If the response is lost, repeat the call within five
+    /// minutes; any other reuse of a refresh token ends the session.
     ///
     /// # Errors
     /// [`ClientError::OAuth`] `invalid_grant` when the session has ended.
@@ -370,19 +369,21 @@ impl AegisClient {
         self.refresh_for(refresh_token, DEFAULT_AUDIENCE).await
     }
 
-    /// The same, with an access token that makes lasting credentials, and that no server but Aegis takes.
+    /// Like [`Self::refresh`], but the access token can create long-lived credentials and is accepted only by
+    /// Aegis.
     ///
     /// # Errors
-    /// As [`Self::refresh`]; [`ClientError::OAuth`] [`SIGN_IN_TOO_OLD`](crate::wire::SIGN_IN_TOO_OLD) when the sign-in was
-    /// more than 15 minutes ago: the refresh token stays good then.
+    /// Those of [`Self::refresh`], and [`ClientError::OAuth`] with
+    /// [`SIGN_IN_TOO_OLD`](crate::wire::SIGN_IN_TOO_OLD) if the sign-in was more than 15 minutes ago. The
+    /// refresh token remains valid in that case.
     pub async fn refresh_for_credentials(&self, refresh_token: &str) -> Result<TokenResponse> {
         self.refresh_for(refresh_token, CREDENTIALS_AUDIENCE).await
     }
 
-    /// The same for any audience.
+    /// Like [`Self::refresh`], for any audience.
     ///
     /// # Errors
-    /// As [`Self::refresh_for_credentials`].
+    /// Those of [`Self::refresh_for_credentials`].
     pub async fn refresh_for(&self, refresh_token: &str, audience: &str) -> Result<TokenResponse> {
         let form = TokenRequest {
             grant_type: "refresh_token".to_owned(),
@@ -394,7 +395,7 @@ impl AegisClient {
         self.token(&form).await
     }
 
-    /// A service account's access token.
+    /// Gets an access token for a service account.
     ///
     /// # Errors
     /// [`ClientError::OAuth`] when the id or the secret is wrong.
@@ -414,9 +415,6 @@ impl AegisClient {
     }
 
     /// Ends the session of a refresh token.
-    ///
-    /// # Errors
-    /// [`ClientError`].
     pub async fn revoke(&self, refresh_token: &str) -> Result<()> {
         let form = RevokeRequest {
             token: refresh_token.to_owned(),
@@ -426,82 +424,52 @@ impl AegisClient {
             .await
     }
 
-    /// Who the caller is.
-    ///
-    /// # Errors
-    /// [`ClientError`], as every call below.
+    /// Gets the caller's identity and role bindings.
     pub async fn whoami(&self) -> Result<WhoAmI> {
         self.get("/v1/whoami").await
     }
 
     /// Changes the caller's own password.
-    ///
-    /// # Errors
-    /// [`ClientError`].
     pub async fn change_password(&self, change: &PasswordChange) -> Result<()> {
         self.post("/v1/whoami/password", change).await
     }
 
-    /// The built-in roles.
-    ///
-    /// # Errors
-    /// [`ClientError`].
+    /// Lists the roles.
     pub async fn roles(&self) -> Result<Vec<RoleView>> {
         self.list("/v1/roles").await
     }
 
-    /// The organisations that the caller may see.
-    ///
-    /// # Errors
-    /// [`ClientError`].
+    /// Lists the organisations that the caller may see.
     pub async fn organisations(&self) -> Result<Vec<OrganisationView>> {
         self.list("/v1/organisations").await
     }
 
-    /// Adds an organisation.
-    ///
-    /// # Errors
-    /// [`ClientError`].
+    /// Creates an organisation.
     pub async fn create_organisation(&self, new: &NewOrganisation) -> Result<OrganisationView> {
         self.post("/v1/organisations", new).await
     }
 
-    /// The projects that the caller may see.
-    ///
-    /// # Errors
-    /// [`ClientError`].
+    /// Lists the projects that the caller may see.
     pub async fn projects(&self) -> Result<Vec<ProjectView>> {
         self.list("/v1/projects").await
     }
 
-    /// Adds a project.
-    ///
-    /// # Errors
-    /// [`ClientError`].
+    /// Creates a project.
     pub async fn create_project(&self, new: &NewProject) -> Result<ProjectView> {
         self.post("/v1/projects", new).await
     }
 
-    /// The users.
-    ///
-    /// # Errors
-    /// [`ClientError`].
+    /// Lists the users.
     pub async fn users(&self) -> Result<Vec<UserView>> {
         self.list("/v1/users").await
     }
 
-    /// Adds a user.
-    ///
-    /// # Errors
-    /// [`ClientError`].
+    /// Creates a user.
     pub async fn create_user(&self, new: &NewUser) -> Result<UserView> {
         self.post("/v1/users", new).await
     }
 
     /// Disables or enables a user.
-    ///
-    /// # Errors
-    /// [`ClientError`].
     pub async fn change_user(&self, name: &str, change: &UserChange) -> Result<UserView> {
         self.json(
             self.request(Method::PATCH, &format!("/v1/users/{}", segment(name)))
@@ -510,19 +478,13 @@ impl AegisClient {
         .await
     }
 
-    /// The service accounts of a project.
-    ///
-    /// # Errors
-    /// [`ClientError`].
+    /// Lists the service accounts of a project.
     pub async fn service_accounts(&self, project: &str) -> Result<Vec<ServiceAccountView>> {
         self.list(&format!("/v1/projects/{project}/service-accounts"))
             .await
     }
 
-    /// Adds a service account.
-    ///
-    /// # Errors
-    /// [`ClientError`].
+    /// Creates a service account.
     pub async fn create_service_account(
         &self,
         project: &str,
@@ -532,19 +494,13 @@ impl AegisClient {
             .await
     }
 
-    /// Removes a service account and its secrets.
-    ///
-    /// # Errors
-    /// [`ClientError`].
+    /// Deletes a service account and its secrets.
     pub async fn delete_service_account(&self, project: &str, name: &str) -> Result<()> {
         self.delete(&format!("/v1/projects/{project}/service-accounts/{name}"))
             .await
     }
 
-    /// Makes a secret of a service account.
-    ///
-    /// # Errors
-    /// [`ClientError`].
+    /// Creates a secret for a service account.
     pub async fn create_secret(&self, project: &str, account: &str) -> Result<NewSecret> {
         self.json(self.request(
             Method::POST,
@@ -553,18 +509,12 @@ impl AegisClient {
         .await
     }
 
-    /// The groups.
-    ///
-    /// # Errors
-    /// [`ClientError`].
+    /// Lists the groups.
     pub async fn groups(&self) -> Result<Vec<GroupView>> {
         self.list("/v1/groups").await
     }
 
-    /// Makes a group, or gives one its members.
-    ///
-    /// # Errors
-    /// [`ClientError`].
+    /// Creates a group or replaces its members.
     pub async fn put_group(&self, name: &str, members: &GroupMembers) -> Result<GroupView> {
         self.json(
             self.request(Method::PUT, &format!("/v1/groups/{}", segment(name)))
@@ -573,71 +523,48 @@ impl AegisClient {
         .await
     }
 
-    /// Removes a group.
-    ///
-    /// # Errors
-    /// [`ClientError`].
+    /// Deletes a group.
     pub async fn delete_group(&self, name: &str) -> Result<()> {
         self.delete(&format!("/v1/groups/{}", segment(name))).await
     }
 
-    /// The bindings on a place.
-    ///
-    /// # Errors
-    /// [`ClientError`].
+    /// Lists the role bindings on the scope `on`.
     pub async fn bindings(&self, on: &str) -> Result<Vec<BindingView>> {
         self.list(&format!("/v1/bindings?on={on}")).await
     }
 
-    /// Grants.
-    ///
-    /// # Errors
-    /// [`ClientError`].
+    /// Creates a role binding.
     pub async fn create_binding(&self, new: &NewBinding) -> Result<BindingView> {
         self.post("/v1/bindings", new).await
     }
 
-    /// Takes a grant away.
-    ///
-    /// # Errors
-    /// [`ClientError`].
+    /// Deletes a role binding.
     pub async fn delete_binding(&self, id: &str) -> Result<()> {
         self.delete(&format!("/v1/bindings/{id}")).await
     }
 
-    /// Decides and says why.
-    ///
-    /// # Errors
-    /// [`ClientError`].
+    /// Checks a permission, and returns the decision with its reasons.
     pub async fn check(&self, request: &CheckRequest) -> Result<CheckAnswer> {
         self.post("/v1/check", request).await
     }
 
-    /// A new certificate for the identity that this client shows.
-    ///
-    /// # Errors
-    /// [`ClientError`].
+    /// Renews the certificate that this client presents.
     pub async fn renew_certificate(&self, request: &RenewRequest) -> Result<RenewAnswer> {
         self.post("/v1/certificates/renew", request).await
     }
 
-    /// A certificate for a process on a machine that joins; Kindling alone gets one.
-    ///
-    /// # Errors
-    /// [`ClientError`].
+    /// Issues a certificate for a process on a joining node. Only Kindling may call this.
     pub async fn issue_certificate(&self, request: &IssueRequest) -> Result<RenewAnswer> {
         self.post("/v1/certificates", request).await
     }
 
-    /// A certificate for a client of a database; it takes a token that makes lasting credentials.
-    ///
-    /// # Errors
-    /// [`ClientError`].
+    /// Issues a client certificate for a database. Requires a token that can create long-lived credentials.
     pub async fn create_database_certificate(&self, new: &NewDatabaseCertificate) -> Result<RenewAnswer> {
         self.post("/v1/certificates/database", new).await
     }
 }
 
+/// Parses an error response, which is in Hearth's format or in OAuth's.
 fn refusal(status: StatusCode, body: &[u8]) -> ClientError {
     if let Some(error) = refusal::parse(status, body) {
         return RestError::Refused(error).into();

@@ -1,4 +1,4 @@
-//! The typed client's part about API keys and the key that signs tokens.
+//! [`AegisClient`] methods for API keys and the token signing key.
 
 use reqwest::Method;
 
@@ -7,10 +7,8 @@ use crate::http_client::Result;
 use crate::wire::{ApiKeyQuery, ApiKeyView, KeyRotation, NewApiKey, NewApiKeySecret, Page};
 
 impl AegisClient {
-    /// The API keys of a user or a service account that work; the caller's when nobody is named. There are few.
-    ///
-    /// # Errors
-    /// [`crate::ClientError`].
+    /// Lists the valid API keys of a user or service account, by default the caller's. A principal has few
+    /// keys, so only one page is read.
     pub async fn api_keys(&self, subject: Option<&str>) -> Result<Vec<ApiKeyView>> {
         let query = ApiKeyQuery {
             subject: subject.map(str::to_owned),
@@ -22,26 +20,17 @@ impl AegisClient {
         Ok(page.items)
     }
 
-    /// Makes an API key. Its secret is shown this once.
-    ///
-    /// # Errors
-    /// [`crate::ClientError`].
+    /// Creates an API key. Its secret is returned only once.
     pub async fn create_api_key(&self, new: &NewApiKey) -> Result<NewApiKeySecret> {
         self.post("/v1/keys", new).await
     }
 
-    /// Replaces the key that signs tokens.
-    ///
-    /// # Errors
-    /// [`crate::ClientError`].
+    /// Rotates the token signing key.
     pub async fn rotate_signing_key(&self, rotation: &KeyRotation) -> Result<()> {
         self.post("/v1/signing-keys", rotation).await
     }
 
-    /// Voids an API key.
-    ///
-    /// # Errors
-    /// [`crate::ClientError`].
+    /// Revokes an API key.
     pub async fn revoke_api_key(&self, id: &str) -> Result<()> {
         self.delete(&format!("/v1/keys/{id}")).await
     }

@@ -1,4 +1,4 @@
-//! The typed client's part about other programs that sign people in here, and about where people are signed in.
+//! [`AegisClient`] methods for OAuth clients (called programs in this API), public keys and users' sessions.
 
 use hearth_service::rest::segment;
 use reqwest::Method;
@@ -15,84 +15,54 @@ fn sessions(user: Option<&str>) -> String {
 }
 
 impl AegisClient {
-    /// The programs.
-    ///
-    /// # Errors
-    /// [`crate::ClientError`].
+    /// Lists the OAuth clients.
     pub async fn programs(&self) -> Result<Vec<ClientView>> {
         self.list("/v1/clients").await
     }
 
-    /// One program.
-    ///
-    /// # Errors
-    /// [`crate::ClientError`].
+    /// Gets an OAuth client.
     pub async fn program(&self, name: &str) -> Result<ClientView> {
         self.get(&format!("/v1/clients/{name}")).await
     }
 
-    /// Adds a program. Its secret is shown this once.
-    ///
-    /// # Errors
-    /// [`crate::ClientError`].
+    /// Creates an OAuth client. Its secret is returned only once.
     pub async fn create_program(&self, new: &NewClient) -> Result<NewClientSecret> {
         self.post("/v1/clients", new).await
     }
 
-    /// Gives a program a new secret, shown this once.
-    ///
-    /// # Errors
-    /// [`crate::ClientError`].
+    /// Creates a new secret for an OAuth client. It is returned only once.
     pub async fn create_program_secret(&self, name: &str, request: &ClientSecret) -> Result<NewClientSecret> {
         self.post(&format!("/v1/clients/{name}/secrets"), request).await
     }
 
-    /// Gives a program its public keys, all of them.
-    ///
-    /// # Errors
-    /// [`crate::ClientError`].
+    /// Replaces the public keys of an OAuth client.
     pub async fn set_program_keys(&self, name: &str, keys: &PublicKeys) -> Result<()> {
         let path = format!("/v1/clients/{name}/public-keys");
         self.json(self.request(Method::PUT, &path).json(keys)).await
     }
 
-    /// Gives a service account its public keys, all of them.
-    ///
-    /// # Errors
-    /// [`crate::ClientError`].
+    /// Replaces the public keys of a service account.
     pub async fn set_account_keys(&self, project: &str, account: &str, keys: &PublicKeys) -> Result<()> {
         let path = format!("/v1/projects/{project}/service-accounts/{account}/public-keys");
         self.json(self.request(Method::PUT, &path).json(keys)).await
     }
 
-    /// Where a user is signed in; the caller when no user is named.
-    ///
-    /// # Errors
-    /// [`crate::ClientError`].
+    /// Lists a user's sessions, by default the caller's.
     pub async fn sign_ins(&self, user: Option<&str>) -> Result<Vec<SignInView>> {
         self.list(&sessions(user)).await
     }
 
-    /// Takes away the second factor of a user who has lost it.
-    ///
-    /// # Errors
-    /// [`crate::ClientError`].
+    /// Removes the second factor of a user who has lost it.
     pub async fn reset_factor(&self, user: &str) -> Result<()> {
         self.delete(&format!("/v1/users/{}/factor", segment(user))).await
     }
 
-    /// Ends one of them.
-    ///
-    /// # Errors
-    /// [`crate::ClientError`].
+    /// Ends one session of a user, by default of the caller.
     pub async fn end_sign_in(&self, user: Option<&str>, id: &str) -> Result<()> {
         self.delete(&format!("{}/{id}", sessions(user))).await
     }
 
-    /// Removes a program; its tokens are void.
-    ///
-    /// # Errors
-    /// [`crate::ClientError`].
+    /// Deletes an OAuth client, which revokes its tokens.
     pub async fn delete_program(&self, name: &str) -> Result<()> {
         self.delete(&format!("/v1/clients/{name}")).await
     }

@@ -1,4 +1,4 @@
-//! The typed client's part about certificate authorities and other issuers.
+//! [`AegisClient`] methods for certificate authorities, key rotation, issuer URLs and identity providers.
 
 use hearth_types::Name;
 use reqwest::Method;
@@ -12,91 +12,58 @@ use crate::wire::{
 };
 
 impl AegisClient {
-    /// How far the replacement of the certificate authority is.
-    ///
-    /// # Errors
-    /// [`crate::ClientError`].
+    /// Gets the certificate authorities and the progress of their rotation.
     pub async fn authorities(&self) -> Result<Authorities> {
         self.get("/v1/authorities").await
     }
 
-    /// Takes a step of it.
-    ///
-    /// # Errors
-    /// [`crate::ClientError`].
+    /// Performs one step of a CA rotation.
     pub async fn change_authority(&self, change: &AuthorityChange) -> Result<TrustBundle> {
         self.post("/v1/authorities", change).await
     }
 
-    /// Says how it stands with this process's certificates, and hears which authorities count.
-    ///
-    /// # Errors
-    /// [`crate::ClientError`].
+    /// Reports this process's certificate status, and returns the CAs that it should trust.
     pub async fn report_standing(&self, standing: &Standing) -> Result<TrustBundle> {
         self.post("/v1/authorities/holders", standing).await
     }
 
-    /// The state of the key rotation.
-    ///
-    /// # Errors
-    /// [`crate::ClientError`].
+    /// Gets the state of the key rotation.
     pub async fn key_rotation(&self) -> Result<RotationStatus> {
         self.get("/v1/key-rotation").await
     }
 
     /// Starts a key rotation, unless one is in progress.
-    ///
-    /// # Errors
-    /// [`crate::ClientError`].
     pub async fn rotate_keys(&self, request: &RotationRequest) -> Result<RotationStatus> {
         self.post("/v1/key-rotation", request).await
     }
 
-    /// The server's seal keys. Only for another Aegis server.
-    ///
-    /// # Errors
-    /// [`crate::ClientError`].
+    /// Gets the server's seal keys. Only another Aegis server may call this.
     pub async fn seal_keyring(&self) -> Result<SealKeyring> {
         self.get("/v1/key-rotation/keyring").await
     }
 
-    /// The issuer URLs whose tokens the cluster accepts.
-    ///
-    /// # Errors
-    /// [`crate::ClientError`].
+    /// Lists the issuer URLs whose tokens the cluster accepts.
     pub async fn issuers(&self) -> Result<Vec<IssuerView>> {
         self.list("/v1/issuers").await
     }
 
     /// Accepts an issuer URL for 90 days from now. Requires a token for creating credentials.
-    ///
-    /// # Errors
-    /// [`crate::ClientError`].
     pub async fn add_issuer(&self, url: &str) -> Result<IssuerView> {
         self.post("/v1/issuers", &IssuerUrl { url: url.to_owned() }).await
     }
 
     /// Stops accepting a former issuer URL.
-    ///
-    /// # Errors
-    /// [`crate::ClientError`].
     pub async fn delete_issuer(&self, url: &str) -> Result<()> {
         self.json(self.request(Method::DELETE, "/v1/issuers").query(&[("url", url)]))
             .await
     }
 
-    /// The other issuers.
-    ///
-    /// # Errors
-    /// [`crate::ClientError`].
+    /// Lists the external identity providers.
     pub async fn providers(&self) -> Result<Vec<ProviderView>> {
         self.list("/v1/providers").await
     }
 
-    /// Adds one, or changes what Aegis is registered as there.
-    ///
-    /// # Errors
-    /// [`crate::ClientError`].
+    /// Creates an identity provider, or updates Aegis's client registration with it.
     pub async fn set_provider(&self, name: &Name, new: &NewProvider) -> Result<ProviderView> {
         self.json(
             self.request(Method::PUT, &format!("/v1/providers/{name}"))
@@ -105,18 +72,12 @@ impl AegisClient {
         .await
     }
 
-    /// Forgets one, with its links.
-    ///
-    /// # Errors
-    /// [`crate::ClientError`].
+    /// Deletes an identity provider and its identity links.
     pub async fn delete_provider(&self, name: &Name) -> Result<()> {
         self.delete(&format!("/v1/providers/{name}")).await
     }
 
-    /// The links of a user or a service account.
-    ///
-    /// # Errors
-    /// [`crate::ClientError`].
+    /// Lists the external identities that are linked to a user or a service account.
     pub async fn links(&self, subject: &str) -> Result<Vec<Link>> {
         self.json(
             self.request(Method::GET, "/v1/links")
@@ -125,27 +86,18 @@ impl AegisClient {
         .await
     }
 
-    /// Makes a link.
-    ///
-    /// # Errors
-    /// [`crate::ClientError`].
+    /// Links an external identity to a user or a service account.
     pub async fn create_link(&self, link: &Link) -> Result<()> {
         self.post("/v1/links", link).await
     }
 
-    /// Takes a link away.
-    ///
-    /// # Errors
-    /// [`crate::ClientError`].
+    /// Deletes an identity link.
     pub async fn delete_link(&self, link: &Link) -> Result<()> {
         self.json(self.request(Method::DELETE, "/v1/links").query(link))
             .await
     }
 
-    /// A guest's token; for PlasmaVMC.
-    ///
-    /// # Errors
-    /// [`crate::ClientError`].
+    /// Issues an identity token for a VM. PlasmaVMC calls this on behalf of the guest.
     pub async fn create_vm_token(&self, new: &NewVmToken) -> Result<VmToken> {
         self.post("/v1/vm-tokens", new).await
     }

@@ -1,4 +1,5 @@
-//! Finds users and groups by something other than their ID. The index is built at its first use, so only Aegis has one.
+//! A secondary index of users and groups by name, email address and external ID. It is built on first use, so
+//! only Aegis pays for it.
 
 use std::hash::{BuildHasher as _, RandomState};
 
@@ -24,7 +25,8 @@ pub enum IndexKey<'a> {
     ExternalId(&'a str),
 }
 
-/// Holds only the keys' hashes.
+/// Maps the hash of each key to the IDs that have it. The keys themselves are not stored, so a lookup can
+/// return false positives.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Index {
     hasher: RandomState,
@@ -42,6 +44,7 @@ impl Index {
         index
     }
 
+    /// Returns the hashes of all keys of a principal or group; none if it does not exist.
     pub(crate) fn hashes(&self, snapshot: &Snapshot, id: PrincipalId) -> Vec<u64> {
         let (Some(label), Some(name)) = (snapshot.label_of(id), snapshot.name_of(id)) else {
             return Vec::new();
@@ -68,7 +71,7 @@ impl Index {
         all
     }
 
-    /// Follows a change of `id`, which had the hashes `old` before it.
+    /// Updates the entries of `id` after a change. `old` holds its hashes from before the change.
     pub(crate) fn update(&mut self, snapshot: &Snapshot, id: PrincipalId, old: &[u64]) {
         let new = self.hashes(snapshot, id);
         for hash in old.iter().filter(|hash| !new.contains(hash)) {

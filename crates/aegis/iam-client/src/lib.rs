@@ -1,18 +1,26 @@
-//! What every other server links of Aegis: who is this, and may they, decided in process over a snapshot that is
-//! watched from Chainfire; and the typed client of Aegis's REST interface.
+//! The client library for Aegis, Hearth's identity service. Servers use it to authenticate and authorize
+//! requests in process, against a policy snapshot that a Chainfire watch keeps current. It also contains the
+//! typed client for Aegis's REST API.
 //!
-//! What it does not know: passwords, secrets, how tokens are issued, any service's resources. It never writes to
-//! Chainfire.
+//! This crate does not handle passwords or secrets, issue tokens, or know any service's resources. It never
+//! writes to Chainfire.
 //!
-//! Entry points: [`Authorizer::start`], [`Authorizer::check`] and [`Authorizer::check_project`]; in axum handlers the
-//! extractors [`Authenticated`] and [`OpContext`] (the router's state gives the [`Authorizer`] through `FromRef`);
-//! [`AegisClient`] for the command line; [`certs::spawn_renewer`]; [`testing`] builds worlds in memory.
+//! Entry points:
+//! - [`Authorizer::start`], [`Authorizer::check`] and [`Authorizer::check_project`] make decisions.
+//! - [`Authenticated`] and [`OpContext`] are axum extractors. They get the [`Authorizer`] from the router's
+//!   state through `FromRef`.
+//! - [`AegisClient`] is the REST client that the CLI uses.
+//! - [`certs::spawn_renewer`] renews a server's certificate.
+//! - [`testing`] builds in-memory policies for tests.
 //!
-//! Invariants: a credential that is there and wrong is a denial, never "anonymous"; when the snapshot is too old the
-//! answer is [`Denied::Stale`] (503), never a guess; a place that the caller may not see gives the same answer as one
-//! that does not exist; the snapshot is swapped whole.
+//! Invariants:
+//! - An invalid credential is rejected. It is never treated as anonymous.
+//! - If the snapshot is too old, a check fails with [`Denied::Stale`] (503) instead of using it.
+//! - A resource that the caller may not see gives the same error as one that does not exist.
+//! - The snapshot is replaced atomically.
 
-/// Questions over gRPC (`proto/hearth/aegis/v1/decisions.proto`): messages, client and server stubs.
+/// Generated messages, client and server for authorization checks over gRPC
+/// (`proto/hearth/aegis/v1/decisions.proto`).
 #[allow(
     missing_docs,
     missing_debug_implementations,

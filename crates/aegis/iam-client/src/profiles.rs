@@ -1,5 +1,5 @@
-//! The published records that describe users and groups, and the sign-in settings. They have keys of their own, which
-//! older builds ignore and so cannot truncate.
+//! The published records for user and group profiles and for the sign-in settings. They are stored under
+//! separate keys, which older builds ignore, so those builds cannot drop their fields by rewriting them.
 
 use hearth_types::PrincipalId;
 use serde::{Deserialize, Serialize};
@@ -13,7 +13,7 @@ pub fn profile_key(id: PrincipalId) -> String {
     format!("/aegis/v1/public/profiles/{id}")
 }
 
-/// What is known about a user or a group besides its label. There is none while every field is empty.
+/// The attributes of a user or group besides its label. The record is not stored while every field is empty.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 #[non_exhaustive]
@@ -38,22 +38,23 @@ pub struct ProfileRecord {
     /// Whether the user, an administrator or a directory has confirmed the address. No two users share a verified one.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub email_verified: bool,
-    /// The address that a directory or an import has confirmed while it was another user's.
+    /// An address that a directory or an import confirmed, but that was already another user's verified
+    /// address.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub shared_email: Option<String>,
     /// Whether the user, or every member of the group, needs a second factor to sign in.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub require_mfa: bool,
-    /// The LDAP directory that it comes from.
+    /// The LDAP directory that the user or group is synchronized from.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub directory: Option<String>,
-    /// The stable ID of its entry there.
+    /// The stable ID of the entry in that directory.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub directory_id: Option<String>,
     /// Whether the directory, and not an administrator, has disabled the user.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub disabled_by_directory: bool,
-    /// When the password was last set there, in the directory's own unit.
+    /// When the password was last set in the directory, in the directory's own time unit.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub directory_password_stamp: Option<u64>,
     /// SCIM's `externalId`.
@@ -74,7 +75,7 @@ pub struct ProfileRecord {
 pub struct SignInSettingsRecord {
     /// The format version.
     pub v: u32,
-    /// The name on pages and in email.
+    /// The organisation's name, as shown on pages and in email.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub organisation_name: Option<String>,
     /// The hash of the logo, if there is one.
@@ -86,7 +87,8 @@ pub struct SignInSettingsRecord {
     pub sends_email: bool,
 }
 
-// A record that cannot be read may demand a second factor. Its version keeps Aegis from overwriting it.
+// The placeholders for unreadable records fail closed: the real record may require a second factor, so they
+// do too. Their version of `u32::MAX` keeps Aegis from overwriting the real record.
 
 impl ProfileRecord {
     pub(crate) fn unreadable() -> Self {

@@ -1,8 +1,9 @@
-//! The records under `/aegis/v1/public/`: written by Aegis, read by [`crate::Snapshot`], known to nobody else.
+//! The policy records under `/aegis/v1/public/`. Aegis writes them, and services read them through
+//! [`crate::Snapshot`].
 //!
-//! JSON, each with a version. A reader ignores what it does not know; a record that it cannot read grants nothing.
-//! Every transaction that changes anything here also writes [`POLICY_KEY`]: that is how a reader proves that it has
-//! seen everything.
+//! Records are JSON, with their format version in the field `v`. A reader ignores unknown fields, and a
+//! record that it cannot read grants nothing. Every transaction that changes a record also writes
+//! [`POLICY_KEY`], so a reader can verify from that key's revision that it has seen every change.
 
 use hearth_types::{BindingId, DenyId, FolderId, Name, OrganisationId, PrincipalId, ProjectId, RoleId};
 use iam_authn::SecretHash;
@@ -12,7 +13,7 @@ use uuid::Uuid;
 
 pub use crate::profiles::{ProfileRecord, SIGN_IN_SETTINGS_KEY, SignInSettingsRecord, profile_key};
 
-/// Everything that the snapshot is made of.
+/// The prefix of all records in the snapshot.
 pub const PUBLIC_PREFIX: &str = "/aegis/v1/public/";
 /// Written by every transaction that changes anything under [`PUBLIC_PREFIX`].
 pub const POLICY_KEY: &str = "/aegis/v1/public/policy";
@@ -22,9 +23,10 @@ pub const API_KEYS: &str = "/aegis/v1/public/api-keys/";
 pub const ISSUERS: &str = "/aegis/v1/public/issuers/";
 /// Applications' definitions. Older builds ignore this prefix.
 pub const APPLICATIONS: &str = "/aegis/v1/public/applications/";
-/// Marks an application's permission in [`RoleRecord::actions`], so that it never becomes one that Hearth adds later.
+/// Marks an application's permission in [`RoleRecord::actions`], so that it cannot collide with a permission
+/// that Hearth adds later.
 pub const APPLICATION_ACTION_PREFIX: &str = "app:";
-/// The version that is written.
+/// The format version that records are written with.
 pub const VERSION: u32 = 1;
 
 /// The key of a user or service account.
@@ -63,14 +65,14 @@ pub fn role_key(id: RoleId) -> String {
     format!("{PUBLIC_PREFIX}roles/{id}")
 }
 
-/// The key of a guard-rail.
+/// The key of a deny policy.
 #[must_use]
 pub fn deny_key(id: DenyId) -> String {
     format!("{PUBLIC_PREFIX}denies/{id}")
 }
 
-/// The key of a binding with a condition. It is not that of the other bindings: a server from before there were
-/// conditions would read it as one without, and grant more than is meant.
+/// The key of a binding with a condition. It has its own prefix, because a server that predates conditions
+/// would read the binding as unconditional and grant too much.
 #[must_use]
 pub fn conditional_binding_key(id: BindingId) -> String {
     format!("{PUBLIC_PREFIX}conditional-bindings/{id}")
@@ -94,32 +96,30 @@ pub fn signing_key_key(kid: &str) -> String {
     format!("{PUBLIC_PREFIX}keys/{kid}")
 }
 
-/// [`POLICY_KEY`].
+/// The policy's change counter, stored at [`POLICY_KEY`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PolicyRecord {
-    /// [`VERSION`].
+    /// The format version.
     pub v: u32,
-    /// Counts the changes.
+    /// Incremented by every policy change.
     pub generation: u64,
 }
 
 /// A user or service account.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PrincipalRecord {
-    /// [`VERSION`].
+    /// The format version.
     pub v: u32,
-    /// What it is.
     pub kind: PrincipalKind,
-    /// Its name.
     pub name: Name,
-    /// Nothing is allowed to it.
+    /// A disabled principal has no permissions.
     pub disabled: bool,
-    /// Tokens of a smaller epoch are void.
+    /// The credential epoch. Tokens and keys with a lower epoch are revoked.
     pub epoch: u64,
     /// The project of a service account.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub project: Option<ProjectId>,
-    /// The most that it may do.
+    /// The permission boundary: an upper limit on the principal's permissions.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub boundary: Option<Cap>,
 }
@@ -127,49 +127,43 @@ pub struct PrincipalRecord {
 /// A group.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct GroupRecord {
-    /// [`VERSION`].
+    /// The format version.
     pub v: u32,
-    /// Its name.
     pub name: Name,
-    /// Its members.
     pub members: Vec<Subject>,
 }
 
 /// An organisation.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct OrganisationRecord {
-    /// [`VERSION`].
+    /// The format version.
     pub v: u32,
-    /// Its name.
     pub name: Name,
 }
 
 /// A project.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ProjectRecord {
-    /// [`VERSION`].
+    /// The format version.
     pub v: u32,
-    /// Its name.
     pub name: Name,
-    /// Who owns it.
+    /// The organisation that owns the project.
     pub organisation: OrganisationId,
-    /// The folder it lies in.
+    /// The parent folder, unless the project is directly in the organisation.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub folder: Option<FolderId>,
 }
 
-/// A binding.
+/// A role binding, which grants a role to a subject on a scope.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BindingRecord {
-    /// [`VERSION`].
+    /// The format version.
     pub v: u32,
-    /// To whom.
     pub subject: Subject,
-    /// What.
     pub role: RoleRef,
-    /// Where.
+    /// The scope on which the role is granted.
     pub node: Node,
-    /// When; only under [`conditional_binding_key`].
+    /// The condition under which the binding applies. Set only in records at [`conditional_binding_key`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub condition: Option<Condition>,
 }
@@ -177,43 +171,43 @@ pub struct BindingRecord {
 /// A folder.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FolderRecord {
-    /// [`VERSION`].
+    /// The format version.
     pub v: u32,
-    /// Its name, unique in its organisation.
+    /// The name, unique in the organisation.
     pub name: Name,
-    /// The organisation or the folder that it lies in.
+    /// The parent organisation or folder.
     pub parent: Node,
 }
 
 /// A custom role.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RoleRecord {
-    /// [`VERSION`].
+    /// The format version.
     pub v: u32,
-    /// Its name.
     pub name: Name,
-    /// Who may change it.
+    /// The scope that owns the role, which determines who may change it.
     pub owner: Node,
-    /// What it gives. A permission that the reader does not know gives nothing there.
+    /// The permissions that the role grants. A reader ignores those that it does not know.
     pub actions: Vec<String>,
 }
 
-/// A guard-rail.
+/// A deny policy, which overrides role bindings.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DenyRecord {
-    /// [`VERSION`].
+    /// The format version.
     pub v: u32,
-    /// Where.
+    /// The scope on which the policy applies.
     pub node: Node,
-    /// What.
+    /// The denied permissions.
     pub actions: Vec<String>,
-    /// To whom; to everybody when empty.
+    /// The subjects that the policy applies to; all subjects if empty.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub subjects: Vec<Subject>,
-    /// But not to these.
+    /// The subjects that are exempt.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub except: Vec<Subject>,
-    /// What lifts it, as JSON: a reader that does not know a test of it must not drop the guard-rail, but the lifting.
+    /// A condition that exempts a request. It is raw JSON so that a reader that cannot parse it drops only
+    /// the exemption, not the whole policy.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub unless: Option<serde_json::Value>,
 }
@@ -221,22 +215,22 @@ pub struct DenyRecord {
 /// An API key.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ApiKeyRecord {
-    /// [`VERSION`].
+    /// The format version.
     pub v: u32,
-    /// What its holder calls it.
     pub name: Name,
-    /// In whose name it acts.
+    /// The principal that the key authenticates as.
     pub principal: PrincipalId,
-    /// The principal's epoch when it was made: raising that voids the key, as it does all sign-ins.
+    /// The principal's epoch when the key was created. Raising the epoch revokes the key, like all of the
+    /// principal's sessions.
     pub epoch: u64,
-    /// SHA-256 of its random part. Every service reads it, so that every service knows the key when it sees it; that
-    /// part has 256 bits, so that nobody finds it by its digest.
+    /// The SHA-256 of the key's secret. It is published so that every service can verify the key locally. The
+    /// secret has 256 random bits, so it cannot be recovered from the digest.
     pub digest: SecretHash,
-    /// Milliseconds since 1970.
+    /// The creation time, in Unix milliseconds.
     pub created_ms: u64,
-    /// When it ends, in seconds since 1970.
+    /// When the key expires, in Unix seconds.
     pub expires_s: u64,
-    /// What it is narrowed to.
+    /// A restriction of the key to a subset of the principal's permissions.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cap: Option<Cap>,
 }
@@ -244,20 +238,19 @@ pub struct ApiKeyRecord {
 /// The public half of a signing key.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SigningKeyRecord {
-    /// [`VERSION`].
+    /// The format version.
     pub v: u32,
-    /// The key.
     pub key: iam_authn::token::PublicKey,
 }
 
 /// An issuer whose tokens the cluster accepts, under [`ISSUERS`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct IssuerRecord {
-    /// [`VERSION`].
+    /// The format version.
     pub v: u32,
-    /// The `iss` claim of its tokens.
+    /// The `iss` claim of the issuer's tokens.
     pub url: String,
-    /// When it is no longer accepted, in seconds since 1970. Servers that use it move this forward.
+    /// When the issuer is no longer accepted, in Unix seconds. Servers that still use it extend this.
     pub expires_s: u64,
 }
 
@@ -265,20 +258,19 @@ pub struct IssuerRecord {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct ApplicationRecord {
-    /// [`VERSION`].
+    /// The format version.
     pub v: u32,
-    /// Its name.
     pub name: Name,
-    /// The scope that its resources belong to.
+    /// The scope that the application's resources belong to.
     pub node: Node,
-    /// Its actions, as `TYPE.VERB`.
+    /// The application's actions, as `TYPE.VERB`.
     pub actions: std::collections::BTreeSet<String>,
     /// The resources that a search can find.
     pub resources: Vec<crate::wire::ApplicationResource>,
 }
 
 impl ApplicationRecord {
-    /// An application on the root, without actions.
+    /// Creates an application on the root scope, without actions.
     #[must_use]
     pub fn new(name: Name) -> Self {
         Self {

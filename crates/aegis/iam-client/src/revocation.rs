@@ -1,7 +1,8 @@
-//! Whether a credential that was once accepted has been revoked since.
+//! Checks whether a credential has been revoked since it was accepted.
 //!
-//! An access token names its source in its `jti` claim, because older servers refuse tokens with unknown claims. Aegis
-//! publishes each ended session for as long as its tokens could live.
+//! An access token carries its source (a session or an API key) inside the `jti` claim, because older servers
+//! reject tokens with unknown claims. Aegis publishes each ended session for as long as its tokens could
+//! still be valid.
 
 use hearth_service::clock::now_s;
 use hearth_types::PrincipalId;
@@ -15,7 +16,7 @@ use crate::{Actor, AuthnError, Authorizer, Snapshot};
 
 /// One [`RevocationList`] for each principal with recently ended sessions. Older builds ignore this prefix.
 pub const REVOCATIONS: &str = "/aegis/v1/public/revocations/";
-/// A token's lifetime, and half as much for clock skew.
+/// How long an ended session is listed: a token's lifetime, plus 50% for clock skew.
 const RETENTION_S: u64 = MAX_LIFETIME_S * 3 / 2;
 const MAX_ENTRIES: usize = 100;
 
@@ -23,7 +24,8 @@ const MAX_ENTRIES: usize = 100;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum TokenSource {
-    /// A session, or a service account's public key or federated identity. Its end is published in a [`RevocationList`].
+    /// A session, or a service account's public key or federated identity. Its revocation is published in a
+    /// [`RevocationList`].
     Session(Uuid),
     /// An API key.
     ApiKey(Uuid),
@@ -59,19 +61,19 @@ pub struct Credential {
 }
 
 impl Credential {
-    /// The session or API key behind it. Tokens of older servers name none.
+    /// The session or API key that the token came from. Tokens issued by older servers have none.
     #[must_use]
     pub const fn source(&self) -> Option<TokenSource> {
         self.source
     }
 
-    /// Its owner's epoch when it was issued.
+    /// The owner's epoch when the credential was issued.
     #[must_use]
     pub const fn epoch(&self) -> u64 {
         self.epoch
     }
 
-    /// Its owner, unless it is revoked.
+    /// Returns the credential's owner, or an error if the credential is revoked.
     pub(crate) fn owner<'a>(&self, snapshot: &'a Snapshot, now_s: u64) -> Result<&'a Principal, AuthnError> {
         let id = self.principal.ok_or(AuthnError::Peer)?;
         let owner = snapshot.world().principal(id).ok_or(AuthnError::Revoked)?;
@@ -96,9 +98,10 @@ impl Credential {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RevocationList {
     v: u32,
-    /// Each with the time of its end, oldest first.
+    /// Session IDs with the time at which each ended, oldest first.
     sessions: Vec<(Uuid, u64)>,
-    /// Stands in for entries that did not fit: tokens of any session that were issued earlier are refused.
+    /// Replaces the entries that did not fit into the list: tokens of any session are rejected if they were
+    /// issued before this time.
     not_before_s: u64,
 }
 
@@ -113,7 +116,7 @@ impl Default for RevocationList {
 }
 
 impl RevocationList {
-    /// A list that cannot be read revokes every session.
+    /// The placeholder for a list that cannot be read. It fails closed by revoking every session.
     pub(crate) fn unreadable() -> Self {
         Self {
             not_before_s: u64::MAX,
@@ -131,12 +134,12 @@ impl RevocationList {
         }
     }
 
-    /// Takes an entry back, for a public key or a federated identity that is added again.
+    /// Removes an entry, when a public key or a federated identity is added again.
     pub fn remove(&mut self, session: Uuid) {
         self.sessions.retain(|(id, _)| *id != session);
     }
 
-    /// Whether all tokens that it revokes have expired.
+    /// Returns whether all tokens that the list revokes have expired.
     #[must_use]
     pub fn is_expired(&self, now_s: u64) -> bool {
         self.sessions
@@ -150,8 +153,8 @@ impl RevocationList {
 }
 
 impl Authorizer {
-    /// Checks that an authenticated caller's credential has not been revoked, by the last known policy of any age. An
-    /// access token's expiry does not count; an API key's does.
+    /// Checks an authenticated caller's credential for revocation against the last known policy, however old.
+    /// An expired access token still passes; an expired API key does not.
     ///
     /// # Errors
     /// [`AuthnError::Revoked`] or [`AuthnError::Key`].
@@ -159,8 +162,8 @@ impl Authorizer {
         self.check_credential(&actor.credential)
     }
 
-    /// [`Self::revalidate`] for a stored credential. An ended session is remembered for 15 minutes, so check at every
-    /// policy change, or within that time.
+    /// Like [`Self::revalidate`], for a stored credential. An ended session is listed for only 15 minutes, so
+    /// call this at every policy change or at least that often.
     ///
     /// # Errors
     /// [`AuthnError::Revoked`] or [`AuthnError::Key`].
@@ -174,7 +177,7 @@ impl Authorizer {
     /// Waits until the snapshot is newer than `revision`, which is a [`Snapshot::revision`].
     pub async fn changed_since(&self, revision: i64) {
         let mut reach = self.inner.reach.subscribe();
-        // It cannot fail: `self` holds the sender.
+        // The wait cannot fail, because `self` holds the sender.
         drop(reach.wait_for(|reach| reach.applied > revision).await);
     }
 }

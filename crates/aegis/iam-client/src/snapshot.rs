@@ -1,4 +1,7 @@
-//! The published records as a world and a set of keys, at one revision.
+//! An in-memory view of Aegis's published records at one Chainfire revision.
+//!
+//! Unreadable records fail closed: a record that grants access is dropped, and a record that may restrict
+//! access is replaced by its most restrictive form.
 
 use std::collections::BTreeMap;
 use std::str::FromStr;
@@ -40,19 +43,19 @@ pub struct Snapshot {
 }
 
 impl Snapshot {
-    /// Nothing, at revision 0: nobody is known and nothing is allowed.
+    /// Creates an empty snapshot at revision 0, which knows no principal and allows nothing.
     #[must_use]
     pub fn empty() -> Self {
         Self::default()
     }
 
-    /// The principals, the hierarchy, the bindings.
+    /// The policy model: principals, the scope hierarchy, bindings and deny policies.
     #[must_use]
     pub const fn world(&self) -> &World {
         &self.world
     }
 
-    /// The world of a copy, for trying changes.
+    /// Mutable access to the policy model, for simulating changes on a copy of the snapshot.
     pub const fn world_mut(&mut self) -> &mut World {
         &mut self.world
     }
@@ -63,19 +66,19 @@ impl Snapshot {
         &self.keys
     }
 
-    /// The published issuers that have not expired at `now_s` seconds since 1970.
+    /// The published issuers that have not expired at `now_s`, in Unix seconds.
     pub fn issuers(&self, now_s: u64) -> impl Iterator<Item = &IssuerRecord> {
         let all = self.issuers.values().map(Arc::as_ref);
         all.filter(move |record| now_s < record.expires_s)
     }
 
-    /// The issuer to verify `token` against: the one that it names if the cluster has published that, else `configured`.
-    /// This proves nothing; the signature is checked afterwards.
+    /// Returns the issuer to verify `token` against: the token's own `iss` if the cluster has published it,
+    /// otherwise `configured`. The claim is not authenticated yet; the caller must verify the signature.
     #[must_use]
     pub fn expected_issuer<'a>(&'a self, token: &str, configured: &'a str, now_s: u64) -> &'a str {
         let published = self.issuers(now_s).map(|record| record.url.as_str());
         let mut others = published.filter(|url| *url != configured).peekable();
-        // Usually there is no other issuer, and the token is not parsed twice.
+        // Usually there is no other issuer, so avoid parsing the token twice.
         let claimed = others.peek().and_then(|_| claimed_issuer(token));
         others
             .find(|url| Some(*url) == claimed.as_deref())
@@ -88,7 +91,7 @@ impl Snapshot {
         self.profiles.get(&id).map(Arc::as_ref)
     }
 
-    /// The name of a principal or a group as people write it, such as `Jane.Doe@example.org`.
+    /// The display form of a principal's or group's name, such as `Jane.Doe@example.org`.
     #[must_use]
     pub fn name_of(&self, id: PrincipalId) -> Option<&str> {
         let label = self.label_of(id)?;
@@ -101,8 +104,8 @@ impl Snapshot {
         principal.or_else(|| self.world.group(id).map(|group| &group.name))
     }
 
-    /// The principals and groups that may have this key; the caller must compare each. Changes through [`Self::world_mut`]
-    /// are not followed.
+    /// Returns the principals and groups that may have this key. The result can contain false positives, so
+    /// the caller must compare each. It does not reflect changes made through [`Self::world_mut`].
     #[must_use]
     pub fn candidates(&self, key: IndexKey<'_>) -> Vec<PrincipalId> {
         self.index.get_or_init(|| Index::of(self)).find(key)
@@ -125,7 +128,7 @@ impl Snapshot {
         self.applications.values().map(Arc::as_ref)
     }
 
-    /// An API key, whether it works or not.
+    /// Looks up an API key, even if it is expired or revoked by its owner's epoch.
     #[must_use]
     pub fn api_key(&self, id: Uuid) -> Option<&ApiKeyRecord> {
         self.api_keys.get(&id).map(Arc::as_ref)
@@ -136,7 +139,8 @@ impl Snapshot {
         self.api_keys.iter().map(|(id, key)| (*id, key.as_ref()))
     }
 
-    /// In whose name an API key acts at `now_s` seconds since 1970; `None` when it does not work.
+    /// Returns the principal that an API key authenticates as, or `None` if the key is not valid at `now_s`
+    /// (Unix seconds).
     #[must_use]
     pub fn holder(&self, key: &ApiKeyRecord, now_s: u64) -> Option<&Principal> {
         let holder = self.world.principal(key.principal)?;
@@ -144,19 +148,19 @@ impl Snapshot {
         works.then_some(holder)
     }
 
-    /// The revision of the store that it shows; 0 before anything was read.
+    /// The Chainfire revision that the snapshot reflects; 0 before the first load.
     #[must_use]
     pub const fn revision(&self) -> i64 {
         self.revision
     }
 
-    /// Sets the revision after a batch of changes. It never goes back.
+    /// Advances the revision after a batch of changes. It never decreases.
     pub fn set_revision(&mut self, revision: i64) {
         self.revision = self.revision.max(revision);
     }
 
-    /// Applies one change: a value, or `None` for a deletion. Keys of other layouts are ignored; a record that cannot
-    /// be read counts as deleted, so that it grants nothing, and is logged.
+    /// Applies one change: a new value, or `None` for a deletion. Unknown keys are ignored. A record that
+    /// cannot be read is logged and grants nothing.
     pub fn apply(&mut self, key: &str, value: Option<&[u8]>) {
         let Some((kind, id)) = key
             .strip_prefix(PUBLIC_PREFIX)
@@ -165,8 +169,10 @@ impl Snapshot {
             return;
         };
         let version = value.map_or(Ok(()), |value| FORMAT.check_json(key, "v", value));
+        // If the index is built, note the entry's old hashes, so that it can be updated after the change.
         let indexed = parse_id(id).filter(|_| matches!(kind, "principals" | "groups" | "profiles"));
         let indexed = indexed.and_then(|id| Some((id, self.index.get()?.hashes(self, id))));
+        // Each `apply_*` method returns `None` if the record cannot be read.
         let known = match kind {
             "principals" => self.apply_principal(id, value),
             "groups" => self.apply_group(id, value),
@@ -186,7 +192,9 @@ impl Snapshot {
             "settings" if id == "sign-in" => self.apply_sign_in_settings(value),
             _ => Some(()),
         };
-        // Deny policies reach principals through groups and projects through folders: dropping one of those would allow.
+        // Deny policies apply to principals through groups, and to projects through folders and
+        // organisations. Dropping an unreadable one could lift a deny policy, so deny everything until the
+        // record is fixed.
         if let ("groups" | "folders" | "organisations", Some(id)) = (kind, parse_id::<DenyId>(id)) {
             self.world.remove_deny(id);
             if known.is_none() {
@@ -364,7 +372,8 @@ impl Snapshot {
         Some(())
     }
 
-    /// A guard-rail that cannot be read denies everything to everybody: a guess about what it was would allow.
+    /// A deny policy that cannot be read denies everything to everyone, because any narrower guess could
+    /// allow too much.
     fn apply_deny(&mut self, id: &str, value: Option<&[u8]>) -> Option<()> {
         let id: DenyId = parse_id(id)?;
         self.world.remove_deny(id);
@@ -374,7 +383,7 @@ impl Snapshot {
             return None;
         };
         let readable = record.unless.is_none();
-        // A condition that cannot be read lifts nothing.
+        // An exemption that cannot be parsed is dropped, so the policy applies unconditionally.
         let unless = record.unless.and_then(|json| serde_json::from_value(json).ok());
         let known = readable || unless.is_some();
         self.world.put_deny(Deny {
@@ -463,7 +472,7 @@ mod tests {
         assert!(snapshot.world().principal(ID.parse().unwrap()).is_none());
     }
 
-    /// Records as the first version wrote them.
+    /// Uses records in the format that the first release wrote.
     #[test]
     fn records_from_before_there_were_folders_and_conditions_read_the_same() {
         let mut snapshot = Snapshot::empty();
@@ -490,7 +499,7 @@ mod tests {
             .allowed
         };
         assert!(ask("vmc.vm.start") && !ask("iam.binding.create"));
-        // And what is written now without anything new is what was written then.
+        // A record that uses no newer field must serialize exactly as it did in the first release.
         let read: BindingRecord = serde_json::from_str(&binding).unwrap();
         assert_eq!(serde_json::to_string(&read).unwrap(), binding);
     }
@@ -513,7 +522,7 @@ mod tests {
         );
         snapshot.apply(&key, None);
         assert_eq!(snapshot.world().denies().count(), 0);
-        // A conditional binding under the key of the others, or the other way round, grants nothing.
+        // A conditional binding grants nothing if it is stored under the prefix of unconditional bindings.
         let binding = format!(
             r#"{{"v":1,"subject":{{"kind":"user","id":"{ID}"}},"role":"admin","node":{{"kind":"root"}},"condition":{{"mfa_within_s":60}}}}"#
         );

@@ -1,4 +1,4 @@
-//! A cluster's rights in memory, with a key that signs tokens: for the tests of servers that link this crate.
+//! An in-memory policy with a token signing key, for the tests of servers that use this crate.
 
 use std::time::{Duration, SystemTime};
 
@@ -21,7 +21,7 @@ pub const ISSUER: &str = "https://aegis.test";
 pub const DOMAIN: &str = "hearth.test";
 const KID: &str = "test";
 
-/// A world that tests change and sign tokens for.
+/// A test fixture that holds a mutable policy and signs tokens for its users.
 #[derive(Debug)]
 pub struct TestWorld {
     authorizer: Authorizer,
@@ -29,7 +29,7 @@ pub struct TestWorld {
     organisation: OrganisationId,
 }
 
-/// What a test may run into while it makes a world.
+/// An error while setting up a [`TestWorld`].
 #[derive(Debug, thiserror::Error)]
 #[error("the test world cannot be made: {0}")]
 pub struct TestWorldError(String);
@@ -39,10 +39,10 @@ fn text(name: &str) -> Result<Name, TestWorldError> {
 }
 
 impl TestWorld {
-    /// One organisation, `default`, and a signing key.
+    /// Creates a policy with one organisation, `default`, and a signing key.
     ///
     /// # Errors
-    /// [`TestWorldError`] when no key can be made.
+    /// [`TestWorldError`] if the key cannot be generated.
     pub fn new() -> Result<Self, TestWorldError> {
         let failed = |error: &dyn std::fmt::Display| TestWorldError(error.to_string());
         let pair = rcgen::KeyPair::generate().map_err(|error| failed(&error))?;
@@ -68,14 +68,14 @@ impl TestWorld {
         Ok(world)
     }
 
-    /// What a server under test is given.
+    /// Returns the authorizer to pass to the server under test.
     #[must_use]
     pub fn authorizer(&self) -> Authorizer {
         self.authorizer.clone()
     }
 
     fn put<T: serde::Serialize>(&self, key: &str, record: &T) {
-        // Records are plain structs: writing them cannot fail.
+        // Records are plain structs, so serialization cannot fail.
         let value = serde_json::to_vec(record).unwrap_or_default();
         self.authorizer
             .apply(self.authorizer.revision() + 1, [(key, Some(value.as_slice()))]);
@@ -84,7 +84,7 @@ impl TestWorld {
     /// Adds a project.
     ///
     /// # Errors
-    /// [`TestWorldError`] when `name` is none.
+    /// [`TestWorldError`] if `name` is not a valid name.
     pub fn project(&self, name: &str) -> Result<ProjectId, TestWorldError> {
         let id = ProjectId::from_uuid(Uuid::now_v7());
         let record = ProjectRecord {
@@ -100,7 +100,7 @@ impl TestWorld {
     /// Adds a user.
     ///
     /// # Errors
-    /// [`TestWorldError`] when `name` is none.
+    /// [`TestWorldError`] if `name` is not a valid name.
     pub fn user(&self, name: &str) -> Result<PrincipalId, TestWorldError> {
         let id = PrincipalId::from_uuid(Uuid::now_v7());
         self.put(&principal_key(id), &self.record(name, false, 0)?);
@@ -123,7 +123,7 @@ impl TestWorld {
     /// Disables a user.
     ///
     /// # Errors
-    /// [`TestWorldError`] when `name` is none.
+    /// [`TestWorldError`] if `name` is not a valid name.
     pub fn disable(&self, id: PrincipalId, name: &str) -> Result<(), TestWorldError> {
         self.put(&principal_key(id), &self.record(name, true, 1)?);
         Ok(())
@@ -145,13 +145,14 @@ impl TestWorld {
         id
     }
 
-    /// Takes a binding away.
+    /// Deletes a binding.
     pub fn unbind(&self, id: BindingId) {
         self.authorizer
             .apply(self.authorizer.revision() + 1, [(binding_key(id).as_str(), None)]);
     }
 
-    /// An API key of a user that ends at `expires_s` seconds since 1970, after its id.
+    /// Creates an API key for a user that expires at `expires_s` (Unix seconds). Returns its ID and its
+    /// secret.
     ///
     /// # Errors
     /// [`TestWorldError`] when there is no such user.
@@ -166,7 +167,7 @@ impl TestWorld {
         let holder = holder.ok_or_else(|| TestWorldError("there is no such user".to_owned()))?;
         let id = Uuid::now_v7();
         let mut bytes = [0; 32];
-        // Good enough for a test.
+        // Tests do not need a random secret, so it is derived from the ID.
         bytes
             .iter_mut()
             .zip(id.as_bytes())
@@ -192,26 +193,17 @@ impl TestWorld {
             .apply(self.authorizer.revision() + 1, [(api_key_key(id).as_str(), None)]);
     }
 
-    /// A valid access token of a user.
-    ///
-    /// # Errors
-    /// [`TestWorldError`] when it cannot be signed.
+    /// Signs a valid access token for a user.
     pub fn token(&self, user: PrincipalId) -> Result<String, TestWorldError> {
         self.token_at(user, SystemTime::now())
     }
 
-    /// A token of a user that was issued at `at`: in the past, and it has expired.
-    ///
-    /// # Errors
-    /// [`TestWorldError`] when it cannot be signed.
+    /// Signs a token that was issued at `at`. Pass a time far enough in the past to get an expired token.
     pub fn token_at(&self, user: PrincipalId, at: SystemTime) -> Result<String, TestWorldError> {
         self.sign_for(user, at, crate::DEFAULT_AUDIENCE)
     }
 
-    /// A valid token of a user that also creates TSIG keys.
-    ///
-    /// # Errors
-    /// [`TestWorldError`] when it cannot be signed.
+    /// Signs a valid token for a user that can also create TSIG keys.
     pub fn dns_keys_token(&self, user: PrincipalId) -> Result<String, TestWorldError> {
         self.sign_for(user, SystemTime::now(), crate::DNS_KEYS_AUDIENCE)
     }
@@ -219,7 +211,7 @@ impl TestWorld {
     /// Revokes a user's credentials, as a change of the password does.
     ///
     /// # Errors
-    /// [`TestWorldError`] when `name` is none.
+    /// [`TestWorldError`] if `name` is not a valid name.
     pub fn revoke_credentials(&self, id: PrincipalId, name: &str) -> Result<(), TestWorldError> {
         self.put(&principal_key(id), &self.record(name, false, 1)?);
         Ok(())

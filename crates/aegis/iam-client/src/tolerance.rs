@@ -1,4 +1,5 @@
-//! How this client treats the responses of later releases.
+//! Forward compatibility: how the client handles unknown enum values and fields in responses from newer
+//! servers.
 
 use hearth_service::rest::tolerance::{Tolerance, WriteBack};
 

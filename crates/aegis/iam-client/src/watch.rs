@@ -1,9 +1,10 @@
-//! Keeps the snapshot fresh.
+//! Background tasks that keep the policy snapshot current.
 //!
-//! One task lists and watches; another proves, once a second, that nothing is missing: every change of the policy
-//! writes [`POLICY_KEY`], so a linearizable read of that key tells the revision that the snapshot must have reached.
-//! A watch that has silently stopped is found by that, and the snapshot is loaded again.
-//! A service without requests proves every other second; the limits on the snapshot's age are the same.
+//! One task lists and watches the published records. Another checks once a second that no change is missing.
+//! Every policy change writes [`POLICY_KEY`], so a linearizable read of that key gives the revision that the
+//! snapshot must have reached. This detects a watch that has silently stalled, and triggers a reload.
+//!
+//! An idle service checks only every other second. The limits on the snapshot's age stay the same.
 
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
@@ -19,15 +20,15 @@ use crate::{Authorizer, MAX_STALE_MUTATION, Snapshot};
 pub(crate) const FIRST_LOAD: Duration = Duration::from_secs(5);
 const PROOF_PERIOD: Duration = Duration::from_secs(1);
 const IDLE_PROOF_PERIOD: Duration = Duration::from_secs(2);
-/// A service is idle after this long without a request and without a slow or failed proof.
+/// A service is idle after this long without a request and without a slow or failed check.
 const IDLE_AFTER: Duration = Duration::from_secs(10);
-/// Shortest pause between two proofs of freshness.
+/// The minimum pause between two scheduled freshness checks.
 const MIN_PROOF_PAUSE: Duration = Duration::from_millis(250);
-/// Shortest interval between the proofs that [`refresh`] causes.
+/// The minimum interval between the checks that [`refresh`] triggers.
 const MIN_REFRESH_INTERVAL: Duration = Duration::from_millis(10);
-/// Longest a proof may take.
+/// The timeout of the read in a freshness check.
 const PROOF_DEADLINE: Duration = Duration::from_secs(2);
-/// How long the watch may lag behind a proof before the snapshot is loaded again.
+/// How long the watch may lag behind a freshness check before the snapshot is reloaded.
 const MAX_LAG: Duration = Duration::from_secs(3);
 /// Pause after a failed load.
 const RETRY: Duration = Duration::from_millis(500);
@@ -59,7 +60,7 @@ async fn follow_forever(client: &Client, authorizer: &Authorizer) {
         let sent = Instant::now();
         let update = tokio::select! {
             update = updates.next() => update,
-            // A load that is under way is not cut off: a slow one would never finish.
+            // Never restart a load that is in progress, or a slow one would never finish.
             () = authorizer.inner.reload.notified(), if is_loaded => {
                 tracing::warn!("the policy watch missed changes; reloading");
                 updates.reset();
@@ -116,7 +117,7 @@ async fn prove_forever(client: &Client, authorizer: &Authorizer) {
         match client.get_at(POLICY_KEY, 0).await {
             Ok(outcome) => {
                 let needed = outcome.kv.map_or(0, |kv| kv.mod_revision);
-                // `verified > 0`: the snapshot was loaded at all.
+                // `verified > 0` means that the first load has completed.
                 let caught_up = reach.wait_for(|reach| reach.applied >= needed && reach.verified > 0);
                 let in_time = tokio::time::timeout(MAX_LAG, caught_up).await.is_ok();
                 if in_time {
@@ -140,8 +141,9 @@ async fn prove_forever(client: &Client, authorizer: &Authorizer) {
     }
 }
 
-/// Waits until the snapshot has every change that was committed before this call, and returns whether it has. Concurrent
-/// calls share a proof. Once an outage of Chainfire has made the snapshot stale, it returns at once.
+/// Waits until the snapshot has every change that was committed before this call, and returns whether it has.
+/// Concurrent calls share one freshness check. Returns `false` immediately once a Chainfire outage has made
+/// the snapshot stale.
 pub(crate) async fn refresh(authorizer: &Authorizer) -> bool {
     let called = Instant::now();
     if authorizer
@@ -156,13 +158,15 @@ pub(crate) async fn refresh(authorizer: &Authorizer) -> bool {
     tokio::time::timeout(MAX_LAG, proven).await.is_ok()
 }
 
-/// Decides when the next proof is due.
+/// Decides when the next freshness check is due.
 struct Pace {
+    /// When the service last handled a request or had a slow or failed check.
     busy_at: Instant,
 }
 
 impl Pace {
-    /// All services prove on the full second, so that their reads share one round of Raft messages. `age` is the snapshot's.
+    /// Returns the pause before the next check. `age` is the age of the snapshot. All services check on the
+    /// full second, so that their reads share one round of Raft messages.
     fn pause(&mut self, now: Instant, wall_clock: Duration, used: bool, age: Duration) -> Duration {
         let was_idle = now - self.busy_at >= IDLE_AFTER;
         let is_late = age > MIN_PROOF_PAUSE;
@@ -170,7 +174,8 @@ impl Pace {
             self.busy_at = now;
         }
         match (was_idle, is_late) {
-            // Makes up for the skipped second: the second attempt is as early as a busy service's.
+            // Retry immediately to make up for the skipped second, so that the retry is no later than a busy
+            // service's.
             (true, true) => Duration::ZERO,
             (true, false) if !used => until_tick(wall_clock, IDLE_PROOF_PERIOD),
             _ => MIN_PROOF_PAUSE + until_tick(wall_clock + MIN_PROOF_PAUSE, PROOF_PERIOD),

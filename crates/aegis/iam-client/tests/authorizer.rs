@@ -1,4 +1,5 @@
-//! The authorizer and its extractor over a world in memory: who is let in, and what the refusals look like.
+//! Tests of the authorizer and its axum extractors against an in-memory policy: who is allowed, and which
+//! errors the others get.
 
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "tests")]
 
@@ -18,6 +19,8 @@ use iam_client::{
 };
 use tower::ServiceExt as _;
 
+/// Two projects and the tokens of three users. The viewer and the operator have roles on the project `here`;
+/// the outsider has a role only on `there`.
 struct Cast {
     world: TestWorld,
     authorizer: Authorizer,
@@ -112,7 +115,8 @@ fn an_invisible_project_looks_like_one_that_does_not_exist() {
     );
 }
 
-/// Any server that embeds the authorizer takes an API key where it takes a token, and knows by itself when it is over.
+/// Any server that embeds the authorizer accepts an API key in place of a token, and detects its expiry or
+/// revocation locally.
 #[test]
 fn an_api_key_is_its_holder_for_as_long_and_as_much_as_it_says() {
     let world = TestWorld::new().unwrap();
@@ -169,7 +173,7 @@ fn disabling_and_unbinding_work_at_once() {
         authorizer.authenticate(&token, SystemTime::now()),
         Err(AuthnError::Revoked)
     );
-    // Even an actor that was authenticated before may do nothing any more.
+    // An actor that authenticated before it was disabled also loses all permissions.
     world.bind(user, Role::Admin, Node::Root);
     assert_ne!(authorizer.check(&actor, "vmc.vm.create", &on).map(|_| ()), Ok(()));
 }
@@ -226,7 +230,7 @@ fn certificates_are_known_by_trust_domain_and_kind() {
     assert!(peer(DOMAIN, "service/flashdns").unwrap().is_service("flashdns"));
     assert_eq!(peer("evil.test", "service/flashdns"), Err(AuthnError::Peer));
     assert_eq!(peer(DOMAIN, "user/ada"), Err(AuthnError::Peer));
-    // A service has no rights of its own on what people own.
+    // A service has no implicit permissions on users' resources.
     let project = cast.authorizer.project(&name("here")).unwrap();
     let flashdns = peer(DOMAIN, "service/flashdns").unwrap();
     assert!(
@@ -254,6 +258,8 @@ fn app(cast: &Cast) -> Router {
         .with_state(cast.authorizer.clone())
 }
 
+/// Sends a GET request, optionally with the client certificate of `peer`. Returns the status, the body, and
+/// whether the response has a `WWW-Authenticate` header.
 async fn ask(
     cast: &Cast,
     path: &str,
@@ -307,7 +313,7 @@ async fn a_credential_that_is_wrong_is_never_anonymous() {
         );
         assert!(body.contains("\"kind\":\"unauthenticated\""), "{body}");
     }
-    // A bad token is not saved by a good certificate.
+    // An invalid token is rejected even if the certificate is valid.
     let (status, ..) = ask(
         &cast,
         "/who",

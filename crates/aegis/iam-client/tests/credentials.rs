@@ -1,4 +1,4 @@
-//! Tokens and API keys that the authorizer refuses for exactly one reason.
+//! Tests that the authorizer rejects tokens and API keys for each possible reason in isolation.
 
 #![allow(clippy::unwrap_used, reason = "tests")]
 
@@ -28,7 +28,7 @@ fn put(world: &TestWorld, key: &str, record: &impl serde::Serialize) {
     authorizer.apply(authorizer.revision() + 1, [(key, Some(value.as_slice()))]);
 }
 
-/// A world with an administrator, and a trusted key that signs any claims.
+/// A policy with one administrator, and a trusted key that can sign arbitrary claims.
 struct Fixture {
     world: TestWorld,
     ada: PrincipalId,
@@ -75,6 +75,7 @@ impl Fixture {
         self.world.authorizer().authenticate(token, at(NOW_S + after_s))
     }
 
+    /// Returns the error from authenticating `token` at `after_s` seconds after `NOW_S`, if any.
     fn refusal(&self, token: &str, after_s: u64) -> Option<AuthnError> {
         self.authenticate(token, after_s).err()
     }

@@ -1,4 +1,4 @@
-//! The internal API through which Aegis lists and purges the resources of deleted projects.
+//! Tests of the internal API through which Aegis lists and purges the resources of deleted projects.
 
 #![allow(clippy::unwrap_used, reason = "tests")]
 

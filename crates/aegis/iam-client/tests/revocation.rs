@@ -1,4 +1,5 @@
-//! What outlives a request (an open stream, a stored response, a delegation) ends with the caller's access.
+//! Tests that anything that outlives a request (an open stream, a stored response, a delegation) is revoked
+//! when the caller loses access.
 
 #![allow(clippy::unwrap_used, reason = "tests")]
 
@@ -14,7 +15,7 @@ use iam_client::{
     Role, Snapshot, Subject,
 };
 
-/// A request that has passed the check for a console.
+/// Simulates an open console request that has passed its permission check.
 async fn open_stream(world: &TestWorld, token: &str, on: &ResourceRef) -> RequestAccess {
     let access = RequestAccess::default();
     let check = async {
@@ -26,6 +27,7 @@ async fn open_stream(world: &TestWorld, token: &str, on: &ResourceRef) -> Reques
     access
 }
 
+/// Returns the error that would close the stream now, or `None` if it may stay open.
 async fn end_of(stream: &RequestAccess) -> Option<ErrorKind> {
     let ended = tokio::time::timeout(Duration::ZERO, stream.revoked()).await;
     ended.ok().map(|error| error.kind)
@@ -58,7 +60,7 @@ async fn a_stream_ends_with_its_permission_its_credential_and_its_project() {
     assert_eq!(end_of(&of_token).await, Some(ErrorKind::PermissionDenied));
 }
 
-/// A stored response is replayed, without any check, to whoever has the same scope.
+/// A stored response is replayed to any caller with the same scope, without a permission check.
 #[test]
 fn only_equal_credentials_share_idempotency_records() {
     let world = TestWorld::new().unwrap();

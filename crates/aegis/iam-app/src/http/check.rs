@@ -12,7 +12,7 @@ use tonic::{Request, Response, Status};
 
 use crate::app::Aegis;
 
-/// Longest wait for the revision that a caller demands.
+/// How long a gRPC check waits for the policy snapshot to reach the revision that the caller requires.
 const CATCH_UP: Duration = Duration::from_secs(2);
 
 /// Check permission
@@ -33,6 +33,8 @@ pub(super) async fn check(
 impl Decisions for Aegis {
     async fn check(&self, request: Request<CheckRequest>) -> Result<Response<CheckResponse>, Status> {
         let (metadata, extensions, asked) = request.into_parts();
+        // Rebuild HTTP request parts from the gRPC metadata, so that the REST extractor can authenticate the
+        // caller.
         let (mut parts, ()) = axum::http::Request::new(()).into_parts();
         parts.headers = metadata.into_headers();
         parts.extensions = extensions;

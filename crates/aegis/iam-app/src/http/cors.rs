@@ -1,6 +1,7 @@
-//! Cross-origin requests from applications that run in a browser.
+//! CORS middleware for applications that run in a browser.
 //!
-//! Credentials are never allowed: these endpoints read no cookie, and the pages that do get no CORS headers.
+//! Credentialed requests are never allowed. These endpoints read no cookies, and the pages that do read
+//! cookies get no CORS headers.
 
 use axum::extract::{Request, State};
 use axum::http::{HeaderValue, Method, StatusCode, header};
@@ -10,13 +11,13 @@ use hearth_service::error::ApiError;
 
 use crate::app::Aegis;
 
-/// Any origin may read these.
+/// Paths that any origin may read.
 const PUBLIC: [&str; 3] = [
     "/.well-known/openid-configuration",
     "/.well-known/oauth-authorization-server",
     "/jwks.json",
 ];
-/// The origins of OAuth clients may call these.
+/// Paths that only the registered origins of OAuth clients may call.
 const FOR_CLIENTS: [&str; 4] = [
     "/oauth2/token",
     "/oauth2/userinfo",

@@ -1,4 +1,4 @@
-//! The application's types as axum's extractors and responses.
+//! Implementations of axum's extractor and response traits for Aegis's types.
 
 use std::convert::Infallible;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -14,18 +14,19 @@ use iam_client::Authorizer;
 
 use crate::app::{Aegis, Caller, Origin, Revised};
 
-/// The host and port that the client has addressed: `:authority` in HTTP/2, `Host` in HTTP/1.
+/// Returns the host and port that the client addressed: `:authority` in HTTP/2, `Host` in HTTP/1.
 pub(super) fn host(parts: &Parts) -> Option<&str> {
     let header = || parts.headers.get(header::HOST)?.to_str().ok();
     parts.uri.authority().map(Authority::as_str).or_else(header)
 }
 
-/// Aegis as the issuer that the request addresses. Handlers take this instead of `State`.
+/// Extracts an `Aegis` whose issuer matches the request's host. Handlers take this instead of `State`.
 impl FromRequestParts<Self> for Aegis {
     type Rejection = ApiError;
 
     async fn from_request_parts(parts: &mut Parts, aegis: &Self) -> Result<Self, ApiError> {
-        // The frame evaluates `If-Match` by a GET, which must see what another replica has just written.
+        // The REST middleware evaluates `If-Match` with an internal GET, which must see what another replica
+        // has just written.
         if parts.headers.contains_key(header::IF_MATCH) {
             aegis.catch_up().await?;
         }
@@ -33,7 +34,7 @@ impl FromRequestParts<Self> for Aegis {
     }
 }
 
-/// As the listener noted it.
+/// Extracts the peer address and the request ID that the listener attached to the request.
 impl<S: Send + Sync> FromRequestParts<S> for Caller {
     type Rejection = Infallible;
 
@@ -42,7 +43,7 @@ impl<S: Send + Sync> FromRequestParts<S> for Caller {
             .extensions
             .get::<ConnectInfo<SocketAddr>>()
             .map(|info| info.0.ip());
-        // Without a listener in front (tests) there is no address: all share one.
+        // Tests call the router without a listener, so their requests all share the unspecified address.
         let address = address.unwrap_or(IpAddr::V4(Ipv4Addr::UNSPECIFIED));
         let request_id = parts
             .extensions

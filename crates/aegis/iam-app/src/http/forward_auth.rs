@@ -1,7 +1,8 @@
-//! The endpoints that a reverse proxy asks before it passes a request on. Only a signed-in, permitted user gets a 2xx response.
+//! Forward-auth endpoints, which a reverse proxy calls before it forwards a request to an application. Only a
+//! signed-in user with access to the application gets a 2xx response.
 //!
-//! Traefik and Caddy relay every other response to the browser. nginx's `auth_request` understands only 401 and 403, so it asks
-//! `/check`, and passes a refused request to `/sign-in`.
+//! Traefik and Caddy relay every other response to the browser. nginx's `auth_request` understands only 401
+//! and 403, so nginx calls `/check` and sends a rejected request to `/sign-in`.
 
 use axum::Router;
 use axum::http::{HeaderMap, HeaderValue, StatusCode, header};
@@ -16,7 +17,8 @@ use crate::app::openid::{CALLBACK_PATH, GrantError, ProtectedApplication};
 use crate::app::{Aegis, Caller};
 
 const SIGN_OUT_PATH: &str = "/.hearth/sign-out";
-/// All are always sent, so that the proxy overwrites the client's.
+/// Headers that identify the user to the application. All of them are always sent, so that the proxy
+/// overwrites any that the client supplied.
 const IDENTITY: [&str; 6] = [
     "remote-subject",
     "remote-user",
@@ -28,7 +30,8 @@ const IDENTITY: [&str; 6] = [
 const SESSION: &str = "app";
 const VERIFIER: &str = "pkce";
 
-/// They follow the proxies' protocols, so they are not in the OpenAPI document.
+/// Returns the forward-auth routes. They follow the proxies' protocols, so they are not in the OpenAPI
+/// document.
 pub fn router() -> Router<Aegis> {
     Router::new()
         .route("/forward-auth/{client}", any(serve))
@@ -36,7 +39,7 @@ pub fn router() -> Router<Aegis> {
         .route("/forward-auth/{client}/sign-in", any(sign_in))
 }
 
-/// A request to the application.
+/// The browser's request to the protected application, as the proxy describes it in headers.
 struct Original<'a> {
     application: ProtectedApplication<'a>,
     headers: &'a HeaderMap,
@@ -56,7 +59,8 @@ fn not_allowed(name: &str) -> ApiError {
     )
 }
 
-/// A comma in a name must not make two names of it.
+/// Joins names with commas. Commas and percent signs in a name are percent-encoded, so that one name cannot
+/// be read as two.
 fn list(names: &[String]) -> String {
     Vec::from_iter(
         names
@@ -68,7 +72,8 @@ fn list(names: &[String]) -> String {
 
 impl<'a> Original<'a> {
     async fn new(aegis: &'a Aegis, client: &str, headers: &'a HeaderMap) -> Result<Self, ApiError> {
-        // CGI, PHP and WSGI read `Remote_User` as `Remote-User`, and the proxy would not overwrite it.
+        // Reject alternative spellings of the identity headers. CGI, PHP and WSGI read `Remote_User` as
+        // `Remote-User`, but the proxy would not overwrite it.
         let is_disguised = |name: &str| {
             name.contains(['_', '.']) && IDENTITY.contains(&name.replace(['_', '.'], "-").as_str())
         };
@@ -96,7 +101,8 @@ impl<'a> Original<'a> {
         })
     }
 
-    /// Cookies do not tell ports apart, so the name includes the client's.
+    /// Returns the name of a cookie. It includes the OAuth client's name, because applications on different
+    /// ports of one host share cookies.
     fn cookie_name(&self, kind: &str) -> String {
         let prefix = if self.application.is_https() {
             "__Host-"
@@ -110,7 +116,7 @@ impl<'a> Original<'a> {
         named_cookie(self.headers, &self.cookie_name(kind))
     }
 
-    /// Redirects, and sets a cookie or deletes it.
+    /// Redirects the browser and sets a cookie. An empty `value` deletes the cookie.
     fn redirect(&self, to: &str, kind: &str, value: &str) -> Response {
         let secure = if self.application.is_https() {
             "; Secure"
@@ -129,7 +135,8 @@ impl<'a> Original<'a> {
         ([(header::SET_COOKIE, cookie)], redirect(to)).into_response()
     }
 
-    /// The response that lets the request pass, if it may.
+    /// Returns the 200 response with the identity headers, or `None` if the request has no valid session.
+    /// Requests for the callback and sign-out paths are never admitted.
     async fn admit(&self) -> Result<Option<Response>, ApiError> {
         let cookie = self
             .cookie(SESSION)
@@ -149,7 +156,7 @@ impl<'a> Original<'a> {
         ];
         let mut response = no_store(StatusCode::OK.into_response());
         for (name, value) in IDENTITY.into_iter().zip(values) {
-            // Some versions of Caddy keep the client's header if ours is empty.
+            // Some versions of Caddy keep the client's header if the value in this response is empty.
             if value.is_empty() && self.headers.contains_key(name) {
                 return Err(not_allowed(name));
             }
@@ -160,6 +167,8 @@ impl<'a> Original<'a> {
         Ok(Some(response))
     }
 
+    /// Completes the authorization code flow: exchanges the code for a session cookie and redirects to the
+    /// original path.
     async fn callback(&self, caller: &Caller) -> Result<Response, ApiError> {
         let parameter = |name: &str| {
             url::form_urlencoded::parse(self.query.as_bytes())
@@ -191,11 +200,14 @@ impl<'a> Original<'a> {
     }
 }
 
+/// Handles nginx's `auth_request`: a request without a valid session gets 401 instead of a redirect.
 async fn check(aegis: Aegis, Path(client): Path<String>, headers: HeaderMap) -> Result<Response, ApiError> {
     let admitted = Original::new(&aegis, &client, &headers).await?.admit().await?;
     Ok(admitted.unwrap_or_else(|| refuse(StatusCode::UNAUTHORIZED, "")))
 }
 
+/// Handles Traefik and Caddy: admits the request, or returns the response that the browser should get
+/// instead.
 async fn serve(
     aegis: Aegis,
     caller: Caller,
@@ -209,6 +221,7 @@ async fn serve(
     }
 }
 
+/// Handles a request that nginx received a 401 for from `/check`.
 async fn sign_in(
     aegis: Aegis,
     caller: Caller,
@@ -218,7 +231,7 @@ async fn sign_in(
     respond(&Original::new(&aegis, &client, &headers).await?, &caller).await
 }
 
-/// The response to a request that does not pass.
+/// Handles a request that was not admitted: the OAuth callback, a sign-out, or the start of a sign-in.
 async fn respond(original: &Original<'_>, caller: &Caller) -> Result<Response, ApiError> {
     let headers = original.headers;
     let is_read = headers
@@ -227,7 +240,8 @@ async fn respond(original: &Original<'_>, caller: &Caller) -> Result<Response, A
     match original.path {
         CALLBACK_PATH => original.callback(caller).await,
         SIGN_OUT_PATH => {
-            // Any other site can send a browser here.
+            // Any other site can link to this path. Unless the user started the request, only the
+            // application's session ends, and the sign-out page asks for confirmation.
             let is_asking = headers
                 .get("sec-fetch-site")
                 .is_some_and(|site| site == "same-origin" || site == "none");
@@ -237,7 +251,7 @@ async fn respond(original: &Original<'_>, caller: &Caller) -> Result<Response, A
                 .await?;
             Ok(original.redirect(&to, SESSION, ""))
         }
-        // After a redirect, the request would seem to have succeeded.
+        // Do not redirect a write: the sign-in page's 200 would make it look as if it had succeeded.
         _ if !is_read => Ok(refuse(
             StatusCode::UNAUTHORIZED,
             "You are not signed in. Reload the application.\n",

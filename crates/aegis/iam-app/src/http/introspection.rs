@@ -1,4 +1,4 @@
-//! What applications ask about a token: user info and introspection.
+//! The OpenID Connect UserInfo endpoint and OAuth token introspection.
 
 use axum::http::{HeaderMap, header};
 use axum::response::{IntoResponse, Response};
@@ -11,7 +11,7 @@ use super::oauth::{Credentials, Given, OAuthRefusal, no_store};
 use crate::app::Aegis;
 use crate::app::openid::{GrantError, Introspection, UserInfo};
 
-/// The response to an invalid token (RFC 6750 section 3).
+/// Builds the error response for an invalid bearer token (RFC 6750 section 3).
 fn refusal(error: GrantError) -> Response {
     match error {
         GrantError::Api(error) => error.into_response(),
@@ -28,7 +28,8 @@ fn refusal(error: GrantError) -> Response {
     }
 }
 
-/// The token is in the header or in the form, never in both (RFC 6750 section 2).
+/// Responds with the claims of the token's user. The token must be in the header or in the form, but not in
+/// both (RFC 6750 section 2).
 async fn claims(aegis: &Aegis, headers: &HeaderMap, in_form: Option<&str>) -> Response {
     let mut given = headers.get_all(header::AUTHORIZATION).iter();
     let token = match (given.next(), given.next(), in_form) {
@@ -65,7 +66,7 @@ pub(super) async fn user_info(aegis: Aegis, headers: HeaderMap) -> Response {
 /// An access token in a form.
 #[derive(Deserialize, ToSchema)]
 pub(super) struct UserInfoForm {
-    /// Instead of the `Authorization` header.
+    /// The access token, as an alternative to the `Authorization` header.
     access_token: String,
 }
 
@@ -88,7 +89,6 @@ pub(super) async fn user_info_form(
 }
 
 /// A token introspection request (RFC 7662 section 2.1).
-/// The token.
 #[derive(Deserialize, Serialize, ToSchema)]
 pub(super) struct IntrospectForm {
     token: String,
@@ -96,9 +96,9 @@ pub(super) struct IntrospectForm {
     client_id: Option<String>,
     /// The client's secret. HTTP Basic authentication is accepted instead.
     client_secret: Option<String>,
-    /// A signed JWT instead of a secret, as at the token endpoint.
+    /// A signed JWT that authenticates the client instead of a secret, as at the token endpoint.
     client_assertion: Option<String>,
-    /// As at the token endpoint.
+    /// The type of `client_assertion`, as at the token endpoint.
     client_assertion_type: Option<String>,
 }
 
@@ -124,7 +124,8 @@ pub(super) async fn introspect(
         assertion_type: form.client_assertion_type.as_deref(),
     };
     let credentials = Credentials::read(&headers, &given)?;
-    // Who has no secret can be anybody (RFC 7662 section 2.1).
+    // Anyone can claim to be a public client, so only confidential clients may introspect (RFC 7662 section
+    // 2.1).
     let client = credentials.with_secret(&aegis).await?;
     Ok(no_store(
         Json(aegis.introspect(&client, &form.token).await?.into_json()).into_response(),

@@ -21,7 +21,7 @@ use utoipa::ToSchema;
 use crate::app::openid::{Client, ClientProof, GrantError, SCOPES};
 use crate::app::{Aegis, Caller, DeviceError, Exchange, SessionError};
 
-/// A refusal in OAuth's form.
+/// An OAuth error response (RFC 6749 section 5.2).
 pub(super) struct OAuthRefusal {
     status: StatusCode,
     error: &'static str,
@@ -74,7 +74,7 @@ impl From<SessionError> for OAuthRefusal {
     fn from(error: SessionError) -> Self {
         match error {
             SessionError::Ended => refusal("invalid_grant", error),
-            // RFC 6749 section 5.2: 401 for a client that cannot prove itself.
+            // Failed client authentication is a 401 (RFC 6749 section 5.2).
             SessionError::Client => Self {
                 status: StatusCode::UNAUTHORIZED,
                 ..refusal("invalid_client", error)
@@ -104,15 +104,15 @@ impl From<GrantError> for OAuthRefusal {
     }
 }
 
-/// How a program or a service account says who it is: Basic authentication, a secret in the form or an assertion, never
-/// two of them (RFC 6749 section 2.3).
+/// The credentials of an OAuth client or a service account. They come from Basic authentication, a secret in
+/// the form or a JWT assertion. A request must not combine these methods (RFC 6749 section 2.3).
 pub(super) struct Credentials {
     id: String,
     secret: Option<String>,
     assertion: Option<String>,
 }
 
-/// The client credentials in a form.
+/// The form fields that carry client credentials.
 pub(super) struct Given<'a> {
     pub(super) id: Option<&'a str>,
     pub(super) secret: Option<&'a str>,
@@ -160,7 +160,7 @@ impl Credentials {
             .ok()
             .and_then(|bytes| String::from_utf8(bytes).ok());
         let pair = pair.as_deref().and_then(|text| text.split_once(':'));
-        // RFC 6749 section 2.3.1: both are form-encoded before they are joined.
+        // RFC 6749 section 2.3.1: the ID and the secret are each form-encoded before they are joined.
         let pair = pair.and_then(|(user, password)| decode(user).zip(decode(password)));
         let (user, password) = pair.ok_or(GrantError::Client)?;
         // Some libraries repeat the same credentials in the form.
@@ -177,12 +177,13 @@ impl Credentials {
         })
     }
 
-    /// The program that this is.
+    /// Authenticates the OAuth client, which may be public.
     pub(super) async fn client(&self, aegis: &Aegis) -> Result<Client, GrantError> {
         aegis.authenticate_client(&self.id, self.proof()).await
     }
 
-    /// Whether these are credentials, and not a service account's. An OAuth client's ID may be a UUID too.
+    /// Returns whether the request has a secret or an assertion and does not name a service account. An OAuth
+    /// client's ID may also be a UUID, so the ID is looked up among the principals.
     fn is_of_client(&self, aegis: &Aegis) -> bool {
         let is_account = self
             .id
@@ -200,7 +201,7 @@ impl Credentials {
         }
     }
 
-    /// The program that this is, which must have a secret or a key.
+    /// Authenticates a confidential OAuth client. Fails if the request has neither a secret nor an assertion.
     pub(super) async fn with_secret(&self, aegis: &Aegis) -> Result<Client, GrantError> {
         match self.proof() {
             ClientProof::Nothing => Err(GrantError::Client),
@@ -222,7 +223,7 @@ impl From<DeviceError> for OAuthRefusal {
     }
 }
 
-/// Answers with tokens or codes are never stored (RFC 6749 section 5.1).
+/// Adds `Cache-Control: no-store`. Responses with tokens or codes must not be cached (RFC 6749 section 5.1).
 pub fn no_store(mut response: Response) -> Response {
     response
         .headers_mut()
@@ -230,7 +231,7 @@ pub fn no_store(mut response: Response) -> Response {
     response
 }
 
-/// What both discovery documents say.
+/// Returns the metadata that both discovery documents contain.
 pub fn server_metadata(issuer: &str) -> serde_json::Value {
     let proofs = ["client_secret_basic", "client_secret_post", "private_key_jwt"];
     let authentication = [["none"].as_slice(), &proofs].concat();
@@ -312,9 +313,9 @@ pub(super) struct DeviceForm {
     max_age: Option<u64>,
     /// A confidential client's secret. HTTP Basic authentication is accepted instead.
     client_secret: Option<String>,
-    /// A signed JWT instead of a secret, as at the token endpoint.
+    /// A signed JWT that authenticates the client instead of a secret, as at the token endpoint.
     client_assertion: Option<String>,
-    /// As at the token endpoint.
+    /// The type of `client_assertion`, as at the token endpoint.
     client_assertion_type: Option<String>,
 }
 
@@ -442,6 +443,8 @@ pub(super) async fn token(
     Ok(no_store(Json(tokens).into_response()))
 }
 
+/// Handles token exchange (RFC 8693). The subject token is an access token of this cluster or a JWT from an
+/// external issuer.
 async fn exchange(
     aegis: &Aegis,
     form: &TokenRequest,
@@ -508,7 +511,7 @@ pub(super) async fn revoke(
         assertion_type: form.client_assertion_type.as_deref(),
     };
     let credentials = Credentials::read(&headers, &given)?;
-    // The cluster's own command line names itself or nobody.
+    // The Hearth CLI sends its own client ID or none, and has no client record to authenticate against.
     let client = match credentials.id.as_str() {
         "" | CLI_CLIENT => None,
         _ => Some(credentials.client(&aegis).await?),

@@ -1,11 +1,13 @@
-//! What people see: plain pages with forms. Only those that ask for a passkey run a script.
+//! Helpers for Aegis's HTML pages: layout, security headers, cookies and form extraction. Only pages that use
+//! passkeys run a script.
 //!
-//! ```text
-//!  every form ──PageForm──> Origin is ours ──> (signed in) the form's token was made for this browser and this content
-//! ```
+//! Forms have two defences against cross-site request forgery. [`PageForm`] checks the `Origin` header of
+//! every form. A form of a signed-in user also carries a token that is bound to the browser and to the form's
+//! content.
 //!
-//! The Referrer-Policy is `same-origin` and not `no-referrer`: with the latter, browsers send `Origin: null` with our
-//! own forms (Fetch standard, "append a request Origin header"), and they could not be told from foreign ones.
+//! The `Referrer-Policy` is `same-origin` rather than `no-referrer`. With `no-referrer`, browsers send
+//! `Origin: null` for Aegis's own forms (Fetch standard, "append a request Origin header"), which would make
+//! them indistinguishable from cross-site forms.
 
 use axum::extract::{FromRequest, FromRequestParts as _, Request};
 use axum::http::{HeaderMap, HeaderValue, StatusCode, header};
@@ -20,13 +22,14 @@ use crate::app::{Aegis, Branding, is_same_origin};
 
 const POLICY: &str = "default-src 'none'; style-src 'self'; img-src 'self'; form-action 'self'; \
                       frame-ancestors 'none'; base-uri 'none'";
-/// In the head of pages that ask for a passkey.
+/// Added to the `<head>` of pages that use passkeys.
 const SCRIPT: &str = "<script src=\"/passkeys.js\" defer></script>\n";
-/// `__Host-`: only over TLS, for the whole host, and set by nobody but this host (RFC 6265bis section 4.1.3.2).
+/// With the `__Host-` prefix, the cookie is sent only over TLS, applies to the whole host, and cannot be set
+/// by another host (RFC 6265bis section 4.1.3.2).
 const COOKIE: &str = "__Host-hearth";
 const STYLE: &str = include_str!("pages.css");
 
-/// The style sheet of all pages.
+/// Serves the style sheet that all pages share.
 pub async fn style() -> Response {
     let headers = [
         (header::CONTENT_TYPE, "text/css; charset=utf-8"),
@@ -51,7 +54,7 @@ pub fn escape(text: &str) -> String {
     out
 }
 
-/// A page. `title` and `body` are HTML.
+/// Builds a page. `title` and `body` are HTML, so the caller must escape them.
 pub fn page(status: StatusCode, title: &str, body: &str) -> Response {
     let head = if body.contains(" data-passkey=") {
         SCRIPT
@@ -61,7 +64,8 @@ pub fn page(status: StatusCode, title: &str, body: &str) -> Response {
     with_head(status, title, head, body)
 }
 
-/// A page without the organisation's name and logo. `branding` renders it into the response. All fields are HTML.
+/// The content of a page, without the organisation's name and logo. It travels in the response's extensions
+/// until the `branding` middleware renders it. All fields are HTML.
 #[derive(Clone)]
 pub(super) struct PageContent {
     title: String,
@@ -106,7 +110,7 @@ fn with_head(status: StatusCode, title: &str, head: &str, body: &str) -> Respons
     no_store((status, headers, axum::Extension(content), ()).into_response())
 }
 
-/// Says what went wrong, and sends the browser nowhere.
+/// Shows an error page without redirecting. Internal and data-loss errors get the ordinary API response.
 pub fn failure(error: ApiError) -> Response {
     if matches!(error.kind, ErrorKind::Internal | ErrorKind::DataLoss) {
         return error.into_response();
@@ -118,7 +122,7 @@ pub fn failure(error: ApiError) -> Response {
     page(http_status(error.kind), "Request failed", &body)
 }
 
-/// Errors begin in lower case; on a page they are sentences.
+/// Formats a lower-case error message as a sentence, with a capital letter and a full stop.
 pub(super) fn sentence(text: &str) -> String {
     let mut chars = text.chars();
     let first = chars
@@ -128,7 +132,7 @@ pub(super) fn sentence(text: &str) -> String {
     format!("{first}{}.", chars.as_str().trim_end_matches('.'))
 }
 
-/// A line above a form that says why it is there again.
+/// Renders a message above a form that explains why the form is shown again. Empty text renders nothing.
 pub fn notice(text: &str) -> String {
     if text.is_empty() {
         return String::new();
@@ -139,8 +143,9 @@ pub fn notice(text: &str) -> String {
     )
 }
 
-/// Sends the browser on after a form. Not by a redirect: browsers hold `form-action` against every address that a
-/// form's answer leads through, also those where the program sends the person next.
+/// Redirects the browser with a `<meta>` refresh after a form was submitted. An HTTP redirect would not work:
+/// browsers apply the CSP's `form-action` to every redirect that follows a form, including those that the
+/// application issues next.
 pub fn onward(to: &str) -> Response {
     let to = escape(to);
     let head = format!("<meta http-equiv=\"refresh\" content=\"0;url={to}\">\n");
@@ -150,7 +155,7 @@ pub fn onward(to: &str) -> Response {
     with_head(StatusCode::OK, "Signed in", &head, &body)
 }
 
-/// Sends the browser on.
+/// Redirects the browser with a 303.
 pub fn redirect(to: &str) -> Response {
     match HeaderValue::from_str(to) {
         Ok(to) => no_store((StatusCode::SEE_OTHER, [(header::LOCATION, to)]).into_response()),
@@ -158,7 +163,8 @@ pub fn redirect(to: &str) -> Response {
     }
 }
 
-/// A form of one of our pages. Another site's is refused before it is read.
+/// Extracts a form that was submitted from one of Aegis's pages. A cross-site form is rejected before its
+/// body is read.
 pub struct PageForm<T>(pub T);
 
 impl<T: DeserializeOwned> FromRequest<Aegis> for PageForm<T> {
@@ -169,7 +175,8 @@ impl<T: DeserializeOwned> FromRequest<Aegis> for PageForm<T> {
         let aegis = Aegis::from_request_parts(&mut parts, aegis)
             .await
             .map_err(failure)?;
-        // The pages work at every node's address, and a reverse proxy may have rewritten the host.
+        // Accept both the request's host and the issuer: the pages are served at every node's address, and a
+        // reverse proxy may have rewritten the host.
         let is_same_host =
             host(&parts).is_some_and(|host| is_from(&parts.headers, &format!("https://{host}")));
         if !is_same_host && !is_from(&parts.headers, aegis.issuer()) {
@@ -186,7 +193,8 @@ impl<T: DeserializeOwned> FromRequest<Aegis> for PageForm<T> {
     }
 }
 
-/// Whether a form comes from this site: browsers send the Origin with every form, and nobody else fills these in.
+/// Returns whether the `Origin` header matches `url`. Browsers send it with every form, and only browsers
+/// submit these forms, so a missing header is a mismatch.
 fn is_from(headers: &HeaderMap, url: &str) -> bool {
     let origin = headers
         .get(header::ORIGIN)
@@ -194,12 +202,12 @@ fn is_from(headers: &HeaderMap, url: &str) -> bool {
     origin.is_some_and(|origin| is_same_origin(origin, url))
 }
 
-/// The cookie of a signed-in browser, when there is exactly one.
+/// Returns the browser's session cookie, or `None` if it is missing or appears more than once.
 pub fn cookie(headers: &HeaderMap) -> Option<&str> {
     named_cookie(headers, COOKIE)
 }
 
-/// The cookie of that name, when there is exactly one.
+/// Returns the cookie with this name, or `None` if it is missing or appears more than once.
 pub fn named_cookie<'a>(headers: &'a HeaderMap, wanted: &str) -> Option<&'a str> {
     let texts = headers
         .get_all(header::COOKIE)
@@ -215,12 +223,12 @@ pub fn named_cookie<'a>(headers: &'a HeaderMap, wanted: &str) -> Option<&'a str>
     }
 }
 
-/// Gives the browser its cookie, or takes it away when the value is empty.
+/// Sets the browser's session cookie. An empty `value` deletes it.
 pub fn set_cookie(response: Response, value: &str) -> Response {
     set_named_cookie(response, COOKIE, value)
 }
 
-/// The same with another cookie.
+/// Sets the cookie `name`. An empty `value` deletes it.
 pub fn set_named_cookie(mut response: Response, name: &str, value: &str) -> Response {
     let end = if value.is_empty() { "; Max-Age=0" } else { "" };
     let text = format!("{name}={value}; Path=/; Secure; HttpOnly; SameSite=Lax{end}");
@@ -256,7 +264,7 @@ mod tests {
     #[test]
     fn forms_of_other_sites_are_refused() {
         assert!(is_from(&headers(header::ORIGIN, &[URL]), URL));
-        assert!(!is_from(&HeaderMap::new(), URL), "no browser");
+        assert!(!is_from(&HeaderMap::new(), URL), "the Origin header is required");
         for other in [
             "null",
             "https://evil.test",

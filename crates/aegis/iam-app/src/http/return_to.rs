@@ -1,8 +1,9 @@
-//! Where a browser continues after signing in.
+//! The page that a browser returns to after signing in.
 
 use iam_authn::device::normalise;
 
-/// Always one of our own pages, never an address from the request.
+/// A redirect target after sign-in. It can only be one of Aegis's own pages or the console, which prevents
+/// open redirects.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ReturnTo {
     /// The authorization endpoint, with an OAuth client's query.

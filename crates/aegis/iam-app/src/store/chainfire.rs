@@ -1,5 +1,8 @@
-//! The store on Chainfire. Everything under [`SECRET`] is sealed, bound to its key: whoever reads Chainfire, a backup of
-//! it or its log without the seal key sees ciphertext, and no record can be passed off as another.
+//! The Chainfire backend of the store.
+//!
+//! Values under [`SECRET`] are encrypted with the seal key, with their storage key as associated data.
+//! Without the seal key, Chainfire's data, log and backups reveal only ciphertext, and a value that is copied
+//! to another key fails to decrypt.
 
 use std::sync::Arc;
 
@@ -9,10 +12,10 @@ use chainfire_client::{Client, Compare, Error, KeyValue, Op, Txn, prefix_end};
 use super::{Commit, StoreError, Stored};
 use crate::seal::Sealer;
 
-/// What is sealed.
+/// The key prefix under which values are encrypted.
 pub(crate) const SECRET: &str = "/aegis/v1/secret/";
 
-/// Chainfire with the key that seals.
+/// A Chainfire client that encrypts and decrypts secret records transparently.
 #[derive(Clone, Debug)]
 pub struct ChainfireStore {
     client: Client,
@@ -27,7 +30,7 @@ fn failed(error: Error) -> StoreError {
 }
 
 impl ChainfireStore {
-    /// A store that seals with this key.
+    /// Creates a store that encrypts secret records with `sealer`.
     #[must_use]
     pub fn new(client: Client, sealer: Arc<Sealer>) -> Self {
         Self { client, sealer }
@@ -54,6 +57,7 @@ impl ChainfireStore {
     }
 
     pub(super) async fn cluster_id(&self) -> Result<u64, StoreError> {
+        // Only the response header is needed, so any key will do.
         let any = RangeRequest {
             key: SECRET.into(),
             ..RangeRequest::default()

@@ -1,4 +1,4 @@
-//! The store in memory.
+//! The in-memory backend of the store, for tests.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -8,8 +8,8 @@ use iam_client::records::PUBLIC_PREFIX;
 
 use super::{Commit, Store, StoreError, Stored};
 
-/// Keys and values in memory, with revisions as Chainfire counts them. Clones share them. It feeds an authorizer, since
-/// nothing can watch it.
+/// An in-memory key-value store with Chainfire-style revisions. Clones share the data. There is no watch, so
+/// each commit pushes its policy changes to the authorizer directly.
 #[derive(Clone, Debug)]
 pub struct MemoryStore {
     inner: Arc<Mutex<Inner>>,
@@ -23,7 +23,7 @@ struct Inner {
 }
 
 impl MemoryStore {
-    /// An empty store that feeds `authorizer`.
+    /// Creates an empty store that keeps `authorizer` up to date.
     #[must_use]
     pub fn new(authorizer: Authorizer) -> Self {
         Self {
@@ -35,13 +35,12 @@ impl MemoryStore {
         }
     }
 
-    /// As a [`Store`].
     #[must_use]
     pub fn into_store(self) -> Store {
         Store::Memory(self)
     }
 
-    /// Everything in it, for tests that look for what should not be there.
+    /// Returns all entries, so that tests can check what was stored.
     #[must_use]
     pub fn dump(&self) -> Vec<Stored> {
         self.list("")
@@ -112,7 +111,7 @@ impl MemoryStore {
             .iter()
             .map(|(key, value)| (key.as_str(), Some(value.as_slice())));
         let puts = puts.filter(|(key, _)| key.starts_with(PUBLIC_PREFIX));
-        // Under the lock, so that the authorizer sees the revisions in order.
+        // The lock is still held, so the authorizer sees the revisions in order.
         self.authorizer.apply(revision, deletes.chain(puts));
         Ok(revision)
     }

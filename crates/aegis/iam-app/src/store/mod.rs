@@ -1,4 +1,5 @@
-//! Where Aegis keeps everything: a small guarded key-value interface, on Chainfire or in memory.
+//! Aegis's storage: a small key-value interface with compare-and-swap transactions, backed by Chainfire or by
+//! memory.
 
 mod chainfire;
 mod memory;
@@ -14,38 +15,37 @@ pub use chainfire::ChainfireStore;
 pub(crate) use chainfire::SECRET;
 pub use memory::MemoryStore;
 
-/// Most records that one listing reads.
+/// Maximum number of records that `list_back` and `list_on` return.
 pub const MAX_LISTED: usize = 1000;
 
-/// The version of OAuth clients and identity providers, whose restrictions a build that reads only version 1 would ignore.
+/// The format version of OAuth client and identity provider records that have access restrictions. A build
+/// that reads only version 1 rejects such a record instead of ignoring the restrictions.
 pub const RESTRICTED_VERSION: u32 = 2;
 
 pub(crate) const FORMAT: Format = Format::new("the Aegis record", RESTRICTED_VERSION);
 
-/// A store. `Memory` loses everything at the end and serves one process: it is for tests.
+/// The storage backend.
 #[derive(Clone, Debug)]
 pub enum Store {
-    /// The cluster's.
+    /// The cluster's Chainfire, used in production.
     Chainfire(ChainfireStore),
-    /// One process's.
+    /// For tests: not persistent, and visible to one process only.
     Memory(MemoryStore),
 }
 
-/// A stored value with the revision of its last change.
+/// A key and its value, with the revision of its last change.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Stored {
-    /// Its key.
     pub key: String,
-    /// Its bytes.
     pub value: Vec<u8>,
-    /// What a guard compares with.
+    /// The revision to pass to `Commit::guard` to detect a concurrent change.
     pub mod_revision: i64,
 }
 
-/// Writes that happen together or not at all.
+/// A set of writes that is applied atomically if all guards hold.
 #[derive(Clone, Debug, Default)]
 pub struct Commit {
-    /// Keys that must have been changed last at these revisions; 0: must not exist.
+    /// Keys and the `mod_revision` that each must have. A revision of 0 means that the key must not exist.
     pub guards: Vec<(String, i64)>,
     /// Keys with their new values.
     pub puts: Vec<(String, Vec<u8>)>,
@@ -53,49 +53,49 @@ pub struct Commit {
     pub deletes: Vec<String>,
     /// Prefixes to delete with all keys under them.
     pub delete_prefixes: Vec<String>,
-    /// What records that are replaced or deleted say until then. It is not written anywhere but into the audit trail.
+    /// The previous values of replaced or deleted records. They are used only for the audit log.
     pub before: Vec<(String, serde_json::Value)>,
-    /// Writes that would not fit into one transaction. A policy change commits them first, one by one.
+    /// Writes that do not fit into one transaction. A policy change commits them first, one transaction each.
     pub staged: Vec<Commit>,
 }
 
-/// Why the store did not do it.
+/// An error from the store or the audit log.
 #[derive(Debug, thiserror::Error)]
 pub enum StoreError {
-    /// A guard did not hold: somebody else was faster. Nothing was written.
+    /// A guard failed because of a concurrent write. Nothing was written.
     #[error("the resource was modified concurrently")]
     Conflict,
-    /// Too many wait for their turn. Nothing was written.
+    /// Too many changes were competing, and this one gave up waiting. Nothing was written.
     #[error("too many concurrent changes")]
     Busy,
-    /// The audit log cannot make room, and the caller has used its share. Nothing was written.
+    /// The audit log cannot free space, and the caller has used its daily share. Nothing was written.
     #[error("the audit log is full, and you have used today's share of it")]
     AuditFull,
     /// A write may or may not have happened.
     #[error("it is not known whether the change was stored")]
     Unknown(#[source] chainfire_client::Error),
-    /// The store does not answer, or refuses.
+    /// Chainfire did not respond, or rejected the request.
     #[error("Chainfire is unavailable")]
     Chainfire(#[source] chainfire_client::Error),
-    /// A record is not what this version can read.
+    /// A record cannot be parsed.
     #[error("the record `{0}` cannot be read; was it written by a newer version?")]
     Record(String),
     /// A newer build wrote the record.
     #[error(transparent)]
     Version(#[from] VersionError),
-    /// A secret that this seal key does not open, or that could not be sealed.
+    /// A secret could not be encrypted or decrypted with the seal key.
     #[error("the secret `{0}` cannot be encrypted or decrypted; is this the cluster's original seal key?")]
     Sealed(String),
-    /// Somebody has written to the audit trail past Aegis. Nothing is changed until that is cleared up.
+    /// Something other than Aegis wrote to the audit log. All changes are rejected until that is resolved.
     #[error("the audit log was tampered with: `{0}` is not signed")]
     Trail(String),
-    /// FlareDB, which has the older records of the audit trail, does not answer or refuses.
+    /// FlareDB, which holds the archived audit records, did not respond or rejected the request.
     #[error("the archived audit records are unavailable")]
     FlareDb(#[from] flaredb_client::Error),
-    /// Other servers have moved records there, and this one is not told where it is.
+    /// Other servers have archived audit records, but this server has no FlareDB address configured.
     #[error("older audit records are archived in FlareDB, and this server's configuration has no `audit_pd`")]
     NoArchive,
-    /// FlareDB has not all records that a pointer stands for.
+    /// FlareDB lacks some records of an archived block.
     #[error("the audit records of block `{0}` are missing from FlareDB")]
     LostBlock(String),
 }
@@ -143,10 +143,7 @@ impl From<StoreError> for ApiError {
 }
 
 impl Store {
-    /// The value now.
-    ///
-    /// # Errors
-    /// [`StoreError`].
+    /// Returns the current value of `key`.
     pub async fn get(&self, key: &str) -> Result<Option<Stored>, StoreError> {
         match self {
             Self::Chainfire(store) => store.get(key).await,
@@ -157,10 +154,7 @@ impl Store {
         }
     }
 
-    /// The id of the cluster behind it, which is another one after each restore; 0 in memory.
-    ///
-    /// # Errors
-    /// [`StoreError`].
+    /// Returns the Chainfire cluster ID, which changes with every restore. The memory store returns 0.
     pub async fn cluster_id(&self) -> Result<u64, StoreError> {
         match self {
             Self::Chainfire(store) => store.cluster_id().await,
@@ -168,10 +162,7 @@ impl Store {
         }
     }
 
-    /// The values under a prefix in key order.
-    ///
-    /// # Errors
-    /// [`StoreError`].
+    /// Returns all entries under `prefix` in key order.
     pub async fn list(&self, prefix: &str) -> Result<Vec<Stored>, StoreError> {
         match self {
             Self::Chainfire(store) => store.list(prefix).await,
@@ -182,10 +173,7 @@ impl Store {
         }
     }
 
-    /// The last values under a prefix that stand before the key `before`, last first, at most `limit`.
-    ///
-    /// # Errors
-    /// [`StoreError`].
+    /// Returns up to `limit` entries under `prefix` in descending key order, starting below the key `before`.
     pub async fn list_back(
         &self,
         prefix: &str,
@@ -199,10 +187,7 @@ impl Store {
         }
     }
 
-    /// The first values under a prefix from the key `from` on, in key order, at most `limit`.
-    ///
-    /// # Errors
-    /// [`StoreError`].
+    /// Returns up to `limit` entries under `prefix` in key order, starting at the key `from`.
     pub async fn list_on(&self, prefix: &str, from: &str, limit: usize) -> Result<Vec<Stored>, StoreError> {
         let limit = limit.min(MAX_LISTED);
         match self {
@@ -211,10 +196,10 @@ impl Store {
         }
     }
 
-    /// Writes all of it if every guard holds, and returns the revision that it made.
+    /// Applies all writes atomically if every guard holds, and returns the new revision.
     ///
     /// # Errors
-    /// [`StoreError::Conflict`] when a guard does not hold.
+    /// [`StoreError::Conflict`] if a guard does not hold.
     pub async fn commit(&self, commit: Commit) -> Result<i64, StoreError> {
         assert!(
             !commit.puts.is_empty() || !commit.deletes.is_empty() || !commit.delete_prefixes.is_empty(),
@@ -231,13 +216,14 @@ impl Store {
     }
 }
 
-/// Lets others run between two steps, as a store behind a network does: races in tests then happen.
+/// Yields to other tasks, as a network round trip would, so that tests on the memory store exercise races.
 async fn interleave() {
     tokio::task::yield_now().await;
 }
 
 impl Commit {
-    /// Requires that `key` was changed last at `mod_revision`; 0: that it does not exist.
+    /// Requires that `key` was last changed at `mod_revision`, or that it does not exist if `mod_revision` is
+    /// 0.
     #[must_use]
     pub fn guard(mut self, key: impl Into<String>, mod_revision: i64) -> Self {
         self.guards.push((key.into(), mod_revision));
@@ -253,7 +239,7 @@ impl Commit {
         self
     }
 
-    /// Adds the guards and writes of a commit of other keys.
+    /// Merges the guards and writes of `other`, which must write different keys.
     #[must_use]
     pub fn and(mut self, other: Self) -> Self {
         self.guards.extend(other.guards);
@@ -272,7 +258,7 @@ impl Commit {
         self
     }
 
-    /// Writes a record, or deletes it, in the place of `old`, which the audit trail then shows beside it.
+    /// Replaces `old` with `new`, or deletes the record if `new` is `None`. The audit log shows both values.
     #[must_use]
     pub fn replace<T: serde::Serialize>(mut self, key: String, old: Option<&T>, new: Option<&T>) -> Self {
         if let Some(old) = old {
@@ -287,10 +273,10 @@ impl Commit {
 }
 
 impl Stored {
-    /// The record in it.
+    /// Parses the value as a JSON record.
     ///
     /// # Errors
-    /// [`StoreError::Version`] or [`StoreError::Record`] when this version cannot read it.
+    /// [`StoreError::Version`] or [`StoreError::Record`] if this build cannot read the record.
     pub fn read<T: serde::de::DeserializeOwned>(&self) -> Result<T, StoreError> {
         FORMAT.check_json(&self.key, "v", &self.value)?;
         serde_json::from_slice(&self.value).map_err(|_| StoreError::Record(self.key.clone()))

@@ -1,7 +1,8 @@
-//! The records of other programs' sign-ins, under `/aegis/v1/secret/` as all that only Aegis may read.
+//! Stored records for OAuth clients and the users who sign in to them. They are under `/aegis/v1/secret/`,
+//! which only Aegis can read.
 //!
-//! Their keys and the kinds of their secrets are not those of the cluster's own sessions: a server from before there
-//! were programs would take their refresh tokens for its own and give tokens that open the cluster.
+//! They use different keys and secret kinds than the cluster's own sessions. Otherwise a server that predates
+//! OAuth clients would accept a client's refresh token as its own, and issue access tokens for the cluster.
 
 use std::collections::BTreeMap;
 
@@ -14,19 +15,20 @@ use uuid::Uuid;
 use super::records::Rotation;
 use crate::seal::Sealed;
 
-/// Programs that sign people in here.
+/// Registered OAuth clients, by name.
 pub const CLIENTS: &str = "/aegis/v1/secret/clients/";
-/// Browsers that are signed in.
+/// Browser sessions.
 pub const BROWSERS: &str = "/aegis/v1/secret/browsers/";
-/// Browsers whose person still has to show a second factor.
+/// Browser sessions whose user has yet to present a second factor.
 pub const HALF_BROWSERS: &str = "/aegis/v1/secret/half-browsers/";
-/// Codes that browsers carry to programs.
+/// Authorization codes.
 pub const CODES: &str = "/aegis/v1/secret/codes/";
-/// Programs' chains of tokens.
+/// Refresh-token chains of OAuth clients.
 pub const CHAINS: &str = "/aegis/v1/secret/chains/";
 /// OAuth clients' options, by the client's ID.
 pub const CLIENT_OPTIONS: &str = "/aegis/v1/secret/client-options/";
-/// Device requests of OAuth clients. Older builds would answer one under `devices/` with a session of the cluster.
+/// Device requests of OAuth clients. They are not under `devices/`, where an older build would grant them a
+/// cluster session.
 pub const CLIENT_DEVICES: &str = "/aegis/v1/secret/client-devices/";
 /// The clients to notify when a browser session ends.
 pub const LOGOUTS: &str = "/aegis/v1/secret/logouts/";
@@ -45,94 +47,96 @@ pub fn client_tokens_key(client: Uuid) -> String {
     format!("{CLIENT_OPTIONS}{client}/tokens")
 }
 
-/// The key of a client's part in a browser session.
+/// The key of the [`LogoutRecord`] for a grant's client and browser session.
 #[must_use]
 pub fn logout_key(grant: &Grant) -> String {
     format!("{LOGOUTS}{}/{}", grant.browser, grant.client)
 }
 
-/// The key of a program.
+/// The key of a [`ClientRecord`].
 #[must_use]
 pub fn client_key(name: &str) -> String {
     format!("{CLIENTS}{name}")
 }
 
-/// The key of a browser.
+/// The key of a [`BrowserRecord`].
 #[must_use]
 pub fn browser_key(handle: &str) -> String {
     format!("{BROWSERS}{handle}")
 }
 
-/// The key of a browser whose person still has to show a second factor. It is signed in to nothing.
+/// The key of a browser session that still awaits a second factor. Such a session grants no access.
 #[must_use]
 pub fn half_browser_key(handle: &str) -> String {
     format!("{HALF_BROWSERS}{handle}")
 }
 
-/// The key of a code.
+/// The key of a [`CodeRecord`].
 #[must_use]
 pub fn code_key(handle: &str) -> String {
     format!("{CODES}{handle}")
 }
 
-/// The key of a chain.
+/// The key of a [`ChainRecord`].
 #[must_use]
 pub fn chain_key(handle: &str) -> String {
     format!("{CHAINS}{handle}")
 }
 
-/// The key of what a person has let programs know.
+/// The key of a user's [`ConsentsRecord`].
 #[must_use]
 pub fn consents_key(user: PrincipalId) -> String {
     format!("/aegis/v1/secret/consents/{user}")
 }
 
-/// A program.
+/// A registered OAuth client.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClientRecord {
-    /// [`super::records::VERSION`].
+    /// The format version.
     pub v: u32,
-    /// Never reused, as names are: what was agreed to with the former holder of a name is not agreed to with the next.
+    /// Unlike a name, an ID is never reused, so consent given to a deleted client does not pass to a new
+    /// client with the same name.
     pub id: Uuid,
-    /// Its `client_id`.
+    /// The client's name, which is also its default `client_id`.
     pub name: Name,
-    /// It cannot keep a secret.
+    /// Whether this is a public client, which cannot keep a secret.
     pub public: bool,
-    /// Where browsers may be sent with a code.
+    /// The allowed redirect URIs for authorization responses.
     pub redirect_uris: Vec<String>,
-    /// Where browsers may be sent after a sign-out.
+    /// The allowed redirect URIs after a sign-out.
     #[serde(default)]
     pub logout_uris: Vec<String>,
-    /// Hashes of its secrets, the newest last; none of a public program.
+    /// Hashes of the client's secrets, newest last. A public client has none.
     #[serde(default)]
     pub secrets: Vec<SecretHash>,
-    /// Its public keys, PEM.
+    /// The public keys that verify the client's assertions, in PEM.
     #[serde(default)]
     pub keys: Vec<String>,
-    /// Milliseconds since 1970.
+    /// The creation time, in Unix milliseconds.
     pub created_ms: u64,
     /// The groups whose members may sign in; every user may if there are none. Requires version 2.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub allowed_groups: Vec<PrincipalId>,
-    /// Users must have shown a second factor. Requires version 2.
+    /// Whether users must present a second factor. Requires version 2.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub require_mfa: bool,
 }
 
-/// The settings of a client that an older build can safely ignore. They have a record of their own, which it never rewrites.
+/// The settings of a client that an older build can safely ignore. They are in a separate record, so that
+/// such a build does not drop them when it rewrites the [`ClientRecord`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClientOptionsRecord {
-    /// [`super::records::VERSION`].
+    /// The format version.
     pub v: u32,
-    /// What signs its ID tokens and logout tokens.
+    /// The algorithm that signs the client's ID tokens and logout tokens.
     pub algorithm: IdTokenAlgorithm,
     /// Authorization requests must have a code challenge.
     pub require_pkce: bool,
     /// Users are not asked for consent.
     pub first_party: bool,
-    /// It may use the device flow.
+    /// The client may use the device flow.
     pub device_flow: bool,
-    /// Its URIs may use `http://` with any host.
+    /// The client's URIs may use `http://` with any host.
     pub allow_http: bool,
     /// Origins for CORS besides those of the redirect URIs.
     pub allowed_origins: Vec<String>,
@@ -142,7 +146,7 @@ pub struct ClientOptionsRecord {
     pub backchannel_logout_uri: Option<String>,
 }
 
-/// The options of a client that has no such record: one from before there were options.
+/// The options of a client that was created before this record existed.
 impl Default for ClientOptionsRecord {
     fn default() -> Self {
         Self {
@@ -159,123 +163,119 @@ impl Default for ClientOptionsRecord {
     }
 }
 
-/// What a client's tokens contain, and its further ways to get them. Older builds neither read nor rewrite this record. There
-/// is none while every field is empty.
+/// The contents of a client's tokens, and the additional grants that it may use. Older builds neither read
+/// nor rewrite this record. It is not stored while every field is empty.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct ClientTokensRecord {
-    /// [`super::records::VERSION`].
+    /// The format version.
     pub v: u32,
-    /// The `client_id`, unless it is the name.
+    /// The `client_id`, if it differs from the client's name.
     pub client_id: Option<String>,
-    /// The realm that it was imported from.
+    /// The Keycloak realm that the client was imported from.
     pub realm: Option<String>,
-    /// The `aud` of its access tokens.
+    /// The `aud` of the client's access tokens.
     pub audiences: Vec<String>,
-    /// It may get tokens for itself.
+    /// The client may get tokens for itself with the client credentials grant.
     pub client_credentials: bool,
-    /// Their `sub`, unless it is [`ClientRecord::id`].
+    /// The `sub` of client credentials tokens, if it differs from [`ClientRecord::id`].
     pub service_subject: Option<PrincipalId>,
-    /// The groups that their claims follow.
+    /// The groups from which the claims of client credentials tokens are derived.
     pub service_groups: Vec<PrincipalId>,
-    /// Roles, each with a group that has it.
+    /// Pairs of a role name and a group that has the role.
     pub roles: Vec<(String, PrincipalId)>,
-    /// Custom claims, each with its source.
+    /// Pairs of a custom claim and its source.
     pub claims: Vec<(String, String)>,
     /// The origin of the application behind a reverse proxy.
     pub forward_auth_url: Option<String>,
 }
 
-/// How and when a person proved who they are.
+/// How and when a user authenticated.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Proof {
-    /// Seconds since 1970.
+    /// The time of the authentication, in Unix seconds.
     pub at_s: u64,
-    /// As `amr` says it (RFC 8176).
+    /// The methods used, as `amr` values (RFC 8176).
     pub methods: Vec<String>,
 }
 
 impl Proof {
-    /// Whether more than one factor was shown.
+    /// Returns whether the user presented more than one factor.
     #[must_use]
     pub fn is_mfa(&self) -> bool {
         self.methods.iter().any(|method| method == "mfa")
     }
 }
 
-/// A browser that is signed in.
+/// A signed-in browser session.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct BrowserRecord {
-    /// [`super::records::VERSION`].
+    /// The format version.
     pub v: u32,
-    /// Hash of its cookie.
+    /// The hash of the session cookie.
     pub cookie: SecretHash,
-    /// Who.
     pub principal: PrincipalId,
-    /// The person's epoch then.
+    /// The user's credential epoch at sign-in.
     pub epoch: u64,
-    /// How.
     pub proof: Proof,
-    /// Where it came from.
+    /// The IP address that the user signed in from.
     pub address: String,
-    /// When it ends.
+    /// When the session expires, in Unix milliseconds.
     pub end_ms: u64,
 }
 
-/// What a program may know of whom.
+/// A user's authorization of an OAuth client.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct Grant {
-    /// [`ClientRecord::id`].
+    /// The client's [`ClientRecord::id`].
     pub client: Uuid,
-    /// The program's name, for lists.
+    /// The client's name, for display.
     pub client_name: Name,
-    /// Who.
     pub principal: PrincipalId,
-    /// The person's epoch then.
+    /// The user's credential epoch when the grant was made.
     pub epoch: u64,
-    /// How the person signed in.
+    /// How and when the user signed in.
     pub proof: Proof,
-    /// What the program may know, as scopes.
+    /// The granted scopes, separated by spaces.
     pub scope: String,
-    /// The browser in which it happened.
+    /// The handle of the browser session in which the grant was made.
     pub browser: String,
 }
 
-/// A code on its way through the browser.
+/// An authorization code.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct CodeRecord {
-    /// [`super::records::VERSION`].
+    /// The format version.
     pub v: u32,
-    /// Its hash.
+    /// The hash of the code.
     pub code: SecretHash,
-    /// What it gives.
     pub grant: Grant,
-    /// The address that it was sent to.
+    /// The redirect URI that the code was sent to.
     pub redirect_uri: String,
-    /// Only whoever began can use it (RFC 7636). Empty for a request without PKCE.
+    /// The PKCE challenge, which binds the code to the party that requested it (RFC 7636). Empty for a
+    /// request without PKCE.
     pub challenge: String,
-    /// For the ID token.
+    /// The nonce to include in the ID token.
     pub nonce: Option<String>,
-    /// When it ends.
+    /// When the code expires, in Unix milliseconds.
     pub end_ms: u64,
-    /// The chain that it gave, once it was used: a second use ends that.
+    /// The refresh-token chain that the code was redeemed for. Redeeming the code again revokes that chain.
     pub chain: Option<String>,
 }
 
-/// One chain of refresh tokens of a program.
+/// A chain of rotating refresh tokens that was issued to an OAuth client.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct ChainRecord {
-    /// [`super::records::VERSION`].
+    /// The format version.
     pub v: u32,
-    /// Hash of the one refresh token that is valid.
+    /// The hash of the currently valid refresh token.
     pub current: SecretHash,
-    /// What it gives.
     pub grant: Grant,
-    /// It outlives the browser's sign-in (scope `offline_access`).
+    /// Whether the chain outlives the browser session (scope `offline_access`).
     pub offline: bool,
-    /// When it ends unless used.
+    /// When the chain expires if it is not used, in Unix milliseconds.
     pub idle_end_ms: u64,
-    /// When it ends in any case.
+    /// When the chain expires regardless of use, in Unix milliseconds.
     pub end_ms: u64,
     /// The last rotation. An older build drops it, which only ends the grace period early.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -285,13 +285,13 @@ pub struct ChainRecord {
 /// An OAuth client's device request.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct ClientDeviceRecord {
-    /// [`super::records::VERSION`].
+    /// The format version.
     pub v: u32,
     /// Hash of the device code.
     pub code: SecretHash,
-    /// What the user types.
+    /// The code that the user enters on the device page.
     pub user_code: String,
-    /// [`ClientRecord::id`].
+    /// The client's [`ClientRecord::id`].
     pub client: Uuid,
     /// The client's name.
     pub client_name: Name,
@@ -301,28 +301,29 @@ pub struct ClientDeviceRecord {
     pub max_age_s: Option<u64>,
     /// The device's address.
     pub address: String,
-    /// When it expires.
+    /// When the request expires, in Unix milliseconds.
     pub end_ms: u64,
-    /// The user has denied it.
+    /// Whether the user has denied the request.
     pub denied: bool,
-    /// What the user has approved.
+    /// Set once the user has approved the request.
     pub grant: Option<Grant>,
 }
 
-/// A client with a back-channel logout URI that has signed a user in.
+/// Tracks a sign-in to a client with a back-channel logout URI, so that the client can be notified when the
+/// session ends.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct LogoutRecord {
-    /// [`super::records::VERSION`].
+    /// The format version.
     pub v: u32,
     /// The client, the user and the browser session.
     pub grant: Grant,
-    /// The issuer that the client knows.
+    /// The issuer that the client used for the sign-in.
     pub issuer: String,
     /// When the browser session expires.
     pub session_end_ms: u64,
     /// The sign-in has ended, and the client must be notified.
     pub ended: bool,
-    /// Deliveries so far.
+    /// The number of delivery attempts so far.
     pub attempts: u32,
     /// No delivery is attempted before this time.
     pub retry_ms: u64,
@@ -331,19 +332,19 @@ pub struct LogoutRecord {
 /// An RSA key for ID tokens.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct RsaKeyRecord {
-    /// [`super::records::VERSION`].
+    /// The format version.
     pub v: u32,
-    /// Its ID.
+    /// The key ID.
     pub kid: String,
     /// The private key (PEM).
     pub key: Sealed,
 }
 
-/// What a person has let programs know: scopes by [`ClientRecord::id`].
+/// The scopes that a user has consented to, for each OAuth client.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub struct ConsentsRecord {
-    /// [`super::records::VERSION`].
+    /// The format version.
     pub v: u32,
-    /// Scopes, separated by spaces.
+    /// Space-separated scopes, by [`ClientRecord::id`].
     pub programs: BTreeMap<Uuid, String>,
 }

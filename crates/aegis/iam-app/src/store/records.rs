@@ -1,6 +1,7 @@
-//! The records under `/aegis/v1/secret/` and `/aegis/v1/trail/`, which no other service may read.
+//! Keys and record types under `/aegis/v1/secret/` and `/aegis/v1/trail/` (the audit log), which no other
+//! service may read.
 //!
-//! JSON, each with a version. Of secrets, only hashes and sealed forms stand here.
+//! Records are JSON, with their format version in the field `v`. Secrets are stored only hashed or encrypted.
 
 use hearth_types::PrincipalId;
 use iam_authn::SecretHash;
@@ -10,9 +11,9 @@ use serde::{Deserialize, Serialize};
 
 use crate::seal::Sealed;
 
-/// What is made at the first start.
+/// The key of the [`RootRecord`], which is created at the first start.
 pub const ROOT_KEY: &str = "/aegis/v1/secret/root";
-/// Whether the first administrator exists.
+/// The key of the [`BootstrapRecord`].
 pub const BOOTSTRAP_KEY: &str = "/aegis/v1/secret/bootstrap";
 /// Users' passwords.
 pub const PASSWORDS: &str = "/aegis/v1/secret/passwords/";
@@ -24,27 +25,27 @@ pub const ACCOUNT_KEYS: &str = "/aegis/v1/secret/account-keys/";
 pub const FACTORS: &str = "/aegis/v1/secret/factors/";
 /// Users' passkeys.
 pub const PASSKEYS: &str = "/aegis/v1/secret/passkeys/";
-/// What leads from user codes to their devices.
+/// An index from user codes to device requests.
 pub const USER_CODES: &str = "/aegis/v1/secret/user-codes/";
 /// Signed-in sessions.
 pub const SESSIONS: &str = "/aegis/v1/secret/sessions/";
-/// Assertions that were used.
+/// Client assertions that were already used, kept to reject replays.
 pub const ASSERTIONS: &str = "/aegis/v1/secret/assertions/";
-/// Devices that wait for their person.
+/// Device authorization requests.
 pub const DEVICES: &str = "/aegis/v1/secret/devices/";
-/// The key that signs the audit trail.
+/// The key that signs the audit log.
 pub const TRAIL_KEY: &str = "/aegis/v1/secret/trail-key";
-/// The audit trail's records, by number.
+/// Audit records, by sequence number.
 pub const TRAIL: &str = "/aegis/v1/trail/records/";
-/// Pointers to the blocks of records that have moved to FlareDB.
+/// Pointers to the blocks of audit records that are archived in FlareDB.
 pub const TRAIL_BLOCKS: &str = "/aegis/v1/trail/blocks/";
-/// What the trail is now.
+/// The signed head of the audit log.
 pub const TRAIL_HEAD: &str = "/aegis/v1/trail/head";
-/// Where the records that are kept begin.
+/// The start of the retained part of the audit log.
 pub const TRAIL_START: &str = "/aegis/v1/trail/start";
-/// Audit records of servers from before there was a trail. They are taken into it.
+/// Unsigned audit records written by servers that predate the signed log. They are imported into the log.
 pub const LOOSE_RECORDS: &str = "/aegis/v1/audit/";
-/// The version that is written.
+/// The format version that records are written with by default.
 pub const VERSION: u32 = 1;
 
 /// The key of a user's password.
@@ -59,7 +60,8 @@ pub fn account_secrets(account: PrincipalId) -> String {
     format!("{ACCOUNT_SECRETS}{account}/")
 }
 
-/// The key of a record of the audit trail. They sort by number, and 256 have all but the last two digits in common.
+/// The key of an audit record. Keys sort by sequence number, and the 256 records of a block differ only in
+/// the last two hex digits.
 #[must_use]
 pub fn trail_record_key(number: u64) -> String {
     format!("{TRAIL}{number:016x}")
@@ -71,7 +73,7 @@ pub fn account_keys_key(account: PrincipalId) -> String {
     format!("{ACCOUNT_KEYS}{account}")
 }
 
-/// The key that remembers that an assertion was used.
+/// The key that marks an assertion as used.
 #[must_use]
 pub fn assertion_key(hash: &SecretHash) -> String {
     format!("{ASSERTIONS}{}", hash.as_str())
@@ -83,13 +85,13 @@ pub fn session_key(handle: &str) -> String {
     format!("{SESSIONS}{handle}")
 }
 
-/// The key of a waiting device.
+/// The key of a device authorization request.
 #[must_use]
 pub fn device_key(handle: &str) -> String {
     format!("{DEVICES}{handle}")
 }
 
-/// The key that leads from a user code to its device.
+/// The key of the index entry for a user code.
 #[must_use]
 pub fn user_code_key(code: &str) -> String {
     format!("{USER_CODES}{code}")
@@ -113,93 +115,92 @@ pub fn passkey_key(user: PrincipalId, id: &SecretHash) -> String {
     format!("{}{}", passkeys_of(user), id.as_str())
 }
 
-/// A passkey.
+/// A user's WebAuthn credential.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct PasskeyRecord {
-    /// [`VERSION`].
+    /// The format version.
     pub v: u32,
-    /// Its id, base64url.
+    /// The credential ID, in base64url.
     pub id: String,
-    /// What its person calls it.
+    /// The name that the user gave the passkey.
     pub name: String,
-    /// Its public key.
     pub key: PasskeyKey,
-    /// How often it had signed at its last use; 0 when it does not count.
+    /// The signature counter at the last use; 0 if the authenticator has no counter.
     pub counter: u32,
-    /// Milliseconds since 1970.
+    /// The creation time, in Unix milliseconds.
     pub created_ms: u64,
-    /// Its last use, in milliseconds since 1970.
+    /// The time of the last use, in Unix milliseconds.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub used_ms: Option<u64>,
 }
 
-/// A user's second factor.
+/// A user's TOTP second factor and recovery codes.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub struct FactorRecord {
-    /// [`VERSION`].
+    /// The format version.
     pub v: u32,
-    /// What the authenticator app has; the store seals it.
+    /// The secret shared with the authenticator app. The store encrypts the whole record.
     pub key: Vec<u8>,
-    /// The keys of further imported apps.
+    /// The secrets of additional authenticator apps from an import.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub other_keys: Vec<Vec<u8>>,
-    /// Those of imported apps, unless they are the default.
+    /// The TOTP parameters of imported apps, if they differ from the defaults.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub parameters: Option<iam_authn::totp::Parameters>,
-    /// A first code was shown: it counts.
+    /// Whether the user has entered a first valid code. The factor is not in effect before that.
     pub confirmed: bool,
     /// The last time step whose code was used.
     pub used_step: u64,
-    /// Hashes of the recovery codes that are left.
+    /// Hashes of the unused recovery codes.
     pub recovery: Vec<SecretHash>,
-    /// Wrong codes since the last right one.
+    /// The number of wrong codes since the last correct one.
     pub failures: u32,
-    /// No further try before, in milliseconds since 1970.
+    /// No further attempt is accepted before this time, in Unix milliseconds.
     pub wait_until_ms: u64,
 }
 
-/// [`ROOT_KEY`]: private keys, sealed.
+/// The cluster's private keys, stored at [`ROOT_KEY`].
 #[derive(Debug, Serialize, Deserialize)]
 pub struct RootRecord {
-    /// [`VERSION`].
+    /// The format version.
     pub v: u32,
     /// The cluster CA's private key (PEM).
     pub ca_key: Sealed,
-    /// Id of the key that signs tokens.
+    /// The ID of the token signing key.
     pub signing_kid: String,
-    /// That key (PKCS#8, DER).
+    /// The token signing key (PKCS#8, DER).
     pub signing_key: Sealed,
-    /// The key that takes its place.
+    /// The successor of the signing key, during a rotation.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub next: Option<NextKeyRecord>,
 }
 
-/// The key that signs tokens next.
+/// A token signing key that is not in use yet.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct NextKeyRecord {
-    /// Its id.
+    /// The key ID.
     pub kid: String,
-    /// It (PKCS#8, DER).
+    /// The private key (PKCS#8, DER).
     pub key: Sealed,
-    /// From when on, in milliseconds since 1970.
+    /// When the key starts signing, in Unix milliseconds.
     pub from_ms: u64,
 }
 
-/// [`BOOTSTRAP_KEY`].
+/// The one-time token that creates the first administrator, stored at [`BOOTSTRAP_KEY`].
 #[derive(Debug, Serialize, Deserialize)]
 pub struct BootstrapRecord {
-    /// [`VERSION`].
+    /// The format version.
     pub v: u32,
     /// Hash of the token.
     pub token: SecretHash,
-    /// Once true, true for ever.
+    /// Whether the first administrator has been created. It is never reset.
     pub used: bool,
 }
 
 /// A user's password.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct PasswordRecord {
-    /// [`VERSION`].
+    /// The format version.
     pub v: u32,
     /// Argon2id in the PHC string format, or an imported hash until the first sign-in.
     pub hash: String,
@@ -208,252 +209,248 @@ pub struct PasswordRecord {
 /// A secret of a service account.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct AccountSecretRecord {
-    /// [`VERSION`].
+    /// The format version.
     pub v: u32,
-    /// Its hash.
     pub hash: SecretHash,
-    /// Milliseconds since 1970.
+    /// The creation time, in Unix milliseconds.
     pub created_ms: u64,
 }
 
 /// The public keys of a service account.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct AccountKeysRecord {
-    /// [`VERSION`].
+    /// The format version.
     pub v: u32,
-    /// PEM.
+    /// The keys, in PEM.
     pub keys: Vec<String>,
 }
 
-/// An assertion that was used, for as long as it could be used again.
+/// Marks a client assertion as used until it expires, so that it cannot be replayed.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct AssertionRecord {
-    /// [`VERSION`].
+    /// The format version.
     pub v: u32,
-    /// When it ends.
+    /// When the record may be deleted, in Unix milliseconds.
     pub end_ms: u64,
 }
 
 /// A signed-in session: one chain of refresh tokens.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct SessionRecord {
-    /// [`VERSION`].
+    /// The format version.
     pub v: u32,
-    /// Whose.
     pub principal: PrincipalId,
-    /// Through which client.
+    /// The client that the user signed in with.
     pub client_id: String,
-    /// Hash of the one refresh token that is valid.
+    /// The hash of the currently valid refresh token.
     pub current: SecretHash,
-    /// The principal's epoch at the sign-in.
+    /// The principal's credential epoch at sign-in.
     pub epoch: u64,
-    /// When the person showed a second factor, in seconds since 1970.
+    /// When the user presented a second factor, in Unix seconds.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub mfa_at: Option<u64>,
-    /// When the person last proved who they are, in seconds since 1970; absent: long ago.
+    /// When the user last authenticated, in Unix seconds. `None` is treated as long ago.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub auth_at: Option<u64>,
-    /// When it ends unless used.
+    /// When the session expires if it is not used, in Unix milliseconds.
     pub idle_end_ms: u64,
-    /// When it ends in any case.
+    /// When the session expires regardless of use, in Unix milliseconds.
     pub end_ms: u64,
     /// The last rotation. An older build drops it, which only ends the grace period early.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub rotation: Option<Rotation>,
 }
 
-/// The last replacement of a refresh token, kept so that the request can be repeated.
+/// The last rotation of a refresh token, stored so that a client can retry the refresh.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct Rotation {
     /// Hash of the token that was replaced.
     pub previous: SecretHash,
     /// The current token is derived from this and the replaced token.
     pub salt: [u8; 16],
-    /// Until then, the replaced token gets the same successor again.
+    /// Until this time, presenting the replaced token returns the same successor again.
     pub until_ms: u64,
-    /// Until then, it gets a new successor.
+    /// After `until_ms` and until this time, presenting the replaced token returns a new successor.
     #[serde(default)]
     pub retry_until_ms: u64,
-    /// How often it got a new one.
+    /// The number of retries that were given a new successor.
     #[serde(default)]
     pub late_retries: u32,
 }
 
-/// How far a device has come.
+/// The state of a device authorization request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case", tag = "state")]
 pub enum DeviceState {
-    /// Nobody has entered the code yet.
+    /// No user has approved or denied the request yet.
     Pending,
-    /// A person has approved.
+    /// A user has approved the request.
     Approved {
-        /// Who.
         principal: PrincipalId,
-        /// The person's epoch then.
+        /// The user's credential epoch at the approval.
         epoch: u64,
-        /// When the person showed a second factor, in seconds since 1970.
+        /// When the user presented a second factor, in Unix seconds.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         mfa_at: Option<u64>,
-        /// When the person signed in to the browser, in seconds since 1970.
+        /// When the user signed in to the browser session, in Unix seconds.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         auth_at: Option<u64>,
     },
-    /// A person has refused.
+    /// A user has denied the request.
     Denied,
 }
 
-/// A device that waits for its person.
+/// A device authorization request (RFC 8628) for a cluster session.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct DeviceRecord {
-    /// [`VERSION`].
+    /// The format version.
     pub v: u32,
     /// Hash of the device code.
     pub code: SecretHash,
-    /// What the person types.
+    /// The code that the user enters on the device page.
     pub user_code: String,
-    /// Which client.
     pub client_id: String,
-    /// Most seconds since the person's sign-in.
+    /// The maximum number of seconds since the user last signed in.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub max_age_s: Option<u64>,
     /// The device's address, for the approval page.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub address: Option<String>,
-    /// When it ends.
+    /// When the request expires, in Unix milliseconds.
     pub end_ms: u64,
-    /// How far it has come.
     pub state: DeviceState,
 }
 
-/// Leads from a user code to its device.
+/// An index entry from a user code to its device request.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct UserCodeRecord {
-    /// [`VERSION`].
+    /// The format version.
     pub v: u32,
-    /// The device's handle.
+    /// The handle of the [`DeviceRecord`].
     pub device: String,
 }
 
-/// [`TRAIL_KEY`].
+/// The audit log's signing key, stored at [`TRAIL_KEY`].
 #[derive(Debug, Serialize, Deserialize)]
 pub struct TrailKeyRecord {
-    /// [`VERSION`].
+    /// The format version.
     pub v: u32,
     /// The seed of the Ed25519 key.
     pub seed: Sealed,
 }
 
-/// [`TRAIL_HEAD`].
+/// The head of the audit log, stored at [`TRAIL_HEAD`].
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub struct TrailHeadRecord {
-    /// [`VERSION`].
+    /// The format version.
     pub v: u32,
-    /// The tree over all records so far.
+    /// The Merkle tree over all records so far.
     pub tree: Tree,
-    /// Hash of the last one.
+    /// The hash of the last record.
     pub last: Hash,
-    /// The same, signed.
+    /// The signed size and root hash of `tree`.
     pub checkpoint: String,
 }
 
-/// [`TRAIL_START`].
+/// The start of the retained audit records, stored at [`TRAIL_START`].
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub struct TrailStartRecord {
-    /// [`VERSION`].
+    /// The format version.
     pub v: u32,
-    /// The tree over the records that are not kept any more.
+    /// The Merkle tree over the records that have expired.
     pub tree: Tree,
 }
 
-/// Stands for 256 records of the audit trail that have moved to FlareDB.
+/// A pointer to a block of 256 audit records that is archived in FlareDB.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct TrailBlockRecord {
-    /// Version.
+    /// The format version.
     pub v: u32,
-    /// The hash of the last one, under which they lie there.
+    /// The hash of the block's last record, under which the block is stored in FlareDB.
     pub last: Hash,
 }
 
-/// What a record of the policy was and is.
+/// The values of a policy record before and after a change.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct ChangeRecord {
-    /// Its key after the common prefix.
+    /// The record's key, without the common prefix.
     pub what: String,
-    /// Absent for what is new.
+    /// `None` if the record was created.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub before: Option<serde_json::Value>,
-    /// Absent for what is gone.
+    /// `None` if the record was deleted.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub after: Option<serde_json::Value>,
 }
 
-/// One act, written in the transaction of the act. What is hashed are its bytes as they are stored.
+/// An entry of the audit log. It is written in the same transaction as the change that it describes, and its
+/// hash covers the bytes exactly as stored.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub struct AuditRecord {
-    /// [`VERSION`].
+    /// The format version.
     pub v: u32,
-    /// Its number in the trail, from 0 on.
+    /// The sequence number in the log, starting at 0.
     #[serde(default)]
     pub n: u64,
-    /// Hash of the record before it.
+    /// The hash of the previous record.
     #[serde(default)]
     pub prev: Hash,
-    /// Milliseconds since 1970.
+    /// The time of the event, in Unix milliseconds.
     pub time_ms: u64,
-    /// Who, by id.
+    /// The actor's ID.
     pub actor: String,
-    /// Who, by name.
+    /// The actor's name.
     pub actor_name: String,
-    /// How the actor came in.
+    /// The credential that the actor authenticated with.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub credential: String,
-    /// Where the connection came from.
+    /// The IP address of the connection.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub address: String,
-    /// The permission used, or the act.
+    /// The permission that was used, or the name of the event.
     pub action: String,
-    /// To what.
+    /// The resource that the action applied to.
     pub target: String,
-    /// The request.
     pub request_id: String,
-    /// More, never a secret.
+    /// Additional text for readers. It never contains a secret.
     pub detail: String,
-    /// What permitted it.
+    /// The policies that allowed the action.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub allowed_by: Vec<String>,
-    /// At which revision of the policy.
+    /// The policy revision at which the action was allowed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub policy_revision: Option<i64>,
-    /// What became of the policy.
+    /// The policy records that the action changed.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub changes: Vec<ChangeRecord>,
-    /// When it was taken into the trail, for a record from before there was one.
+    /// When a legacy record was imported into the log.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub adopted_ms: Option<u64>,
-    /// The API request behind it.
+    /// The API request that caused the event.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub request: Option<RequestFields>,
-    /// When it was appended, if that is later than `time_ms`.
+    /// When the record was appended, if that is later than `time_ms`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub logged_ms: Option<u64>,
-    /// Its first number, if it was appended again.
+    /// The original sequence number, if the record was appended again to survive a trim of the log.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub original_n: Option<u64>,
-    /// It exceeds its tenant's daily share of the log.
+    /// Whether the record exceeds its tenant's daily share of the log.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub excess: bool,
-    /// Whose share it uses, if an outbox says so: the actor may be deleted by now.
+    /// The tenant whose share the record uses. Records from an outbox carry it, because the actor may have
+    /// been deleted since.
     #[serde(skip)]
     pub tenant: Option<String>,
 }
 
-/// See [`iam_client::wire::AuditEntry`].
+/// The API request of an audit record. See [`iam_client::wire::AuditEntry`] for the fields.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct RequestFields {
     pub operation: String,
-    /// The target as the request names it, where the record has its ID.
+    /// The target as the request names it. Set when the record's own `target` is an ID.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub resource: String,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -466,10 +463,11 @@ pub struct RequestFields {
 }
 
 impl AuditRecord {
-    /// The project whose administrators may read it.
+    /// Returns the project whose administrators may read this record.
     #[must_use]
     pub fn project_id(&self) -> Option<hearth_types::ProjectId> {
-        // Only Aegis's own records name their target by ID. Elsewhere it is the caller's text.
+        // Only Aegis's own records name their target by ID. In other records the target is text from the
+        // caller and cannot be trusted.
         let is_own = self
             .request
             .as_ref()

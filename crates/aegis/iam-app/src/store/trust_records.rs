@@ -1,4 +1,5 @@
-//! The records about whom the cluster trusts, under `/aegis/v1/secret/`.
+//! Stored records of certificate authorities, external identity providers and linked identities, under
+//! `/aegis/v1/secret/`.
 
 use hearth_types::{Name, PrincipalId};
 use iam_authn::SecretHash;
@@ -9,81 +10,84 @@ use crate::seal::Sealed;
 
 /// The certificate authorities. Absent until the first one is replaced.
 pub const AUTHORITIES_KEY: &str = "/aegis/v1/secret/authorities";
-/// What processes have said of their certificates.
+/// The certificate status that each process last reported.
 pub const HOLDERS: &str = "/aegis/v1/secret/holders/";
-/// Other issuers, by name.
+/// External identity providers, by name.
 pub const PROVIDERS: &str = "/aegis/v1/secret/providers/";
-/// Links, by provider.
+/// Links from external identities to principals, by provider.
 pub const LINKS: &str = "/aegis/v1/secret/links/";
-/// The cluster of Chainfire in which these records were written.
+/// The ID of the Chainfire cluster in which the records were written. A mismatch means that Chainfire was
+/// restored.
 pub const HOME_KEY: &str = "/aegis/v1/secret/home";
 
-/// The key of a link. Somebody is at most one user, and may act as several service accounts.
+/// The key of a [`LinkRecord`]. An external identity can be linked to at most one user, but to several
+/// service accounts.
 #[must_use]
 pub fn link_key(provider: Uuid, sub: &str, account: Option<PrincipalId>) -> String {
     let holder = account.map_or_else(|| "user".to_owned(), |id| id.to_string());
     format!("{LINKS}{provider}/{}/{holder}", SecretHash::of(sub).as_str())
 }
 
-/// [`AUTHORITIES_KEY`].
+/// The cluster's certificate authorities, stored at [`AUTHORITIES_KEY`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AuthoritiesRecord {
-    /// [`super::records::VERSION`].
+    /// The format version.
     pub v: u32,
-    /// The one that signs.
+    /// The CA that currently signs certificates.
     pub signing: AuthorityRecord,
-    /// The one that will.
+    /// The CA that will sign next, during a rotation.
     pub next: Option<AuthorityRecord>,
-    /// The one that did.
+    /// The CA that signed before, during a rotation.
     pub previous: Option<AuthorityRecord>,
 }
 
 /// A certificate authority.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AuthorityRecord {
-    /// The common name of its certificate.
+    /// The common name of the CA certificate.
     pub name: String,
-    /// Its certificate, PEM.
+    /// The CA certificate (PEM).
     pub cert: String,
-    /// Its private key (PEM).
+    /// The private key (PEM).
     pub key: Sealed,
 }
 
-/// A process with a certificate.
+/// The certificate status that a process last reported.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HolderRecord {
-    /// [`super::records::VERSION`].
+    /// The format version.
     pub v: u32,
-    /// The authority that has signed it.
+    /// The CA that signed the process's certificate.
     pub issuer: String,
-    /// Those that it trusts.
+    /// The CAs that the process trusts, and the label of its build's feature level.
     pub trusted: Vec<String>,
 }
 
-/// Another issuer.
+/// An external OpenID Connect identity provider.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ProviderRecord {
-    /// [`super::records::VERSION`].
+    /// The format version.
     pub v: u32,
-    /// Never reused, as names are.
+    /// Unlike a name, an ID is never reused.
     pub id: Uuid,
-    /// Its name here.
+    /// The provider's name in Hearth.
     pub name: Name,
-    /// As its tokens say it.
+    /// The `iss` claim of the provider's tokens.
     pub issuer: String,
-    /// The authorities that vouch for its servers, PEM.
+    /// The CA certificates that verify the provider's servers (PEM).
     pub ca: Option<String>,
-    /// What Aegis is registered as there.
+    /// Aegis's OAuth client registration at the provider.
     pub client: Option<RegistrationRecord>,
-    /// Its multi-factor authentication counts here. An older build that ignores this only asks for more.
+    /// Whether the provider's multi-factor authentication is accepted. An older build that ignores this field
+    /// is only stricter.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub trust_mfa: bool,
-    /// How its claims are used. Requires version 2.
+    /// How the provider's claims are used. Requires version 2.
     #[serde(default, skip_serializing_if = "ClaimRules::is_default")]
     pub rules: ClaimRules,
 }
 
-/// What Aegis requests from a provider, and what follows from its claims.
+/// The scopes that Aegis requests from a provider, and how it interprets the provider's claims.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClaimRules {
     /// Values of `acr` that mean multi-factor authentication.
@@ -98,9 +102,9 @@ pub struct ClaimRules {
     pub external_id_claim: Option<String>,
     /// Scopes besides the standard ones.
     pub extra_scopes: Vec<String>,
-    /// The claim with the user's groups, unless it is `groups`.
+    /// The claim with the user's groups, if it is not `groups`.
     pub groups_claim: Option<String>,
-    /// Values of that claim, each with a group here.
+    /// Pairs of a value of the groups claim and the local group that it maps to.
     pub group_mappings: Vec<(String, PrincipalId)>,
 }
 
@@ -112,35 +116,33 @@ impl ClaimRules {
     }
 }
 
-/// What Aegis is registered as at another issuer.
+/// Aegis's OAuth client registration at an external provider.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RegistrationRecord {
-    /// Its `client_id`.
+    /// The `client_id`.
     pub id: String,
-    /// Its secret.
+    /// The client secret.
     pub secret: Sealed,
-    /// People become users by signing in.
+    /// Whether a user is created when an unknown identity signs in.
     pub creates_users: bool,
 }
 
-/// A link.
+/// A link from an external identity to a local principal.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LinkRecord {
-    /// [`super::records::VERSION`].
+    /// The format version.
     pub v: u32,
-    /// The provider's name, for lists.
+    /// The provider's name, for display.
     pub provider: String,
-    /// Who it is there.
+    /// The identity's `sub` claim at the provider.
     pub sub: String,
-    /// Who it is here.
     pub principal: PrincipalId,
 }
 
-/// [`HOME_KEY`].
+/// The Chainfire cluster ID, stored at [`HOME_KEY`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HomeRecord {
-    /// [`super::records::VERSION`].
+    /// The format version.
     pub v: u32,
-    /// Its id.
     pub cluster_id: u64,
 }

@@ -1,5 +1,5 @@
-//! Sealed records about users and where they come from: links, SSH keys, the SMTP server, LDAP directories, the logo. Also
-//! what remains of deleted projects.
+//! Encrypted records for user management: single-use links, SSH keys, attributes, the SMTP server, LDAP
+//! directories, the logo and deleted projects.
 
 use hearth_types::{FolderId, Name, OrganisationId, PrincipalId, ProjectId};
 use iam_authn::SecretHash;
@@ -12,11 +12,11 @@ pub const USER_LINKS: &str = "/aegis/v1/secret/user-links/";
 pub const SSH_KEYS: &str = "/aegis/v1/secret/ssh-keys/";
 /// The SMTP server.
 pub const SMTP_KEY: &str = "/aegis/v1/secret/smtp";
-/// The logo of the pages.
+/// The logo on the sign-in pages.
 pub const LOGO_KEY: &str = "/aegis/v1/secret/page-logo";
 /// LDAP directories, by name.
 pub const DIRECTORIES: &str = "/aegis/v1/secret/directories/";
-/// The last synchronization of each.
+/// The last synchronization of each LDAP directory.
 pub const DIRECTORY_SYNCS: &str = "/aegis/v1/secret/directory-syncs/";
 /// Deleted projects, by name and ID.
 pub const DELETED_PROJECTS: &str = "/aegis/v1/secret/deleted-projects/";
@@ -36,7 +36,7 @@ pub fn import_key(user: PrincipalId) -> String {
     format!("{USER_DATA}{user}/import")
 }
 
-/// Values by key.
+/// Multi-valued user attributes, by name.
 pub type Attributes = std::collections::BTreeMap<String, Vec<String>>;
 
 /// A user's attributes.
@@ -44,12 +44,11 @@ pub type Attributes = std::collections::BTreeMap<String, Vec<String>>;
 pub struct AttributesRecord {
     /// The format version.
     pub v: u32,
-    /// The attributes.
     pub attributes: Attributes,
 }
 
-/// What a realm said about a user at the last import, mostly as digests. The next import applies only what differs, so it does
-/// not undo changes that were made here.
+/// A user's state in a Keycloak realm at the last import, mostly as digests. The next import applies only
+/// what differs, so it does not undo local changes.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ImportRecord {
     /// The format version.
@@ -74,17 +73,17 @@ pub fn ssh_keys_key(user: PrincipalId) -> String {
 pub struct UserLinkRecord {
     /// The format version.
     pub v: u32,
-    /// The hash of its token.
+    /// The hash of the link's token.
     pub token: SecretHash,
-    /// The user's epoch: a new password or disabling the user voids the link.
+    /// The user's credential epoch. Changing the password or disabling the user invalidates the link.
     pub epoch: u64,
-    /// The address that it was sent to.
+    /// The address that the link was sent to.
     pub email: Option<String>,
-    /// Milliseconds since 1970.
+    /// The creation time, in Unix milliseconds.
     pub created_ms: u64,
-    /// When it expires.
+    /// When the link expires, in Unix milliseconds.
     pub end_ms: u64,
-    /// The administrator who created it.
+    /// The administrator who created the link.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub creator: Option<iam_client::Creator>,
 }
@@ -101,15 +100,15 @@ pub struct SshKeysRecord {
 /// An SSH public key.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct SshKeyRecord {
-    /// Type, key and comment.
+    /// The key in `authorized_keys` format: type, key and comment.
     pub line: String,
     /// `SHA256:` and the digest.
     pub fingerprint: String,
-    /// Milliseconds since 1970.
+    /// The creation time, in Unix milliseconds.
     pub created_ms: u64,
 }
 
-/// [`LOGO_KEY`].
+/// The uploaded logo, stored at [`LOGO_KEY`].
 #[derive(Debug, Serialize, Deserialize)]
 pub struct LogoRecord {
     /// The format version.
@@ -120,7 +119,7 @@ pub struct LogoRecord {
     pub image: String,
 }
 
-/// A password that Aegis presents to another server. The store seals it with its record.
+/// A password that Aegis presents to another server. The store encrypts it as part of its record.
 #[derive(Clone, Default, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct ServicePassword(pub String);
@@ -131,18 +130,17 @@ impl std::fmt::Debug for ServicePassword {
     }
 }
 
-/// [`SMTP_KEY`].
+/// The SMTP settings, stored at [`SMTP_KEY`].
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct SmtpRecord {
     /// The format version.
     pub v: u32,
     /// The host name or IP address.
     pub host: String,
-    /// The port.
     pub port: u16,
-    /// The encryption.
+    /// How the connection is encrypted.
     pub security: SmtpSecurity,
-    /// The sender.
+    /// The sender address.
     pub from: String,
     /// The username and password.
     pub login: Option<(String, ServicePassword)>,
@@ -155,35 +153,34 @@ pub struct SmtpRecord {
 pub struct DirectoryRecord {
     /// The format version.
     pub v: u32,
-    /// Its name.
     pub name: Name,
-    /// How to reach it.
+    /// The connection settings.
     pub server: LdapServerRecord,
-    /// Its schema.
+    /// The kind of directory, which determines its schema.
     pub kind: DirectoryKind,
-    /// Where users are searched.
+    /// The base DN for user searches.
     pub base_dn: String,
-    /// Which entries are users.
+    /// The LDAP filter that selects users.
     pub user_filter: String,
     /// The attribute with the username.
     pub username_attribute: String,
-    /// Where groups are searched.
+    /// The base DN for group searches.
     pub group_base_dn: String,
-    /// Which entries are groups.
+    /// The LDAP filter that selects groups.
     pub group_filter: String,
     /// Seconds between synchronizations.
     pub sync_interval_s: u64,
-    /// Users are members of their primary groups. Off in older records, so that an upgrade gives nobody a group.
+    /// Whether users are members of their primary groups. It is off in older records, so that an upgrade adds
+    /// no memberships.
     #[serde(default)]
     pub primary_groups: bool,
 }
 
-/// How to reach an LDAP server.
+/// The connection settings of an LDAP server.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct LdapServerRecord {
-    /// The URL.
     pub url: String,
-    /// Tried in order if that one is unreachable.
+    /// Tried in order if `url` is unreachable.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub fallback_urls: Vec<String>,
     /// SHA-256 of the accepted certificates, in lower-case hex.
@@ -202,39 +199,37 @@ pub struct LdapServerRecord {
 pub struct DirectorySyncRecord {
     /// The format version.
     pub v: u32,
-    /// When a server last began one. Writing this is how one replica claims the next.
+    /// When a server last started a synchronization. A replica claims the next run by writing this field.
     pub claimed_ms: u64,
-    /// When the last finished one began; 0 before the first.
+    /// When the last finished synchronization started; 0 before the first.
     pub time_ms: u64,
-    /// Users in the directory.
+    /// The number of users in the directory.
     pub users: usize,
-    /// Groups in the directory.
+    /// The number of groups in the directory.
     pub groups: usize,
-    /// Transactions.
+    /// The number of transactions that were committed.
     pub changes: usize,
     /// Entries that were left out, with the reasons.
     pub skipped: Vec<String>,
-    /// Why it failed.
+    /// The error, if the synchronization failed.
     pub error: Option<String>,
 }
 
-/// A deleted project. Other services know a project by its ID, so restoring that brings back what was left in it.
+/// A deleted project. Other services refer to a project by ID, so restoring it under the same ID brings back
+/// its remaining resources.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct DeletedProjectRecord {
     /// The format version.
     pub v: u32,
-    /// Its ID.
     pub id: ProjectId,
-    /// Its organisation.
     pub organisation: OrganisationId,
-    /// Its folder.
     pub folder: Option<FolderId>,
-    /// Milliseconds since 1970.
+    /// The time of the deletion, in Unix milliseconds.
     pub deleted_ms: u64,
-    /// The role bindings on it.
+    /// The project's role bindings when it was deleted.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub bindings: Vec<(hearth_types::BindingId, iam_client::records::BindingRecord)>,
-    /// Its purge has begun, so it cannot be restored.
+    /// Whether the purge has started, after which the project cannot be restored.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub purging: bool,
 }

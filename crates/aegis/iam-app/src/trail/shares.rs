@@ -1,4 +1,5 @@
-//! Each tenant's share of the audit log. Records beyond it are the first to go when the log is full.
+//! Tracks each tenant's daily share of the audit log. Records beyond the share are dropped first when the log
+//! is full.
 
 use std::collections::HashMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -13,10 +14,10 @@ use crate::store::records::AuditRecord;
 
 /// A tenant's daily share is the log's size limit divided by this.
 const DAILY_SHARES: u64 = 100;
-/// Maintenance is due after so many new records.
+/// The number of appended records after which log maintenance is triggered.
 const MAINTENANCE_RECORDS: u64 = 4 * BLOCK;
 
-/// What this server has appended today.
+/// Per-tenant counts of the records that this server has appended today.
 #[derive(Debug, Default)]
 pub(crate) struct Shares {
     state: Mutex<State>,
@@ -25,11 +26,14 @@ pub(crate) struct Shares {
 
 #[derive(Debug, Default)]
 struct State {
-    /// `None`: the log has no limit.
+    /// Records per tenant and day; `None` if the log has no size limit.
     daily_share: Option<u64>,
+    /// Whether the log is far over its size limit.
     is_congested: bool,
+    /// The day that `counts` refers to, in days since the Unix epoch.
     day: u64,
     counts: HashMap<String, u64>,
+    /// Records appended since maintenance was last triggered.
     appended: u64,
 }
 
@@ -41,6 +45,7 @@ impl State {
 }
 
 impl Shares {
+    /// Locks the state, and resets the counts if a new day has begun.
     fn state(&self) -> MutexGuard<'_, State> {
         let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
         let today = now_ms() / DAY_MS;
@@ -56,13 +61,15 @@ impl Shares {
         state.is_congested = is_congested;
     }
 
-    /// Whether the log cannot make room, and this tenant has used its share.
+    /// Returns whether the tenant's changes must be rejected because the log is congested and the tenant has
+    /// used its share.
     pub(crate) fn must_wait(&self, tenant: &str) -> bool {
         let state = self.state();
         state.is_congested && state.is_spent(tenant, 0)
     }
 
-    /// Marks the records that exceed their tenant's share. Returns what to [`Self::count`] once they are stored.
+    /// Marks the records that exceed their tenant's share. Returns the number of records per tenant, to be
+    /// passed to [`Self::count`] once they are stored.
     pub(super) fn mark(&self, snapshot: &Snapshot, records: &mut [AuditRecord]) -> HashMap<String, u64> {
         let state = self.state();
         let mut added = HashMap::new();
@@ -78,6 +85,7 @@ impl Shares {
         added
     }
 
+    /// Adds stored records to today's counts, and triggers maintenance when it is due.
     pub(super) fn count(&self, added: HashMap<String, u64>) {
         let mut state = self.state();
         for (tenant, count) in added {

@@ -1,7 +1,8 @@
 //! Keeps the audit log within its size limit.
 //!
-//! A Merkle log can only lose its beginning. So that one tenant's flood does not push out everybody else's records, those
-//! that are within their tenant's share are appended again before their block expires.
+//! A Merkle log can be truncated only at its start, so a flood of records from one tenant would push out
+//! those of all others. To prevent that, records within their tenant's share are appended again ("carried
+//! forward") before their block expires.
 
 use serde::{Deserialize, Serialize};
 
@@ -12,33 +13,38 @@ use crate::store::records::{AuditRecord, TRAIL, VERSION};
 use crate::store::{Commit, StoreError, Stored};
 
 const PROGRESS: &str = "/aegis/v1/trail/size-limit";
+/// How long a record or a flood counts as recent.
 const RECENT_MS: u64 = 7 * DAY_MS;
+/// The lowest size limit that takes effect.
 const MIN_RECORDS: u64 = 4 * BLOCK;
-/// Of one transaction, apart from its last record.
+/// A transaction of carried records is committed as soon as it exceeds this size.
 const MAX_CARRIED_BYTES: usize = 256 << 10;
 
-/// How many records the log may have.
+/// Limits on the number of records in the audit log.
 #[derive(Clone, Copy, Debug)]
 pub struct AuditLimits {
     pub total: u64,
-    /// Before they are archived.
+    /// The limit for records in Chainfire, which are not archived yet.
     pub in_chainfire: u64,
 }
 
+/// The trimming state, shared by all servers and stored at `PROGRESS`.
 #[derive(Clone, Copy, Serialize, Deserialize)]
 struct Progress {
     v: u32,
-    /// Earlier records predate the limit and do not count, so an upgrade deletes nothing.
+    /// Records below this number predate the limit and do not count, so an upgrade deletes nothing.
     counted_from: u64,
-    /// Earlier records have been appended again, or may go.
+    /// Records below this number have been carried forward or may be dropped.
     next: u64,
-    /// Records appended again, less those dropped since. At half the limit nothing more is kept, so the log does shrink.
+    /// The number of records carried forward, minus those dropped since. Nothing more is carried once it
+    /// reaches half the limit, which ensures that the log shrinks.
     debt: u64,
     /// When a tenant was last seen to exceed its share. Without a flood, old records simply expire.
     flooded_ms: u64,
 }
 
 impl Trail {
+    /// Returns the trimming state and its revision. Creates the state on first use.
     async fn progress(&self) -> Result<(Progress, i64), StoreError> {
         if let Some(stored) = self.store.get(PROGRESS).await? {
             return Ok((stored.read()?, stored.mod_revision));
@@ -57,7 +63,8 @@ impl Trail {
         Ok((first, at))
     }
 
-    /// Whether the log is over its limit. If it is far over, tenants that have used their share must wait.
+    /// Returns whether the log is over its limit. If it is far over, also turns on throttling of tenants that
+    /// have used their share.
     async fn measure(&self, total: u64, in_chainfire: u64) -> Result<bool, StoreError> {
         let from = self.progress().await?.0.counted_from;
         let size = self.read_head().await?.record.tree.size();
@@ -74,7 +81,8 @@ impl Trail {
         Ok(kept > total)
     }
 
-    /// Expires some of the oldest blocks if the log is over its limit, and returns how many records they had.
+    /// Expires the oldest blocks, at most `MAX_BLOCKS`, while the log is over its limit. Returns the number
+    /// of records expired.
     pub(crate) async fn trim(&self, archive: &Archive, limits: AuditLimits) -> Result<u64, StoreError> {
         let total = limits.total.max(MIN_RECORDS);
         let mut gone = 0;
@@ -87,12 +95,16 @@ impl Trail {
         Ok(gone)
     }
 
-    /// Appends again what must outlast this block. Safe to repeat, and on several servers at once.
+    /// Appends again those records of `block` that must survive its expiry.
+    ///
+    /// Each batch is committed together with the progress and guarded by its revision. A retry after a crash,
+    /// or a concurrent run on another server, therefore never appends a record twice.
     pub(super) async fn carry_forward(&self, block: &[Stored], limit: u64) -> Result<(), StoreError> {
         let (mut progress, mut at) = self.progress().await?;
         let mut records = Vec::new();
         let mut bytes = 0;
         let now = now_ms();
+        // Detect a flood from the newest records.
         for stored in self.store.list_back(TRAIL, None, block.len()).await? {
             let record: AuditRecord = stored.read()?;
             if record.excess {
@@ -107,6 +119,8 @@ impl Trail {
             }
             progress.next = record.n + 1;
             let is_recent = now.saturating_sub(record.time_ms) < RECENT_MS;
+            // Recent records may fill half of the log. Older ones are carried only during a flood, and up to
+            // a quarter.
             let room = match (is_recent, is_flooded) {
                 (true, _) => limit / 2,
                 (false, true) => limit / 4,

@@ -1,4 +1,5 @@
-//! The table of everything that a project can own. Deletion, quotas and `hearth quota` all follow from it.
+//! The table of resource kinds that a project can own. Project deletion, quotas and `hearth quota` are all
+//! driven by it.
 
 const TIB: u64 = 1 << 40;
 
@@ -17,7 +18,7 @@ pub enum Service {
 }
 
 impl Service {
-    /// Its name in the role table.
+    /// The service's name in the table of node roles.
     #[must_use]
     pub const fn role(self) -> &'static str {
         match self {
@@ -29,7 +30,7 @@ impl Service {
     }
 }
 
-/// Something that is counted and limited per project.
+/// A kind of resource that is counted and limited per project.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 #[non_exhaustive]
 #[expect(missing_docs, reason = "the table describes them")]
@@ -64,23 +65,24 @@ pub enum ResourceKind {
     Devices,
 }
 
-/// A row of the table.
+/// The properties of a [`ResourceKind`].
 #[derive(Clone, Copy, Debug)]
 #[non_exhaustive]
 pub struct KindInfo {
-    /// Its name in the API and in stored quotas. That of a size ends in `_bytes`.
+    /// The name in the API and in stored quotas. It ends in `_bytes` for a size.
     pub name: &'static str,
-    /// Its name in messages.
+    /// The name in messages.
     pub noun: &'static str,
-    /// The service that counts it and enforces its limit.
+    /// The service that counts this kind and enforces its limit.
     pub service: Service,
-    /// The limit until an administrator sets one. `None`: it is counted, but has no quota.
+    /// The limit until an administrator sets one. With `None`, the kind is counted but not limited.
     pub default: Option<u64>,
-    /// What no quota can exceed, because all are stored or read together.
+    /// A hard ceiling for the quota, for kinds whose resources are all stored or read together.
     pub maximum: Option<u64>,
-    /// A project that has any is not empty. The other kinds are parts of these, or are inactive until the project is restored.
+    /// Whether a resource of this kind prevents the project's deletion. The other kinds are parts of such
+    /// resources, or stay inactive until the project is restored.
     pub blocks_deletion: bool,
-    /// PlasmaVMC's route below the project, if that stores a project's own limit.
+    /// The PlasmaVMC route, relative to the project, if PlasmaVMC stores the project's limit itself.
     pub limit_route: Option<&'static str>,
 }
 
@@ -149,7 +151,7 @@ impl ResourceKind {
         .into_iter()
     }
 
-    /// Its row.
+    /// Returns the properties of this kind.
     #[must_use]
     pub const fn info(self) -> KindInfo {
         use Service::{Compute, Database, Dns, Identity};
@@ -185,7 +187,7 @@ impl ResourceKind {
             Self::DnsZones => row(Dns, "dns_zones", "DNS zones", 20_000).blocking(),
             Self::DnsNames => row(Dns, "dns_names", "DNS names", 2_000_000).blocking(),
             Self::DnsBytes => row(Dns, "dns_bytes", "DNS storage", 256 << 20),
-            // A key belongs to a user, and each user has a limit.
+            // TSIG keys are limited per user rather than per project.
             Self::TsigKeys => KindInfo {
                 default: None,
                 ..row(Dns, "tsig_keys", "TSIG keys", 0)
@@ -203,7 +205,7 @@ impl ResourceKind {
         Self::all().find(|kind| kind.info().name == name)
     }
 
-    /// Whether it is measured in bytes.
+    /// Returns whether this kind is measured in bytes.
     #[must_use]
     pub fn is_size(self) -> bool {
         self.info().name.ends_with("_bytes")

@@ -1,4 +1,4 @@
-//! Quotas as Aegis stores them and every service reads them.
+//! Quota records, which Aegis stores, and the effective limits that services enforce from them.
 
 use std::collections::BTreeMap;
 
@@ -21,13 +21,13 @@ pub fn quota_key(project: ProjectId) -> String {
     format!("/aegis/v1/public/quotas/{project}")
 }
 
-/// The default quota, or a project's differences from it. The maps are keyed by the names of kinds.
+/// The default quota, or a project's overrides of it. The maps are keyed by the name of the resource kind.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct QuotaRecord {
     v: u32,
-    /// What an administrator has set; `None` is unlimited.
+    /// The limits that an administrator has set; `None` is unlimited.
     pub limits: BTreeMap<String, Option<u64>>,
-    /// The default is at least this for the project, which used more when that default took effect.
+    /// Lower bounds on the default limits, for a project that already used more when a default took effect.
     pub floors: BTreeMap<String, u64>,
 }
 
@@ -42,10 +42,10 @@ impl Default for QuotaRecord {
 }
 
 impl QuotaRecord {
-    /// Reads a stored value, which may be absent.
+    /// Parses a stored value. A missing value is an empty record.
     ///
     /// # Errors
-    /// It is corrupt or has a newer format.
+    /// If the value is corrupt or has a newer format.
     pub fn parse(value: Option<&[u8]>) -> Result<Self, ApiError> {
         let Some(value) = value else {
             return Ok(Self::default());
@@ -66,7 +66,7 @@ pub struct Limits {
 }
 
 impl Limits {
-    /// From the records at [`DEFAULT_QUOTA_KEY`] and [`quota_key`].
+    /// Combines the records at [`DEFAULT_QUOTA_KEY`] and [`quota_key`].
     #[must_use]
     pub const fn new(defaults: QuotaRecord, own: QuotaRecord) -> Self {
         Self {
@@ -76,10 +76,10 @@ impl Limits {
         }
     }
 
-    /// Reads them from Chainfire, so a change applies to the very next request.
+    /// Reads a project's limits directly from Chainfire, so a change applies to the very next request.
     ///
     /// # Errors
-    /// 503 without Chainfire; as [`QuotaRecord::parse`].
+    /// 503 if Chainfire is unavailable, and the errors of [`QuotaRecord::parse`].
     #[hearth_service::boxed]
     pub async fn read(chainfire: &Client, project: ProjectId) -> Result<Self, ApiError> {
         let reads = [
@@ -104,7 +104,7 @@ impl Limits {
         })
     }
 
-    /// Applies a limit of the project that a service stores itself.
+    /// Overrides a limit with one that the service stores for the project itself. `None` changes nothing.
     pub fn set_own(&mut self, kind: ResourceKind, limit: Option<u64>) {
         if limit.is_some() {
             self.own.limits.insert(kind.info().name.to_owned(), limit);
@@ -125,7 +125,8 @@ impl Limits {
         self.own.limits.contains_key(kind.info().name)
     }
 
-    /// The effective limit; `None` is unlimited.
+    /// Returns the effective limit: the project's override, or else the default raised to the project's
+    /// floor, in both cases capped by the kind's maximum. `None` is unlimited.
     #[must_use]
     pub fn get(&self, kind: ResourceKind) -> Option<u64> {
         let info = kind.info();
@@ -148,7 +149,7 @@ impl Limits {
     /// Checks that the project accepted new resources when [`Self::read`] ran.
     ///
     /// # Errors
-    /// [`closed_error`].
+    /// [`closed_error`] if the project was closed.
     pub fn check_open(&self) -> Result<(), ApiError> {
         if self.is_closed {
             Err(closed_error())
@@ -157,10 +158,10 @@ impl Limits {
         }
     }
 
-    /// Checks that a project that has `used` may add `more`.
+    /// Checks that a project that already has `used` may add `requested`.
     ///
     /// # Errors
-    /// 429.
+    /// 429 if that would exceed the quota.
     pub fn admit(&self, kind: ResourceKind, used: u64, more: u64) -> Result<(), ApiError> {
         let Some(limit) = self
             .get(kind)
@@ -185,10 +186,10 @@ impl Limits {
         Err(ApiError::new(ErrorKind::ResourceExhausted, message).hint(hint))
     }
 
-    /// [`Self::check_open`], and [`Self::admit`] for one more.
+    /// Checks that the project is open and may add one more resource.
     ///
     /// # Errors
-    /// Theirs.
+    /// Those of [`Self::check_open`] and [`Self::admit`].
     pub fn admit_one(&self, kind: ResourceKind, used: usize) -> Result<(), ApiError> {
         self.check_open()?;
         self.admit(kind, used as u64, 1)

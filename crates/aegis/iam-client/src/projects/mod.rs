@@ -1,7 +1,9 @@
-//! What projects own: the kinds of resources, their quotas, and how Aegis asks the services about them.
+//! The resources that projects own: their kinds, their quotas, and the API through which Aegis queries the
+//! services that store them.
 //!
-//! Aegis closes a project before it counts the resources, and a transaction that creates one requires [`is_open`]. So a creation
-//! that races with the project's deletion is either counted or refused.
+//! To delete a project, Aegis closes it first and then counts its resources. Every transaction that creates a
+//! resource includes the condition [`is_open`]. A creation that races with the deletion is therefore either
+//! counted or rejected.
 
 mod kinds;
 mod limits;
@@ -26,13 +28,13 @@ pub fn closed_key(project: ProjectId) -> String {
     format!("{CLOSED_PROJECTS}{project}")
 }
 
-/// The condition of a transaction that creates a resource.
+/// The condition that every transaction that creates a resource must include.
 #[must_use]
 pub fn is_open(project: ProjectId) -> Compare {
     Compare::absent(closed_key(project))
 }
 
-/// The error of a creation in a closed project.
+/// The error for an attempt to create a resource in a closed project.
 #[must_use]
 pub fn closed_error() -> ApiError {
     ApiError::new(
@@ -42,7 +44,8 @@ pub fn closed_error() -> ApiError {
     .hint("`hearth project list` shows whether it still exists")
 }
 
-/// The project name that a deleted project's resources carry, which frees the real one.
+/// The project name under which a deleted project's resources are stored, so that the real name can be
+/// reused.
 #[must_use]
 #[expect(
     clippy::expect_used,
@@ -54,7 +57,7 @@ pub fn placeholder_name(project: ProjectId) -> Name {
         .expect("a valid name")
 }
 
-/// Whether this is a [`placeholder_name`]. No project can have one.
+/// Returns whether `name` is a [`placeholder_name`]. No real project can have such a name.
 #[must_use]
 pub fn is_placeholder(name: &Name) -> bool {
     name.as_str()

@@ -1,4 +1,4 @@
-//! The typed client's calls for quotas and deleted projects.
+//! [`AegisClient`] methods for quotas and deleted projects.
 
 use hearth_service::rest::segment;
 use hearth_types::{Name, ProjectId};
@@ -17,18 +17,12 @@ fn quotas_path(project: Option<&Name>) -> String {
 }
 
 impl AegisClient {
-    /// A project's limits and usage, or with `None` the default quota.
-    ///
-    /// # Errors
-    /// [`crate::ClientError`].
+    /// Gets a project's limits and usage, or the default quota if `project` is `None`.
     pub async fn quotas(&self, project: Option<&Name>) -> Result<ResourceQuotas> {
         self.json(self.request(Method::GET, &quotas_path(project))).await
     }
 
-    /// Changes a project's limits, or with `None` the default quota.
-    ///
-    /// # Errors
-    /// [`crate::ClientError`].
+    /// Changes a project's limits, or the default quota if `project` is `None`.
     pub async fn update_quotas(
         &self,
         project: Option<&Name>,
@@ -38,45 +32,31 @@ impl AegisClient {
             .await
     }
 
-    /// Deletes a project unless other services have resources of it. Servers of release 2da93797 do not check.
-    ///
-    /// # Errors
-    /// [`crate::ClientError`].
+    /// Deletes a project unless it still has resources in other services. Servers of release 2da93797 skip
+    /// this check.
     pub async fn delete_empty_project(&self, name: &Name) -> Result<()> {
         self.json(self.request(Method::DELETE, &format!("/v1/projects/{name}?force=false")))
             .await
     }
 
-    /// Deletes a project even if other services have resources of it.
-    ///
-    /// # Errors
-    /// [`crate::ClientError`].
+    /// Deletes a project even if it still has resources in other services.
     pub async fn force_delete_project(&self, name: &Name) -> Result<()> {
         self.json(self.request(Method::DELETE, &format!("/v1/projects/{name}?force=true")))
             .await
     }
 
-    /// The projects that can be restored.
-    ///
-    /// # Errors
-    /// [`crate::ClientError`].
+    /// Lists the deleted projects that can be restored.
     pub async fn deleted_projects(&self) -> Result<Vec<DeletedProject>> {
         self.list("/v1/deleted-projects").await
     }
 
     /// Restores a deleted project by its name or ID.
-    ///
-    /// # Errors
-    /// [`crate::ClientError`].
     pub async fn undelete_project(&self, project: &str, options: &UndeleteOptions) -> Result<ProjectView> {
         let path = format!("/v1/projects/{}/undelete", segment(project));
         self.json(self.request(Method::POST, &path).query(options)).await
     }
 
     /// Destroys a deleted project with its backups and trash.
-    ///
-    /// # Errors
-    /// [`crate::ClientError`].
     pub async fn purge_project(&self, id: ProjectId) -> Result<()> {
         self.json(self.request(Method::DELETE, &format!("/v1/deleted-projects/{id}")))
             .await

@@ -16,68 +16,70 @@ use super::{ResourceKind, placeholder_name};
 use crate::records::project_key;
 use crate::{Authorizer, OpContext};
 
-/// Takes a [`Request`] and returns an [`Inventory`].
+/// The route of the internal API. It takes a [`Request`] and returns an [`Inventory`].
 pub const PATH: &str = "/internal/projects";
+/// How long the service waits for its policy snapshot to reach the request's revision.
 const CATCH_UP: Duration = Duration::from_secs(5);
 
 /// Usage by project.
 pub type Inventory = BTreeMap<ProjectId, Vec<ResourceQuota>>;
 
-/// A request of Aegis.
+/// A request from Aegis.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Request {
-    /// The revision of the policy that the service must have first.
+    /// The policy revision that the service must reach before it handles the call.
     pub revision: i64,
-    /// What to do.
     pub call: Call,
 }
 
-/// What Aegis asks for.
+/// The operation that Aegis requests.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]
 pub enum Call {
-    /// A project's usage of the named kinds.
+    /// Returns a project's usage of the named kinds.
     Usage(ProjectId, Vec<String>),
-    /// The usage of the kinds that block deletion, by projects that do not exist.
+    /// Returns the resources that block deletion but belong to projects that no longer exist.
     Stranded,
-    /// [`ProjectResources::sync_names`].
+    /// Calls [`ProjectResources::sync_names`].
     SyncNames(Vec<FormerName>),
-    /// [`ProjectResources::purge`].
+    /// Calls [`ProjectResources::purge`].
     Purge(ProjectId),
 }
 
 /// The name that a deleted project had.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct FormerName {
-    /// The project.
     pub id: ProjectId,
-    /// The name.
     pub name: Name,
-    /// Until when, in milliseconds since 1970.
+    /// When the project was deleted, in Unix milliseconds.
     pub deleted_ms: u64,
 }
 
-/// A service's part in the life cycle of projects. Every method can be interrupted and repeated.
+/// The operations that a service implements for project deletion and quotas. Every method must be safe to
+/// interrupt and repeat.
 pub trait ProjectResources: Clone + Send + Sync + 'static {
-    /// The projects that have a resource here that blocks deletion, and maybe others.
+    /// Returns at least all projects that have a resource in this service that blocks deletion.
     fn owners(&self) -> impl Future<Output = Result<BTreeSet<ProjectId>, ApiError>> + Send;
 
-    /// Counts those of `kinds` that this service stores, including every committed creation.
+    /// Counts the project's usage of the `kinds` that this service stores. The counts must include every
+    /// committed creation.
     fn usage(
         &self,
         project: ProjectId,
         kinds: &[ResourceKind],
     ) -> impl Future<Output = Result<Vec<ResourceQuota>, ApiError>> + Send;
 
-    /// Moves everything that is stored or served under a project's name to its owner's [`current_name`]. `deleted` is sorted by time.
+    /// Moves everything that is stored or served under a project's name to the [`current_name`] of the
+    /// project that owns it. `deleted` is sorted by deletion time.
     fn sync_names(&self, deleted: &[FormerName]) -> impl Future<Output = Result<(), ApiError>> + Send;
 
-    /// Destroys what was kept for restoring an empty deleted project.
+    /// Destroys the data that was retained for restoring an empty deleted project.
     fn purge(&self, project: ProjectId) -> impl Future<Output = Result<(), ApiError>> + Send;
 }
 
-/// A project's name, or its placeholder if it is deleted, with the conditions that hold until it is deleted or restored.
+/// Returns a project's name, or its placeholder if it is deleted. Also returns transaction conditions that
+/// fail if the project has been deleted or restored since the snapshot.
 #[must_use]
 pub fn current_name(authorizer: &Authorizer, project: ProjectId) -> (Name, Vec<Compare>) {
     let snapshot = authorizer.snapshot();

@@ -12,9 +12,9 @@ use super::{Limits, ResourceKind};
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[non_exhaustive]
 pub struct ResourceQuota {
-    /// The kind, such as `images`. That of a size ends in `_bytes`.
+    /// The kind, such as `images`. It ends in `_bytes` for a size.
     pub kind: String,
-    /// The kind in words.
+    /// A human-readable name of the kind.
     pub description: String,
     /// What the project uses. Absent in the default quota, and if it cannot be counted now.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -29,7 +29,7 @@ pub struct ResourceQuota {
 }
 
 impl ResourceQuota {
-    /// The entry of a kind under these limits.
+    /// Creates the entry for `kind` from the project's effective limits.
     #[must_use]
     pub fn new(kind: ResourceKind, limits: &Limits, used: Option<u64>) -> Self {
         let info = kind.info();
@@ -43,7 +43,7 @@ impl ResourceQuota {
         }
     }
 
-    /// Lists what is used, as in `VMs (2), images (1)`.
+    /// Formats the usage as text, such as `VMs (2), images (1)`.
     #[must_use]
     pub fn summary(resources: &[Self]) -> String {
         let counted = resources
@@ -86,17 +86,16 @@ pub struct DeletedProject {
     /// The ID.
     #[schema(value_type = String, format = Uuid)]
     pub id: ProjectId,
-    /// The name that it had.
+    /// The project's name before the deletion.
     #[schema(value_type = String)]
     pub name: Name,
     /// When it was deleted, in milliseconds since 1970.
     pub deleted_ms: u64,
-    /// The resources that a forced deletion has left.
+    /// The resources that remain after a forced deletion.
     pub resources: Vec<ResourceQuota>,
 }
 
 impl DeletedProject {
-    /// One with these fields.
     #[must_use]
     pub const fn new(id: ProjectId, name: Name, deleted_ms: u64, resources: Vec<ResourceQuota>) -> Self {
         Self {
@@ -113,11 +112,11 @@ impl DeletedProject {
 #[into_params(parameter_in = Query)]
 #[non_exhaustive]
 pub struct UndeleteOptions {
-    /// Its new name. Default: the one that it had.
+    /// The project's new name. Default: its former name.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[param(value_type = Option<String>, pattern = "^[a-z]([a-z0-9-]{0,61}[a-z0-9])?$")]
     pub name: Option<Name>,
-    /// Discard its role bindings.
+    /// Discard the project's role bindings.
     #[serde(default)]
     pub without_bindings: bool,
 }

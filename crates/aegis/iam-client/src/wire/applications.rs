@@ -43,7 +43,7 @@ pub struct ApplicationSpec {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[non_exhaustive]
 pub struct Application {
-    /// The name, with which its permissions begin.
+    /// The name, which is the prefix of the application's permissions.
     #[schema(value_type = String, pattern = "^[a-z]([a-z0-9-]{0,61}[a-z0-9])?$")]
     pub name: Name,
     /// The scope that its resources belong to.
@@ -55,7 +55,6 @@ pub struct Application {
 }
 
 impl Application {
-    /// An application as it is shown.
     #[must_use]
     pub const fn new(
         name: Name,

@@ -1,4 +1,4 @@
-//! The audit trail.
+//! API types for querying and verifying the audit log.
 
 use hearth_types::ProjectId;
 use serde::{Deserialize, Serialize};
@@ -129,7 +129,7 @@ pub enum AuditResult {
 }
 
 impl AuditResult {
-    /// Its name in JSON.
+    /// Returns the name that is used in JSON.
     #[must_use]
     pub const fn as_str(self) -> &'static str {
         match self {

@@ -1,4 +1,4 @@
-//! The types of the AuthZEN Authorization API 1.0. Fields that it does not name are ignored, as it says.
+//! The types of the AuthZEN Authorization API 1.0. Unknown fields are ignored, as the specification requires.
 
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
@@ -55,7 +55,7 @@ pub struct Evaluations {
     pub options: Option<Options>,
 }
 
-/// As it stands on the wire: the defaults lie beside the questions.
+/// The wire form of [`Evaluations`], in which the defaults are top-level fields next to `evaluations`.
 #[derive(Deserialize)]
 struct Flat {
     subject: Option<Entity>,
@@ -103,12 +103,12 @@ pub struct Options {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum Semantic {
-    /// Answers all.
+    /// Evaluate every request.
     #[default]
     ExecuteAll,
-    /// Stops after the first no.
+    /// Stop after the first denial.
     DenyOnFirstDeny,
-    /// Stops after the first yes.
+    /// Stop after the first permit.
     PermitOnFirstPermit,
 }
 

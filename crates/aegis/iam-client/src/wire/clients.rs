@@ -1,4 +1,4 @@
-//! Other programs that sign people in here.
+//! Basic API types for OAuth clients, their secrets and their public keys.
 
 use hearth_types::Name;
 use serde::{Deserialize, Serialize};

@@ -1,4 +1,4 @@
-//! API keys.
+//! API types for API keys and for rotating the token signing key.
 
 use hearth_types::Name;
 use serde::{Deserialize, Serialize};

@@ -1,11 +1,11 @@
-//! The types of Aegis's REST interface, as JSON.
+//! The JSON request and response types of Aegis's REST API.
 //!
 //! Subjects and scopes are named by paths: a subject is `user/NAME`, `service-account/PROJECT/NAME`, `group/NAME` or
 //! `workload/PATH`; a scope is `root`, `organisation/NAME`, `folder/ORGANISATION/NAME` or `project/NAME`.
 
+/// Implements `Debug` without any fields, for types that contain secrets and must never be logged.
 macro_rules! hide_secrets {
     ($($type:ty => $name:literal),*) => {
-        // Requests with secrets in them must never end up in a log as they are.
         $(impl std::fmt::Debug for $type {
             fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
                 f.write_str(concat!($name, " { .. }"))
@@ -55,14 +55,16 @@ pub use trust::{
     NewProvider, NewVmToken, ProviderClient, ProviderView, Standing, TrustBundle, VM_PROVIDER, VmToken,
 };
 
-/// The header of every answer to a change: the revision that it made. Servers' `at_least` waits for it.
+/// The response header with the revision that a change created. Pass it to `Authorizer::at_least` to wait for
+/// the change.
 pub const REVISION_HEADER: &str = "hearth-revision";
 /// The grant type of a device's poll (RFC 8628 section 3.4).
 pub const DEVICE_GRANT: &str = "urn:ietf:params:oauth:grant-type:device_code";
 
-/// The grant type of an exchange (RFC 8693 section 2.1).
+/// The grant type of a token exchange (RFC 8693 section 2.1).
 pub const EXCHANGE_GRANT: &str = "urn:ietf:params:oauth:grant-type:token-exchange";
-/// The refusal of a token for making credentials when the person proved who they are too long ago (RFC 9470 section 3).
+/// The OAuth error code for a request for a credential-creating token when the user's last sign-in is too old
+/// (RFC 9470 section 3).
 pub const SIGN_IN_TOO_OLD: &str = "insufficient_user_authentication";
 /// The type of access tokens in an exchange (RFC 8693 section 3).
 pub const ACCESS_TOKEN_TYPE: &str = "urn:ietf:params:oauth:token-type:access_token";
@@ -243,7 +245,7 @@ pub struct RevokeRequest {
     /// A signed JWT instead of a secret, as at the token endpoint.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub client_assertion: Option<String>,
-    /// As at the token endpoint.
+    /// The type of `client_assertion`, as at the token endpoint.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub client_assertion_type: Option<String>,
 }

@@ -1,4 +1,5 @@
-//! OAuth clients with their settings. In JSON these types extend those of `clients.rs`, whose fields are frozen.
+//! API types for OAuth clients with their settings. In JSON they extend the types in `clients.rs`, which
+//! cannot gain fields without breaking the public API.
 
 use hearth_types::Name;
 use serde::{Deserialize, Serialize};
@@ -105,7 +106,8 @@ impl RoleMapping {
 #[serde(deny_unknown_fields)]
 #[non_exhaustive]
 pub struct ClaimMapping {
-    /// The claim's name. Unless it is a URL, dots lead into nested objects; a backslash escapes a dot.
+    /// The claim's name. Unless it is a URL, dots separate the levels of nested objects; a backslash escapes
+    /// a dot.
     #[schema(min_length = 1, max_length = 1024)]
     pub name: String,
     /// `id`, `username`, `email`, `name`, `given-name`, `family-name`, `roles`, `groups`, `groups:PREFIX`, `group-paths`,
@@ -123,7 +125,7 @@ impl ClaimMapping {
 }
 
 impl ClientSettings {
-    /// Servers from before there were settings refuse the field, so it is sent only if it says something.
+    /// Servers that predate settings reject the field, so it is omitted when empty.
     fn is_empty(&self) -> bool {
         *self == Self::default()
     }
@@ -157,7 +159,7 @@ pub struct OAuthClient {
 }
 
 impl OAuthClient {
-    /// A client with these settings and one secret at most.
+    /// Combines a client's basic fields with its settings. The client has no old secret.
     #[must_use]
     pub fn new(client: super::ClientView, settings: ClientSettings) -> Self {
         Self {
@@ -253,7 +255,7 @@ pub struct OAuthClientCredentials {
 }
 
 impl OAuthClientCredentials {
-    /// What an application is configured with.
+    /// Bundles the values that are needed to configure an application.
     #[must_use]
     pub const fn new(client: OAuthClient, issuer: String, client_secret: Option<String>) -> Self {
         Self {

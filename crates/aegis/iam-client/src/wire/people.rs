@@ -1,4 +1,5 @@
-//! Users, their links and SSH keys, and groups. Where a type extends one of the first release, it keeps that schema name.
+//! API types for users, groups, password links, SSH keys, imports and exports. A type that extends one from
+//! the first release keeps that type's schema name.
 
 use hearth_types::{Name, PrincipalId};
 use serde::{Deserialize, Serialize};
@@ -38,7 +39,7 @@ pub struct User {
     /// Whether the address is verified.
     #[serde(default)]
     pub email_verified: bool,
-    /// Whether this user needs a second factor, whatever the groups and the cluster require.
+    /// Whether this user needs a second factor, regardless of group and cluster settings.
     #[serde(default)]
     pub require_mfa: bool,
     /// The LDAP directory that the user comes from.
@@ -76,7 +77,8 @@ impl User {
 #[schema(as = NewUser)]
 #[non_exhaustive]
 pub struct UserCreate {
-    /// The username, such as `ada`, `jörg` or `Jane.Doe@example.org`. Case is kept and ignored.
+    /// The username, such as `ada`, `jörg` or `Jane.Doe@example.org`. Case is preserved, but ignored in
+    /// comparisons.
     #[schema(min_length = 1, max_length = 254)]
     pub name: String,
     /// The initial password. Without one, the user needs an invitation link.
@@ -104,7 +106,7 @@ pub struct UserCreate {
     pub require_mfa: Option<bool>,
 }
 
-/// An update of a user. Absent fields stay, and an empty string clears a field.
+/// An update of a user. Omitted fields keep their values, and an empty string clears a field.
 #[derive(Clone, Default, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 #[schema(as = UserChange)]
@@ -145,7 +147,7 @@ pub struct UserUpdate {
     pub require_mfa: Option<bool>,
 }
 
-/// An update of the caller's profile. Absent fields stay, and an empty string clears a name.
+/// An update of the caller's profile. Omitted fields keep their values, and an empty string clears a name.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 #[non_exhaustive]
@@ -233,7 +235,7 @@ pub struct Group {
     /// A DNS label that also identifies the group. It is derived from `display_name`.
     #[schema(value_type = String, pattern = "^[a-z]([a-z0-9-]{0,61}[a-z0-9])?$")]
     pub name: Name,
-    /// The name as it was given, and as applications see it.
+    /// The name as it was entered, which is what applications see.
     #[serde(default)]
     pub display_name: String,
     /// Subject paths of the members.
@@ -261,7 +263,7 @@ impl Group {
     }
 }
 
-/// An update of a group. Other members stay.
+/// An update of a group. Members that are not listed are unaffected.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 #[non_exhaustive]
@@ -316,7 +318,7 @@ pub enum ImportOutcome {
     Created,
     /// The profile or the groups change.
     Updated,
-    /// The user is already as the file says.
+    /// The user already matches the file.
     Unchanged,
 }
 
@@ -396,14 +398,13 @@ pub struct ImportedItem {
 }
 
 impl ImportedItem {
-    /// An item with this outcome.
     #[must_use]
     pub const fn new(name: String, outcome: ImportOutcome) -> Self {
         Self { name, outcome }
     }
 }
 
-/// The largest file of an import, in bytes.
+/// The maximum size of an import file, in bytes.
 pub const MAX_IMPORT_BYTES: usize = 128 << 20;
 
 /// What to export.
@@ -422,7 +423,7 @@ pub struct UserExportOptions {
 pub struct UserExport {
     /// The content of a Keycloak realm file.
     pub document: String,
-    /// What Keycloak would not take over from it.
+    /// What Keycloak would not import from the file.
     pub warnings: Vec<String>,
 }
 

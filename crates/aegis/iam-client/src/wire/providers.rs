@@ -1,4 +1,5 @@
-//! Identity providers with their settings. In JSON these types extend those of `trust.rs`, whose fields are frozen.
+//! API types for identity providers with their settings. In JSON they extend the types in `trust.rs`, which
+//! cannot gain fields without breaking the public API.
 
 use hearth_types::Name;
 use serde::{Deserialize, Serialize};
@@ -52,7 +53,7 @@ pub struct ProviderSettings {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(max_items = 20)]
     pub extra_scopes: Option<Vec<String>>,
-    /// The claim that lists a user's groups. Dots lead into nested objects. Default: `groups`.
+    /// The claim that lists a user's groups. Dots separate the levels of nested objects. Default: `groups`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(min_length = 1, max_length = 255)]
     pub groups_claim: Option<String>,
@@ -63,7 +64,7 @@ pub struct ProviderSettings {
 }
 
 impl ProviderSettings {
-    /// Servers from before there were settings refuse the field, so it is sent only if it says something.
+    /// Servers that predate settings reject the field, so it is omitted when empty.
     fn is_empty(&self) -> bool {
         *self == Self::default()
     }
@@ -88,7 +89,7 @@ pub struct IdentityProviderSpec {
 }
 
 impl IdentityProviderSpec {
-    /// A provider with these settings.
+    /// Combines a provider's basic fields with its settings.
     #[must_use]
     pub fn new(provider: NewProvider, settings: ProviderSettings) -> Self {
         Self {
@@ -120,7 +121,7 @@ pub struct IdentityProvider {
 }
 
 impl IdentityProvider {
-    /// A provider with these settings.
+    /// Combines a provider's basic fields with its settings.
     #[must_use]
     pub fn new(provider: ProviderView, settings: ProviderSettings) -> Self {
         Self {

@@ -1,4 +1,5 @@
-//! Folders, roles, conditions, guard-rails, boundaries; questions about rights.
+//! API types for folders, custom roles, deny policies, permission boundaries, policy searches and
+//! simulations.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;

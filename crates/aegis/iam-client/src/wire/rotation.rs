@@ -1,4 +1,4 @@
-//! The rotation of all keys that a control-plane machine holds.
+//! API types for rotating all keys that a control-plane node holds.
 
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
@@ -13,9 +13,9 @@ pub enum RotationPhase {
     Idle,
     /// Every control-plane node stores the new seal key.
     DistributingSealKey,
-    /// Every control-plane node starts to seal with it.
+    /// Every control-plane node starts to encrypt with the new seal key.
     ActivatingSealKey,
-    /// Aegis encrypts its records with it, and replaces the token signing key.
+    /// Aegis re-encrypts its records with the new seal key, and replaces the token signing key.
     Resealing,
     /// A new CA is prepared and activated, and the old one retired.
     ReplacingCa,
@@ -38,7 +38,7 @@ pub struct RotationStatus {
 #[serde(default, deny_unknown_fields)]
 #[non_exhaustive]
 pub struct RotationRequest {
-    /// Lock out the processes that have not followed a step of the CA's replacement after two minutes.
+    /// Lock out the processes that have not completed a step of the CA rotation within two minutes.
     pub force: bool,
 }
 

@@ -1,4 +1,4 @@
-//! The sign-in settings, the SMTP server and LDAP directories.
+//! API types for the sign-in settings, the SMTP server and LDAP directories.
 
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
@@ -7,7 +7,7 @@ use utoipa::ToSchema;
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[non_exhaustive]
 pub struct SignInSettings {
-    /// The name on pages and in email.
+    /// The organisation's name, as shown on pages and in email.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub organisation_name: Option<String>,
     /// Whether the pages show a logo.
@@ -16,12 +16,12 @@ pub struct SignInSettings {
     pub require_mfa: bool,
 }
 
-/// An update of the sign-in settings. Absent fields stay.
+/// An update of the sign-in settings. Omitted fields keep their values.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 #[non_exhaustive]
 pub struct SignInSettingsUpdate {
-    /// The name on pages and in email. An empty string clears it.
+    /// The organisation's name, as shown on pages and in email. An empty string clears it.
     #[schema(max_length = 200)]
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub organisation_name: Option<String>,
@@ -39,7 +39,7 @@ pub enum SmtpSecurity {
     Starttls,
     /// TLS from the start. The default port is 465.
     Tls,
-    /// Not at all, for a relay on a trusted network. The default port is 25.
+    /// No encryption, for a relay on a trusted network. The default port is 25.
     Plaintext,
 }
 
@@ -65,7 +65,7 @@ pub struct SmtpSettings {
     #[schema(max_length = 254)]
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub username: Option<String>,
-    /// Its password. It is never returned.
+    /// The password for `username`. It is never returned.
     #[schema(max_length = 1024, format = Password)]
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub password: Option<String>,
@@ -123,18 +123,18 @@ pub struct DirectorySettings {
     #[schema(max_length = 1024)]
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub bind_dn: Option<String>,
-    /// Its password. It is never returned.
+    /// The password for `bind_dn`. It is never returned.
     #[schema(max_length = 1024, format = Password)]
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub bind_password: Option<String>,
     /// The schema. Default: detected.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub kind: Option<DirectoryKind>,
-    /// Where users are searched. Default: the directory's naming context.
+    /// The base DN for user searches. Default: the directory's naming context.
     #[schema(max_length = 1024)]
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub base_dn: Option<String>,
-    /// Which entries are users. The default depends on `kind`.
+    /// The LDAP filter that selects users. The default depends on `kind`.
     #[schema(max_length = 1024)]
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub user_filter: Option<String>,
@@ -142,11 +142,11 @@ pub struct DirectorySettings {
     #[schema(max_length = 64)]
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub username_attribute: Option<String>,
-    /// Where groups are searched. Default: `base_dn`.
+    /// The base DN for group searches. Default: `base_dn`.
     #[schema(max_length = 1024)]
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub group_base_dn: Option<String>,
-    /// Which entries are groups. The default depends on `kind`.
+    /// The LDAP filter that selects groups. The default depends on `kind`.
     #[schema(max_length = 1024)]
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub group_filter: Option<String>,
@@ -173,7 +173,7 @@ pub struct DirectorySync {
     pub changes: usize,
     /// The first 100 entries that were left out, each with the reason.
     pub skipped: Vec<String>,
-    /// Why it failed.
+    /// The error, if the synchronization failed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub error: Option<String>,
 }

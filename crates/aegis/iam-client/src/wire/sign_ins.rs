@@ -1,4 +1,4 @@
-//! Where a person is signed in.
+//! API types for listing a user's sessions.
 
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;

@@ -1,12 +1,12 @@
-//! Whom the cluster trusts: its certificate authorities, and other issuers of tokens.
+//! API types for certificate authorities, external identity providers, federated identities and issuer URLs.
 
 use hearth_types::Name;
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
 
-/// The type of another issuer's token, or a VM's, in an exchange (RFC 8693 section 3).
+/// The token type of a JWT from an identity provider or a VM in a token exchange (RFC 8693 section 3).
 pub const JWT_TOKEN_TYPE: &str = "urn:ietf:params:oauth:token-type:jwt";
-/// The provider that is always there: the cluster's VMs, each known by its id.
+/// The built-in identity provider for the cluster's VMs. A VM's `sub` is its ID.
 pub const VM_PROVIDER: &str = "vm";
 
 /// The trusted CAs.
@@ -36,11 +36,11 @@ pub struct Authorities {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum AuthorityStep {
-    /// Makes the next one; everybody comes to trust it.
+    /// Create the next CA and distribute it to all processes.
     Prepare,
-    /// It signs; every process renews its certificate.
+    /// Start signing with the new CA. Every process renews its certificate.
     Activate,
-    /// What the one before has signed is void.
+    /// Stop trusting the previous CA, which invalidates the certificates that it signed.
     Retire,
 }
 
@@ -160,7 +160,7 @@ pub struct NewVmToken {
 #[derive(Clone, Serialize, Deserialize, ToSchema)]
 #[expect(
     missing_debug_implementations,
-    reason = "it carries a secret, which no log shall have"
+    reason = "it contains a secret that must not be logged"
 )]
 pub struct VmToken {
     /// A JWT.
